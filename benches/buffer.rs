@@ -12,12 +12,12 @@ use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 const EVENTS_MAX: usize = 10_000;
 const RAW: [u8; 300] = [b'x'; 300];
 
-fn pool() -> SegmentPool {
+fn new_segment_pool() -> SegmentPool {
     SegmentPool::new(PoolBudget::new(1 << 30))
 }
 
 /// The `number`th event; out of order if `scatter` asks for it.
-fn event(number: u64, scatter: u64) -> NewEvent<'static> {
+fn numbered_event(number: u64, scatter: u64) -> NewEvent<'static> {
     let mixed = number.wrapping_mul(0x9E37_79B9_7F4A_7C15);
     let seq = number + if scatter == 0 { 0 } else { mixed % scatter };
     let fingerprint = u128::from(mixed) << 64 | u128::from(mixed.swap_bytes());
@@ -35,43 +35,43 @@ fn bench_admit(c: &mut Criterion) {
     group.throughput(Throughput::Elements(1));
     for (name, scatter) in [("in_order", 0), ("out_of_order", 5000)] {
         group.bench_function(name, |b| {
-            let mut pool = pool();
+            let mut pool = new_segment_pool();
             let mut buffer = SessionBuffer::default();
             let mut number = 0;
             b.iter(|| {
                 number += 1;
-                black_box(buffer.admit(&mut pool, &event(number, scatter), EVENTS_MAX))
+                black_box(buffer.admit(&mut pool, &numbered_event(number, scatter), EVENTS_MAX))
             });
         });
     }
     group.bench_function("duplicate", |b| {
-        let mut pool = pool();
+        let mut pool = new_segment_pool();
         let mut buffer = SessionBuffer::default();
         let mut arrival = 0;
         b.iter(|| {
             arrival += 1;
-            let copy = NewEvent { arrival, ..event(arrival % 1000, 0) };
+            let copy = NewEvent { arrival, ..numbered_event(arrival % 1000, 0) };
             black_box(buffer.admit(&mut pool, &copy, EVENTS_MAX))
         });
     });
     group.bench_function("directory_500_sessions", |b| {
         let names: Vec<String> = (0..500).map(|number| format!("session-{number}")).collect();
-        let mut directory = Directory::new(pool(), 1000, 1);
+        let mut directory = Directory::new(new_segment_pool(), 1000, 1);
         let mut number = 0;
         b.iter(|| {
             number += 1;
             let name = &names[number as usize * 7 % names.len()];
-            black_box(directory.write(name, &event(number, 0), number))
+            black_box(directory.write(name, &numbered_event(number, 0), number))
         });
     });
     group.finish();
 }
 
 fn bench_replay(c: &mut Criterion) {
-    let mut pool = pool();
+    let mut pool = new_segment_pool();
     let mut buffer = SessionBuffer::default();
     for number in 1..=EVENTS_MAX as u64 {
-        buffer.admit(&mut pool, &event(number, 5000), EVENTS_MAX).expect("room for the bench");
+        buffer.admit(&mut pool, &numbered_event(number, 5000), EVENTS_MAX).expect("room for the bench");
     }
     let mut group = c.benchmark_group("replay");
     group.throughput(Throughput::Elements(EVENTS_MAX as u64));
@@ -98,7 +98,7 @@ fn bench_pool_churn(c: &mut Criterion) {
     let mut group = c.benchmark_group("pool");
     for class in SegmentClass::ALL {
         group.bench_function(format!("churn_{}_kib", class.bytes() >> 10), |b| {
-            let mut pool = pool();
+            let mut pool = new_segment_pool();
             let mut lent: Vec<_> = (0..100).map(|_| pool.take(class).ok()).collect();
             let mut at = 0;
             b.iter(|| {

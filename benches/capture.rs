@@ -8,7 +8,7 @@ use aep_relay::relay::event::{Capture, Fingerprinter, Parser};
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use std::hint::black_box;
 
-fn event(kind: &str, data: &str) -> String {
+fn full_capture_event_json(kind: &str, data: &str) -> String {
     format!(
         r#"{{"aep":"0.1","id":"01JX9YB2Z1QK","type":"{kind}","time":"2026-07-03T10:15:03.000Z","source":"aep://host-a/agent/worker","agent":"worker","session":"s_8f2c","seq":2,"capture":"full","data":{data}}}"#
     )
@@ -25,9 +25,12 @@ fn bench_capture_lowering(bencher: &mut Criterion) {
     );
     let mut group = bencher.benchmark_group("lower to metadata");
     for (name, text) in [
-        ("result of 2 KiB", event("tool.completed", &format!(r#"{{"status":"success","result":"{text}"}}"#))),
-        ("40 documents of 16 KiB", event("resource.retrieval.returned", &documents)),
-        ("form", event("attention.requested", &form)),
+        (
+            "result of 2 KiB",
+            full_capture_event_json("tool.completed", &format!(r#"{{"status":"success","result":"{text}"}}"#)),
+        ),
+        ("40 documents of 16 KiB", full_capture_event_json("resource.retrieval.returned", &documents)),
+        ("form", full_capture_event_json("attention.requested", &form)),
     ] {
         let mut parser = Parser::new(Fingerprinter::new());
         let event = parser.parse(text.as_bytes()).expect("a valid event");

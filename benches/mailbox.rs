@@ -83,12 +83,12 @@ fn text_response(status: u16, body: String) -> Response {
 
 impl PingPongService {
     /// Where letters go.
-    fn partner(&self, out: &dyn Post<PingPongMail>) -> CoreId {
+    fn partner_core(&self, out: &dyn Post<PingPongMail>) -> CoreId {
         if self.mode == Mode::Own { out.out().core() } else { CoreId(1 - out.out().core().0) }
     }
 
-    fn send(&self, out: Out<'_>, hops: u64) {
-        let to = self.partner(out);
+    fn send_ball_to_partner(&self, out: Out<'_>, hops: u64) {
+        let to = self.partner_core(out);
         let ball = PingPongMail::Ball { hops };
         if self.mode == Mode::Ingest {
             out.mail_ingest_reserved(to, ball);
@@ -122,7 +122,7 @@ impl Service for PingPongService {
             out.mail_fanout(CoreId(1 - out.out().core().0), PingPongMail::Begin(mode));
         }
         self.running = Some((conn, Instant::now(), letters));
-        (0..letters).for_each(|_| self.send(out, hops));
+        (0..letters).for_each(|_| self.send_ball_to_partner(out, hops));
         Verdict::Later
     }
 
@@ -136,7 +136,7 @@ impl Service for PingPongService {
                     out.outbox().respond(*conn, text_response(200, format!("{:020}", began.elapsed().as_nanos())));
                 }
             }
-            PingPongMail::Ball { hops } => self.send(out, hops - 1),
+            PingPongMail::Ball { hops } => self.send_ball_to_partner(out, hops - 1),
         }
     }
 

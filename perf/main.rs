@@ -11,7 +11,7 @@
 #[allow(dead_code, reason = "aep-load uses a part of it")]
 #[path = "../src/base"]
 mod base {
-    pub(crate) mod text;
+    pub(crate) mod text_encoding;
 }
 #[allow(dead_code, reason = "aep-load uses a part of it")]
 #[path = "../src/ops/config/setting/value.rs"]

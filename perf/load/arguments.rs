@@ -10,7 +10,7 @@ use aep_relay::ops::relay_url::RelayUrl;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use super::event::trace::Trace;
-use super::event::{Attributes, EVENT_BYTES_MAX, event_bytes_min, session};
+use super::event::{Attributes, EVENT_BYTES_MAX, event_bytes_min, session_workload};
 use super::failure::Failure;
 use super::progress::Progress;
 use super::values::{parse_duration, parse_latency, parse_size};
@@ -116,10 +116,10 @@ impl CommonArgs {
 
     /// Returns whether a signal or the deadline has ended the run.
     pub(crate) fn is_interrupted(&self) -> bool {
-        self.is_signalled() || self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
+        self.has_received_signal() || self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
     }
 
-    pub(crate) fn is_signalled(&self) -> bool {
+    pub(crate) fn has_received_signal(&self) -> bool {
         self.interrupted.load(Ordering::SeqCst)
     }
 }
@@ -292,8 +292,8 @@ pub(crate) struct SessionArgs {
 
 impl SessionArgs {
     /// Returns the options that control tracked delivery.
-    pub(crate) fn tracking(&self) -> session::TrackingOptions {
-        session::TrackingOptions { tracked: self.tracked, ack_delay: self.ack_delay, ack_loss: self.ack_loss }
+    pub(crate) fn tracking_options(&self) -> session_workload::TrackingOptions {
+        session_workload::TrackingOptions { tracked: self.tracked, ack_delay: self.ack_delay, ack_loss: self.ack_loss }
     }
 
     /// Returns the total number of streams.
@@ -308,7 +308,7 @@ impl SessionArgs {
                 return Err(Failure::Usage(format!("{name}: must be between 0 and 1")));
             }
         }
-        let strands = u64::from(pace.publishers) * u64::from(session::STRANDS);
+        let strands = u64::from(pace.publishers) * u64::from(session_workload::STRANDS);
         if self.connection_count() * strands > TRACKED_PAIRS_MAX {
             return Err(Failure::Usage(
                 "aep-load cannot track this many streams and publishers; lower --subscribers, --streams or \
@@ -316,7 +316,7 @@ impl SessionArgs {
                     .into(),
             ));
         }
-        pace.validate(session::event_bytes_min(self.tracking(), pace.publishers))
+        pace.validate(session_workload::event_bytes_min(self.tracking_options(), pace.publishers))
     }
 }
 
@@ -532,7 +532,7 @@ pub(crate) struct BackgroundConsumerArgs {
 
 impl BackgroundConsumerArgs {
     /// Returns how many consumers join if the run takes its whole `--duration`.
-    pub(crate) fn joining_count(&self, pace: &PaceArgs) -> u32 {
+    pub(crate) fn joining_consumer_count(&self, pace: &PaceArgs) -> u32 {
         (self.joins.unwrap_or(0.0) * pace.duration.as_secs_f64()).ceil() as u32
     }
 }
@@ -620,7 +620,7 @@ pub(crate) struct LoadArgs {
 
 impl LoadArgs {
     /// Returns the attributes of generated events.
-    pub(crate) fn attributes<'a>(&'a self, session_prefix: &'a str) -> Attributes<'a> {
+    pub(crate) fn event_attributes<'a>(&'a self, session_prefix: &'a str) -> Attributes<'a> {
         Attributes { kind: &self.event_type, severity: self.severity.as_deref(), session_prefix }
     }
 
@@ -655,7 +655,8 @@ impl LoadArgs {
         if !self.event_type.contains('.') {
             return usage("--type: an event type must contain a dot, as in tool.output");
         }
-        let least = if self.trace.is_some() { 0 } else { event_bytes_min(sessions, self.attributes(session_prefix)) };
+        let least =
+            if self.trace.is_some() { 0 } else { event_bytes_min(sessions, self.event_attributes(session_prefix)) };
         self.pace.validate(least)?;
         Ok(sessions)
     }
@@ -707,7 +708,7 @@ mod tests {
     }
 
     #[test]
-    fn minimum_size_in_the_error_is_accepted() {
+    fn the_minimum_event_size_named_in_the_usage_error_is_accepted() {
         let Err(Failure::Usage(what)) = fanout_session_count(&["--size", "1"]) else { unreachable!() };
         let least = what.split(' ').find(|word| word.parse::<usize>().is_ok()).unwrap();
         assert!(fanout_session_count(&["--size", least]).is_ok(), "{what}");

@@ -12,7 +12,7 @@ use aep_relay::ops::auth::Token;
 use super::arguments::{CommonArgs, ServerKind};
 use super::failure::Failure;
 use super::url::{canonical_url, split_list};
-use crate::base::text;
+use crate::base::text_encoding;
 
 const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
 
@@ -43,7 +43,8 @@ pub(crate) fn apply(common: &mut CommonArgs, environment: Environment<'_>) -> Re
         warnings.push(format!("AEP_CONFIG is not read, so the load goes to {urls}; choose the relay with --target"));
     }
     let is_relay = matches!(common.kind, ServerKind::Aep | ServerKind::Reference);
-    let token = variable("AEP_TOKEN").and_then(|token| Some(text::trim(token.to_str()?).to_owned()));
+    let token = variable("AEP_TOKEN")
+        .and_then(|token| Some(text_encoding::trim_bom_and_whitespace(token.to_str()?).to_owned()));
     let token_file = variable("AEP_TOKEN_FILE").filter(|_| is_relay);
     if let Some(path) = &common.token_file {
         common.token = Some(read_token(path).map_err(|error| Failure::Usage(format!("--token-file: {error}")))?);
@@ -66,16 +67,18 @@ pub(crate) fn apply(common: &mut CommonArgs, environment: Environment<'_>) -> Re
 
 /// Describes the relay at `url`, unless it is one of the `targets`, which are canonical URLs.
 fn relay_outside(targets: &[String], url: &str) -> Option<String> {
-    let Ok(url) = canonical_url(text::trim(url)) else { return Some("an invalid URL".into()) };
+    let Ok(url) = canonical_url(text_encoding::trim_bom_and_whitespace(url)) else {
+        return Some("an invalid URL".into());
+    };
     let numeric = |url: &str| url.replacen("://localhost:", "://127.0.0.1:", 1);
     targets.iter().all(|target| numeric(target) != numeric(&url)).then_some(url)
 }
 
 /// Reads a token file. Errors omit the path, which may be a token that was set by mistake.
 fn read_token(path: &Path) -> Result<String, String> {
-    let content = File::open(path).and_then(|file| text::read(file, TOKEN_FILE_BYTES_MAX));
+    let content = File::open(path).and_then(|file| text_encoding::read_and_decode(file, TOKEN_FILE_BYTES_MAX));
     let content = content.map_err(|error| error.to_string())?;
-    let token = text::trim(&content);
+    let token = text_encoding::trim_bom_and_whitespace(&content);
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(format!("the file must hold {}", Token::ACCEPTED));
     }

@@ -32,12 +32,12 @@ impl FollowedSessions {
         Self { first: 0, count: 0, of: 1 }
     }
 
-    fn index(self, session: u32) -> Option<usize> {
+    fn index_of_session(self, session: u32) -> Option<usize> {
         let place = if session >= self.first { session - self.first } else { session + self.of - self.first };
         (session < self.of && place < self.count).then_some(place as usize)
     }
 
-    pub(crate) fn sessions(self) -> impl Iterator<Item = u32> {
+    pub(crate) fn session_numbers(self) -> impl Iterator<Item = u32> {
         (0..self.count).map(move |place| (self.first + place) % self.of)
     }
 }
@@ -130,9 +130,9 @@ impl DeliveryChecker {
 
     /// Starts each followed session after the number that `published` returns for it. Returns how many events that
     /// skips.
-    pub(crate) fn skip_to(&mut self, mut published: impl FnMut(u32) -> u64) -> u64 {
+    pub(crate) fn skip_already_published(&mut self, mut published: impl FnMut(u32) -> u64) -> u64 {
         let mut skipped = 0;
-        for (session, sequence) in self.follows.sessions().zip(&mut self.sequences) {
+        for (session, sequence) in self.follows.session_numbers().zip(&mut self.sequences) {
             sequence.expected_after = published(session);
             let count = (sequence.expected_after + 1).saturating_sub(sequence.next);
             sequence.next += count;
@@ -144,7 +144,7 @@ impl DeliveryChecker {
     /// Records a gap notice. Published events after the last one received in each session no longer count as lost.
     /// Returns their number.
     pub(crate) fn on_gap(&mut self, published: &[u64]) -> u64 {
-        let covered = self.skip_to(|session| published.get(session as usize).copied().unwrap_or(0));
+        let covered = self.skip_already_published(|session| published.get(session as usize).copied().unwrap_or(0));
         self.tally.covered_by_gaps += covered;
         covered
     }
@@ -178,7 +178,7 @@ impl DeliveryChecker {
                 return Err(why);
             }
         };
-        let sequence = self.follows.index(mark.session).and_then(|index| self.sequences.get_mut(index));
+        let sequence = self.follows.index_of_session(mark.session).and_then(|index| self.sequences.get_mut(index));
         let Some(sequence) = sequence else {
             self.on_corrupt_event();
             return Err("a consumer received an event from a session that it did not subscribe to");
@@ -186,7 +186,7 @@ impl DeliveryChecker {
         if sequence.after_cursor.1 != self.cursors {
             sequence.after_cursor = (mark.seq, self.cursors);
         }
-        let new = mark.seq > sequence.expected_after && sequence.record(mark.seq, &mut self.tally);
+        let new = mark.seq > sequence.expected_after && sequence.record_seq(mark.seq, &mut self.tally);
         self.tally.delivered += u64::from(new);
         Ok(new.then_some(mark))
     }
@@ -196,7 +196,7 @@ impl DeliveryChecker {
     }
 
     /// Records a notice that `count` events were dropped.
-    pub(crate) fn on_dropped(&mut self, count: u64) {
+    pub(crate) fn on_dropped_notice(&mut self, count: u64) {
         self.tally.shed += count;
     }
 
@@ -209,8 +209,8 @@ impl DeliveryChecker {
     }
 
     /// Returns each followed session and the highest `seq` seen in it, or 0.
-    pub(crate) fn positions(&self) -> impl Iterator<Item = (u32, u64)> {
-        self.follows.sessions().zip(&self.sequences).map(|(session, sequence)| (session, sequence.next - 1))
+    pub(crate) fn highest_seq_per_session(&self) -> impl Iterator<Item = (u32, u64)> {
+        self.follows.session_numbers().zip(&self.sequences).map(|(session, sequence)| (session, sequence.next - 1))
     }
 
     /// Returns the final counts. `published` has each session's event count, and `ended_mid_message` is set if the
@@ -218,7 +218,7 @@ impl DeliveryChecker {
     pub(crate) fn final_counts(&self, published: &[u64], ended_mid_message: bool) -> DeliveryCounts {
         let missing: u64 = self
             .follows
-            .sessions()
+            .session_numbers()
             .zip(&self.sequences)
             .map(|(session, sequence)| sequence.missing_count(published.get(session as usize).copied().unwrap_or(0)))
             .sum();
@@ -234,7 +234,7 @@ impl DeliveryChecker {
     /// Returns the final counts of a consumer that may lack only the first `evicted` events of each session.
     pub(crate) fn final_counts_after_eviction(&self, published: &[u64], evicted: &[u64]) -> DeliveryCounts {
         let mut tally = self.tally;
-        for (session, sequence) in self.follows.sessions().zip(&self.sequences) {
+        for (session, sequence) in self.follows.session_numbers().zip(&self.sequences) {
             let [published, evicted] =
                 [published, evicted].map(|counts| counts.get(session as usize).map_or(0, |n| *n));
             let covered = sequence.missing_count(evicted);
@@ -247,7 +247,7 @@ impl DeliveryChecker {
 
 impl SessionProgress {
     /// Records a sequence number. Returns whether it is new.
-    fn record(&mut self, seq: u64, tally: &mut DeliveryCounts) -> bool {
+    fn record_seq(&mut self, seq: u64, tally: &mut DeliveryCounts) -> bool {
         if seq >= self.next {
             if seq > self.next {
                 if self.gaps.len() == GAPS_MAX {
@@ -321,7 +321,7 @@ mod tests {
     #[test]
     fn a_late_consumer_expects_only_the_events_after_its_join() {
         let mut check = DeliveryChecker::new(FollowedSessions::all(1));
-        check.skip_to(|_| 5);
+        check.skip_already_published(|_| 5);
         receive_events(&mut check, 0, &[5, 7]);
         assert_eq!(
             check.final_counts(&[7], false),
@@ -394,7 +394,7 @@ mod tests {
     fn reported_drops_do_not_count_as_lost() {
         let mut check = DeliveryChecker::new(FollowedSessions::all(1));
         receive_events(&mut check, 0, &[1, 4]);
-        check.on_dropped(2);
+        check.on_dropped_notice(2);
         assert!(check.final_counts(&[4], false).is_error_free());
         assert_eq!(check.final_counts(&[5], false).lost, 1);
     }
@@ -403,7 +403,7 @@ mod tests {
     fn reporting_more_drops_than_are_missing_is_an_error() {
         let mut check = DeliveryChecker::new(FollowedSessions::all(1));
         receive_events(&mut check, 0, &[1, 2, 4]);
-        check.on_dropped(3);
+        check.on_dropped_notice(3);
         let tally = check.final_counts(&[4], false);
         assert_eq!((tally.lost, tally.misannounced), (0, 2));
         assert!(!tally.is_error_free());
@@ -413,7 +413,7 @@ mod tests {
     fn resume_discards_reported_drops_after_its_position() {
         let mut check = DeliveryChecker::new(FollowedSessions::all(1));
         receive_events(&mut check, 0, &[1, 4]);
-        check.on_dropped(2 + 3);
+        check.on_dropped_notice(2 + 3);
         assert_eq!(check.on_resume(), 3);
         receive_events(&mut check, 0, &[5, 6, 7]);
         assert!(check.final_counts(&[7], false).is_error_free());
@@ -433,7 +433,7 @@ mod tests {
     #[test]
     fn unrequested_sessions_and_corrupt_events_count_as_damaged() {
         let mut check = DeliveryChecker::new(FollowedSessions { first: 3, count: 2, of: 4 });
-        assert_eq!(check.follows.sessions().collect::<Vec<_>>(), [3, 0]);
+        assert_eq!(check.follows.session_numbers().collect::<Vec<_>>(), [3, 0]);
         receive_events(&mut check, 3, &[1]);
         receive_events(&mut check, 0, &[1]);
         receive_events(&mut check, 1, &[1]);
@@ -456,6 +456,6 @@ mod tests {
     fn resume_position_is_the_last_seq_seen() {
         let mut check = DeliveryChecker::new(FollowedSessions::all(2));
         receive_events(&mut check, 1, &[1, 2]);
-        assert_eq!(check.positions().collect::<Vec<_>>(), [(0, 0), (1, 2)]);
+        assert_eq!(check.highest_seq_per_session().collect::<Vec<_>>(), [(0, 0), (1, 2)]);
     }
 }

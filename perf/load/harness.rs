@@ -12,8 +12,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use super::arguments::{Binding, CommonArgs, ConsumerArgs, LoadArgs, PublishTransport, ServerKind};
 use super::consumers::{ConsumerPlan, ConsumerStats, ConsumerThreads};
-use super::event::replay::TraceReplay;
 use super::event::trace::Trace;
+use super::event::trace_replay::TraceReplay;
 use super::event::{EventGenerator, EventSource};
 use super::failure::Failure;
 use super::network_probe::{Congestion, IdleNetwork};
@@ -22,9 +22,9 @@ use super::process_stats::{self, ThreadTime};
 use super::publishers::{Pace, Publishers};
 use super::report::Report;
 use super::run_state::{RunState, new_run_id};
-use super::schedule::{BUSY, ScheduleStats, p99};
-use super::target::Target;
-use super::units::format_number;
+use super::schedule_stats::{BUSY, ScheduleStats, p99};
+use super::target_server::Target;
+use super::unit_format::format_number;
 
 /// The monitoring interval.
 const TICK: Duration = Duration::from_millis(10);
@@ -77,7 +77,7 @@ impl<'a> Harness<'a> {
     }
 
     /// Prepares a run with the events and sessions that the arguments describe.
-    pub(crate) fn for_load(
+    pub(crate) fn from_load_args(
         common: &'a CommonArgs,
         load: &LoadArgs,
         consumers: Option<&ConsumerArgs>,
@@ -101,7 +101,7 @@ impl<'a> Harness<'a> {
         if let Some(pid) = process_stats::first_missing_pid(&common.pid) {
             return Err(Failure::Usage(format!("--pid: there is no process {pid}")));
         }
-        target.servers().try_for_each(Target::preflight)?;
+        target.servers().try_for_each(Target::check_reachable_and_kind)?;
         let run = new_run_id()?;
         let mut shared = RunState::new(run, sessions);
         shared.session_prefix.clone_from(&common.session_prefix);
@@ -112,13 +112,13 @@ impl<'a> Harness<'a> {
     }
 
     /// Returns the server's memory use in bytes, if `--pid` was given.
-    pub(crate) fn server_memory(&self) -> Option<u64> {
+    pub(crate) fn server_memory_bytes(&self) -> Option<u64> {
         (!self.common.pid.is_empty()).then(|| process_stats::memory_bytes(&self.common.pid))
     }
 
     /// Starts consumers, and waits until all are subscribed.
     pub(crate) fn start_consumers(&self, plans: Vec<ConsumerPlan>) -> Result<ConsumerThreads, Failure> {
-        let (fleet, _, ended) = self.run_consumer_startup(plans, None, false)?;
+        let (fleet, _, ended) = self.start_and_await_consumers(plans, None, false)?;
         ended.map_or(Ok(fleet), Err)
     }
 
@@ -138,41 +138,42 @@ impl<'a> Harness<'a> {
         ramp: Option<f64>,
         replay: bool,
     ) -> Result<(ConsumerThreads, PhaseStats), Failure> {
-        let (fleet, span, ended) = self.run_consumer_startup(plans, ramp, replay)?;
+        let (fleet, span, ended) = self.start_and_await_consumers(plans, ramp, replay)?;
         let measured = if replay { span.delivered } else { self.shared.open.load(Ordering::SeqCst) };
-        self.defer_failure(measured > 0, ended)?;
+        self.defer_failure_if_measured(measured > 0, ended)?;
         Ok((fleet, span))
     }
 
     /// Starts consumers and waits for them. Also returns the failure that ended the wait, if any.
-    fn run_consumer_startup(
+    fn start_and_await_consumers(
         &self,
         plans: Vec<ConsumerPlan>,
         ramp: Option<f64>,
         replay: bool,
     ) -> Result<(ConsumerThreads, PhaseStats, Option<Failure>), Failure> {
         let wanted = self.shared.open.load(Ordering::SeqCst) + plans.len() as u64;
-        self.target.prepare_streams()?;
+        self.target.publish_marker_for_reference_relay()?;
         if plans.iter().any(|plan| plan.uses_cursor) {
             self.target.servers().try_for_each(Target::require_cursors)?;
         }
         let resumes = plans.iter().any(|plan| plan.cut_every.is_some());
-        let before = self.snapshot();
+        let before = self.snapshot_counters();
         let fleet = ConsumerThreads::start(&self.target, &self.shared, plans, self.consumer_thread_count(), ramp)?;
-        let mut timeline = self.start_timeline(&before);
+        let mut timeline = self.new_timeline_sampler(&before);
         let opened = || {
             let [open, delivered, due] = [&self.shared.open, &self.shared.delivered, &self.shared.due]
                 .map(|count| count.load(Ordering::Relaxed) as f64);
             if replay { delivered / due } else { open / wanted as f64 }
         };
         self.common.progress.start_next_phase(Duration::ZERO);
-        let watched = self.monitor(&mut timeline, &PhaseProgress("opening", &opened), Duration::ZERO, || {
-            let all_open = self.shared.open.load(Ordering::SeqCst) == wanted;
-            all_open
-                && (!replay
-                    || self.shared.is_delivery_complete()
-                    || (!resumes && self.detect_all_disconnected().is_some()))
-        });
+        let watched =
+            self.monitor_until_done(&mut timeline, &PhaseProgress("opening", &opened), Duration::ZERO, || {
+                let all_open = self.shared.open.load(Ordering::SeqCst) == wanted;
+                all_open
+                    && (!replay
+                        || self.shared.is_delivery_complete()
+                        || (!resumes && self.detect_all_disconnected().is_some()))
+            });
         let open = self.shared.open.load(Ordering::SeqCst);
         let ended = match watched {
             Err(failure) => Some(failure),
@@ -186,7 +187,7 @@ impl<'a> Harness<'a> {
     }
 
     /// Records the failure for a partial report if anything was `measured`, and returns it as an error otherwise.
-    fn defer_failure(&self, measured: bool, ended: Option<Failure>) -> Result<(), Failure> {
+    fn defer_failure_if_measured(&self, measured: bool, ended: Option<Failure>) -> Result<(), Failure> {
         match ended {
             Some(failure) if measured => {
                 self.early_failure.borrow_mut().get_or_insert(failure);
@@ -203,7 +204,7 @@ impl<'a> Harness<'a> {
     }
 
     pub(crate) fn connect_publishers(&self, load: &LoadArgs) -> Result<Publishers, Failure> {
-        let attributes = load.attributes(&self.common.session_prefix);
+        let attributes = load.event_attributes(&self.common.session_prefix);
         let source = match &self.shared.replay {
             Some(replay) => EventSource::Replayed(Arc::clone(replay)),
             None => {
@@ -244,7 +245,7 @@ impl<'a> Harness<'a> {
         doing: &str,
     ) -> Result<PhaseStats, Failure> {
         let (span, ended) = self.run_phase(publishers, pace, doing, true);
-        self.defer_failure(!publishers.stats.response_times.per_second().is_empty(), ended)?;
+        self.defer_failure_if_measured(!publishers.stats.response_times.histograms_per_second().is_empty(), ended)?;
         Ok(span)
     }
 
@@ -262,8 +263,8 @@ impl<'a> Harness<'a> {
         is_measured: bool,
     ) -> (PhaseStats, Option<Failure>) {
         let network = self.idle_network_times(pace);
-        let before = self.snapshot();
-        let mut timeline = self.start_timeline(&before);
+        let before = self.snapshot_counters();
+        let mut timeline = self.new_timeline_sampler(&before);
         let published = || {
             let sent = self.shared.sent.load(Ordering::Relaxed) - before.sent;
             (sent as f64 / pace.events as f64).max(before.elapsed_fraction(pace.duration))
@@ -282,22 +283,24 @@ impl<'a> Harness<'a> {
         let is_done = &done;
         let round_trip = network.unwrap_or_default().round_trip;
         let (published, publisher_time, congestion) = std::thread::scope(|scope| {
-            let watcher = network.map(|idle| scope.spawn(move || Congestion::watch(target, idle, shared, is_done)));
+            let watcher = network.map(|idle| {
+                scope.spawn(move || Congestion::probe_while_behind_schedule(target, idle, shared, is_done))
+            });
             let publishing = scope.spawn(|| {
                 // Publishers and consumers must count seconds from the same instant.
-                let start = shared.now();
+                let start = shared.elapsed_ns();
                 if is_measured {
                     shared.measured_from.store(start, Ordering::SeqCst);
                 }
-                let published = publishers.publish(pace, start, round_trip);
+                let published = publishers.publish_at_pace(pace, start, round_trip);
                 failed.store(published.is_err(), Ordering::SeqCst);
                 (published, process_stats::current_thread_time())
             });
-            let watched = self.monitor(&mut timeline, &PhaseProgress(doing, &published), GRACE, || {
+            let watched = self.monitor_until_done(&mut timeline, &PhaseProgress(doing, &published), GRACE, || {
                 publishing.is_finished() && (self.shared.is_delivery_complete() || failed.load(Ordering::SeqCst))
             });
             if let Err(failure) = watched {
-                self.shared.fail(failure);
+                self.shared.abort_with_failure(failure);
             }
             let (published, time) = publishing.join().unwrap_or_else(|_| {
                 let died = std::io::Error::other("the thread panicked");
@@ -334,9 +337,9 @@ impl<'a> Harness<'a> {
             send_delay: p99(&publishers.stats.send_delay),
             runnable: span.runnable,
             server_runnable: span.server_runnable,
-            response_time: p99(&publishers.stats.response_times.merged()),
+            response_time: p99(&publishers.stats.response_times.merged_histogram()),
             read_pass: (!is_publishing_saturated).then_some(read_pass),
-            publishers_factor: publishers.stats.needed_publishers_factor(round_trip),
+            publishers_factor: publishers.stats.publisher_multiplier_to_keep_up(round_trip),
             round_trip,
             congestion,
         });
@@ -345,15 +348,15 @@ impl<'a> Harness<'a> {
 
     /// Measures an idle phase of this duration.
     pub(crate) fn measure_idle_phase(&self, time: Duration) -> Result<PhaseStats, Failure> {
-        let before = self.snapshot();
-        let mut timeline = self.start_timeline(&before);
+        let before = self.snapshot_counters();
+        let mut timeline = self.new_timeline_sampler(&before);
         self.common.progress.start_next_phase(time);
         let ended = loop {
             let left = time.saturating_sub(before.at.elapsed());
             if left.is_zero() {
                 break None;
             }
-            if let Err(failure) = self.monitor_once(
+            if let Err(failure) = self.sleep_and_sample_progress(
                 &mut timeline,
                 &PhaseProgress("holding", &|| before.elapsed_fraction(time)),
                 left.min(TICK),
@@ -367,7 +370,7 @@ impl<'a> Harness<'a> {
                 break Some(failure);
             }
         };
-        self.defer_failure(true, ended)?;
+        self.defer_failure_if_measured(true, ended)?;
         Ok(self.phase_stats_since(&before, None, timeline))
     }
 
@@ -437,7 +440,7 @@ impl<'a> Harness<'a> {
 
     /// Waits until `done`, or until there is no progress for twice `--patience`. After an interrupt, fails once `grace`
     /// has passed.
-    fn monitor(
+    fn monitor_until_done(
         &self,
         timeline: &mut TimelineSampler<'_>,
         doing: &PhaseProgress<'_>,
@@ -447,7 +450,7 @@ impl<'a> Harness<'a> {
         let mut last = (self.progress_counters(), Instant::now());
         let mut interrupted = None;
         while !done() {
-            self.monitor_once(timeline, doing, TICK)?;
+            self.sleep_and_sample_progress(timeline, doing, TICK)?;
             if self.common.is_interrupted() {
                 self.shared.stop_publishing();
                 if interrupted.get_or_insert_with(Instant::now).elapsed() >= grace {
@@ -465,7 +468,7 @@ impl<'a> Harness<'a> {
         Ok(())
     }
 
-    fn monitor_once(
+    fn sleep_and_sample_progress(
         &self,
         timeline: &mut TimelineSampler<'_>,
         doing: &PhaseProgress<'_>,
@@ -499,7 +502,7 @@ impl<'a> Harness<'a> {
         self.common.threads.map_or_else(|| cpu_count().saturating_sub(1).max(1), usize::from)
     }
 
-    fn snapshot(&self) -> CounterSnapshot {
+    fn snapshot_counters(&self) -> CounterSnapshot {
         CounterSnapshot {
             at: Instant::now(),
             date: SystemTime::now(),
@@ -515,7 +518,7 @@ impl<'a> Harness<'a> {
         }
     }
 
-    fn start_timeline(&self, before: &CounterSnapshot) -> TimelineSampler<'a> {
+    fn new_timeline_sampler(&self, before: &CounterSnapshot) -> TimelineSampler<'a> {
         let cpu = before.server_cpu.unwrap_or_default();
         TimelineSampler::new(&self.common.pid, before.at, before.sent, before.delivered, cpu)
     }

@@ -48,19 +48,19 @@ impl Latencies {
     }
 
     /// Returns all parts merged.
-    pub(crate) fn merged(&self) -> Histogram<u64> {
+    pub(crate) fn merged_histogram(&self) -> Histogram<u64> {
         let mut whole = nanosecond_histogram();
         self.parts.iter().for_each(|part| add_histogram(&mut whole, part));
         whole
     }
 
     /// Returns the parts. Some are empty after a short run.
-    pub(crate) fn parts(&self) -> &[Histogram<u64>] {
+    pub(crate) fn interleaved_histograms(&self) -> &[Histogram<u64>] {
         &self.parts
     }
 
     /// Returns the latencies of each second, up to the last second that has any.
-    pub(crate) fn per_second(&self) -> &[Histogram<u64>] {
+    pub(crate) fn histograms_per_second(&self) -> &[Histogram<u64>] {
         &self.seconds
     }
 }
@@ -72,7 +72,7 @@ pub(crate) fn compact_histogram() -> Histogram<u64> {
     histogram
 }
 
-pub(crate) fn record(histogram: &mut Histogram<u64>, nanoseconds: u64) {
+pub(crate) fn record_nanoseconds(histogram: &mut Histogram<u64>, nanoseconds: u64) {
     // The histograms resize automatically, so this cannot fail.
     let recorded = histogram.record(nanoseconds);
     debug_assert!(recorded.is_ok());
@@ -99,13 +99,16 @@ mod tests {
         for due in [0, slice - 1, slice, 10 * slice] {
             latencies.record(due, 1000);
         }
-        assert_eq!((sample_counts(latencies.parts()), latencies.merged().len()), (vec![3, 1, 0, 0, 0], 4));
-        assert_eq!(sample_counts(latencies.per_second()), [3, 0, 1]);
+        assert_eq!(
+            (sample_counts(latencies.interleaved_histograms()), latencies.merged_histogram().len()),
+            (vec![3, 1, 0, 0, 0], 4)
+        );
+        assert_eq!(sample_counts(latencies.histograms_per_second()), [3, 0, 1]);
 
         let mut sum = Latencies::new();
         sum.record(0, 60 * SECOND_NS);
         sum.add(&latencies);
-        assert_eq!(sample_counts(sum.per_second()), [4, 0, 1]);
-        assert!(sum.per_second()[0].max().abs_diff(60 * SECOND_NS) < SECOND_NS * 6 / 10);
+        assert_eq!(sample_counts(sum.histograms_per_second()), [4, 0, 1]);
+        assert!(sum.histograms_per_second()[0].max().abs_diff(60 * SECOND_NS) < SECOND_NS * 6 / 10);
     }
 }

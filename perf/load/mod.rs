@@ -1,6 +1,6 @@
 //! The load generator: parses the arguments, runs a [`scenario`] and prints its [`report`].
 //!
-//! A scenario uses a [`harness`] to run [`publishers`] and [`consumers`] against a [`target`], and to measure each phase as
+//! A scenario uses a [`harness`] to run [`publishers`] and [`consumers`] against a [`target_server`], and to measure each phase as
 //! a [`phase_stats`]. [`event`] generates and verifies events, [`decode`] parses the server's output, and [`delivery_check`] detects
 //! lost, duplicated and reordered events.
 
@@ -15,7 +15,7 @@ mod harness;
 mod interrupt;
 mod latencies;
 mod network_probe;
-mod output;
+mod output_file;
 mod phase_stats;
 mod process_stats;
 mod progress;
@@ -23,11 +23,11 @@ mod publishers;
 mod report;
 mod run_state;
 mod scenario;
-mod schedule;
+mod schedule_stats;
 mod source_addresses;
-mod target;
+mod target_server;
 mod transport;
-mod units;
+mod unit_format;
 mod url;
 mod values;
 
@@ -38,7 +38,7 @@ use clap::{CommandFactory as _, Parser as _};
 
 use arguments::{Arguments, Command};
 use failure::Failure;
-use output::OutputFile;
+use output_file::OutputFile;
 use report::Verdict;
 
 /// Exit status if events were lost, duplicated, reordered or damaged.
@@ -93,7 +93,7 @@ fn run_and_report(Arguments { command, mut common }: Arguments) -> Result<Verdic
     let descriptors = rlimit::increase_nofile_limit(u64::MAX).unwrap_or(0);
     common.progress.start(scenario::planned_duration(&command));
     let report = scenario::run(&command, &common, descriptors);
-    common.progress.end();
+    common.progress.remove_bar();
     let mut report = report?;
     if let Some(target) = target {
         report.target = Some(target.urls);

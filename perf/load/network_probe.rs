@@ -12,7 +12,7 @@ use aep_relay::base::listen_address::ListenAddress;
 use super::failure::Failure;
 use super::process_stats;
 use super::run_state::RunState;
-use super::target::Target;
+use super::target_server::Target;
 
 /// A run has fallen behind if an event is still on its way after this long.
 const BEHIND: Duration = Duration::from_millis(25);
@@ -36,7 +36,7 @@ impl IdleNetwork {
     /// Takes the fastest of a few probes, for the farthest of the target's servers.
     pub(crate) fn measure(target: &Target) -> Self {
         let fastest = |probe: &dyn Fn() -> Option<Duration>| (0..PROBES_MIN).filter_map(|_| probe()).min();
-        let connect = fastest(&|| connect_time(target)).unwrap_or_default();
+        let connect = fastest(&|| measure_tcp_connect_time(target)).unwrap_or_default();
         let requests = target.servers().filter_map(|server| fastest(&|| server.health_check_time()));
         Self { connect, round_trip: requests.fold(connect, Duration::max) }
     }
@@ -53,7 +53,12 @@ pub(crate) struct Congestion {
 
 impl Congestion {
     /// Probes whenever the run is behind, until `done` is set and the thread is unparked.
-    pub(crate) fn watch(target: &Target, idle: IdleNetwork, shared: &RunState, done: &AtomicBool) -> Self {
+    pub(crate) fn probe_while_behind_schedule(
+        target: &Target,
+        idle: IdleNetwork,
+        shared: &RunState,
+        done: &AtomicBool,
+    ) -> Self {
         let before = TcpSegmentCounts::read();
         let mut probes = Vec::new();
         while !done.load(Ordering::SeqCst) {
@@ -63,7 +68,7 @@ impl Congestion {
             let is_behind =
                 shared.delivered.load(Ordering::SeqCst) < due || shared.answered.load(Ordering::SeqCst) < sent;
             if is_behind && !done.load(Ordering::SeqCst) {
-                probes.extend(connect_time(target));
+                probes.extend(measure_tcp_connect_time(target));
                 std::thread::park_timeout(PROBE_PAUSE);
             }
         }
@@ -79,7 +84,7 @@ impl Congestion {
 }
 
 /// Returns the time to open a TCP connection, or the timeout if it takes longer.
-fn connect_time(target: &Target) -> Option<Duration> {
+fn measure_tcp_connect_time(target: &Target) -> Option<Duration> {
     if matches!(target.address, ListenAddress::Unix(_)) {
         return None;
     }

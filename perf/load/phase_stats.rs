@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use hdrhistogram::Histogram;
 
 use super::process_stats;
-use super::schedule::ScheduleStats;
+use super::schedule_stats::ScheduleStats;
 
 /// The sampling interval.
 pub(crate) const SLICE: Duration = Duration::from_millis(250);
@@ -100,7 +100,7 @@ impl PhaseStats {
     }
 
     /// Sums the slices round-robin into parts. A short span has fewer parts, or none.
-    pub(crate) fn interleaved_parts(&self) -> Vec<IntervalStats> {
+    pub(crate) fn round_robin_subsamples(&self) -> Vec<IntervalStats> {
         let mut parts = vec![IntervalStats::default(); PARTS.min(self.timeline.len())];
         for (slice, place) in self.timeline.iter().zip((0..parts.len()).cycle()) {
             if let Some(part) = parts.get_mut(place) {
@@ -135,8 +135,8 @@ impl PhaseStats {
     }
 
     /// Returns a figure's range over the parts.
-    pub(crate) fn range_over_parts(&self, figure: impl Fn(&IntervalStats) -> f64) -> Option<ValueRange> {
-        ValueRange::from_values(self.interleaved_parts().iter().map(figure))
+    pub(crate) fn value_range_over_subsamples(&self, figure: impl Fn(&IntervalStats) -> f64) -> Option<ValueRange> {
+        ValueRange::from_values(self.round_robin_subsamples().iter().map(figure))
     }
 }
 
@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slices_are_assigned_to_parts_round_robin() {
+    fn timeline_intervals_are_summed_round_robin_into_subsamples() {
         let slice = |sent| IntervalStats {
             seconds: 0.5,
             sent,
@@ -193,14 +193,14 @@ mod tests {
             ..IntervalStats::default()
         };
         let span = PhaseStats { timeline: [10, 10, 10, 10, 10, 30, 10].map(slice).into(), ..PhaseStats::default() };
-        let sent: Vec<u64> = span.interleaved_parts().iter().map(|part| part.sent).collect();
+        let sent: Vec<u64> = span.round_robin_subsamples().iter().map(|part| part.sent).collect();
         assert_eq!(sent, [40, 20, 10, 10, 10]);
         assert_eq!(
-            span.range_over_parts(IntervalStats::events_per_s),
+            span.value_range_over_subsamples(IntervalStats::events_per_s),
             Some(ValueRange { least: 20.0, greatest: 40.0 })
         );
         assert_eq!(
-            span.range_over_parts(IntervalStats::cpu_us_per_event),
+            span.value_range_over_subsamples(IntervalStats::cpu_us_per_event),
             Some(ValueRange { least: 3.0, greatest: 6.0 })
         );
     }
@@ -218,14 +218,15 @@ mod tests {
     fn a_range_needs_two_finite_values() {
         let one = IntervalStats { seconds: 0.25, sent: 1, ..IntervalStats::default() };
         assert_eq!(
-            PhaseStats { timeline: vec![one], ..PhaseStats::default() }.range_over_parts(IntervalStats::events_per_s),
+            PhaseStats { timeline: vec![one], ..PhaseStats::default() }
+                .value_range_over_subsamples(IntervalStats::events_per_s),
             None
         );
         assert_eq!(
             PhaseStats { timeline: vec![one, one], ..PhaseStats::default() }
-                .range_over_parts(IntervalStats::cpu_us_per_delivery),
+                .value_range_over_subsamples(IntervalStats::cpu_us_per_delivery),
             None
         );
-        assert_eq!(PhaseStats::default().range_over_parts(IntervalStats::events_per_s), None);
+        assert_eq!(PhaseStats::default().value_range_over_subsamples(IntervalStats::events_per_s), None);
     }
 }

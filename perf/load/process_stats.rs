@@ -52,7 +52,7 @@ pub(crate) fn runnable_share(pids: &[u32], before: &HashMap<u32, ThreadTime>, se
 }
 
 pub(crate) fn current_thread_time() -> ThreadTime {
-    thread_time(Path::new("/proc/thread-self")).unwrap_or_default()
+    read_thread_schedstat(Path::new("/proc/thread-self")).unwrap_or_default()
 }
 
 /// Returns the total memory of these processes in bytes: PSS if available, or else RSS.
@@ -85,12 +85,12 @@ fn read_thread_times(pid: u32) -> Option<HashMap<u32, ThreadTime>> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?;
     let times: HashMap<u32, ThreadTime> = threads
         .flatten()
-        .filter_map(|thread| Some((thread.file_name().to_str()?.parse().ok()?, thread_time(&thread.path())?)))
+        .filter_map(|thread| Some((thread.file_name().to_str()?.parse().ok()?, read_thread_schedstat(&thread.path())?)))
         .collect();
     (!times.is_empty()).then_some(times)
 }
 
-fn thread_time(thread: &Path) -> Option<ThreadTime> {
+fn read_thread_schedstat(thread: &Path) -> Option<ThreadTime> {
     let account = fs::read_to_string(thread.join("schedstat")).ok()?;
     let mut times = account.split(' ').map(|field| field.parse().ok().map(Duration::from_nanos));
     Some(ThreadTime { running: times.next()??, waiting: times.next()?? })
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn our_own_process_has_cpu_and_memory() {
+    fn cpu_time_and_memory_use_are_read_for_the_current_process() {
         let own = [std::process::id()];
         let mut sum = 0_u64;
         while cpu_time(&own).is_zero() {

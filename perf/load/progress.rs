@@ -81,7 +81,7 @@ impl Progress {
     }
 
     /// Removes the bar.
-    pub(crate) fn end(&self) {
+    pub(crate) fn remove_bar(&self) {
         self.bar.finish_and_clear();
     }
 }

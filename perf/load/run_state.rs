@@ -10,8 +10,8 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use super::event::replay::TraceReplay;
 use super::event::session_name;
+use super::event::trace_replay::TraceReplay;
 use super::failure::Failure;
 
 /// Maximum distinct problems listed in the report. Further ones are discarded.
@@ -109,7 +109,7 @@ impl RunState {
     }
 
     /// Returns the nanoseconds since the run began.
-    pub(crate) fn now(&self) -> u64 {
+    pub(crate) fn elapsed_ns(&self) -> u64 {
         u64::try_from(self.origin.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
@@ -133,7 +133,7 @@ impl RunState {
 
     /// Adds a consumer to a session, from the next event on or from the session's beginning. Returns the number of
     /// earlier events that the consumer need not receive.
-    pub(crate) fn add_follower(&self, session: u32, from_beginning: bool) -> u64 {
+    pub(crate) fn add_session_consumer(&self, session: u32, from_beginning: bool) -> u64 {
         let Some(counter) = self.sessions.get(session as usize) else { return 0 };
         let published = counter.fetch_add(FOLLOWER, Ordering::SeqCst) % FOLLOWER;
         if from_beginning {
@@ -144,7 +144,7 @@ impl RunState {
     }
 
     /// Returns the mean number of consumers per session.
-    pub(crate) fn mean_followers(&self) -> f64 {
+    pub(crate) fn mean_consumers_per_session(&self) -> f64 {
         let total: u64 = self.sessions.iter().map(|counter| counter.load(Ordering::SeqCst) / FOLLOWER).sum();
         total as f64 / self.sessions.len().max(1) as f64
     }
@@ -185,7 +185,7 @@ impl RunState {
     }
 
     /// Returns whether at most `ahead` deliveries are outstanding. If not, the gate's waker fires once that holds.
-    pub(crate) fn is_within_window(&self, ahead: u64) -> bool {
+    pub(crate) fn is_within_delivery_window(&self, ahead: u64) -> bool {
         let wanted = self.due.load(Ordering::SeqCst).saturating_sub(ahead);
         if self.delivered.load(Ordering::SeqCst) >= wanted {
             return true;
@@ -224,7 +224,7 @@ impl RunState {
     }
 
     /// Aborts the run. Only the first failure is kept.
-    pub(crate) fn fail(&self, failure: Failure) {
+    pub(crate) fn abort_with_failure(&self, failure: Failure) {
         self.failure.lock().get_or_insert(failure);
         self.stop.store(true, Ordering::SeqCst);
         self.wake_publishers();
@@ -246,11 +246,11 @@ mod tests {
     #[test]
     fn expected_deliveries_are_events_times_followers() {
         let shared = RunState::new(1, 2);
-        shared.add_follower(0, false);
-        shared.add_follower(0, false);
+        shared.add_session_consumer(0, false);
+        shared.add_session_consumer(0, false);
         assert_eq!((shared.next_seq(0), shared.next_seq(0), shared.next_seq(1)), (1, 2, 1));
         assert_eq!(shared.due.load(Ordering::SeqCst), 4);
-        shared.add_follower(0, true);
+        shared.add_session_consumer(0, true);
         assert_eq!(shared.due.load(Ordering::SeqCst), 6);
         assert_eq!(shared.published_counts(), [2, 1]);
     }
@@ -258,13 +258,13 @@ mod tests {
     #[test]
     fn publishing_may_continue_when_outstanding_deliveries_fit_the_window() {
         let shared = RunState::new(1, 1);
-        shared.add_follower(0, false);
+        shared.add_session_consumer(0, false);
         shared.next_seq(0);
         shared.next_seq(0);
-        assert!(shared.is_within_window(2));
-        assert!(!shared.is_within_window(1));
+        assert!(shared.is_within_delivery_window(2));
+        assert!(!shared.is_within_delivery_window(1));
         shared.on_delivered(1);
-        assert!(shared.is_within_window(1));
+        assert!(shared.is_within_delivery_window(1));
         assert!(!shared.is_delivery_complete());
         shared.on_delivered(1);
         assert!(shared.is_delivery_complete());

@@ -21,7 +21,7 @@ use crate::wire::http1::response_value::json_response;
 
 use super::AdminMail;
 use super::endpoints::AccountRoute;
-use super::listing::{self, bad_request};
+use super::list_collector::{self, bad_request};
 use super::relay_handles::RelayHandles;
 
 /// A request to the account API, without its body.
@@ -91,10 +91,10 @@ impl WireCode for NameConflict {
 impl AccountCall {
     /// Reads the path and the query.
     pub(super) fn new(route: AccountRoute, request: &Request<'_>) -> Result<Self, Response> {
-        let after = listing::query_parameter(request.target, "after")?.unwrap_or_default();
+        let after = list_collector::query_parameter(request.target, "after")?.unwrap_or_default();
         // One extra row shows whether another page follows.
-        let range = ListRange { after, limit: listing::parse_page_size(request.target)? + 1 };
-        Ok(Self { route, subject: listing::decode_path_segment(request.segment.unwrap_or_default())?, range })
+        let range = ListRange { after, limit: list_collector::parse_page_size(request.target)? + 1 };
+        Ok(Self { route, subject: list_collector::decode_path_segment(request.segment.unwrap_or_default())?, range })
     }
 
     /// Queues the operation. Unless this fails, the response arrives later as [`AdminMail::Answer`].
@@ -117,7 +117,7 @@ impl AccountCall {
                 let outcome = if response.status < 300 { AdminOutcome::Done } else { AdminOutcome::Refused };
                 watched.record_action(AdminAction::Account, &change, outcome);
             }
-            watched.mail_sender()(AdminMail::Answer(conn, response));
+            watched.admin_message_sender()(AdminMail::Answer(conn, response));
         };
         if accounts.submit_operation(operation, reply) { Ok(()) } else { Err(busy_response()) }
     }

@@ -9,7 +9,7 @@ use crate::protocol::moment::unix_millis;
 use crate::wire::json::{ObjectWriter, array};
 
 use super::relay_handles::RelayHandles;
-use super::state;
+use super::state_endpoint;
 
 /// The number of samples retained.
 const SECONDS: usize = 300;
@@ -89,10 +89,10 @@ impl StatsHistory {
         let cores = self.cores.iter().zip(busy).map(|(core, (before, percent))| {
             let now = core.turn_seconds.total_us();
             *percent = (now.saturating_sub(std::mem::replace(before, now)) / 10 / passed).min(100);
-            state::begin_core_json(core, *percent).finish()
+            state_endpoint::begin_core_json(core, *percent).finish()
         });
         second.raw("cores", &array(cores));
-        second.raw("budget", &state::limit_usage_json(watched));
+        second.raw("budget", &state_endpoint::limit_usage_json(watched));
         second.raw("ready", if watched.vitals.is_ready() { b"true" } else { b"false" });
         second.string("phase", watched.vitals.phase().as_str());
         second.raw("hanging", &array(watched.vitals.stuck_cores().map(|core| core.to_string())));

@@ -9,15 +9,15 @@
 //! core. An admin client that does not read its stream misses messages and is then disconnected.
 
 mod accounts;
-mod action;
 mod compat;
 pub mod endpoints;
-mod listing;
+mod list_collector;
 mod live_stats;
+mod operator_actions;
 mod page;
 mod principals;
 pub mod relay_handles;
-mod state;
+mod state_endpoint;
 mod tail;
 
 use std::sync::Arc;
@@ -33,7 +33,7 @@ use crate::ops::metrics::{AdminAction, AdminOutcome};
 use crate::protocol::conn_map::ConnMap;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::protocol::routes::Path;
-use crate::protocol::{Protocol, Refused, Request, binding};
+use crate::protocol::{Protocol, Refused, Request, transport_binding};
 use crate::store::accounts::handle::AccountsHandle;
 use crate::wire::http1::StreamFraming;
 use crate::wire::http1::response_value::json_response;
@@ -41,10 +41,10 @@ use crate::wire::json::ObjectWriter;
 
 pub use crate::admin::compat::root::*;
 use accounts::AccountCall;
-use action::Action;
 use endpoints::{AccountRoute, AdminEndpoint, PATHS};
-use listing::{ListCollector, ListStep};
+use list_collector::{ListCollector, ListStep};
 use live_stats::StatsHistory;
+use operator_actions::Action;
 use relay_handles::RelayHandles;
 use tail::TailStream;
 
@@ -138,13 +138,13 @@ impl AdminListener {
     ) -> Result<Verdict, Response> {
         let call = AccountCall::new(route, request)?;
         if matches!(route, AccountRoute::Add | AccountRoute::IssueToken | AccountRoute::IssueKey) {
-            return Ok(request_json_body(request, || self.account_calls.insert(conn, call)));
+            return Ok(read_body_if_json(request, || self.account_calls.insert(conn, call)));
         }
         call.submit(Vec::new(), conn, self.accounts.as_ref(), &self.watched).map(|()| Verdict::Later)
     }
 
     /// Sends a list's next query, or responds if the list is complete.
-    fn advance_list(&mut self, out: &mut dyn Outbox, conn: ConnId, step: ListStep) {
+    fn send_list_query_or_respond(&mut self, out: &mut dyn Outbox, conn: ConnId, step: ListStep) {
         match step {
             ListStep::Ask(core, number, about) => {
                 out.arm(conn, out.now().after(CORE_REPLY_TIMEOUT));
@@ -165,34 +165,34 @@ impl AdminListener {
         }
     }
 
-    fn start_list(&mut self, out: &mut dyn Outbox, conn: ConnId, listing: ListCollector) {
+    fn start_list_request(&mut self, out: &mut dyn Outbox, conn: ConnId, listing: ListCollector) {
         let step = listing.first_step();
         self.listings.insert(conn, listing);
-        self.advance_list(out, conn, step);
+        self.send_list_query_or_respond(out, conn, step);
     }
 
     /// Performs an action whose body has arrived.
     fn perform_action(&mut self, out: &mut dyn Outbox, conn: ConnId, action: Action, body: &[u8]) {
         match action.parse_and_start(body, &self.watched) {
-            Ok(action::ActionStep::Disconnect(listing)) => self.start_list(out, conn, listing),
-            Ok(action::ActionStep::Reload) => self.reload(out, conn),
-            Ok(action::ActionStep::Log(time, response)) => {
+            Ok(operator_actions::ActionStep::Disconnect(listing)) => self.start_list_request(out, conn, listing),
+            Ok(operator_actions::ActionStep::Reload) => self.reload_settings_in_background(out, conn),
+            Ok(operator_actions::ActionStep::Log(time, response)) => {
                 self.log_until = Some(out.now().after(time));
                 out.respond(conn, response);
             }
-            Ok(action::ActionStep::Answer(response)) | Err(response) => out.respond(conn, response),
+            Ok(operator_actions::ActionStep::Answer(response)) | Err(response) => out.respond(conn, response),
         }
     }
 
     /// Reloads the settings on a separate thread, because reading files blocks.
-    fn reload(&self, out: &mut dyn Outbox, conn: ConnId) {
+    fn reload_settings_in_background(&self, out: &mut dyn Outbox, conn: ConnId) {
         let watched = Arc::clone(&self.watched);
-        let send = self.watched.mail_sender();
+        let send = self.watched.admin_message_sender();
         let work = move || {
             let outcome = watched.steering.reload();
             let done = if outcome.is_ok() { AdminOutcome::Done } else { AdminOutcome::Refused };
             watched.record_action(AdminAction::Reload, "the settings", done);
-            send(AdminMail::Answer(conn, action::reload_response(outcome)));
+            send(AdminMail::Answer(conn, operator_actions::reload_response(outcome)));
         };
         if spawn("admin-reload", work).is_err() {
             let refusal = Refusal::new(HttpCode::Busy, "cannot start a thread; retry later");
@@ -201,7 +201,7 @@ impl AdminListener {
     }
 
     fn open_live_stream(&mut self, out: &mut dyn Outbox, conn: ConnId, framing: StreamFraming) {
-        out.open_event_stream(conn, binding::sse_response_start(GROUP, b": \n\n", HEARTBEAT));
+        out.open_event_stream(conn, transport_binding::sse_response_start(GROUP, b": \n\n", HEARTBEAT));
         let mut first = Vec::new();
         framing.encode(&mut first, &self.history.initial_sse_message());
         out.push_always(conn, &first, 0);
@@ -216,13 +216,13 @@ impl AdminListener {
         let tail = TailStream::start(&self.watched, conn, request).map_err(|_| {
             Refusal::new(HttpCode::Busy, "cannot start a thread; retry later").response(refusal::retry_after_header())
         })?;
-        out.open_event_stream(conn, binding::sse_response_start(GROUP, b": \n\n", HEARTBEAT));
+        out.open_event_stream(conn, transport_binding::sse_response_start(GROUP, b": \n\n", HEARTBEAT));
         self.tails.insert(conn, tail);
         Ok(())
     }
 
     /// Runs once a second to expire the log filter, send statistics to `/live` and disconnect stalled streams.
-    fn tick(&mut self, out: &mut dyn Outbox) {
+    fn run_per_second_tasks(&mut self, out: &mut dyn Outbox) {
         if self.log_until.is_some_and(|until| until.is_due(out.now())) {
             self.log_until = None;
             self.watched.steering.log_through(None);
@@ -251,8 +251,8 @@ impl AdminListener {
 }
 
 /// Reads the body if it is declared as JSON, after calling `remember` to store what it is for.
-fn request_json_body<T>(request: &Request<'_>, remember: impl FnOnce() -> T) -> Verdict {
-    if !action::is_json(request.head) {
+fn read_body_if_json<T>(request: &Request<'_>, remember: impl FnOnce() -> T) -> Verdict {
+    if !operator_actions::has_json_content_type(request.head) {
         let refusal = Refusal::new(HttpCode::UnsupportedMediaType, "content-type: must be application/json");
         return Verdict::Respond(refusal.response(Vec::new()));
     }
@@ -286,7 +286,7 @@ impl Protocol for AdminListener {
             AdminEndpoint::Readyz => return probe(watched.vitals.is_ready()),
             AdminEndpoint::State if request.target.path == principals::PATH => {
                 let (Ok(response) | Err(response)) =
-                    principals::list_response(watched.metrics.principals(), request.target);
+                    principals::list_response(watched.metrics.principal_table(), request.target);
                 return Verdict::Respond(response);
             }
             AdminEndpoint::State => {
@@ -294,7 +294,7 @@ impl Protocol for AdminListener {
                 return Verdict::Respond(json_response(
                     200,
                     Vec::new(),
-                    state::state_json(watched, uptime, self.history.busy_percent()),
+                    state_endpoint::state_json(watched, uptime, self.history.busy_percent()),
                 ));
             }
             AdminEndpoint::Live => {
@@ -308,7 +308,7 @@ impl Protocol for AdminListener {
                 };
             }
             AdminEndpoint::Act(kind) => {
-                return request_json_body(request, || self.actions.insert(conn, Action::new(kind, request.segment)));
+                return read_body_if_json(request, || self.actions.insert(conn, Action::new(kind, request.segment)));
             }
             AdminEndpoint::Accounts(route) => {
                 return self.start_account_request(conn, route, request).unwrap_or_else(Verdict::Respond);
@@ -323,7 +323,7 @@ impl Protocol for AdminListener {
         };
         match listing {
             Ok(listing) => {
-                self.start_list(out.outbox(), conn, listing);
+                self.start_list_request(out.outbox(), conn, listing);
                 Verdict::Later
             }
             Err(response) => Verdict::Respond(response),
@@ -349,7 +349,7 @@ impl Protocol for AdminListener {
     /// Skips a core whose reply has timed out.
     fn on_alarm(&mut self, out: &mut dyn Post<AdminMail>, conn: ConnId) {
         if let Some(step) = self.listings.get_mut(conn).map(ListCollector::skip_core) {
-            self.advance_list(out.outbox(), conn, step);
+            self.send_list_query_or_respond(out.outbox(), conn, step);
         }
     }
 
@@ -362,7 +362,7 @@ impl Protocol for AdminListener {
             AdminMail::Report(conn, number, answer) => {
                 let step = self.listings.get_mut(conn).and_then(|listing| listing.add_reply(number, answer));
                 if let Some(step) = step {
-                    self.advance_list(out.outbox(), conn, step);
+                    self.send_list_query_or_respond(out.outbox(), conn, step);
                 }
             }
             AdminMail::Answer(conn, response) => out.outbox().respond(conn, response),
@@ -378,7 +378,7 @@ impl Protocol for AdminListener {
     fn on_turn(&mut self, out: &mut dyn Post<AdminMail>) -> Work {
         if self.next_second.is_due(out.out().now()) {
             self.next_second = out.out().now().after(Duration::from_secs(1));
-            self.tick(out.outbox());
+            self.run_per_second_tasks(out.outbox());
         }
         Work::Idle
     }
@@ -398,7 +398,7 @@ impl Protocol for AdminListener {
     /// Responds with partial lists, so that waiting for a core does not delay the shutdown.
     fn on_drain(&mut self, out: &mut dyn Post<AdminMail>) {
         let waiting: Vec<ConnId> = self.listings.iter().map(|(conn, _)| conn).collect();
-        waiting.into_iter().for_each(|conn| self.advance_list(out.outbox(), conn, ListStep::Done));
+        waiting.into_iter().for_each(|conn| self.send_list_query_or_respond(out.outbox(), conn, ListStep::Done));
     }
 
     fn is_quiescent(&self) -> bool {

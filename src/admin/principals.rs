@@ -2,9 +2,9 @@
 
 use serde::Serialize;
 
-use super::listing::{bad_request, parse_page_size, query_parameter};
+use super::list_collector::{bad_request, parse_page_size, query_parameter};
 use crate::engine::service::Response;
-use crate::ops::principals::{PrincipalTable, UsageMeasure, UsageReport, top_reports};
+use crate::ops::principals::{PrincipalTable, UsageMeasure, UsageReport, top_usage_reports};
 use crate::wire::http1::response_value::json_response;
 use crate::wire::url::Target;
 
@@ -37,6 +37,6 @@ pub(super) fn list_response(table: &PrincipalTable, target: Target<'_>) -> Resul
     };
     let mut reports = table.usage_reports();
     reports.retain(|report| search.as_ref().is_none_or(|search| report.principal.contains(search)));
-    let list = PrincipalList { principals: top_reports(&mut reports, *measure, count) };
+    let list = PrincipalList { principals: top_usage_reports(&mut reports, *measure, count) };
     Ok(json_response(200, Vec::new(), simd_json::to_vec(&list).expect("a report has only strings and integers")))
 }

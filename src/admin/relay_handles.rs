@@ -79,7 +79,7 @@ impl fmt::Debug for RelayHandles {
 impl RelayHandles {
     /// Sends a numbered query to a core on behalf of `conn`. A core that has exited never replies.
     pub(super) fn query_core(&self, core: CoreId, about: QuerySubject, conn: ConnId, number: u64) {
-        let send = self.mail_sender();
+        let send = self.admin_message_sender();
         let reply = Box::new(move |answer| send(AdminMail::Report(conn, number, answer)));
         if let Some(questions) = self.questions.get(usize::from(core.0)) {
             let _gone = questions.send(AdminQuery { about, reply });
@@ -88,7 +88,7 @@ impl RelayHandles {
     }
 
     /// Returns a function with which another thread can send messages to the admin listener.
-    pub(super) fn mail_sender(&self) -> impl Fn(AdminMail) + Send + 'static {
+    pub(super) fn admin_message_sender(&self) -> impl Fn(AdminMail) + Send + 'static {
         let poster = self.poster.clone();
         move |mail| poster.send_fanout(CoreId(0), OneOf::First(mail))
     }

@@ -69,7 +69,7 @@ impl TailStream {
         }
         head.push_str("\r\n");
         let state = Arc::<TailState>::default();
-        let send = watched.mail_sender();
+        let send = watched.admin_message_sender();
         let address = watched.address.clone();
         let shared = Arc::clone(&state);
         let engine = watched.engine.clone();
@@ -79,8 +79,8 @@ impl TailStream {
                 send(AdminMail::Tail(conn, Some(messages)));
             };
             // The viewer's stream ends the same way after an error as after a normal close.
-            let _ended =
-                connect(&engine, &address).and_then(|stream| forward_events(stream, &head, sample, &shared, forward));
+            let _ended = connect_to_client_listener(&engine, &address)
+                .and_then(|stream| forward_events(stream, &head, sample, &shared, forward));
             send(AdminMail::Tail(conn, None));
         })?;
         Ok(Self { framing: StreamFraming::for_version(request.head.version), state })
@@ -108,10 +108,10 @@ impl Drop for TailStream {
 }
 
 /// Connects to this relay's client listener.
-fn connect(engine: &EngineHandle, address: &ListenAddress) -> io::Result<TcpStream> {
+fn connect_to_client_listener(engine: &EngineHandle, address: &ListenAddress) -> io::Result<TcpStream> {
     match address.clone().for_connecting() {
         // Bypass TLS, because the certificate may be invalid for a local address.
-        _ if engine.uses_tls() => Ok(OwnedFd::from(engine.connect()?).into()),
+        _ if engine.uses_tls() => Ok(OwnedFd::from(engine.connect_in_process()?).into()),
         ListenAddress::Inet(address) => TcpStream::connect_timeout(&address, IO_TIMEOUT),
         ListenAddress::Unix(path) => Ok(OwnedFd::from(UnixStream::connect(path)?).into()),
     }

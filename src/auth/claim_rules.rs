@@ -3,9 +3,9 @@
 use std::fmt;
 
 use super::claims::{ClaimLists, JwtClaims};
+use super::grant_template;
 use super::grants::{self, TokenGrants};
 use super::jwt::TokenError;
-use super::template;
 use crate::ops::auth_settings::{ClaimCondition, ClaimSettings};
 use crate::ops::metrics::TokenRefusal;
 use crate::wire::json::{Kind, Value};
@@ -27,17 +27,17 @@ const UNUSABLE_GRANTS: TokenError =
 pub(crate) type Trace<'a> = dyn FnMut(fmt::Arguments<'_>) + 'a;
 
 /// Checks the default grants and the rules.
-pub(super) fn validate(settings: &ClaimSettings) -> Result<(), String> {
+pub(super) fn validate_claim_settings(settings: &ClaimSettings) -> Result<(), String> {
     TokenGrants::parse(&settings.default_grants).map_err(|problem| format!("default-grants: {problem}"))?;
     for (number, rule) in (1_usize..).zip(&settings.rules) {
-        let sample = template::expand(&rule.grants, &|_| vec!["x".into()]);
+        let sample = grant_template::insert_claims_into_grants(&rule.grants, &|_| vec!["x".into()]);
         sample.and_then(|grants| TokenGrants::parse(&grants)).map_err(|problem| format!("rule {number}: {problem}"))?;
     }
     Ok(())
 }
 
 /// Returns the union of a token's own or default grants and the grants of its matching rules.
-pub(super) fn evaluate(
+pub(super) fn grants_for_claims(
     settings: &ClaimSettings,
     claims: JwtClaims<'_>,
     trace: &mut Trace<'_>,
@@ -45,16 +45,16 @@ pub(super) fn evaluate(
     check_audience(settings, claims)?;
     let claims = ClaimLists { claims, separators: &settings.separators };
     if let Some(unmet) = claims.first_unmet_condition(&settings.require) {
-        trace(format_args!("require: not met: {}", describe_mismatch(unmet, claims)));
+        trace(format_args!("require: not met: {}", describe_unmet_condition(unmet, claims)));
         return Err(UNMET_REQUIREMENT);
     }
-    let mut parts = vec![base_grants(settings, claims.claims, trace)?];
+    let mut parts = vec![own_or_default_grants(settings, claims.claims, trace)?];
     for (number, rule) in (1_usize..).zip(&settings.rules) {
         if let Some(unmet) = claims.first_unmet_condition(&rule.when) {
-            trace(format_args!("rule {number}: no match: {}", describe_mismatch(unmet, claims)));
+            trace(format_args!("rule {number}: no match: {}", describe_unmet_condition(unmet, claims)));
             continue;
         }
-        let expanded = template::expand(&rule.grants, &|name| claims.values(name));
+        let expanded = grant_template::insert_claims_into_grants(&rule.grants, &|name| claims.values_of_claim(name));
         let (Ok(text) | Err(text)) = &expanded;
         trace(format_args!("rule {number}: matches: {text}"));
         parts.push(expanded.map_err(|_| UNUSABLE_GRANTS)?);
@@ -71,7 +71,11 @@ pub(crate) fn parse_grants_claim(claim: Value<'_>) -> Result<String, String> {
     if text.is_empty() { Ok("{}".to_owned()) } else { TokenGrants::parse(&text).map(|_| text) }
 }
 
-fn base_grants(settings: &ClaimSettings, claims: JwtClaims<'_>, trace: &mut Trace<'_>) -> Result<String, TokenError> {
+fn own_or_default_grants(
+    settings: &ClaimSettings,
+    claims: JwtClaims<'_>,
+    trace: &mut Trace<'_>,
+) -> Result<String, TokenError> {
     if let Some(name) = &settings.grants_claim
         && let Some(claim) = claims.find(name).map_err(|_| MALFORMED_GRANTS)?
     {
@@ -100,10 +104,10 @@ fn check_audience(settings: &ClaimSettings, claims: JwtClaims<'_>) -> Result<(),
 }
 
 /// Describes an unmet condition. The text is only built if it is shown.
-fn describe_mismatch<'a>(condition: &'a ClaimCondition, claims: ClaimLists<'a>) -> impl fmt::Display + 'a {
+fn describe_unmet_condition<'a>(condition: &'a ClaimCondition, claims: ClaimLists<'a>) -> impl fmt::Display + 'a {
     let ClaimCondition { claim, values } = condition;
     fmt::from_fn(move |f| {
-        let actual = claims.values(claim);
+        let actual = claims.values_of_claim(claim);
         write!(f, "{claim} must have one of {values:?}, but has {actual:?}")?;
         let mut parts = actual.iter().flat_map(|text| text.split([',', ';', ' ', '|']));
         if parts.any(|part| values.iter().any(|wanted| wanted == part)) {

@@ -46,7 +46,12 @@ impl<'a> JwtClaims<'a> {
     /// Returns the non-empty text of a claim, or of the members of an array. A missing or ambiguous claim has none.
     pub(super) fn scalar_values(self, name: &str) -> Vec<Cow<'a, str>> {
         let claim = self.find(name).ok().flatten();
-        claim.into_iter().flat_map(elements_or_self).filter_map(scalar_text).filter(|value| !value.is_empty()).collect()
+        claim
+            .into_iter()
+            .flat_map(array_elements_or_single_value)
+            .filter_map(scalar_text)
+            .filter(|value| !value.is_empty())
+            .collect()
     }
 }
 
@@ -60,12 +65,12 @@ pub(super) struct ClaimLists<'a> {
 impl<'a> ClaimLists<'a> {
     /// Returns a claim's non-empty values: the claim itself, the members of an array, the parts of a separated string,
     /// or the roles in an object. A missing or ambiguous claim has none.
-    pub(super) fn values(self, name: &str) -> Vec<Cow<'a, str>> {
+    pub(super) fn values_of_claim(self, name: &str) -> Vec<Cow<'a, str>> {
         let Ok(Some(claim)) = self.claims.find(name) else { return Vec::new() };
         let separator = self.separators.get(name);
         let is_scope = matches!(name, "scope" | "scp") && claim.kind != Kind::Array;
         let mut values = Vec::<Cow<'a, str>>::new();
-        for item in elements_or_self(claim) {
+        for item in array_elements_or_single_value(claim) {
             match (scalar_text(item), separator) {
                 (Some(text), Some(separator)) => {
                     values.extend(text.split(separator).map(|part| part.trim().to_owned().into()));
@@ -82,13 +87,16 @@ impl<'a> ClaimLists<'a> {
     /// Returns the first of the conditions that does not hold.
     pub(super) fn first_unmet_condition(self, conditions: &[ClaimCondition]) -> Option<&ClaimCondition> {
         conditions.iter().find(|condition| {
-            !self.values(&condition.claim).iter().any(|value| condition.values.iter().any(|wanted| wanted == value))
+            !self
+                .values_of_claim(&condition.claim)
+                .iter()
+                .any(|value| condition.values.iter().any(|wanted| wanted == value))
         })
     }
 }
 
 /// Returns the members of an array, or else the value itself.
-pub(super) fn elements_or_self(value: Value<'_>) -> impl Iterator<Item = Value<'_>> {
+pub(super) fn array_elements_or_single_value(value: Value<'_>) -> impl Iterator<Item = Value<'_>> {
     value.elements().chain((value.kind != Kind::Array).then_some(value))
 }
 
@@ -133,10 +141,10 @@ mod tests {
             ("csv", &["a b", "c"]),
             ("csvs", &["a", "b", "c"]),
         ] {
-            assert_eq!(claims.values(name), expected, "{name}");
+            assert_eq!(claims.values_of_claim(name), expected, "{name}");
         }
         for name in ["none", "empty", "absent", "nam", "name.x", "kubernetes.io.pod", "twice", "a.b"] {
-            assert!(claims.values(name).is_empty(), "{name}");
+            assert!(claims.values_of_claim(name).is_empty(), "{name}");
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use serde::Deserialize;
 
-use super::claim_rules::{evaluate, validate};
+use super::claim_rules::{grants_for_claims, validate_claim_settings};
 use super::claims::JwtClaims;
 use super::grants::TokenGrants;
 use crate::ops::auth_settings::{ClaimCondition, ClaimRule, ClaimSettings};
@@ -24,7 +24,7 @@ struct ReferenceClaims {
 pub fn fuzz_claim_rules(input: &[u8]) {
     let Some((rule, payload)) = str::from_utf8(input).ok().and_then(|text| text.split_once('\n')) else { return };
     let mut settings = base_claim_settings();
-    check_literal_subject(&settings, rule);
+    assert_subject_is_inserted_literally(&settings, rule);
     let Ok(document) = scan(payload.as_bytes()) else { return };
     let granted = evaluate_grants(&settings, payload.as_bytes());
     if let Some(granted) = &granted
@@ -32,11 +32,11 @@ pub fn fuzz_claim_rules(input: &[u8]) {
     {
         assert_eq!((&*claims.aud, &*claims.hd), ("aep-relay", "example.com"));
         let is_member = claims.groups.iter().flat_map(|list| list.split(',')).any(|name| name.trim() == "payments");
-        assert!(claims.aep.is_some() || granted.principal(Default::default()).inspect == is_member);
+        assert!(claims.aep.is_some() || granted.to_principal(Default::default()).inspect == is_member);
     }
 
     settings.rules.push(ClaimRule { when: Vec::new(), grants: rule.to_owned() });
-    if validate(&settings).is_err() {
+    if validate_claim_settings(&settings).is_err() {
         return;
     }
     let mut members: Vec<&str> = document.root.members().map(|member| &payload[member.range()]).collect();
@@ -44,8 +44,11 @@ pub fn fuzz_claim_rules(input: &[u8]) {
     let reordered = format!("{{{}}}", members.join(","));
     match (evaluate_grants(&settings, payload.as_bytes()), evaluate_grants(&settings, reordered.as_bytes())) {
         (Some(wider), Some(same)) => {
-            assert!(wider.covers(&same) && same.covers(&wider), "the order of claims changed the grants");
-            assert!(granted.is_none_or(|granted| wider.covers(&granted)), "a rule removed a grant");
+            assert!(
+                wider.is_superset_of(&same) && same.is_superset_of(&wider),
+                "the order of claims changed the grants"
+            );
+            assert!(granted.is_none_or(|granted| wider.is_superset_of(&granted)), "a rule removed a grant");
         }
         (None, None) => {}
         _ => panic!("the order of claims decided whether the token is admitted"),
@@ -53,13 +56,13 @@ pub fn fuzz_claim_rules(input: &[u8]) {
 }
 
 /// Checks that no character of a `sub` acts as JSON, a wildcard or a placeholder.
-fn check_literal_subject(settings: &ClaimSettings, subject: &str) {
+fn assert_subject_is_inserted_literally(settings: &ClaimSettings, subject: &str) {
     let mut claims = ObjectWriter::default();
     for (name, value) in [("aud", "aep-relay"), ("hd", "example.com"), ("sub", subject)] {
         claims.string(name, value);
     }
     let principal =
-        evaluate_grants(settings, &claims.finish()).expect("the token is admitted").principal(Default::default());
+        evaluate_grants(settings, &claims.finish()).expect("the token is admitted").to_principal(Default::default());
     let grants = ActivityGrants::for_principal(&principal);
     let prefix = format!("{subject}/");
     assert!(!principal.inspect && grants.read.is_empty() && grants.command.is_empty() && grants.erase.is_empty());
@@ -74,7 +77,7 @@ fn check_literal_subject(settings: &ClaimSettings, subject: &str) {
 }
 
 fn evaluate_grants(settings: &ClaimSettings, payload: &[u8]) -> Option<TokenGrants> {
-    evaluate(settings, JwtClaims::parse(payload)?, &mut |step| drop(step.to_string())).ok()
+    grants_for_claims(settings, JwtClaims::parse(payload)?, &mut |step| drop(step.to_string())).ok()
 }
 
 fn base_claim_settings() -> ClaimSettings {

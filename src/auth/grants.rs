@@ -33,10 +33,10 @@ impl TokenGrants {
             let value = member.value;
             let parsed = match member.name {
                 name if !seen.insert(name) => Err("this grant is repeated".to_owned()),
-                "publish" => GrantList::parse_filters(value).map(|list| activity.publish = list),
-                "read" => GrantList::parse_read(value).map(|list| activity.read = list),
-                "command" => GrantList::parse_filters(value).map(|list| activity.command = list),
-                "erase" => GrantList::parse_erase(value).map(|list| activity.erase = list),
+                "publish" => GrantList::parse_publish_or_command_grants(value).map(|list| activity.publish = list),
+                "read" => GrantList::parse_read_grants(value).map(|list| activity.read = list),
+                "command" => GrantList::parse_publish_or_command_grants(value).map(|list| activity.command = list),
+                "erase" => GrantList::parse_erase_grants(value).map(|list| activity.erase = list),
                 "inspect" => {
                     value.text.parse().map(|on| inspect = on).map_err(|_| "this grant must be true or false".to_owned())
                 }
@@ -49,11 +49,13 @@ impl TokenGrants {
     }
 
     /// Returns whether these grants certainly allow everything that `other` does.
-    pub(super) fn covers(&self, other: &Self) -> bool {
-        (self.inspect || !other.inspect) && self.tenants.covers(&other.tenants) && self.activity.covers(&other.activity)
+    pub(super) fn is_superset_of(&self, other: &Self) -> bool {
+        (self.inspect || !other.inspect)
+            && self.tenants.is_superset_of(&other.tenants)
+            && self.activity.is_superset_of(&other.activity)
     }
 
-    pub(super) fn principal(&self, usage: Arc<PrincipalUsage>) -> Principal {
+    pub(super) fn to_principal(&self, usage: Arc<PrincipalUsage>) -> Principal {
         let Self { activity, inspect, tenants, .. } = self.clone();
         Principal { name: usage.name().into(), inspect, tenants, activity, account: None, usage }
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::jwt::VerifiedJwt;
 use super::keys::{self, JwtKey};
 use super::{claim_rules, jwks};
-use crate::ops::auth::hash;
+use crate::ops::auth::hash_token;
 use crate::ops::auth_settings::{JwtSettings, KeySource, RemoteKeys};
 
 #[derive(Debug, Clone)]
@@ -24,8 +24,8 @@ impl IssuerPolicy {
             KeySource::PublicKeys(pem) => keys::from_pem(pem)?,
             KeySource::Secret(secret) => keys::from_secret(secret)?,
         };
-        claim_rules::validate(&settings.claims)?;
-        let digest = hash(format!("{:?}", settings.claims).as_bytes());
+        claim_rules::validate_claim_settings(&settings.claims)?;
+        let digest = hash_token(format!("{:?}", settings.claims).as_bytes());
         let mapping_id = u64::from_be_bytes(std::array::from_fn(|index| digest[index]));
         Ok(Self { settings: Arc::clone(settings), keys, mapping_id })
     }
@@ -39,7 +39,7 @@ impl IssuerPolicy {
     }
 
     /// Returns whether the token's key is still listed, and the token has not been revoked.
-    pub(super) fn trusts(&self, jwt: &VerifiedJwt) -> bool {
+    pub(super) fn still_trusts_jwt(&self, jwt: &VerifiedJwt) -> bool {
         self.keys.iter().any(|key| key.fingerprint == jwt.key)
             && jwt.subject.as_ref().is_none_or(|subject| !self.settings.revoked_subjects.contains(subject))
             && jwt.id.as_ref().is_none_or(|id| !self.settings.revoked_ids.contains(id))

@@ -9,10 +9,10 @@ use ureq::{Agent, Proxy, ProxyProtocol};
 
 use super::keys::{self, JwtKey};
 use crate::base::excerpt::excerpt;
-use crate::base::text;
+use crate::base::text_encoding;
 use crate::ops::auth::JWT_BYTES_MAX;
 use crate::ops::auth_settings::{KeyLocation, RemoteKeys, is_https_or_loopback, parse_bearer_token_file};
-use crate::ops::https;
+use crate::ops::https_client_tls;
 use crate::wire::json;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,7 +43,7 @@ pub(crate) fn fetch(remote: &RemoteKeys) -> Result<Vec<JwtKey>, String> {
 /// Returns the URL of an issuer's key set.
 fn discover_jwks_url(remote: &RemoteKeys, issuer: &str) -> Result<String, String> {
     let body = http_get(remote, &format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/')))?;
-    let mut body = body.strip_prefix(text::UTF8_BOM).unwrap_or(&body).to_vec();
+    let mut body = body.strip_prefix(text_encoding::UTF8_BOM).unwrap_or(&body).to_vec();
     // The scanner limits the nesting depth, which deserializing does not.
     json::scan(&body).map_err(|_| "the response is not JSON")?;
     let document: DiscoveryDocument =
@@ -68,7 +68,10 @@ fn http_get(remote: &RemoteKeys, url: &str) -> Result<Vec<u8>, String> {
         Agent::config_builder().proxy(proxy).max_redirects(0).http_status_as_error(false).timeout_global(Some(TIMEOUT));
     if url.starts_with("https:") {
         config = config.tls_config(
-            remote.roots.as_deref().map_or_else(https::tls_config_with_system_roots, https::tls_config_with_roots),
+            remote
+                .roots
+                .as_deref()
+                .map_or_else(https_client_tls::tls_config_with_system_roots, https_client_tls::tls_config_with_roots),
         );
     }
     let mut request = Agent::from(config.build()).get(url);
@@ -88,7 +91,7 @@ fn parse_proxy(url: &str) -> Result<Proxy, String> {
 }
 
 fn read_authorization_header(path: &Path) -> Result<String, String> {
-    let content = File::open(path).and_then(|file| text::read(file, 4 * JWT_BYTES_MAX as u64));
+    let content = File::open(path).and_then(|file| text_encoding::read_and_decode(file, 4 * JWT_BYTES_MAX as u64));
     let content = content.map_err(|error| format!("cannot read bearer-token-file {}: {error}", path.display()))?;
     Ok(format!("Bearer {}", parse_bearer_token_file(&content)?))
 }

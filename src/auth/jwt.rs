@@ -7,7 +7,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::claims::JwtClaims;
-use super::crypto;
+use super::crypto_provider;
 use super::grants::is_valid_name;
 use super::keys::{self, JwtKey};
 use crate::ops::auth::{JWT_BYTES_MAX, TokenHash};
@@ -101,7 +101,7 @@ pub(crate) fn is_jwt(token: &[u8]) -> bool {
 }
 
 /// Decodes the header (0) or the claims (1) without verifying them.
-pub(crate) fn decode_part(token: &[u8], index: usize) -> Option<Vec<u8>> {
+pub(crate) fn decode_unverified_part(token: &[u8], index: usize) -> Option<Vec<u8>> {
     URL_SAFE_NO_PAD.decode(token.split(|byte| *byte == b'.').nth(index)?).ok()
 }
 
@@ -109,7 +109,8 @@ impl<'a> UnverifiedJwt<'a> {
     pub(super) fn decode(token: &'a [u8]) -> Result<Self, TokenError> {
         let (message, signature) =
             str::from_utf8(token).ok().and_then(|text| text.rsplit_once('.')).ok_or(MALFORMED)?;
-        let (mut header, payload) = decode_part(token, 0).zip(decode_part(token, 1)).ok_or(MALFORMED)?;
+        let (mut header, payload) =
+            decode_unverified_part(token, 0).zip(decode_unverified_part(token, 1)).ok_or(MALFORMED)?;
         // The scanner limits the nesting depth, which deserializing does not.
         json::scan(&header).ok().filter(|header| header.root.kind == Kind::Object).ok_or(MALFORMED)?;
         let header: JwtHeader = simd_json::from_slice(&mut header).map_err(|_| MALFORMED)?;
@@ -162,19 +163,19 @@ impl<'a> UnverifiedJwt<'a> {
 
     /// Returns the key that made the signature.
     fn find_signing_key<'k>(&self, keys: &'k [JwtKey]) -> Result<&'k JwtKey, TokenError> {
-        crypto::install_provider();
+        crypto_provider::install_provider();
         let named = || keys.iter().filter(|key| key.id.is_none() || self.key_id.is_none() || key.id == self.key_id);
         let has_signed = |key: &&JwtKey| {
             jsonwebtoken::crypto::verify(self.signature, self.message.as_bytes(), &key.key, self.algorithm)
                 .unwrap_or(false)
         };
-        let signer = named().filter(|key| key.allows(self.algorithm)).take(CANDIDATES_MAX).find(has_signed);
+        let signer = named().filter(|key| key.allows_algorithm(self.algorithm)).take(CANDIDATES_MAX).find(has_signed);
         signer.ok_or_else(|| if named().next().is_some() { WRONG_SIGNATURE } else { UNKNOWN_KEY })
     }
 }
 
 /// Signs claims with HS256.
 pub(crate) fn sign(claims: &impl Serialize, secret: &str) -> Result<String, jsonwebtoken::errors::Error> {
-    crypto::install_provider();
+    crypto_provider::install_provider();
     jsonwebtoken::encode(&Header::new(Algorithm::HS256), claims, &EncodingKey::from_secret(secret.as_bytes())?)
 }

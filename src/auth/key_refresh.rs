@@ -73,7 +73,7 @@ impl RefreshHandle {
     }
 
     /// Queues a token, or replies at once if the queue is full.
-    pub(super) fn queue_lookup(&self, job: VerifyJob, lookup: KeyLookup) {
+    pub(super) fn queue_key_lookup(&self, job: VerifyJob, lookup: KeyLookup) {
         if let Err(full) = self.queue.try_send(Some((job, lookup, Instant::now())))
             && let Some((job, ..)) = full.into_inner()
         {
@@ -106,18 +106,18 @@ impl KeyRefresher {
                 Err(RecvTimeoutError::Disconnected) => return,
             };
             if self.is_requested.swap(false, Ordering::Acquire) || self.refresh_at <= Instant::now() {
-                self.fetch();
+                self.fetch_keys();
             }
             if let Some((job, lookup, since)) = token {
-                (job.reply)(self.verify(&job.token, &lookup, since));
+                (job.reply)(self.verify_token_fetching_keys(&job.token, &lookup, since));
             }
         }
     }
 
-    fn verify(&mut self, token: &[u8], lookup: &KeyLookup, since: Instant) -> Verification {
+    fn verify_token_fetching_keys(&mut self, token: &[u8], lookup: &KeyLookup, since: Instant) -> Verification {
         let mut may_fetch = self.lookup_at <= Instant::now();
         loop {
-            let result = self.authority.policy().verify(token, &self.authority.usage, now_ms(), &mut |_| {});
+            let result = self.authority.policy().verify_jwt(token, &self.authority.usage, now_ms(), &mut |_| {});
             let is_current = self.fetched_at.is_some_and(|(at, _)| at >= since);
             if is_current || !result.as_ref().is_err_and(|fault| fault.may_need_newer_keys()) {
                 return result;
@@ -125,7 +125,7 @@ impl KeyRefresher {
             if !std::mem::take(&mut may_fetch) {
                 return self.retry_later_error(lookup).map_or(result, Err);
             }
-            self.fetch();
+            self.fetch_keys();
             self.lookup_at = Instant::now() + LOOKUP_INTERVAL;
         }
     }
@@ -140,7 +140,7 @@ impl KeyRefresher {
             ));
         };
         let is_new_id = lookup.key_id.as_ref().is_some_and(|id| {
-            !self.withdrawn.contains(id) && !self.keys().iter().any(|key| key.id.as_ref() == Some(id))
+            !self.withdrawn.contains(id) && !self.current_keys().iter().any(|key| key.id.as_ref() == Some(id))
         });
         // Some providers replace a key without changing its id, or use no ids. `iat` is rounded down to a second.
         let is_new_token = lookup.issued_ms.is_some_and(|issued_ms| issued_ms.saturating_add(1000) > fetched_ms);
@@ -150,13 +150,13 @@ impl KeyRefresher {
         ))
     }
 
-    fn keys(&self) -> Vec<JwtKey> {
+    fn current_keys(&self) -> Vec<JwtKey> {
         self.authority.policy().fetched_keys(&self.remote.location).unwrap_or_default().to_vec()
     }
 
-    fn fetch(&mut self) {
+    fn fetch_keys(&mut self) {
         let began = (Instant::now(), now_ms());
-        let previous = self.keys();
+        let previous = self.current_keys();
         self.authority.report_key_status(|report| report.metrics.jwks_fetches.increment());
         let fetched = jwks::fetch(&self.remote);
         self.fetched_at = fetched.is_ok().then_some(began);

@@ -12,8 +12,8 @@ use simd_json::OwnedValue;
 use x509_cert::Certificate;
 use x509_cert::der::{Decode, Encode};
 
-use crate::base::text::UTF8_BOM;
-use crate::ops::auth::{TokenHash, hash};
+use crate::base::text_encoding::UTF8_BOM;
+use crate::ops::auth::{TokenHash, hash_token};
 use crate::wire::json::{self, Kind, Value};
 
 /// RFC 7518 §3.2 requires a secret as long as the hash.
@@ -38,7 +38,7 @@ impl PartialEq for JwtKey {
 }
 
 impl JwtKey {
-    pub(super) fn allows(&self, algorithm: Algorithm) -> bool {
+    pub(super) fn allows_algorithm(&self, algorithm: Algorithm) -> bool {
         self.algorithm.map_or_else(|| AlgorithmFamily::Rsa.algorithms().contains(&algorithm), |own| own == algorithm)
     }
 
@@ -46,7 +46,7 @@ impl JwtKey {
         let modulus = without_leading_zeros(modulus);
         let exponent = without_leading_zeros(exponent);
         let key = DecodingKey::from_rsa_raw_components(modulus, exponent);
-        let fingerprint = hash(modulus);
+        let fingerprint = hash_token(modulus);
         (modulus.len() >= RSA_BYTES_MIN).then_some(Self { id: None, algorithm: None, key, fingerprint })
     }
 
@@ -57,7 +57,7 @@ impl JwtKey {
             (Algorithm::EdDSA, 32) => DecodingKey::from_ed_der(point),
             _ => return None,
         };
-        Some(Self { id: None, algorithm: Some(algorithm), key, fingerprint: hash(point) })
+        Some(Self { id: None, algorithm: Some(algorithm), key, fingerprint: hash_token(point) })
     }
 }
 
@@ -72,7 +72,7 @@ pub(super) fn from_secret(secret: &str) -> Result<Vec<JwtKey>, &'static str> {
     }
     let key = DecodingKey::from_secret(secret.as_bytes()).ok().filter(|_| secret.len() >= SECRET_BYTES_MIN);
     let key = key.ok_or("secret-file must hold at least 32 bytes; create it with: openssl rand -hex 32")?;
-    Ok(vec![JwtKey { id: None, algorithm: Some(Algorithm::HS256), key, fingerprint: hash(secret.as_bytes()) }])
+    Ok(vec![JwtKey { id: None, algorithm: Some(Algorithm::HS256), key, fingerprint: hash_token(secret.as_bytes()) }])
 }
 
 /// Reads the public keys of a PEM file, or if it has none, the keys of its certificates.
@@ -198,7 +198,7 @@ fn from_jwk(entry: Value<'_>) -> Option<JwtKey> {
         _ => None,
     }?;
     let algorithm = match given(alg) {
-        Some(name) => Some(parse_algorithm(&name).filter(|algorithm| key.allows(*algorithm))?),
+        Some(name) => Some(parse_algorithm(&name).filter(|algorithm| key.allows_algorithm(*algorithm))?),
         None => key.algorithm,
     };
     let id = match kid {
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_key_set_can_withdraw_all_keys() {
+    fn a_jwks_without_usable_keys_is_empty_but_other_documents_are_errors() {
         for text in [r#"{"keys":[]}"#, r#"{"keys":null}"#, r#"{"keys":[{"kty":"oct","k":"AA"},7]}"#, "[]"] {
             assert_eq!(from_jwks(text.as_bytes()), Ok(Vec::new()), "{text}");
         }

@@ -8,9 +8,11 @@
 
 pub(crate) mod claim_rules;
 mod claims;
-mod crypto;
+pub(crate) mod client_usage;
+mod crypto_provider;
 #[cfg(fuzzing)]
 pub(super) mod fuzzing;
+mod grant_template;
 pub(crate) mod grants;
 mod issuer;
 pub(crate) mod jwks;
@@ -18,8 +20,6 @@ pub(crate) mod jwt;
 mod key_refresh;
 mod keys;
 pub(crate) mod policy;
-mod template;
-pub(crate) mod usage;
 pub(crate) mod verifier;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,9 +28,9 @@ use std::sync::{Arc, Mutex};
 use crate::base::mutex::lock;
 use crate::ops::health::RelayHealth;
 use crate::ops::metrics::{CoreMetrics, FeatureMetrics};
+use client_usage::ClientUsage;
 use jwt::TokenError;
 use policy::{AccessPolicy, ScopedToken};
-use usage::ClientUsage;
 
 /// Maximum tokens queued for each background thread. Further ones get [`QUEUE_FULL`].
 const QUEUE_MAX: usize = 2048;

@@ -8,12 +8,12 @@ use jsonwebtoken::AlgorithmFamily;
 
 use super::claim_rules::{self, Trace};
 use super::claims::JwtClaims;
+use super::client_usage::ClientUsage;
 use super::grants::{TokenGrants, is_valid_name};
 use super::issuer::IssuerPolicy;
 use super::jwt::{TokenError, UnverifiedJwt, VerifiedJwt};
 use super::keys::JwtKey;
-use super::usage::ClientUsage;
-use crate::ops::auth::{TokenHash, hash};
+use crate::ops::auth::{TokenHash, hash_token};
 use crate::ops::auth_settings::{AuthSettings, JwtSettings, KeyLocation, RemoteKeys};
 use crate::ops::metrics::TokenRefusal;
 use crate::protocol::principal::{AccountGrant, Principal, TokenLapse};
@@ -29,7 +29,7 @@ pub(crate) struct AccessPolicy {
     issuers: Vec<IssuerPolicy>,
 }
 
-/// An authentic token. [`AccessPolicy::check_still_valid`] decides whether it is still valid.
+/// An authentic token. [`AccessPolicy::check_token_still_valid`] decides whether it is still valid.
 #[derive(Debug)]
 pub(crate) struct ScopedToken {
     pub(crate) principal: Arc<Principal>,
@@ -63,7 +63,7 @@ pub(super) struct KeyLookup {
 
 impl ScopedToken {
     /// Returns the size of the grants as JSON. Rules can make them much larger than the token.
-    pub(crate) fn grant_bytes(&self) -> usize {
+    pub(crate) fn grants_json_size(&self) -> usize {
         self.grants.bytes
     }
 }
@@ -80,7 +80,7 @@ impl AccessPolicy {
             }
             let grants = TokenGrants::parse(&token.grants).map_err(|problem| error(&problem))?;
             let name = format!("token:{}", token.name);
-            let principal = Arc::new(grants.principal(usage.principals.usage_for_principal(&name)));
+            let principal = Arc::new(grants.to_principal(usage.principals.usage_for_principal(&name)));
             let scoped = ScopedToken { principal, expires_ms: u64::MAX, grants, proof: TokenProof::Named(token.hash) };
             if named.insert(token.hash, Arc::new(scoped)).is_some() {
                 return Err(error(
@@ -139,7 +139,11 @@ impl AccessPolicy {
     }
 
     /// Returns where to look for a token's key, unless no fetched key could make the token valid.
-    pub(super) fn key_lookup(&self, token: &[u8], now_ms: u64) -> Option<(&Arc<RemoteKeys>, KeyLookup)> {
+    pub(super) fn remote_key_lookup_for_token(
+        &self,
+        token: &[u8],
+        now_ms: u64,
+    ) -> Option<(&Arc<RemoteKeys>, KeyLookup)> {
         let jwt = UnverifiedJwt::decode(token).ok()?;
         let expires_ms = jwt.time_claim_ms("exp").ok()??;
         let issued_ms = jwt.time_claim_ms("iat").ok().flatten();
@@ -148,7 +152,7 @@ impl AccessPolicy {
     }
 
     /// Verifies a JWT and computes its grants. This is too slow for an event loop.
-    pub(crate) fn verify(
+    pub(crate) fn verify_jwt(
         &self,
         token: &[u8],
         usage: &ClientUsage,
@@ -159,11 +163,11 @@ impl AccessPolicy {
         let claims = unverified.claims()?;
         let (issuer, iss) = self.find_issuer(claims).ok_or(UNKNOWN_ISSUER)?;
         let jwt = unverified.verify(&issuer.keys, now_ms)?;
-        let grants = claim_rules::evaluate(&issuer.settings.claims, claims, trace)?;
+        let grants = claim_rules::grants_for_claims(&issuer.settings.claims, claims, trace)?;
         let expires_ms = jwt.expires_ms;
         let account = self.account_name(issuer, &jwt).map(|name| {
             trace(format_args!("device account: {name}"));
-            let signed = hash(unverified.message.as_bytes());
+            let signed = hash_token(unverified.message.as_bytes());
             let issued_ms = unverified.time_claim_ms("iat").ok().flatten();
             let jwt_id = jwt.id.clone();
             AccountGrant { name, token_id: std::array::from_fn(|index| signed[index]), expires_ms, issued_ms, jwt_id }
@@ -171,32 +175,35 @@ impl AccessPolicy {
         let subject = jwt.subject.as_deref().unwrap_or_default();
         let name = format!("{}{subject}", issuer.settings.principal_prefix);
         let principal =
-            Arc::new(Principal { account, ..grants.principal(usage.principals.usage_for_principal(&name)) });
+            Arc::new(Principal { account, ..grants.to_principal(usage.principals.usage_for_principal(&name)) });
         let proof = JwtProof { jwt, issuer: iss.to_owned(), mapping_id: AtomicU64::new(issuer.mapping_id) };
         Ok(Arc::new(ScopedToken { principal, expires_ms, grants, proof: TokenProof::Jwt(Box::new(proof)) }))
     }
 
     /// Checks that a token, which an earlier policy may have accepted, is valid with all its grants at `now_ms`.
-    pub(crate) fn check_still_valid(&self, token: &ScopedToken, now_ms: u64) -> Result<(), TokenLapse> {
+    pub(crate) fn check_token_still_valid(&self, token: &ScopedToken, now_ms: u64) -> Result<(), TokenLapse> {
         if token.expires_ms <= now_ms {
             return Err(TokenLapse::Expired);
         }
         let is_covered = match &token.proof {
             TokenProof::Named(hash) => {
-                self.find_named_token(hash).ok_or(TokenLapse::Revoked)?.grants.covers(&token.grants)
+                self.find_named_token(hash).ok_or(TokenLapse::Revoked)?.grants.is_superset_of(&token.grants)
             }
-            TokenProof::Jwt(proof) => self.covers_jwt_grants(token, proof).ok_or(TokenLapse::Revoked)?,
+            TokenProof::Jwt(proof) => self.jwt_keeps_grants_and_account(token, proof).ok_or(TokenLapse::Revoked)?,
         };
         if is_covered { Ok(()) } else { Err(TokenLapse::Narrowed) }
     }
 
     /// Returns whether a JWT still has its grants and its account, or `None` if it is no longer accepted.
-    fn covers_jwt_grants(&self, token: &ScopedToken, proof: &JwtProof) -> Option<bool> {
+    fn jwt_keeps_grants_and_account(&self, token: &ScopedToken, proof: &JwtProof) -> Option<bool> {
         let is_named = |issuer: &&IssuerPolicy| issuer.settings.issuer_names().any(|name| name == proof.issuer);
-        let issuer = self.issuers.iter().find(is_named).filter(|issuer| issuer.trusts(&proof.jwt))?;
+        let issuer = self.issuers.iter().find(is_named).filter(|issuer| issuer.still_trusts_jwt(&proof.jwt))?;
         if proof.mapping_id.load(Ordering::Relaxed) != issuer.mapping_id {
             let claims = JwtClaims::parse(&proof.jwt.payload)?;
-            if !claim_rules::evaluate(&issuer.settings.claims, claims, &mut |_| {}).ok()?.covers(&token.grants) {
+            if !claim_rules::grants_for_claims(&issuer.settings.claims, claims, &mut |_| {})
+                .ok()?
+                .is_superset_of(&token.grants)
+            {
                 return Some(false);
             }
             proof.mapping_id.store(issuer.mapping_id, Ordering::Relaxed);
@@ -214,7 +221,7 @@ impl AccessPolicy {
                 claims
                     .scalar_values("sub")
                     .first()
-                    .and_then(|id| trust_domain(id))
+                    .and_then(|id| spiffe_trust_domain(id))
                     .map(|domain| domain.to_owned().into()),
             );
         }
@@ -249,7 +256,7 @@ impl AccessPolicy {
 }
 
 /// Returns the start of a SPIFFE ID that names its trust domain, such as `spiffe://example.org`.
-fn trust_domain(id: &str) -> Option<&str> {
+fn spiffe_trust_domain(id: &str) -> Option<&str> {
     let path = id.strip_prefix("spiffe://")?.trim_start_matches(|c| c != '/');
     id.strip_suffix(path)
 }

@@ -29,7 +29,7 @@ impl VerifyQueue {
         let (jobs, queued) = bounded(QUEUE_MAX);
         let refreshers = Arc::default();
         let queue = Self { jobs, refreshers: Arc::clone(&refreshers) };
-        spawn("aep-jwt", move || queued.into_iter().for_each(|job| verify(job, &authority, &refreshers)))?;
+        spawn("aep-jwt", move || queued.into_iter().for_each(|job| run_verify_job(job, &authority, &refreshers)))?;
         Ok(queue)
     }
 
@@ -64,15 +64,15 @@ impl VerifyQueue {
     }
 }
 
-fn verify(job: VerifyJob, authority: &Authority, refreshers: &Mutex<Vec<RefreshHandle>>) {
+fn run_verify_job(job: VerifyJob, authority: &Authority, refreshers: &Mutex<Vec<RefreshHandle>>) {
     let policy = authority.policy();
     let now_ms = now_ms();
-    let result = policy.verify(&job.token, &authority.usage, now_ms, &mut |_| {});
+    let result = policy.verify_jwt(&job.token, &authority.usage, now_ms, &mut |_| {});
     if result.as_ref().is_err_and(|fault| fault.may_need_newer_keys())
-        && let Some((remote, lookup)) = policy.key_lookup(&job.token, now_ms)
+        && let Some((remote, lookup)) = policy.remote_key_lookup_for_token(&job.token, now_ms)
         && let Some(handle) = lock(refreshers).iter().find(|handle| handle.remote == *remote)
     {
-        return handle.queue_lookup(job, lookup);
+        return handle.queue_key_lookup(job, lookup);
     }
     (job.reply)(result);
 }
@@ -83,7 +83,7 @@ mod tests {
     use crate::auth::jwt::TokenError;
 
     #[test]
-    fn a_full_queue_replies_at_once() {
+    fn a_full_verify_queue_replies_unavailable_at_once() {
         let (jobs, _queued) = bounded(1);
         let (results, received) = bounded(2);
         let queue = VerifyQueue { jobs, refreshers: Arc::default() };

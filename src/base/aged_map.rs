@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::footprint;
+use super::memory_footprint;
 
 /// A map that is ordered both by name and by insertion.
 #[derive(Debug)]
@@ -25,8 +25,8 @@ impl<V> Default for AgedMap<V> {
 
 impl<V> AgedMap<V> {
     /// The memory per entry, without the text of its name.
-    pub const ENTRY_BYTES: usize = footprint::collection_item_bytes::<(u64, Arc<str>)>()
-        + footprint::collection_item_bytes::<(Arc<str>, (u64, V))>();
+    pub const ENTRY_BYTES: usize = memory_footprint::collection_item_bytes::<(u64, Arc<str>)>()
+        + memory_footprint::collection_item_bytes::<(Arc<str>, (u64, V))>();
 
     /// Inserts a value as the newest. The name must not be in the map.
     pub fn insert(&mut self, name: Arc<str>, value: V) {

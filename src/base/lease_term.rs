@@ -33,7 +33,7 @@ impl LeaseTerm {
         let _has_ended = self.expires_at_ms.fetch_update(Ordering::AcqRel, Ordering::Acquire, extended);
     }
 
-    pub(crate) fn end(&self) {
+    pub(crate) fn expire_now(&self) {
         self.expires_at_ms.store(0, Ordering::Release);
     }
 
@@ -43,20 +43,20 @@ impl LeaseTerm {
 
     /// Returns whether the lease is still held. If it has expired, ends the term, so that a late renewal cannot revive
     /// a term whose state the caller has dropped.
-    pub(crate) fn check_held(&self, now: Now) -> bool {
+    pub(crate) fn is_held_or_expire(&self, now: Now) -> bool {
         let has_expired = self.expires_at().is_due(now);
         if has_expired {
-            self.end();
+            self.expire_now();
         }
         !has_expired
     }
 
     /// Records that every core has been offered its state for this term.
-    pub(crate) fn set_loaded(&self) {
+    pub(crate) fn mark_core_state_loaded(&self) {
         self.is_loaded.store(true, Ordering::Release);
     }
 
-    pub(crate) fn is_loaded(&self) -> bool {
+    pub(crate) fn is_core_state_loaded(&self) -> bool {
         self.is_loaded.load(Ordering::Acquire)
     }
 }
@@ -69,9 +69,9 @@ mod tests {
     fn a_renewal_extends_a_term_but_does_not_revive_it() {
         let term = LeaseTerm::new(1, Deadline(100));
         term.extend(Deadline(200));
-        assert!(term.check_held(Now(199)) && !term.has_ended());
-        assert!(!term.check_held(Now(200)));
+        assert!(term.is_held_or_expire(Now(199)) && !term.has_ended());
+        assert!(!term.is_held_or_expire(Now(200)));
         term.extend(Deadline(300));
-        assert!(!term.check_held(Now(201)) && term.has_ended());
+        assert!(!term.is_held_or_expire(Now(201)) && term.has_ended());
     }
 }

@@ -19,7 +19,7 @@ pub struct LogThrottle {
 
 impl LogThrottle {
     /// Counts an occurrence. If a line is due, returns the occurrences since the last line, at least 1.
-    pub fn record(&self, now: Now) -> Option<u64> {
+    pub fn record_and_count_if_due(&self, now: Now) -> Option<u64> {
         self.times.fetch_add(1, Ordering::Relaxed);
         let next = self.next.load(Ordering::Relaxed);
         let is_mine = next <= now.0
@@ -35,9 +35,9 @@ mod tests {
     #[test]
     fn logs_at_once_and_then_once_a_minute() {
         let throttle = LogThrottle::default();
-        assert_eq!(throttle.record(Now(5)), Some(1));
-        assert_eq!([6, 30_000, 60_004].map(|at| throttle.record(Now(at))), [None; 3]);
-        assert_eq!(throttle.record(Now(60_005)), Some(4));
-        assert_eq!(throttle.record(Now(60_006)), None);
+        assert_eq!(throttle.record_and_count_if_due(Now(5)), Some(1));
+        assert_eq!([6, 30_000, 60_004].map(|at| throttle.record_and_count_if_due(Now(at))), [None; 3]);
+        assert_eq!(throttle.record_and_count_if_due(Now(60_005)), Some(4));
+        assert_eq!(throttle.record_and_count_if_due(Now(60_006)), None);
     }
 }

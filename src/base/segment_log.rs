@@ -22,8 +22,8 @@ const SLACK: usize = 4;
 /// Records, oldest first, each with a note.
 #[derive(Debug)]
 pub struct SegmentLog<M> {
-    records: ChargedQueue<LogRecord<M>>,
-    pieces: ChargedQueue<LogPiece>,
+    records: PoolChargedQueue<LogRecord<M>>,
+    pieces: PoolChargedQueue<LogPiece>,
     /// The position after the newest record.
     end: u64,
 }
@@ -63,27 +63,27 @@ struct LogPiece {
 }
 
 impl LogPiece {
-    fn end(&self) -> u64 {
+    fn end_position(&self) -> u64 {
         self.start + self.segment.bytes() as u64
     }
 }
 
 /// A queue whose memory is charged to the pool.
 #[derive(Debug)]
-struct ChargedQueue<T> {
+struct PoolChargedQueue<T> {
     items: VecDeque<T>,
     /// The capacity that has been charged, in items.
     capacity: usize,
 }
 
-impl<T> Default for ChargedQueue<T> {
+impl<T> Default for PoolChargedQueue<T> {
     fn default() -> Self {
         Self { items: VecDeque::new(), capacity: 0 }
     }
 }
 
-impl<T> ChargedQueue<T> {
-    fn bytes(&self) -> usize {
+impl<T> PoolChargedQueue<T> {
+    fn capacity_bytes(&self) -> usize {
         self.capacity * size_of::<T>()
     }
 
@@ -110,7 +110,7 @@ impl<T> ChargedQueue<T> {
 
 impl<M> Default for SegmentLog<M> {
     fn default() -> Self {
-        Self { records: ChargedQueue::default(), pieces: ChargedQueue::default(), end: 0 }
+        Self { records: PoolChargedQueue::default(), pieces: PoolChargedQueue::default(), end: 0 }
     }
 }
 
@@ -123,7 +123,9 @@ impl<M: Copy> SegmentLog<M> {
     /// Returns the pool memory held: whole segments and the indexes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.bytes_before(self.capacity_end()) + self.records.bytes() + self.pieces.bytes()
+        self.bytes_before_position(self.last_segment_end_position())
+            + self.records.capacity_bytes()
+            + self.pieces.capacity_bytes()
     }
 
     /// Appends the concatenation of `parts` as one record.
@@ -133,7 +135,7 @@ impl<M: Copy> SegmentLog<M> {
     pub fn push(&mut self, pool: &mut SegmentPool, note: M, parts: &[&[u8]]) -> Result<(), PoolFull> {
         self.reserve(pool, 1, parts.iter().map(|part| part.len()).sum())?;
         self.records.items.push_back(LogRecord { start: self.end, note });
-        parts.iter().for_each(|part| self.write(pool, part));
+        parts.iter().for_each(|part| self.copy_into_reserved_segments(pool, part));
         Ok(())
     }
 
@@ -142,13 +144,13 @@ impl<M: Copy> SegmentLog<M> {
         self.reserve(pool, records.len(), records.bytes.len())?;
         let placed = |record: &LogRecord<M>| LogRecord { start: self.end + record.start, note: record.note };
         self.records.items.extend(records.records.iter().map(placed));
-        self.write(pool, &records.bytes);
+        self.copy_into_reserved_segments(pool, &records.bytes);
         Ok(())
     }
 
     /// Copies bytes to the end of the log, into reserved segments.
     #[inline]
-    fn write(&mut self, pool: &mut SegmentPool, mut bytes: &[u8]) {
+    fn copy_into_reserved_segments(&mut self, pool: &mut SegmentPool, mut bytes: &[u8]) {
         let end = self.end + bytes.len() as u64;
         for (segment, range) in self.segment_ranges(self.end..end) {
             let (piece, rest) = bytes.split_at(range.len());
@@ -175,21 +177,23 @@ impl<M: Copy> SegmentLog<M> {
     #[inline]
     fn release_unused(&mut self, pool: &mut SegmentPool) {
         let start = self.records.items.front().map(|oldest| oldest.start);
-        while let Some(piece) = self.pieces.items.pop_front_if(|piece| start.is_none_or(|start| piece.end() <= start)) {
+        while let Some(piece) =
+            self.pieces.items.pop_front_if(|piece| start.is_none_or(|start| piece.end_position() <= start))
+        {
             pool.put(piece.segment);
         }
-        self.shrink(pool);
+        self.shrink_indexes(pool);
     }
 
     pub fn clear(&mut self, pool: &mut SegmentPool) {
         self.records.items.clear();
         self.pieces.items.drain(..).for_each(|piece| pool.put(piece.segment));
-        self.shrink(pool);
+        self.shrink_indexes(pool);
     }
 
     /// Returns a record's note. Index 0 is the oldest.
     #[must_use]
-    pub fn metadata(&self, index: usize) -> Option<M> {
+    pub fn record_metadata(&self, index: usize) -> Option<M> {
         self.records.items.get(index).map(|record| record.note)
     }
 
@@ -204,7 +208,7 @@ impl<M: Copy> SegmentLog<M> {
         for (segment, range) in self.segment_ranges(self.record_range(index)?) {
             out.extend_from_slice(&pool.bytes(segment)[range]);
         }
-        self.metadata(index)
+        self.record_metadata(index)
     }
 
     /// Returns the positions of a record.
@@ -220,18 +224,18 @@ impl<M: Copy> SegmentLog<M> {
         pieces.take_while(move |piece| piece.start < end).map(move |piece| {
             // The offsets are within a segment, so the casts are lossless.
             let from = start.saturating_sub(piece.start) as usize;
-            (&piece.segment, from..(end.min(piece.end()) - piece.start) as usize)
+            (&piece.segment, from..(end.min(piece.end_position()) - piece.start) as usize)
         })
     }
 
     /// Returns the bytes from the start of the oldest segment to `position`.
-    fn bytes_before(&self, position: u64) -> usize {
+    fn bytes_before_position(&self, position: u64) -> usize {
         self.pieces.items.front().map_or(0, |oldest| (position - oldest.start) as usize)
     }
 
     /// Returns the position at which the last segment ends.
-    fn capacity_end(&self) -> u64 {
-        self.pieces.items.back().map_or(self.end, LogPiece::end)
+    fn last_segment_end_position(&self) -> u64 {
+        self.pieces.items.back().map_or(self.end, LogPiece::end_position)
     }
 
     /// Reserves memory for `records` more records of `len` bytes in total. On failure, frees the new segments.
@@ -240,7 +244,7 @@ impl<M: Copy> SegmentLog<M> {
         let before = self.pieces.items.len();
         self.records.reserve(pool, records).and_then(|()| self.add_segments(pool, len)).inspect_err(|_| {
             self.pieces.items.drain(before..).for_each(|piece| pool.put(piece.segment));
-            self.shrink(pool);
+            self.shrink_indexes(pool);
         })
     }
 
@@ -248,16 +252,16 @@ impl<M: Copy> SegmentLog<M> {
     #[inline]
     fn add_segments(&mut self, pool: &mut SegmentPool, len: usize) -> Result<(), PoolFull> {
         let end = self.end + len as u64;
-        let class = segment_class_for_log(self.bytes_before(self.end) + len);
-        while self.capacity_end() < end {
+        let class = segment_class_for_log(self.bytes_before_position(self.end) + len);
+        while self.last_segment_end_position() < end {
             self.pieces.reserve(pool, 1)?;
-            let segment = take_largest_available(pool, class)?;
-            self.pieces.items.push_back(LogPiece { start: self.capacity_end(), segment });
+            let segment = take_largest_available_segment(pool, class)?;
+            self.pieces.items.push_back(LogPiece { start: self.last_segment_end_position(), segment });
         }
         Ok(())
     }
 
-    fn shrink(&mut self, pool: &mut SegmentPool) {
+    fn shrink_indexes(&mut self, pool: &mut SegmentPool) {
         self.records.shrink(pool);
         self.pieces.shrink(pool);
     }
@@ -269,7 +273,7 @@ fn segment_class_for_log(bytes: usize) -> SegmentClass {
 }
 
 /// Takes a segment of `class`, or the largest smaller one that is available.
-fn take_largest_available(pool: &mut SegmentPool, mut class: SegmentClass) -> Result<Segment, PoolFull> {
+fn take_largest_available_segment(pool: &mut SegmentPool, mut class: SegmentClass) -> Result<Segment, PoolFull> {
     loop {
         match (pool.take(class), class.smaller()) {
             (Err(PoolFull), Some(smaller)) => class = smaller,
@@ -319,10 +323,13 @@ mod tests {
             out.truncate(1);
             assert_eq!(log.read(pool, index, &mut out), Some(*note));
             assert!(out.ends_with(record) && out.len() - record.len() <= 1, "record {index}");
-            assert_eq!((log.metadata(index), log.record_len(index)), (Some(*note), Some(record.len())));
+            assert_eq!((log.record_metadata(index), log.record_len(index)), (Some(*note), Some(record.len())));
         }
         let after = expected.len();
-        assert_eq!((log.metadata(after), log.record_len(after), log.read(pool, after, &mut out)), (None, None, None));
+        assert_eq!(
+            (log.record_metadata(after), log.record_len(after), log.read(pool, after, &mut out)),
+            (None, None, None)
+        );
     }
 
     #[test]
@@ -344,7 +351,7 @@ mod tests {
         while live < 4 << 20 {
             log.push(&mut pool, (), &[&[0; 300]]).unwrap();
             live += 300;
-            let index = log.records.bytes() + log.pieces.bytes();
+            let index = log.records.capacity_bytes() + log.pieces.capacity_bytes();
             assert!(
                 log.bytes() - index < live + (live / 4).max(1024),
                 "{live} bytes use {} bytes of memory",

@@ -138,11 +138,11 @@ impl SegmentClass {
     }
 
     /// Returns the first aligned unit at which a segment of this class fits into the `free` units.
-    fn first_fit(self, free: u64) -> Option<u8> {
+    fn first_fitting_unit(self, free: u64) -> Option<u8> {
         let starts = match self {
             Self::Kib1 => free,
-            Self::Kib4 => free_runs_of_4(free),
-            Self::Kib16 => free_runs_of_16(free),
+            Self::Kib4 => aligned_free_4_unit_mask(free),
+            Self::Kib16 => aligned_free_16_unit_mask(free),
             Self::Kib64 => u64::from(free == u64::MAX),
         };
         // The value is below 64, so the cast is lossless.
@@ -151,18 +151,18 @@ impl SegmentClass {
 
     /// Returns the largest class that fits into the `free` units.
     fn largest_fitting(free: u64) -> Option<Self> {
-        Self::ALL.into_iter().rev().find(|class| class.first_fit(free).is_some())
+        Self::ALL.into_iter().rev().find(|class| class.first_fitting_unit(free).is_some())
     }
 }
 
 /// Returns a bit at the start of each aligned run of 4 free units.
-fn free_runs_of_4(free: u64) -> u64 {
+fn aligned_free_4_unit_mask(free: u64) -> u64 {
     free & free >> 1 & free >> 2 & free >> 3 & 0x1111_1111_1111_1111
 }
 
 /// Returns a bit at the start of each aligned run of 16 free units.
-fn free_runs_of_16(free: u64) -> u64 {
-    let fours = free_runs_of_4(free);
+fn aligned_free_16_unit_mask(free: u64) -> u64 {
+    let fours = aligned_free_4_unit_mask(free);
     fours & fours >> 4 & fours >> 8 & fours >> 12 & 0x0001_0001_0001_0001
 }
 
@@ -186,7 +186,7 @@ impl Segment {
         self.class.unit_mask() << self.unit
     }
 
-    fn start(&self) -> usize {
+    fn offset_in_chunk(&self) -> usize {
         usize::from(self.unit) * UNIT_BYTES
     }
 }
@@ -247,17 +247,17 @@ impl SegmentPool {
             Some(chunk) => chunk,
             None => self.allocate_chunk()?,
         };
-        let unit = class.first_fit(self.free_units(chunk)).ok_or(PoolFull)?;
+        let unit = class.first_fitting_unit(self.free_unit_mask(chunk)).ok_or(PoolFull)?;
         let segment = Segment { chunk, unit, class };
-        self.set_free_units(chunk, self.free_units(chunk) & !segment.unit_mask());
+        self.set_free_unit_mask(chunk, self.free_unit_mask(chunk) & !segment.unit_mask());
         Ok(segment)
     }
 
     /// Frees a segment.
     pub fn put(&mut self, segment: Segment) {
-        let free = self.free_units(segment.chunk);
+        let free = self.free_unit_mask(segment.chunk);
         debug_assert_eq!(free & segment.unit_mask(), 0, "a segment was freed twice");
-        self.set_free_units(segment.chunk, free | segment.unit_mask());
+        self.set_free_unit_mask(segment.chunk, free | segment.unit_mask());
     }
 
     /// Charges other memory, such as an index, to the budget.
@@ -277,20 +277,20 @@ impl SegmentPool {
     /// Returns the bytes of one of this pool's segments.
     #[must_use]
     pub fn bytes(&self, segment: &Segment) -> &[u8] {
-        let start = segment.start();
+        let start = segment.offset_in_chunk();
         &self.chunks[segment.chunk as usize].bytes[start..start + segment.bytes()]
     }
 
     /// Returns the bytes of one of this pool's segments, for writing.
     pub fn bytes_mut(&mut self, segment: &Segment) -> &mut [u8] {
-        let start = segment.start();
+        let start = segment.offset_in_chunk();
         &mut self.chunks[segment.chunk as usize].bytes[start..start + segment.bytes()]
     }
 
     /// Copies `len` bytes at `from_at` of one segment to `to_at` of another.
     pub fn copy(&mut self, from: &Segment, from_at: usize, to: &Segment, to_at: usize, len: usize) {
-        let from_start = from.start() + from_at;
-        let to_start = to.start() + to_at;
+        let from_start = from.offset_in_chunk() + from_at;
+        let to_start = to.offset_in_chunk() + to_at;
         let source = from_start..from_start + len;
         if from.chunk == to.chunk {
             self.chunks[from.chunk as usize].bytes.copy_within(source, to_start);
@@ -301,12 +301,12 @@ impl SegmentPool {
         }
     }
 
-    fn free_units(&self, chunk: u32) -> u64 {
+    fn free_unit_mask(&self, chunk: u32) -> u64 {
         self.chunks[chunk as usize].free
     }
 
     /// Sets a chunk's free units and updates `partial`. Releases the chunk if all units are free.
-    fn set_free_units(&mut self, chunk: u32, free: u64) {
+    fn set_free_unit_mask(&mut self, chunk: u32, free: u64) {
         let before = SegmentClass::largest_fitting(std::mem::replace(&mut self.chunks[chunk as usize].free, free));
         let after = SegmentClass::largest_fitting(free);
         if before != after {

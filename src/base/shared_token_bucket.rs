@@ -37,7 +37,7 @@ impl SharedTokenBucket {
     /// Returns when the debt will be at most `owed_max`, if no more tokens are taken. For 0, returns when a token will
     /// be available.
     #[must_use]
-    pub fn time_when_debt_within(&self, owed_max: u64) -> Deadline {
+    pub fn time_when_debt_falls_to(&self, owed_max: u64) -> Deadline {
         let wanted = if owed_max == 0 { 1 } else { -i64::try_from(owed_max).unwrap_or(i64::MAX) };
         let missing = wanted.saturating_sub(self.tokens.load(Ordering::Relaxed)).max(0).unsigned_abs();
         let wait_ms = missing.saturating_mul(1000).div_ceil(self.per_second.max(1));
@@ -76,7 +76,10 @@ mod tests {
         bucket.take(350);
         bucket.refill(Now(200));
         assert_eq!(bucket.debt(), 50);
-        assert_eq!((bucket.time_when_debt_within(20), bucket.time_when_debt_within(0)), (Deadline(230), Deadline(251)));
+        assert_eq!(
+            (bucket.time_when_debt_falls_to(20), bucket.time_when_debt_falls_to(0)),
+            (Deadline(230), Deadline(251))
+        );
         assert!(bucket.is_empty(), "the bucket should still be overdrawn by 50");
         bucket.refill(Now(251));
         assert!(!bucket.is_empty());

@@ -70,7 +70,7 @@ impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Slab<K, T> {
         }
         let slot = self.slots;
         assert!(slot < NO_SLOT, "a slab must have fewer than 2^32 - 1 slots");
-        self.append(SlabEntry { generation: 0, state: SlotState::Live(value) });
+        self.append_new_slot(SlabEntry { generation: 0, state: SlotState::Live(value) });
         K::from((slot, 0))
     }
 
@@ -138,7 +138,7 @@ impl<K: From<(u32, u32)> + Into<(u32, u32)>, T> Slab<K, T> {
         self.live
     }
 
-    fn append(&mut self, entry: SlabEntry<T>) {
+    fn append_new_slot(&mut self, entry: SlabEntry<T>) {
         let (chunk, _) = chunk_and_offset(self.slots);
         if chunk == self.chunks.len() {
             self.chunks.push(Vec::with_capacity(CHUNK_ENTRIES));

@@ -79,7 +79,7 @@ impl<K: Copy, const TICK_MS: u64> TimerWheel<K, TICK_MS> {
         let first = due.len();
         due.append(&mut self.due);
         let now = (now.0 / TICK_MS).min(TICK_LAST);
-        while let Some(next) = self.next_slot().filter(|next| next.begins <= now) {
+        while let Some(next) = self.next_occupied_slot().filter(|next| next.begins <= now) {
             self.present = next.begins;
             self.expire_slot(&next);
             due.append(&mut self.due);
@@ -95,7 +95,7 @@ impl<K: Copy, const TICK_MS: u64> TimerWheel<K, TICK_MS> {
         if !self.due.is_empty() {
             return Some(Deadline(self.present * TICK_MS));
         }
-        self.next_slot().map(|next| Deadline(next.begins * TICK_MS))
+        self.next_occupied_slot().map(|next| Deadline(next.begins * TICK_MS))
     }
 
     #[cfg(test)]
@@ -119,7 +119,7 @@ impl<K: Copy, const TICK_MS: u64> TimerWheel<K, TICK_MS> {
         }
     }
 
-    fn next_slot(&self) -> Option<NextSlot> {
+    fn next_occupied_slot(&self) -> Option<NextSlot> {
         let (level, lowest) = self.levels.iter().enumerate().find(|(_, level)| level.occupied != 0)?;
         let slot = lowest.occupied.trailing_zeros() as usize;
         let shift = DIGIT_BITS * level as u32;

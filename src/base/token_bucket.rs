@@ -38,7 +38,7 @@ impl TokenBucket {
 
     /// Takes tokens, even if that overdraws the bucket.
     pub fn take(&mut self, count: u32, rate: TokenRate, now: Now) {
-        self.full_at = self.full_at.max(rate.total_refill_at(now)) + u64::from(count) * PARTS;
+        self.full_at = self.full_at.max(rate.refill_since_time_zero(now)) + u64::from(count) * PARTS;
     }
 
     /// Takes one token. Returns false if there is none.
@@ -58,13 +58,13 @@ impl TokenBucket {
 
     /// Returns the parts that the bucket lacks to be full.
     fn deficit(self, rate: TokenRate, now: Now) -> u64 {
-        self.full_at.saturating_sub(rate.total_refill_at(now))
+        self.full_at.saturating_sub(rate.refill_since_time_zero(now))
     }
 }
 
 impl TokenRate {
     /// Returns the parts earned since time 0.
-    fn total_refill_at(self, now: Now) -> u64 {
+    fn refill_since_time_zero(self, now: Now) -> u64 {
         now.0.saturating_mul(self.per_second.into())
     }
 
@@ -81,7 +81,7 @@ mod tests {
     const RATE: TokenRate = TokenRate { per_second: 150, burst: 300 };
 
     /// Takes all tokens and returns their number.
-    fn drain(bucket: &mut TokenBucket, now: Now) -> u32 {
+    fn take_all_tokens(bucket: &mut TokenBucket, now: Now) -> u32 {
         let mut count = 0;
         while bucket.try_take(RATE, now) {
             count += 1;
@@ -92,11 +92,11 @@ mod tests {
     #[test]
     fn bucket_allows_a_burst_and_then_exactly_its_rate() {
         let mut bucket = TokenBucket::default();
-        assert_eq!(drain(&mut bucket, Now(5)), 300);
+        assert_eq!(take_all_tokens(&mut bucket, Now(5)), 300);
         // A token takes 6⅔ ms, and no fraction is lost between calls.
-        let gained: u32 = (6..=1005).map(|now| drain(&mut bucket, Now(now))).sum();
+        let gained: u32 = (6..=1005).map(|now| take_all_tokens(&mut bucket, Now(now))).sum();
         assert_eq!(gained, 150);
-        assert_eq!(drain(&mut bucket, Now(1_000_000)), 300, "the bucket must not fill beyond its burst size");
+        assert_eq!(take_all_tokens(&mut bucket, Now(1_000_000)), 300, "the bucket must not fill beyond its burst size");
     }
 
     #[test]

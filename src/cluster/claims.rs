@@ -14,7 +14,7 @@ use crate::relay::lapsed_claims::ClientTag;
 use crate::relay::mail::claim::ControlCapabilities;
 use crate::relay::mail::cluster::{ClaimDetails, RosterQuery};
 use crate::relay::mail::list_size_limit::SizeHistogram;
-use crate::relay::owner::commands::choose_target;
+use crate::relay::owner::commands::sole_accepting_claimant;
 use crate::wire::json::{self, Value};
 
 /// A relay's instance and one of its connections.
@@ -40,7 +40,7 @@ impl HeldClaims {
     }
 
     /// Returns the text of a roster entry after the session's name.
-    fn roster_entry_suffix(&self) -> String {
+    fn roster_json_after_session_name(&self) -> String {
         let members = self.details.members.strip_prefix('{').filter(|members| members.trim_start() != "}");
         members.map_or_else(|| "}".to_owned(), |members| format!(",{members}"))
     }
@@ -141,7 +141,8 @@ impl ClaimTable {
     pub(super) fn is_contested(&self, holder: ClaimHolder, session: Option<&str>) -> bool {
         let has_rival = |session: &str| {
             let mut others = self.by_session.get(session).into_iter().flatten().filter(|other| **other != holder);
-            self.has_regular_claim(holder, session) && others.any(|other| self.has_regular_claim(*other, session))
+            self.has_non_restored_claim(holder, session)
+                && others.any(|other| self.has_non_restored_claim(*other, session))
         };
         let Some(held) = self.by_holder.get(&holder) else { return false };
         match session {
@@ -150,7 +151,7 @@ impl ClaimTable {
         }
     }
 
-    fn has_regular_claim(&self, holder: ClaimHolder, session: &str) -> bool {
+    fn has_non_restored_claim(&self, holder: ClaimHolder, session: &str) -> bool {
         self.by_holder.get(&holder).is_some_and(|held| held.sessions.get(session) == Some(&false))
     }
 
@@ -177,14 +178,14 @@ impl ClaimTable {
     }
 
     /// Returns the error that a command of the type `kind` would get in a session.
-    pub(super) fn routing_error(&self, session: &str, kind: &str) -> Option<ErrorCode> {
+    pub(super) fn command_routing_error(&self, session: &str, kind: &str) -> Option<ErrorCode> {
         let accepts = |held: &&HeldClaims| {
             let declared =
                 json::value_at(&held.details.members, 0).and_then(|members| members.non_null_member("control"));
-            ControlCapabilities::new(declared.map(|control| control.text)).accepts(kind)
+            ControlCapabilities::new(declared.map(|control| control.text)).accepts_command_type(kind)
         };
         let claimants = self.holders(session).filter_map(|holder| self.by_holder.get(&holder));
-        choose_target(claimants, accepts).err().map(|(code, _)| code)
+        sole_accepting_claimant(claimants, accepts).err().map(|(code, _)| code)
     }
 
     pub(super) fn all_claims(&self) -> impl Iterator<Item = ListedClaim<'_>> {
@@ -212,7 +213,7 @@ impl ClaimTable {
         let mut truncated = false;
         for held in self.by_holder.values() {
             let limit = entries.len() + share;
-            let end = held.roster_entry_suffix();
+            let end = held.roster_json_after_session_name();
             for name in held.visible_sessions(query) {
                 if name.len() > LISTED_NAME_BYTES_MAX {
                     truncated = true;

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use super::ClusterContext;
 use super::claims::{ClaimHolder, ClaimTable};
 use super::record::{ClusterNote, ConnKey, RecordTopic};
-use super::writer::StreamWriter;
+use super::stream_writer::StreamWriter;
 use crate::engine::service::CoreId;
 use crate::ops::metrics::CommandOutcome;
 use crate::relay::error::ErrorCode;
@@ -87,7 +87,7 @@ impl CommandRouter {
     }
 
     /// Takes a client's command and returns its number.
-    pub(super) fn accept(&mut self, core: CoreId, command: Box<Command>) -> u64 {
+    pub(super) fn register_outgoing_command(&mut self, core: CoreId, command: Box<Command>) -> u64 {
         self.number += 1;
         self.outgoing
             .insert(self.number, OutgoingCommand { core, command, since: Instant::now(), stage: SendStage::Routing });
@@ -95,7 +95,7 @@ impl CommandRouter {
     }
 
     /// Offers a command to its one claimant, or refuses it. Returns some of the claimants if there are several.
-    pub(super) fn route<T>(
+    pub(super) fn offer_to_claimant_or_refuse<T>(
         &mut self,
         number: u64,
         claims: &ClaimTable,
@@ -125,7 +125,7 @@ impl CommandRouter {
     }
 
     /// Handles an offer to this relay.
-    pub(super) fn on_offer<T>(
+    pub(super) fn on_command_offer<T>(
         &mut self,
         command: CommandId,
         conn: ConnKey,
@@ -155,8 +155,8 @@ impl CommandRouter {
         let Some(incoming) = self.incoming.get_mut(&command) else { return };
         let (Some(since), Some(batch)) = (incoming.taking_since.take(), &incoming.batch) else { return };
         if self.stream_ms <= incoming.expires_ms && since.elapsed() <= TAKE_TIMEOUT {
-            let (core, conn) = incoming.conn.parts();
-            self.context.post(core, ClusterMail::Handover(command, conn, batch.clone()));
+            let (core, conn) = incoming.conn.core_and_conn_id();
+            self.context.send_notice_to_core(core, ClusterMail::Handover(command, conn, batch.clone()));
         } else {
             self.report_outcome(command, CommandDeliveryResult::Expired, writer);
         }
@@ -192,7 +192,7 @@ impl CommandRouter {
     }
 
     /// Handles a gap in the stream, which may have hidden the take of any offer.
-    pub(super) fn on_gap(&mut self) {
+    pub(super) fn on_stream_gap(&mut self) {
         for outgoing in
             self.outgoing.values_mut().filter(|outgoing| matches!(outgoing.stage, SendStage::Offered { .. }))
         {
@@ -201,7 +201,7 @@ impl CommandRouter {
     }
 
     /// Fails the commands that have timed out, and removes expired offers that are settled.
-    pub(super) fn expire(&mut self) {
+    pub(super) fn expire_commands_and_offers(&mut self) {
         self.incoming.retain(|_, incoming| incoming.batch.is_some() || self.stream_ms <= incoming.expires_ms);
         let overdue = self.outgoing.iter().filter_map(|(&number, outgoing)| match outgoing.stage {
             SendStage::Offered { expires_ms } if self.stream_ms > expires_ms => Some((number, EXPIRED)),
@@ -225,7 +225,7 @@ impl CommandRouter {
         let error = result
             .err()
             .map(|(code, detail)| message::encode_event_error(Some(command.batch.event(0).id()), code, detail));
-        self.context.post(core, ClusterMail::Answer(command.sender, error));
+        self.context.send_notice_to_core(core, ClusterMail::Answer(command.sender, error));
     }
 }
 

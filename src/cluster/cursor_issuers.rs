@@ -3,7 +3,7 @@
 //!
 //! Each relay puts a random tag in its cursors, and states the tag in its `Join` and its heartbeats.
 //!
-//! - A relay that was running when the stream went back notices it (`feed.rs`). Its next `Join` revokes the tags that
+//! - A relay that was running when the stream went back notices it (`stream_follower.rs`). Its next `Join` revokes the tags that
 //!   were in use until then. An operator does the same with the record [`RESTORED`](super::record::RESTORED).
 //! - If no relay was running, the lost records are replaced by a `Join` and what follows it. The earlier relays write
 //!   nothing after that `Join`, so a cursor of theirs that is past it must refer to lost records.
@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 
 use super::nats::StoredRecord;
-use super::record::{ClusterNote, first_arrival};
+use super::record::{ClusterNote, first_arrival_of_record};
 use crate::relay::cursor::TAG_MIN;
 
 /// Above this many relays, the longest silent one is forgotten. Its cursors then get a gap notice.
@@ -25,7 +25,7 @@ const ISSUERS_MAX: usize = 4096;
 const WITNESS_SILENCE_MS_MAX: u64 = 3000;
 
 /// Returns a random tag that differs from `previous`.
-pub(super) fn new_tag(previous: u16) -> u16 {
+pub(super) fn new_random_cursor_tag(previous: u16) -> u16 {
     loop {
         let tag = RandomState::new().hash_one(previous) as u16;
         if tag >= TAG_MIN && tag != previous {
@@ -46,7 +46,7 @@ struct CursorIssuer {
 }
 
 #[derive(Default)]
-pub(super) struct IssuerTable {
+pub(super) struct CursorIssuerTable {
     /// By instance id.
     issuers: BTreeMap<u64, CursorIssuer>,
     /// When NATS stored the last record of any relay, in Unix milliseconds.
@@ -54,7 +54,7 @@ pub(super) struct IssuerTable {
     has_changed: bool,
 }
 
-impl IssuerTable {
+impl CursorIssuerTable {
     /// Notes that the relay `instance` wrote `record`. Call this before the methods for the record's notes.
     pub(super) fn on_record(&mut self, instance: u64, record: &StoredRecord) {
         if record.time_ms.abs_diff(std::mem::replace(&mut self.last_ms, record.time_ms)) > WITNESS_SILENCE_MS_MAX {
@@ -79,7 +79,7 @@ impl IssuerTable {
             self.on_join(instance, sequence);
         }
         if let ClusterNote::Join { tag, .. } | ClusterNote::Beat { tag, .. } = note {
-            self.on_tag(instance, *tag, time_ms);
+            self.set_relay_tag(instance, *tag, time_ms);
         }
     }
 
@@ -92,7 +92,7 @@ impl IssuerTable {
     }
 
     /// Notes a relay's tag, which replaces its earlier one. Relays of earlier versions have none.
-    fn on_tag(&mut self, instance: u64, tag: Option<u16>, time_ms: u64) {
+    fn set_relay_tag(&mut self, instance: u64, tag: Option<u16>, time_ms: u64) {
         let is_new = |tag: &u16| self.issuers.get(&instance).is_none_or(|known| known.tag != *tag);
         let Some(tag) = tag.filter(is_new) else { return };
         if self.issuers.len() >= ISSUERS_MAX
@@ -115,7 +115,7 @@ impl IssuerTable {
         self.issuers.get(&instance).is_some_and(|issuer| issuer.tag == tag && issuer.is_revoked)
     }
 
-    /// Returns whether [`IssuerTable::valid_tags`] may have changed since the last call.
+    /// Returns whether [`CursorIssuerTable::valid_tags`] may have changed since the last call.
     pub(super) fn take_changed_flag(&mut self) -> bool {
         std::mem::take(&mut self.has_changed)
     }
@@ -123,7 +123,7 @@ impl IssuerTable {
     /// Returns each valid tag, with the lowest cursor entry that its relay cannot have reached.
     pub(super) fn valid_tags(&self) -> impl Iterator<Item = (u16, u64)> {
         let valid = self.issuers.values().filter(|issuer| !issuer.is_revoked);
-        valid.map(|issuer| (issuer.tag, issuer.end.map_or(u64::MAX, |end| first_arrival(end) - 1)))
+        valid.map(|issuer| (issuer.tag, issuer.end.map_or(u64::MAX, |end| first_arrival_of_record(end) - 1)))
     }
 }
 
@@ -132,19 +132,19 @@ mod tests {
     use super::*;
 
     /// Applies a record of the relay `instance`, whose tag is the same number.
-    fn apply_record(table: &mut IssuerTable, instance: u16, (sequence, time_ms): (u64, u64), is_join: bool) {
+    fn apply_record(table: &mut CursorIssuerTable, instance: u16, (sequence, time_ms): (u64, u64), is_join: bool) {
         let record = StoredRecord { sequence, topic: None, time_ms, pending: 0, payload: bytes::Bytes::new() };
         table.on_record(instance.into(), &record);
         if is_join {
             table.on_join(instance.into(), sequence);
         }
-        table.on_tag(instance.into(), Some(instance), time_ms);
+        table.set_relay_tag(instance.into(), Some(instance), time_ms);
     }
 
     #[test]
-    fn join_caps_a_silent_relays_cursors_unless_another_relay_wrote_just_before_and_after() {
-        for (witness_ms, end) in [(1000, u64::MAX), (60_000, first_arrival(3) - 1)] {
-            let mut table = IssuerTable::default();
+    fn a_join_ends_a_silent_relays_valid_cursor_range_unless_a_peer_wrote_around_the_join() {
+        for (witness_ms, end) in [(1000, u64::MAX), (60_000, first_arrival_of_record(3) - 1)] {
+            let mut table = CursorIssuerTable::default();
             apply_record(&mut table, 1, (1, 0), false);
             apply_record(&mut table, 2, (2, 0), false);
             apply_record(&mut table, 3, (3, 500), true);
@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn a_revoked_tag_stays_revoked_when_a_late_heartbeat_repeats_it() {
-        let mut table = IssuerTable::default();
+        let mut table = CursorIssuerTable::default();
         apply_record(&mut table, 1, (1, 100), true);
         apply_record(&mut table, 2, (2, 300), true);
         table.revoke(200);

@@ -44,7 +44,7 @@ impl MemberTable {
         self.members.remove(&instance);
     }
 
-    pub(super) fn have_all_announced(&self) -> bool {
+    pub(super) fn have_all_announced_claims(&self) -> bool {
         self.members.values().all(|member| member.has_announced)
     }
 

@@ -19,14 +19,14 @@
 mod archive;
 mod claims;
 mod commands;
-mod continuity;
 mod cursor_issuers;
-mod feed;
 mod members;
 mod nats;
 mod node;
 mod record;
-mod writer;
+mod record_continuity;
+mod stream_follower;
+mod stream_writer;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
@@ -67,7 +67,7 @@ struct ClusterContext {
     instance: u64,
     settings: ClusterSettings,
     stream: NatsStream,
-    origin: feed::StreamOrigin,
+    origin: stream_follower::StreamOrigin,
     /// Only this thread locks it, and never across an `await`.
     catalog: Mutex<StreamCatalog>,
     shared: Arc<Shared>,
@@ -82,7 +82,7 @@ impl ClusterContext {
         self.catalog.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn post(&self, core: CoreId, notice: impl Into<RelayNotice>) {
+    fn send_notice_to_core(&self, core: CoreId, notice: impl Into<RelayNotice>) {
         (self.post)(core, notice.into().into());
     }
 }
@@ -110,7 +110,7 @@ impl ClusterThread {
         vitals: Arc<RelayHealth>,
         stop_requested: &AtomicBool,
     ) -> Result<Self, String> {
-        vitals.set_cluster(ClusterStatus::default());
+        vitals.set_cluster_status(ClusterStatus::default());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| format!("cannot start the cluster thread's event loop: {error}"))?;
         let instance = getrandom::u64().map_err(|error| format!("cannot generate a random instance id: {error}"))?;
@@ -136,14 +136,14 @@ impl ClusterThread {
         let serve = async move {
             let stream = match stream {
                 Some(stream) => stream,
-                None => open_eventually(&settings, &login).await,
+                None => open_stream_with_retries(&settings, &login).await,
             };
-            warn_of_small_payload(stream.event_bytes_max(), &shared);
+            warn_if_nats_limit_below_max_body(stream.event_bytes_max(), &shared);
             let context = Arc::new(ClusterContext {
                 instance,
                 settings,
                 stream,
-                origin: feed::StreamOrigin::default(),
+                origin: stream_follower::StreamOrigin::default(),
                 catalog: Mutex::new(StreamCatalog::new(shared.limits.cluster_cold_bytes_max / 3)),
                 shared,
                 link,
@@ -172,7 +172,7 @@ impl ClusterThread {
     }
 
     /// Waits briefly for the buffers to refill, so that a relay is usually ready when it prints its startup message.
-    pub(crate) fn await_refill(&self) {
+    pub(crate) fn await_buffer_refill(&self) {
         if let Some(refilled) = &self.refilled {
             let _either_way = refilled.recv_timeout(REFILL_WAIT);
         }
@@ -209,7 +209,7 @@ async fn open_at_startup(
 }
 
 /// Tries to open the stream until that succeeds, and logs each new cause of failure.
-async fn open_eventually(settings: &ClusterSettings, login: &Arc<NatsLogin>) -> NatsStream {
+async fn open_stream_with_retries(settings: &ClusterSettings, login: &Arc<NatsLogin>) -> NatsStream {
     let mut logged = String::new();
     loop {
         match NatsStream::open(settings, login, Duration::ZERO).await.map_err(String::from) {
@@ -224,7 +224,7 @@ async fn open_eventually(settings: &ClusterSettings, login: &Arc<NatsLogin>) -> 
     }
 }
 
-fn warn_of_small_payload(event_bytes_max: usize, shared: &Shared) {
+fn warn_if_nats_limit_below_max_body(event_bytes_max: usize, shared: &Shared) {
     if event_bytes_max < shared.limits.body_bytes_max {
         tracing::warn!(
             "NATS limits one event to {event_bytes_max} bytes, which is less than AEP_MAX_BODY; to accept larger \

@@ -59,7 +59,7 @@ impl ConnKey {
         Self(core.0, conn.slot, conn.generation)
     }
 
-    pub(super) fn parts(self) -> (CoreId, ConnId) {
+    pub(super) fn core_and_conn_id(self) -> (CoreId, ConnId) {
         (CoreId(self.0), ConnId { slot: self.1, generation: self.2 })
     }
 }
@@ -203,7 +203,7 @@ impl<'a> ParsedRecord<'a> {
         }
     }
 
-    pub(super) fn links(&self) -> impl Iterator<Item = &RecordLink> {
+    pub(super) fn predecessor_links(&self) -> impl Iterator<Item = &RecordLink> {
         self.links.iter().flatten()
     }
 
@@ -217,7 +217,7 @@ impl<'a> ParsedRecord<'a> {
             let (note, attachment) = split_at_byte(note, b'\t');
             Some(decode_note(note).map_or(RecordLine::Invalid, |note| RecordLine::Note(note, attachment)))
         });
-        (first_arrival(index)..(index + 1) << LINE_BITS).zip(lines)
+        (first_arrival_of_record(index)..(index + 1) << LINE_BITS).zip(lines)
     }
 }
 
@@ -228,12 +228,12 @@ fn decode_note(note: &[u8]) -> Option<ClusterNote> {
 }
 
 /// Returns the arrival number of the first line in the record with this feed index.
-pub(super) fn first_arrival(index: u64) -> u64 {
+pub(super) fn first_arrival_of_record(index: u64) -> u64 {
     (index << LINE_BITS) + 1
 }
 
 /// Returns the feed index of the record that an arrival number belongs to.
-pub(super) fn feed_index_of(arrival: u64) -> u64 {
+pub(super) fn feed_index_of_arrival(arrival: u64) -> u64 {
     arrival >> LINE_BITS
 }
 

@@ -29,10 +29,10 @@ pub(super) fn run(command: &AccountCommand, config: &Config, out: &mut dyn Write
         AccountCommand::List => ManagementOperation::ListAccounts(range),
         AccountCommand::Delete(name) => ManagementOperation::DeleteAccount(name),
         AccountCommand::RevokeAll(name) => ManagementOperation::RevokeAll(name),
-        AccountCommand::IssueToken(account) => issue_operation(account, None, None)?,
-        AccountCommand::IssueKey { account, scopes } => issue_operation(account, Some(&scopes), None)?,
+        AccountCommand::IssueToken(account) => build_issue_credential_operation(account, None, None)?,
+        AccountCommand::IssueKey { account, scopes } => build_issue_credential_operation(account, Some(&scopes), None)?,
         AccountCommand::IssueExpiring { account, scopes, lifetime } => {
-            issue_operation(account, scopes.as_deref(), Some(lifetime))?
+            build_issue_credential_operation(account, scopes.as_deref(), Some(lifetime))?
         }
         AccountCommand::ListTokens(account) | AccountCommand::ListKeys(account) => {
             ManagementOperation::ListCredentials { account, is_token, range }
@@ -45,7 +45,9 @@ pub(super) fn run(command: &AccountCommand, config: &Config, out: &mut dyn Write
             let mut accounts = open_database(config, false)?;
             let user = accounts.account(&account)?.ok_or(NO_ACCOUNT)?;
             let devices = accounts.devices(user)?;
-            out.write_all(TextTable::new(DEVICE_HEAD).format_page(devices.into_iter().map(device_cells)).as_bytes())?;
+            out.write_all(
+                TextTable::new(DEVICE_HEAD).format_page(devices.into_iter().map(device_table_cells)).as_bytes(),
+            )?;
             return Ok(out.flush()?);
         }
     };
@@ -53,7 +55,7 @@ pub(super) fn run(command: &AccountCommand, config: &Config, out: &mut dyn Write
     Ok(out.flush()?)
 }
 
-fn issue_operation(
+fn build_issue_credential_operation(
     account: String,
     scopes: Option<&[String]>,
     lifetime: Option<Duration>,
@@ -85,7 +87,7 @@ fn open_database(config: &Config, may_create: bool) -> Result<AccountsDatabase, 
     if is_missing && !may_create {
         return Err(format!("{} does not exist; {advice}", file.display()).into());
     }
-    accounts.check_no_older_relay()?;
+    accounts.check_no_relay_uses_older_schema()?;
     let database = accounts.open_for_admin()?;
     let is_default =
         config.settings().iter().any(|setting| setting.name == "data-dir" && setting.source == Source::Default);
@@ -129,7 +131,7 @@ fn run_operation(
             ),
             ManagementResult::Credentials(rows) => (
                 rows.get(PAGE_ROWS - 1).map(|row| row.id.to_string()),
-                credential_table.format_page(rows.iter().map(credential_cells)),
+                credential_table.format_page(rows.iter().map(credential_table_cells)),
             ),
             ManagementResult::Done | ManagementResult::Account(..) | ManagementResult::PushTokens(_) => return Ok(()),
         };
@@ -144,7 +146,7 @@ fn run_operation(
     }
 }
 
-fn credential_cells(row: &CredentialRow) -> [String; 4] {
+fn credential_table_cells(row: &CredentialRow) -> [String; 4] {
     let time = |at_ms: Option<i64>, absent: &str| {
         at_ms.map_or_else(|| absent.to_owned(), |at| format_timestamp(at.cast_unsigned()))
     };
@@ -161,7 +163,7 @@ fn format_timestamp(at_ms: u64) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(at_ms.min(253_402_300_799_999))).to_string()
 }
 
-fn device_cells(device: DeviceRow) -> [String; DEVICE_HEAD.len()] {
+fn device_table_cells(device: DeviceRow) -> [String; DEVICE_HEAD.len()] {
     [
         device.id.to_string(),
         device.kind.as_str().to_owned(),

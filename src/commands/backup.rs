@@ -16,7 +16,7 @@ pub(super) fn run(target: &Path, config: &Config, out: &mut dyn Write) -> Result
         let _unread =
             writeln!(io::stderr(), "aep-relay: sessions in PostgreSQL are not included; back them up with pg_dump");
     }
-    for copy in backup::copy(&config.data_dir, target)? {
+    for copy in backup::copy_databases(&config.data_dir, target)? {
         writeln!(out, "{}", copy.display())?;
     }
     Ok(())

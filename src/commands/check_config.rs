@@ -4,7 +4,7 @@ use std::error::Error;
 use std::io::{self, Write};
 
 use crate::commands::table::TextTable;
-use crate::commands::terminal::escape_unprintable;
+use crate::commands::terminal_escaping::escape_unprintable;
 use crate::ops::config::{Config, ListedSetting};
 use crate::server;
 

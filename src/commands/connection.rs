@@ -65,7 +65,7 @@ pub(super) fn connect_tcp(addresses: &[SocketAddr], timeout: Duration) -> io::Re
     let socket = SockRef::from(&stream);
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(KEEPALIVE_INTERVAL);
     ignore_peer_closed_error(socket.set_tcp_keepalive(&keepalive.with_retries(KEEPALIVE_PROBES)))?;
-    set_delivery_timeout(&stream, DELIVERY_TIMEOUT);
+    try_set_tcp_user_timeout(&stream, DELIVERY_TIMEOUT);
     // Otherwise a write returns with megabytes unsent, and their transfer counts as waiting for the response.
     #[cfg(target_os = "linux")]
     let _unsupported = socket.set_tcp_notsent_lowat(32 << 10);
@@ -75,7 +75,7 @@ pub(super) fn connect_tcp(addresses: &[SocketAddr], timeout: Duration) -> io::Re
 /// Makes the kernel fail the connection if its peer accepts no data for `timeout`. Unix sockets, other systems and
 /// some sandboxes lack this option. The read and write timeouts still apply there.
 #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
-fn set_delivery_timeout(stream: &TcpStream, timeout: Duration) {
+fn try_set_tcp_user_timeout(stream: &TcpStream, timeout: Duration) {
     #[cfg(target_os = "linux")]
     let _unsupported = SockRef::from(stream).set_tcp_user_timeout(Some(timeout));
 }
@@ -116,7 +116,7 @@ impl Transport for SocketTransport {
     fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
         ignore_peer_closed_error(self.stream.set_write_timeout(timeout.for_write().not_zero().map(|time| *time)))?;
         if self.request_bytes <= RECEIVE_BYTES_FREE && self.request_bytes + amount > RECEIVE_BYTES_FREE {
-            set_delivery_timeout(&self.stream, UPLOAD_DELIVERY_TIMEOUT);
+            try_set_tcp_user_timeout(&self.stream, UPLOAD_DELIVERY_TIMEOUT);
         }
         self.request_bytes += amount;
         let output = self.buffers.output().get(..amount).unwrap_or_default();
@@ -138,7 +138,7 @@ impl Transport for SocketTransport {
     /// Returns whether the connection can carry another request: it has not ended, and has no unread input.
     fn is_open(&mut self) -> bool {
         if std::mem::take(&mut self.request_bytes) > RECEIVE_BYTES_FREE {
-            set_delivery_timeout(&self.stream, DELIVERY_TIMEOUT);
+            try_set_tcp_user_timeout(&self.stream, DELIVERY_TIMEOUT);
         }
         self.stream.set_nonblocking(true).is_ok()
             && self.stream.peek(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)

@@ -13,7 +13,7 @@ use clap_mangen::Man;
 use crate::ops::config::{GenerateCommand, GeneratedFilesKind, KubernetesCommand, documented_command, example_file};
 
 pub(super) fn run(command: &GenerateCommand, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
-    output_files(generate_files(command.kind)?, command.output.as_deref(), out)
+    print_or_write_files(generate_files(command.kind)?, command.output.as_deref(), out)
 }
 
 pub(super) fn generate_kubernetes(command: &KubernetesCommand, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
@@ -22,11 +22,11 @@ pub(super) fn generate_kubernetes(command: &KubernetesCommand, out: &mut dyn Wri
     } else {
         ("kubernetes.yaml", include_str!("../deploy/kubernetes.yaml"))
     };
-    output_files(vec![(name.to_owned(), content.into())], command.output.as_deref(), out)
+    print_or_write_files(vec![(name.to_owned(), content.into())], command.output.as_deref(), out)
 }
 
 /// Prints the files, or writes them to the output directory and prints their paths.
-fn output_files(
+fn print_or_write_files(
     files: Vec<(String, Vec<u8>)>,
     output: Option<&Path>,
     out: &mut dyn Write,

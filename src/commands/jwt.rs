@@ -8,13 +8,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde::Serialize;
 use simd_json::OwnedValue;
 
-use super::terminal::escape_unprintable;
+use super::terminal_escaping::escape_unprintable;
 use crate::auth::claim_rules::{self, Trace};
+use crate::auth::client_usage::ClientUsage;
 use crate::auth::grants::TokenGrants;
 use crate::auth::policy::AccessPolicy;
-use crate::auth::usage::ClientUsage;
 use crate::auth::{jwks, jwt};
-use crate::base::text;
+use crate::base::text_encoding;
 use crate::base::time::whole_ms;
 use crate::ops::auth::JWT_BYTES_MAX;
 use crate::ops::auth_settings::KeySource;
@@ -40,17 +40,19 @@ pub(super) fn run(command: &JwtCommand, config: &Config, out: &mut dyn Write) ->
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
     match command {
         JwtCommand::Sign { subject, grants, lifetime } => {
-            Ok(writeln!(out, "{}", sign(&policy, subject, grants.as_deref(), now, *lifetime)?)?)
+            Ok(writeln!(out, "{}", sign_token(&policy, subject, grants.as_deref(), now, *lifetime)?)?)
         }
         JwtCommand::Inspect(token) => {
-            let token = token.clone().map_or_else(|| text::read(io::stdin(), 4 * JWT_BYTES_MAX as u64), Ok)?;
-            inspect(policy, text::trim(&token).as_bytes(), now, out)
+            let token = token
+                .clone()
+                .map_or_else(|| text_encoding::read_and_decode(io::stdin(), 4 * JWT_BYTES_MAX as u64), Ok)?;
+            print_token_inspection(policy, text_encoding::trim_bom_and_whitespace(&token).as_bytes(), now, out)
         }
     }
 }
 
 /// Signs a token as the first issuer that has a secret.
-fn sign(
+fn sign_token(
     policy: &AccessPolicy,
     sub: &str,
     grants: Option<&str>,
@@ -78,13 +80,18 @@ fn sign(
         claims.grants.insert(name, simd_json::to_owned_value(&mut Vec::from(grants))?);
     }
     let token = jwt::sign(&claims, secret)?;
-    verify(policy, token.as_bytes(), now, &mut |_| {})?;
+    verify_and_get_lifetime(policy, token.as_bytes(), now, &mut |_| {})?;
     Ok(token)
 }
 
-fn inspect(mut policy: AccessPolicy, token: &[u8], now: Duration, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+fn print_token_inspection(
+    mut policy: AccessPolicy,
+    token: &[u8],
+    now: Duration,
+    out: &mut dyn Write,
+) -> Result<(), Box<dyn Error>> {
     for (index, label) in ["header", "claims"].into_iter().enumerate() {
-        let part = jwt::decode_part(token, index).unwrap_or_default();
+        let part = jwt::decode_unverified_part(token, index).unwrap_or_default();
         let object = json::scan(&part).map_err(|_| "the input is not a JWT")?.root;
         writeln!(out, "{label}: {}", escape_unprintable(object.text))?;
         if let Some(grants) = object.member("aep").filter(|_| policy.issuers().is_empty()) {
@@ -104,7 +111,7 @@ fn inspect(mut policy: AccessPolicy, token: &[u8], now: Duration, out: &mut dyn 
         policy = policy.with_keys(&remote, &keys).unwrap_or(policy);
     }
     let mut steps = Vec::new();
-    let lifetime = verify(&policy, token, now, &mut |step| steps.push(step.to_string()));
+    let lifetime = verify_and_get_lifetime(&policy, token, now, &mut |step| steps.push(step.to_string()));
     for step in steps {
         writeln!(out, "{}", escape_unprintable(&step))?;
     }
@@ -112,14 +119,19 @@ fn inspect(mut policy: AccessPolicy, token: &[u8], now: Duration, out: &mut dyn 
 }
 
 /// Checks a token as the relay would. Returns its remaining lifetime.
-fn verify(policy: &AccessPolicy, token: &[u8], now: Duration, trace: &mut Trace<'_>) -> Result<Duration, String> {
+fn verify_and_get_lifetime(
+    policy: &AccessPolicy,
+    token: &[u8],
+    now: Duration,
+    trace: &mut Trace<'_>,
+) -> Result<Duration, String> {
     let refusal = |reason| format!("the relay would refuse this token: {reason}");
     if !jwt::is_jwt(token) {
         return Err(refusal("a JWT must have three dot-separated parts and be at most 16 KiB long"));
     }
-    let verified = policy.verify(token, &ClientUsage::default(), whole_ms(now), trace);
+    let verified = policy.verify_jwt(token, &ClientUsage::default(), whole_ms(now), trace);
     let token = verified.map_err(|fault| refusal(fault.reason()))?;
     trace(format_args!("principal: {}", token.principal.name));
-    policy.check_still_valid(&token, whole_ms(now)).map_err(|lapse| refusal(lapse.as_str()))?;
+    policy.check_token_still_valid(&token, whole_ms(now)).map_err(|lapse| refusal(lapse.as_str()))?;
     Ok(Duration::from_secs(token.expires_ms / 1000 - now.as_secs()))
 }

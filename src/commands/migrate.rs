@@ -5,7 +5,7 @@ use std::io::Write;
 
 use super::accounts::accounts_config;
 use crate::ops::config::Config;
-use crate::server::{account_store, lease_store, session_store};
+use crate::server::{account_store_location, lease_store_location, session_store_location};
 use crate::store::backup::DELIVERY_FILE;
 use crate::store::leased::{OfflineStore, StoreLocation};
 use crate::store::{OpenStore, StoreError};
@@ -21,17 +21,17 @@ pub(super) fn run(config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Er
         accounts.open_for_admin()?;
         report("account", &"AEP_DATABASE_URL")?;
     } else if accounts.sqlite_path().try_exists()? {
-        accounts.check_no_older_relay()?;
+        accounts.check_no_relay_uses_older_schema()?;
         accounts.open_for_admin()?;
         report("account", &accounts.sqlite_path().display())?;
     }
-    for location in delivery_databases(config) {
+    for location in databases_needing_delivery_tables(config) {
         let variable = location.variable;
         OfflineStore::migrate(&location).map_err(|error| format!("cannot use the database at {variable}: {error}"))?;
         report("session and lease", &variable)?;
     }
     let file = config.data_dir.join(DELIVERY_FILE);
-    if session_store(config).is_none() && file.try_exists()? {
+    if session_store_location(config).is_none() && file.try_exists()? {
         match OpenStore::existing(&config.data_dir) {
             Ok(_) => report("session", &file.display())?,
             Err(StoreError::Locked(..)) => {
@@ -49,11 +49,12 @@ pub(super) fn run(config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Er
 
 /// Returns the PostgreSQL databases that need the `delivery_` tables. Without a session database, that is the account
 /// database, so that device failover can keep its lease there.
-fn delivery_databases(config: &Config) -> Vec<StoreLocation> {
-    let mut locations: Vec<_> = session_store(config).into_iter().chain(lease_store(config)).collect();
+fn databases_needing_delivery_tables(config: &Config) -> Vec<StoreLocation> {
+    let mut locations: Vec<_> =
+        session_store_location(config).into_iter().chain(lease_store_location(config)).collect();
     locations.dedup_by_key(|location| location.variable);
     if locations.is_empty() {
-        locations.extend(account_store(config));
+        locations.extend(account_store_location(config));
     }
     locations
 }

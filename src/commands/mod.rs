@@ -3,6 +3,8 @@
 //! [`crate::ops::config`] parses the command line, and [`dispatch`] executes the chosen subcommand.
 
 mod accounts;
+#[cfg(feature = "client")]
+mod admin_commands;
 mod backup;
 mod check_config;
 #[cfg(feature = "client")]
@@ -14,13 +16,11 @@ mod dead_letters;
 mod demo;
 #[cfg(feature = "client")]
 mod generate;
-mod http;
+mod http_client;
 mod jwt;
 mod migrate;
-#[cfg(feature = "client")]
-mod operator;
 mod table;
-mod terminal;
+mod terminal_escaping;
 
 use std::error::Error;
 use std::io::{self, ErrorKind, Write};
@@ -47,7 +47,7 @@ fn print_value_warnings(config: &Config) {
         return;
     }
     for warning in &config.value_warnings {
-        let _unread = writeln!(io::stderr(), "aep-relay: warning: {}", terminal::escape_unprintable(warning));
+        let _unread = writeln!(io::stderr(), "aep-relay: warning: {}", terminal_escaping::escape_unprintable(warning));
     }
 }
 
@@ -78,10 +78,12 @@ fn run_subcommand(command: &Subcommand, config: &Config) -> Result<u8, Box<dyn E
         Subcommand::Notify(ref command) => client::notify::run(command, config),
         #[cfg(feature = "client")]
         Subcommand::Questions(ref command) => {
-            client::questions::run(command, config, &mut terminal::TerminalOutput::new(&mut io::stdout()))
+            client::questions::run(command, config, &mut terminal_escaping::TerminalOutput::new(&mut io::stdout()))
         }
         #[cfg(feature = "client")]
-        Subcommand::ReloadThrough(ref socket) => operator::reload_via_socket(socket, &mut io::stdout()).map(|()| 0),
+        Subcommand::ReloadThrough(ref socket) => {
+            admin_commands::reload_via_socket(socket, &mut io::stdout()).map(|()| 0)
+        }
         #[cfg(feature = "client")]
         Subcommand::Kubernetes(ref command) => generate::generate_kubernetes(command, &mut io::stdout()).map(|()| 0),
         Subcommand::CopySessions => copy_sessions::run(config, &mut io::stdout()).map(|()| 0),
@@ -93,7 +95,7 @@ fn run_subcommand(command: &Subcommand, config: &Config) -> Result<u8, Box<dyn E
 /// Runs a subcommand and writes its output to `out`. An error is printed on standard error and gives exit status 1.
 /// A closed output pipe is not an error.
 pub fn run(command: &CliCommand, config: &Config, out: &mut dyn Write) -> ExitCode {
-    let out = &mut terminal::TerminalOutput::new(out);
+    let out = &mut terminal_escaping::TerminalOutput::new(out);
     let done = match command {
         CliCommand::DeadLetters(command) => dead_letters::run(command, config, out).map(|()| 0),
         CliCommand::Accounts(command) => accounts::run(command, config, out).map(|()| 0),
@@ -105,7 +107,7 @@ pub fn run(command: &CliCommand, config: &Config, out: &mut dyn Write) -> ExitCo
         #[cfg(feature = "client")]
         CliCommand::Client(command) => client::run(command, config, out),
         #[cfg(feature = "client")]
-        CliCommand::Operator(command) => operator::run(command, config, out),
+        CliCommand::Operator(command) => admin_commands::run(command, config, out),
         #[cfg(feature = "client")]
         CliCommand::Generate(command) => generate::run(command, out).map(|()| 0),
     };
@@ -118,7 +120,8 @@ fn exit_status(done: Result<u8, Box<dyn Error>>) -> ExitCode {
         Ok(status) => ExitCode::from(status),
         Err(error) if error.downcast_ref().is_some_and(is_closed) => ExitCode::SUCCESS,
         Err(error) => {
-            let _unread = writeln!(io::stderr(), "aep-relay: {}", terminal::escape_unprintable(&error.to_string()));
+            let _unread =
+                writeln!(io::stderr(), "aep-relay: {}", terminal_escaping::escape_unprintable(&error.to_string()));
             ExitCode::FAILURE
         }
     }

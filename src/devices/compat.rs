@@ -37,7 +37,7 @@ pub mod root {
 }
 
 pub mod api {
-    pub use crate::devices::api::request_kind as kind_of;
+    pub use crate::devices::api::request_kind_for_query as kind_of;
     pub use crate::devices::api::to_device_mail as mail_of;
     pub use crate::devices::api::unavailable_response as busy;
 }
@@ -159,7 +159,7 @@ impl<'a> FlatObject<'a> {
 
     #[must_use]
     pub fn range_of(&self, name: &str) -> Option<Range<usize>> {
-        self.removal_range(name)
+        self.member_removal_range(name)
     }
 }
 
@@ -230,7 +230,7 @@ impl AccountOwner {
     }
 
     pub fn request(&mut self, context: &mut OwnerContext<'_>, request: AccountRequest) {
-        self.start_request(context, request);
+        self.start_http_request_query(context, request);
     }
 
     pub fn answer_request(
@@ -330,7 +330,7 @@ impl Sockets {
 
     #[must_use]
     pub fn newcomer(&self, conn: ConnId) -> Option<(ClientHeaders, Caller)> {
-        self.unregistered_client(conn)
+        self.headers_and_caller_if_unregistered(conn)
     }
 
     pub fn refuse(&self, out: &mut dyn Outbox, conn: ConnId, fault: RegistrationError) {

@@ -1,6 +1,6 @@
 //! The device relay's inter-core messages.
 //!
-//! Each account has one owner core (`protocol/owners.rs`), but its devices may connect to any core.
+//! Each account has one owner core (`protocol/core_ownership.rs`), but its devices may connect to any core.
 //!
 //! - *core → owner* (ingest lane): registrations, frames, disconnects and HTTP requests.
 //! - *owner → core* (fan-out lane): output for connections, in the order in which the owner produced it.
@@ -55,16 +55,20 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// Returns the id under which the owner tracks this connection: the device's own, or a [`listener_id`] if the
+    /// Returns the id under which the owner tracks this connection: the device's own, or a [`listen_only_device_id`] if the
     /// credential lacks a scope.
-    pub(super) fn route_id(&self) -> DeviceId {
-        if self.bearer.scopes == Scopes::ALL { self.device } else { listener_id(self.device, self.bearer.credential) }
+    pub(super) fn routing_device_id(&self) -> DeviceId {
+        if self.bearer.scopes == Scopes::ALL {
+            self.device
+        } else {
+            listen_only_device_id(self.device, self.bearer.credential)
+        }
     }
 }
 
 /// Returns the private id of a listen-only connection. Under this id it has its own route and resume token, so it
 /// cannot replace the device, change its presence, or receive its calls and replies.
-pub(super) fn listener_id(device: DeviceId, credential: CredentialId) -> DeviceId {
+pub(super) fn listen_only_device_id(device: DeviceId, credential: CredentialId) -> DeviceId {
     DeviceId(SecretHash::from_secret([device.0.into_bytes(), credential.0.into_bytes()].as_flattened()).prefix())
 }
 

@@ -16,7 +16,6 @@ pub mod context;
 pub mod error;
 pub mod frame;
 pub mod handshake;
-mod intake;
 pub mod mail;
 pub mod message;
 pub mod owner;
@@ -27,6 +26,7 @@ pub mod shared;
 mod simulation;
 pub mod sockets;
 pub mod update_queue;
+mod websocket_input;
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, VecDeque};
@@ -40,16 +40,16 @@ use crate::engine::service::{
 use crate::limits::DEVICE_BODY_BYTES_MAX;
 use crate::ops::auth::presented_token;
 use crate::ops::metrics::{CoreMetrics, PushOutcome};
-use crate::protocol::binding::accept_websocket;
 use crate::protocol::body::{BodyKind, BodyRejection};
 use crate::protocol::conn_map::ConnMap;
 use crate::protocol::inbound_queue::{InboundQueue, IterationLimits};
-use crate::protocol::leased::{LEASE_LOST, Leasable, LeasedRoutes};
+use crate::protocol::leased_protocol::{LEASE_LOST, Leasable, LeasedRoutes};
 use crate::protocol::moment::Moment;
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::protocol::routes::Path;
 use crate::protocol::shares::DEVICES;
+use crate::protocol::transport_binding::accept_websocket;
 use crate::protocol::{AccessRefusal, Protocol, Refused, Request};
 use crate::store::accounts::handle::AccountsHandle;
 use crate::store::accounts::ids::{CredentialId, UserId};
@@ -156,8 +156,8 @@ impl Devices {
     /// Prepares for one term of the lease. Its query tokens are unique, so that late answers to an earlier term's
     /// queries are ignored.
     pub(crate) fn for_lease_term(mut self, term: u64) -> Self {
-        self.questions.skip_tokens_below(term << 40);
-        self.owner.expect_successor();
+        self.questions.set_next_query_token(term << 40);
+        self.owner.mark_successor_expected();
         self
     }
 
@@ -186,7 +186,7 @@ impl Devices {
                     send_to_core(out, to, mail);
                 }
             }
-            if !self.deliver_output(out.outbox()) {
+            if !self.deliver_queued_output(out.outbox()) {
                 break;
             }
         }
@@ -214,7 +214,7 @@ impl Devices {
             }
             DeviceMail::Request(request) => {
                 let (owner, mut context) = self.owner_and_context(out);
-                owner.start_request(&mut context, *request);
+                owner.start_http_request_query(&mut context, *request);
             }
             DeviceMail::Accounts(message) => match *message {
                 AccountsMessage::Answer(_, token, answer) => {
@@ -241,22 +241,22 @@ impl Devices {
     }
 
     /// Delivers queued output within the work budget. Stops and returns true if that produced outgoing messages.
-    fn deliver_output(&mut self, out: &mut dyn Outbox) -> bool {
+    fn deliver_queued_output(&mut self, out: &mut dyn Outbox) -> bool {
         while let Some((_, output, slice)) = self.inflow.take() {
             slice.spend(1);
             match output {
                 DeviceOutput::Command(conn, command) => {
                     let bytes = command.weight();
                     self.sockets.apply_command(out, conn, command);
-                    self.inflow.record_processed(bytes);
+                    self.inflow.record_processed_bytes(bytes);
                 }
                 DeviceOutput::Broadcast(user, except, text) => {
                     let except = except.filter(|except| except.core == self.core).map(|except| except.conn);
                     let recipients = self.sockets.broadcast(out, user, except, &text);
                     slice.spend(recipients);
-                    self.inflow.record_processed(text.len());
+                    self.inflow.record_processed_bytes(text.len());
                 }
-                DeviceOutput::Respond(conn, response) => self.respond(out, conn, *response),
+                DeviceOutput::Respond(conn, response) => self.respond_if_request_pending(out, conn, *response),
             }
             if !self.outgoing.is_empty() {
                 return true;
@@ -265,7 +265,7 @@ impl Devices {
         false
     }
 
-    fn respond(&mut self, out: &mut dyn Outbox, conn: ConnId, response: Response) {
+    fn respond_if_request_pending(&mut self, out: &mut dyn Outbox, conn: ConnId, response: Response) {
         if self.requests.remove(&conn) {
             out.respond(conn, response);
         }
@@ -276,7 +276,7 @@ impl Devices {
             PendingQuery::Upgrade(conn) => match answer {
                 AccountQueryResult::Bearer(None) => {
                     self.sockets.refuse_upgrade(conn);
-                    self.respond(out, conn, api::unauthorized());
+                    self.respond_if_request_pending(out, conn, api::unauthorized());
                 }
                 AccountQueryResult::Bearer(Some(bearer)) => self.open_websocket(out, conn, bearer),
                 AccountQueryResult::Failed(_) => self.open_websocket(out, conn, Caller::UNKNOWN),
@@ -291,10 +291,10 @@ impl Devices {
                         let request = AccountRequest { at, user: bearer.user, question };
                         self.outgoing.push_back((owner, DeviceMail::Request(Box::new(request))));
                     }
-                    Err(refusal) => self.respond(out, conn, refusal),
+                    Err(refusal) => self.respond_if_request_pending(out, conn, refusal),
                 },
-                AccountQueryResult::Bearer(None) => self.respond(out, conn, api::unauthorized()),
-                _ => self.respond(out, conn, api::unavailable_response()),
+                AccountQueryResult::Bearer(None) => self.respond_if_request_pending(out, conn, api::unauthorized()),
+                _ => self.respond_if_request_pending(out, conn, api::unavailable_response()),
             },
             PendingQuery::Registration(at) => {
                 let (owner, mut context) = self.owner_and_context(out);
@@ -420,7 +420,7 @@ impl Protocol for Devices {
     }
 
     fn on_message(&mut self, out: &mut dyn Post<DeviceMail>, conn: ConnId, message: Message<'_>) -> Flow {
-        self.receive(out, conn, message)
+        self.handle_websocket_message(out, conn, message)
     }
 
     fn on_overflow(&mut self, out: &mut dyn Post<DeviceMail>, conn: ConnId) {
@@ -495,7 +495,7 @@ impl Protocol for Devices {
     fn hears_late(&self, input: LateInput<'_>) -> bool {
         match input {
             LateInput::Request(head) => Target::parse(head.target).path == api::SOCKET,
-            LateInput::Message(conn) => self.sockets.unregistered_client(conn).is_some(),
+            LateInput::Message(conn) => self.sockets.headers_and_caller_if_unregistered(conn).is_some(),
         }
     }
 

@@ -60,7 +60,7 @@ impl PendingQueries {
         Self { core, handle, time, in_flight: BTreeMap::new(), next: 0, failed: VecDeque::new() }
     }
 
-    pub(super) const fn skip_tokens_below(&mut self, token: u64) {
+    pub(super) const fn set_next_query_token(&mut self, token: u64) {
         self.next = token;
     }
 

@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use crate::limits::DeviceLimits;
 use crate::ops::metrics::Metrics;
-use crate::protocol::owners::Owners;
+use crate::protocol::core_ownership::Owners;
 use crate::store::accounts::ids::{DeviceId, UserId};
 use crate::store::push::PushHandle;
 

@@ -129,7 +129,7 @@ impl Sockets {
 
     /// Returns the headers and caller of a connection that has not sent its first frame.
     #[must_use]
-    pub fn unregistered_client(&self, conn: ConnId) -> Option<(ClientHeaders, Caller)> {
+    pub fn headers_and_caller_if_unregistered(&self, conn: ConnId) -> Option<(ClientHeaders, Caller)> {
         match self.stages.get(conn) {
             Some(DeviceStage::Open(headers, bearer)) => Some((*headers, *bearer)),
             _ => None,
@@ -173,7 +173,7 @@ impl Sockets {
         if socket.error_replies.try_take(rate, now)
             && let Some(id) = rate_limited_call_id(text, members)
         {
-            self.send_or_close(out, conn, &message::call_error(&id, CallError::Limited), 0);
+            self.send_or_close_if_full(out, conn, &message::call_error(&id, CallError::Limited), 0);
         }
         None
     }
@@ -213,11 +213,11 @@ impl Sockets {
                 self.stages.insert(conn, DeviceStage::Registered(Box::new(socket)));
                 self.members.insert((sender.user, conn));
                 self.metrics.device_routes.set(self.members.len() as u64);
-                texts.iter().for_each(|text| self.send_or_close(out, conn, text, 0));
+                texts.iter().for_each(|text| self.send_or_close_if_full(out, conn, text, 0));
                 out.resume(conn);
             }
             SocketCommand::Refused(fault) => self.reject_registration(out, conn, fault),
-            SocketCommand::Text(text) => self.send_or_close(out, conn, &text, 0),
+            SocketCommand::Text(text) => self.send_or_close_if_full(out, conn, &text, 0),
             SocketCommand::Close(why) => self.close(out, conn, why),
             SocketCommand::Lease(lease) => {
                 if let Some(DeviceStage::Registered(socket)) = self.stages.get_mut(conn) {
@@ -262,7 +262,7 @@ impl Sockets {
         recipients
     }
 
-    fn send_or_close(&self, out: &mut dyn Outbox, conn: ConnId, text: &[u8], mark: u64) {
+    fn send_or_close_if_full(&self, out: &mut dyn Outbox, conn: ConnId, text: &[u8], mark: u64) {
         if out.push_text(conn, text, mark) == Pushed::Full {
             self.close(out, conn, DeviceClose::Slow);
         }
@@ -270,7 +270,7 @@ impl Sockets {
 
     /// Sends a reply that does not involve the owner.
     pub fn send_reply(&self, out: &mut dyn Outbox, conn: ConnId, text: &[u8]) {
-        self.send_or_close(out, conn, text, 0);
+        self.send_or_close_if_full(out, conn, text, 0);
     }
 
     /// Closes a connection.
@@ -310,7 +310,7 @@ impl Sockets {
         }
         if let Some(update) = update {
             self.metrics.device_updates.increment();
-            self.send_or_close(out, conn, update.text(), UPDATE_MARK);
+            self.send_or_close_if_full(out, conn, update.text(), UPDATE_MARK);
         }
     }
 

@@ -64,7 +64,7 @@ impl TimelineUpdate {
         &self.text
     }
 
-    fn snapshot(&self) -> Option<&[u8]> {
+    fn snapshot_bytes(&self) -> Option<&[u8]> {
         self.text.get(self.snapshot.clone())
     }
 
@@ -147,7 +147,7 @@ impl Timeline {
         let is_large = |update: &Arc<TimelineUpdate>| update.text.len() > limits.event_bytes;
         let index = self.waiting.iter().position(|waiting| waiting.is_same_thread(&update));
         if let Some(waiting) = index.and_then(|index| self.waiting.get_mut(index)) {
-            if update.order == waiting.order && update.snapshot() != waiting.snapshot() {
+            if update.order == waiting.order && update.snapshot_bytes() != waiting.snapshot_bytes() {
                 self.clear();
                 return Err(Conflict);
             }
@@ -163,14 +163,14 @@ impl Timeline {
             // Only the newest large update is kept.
             self.waiting.retain(|waiting| !is_large(waiting) || Arc::ptr_eq(waiting, &update));
         }
-        self.evict(limits);
+        self.evict_oldest_over_limits(limits);
         let pause_until = self.pause_until.filter(|until| !until.is_due(now));
         self.due.get_or_insert(pause_until.unwrap_or(now.after(limits.flush_interval)));
         Ok(queued - self.waiting.len())
     }
 
     /// Drops the oldest small updates until the rest are within the limits.
-    fn evict(&mut self, limits: &DeviceLimits) {
+    fn evict_oldest_over_limits(&mut self, limits: &DeviceLimits) {
         let is_small = |update: &Arc<TimelineUpdate>| update.text.len() <= limits.event_bytes;
         let mut small = self.waiting.iter().filter(|update| is_small(update)).count();
         let mut bytes: usize =
@@ -211,7 +211,7 @@ mod tests {
 
     const NEVER: Deadline = Deadline(u64::MAX);
 
-    struct Phone {
+    struct TestPhone {
         timeline: Timeline,
         limits: DeviceLimits,
     }
@@ -219,14 +219,18 @@ mod tests {
     /// Thread, revision, snapshot and total size.
     type UpdateFields<'a> = (&'a str, u64, &'a str, usize);
 
-    impl Phone {
+    impl TestPhone {
         fn new() -> Self {
             let mut timeline = Timeline::default();
             timeline.set_lease(Some(("s".into(), NEVER)));
             Self { timeline, limits: DeviceLimits::default() }
         }
 
-        fn push(&mut self, (thread, revision, snapshot, bytes): UpdateFields<'_>, at: u64) -> Result<(), Conflict> {
+        fn queue_update(
+            &mut self,
+            (thread, revision, snapshot, bytes): UpdateFields<'_>,
+            at: u64,
+        ) -> Result<(), Conflict> {
             let mut text = snapshot.as_bytes().to_vec();
             text.resize(bytes.max(text.len()), b' ');
             let head = UpdateMetadata {
@@ -244,103 +248,103 @@ mod tests {
         }
 
         /// Sends the next update when it is due. Returns the time, thread and revision.
-        fn next(&mut self) -> Option<(u64, String, u64)> {
+        fn take_next_update(&mut self) -> Option<(u64, String, u64)> {
             let at = self.timeline.next_deadline()?.0;
             let update = self.timeline.next(Now(at), usize::MAX, &self.limits)?;
             Some((at, update.thread.as_deref().unwrap().to_owned(), update.order.1))
         }
 
         fn take_all_updates(&mut self) -> Vec<(String, u64)> {
-            std::iter::from_fn(|| self.next()).map(|(_, thread, revision)| (thread, revision)).collect()
+            std::iter::from_fn(|| self.take_next_update()).map(|(_, thread, revision)| (thread, revision)).collect()
         }
     }
 
-    fn first_revisions(threads: impl IntoIterator<Item = u64>) -> Vec<(String, u64)> {
+    fn threads_at_revision_one(threads: impl IntoIterator<Item = u64>) -> Vec<(String, u64)> {
         threads.into_iter().map(|number| (number.to_string(), 1)).collect()
     }
 
     #[test]
     fn updates_are_paced_250_ms_apart() {
-        let mut phone = Phone::new();
-        phone.push(("t", 4, "4", 0), 350).unwrap();
-        assert_eq!(phone.next(), Some((600, "t".to_owned(), 4)));
-        phone.push(("t", 6, "6", 0), 700).unwrap();
-        assert_eq!(phone.next(), Some((850, "t".to_owned(), 6)));
-        phone.push(("t", 7, "7", 0), 1050).unwrap();
-        assert_eq!(phone.next(), Some((1100, "t".to_owned(), 7)));
-        assert_eq!(phone.next(), None);
+        let mut phone = TestPhone::new();
+        phone.queue_update(("t", 4, "4", 0), 350).unwrap();
+        assert_eq!(phone.take_next_update(), Some((600, "t".to_owned(), 4)));
+        phone.queue_update(("t", 6, "6", 0), 700).unwrap();
+        assert_eq!(phone.take_next_update(), Some((850, "t".to_owned(), 6)));
+        phone.queue_update(("t", 7, "7", 0), 1050).unwrap();
+        assert_eq!(phone.take_next_update(), Some((1100, "t".to_owned(), 7)));
+        assert_eq!(phone.take_next_update(), None);
     }
 
     #[test]
     fn a_newer_revision_replaces_the_queued_one_and_an_older_is_ignored() {
-        let mut phone = Phone::new();
+        let mut phone = TestPhone::new();
         for (thread, revision) in [("a", 2), ("b", 1), ("a", 1), ("a", 3), ("a", 3)] {
-            phone.push((thread, revision, &revision.to_string(), 0), 0).unwrap();
+            phone.queue_update((thread, revision, &revision.to_string(), 0), 0).unwrap();
         }
         assert_eq!(phone.take_all_updates(), [("a".to_owned(), 3), ("b".to_owned(), 1)]);
     }
 
     #[test]
     fn conflicting_snapshots_empty_the_queue() {
-        let mut phone = Phone::new();
-        phone.push(("a", 1, "x", 0), 0).unwrap();
-        phone.push(("b", 1, "x", 0), 0).unwrap();
-        assert_eq!(phone.push(("a", 1, "y", 0), 0), Err(Conflict));
+        let mut phone = TestPhone::new();
+        phone.queue_update(("a", 1, "x", 0), 0).unwrap();
+        phone.queue_update(("b", 1, "x", 0), 0).unwrap();
+        assert_eq!(phone.queue_update(("a", 1, "y", 0), 0), Err(Conflict));
         assert_eq!(phone.timeline.next_deadline(), None);
         // An update that was already sent cannot conflict.
-        phone.push(("a", 1, "x", 0), 0).unwrap();
+        phone.queue_update(("a", 1, "x", 0), 0).unwrap();
         assert_eq!(phone.take_all_updates().len(), 1);
-        assert_eq!(phone.push(("a", 1, "y", 0), 0), Ok(()));
+        assert_eq!(phone.queue_update(("a", 1, "y", 0), 0), Ok(()));
     }
 
     #[test]
     fn the_oldest_update_is_evicted_above_16_threads_or_1_mib() {
-        let mut phone = Phone::new();
-        (1..=17_u64).for_each(|thread| phone.push((&thread.to_string(), 1, "", 1), 0).unwrap());
-        assert_eq!(phone.take_all_updates(), first_revisions(2..=17));
+        let mut phone = TestPhone::new();
+        (1..=17_u64).for_each(|thread| phone.queue_update((&thread.to_string(), 1, "", 1), 0).unwrap());
+        assert_eq!(phone.take_all_updates(), threads_at_revision_one(2..=17));
         let half = 512 << 10;
         for (thread, bytes) in [("1", half), ("2", half), ("3", 1)] {
-            phone.push((thread, 1, "", bytes), 0).unwrap();
+            phone.queue_update((thread, 1, "", bytes), 0).unwrap();
         }
-        assert_eq!(phone.take_all_updates(), first_revisions([2, 3]));
+        assert_eq!(phone.take_all_updates(), threads_at_revision_one([2, 3]));
     }
 
     #[test]
     fn one_large_update_is_queued_and_lengthens_the_pause() {
-        let mut phone = Phone::new();
+        let mut phone = TestPhone::new();
         let large = (512 << 10) + 1;
         for (thread, bytes) in [("1", 1 << 19), ("2", large), ("3", 1 << 19), ("4", large)] {
-            phone.push((thread, 1, "", bytes), 0).unwrap();
+            phone.queue_update((thread, 1, "", bytes), 0).unwrap();
         }
         // A thread keeps its position when its update changes between large and small.
-        phone.push(("4", 2, "", 0), 0).unwrap();
-        phone.push(("4", 3, "", large), 0).unwrap();
-        let left: Vec<_> = std::iter::from_fn(|| phone.next()).collect();
+        phone.queue_update(("4", 2, "", 0), 0).unwrap();
+        phone.queue_update(("4", 3, "", large), 0).unwrap();
+        let left: Vec<_> = std::iter::from_fn(|| phone.take_next_update()).collect();
         let times: Vec<u64> = left.iter().map(|(at, ..)| *at).collect();
         assert_eq!(times, [250, 500, 750]);
         assert_eq!(left.last().unwrap().1, "4");
-        phone.push(("5", 1, "", 0), 800).unwrap();
-        assert_eq!(phone.next().unwrap().0, 1250, "each started 512 KiB should add one interval");
+        phone.queue_update(("5", 1, "", 0), 800).unwrap();
+        assert_eq!(phone.take_next_update().unwrap().0, 1250, "each started 512 KiB should add one interval");
     }
 
     #[test]
     fn a_blocked_update_stays_queued_and_can_be_replaced() {
-        let mut phone = Phone::new();
-        phone.push(("t", 1, "", 1), 0).unwrap();
+        let mut phone = TestPhone::new();
+        phone.queue_update(("t", 1, "", 1), 0).unwrap();
         let limits = phone.limits.clone();
         assert!(phone.timeline.next(Now(250), 0, &limits).is_none());
-        phone.push(("t", 2, "", 0), 300).unwrap();
-        assert_eq!(phone.next(), Some((500, "t".to_owned(), 2)));
+        phone.queue_update(("t", 2, "", 0), 300).unwrap();
+        assert_eq!(phone.take_next_update(), Some((500, "t".to_owned(), 2)));
     }
 
     #[test]
     fn late_timers_do_not_accumulate_delay_or_skip_pauses() {
-        let mut phone = Phone::new();
+        let mut phone = TestPhone::new();
         let limits = phone.limits.clone();
         for (revision, comes, leaves, next_at) in [(1, 0, 257, 500), (2, 300, 900, 1150)] {
-            phone.push(("t", revision, "", 1), comes).unwrap();
+            phone.queue_update(("t", revision, "", 1), comes).unwrap();
             assert!(phone.timeline.next(Now(leaves), usize::MAX, &limits).is_some());
-            phone.push(("t", revision + 10, "", 1), leaves + 1).unwrap();
+            phone.queue_update(("t", revision + 10, "", 1), leaves + 1).unwrap();
             assert_eq!(phone.timeline.next_deadline(), Some(Deadline(next_at)));
             phone.timeline.clear();
         }
@@ -348,16 +352,16 @@ mod tests {
 
     #[test]
     fn changing_or_losing_the_lease_empties_the_queue() {
-        let mut phone = Phone::new();
-        phone.push(("t", 1, "", 0), 0).unwrap();
+        let mut phone = TestPhone::new();
+        phone.queue_update(("t", 1, "", 0), 0).unwrap();
         phone.timeline.set_lease(Some(("s".into(), Deadline(260))));
         assert!(phone.timeline.next_deadline().is_some(), "renewing the lease should keep the queue");
         phone.timeline.set_lease(Some(("other".into(), NEVER)));
         assert_eq!(phone.timeline.next_deadline(), None);
-        phone.push(("t", 1, "", 0), 0).unwrap();
+        phone.queue_update(("t", 1, "", 0), 0).unwrap();
         assert_eq!(phone.timeline.next_deadline(), None, "an update for a session without a lease should be dropped");
         phone.timeline.set_lease(Some(("s".into(), Deadline(250))));
-        phone.push(("t", 1, "", 0), 0).unwrap();
-        assert_eq!(phone.next(), None, "the lease expires at the time of sending");
+        phone.queue_update(("t", 1, "", 0), 0).unwrap();
+        assert_eq!(phone.take_next_update(), None, "the lease expires at the time of sending");
     }
 }

@@ -61,7 +61,7 @@ impl Clock {
     }
 
     /// Returns when the core last resumed after a stall.
-    pub(super) const fn awake_since(&self) -> Now {
+    pub(super) const fn last_stall_end(&self) -> Now {
         self.awake_since
     }
 

@@ -56,7 +56,7 @@ impl GroupBackpressure {
 
     /// Returns the combined backpressure level. While a consumer is slow, the rate limit and the backlog limit apply
     /// too.
-    pub(super) fn admission(&self, limits: &Limits, now: Now) -> Admits {
+    pub(super) fn combined_level(&self, limits: &Limits, now: Now) -> Admits {
         let own = if self.far_behind.load(Ordering::Relaxed) != 0 {
             Admits::Nothing
         } else if self.behind.load(Ordering::Relaxed) != 0 {
@@ -75,11 +75,11 @@ impl GroupBackpressure {
         } else {
             Admits::Everything
         };
-        own.min(rate_limit).min(self.backlog_admission(limits))
+        own.min(rate_limit).min(self.level_from_backlogs(limits))
     }
 
     /// Returns the backpressure level that the group's backlogs cause while a consumer is slow.
-    pub(super) fn backlog_admission(&self, limits: &Limits) -> Admits {
+    pub(super) fn level_from_backlogs(&self, limits: &Limits) -> Admits {
         Admits::for_queue_size(self.backlog_bytes.load(Ordering::Relaxed), limits.group_backlog_bytes_max())
     }
 
@@ -87,7 +87,7 @@ impl GroupBackpressure {
     pub(super) fn rate_limit_eases_at(&self, limits: &Limits) -> Option<Deadline> {
         let overdraft = limits.overdraft_bytes();
         let owed_max = if self.throttle.debt() > overdraft as u64 { overdraft as u64 } else { 0 };
-        (self.has_slow_consumer() && self.throttle.is_empty()).then(|| self.throttle.time_when_debt_within(owed_max))
+        (self.has_slow_consumer() && self.throttle.is_empty()).then(|| self.throttle.time_when_debt_falls_to(owed_max))
     }
 
     fn has_slow_consumer(&self) -> bool {
@@ -102,7 +102,7 @@ impl GroupBackpressure {
         }
     }
 
-    pub(super) const fn backlog(&self) -> &AtomicUsize {
+    pub(super) const fn backlog_bytes_counter(&self) -> &AtomicUsize {
         &self.backlog_bytes
     }
 }
@@ -132,25 +132,33 @@ mod tests {
         let now = Now(1000);
         let pace = GroupBackpressure::new(&limits);
         let set = |core, admits, slow| pace.set_backpressure(CoreId(core), CoreBackpressure { admits, slow });
-        assert_eq!(pace.admission(&limits, now), Admits::Everything);
+        assert_eq!(pace.combined_level(&limits, now), Admits::Everything);
         assert!(!set(1, Admits::Little, false));
-        assert_eq!(pace.admission(&limits, now), Admits::Little);
+        assert_eq!(pace.combined_level(&limits, now), Admits::Little);
         assert!(!set(0, Admits::Nothing, false));
-        assert_eq!(pace.admission(&limits, now), Admits::Nothing, "the strictest core should decide");
+        assert_eq!(pace.combined_level(&limits, now), Admits::Nothing, "the strictest core should decide");
         assert!(set(0, Admits::Everything, true) && set(1, Admits::Everything, false));
-        assert_eq!(pace.admission(&limits, now), Admits::Everything);
+        assert_eq!(pace.combined_level(&limits, now), Admits::Everything);
         pace.charge_rate_limit(limits.stage_bytes(), now);
-        assert_eq!(pace.admission(&limits, now), Admits::Little, "the allowance should be used up");
+        assert_eq!(pace.combined_level(&limits, now), Admits::Little, "the allowance should be used up");
         pace.charge_rate_limit(overdraft + 1, now);
-        assert_eq!(pace.admission(&limits, now), Admits::Nothing);
+        assert_eq!(pace.combined_level(&limits, now), Admits::Nothing);
         let eases_at = pace.rate_limit_eases_at(&limits).unwrap();
-        assert_eq!(pace.admission(&limits, Now(eases_at.0)), Admits::Little, "the allowance should recover with time");
+        assert_eq!(
+            pace.combined_level(&limits, Now(eases_at.0)),
+            Admits::Little,
+            "the allowance should recover with time"
+        );
         let eases_at = pace.rate_limit_eases_at(&limits).unwrap();
-        assert_eq!(pace.admission(&limits, Now(eases_at.0 - 1)), Admits::Little);
-        assert_eq!(pace.admission(&limits, Now(eases_at.0)), Admits::Everything);
+        assert_eq!(pace.combined_level(&limits, Now(eases_at.0 - 1)), Admits::Little);
+        assert_eq!(pace.combined_level(&limits, Now(eases_at.0)), Admits::Everything);
         assert_eq!(pace.rate_limit_eases_at(&limits), None);
         pace.charge_rate_limit(limits.stage_bytes(), Now(eases_at.0));
         assert!(set(0, Admits::Everything, false), "waiting publishers should be woken");
-        assert_eq!(pace.admission(&limits, now), Admits::Everything, "the rate limit should end when no core needs it");
+        assert_eq!(
+            pace.combined_level(&limits, now),
+            Admits::Everything,
+            "the rate limit should end when no core needs it"
+        );
     }
 }

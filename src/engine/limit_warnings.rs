@@ -27,7 +27,9 @@ pub(super) struct LimitWarnings([LogThrottle; 4]);
 impl LimitWarnings {
     /// Counts an occurrence, and logs a warning if one is due.
     pub(super) fn record_limit_hit(&self, limit: ProcessLimit, now: Now) {
-        let Some(times) = self.0.get(limit as usize).and_then(|throttle| throttle.record(now)) else { return };
+        let Some(times) = self.0.get(limit as usize).and_then(|throttle| throttle.record_and_count_if_due(now)) else {
+            return;
+        };
         match limit {
             ProcessLimit::Connections => warn!(
                 target: LOG_TARGET,

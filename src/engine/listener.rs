@@ -31,7 +31,7 @@ use tracing::debug;
 
 use crate::base::listen_address::ListenAddress;
 use crate::base::time::{Deadline, Now};
-use crate::engine::token;
+use crate::engine::poll_token;
 #[cfg(target_os = "linux")]
 use crate::limits::PEER_SILENCE_MAX;
 use crate::ops::platform::is_linux;
@@ -206,7 +206,7 @@ impl Listener {
             };
             match accepted {
                 // The client has already gone, or a signal interrupted the call.
-                Err(error) if is_transient(&error) => {}
+                Err(error) if is_transient_accept_error(&error) => {}
                 result => return result,
             }
         }
@@ -228,7 +228,7 @@ pub(super) enum Accepted {
 impl Acceptor {
     pub(super) fn new(sockets: Vec<TcpListener>, registry: &Registry, is_inherited: bool) -> io::Result<Self> {
         let register = |mut socket: TcpListener| {
-            registry.register(&mut socket, token::LISTENER, Interest::READABLE)?;
+            registry.register(&mut socket, poll_token::LISTENER, Interest::READABLE)?;
             Ok(Listener { is_tcp: socket.local_addr().is_ok(), socket: Arc::new(socket) })
         };
         let mut acceptor = Self {
@@ -252,7 +252,7 @@ impl Acceptor {
         self.ready = true;
     }
 
-    pub(super) const fn is_inherited(&self) -> bool {
+    pub(super) const fn has_inherited_listener(&self) -> bool {
         self.is_inherited
     }
 
@@ -366,7 +366,7 @@ fn accept_tcp_or_unix(listener: &TcpListener) -> io::Result<TcpStream> {
     Ok(TcpStream::from_std(socket.into()))
 }
 
-fn is_transient(error: &io::Error) -> bool {
+fn is_transient_accept_error(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::Interrupted)
 }
 

@@ -32,37 +32,37 @@
 //! | Topic | Files |
 //! |---|---|
 //! | The loop and its steps | `core/mod.rs`, `core/accept.rs`, `core/timer_expiry.rs`, `core/input/mod.rs`, `core/close_queue.rs`, `core/drain.rs` |
-//! | Calls into the service | `core/service_host/mod.rs`, `core/service_host/feed.rs`, `core/service_host/timeouts.rs` |
+//! | Calls into the service | `core/service_host/mod.rs`, `core/service_host/input_dispatch.rs`, `core/service_host/timeouts.rs` |
 //! | Per-connection state machines | `connection/http.rs`, `connection/websocket.rs`, `connection/event_stream.rs` |
 //! | A core's connections, and the service's operations on them | `connections/mod.rs`, `connections/outbox/mod.rs` |
-//! | Sharing one copy of an event among consumers | `blocks.rs`, `write_queue/mod.rs`, `connections/push.rs`, `connections/flush/mod.rs` |
+//! | Sharing one copy of an event among consumers | `delivery_blocks.rs`, `write_queue/mod.rs`, `connections/message_queueing.rs`, `connections/flush/mod.rs` |
 //! | Upload limits and backpressure | `connections/receive_budget.rs`, `connections/backpressure.rs` |
-//! | The kernel memory of sockets | `connections/socket_budget.rs`, `connections/socket_scan.rs`, `connections/flush/memory_limited.rs` |
+//! | The kernel memory of sockets | `connections/socket_budget.rs`, `connections/socket_memory_scan.rs`, `connections/flush/memory_limited.rs` |
 //! | Handling a new subscription before a publish request that arrives with it | `connections/publish_ordering/mod.rs` |
-//! | Moving a connection to another core | `core/migration.rs`, `connections/migration.rs`, `handover.rs` |
+//! | Moving a connection to another core | `core/migration.rs`, `connections/migration.rs`, `connection_handover.rs` |
 //! | Compression and the write delay | `compression/mod.rs`, `connections/flush/compressed.rs`, `connections/write_delay.rs` |
 //! | TLS | `socket/tls.rs`, `core/input/tls.rs`, `connections/output/tls.rs` |
 //! | Batched sends through io_uring | `connections/flush/batch.rs`, `socket/ring.rs` |
-//! | Messages from background threads to the cores | `mailbox/poster.rs` |
+//! | Messages from background threads to the cores | `mailbox/external_sender.rs` |
 
-mod blocks;
 mod clock;
 mod compat;
 mod compression;
 mod connection;
+mod connection_handover;
 mod connections;
 mod core;
+mod delivery_blocks;
 mod group_backpressure;
-mod handover;
 mod limit_warnings;
 mod listener;
 mod mailbox;
+mod poll_token;
 mod process_state;
 mod receive_buffer;
 pub mod service;
 mod socket;
 mod thread;
-mod token;
 mod write_queue;
 
 use std::fmt;
@@ -80,14 +80,14 @@ use crossbeam_channel::unbounded;
 pub use self::core::drain::Outcome;
 pub(crate) use self::listener::listen_unix;
 pub(crate) use clock::EngineClock;
-pub use mailbox::poster::Poster;
+pub use mailbox::external_sender::Poster;
 pub(crate) use thread::ThreadGroup;
 pub use thread::spawn;
 
 use self::clock::Clock;
+use self::connection_handover::Handover;
 use self::core::{Core, CoreParts};
-use self::handover::Handover;
-use self::mailbox::depths::MailDepths;
+use self::mailbox::lane_depths::MailDepths;
 use self::mailbox::{Inbox, Mailbox};
 use self::process_state::ProcessState;
 use self::service::{CoreId, Mail, Service, UnprocessedBytes};
@@ -96,7 +96,7 @@ use crate::base::listen_address::ListenAddress;
 pub use crate::engine::compat::root::*;
 use crate::limits::Limits;
 use crate::ops::metrics::Metrics;
-use crate::ops::proxies::TrustedProxies;
+use crate::ops::trusted_proxies::TrustedProxies;
 
 /// Where an engine listens.
 #[derive(Debug)]
@@ -169,14 +169,14 @@ impl EngineHandle {
     }
 
     /// Opens a connection from within the process. It needs no TLS, and is otherwise served like any other.
-    pub(crate) fn connect(&self) -> Result<UnixStream, Error> {
+    pub(crate) fn connect_in_process(&self) -> Result<UnixStream, Error> {
         let (client, server) = UnixStream::pair()?;
         server.set_nonblocking(true)?;
         if self.is_draining() || self.0.handover_senders.get().is_none() {
             return Err(ErrorKind::ConnectionRefused.into());
         }
         let core = self.0.assign_core(CoreId(0)).ok_or(ErrorKind::ConnectionRefused)?;
-        if !self.0.hand_over(core, Handover::Accepted(TcpStream::from(OwnedFd::from(server)))) {
+        if !self.0.hand_connection_to_core(core, Handover::Accepted(TcpStream::from(OwnedFd::from(server)))) {
             return Err(ErrorKind::ConnectionRefused.into());
         }
         Ok(client)
@@ -318,7 +318,7 @@ impl<M: Mail> BoundEngine<M> {
         let mut ready = Vec::with_capacity(cores);
         for (core, (core_io, handovers)) in (0..).map(CoreId).zip(core_io.into_iter().zip(incoming)) {
             let CoreIo { poll, listeners, mailbox } = core_io;
-            let feature_metrics = metrics.core_features(usize::from(core.0));
+            let feature_metrics = metrics.core_feature_metrics(usize::from(core.0));
             let metrics = metrics.core(usize::from(core.0));
             let process = process.clone();
             let parts = CoreParts {
@@ -366,7 +366,7 @@ impl Engine {
             Port::Given(listener) => listener::adopt_listener(listener, cores).map_err(StartError::Core)?,
         };
         let polls = (0..cores).map(|_| Poll::new()).collect::<Result<Vec<_>, Error>>().map_err(StartError::Core)?;
-        let inboxes = polls.iter().map(|poll| Ok(Inbox::new(Waker::new(poll.registry(), token::WAKER)?)));
+        let inboxes = polls.iter().map(|poll| Ok(Inbox::new(Waker::new(poll.registry(), poll_token::WAKER)?)));
         let inboxes: Arc<[Inbox]> = inboxes.collect::<Result<Vec<_>, Error>>().map_err(StartError::Core)?.into();
         let is_port_inherited = matches!(config.port, Port::Given(_));
         let process = Arc::new(ProcessState::new(config.limits, inboxes.clone(), is_port_inherited));

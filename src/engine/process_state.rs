@@ -15,14 +15,14 @@ use mio::net::TcpListener;
 use rustls::ServerConfig;
 
 use crate::base::time::{Deadline, Now};
+use crate::engine::connection_handover::{Handover, MovedConnectionCounts};
 use crate::engine::group_backpressure::GroupBackpressure;
-use crate::engine::handover::{Handover, MoveCounts};
 use crate::engine::limit_warnings::LimitWarnings;
 use crate::engine::mailbox::Inbox;
-use crate::engine::mailbox::wakeup::{WakeCondition, notify, update_share};
+use crate::engine::mailbox::wakeup::{WakeCondition, adjust_total_and_check_eased, wake_waiting_cores};
 use crate::engine::receive_buffer::GrowthBudget;
 use crate::engine::service::{Admits, ConnId, CoreId, GROUPS, Group};
-use crate::engine::socket::proxy::ProxyPolicy;
+use crate::engine::socket::proxy_protocol::ProxyPolicy;
 use crate::limits::{BORROWERS_MAX, CORES_MAX, FAVOUR_BYTES_PER_SECOND_MIN, FAVOUR_TIME, Limits, RECEIVE_BYTES_FREE};
 
 /// A core hands new sockets over once it has this many more connections than the least loaded core.
@@ -66,7 +66,7 @@ pub(super) struct ProcessState {
     pub(super) proxy: ProxyPolicy,
     /// Passes connections to each core. Set when the cores start.
     pub(super) handover_senders: OnceLock<Vec<Sender<Handover>>>,
-    pub(super) moves: MoveCounts,
+    pub(super) moves: MovedConnectionCounts,
     /// Indexed by core.
     pub(super) opening: Vec<OpeningStatus>,
 }
@@ -131,7 +131,7 @@ impl GlobalConnId {
     }
 
     /// Returns an id on the same core that matches no connection, because no slab uses the last slot.
-    const fn placeholder_on_same_core(self) -> Self {
+    const fn unused_id_on_same_core(self) -> Self {
         Self(self.0 | ((1 << Self::CORE_SHIFT) - 1))
     }
 }
@@ -148,12 +148,12 @@ impl ProcessState {
             limits,
             loads: inboxes.iter().map(|_| CoreLoad::default()).collect(),
             opening: inboxes.iter().map(|_| OpeningStatus::default()).collect(),
-            moves: MoveCounts::new(inboxes.len()),
+            moves: MovedConnectionCounts::new(inboxes.len()),
             inboxes,
             connections: AtomicUsize::new(0),
             connection_reserve: OnceLock::new(),
             receiving_bytes: AtomicUsize::new(0),
-            priority_holder: AtomicU64::new(GlobalConnId(0).placeholder_on_same_core().0),
+            priority_holder: AtomicU64::new(GlobalConnId(0).unused_id_on_same_core().0),
             priority_until: AtomicU64::new(0),
             borrowers: AtomicUsize::new(0),
             needs_borrower_slot: AtomicBool::new(false),
@@ -175,7 +175,7 @@ impl ProcessState {
 
     /// Records whether a draining core is busy. Returns whether any core is. If none is, the caller sees the messages
     /// that the others sent while they were busy.
-    pub(super) fn report_busy(&self, core: CoreId, is_busy: bool) -> bool {
+    pub(super) fn set_core_busy_and_check_any(&self, core: CoreId, is_busy: bool) -> bool {
         let all = u64::MAX >> (64 - self.cores());
         let own = 1 << core.0;
         let before = if is_busy {
@@ -207,7 +207,7 @@ impl ProcessState {
     }
 
     /// Counts a guest of `core` as a connection. Fails if the reserve is full, or `held` exceeds half of it.
-    pub(super) fn assign_from_reserve(&self, core: CoreId, held: usize) -> bool {
+    pub(super) fn try_take_reserved_connection_slot(&self, core: CoreId, held: usize) -> bool {
         // Without a reserve, a guest below the limit means that the descriptors have run out.
         let Some(reserve) = self.connection_reserve.get().filter(|reserve| **reserve > 0) else { return false };
         if held > reserve.div_ceil(2) {
@@ -221,7 +221,7 @@ impl ProcessState {
         is_counted
     }
 
-    /// Reverses [`Self::assign_core`] or [`Self::assign_from_reserve`].
+    /// Reverses [`Self::assign_core`] or [`Self::try_take_reserved_connection_slot`].
     pub(super) fn release_connection(&self, core: CoreId) {
         self.connections.fetch_sub(1, Ordering::Relaxed);
         if let Some(load) = self.core_load(core) {
@@ -230,7 +230,7 @@ impl ProcessState {
     }
 
     /// Counts a connection for the core `to` instead of `from`.
-    pub(super) fn move_load(&self, from: CoreId, to: CoreId) {
+    pub(super) fn move_connection_count(&self, from: CoreId, to: CoreId) {
         if let Some((from, to)) = self.core_load(from).zip(self.core_load(to)) {
             from.connections.fetch_sub(1, Ordering::Relaxed);
             to.connections.fetch_add(1, Ordering::Relaxed);
@@ -238,7 +238,7 @@ impl ProcessState {
     }
 
     /// Passes a connection to the core that it is counted for. If that core has exited, closes it and returns false.
-    pub(super) fn hand_over(&self, core: CoreId, handover: Handover) -> bool {
+    pub(super) fn hand_connection_to_core(&self, core: CoreId, handover: Handover) -> bool {
         let index = usize::from(core.0);
         let sender = self.handover_senders.get().and_then(|senders| senders.get(index));
         let is_sent = sender.is_some_and(|sender| sender.send(handover).is_ok());
@@ -252,15 +252,17 @@ impl ProcessState {
 
     /// Changes a connection's share of the receive budget from `before` to `now` bytes.
     pub(super) fn update_receive_usage(&self, before: usize, now: usize) {
-        if update_share(&self.receiving_bytes, before, now, |bytes| bytes < self.limits.receiving_bytes_max) {
-            notify(&self.inboxes, WakeCondition::RECEIVING);
+        if adjust_total_and_check_eased(&self.receiving_bytes, before, now, |bytes| {
+            bytes < self.limits.receiving_bytes_max
+        }) {
+            wake_waiting_cores(&self.inboxes, WakeCondition::RECEIVING);
         }
     }
 
     /// Registers a core for a wakeup when more may be received. The core must then check once more.
     pub(super) fn wait_for_receive_budget(&self, core: CoreId) {
         if let Some(inbox) = self.inboxes.get(usize::from(core.0)) {
-            inbox.wait_for(WakeCondition::RECEIVING);
+            inbox.register_for_wakeup(WakeCondition::RECEIVING);
         }
     }
 
@@ -271,7 +273,13 @@ impl ProcessState {
 
     /// Returns how much a connection may read after `received` bytes of its upload, and gives it priority if possible.
     /// `borrows` means that it already holds borrowed memory.
-    pub(super) fn grant_receive(&self, received: usize, borrows: bool, conn: GlobalConnId, now: Now) -> ReceiveGrant {
+    pub(super) fn grant_receive_budget(
+        &self,
+        received: usize,
+        borrows: bool,
+        conn: GlobalConnId,
+        now: Now,
+    ) -> ReceiveGrant {
         if self.has_receive_capacity() {
             return ReceiveGrant::All;
         }
@@ -289,9 +297,11 @@ impl ProcessState {
     }
 
     /// Updates the number of borrowers for one connection's change.
-    pub(super) fn update_over_budget_count(&self, before: bool, now: bool) {
-        if update_share(&self.borrowers, before.into(), now.into(), |borrowers| borrowers < BORROWERS_MAX) {
-            notify(&self.inboxes, WakeCondition::RECEIVING);
+    pub(super) fn update_over_budget_upload_count(&self, before: bool, now: bool) {
+        if adjust_total_and_check_eased(&self.borrowers, before.into(), now.into(), |borrowers| {
+            borrowers < BORROWERS_MAX
+        }) {
+            wake_waiting_cores(&self.inboxes, WakeCondition::RECEIVING);
         }
     }
 
@@ -309,7 +319,7 @@ impl ProcessState {
     /// the later one keeps it.
     fn take_upload_priority(&self, conn: GlobalConnId, now: Now) -> bool {
         let holder = GlobalConnId(self.priority_holder.load(Ordering::Relaxed));
-        let is_held = now.0 < self.priority_until.load(Ordering::Relaxed) + self.priority_backoff_ms(conn);
+        let is_held = now.0 < self.priority_until.load(Ordering::Relaxed) + self.upload_priority_backoff_ms(conn);
         if is_held || !self.transfer_upload_priority(holder, conn) {
             return false;
         }
@@ -334,31 +344,31 @@ impl ProcessState {
     /// Releases the priority, if this connection has it.
     pub(super) fn release_upload_priority(&self, conn: GlobalConnId, now: Now) {
         // This runs after every read, so it avoids needless writes to the shared cache line.
-        if self.has_upload_priority(conn) && self.transfer_upload_priority(conn, conn.placeholder_on_same_core()) {
+        if self.has_upload_priority(conn) && self.transfer_upload_priority(conn, conn.unused_id_on_same_core()) {
             self.priority_until.store(now.0, Ordering::Relaxed);
-            notify(&self.inboxes, WakeCondition::RECEIVING);
+            wake_waiting_cores(&self.inboxes, WakeCondition::RECEIVING);
         }
     }
 
     /// Returns when a waiting connection may take over the priority, or `None` if it already has it.
     pub(super) fn upload_priority_free_at(&self, conn: GlobalConnId) -> Option<Deadline> {
-        let until = self.priority_until.load(Ordering::Relaxed) + self.priority_backoff_ms(conn);
+        let until = self.priority_until.load(Ordering::Relaxed) + self.upload_priority_backoff_ms(conn);
         (!self.has_upload_priority(conn)).then_some(Deadline(until))
     }
 
     /// Returns the extra milliseconds that a connection must wait if its core was the last to have priority.
-    fn priority_backoff_ms(&self, conn: GlobalConnId) -> u64 {
+    fn upload_priority_backoff_ms(&self, conn: GlobalConnId) -> u64 {
         let holder = GlobalConnId(self.priority_holder.load(Ordering::Relaxed));
         if holder.core() == conn.core() { PRIORITY_BACKOFF_MS } else { 0 }
     }
 
     /// Changes a connection's share of the backlog totals from `before` to `now` bytes.
     pub(super) fn update_backlog_totals(&self, group: Option<Group>, before: usize, now: usize) {
-        update_share(&self.backlog_bytes, before, now, |_| ());
+        adjust_total_and_check_eased(&self.backlog_bytes, before, now, |_| ());
         let Some(group) = group else { return };
         let admits = |bytes| Admits::for_queue_size(bytes, self.limits.group_backlog_bytes_max());
-        if update_share(self.group_backpressure(group).backlog(), before, now, admits) {
-            notify(&self.inboxes, WakeCondition::backpressure_eased(group));
+        if adjust_total_and_check_eased(self.group_backpressure(group).backlog_bytes_counter(), before, now, admits) {
+            wake_waiting_cores(&self.inboxes, WakeCondition::backpressure_eased(group));
         }
     }
 
@@ -433,9 +443,15 @@ mod tests {
     #[test]
     fn process_is_busy_until_every_core_reports_idle() {
         let process = test_process(2, |_| {});
-        assert!(process.report_busy(CoreId(0), false), "the other core has not reported yet");
-        assert!(process.report_busy(CoreId(1), true) && process.report_busy(CoreId(0), false));
-        assert!(!process.report_busy(CoreId(1), false) && !process.report_busy(CoreId(0), false));
+        assert!(process.set_core_busy_and_check_any(CoreId(0), false), "the other core has not reported yet");
+        assert!(
+            process.set_core_busy_and_check_any(CoreId(1), true)
+                && process.set_core_busy_and_check_any(CoreId(0), false)
+        );
+        assert!(
+            !process.set_core_busy_and_check_any(CoreId(1), false)
+                && !process.set_core_busy_and_check_any(CoreId(0), false)
+        );
     }
 
     #[test]
@@ -464,7 +480,7 @@ mod tests {
     #[test]
     fn full_receive_budget_lets_one_connection_continue() {
         let process = process_with_full_receive_budget(1);
-        let may = |slot, now| process.grant_receive(LARGE, false, global_conn_id(0, slot), Now(now));
+        let may = |slot, now| process.grant_receive_budget(LARGE, false, global_conn_id(0, slot), Now(now));
         assert_eq!(may(1, 10), ReceiveGrant::Borrowed);
         assert_eq!(may(2, 10), ReceiveGrant::Nothing);
         process.release_upload_priority(global_conn_id(0, 2), Now(11));
@@ -478,22 +494,22 @@ mod tests {
     #[test]
     fn small_uploads_are_exempt_from_the_receive_budget() {
         let process = process_with_full_receive_budget(2);
-        assert_eq!(process.grant_receive(LARGE, false, global_conn_id(0, 1), Now(10)), ReceiveGrant::Borrowed);
+        assert_eq!(process.grant_receive_budget(LARGE, false, global_conn_id(0, 1), Now(10)), ReceiveGrant::Borrowed);
         process.update_receive_usage(10, 1000);
         for (received, grant) in
             [(0, ReceiveGrant::Exempt(LARGE)), (LARGE - 1, ReceiveGrant::Exempt(1)), (LARGE, ReceiveGrant::Nothing)]
         {
-            assert_eq!(process.grant_receive(received, false, global_conn_id(1, 2), Now(10)), grant);
+            assert_eq!(process.grant_receive_budget(received, false, global_conn_id(1, 2), Now(10)), grant);
         }
     }
 
     #[test]
     fn one_over_budget_upload_releases_memory_for_the_priority_upload() {
         let process = process_with_full_receive_budget(1);
-        let may = |slot, borrows, now| process.grant_receive(LARGE, borrows, global_conn_id(0, slot), Now(now));
+        let may = |slot, borrows, now| process.grant_receive_budget(LARGE, borrows, global_conn_id(0, slot), Now(now));
         for slot in 0..BORROWERS_MAX as u32 {
             assert_eq!(may(slot, false, 10_000 * u64::from(slot + 1)), ReceiveGrant::Borrowed);
-            process.update_over_budget_count(false, true);
+            process.update_over_budget_upload_count(false, true);
         }
         assert!(!process.must_release_memory(global_conn_id(0, 0)), "no other connection needs the memory");
         // The next connection gets priority, but must wait for a borrower to give way.
@@ -505,9 +521,9 @@ mod tests {
             process.must_release_memory(global_conn_id(0, 0)) && !process.must_release_memory(global_conn_id(0, 1)),
             "only one borrower should give way"
         );
-        process.update_over_budget_count(true, false);
+        process.update_over_budget_upload_count(true, false);
         assert_eq!(may(7, false, 50_001), ReceiveGrant::Borrowed);
-        process.update_over_budget_count(false, true);
+        process.update_over_budget_upload_count(false, true);
         assert_eq!(may(7, true, 50_002), ReceiveGrant::Borrowed);
         assert!(!process.must_release_memory(global_conn_id(0, 1)));
     }
@@ -516,7 +532,7 @@ mod tests {
     fn upload_keeps_priority_only_while_it_meets_the_minimum_rate() {
         let process = process_with_full_receive_budget(2);
         let may = |core, slot, now| {
-            process.grant_receive(LARGE, false, global_conn_id(core, slot), Now(now)) == ReceiveGrant::Borrowed
+            process.grant_receive_budget(LARGE, false, global_conn_id(core, slot), Now(now)) == ReceiveGrant::Borrowed
         };
         assert!(may(0, 1, 1_000));
         assert!(!may(1, 1, 1_999));
@@ -538,7 +554,7 @@ mod tests {
     fn released_priority_goes_to_other_cores_first() {
         let process = process_with_full_receive_budget(2);
         let may = |core, slot, now| {
-            process.grant_receive(LARGE, false, global_conn_id(core, slot), Now(now)) == ReceiveGrant::Borrowed
+            process.grant_receive_budget(LARGE, false, global_conn_id(core, slot), Now(now)) == ReceiveGrant::Borrowed
         };
         assert!(may(0, 1, 10));
         process.release_upload_priority(global_conn_id(0, 1), Now(20));

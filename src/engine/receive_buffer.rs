@@ -56,12 +56,12 @@ impl ReceiveBuffer {
     pub(super) fn after_read(&mut self, bytes: usize, piles_up: bool, socket: &Socket, budget: &GrowthBudget) {
         match u16::try_from(usize::from(self.unchecked) + bytes) {
             Ok(unchecked) if !piles_up => self.unchecked = unchecked,
-            _ => self.measure(socket, budget),
+            _ => self.measure_and_charge_growth(socket, budget),
         }
     }
 
     #[inline(never)]
-    fn measure(&mut self, socket: &Socket, budget: &GrowthBudget) {
+    fn measure_and_charge_growth(&mut self, socket: &Socket, budget: &GrowthBudget) {
         self.unchecked = 0;
         let units = socket.receive_buffer_bytes().saturating_sub(INITIAL_BYTES).div_ceil(UNIT_BYTES);
         let growth = u16::try_from(units).unwrap_or(u16::MAX);
@@ -72,7 +72,7 @@ impl ReceiveBuffer {
     }
 
     /// Returns a closed socket's part to the budget.
-    pub(super) fn release(&self, budget: &GrowthBudget) {
+    pub(super) fn return_growth_to_budget(&self, budget: &GrowthBudget) {
         if self.growth > 0 {
             budget.used.fetch_sub(self.growth_bytes(), Ordering::Relaxed);
         }
@@ -106,10 +106,10 @@ mod tests {
         assert_eq!([first.is_frozen, second.is_frozen], [false, true]);
         assert_eq!(socket.receive_buffer_bytes(), 384 << 10);
 
-        first.release(&budget);
+        first.return_growth_to_budget(&budget);
         second.before_read(&socket, &budget);
         assert!(!second.is_frozen);
-        second.release(&budget);
+        second.return_growth_to_budget(&budget);
         assert_eq!(budget.used.into_inner(), 0);
     }
 }

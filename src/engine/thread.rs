@@ -36,7 +36,7 @@ pub fn spawn<T: Send + 'static>(
     })
 }
 
-/// The threads of one embedded relay: those started within [`ThreadGroup::enter`], and all that they start in turn.
+/// The threads of one embedded relay: those started within [`ThreadGroup::run_in_group`], and all that they start in turn.
 #[derive(Default)]
 pub(crate) struct ThreadGroup {
     running: Mutex<usize>,
@@ -47,7 +47,7 @@ pub(crate) struct ThreadGroup {
 
 impl ThreadGroup {
     /// Runs `work` on the calling thread. The threads that it starts with [`spawn`] join this group.
-    pub(crate) fn enter<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
+    pub(crate) fn run_in_group<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
         struct RestoreGroup(Option<Arc<ThreadGroup>>);
         impl Drop for RestoreGroup {
             fn drop(&mut self) {
@@ -71,7 +71,7 @@ impl ThreadGroup {
     }
 
     /// Waits until every thread has finished its work. Returns the number of threads still running after `timeout`.
-    pub(crate) fn wait(&self, timeout: Duration) -> usize {
+    pub(crate) fn wait_for_threads(&self, timeout: Duration) -> usize {
         let running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         let waited = self.ended.wait_timeout_while(running, timeout, |running| *running > 0);
         *waited.unwrap_or_else(PoisonError::into_inner).0
@@ -123,11 +123,11 @@ mod tests {
     fn group_waits_for_threads_that_its_threads_started() {
         let group = Arc::<ThreadGroup>::default();
         let (release, released) = mpsc::channel::<()>();
-        let parent = group.enter(|| spawn("parent", move || spawn("child", move || released.recv()).map(drop)));
+        let parent = group.run_in_group(|| spawn("parent", move || spawn("child", move || released.recv()).map(drop)));
         parent.unwrap().join().unwrap().unwrap();
-        assert_eq!(group.wait(Duration::ZERO), 1);
+        assert_eq!(group.wait_for_threads(Duration::ZERO), 1);
         drop(release);
-        assert_eq!(group.wait(Duration::from_secs(60)), 0);
+        assert_eq!(group.wait_for_threads(Duration::from_secs(60)), 0);
         assert!(!group.has_panicked());
     }
 
@@ -136,8 +136,8 @@ mod tests {
         let group = Arc::<ThreadGroup>::default();
         let (stop, stopped) = mpsc::channel();
         group.on_panic(move || stop.send(()).unwrap());
-        assert!(group.enter(|| spawn("failing", || panic!("expected by the test"))).unwrap().join().is_err());
+        assert!(group.run_in_group(|| spawn("failing", || panic!("expected by the test"))).unwrap().join().is_err());
         assert!(stopped.try_recv().is_ok() && group.has_panicked());
-        assert_eq!(group.wait(Duration::ZERO), 0);
+        assert_eq!(group.wait_for_threads(Duration::ZERO), 0);
     }
 }

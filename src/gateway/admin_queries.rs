@@ -8,7 +8,7 @@
 
 use std::fmt;
 
-use super::guard::ClientGuard;
+use super::client_guard::ClientGuard;
 use crate::base::time::whole_ms;
 use crate::engine::service::{
     ClientIdentity, ConnId, ConnName, ConnectionFacts, ConnectionKind, CoreId, DisconnectRecord, Outbox, Post, Survey,
@@ -157,7 +157,7 @@ pub(super) trait Inspectable<M> {
     fn visit_sessions(&self, budget: usize, take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool);
     fn describe_session(&self, name: &str) -> Option<Vec<u8>>;
     /// Ends a connection whose scoped token has lapsed.
-    fn end_access(&mut self, out: &mut dyn Post<M>, conn: ConnId, lapse: TokenLapse);
+    fn close_for_lapsed_token(&mut self, out: &mut dyn Post<M>, conn: ConnId, lapse: TokenLapse);
     /// Closes a connection as a graceful shutdown would.
     fn close_gracefully(&mut self, out: &mut dyn Post<M>, conn: ConnId);
 }
@@ -194,14 +194,15 @@ pub(super) fn run_admin_query<M>(
         QuerySubject::Cuts { text, limit } => {
             let out = out.out();
             let cuts = out.survey().into_iter().flat_map(|survey| survey.cuts().iter().rev());
-            let rows = cuts.map(|cut| QueryRow { rank: unix_millis(cut.at), json: disconnect_entry(cut, out.core()) });
+            let rows =
+                cuts.map(|cut| QueryRow { rank: unix_millis(cut.at), json: disconnect_record_json(cut, out.core()) });
             let rows = rows.filter(|row| matches_search(&row.json, text.as_ref())).take(limit);
             QueryResult { rows: rows.collect(), next: None }
         }
     }
 }
 
-fn disconnect_entry(cut: &DisconnectRecord, core: CoreId) -> Vec<u8> {
+fn disconnect_record_json(cut: &DisconnectRecord, core: CoreId) -> Vec<u8> {
     let mut members = ObjectWriter::with_capacity(384);
     members.string("id", &ConnName(core, cut.conn).to_string());
     members.string("at", &format_rfc3339(unix_millis(cut.at)));

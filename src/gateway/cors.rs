@@ -22,7 +22,7 @@ impl Cors {
         Self { origins }
     }
 
-    fn depends_on_origin(&self) -> bool {
+    fn response_varies_by_origin(&self) -> bool {
         self.origins != Origins::Any
     }
 
@@ -32,11 +32,11 @@ impl Cors {
         if self.origins == Origins::Own {
             return;
         }
-        if !self.depends_on_origin() {
+        if !self.response_varies_by_origin() {
             return fields.push(("access-control-allow-origin", Cow::Borrowed("*")));
         }
         fields.push(("vary", Cow::Borrowed("Origin")));
-        let origin = head.and_then(single_origin);
+        let origin = head.and_then(origin_header_if_unique);
         let allowed = origin.filter(|origin| self.origins.allows(origin));
         if let Some(origin) = allowed.and_then(|origin| std::str::from_utf8(origin).ok()) {
             fields.push(("access-control-allow-origin", Cow::Owned(origin.to_owned())));
@@ -68,16 +68,17 @@ impl Cors {
         if self.origins == Origins::Own {
             let host = head.field("host").unwrap_or_default();
             let schemes = [&b"http://"[..], b"https://"];
-            let own =
-                single_origin(head).and_then(|origin| schemes.iter().find_map(|scheme| origin.strip_prefix(*scheme)));
+            let own = origin_header_if_unique(head)
+                .and_then(|origin| schemes.iter().find_map(|scheme| origin.strip_prefix(*scheme)));
             return own.is_some_and(|authority| authority.eq_ignore_ascii_case(host));
         }
-        !self.depends_on_origin() || single_origin(head).is_some_and(|origin| self.origins.allows(origin))
+        !self.response_varies_by_origin()
+            || origin_header_if_unique(head).is_some_and(|origin| self.origins.allows(origin))
     }
 }
 
 /// Returns the request's `Origin` if it has exactly one.
-fn single_origin<'a>(head: &RequestHead<'a>) -> Option<&'a [u8]> {
+fn origin_header_if_unique<'a>(head: &RequestHead<'a>) -> Option<&'a [u8]> {
     let mut origins = head.fields_named("origin");
     origins.next().filter(|_| origins.next().is_none())
 }

@@ -8,12 +8,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use subtle::ConstantTimeEq;
 
-use crate::ops::auth::{hash, presented_token};
+use crate::ops::auth::{hash_token, presented_token};
 use crate::ops::origins::Origins;
 use crate::wire::http1::RequestHead;
 use crate::wire::url::Target;
 
-/// The response header that carries the [`same_origin_key`]. CORS does not expose it, so other origins cannot read it.
+/// The response header that carries the [`derive_same_origin_proof`]. CORS does not expose it, so other origins cannot read it.
 pub(super) const PAGE_KEY_HEADER: &str = "aep-page-key";
 const PAGE_KEY_PARAMETER: &str = "page_key";
 
@@ -22,7 +22,11 @@ const PAGE_KEY_PARAMETER: &str = "page_key";
 ///
 /// `opens_session` tells whether the request is for a session's stream. That GET affects the session's deliveries, so
 /// it does harm even if the page cannot read the response.
-pub(super) fn has_ambient_token(head: &RequestHead<'_>, origins: &Origins, opens_session: impl Fn() -> bool) -> bool {
+pub(super) fn has_proxy_added_cross_origin_token(
+    head: &RequestHead<'_>,
+    origins: &Origins,
+    opens_session: impl Fn() -> bool,
+) -> bool {
     if presented_token(head.field("authorization"), None).is_none() {
         return false;
     }
@@ -39,7 +43,7 @@ pub(super) fn has_ambient_token(head: &RequestHead<'_>, origins: &Origins, opens
         (None, None) => may_be_browser_subresource(head) && opens_session() && !has_same_origin_referrer(head),
     };
     let is_listed = || matches!(origins, Origins::Listed(_)) && origin.is_some_and(|origin| origins.allows(origin));
-    is_foreign && !is_listed() && !may_have_set_auth_header(head, origins) && !has_same_origin_key(head)
+    is_foreign && !is_listed() && !may_have_set_auth_header(head, origins) && !has_same_origin_proof(head)
 }
 
 /// Returns whether the request loads a URL in a tab, as a link does. The linking page cannot read the response.
@@ -69,14 +73,14 @@ fn has_same_origin_referrer(head: &RequestHead<'_>) -> bool {
 /// Returns the key with which a page shows that it has the relay's origin, even if a proxy rewrites `Host`.
 ///
 /// The key is derived from the bearer header, so it differs between users and is valid on every relay of a cluster.
-pub(super) fn same_origin_key(head: &RequestHead<'_>) -> Option<String> {
+pub(super) fn derive_same_origin_proof(head: &RequestHead<'_>) -> Option<String> {
     let token = presented_token(head.field("authorization"), None)?;
-    Some(URL_SAFE_NO_PAD.encode(hash(&[b"page key\0", token].concat())))
+    Some(URL_SAFE_NO_PAD.encode(hash_token(&[b"page key\0", token].concat())))
 }
 
-fn has_same_origin_key(head: &RequestHead<'_>) -> bool {
-    let sent = Target::parse(head.target).first_value_lossy(PAGE_KEY_PARAMETER);
-    sent.zip(same_origin_key(head)).is_some_and(|(sent, key)| sent.as_bytes().ct_eq(key.as_bytes()).into())
+fn has_same_origin_proof(head: &RequestHead<'_>) -> bool {
+    let sent = Target::parse(head.target).first_query_value_lossy(PAGE_KEY_PARAMETER);
+    sent.zip(derive_same_origin_proof(head)).is_some_and(|(sent, key)| sent.as_bytes().ct_eq(key.as_bytes()).into())
 }
 
 /// Returns whether the sender of a request from an unlisted origin can have set its `Authorization` header.

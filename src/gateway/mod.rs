@@ -1,27 +1,27 @@
 //! Checks each HTTP request and routes it to a protocol (`docs/reference/protocol-activity.md` §4).
 //!
 //! [`Gateway`] is the service that the engine runs. The gateway combines up to three protocols ([`Protocols`]). The
-//! gateway checks a request's host and origin, path, method and token, in that order (`admission.rs`), and chooses the
+//! gateway checks a request's host and origin, path, method and token, in that order (`request_admission.rs`), and chooses the
 //! response's CORS headers.
 //!
 //! The gateway itself serves `/healthz`, `/metrics`, `/openapi.json`, the watch page and CORS preflights. The gateway
 //! also sends the error response for a request that fails before it is routed. Once a request is routed, errors use the
 //! format of the protocol that serves the path.
 //!
-//! For each connection, the gateway remembers which protocol serves it and which scoped token it used (`guard/mod.rs`).
+//! For each connection, the gateway remembers which protocol serves it and which scoped token it used (`client_guard/mod.rs`).
 
 pub mod admin_queries;
-mod admission;
+pub(crate) mod client_guard;
 mod compat;
 mod cors;
 mod cross_origin;
 mod disabled_protocol;
-pub(crate) mod guard;
 mod live_settings;
 pub(crate) mod openapi;
 pub(crate) mod page;
-mod protocols;
+mod protocol_dispatch;
 mod publisher_reserve;
+mod request_admission;
 pub(crate) mod routes;
 
 use std::borrow::Cow;
@@ -38,8 +38,8 @@ use crate::engine::service::{
 };
 use crate::limits::Limits;
 use crate::limits::core_settings::CoreSettings;
+use crate::ops::allowed_hosts::Hosts;
 use crate::ops::auth::Access;
-use crate::ops::hosts::Hosts;
 use crate::ops::metrics::{self, Metrics, RouteLabel};
 use crate::ops::origins::Origins;
 use crate::protocol::principal::Principal;
@@ -52,15 +52,15 @@ use crate::wire::url::Target;
 
 pub use disabled_protocol::{DisabledProtocol, NoMail};
 pub use live_settings::LiveSettings;
-pub use protocols::{OneOf, Protocols};
+pub use protocol_dispatch::{OneOf, Protocols};
 
 pub use crate::gateway::compat::root::*;
 use admin_queries::{AdminQuery, Inspectable};
+use client_guard::ClientGuard;
+use client_guard::token_resolver::SharedAuth;
 use cors::Cors;
-use guard::ClientGuard;
-use guard::tokens::SharedAuth;
 use openapi::ApiDescription;
-use protocols::{EndpointOf, MailOf};
+use protocol_dispatch::{EndpointOf, MailOf};
 
 /// The gateway settings that all cores share.
 #[derive(Debug)]
@@ -106,8 +106,8 @@ enum Handler<E> {
 
 /// The gateway's state for a connection that is on its way to another core.
 struct MovedClient {
-    access: Option<guard::MovedAccess>,
-    protocol: Option<protocols::MovedProtocol>,
+    access: Option<client_guard::MovedAccess>,
+    protocol: Option<protocol_dispatch::MovedProtocol>,
 }
 
 type HandlerOf<A, B, C> = Handler<EndpointOf<A, B, C>>;
@@ -161,7 +161,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     }
 
     fn file_routes(&self, head: &RequestHead<'_>, path: &str) -> &'static [Path<routes::OwnEndpoint>] {
-        if self.config.page && page::is_requested(head, path) { page::PATHS } else { self.openapi_route() }
+        if self.config.page && page::is_page_or_script_request(head, path) { page::PATHS } else { self.openapi_route() }
     }
 
     /// Returns the metric label of a request, or `None` for an unknown path.
@@ -176,7 +176,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     #[inline(never)]
     fn poll_client_guard(&mut self, out: &mut dyn Post<MailOf<A, B, C>>) {
         let Some(guard) = &mut self.guard else { return };
-        for (conn, lapse) in guard.on_turn(out.outbox()) {
+        for (conn, lapse) in guard.resume_deferred_and_find_lapsed(out.outbox()) {
             let name = ConnName(out.out().core(), conn);
             // Log filters may name this target, so it stays fixed.
             info!(
@@ -186,12 +186,12 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
                 reason = lapse.as_str(),
                 "closing a connection because its token expired, was revoked or lost permissions"
             );
-            self.protocols.end_access(out, conn, lapse);
+            self.protocols.close_for_lapsed_token(out, conn, lapse);
         }
     }
 
     /// Responds to an admitted request for one of the gateway's own paths.
-    fn serve_own_endpoint(
+    fn serve_gateway_endpoint(
         &self,
         out: &dyn Outbox,
         endpoint: routes::OwnEndpoint,
@@ -220,7 +220,8 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             self.protocols.write_health(&mut members);
         }
         members.number("uptime_s", out.now().0 / 1000);
-        let key = cross_origin::same_origin_key(head).map(|key| (cross_origin::PAGE_KEY_HEADER, Cow::Owned(key)));
+        let key =
+            cross_origin::derive_same_origin_proof(head).map(|key| (cross_origin::PAGE_KEY_HEADER, Cow::Owned(key)));
         json_response(200, key.into_iter().collect(), members.finish())
     }
 
@@ -272,12 +273,12 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
     fn answers_guests(&self, head: &RequestHead<'_>) -> bool {
         // Monitoring must keep working at the connection limit.
         matches!(self.metric_label(head), Some(metrics::Endpoint::Health | metrics::Endpoint::Metrics))
-            || self.may_use_reserve(head)
+            || self.route_may_use_publisher_reserve(head)
     }
 
     fn on_body(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, tag: u32, body: Vec<u8>) {
         if let Some(guard) = &mut self.guard
-            && let Err(denial) = guard.admit_body(out.out(), conn, tag, &body)
+            && let Err(denial) = guard.recheck_token_and_charge_body(out.out(), conn, tag, &body)
         {
             let format = |refused| self.protocols.access_error_response(conn, None, refused);
             return out.outbox().respond(conn, denial.into_response(format));
@@ -295,7 +296,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
     }
 
     fn on_drained(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId) {
-        self.protocols.on_drained(out, conn);
+        self.protocols.on_write_queue_emptied(out, conn);
     }
 
     fn on_alarm(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId) {
@@ -303,11 +304,11 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
     }
 
     fn on_overflow(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId) {
-        self.protocols.on_overflow(out, conn);
+        self.protocols.on_total_queue_limit_exceeded(out, conn);
     }
 
     fn on_mail(&mut self, out: &mut dyn Post<Self::Mail>, from: CoreId, mail: Self::Mail) {
-        self.protocols.on_mail(out, from, mail);
+        self.protocols.on_inter_core_message(out, from, mail);
     }
 
     fn on_turn(&mut self, out: &mut dyn Post<Self::Mail>) -> Work {
@@ -315,7 +316,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
             self.poll_client_guard(out);
         }
         let work = self.handle_admin_query(out);
-        self.protocols.on_turn(out).and(work)
+        self.protocols.on_loop_iteration(out).and(work)
     }
 
     fn next_deadline(&self) -> Option<Deadline> {
@@ -348,12 +349,12 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
     }
 
     fn on_gone(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, ending: Ending) {
-        self.protocols.on_gone(out, conn, ending);
+        self.protocols.on_connection_ended(out, conn, ending);
     }
 
     fn on_move_out(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId) -> MovedState {
         let access = self.guard.as_mut().and_then(|guard| guard.detach_for_move(conn));
-        Box::new(MovedClient { access, protocol: self.protocols.on_move_out(out, conn) })
+        Box::new(MovedClient { access, protocol: self.protocols.on_connection_move_out(out, conn) })
     }
 
     fn on_move_in(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, state: MovedState) {
@@ -363,7 +364,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
             self.guard.get_or_insert_with(|| ClientGuard::new(link)).attach_after_move(out.out(), conn, access);
         }
         if let Some(protocol) = client.protocol {
-            self.protocols.on_move_in(out, conn, protocol);
+            self.protocols.on_connection_move_in(out, conn, protocol);
         }
     }
 
@@ -378,7 +379,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         };
         // Health checks are answered throughout the grace period.
         path.and_then(|path| routes::metric_label(path, false)) == Some(metrics::Endpoint::Health)
-            || self.protocols.accepts_late_input(input)
+            || self.protocols.accepts_input_during_shutdown(input)
     }
 
     fn who(&self, conn: ConnId) -> ClientIdentity {
@@ -390,10 +391,10 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
     }
 
     fn on_end(self) {
-        self.protocols.on_end();
+        self.protocols.on_core_stopped();
     }
 
     fn on_goodbye(&mut self, out: &mut dyn Post<Self::Mail>) -> Work {
-        self.protocols.on_goodbye(out)
+        self.protocols.send_closing_messages(out)
     }
 }

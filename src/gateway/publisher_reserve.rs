@@ -14,7 +14,7 @@ use crate::wire::url::Target;
 
 impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     /// Returns whether publishers need this route, and the relay has tokens by which to recognize them.
-    pub(super) fn may_use_reserve(&self, head: &RequestHead<'_>) -> bool {
+    pub(super) fn route_may_use_publisher_reserve(&self, head: &RequestHead<'_>) -> bool {
         let is_needed = match self.metric_label(head) {
             Some(Endpoint::Events | Endpoint::Socket | Endpoint::Discovery | Endpoint::SessionEvents) => true,
             // A publisher reads a session's last position from `/history`.
@@ -38,7 +38,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             (Some(principal), _) => !ActivityGrants::for_principal(principal).publish.is_empty(),
         };
         // A token that leaks streams or WebSockets must leave room for other tokens.
-        let held = principal.map_or(0, |principal| principal.usage.connections_in_reserve());
+        let held = principal.map_or(0, |principal| principal.usage.reserved_connections_in_use());
         is_publisher && out.admit_above_limit(conn, held as usize)
     }
 }

@@ -18,7 +18,7 @@ impl QueueShare {
 impl Limits {
     #[must_use]
     pub fn heavy_bytes(&self) -> usize {
-        self.large_queue_bytes()
+        self.large_queue_threshold_bytes()
     }
 
     #[must_use]

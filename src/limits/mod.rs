@@ -136,7 +136,7 @@ pub struct Limits {
 pub const ALLOWANCE_BYTES: usize = 32 << 10;
 /// The capacity of a core's fan-out lane, in units of [`Limits::stage_bytes`].
 pub const FANOUT_STAGES: usize = 4;
-/// Queued bytes above which a consumer can cause backpressure; see [`Limits::large_queue_bytes`].
+/// Queued bytes above which a consumer can cause backpressure; see [`Limits::large_queue_threshold_bytes`].
 pub const HEAVY_BYTES: usize = 1 << 20;
 /// How long after its last progress a consumer with a full socket still counts as reading.
 pub const READING_TIME: Duration = Duration::from_secs(2);
@@ -356,7 +356,7 @@ impl Limits {
 
     /// Returns the queued bytes above which a consumer is checked for backpressure in each iteration.
     #[must_use]
-    pub fn large_queue_bytes(&self) -> usize {
+    pub fn large_queue_threshold_bytes(&self) -> usize {
         HEAVY_BYTES.min(self.write_queue_bytes_max / 8)
     }
 

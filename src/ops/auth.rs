@@ -23,7 +23,7 @@ pub(crate) const JWT_BYTES_MAX: usize = 16 << 10;
 /// The SHA-256 of a token or key.
 pub(crate) type TokenHash = [u8; 32];
 
-pub(crate) fn hash(secret: &[u8]) -> TokenHash {
+pub(crate) fn hash_token(secret: &[u8]) -> TokenHash {
     Sha256::digest(secret).into()
 }
 
@@ -46,14 +46,14 @@ impl Token {
     }
 
     /// Parses a token that a client command sends, which may be a long JWT.
-    pub(crate) fn parse_outgoing(text: &str) -> Option<Self> {
+    pub(crate) fn parse_for_client_command(text: &str) -> Option<Self> {
         let is_jwt =
             text.len() <= JWT_BYTES_MAX && text.contains('.') && text.bytes().all(|byte| byte.is_ascii_graphic());
         Self::parse(text.as_bytes()).or_else(|| is_jwt.then(|| Self(PaddedToken::EMPTY, Some(text.into()))))
     }
 
     /// Returns a random token that only this process knows.
-    pub(crate) fn internal() -> &'static Self {
+    pub(crate) fn random_process_token() -> &'static Self {
         static TOKEN: LazyLock<Token> = LazyLock::new(|| {
             Token(PaddedToken::new(uuid::Uuid::new_v4().to_string().as_bytes()).unwrap_or(PaddedToken::EMPTY), None)
         });
@@ -61,7 +61,7 @@ impl Token {
     }
 
     pub(crate) fn hash(&self) -> TokenHash {
-        hash(parse_bearer(self.authorization().as_bytes()).unwrap_or_default())
+        hash_token(parse_bearer(self.authorization().as_bytes()).unwrap_or_default())
     }
 
     /// Returns the `Authorization` header value for this token.
@@ -170,7 +170,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn access_with_token(token: &str) -> Access {
+    fn access_requiring_token(token: &str) -> Access {
         Access::new(Some(Token::parse(token.as_bytes()).unwrap()))
     }
 
@@ -180,12 +180,12 @@ mod tests {
         assert!(open.permits(None, None));
         assert!(open.permits(Some(b"Bearer whatever"), None));
         assert!(!open.control_enabled());
-        assert!(access_with_token("t").control_enabled());
+        assert!(access_requiring_token("t").control_enabled());
     }
 
     #[test]
     fn bearer_scheme_is_case_insensitive_and_allows_extra_spaces() {
-        let access = access_with_token("s3cret");
+        let access = access_requiring_token("s3cret");
         for field in ["Bearer s3cret", "bearer s3cret", "BEARER   s3cret"] {
             assert!(access.permits(Some(field.as_bytes()), None), "{field}");
         }
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn wrong_header_token_is_rejected_despite_a_valid_query_token() {
-        let access = access_with_token("s3cret");
+        let access = access_requiring_token("s3cret");
         assert!(access.permits(None, Some("s3cret")));
         assert!(!access.permits(None, Some("other")));
         assert!(!access.permits(None, Some("")));
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn non_bearer_scheme_yields_no_token() {
-        let access = access_with_token("s3cret");
+        let access = access_requiring_token("s3cret");
         for field in ["Basic dTpw", "Basic s3cret", "Bearers3cret", "Bearer-x s3cret", "s3cret", "Negotiate", ""] {
             assert!(access.permits(Some(field.as_bytes()), Some("s3cret")), "{field}");
             assert!(!access.permits(Some(field.as_bytes()), Some("other")), "{field}");
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn similar_tokens_are_refused() {
-        let access = access_with_token("abcdefgh1");
+        let access = access_requiring_token("abcdefgh1");
         for presented in ["abcdefgh", "abcdefgh1\0", "\0abcdefgh1", "abcdefgh2", "Abcdefgh1", "abcdefgh1abcdefgh1"] {
             assert!(!access.permits(None, Some(presented)), "{presented:?}");
         }
@@ -241,14 +241,14 @@ mod tests {
 
     #[test]
     fn a_token_is_never_shown() {
-        let shown = format!("{:?}", access_with_token("hunter2"));
+        let shown = format!("{:?}", access_requiring_token("hunter2"));
         assert!(!shown.contains("hunter2"), "{shown}");
     }
 
     proptest! {
         #[test]
         fn only_the_configured_token_is_accepted(configured in "[!-~]{1,40}", presented in "[!-~]{1,40}") {
-            let access = access_with_token(&configured);
+            let access = access_requiring_token(&configured);
             prop_assert!(access.permits(None, Some(&configured)));
             prop_assert_eq!(access.permits(None, Some(&presented)), configured == presented);
         }
@@ -256,12 +256,12 @@ mod tests {
         #[test]
         fn a_tokens_own_authorization_header_is_accepted(token in "[!-~]{1,40}") {
             let field = Token::parse(token.as_bytes()).unwrap().authorization();
-            prop_assert!(access_with_token(&token).permits(Some(field.as_bytes()), None));
+            prop_assert!(access_requiring_token(&token).permits(Some(field.as_bytes()), None));
         }
 
         #[test]
         fn arbitrary_headers_never_cause_a_panic(field in proptest::collection::vec(any::<u8>(), 0..64)) {
-            let _ = access_with_token("t").permits(Some(&field), None);
+            let _ = access_requiring_token("t").permits(Some(&field), None);
         }
     }
 }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use rustls::pki_types::CertificateDer;
 
 use super::auth::TokenHash;
-use super::proxies::TrustedProxies;
-use crate::base::text;
+use super::trusted_proxies::TrustedProxies;
+use crate::base::text_encoding;
 
 /// The `[auth]` table of the configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,7 +26,7 @@ impl AuthSettings {
     /// Returns warnings about settings that are valid, but probably mistakes.
     pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
         let limit_warnings = self.unused_limit_warnings().chain(self.unit_warnings.iter().cloned());
-        self.open_issuer_warnings().chain(self.literal_placeholder_warnings()).chain(limit_warnings)
+        self.unrestricted_issuer_warnings().chain(self.literal_placeholder_warnings()).chain(limit_warnings)
     }
 
     /// Returns a warning for each limit that names neither a configured token nor a subject of a configured issuer.
@@ -49,7 +49,7 @@ impl AuthSettings {
             places.map(|(place, text)| ("auth.jwt", &issuer.issuer, place, text))
         });
         tokens.chain(issuers).filter_map(|(table, name, place, text)| {
-            let found = placeholders(text).next()?;
+            let found = find_claim_placeholders(text).next()?;
             Some(format!(
                 "{table} {name:?} has {found:?} in {place}, where it is literal text; claims are inserted only into \
                  the grants of an [[auth.jwt.rule]]"
@@ -58,7 +58,7 @@ impl AuthSettings {
     }
 
     /// Returns a warning for each issuer that gives grants to every one of its users.
-    fn open_issuer_warnings(&self) -> impl Iterator<Item = String> {
+    fn unrestricted_issuer_warnings(&self) -> impl Iterator<Item = String> {
         self.issuers.iter().filter(|issuer| issuer.claims.require.is_empty()).filter_map(|issuer| {
             let is_granting = |grants: &str| grants.trim() != "{}";
             let is_open = |rule: &ClaimRule| rule.when.is_empty() && is_granting(&rule.grants);
@@ -139,7 +139,7 @@ pub(crate) struct ClaimRule {
 }
 
 /// Returns the parts of the text that look like `{claim}`. A UUID in braces, as Bitbucket writes its IDs, is not one.
-pub(crate) fn placeholders(text: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn find_claim_placeholders(text: &str) -> impl Iterator<Item = &str> {
     text.match_indices('{').filter_map(|(start, _)| {
         let rest = text.get(start + 1..)?;
         let (name, after) = rest.split_at(rest.find(['{', '}', '"'])?);
@@ -183,7 +183,7 @@ impl fmt::Debug for RemoteKeys {
 
 /// Returns the token in the content of a `bearer-token-file`.
 pub(crate) fn parse_bearer_token_file(content: &str) -> Result<&str, &'static str> {
-    let token = text::trim(content);
+    let token = text_encoding::trim_bom_and_whitespace(content);
     let is_valid = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
     is_valid.then_some(token).ok_or("bearer-token-file must hold one token of visible ASCII characters")
 }

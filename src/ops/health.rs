@@ -98,21 +98,21 @@ impl Default for RelayHealth {
 }
 
 impl RelayHealth {
-    pub(crate) fn lease(&self) -> Option<LeaseStatus> {
+    pub(crate) fn lease_status(&self) -> Option<LeaseStatus> {
         self.lease.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(crate) fn set_lease(&self, status: LeaseStatus) {
+    pub(crate) fn set_lease_status(&self, status: LeaseStatus) {
         *self.lease.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
     }
 
     /// Returns the state of the cluster, if the relay is part of one.
-    pub(crate) fn cluster(&self) -> Option<ClusterStatus> {
+    pub(crate) fn cluster_status(&self) -> Option<ClusterStatus> {
         self.cluster.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     #[cfg(feature = "cluster")]
-    pub(crate) fn set_cluster(&self, status: ClusterStatus) {
+    pub(crate) fn set_cluster_status(&self, status: ClusterStatus) {
         *self.cluster.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
     }
 
@@ -155,7 +155,7 @@ impl RelayHealth {
             && self.phase() == LifePhase::Serving
             && self.wanted.load(Ordering::Relaxed)
             && !self.lacks_keys.load(Ordering::Relaxed)
-            && self.cluster().is_none_or(|cluster| cluster.ready)
+            && self.cluster_status().is_none_or(|cluster| cluster.ready)
     }
 
     /// Returns the stuck cores.

@@ -2,27 +2,27 @@
 //!
 //! This layer does not depend on the engine or the protocols; `server` passes the settings to them.
 
+pub(crate) mod allowed_hosts;
 pub mod auth;
 pub(crate) mod auth_settings;
 pub(crate) mod clock;
 mod compat;
 pub mod config;
 #[cfg(test)]
-mod generated_page_tests;
+mod generated_doc_tests;
 pub mod health;
-pub(crate) mod hosts;
-pub(crate) mod https;
+pub(crate) mod https_client_tls;
 pub mod log;
-pub(crate) mod machine;
+pub(crate) mod machine_resources;
 pub mod metrics;
 pub mod origins;
 pub(crate) mod platform;
 pub(crate) mod principals;
-pub(crate) mod proxies;
 pub mod relay_url;
-pub(crate) mod renewable_file;
+pub(crate) mod renewable_credential_file;
 pub(crate) mod shutdown;
 pub(crate) mod test_timeouts;
 pub(crate) mod tls;
+pub(crate) mod trusted_proxies;
 
 pub use crate::ops::compat::root::*;

@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::Path;
 
 use crate::base::listen_address::unix_path;
-use crate::base::text::trim;
+use crate::base::text_encoding::trim_bom_and_whitespace;
 
 /// A relay's URL: `http(s)://HOST[:PORT][/PATH]` or `unix:/PATH`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,7 +27,7 @@ impl RelayUrl {
     /// # Errors
     /// The URL is invalid. The error lists the accepted forms.
     pub fn parse_or(default: &str, text: &str) -> Result<Self, &'static str> {
-        let text = trim(text);
+        let text = trim_bom_and_whitespace(text);
         let text = if text.is_empty() { default } else { text };
         if unix_path(text).is_some() {
             return Ok(Self(text.to_owned()));

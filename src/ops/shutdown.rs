@@ -36,8 +36,8 @@ pub fn install_signal_handlers(
 ) -> io::Result<()> {
     let is_ignored = read_proc("self/status").is_some_and(|status| is_signal_ignored(&status, SIGHUP));
     let mut signals = Signals::new([SIGHUP, SIGTERM, SIGINT].iter().skip(usize::from(is_ignored)))?;
-    let drain = spawn_triggered_worker("drain", drain)?;
-    let reload = spawn_triggered_worker("reload", reload)?;
+    let drain = spawn_worker_run_per_trigger("drain", drain)?;
+    let reload = spawn_worker_run_per_trigger("reload", reload)?;
     thread::Builder::new().name("signals".to_owned()).spawn(move || {
         let mut first_at: Option<Instant> = None;
         for signal in signals.forever() {
@@ -60,7 +60,7 @@ pub fn install_signal_handlers(
 }
 
 /// Starts a thread that runs `work` for each message. At most one message is queued.
-fn spawn_triggered_worker(name: &str, work: impl Fn() + Send + 'static) -> io::Result<Sender<()>> {
+fn spawn_worker_run_per_trigger(name: &str, work: impl Fn() + Send + 'static) -> io::Result<Sender<()>> {
     let (demand, demands) = bounded(1);
     thread::Builder::new().name(name.to_owned()).spawn(move || demands.iter().for_each(|()| work()))?;
     Ok(demand)

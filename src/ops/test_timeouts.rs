@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// Returns `default`, unless this is a debug build and `TEST_AEP_{name}_MS` holds a number of milliseconds.
 #[inline]
-pub(crate) fn timeout(name: &str, default: Duration) -> Duration {
+pub(crate) fn test_override_or_default(name: &str, default: Duration) -> Duration {
     static OVERRIDES: LazyLock<BTreeMap<String, Duration>> = LazyLock::new(read_overrides);
     if cfg!(debug_assertions) { OVERRIDES.get(name).copied().unwrap_or(default) } else { default }
 }

@@ -8,7 +8,7 @@
 //! The budget is reset at the end of [`Service::on_turn`](crate::engine::service::Service::on_turn), so it also covers
 //! the messages that arrive before the next call. An item of [`IterationLimits::large_bytes`] or more takes milliseconds
 //! in each stage: parsing, buffering and delivery. Such an item uses up the budget in any stage
-//! ([`InboundQueue::record_processed`]), and a message of that size starts only on a full budget.
+//! ([`InboundQueue::record_processed_bytes`]), and a message of that size starts only on a full budget.
 //!
 //! Invariants: messages leave in arrival order. An item is finished in the iteration in which it starts.
 
@@ -35,7 +35,7 @@ pub struct IterationBudget {
 
 impl IterationBudget {
     /// Returns the next index below `items`, or `None` if the items or the budget are exhausted.
-    pub fn next_item(&mut self, items: usize) -> Option<usize> {
+    pub fn next_item_index(&mut self, items: usize) -> Option<usize> {
         if self.looks == 0 || self.item >= items {
             return None;
         }
@@ -45,7 +45,7 @@ impl IterationBudget {
 
     /// Returns whether all `items` have been processed.
     #[must_use]
-    pub fn is_complete(&self, items: usize) -> bool {
+    pub fn are_all_items_processed(&self, items: usize) -> bool {
         self.item >= items
     }
 
@@ -86,7 +86,7 @@ impl<M: Mail> InboundQueue<M> {
 
     #[inline]
     pub fn push(&mut self, from: CoreId, mail: M) {
-        let waiting = self.count_bytes(from, mail);
+        let waiting = self.add_message_to_queued_bytes(from, mail);
         self.waiting.push_back(waiting);
     }
 
@@ -105,7 +105,7 @@ impl<M: Mail> InboundQueue<M> {
     }
 
     /// Adds a message's size to the queued bytes.
-    fn count_bytes(&mut self, from: CoreId, mail: M) -> WaitingMail<M> {
+    fn add_message_to_queued_bytes(&mut self, from: CoreId, mail: M) -> WaitingMail<M> {
         let weight = mail.weight();
         self.bytes += weight;
         WaitingMail { from, mail, weight }
@@ -113,12 +113,12 @@ impl<M: Mail> InboundQueue<M> {
 
     /// Returns a partly processed message to the front of the queue.
     pub fn put_back(&mut self, from: CoreId, mail: M) {
-        let waiting = self.count_bytes(from, mail);
+        let waiting = self.add_message_to_queued_bytes(from, mail);
         self.waiting.push_front(waiting);
     }
 
     /// Returns a message that is not ready to the front of the queue, and ends this iteration's work.
-    pub fn pause(&mut self, from: CoreId, mail: M) {
+    pub fn put_back_and_end_iteration(&mut self, from: CoreId, mail: M) {
         self.put_back(from, mail);
         self.budget.looks = 0;
     }
@@ -129,7 +129,7 @@ impl<M: Mail> InboundQueue<M> {
     }
 
     /// Records that a stage has processed an item of `bytes` bytes. A large item uses up the budget.
-    pub fn record_processed(&mut self, bytes: usize) {
+    pub fn record_processed_bytes(&mut self, bytes: usize) {
         if bytes >= self.pace.large_bytes {
             self.budget.looks = 0;
             self.had_large = true;
@@ -186,7 +186,7 @@ mod tests {
         let taken = |inflow: &mut InboundQueue<SizedMessage>| {
             let (_, mail, budget) = inflow.take()?;
             budget.spend(1);
-            inflow.record_processed(mail.weight());
+            inflow.record_processed_bytes(mail.weight());
             Some(mail.weight() >= PACE.large_bytes)
         };
         assert_eq!(
@@ -209,13 +209,16 @@ mod tests {
     fn partly_processed_message_resumes_at_its_next_item() {
         let mut inflow = InboundQueue::<SizedMessage>::new(PACE);
         let budget = &mut inflow.budget;
-        assert_eq!(budget.next_item(3), Some(0));
+        assert_eq!(budget.next_item_index(3), Some(0));
         budget.spend(PACE.work_per_iteration);
-        assert_eq!((budget.next_item(3), budget.is_complete(3)), (None, false));
+        assert_eq!((budget.next_item_index(3), budget.are_all_items_processed(3)), (None, false));
         inflow.begin_iteration();
         let budget = &mut inflow.budget;
-        assert_eq!((budget.next_item(3), budget.next_item(3), budget.next_item(3)), (Some(1), Some(2), None));
-        assert!(budget.is_complete(3));
+        assert_eq!(
+            (budget.next_item_index(3), budget.next_item_index(3), budget.next_item_index(3)),
+            (Some(1), Some(2), None)
+        );
+        assert!(budget.are_all_items_processed(3));
     }
 
     #[test]
@@ -227,7 +230,7 @@ mod tests {
         inflow.put_back(from, mail);
         let (from, mail) = taken(&mut inflow).unwrap();
         assert_eq!((mail.0, inflow.bytes), (1, 2));
-        inflow.pause(from, mail);
+        inflow.put_back_and_end_iteration(from, mail);
         assert!(taken(&mut inflow).is_none(), "the iteration's budget is used up");
         inflow.begin_iteration();
         assert_eq!(taken(&mut inflow).map(|(_, mail)| mail.0), Some(1));

@@ -7,7 +7,9 @@ pub(crate) fn legacy_route_table<E: Copy + Into<R>, R: Copy + PartialEq>(
     table: &[Path<R>],
     endpoints: &[E],
 ) -> Vec<Path<E>> {
-    routes::convert_endpoints(table, |route| endpoints.iter().copied().find(|&endpoint| endpoint.into() == route))
+    routes::map_route_table_endpoints(table, |route| {
+        endpoints.iter().copied().find(|&endpoint| endpoint.into() == route)
+    })
 }
 
 /// Defines the released methods of `Protocol` that nothing calls.

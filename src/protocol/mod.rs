@@ -9,16 +9,16 @@
 //! | [`routes`] | A protocol's paths, methods and authentication requirements |
 //! | [`refusal`] | The default format of error responses |
 //! | [`shares`] | Assigning output buffers and a backpressure group to each protocol |
-//! | [`binding`] | Opening an SSE stream, and framing a message for SSE or WebSocket |
+//! | [`transport_binding`] | Opening an SSE stream, and framing a message for SSE or WebSocket |
 //! | [`broadcast_group`] | Batching events so that each connection's write queue is updated once per event loop iteration |
 //! | [`paging`] | Replaying past events in batches as fast as a client reads, then switching to live delivery |
 //! | [`conn_map`] | A map from connections to values |
 //! | [`body`] | Checking the headers of a publish request, and splitting its body into events |
-//! | [`owners`] | Choosing the core that owns a session or account |
-//! | [`barrier`] | Waiting until other cores have acknowledged all work sent to them |
+//! | [`core_ownership`] | Choosing the core that owns a session or account |
+//! | [`ack_barrier`] | Waiting until other cores have acknowledged all work sent to them |
 //! | [`scatter_gather`] | Collecting parts of a response from every core |
 //! | [`inbound_queue`] | Queueing inter-core messages that the current event loop iteration has no time to process |
-//! | [`leased`] | Running a protocol only while the relay holds a lease |
+//! | [`leased_protocol`] | Running a protocol only while the relay holds a lease |
 //! | [`principal`] | The grants of a scoped token |
 //! | [`moment`] | One reading of both clocks |
 //! | [`legacy_adapters`] | Adapters for released items that the server does not use |
@@ -34,7 +34,7 @@
 //!    `ops/metrics/features.rs`, and their patterns to `ROUTE_LABELS` in `gateway/routes.rs`.
 //!
 //! For examples, see `simulation/notes` (SSE and request bodies), `simulation/chat` (WebSocket) and
-//! `tests/engine/three_protocols/protocols.rs` (two protocols in one process).
+//! `tests/engine/three_protocols/stub_protocols.rs` (two protocols in one process).
 //!
 //! The following sections give the rules for a protocol. Most rules end with the name of the test (`file::name`) or the
 //! text of the debug assertion that checks the rule.
@@ -45,10 +45,10 @@
 //!   pauses a WebSocket ([`Flow::Park`]), the engine holds back that connection's input until the protocol responds or
 //!   resumes. Input that is held back waits in the kernel and in a size-limited buffer.
 //!   `engine/http::pipelined_requests_are_answered_in_order_on_one_connection`,
-//!   `engine/websocket::parked_connection_resumes_where_it_stopped`.
+//!   `engine/websocket::paused_connection_resumes_reading_at_the_message_where_it_stopped`.
 //! - A protocol can pause only WebSockets. An HTTP connection is already paused until its request is answered.
 //! - If a callback calls [`Outbox::resume`] and then asks to pause the same connection ([`Flow::Park`]), the connection
-//!   is not paused. `engine/service_mistakes::resume_called_before_parking_cancels_the_park`.
+//!   is not paused. `engine/service_mistakes::resuming_a_connection_before_it_is_paused_cancels_the_pause`.
 //! - Answer each request exactly once, either through the return value of `on_request` or later with
 //!   [`Outbox::respond`], [`Outbox::open_event_stream`] or [`Outbox::upgrade`]. An unanswered request keeps its
 //!   connection open until shutdown. "a request must be answered exactly once",
@@ -78,21 +78,21 @@
 //! # Writing to connections
 //!
 //! - SSE messages are chunked for HTTP/1.1 clients and unchunked for HTTP/1.0 clients. Store each client's framing as a
-//!   [`binding::Binding`], and serialize an event once for each framing in use.
-//!   `binding::every_framing_writes_a_whole_message_and_only_sse_has_id_and_kind`.
+//!   [`transport_binding::Binding`], and serialize an event once for each framing in use.
+//!   `transport_binding::every_framing_writes_a_whole_message_and_only_sse_has_id_and_kind`.
 //! - Queue only whole WebSocket frames or whole SSE messages, so that the engine can discard a slow client's queue
 //!   without splitting a message. Messages are sent in the order in which they were queued, each completely or not at
 //!   all. `write_queue::truncation_leaves_only_whole_messages`,
 //!   `engine/websocket::disconnected_slow_websocket_receives_only_whole_frames`.
 //! - To send the same bytes to many connections, store them once with [`Outbox::write_run`] and queue the returned
 //!   reference for each connection. A reference to stored bytes is valid only during the current event loop iteration;
-//!   queueing it later returns [`Pushed::Stale`]. `engine/service_mistakes::run_from_an_earlier_iteration_is_rejected_as_stale`.
+//!   queueing it later returns [`Pushed::Stale`]. `engine/service_mistakes::output_bytes_kept_from_an_earlier_iteration_are_rejected_as_stale`.
 //! - A core has several output buffers ([`Lane`]), and a write queue merges references to adjacent bytes into one
 //!   entry. Use a separate output buffer for each group of consumers, so that one group's events are stored next to
 //!   each other.
 //! - A protocol attaches a number (*mark*) to the data that it queues, so that it can later find out which data is
 //!   still unsent. A write queue merges two entries only if their marks are equal, or differ by the length of the
-//!   second entry, as stream offsets do. `write_queue::adjacent_runs_of_two_streams_stay_apart`.
+//!   second entry, as stream offsets do. `write_queue::adjacent_bytes_with_unrelated_stream_offsets_stay_separate_pieces`.
 //! - If a connection's write queue is full, nothing is queued and the call returns [`Pushed::Full`]. The protocol can
 //!   then wait for the queue to empty ([`Outbox::notify_drained`]), drop the message and notify the client later, or
 //!   disconnect the client ([`Outbox::cut`]).
@@ -151,7 +151,7 @@
 //! - After any callback except [`Service::on_goodbye`], the engine calls `on_turn` before it sleeps. For callbacks that
 //!   come after the socket writes (steps 6 and 7), `on_turn` is called only in the next iteration. A callback that
 //!   comes after the socket writes must queue its output itself, because references to stored bytes expire at the end
-//!   of the iteration. `engine/service_mistakes::core_runs_another_iteration_without_sleeping_after_an_overflow`.
+//!   of the iteration. `engine/service_mistakes::core_runs_another_iteration_without_sleeping_after_a_backlog_overflow`.
 //! - Never block, and limit the work done in each callback. If work remains, return [`Work::Left`] from `on_turn`, and
 //!   the engine calls `on_turn` again without sleeping. The metric `aep_relay_turn_seconds` reveals slow callbacks.
 //! - Do not poll while waiting for backpressure to end: return [`Work::Idle`], and check [`Outbox::admits`] or
@@ -201,12 +201,12 @@
 //!   thread's messages have the sender [`CoreId::OUTSIDE`], and the same ordering and size limits as messages between
 //!   cores. Messages sent before the cores have started are queued. Start background threads with [`spawn`], so that a
 //!   panic in one of them ends the process.
-//!   `engine/poster::mail_from_another_thread_arrives_in_order_and_respects_backpressure`.
+//!   `engine/mail_from_other_threads::mail_from_another_thread_arrives_in_order_and_respects_backpressure`.
 //! - A graceful shutdown does not wait for background threads, and messages that are still queued when a core exits are
 //!   lost. To delay shutdown until a background thread replies, return false from [`Service::is_quiescent`] while the
-//!   reply is outstanding. `engine/poster::backpressure_from_a_core_ends_when_it_exits`.
+//!   reply is outstanding. `engine/mail_from_other_threads::backpressure_from_a_core_ends_when_it_exits`.
 //! - The engine asks for a message's size ([`Mail::weight`]) only once, when the message is sent.
-//!   `mailbox::depth_uses_the_weight_at_sending`.
+//!   `mailbox::lane_depth_uses_the_size_that_a_message_had_when_sent`.
 //!
 //! # Moving a connection
 //!
@@ -214,7 +214,7 @@
 //!   ([`Outbox::move_connection`]). No message between cores may refer to the connection at that time, because its
 //!   [`ConnId`] changes.
 //! - The engine may refuse, or cancel a move that it has accepted. Either way the protocol gets the input once more,
-//!   and a connection is never moved twice. `affinity::every_kind_of_client_changes_core_once_and_loses_nothing`.
+//!   and a connection is never moved twice. `session_affinity::every_kind_of_client_changes_core_once_and_loses_nothing`.
 //! - A protocol that asks for moves must implement [`Protocol::on_move_out`] and [`Protocol::on_move_in`].
 //!
 //! # Closing a connection
@@ -250,7 +250,7 @@
 //! - [`Limits::drain_work_time`] can give protocols a grace period to finish their work before the port closes. During
 //!   the grace period, a protocol still receives the new input that it selects with [`Protocol::hears_late`]. When the
 //!   grace period ends, the shutdown timeout starts, and protocols must stop waiting for client input.
-//!   `engine/drain::drain_with_pending_work_serves_only_input_that_the_service_allows`,
+//!   `engine/drain::drain_with_pending_work_serves_only_the_requests_that_the_service_allows`,
 //!   `engine/drain::drain_timeout_starts_after_the_timeout_for_pending_work`.
 //! - The engine itself delays shutdown while a request body is arriving. Once a protocol has received a body in
 //!   [`Service::on_body`], it must delay shutdown by returning false from [`Service::is_quiescent`] until it has
@@ -333,17 +333,16 @@
 //! [`Work::Idle`]: crate::engine::service::Work::Idle
 //! [`Work::Left`]: crate::engine::service::Work::Left
 
-pub(crate) mod barrier;
-pub(crate) mod binding;
+pub(crate) mod ack_barrier;
 pub(crate) mod body;
 pub(crate) mod broadcast_group;
 mod compat;
 pub(crate) mod conn_map;
+pub(crate) mod core_ownership;
 pub(crate) mod inbound_queue;
-pub(crate) mod leased;
+pub(crate) mod leased_protocol;
 pub(crate) mod legacy_adapters;
 pub mod moment;
-pub(crate) mod owners;
 pub(crate) mod paging;
 pub mod principal;
 pub mod refusal;
@@ -352,6 +351,7 @@ pub(crate) mod scatter_gather;
 pub mod shares;
 #[cfg(test)]
 pub(crate) mod simulation;
+pub(crate) mod transport_binding;
 
 use std::sync::Arc;
 

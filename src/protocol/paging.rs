@@ -9,7 +9,7 @@
 
 use std::collections::VecDeque;
 
-use crate::base::footprint;
+use crate::base::memory_footprint;
 use crate::engine::service::CoreId;
 
 /// The next step of a replay.
@@ -38,12 +38,12 @@ impl<C> Paging<C> {
     }
 
     /// Adds a core, which is read after the others.
-    pub(crate) fn push(&mut self, core: CoreId, progress: C) {
+    pub(crate) fn queue_core_last(&mut self, core: CoreId, progress: C) {
         self.cores.push_back((core, Some(progress)));
     }
 
     /// Adds a core, which is read before the others. No page may be outstanding.
-    pub(crate) fn push_first(&mut self, core: CoreId, progress: C) {
+    pub(crate) fn queue_core_first(&mut self, core: CoreId, progress: C) {
         if self.cores.is_empty() {
             self.cores.reserve_exact(1);
         }
@@ -56,12 +56,12 @@ impl<C> Paging<C> {
     }
 
     /// Returns how many cores the queue has allocated memory for.
-    pub(crate) fn capacity(&self) -> usize {
+    pub(crate) fn core_capacity(&self) -> usize {
         self.cores.capacity()
     }
 
     /// Moves the current core after the others. No page may be outstanding, and the next need not wait for a drain.
-    pub(crate) fn rotate(&mut self) {
+    pub(crate) fn move_current_core_to_back(&mut self) {
         self.cores.rotate_left(self.cores.len().min(1));
         self.awaits_drain = false;
     }
@@ -74,7 +74,7 @@ impl<C> Paging<C> {
     /// Returns the heap size in bytes of a replay from `cores` cores.
     #[must_use]
     pub const fn footprint(cores: usize) -> usize {
-        footprint::allocation_bytes(cores * size_of::<(CoreId, Option<C>)>())
+        memory_footprint::allocation_bytes(cores * size_of::<(CoreId, Option<C>)>())
     }
 
     /// Returns a core's progress, unless the core is finished or its page is outstanding.
@@ -122,7 +122,7 @@ mod tests {
     const TWO: CoreId = CoreId(2);
 
     #[test]
-    fn cores_are_read_one_after_the_other_each_to_its_end() {
+    fn all_pages_of_one_core_are_requested_before_those_of_the_next() {
         let mut paging = Paging::new([(ONE, 'a'), (TWO, 'x')]);
         assert_eq!(paging.next_step(), PageStep::Ask(ONE, 'a'));
         assert!(paging.on_page(Some('b')) && paging.on_queue_drained());
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_accessible_unless_its_page_is_outstanding() {
+    fn a_cores_read_progress_is_unavailable_while_its_page_is_in_flight() {
         let mut paging = Paging::new([(ONE, 'a'), (TWO, 'x')]);
         *paging.progress_mut(TWO).unwrap() = 'y';
         *paging.progress_mut(ONE).unwrap() = 'b';
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     #[cfg_attr(not(debug_assertions), ignore = "an assertion of debug builds")]
     #[should_panic(expected = "a page arrived that was not requested")]
-    fn unrequested_page_panics() {
+    fn receiving_an_unrequested_page_panics() {
         Paging::new([(ONE, 'a')]).on_page(None);
     }
 }

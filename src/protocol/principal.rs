@@ -34,7 +34,7 @@ pub(crate) enum TenantGrant {
 impl TenantGrant {
     pub(crate) const NONE: Self = Self::Listed(BTreeSet::new());
 
-    pub(crate) fn covers(&self, other: &Self) -> bool {
+    pub(crate) fn is_superset_of(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::All, _) => true,
             (Self::Listed(_), Self::All) => false,

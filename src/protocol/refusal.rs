@@ -23,7 +23,7 @@ const INSUFFICIENT_SCOPE: [(&str, Cow<'static, str>); 2] = [
 ];
 
 /// Adds the challenge for a missing grant to a 403 in a protocol's own error format.
-pub(crate) fn with_insufficient_scope(mut response: Response) -> Response {
+pub(crate) fn with_insufficient_scope_header(mut response: Response) -> Response {
     response.fields.extend(INSUFFICIENT_SCOPE);
     response
 }
@@ -118,11 +118,11 @@ impl<C: WireCode> Refusal<C> {
     /// Builds the HTTP response, with the headers `fields` and the body `{"error":…,"detail":…,"line":…}`.
     #[must_use]
     pub fn response(&self, fields: Fields) -> Response {
-        self.response_with_numbers(fields, &[])
+        self.response_with_numeric_members(fields, &[])
     }
 
     /// Builds the HTTP response with additional numeric members, such as the limit that was exceeded.
-    pub(crate) fn response_with_numbers(&self, mut fields: Fields, figures: &[(&str, usize)]) -> Response {
+    pub(crate) fn response_with_numeric_members(&self, mut fields: Fields, figures: &[(&str, usize)]) -> Response {
         let (word, status) = self.code.row();
         if (word, status) == HttpCode::NotGranted.row() {
             fields.extend(INSUFFICIENT_SCOPE);
@@ -168,7 +168,7 @@ pub fn http_error_response(fault: HttpError) -> Response {
         HttpError::Draining => Refusal::new(HttpCode::Draining, "the relay is shutting down; retry later"),
     };
     if let HttpError::BodyTooLarge(max) = fault {
-        return refusal.response_with_numbers(Vec::new(), &[("max_bytes", max)]);
+        return refusal.response_with_numeric_members(Vec::new(), &[("max_bytes", max)]);
     }
     let later = matches!(fault, HttpError::Busy | HttpError::NoRoom | HttpError::Draining);
     refusal.response(if later { retry_after_header() } else { Vec::new() })

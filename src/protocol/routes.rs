@@ -62,7 +62,7 @@ pub(crate) fn match_pattern<'a>(pattern: &str, path: &'a str) -> Option<Option<&
 }
 
 impl<E: Copy> Path<E> {
-    fn route(&self, method: &str) -> Route<E> {
+    fn route_for_method(&self, method: &str) -> Route<E> {
         if method == "OPTIONS" {
             return Route::Preflight(self.allow_header());
         }
@@ -79,9 +79,9 @@ impl<E: Copy> Path<E> {
 /// Looks up a path and a method. Returns `None` for an unknown path.
 #[must_use]
 pub fn find<'a, E: Copy>(paths: &'static [Path<E>], path: &'a str, method: &str) -> Option<Match<'a, E>> {
-    paths
-        .iter()
-        .find_map(|known| Some(Match { segment: match_pattern(known.pattern, path)?, route: known.route(method) }))
+    paths.iter().find_map(|known| {
+        Some(Match { segment: match_pattern(known.pattern, path)?, route: known.route_for_method(method) })
+    })
 }
 
 /// Returns a path's metric label, or `None` for an unknown path.
@@ -92,7 +92,10 @@ pub fn metric_label<E: Copy>(paths: &'static [Path<E>], path: &str) -> Option<me
 
 /// Copies a route table with another endpoint type, leaving out the routes for which `convert` returns `None`. The copy
 /// is never freed, so keep it in a `static`.
-pub(crate) fn convert_endpoints<E: Copy, F>(paths: &[Path<E>], convert: impl Fn(E) -> Option<F>) -> Vec<Path<F>> {
+pub(crate) fn map_route_table_endpoints<E: Copy, F>(
+    paths: &[Path<E>],
+    convert: impl Fn(E) -> Option<F>,
+) -> Vec<Path<F>> {
     let rows = paths.iter().map(|&Path { pattern, label, methods }| {
         let methods = methods.iter().filter_map(|&(name, auth, endpoint)| Some((name, auth, convert(endpoint)?)));
         Path { pattern, label, methods: methods.collect::<Vec<_>>().leak() }

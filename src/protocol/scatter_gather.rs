@@ -69,7 +69,7 @@ impl<G: ScatterGather> GatherQueue<G> {
     }
 
     /// Drops a closed connection's gathering, unless it has started.
-    pub fn cancel(&mut self, conn: ConnId) {
+    pub fn cancel_queued_gather(&mut self, conn: ConnId) {
         self.waiting.remove(conn);
     }
 
@@ -80,7 +80,7 @@ impl<G: ScatterGather> GatherQueue<G> {
     }
 
     /// Starts the next gathering unless one is in progress. Returns the query to send to all `cores`.
-    pub fn start_next(&mut self, cores: usize) -> Option<G::Query> {
+    pub fn start_next_gather(&mut self, cores: usize) -> Option<G::Query> {
         if self.open.is_some() {
             return None;
         }
@@ -119,7 +119,7 @@ impl<G: ScatterGather> GatherQueue<G> {
 mod tests {
     use super::*;
 
-    fn conn(slot: u32) -> ConnId {
+    fn test_conn_id(slot: u32) -> ConnId {
         ConnId { slot, generation: 0 }
     }
 
@@ -130,7 +130,7 @@ mod tests {
         total: usize,
     }
 
-    fn sum_over_rounds(rounds: usize) -> Sum {
+    fn new_summing_gather(rounds: usize) -> Sum {
         Sum { rounds, total: 0 }
     }
 
@@ -155,8 +155,8 @@ mod tests {
     #[test]
     fn response_is_complete_after_all_cores_answer_all_rounds() {
         let mut gatherings = GatherQueue::default();
-        gatherings.push(conn(7), sum_over_rounds(2));
-        assert_eq!(gatherings.start_next(3), Some(2));
+        gatherings.push(test_conn_id(7), new_summing_gather(2));
+        assert_eq!(gatherings.start_next_gather(3), Some(2));
         assert!(
             gatherings.merge_reply(1, 3).is_none() && gatherings.merge_reply(2, 3).is_none(),
             "a core has not answered"
@@ -164,7 +164,7 @@ mod tests {
         assert!(matches!(gatherings.merge_reply(3, 3), Some(GatherStep::Ask(1))));
         assert!(gatherings.merge_reply(10, 3).is_none() && gatherings.merge_reply(20, 3).is_none());
         match gatherings.merge_reply(30, 3) {
-            Some(GatherStep::Answer(to, Sum { total: 66, .. })) => assert_eq!(to, conn(7)),
+            Some(GatherStep::Answer(to, Sum { total: 66, .. })) => assert_eq!(to, test_conn_id(7)),
             other => panic!("{other:?}"),
         }
         assert!(gatherings.is_empty());
@@ -173,21 +173,28 @@ mod tests {
     #[test]
     fn queued_requests_run_one_at_a_time_and_skip_closed_connections() {
         let mut gatherings = GatherQueue::default();
-        (1..=3).for_each(|slot| gatherings.push(conn(slot), sum_over_rounds(1)));
+        (1..=3).for_each(|slot| gatherings.push(test_conn_id(slot), new_summing_gather(1)));
         let answered = |gatherings: &mut GatherQueue<Sum>| {
-            assert!(!gatherings.has_work() && gatherings.start_next(1).is_none(), "only one query may run at a time");
+            assert!(
+                !gatherings.has_work() && gatherings.start_next_gather(1).is_none(),
+                "only one query may run at a time"
+            );
             match gatherings.merge_reply(1, 1) {
                 Some(GatherStep::Answer(conn, _)) => conn,
                 other => panic!("{other:?}"),
             }
         };
-        assert_eq!(gatherings.start_next(1), Some(1));
-        gatherings.cancel(conn(2));
-        assert_eq!(answered(&mut gatherings), conn(1), "a query in flight should finish after its client disconnects");
+        assert_eq!(gatherings.start_next_gather(1), Some(1));
+        gatherings.cancel_queued_gather(test_conn_id(2));
+        assert_eq!(
+            answered(&mut gatherings),
+            test_conn_id(1),
+            "a query in flight should finish after its client disconnects"
+        );
         assert!(gatherings.has_work() && !gatherings.is_empty());
-        assert_eq!(gatherings.start_next(1), Some(1));
-        gatherings.cancel(conn(3));
-        assert_eq!(answered(&mut gatherings), conn(3));
-        assert!(gatherings.is_empty() && gatherings.start_next(1).is_none());
+        assert_eq!(gatherings.start_next_gather(1), Some(1));
+        gatherings.cancel_queued_gather(test_conn_id(3));
+        assert_eq!(answered(&mut gatherings), test_conn_id(3));
+        assert!(gatherings.is_empty() && gatherings.start_next_gather(1).is_none());
     }
 }

@@ -44,7 +44,7 @@ impl Marks {
 
     #[must_use]
     pub fn exhausted(&self, from: Position) -> Option<Position> {
-        self.gap_position(from)
+        self.next_position_if_gap(from)
     }
 
     #[must_use]
@@ -55,22 +55,22 @@ impl Marks {
 
 impl SessionBuffer {
     pub fn admit_unkept(&mut self, event: &NewEvent<'_>) -> Admission {
-        self.admit_as_evicted(event)
+        self.record_as_evicted_unless_duplicate(event)
     }
 
     #[must_use]
     pub fn exhausted(&self, from: Position) -> Option<Position> {
-        self.gap_position(from)
+        self.earliest_position_if_gap(from)
     }
 
     #[must_use]
     pub fn overtaken(&self, cursor: &ReplayCursor) -> Option<Position> {
-        self.replay_gap_position(cursor)
+        self.replay_position_if_gap(cursor)
     }
 
     #[must_use]
     pub fn catch_up_overtaken(&self, cursor: &CatchUpCursor) -> Option<Position> {
-        self.catch_up_gap_position(cursor)
+        self.catch_up_position_if_gap(cursor)
     }
 }
 
@@ -84,25 +84,25 @@ impl ReplayCursor {
 impl CatchUpCursor {
     #[must_use]
     pub fn overtaken(&self, marks: &Marks) -> Option<Position> {
-        self.gap_position(marks)
+        self.resume_position_if_gap(marks)
     }
 }
 
 impl Directory {
     pub fn keep_at_most(&mut self, events_max: usize) {
-        self.set_events_max(events_max);
+        self.set_events_per_session_max(events_max);
     }
 
     pub fn write_unkept(&mut self, name: &str, event: &NewEvent<'_>, tick: u64) -> WriteOutcome {
-        self.write_as_evicted(name, event, tick)
+        self.record_event_as_evicted(name, event, tick)
     }
 
     pub fn newest(&self) -> impl Iterator<Item = (u64, &str, &SessionBuffer)> {
-        self.newest_first()
+        self.sessions_newest_first()
     }
 
     pub fn held(&self) -> impl Iterator<Item = (u64, SessionId)> {
-        self.oldest_first()
+        self.session_ids_oldest_first()
     }
 
     #[must_use]
@@ -142,6 +142,6 @@ impl Shared {
 
     #[must_use]
     pub fn refuses_to_remember(&self, more: usize, now: Now) -> bool {
-        self.should_reject_reservation(more, now)
+        self.should_reject_memory_reservation(more, now)
     }
 }

@@ -9,12 +9,12 @@ use crate::base::time::Now;
 use crate::engine::service::{ConnId, HttpError, Liveness, Response, Verdict, WebSocketRules, WebSocketUpgrade};
 use crate::limits::{FRAGMENTS_MAX, Limits, PEER_SILENCE_MAX, PING_INTERVAL};
 use crate::ops::metrics;
-use crate::protocol::binding::accept_websocket;
 use crate::protocol::body::{BodyKind, BodyRejection};
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::protocol::routes::{Auth, Path};
 use crate::protocol::shares::ACTIVITY;
+use crate::protocol::transport_binding::accept_websocket;
 use crate::protocol::{AccessRefusal, Request};
 use crate::relay::filter::grants::{ActivityGrants, NO_READ};
 use crate::wire::http1::RequestHead;
@@ -92,7 +92,7 @@ pub(crate) const PATHS: &[Path<ActivityEndpoint>] = &[
 ];
 
 /// Refuses a scoped token that lacks the grant for an endpoint. Published events are checked later, one by one.
-pub(super) fn missing_grant(endpoint: ActivityEndpoint, principal: &Principal) -> Option<AccessRefusal> {
+pub(super) fn refusal_if_grant_missing(endpoint: ActivityEndpoint, principal: &Principal) -> Option<AccessRefusal> {
     let grants = ActivityGrants::for_principal(principal);
     match endpoint {
         ActivityEndpoint::Discovery | ActivityEndpoint::Publish => None,
@@ -114,7 +114,7 @@ pub(super) fn check_publish_request(bytes_max: usize, head: &RequestHead<'_>) ->
         return Verdict::Respond(json_response(426, Vec::new(), &b"{\"versions\":[\"0.1\"]}"[..]));
     }
     match BodyKind::from_headers(head, bytes_max) {
-        Ok(kind) => Verdict::ReadBody { tag: kind.tag(), bytes_max },
+        Ok(kind) => Verdict::ReadBody { tag: kind.to_body_callback_tag(), bytes_max },
         Err(BodyRejection::Unsupported(rule)) => {
             Verdict::Respond(Refusal::new(HttpCode::UnsupportedMediaType, rule).response(Vec::new()))
         }
@@ -141,7 +141,7 @@ pub(super) fn build_subscription(
     )
     .map_err(|refusal| refusal.response(Vec::new()))?;
     if let Some(principal) = principal {
-        ActivityGrants::for_principal(principal).read.restrict(&mut spec.filter, &mut spec.ceiling);
+        ActivityGrants::for_principal(principal).read.restrict_filter_and_ceiling(&mut spec.filter, &mut spec.ceiling);
     }
     if consumers.exceeds_memory_budget(&spec, consumers.subscription_footprint(conn, &spec), now) {
         if spec.uses_cursors() {

@@ -13,7 +13,7 @@ use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal, WireCode};
 use crate::relay::Relay;
 use crate::relay::filter::grants::ActivityGrants;
-use crate::relay::mail::erase::EraseRequest;
+use crate::relay::mail::erase_request::EraseRequest;
 use crate::relay::mail::{OwnerInput, RelayMail};
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
@@ -99,5 +99,5 @@ impl Relay {
 fn sole_session_parameter(target: Target<'_>) -> Option<Cow<'_, str>> {
     let known = ["session", "access_token"].into_iter().filter(|name| target.first(name).is_some());
     let has_no_others = known.count() == target.pairs().count();
-    target.first_value_lossy("session").filter(|session| has_no_others && !session.is_empty())
+    target.first_query_value_lossy("session").filter(|session| has_no_others && !session.is_empty())
 }

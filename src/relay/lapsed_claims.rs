@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::base::aged_map::AgedMap;
-use crate::base::buckets::shrink_if_sparse;
-use crate::base::footprint;
+use crate::base::filter_buckets::shrink_if_sparse;
+use crate::base::memory_footprint;
 use crate::engine::service::{ConnId, CoreId};
 
 /// How long the claims of a disconnected client are remembered.
@@ -39,10 +39,10 @@ pub(crate) struct ClientTag {
 
 impl ClientTag {
     /// The memory of one copy of the key.
-    pub(crate) const KEY_BYTES: usize = footprint::allocation_bytes(DIGEST_BYTES / 3 * 4);
+    pub(crate) const KEY_BYTES: usize = memory_footprint::allocation_bytes(DIGEST_BYTES / 3 * 4);
     /// The memory of a connected client's tag, with its entry in [`LapsedClaims`].
-    pub(crate) const CONNECTED_BYTES: usize = footprint::allocation_bytes(size_of::<Self>())
-        + footprint::table_entry_bytes::<(Box<str>, (CoreId, ConnId), u64)>()
+    pub(crate) const CONNECTED_BYTES: usize = memory_footprint::allocation_bytes(size_of::<Self>())
+        + memory_footprint::table_entry_bytes::<(Box<str>, (CoreId, ConnId), u64)>()
         + 2 * Self::KEY_BYTES;
 
     /// Creates the tag of a connection opened at `since_ms`. `principal` is `None` for a client with full access.
@@ -103,62 +103,62 @@ struct WaitingClaims {
 
 const ENTRY_BYTES: usize = AgedMap::<WaitingClaims>::ENTRY_BYTES + 512;
 
-fn session_bytes(session: &str) -> usize {
-    AgedMap::<()>::ENTRY_BYTES + footprint::arc_str_bytes(session.len())
+fn claimed_session_footprint(session: &str) -> usize {
+    AgedMap::<()>::ENTRY_BYTES + memory_footprint::arc_str_bytes(session.len())
 }
 
 impl WaitingClaims {
     fn remove(&mut self, session: &str) {
         if self.sessions.remove(session).is_some() {
-            self.bytes -= session_bytes(session);
+            self.bytes -= claimed_session_footprint(session);
         }
     }
 
-    fn names(&self) -> impl Iterator<Item = &str> {
+    fn session_names(&self) -> impl Iterator<Item = &str> {
         self.sessions.iter_by_age_from(0).map(|(_, name)| name)
     }
 }
 
 impl ClaimMemory {
-    fn take(&mut self, key: &str) -> Option<WaitingClaims> {
+    fn take_client_claims(&mut self, key: &str) -> Option<WaitingClaims> {
         self.waiting.remove(key).inspect(|claims| self.bytes -= ENTRY_BYTES + claims.bytes)
     }
 
     /// Removes a client's claims, and returns their sessions unless they have expired.
-    fn take_sessions(&mut self, key: &str, now_ms: u64) -> Vec<Arc<str>> {
-        let claims = self.take(key).filter(|claims| claims.until_ms > now_ms);
-        claims.iter().flat_map(WaitingClaims::names).map(Arc::from).collect()
+    fn take_unexpired_sessions(&mut self, key: &str, now_ms: u64) -> Vec<Arc<str>> {
+        let claims = self.take_client_claims(key).filter(|claims| claims.until_ms > now_ms);
+        claims.iter().flat_map(WaitingClaims::session_names).map(Arc::from).collect()
     }
 
     /// Stores a client's claims as the newest entry, and forgets the oldest entries above the size limit.
-    fn put(&mut self, key: &str, claims: WaitingClaims) {
+    fn store_client_claims(&mut self, key: &str, claims: WaitingClaims) {
         if !claims.sessions.is_empty() {
             self.bytes += ENTRY_BYTES + claims.bytes;
             self.waiting.insert(key.into(), claims);
         }
-        while self.bytes > BYTES_MAX && self.take_oldest_if(|_| true) {}
+        while self.bytes > BYTES_MAX && self.remove_oldest_client_if(|_| true) {}
     }
 
-    fn take_oldest_if(&mut self, condition: impl Fn(&WaitingClaims) -> bool) -> bool {
+    fn remove_oldest_client_if(&mut self, condition: impl Fn(&WaitingClaims) -> bool) -> bool {
         let oldest = self.waiting.iter_by_age_from(0).next().map(|(_, key)| key);
         let key = oldest.filter(|key| self.waiting.get(key).is_some_and(condition)).map(str::to_owned);
-        key.and_then(|key| self.take(&key)).is_some()
+        key.and_then(|key| self.take_client_claims(&key)).is_some()
     }
 
-    fn add<'a>(&mut self, key: &str, sessions: impl Iterator<Item = &'a str>, until_ms: u64) {
-        let mut claims = self.take(key).unwrap_or_default();
+    fn add_claimed_sessions<'a>(&mut self, key: &str, sessions: impl Iterator<Item = &'a str>, until_ms: u64) {
+        let mut claims = self.take_client_claims(key).unwrap_or_default();
         claims.until_ms = claims.until_ms.max(until_ms);
         for session in sessions {
             claims.remove(session);
-            claims.bytes += session_bytes(session);
+            claims.bytes += claimed_session_footprint(session);
             claims.sessions.insert(session.into(), ());
             while claims.bytes > CLIENT_BYTES_MAX
                 && let Some(oldest) = claims.sessions.pop_oldest()
             {
-                claims.bytes -= session_bytes(&oldest);
+                claims.bytes -= claimed_session_footprint(&oldest);
             }
         }
-        self.put(key, claims);
+        self.store_client_claims(key, claims);
     }
 }
 
@@ -173,32 +173,37 @@ impl LapsedClaims {
     ) -> (Option<(CoreId, ConnId)>, Vec<Arc<str>>) {
         let mut memory = self.lock();
         let previous = memory.connected.insert(client.key.clone(), (at, client.since_ms));
-        (previous.map(|(at, _)| at), memory.take_sessions(&client.key, now_ms))
+        (previous.map(|(at, _)| at), memory.take_unexpired_sessions(&client.key, now_ms))
     }
 
     /// Records a connection that has moved to `at`, unless the client has a newer one. Returns the sessions whose
     /// claims have lapsed since it left its previous core.
-    pub(crate) fn record_move(&self, client: &ClientTag, at: (CoreId, ConnId), now_ms: u64) -> Vec<Arc<str>> {
+    pub(crate) fn record_connection_migration(
+        &self,
+        client: &ClientTag,
+        at: (CoreId, ConnId),
+        now_ms: u64,
+    ) -> Vec<Arc<str>> {
         let mut memory = self.lock();
         if memory.connected.get(&client.key).is_some_and(|(_, since_ms)| *since_ms >= client.since_ms) {
             return Vec::new();
         }
         memory.connected.insert(client.key.clone(), (at, client.since_ms));
-        memory.take_sessions(&client.key, now_ms)
+        memory.take_unexpired_sessions(&client.key, now_ms)
     }
 
     /// Returns the session that a client has claimed before, if there is exactly one.
     pub(crate) fn sole_claimed_session(&self, client: &ClientTag) -> Option<String> {
         let memory = self.lock();
-        let mut names = memory.waiting.get(&client.key)?.names();
+        let mut names = memory.waiting.get(&client.key)?.session_names();
         names.next().filter(|_| names.next().is_none()).map(str::to_owned)
     }
 
     /// Records that a connection whose claims had lapsed is active again, and has taken them back.
-    pub(crate) fn record_reactivation(&self, client: &ClientTag, at: (CoreId, ConnId)) {
+    pub(crate) fn record_connection_active_again(&self, client: &ClientTag, at: (CoreId, ConnId)) {
         let mut memory = self.lock();
         memory.connected.entry(client.key.clone()).or_insert((at, client.since_ms));
-        memory.take(&client.key);
+        memory.take_client_claims(&client.key);
     }
 
     pub(crate) fn record_disconnect(&self, client: &ClientTag, at: (CoreId, ConnId)) {
@@ -211,7 +216,7 @@ impl LapsedClaims {
 
     /// Handles claims that ended with their connection, oldest first. If the client has already reconnected, as it does
     /// when it notices a dead connection before the relay does, returns them as an offer. Otherwise remembers them.
-    pub(crate) fn save_or_offer_claims(
+    pub(crate) fn save_claims_or_offer_to_reconnect(
         &self,
         client: &ClientTag,
         sessions: &[&str],
@@ -220,18 +225,18 @@ impl LapsedClaims {
         // Only the newest claims can be kept, so the work under the lock does not depend on how many there were.
         let mut bytes = 0;
         let kept = sessions.iter().rev().take_while(|session| {
-            bytes += session_bytes(session);
+            bytes += claimed_session_footprint(session);
             bytes <= CLIENT_BYTES_MAX
         });
         let sessions = sessions[sessions.len() - kept.count()..].iter().copied();
         let mut memory = self.lock();
-        while memory.take_oldest_if(|claims| claims.until_ms <= now_ms) {}
+        while memory.remove_oldest_client_if(|claims| claims.until_ms <= now_ms) {}
         match memory.connected.get(&client.key) {
             Some(&(to, since_ms)) if since_ms >= client.since_ms => {
                 Some(ClaimOffer { to, client: client.clone(), sessions: sessions.map(Arc::from).collect() })
             }
             _ => {
-                memory.add(&client.key, sessions, now_ms + KEEP_MS);
+                memory.add_claimed_sessions(&client.key, sessions, now_ms + KEEP_MS);
                 None
             }
         }
@@ -241,9 +246,9 @@ impl LapsedClaims {
     #[cfg(feature = "cluster")]
     pub(crate) fn remove_claim(&self, client: &ClientTag, session: &str) {
         let mut memory = self.lock();
-        if let Some(mut claims) = memory.take(&client.key) {
+        if let Some(mut claims) = memory.take_client_claims(&client.key) {
             claims.remove(session);
-            memory.put(&client.key, claims);
+            memory.store_client_claims(&client.key, claims);
         }
     }
 
@@ -252,7 +257,7 @@ impl LapsedClaims {
         let memory = self.lock();
         let saved = memory.waiting.iter_by_age_from(0).filter_map(|(_, key)| {
             let claims = memory.waiting.get(key)?;
-            let sessions = claims.names().map(str::to_owned).collect();
+            let sessions = claims.session_names().map(str::to_owned).collect();
             Some(SavedClaims { key: key.to_owned(), until_ms: claims.until_ms, sessions })
         });
         saved.collect()
@@ -261,7 +266,7 @@ impl LapsedClaims {
     pub(crate) fn load(&self, saved: &[SavedClaims]) {
         let mut memory = self.lock();
         for SavedClaims { key, until_ms, sessions } in saved {
-            memory.add(key, sessions.iter().map(String::as_str), *until_ms);
+            memory.add_claimed_sessions(key, sessions.iter().map(String::as_str), *until_ms);
         }
     }
 
@@ -274,38 +279,48 @@ impl LapsedClaims {
 mod tests {
     use super::*;
 
-    fn connection_at(slot: u32) -> (CoreId, ConnId) {
+    fn test_connection_in_slot(slot: u32) -> (CoreId, ConnId) {
         (CoreId(0), ConnId { slot, generation: 0 })
     }
 
-    fn client(instance: &str, since_ms: u64) -> ClientTag {
+    fn test_client_tag(instance: &str, since_ms: u64) -> ClientTag {
         ClientTag::new(None, "coder", instance, since_ms)
     }
 
     #[test]
-    fn claims_are_returned_once_and_expire_also_across_a_snapshot() {
+    fn claims_loaded_from_a_snapshot_are_restored_once_and_still_expire() {
         let before = LapsedClaims::default();
         for instance in ["early", "late"] {
-            assert_eq!(before.save_or_offer_claims(&client(instance, 0), &["a", "b"], 1000), None);
+            assert_eq!(
+                before.save_claims_or_offer_to_reconnect(&test_client_tag(instance, 0), &["a", "b"], 1000),
+                None
+            );
         }
         let after = LapsedClaims::default();
         after.load(&before.save());
         assert_eq!(
-            after.record_connection(&client("early", 5), connection_at(1), 1000 + KEEP_MS - 1).1,
+            after.record_connection(&test_client_tag("early", 5), test_connection_in_slot(1), 1000 + KEEP_MS - 1).1,
             ["a".into(), "b".into()]
         );
-        assert_eq!(after.record_connection(&client("early", 6), connection_at(2), 2000).1, []);
-        assert_eq!(after.record_connection(&client("late", 5), connection_at(3), 1000 + KEEP_MS).1, []);
+        assert_eq!(after.record_connection(&test_client_tag("early", 6), test_connection_in_slot(2), 2000).1, []);
+        assert_eq!(
+            after.record_connection(&test_client_tag("late", 5), test_connection_in_slot(3), 1000 + KEEP_MS).1,
+            []
+        );
         assert_eq!(after.lock().bytes, 0);
     }
 
     #[test]
-    fn only_a_newer_connection_is_offered_the_claims() {
+    fn lapsed_claims_are_offered_only_to_a_newer_connection_of_the_client() {
         let claims = LapsedClaims::default();
-        claims.record_connection(&client("i", 50), connection_at(1), 50);
-        assert_eq!(claims.save_or_offer_claims(&client("i", 60), &["later"], 70), None);
-        let offer = ClaimOffer { to: connection_at(1), client: client("i", 40), sessions: vec!["earlier".into()] };
-        assert_eq!(claims.save_or_offer_claims(&client("i", 40), &["earlier"], 70), Some(offer));
+        claims.record_connection(&test_client_tag("i", 50), test_connection_in_slot(1), 50);
+        assert_eq!(claims.save_claims_or_offer_to_reconnect(&test_client_tag("i", 60), &["later"], 70), None);
+        let offer = ClaimOffer {
+            to: test_connection_in_slot(1),
+            client: test_client_tag("i", 40),
+            sessions: vec!["earlier".into()],
+        };
+        assert_eq!(claims.save_claims_or_offer_to_reconnect(&test_client_tag("i", 40), &["earlier"], 70), Some(offer));
     }
 
     #[test]
@@ -320,11 +335,11 @@ mod tests {
         let names: Vec<String> = (0..100).map(|number| format!("{number:010000}")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         for instance in 0..40 {
-            claims.save_or_offer_claims(&client(&instance.to_string(), 0), &names, 0);
+            claims.save_claims_or_offer_to_reconnect(&test_client_tag(&instance.to_string(), 0), &names, 0);
             assert!(claims.lock().bytes <= BYTES_MAX);
         }
-        assert_eq!(claims.record_connection(&client("0", 1), connection_at(0), 1).1, []);
-        let newest = claims.record_connection(&client("39", 1), connection_at(1), 1).1;
+        assert_eq!(claims.record_connection(&test_client_tag("0", 1), test_connection_in_slot(0), 1).1, []);
+        let newest = claims.record_connection(&test_client_tag("39", 1), test_connection_in_slot(1), 1).1;
         assert_eq!((newest.len(), &*newest[24]), (25, names[99]));
     }
 }

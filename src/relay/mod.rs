@@ -15,7 +15,6 @@
 //!
 //! The module does not access sockets, files or the system clock. The gateway handles authentication and CORS.
 
-mod affinity;
 pub(crate) mod archive;
 pub mod buffer;
 pub mod capture;
@@ -37,6 +36,7 @@ pub(crate) mod mail_dispatch;
 pub(crate) mod owner;
 pub(crate) mod questions;
 pub(crate) mod replay;
+mod session_affinity;
 pub mod shared;
 mod sibling_connections;
 #[cfg(test)]
@@ -55,7 +55,6 @@ use crate::engine::service::{
 };
 use crate::limits::Limits;
 use crate::ops::metrics::CoreMetrics;
-use crate::protocol::binding::Binding;
 use crate::protocol::body::BodyKind;
 use crate::protocol::conn_map::ConnMap;
 use crate::protocol::inbound_queue::{InboundQueue, IterationLimits};
@@ -63,13 +62,13 @@ use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::refusal;
 use crate::protocol::routes::Path;
 use crate::protocol::shares::ACTIVITY;
+use crate::protocol::transport_binding::Binding;
 use crate::protocol::{Protocol, Refused, Request};
 use crate::wire::http1::chunk::StreamFraming;
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 use crate::wire::websocket::close::CloseCode;
 
-use crate::relay::affinity::Affinity;
 use crate::relay::endpoints::ActivityEndpoint;
 use crate::relay::event::Parser;
 use crate::relay::frames::discovery::{self, AdvertisedStore};
@@ -81,6 +80,7 @@ pub use crate::relay::mail::RelayMail;
 use crate::relay::mail::RelayMailQueue;
 use crate::relay::mail_dispatch::cluster::{self, CoreCluster};
 use crate::relay::owner::Owner;
+use crate::relay::session_affinity::Affinity;
 // Exported for `benches/buffer.rs`.
 #[doc(hidden)]
 pub use crate::relay::directory::Directory;
@@ -185,7 +185,7 @@ impl Relay {
         &mut self.owner
     }
 
-    fn set_shared(&mut self, shared: Arc<Shared>) {
+    fn replace_shared_state(&mut self, shared: Arc<Shared>) {
         self.owner.reload(&shared);
         self.fanout.reload(&shared);
         self.clients.reload(&shared);
@@ -197,11 +197,11 @@ impl Relay {
     fn parse_posts(&mut self, out: &mut dyn Post<RelayMail>) {
         // A cluster stores or refuses each POST on its own.
         let may_merge =
-            |owner| self.cluster.is_none() && backpressure::owner_capacity(out, owner) == Admits::Everything;
+            |owner| self.cluster.is_none() && backpressure::owner_admission_level(out, owner) == Admits::Everything;
         let PostParseOutcome { refused, empty, largest } =
             self.ingest.parse_posts(&self.shared, &mut self.parser, &may_merge);
         let out = out.outbox();
-        self.inflow.record_processed(largest);
+        self.inflow.record_processed_bytes(largest);
         while let Some(body) = self.ingest.take_parsed_body() {
             out.recycle_body(body);
         }
@@ -214,7 +214,7 @@ impl Relay {
         }
     }
 
-    fn advertised_store(&self) -> AdvertisedStore {
+    fn advertised_storage_kind(&self) -> AdvertisedStore {
         if self.cluster.is_some() {
             AdvertisedStore::Cluster
         } else if self.owner.has_archive() {
@@ -225,7 +225,7 @@ impl Relay {
     }
 
     /// Handles a request. Without a principal, the client has full access.
-    fn serve(
+    fn serve_http_request(
         &mut self,
         out: &mut dyn Post<RelayMail>,
         conn: ConnId,
@@ -235,11 +235,11 @@ impl Relay {
     ) -> Verdict {
         match endpoint {
             ActivityEndpoint::Discovery => {
-                let document = discovery::discovery_document(self.advertised_store());
+                let document = discovery::discovery_document(self.advertised_storage_kind());
                 Verdict::Respond(json_response(200, Vec::new(), document.into_bytes()))
             }
             ActivityEndpoint::Publish => {
-                let home = self.ingest.take_publisher_affinity(conn);
+                let home = self.ingest.take_publisher_home_core(conn);
                 if self.affinity.move_to_owner_core(out.outbox(), conn, home, None) {
                     return Verdict::Defer;
                 }
@@ -296,7 +296,7 @@ impl Relay {
                 let limits = SubscriptionLimits::from_limits(&self.shared.limits);
                 let parsed = match endpoint {
                     ActivityEndpoint::History => HistoryRequest::parse(request.target, limits, principal),
-                    _ => HistoryRequest::parse_questions(request.target, limits, principal, self.shared.control),
+                    _ => HistoryRequest::parse_questions_query(request.target, limits, principal, self.shared.control),
                 };
                 match parsed {
                     Ok(request) => {
@@ -324,45 +324,50 @@ impl Relay {
     }
 
     /// Sends subscriptions, events, commands and queries to the cores that handle them.
-    fn send_requests(&mut self, out: &mut dyn Post<RelayMail>) {
+    fn send_requests_to_owners(&mut self, out: &mut dyn Post<RelayMail>) {
         // Subscriptions must reach the owners before events that were read after them.
-        self.send_outgoing(out);
+        self.send_outgoing_mail(out);
         self.send_post_batches(out);
         self.flush_websocket_events(out);
         // Commands follow the events, because an event may make the claim that routes a command.
         self.sent.append(&mut self.commands);
         let subscriptions =
             |conn| self.fanout.subscriptions().consumer(conn).map_or(0, |consumer| consumer.subscriptions().len());
-        self.lists.advance(&mut self.sent, &self.clients, &subscriptions);
-        if self.histories.can_start() {
-            self.histories.start(out.outbox(), &mut self.sent, &self.shared.owners, self.owner.timeline());
+        self.lists.advance_list_requests(&mut self.sent, &self.clients, &subscriptions);
+        if self.histories.can_start_request() {
+            self.histories.start_waiting_requests(
+                out.outbox(),
+                &mut self.sent,
+                &self.shared.owners,
+                self.owner.timeline(),
+            );
         }
-        self.send_outgoing(out);
+        self.send_outgoing_mail(out);
     }
 
     /// Lets the owner handle its inputs, and sends the resulting events and replies, also to this core's fan-out.
-    fn run_owner(&mut self, out: &mut dyn Post<RelayMail>) {
+    fn process_owner_inputs(&mut self, out: &mut dyn Post<RelayMail>) {
         let now = out.out().now();
         if !self.inflow.has_processed_large_item() {
             self.owner.set_time(now, out.out().time_of_day());
             let largest = self.owner.run(&mut self.replay_parser, &mut self.sent);
-            self.inflow.record_processed(largest);
+            self.inflow.record_processed_bytes(largest);
         }
         if self.owner.question_maintenance_deadline().is_some_and(|due| due.is_due(now)) {
             self.owner.maintain_questions(out.out());
         }
-        self.send_outgoing(out);
+        self.send_outgoing_mail(out);
     }
 
     /// Queues the classes' pending frames, and then the heartbeats, whose cursors must not overtake those frames.
     fn flush_consumers(&mut self, out: &mut dyn Post<RelayMail>) {
-        self.fanout.flush_classes(out.outbox());
+        self.fanout.flush_delivery_classes(out.outbox());
         self.fanout.send_heartbeats(out.outbox(), &mut self.sent);
     }
 
     /// Withdraws the claims of disconnected clients, and enforces the session limit.
-    fn end_claims_and_evict(&mut self, out: &mut dyn Post<RelayMail>) {
-        while let Some(conn) = self.fanout.take_disconnected() {
+    fn end_claims_and_enforce_session_limit(&mut self, out: &mut dyn Post<RelayMail>) {
+        while let Some(conn) = self.fanout.pop_disconnected_consumer() {
             self.on_client_disconnected(out.out(), conn);
             self.clients.on_disconnecting(conn);
         }
@@ -371,9 +376,9 @@ impl Relay {
         self.clients.withdraw_scheduled_claims(&mut self.sent);
         self.enforce_session_limit(out);
         if self.owner.has_evictions_to_report() {
-            self.report_active_evictions(out.outbox());
+            self.report_evicted_active_sessions(out.outbox());
         }
-        self.send_outgoing(out);
+        self.send_outgoing_mail(out);
     }
 
     /// Renews the work budget, reports the backlog, and resumes the parked WebSockets that may publish again.
@@ -385,15 +390,15 @@ impl Relay {
     }
 
     /// Returns whether another iteration can make progress without new input.
-    fn can_continue(&self, out: &dyn Post<RelayMail>) -> bool {
+    fn has_runnable_work(&self, out: &dyn Post<RelayMail>) -> bool {
         let has_input = !self.inflow.is_empty() || !self.deferred.is_empty() || self.ingest.has_posts_to_parse();
-        let has_work = self.owner.has_work() || self.session_cap.has_work() || self.histories.can_start();
+        let has_work = self.owner.has_work() || self.session_cap.has_work() || self.histories.can_start_request();
         if has_input || has_work || self.lists.has_work() || !self.clients.is_idle() {
             return true;
         }
         // Blocked publishers are woken only when capacity grows, so continue now if there already is capacity.
         let is_blocked = self.ingest.has_batches_to_send() || !self.parked.is_empty();
-        is_blocked && self.websocket_capacity(out) == Admits::Everything
+        is_blocked && self.websocket_admission_level(out) == Admits::Everything
     }
 }
 
@@ -415,7 +420,7 @@ impl Protocol for Relay {
         request: &Request<'_>,
     ) -> Verdict {
         self.principals.remove(conn);
-        self.serve(out, conn, endpoint, request, None)
+        self.serve_http_request(out, conn, endpoint, request, None)
     }
 
     fn on_scoped_request(
@@ -426,11 +431,11 @@ impl Protocol for Relay {
         request: &Request<'_>,
         principal: &Arc<Principal>,
     ) -> Verdict {
-        if let Some(refused) = endpoints::missing_grant(endpoint, principal) {
+        if let Some(refused) = endpoints::refusal_if_grant_missing(endpoint, principal) {
             return Verdict::Respond(self.access_refusal(refused));
         }
         self.principals.insert(conn, Arc::clone(principal));
-        self.serve(out, conn, endpoint, request, Some(principal))
+        self.serve_http_request(out, conn, endpoint, request, Some(principal))
     }
 
     fn refusal(&self, refused: Refused) -> Response {
@@ -438,7 +443,7 @@ impl Protocol for Relay {
     }
 
     fn health(&self, members: &mut ObjectWriter) {
-        self.shared.write_counts(members);
+        self.shared.write_status_counts_json(members);
     }
 
     fn describe(&self, conn: ConnId, members: &mut ObjectWriter, in_full: bool) {
@@ -491,13 +496,13 @@ impl Protocol for Relay {
             .push(PendingEvictions { owed: shared.sessions().saturating_sub(limits.sessions_max), answer: None });
         // A delay that was computed from the previous rates may be far too long now.
         self.deferred.extend(std::mem::take(&mut self.throttled).into_values());
-        self.set_shared(shared);
+        self.replace_shared_state(shared);
     }
 
     // ── Called by the engine ──
 
     fn on_body(&mut self, _out: &mut dyn Post<RelayMail>, conn: ConnId, tag: u32, body: Vec<u8>) {
-        self.ingest.begin_post(conn, BodyKind::from_tag(tag), body, self.principals.get(conn).cloned());
+        self.ingest.begin_post(conn, BodyKind::from_body_callback_tag(tag), body, self.principals.get(conn).cloned());
     }
 
     fn on_message(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, message: Message<'_>) -> Flow {
@@ -518,7 +523,7 @@ impl Protocol for Relay {
     }
 
     fn on_overflow(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
-        self.fanout.disconnect_slow(out.outbox(), conn);
+        self.fanout.disconnect_slow_consumer(out.outbox(), conn);
     }
 
     fn on_gone(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, _ending: Ending) {
@@ -534,7 +539,7 @@ impl Protocol for Relay {
         }
         self.principals.remove(conn);
         if let Some(cluster) = &mut self.cluster {
-            cluster.on_gone(conn);
+            cluster.on_connection_closed(conn);
         }
     }
 
@@ -569,21 +574,21 @@ impl Protocol for Relay {
         self.process_fanout_queue(out);
         self.parse_input(out);
         // Before the owner runs, so that it handles this core's own requests in this iteration.
-        self.send_requests(out);
-        self.run_owner(out);
+        self.send_requests_to_owners(out);
+        self.process_owner_inputs(out);
         // After the last fan-out of this iteration, so that each class member gets its frames in one push.
         self.flush_consumers(out);
         // After the flush, which may disconnect slow consumers, and after the owner has acknowledged its batches.
-        self.end_claims_and_evict(out);
+        self.end_claims_and_enforce_session_limit(out);
         // Last, because the backlog and the backpressure depend on all the work above.
         self.prepare_next_iteration(out);
-        if cluster_has_work || self.can_continue(out) { Work::Left } else { Work::Idle }
+        if cluster_has_work || self.has_runnable_work(out) { Work::Left } else { Work::Idle }
     }
 
     fn who(&self, conn: ConnId) -> ClientIdentity {
         let hello = self.clients.get(conn).and_then(|client| client.hello.as_ref());
         ClientIdentity {
-            agent: hello.and_then(|hello| hello.agent_excerpt()),
+            agent: hello.and_then(|hello| hello.agent_name_for_log()),
             filter: describe::first_filter_excerpt(self.fanout.consumers(), conn),
         }
     }

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::RangeInclusive;
 use std::sync::Mutex;
 
-use crate::base::buckets::shrink_if_sparse;
-use crate::base::footprint;
+use crate::base::filter_buckets::shrink_if_sparse;
+use crate::base::memory_footprint;
 use crate::base::mutex::lock;
 use crate::limits::PROBE_TIME;
 use crate::relay::lapsed_claims::ClientTag;
@@ -59,22 +59,22 @@ struct OpenConnection {
 
 impl ClientConnections {
     /// Returns the range of the client's keys, beginning at `serial`.
-    fn keys_from(&self, serial: u64) -> RangeInclusive<ConnectionKey> {
+    fn key_range_from_serial(&self, serial: u64) -> RangeInclusive<ConnectionKey> {
         (self.id, serial)..=(self.id, u64::MAX)
     }
 
     /// Returns whether a connection seems to wait for its claims after a reconnect. Such a connection is newer than
     /// every claimant, and has had time for its first event.
-    fn has_waiting_connection(&self, open: &BTreeMap<ConnectionKey, OpenConnection>, now_ms: u64) -> bool {
-        let newest_first = open.range(self.keys_from(0)).rev().map(|(_, connection)| connection.since_ms);
+    fn has_connection_awaiting_claims(&self, open: &BTreeMap<ConnectionKey, OpenConnection>, now_ms: u64) -> bool {
+        let newest_first = open.range(self.key_range_from_serial(0)).rev().map(|(_, connection)| connection.since_ms);
         let here = newest_first.take_while(|since_ms| *since_ms > self.newest_claimant_ms);
         let elsewhere =
-            self.elsewhere_ms.into_iter().filter(|since_ms| self.may_wait_on_other_relay(*since_ms, now_ms));
+            self.elsewhere_ms.into_iter().filter(|since_ms| self.may_await_claims_on_other_relay(*since_ms, now_ms));
         here.chain(elsewhere).any(|since_ms| now_ms.abs_diff(since_ms) >= FIRST_EVENT_MS)
     }
 
     /// Returns whether a connection to another relay is newer than every claimant, and still counts as open.
-    fn may_wait_on_other_relay(&self, since_ms: u64, now_ms: u64) -> bool {
+    fn may_await_claims_on_other_relay(&self, since_ms: u64, now_ms: u64) -> bool {
         since_ms > self.newest_claimant_ms && now_ms.abs_diff(since_ms) < ELSEWHERE_MS
     }
 }
@@ -82,12 +82,12 @@ impl ClientConnections {
 impl SiblingTable {
     /// The memory of a client with one connection.
     pub(crate) const CLIENT_BYTES: usize = ClientTag::KEY_BYTES
-        + footprint::table_entry_bytes::<(Box<str>, ClientConnections)>()
-        + footprint::collection_item_bytes::<(ConnectionKey, OpenConnection)>()
-        + footprint::collection_item_bytes::<ConnectionKey>();
+        + memory_footprint::table_entry_bytes::<(Box<str>, ClientConnections)>()
+        + memory_footprint::collection_item_bytes::<(ConnectionKey, OpenConnection)>()
+        + memory_footprint::collection_item_bytes::<ConnectionKey>();
 
     /// Records a new connection. Returns its serial number.
-    pub(crate) fn connect(&self, client: &ClientTag) -> u64 {
+    pub(crate) fn record_connect(&self, client: &ClientTag) -> u64 {
         let ConnectionTables { clients, open, last_serial, .. } = &mut *lock(&self.0);
         *last_serial += 1;
         let serial = *last_serial;
@@ -105,7 +105,7 @@ impl SiblingTable {
         if let Some(all) = lock(&self.0).clients.get_mut(client.key()) {
             let known = all.elsewhere_ms.into_iter().chain([client.connected_at_ms()]);
             let newest_ms = known.clone().fold(0, u64::max);
-            let waiting = known.filter(|since_ms| all.may_wait_on_other_relay(*since_ms, newest_ms));
+            let waiting = known.filter(|since_ms| all.may_await_claims_on_other_relay(*since_ms, newest_ms));
             all.elsewhere_ms = [waiting.fold(newest_ms, u64::min), newest_ms];
         }
     }
@@ -119,12 +119,12 @@ impl SiblingTable {
         }
     }
 
-    pub(crate) fn disconnect(&self, client: &ClientTag, serial: u64) {
+    pub(crate) fn record_disconnect(&self, client: &ClientTag, serial: u64) {
         let ConnectionTables { clients, open, live_claimants, .. } = &mut *lock(&self.0);
         let Some(all) = clients.get_mut(client.key()) else { return };
         open.remove(&(all.id, serial));
         live_claimants.remove(&(all.id, serial));
-        if open.range(all.keys_from(0)).next().is_none() {
+        if open.range(all.key_range_from_serial(0)).next().is_none() {
             clients.remove(client.key());
             shrink_if_sparse(clients);
         }
@@ -144,7 +144,7 @@ impl SiblingTable {
         }
     }
 
-    pub(crate) fn set_silent(&self, client: &ClientTag, serial: u64, is_silent: bool) {
+    pub(crate) fn set_connection_silent(&self, client: &ClientTag, serial: u64, is_silent: bool) {
         let ConnectionTables { clients, open, live_claimants, .. } = &mut *lock(&self.0);
         let Some(all) = clients.get_mut(client.key()) else { return };
         if is_silent {
@@ -155,13 +155,13 @@ impl SiblingTable {
     }
 
     /// Returns whether a connection is one of several that a client uses, each for its own sessions.
-    pub(crate) fn has_sibling(&self, client: &ClientTag, serial: u64, now_ms: u64) -> bool {
+    pub(crate) fn has_sibling_connection(&self, client: &ClientTag, serial: u64, now_ms: u64) -> bool {
         let ConnectionTables { clients, open, live_claimants, .. } = &*lock(&self.0);
         let Some(all) = clients.get(client.key()) else { return false };
         let Some(own) = open.get(&(all.id, serial)).filter(|own| own.own_claims > 0) else { return false };
-        let has_newer_live_claimant = live_claimants.range(all.keys_from(serial + 1)).next().is_some();
+        let has_newer_live_claimant = live_claimants.range(all.key_range_from_serial(serial + 1)).next().is_some();
         let others_have_claimed = all.claims > own.earlier_claims + own.own_claims;
-        has_newer_live_claimant || (others_have_claimed && !all.has_waiting_connection(open, now_ms))
+        has_newer_live_claimant || (others_have_claimed && !all.has_connection_awaiting_claims(open, now_ms))
     }
 }
 
@@ -174,13 +174,16 @@ mod tests {
         let table = SiblingTable::default();
         let [busy, ended, new] = [1000, 2000, 60_000].map(|since_ms| ClientTag::new(None, "a", "i", since_ms));
         let [busy_serial, ended_serial] = [&busy, &ended].map(|client| {
-            let serial = table.connect(client);
+            let serial = table.record_connect(client);
             table.count_claim(client, Some(serial));
             serial
         });
-        table.disconnect(&ended, ended_serial);
-        table.connect(&new);
-        assert_eq!([69_999, 70_000].map(|now_ms| table.has_sibling(&busy, busy_serial, now_ms)), [true, false]);
+        table.record_disconnect(&ended, ended_serial);
+        table.record_connect(&new);
+        assert_eq!(
+            [69_999, 70_000].map(|now_ms| table.has_sibling_connection(&busy, busy_serial, now_ms)),
+            [true, false]
+        );
     }
 
     #[test]
@@ -188,13 +191,13 @@ mod tests {
         let table = SiblingTable::default();
         let connections = ["one", "two"].map(|instance| {
             let client = ClientTag::new(None, "a", instance, 1000);
-            let serial = table.connect(&client);
+            let serial = table.record_connect(&client);
             table.count_claim(&client, Some(serial));
             (client, serial)
         });
         for (client, serial) in connections {
-            assert!(!table.has_sibling(&client, serial, 2000));
-            table.disconnect(&client, serial);
+            assert!(!table.has_sibling_connection(&client, serial, 2000));
+            table.record_disconnect(&client, serial);
         }
         let tables = lock(&table.0);
         assert_eq!([tables.clients.len(), tables.open.len(), tables.live_claimants.len()], [0; 3]);
@@ -206,19 +209,19 @@ mod tests {
         let table = SiblingTable::default();
         let client = |since_ms| ClientTag::new(None, "a", "i", since_ms);
         let silent = client(1000);
-        let serial = table.connect(&silent);
+        let serial = table.record_connect(&silent);
         table.count_claim(&silent, Some(serial));
         table.count_claim(&client(2000), None);
         (0..100).step_by(4).find(|seconds| {
             let now_ms = 60_000 + seconds * 1000;
             connect(&table, &client(now_ms));
-            !table.has_sibling(&silent, serial, now_ms)
+            !table.has_sibling_connection(&silent, serial, now_ms)
         })
     }
 
     #[test]
     fn frequent_new_connections_do_not_hide_one_that_waits_for_its_claims() {
-        assert_eq!(seconds_until_claims_lapse(|table, client| _ = table.connect(client)), Some(12));
+        assert_eq!(seconds_until_claims_lapse(|table, client| _ = table.record_connect(client)), Some(12));
         #[cfg(feature = "cluster")]
         assert_eq!(seconds_until_claims_lapse(SiblingTable::record_remote_connect), Some(12));
     }
@@ -240,9 +243,9 @@ mod tests {
     #[test]
     fn frequent_new_connections_that_publish_are_not_reconnects() {
         let lapse = seconds_until_claims_lapse(|table, client| {
-            let serial = table.connect(client);
+            let serial = table.record_connect(client);
             table.count_claim(client, Some(serial));
-            table.set_silent(client, serial, true);
+            table.set_connection_silent(client, serial, true);
         });
         assert_eq!(lapse, None);
     }

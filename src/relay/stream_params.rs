@@ -44,10 +44,10 @@ pub fn parse_subscription(
     last_event_id: Option<&[u8]>,
     bounds: SubscriptionLimits,
 ) -> Result<SubscriptionSpec, Refusal<ErrorCode>> {
-    let parameter = |name| target.first_value_lossy(name).filter(|value| !value.is_empty());
+    let parameter = |name| target.first_query_value_lossy(name).filter(|value| !value.is_empty());
     let filter_text = parameter("filter");
     let filter = filter_text.as_ref().map_or(Ok(Filter::everything()), |text| parse_filter(text.as_bytes(), bounds))?;
-    let ceiling = parameter("capture").map_or(Capture::Full, |level| parse_capture(&level));
+    let ceiling = parameter("capture").map_or(Capture::Full, |level| parse_capture_ceiling(&level));
     let live = parameter("live").is_none_or(|live| live != "0");
     let last_event_id = last_event_id.filter(|id| !id.is_empty());
     let mut from = match (parameter("cursor"), parameter("from")) {
@@ -58,7 +58,7 @@ pub fn parse_subscription(
                 CursorStart::parse(text).ok_or_else(|| Refusal::new(ErrorCode::InvalidFrom, rule))?,
             )
         }
-        (None, Some(text)) => parse_from(&text, bounds)?,
+        (None, Some(text)) => parse_from_parameter(&text, bounds)?,
         (None, None) => SubscriptionStart::Now,
     };
     let mut ignores_last_event_id = false;
@@ -71,7 +71,7 @@ pub fn parse_subscription(
     // A replay-only stream includes the history of the one session that its filter names.
     if let (false, SubscriptionStart::Positions(asked), Some([session])) =
         (live, &mut from, filter.texts(Attribute::Session))
-        && filter_text.is_some_and(|text| has_session_string(&text))
+        && filter_text.is_some_and(|text| is_session_filter_a_single_string(&text))
         && asked.iter().all(|asked| asked.session != *session)
     {
         asked.push(ResumePosition { session: Arc::clone(session), position: None });
@@ -81,7 +81,7 @@ pub fn parse_subscription(
 }
 
 pub(crate) fn has_cursor(target: Target<'_>) -> bool {
-    target.first_value_lossy("cursor").is_some_and(|cursor| !cursor.is_empty())
+    target.first_query_value_lossy("cursor").is_some_and(|cursor| !cursor.is_empty())
 }
 
 /// Returns the response to a cursor stream that is refused temporarily. It has status 200, because `EventSource` never
@@ -97,7 +97,7 @@ pub(crate) fn retry_later_response(is_draining: bool) -> Response {
 }
 
 /// Returns whether a filter's `session` is written as a string rather than an array.
-fn has_session_string(filter: &str) -> bool {
+fn is_session_filter_a_single_string(filter: &str) -> bool {
     let session = json::scan(filter.as_bytes()).ok().and_then(|document| document.root.member("session"));
     session.is_some_and(|session| session.kind == Kind::String)
 }
@@ -117,12 +117,12 @@ pub fn parse_filter(text: &[u8], bounds: SubscriptionLimits) -> Result<Filter, R
 
 /// Parses a capture ceiling. An unknown level means `none`, so that a typing error reveals nothing.
 #[must_use]
-pub fn parse_capture(level: &str) -> Capture {
+pub fn parse_capture_ceiling(level: &str) -> Capture {
     level.parse().unwrap_or(Capture::None)
 }
 
 /// Parses the `from` parameter: the word `all`, or a JSON array of positions.
-fn parse_from(text: &str, bounds: SubscriptionLimits) -> Result<SubscriptionStart, Refusal<ErrorCode>> {
+fn parse_from_parameter(text: &str, bounds: SubscriptionLimits) -> Result<SubscriptionStart, Refusal<ErrorCode>> {
     if text == "all" {
         return Ok(SubscriptionStart::All);
     }
@@ -159,14 +159,14 @@ pub fn parse_positions(value: Value<'_>, bounds: SubscriptionLimits) -> Result<S
         if element.kind == Kind::Null {
             return Err(invalid("from: each entry must be an object with session and seq"));
         }
-        let Some(session) = element.member("session").and_then(js_coercion::string_text) else { continue };
+        let Some(session) = element.member("session").and_then(js_coercion::unescaped_string) else { continue };
         let seq =
             element.non_null_member("seq").map_or(Some(-1), Value::to_i64_floor).ok_or_else(|| invalid(SEQ_RULE))?;
         let epoch =
             element.non_null_member("epoch").map_or(Some(0), Value::to_i64_floor).ok_or_else(|| invalid(EPOCH_RULE))?;
         let position = match (u64::try_from(epoch), u64::try_from(seq)) {
             (Ok(epoch), Ok(seq)) => Some(Position { epoch, seq }),
-            (Ok(epoch), Err(_)) => ResumePosition::before_epoch(epoch),
+            (Ok(epoch), Err(_)) => ResumePosition::position_before_epoch(epoch),
             (Err(_), _) => None,
         };
         match places.get(&*session).and_then(|at| asked.get_mut(*at)) {
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn last_event_id_is_split_from_the_right() {
+    fn last_event_id_allows_colons_in_the_session_name() {
         for (field, expected) in [
             (&b"s:0:5"[..], Some(resume_position("s", 0, 5))),
             ("a:b:é:1:2".as_bytes(), Some(resume_position("a:b:é", 1, 2))),
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn from_wins_over_last_event_id_and_the_first_of_a_repeated_parameter_counts() {
+    fn from_parameter_overrides_last_event_id_and_repeated_parameters_use_the_first() {
         let spec = parse_query("from=&live=1", Some(b"s:0:5")).unwrap();
         assert_eq!(spec.from, SubscriptionStart::Positions(vec![resume_position("s", 0, 5)]));
         assert!(spec.live);
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_from_reports_the_expected_form() {
+    fn an_invalid_from_parameter_gets_an_error_with_the_expected_format() {
         for (query, detail) in [
             ("from=s1:0:1", FROM_RULE),
             ("from=everything", FROM_RULE),

@@ -33,7 +33,7 @@ pub(super) struct AdminControls {
 
 impl RelayControl for AdminControls {
     fn drain(&self, spread: Option<Duration>) {
-        self.shutdown.begin(spread);
+        self.shutdown.begin_shutdown(spread);
     }
 
     fn reload(&self) -> Result<Vec<&'static str>, ReloadError> {
@@ -84,7 +84,7 @@ impl Drop for AdminEngine {
 }
 
 /// Starts the admin listener of the relay at `address`, on the `passed` sockets or else on the configured port.
-pub(super) fn start(
+pub(super) fn start_admin_listener(
     admin: &AdminSettings,
     passed: Vec<TcpListener>,
     config: &Config,
@@ -127,7 +127,7 @@ pub(super) fn start(
     let renewed = Arc::clone(&live);
     let own_limits = listener_limits(admin);
     let core = bound.handle();
-    reloader.on_admin_token(move |token| {
+    reloader.set_admin_token_callback(move |token| {
         renewed.replace(gateway(Some(token)), own_limits.clone());
         core.reload();
     });

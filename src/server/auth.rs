@@ -2,30 +2,30 @@
 
 use std::sync::{Arc, OnceLock};
 
+use crate::auth::client_usage::ClientUsage;
 use crate::auth::policy::AccessPolicy;
-use crate::auth::usage::ClientUsage;
 use crate::auth::verifier::VerifyQueue;
 use crate::auth::{Authority, KeyStatusSink};
 use crate::engine::EngineHandle;
-use crate::gateway::guard::tokens::SharedAuth;
+use crate::gateway::client_guard::token_resolver::SharedAuth;
 use crate::ops::config::Config;
 use crate::ops::health::RelayHealth;
 use crate::ops::metrics::Metrics;
 
 /// Checks the grants and keys in the configuration.
-pub(super) fn check(config: &Config) -> Result<(), String> {
+pub(super) fn check_auth_config(config: &Config) -> Result<(), String> {
     AccessPolicy::new(config.auth.as_ref(), &ClientUsage::default()).map(drop)
 }
 
-/// Creates the state that all gateways share. It accepts no scoped token until [`apply`] is called.
+/// Creates the state that all gateways share. It accepts no scoped token until [`apply_token_config`] is called.
 pub(super) fn create_shared_auth(config: &Config, cores: EngineHandle, metrics: &Metrics) -> Arc<SharedAuth> {
-    let usage = Arc::new(ClientUsage::new(config.clients.clone(), Arc::clone(metrics.principals())));
+    let usage = Arc::new(ClientUsage::new(config.clients.clone(), Arc::clone(metrics.principal_table())));
     let authority = Arc::new(Authority::new(AccessPolicy::default(), usage));
     Arc::new(SharedAuth { authority, verifier: OnceLock::new(), wake: Box::new(move |core| _ = cores.wake_core(core)) })
 }
 
 /// Applies the first configuration. From now on, the JWT keys affect readiness and the metrics of `thread`.
-pub(super) fn start(
+pub(super) fn apply_initial_auth_config(
     link: &SharedAuth,
     config: &Config,
     vitals: &Arc<RelayHealth>,
@@ -33,21 +33,21 @@ pub(super) fn start(
     thread: &str,
 ) -> Result<(), String> {
     let vitals = Arc::clone(vitals);
-    let feature_metrics = metrics.thread_features(thread);
+    let feature_metrics = metrics.thread_feature_metrics(thread);
     link.authority.set_key_status_sink(KeyStatusSink { vitals, metrics: metrics.thread(thread), feature_metrics });
-    apply_limits(link, config);
-    apply(link, config)
+    apply_principal_limits(link, config);
+    apply_token_config(link, config)
 }
 
 /// Applies the configuration's limits per principal. The rates also affect open connections.
-pub(super) fn apply_limits(link: &SharedAuth, config: &Config) {
+pub(super) fn apply_principal_limits(link: &SharedAuth, config: &Config) {
     let limits = config.auth.as_ref().map(|auth| auth.limits.clone()).unwrap_or_default();
     link.authority.usage.principals.set_limits(config.clients.principal, limits);
 }
 
 /// Makes the configuration's tokens valid, and starts the JWT threads when they are first needed. Keys are fetched
 /// only for an issuer whose way of fetching them is new.
-pub(super) fn apply(link: &SharedAuth, config: &Config) -> Result<(), String> {
+pub(super) fn apply_token_config(link: &SharedAuth, config: &Config) -> Result<(), String> {
     let policy = AccessPolicy::new(config.auth.as_ref(), &link.authority.usage)?;
     if !policy.is_empty() {
         link.authority.usage.principals.enable();
@@ -64,7 +64,7 @@ pub(super) fn apply(link: &SharedAuth, config: &Config) -> Result<(), String> {
 }
 
 /// Fetches every issuer's keys again in the background, so that an operator can make a withdrawn key stop working.
-pub(super) fn refetch_keys(link: &SharedAuth) {
+pub(super) fn refetch_jwt_keys(link: &SharedAuth) {
     if let Some(verifier) = link.verifier.get() {
         verifier.refetch_keys();
     }

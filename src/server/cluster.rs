@@ -23,9 +23,9 @@ pub(super) struct ClusterMembership {
 }
 
 impl ClusterMembership {
-    pub(super) fn await_refill(&self) {
+    pub(super) fn wait_for_buffer_refill(&self) {
         #[cfg(feature = "cluster")]
-        self.thread.iter().for_each(ClusterThread::await_refill);
+        self.thread.iter().for_each(ClusterThread::await_buffer_refill);
     }
 
     pub(super) fn leave(self) {

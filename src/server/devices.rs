@@ -13,7 +13,7 @@ use crate::engine::Poster;
 use crate::gateway::OneOf;
 use crate::ops::config::Config;
 use crate::ops::metrics::{CoreMetrics, Metrics};
-use crate::protocol::leased::LeaseTermMail;
+use crate::protocol::leased_protocol::LeaseTermMail;
 use crate::store::StoreError;
 use crate::store::accounts::handle::AccountsHandle;
 use crate::store::accounts::query::AccountsMessage;
@@ -42,7 +42,7 @@ impl PreparedDeviceRelay {
             return Ok(None);
         }
         let accounts = accounts_config(config);
-        accounts.check_policy()?;
+        accounts.check_version_policy_file()?;
         let open = if config.failover.includes_devices { OpenAccounts::open_for_standby } else { OpenAccounts::open };
         let accounts = open(&accounts)?;
         let topic = config.push_topic.clone();
@@ -97,7 +97,7 @@ impl DeviceBuilder {
             DevicesShared::new(limits.clone(), owners.cores(), metrics.clone(), push.clone(), Secrets::default());
         shared.owners = *owners;
         let shared = Arc::new(shared);
-        owners.every_core().map(move |core| Devices::new(core, Arc::clone(&shared), self.accounts.clone()))
+        owners.all_cores().map(move |core| Devices::new(core, Arc::clone(&shared), self.accounts.clone()))
     }
 }
 
@@ -109,7 +109,7 @@ pub(super) struct DeviceThreads {
 
 impl DeviceThreads {
     /// Waits briefly for the last pushes, and then closes the account database.
-    pub(super) fn wait(self) {
+    pub(super) fn wait_for_shutdown(self) {
         if let Some(push) = self.push {
             push.wait();
         }
@@ -118,12 +118,12 @@ impl DeviceThreads {
 }
 
 /// Checks the policy file and the database URL as startup does, without changing anything. Returns warnings.
-pub(super) fn check(config: &Config) -> Result<Vec<String>, StoreError> {
+pub(super) fn check_device_config(config: &Config) -> Result<Vec<String>, StoreError> {
     if !config.limits.devices.on {
         return Ok(Vec::new());
     }
     let accounts = accounts_config(config);
-    accounts.check_policy()?;
+    accounts.check_version_policy_file()?;
     accounts.check_database()
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use super::{ShutdownReport, StartedRelay, auth, start};
+use super::{ShutdownReport, StartedRelay, auth, start_relay};
 use crate::base::listen_address::ListenAddress;
 use crate::engine::{Outcome, ThreadGroup};
 use crate::ops::config::{Config, EmbeddedSettings};
@@ -57,11 +57,11 @@ impl Server {
 
     fn stop(&mut self) -> Result<(), ServerError> {
         let Some(running) = self.running.take() else { return Ok(()) };
-        let ShutdownReport { outcome, snapshot } = self.threads.enter(|| {
-            running.shutdown.begin(None);
-            running.wait()
+        let ShutdownReport { outcome, snapshot } = self.threads.run_in_group(|| {
+            running.shutdown.begin_shutdown(None);
+            running.wait_for_shutdown()
         });
-        let threads_left = self.threads.wait(THREADS_TIMEOUT);
+        let threads_left = self.threads.wait_for_threads(THREADS_TIMEOUT);
         let problems: Vec<String> = [
             self.threads.has_panicked().then(|| "a thread of the relay panicked".to_owned()),
             snapshot.err(),
@@ -108,25 +108,25 @@ impl ServerBuilder {
 
     /// Requires this bearer token from clients and enables commands to agents, like `AEP_TOKEN`.
     pub fn token(self, token: impl Into<String>) -> Self {
-        self.secret("AEP_TOKEN", token.into())
+        self.with_secret_setting("AEP_TOKEN", token.into())
     }
 
     /// Requires this bearer token on the admin listener, like `AEP_ADMIN_TOKEN`.
     pub fn admin_token(self, token: impl Into<String>) -> Self {
-        self.secret("AEP_ADMIN_TOKEN", token.into())
+        self.with_secret_setting("AEP_ADMIN_TOKEN", token.into())
     }
 
     /// Stores the device relay's accounts in this PostgreSQL database, like `AEP_DATABASE_URL`.
     pub fn database_url(self, url: impl Into<String>) -> Self {
-        self.secret("AEP_DATABASE_URL", url.into())
+        self.with_secret_setting("AEP_DATABASE_URL", url.into())
     }
 
     /// Stores the session transport's data in this PostgreSQL database, like `AEP_SESSION_DATABASE_URL`.
     pub fn session_database_url(self, url: impl Into<String>) -> Self {
-        self.secret("AEP_SESSION_DATABASE_URL", url.into())
+        self.with_secret_setting("AEP_SESSION_DATABASE_URL", url.into())
     }
 
-    fn secret(mut self, name: &'static str, value: String) -> Self {
+    fn with_secret_setting(mut self, name: &'static str, value: String) -> Self {
         self.settings.secrets.push((name, value));
         self
     }
@@ -136,12 +136,12 @@ impl ServerBuilder {
     /// # Errors
     /// A setting is unknown or invalid, or a port, file or database cannot be opened.
     pub fn start(self) -> Result<Server, ServerError> {
-        let config = Config::embedded(self.settings).map_err(|error| ServerError(error.to_string()))?;
-        auth::check(&config).map_err(ServerError)?;
+        let config = Config::from_embedded_settings(self.settings).map_err(|error| ServerError(error.to_string()))?;
+        auth::check_auth_config(&config).map_err(ServerError)?;
         let threads = Arc::<ThreadGroup>::default();
-        let running = threads.enter(|| start(config, &AtomicBool::new(false))).map_err(|error| {
+        let running = threads.run_in_group(|| start_relay(config, &AtomicBool::new(false))).map_err(|error| {
             // Lets the caller retry at once with the same ports and data directory.
-            threads.wait(THREADS_TIMEOUT);
+            threads.wait_for_threads(THREADS_TIMEOUT);
             ServerError(error.to_string())
         })?;
         let engine = running.engine.handle();

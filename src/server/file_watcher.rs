@@ -13,7 +13,7 @@ use super::reload::ConfigReloader;
 use crate::engine::spawn;
 use crate::ops::config::ReloadError;
 use crate::ops::config::watched_files::FileGroup;
-use crate::ops::test_timeouts::timeout;
+use crate::ops::test_timeouts::test_override_or_default;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Changed files are read once they have stayed the same for this many polls, so that their writer can finish.
@@ -41,17 +41,19 @@ impl PendingChange {
 /// Starts the thread if any setting comes from a file. Dropping the result ends the thread.
 pub(super) fn start(reloader: &Arc<ConfigReloader>) -> io::Result<Option<Sender<()>>> {
     let config = reloader.config();
-    if !config.has_files() || config.command.is_some() {
+    if !config.has_settings_from_files() || config.command.is_some() {
         return Ok(None);
     }
     let (stop, stopped) = bounded(0);
     let reloader = Arc::clone(reloader);
     spawn("renewal", move || {
         let mut pending = Vec::new();
-        while stopped.recv_timeout(timeout("RENEWAL_POLL", POLL_INTERVAL)) == Err(RecvTimeoutError::Timeout) {
+        while stopped.recv_timeout(test_override_or_default("RENEWAL_POLL", POLL_INTERVAL))
+            == Err(RecvTimeoutError::Timeout)
+        {
             pending = track_changes(reloader.config().changed_files(), &pending);
             apply_due_changes(&reloader, &mut pending);
-            reloader.set_unusable_files(pending.iter().filter(|change| change.refusal.is_some()).count());
+            reloader.set_unusable_files_metric(pending.iter().filter(|change| change.refusal.is_some()).count());
         }
     })?;
     Ok(Some(stop))
@@ -85,7 +87,7 @@ fn apply_due_changes(reloader: &ConfigReloader, pending: &mut [PendingChange]) {
         if let Some(error) = &refusal
             && (change.quiet_polls == SETTLE_POLLS || refusal != change.refusal)
         {
-            reloader.report_renewal(&Err(error.clone()));
+            reloader.report_changed_file_reload(&Err(error.clone()));
         }
         change.refusal = refusal;
     }

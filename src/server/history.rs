@@ -14,22 +14,24 @@ use crate::limits::Limits;
 use crate::ops::clock::now_ms;
 use crate::ops::config::Config;
 use crate::ops::metrics::Metrics;
-use crate::relay::archive::{ArchiveWorker, import, label};
+use crate::relay::archive::{ArchiveWorker, event_label, snapshot_import};
 use crate::relay::{Relay, Shared};
 use crate::store::StoreError;
-use crate::store::history::{DisabledRun, HISTORY_FILE, HistoryDatabase, RetentionLimits};
+use crate::store::history::{HISTORY_FILE, HistoryDatabase, RetentionLimits, RunWithoutHistory};
 
 /// Names the history thread and its metrics.
 pub(super) const HISTORY: &str = "history";
 
 /// Locks and opens the database, if history is on.
-pub(super) fn open(config: &Config) -> Result<Option<HistoryDatabase>, StoreError> {
+pub(super) fn open_history_database(config: &Config) -> Result<Option<HistoryDatabase>, StoreError> {
     let limits = config.history.map(|history| RetentionLimits { bytes: history.bytes as u64, age: history.age });
-    limits.map(|limits| HistoryDatabase::open(&config.data_dir, limits, &mut label::label_extractor())).transpose()
+    limits
+        .map(|limits| HistoryDatabase::open(&config.data_dir, limits, &mut event_label::label_extractor()))
+        .transpose()
 }
 
 /// Notes beside an unused history that it will lack this process's events.
-pub(super) fn begin_history_gap(config: &Config, relays: &mut [Relay]) -> Option<DisabledRun> {
+pub(super) fn record_run_without_history(config: &Config, relays: &mut [Relay]) -> Option<RunWithoutHistory> {
     // A demo's events are not meant for the history.
     #[cfg(feature = "client")]
     if matches!(config.command, Some(crate::ops::config::CliCommand::Demo)) {
@@ -39,15 +41,15 @@ pub(super) fn begin_history_gap(config: &Config, relays: &mut [Relay]) -> Option
         return None;
     }
     let process = relays.first_mut()?.owner_mut().timeline().id();
-    DisabledRun::record(&config.data_dir, process).unwrap_or_else(|error| {
+    RunWithoutHistory::record_in_off_file(&config.data_dir, process).unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot record that the history is off; delete history.db before you turn it on again");
         None
     })
 }
 
 /// Makes up for the runs without the history. A snapshot has supplied the events of the processes in `imported`.
-fn end_history_gap(database: &mut HistoryDatabase, imported: &[u64]) {
-    if database.import_disabled_runs(imported) {
+fn account_for_runs_without_history(database: &mut HistoryDatabase, imported: &[u64]) {
+    if database.record_loss_for_runs_without_history(imported) {
         tracing::warn!(
             "the relay has run without its history, so consumers that resume an earlier cursor get a gap notice"
         );
@@ -55,7 +57,7 @@ fn end_history_gap(database: &mut HistoryDatabase, imported: &[u64]) {
 }
 
 /// Connects the relays to a new history thread, which ends after them.
-pub(super) fn start(
+pub(super) fn start_history_thread(
     mut database: HistoryDatabase,
     config: &Config,
     (relays, shared): (&mut [Relay], &Arc<Shared>),
@@ -64,16 +66,17 @@ pub(super) fn start(
 ) -> Result<JoinHandle<()>, Box<dyn Error>> {
     let file = config.data_dir.join(HISTORY_FILE);
     // On a full disk, the relay must still start and serve what it has stored.
-    let _unwritten = database.write_address(&address.to_string());
+    let _unwritten = database.write_address_to_lock_file(&address.to_string());
     if let Some(path) = &config.snapshot {
         import_snapshot(&mut database, path, config, shared)
             .map_err(|error| format!("cannot import {} into {}: {error}", path.display(), file.display()))?;
     }
-    end_history_gap(&mut database, &[]);
-    let mut worker = ArchiveWorker::attach(database, relays, Arc::clone(shared), metrics.thread_features(HISTORY))
-        .map_err(|error| format!("cannot read {}: {error}; restore a backup", file.display()))?;
+    account_for_runs_without_history(&mut database, &[]);
+    let mut worker =
+        ArchiveWorker::attach_to_relays(database, relays, Arc::clone(shared), metrics.thread_feature_metrics(HISTORY))
+            .map_err(|error| format!("cannot read {}: {error}; restore a backup", file.display()))?;
     let cannot_start = |error| format!("cannot start the history thread: {error}");
-    let writeback = spawn("history-sync", worker.start_writeback()).map_err(cannot_start)?;
+    let writeback = spawn("history-sync", worker.create_wal_writeback_task()).map_err(cannot_start)?;
     let run = move || {
         worker.run(now_ms, &mut |core, mail| poster.send_fanout(core, OneOf::First(mail)));
         let _ended = writeback.join();
@@ -98,14 +101,14 @@ fn import_snapshot(
     // The history takes over the sessions' principals too.
     buffers.principals().enable();
     let mut relays = [Relay::new(CoreId(0), buffers, Arc::default())];
-    if snapshot::restore(path, &mut relays, &shared.counts.lapsed_claims, false) {
-        let processes: Vec<u64> = relays[0].owner_mut().timeline().processes().map(|(id, _)| id).collect();
-        let events = import::import_buffered_events(database, &relays, now_ms())?;
-        end_history_gap(database, &processes);
+    if snapshot::restore_into_relays(path, &mut relays, &shared.counts.lapsed_claims, false) {
+        let processes: Vec<u64> = relays[0].owner_mut().timeline().process_ids_and_owners().map(|(id, _)| id).collect();
+        let events = snapshot_import::import_buffered_events(database, &relays, now_ms())?;
+        account_for_runs_without_history(database, &processes);
         if events > 0 {
             tracing::info!(events, "snapshot imported into the history");
             // An empty snapshot, as a relay with a history writes it, does not replace the copy that a crash has left.
-            snapshot::remove_copies(path);
+            snapshot::remove_leftover_snapshots(path);
         }
         snapshot::remove(path)?;
     }

@@ -9,7 +9,7 @@ use crate::engine::service::Mail;
 use crate::ops::platform::{is_linux, read_proc};
 
 /// Applies `AEP_IO_URING`, where `None` stands for `auto`.
-pub(super) fn apply_setting<M: Mail>(engine: &mut BoundEngine<M>, setting: Option<bool>) {
+pub(super) fn apply_io_uring_setting<M: Mail>(engine: &mut BoundEngine<M>, setting: Option<bool>) {
     match setting {
         Some(false) => info!("socket writes use send(): AEP_IO_URING is off"),
         None if may_have_seccomp_filter() => {

@@ -2,7 +2,7 @@
 //!
 //! Startup checks the configured paths, opens the databases, binds the port and starts the cores. At shutdown the
 //! engine drains its connections, and then the snapshot is written and the databases are closed. The binary
-//! (`process.rs`) and an embedded relay (`embedded.rs`) both start and stop through this file.
+//! (`standalone.rs`) and an embedded relay (`embedded.rs`) both start and stop through this file.
 
 mod admin;
 mod auth;
@@ -14,12 +14,12 @@ mod file_watcher;
 mod history;
 mod io_uring;
 mod preflight;
-mod process;
 mod reload;
 mod reload_socket;
 mod sessions;
 mod shutdown;
 mod snapshot;
+mod standalone;
 mod systemd;
 mod tls;
 mod watchdog;
@@ -36,10 +36,10 @@ use std::thread::JoinHandle;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 
 pub use embedded::{Server, ServerAddress, ServerBuilder, ServerError};
-pub(crate) use failover::{account_store, lease_store, session_store};
-pub use process::{run, run_with_log};
+pub(crate) use failover::{account_store_location, lease_store_location, session_store_location};
 #[cfg(feature = "client")]
 pub(crate) use reload_socket::request_reload;
+pub use standalone::{run, run_with_log};
 
 use crate::base::listen_address::ListenAddress;
 use crate::devices::mail::DeviceMail;
@@ -51,10 +51,10 @@ use crate::ops::auth::Access;
 use crate::ops::config::Config;
 use crate::ops::health::LifePhase;
 use crate::ops::metrics::{CoreMetrics, Metrics};
-use crate::protocol::leased::{LeaseTermMail, LeasedProtocol};
+use crate::protocol::leased_protocol::{LeaseTermMail, LeasedProtocol};
 use crate::relay::{Directory, Relay, RelayMail, Shared};
 use crate::sessions::mail::SessionMail;
-use crate::store::history::DisabledRun;
+use crate::store::history::RunWithoutHistory;
 use admin::{ADMIN, AdminEngine};
 use devices::{ACCOUNTS, DeviceThreads, PUSH, PreparedDeviceRelay};
 use failover::{Failover, LEASE, LeaseThread};
@@ -72,11 +72,11 @@ const CLUSTER: &str = "cluster";
 
 /// Runs the startup checks that need neither a port nor a lock, so it works beside a running relay. Returns warnings.
 pub(crate) fn check(config: &Config) -> Result<Vec<String>, Box<dyn Error>> {
-    auth::check(config)?;
+    auth::check_auth_config(config)?;
     let mut warnings = config.warnings();
     warnings.extend(preflight::check_storage(config)?);
-    warnings.extend(devices::check(config)?);
-    warnings.extend(failover::check(config)?);
+    warnings.extend(devices::check_device_config(config)?);
+    warnings.extend(failover::check_lease_database(config)?);
     preflight::check_sockets(config)?;
     Ok(warnings)
 }
@@ -90,7 +90,7 @@ struct StartedRelay {
     /// The history thread and the thread that deletes old snapshots. They end after the cores.
     history: Vec<JoinHandle<()>>,
     /// Set if the history is off, with the metrics that show whether it has missed events.
-    absence: Option<(DisabledRun, Vec<Arc<CoreMetrics>>)>,
+    absence: Option<(RunWithoutHistory, Vec<Arc<CoreMetrics>>)>,
     lease: Option<LeaseThread>,
     devices: Option<DeviceThreads>,
     cluster: cluster::ClusterMembership,
@@ -105,7 +105,7 @@ struct StartedRelay {
 
 /// Starts every thread of a relay. After an error, those that were already started end by themselves.
 /// Setting `stop_requested` ends a wait for NATS.
-fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Box<dyn Error>> {
+fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Box<dyn Error>> {
     for warning in config.warnings() {
         tracing::warn!("{warning}");
     }
@@ -119,51 +119,68 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
     let metrics = create_metrics(&config);
     let sessions = SessionCores::open(&config, &metrics)?;
     let devices = PreparedDeviceRelay::open(&config, &metrics)?;
-    let history = history::open(&config)?;
+    let history = history::open_history_database(&config)?;
     let mut failover = Failover::open(&config)?;
     let manager = systemd::ServiceManager::from_config(&config);
-    let [passed, admin_sockets] = manager.take_sockets()?;
-    let admin = systemd::admin_settings(&config, &admin_sockets)?;
+    let [passed, admin_sockets] = manager.take_activated_sockets()?;
+    let admin = systemd::admin_settings_for_sockets(&config, &admin_sockets)?;
     let live = Arc::new(LiveSettings::new(gateway_config(&config, &metrics), config.limits.clone()));
     live.set_core_settings(config.core_settings.clone());
     let tls = config.tls.identity.as_ref().map(|own| ServerTls::new(own, metrics.thread(RELOAD))).transpose()?;
-    let bound = bind(&config, passed, &metrics)?.with_tls(tls.as_ref().map(ServerTls::config));
-    let bound = bound.with_proxies(&config.clients.proxies).with_connection_reserve(config.publisher_reserve());
-    let (shutdown, admin_queries) =
-        ShutdownControl::new(bound.handle(), &config, &metrics, manager, failover.as_ref().map(Failover::stop_sender));
+    let bound = bind_or_adopt_sockets(&config, passed, &metrics)?.with_tls(tls.as_ref().map(ServerTls::config));
+    let bound =
+        bound.with_proxies(&config.clients.proxies).with_connection_reserve(config.reserved_publisher_connections());
+    let (shutdown, admin_queries) = ShutdownControl::new(
+        bound.handle(),
+        &config,
+        &metrics,
+        manager,
+        failover.as_ref().map(Failover::stop_request_sender),
+    );
     let reloader =
         Arc::new(ConfigReloader::new(config.clone(), Arc::clone(&live), bound.handle(), metrics.clone(), tls, manager));
-    auth::start(&reloader.auth, &config, &shutdown.vitals, &metrics, RELOAD)?;
+    auth::apply_initial_auth_config(&reloader.auth, &config, &shutdown.vitals, &metrics, RELOAD)?;
     let _renewal = file_watcher::start(&reloader)?;
     let admin = admin.as_ref().map(|admin| {
         let accounts = devices.as_ref().map(PreparedDeviceRelay::accounts);
         let controls =
             admin::AdminControls { shutdown: Arc::clone(&shutdown), reloader: Arc::clone(&reloader), accounts };
-        admin::start(admin, admin_sockets, &config, bound.address(), &metrics, controls)
+        admin::start_admin_listener(admin, admin_sockets, &config, bound.address(), &metrics, controls)
     });
     let admin = admin.transpose()?;
-    let sessions = sessions.map(|sessions| sessions.start(bound.address(), bound.poster(), metrics.thread(STORE)));
-    let (sessions, store) = sessions.transpose()?.unzip();
     let sessions =
-        sessions.or_else(|| Some(failover.as_mut().filter(|_| config.limits.sessions)?.add_sessions(config.cores)));
+        sessions.map(|sessions| sessions.start_store_thread(bound.address(), bound.poster(), metrics.thread(STORE)));
+    let (sessions, store) = sessions.transpose()?.unzip();
+    let sessions = sessions
+        .or_else(|| Some(failover.as_mut().filter(|_| config.limits.sessions)?.put_sessions_under_lease(config.cores)));
     let devices = devices.map(|devices| {
         devices.start(bound.address(), bound.poster(), metrics.thread(ACCOUNTS), Arc::clone(&reloader.auth.authority))
     });
     let (builder, devices) = devices.transpose()?.unzip();
     let device_cores = builder.map(|builder| match failover.as_mut().filter(|_| config.failover.includes_devices) {
-        Some(failover) => failover.add_devices(builder, config.cores),
+        Some(failover) => failover.put_devices_under_lease(builder, config.cores),
         None => builder.build().map(LeasedProtocol::Always).collect(),
     });
     // The port is bound first, so that a second relay with the same configuration fails before it loads the snapshot.
     let (mut relays, shared, snapshot) = create_relays(&config, &metrics);
-    let absence = history::begin_history_gap(&config, &mut relays);
+    let absence = history::record_run_without_history(&config, &mut relays);
     let absence = absence.map(|absence| (absence, (0..config.cores).map(|core| metrics.core(core)).collect()));
     let history = history.map(|database| {
-        history::start(database, &config, (&mut relays, &shared), (bound.address(), bound.poster()), &metrics)
+        history::start_history_thread(
+            database,
+            &config,
+            (&mut relays, &shared),
+            (bound.address(), bound.poster()),
+            &metrics,
+        )
     });
     let mut history: Vec<_> = history.transpose()?.into_iter().collect();
     history.extend(
-        config.snapshot.as_ref().map(|path| snapshot::remove_copies_on_erasure(path, &mut relays)).transpose()?,
+        config
+            .snapshot
+            .as_ref()
+            .map(|path| snapshot::spawn_cleanup_on_session_erasure(path, &mut relays))
+            .transpose()?,
     );
     let cluster =
         cluster::join(&config, &mut relays, bound.poster(), metrics.thread(CLUSTER), &shutdown.vitals, stop_requested)?;
@@ -185,7 +202,7 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
         watchdog::start(engine.handle(), metrics, config.cores, Arc::clone(&shutdown.vitals), shutdown.manager)
     });
     let watchdog = watchdog.transpose().inspect_err(|_| engine.handle().stop())?;
-    cluster.await_refill();
+    cluster.wait_for_buffer_refill();
     shutdown.vitals.enter_phase(LifePhase::Serving);
     log_started(&config, engine.address(), admin.as_ref().map(AdminEngine::address));
     Ok(StartedRelay {
@@ -206,9 +223,13 @@ fn start(config: Config, stop_requested: &AtomicBool) -> Result<StartedRelay, Bo
 }
 
 /// Binds the configured address, or adopts the sockets that the service manager passed.
-fn bind(config: &Config, passed: Vec<TcpListener>, metrics: &Metrics) -> Result<BoundEngine<AllMail>, Box<dyn Error>> {
+fn bind_or_adopt_sockets(
+    config: &Config,
+    passed: Vec<TcpListener>,
+    metrics: &Metrics,
+) -> Result<BoundEngine<AllMail>, Box<dyn Error>> {
     let is_passed = !passed.is_empty();
-    if let Some(address) = systemd::public_address(&passed).filter(|_| config.full_access_token().is_none()) {
+    if let Some(address) = systemd::find_public_address(&passed).filter(|_| config.full_access_token().is_none()) {
         tracing::warn!(
             "listening on {address} without AEP_TOKEN: anyone who can reach it can publish and read all events"
         );
@@ -219,12 +240,12 @@ fn bind(config: &Config, passed: Vec<TcpListener>, metrics: &Metrics) -> Result<
     let is_watched = config.admin.is_some();
     let bound = Engine::bind(EngineConfig { port, cores: config.cores, limits, is_watched }, metrics)?;
     let mut bound = bound.with_listeners(passed)?;
-    io_uring::apply_setting(&mut bound, config.io_uring);
-    if let Some(warning) = config.container_warning().filter(|_| !is_passed) {
+    io_uring::apply_io_uring_setting(&mut bound, config.io_uring);
+    if let Some(warning) = config.default_host_in_container_warning().filter(|_| !is_passed) {
         tracing::warn!("{warning}");
     }
     if is_passed
-        && ["host", "port", "listen"].iter().any(|name| config.is_set(name))
+        && ["host", "port", "listen"].iter().any(|name| config.is_explicitly_set(name))
         && config.address() != *bound.address()
     {
         tracing::warn!(
@@ -248,7 +269,7 @@ fn create_metrics(config: &Config) -> Metrics {
         (config.admin.is_some(), ADMIN),
         (config.cluster.is_some(), CLUSTER),
         (config.history.is_some(), HISTORY),
-        (config.uses_lease(), LEASE),
+        (config.uses_failover_lease(), LEASE),
         (true, RELOAD),
     ];
     let threads: Vec<&str> = threads.into_iter().filter(|(runs, _)| *runs).map(|(_, thread)| thread).collect();
@@ -277,7 +298,7 @@ struct SnapshotTarget {
 fn create_relays(config: &Config, metrics: &Metrics) -> (Vec<Relay>, Arc<Shared>, Option<SnapshotTarget>) {
     let buffers_path = config.snapshot.as_ref().filter(|_| config.history.is_none());
     let control = config.full_access_token().is_some();
-    let principals = Arc::clone(metrics.principals());
+    let principals = Arc::clone(metrics.principal_table());
     let shared = Arc::new(Shared::with_principals(config.limits.clone(), config.cores, control, principals));
     let (sender, directories) = unbounded();
     let relay = |core: u16| {
@@ -307,7 +328,7 @@ fn log_started(config: &Config, address: &ListenAddress, admin: Option<&ListenAd
         ("snapshot", config.snapshot.is_some()),
         ("cluster", config.cluster.is_some()),
         ("sessions", limits.sessions),
-        ("lease", config.uses_lease()),
+        ("lease", config.uses_failover_lease()),
         ("devices", limits.devices.on),
         ("push", limits.devices.on && config.push_url.is_some()),
     ];
@@ -337,7 +358,7 @@ struct ShutdownReport {
 impl StartedRelay {
     /// Blocks until the cores have been told to stop and have drained. Then writes the snapshot, closes the databases
     /// and stops the other threads.
-    fn wait(self) -> ShutdownReport {
+    fn wait_for_shutdown(self) -> ShutdownReport {
         let Self { engine, cluster, store, history, absence, lease, devices, admin, snapshot, watchdog, .. } = self;
         let outcome = engine.join();
         drop(lease);
@@ -345,19 +366,19 @@ impl StartedRelay {
         // A panic of these threads has already been reported.
         history.into_iter().for_each(|thread| drop(thread.join()));
         let snapshot = snapshot.map_or(Ok(()), |SnapshotTarget { path, directories, shared }| {
-            snapshot::save(&path, directories.try_iter().collect(), &shared.counts.lapsed_claims)
+            snapshot::save_and_log(&path, directories.try_iter().collect(), &shared.counts.lapsed_claims)
         });
         if let Some((absence, cores)) = absence
             && cores.iter().all(|core| core.events_in.value() == 0)
         {
             // A failure only causes a needless gap notice.
-            let _still_listed = absence.withdraw();
+            let _still_listed = absence.remove_from_off_file();
         }
         drop(admin);
         // A panic of the store has already been reported.
         store.map(JoinHandle::join);
         if let Some(devices) = devices {
-            devices.wait();
+            devices.wait_for_shutdown();
         }
         drop(watchdog);
         ShutdownReport { outcome, snapshot }

@@ -20,7 +20,7 @@ pub(super) fn check_storage(config: &Config) -> Result<Option<String>, String> {
         check_data_directory(config)?;
         None
     } else {
-        config.is_set("data-dir").then(|| check_data_directory(config)).and_then(Result::err)
+        config.is_explicitly_set("data-dir").then(|| check_data_directory(config)).and_then(Result::err)
     };
     if let Some(path) = &config.snapshot {
         let checked = check_file(config, path, fs::FileType::is_file);

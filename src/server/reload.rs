@@ -10,7 +10,7 @@ use super::tls::ServerTls;
 use super::{auth, gateway_config};
 use crate::engine::EngineHandle;
 use crate::gateway::LiveSettings;
-use crate::gateway::guard::tokens::SharedAuth;
+use crate::gateway::client_guard::token_resolver::SharedAuth;
 use crate::ops::auth::Token;
 use crate::ops::config::watched_files::FileGroup;
 use crate::ops::config::{Config, ConfigError, ListedSetting, ReloadError};
@@ -77,7 +77,7 @@ impl ConfigReloader {
     }
 
     /// Makes each reload that changes a setting pass the admin token to `set`.
-    pub(super) fn on_admin_token(&self, set: impl Fn(Token) + Send + Sync + 'static) {
+    pub(super) fn set_admin_token_callback(&self, set: impl Fn(Token) + Send + Sync + 'static) {
         self.admin_token.get_or_init(|| AdminTokenSetter(Box::new(set)));
     }
 
@@ -100,9 +100,9 @@ impl ConfigReloader {
     pub(super) fn reload(&self) -> Result<Vec<&'static str>, ReloadError> {
         self.manager.notify_reloading();
         let reloaded = self.try_reload(|config| config.reload().map(Some));
-        auth::refetch_keys(&self.auth);
+        auth::refetch_jwt_keys(&self.auth);
         self.manager.notify_reloaded();
-        self.report(&reloaded);
+        self.report_reload_result(&reloaded);
         reloaded
     }
 
@@ -111,26 +111,26 @@ impl ConfigReloader {
         let changed = self.try_reload(|config| {
             let read = config.reload_changed_files(groups);
             // A file that has changed meanwhile may be half-written.
-            if groups.iter().all(|group| group.is_current()) { read.map(Some) } else { Ok(None) }
+            if groups.iter().all(|group| group.are_files_unchanged()) { read.map(Some) } else { Ok(None) }
         })?;
         if !changed.is_empty() {
-            self.report_renewal(&Ok(changed));
+            self.report_changed_file_reload(&Ok(changed));
         }
         Ok(())
     }
 
-    pub(super) fn report_renewal(&self, renewed: &Result<Vec<&'static str>, ReloadError>) {
+    pub(super) fn report_changed_file_reload(&self, renewed: &Result<Vec<&'static str>, ReloadError>) {
         tracing::info!("a certificate, key or token file has changed");
-        self.report(renewed);
+        self.report_reload_result(renewed);
     }
 
     /// Sets the metric for the changed files that the relay has refused.
-    pub(super) fn set_unusable_files(&self, count: usize) {
-        self.metrics.thread_features(RELOAD).unusable_files.set(count as u64);
+    pub(super) fn set_unusable_files_metric(&self, count: usize) {
+        self.metrics.thread_feature_metrics(RELOAD).unusable_files.set(count as u64);
     }
 
     /// Logs, counts and remembers the result of a reload.
-    fn report(&self, reloaded: &Result<Vec<&'static str>, ReloadError>) {
+    fn report_reload_result(&self, reloaded: &Result<Vec<&'static str>, ReloadError>) {
         let (outcome, summary) = summarize_reload(reloaded);
         self.metrics.thread(RELOAD).config_reloads.increment(outcome);
         match outcome {
@@ -181,11 +181,11 @@ impl ConfigReloader {
         }
         let Some((config, changed)) = read(&self.config())? else { return Ok(Vec::new()) };
         if changed.contains(&"auth") {
-            let applied = auth::apply(&self.auth, &config);
+            let applied = auth::apply_token_config(&self.auth, &config);
             applied.map_err(|problem| ReloadError::Wrong(ConfigError::new(problem)))?;
         }
         if !changed.is_empty() {
-            auth::apply_limits(&self.auth, &config);
+            auth::apply_principal_limits(&self.auth, &config);
             self.live.replace(gateway_config(&config, &self.metrics), config.limits.clone());
             self.live.set_core_settings(config.core_settings.clone());
             self.cores.reload();

@@ -26,7 +26,7 @@ pub(super) fn bind(path: &Path) -> Result<UnixListener, String> {
 }
 
 /// Starts a thread that answers one client at a time, until the process exits.
-pub(super) fn serve(listener: UnixListener, reloader: Arc<ConfigReloader>) -> io::Result<()> {
+pub(super) fn start_reload_thread(listener: UnixListener, reloader: Arc<ConfigReloader>) -> io::Result<()> {
     let serve = move || {
         for client in listener.incoming() {
             match client {

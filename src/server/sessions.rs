@@ -12,7 +12,7 @@ use crate::engine::Poster;
 use crate::gateway::OneOf;
 use crate::ops::config::Config;
 use crate::ops::metrics::{CoreMetrics, Metrics};
-use crate::protocol::leased::{LeaseTermMail, LeasedProtocol};
+use crate::protocol::leased_protocol::{LeaseTermMail, LeasedProtocol};
 use crate::protocol::moment::Moment;
 use crate::sessions::Sessions;
 use crate::sessions::event::TypeRule;
@@ -48,7 +48,7 @@ impl SessionCores {
     }
 
     /// Starts the store thread, which sends its results to the cores.
-    pub(super) fn start(
+    pub(super) fn start_store_thread(
         self,
         address: &ListenAddress,
         poster: Poster<AllMail>,
@@ -65,17 +65,19 @@ impl SessionCores {
 }
 
 /// Restores the session transport of each core from a store whose lease this relay has taken.
-pub(super) fn load(
+pub(super) fn restore_from_leased_store(
     store: &mut LeasedStore,
     config: &Config,
     metrics: &Metrics,
     now: impl FnOnce() -> Now,
 ) -> Result<Vec<Sessions>, Box<dyn Error>> {
-    let (recovered, state) =
-        store.recover(SEQUENCES_RESERVED, DedupLimits::from_settings(&config.core_settings).entries_max)?;
-    let mut cores = create_empty_transports(config, metrics, &store.handle());
+    let (recovered, state) = store.recover_sessions_and_state(
+        SEQUENCES_RESERVED,
+        DedupLimits::from_settings(&config.core_settings).entries_max,
+    )?;
+    let mut cores = create_empty_transports(config, metrics, &store.store_handle());
     let at = Moment { now: now(), time: SystemTime::now() };
-    recover_with_state(|take| store.for_each_pending(take), recovered, state, &mut cores, at)?;
+    recover_with_state(|take| store.for_each_pending_delivery(take), recovered, state, &mut cores, at)?;
     Ok(cores)
 }
 
@@ -84,5 +86,5 @@ fn create_empty_transports(config: &Config, metrics: &Metrics, store: &StoreHand
     let mut shared = SessionsShared::new(config.limits.clone(), types, config.cores, metrics.clone());
     shared.dedup = DedupLimits::from_settings(&config.core_settings);
     let shared = Arc::new(shared);
-    shared.owners.every_core().map(|core| Sessions::new(core, Arc::clone(&shared), store.clone())).collect()
+    shared.owners.all_cores().map(|core| Sessions::new(core, Arc::clone(&shared), store.clone())).collect()
 }

@@ -63,18 +63,18 @@ impl ShutdownControl {
     }
 
     /// Starts the shutdown, spread over `spread` or else the configured time. A repeated call starts the drain at once.
-    pub(super) fn begin(self: &Arc<Self>, spread: Option<Duration>) {
+    pub(super) fn begin_shutdown(self: &Arc<Self>, spread: Option<Duration>) {
         if !self.vitals.enter_phase(LifePhase::Draining) {
-            return self.close(Duration::ZERO);
+            return self.close_port_and_drain(Duration::ZERO);
         }
         let shutdown = Arc::clone(self);
         let spread = spread.unwrap_or(self.spread);
-        if self.delay.is_zero() || spawn("drain-delay", move || shutdown.close_after_delay(spread)).is_err() {
-            self.close(spread);
+        if self.delay.is_zero() || spawn("drain-delay", move || shutdown.close_port_after_delay(spread)).is_err() {
+            self.close_port_and_drain(spread);
         }
     }
 
-    fn close_after_delay(self: &Arc<Self>, spread: Duration) {
+    fn close_port_after_delay(self: &Arc<Self>, spread: Duration) {
         tracing::info!(seconds = self.delay.as_secs_f64(), "shutting down after AEP_DRAIN_DELAY");
         for _ in 0..self.delay.as_millis().div_ceil(STEP_INTERVAL.as_millis()) {
             thread::sleep(STEP_INTERVAL);
@@ -82,18 +82,18 @@ impl ShutdownControl {
                 return;
             }
         }
-        self.close(spread);
+        self.close_port_and_drain(spread);
     }
 
     /// Closes the port, then the connections over `spread`, and drains.
-    fn close(self: &Arc<Self>, spread: Duration) {
+    fn close_port_and_drain(self: &Arc<Self>, spread: Duration) {
         let shutdown = Arc::clone(self);
         if let Some(handover) = &self.handover {
             // A gradual shutdown closes the port long before the cores stop, so the standby must take over now.
             let _has_ended = handover.send(if spread.is_zero() { HANDOVER_TIME } else { Duration::ZERO });
         }
         let gradual_shutdown = move || {
-            shutdown.close_gradually(spread);
+            shutdown.close_connections_gradually(spread);
             shutdown.start_drain();
         };
         if spread.is_zero() || spawn("goodbyes", gradual_shutdown).is_err() {
@@ -114,7 +114,7 @@ impl ShutdownControl {
     }
 
     /// Closes the port, and then all streams and WebSockets at an even rate over `spread`.
-    fn close_gradually(&self, spread: Duration) {
+    fn close_connections_gradually(&self, spread: Duration) {
         self.engine.close_port();
         let steps = spread.as_millis().div_ceil(STEP_INTERVAL.as_millis());
         for left in (1..=u64::try_from(steps).unwrap_or(u64::MAX)).rev() {

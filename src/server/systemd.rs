@@ -15,7 +15,7 @@ use crate::ops::config::{AdminSettings, Config};
 /// The name of the admin listener's socket; the relay's may have any other.
 const ADMIN_SOCKET: &str = "admin";
 
-fn take_sockets() -> Result<[Vec<TcpListener>; 2], String> {
+fn take_activated_sockets() -> Result<[Vec<TcpListener>; 2], String> {
     let names = sd_notify::listen_fds_with_names().map(|sockets| sockets.map(|(_, name)| name).collect::<Vec<_>>());
     let names = names.unwrap_or_default();
     let mut sockets = ListenFd::from_env();
@@ -35,13 +35,16 @@ fn take_sockets() -> Result<[Vec<TcpListener>; 2], String> {
 }
 
 /// Returns the address of one of these sockets that other machines can reach.
-pub(super) fn public_address(sockets: &[TcpListener]) -> Option<SocketAddr> {
+pub(super) fn find_public_address(sockets: &[TcpListener]) -> Option<SocketAddr> {
     sockets.iter().flat_map(TcpListener::local_addr).find(|address| !address.ip().to_canonical().is_loopback())
 }
 
 /// Applies the rules for `AEP_ADMIN` to the admin sockets that the service manager passed: a public address needs a
 /// token, and each address is an allowed `Host`.
-pub(super) fn admin_settings(config: &Config, sockets: &[TcpListener]) -> Result<Option<AdminSettings>, String> {
+pub(super) fn admin_settings_for_sockets(
+    config: &Config,
+    sockets: &[TcpListener],
+) -> Result<Option<AdminSettings>, String> {
     let Some(mut admin) = config.admin.clone() else {
         if !sockets.is_empty() {
             tracing::warn!(
@@ -51,7 +54,7 @@ pub(super) fn admin_settings(config: &Config, sockets: &[TcpListener]) -> Result
         }
         return Ok(None);
     };
-    if let Some(address) = public_address(sockets).filter(|_| config.admin_token.is_none()) {
+    if let Some(address) = find_public_address(sockets).filter(|_| config.admin_token.is_none()) {
         return Err(format!(
             "the admin socket {address} is open to the network; set AEP_ADMIN_TOKEN or use a loopback address"
         ));
@@ -74,8 +77,8 @@ impl ServiceManager {
     }
 
     /// Takes the sockets that the service manager passed: the relay's, then the admin listener's.
-    pub(super) fn take_sockets(self) -> Result<[Vec<TcpListener>; 2], String> {
-        if self.is_enabled { take_sockets() } else { Ok(Default::default()) }
+    pub(super) fn take_activated_sockets(self) -> Result<[Vec<TcpListener>; 2], String> {
+        if self.is_enabled { take_activated_sockets() } else { Ok(Default::default()) }
     }
 
     pub(super) fn notify_ready(self, status: &str) {

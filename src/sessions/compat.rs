@@ -10,8 +10,8 @@ use crate::base::time::{Deadline, Now};
 use crate::engine::service::{Admits, ConnId, CoreId, Outbox, Response, Work};
 use crate::limits::Limits;
 use crate::protocol::body::BodyKind;
+use crate::protocol::core_ownership::CoreMask;
 use crate::protocol::moment::Moment;
-use crate::protocol::owners::CoreMask;
 use crate::sessions::admin::Admin;
 use crate::sessions::admin::lists::{ListPart, ListRequest};
 use crate::sessions::delivery_mode::DeliveryMode;
@@ -82,7 +82,7 @@ pub mod owner {
 }
 
 pub mod owner_ledger_rows {
-    pub use crate::sessions::owner::ledger::rows::delete_pending_edits as settled;
+    pub use crate::sessions::owner::ledger::rows::edits_to_delete_pending_delivery as settled;
     pub use crate::sessions::owner::ledger::rows::reserve_sequences as reserve;
 }
 
@@ -96,10 +96,10 @@ pub mod owner_matching {
 }
 
 pub mod owner_routing {
-    pub use crate::sessions::owner::routing::copy_cost as cost_of;
     pub use crate::sessions::owner::routing::event_expired_error as expired;
     pub use crate::sessions::owner::routing::queue_relay_event as tell;
     pub use crate::sessions::owner::routing::route_relay_events as spread_told;
+    pub use crate::sessions::owner::routing::work_cost_of_copying as cost_of;
 }
 
 pub mod owner_session_table {
@@ -157,7 +157,7 @@ impl ListRequest {
 impl ListPart {
     #[must_use]
     pub fn of(total: u64) -> Self {
-        Self::with_total(total)
+        Self::empty_with_total_count(total)
     }
 }
 
@@ -171,7 +171,7 @@ impl Admin {
     }
 
     pub fn settled(&mut self) -> impl Iterator<Item = Edit> + '_ {
-        self.take_deletions()
+        self.take_dead_letter_deletions()
     }
 
     pub fn forget(&mut self, conn: ConnId) {
@@ -189,13 +189,13 @@ impl Announcer {
     }
 
     pub fn read_again(&mut self, json: &[u8]) -> Option<SessionEvent> {
-        self.parse_trusted(json)
+        self.parse_without_json_validation(json)
     }
 }
 
 impl EventReader {
     pub fn read_again(&mut self, json: &[u8]) -> Option<SessionEvent> {
-        self.parse_trusted(json)
+        self.parse_without_json_validation(json)
     }
 }
 
@@ -217,7 +217,7 @@ impl PostIntake {
     }
 
     pub fn hand_over(&mut self, room: &dyn Fn(&SessionName) -> Admits, offer: &mut dyn FnMut(PostPart)) -> bool {
-        self.send_ready_parts(room, offer)
+        self.send_next_part_of_ready_posts(room, offer)
     }
 }
 
@@ -239,16 +239,16 @@ impl SessionTable {
     }
 
     pub fn review(&mut self, at: SessionRef) {
-        self.refresh_session(at);
+        self.refresh_session_timer_and_accounting(at);
     }
 
     pub fn make_room_for(&mut self, bytes: usize) -> bool {
-        self.evict_until_free(bytes)
+        self.evict_log_events_to_free_bytes(bytes)
     }
 
     #[must_use]
     pub fn due(&self, now: Now) -> Option<SessionRef> {
-        self.due_session(now)
+        self.session_with_due_timer(now)
     }
 
     pub fn show(&mut self, to: SessionRef, event: &SessionEvent, has_id: bool, stamp: &DeliveryStamp<'_>) -> usize {
@@ -268,14 +268,14 @@ impl SessionTable {
 impl SessionSubscription {
     #[must_use]
     pub const fn bytes_of(posted: &str, source: &str) -> usize {
-        Self::bytes_for_request(posted, source)
+        Self::footprint_for_request(posted, source)
     }
 }
 
 impl OpenSession {
     #[must_use]
     pub fn grace_ends(&self, limits: &Limits) -> Option<Deadline> {
-        self.grace_deadline(limits)
+        self.reconnect_grace_deadline(limits)
     }
 
     #[must_use]
@@ -315,7 +315,7 @@ impl AttachedStreams {
     }
 
     pub fn take_fresh(&mut self) -> Option<LiveText> {
-        self.take_live_text()
+        self.take_queued_sse_text()
     }
 }
 
@@ -330,7 +330,7 @@ impl Ledger {
     }
 
     pub fn keep(&mut self, edit: Edit) {
-        self.add_retried_edit(edit);
+        self.add_edit_retried_until_stored(edit);
     }
 
     #[must_use]
@@ -339,7 +339,7 @@ impl Ledger {
     }
 
     pub fn wait(&mut self, entry: LedgerEntry) {
-        self.add_waiting_entry(entry);
+        self.add_entry_awaiting_commit(entry);
     }
 
     pub fn settling(&mut self, session: SessionRef, event_id: &str) -> Vec<PendingKey> {
@@ -356,7 +356,7 @@ impl Ledger {
     }
 
     pub fn settle(&mut self, ticket: u64) -> Vec<LedgerEntry> {
-        self.take_finished_entries(ticket)
+        self.take_entries_of_finished_commits(ticket)
     }
 
     pub fn ask(&mut self, question: DeliveryQuery, about: (SessionRef, Range<u64>)) {
@@ -374,12 +374,12 @@ impl SessionEnding {
     }
 
     pub fn go_on(&mut self, state: &mut OwnerState, at: Moment, left: &mut usize) -> bool {
-        self.advance(state, at, left)
+        self.dead_letter_pending_deliveries(state, at, left)
     }
 
     #[must_use]
     pub fn asked(&mut self) -> Option<LedgerEntry> {
-        self.take_ledger_entry()
+        self.take_waiting_request_entry()
     }
 
     #[must_use]
@@ -409,7 +409,7 @@ impl SessionOwner {
 
     #[must_use]
     pub const fn spent(&self) -> usize {
-        self.last_message_cost()
+        self.last_message_work_cost()
     }
 
     pub fn on_heard(&mut self) {
@@ -443,11 +443,11 @@ impl Deliveries {
 
 impl Streams {
     pub fn ask(&mut self, conn: ConnId, framing: StreamFraming) {
-        self.register_pending(conn, framing);
+        self.register_unattached_stream(conn, framing);
     }
 
     pub fn refuse(&mut self, conn: ConnId) -> bool {
-        self.remove_rejected(conn)
+        self.remove_rejected_stream(conn)
     }
 
     pub fn read(&mut self, out: &mut dyn Outbox, conn: ConnId, page: LogPage) {
@@ -459,11 +459,11 @@ impl Streams {
     }
 
     pub fn hear(&mut self, out: &mut dyn Outbox, owner: CoreId, session: SessionRef, text: &[u8]) -> usize {
-        self.frame_live_text(out, owner, session, text)
+        self.frame_sse_text_for_live_streams(out, owner, session, text)
     }
 
     pub fn settle_all(&mut self, out: &mut dyn Outbox) {
-        self.flush_all_live_text(out);
+        self.flush_sse_text_of_all_sessions(out);
     }
 
     pub fn leave(&mut self, out: &mut dyn Outbox, sent: &mut Outbound, conn: ConnId) {

@@ -5,7 +5,7 @@
 use std::borrow::Cow;
 
 use crate::engine::service::{HttpError, Response};
-use crate::protocol::refusal::{retry_after_header, with_insufficient_scope};
+use crate::protocol::refusal::{retry_after_header, with_insufficient_scope_header};
 use crate::protocol::{AccessRefusal, Refused};
 pub use crate::sessions::compat::error::*;
 use crate::wire::http1::response_value::json_response;
@@ -147,7 +147,7 @@ pub fn rejection_response(refused: Refused) -> Response {
 pub(crate) fn access_denied_response(reason: AccessRefusal) -> Response {
     match reason {
         AccessRefusal::InvalidToken => rejection_response(Refused::Unauthorized),
-        AccessRefusal::NotGranted(detail) => with_insufficient_scope(error_response(403, detail)),
+        AccessRefusal::NotGranted(detail) => with_insufficient_scope_header(error_response(403, detail)),
         AccessRefusal::OverLimit(detail) => error_response(429, detail),
         AccessRefusal::Unverifiable(detail) => error_response(503, detail),
     }

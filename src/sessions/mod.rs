@@ -41,7 +41,7 @@ use crate::engine::service::{
 use crate::limits::Limits;
 use crate::protocol::body::BodyKind;
 use crate::protocol::inbound_queue::{InboundQueue, IterationLimits};
-use crate::protocol::leased::{LEASE_LOST, Leasable, LeasedRoutes};
+use crate::protocol::leased_protocol::{LEASE_LOST, Leasable, LeasedRoutes};
 use crate::protocol::moment::Moment;
 use crate::protocol::principal::{Principal, TokenLapse};
 use crate::protocol::routes::Path;
@@ -57,7 +57,7 @@ use admin::Admin;
 use admin::lists::{AdminList, ListRequest};
 use endpoints::{SessionEndpoint, SessionRoute};
 use event::EventReader;
-use mail::decoded::{DecodedMail, MailForClients, MailForOwner, SizedMessage};
+use mail::mail_decoding::{DecodedMail, MailForClients, MailForOwner, SizedMessage};
 use mail::notice::{SessionNotice, StreamOptions};
 use mail::{AttachRequest, Outbound, PostRef, RoutedEvents, SessionMail};
 use owner::SessionOwner;
@@ -112,16 +112,16 @@ impl Sessions {
     }
 
     /// Tells a stream's owner that the relay itself is ending the stream, so that this is no worker failure.
-    fn report_relay_disconnect(&self, out: &mut dyn Post<SessionMail>, conn: ConnId) {
+    fn report_relay_initiated_disconnect(&self, out: &mut dyn Post<SessionMail>, conn: ConnId) {
         if let Some((owner, session)) = self.streams.attached_session(conn) {
             send_mail(out, owner, SessionNotice::Dismissed { conn, session }.into());
         }
     }
 
-    fn run_owner(&mut self, at: Moment) {
+    fn process_owner_mail(&mut self, at: Moment) {
         while let Some((from, SizedMessage(message, weight), slice)) = self.for_owner.take() {
             let rest = self.owner.handle_decoded_mail(at, &mut self.sent, from, message);
-            slice.spend(1 + self.owner.last_message_cost());
+            slice.spend(1 + self.owner.last_message_work_cost());
             if let Some(rest) = rest {
                 self.for_owner.put_back(from, SizedMessage(rest, weight));
                 return;
@@ -135,7 +135,7 @@ impl Sessions {
             slice.spend(1);
             match message {
                 MailForClients::Live { session, text, is_paced } => {
-                    slice.spend(self.streams.frame_live_text(out, from, session, &text));
+                    slice.spend(self.streams.frame_sse_text_for_live_streams(out, from, session, &text));
                     if is_paced {
                         self.streams.confirm_when_drained(out, &mut self.sent, from, session);
                     }
@@ -145,7 +145,7 @@ impl Sessions {
                     self.streams.attach(out, &mut self.sent, from, conn, to);
                 }
                 MailForClients::Attached { conn, attached: Err(refusal) } => {
-                    if self.streams.remove_rejected(conn) {
+                    if self.streams.remove_rejected_stream(conn) {
                         out.respond(conn, error::error_response(refusal.status, refusal.message));
                     }
                 }
@@ -156,26 +156,28 @@ impl Sessions {
                     self.streams.pause(out, &mut self.sent, from, session, place)
                 }
                 MailForClients::Stream { conn, order } => {
-                    self.streams.apply_instruction(out, &mut self.sent, conn, order)
+                    self.streams.apply_owner_instruction(out, &mut self.sent, conn, order)
                 }
                 MailForClients::Over { session } => self.streams.end(out, from, session),
-                MailForClients::Posted { post, outcome } => respond(out, self.intake.on_posted(post, outcome)),
+                MailForClients::Posted { post, outcome } => {
+                    send_response_if_any(out, self.intake.on_posted(post, outcome))
+                }
                 MailForClients::Stored { post: Some(post), failed } => {
-                    respond(out, self.intake.on_stored(post, failed))
+                    send_response_if_any(out, self.intake.on_stored(post, failed))
                 }
                 MailForClients::Stored { post: None, .. } => self.owner.on_relay_event_handled(),
-                MailForClients::Part(part) => respond(out, self.admin.on_part(&mut self.sent, part)),
+                MailForClients::Part(part) => send_response_if_any(out, self.admin.on_part(&mut self.sent, part)),
                 MailForClients::Found { token, found } => {
-                    respond(out, self.admin.on_query_result(token, found));
+                    send_response_if_any(out, self.admin.on_query_result(token, found));
                 }
             }
         }
     }
 
     /// Sends accepted events back to the cores whose subscriptions were full, which store them as dead letters.
-    fn send_overflows(&mut self) {
+    fn send_overflow_events_for_dead_lettering(&mut self) {
         let here = self.owner.state_mut().core;
-        for Overflow { core, post, events } in self.intake.take_overflows() {
+        for Overflow { core, post, events } in self.intake.take_overflow_events() {
             let post = PostRef { core: here, post: Some(post) };
             let routed = RoutedEvents { post, tenant: None, events, stored: Vec::new(), failed: Vec::new() };
             self.sent.push_back((core, SessionMail::Routed(Box::new(routed))));
@@ -183,10 +185,10 @@ impl Sessions {
     }
 
     /// Counts and logs the events that were rejected because their subscriptions were full.
-    fn report_full_queues(&mut self, out: &mut dyn Outbox, at: Moment) {
-        for full in self.intake.take_full_queues() {
+    fn report_full_subscription_rejections(&mut self, out: &mut dyn Outbox, at: Moment) {
+        for full in self.intake.take_full_subscription_rejections() {
             out.extra_metrics().session_queue_full.increment();
-            if let Some(count) = self.shared.queue_full_log.record(at.now) {
+            if let Some(count) = self.shared.queue_full_log.record_and_count_if_due(at.now) {
                 warn!(
                     "subscription {} of session {:?} is full, so an event was rejected and its producer must post it \
                      again ({count} since the last such message); add workers, or raise AEP_SESSION_MAX_PENDING or \
@@ -198,14 +200,14 @@ impl Sessions {
     }
 
     /// Commits the deletions of dead letters, and responds to the requests whose deletion has finished.
-    fn advance_deletions(&mut self, out: &mut dyn Outbox) {
+    fn advance_dead_letter_deletions(&mut self, out: &mut dyn Outbox) {
         let ledger = &mut self.owner.state_mut().ledger;
-        for edit in self.admin.take_deletions() {
+        for edit in self.admin.take_dead_letter_deletions() {
             ledger.add_edit(edit, None);
-            ledger.await_commit(CommitWaiter::LetterDeletion);
+            ledger.add_commit_waiter(CommitWaiter::LetterDeletion);
         }
         for is_stored in self.owner.take_deletion_results() {
-            respond(out, self.admin.on_deleted(is_stored));
+            send_response_if_any(out, self.admin.on_deletion_committed(is_stored));
         }
     }
 
@@ -218,7 +220,7 @@ impl Sessions {
         let room = |session: &mail::SessionName| {
             out.ingest_room(owners.owner_of(session.name.as_bytes()), SESSIONS.group).min(admits)
         };
-        let waits = self.intake.send_ready_parts(&room, &mut |part| {
+        let waits = self.intake.send_next_part_of_ready_posts(&room, &mut |part| {
             bytes += part.events.iter().map(|(_, event)| event.weight()).sum::<usize>();
             sent.push_back((owners.owner_of(part.session.name.as_bytes()), SessionMail::Post(Box::new(part))));
         });
@@ -226,7 +228,7 @@ impl Sessions {
         waits
     }
 
-    fn send_messages(&mut self, out: &mut dyn Post<SessionMail>) {
+    fn send_outgoing_mail(&mut self, out: &mut dyn Post<SessionMail>) {
         for (to, mail) in self.sent.drain(..) {
             send_mail(out, to, mail);
         }
@@ -242,7 +244,7 @@ impl Sessions {
         let bytes_max = self.shared.limits.body_bytes_max.min(BODY_BYTES_MAX);
         let kind = endpoints::check_body_headers(request, bytes_max)?;
         self.intake.register_request(conn, session);
-        Ok(Verdict::ReadBody { tag: kind.tag(), bytes_max })
+        Ok(Verdict::ReadBody { tag: kind.to_body_callback_tag(), bytes_max })
     }
 
     fn handle_stream_request(
@@ -255,7 +257,7 @@ impl Sessions {
         let session = endpoints::parse_session_in_tenant(request.target, tenant)?;
         let heartbeat = endpoints::parse_heartbeat_parameter(request.target)?;
         let options = endpoints::parse_stream_options(request.target)?;
-        self.streams.register_pending(conn, StreamFraming::for_version(request.head.version));
+        self.streams.register_unattached_stream(conn, StreamFraming::for_version(request.head.version));
         let last_event_id = request.head.field("last-event-id").map(Box::from);
         let to = self.shared.owners.owner_of(session.name.as_bytes());
         if options != StreamOptions::default() {
@@ -286,7 +288,7 @@ fn send_mail(out: &mut dyn Post<SessionMail>, to: CoreId, mail: SessionMail) {
     mail.lane().send(out, to, mail);
 }
 
-fn respond(out: &mut dyn Outbox, answer: Option<(ConnId, Response)>) {
+fn send_response_if_any(out: &mut dyn Outbox, answer: Option<(ConnId, Response)>) {
     if let Some((conn, response)) = answer {
         out.respond(conn, response);
     }
@@ -338,12 +340,12 @@ impl Protocol for Sessions {
     }
 
     fn on_body(&mut self, _out: &mut dyn Post<SessionMail>, conn: ConnId, tag: u32, body: Vec<u8>) {
-        self.intake.queue_body(conn, BodyKind::from_tag(tag), body);
+        self.intake.queue_body(conn, BodyKind::from_body_callback_tag(tag), body);
     }
 
     fn on_drained(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId) {
         self.streams.on_drained(&mut self.sent, conn);
-        self.send_messages(out);
+        self.send_outgoing_mail(out);
     }
 
     fn on_overflow(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId) {
@@ -360,12 +362,12 @@ impl Protocol for Sessions {
     }
 
     fn on_token_lapse(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId, lapse: TokenLapse) {
-        self.report_relay_disconnect(out, conn);
+        self.report_relay_initiated_disconnect(out, conn);
         lapse.close_connection(out.outbox(), conn);
     }
 
     fn dismiss(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId) {
-        self.report_relay_disconnect(out, conn);
+        self.report_relay_initiated_disconnect(out, conn);
         out.outbox().end_event_stream(conn, b"");
     }
 
@@ -379,24 +381,24 @@ impl Protocol for Sessions {
     fn on_turn(&mut self, out: &mut dyn Post<SessionMail>) -> Work {
         let at = Moment { now: out.out().now(), time: out.out().time_of_day() };
         self.handle_client_mail(out.outbox());
-        self.send_overflows();
-        self.owner.state_mut().metrics.session_unmatched.add(self.intake.take_unmatched_count());
-        self.report_full_queues(out.outbox(), at);
-        self.streams.flush_all_live_text(out.outbox());
+        self.send_overflow_events_for_dead_lettering();
+        self.owner.state_mut().metrics.session_unmatched.add(self.intake.take_unmatched_tracked_event_count());
+        self.report_full_subscription_rejections(out.outbox(), at);
+        self.streams.flush_sse_text_of_all_sessions(out.outbox());
         for (conn, response) in self.intake.parse_bodies(&mut self.reader, self.shared.limits.batch_events_max) {
             out.outbox().respond(conn, response);
         }
         let waits = self.queue_post_parts(out);
         self.owner.set_reconnect_time(out.out().extra_limits().session_reconnect_time);
-        self.run_owner(at);
-        self.advance_deletions(out.outbox());
+        self.process_owner_mail(at);
+        self.advance_dead_letter_deletions(out.outbox());
         let work = self.owner.run(at, &mut self.sent);
         out.outbox()
             .extra_metrics()
             .session_oldest_waiting_seconds
-            .set_start(self.owner.state_mut().book.oldest_task_waiting_since_ms());
+            .set_start_time(self.owner.state_mut().book.oldest_task_waiting_since_ms());
         self.admin.start_next_query(&mut self.sent);
-        self.send_messages(out);
+        self.send_outgoing_mail(out);
         self.for_owner.begin_iteration();
         self.for_clients.begin_iteration();
         self.report_backlog(out.outbox());
@@ -417,7 +419,7 @@ impl Protocol for Sessions {
         self.intake.cancel_request(conn);
         self.admin.cancel_query(conn);
         self.streams.remove(out.outbox(), &mut self.sent, conn);
-        self.send_messages(out);
+        self.send_outgoing_mail(out);
     }
 
     fn on_gone(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId, _ending: Ending) {
@@ -441,7 +443,7 @@ impl Protocol for Sessions {
     fn on_goodbye(&mut self, out: &mut dyn Post<SessionMail>) -> Work {
         let work = self.streams.close_for_shutdown(out.outbox());
         if matches!(work, Work::Idle) {
-            recovery::save_positions(self.owner.state_mut());
+            recovery::save_sequences_at_shutdown(self.owner.state_mut());
         }
         work
     }
@@ -465,10 +467,11 @@ impl Leasable for Sessions {
         principal: Option<&Arc<Principal>>,
     ) -> Verdict {
         // With a tenant, the request cannot read or change the data of other tenants.
-        let tenant = match principal.map_or(Ok(None), |who| endpoints::granted_tenant(route, request.target, who)) {
-            Ok(tenant) => tenant,
-            Err(refused) => return Verdict::Respond(error::access_denied_response(refused)),
-        };
+        let tenant =
+            match principal.map_or(Ok(None), |who| endpoints::tenant_required_by_token(route, request.target, who)) {
+                Ok(tenant) => tenant,
+                Err(refused) => return Verdict::Respond(error::access_denied_response(refused)),
+            };
         let verdict = match route {
             SessionRoute::Publish => self.handle_publish_request(conn, request, tenant),
             SessionRoute::Stream => self.handle_stream_request(out, conn, request, tenant),
@@ -496,11 +499,11 @@ impl Leasable for Sessions {
                 }
                 Ok(Verdict::Later)
             }),
-            SessionRoute::Redrive => endpoints::is_redrive_to_all(request.target)
+            SessionRoute::Redrive => endpoints::is_redrive_to_all_subscriptions(request.target)
                 .and_then(|to_all| self.admin.start_redrive(conn, request.segment.unwrap_or_default(), to_all, tenant))
                 .map(|()| Verdict::Later),
             SessionRoute::Unsubscribe => {
-                self.admin.unsubscribe(conn, request.segment.unwrap_or_default(), tenant);
+                self.admin.start_subscription_deletion(conn, request.segment.unwrap_or_default(), tenant);
                 Ok(Verdict::Later)
             }
             SessionRoute::Drop => self
@@ -524,9 +527,11 @@ impl Leasable for Sessions {
     }
 
     fn end_connections(&mut self, out: &mut dyn Outbox) {
-        out.extra_metrics().session_oldest_waiting_seconds.set_start(None);
-        let attaching = self.streams.abandon_all(out);
-        for conn in attaching.into_iter().chain(self.intake.abandon_all()).chain(self.admin.take_waiting_clients()) {
+        out.extra_metrics().session_oldest_waiting_seconds.set_start_time(None);
+        let attaching = self.streams.close_all_without_notifying_owners(out);
+        for conn in
+            attaching.into_iter().chain(self.intake.abandon_all_posts()).chain(self.admin.take_waiting_clients())
+        {
             out.respond(conn, Self::unavailable_response(LEASE_LOST));
         }
     }

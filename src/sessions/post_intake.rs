@@ -199,7 +199,11 @@ impl PostIntake {
 
     /// Passes the next part of every ready POST to `offer`, if `room` reports capacity at the session's owner. Returns
     /// whether any POST is still blocked.
-    pub fn send_ready_parts(&mut self, room: &dyn Fn(&SessionName) -> Admits, offer: &mut dyn FnMut(PostPart)) -> bool {
+    pub fn send_next_part_of_ready_posts(
+        &mut self,
+        room: &dyn Fn(&SessionName) -> Admits,
+        offer: &mut dyn FnMut(PostPart),
+    ) -> bool {
         for _ in 0..self.ready.len() {
             let Some(number) = self.ready.pop_front() else { break };
             let Some(posting) = self.posts.get_mut(&number) else { continue };
@@ -244,7 +248,7 @@ impl PostIntake {
     fn advance_post(&mut self, number: u64) -> Option<(ConnId, Response)> {
         let posting = self.posts.get_mut(&number)?;
         if posting.events.is_empty() {
-            return self.finish(number);
+            return self.finish_post_if_complete(number);
         }
         if !posting.is_in_flight
             && posting.stores < COMMITS_IN_FLIGHT_MAX
@@ -269,24 +273,24 @@ impl PostIntake {
         self.advance_post(number)
     }
 
-    fn finish(&mut self, number: u64) -> Option<(ConnId, Response)> {
+    fn finish_post_if_complete(&mut self, number: u64) -> Option<(ConnId, Response)> {
         let posting = self.posts.get_mut(&number).filter(|posting| !posting.is_in_flight && posting.stores == 0)?;
         posting.rejected.sort_by_key(|(index, _)| *index);
         let mut to_check = std::mem::take(&mut posting.to_check);
         for (index, event) in &to_check {
-            posting.duplicates.extend(event.receipt().is_duplicate().then_some(index));
-            posting.lost_leases.extend(event.receipt().has_lost_lease().then_some(index));
+            posting.duplicates.extend(event.tracking_receipt().is_duplicate().then_some(index));
+            posting.lost_leases.extend(event.tracking_receipt().has_lost_lease().then_some(index));
         }
         to_check.retain(|(index, event)| {
-            (event.lacks_subscriber() || event.receipt().has_full_subscription())
+            (event.lacks_tracked_subscriber() || event.tracking_receipt().has_subscription_at_capacity())
                 && posting.rejected.binary_search_by_key(index, |(other, _)| *other).is_err()
         });
         let mut overflows: BTreeMap<CoreId, VecDeque<IndexedEvent>> = BTreeMap::new();
         for (index, event) in to_check {
-            if event.receipt().has_full_subscription() {
-                posting.reject_or_overflow_event(index, &event, &mut overflows);
-                if !event.receipt().is_accepted() {
-                    self.full_queues.extend(event.receipt().full_subscriptions().first().cloned());
+            if event.tracking_receipt().has_subscription_at_capacity() {
+                posting.reject_or_queue_overflow_dead_letters(index, &event, &mut overflows);
+                if !event.tracking_receipt().is_accepted() {
+                    self.full_queues.extend(event.tracking_receipt().subscriptions_at_capacity().first().cloned());
                 }
             } else {
                 self.unmatched += 1;
@@ -302,23 +306,23 @@ impl PostIntake {
     }
 
     /// Takes the events that must go back to the cores of full subscriptions. Each core replies with `StoredEvent`.
-    pub(super) fn take_overflows(&mut self) -> Vec<Overflow> {
+    pub(super) fn take_overflow_events(&mut self) -> Vec<Overflow> {
         std::mem::take(&mut self.overflows)
     }
 
     /// Returns how many accepted events asked for tracked delivery but matched no tracked subscription, since the last
     /// call.
-    pub(crate) fn take_unmatched_count(&mut self) -> u64 {
+    pub(crate) fn take_unmatched_tracked_event_count(&mut self) -> u64 {
         std::mem::take(&mut self.unmatched)
     }
 
     /// Returns one full subscription for each event that was rejected for that reason since the last call.
-    pub(super) fn take_full_queues(&mut self) -> Vec<FullSubscription> {
+    pub(super) fn take_full_subscription_rejections(&mut self) -> Vec<FullSubscription> {
         std::mem::take(&mut self.full_queues)
     }
 
     /// Forgets every POST whose body has been received, and returns their connections.
-    pub(super) fn abandon_all(&mut self) -> impl Iterator<Item = ConnId> {
+    pub(super) fn abandon_all_posts(&mut self) -> impl Iterator<Item = ConnId> {
         self.reading.drain(..).map(|body| body.conn).chain(self.posts.drain().map(|(_, posting)| posting.conn))
     }
 
@@ -342,7 +346,7 @@ const ALL_FULL: &str =
 impl BodyParser {
     fn parse_step(&mut self, reader: &mut EventReader, events_max: usize, budget: &mut usize) -> ParseStep {
         match self.lines.count(events_max, budget) {
-            None if !self.lines.is_counted() => return ParseStep::Unfinished,
+            None if !self.lines.is_line_counting_finished() => return ParseStep::Unfinished,
             Some(0) => {
                 return ParseStep::Malformed(error::error_response(400, "the body is empty; send at least one event"));
             }
@@ -358,7 +362,7 @@ impl BodyParser {
             let read = if line.len() < LARGE_LINE_BYTES {
                 *budget = budget.saturating_sub(line.len() + LINE_COST);
                 if is_blank(line) {
-                    self.lines.advance();
+                    self.lines.advance_to_next_line();
                     continue;
                 }
                 reader.read(line)
@@ -388,7 +392,7 @@ impl BodyParser {
             }
             self.scan = None;
             self.index += 1;
-            self.lines.advance();
+            self.lines.advance_to_next_line();
         }
         if self.lines.current_line().is_none() { ParseStep::Complete } else { ParseStep::Unfinished }
     }
@@ -432,20 +436,20 @@ impl PendingPost {
     }
 
     /// Rejects an event if every tracked subscription that matched it was full. Otherwise adds it to `overflows`.
-    fn reject_or_overflow_event(
+    fn reject_or_queue_overflow_dead_letters(
         &mut self,
         index: u32,
         event: &Arc<SessionEvent>,
         overflows: &mut BTreeMap<CoreId, VecDeque<IndexedEvent>>,
     ) {
-        let full = event.receipt().full_subscriptions();
+        let full = event.tracking_receipt().subscriptions_at_capacity();
         let names = array(full.iter().map(|one| {
             let mut name = ObjectWriter::default();
             name.string("subscription_id", &one.id);
             name.string("session_id", &one.session);
             name.finish()
         }));
-        if !event.receipt().is_accepted() {
+        if !event.tracking_receipt().is_accepted() {
             let detail = Some(("full_subscriptions", String::from_utf8(names).unwrap_or_default()));
             self.rejected.push((
                 index,
@@ -454,7 +458,7 @@ impl PendingPost {
             self.accepted -= 1;
             return;
         }
-        event.receipt().begin_overflow();
+        event.tracking_receipt().mark_for_overflow_dead_letters();
         for one in full.iter() {
             let events = overflows.entry(one.core).or_default();
             if events.back().is_none_or(|(last, _)| *last != index) {
@@ -491,7 +495,7 @@ impl PendingPost {
         {
             indices.retain(|index| rejected.binary_search_by_key(index, |(other, _)| *other).is_err());
             if !indices.is_empty() {
-                body.raw(name, &array(indices.into_iter().map(event_record)));
+                body.raw(name, &array(indices.into_iter().map(event_index_json)));
             }
         }
         (conn, json_response(if has_internal_error { 500 } else { 202 }, Vec::new(), body.finish()))
@@ -499,7 +503,7 @@ impl PendingPost {
 }
 
 /// Returns a response's record that names one event of the body.
-fn event_record(index: u32) -> Vec<u8> {
+fn event_index_json(index: u32) -> Vec<u8> {
     let mut record = ObjectWriter::default();
     record.number("event_index", u64::from(index));
     record.finish()

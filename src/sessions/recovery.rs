@@ -84,7 +84,7 @@ pub(crate) fn recover_with_state<E>(
         let (mut superseded, current): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| row.mode == SUPERSEDED);
         current.into_iter().for_each(|row| restore_subscription(owner.state_mut(), of, row, at));
         superseded.sort_by_key(|row| row.number);
-        superseded.into_iter().for_each(|row| updates::restore_superseded(owner.state_mut(), of, row));
+        superseded.into_iter().for_each(|row| updates::restore_superseded_request(owner.state_mut(), of, row));
         owners.insert(incarnation, (core, of));
     }
     let arrivals: BTreeMap<_, _> =
@@ -105,13 +105,13 @@ pub(crate) fn recover_with_state<E>(
         let Some(&(core, of)) = owners.get(&row.session) else { continue };
         let Some(session) = cores[core].owner.state_mut().book.get_mut(of) else { continue };
         let key = PendingKey { sequence: row.sequence, subscription: row.subscription };
-        session.deliveries.restore_suspect(key);
+        session.deliveries.restore_crash_suspect_flag(key);
     }
     for row in state.recent {
         // The wall clock may have been set back since the row was written.
         let window = shared.dedup.window;
         let until = deadline_from_unix_ms(row.accepted_at_ms() + whole_ms(window), at).min(at.now.after(window));
-        for (session, fingerprint) in row.events().filter(|_| !until.is_due(at.now)) {
+        for (session, fingerprint) in row.sessions_and_fingerprints().filter(|_| !until.is_due(at.now)) {
             let fingerprint = Fingerprint(fingerprint);
             if let Some(&(core, _)) = owners.get(&session) {
                 cores[core].owner.state_mut().ledger.dedup_window().insert(fingerprint, until, shared.dedup_capacity());
@@ -135,13 +135,13 @@ pub(crate) fn recover_with_state<E>(
     }
     for (core, of) in owners.into_values() {
         routing::trim_history(cores[core].owner.state_mut(), at, of);
-        cores[core].owner.state_mut().book.refresh_session(of);
+        cores[core].owner.state_mut().book.refresh_session_timer_and_accounting(of);
     }
     Ok(())
 }
 
 /// Stores each session's exact next sequence and state, when the process stops and no more events can arrive.
-pub(super) fn save_positions(owner_state: &mut OwnerState) {
+pub(super) fn save_sequences_at_shutdown(owner_state: &mut OwnerState) {
     let alive: Vec<_> = owner_state.book.iter().filter(|(_, session)| !session.has_ended()).map(|(of, _)| of).collect();
     for of in alive {
         // This may be called again while other protocols are still closing their connections.
@@ -152,10 +152,10 @@ pub(super) fn save_positions(owner_state: &mut OwnerState) {
             subscription,
             sequence: known.last_sequence,
         });
-        rows::session_and_state_edits(session)
+        rows::save_session_and_state_edits(session)
             .into_iter()
             .chain(reached)
-            .for_each(|edit| owner_state.ledger.add_retried_edit(edit));
+            .for_each(|edit| owner_state.ledger.add_edit_retried_until_stored(edit));
     }
     owner_state.ledger.commit();
 }
@@ -174,12 +174,12 @@ fn restore_session(
 ) -> SessionRef {
     let wanted = SessionName { name: row.name.into(), tenant: row.tenant.map(Arc::from) };
     // The process may have died while an earlier session of this name was ending or timing out.
-    if let Some(earlier) = owner.state_mut().book.find_exact(&wanted) {
+    if let Some(earlier) = owner.state_mut().book.find_by_exact_name_and_tenant(&wanted) {
         owner.expire_session(at, earlier, "the session was already closing or timing out before the relay restarted");
     }
     let owner_state = owner.state_mut();
     if let SessionLookup::Open(other) = owner_state.book.find(&SessionName { tenant: None, ..wanted.clone() }, at.now) {
-        restore_dormant(owner_state, other, unix_millis(at.time), at);
+        restore_dormant_session(owner_state, other, unix_millis(at.time), at);
     }
     let mut session = OpenSession::new(wanted, Duration::from_millis(row.heartbeat_ms), row.sequence_reserved, at);
     session.incarnation = row.incarnation;
@@ -192,15 +192,15 @@ fn restore_session(
     owner_state.shared.recover_session();
     let recovered = owner_state.book.insert(session);
     match state.and_then(|state| state.dormant_since_ms) {
-        Some(since_ms) => restore_dormant(owner_state, recovered, since_ms, at),
-        None => lifecycle::announce_ready(owner_state, at, recovered),
+        Some(since_ms) => restore_dormant_session(owner_state, recovered, since_ms, at),
+        None => lifecycle::emit_session_ready(owner_state, at, recovered),
     }
     recovered
 }
 
 /// Makes a restored session dormant. No client could connect while the relay was down, so a session whose expiry has
 /// passed still gets the recovery time.
-fn restore_dormant(owner_state: &mut OwnerState, of: SessionRef, since_ms: u64, at: Moment) {
+fn restore_dormant_session(owner_state: &mut OwnerState, of: SessionRef, since_ms: u64, at: Moment) {
     let limits = &owner_state.shared.limits;
     let expires_at = match deadline_from_unix_ms(since_ms + whole_ms(limits.subscription_expiry), at) {
         passed if passed.is_due(at.now) => at.now.after(limits.session_recovery_time.min(limits.subscription_expiry)),
@@ -234,7 +234,11 @@ fn restore_subscription(owner_state: &mut OwnerState, of: SessionRef, row: Subsc
     let (Some(session), Some(filter)) = (owner_state.book.get_mut(of), filter) else { return };
     session.next_subscription = session.next_subscription.max(row.number + 1);
     let mode = DeliveryMode::from_wire_name(&row.mode).unwrap_or_default();
-    session.deliveries.set_subscription_options(row.number, subscriptions::stored_options(&row.filter, mode), at.now);
+    session.deliveries.set_subscription_options(
+        row.number,
+        subscriptions::parse_stored_options(&row.filter, mode),
+        at.now,
+    );
     let subscription = SessionSubscription {
         id: row.id.into(),
         source: row.source.into(),
@@ -259,7 +263,7 @@ fn restore_delivery(owner_state: &mut OwnerState, of: SessionRef, row: PendingRo
     let pending = Pending::new(&row.event_id, policy, expires_at, row.previous_sequence);
     let pending = pending
         .with_restored_attempts(row.attempts, row.last_attempt_at_ms.unwrap_or(arrived_ms), at.now)
-        .interrupted_by_restart();
+        .with_attempt_interrupted_by_restart();
     session.deliveries.track(PendingKey { sequence: row.sequence, subscription: row.subscription }, pending);
 }
 

@@ -28,7 +28,7 @@ pub const RETENTION_EVENTS_MAX: u64 = 1_000_000;
 /// Precedes the cursor in the id of an event that is sent outside the log.
 const CURSOR_MARK: &str = "_at_";
 
-/// Returns the cursor in an id made by [`Announcer::unlogged_event`].
+/// Returns the cursor in an id made by [`Announcer::build_event_outside_log`].
 pub(crate) fn cursor_from_event_id(id: &str) -> Option<&str> {
     Some(id.strip_prefix("evt_")?.split_once(CURSOR_MARK)?.1)
 }
@@ -106,12 +106,12 @@ impl Announcer {
         time: SystemTime,
     ) -> SessionEvent {
         let id = self.ids.next("evt", time);
-        self.event_with_id(&id, kind, session, cause, payload, time)
+        self.build_event_with_id(&id, kind, session, cause, payload, time)
     }
 
     /// Makes an event that is sent outside the log. Its id ends with the stream's `cursor`, because some clients resume
     /// from the id inside the last event that they received.
-    pub(crate) fn unlogged_event(
+    pub(crate) fn build_event_outside_log(
         &mut self,
         kind: &str,
         session: &str,
@@ -120,10 +120,10 @@ impl Announcer {
         time: SystemTime,
     ) -> SessionEvent {
         let id = format!("{}{CURSOR_MARK}{cursor}", self.ids.next("evt", time));
-        self.event_with_id(&id, kind, session, None, payload, time)
+        self.build_event_with_id(&id, kind, session, None, payload, time)
     }
 
-    fn event_with_id(
+    fn build_event_with_id(
         &mut self,
         id: &str,
         kind: &str,
@@ -145,7 +145,7 @@ impl Announcer {
             event.optional("correlation_id", cause.member(EventMember::CorrelationId));
         }
         event.raw("payload", payload);
-        let event = self.parse_trusted(&event.finish());
+        let event = self.parse_without_json_validation(&event.finish());
         debug_assert!(event.is_some(), "an event that the relay generates must be valid");
         event.unwrap_or_default()
     }
@@ -168,8 +168,8 @@ impl Announcer {
     }
 
     /// Parses an event that the relay built or has already accepted.
-    pub fn parse_trusted(&mut self, json: &[u8]) -> Option<SessionEvent> {
-        self.reader.parse_trusted(json)
+    pub fn parse_without_json_validation(&mut self, json: &[u8]) -> Option<SessionEvent> {
+        self.reader.parse_without_json_validation(json)
     }
 }
 
@@ -194,7 +194,7 @@ pub(crate) fn versioned_capabilities_payload(
     delivery.raw("dead_letter_support", b"true");
     let mut capabilities = ObjectWriter::default();
     capabilities.string("protocol", "aep");
-    capabilities.string(version.member_name(), version.number());
+    capabilities.string(version.version_member_name(), version.version_string());
     capabilities.raw("transports", br#"["sse"]"#);
     capabilities.raw("features", br#"["subscriptions","ack","replay","dead_letter"]"#);
     capabilities.number("max_payload_size", body_bytes_max as u64);

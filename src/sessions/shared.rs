@@ -8,7 +8,7 @@ use crate::base::log_throttle::LogThrottle;
 use crate::limits::Limits;
 use crate::limits::core_settings::CoreSettings;
 use crate::ops::metrics::Metrics;
-use crate::protocol::owners::{Owners, SharedCoreMask};
+use crate::protocol::core_ownership::{Owners, SharedCoreMask};
 
 use super::admin::claims::DeadLetterClaims;
 use super::event::TypeRule;

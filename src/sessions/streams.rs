@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use crate::engine::service::{ConnId, CoreId, Ending, Outbox, WebSocketClose, Work};
 use crate::limits::QueueShare;
-use crate::protocol::binding::sse_response_start;
 use crate::protocol::broadcast_group::BroadcastGroup;
 use crate::protocol::conn_map::ConnMap;
 use crate::protocol::shares::SESSIONS;
+use crate::protocol::transport_binding::sse_response_start;
 use crate::wire::http1::chunk::StreamFraming;
 
 use super::mail::{AttachReply, LogPage, LogPosition, Outbound, SessionMail, SessionRef, StreamOrder};
@@ -72,7 +72,7 @@ pub struct Streams {
 
 impl Streams {
     /// Registers a stream that waits for the owner to attach it.
-    pub fn register_pending(&mut self, conn: ConnId, framing: StreamFraming) {
+    pub fn register_unattached_stream(&mut self, conn: ConnId, framing: StreamFraming) {
         self.streams.insert(conn, SessionStream { framing, stage: StreamStage::Attaching });
         self.attaching += 1;
     }
@@ -92,7 +92,7 @@ impl Streams {
     }
 
     /// Forgets a stream that the owner rejected. Returns whether its client still awaits a response.
-    pub fn remove_rejected(&mut self, conn: ConnId) -> bool {
+    pub fn remove_rejected_stream(&mut self, conn: ConnId) -> bool {
         let was_attaching = self.streams.remove(conn).is_some();
         self.attaching -= usize::from(was_attaching);
         was_attaching
@@ -118,9 +118,9 @@ impl Streams {
             out.end_event_stream(conn, b"");
             return;
         }
-        self.flush_live_text(out, address);
+        self.flush_session_sse_text(out, address);
         let Some(local) = self.by_session.get_mut(&address) else { return };
-        let place = local.groups[framing_index(framing)].join(conn, conn);
+        let place = local.groups[group_index_for_framing(framing)].join(conn, conn);
         if let Some(stream) = self.streams.get_mut(conn) {
             stream.stage = StreamStage::Live(address, place);
         }
@@ -136,7 +136,7 @@ impl Streams {
             }
             Some(StreamStage::Live(address, _)) => {
                 let address = *address;
-                self.mark_drained(sent, address, conn);
+                self.mark_stream_drained(sent, address, conn);
             }
             Some(StreamStage::Attaching) | None => {}
         }
@@ -151,7 +151,7 @@ impl Streams {
         session: SessionRef,
     ) {
         let address = SessionAddress { owner, session };
-        self.flush_live_text(out, address);
+        self.flush_session_sse_text(out, address);
         let local = self.by_session.get_mut(&address);
         let Some(local) = local.filter(|local| local.groups.iter().any(|group| !group.members().is_empty())) else {
             return sent.push_back((owner, SessionMail::Taken { session }));
@@ -163,7 +163,12 @@ impl Streams {
     }
 
     /// Stops waiting for one stream, and sends `Taken` if it was the last.
-    fn mark_drained(&mut self, sent: &mut Outbound, SessionAddress { owner, session }: SessionAddress, conn: ConnId) {
+    fn mark_stream_drained(
+        &mut self,
+        sent: &mut Outbound,
+        SessionAddress { owner, session }: SessionAddress,
+        conn: ConnId,
+    ) {
         let Some(local) = self.by_session.get_mut(&SessionAddress { owner, session }) else { return };
         if local.undrained.remove(&conn) && local.undrained.is_empty() {
             sent.push_back((owner, SessionMail::Taken { session }));
@@ -171,7 +176,13 @@ impl Streams {
     }
 
     /// Frames live text for a session's live streams. Returns their number.
-    pub fn frame_live_text(&mut self, out: &mut dyn Outbox, owner: CoreId, session: SessionRef, text: &[u8]) -> usize {
+    pub fn frame_sse_text_for_live_streams(
+        &mut self,
+        out: &mut dyn Outbox,
+        owner: CoreId,
+        session: SessionRef,
+        text: &[u8],
+    ) -> usize {
         let address = SessionAddress { owner, session };
         let Some(local) = self.by_session.get_mut(&address) else { return 0 };
         let mut listeners = 0;
@@ -181,7 +192,7 @@ impl Streams {
             }
             let mut framed = Vec::with_capacity(text.len() + 16);
             framing.encode(&mut framed, text);
-            let run = out.write_run(SESSIONS.lane(framing_index(framing)), &framed);
+            let run = out.write_run(SESSIONS.lane(group_index_for_framing(framing)), &framed);
             if group.is_flushed() {
                 self.fresh.push(address);
             }
@@ -211,7 +222,7 @@ impl Streams {
     /// Closes an ended session's live streams after their queued text.
     pub fn end(&mut self, out: &mut dyn Outbox, owner: CoreId, session: SessionRef) {
         let address = SessionAddress { owner, session };
-        self.flush_live_text(out, address);
+        self.flush_session_sse_text(out, address);
         let Some(local) = self.by_session.get_mut(&address) else { return };
         local.is_over = true;
         for member in local.groups.iter().flat_map(BroadcastGroup::members) {
@@ -229,11 +240,11 @@ impl Streams {
         from: LogPosition,
     ) {
         let address = SessionAddress { owner, session };
-        self.flush_live_text(out, address);
+        self.flush_session_sse_text(out, address);
         let Some(local) = self.by_session.get_mut(&address) else { return };
         let groups = std::mem::take(&mut local.groups);
         for conn in groups.iter().flat_map(BroadcastGroup::members).map(|member| member.conn) {
-            self.mark_drained(sent, address, conn);
+            self.mark_stream_drained(sent, address, conn);
             if let Some(stream) = self.streams.get_mut(conn) {
                 stream.stage = StreamStage::Reading(address, Some(from));
                 out.notify_drained(conn);
@@ -242,7 +253,7 @@ impl Streams {
     }
 
     /// Carries out an instruction for one stream, unless the stream has gone.
-    pub(crate) fn apply_instruction(
+    pub(crate) fn apply_owner_instruction(
         &mut self,
         out: &mut dyn Outbox,
         sent: &mut Outbound,
@@ -253,7 +264,7 @@ impl Streams {
         match order {
             StreamOrder::Send(text) => {
                 let StreamStage::Live(address, _) = stage else { return };
-                self.flush_live_text(out, address);
+                self.flush_session_sse_text(out, address);
                 let mut framed = Vec::with_capacity(text.len() + 16);
                 framing.encode(&mut framed, &text);
                 // The owner limits how much of this is queued (`owner/session_table/flow_control.rs`).
@@ -269,25 +280,25 @@ impl Streams {
     }
 
     /// Moves this iteration's live text to the streams' write queues.
-    pub fn flush_all_live_text(&mut self, out: &mut dyn Outbox) {
+    pub fn flush_sse_text_of_all_sessions(&mut self, out: &mut dyn Outbox) {
         // Each subscriber has a session of its own, so a broadcast arrives here as text for many sessions at once.
         let audience = self.fresh.len();
         while let Some(address) = self.fresh.pop() {
-            self.flush_live_text_for_audience(out, address, audience);
+            self.flush_sse_text_with_session_count(out, address, audience);
         }
     }
 
-    fn flush_live_text(&mut self, out: &mut dyn Outbox, address: SessionAddress) {
-        self.flush_live_text_for_audience(out, address, 1);
+    fn flush_session_sse_text(&mut self, out: &mut dyn Outbox, address: SessionAddress) {
+        self.flush_sse_text_with_session_count(out, address, 1);
     }
 
     /// Queues the live text of a session that is one of `audience` with new text.
-    fn flush_live_text_for_audience(&mut self, out: &mut dyn Outbox, address: SessionAddress, audience: usize) {
+    fn flush_sse_text_with_session_count(&mut self, out: &mut dyn Outbox, address: SessionAddress, audience: usize) {
         let Some(local) = self.by_session.get_mut(&address) else { return };
         for group in local.groups.iter_mut().filter(|group| !group.is_flushed()) {
             group.set_consumer_count(audience);
             let settled = group.flush(out);
-            group.reuse_allocation(settled.pieces);
+            group.recycle_frame_vector(settled.pieces);
             for behind in settled.behind {
                 disconnect_slow_stream(out, behind.member.conn);
             }
@@ -304,9 +315,9 @@ impl Streams {
             }
             StreamStage::Reading(address, _) => address,
             StreamStage::Live(address, place) => {
-                self.flush_live_text(out, address);
-                self.remove_from_group(address, framing, place);
-                self.mark_drained(sent, address, conn);
+                self.flush_session_sse_text(out, address);
+                self.remove_from_framing_group(address, framing, place);
+                self.mark_stream_drained(sent, address, conn);
                 address
             }
         };
@@ -319,9 +330,9 @@ impl Streams {
         }
     }
 
-    fn remove_from_group(&mut self, address: SessionAddress, framing: StreamFraming, place: u32) {
+    fn remove_from_framing_group(&mut self, address: SessionAddress, framing: StreamFraming, place: u32) {
         let Some(local) = self.by_session.get_mut(&address) else { return };
-        let moved = local.groups[framing_index(framing)].leave(place);
+        let moved = local.groups[group_index_for_framing(framing)].leave(place);
         if let Some(stream) = moved.and_then(|conn| self.streams.get_mut(conn)) {
             stream.stage = StreamStage::Live(address, place);
         }
@@ -348,8 +359,8 @@ impl Streams {
     }
 
     /// Closes all open streams without notifying their owners. Returns the streams that still wait to be attached.
-    pub(super) fn abandon_all(&mut self, out: &mut dyn Outbox) -> Vec<ConnId> {
-        self.flush_all_live_text(out);
+    pub(super) fn close_all_without_notifying_owners(&mut self, out: &mut dyn Outbox) -> Vec<ConnId> {
+        self.flush_sse_text_of_all_sessions(out);
         let mut attaching = Vec::new();
         for (conn, stream) in std::mem::take(self).streams.iter() {
             match stream.stage {
@@ -373,7 +384,7 @@ impl Streams {
 
 const FRAMINGS: [StreamFraming; 2] = [StreamFraming::Chunked, StreamFraming::UntilClose];
 
-const fn framing_index(framing: StreamFraming) -> usize {
+const fn group_index_for_framing(framing: StreamFraming) -> usize {
     match framing {
         StreamFraming::Chunked => 0,
         StreamFraming::UntilClose => 1,

@@ -19,7 +19,7 @@ pub(super) trait StoreBackend {
     const RETRIES_WITH_EACH_COMMIT: bool = false;
 
     /// Applies `edits` and then `delivery_edits` in one transaction. After an error nothing was applied, unless the
-    /// backend [has closed](Self::has_closed).
+    /// backend [has closed](Self::has_lost_lease).
     fn write<'a>(
         &mut self,
         edits: impl Iterator<Item = &'a Edit>,
@@ -29,27 +29,27 @@ pub(super) trait StoreBackend {
     fn query(&mut self, query: &StoreQuery) -> BackendResult<QueryResult>;
 
     /// Does one small step of cleanup. Returns whether more remains.
-    fn clean_up(&mut self) -> BackendResult<bool>;
+    fn run_cleanup_step(&mut self) -> BackendResult<bool>;
 
     fn dead_letter_count(&self) -> DeadLetterCount;
 
     /// Returns the name of the session that last lost a dead letter to the limit.
-    fn last_evicted_session(&self) -> &str;
+    fn last_session_to_lose_dead_letter(&self) -> &str;
 
     /// Sets disk space aside, so that acks can still be written when the disk is full.
-    fn reserve_space(&mut self) -> BackendResult<()> {
+    fn reserve_disk_space(&mut self) -> BackendResult<()> {
         Ok(())
     }
 
-    fn release_space(&mut self) {}
+    fn release_reserved_disk_space(&mut self) {}
 
     /// Fails if there is no space for new events.
-    fn check_space(&mut self) -> BackendResult<()> {
+    fn check_free_disk_space(&mut self) -> BackendResult<()> {
         Ok(())
     }
 
     /// Returns whether this process may no longer write, because it has lost its lease.
-    fn has_closed(&self) -> bool {
+    fn has_lost_lease(&self) -> bool {
         false
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use rusqlite::{Connection, OpenFlags};
 
-use super::directory::{self, DataDirectory};
+use super::data_directory::{self, DataDirectory};
 use super::history::{self, HISTORY_FILE};
 use super::{LOCK, StoreError, accounts, schema};
 
@@ -28,13 +28,13 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Copies the databases in `source` to `target`, which becomes a data directory. Returns the paths of the copies.
 ///
 /// The copies get their final names only after all of them are complete and on disk.
-pub(crate) fn copy(source: &Path, target: &Path) -> Result<Vec<PathBuf>, Box<dyn Error>> {
+pub(crate) fn copy_databases(source: &Path, target: &Path) -> Result<Vec<PathBuf>, Box<dyn Error>> {
     let names = find_databases(source, "back up", "set --data-dir to the relay's data directory")?;
-    check_target_unused(target)?;
+    check_target_has_no_database(target)?;
     // The lock keeps relays and other backups out of the target.
     let _lock = DataDirectory::create_and_lock(target, LOCK)?;
-    check_target_unused(target)?;
-    write_partial_copies(&names, source, target, directory::create_for_current_user)
+    check_target_has_no_database(target)?;
+    write_partial_copies(&names, source, target, data_directory::create_for_current_user)
         .map_err(|error| format!("{error}; no backup was made"))?;
     let finished = rename_partial_copies(&names, target)
         .map_err(|error| format!("cannot finish the backup in {}: {error}; do not use this backup", target.display()));
@@ -59,7 +59,7 @@ pub(crate) fn restore(source: &Path, target: &Path) -> Result<Vec<PathBuf>, Box<
         check_restorable(&database, name)
             .map_err(|error| format!("cannot use {}: {error}; nothing was restored", database.display()))?;
     }
-    write_partial_copies(&names, source, target, directory::create_new)
+    write_partial_copies(&names, source, target, data_directory::create_new_private_file)
         .map_err(|error| format!("{error}; nothing was restored"))?;
     let finished = rename_partial_copies(&names, target).map_err(|error| {
         format!("cannot finish the restore in {}: {error}; repeat it before you start the relay", target.display())
@@ -74,7 +74,7 @@ fn check_restorable(database: &Path, name: &str) -> Result<(), Box<dyn Error>> {
         HISTORY_FILE => ("segment", "PRAGMA user_version", history::NEWEST_SCHEMA),
         _ => ("dead_letter", "PRAGMA user_version", schema::NEWEST_SCHEMA),
     };
-    let connection = open_original(&path::absolute(database)?)?;
+    let connection = open_source_database(&path::absolute(database)?)?;
     if !connection.table_exists(None, table)? {
         return Err(format!("the file is empty or is not a {name}").into());
     }
@@ -143,7 +143,7 @@ fn rename_partial_copies(names: &[&str], target: &Path) -> std::io::Result<Vec<P
 }
 
 /// Refuses a target that holds a database, or a leftover journal that SQLite would apply to the copy.
-fn check_target_unused(target: &Path) -> Result<(), String> {
+fn check_target_has_no_database(target: &Path) -> Result<(), String> {
     let files = |name| ["", "-wal", "-journal"].map(|suffix| target.join(format!("{name}{suffix}")));
     match DATABASES.into_iter().flat_map(files).find(|path| path.exists()) {
         Some(path) => Err(format!("{} already exists; back up to a new directory", path.display())),
@@ -155,7 +155,7 @@ fn vacuum_into(database: &Path, copy: &Path, create: CreateFile) -> Result<(), B
     // SQLite would read a relative path that starts with `file:` as a URI.
     let database = path::absolute(database)?;
     let copy = path::absolute(copy)?;
-    let connection = open_original(&database)?;
+    let connection = open_source_database(&database)?;
     // SQLite accepts an empty file and keeps its mode.
     let file = create(&copy)?;
     connection.busy_timeout(BUSY_TIMEOUT)?;
@@ -163,24 +163,24 @@ fn vacuum_into(database: &Path, copy: &Path, create: CreateFile) -> Result<(), B
     connection.pragma_update(None, "secure_delete", true)?;
     connection.execute("VACUUM INTO ?1", [copy.to_str().ok_or("the backup directory's path is not valid UTF-8")?])?;
     if database.ends_with(DELIVERY_FILE) {
-        skip_sequences(&open_copy(&copy)?)?;
+        advance_sequences_in_copy(&open_target_database(&copy)?)?;
     } else if database.ends_with(HISTORY_FILE) {
-        history::mark_gap_in_copy(&open_copy(&copy)?)?;
+        history::force_gap_notices_in_backup(&open_target_database(&copy)?)?;
     }
     Ok(file.sync_all()?)
 }
 
-fn open_original(database: &Path) -> Result<Connection, Box<dyn Error>> {
+fn open_source_database(database: &Path) -> Result<Connection, Box<dyn Error>> {
     // A read-only connection would leave `-wal` and `-shm` files behind. SQLite falls back to one if it must.
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE;
     if database.ends_with(HISTORY_FILE) {
-        history::open_original(database, flags)
+        history::open_source_database(database, flags)
     } else {
         Ok(Connection::open_with_flags(database, flags)?)
     }
 }
 
-fn open_copy(copy: &Path) -> rusqlite::Result<Connection> {
+fn open_target_database(copy: &Path) -> rusqlite::Result<Connection> {
     let connection = Connection::open_with_flags(copy, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     // An incomplete copy is discarded, so it needs no journal.
     connection.pragma_update(None, "journal_mode", "OFF")?;
@@ -189,7 +189,7 @@ fn open_copy(copy: &Path) -> rusqlite::Result<Connection> {
 
 /// Moves each session's next sequence in a copy far ahead, so that a restored relay reuses no cursor that the original
 /// has given out since. The distance is random, because the original may have been restored from an earlier copy.
-fn skip_sequences(connection: &Connection) -> rusqlite::Result<()> {
+fn advance_sequences_in_copy(connection: &Connection) -> rusqlite::Result<()> {
     if connection.column_exists(None, "session", "sequence_reserved")? {
         let skip = "UPDATE session SET sequence_reserved = sequence_reserved + (1 << 40) + abs(random() % (1 << 40))";
         connection.execute(skip, [])?;

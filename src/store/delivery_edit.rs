@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use super::decode::{FromRow, RowReader};
 use super::recent_events::RecentEventsRow;
+use super::row_reader::{FromRow, RowReader};
 
 /// A change that is applied after the other edits of its commit, and is dropped if the commit fails.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ impl DeliveryEdit {
     /// Returns its approximate size in memory, which counts towards the queue limit.
     pub(super) fn approximate_bytes(&self) -> usize {
         let texts = match self {
-            Self::SaveRecentEvents(row) => row.records().len(),
+            Self::SaveRecentEvents(row) => row.encoded_records().len(),
             Self::AcknowledgeDeadLetter { event_id, .. } => event_id.len(),
             Self::SaveLease(_) | Self::ReleaseLease(_) => 0,
         };

@@ -83,21 +83,21 @@ impl StoreHandle {
             .chain(delivery_edits.iter().map(DeliveryEdit::approximate_bytes))
             .sum();
         self.health.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.send(StoreRequest::Commit { core, ticket, posted, kept, delivery_edits, bytes });
+        self.send_request(StoreRequest::Commit { core, ticket, posted, kept, delivery_edits, bytes });
     }
 
     /// Queues a query, which sees the core's earlier commits. The result is [`Answered`](super::StoreResponse::Answered).
     pub fn send_query(&self, core: CoreId, token: u64, question: DeliveryQuery) {
-        self.query(core, token, StoreQuery::Released(question));
+        self.send_store_query(core, token, StoreQuery::Released(question));
     }
 
     /// Queues a query like [`Self::send_query`], including the crate-private kinds.
-    pub(crate) fn query(&self, core: CoreId, token: u64, query: StoreQuery) {
-        self.send(StoreRequest::Query { core, token, query });
+    pub(crate) fn send_store_query(&self, core: CoreId, token: u64, query: StoreQuery) {
+        self.send_request(StoreRequest::Query { core, token, query });
     }
 
     /// Sending fails only if the thread has panicked or lost its lease, and the relay then stops using this store.
-    fn send(&self, request: StoreRequest) {
+    fn send_request(&self, request: StoreRequest) {
         let _sent = self.queue.send(request);
     }
 

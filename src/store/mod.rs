@@ -10,10 +10,9 @@
 pub mod accounts;
 mod backend;
 pub(crate) mod backup;
+mod data_directory;
 mod database;
-mod decode;
 mod delivery_edit;
-mod directory;
 mod error;
 mod handle;
 pub(crate) mod history;
@@ -23,6 +22,7 @@ pub mod push;
 mod query;
 mod recent_events;
 mod recovered_state;
+mod row_reader;
 mod rows;
 mod schema;
 mod sqlite_backend;
@@ -34,7 +34,7 @@ use std::thread::JoinHandle;
 
 use crossbeam_channel::{Receiver, unbounded};
 
-use self::directory::DataDirectory;
+use self::data_directory::DataDirectory;
 use self::handle::StoreRequest;
 use self::sqlite_backend::SqliteBackend;
 use self::worker::StoreWorker;
@@ -84,8 +84,8 @@ impl OpenStore {
     /// # Errors
     /// The directory is locked or unusable, or the database is damaged, too new or inaccessible.
     pub fn open(directory: &Path, sequence_block: u64) -> Result<(Self, RecoveredSessions), StoreError> {
-        let store = Self::open_locked(DataDirectory::create_and_lock(directory, LOCK)?)?;
-        let recovered = store.backend.recover(sequence_block)?;
+        let store = Self::open_in_locked_directory(DataDirectory::create_and_lock(directory, LOCK)?)?;
+        let recovered = store.backend.recover_sessions(sequence_block)?;
         Ok((store, recovered))
     }
 
@@ -94,18 +94,18 @@ impl OpenStore {
     /// # Errors
     /// As for [`Self::open`], or there is no store. In that case nothing is created.
     pub fn existing(directory: &Path) -> Result<Self, StoreError> {
-        let database = directory::require_exists(&directory.join(directory::DATABASE));
+        let database = data_directory::require_exists(&directory.join(data_directory::DATABASE));
         if database.is_ok() {
             // A database that was copied by hand has no lock file.
-            directory::create_private(&directory.join(LOCK))?;
+            data_directory::create_private_file_if_missing(&directory.join(LOCK))?;
         }
         match DataDirectory::lock(directory, LOCK) {
             Err(in_use @ StoreError::Locked(..)) => Err(in_use),
-            locked => database.and(locked).and_then(Self::open_locked),
+            locked => database.and(locked).and_then(Self::open_in_locked_directory),
         }
     }
 
-    fn open_locked(directory: DataDirectory) -> Result<Self, StoreError> {
+    fn open_in_locked_directory(directory: DataDirectory) -> Result<Self, StoreError> {
         SqliteBackend::open(directory, DEAD_LETTERS_MAX).map(Self::new)
     }
 
@@ -125,7 +125,7 @@ impl OpenStore {
     /// # Errors
     /// The database cannot be read.
     pub fn each_pending(&self, take: impl FnMut(PendingRow)) -> Result<(), StoreError> {
-        self.backend.for_each_pending(take)
+        self.backend.for_each_pending_delivery(take)
     }
 
     /// Loads session states, leases, nacks, the age of replayable history, and about `recent_max` recent events.
@@ -134,8 +134,8 @@ impl OpenStore {
     }
 
     /// Runs a query without the store's thread.
-    pub(crate) fn query(&self, query: &StoreQuery) -> Result<QueryResult, StoreError> {
-        self.backend.database().query(query).map_err(|error| self.backend.file_error(error))
+    pub(crate) fn run_store_query(&self, query: &StoreQuery) -> Result<QueryResult, StoreError> {
+        self.backend.database().query(query).map_err(|error| self.backend.error_with_database_path(error))
     }
 
     /// Runs a query on the calling thread.
@@ -143,7 +143,10 @@ impl OpenStore {
     /// # Errors
     /// The database cannot be read.
     pub fn run_query(&self, question: &DeliveryQuery) -> Result<QueryResult, StoreError> {
-        self.backend.database().run_delivery_query(question).map_err(|error| self.backend.file_error(error))
+        self.backend
+            .database()
+            .run_delivery_query(question)
+            .map_err(|error| self.backend.error_with_database_path(error))
     }
 
     /// Commits one change on the calling thread.
@@ -166,7 +169,7 @@ impl OpenStore {
         answer: impl FnMut(CoreId, StoreResponse) + Send + 'static,
     ) -> Result<JoinHandle<()>, StoreError> {
         let Self { backend, queue, handle } = self;
-        backend.directory().write_address(address)?;
+        backend.directory().write_address_to_lock_file(address)?;
         let worker = StoreWorker::new(backend, queue, handle.health(), metrics, answer);
         // The thread ends only when all handles are dropped, including this one.
         drop(handle);
@@ -175,7 +178,7 @@ impl OpenStore {
 }
 
 #[cfg(test)]
-pub(crate) use worker::stepped::SteppedStore;
+pub(crate) use worker::simulated_store::SteppedStore;
 
 pub use crate::store::compat::root::*;
 #[cfg(fuzzing)]

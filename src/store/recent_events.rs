@@ -1,6 +1,6 @@
 //! The stored fingerprints of recent events, with which deduplication continues after a restart.
 
-use super::decode::{FromRow, RowReader};
+use super::row_reader::{FromRow, RowReader};
 
 /// The size of one record of [`RecentEventsRow`]: a session and a fingerprint, as three little-endian numbers.
 const RECENT_EVENT_BYTES: usize = 24;
@@ -31,17 +31,17 @@ impl RecentEventsRow {
         self.window_ms
     }
 
-    pub(super) fn records(&self) -> &[u8] {
+    pub(super) fn encoded_records(&self) -> &[u8] {
         &self.records
     }
 
     /// Adds a fingerprint that belongs to the session with this incarnation.
-    pub(crate) fn push(&mut self, session: u64, [high, low]: [u64; 2]) {
+    pub(crate) fn push_fingerprint(&mut self, session: u64, [high, low]: [u64; 2]) {
         self.records.extend_from_slice([session, high, low].map(u64::to_le_bytes).as_flattened());
     }
 
     /// Iterates over the sessions and fingerprints.
-    pub(crate) fn events(&self) -> impl ExactSizeIterator<Item = (u64, [u64; 2])> {
+    pub(crate) fn sessions_and_fingerprints(&self) -> impl ExactSizeIterator<Item = (u64, [u64; 2])> {
         self.records.as_chunks::<RECENT_EVENT_BYTES>().0.iter().map(|record| {
             let number = |index: usize| u64::from_le_bytes(record.as_chunks().0[index]);
             (number(0), [number(1), number(2)])

@@ -1,8 +1,8 @@
 //! The state of sessions and deliveries that is loaded at startup.
 
-use super::decode::{FromRow, RowReader};
 use super::delivery_edit::{LeaseRow, ReleaseRow};
 use super::recent_events::RecentEventsRow;
+use super::row_reader::{FromRow, RowReader};
 use super::rows::{EndedSessionRow, RejectionRow, SessionStateRow};
 
 /// The stored state that [`RecoveredSessions`](super::RecoveredSessions), a released type, has no fields for.

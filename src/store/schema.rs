@@ -157,7 +157,7 @@ pub(super) fn open(path: &Path) -> std::result::Result<Connection, StoreError> {
     // Closing must not checkpoint the log into the file until the checks have passed.
     let no_checkpoint = DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE;
     connection.set_db_config(no_checkpoint, true).map_err(store_error)?;
-    let version = version(&connection).map_err(store_error)?;
+    let version = schema_version(&connection).map_err(store_error)?;
     let newest = MIGRATIONS.len() as i64;
     if version > newest {
         return Err(StoreError::Newer(path.to_owned(), version, newest));
@@ -173,7 +173,7 @@ pub(super) fn open(path: &Path) -> std::result::Result<Connection, StoreError> {
     Ok(connection)
 }
 
-fn version(connection: &Connection) -> Result<i64> {
+fn schema_version(connection: &Connection) -> Result<i64> {
     connection.pragma_query_value(None, "user_version", |row| row.get(0))
 }
 

@@ -1,9 +1,9 @@
 //! The SQLite backend: `delivery.db` in a locked data directory.
 
 use super::backend::{BackendResult, DeadLetterCount, StoreBackend};
+use super::data_directory::{self, DataDirectory};
 use super::database::Database;
 use super::delivery_edit::DeliveryEdit;
-use super::directory::{self, DataDirectory};
 use super::query::StoreQuery;
 use super::recovered_state::RecoveredState;
 use super::rows::{Edit, PendingRow, QueryResult};
@@ -24,9 +24,9 @@ impl SqliteBackend {
     /// Opens the database in `directory`, and creates it if it is missing.
     pub(super) fn open(mut directory: DataDirectory, dead_letters_max: u64) -> Result<Self, StoreError> {
         // Frees the reserved space, so that the store opens even on a full disk.
-        directory.release_space();
+        directory.release_reserved_disk_space();
         let path = directory.database_path();
-        directory::create_private(&path)?;
+        data_directory::create_private_file_if_missing(&path)?;
         let connection = schema::open(&path)?;
         directory.watch_database_files(&path);
         let database = Database::new(connection, dead_letters_max).map_err(|error| StoreError::File(path, error))?;
@@ -42,29 +42,29 @@ impl SqliteBackend {
     }
 
     /// Loads sessions and subscriptions, and reserves each session's next `sequence_block` sequences.
-    pub(super) fn recover(&self, sequence_block: u64) -> Result<RecoveredSessions, StoreError> {
+    pub(super) fn recover_sessions(&self, sequence_block: u64) -> Result<RecoveredSessions, StoreError> {
         let (sessions, subscriptions) =
-            self.database.recover(sequence_block).map_err(|error| self.file_error(error))?;
+            self.database.recover_sessions(sequence_block).map_err(|error| self.error_with_database_path(error))?;
         Ok(RecoveredSessions { sessions, subscriptions })
     }
 
     /// Passes every pending delivery to `take`, ordered by session and sequence.
-    pub(super) fn for_each_pending(&self, take: impl FnMut(PendingRow)) -> Result<(), StoreError> {
-        self.database.for_each_pending(take).map_err(|error| self.file_error(error))
+    pub(super) fn for_each_pending_delivery(&self, take: impl FnMut(PendingRow)) -> Result<(), StoreError> {
+        self.database.for_each_pending_delivery(take).map_err(|error| self.error_with_database_path(error))
     }
 
     /// Loads the remaining state, with about `recent_max` recent events.
     pub(super) fn load_state(&self, recent_max: usize) -> Result<RecoveredState, StoreError> {
-        self.database.load_state(recent_max).map_err(|error| self.file_error(error))
+        self.database.load_state(recent_max).map_err(|error| self.error_with_database_path(error))
     }
 
     /// Commits one change.
     pub(super) fn commit_edit(&mut self, edit: &Edit) -> Result<(), StoreError> {
-        self.database.apply_edits(std::iter::once(edit)).map_err(|error| self.file_error(error))
+        self.database.apply_edits(std::iter::once(edit)).map_err(|error| self.error_with_database_path(error))
     }
 
     /// Adds the database's path to an error.
-    pub(super) fn file_error(&self, error: rusqlite::Error) -> StoreError {
+    pub(super) fn error_with_database_path(&self, error: rusqlite::Error) -> StoreError {
         StoreError::File(self.directory.database_path(), error)
     }
 
@@ -83,35 +83,35 @@ impl StoreBackend for SqliteBackend {
         edits: impl Iterator<Item = &'a Edit>,
         delivery_edits: &'a [DeliveryEdit],
     ) -> BackendResult<()> {
-        self.directory.check_files_in_place()?;
-        Ok(self.database.apply_with_delivery_edits(edits, delivery_edits)?)
+        self.directory.check_files_not_removed_or_replaced()?;
+        Ok(self.database.apply_edits_and_delivery_edits(edits, delivery_edits)?)
     }
 
     fn query(&mut self, query: &StoreQuery) -> BackendResult<QueryResult> {
         Ok(self.database.query(query)?)
     }
 
-    fn clean_up(&mut self) -> BackendResult<bool> {
-        Ok(self.database.clean_up()?)
+    fn run_cleanup_step(&mut self) -> BackendResult<bool> {
+        Ok(self.database.run_cleanup_step()?)
     }
 
     fn dead_letter_count(&self) -> DeadLetterCount {
         self.database.dead_letter_count()
     }
 
-    fn last_evicted_session(&self) -> &str {
+    fn last_session_to_lose_dead_letter(&self) -> &str {
         self.database.last_evicted_session()
     }
 
-    fn reserve_space(&mut self) -> BackendResult<()> {
-        Ok(self.directory.reserve_space()?)
+    fn reserve_disk_space(&mut self) -> BackendResult<()> {
+        Ok(self.directory.reserve_disk_space()?)
     }
 
-    fn release_space(&mut self) {
-        self.directory.release_space();
+    fn release_reserved_disk_space(&mut self) {
+        self.directory.release_reserved_disk_space();
     }
 
-    fn check_space(&mut self) -> BackendResult<()> {
-        Ok(self.database.check_space()?)
+    fn check_free_disk_space(&mut self) -> BackendResult<()> {
+        Ok(self.database.check_free_disk_space()?)
     }
 }

@@ -64,7 +64,7 @@ impl<'a> Value<'a> {
 
 impl ValueWalk {
     pub fn go_on(&mut self, text: &[u8], bytes: usize) -> bool {
-        self.advance(text, bytes)
+        self.advance_toward_value_end(text, bytes)
     }
 }
 
@@ -77,6 +77,6 @@ impl Handshake {
 
 impl MessageDecoder {
     pub fn read_past_messages(&mut self) {
-        self.discard_messages();
+        self.start_discarding_messages();
     }
 }

@@ -20,7 +20,7 @@ pub fn parse_unix_ms(text: &str) -> Option<i64> {
 
 /// Formats milliseconds since 1970 in UTC. Returns `None` outside the years 1970 to 9999.
 #[cfg(feature = "client")]
-pub(crate) fn format_ms(ms: i64) -> Option<String> {
+pub(crate) fn format_unix_ms(ms: i64) -> Option<String> {
     const YEAR_10000_MS: u64 = 253_402_300_800_000;
     let ms = u64::try_from(ms).ok().filter(|ms| *ms < YEAR_10000_MS)?;
     Some(humantime::format_rfc3339_millis(std::time::UNIX_EPOCH + std::time::Duration::from_millis(ms)).to_string())
@@ -53,7 +53,7 @@ fn parse_date_time(text: &[u8]) -> Option<DateTime<'_>> {
         return None;
     }
     let second = parse_two_digits(s1, s2).filter(|second| *second <= 60)?;
-    let (fraction, zone) = parse_fraction(rest)?;
+    let (fraction, zone) = parse_fractional_seconds(rest)?;
     let offset = match *zone {
         [b'Z' | b'z'] => 0,
         [sign @ (b'+' | b'-'), h1, h2, b':', m1, m2] => {
@@ -66,7 +66,7 @@ fn parse_date_time(text: &[u8]) -> Option<DateTime<'_>> {
 }
 
 /// Parses an optional `"." 1*DIGIT`. Returns its digits and the remaining input.
-fn parse_fraction(rest: &[u8]) -> Option<(&[u8], &[u8])> {
+fn parse_fractional_seconds(rest: &[u8]) -> Option<(&[u8], &[u8])> {
     let Some(after) = rest.strip_prefix(b".") else {
         return Some((&[], rest));
     };

@@ -26,7 +26,7 @@ impl EventId<'_> {
     /// CR or LF would end the line, and NUL makes clients ignore it. Other control characters are invalid in a header
     /// (RFC 9110 §5.5), which permanently fails an `EventSource`. Leading and trailing whitespace is trimmed, and an
     /// empty id means no id.
-    fn can_round_trip(&self) -> bool {
+    fn is_valid_as_last_event_id(&self) -> bool {
         let is_forbidden = |b: u8| (b < b' ' && b != b'\t') || b == 0x7f;
         // Avoid short-circuiting, so that the compiler can vectorize the check.
         !self.text.bytes().fold(false, |found, b| found | is_forbidden(b))
@@ -35,12 +35,12 @@ impl EventId<'_> {
     }
 
     /// Returns the length of the `id:` line in bytes.
-    fn line_len(&self) -> usize {
+    fn id_line_len(&self) -> usize {
         let numbers = self.numbers.iter().map(|number| 1 + decimal_len(*number));
         "id: \n".len() + self.text.len() + numbers.sum::<usize>()
     }
 
-    fn push_line(&self, out: &mut Vec<u8>) {
+    fn append_id_line(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(b"id: ");
         out.extend_from_slice(self.text.as_bytes());
         for number in self.numbers {
@@ -54,20 +54,20 @@ impl EventId<'_> {
 /// Appends one event. Omits `id` if it is empty, begins or ends with whitespace, or contains a control character other
 /// than a tab.
 pub fn encode_event(out: &mut Vec<u8>, framing: StreamFraming, id: Option<EventId<'_>>, kind: &str, data: &[u8]) {
-    let id = id.filter(EventId::can_round_trip);
-    let id_bytes = id.map_or(0, |id| id.line_len());
+    let id = id.filter(EventId::is_valid_as_last_event_id);
+    let id_bytes = id.map_or(0, |id| id.id_line_len());
     let kind_bytes = len_without_line_breaks(kind.as_bytes());
     let data_bytes = len_without_line_breaks(data);
     let content_bytes = id_bytes + "event: \ndata: \n\n".len() + kind_bytes + data_bytes;
     framing.encode_prefix(out, content_bytes);
     let start = out.len();
     if let Some(id) = id {
-        id.push_line(out);
+        id.append_id_line(out);
     }
     out.extend_from_slice(b"event: ");
-    push_text_with_known_len(out, kind.as_bytes(), kind_bytes);
+    append_stripping_line_breaks_if_any(out, kind.as_bytes(), kind_bytes);
     out.extend_from_slice(b"\ndata: ");
-    push_text_with_known_len(out, data, data_bytes);
+    append_stripping_line_breaks_if_any(out, data, data_bytes);
     out.extend_from_slice(b"\n\n");
     debug_assert_eq!(out.len() - start, content_bytes);
     framing.encode_suffix(out, content_bytes);
@@ -75,8 +75,8 @@ pub fn encode_event(out: &mut Vec<u8>, framing: StreamFraming, id: Option<EventI
 
 /// Appends one event without HTTP framing. `write` appends the data in place, and must not write CR or LF.
 pub fn write_event(out: &mut Vec<u8>, id: Option<EventId<'_>>, kind: &str, write: impl FnOnce(&mut Vec<u8>)) {
-    if let Some(id) = id.filter(EventId::can_round_trip) {
-        id.push_line(out);
+    if let Some(id) = id.filter(EventId::is_valid_as_last_event_id) {
+        id.append_id_line(out);
     }
     out.extend_from_slice(b"event: ");
     push_without_line_breaks(out, kind.as_bytes());
@@ -93,12 +93,12 @@ pub fn write_event(out: &mut Vec<u8>, id: Option<EventId<'_>>, kind: &str, write
 /// Appends a message with only an id, which updates the client's last event id without dispatching an event (WHATWG
 /// HTML §9.2.6). Returns false and appends nothing for an id that [`encode_event`] would omit.
 pub fn encode_id(out: &mut Vec<u8>, framing: StreamFraming, id: EventId<'_>) -> bool {
-    if !id.can_round_trip() {
+    if !id.is_valid_as_last_event_id() {
         return false;
     }
-    let content_bytes = id.line_len() + 1;
+    let content_bytes = id.id_line_len() + 1;
     framing.encode_prefix(out, content_bytes);
-    id.push_line(out);
+    id.append_id_line(out);
     out.push(b'\n');
     framing.encode_suffix(out, content_bytes);
     true
@@ -120,7 +120,7 @@ fn len_without_line_breaks(text: &[u8]) -> usize {
 }
 
 /// Like [`push_without_line_breaks`], but does not search again if `len`, the text's [`len_without_line_breaks`], shows that it has no line break.
-fn push_text_with_known_len(out: &mut Vec<u8>, text: &[u8], len: usize) {
+fn append_stripping_line_breaks_if_any(out: &mut Vec<u8>, text: &[u8], len: usize) {
     if len == text.len() { out.extend_from_slice(text) } else { push_without_line_breaks(out, text) }
 }
 
@@ -172,11 +172,11 @@ mod tests {
     }
 
     #[test]
-    fn id_that_cannot_round_trip_is_omitted() {
+    fn id_that_is_invalid_as_last_event_id_is_omitted() {
         for session in ["a\rb", "a\nevent: x", "a\0", "\n", "a\u{1}b", "\u{1f}", "\u{7f}", "a\u{b}", " a", "\ta", " "] {
             for numbers in [&[][..], &[1, 2]] {
                 let id = EventId { text: session, numbers };
-                assert!(!id.can_round_trip(), "{id:?}");
+                assert!(!id.is_valid_as_last_event_id(), "{id:?}");
                 assert_eq!(
                     encoded_event(StreamFraming::Chunked, Some(id), "x.y", "{}"),
                     "15\r\nevent: x.y\ndata: {}\n\n\r\n"
@@ -185,15 +185,15 @@ mod tests {
             }
         }
         for session in ["a:b\t\u{85}\u{2028}", "a b", "a ", "a\t", "~", "\u{a0}a"] {
-            assert!(EventId { text: session, numbers: &[0, 1] }.can_round_trip(), "{session:?}");
+            assert!(EventId { text: session, numbers: &[0, 1] }.is_valid_as_last_event_id(), "{session:?}");
             let is_trimmed = session.ends_with([' ', '\t']);
-            assert_eq!(EventId { text: session, numbers: &[] }.can_round_trip(), !is_trimmed, "{session:?}");
+            assert_eq!(EventId { text: session, numbers: &[] }.is_valid_as_last_event_id(), !is_trimmed, "{session:?}");
         }
     }
 
     #[test]
     fn id_can_be_any_text_and_can_be_sent_without_an_event() {
-        assert!(!EventId { text: "", numbers: &[] }.can_round_trip());
+        assert!(!EventId { text: "", numbers: &[] }.is_valid_as_last_event_id());
         let id = EventId { text: "evt_01:x", numbers: &[] };
         assert_eq!(
             encoded_event(StreamFraming::UntilClose, Some(id), "a.b", "1"),
@@ -232,7 +232,7 @@ mod tests {
             write_event(&mut written, Some(id), &kind, |out| out.extend_from_slice(&line));
             prop_assert_eq!(&written, &plain);
             prop_assert_eq!(plain.windows(2).position(|w| w == b"\n\n"), Some(plain.len() - 2));
-            prop_assert_eq!(plain.iter().filter(|b| **b == b'\n').count(), if id.can_round_trip() { 4 } else { 3 });
+            prop_assert_eq!(plain.iter().filter(|b| **b == b'\n').count(), if id.is_valid_as_last_event_id() { 4 } else { 3 });
             prop_assert!(!plain.contains(&b'\r'));
         }
     }

@@ -62,10 +62,10 @@ fn rewrite_as_rfc3339(text: &str, default_zone: &str) -> Option<String> {
     let hour = rest.take_digits("", 2)?;
     let minute = rest.take_digits(":", 2)?;
     let (second, fraction) = match rest.take_digits(":", 2) {
-        Some(second) => (second, rest.take_fraction()?),
+        Some(second) => (second, rest.take_fractional_seconds()?),
         None => ("00", "0"),
     };
-    Some(format!("{year}-{month}-{day}T{hour}:{minute}:{second}.{fraction}{}", rest.parse_zone(default_zone)?))
+    Some(format!("{year}-{month}-{day}T{hour}:{minute}:{second}.{fraction}{}", rest.parse_time_zone(default_zone)?))
 }
 
 /// The part of a timestamp that has not been parsed yet.
@@ -90,7 +90,7 @@ impl<'a> UnreadText<'a> {
     }
 
     /// Takes the decimal places of the seconds. Returns `0` if there are none.
-    fn take_fraction(&mut self) -> Option<&'a str> {
+    fn take_fractional_seconds(&mut self) -> Option<&'a str> {
         match self.take_one_of(&['.', ',']) {
             Some(_) => self.take_digits("", self.0.bytes().take_while(u8::is_ascii_digit).count()),
             None => Some("0"),
@@ -98,7 +98,7 @@ impl<'a> UnreadText<'a> {
     }
 
     /// Parses the rest as a zone, and returns it in RFC 3339 notation.
-    fn parse_zone(mut self, default_zone: &str) -> Option<String> {
+    fn parse_time_zone(mut self, default_zone: &str) -> Option<String> {
         self.0 = self.0.trim_ascii_start();
         let Some(sign) = self.take_one_of(&['+', '-']) else {
             let name = self.0.split('[').next()?;

@@ -43,7 +43,7 @@ impl<'a> Target<'a> {
 
     /// Returns the first value of a parameter, decoded as browsers do: a stray `%` stays, and invalid UTF-8 is
     /// replaced.
-    pub(crate) fn first_value_lossy(&self, name: &str) -> Option<Cow<'a, str>> {
+    pub(crate) fn first_query_value_lossy(&self, name: &str) -> Option<Cow<'a, str>> {
         form_urlencoded::parse(self.query.as_bytes()).find(|(found, _)| found == name).map(|(_, value)| value)
     }
 }
@@ -82,8 +82,8 @@ pub fn form_decode(text: &str) -> Result<Cow<'_, str>, QueryError> {
         match b {
             b'+' => decoded.push(b' '),
             b'%' => {
-                let high = hex_digit(rest.first());
-                let low = hex_digit(rest.get(1));
+                let high = hex_digit_value(rest.first());
+                let low = hex_digit_value(rest.get(1));
                 let (Some(high), Some(low)) = (high, low) else {
                     return Err(QueryError::Escape);
                 };
@@ -96,7 +96,7 @@ pub fn form_decode(text: &str) -> Result<Cow<'_, str>, QueryError> {
     String::from_utf8(decoded).map(Cow::Owned).map_err(|_| QueryError::Utf8)
 }
 
-fn hex_digit(b: Option<&u8>) -> Option<u8> {
+fn hex_digit_value(b: Option<&u8>) -> Option<u8> {
     char::from(*b?).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
 }
 
@@ -159,22 +159,22 @@ mod tests {
         Target { path: "/", query }.pairs().collect()
     }
 
-    fn valid_pair<'a>(name: &'a str, value: &'a str) -> Pair<'a> {
+    fn expected_query_pair<'a>(name: &'a str, value: &'a str) -> Pair<'a> {
         Pair { name: Ok(name.into()), value: Ok(value.into()) }
     }
 
     #[test]
-    fn pairs_are_form_decoded() {
+    fn query_parameters_are_form_decoded() {
         assert_eq!(
             parse_query_pairs("filter=%7B%22a+b%22%3A1%7d&&live=0&from&=x&q=a=b%26c&k%65y=%C3%a9&raw=é{\"x\":1}"),
             [
-                valid_pair("filter", r#"{"a b":1}"#),
-                valid_pair("live", "0"),
-                valid_pair("from", ""),
-                valid_pair("", "x"),
-                valid_pair("q", "a=b&c"),
-                valid_pair("key", "é"),
-                valid_pair("raw", r#"é{"x":1}"#),
+                expected_query_pair("filter", r#"{"a b":1}"#),
+                expected_query_pair("live", "0"),
+                expected_query_pair("from", ""),
+                expected_query_pair("", "x"),
+                expected_query_pair("q", "a=b&c"),
+                expected_query_pair("key", "é"),
+                expected_query_pair("raw", r#"é{"x":1}"#),
             ]
         );
         assert_eq!(parse_query_pairs(""), []);
@@ -195,7 +195,7 @@ mod tests {
         ] {
             assert_eq!(
                 parse_query_pairs(&format!("b=1&{query}&c=2")),
-                [valid_pair("b", "1"), faulty(fault), valid_pair("c", "2")],
+                [expected_query_pair("b", "1"), faulty(fault), expected_query_pair("c", "2")],
                 "{query}"
             );
         }
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_text_is_not_copied() {
+    fn query_text_without_escapes_is_borrowed_not_copied() {
         assert!(matches!(form_decode("abc"), Ok(Cow::Borrowed("abc"))));
     }
 

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::proxy::{self, Fault};
+use super::faulty_proxy::{self, Fault};
 use super::support::Relay;
-use super::{aep_load, run, run_expecting_pass};
+use super::{aep_load_command, run_and_parse_report, run_expecting_pass};
 
 /// A relay with devices that may say as much as they like.
 fn start_device_relay(directory: &Path) -> Relay {
@@ -22,7 +22,7 @@ fn devices_arguments<'a>(words: &'a str, directory: &'a str) -> Vec<&'a str> {
 }
 
 #[test]
-fn devices_call_reply_update_and_reconnect_after_a_disconnect() {
+fn the_devices_scenario_passes_with_calls_updates_and_dropped_connections() {
     let directory = crate::support::scratch_path("devices");
     let relay = start_device_relay(&directory);
     let path = directory.to_str().unwrap();
@@ -48,7 +48,11 @@ fn a_damaged_duplicated_or_lost_reply_is_detected() {
         (Fault::LastBit(0), "damaged"),
     ] {
         let arguments = devices_arguments("--accounts 1 --patience 1s", path);
-        let (status, report, stderr) = run(&mut aep_load(&arguments, proxy::start(relay.address(), fault), "aep"));
+        let (status, report, stderr) = run_and_parse_report(&mut aep_load_command(
+            &arguments,
+            faulty_proxy::start_faulty_proxy(relay.address(), fault),
+            "aep",
+        ));
         assert_eq!(status, Some(1), "{fault:?}: {stderr}{report:#}");
         assert_ne!(report["figures"][name], Value::from(0), "{fault:?}: {report:#}");
     }

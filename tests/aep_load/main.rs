@@ -4,22 +4,22 @@
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 
 mod capacity;
+mod compression_and_cursors;
 mod devices;
+mod faulty_proxy;
 mod histograms;
-mod negotiation;
-mod proxy;
 mod reference;
 mod schedule;
 mod sessions;
 mod settings;
-mod shaping;
-mod sources;
-mod stalled;
+mod shaping_proxy;
+mod source_addresses;
+mod stalled_consumers;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "this suite uses a part of it")]
 #[path = "../support/mod.rs"]
 mod support;
-mod targets;
-mod trace;
+mod target_urls;
+mod trace_replay;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -30,10 +30,10 @@ use std::thread;
 
 use serde_json::Value;
 
-use proxy::Fault;
+use faulty_proxy::Fault;
 use support::*;
 
-fn aep_load(arguments: &[&str], address: SocketAddr, kind: &str) -> Command {
+fn aep_load_command(arguments: &[&str], address: SocketAddr, kind: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_aep-load"));
     command.args(arguments).args(["--target", &format!("http://{address}"), "--kind", kind, "--json"]);
     if !arguments.contains(&"--patience") {
@@ -51,22 +51,22 @@ fn aep_load(arguments: &[&str], address: SocketAddr, kind: &str) -> Command {
 }
 
 /// Returns the path of a program that only the feature `load` builds.
-fn baseline_program(name: &str) -> PathBuf {
+fn baseline_program_path(name: &str) -> PathBuf {
     let path = Path::new(env!("CARGO_BIN_EXE_aep-load")).with_file_name(name);
     cfg!(feature = "load").then_some(path).expect("this test needs --features load")
 }
 
 /// Returns the command for arguments that are separated by spaces.
-fn command(words: &str, address: SocketAddr) -> Command {
-    aep_load(&words.split_whitespace().collect::<Vec<_>>(), address, "aep")
+fn command_from_words(words: &str, address: SocketAddr) -> Command {
+    aep_load_command(&words.split_whitespace().collect::<Vec<_>>(), address, "aep")
 }
 
-fn start(command: &mut Command) -> Child {
+fn spawn_with_piped_output(command: &mut Command) -> Child {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
 #[track_caller]
-fn figure(report: &Value, name: &str) -> f64 {
+fn report_figure(report: &Value, name: &str) -> f64 {
     report["figures"][name].as_f64().unwrap_or_else(|| panic!("no {name} in {report:#}"))
 }
 
@@ -76,18 +76,18 @@ fn step_lines(child: &mut Child) -> impl Iterator<Item = String> {
 }
 
 /// Runs it; its status, figures and stderr.
-fn run(command: &mut Command) -> (Option<i32>, Value, String) {
-    parse_output(command.output().unwrap())
+fn run_and_parse_report(command: &mut Command) -> (Option<i32>, Value, String) {
+    parse_status_report_and_stderr(command.output().unwrap())
 }
 
-fn parse_output(output: Output) -> (Option<i32>, Value, String) {
+fn parse_status_report_and_stderr(output: Output) -> (Option<i32>, Value, String) {
     let Output { status, stdout, stderr } = output;
     let report: Value = serde_json::from_slice(&stdout).unwrap_or_default();
     (status.code(), report, String::from_utf8(stderr).unwrap())
 }
 
 fn run_expecting_pass(arguments: &[&str], relay: &Relay) -> Value {
-    let (status, report, stderr) = run(&mut aep_load(arguments, relay.address(), "aep"));
+    let (status, report, stderr) = run_and_parse_report(&mut aep_load_command(arguments, relay.address(), "aep"));
     assert_eq!(status, Some(0), "{arguments:?}: {stderr}{report:#}");
     assert_eq!(report["sound"], true);
     report["figures"].clone()
@@ -141,24 +141,24 @@ fn every_scenario_passes_against_the_relay() {
 #[ignore = "needs openssl"]
 fn https_and_wss_deliver_everything_once_the_ca_is_trusted() {
     let relay = Relay::start(|options| {
-        options.tls(Certificate::shared());
+        options.tls(Certificate::shared_for_all_tests());
     });
     for (scheme, publishing) in [("https", "http"), ("wss", "ws")] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_aep-load"));
         command.args("fanout --consumers 4 --binding mix --events 600 --batch 300 --patience 20s --json".split(' '));
         command.args(["--publish", publishing, "--target", &format!("{scheme}://{}", relay.address())]);
-        let (_, _, stderr) = run(command.env_remove("AEP_TOKEN").env_remove("AEP_TLS_CA"));
+        let (_, _, stderr) = run_and_parse_report(command.env_remove("AEP_TOKEN").env_remove("AEP_TLS_CA"));
         assert!(
             stderr.contains("cannot verify the TLS certificate of https://") && stderr.contains("--tls-ca"),
             "{stderr}"
         );
-        let (status, report, stderr) = run(command.env("AEP_TLS_CA", Certificate::ca_path()));
+        let (status, report, stderr) = run_and_parse_report(command.env("AEP_TLS_CA", Certificate::ca_path()));
         assert_eq!((status, &report["figures"]["delivered"]), (Some(0), &2400.into()), "{stderr}");
     }
 }
 
 /// Text and page of a run, which is sound.
-fn text_and_html_reports(arguments: &[&str], relay: &Relay) -> [String; 2] {
+fn run_for_text_and_html_reports(arguments: &[&str], relay: &Relay) -> [String; 2] {
     let path = support::system_scratch_path("load.html");
     let target = format!("http://{}", relay.address());
     let pid = relay.pid().to_string();
@@ -185,7 +185,7 @@ fn two_run_scenarios_report_both_runs_and_the_range_of_their_ratio() {
     // Long enough for several slices.
     let pace = ["--rate", "100", "--events", "150", "--duration", "2m", "--patience", "20s"];
     let idle = ["idle-match", "--subscriptions", "50", "--per-connection", "20"];
-    let [text, page] = text_and_html_reports(&[&idle[..], &pace].concat(), &relay);
+    let [text, page] = run_for_text_and_html_reports(&[&idle[..], &pace].concat(), &relay);
     let [least, value, greatest] = parse_ratio(&text, "cpu, with / without");
     assert!(least <= value && value <= greatest, "{text}");
     assert!(text.ends_with("no deliveries to check\n") && !text.contains("lost"), "{text}");
@@ -194,7 +194,7 @@ fn two_run_scenarios_report_both_runs_and_the_range_of_their_ratio() {
         assert_eq!(page.matches(&format!("</svg> {run}")).count(), 2, "{run}: {page}");
     }
 
-    let [text, page] = text_and_html_reports(&[&["slow", "--consumers", "10"][..], &pace].concat(), &relay);
+    let [text, page] = run_for_text_and_html_reports(&[&["slow", "--consumers", "10"][..], &pace].concat(), &relay);
     let [least, value, greatest] = parse_ratio(&text, "p99, with / without");
     assert!(least <= value && value <= greatest, "{text}");
     for run in ["none stalled", "some stalled"] {
@@ -217,12 +217,14 @@ fn the_html_report_shows_the_verdict_and_the_supported_percentiles() {
 #[test]
 fn an_unwritable_html_report_path_fails_before_the_run() {
     let gone = free_address();
-    let (status, _, stderr) = run(&mut aep_load(&["fanout", "--report", "/nonexist/x.html"], gone, "aep"));
+    let (status, _, stderr) =
+        run_and_parse_report(&mut aep_load_command(&["fanout", "--report", "/nonexist/x.html"], gone, "aep"));
     assert_eq!(status, Some(2));
     assert!(stderr.contains("/nonexist/x.html"), "{stderr}");
 
     let path = support::system_scratch_path("load-none.html");
-    let (status, ..) = run(&mut aep_load(&["fanout", "--report", path.to_str().unwrap()], gone, "aep"));
+    let (status, ..) =
+        run_and_parse_report(&mut aep_load_command(&["fanout", "--report", path.to_str().unwrap()], gone, "aep"));
     assert_eq!((status, path.exists()), (Some(2), false), "no page of a run that was not made");
 }
 
@@ -231,24 +233,24 @@ fn figures_are_printed_even_if_writing_the_html_report_fails() {
     let relay = Relay::start_default();
     // It can be opened, and written never.
     let arguments = ["fanout", "--consumers", "2", "--events", "20", "--report", "/dev/full"];
-    let (status, report, stderr) = run(&mut aep_load(&arguments, relay.address(), "aep"));
+    let (status, report, stderr) = run_and_parse_report(&mut aep_load_command(&arguments, relay.address(), "aep"));
     assert_eq!((status, &report["figures"]["delivered"]), (Some(2), &40.into()), "{stderr}");
     assert!(stderr.contains("/dev/full"), "{stderr}");
 }
 
 /// A run that would take long, of which something was measured already.
 fn start_long_run(arguments: &[&str], relay: &Relay) -> Child {
-    let mut command = aep_load(arguments, relay.address(), "aep");
+    let mut command = aep_load_command(arguments, relay.address(), "aep");
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    wait_until("events were published", || relay.metric("events_in", "") >= 20);
+    wait_until("events were published", || relay.metric_sum("events_in", "") >= 20);
     child
 }
 
 /// With the window, all but the last event published were delivered.
 const LONG: [&str; 9] = ["fanout", "--consumers", "2", "--rate", "200", "--window", "1", "--duration", "10m"];
 
-fn assert_incomplete(child: Child, why: &str) {
-    let (status, report, stderr) = parse_output(child.wait_with_output().unwrap());
+fn assert_run_ends_incomplete(child: Child, why: &str) {
+    let (status, report, stderr) = parse_status_report_and_stderr(child.wait_with_output().unwrap());
     assert_eq!(status, Some(2), "{stderr}{report:#}");
     assert!(stderr.contains("incomplete"), "{stderr}");
     let said = report["incomplete"].as_str().unwrap();
@@ -267,7 +269,7 @@ fn an_interrupted_run_reports_partial_results() {
         let child = start_long_run(&LONG, &relay);
         let sent = Command::new("sh").arg("-c").arg(format!("kill -{signal} {}", child.id())).status().unwrap();
         assert!(sent.success());
-        assert_incomplete(child, "interrupted");
+        assert_run_ends_incomplete(child, "interrupted");
     }
 }
 
@@ -276,11 +278,11 @@ fn a_run_whose_server_exits_reports_partial_results() {
     let mut relay = Relay::start_default();
     let child = start_long_run(&LONG, &relay);
     relay.kill();
-    assert_incomplete(child, "a connection used for publishing");
+    assert_run_ends_incomplete(child, "a connection used for publishing");
 }
 
 /// Starts a server that accepts one event, and then stops listening and closes its connections.
-fn start_dying_server() -> SocketAddr {
+fn start_server_that_stops_after_one_event() -> SocketAddr {
     let address = free_address();
     let listener = TcpListener::bind(address).unwrap();
     let open = Arc::new(Mutex::new(Vec::<TcpStream>::new()));
@@ -306,7 +308,8 @@ fn a_run_is_incomplete_if_its_server_dies_between_a_response_and_the_deliveries(
     // The server dies while the window holds the next event back, or after the last event.
     for (pace, why) in [("--window 1", "a connection used for publishing"), ("--events 1 --patience 5s", "listening")] {
         let arguments: Vec<_> = "fanout --consumers 2 --warmup 0s".split(' ').chain(pace.split(' ')).collect();
-        let (status, report, stderr) = run(&mut aep_load(&arguments, start_dying_server(), "bare"));
+        let (status, report, stderr) =
+            run_and_parse_report(&mut aep_load_command(&arguments, start_server_that_stops_after_one_event(), "bare"));
         assert_eq!((status, &report["sound"]), (Some(2), &Value::Null), "{stderr}{report:#}");
         assert!(report["incomplete"].to_string().contains(why), "{stderr}{report:#}");
     }
@@ -315,13 +318,13 @@ fn a_run_is_incomplete_if_its_server_dies_between_a_response_and_the_deliveries(
 #[test]
 fn a_server_exit_during_the_idle_phase_makes_the_run_incomplete_not_failed() {
     let mut relay = Relay::start(|options| _ = options.env("AEP_CORES", 1));
-    let mut command = aep_load(&["connect", "--consumers", "5", "--hold", "10m"], relay.address(), "aep");
+    let mut command = aep_load_command(&["connect", "--consumers", "5", "--hold", "10m"], relay.address(), "aep");
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    wait_until("all are subscribed", || relay.health_count("subscribers") == 5);
+    wait_until("all are subscribed", || relay.healthz_counter("subscribers") == 5);
     // The count rises before the confirmations are written. The only core writes them before it serves a later request.
-    relay.health();
+    relay.fetch_healthz();
     relay.kill();
-    let (status, report, stderr) = parse_output(child.wait_with_output().unwrap());
+    let (status, report, stderr) = parse_status_report_and_stderr(child.wait_with_output().unwrap());
     assert_eq!((status, &report["sound"]), (Some(2), &Value::Null), "{stderr}{report:#}");
     assert!(report["incomplete"].as_str().unwrap().contains("ended every connection"), "{report:#}");
 }
@@ -334,7 +337,11 @@ fn a_preload_larger_than_the_replay_buffer_is_rejected() {
     let resume = ["resume", "--consumers", "3", "--cut-every", "0", "--publishers", "2", "--sessions", "3"];
     let figures = run_expecting_pass(&[&resume[..], &["--preload", "30"]].concat(), &relay);
     assert_eq!(figures["replayed"], 90);
-    let (status, _, stderr) = run(&mut aep_load(&[&resume[..], &["--preload", "31"]].concat(), relay.address(), "aep"));
+    let (status, _, stderr) = run_and_parse_report(&mut aep_load_command(
+        &[&resume[..], &["--preload", "31"]].concat(),
+        relay.address(),
+        "aep",
+    ));
     assert_eq!(status, Some(2));
     assert!(stderr.contains("at most 30 events"), "{stderr}");
 }
@@ -346,7 +353,7 @@ fn a_run_that_would_measure_nothing_is_refused() {
         (&["resume", "--cut-every", "0"][..], "--preload"),
         (&["ingest", "--size", "20"][..], "--size: must be at least"),
     ] {
-        let (status, _, stderr) = run(&mut aep_load(arguments, relay.address(), "aep"));
+        let (status, _, stderr) = run_and_parse_report(&mut aep_load_command(arguments, relay.address(), "aep"));
         assert_eq!(status, Some(2), "{arguments:?}");
         assert!(stderr.contains(why), "{stderr}");
     }
@@ -359,7 +366,8 @@ fn slow_scenario_notes_when_the_load_fills_no_queue() {
     });
     let arguments = ["slow", "--consumers", "10", "--stalled", "0.2", "--events"];
     let noted = |more: &[&str]| {
-        let (status, report, stderr) = run(&mut aep_load(&[&arguments[..], more].concat(), relay.address(), "aep"));
+        let (status, report, stderr) =
+            run_and_parse_report(&mut aep_load_command(&[&arguments[..], more].concat(), relay.address(), "aep"));
         assert_eq!(status, Some(0), "{stderr}{report:#}");
         assert_eq!(report["figures"]["stalled"], 2);
         assert_eq!(report["figures"]["delivered"], report["figures"]["expected"]);
@@ -372,23 +380,25 @@ fn slow_scenario_notes_when_the_load_fills_no_queue() {
 #[test]
 fn an_unreachable_or_rejecting_server_is_reported() {
     let gone = free_address();
-    let (status, _, stderr) = run(&mut aep_load(&["fanout"], gone, "aep"));
+    let (status, _, stderr) = run_and_parse_report(&mut aep_load_command(&["fanout"], gone, "aep"));
     assert_eq!(status, Some(2));
     assert!(stderr.contains("nothing is listening on"), "{stderr}");
 
     let relay = Relay::start(|options| {
         options.token("secret").env("AEP_MAX_CONNECTIONS", 5);
     });
-    let (status, _, stderr) = run(&mut aep_load(&["fanout"], relay.address(), "aep"));
+    let (status, _, stderr) = run_and_parse_report(&mut aep_load_command(&["fanout"], relay.address(), "aep"));
     assert_eq!(status, Some(2));
     assert!(stderr.contains("401") && stderr.contains("set AEP_TOKEN"), "{stderr}");
 
-    let (status, _, stderr) = run(aep_load(&["fanout"], relay.address(), "aep").env("AEP_TOKEN", "wrong"));
+    let (status, _, stderr) =
+        run_and_parse_report(aep_load_command(&["fanout"], relay.address(), "aep").env("AEP_TOKEN", "wrong"));
     assert_eq!(status, Some(2));
     assert!(stderr.contains("the token is wrong"), "{stderr}");
 
     let too_many = ["fanout", "--consumers", "30", "--events", "1"];
-    let (status, _, stderr) = run(aep_load(&too_many, relay.address(), "aep").env("AEP_TOKEN", "secret"));
+    let (status, _, stderr) =
+        run_and_parse_report(aep_load_command(&too_many, relay.address(), "aep").env("AEP_TOKEN", "secret"));
     assert_eq!(status, Some(2));
     assert!(stderr.contains("503"), "{stderr}");
 }
@@ -404,13 +414,13 @@ fn the_baseline_server_delivers_broadcasts_and_single_sessions_over_every_transp
         }
     }
     let mut bare =
-        BareServerProcess(Command::new(baseline_program("aep-bare")).stdout(Stdio::piped()).spawn().unwrap());
+        BareServerProcess(Command::new(baseline_program_path("aep-bare")).stdout(Stdio::piped()).spawn().unwrap());
     let startup = BufReader::new(bare.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();
     let address = startup.rsplit('/').next().unwrap().parse().unwrap();
     for (filter, publish, delivered) in [("one", "http", 60), ("2", "ws", 120), ("all", "http", 360)] {
         let fleet = "fanout --consumers 6 --sessions 6 --binding mix --publishers 2 --events 60 --batch 10";
         let arguments: Vec<_> = fleet.split(' ').chain(["--filter", filter, "--publish", publish]).collect();
-        let (status, report, stderr) = run(&mut aep_load(&arguments, address, "bare"));
+        let (status, report, stderr) = run_and_parse_report(&mut aep_load_command(&arguments, address, "bare"));
         assert_eq!((status, &report["figures"]["delivered"]), (Some(0), &delivered.into()), "{stderr}{report:#}");
     }
 }
@@ -419,7 +429,7 @@ fn the_baseline_server_delivers_broadcasts_and_single_sessions_over_every_transp
 fn a_server_that_loses_events_fails_the_run() {
     let server = start_discarding_server();
     let arguments = ["fanout", "--consumers", "2", "--events", "5", "--patience", "1s"];
-    let (status, report, stderr) = run(&mut aep_load(&arguments, server, "bare"));
+    let (status, report, stderr) = run_and_parse_report(&mut aep_load_command(&arguments, server, "bare"));
     assert_eq!(status, Some(1), "{stderr}{report:#}");
     assert_eq!((&report["sound"], &report["figures"]["lost"]), (&false.into(), &10.into()));
 }
@@ -428,13 +438,17 @@ fn a_server_that_loses_events_fails_the_run() {
 fn run_through_faulty_proxy(fault: Fault, binding: &str, relay: &Relay) -> (Option<i32>, Value, String) {
     let arguments = ["fanout", "--consumers", "1", "--binding", binding, "--events", "10", "--batch", "10"];
     // The generator waits for missing events until this timeout, which also applies to the relay's responses.
-    let patience = if accounts_for_every_event(fault) { "20s" } else { "1s" };
+    let patience = if fault_causes_no_unannounced_loss(fault) { "20s" } else { "1s" };
     let arguments = [&arguments[..], &["--patience", patience]].concat();
-    run(&mut aep_load(&arguments, proxy::start(relay.address(), fault), "aep"))
+    run_and_parse_report(&mut aep_load_command(
+        &arguments,
+        faulty_proxy::start_faulty_proxy(relay.address(), fault),
+        "aep",
+    ))
 }
 
 /// Returns whether every event either arrives intact or is reported as dropped.
-fn accounts_for_every_event(fault: Fault) -> bool {
+fn fault_causes_no_unannounced_loss(fault: Fault) -> bool {
     match fault {
         Fault::None | Fault::Doubled | Fault::Late => true,
         Fault::LeftOut { lost, said } => lost as u64 <= said,
@@ -572,7 +586,7 @@ fn the_published_charts_are_drawn_from_the_published_results() {
     for name in ["1000-consumers/compare", "latency"] {
         let published = |kind: &str| format!("{}/perf/results/{name}.{kind}", env!("CARGO_MANIFEST_DIR"));
         let path = support::system_scratch_path("chart.svg");
-        let drawn = Command::new(baseline_program("aep-chart")).arg(published("json")).arg(&path).status();
+        let drawn = Command::new(baseline_program_path("aep-chart")).arg(published("json")).arg(&path).status();
         assert!(drawn.unwrap().success());
         let chart = std::fs::read_to_string(&path).unwrap();
         std::fs::remove_file(&path).unwrap();
@@ -586,15 +600,17 @@ fn connections_are_spread_over_several_targets() {
     let targets = relays.each_ref().map(|relay| format!("http://{}", relay.address())).join(",");
     let load = |scenario: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_aep-load"));
-        run(command.args(scenario.split(' ')).args(["--target", &targets, "--patience", "20s"]).env_remove("AEP_TOKEN"))
+        run_and_parse_report(
+            command.args(scenario.split(' ')).args(["--target", &targets, "--patience", "20s"]).env_remove("AEP_TOKEN"),
+        )
     };
     for scenario in ["ingest --publishers 2 --events 20", "connect --consumers 4 --threads 4 --hold 1ms"] {
         let (status, _, stderr) = load(scenario);
         assert_eq!(status, Some(0), "{stderr}");
     }
     for relay in &relays {
-        assert!(relay.metric("events_in", "") > 0);
-        assert_eq!(relay.metric("requests", "endpoint=\"stream\""), 2);
+        assert!(relay.metric_sum("events_in", "") > 0);
+        assert_eq!(relay.metric_sum("requests", "endpoint=\"stream\""), 2);
     }
     let (status, _, stderr) = load("sessions");
     assert!(status == Some(2) && stderr.contains("give one URL"), "{stderr}");

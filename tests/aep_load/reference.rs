@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 
-use super::{aep_load, run};
+use super::{aep_load_command, run_and_parse_report};
 use crate::support::require;
 
 struct ReferenceRelay {
@@ -15,7 +15,7 @@ struct ReferenceRelay {
 impl ReferenceRelay {
     /// Starts the reference relay on a free loopback port.
     fn start() -> Self {
-        let directory = require::reference_relay();
+        let directory = require::reference_relay_directory();
         // The reference does not report which port it bound, so it cannot be given port 0.
         let address = crate::support::free_address();
         let mut node = Command::new("node");
@@ -46,12 +46,13 @@ fn reference_relay_passes_fanout_and_resume_over_sse_and_websocket() {
         ("node", "fanout --events 20 --window 1 --filter one --publish ws", 20),
     ] {
         let arguments: Vec<&str> = scenario.split(' ').chain(["--consumers", "4", "--binding", "mix"]).collect();
-        let (status, report, stderr) = run(&mut aep_load(&arguments, reference.address, kind));
+        let (status, report, stderr) = run_and_parse_report(&mut aep_load_command(&arguments, reference.address, kind));
         assert_eq!(status, Some(0), "{scenario}: {stderr}{report:#}");
         assert_eq!(report["figures"]["delivered"], delivered, "{scenario}");
         assert!(report["figures"]["replay_exhausted"].is_null(), "the marker session's gap must not be counted");
     }
     // The buffer size comes from the discovery document, which the reference sends in chunks.
-    let (_, _, stderr) = run(&mut aep_load(&["resume", "--preload", "10001"], reference.address, "reference"));
+    let (_, _, stderr) =
+        run_and_parse_report(&mut aep_load_command(&["resume", "--preload", "10001"], reference.address, "reference"));
     assert!(stderr.contains("at most 10000 events"), "{stderr}");
 }

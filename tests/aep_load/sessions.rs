@@ -5,9 +5,9 @@ use std::thread;
 
 use serde_json::{Value, json};
 
-use super::proxy::{self, Fault};
+use super::faulty_proxy::{self, Fault};
 use super::support::Relay;
-use super::{aep_load, run, run_expecting_pass};
+use super::{aep_load_command, run_and_parse_report, run_expecting_pass};
 
 /// A relay with the session transport, and the directory it keeps events in.
 struct Server {
@@ -79,10 +79,10 @@ fn every_fault_injected_into_a_session_stream_is_detected() {
             // Most faults make the generator wait for twice its patience, so the runs overlap.
             scope.spawn(move || {
                 let server = Server::start("faults");
-                let address = proxy::start(server.relay.address(), fault);
+                let address = faulty_proxy::start_faulty_proxy(server.relay.address(), fault);
                 let patience = if what.is_some() { "4s" } else { "20s" };
                 let arguments = ["sessions", "--events", "10", "--batch", "10", "--patience", patience];
-                let (status, report, stderr) = run(&mut aep_load(&arguments, address, "aep"));
+                let (status, report, stderr) = run_and_parse_report(&mut aep_load_command(&arguments, address, "aep"));
                 assert_eq!(status, Some(i32::from(what.is_some())), "{fault:?}: {stderr}{report:#}");
                 assert!(report["faults"].to_string().contains(what.unwrap_or_default()), "{fault:?}: {report:#}");
             });
@@ -93,7 +93,7 @@ fn every_fault_injected_into_a_session_stream_is_detected() {
 #[test]
 fn a_relay_without_the_session_transport_is_reported() {
     let relay = Relay::start_default();
-    let (status, report, stderr) = run(&mut aep_load(&["sessions"], relay.address(), "aep"));
+    let (status, report, stderr) = run_and_parse_report(&mut aep_load_command(&["sessions"], relay.address(), "aep"));
     assert_eq!((status, report), (Some(2), json!(null)));
     assert!(stderr.contains("start the relay with --sessions"), "{stderr}");
 }

@@ -7,11 +7,11 @@ fn the_target_is_shown_before_the_run_and_in_every_report() {
     let relay = Relay::start_default();
     let url = format!("http://{}", relay.address());
     let scenario = "fanout --consumers 1 --events 2 --size 4KiB";
-    let (status, report, stderr) = run(&mut command(scenario, relay.address()));
+    let (status, report, stderr) = run_and_parse_report(&mut command_from_words(scenario, relay.address()));
     assert_eq!((status, stderr), (Some(0), format!("aep-load: the target is {url}\n")));
     assert_eq!(report["target"], url);
-    assert_eq!(figure(&report, "mean_event_bytes"), 4096.0);
-    for output in text_and_html_reports(&scenario.split(' ').collect::<Vec<_>>(), &relay) {
+    assert_eq!(report_figure(&report, "mean_event_bytes"), 4096.0);
+    for output in run_for_text_and_html_reports(&scenario.split(' ').collect::<Vec<_>>(), &relay) {
         assert!(output.contains(&format!("Target: {url}")), "{output}");
     }
 }
@@ -31,8 +31,8 @@ fn a_token_file_is_used_only_for_the_relay_that_it_is_meant_for() {
         ("", vec![("AEP_TOKEN_FILE", &token), ("AEP_URL", &other_url)], false),
         (&flag, vec![("AEP_URL", &other_url)], true),
     ] {
-        let mut load = command(&format!("ingest --events 1 {flags}"), relay.address());
-        let (status, _, stderr) = run(load.envs(variables.clone()));
+        let mut load = command_from_words(&format!("ingest --events 1 {flags}"), relay.address());
+        let (status, _, stderr) = run_and_parse_report(load.envs(variables.clone()));
         assert_eq!(status, Some(if is_sent { 0 } else { 2 }), "{variables:?}: {stderr}");
         assert_eq!(stderr.contains("AEP_TOKEN_FILE is ignored"), !is_sent, "{variables:?}: {stderr}");
     }

@@ -10,19 +10,19 @@ use serde_json::{Value, json};
 
 use crate::fixture::*;
 use crate::support::*;
-use client::{CursorStream, replay_result};
+use client::{CursorStream, expected_replay};
 
 /// Returns three events of the session and agent `name`.
-fn events(name: &str) -> Vec<String> {
+fn three_events_with_secret(name: &str) -> Vec<String> {
     (1..=3).map(|seq| event(name, seq).agent(name).capture("full").data(r#"{"text":"secret"}"#).build()).collect()
 }
 
-fn read_token(filter: Value) -> String {
+fn token_with_read_filter(filter: Value) -> String {
     token_with_grants(json!({"read": [{"filter": filter}]}))
 }
 
 fn open_cursor_stream(server: &AuthRelay, token: &str, cursor: &str, filter: &str) -> CursorStream {
-    CursorStream::accept(server.send(
+    CursorStream::from_pending_response(server.send_request(
         token,
         &path_with_query("GET /stream", &[("cursor", cursor), ("filter", filter)]),
         &[],
@@ -32,7 +32,7 @@ fn open_cursor_stream(server: &AuthRelay, token: &str, cursor: &str, filter: &st
 
 /// Returns a `/history` response without its cursor.
 fn fetch_history(server: &AuthRelay, token: &str, query: &str) -> Value {
-    let mut page = server.request(token, &format!("GET /history?{query}"), "").json();
+    let mut page = server.request_and_read_response(token, &format!("GET /history?{query}"), "").json();
     page.as_object_mut().unwrap().remove("cursor").unwrap();
     page
 }
@@ -40,12 +40,12 @@ fn fetch_history(server: &AuthRelay, token: &str, query: &str) -> Value {
 #[test]
 fn another_clients_cursor_and_history_yield_only_granted_events() {
     let server = AuthRelay::start(HS256);
-    let cursor = open_cursor_stream(&server, &read_token(json!({})), "now", "{}").cursor;
-    let mine = events("mine");
-    server.publish(&[mine.clone(), events("theirs")].concat());
+    let cursor = open_cursor_stream(&server, &token_with_read_filter(json!({})), "now", "{}").cursor;
+    let mine = three_events_with_secret("mine");
+    server.publish(&[mine.clone(), three_events_with_secret("theirs")].concat());
     for filter in [json!({"session": "mine"}), json!({"agent": "mine"})] {
-        let token = read_token(filter.clone());
-        assert_eq!(open_cursor_stream(&server, &token, &cursor, "{}").read_replay(), replay_result(&[], &mine));
+        let token = token_with_read_filter(filter.clone());
+        assert_eq!(open_cursor_stream(&server, &token, &cursor, "{}").read_replay(), expected_replay(&[], &mine));
         let sessions = fetch_history(&server, &token, "")["sessions"].take();
         assert!(sessions[0]["events"] == 3 && !sessions.to_string().contains("theirs"), "{sessions}");
         let nothing = json!({"session": "theirs", "events": [], "next": null, "evicted": false, "last": null});
@@ -65,22 +65,22 @@ fn another_clients_cursor_and_history_yield_only_granted_events() {
 #[test]
 fn a_token_for_one_session_gets_a_short_cursor_that_resumes_with_wider_grants() {
     let server = AuthRelay::start_with(AuthFiles::new(), HS256, |options| _ = options.env("AEP_CORES", 16));
-    let token = read_token(json!({"session": "mine"}));
-    server.publish(&events("earlier"));
+    let token = token_with_read_filter(json!({"session": "mine"}));
+    server.publish(&three_events_with_secret("earlier"));
     let cursor = open_cursor_stream(&server, &token, "now", "{}").cursor;
     assert_eq!(cursor.len(), 24);
-    let mine = events("mine");
-    let all = [mine.clone(), events("theirs")].concat();
+    let mine = three_events_with_secret("mine");
+    let all = [mine.clone(), three_events_with_secret("theirs")].concat();
     server.publish(&all);
-    assert_eq!(open_cursor_stream(&server, &token, &cursor, "{}").read_replay(), replay_result(&[], &mine));
+    assert_eq!(open_cursor_stream(&server, &token, &cursor, "{}").read_replay(), expected_replay(&[], &mine));
     assert_eq!(
-        open_cursor_stream(&server, &read_token(json!({})), &cursor, "{}").read_replay(),
-        replay_result(&[], &all)
+        open_cursor_stream(&server, &token_with_read_filter(json!({})), &cursor, "{}").read_replay(),
+        expected_replay(&[], &all)
     );
 }
 
 #[test]
-fn a_catch_up_yields_only_granted_events_at_their_granted_ceilings() {
+fn a_lagging_cursor_consumer_gets_only_granted_events_at_the_granted_capture_level() {
     let server = AuthRelay::start_with(AuthFiles::new(), HS256, |options| {
         _ = options.token("sesame").env("AEP_MAX_BODY", "256KiB")
     });
@@ -100,7 +100,7 @@ fn a_catch_up_yields_only_granted_events_at_their_granted_ceilings() {
         server
             .publish(&padded.iter().chain(&["peer", "theirs"].map(build)).map(EventBuilder::build).collect::<Vec<_>>());
         rounds += 1;
-        rounds_behind += u64::from(server.relay.metric("replays", "") >= 2);
+        rounds_behind += u64::from(server.relay.metric_sum("replays", "") >= 2);
     }
     let check = |next_event: &mut dyn FnMut() -> Value| {
         let mut next_seq = HashMap::from([("mine-a", 0), ("mine-b", 0), ("peer", 0)]);
@@ -118,31 +118,31 @@ fn a_catch_up_yields_only_granted_events_at_their_granted_ceilings() {
 }
 
 #[test]
-fn a_gap_does_not_confirm_the_name_of_another_clients_session() {
+fn a_gap_notice_does_not_reveal_that_another_clients_session_exists() {
     let server = AuthRelay::start_with(AuthFiles::new(), &format!("buffer = 1\n{HS256}"), |_| {});
-    let token = read_token(json!({"agent": "mine"}));
+    let token = token_with_read_filter(json!({"agent": "mine"}));
     let cursor = open_cursor_stream(&server, &token, "now", "{}").cursor;
     // Every core evicts something.
     let names: Vec<String> = (0..40).map(|index| format!("theirs{index}")).collect();
-    server.publish(&names.iter().flat_map(|name| events(name)).collect::<Vec<_>>());
+    server.publish(&names.iter().flat_map(|name| three_events_with_secret(name)).collect::<Vec<_>>());
     let guess =
         |name: &str| open_cursor_stream(&server, &token, &cursor, &json!({"session": name}).to_string()).read_replay();
     assert_eq!(guess("theirs0"), guess("unused"));
     assert_eq!(
-        open_cursor_stream(&server, &read_token(json!({"session": "mine"})), &cursor, "{}").read_replay(),
-        replay_result(&[], &[])
+        open_cursor_stream(&server, &token_with_read_filter(json!({"session": "mine"})), &cursor, "{}").read_replay(),
+        expected_replay(&[], &[])
     );
 }
 
 #[test]
 fn a_token_limited_by_agent_is_told_that_its_own_session_was_evicted() {
     let server = AuthRelay::start(&format!("max-sessions = 1\nmax-from = 3\n{HS256}"));
-    let token = read_token(json!({"agent": "mine"}));
+    let token = token_with_read_filter(json!({"agent": "mine"}));
     let cursor = open_cursor_stream(&server, &token, "now", "{}").cursor;
-    ["mine", "theirs", "last"].iter().for_each(|name| server.publish(&events(name)));
+    ["mine", "theirs", "last"].iter().for_each(|name| server.publish(&three_events_with_secret(name)));
     let from = r#"[{"session":"theirs","seq":1},{"session":"mine","seq":1},{"session":"unused","seq":1}]"#;
     assert_eq!(server.replay(&token, from), ["replay-exhausted mine 0:4"]);
-    assert_eq!(open_cursor_stream(&server, &token, &cursor, "{}").read_replay(), replay_result(&["evicted"], &[]));
+    assert_eq!(open_cursor_stream(&server, &token, &cursor, "{}").read_replay(), expected_replay(&["evicted"], &[]));
     assert_eq!(
         ["mine", "theirs"].map(|name| fetch_history(&server, &token, &format!("session={name}"))["evicted"] == true),
         [true, false]
@@ -152,7 +152,7 @@ fn a_token_limited_by_agent_is_told_that_its_own_session_was_evicted() {
 #[test]
 fn a_publish_only_token_reads_only_the_last_position_of_its_own_sessions() {
     let server = AuthRelay::start(HS256);
-    server.publish(&[events("mine"), events("theirs")].concat());
+    server.publish(&[three_events_with_secret("mine"), three_events_with_secret("theirs")].concat());
     for filter in [json!({"session": "mine"}), json!({"agent": "mine"}), json!({"agent": "mine", "type": "run.*"})] {
         let token = token_with_grants(json!({"publish": [filter]}));
         assert_eq!(fetch_history(&server, &token, "session=mine&limit=0")["last"], json!({"epoch": 0, "seq": 3}));
@@ -168,9 +168,9 @@ fn a_publish_only_token_reads_only_the_last_position_of_its_own_sessions() {
 fn a_cursor_stream_over_the_connection_limit_is_told_to_retry_with_status_200() {
     let server =
         AuthRelay::start_with(AuthFiles::new(), HS256, |options| _ = options.env("AEP_PRINCIPAL_CONNECTIONS", 1));
-    let token = read_token(json!({}));
+    let token = token_with_read_filter(json!({}));
     let _occupant = open_cursor_stream(&server, &token, "now", "{}");
-    let response = server.request(&token, "GET /stream?cursor=now", "");
+    let response = server.request_and_read_response(&token, "GET /stream?cursor=now", "");
     assert!(response.status == 200 && response.text().contains("event: closing\ndata: {\"reason\":\"busy\""));
     assert_eq!(server.request_status(&token, "GET /stream"), 429);
 }

@@ -10,19 +10,21 @@ const HEAVY: &str = "secret-one";
 const LIGHT: &str = "secret-two";
 
 /// Returns a configuration with JWTs, the tokens `one` and `two`, and the admin listener.
-fn config(settings: &str) -> String {
+fn config_with_two_tokens(settings: &str) -> String {
     let tokens =
         ["one", "two"].map(|name| named_token_config(name, "publish = true\nread = true\ninspect = true")).concat();
     format!("admin = '127.0.0.1:0'\n{settings}\n{tokens}{HS256}")
 }
 
-fn start(settings: &str, cores: usize) -> AuthRelay {
-    AuthRelay::start_with(AuthFiles::new(), &config(settings), |options| _ = options.env("AEP_CORES", cores))
+fn start_relay(settings: &str, cores: usize) -> AuthRelay {
+    AuthRelay::start_with(AuthFiles::new(), &config_with_two_tokens(settings), |options| {
+        _ = options.env("AEP_CORES", cores)
+    })
 }
 
-fn restart(mut server: AuthRelay, settings: &str) -> AuthRelay {
+fn restart_relay(mut server: AuthRelay, settings: &str) -> AuthRelay {
     assert!(server.relay.terminate().success());
-    AuthRelay::start_with(server.files, &config(settings), |options| _ = options.env("AEP_CORES", 3))
+    AuthRelay::start_with(server.files, &config_with_two_tokens(settings), |options| _ = options.env("AEP_CORES", 3))
 }
 
 fn user_token(name: &str) -> String {
@@ -30,28 +32,30 @@ fn user_token(name: &str) -> String {
 }
 
 #[track_caller]
-fn post(server: &AuthRelay, token: &str, events: &[String]) {
-    let response = server.request(token, "POST /events", &events.join("\n"));
+fn publish_with_token(server: &AuthRelay, token: &str, events: &[String]) {
+    let response = server.request_and_read_response(token, "POST /events", &events.join("\n"));
     assert_eq!(response.status, 202, "{}", response.text());
 }
 
 fn ask_question(server: &AuthRelay, token: &str) -> String {
     let question = event("question", 1).kind("attention.requested").build();
-    post(server, token, std::slice::from_ref(&question));
+    publish_with_token(server, token, std::slice::from_ref(&question));
     question
 }
 
-fn new_sessions(numbers: std::ops::Range<usize>) -> Vec<String> {
+fn first_events_of_sessions(numbers: std::ops::Range<usize>) -> Vec<String> {
     numbers.map(|number| event(&format!("s{number}"), 1).build()).collect()
 }
 
 /// Publishes events of 100 kB to `sessions` sessions in turn.
-fn post_large(server: &AuthRelay, token: &str, seqs: std::ops::Range<u64>, sessions: u64) {
+fn publish_large_events(server: &AuthRelay, token: &str, seqs: std::ops::Range<u64>, sessions: u64) {
     let data = json!({"text": "x".repeat(100_000)}).to_string();
-    seqs.for_each(|seq| post(server, token, &[event(&format!("big{}", seq % sessions), seq).data(&data).build()]));
+    seqs.for_each(|seq| {
+        publish_with_token(server, token, &[event(&format!("big{}", seq % sessions), seq).data(&data).build()])
+    });
 }
 
-fn replay(server: &AuthRelay, session: &str) -> Vec<String> {
+fn replay_session(server: &AuthRelay, session: &str) -> Vec<String> {
     server.replay(LIGHT, &json!([{"session": session}]).to_string())
 }
 
@@ -72,7 +76,7 @@ fn heaviest_principal(server: &AuthRelay, sort: &str) -> Value {
 }
 
 #[track_caller]
-fn expect_logged(server: &AuthRelay, text: &str, principal: &str) {
+fn expect_log_line_naming_principal(server: &AuthRelay, text: &str, principal: &str) {
     let is_logged = || server.relay.stderr().lines().any(|line| line.contains(text) && line.contains(principal));
     wait_until("the principal is logged", is_logged);
     assert!(!server.relay.stderr().contains(HEAVY));
@@ -81,37 +85,40 @@ fn expect_logged(server: &AuthRelay, text: &str, principal: &str) {
 #[test]
 fn many_sessions_of_one_token_do_not_evict_the_question_of_another() {
     for cores in [1, 8] {
-        let server = start("", cores);
+        let server = start_relay("", cores);
         let question = ask_question(&server, LIGHT);
-        post(&server, HEAVY, &new_sessions(0..520));
-        assert_eq!(replay(&server, "question"), [question]);
-        assert_eq!([replay(&server, "s20").len(), replay(&server, "s21").len()], [0, 1]);
+        publish_with_token(&server, HEAVY, &first_events_of_sessions(0..520));
+        assert_eq!(replay_session(&server, "question"), [question]);
+        assert_eq!([replay_session(&server, "s20").len(), replay_session(&server, "s21").len()], [0, 1]);
         expect_gap(&server, "s20", 0);
         let listed = heaviest_principal(&server, "sessions");
         let counts = ["principal", "events", "sessions", "evictions"].map(|member| listed[member].clone());
         assert_eq!(counts, [json!("token:one"), json!(520), json!(499), json!(21)]);
-        expect_logged(&server, "AEP_MAX_SESSIONS is reached", "token:one");
+        expect_log_line_naming_principal(&server, "AEP_MAX_SESSIONS is reached", "token:one");
     }
 }
 
 #[test]
-fn a_jwt_subject_is_protected_from_a_throttled_websocket_and_from_the_main_token() {
-    let server =
-        AuthRelay::start_with(AuthFiles::new(), &config("max-sessions = 10\nprincipal-rate = 20"), |options| {
+fn floods_by_a_throttled_websocket_or_the_main_token_do_not_evict_a_jwt_users_question() {
+    let server = AuthRelay::start_with(
+        AuthFiles::new(),
+        &config_with_two_tokens("max-sessions = 10\nprincipal-rate = 20"),
+        |options| {
             options.token("main");
-        });
+        },
+    );
     let question = ask_question(&server, &user_token("ann"));
     let mut ws = server.open_websocket(&user_token("bob"), "a");
-    new_sessions(0..35).iter().for_each(|event| ws.send_text(event));
+    first_events_of_sessions(0..35).iter().for_each(|event| ws.send_text(event));
     ws.sync_with_ping();
-    assert_eq!(replay(&server, "question"), std::slice::from_ref(&question));
+    assert_eq!(replay_session(&server, "question"), std::slice::from_ref(&question));
     assert_eq!(heaviest_principal(&server, "sessions")["sessions"], 9);
-    post(&server, "main", &new_sessions(100..200));
-    assert_eq!(replay(&server, "question"), [question]);
+    publish_with_token(&server, "main", &first_events_of_sessions(100..200));
+    assert_eq!(replay_session(&server, "question"), [question]);
 }
 
 /// Gives each of `count` sessions the events of `kinds`.
-fn session_events(prefix: &str, count: usize, kinds: &[&str]) -> Vec<String> {
+fn events_for_numbered_sessions(prefix: &str, count: usize, kinds: &[&str]) -> Vec<String> {
     let session =
         |number| (1..).zip(kinds).map(move |(seq, kind)| event(&format!("{prefix}-{number}"), seq).kind(kind).build());
     (0..count).flat_map(session).collect()
@@ -128,25 +135,25 @@ const OPEN: &[&str] = &["attention.requested", "attention.answered", "attention.
 const ASKING: &[&str] = &["attention.requested", "run.started"];
 
 #[test]
-fn connected_agents_keep_their_questions_beside_the_ended_sessions_of_fifty_tokens() {
+fn ended_sessions_of_fifty_tokens_are_evicted_before_connected_agents_questions() {
     let settings = "snapshot = 'DIR/snapshot'";
-    let server = start(settings, 1);
+    let server = start_relay(settings, 1);
     for team in (0..50).map(|team| format!("team{team}")) {
-        post(&server, &user_token(&team), &session_events(&team, 10, ENDED));
+        publish_with_token(&server, &user_token(&team), &events_for_numbered_sessions(&team, 10, ENDED));
     }
-    let server = restart(server, settings);
+    let server = restart_relay(server, settings);
     let ask = |question| {
         let mut agent = server.open_websocket(HEAVY, "a");
         agent.send_text(question);
         agent.sync_with_ping();
         agent
     };
-    let _agents: Vec<_> = session_events("agent", 30, &ASKING[..1]).iter().map(ask).collect();
+    let _agents: Vec<_> = events_for_numbered_sessions("agent", 30, &ASKING[..1]).iter().map(ask).collect();
     assert_eq!([count_retained_sessions(&server, "agent"), count_retained_sessions(&server, "team")], [30, 470]);
 }
 
 #[test]
-fn older_sessions_are_evicted_for_the_heaviest_token_only_if_lower_in_priority() {
+fn the_heaviest_token_evicts_other_tokens_sessions_only_if_they_have_lower_priority() {
     let cases = [
         (ENDED, ASKING, 30),
         (ENDED, OPEN, 30),
@@ -158,59 +165,61 @@ fn older_sessions_are_evicted_for_the_heaviest_token_only_if_lower_in_priority()
         (ASKING, OPEN, 4),
     ];
     for (older, newer, expected) in cases {
-        let server = start("max-sessions = 40", 4);
+        let server = start_relay("max-sessions = 40", 4);
         for team in (0..9).map(|team| format!("team{team}")) {
-            post(&server, &user_token(&team), &session_events(&team, 4, older));
+            publish_with_token(&server, &user_token(&team), &events_for_numbered_sessions(&team, 4, older));
         }
-        session_events("agent", 36, newer).chunks(newer.len()).for_each(|session| post(&server, HEAVY, session));
+        events_for_numbered_sessions("agent", 36, newer)
+            .chunks(newer.len())
+            .for_each(|session| publish_with_token(&server, HEAVY, session));
         assert_eq!(count_retained_sessions(&server, "agent"), expected, "{newer:?} after {older:?}");
     }
 }
 
 #[test]
 fn byte_limit_evicts_ended_sessions_before_a_session_with_a_question() {
-    let server = start("max-body = '256KiB'\nbuffer-bytes = '4MiB'", 4);
+    let server = start_relay("max-body = '256KiB'\nbuffer-bytes = '4MiB'", 4);
     let data = json!({"text": "x".repeat(100_000)}).to_string();
     for team in (0..40).map(|team| format!("team{team}")) {
-        post(&server, &user_token(&team), &[event(&team, 1).kind("session.ended").data(&data).build()]);
+        publish_with_token(&server, &user_token(&team), &[event(&team, 1).kind("session.ended").data(&data).build()]);
     }
     let question = ask_question(&server, HEAVY);
-    post_large(&server, HEAVY, 1..16, 1);
-    assert_eq!(replay(&server, "question"), [question]);
-    assert_eq!(replay(&server, "big0").len(), 15);
+    publish_large_events(&server, HEAVY, 1..16, 1);
+    assert_eq!(replay_session(&server, "question"), [question]);
+    assert_eq!(replay_session(&server, "big0").len(), 15);
 }
 
 #[test]
-fn a_lone_token_uses_all_sessions_and_loses_the_least_recently_written() {
-    let server = start("max-sessions = 50", 4);
-    post(&server, HEAVY, &new_sessions(0..50));
-    post(&server, HEAVY, &[event("s0", 2).build(), event("s50", 1).build()]);
-    assert_eq!(["s0", "s1", "s2"].map(|session| replay(&server, session).len()), [2, 0, 1]);
+fn a_lone_token_may_fill_the_session_limit_and_loses_its_least_recently_written_session() {
+    let server = start_relay("max-sessions = 50", 4);
+    publish_with_token(&server, HEAVY, &first_events_of_sessions(0..50));
+    publish_with_token(&server, HEAVY, &[event("s0", 2).build(), event("s50", 1).build()]);
+    assert_eq!(["s0", "s1", "s2"].map(|session| replay_session(&server, session).len()), [2, 0, 1]);
     assert_eq!(heaviest_principal(&server, "sessions")["sessions"], 50);
 }
 
 #[test]
 fn large_events_of_one_token_do_not_evict_the_question_of_another_from_memory() {
     for sessions in [1, 7] {
-        let server = start("max-body = '256KiB'\nbuffer-bytes = '4MiB'", 4);
+        let server = start_relay("max-body = '256KiB'\nbuffer-bytes = '4MiB'", 4);
         let question = ask_question(&server, LIGHT);
-        post_large(&server, HEAVY, 1..100, sessions);
-        assert_eq!(replay(&server, "question"), [question]);
+        publish_large_events(&server, HEAVY, 1..100, sessions);
+        assert_eq!(replay_session(&server, "question"), [question]);
         expect_gap(&server, "big0", 0);
         assert!(heaviest_principal(&server, "buffer_bytes")["buffer_bytes"].as_u64().unwrap() > 2 << 20);
-        expect_logged(&server, "AEP_BUFFER_BYTES is reached", "token:one");
+        expect_log_line_naming_principal(&server, "AEP_BUFFER_BYTES is reached", "token:one");
     }
 }
 
 #[test]
 fn a_snapshot_keeps_each_sessions_principal() {
     let settings = "snapshot = 'DIR/snapshot'\nmax-sessions = 20";
-    let server = start(settings, 2);
+    let server = start_relay(settings, 2);
     let question = ask_question(&server, &user_token("ann"));
-    post(&server, HEAVY, &new_sessions(0..19));
-    let server = restart(server, &settings.replace("20", "10"));
-    post(&server, HEAVY, &new_sessions(19..60));
-    assert_eq!(replay(&server, "question"), [question]);
+    publish_with_token(&server, HEAVY, &first_events_of_sessions(0..19));
+    let server = restart_relay(server, &settings.replace("20", "10"));
+    publish_with_token(&server, HEAVY, &first_events_of_sessions(19..60));
+    assert_eq!(replay_session(&server, "question"), [question]);
 }
 
 #[test]
@@ -219,33 +228,37 @@ fn tokens_that_a_reload_adds_share_the_capacity_with_earlier_sessions() {
     let server = AuthRelay::start_with(AuthFiles::new(), &format!("admin = '127.0.0.1:0'\n{settings}"), |options| {
         options.token("main");
     });
-    post(&server, "main", &new_sessions(0..20));
-    server.reload(&config(settings));
+    publish_with_token(&server, "main", &first_events_of_sessions(0..20));
+    server.reload(&config_with_two_tokens(settings));
     wait_until("the sessions are counted", || heaviest_principal(&server, "sessions")["sessions"] == 20);
     let question = ask_question(&server, LIGHT);
-    post(&server, "main", &new_sessions(20..60));
-    assert_eq!(replay(&server, "question"), [question]);
+    publish_with_token(&server, "main", &first_events_of_sessions(20..60));
+    assert_eq!(replay_session(&server, "question"), [question]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn large_events_of_one_token_do_not_remove_the_question_of_another_from_disk() {
     let settings = "history = true\nhistory-bytes = '4MiB'";
-    let server = start(settings, 2);
+    let server = start_relay(settings, 2);
     let question = ask_question(&server, LIGHT);
-    let cursor = server.request(LIGHT, "GET /history", "").json()["cursor"].as_str().unwrap().to_owned();
-    post_large(&server, HEAVY, 1..100, 1);
-    expect_logged(&server, "AEP_HISTORY_BYTES", "token:one");
-    let server = restart(server, settings);
-    post_large(&server, HEAVY, 100..200, 1);
-    let server = restart(server, settings);
-    assert_eq!(replay(&server, "question"), [question]);
+    let cursor =
+        server.request_and_read_response(LIGHT, "GET /history", "").json()["cursor"].as_str().unwrap().to_owned();
+    publish_large_events(&server, HEAVY, 1..100, 1);
+    expect_log_line_naming_principal(&server, "AEP_HISTORY_BYTES", "token:one");
+    let server = restart_relay(server, settings);
+    publish_large_events(&server, HEAVY, 100..200, 1);
+    let server = restart_relay(server, settings);
+    assert_eq!(replay_session(&server, "question"), [question]);
     expect_gap(&server, "big0", 1);
-    assert!((20..42).contains(&replay(&server, "big0").len()), "the heavy token should have the rest of the space");
+    assert!(
+        (20..42).contains(&replay_session(&server, "big0").len()),
+        "the heavy token should have the rest of the space"
+    );
     assert!(server.files.0.join("data/history.db").metadata().unwrap().len() < 4 << 20);
     let has_gap = |filter: &str| {
         let target = path_with_query("GET /stream", &[("cursor", &cursor), ("filter", filter)]);
-        !CursorStream::accept(server.send(LIGHT, &target, &[], "")).read_replay().gaps.is_empty()
+        !CursorStream::from_pending_response(server.send_request(LIGHT, &target, &[], "")).read_replay().gaps.is_empty()
     };
     assert_eq!(["{}", r#"{"session":"big0"}"#, r#"{"session":"question"}"#].map(has_gap), [true, true, false]);
     wait_until("the stored bytes are listed", || {
@@ -256,14 +269,14 @@ fn large_events_of_one_token_do_not_remove_the_question_of_another_from_disk() {
 #[test]
 fn replay_gets_a_gap_when_eviction_of_the_heavy_token_overtakes_it() {
     // With one buffered event, the replay reads from disk.
-    let server = start("history = true\nhistory-bytes = '16MiB'\nbuffer = 1", 2);
+    let server = start_relay("history = true\nhistory-bytes = '16MiB'\nbuffer = 1", 2);
     ask_question(&server, LIGHT);
-    post_large(&server, HEAVY, 1..110, 1);
+    publish_large_events(&server, HEAVY, 1..110, 1);
     let mut http = Http::connect_with_small_buffer(&server.relay);
-    http.send(request("GET", "/stream?cursor=start", &[("Authorization", &format!("Bearer {LIGHT}"))], b""));
-    let mut stream = CursorStream::accept(http);
+    http.send(request_bytes("GET", "/stream?cursor=start", &[("Authorization", &format!("Bearer {LIGHT}"))], b""));
+    let mut stream = CursorStream::from_pending_response(http);
     stream.read_events(2);
-    post_large(&server, HEAVY, 110..260, 1);
+    publish_large_events(&server, HEAVY, 110..260, 1);
     for seq in 2.. {
         match std::iter::from_fn(|| stream.next_message()).find(|message| *message != CursorMessage::Cursor).unwrap() {
             CursorMessage::Event(event) => {
@@ -276,28 +289,33 @@ fn replay_gets_a_gap_when_eviction_of_the_heavy_token_overtakes_it() {
 
 #[test]
 fn cursor_gets_a_gap_for_heavy_token_events_evicted_before_a_restart() {
-    let server = start("history = true\nhistory-bytes = '4MiB'", 2);
+    let server = start_relay("history = true\nhistory-bytes = '4MiB'", 2);
     ask_question(&server, LIGHT);
-    let cursor = server.request(LIGHT, "GET /history", "").json()["cursor"].as_str().unwrap().to_owned();
-    post_large(&server, HEAVY, 1..60, 1);
+    let cursor =
+        server.request_and_read_response(LIGHT, "GET /history", "").json()["cursor"].as_str().unwrap().to_owned();
+    publish_large_events(&server, HEAVY, 1..60, 1);
     // The first restart may still finish a removal. With the higher limit, the second removes nothing.
     let settings = "history = true\nhistory-bytes = '64MiB'";
-    let server = restart(restart(server, settings), settings);
+    let server = restart_relay(restart_relay(server, settings), settings);
     let target = path_with_query("GET /stream", &[("cursor", &cursor)]);
-    assert_eq!(CursorStream::accept(server.send(LIGHT, &target, &[], "")).read_replay().gaps.len(), 1);
+    assert_eq!(
+        CursorStream::from_pending_response(server.send_request(LIGHT, &target, &[], "")).read_replay().gaps.len(),
+        1
+    );
 }
 
 #[test]
-fn a_replay_that_began_with_a_gap_gets_another_when_a_removal_overtakes_it() {
-    let server = start("history = true\nhistory-bytes = '16MiB'\nbuffer = 1", 2);
+fn a_replay_that_began_with_a_gap_gets_another_when_its_unread_events_are_removed() {
+    let server = start_relay("history = true\nhistory-bytes = '16MiB'\nbuffer = 1", 2);
     ask_question(&server, LIGHT);
-    let cursor = server.request(LIGHT, "GET /history", "").json()["cursor"].as_str().unwrap().to_owned();
-    post_large(&server, HEAVY, 1..170, 1);
+    let cursor =
+        server.request_and_read_response(LIGHT, "GET /history", "").json()["cursor"].as_str().unwrap().to_owned();
+    publish_large_events(&server, HEAVY, 1..170, 1);
     let target = path_with_query("/stream", &[("cursor", &cursor)]);
     let bearer = format!("Bearer {LIGHT}");
     let mut http = Http::connect_with_small_buffer(&server.relay);
-    http.send(request("GET", &target, &[("Authorization", &bearer)], b""));
-    let mut stream = CursorStream::accept(http);
+    http.send(request_bytes("GET", &target, &[("Authorization", &bearer)], b""));
+    let mut stream = CursorStream::from_pending_response(http);
     let mut next_event = || {
         let mut has_gap = false;
         loop {
@@ -311,51 +329,55 @@ fn a_replay_that_began_with_a_gap_gets_another_when_a_removal_overtakes_it() {
     };
     let (has_gap, first) = next_event();
     assert!(has_gap);
-    post_large(&server, HEAVY, 170..280, 1);
+    publish_large_events(&server, HEAVY, 170..280, 1);
     let jump = (first + 1..170).map(|expected| (expected, next_event())).find(|(expected, (_, seq))| seq != expected);
     assert!(matches!(jump, Some((_, (true, _)))), "{jump:?}");
 }
 
 #[test]
-fn a_refusal_names_the_rate_that_was_exceeded() {
+fn a_rate_limit_error_names_the_rate_that_was_exceeded() {
     for (setting, name) in
         [("principal-rate", "AEP_PRINCIPAL_RATE"), ("principal-byte-rate", "AEP_PRINCIPAL_BYTE_RATE")]
     {
-        let server = start(&format!("{setting} = 1"), 1);
-        post(&server, HEAVY, &numbered_events("t", 1..600));
-        let refusal = server.request(HEAVY, "POST /events", &event("s", 1).build()).text();
+        let server = start_relay(&format!("{setting} = 1"), 1);
+        publish_with_token(&server, HEAVY, &numbered_events("t", 1..600));
+        let refusal = server.request_and_read_response(HEAVY, "POST /events", &event("s", 1).build()).text();
         assert!(refusal.contains(name), "{refusal}");
     }
 }
 
 #[test]
 fn a_reload_changes_the_rates_of_open_connections() {
-    let server = start("", 2);
+    let server = start_relay("", 2);
     let mut ws = server.open_websocket(&user_token("ann"), "a");
-    let limit = |rates: &str| server.reload(&format!("{}[[auth.limit]]\nprincipal = 'jwt:ann'\n{rates}", config("")));
-    let status = |token: &str| server.request(token, "POST /events", &event("s", 1).build()).status;
+    let limit = |rates: &str| {
+        server.reload(&format!("{}[[auth.limit]]\nprincipal = 'jwt:ann'\n{rates}", config_with_two_tokens("")))
+    };
+    let status = |token: &str| server.request_and_read_response(token, "POST /events", &event("s", 1).build()).status;
     limit("byte-rate = 1");
     // The first event uses up the rate for minutes, so the second waits.
     numbered_events("s", 1..3).iter().for_each(|event| ws.send_text(event));
     wait_until("the WebSocket is throttled", || heaviest_principal(&server, "rate_limited")["rate_limited"] == 1);
     assert_eq!([status(&user_token("ann")), status(&user_token("bob"))], [429, 202]);
-    expect_logged(&server, "rate limit", "jwt:ann");
+    expect_log_line_naming_principal(&server, "rate limit", "jwt:ann");
     limit("rate = 1000\nbyte-rate = '1MiB'");
     ws.sync_with_ping();
     assert_eq!(status(&user_token("ann")), 202);
-    server.reload(&config("principal-rate = 1"));
-    post(&server, HEAVY, &numbered_events("t", 1..600));
+    server.reload(&config_with_two_tokens("principal-rate = 1"));
+    publish_with_token(&server, HEAVY, &numbered_events("t", 1..600));
     assert_eq!(status(HEAVY), 429);
-    server.reload(&config("principal-byte-rate = 1"));
+    server.reload(&config_with_two_tokens("principal-byte-rate = 1"));
     assert_eq!([status(HEAVY), status(HEAVY)], [202, 429]);
 }
 
 #[test]
 fn metrics_name_at_most_ten_principals_and_escape_their_names() {
-    let server = start("", 2);
-    (0..30).for_each(|number| post(&server, &user_token(&format!("u{number}")), &new_sessions(number..number + 1)));
-    post(&server, &user_token(r#"a"}\b"#), &new_sessions(100..103));
-    let metrics = server.request(HEAVY, "GET /metrics", "").text();
+    let server = start_relay("", 2);
+    (0..30).for_each(|number| {
+        publish_with_token(&server, &user_token(&format!("u{number}")), &first_events_of_sessions(number..number + 1))
+    });
+    publish_with_token(&server, &user_token(r#"a"}\b"#), &first_events_of_sessions(100..103));
+    let metrics = server.request_and_read_response(HEAVY, "GET /metrics", "").text();
     let series: Vec<_> = metrics.lines().filter(|line| line.starts_with("aep_relay_principal_sessions")).collect();
     assert_eq!((series.len(), series[0]), (10, r#"aep_relay_principal_sessions{principal="jwt:a\"}\\b"} 3"#));
     assert_eq!(heaviest_principal(&server, "bytes")["principal"], r#"jwt:a"}\b"#);
@@ -365,20 +387,23 @@ fn metrics_name_at_most_ten_principals_and_escape_their_names() {
 
 #[test]
 fn connections_are_listed_by_principal_and_a_reload_limits_them() {
-    let server = start("", 4);
+    let server = start_relay("", 4);
     let mut leaked: Vec<_> = (0..3).map(|_| server.open_stream(HEAVY, &[])).collect();
     let _agent = server.open_websocket(LIGHT, "a");
     let listed = heaviest_principal(&server, "connections");
     assert_eq!((&listed["principal"], &listed["connections"]), (&json!("token:one"), &json!(3)));
-    let metrics = server.request(HEAVY, "GET /metrics", "").text();
+    let metrics = server.request_and_read_response(HEAVY, "GET /metrics", "").text();
     assert!(metrics.contains(r#"aep_relay_principal_connections{principal="token:two"} 1"#));
 
-    server.reload(&config("principal-connections = 2"));
+    server.reload(&config_with_two_tokens("principal-connections = 2"));
     assert_eq!([HEAVY, LIGHT].map(|token| server.request_status(token, "GET /stream")), [429, 200]);
     let question = ask_question(&server, LIGHT);
-    leaked.iter_mut().for_each(|stream| stream.expect(&[&question]));
+    leaked.iter_mut().for_each(|stream| stream.expect_events(&[&question]));
 
-    server.reload(&(config("principal-connections = 2") + "[[auth.limit]]\nprincipal = 'token:one'\nconnections = 4"));
+    server.reload(
+        &(config_with_two_tokens("principal-connections = 2")
+            + "[[auth.limit]]\nprincipal = 'token:one'\nconnections = 4"),
+    );
     let fourth = server.open_websocket(HEAVY, "a");
     assert_eq!(server.request_status(HEAVY, "GET /stream"), 429);
     assert_eq!(heaviest_principal(&server, "connections")["max_connections"], 4);

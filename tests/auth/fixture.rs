@@ -67,7 +67,7 @@ impl AuthRelay {
     }
 
     /// Sends a request such as `GET /stream`. An empty token sends no `Authorization` header.
-    pub fn send(&self, token: &str, line: &str, fields: &[(&str, &str)], body: &str) -> Http {
+    pub fn send_request(&self, token: &str, line: &str, fields: &[(&str, &str)], body: &str) -> Http {
         let (method, target) = line.split_once(' ').unwrap();
         let bearer = format!("Bearer {token}");
         let mut fields = fields.to_vec();
@@ -75,22 +75,22 @@ impl AuthRelay {
         fields.extend((!token.is_empty()).then_some(("Authorization", &*bearer)));
         fields.extend(UPGRADE.iter().filter(|_| target.ends_with("/socket")));
         let mut http = Http::connect(&self.relay);
-        http.send(request(method, target, &fields, body.as_bytes()));
+        http.send(request_bytes(method, target, &fields, body.as_bytes()));
         http
     }
 
-    pub fn request(&self, token: &str, line: &str, body: &str) -> Response {
-        self.send(token, line, &[], body).read_response()
+    pub fn request_and_read_response(&self, token: &str, line: &str, body: &str) -> Response {
+        self.send_request(token, line, &[], body).read_response()
     }
 
     pub fn request_status(&self, token: &str, line: &str) -> u16 {
-        self.send(token, line, &[], "").read_response_head().status
+        self.send_request(token, line, &[], "").read_response_head().status
     }
 
     /// Returns whether a valid token may publish to a session.
     #[track_caller]
     pub fn may_publish(&self, token: &str, session: &str) -> bool {
-        let response = self.request(token, "POST /events", &event(session, 1).build());
+        let response = self.request_and_read_response(token, "POST /events", &event(session, 1).build());
         assert!(matches!(response.status, 202 | 403), "{} {:?}", response.status, response.header("www-authenticate"));
         response.status == 202
     }
@@ -104,13 +104,17 @@ impl AuthRelay {
 
     #[track_caller]
     pub fn publish(&self, events: &[String]) {
-        let response = self.request(&token_with_grants(json!({"publish": true})), "POST /events", &events.join("\n"));
+        let response = self.request_and_read_response(
+            &token_with_grants(json!({"publish": true})),
+            "POST /events",
+            &events.join("\n"),
+        );
         assert_eq!(response.status, 202, "{}", response.text());
     }
 
     #[track_caller]
     pub fn open_stream(&self, token: &str, parameters: &[(&str, &str)]) -> Sse {
-        Sse::accept(self.send(token, &path_with_query("GET /stream", parameters), &[], "")).0
+        Sse::from_pending_response(self.send_request(token, &path_with_query("GET /stream", parameters), &[], "")).0
     }
 
     /// Returns the events and gap notices of a replay.
@@ -123,7 +127,7 @@ impl AuthRelay {
 
     #[track_caller]
     pub fn open_websocket(&self, token: &str, agent: &str) -> Ws {
-        let mut ws = Ws::accept(self.send(token, "GET /socket", &[], ""));
+        let mut ws = Ws::from_pending_upgrade(self.send_request(token, "GET /socket", &[], ""));
         let capabilities = json!({"control": {"accepts": ["control.cancel", "control.attention.respond"]}});
         ws.send_text(
             json!({"type": "hello", "versions": ["0.1"], "identity": {"agent": agent}, "capabilities": capabilities})
@@ -134,13 +138,13 @@ impl AuthRelay {
     }
 }
 
-pub fn now() -> f64 {
+pub fn unix_time_seconds() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64()
 }
 
 /// Returns a token for [`HS256`]. The given claims replace the defaults.
 pub fn signed_token(claims: Value) -> String {
-    let mut all = json!({"iss": "issuer", "aud": "relay", "sub": "ann", "exp": now() + 600.0});
+    let mut all = json!({"iss": "issuer", "aud": "relay", "sub": "ann", "exp": unix_time_seconds() + 600.0});
     all.as_object_mut().unwrap().extend(claims.as_object().unwrap().clone());
     let message = [json!({"alg": "HS256"}), all].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, SECRET.as_bytes()), message.as_bytes());
@@ -163,6 +167,6 @@ pub fn fetch_roster(ws: &mut Ws) -> Vec<Value> {
 }
 
 /// Returns an event of the session transport.
-pub fn envelope(kind: &str, id: &str, payload: Value) -> String {
+pub fn session_transport_event(kind: &str, id: &str, payload: Value) -> String {
     json!({"aep_version": "0.1", "id": id, "type": kind, "source": "test", "created_at": "2026-01-01T00:00:00Z", "payload": payload}).to_string()
 }

@@ -13,15 +13,16 @@ fn an_event_outside_the_grant_is_neither_ingested_nor_claimed() {
     let mut ws = server.open_websocket(&token, "a");
     for bad in [
         good().string_field("session", "other"),
-        good().field("run", "7"),
-        good().field("run", r#"["7"]"#),
-        good().field("run", "null"),
+        good().json_field("run", "7"),
+        good().json_field("run", r#"["7"]"#),
+        good().json_field("run", "null"),
         good().string_field("epoch", "soon"),
         good().kind("control.unheard_of"),
         agent_event("agent.registered").string_field("run", "7"),
         good().string_field("session", "other").data(&json!({"text": "x".repeat(1 << 20)}).to_string()),
     ] {
-        let response = server.request(&token, "POST /events", &format!("{}\n{}", good().build(), bad.build()));
+        let response =
+            server.request_and_read_response(&token, "POST /events", &format!("{}\n{}", good().build(), bad.build()));
         assert_eq!(response.expect_error(403, "unauthorized")["line"], 2);
         ws.send_text(bad.build());
         ws.expect_error("unauthorized");
@@ -32,7 +33,7 @@ fn an_event_outside_the_grant_is_neither_ingested_nor_claimed() {
 }
 
 #[test]
-fn each_event_is_delivered_once_at_the_lower_of_the_subscription_and_its_best_grant() {
+fn an_event_arrives_once_at_the_lower_of_the_requested_and_the_best_granted_capture_level() {
     let server = AuthRelay::start(HS256);
     let token = token_with_grants(
         json!({"read": [{"filter": {"agent": "a"}, "capture": "none"}, {"filter": {"run": "open"}}]}),
@@ -85,7 +86,7 @@ fn each_request_on_a_connection_has_only_its_own_grants() {
     let writer = token_with_grants(json!({"publish": true}));
     let cases = [(&*writer, 202), (&reader, 403), ("secret-one", 202), (&reader, 403), (&writer, 202), ("", 401)];
     let post = |(token, _)| {
-        request(
+        request_bytes(
             "POST",
             &format!("/events?access_token={token}"),
             &[("Content-Type", "application/json")],
@@ -99,7 +100,7 @@ fn each_request_on_a_connection_has_only_its_own_grants() {
 }
 
 /// Connects two agents to `home`, and their viewers to `away`.
-fn check_isolation(home: &AuthRelay, away: &AuthRelay) {
+fn assert_principals_are_isolated(home: &AuthRelay, away: &AuthRelay) {
     let names = ["red", "blue"];
     let token = |name: &str| {
         let filter: Value = if name == "red" { json!({"session": name}) } else { json!({"agent": name}) };
@@ -116,7 +117,7 @@ fn check_isolation(home: &AuthRelay, away: &AuthRelay) {
         agents[own].sync_with_ping();
     }
     for (own, name) in names.into_iter().enumerate() {
-        streams[own].expect(&events[own]);
+        streams[own].expect_events(&events[own]);
         for from in ["all", r#"[{"session":"red"},{"session":"blue"}]"#] {
             assert_eq!(away.replay(&token(name), from), events[own]);
         }
@@ -125,12 +126,12 @@ fn check_isolation(home: &AuthRelay, away: &AuthRelay) {
         for (kind, session) in
             [("control.cancel", names[1 - own]), ("control.cancel", "absent"), ("control.attention.respond", name)]
         {
-            viewer.send_text(command(kind, session).build());
+            viewer.send_text(command_event(kind, session).build());
             viewer.expect_error("unauthorized");
         }
-        let cancel = command("control.cancel", name).build();
+        let cancel = command_event("control.cancel", name).build();
         viewer.send_text(&cancel);
-        agents[own].expect(&[cancel]);
+        agents[own].expect_messages(&[cancel]);
         let is_logged = |line: &str| {
             [&format!("jwt:{name}"), "control.cancel", "allowed=true"].iter().all(|part| line.contains(part))
         };
@@ -142,7 +143,7 @@ fn check_isolation(home: &AuthRelay, away: &AuthRelay) {
 #[test]
 fn principals_are_isolated_on_one_relay() {
     let server = AuthRelay::start(HS256);
-    check_isolation(&server, &server);
+    assert_principals_are_isolated(&server, &server);
 }
 
 #[cfg(feature = "cluster")]
@@ -151,10 +152,12 @@ fn principals_are_isolated_on_one_relay() {
 fn principals_are_isolated_across_a_cluster() {
     let nats = crate::nats::Nats::start();
     let start = |settings: &[(&str, &str)]| {
-        AuthRelay::start_with(AuthFiles::new(), HS256, |options| crate::nats::configure(options, &nats.url(), settings))
+        AuthRelay::start_with(AuthFiles::new(), HS256, |options| {
+            crate::nats::set_cluster_options(options, &nats.url(), settings)
+        })
     };
     let home = start(&[]);
-    check_isolation(&home, &start(&[]));
+    assert_principals_are_isolated(&home, &start(&[]));
 
     // This relay has evicted both sessions, so it reads their history from NATS.
     home.publish(&[event("newest", 1).build()]);

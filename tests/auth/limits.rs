@@ -15,7 +15,7 @@ fn connections_are_limited_across_a_principals_tokens() {
     let _stream = server.open_stream(&user_token("ann"), &[]);
     let ws = server.open_websocket(&user_token("ann"), "a");
     for line in ["GET /stream", "GET /socket"] {
-        let response = server.request(&user_token("ann"), line, "");
+        let response = server.request_and_read_response(&user_token("ann"), line, "");
         response.expect_error(429, "limit-exceeded");
         assert_eq!(response.header("retry-after"), Some("1"));
     }
@@ -29,7 +29,7 @@ fn forwarded_addresses_count_only_behind_a_trusted_proxy() {
     for (proxies, expected) in [("[]", [200, 429, 429]), ("['127.0.0.0/8']", [200, 200, 429])] {
         let server = AuthRelay::start(&format!("address-connections = 1\ntrusted-proxies = {proxies}"));
         let opened = ["192.0.2.1", "192.0.2.2", "192.0.2.3, 192.0.2.1"].map(|hops| {
-            let mut http = server.send("", "GET /stream", &[("X-Forwarded-For", hops)], "");
+            let mut http = server.send_request("", "GET /stream", &[("X-Forwarded-For", hops)], "");
             (http.read_response_head().status, http)
         });
         assert_eq!(opened.map(|(status, _)| status), expected);
@@ -42,16 +42,16 @@ fn the_event_rate_refuses_posts_and_slows_websockets() {
     let events = |session, count| (1..=count).map(|seq| event(session, seq).build()).collect::<Vec<_>>();
     server.publish(&events("posted", 300));
     for line in ["POST /events", "POST /aep/events?session_id=s"] {
-        let response = server.request(&user_token("ann"), line, &event("s", 99).build());
+        let response = server.request_and_read_response(&user_token("ann"), line, &event("s", 99).build());
         assert_eq!(response.status, 429);
         assert!((20..=30).contains(&response.header("retry-after").unwrap().parse::<u32>().unwrap()));
     }
     let mut ws = server.open_websocket(&user_token("bob"), "a");
     let sent = events("s", 15);
-    let start = now();
+    let start = unix_time_seconds();
     sent.iter().for_each(|event| ws.send_text(event));
     ws.sync_with_ping();
-    assert!(now() - start >= 0.45);
+    assert!(unix_time_seconds() - start >= 0.45);
     assert_eq!(server.replay(&user_token("bob"), r#"[{"session":"s"}]"#), sent);
 }
 
@@ -60,14 +60,14 @@ fn more_connections_do_not_raise_the_event_rate() {
     let server = AuthRelay::start(&format!("principal-rate = 10\n{HS256}"));
     let mut stream = server.open_stream(&user_token("bob"), &[]);
     let mut sockets: Vec<_> = (0..20).map(|_| server.open_websocket(&user_token("ann"), "a")).collect();
-    let start = now();
+    let start = unix_time_seconds();
     sockets.iter_mut().for_each(|ws| ws.send_text(event("s", 1).build()));
     (0..20).for_each(|_| drop(stream.next_event()));
-    assert!(now() - start >= 0.95);
+    assert!(unix_time_seconds() - start >= 0.95);
 }
 
 #[test]
-fn a_drain_publishes_the_event_that_waits_for_the_rate() {
+fn a_drain_publishes_an_event_that_the_rate_limit_was_holding_back() {
     let server = AuthRelay::start(&format!("principal-rate = 1\n{HS256}"));
     server.publish(&vec![event("s", 1).build(); 100]);
     let mut stream = server.open_stream(&user_token("bob"), &[]);
@@ -77,7 +77,7 @@ fn a_drain_publishes_the_event_that_waits_for_the_rate() {
     ws.send([r#"{"type":"ping"}"#, &held].map(|text| frame_bytes(true, opcode::TEXT, text.as_bytes())).concat());
     assert_eq!(ws.read_json()["type"], "pong");
     server.relay.signal("TERM");
-    stream.expect(&[held]);
+    stream.expect_events(&[held]);
 }
 
 #[test]
@@ -92,9 +92,13 @@ fn a_throttled_event_whose_connection_fails_is_logged_and_counted() {
     socket2::SockRef::from(ws.stream()).set_linger(Some(std::time::Duration::ZERO)).unwrap();
     drop(ws);
     // The relay notices the reset when it delivers this event.
-    assert_eq!(server.request(&user_token("bob"), "POST /events", &event("s", 3).build()).status, 202);
+    assert_eq!(
+        server.request_and_read_response(&user_token("bob"), "POST /events", &event("s", 3).build()).status,
+        202
+    );
     wait_until("the event is logged", || server.relay.stderr().contains("event not published"));
-    let metrics = server.request(&token_with_grants(json!({"inspect": true})), "GET /metrics", "").text();
+    let metrics =
+        server.request_and_read_response(&token_with_grants(json!({"inspect": true})), "GET /metrics", "").text();
     assert!(metrics.contains("aep_relay_rejected_total{code=\"rate-limited\"} 1\n"), "{metrics}");
 }
 
@@ -103,7 +107,7 @@ fn refused_commands_cannot_push_allowed_ones_out_of_the_log() {
     let server = AuthRelay::start(HS256);
     let mut reader = server.open_websocket(&user_token(&"r".repeat(250)), "a");
     let mut approver = server.open_websocket(&token_with_grants(json!({"command": true})), "b");
-    let cancel = command("control.cancel", &"s".repeat(100)).build();
+    let cancel = command_event("control.cancel", &"s".repeat(100)).build();
     for _ in 0..3000 {
         reader.send_text(&cancel);
         reader.expect_error("unauthorized");
@@ -124,45 +128,48 @@ fn publishers_can_connect_when_consumers_use_every_allowed_connection() {
     let mut viewers: Vec<_> = (0..40).map(|_| server.open_stream("secret-one", &[])).collect();
     for line in ["GET /stream", "GET /socket", "GET /history", "POST /events"] {
         for token in ["secret-one", "wrong", ""] {
-            server.request(token, line, "").expect_error(503, "busy");
+            server.request_and_read_response(token, line, "").expect_error(503, "busy");
         }
     }
     assert_eq!(server.request_status("main", "GET /stream"), 503);
-    let mut consumer = Ws::accept(server.send("main", "GET /socket", &[], ""));
+    let mut consumer = Ws::from_pending_upgrade(server.send_request("main", "GET /socket", &[], ""));
     consumer.send_text(r#"{"type":"hello","versions":["0.1"],"role":"consumer"}"#);
     consumer.expect_close(1013);
     drop(consumer);
     let url = format!("http://{}", server.relay.address());
-    let roster = Options::default().token("main").command().args(["roster", "--url", &url]).output().unwrap();
+    let roster = Options::default().token("main").build_command().args(["roster", "--url", &url]).output().unwrap();
     assert!(String::from_utf8_lossy(&roster.stderr).contains("AEP_MAX_CONNECTIONS"), "{roster:?}");
     assert_eq!(server.request_status("", "OPTIONS /events"), 204);
 
     let events = numbered_events("s", 0..3);
     for (token, event) in ["main", &user_token("ann")].into_iter().zip(&events) {
-        let response = server.request(token, "POST /events", event);
+        let response = server.request_and_read_response(token, "POST /events", event);
         assert!(response.status == 202 && response.closes_connection(), "{response:?}");
     }
     assert_eq!(server.request_status(&user_token("ann"), "GET /history"), 200);
-    let mut worker = server.send(&user_token("ann"), "GET /aep/events?session_id=w", &[], "");
+    let mut worker = server.send_request(&user_token("ann"), "GET /aep/events?session_id=w", &[], "");
     assert_eq!(worker.read_response_head().status, 200);
-    let task = envelope("task.submitted", "t1", json!({}));
-    assert_eq!(server.request(&user_token("ann"), "POST /aep/events?session_id=w", &task).status, 202);
+    let task = session_transport_event("task.submitted", "t1", json!({}));
+    assert_eq!(
+        server.request_and_read_response(&user_token("ann"), "POST /aep/events?session_id=w", &task).status,
+        202
+    );
     let mut agent = server.open_websocket(&user_token("bob"), "a");
     agent.send_text(&events[2]);
     agent.sync_with_ping();
-    viewers.iter_mut().for_each(|viewer| viewer.expect(&events));
+    viewers.iter_mut().for_each(|viewer| viewer.expect_events(&events));
 }
 
 #[test]
-fn the_publishers_reserve_is_limited_and_is_freed() {
+fn reserved_publisher_connections_are_capped_and_freed_on_close() {
     let server = AuthRelay::start_with(AuthFiles::new(), &format!("max-connections = 8\n{HS256}"), |options| {
         options.env("AEP_CORES", 1);
     });
     let mut agents: Vec<_> = (0..8).map(|_| server.open_websocket(&user_token("eve"), "a")).collect();
     agents.extend((0..16).map(|_| server.open_websocket(&user_token("ann"), "a")));
-    server.request(&user_token("ann"), "GET /socket", "").expect_error(503, "busy");
+    server.request_and_read_response(&user_token("ann"), "GET /socket", "").expect_error(503, "busy");
     agents.extend((0..16).map(|_| server.open_websocket(&user_token("eve"), "a")));
-    server.request(&user_token("bob"), "GET /socket", "").expect_error(503, "busy");
+    server.request_and_read_response(&user_token("bob"), "GET /socket", "").expect_error(503, "busy");
     // A core closes its oldest guest when it has 256, which must not hit an admitted agent.
     let refused: Vec<_> = (0..300).map(|_| Http::connect(&server.relay)).collect();
     refused.into_iter().for_each(|mut http| assert_eq!(http.read_response().status, 503));

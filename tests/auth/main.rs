@@ -2,28 +2,28 @@
 
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 
-mod accounts;
+mod claim_placeholders;
+mod claim_rules;
 #[cfg(feature = "client")]
-mod clients;
+mod cli_tokens;
+mod credential_file_renewal;
 mod cursors;
+mod device_accounts;
 mod fairness;
 mod fixture;
 mod grants;
-mod issuer;
-mod keys;
+mod issuer_keys;
 mod limits;
+mod mock_issuer;
 #[cfg(feature = "cluster")]
 #[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
 #[path = "../cluster/nats.rs"]
 mod nats;
 mod oidc;
 mod origins;
-mod placeholders;
 mod provider_recipes;
-mod providers;
+mod pyjwt_tokens;
 mod questions;
-mod renewal;
-mod rules;
 mod settings;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "this suite uses a part of it")]
 #[path = "../support/mod.rs"]

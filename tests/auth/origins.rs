@@ -45,18 +45,18 @@ const ROUTES: &[&str] = &[
     "POST /api/logout",
 ];
 
-fn start(settings: &str) -> AuthRelay {
+fn start_relay_with_all_protocols(settings: &str) -> AuthRelay {
     AuthRelay::start(&format!("{settings}\nsessions = true\ndevices = true\n{HS256}devices = true"))
 }
 
 /// Returns a new JWT that may do everything.
 fn user_token() -> String {
     let grants = json!({"read": true, "publish": true, "command": true, "inspect": true, "tenant": true});
-    signed_token(json!({"aep": grants, "jti": now().to_string()}))
+    signed_token(json!({"aep": grants, "jti": unix_time_seconds().to_string()}))
 }
 
 /// Sends a request with exactly these headers, and [`HOST`] unless they have a `Host`. An empty token sends none.
-fn send(mut http: Http, token: &str, line: &str, headers: &[(&str, &str)]) -> Http {
+fn send_request_with_headers(mut http: Http, token: &str, line: &str, headers: &[(&str, &str)]) -> Http {
     let bearer = format!("Bearer {token}");
     let mut headers = headers.to_vec();
     headers.extend(headers.iter().all(|(name, _)| *name != "Host").then_some(HOST));
@@ -68,12 +68,12 @@ fn send(mut http: Http, token: &str, line: &str, headers: &[(&str, &str)]) -> Ht
 }
 
 fn request_status(server: &AuthRelay, token: &str, line: &str, headers: &[(&str, &str)]) -> u16 {
-    send(Http::connect(&server.relay), token, line, headers).read_response_head().status
+    send_request_with_headers(Http::connect(&server.relay), token, line, headers).read_response_head().status
 }
 
 #[test]
 fn no_route_accepts_the_token_that_a_proxy_adds_for_another_origin() {
-    let server = start("");
+    let server = start_relay_with_all_protocols("");
     let foreign: [Headers; 4] = [
         &[OTHER, COOKIE, BROWSER],
         &[("Origin", "null"), COOKIE, BROWSER],
@@ -91,7 +91,9 @@ fn no_route_accepts_the_token_that_a_proxy_adds_for_another_origin() {
         assert_eq!(request_status(&server, "", line, &[]), 401, "{line} exists and needs a token");
         assert!(!matches!(request_status(&server, &token, line, &[OWN, COOKIE]), 401 | 403), "{line}");
     }
-    let get = |line| send(Http::connect(&server.relay), &user_token(), line, &[OTHER, COOKIE]).read_response();
+    let get = |line| {
+        send_request_with_headers(Http::connect(&server.relay), &user_token(), line, &[OTHER, COOKIE]).read_response()
+    };
     let refusal = get("GET /history").expect_error(403, "forbidden-origin");
     assert!(refusal["detail"].as_str().unwrap().contains("AEP_ORIGINS"), "{refusal}");
     let health = get("GET /healthz");
@@ -99,8 +101,8 @@ fn no_route_accepts_the_token_that_a_proxy_adds_for_another_origin() {
 }
 
 #[test]
-fn a_websocket_uses_the_header_only_for_programs_and_the_relays_own_pages() {
-    let server = start("");
+fn a_websocket_accepts_a_header_token_only_from_non_browsers_and_same_origin_pages() {
+    let server = start_relay_with_all_protocols("");
     let token = user_token();
     let cases: [(Headers, u16); 26] = [
         (&[], 101),
@@ -142,7 +144,7 @@ fn a_websocket_uses_the_header_only_for_programs_and_the_relays_own_pages() {
 
 #[test]
 fn a_page_of_another_origin_gets_the_grants_of_its_own_token() {
-    let server = start("");
+    let server = start_relay_with_all_protocols("");
     let user = user_token();
     let fetch = [OTHER, BROWSER, SAME_SITE, ("Sec-Fetch-Mode", "cors")];
     for line in ROUTES.iter().filter(|line| !line.contains("/socket")) {
@@ -161,9 +163,10 @@ fn a_page_of_another_origin_gets_the_grants_of_its_own_token() {
 
 #[test]
 fn the_page_key_identifies_the_relays_own_page_if_a_proxy_rewrites_the_host() {
-    let server = start("");
+    let server = start_relay_with_all_protocols("");
     let token = user_token();
-    let health = send(Http::connect(&server.relay), &token, "GET /healthz", &[COOKIE]).read_response();
+    let health =
+        send_request_with_headers(Http::connect(&server.relay), &token, "GET /healthz", &[COOKIE]).read_response();
     assert_eq!(health.header("access-control-expose-headers"), None);
     let line = format!("GET /socket?page_key={}", health.header("aep-page-key").unwrap());
     let headers = [OWN, COOKIE, BROWSER, ("Host", "127.0.0.1:8787")];
@@ -177,8 +180,8 @@ fn the_page_key_identifies_the_relays_own_page_if_a_proxy_rewrites_the_host() {
 }
 
 #[test]
-fn a_link_from_another_site_opens_data_but_no_frame_or_session_stream() {
-    let server = start("");
+fn cross_site_navigation_may_open_history_but_not_an_iframe_or_a_session_stream() {
+    let server = start_relay_with_all_protocols("");
     let token = user_token();
     let open = |line, destination| {
         let headers = [COOKIE, SAME_SITE, ("Sec-Fetch-Mode", "navigate"), ("Sec-Fetch-Dest", destination)];
@@ -190,7 +193,7 @@ fn a_link_from_another_site_opens_data_but_no_frame_or_session_stream() {
 
 #[test]
 fn an_image_or_a_prefetch_cannot_open_a_session_stream() {
-    let server = start("");
+    let server = start_relay_with_all_protocols("");
     let token = user_token();
     // Over plain HTTP, a browser sends neither `Sec-Fetch-Site` nor `Origin` with these requests.
     let cases: [(Headers, u16); 12] = [
@@ -217,7 +220,7 @@ fn an_image_or_a_prefetch_cannot_open_a_session_stream() {
 
 #[test]
 fn a_page_can_post_json_through_a_plain_http_proxy_that_reports_no_port() {
-    let server = start("");
+    let server = start_relay_with_all_protocols("");
     let token = user_token();
     let cases = [
         ("http://relay.example:8080", "application/json; charset=utf-8", false),
@@ -233,8 +236,8 @@ fn a_page_can_post_json_through_a_plain_http_proxy_that_reports_no_port() {
 }
 
 #[test]
-fn listing_origins_protects_a_session_stream_if_the_proxy_removes_its_cookie() {
-    let server = start("origins = 'https://relay.example'");
+fn an_origin_list_blocks_a_cross_site_session_stream_request_that_has_no_cookie() {
+    let server = start_relay_with_all_protocols("origins = 'https://relay.example'");
     let token = user_token();
     let open = |headers: &[(&str, &str)]| request_status(&server, &token, "GET /aep/events?session_id=s", headers);
     assert_eq!(open(&[OTHER, BROWSER, SAME_SITE, ("Sec-Fetch-Mode", "cors")]), 403);
@@ -243,7 +246,7 @@ fn listing_origins_protects_a_session_stream_if_the_proxy_removes_its_cookie() {
 
 #[test]
 fn listed_origins_and_relays_without_a_token_are_not_restricted() {
-    let server = start("origins = 'https://relay.example:8443'");
+    let server = start_relay_with_all_protocols("origins = 'https://relay.example:8443'");
     let token = user_token();
     assert_eq!(request_status(&server, &token, "GET /socket", &[OTHER, COOKIE, BROWSER]), 101);
     assert_eq!(request_status(&server, &token, "GET /history", &[("Origin", "https://unlisted.example"), COOKIE]), 403);
@@ -251,16 +254,21 @@ fn listed_origins_and_relays_without_a_token_are_not_restricted() {
 }
 
 #[test]
-fn the_shared_token_and_the_admin_token_are_protected_too() {
+fn the_shared_and_admin_tokens_are_refused_in_headers_of_cross_origin_requests() {
     let server = AuthRelay::start("admin = 0\ntoken-file = 'DIR/one'\nadmin-token-file = 'DIR/two'");
     assert_eq!(request_status(&server, "secret-one", "GET /socket", &[OTHER, COOKIE, BROWSER]), 403);
     assert_eq!(request_status(&server, "added", "GET /socket?access_token=secret-one", &[OTHER, COOKIE, BROWSER]), 101);
 
     let local = ("Host", "localhost");
     let ask = |line, headers: &[(&str, &str)]| {
-        send(Http::connect_to(server.relay.admin_address()), "secret-two", line, &[headers, &[local]].concat())
-            .read_response_head()
-            .status
+        send_request_with_headers(
+            Http::connect_to(server.relay.admin_address()),
+            "secret-two",
+            line,
+            &[headers, &[local]].concat(),
+        )
+        .read_response_head()
+        .status
     };
     assert_eq!(ask("GET /state", &[("Origin", "http://localhost"), COOKIE, ("Sec-Fetch-Site", "same-origin")]), 200);
     for line in ["GET /state", "GET /tail", "GET /metrics", "GET /accounts", "POST /drain", "DELETE /tokens/x"] {

@@ -6,7 +6,7 @@
 use serde_json::{Value, json};
 
 use crate::fixture::*;
-use crate::issuer::*;
+use crate::mock_issuer::*;
 
 const ZITADEL_ROLES: &str = "urn:zitadel:iam:org:project:roles";
 
@@ -22,14 +22,14 @@ struct Recipe {
     variants: Vec<(Value, u16)>,
 }
 
-fn recipes(key: &RsaKey) -> [Recipe; 8] {
+fn provider_recipe_cases(key: &RsaKey) -> [Recipe; 8] {
     let id = "5f0c3a52-6a0e-4d0b-9b53-0c1f6f1d2a11";
     let tenant = "aaaabbbb-0000-cccc-1111-dddd2222eeee";
     let google = "1234567890-abc.apps.googleusercontent.com";
     [
         Recipe {
             heading: "Keycloak",
-            jwk: json!({"alg": "RS256", "use": "sig", "x5c": key.x5c(), "x5t": "t", "x5t#S256": "t"}),
+            jwk: json!({"alg": "RS256", "use": "sig", "x5c": key.x5c_certificate_chain(), "x5t": "t", "x5t#S256": "t"}),
             header: json!({"typ": "JWT"}),
             claims: json!({
                 "iss": "https://keycloak.example.com/realms/main", "aud": ["aep-relay", "account"], "sub": id, "jti": id,
@@ -48,7 +48,7 @@ fn recipes(key: &RsaKey) -> [Recipe; 8] {
         },
         Recipe {
             heading: "Auth0",
-            jwk: json!({"alg": "RS256", "use": "sig", "x5c": key.x5c(), "x5t": "t"}),
+            jwk: json!({"alg": "RS256", "use": "sig", "x5c": key.x5c_certificate_chain(), "x5t": "t"}),
             header: json!({"typ": "JWT"}),
             claims: json!({
                 "iss": "https://example.eu.auth0.com/", "sub": "auth0|123456", "azp": "client",
@@ -61,13 +61,13 @@ fn recipes(key: &RsaKey) -> [Recipe; 8] {
         Recipe {
             heading: "Microsoft Entra ID",
             jwk: json!({
-                "use": "sig", "x5t": "k1", "x5c": key.x5c(), "cloud_instance_name": "microsoftonline.com",
+                "use": "sig", "x5t": "k1", "x5c": key.x5c_certificate_chain(), "cloud_instance_name": "microsoftonline.com",
                 "issuer": format!("https://login.microsoftonline.com/{tenant}/v2.0"),
             }),
             header: json!({"typ": "JWT"}),
             claims: json!({
                 "iss": format!("https://login.microsoftonline.com/{tenant}/v2.0"), "tid": tenant, "ver": "2.0",
-                "aud": "00001111-aaaa-2222-bbbb-3333cccc4444", "nbf": now() as u64, "aio": "AXQAi/8I", "azp": id,
+                "aud": "00001111-aaaa-2222-bbbb-3333cccc4444", "nbf": unix_time_seconds() as u64, "aio": "AXQAi/8I", "azp": id,
                 "azpacr": "0", "oid": id, "sub": "pairwise-subject", "uti": "id", "scp": "access_as_user",
                 "roles": ["Payments"],
             }),
@@ -101,7 +101,7 @@ fn recipes(key: &RsaKey) -> [Recipe; 8] {
             claims: json!({
                 "iss": "https://cognito-idp.eu-west-1.amazonaws.com/eu-west-1_example", "sub": id, "version": 2,
                 "cognito:groups": ["payments"], "client_id": "1example23456789", "origin_jti": id, "event_id": id,
-                "token_use": "access", "scope": "openid profile", "auth_time": now() as u64, "jti": id, "username": "user",
+                "token_use": "access", "scope": "openid profile", "auth_time": unix_time_seconds() as u64, "jti": id, "username": "user",
             }),
             sessions: ["pay-1", "ops-1"],
             variants: vec![
@@ -143,10 +143,10 @@ fn recipes(key: &RsaKey) -> [Recipe; 8] {
         },
         Recipe {
             heading: "GitHub Actions",
-            jwk: json!({"alg": "RS256", "use": "sig", "x5c": key.x5c(), "x5t": "t"}),
+            jwk: json!({"alg": "RS256", "use": "sig", "x5c": key.x5c_certificate_chain(), "x5t": "t"}),
             header: json!({"typ": "JWT", "x5t": "t"}),
             claims: json!({
-                "iss": "https://token.actions.githubusercontent.com", "aud": "aep-relay", "jti": id, "nbf": now() as u64,
+                "iss": "https://token.actions.githubusercontent.com", "aud": "aep-relay", "jti": id, "nbf": unix_time_seconds() as u64,
                 "sub": "repo:example/app:ref:refs/heads/main", "ref": "refs/heads/main", "ref_type": "branch",
                 "repository": "example/app", "repository_id": "74", "repository_owner": "example",
                 "repository_owner_id": "123456", "run_id": "1", "event_name": "push", "head_ref": "", "base_ref": "",
@@ -167,19 +167,26 @@ fn documented_config(heading: &str) -> &'static str {
 #[ignore = "needs openssl"]
 fn each_provider_recipe_admits_its_own_users_only() {
     let key = RsaKey::new();
-    for Recipe { heading, jwk, header, claims, sessions, variants } in recipes(&key) {
+    for Recipe { heading, jwk, header, claims, sessions, variants } in provider_recipe_cases(&key) {
         let encryption_key = key.jwk(json!({"kid": "k0", "use": "enc", "alg": "RSA-OAEP"}));
         let issuer = Issuer::start(&[encryption_key, key.jwk(jwk)]);
         let recipe = documented_config(heading).strip_prefix("[[auth.jwt]]\n").unwrap();
         assert!(!recipe.contains("[[auth.jwt]]"), "a second issuer would fetch from the real provider");
         let recipe = recipe.replace("jwks-url", "# jwks-url");
         let server = AuthRelay::start(&format!("[[auth.jwt]]\njwks-url = '{}/keys'\n{recipe}", issuer.url));
-        let claims = with_changes(claims, json!({"iat": now() as u64, "exp": now() as u64 + 300}));
-        let token = key.sign(header.clone(), &claims);
+        let claims = with_json_members_changed(
+            claims,
+            json!({"iat": unix_time_seconds() as u64, "exp": unix_time_seconds() as u64 + 300}),
+        );
+        let token = key.sign_jwt(header.clone(), &claims);
         assert_eq!(sessions.map(|session| server.may_publish(&token, session)), [true, false], "{heading}");
         for (changes, status) in variants {
-            let token = key.sign(header.clone(), &with_changes(claims.clone(), changes.clone()));
-            let response = server.request(&token, "POST /events", &crate::support::event(sessions[0], 2).build());
+            let token = key.sign_jwt(header.clone(), &with_json_members_changed(claims.clone(), changes.clone()));
+            let response = server.request_and_read_response(
+                &token,
+                "POST /events",
+                &crate::support::event(sessions[0], 2).build(),
+            );
             assert_eq!(response.status, status, "{heading}: {changes}");
         }
         assert!(!server.relay.stderr().contains("no require"), "{heading}");
@@ -191,14 +198,15 @@ fn a_spiffe_bundles_certificate_authorities_do_not_verify_jwts() {
     let files = AuthFiles::new();
     let [authority, signer] = [None, Some("k1")].map(EdKey::new);
     let keys = [
-        with_changes(authority.jwk(), json!({"use": "x509-svid"})),
-        with_changes(signer.jwk(), json!({"use": "jwt-svid"})),
+        with_json_members_changed(authority.jwk(), json!({"use": "x509-svid"})),
+        with_json_members_changed(signer.jwk(), json!({"use": "jwt-svid"})),
     ];
     let bundle = json!({"keys": keys, "spiffe_sequence": 1, "spiffe_refresh_hint": 300});
     std::fs::write(files.0.join("bundle"), bundle.to_string()).unwrap();
     let config = documented_config("SPIFFE").replace("jwks-url", "jwks-file = 'DIR/bundle'\n#");
     let server = AuthRelay::start_with(files, &config, |_| {});
-    let claims = json!({"aud": "aep-relay", "sub": "spiffe://example.org/payments/agent", "exp": now() + 300.0});
-    assert!(server.may_publish(&signer.sign(&claims), "pay-1"));
-    assert_eq!(server.request_status(&authority.sign(&claims), "POST /events"), 401);
+    let claims =
+        json!({"aud": "aep-relay", "sub": "spiffe://example.org/payments/agent", "exp": unix_time_seconds() + 300.0});
+    assert!(server.may_publish(&signer.sign_jwt(&claims), "pay-1"));
+    assert_eq!(server.request_status(&authority.sign_jwt(&claims), "POST /events"), 401);
 }

@@ -11,12 +11,12 @@ fn question_event(session: &str) -> EventBuilder {
 
 #[track_caller]
 fn list_questions(server: &AuthRelay, token: &str) -> Value {
-    let response = server.request(token, "GET /questions?limit=1000", "");
+    let response = server.request_and_read_response(token, "GET /questions?limit=1000", "");
     assert_eq!(response.status, 200, "{}", response.text());
     response.json()
 }
 
-fn question_values(page: &Value, pointer: &str) -> Vec<Value> {
+fn question_values_at_pointer(page: &Value, pointer: &str) -> Vec<Value> {
     page["questions"].as_array().unwrap().iter().map(|item| item.pointer(pointer).cloned().into()).collect()
 }
 
@@ -29,11 +29,11 @@ fn read_grants_limit_the_questions_and_their_content() {
         &server,
         &token_with_grants(json!({"read": [{"filter": {"session": "a/*"}, "capture": "metadata"}]})),
     );
-    assert_eq!(question_values(&team, "/event/id"), ["a/1"]);
-    assert_eq!(question_values(&team, "/updates/0/type"), ["attention.timeout"]);
+    assert_eq!(question_values_at_pointer(&team, "/event/id"), ["a/1"]);
+    assert_eq!(question_values_at_pointer(&team, "/updates/0/type"), ["attention.timeout"]);
     assert!(!team.to_string().contains("secret"));
     let of_agent = list_questions(&server, &token_with_grants(json!({"read": [{"filter": {"agent": "coder"}}]})));
-    assert_eq!(question_values(&of_agent, "/event/data/prompt"), ["secret", "secret"]);
+    assert_eq!(question_values_at_pointer(&of_agent, "/event/data/prompt"), ["secret", "secret"]);
     assert!(!of_agent.to_string().contains("attention.timeout"));
     assert_eq!(
         server.request_status(&token_with_grants(json!({"publish": true, "command": true})), "GET /questions"),
@@ -55,7 +55,7 @@ fn a_question_is_answerable_only_with_a_grant_for_the_answer() {
         (json!(false), json!("unauthorized")),
     ] {
         let page = list_questions(&server, &token_with_grants(json!({"read": true, "command": command})));
-        assert_eq!(question_values(&page, "/reason"), [reason], "{command}");
+        assert_eq!(question_values_at_pointer(&page, "/reason"), [reason], "{command}");
     }
 }
 
@@ -65,14 +65,17 @@ fn question_flood_does_not_evict_another_principals_question_even_after_restart(
     for store in ["snapshot = 'DIR/snapshot'", "history = true\ndata-dir = 'DIR/data'"] {
         let config = format!("cores = 1\nmax-body = '256KiB'\nbuffer-bytes = '4MiB'\n{store}\n{tokens}");
         let mut server = AuthRelay::start(&config);
-        assert_eq!(server.request("secret-one", "POST /events", &question_event("quiet").build()).status, 202);
+        assert_eq!(
+            server.request_and_read_response("secret-one", "POST /events", &question_event("quiet").build()).status,
+            202
+        );
         for round in 0..2 {
             let flood: Vec<String> =
                 (0..300).map(|number| question_event(&format!("{round}-{number}")).build()).collect();
-            assert_eq!(server.request("secret-two", "POST /events", &flood.join("\n")).status, 202);
+            assert_eq!(server.request_and_read_response("secret-two", "POST /events", &flood.join("\n")).status, 202);
             let page = list_questions(&server, "secret-one");
             assert_eq!(
-                (question_values(&page, "/event/id").pop(), &page["incomplete"]),
+                (question_values_at_pointer(&page, "/event/id").pop(), &page["incomplete"]),
                 (Some(json!("quiet")), &json!(true))
             );
             assert!(server.relay.terminate().success());
@@ -82,13 +85,13 @@ fn question_flood_does_not_evict_another_principals_question_even_after_restart(
 }
 
 #[test]
-fn an_overflow_is_reported_only_to_tokens_that_may_read_an_affected_session() {
+fn question_table_overflow_is_reported_only_to_tokens_that_may_read_an_affected_session() {
     let server = AuthRelay::start(&format!("cores = 1\nmax-body = '256KiB'\nbuffer-bytes = '4MiB'\n{HS256}"));
     let flood = |team: &str| {
         let token = signed_token(json!({"sub": team, "aep": {"publish": [{"session": format!("{team}/*")}]}}));
         let questions: Vec<String> =
             (0..300).map(|number| question_event(&format!("{team}/{number}")).build()).collect();
-        assert_eq!(server.request(&token, "POST /events", &questions.join("\n")).status, 202);
+        assert_eq!(server.request_and_read_response(&token, "POST /events", &questions.join("\n")).status, 202);
     };
     flood("team-a");
     flood("team-b");

@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::fixture::*;
 use crate::support::*;
 
-pub fn run(files: &AuthFiles, arguments: &[&str]) -> (i32, String) {
+pub fn run_cli_with_config(files: &AuthFiles, arguments: &[&str]) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_aep-relay"));
     let output = command.env_clear().args(arguments).arg("--config").arg(files.0.join("relay.toml")).output().unwrap();
     (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
@@ -55,7 +55,7 @@ fn mistakes_in_the_configuration_stop_the_start() {
     ] {
         files.write_config(&config);
         for argument in ["check-config", "--port=0"] {
-            let (status, text) = run(&files, &[argument]);
+            let (status, text) = run_cli_with_config(&files, &[argument]);
             assert!(status == 2 && text.contains(message) && !text.contains("secret-one"), "{config}: {status} {text}");
         }
     }
@@ -90,7 +90,7 @@ fn a_malformed_grant_invalidates_the_whole_token() {
 #[test]
 fn a_signed_token_passes_inspection_and_works() {
     let server = AuthRelay::start(HS256);
-    let run = |arguments: &[&str]| run(&server.files, arguments);
+    let run = |arguments: &[&str]| run_cli_with_config(&server.files, arguments);
     let grants = json!({"read": [{"filter": {"session": "s".repeat(2000)}}]}).to_string();
     let (_, token) = run(&["token", "sign", "--sub", "ann", "--grants", &grants]);
     assert_eq!(server.request_status(token.trim(), "GET /stream"), 200, "{token}");
@@ -119,7 +119,7 @@ fn a_signed_token_passes_inspection_and_works() {
 }
 
 #[test]
-fn the_documented_recipes_work_together() {
+fn the_documented_named_tokens_get_their_grants_in_one_configuration() {
     let blocks =
         include_str!("../../docs/guide/security.md").split("```").filter_map(|block| block.strip_prefix("toml\n"));
     let config: String = blocks.filter(|block| block.starts_with("[[auth.token]]")).collect();
@@ -138,10 +138,10 @@ fn the_documented_recipes_work_together() {
     approver.subscribe("x", "");
     coder.send_text(event("s1", 1).agent("coder").kind("attention.requested").capture("full").build());
     assert_eq!([&dashboard.read_json()["capture"], &approver.read_json()["capture"]], ["metadata", "full"]);
-    let answer = command("control.attention.respond", "s1").build();
+    let answer = command_event("control.attention.respond", "s1").build();
     dashboard.send_text(&answer);
     dashboard.expect_error("unauthorized");
     approver.send_text(&answer);
-    coder.expect(&[answer]);
+    coder.expect_messages(&[answer]);
     assert_eq!(["pay-1", "s1"].map(|session| server.may_publish("payments", session)), [true, false]);
 }

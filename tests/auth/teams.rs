@@ -21,7 +21,7 @@ fn team_session(team: &str) -> String {
 }
 
 /// Connects each team's agent to `home`, and its other clients to `away`. Both agents have the same name.
-fn check_teams(home: &AuthRelay, away: &AuthRelay) {
+fn assert_teams_are_isolated(home: &AuthRelay, away: &AuthRelay) {
     let mut streams = TEAMS.map(|team| away.open_stream(&team_token(team), &[]));
     let mut agents = TEAMS.map(|team| home.open_websocket(&team_token(team), "coder"));
     let events = TEAMS.map(|team| [1, 2].map(|seq| event(&team_session(team), seq).build()));
@@ -37,14 +37,15 @@ fn check_teams(home: &AuthRelay, away: &AuthRelay) {
         for forged in [event(&team_session(TEAMS[other]), 2), event(&team_session(TEAMS[other]), 1).epoch(9)] {
             agents[own].send_text(forged.build());
             agents[own].expect_error("unauthorized");
-            away.request(&team_token(TEAMS[own]), "POST /events", &forged.build()).expect_error(403, "unauthorized");
+            away.request_and_read_response(&team_token(TEAMS[own]), "POST /events", &forged.build())
+                .expect_error(403, "unauthorized");
         }
     }
     publish(&mut agents, 1);
 
     let positions = json!(TEAMS.map(|team| json!({"session": team_session(team)}))).to_string();
     for (own, team) in TEAMS.into_iter().enumerate() {
-        streams[own].expect(&events[own]);
+        streams[own].expect_events(&events[own]);
         for from in ["all", &positions] {
             assert_eq!(away.replay(&team_token(team), from), events[own]);
         }
@@ -55,35 +56,36 @@ fn check_teams(home: &AuthRelay, away: &AuthRelay) {
     for (own, team) in TEAMS.into_iter().enumerate() {
         let mut viewer = away.open_websocket(&team_token(team), "viewer");
         assert_eq!(fetch_roster(&mut viewer), [team_session(team)]);
-        viewer.send_text(command("control.cancel", &team_session(TEAMS[1 - own])).build());
+        viewer.send_text(command_event("control.cancel", &team_session(TEAMS[1 - own])).build());
         viewer.expect_error("unauthorized");
         // This is the first thing that the team's agent and stream have received since their own events.
-        let cancel = [command("control.cancel", &team_session(team)).build()];
+        let cancel = [command_event("control.cancel", &team_session(team)).build()];
         viewer.send_text(&cancel[0]);
-        agents[own].expect(&cancel);
-        streams[own].expect(&cancel);
+        agents[own].expect_messages(&cancel);
+        streams[own].expect_events(&cancel);
     }
     agents.iter_mut().for_each(Ws::sync_with_ping);
 }
 
 /// Returns the whole body of a stream that replays from a cursor.
-fn resume(server: &AuthRelay, team: &str, cursor: &str) -> String {
-    let mut http = server.send(&team_token(team), &format!("GET /stream?live=0&cursor={cursor}"), &[], "");
+fn replay_from_cursor(server: &AuthRelay, team: &str, cursor: &str) -> String {
+    let mut http = server.send_request(&team_token(team), &format!("GET /stream?live=0&cursor={cursor}"), &[], "");
     assert_eq!(http.read_response_head().status, 200);
     String::from_utf8(std::iter::from_fn(|| http.read_chunk()).flatten().collect()).unwrap()
 }
 
 /// Publishes to `home`, and reads from `away` through `/history` and cursors, including the other team's cursor.
-fn check_history_and_cursors(home: &AuthRelay, away: &AuthRelay) {
+fn assert_history_and_cursors_isolate_teams(home: &AuthRelay, away: &AuthRelay) {
     let history = |team, parameters: &[(&str, &str)]| {
-        let response = away.request(&team_token(team), &path_with_query("GET /history", parameters), "");
+        let response =
+            away.request_and_read_response(&team_token(team), &path_with_query("GET /history", parameters), "");
         assert_eq!(response.status, 200, "{}", response.text());
         response.json()
     };
     let events = TEAMS.map(|team| [1, 2].map(|seq| event(&team_session(team), seq).build()));
     let publish = |index: usize| {
         for (team, events) in TEAMS.into_iter().zip(&events) {
-            assert_eq!(home.request(&team_token(team), "POST /events", &events[index]).status, 202);
+            assert_eq!(home.request_and_read_response(&team_token(team), "POST /events", &events[index]).status, 202);
             wait_until("the event arrives", || history(team, &[])["sessions"][0]["events"] == index + 1);
         }
     };
@@ -103,7 +105,7 @@ fn check_history_and_cursors(home: &AuthRelay, away: &AuthRelay) {
             assert_eq!([&page["events"], &page["last"], &page["evicted"]], [&json!([]), &json!(null), &json!(false)]);
         }
         for (cursor, first) in [("start", 0), (&*cursors[0], 1), (&*cursors[1], 1)] {
-            let body = resume(away, team, cursor);
+            let body = replay_from_cursor(away, team, cursor);
             let received: Vec<_> = body
                 .lines()
                 .filter_map(|line| line.strip_prefix("data: "))
@@ -116,7 +118,7 @@ fn check_history_and_cursors(home: &AuthRelay, away: &AuthRelay) {
 }
 
 /// Checks that a client that may command a session finds it in the roster, whatever it may read.
-fn check_approvers(home: &AuthRelay, away: &AuthRelay) {
+fn assert_roster_lists_commandable_sessions(home: &AuthRelay, away: &AuthRelay) {
     let _agents = ["ops-1", "dev-1"].map(|session| {
         let mut agent = home.open_websocket(&token_with_grants(json!({"publish": true})), "coder");
         agent.send_text(event(session, 1).build());
@@ -140,29 +142,29 @@ fn check_approvers(home: &AuthRelay, away: &AuthRelay) {
 #[test]
 fn teams_are_isolated_on_one_relay() {
     let server = AuthRelay::start(&format!("{HS256}{RULES}"));
-    check_teams(&server, &server);
+    assert_teams_are_isolated(&server, &server);
 }
 
 #[test]
 fn teams_are_isolated_in_history_and_cursors() {
     let server = AuthRelay::start(&format!("{HS256}{RULES}"));
-    check_history_and_cursors(&server, &server);
+    assert_history_and_cursors_isolate_teams(&server, &server);
 }
 
 #[test]
 fn the_roster_lists_the_sessions_that_a_token_may_command() {
     let server = AuthRelay::start(HS256);
-    check_approvers(&server, &server);
+    assert_roster_lists_commandable_sessions(&server, &server);
 }
 
 #[cfg(feature = "cluster")]
 mod cluster {
     use super::*;
-    use crate::nats::{Nats, configure};
+    use crate::nats::{Nats, set_cluster_options};
 
-    fn start(nats: &Nats) -> AuthRelay {
+    fn start_relay_with_team_rules(nats: &Nats) -> AuthRelay {
         AuthRelay::start_with(AuthFiles::new(), &format!("{HS256}{RULES}"), |options| {
-            configure(options, &nats.url(), &[])
+            set_cluster_options(options, &nats.url(), &[])
         })
     }
 
@@ -170,20 +172,26 @@ mod cluster {
     #[ignore = "needs nats-server"]
     fn teams_are_isolated_across_relays() {
         let nats = Nats::start();
-        check_teams(&start(&nats), &start(&nats));
+        assert_teams_are_isolated(&start_relay_with_team_rules(&nats), &start_relay_with_team_rules(&nats));
     }
 
     #[test]
     #[ignore = "needs nats-server"]
     fn teams_are_isolated_in_history_and_cursors_across_relays() {
         let nats = Nats::start();
-        check_history_and_cursors(&start(&nats), &start(&nats));
+        assert_history_and_cursors_isolate_teams(
+            &start_relay_with_team_rules(&nats),
+            &start_relay_with_team_rules(&nats),
+        );
     }
 
     #[test]
     #[ignore = "needs nats-server"]
     fn the_roster_lists_the_sessions_that_a_token_may_command_on_another_relay() {
         let nats = Nats::start();
-        check_approvers(&start(&nats), &start(&nats));
+        assert_roster_lists_commandable_sessions(
+            &start_relay_with_team_rules(&nats),
+            &start_relay_with_team_rules(&nats),
+        );
     }
 }

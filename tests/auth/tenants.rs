@@ -10,19 +10,20 @@ fn a_tenant_sees_and_changes_only_its_own_data() {
     let server = AuthRelay::start(&format!("sessions = true\n{HS256}"));
     let [red, blue, both, all] = [json!("red"), json!("blue"), json!(["red", "blue"]), json!(true)]
         .map(|tenant| token_with_grants(json!({"tenant": tenant, "inspect": true})));
-    let get = |token: &str, path: &str| server.request(token, &format!("GET /aep/api/{path}"), "").json();
+    let get =
+        |token: &str, path: &str| server.request_and_read_response(token, &format!("GET /aep/api/{path}"), "").json();
     // Each tenant gets one subscription, one pending delivery and one dead letter.
     let _streams = [("red", &red), ("blue", &blue)].map(|(name, token)| {
         let post = |kind, id: &str, payload| {
-            let response = server.request(token, &format!("POST /aep/events?session_id={name}"), &envelope(kind, &format!("{name}-{id}"), payload));
+            let response = server.request_and_read_response(token, &format!("POST /aep/events?session_id={name}"), &session_transport_event(kind, &format!("{name}-{id}"), payload));
             assert_eq!(response.json()["accepted"], 1, "{}", response.text());
         };
-        let mut stream = server.send(token, &format!("GET /aep/events?session_id={name}"), &[], "");
+        let mut stream = server.send_request(token, &format!("GET /aep/events?session_id={name}"), &[], "");
         assert_eq!(stream.read_response_head().status, 200);
         post("subscription.requested", "sub", json!({"types": ["task.*"], "delivery_mode": "at_least_once"}));
         post("task.submitted", "dead", json!({}));
         post("task.submitted", "pending", json!({}));
-        stream.read_through(b"-pending").unwrap();
+        stream.read_until_inclusive(b"-pending").unwrap();
         post("event.rejected", "nack", json!({"acknowledged_event_id": format!("{name}-dead"), "error": {"code": "internal_error", "message": "no", "retryable": false}}));
         stream
     });
@@ -62,6 +63,10 @@ fn a_tenant_sees_and_changes_only_its_own_data() {
     assert_eq!(get(&red, "dlq?session_id=blue"), json!({"deadLettered": 0, "records": []}));
     let redrive = format!("POST /aep/api/dlq/{}/redrive", letter.as_str().unwrap());
     assert_eq!(server.request_status(&token_with_grants(json!({"tenant": "red"})), &redrive), 202);
-    server.request(&blue, "POST /aep/events?session_id=blue", &envelope("session.closed", "end", json!({})));
+    server.request_and_read_response(
+        &blue,
+        "POST /aep/events?session_id=blue",
+        &session_transport_event("session.closed", "end", json!({})),
+    );
     assert_eq!([&blue, &red].map(|token| server.request_status(token, "GET /aep/events?session_id=blue")), [410, 404]);
 }

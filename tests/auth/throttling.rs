@@ -34,7 +34,7 @@ fn throttling_200_busy_agents_stays_within_the_memory_budget() {
             socket2::SockRef::from(agent.stream()).set_send_buffer_size(128 << 10).unwrap();
             scope.spawn(move || publish(number, agent));
         }
-        wait_until("the agents are busy", || server.relay.metric("events_in", "") > 64 * AGENTS as u64);
+        wait_until("the agents are busy", || server.relay.metric_sum("events_in", "") > 64 * AGENTS as u64);
         server.reload(&format!("{config}[[auth.limit]]\nprincipal = 'token:one'\nbyte-rate = '1MiB'"));
         let samples = (0..20).map(|_| {
             thread::sleep(Duration::from_millis(100));
@@ -46,5 +46,5 @@ fn throttling_200_busy_agents_stays_within_the_memory_budget() {
         unread
     });
     assert!(unread < 48 << 20, "the sockets hold {} MiB", unread >> 20);
-    assert_eq!(server.relay.metric("events_in", ""), sent.into_inner());
+    assert_eq!(server.relay.metric_sum("events_in", ""), sent.into_inner());
 }

@@ -8,22 +8,26 @@ use crate::support::*;
 #[test]
 fn expiry_ends_connections_and_a_new_token_resumes_without_a_gap() {
     let server = AuthRelay::start(&format!("sessions = true\n{HS256}"));
-    let expiry = now() + 2.5;
+    let expiry = unix_time_seconds() + 2.5;
     let grants = json!({"publish": true, "read": [{"filter": {"session": "s"}}], "tenant": "t"});
     let token = signed_token(json!({"exp": expiry, "aep": grants}));
     let mut sse = server.open_stream(&token, &[]);
     let mut ws = server.open_websocket(&token, "a");
-    let mut session = server.send(&token, "GET /aep/events?session_id=s", &[], "");
-    let mut before_hello = Ws::accept(server.send(&token, "GET /socket", &[], ""));
+    let mut session = server.send_request(&token, "GET /aep/events?session_id=s", &[], "");
+    let mut before_hello = Ws::from_pending_upgrade(server.send_request(&token, "GET /socket", &[], ""));
     let events = [1, 2].map(|seq| event("s", seq).build());
     ws.subscribe("x", "");
     ws.send_text(event("hidden", 1).build());
     ws.send_text(&events[0]);
-    ws.expect(&events[..1]);
-    sse.expect(&events[..1]);
+    ws.expect_messages(&events[..1]);
+    sse.expect_events(&events[..1]);
 
     let closing = ws.read_json();
-    assert!((expiry - 0.001..expiry + 1.0).contains(&now()), "ended {} s after the expiry", now() - expiry);
+    assert!(
+        (expiry - 0.001..expiry + 1.0).contains(&unix_time_seconds()),
+        "ended {} s after the expiry",
+        unix_time_seconds() - expiry
+    );
     let delivered = json!([{"sub": "x", "session": "s", "epoch": 0, "seq": 1}]);
     assert_eq!(closing, json!({"type": "closing", "reason": "token-expired", "delivered": delivered}));
     ws.send_text(event("s", 9).build());
@@ -70,7 +74,7 @@ fn a_reload_ends_exactly_the_connections_that_lose_access() {
     server.reload("");
     let events = [event("s", 1).build()];
     server.publish(&events);
-    kept.iter_mut().for_each(|stream| stream.expect(&events));
+    kept.iter_mut().for_each(|stream| stream.expect_events(&events));
 
     std::fs::write(server.files.0.join("secret"), SECRET.to_uppercase()).unwrap();
     server.reload(&format!("{HS256}{}", two("'more'")));
@@ -89,7 +93,7 @@ fn an_upload_that_outlives_its_token_is_refused() {
     let mut http = Http::connect(&server.relay);
     let fields = format!("Content-Type: application/json\r\nContent-Length: {}\r\nExpect: 100-continue", body.len());
     http.send(format!("POST /events HTTP/1.1\r\nHost: r\r\nAuthorization: Bearer {token}\r\n{fields}\r\n\r\n"));
-    assert!(http.read_through(b"\r\n\r\n").unwrap().starts_with(b"HTTP/1.1 100"));
+    assert!(http.read_until_inclusive(b"\r\n\r\n").unwrap().starts_with(b"HTTP/1.1 100"));
     server.reload(&format!("{HS256}revoked-subs = ['ann']"));
     http.send(body);
     assert_eq!(http.read_response().status, 401);
@@ -100,7 +104,7 @@ fn claims_are_restored_only_to_the_same_principal_and_within_its_current_grants(
     let server = AuthRelay::start(HS256);
     let connect = |subject: &str, sessions: &[&str]| {
         let token = signed_token(json!({"sub": subject, "aep": {"publish": [{"session": sessions}]}}));
-        let mut agent = Ws::accept(server.send(&token, "GET /socket", &[], ""));
+        let mut agent = Ws::from_pending_upgrade(server.send_request(&token, "GET /socket", &[], ""));
         agent.send_text(r#"{"type":"hello","versions":["0.1"],"identity":{"agent":"coder","instance":"one"}}"#);
         assert_eq!(agent.read_json()["type"], "hello");
         agent
@@ -131,7 +135,7 @@ fn connections_that_moved_to_another_core_keep_their_grants_and_can_be_revoked()
             let mut ws = server.open_websocket(&token, "agent");
             let events = numbered_events(&session, 1..=1);
             ws.send_text(&events[0]);
-            sse.expect(&events);
+            sse.expect_events(&events);
             ws.send_text(event("forbidden", 1).build());
             ws.expect_error("unauthorized");
             (sse, ws)

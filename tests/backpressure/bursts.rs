@@ -26,7 +26,7 @@ fn two_batches_of_16_mib_disconnect_no_consumer_that_reads() {
         }
         let mut next = vec![[0; 2]; readers];
         flock.read_until_goal(total, |member, piece| {
-            assert_ne!(piece, ReceivedUnit::End, "consumer {member} was disconnected");
+            assert_ne!(piece, ChunkOrFrame::End, "consumer {member} was disconnected");
             for event in piece.events() {
                 let next = &mut next[member];
                 let which =
@@ -44,8 +44,8 @@ fn two_batches_of_16_mib_disconnect_no_consumer_that_reads() {
             piece.events().count()
         });
     });
-    assert_eq!(relay.metric("slow_consumers", ""), 0);
-    assert_eq!(relay.metric("dropped", ""), 0);
+    assert_eq!(relay.metric_sum("slow_consumers", ""), 0);
+    assert_eq!(relay.metric_sum("dropped", ""), 0);
 }
 
 /// Two cores must not wait for room in each other's mailboxes.
@@ -85,7 +85,7 @@ fn publishers_wait_when_consumers_are_behind_and_nothing_deadlocks() {
         }
         let mut next: Vec<HashMap<&str, u64>> = vec![HashMap::new(); flock.len()];
         flock.read_until_goal(flock.len() * sent.len(), |member, piece| {
-            assert_ne!(piece, ReceivedUnit::End, "consumer {member} was disconnected");
+            assert_ne!(piece, ChunkOrFrame::End, "consumer {member} was disconnected");
             let mut count = 0;
             for event in piece.events() {
                 let (text, session, seq) = &sent[id_prefix(event)];
@@ -97,7 +97,7 @@ fn publishers_wait_when_consumers_are_behind_and_nothing_deadlocks() {
             count
         });
     });
-    assert_eq!(relay.metric("slow_consumers", ""), 0);
+    assert_eq!(relay.metric_sum("slow_consumers", ""), 0);
 }
 
 /// Returns enough of the start of a test event to include its unique id.

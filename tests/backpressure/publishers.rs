@@ -24,7 +24,7 @@ enum FloodBinding {
 }
 
 /// Builds [`FLOOD_BYTES`] of 4 kB events, which the relay may drop for a slow consumer.
-fn flood_events(session: &str) -> Vec<String> {
+fn build_flood_events(session: &str) -> Vec<String> {
     events_filling_batch(session, "info", FLOOD_BYTES)
 }
 
@@ -32,7 +32,7 @@ fn flood_events(session: &str) -> Vec<String> {
 fn encode_flood(by: FloodBinding, events: &[String]) -> Vec<u8> {
     match by {
         FloodBinding::Post => {
-            request("POST", "/events", &[("Content-Type", "application/x-ndjson")], events.join("\n").as_bytes())
+            request_bytes("POST", "/events", &[("Content-Type", "application/x-ndjson")], events.join("\n").as_bytes())
         }
         FloodBinding::WebSocket => {
             let ping = r#"{"type":"ping"}"#.to_owned();
@@ -41,19 +41,19 @@ fn encode_flood(by: FloodBinding, events: &[String]) -> Vec<u8> {
     }
 }
 
-fn assert_light_publisher_passes_flood(by: FloodBinding, cores: usize) {
+fn assert_light_publisher_overtakes_flood(by: FloodBinding, cores: usize) {
     let _machine = lock_out_other_tests();
     let mut relay = Relay::start(|options| {
         options.env("AEP_CORES", cores);
     });
     let mut small = Sse::subscribe(&relay, &[("filter", r#"{"session":"small"}"#)]);
-    let mut emitter = Ws::connect_as(&relay, "emitter", "little");
+    let mut emitter = Ws::connect_with_role(&relay, "emitter", "little");
     let mut trickling: Vec<Sse> = (0..TRICKLING).map(|_| Sse::open_with_small_buffer(&relay, &[])).collect();
-    let floods = (0..FLOODS).map(|index| encode_flood(by, &flood_events(&format!("flood-{index}"))));
+    let floods = (0..FLOODS).map(|index| encode_flood(by, &build_flood_events(&format!("flood-{index}"))));
     let floods: Vec<(Http, Vec<u8>)> = floods
         .map(|bytes| match by {
             FloodBinding::Post => (Http::connect(&relay), bytes),
-            FloodBinding::WebSocket => (Ws::connect_as(&relay, "emitter", "much").into_http(), bytes),
+            FloodBinding::WebSocket => (Ws::connect_with_role(&relay, "emitter", "much").into_http(), bytes),
         })
         .collect();
     let answered = AtomicUsize::new(0);
@@ -76,14 +76,14 @@ fn assert_light_publisher_passes_flood(by: FloodBinding, cores: usize) {
                 thread::park_timeout(Duration::from_millis(20));
             }
         });
-        wait_until("the slow consumers cause backpressure", || relay.metric("congested_turns", "") > 200);
+        wait_until("the slow consumers cause backpressure", || relay.metric_sum("congested_turns", "") > 200);
         let seen = (1..=SMALL).all(|index| {
             let posted = event("small", 2 * index - 1).build();
             relay.publish(&[&posted]);
             let sent = event("small", 2 * index).build();
             emitter.send_text(&sent);
             emitter.sync_with_ping();
-            small.expect(&[posted, sent]);
+            small.expect_events(&[posted, sent]);
             answered.load(Ordering::Relaxed) == 0
         });
         let held = answered.load(Ordering::Relaxed);
@@ -97,7 +97,7 @@ fn assert_light_publisher_passes_flood(by: FloodBinding, cores: usize) {
 #[ignore = "slow"]
 fn a_light_publisher_does_not_wait_for_a_flood_of_batches() {
     for cores in [1, 2, 4] {
-        assert_light_publisher_passes_flood(FloodBinding::Post, cores);
+        assert_light_publisher_overtakes_flood(FloodBinding::Post, cores);
     }
 }
 
@@ -105,6 +105,6 @@ fn a_light_publisher_does_not_wait_for_a_flood_of_batches() {
 #[ignore = "slow"]
 fn a_light_publisher_does_not_wait_for_a_flood_over_websockets() {
     for cores in [1, 2, 4] {
-        assert_light_publisher_passes_flood(FloodBinding::WebSocket, cores);
+        assert_light_publisher_overtakes_flood(FloodBinding::WebSocket, cores);
     }
 }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::failures::expect_startup_failure;
 use crate::nats::{JETSTREAM, Nats, ServerSandbox, start_clustered_relay};
 use crate::support::wait_until;
-use crate::{events, is_ready, replay};
+use crate::{events, is_ready, replay_events_and_notices};
 
 /// An NKey: an Ed25519 key whose text form starts with its role, `O`, `A` or `U`.
 struct NatsKey {
@@ -75,12 +75,12 @@ fn credentials_file_needs_the_matching_seed_and_is_read_again_after_it_expires()
     write(&user, std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() + 6);
     let relay = start_clustered_relay(&nats.url(), &[("AEP_CLUSTER_CREDS", &path), ("AEP_LOG", "trace")]);
     let sent = events("s", 0..2);
-    relay.post(&crate::large_events("s", 0..1, 100_000)[0]).expect_error(413, "payload-too-large");
+    relay.post_event(&crate::large_events("s", 0..1, 100_000)[0]).expect_error(413, "payload-too-large");
     wait_until("the credentials expire", || relay.stderr().contains("authorization violation"));
     write(&user, 0);
     wait_until("the relay logs in again", || is_ready(&relay));
     relay.publish(&sent);
-    assert_eq!(replay(&relay, "all"), sent);
+    assert_eq!(replay_events_and_notices(&relay, "all"), sent);
     assert!(!relay.stderr().contains(&user.seed));
 }
 
@@ -104,7 +104,7 @@ fn renewed_password_file_is_used_on_reconnect_and_does_not_block_a_reload() {
     std::fs::write(&path, "hunter1\n").unwrap();
     let login = [("AEP_CLUSTER_USER", "relay"), ("AEP_CLUSTER_PASSWORD_FILE", path.to_str().unwrap())];
     let relay = start_clustered_relay(&nats.url(), &login);
-    nats.site.configure(&config("hunter2"));
+    nats.site.write_nats_config(&config("hunter2"));
     nats.signal("HUP");
     wait_until("the old password is refused", || relay.stderr().contains("authorization violation"));
     std::fs::write(&path, "hunter2\n").unwrap();

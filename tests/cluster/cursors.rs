@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 
 use crate::nats::{Nats, start_clustered_relay};
 use crate::support::Relay;
-use crate::{events, replay, resume_after_param};
-use client::{CursorStream, replay_result};
+use crate::{events, replay_events_and_notices, resume_after_param};
+use client::{CursorStream, expected_replay};
 
 const SESSIONS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
@@ -23,11 +23,11 @@ fn events_for_all_sessions(seqs: Range<u64>) -> Vec<String> {
 
 /// Makes NATS discard every record, as its age and size limits do in time.
 fn discard_all_records(nats: &Nats) {
-    let info = nats.request("$JS.API.STREAM.INFO.AEP_aep", "");
+    let info = nats.request_json("$JS.API.STREAM.INFO.AEP_aep", "");
     let mut config = info["config"].clone();
     for messages in [1, -1] {
         config["max_msgs"] = messages.into();
-        assert_eq!(nats.request("$JS.API.STREAM.UPDATE.AEP_aep", &config.to_string())["error"], Value::Null);
+        assert_eq!(nats.request_json("$JS.API.STREAM.UPDATE.AEP_aep", &config.to_string())["error"], Value::Null);
     }
 }
 
@@ -45,14 +45,14 @@ fn a_cursor_resumes_exactly_on_relays_with_other_core_counts() {
     let missed = [events_for_all_sessions(5..7), events("new", 0..2)].concat();
     first.publish(&missed);
     for relay in [&second, &first, &start("1")] {
-        assert_eq!(CursorStream::resume(relay, "{}", &stream.cursor).read_replay(), replay_result(&[], &missed));
+        assert_eq!(CursorStream::resume(relay, "{}", &stream.cursor).read_replay(), expected_replay(&[], &missed));
     }
     // These events evict a missed one from memory.
     let later = events("a", 7..9);
     first.publish(&later);
     assert_eq!(
         CursorStream::resume(&second, "{}", &stream.cursor).read_replay(),
-        replay_result(&[], &[missed, later].concat())
+        expected_replay(&[], &[missed, later].concat())
     );
 }
 
@@ -71,8 +71,8 @@ fn the_cursor_of_one_session_is_short_and_resumes_exactly_with_any_filter_on_any
     let all = [events_for_all_sessions(2..4), mine.clone()].concat();
     relays[0].publish(&all);
     for relay in &relays {
-        assert_eq!(CursorStream::resume(relay, filter, &stream.cursor).read_replay(), replay_result(&[], &mine));
-        assert_eq!(CursorStream::resume(relay, "{}", &stream.cursor).read_replay(), replay_result(&[], &all));
+        assert_eq!(CursorStream::resume(relay, filter, &stream.cursor).read_replay(), expected_replay(&[], &mine));
+        assert_eq!(CursorStream::resume(relay, "{}", &stream.cursor).read_replay(), expected_replay(&[], &all));
     }
 }
 
@@ -93,7 +93,7 @@ fn a_cursor_from_another_stream_gets_a_gap_notice() {
     let relay = other.start_relay();
     let sent = events_for_all_sessions(0..2);
     sent.chunks(1).for_each(|event| relay.publish(event));
-    assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), replay_result(&["unknown-cursor"], &sent));
+    assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), expected_replay(&["unknown-cursor"], &sent));
 }
 
 #[test]
@@ -106,11 +106,15 @@ fn a_session_that_nats_discarded_causes_a_gap_notice_after_a_restart() {
     assert!(first.terminate().success());
     discard_all_records(&nats);
     let relay = nats.start_relay();
-    assert_eq!(replay(&relay, &resume_after_param(&["s"], 2)), ["replay-exhausted s 0:3"]);
-    assert_eq!(replay(&relay, r#"[{"session":"s","seq":-1}]"#), [""; 0], "this consumer had seen nothing");
+    assert_eq!(replay_events_and_notices(&relay, &resume_after_param(&["s"], 2)), ["replay-exhausted s 0:3"]);
+    assert_eq!(
+        replay_events_and_notices(&relay, r#"[{"session":"s","seq":-1}]"#),
+        [""; 0],
+        "this consumer had seen nothing"
+    );
     let mut stream = CursorStream::resume(&relay, "{}", &cursor);
-    assert_eq!(stream.read_replay(), replay_result(&["evicted"], &[]));
-    assert_eq!(CursorStream::resume(&relay, "{}", &stream.cursor).read_replay(), replay_result(&[], &[]));
+    assert_eq!(stream.read_replay(), expected_replay(&["evicted"], &[]));
+    assert_eq!(CursorStream::resume(&relay, "{}", &stream.cursor).read_replay(), expected_replay(&[], &[]));
 }
 
 /// Returns the pages of a query, asking the relays in turn as a balancer would.
@@ -145,7 +149,7 @@ fn history_pages_continue_on_other_relays_and_into_nats() {
     let later = events("a", 8..9);
     relays[0].publish(&later);
     let mut stream = CursorStream::resume(&relays[1], "{}", pages[0]["cursor"].as_str().unwrap());
-    assert_eq!(stream.read_replay(), replay_result(&[], &later));
+    assert_eq!(stream.read_replay(), expected_replay(&[], &later));
 }
 
 #[test]
@@ -163,6 +167,6 @@ fn history_has_the_last_position_of_a_session_that_only_nats_holds() {
         &[("AEP_BUFFER_BYTES", "1MiB"), ("AEP_MAX_BODY", "128KiB"), ("AEP_CORES", "1")],
     );
     assert_eq!(late.get("/history?session=old&limit=0").json()["last"], json!({"epoch": 0, "seq": 4}));
-    assert!(late.metric("events_in", "") < 48, "the refill should not reach the old session");
+    assert!(late.metric_sum("events_in", "") < 48, "the refill should not reach the old session");
     assert_eq!(member_values_by_page(&fetch_pages(&[late], "session=old"), "events", "seq"), json!([[0, 1, 2, 3, 4]]));
 }

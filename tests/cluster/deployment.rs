@@ -8,9 +8,9 @@ use std::process::Command;
 use crate::failures::expect_startup_failure;
 use crate::nats::{JETSTREAM, Nats, NatsProxy, ServerSandbox, TOKEN, start_clustered_relay};
 use crate::support::program::expect_success;
-use crate::support::{Http, Relay, Sse, request, require, wait_until};
+use crate::support::{Http, Relay, Sse, request_bytes, require, wait_until};
 use crate::tool::{self, Program};
-use crate::{admin_get, events, replay};
+use crate::{admin_get, events, replay_events_and_notices};
 
 /// Returns the first code block in `language` from the manual's page on clusters.
 pub fn manual_code_block(language: &str) -> &'static str {
@@ -26,7 +26,7 @@ pub fn first_code_block(text: &'static str, language: &str) -> &'static str {
 #[test]
 #[ignore = "needs nats-server"]
 fn documented_three_commands_start_a_cluster() {
-    let server = require::program("nats-server");
+    let server = require::program_path("nats-server");
     let site = ServerSandbox::new();
     let start = |line: &str| {
         let line = line.trim_end_matches('&').replace("127.0.0.1", &site.ip.to_string());
@@ -44,16 +44,16 @@ fn documented_three_commands_start_a_cluster() {
     assert!(programs[1..].iter_mut().all(|relay| relay.expect_line().starts_with("aep-relay on")));
     let [mut publisher, mut consumer] = [8787, 8788].map(|port| Http::connect_to(site.address(port)));
     let sent = events("s", 0..1);
-    publisher.send(request("POST", "/events", &[("Content-Type", "application/json")], sent[0].as_bytes()));
+    publisher.send(request_bytes("POST", "/events", &[("Content-Type", "application/json")], sent[0].as_bytes()));
     assert_eq!(publisher.read_response().status, 202);
-    consumer.send(request("GET", "/stream?from=all", &[], b""));
-    Sse::accept(consumer).0.expect(&sent);
+    consumer.send(request_bytes("GET", "/stream?from=all", &[], b""));
+    Sse::from_pending_response(consumer).0.expect_events(&sent);
 }
 
 #[test]
 #[ignore = "needs nats-server and openssl"]
 fn tls_and_credentials_are_verified() {
-    let openssl = require::program("openssl");
+    let openssl = require::program_path("openssl");
     let site = ServerSandbox::new();
     let arguments = format!(
         "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem -out cert.pem -subj /CN=nats \
@@ -80,7 +80,7 @@ fn tls_and_credentials_are_verified() {
 
 #[test]
 #[ignore = "needs nats-server"]
-fn members_are_listed_and_leave_at_shutdown() {
+fn admin_state_lists_cluster_members_and_drops_one_that_shuts_down() {
     let nats = Nats::start();
     let [a, mut b] = ["a", "b"].map(|id| start_clustered_relay(&nats.url(), &[("AEP_RELAY_ID", id)]));
     let _unrelated = start_clustered_relay(&nats.url(), &[("AEP_CLUSTER_NAME", "other")]);
@@ -93,7 +93,7 @@ fn members_are_listed_and_leave_at_shutdown() {
         members
     };
     wait_until("both are listed", || members() == ["a true", "b false"]);
-    assert_eq!(a.metric("cluster_members", ""), 2);
+    assert_eq!(a.metric_sum("cluster_members", ""), 2);
     assert!(b.terminate().success());
     wait_until("one is left", || members() == ["a true"]);
     assert!(!a.stderr().contains("stopped responding"));
@@ -138,14 +138,14 @@ fn only_a_clustered_relay_runs_the_cluster_thread() {
 fn start_documented_nginx(nginx: &Path, site: &ServerSandbox, relays: &[Relay; 3]) -> (Program, SocketAddr) {
     let upstreams = (1..).zip(relays).map(|(index, relay)| (format!("relay{index}"), relay));
     let (_, section) = include_str!("../../docs/guide/proxies.md").split_once("## Balance a cluster").unwrap();
-    crate::nginx::start(nginx, site, first_code_block(section, "nginx"), upstreams)
+    crate::nginx::start_nginx(nginx, site, first_code_block(section, "nginx"), upstreams)
 }
 
 #[test]
 #[ignore = "needs nats-server and nginx"]
-fn documented_nginx_recipe_hides_a_relay_that_is_cut_off_from_nats() {
+fn documented_nginx_recipe_routes_around_a_relay_that_is_cut_off_from_nats() {
     let nats = Nats::start();
-    let nginx = require::program("nginx");
+    let nginx = require::program_path("nginx");
     let link = NatsProxy::start(nats.address());
     let site = ServerSandbox::new();
     let sent = events("s", 0..9);
@@ -158,8 +158,8 @@ fn documented_nginx_recipe_hides_a_relay_that_is_cut_off_from_nats() {
     wait_until("the relay refuses requests", || relays[0].get("/stream?from=all&live=0").status == 503);
     let bearer = format!("Bearer {TOKEN}");
     let fields = [("Authorization", &*bearer), ("Content-Type", "application/json")];
-    let posts = sent.iter().map(|event| request("POST", "/events", &fields, event.as_bytes())).collect();
-    let streams = vec![request("GET", "/stream", &fields[..1], b""); 3];
+    let posts = sent.iter().map(|event| request_bytes("POST", "/events", &fields, event.as_bytes())).collect();
+    let streams = vec![request_bytes("GET", "/stream", &fields[..1], b""); 3];
     for (requests, status) in [(posts, 202), (streams, 200)] {
         // A new nginx has not yet learned to avoid the relay.
         let (_nginx, balancer) = start_documented_nginx(&nginx, &site, &relays);
@@ -169,23 +169,23 @@ fn documented_nginx_recipe_hides_a_relay_that_is_cut_off_from_nats() {
             assert_eq!(http.read_response_head().status, status);
         }
     }
-    assert_eq!(replay(&relays[1], "all"), sent);
+    assert_eq!(replay_events_and_notices(&relays[1], "all"), sent);
 }
 
 #[test]
 #[ignore = "needs nats-server, Python, the reference relay and nginx"]
 fn sdk_smoke_suites_pass_through_nginx_round_robin() {
     let nats = Nats::start();
-    let nginx = require::program("nginx");
-    require::reference_relay();
-    let python = require::python(&["aep_sdk"]);
+    let nginx = require::program_path("nginx");
+    require::reference_relay_directory();
+    let python = require::python_with_modules(&["aep_sdk"]);
     let relays = [nats.start_relay(), nats.start_relay(), nats.start_relay()];
     let site = ServerSandbox::new();
     let (_nginx, balancer) = start_documented_nginx(&nginx, &site, &relays);
-    let mut suites = tool::command(python, &relays[0]);
+    let mut suites = tool::command_with_relay_env(python, &relays[0]);
     suites.args(["-B", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/reference/smoke.py"), "--wait-for-streams"]);
     expect_success(suites.env("AEP_RELAY", format!("http://{balancer}")).env("AEP_TOKEN", TOKEN));
-    assert!(relays.iter().all(|relay| relay.metric("accepted", "") > 2), "every relay served clients");
+    assert!(relays.iter().all(|relay| relay.metric_sum("accepted", "") > 2), "every relay served clients");
 }
 
 #[test]
@@ -198,7 +198,7 @@ fn load_generator_verifies_consumers_that_move_between_relays() {
     let arguments =
         "resume --consumers 2 --rate 300 --events 300 --duration 2m --cut-every 40 --patience 20s --target".split(' ');
     expect_success(Command::new(env!("CARGO_BIN_EXE_aep-load")).args(arguments).arg(targets).env("AEP_TOKEN", TOKEN));
-    assert!(relays.iter().all(|relay| relay.metric("replays", "") > 0), "consumers resumed on every relay");
+    assert!(relays.iter().all(|relay| relay.metric_sum("replays", "") > 0), "consumers resumed on every relay");
 }
 
 #[test]

@@ -2,22 +2,22 @@
 
 use serde_json::{Value, json};
 
-use crate::clients::client_command;
 use crate::is_ready;
 use crate::nats::{Nats, NatsProxy, TOKEN, start_clustered_relay};
 use crate::support::{EventBuilder, Http, Relay, event, wait_until};
+use crate::tail_and_pub::client_command;
 
 /// Room for about 900 sessions in the index.
 const SMALL_INDEX: (&str, &str) = ("AEP_CLUSTER_COLD_BYTES", "3MiB");
 const SESSIONS: u64 = 600;
 const TEAM_TOKEN: &str = "the-token-of-the-nightly-team-0123456789";
 
-fn event_at(session: &str, seq: u64, second: u64) -> EventBuilder {
+fn event_at_second(session: &str, seq: u64, second: u64) -> EventBuilder {
     event(session, seq).string_field("time", &format!("2026-02-10T10:{:02}:{:02}Z", second / 60, second % 60))
 }
 
 /// Starts a relay with a small index, and with a token that may read only the agent `nightly`.
-fn start(nats: &Nats) -> Relay {
+fn start_relay_with_small_index(nats: &Nats) -> Relay {
     let config = nats.site.directory.join("relay.toml");
     let token = nats.site.directory.join("team.token");
     let grants = json!({ "read": [{ "filter": { "agent": "nightly" } }] });
@@ -32,12 +32,15 @@ fn start(nats: &Nats) -> Relay {
 }
 
 /// Publishes one event for each session, and then a large one for each, which makes loading them together too costly.
-fn publish_interleaved(relay: &Relay, first_event: impl Fn(&str, u64) -> EventBuilder) -> Vec<String> {
+fn publish_small_then_large_event_per_session(
+    relay: &Relay,
+    first_event: impl Fn(&str, u64) -> EventBuilder,
+) -> Vec<String> {
     let first = Vec::from_iter((0..SESSIONS).map(|number| first_event(&format!("s{number}"), number).build()));
     relay.publish(&first);
     let data = json!({ "text": "x".repeat(20_000) }).to_string();
     let later =
-        Vec::from_iter((0..SESSIONS).map(|number| event_at(&format!("s{number}"), 1, 3000).data(&data).build()));
+        Vec::from_iter((0..SESSIONS).map(|number| event_at_second(&format!("s{number}"), 1, 3000).data(&data).build()));
     later.chunks(10).for_each(|batch| relay.publish(batch));
     first
 }
@@ -45,16 +48,16 @@ fn publish_interleaved(relay: &Relay, first_event: impl Fn(&str, u64) -> EventBu
 /// Returns the output of `tail --last=5`, and the number of reads from NATS, each of which takes a consumer.
 #[track_caller]
 fn run_tail(relay: &Relay, token: &str, flag: &str) -> (Vec<String>, u64) {
-    let before = relay.metric("cluster_cold_reads", "");
+    let before = relay.metric_sum("cluster_cold_reads", "");
     let output =
         client_command(relay, &["tail", "--last=5", "--no-follow", flag]).env("AEP_TOKEN", token).output().unwrap();
     assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
     let lines = String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect();
-    (lines, relay.metric("cluster_cold_reads", "") - before)
+    (lines, relay.metric_sum("cluster_cold_reads", "") - before)
 }
 
 /// Returns the last page of a list.
-fn last_page(relay: &Relay, token: &str, filter: &Value) -> Value {
+fn fetch_last_history_page(relay: &Relay, token: &str, filter: &Value) -> Value {
     let filter: String = filter.to_string().bytes().map(|byte| format!("%{byte:02X}")).collect();
     let mut before = String::new();
     loop {
@@ -70,15 +73,15 @@ fn last_page(relay: &Relay, token: &str, filter: &Value) -> Value {
 
 #[test]
 #[ignore = "needs nats-server"]
-fn a_rare_or_absent_match_does_not_load_every_session() {
+fn a_filter_with_few_or_no_matches_does_not_load_every_session_from_nats() {
     let nats = Nats::start();
-    let first = start(&nats);
-    let sent = publish_interleaved(&first, |session, number| match number % 200 {
-        0 => event_at(session, 0, number).severity("error").agent("nightly").string_field("run", "rare"),
-        _ => event_at(session, 0, number).agent("nightly"),
+    let first = start_relay_with_small_index(&nats);
+    let sent = publish_small_then_large_event_per_session(&first, |session, number| match number % 200 {
+        0 => event_at_second(session, 0, number).severity("error").agent("nightly").string_field("run", "rare"),
+        _ => event_at_second(session, 0, number).agent("nightly"),
     });
     let rare = Vec::from_iter(sent.into_iter().step_by(200));
-    for (relay, token) in [(first, TOKEN), (start(&nats), TEAM_TOKEN)] {
+    for (relay, token) in [(first, TOKEN), (start_relay_with_small_index(&nats), TEAM_TOKEN)] {
         for (flag, expected, reads_max) in [
             ("--severity=error", &rare[..], 3),
             ("--severity=critical", &[], 0),
@@ -94,14 +97,15 @@ fn a_rare_or_absent_match_does_not_load_every_session() {
 
 #[test]
 #[ignore = "needs nats-server"]
-fn a_match_in_every_session_does_not_load_every_session() {
+fn a_filter_that_matches_every_session_does_not_load_them_all_from_nats() {
     // The errors' times are unrelated to the order of the list, or are all the same.
     for step in [367, 0] {
         let nats = Nats::start();
-        let relay = start(&nats);
+        let relay = start_relay_with_small_index(&nats);
         let second = |number| number * step % SESSIONS;
-        let sent =
-            publish_interleaved(&relay, |session, number| event_at(session, 0, second(number)).severity("error"));
+        let sent = publish_small_then_large_event_per_session(&relay, |session, number| {
+            event_at_second(session, 0, second(number)).severity("error")
+        });
         let (lines, reads) = run_tail(&relay, TOKEN, "--severity=error");
         let numbers = lines.iter().map(|line| sent.iter().position(|event| event == line).unwrap() as u64);
         let expected = if step == 0 { [0; 5] } else { [595, 596, 597, 598, 599] };
@@ -114,16 +118,16 @@ fn a_match_in_every_session_does_not_load_every_session() {
 #[ignore = "needs nats-server"]
 fn a_repeated_search_finds_new_matches_and_omits_expired_ones() {
     let nats = Nats::start();
-    let relay = start(&nats);
+    let relay = start_relay_with_small_index(&nats);
     let flag = r#"--filter={"run":"rare"}"#;
-    let sent = publish_interleaved(&relay, |session, number| {
-        event_at(session, 0, 0).string_field("run", if number == 0 { "rare" } else { "r" })
+    let sent = publish_small_then_large_event_per_session(&relay, |session, number| {
+        event_at_second(session, 0, 0).string_field("run", if number == 0 { "rare" } else { "r" })
     });
     assert_eq!(run_tail(&relay, TOKEN, flag).0, sent[..1]);
-    let later = event_at("s7", 2, 3001).string_field("run", "rare").build();
+    let later = event_at_second("s7", 2, 3001).string_field("run", "rare").build();
     relay.publish(&[&later]);
     assert_eq!(run_tail(&relay, TOKEN, flag).0, [&*sent[0], &later]);
-    nats.request("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "keep": SESSIONS }).to_string());
+    nats.request_json("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "keep": SESSIONS }).to_string());
     wait_until("the first match has expired", || run_tail(&relay, TOKEN, flag).0 == [&*later]);
     let (lines, reads) = run_tail(&relay, TOKEN, r#"--filter={"run":"absent"}"#);
     assert!(lines.is_empty() && reads <= 30, "{reads} reads");
@@ -135,46 +139,46 @@ fn a_list_includes_a_session_that_is_written_while_it_waits_for_nats() {
     let nats = Nats::start();
     let link = NatsProxy::start(nats.address());
     let relay = start_clustered_relay(&link.url(), &[SMALL_INDEX]);
-    let sent = publish_interleaved(&relay, |session, number| {
-        event_at(session, 0, 0).string_field("run", &format!("r{number}"))
+    let sent = publish_small_then_large_event_per_session(&relay, |session, number| {
+        event_at_second(session, 0, 0).string_field("run", &format!("r{number}"))
     });
-    link.delay(20);
+    link.set_delay_ms(20);
     std::thread::scope(|scope| {
         let listing = scope.spawn(|| run_tail(&relay, TOKEN, r#"--filter={"run":"r0"}"#).0);
-        wait_until("the list has begun", || relay.metric("cluster_cold_reads", "") > 0);
-        relay.publish(&[event_at("s0", 2, 3001).build()]);
-        link.delay(0);
+        wait_until("the list has begun", || relay.metric_sum("cluster_cold_reads", "") > 0);
+        relay.publish(&[event_at_second("s0", 2, 3001).build()]);
+        link.set_delay_ms(0);
         assert_eq!(listing.join().unwrap(), sent[..1]);
     });
 }
 
 /// Publishes a session of the agent `nightly`, and then more sessions than the index holds. Returns the events of both.
 fn overfill_index(relay: &Relay) -> (Vec<String>, Vec<String>) {
-    let nightly = Vec::from_iter((0..8).map(|seq| event_at("night", seq, seq).agent("nightly").build()));
+    let nightly = Vec::from_iter((0..8).map(|seq| event_at_second("night", seq, seq).agent("nightly").build()));
     relay.publish(&nightly);
-    let others = Vec::from_iter((10..2000).map(|number| event_at(&format!("s{number}"), 0, number).build()));
+    let others = Vec::from_iter((10..2000).map(|number| event_at_second(&format!("s{number}"), 0, number).build()));
     others.chunks(100).for_each(|batch| relay.publish(batch));
     (nightly, others)
 }
 
 #[test]
 #[ignore = "needs nats-server"]
-fn a_full_index_marks_the_list_and_tail_still_finds_the_dropped_session() {
+fn a_full_index_marks_the_list_incomplete_and_tail_still_finds_the_dropped_session() {
     let nats = Nats::start();
-    let first = start(&nats);
+    let first = start_relay_with_small_index(&nats);
     let (nightly, _) = overfill_index(&first);
-    for relay in [first, start(&nats)] {
+    for relay in [first, start_relay_with_small_index(&nats)] {
         for token in [TOKEN, TEAM_TOKEN] {
             let (lines, reads) = run_tail(&relay, token, "--agent=nightly");
             assert_eq!(lines, nightly[3..]);
             assert!(reads <= 40, "{reads} reads");
             for filter in [json!({}), json!({ "agent": "nightly" }), json!({ "session": "night" })] {
-                assert_eq!(last_page(&relay, token, &filter)["incomplete"], true, "{filter}");
+                assert_eq!(fetch_last_history_page(&relay, token, &filter)["incomplete"], true, "{filter}");
             }
         }
         // A scoped token cannot tell a right guess from a wrong one.
         for guess in [json!({ "session": "s1999" }), json!({ "session": "absent" }), json!({ "severity": ["error"] })] {
-            assert_eq!(last_page(&relay, TEAM_TOKEN, &guess)["incomplete"], true, "{guess}");
+            assert_eq!(fetch_last_history_page(&relay, TEAM_TOKEN, &guess)["incomplete"], true, "{guess}");
         }
     }
 }
@@ -183,16 +187,18 @@ fn a_full_index_marks_the_list_and_tail_still_finds_the_dropped_session() {
 #[ignore = "needs nats-server"]
 fn a_full_index_does_not_affect_a_list_that_no_dropped_session_can_match() {
     let nats = Nats::start();
-    let relay = start(&nats);
+    let relay = start_relay_with_small_index(&nats);
     let (_, others) = overfill_index(&relay);
     for filter in [json!({ "agent": "absent" }), json!({ "session": "s1999" }), json!({ "severity": ["error"] })] {
-        assert_eq!(last_page(&relay, TOKEN, &filter)["incomplete"], Value::Null, "{filter}");
+        assert_eq!(fetch_last_history_page(&relay, TOKEN, &filter)["incomplete"], Value::Null, "{filter}");
     }
     assert_eq!(run_tail(&relay, TOKEN, "--filter={}").0, others[others.len() - 5..]);
-    let tonight = Vec::from_iter((0..5).map(|seq| event_at("tonight", seq, 3000).agent("nightly").build()));
+    let tonight = Vec::from_iter((0..5).map(|seq| event_at_second("tonight", seq, 3000).agent("nightly").build()));
     relay.publish(&tonight);
     assert_eq!(run_tail(&relay, TEAM_TOKEN, "--agent=nightly").0, tonight);
-    assert_eq!(relay.metric("replays", ""), 0, "tail should need no replay");
-    nats.request("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "keep": 300 }).to_string());
-    wait_until("the dropped sessions have expired", || last_page(&relay, TOKEN, &json!({}))["incomplete"].is_null());
+    assert_eq!(relay.metric_sum("replays", ""), 0, "tail should need no replay");
+    nats.request_json("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "keep": 300 }).to_string());
+    wait_until("the dropped sessions have expired", || {
+        fetch_last_history_page(&relay, TOKEN, &json!({}))["incomplete"].is_null()
+    });
 }

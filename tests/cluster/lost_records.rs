@@ -4,32 +4,35 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use crate::cursors::client::{CursorMessage, CursorStream, replay_result};
+use crate::cursors::client::{CursorMessage, CursorStream, expected_replay};
 use crate::nats::{Nats, session_subject, start_clustered_relay};
 use crate::support::{Relay, Sse, Ws, wait_until};
-use crate::{events, is_ready, large_events, replay, resume_after_param};
+use crate::{events, is_ready, large_events, replay_events_and_notices, resume_after_param};
 
 /// Starts NATS with a stream that, unlike one created by a relay, allows deleting records.
 fn start_nats_allowing_deletes() -> Nats {
     let nats = Nats::start();
     let day_ns = 86_400_000_000_000_u64;
     let config = json!({ "name": "AEP_aep", "subjects": ["aep.aep.log.>"], "max_bytes": 256 << 20, "max_age": day_ns });
-    nats.request("$JS.API.STREAM.CREATE.AEP_aep", &config.to_string());
+    nats.request_json("$JS.API.STREAM.CREATE.AEP_aep", &config.to_string());
     nats
 }
 
 /// Publishes events of the session `s`, and returns the NATS message that holds them.
 fn publish_record(nats: &Nats, relay: &Relay, events: &[String]) -> Value {
     relay.publish(events);
-    nats.request("$JS.API.STREAM.MSG.GET.AEP_aep", &json!({ "last_by_subj": session_subject("s") }).to_string())["message"]
+    nats.request_json("$JS.API.STREAM.MSG.GET.AEP_aep", &json!({ "last_by_subj": session_subject("s") }).to_string())["message"]
         .take()
 }
 
 fn delete_record(nats: &Nats, message: &Value) {
-    nats.request("$JS.API.STREAM.MSG.DELETE.AEP_aep", &json!({ "seq": message["seq"], "no_erase": true }).to_string());
+    nats.request_json(
+        "$JS.API.STREAM.MSG.DELETE.AEP_aep",
+        &json!({ "seq": message["seq"], "no_erase": true }).to_string(),
+    );
 }
 
-fn exhausted_notice_and_events(sent: &[String], first: usize) -> Vec<String> {
+fn expected_replay_after_loss(sent: &[String], first: usize) -> Vec<String> {
     [&[format!("replay-exhausted s 0:{first}")], &sent[first..]].concat()
 }
 
@@ -42,15 +45,18 @@ fn record_lost_from_history_is_announced_unless_memory_has_it() {
     let sent = events("s", 0..9);
     large.publish(&sent[..3]);
     let lost = publish_record(&nats, &small, &sent[3..6]);
-    assert_eq!(replay(&large, "all"), sent[..6]);
+    assert_eq!(replay_events_and_notices(&large, "all"), sent[..6]);
     large.publish(&sent[6..]);
     delete_record(&nats, &lost);
     for relay in [&small, &nats.start_relay()] {
-        assert_eq!(replay(relay, &resume_after_param(&["s"], 0)), exhausted_notice_and_events(&sent, 6));
-        assert_eq!(replay(relay, &resume_after_param(&["s"], 5)), sent[6..]);
-        assert!(relay.metric("cluster_gaps", "") > 0);
+        assert_eq!(
+            replay_events_and_notices(relay, &resume_after_param(&["s"], 0)),
+            expected_replay_after_loss(&sent, 6)
+        );
+        assert_eq!(replay_events_and_notices(relay, &resume_after_param(&["s"], 5)), sent[6..]);
+        assert!(relay.metric_sum("cluster_gaps", "") > 0);
     }
-    assert_eq!(replay(&large, &resume_after_param(&["s"], 0)), sent[1..]);
+    assert_eq!(replay_events_and_notices(&large, &resume_after_param(&["s"], 0)), sent[1..]);
 }
 
 #[test]
@@ -63,16 +69,19 @@ fn loss_of_the_newest_record_of_a_session_is_announced() {
     let lost = publish_record(&nats, &small, &sent[3..6]);
     small.publish(&events("other", 0..1));
     delete_record(&nats, &lost);
-    assert_eq!(replay(&small, &resume_after_param(&["s"], 0)), exhausted_notice_and_events(&sent[..6], 5));
+    assert_eq!(
+        replay_events_and_notices(&small, &resume_after_param(&["s"], 0)),
+        expected_replay_after_loss(&sent[..6], 5)
+    );
     // This relay never read the lost record, so only the session's next event shows that the session is affected.
     let late = nats.start_relay();
-    assert_eq!(replay(&late, &resume_after_param(&["s"], 0)), sent[1..3]);
+    assert_eq!(replay_events_and_notices(&late, &resume_after_param(&["s"], 0)), sent[1..3]);
     let mut consumer = Sse::subscribe(&late, &[("from", &resume_after_param(&["s"], 0))]);
-    consumer.expect(&sent[1..3]);
+    consumer.expect_events(&sent[1..3]);
     late.publish(&sent[6..]);
     assert_eq!(consumer.next_comment(), "replay-exhausted s 0:6");
-    consumer.expect(&sent[6..]);
-    assert_eq!(replay(&late, &resume_after_param(&["s"], 0)), exhausted_notice_and_events(&sent, 6));
+    consumer.expect_events(&sent[6..]);
+    assert_eq!(replay_events_and_notices(&late, &resume_after_param(&["s"], 0)), expected_replay_after_loss(&sent, 6));
 }
 
 /// A diverged replica lacks a record although its sequence numbers are consecutive. Here that is record 2 of `ff`.
@@ -88,27 +97,30 @@ fn record_lost_without_a_skipped_sequence_number_is_announced() {
         let first = publish_record(&nats, &relay, &sent[..1]);
         let text = String::from_utf8(STANDARD.decode(first["data"].as_str().unwrap()).unwrap()).unwrap();
         let id = text.split(' ').collect::<Vec<_>>()[2..4].join(":");
-        nats.request(&session_subject("s"), &format!("aep-cluster 1 ff 1 1 {}:{id}\n{}\n", first["seq"], sent[1]));
-        consumer.expect(&sent[..2]);
-        nats.request(&session_subject("s"), &format!("aep-cluster 1 {next}\n{}\n", sent[3]));
+        nats.request_json(&session_subject("s"), &format!("aep-cluster 1 ff 1 1 {}:{id}\n{}\n", first["seq"], sent[1]));
+        consumer.expect_messages(&sent[..2]);
+        nats.request_json(&session_subject("s"), &format!("aep-cluster 1 {next}\n{}\n", sent[3]));
         assert_eq!(consumer.read_json()["type"], "closing");
-        wait_until("the relay recovers", || relay.metric("cluster_gaps", "") == 1 && is_ready(&relay));
-        assert_eq!(replay(&relay, &resume_after_param(&["s"], 1)), exhausted_notice_and_events(&sent, 3));
+        wait_until("the relay recovers", || relay.metric_sum("cluster_gaps", "") == 1 && is_ready(&relay));
+        assert_eq!(
+            replay_events_and_notices(&relay, &resume_after_param(&["s"], 1)),
+            expected_replay_after_loss(&sent, 3)
+        );
         assert_eq!(relay.get("/questions").json()["incomplete"], true, "the record may have held a question");
     }
 }
 
 #[test]
 #[ignore = "needs nats-server"]
-fn positions_skipped_by_the_emitter_and_records_without_links_are_not_a_loss() {
+fn positions_skipped_by_the_emitter_and_records_without_back_links_cause_no_gap_notice() {
     let nats = Nats::start();
     let relay = start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "1")]);
     let sent: Vec<_> = events("s", 0..40).into_iter().step_by(10).collect();
     relay.publish(&sent[..1]);
-    nats.request(&session_subject("s"), &format!("aep-cluster 1 ff 7 7\n{}\n", sent[1]));
+    nats.request_json(&session_subject("s"), &format!("aep-cluster 1 ff 7 7\n{}\n", sent[1]));
     sent[2..].chunks(1).for_each(|event| relay.publish(event));
-    assert_eq!(replay(&relay, &resume_after_param(&["s"], 0)), sent[1..]);
-    assert_eq!(relay.metric("cluster_gaps", ""), 0);
+    assert_eq!(replay_events_and_notices(&relay, &resume_after_param(&["s"], 0)), sent[1..]);
+    assert_eq!(relay.metric_sum("cluster_gaps", ""), 0);
 }
 
 #[test]
@@ -123,7 +135,10 @@ fn every_kind_of_replay_reports_a_record_that_a_long_session_has_lost() {
         let records: Vec<_> = sent.chunks(1).map(|event| publish_record(&nats, &relay, event)).collect();
         delete_record(&nats, &records[lost]);
         for from in ["all", &resume_after_param(&["s"], 0)] {
-            assert!(replay(&relay, from).ends_with(&exhausted_notice_and_events(&sent, lost + 1)), "{lost} {from}");
+            assert!(
+                replay_events_and_notices(&relay, from).ends_with(&expected_replay_after_loss(&sent, lost + 1)),
+                "{lost} {from}"
+            );
         }
         let others = [&sent[..lost], &sent[lost + 1..]].concat();
         for filter in ["{}", r#"{"session":"s"}"#] {
@@ -152,10 +167,10 @@ fn purging_one_session_leaves_another_that_skips_positions_readable() {
     first.publish(&kept);
     first.publish(&events("s", 0..3));
     drop(first);
-    nats.request("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "filter": session_subject("s") }).to_string());
+    nats.request_json("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "filter": session_subject("s") }).to_string());
     let relay = nats.start_relay();
-    assert_eq!(replay(&relay, "all"), kept);
-    assert_eq!(CursorStream::resume(&relay, "{}", "start").read_replay(), replay_result(&[], &kept));
+    assert_eq!(replay_events_and_notices(&relay, "all"), kept);
+    assert_eq!(CursorStream::resume(&relay, "{}", "start").read_replay(), expected_replay(&[], &kept));
 }
 
 #[test]
@@ -170,11 +185,11 @@ fn a_lost_record_is_counted_once_and_costs_other_sessions_no_extra_read() {
         let records: Vec<_> = sent.chunks(1).map(|event| publish_record(&nats, &relay, event)).collect();
         publish_others(1);
         delete_record(&nats, &records[lost]);
-        let answer = replay(&relay, "all");
-        let expected = exhausted_notice_and_events(&sent, lost + 1);
+        let answer = replay_events_and_notices(&relay, "all");
+        let expected = expected_replay_after_loss(&sent, lost + 1);
         assert_eq!(answer[..expected.len()], expected);
         assert_eq!(answer.len(), expected.len() + 100);
-        assert_eq!(relay.metric("cluster_gaps", ""), 1);
-        assert!(relay.metric("cluster_cold_reads", "") <= 2);
+        assert_eq!(relay.metric_sum("cluster_gaps", ""), 1);
+        assert!(relay.metric_sum("cluster_cold_reads", "") <= 2);
     }
 }

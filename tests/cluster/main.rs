@@ -2,8 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 
-#[cfg(feature = "client")]
-mod clients;
 mod commands;
 mod credentials;
 mod cursors;
@@ -13,10 +11,10 @@ mod failures;
 mod faults;
 #[cfg(feature = "client")]
 mod history_lists;
-mod limits;
 mod lost_records;
 mod model;
 mod nats;
+mod nats_restrictions;
 mod nginx;
 mod questions;
 mod random;
@@ -25,6 +23,8 @@ mod stream_rollback;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "this suite uses a part of it")]
 #[path = "../support/mod.rs"]
 mod support;
+#[cfg(feature = "client")]
+mod tail_and_pub;
 mod team_groups;
 #[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
 #[path = "../interop/tool.rs"]
@@ -47,7 +47,7 @@ fn resume_after_param(sessions: &[&str], seq: u64) -> String {
 
 /// Returns the events and gap notices of a replay.
 #[track_caller]
-fn replay(relay: &Relay, from: &str) -> Vec<String> {
+fn replay_events_and_notices(relay: &Relay, from: &str) -> Vec<String> {
     let text = |(Message::Event { data: text, .. } | Message::Comment(text))| text;
     Sse::replay(relay, &[("from", from)]).into_iter().map(text).collect()
 }

@@ -14,7 +14,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use sha2::{Digest, Sha256};
 
-use crate::support::program::signal;
+use crate::support::program::send_signal;
 use crate::support::proxy::Proxy;
 use crate::support::{DEADLINE, Options, Relay, require, wait_until};
 
@@ -41,7 +41,7 @@ impl ServerSandbox {
     }
 
     /// Writes the NATS configuration, which the server reads when it starts or gets SIGHUP.
-    pub fn configure(&self, config: &str) {
+    pub fn write_nats_config(&self, config: &str) {
         let config = format!("listen: \"{}\"\nlog_file: log\n{config}\n", self.address(14222));
         fs::write(self.directory.join("nats.conf"), config).unwrap();
     }
@@ -67,7 +67,7 @@ impl Nats {
     }
 
     pub fn start_with(site: ServerSandbox, config: &str) -> Self {
-        site.configure(config);
+        site.write_nats_config(config);
         let nats = Self { child: Self::spawn(&site), site };
         wait_until("NATS listens", || TcpStream::connect(nats.address()).is_ok());
         nats
@@ -96,7 +96,7 @@ impl Nats {
     }
 
     fn spawn(site: &ServerSandbox) -> Child {
-        let mut command = Command::new(require::program("nats-server"));
+        let mut command = Command::new(require::program_path("nats-server"));
         command.args(["-c", "nats.conf"]).current_dir(&site.directory).stdin(Stdio::null()).spawn().unwrap()
     }
 
@@ -132,12 +132,12 @@ impl Nats {
     }
 
     pub fn signal(&self, name: &str) {
-        signal(self.child.id(), name);
+        send_signal(self.child.id(), name);
     }
 
     /// Sends a NATS request that must succeed, and returns the JSON reply.
     #[track_caller]
-    pub fn request(&self, subject: &str, payload: &str) -> serde_json::Value {
+    pub fn request_json(&self, subject: &str, payload: &str) -> serde_json::Value {
         let mut stream = TcpStream::connect(self.address()).unwrap();
         stream.set_read_timeout(Some(DEADLINE)).unwrap();
         let length = payload.len();
@@ -149,7 +149,7 @@ impl Nats {
     }
 
     /// Backs up a stream as `nats stream backup` does. Returns its configuration and state, and the archive.
-    pub fn back_up(&self, stream: &str) -> (serde_json::Value, Vec<Vec<u8>>) {
+    pub fn back_up_stream(&self, stream: &str) -> (serde_json::Value, Vec<Vec<u8>>) {
         let mut client = RawClient::connect(self);
         let request = br#"{"deliver_subject":"inbox.chunks","no_consumers":true}"#;
         client.publish(&format!("$JS.API.STREAM.SNAPSHOT.{stream}"), request);
@@ -161,8 +161,8 @@ impl Nats {
     }
 
     /// Restores a stream that does not exist, as `nats stream restore` does.
-    pub fn restore(&self, stream: &str, description: &serde_json::Value, chunks: &[Vec<u8>]) {
-        let reply = self.request(&format!("$JS.API.STREAM.RESTORE.{stream}"), &description.to_string());
+    pub fn restore_stream(&self, stream: &str, description: &serde_json::Value, chunks: &[Vec<u8>]) {
+        let reply = self.request_json(&format!("$JS.API.STREAM.RESTORE.{stream}"), &description.to_string());
         let mut client = RawClient::connect(self);
         for chunk in chunks.iter().chain([&Vec::new()]) {
             client.publish(reply["deliver_subject"].as_str().unwrap(), chunk);
@@ -200,13 +200,13 @@ impl RawClient {
     /// Returns the payload of a subscription's next message.
     fn next_message(&mut self, subscription: usize) -> Vec<u8> {
         while self.received[subscription].is_empty() {
-            self.receive();
+            self.read_and_ack_message();
         }
         self.received[subscription].pop_front().unwrap()
     }
 
     /// Reads one message, and acknowledges it if it has a reply subject.
-    fn receive(&mut self) {
+    fn read_and_ack_message(&mut self) {
         let head = self.stream.by_ref().lines().map(Result::unwrap).find(|line| line.starts_with("MSG ")).unwrap();
         let words: Vec<_> = head.split_ascii_whitespace().collect();
         let mut payload = vec![0; words.last().unwrap().parse().unwrap()];
@@ -229,7 +229,7 @@ pub fn session_subject(session: &str) -> String {
     format!("aep.aep.log.s.{}", URL_SAFE_NO_PAD.encode(&Sha256::digest(session)[..16]))
 }
 
-pub fn configure(options: &mut Options, url: &str, settings: &[(&str, &str)]) {
+pub fn set_cluster_options(options: &mut Options, url: &str, settings: &[(&str, &str)]) {
     options.token(TOKEN).env("AEP_CLUSTER_URL", url).env("AEP_CLUSTER_BYTES", "256MiB").env("AEP_ADMIN", "127.0.0.1:0");
     for (name, value) in settings {
         options.env(name, value);
@@ -238,7 +238,7 @@ pub fn configure(options: &mut Options, url: &str, settings: &[(&str, &str)]) {
 
 #[track_caller]
 pub fn start_clustered_relay(url: &str, settings: &[(&str, &str)]) -> Relay {
-    Relay::start(|options| configure(options, url, settings))
+    Relay::start(|options| set_cluster_options(options, url, settings))
 }
 
 /// A proxy in front of a NATS server.

@@ -10,7 +10,7 @@ use crate::support::{Relay, wait_until};
 use crate::tool::Program;
 
 /// Starts nginx and returns its address. `upstreams` gives the relay for each host name in `config`.
-pub fn start<'a>(
+pub fn start_nginx<'a>(
     nginx: &Path,
     site: &ServerSandbox,
     config: &str,

@@ -5,12 +5,12 @@ use std::fs;
 use serde_json::{Value, json};
 
 use crate::nats::{Nats, start_clustered_relay};
-use crate::restarts::{SMALL_BUFFERS, publish_beyond_buffers};
-use crate::support::routing::expect_routed;
-use crate::support::{EventBuilder, Http, Relay, Ws, command, event, request, wait_until};
-use crate::{is_ready, replay};
+use crate::restarts::{SMALL_BUFFERS, publish_session_and_evict_it};
+use crate::support::command_routing::expect_routed;
+use crate::support::{EventBuilder, Http, Relay, Ws, command_event, event, request_bytes, wait_until};
+use crate::{is_ready, replay_events_and_notices};
 
-fn question(session: &str, seq: u64, id: &str) -> EventBuilder {
+fn question_event(session: &str, seq: u64, id: &str) -> EventBuilder {
     event(session, seq).kind("attention.requested").id(id).data(r#"{"kind":"permission","prompt":"Deploy?"}"#)
 }
 
@@ -18,7 +18,7 @@ fn closing_event(kind: &str, session: &str, seq: u64, id: &str) -> EventBuilder 
     event(session, seq).kind(kind).string_field("subject", id)
 }
 
-fn parse(event: &str) -> Value {
+fn parse_json(event: &str) -> Value {
     serde_json::from_str(event).unwrap()
 }
 
@@ -43,7 +43,7 @@ fn start_ready_relay(nats: &Nats, settings: &[(&str, &str)]) -> Relay {
 /// Waits until every relay lists only `request`, with this reason why it cannot be answered, or as answerable.
 #[track_caller]
 fn wait_for_unanswerable_reason(relays: &[Relay], request: &str, reason: Option<&str>) {
-    let mut item = json!({ "event": parse(request), "answerable": reason.is_none() });
+    let mut item = json!({ "event": parse_json(request), "answerable": reason.is_none() });
     if let Some(reason) = reason {
         item["reason"] = json!(reason);
     }
@@ -57,16 +57,16 @@ fn wait_for_unanswerable_reason(relays: &[Relay], request: &str, reason: Option<
 fn a_question_of_an_agent_on_another_relay_is_listed_at_once_and_can_be_answered() {
     let nats = Nats::start();
     let relays = [nats.start_relay(), nats.start_relay()];
-    let mut agent = Ws::connect_as(&relays[0], "both", "coder");
-    let asked = question("s", 0, "q").build();
+    let mut agent = Ws::connect_with_role(&relays[0], "both", "coder");
+    let asked = question_event("s", 0, "q").build();
     agent.send_text(&asked);
     agent.sync_with_ping();
-    assert_eq!(fetch_questions(&relays[1])["questions"], json!([{ "event": parse(&asked), "answerable": true }]));
+    assert_eq!(fetch_questions(&relays[1])["questions"], json!([{ "event": parse_json(&asked), "answerable": true }]));
 
-    let answer = command("control.attention.respond", "s").string_field("subject", "q").build();
-    let mut user = Ws::connect_as(&relays[1], "consumer", "user");
+    let answer = command_event("control.attention.respond", "s").string_field("subject", "q").build();
+    let mut user = Ws::connect_with_role(&relays[1], "consumer", "user");
     user.send_text(&answer);
-    agent.expect(&[&answer]);
+    agent.expect_messages(&[&answer]);
     assert_eq!(question_ids(&fetch_questions(&relays[1])), ["q"], "only the agent's report closes the question");
     agent.send_text(closing_event("attention.answered", "s", 1, "q").build());
     agent.sync_with_ping();
@@ -75,16 +75,16 @@ fn a_question_of_an_agent_on_another_relay_is_listed_at_once_and_can_be_answered
 
 #[test]
 #[ignore = "needs nats-server"]
-fn why_a_question_is_unanswerable_follows_the_claims_on_every_relay() {
+fn the_unanswerable_reason_reflects_the_claims_on_every_relay() {
     let nats = Nats::start();
     let relays = [nats.start_relay(), nats.start_relay(), nats.start_relay()];
-    let asked = question("s", 0, "q").build();
+    let asked = question_event("s", 0, "q").build();
     let mut limited =
         Ws::connect_with_capabilities(&relays[0], "both", "limited", r#"{"control":{"accepts":["control.cancel"]}}"#);
     limited.send_text(&asked);
     wait_for_unanswerable_reason(&relays, &asked, Some("unsupported"));
 
-    let mut agent = Ws::connect_as(&relays[1], "both", "coder");
+    let mut agent = Ws::connect_with_role(&relays[1], "both", "coder");
     agent.send_text(event("s", 1).kind("progress.step").build());
     wait_for_unanswerable_reason(&relays, &asked, Some("ambiguous"));
     limited.close();
@@ -92,12 +92,12 @@ fn why_a_question_is_unanswerable_follows_the_claims_on_every_relay() {
     agent.close();
     wait_for_unanswerable_reason(&relays, &asked, Some("no-route"));
 
-    let mut returned = Ws::connect_as(&relays[2], "both", "coder");
+    let mut returned = Ws::connect_with_role(&relays[2], "both", "coder");
     wait_for_unanswerable_reason(&relays, &asked, None);
-    let answer = command("control.attention.respond", "s").string_field("subject", "q").build();
-    let mut user = Ws::connect_as(&relays[0], "consumer", "user");
+    let answer = command_event("control.attention.respond", "s").string_field("subject", "q").build();
+    let mut user = Ws::connect_with_role(&relays[0], "consumer", "user");
     user.send_text(&answer);
-    returned.expect(&[&answer]);
+    returned.expect_messages(&[&answer]);
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn a_restarted_relay_lists_the_open_questions_among_the_records_that_it_only_ind
     let mut after_refill_begins = Vec::new();
     for number in 0..endings("").len() {
         for (session, ends_early) in [(format!("early {number}"), true), (format!("late {number}"), false)] {
-            first.publish(&[question(&session, 0, &session).build()]);
+            first.publish(&[question_event(&session, 0, &session).build()]);
             let ending = Vec::from_iter(endings(&session)[number].iter().map(EventBuilder::build));
             if ends_early {
                 first.publish(&ending);
@@ -129,17 +129,17 @@ fn a_restarted_relay_lists_the_open_questions_among_the_records_that_it_only_ind
             }
         }
     }
-    first.publish(&[question("open", 0, "open").build(), event("open", 1).kind("tool.completed").build()]);
-    first.publish(&[question("moved", 0, "moved").build(), moved("moved").build()]);
-    publish_beyond_buffers(&first);
+    first.publish(&[question_event("open", 0, "open").build(), event("open", 1).kind("tool.completed").build()]);
+    first.publish(&[question_event("moved", 0, "moved").build(), moved("moved").build()]);
+    publish_session_and_evict_it(&first);
     first.publish(&after_refill_begins);
-    first.publish(&[question("recent", 0, "recent").build()]);
+    first.publish(&[question_event("recent", 0, "recent").build()]);
     let before = fetch_questions(&first);
     assert_eq!(question_ids(&before), ["recent", "moved", "open"]);
     first.kill();
 
     let restarted = start_ready_relay(&nats, &SMALL_BUFFERS);
-    assert!(restarted.metric("events_in", "") < 100, "old events should only be indexed");
+    assert!(restarted.metric_sum("events_in", "") < 100, "old events should only be indexed");
     assert_eq!(fetch_questions(&restarted)["questions"], before["questions"]);
     restarted.publish(&[closing_event("attention.resolved", "open", 2, "open").build()]);
     assert_eq!(question_ids(&fetch_questions(&restarted)), ["recent", "moved"]);
@@ -150,16 +150,16 @@ fn a_restarted_relay_lists_the_open_questions_among_the_records_that_it_only_ind
 fn an_agent_gets_its_claim_back_from_a_relay_that_has_only_indexed_it() {
     let nats = Nats::start();
     let mut first = nats.start_relay();
-    let asked = question("s", 0, "q").build();
-    let mut agent = Ws::connect_as(&first, "both", "coder");
+    let asked = question_event("s", 0, "q").build();
+    let mut agent = Ws::connect_with_role(&first, "both", "coder");
     agent.send_text(&asked);
     agent.sync_with_ping();
-    publish_beyond_buffers(&first);
+    publish_session_and_evict_it(&first);
     first.kill();
 
     let restarted = [start_ready_relay(&nats, &SMALL_BUFFERS)];
     wait_for_unanswerable_reason(&restarted, &asked, Some("no-route"));
-    let _returned = Ws::connect_as(&restarted[0], "both", "coder");
+    let _returned = Ws::connect_with_role(&restarted[0], "both", "coder");
     wait_for_unanswerable_reason(&restarted, &asked, None);
 }
 
@@ -168,24 +168,24 @@ fn an_agent_gets_its_claim_back_from_a_relay_that_has_only_indexed_it() {
 fn a_second_socket_on_another_relay_does_not_take_a_restored_claim() {
     let nats = Nats::start();
     let relays = [nats.start_relay(), nats.start_relay()];
-    let asked = question("s", 0, "q").build();
-    let mut first = Ws::connect_as(&relays[0], "both", "coder");
+    let asked = question_event("s", 0, "q").build();
+    let mut first = Ws::connect_with_role(&relays[0], "both", "coder");
     first.send_text(&asked);
     first.sync_with_ping();
     first.close();
     wait_for_unanswerable_reason(&relays, &asked, Some("no-route"));
-    let mut agent = Ws::connect_as(&relays[0], "both", "coder");
+    let mut agent = Ws::connect_with_role(&relays[0], "both", "coder");
     wait_for_unanswerable_reason(&relays, &asked, None);
     // This request passes every owner after the news of the restored claim.
     fetch_questions(&relays[1]);
-    let mut second = Ws::connect_as(&relays[1], "both", "coder");
+    let mut second = Ws::connect_with_role(&relays[1], "both", "coder");
     second.sync_with_ping();
-    expect_routed(&mut Ws::connect_as(&relays[1], "consumer", "user"), "s", &mut agent);
+    expect_routed(&mut Ws::connect_with_role(&relays[1], "consumer", "user"), "s", &mut agent);
 }
 
 #[test]
 #[ignore = "needs nats-server"]
-fn a_principal_that_floods_questions_pushes_out_only_its_own_on_every_relay() {
+fn a_question_flood_evicts_only_the_flooding_principals_questions_on_every_relay() {
     let nats = Nats::start();
     let entries = ["quiet", "noisy"].map(|name| {
         let file = nats.site.directory.join(name);
@@ -201,10 +201,13 @@ fn a_principal_that_floods_questions_pushes_out_only_its_own_on_every_relay() {
     let data = json!({ "kind": "permission", "prompt": "x".repeat(1000) }).to_string();
     let ask = |relay: &Relay, principal: &str, numbers: std::ops::Range<u64>| {
         let names = numbers.map(|number| format!("{principal}-{number}"));
-        let body = Vec::from_iter(names.map(|name| question(&name, 0, &name).data(&data).build())).join("\n");
+        let body = Vec::from_iter(names.map(|name| question_event(&name, 0, &name).data(&data).build())).join("\n");
         let bearer = format!("Bearer secret-{principal}");
         let headers = [("Authorization", &*bearer), ("Content-Type", "application/x-ndjson")];
-        assert_eq!(Http::exchange(relay, request("POST", "/events", &headers, body.as_bytes())).1.status, 202);
+        assert_eq!(
+            Http::send_on_new_connection(relay, request_bytes("POST", "/events", &headers, body.as_bytes())).1.status,
+            202
+        );
     };
     ask(&relays[0], "quiet", 0..5);
     assert_eq!(fetch_questions(&relays[1])["incomplete"], Value::Null);
@@ -220,7 +223,7 @@ fn a_principal_that_floods_questions_pushes_out_only_its_own_on_every_relay() {
         assert_eq!(quiet, Vec::from_iter((0..10).map(|number| format!("quiet-{number}"))));
         assert!((1..64).contains(&noisy.len()), "{} questions do not fit half of the table", noisy.len());
         assert_eq!(page["incomplete"], true);
-        assert_eq!(relay.metric("questions_dropped", ""), 1500 - noisy.len() as u64);
+        assert_eq!(relay.metric_sum("questions_dropped", ""), 1500 - noisy.len() as u64);
     }
 }
 
@@ -230,23 +233,23 @@ fn a_question_is_unlisted_when_the_age_limit_removes_its_request() {
     let nats = Nats::start();
     let small = [("AEP_MAX_SESSIONS", "1"), ("AEP_CORES", "1")];
     let relays = [nats.start_relay(), start_clustered_relay(&nats.url(), &small)];
-    relays[0].publish(&[question("quiet", 0, "q1").build()]);
-    relays[0].publish(&[question("busy", 0, "q2").build()]);
+    relays[0].publish(&[question_event("quiet", 0, "q1").build()]);
+    relays[0].publish(&[question_event("busy", 0, "q2").build()]);
     relays.iter().for_each(|relay| assert_eq!(question_ids(&fetch_questions(relay)), ["q2", "q1"]));
 
     // The limit is lowered only now, so that the questions cannot expire before they were seen.
-    let mut config = nats.request("$JS.API.STREAM.INFO.AEP_aep", "")["config"].take();
+    let mut config = nats.request_json("$JS.API.STREAM.INFO.AEP_aep", "")["config"].take();
     config["max_age"] = json!(1_000_000_000);
     config["duplicate_window"] = json!(1_000_000_000);
-    nats.request("$JS.API.STREAM.UPDATE.AEP_aep", &config.to_string());
+    nats.request_json("$JS.API.STREAM.UPDATE.AEP_aep", &config.to_string());
     let mut seqs = 1..;
     for relay in &relays {
         wait_until("the questions expire", || {
             relay.publish(&[event("busy", seqs.next().unwrap()).kind("progress.step").build()]);
             question_ids(&fetch_questions(relay)).is_empty()
         });
-        assert!(!replay(relay, "all").concat().contains("attention.requested"));
+        assert!(!replay_events_and_notices(relay, "all").concat().contains("attention.requested"));
         assert_eq!(fetch_questions(relay)["incomplete"], Value::Null);
-        wait_until("the metric follows", || relay.metric("open_questions", "") == 0);
+        wait_until("the metric follows", || relay.metric_sum("open_questions", "") == 0);
     }
 }

@@ -12,16 +12,16 @@ impl Random {
         Self(seed)
     }
 
-    pub fn below(&mut self, limit: u64) -> u64 {
+    pub fn number_below(&mut self, limit: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % limit
     }
 
-    pub fn one_in(&mut self, count: u64) -> bool {
-        self.below(count) == 0
+    pub fn chance_one_in(&mut self, count: u64) -> bool {
+        self.number_below(count) == 0
     }
 
     pub fn pick<T: Clone>(&mut self, items: &[T]) -> T {
-        items[self.below(items.len() as u64) as usize].clone()
+        items[self.number_below(items.len() as u64) as usize].clone()
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::cursors::client::{CursorMessage, CursorStream, replay_result};
+use crate::cursors::client::{CursorMessage, CursorStream, expected_replay};
 use crate::nats::{Nats, start_clustered_relay};
 use crate::support::{Relay, Ws, wait_until};
 use crate::{events, is_ready, large_events};
@@ -19,7 +19,7 @@ use crate::{events, is_ready, large_events};
 const SESSIONS: [&str; 4] = ["a", "b", "c", "d"];
 
 /// Publishes each event in its own record, and returns the events.
-fn publish(relay: &Relay, seqs: Range<u64>) -> Vec<String> {
+fn publish_one_event_per_record(relay: &Relay, seqs: Range<u64>) -> Vec<String> {
     let sent: Vec<_> = SESSIONS.iter().flat_map(|session| events(session, seqs.clone())).collect();
     sent.chunks(1).for_each(|event| relay.publish(event));
     sent
@@ -28,21 +28,21 @@ fn publish(relay: &Relay, seqs: Range<u64>) -> Vec<String> {
 /// Publishes events, and returns the cursors after them: from a live stream, from a new stream and from `/history`.
 fn publish_and_collect_cursors(relay: &Relay, seqs: Range<u64>) -> Vec<String> {
     let mut live = CursorStream::open_at_now(relay, "{}");
-    live.read_events(publish(relay, seqs).len());
+    live.read_events(publish_one_event_per_record(relay, seqs).len());
     let history = relay.get("/history").json()["cursor"].as_str().unwrap().to_owned();
     vec![live.cursor, CursorStream::open_at_now(relay, "{}").cursor, history]
 }
 
-fn last_sequence(nats: &Nats) -> u64 {
-    nats.request("$JS.API.STREAM.INFO.AEP_aep", "")["state"]["last_seq"].as_u64().unwrap()
+fn last_stream_sequence(nats: &Nats) -> u64 {
+    nats.request_json("$JS.API.STREAM.INFO.AEP_aep", "")["state"]["last_seq"].as_u64().unwrap()
 }
 
 /// Publishes new events until the stream is past `sequence`, and returns them.
-fn publish_past_sequence(nats: &Nats, relay: &Relay, sequence: u64) -> Vec<String> {
-    let mut sent = publish(relay, 100..101);
-    while last_sequence(nats) <= sequence + 8 {
+fn publish_until_past_stream_sequence(nats: &Nats, relay: &Relay, sequence: u64) -> Vec<String> {
+    let mut sent = publish_one_event_per_record(relay, 100..101);
+    while last_stream_sequence(nats) <= sequence + 8 {
         let seq = 100 + (sent.len() / SESSIONS.len()) as u64;
-        sent.extend(publish(relay, seq..seq + 1));
+        sent.extend(publish_one_event_per_record(relay, seq..seq + 1));
     }
     sent
 }
@@ -56,7 +56,7 @@ fn expect_gaps(relays: &[&Relay], cursors: &[String], new: &[String]) {
         let missing = new.iter().filter(|event| !replay.events.contains(event)).count();
         assert_eq!((replay.gaps.len(), missing), (1, 0), "gap notices and missing events after {cursor}");
         for other in relays {
-            assert_eq!(CursorStream::resume(other, "{}", &stream.cursor).read_replay(), replay_result(&[], &[]));
+            assert_eq!(CursorStream::resume(other, "{}", &stream.cursor).read_replay(), expected_replay(&[], &[]));
         }
     }
 }
@@ -103,7 +103,7 @@ impl SavedStream {
                 Self::Tail(block, bytes)
             }
             RollbackKind::Backup => {
-                let (description, chunks) = nats.back_up("AEP_aep");
+                let (description, chunks) = nats.back_up_stream("AEP_aep");
                 Self::Backup(description, chunks)
             }
             RollbackKind::Deletion => Self::Nothing,
@@ -127,10 +127,10 @@ impl SavedStream {
                 restart_nats(nats);
             }
             Self::Backup(description, chunks) => {
-                nats.request("$JS.API.STREAM.DELETE.AEP_aep", "");
-                nats.restore("AEP_aep", &description, &chunks);
+                nats.request_json("$JS.API.STREAM.DELETE.AEP_aep", "");
+                nats.restore_stream("AEP_aep", &description, &chunks);
             }
-            Self::Nothing => drop(nats.request("$JS.API.STREAM.DELETE.AEP_aep", "")),
+            Self::Nothing => drop(nats.request_json("$JS.API.STREAM.DELETE.AEP_aep", "")),
         }
         relays.iter().for_each(|relay| relay.signal("CONT"));
     }
@@ -139,17 +139,17 @@ impl SavedStream {
 fn check_gap_after_all_relays_restart(loss: RollbackKind) {
     let mut nats = Nats::start();
     let mut first = nats.start_relay();
-    publish(&first, 0..2);
+    publish_one_event_per_record(&first, 0..2);
     let saved = SavedStream::save(&nats, loss);
     // One relay is in the saved data, and one is not.
     let mut second = nats.start_relay();
     let cursors = [publish_and_collect_cursors(&first, 2..4), publish_and_collect_cursors(&second, 4..6)].concat();
     first.kill();
     second.kill();
-    let end = last_sequence(&nats);
+    let end = last_stream_sequence(&nats);
     saved.restore(&mut nats, &[]);
     let relay = nats.start_relay();
-    let new = publish_past_sequence(&nats, &relay, end);
+    let new = publish_until_past_stream_sequence(&nats, &relay, end);
     expect_gaps(&[&relay, &nats.start_relay()], &cursors, &new);
 }
 
@@ -163,15 +163,15 @@ fn check_gap_with_a_relay_running(loss: RollbackKind) {
     let cursors =
         [early, publish_and_collect_cursors(&stopped, 2..4), publish_and_collect_cursors(&running, 4..6)].concat();
     assert!(stopped.terminate().success());
-    let end = last_sequence(&nats);
+    let end = last_stream_sequence(&nats);
     saved.restore(&mut nats, &[&running]);
-    wait_until("the relay starts over", || running.metric("cluster_gaps", "") > 0 && is_ready(&running));
+    wait_until("the relay starts over", || running.metric_sum("cluster_gaps", "") > 0 && is_ready(&running));
     let fresh = CursorStream::open_at_now(&running, "{}").cursor;
-    let new = publish_past_sequence(&nats, &running, end);
+    let new = publish_until_past_stream_sequence(&nats, &running, end);
     let later = nats.start_relay();
     expect_gaps(&[&running, &later], &cursors, &new);
     for relay in [&running, &later] {
-        assert_eq!(CursorStream::resume(relay, "{}", &fresh).read_replay(), replay_result(&[], &new));
+        assert_eq!(CursorStream::resume(relay, "{}", &fresh).read_replay(), expected_replay(&[], &new));
     }
 }
 
@@ -233,17 +233,17 @@ fn a_restore_causes_a_gap_on_a_relay_that_was_partitioned_during_the_lost_record
     cut_off.signal("STOP");
     nats.kill();
     restart_nats(&mut nats);
-    publish(&killed, 0..2);
+    publish_one_event_per_record(&killed, 0..2);
     let saved = SavedStream::save(&nats, RollbackKind::StoreCopy);
     let cursors = publish_and_collect_cursors(&killed, 2..4);
     killed.kill();
-    let end = last_sequence(&nats);
+    let end = last_stream_sequence(&nats);
     // The restore goes back by more than three heartbeats.
     thread::sleep(Duration::from_millis(3100));
     saved.restore(&mut nats, &[&cut_off]);
-    let new = publish_past_sequence(&nats, &cut_off, end);
+    let new = publish_until_past_stream_sequence(&nats, &cut_off, end);
     expect_gaps(&[&cut_off, &nats.start_relay()], &cursors, &new);
-    assert_eq!(cut_off.metric("cluster_gaps", ""), 0, "the relay had read no lost record");
+    assert_eq!(cut_off.metric_sum("cluster_gaps", ""), 0, "the relay had read no lost record");
 }
 
 #[test]
@@ -252,9 +252,9 @@ fn a_purge_causes_a_gap_on_running_and_new_relays() {
     let nats = Nats::start();
     let mut running = nats.start_relay();
     let cursors = publish_and_collect_cursors(&running, 0..2);
-    publish(&running, 2..4);
-    nats.request("$JS.API.STREAM.PURGE.AEP_aep", "");
-    let new = publish(&running, 4..6);
+    publish_one_event_per_record(&running, 2..4);
+    nats.request_json("$JS.API.STREAM.PURGE.AEP_aep", "");
+    let new = publish_one_event_per_record(&running, 4..6);
     let has_gap = || !CursorStream::resume(&running, "{}", &cursors[1]).read_replay().gaps.is_empty();
     wait_until("the purged events leave memory", has_gap);
     expect_gaps(&[&running], &cursors, &new);
@@ -270,35 +270,35 @@ fn announcing_a_restore_gives_a_gap_to_cursors_from_before_the_backup() {
     let mut first = nats.start_relay();
     let cursors = publish_and_collect_cursors(&first, 0..2);
     let saved = SavedStream::save(&nats, RollbackKind::StoreCopy);
-    publish(&first, 2..4);
+    publish_one_event_per_record(&first, 2..4);
     assert!(first.terminate().success());
     saved.restore(&mut nats, &[]);
     let relay = nats.start_relay();
     let mut connected = CursorStream::resume(&relay, "{}", &cursors[1]);
-    assert_eq!(connected.read_replay(), replay_result(&[], &[]));
+    assert_eq!(connected.read_replay(), expected_replay(&[], &[]));
 
-    nats.request("aep.aep.log.c", "aep-cluster restored");
+    nats.request_json("aep.aep.log.c", "aep-cluster restored");
     let notice = std::iter::from_fn(|| connected.next_message()).find(|message| *message != CursorMessage::Cursor);
     assert!(matches!(&notice, Some(CursorMessage::Notice(name, _)) if name == "closing"), "{notice:?}");
-    let new = publish(&relay, 4..6);
+    let new = publish_one_event_per_record(&relay, 4..6);
     expect_gaps(&[&relay, &nats.start_relay()], &[cursors, vec![connected.cursor]].concat(), &new);
-    assert_eq!(relay.metric("cluster_rejected", ""), 0);
+    assert_eq!(relay.metric_sum("cluster_rejected", ""), 0);
 }
 
 #[test]
 #[ignore = "needs nats-server"]
-fn a_revoked_cursor_from_before_the_refill_gets_every_event() {
+fn a_cursor_invalidated_by_a_restore_gets_every_event_on_a_relay_with_small_buffers() {
     let mut nats = Nats::start();
     let mut first = nats.start_relay();
-    let mut kept = publish(&first, 0..1);
+    let mut kept = publish_one_event_per_record(&first, 0..1);
     let saved = SavedStream::save(&nats, RollbackKind::StoreCopy);
     let cursors = publish_and_collect_cursors(&first, 1..8);
     assert!(first.terminate().success());
-    let end = last_sequence(&nats);
+    let end = last_stream_sequence(&nats);
     saved.restore(&mut nats, &[]);
-    nats.request("aep.aep.log.c", "aep-cluster restored");
+    nats.request_json("aep.aep.log.c", "aep-cluster restored");
     let mut second = nats.start_relay();
-    kept.extend(publish_past_sequence(&nats, &second, end));
+    kept.extend(publish_until_past_stream_sequence(&nats, &second, end));
     large_events("filler", 0..60, 100_000).chunks(1).for_each(|event| second.publish(event));
     assert!(second.terminate().success());
     for cores in ["1", "2", "3"] {
@@ -308,8 +308,8 @@ fn a_revoked_cursor_from_before_the_refill_gets_every_event() {
         );
         for cursor in &cursors {
             let mut stream = CursorStream::resume(&late, r#"{"session":["a","b","c","d"]}"#, cursor);
-            assert_eq!(stream.read_replay(), replay_result(&["unknown-cursor"], &kept), "{cores} cores");
-            assert_eq!(CursorStream::resume(&late, "{}", &stream.cursor).read_replay(), replay_result(&[], &[]));
+            assert_eq!(stream.read_replay(), expected_replay(&["unknown-cursor"], &kept), "{cores} cores");
+            assert_eq!(CursorStream::resume(&late, "{}", &stream.cursor).read_replay(), expected_replay(&[], &[]));
             expect_each_event_once_for_two_subscriptions(&late, cursor, kept.len());
         }
     }
@@ -317,7 +317,7 @@ fn a_revoked_cursor_from_before_the_refill_gets_every_event() {
 
 /// Resumes two equal subscriptions of one WebSocket from the same cursor.
 fn expect_each_event_once_for_two_subscriptions(relay: &Relay, cursor: &str, events: usize) {
-    let mut client = Ws::connect_as(relay, "consumer", "twice");
+    let mut client = Ws::connect_with_role(relay, "consumer", "twice");
     for (id, expected) in [("first", events), ("second", 0)] {
         client.subscribe(id, &format!(r#""filter":{{"session":["a","b","c","d"]}},"cursor":"{cursor}""#));
         let replay = std::iter::repeat_with(|| client.read_json()).take_while(|message| message["live"] != true);
@@ -334,7 +334,7 @@ fn restarts_and_crashes_that_lose_nothing_cause_no_gap() {
     let mut sent = Vec::new();
     for round in 0..3 {
         let mut live = CursorStream::open_at_now(&relay, "{}");
-        sent.push(live.read_events(publish(&relay, round..round + 1).len()));
+        sent.push(live.read_events(publish_one_event_per_record(&relay, round..round + 1).len()));
         cursors.push([live.cursor, CursorStream::open_at_now(&relay, "{}").cursor]);
         drop(live.http);
         if round == 0 {
@@ -351,14 +351,14 @@ fn restarts_and_crashes_that_lose_nothing_cause_no_gap() {
     for (round, cursors) in (1_usize..).zip(cursors) {
         let missed = sent[round..].concat();
         for cursor in cursors {
-            assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), replay_result(&[], &missed));
+            assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), expected_replay(&[], &missed));
         }
     }
 }
 
 #[test]
 #[ignore = "needs nats-server"]
-fn a_stopped_relays_last_cursor_resumes_on_a_relay_that_refills_only_the_end_of_the_stream() {
+fn a_stopped_relays_last_cursor_resumes_on_a_relay_that_buffers_only_the_newest_records() {
     let nats = Nats::start();
     let mut first = start_clustered_relay(&nats.url(), &[("AEP_CORES", "1")]);
     let mut live = CursorStream::open_at_now(&first, "{}");
@@ -372,7 +372,7 @@ fn a_stopped_relays_last_cursor_resumes_on_a_relay_that_refills_only_the_end_of_
         &nats.url(),
         &[("AEP_BUFFER_BYTES", "1MiB"), ("AEP_MAX_BODY", "128KiB"), ("AEP_CORES", "1")],
     );
-    assert_eq!(CursorStream::resume(&late, "{}", &live.cursor).read_replay(), replay_result(&[], &[]));
+    assert_eq!(CursorStream::resume(&late, "{}", &live.cursor).read_replay(), expected_replay(&[], &[]));
 }
 
 /// The new relay may have read no earlier heartbeat, and must not have to wait for the next one.
@@ -382,10 +382,10 @@ fn a_relay_includes_its_cursor_tag_in_its_response_to_a_join() {
     let nats = Nats::start();
     let _relay = nats.start_relay();
     let record = |sequence: u64| {
-        let reply = nats.request("$JS.API.STREAM.MSG.GET.AEP_aep", &format!(r#"{{"seq":{sequence}}}"#));
+        let reply = nats.request_json("$JS.API.STREAM.MSG.GET.AEP_aep", &format!(r#"{{"seq":{sequence}}}"#));
         String::from_utf8(STANDARD.decode(reply["message"]["data"].as_str().unwrap()).unwrap()).unwrap()
     };
-    let answer = || (1..=last_sequence(&nats)).map(record).find(|record| record.contains(r#"{"announced":"#));
+    let answer = || (1..=last_stream_sequence(&nats)).map(record).find(|record| record.contains(r#"{"announced":"#));
     wait_until("the relay answers its own join", || answer().is_some());
     assert!(answer().unwrap().contains(r#""tag":"#));
 }
@@ -402,12 +402,12 @@ fn a_cursor_without_a_tag_resumes_and_so_does_every_cursor_of_its_replay() {
         (0..count).rev().map(|place| char::from(alphabet[(number >> (6 * place)) as usize % 64])).collect()
     };
     // One core is at the last record, which is a heartbeat, and the other at the start of the next record.
-    let base = last_sequence(&nats) << 16;
+    let base = last_stream_sequence(&nats) << 16;
     let cursor = format!("cBD{}{}AAA{}", &tagged[3..11], digits(base, 11), digits(1 << 16, 3));
-    let missed = publish(&first, 2..4);
+    let missed = publish_one_event_per_record(&first, 2..4);
     for cores in ["2", "3"] {
         let other = start_clustered_relay(&nats.url(), &[("AEP_CORES", cores)]);
-        assert_eq!(CursorStream::resume(&other, "{}", &cursor).read_replay(), replay_result(&[], &missed));
+        assert_eq!(CursorStream::resume(&other, "{}", &cursor).read_replay(), expected_replay(&[], &missed));
         let mut stream = CursorStream::resume(&other, "{}", &cursor);
         while stream.next_message().unwrap() != CursorMessage::Live {
             assert_eq!(

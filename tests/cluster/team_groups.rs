@@ -10,8 +10,8 @@ use serde_json::json;
 
 use crate::deployment::first_code_block;
 use crate::nats::{Nats, ServerSandbox};
-use crate::support::routing::{expect_refused, expect_routed, fetch_roster};
-use crate::support::{Http, KEY, Relay, Sse, Ws, event, request, require};
+use crate::support::command_routing::{expect_refused, expect_routed, fetch_roster};
+use crate::support::{Http, KEY, Relay, Sse, Ws, event, request_bytes, require};
 use crate::tool::Program;
 use crate::{admin_get, events, nginx};
 
@@ -20,7 +20,7 @@ const GROUPS: [&str; 2] = ["payments", "search"];
 const JWT_SECRET: &str = "0123456789abcdef0123456789abcdef";
 
 /// Returns the recipe's code block in `language`.
-fn recipe_block(language: &str) -> &'static str {
+fn recipe_code_block(language: &str) -> &'static str {
     let section =
         include_str!("../../docs/guide/cluster.md").split_once("## One cluster per group of teams").unwrap().1;
     first_code_block(section, language)
@@ -50,7 +50,7 @@ fn start_group(nats: &Nats, site: &ServerSandbox, group: &str) -> [Relay; 2] {
         site.directory.join(name).display().to_string()
     };
     file(&format!("{group}-agents.token"), &agents_token(group));
-    let config = recipe_block("toml")
+    let config = recipe_code_block("toml")
         .replace("payments", group)
         .replace("0.0.0.0", "127.0.0.1")
         .replace("nats://nats:4222", &nats.url())
@@ -84,7 +84,7 @@ fn activity_events(body: &str) -> Vec<&str> {
 }
 
 /// Sends a request with a group's host name.
-fn send(address: SocketAddr, group: &str, request: Vec<u8>) -> Http {
+fn send_with_group_host(address: SocketAddr, group: &str, request: Vec<u8>) -> Http {
     let mut http = Http::connect_to(address);
     http.send(String::from_utf8(request).unwrap().replacen("relay.test", &format!("{group}.relay.example"), 1));
     http
@@ -102,35 +102,44 @@ struct Groups {
 impl Groups {
     fn start() -> Self {
         let nats = Nats::start();
-        let program = require::program("nginx");
+        let program = require::program_path("nginx");
         let site = ServerSandbox::new();
         let relays = GROUPS.map(|group| start_group(&nats, &site, group));
         let names = GROUPS.iter().flat_map(|group| [format!("{group}1"), format!("{group}2")]);
-        let (nginx, proxy) = nginx::start(&program, &site, recipe_block("nginx"), names.zip(relays.iter().flatten()));
+        let (nginx, proxy) =
+            nginx::start_nginx(&program, &site, recipe_code_block("nginx"), names.zip(relays.iter().flatten()));
         Self { proxy, _nginx: nginx, relays, _site: site, _nats: nats }
     }
 
     fn get(&self, group: &str, token: &str, target: &str, headers: &[(&str, &str)]) -> Http {
         let bearer = format!("Bearer {token}");
-        send(self.proxy, group, request("GET", target, &[&[("Authorization", &*bearer)], headers].concat(), b""))
+        send_with_group_host(
+            self.proxy,
+            group,
+            request_bytes("GET", target, &[&[("Authorization", &*bearer)], headers].concat(), b""),
+        )
     }
 
     /// Posts events, and returns the response's status.
-    fn post(&self, group: &str, token: &str, events: &[String]) -> u16 {
+    fn post_events_for_status(&self, group: &str, token: &str, events: &[String]) -> u16 {
         let headers = [("Authorization", &*format!("Bearer {token}")), ("Content-Type", "application/x-ndjson")];
-        send(self.proxy, group, request("POST", "/events", &headers, events.join("\n").as_bytes()))
-            .read_response()
-            .status
+        send_with_group_host(
+            self.proxy,
+            group,
+            request_bytes("POST", "/events", &headers, events.join("\n").as_bytes()),
+        )
+        .read_response()
+        .status
     }
 
     #[track_caller]
     fn publish(&self, group: &str, events: &[String]) {
-        assert_eq!(self.post(group, &agents_token(group), events), 202);
+        assert_eq!(self.post_events_for_status(group, &agents_token(group), events), 202);
     }
 
     #[track_caller]
     fn open_stream(&self, group: &str) -> Sse {
-        Sse::accept(self.get(group, &sign_jwt(group), "/stream", &[])).0
+        Sse::from_pending_response(self.get(group, &sign_jwt(group), "/stream", &[])).0
     }
 
     /// Returns the body of a replay from a cursor. The body is read whole, because nginx merges its chunks.
@@ -149,7 +158,7 @@ impl Groups {
             ("Sec-WebSocket-Version", "13"),
             ("Sec-WebSocket-Key", KEY),
         ];
-        let mut socket = Ws::accept(self.get(group, token, "/socket", &upgrade));
+        let mut socket = Ws::from_pending_upgrade(self.get(group, token, "/socket", &upgrade));
         socket.exchange_hello(role, group, "{}");
         socket
     }
@@ -167,7 +176,7 @@ fn events_reach_both_relays_of_their_group_and_no_other() {
         GROUPS.iter().zip(&sent).for_each(|(group, sent)| groups.publish(group, &sent[seq..=seq]));
     }
     for (streams, sent) in streams.into_iter().zip(&sent) {
-        streams.into_iter().for_each(|mut stream| stream.expect(sent));
+        streams.into_iter().for_each(|mut stream| stream.expect_events(sent));
     }
 }
 
@@ -225,10 +234,15 @@ fn a_group_refuses_the_tokens_and_the_host_name_of_another() {
     for (group, other) in [("payments", "search"), ("search", "payments")] {
         let history = |token: &str| groups.get(group, token, "/history", &[]).read_response().status;
         assert_eq!([history(&sign_jwt(group)), history(&sign_jwt(other))], [200, 401]);
-        assert_eq!([group, other].map(|owner| groups.post(group, &agents_token(owner), &sent)), [202, 401]);
+        assert_eq!(
+            [group, other].map(|owner| groups.post_events_for_status(group, &agents_token(owner), &sent)),
+            [202, 401]
+        );
     }
-    assert_eq!(groups.post("unknown", &agents_token("payments"), &sent), 421);
-    let misrouted =
-        |group| send(groups.relays[0][0].address(), group, request("GET", "/healthz", &[], b"")).read_response();
+    assert_eq!(groups.post_events_for_status("unknown", &agents_token("payments"), &sent), 421);
+    let misrouted = |group| {
+        send_with_group_host(groups.relays[0][0].address(), group, request_bytes("GET", "/healthz", &[], b""))
+            .read_response()
+    };
     assert_eq!(GROUPS.map(|group| misrouted(group).status), [200, 421]);
 }

@@ -4,14 +4,14 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-use crate::access::add_phone;
-use crate::server::Server;
-use crate::support::{Http, Response, request};
+use crate::access_revocation::add_phone;
+use crate::harness::Server;
+use crate::support::{Http, Response, request_bytes};
 
 /// An application's backend, with one connection to the admin listener.
-struct Backend(Http);
+struct AccountApiClient(Http);
 
-impl Backend {
+impl AccountApiClient {
     fn connect(server: &Server) -> Self {
         Self(Http::connect_to(server.admin_address()))
     }
@@ -20,7 +20,7 @@ impl Backend {
     fn request_expecting_status(&mut self, line: &str, body: &str, status: u16) -> Response {
         let (method, target) = line.split_once(' ').unwrap();
         let headers = [("Authorization", "Bearer operator"), ("Content-Type", "application/json")];
-        self.0.send(request(method, target, &headers, body.as_bytes()));
+        self.0.send(request_bytes(method, target, &headers, body.as_bytes()));
         let response = self.0.read_response();
         assert_eq!(response.status, status, "{line} {body}: {}", response.text());
         response
@@ -32,7 +32,7 @@ fn string_member<'a>(object: &'a Value, member: &str) -> &'a str {
 }
 
 pub fn check_account_lifecycle(server: &Server) {
-    let mut backend = Backend::connect(server);
+    let mut backend = AccountApiClient::connect(server);
     let body = r#"{"name":"zoë+a/b'@example.com"}"#;
     let path = "/accounts/zo%C3%AB+a%2Fb'@example.com";
     let account = backend.request_expecting_status("POST /accounts", body, 201).json();
@@ -63,7 +63,7 @@ pub fn check_account_lifecycle(server: &Server) {
 
     let sign_in = || {
         server.account_with_secret(string_member(
-            &Backend::connect(server).request_expecting_status(&format!("POST {path}/tokens"), "", 201).json(),
+            &AccountApiClient::connect(server).request_expecting_status(&format!("POST {path}/tokens"), "", 201).json(),
             "secret",
         ))
     };
@@ -85,7 +85,7 @@ pub fn check_account_lifecycle(server: &Server) {
 }
 
 #[test]
-fn a_backend_manages_accounts_tokens_and_keys() {
+fn the_admin_api_manages_accounts_tokens_and_keys() {
     check_account_lifecycle(&Server::start_with_admin_api("", ""));
 }
 
@@ -101,7 +101,7 @@ fn every_route_needs_the_admin_token() {
     for (method, path) in lists.into_iter().flatten().chain(deletions) {
         for (server, status) in [(&guarded, 401), (&open, 403)] {
             let mut http = Http::connect_to(server.admin_address());
-            http.send(request(method, path, &[("Authorization", &user)], b""));
+            http.send(request_bytes(method, path, &[("Authorization", &user)], b""));
             assert_eq!(http.read_response().status, status, "{method} {path}");
         }
     }
@@ -110,7 +110,7 @@ fn every_route_needs_the_admin_token() {
 #[test]
 fn invalid_requests_are_refused_and_issue_nothing() {
     let server = Server::start_with_admin_api("", "");
-    let mut backend = Backend::connect(&server);
+    let mut backend = AccountApiClient::connect(&server);
     for body in ["", "{", r#"["a"]"#, r#"{"name":""}"#, r#"{"name":"a\n"}"#, r#"{"name":1}"#, &"[".repeat(4000)] {
         backend.request_expecting_status("POST /accounts", body, 400);
     }
@@ -129,7 +129,7 @@ fn create_accounts(server: &Server, accounts: usize, connections: usize) {
     std::thread::scope(|scope| {
         for first in 0..connections {
             scope.spawn(move || {
-                let mut backend = Backend::connect(server);
+                let mut backend = AccountApiClient::connect(server);
                 for number in (first..accounts).step_by(connections) {
                     backend.request_expecting_status("POST /accounts", &format!(r#"{{"name":"user-{number}"}}"#), 201);
                     backend.request_expecting_status(&format!("POST /accounts/user-{number}/tokens"), "", 201);
@@ -143,7 +143,7 @@ fn create_accounts(server: &Server, accounts: usize, connections: usize) {
 fn long_lists_come_in_pages() {
     let server = Server::start_with_admin_api("", "");
     create_accounts(&server, 1001, 16);
-    let mut backend = Backend::connect(&server);
+    let mut backend = AccountApiClient::connect(&server);
     let first = backend.request_expecting_status("GET /accounts?limit=1000", "", 200).json();
     assert_eq!(first["accounts"].as_array().unwrap().len(), 1000);
     let rest = backend

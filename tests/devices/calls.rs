@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use crate::server::{
+use crate::harness::{
     Account, Server, call_frame, expect_error, expect_no_pending_frames, new_device_id, phone_register_frame,
-    register_frame, reply_frame, with_member,
+    register_frame, reply_frame, with_json_member,
 };
 use crate::support::wait_until;
 
@@ -39,7 +39,7 @@ fn partial_replies_are_forwarded_until_the_final_one_and_final_defaults_to_true(
     phone.send_call(1);
     let request = desktop.expect_call();
     for part in 0..3 {
-        desktop.send_text(with_member(reply_frame(&request, part), "final", false).to_string());
+        desktop.send_text(with_json_member(reply_frame(&request, part), "final", false).to_string());
         let told = phone.read_json();
         assert_eq!((&told["final"], &told["result"]), (&json!(false), &json!(part)));
     }
@@ -148,13 +148,13 @@ fn forged_duplicate_and_wrong_sender_replies_are_ignored() {
         forger.send_text(r#"{"type":"heartbeat"}"#);
         assert_eq!(forger.read_json()["type"], "pong", "it stays connected");
     }
-    desktop.send_reply(&with_member(request.clone(), "route", "forged"), "foreign route");
+    desktop.send_reply(&with_json_member(request.clone(), "route", "forged"), "foreign route");
     desktop.send_reply(&call_frame("never asked"), "unknown");
     desktop.send_reply(&request, "true");
     desktop.send_reply(&request, "double");
     assert_eq!(phone.expect_reply(1), "true");
     expect_no_pending_frames(&mut phone, &mut desktop);
-    assert_eq!(server.metric("device_replies_ignored_total", ""), 5);
+    assert_eq!(server.metric_sum("device_replies_ignored_total", ""), 5);
 }
 
 #[test]
@@ -274,7 +274,7 @@ fn only_phones_may_call_and_only_desktops_may_reply() {
 }
 
 #[test]
-fn optional_members_may_be_null() {
+fn null_optional_members_are_accepted_in_register_call_and_reply_frames() {
     let server = Server::start_default();
     let ann = server.create_account("ann");
     let first = json!({"type": "register", "deviceId": ann.add_device("desktop"), "relayProtocolVersion": "1.0",

@@ -9,30 +9,30 @@ use crate::client::{
     Desktop, Device, EventQueue, FRAME_MAX, Link, PENDING_MAX, Phone, QueueOutcome, Snapshot, SocketAction, Update,
 };
 
-fn ms(ms: u64) -> Duration {
+fn duration_from_ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
 /// Runs a device up to a time, and answers what it wished for and when, in ms. What it drops is lost at once.
-fn run_until(device: &mut impl Device, now: &mut Duration, until: u64) -> Vec<(u64, SocketAction)> {
+fn run_device_until_ms(device: &mut impl Device, now: &mut Duration, until: u64) -> Vec<(u64, SocketAction)> {
     let mut wishes = Vec::new();
-    while *now <= ms(until) {
+    while *now <= duration_from_ms(until) {
         while let Some(wish) = device.next_action(*now) {
             if wish == SocketAction::Drop {
-                device.link().on_disconnected(*now);
+                device.relay_link_mut().on_disconnected(*now);
             }
             wishes.push((u64::try_from(now.as_millis()).unwrap(), wish));
         }
         *now = device.next_deadline();
     }
-    *now = ms(until);
+    *now = duration_from_ms(until);
     wishes
 }
 
 /// Connects and registers a device at this time.
 fn connect_and_register(device: &mut impl Device, now: Duration, answer: &Value) {
     assert_eq!(device.next_action(now), Some(SocketAction::Connect));
-    device.link().on_connected(now);
+    device.relay_link_mut().on_connected(now);
     assert!(matches!(device.next_action(now), Some(SocketAction::Send(frame)) if frame.contains("\"register\"")));
     device.on_frame(now, answer);
 }
@@ -83,20 +83,23 @@ fn sent_revisions(wishes: &[(u64, SocketAction)]) -> Vec<(u64, u64)> {
 fn a_link_is_dropped_if_no_byte_follows_a_heartbeat_within_10_s() {
     let mut desktop = registered_desktop();
     let heartbeat = || SocketAction::Send(json!({"type": "heartbeat"}).to_string());
-    let wishes = run_until(&mut desktop, &mut ms(0), 25_000);
+    let wishes = run_device_until_ms(&mut desktop, &mut duration_from_ms(0), 25_000);
     assert_eq!(wishes, [(15_000, heartbeat()), (25_000, SocketAction::Drop)]);
     // Any input counts, also a ping or part of a frame.
     let mut desktop = self::registered_desktop();
-    run_until(&mut desktop, &mut ms(0), 24_999);
-    desktop.on_frame(ms(24_999), &Value::Null);
-    assert_eq!(run_until(&mut desktop, &mut ms(24_999), 40_000), [(30_000, heartbeat()), (40_000, SocketAction::Drop)]);
+    run_device_until_ms(&mut desktop, &mut duration_from_ms(0), 24_999);
+    desktop.on_frame(duration_from_ms(24_999), &Value::Null);
+    assert_eq!(
+        run_device_until_ms(&mut desktop, &mut duration_from_ms(24_999), 40_000),
+        [(30_000, heartbeat()), (40_000, SocketAction::Drop)]
+    );
 }
 
 #[test]
 fn reconnect_backoff_doubles_from_half_a_second_to_thirty() {
     let waits = |chance: fn() -> f64| {
         let mut link = Link::new("d", None, chance);
-        let now = ms(1_000_000);
+        let now = duration_from_ms(1_000_000);
         [(); 9].map(|()| {
             link.on_disconnected(now);
             u64::try_from((link.next_deadline() - now).as_millis()).unwrap()
@@ -110,34 +113,37 @@ fn reconnect_backoff_doubles_from_half_a_second_to_thirty() {
 fn reconnect_backoff_resets_only_after_a_link_was_ready_for_30_s() {
     for (ready, wait) in [(29_999, 2000), (30_000, 500)] {
         let mut desktop = Desktop::new("d", || 1.0);
-        desktop.link().on_disconnected(ms(0));
-        desktop.link().on_disconnected(ms(0));
-        connect_and_register(&mut desktop, ms(1000), &registered_frame());
-        desktop.link().on_disconnected(ms(1000 + ready));
-        assert_eq!(desktop.link().next_deadline(), ms(1000 + ready + wait));
+        desktop.relay_link_mut().on_disconnected(duration_from_ms(0));
+        desktop.relay_link_mut().on_disconnected(duration_from_ms(0));
+        connect_and_register(&mut desktop, duration_from_ms(1000), &registered_frame());
+        desktop.relay_link_mut().on_disconnected(duration_from_ms(1000 + ready));
+        assert_eq!(desktop.relay_link_mut().next_deadline(), duration_from_ms(1000 + ready + wait));
     }
 }
 
 #[test]
 fn connecting_and_registering_each_time_out_after_10_s() {
     let mut desktop = Desktop::new("d", || 1.0);
-    let mut now = ms(0);
-    assert_eq!(run_until(&mut desktop, &mut now, 10_000), [(0, SocketAction::Connect), (10_000, SocketAction::Drop)]);
-    assert_eq!(run_until(&mut desktop, &mut now, 10_500), [(10_500, SocketAction::Connect)]);
-    desktop.link().on_connected(ms(12_000));
-    let wishes = run_until(&mut desktop, &mut ms(12_000), 22_000);
+    let mut now = duration_from_ms(0);
+    assert_eq!(
+        run_device_until_ms(&mut desktop, &mut now, 10_000),
+        [(0, SocketAction::Connect), (10_000, SocketAction::Drop)]
+    );
+    assert_eq!(run_device_until_ms(&mut desktop, &mut now, 10_500), [(10_500, SocketAction::Connect)]);
+    desktop.relay_link_mut().on_connected(duration_from_ms(12_000));
+    let wishes = run_device_until_ms(&mut desktop, &mut duration_from_ms(12_000), 22_000);
     assert!(matches!(wishes[..], [(12_000, SocketAction::Send(_)), (22_000, SocketAction::Drop)]), "{wishes:?}");
 }
 
 #[test]
 fn a_resume_token_is_reused_until_the_relay_rejects_it() {
     let mut desktop = registered_desktop();
-    let mut now = ms(0);
+    let mut now = duration_from_ms(0);
     let mut first_frame = |answer: Value| {
-        desktop.link().on_disconnected(now);
+        desktop.relay_link_mut().on_disconnected(now);
         now = desktop.next_deadline();
         assert_eq!(desktop.next_action(now), Some(SocketAction::Connect));
-        desktop.link().on_connected(now);
+        desktop.relay_link_mut().on_connected(now);
         let Some(SocketAction::Send(frame)) = desktop.next_action(now) else { panic!("it registers") };
         desktop.on_frame(now, &answer);
         serde_json::from_str::<Value>(&frame).unwrap()["resumeToken"].take()
@@ -153,17 +159,17 @@ fn a_resume_token_is_reused_until_the_relay_rejects_it() {
 fn two_clients_competing_for_one_device_back_off() {
     let mut clients = [(); 2].map(|()| Desktop::new("d", || 0.5));
     let mut registrations = 0;
-    for now in (0..60_000).map(ms) {
+    for now in (0..60_000).map(duration_from_ms) {
         for at in 0..2 {
             if clients[at].next_action(now) != Some(SocketAction::Connect) {
                 continue;
             }
-            clients[at].link().on_connected(now);
+            clients[at].relay_link_mut().on_connected(now);
             clients[at].next_action(now);
             clients[at].on_frame(now, &registered_frame());
             registrations += 1;
-            if clients[1 - at].link().is_ready() {
-                clients[1 - at].link().on_disconnected(now);
+            if clients[1 - at].relay_link_mut().is_registered() {
+                clients[1 - at].relay_link_mut().on_disconnected(now);
             }
         }
     }
@@ -171,29 +177,29 @@ fn two_clients_competing_for_one_device_back_off() {
 }
 
 #[test]
-fn only_the_newest_revision_is_sent_every_350_ms() {
+fn snapshots_are_coalesced_to_the_newest_revision_every_350_ms() {
     let mut desktop = registered_desktop();
     deliver_interest_update(&mut desktop, "s", "relay", 1, Some(60_000));
-    let mut now = ms(0);
-    let mut wishes = run_until(&mut desktop, &mut now, 0);
+    let mut now = duration_from_ms(0);
+    let mut wishes = run_device_until_ms(&mut desktop, &mut now, 0);
     for (at, revision) in [(50, 1), (130, 2), (210, 3), (290, 4), (450, 5), (600, 6), (900, 7)] {
-        wishes.extend(run_until(&mut desktop, &mut now, at));
+        wishes.extend(run_device_until_ms(&mut desktop, &mut now, at));
         assert_eq!(queue_snapshot(&mut desktop, now, "s", revision, &json!(revision)), QueueOutcome::Waits);
     }
-    wishes.extend(run_until(&mut desktop, &mut now, 1400));
+    wishes.extend(run_device_until_ms(&mut desktop, &mut now, 1400));
     assert_eq!(sent_revisions(&wishes), [(350, 4), (700, 6), (1050, 7)]);
 }
 
 #[test]
 fn replies_are_sent_at_once_while_events_wait_for_the_send_interval() {
     let mut desktop = registered_desktop();
-    let mut now = ms(0);
-    run_until(&mut desktop, &mut now, 10);
+    let mut now = duration_from_ms(0);
+    run_device_until_ms(&mut desktop, &mut now, 10);
     desktop.queue_event("x:y", &json!({}));
     for id in 0..3 {
         desktop.send_final_reply(&json!({"id": id, "route": "r"}), &Value::Null);
     }
-    let wishes = run_until(&mut desktop, &mut now, 350);
+    let wishes = run_device_until_ms(&mut desktop, &mut now, 350);
     let at: Vec<u64> = wishes.iter().map(|(at, _)| *at).collect();
     assert_eq!(at, [10, 10, 10, 350]);
 }
@@ -204,7 +210,7 @@ fn without_a_current_lease_an_event_is_refused_before_it_is_serialized() {
     let made = Cell::new(0);
     let show = |desktop: &mut Desktop, now| {
         let update = Update { session: " s:skills-agent", thread: None, settlement_epoch: 0, revision: 1 };
-        desktop.queue_snapshot(ms(now), update, || {
+        desktop.queue_snapshot(duration_from_ms(now), update, || {
             made.set(made.get() + 1);
             json!(1)
         })
@@ -226,13 +232,13 @@ fn without_a_current_lease_an_event_is_refused_before_it_is_serialized() {
 #[test]
 fn queued_snapshots_are_discarded_when_the_lease_ends() {
     let mut desktop = registered_desktop();
-    let mut now = ms(0);
-    run_until(&mut desktop, &mut now, 10);
+    let mut now = duration_from_ms(0);
+    run_device_until_ms(&mut desktop, &mut now, 10);
     deliver_interest_update(&mut desktop, "s", "relay", 1, Some(60_000));
     queue_snapshot(&mut desktop, now, "s", 1, &json!(1));
     deliver_interest_update(&mut desktop, "s", "relay", 2, None);
     deliver_interest_update(&mut desktop, "s", "relay", 3, Some(60_000));
-    assert_eq!(sent_revisions(&run_until(&mut desktop, &mut now, 350)), []);
+    assert_eq!(sent_revisions(&run_device_until_ms(&mut desktop, &mut now, 350)), []);
     assert_eq!(queue_snapshot(&mut desktop, now, "s", 1, &json!(1)), QueueOutcome::Waits);
 }
 
@@ -264,13 +270,16 @@ fn a_snapshot_frame_above_32_mib_less_16_kib_is_dropped_and_the_next_one_can_sti
 #[test]
 fn a_non_snapshot_event_that_overflows_the_queue_ends_the_connection() {
     let mut desktop = registered_desktop();
-    let mut now = ms(0);
-    run_until(&mut desktop, &mut now, 10);
+    let mut now = duration_from_ms(0);
+    run_device_until_ms(&mut desktop, &mut now, 10);
     for _ in 0..64 {
         assert_eq!(desktop.queue_event("x:y", &json!({})), QueueOutcome::Waits);
     }
     assert_eq!(desktop.queue_event("x:y", &json!({})), QueueOutcome::Closed);
-    assert_eq!(run_until(&mut desktop, &mut now, 510), [(10, SocketAction::Drop), (510, SocketAction::Connect)]);
+    assert_eq!(
+        run_device_until_ms(&mut desktop, &mut now, 510),
+        [(10, SocketAction::Drop), (510, SocketAction::Connect)]
+    );
     assert_eq!(EventQueue::default().push("x".repeat(PENDING_MAX + 1)), QueueOutcome::Closed);
 }
 
@@ -323,27 +332,27 @@ fn one_snapshot_above_4_mib_is_queued_in_a_dedicated_slot() {
 }
 
 #[test]
-fn a_phone_renews_its_lease_every_20_s_and_takes_it_again_on_a_new_connection() {
+fn a_phone_renews_its_lease_every_20_s_and_requests_it_again_after_a_reconnect() {
     let mut phone = Phone::new("p", "d", || 0.0);
     phone.watch_session(Some("s"));
-    connect_and_register(&mut phone, ms(0), &registered_frame());
+    connect_and_register(&mut phone, duration_from_ms(0), &registered_frame());
     let renewals = |wishes: &[(u64, SocketAction)]| -> Vec<u64> {
         let renewal =
             |wish: &SocketAction| matches!(wish, SocketAction::Send(frame) if frame.contains("\"active\":true"));
         wishes.iter().filter(|(_, wish)| renewal(wish)).map(|(at, _)| *at).collect()
     };
-    let mut now = ms(0);
+    let mut now = duration_from_ms(0);
     let mut wishes = Vec::new();
     for until in [15_000, 30_000, 45_000] {
-        wishes.extend(run_until(&mut phone, &mut now, until));
+        wishes.extend(run_device_until_ms(&mut phone, &mut now, until));
         phone.on_frame(now, &json!({"type": "pong"}));
     }
     assert_eq!(renewals(&wishes), [0, 20_000, 40_000]);
-    phone.link().on_disconnected(ms(45_000));
-    connect_and_register(&mut phone, ms(45_100), &json!({"type": "resumed"}));
-    assert_eq!(renewals(&run_until(&mut phone, &mut ms(45_100), 50_000)), [45_100]);
+    phone.relay_link_mut().on_disconnected(duration_from_ms(45_000));
+    connect_and_register(&mut phone, duration_from_ms(45_100), &json!({"type": "resumed"}));
+    assert_eq!(renewals(&run_device_until_ms(&mut phone, &mut duration_from_ms(45_100), 50_000)), [45_100]);
     phone.watch_session(None);
-    let wishes = run_until(&mut phone, &mut ms(50_000), 59_000);
+    let wishes = run_device_until_ms(&mut phone, &mut duration_from_ms(50_000), 59_000);
     assert!(
         matches!(&wishes[..], [(_, SocketAction::Send(frame))] if frame.contains("\"active\":false")),
         "{wishes:?}"

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::server::{
+use crate::harness::{
     DeviceConnection, Server, call_frame, event_frame, expect_error_and_close, expect_no_pending_frames,
     phone_register_frame, read_close_frame, register_frame, reply_frame,
 };
@@ -24,7 +24,7 @@ fn replacing_a_desktop_fails_its_open_calls_without_a_grace_period() {
     let mut phone = ann.connect_new_phone(&old.id);
     phone.send_call(1);
     let request = old.expect_call();
-    let mut new = ann.register("desktop", &old.resume_frame());
+    let mut new = ann.register("desktop", &old.register_frame_with_resume_token());
     expect_replaced(&mut old);
     // What the relay says of its own comes in either order.
     let mut failed = 0;
@@ -40,7 +40,7 @@ fn replacing_a_desktop_fails_its_open_calls_without_a_grace_period() {
 }
 
 #[test]
-fn of_three_registrations_at_once_the_newest_waits_and_the_others_are_replaced() {
+fn the_newest_of_three_rapid_registrations_wins_and_the_others_are_replaced() {
     let server = Server::start(|options| {
         options.env("AEP_DEVICE_REGISTER_INTERVAL", 0.5);
     });
@@ -49,7 +49,7 @@ fn of_three_registrations_at_once_the_newest_waits_and_the_others_are_replaced()
     let mut others = [(); 2].map(|()| ann.connect_and_send("desktop", &register_frame(&first.id)));
     expect_replaced(&mut first);
     // Which of them was the newest, the relay knows: their cores took them in together.
-    let frames = others.each_mut().map(|ws| ws.recv());
+    let frames = others.each_mut().map(|ws| ws.expect_frame());
     let answers = frames.iter().filter(|frame| frame.opcode == opcode::TEXT).count();
     let closes = frames.iter().filter(|frame| frame.payload.starts_with(&4001_u16.to_be_bytes())).count();
     assert_eq!((answers, closes), (1, 1), "{frames:?}");
@@ -87,7 +87,7 @@ fn the_later_of_two_quick_resumes_always_owns_the_device() {
     let ann = server.create_account("ann");
     let mut owner = ann.connect_new_desktop();
     let mut phone = ann.connect_new_phone(&owner.id);
-    let resume = owner.resume_frame();
+    let resume = owner.register_frame_with_resume_token();
     for round in 0..ROUNDS {
         // Silent, and still open.
         let mut second = ann.register("desktop", &resume);
@@ -147,5 +147,5 @@ fn a_device_of_another_account_is_never_replaced() {
         1008,
     );
     expect_no_pending_frames(&mut phone, &mut desktop);
-    wait_until("one route each", || server.health()["devices"]["routes"] == 2);
+    wait_until("one route each", || server.fetch_healthz()["devices"]["routes"] == 2);
 }

@@ -5,7 +5,7 @@ use std::thread;
 use rusqlite::Connection;
 use serde_json::{Value, json};
 
-use crate::server::{Server, expect_error_and_close, new_device_id, register_frame};
+use crate::harness::{Server, expect_error_and_close, new_device_id, register_frame};
 use crate::support::wait_until;
 
 /// From now on the relay's database takes no change.
@@ -33,7 +33,7 @@ fn an_idle_drain_closes_every_device_with_1012_and_exits_with_0() {
     for ws in [&mut *desktop, &mut *phone, &mut unregistered] {
         ws.expect_close(1012);
     }
-    assert!(server.exit_status().success());
+    assert!(server.wait_for_exit().success());
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn a_drain_neither_waits_for_nor_answers_open_calls_and_leases() {
     server.signal("TERM");
     phone.expect_close(1012);
     desktop.expect_close(1012);
-    assert!(server.exit_status().success());
+    assert!(server.wait_for_exit().success());
 }
 
 #[test]
@@ -61,9 +61,9 @@ fn devices_are_notified_of_the_drain_while_it_waits_for_a_stalled_database() {
     let locked = lock_database(&server);
     thread::scope(|scope| {
         let change = scope.spawn(|| ann.request("PATCH", &path, &json!({"name": "changed"})).status);
-        wait_until("the change is under way", || server.metric("account_questions", "") > 0);
+        wait_until("the change is under way", || server.metric_sum("account_questions", "") > 0);
         server.signal("TERM");
-        wait_until("the relay drains", || server.health()["devices"]["draining"] == true);
+        wait_until("the relay drains", || server.fetch_healthz()["devices"]["draining"] == true);
         for first in [register_frame(&new_device_id()), json!({})] {
             expect_error_and_close(ann.connect_and_send("desktop", &first), "relayDraining", 1012);
         }
@@ -75,7 +75,7 @@ fn devices_are_notified_of_the_drain_while_it_waits_for_a_stalled_database() {
         assert_eq!(change.join().unwrap(), 200);
     });
     desktop.expect_close(1012);
-    assert!(server.exit_status().success());
+    assert!(server.wait_for_exit().success());
 }
 
 #[test]
@@ -87,8 +87,8 @@ fn a_drain_ends_at_its_timeout_even_if_the_database_is_stalled() {
     let mut desktop = ann.connect_new_desktop();
     let _locked = lock_database(&server);
     desktop.send_event("project-directory-updated", json!({"projectDirectory": "/"}));
-    wait_until("the change is under way", || server.metric("account_questions", "") > 0);
+    wait_until("the change is under way", || server.metric_sum("account_questions", "") > 0);
     server.signal("TERM");
     desktop.expect_close(1012);
-    assert!(server.exit_status().success());
+    assert!(server.wait_for_exit().success());
 }

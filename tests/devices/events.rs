@@ -2,13 +2,13 @@
 
 use serde_json::{Value, json};
 
-use crate::server::{
+use crate::harness::{
     Account, DeviceConnection, Server, event_frame, expect_error, expect_no_pending_frames, new_device_id,
     phone_register_frame, register_frame,
 };
 
 /// A desktop, its phone and another phone of the account.
-fn desktop_and_two_phones<'a>(ann: &Account<'a>) -> (DeviceConnection, DeviceConnection, DeviceConnection) {
+fn connect_desktop_and_two_phones<'a>(ann: &Account<'a>) -> (DeviceConnection, DeviceConnection, DeviceConnection) {
     let desktop = ann.connect_new_desktop();
     let [phone, other] = [ann.connect_new_phone(&desktop.id), ann.connect_new_phone(&desktop.id)];
     (desktop, phone, other)
@@ -29,8 +29,8 @@ fn expect_event_type_rejected(route: &mut DeviceConnection, event_type: &str, co
 fn unknown_event_types_are_broadcast_unchanged_to_the_accounts_other_devices() {
     let server = Server::start_default();
     let [ann, bob] = ["ann", "bob"].map(|name| server.create_account(name));
-    let (mut desktop, mut phone, mut other) = desktop_and_two_phones(&ann);
-    let (mut stranger, mut strange_phone, _other) = desktop_and_two_phones(&bob);
+    let (mut desktop, mut phone, mut other) = connect_desktop_and_two_phones(&ann);
+    let (mut stranger, mut strange_phone, _other) = connect_desktop_and_two_phones(&bob);
     let written = r#"{"type":"event","eventType":"x:y","payload":{ "n":1.50, "n":2 }}"#;
     phone.send_text(written);
     assert_eq!([desktop.read_text(), other.read_text()], [written; 2]);
@@ -43,7 +43,7 @@ fn unknown_event_types_are_broadcast_unchanged_to_the_accounts_other_devices() {
 #[test]
 fn chat_timeline_updated_from_a_phone_is_forbidden() {
     let server = Server::start_default();
-    let (mut desktop, mut phone, _other) = desktop_and_two_phones(&server.create_account("ann"));
+    let (mut desktop, mut phone, _other) = connect_desktop_and_two_phones(&server.create_account("ann"));
     expect_event_type_rejected(&mut phone, "chat:timeline-updated", "forbidden");
     expect_no_pending_frames(&mut phone, &mut desktop);
 }
@@ -51,7 +51,7 @@ fn chat_timeline_updated_from_a_phone_is_forbidden() {
 #[test]
 fn chat_timeline_interest_is_never_forwarded_and_forbidden_to_a_desktop() {
     let server = Server::start_default();
-    let (mut desktop, mut phone, mut other) = desktop_and_two_phones(&server.create_account("ann"));
+    let (mut desktop, mut phone, mut other) = connect_desktop_and_two_phones(&server.create_account("ann"));
     expect_event_type_rejected(&mut desktop, "chat:timeline-interest", "forbidden");
     phone.watch_session("s");
     desktop.expect_interest_update("s", true);
@@ -61,7 +61,7 @@ fn chat_timeline_interest_is_never_forwarded_and_forbidden_to_a_desktop() {
 #[test]
 fn only_the_relay_may_send_chat_timeline_interest_updated() {
     let server = Server::start_default();
-    let (mut desktop, mut phone, _other) = desktop_and_two_phones(&server.create_account("ann"));
+    let (mut desktop, mut phone, _other) = connect_desktop_and_two_phones(&server.create_account("ann"));
     for route in [&mut desktop, &mut phone] {
         expect_event_type_rejected(route, "chat:timeline-interest-updated", "reservedEventType");
     }
@@ -71,7 +71,7 @@ fn only_the_relay_may_send_chat_timeline_interest_updated() {
 #[test]
 fn only_the_relay_may_send_device_status() {
     let server = Server::start_default();
-    let (mut desktop, mut phone, _other) = desktop_and_two_phones(&server.create_account("ann"));
+    let (mut desktop, mut phone, _other) = connect_desktop_and_two_phones(&server.create_account("ann"));
     for route in [&mut desktop, &mut phone] {
         expect_event_type_rejected(route, "device-status", "reservedEventType");
     }
@@ -82,7 +82,7 @@ fn only_the_relay_may_send_device_status() {
 fn only_the_relay_sends_device_unlinked_and_broadcasts_it_before_closing_the_device() {
     let server = Server::start_default();
     let ann = server.create_account("ann");
-    let (mut desktop, mut phone, mut other) = desktop_and_two_phones(&ann);
+    let (mut desktop, mut phone, mut other) = connect_desktop_and_two_phones(&ann);
     for route in [&mut desktop, &mut phone] {
         expect_event_type_rejected(route, "device-unlinked", "reservedEventType");
     }
@@ -99,7 +99,7 @@ fn only_the_relay_sends_device_unlinked_and_broadcasts_it_before_closing_the_dev
 fn device_visibility_updated_is_saved_and_broadcast_and_closes_a_hidden_desktop() {
     let server = Server::start_default();
     let ann = server.create_account("ann");
-    let (mut desktop, mut phone, mut other) = desktop_and_two_phones(&ann);
+    let (mut desktop, mut phone, mut other) = connect_desktop_and_two_phones(&ann);
     phone.send_event("device-visibility-updated", json!({"visible": false}));
     for route in [&mut desktop, &mut other] {
         assert_eq!(route.expect_event("device-visibility-updated")["visible"], false);
@@ -122,7 +122,7 @@ fn device_visibility_updated_is_saved_and_broadcast_and_closes_a_hidden_desktop(
 fn project_directory_updated_is_saved_and_broadcast() {
     let server = Server::start_default();
     let ann = server.create_account("ann");
-    let (mut desktop, mut phone, mut other) = desktop_and_two_phones(&ann);
+    let (mut desktop, mut phone, mut other) = connect_desktop_and_two_phones(&ann);
     let longest = "d".repeat(4096);
     for directory in ["/home/'; DROP TABLE devices; --/é\"\\", &longest] {
         let payload = json!({"deviceId": desktop.id, "projectDirectory": directory});
@@ -140,7 +140,7 @@ fn project_directory_updated_is_saved_and_broadcast() {
 #[test]
 fn agent_notification_requested_is_broadcast() {
     let server = Server::start_default();
-    let (mut desktop, mut phone, mut other) = desktop_and_two_phones(&server.create_account("ann"));
+    let (mut desktop, mut phone, mut other) = connect_desktop_and_two_phones(&server.create_account("ann"));
     let payload = json!({"sessionId": "s", "title": "t", "body": "b"});
     desktop.send_event("agent-notification-requested", payload.clone());
     assert_eq!(
@@ -154,7 +154,7 @@ fn agent_notification_requested_is_broadcast() {
 fn an_event_naming_a_device_outside_its_account_is_forbidden() {
     let server = Server::start_default();
     let [ann, bob] = ["ann", "bob"].map(|name| server.create_account(name));
-    let (mut desktop, mut phone, _other) = desktop_and_two_phones(&ann);
+    let (mut desktop, mut phone, _other) = connect_desktop_and_two_phones(&ann);
     let foreign = bob.add_device("desktop");
     for device in [&*foreign, &new_device_id(), "x"] {
         phone.send_event("device-visibility-updated", json!({"deviceId": device, "visible": false}));
@@ -170,7 +170,7 @@ fn an_event_naming_a_device_outside_its_account_is_forbidden() {
 #[test]
 fn payloads_with_missing_duplicate_or_mistyped_members_are_rejected() {
     let server = Server::start_default();
-    let (mut desktop, mut phone, _other) = desktop_and_two_phones(&server.create_account("ann"));
+    let (mut desktop, mut phone, _other) = connect_desktop_and_two_phones(&server.create_account("ann"));
     for (event_type, payload) in [
         ("device-visibility-updated", r#"{"visible":1}"#),
         ("device-visibility-updated", r#"{"visible":true,"visible":true}"#),
@@ -192,7 +192,7 @@ fn payloads_with_missing_duplicate_or_mistyped_members_are_rejected() {
 #[test]
 fn an_event_without_a_string_type_is_an_invalid_frame() {
     let server = Server::start_default();
-    let (mut desktop, mut phone, _other) = desktop_and_two_phones(&server.create_account("ann"));
+    let (mut desktop, mut phone, _other) = connect_desktop_and_two_phones(&server.create_account("ann"));
     for frame in [r#"{"type":"event","payload":{}}"#, r#"{"type":"event","eventType":7,"payload":{}}"#] {
         phone.send_text(frame);
         expect_error(&mut phone, "invalidFrame");
@@ -204,7 +204,7 @@ fn an_event_without_a_string_type_is_an_invalid_frame() {
 fn an_api_key_needs_all_scopes_to_send_any_event() {
     let server = Server::start_default();
     let ann = server.create_account("ann");
-    let (mut desktop, mut other, _) = desktop_and_two_phones(&ann);
+    let (mut desktop, mut other, _) = connect_desktop_and_two_phones(&ann);
     let id = ann.add_device("mobile");
     for scopes in ["read", "rpc,read", "read,write"] {
         let mut phone = ann.with_new_api_key(scopes).register("mobile", &phone_register_frame(&id, &desktop.id));
@@ -225,7 +225,7 @@ fn an_api_key_needs_all_scopes_to_send_any_event() {
 #[test]
 fn broadcasts_about_the_sender_name_its_device_id() {
     let server = Server::start_default();
-    let (mut desktop, mut phone, _other) = desktop_and_two_phones(&server.create_account("ann"));
+    let (mut desktop, mut phone, _other) = connect_desktop_and_two_phones(&server.create_account("ann"));
     for (event_type, mut payload) in [
         ("device-visibility-updated", json!({"visible": true})),
         ("device-visibility-updated", json!({"deviceId": null, "visible": true})),

@@ -4,7 +4,7 @@ use std::thread;
 
 use serde_json::json;
 
-use crate::server::{Server, event_frame, expect_error, expect_no_pending_frames};
+use crate::harness::{Server, event_frame, expect_error, expect_no_pending_frames};
 use crate::support::{frame_bytes, opcode};
 
 #[test]

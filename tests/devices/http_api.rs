@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::server::{Account, Server, expect_error, new_device_id, register_frame, upgrade_request, with_member};
-use crate::support::{Http, Response, Ws, request, wait_until};
+use crate::harness::{Account, Server, expect_error, new_device_id, register_frame, upgrade_request, with_json_member};
+use crate::support::{Http, Response, Ws, request_bytes, wait_until};
 
 /// The body that gives a device its row.
 fn device_body(id: &str, device_type: &str) -> Value {
@@ -12,12 +12,12 @@ fn device_body(id: &str, device_type: &str) -> Value {
 
 /// A body that gives a new device of this name its row.
 fn named_device_body(name: &str) -> Value {
-    with_member(device_body(&new_device_id(), "desktop"), "name", name)
+    with_json_member(device_body(&new_device_id(), "desktop"), "name", name)
 }
 
 /// A request as it is given, without a bearer unless one is among the fields.
 fn send_request(server: &Server, method: &str, target: &str, fields: &[(&str, &str)], body: &str) -> Response {
-    Http::exchange(server, request(method, target, fields, body.as_bytes())).1
+    Http::send_on_new_connection(server, request_bytes(method, target, fields, body.as_bytes())).1
 }
 
 #[test]
@@ -32,11 +32,14 @@ fn a_device_is_added_renamed_listed_and_deleted() {
         "projectDirectory": null, "status": "offline", "lastSeenAt": null,
     });
     assert_eq!(added.json(), row, "in lower case, whatever was written");
-    assert_eq!(ann.request("POST", "/api/devices", &with_member(device_body(&id, "desktop"), "name", "e")).status, 200);
+    assert_eq!(
+        ann.request("POST", "/api/devices", &with_json_member(device_body(&id, "desktop"), "name", "e")).status,
+        200
+    );
     let changed = ann.request("PATCH", &format!("/api/devices/{id}"), &json!({"name": "f", "relayEnabled": false}));
     assert_eq!(
         (changed.status, changed.json()),
-        (200, with_member(with_member(row, "name", "f"), "relayEnabled", false))
+        (200, with_json_member(with_json_member(row, "name", "f"), "relayEnabled", false))
     );
     assert_eq!(ann.list_devices(), [changed.json()]);
     let path = format!("/api/devices/{id}");
@@ -52,7 +55,7 @@ fn a_device_is_added_renamed_listed_and_deleted() {
 }
 
 #[test]
-fn a_device_keeps_its_type_and_its_account() {
+fn adding_a_device_again_with_another_type_or_account_gets_409() {
     let server = Server::start_default();
     let [ann, bob] = ["ann", "bob"].map(|name| server.create_account(name));
     let id = ann.add_device("desktop");
@@ -72,7 +75,7 @@ fn another_accounts_device_is_treated_as_not_found() {
         let path = format!("/api/devices/{who}");
         bob.request("PATCH", &path, &json!({"name": "mine"})).expect_error(404, "not-found");
         bob.request("DELETE", &path, &Value::Null).expect_error(404, "not-found");
-        bob.request("PUT", "/api/devices/push-token", &with_member(push.clone(), "deviceId", &**who))
+        bob.request("PUT", "/api/devices/push-token", &with_json_member(push.clone(), "deviceId", &**who))
             .expect_error(404, "not-found");
     }
     assert_eq!(ann.fetch_device(&phone)["name"], "d");
@@ -163,7 +166,7 @@ fn fields_are_validated_with_inclusive_limits_and_sql_text_is_stored_literally()
         json!({}),
         device_body("no uuid", "desktop"),
         device_body(&new_device_id(), "tablet"),
-        with_member(device_body(&new_device_id(), "desktop"), "name", 7),
+        with_json_member(device_body(&new_device_id(), "desktop"), "name", 7),
     ] {
         ann.request("POST", "/api/devices", &body).expect_error(400, "bad-request");
     }
@@ -203,7 +206,7 @@ fn the_upgrade_takes_its_token_from_the_query_too() {
     let bytes = bytes.replace("/devices/socket", &target).replace("Authorization: Bearer x\r\n", "");
     let mut http = Http::connect(&server);
     http.send(bytes);
-    let mut ws = Ws::accept(http);
+    let mut ws = Ws::from_pending_upgrade(http);
     ws.send_text(register_frame(&new_device_id()).to_string());
     expect_error(&mut ws, "deviceNotFound");
 }
@@ -236,8 +239,11 @@ fn cors_preflight_succeeds_for_any_origin_without_a_token() {
         ];
         let response = send_request(&server, "OPTIONS", &format!("/api/devices{target}"), &fields, "");
         assert!(response.status < 300, "no token is needed: {response:?}");
-        assert!(response.header_list("access-control-allow-methods").contains(&method.to_lowercase()), "{response:?}");
-        let allowed = response.header_list("access-control-allow-headers");
+        assert!(
+            response.comma_separated_header_values("access-control-allow-methods").contains(&method.to_lowercase()),
+            "{response:?}"
+        );
+        let allowed = response.comma_separated_header_values("access-control-allow-headers");
         assert!(["authorization", "content-type"].iter().all(|name| allowed.iter().any(|a| a == name)), "{allowed:?}");
     }
 }
@@ -282,9 +288,9 @@ fn health_reports_the_device_connection_count_to_authorized_callers() {
     let ann = server.create_account("ann");
     let desktop = ann.connect_new_desktop();
     let phone = ann.connect_new_phone(&desktop.id);
-    assert_eq!(server.health()["devices"], json!({"routes": 2, "draining": false}));
+    assert_eq!(server.fetch_healthz()["devices"], json!({"routes": 2, "draining": false}));
     phone.close();
-    wait_until("the phone's route is gone", || server.health()["devices"]["routes"] == 1);
+    wait_until("the phone's route is gone", || server.fetch_healthz()["devices"]["routes"] == 1);
     let stranger = send_request(&server, "GET", "/healthz", &[], "");
     assert_eq!((stranger.status, &stranger.json()["devices"]), (200, &Value::Null));
 }

@@ -8,10 +8,10 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::hmac;
 use serde_json::{Value, json};
 
-use crate::access::{add_phone, send_alert_and_list_recipients};
-use crate::gorush::PushServer;
+use crate::access_revocation::{add_phone, send_alert_and_list_recipients};
+use crate::harness::{Account, Server, expect_error_and_close, new_device_id, read_close_frame, register_frame};
+use crate::mock_push_server::PushServer;
 use crate::push::add_phone_with_push_token;
-use crate::server::{Account, Server, expect_error_and_close, new_device_id, read_close_frame, register_frame};
 use crate::support::scratch_directory;
 
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
@@ -98,7 +98,7 @@ pub fn check_expiry_ends_only_the_connection(relay: &JwtRelay) {
     assert_eq!(send_alert_and_list_recipients(&mut desktop, &relay.pushes), ["asleep", "stored"]);
     let listed = relay.server.run_command(&["token", "list", "sleeper"]);
     assert_eq!(listed.lines().filter(|line| line.contains('-')).count(), 4, "the expired JWT is listed: {listed}");
-    assert_eq!(refreshed.register("mobile", &phone.resume_frame()).answer["type"], "resumed");
+    assert_eq!(refreshed.register("mobile", &phone.register_frame_with_resume_token()).answer["type"], "resumed");
 }
 
 pub fn check_logout_with_refreshed_jwt_stops_pushes(relay: &JwtRelay) {
@@ -199,7 +199,7 @@ fn a_jwt_issued_before_a_deletion_or_revocation_is_refused_even_if_never_used() 
 }
 
 #[test]
-fn revoked_subjects_and_ids_get_no_pushes() {
+fn phones_of_revoked_jwt_subjects_and_jwt_ids_get_no_pushes() {
     check_revocation_stops_pushes(&JwtRelay::start("", ""));
 }
 

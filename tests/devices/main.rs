@@ -13,21 +13,21 @@
 #[path = "../support/mod.rs"]
 mod support;
 
-mod access;
+mod access_revocation;
 mod account_api;
+mod account_commands;
 mod calls;
 mod client;
 mod client_rules;
-mod commands;
 mod connection_replacement;
 mod drain;
 mod events;
 mod failover;
 mod frames;
-mod gorush;
+mod harness;
 mod http_api;
 mod jwt;
-mod leases;
+mod mock_push_server;
 mod postgres;
 mod presence;
 mod privacy;
@@ -36,6 +36,6 @@ mod rate_limit;
 mod reference_client;
 mod registration;
 mod schema_migration;
-mod server;
 mod storage;
 mod updates;
+mod watch_leases;

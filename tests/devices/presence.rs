@@ -3,7 +3,9 @@
 
 use serde_json::{Value, json};
 
-use crate::server::{Account, Server, expect_error_and_close, expect_no_pending_frames, register_frame, with_member};
+use crate::harness::{
+    Account, Server, expect_error_and_close, expect_no_pending_frames, register_frame, with_json_member,
+};
 use crate::support::wait_until;
 
 /// Waits until the account is told this status of its device.
@@ -68,12 +70,12 @@ fn a_phone_disconnect_ends_its_lease_but_keeps_its_open_call() {
     desktop.expect_interest_update("s", true);
     phone.send_call(1);
     let request = desktop.expect_call();
-    let resume = phone.resume_frame();
+    let resume = phone.register_frame_with_resume_token();
     let id = phone.id.clone();
     phone.close();
     desktop.expect_interest_update("s", false);
     await_listed_status(&ann, &id, "offline");
-    let mut phone = ann.register("mobile", &with_member(resume, "targetDesktopDeviceId", &*desktop.id));
+    let mut phone = ann.register("mobile", &with_json_member(resume, "targetDesktopDeviceId", &*desktop.id));
     desktop.send_reply(&request, "kept");
     assert_eq!(phone.expect_reply(1), "kept");
 }
@@ -103,7 +105,11 @@ fn all_devices_are_offline_after_a_restart() {
     server.crash_and_restart();
     let ann = server.account_with_secret(&secret);
     assert_eq!(ann.fetch_device(&desktop.id)["status"], "offline");
-    expect_error_and_close(ann.connect_and_send("desktop", &desktop.resume_frame()), "invalidResume", 1008);
+    expect_error_and_close(
+        ann.connect_and_send("desktop", &desktop.register_frame_with_resume_token()),
+        "invalidResume",
+        1008,
+    );
     let back = ann.register("desktop", &register_frame(&desktop.id));
     assert_eq!(back.answer["generation"], 1);
     assert_ne!(back.answer["relayInstanceId"], desktop.answer["relayInstanceId"]);

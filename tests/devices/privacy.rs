@@ -4,8 +4,8 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::server::{
-    Server, call_frame, expect_error, new_device_id, register_frame, scratch_path, upgrade_request, with_member,
+use crate::harness::{
+    Server, call_frame, expect_error, new_device_id, register_frame, scratch_path, upgrade_request, with_json_member,
 };
 use crate::support::{Relay, Ws};
 
@@ -22,10 +22,10 @@ fn no_secret_and_no_payload_is_in_a_log_a_metric_or_an_error() {
     let mut answers = String::new();
     let push = json!({"deviceId": phone.id, "platform": "ios", "token": MARK});
     answers += &ann.request("PUT", "/api/devices/push-token", &push).text();
-    answers += &ann.request("PUT", "/api/devices/push-token", &with_member(push, "platform", "web")).text();
+    answers += &ann.request("PUT", "/api/devices/push-token", &with_json_member(push, "platform", "web")).text();
     answers += &ann.request("POST", "/api/devices", &json!({"id": MARK, "secret": MARK})).text();
     answers += &Ws::expect_upgrade_rejected(&server, upgrade_request(MARK, &[])).text();
-    let mut request = with_member(call_frame(1), "params", MARK);
+    let mut request = with_json_member(call_frame(1), "params", MARK);
     phone.send_text(request.to_string());
     assert_eq!(desktop.expect_call()["params"], MARK);
     phone.send_event("x:y", json!(MARK));
@@ -35,9 +35,12 @@ fn no_secret_and_no_payload_is_in_a_log_a_metric_or_an_error() {
         phone.send_text(request.to_string());
         answers += &expect_error(&mut phone, "invalidFrame").to_string();
     }
-    let mut refused = ann.connect_and_send("desktop", &with_member(register_frame(&desktop.id), "resumeToken", MARK));
+    let mut refused =
+        ann.connect_and_send("desktop", &with_json_member(register_frame(&desktop.id), "resumeToken", MARK));
     answers += &expect_error(&mut refused, "invalidResume").to_string();
-    let told = [answers, server.metrics(), server.health().to_string(), server.stdout(), server.stderr()].concat();
+    let told =
+        [answers, server.fetch_metrics_text(), server.fetch_healthz().to_string(), server.stdout(), server.stderr()]
+            .concat();
     let resume = desktop.answer["resumeToken"].as_str().unwrap();
     for secret in [MARK, &ann.secret, &key.secret, resume, phone.answer["resumeToken"].as_str().unwrap()] {
         assert!(!told.contains(secret), "{secret} in {told}");
@@ -45,9 +48,9 @@ fn no_secret_and_no_payload_is_in_a_log_a_metric_or_an_error() {
 }
 
 #[test]
-fn metrics_keep_a_fixed_number_of_lines() {
+fn device_activity_does_not_add_metric_lines() {
     let server = Server::start_default();
-    let before = server.metrics().lines().count();
+    let before = server.fetch_metrics_text().lines().count();
     for account in ["ann", "bob"] {
         let ann = server.create_account(account);
         let mut desktop = ann.connect_new_desktop();
@@ -65,7 +68,7 @@ fn metrics_keep_a_fixed_number_of_lines() {
             desktop.expect_event("chat:timeline-interest-updated");
         }
     }
-    assert_eq!(server.metrics().lines().count(), before);
+    assert_eq!(server.fetch_metrics_text().lines().count(), before);
 }
 
 #[test]
@@ -86,7 +89,7 @@ fn a_disabled_device_relay_has_no_endpoints_files_or_threads() {
     }
     assert_eq!(Ws::expect_upgrade_rejected(&off, upgrade_request("any", &[])).status, 404);
     assert!(off.get("/api/devices").text().contains("--devices"));
-    assert_eq!(off.health()["devices"], Value::Null);
+    assert_eq!(off.fetch_healthz()["devices"], Value::Null);
     assert!(!directory.exists(), "no directory, and so no file");
     assert_eq!(threads(&off), threads(&Relay::start_default()));
     assert!(threads(&off) < threads(&Server::start_default()));

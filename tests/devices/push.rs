@@ -7,10 +7,10 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
 
-use crate::gorush::{NO_RESPONSE, PushServer, PushServerBehaviour, apns_payload_bytes};
-use crate::server::{Account, DeviceConnection, Server, expect_no_pending_frames, new_device_id, register_frame};
+use crate::harness::{Account, DeviceConnection, Server, expect_no_pending_frames, new_device_id, register_frame};
+use crate::mock_push_server::{NO_RESPONSE, PushServer, PushServerBehaviour, apns_payload_bytes};
 use crate::support::postgres::Certificates;
-use crate::support::{Http, request, wait_until};
+use crate::support::{Http, request_bytes, wait_until};
 
 fn server_with_push_url(url: &str) -> Server {
     Server::start(|options| {
@@ -111,7 +111,8 @@ fn a_lone_surrogate_is_replaced_in_a_device_name_but_rejected_in_an_identifier()
     let ann = server.create_account("ann");
     let body = format!(r#"{{"id":"{}","type":"mobile","name":"Ann \ud83d"}}"#, new_device_id());
     let fields = [("Authorization", &*format!("Bearer {}", ann.secret)), ("Content-Type", "application/json")];
-    let added = Http::exchange(&server, request("POST", "/api/devices", &fields, body.as_bytes())).1;
+    let added =
+        Http::send_on_new_connection(&server, request_bytes("POST", "/api/devices", &fields, body.as_bytes())).1;
     assert_eq!((added.status, &ann.list_devices()[0]["name"]), (201, &json!("Ann \u{fffd}")));
 
     let desktop = ann.connect_new_desktop();
@@ -152,14 +153,14 @@ fn an_unresponsive_push_server_does_not_delay_devices() {
 }
 
 #[track_caller]
-fn expect_outcome(server: &Server, outcome: &str, phones: u64) {
-    wait_until(&format!("{phones} pushes are {outcome}"), || server.metric("pushes", outcome) == phones);
+fn await_push_outcome_count(server: &Server, outcome: &str, phones: u64) {
+    wait_until(&format!("{phones} pushes are {outcome}"), || server.metric_sum("pushes", outcome) == phones);
 }
 
 #[test]
 fn the_topic_goes_to_ios_only_and_alerts_have_a_sound_and_a_collapse_id() {
     let pushes =
-        PushServer::with_behaviour(PushServerBehaviour { uses_p8_key: true, ..PushServerBehaviour::default() });
+        PushServer::start_with_behaviour(PushServerBehaviour { uses_p8_key: true, ..PushServerBehaviour::default() });
     let server = Server::start(|options| {
         options.env("AEP_PUSH_URL", &pushes.url).env("AEP_PUSH_TOPIC", "com.example.app");
     });
@@ -176,12 +177,12 @@ fn the_topic_goes_to_ios_only_and_alerts_have_a_sound_and_a_collapse_id() {
     );
     assert_eq!(json!(all.each_ref().map(|push| &push["sound"])), json!([null, null, "default", "default"]));
     assert_eq!(all[3]["android"], json!({"notification": {"tag": all[2]["collapse_id"], "sound": "default"}}));
-    expect_outcome(&server, "sent", 4);
+    await_push_outcome_count(&server, "sent", 4);
 }
 
 #[test]
 fn failures_reported_with_status_200_are_counted_and_logged() {
-    let pushes = PushServer::with_behaviour(PushServerBehaviour {
+    let pushes = PushServer::start_with_behaviour(PushServerBehaviour {
         uses_p8_key: true,
         android_disabled: true,
         ..PushServerBehaviour::default()
@@ -191,18 +192,18 @@ fn failures_reported_with_status_200_are_counted_and_logged() {
     add_phone_with_push_token(&ann, "ios", "apple");
     add_phone_with_push_token(&ann, "android", "google");
     let mut desktop = ann.connect_new_desktop();
-    expect_outcome(&server, "refused", 2);
+    await_push_outcome_count(&server, "refused", 2);
     // A configuration error must not remove the tokens.
     request_notification(&mut desktop, "t", "b");
-    expect_outcome(&server, "refused", 4);
-    expect_outcome(&server, "sent", 0);
+    await_push_outcome_count(&server, "refused", 4);
+    await_push_outcome_count(&server, "sent", 0);
     wait_until("both are logged", || {
         ["MissingTopic", "android.enabled"].iter().all(|why| server.stderr().contains(why))
     });
 }
 
 #[test]
-fn only_dead_tokens_are_removed_although_gorush_masks_them() {
+fn only_invalid_push_tokens_are_removed_although_gorush_masks_them_in_its_response() {
     let pushes = PushServer::start(&[]);
     let server = server_with_push_url(&pushes.url);
     let ann = server.create_account("ann");
@@ -211,18 +212,18 @@ fn only_dead_tokens_are_removed_although_gorush_masks_them() {
         add_phone_with_push_token(&ann, platform, &token(platform, state));
     }
     let mut desktop = ann.connect_new_desktop();
-    expect_outcome(&server, "refused", 2);
+    await_push_outcome_count(&server, "refused", 2);
     request_notification(&mut desktop, "t", "b");
     let mut alerts = [pushes.next_alert(), pushes.next_alert()];
     alerts.sort_by_key(|push| push["platform"].as_u64());
     assert_eq!(alerts.map(|mut push| push["tokens"].take()), ["ios", "android"].map(|to| json!([token(to, "fine")])));
-    expect_outcome(&server, "sent", 4);
+    await_push_outcome_count(&server, "sent", 4);
 }
 
 #[test]
 fn a_temporary_provider_error_is_retried_for_the_failed_phones_only() {
     let outages = ["ServiceUnavailable", "Post \"https://apns.test/3/device/{token}\": EOF"].into();
-    let pushes = PushServer::with_behaviour(PushServerBehaviour { outages, ..PushServerBehaviour::default() });
+    let pushes = PushServer::start_with_behaviour(PushServerBehaviour { outages, ..PushServerBehaviour::default() });
     let server = server_with_push_url(&pushes.url);
     let ann = server.create_account("ann");
     let mut desktop = ann.connect_new_desktop();
@@ -233,14 +234,14 @@ fn a_temporary_provider_error_is_retried_for_the_failed_phones_only() {
     for retry in [pushes.next_notification(), pushes.next_notification()] {
         assert_eq!((&retry["tokens"], &retry["collapse_id"]), (&json!([tokens[1]]), &first["collapse_id"]));
     }
-    expect_outcome(&server, "sent", 2);
-    expect_outcome(&server, "refused", 1);
+    await_push_outcome_count(&server, "sent", 2);
+    await_push_outcome_count(&server, "refused", 1);
     wait_until("the network error is logged", || server.stderr().contains("EOF"));
     assert!(!server.stderr().contains("flaky"), "tokens stay out of the log");
 }
 
 #[test]
-fn an_unanswered_alert_is_repeated_once_with_the_same_collapse_id() {
+fn an_alert_that_the_push_server_leaves_unanswered_is_resent_once_with_its_collapse_id() {
     let pushes = PushServer::start(&[NO_RESPONSE, 504]);
     let server = server_with_push_url(&pushes.url);
     let ann = server.create_account("ann");
@@ -249,7 +250,7 @@ fn an_unanswered_alert_is_repeated_once_with_the_same_collapse_id() {
     request_notification(&mut desktop, "t", "b");
     let first = pushes.next_notification();
     assert_eq!(pushes.next_notification(), first);
-    expect_outcome(&server, "given-up", 1);
+    await_push_outcome_count(&server, "given-up", 1);
     request_notification(&mut desktop, "t", "b");
     assert_ne!(
         pushes.next_notification()["collapse_id"],
@@ -276,7 +277,7 @@ fn an_alert_fits_into_4096_bytes_after_escaping() {
 #[test]
 fn a_queued_alert_is_not_sent_to_a_phone_that_has_logged_out_meanwhile() {
     let (hold, gate) = mpsc::channel();
-    let pushes = PushServer::with_behaviour(PushServerBehaviour {
+    let pushes = PushServer::start_with_behaviour(PushServerBehaviour {
         statuses: [503].into(),
         gate: Some(gate),
         ..PushServerBehaviour::default()
@@ -297,7 +298,8 @@ fn a_queued_alert_is_not_sent_to_a_phone_that_has_logged_out_meanwhile() {
 #[test]
 fn a_flood_of_alerts_neither_drops_nor_delays_another_accounts_alert() {
     let (hold, gate) = mpsc::channel();
-    let pushes = PushServer::with_behaviour(PushServerBehaviour { gate: Some(gate), ..PushServerBehaviour::default() });
+    let pushes =
+        PushServer::start_with_behaviour(PushServerBehaviour { gate: Some(gate), ..PushServerBehaviour::default() });
     let server = server_with_push_url(&pushes.url);
     let [ann, bob] = ["ann", "bob"].map(|name| server.create_account(name));
     // Two desktops stay within the rate limit.
@@ -315,8 +317,8 @@ fn a_flood_of_alerts_neither_drops_nor_delays_another_accounts_alert() {
     (0..290).for_each(|_| request_notification(&mut second, "flood", "b"));
     (0..390).for_each(|_| drop(witness.expect_event("agent-notification-requested")));
     ann.list_devices();
-    wait_until("all recipients are looked up", || server.metric("account_questions", "") == 0);
-    wait_until("the flood overflows the queue", || server.metric("pushes", "dropped") > 0);
+    wait_until("all recipients are looked up", || server.metric_sum("account_questions", "") == 0);
+    wait_until("the flood overflows the queue", || server.metric_sum("pushes", "dropped") > 0);
     // The push server has not answered anything yet, and the flood cannot occupy all 32 requests.
     assert!((0..32).any(|_| pushes.next_notification()["title"] == "single"));
     drop(hold);
@@ -326,22 +328,24 @@ fn a_flood_of_alerts_neither_drops_nor_delays_another_accounts_alert() {
 #[ignore = "needs openssl"]
 fn an_https_push_server_must_have_a_trusted_certificate() {
     let files = Certificates::new();
-    let chain = vec![CertificateDer::from_pem_file(files.path("server.crt")).unwrap()];
-    let key = PrivateKeyDer::from_pem_file(files.path("server.key")).unwrap();
+    let chain = vec![CertificateDer::from_pem_file(files.file_path("server.crt")).unwrap()];
+    let key = PrivateKeyDer::from_pem_file(files.file_path("server.key")).unwrap();
     #[allow(deprecated, reason = "this build has only one crypto provider")]
     let tls = rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap();
-    let pushes =
-        PushServer::with_behaviour(PushServerBehaviour { tls: Some(Arc::new(tls)), ..PushServerBehaviour::default() });
+    let pushes = PushServer::start_with_behaviour(PushServerBehaviour {
+        tls: Some(Arc::new(tls)),
+        ..PushServerBehaviour::default()
+    });
     for (roots, is_trusted) in [("other.crt", false), ("ca.crt", true)] {
         let server = Server::start(|options| {
-            options.env("AEP_PUSH_URL", &pushes.url).env("SSL_CERT_FILE", files.path(roots));
+            options.env("AEP_PUSH_URL", &pushes.url).env("SSL_CERT_FILE", files.file_path(roots));
         });
         let ann = server.create_account("ann");
         add_phone_with_push_token(&ann, "ios", roots);
         let _desktop = ann.connect_new_desktop();
         if is_trusted {
             assert_eq!(pushes.next_notification()["tokens"], json!([roots]));
-            expect_outcome(&server, "sent", 1);
+            await_push_outcome_count(&server, "sent", 1);
         } else {
             wait_until("the certificate is refused", || server.stderr().contains("UnknownIssuer; retrying"));
         }

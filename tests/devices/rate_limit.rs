@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::server::{
-    Account, DeviceConnection, Server, call_frame, expect_no_pending_frames, new_device_id, with_member,
+use crate::harness::{
+    Account, DeviceConnection, Server, call_frame, expect_no_pending_frames, new_device_id, with_json_member,
 };
 use crate::support::{frame_bytes, opcode};
 
@@ -22,7 +22,7 @@ fn phone_without_desktop(ann: &Account<'_>) -> DeviceConnection {
 }
 
 /// Sends the frames at once.
-fn send_all(route: &mut DeviceConnection, frames: impl Iterator<Item = String>) {
+fn send_frames_in_one_write(route: &mut DeviceConnection, frames: impl Iterator<Item = String>) {
     route.send(frames.flat_map(|frame| frame_bytes(true, opcode::TEXT, frame.as_bytes())).collect::<Vec<u8>>());
 }
 
@@ -30,7 +30,10 @@ fn send_all(route: &mut DeviceConnection, frames: impl Iterator<Item = String>) 
 fn rate_limited_calls_get_errors_until_the_error_budget_is_spent() {
     let server = rate_limited_server();
     let mut phone = phone_without_desktop(&server.create_account("ann"));
-    send_all(&mut phone, (0..500).map(|id| with_member(call_frame(id), "traceparent", TRACE).to_string()));
+    send_frames_in_one_write(
+        &mut phone,
+        (0..500).map(|id| with_json_member(call_frame(id), "traceparent", TRACE).to_string()),
+    );
     // The registration took a token, and a second may have gone by.
     let mut told: Vec<(u64, i64)> = Vec::new();
     let mut answered = |answer: &Value| {
@@ -44,7 +47,7 @@ fn rate_limited_calls_get_errors_until_the_error_budget_is_spent() {
         phone.send_text(r#"{"type":"heartbeat"}"#);
         phone.send_frame(true, opcode::PING, b"");
         loop {
-            let frame = phone.recv();
+            let frame = phone.expect_frame();
             match frame.opcode {
                 opcode::PONG => break,
                 _ if frame.payload == br#"{"type":"pong"}"# => break 'passes,
@@ -69,13 +72,17 @@ fn only_dropped_calls_with_an_id_and_a_valid_traceparent_get_an_error() {
         "no object".to_owned(),
         json!({"type": "event", "eventType": "device-status", "traceparent": TRACE}).to_string(),
         call_frame("no traceparent").to_string(),
-        with_member(call_frame("no valid one"), "traceparent", &TRACE[1..]).to_string(),
-        with_member(call_frame("all zero"), "traceparent", "00-00000000000000000000000000000000-00f067aa0ba902b7-01")
-            .to_string(),
-        with_member(call_frame(Value::Null), "traceparent", TRACE).to_string(),
-        with_member(call_frame("told"), "traceparent", TRACE).to_string(),
+        with_json_member(call_frame("no valid one"), "traceparent", &TRACE[1..]).to_string(),
+        with_json_member(
+            call_frame("all zero"),
+            "traceparent",
+            "00-00000000000000000000000000000000-00f067aa0ba902b7-01",
+        )
+        .to_string(),
+        with_json_member(call_frame(Value::Null), "traceparent", TRACE).to_string(),
+        with_json_member(call_frame("told"), "traceparent", TRACE).to_string(),
     ];
-    send_all(&mut phone, (0..BURST + 2).map(|_| heartbeat()).chain(dropped));
+    send_frames_in_one_write(&mut phone, (0..BURST + 2).map(|_| heartbeat()).chain(dropped));
     let answer = std::iter::repeat_with(|| phone.read_json()).find(|answer| answer["type"] != "pong").unwrap();
     assert_eq!((&answer["id"], &answer["error"]["code"]), (&json!("told"), &json!(-32028)), "{answer}");
 }
@@ -86,6 +93,6 @@ fn a_rate_limited_connection_does_not_affect_the_accounts_other_connections() {
     let ann = server.create_account("ann");
     let mut desktop = ann.connect_new_desktop();
     let [mut loud, mut other] = [ann.connect_new_phone(&desktop.id), ann.connect_new_phone(&desktop.id)];
-    send_all(&mut loud, (0..10_000).map(|_| json!({"type": "unknown"}).to_string()));
+    send_frames_in_one_write(&mut loud, (0..10_000).map(|_| json!({"type": "unknown"}).to_string()));
     expect_no_pending_frames(&mut other, &mut desktop);
 }

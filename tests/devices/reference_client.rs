@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::client::{Desktop, Device, Phone, Runner, Update, random_fraction};
-use crate::server::Server;
+use crate::harness::Server;
 use crate::support::wait_until;
 
 /// Both devices of an account, run by turns.
@@ -30,7 +30,7 @@ impl DevicePair {
     #[track_caller]
     fn run_until_phone_receives(&mut self, what: &str, mut heard: impl FnMut(&Value) -> bool) {
         wait_until(what, || {
-            let now = self.desktop.now();
+            let now = self.desktop.time_since_unix_epoch();
             for session in self.desktop.device.watched_sessions(now) {
                 self.revision += 1;
                 let update = Update { session: &session, thread: None, settlement_epoch: 0, revision: self.revision };
@@ -76,7 +76,7 @@ fn a_phone_can_call_and_watch_before_and_after_a_relay_restart() {
         assert_eq!((&reply["id"], &reply["result"]), (&json!(asked), &json!({"round": round})), "{reply}");
         server.crash_and_restart();
         (desktop, phone) = pair.run_until_disconnected();
-        assert!(!desktop.link().is_ready() && !phone.link().is_ready());
+        assert!(!desktop.relay_link_mut().is_registered() && !phone.relay_link_mut().is_registered());
     }
 }
 
@@ -94,12 +94,12 @@ fn part_of_a_frame_counts_as_the_answer_to_a_heartbeat() {
     wait_until("the phone registers", || phone.next_frame(Duration::ZERO).unwrap().is_some());
     let mut socket = relay.join().unwrap();
     // Skip ahead to the first heartbeat.
-    let link = phone.device.link();
+    let link = phone.device.relay_link_mut();
     assert!(link.next_action(link.next_deadline()).is_some());
     let dead_at = link.next_deadline();
     socket.get_mut().write_all(b"\x81\x64{").unwrap();
     wait_until("the link is no longer in doubt", || {
         assert_eq!(phone.next_frame(Duration::ZERO).unwrap(), None);
-        phone.device.link().next_deadline() > dead_at
+        phone.device.relay_link_mut().next_deadline() > dead_at
     });
 }

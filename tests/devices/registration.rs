@@ -7,9 +7,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
-use crate::server::{
+use crate::harness::{
     DeviceConnection, Server, call_frame, expect_error, expect_error_and_close, expect_no_pending_frames,
-    new_device_id, phone_register_frame, read_close_frame, register_frame, scratch_path, with_member,
+    new_device_id, phone_register_frame, read_close_frame, register_frame, scratch_path, with_json_member,
 };
 use crate::support::{frame_bytes, opcode, wait_until};
 
@@ -40,7 +40,7 @@ fn a_device_id_that_is_not_a_uuid_is_rejected() {
             &server,
             &ann.secret,
             "desktop",
-            &with_member(register_frame(""), "deviceId", id),
+            &with_json_member(register_frame(""), "deviceId", id),
             "invalidDeviceId",
         );
     }
@@ -124,9 +124,9 @@ fn a_missing_or_too_old_version_gets_protocol_update_required() {
     let mut without = first.clone();
     without.as_object_mut().unwrap().remove("relayProtocolVersion");
     expect_registration_rejected(&server, &ann.secret, "desktop", &without, "protocolUpdateRequired");
-    let below = with_member(first.clone(), "relayProtocolVersion", "0.9");
+    let below = with_json_member(first.clone(), "relayProtocolVersion", "0.9");
     expect_registration_rejected(&server, &ann.secret, "desktop", &below, "protocolUpdateRequired");
-    ann.register("desktop", &with_member(first, "relayProtocolVersion", "1.10"));
+    ann.register("desktop", &with_json_member(first, "relayProtocolVersion", "1.10"));
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn an_unparsable_protocol_version_is_rejected() {
     let ann = server.create_account("ann");
     let first = register_frame(&ann.add_device("desktop"));
     for version in ["", "1", "1.", ".1", "one.two", "1.0.0", "-1.0", " 1.0", "1.99999999999999999999"] {
-        let first = with_member(first.clone(), "relayProtocolVersion", version);
+        let first = with_json_member(first.clone(), "relayProtocolVersion", version);
         expect_registration_rejected(&server, &ann.secret, "desktop", &first, "invalidRelayProtocolVersion");
     }
 }
@@ -151,13 +151,23 @@ fn an_unknown_or_other_devices_resume_token_is_rejected() {
             &server,
             &ann.secret,
             "desktop",
-            &with_member(register_frame(id), "resumeToken", token.clone()),
+            &with_json_member(register_frame(id), "resumeToken", token.clone()),
             "invalidResume",
         );
     }
     let newer = ann.register("desktop", &register_frame(&desktop.id));
-    expect_registration_rejected(&server, &ann.secret, "desktop", &desktop.resume_frame(), "invalidResume");
-    assert_eq!(ann.register("desktop", &newer.resume_frame()).answer["type"], "resumed", "one token per device");
+    expect_registration_rejected(
+        &server,
+        &ann.secret,
+        "desktop",
+        &desktop.register_frame_with_resume_token(),
+        "invalidResume",
+    );
+    assert_eq!(
+        ann.register("desktop", &newer.register_frame_with_resume_token()).answer["type"],
+        "resumed",
+        "one token per device"
+    );
 }
 
 #[test]
@@ -169,7 +179,13 @@ fn an_expired_resume_token_is_rejected() {
     let desktop = ann.connect_new_desktop();
     let expires = Duration::from_millis(desktop.answer["expiresAt"].as_u64().unwrap() + 10);
     wait_until("the session expires", || SystemTime::now().duration_since(UNIX_EPOCH).unwrap() > expires);
-    expect_registration_rejected(&server, &ann.secret, "desktop", &desktop.resume_frame(), "invalidResume");
+    expect_registration_rejected(
+        &server,
+        &ann.secret,
+        "desktop",
+        &desktop.register_frame_with_resume_token(),
+        "invalidResume",
+    );
 }
 
 #[test]
@@ -179,8 +195,14 @@ fn a_sign_out_ends_only_the_resume_sessions_of_its_token() {
     let leaving = ann.with_new_token();
     let [left, kept] = [leaving.connect_new_desktop(), ann.connect_new_desktop()];
     assert_eq!(leaving.request("POST", "/api/logout", &Value::Null).status, 204);
-    expect_registration_rejected(&server, &ann.secret, "desktop", &left.resume_frame(), "invalidResume");
-    assert_eq!(ann.register("desktop", &kept.resume_frame()).answer["type"], "resumed");
+    expect_registration_rejected(
+        &server,
+        &ann.secret,
+        "desktop",
+        &left.register_frame_with_resume_token(),
+        "invalidResume",
+    );
+    assert_eq!(ann.register("desktop", &kept.register_frame_with_resume_token()).answer["type"], "resumed");
 }
 
 #[test]
@@ -192,7 +214,7 @@ fn a_missing_or_invalid_policy_file_rejects_registration_with_1011() {
         options.env("AEP_DEVICE_POLICY", policy.display());
     });
     let ann = server.create_account("ann");
-    let first = with_member(register_frame(&ann.add_device("desktop")), "relayProtocolVersion", "2.9");
+    let first = with_json_member(register_frame(&ann.add_device("desktop")), "relayProtocolVersion", "2.9");
     fs::remove_file(&policy).unwrap();
     expect_error_and_close(ann.connect_and_send("desktop", &first), "relayProtocolPolicyUnavailable", 1011);
     for text in ["", "{}", r#"{"minimumVersion":2.9}"#, r#"{"minimumVersion":"2"}"#] {
@@ -270,7 +292,7 @@ fn a_registration_with_two_errors_reports_the_one_checked_first() {
     ann.request("DELETE", &format!("/api/devices/{forgotten}"), &Value::Null);
     let disabled = ann.add_device("desktop");
     ann.request("PATCH", &format!("/api/devices/{disabled}"), &json!({"relayEnabled": false}));
-    let versioned = |id: &str, version: Value| with_member(register_frame(id), "relayProtocolVersion", version);
+    let versioned = |id: &str, version: Value| with_json_member(register_frame(id), "relayProtocolVersion", version);
     let blind = ann.with_new_api_key("write").secret;
     let ann = &*ann.secret;
     for (secret, device_type, first, code) in [
@@ -278,11 +300,11 @@ fn a_registration_with_two_errors_reports_the_one_checked_first() {
         (&blind, "desktop", versioned("", json!("x")), "forbidden"),
         (ann, "desktop", versioned("", json!("x")), "invalidRelayProtocolVersion"),
         (ann, "desktop", versioned("", json!("0.1")), "protocolUpdateRequired"),
-        (ann, "desktop", with_member(register_frame("x"), "resumeToken", "x"), "invalidDeviceId"),
+        (ann, "desktop", with_json_member(register_frame("x"), "resumeToken", "x"), "invalidDeviceId"),
         (ann, "desktop", register_frame(&bob.add_device("mobile")), "deviceOwnershipFailed"),
         (ann, "desktop", register_frame(&forgotten), "desktopDeviceForgotten"),
         (ann, "mobile", register_frame(&disabled), "deviceTypeMismatch"),
-        (ann, "desktop", with_member(register_frame(&disabled), "resumeToken", "x"), "desktopRelayDisabled"),
+        (ann, "desktop", with_json_member(register_frame(&disabled), "resumeToken", "x"), "desktopRelayDisabled"),
     ] {
         expect_registration_rejected(&server, secret, device_type, &first, code);
     }
@@ -312,7 +334,7 @@ fn registering_issues_a_resume_token_and_resuming_keeps_the_session() {
     assert_eq!(members, ["expiresAt", "generation", "relayInstanceId", "resumeToken", "sessionId", "type"]);
     assert_eq!(answer["generation"], 1);
     // In upper case it is the same device.
-    let resume = with_member(first.resume_frame(), "deviceId", first.id.to_uppercase());
+    let resume = with_json_member(first.register_frame_with_resume_token(), "deviceId", first.id.to_uppercase());
     for generation in 2..5 {
         let DeviceConnection { answer: resumed, .. } = ann.register("desktop", &resume);
         let expected = json!({
@@ -341,7 +363,7 @@ fn each_registration_takes_its_target_desktop_from_the_frame_or_else_the_header(
     ws.send_text(call_frame("to the frame's").to_string());
     assert_eq!(framed.expect_call()["id"], "to the frame's");
     let mut ws = ann.open_websocket(&fields);
-    ws.send_text(with_member(register_frame(&id), "resumeToken", answer["resumeToken"].clone()).to_string());
+    ws.send_text(with_json_member(register_frame(&id), "resumeToken", answer["resumeToken"].clone()).to_string());
     assert_eq!(ws.read_json()["type"], "resumed");
     ws.send_text(call_frame("to the header's").to_string());
     assert_eq!(headed.expect_call()["id"], "to the header's");

@@ -5,10 +5,10 @@ use std::path::Path;
 
 use rusqlite::Connection;
 
-use crate::gorush::PushServer;
-use crate::server::Server;
+use crate::harness::Server;
+use crate::mock_push_server::PushServer;
 use crate::storage::{SCHEMA_1, check_migrated_data_is_intact};
-use crate::support::postgres::{Postgres, psql, url};
+use crate::support::postgres::{Postgres, app_role_url, run_psql};
 use crate::support::{Options, scratch_path, wait_until};
 
 const SCHEMA: &str = "SELECT count(*) FROM accounts_schema";
@@ -20,7 +20,7 @@ const FORGET_LAST_STEP: &str = "DELETE FROM accounts_schema WHERE step = 3";
 fn expect_command_result(directory: &Path, url: &str, command: &str, status: i32, text: &str) {
     let mut options = Options::default();
     options.env("AEP_DATA_DIR", directory.display()).env("AEP_DATABASE_URL", url);
-    let output = options.command().args(command.split(' ')).output().unwrap();
+    let output = options.build_command().args(command.split(' ')).output().unwrap();
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.status.code() == Some(status) && printed.contains(text), "{command}: {}: {printed}", output.status);
 }
@@ -41,16 +41,16 @@ fn commands_do_not_upgrade_a_file_that_an_older_relay_uses() {
 #[ignore = "needs PostgreSQL"]
 fn on_postgresql_only_migrate_upgrades_the_tables_of_a_running_older_relay() {
     let postgres = Postgres::start();
-    let url = url(&[postgres.port], "plain");
+    let url = app_role_url(&[postgres.port], "plain");
     let server = Server::start_in_directory(scratch_path("upgrade"), &url, |_| {});
     server.create_account("ann");
     let undo = "ALTER TABLE credential DROP jwt_id; ALTER TABLE device_deletion DROP deleted_at_ms;
                 DROP TABLE jwt_cutoff; DROP INDEX push_token_by_credential";
-    psql(&url, &format!("{FORGET_LAST_STEP}; {undo}"));
+    run_psql(&url, &format!("{FORGET_LAST_STEP}; {undo}"));
     for command in ["account list", "token issue ann"] {
         expect_command_result(server.directory(), &url, command, 1, "an older relay is using it");
     }
-    assert_eq!(psql(&url, SCHEMA), "2");
+    assert_eq!(run_psql(&url, SCHEMA), "2");
     expect_command_result(
         server.directory(),
         &url,
@@ -94,7 +94,7 @@ fn migrate_prepares_device_failover_for_a_role_without_create() {
     let grant = || {
         postgres.run_as_superuser("plain", "GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO app")
     };
-    let url = url(&[postgres.port], "plain");
+    let url = app_role_url(&[postgres.port], "plain");
     let check = "check-config --devices --device-failover on";
     grant();
     expect_command_result(&directory, &url, check, 2, "the role does not own account, accounts_schema,");
@@ -120,10 +120,10 @@ fn migrate_prepares_device_failover_for_a_role_without_create() {
 #[ignore = "needs PostgreSQL"]
 fn an_upgrade_finds_its_tables_in_a_later_schema_of_the_search_path() {
     let postgres = Postgres::start();
-    let url = url(&[postgres.port], "plain");
-    psql(&url, SCHEMA_1);
+    let url = app_role_url(&[postgres.port], "plain");
+    run_psql(&url, SCHEMA_1);
     // The default search path starts with the schema that is named after the role.
-    psql(&url, "CREATE SCHEMA app");
+    run_psql(&url, "CREATE SCHEMA app");
     expect_command_result(&scratch_path("unused"), &url, "migrate", 0, "");
     expect_command_result(&scratch_path("unused"), &url, "account list", 0, "ann");
 }

@@ -6,10 +6,10 @@ use std::os::unix::fs::{MetadataExt, chown};
 use rusqlite::Connection;
 use serde_json::{Value, json};
 
-use crate::access::{add_phone, send_alert_and_list_recipients};
-use crate::gorush::PushServer;
+use crate::access_revocation::{add_phone, send_alert_and_list_recipients};
+use crate::harness::{Server, register_frame};
+use crate::mock_push_server::PushServer;
 use crate::push::add_phone_with_push_token;
-use crate::server::{Server, register_frame};
 use crate::support::{Options, scratch_directory};
 
 pub const SCHEMA_1: &str = include_str!("schema1.sql");
@@ -114,7 +114,7 @@ fn files_are_private_and_belong_to_the_directorys_owner() {
     let directory = scratch_directory("owned");
     let _succeeds_as_root = chown(&directory, Some(61234), Some(61234));
     let owner = fs::metadata(&directory).unwrap().uid();
-    let mut command = Options::default().env("AEP_DATA_DIR", directory.display()).command();
+    let mut command = Options::default().env("AEP_DATA_DIR", directory.display()).build_command();
     assert!(command.args(["account", "add", "ann"]).output().unwrap().status.success());
     let server = Server::start_in_directory(directory, "", |_| {});
     for name in ["accounts.db", "accounts.db-wal", "accounts.db-shm"] {

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
-use crate::server::{
+use crate::harness::{
     DeviceConnection, Server, event_frame, expect_error, expect_no_pending_frames, phone_register_frame,
 };
 use crate::support::{frame_bytes, opcode, wait_until};
@@ -13,7 +13,13 @@ use crate::support::{frame_bytes, opcode, wait_until};
 const BEYOND_SOCKETS: usize = 8 << 20;
 
 /// An update as a desktop sends it; the snapshot is JSON.
-fn update_frame(generation: &Value, session: &str, thread: &str, version: (u64, u64), snapshot: &str) -> String {
+fn timeline_update_frame(
+    generation: &Value,
+    session: &str,
+    thread: &str,
+    version: (u64, u64),
+    snapshot: &str,
+) -> String {
     let (epoch, revision) = version;
     let payload = json!({
         "appSessionId": session, "threadId": thread, "authorizationGeneration": generation,
@@ -53,13 +59,19 @@ impl StalledPhone {
         let [mut phone, witness] = [ann.connect_new_phone(&desktop.id), ann.connect_new_phone(&desktop.id)];
         phone.watch_session("s");
         let generation = desktop.expect_interest_update("s", true)["authorizationGeneration"].take();
-        desktop.send_text(update_frame(&generation, "s", "large", (0, 0), &sized_snapshot(BEYOND_SOCKETS)));
+        desktop.send_text(timeline_update_frame(&generation, "s", "large", (0, 0), &sized_snapshot(BEYOND_SOCKETS)));
         assert_eq!(phone.read_exact(1), [0x80 | opcode::TEXT]);
         Self { desktop, phone, witness, generation }
     }
 
     fn send_update(&mut self, thread: &str, revision: u64, bytes: usize) {
-        self.desktop.send_text(update_frame(&self.generation, "s", thread, (0, revision), &sized_snapshot(bytes)));
+        self.desktop.send_text(timeline_update_frame(
+            &self.generation,
+            "s",
+            thread,
+            (0, revision),
+            &sized_snapshot(bytes),
+        ));
     }
 
     /// Reads on, and answers what waited: thread, revision and length of each update.
@@ -99,8 +111,9 @@ fn an_update_is_forwarded_with_only_its_authorization_generation_removed() {
     let generation = desktop.expect_interest_update("s", true)["authorizationGeneration"].take();
     let written = r#"{ "n":1.50, "a":[1e300,"\u00e9€"] }"#;
     for (revision, session) in ["s", "s:skills-agent"].into_iter().enumerate() {
-        desktop
-            .send_text(update_frame(&generation, session, "t", (0, revision as u64), written).replace("\"t\"", "null"));
+        desktop.send_text(
+            timeline_update_frame(&generation, session, "t", (0, revision as u64), written).replace("\"t\"", "null"),
+        );
         let text = phone.read_text();
         assert!(text.contains(written) && !text.contains("authorizationGeneration"), "{text}");
         let mut payload = serde_json::from_str::<Value>(&text).unwrap()["payload"].take();
@@ -129,11 +142,11 @@ fn an_update_reaches_the_phones_that_watch_its_session_and_no_others() {
     let of_stranger = foreign.expect_interest_update("a", true)["authorizationGeneration"].take();
     // Dropped, each of them: a generation that is unknown, another session's, another account's.
     for generation in [&json!(""), &json!("old"), &of_b, &of_stranger] {
-        desktop.send_text(update_frame(generation, "a", "dropped", (9, 9), "\"\""));
+        desktop.send_text(timeline_update_frame(generation, "a", "dropped", (9, 9), "\"\""));
     }
-    desktop.send_text(update_frame(&of_a, "a", "t", (0, 1), "\"\""));
-    desktop.send_text(update_frame(&of_b, "b", "t", (0, 2), "\"\""));
-    foreign.send_text(update_frame(&of_stranger, "a", "t", (0, 3), "\"\""));
+    desktop.send_text(timeline_update_frame(&of_a, "a", "t", (0, 1), "\"\""));
+    desktop.send_text(timeline_update_frame(&of_b, "b", "t", (0, 2), "\"\""));
+    foreign.send_text(timeline_update_frame(&of_stranger, "a", "t", (0, 3), "\"\""));
     assert_eq!([&mut a, &mut b, &mut stranger].map(|phone| expect_update(phone).1), [1, 2, 3]);
 }
 
@@ -149,7 +162,7 @@ fn an_update_after_lease_expiry_is_dropped_and_a_new_lease_has_a_new_generation(
     let first = desktop.expect_interest_update("s", true);
     let deadline = Duration::from_millis(first["expiresAt"].as_u64().unwrap() + 10);
     wait_until("the lease ends", || SystemTime::now().duration_since(UNIX_EPOCH).unwrap() > deadline);
-    desktop.send_text(update_frame(&first["authorizationGeneration"], "s", "lost", (0, 1), "\"\""));
+    desktop.send_text(timeline_update_frame(&first["authorizationGeneration"], "s", "lost", (0, 1), "\"\""));
     // The phone may need longer than a lease lasts on a busy machine: it renews until an update comes through.
     let mut revision = 1;
     wait_until("an update under the new lease", || {
@@ -158,7 +171,7 @@ fn an_update_after_lease_expiry_is_dropped_and_a_new_lease_has_a_new_generation(
         let told = desktop.expect_interest_update("s", true);
         assert_ne!(told["authorizationGeneration"], first["authorizationGeneration"]);
         revision += 1;
-        desktop.send_text(update_frame(&told["authorizationGeneration"], "s", "t", (0, revision), "\"\""));
+        desktop.send_text(timeline_update_frame(&told["authorizationGeneration"], "s", "t", (0, revision), "\"\""));
         desktop.send_event("behind", json!({}));
         phone.read_json()["payload"]["threadId"] == "t"
     });
@@ -172,7 +185,7 @@ fn an_update_with_a_missing_or_mistyped_member_is_an_invalid_payload() {
     let mut phone = ann.connect_new_phone(&desktop.id);
     phone.watch_session("s");
     let generation = desktop.expect_interest_update("s", true)["authorizationGeneration"].take();
-    let good = update_frame(&generation, "s", "t", (3, 4), "{}");
+    let good = timeline_update_frame(&generation, "s", "t", (3, 4), "{}");
     for (written, instead) in [
         (r#""appSessionId":"s""#, r#""appSessionId":7"#),
         (r#""appSessionId":"s","#, ""),
@@ -203,7 +216,7 @@ fn conflicting_snapshots_disconnect_the_phone_which_can_then_reconnect() {
     let mut phone = ann.connect_new_phone(&desktop.id);
     phone.watch_session("s");
     let generation = desktop.expect_interest_update("s", true)["authorizationGeneration"].take();
-    let frames = ["1", "1", "2"].map(|snapshot| update_frame(&generation, "s", "t", (0, 1), snapshot));
+    let frames = ["1", "1", "2"].map(|snapshot| timeline_update_frame(&generation, "s", "t", (0, 1), snapshot));
     desktop.send(frames.map(|frame| frame_bytes(true, opcode::TEXT, frame.as_bytes())).concat());
     phone.expect_close(4002);
     desktop.expect_interest_update("s", false);
@@ -223,7 +236,7 @@ fn a_newer_revision_replaces_the_queued_one_and_keeps_its_position() {
         expected_updates(&[("a", 3, 1), ("b", 5, 1), ("c", 1, 1)]),
         "older and identical ones are ignored"
     );
-    assert_eq!(server.metric("device_updates_dropped_total", ""), 0);
+    assert_eq!(server.metric_sum("device_updates_dropped_total", ""), 0);
 }
 
 #[test]
@@ -248,7 +261,7 @@ fn queueing_more_than_16_threads_evicts_the_oldest_update() {
     // The last one, which ends the reading, is a key as well.
     let kept: Vec<String> = held.read_queued_updates().into_iter().map(|(thread, ..)| thread).collect();
     assert_eq!(kept, threads[5..]);
-    assert_eq!(server.metric("device_updates_dropped_total", ""), 5);
+    assert_eq!(server.metric_sum("device_updates_dropped_total", ""), 5);
 }
 
 #[test]
@@ -260,7 +273,7 @@ fn queueing_more_than_1_mib_evicts_the_oldest_update() {
         held.send_update(thread, 1, PART);
     }
     assert_eq!(held.read_queued_updates(), expected_updates(&[("c", 1, PART), ("d", 1, PART), ("e", 1, PART)]));
-    assert_eq!(server.metric("device_updates_dropped_total", ""), 2);
+    assert_eq!(server.metric_sum("device_updates_dropped_total", ""), 2);
 }
 
 #[test]
@@ -276,7 +289,7 @@ fn one_oversized_snapshot_is_queued_separately_and_a_newer_one_replaces_it() {
         held.read_queued_updates(),
         expected_updates(&[("a", 1, REGULAR), ("y", 1, OVERSIZED), ("b", 1, REGULAR)])
     );
-    assert_eq!(server.metric("device_updates_dropped_total", ""), 1);
+    assert_eq!(server.metric_sum("device_updates_dropped_total", ""), 1);
 }
 
 #[test]

@@ -6,14 +6,14 @@ use std::time::Duration;
 use aep_relay::engine::Outcome;
 use aep_relay::limits::Limits;
 
-use crate::harness::{Client, Server, start, start_with, wait_until};
-use crate::service::Settings;
+use crate::demo_service::Settings;
+use crate::harness::{Client, Server, start_demo_server, start_demo_server_with, wait_until};
 use crate::subprocess;
 
 /// Starts a server, and also returns the settings that its services share with the test.
 fn start_with_shared_settings(cores: usize, configure: impl FnOnce(&mut Limits, &mut Settings)) -> (Server, Settings) {
     let mut settings = Settings::default();
-    let server = start_with(cores, |limits, changed| {
+    let server = start_demo_server_with(cores, |limits, changed| {
         configure(limits, changed);
         settings = changed.clone();
     });
@@ -43,7 +43,7 @@ fn a_slow_reader_of_one_group_changes_nothing_for_publishers_of_another() {
         });
         let mut reader = server.connect();
         reader.send("GET /stream?1 HTTP/1.1\r\nHost: x\r\n\r\n");
-        reader.read_through(": open\n\n\r\n");
+        reader.read_until_inclusive(": open\n\n\r\n");
         let filler = "1".repeat(100_000);
         let mut publisher = server.connect();
         let mut read_event = || assert_eq!(reader.read_event().map(|event| event.len()), Some(100_000));
@@ -129,7 +129,7 @@ fn publisher_paused_by_a_stalled_consumer_resumes_without_polling() {
     const EVENT_BYTES: usize = 1 << 20;
     for cores in [1, 2] {
         // While a consumer needs time, two such events may be admitted in a second.
-        let server = start_with(cores, |limits, _| limits.write_queue_bytes_max = 8 << 20);
+        let server = start_demo_server_with(cores, |limits, _| limits.write_queue_bytes_max = 8 << 20);
         let _stalled = server.open_event_stream();
         let mut publisher = server.connect();
         let event = "0".repeat(EVENT_BYTES);
@@ -157,7 +157,7 @@ fn drain_waits_for_unprocessed_mail() {
         let mut idle = server.connect();
         settings.keeps_ingest.store(true, Ordering::Relaxed);
         server.publish("0 waits");
-        server.stop();
+        server.request_stop();
         // It is closed early in a drain.
         assert!(idle.read_to_end().is_empty());
         // A core that drains looks by itself.
@@ -165,38 +165,38 @@ fn drain_waits_for_unprocessed_mail() {
         assert_eq!(reader.read_event().as_deref(), Some("0 waits"));
         assert_eq!(reader.read_chunk().as_deref(), Some(": bye\n\n"));
         drop(reader);
-        assert_eq!(server.join(), Outcome::Drained, "{cores} cores");
+        assert_eq!(server.wait_for_exit(), Outcome::Drained, "{cores} cores");
     }
 }
 
 #[test]
 fn mail_sent_without_a_capacity_check_panics() {
-    subprocess::expect_failure("client input was sent without a check for capacity", || {
-        request_on_new_server("/unasked", false)
+    subprocess::expect_failure_in_child_process("client input was sent without a check for capacity", || {
+        start_server_and_request_path("/unasked", false)
     });
 }
 
 #[test]
-fn ingest_mail_after_the_end_of_its_lane_panics() {
-    subprocess::expect_failure("only replies may be sent after the end of a lane", || {
-        request_on_new_server("/late/ingest", true)
+fn sending_ingest_mail_after_its_end_marker_panics() {
+    subprocess::expect_failure_in_child_process("only replies may be sent after the end of a lane", || {
+        start_server_and_request_path("/late/ingest", true)
     });
 }
 
 #[test]
-fn fanout_mail_after_the_end_of_its_lane_panics() {
-    subprocess::expect_failure("only replies may be sent after the end of a lane", || {
-        request_on_new_server("/late/fanout", true)
+fn sending_fanout_mail_after_its_end_marker_panics() {
+    subprocess::expect_failure_in_child_process("only replies may be sent after the end of a lane", || {
+        start_server_and_request_path("/late/fanout", true)
     });
 }
 
-fn request_on_new_server(path: &str, then_stop: bool) {
-    let mut server = start(1);
+fn start_server_and_request_path(path: &str, then_stop: bool) {
+    let mut server = start_demo_server(1);
     let mut client = server.connect();
     client.send(format!("GET {path} HTTP/1.1\r\nHost: x\r\n\r\n"));
     assert_eq!(client.read_response().0, 200);
     if then_stop {
-        server.stop();
-        let _outcome = server.join();
+        server.request_stop();
+        let _outcome = server.wait_for_exit();
     }
 }

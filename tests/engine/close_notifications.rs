@@ -7,14 +7,14 @@ use std::time::Duration;
 use aep_relay::engine::Outcome;
 use aep_relay::limits::{CLOSE_TIME, Limits};
 
-use crate::harness::{Server, start_with, wait_until};
-use crate::service::{CloseNotification, CloseStage, Settings};
+use crate::demo_service::{CloseNotification, CloseStage, Settings};
+use crate::harness::{Server, start_demo_server_with, wait_until};
 
 type Log = Arc<Mutex<Vec<CloseNotification>>>;
 
 fn start_with_close_log(cores: usize, change: impl FnOnce(&mut Limits, &mut Settings)) -> (Server, Log) {
     let mut log = Log::default();
-    let server = start_with(cores, |limits, settings| {
+    let server = start_demo_server_with(cores, |limits, settings| {
         change(limits, settings);
         log = Arc::clone(&settings.told);
     });
@@ -91,12 +91,12 @@ fn service_gets_on_closing_and_on_gone_once_per_connection_not_per_request() {
         let leaving = [server.open_event_stream(), server.open_websocket()];
         drop(leaving);
         let mut staying = [server.open_event_stream(), server.open_websocket()];
-        server.stop();
+        server.request_stop();
         for client in &mut staying {
             assert!(!client.read_to_end().is_empty(), "said goodbye to");
         }
         drop((kept, silent, once, faulty, asking, staying));
-        assert_eq!(server.join(), Outcome::Drained);
+        assert_eq!(server.wait_for_exit(), Outcome::Drained);
         let mut by_connection: HashMap<_, Vec<CloseStage>> = HashMap::new();
         for told in log.lock().unwrap().iter() {
             by_connection.entry((told.core, told.conn)).or_default().push(told.end);

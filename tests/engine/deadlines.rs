@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use aep_relay::limits::TIMER_TICK_MS;
 
-use crate::harness::{start_with, wait_until};
+use crate::harness::{start_demo_server_with, wait_until};
 
 #[test]
 fn service_deadline_wakes_an_idle_core_once_and_on_time() {
     const COUNT: usize = 20;
     let mut dues = Arc::default();
-    let server = start_with(1, |_, settings| {
+    let server = start_demo_server_with(1, |_, settings| {
         settings.deadline_interval = Some(Duration::from_millis(40));
         dues = Arc::clone(&settings.dues);
     });

@@ -10,16 +10,16 @@ use std::time::Duration;
 use rlimit::Resource;
 use socket2::{Domain, Socket, Type};
 
-use crate::harness::start;
+use crate::harness::start_demo_server;
 use crate::subprocess;
 
 #[test]
 fn without_descriptors_clients_are_refused_until_some_are_free() {
-    subprocess::run(&[], run_descriptor_exhaustion_scenario);
+    subprocess::run_in_child_process(&[], run_descriptor_exhaustion_scenario);
 }
 
 fn run_descriptor_exhaustion_scenario() {
-    let server = start(1);
+    let server = start_demo_server(1);
     let mut before = server.connect();
     before.send("GET /now HTTP/1.1\r\nHost: x\r\n\r\n");
     assert_eq!(before.read_response().0, 200);

@@ -9,16 +9,16 @@ use aep_relay::engine::Outcome;
 use aep_relay::limits::Limits;
 use aep_relay::ops::metrics::ConnectionKind;
 
-use crate::harness::{Client, Server, start, start_with, wait_until};
-use crate::service::Settings;
+use crate::demo_service::Settings;
+use crate::harness::{Client, Server, start_demo_server, start_demo_server_with, wait_until};
 
 #[test]
 fn idle_engine_drains_at_once_and_releases_the_port() {
     for cores in [1, 2, 4] {
-        let mut server = start(cores);
+        let mut server = start_demo_server(cores);
         let address = server.address;
-        server.stop();
-        assert_eq!(server.join(), Outcome::Drained);
+        server.request_stop();
+        assert_eq!(server.wait_for_exit(), Outcome::Drained);
         assert!(TcpStream::connect(address).is_err());
     }
 }
@@ -26,7 +26,7 @@ fn idle_engine_drains_at_once_and_releases_the_port() {
 #[test]
 fn drain_delivers_accepted_events_and_then_closes_every_client() {
     for cores in [1, 2, 4] {
-        let mut server = start(cores);
+        let mut server = start_demo_server(cores);
         let mut streams: Vec<_> = (0..20).map(|_| server.open_event_stream()).collect();
         let mut sockets: Vec<_> = (0..20).map(|_| server.open_websocket()).collect();
         let mut idle = server.connect();
@@ -36,7 +36,7 @@ fn drain_delivers_accepted_events_and_then_closes_every_client() {
             sockets[0].send_frame(0x81, format!("publish {n}").as_bytes());
         }
         assert_eq!(sockets[0].read_frame(), (0x81, b"0".to_vec()));
-        server.stop();
+        server.request_stop();
         // What was taken in is delivered, then comes the goodbye.
         for (n, socket) in sockets.iter_mut().enumerate() {
             let mut next = usize::from(n == 0);
@@ -63,23 +63,23 @@ fn drain_delivers_accepted_events_and_then_closes_every_client() {
         }
         assert!(idle.read_to_end().is_empty());
         drop(idle);
-        assert_eq!(server.join(), Outcome::Drained);
+        assert_eq!(server.wait_for_exit(), Outcome::Drained);
     }
 }
 
 #[test]
 fn drain_completes_an_upload_in_flight_and_rejects_a_new_request() {
-    let mut server = start_with(2, |limits, _| limits.drain_time = Duration::from_secs(200));
+    let mut server = start_demo_server_with(2, |limits, _| limits.drain_time = Duration::from_secs(200));
     let mut upload = server.connect();
     let head = "POST /echo HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\n";
     upload.send(head);
-    upload.read_through("\r\n\r\n");
+    upload.read_until_inclusive("\r\n\r\n");
     upload.send("he");
     let mut late = server.connect();
     late.send("GET /now HT");
-    server.wait_until("all are there", |core| core.connections.value(ConnectionKind::Http), |n| n == 2);
-    server.wait_until("their bytes too", |core| core.bytes_in.value(), |n| n >= (head.len() + 2 + 11) as u64);
-    server.stop();
+    server.wait_until_metric("all are there", |core| core.connections.value(ConnectionKind::Http), |n| n == 2);
+    server.wait_until_metric("their bytes too", |core| core.bytes_in.value(), |n| n >= (head.len() + 2 + 11) as u64);
+    server.request_stop();
     wait_until("nobody is let in any more", || TcpStream::connect(server.address).is_err());
     upload.send("llo");
     assert_eq!(upload.read_response(), (200, b"hello".to_vec()));
@@ -89,13 +89,13 @@ fn drain_completes_an_upload_in_flight_and_rejects_a_new_request() {
         client.shutdown_write();
         assert!(client.read_to_end().is_empty());
     }
-    assert_eq!(server.join(), Outcome::Drained);
+    assert_eq!(server.wait_for_exit(), Outcome::Drained);
 }
 
 /// A server with work in progress, which is over when its settings say that ingest mail is not kept.
 fn start_with_pending_work(cores: usize, change: impl FnOnce(&mut Limits)) -> (Server, Settings) {
     let mut settings = Settings::default();
-    let server = start_with(cores, |limits, changed| {
+    let server = start_demo_server_with(cores, |limits, changed| {
         change(limits);
         settings = changed.clone();
     });
@@ -119,10 +119,10 @@ fn fetch_status(server: &Server, path: &str) -> u16 {
 }
 
 #[test]
-fn drain_with_pending_work_serves_only_input_that_the_service_allows() {
+fn drain_with_pending_work_serves_only_the_requests_that_the_service_allows() {
     let (mut server, settings) = start_with_pending_work(1, |limits| set_work_timeout(limits, 200_000));
     let mut early = server.open_websocket();
-    server.stop();
+    server.request_stop();
     wait_until("it drains", || fetch_status(&server, "/time") == 503);
     early.send_frame(0x81, b"thrown away");
     assert_eq!(fetch_status(&server, "/now"), 200);
@@ -135,13 +135,13 @@ fn drain_with_pending_work_serves_only_input_that_the_service_allows() {
         assert_eq!(socket.read_frame(), (0x88, b"\x03\xe9bye".to_vec()));
     }
     drop((early, late));
-    assert_eq!(server.join(), Outcome::Drained);
+    assert_eq!(server.wait_for_exit(), Outcome::Drained);
 }
 
 fn open_websocket_during_drain(server: &Server) -> Client {
     let mut client = server.connect();
     client.send("GET /socket/later HTTP/1.1\r\nHost: x\r\n\r\n");
-    assert!(client.read_through("\r\n\r\n").starts_with("HTTP/1.1 101 "));
+    assert!(client.read_until_inclusive("\r\n\r\n").starts_with("HTTP/1.1 101 "));
     client
 }
 
@@ -149,7 +149,7 @@ fn open_websocket_during_drain(server: &Server) -> Client {
 fn every_draining_core_serves_allowed_input_while_any_core_has_work() {
     for cores in [2, 4] {
         let (mut server, settings) = start_with_pending_work(cores, |limits| set_work_timeout(limits, 200_000));
-        server.stop();
+        server.request_stop();
         wait_until("it drains", || fetch_status(&server, "/time") == 503);
         let mut sockets: Vec<_> = (0..20).map(|_| open_websocket_during_drain(&server)).collect();
         for socket in &mut sockets {
@@ -160,7 +160,7 @@ fn every_draining_core_serves_allowed_input_while_any_core_has_work() {
         settings.keeps_ingest.store(false, Ordering::Relaxed);
         assert_eq!(sockets[0].read_frame(), (0x81, b"0 waits".to_vec()));
         drop(sockets);
-        assert_eq!(server.join(), Outcome::Drained);
+        assert_eq!(server.wait_for_exit(), Outcome::Drained);
     }
 }
 
@@ -170,66 +170,66 @@ fn drain_timeout_starts_after_the_timeout_for_pending_work() {
         set_work_timeout(limits, 300);
         limits.drain_time = Duration::from_secs(200);
     });
-    server.stop();
+    server.request_stop();
     wait_until("the port is closed though work is left", || TcpStream::connect(server.address).is_err());
     settings.keeps_ingest.store(false, Ordering::Relaxed);
-    assert_eq!(server.join(), Outcome::Drained);
+    assert_eq!(server.wait_for_exit(), Outcome::Drained);
     let (mut server, _kept) = start_with_pending_work(1, |limits| {
         set_work_timeout(limits, 50);
         limits.drain_time = Duration::from_millis(50);
     });
-    server.stop();
-    assert_eq!(server.join(), Outcome::TimedOut);
+    server.request_stop();
+    assert_eq!(server.wait_for_exit(), Outcome::TimedOut);
 }
 
 #[test]
 fn drain_without_pending_work_does_not_wait_for_the_work_timeout() {
     for cores in [1, 2, 4] {
-        let mut server = start_with(cores, |limits, _| {
+        let mut server = start_demo_server_with(cores, |limits, _| {
             set_work_timeout(limits, 200_000);
             limits.drain_time = Duration::from_secs(200);
         });
         let mut idle = server.connect();
         idle.send("GET /now HTTP/1.1\r\nHost: x\r\n\r\n");
         assert_eq!(idle.read_response().0, 200);
-        server.stop();
+        server.request_stop();
         // The client's own patience is shorter than any share of these times.
         assert!(idle.read_to_end().is_empty());
         drop(idle);
-        assert_eq!(server.join(), Outcome::Drained);
+        assert_eq!(server.wait_for_exit(), Outcome::Drained);
     }
 }
 
 #[test]
 fn drain_rejects_a_stalled_upload_early_and_delays_no_other_client() {
-    let mut server = start_with(1, |limits, _| limits.drain_time = Duration::from_secs(100));
+    let mut server = start_demo_server_with(1, |limits, _| limits.drain_time = Duration::from_secs(100));
     let mut reader = server.open_event_stream();
     let mut upload = server.connect();
     upload.send("POST /echo HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\n");
-    upload.read_through("\r\n\r\n");
+    upload.read_until_inclusive("\r\n\r\n");
     upload.send("he");
-    server.stop();
+    server.request_stop();
     // The clients' own patience is shorter than half of the drain time.
     assert_eq!(upload.read_response().0, 503);
     drop(upload);
     assert_eq!(reader.read_chunk().as_deref(), Some(": bye\n\n"));
     drop(reader);
-    assert_eq!(server.join(), Outcome::Drained);
+    assert_eq!(server.wait_for_exit(), Outcome::Drained);
 }
 
 #[test]
 fn drain_waits_for_a_progressing_upload_up_to_half_its_timeout() {
-    let mut server = start_with(1, |limits, _| limits.drain_time = Duration::from_secs(10));
+    let mut server = start_demo_server_with(1, |limits, _| limits.drain_time = Duration::from_secs(10));
     let uploads = [1, 100_000].map(|seconds| {
         let mut upload = server.connect();
         let length = seconds * 10;
         upload.send(format!(
             "POST /echo HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: {length}\r\n\r\n"
         ));
-        upload.read_through("\r\n\r\n");
+        upload.read_until_inclusive("\r\n\r\n");
         (upload, length)
     });
-    server.stop();
+    server.request_stop();
     // A byte in a tenth of a second; one that brings nothing for a fifth stands still.
     let statuses = uploads.map(|(mut upload, length)| {
         std::thread::spawn(move || {
@@ -242,12 +242,12 @@ fn drain_waits_for_a_progressing_upload_up_to_half_its_timeout() {
         })
     });
     assert_eq!(statuses.map(|status| status.join().unwrap()), [200, 503]);
-    assert_eq!(server.join(), Outcome::Drained);
+    assert_eq!(server.wait_for_exit(), Outcome::Drained);
 }
 
 #[test]
 fn drain_disconnects_unresponsive_peers_and_still_succeeds() {
-    let mut server = start(2);
+    let mut server = start_demo_server(2);
     let _deaf_socket = server.open_websocket();
     let _deaf_stream = server.open_event_stream();
     let mut stalled = server.open_event_stream();
@@ -259,32 +259,32 @@ fn drain_disconnects_unresponsive_peers_and_still_succeeds() {
         assert!(reader.read_event().is_some());
     }
     assert!(stalled.read_chunk().is_some());
-    server.stop();
-    assert_eq!(server.join(), Outcome::Drained);
+    server.request_stop();
+    assert_eq!(server.wait_for_exit(), Outcome::Drained);
 }
 
 #[test]
 fn close_handshake_wait_does_not_count_against_the_drain_timeout() {
-    let mut server = start_with(1, |limits, _| limits.drain_time = Duration::from_millis(100));
+    let mut server = start_demo_server_with(1, |limits, _| limits.drain_time = Duration::from_millis(100));
     let _deaf = server.open_websocket();
     let mut slow = server.open_websocket();
-    server.stop();
+    server.request_stop();
     assert_eq!(slow.read_frame().0, 0x88);
     slow.send_frame(0x88, b"\x03\xe9");
     assert!(slow.read_to_end().is_empty());
-    assert_eq!(server.join(), Outcome::Drained);
+    assert_eq!(server.wait_for_exit(), Outcome::Drained);
 }
 
 #[test]
 fn drain_waits_for_a_slow_reader_until_its_timeout() {
-    let server = start_with(1, |limits, _| limits.drain_time = Duration::from_secs(2));
+    let server = start_demo_server_with(1, |limits, _| limits.drain_time = Duration::from_secs(2));
     let slow = server.open_event_stream();
     assert_eq!(drain_with_slow_reader(server, slow), Outcome::TimedOut);
 }
 
 #[test]
 fn drain_does_not_wait_for_a_slow_reader_exempt_from_backpressure() {
-    let server = start_with(1, |limits, settings| {
+    let server = start_demo_server_with(1, |limits, settings| {
         limits.drain_time = Duration::from_secs(2);
         settings.rules.slows = false;
     });
@@ -302,14 +302,14 @@ fn drain_with_slow_reader(mut server: Server, mut slow: Client) -> Outcome {
         assert!(reader.read_event().is_some());
     }
     drop(reader);
-    server.stop();
+    server.request_stop();
     let trickle = std::thread::spawn(move || {
         let mut bytes = [0; 64 << 10];
         while slow.stream.read(&mut bytes).is_ok_and(|count| count > 0) {
             std::thread::park_timeout(Duration::from_millis(40));
         }
     });
-    let outcome = server.join();
+    let outcome = server.wait_for_exit();
     trickle.join().unwrap();
     outcome
 }

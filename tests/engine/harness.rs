@@ -12,7 +12,7 @@ use aep_relay::engine::{BoundEngine, Engine, EngineConfig, Outcome, Port};
 use aep_relay::limits::Limits;
 use aep_relay::ops::metrics::{CoreMetrics, Metrics};
 
-use crate::service::{DemoService, Settings};
+use crate::demo_service::{DemoService, Settings};
 pub use crate::wait::wait_until;
 
 /// No condition that is waited for takes longer than this, on a machine however slow.
@@ -25,11 +25,11 @@ pub struct Server {
     cuts: Arc<AtomicUsize>,
 }
 
-pub fn start(cores: usize) -> Server {
-    start_with(cores, |_, _| {})
+pub fn start_demo_server(cores: usize) -> Server {
+    start_demo_server_with(cores, |_, _| {})
 }
 
-pub fn start_with(cores: usize, change: impl FnOnce(&mut Limits, &mut Settings)) -> Server {
+pub fn start_demo_server_with(cores: usize, change: impl FnOnce(&mut Limits, &mut Settings)) -> Server {
     let mut limits = Limits::default();
     let mut settings = Settings::default();
     change(&mut limits, &mut settings);
@@ -46,11 +46,11 @@ pub fn start_with_service<S: Service + Send + 'static>(
     metrics: &Metrics,
     service: impl FnMut(CoreId) -> S,
 ) -> Server {
-    start_bound_engine(bind(cores, limits, metrics), metrics, service)
+    start_bound_engine(bind_engine(cores, limits, metrics), metrics, service)
 }
 
 /// An engine that has its port and no services.
-pub fn bind<M: Mail>(cores: usize, limits: Limits, metrics: &Metrics) -> BoundEngine<M> {
+pub fn bind_engine<M: Mail>(cores: usize, limits: Limits, metrics: &Metrics) -> BoundEngine<M> {
     Engine::bind(
         EngineConfig { port: Port::At(SocketAddr::from(([127, 0, 0, 1], 0)).into()), cores, limits, is_watched: false },
         metrics,
@@ -96,8 +96,8 @@ impl Server {
     pub fn open_event_stream(&self) -> Client {
         let mut client = self.connect();
         client.send("GET /stream HTTP/1.1\r\nHost: x\r\n\r\n");
-        client.read_through("\r\n\r\n");
-        client.read_through(": open\n\n\r\n");
+        client.read_until_inclusive("\r\n\r\n");
+        client.read_until_inclusive(": open\n\n\r\n");
         client
     }
 
@@ -108,7 +108,7 @@ impl Server {
             "GET /socket HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
              Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n",
         );
-        let head = client.read_through("\r\n\r\n");
+        let head = client.read_until_inclusive("\r\n\r\n");
         assert!(head.starts_with("HTTP/1.1 101 "), "{head}");
         client
     }
@@ -135,16 +135,16 @@ impl Server {
         self.metrics.sum(|core| core.turns.value())
     }
 
-    pub fn stop(&self) {
+    pub fn request_stop(&self) {
         self.engine.as_ref().unwrap().handle().stop();
     }
 
-    pub fn join(&mut self) -> Outcome {
+    pub fn wait_for_exit(&mut self) -> Outcome {
         self.engine.take().unwrap().join()
     }
 
     /// Waits until a sum over all cores is as wanted.
-    pub fn wait_until(&self, what: &str, value: impl Fn(&CoreMetrics) -> u64, wanted: impl Fn(u64) -> bool) {
+    pub fn wait_until_metric(&self, what: &str, value: impl Fn(&CoreMetrics) -> u64, wanted: impl Fn(u64) -> bool) {
         wait_until(what, || wanted(self.metrics.sum(&value)));
     }
 }
@@ -208,7 +208,7 @@ impl Client {
 
     /// Everything up to and with that text.
     #[track_caller]
-    pub fn read_through(&mut self, text: &str) -> String {
+    pub fn read_until_inclusive(&mut self, text: &str) -> String {
         loop {
             if let Some(at) = memchr::memmem::find(&self.buffer, text.as_bytes()) {
                 let rest = self.buffer.split_off(at + text.len());
@@ -230,7 +230,7 @@ impl Client {
     /// An answer with its body, by its length.
     #[track_caller]
     pub fn read_response(&mut self) -> (u16, Vec<u8>) {
-        let head = self.read_through("\r\n\r\n");
+        let head = self.read_until_inclusive("\r\n\r\n");
         let status = head.strip_prefix("HTTP/1.1 ").unwrap()[..3].parse().unwrap();
         let length = head.lines().find_map(|line| line.strip_prefix("Content-Length: "));
         (status, self.read_exactly(length.map_or(0, |length| length.parse().unwrap())))
@@ -245,7 +245,7 @@ impl Client {
     /// The content of the next chunk of an event stream; none for the last.
     #[track_caller]
     pub fn read_chunk(&mut self) -> Option<String> {
-        let size = self.read_through("\r\n");
+        let size = self.read_until_inclusive("\r\n");
         let size = usize::from_str_radix(size.trim_end(), 16).unwrap();
         let mut content = self.read_exactly(size + 2);
         content.truncate(size);

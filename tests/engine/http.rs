@@ -5,11 +5,11 @@ use std::time::{Duration, SystemTime};
 
 use aep_relay::ops::metrics::{Endpoint, RequestLabels, StatusClass};
 
-use crate::harness::{start, start_with};
+use crate::harness::{start_demo_server, start_demo_server_with};
 
 #[test]
 fn pipelined_requests_are_answered_in_order_on_one_connection() {
-    let server = start(1);
+    let server = start_demo_server(1);
     let mut client = server.connect();
     let mut requests = Vec::new();
     for n in 0..200 {
@@ -22,12 +22,12 @@ fn pipelined_requests_are_answered_in_order_on_one_connection() {
         assert_eq!(client.read_response(), (200, n.to_string().repeat(n).into_bytes()));
         assert_eq!(client.read_response(), (200, b"later".to_vec()));
     }
-    server.wait_until("one connection", |core| core.accepted.value(), |n| n == 1);
+    server.wait_until_metric("one connection", |core| core.accepted.value(), |n| n == 1);
 }
 
 #[test]
 fn large_pipelined_uploads_are_all_answered_as_the_client_reads() {
-    let server = start(1);
+    let server = start_demo_server(1);
     let mut client = server.connect();
     let body = vec![b'x'; 1 << 20];
     let mut writer = client.stream.try_clone().unwrap();
@@ -45,27 +45,27 @@ fn large_pipelined_uploads_are_all_answered_as_the_client_reads() {
 
 #[test]
 fn head_response_has_content_length_and_no_body() {
-    let server = start(1);
+    let server = start_demo_server(1);
     let mut client = server.connect();
     client.send("HEAD /now HTTP/1.1\r\nHost: x\r\n\r\nGET /now HTTP/1.1\r\nHost: x\r\n\r\n");
-    assert!(client.read_through("\r\n\r\n").contains("Content-Length: 3\r\n"));
+    assert!(client.read_until_inclusive("\r\n\r\n").contains("Content-Length: 3\r\n"));
     assert_eq!(client.read_response(), (200, b"now".to_vec()));
 }
 
 #[test]
 fn http_1_0_connection_is_closed_unless_it_requests_keep_alive() {
-    let server = start(1);
+    let server = start_demo_server(1);
     let mut client = server.connect();
     client.send("GET /now HTTP/1.0\r\nConnection: keep-alive\r\n\r\n");
-    assert!(client.read_through("now").contains("Connection: keep-alive\r\n"));
+    assert!(client.read_until_inclusive("now").contains("Connection: keep-alive\r\n"));
     client.send("GET /now HTTP/1.0\r\n\r\n");
-    assert!(client.read_through("now").contains("Connection: close\r\n"));
+    assert!(client.read_until_inclusive("now").contains("Connection: close\r\n"));
     assert!(client.read_to_end().is_empty());
 }
 
 #[test]
 fn invalid_request_gets_an_error_response_and_is_closed() {
-    let server = start_with(1, |limits, _| limits.head_bytes_max = 1000);
+    let server = start_demo_server_with(1, |limits, _| limits.head_bytes_max = 1000);
     let long = "x".repeat(2000);
     for (request, status) in [
         ("GET /now HTTP/1.1\r\n\r\n".to_owned(), 400),
@@ -85,7 +85,7 @@ fn invalid_request_gets_an_error_response_and_is_closed() {
 
 #[test]
 fn client_that_keeps_sending_an_oversized_body_still_receives_413() {
-    let server = start_with(1, |_, settings| settings.body_bytes_max = 1000);
+    let server = start_demo_server_with(1, |_, settings| settings.body_bytes_max = 1000);
     let body = vec![b'x'; 24 << 20];
     for head in ["Content-Length: 25165824\r\n\r\n", "Transfer-Encoding: chunked\r\n\r\n1800000\r\n"] {
         let mut client = server.connect();
@@ -102,7 +102,7 @@ fn client_that_keeps_sending_an_oversized_body_still_receives_413() {
 
 #[test]
 fn body_that_the_service_does_not_read_is_skipped() {
-    let server = start(1);
+    let server = start_demo_server(1);
     let mut client = server.connect();
     client.send("GET /now HTTP/1.1\r\nHost: x\r\nContent-Length: 300000\r\n\r\n");
     client.send(vec![b'x'; 300_000]);
@@ -113,13 +113,13 @@ fn body_that_the_service_does_not_read_is_skipped() {
 
 #[test]
 fn status_100_is_sent_only_if_the_body_is_wanted_and_has_not_arrived() {
-    let server = start_with(1, |_, settings| settings.body_bytes_max = 1000);
+    let server = start_demo_server_with(1, |_, settings| settings.body_bytes_max = 1000);
     let expecting = |length: usize| {
         format!("POST /echo HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: {length}\r\n\r\n")
     };
     let mut client = server.connect();
     client.send(expecting(5));
-    assert_eq!(client.read_through("\r\n\r\n"), "HTTP/1.1 100 Continue\r\n\r\n");
+    assert_eq!(client.read_until_inclusive("\r\n\r\n"), "HTTP/1.1 100 Continue\r\n\r\n");
     client.send("hello");
     assert_eq!(client.read_response(), (200, b"hello".to_vec()));
 
@@ -135,7 +135,7 @@ fn status_100_is_sent_only_if_the_body_is_wanted_and_has_not_arrived() {
 
 #[test]
 fn truncated_body_is_not_published() {
-    let server = start(1);
+    let server = start_demo_server(1);
     let mut consumer = server.open_event_stream();
     let mut client = server.connect();
     client.send("POST /publish HTTP/1.1\r\nHost: x\r\nContent-Length: 10\r\n\r\nhalf");
@@ -147,7 +147,7 @@ fn truncated_body_is_not_published() {
 
 #[test]
 fn half_closed_client_still_gets_its_responses() {
-    let server = start(1);
+    let server = start_demo_server(1);
     let mut client = server.connect();
     client.send("GET /later HTTP/1.1\r\nHost: x\r\n\r\nPOST /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nhi");
     client.shutdown_write();
@@ -158,7 +158,7 @@ fn half_closed_client_still_gets_its_responses() {
 
 #[test]
 fn slow_and_idle_clients_are_closed_at_their_timeouts() {
-    let server = start_with(1, |limits, _| {
+    let server = start_demo_server_with(1, |limits, _| {
         limits.head_time = Duration::from_millis(300);
         limits.body_time = Duration::from_millis(300);
         limits.keep_alive_time = Duration::from_millis(300);
@@ -188,7 +188,7 @@ fn slow_and_idle_clients_are_closed_at_their_timeouts() {
 
 #[test]
 fn client_over_the_connection_limit_gets_503_until_a_slot_is_free() {
-    let server = start_with(2, |limits, _| limits.connections_max = 3);
+    let server = start_demo_server_with(2, |limits, _| limits.connections_max = 3);
     let mut clients: Vec<_> = (0..3).map(|_| server.connect()).collect();
     for client in &mut clients {
         client.send("GET /now HTTP/1.1\r\nHost: x\r\n\r\n");
@@ -200,15 +200,15 @@ fn client_over_the_connection_limit_gets_503_until_a_slot_is_free() {
     refused.shutdown_write();
     assert!(refused.read_to_end().is_empty());
     drop(clients.pop());
-    server.wait_until("one place free", |core| core.connections.value(http_connection_kind()), |n| n == 2);
+    server.wait_until_metric("one place free", |core| core.connections.value(http_connection_kind()), |n| n == 2);
     let mut client = server.connect();
     client.send("GET /now HTTP/1.1\r\nHost: x\r\n\r\n");
     assert_eq!(client.read_response().0, 200);
 }
 
 #[test]
-fn uploads_over_the_receiving_budget_wait_for_each_other() {
-    let server = start_with(2, |limits, _| limits.receiving_bytes_max = 100 << 10);
+fn uploads_that_exceed_the_receive_memory_budget_are_accepted_in_turn() {
+    let server = start_demo_server_with(2, |limits, _| limits.receiving_bytes_max = 100 << 10);
     let threads: Vec<_> = (0..8)
         .map(|n| {
             let mut client = server.connect();
@@ -227,7 +227,7 @@ fn uploads_over_the_receiving_budget_wait_for_each_other() {
 
 #[test]
 fn connections_spread_over_the_cores() {
-    let server = start(4);
+    let server = start_demo_server(4);
     let clients: Vec<_> = (0..120)
         .map(|_| {
             let mut client = server.connect();
@@ -244,13 +244,13 @@ fn connections_spread_over_the_cores() {
 
 #[test]
 fn abruptly_closed_connections_are_all_removed() {
-    let server = start(2);
+    let server = start_demo_server(2);
     for _ in 0..50 {
         let mut client = server.connect();
         client.send("GET /now HTTP/1.1\r\nHost: x\r\n\r\nGET /no");
         client.stream.read_exact(&mut [0]).unwrap();
     }
-    server.wait_until("all gone", |core| core.connections.value(http_connection_kind()), |n| n == 0);
+    server.wait_until_metric("all gone", |core| core.connections.value(http_connection_kind()), |n| n == 0);
 }
 
 fn http_connection_kind() -> aep_relay::ops::metrics::ConnectionKind {
@@ -259,18 +259,18 @@ fn http_connection_kind() -> aep_relay::ops::metrics::ConnectionKind {
 
 #[test]
 fn status_line_includes_the_reason_phrase() {
-    let server = start(1);
+    let server = start_demo_server(1);
     let mut client = server.connect();
     for (path, line) in [("/created", "201 Created"), ("/conflict", "409 Conflict"), ("/gone", "410 Gone")] {
         client.send(format!("POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n"));
-        let head = client.read_through("\r\n\r\n");
+        let head = client.read_until_inclusive("\r\n\r\n");
         assert!(head.starts_with(&format!("HTTP/1.1 {line}\r\n")), "{head}");
     }
 }
 
 #[test]
 fn service_sees_the_wall_clock_time_of_the_current_iteration() {
-    let server = start(1);
+    let server = start_demo_server(1);
     let mut client = server.connect();
     let nanos = || SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_nanos();
     let mut last = 0;
@@ -288,7 +288,7 @@ fn service_sees_the_wall_clock_time_of_the_current_iteration() {
 
 #[test]
 fn per_request_headers_and_metric_label_apply_to_every_kind_of_response() {
-    let server = start_with(1, |limits, settings| {
+    let server = start_demo_server_with(1, |limits, settings| {
         settings.body_bytes_max = 1000;
         limits.body_time = Duration::from_millis(200);
     });
@@ -313,7 +313,7 @@ fn per_request_headers_and_metric_label_apply_to_every_kind_of_response() {
         let before = count(status);
         let mut client = server.connect();
         client.send(format!("{request} HTTP/1.1\r\nHost: x\r\nOrigin: https://a.example\r\n{rest}"));
-        let head = client.read_through("\r\n\r\n");
+        let head = client.read_until_inclusive("\r\n\r\n");
         assert!(head.starts_with(&format!("HTTP/1.1 {status} ")), "{request}: {head}");
         assert_eq!(head.matches("For: https://a.example\r\n").count(), 1, "{request}: {head}");
         let own = head.find("Content-Type").unwrap_or(head.len());
@@ -322,13 +322,13 @@ fn per_request_headers_and_metric_label_apply_to_every_kind_of_response() {
     }
     let mut client = server.connect();
     client.send("GET /now HTTP/1.1\nHost: x\r\nOrigin: https://a.example\r\n\r\n");
-    let head = client.read_through("\r\n\r\n");
+    let head = client.read_until_inclusive("\r\n\r\n");
     assert!(head.starts_with("HTTP/1.1 400 ") && head.contains("\r\nFor: \r\n"), "no head, no origin: {head}");
 }
 
 #[test]
 fn rejection_includes_the_connection_id_only_if_the_service_saw_the_request() {
-    let server = start_with(1, |_, settings| settings.body_bytes_max = 1000);
+    let server = start_demo_server_with(1, |_, settings| settings.body_bytes_max = 1000);
     for (request, heard) in [
         ("POST /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 1001\r\n\r\n", true),
         ("POST /echo HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n", true),
@@ -349,7 +349,7 @@ fn rejection_includes_the_connection_id_only_if_the_service_saw_the_request() {
 
 #[test]
 fn truncated_body_does_not_discard_an_earlier_pipelined_response() {
-    let server = start(1);
+    let server = start_demo_server(1);
     for _ in 0..100 {
         let mut client = server.connect();
         client

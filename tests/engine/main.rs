@@ -1,4 +1,4 @@
-//! The engine over real sockets, with a small protocol of its own: what `engine::service` promises, on 1, 2 and 4
+//! The engine over real sockets, with a small protocol of its own: what `engine::demo_service` promises, on 1, 2 and 4
 //! cores.
 
 #![allow(
@@ -12,12 +12,12 @@
 mod backpressure;
 mod close_notifications;
 mod deadlines;
+mod demo_service;
 mod descriptor_exhaustion;
 mod drain;
 mod harness;
 mod http;
-mod poster;
-mod service;
+mod mail_from_other_threads;
 mod service_mistakes;
 mod streams;
 #[path = "../support/subprocess.rs"]

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use aep_relay::ops::metrics::Format;
 
-use crate::harness::{client_frame, start, start_with, wait_until};
-use crate::service::Settings;
+use crate::demo_service::Settings;
+use crate::harness::{client_frame, start_demo_server, start_demo_server_with, wait_until};
 use crate::subprocess;
 
 const TEXT: u8 = 0x81;
 
 #[test]
-fn resume_called_before_parking_cancels_the_park() {
-    let server = start(1);
+fn resuming_a_connection_before_it_is_paused_cancels_the_pause() {
+    let server = start_demo_server(1);
     let mut client = server.open_websocket();
     let messages = ["resume and park", "next", "resume and park, again", "park", "last"];
     client.send(messages.map(|message| client_frame(TEXT, message.as_bytes())).concat());
@@ -23,8 +23,8 @@ fn resume_called_before_parking_cancels_the_park() {
 }
 
 #[test]
-fn run_from_an_earlier_iteration_is_rejected_as_stale() {
-    let server = start(1);
+fn output_bytes_kept_from_an_earlier_iteration_are_rejected_as_stale() {
+    let server = start_demo_server(1);
     let mut client = server.open_websocket();
     client.send_frame(TEXT, b"keep");
     assert_eq!(client.read_frame(), (TEXT, b"keep".to_vec()));
@@ -34,16 +34,16 @@ fn run_from_an_earlier_iteration_is_rejected_as_stale() {
 
 #[test]
 fn push_before_the_stream_opens_returns_not_open() {
-    let server = start(1);
+    let server = start_demo_server(1);
     let mut client = server.connect();
     client.send("GET /early HTTP/1.1\r\nHost: x\r\n\r\n");
     assert_eq!(client.read_response(), (200, b"NotOpen".to_vec()));
 }
 
 #[test]
-fn core_runs_another_iteration_without_sleeping_after_an_overflow() {
+fn core_runs_another_iteration_without_sleeping_after_a_backlog_overflow() {
     let mut settings = Settings::default();
-    let server = start_with(1, |limits, changed| {
+    let server = start_demo_server_with(1, |limits, changed| {
         limits.delivery_bytes_max = 256 << 10;
         limits.backlog_bytes_max = 4 << 20;
         limits.write_queue_bytes_max = 1 << 30;
@@ -70,15 +70,18 @@ fn core_runs_another_iteration_without_sleeping_after_an_overflow() {
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "an assertion of debug builds")]
 fn unanswered_request_of_a_quiescent_service_panics_during_the_drain() {
-    subprocess::expect_failure("a quiescent service has an unanswered request", drain_with_unanswered_request);
+    subprocess::expect_failure_in_child_process(
+        "a quiescent service has an unanswered request",
+        drain_with_unanswered_request,
+    );
 }
 
 fn drain_with_unanswered_request() {
-    let mut server = start_with(2, |limits, _| limits.drain_time = Duration::from_secs(2));
+    let mut server = start_demo_server_with(2, |limits, _| limits.drain_time = Duration::from_secs(2));
     let request = "GET /forgotten HTTP/1.1\r\nHost: x\r\n\r\n";
     let mut client = server.connect();
     client.send(request);
-    server.wait_until("it is asked", |core| core.bytes_in.value(), |bytes| bytes == request.len() as u64);
-    server.stop();
-    server.join();
+    server.wait_until_metric("it is asked", |core| core.bytes_in.value(), |bytes| bytes == request.len() as u64);
+    server.request_stop();
+    server.wait_for_exit();
 }

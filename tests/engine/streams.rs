@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use aep_relay::ops::metrics::{ConnectionKind, Ending};
 
-use crate::harness::{Client, start, start_with};
+use crate::harness::{Client, start_demo_server, start_demo_server_with};
 
 #[test]
 fn every_reader_gets_every_event_in_order() {
     for cores in [1, 2, 4] {
-        let server = start(cores);
+        let server = start_demo_server(cores);
         let mut readers: Vec<Client> = (0..100).map(|_| server.open_event_stream()).collect();
         let mut publisher = server.connect();
         for n in 0..200 {
@@ -25,22 +25,22 @@ fn every_reader_gets_every_event_in_order() {
 
 #[test]
 fn http_1_0_stream_is_unchunked_and_ends_with_the_connection() {
-    let mut server = start(1);
+    let mut server = start_demo_server(1);
     let mut client = server.connect();
     client.send("GET /stream HTTP/1.0\r\n\r\n");
-    let head = client.read_through(": open\n\n");
+    let head = client.read_until_inclusive(": open\n\n");
     assert!(!head.contains("Transfer-Encoding"), "{head}");
     server.publish("one");
-    assert_eq!(client.read_through("\n\n"), "data: one\n\n");
-    server.stop();
+    assert_eq!(client.read_until_inclusive("\n\n"), "data: one\n\n");
+    server.request_stop();
     assert_eq!(client.read_to_end(), b": bye\n\n");
     drop(client);
-    server.join();
+    server.wait_for_exit();
 }
 
 #[test]
 fn idle_stream_gets_heartbeats() {
-    let server = start_with(1, |limits, settings| {
+    let server = start_demo_server_with(1, |limits, settings| {
         settings.heartbeat_interval = Duration::from_millis(100);
         // Limits of requests are none of a stream's.
         limits.head_time = Duration::from_millis(150);
@@ -57,7 +57,7 @@ fn idle_stream_gets_heartbeats() {
 
 #[test]
 fn heartbeat_interval_of_an_open_stream_can_be_changed() {
-    let server = start_with(1, |_, settings| settings.heartbeat_interval = Duration::from_secs(3600));
+    let server = start_demo_server_with(1, |_, settings| settings.heartbeat_interval = Duration::from_secs(3600));
     let mut reader = server.open_event_stream();
     let mut client = server.connect();
     client.send("GET /heartbeat HTTP/1.1\r\nHost: x\r\n\r\n");
@@ -69,11 +69,15 @@ fn heartbeat_interval_of_an_open_stream_can_be_changed() {
 
 #[test]
 fn half_closed_reader_is_still_served_and_closed_reader_is_removed() {
-    let server = start(2);
+    let server = start_demo_server(2);
     let mut one = server.open_event_stream();
     let two = server.open_event_stream();
     let streams = |n: u64| {
-        server.wait_until("streams", |core| core.connections.value(ConnectionKind::EventStream), move |v| v == n);
+        server.wait_until_metric(
+            "streams",
+            |core| core.connections.value(ConnectionKind::EventStream),
+            move |v| v == n,
+        );
     };
     streams(2);
     drop(two);
@@ -107,7 +111,7 @@ fn parse_chunks(mut bytes: &[u8]) -> Vec<&[u8]> {
 
 #[test]
 fn stalled_reader_is_disconnected_between_messages_and_delays_no_other() {
-    let server = start_with(2, |limits, _| {
+    let server = start_demo_server_with(2, |limits, _| {
         limits.write_queue_bytes_max = 2 << 20;
         limits.delivery_bytes_max = 1 << 20;
     });
@@ -121,8 +125,8 @@ fn stalled_reader_is_disconnected_between_messages_and_delays_no_other() {
         assert_eq!(reader.read_event(), Some(format!("{sent} {filler}")));
         sent += 1;
     }
-    server.wait_until("it is given up", |core| core.endings.value(Ending::SlowConsumer), |n| n == 1);
-    server.wait_until("blocks are free again", |core| core.delivery_block_bytes.value(), |n| n <= 1 << 20);
+    server.wait_until_metric("it is given up", |core| core.endings.value(Ending::SlowConsumer), |n| n == 1);
+    server.wait_until_metric("blocks are free again", |core| core.delivery_block_bytes.value(), |n| n <= 1 << 20);
     // It wakes up: what had left before the cut is whole.
     let mut bytes = Vec::new();
     let _reset_or_end = std::io::Read::read_to_end(&mut stalled.stream, &mut bytes);
@@ -143,7 +147,7 @@ fn stalled_reader_is_disconnected_between_messages_and_delays_no_other() {
 #[test]
 fn slow_reader_that_resumes_in_time_gets_the_complete_stream() {
     const EVENTS: usize = 18;
-    let server = start_with(1, |limits, _| {
+    let server = start_demo_server_with(1, |limits, _| {
         limits.write_queue_bytes_max = 1 << 20;
         limits.delivery_bytes_max = 512 << 10;
     });
@@ -169,7 +173,7 @@ fn slow_reader_that_resumes_in_time_gets_the_complete_stream() {
 
 #[test]
 fn backlogs_over_the_budget_disconnect_a_stalled_consumer_but_not_a_reading_one() {
-    let server = start_with(2, |limits, _| {
+    let server = start_demo_server_with(2, |limits, _| {
         limits.delivery_bytes_max = 256 << 10;
         limits.backlog_bytes_max = 4 << 20;
         limits.write_queue_bytes_max = 1 << 30;

@@ -12,8 +12,8 @@ use aep_relay::limits::Limits;
 use aep_relay::ops::metrics::{Endpoint, Metrics};
 use aep_relay::wire::http1::RequestHead;
 
+use crate::demo_service::text_response;
 use crate::harness::{start_with_service, wait_until};
-use crate::service::text_response;
 
 const CLIENTS: usize = 200;
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use aep_relay::engine::service::Liveness;
 use aep_relay::ops::metrics::{ConnectionKind, CoreMetrics, Ending};
 
-use crate::harness::{client_frame, start, start_with};
-use crate::service::STANDSTILL;
+use crate::demo_service::STANDSTILL;
+use crate::harness::{client_frame, start_demo_server, start_demo_server_with};
 
 const TEXT: u8 = 0x81;
 const BINARY: u8 = 0x82;
@@ -16,7 +16,7 @@ const PONG: u8 = 0x8a;
 
 #[test]
 fn messages_are_echoed_in_order_however_they_are_split() {
-    let server = start(1);
+    let server = start_demo_server(1);
     let mut client = server.open_websocket();
     let long = vec![b'y'; 200_000];
     let mut bytes = client_frame(TEXT, b"one");
@@ -35,7 +35,7 @@ fn messages_are_echoed_in_order_however_they_are_split() {
 
 #[test]
 fn text_of_any_length_is_sent_as_one_frame() {
-    let server = start(1);
+    let server = start_demo_server(1);
     let mut client = server.open_websocket();
     for length in [0, 1, 125, 126, 65_535, 65_536, 131_072, 3 << 20] {
         let text = vec![b'x'; length];
@@ -48,7 +48,7 @@ fn text_of_any_length_is_sent_as_one_frame() {
 #[test]
 fn large_texts_reach_a_lagging_peer_unchanged() {
     const BYTES: usize = 4 << 20;
-    let server = start_with(1, |limits, _| {
+    let server = start_demo_server_with(1, |limits, _| {
         limits.write_queue_bytes_max = 64 << 20;
         limits.delivery_bytes_max = 1 << 20;
     });
@@ -58,7 +58,7 @@ fn large_texts_reach_a_lagging_peer_unchanged() {
         client.send_frame(TEXT, b"small");
         client.send_frame(TEXT, text);
     }
-    server.wait_until("it is far behind", |core| core.backlog_bytes.value(), |bytes| bytes > 2 * BYTES as u64);
+    server.wait_until_metric("it is far behind", |core| core.backlog_bytes.value(), |bytes| bytes > 2 * BYTES as u64);
     for text in texts {
         assert_eq!(client.read_frame(), (TEXT, b"small".to_vec()));
         assert!(client.read_frame() == (TEXT, text));
@@ -68,11 +68,11 @@ fn large_texts_reach_a_lagging_peer_unchanged() {
 #[test]
 fn frames_sent_with_the_upgrade_request_are_processed_even_if_it_is_deferred() {
     for path in ["/socket/unchecked", "/socket/later"] {
-        let server = start(1);
+        let server = start_demo_server(1);
         let mut client = server.connect();
         let head = format!("GET {path} HTTP/1.1\r\nHost: x\r\n\r\n").into_bytes();
         client.send([head, client_frame(TEXT, b"one"), client_frame(TEXT, b"park"), vec![TEXT]].concat());
-        assert!(client.read_through("\r\n\r\n").starts_with("HTTP/1.1 101 "), "{path}");
+        assert!(client.read_until_inclusive("\r\n\r\n").starts_with("HTTP/1.1 101 "), "{path}");
         assert_eq!(client.read_frame(), (TEXT, b"one".to_vec()), "{path}");
         assert_eq!(client.read_frame(), (TEXT, b"park".to_vec()), "{path}");
         client.send(&client_frame(TEXT, b"three")[1..]);
@@ -82,7 +82,7 @@ fn frames_sent_with_the_upgrade_request_are_processed_even_if_it_is_deferred() {
 
 #[test]
 fn upgrade_with_a_body_is_rejected_whether_immediate_or_deferred() {
-    let server = start(1);
+    let server = start_demo_server(1);
     for path in ["/socket/unchecked", "/socket/later"] {
         let mut client = server.connect();
         client.send(format!("GET {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 7\r\n\r\n"));
@@ -94,19 +94,19 @@ fn upgrade_with_a_body_is_rejected_whether_immediate_or_deferred() {
 
 #[test]
 fn disconnect_for_a_conflict_is_not_counted_as_a_slow_consumer() {
-    let server = start(1);
+    let server = start_demo_server(1);
     let mut client = server.open_websocket();
     client.send_frame(TEXT, b"conflict");
     assert_eq!(client.read_frame(), (CLOSE, b"\x0f\xa2conflict".to_vec()));
     drop(client);
-    server.wait_until("gone", |core| core.connections.value(ConnectionKind::WebSocket), |n| n == 0);
+    server.wait_until_metric("gone", |core| core.connections.value(ConnectionKind::WebSocket), |n| n == 0);
     let ended = |ending| server.metrics.sum(|core| core.endings.value(ending));
     assert_eq!((ended(Ending::Conflict), ended(Ending::SlowConsumer)), (1, 0));
 }
 
 #[test]
 fn a_message_of_more_frames_than_its_protocol_allows_is_too_big() {
-    let server = start_with(1, |_, settings| settings.rules.fragments_max = 3);
+    let server = start_demo_server_with(1, |_, settings| settings.rules.fragments_max = 3);
     for (frames, code) in [(3, None), (4, Some(1009_u16))] {
         let mut client = server.open_websocket();
         client.send_frame(0x01, b"x");
@@ -122,7 +122,7 @@ fn a_message_of_more_frames_than_its_protocol_allows_is_too_big() {
 
 #[test]
 fn websocket_queue_limit_is_separate_from_the_process_default() {
-    let server = start_with(1, |limits, settings| {
+    let server = start_demo_server_with(1, |limits, settings| {
         limits.write_queue_bytes_max = 1 << 30;
         settings.rules.queue_bytes_max = 1 << 20;
     });
@@ -138,8 +138,8 @@ fn websocket_queue_limit_is_separate_from_the_process_default() {
 }
 
 #[test]
-fn parked_connection_resumes_where_it_stopped() {
-    let server = start(2);
+fn paused_connection_resumes_reading_at_the_message_where_it_stopped() {
+    let server = start_demo_server(2);
     let mut client = server.open_websocket();
     let messages: Vec<String> = (0..500).map(|n| format!("park {n}")).collect();
     let bytes: Vec<u8> = messages.iter().flat_map(|message| client_frame(TEXT, message.as_bytes())).collect();
@@ -150,23 +150,23 @@ fn parked_connection_resumes_where_it_stopped() {
 }
 
 #[test]
-fn parked_message_counts_against_the_receive_budget_until_reading_resumes() {
-    let server = start_with(1, |_, settings| settings.keeps_ingest = Arc::new(true.into()));
+fn message_of_a_paused_connection_counts_against_the_receive_budget_until_resumed() {
+    let server = start_demo_server_with(1, |_, settings| settings.keeps_ingest = Arc::new(true.into()));
     let mut client = server.open_websocket();
     let message = [b"park", &*vec![b'x'; 300 << 10]].concat();
     client
         .send([vec![0x81, 0xff], (message.len() as u64).to_be_bytes().to_vec(), vec![0; 4], message.clone()].concat());
     assert!(client.read_frame() == (TEXT, message.clone()));
     let received = |core: &CoreMetrics| core.receiving_bytes.value();
-    server.wait_until("it is kept", received, |bytes| bytes >= message.len() as u64);
+    server.wait_until_metric("it is kept", received, |bytes| bytes >= message.len() as u64);
     server.release_held_ingest_mail();
-    server.wait_until("it is done with", received, |bytes| bytes == 0);
+    server.wait_until_metric("it is done with", received, |bytes| bytes == 0);
 }
 
 #[test]
 fn events_reach_streams_and_websockets_in_the_same_order() {
     for cores in [1, 2, 4] {
-        let server = start(cores);
+        let server = start_demo_server(cores);
         let mut sockets: Vec<_> = (0..10).map(|_| server.open_websocket()).collect();
         let mut streams: Vec<_> = (0..10).map(|_| server.open_event_stream()).collect();
         for n in 0..100 {
@@ -185,7 +185,7 @@ fn events_reach_streams_and_websockets_in_the_same_order() {
 
 #[test]
 fn the_peers_close_is_answered_with_its_code() {
-    let server = start(1);
+    let server = start_demo_server(1);
     for (sent, answer) in [(&b""[..], &b""[..]), (b"\x03\xe8bye", b"\x03\xe8"), (b"\x0f\xa0", b"\x0f\xa0")] {
         let mut client = server.open_websocket();
         client.send_frame(CLOSE, sent);
@@ -196,7 +196,7 @@ fn the_peers_close_is_answered_with_its_code() {
 
 #[test]
 fn server_close_waits_for_the_peers_close_frame() {
-    let server = start(1);
+    let server = start_demo_server(1);
     let mut client = server.open_websocket();
     client.send_frame(TEXT, b"close");
     let (first, payload) = client.read_frame();
@@ -205,22 +205,22 @@ fn server_close_waits_for_the_peers_close_frame() {
     client.send_frame(CLOSE, b"\x03\xe8");
     assert!(client.read_to_end().is_empty());
     drop(client);
-    server.wait_until("gone", |core| core.connections.value(ConnectionKind::WebSocket), |n| n == 0);
+    server.wait_until_metric("gone", |core| core.connections.value(ConnectionKind::WebSocket), |n| n == 0);
     assert_eq!(server.metrics.sum(|core| core.endings.value(Ending::Service)), 1);
 }
 
 #[test]
 fn peer_that_never_answers_a_close_frame_is_disconnected() {
-    let server = start(1);
+    let server = start_demo_server(1);
     let mut client = server.open_websocket();
     client.send_frame(TEXT, b"close");
     assert_eq!(client.read_frame().0, CLOSE);
-    server.wait_until("cut", |core| core.connections.value(ConnectionKind::WebSocket), |n| n == 0);
+    server.wait_until_metric("cut", |core| core.connections.value(ConnectionKind::WebSocket), |n| n == 0);
 }
 
 #[test]
 fn protocol_errors_get_the_rfc_close_code() {
-    let server = start_with(1, |_, settings| settings.body_bytes_max = 1000);
+    let server = start_demo_server_with(1, |_, settings| settings.body_bytes_max = 1000);
     for (bytes, code) in [
         (b"\x81\x01x".to_vec(), 1002_u16),
         (client_frame(0xc1, b"x"), 1002),
@@ -242,7 +242,7 @@ fn protocol_errors_get_the_rfc_close_code() {
 
 #[test]
 fn a_flood_of_pings_is_answered_and_bounded() {
-    let server = start(1);
+    let server = start_demo_server(1);
     let mut client = server.open_websocket();
     let ping = client_frame(PING, &[b'p'; 125]);
     let mut writer = client.stream.try_clone().unwrap();
@@ -254,7 +254,7 @@ fn a_flood_of_pings_is_answered_and_bounded() {
         }
     });
     // 12 MB of pongs are far more than the kernel takes for a client that does not read.
-    server.wait_until("the reading stops", |core| core.bytes_in.value(), |n| n > 100_000);
+    server.wait_until_metric("the reading stops", |core| core.bytes_in.value(), |n| n > 100_000);
     for _ in 0..count {
         assert_eq!(client.read_frame().0, PONG);
     }
@@ -265,7 +265,7 @@ fn a_flood_of_pings_is_answered_and_bounded() {
 
 #[test]
 fn disconnected_slow_websocket_receives_only_whole_frames() {
-    let server = start_with(1, |limits, _| limits.write_queue_bytes_max = 1 << 20);
+    let server = start_demo_server_with(1, |limits, _| limits.write_queue_bytes_max = 1 << 20);
     let mut stalled = server.open_websocket();
     let mut reader = server.open_event_stream();
     let mut publisher = server.connect();
@@ -294,7 +294,7 @@ fn disconnected_slow_websocket_receives_only_whole_frames() {
 /// A core that did not run heard nobody: that silence is not the peers'. One that goes on is.
 #[test]
 fn idle_timeout_restarts_after_the_core_stalls() {
-    let server = start_with(1, |_, settings| {
+    let server = start_demo_server_with(1, |_, settings| {
         let silence_max = STANDSTILL - STANDSTILL / 6;
         settings.rules.liveness = Liveness::Silence { ping_after: STANDSTILL / 3, silence_max };
     });

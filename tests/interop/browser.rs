@@ -36,7 +36,7 @@ impl PageServer {
         thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
                 let sender = sender.clone();
-                thread::spawn(move || serve(stream, &sender));
+                thread::spawn(move || answer_page_request(stream, &sender));
             }
         });
         Self { address, reports, pending: VecDeque::new() }
@@ -48,7 +48,7 @@ impl PageServer {
 
     /// The next report from this part of the page.
     #[track_caller]
-    fn next_report(&mut self, from: &str) -> Value {
+    fn next_report_from_page(&mut self, from: &str) -> Value {
         loop {
             if let Some(at) = self.pending.iter().position(|report| report["from"] == from) {
                 let mut report = self.pending.remove(at).unwrap();
@@ -66,13 +66,13 @@ impl PageServer {
     fn expect_events(&mut self, session: &str, events: &[String], first: u64) {
         for (seq, event) in (first..).zip(events) {
             let id = format!("{session}:0:{seq}");
-            assert_eq!(self.next_report("stream"), json!({"type": "run.started", "id": id, "data": event}));
+            assert_eq!(self.next_report_from_page("stream"), json!({"type": "run.started", "id": id, "data": event}));
         }
     }
 }
 
 /// Answers one request of the page.
-fn serve(stream: TcpStream, reports: &Sender<Value>) {
+fn answer_page_request(stream: TcpStream, reports: &Sender<Value>) {
     let mut reader = BufReader::new(stream);
     let mut line = String::new();
     let mut length = 0;
@@ -114,7 +114,11 @@ fn open_page(program: &Path, desk: &PageServer, relay: &Relay) -> Chromium {
 fn open_page_at(program: &Path, desk: &PageServer, relay: &Relay, address: SocketAddr, parameters: &str) -> Chromium {
     let relay_url = percent_encode(&format!("http://{address}"));
     let token = relay.token().unwrap_or_default();
-    Chromium::open(program, relay, &format!("{}/page?relay={relay_url}&token={token}{parameters}", desk.origin()))
+    Chromium::launch_at_url(
+        program,
+        relay,
+        &format!("{}/page?relay={relay_url}&token={token}{parameters}", desk.origin()),
+    )
 }
 
 /// An event of a session, tried again every 300 ms.
@@ -134,7 +138,7 @@ fn session_event(id: &str, kind: &str, payload: Value, delivery: Value) -> Strin
 #[test]
 #[ignore = "needs Chromium"]
 fn a_page_loses_no_session_event_wherever_its_stream_is_interrupted() {
-    let program = Chromium::find();
+    let program = Chromium::find_executable();
     let mut desk = PageServer::start();
     let directory = crate::support::scratch_path("browser");
     let relay = Relay::start(|options| {
@@ -152,7 +156,7 @@ fn a_page_loses_no_session_event_wherever_its_stream_is_interrupted() {
     let wire = Proxy::with_small_buffer(relay.address());
     let _browser = open_page_at(&program, &desk, &relay, wire.address, "&session=page");
     let mut next = move |wanted: &str| loop {
-        let told = desk.next_report("session");
+        let told = desk.next_report_from_page("session");
         if told["type"] == wanted {
             return (told["id"].as_str().unwrap().to_owned(), told["place"].as_str().unwrap().to_owned());
         }
@@ -192,7 +196,7 @@ fn run_started_events(session: &str, seqs: std::ops::RangeInclusive<u64>) -> Vec
 #[test]
 #[ignore = "needs Chromium"]
 fn a_page_subscribes_publishes_and_reconnects_after_a_restart() {
-    let program = Chromium::find();
+    let program = Chromium::find_executable();
     let mut desk = PageServer::start();
     let origin = desk.origin();
     let configure = |options: &mut Options| {
@@ -203,34 +207,36 @@ fn a_page_subscribes_publishes_and_reconnects_after_a_restart() {
     let _browser = open_page(&program, &desk, &relay);
 
     // What preflights allow: a POST with token and version, and a resume by header.
-    assert_eq!(desk.next_report("fetch"), json!({"status": 202, "body": r#"{"accepted":1}"#}));
-    let replay = desk.next_report("fetch");
+    assert_eq!(desk.next_report_from_page("fetch"), json!({"status": 202, "body": r#"{"accepted":1}"#}));
+    let replay = desk.next_report_from_page("fetch");
     let body = replay["body"].as_str().expect("a body");
     assert_eq!(replay["status"], 200);
     assert!(body.starts_with(": open\n\nid: page:0:1\nevent: run.started\ndata: {"), "{body}");
     assert!(body.ends_with("\n\n: replay-complete\n\n"), "{body}");
-    assert_eq!(desk.next_report("fetch"), json!({"status": 200, "body": r#"{"ok":true}"#}));
-    let refusal = desk.next_report("fetch");
+    assert_eq!(desk.next_report_from_page("fetch"), json!({"status": 200, "body": r#"{"ok":true}"#}));
+    let refusal = desk.next_report_from_page("fetch");
     let text = refusal["body"].as_str().unwrap_or_default();
     assert!(refusal["status"] == 400 && text.contains("invalid-filter"), "a refusal is readable: {refusal}");
 
     // Both subscribe with the token in the query.
-    assert_eq!(desk.next_report("stream"), json!({"open": true}));
-    let hello: Value = serde_json::from_str(desk.next_report("socket")["data"].as_str().expect("a message")).unwrap();
+    assert_eq!(desk.next_report_from_page("stream"), json!({"open": true}));
+    let hello: Value =
+        serde_json::from_str(desk.next_report_from_page("socket")["data"].as_str().expect("a message")).unwrap();
     assert_eq!(hello["type"], "hello");
-    assert_eq!(desk.next_report("socket"), json!({"data": r#"{"type":"subscribed","id":"page"}"#}));
+    assert_eq!(desk.next_report_from_page("socket"), json!({"data": r#"{"type":"subscribed","id":"page"}"#}));
     let sent = run_started_events("s:1", 1..=3);
     relay.publish(&sent);
     desk.expect_events("s:1", &sent, 1);
     for event in &sent {
-        assert_eq!(desk.next_report("socket"), json!({"data": event}));
+        assert_eq!(desk.next_report_from_page("socket"), json!({"data": event}));
     }
 
     // The relay goes: the socket is closed with a code, the stream ends and is asked for again.
     assert_eq!(relay.terminate().code(), Some(0));
-    let closing: Value = serde_json::from_str(desk.next_report("socket")["data"].as_str().expect("a message")).unwrap();
+    let closing: Value =
+        serde_json::from_str(desk.next_report_from_page("socket")["data"].as_str().expect("a message")).unwrap();
     assert_eq!((&closing["type"], &closing["reason"]), (&json!("closing"), &json!("shutting-down")));
-    assert_eq!(desk.next_report("socket"), json!({"code": 1001, "clean": true}));
+    assert_eq!(desk.next_report_from_page("socket"), json!({"code": 1001, "clean": true}));
     let relay = Relay::start(|options| {
         configure(options);
         options.env("AEP_PORT", port);
@@ -238,7 +244,7 @@ fn a_page_subscribes_publishes_and_reconnects_after_a_restart() {
     let missed = run_started_events("s:1", 4..=5);
     relay.publish(&missed);
     loop {
-        let report = desk.next_report("stream");
+        let report = desk.next_report_from_page("stream");
         if report == json!({"open": true}) {
             break;
         }
@@ -252,23 +258,23 @@ fn a_page_subscribes_publishes_and_reconnects_after_a_restart() {
 
 #[test]
 #[ignore = "needs Chromium"]
-fn a_page_of_another_origin_gets_nothing() {
-    let program = Chromium::find();
+fn a_page_of_an_unlisted_origin_cannot_fetch_stream_or_open_a_websocket() {
+    let program = Chromium::find_executable();
     let mut desk = PageServer::start();
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_ORIGINS", "https://good.example");
     });
     let _browser = open_page(&program, &desk, &relay);
     for _ in 0..4 {
-        assert_eq!(desk.next_report("fetch"), json!({"blocked": "TypeError"}));
+        assert_eq!(desk.next_report_from_page("fetch"), json!({"blocked": "TypeError"}));
     }
-    let stream = desk.next_report("stream");
+    let stream = desk.next_report_from_page("stream");
     assert!(stream.get("state").is_some(), "refused: {stream}");
-    assert_eq!(desk.next_report("socket"), json!({"code": 1006, "clean": false}));
-    assert_eq!(relay.health_count("sessions"), 0, "the preflight kept the event from being sent");
+    assert_eq!(desk.next_report_from_page("socket"), json!({"code": 1006, "clean": false}));
+    assert_eq!(relay.healthz_counter("sessions"), 0, "the preflight kept the event from being sent");
     assert_eq!(
-        relay.health()["connections"],
-        Relay::start_default().health()["connections"],
+        relay.fetch_healthz()["connections"],
+        Relay::start_default().fetch_healthz()["connections"],
         "no WebSocket was opened"
     );
 }

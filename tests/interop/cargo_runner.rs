@@ -11,7 +11,7 @@ const RUN_STUB: &str = r#"
 "#;
 
 /// Returns the arguments that the script adds for `program`, on a machine with this version of NATS.
-fn added_arguments(program: &str, arguments: &str, nats: &str) -> String {
+fn arguments_added_by_runner(program: &str, arguments: &str, nats: &str) -> String {
     let directory = crate::support::scratch_directory("runner");
     let mut command = Command::new("sh");
     command.args(["-c", RUN_STUB, concat!(env!("CARGO_MANIFEST_DIR"), "/.cargo/runner")]);
@@ -23,7 +23,7 @@ fn added_arguments(program: &str, arguments: &str, nats: &str) -> String {
 }
 
 #[test]
-fn only_the_commands_of_released_manuals_include_ignored_tests() {
+fn the_runner_adds_include_ignored_only_to_test_commands_from_released_manuals() {
     for (program, arguments, added) in [
         ("interop-1a", "reference::", "--include-ignored"),
         ("interop-1a", "pages", "--include-ignored --skip proxied:: --skip slow_links::"),
@@ -35,14 +35,14 @@ fn only_the_commands_of_released_manuals_include_ignored_tests() {
         ("cluster-1a", "pages", ""),
         ("aep-relay", "demo", ""),
     ] {
-        assert_eq!(added_arguments(program, arguments, "2.12.0"), added, "{program} {arguments}");
+        assert_eq!(arguments_added_by_runner(program, arguments, "2.12.0"), added, "{program} {arguments}");
     }
 }
 
 #[test]
 fn an_old_nats_server_gets_only_the_fault_tests_that_it_supports() {
     for version in ["2.9.10", "2.10.0", "2.11.9"] {
-        let added = added_arguments("cluster-1a", "seeded_faults", version);
+        let added = arguments_added_by_runner("cluster-1a", "seeded_faults", version);
         assert_eq!(added, "--include-ignored --skip seeded_faults_with_three");
     }
 }

@@ -17,24 +17,24 @@ pub struct Chromium {
 impl Chromium {
     /// Returns the path of the browser.
     #[track_caller]
-    pub fn find() -> PathBuf {
+    pub fn find_executable() -> PathBuf {
         let found = ["chromium", "chromium-browser", "google-chrome"].into_iter().find_map(require::find_program);
-        require::unwrap_or_explain("Chromium", "apt install chromium", found)
+        require::unwrap_or_panic_with_remedy("Chromium", "apt install chromium", found)
     }
 
     /// Starts it with this address.
     #[track_caller]
-    pub fn open(program: &Path, relay: &Relay, url: &str) -> Self {
+    pub fn launch_at_url(program: &Path, relay: &Relay, url: &str) -> Self {
         let profile = crate::support::system_scratch_path("browser");
         fs::create_dir_all(&profile).expect("a directory for the profile");
-        let mut command = tool::command(program, relay);
+        let mut command = tool::command_with_relay_env(program, relay);
         command.args(["--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"]);
         command.args(["--disable-background-networking", "--disable-component-update", "--disable-sync"]);
         command.args(["--disable-dev-shm-usage", "--no-proxy-server", "--remote-debugging-port=0"]);
         // Loading the address bar's popups takes two thirds of the CPU time of a start, even without a window.
         command.arg("--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup");
         if relay.uses_tls() {
-            let hash = Certificate::shared()
+            let hash = Certificate::shared_for_all_tests()
                 .run_openssl_on_key("pkey -pubout -outform der | openssl dgst -sha256 -binary | openssl base64");
             command.arg(format!("--ignore-certificate-errors-spki-list={hash}"));
         }

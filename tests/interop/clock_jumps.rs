@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
 
-use crate::support::clock::FakeClock;
+use crate::support::fake_clock::FakeClock;
 use crate::support::*;
 
 /// The steps, as distances from the real time in seconds: an hour forward, then two back.
@@ -24,7 +24,9 @@ impl FakeClock {
     #[track_caller]
     fn start_relay(&self, configure: impl FnOnce(&mut Options)) -> Relay {
         let relay = Relay::start(|options| {
-            configure(self.apply_to(options).env("AEP_CORES", 1).env("AEP_LOG", "aep_relay::engine=debug"));
+            configure(
+                self.apply_to_relay_options(options).env("AEP_CORES", 1).env("AEP_LOG", "aep_relay::engine=debug"),
+            );
         });
         wait_for_clock_offset(&relay, 0);
         relay
@@ -33,7 +35,7 @@ impl FakeClock {
     /// Sets the clock, and waits until the relay has seen it.
     #[track_caller]
     fn jump_to_offset(&self, relay: &Relay, offset: i64) {
-        self.set(offset);
+        self.set_offset_seconds(offset);
         wait_for_clock_offset(relay, offset);
     }
 }
@@ -89,13 +91,13 @@ fn clock_jumps_cause_no_early_timeouts_and_keep_events_in_order() {
     agent.subscribe("own", r#""filter":{"type":"run.started"}"#);
     let first = event("s", 1).build();
     agent.send_text(&first);
-    agent.expect(&[&first]);
+    agent.expect_messages(&[&first]);
 
     let mut stream = Sse::subscribe(&relay, &[("filter", r#"{"type":"run.started"}"#)]);
-    let mut watcher = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut watcher = Ws::connect_with_role(&relay, "consumer", "watcher");
     watcher.subscribe("all", "");
     let mut idle = Http::connect(&relay);
-    idle.expect_alive();
+    idle.expect_still_serves_requests();
     let mut head = Http::connect(&relay);
     head.send("GET /healthz HTTP/1.1\r\n");
     let last = event("s", 100).build();
@@ -111,23 +113,27 @@ fn clock_jumps_cause_no_early_timeouts_and_keep_events_in_order() {
             seq += 1;
             let sent = event("s", seq).build();
             relay.publish(&[&sent]);
-            stream.expect(&[&sent]);
-            watcher.expect(&[&sent]);
-            agent.expect(&[&sent]);
+            stream.expect_events(&[&sent]);
+            watcher.expect_messages(&[&sent]);
+            agent.expect_messages(&[&sent]);
             missed.push(sent);
         }
         for _ in 0..2 {
-            assert_eq!(stream.next(), Some(Message::Comment("ping".to_owned())), "a heartbeat in silence");
+            assert_eq!(
+                stream.next_message_or_end(),
+                Some(Message::Comment("ping".to_owned())),
+                "a heartbeat in silence"
+            );
         }
         // There and back: the command, and what the agent says to it.
-        let command = command("control.cancel", "s").build();
+        let command = command_event("control.cancel", "s").build();
         watcher.send_text(&command);
-        agent.expect(&[&command]);
-        watcher.expect(&[&command]);
+        agent.expect_messages(&[&command]);
+        watcher.expect_messages(&[&command]);
         let cause: Value = serde_json::from_str::<Value>(&command).unwrap()["id"].clone();
-        let reply = event_without_seq("attention.routed", "s").field("cause", &cause.to_string()).build();
+        let reply = event_without_seq("attention.routed", "s").json_field("cause", &cause.to_string()).build();
         agent.send_text(&reply);
-        watcher.expect(&[&reply]);
+        watcher.expect_messages(&[&reply]);
         for ws in [&mut agent, &mut watcher] {
             ws.sync_with_ping();
         }
@@ -135,14 +141,14 @@ fn clock_jumps_cause_no_early_timeouts_and_keep_events_in_order() {
     }
 
     // What has been waiting all the time is taken up.
-    idle.expect_alive();
+    idle.expect_still_serves_requests();
     head.send("Host: r\r\n\r\n");
     assert_eq!(head.read_response().status, 200);
     body.send(&last[10..]);
-    body.read_response().expect(202, r#"{"accepted":1}"#);
-    stream.expect(&[&last]);
-    watcher.expect(&[&last]);
-    agent.expect(&[&last]);
+    body.read_response().expect_status_and_body(202, r#"{"accepted":1}"#);
+    stream.expect_events(&[&last]);
+    watcher.expect_messages(&[&last]);
+    agent.expect_messages(&[&last]);
     unready.send_text(r#"{"type":"hello","versions":["0.1"],"role":"consumer"}"#);
     assert_eq!(unready.read_json()["type"], "hello");
 
@@ -160,7 +166,7 @@ fn clock_jumps_cause_no_early_timeouts_and_keep_events_in_order() {
     assert_eq!(watcher.read_json()["type"], "closing");
     watcher.expect_close(1001);
     drop((agent, unready));
-    assert_eq!(relay.exit_status().code(), Some(0));
+    assert_eq!(relay.wait_for_exit().code(), Some(0));
 }
 
 #[test]
@@ -175,7 +181,7 @@ fn timeouts_still_fire_after_a_clock_jump() {
     });
     for offset in STEPS {
         let mut idle = Http::connect(&relay);
-        idle.expect_alive();
+        idle.expect_still_serves_requests();
         let mut body = begin_upload(&relay, 100);
         let mut unready = Ws::connect(&relay);
         let mut head = Http::connect(&relay);
@@ -213,7 +219,7 @@ fn backpressure_keeps_working_across_clock_jumps() {
         });
         let mut next = vec![0; flock.len()];
         flock.read_until_goal(flock.len() * sent.len(), |member, piece| {
-            assert_ne!(piece, ReceivedUnit::End, "consumer {member} was cut");
+            assert_ne!(piece, ChunkOrFrame::End, "consumer {member} was cut");
             for event in piece.events() {
                 assert_eq!(Some(event), sent.get(next[member]).map(String::as_bytes), "consumer {member}, in order");
                 next[member] += 1;
@@ -221,7 +227,7 @@ fn backpressure_keeps_working_across_clock_jumps() {
             piece.events().count()
         });
     });
-    assert_eq!(relay.metric("slow_consumers", ""), 0);
+    assert_eq!(relay.metric_sum("slow_consumers", ""), 0);
 }
 
 /// What nobody acknowledges is tried again and given up by the clock that does not jump.

@@ -29,8 +29,8 @@ struct Deployment {
 
 impl Deployment {
     /// Returns a site for each route.
-    fn for_each_route() -> impl Iterator<Item = Self> {
-        require::program("nginx");
+    fn start_direct_and_behind_nginx() -> impl Iterator<Item = Self> {
+        require::program_path("nginx");
         [Route::Direct, Route::Nginx("1.1"), Route::Nginx("1.0")].into_iter().map(Self::start)
     }
 
@@ -50,7 +50,7 @@ impl Deployment {
     }
 
     /// Checks a client that subscribes with `from=all`. `next` returns the next event that the client has decoded.
-    fn check_client(&self, mut next: impl FnMut() -> String, join: impl FnOnce() -> Option<Program>) {
+    fn assert_client_decodes_events(&self, mut next: impl FnMut() -> String, join: impl FnOnce() -> Option<Program>) {
         for event in &self.replayed {
             assert_eq!(&next(), event, "{}", self.url);
         }
@@ -60,7 +60,7 @@ impl Deployment {
             if seq == 60 {
                 // Any SSE client has had a heartbeat by the time that a newer stream has had two.
                 let mut stream = Sse::open(&self.relay, "/stream");
-                (0..2).for_each(|_| assert_eq!(stream.next(), Some(Message::Comment("ping".into()))));
+                (0..2).for_each(|_| assert_eq!(stream.next_message_or_end(), Some(Message::Comment("ping".into()))));
             } else if let Some(join) = join.take_if(|_| seq == 70) {
                 second = join();
                 second.iter_mut().for_each(|client| (0..seq).for_each(|_| drop(client.expect_line())));
@@ -74,14 +74,14 @@ impl Deployment {
             );
         }
         let [input, output] =
-            ["input", "output"].map(|side| self.relay.metric(&format!("compression_{side}_bytes"), ""));
+            ["input", "output"].map(|side| self.relay.metric_sum(&format!("compression_{side}_bytes"), ""));
         assert!(input > 100_000 && 3 * output < input, "{input} bytes were compressed to {output}");
     }
 
     /// Checks a program that prints events, and that it ends without an error when the relay shuts down.
-    fn check_program(mut self, command: impl Fn(&Self) -> Command) {
+    fn assert_program_prints_events(mut self, command: impl Fn(&Self) -> Command) {
         let mut client = Program::start(&mut command(&self));
-        self.check_client(|| client.expect_line(), || Some(Program::start(&mut command(&self))));
+        self.assert_client_decodes_events(|| client.expect_line(), || Some(Program::start(&mut command(&self))));
         assert!(self.relay.terminate().success());
         assert_eq!(client.read_remaining_lines(), [""; 0]);
     }
@@ -128,22 +128,22 @@ fn script_path(name: &str) -> PathBuf {
 #[test]
 #[ignore = "needs nginx and curl"]
 fn curl_decodes_each_event_at_once() {
-    require::program("curl");
-    for site in Deployment::for_each_route() {
-        site.check_program(|site| {
+    require::program_path("curl");
+    for site in Deployment::start_direct_and_behind_nginx() {
+        site.assert_program_prints_events(|site| {
             let pipeline = r#"set -o pipefail; curl -sSN --compressed "$0/stream?from=all" | sed -un 's/^data: //p'"#;
-            let mut command = tool::command("bash", &site.relay);
+            let mut command = tool::command_with_relay_env("bash", &site.relay);
             command.args(["-c", pipeline, &site.url]);
             command
         });
     }
 }
 
-fn check_node(client: &str) {
-    require::program("node");
-    for site in Deployment::for_each_route() {
-        site.check_program(|site| {
-            let mut command = tool::command("node", &site.relay);
+fn assert_node_client_decodes_events(client: &str) {
+    require::program_path("node");
+    for site in Deployment::start_direct_and_behind_nginx() {
+        site.assert_program_prints_events(|site| {
+            let mut command = tool::command_with_relay_env("node", &site.relay);
             command.args(["--no-warnings", "--experimental-websocket"]).arg(script_path("compressed.mjs"));
             command.args([client, &site.url]);
             command
@@ -154,20 +154,20 @@ fn check_node(client: &str) {
 #[test]
 #[ignore = "needs nginx and node"]
 fn node_fetch_decodes_each_event_at_once() {
-    check_node("fetch");
+    assert_node_client_decodes_events("fetch");
 }
 
 #[test]
 #[ignore = "needs nginx and node"]
 fn node_websocket_decodes_each_event_at_once() {
-    check_node("websocket");
+    assert_node_client_decodes_events("websocket");
 }
 
-fn check_python(client: &str) {
-    let python = require::python(&["httpx", "requests", "websockets"]);
-    for site in Deployment::for_each_route() {
-        site.check_program(|site| {
-            let mut command = tool::command(&python, &site.relay);
+fn assert_python_client_decodes_events(client: &str) {
+    let python = require::python_with_modules(&["httpx", "requests", "websockets"]);
+    for site in Deployment::start_direct_and_behind_nginx() {
+        site.assert_program_prints_events(|site| {
+            let mut command = tool::command_with_relay_env(&python, &site.relay);
             command.args(["-B", "-X", "utf8"]).arg(script_path("compressed.py")).args([client, &site.url]);
             command
         });
@@ -177,19 +177,19 @@ fn check_python(client: &str) {
 #[test]
 #[ignore = "needs Python and nginx"]
 fn python_requests_decodes_each_event_at_once() {
-    check_python("requests");
+    assert_python_client_decodes_events("requests");
 }
 
 #[test]
 #[ignore = "needs Python and nginx"]
 fn python_httpx_decodes_each_event_at_once() {
-    check_python("httpx");
+    assert_python_client_decodes_events("httpx");
 }
 
 #[test]
 #[ignore = "needs Python and nginx"]
 fn python_websockets_decodes_each_event_at_once() {
-    check_python("websockets");
+    assert_python_client_decodes_events("websockets");
 }
 
 /// Opens an `EventSource` and a WebSocket. `next()` resolves to the next event once both have received it.
@@ -217,20 +217,20 @@ const BROWSER_CLIENTS: &str = r#"
 #[test]
 #[ignore = "needs Chromium and nginx"]
 fn chromium_decodes_each_event_at_once() {
-    let program = Chromium::find();
+    let program = Chromium::find_executable();
     let mut page: Option<Page> = None;
-    for site in Deployment::for_each_route() {
+    for site in Deployment::start_direct_and_behind_nginx() {
         let url = format!("{}/healthz", site.url);
         let page = page.get_or_insert_with(|| Page::open(&program, &site.relay, "about:blank"));
-        page.visit(&url);
+        page.navigate_to(&url);
         page.wait_until_true(
             "the page has loaded",
             &format!("location.href === {url:?} && document.readyState === 'complete'"),
         );
         let kind = serde_json::from_str::<serde_json::Value>(&site.replayed[0]).unwrap()["type"].to_string();
-        page.evaluate(&BROWSER_CLIENTS.replace("KIND", &kind));
-        site.check_client(|| page.evaluate("next()").as_str().unwrap().to_owned(), || None);
-        assert_eq!(page.evaluate("socket.extensions"), "permessage-deflate; client_no_context_takeover");
-        assert_eq!(site.relay.metric("compressors", ""), 2, "both connections are compressed");
+        page.evaluate_js(&BROWSER_CLIENTS.replace("KIND", &kind));
+        site.assert_client_decodes_events(|| page.evaluate_js("next()").as_str().unwrap().to_owned(), || None);
+        assert_eq!(page.evaluate_js("socket.extensions"), "permessage-deflate; client_no_context_takeover");
+        assert_eq!(site.relay.metric_sum("compressors", ""), 2, "both connections are compressed");
     }
 }

@@ -9,7 +9,7 @@ use crate::tool::{self, Program};
 /// Runs a line of shell; answers what it printed.
 #[track_caller]
 fn run_shell(relay: &Relay, line: &str, input: &[u8]) -> String {
-    let mut command = tool::command("sh", relay);
+    let mut command = tool::command_with_relay_env("sh", relay);
     // `curl` reads no configuration of the user's.
     command
         .env("CURL_HOME", "/nonexistent")
@@ -31,11 +31,11 @@ fn run_shell(relay: &Relay, line: &str, input: &[u8]) -> String {
 #[test]
 #[ignore = "needs curl"]
 fn curl_follows_a_live_stream() {
-    require::program("curl");
+    require::program_path("curl");
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
-    let mut command = tool::command("curl", &relay);
+    let mut command = tool::command_with_relay_env("curl", &relay);
     command.args(["-q", "-sNf", "-H", "Authorization: Bearer sesame", &format!("http://{}/stream", relay.address())]);
     let mut program = Program::start(&mut command);
     assert_eq!([program.expect_line(), program.expect_line()], [": open", ""]);
@@ -57,7 +57,7 @@ fn curl_follows_a_live_stream() {
 #[test]
 #[ignore = "needs curl"]
 fn every_curl_upload_mode_gets_a_response() {
-    require::program("curl");
+    require::program_path("curl");
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_MAX_BODY", 2_000_000);
     });
@@ -94,7 +94,7 @@ fn every_curl_upload_mode_gets_a_response() {
 #[test]
 #[ignore = "needs curl"]
 fn one_connection_serves_many_requests() {
-    require::program("curl");
+    require::program_path("curl");
     let relay = Relay::start_default();
     let paths = ["events", "nowhere", "healthz", "events"].map(|path| format!("-o /dev/null $R/{path} ")).concat();
     let line = format!("curl -q -s -w '%{{http_code}} %{{num_connects}}\\n' {paths}");

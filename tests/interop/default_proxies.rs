@@ -23,14 +23,14 @@ pub struct DefaultProxy {
 }
 
 impl DefaultProxy {
-    pub fn caddy(relay: &Relay) -> Self {
+    pub fn start_caddy(relay: &Relay) -> Self {
         Self::start("caddy", |directory, address| {
             let site = format!("http://:{} {{\n reverse_proxy {}\n}}\n", address.port(), relay.address());
             caddy_command(relay, directory, &format!("{{\n{CADDY_OFFLINE}}}\n{site}"))
         })
     }
 
-    pub fn traefik(relay: &Relay) -> Self {
+    pub fn start_traefik(relay: &Relay) -> Self {
         let proxy = Self::start("traefik", |directory, address| {
             let routes = format!(
                 "[http.routers.relay]\nrule = 'PathPrefix(`/`)'\nservice = 'relay'\n\
@@ -38,7 +38,7 @@ impl DefaultProxy {
                 relay.address()
             );
             fs::write(directory.join("routes.toml"), routes).unwrap();
-            let mut command = tool::command("traefik", relay);
+            let mut command = tool::command_with_relay_env("traefik", relay);
             command.args(["--global.checkNewVersion=false", "--global.sendAnonymousUsage=false"]);
             command.args(["--providers.file.filename=routes.toml", &format!("--entryPoints.web.address={address}")]);
             command.current_dir(directory);
@@ -46,8 +46,8 @@ impl DefaultProxy {
         });
         wait_until("Traefik has loaded its routes", || {
             let mut http = Http::connect_to(proxy.address());
-            http.send(request("GET", "/healthz", &[], b""));
-            http.read_through(b"\r\n").is_some_and(|status| status.starts_with(b"HTTP/1.1 200"))
+            http.send(request_bytes("GET", "/healthz", &[], b""));
+            http.read_until_inclusive(b"\r\n").is_some_and(|status| status.starts_with(b"HTTP/1.1 200"))
         });
         proxy
     }
@@ -75,7 +75,7 @@ impl Drop for DefaultProxy {
 /// Returns the command that runs Caddy with `caddyfile`, and keeps all its files in `directory`.
 pub fn caddy_command(relay: &Relay, directory: &Path, caddyfile: &str) -> Command {
     fs::write(directory.join("Caddyfile"), caddyfile).unwrap();
-    let mut command = tool::command("caddy", relay);
+    let mut command = tool::command_with_relay_env("caddy", relay);
     command.args(["run", "--config", "Caddyfile"]).current_dir(directory);
     command.envs(["HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"].map(|name| (name, directory)));
     command
@@ -89,14 +89,14 @@ impl PlainStream {
         let mut http = Http::connect_to(proxy.address());
         // HTTP/1.0 keeps chunk framing out of the body.
         http.send(format!("GET {target} HTTP/1.0\r\nHost: {}\r\n\r\n", proxy.address()));
-        let head = String::from_utf8(http.read_through(b"\r\n\r\n").expect("a response")).unwrap();
+        let head = String::from_utf8(http.read_until_inclusive(b"\r\n\r\n").expect("a response")).unwrap();
         assert!(head.contains(" 200 ") && !head.to_lowercase().contains("content-encoding"), "{head}");
         Self(http)
     }
 
     #[track_caller]
-    fn expect(&mut self, text: &str) {
-        self.0.read_through(format!("{text}\n\n").as_bytes()).expect("the stream continues");
+    fn read_until_message(&mut self, text: &str) {
+        self.0.read_until_inclusive(format!("{text}\n\n").as_bytes()).expect("the stream continues");
     }
 }
 
@@ -115,7 +115,7 @@ fn check_output_is_not_buffered(start_proxy: fn(&Relay) -> DefaultProxy) {
         .map(|index| {
             let filter = format!(r#"{{"session":["s{index}","all"]}}"#);
             let mut stream = PlainStream::open(&proxy, &path_with_query("/stream", &[("filter", &filter)]));
-            stream.expect(": open");
+            stream.read_until_message(": open");
             stream
         })
         .collect();
@@ -123,29 +123,29 @@ fn check_output_is_not_buffered(start_proxy: fn(&Relay) -> DefaultProxy) {
     for (seq, len) in [(1, 0), (2, 8000), (3, 100_000)] {
         let own: Vec<String> = (0..streams.len()).map(|index| padded(&format!("s{index}"), seq, len)).collect();
         relay.publish(&own);
-        streams.iter_mut().zip(&own).for_each(|(stream, event)| stream.expect(event));
+        streams.iter_mut().zip(&own).for_each(|(stream, event)| stream.read_until_message(event));
         let shared = padded("all", seq, len);
         relay.publish(&[&shared]);
-        streams.iter_mut().for_each(|stream| stream.expect(&shared));
+        streams.iter_mut().for_each(|stream| stream.read_until_message(&shared));
         let replay = path_with_query("/stream", &[("from", "all"), ("filter", r#"{"session":"all"}"#)]);
-        PlainStream::open(&proxy, &replay).expect(&shared);
+        PlainStream::open(&proxy, &replay).read_until_message(&shared);
     }
-    assert!(relay.metric("compression_input_bytes", "") > 8_000_000, "the proxy asked for gzip");
+    assert!(relay.metric_sum("compression_input_bytes", "") > 8_000_000, "the proxy asked for gzip");
 
     let (proxy, _relay) = start(1);
-    PlainStream::open(&proxy, "/stream").expect(": ping");
+    PlainStream::open(&proxy, "/stream").read_until_message(": ping");
 }
 
 #[test]
 #[ignore = "needs caddy"]
-fn caddy_inflates_everything_that_the_relay_has_written() {
-    require::program("caddy");
-    check_output_is_not_buffered(DefaultProxy::caddy);
+fn caddy_decompresses_and_forwards_each_message_without_buffering() {
+    require::program_path("caddy");
+    check_output_is_not_buffered(DefaultProxy::start_caddy);
 }
 
 #[test]
 #[ignore = "needs traefik"]
-fn traefik_inflates_everything_that_the_relay_has_written() {
-    require::program("traefik");
-    check_output_is_not_buffered(DefaultProxy::traefik);
+fn traefik_decompresses_and_forwards_each_message_without_buffering() {
+    require::program_path("traefik");
+    check_output_is_not_buffered(DefaultProxy::start_traefik);
 }

@@ -38,13 +38,14 @@ try {
 #[test]
 #[ignore = "needs Chromium"]
 fn a_page_from_another_origin_registers_devices_and_makes_a_call() {
-    let program = Chromium::find();
+    let program = Chromium::find_executable();
     let directory = crate::support::scratch_path("device-browser").display().to_string();
     let relay = Relay::start(|options| {
         options.env("AEP_DEVICES", "on").env("AEP_DATA_DIR", &directory);
     });
-    let run =
-        |arguments| Options::default().env("AEP_DATA_DIR", &directory).command().args(arguments).output().unwrap();
+    let run = |arguments| {
+        Options::default().env("AEP_DATA_DIR", &directory).build_command().args(arguments).output().unwrap()
+    };
     assert!(run(["account", "add", "ann"]).status.success());
     let issued = String::from_utf8(run(["token", "issue", "ann"]).stdout).unwrap();
     let page = PAGE.replace("RELAY", &relay.address().to_string()).replace("SECRET", issued.lines().last().unwrap());
@@ -66,7 +67,7 @@ fn a_page_from_another_origin_registers_devices_and_makes_a_call() {
             });
         }
     });
-    let _browser = Chromium::open(&program, &relay, &url);
+    let _browser = Chromium::launch_at_url(&program, &relay, &url);
     assert_eq!(result.recv_timeout(3 * DEADLINE).expect("the page reports"), "greeted");
     drop(relay);
     fs::remove_dir_all(directory).unwrap();

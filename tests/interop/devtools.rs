@@ -36,7 +36,7 @@ pub struct Page {
 impl Page {
     #[track_caller]
     pub fn open(program: &Path, relay: &Relay, url: &str) -> Self {
-        let browser = Chromium::open(program, relay, "about:blank");
+        let browser = Chromium::launch_at_url(program, relay, "about:blank");
         let mut devtools = None;
         wait_with_timeout(BROWSER_TIMEOUT, "the browser opens its DevTools", || {
             devtools = browser.devtools_endpoint();
@@ -62,26 +62,27 @@ impl Page {
     /// Opens another tab of the same browser, and continues in it. The earlier tabs stay open.
     #[track_caller]
     pub fn open_tab(&mut self, url: &str) {
-        let target = self.call_browser("Target.createTarget", json!({"url": "about:blank"}))["targetId"].clone();
+        let target =
+            self.call_browser_devtools_method("Target.createTarget", json!({"url": "about:blank"}))["targetId"].clone();
         let attach = json!({"targetId": target, "flatten": true});
-        self.session = self.call_browser("Target.attachToTarget", attach)["sessionId"].clone();
+        self.session = self.call_browser_devtools_method("Target.attachToTarget", attach)["sessionId"].clone();
         for domain in ["Runtime", "Log", "Audits", "Page"] {
-            self.call(&format!("{domain}.enable"), json!({}));
+            self.call_devtools_method(&format!("{domain}.enable"), json!({}));
         }
-        self.call("Page.navigate", json!({"url": url}));
+        self.call_devtools_method("Page.navigate", json!({"url": url}));
     }
 
     /// Calls a method of the browser instead of the tab.
     #[track_caller]
-    pub fn call_browser(&mut self, method: &str, parameters: Value) -> Value {
+    pub fn call_browser_devtools_method(&mut self, method: &str, parameters: Value) -> Value {
         let session = self.session.take();
-        let result = self.call(method, parameters);
+        let result = self.call_devtools_method(method, parameters);
         self.session = session;
         result
     }
 
     #[track_caller]
-    pub fn call(&mut self, method: &str, parameters: Value) -> Value {
+    pub fn call_devtools_method(&mut self, method: &str, parameters: Value) -> Value {
         self.calls += 1;
         let mut call = json!({"id": self.calls, "method": method, "params": parameters});
         if self.session.is_string() {
@@ -96,7 +97,7 @@ impl Page {
                 assert!(said["error"].is_null(), "{method}: {said}");
                 return said["result"].take();
             }
-            self.track_loading(&said);
+            self.update_load_state_from_event(&said);
             let complaints =
                 ["Runtime.consoleAPICalled", "Runtime.exceptionThrown", "Log.entryAdded", "Audits.issueAdded"];
             if complaints.iter().any(|event| said["method"] == *event) {
@@ -105,7 +106,7 @@ impl Page {
         }
     }
 
-    fn track_loading(&mut self, event: &Value) {
+    fn update_load_state_from_event(&mut self, event: &Value) {
         if event["sessionId"] != self.session {
             return;
         }
@@ -118,8 +119,8 @@ impl Page {
 
     /// Loads another address in this tab. Accepts the self-signed certificates of the tests' proxies.
     #[track_caller]
-    pub fn visit(&mut self, url: &str) {
-        self.call("Security.setIgnoreCertificateErrors", json!({"ignore": true}));
+    pub fn navigate_to(&mut self, url: &str) {
+        self.call_devtools_method("Security.setIgnoreCertificateErrors", json!({"ignore": true}));
         self.navigate_and_wait("Page.navigate", json!({"url": url}));
     }
 
@@ -132,18 +133,18 @@ impl Page {
     #[track_caller]
     fn navigate_and_wait(&mut self, method: &str, parameters: Value) {
         // The round trip reads the events of the current document, which could be mistaken for those of the new one.
-        self.evaluate("0");
+        self.evaluate_js("0");
         let before = self.documents;
-        self.call(method, parameters);
+        self.call_devtools_method(method, parameters);
         wait_with_timeout(BROWSER_TIMEOUT, "the new document loads", || {
-            self.call("Browser.getVersion", json!({}));
+            self.call_devtools_method("Browser.getVersion", json!({}));
             self.documents > before && self.is_loaded
         });
     }
 
     /// Presses a button that loads the page again, and waits for the new document.
     #[track_caller]
-    pub fn press_to_reload(&mut self, selector: &str) {
+    pub fn click_and_wait_for_reload(&mut self, selector: &str) {
         let expression = format!("document.querySelector({}).click()", json!(selector));
         self.navigate_and_wait("Runtime.evaluate", json!({"expression": expression}));
     }
@@ -151,7 +152,7 @@ impl Page {
     #[track_caller]
     pub fn resize(&mut self, width: u32, height: u32) {
         let metrics = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 500});
-        self.call("Emulation.setDeviceMetricsOverride", metrics);
+        self.call_devtools_method("Emulation.setDeviceMetricsOverride", metrics);
     }
 
     /// Clicks with the mouse on whatever is at the point `[x, y]`.
@@ -159,23 +160,26 @@ impl Page {
     pub fn click_at(&mut self, point: &Value) {
         for kind in ["mousePressed", "mouseReleased"] {
             let click = json!({"type": kind, "x": point[0], "y": point[1], "button": "left", "clickCount": 1});
-            self.call("Input.dispatchMouseEvent", click);
+            self.call_devtools_method("Input.dispatchMouseEvent", click);
         }
     }
 
     /// Replaces the text of the first matching input.
     #[track_caller]
-    pub fn fill(&mut self, selector: &str, text: &str) {
-        self.evaluate(&format!("document.querySelector({}).focus(); document.activeElement.select()", json!(selector)));
-        self.call("Input.insertText", json!({"text": text}));
+    pub fn fill_input(&mut self, selector: &str, text: &str) {
+        self.evaluate_js(&format!(
+            "document.querySelector({}).focus(); document.activeElement.select()",
+            json!(selector)
+        ));
+        self.call_devtools_method("Input.insertText", json!({"text": text}));
     }
 
     /// What an expression of JavaScript comes to.
     #[track_caller]
-    pub fn evaluate(&mut self, expression: &str) -> Value {
+    pub fn evaluate_js(&mut self, expression: &str) -> Value {
         let parameters =
             json!({"expression": expression, "awaitPromise": true, "returnByValue": true, "userGesture": true});
-        let mut answer = self.call("Runtime.evaluate", parameters);
+        let mut answer = self.call_devtools_method("Runtime.evaluate", parameters);
         assert!(answer["exceptionDetails"].is_null(), "{expression:.200}: {answer}");
         answer["result"]["value"].take()
     }
@@ -185,9 +189,9 @@ impl Page {
     pub fn wait_until_true(&mut self, what: &str, expression: &str) {
         let expression = format!("(() => {{ try {{ return !!({expression}) }} catch {{ return false }} }})()");
         let end = Instant::now() + BROWSER_TIMEOUT;
-        while self.evaluate(&expression) != true {
+        while self.evaluate_js(&expression) != true {
             if Instant::now() > end {
-                let text = self.evaluate("document.body.innerText");
+                let text = self.evaluate_js("document.body.innerText");
                 panic!(
                     "{what}: not to be seen on the page; {:?}\n{}",
                     self.complaints,
@@ -211,7 +215,7 @@ impl Page {
 
     /// Presses the first element of that kind that shows this text, once there is one.
     #[track_caller]
-    pub fn press(&mut self, selector: &str, text: &str) {
+    pub fn click_element_with_text(&mut self, selector: &str, text: &str) {
         // One script finds and clicks the element, so that the page cannot change in between.
         let click = format!(
             "((all) => all.some((one) => one.checkVisibility()) && (all[0].click(), true))
@@ -225,19 +229,19 @@ impl Page {
     /// Types into what has the focus, in place of what is there, and ends with Enter.
     #[track_caller]
     pub fn type_and_submit(&mut self, text: &str) {
-        self.evaluate("document.activeElement.select()");
-        self.call("Input.insertText", json!({"text": text}));
+        self.evaluate_js("document.activeElement.select()");
+        self.call_devtools_method("Input.insertText", json!({"text": text}));
         for kind in ["keyDown", "keyUp"] {
             let key = json!({"type": kind, "key": "Enter", "code": "Enter", "windowsVirtualKeyCode": 13, "text": "\r"});
-            self.call("Input.dispatchKeyEvent", key);
+            self.call_devtools_method("Input.dispatchKeyEvent", key);
         }
     }
 
     /// Saves wide, narrow, light and dark screenshots of the page in `target/ci/`, and checks each layout with axe-core.
     #[track_caller]
-    pub fn screenshot_and_audit(&mut self, name: &str) {
-        let axe = fs::read_to_string(require::variable("AEP_AXE", "axe-core")).expect("AEP_AXE names a script");
-        self.evaluate(&format!("{axe};0"));
+    pub fn screenshot_and_check_accessibility(&mut self, name: &str) {
+        let axe = fs::read_to_string(require::env_variable("AEP_AXE", "axe-core")).expect("AEP_AXE names a script");
+        self.evaluate_js(&format!("{axe};0"));
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("ci");
         fs::create_dir_all(&folder).unwrap();
         // The widest comes last, and stays.
@@ -245,14 +249,14 @@ impl Page {
             for scheme in ["light", "dark"] {
                 self.resize(width, height);
                 let media = json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]});
-                self.call("Emulation.setEmulatedMedia", media);
-                let picture = self.call("Page.captureScreenshot", json!({"format": "png"}));
+                self.call_devtools_method("Emulation.setEmulatedMedia", media);
+                let picture = self.call_devtools_method("Page.captureScreenshot", json!({"format": "png"}));
                 let picture = STANDARD.decode(picture["data"].as_str().unwrap()).unwrap();
                 fs::write(folder.join(format!("{name}-{width}-{scheme}.png")), picture).unwrap();
-                let is_wide = self.evaluate("document.documentElement.scrollWidth > innerWidth");
+                let is_wide = self.evaluate_js("document.documentElement.scrollWidth > innerWidth");
                 assert_eq!(is_wide, false, "{name} is wider than {width} pixels");
 
-                let found = self.evaluate(
+                let found = self.evaluate_js(
                     "axe.run({ resultTypes: ['violations'] }).then(({ violations }) => violations
                        .filter(({ impact }) => impact === 'serious' || impact === 'critical')
                        .map(({ id, nodes }) => `${id}: ${nodes.map(({ target }) => target)}`))",
@@ -265,7 +269,7 @@ impl Page {
     /// What the browser complained of since it was asked last: console, exceptions, policy, requests that failed.
     pub fn take_browser_errors(&mut self) -> Vec<String> {
         // Whatever was said before this answer has been heard with it.
-        self.evaluate("0");
+        self.evaluate_js("0");
         std::mem::take(&mut self.complaints)
     }
 }

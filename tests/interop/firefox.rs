@@ -31,7 +31,7 @@ impl Firefox {
     pub fn open(relay: &Relay, url: &str) -> Self {
         let address = free_address();
         let home = scratch_directory("firefox");
-        let mut command = tool::command("geckodriver", relay);
+        let mut command = tool::command_with_relay_env("geckodriver", relay);
         command.args(["--host", "127.0.0.1", "--port", &address.port().to_string(), "--websocket-port", "0"]);
         command.arg("--profile-root").arg(&home).env("HOME", &home).env("MOZ_CRASHREPORTER_DISABLE", "1");
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
@@ -40,16 +40,17 @@ impl Firefox {
         wait_until("geckodriver listens", || TcpStream::connect(firefox.address).is_ok());
         let options =
             json!({"binary": firefox_executable(), "args": ["-headless"], "prefs": firefox.offline_preferences()});
-        let session = firefox.post("", &json!({"capabilities": {"alwaysMatch": {"moz:firefoxOptions": options}}}));
+        let session = firefox
+            .send_webdriver_command("", &json!({"capabilities": {"alwaysMatch": {"moz:firefoxOptions": options}}}));
         firefox.session = format!("/{}", session["sessionId"].as_str().unwrap());
-        firefox.post("/url", &json!({"url": url}));
+        firefox.send_webdriver_command("/url", &json!({"url": url}));
         firefox
     }
 
     /// Returns the value of a JavaScript expression.
     #[track_caller]
-    pub fn evaluate(&self, expression: &str) -> Value {
-        self.post("/execute/sync", &json!({"script": format!("return ({expression});"), "args": []}))
+    pub fn evaluate_js(&self, expression: &str) -> Value {
+        self.send_webdriver_command("/execute/sync", &json!({"script": format!("return ({expression});"), "args": []}))
     }
 
     /// Turns off Firefox's own traffic, and sends whatever remains to a closed loopback port.
@@ -83,7 +84,7 @@ impl Firefox {
 
     /// Sends a WebDriver command to the session, and returns its value.
     #[track_caller]
-    fn post(&self, path: &str, body: &Value) -> Value {
+    fn send_webdriver_command(&self, path: &str, body: &Value) -> Value {
         let address = self.address;
         let body = body.to_string();
         let mut stream = TcpStream::connect(address).unwrap();
@@ -111,6 +112,6 @@ impl Drop for Firefox {
 
 /// Returns Firefox's executable. conda-forge puts only a launcher script on the path, which geckodriver refuses.
 fn firefox_executable() -> PathBuf {
-    let launcher = require::program("firefox");
+    let launcher = require::program_path("firefox");
     Some(launcher.with_file_name("FirefoxApp/firefox")).filter(|path| path.is_file()).unwrap_or(launcher)
 }

@@ -35,14 +35,14 @@ fn find_thread_id(relay: &Relay, name: &str) -> String {
 #[test]
 #[ignore = "needs python3"]
 fn the_admin_listener_reports_a_hung_core() {
-    let python = require::program("python3");
+    let python = require::program_path("python3");
     let relay = Relay::start(|options| {
         options.env("AEP_ADMIN", 0).env("AEP_ADMIN_HOSTS", "relay.test").env("AEP_CORES", 2);
     });
     let admin = relay.admin_address();
     let status = |target| {
         let mut http = Http::connect_to(admin);
-        http.send(request("GET", target, &[], b""));
+        http.send(request_bytes("GET", target, &[], b""));
         http.read_response().status
     };
     assert_eq!((status("/livez"), status("/readyz")), (200, 200));
@@ -58,7 +58,7 @@ fn the_admin_listener_reports_a_hung_core() {
     assert_eq!(status("/readyz"), 503);
     let metrics = || {
         let mut http = Http::connect_to(admin);
-        http.send(request("GET", "/metrics", &[], b""));
+        http.send(request_bytes("GET", "/metrics", &[], b""));
         http.read_response().text()
     };
     wait_until("an alert can tell", || metrics().contains("aep_relay_hanging_cores 1"));

@@ -11,10 +11,10 @@ use std::time::Duration;
 use aep_relay::base::listen_address::ListenAddress;
 use serde_json::{Value, json};
 
-use crate::support::program::{expect_success, signal};
+use crate::support::program::{expect_success, send_signal};
 use crate::support::wait::wait_with_timeout;
 use crate::support::*;
-use crate::{namespace, python};
+use crate::{network_namespace, python};
 
 /// The pod's addresses differ from those that the relay would allow as `localhost`.
 const POD_IPV4: &str = "127.0.0.77";
@@ -36,10 +36,10 @@ impl Drop for Process {
 fn generate_objects(arguments: &[&str]) -> Vec<Value> {
     let directory = scratch_directory("manifests");
     let file = expect_success(
-        Command::new(Relay::binary()).args(["generate", "kubernetes", "--output"]).arg(&directory).args(arguments),
+        Command::new(Relay::binary_path()).args(["generate", "kubernetes", "--output"]).arg(&directory).args(arguments),
     );
     let validator = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop/manifests.py");
-    let objects = expect_success(Command::new(python::interpreter()).arg(validator).arg(file.trim()));
+    let objects = expect_success(Command::new(python::python_with_sdk()).arg(validator).arg(file.trim()));
     fs::remove_dir_all(directory).unwrap();
     serde_json::from_str(&objects).unwrap()
 }
@@ -61,8 +61,8 @@ impl Pod {
         let service = &objects[0]["spec"];
         let template = &objects[1]["spec"]["template"];
         let pod = Self { spec: template["spec"].clone(), root, ip: ip.parse().unwrap() };
-        assert_eq!(pod.address(&service["ports"][0]["targetPort"]), pod.address(&"http".into()));
-        for mount in pod.container()["volumeMounts"].as_array().unwrap() {
+        assert_eq!(pod.named_port_address(&service["ports"][0]["targetPort"]), pod.named_port_address(&"http".into()));
+        for mount in pod.container_spec()["volumeMounts"].as_array().unwrap() {
             fs::create_dir(pod.host_path(mount["mountPath"].as_str().unwrap())).unwrap();
         }
         for key in ["token", "admin-token"] {
@@ -71,7 +71,7 @@ impl Pod {
         pod
     }
 
-    fn container(&self) -> &Value {
+    fn container_spec(&self) -> &Value {
         &self.spec["containers"][0]
     }
 
@@ -79,17 +79,20 @@ impl Pod {
         format!("{}{inside}", self.root.display())
     }
 
-    fn address(&self, port_name: &Value) -> SocketAddr {
-        let mut ports = self.container()["ports"].as_array().unwrap().iter();
+    fn named_port_address(&self, port_name: &Value) -> SocketAddr {
+        let mut ports = self.container_spec()["ports"].as_array().unwrap().iter();
         let port = &ports.find(|port| port["name"] == *port_name).unwrap()["containerPort"];
         SocketAddr::new(self.ip, serde_json::from_value(port.clone()).unwrap())
     }
 
     fn start(&self) -> Process {
-        assert_eq!((&self.container()["command"], self.container().get("args")), (&["/aep-relay"].into(), None));
-        let mut command = Command::new(Relay::binary());
+        assert_eq!(
+            (&self.container_spec()["command"], self.container_spec().get("args")),
+            (&["/aep-relay"].into(), None)
+        );
+        let mut command = Command::new(Relay::binary_path());
         command.env_clear().current_dir(&self.root).stdout(Stdio::null());
-        for variable in self.container()["env"].as_array().unwrap() {
+        for variable in self.container_spec()["env"].as_array().unwrap() {
             let value = match variable["value"].as_str() {
                 Some(path) if path.starts_with('/') => self.host_path(path),
                 Some(value) => value.replace("//nats:", "//127.0.0.1:"),
@@ -98,14 +101,14 @@ impl Pod {
             command.env(variable["name"].as_str().unwrap(), value);
         }
         // In a pod, the relay derives this from the limit of its cgroup.
-        assert_eq!(self.container()["resources"]["limits"]["memory"], "1Gi");
+        assert_eq!(self.container_spec()["resources"]["limits"]["memory"], "1Gi");
         command.env("AEP_MEMORY", "768MiB");
         Process(command.stderr(File::create(self.host_path("/log")).unwrap()).spawn().unwrap())
     }
 
     /// Sends a request with the pod's address as `Host`, and returns its connection.
-    fn send(&self, port_name: &Value, line: &str, headers: &[(&str, &str)], body: &str) -> Http {
-        let address = self.address(port_name);
+    fn send_request(&self, port_name: &Value, line: &str, headers: &[(&str, &str)], body: &str) -> Http {
+        let address = self.named_port_address(port_name);
         let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
         let mut http = Http::connect_to(address);
         http.send(format!(
@@ -116,15 +119,15 @@ impl Pod {
     }
 
     fn passes_probe(&self, probe: &str) -> bool {
-        let get = &self.container()[probe]["httpGet"];
+        let get = &self.container_spec()[probe]["httpGet"];
         let line = format!("GET {}", get["path"].as_str().unwrap());
-        TcpStream::connect(self.address(&get["port"])).is_ok()
-            && self.send(&get["port"], &line, &[], "").read_response().status == 200
+        TcpStream::connect(self.named_port_address(&get["port"])).is_ok()
+            && self.send_request(&get["port"], &line, &[], "").read_response().status == 200
     }
 
     fn publish(&self, event: &str) {
         let headers = [TOKEN, ("Content-Type", "application/json")];
-        assert_eq!(self.send(&"http".into(), "POST /events", &headers, event).read_response().status, 202);
+        assert_eq!(self.send_request(&"http".into(), "POST /events", &headers, event).read_response().status, 202);
     }
 
     /// Checks that the running pod passes its probes, and serves metrics and clients at its address.
@@ -132,8 +135,8 @@ impl Pod {
         for probe in ["startupProbe", "readinessProbe", "livenessProbe"] {
             wait_until(probe, || self.passes_probe(probe));
         }
-        assert_eq!(self.send(&"admin".into(), "GET /metrics", &[ADMIN_TOKEN], "").read_response().status, 200);
-        assert_eq!(self.send(&"http".into(), "GET /history", &[TOKEN], "").read_response().status, 200);
+        assert_eq!(self.send_request(&"admin".into(), "GET /metrics", &[ADMIN_TOKEN], "").read_response().status, 200);
+        assert_eq!(self.send_request(&"http".into(), "GET /history", &[TOKEN], "").read_response().status, 200);
     }
 
     /// Starts the pod, stops it as Kubernetes would, and checks that its successor has its events.
@@ -141,25 +144,25 @@ impl Pod {
         let events = numbered_events("s", 0..2);
         let mut relay = self.start();
         self.check_reachable();
-        let mut stream = Sse::accept(self.send(&"http".into(), "GET /stream", &[TOKEN], "")).0;
+        let mut stream = Sse::from_pending_response(self.send_request(&"http".into(), "GET /stream", &[TOKEN], "")).0;
         self.publish(&events[0]);
         let log = fs::read_to_string(self.host_path("/log")).unwrap();
         // NATS's default message size is not the manifest's concern.
         assert!(log.lines().all(|line| !line.contains("\"WARN\"") || line.contains("max_payload")), "{log}");
 
-        signal(relay.0.id(), "TERM");
+        send_signal(relay.0.id(), "TERM");
         wait_until("the readiness probe fails", || !self.passes_probe("readinessProbe"));
         assert!(self.passes_probe("livenessProbe"));
         // The service may still send new connections to the pod.
         self.publish(&events[1]);
-        stream.expect(&events);
+        stream.expect_events(&events);
         let grace = Duration::from_secs(self.spec["terminationGracePeriodSeconds"].as_u64().unwrap());
         wait_with_timeout(grace, "the relay exits before it is killed", || relay.0.try_wait().unwrap().is_some());
         assert!(relay.0.wait().unwrap().success());
 
         let _successor = self.start();
         wait_until("the next pod is ready", || self.passes_probe("readinessProbe"));
-        let history = self.send(&"http".into(), "GET /history", &[TOKEN], "").read_response().json();
+        let history = self.send_request(&"http".into(), "GET /history", &[TOKEN], "").read_response().json();
         assert_eq!(history["sessions"][0]["events"], 2);
     }
 }
@@ -167,20 +170,20 @@ impl Pod {
 #[test]
 #[ignore = "needs Python, network namespaces and nats-server"]
 fn the_manifests_are_valid_and_their_pods_start_pass_their_probes_and_stop_without_loss() {
-    python::interpreter();
-    require::program("nats-server");
-    namespace::run(run_pods);
+    python::python_with_sdk();
+    require::program_path("nats-server");
+    network_namespace::run_isolated(check_generated_pods_restart);
 }
 
 /// Runs in a network namespace, because the manifests listen on fixed ports of all interfaces.
-fn run_pods() {
-    namespace::assert_isolated();
+fn check_generated_pods_restart() {
+    network_namespace::assert_isolated();
     expect_success(Command::new("ip").args(["address", "add", POD_IPV6, "dev", "lo", "nodad"]));
     let single = generate_objects(&[]);
     let cluster = generate_objects(&["--cluster"]);
     Pod::new(&single, POD_IPV4).check_rolling_restart();
     let pod = Pod::new(&cluster, POD_IPV6);
-    let mut nats = Command::new(require::program("nats-server"));
+    let mut nats = Command::new(require::program_path("nats-server"));
     nats.args(["-js", "--addr", "127.0.0.1", "--store_dir", &pod.host_path("/nats")]).stderr(Stdio::null());
     let _nats = Process(nats.spawn().unwrap());
     wait_until("NATS listens", || TcpStream::connect("127.0.0.1:4222").is_ok());

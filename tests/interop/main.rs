@@ -10,22 +10,20 @@
 #[path = "../support/mod.rs"]
 mod support;
 
-mod admin;
+mod admin_page;
 #[cfg(feature = "client")]
 mod agents;
 mod browser;
 mod cargo_runner;
 mod chromium;
+#[cfg(feature = "client")]
+mod client_commands;
 mod clock_jumps;
 #[cfg(feature = "client")]
 mod codex;
-#[cfg(feature = "client")]
-mod commands;
 mod compression;
 mod curl;
 mod cursors;
-#[cfg(feature = "client")]
-mod dead_links;
 mod default_proxies;
 mod device_browser;
 mod devtools;
@@ -36,9 +34,11 @@ mod hung_core;
 #[cfg(all(feature = "client", feature = "cluster"))]
 mod kubernetes;
 #[cfg(all(feature = "client", feature = "load-generator"))]
-mod load;
+mod load_generator;
 #[cfg(feature = "client")]
-mod namespace;
+mod network_change;
+#[cfg(feature = "client")]
+mod network_namespace;
 mod node;
 #[cfg(feature = "client")]
 mod notify;

@@ -20,10 +20,10 @@ fn start_relay() -> Relay {
 
 /// Runs a script against a new relay. The script imports these `modules`.
 #[track_caller]
-fn run_script(name: &str, modules: &[&str]) {
-    let python = require::python(modules);
+fn run_python_script_against_relay(name: &str, modules: &[&str]) {
+    let python = require::python_with_modules(modules);
     let relay = start_relay();
-    let mut command = tool::command(python, &relay);
+    let mut command = tool::command_with_relay_env(python, &relay);
     command.arg("-B").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop/openapi").join(name));
     command.env("ADMIN_URL", format!("http://{}", relay.admin_address())).env("ADMIN_TOKEN", ADMIN_TOKEN);
     // The order of Python's sets must not change the generated requests.
@@ -38,17 +38,17 @@ fn run_script(name: &str, modules: &[&str]) {
 #[test]
 #[ignore = "needs Python"]
 fn descriptions_are_valid_openapi() {
-    run_script("validate.py", &["openapi_spec_validator", "requests"]);
+    run_python_script_against_relay("validate.py", &["openapi_spec_validator", "requests"]);
 }
 
 #[test]
 #[ignore = "needs Python"]
 fn responses_to_generated_requests_match_the_descriptions() {
-    run_script("generated_requests.py", &["schemathesis"]);
+    run_python_script_against_relay("generated_requests.py", &["schemathesis"]);
 }
 
 #[test]
 #[ignore = "needs Python"]
 fn frames_of_every_type_match_their_schemas() {
-    run_script("frames.py", &["jsonschema", "requests", "websockets"]);
+    run_python_script_against_relay("frames.py", &["jsonschema", "requests", "websockets"]);
 }

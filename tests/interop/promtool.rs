@@ -10,13 +10,13 @@ use crate::support::*;
 #[test]
 #[ignore = "needs promtool"]
 fn promtool_finds_no_problem_in_the_metrics() {
-    let promtool = require::program("promtool");
+    let promtool = require::program_path("promtool");
     let relay = Relay::start_default();
     relay.publish(&[event("s", 1).build()]);
     let mut check = Command::new(promtool);
     check.args(["check", "metrics"]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut check = check.spawn().unwrap();
-    check.stdin.take().unwrap().write_all(relay.metrics().as_bytes()).unwrap();
+    check.stdin.take().unwrap().write_all(relay.fetch_metrics_text().as_bytes()).unwrap();
     let output = check.wait_with_output().unwrap();
     let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.status.success() && said.is_empty(), "{:?}: {said}", output.status);
@@ -26,7 +26,7 @@ fn promtool_finds_no_problem_in_the_metrics() {
 #[test]
 #[ignore = "needs promtool"]
 fn promtool_understands_every_expression_of_the_dashboard() {
-    let promtool = require::program("promtool");
+    let promtool = require::program_path("promtool");
     let dashboard: Value = serde_json::from_str(include_str!("../../src/deploy/grafana.json")).unwrap();
     let panels = dashboard["panels"].as_array().unwrap().iter();
     let targets = panels.flat_map(|panel| panel["targets"].as_array().into_iter().flatten());

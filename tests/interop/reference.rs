@@ -3,15 +3,15 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::python::interpreter;
+use crate::python::python_with_sdk;
 use crate::support::program::expect_success;
 use crate::support::{Relay, require};
 use crate::tool;
 
 /// Checks that the reference relay is installed, and returns the Python interpreter.
 fn require_reference_relay() -> PathBuf {
-    require::reference_relay();
-    interpreter()
+    require::reference_relay_directory();
+    python_with_sdk()
 }
 
 #[test]
@@ -21,7 +21,7 @@ fn sdk_smoke_suites_give_the_same_results_as_on_the_reference_relay() {
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
-    let mut command = tool::command(python, &relay);
+    let mut command = tool::command_with_relay_env(python, &relay);
     command.args(["-B", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/reference/smoke.py")]);
     expect_success(command.env("AEP_RELAY", format!("http://{}", relay.address())).env("AEP_TOKEN", "sesame"));
 }

@@ -7,7 +7,7 @@ use crate::support::require;
 
 /// Asserts that the envelope and the payload of every event are valid. Each event is one line of JSON.
 #[track_caller]
-pub fn assert_valid(events: &[impl AsRef<str>]) {
+pub fn assert_events_valid(events: &[impl AsRef<str>]) {
     assert!(!events.is_empty(), "there are no events to validate");
     let report = run_validator(events);
     assert_eq!(report, format!("checked {}\n", events.len()));
@@ -15,8 +15,8 @@ pub fn assert_valid(events: &[impl AsRef<str>]) {
 
 /// Returns the validator's output.
 fn run_validator(events: &[impl AsRef<str>]) -> String {
-    let mut command = Command::new(require::python(&["jsonschema"]));
-    let directory = require::data_path("aep-schemas");
+    let mut command = Command::new(require::python_with_modules(&["jsonschema"]));
+    let directory = require::test_data_path("aep-schemas");
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/interop/schemas.py")).arg(directory);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     for event in events {
@@ -30,7 +30,7 @@ fn run_validator(events: &[impl AsRef<str>]) -> String {
 #[test]
 #[ignore = "needs Python and test data"]
 fn the_validator_reports_envelope_and_payload_violations() {
-    let event = crate::support::command("control.cancel", "s").without("agent").build();
+    let event = crate::support::command_event("control.cancel", "s").without_field("agent").build();
     let report = run_validator(&[event]);
     assert!(report.contains("'agent' is a required") && report.contains("'scope' is a required"), "{report}");
 }

@@ -14,7 +14,7 @@ use crate::support::program::expect_success;
 use crate::support::proxy::Proxy;
 use crate::support::wait::wait_with_timeout;
 use crate::support::*;
-use crate::{namespace, tool};
+use crate::{network_namespace, tool};
 
 /// Bytes per second of a 1 Mbit/s link.
 const SLOW: u64 = 125_000;
@@ -40,13 +40,13 @@ impl ClientProcess {
         Self::start(Command::new(env!("CARGO_BIN_EXE_aep-relay")).env_clear().args(arguments), address)
     }
 
-    fn log(&self) -> String {
+    fn read_log(&self) -> String {
         fs::read_to_string(&self.log).unwrap()
     }
 
     #[track_caller]
     fn expect_output(&self, text: &str, timeout: Duration) {
-        wait_with_timeout(timeout, text, || self.log().contains(text));
+        wait_with_timeout(timeout, text, || self.read_log().contains(text));
     }
 }
 
@@ -84,11 +84,11 @@ fn clients_drop_a_silent_connection_and_keep_a_slow_or_idle_one() {
         scope.spawn(|| tail_resumes_after_silence(&["--ws"]));
         scope.spawn(tail_receives_an_event_slower_than_the_ping_timeout);
         scope.spawn(pub_waits_while_its_upload_is_paused);
-        scope.spawn(send_fails_before_its_wait_is_over);
+        scope.spawn(check_send_fails_early_on_silent_link);
         scope.spawn(the_worker_resumes_after_silence);
     });
     for tail in idle {
-        assert_eq!(tail.log().lines().count(), 1, "{}", tail.log());
+        assert_eq!(tail.read_log().lines().count(), 1, "{}", tail.read_log());
     }
 }
 
@@ -103,10 +103,10 @@ fn tail_resumes_after_silence(flags: &[&str]) {
 fn tail_receives_an_event_slower_than_the_ping_timeout() {
     let (relay, wire) = relay_behind_proxy();
     let tail = start_tail(&["--ws"], &relay, wire.address);
-    wire.throttle(SLOW);
+    wire.limit_bytes_per_second(SLOW);
     relay.publish(&[event("s", 1).id("large").string_field("pad", &"x".repeat(2_000_000)).build()]);
     tail.expect_output("large", RECOVERY);
-    assert!(!tail.log().contains("disconnected"));
+    assert!(!tail.read_log().contains("disconnected"));
 }
 
 /// A busy relay pauses an upload for longer than a vanished peer may be silent.
@@ -116,15 +116,15 @@ fn pub_waits_while_its_upload_is_paused() {
     fs::write(&file, event("s", 0).string_field("pad", &"x".repeat(7_000_000)).build()).unwrap();
     wire.hold_traffic(true, true);
     let mut publisher = ClientProcess::start_subcommand(&["pub", file.to_str().unwrap()], wire.address);
-    wait_until("the upload begins", || wire.has_connected());
+    wait_until("the upload begins", || wire.has_connected_since_disconnect());
     let paused = Instant::now();
     wait_with_timeout(RECOVERY, "the pause is over", || paused.elapsed() > Duration::from_secs(20));
     wire.release_traffic();
     assert!(publisher.child.wait().unwrap().success());
-    assert_eq!(publisher.log(), "");
+    assert_eq!(publisher.read_log(), "");
 }
 
-fn send_fails_before_its_wait_is_over() {
+fn check_send_fails_early_on_silent_link() {
     let (relay, wire) = relay_behind_proxy();
     let mut agent =
         Ws::connect_with_capabilities(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.pause"]}}"#);
@@ -138,10 +138,10 @@ fn send_fails_before_its_wait_is_over() {
 }
 
 fn the_worker_resumes_after_silence() {
-    let python = require::program("python3");
+    let python = require::program_path("python3");
     let (relay, wire) = relay_behind_proxy();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/examples/worker.py");
-    let worker = ClientProcess::start(tool::command(python, &relay).arg(script), wire.address);
+    let worker = ClientProcess::start(tool::command_with_relay_env(python, &relay).arg(script), wire.address);
     wait_until("the worker subscribes", || relay.get("/aep/api/subscriptions").json().to_string().contains("tasks"));
     let submit = |task: &str| {
         let envelope = |kind: &str| {
@@ -163,12 +163,12 @@ fn the_worker_resumes_after_silence() {
 #[test]
 #[ignore = "needs network namespaces"]
 fn commands_notice_that_their_network_has_gone() {
-    namespace::run(check_network_loss);
+    network_namespace::run_isolated(assert_commands_detect_network_loss);
 }
 
 /// Runs in a network namespace, because it takes the network down.
-fn check_network_loss() {
-    namespace::assert_isolated();
+fn assert_commands_detect_network_loss() {
+    network_namespace::assert_isolated();
     let (relay, wire) = relay_behind_proxy();
     let tail = start_tail(&[], &relay, relay.address());
     let notify = ["notify", "--format=ntfy", &format!("--to=http://{}/topic", relay.address())];
@@ -176,14 +176,14 @@ fn check_network_loss() {
     notify.expect_output("watching the relay", RECOVERY);
     let file = scratch_path("large.json");
     fs::write(&file, event("s", 1).string_field("pad", &"x".repeat(7_000_000)).build()).unwrap();
-    wire.throttle(SLOW);
+    wire.limit_bytes_per_second(SLOW);
     let publisher = ClientProcess::start_subcommand(&["pub", file.to_str().unwrap()], wire.address);
-    wait_until("the upload begins", || wire.has_connected());
+    wait_until("the upload begins", || wire.has_connected_since_disconnect());
     // A queue that drops packets would not do: the kernel takes that for local congestion, and counts no probe.
     expect_success(Command::new("ip").args(["link", "set", "lo", "down"]));
     // Their read timeouts are longer than this.
     wait_with_timeout(Duration::from_secs(30), "each subscriber reports the failure", || {
-        [&tail, &notify].iter().all(|client| client.log().contains("trying again"))
+        [&tail, &notify].iter().all(|client| client.read_log().contains("trying again"))
     });
     // An upload fails 20 seconds after them. Its write timeout would take 45.
     publisher.expect_output("trying again", Duration::from_secs(35));

@@ -30,41 +30,41 @@ struct Workspace(PathBuf);
 
 impl Workspace {
     fn new() -> Self {
-        require::programs(&["git", "jq"]);
+        require::installed_programs(&["git", "jq"]);
         let workspace = Self(scratch_directory("test data"));
         fs::create_dir(workspace.0.join("origin")).unwrap();
-        workspace.git(&["init"]);
+        workspace.run_git_in_origin(&["init"]);
         workspace
     }
 
-    fn git(&self, arguments: &[&str]) -> String {
+    fn run_git_in_origin(&self, arguments: &[&str]) -> String {
         let mut git = Command::new("git");
         git.current_dir(self.0.join("origin")).env("GIT_CONFIG_GLOBAL", "/dev/null");
         expect_success(git.args(["-c", "user.name=test", "-c", "user.email="]).args(arguments)).trim().to_owned()
     }
 
-    fn write(&self, path: &str, content: &Value) {
+    fn write_json(&self, path: &str, content: &Value) {
         let path = self.0.join(path);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, format!("{content}\n")).unwrap();
     }
 
-    fn read(&self, path: &str) -> Value {
+    fn read_fetched_json(&self, path: &str) -> Value {
         serde_json::from_slice(&fs::read(self.0.join("data").join(path)).unwrap()).unwrap()
     }
 
     /// Commits a version of every file, and returns the commit's hash.
-    fn commit(&self, version: u32) -> String {
+    fn commit_data_version(&self, version: u32) -> String {
         for (path, _) in FILES {
-            self.write(&format!("origin/{path}"), &json!({"path": path, "version": version}));
+            self.write_json(&format!("origin/{path}"), &json!({"path": path, "version": version}));
         }
-        self.git(&["add", "."]);
-        self.git(&["commit", "--message=Update"]);
-        self.git(&["rev-parse", "HEAD"])
+        self.run_git_in_origin(&["add", "."]);
+        self.run_git_in_origin(&["commit", "--message=Update"]);
+        self.run_git_in_origin(&["rev-parse", "HEAD"])
     }
 
     /// Runs the script with these revisions. If it fails, returns its standard error.
-    fn fetch(&self, activity: &str, sessions: &str) -> Result<(), String> {
+    fn run_fetch_script(&self, activity: &str, sessions: &str) -> Result<(), String> {
         let url = format!("file://{}/origin", self.0.display()).replace(' ', "%20");
         fs::write(self.0.join("pins"), format!("activity {url} {activity}\nsessions {url} {sessions}\n")).unwrap();
         let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.ci/fetch-test-data"));
@@ -73,9 +73,9 @@ impl Workspace {
     }
 
     #[track_caller]
-    fn assert_version(&self, version: u32) {
+    fn assert_fetched_version(&self, version: u32) {
         for (path, fetched) in FILES {
-            assert_eq!(self.read(fetched), json!({"path": path, "version": version}));
+            assert_eq!(self.read_fetched_json(fetched), json!({"path": path, "version": version}));
         }
     }
 }
@@ -90,13 +90,13 @@ impl Drop for Workspace {
 #[ignore = "needs git and jq"]
 fn the_pinned_commits_are_fetched_only_when_the_pins_change() {
     let workspace = Workspace::new();
-    let [first, second, _] = [1, 2, 3].map(|version| workspace.commit(version));
-    workspace.fetch(&first, &format!("{second}^")).unwrap();
-    workspace.assert_version(1);
-    workspace.fetch(&second, &second).unwrap();
+    let [first, second, _] = [1, 2, 3].map(|version| workspace.commit_data_version(version));
+    workspace.run_fetch_script(&first, &format!("{second}^")).unwrap();
+    workspace.assert_fetched_version(1);
+    workspace.run_fetch_script(&second, &second).unwrap();
     fs::remove_dir_all(workspace.0.join("origin")).unwrap();
-    workspace.fetch(&second, &second).unwrap();
-    workspace.assert_version(2);
+    workspace.run_fetch_script(&second, &second).unwrap();
+    workspace.assert_fetched_version(2);
 }
 
 #[test]
@@ -109,52 +109,64 @@ fn capture_levels_are_derived_from_the_schemas() {
         "notes": {"x-aep-capture": "metadata", "items": {"properties": {"text": level("redacted")}}},
         "input": {"x-aep-capture": "full", "properties": {"inner": level("full")}},
     });
-    workspace.write("origin/schemas/types/note.added.schema.json", &json!({"properties": properties}));
-    let commit = workspace.commit(1);
-    workspace.fetch(&commit, &commit).unwrap();
+    workspace.write_json("origin/schemas/types/note.added.schema.json", &json!({"properties": properties}));
+    let commit = workspace.commit_data_version(1);
+    workspace.run_fetch_script(&commit, &commit).unwrap();
     let expected = json!({"agent.idle": {}, "note.added": {"notes[].text": "redacted", "input": "full"}});
-    assert_eq!(workspace.read("aep/capture-levels.json")["types"], expected);
+    assert_eq!(workspace.read_fetched_json("aep/capture-levels.json")["types"], expected);
 }
 
 #[test]
 #[ignore = "needs git and jq"]
 fn a_failed_fetch_keeps_the_previous_data() {
     let workspace = Workspace::new();
-    let [first, second] = [1, 2].map(|version| workspace.commit(version));
-    workspace.fetch(&first, &first).unwrap();
-    assert!(workspace.fetch(&second, &"1".repeat(40)).unwrap_err().contains("cannot fetch 1111"));
-    workspace.git(&["rm", "conformance/manifest.json"]);
-    workspace.git(&["commit", "--message=Remove"]);
-    assert!(workspace.fetch(&second, &workspace.git(&["rev-parse", "HEAD"])).unwrap_err().contains("manifest.json"));
-    workspace.assert_version(1);
+    let [first, second] = [1, 2].map(|version| workspace.commit_data_version(version));
+    workspace.run_fetch_script(&first, &first).unwrap();
+    assert!(workspace.run_fetch_script(&second, &"1".repeat(40)).unwrap_err().contains("cannot fetch 1111"));
+    workspace.run_git_in_origin(&["rm", "conformance/manifest.json"]);
+    workspace.run_git_in_origin(&["commit", "--message=Remove"]);
+    assert!(
+        workspace
+            .run_fetch_script(&second, &workspace.run_git_in_origin(&["rev-parse", "HEAD"]))
+            .unwrap_err()
+            .contains("manifest.json")
+    );
+    workspace.assert_fetched_version(1);
 }
 
 #[test]
 #[ignore = "needs git and jq"]
 fn a_directory_that_the_script_did_not_create_is_not_replaced() {
     let workspace = Workspace::new();
-    let commit = workspace.commit(1);
-    workspace.write("data/notes.json", &json!("kept"));
-    assert!(workspace.fetch(&commit, &commit).unwrap_err().contains("was not created by this script"));
-    assert_eq!(workspace.read("notes.json"), "kept");
+    let commit = workspace.commit_data_version(1);
+    workspace.write_json("data/notes.json", &json!("kept"));
+    assert!(workspace.run_fetch_script(&commit, &commit).unwrap_err().contains("was not created by this script"));
+    assert_eq!(workspace.read_fetched_json("notes.json"), "kept");
 }
 
 #[test]
 fn missing_data_fails_the_test() {
-    subprocess::expect_failure("absent.json does not exist", || _ = require::data("agent-hooks/absent.json"));
+    subprocess::expect_failure_in_child_process("absent.json does not exist", || {
+        _ = require::test_data_text("agent-hooks/absent.json")
+    });
 }
 
 #[test]
 fn a_missing_program_fails_the_test() {
-    subprocess::expect_failure("this test needs absent-program", || _ = require::program("absent-program"));
+    subprocess::expect_failure_in_child_process("this test needs absent-program", || {
+        _ = require::program_path("absent-program")
+    });
 }
 
 #[test]
 fn a_test_that_needs_an_installed_program_fails_unless_it_is_ignored() {
-    if subprocess::is_child() {
-        return require::programs(&["sh"]);
+    if subprocess::is_child_process() {
+        return require::installed_programs(&["sh"]);
     }
     // The wrapper keeps the program, `--exact` and the name, and drops any `--include-ignored`.
-    let output = subprocess::command(&["sh", "-c", r#"exec "$0" "$1" "$2""#]).env_remove("TEST_TLS").output().unwrap();
+    let output = subprocess::current_test_command(&["sh", "-c", r#"exec "$0" "$1" "$2""#])
+        .env_remove("TEST_TLS")
+        .output()
+        .unwrap();
     assert!(String::from_utf8_lossy(&output.stdout).contains(r#"add #[ignore = "needs sh"]"#), "{output:?}");
 }

@@ -24,7 +24,7 @@ pub fn manual_code_block(page: &str, language: &str) -> String {
 }
 
 /// A command that knows where the relay is, and nothing of proxies.
-pub fn command(program: impl AsRef<std::ffi::OsStr>, relay: &Relay) -> Command {
+pub fn command_with_relay_env(program: impl AsRef<std::ffi::OsStr>, relay: &Relay) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().to_lowercase().ends_with("_proxy") {
@@ -79,7 +79,7 @@ impl Program {
 
     /// Returns the lines that have been printed, without waiting.
     #[allow(dead_code, reason = "not every suite that includes this file polls a program")]
-    pub fn ready_lines(&mut self) -> impl Iterator<Item = String> {
+    pub fn lines_printed_so_far(&mut self) -> impl Iterator<Item = String> {
         self.lines.try_iter()
     }
 
@@ -102,7 +102,7 @@ impl Program {
     /// Sends SIGTERM, without waiting for the program to end.
     #[allow(dead_code, reason = "not every suite that includes this file signals a program")]
     pub fn terminate(&self) {
-        crate::support::program::signal(self.child.id(), "TERM");
+        crate::support::program::send_signal(self.child.id(), "TERM");
     }
 
     /// Ends it without a chance to tidy up.

@@ -1,15 +1,15 @@
 //! The layers of the load generator in `perf/load`.
 
-use crate::sources::{Source, assert_no_violations, load_generator_sources};
+use crate::source_scanner::{Source, assert_no_violations, load_generator_sources};
 
 /// The modules of each layer, from the bottom up. A module may import only from lower layers.
 const LAYERS: &[&[&str]] = &[
-    &["decode", "failure", "interrupt", "process_stats", "progress", "transport", "units", "url", "values"],
-    &["event", "output", "source_addresses"],
+    &["decode", "failure", "interrupt", "process_stats", "progress", "transport", "unit_format", "url", "values"],
+    &["event", "output_file", "source_addresses"],
     &["arguments", "delivery_check", "run_state"],
-    &["client_settings", "target"],
+    &["client_settings", "target_server"],
     &["network_probe"],
-    &["schedule"],
+    &["schedule_stats"],
     &["phase_stats"],
     &["latencies"],
     &["publishers"],
@@ -33,12 +33,12 @@ fn import_violations(source: &Source) -> Vec<String> {
         let imported = path.strip_prefix("load::").and_then(|path| path.split("::").next());
         imported.filter(|imported| imported != own).and_then(layer_index).is_some_and(|layer| layer >= own_layer)
     };
-    let forbidden = source.crate_paths().into_iter().filter(is_forbidden);
+    let forbidden = source.referenced_crate_paths().into_iter().filter(is_forbidden);
     forbidden.map(|path| format!("{}: must not import `{path}`", source.path)).collect()
 }
 
 #[test]
-fn load_generator_imports_point_down_only() {
+fn load_generator_modules_import_only_from_lower_layers() {
     assert_no_violations(load_generator_sources().iter().flat_map(import_violations));
 }
 
@@ -46,7 +46,7 @@ fn load_generator_imports_point_down_only() {
 fn upward_imports_and_unlisted_modules_are_reported() {
     for (path, text, expected) in [
         ("load/progress.rs", "use super::report::shown;", 1),
-        ("load/event/session.rs", "use crate::load::arguments::SessionArgs;", 1),
+        ("load/event/session_workload.rs", "use crate::load::arguments::SessionArgs;", 1),
         ("load/delivery_check.rs", "use super::phase_stats::PhaseStats;", 1),
         ("load/unlisted.rs", "", 1),
         ("load/report/html.rs", "use super::figure::Figure; use crate::load::failure::Failure;", 0),

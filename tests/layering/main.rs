@@ -8,13 +8,13 @@
 
 mod load_generator;
 mod private_fields;
-mod sources;
+mod source_scanner;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use sources::{Source, assert_no_violations, collect_rust_files, load_generator_sources, relay_sources};
+use source_scanner::{Source, assert_no_violations, collect_rust_files, load_generator_sources, relay_sources};
 
 /// What each room of `src/` may see of the others, by path prefix. A room may always see itself; a room without a row
 /// fails the test.
@@ -23,7 +23,10 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("limits", &[]),
     ("wire", &["base", "limits"]),
     ("ops", &["wire::json", "base", "limits"]),
-    ("engine", &["wire", "base", "limits", "ops::metrics", "ops::platform", "ops::proxies", "ops::test_timeouts"]),
+    (
+        "engine",
+        &["wire", "base", "limits", "ops::metrics", "ops::platform", "ops::trusted_proxies", "ops::test_timeouts"],
+    ),
     (
         "store",
         &[
@@ -34,9 +37,9 @@ const ARROWS: &[(&str, &[&str])] = &[
             "base",
             "limits",
             "ops::clock",
-            "ops::https",
+            "ops::https_client_tls",
             "ops::metrics",
-            "ops::renewable_file",
+            "ops::renewable_credential_file",
             "ops::tls",
         ],
     ),
@@ -58,7 +61,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "auth",
             "relay::capture",
             "relay::event",
-            "relay::questions::rules",
+            "relay::questions::closing_rules",
             "sessions::admin",
             "store",
             "ops",
@@ -124,24 +127,24 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "commands/generate.rs",
             "engine/listener.rs",
             "ops/config/",
-            "ops/machine.rs",
+            "ops/machine_resources.rs",
             "ops/metrics/process.rs",
             "ops/platform.rs",
-            "ops/renewable_file.rs",
+            "ops/renewable_credential_file.rs",
             "server/mod.rs",
             "server/preflight.rs",
             "server/snapshot/mod.rs",
             "store/backup.rs",
-            "store/directory.rs",
-            "store/history/disabled_runs.rs",
-            "store/accounts/policy.rs",
+            "store/data_directory.rs",
+            "store/history/runs_without_history.rs",
+            "store/accounts/version_policy.rs",
             "store/postgres/tls.rs",
             "commands/client/hook/",
             "commands/client/installation.rs",
             "commands/client/setup/",
             "commands/client/user_files.rs",
             "commands/client/notify/destination.rs",
-            "commands/client/notify/state.rs",
+            "commands/client/notify/state_file.rs",
             "commands/client/publish",
             "commands/client/tail/positions.rs",
         ],
@@ -154,9 +157,9 @@ const HOMES: &[(&[&str], &[&str])] = &[
         &[
             "auth/jwks.rs",
             "commands/connection.rs",
-            "commands/http.rs",
+            "commands/http_client.rs",
             "commands/client/",
-            "ops/https.rs",
+            "ops/https_client_tls.rs",
             "store/push/gorush.rs",
         ],
     ),
@@ -167,14 +170,14 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "base/listen_address.rs",
             "cluster/nats/payload_limit.rs",
             "commands/connection.rs",
-            "commands/http.rs",
+            "commands/http_client.rs",
             "engine/",
             "ops/config/mod.rs",
-            "ops/config/admin.rs",
-            "ops/hosts.rs",
+            "ops/config/admin_listener.rs",
+            "ops/allowed_hosts.rs",
             "ops/origins.rs",
-            "ops/proxies.rs",
-            "auth/usage.rs",
+            "ops/trusted_proxies.rs",
+            "auth/client_usage.rs",
             "server",
             "commands/client/hook/codex_daemon.rs",
             "commands/client/socket.rs",
@@ -188,7 +191,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "commands/client/installation.rs",
             "commands/client/user_files.rs",
             "ops/config/mod.rs",
-            "ops/machine.rs",
+            "ops/machine_resources.rs",
             "ops/platform.rs",
             "ops/test_timeouts.rs",
         ],
@@ -199,7 +202,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "engine/",
             "ops/log",
             "ops/shutdown.rs",
-            "ops/machine.rs",
+            "ops/machine_resources.rs",
             "server",
             "store/mod.rs",
             "store/accounts/mod.rs",
@@ -231,7 +234,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
 const STD_ONLY: &[&str] = &["base", "limits"];
 
 #[test]
-fn imports_point_down_only() {
+fn modules_import_only_from_lower_layers() {
     assert_no_violations(relay_sources().iter().flat_map(forbidden_imports));
 }
 
@@ -270,7 +273,8 @@ fn find_import_cycles(sources: &[Source]) -> Vec<String> {
             ends.filter_map(|end| modules.get_key_value(&path[..end])).last().map(|(module, _)| module.clone())
         };
         let within = |module: &String| own == *module || own.starts_with(&format!("{module}::")) || module.is_empty();
-        let imported = source.imports().into_iter().filter_map(module_of).filter(|module| !within(module)).collect();
+        let imported =
+            source.non_test_imports().into_iter().filter_map(module_of).filter(|module| !within(module)).collect();
         (own, imported)
     };
     let mut imports: BTreeMap<String, BTreeSet<String>> = sources.iter().map(of).collect();
@@ -313,7 +317,7 @@ fn import_cycle_through_several_files_is_detected() {
 #[test]
 fn every_test_cited_in_the_protocol_module_docs_exists() {
     let page = relay_sources().into_iter().find(|source| source.path == "protocol/mod.rs").unwrap().text;
-    let guards = cited_tests(&page);
+    let guards = tests_cited_in_module_docs(&page);
     assert!(guards.len() > 30, "the page names its guards");
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut files = Vec::new();
@@ -330,7 +334,7 @@ fn every_test_cited_in_the_protocol_module_docs_exists() {
 }
 
 /// The tests that a page names as `` `file::a_sentence_of_words` ``.
-fn cited_tests(page: &str) -> Vec<(String, String)> {
+fn tests_cited_in_module_docs(page: &str) -> Vec<(String, String)> {
     let comments = page.lines().filter_map(|line| line.strip_prefix("//! ")).collect::<Vec<_>>().join(" ");
     let quoted = comments.split('`').skip(1).step_by(2);
     let named = quoted.filter_map(|text| text.rsplit_once("::"));
@@ -343,7 +347,10 @@ fn test_citations_are_extracted_from_module_docs() {
     let page =
         "//! Rule ([`Service::on_body`]). `engine/http::a_rule_that_is_kept`,\n//! `next::to_it_on_one_line`. `a::b`";
     let guard = |file: &str, test: &str| (file.to_owned(), test.to_owned());
-    assert_eq!(cited_tests(page), [guard("engine/http", "a_rule_that_is_kept"), guard("next", "to_it_on_one_line")]);
+    assert_eq!(
+        tests_cited_in_module_docs(page),
+        [guard("engine/http", "a_rule_that_is_kept"), guard("next", "to_it_on_one_line")]
+    );
 }
 
 /// What a room may see of the others; nothing if it is no room.
@@ -368,7 +375,7 @@ fn forbidden_imports(source: &Source) -> Vec<String> {
             && !besides
             && !allowed.iter().any(permitted)
     };
-    let paths = source.crate_paths();
+    let paths = source.referenced_crate_paths();
     paths.iter().filter(foreign).map(|path| format!("{}: may not see `{path}`", source.path)).collect()
 }
 
@@ -414,10 +421,10 @@ fn upward_import_is_detected_in_any_syntax() {
         ("limits.rs", "use crate::base::time::Now;"),
         ("attic/junk.rs", ""),
         // From the protocols' floor up, and into the rest of the engine.
-        ("protocol/owners.rs", "use crate::relay::Shared;"),
-        ("protocol/owners.rs", "use crate::sessions::error;"),
-        ("protocol/owners.rs", "use crate::gateway::Gateway;"),
-        ("protocol/owners.rs", "fn f() { crate::server::run() }"),
+        ("protocol/core_ownership.rs", "use crate::relay::Shared;"),
+        ("protocol/core_ownership.rs", "use crate::sessions::error;"),
+        ("protocol/core_ownership.rs", "use crate::gateway::Gateway;"),
+        ("protocol/core_ownership.rs", "fn f() { crate::server::run() }"),
         ("protocol/inbound_queue.rs", "use crate::engine::mailbox::Mailbox;"),
         ("protocol/inbound_queue.rs", "use crate::engine::{service::Mail, core};"),
         ("protocol/mod.rs", "use super::engine::core::Core;"),
@@ -447,7 +454,10 @@ fn downward_import_is_allowed() {
         ("relay/reader.rs", "use crate::protocol::by_conn::ByConn;"),
         ("sessions/mod.rs", "use crate::{engine::service::Outbox, protocol::barrier, ops::metrics::CoreMetrics};"),
         ("sessions/mod.rs", "use crate::store::{Edit, StoreHandle};"),
-        ("protocol/owners.rs", "use crate::{engine::service::{ConnId, Mail}, base, limits, ops::metrics, wire::json};"),
+        (
+            "protocol/core_ownership.rs",
+            "use crate::{engine::service::{ConnId, Mail}, base, limits, ops::metrics, wire::json};",
+        ),
         ("gateway/mod.rs", "use crate::{protocol, relay::Relay};"),
         ("engine/core/", "use super::service::Service; use crate::wire::http1::{self, RequestHead};"),
         ("main.rs", "use aep_relay::{ops::config::Config, server};"),

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::sources::{Source, assert_no_violations, relay_sources};
+use crate::source_scanner::{Source, assert_no_violations, relay_sources};
 
 /// Fields that others see of a type whose methods change it: none, or it could keep no invariant.
-const OPEN_FIELDS_YET: &[(&str, usize)] = &[("FieldFacts", 2), ("SlicedScan", 1)];
+const OPEN_FIELDS_YET: &[(&str, usize)] = &[("FramingHeaders", 2), ("SlicedScan", 1)];
 
 /// The types that a file defines at its outer level.
 fn defined_types(code: &str) -> Vec<String> {
@@ -55,11 +55,11 @@ fn types_with_mutating_methods_have_only_private_fields() {
         let changes = |name: &String| changing.iter().any(|(of, module)| of == name && module.starts_with(&home));
         open.extend(public_field_counts(&source.production_code()).into_iter().filter(|(name, _)| changes(name)));
     }
-    assert_no_violations(limit_violations(open, 0, OPEN_FIELDS_YET, "fields that others see"));
+    assert_no_violations(over_limit_counts_and_stale_exceptions(open, 0, OPEN_FIELDS_YET, "fields that others see"));
 }
 
 /// Which of these are larger than they may be, and which rows of those known to be are no longer true.
-fn limit_violations(
+fn over_limit_counts_and_stale_exceptions(
     all: impl IntoIterator<Item = (String, usize)>,
     most: usize,
     known: &[(&str, usize)],
@@ -168,7 +168,7 @@ fn methods_are_counted_in_every_form_of_impl_block() {
 }
 
 #[test]
-fn production_code_continues_after_an_out_of_line_test_module() {
+fn code_after_an_out_of_line_test_module_counts_as_production_code() {
     let source = |text: &str| Source { path: "a.rs".to_owned(), text: text.to_owned() };
     let code = "#[cfg(test)]\nmod simulation;\nimpl A {\n    fn f() {}\n}\n";
     let inline = format!("{code}#[cfg(test)]\nmod tests {{\n    impl B {{}}\n}}");
@@ -182,9 +182,9 @@ fn public_fields_are_counted_per_struct() {
 }
 
 #[test]
-fn listed_exception_must_match_the_exact_count() {
+fn an_allowed_exception_is_reported_if_its_count_differs_or_its_type_is_gone() {
     let all = || [("a".to_owned(), 9), ("b".to_owned(), 8), ("c".to_owned(), 3)];
-    let larger = |known| limit_violations(all(), 5, known, "x").collect::<Vec<_>>();
+    let larger = |known| over_limit_counts_and_stale_exceptions(all(), 5, known, "x").collect::<Vec<_>>();
     assert_eq!(larger(&[("a", 9), ("b", 8)]), Vec::<String>::new());
     assert_eq!(larger(&[("a", 10), ("b", 8)]), ["a: 9 x; its row says 10"]);
     assert_eq!(larger(&[("a", 9)]), ["b: 8 x, at most 5"]);

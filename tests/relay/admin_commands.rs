@@ -34,20 +34,20 @@ impl AdminRelay {
     /// What a command prints that does what it is asked for, a JSON value a line.
     #[track_caller]
     fn run_for_json(&self, arguments: &[&str]) -> Vec<Value> {
-        let output = command(&self.url, "operator", arguments).output().unwrap();
+        let output = admin_cli_command(&self.url, "operator", arguments).output().unwrap();
         assert!(output.status.success() && output.stderr.is_empty(), "{arguments:?}: {output:?}");
         String::from_utf8(output.stdout).unwrap().lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
     #[track_caller]
     fn run_for_error(&self, token: &str, arguments: &[&str]) -> String {
-        expect_error_line(&command(&self.url, token, arguments).output().unwrap(), 1)
+        expect_error_line(&admin_cli_command(&self.url, token, arguments).output().unwrap(), 1)
     }
 }
 
 /// The program with these arguments, which knows of that listener and nothing else.
-fn command(url: &str, token: &str, arguments: &[&str]) -> Command {
-    let mut command = Command::new(Relay::binary());
+fn admin_cli_command(url: &str, token: &str, arguments: &[&str]) -> Command {
+    let mut command = Command::new(Relay::binary_path());
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("AEP_")) {
         command.env_remove(name);
     }
@@ -64,10 +64,10 @@ fn expect_error_line(output: &Output, status: i32) -> String {
 }
 
 #[test]
-fn connections_and_sessions_are_listed_and_ended() {
+fn admin_commands_list_and_end_connections_and_sessions() {
     let watched = AdminRelay::start();
     let mut streams = [(); 3].map(|()| Sse::open(&watched.relay, "/stream"));
-    let mut emitter = Ws::connect_as(&watched.relay, "emitter", "coder");
+    let mut emitter = Ws::connect_with_role(&watched.relay, "emitter", "coder");
     emitter.send_text(event("s1", 4).build());
     emitter.sync_with_ping();
 
@@ -95,14 +95,14 @@ fn connections_and_sessions_are_listed_and_ended() {
 }
 
 #[test]
-fn a_relay_is_made_ready_reloaded_and_drained() {
+fn admin_commands_set_readiness_reload_and_drain_a_relay() {
     let mut watched = AdminRelay::start();
     for (word, ready) in [("off", false), ("on", true), ("No", false), ("TRUE", true)] {
         assert_eq!(watched.run_for_json(&["ready", word])[0]["ready"], ready);
     }
     assert_eq!(watched.run_for_json(&["reload"])[0]["changed"], Value::Array(Vec::new()));
     assert_eq!(watched.run_for_json(&["drain"])[0]["draining"], true);
-    assert!(watched.relay.exit_status().success());
+    assert!(watched.relay.wait_for_exit().success());
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn disconnected_slow_consumers_are_listed_and_the_log_level_can_be_raised_tempor
     wait_until("it is cut", || {
         seq += 1;
         watched.relay.publish(&[event("s", seq).kind("tool.failed").severity("error").data(&text).build()]);
-        watched.relay.metric("slow_consumers", "") > 0
+        watched.relay.metric_sum("slow_consumers", "") > 0
     });
     let cut = watched.run_for_json(&["slow", "--find=sleepy"]);
     assert_eq!((cut.len(), &cut[0]["reason"], &cut[0]["agent"]), (1, &"slow-consumer".into(), &"sleepy".into()));
@@ -131,7 +131,7 @@ fn disconnected_slow_consumers_are_listed_and_the_log_level_can_be_raised_tempor
         asked += 1;
         let path = format!("/nowhere-{asked}");
         let mut http = Http::connect(&watched.relay);
-        http.send(request("GET", &path, &[], b""));
+        http.send(request_bytes("GET", &path, &[], b""));
         assert_eq!(http.read_response().status, 404);
         watched.run_for_json(&["reload"]);
         wait_until("the reload is told", || watched.relay.stderr().matches("no setting has changed").count() == asked);
@@ -167,20 +167,20 @@ fn admin_listener_without_a_token_allows_only_read_commands() {
 #[test]
 fn top_prints_every_second_until_it_is_interrupted() {
     let watched = AdminRelay::start_with("AEP_CORES", "2");
-    let mut top = command(&watched.url, "operator", &["top"]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut top = admin_cli_command(&watched.url, "operator", &["top"]).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(top.stdout.take().unwrap()).lines();
     for _ in 0..2 {
         let second: Value = serde_json::from_str(&lines.next().unwrap().unwrap()).unwrap();
         assert_eq!((&second["phase"], second["cores"].as_array().unwrap().len()), (&"serving".into(), 2));
     }
-    program::signal(top.id(), "INT");
+    program::send_signal(top.id(), "INT");
     assert_eq!(top.wait().unwrap().code(), Some(130));
 }
 
 #[test]
-fn top_exits_quietly_when_its_reader_does() {
+fn top_exits_quietly_when_its_output_pipe_is_closed() {
     let watched = AdminRelay::start();
-    let mut top = command(&watched.url, "operator", &["top"]);
+    let mut top = admin_cli_command(&watched.url, "operator", &["top"]);
     let mut top = top.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let first = BufReader::new(top.stdout.take().unwrap()).lines().next().unwrap().unwrap();
     assert!(first.contains("serving"), "{first}");
@@ -196,11 +196,11 @@ fn wrong_token_missing_listener_and_bad_arguments_give_one_line_errors() {
     for arguments in [&["top"][..], &["connections"], &["sessions"], &["disconnect", "--find=x"], &["drain"]] {
         let said = watched.run_for_error("wrong", arguments);
         assert!(said.contains("unauthorized (401)") && said.contains("AEP_ADMIN_TOKEN"), "{arguments:?}: {said}");
-        let output = command(&nobody, "operator", arguments).output().unwrap();
+        let output = admin_cli_command(&nobody, "operator", arguments).output().unwrap();
         assert!(expect_error_line(&output, 1).contains("does not answer"), "{arguments:?}: {output:?}");
     }
     for arguments in [&["disconnect"][..], &["ready"], &["ready", "maybe"], &["top", "--admin-url=relay"]] {
-        expect_error_line(&command(&watched.url, "operator", arguments).output().unwrap(), 2);
+        expect_error_line(&admin_cli_command(&watched.url, "operator", arguments).output().unwrap(), 2);
     }
     assert_eq!(watched.relay.get("/events").status, 200, "it was not drained");
 }
@@ -211,16 +211,16 @@ fn drain_with_the_admin_flag_stops_that_relay_and_not_the_one_in_the_environment
     let mut named = AdminRelay::start();
     let port = named.url.rsplit(':').next().unwrap();
     assert_eq!(in_environment.run_for_json(&["drain", "--admin", port, "--spread=0s"])[0]["draining"], true);
-    assert!(named.relay.exit_status().success());
+    assert!(named.relay.wait_for_exit().success());
     assert_eq!(in_environment.relay.get("/events").status, 200);
 }
 
 #[test]
 fn sessions_with_unusual_names_are_listed_as_valid_json() {
     let watched = AdminRelay::start();
-    let mut emitter = Ws::connect_as(&watched.relay, "emitter", "coder");
+    let mut emitter = Ws::connect_with_role(&watched.relay, "emitter", "coder");
     for name in [r#""""#, r#""\ud800""#, r#""a\n\"\u0000""#] {
-        emitter.send_text(event("s", 0).field("session", name).field("epoch", "null").build());
+        emitter.send_text(event("s", 0).json_field("session", name).json_field("epoch", "null").build());
     }
     emitter.sync_with_ping();
     assert_eq!(watched.run_for_json(&["sessions"]).len(), 3);

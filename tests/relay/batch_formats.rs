@@ -8,7 +8,7 @@ const JSON: &str = "application/json";
 const NDJSON: &str = "application/x-ndjson";
 
 /// Returns three events, each with a text of `bytes` bytes.
-fn events(bytes: usize) -> Vec<Value> {
+fn three_padded_events(bytes: usize) -> Vec<Value> {
     let data = json!({"text": "x".repeat(bytes), "nested": {}}).to_string();
     (0..3).map(|seq| event("s", seq).data(&data).build().parse().unwrap()).collect()
 }
@@ -28,7 +28,7 @@ fn expect_error_detail(relay: &Relay, kind: &str, body: &str, status: u16, code:
 fn each_wrong_format_is_refused_with_its_cause_and_the_remedy() {
     let relay = Relay::start_default();
     // Large events take the parser that works in slices.
-    for events in [events(1), events(300_000)] {
+    for events in [three_padded_events(1), three_padded_events(300_000)] {
         let array = json!(events);
         for (kinds, body, code, cause) in [
             (&[JSON, NDJSON][..], array.to_string(), "invalid-event", "JSON array"),
@@ -51,11 +51,11 @@ fn each_wrong_format_is_refused_with_its_cause_and_the_remedy() {
             }
         }
     }
-    assert_eq!(relay.health_count("sessions"), 0);
+    assert_eq!(relay.healthz_counter("sessions"), 0);
 }
 
 #[test]
-fn other_errors_get_no_advice_about_batches() {
+fn errors_unrelated_to_batch_format_get_no_advice_about_batches() {
     let relay = Relay::start_default();
     let sent = event("s", 0).build();
     for (body, code) in [
@@ -72,7 +72,7 @@ fn other_errors_get_no_advice_about_batches() {
 
 #[test]
 fn the_content_type_of_curl_is_refused_with_the_flags_to_use() {
-    let body = join_events(&events(1), false, "");
+    let body = join_events(&three_padded_events(1), false, "");
     let detail = expect_error_detail(
         &Relay::start_default(),
         "application/x-www-form-urlencoded",
@@ -86,7 +86,7 @@ fn the_content_type_of_curl_is_refused_with_the_flags_to_use() {
 #[test]
 fn a_pretty_printed_batch_above_the_line_limit_is_not_told_to_split() {
     let relay = Relay::start(|options| _ = options.env("AEP_MAX_BATCH", 2));
-    let events = events(1);
+    let events = three_padded_events(1);
     for (body, advice) in [
         (format!("{:#}", json!(events)), "JSON array"),
         (join_events(&events, true, "\n"), "pretty-printed"),
@@ -100,8 +100,8 @@ fn a_pretty_printed_batch_above_the_line_limit_is_not_told_to_split() {
 #[test]
 fn a_batch_in_a_websocket_message_is_refused_with_the_remedy() {
     let relay = Relay::start_default();
-    let events = events(1);
-    let mut socket = Ws::connect_as(&relay, "emitter", "a");
+    let events = three_padded_events(1);
+    let mut socket = Ws::connect_with_role(&relay, "emitter", "a");
     for message in
         [json!(events).to_string(), join_events(&events, false, "\n"), join_events(&events, false, ""), "{".into()]
     {

@@ -7,8 +7,8 @@ use std::process::{Command, Output, Stdio};
 use crate::support::*;
 
 /// Runs the relay to its end. Only for invocations that must not serve: with a free port they would run on.
-fn run(arguments: &[&str], environment: &[(&str, &str)]) -> Output {
-    let mut command = Command::new(Relay::binary());
+fn run_relay_to_exit(arguments: &[&str], environment: &[(&str, &str)]) -> Output {
+    let mut command = Command::new(Relay::binary_path());
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("AEP_")) {
         command.env_remove(name);
     }
@@ -16,8 +16,8 @@ fn run(arguments: &[&str], environment: &[(&str, &str)]) -> Output {
 }
 
 /// The one line with which the start was refused.
-fn startup_error(arguments: &[&str], environment: &[(&str, &str)]) -> String {
-    let output = run(arguments, environment);
+fn expect_startup_error_line(arguments: &[&str], environment: &[(&str, &str)]) -> String {
+    let output = run_relay_to_exit(arguments, environment);
     assert_eq!(output.status.code(), Some(2), "{output:?}");
     assert!(output.stdout.is_empty(), "{output:?}");
     let line = String::from_utf8(output.stderr).unwrap();
@@ -48,7 +48,7 @@ impl Drop for TempFile {
 
 #[test]
 fn help_goes_to_standard_output_and_names_every_setting() {
-    let output = run(&["--help"], &[("AEP_PORT", "not even read")]);
+    let output = run_relay_to_exit(&["--help"], &[("AEP_PORT", "not even read")]);
     assert_eq!(output.status.code(), Some(0));
     assert!(output.stderr.is_empty());
     let help = String::from_utf8(output.stdout).unwrap();
@@ -87,19 +87,19 @@ fn bad_value_gives_one_line_with_the_setting_value_and_accepted_values() {
         ("AEP_LOG", "a=b=c", "filter directives"),
         ("AEP_METRICS", "maybe", "on or off"),
     ] {
-        let line = startup_error(&[], &[(variable, value)]);
+        let line = expect_startup_error_line(&[], &[(variable, value)]);
         assert!(line.starts_with(&format!("aep-relay: {variable} is {value:?}; accepted: ")), "{line}");
         assert!(line.contains(accepted), "{line}");
 
         let flag = format!("--{}", variable[4..].to_lowercase().replace('_', "-"));
-        let line = startup_error(&[&format!("{flag}={value}")], &[]);
+        let line = expect_startup_error_line(&[&format!("{flag}={value}")], &[]);
         assert!(line.starts_with(&format!("aep-relay: {flag} is {value:?}; accepted: ")), "{line}");
     }
 }
 
 #[test]
 fn port_url_set_by_kubernetes_is_rejected_with_an_explanation() {
-    let line = startup_error(&[], &[("AEP_PORT", "tcp://10.0.0.1:8787")]);
+    let line = expect_startup_error_line(&[], &[("AEP_PORT", "tcp://10.0.0.1:8787")]);
     assert!(line.starts_with("aep-relay: AEP_PORT is \"tcp://10.0.0.1:8787\"; accepted: 0 to 65535"), "{line}");
     assert!(line.contains("Kubernetes sets AEP_PORT to a tcp:// URL"), "{line}");
 }
@@ -107,7 +107,7 @@ fn port_url_set_by_kubernetes_is_rejected_with_an_explanation() {
 /// A stack larger than the address space stands for whatever else keeps a thread from starting.
 #[test]
 fn failure_to_start_a_thread_is_reported() {
-    let output = run(&["--port=0", "--cores=2"], &[("RUST_MIN_STACK", &(1_u64 << 50).to_string())]);
+    let output = run_relay_to_exit(&["--port=0", "--cores=2"], &[("RUST_MIN_STACK", &(1_u64 << 50).to_string())]);
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     let said = String::from_utf8(output.stderr).unwrap();
     assert!(said.lines().any(|line| line.starts_with("aep-relay: cannot start a thread")), "{said}");
@@ -118,7 +118,7 @@ fn failure_to_start_a_thread_is_reported() {
 fn port_in_use_is_named_in_the_error() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap();
-    let output = run(&["--port", &address.port().to_string()], &[]);
+    let output = run_relay_to_exit(&["--port", &address.port().to_string()], &[]);
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     let said = String::from_utf8(output.stderr).unwrap();
     assert!(said.contains(&format!("aep-relay: cannot listen on {address}: ")), "{said}");
@@ -126,23 +126,23 @@ fn port_in_use_is_named_in_the_error() {
 
 #[test]
 fn unknown_or_incomplete_flag_gives_a_one_line_error() {
-    let line = startup_error(&["--prot", "1"], &[]);
+    let line = expect_startup_error_line(&["--prot", "1"], &[]);
     assert!(line.contains("'--prot'") && line.contains("did you mean '--port'?"), "{line}");
-    assert!(startup_error(&["stray"], &[]).contains("'stray'"));
-    assert!(startup_error(&["--port"], &[]).contains("--port"));
-    assert!(startup_error(&["--buffer", "--port"], &[]).contains("--buffer"));
+    assert!(expect_startup_error_line(&["stray"], &[]).contains("'stray'"));
+    assert!(expect_startup_error_line(&["--port"], &[]).contains("--port"));
+    assert!(expect_startup_error_line(&["--buffer", "--port"], &[]).contains("--buffer"));
 }
 
 #[test]
 fn a_token_has_no_flag_and_is_never_shown() {
     for arguments in [&["--token", "hunter2"][..], &["--token=hunter2"]] {
-        let line = startup_error(arguments, &[]);
+        let line = expect_startup_error_line(arguments, &[]);
         assert!(line.contains("'--token'") && line.contains("'--token-file'") && !line.contains("hunter2"), "{line}");
     }
-    let line = startup_error(&[], &[("AEP_TOKEN", "hunter2 with spaces")]);
+    let line = expect_startup_error_line(&[], &[("AEP_TOKEN", "hunter2 with spaces")]);
     assert!(line.starts_with("aep-relay: AEP_TOKEN ") && !line.contains("hunter2"), "{line}");
     // Beside a fault elsewhere it stays hidden as well.
-    assert!(!startup_error(&["--port=x"], &[("AEP_TOKEN", "hunter2")]).contains("hunter2"));
+    assert!(!expect_startup_error_line(&["--port=x"], &[("AEP_TOKEN", "hunter2")]).contains("hunter2"));
 }
 
 #[test]
@@ -156,16 +156,16 @@ fn a_token_file_must_hold_exactly_one_usable_token() {
         ("too-long", &[b'h'; 1025]),
     ] {
         let file = TempFile::with_content(name, content);
-        let line = startup_error(&["--token-file", file.path()], &[]);
+        let line = expect_startup_error_line(&["--token-file", file.path()], &[]);
         assert!(
             line.starts_with("aep-relay: --token-file is ") && line.contains("a file that holds 1 to 1024"),
             "{line}"
         );
         assert!(!line.contains("hunter2"), "{line}");
-        let line = startup_error(&[], &[("AEP_TOKEN_FILE", file.path())]);
+        let line = expect_startup_error_line(&[], &[("AEP_TOKEN_FILE", file.path())]);
         assert!(line.starts_with("aep-relay: AEP_TOKEN_FILE is "), "{line}");
     }
-    let line = startup_error(&["--token-file", "/nonexistent/token"], &[]);
+    let line = expect_startup_error_line(&["--token-file", "/nonexistent/token"], &[]);
     assert!(line.contains("\"/nonexistent/token\": No such file"), "{line}");
 }
 
@@ -191,7 +191,7 @@ fn misspelt_variable_gets_a_warning_without_its_value() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port().to_string();
     let environment = [("AEP_TOEKN", "hunter2"), ("AEP_SOURCE", "hunter3"), ("AEP_PORT", &port)];
-    let output = run(&[], &environment);
+    let output = run_relay_to_exit(&[], &environment);
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     let said = String::from_utf8(output.stderr).unwrap();
     let line = |text: &str| said.lines().find(|line| line.contains(text)).unwrap_or_else(|| panic!("{said}"));
@@ -203,7 +203,7 @@ fn misspelt_variable_gets_a_warning_without_its_value() {
 #[test]
 fn non_unicode_variable_is_rejected_not_ignored() {
     use std::os::unix::ffi::OsStrExt;
-    let mut command = Command::new(Relay::binary());
+    let mut command = Command::new(Relay::binary_path());
     command.env("AEP_PORT", std::ffi::OsStr::from_bytes(b"80\xff"));
     let output = command.stdin(Stdio::null()).output().unwrap();
     assert_eq!(output.status.code(), Some(2));
@@ -219,15 +219,17 @@ fn invalid_config_fails_startup_and_check_config_with_the_same_error() {
     let file = TempFile::with_content("wrong.toml", b"buffer = 5\nmax-conections = 10\n");
     let expected =
         format!("aep-relay: {}:2: unknown setting max-conections; did you mean max-connections?", file.path());
-    assert_eq!(startup_error(&["--config", file.path()], &[]), expected);
-    assert_eq!(startup_error(&["check-config", file.path()], &[]), expected);
+    assert_eq!(expect_startup_error_line(&["--config", file.path()], &[]), expected);
+    assert_eq!(expect_startup_error_line(&["check-config", file.path()], &[]), expected);
 }
 
 #[test]
 fn check_config_prints_the_source_of_each_setting_and_no_secrets() {
     let file = TempFile::with_content("right.toml", b"buffer = 5\nmax-batch = 5\n");
-    let output =
-        run(&["check-config", file.path(), "--host=0.0.0.0"], &[("AEP_MAX_BATCH", "7"), ("AEP_TOKEN", "hunter2")]);
+    let output = run_relay_to_exit(
+        &["check-config", file.path(), "--host=0.0.0.0"],
+        &[("AEP_MAX_BATCH", "7"), ("AEP_TOKEN", "hunter2")],
+    );
     assert_eq!(output.status.code(), Some(0), "{output:?}");
     let said = String::from_utf8(output.stdout).unwrap();
     let rows: Vec<Vec<&str>> = said.lines().map(|line| line.split_whitespace().collect()).collect();
@@ -245,7 +247,7 @@ fn check_config_prints_the_source_of_each_setting_and_no_secrets() {
 
 #[track_caller]
 fn run_for_stdout(arguments: &[&str], environment: &[(&str, &str)]) -> String {
-    let output = run(arguments, environment);
+    let output = run_relay_to_exit(arguments, environment);
     assert!(output.status.success(), "{arguments:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
@@ -283,16 +285,18 @@ fn both_forms_of_the_help_list_every_command_that_has_a_man_page_with_the_everyd
 fn serve_accepts_flags_before_and_after_it_and_reloads() {
     let file = TempFile::with_content("serve.toml", b"max-batch = 1\n");
     let mut relay = Relay::start(|options| {
-        options
-            .shell_prelude(&format!("set -- --host 127.0.0.1 --metrics serve --page off --config {:?}", file.path()));
+        options.run_shell_before_start(&format!(
+            "set -- --host 127.0.0.1 --metrics serve --page off --config {:?}",
+            file.path()
+        ));
     });
     let batch = numbered_events("s", 0..2);
-    relay.post_lines(batch.join("\n")).expect_error(413, "too-many-events");
+    relay.post_ndjson(batch.join("\n")).expect_error(413, "too-many-events");
     fs::write(&file.0, "max-batch = 2\n").unwrap();
     relay.reload();
     relay.publish(&batch);
     assert!(relay.terminate().success());
-    assert!(startup_error(&["serve", "--max-body", "x"], &[]).contains("--max-body"));
+    assert!(expect_startup_error_line(&["serve", "--max-body", "x"], &[]).contains("--max-body"));
     assert!(run_for_stdout(&["serve", "--help"], &[]).contains("--max-scalars"));
     assert!(run_for_stdout(&["serve", "-h"], &[]).lines().count() <= 60);
 }
@@ -364,9 +368,9 @@ fn startup_and_check_config_refuse_unusable_files_alike() {
         ("AEP_LISTEN", &format!("unix:{missing}"), &missing),
     ] {
         let environment = [("AEP_PORT", "0"), ("AEP_DEVICES", "on"), ("AEP_DATA_DIR", &data), (variable, value)];
-        let checked = startup_error(&["check-config"], &environment);
+        let checked = expect_startup_error_line(&["check-config"], &environment);
         assert!(!Path::new(&data).exists(), "check-config creates nothing");
-        let started = run(&[], &environment);
+        let started = run_relay_to_exit(&[], &environment);
         let _missing = fs::remove_dir_all(&data);
         assert!(!started.status.success() && started.stdout.is_empty(), "{started:?}");
         for message in [checked, String::from_utf8(started.stderr).unwrap()] {
@@ -383,7 +387,7 @@ fn a_tilde_is_the_home_directory_unless_data_is_already_stored_under_that_name()
     fs::create_dir_all(root.join("~/old")).unwrap();
     for (setting, expected) in [("~/data", "home/data"), ("~/old", "~/old")] {
         let _relay = Relay::start(|options| {
-            options.shell_prelude(&format!("cd {root:?}")).env("HOME", root.join("home").display());
+            options.run_shell_before_start(&format!("cd {root:?}")).env("HOME", root.join("home").display());
             options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", setting);
         });
         assert!(root.join(expected).join("delivery.db").exists(), "{setting}");
@@ -404,12 +408,18 @@ fn drain_stops_the_relay_that_the_admin_flag_names() {
     });
     let environment = [("AEP_ADMIN_URL", first_url.as_str()), ("AEP_ADMIN_TOKEN", "operator")];
     let port = second_url.rsplit(':').next().unwrap();
-    assert!(startup_error(&["drain", "--admin", port, "--admin-url", &first_url], &environment).contains("both name"));
-    assert!(startup_error(&["drain", "--port", port], &environment).contains("--port does not apply"));
-    assert!(startup_error(&["--drain-spread=5", "drain"], &environment).contains("--drain-spread does not apply"));
+    assert!(
+        expect_startup_error_line(&["drain", "--admin", port, "--admin-url", &first_url], &environment)
+            .contains("both name")
+    );
+    assert!(expect_startup_error_line(&["drain", "--port", port], &environment).contains("--port does not apply"));
+    assert!(
+        expect_startup_error_line(&["--drain-spread=5", "drain"], &environment)
+            .contains("--drain-spread does not apply")
+    );
     run_for_stdout(&["drain", "--admin", port], &environment);
-    assert!(second.exit_status().success());
-    assert_eq!(first.post(event("s", 1).build()).status, 202);
+    assert!(second.wait_for_exit().success());
+    assert_eq!(first.post_event(event("s", 1).build()).status, 202);
 }
 
 #[cfg(feature = "client")]
@@ -431,7 +441,7 @@ fn the_demo_uses_loopback_and_a_fresh_token_whatever_the_environment() {
     let tokens = ["TERM", "HUP"].map(|signal| {
         let mut demo = Relay::start(|options| {
             options
-                .shell_prelude("set -- demo")
+                .run_shell_before_start("set -- demo")
                 .env("AEP_HOST", "127.0.0.2")
                 .env("AEP_CONFIG", "/nonexistent")
                 .token("own");
@@ -449,7 +459,7 @@ fn the_demo_uses_loopback_and_a_fresh_token_whatever_the_environment() {
         let event = run_for_stdout(&["tail", "--url", &url, "--from=all", "-n1"], &[("AEP_TOKEN", &token)]);
         assert!(event.to_lowercase().contains("simulated"), "{event}");
         demo.signal(signal);
-        assert!(demo.exit_status().success());
+        assert!(demo.wait_for_exit().success());
         token
     });
     assert_ne!(tokens[0], tokens[1]);

@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 /// Reads a file of the conformance data.
 #[track_caller]
 fn read_conformance_file(name: &str) -> String {
-    require::data(&format!("aep/{name}"))
+    require::test_data_text(&format!("aep/{name}"))
 }
 
-fn cases(file: &Value, list: &str) -> Vec<Value> {
+fn conformance_cases(file: &Value, list: &str) -> Vec<Value> {
     file[list].as_array().expect("a list of cases").clone()
 }
 
@@ -35,7 +35,7 @@ fn connect_agent(relay: &Relay) -> Ws {
     Ws::connect_with_capabilities(relay, "both", "conformance", &format!(r#"{{"control":{{"accepts":{accepts}}}}}"#))
 }
 
-fn sorted(mut lines: Vec<String>) -> Vec<String> {
+fn sorted_lines(mut lines: Vec<String>) -> Vec<String> {
     lines.sort();
     lines
 }
@@ -54,14 +54,14 @@ fn golden_events_pass_byte_for_byte() {
         let sent: Vec<&str> = lines.iter().copied().filter(|line| !by_post || !is_command(line)).collect();
         for line in &sent {
             if by_post {
-                relay.post(line).expect(202, r#"{"accepted":1}"#);
+                relay.post_event(line).expect_status_and_body(202, r#"{"accepted":1}"#);
             } else {
                 party.send_text(line);
             }
         }
-        let owned = |lines: &[&str]| sorted(lines.iter().map(|line| (*line).to_owned()).collect());
-        assert_eq!(sorted(sent.iter().map(|_| stream.next_event()).collect()), owned(&sent), "on a stream");
-        assert_eq!(sorted(sent.iter().map(|_| observer.read_text()).collect()), owned(&sent), "on a WebSocket");
+        let owned = |lines: &[&str]| sorted_lines(lines.iter().map(|line| (*line).to_owned()).collect());
+        assert_eq!(sorted_lines(sent.iter().map(|_| stream.next_event()).collect()), owned(&sent), "on a stream");
+        assert_eq!(sorted_lines(sent.iter().map(|_| observer.read_text()).collect()), owned(&sent), "on a WebSocket");
         let commands: Vec<&str> = sent.iter().copied().filter(|line| is_command(line)).collect();
         for command in commands {
             assert_eq!(party.read_text(), command, "the claimant gets the command");
@@ -70,8 +70,8 @@ fn golden_events_pass_byte_for_byte() {
         let kept: Vec<&str> = sent.iter().copied().filter(|line| !line.contains(r#""type":"agent."#)).collect();
         let replayed: Vec<String> = Sse::replay(&relay, &[]).iter().map(|message| message.data().to_owned()).collect();
         assert_eq!(
-            sorted(replayed),
-            sorted([preloaded_history::preloaded_events(), owned(&kept)].concat()),
+            sorted_lines(replayed),
+            sorted_lines([preloaded_history::preloaded_events(), owned(&kept)].concat()),
             "in a replay"
         );
     }
@@ -81,24 +81,24 @@ fn golden_events_pass_byte_for_byte() {
 #[ignore = "needs test data"]
 fn golden_events_pass_as_one_batch() {
     let golden = read_conformance_file("golden.jsonl");
-    let relay = Relay::start_strict();
+    let relay = Relay::start_with_strict_validation();
     let lines: Vec<&str> = golden.lines().filter(|line| !line.is_empty() && !is_command(line)).collect();
     relay.publish(&lines);
-    relay.post_lines(&golden).expect_error(403, "control-requires-duplex");
+    relay.post_ndjson(&golden).expect_error(403, "control-requires-duplex");
 }
 
 #[test]
 #[ignore = "needs test data"]
 fn invalid_envelopes_are_rejected_and_payloads_are_not_validated() {
     let text = read_conformance_file("invalid.json");
-    let relay = Relay::start_strict();
-    let mut socket = Ws::connect_as(&relay, "both", "conformance");
-    for case in cases(&serde_json::from_str(&text).unwrap(), "cases") {
+    let relay = Relay::start_with_strict_validation();
+    let mut socket = Ws::connect_with_role(&relay, "both", "conformance");
+    for case in conformance_cases(&serde_json::from_str(&text).unwrap(), "cases") {
         let (Some(rule), false) = (case["rule"].as_str(), case["event"].is_null()) else { continue };
         let event = case["event"].to_string();
         let of_the_envelope =
             ["AEP-0001", "AEP-0004 §2.2", "AEP-0002 §3"].iter().any(|prefix| rule.starts_with(prefix));
-        let response = relay.post(&event);
+        let response = relay.post_event(&event);
         if of_the_envelope {
             assert_eq!(response.status, 400, "{}", case["name"]);
             response.expect_error(400, "invalid-event");
@@ -114,14 +114,14 @@ fn invalid_envelopes_are_rejected_and_payloads_are_not_validated() {
 }
 
 /// The event with whatever an envelope needs beyond what the case says.
-fn complete_envelope(event: &Value) -> String {
+fn with_required_attributes(event: &Value) -> String {
     let kind = event["type"].as_str().unwrap();
     let mut builder = agent_event(kind);
     if !kind.starts_with("agent.") {
-        builder = builder.string_field("session", "s0").field("seq", "0");
+        builder = builder.string_field("session", "s0").json_field("seq", "0");
     }
     for (name, value) in event.as_object().unwrap() {
-        builder = builder.field(name, &value.to_string());
+        builder = builder.json_field(name, &value.to_string());
     }
     builder.build()
 }
@@ -131,13 +131,13 @@ fn complete_envelope(event: &Value) -> String {
 fn filters_match_as_in_the_conformance_cases() {
     let text = read_conformance_file("attr-match.json");
     let file: Value = serde_json::from_str(&text).unwrap();
-    for case in cases(&file, "match") {
-        let relay = Relay::start_strict();
+    for case in conformance_cases(&file, "match") {
+        let relay = Relay::start_with_strict_validation();
         let filter = case["filter"].to_string();
-        let mut socket = Ws::connect_as(&relay, "consumer", "conformance");
+        let mut socket = Ws::connect_with_role(&relay, "consumer", "conformance");
         socket.subscribe("case", &format!(r#""filter":{filter}"#));
         socket.subscribe("marker", r#""filter":{"id":"marker"}"#);
-        let event = complete_envelope(&case["event"]);
+        let event = with_required_attributes(&case["event"]);
         let session: Value = serde_json::from_str(&event).unwrap();
         let session = session["session"].as_str().unwrap_or("elsewhere").to_owned();
         relay.publish(&[&event]);
@@ -148,8 +148,8 @@ fn filters_match_as_in_the_conformance_cases() {
         relay.publish(&[&marker]);
         assert_eq!(socket.read_text(), marker, "{}", case["name"]);
     }
-    let relay = Relay::start_strict();
-    for case in cases(&file, "invalid") {
+    let relay = Relay::start_with_strict_validation();
+    for case in conformance_cases(&file, "invalid") {
         let target = path_with_query("/stream", &[("filter", &case["filter"].to_string())]);
         relay.get(&target).expect_error(400, "invalid-filter");
     }
@@ -159,7 +159,7 @@ fn filters_match_as_in_the_conformance_cases() {
 #[ignore = "needs test data"]
 fn events_are_lowered_as_in_the_conformance_cases() {
     let text = read_conformance_file("downlevel.json");
-    for case in cases(&serde_json::from_str(&text).unwrap(), "cases") {
+    for case in conformance_cases(&serde_json::from_str(&text).unwrap(), "cases") {
         let relay = start_with_token();
         let event = case["event"].to_string();
         let id = &case["event"]["id"];
@@ -172,7 +172,7 @@ fn events_are_lowered_as_in_the_conformance_cases() {
             party.send_text(&event);
             assert_eq!(party.read_text(), event);
         } else {
-            relay.post(&event).expect(202, r#"{"accepted":1}"#);
+            relay.post_event(&event).expect_status_and_body(202, r#"{"accepted":1}"#);
         }
         let delivered: Value = serde_json::from_str(&stream.next_event()).unwrap();
         let mut expected = case["event"].clone();
@@ -186,11 +186,11 @@ fn events_are_lowered_as_in_the_conformance_cases() {
 }
 
 /// `path` (`a.b`, `a[].b`) as nested data around `leaf`, with a sibling `kept` on every level.
-fn nested_json(path: &str, leaf: Option<&str>) -> String {
+fn nested_json_for_path(path: &str, leaf: Option<&str>) -> String {
     let (first, rest) = path.split_once('.').map_or((path, None), |(first, rest)| (first, Some(rest)));
     match (first.strip_suffix("[]"), rest) {
-        (Some(name), Some(rest)) => format!(r#"{{"kept":1,"{name}":[{},{0}]}}"#, nested_json(rest, leaf)),
-        (None, Some(rest)) => format!(r#"{{"kept":1,"{first}":{}}}"#, nested_json(rest, leaf)),
+        (Some(name), Some(rest)) => format!(r#"{{"kept":1,"{name}":[{},{0}]}}"#, nested_json_for_path(rest, leaf)),
+        (None, Some(rest)) => format!(r#"{{"kept":1,"{first}":{}}}"#, nested_json_for_path(rest, leaf)),
         (_, None) => {
             leaf.map_or_else(|| r#"{"kept":1}"#.to_owned(), |leaf| format!(r#"{{"kept":1,"{first}":{leaf}}}"#))
         }
@@ -217,14 +217,14 @@ fn metadata_ceiling_removes_every_annotated_field() {
                     kind if is_command(&base.build()) || kind == "attention.routed" => {
                         base.string_field("session", "s")
                     }
-                    _ => base.string_field("session", "s").field("seq", "2"),
+                    _ => base.string_field("session", "s").json_field("seq", "2"),
                 };
-                let sent = base.clone().capture("redacted").data(&nested_json(path, Some(leaf))).build();
+                let sent = base.clone().capture("redacted").data(&nested_json_for_path(path, Some(leaf))).build();
                 party.send_text(&sent);
                 if is_command(&sent) {
                     assert_eq!(party.read_text(), sent);
                 }
-                let expected = base.capture("metadata").data(&nested_json(path, None)).build();
+                let expected = base.capture("metadata").data(&nested_json_for_path(path, None)).build();
                 assert_eq!(stream.next_event(), expected, "{kind} {path}");
                 checked += 1;
             }

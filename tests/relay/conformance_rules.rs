@@ -9,10 +9,10 @@ use crate::support::require;
 
 /// Parses a file of the conformance data.
 fn parse_conformance_file(name: &str) -> Value {
-    serde_json::from_str(&require::data(&format!("aep/{name}"))).unwrap()
+    serde_json::from_str(&require::test_data_text(&format!("aep/{name}"))).unwrap()
 }
 
-fn with_event<R>(event: &Value, look: impl FnOnce(Event<'_>) -> R) -> R {
+fn with_parsed_event<R>(event: &Value, look: impl FnOnce(Event<'_>) -> R) -> R {
     let text = event.to_string();
     let mut parser = Parser::new(Fingerprinter::new());
     match parser.parse(text.as_bytes()) {
@@ -22,7 +22,7 @@ fn with_event<R>(event: &Value, look: impl FnOnce(Event<'_>) -> R) -> R {
 }
 
 /// The cases describe events by the attributes that matter; the others are added, as the type's scope asks.
-fn complete_envelope(event: &Value) -> Value {
+fn with_required_attributes(event: &Value) -> Value {
     let mut members = event.as_object().unwrap().clone();
     let agent_scoped = members["type"].as_str().unwrap().starts_with("agent.");
     let mut defaults = json!({
@@ -67,7 +67,7 @@ fn capture_lowering_follows_the_conformance_cases() {
         let name = case["name"].as_str().unwrap();
         let ceiling: Capture = case["ceiling"].as_str().unwrap().parse().unwrap();
         let mut out = Vec::new();
-        let delivered: Value = with_event(&case["event"], |event| match lower(&event, ceiling, &mut out) {
+        let delivered: Value = with_parsed_event(&case["event"], |event| match lower(&event, ceiling, &mut out) {
             Lowered::Unchanged => serde_json::from_slice(event.raw()).unwrap(),
             Lowered::Rewritten(_) => serde_json::from_slice(&out).unwrap(),
         });
@@ -78,20 +78,20 @@ fn capture_lowering_follows_the_conformance_cases() {
             expected.as_object_mut().unwrap().remove("data");
         }
         assert_eq!(delivered, expected, "{name}");
-        assert_eq!(with_event(&delivered, |event| event.capture().as_str()), case["expect_capture"], "{name}");
+        assert_eq!(with_parsed_event(&delivered, |event| event.capture().as_str()), case["expect_capture"], "{name}");
     }
 }
 
 #[test]
 #[ignore = "needs test data"]
-fn matching_follows_the_public_cases() {
+fn filter_matching_follows_the_conformance_cases() {
     let file = parse_conformance_file("attr-match.json");
     let cases = file["match"].as_array().unwrap();
     assert!(cases.len() >= 14, "{} cases", cases.len());
     for case in cases {
         let name = case["name"].as_str().unwrap();
         let filter = Filter::parse(case["filter"].to_string().as_bytes(), 1024).unwrap();
-        let matched = with_event(&complete_envelope(&case["event"]), |event| filter.matches(&event));
+        let matched = with_parsed_event(&with_required_attributes(&case["event"]), |event| filter.matches(&event));
         assert_eq!(matched, case["match"], "{name}");
     }
 }

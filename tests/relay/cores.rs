@@ -20,7 +20,7 @@ fn start_with_cores(cores: usize, configure: impl FnOnce(&mut Options)) -> Relay
 struct Random(u64);
 
 impl Random {
-    fn below(&mut self, bound: u64) -> u64 {
+    fn number_below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -72,7 +72,7 @@ impl ExpectedEvents {
         format!("{session}:0:{}", next - 1)
     }
 
-    fn is_complete(&self) -> bool {
+    fn has_received_all(&self) -> bool {
         self.next.values().all(|next| *next > EVENTS)
     }
 
@@ -145,7 +145,7 @@ struct PublishProgress {
 
 impl PublishProgress {
     /// Waits until that many more events are out, or no more will come.
-    fn wait_for(&self, more: u64) {
+    fn wait_for_more_events(&self, more: u64) {
         let goal = self.published.load(Ordering::SeqCst) + more;
         wait_until("events are published", || {
             self.published.load(Ordering::SeqCst) >= goal || self.running.load(Ordering::SeqCst) == 0
@@ -157,14 +157,14 @@ impl PublishProgress {
 fn run_publisher(relay: &Relay, index: u64, of: u64, progress: &PublishProgress) {
     let mut random = Random(1000 + index);
     let mut open: Vec<(u64, u64)> = (0..SESSIONS).filter(|session| session % of == index).map(|s| (s, 1)).collect();
-    let mut ws = (index % 3 == 2).then(|| Ws::connect_as(relay, "emitter", "coder"));
+    let mut ws = (index % 3 == 2).then(|| Ws::connect_with_role(relay, "emitter", "coder"));
     while !open.is_empty() {
         let mut batch = Vec::new();
-        for _ in 0..=random.below(12) {
+        for _ in 0..=random.number_below(12) {
             if open.is_empty() {
                 break;
             }
-            let at = random.below(open.len() as u64) as usize;
+            let at = random.number_below(open.len() as u64) as usize;
             let (index, seq) = &mut open[at];
             batch.push(event(&session_name(*index), *seq).severity("notice").build());
             *seq += 1;
@@ -202,21 +202,21 @@ fn run_consumer(relay: &Relay, index: u64, progress: &PublishProgress) -> u64 {
     let filter = json!({"session": sessions}).to_string();
     let halves = sessions.split_at(sessions.len() / 2);
     let halves = [json!({"session": halves.0}).to_string(), json!({"session": halves.1}).to_string()];
-    while !promise.is_complete() {
-        let budget = 1 + random.below(if single { 60 } else { 500 });
+    while !promise.has_received_all() {
+        let budget = 1 + random.number_below(if single { 60 } else { 500 });
         let from = promise.resume_positions();
         if single {
             let id = promise.last_event_id();
             let target = path_with_query("/stream", &[("filter", &filter)]);
             let mut stream = Sse::open_with(relay, &target, &[("Last-Event-ID", &id)]);
-            read_up_to(&mut promise, budget, |promise| promise.on_sse_message(&stream.next_message()));
-        } else if random.below(2) == 0 {
+            read_messages_up_to_budget(&mut promise, budget, |promise| promise.on_sse_message(&stream.next_message()));
+        } else if random.number_below(2) == 0 {
             let mut stream = Sse::subscribe(relay, &[("filter", &filter), ("from", &from)]);
-            read_up_to(&mut promise, budget, |promise| promise.on_sse_message(&stream.next_message()));
+            read_messages_up_to_budget(&mut promise, budget, |promise| promise.on_sse_message(&stream.next_message()));
         } else {
-            let mut ws = Ws::connect_as(relay, "consumer", "watcher");
+            let mut ws = Ws::connect_with_role(relay, "consumer", "watcher");
             // One subscription, two that share the sessions, or two that both ask for some of them.
-            let kind = random.below(3);
+            let kind = random.number_below(3);
             let filters: &[&String] = match kind {
                 0 => &[&filter],
                 1 => &[&halves[0], &halves[1]],
@@ -227,8 +227,8 @@ fn run_consumer(relay: &Relay, index: u64, progress: &PublishProgress) -> u64 {
                 let positions = positions_matching_filter(&from, filter);
                 ws.send_text(format!(r#"{{"type":"subscribe","id":"{id}","filter":{filter},"from":{positions}}}"#));
             }
-            read_up_to(&mut promise, budget, |promise| promise.on_websocket_message(&ws.read_text()));
-            if random.below(4) == 0 {
+            read_messages_up_to_budget(&mut promise, budget, |promise| promise.on_websocket_message(&ws.read_text()));
+            if random.number_below(4) == 0 {
                 drop(ws);
             } else {
                 ws.send_if_open(frame_bytes(true, opcode::CLOSE, &1000_u16.to_be_bytes()));
@@ -237,16 +237,16 @@ fn run_consumer(relay: &Relay, index: u64, progress: &PublishProgress) -> u64 {
         // Announced gaps that were not seen to be followed are asked for again.
         promise.announced.clear();
         promise.shared = false;
-        if random.below(3) == 0 {
-            progress.wait_for(random.below(200));
+        if random.number_below(3) == 0 {
+            progress.wait_for_more_events(random.number_below(200));
         }
     }
     promise.gaps
 }
 
-fn read_up_to(promise: &mut ExpectedEvents, budget: u64, mut one: impl FnMut(&mut ExpectedEvents)) {
+fn read_messages_up_to_budget(promise: &mut ExpectedEvents, budget: u64, mut one: impl FnMut(&mut ExpectedEvents)) {
     for _ in 0..budget {
-        if promise.is_complete() {
+        if promise.has_received_all() {
             return;
         }
         one(promise);
@@ -262,7 +262,7 @@ fn positions_matching_filter(from: &str, filter: &str) -> String {
 }
 
 /// Runs the load with that many events kept per session. Answers how many gaps were announced.
-fn run_load(cores: usize, buffer: u64) -> u64 {
+fn run_load_and_count_gaps(cores: usize, buffer: u64) -> u64 {
     const PUBLISHERS: u64 = 6;
     let relay = start_with_cores(cores, |options| {
         options.env("AEP_BUFFER", buffer);
@@ -283,30 +283,30 @@ fn run_load(cores: usize, buffer: u64) -> u64 {
         }
         consumers.into_iter().map(|consumer| consumer.join().expect("a consumer's promise is kept")).sum()
     });
-    assert_eq!(relay.metric("slow_consumers", ""), 0);
-    assert_eq!(relay.metric("dropped", ""), 0);
+    assert_eq!(relay.metric_sum("slow_consumers", ""), 0);
+    assert_eq!(relay.metric_sum("dropped", ""), 0);
     gaps
 }
 
 #[test]
 #[ignore = "slow"]
 fn one_core_delivers_in_order_or_reports_gaps_under_load() {
-    assert_eq!(run_load(1, EVENTS), 0, "nothing was evicted, so there is no gap to announce");
-    run_load(1, 20);
+    assert_eq!(run_load_and_count_gaps(1, EVENTS), 0, "nothing was evicted, so there is no gap to announce");
+    run_load_and_count_gaps(1, 20);
 }
 
 #[test]
 #[ignore = "slow"]
 fn two_cores_deliver_in_order_or_report_gaps_under_load() {
-    assert_eq!(run_load(2, EVENTS), 0, "nothing was evicted, so there is no gap to announce");
-    run_load(2, 20);
+    assert_eq!(run_load_and_count_gaps(2, EVENTS), 0, "nothing was evicted, so there is no gap to announce");
+    run_load_and_count_gaps(2, 20);
 }
 
 #[test]
 #[ignore = "slow"]
 fn four_cores_deliver_in_order_or_report_gaps_under_load() {
-    assert_eq!(run_load(4, EVENTS), 0, "nothing was evicted, so there is no gap to announce");
-    run_load(4, 20);
+    assert_eq!(run_load_and_count_gaps(4, EVENTS), 0, "nothing was evicted, so there is no gap to announce");
+    run_load_and_count_gaps(4, 20);
 }
 
 // ── reads after writes ──
@@ -315,7 +315,7 @@ fn four_cores_deliver_in_order_or_report_gaps_under_load() {
 fn accepted_events_are_visible_from_every_core() {
     for cores in [1, 4] {
         let relay = start_with_cores(cores, |_| {});
-        let mut emitter = Ws::connect_as(&relay, "emitter", "coder");
+        let mut emitter = Ws::connect_with_role(&relay, "emitter", "coder");
         for round in 1..=20 {
             // One batch over sessions of all owners; and the last events by WebSocket, whose pong comes behind them.
             let batch: Vec<String> = (0..32).map(|index| event(&format!("s{index}"), round).build()).collect();
@@ -354,18 +354,18 @@ fn least_recently_written_session_is_evicted_on_any_core() {
         // The model: sessions by their last write, the oldest first.
         let mut model: Vec<String> = Vec::new();
         let mut posts: Vec<Http> = (0..8).map(|_| Http::connect(&relay)).collect();
-        let mut emitters: Vec<Ws> = (0..4).map(|_| Ws::connect_as(&relay, "emitter", "coder")).collect();
+        let mut emitters: Vec<Ws> = (0..4).map(|_| Ws::connect_with_role(&relay, "emitter", "coder")).collect();
         for step in 1..=400 {
-            let session = format!("s{}", random.below(40));
+            let session = format!("s{}", random.number_below(40));
             let text = event(&session, step).build();
-            if random.below(4) == 0 {
-                let ws = &mut emitters[random.below(4) as usize];
+            if random.number_below(4) == 0 {
+                let ws = &mut emitters[random.number_below(4) as usize];
                 ws.send_text(&text);
                 ws.sync_with_ping();
             } else {
-                let http = &mut posts[random.below(8) as usize];
-                http.send(request("POST", "/events", &[("Content-Type", "application/json")], text.as_bytes()));
-                http.read_response().expect(202, r#"{"accepted":1}"#);
+                let http = &mut posts[random.number_below(8) as usize];
+                http.send(request_bytes("POST", "/events", &[("Content-Type", "application/json")], text.as_bytes()));
+                http.read_response().expect_status_and_body(202, r#"{"accepted":1}"#);
             }
             model.retain(|other| *other != session);
             model.push(session);
@@ -376,8 +376,8 @@ fn least_recently_written_session_is_evicted_on_any_core() {
                 assert_eq!(retained_sessions(&relay), model.iter().cloned().collect(), "{cores} cores, step {step}");
             }
         }
-        assert_eq!(relay.health_count("sessions"), CAP as u64);
-        assert_eq!(relay.metric("sessions", ""), CAP as u64);
+        assert_eq!(relay.healthz_counter("sessions"), CAP as u64);
+        assert_eq!(relay.metric_sum("sessions", ""), CAP as u64);
     }
 }
 
@@ -403,8 +403,8 @@ fn eviction_under_concurrent_publishers_matches_some_serial_order() {
                             let event = event(&session, seq).build();
                             let begun = tick();
                             let fields = [("Content-Type", "application/json")];
-                            http.send(request("POST", "/events", &fields, event.as_bytes()));
-                            http.read_response().expect(202, r#"{"accepted":1}"#);
+                            http.send(request_bytes("POST", "/events", &fields, event.as_bytes()));
+                            http.read_response().expect_status_and_body(202, r#"{"accepted":1}"#);
                             (session, begun, tick())
                         };
                         (0..60).map(write).collect::<Vec<_>>()
@@ -415,7 +415,7 @@ fn eviction_under_concurrent_publishers_matches_some_serial_order() {
         });
         let held = retained_sessions(&relay);
         assert_eq!(held.len(), CAP, "exactly the cap");
-        assert_eq!(relay.health_count("sessions"), CAP as u64);
+        assert_eq!(relay.healthz_counter("sessions"), CAP as u64);
         let (kept, evicted): (Vec<_>, Vec<_>) = writes.iter().partition(|(session, ..)| held.contains(session));
         for (session, _, kept_end) in &kept {
             for (other, evicted_begin, _) in &evicted {
@@ -449,10 +449,10 @@ fn the_byte_budget_evicts_and_never_refuses_a_publish() {
                 .map(|seq| sized_event(&newest, seq, 1000 + (round as usize * 977) % 14_000))
                 .collect();
             relay.publish(&batch);
-            let used = relay.metric("replay_bytes", "");
+            let used = relay.metric_sum("replay_bytes", "");
             assert!(used <= budget as u64, "{used} bytes of {budget}");
         }
-        assert!(relay.metric("sessions_evicted", "bytes") > 0);
+        assert!(relay.metric_sum("sessions_evicted", "bytes") > 0);
         let held_now = retained_sessions(&relay);
         assert!(held_now.contains(&newest), "what was written last is there");
         assert!(!held_now.contains("first"), "what was written least recently is not");
@@ -465,7 +465,7 @@ fn the_byte_budget_evicts_and_never_refuses_a_publish() {
         // An event of the largest size finds room, too; and one session alone gives up its lowest positions.
         for seq in 1..=40 {
             let event = sized_event("alone", seq, BODY - 500);
-            relay.post(event).expect(202, r#"{"accepted":1}"#);
+            relay.post_event(event).expect_status_and_body(202, r#"{"accepted":1}"#);
         }
         let replay = Sse::replay(&relay, &[("filter", r#"{"session":"alone"}"#)]);
         let seqs: Vec<u64> = replay.iter().map(|message| message.json()["seq"].as_u64().unwrap()).collect();
@@ -508,9 +508,9 @@ fn a_command_finds_its_target_on_any_core() {
     for (number, sender) in (10..).zip(&mut senders) {
         for (index, target) in targets.iter_mut().enumerate() {
             let session = format!("s{index}");
-            let command = command("control.cancel", &session).build();
+            let command = command_event("control.cancel", &session).build();
             sender.send_text(&command);
-            target.expect(&[&command]);
+            target.expect_messages(&[&command]);
             // The answer goes on by another way as soon as the target has the command: nobody sees it first.
             let id = serde_json::from_str::<Value>(&command).unwrap()["id"].as_str().unwrap().to_owned();
             let ack = event(&session, number).kind("control.accepted").string_field("cause", &id).build();
@@ -552,12 +552,12 @@ fn a_command_finds_its_target_on_any_core() {
     assert_eq!(connections["connections"].as_array().unwrap().len(), TARGETS + senders.len());
     // Who leaves is gone everywhere.
     targets.truncate(1);
-    let mut sender = Ws::connect_as(&relay, "consumer", "controller");
+    let mut sender = Ws::connect_with_role(&relay, "consumer", "controller");
     wait_until("the claims have ended", || {
         sender.send_text(r#"{"type":"roster","id":"r"}"#);
         sender.read_json()["entries"].as_array().unwrap().len() == 1
     });
-    sender.send_text(command("control.cancel", "s5").build());
+    sender.send_text(command_event("control.cancel", "s5").build());
     sender.expect_error("no-route");
 }
 
@@ -569,7 +569,11 @@ fn connections_are_spread_over_the_cores() {
     const STREAMS: usize = 400;
     let relay = start_with_cores(4, |_| {});
     let per_core = || -> Vec<u64> {
-        (0..4).map(|core| connection_metric(&relay.metrics(), &["kind=\"sse\"", &format!("core=\"{core}\"")])).collect()
+        (0..4)
+            .map(|core| {
+                sum_connection_metric(&relay.fetch_metrics_text(), &["kind=\"sse\"", &format!("core=\"{core}\"")])
+            })
+            .collect()
     };
     let mut streams: Vec<Sse> = (0..STREAMS).map(|_| Sse::open(&relay, "/stream")).collect();
     let mut random = Random(3);
@@ -580,7 +584,7 @@ fn connections_are_spread_over_the_cores() {
         assert!(2 * 4 * most <= 3 * STREAMS as u64, "round {round}: at most 1.5 times the mean, not {spread:?}");
         // Half of them, chosen by chance, leave and come again.
         for _ in 0..STREAMS / 2 {
-            streams.swap_remove(random.below(streams.len() as u64) as usize);
+            streams.swap_remove(random.number_below(streams.len() as u64) as usize);
         }
         let left = streams.len() as u64;
         wait_until("half of them are gone", || per_core().iter().sum::<u64>() == left);
@@ -589,7 +593,7 @@ fn connections_are_spread_over_the_cores() {
 }
 
 /// The sum of the samples of `aep_relay_connections` that have all these labels.
-fn connection_metric(metrics: &str, labels: &[&str]) -> u64 {
+fn sum_connection_metric(metrics: &str, labels: &[&str]) -> u64 {
     metrics
         .lines()
         .filter(|line| line.starts_with("aep_relay_connections{") && labels.iter().all(|label| line.contains(label)))

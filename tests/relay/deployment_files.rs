@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::Path;
 use std::process::{Command, Output};
 
-use crate::support::{Http, Relay, request, require};
+use crate::support::{Http, Relay, request_bytes, require};
 
 const DASHBOARD: &str = include_str!("../../src/deploy/grafana.json");
 const ALERTS: &str = include_str!("../../src/deploy/alerts.yaml");
@@ -86,7 +86,7 @@ const FILES: &[(&[&str], &[ExpectedFile])] = &[
     (&["completions", "fish"], &[("aep-relay.fish", "max-body")]),
 ];
 
-fn generate(arguments: &[&str]) -> Output {
+fn run_generate_command(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_aep-relay")).arg("generate").args(arguments).output().unwrap()
 }
 
@@ -98,7 +98,7 @@ fn metric_names(text: &str) -> BTreeSet<&str> {
 
 #[test]
 fn dashboard_and_alerts_name_metrics_that_are_served() {
-    let metrics = Relay::start_default().metrics();
+    let metrics = Relay::start_default().fetch_metrics_text();
     let samples =
         metrics.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split(['{', ' ']).next());
     let served: BTreeSet<&str> = samples.collect();
@@ -110,7 +110,7 @@ fn dashboard_and_alerts_name_metrics_that_are_served() {
 
 #[test]
 fn every_metric_is_on_the_dashboard_or_left_out_for_a_reason() {
-    let metrics = Relay::start_default().metrics();
+    let metrics = Relay::start_default().fetch_metrics_text();
     let shown = metric_names(DASHBOARD);
     let is_shown = |name: &str| shown.contains(name) || shown.contains(format!("{name}_bucket").as_str());
     let served = metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
@@ -124,12 +124,12 @@ fn every_metric_is_on_the_dashboard_or_left_out_for_a_reason() {
 fn every_file_is_printed_or_written_and_none_is_overwritten() {
     let directory = crate::support::scratch_path("generated");
     for (arguments, files) in FILES {
-        let printed = generate(arguments);
+        let printed = run_generate_command(arguments);
         assert!(printed.status.success() && printed.stderr.is_empty(), "{printed:?}");
         let printed = String::from_utf8(printed.stdout).unwrap();
 
         let output = ["--output", directory.to_str().unwrap()];
-        let written = generate(&[arguments, &output[..]].concat());
+        let written = run_generate_command(&[arguments, &output[..]].concat());
         assert!(written.status.success(), "{written:?}");
         for (name, holds) in *files {
             let text = fs::read_to_string(directory.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"));
@@ -138,7 +138,7 @@ fn every_file_is_printed_or_written_and_none_is_overwritten() {
         }
 
         fs::write(directory.join(files[0].0), "mine").unwrap();
-        let again = generate(&[arguments, &output[..]].concat());
+        let again = run_generate_command(&[arguments, &output[..]].concat());
         assert_eq!(again.status.code(), Some(1), "{again:?}");
         assert!(String::from_utf8_lossy(&again.stderr).contains("already exists"), "{again:?}");
         assert_eq!(fs::read_to_string(directory.join(files[0].0)).unwrap(), "mine");
@@ -149,7 +149,7 @@ fn every_file_is_printed_or_written_and_none_is_overwritten() {
 /// Runs the first shell example under a heading of the deployment or backup guide, with its paths moved below `root`.
 /// The caller does what the `systemctl` lines would.
 #[track_caller]
-fn run_recipe(heading: &str, root: &Path) -> String {
+fn run_documented_shell_example(heading: &str, root: &Path) -> String {
     let guides = concat!(include_str!("../../docs/guide/deployment.md"), include_str!("../../docs/guide/backups.md"));
     let section = guides.split_once(&format!("# {heading}\n")).unwrap().1;
     let recipe = section.split_once("```sh\n").unwrap().1.split_once("```").unwrap().0;
@@ -176,14 +176,17 @@ fn the_documented_root_recipes_leave_data_that_a_dynamic_user_can_write() {
     let data = root.join("var/lib/aep-relay");
     symlink("private/aep-relay", &data).unwrap();
     fs::write(root.join("etc/aep-relay/token"), "sesame\n").unwrap();
-    require::unwrap_or_explain("root", "run it as root", chown(&data, Some(USER), Some(USER)).ok());
+    require::unwrap_or_panic_with_remedy("root", "run it as root", chown(&data, Some(USER), Some(USER)).ok());
     let start = |protocols: &str| {
         for file in fs::read_dir(&data).unwrap().map(Result::unwrap) {
             assert_eq!(file.metadata().unwrap().uid(), USER, "{file:?}");
         }
         Relay::start(|options| {
-            options.token("sesame").env("AEP_DATA_DIR", data.display()).shell_prelude("cd \"$(dirname \"$0\")\"");
-            options.shell_prelude(&format!(
+            options
+                .token("sesame")
+                .env("AEP_DATA_DIR", data.display())
+                .run_shell_before_start("cd \"$(dirname \"$0\")\"");
+            options.run_shell_before_start(&format!(
                 "exec setpriv --reuid {USER} --regid {USER} --clear-groups ./aep-relay {protocols}"
             ));
         })
@@ -191,15 +194,19 @@ fn the_documented_root_recipes_leave_data_that_a_dynamic_user_can_write() {
 
     // The service has no account database yet, so root creates it.
     let mut service = start("--sessions");
-    let printed = run_recipe("Run commands on the service's data", &root);
+    let printed = run_documented_shell_example("Run commands on the service's data", &root);
     let bearer = format!("Bearer {}", printed.lines().last().unwrap());
-    run_recipe("Back up the data directory", &root);
+    run_documented_shell_example("Back up the data directory", &root);
     service.kill();
     start("--sessions --devices").kill();
     fs::remove_file(data.join("accounts.db")).unwrap();
-    run_recipe("Restore a backup", &root);
+    run_documented_shell_example("Restore a backup", &root);
     let mut service = start("--sessions --devices");
-    let response = Http::exchange(&service, request("GET", "/api/devices", &[("Authorization", &bearer)], b"")).1;
+    let response = Http::send_on_new_connection(
+        &service,
+        request_bytes("GET", "/api/devices", &[("Authorization", &bearer)], b""),
+    )
+    .1;
     assert_eq!(response.status, 200, "{}", response.text());
     assert_eq!(service.terminate().code(), Some(0));
     assert!(!root.join("aep-relay-data").exists());

@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::support::*;
 use serde_json::{Value, json};
 
-fn notice_events(session: &str, seqs: std::ops::RangeInclusive<u64>) -> Vec<String> {
+fn notice_severity_events(session: &str, seqs: std::ops::RangeInclusive<u64>) -> Vec<String> {
     seqs.map(|seq| event(session, seq).severity("notice").build()).collect()
 }
 
@@ -25,7 +25,7 @@ fn wait_until_listener_closes(relay: &Relay) {
 #[track_caller]
 fn expect_stream_ends(stream: &mut Sse) {
     assert_eq!(stream.next_comment(), "shutting-down");
-    assert_eq!(stream.next(), None, "a clean end of the body");
+    assert_eq!(stream.next_message_or_end(), None, "a clean end of the body");
     stream.expect_clean_close();
 }
 
@@ -56,27 +56,27 @@ fn shutdown_notifies_every_client_and_exits_cleanly() {
         let (mut old_stream, _) = Sse::open_with_request(&relay, b"GET /stream HTTP/1.0\r\n\r\n");
         let mut ws = Ws::connect_consumer(&relay, "{}");
         ws.subscribe("quiet", r#""filter":{"agent":"nobody"}"#);
-        let mut emitter = Ws::connect_as(&relay, "emitter", "coder");
+        let mut emitter = Ws::connect_with_role(&relay, "emitter", "coder");
         let mut idle = Http::connect(&relay);
-        idle.expect_alive();
+        idle.expect_still_serves_requests();
         let mut mute = Http::connect(&relay);
         let mut greeted_not = Ws::connect(&relay);
-        let sent = notice_events("s", 1..=3);
+        let sent = notice_severity_events("s", 1..=3);
         relay.publish(&sent);
-        stream.expect(&sent);
+        stream.expect_events(&sent);
 
         relay.signal(signal);
         expect_stream_ends(&mut stream);
-        old_stream.expect(&sent);
+        old_stream.expect_events(&sent);
         expect_stream_ends(&mut old_stream);
-        ws.expect(&sent);
+        ws.expect_messages(&sent);
         expect_socket_ends(&mut ws, &json!([{"sub": "s", "session": "s", "epoch": 0, "seq": 3}]));
         expect_socket_ends(&mut emitter, &json!([]));
         // No closing frame before hello; the code alone.
         greeted_not.expect_close(1001);
         idle.expect_clean_close();
         mute.expect_clean_close();
-        assert_eq!(relay.exit_status().code(), Some(0), "after SIG{signal}: {}", relay.stderr());
+        assert_eq!(relay.wait_for_exit().code(), Some(0), "after SIG{signal}: {}", relay.stderr());
         assert_eq!(relay.stdout(), "", "the boot line is all that goes to standard output");
     }
 }
@@ -88,19 +88,19 @@ fn request_arriving_on_an_idle_connection_during_drain_gets_an_error_response() 
         options.env("AEP_DRAIN_TIME", 100);
     });
     let mut kept = Http::connect(&relay);
-    kept.expect_alive();
+    kept.expect_still_serves_requests();
     let mut idle = Http::connect(&relay);
-    idle.expect_alive();
+    idle.expect_still_serves_requests();
     relay.signal("TERM");
     wait_until("nobody is let in any more", || std::net::TcpStream::connect(relay.address()).is_err());
     let event = event("s", 1).build();
-    kept.send(request("POST", "/events", &[("Content-Type", "application/json")], event.as_bytes()));
+    kept.send(request_bytes("POST", "/events", &[("Content-Type", "application/json")], event.as_bytes()));
     let refused = kept.read_response();
     refused.expect_error(503, "draining");
     assert!(refused.closes_connection(), "{refused:?}");
     kept.expect_clean_close();
     idle.expect_clean_close();
-    assert_eq!(relay.exit_status().code(), Some(0));
+    assert_eq!(relay.wait_for_exit().code(), Some(0));
 }
 
 /// Field report: upgraded sockets were not part of the drain.
@@ -117,24 +117,24 @@ fn queued_events_are_sent_before_the_closing_frame() {
             ws
         })
         .collect();
-    let mut sender = Ws::connect_as(&relay, "consumer", "controller");
+    let mut sender = Ws::connect_with_role(&relay, "consumer", "controller");
     // The command is with its target and has no answer yet.
     sockets[0].send_text(event("own", 1).build());
     sockets[0].sync_with_ping();
-    let command = command("control.cancel", "own").build();
+    let command = command_event("control.cancel", "own").build();
     sender.send_text(&command);
     sender.sync_with_ping();
-    let sent = notice_events("shared", 1..=100);
+    let sent = notice_severity_events("shared", 1..=100);
     relay.publish(&sent);
 
     relay.signal("TERM");
-    sockets[0].expect(&[&command]);
+    sockets[0].expect_messages(&[&command]);
     for ws in &mut sockets {
-        ws.expect(&sent);
+        ws.expect_messages(&sent);
         expect_socket_ends(ws, &json!([{"sub": "s", "session": "shared", "epoch": 0, "seq": 100}]));
     }
     expect_socket_ends(&mut sender, &json!([]));
-    assert_eq!(relay.exit_status().code(), Some(0));
+    assert_eq!(relay.wait_for_exit().code(), Some(0));
 }
 
 #[test]
@@ -147,8 +147,8 @@ fn consumer_in_a_replay_is_notified_of_shutdown() {
     let mut stream = Sse::open_with_small_buffer(&relay, &[("from", "all")]);
     let mut ws = Ws::connect_with_small_buffer(&relay, "consumer", "watcher", "{}");
     ws.subscribe("r", r#""from":"all""#);
-    stream.expect(&sent[..10]);
-    ws.expect(&sent[..10]);
+    stream.expect_events(&sent[..10]);
+    ws.expect_messages(&sent[..10]);
 
     relay.signal("TERM");
     thread::scope(|scope| {
@@ -177,7 +177,7 @@ fn consumer_in_a_replay_is_notified_of_shutdown() {
         assert_eq!(closing, json!({"type": "closing", "reason": "shutting-down", "delivered": delivered}));
         ws.expect_close(1001);
     });
-    assert_eq!(relay.exit_status().code(), Some(0));
+    assert_eq!(relay.wait_for_exit().code(), Some(0));
 }
 
 #[test]
@@ -209,31 +209,31 @@ fn stalled_peers_do_not_delay_the_drain() {
 // ── requests in flight ──
 
 #[test]
-fn a_request_in_flight_is_answered() {
+fn a_request_in_flight_is_answered_during_the_drain() {
     let mut relay = Relay::start(|options| {
         options.env("AEP_DRAIN_TIME", 500);
     });
     let mut stream = Sse::open(&relay, "/stream");
-    let sent = notice_events("s", 1..=1);
+    let sent = notice_severity_events("s", 1..=1);
     let body = sent[0].as_bytes();
-    let bytes = request("POST", "/events", &[("Content-Type", "application/json")], body);
+    let bytes = request_bytes("POST", "/events", &[("Content-Type", "application/json")], body);
     let mut http = Http::connect(&relay);
     let at = bytes.len() - body.len() / 2;
     http.send(&bytes[..at]);
     // The relay is reading the body: it has asked nobody to wait.
-    relay.publish(&notice_events("s", 0..=0));
+    relay.publish(&notice_severity_events("s", 0..=0));
     assert_eq!(stream.next_message().json()["seq"], 0);
 
     relay.signal("TERM");
     wait_until_listener_closes(&relay);
     http.send(&bytes[at..]);
     let answer = http.read_response();
-    answer.expect(202, r#"{"accepted":1}"#);
+    answer.expect_status_and_body(202, r#"{"accepted":1}"#);
     http.expect_clean_close();
     // Its event reaches who is subscribed, before the goodbye.
-    stream.expect(&sent);
+    stream.expect_events(&sent);
     expect_stream_ends(&mut stream);
-    assert_eq!(relay.exit_status().code(), Some(0));
+    assert_eq!(relay.wait_for_exit().code(), Some(0));
 }
 
 #[test]
@@ -254,7 +254,7 @@ fn accepted_events_are_delivered_before_exit() {
                         let id = format!("p{publisher}-{seq}");
                         let event = event(&format!("s{publisher}-{}", seq % 5), seq).id(&id).severity("notice").build();
                         let bytes =
-                            request("POST", "/events", &[("Content-Type", "application/json")], event.as_bytes());
+                            request_bytes("POST", "/events", &[("Content-Type", "application/json")], event.as_bytes());
                         if over.load(Ordering::Relaxed) || !http.send_if_open(bytes) || !is_readable(&http) {
                             return accepted;
                         }
@@ -289,7 +289,7 @@ fn accepted_events_are_delivered_before_exit() {
             assert!(missed.is_empty(), "stream {index} missed {missed:?}");
         }
     });
-    assert_eq!(relay.exit_status().code(), Some(0));
+    assert_eq!(relay.wait_for_exit().code(), Some(0));
 }
 
 /// Whether there is an answer to read, or the end.
@@ -318,7 +318,7 @@ fn a_drain_that_takes_too_long_exits_1() {
         }
         drop(stream);
     });
-    assert_eq!(relay.exit_status().code(), Some(1));
+    assert_eq!(relay.wait_for_exit().code(), Some(1));
     reader.join().unwrap();
 }
 
@@ -345,14 +345,14 @@ fn partial_request_does_not_delay_other_clients_shutdown_notices() {
     let mut ws = Ws::connect_consumer(&relay, "{}");
     let mut half = Http::connect(&relay);
     half.send("POST /events HTTP/1.1\r\nHost: r\r\nContent-Type: application/json\r\nContent-Length: 10\r\n\r\n{");
-    let sent = notice_events("s", 1..=1);
+    let sent = notice_severity_events("s", 1..=1);
     relay.publish(&sent);
-    ws.expect(&sent);
+    ws.expect_messages(&sent);
     relay.signal("TERM");
     half.read_response().expect_error(503, "draining");
     drop(half);
     expect_socket_ends(&mut ws, &json!([{"sub": "s", "session": "s", "epoch": 0, "seq": 1}]));
-    assert_eq!(relay.exit_status().code(), Some(0));
+    assert_eq!(relay.wait_for_exit().code(), Some(0));
 }
 
 #[test]
@@ -362,20 +362,20 @@ fn a_second_signal_ends_the_drain_at_once() {
     });
     let mut http = Http::connect(&relay);
     http.send("POST /events HTTP/1.1\r\nHost: r\r\nContent-Type: application/json\r\nContent-Length: 10\r\n\r\n{");
-    relay.publish(&notice_events("s", 1..=1));
+    relay.publish(&notice_severity_events("s", 1..=1));
     relay.signal("TERM");
     wait_until_listener_closes(&relay);
     assert!(relay.is_running(), "the upload is waited for");
-    assert_eq!(relay.force_exit().code(), Some(1));
+    assert_eq!(relay.repeat_sigterm_until_exit().code(), Some(1));
 }
 
 #[test]
-fn a_hangup_that_was_ignored_before_the_start_stays_ignored() {
+fn sighup_stays_ignored_if_it_was_ignored_at_startup() {
     let mut relay = Relay::start(|options| {
-        options.nohup();
+        options.ignore_sighup();
     });
     relay.signal("HUP");
-    relay.publish(&notice_events("s", 1..=1));
+    relay.publish(&notice_severity_events("s", 1..=1));
     assert_eq!(relay.terminate().code(), Some(0), "the first signal that counts: {}", relay.stderr());
 }
 
@@ -386,15 +386,15 @@ fn consumer_resumes_from_its_closing_frame_after_a_restart() {
     let mut relay = Relay::start_default();
     let port = relay.address().port();
     let mut ws = Ws::connect_consumer(&relay, "{}");
-    relay.publish(&notice_events("on", 1..=5));
-    relay.publish(&notice_events("gone", 1..=5));
+    relay.publish(&notice_severity_events("on", 1..=5));
+    relay.publish(&notice_severity_events("gone", 1..=5));
     for _ in 0..10 {
         ws.read_text();
     }
     relay.signal("TERM");
     let closing = ws.read_json();
     ws.expect_close(1001);
-    assert_eq!(relay.exit_status().code(), Some(0));
+    assert_eq!(relay.wait_for_exit().code(), Some(0));
     let mut from: Vec<Value> = closing["delivered"].as_array().expect("positions").clone();
     from.sort_by_key(|position| position["session"].to_string());
     let position = |session: &str| json!({"sub": "s", "session": session, "epoch": 0, "seq": 5});
@@ -404,7 +404,7 @@ fn consumer_resumes_from_its_closing_frame_after_a_restart() {
     // goes on where it was, and the one whose emitter went on while there was no relay.
     let relay = start_on_port(port, |_| {});
     let mut stream = Sse::subscribe(&relay, &[("from", &Value::from(from).to_string())]);
-    let sent = [notice_events("on", 6..=6), notice_events("gone", 9..=9)].concat();
+    let sent = [notice_severity_events("on", 6..=6), notice_severity_events("gone", 9..=9)].concat();
     relay.publish(&sent[..1]);
     relay.publish(&sent[1..]);
     let mut messages = [stream.next_message(), stream.next_message(), stream.next_message()];
@@ -427,7 +427,7 @@ fn a_killed_relay_can_be_started_again() {
     let mut relay = Relay::start_default();
     let port = relay.address().port();
     let streams: Vec<Sse> = (0..20).map(|_| Sse::open(&relay, "/stream")).collect();
-    relay.publish(&notice_events("s", 1..=3));
+    relay.publish(&notice_severity_events("s", 1..=3));
     relay.kill();
     for stream in streams {
         let mut rest = Vec::new();
@@ -436,11 +436,11 @@ fn a_killed_relay_can_be_started_again() {
         assert!(!rest.ends_with(b"0\r\n\r\n"));
     }
     let relay = start_on_port(port, |_| {});
-    assert_eq!(relay.health_count("sessions"), 0);
+    assert_eq!(relay.healthz_counter("sessions"), 0);
     let mut stream = Sse::subscribe(&relay, &[("from", r#"[{"session":"s","seq":3}]"#)]);
-    let sent = notice_events("s", 4..=4);
+    let sent = notice_severity_events("s", 4..=4);
     relay.publish(&sent);
-    stream.expect(&sent);
+    stream.expect_events(&sent);
 }
 
 /// Harm prevented: a second relay on the port silently takes half of the clients.
@@ -452,13 +452,13 @@ fn a_port_in_use_stops_the_start() {
         });
         let mut options = Options::default();
         options.env("AEP_PORT", relay.address().port()).env("AEP_CORES", cores);
-        let output = options.command().output().expect("the relay's binary starts");
+        let output = options.build_command().output().expect("the relay's binary starts");
         assert_eq!(output.status.code(), Some(1));
         assert_eq!(String::from_utf8_lossy(&output.stdout), "", "no boot line");
         let line = String::from_utf8_lossy(&output.stderr);
         assert!(line.contains(&relay.address().to_string()), "the line names the address: {line:?}");
         for _ in 0..10 {
-            Http::connect(&relay).expect_alive();
+            Http::connect(&relay).expect_still_serves_requests();
         }
         assert!(relay.is_running());
     }

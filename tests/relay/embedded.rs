@@ -11,7 +11,7 @@ use crate::support::*;
 
 const JSON: (&str, &str) = ("Content-Type", "application/json");
 
-fn builder() -> ServerBuilder {
+fn test_server_builder() -> ServerBuilder {
     Server::builder().set("port", "0").set("cores", "2")
 }
 
@@ -19,34 +19,38 @@ fn path_to_string(path: PathBuf) -> String {
     path.into_os_string().into_string().unwrap()
 }
 
-fn address(relay: &Server) -> SocketAddr {
+fn server_address(relay: &Server) -> SocketAddr {
     relay.address().socket_addr().unwrap()
 }
 
 fn send_request(address: SocketAddr, method: &str, target: &str, fields: &[(&str, &str)], body: &str) -> Response {
     let mut http = Http::connect_to(address);
-    http.send(request(method, target, fields, body.as_bytes()));
+    http.send(request_bytes(method, target, fields, body.as_bytes()));
     http.read_response()
 }
 
 fn open_stream(relay: &Server, target: &str, fields: &[(&str, &str)]) -> Sse {
-    let mut http = Http::connect_to(address(relay));
-    http.send(request("GET", target, fields, b""));
-    Sse::accept(http).0
+    let mut http = Http::connect_to(server_address(relay));
+    http.send(request_bytes("GET", target, fields, b""));
+    Sse::from_pending_response(http).0
 }
 
 #[test]
 fn two_relays_in_one_process_share_no_events_or_tokens() {
-    let relays = ["one", "two"].map(|token| (builder().token(token).start().unwrap(), format!("Bearer {token}")));
+    let relays =
+        ["one", "two"].map(|token| (test_server_builder().token(token).start().unwrap(), format!("Bearer {token}")));
     let events = ["first", "second"].map(|session| event(session, 1).build());
     for ((relay, bearer), event) in relays.iter().zip(&events) {
         assert_eq!(
-            send_request(address(relay), "POST", "/events", &[JSON, ("Authorization", bearer)], event).status,
+            send_request(server_address(relay), "POST", "/events", &[JSON, ("Authorization", bearer)], event).status,
             202
         );
     }
     let [(first, first_bearer), (second, second_bearer)] = relays;
-    assert_eq!(send_request(address(&first), "GET", "/stream", &[("Authorization", &second_bearer)], "").status, 401);
+    assert_eq!(
+        send_request(server_address(&first), "GET", "/stream", &[("Authorization", &second_bearer)], "").status,
+        401
+    );
     let expect_only = |relay: &Server, bearer: &str, event: &str| {
         let mut replay = open_stream(relay, "/stream?live=0", &[("Authorization", bearer)]);
         assert_eq!((replay.next_event().as_str(), replay.next_comment().as_str()), (event, "replay-complete"));
@@ -58,10 +62,10 @@ fn two_relays_in_one_process_share_no_events_or_tokens() {
 
 #[test]
 fn dropping_the_handle_writes_the_snapshot() {
-    let builder = builder().set("snapshot", path_to_string(scratch_directory("drop").join("snapshot")));
+    let builder = test_server_builder().set("snapshot", path_to_string(scratch_directory("drop").join("snapshot")));
     let event = event("s", 1).build();
     let relay = builder.clone().start().unwrap();
-    assert_eq!(send_request(address(&relay), "POST", "/events", &[JSON], &event).status, 202);
+    assert_eq!(send_request(server_address(&relay), "POST", "/events", &[JSON], &event).status, 202);
     drop(relay);
     assert_eq!(open_stream(&builder.start().unwrap(), "/stream?live=0", &[]).next_event(), event);
 }
@@ -69,7 +73,7 @@ fn dropping_the_handle_writes_the_snapshot() {
 #[test]
 fn shutdown_reports_a_snapshot_that_cannot_be_written() {
     let directory = scratch_directory("unwritable");
-    let relay = builder().set("snapshot", path_to_string(directory.join("snapshot"))).start().unwrap();
+    let relay = test_server_builder().set("snapshot", path_to_string(directory.join("snapshot"))).start().unwrap();
     fs::remove_dir_all(&directory).unwrap();
     let error = relay.shutdown().unwrap_err().to_string();
     assert!(error.starts_with("cannot write the snapshot") && error.contains("No such file"), "{error}");
@@ -78,11 +82,17 @@ fn shutdown_reports_a_snapshot_that_cannot_be_written() {
 #[test]
 fn invalid_settings_are_errors_that_never_show_a_secret() {
     for (builder, expected) in [
-        (builder().set("max-conections", "5"), "unknown setting max-conections; did you mean max-connections?"),
-        (builder().set("port", "http"), "--port is \"http\""),
-        (builder().token(""), "AEP_TOKEN is empty"),
-        (builder().token("hunter2").admin_token("hunter2").set("admin", "0"), "choose a different admin token"),
-        (builder().database_url("mysql://hunter2"), "AEP_DATABASE_URL is invalid"),
+        (
+            test_server_builder().set("max-conections", "5"),
+            "unknown setting max-conections; did you mean max-connections?",
+        ),
+        (test_server_builder().set("port", "http"), "--port is \"http\""),
+        (test_server_builder().token(""), "AEP_TOKEN is empty"),
+        (
+            test_server_builder().token("hunter2").admin_token("hunter2").set("admin", "0"),
+            "choose a different admin token",
+        ),
+        (test_server_builder().database_url("mysql://hunter2"), "AEP_DATABASE_URL is invalid"),
     ] {
         assert!(!format!("{builder:?}").contains("hunter2"));
         let error = builder.start().unwrap_err().to_string();
@@ -94,7 +104,8 @@ fn invalid_settings_are_errors_that_never_show_a_secret() {
 fn given_settings_override_the_file_also_after_a_reload() {
     let file = scratch_directory("reload").join("relay.toml");
     fs::write(&file, "port = 1\nmetrics = false\npage = false\n").unwrap();
-    let builder = builder().set("config", path_to_string(file.clone())).set("metrics", "on").set("admin", "0");
+    let builder =
+        test_server_builder().set("config", path_to_string(file.clone())).set("metrics", "on").set("admin", "0");
     let relay = builder.token("client").admin_token("operator").start().unwrap();
     fs::write(&file, "port = 1\nmetrics = false\npage = true\n").unwrap();
     let admin = relay.admin_address().unwrap().socket_addr().unwrap();
@@ -103,12 +114,15 @@ fn given_settings_override_the_file_also_after_a_reload() {
     http.send("Content-Type: application/json\r\nContent-Length: 2\r\n\r\n{}");
     let reloaded = http.read_response();
     assert!(reloaded.status == 200 && reloaded.text().contains("[\"page\"]"), "{}", reloaded.text());
-    assert_eq!(send_request(address(&relay), "GET", "/metrics", &[], "").status, 401);
-    assert_eq!(send_request(address(&relay), "GET", "/metrics", &[("Authorization", "Bearer client")], "").status, 200);
+    assert_eq!(send_request(server_address(&relay), "GET", "/metrics", &[], "").status, 401);
+    assert_eq!(
+        send_request(server_address(&relay), "GET", "/metrics", &[("Authorization", "Bearer client")], "").status,
+        200
+    );
 }
 
 /// The process's threads, descriptors, signal handlers and descriptor limit.
-fn process_state() -> (usize, usize, Vec<String>) {
+fn process_resource_snapshot() -> (usize, usize, Vec<String>) {
     let count = |directory| fs::read_dir(directory).unwrap().count();
     let files = ["/proc/self/status", "/proc/self/limits"].map(|file| fs::read_to_string(file).unwrap()).concat();
     let lines = files.lines().filter(|line| line.starts_with("SigCgt") || line.starts_with("Max open files"));
@@ -116,12 +130,12 @@ fn process_state() -> (usize, usize, Vec<String>) {
 }
 
 /// Runs in a child process, because it counts the threads of its process.
-fn starts_and_stops_100_times() {
+fn assert_100_restarts_leak_nothing() {
     let directory = scratch_directory("leaks");
     fs::write(directory.join("secret"), "0123456789abcdef0123456789abcdef").unwrap();
     let jwt = format!("[auth.jwt]\nissuer = 'i'\naudience = 'a'\nsecret-file = '{}/secret'\n", directory.display());
     fs::write(directory.join("relay.toml"), jwt).unwrap();
-    let everything = builder()
+    let everything = test_server_builder()
         .set("config", path_to_string(directory.join("relay.toml")))
         .set("data-dir", path_to_string(directory.join("data")))
         .set("snapshot", path_to_string(directory.join("snapshot")))
@@ -129,14 +143,14 @@ fn starts_and_stops_100_times() {
         .set("devices", "on")
         .set("admin", "0");
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let before = process_state();
+    let before = process_resource_snapshot();
     for round in 0..100 {
-        let builder = if round % 10 == 0 { everything.clone() } else { builder() }.token("t");
+        let builder = if round % 10 == 0 { everything.clone() } else { test_server_builder() }.token("t");
         let relay = builder.start().unwrap();
         let fields = [JSON, ("Authorization", "Bearer t")];
         let mut consumer = open_stream(&relay, "/stream", &fields[1..]);
         let event = event("s", round).build();
-        assert_eq!(send_request(address(&relay), "POST", "/events", &fields, &event).status, 202);
+        assert_eq!(send_request(server_address(&relay), "POST", "/events", &fields, &event).status, 202);
         assert_eq!(consumer.next_event(), event);
         drop(consumer);
         if round % 2 == 0 { relay.shutdown().unwrap() } else { drop(relay) }
@@ -146,20 +160,21 @@ fn starts_and_stops_100_times() {
         let error = everything.clone().set(key, taken.local_addr().unwrap().port().to_string()).start().unwrap_err();
         assert!(error.to_string().starts_with("cannot listen on"), "{error}");
     }
-    assert_eq!(process_state().1, before.1, "descriptors");
+    assert_eq!(process_resource_snapshot().1, before.1, "descriptors");
     // A thread that has finished its work takes a moment to leave the process's list.
-    wait_until("all threads have ended", || process_state().0 == before.0);
-    assert_eq!(process_state(), before);
+    wait_until("all threads have ended", || process_resource_snapshot().0 == before.0);
+    assert_eq!(process_resource_snapshot(), before);
 }
 
 #[test]
 fn embedded_relay_leaks_nothing_and_leaves_its_host_process_alone() {
-    if subprocess::is_child() {
-        return starts_and_stops_100_times();
+    if subprocess::is_child_process() {
+        return assert_100_restarts_leak_nothing();
     }
     let notify = scratch_directory("host").join("notify");
     let service_manager = UnixDatagram::bind(&notify).unwrap();
-    let mut command = subprocess::command(&["sh", "-c", "ulimit -S -n 900; LISTEN_PID=$$ exec \"$@\"", "sh"]);
+    let mut command =
+        subprocess::current_test_command(&["sh", "-c", "ulimit -S -n 900; LISTEN_PID=$$ exec \"$@\"", "sh"]);
     command.args(["--nocapture", "--quiet"]);
     // The binary would refuse to start with any of these.
     command.envs([("AEP_MAX_BODY", "much"), ("AEP_CONFIG", "/missing"), ("LISTEN_FDS", "1")]);

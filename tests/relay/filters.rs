@@ -15,18 +15,22 @@ fn sample_events() -> Vec<String> {
             .string_field("step", "t1"),
         event("s1", 3).kind("run.step").string_field("subject", "Bash").string_field("cause", "c1").source("urn:other"),
         event("s1", 4).kind("run.step.started").capture("none").severity("critical"),
-        event("s1", 5).kind("x.acme.foo.bar").string_field("region", "eu-1").field("n", "5").field("flag", "true"),
+        event("s1", 5)
+            .kind("x.acme.foo.bar")
+            .string_field("region", "eu-1")
+            .json_field("n", "5")
+            .json_field("flag", "true"),
         event("s1", 6)
             .kind("x.acme-2.foo.bar")
             .string_field("region", "5")
             .string_field("n", "5")
             .string_field("flag", "true")
             .severity("debug"),
-        event("s1", 1).epoch(1).kind("attention.requested").severity("notice").capture("full").field("n", "-5"),
+        event("s1", 1).epoch(1).kind("attention.requested").severity("notice").capture("full").json_field("n", "-5"),
         event_without_seq("attention.routed", "s1")
             .severity("error")
             .capture("redacted")
-            .field("n", "9007199254740993"),
+            .json_field("n", "9007199254740993"),
     ];
     builders.into_iter().enumerate().map(|(index, builder)| builder.id(&index.to_string()).build()).collect()
 }
@@ -118,7 +122,7 @@ fn filter_passes_matching_events_on_every_delivery_path() {
     // Twice, so that whatever comes too much in the first round is in the way of the second.
     relay.publish(&sample);
     for line in &sample {
-        relay.post(line).expect(202, r#"{"accepted":1}"#);
+        relay.post_event(line).expect_status_and_body(202, r#"{"accepted":1}"#);
     }
     for (filter, matching, stream, socket) in &mut consumers {
         for index in matching.iter().chain(matching.iter()) {
@@ -150,31 +154,31 @@ fn events_without_a_session_match_like_others() {
     let mut never = Sse::subscribe(&relay, &[("filter", r#"{"session":["s1","codex"]}"#)]);
     relay.publish(&[&sent]);
     for stream in &mut streams {
-        stream.expect(&[&sent]);
+        stream.expect_events(&[&sent]);
     }
     let marker = event("s1", 1).build();
     relay.publish(&[&marker]);
-    never.expect(&[&marker]);
+    never.expect_events(&[&marker]);
 }
 
 #[test]
-fn names_are_compared_after_unescaping_on_both_sides() {
+fn json_escapes_are_decoded_in_both_filter_and_event_before_matching() {
     let relay = Relay::start_default();
     let mut stream = Sse::subscribe(&relay, &[("filter", r#"{"s\u0065ssion":"caf\u00e9 \ud83d\ude00","ext":"a\/b"}"#)]);
-    let wanted = event("café 😀", 1).field("ext", r#""a\u002fb""#).build();
+    let wanted = event("café 😀", 1).json_field("ext", r#""a\u002fb""#).build();
     let escaped = event("x", 2)
-        .field("ext", r#""a/b""#)
+        .json_field("ext", r#""a/b""#)
         .build()
         .replace(r#""session":"x""#, r#""s\u0065ssion":"caf\u00E9 \uD83D\uDE00""#);
     relay.publish(&[event("cafe 😀", 1).string_field("ext", "a/b").build(), wanted.clone(), escaped.clone()]);
-    stream.expect(&[&wanted, &escaped]);
+    stream.expect_events(&[&wanted, &escaped]);
 }
 
 #[test]
-fn invalid_filters_are_refused_on_both_bindings() {
+fn invalid_filters_are_refused_on_sse_and_websocket() {
     let relay = Relay::start_default();
     let mut http = Http::connect(&relay);
-    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut socket = Ws::connect_with_role(&relay, "consumer", "watcher");
     let long_name = format!(r#"{{"{}":1}}"#, "a".repeat(21));
     for filter in [
         r#"{"aep":"0.1"}"#,
@@ -231,7 +235,7 @@ fn invalid_filters_are_refused_on_both_bindings() {
         r#"{"agent":"a","\u0061gent":"b"}"#,
         r#"{"type":{"gte":"a"}}"#,
     ] {
-        http.send(request("GET", &path_with_query("/stream", &[("filter", filter)]), &[], b""));
+        http.send(request_bytes("GET", &path_with_query("/stream", &[("filter", filter)]), &[], b""));
         let response = http.read_response();
         assert_eq!(response.status, 400, "{filter}: {response:?}");
         response.expect_error(400, "invalid-filter");
@@ -239,7 +243,7 @@ fn invalid_filters_are_refused_on_both_bindings() {
         let error = socket.expect_error("invalid-filter");
         assert_eq!(error["id"], "f", "{filter}");
     }
-    assert_eq!(relay.health_count("subscribers"), 0);
+    assert_eq!(relay.healthz_counter("subscribers"), 0);
     socket.subscribe("f", r#""filter":{}"#);
 }
 
@@ -254,7 +258,7 @@ fn number_of_filter_values_is_limited() {
             _ => json!({ "agent": agents, "n": numbers }),
         }
     };
-    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut socket = Ws::connect_with_role(&relay, "consumer", "watcher");
     for count in [1, 255, 256, 1023, 1024] {
         socket.subscribe(&format!("s{count}"), &format!(r#""filter":{}"#, filter(count)));
     }
@@ -265,9 +269,9 @@ fn number_of_filter_values_is_limited() {
     }
     let over = path_with_query("/stream", &[("filter", &filter(1025).to_string())]);
     relay.get(&over).expect_error(400, "limit-exceeded");
-    let sent = event("s", 1).agent("a1022").field("n", "1").build();
+    let sent = event("s", 1).agent("a1022").json_field("n", "1").build();
     relay.publish(&[&sent]);
-    socket.expect(&[&sent]);
+    socket.expect_messages(&[&sent]);
 
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_SCALARS", 2);
@@ -285,7 +289,7 @@ fn deeply_nested_filter_is_rejected() {
         let target = format!("/stream?filter={}", deep.replace('[', "%5B").replace(']', "%5D").replace('"', "%22"));
         relay.get(&target).expect_error(400, "invalid-filter");
     }
-    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut socket = Ws::connect_with_role(&relay, "consumer", "watcher");
     socket.send_text(format!(
         r#"{{"type":"subscribe","id":"f","filter":{}{}}}"#,
         "[".repeat(100_000),
@@ -308,36 +312,36 @@ fn tenant_filter_delivers_only_that_tenant_in_every_combination() {
     let all: Vec<String> = (1..=40).map(|seq| of(if seq % 2 == 0 { "b" } else { "a" }, seq)).collect();
     relay.publish(&all[..20]);
     for line in &all[20..] {
-        relay.post(line);
+        relay.post_event(line);
     }
     let wanted: Vec<&String> = all.iter().step_by(2).collect();
-    stream.expect(&wanted);
-    socket.expect(&wanted);
-    two.expect(&wanted);
+    stream.expect_events(&wanted);
+    socket.expect_messages(&wanted);
+    two.expect_messages(&wanted);
     for line in &wanted {
         assert_eq!(lowered.next_event(), format!(r#"{},"capture":"none"}}"#, &line[..line.len() - 1]));
     }
     let mut resumed = Vec::new();
     for (from, skipped) in [("\"all\"", 0), (r#"[{"session":"s","seq":0}]"#, 0), (r#"[{"session":"s","seq":1}]"#, 1)] {
         let mut stream = Sse::subscribe(&relay, &[("filter", filter), ("from", from.trim_matches('"'))]);
-        stream.expect(&wanted[skipped..]);
-        let mut socket = Ws::connect_as(&relay, "consumer", "resumer");
+        stream.expect_events(&wanted[skipped..]);
+        let mut socket = Ws::connect_with_role(&relay, "consumer", "resumer");
         socket.subscribe("r", &format!(r#""filter":{filter},"from":{from}"#));
-        socket.expect(&wanted[skipped..]);
+        socket.expect_messages(&wanted[skipped..]);
         resumed.push((stream, socket));
     }
     let live = [of("b", 41), of("a", 42)];
     relay.publish(&live);
     for (stream, socket) in &mut resumed {
-        stream.expect(&live[1..]);
-        socket.expect(&live[1..]);
+        stream.expect_events(&live[1..]);
+        socket.expect_messages(&live[1..]);
     }
 }
 
 #[test]
 fn only_matching_subscriptions_receive_an_event() {
     let relay = Relay::start_default();
-    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut socket = Ws::connect_with_role(&relay, "consumer", "watcher");
     for n in 0..1500 {
         let member = match n % 5 {
             0 => format!(r#"{{"session":"s{n}"}}"#),
@@ -351,7 +355,7 @@ fn only_matching_subscriptions_receive_an_event() {
     for n in 0..1500 {
         assert_eq!(socket.read_json(), json!({"type": "subscribed", "id": n.to_string()}));
     }
-    assert_eq!(relay.health_count("subscribers"), 1500);
+    assert_eq!(relay.healthz_counter("subscribers"), 1500);
     let sent = [
         event("s1000", 1).build(),
         event("s1001", 1).build(), // an agent's number, not a session's

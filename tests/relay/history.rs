@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::cursor::client::{CursorStream, replay_result};
+use crate::cursor::client::{CursorStream, expected_replay};
 use crate::support::*;
 
 fn start_relay(settings: &[(&str, &str)]) -> Relay {
@@ -24,7 +24,7 @@ pub fn fetch_all_pages(relay: &Relay, parameters: &[(&str, &str)]) -> Vec<Value>
     pages
 }
 
-pub fn member_values(page: &Value, list: &str, member: &str) -> Vec<Value> {
+pub fn member_of_each_list_item(page: &Value, list: &str, member: &str) -> Vec<Value> {
     page[list].as_array().unwrap().iter().map(|item| item[member].clone()).collect()
 }
 
@@ -40,7 +40,8 @@ fn sessions_are_listed_most_recently_active_first_in_pages() {
     let again = [event("s3", 1).build(), event("s3", 2).build()];
     relay.publish(&again);
     let pages = fetch_all_pages(&relay, &[("limit", "7")]);
-    let names: Vec<Vec<Value>> = pages.iter().map(|page| member_values(page, "sessions", "session")).collect();
+    let names: Vec<Vec<Value>> =
+        pages.iter().map(|page| member_of_each_list_item(page, "sessions", "session")).collect();
     let expected: Vec<Value> =
         [3].into_iter().chain((0..20).rev().filter(|at| *at != 3)).map(|at| json!(format!("s{at}"))).collect();
     assert_eq!(names, expected.chunks(7).collect::<Vec<_>>());
@@ -50,7 +51,7 @@ fn sessions_are_listed_most_recently_active_first_in_pages() {
     relay.publish(&later);
     assert_eq!(
         CursorStream::resume(&relay, "{}", pages[0]["cursor"].as_str().unwrap()).read_replay(),
-        replay_result(&[], &later)
+        expected_replay(&[], &later)
     );
 }
 
@@ -69,7 +70,7 @@ fn a_filtered_list_counts_only_matching_events() {
         &[("session", "large"), ("filter", r#"{"type":"attention.requested"}"#), ("limit", "2")],
     );
     assert_eq!(
-        pages.iter().map(|page| json!(member_values(page, "events", "seq"))).collect::<Value>(),
+        pages.iter().map(|page| json!(member_of_each_list_item(page, "events", "seq"))).collect::<Value>(),
         json!([[1500, 2500], [500]])
     );
 }
@@ -80,12 +81,13 @@ fn pages_reach_the_oldest_retained_event_and_the_cursor_continues_without_a_gap(
     let sent: Vec<String> = (0..14).map(|seq| event("a b", seq).build()).collect();
     relay.publish(&sent[..12]);
     let pages = fetch_all_pages(&relay, &[("session", "a b"), ("limit", "4")]);
-    let seqs: Value = pages.iter().map(|page| json!([member_values(page, "events", "seq"), page["evicted"]])).collect();
+    let seqs: Value =
+        pages.iter().map(|page| json!([member_of_each_list_item(page, "events", "seq"), page["evicted"]])).collect();
     assert_eq!(seqs, json!([[[8, 9, 10, 11], false], [[4, 5, 6, 7], false], [[2, 3], true]]));
     assert_eq!(pages[0]["last"], json!({"epoch": 0, "seq": 11}));
     relay.publish(&sent[12..]);
     let mut stream = CursorStream::resume(&relay, "{}", pages[0]["cursor"].as_str().unwrap());
-    assert_eq!(stream.read_replay(), replay_result(&[], &sent[12..]));
+    assert_eq!(stream.read_replay(), expected_replay(&[], &sent[12..]));
 }
 
 #[test]
@@ -98,11 +100,13 @@ fn pages_are_limited_in_bytes_but_hold_at_least_one_item() {
     }
     let seqs: Value = fetch_all_pages(&relay, &[("session", "s")])
         .iter()
-        .map(|page| json!(member_values(page, "events", "seq")))
+        .map(|page| json!(member_of_each_list_item(page, "events", "seq")))
         .collect();
     assert_eq!(seqs, json!([[2, 3], [1], [0]]));
-    let names: Value =
-        fetch_all_pages(&relay, &[]).iter().map(|page| json!(member_values(page, "sessions", "session"))).collect();
+    let names: Value = fetch_all_pages(&relay, &[])
+        .iter()
+        .map(|page| json!(member_of_each_list_item(page, "sessions", "session")))
+        .collect();
     assert_eq!(names, json!([["t3"], ["s"], ["t2"], ["t1"], ["t0"]]));
 }
 
@@ -147,7 +151,7 @@ fn more_requests_than_a_core_runs_at_once_are_all_answered() {
     relay.publish(&(0..1000).map(|seq| event("s", seq).build()).collect::<Vec<_>>());
     let ask = |_| {
         let mut http = Http::connect(&relay);
-        http.send(request("GET", &path_with_query("/history", &[("filter", r#"{"agent":"coder"}"#)]), &[], b""));
+        http.send(request_bytes("GET", &path_with_query("/history", &[("filter", r#"{"agent":"coder"}"#)]), &[], b""));
         http
     };
     // Every other client leaves without its response.
@@ -164,21 +168,24 @@ fn history_responses_have_their_own_metric_label() {
     // The gateway refuses this one before the protocol sees it.
     assert_eq!(relay.request("PUT", "/history", &[], b"").status, 405);
     assert_eq!(relay.get("/history/other").status, 404);
-    let count = |labels: &str| relay.metric("requests", labels);
+    let count = |labels: &str| relay.metric_sum("requests", labels);
     assert_eq!(count(r#"endpoint="history",status="2xx""#), 1);
     assert_eq!(count(r#"endpoint="history",status="4xx""#), 2);
     assert_eq!(count(r#"endpoint="other""#), 1);
 }
 
 #[test]
-fn until_starts_the_pages_at_an_event_time() {
+fn the_until_parameter_starts_paging_at_an_event_time() {
     let relay = start_relay(&[]);
     let at = |minute: u64| format!("2026-03-01T12:{minute:02}:00Z");
     let timed = |session, seq| event(session, seq).string_field("time", &at(seq)).build();
     relay.publish(&[timed("early", 1), timed("early", 2), timed("early", 3), timed("late", 4)]);
-    assert_eq!(member_values(&fetch_all_pages(&relay, &[("until", &at(2))])[0], "sessions", "events"), [2]);
+    assert_eq!(member_of_each_list_item(&fetch_all_pages(&relay, &[("until", &at(2))])[0], "sessions", "events"), [2]);
     let pages = fetch_all_pages(&relay, &[("session", "early"), ("until", &at(2)), ("limit", "1")]);
-    assert_eq!(pages.iter().flat_map(|page| member_values(page, "events", "seq")).collect::<Vec<_>>(), [2, 1]);
+    assert_eq!(
+        pages.iter().flat_map(|page| member_of_each_list_item(page, "events", "seq")).collect::<Vec<_>>(),
+        [2, 1]
+    );
 }
 
 #[test]
@@ -190,7 +197,7 @@ fn an_erasure_with_an_unknown_or_repeated_parameter_erases_nothing() {
     {
         relay.request("DELETE", &format!("/history?session=a&{more}"), &[], b"").expect_error(400, "bad-request");
     }
-    assert_eq!(relay.health_count("sessions"), 2);
+    assert_eq!(relay.healthz_counter("sessions"), 2);
     let response = relay.request("DELETE", "/history?access_token=sesame&session=a&", &[], b"");
-    response.expect(200, r#"{"session":"a","erased":true}"#);
+    response.expect_status_and_body(200, r#"{"session":"a","erased":true}"#);
 }

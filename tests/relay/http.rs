@@ -28,19 +28,19 @@ fn boot_line_shows_address_cores_and_control_mode() {
     });
     let port = guarded.address().port();
     assert_eq!(guarded.startup_message(), format!("aep-relay on http://127.0.0.1:{port} (2 cores, control enabled)\n"));
-    guarded.health();
+    guarded.fetch_healthz();
     assert_eq!(guarded.stdout(), "", "one line and no more");
 }
 
 #[test]
 #[ignore = "needs IPv6"]
 fn ipv6_loopback_can_be_bound() {
-    require::unwrap_or_explain("IPv6", "enable it on loopback", std::net::TcpListener::bind("[::1]:0").ok());
+    require::unwrap_or_panic_with_remedy("IPv6", "enable it on loopback", std::net::TcpListener::bind("[::1]:0").ok());
     let relay = Relay::start(|options| {
         options.env("AEP_HOST", "::1");
     });
     assert!(relay.startup_message().starts_with("aep-relay on http://[::1]:"), "{}", relay.startup_message());
-    assert_eq!(relay.health()["ok"], true);
+    assert_eq!(relay.fetch_healthz()["ok"], true);
 }
 
 /// It is another way to write the loopback: nobody has to be warned of it.
@@ -49,7 +49,7 @@ fn ipv4_mapped_loopback_causes_no_warning() {
     let relay = Relay::start(|options| {
         options.env("AEP_HOST", "::ffff:127.0.0.1");
     });
-    assert_eq!(relay.health()["ok"], true);
+    assert_eq!(relay.fetch_healthz()["ok"], true);
     assert!(!relay.stderr().contains("WARN"), "{}", relay.stderr());
 }
 
@@ -78,9 +78,9 @@ fn responses_have_a_current_date_header() {
     near(relay.get("/healthz"));
     near(relay.get("/nowhere"));
     near(relay.request("HEAD", "/events", &[], b""));
-    near(relay.post(event("s", 1).build()));
-    near(Http::exchange(&relay, "nonsense\r\n\r\n").1);
-    near(Sse::open_with_request(&relay, &request("GET", "/stream", &[], b"")).1);
+    near(relay.post_event(event("s", 1).build()));
+    near(Http::send_on_new_connection(&relay, "nonsense\r\n\r\n").1);
+    near(Sse::open_with_request(&relay, &request_bytes("GET", "/stream", &[], b"")).1);
     let mut upgrade = Http::connect(&relay);
     upgrade.send(upgrade_request(&relay, &[]));
     near(upgrade.read_response_head());
@@ -92,7 +92,7 @@ fn responses_have_a_current_date_header() {
         options.env("AEP_MAX_CONNECTIONS", 1);
     });
     let mut only = Http::connect(&full);
-    only.expect_alive();
+    only.expect_still_serves_requests();
     let refused = Http::connect(&full).read_response();
     assert_eq!(refused.status, 503);
     near(refused);
@@ -101,42 +101,42 @@ fn responses_have_a_current_date_header() {
 #[test]
 fn healthz_counts_sessions_subscribers_and_connections() {
     let relay = Relay::start_default();
-    let health = relay.health();
+    let health = relay.fetch_healthz();
     assert_eq!(health["ok"], true);
     assert_eq!((&health["sessions"], &health["subscribers"]), (&json!(0), &json!(0)));
     assert!(health["uptime_s"].is_number(), "{health}");
-    let connections = relay.health_count("connections");
+    let connections = relay.healthz_counter("connections");
 
     relay.publish(&[event("a", 1).build(), event("b", 1).build(), event("a", 2).build()]);
     relay.publish(&[agent_event("agent.presence").build()]);
-    assert_eq!(relay.health_count("sessions"), 2);
+    assert_eq!(relay.healthz_counter("sessions"), 2);
 
     let stream = Sse::open(&relay, "/stream");
     let mut socket = Ws::connect_consumer(&relay, "{}");
     socket.subscribe("second", r#""filter":{"agent":"x"}"#);
-    assert_eq!(relay.health_count("subscribers"), 3, "one stream and two subscriptions of one connection");
-    wait_until("the WebSocket is counted", || relay.health_count("connections") > connections);
+    assert_eq!(relay.healthz_counter("subscribers"), 3, "one stream and two subscriptions of one connection");
+    wait_until("the WebSocket is counted", || relay.healthz_counter("connections") > connections);
     socket.send_text(r#"{"type":"unsubscribe","id":"second"}"#);
     assert_eq!(socket.read_json(), json!({"type": "unsubscribed", "id": "second"}));
-    assert_eq!(relay.health_count("subscribers"), 2);
+    assert_eq!(relay.healthz_counter("subscribers"), 2);
     drop(stream);
     socket.close();
-    wait_until("both consumers are forgotten", || relay.health_count("subscribers") == 0);
-    wait_until("the connections are forgotten", || relay.health_count("connections") <= connections);
+    wait_until("both consumers are forgotten", || relay.healthz_counter("subscribers") == 0);
+    wait_until("the connections are forgotten", || relay.healthz_counter("connections") <= connections);
 }
 
 #[test]
-fn discovery_is_the_documented_object_on_both_paths() {
+fn both_discovery_paths_return_the_documented_object() {
     let relay = Relay::start_default();
     for target in ["/events", "/.well-known/aep", "/events?unknown=1"] {
         let response = relay.get(target);
         response.json();
-        response.expect(200, DISCOVERY);
+        response.expect_status_and_body(200, DISCOVERY);
     }
     let relay = Relay::start(|options| {
         options.env("AEP_BUFFER", 7);
     });
-    relay.get("/events").expect(200, &DISCOVERY.replace("10000", "7"));
+    relay.get("/events").expect_status_and_body(200, &DISCOVERY.replace("10000", "7"));
 }
 
 #[test]
@@ -151,20 +151,20 @@ fn head_answers_as_get_without_the_body() {
         ("/events", &authorized, DISCOVERY.len()),
         ("/.well-known/aep", &authorized, DISCOVERY.len()),
     ] {
-        http.send(request("HEAD", target, fields, b""));
+        http.send(request_bytes("HEAD", target, fields, b""));
         let response = http.read_response_to_head_request();
         assert_eq!(response.status, 200, "{target}");
         assert_eq!(response.header("content-type"), Some("application/json"));
         assert_eq!(response.header("content-length"), Some(length.to_string().as_str()), "{target}");
     }
-    http.expect_alive();
+    http.expect_still_serves_requests();
     for target in ["/stream", "/socket", "/connections"] {
-        http.send(request("HEAD", target, &authorized, b""));
+        http.send(request_bytes("HEAD", target, &authorized, b""));
         let response = http.read_response_to_head_request();
         assert_eq!(response.status, 405, "{target}");
-        assert!(response.header_list("allow").contains(&"get".to_owned()));
+        assert!(response.comma_separated_header_values("allow").contains(&"get".to_owned()));
     }
-    http.expect_alive();
+    http.expect_still_serves_requests();
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn unknown_paths_and_wrong_methods_get_different_errors() {
     ] {
         let response = relay.request(method, target, &[], b"");
         response.expect_error(405, "method-not-allowed");
-        let allow = response.header_list("allow");
+        let allow = response.comma_separated_header_values("allow");
         assert!(allowed.iter().all(|method| allow.contains(&(*method).to_owned())), "{method} {target}: {allow:?}");
         assert!(!allow.contains(&method.to_ascii_lowercase()) || method == "get", "{method} {target}: {allow:?}");
     }
@@ -234,21 +234,21 @@ fn token_is_required_except_on_healthz_and_preflights() {
             &[("Authorization", "Basic sesame")],
             &[("Authorization", "sesame")],
         ] {
-            http.send(request(method, target, fields, b""));
+            http.send(request_bytes(method, target, fields, b""));
             let response = http.read_response();
-            response.expect(401, r#"{"error":"unauthorized"}"#);
+            response.expect_status_and_body(401, r#"{"error":"unauthorized"}"#);
             response.json();
             assert_eq!(response.header("www-authenticate"), Some("Bearer"), "{method} {target}");
             assert_eq!(response.header("access-control-allow-origin"), Some("*"));
         }
     }
     for fields in [&[][..], &[("Authorization", "Bearer wrong")]] {
-        http.send(request("GET", "/healthz", fields, b""));
-        http.read_response().expect(200, r#"{"ok":true}"#);
+        http.send(request_bytes("GET", "/healthz", fields, b""));
+        http.read_response().expect_status_and_body(200, r#"{"ok":true}"#);
     }
-    http.send(request("OPTIONS", "/events", &[], b""));
+    http.send(request_bytes("OPTIONS", "/events", &[], b""));
     assert_eq!(http.read_response().status, 204);
-    assert_eq!(relay.health()["sessions"], 0, "the authorized answer has the counts");
+    assert_eq!(relay.fetch_healthz()["sessions"], 0, "the authorized answer has the counts");
 }
 
 #[test]
@@ -257,8 +257,9 @@ fn authorization_scheme_is_case_insensitive() {
         options.token("sesame");
     });
     for value in ["Bearer sesame", "bearer sesame", "BEARER sesame"] {
-        let (_, response) = Http::exchange(&relay, request("GET", "/events", &[("authorization", value)], b""));
-        response.expect(200, DISCOVERY);
+        let (_, response) =
+            Http::send_on_new_connection(&relay, request_bytes("GET", "/events", &[("authorization", value)], b""));
+        response.expect_status_and_body(200, DISCOVERY);
     }
 }
 
@@ -267,11 +268,13 @@ fn token_is_accepted_in_the_query() {
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
-    let get = |target: &str, fields: &[(&str, &str)]| Http::exchange(&relay, request("GET", target, fields, b"")).1;
-    get("/events?access_token=sesame", &[]).expect(200, DISCOVERY);
-    get("/events?x=1&access_token=%73esame", &[]).expect(200, DISCOVERY);
+    let get = |target: &str, fields: &[(&str, &str)]| {
+        Http::send_on_new_connection(&relay, request_bytes("GET", target, fields, b"")).1
+    };
+    get("/events?access_token=sesame", &[]).expect_status_and_body(200, DISCOVERY);
+    get("/events?x=1&access_token=%73esame", &[]).expect_status_and_body(200, DISCOVERY);
     assert_eq!(get("/healthz?access_token=sesame", &[]).json()["sessions"], 0);
-    get("/healthz?access_token=wrong", &[]).expect(200, r#"{"ok":true}"#);
+    get("/healthz?access_token=wrong", &[]).expect_status_and_body(200, r#"{"ok":true}"#);
     for target in [
         "/events?access_token=wrong",
         "/events?access_token=",
@@ -281,27 +284,27 @@ fn token_is_accepted_in_the_query() {
         "/events?access_token=wrong&access_token=sesame",
         "/events?Access_Token=sesame",
     ] {
-        get(target, &[]).expect(401, r#"{"error":"unauthorized"}"#);
+        get(target, &[]).expect_status_and_body(401, r#"{"error":"unauthorized"}"#);
     }
     let wrong = [("Authorization", "Bearer wrong")];
     let right = [("Authorization", "Bearer sesame")];
-    get("/events?access_token=sesame", &wrong).expect(200, DISCOVERY);
-    get("/events?access_token=wrong", &right).expect(200, DISCOVERY);
+    get("/events?access_token=sesame", &wrong).expect_status_and_body(200, DISCOVERY);
+    get("/events?access_token=wrong", &right).expect_status_and_body(200, DISCOVERY);
     // What a proxy asks for is its own affair.
     let proxy = [("Authorization", "Basic c2VzYW1lOndyb25n")];
-    get("/events?access_token=sesame", &proxy).expect(200, DISCOVERY);
-    get("/events?access_token=wrong", &proxy).expect(401, r#"{"error":"unauthorized"}"#);
+    get("/events?access_token=sesame", &proxy).expect_status_and_body(200, DISCOVERY);
+    get("/events?access_token=wrong", &proxy).expect_status_and_body(401, r#"{"error":"unauthorized"}"#);
 
     let body = event("s", 1).build();
-    let post = request("POST", "/events?access_token=sesame", &[JSON], body.as_bytes());
-    Http::exchange(&relay, post).1.expect(202, r#"{"accepted":1}"#);
+    let post = request_bytes("POST", "/events?access_token=sesame", &[JSON], body.as_bytes());
+    Http::send_on_new_connection(&relay, post).1.expect_status_and_body(202, r#"{"accepted":1}"#);
 
-    Sse::open_with_request(&relay, &request("GET", "/stream?access_token=sesame", &[], b""));
+    Sse::open_with_request(&relay, &request_bytes("GET", "/stream?access_token=sesame", &[], b""));
     let mut http = Http::connect(&relay);
     http.send(
         format!("GET /socket?access_token=sesame HTTP/1.1\r\nHost: r\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {KEY}\r\n\r\n"),
     );
-    Ws::accept(http).close();
+    Ws::from_pending_upgrade(http).close();
 }
 
 #[test]
@@ -311,15 +314,15 @@ fn token_never_appears_in_output() {
     });
     let mut answers = Vec::new();
     for bytes in [
-        request("GET", "/events?access_token=marker-6d1f", &[], b""),
-        request("GET", "/nowhere?access_token=marker-6d1f", &[("Authorization", "Bearer marker-6d1f")], b""),
-        request("GET", "/events", &[("Authorization", "Bearer marker-6d1f-wrong")], b""),
-        request("GET", "/connections", &[("Authorization", "Bearer marker-6d1f")], b""),
-        request("GET", "/healthz", &[("Authorization", "Bearer marker-6d1f")], b""),
-        request("GET", "/metrics", &[("Authorization", "Bearer marker-6d1f")], b""),
+        request_bytes("GET", "/events?access_token=marker-6d1f", &[], b""),
+        request_bytes("GET", "/nowhere?access_token=marker-6d1f", &[("Authorization", "Bearer marker-6d1f")], b""),
+        request_bytes("GET", "/events", &[("Authorization", "Bearer marker-6d1f-wrong")], b""),
+        request_bytes("GET", "/connections", &[("Authorization", "Bearer marker-6d1f")], b""),
+        request_bytes("GET", "/healthz", &[("Authorization", "Bearer marker-6d1f")], b""),
+        request_bytes("GET", "/metrics", &[("Authorization", "Bearer marker-6d1f")], b""),
         b"GET /events?access_token=marker-6d1f HTTP/1.1\r\nbad line marker-6d1f\r\n\r\n".to_vec(),
     ] {
-        answers.extend(Http::exchange(&relay, bytes).1.body);
+        answers.extend(Http::send_on_new_connection(&relay, bytes).1.body);
     }
     let mut socket = Ws::connect(&relay);
     socket.send_text(r#"{"type":"hello","role":"no such","versions":["0.1"]}"#);
@@ -342,21 +345,21 @@ fn every_response_allows_any_origin_by_default() {
         relay.get("/healthz"),
         relay.get("/events"),
         relay.get("/connections"),
-        relay.post(&body),
-        relay.post("{"),
+        relay.post_event(&body),
+        relay.post_event("{"),
         relay.get("/nowhere"),
         relay.get("/socket"),
         relay.get("/stream?filter=x"),
         relay.request("POST", "/events", &[JSON, ("AEP-Version", "9")], body.as_bytes()),
         relay.request("OPTIONS", "/events", &[("Origin", "https://any.example")], b""),
-        Http::exchange(&relay, "GET /healthz HTTP/1.1\r\n\r\n").1,
-        Http::exchange(&relay, "GET /healthz HTTP/2.0\r\n\r\n").1,
+        Http::send_on_new_connection(&relay, "GET /healthz HTTP/1.1\r\n\r\n").1,
+        Http::send_on_new_connection(&relay, "GET /healthz HTTP/2.0\r\n\r\n").1,
     ];
     for response in responses {
         assert_eq!(response.header("access-control-allow-origin"), Some("*"), "{response:?}");
     }
     let (_, head) =
-        Sse::open_with_request(&relay, &request("GET", "/stream", &[("Origin", "https://any.example")], b""));
+        Sse::open_with_request(&relay, &request_bytes("GET", "/stream", &[("Origin", "https://any.example")], b""));
     assert_eq!(head.header("access-control-allow-origin"), Some("*"));
 }
 
@@ -371,15 +374,15 @@ fn a_preflight_allows_what_the_clients_of_the_relay_send() {
             ("Access-Control-Request-Method", "GET"),
             ("Access-Control-Request-Headers", "authorization,cache-control,last-event-id"),
         ];
-        let (mut http, response) = Http::exchange(&relay, request("OPTIONS", target, &fields, b""));
+        let (mut http, response) = Http::send_on_new_connection(&relay, request_bytes("OPTIONS", target, &fields, b""));
         assert_eq!((response.status, response.body.as_slice()), (204, &b""[..]), "{target}");
         assert_eq!(response.header("content-length").unwrap_or("0"), "0");
         assert_eq!(response.header("access-control-allow-origin"), Some("*"));
         assert_eq!(response.header("access-control-allow-credentials"), None);
-        let methods = response.header_list("access-control-allow-methods");
+        let methods = response.comma_separated_header_values("access-control-allow-methods");
         assert!(methods.contains(&"get".to_owned()), "{methods:?}");
         assert!(target != "/events" || methods.contains(&"post".to_owned()), "{methods:?}");
-        let mut headers = response.header_list("access-control-allow-headers");
+        let mut headers = response.comma_separated_header_values("access-control-allow-headers");
         headers.sort();
         assert_eq!(
             headers,
@@ -395,7 +398,7 @@ fn a_preflight_allows_what_the_clients_of_the_relay_send() {
         );
         let age: u64 = response.header("access-control-max-age").expect("a max-age").parse().unwrap();
         assert!(age > 0);
-        http.expect_alive();
+        http.expect_still_serves_requests();
     }
 }
 
@@ -406,13 +409,13 @@ fn configured_origins_are_echoed_and_others_are_not() {
     });
     let ask = |method: &str, target: &str, origin: Option<&str>| {
         let fields: Vec<(&str, &str)> = origin.map(|origin| ("Origin", origin)).into_iter().collect();
-        Http::exchange(&relay, request(method, target, &fields, b"")).1
+        Http::send_on_new_connection(&relay, request_bytes(method, target, &fields, b"")).1
     };
     for (method, target) in [("GET", "/events"), ("GET", "/nowhere"), ("OPTIONS", "/stream"), ("POST", "/events")] {
         for origin in ["https://good.example", "http://localhost:3000"] {
             let response = ask(method, target, Some(origin));
             assert_eq!(response.header("access-control-allow-origin"), Some(origin), "{method} {target}");
-            assert!(response.header_list("vary").contains(&"origin".to_owned()), "{response:?}");
+            assert!(response.comma_separated_header_values("vary").contains(&"origin".to_owned()), "{response:?}");
         }
         for origin in [
             None,
@@ -430,9 +433,9 @@ fn configured_origins_are_echoed_and_others_are_not() {
         }
     }
     let good = [("Origin", "https://good.example")];
-    let (_, head) = Sse::open_with_request(&relay, &request("GET", "/stream", &good, b""));
+    let (_, head) = Sse::open_with_request(&relay, &request_bytes("GET", "/stream", &good, b""));
     assert_eq!(head.header("access-control-allow-origin"), Some("https://good.example"));
-    assert!(head.header_list("vary").contains(&"origin".to_owned()));
+    assert!(head.comma_separated_header_values("vary").contains(&"origin".to_owned()));
 }
 
 /// A page's request is sent before its browser asks whether it may read the answer: what it would change has to be
@@ -446,7 +449,7 @@ fn request_from_an_unlisted_origin_cannot_change_anything() {
     let from = |method: &str, target: &str, origins: &[&str]| {
         let mut fields = vec![("Authorization", "Bearer sesame"), JSON];
         fields.extend(origins.iter().map(|origin| ("Origin", *origin)));
-        Http::exchange(&relay, request(method, target, &fields, sent.as_bytes())).1
+        Http::send_on_new_connection(&relay, request_bytes(method, target, &fields, sent.as_bytes())).1
     };
     for origins in [
         &["https://evil.test"][..],
@@ -466,20 +469,20 @@ fn request_from_an_unlisted_origin_cannot_change_anything() {
         for method in ["GET", "HEAD"] {
             let mut http = Http::connect(&relay);
             let fields: Vec<_> = origins.iter().map(|origin| ("Origin", *origin)).collect();
-            http.send(request(method, "/healthz", &fields, b""));
+            http.send(request_bytes(method, "/healthz", &fields, b""));
             assert_eq!(http.read_response_head().status, 200, "{origins:?} may ask, and not read");
         }
     }
     // Before the token: who may not ask at all learns nothing of tokens.
     let evil = [JSON, ("Origin", "https://evil.test")];
-    assert_eq!(Http::exchange(&relay, request("POST", "/events", &evil, b"{}")).1.status, 403);
-    assert_eq!(relay.health_count("sessions"), 0, "nothing was ingested");
-    from("POST", "/events", &["https://good.example"]).expect(202, r#"{"accepted":1}"#);
-    from("POST", "/events", &[]).expect(202, r#"{"accepted":1}"#);
+    assert_eq!(Http::send_on_new_connection(&relay, request_bytes("POST", "/events", &evil, b"{}")).1.status, 403);
+    assert_eq!(relay.healthz_counter("sessions"), 0, "nothing was ingested");
+    from("POST", "/events", &["https://good.example"]).expect_status_and_body(202, r#"{"accepted":1}"#);
+    from("POST", "/events", &[]).expect_status_and_body(202, r#"{"accepted":1}"#);
 
     let open = Relay::start_default();
     let any = [JSON, ("Origin", "https://any.example")];
-    open.request("POST", "/events", &any, sent.as_bytes()).expect(202, r#"{"accepted":1}"#);
+    open.request("POST", "/events", &any, sent.as_bytes()).expect_status_and_body(202, r#"{"accepted":1}"#);
 }
 
 /// DNS rebinding: the page's own name resolves to the relay, which is then of the page's origin.
@@ -490,7 +493,7 @@ fn request_for_an_unlisted_host_gets_421() {
     });
     let ask = |method: &str, target: &str, host: &str| {
         let head = format!("{method} {target} HTTP/1.1\r\nHost: {host}\r\nContent-Length: 0\r\n\r\n");
-        Http::exchange(&relay, head).1
+        Http::send_on_new_connection(&relay, head).1
     };
     for (method, target) in [
         ("GET", "/healthz"),
@@ -510,18 +513,18 @@ fn request_for_an_unlisted_host_gets_421() {
     let own = upgrade.replace("Host: relay.test", "Host: localhost:8787");
     let mut http = Http::connect(&relay);
     http.send(own);
-    Ws::accept(http).close();
+    Ws::from_pending_upgrade(http).close();
 
     let bound = relay.address().to_string();
     for host in ["relay.example", "RELAY.example:443", "localhost:1", bound.as_str()] {
-        ask("GET", "/healthz", host).expect(200, r#"{"ok":true}"#);
+        ask("GET", "/healthz", host).expect_status_and_body(200, r#"{"ok":true}"#);
     }
-    ask("GET", "http://relay.example/healthz", "evil.test").expect(200, r#"{"ok":true}"#);
+    ask("GET", "http://relay.example/healthz", "evil.test").expect_status_and_body(200, r#"{"ok":true}"#);
     for host in ["", "127.0.0.2", "[::1]", "relay.example.evil.test", "relay.example."] {
         ask("GET", "/healthz", host).expect_error(421, "misdirected");
     }
-    let (_, without) = Http::exchange(&relay, "GET /healthz HTTP/1.0\r\n\r\n");
-    without.expect(200, r#"{"ok":true}"#);
+    let (_, without) = Http::send_on_new_connection(&relay, "GET /healthz HTTP/1.0\r\n\r\n");
+    without.expect_status_and_body(200, r#"{"ok":true}"#);
 }
 
 // ── POST /events: what is refused before the lines are read ──
@@ -532,15 +535,15 @@ fn the_protocol_version_is_negotiated_by_header() {
     for version in ["0.1", "0.2", "0.99"] {
         let body = event("s", 1).build();
         let response = relay.request("POST", "/events", &[JSON, ("AEP-Version", version)], body.as_bytes());
-        response.expect(202, r#"{"accepted":1}"#);
+        response.expect_status_and_body(202, r#"{"accepted":1}"#);
     }
     for version in ["1.0", "0", "0.", ".1", "0.x", "0.1.0", "00.1", "0.1 beta", "-0.1", "v0.1"] {
         let body = event("never", 1).build();
         let response = relay.request("POST", "/events", &[JSON, ("aep-version", version)], body.as_bytes());
-        response.expect(426, r#"{"versions":["0.1"]}"#);
+        response.expect_status_and_body(426, r#"{"versions":["0.1"]}"#);
         response.json();
     }
-    assert_eq!(relay.health_count("sessions"), 1);
+    assert_eq!(relay.healthz_counter("sessions"), 1);
 }
 
 #[test]
@@ -571,7 +574,7 @@ fn only_json_and_ndjson_content_types_are_accepted() {
     ] {
         relay.request("POST", "/events", fields, body.as_bytes()).expect_error(415, "unsupported-media-type");
     }
-    assert_eq!(relay.health_count("sessions"), 1);
+    assert_eq!(relay.healthz_counter("sessions"), 1);
     let fields = [JSON, ("Content-Encoding", "identity")];
     assert_eq!(relay.request("POST", "/events", &fields, body.as_bytes()).status, 202);
 }
@@ -594,29 +597,31 @@ fn a_body_may_be_as_large_as_the_limit_and_no_larger() {
             second.len()
         )
     };
-    relay.post(padded(1000)).expect(202, r#"{"accepted":1}"#);
-    Http::exchange(&relay, chunked(&padded(1000))).1.expect(202, r#"{"accepted":1}"#);
-    let detail = relay.post(padded(1001)).expect_error(413, "payload-too-large");
+    relay.post_event(padded(1000)).expect_status_and_body(202, r#"{"accepted":1}"#);
+    Http::send_on_new_connection(&relay, chunked(&padded(1000))).1.expect_status_and_body(202, r#"{"accepted":1}"#);
+    let detail = relay.post_event(padded(1001)).expect_error(413, "payload-too-large");
     assert!(detail["detail"].as_str().unwrap().contains("AEP_MAX_BODY"), "the detail names the limit: {detail}");
-    Http::exchange(&relay, chunked(&padded(1001))).1.expect_error(413, "payload-too-large");
+    Http::send_on_new_connection(&relay, chunked(&padded(1001))).1.expect_error(413, "payload-too-large");
 }
 
 #[test]
-fn a_batch_may_be_as_long_as_the_limit_and_no_longer() {
+fn a_batch_at_the_event_count_limit_is_accepted_and_a_longer_one_is_rejected() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_BATCH", 3);
     });
     let lines: Vec<String> = (0..4).map(|seq| event("s", seq).build()).collect();
-    relay.post_lines(format!("\n{}\n\r\n{}\n\n{}\n\n", lines[0], lines[1], lines[2])).expect(202, r#"{"accepted":3}"#);
+    relay
+        .post_ndjson(format!("\n{}\n\r\n{}\n\n{}\n\n", lines[0], lines[1], lines[2]))
+        .expect_status_and_body(202, r#"{"accepted":3}"#);
     let mut http = Http::connect(&relay);
     let refusal = |http: &mut Http, body: &str| {
-        http.send(request("POST", "/events", &[NDJSON], body.as_bytes()));
+        http.send(request_bytes("POST", "/events", &[NDJSON], body.as_bytes()));
         http.read_response().expect_error(413, "too-many-events")
     };
     let detail = refusal(&mut http, &lines.join("\n"));
     assert!(detail["detail"].as_str().unwrap().contains("AEP_MAX_BATCH"), "{detail}");
     refusal(&mut http, "{}\n{}\n{}\n{}");
-    http.expect_alive();
+    http.expect_still_serves_requests();
     assert_eq!(Sse::replay(&relay, &[]).len(), 3, "nothing of the refused batches");
 }
 
@@ -628,19 +633,20 @@ fn errors_take_precedence_in_the_documented_order() {
     let authorized = ("Authorization", "Bearer sesame");
     let bad_version = ("AEP-Version", "7");
     let large = "x".repeat(2001);
-    let command = command("control.cancel", "s").build();
+    let command = command_event("control.cancel", "s").build();
     let good = event("s", 1).build();
     let ask = |method: &str, target: &str, fields: &[(&str, &str)], body: &str| {
-        Http::exchange(&relay, request(method, target, fields, body.as_bytes())).1
+        Http::send_on_new_connection(&relay, request_bytes(method, target, fields, body.as_bytes())).1
     };
 
     let text = ("Content-Type", "text/plain");
-    let (_, syntax) = Http::exchange(&relay, "DELETE /nowhere HTTP/1.1\r\n\r\n");
+    let (_, syntax) = Http::send_on_new_connection(&relay, "DELETE /nowhere HTTP/1.1\r\n\r\n");
     syntax.expect_error(400, "bad-request");
     ask("DELETE", "/nowhere", &[bad_version], &large).expect_error(404, "not-found");
     ask("DELETE", "/events", &[bad_version, text], "").expect_error(405, "method-not-allowed");
-    ask("POST", "/events", &[bad_version, text], &large).expect(401, r#"{"error":"unauthorized"}"#);
-    ask("POST", "/events", &[authorized, bad_version, text], &large).expect(426, r#"{"versions":["0.1"]}"#);
+    ask("POST", "/events", &[bad_version, text], &large).expect_status_and_body(401, r#"{"error":"unauthorized"}"#);
+    ask("POST", "/events", &[authorized, bad_version, text], &large)
+        .expect_status_and_body(426, r#"{"versions":["0.1"]}"#);
     ask("POST", "/events", &[authorized, text], &large).expect_error(415, "unsupported-media-type");
     ask("POST", "/events", &[authorized, NDJSON], &"\n1".repeat(1001)).expect_error(413, "payload-too-large");
     ask("POST", "/events", &[authorized, NDJSON], "1\n2\n3\n4\n5").expect_error(413, "too-many-events");
@@ -649,11 +655,11 @@ fn errors_take_precedence_in_the_documented_order() {
     assert_eq!(lines(&[&good, &command, "{"]).expect_error(403, "control-requires-duplex")["line"], 2);
     assert_eq!(lines(&[&good, "{", &command]).expect_error(400, "invalid-json")["line"], 2);
     assert_eq!(lines(&[&good, "{}", "{"]).expect_error(400, "invalid-event")["line"], 2);
-    let invalid_command = crate::support::command("control.cancel", "s").field("seq", "1").build();
+    let invalid_command = crate::support::command_event("control.cancel", "s").json_field("seq", "1").build();
     assert_eq!(lines(&[&invalid_command]).expect_error(400, "invalid-event")["line"], 1);
-    assert_eq!(relay.health_count("sessions"), 0);
+    assert_eq!(relay.healthz_counter("sessions"), 0);
 
     for target in ["/stream?filter=x&from=x&capture=x", "/stream?from=x", "/stream?capture=x"] {
-        ask("GET", target, &[], "").expect(401, r#"{"error":"unauthorized"}"#);
+        ask("GET", target, &[], "").expect_status_and_body(401, r#"{"error":"unauthorized"}"#);
     }
 }

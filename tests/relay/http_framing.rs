@@ -13,7 +13,7 @@ const HEALTH: &str = "GET /healthz HTTP/1.1\r\nHost: r\r\n\r\n";
 
 /// Sends the bytes with a well-formed request behind them: only the refusal may come back.
 #[track_caller]
-fn expect_malformed(relay: &Relay, bytes: &str) {
+fn expect_rejected_as_malformed(relay: &Relay, bytes: &str) {
     let mut http = Http::connect(relay);
     http.send(format!("{bytes}{HEALTH}"));
     let response = http.read_response();
@@ -35,7 +35,7 @@ fn request_head_lines_must_end_in_cr_lf() {
         "GET /healthz HTTP/1.1\rHost: a\r\n\r\n",
         "GET /healthz HTTP/1.1\r\nHost: a\rX-A: b\r\n\r\n",
     ] {
-        expect_malformed(&relay, bytes);
+        expect_rejected_as_malformed(&relay, bytes);
     }
 }
 
@@ -49,7 +49,7 @@ fn lone_cr_or_folded_header_is_rejected() {
         "GET /healthz HTTP/1.1\r\nHost: r\r\nX-A: b\r\n\tfolded\r\n\r\n",
         "GET /healthz HTTP/1.1\r\nHost: r\r\nX-A: b\0c\r\n\r\n",
     ] {
-        expect_malformed(&relay, bytes);
+        expect_rejected_as_malformed(&relay, bytes);
     }
 }
 
@@ -73,17 +73,18 @@ fn malformed_lines_are_refused() {
         "GET /healthz HTTP/1.1\r\nHost: r\r\nhost: other\r\n\r\n",
         "\u{16}\u{3}\u{1}\u{2}\u{0}\u{1}\u{0}\u{1}\u{fc}\u{3}\u{3}\r\n\r\n",
     ] {
-        expect_malformed(&relay, bytes);
+        expect_rejected_as_malformed(&relay, bytes);
     }
 }
 
 #[test]
-fn the_value_of_host_is_not_examined() {
+fn any_host_header_value_is_accepted() {
     let relay = Relay::start_default();
     for host in ["", "relay.test:99999", "a b", "[::1", "*"] {
-        let (mut http, response) = Http::exchange(&relay, format!("GET /healthz HTTP/1.1\r\nHost: {host}\r\n\r\n"));
+        let (mut http, response) =
+            Http::send_on_new_connection(&relay, format!("GET /healthz HTTP/1.1\r\nHost: {host}\r\n\r\n"));
         assert_eq!(response.status, 200, "{host:?}");
-        http.expect_alive();
+        http.expect_still_serves_requests();
     }
 }
 
@@ -118,9 +119,9 @@ fn ambiguous_body_length_is_rejected() {
         "Transfer-Encoding : chunked\r\n",
         "Transfer-Encoding: \r\n",
     ] {
-        expect_malformed(&relay, &format!("{POST_HEAD}{fields}\r\n0\r\n\r\n"));
+        expect_rejected_as_malformed(&relay, &format!("{POST_HEAD}{fields}\r\n0\r\n\r\n"));
     }
-    expect_malformed(&relay, "POST /events HTTP/1.0\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n");
+    expect_rejected_as_malformed(&relay, "POST /events HTTP/1.0\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n");
 }
 
 #[test]
@@ -145,7 +146,7 @@ fn broken_chunks_are_refused() {
         "0\r\n\n",
         "0\n\n",
     ] {
-        expect_malformed(&relay, &format!("{POST_HEAD}Transfer-Encoding: chunked\r\n\r\n{body}"));
+        expect_rejected_as_malformed(&relay, &format!("{POST_HEAD}Transfer-Encoding: chunked\r\n\r\n{body}"));
     }
 }
 
@@ -163,9 +164,9 @@ fn well_formed_chunks_make_one_body() {
     ] {
         for coding in ["chunked", "Chunked", "  chunked  "] {
             let head = format!("{POST_HEAD}Transfer-Encoding: {coding}\r\n\r\n");
-            let (mut http, response) = Http::exchange(&relay, format!("{head}{bytes}"));
-            response.expect(202, r#"{"accepted":1}"#);
-            http.expect_alive();
+            let (mut http, response) = Http::send_on_new_connection(&relay, format!("{head}{bytes}"));
+            response.expect_status_and_body(202, r#"{"accepted":1}"#);
+            http.expect_still_serves_requests();
         }
     }
 }
@@ -201,7 +202,11 @@ fn unexpected_body_does_not_corrupt_the_next_request() {
         {
             let mut http = Http::connect(&relay);
             http.send(format!("{line} HTTP/1.1\r\nHost: r\r\n{body}"));
-            if http.read_response().status < 400 { http.expect_alive() } else { http.expect_clean_close() }
+            if http.read_response().status < 400 {
+                http.expect_still_serves_requests()
+            } else {
+                http.expect_clean_close()
+            }
         }
     }
 }
@@ -222,15 +227,15 @@ fn other_versions_of_http_are_refused() {
 #[test]
 fn http_1_0_is_answered_and_closed() {
     let relay = Relay::start_default();
-    let (mut http, response) = Http::exchange(&relay, "GET /healthz HTTP/1.0\r\n\r\n");
+    let (mut http, response) = Http::send_on_new_connection(&relay, "GET /healthz HTTP/1.0\r\n\r\n");
     assert_eq!(response.status, 200);
     assert!(response.header("content-length").is_some());
     http.expect_clean_close();
     let body = event("s", 1).build();
     let head =
         format!("POST /events HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n", body.len());
-    let (mut http, response) = Http::exchange(&relay, format!("{head}{body}"));
-    response.expect(202, r#"{"accepted":1}"#);
+    let (mut http, response) = Http::send_on_new_connection(&relay, format!("{head}{body}"));
+    response.expect_status_and_body(202, r#"{"accepted":1}"#);
     http.expect_clean_close();
 }
 
@@ -254,35 +259,35 @@ fn refusal_closes_the_connection_only_if_the_body_was_not_read() {
     let token = ("Authorization", "Bearer sesame");
     let json = ("Content-Type", "application/json");
     let ndjson = ("Content-Type", "application/x-ndjson");
-    let command = command("control.cancel", "s").build();
+    let command = command_event("control.cancel", "s").build();
     let mut http = Http::connect(&relay);
     for (status, bytes) in [
-        (404, request("POST", "/nowhere", &[token, json], b"{}")),
-        (405, request("PUT", "/events", &[token, json], b"{}")),
-        (401, request("POST", "/events", &[json], b"{}")),
-        (426, request("POST", "/events", &[token, json, ("AEP-Version", "2.0")], b"{}")),
-        (415, request("POST", "/events", &[token], b"{}")),
+        (404, request_bytes("POST", "/nowhere", &[token, json], b"{}")),
+        (405, request_bytes("PUT", "/events", &[token, json], b"{}")),
+        (401, request_bytes("POST", "/events", &[json], b"{}")),
+        (426, request_bytes("POST", "/events", &[token, json, ("AEP-Version", "2.0")], b"{}")),
+        (415, request_bytes("POST", "/events", &[token], b"{}")),
     ] {
-        let (mut http, response) = Http::exchange(&relay, bytes);
+        let (mut http, response) = Http::send_on_new_connection(&relay, bytes);
         assert_eq!((response.status, response.closes_connection()), (status, true));
         http.expect_clean_close();
     }
     for (status, bytes) in [
-        (413, request("POST", "/events", &[token, ndjson], b"{}\n{}")),
-        (400, request("POST", "/events", &[token, json], b"")),
-        (400, request("POST", "/events", &[token, json], b"{")),
-        (400, request("POST", "/events", &[token, json], b"{}")),
-        (403, request("POST", "/events", &[token, json], command.as_bytes())),
-        (400, request("GET", "/stream?filter=%5B", &[token], b"")),
-        (426, request("GET", "/socket", &[token], b"")),
-        (200, request("GET", "/events", &[token], b"")),
-        (200, request("GET", "/events", &[token], b"a body nobody asked for")),
+        (413, request_bytes("POST", "/events", &[token, ndjson], b"{}\n{}")),
+        (400, request_bytes("POST", "/events", &[token, json], b"")),
+        (400, request_bytes("POST", "/events", &[token, json], b"{")),
+        (400, request_bytes("POST", "/events", &[token, json], b"{}")),
+        (403, request_bytes("POST", "/events", &[token, json], command.as_bytes())),
+        (400, request_bytes("GET", "/stream?filter=%5B", &[token], b"")),
+        (426, request_bytes("GET", "/socket", &[token], b"")),
+        (200, request_bytes("GET", "/events", &[token], b"")),
+        (200, request_bytes("GET", "/events", &[token], b"a body nobody asked for")),
     ] {
         http.send(&bytes);
         let response = http.read_response();
         assert_eq!(response.status, status, "{}: {response:?}", String::from_utf8_lossy(&bytes));
         assert!(!response.closes_connection(), "{status} closes: {}", String::from_utf8_lossy(&bytes));
-        http.expect_alive();
+        http.expect_still_serves_requests();
     }
 }
 
@@ -290,15 +295,15 @@ fn refusal_closes_the_connection_only_if_the_body_was_not_read() {
 fn pipelined_requests_are_answered_in_order_however_they_are_split() {
     let relay = Relay::start_default();
     let body = event("s", 1).build();
-    let post = request("POST", "/events", &[("Content-Type", "application/json")], body.as_bytes());
+    let post = request_bytes("POST", "/events", &[("Content-Type", "application/json")], body.as_bytes());
     let chunked = format!("{POST_HEAD}Transfer-Encoding: chunked\r\n\r\n{:x}\r\n{body}\r\n0\r\n\r\n", body.len());
     let mut bytes = Vec::new();
     bytes.extend(&post);
-    bytes.extend(request("GET", "/nowhere", &[], b""));
-    bytes.extend(request("POST", "/events", &[("Content-Type", "application/json")], b"{"));
+    bytes.extend(request_bytes("GET", "/nowhere", &[], b""));
+    bytes.extend(request_bytes("POST", "/events", &[("Content-Type", "application/json")], b"{"));
     bytes.extend(chunked.as_bytes());
-    bytes.extend(request("HEAD", "/events", &[], b""));
-    bytes.extend(request("OPTIONS", "/events", &[], b""));
+    bytes.extend(request_bytes("HEAD", "/events", &[], b""));
+    bytes.extend(request_bytes("OPTIONS", "/events", &[], b""));
     bytes.extend(&post);
     let check = |http: &mut Http| {
         for status in [202, 404, 400, 202] {
@@ -310,12 +315,12 @@ fn pipelined_requests_are_answered_in_order_however_they_are_split() {
     };
     let mut http = Http::connect(&relay);
     for at in 0..bytes.len() {
-        http.send_split(&bytes, at);
+        http.send_in_two_writes(&bytes, at);
         check(&mut http);
     }
     http.send_bytewise(&bytes);
     check(&mut http);
-    http.expect_alive();
+    http.expect_still_serves_requests();
 }
 
 /// RFC 9112 §2.2: old clients end a body with a line break that belongs to nothing.
@@ -323,7 +328,7 @@ fn pipelined_requests_are_answered_in_order_however_they_are_split() {
 fn one_empty_line_before_a_request_is_ignored() {
     let relay = Relay::start_default();
     let body = event("s", 1).build();
-    let post = request("POST", "/events", &[("Content-Type", "application/json")], body.as_bytes());
+    let post = request_bytes("POST", "/events", &[("Content-Type", "application/json")], body.as_bytes());
     let bytes = [b"\r\n", &post[..], b"\r\n", HEALTH.as_bytes(), b"\r\n", HEALTH.as_bytes()].concat();
     let check = |http: &mut Http| {
         for status in [202, 200, 200] {
@@ -333,7 +338,7 @@ fn one_empty_line_before_a_request_is_ignored() {
     // In front of the first request of a connection, between pipelined ones, and at the beginning of a later one.
     for at in 0..bytes.len() {
         let mut http = Http::connect(&relay);
-        http.send_split(&bytes, at);
+        http.send_in_two_writes(&bytes, at);
         check(&mut http);
         http.send(&bytes);
         check(&mut http);
@@ -342,12 +347,12 @@ fn one_empty_line_before_a_request_is_ignored() {
     http.send_bytewise(&bytes);
     check(&mut http);
     for more in ["\r\n\r\n", "\n", "\r\r\n", "\r\n\n"] {
-        expect_malformed(&relay, &format!("{more}{HEALTH}"));
+        expect_rejected_as_malformed(&relay, &format!("{more}{HEALTH}"));
     }
 }
 
 #[test]
-fn a_long_pipeline_is_answered_to_the_end() {
+fn every_request_of_a_long_pipeline_is_answered() {
     let relay = Relay::start_default();
     let mut http = Http::connect(&relay);
     let writer = http.stream().try_clone().unwrap();
@@ -359,7 +364,7 @@ fn a_long_pipeline_is_answered_to_the_end() {
         assert_eq!(http.read_response().status, 200);
     }
     sender.join().unwrap();
-    http.expect_alive();
+    http.expect_still_serves_requests();
 }
 
 #[test]
@@ -367,19 +372,19 @@ fn half_closed_client_still_gets_its_response() {
     let relay = Relay::start_default();
     let body = event("s", 1).build();
     let mut http = Http::connect(&relay);
-    http.send(request("POST", "/events", &[("Content-Type", "application/json")], body.as_bytes()));
+    http.send(request_bytes("POST", "/events", &[("Content-Type", "application/json")], body.as_bytes()));
     http.shutdown_write();
-    http.read_response().expect(202, r#"{"accepted":1}"#);
+    http.read_response().expect_status_and_body(202, r#"{"accepted":1}"#);
     http.expect_clean_close();
 
     let mut http = Http::connect(&relay);
     for _ in 0..20 {
-        http.send(request("POST", "/events", &[("Content-Type", "application/json")], body.as_bytes()));
+        http.send(request_bytes("POST", "/events", &[("Content-Type", "application/json")], body.as_bytes()));
         http.send(HEALTH);
     }
     http.shutdown_write();
     for _ in 0..20 {
-        http.read_response().expect(202, r#"{"accepted":1}"#);
+        http.read_response().expect_status_and_body(202, r#"{"accepted":1}"#);
         assert_eq!(http.read_response().status, 200);
     }
     http.expect_clean_close();
@@ -401,13 +406,13 @@ fn truncated_body_ingests_nothing() {
         // Whether the relay still says 400 or just goes is its own choice; it never says 202.
         assert!(!String::from_utf8_lossy(&http.read_to_end()).contains(" 202 "));
     }
-    assert_eq!(relay.health_count("sessions"), 0);
+    assert_eq!(relay.healthz_counter("sessions"), 0);
 }
 
 // ── Expect ──
 
 #[test]
-fn a_client_that_waits_for_continue_gets_it() {
+fn expect_100_continue_gets_an_interim_response() {
     let relay = Relay::start_default();
     let body = event("s", 1).build();
     for expect in ["100-continue", "100-Continue"] {
@@ -416,15 +421,15 @@ fn a_client_that_waits_for_continue_gets_it() {
         let interim = http.read_response();
         assert_eq!((interim.status, interim.fields.len()), (100, 0), "{interim:?}");
         http.send(&body);
-        http.read_response().expect(202, r#"{"accepted":1}"#);
-        http.expect_alive();
+        http.read_response().expect_status_and_body(202, r#"{"accepted":1}"#);
+        http.expect_still_serves_requests();
     }
     let mut http = Http::connect(&relay);
     http.send(format!("{POST_HEAD}Expect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n"));
     assert_eq!(http.read_response().status, 100);
     http.send(format!("{:x}\r\n{body}\r\n0\r\n\r\n", body.len()));
-    http.read_response().expect(202, r#"{"accepted":1}"#);
-    http.expect_alive();
+    http.read_response().expect_status_and_body(202, r#"{"accepted":1}"#);
+    http.expect_still_serves_requests();
 }
 
 #[test]
@@ -437,13 +442,13 @@ fn body_sent_without_waiting_for_100_continue_is_ingested_once() {
     if response.status == 100 {
         response = http.read_response();
     }
-    response.expect(202, r#"{"accepted":1}"#);
-    http.expect_alive();
+    response.expect_status_and_body(202, r#"{"accepted":1}"#);
+    http.expect_still_serves_requests();
     assert_eq!(Sse::replay(&relay, &[]).len(), 1);
 }
 
 #[test]
-fn a_client_that_waits_for_continue_gets_a_refusal_at_once() {
+fn a_refused_request_with_expect_100_continue_gets_its_error_before_the_body_is_sent() {
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_MAX_BODY", 1000);
     });
@@ -457,7 +462,7 @@ fn a_client_that_waits_for_continue_gets_a_refusal_at_once() {
         (417, format!("{POST_HEAD}{token}Expect: tea\r\nContent-Length: 20\r\n\r\n")),
         (417, format!("{POST_HEAD}{token}Expect: 100-continue, tea\r\nContent-Length: 20\r\n\r\n")),
     ] {
-        let (_, response) = Http::exchange(&relay, &head);
+        let (_, response) = Http::send_on_new_connection(&relay, &head);
         assert_eq!(response.status, status, "{head}");
         assert!(response.json()["error"].is_string() || status == 426);
         if status == 417 {
@@ -498,20 +503,21 @@ fn request_heads_are_limited_in_size() {
     let fixed = "GET /healthz HTTP/1.1\r\nHost: r\r\nX-Pad: \r\n\r\n".len();
     let padded =
         |length: usize| format!("GET /healthz HTTP/1.1\r\nHost: r\r\nX-Pad: {}\r\n\r\n", "x".repeat(length - fixed));
-    let (mut http, response) = Http::exchange(&relay, padded(limit));
+    let (mut http, response) = Http::send_on_new_connection(&relay, padded(limit));
     assert_eq!(response.status, 200, "a head at the limit");
-    http.expect_alive();
-    Http::exchange(&relay, padded(limit + 1)).1.expect_error(431, "head-too-large");
-    Http::exchange(&relay, padded(4 * limit)).1.expect_error(431, "head-too-large");
+    http.expect_still_serves_requests();
+    Http::send_on_new_connection(&relay, padded(limit + 1)).1.expect_error(431, "head-too-large");
+    Http::send_on_new_connection(&relay, padded(4 * limit)).1.expect_error(431, "head-too-large");
     let lines = "GET /healthz HTTP/1.1\r\nHost: r\r\n".to_owned() + &"X-A: b\r\n".repeat(20_000);
-    Http::exchange(&relay, lines).1.expect_error(431, "head-too-large");
+    Http::send_on_new_connection(&relay, lines).1.expect_error(431, "head-too-large");
     let fields = |count: usize| format!("GET /healthz HTTP/1.1\r\nHost: r\r\n{}\r\n", "X-A: b\r\n".repeat(count - 1));
-    assert_eq!(Http::exchange(&relay, fields(100)).1.status, 200);
-    let refused = Http::exchange(&relay, fields(101)).1.expect_error(431, "head-too-large");
+    assert_eq!(Http::send_on_new_connection(&relay, fields(100)).1.status, 200);
+    let refused = Http::send_on_new_connection(&relay, fields(101)).1.expect_error(431, "head-too-large");
     assert_eq!(refused["detail"], "the request has more than 100 header fields", "not the bytes are at fault");
     let target = "x".repeat(2 * limit);
-    Http::exchange(&relay, format!("GET /{target}")).1.expect_error(414, "uri-too-long");
-    let (mut http, response) = Http::exchange(&relay, format!("GET /{target} HTTP/1.1\r\nHost: r\r\n\r\n"));
+    Http::send_on_new_connection(&relay, format!("GET /{target}")).1.expect_error(414, "uri-too-long");
+    let (mut http, response) =
+        Http::send_on_new_connection(&relay, format!("GET /{target} HTTP/1.1\r\nHost: r\r\n\r\n"));
     response.expect_error(414, "uri-too-long");
     assert!(response.closes_connection());
     http.expect_close_or_reset();
@@ -566,7 +572,7 @@ fn slowly_sent_request_head_times_out() {
     send_slowly(&relay, &format!("GET /socket HTTP/1.1\r\nHost: r\r\nSec-WebSocket-Key: {KEY}"), "=")
         .expect_error(408, "timeout");
     // A second request on the same connection has the same time, from its own first byte.
-    let (mut http, _) = Http::exchange(&relay, HEALTH);
+    let (mut http, _) = Http::send_on_new_connection(&relay, HEALTH);
     http.send("GET /healthz HT");
     http.read_response().expect_error(408, "timeout");
     http.expect_clean_close();
@@ -581,10 +587,10 @@ fn head_timeout_does_not_start_before_the_first_byte() {
     let mut fresh = Http::connect(&relay);
     // Twice the time of a head goes by.
     for _ in 0..2 {
-        Http::exchange(&relay, "G").1.expect_error(408, "timeout");
+        Http::send_on_new_connection(&relay, "G").1.expect_error(408, "timeout");
     }
     fresh.send("GET /healthz HT");
-    Http::connect(&relay).expect_alive();
+    Http::connect(&relay).expect_still_serves_requests();
     fresh.send("TP/1.1\r\nHost: r\r\n\r\n");
     assert_eq!(fresh.read_response().status, 200);
 }
@@ -597,7 +603,7 @@ fn slowly_sent_body_times_out() {
     send_slowly(&relay, &format!("{POST_HEAD}Content-Length: 100000\r\n\r\n"), " ").expect_error(408, "timeout");
     send_slowly(&relay, &format!("{POST_HEAD}Transfer-Encoding: chunked\r\n\r\n"), "1\r\n \r\n")
         .expect_error(408, "timeout");
-    let (_, response) = Http::exchange(&relay, format!("{POST_HEAD}Content-Length: 10\r\n\r\n"));
+    let (_, response) = Http::send_on_new_connection(&relay, format!("{POST_HEAD}Content-Length: 10\r\n\r\n"));
     response.expect_error(408, "timeout");
 }
 
@@ -606,11 +612,11 @@ fn an_idle_connection_is_closed_silently() {
     let relay = Relay::start(|options| {
         options.env("AEP_IDLE_TIME", 1).env("AEP_HEAD_TIME", 1);
     });
-    let (mut http, response) = Http::exchange(&relay, HEALTH);
+    let (mut http, response) = Http::send_on_new_connection(&relay, HEALTH);
     assert_eq!(response.status, 200);
     http.expect_clean_close();
     // An empty line is no request that could be late.
-    let (mut http, response) = Http::exchange(&relay, format!("{HEALTH}\r\n"));
+    let (mut http, response) = Http::send_on_new_connection(&relay, format!("{HEALTH}\r\n"));
     assert_eq!(response.status, 200);
     http.expect_clean_close();
     let mut silent = Http::connect(&relay);

@@ -5,7 +5,7 @@ use crate::support::*;
 /// Posts it alone and expects it at a consumer as `delivered`.
 #[track_caller]
 fn expect_delivered_as(relay: &Relay, stream: &mut Sse, sent: &str, delivered: &str) {
-    let response = relay.post(sent);
+    let response = relay.post_event(sent);
     assert_eq!((response.status, response.text().as_str()), (202, r#"{"accepted":1}"#), "{sent}");
     assert_eq!(stream.next_event(), delivered);
 }
@@ -18,7 +18,7 @@ fn expect_delivered(relay: &Relay, stream: &mut Sse, sent: &str) {
 /// Posts it alone: refused with this code; answers the detail.
 #[track_caller]
 fn expect_rejected(relay: &Relay, body: impl AsRef<[u8]>, code: &str) -> String {
-    let response = relay.post(body.as_ref());
+    let response = relay.post_event(body.as_ref());
     assert_eq!(response.status, 400, "{code} expected for {:?}: {response:?}", String::from_utf8_lossy(body.as_ref()));
     response.expect_error(400, code)["detail"].as_str().unwrap().to_owned()
 }
@@ -45,9 +45,9 @@ fn events_are_delivered_byte_for_byte() {
     for sent in [
         event("s", 100).epoch(9_223_372_036_854_775_807).build(),
         event("s", 9_223_372_036_854_775_807).build(),
-        event("s", 0).field("epoch", "0").build(),
-        event("s", 101).field("big", "9223372036854775807").field("small", "-9223372036854775808").build(),
-        event("s", 102).field("flag", "false").string_field("text", "").build(),
+        event("s", 0).json_field("epoch", "0").build(),
+        event("s", 101).json_field("big", "9223372036854775807").json_field("small", "-9223372036854775808").build(),
+        event("s", 102).json_field("flag", "false").string_field("text", "").build(),
         event("s", 103).string_field("abcdefghijklmnopqrst", "twenty characters").string_field("0", "a digit").build(),
         event("\u{0}\u{1f}\u{7f}😀", 104).build(),
         event("s", 105).build_with_separators(" : ", "  ,\t"),
@@ -67,7 +67,7 @@ fn events_are_delivered_byte_for_byte() {
 }
 
 #[test]
-fn a_long_number_survives_at_any_offset() {
+fn a_long_decimal_number_is_delivered_unchanged_at_any_offset() {
     let relay = Relay::start_default();
     let mut stream = Sse::open(&relay, "/stream");
     let sent: Vec<String> = (0..128)
@@ -76,7 +76,7 @@ fn a_long_number_survives_at_any_offset() {
         })
         .collect();
     relay.publish(&sent);
-    stream.expect(&sent);
+    stream.expect_events(&sent);
 }
 
 #[test]
@@ -86,10 +86,10 @@ fn an_integer_attribute_is_compared_exactly() {
     let sent: Vec<String> = ["9007199254740993", "9007199254740991", "9007199254740992"]
         .iter()
         .zip(0..)
-        .map(|(n, seq)| event("s", seq).field("n", n).build())
+        .map(|(n, seq)| event("s", seq).json_field("n", n).build())
         .collect();
     relay.publish(&sent);
-    stream.expect(&sent[2..]);
+    stream.expect_events(&sent[2..]);
 }
 
 #[test]
@@ -101,13 +101,13 @@ fn whitespace_around_an_event_is_trimmed() {
         expect_delivered_as(&relay, &mut stream, &body, &sent);
     }
     let spaced = event("s", 2).build_with_separators(": ", ", ");
-    relay.post_lines(format!("  {spaced}\t\r\n \t{spaced}")).expect(202, r#"{"accepted":2}"#);
-    stream.expect(&[&spaced, &spaced]);
+    relay.post_ndjson(format!("  {spaced}\t\r\n \t{spaced}")).expect_status_and_body(202, r#"{"accepted":2}"#);
+    stream.expect_events(&[&spaced, &spaced]);
 }
 
 #[test]
 fn times_are_rfc_3339_with_a_zone() {
-    let relay = Relay::start_strict();
+    let relay = Relay::start_with_strict_validation();
     let mut stream = Sse::open(&relay, "/stream");
     for time in [
         "2026-03-01T12:00:00Z",
@@ -160,7 +160,7 @@ fn times_are_rfc_3339_with_a_zone() {
 
 #[test]
 fn event_types_must_follow_the_grammar() {
-    let relay = Relay::start_strict();
+    let relay = Relay::start_with_strict_validation();
     let mut stream = Sse::open(&relay, "/stream");
     for kind in [
         "session.started",
@@ -221,11 +221,11 @@ fn event_types_must_follow_the_grammar() {
 
 #[test]
 fn event_scope_determines_whether_session_and_seq_are_required() {
-    let relay = Relay::start_strict();
+    let relay = Relay::start_with_strict_validation();
     let mut stream = Sse::open(&relay, "/stream");
     for sent in [
         agent_event("agent.heartbeat"),
-        agent_event("agent.anything.at_all").field("epoch", "4"),
+        agent_event("agent.anything.at_all").json_field("epoch", "4"),
         event_without_seq("attention.routed", "s").string_field("run", "r").string_field("step", "t"),
         event("s", 1).kind("control.accepted"),
         event("s", 1).kind("attention.routed.more"),
@@ -233,10 +233,10 @@ fn event_scope_determines_whether_session_and_seq_are_required() {
         expect_delivered(&relay, &mut stream, &sent.build());
     }
     for (attribute, sent) in [
-        ("session", event("s", 1).without("session")),
-        ("seq", event("s", 1).without("seq")),
+        ("session", event("s", 1).without_field("session")),
+        ("seq", event("s", 1).without_field("seq")),
         ("session", agent_event("agent.presence").string_field("session", "s")),
-        ("seq", agent_event("agent.presence").field("seq", "1")),
+        ("seq", agent_event("agent.presence").json_field("seq", "1")),
         ("run", agent_event("agent.presence").string_field("run", "r")),
         ("step", agent_event("agent.presence").string_field("step", "t")),
         ("seq", event("s", 1).kind("attention.routed")),
@@ -258,14 +258,14 @@ fn event_scope_determines_whether_session_and_seq_are_required() {
 fn event_without_a_required_attribute_is_rejected() {
     let relay = Relay::start_default();
     for attribute in ["aep", "id", "type", "time", "source", "agent", "session", "seq"] {
-        let detail = expect_rejected(&relay, event("s", 1).without(attribute).build(), "invalid-event");
+        let detail = expect_rejected(&relay, event("s", 1).without_field(attribute).build(), "invalid-event");
         assert!(detail.contains(attribute), "{attribute}: {detail}");
     }
 }
 
 #[test]
 fn attribute_of_the_wrong_type_is_rejected_and_named() {
-    let relay = Relay::start_strict();
+    let relay = Relay::start_with_strict_validation();
     let mut cases = vec![
         ("aep", "\"0.2\""),
         ("aep", "\"\""),
@@ -345,12 +345,12 @@ fn attribute_of_the_wrong_type_is_rejected_and_named() {
         cases.push((attribute, "null"));
     }
     for (attribute, value) in cases {
-        let detail = expect_rejected(&relay, event("s", 1).field(attribute, value).build(), "invalid-event");
+        let detail = expect_rejected(&relay, event("s", 1).json_field(attribute, value).build(), "invalid-event");
         assert!(detail.contains(attribute), "{attribute} = {value}: {detail}");
     }
     expect_rejected(&relay, event("s", 1).build().replacen('{', r#"{"":1,"#, 1), "invalid-event");
     expect_rejected(&relay, event("s", 1).build().replacen('{', r#"{"\ud800":1,"#, 1), "invalid-event");
-    assert_eq!(relay.health_count("sessions"), 0);
+    assert_eq!(relay.healthz_counter("sessions"), 0);
 }
 
 #[test]
@@ -460,7 +460,7 @@ fn stray_bytes_such_as_bom_and_nul_are_rejected_with_the_cause() {
     for (bytes, line) in
         [(format!("{bom}\n{sent}"), 1), (format!("{sent}\n{sent}\n{bom}"), 3), (format!("{sent}\n\n{sent}\u{feff}"), 3)]
     {
-        assert_eq!(relay.post_lines(bytes).expect_error(400, "invalid-json")["line"], line);
+        assert_eq!(relay.post_ndjson(bytes).expect_error(400, "invalid-json")["line"], line);
     }
     for body in [
         format!("\0{sent}"),
@@ -514,7 +514,7 @@ fn nesting_is_limited_and_cannot_overflow_the_stack() {
     {
         let detail = expect_rejected(&relay, &body, "invalid-json");
         assert!(detail.contains("128"), "{detail}");
-        assert_eq!(relay.post_lines(&body).expect_error(400, "invalid-json")["line"], 1);
+        assert_eq!(relay.post_ndjson(&body).expect_error(400, "invalid-json")["line"], 1);
     }
 }
 
@@ -523,16 +523,16 @@ fn a_batch_is_all_or_nothing() {
     let relay = Relay::start_default();
     let mut stream = Sse::open(&relay, "/stream");
     let events: Vec<String> = (0..300).map(|seq| event(&format!("s{}", seq % 7), seq).build()).collect();
-    for fault in ["{", "{}", &command("control.pause", "s1").build()] {
+    for fault in ["{", "{}", &command_event("control.pause", "s1").build()] {
         for at in [0, 150, 300] {
             let mut lines = events.clone();
             lines.insert(at, fault.to_owned());
-            let response = relay.post_lines(lines.join("\n"));
+            let response = relay.post_ndjson(lines.join("\n"));
             assert_eq!(response.json()["line"], at + 1, "{response:?}");
             assert!(matches!(response.status, 400 | 403));
         }
     }
-    assert_eq!(relay.health_count("sessions"), 0, "nothing was ingested");
+    assert_eq!(relay.healthz_counter("sessions"), 0, "nothing was ingested");
     relay.publish(&events);
     // And nothing was fanned out: the first thing the stream sees is the accepted batch.
     for _ in &events {
@@ -553,11 +553,11 @@ fn line_numbers_start_at_one_and_include_blank_lines() {
         (format!("{good}\n[]"), 2),
         (format!("\r\n{good}\n\n\n{{}}\n{{"), 5),
     ] {
-        let response = relay.post_lines(&body);
+        let response = relay.post_ndjson(&body);
         assert_eq!((response.status, &response.json()["line"]), (400, &line.into()), "{body:?}");
     }
     for body in ["", "\n", "\r\n\r\n", "\n\n\n"] {
-        relay.post_lines(body).expect(202, r#"{"accepted":0}"#);
+        relay.post_ndjson(body).expect_status_and_body(202, r#"{"accepted":0}"#);
     }
 }
 
@@ -567,14 +567,14 @@ fn lines_end_in_lf_or_cr_lf_and_the_final_newline_is_optional() {
     let mut stream = Sse::open(&relay, "/stream");
     let events: Vec<String> = (0..4).map(|seq| event("s", seq).build()).collect();
     let [a, b, c, d] = &events[..] else { unreachable!() };
-    relay.post_lines(format!("{a}\n{b}\r\n\r\n\n{c}\r\n{d}")).expect(202, r#"{"accepted":4}"#);
-    stream.expect(&events);
-    relay.post_lines(format!("{a}\r\n")).expect(202, r#"{"accepted":1}"#);
-    relay.post_lines(a).expect(202, r#"{"accepted":1}"#);
-    stream.expect(&[a, a]);
+    relay.post_ndjson(format!("{a}\n{b}\r\n\r\n\n{c}\r\n{d}")).expect_status_and_body(202, r#"{"accepted":4}"#);
+    stream.expect_events(&events);
+    relay.post_ndjson(format!("{a}\r\n")).expect_status_and_body(202, r#"{"accepted":1}"#);
+    relay.post_ndjson(a).expect_status_and_body(202, r#"{"accepted":1}"#);
+    stream.expect_events(&[a, a]);
     // A lone CR between tokens is white space of the event, not the end of a line.
-    relay.post_lines(a.replacen(':', ":\r", 1)).expect(202, r#"{"accepted":1}"#);
-    stream.expect(&[a]);
+    relay.post_ndjson(a.replacen(':', ":\r", 1)).expect_status_and_body(202, r#"{"accepted":1}"#);
+    stream.expect_events(&[a]);
 }
 
 #[test]
@@ -592,27 +592,27 @@ fn commands_are_rejected_over_http_post() {
         "x.acme.control.stop",
         "x.a.control.b.c",
     ] {
-        let sent = command(kind, "s").build();
+        let sent = command_event(kind, "s").build();
         assert_eq!(
-            relay.post_lines(format!("{good}\n\n{sent}")).expect_error(403, "control-requires-duplex")["line"],
+            relay.post_ndjson(format!("{good}\n\n{sent}")).expect_error(403, "control-requires-duplex")["line"],
             3
         );
-        relay.post(&sent).expect_error(403, "control-requires-duplex");
+        relay.post_event(&sent).expect_error(403, "control-requires-duplex");
     }
-    assert_eq!(relay.health_count("sessions"), 0);
+    assert_eq!(relay.healthz_counter("sessions"), 0);
     relay.publish(&[&good]);
-    stream.expect(&[&good]);
+    stream.expect_events(&[&good]);
 }
 
 #[test]
-fn agent_events_are_live_only() {
+fn sessionless_agent_events_are_delivered_live_but_not_replayed() {
     let relay = Relay::start_default();
     let mut stream = Sse::open(&relay, "/stream");
     let sent = agent_event("agent.presence").build();
     relay.publish(&[&sent]);
     relay.publish(&[&sent]);
-    stream.expect(&[&sent, &sent]);
-    assert_eq!(relay.health_count("sessions"), 0);
+    stream.expect_events(&[&sent, &sent]);
+    assert_eq!(relay.healthz_counter("sessions"), 0);
     assert_eq!(Sse::replay(&relay, &[]), []);
 }
 
@@ -625,11 +625,11 @@ fn duplicates_are_accepted_and_forwarded_but_stored_once() {
     let other_session = event("t", 1).id("x").build();
     let changed = event("s", 9).id("x").build();
     relay.publish(&[&first, &first, &other_source, &changed]);
-    stream.expect(&[&first, &first, &other_source, &changed]);
+    stream.expect_events(&[&first, &first, &other_source, &changed]);
     relay.publish(&[&first]);
-    stream.expect(&[&first]);
+    stream.expect_events(&[&first]);
     relay.publish(&[&other_session]);
-    stream.expect(&[&other_session]);
+    stream.expect_events(&[&other_session]);
     let from = r#"[{"session":"s","seq":0},{"session":"t","seq":0}]"#;
     let mut kept: Vec<String> = Sse::replay(&relay, &[("from", from)]).iter().map(|m| m.data().to_owned()).collect();
     kept.sort();
@@ -639,7 +639,7 @@ fn duplicates_are_accepted_and_forwarded_but_stored_once() {
 }
 
 #[test]
-fn a_request_after_a_202_sees_its_events() {
+fn a_replay_requested_after_a_202_includes_the_accepted_events() {
     let relay = Relay::start(|options| {
         options.env("AEP_CORES", 4);
     });
@@ -650,7 +650,7 @@ fn a_request_after_a_202_sees_its_events() {
         let filter = serde_json::json!({ "session": sessions }).to_string();
         let seen = Sse::replay(&relay, &[("filter", &filter)]);
         assert_eq!(seen.len(), events.len(), "round {round}: {seen:?}");
-        assert_eq!(relay.health_count("sessions"), 5 * (round + 1));
+        assert_eq!(relay.healthz_counter("sessions"), 5 * (round + 1));
     }
 }
 
@@ -663,6 +663,6 @@ fn open_stream_receives_every_event_accepted_later() {
         let mut stream = Sse::open(&relay, "/stream");
         let sent = event(&format!("s{round}"), round).build();
         relay.publish(&[&sent]);
-        stream.expect(&[&sent]);
+        stream.expect_events(&[&sent]);
     }
 }

@@ -3,8 +3,8 @@
 //!
 //! The tests count iterations, and one measurement checks their length:
 //! `cargo test --release --test relay iteration_length_benchmark -- --ignored`.
-//! The size of each slice is asserted in the unit tests of `relay::output_lines`,
-//! `wire::json::scan`, `relay::event::incremental`, `relay::capture`, `relay::inflow` and `relay::owner`.
+//! The size of each slice is asserted in the unit tests of `relay::run_tail_for_lines`,
+//! `buffered_connection::json::scan`, `relay::event::incremental`, `relay::capture_ceiling`, `relay::inflow` and `relay::owner`.
 
 use std::thread;
 
@@ -30,26 +30,26 @@ fn metric_value(metrics: &str, name: &str) -> u64 {
     line.and_then(|value| value.parse().ok()).unwrap_or_else(|| panic!("{name} in\n{metrics}"))
 }
 
-fn iterations_so_far(relay: &Relay) -> IterationCounts {
-    let metrics = relay.metrics();
+fn current_iteration_counts(relay: &Relay) -> IterationCounts {
+    let metrics = relay.fetch_metrics_text();
     let count = metric_value(&metrics, "turn_seconds_count");
     IterationCounts { count, long: count - metric_value(&metrics, "turn_seconds_bucket{le=\"0.5\"}") }
 }
 
 /// What the turns are like while something happens.
 fn measure_iterations(relay: &Relay, act: impl FnOnce()) -> IterationCounts {
-    let before = iterations_so_far(relay);
+    let before = current_iteration_counts(relay);
     act();
-    let after = iterations_so_far(relay);
+    let after = current_iteration_counts(relay);
     IterationCounts { count: after.count - before.count, long: after.long - before.long }
 }
 
 #[test]
 fn metrics_report_iteration_duration() {
     let relay = start_with_one_core();
-    let before = iterations_so_far(&relay);
+    let before = current_iteration_counts(&relay);
     relay.publish(&[event("s", 1).build()]);
-    let metrics = relay.metrics();
+    let metrics = relay.fetch_metrics_text();
     assert!(metrics.contains("# TYPE aep_relay_turn_seconds histogram\n"), "{metrics}");
     let told = metric_value(&metrics, "turn_seconds_count");
     assert!(told > before.count);
@@ -60,10 +60,10 @@ fn metrics_report_iteration_duration() {
 #[test]
 #[ignore = "slow"]
 fn blank_lines_do_not_block_a_core() {
-    post_blank_lines();
+    measure_blank_line_upload();
 }
 
-fn post_blank_lines() -> IterationCounts {
+fn measure_blank_line_upload() -> IterationCounts {
     let relay = start_with_one_core();
     let mut body = vec![b'\n'; (16 << 20) - 1];
     body.push(b'x');
@@ -74,7 +74,7 @@ fn post_blank_lines() -> IterationCounts {
                     let mut http = Http::connect(&relay);
                     // An unoptimised relay can need most of a minute of CPU time for the four bodies.
                     http.stream().set_read_timeout(Some(12 * DEADLINE)).unwrap();
-                    http.send(request("POST", "/events", &[("Content-Type", "application/x-ndjson")], &body));
+                    http.send(request_bytes("POST", "/events", &[("Content-Type", "application/x-ndjson")], &body));
                     let refused = http.read_response();
                     refused.expect_error(400, "invalid-json");
                     assert_eq!(refused.json()["line"], 16 << 20, "every line is counted");
@@ -94,11 +94,11 @@ fn too_many_events_error_takes_precedence_over_an_invalid_event() {
     let mut body = b"not json\n".to_vec();
     body.resize(8 << 20, b'\n');
     body.extend_from_slice("{}\n".repeat(10_000).as_bytes());
-    relay.post_lines(&body).expect_error(413, "too-many-events");
+    relay.post_ndjson(&body).expect_error(413, "too-many-events");
     body.truncate(body.len() - 3);
-    relay.post_lines(&body).expect_error(400, "invalid-json");
-    relay.post_lines(vec![b'\n'; 8 << 20]).expect(202, r#"{"accepted":0}"#);
-    relay.post(vec![b' '; 8 << 20]).expect_error(400, "invalid-json");
+    relay.post_ndjson(&body).expect_error(400, "invalid-json");
+    relay.post_ndjson(vec![b'\n'; 8 << 20]).expect_status_and_body(202, r#"{"accepted":0}"#);
+    relay.post_event(vec![b' '; 8 << 20]).expect_error(400, "invalid-json");
 }
 
 /// An event of some 15 MiB, with what is left of it at `metadata`.
@@ -109,11 +109,11 @@ fn large_event_and_lowered_form(seq: u64, data: &str, left: &str) -> (String, St
 
 #[test]
 #[ignore = "slow"]
-fn lowering_a_large_event_does_not_block_a_core() {
-    post_large_events();
+fn lowering_the_capture_level_of_a_large_event_does_not_block_a_core() {
+    measure_large_event_uploads();
 }
 
-fn post_large_events() -> IterationCounts {
+fn measure_large_event_uploads() -> IterationCounts {
     let relay = start_with_one_core();
     let mut full = Sse::subscribe(&relay, &[]);
     let mut lowered = Sse::subscribe(&relay, &[("capture", "metadata")]);
@@ -129,23 +129,23 @@ fn post_large_events() -> IterationCounts {
             let (event, expected) = large_event_and_lowered_form(seq, data, left);
             let count = count_iterations_after_upload(&relay, &event);
             assert!(count > 25, "event {seq} was processed in only {count} iterations");
-            lowered.expect(&[expected]);
-            full.expect(&[event]);
+            lowered.expect_events(&[expected]);
+            full.expect_events(&[event]);
         }
     })
 }
 
 /// Posts an event, and counts the iterations between its last byte and the response.
 fn count_iterations_after_upload(relay: &Relay, event: &str) -> u64 {
-    let post = request("POST", "/events", &[("Content-Type", "application/json")], event.as_bytes());
+    let post = request_bytes("POST", "/events", &[("Content-Type", "application/json")], event.as_bytes());
     let (most, last) = post.split_at(post.len() - 1);
-    let expected = relay.metric("bytes_in", "") + most.len() as u64;
+    let expected = relay.metric_sum("bytes_in", "") + most.len() as u64;
     let mut http = Http::connect(relay);
     http.send(most);
-    wait_until("the relay has read the upload", || relay.metric("bytes_in", "") >= expected);
+    wait_until("the relay has read the upload", || relay.metric_sum("bytes_in", "") >= expected);
     let turns = measure_iterations(relay, || {
         http.send(last);
-        http.read_response().expect(202, r#"{"accepted":1}"#);
+        http.read_response().expect_status_and_body(202, r#"{"accepted":1}"#);
     });
     turns.count
 }
@@ -162,16 +162,16 @@ fn large_event_stays_in_order_among_small_ones() {
     let third = event("s", 3).build();
     let sent = [first.clone(), second, third.clone()];
     relay.publish(&sent);
-    full.expect(&sent);
-    lowered.expect(&[first, second_lowered, third]);
+    full.expect_events(&sent);
+    lowered.expect_messages(&[first, second_lowered, third]);
     // With line breaks it is one event all the same, of which only white space goes.
     let (fourth, _) = large_event_and_lowered_form(4, &format!("{{\"result\":[{}1]}}", "1,".repeat(1 << 20)), "");
     relay
-        .post(fourth.replace(",\"data\"", ",\r\n  \"data\"").replace("[1,", "[ 1 ,\n"))
-        .expect(202, r#"{"accepted":1}"#);
-    full.expect(&[fourth]);
+        .post_event(fourth.replace(",\"data\"", ",\r\n  \"data\"").replace("[1,", "[ 1 ,\n"))
+        .expect_status_and_body(202, r#"{"accepted":1}"#);
+    full.expect_events(&[fourth]);
     relay
-        .post(event("s", 5).data(&format!("{{\"a\":[{}}}", "1,".repeat(2 << 20))).build())
+        .post_event(event("s", 5).data(&format!("{{\"a\":[{}}}", "1,".repeat(2 << 20))).build())
         .expect_error(400, "invalid-json");
 }
 
@@ -179,7 +179,7 @@ fn large_event_stays_in_order_among_small_ones() {
 fn large_websocket_messages_stay_in_order() {
     let relay = Relay::start_default();
     let mut full = Sse::subscribe(&relay, &[]);
-    let mut ws = Ws::connect_as(&relay, "emitter", "coder");
+    let mut ws = Ws::connect_with_role(&relay, "emitter", "coder");
     let padding = |byte: &str| format!("{{\"x\":\"{}\"}}", byte.repeat(2 << 20));
     let sent = [
         event("s", 1).build(),
@@ -200,16 +200,16 @@ fn large_websocket_messages_stay_in_order() {
     assert_eq!(ws.read_json()["code"], "invalid-json");
     assert_eq!(ws.read_json()["code"], "invalid-event");
     assert_eq!(ws.read_json(), serde_json::json!({"type": "pong", "t": 7}));
-    full.expect(&sent);
+    full.expect_events(&sent);
 }
 
 #[test]
 #[ignore = "slow"]
 fn replays_that_match_nothing_do_not_block_a_core() {
-    replay_without_matches();
+    measure_replay_without_matches();
 }
 
-fn replay_without_matches() -> IterationCounts {
+fn measure_replay_without_matches() -> IterationCounts {
     let relay = start_with_one_core();
     let padding = format!("{{\"x\":\"{}\"}}", "y".repeat(150));
     for session in 0..12 {
@@ -235,7 +235,7 @@ fn replay_without_matches() -> IterationCounts {
 #[test]
 #[ignore = "a measurement"]
 fn iteration_length_benchmark() {
-    for scenario in [post_blank_lines, post_large_events, replay_without_matches] {
+    for scenario in [measure_blank_line_upload, measure_large_event_uploads, measure_replay_without_matches] {
         let turns = scenario();
         assert_eq!(turns.long, 0, "{turns:?}");
     }

@@ -22,14 +22,15 @@ const DISALLOWED: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn lowering_removes_what_the_schema_does_not_allow() {
+fn a_capture_ceiling_removes_data_that_the_schema_does_not_allow() {
     let relay = Relay::start_default();
     let mut live = Sse::subscribe(&relay, &[("capture", "metadata")]);
     let mut expected = Vec::new();
     for (seq, (name, json)) in (0..).zip(DISALLOWED) {
-        let valid =
-            || event("s", seq).id(&seq.to_string()).kind("run.started").string_field("team", "blue").without(name);
-        relay.publish(&[valid().capture("full").field(name, json).build()]);
+        let valid = || {
+            event("s", seq).id(&seq.to_string()).kind("run.started").string_field("team", "blue").without_field(name)
+        };
+        relay.publish(&[valid().capture("full").json_field(name, json).build()]);
         expected.push(serde_json::from_str::<Value>(&valid().capture("metadata").build()).unwrap());
         assert_eq!(Some(&live.next_message().json()), expected.last());
     }
@@ -52,10 +53,10 @@ fn nonconforming_events_are_rejected_in_strict_mode_but_survive_a_restart_into_i
         ("seq", "1e3"),
     ];
     let odd = (0..).zip(DISALLOWED.iter().chain(&others));
-    let mut events: Vec<_> = odd.map(|(seq, (name, json))| event("s", seq).field(name, json).build()).collect();
+    let mut events: Vec<_> = odd.map(|(seq, (name, json))| event("s", seq).json_field(name, json).build()).collect();
     relay.publish(&events);
     relay.publish(&[event("valid", 0).severity("debug").build()]);
-    assert_eq!(relay.metric("events_nonconforming_total", ""), events.len() as u64);
+    assert_eq!(relay.metric_sum("events_nonconforming_total", ""), events.len() as u64);
     assert!(relay.terminate().success());
 
     let strict = Relay::start(|options| {
@@ -67,6 +68,6 @@ fn nonconforming_events_are_rejected_in_strict_mode_but_survive_a_restart_into_i
     events.sort_unstable();
     assert_eq!(replayed, events);
     for event in events {
-        strict.post(event).expect_error(400, "invalid-event");
+        strict.post_event(event).expect_error(400, "invalid-event");
     }
 }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::support::*;
 
 /// A full pipe, full for as long as its other end is there and not read.
-fn full_pipe() -> (PipeReader, Stdio) {
+fn create_full_pipe() -> (PipeReader, Stdio) {
     let (reader, mut writer) = std::io::pipe().unwrap();
     let stdio = Stdio::from(writer.try_clone().unwrap());
     thread::spawn(move || while writer.write_all(&[b'x'; 4096]).is_ok() {});
@@ -30,7 +30,7 @@ fn has_signal_handler(pid: u32, signal: u32) -> bool {
 
 /// Waits for the end of a process that no pipe may hold up.
 #[track_caller]
-fn exit_status(child: &mut Child) -> ExitStatus {
+fn wait_for_exit(child: &mut Child) -> ExitStatus {
     let mut status = None;
     wait_until("the process exits", || {
         status = child.try_wait().unwrap();
@@ -48,9 +48,9 @@ fn enable_unread_debug_log(options: &mut Options) {
 fn overflow_log_buffer(relay: &Relay) {
     wait_until("lines are left out", || {
         for _ in 0..100 {
-            relay.health();
+            relay.fetch_healthz();
         }
-        relay.metric("log_lines_dropped", "") > 0
+        relay.metric_sum("log_lines_dropped", "") > 0
     });
 }
 
@@ -61,11 +61,11 @@ fn a_log_that_nobody_reads_stops_neither_the_cores_nor_the_drain() {
     overflow_log_buffer(&relay);
     let sent = [event("s", 1).build()];
     relay.publish(&sent);
-    stream.expect(&sent);
+    stream.expect_events(&sent);
     relay.signal("TERM");
     assert_eq!(stream.next_comment(), "shutting-down");
-    assert_eq!(stream.next(), None, "a clean end of the body");
-    assert_eq!(relay.exit_status().code(), Some(0));
+    assert_eq!(stream.next_message_or_end(), None, "a clean end of the body");
+    assert_eq!(relay.wait_for_exit().code(), Some(0));
 }
 
 #[test]
@@ -80,14 +80,14 @@ fn a_second_signal_ends_a_process_whose_log_nobody_reads() {
     relay.signal("TERM");
     wait_until("the relay stops listening", || TcpStream::connect(relay.address()).is_err());
     assert!(relay.is_running(), "the upload is waited for");
-    assert_eq!(relay.force_exit().code(), Some(1));
+    assert_eq!(relay.repeat_sigterm_until_exit().code(), Some(1));
 }
 
 #[test]
 fn dropped_log_lines_are_reported_once_the_pipe_is_read_and_last_lines_are_flushed() {
     let mut relay = Relay::start(enable_unread_debug_log);
     overflow_log_buffer(&relay);
-    relay.read_stderr();
+    relay.start_reading_stderr();
     wait_until("the gap is told", || {
         relay.stderr().contains(" left out of the log: standard error was not read fast enough\n")
     });
@@ -99,27 +99,28 @@ fn dropped_log_lines_are_reported_once_the_pipe_is_read_and_last_lines_are_flush
 
 #[test]
 fn relay_started_with_full_output_pipes_serves_and_exits_normally() {
-    let (_stdout, stdout) = full_pipe();
-    let (_stderr, stderr) = full_pipe();
+    let (_stdout, stdout) = create_full_pipe();
+    let (_stderr, stderr) = create_full_pipe();
     let free = free_address();
-    let mut command = Options::default().env("AEP_LOG", "debug").env("AEP_PORT", free.port()).command();
+    let mut command = Options::default().env("AEP_LOG", "debug").env("AEP_PORT", free.port()).build_command();
     let mut child = command.stdout(stdout).stderr(stderr).spawn().unwrap();
     wait_until("it listens", || TcpStream::connect(free).is_ok());
     wait_until("it hears signals", || has_signal_handler(child.id(), SIGTERM));
     let signalled = Command::new("sh").arg("-c").arg(format!("kill -TERM {}", child.id())).status().unwrap();
     assert!(signalled.success());
-    assert_eq!(exit_status(&mut child).code(), Some(0));
+    assert_eq!(wait_for_exit(&mut child).code(), Some(0));
 }
 
 #[test]
 fn panic_does_not_block_on_a_pipe_and_is_logged_at_any_level() {
-    if subprocess::is_child() {
+    if subprocess::is_child_process() {
         log::start("off", LogFormat::Text).unwrap();
         panic!("on purpose");
     }
-    let panics = |stderr: Stdio| subprocess::command(&[]).stdout(Stdio::null()).stderr(stderr).spawn().unwrap();
-    let (_stderr, stderr) = full_pipe();
-    assert_eq!(exit_status(&mut panics(stderr)).code(), Some(101));
+    let panics =
+        |stderr: Stdio| subprocess::current_test_command(&[]).stdout(Stdio::null()).stderr(stderr).spawn().unwrap();
+    let (_stderr, stderr) = create_full_pipe();
+    assert_eq!(wait_for_exit(&mut panics(stderr)).code(), Some(101));
     let output = panics(Stdio::piped()).wait_with_output().unwrap();
     let said = String::from_utf8(output.stderr).unwrap();
     assert!(said.contains("panicked at") && said.contains("on purpose"), "{said}");
@@ -155,19 +156,20 @@ fn disconnects_and_rejections_log_the_client_and_reason_but_no_secrets() {
     for part in ["kind=\"sse\"", "request=\"GET /stream\"", "reason=\"peer\"", &read] {
         assert!(end.contains(part), "{part} in {end}");
     }
-    relay.post(r#"{"aep":"0.1","id":"private"}"#).expect_error(400, "invalid-event");
+    relay.post_event(r#"{"aep":"0.1","id":"private"}"#).expect_error(400, "invalid-event");
     wait_for_log_line(
         &relay,
         &["request refused", "peer=127.0.0.1:", "POST /events", "status=400", "code=\"invalid-event\""],
     );
     // The relay closes first, so that the system has forgotten the address at the end.
-    let (_, refused) = Http::exchange(&relay, "GET /nowhere?secret HTTP/1.1\r\nHost: r\r\nConnection: close\r\n\r\n");
+    let (_, refused) =
+        Http::send_on_new_connection(&relay, "GET /nowhere?secret HTTP/1.1\r\nHost: r\r\nConnection: close\r\n\r\n");
     refused.expect_error(404, "not-found");
     wait_for_log_line(
         &relay,
         &["connection closed", "peer=127.0.0.1:", "request=\"GET /nowhere\"", "reason=\"complete\""],
     );
-    let mut emitter = Ws::connect_as(&relay, "emitter", r#"coder \"7\"\n"#);
+    let mut emitter = Ws::connect_with_role(&relay, "emitter", r#"coder \"7\"\n"#);
     emitter.send_text(r#"{"type":"subscribe","id":"s","filter":{"data":"private"}}"#);
     wait_for_log_line(&relay, &["DEBUG", "message refused", "conn=", "code=\"invalid-filter\""]);
     emitter.close();
@@ -190,7 +192,7 @@ fn slow_consumer_is_logged_once_with_its_identity_and_backlog() {
     wait_until("it is cut", || {
         seq += 1;
         relay.publish(&[event("s", seq).kind("tool.failed").severity("error").data(&text).build()]);
-        relay.metric("slow_consumers", "") > 0
+        relay.metric_sum("slow_consumers", "") > 0
     });
     let cut = wait_for_log_line(
         &relay,
@@ -228,7 +230,7 @@ fn json_log_records_startup_signal_and_drain_once_each() {
 }
 
 #[test]
-fn only_an_explicit_level_silences_the_log() {
+fn info_lines_are_suppressed_only_by_an_explicit_global_log_level() {
     for (filter, expected) in [
         ("aep-relay=debug", [true, true]),
         ("WARN, aep-relay::server=DEBUG", [true, true]),
@@ -239,7 +241,7 @@ fn only_an_explicit_level_silences_the_log() {
         // The port is taken, so the process ends after its first log lines.
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = taken.local_addr().unwrap().port();
-        let output = Options::default().env("AEP_LOG", filter).env("AEP_PORT", port).command().output().unwrap();
+        let output = Options::default().env("AEP_LOG", filter).env("AEP_PORT", port).build_command().output().unwrap();
         let log = String::from_utf8(output.stderr).unwrap();
         assert!(log.contains("cannot listen"), "{log}");
         assert_eq!([" INFO ", " DEBUG "].map(|level| log.contains(level)), expected, "{filter}: {log}");

@@ -17,16 +17,15 @@ mod support;
 mod admin;
 #[cfg(feature = "client")]
 mod admin_commands;
-mod affinity;
 mod batch_formats;
-mod capture;
+mod capture_ceiling;
 mod cli;
 #[cfg(feature = "client")]
 mod client;
+mod command_routing;
 mod compression;
 mod conformance;
 mod conformance_rules;
-mod control;
 mod cores;
 mod cursor;
 #[cfg(feature = "client")]
@@ -36,7 +35,7 @@ mod embedded;
 #[cfg(target_os = "linux")]
 mod fair_writes;
 mod filters;
-mod gzip;
+mod gzip_uploads;
 mod history;
 mod http;
 mod http_framing;
@@ -46,7 +45,7 @@ mod lenient_validation;
 mod limits;
 mod logging;
 mod manual_links;
-mod memory;
+mod memory_accounting;
 mod metrics;
 mod openapi;
 mod opening;
@@ -60,6 +59,7 @@ mod restart;
 mod restored_claims;
 mod resume;
 mod scale;
+mod session_affinity;
 mod slow_consumers;
 mod slow_uploads;
 #[cfg(target_os = "linux")]

@@ -9,14 +9,15 @@ use crate::readme::{files_under, manual_pages, read_page, repository_root};
 fn linked_pages_headings_and_named_files_exist() {
     let mut missing = Vec::new();
     for (path, text) in manual_pages() {
-        let broken = links(&text).into_iter().filter(|link| !link_resolves(&path, link));
+        let broken = repository_link_targets(&text).into_iter().filter(|link| !link_resolves(&path, link));
         missing.extend(broken.map(|link| format!("{path} links to {link}")));
         let exists = |name: &String| {
             ["", "src", "docs", "src/sessions", "src/devices"]
                 .iter()
                 .any(|home| repository_root().join(home).join(name).exists())
         };
-        let named = named_files(&text).into_iter().filter(|name| !name.starts_with("target/") && !exists(name));
+        let named =
+            file_paths_in_backticks(&text).into_iter().filter(|name| !name.starts_with("target/") && !exists(name));
         missing.extend(named.map(|name| format!("{path} names {name}")));
     }
     assert!(missing.is_empty(), "\n{}", missing.join("\n"));
@@ -24,7 +25,7 @@ fn linked_pages_headings_and_named_files_exist() {
 
 #[test]
 fn readme_links_to_every_page() {
-    let linked = links(&read_page("README.md"));
+    let linked = repository_link_targets(&read_page("README.md"));
     let unlisted: Vec<_> =
         manual_pages().into_keys().filter(|path| path != "README.md" && !linked.contains(path)).collect();
     assert!(unlisted.is_empty(), "{unlisted:?}");
@@ -35,7 +36,7 @@ fn link_resolves(from: &str, link: &str) -> bool {
     let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
     let from = repository_root().join(from);
     let target = if file.is_empty() { from } else { from.with_file_name(file) };
-    target.exists() && (anchor.is_empty() || anchors(&fs::read_to_string(target).unwrap()).contains(anchor))
+    target.exists() && (anchor.is_empty() || heading_anchors(&fs::read_to_string(target).unwrap()).contains(anchor))
 }
 
 /// Returns the lines outside code blocks.
@@ -44,7 +45,7 @@ fn prose_lines(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Returns the anchors that GitHub generates for a page's headings.
-fn anchors(text: &str) -> BTreeSet<String> {
+fn heading_anchors(text: &str) -> BTreeSet<String> {
     let headings =
         prose_lines(text).filter_map(|line| line.strip_prefix('#')?.trim_start_matches('#').strip_prefix(' '));
     let is_punctuation = |c: char| !c.is_alphanumeric() && !" -_".contains(c);
@@ -52,13 +53,13 @@ fn anchors(text: &str) -> BTreeSet<String> {
 }
 
 /// Returns the targets of a page's links within the repository.
-fn links(text: &str) -> Vec<String> {
+fn repository_link_targets(text: &str) -> Vec<String> {
     let targets = prose_lines(text).flat_map(|line| line.split("](").skip(1)).filter_map(|rest| rest.split(')').next());
     targets.filter(|target| !target.contains("://")).map(str::to_owned).collect()
 }
 
 /// Sources and folders that stand in backticks, such as `engine/mod.rs` or `tests/fuzz/`.
-fn named_files(text: &str) -> Vec<String> {
+fn file_paths_in_backticks(text: &str) -> Vec<String> {
     let quoted = text.lines().flat_map(|line| line.split('`').skip(1).step_by(2));
     let plain = |name: &&str| {
         !name.starts_with(['/', '.']) && name.chars().all(|c| c.is_ascii_lowercase() || "_/.-".contains(c))
@@ -70,14 +71,14 @@ fn named_files(text: &str) -> Vec<String> {
 #[test]
 fn links_and_file_names_are_extracted_from_text() {
     let text = "See [a](b/c.md#d), [e](https://f) and [g](#h); `i/j.rs` and `k/`, not `l` nor `/`.";
-    assert_eq!(links(text), ["b/c.md#d", "#h"]);
-    assert_eq!(named_files(text), ["i/j.rs", "k/"]);
+    assert_eq!(repository_link_targets(text), ["b/c.md#d", "#h"]);
+    assert_eq!(file_paths_in_backticks(text), ["i/j.rs", "k/"]);
 }
 
 #[test]
 fn links_to_missing_files_or_headings_do_not_resolve() {
     let text = "## 3. Ingest, fan-out\n```sh\n# a comment\n```\n### `GET /stream`";
-    assert_eq!(Vec::from_iter(anchors(text)), ["3-ingest-fan-out", "get-stream"]);
+    assert_eq!(Vec::from_iter(heading_anchors(text)), ["3-ingest-fan-out", "get-stream"]);
     for (link, expected) in
         [("#logs", true), ("../../README.md#limits", true), ("#limits", false), ("absent.md", false)]
     {
@@ -94,7 +95,7 @@ fn pages_that_the_code_and_its_messages_name_exist() {
     let mut missing = Vec::new();
     for path in files {
         let Ok(text) = fs::read_to_string(repository_root().join(&path)) else { continue };
-        for named in named_pages(&text) {
+        for named in mentioned_docs_paths(&text) {
             found += 1;
             missing.extend((!link_resolves("README.md", named)).then(|| format!("{path} names {named}")));
         }
@@ -104,7 +105,7 @@ fn pages_that_the_code_and_its_messages_name_exist() {
 }
 
 /// Returns each `docs/….md` in a text, with its anchor.
-fn named_pages(text: &str) -> Vec<&str> {
+fn mentioned_docs_paths(text: &str) -> Vec<&str> {
     let rests = text.match_indices("docs/").map(|(start, _)| &text[start..]);
     let names =
         rests.filter_map(|rest| rest.split(|c: char| !c.is_ascii_alphanumeric() && !"/.#-_".contains(c)).next());
@@ -114,11 +115,11 @@ fn named_pages(text: &str) -> Vec<&str> {
 #[test]
 fn page_references_are_extracted_from_comments_and_paths() {
     let text = r#"See docs/a.md. Also (`docs/b/c.md#d-1`), "../../docs/e.md" and docs/examples/f.py."#;
-    assert_eq!(named_pages(text), ["docs/a.md", "docs/b/c.md#d-1", "docs/e.md"]);
+    assert_eq!(mentioned_docs_paths(text), ["docs/a.md", "docs/b/c.md#d-1", "docs/e.md"]);
 }
 
 #[test]
-fn every_section_that_the_sources_cite_is_in_the_contract() {
+fn every_section_that_the_sources_cite_exists_in_the_protocol_reference() {
     let contract = read_page("docs/reference/protocol-activity.md");
     let sections: Vec<&str> = contract.lines().filter_map(section_number).collect();
     assert!(sections.contains(&"6.7"), "{sections:?}");
@@ -126,7 +127,8 @@ fn every_section_that_the_sources_cite_is_in_the_contract() {
     for file in files_under("src").into_iter().filter(|file| file.ends_with(".rs")) {
         let text = read_page(&file);
         let of_codecs = file.starts_with("src/wire/");
-        let cited = cited_sections(&text, of_codecs).into_iter().filter(|cited| !sections.contains(&cited.as_str()));
+        let cited =
+            cited_protocol_sections(&text, of_codecs).into_iter().filter(|cited| !sections.contains(&cited.as_str()));
         missing.extend(cited.map(|cited| format!("{file}: §{cited}")));
     }
     assert!(missing.is_empty(), "\n{}", missing.join("\n"));
@@ -140,7 +142,7 @@ fn section_number(line: &str) -> Option<&str> {
 
 /// Sections of the contract that a source cites. Those behind the name of another document are of that one; and of a
 /// codec, whose documents are RFCs, only those that are said to be the contract's count.
-fn cited_sections(text: &str, of_codecs: bool) -> Vec<String> {
+fn cited_protocol_sections(text: &str, of_codecs: bool) -> Vec<String> {
     let text = text.lines().map(|line| line.trim_start().trim_start_matches(['/', '!'])).collect::<Vec<_>>().join(" ");
     let mut cited = Vec::new();
     for (at, sign) in text.match_indices('§') {
@@ -164,8 +166,8 @@ fn cited_sections(text: &str, of_codecs: bool) -> Vec<String> {
 #[test]
 fn cited_sections_are_extracted_from_text() {
     let text = "//! Frames (contract §6.1, §7; RFC 6455 §5.5).\n/// As §4 says.\n// RFC 9112 §2.2, contract §3.";
-    assert_eq!(cited_sections(text, false), ["6.1", "7", "4", "3"]);
-    assert_eq!(cited_sections(text, true), ["6.1", "7", "3"]);
+    assert_eq!(cited_protocol_sections(text, false), ["6.1", "7", "4", "3"]);
+    assert_eq!(cited_protocol_sections(text, true), ["6.1", "7", "3"]);
     assert_eq!(
         ["## 4. HTTP", "### 6.1 Hello", "## Choices", "4."].map(section_number),
         [Some("4"), Some("6.1"), None, None]

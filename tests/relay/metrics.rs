@@ -15,8 +15,8 @@ fn metrics_are_served_to_clients_with_the_token() {
     let openmetrics = relay.request("GET", "/metrics", &accept, b"");
     assert_eq!(openmetrics.header("content-type"), Some("application/openmetrics-text; version=1.0.0; charset=utf-8"));
     assert!(openmetrics.text().ends_with("# EOF\n"));
-    let (_, refused) = Http::exchange(&relay, "GET /metrics HTTP/1.1\r\nHost: r\r\n\r\n");
-    refused.expect(401, r#"{"error":"unauthorized"}"#);
+    let (_, refused) = Http::send_on_new_connection(&relay, "GET /metrics HTTP/1.1\r\nHost: r\r\n\r\n");
+    refused.expect_status_and_body(401, r#"{"error":"unauthorized"}"#);
     let off = Relay::start(|options| {
         options.env("AEP_METRICS", "off");
     });
@@ -30,7 +30,7 @@ fn no_client_can_add_a_line_to_the_metrics() {
         options.token("sesame");
     });
     let lines = |metrics: &str| metrics.lines().count();
-    let before = lines(&relay.metrics());
+    let before = lines(&relay.fetch_metrics_text());
     let mut http = Http::connect(&relay);
     for round in 0..20 {
         let name = |index: usize| format!("marker{}", round * 100 + index);
@@ -60,18 +60,20 @@ fn no_client_can_add_a_line_to_the_metrics() {
                 assert!(matches!(status, 401 | 404 | 405), "{status}");
             }
         }
-        let mut ws = Ws::connect_as(&relay, "both", &name(0));
+        let mut ws = Ws::connect_with_role(&relay, "both", &name(0));
         ws.send_text(format!(r#"{{"type":"{}"}}"#, name(1)));
         ws.send_text(event_without_seq("control.cancel", &name(2)).build());
         ws.expect_error("no-route");
-        let during = relay.metrics();
+        let during = relay.fetch_metrics_text();
         assert_eq!(lines(&during), before, "round {round}");
         assert!(!during.to_lowercase().contains("marker"), "{during}");
     }
     drop(http);
     // The gauges come back to where they were: the only one left is the one that asks.
-    wait_until("all have left", || relay.metric("subscriptions", "") == 0 && relay.metric("connections", "") == 1);
-    assert_eq!(lines(&relay.metrics()), before);
+    wait_until("all have left", || {
+        relay.metric_sum("subscriptions", "") == 0 && relay.metric_sum("connections", "") == 1
+    });
+    assert_eq!(lines(&relay.fetch_metrics_text()), before);
 }
 
 #[test]
@@ -80,10 +82,10 @@ fn metrics_report_publisher_and_consumer_latency_and_lagging_consumers() {
     let mut stream = Sse::open(&relay, "/stream");
     let sent = [event("s", 1).build()];
     relay.publish(&sent);
-    stream.expect(&sent);
-    assert_eq!(relay.metric("publish_seconds_count", ""), 1);
+    stream.expect_events(&sent);
+    assert_eq!(relay.metric_sum("publish_seconds_count", ""), 1);
     // The turn in which it was written may still be under way.
-    wait_until("the delivery is counted", || relay.metric("delivery_seconds_count", "") == 1);
+    wait_until("the delivery is counted", || relay.metric_sum("delivery_seconds_count", "") == 1);
     drop(stream);
     let stalled = Sse::open_with_small_buffer(&relay, &[]);
     let text = format!(r#"{{"text":"{}"}}"#, "x".repeat(100_000));
@@ -91,8 +93,8 @@ fn metrics_report_publisher_and_consumer_latency_and_lagging_consumers() {
     wait_until("somebody lags", || {
         seq += 1;
         relay.publish(&[event("s", seq).data(&text).build()]);
-        relay.metric("lagging", "64KiB") == 1
+        relay.metric_sum("lagging", "64KiB") == 1
     });
     drop(stalled);
-    wait_until("nobody lags any more", || relay.metric("lagging", "") == 0);
+    wait_until("nobody lags any more", || relay.metric_sum("lagging", "") == 0);
 }

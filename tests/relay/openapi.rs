@@ -19,9 +19,9 @@ const FEATURES: [&str; 4] = ["AEP_SESSIONS", "AEP_DEVICES", "AEP_METRICS", "AEP_
 type Operation = (String, String);
 
 /// Sends a request to either listener, and reads only the head of the response.
-fn response_head(address: SocketAddr, method: &str, template: &str, fields: &[(&str, &str)]) -> Response {
+fn request_and_read_head(address: SocketAddr, method: &str, template: &str, fields: &[(&str, &str)]) -> Response {
     let mut http = Http::connect_to(address);
-    http.send(request(&method.to_uppercase(), &template.replace(['{', '}'], ""), fields, b""));
+    http.send(request_bytes(&method.to_uppercase(), &template.replace(['{', '}'], ""), fields, b""));
     http.read_response_head()
 }
 
@@ -29,20 +29,20 @@ fn response_head(address: SocketAddr, method: &str, template: &str, fields: &[(&
 #[track_caller]
 fn fetch_openapi_document(address: SocketAddr) -> Value {
     let mut http = Http::connect_to(address);
-    http.send(request("GET", "/openapi.json", &[("authorization", &format!("Bearer {ADMIN_TOKEN}"))], b""));
+    http.send(request_bytes("GET", "/openapi.json", &[("authorization", &format!("Bearer {ADMIN_TOKEN}"))], b""));
     let response = http.read_response();
     assert_eq!(response.status, 200);
     response.json()
 }
 
-fn operations(document: &Value) -> BTreeSet<Operation> {
+fn described_operations(document: &Value) -> BTreeSet<Operation> {
     let paths = document["paths"].as_object().unwrap();
     let methods = |item: &Value| item.as_object().unwrap().keys().cloned().collect::<Vec<_>>();
     paths.iter().flat_map(|(path, item)| methods(item).into_iter().map(|method| (path.clone(), method))).collect()
 }
 
 /// Returns the operations in the source tree's fragments, each with its `operationId`.
-fn operations_in_fragments() -> Vec<(Operation, String)> {
+fn operations_in_source_files() -> Vec<(Operation, String)> {
     let files = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src/gateway/openapi")).unwrap();
     let files = files.map(|entry| entry.unwrap().path());
     let fragments = files.filter(|path| path.extension().is_some_and(|extension| extension == "json"));
@@ -56,16 +56,16 @@ fn operations_with_ids(document: &Value) -> Vec<(Operation, String)> {
         let id = id.unwrap_or_else(|| panic!("describe `{method} {path}` in a JSON file in src/gateway/openapi"));
         ((path, method), id.to_owned())
     };
-    operations(document).into_iter().map(with_id).collect()
+    described_operations(document).into_iter().map(with_id).collect()
 }
 
 /// Asserts that the listener routes the operations of its description, and no other operation of any fragment.
-fn assert_routing_matches(address: SocketAddr, document: &Value, written: &[(Operation, String)]) {
-    let described = operations(document);
+fn assert_routes_match_description(address: SocketAddr, document: &Value, written: &[(Operation, String)]) {
+    let described = described_operations(document);
     let candidates: BTreeSet<_> = written.iter().map(|(operation, _)| operation).chain(&described).collect();
     for operation @ (path, method) in candidates {
         // Without a token, a route refuses the request and changes nothing.
-        let status = response_head(address, method, path, &[("accept", "text/html")]).status;
+        let status = request_and_read_head(address, method, path, &[("accept", "text/html")]).status;
         let requirements = document["paths"][path][method]["security"].as_array();
         let is_public = requirements.is_some_and(|list| list.is_empty() || list.contains(&json!({})));
         if described.contains(operation) {
@@ -93,13 +93,13 @@ fn start_with_admin(configure: impl FnOnce(&mut Options)) -> Relay {
 
 #[test]
 fn each_combination_of_features_describes_exactly_its_routes() {
-    let written = operations_in_fragments();
+    let written = operations_in_source_files();
     let mut served = BTreeSet::new();
     let mut check = |relay: Relay| {
         for address in [relay.address(), relay.admin_address()] {
             let document = fetch_openapi_document(address);
             served.extend(operations_with_ids(&document));
-            assert_routing_matches(address, &document, &written);
+            assert_routes_match_description(address, &document, &written);
         }
     };
     for combination in 0..1 << FEATURES.len() {
@@ -132,9 +132,9 @@ fn account_routes_are_described_only_with_devices() {
 #[test]
 fn description_is_public_on_the_main_listener_and_protected_on_the_admin_listener() {
     let relay = start_with_admin(|_| ());
-    assert_eq!(response_head(relay.address(), "GET", "/openapi.json", &[]).status, 200);
-    assert_eq!(response_head(relay.admin_address(), "GET", "/openapi.json", &[]).status, 401);
-    assert_eq!(response_head(relay.address(), "POST", "/openapi.json", &[]).status, 405);
+    assert_eq!(request_and_read_head(relay.address(), "GET", "/openapi.json", &[]).status, 200);
+    assert_eq!(request_and_read_head(relay.admin_address(), "GET", "/openapi.json", &[]).status, 401);
+    assert_eq!(request_and_read_head(relay.address(), "POST", "/openapi.json", &[]).status, 405);
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn each_listener_names_the_origin_of_its_description_as_the_server() {
 }
 
 #[test]
-fn security_lists_the_places_that_accept_the_token() {
+fn security_schemes_list_each_way_to_send_the_token() {
     let relay = start_with_admin(|_| ());
     let main = fetch_openapi_document(relay.address());
     let admin = fetch_openapi_document(relay.admin_address());

@@ -2,27 +2,27 @@
 
 use crate::support::*;
 
-fn post_request(event: &str) -> Vec<u8> {
-    request("POST", "/events", &[("Content-Type", "application/json")], event.as_bytes())
+fn post_request_bytes(event: &str) -> Vec<u8> {
+    request_bytes("POST", "/events", &[("Content-Type", "application/json")], event.as_bytes())
 }
 
 /// Requests a stream and publishes without waiting for a response. `sent` runs once both requests are written.
-fn expect_first_event(relay: &Relay, session: &str, sent: impl FnOnce()) -> Sse {
+fn expect_stream_gets_racing_event(relay: &Relay, session: &str, sent: impl FnOnce()) -> Sse {
     let events = [0, 1].map(|seq| event(session, seq).build());
     let mut consumer = Http::connect(relay);
-    consumer.send(request(
+    consumer.send(request_bytes(
         "GET",
         &path_with_query("/stream", &[("filter", &format!(r#"{{"session":"{session}"}}"#))]),
         &[],
         b"",
     ));
     let mut publisher = Http::connect(relay);
-    publisher.send(post_request(&events[0]));
+    publisher.send(post_request_bytes(&events[0]));
     sent();
     assert_eq!(publisher.read_response().status, 202);
-    let (mut stream, _) = Sse::accept(consumer);
+    let (mut stream, _) = Sse::from_pending_response(consumer);
     relay.publish(&events[1..]);
-    stream.expect(&events);
+    stream.expect_events(&events);
     stream
 }
 
@@ -33,7 +33,8 @@ fn a_stream_gets_the_event_that_is_published_right_after_its_request() {
             options.env("AEP_CORES", cores);
         });
         // Open streams unbalance the cores, so that some connections are passed from one core to another.
-        let _open: Vec<_> = (0..200).map(|round| expect_first_event(&relay, &format!("s{round}"), || {})).collect();
+        let _open: Vec<_> =
+            (0..200).map(|round| expect_stream_gets_racing_event(&relay, &format!("s{round}"), || {})).collect();
     }
 }
 
@@ -45,7 +46,7 @@ fn stream_opens_before_a_later_publish_when_both_are_queued_in_the_kernel() {
         });
         for round in 0..20 {
             relay.signal("STOP");
-            expect_first_event(&relay, &format!("s{round}"), || relay.signal("CONT"));
+            expect_stream_gets_racing_event(&relay, &format!("s{round}"), || relay.signal("CONT"));
         }
     }
 }
@@ -57,7 +58,7 @@ fn a_publisher_that_closes_at_once_is_served_beside_silent_connections() {
     let _silent: Vec<_> = (0..20).map(|_| Http::connect(&relay)).collect();
     for seq in 0..50 {
         let event = event("s", seq).build();
-        Http::connect(&relay).send(post_request(&event));
-        stream.expect(&[event]);
+        Http::connect(&relay).send(post_request_bytes(&event));
+        stream.expect_events(&[event]);
     }
 }

@@ -32,19 +32,19 @@ fn run_while_paused(relay: &Relay, act: impl FnOnce()) {
 fn input_received_during_a_pause_is_read_before_timeouts_fire() {
     let relay = start_with_short_timeouts();
     let body = event("s", 1).build();
-    let post = request("POST", "/events", &[("Content-Type", "application/json")], body.as_bytes());
+    let post = request_bytes("POST", "/events", &[("Content-Type", "application/json")], body.as_bytes());
     let head_len = post.len() - body.len();
 
     let mut unready = Ws::connect(&relay);
     let mut kept = Http::connect(&relay);
-    kept.expect_alive();
+    kept.expect_still_serves_requests();
     let mut fresh = Http::connect(&relay);
     let mut half_head = Http::connect(&relay);
     half_head.send(&post[..head_len - 10]);
     let mut half_body = Http::connect(&relay);
     half_body.send(&post[..head_len + 10]);
     // Everything so far is read: the relay has answered who came last.
-    Http::connect(&relay).expect_alive();
+    Http::connect(&relay).expect_still_serves_requests();
 
     run_while_paused(&relay, || {
         unready.send_text(r#"{"type":"hello","versions":["0.1"],"role":"consumer"}"#);
@@ -59,7 +59,7 @@ fn input_received_during_a_pause_is_read_before_timeouts_fire() {
         assert_eq!(http.read_response().status, 200);
     }
     for http in [&mut half_head, &mut half_body] {
-        http.read_response().expect(202, r#"{"accepted":1}"#);
+        http.read_response().expect_status_and_body(202, r#"{"accepted":1}"#);
     }
 }
 
@@ -68,7 +68,7 @@ fn silent_client_times_out_after_the_process_resumes() {
     let relay = start_with_short_timeouts();
     let mut unready = Ws::connect(&relay);
     let mut kept = Http::connect(&relay);
-    kept.expect_alive();
+    kept.expect_still_serves_requests();
     let mut half_head = Http::connect(&relay);
     half_head.send("GET /healthz HT");
     let mut half_body = Http::connect(&relay);
@@ -79,7 +79,7 @@ fn silent_client_times_out_after_the_process_resumes() {
         half_head.send("TP");
         half_body.send(" ");
     });
-    assert_eq!(unready.recv(), Frame { opcode: opcode::PONG, payload: b"?".to_vec() });
+    assert_eq!(unready.expect_frame(), Frame { opcode: opcode::PONG, payload: b"?".to_vec() });
     unready.expect_error("hello-required");
     unready.expect_close(1008);
     kept.expect_clean_close();
@@ -101,7 +101,7 @@ fn clients_read_in_later_iterations_after_a_pause_do_not_time_out() {
     for http in &mut clients {
         http.send(begin);
     }
-    Http::connect(&relay).expect_alive();
+    Http::connect(&relay).expect_still_serves_requests();
     run_while_paused(&relay, || clients.iter_mut().for_each(|http| http.send(&rest)));
     for http in &mut clients {
         assert_eq!(http.read_response().status, 200);

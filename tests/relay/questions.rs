@@ -6,9 +6,9 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
 
-use crate::cursor::client::{CursorStream, replay_result};
-use crate::support::clock::FakeClock;
-use crate::support::routing::expect_routed;
+use crate::cursor::client::{CursorStream, expected_replay};
+use crate::support::command_routing::expect_routed;
+use crate::support::fake_clock::FakeClock;
 use crate::support::*;
 
 const TERMINAL: &str = r#"{"respond_via":["oob"]}"#;
@@ -55,12 +55,12 @@ impl RelayLauncher {
         }
     }
 
-    fn database(&self) -> rusqlite::Connection {
+    fn open_history_database(&self) -> rusqlite::Connection {
         rusqlite::Connection::open(self.directory.join("history.db")).unwrap()
     }
 }
 
-fn start(cores: usize) -> Relay {
+fn start_relay_with_cores(cores: usize) -> Relay {
     Relay::start(|options| _ = options.token("sesame").env("AEP_CORES", cores))
 }
 
@@ -69,7 +69,7 @@ fn question_event(session: &str) -> EventBuilder {
     event(session, 1).kind("attention.requested").id(session)
 }
 
-fn outcome_event(kind: &str, session: &str) -> EventBuilder {
+fn question_outcome_event(kind: &str, session: &str) -> EventBuilder {
     event(session, 2).kind(kind).string_field("subject", session)
 }
 
@@ -106,12 +106,12 @@ fn unanswerable_reason(relay: &Relay, session: &str) -> String {
     item["reason"].as_str().unwrap_or_default().to_owned()
 }
 
-fn publish_each(relay: &Relay, events: &[EventBuilder]) {
+fn publish_one_by_one(relay: &Relay, events: &[EventBuilder]) {
     events.iter().for_each(|event| relay.publish(&[event.build()]));
 }
 
-fn asking_agent(relay: &Relay, session: &str) -> Ws {
-    let mut agent = Ws::connect_as(relay, "emitter", session);
+fn connect_agent_with_question(relay: &Relay, session: &str) -> Ws {
+    let mut agent = Ws::connect_with_role(relay, "emitter", session);
     agent.send_text(question_event(session).build());
     agent.sync_with_ping();
     agent
@@ -119,26 +119,31 @@ fn asking_agent(relay: &Relay, session: &str) -> Ws {
 
 #[test]
 fn questions_outlive_the_eviction_of_their_sessions() {
-    let relay = start(4);
+    let relay = start_relay_with_cores(4);
     let sessions: Vec<String> = (0..5000).map(|number| format!("session-{number}")).collect();
     for (number, hundred) in sessions.chunks(100).enumerate() {
         let mut events: Vec<String> = hundred.iter().map(|session| question_event(session).build()).collect();
-        events.extend(hundred.iter().skip(1).map(|session| outcome_event("attention.resolved", session).build()));
+        events.extend(
+            hundred.iter().skip(1).map(|session| question_outcome_event("attention.resolved", session).build()),
+        );
         relay.publish(&events);
         assert_eq!(question_ids(&relay, &[]).len(), number + 1);
     }
     let waiting: Vec<String> = sessions.iter().step_by(100).rev().cloned().collect();
     assert_eq!(question_ids(&relay, &[]), waiting);
     assert_eq!(question_ids(&relay, &[("limit", "7")]), waiting);
-    assert_eq!(relay.health_count("sessions"), 500);
+    assert_eq!(relay.healthz_counter("sessions"), 500);
     assert_eq!(fetch_page(&relay, &[]).get("incomplete"), None);
-    publish_each(&relay, &[event("session-0", 0).epoch(1), outcome_event("attention.answered", "session-100")]);
+    publish_one_by_one(
+        &relay,
+        &[event("session-0", 0).epoch(1), question_outcome_event("attention.answered", "session-100")],
+    );
     assert_eq!(question_ids(&relay, &[]), waiting[..48]);
 }
 
 #[test]
 fn a_search_through_thousands_of_questions_finds_every_match() {
-    let relay = start(1);
+    let relay = start_relay_with_cores(1);
     let agent_of = |number: usize| if number.is_multiple_of(1500) { "rare" } else { "common" };
     let events: Vec<String> =
         (0..4000).map(|number| question_event(&format!("s{number}")).agent(agent_of(number)).build()).collect();
@@ -149,9 +154,9 @@ fn a_search_through_thousands_of_questions_finds_every_match() {
 
 #[test]
 fn parameters_select_questions_and_lower_their_capture_level() {
-    let relay = start(3);
+    let relay = start_relay_with_cores(3);
     let secret = question_event("a").capture("full").data(r#"{"kind":"permission","prompt":"secret"}"#);
-    publish_each(&relay, &[secret.clone(), question_event("b").string_field("time", "2026-03-02T00:00:00Z")]);
+    publish_one_by_one(&relay, &[secret.clone(), question_event("b").string_field("time", "2026-03-02T00:00:00Z")]);
     assert_eq!(fetch_all_questions(&relay, &[("session", "a")])[0]["event"], secret.build().parse::<Value>().unwrap());
     assert!(!fetch_page(&relay, &[("capture", "metadata")]).to_string().contains("secret"));
     assert_eq!(question_ids(&relay, &[("filter", r#"{"session":"b"}"#)]), ["b"]);
@@ -167,23 +172,24 @@ fn parameters_select_questions_and_lower_their_capture_level() {
 
 #[test]
 fn a_stream_from_the_first_pages_cursor_has_every_later_change() {
-    let relay = start(4);
-    publish_each(&relay, &[question_event("a"), question_event("b")]);
+    let relay = start_relay_with_cores(4);
+    publish_one_by_one(&relay, &[question_event("a"), question_event("b")]);
     let first = fetch_page(&relay, &[("limit", "1")]);
-    let later = [outcome_event("attention.resolved", "a").build(), event("a", 3).kind("attention.requested").build()];
+    let later =
+        [question_outcome_event("attention.resolved", "a").build(), event("a", 3).kind("attention.requested").build()];
     relay.publish(&later);
     assert_eq!(fetch_page(&relay, &[("before", first["next"].as_str().unwrap())])["questions"], json!([]));
     assert_eq!(
         CursorStream::resume(&relay, "{}", first["cursor"].as_str().unwrap()).read_replay(),
-        replay_result(&[], &later)
+        expected_replay(&[], &later)
     );
 }
 
 #[test]
 fn unanswerable_reason_matches_the_error_that_an_answer_would_get() {
-    let relay = start(3);
-    publish_each(&relay, &[question_event("posted"), question_event("local").data(TERMINAL)]);
-    let _agent = asking_agent(&relay, "connected");
+    let relay = start_relay_with_cores(3);
+    publish_one_by_one(&relay, &[question_event("posted"), question_event("local").data(TERMINAL)]);
+    let _agent = connect_agent_with_question(&relay, "connected");
     let mut deaf =
         Ws::connect_with_capabilities(&relay, "emitter", "deaf", r#"{"control":{"accepts":["control.cancel"]}}"#);
     deaf.send_text(question_event("deaf").build());
@@ -195,26 +201,26 @@ fn unanswerable_reason_matches_the_error_that_an_answer_would_get() {
     assert_eq!(unanswerable_reason(&relay, "connected"), "ambiguous");
 
     let without_token = Relay::start_default();
-    let _agent = asking_agent(&without_token, "connected");
+    let _agent = connect_agent_with_question(&without_token, "connected");
     assert_eq!(unanswerable_reason(&without_token, "connected"), "unauthorized");
 }
 
 #[test]
 fn a_request_that_arrives_after_a_later_epoch_is_not_listed() {
-    let relay = start(2);
-    publish_each(&relay, &[event("s", 0).epoch(1), question_event("s"), question_event("other")]);
+    let relay = start_relay_with_cores(2);
+    publish_one_by_one(&relay, &[event("s", 0).epoch(1), question_event("s"), question_event("other")]);
     assert_eq!(question_ids(&relay, &[]), ["other"]);
 }
 
 #[test]
 fn metrics_follow_the_questions_and_their_expiry_without_a_request() {
-    let relay = start(2);
+    let relay = start_relay_with_cores(2);
     let now = SystemTime::now();
     let time = |at: SystemTime| humantime::format_rfc3339_millis(at).to_string();
-    let gauges = || (relay.metric("open_questions", ""), relay.metric("oldest_question_seconds", "") / 3600);
+    let gauges = || (relay.metric_sum("open_questions", ""), relay.metric_sum("oldest_question_seconds", "") / 3600);
     let expiry = json!({"expires_at": time(now + Duration::from_secs(1))}).to_string();
     let hours_ago = |hours: u64| time(now - Duration::from_secs(hours * 3600));
-    publish_each(
+    publish_one_by_one(
         &relay,
         &[
             question_event("a").string_field("time", &hours_ago(5)).data(&expiry),
@@ -223,24 +229,24 @@ fn metrics_follow_the_questions_and_their_expiry_without_a_request() {
     );
     wait_until("only the question without an expiry counts", || gauges() == (1, 2));
     assert_eq!(question_ids(&relay, &[]), ["b"]);
-    publish_each(&relay, &[outcome_event("attention.answered", "b")]);
+    publish_one_by_one(&relay, &[question_outcome_event("attention.answered", "b")]);
     wait_until("no question counts", || gauges() == (0, 0));
 }
 
 #[test]
-fn open_and_moved_questions_survive_a_restart_with_other_cores() {
+fn open_and_terminal_questions_survive_a_restart_with_another_core_count() {
     for restart in RESTARTS {
         let site = RelayLauncher::new(restart);
         let mut relay = site.start(3, |_| {});
-        let moved = |session| outcome_event("attention.timeout", session).data(TERMINAL);
+        let moved = |session| question_outcome_event("attention.timeout", session).data(TERMINAL);
         let announcement = event("announced", 3).kind("attention.requested").data(TERMINAL);
         let sessions = ["open", "answered", "restarted", "moved", "continued", "announced", "erased"];
-        publish_each(&relay, &sessions.map(question_event));
-        publish_each(&relay, &[moved("moved"), moved("continued"), moved("announced"), announcement]);
-        publish_each(&relay, &[event("open", 2).kind("tool.requested"), event("restarted", 0).epoch(1)]);
-        publish_each(
+        publish_one_by_one(&relay, &sessions.map(question_event));
+        publish_one_by_one(&relay, &[moved("moved"), moved("continued"), moved("announced"), announcement]);
+        publish_one_by_one(&relay, &[event("open", 2).kind("tool.requested"), event("restarted", 0).epoch(1)]);
+        publish_one_by_one(
             &relay,
-            &[outcome_event("attention.answered", "answered"), event("continued", 3).kind("tool.requested")],
+            &[question_outcome_event("attention.answered", "answered"), event("continued", 3).kind("tool.requested")],
         );
         assert_eq!(relay.request("DELETE", "/history?session=erased", &[], b"").json()["erased"], true);
         assert_eq!(question_ids(&relay, &[]), ["announced", "moved", "open"]);
@@ -249,9 +255,9 @@ fn open_and_moved_questions_survive_a_restart_with_other_cores() {
             site.stop(relay);
             relay = site.start(cores, |_| {});
             assert_eq!(fetch_all_questions(&relay, &[]), before, "{restart:?}");
-            wait_until("the metric counts them", || relay.metric("open_questions", "") == 3);
+            wait_until("the metric counts them", || relay.metric_sum("open_questions", "") == 3);
         }
-        publish_each(&relay, &[event("moved", 3).kind("tool.completed"), event("open", 0).epoch(1)]);
+        publish_one_by_one(&relay, &[event("moved", 3).kind("tool.completed"), event("open", 0).epoch(1)]);
         assert_eq!(question_ids(&relay, &[]), ["announced"]);
     }
 }
@@ -261,23 +267,24 @@ fn a_waiting_agent_that_reconnects_after_a_restart_can_be_answered() {
     for restart in RESTARTS {
         let site = RelayLauncher::new(restart);
         let relay = site.start(3, |_| {});
-        let _connected = asking_agent(&relay, "socket");
+        let _connected = connect_agent_with_question(&relay, "socket");
         // This agent takes commands on its WebSocket, but posts its question.
-        let mut poster = Ws::connect_as(&relay, "emitter", "posted");
+        let mut poster = Ws::connect_with_role(&relay, "emitter", "posted");
         poster.send_text(event("posted", 0).build());
         poster.sync_with_ping();
-        publish_each(&relay, &[question_event("posted")]);
+        publish_one_by_one(&relay, &[question_event("posted")]);
         if restart == RestartStorage::Crash {
-            let claimed = || site.database().query_row("SELECT count(client) FROM question", [], |row| row.get(0));
+            let claimed =
+                || site.open_history_database().query_row("SELECT count(client) FROM question", [], |row| row.get(0));
             wait_until("the claims are stored", || claimed() == Ok(2));
         }
         site.stop(relay);
         let relay = site.start(2, |_| {});
-        let _stranger = Ws::connect_as(&relay, "emitter", "stranger");
-        let mut sender = Ws::connect_as(&relay, "consumer", "page");
+        let _stranger = Ws::connect_with_role(&relay, "emitter", "stranger");
+        let mut sender = Ws::connect_with_role(&relay, "consumer", "page");
         for session in ["socket", "posted"] {
             assert_eq!(unanswerable_reason(&relay, session), "no-route");
-            let mut agent = Ws::connect_as(&relay, "emitter", session);
+            let mut agent = Ws::connect_with_role(&relay, "emitter", session);
             wait_until("the question can be answered", || unanswerable_reason(&relay, session).is_empty());
             expect_routed(&mut sender, session, &mut agent);
         }
@@ -286,38 +293,38 @@ fn a_waiting_agent_that_reconnects_after_a_restart_can_be_answered() {
 
 #[test]
 #[ignore = "needs libfaketime"]
-fn a_waiting_agent_gets_its_claim_back_after_hours_but_a_question_ends_with_the_history() {
+fn an_agent_regains_its_claim_after_hours_but_its_question_expires_with_the_history_age() {
     let site = RelayLauncher::new(RestartStorage::History);
     let clock = FakeClock::new();
-    let relay = site.start(2, |options| _ = clock.apply_to(options).env("AEP_HISTORY_AGE", "1d"));
-    drop(asking_agent(&relay, "s"));
+    let relay = site.start(2, |options| _ = clock.apply_to_relay_options(options).env("AEP_HISTORY_AGE", "1d"));
+    drop(connect_agent_with_question(&relay, "s"));
     wait_until("the agent is gone", || unanswerable_reason(&relay, "s") == "no-route");
-    clock.set(5 * 3600);
-    let _agent = Ws::connect_as(&relay, "emitter", "s");
+    clock.set_offset_seconds(5 * 3600);
+    let _agent = Ws::connect_with_role(&relay, "emitter", "s");
     wait_until("the question can be answered", || unanswerable_reason(&relay, "s").is_empty());
-    publish_each(&relay, &[question_event("later")]);
-    clock.set(26 * 3600);
+    publish_one_by_one(&relay, &[question_event("later")]);
+    clock.set_offset_seconds(26 * 3600);
     wait_until("the older question has expired", || question_ids(&relay, &[]) == ["later"]);
     site.stop(relay);
-    let relay = site.start(2, |options| _ = clock.apply_to(options).env("AEP_HISTORY_AGE", "1d"));
+    let relay = site.start(2, |options| _ = clock.apply_to_relay_options(options).env("AEP_HISTORY_AGE", "1d"));
     assert_eq!(question_ids(&relay, &[]), ["later"]);
 }
 
 #[test]
-fn an_overflow_is_reported_also_after_a_restart() {
+fn a_question_table_overflow_is_reported_also_after_a_restart() {
     for restart in RESTARTS {
         let site = RelayLauncher::new(restart);
         let small = |options: &mut Options| _ = options.env("AEP_MAX_BODY", "256KiB").env("AEP_BUFFER_BYTES", "4MiB");
         let relay = site.start(1, small);
         let large = question_event("large").capture("full").data(&json!({"prompt": "x".repeat(100_000)}).to_string());
-        publish_each(&relay, &[large]);
+        publish_one_by_one(&relay, &[large]);
         let listed = fetch_page(&relay, &[]);
         assert_eq!((&listed["questions"][0]["truncated"], listed.get("incomplete")), (&json!(true), None));
         assert!(listed.to_string().len() < 1000);
         relay.publish(&(0..100).map(|number| question_event(&format!("s{number}")).build()).collect::<Vec<_>>());
         let kept = question_ids(&relay, &[]);
         assert_eq!((&*kept[0], &fetch_page(&relay, &[])["incomplete"]), ("s99", &json!(true)));
-        wait_until("the loss is counted", || relay.metric("questions_dropped", "") as usize == 101 - kept.len());
+        wait_until("the loss is counted", || relay.metric_sum("questions_dropped", "") as usize == 101 - kept.len());
         site.stop(relay);
         let relay = site.start(1, small);
         assert_eq!(
@@ -329,36 +336,37 @@ fn an_overflow_is_reported_also_after_a_restart() {
 }
 
 #[test]
-fn questions_are_found_in_a_history_older_than_the_question_list() {
+fn questions_are_recovered_from_a_history_written_before_the_question_list_existed() {
     let site = RelayLauncher::new(RestartStorage::History);
     let relay = site.start(2, |_| {});
-    publish_each(
+    publish_one_by_one(
         &relay,
         &[
             question_event("open"),
             question_event("closed"),
-            outcome_event("attention.resolved", "closed"),
+            question_outcome_event("attention.resolved", "closed"),
             question_event("moved"),
         ],
     );
-    publish_each(&relay, &[outcome_event("attention.timeout", "moved").agent("codex")]);
+    publish_one_by_one(&relay, &[question_outcome_event("attention.timeout", "moved").agent("codex")]);
     let before = fetch_all_questions(&relay, &[]);
     site.stop(relay);
-    site.database().execute_batch(BACK_TO_SCHEMA_5).unwrap();
+    site.open_history_database().execute_batch(BACK_TO_SCHEMA_5).unwrap();
     for _restart in 0..2 {
         let relay = site.start(3, |_| {});
         assert_eq!((fetch_all_questions(&relay, &[]), before.len()), (before.clone(), 2));
-        let rows = || site.database().query_row("SELECT count(*) FROM question", [], |row| row.get(0));
+        let rows = || site.open_history_database().query_row("SELECT count(*) FROM question", [], |row| row.get(0));
         wait_until("only the open questions have a row", || rows() == Ok(2));
         site.stop(relay);
     }
 }
 
 #[test]
-fn questions_are_found_in_a_snapshot_older_than_the_question_list() {
+fn questions_are_recovered_from_a_snapshot_written_before_the_question_list_existed() {
     let site = RelayLauncher::new(RestartStorage::Snapshot);
     let open = question_event("open").build();
-    let closed = [question_event("closed").build(), outcome_event("attention.resolved", "closed").build()].join("\n");
+    let closed =
+        [question_event("closed").build(), question_outcome_event("attention.resolved", "closed").build()].join("\n");
     let sessions = format!("{{\"session\":\"open\"}}\n{open}\n\n{{\"session\":\"closed\"}}\n{closed}\n\n");
     let content = format!("{{\"aep-relay-snapshot\":1}}\n{sessions}");
     let sum = crc32fast::hash(content.as_bytes());
@@ -369,34 +377,34 @@ fn questions_are_found_in_a_snapshot_older_than_the_question_list() {
 
 #[test]
 fn further_sockets_of_an_agent_do_not_take_its_restored_claim() {
-    let relay = start(3);
-    drop(asking_agent(&relay, "s"));
+    let relay = start_relay_with_cores(3);
+    drop(connect_agent_with_question(&relay, "s"));
     wait_until("the agent is gone", || unanswerable_reason(&relay, "s") == "no-route");
-    let mut agent = Ws::connect_as(&relay, "emitter", "s");
+    let mut agent = Ws::connect_with_role(&relay, "emitter", "s");
     wait_until("the claim is restored", || unanswerable_reason(&relay, "s").is_empty());
-    Ws::connect_as(&relay, "emitter", "s").close();
-    wait_until("the second socket is gone", || relay.health_count("connections") == 1);
-    let mut third = Ws::connect_as(&relay, "emitter", "s");
+    Ws::connect_with_role(&relay, "emitter", "s").close();
+    wait_until("the second socket is gone", || relay.healthz_counter("connections") == 1);
+    let mut third = Ws::connect_with_role(&relay, "emitter", "s");
     third.sync_with_ping();
-    expect_routed(&mut Ws::connect_as(&relay, "consumer", "page"), "s", &mut agent);
+    expect_routed(&mut Ws::connect_with_role(&relay, "consumer", "page"), "s", &mut agent);
 }
 
 /// Asks a question in the session `s` that names no call, and moves it to the terminal.
 fn ask_and_move_to_terminal(relay: &Relay, seq: u64, id: &str) {
     let timeout = event("s", seq + 1).kind("attention.timeout").string_field("subject", id).agent("codex");
-    publish_each(relay, &[event("s", seq).kind("attention.requested").id(id), timeout]);
+    publish_one_by_one(relay, &[event("s", seq).kind("attention.requested").id(id), timeout]);
 }
 
 /// Lets a call close the first of two moved questions.
 fn close_first_of_two_questions(relay: &Relay) {
     ask_and_move_to_terminal(relay, 1, "first");
     ask_and_move_to_terminal(relay, 3, "second");
-    publish_each(relay, &[event("s", 5).kind("tool.requested").id("call")]);
+    publish_one_by_one(relay, &[event("s", 5).kind("tool.requested").id("call")]);
     assert_eq!(question_ids(relay, &[]), ["second"]);
 }
 
 #[test]
-fn a_call_that_closed_one_moved_question_closes_no_other_after_a_restart() {
+fn a_tool_call_that_closed_one_terminal_question_closes_no_other_after_a_restart() {
     for restart in RESTARTS {
         let site = RelayLauncher::new(restart);
         let relay = site.start(2, |_| {});
@@ -404,9 +412,9 @@ fn a_call_that_closed_one_moved_question_closes_no_other_after_a_restart() {
         site.stop(relay);
         let relay = site.start(2, |_| {});
         assert_eq!(question_ids(&relay, &[]), ["second"], "{restart:?}");
-        publish_each(&relay, &[event("s", 6).kind("tool.completed").string_field("cause", "call")]);
+        publish_one_by_one(&relay, &[event("s", 6).kind("tool.completed").string_field("cause", "call")]);
         assert_eq!(question_ids(&relay, &[]), ["second"], "{restart:?}");
-        publish_each(&relay, &[event("s", 7).kind("tool.requested")]);
+        publish_one_by_one(&relay, &[event("s", 7).kind("tool.requested")]);
         assert_eq!(question_ids(&relay, &[]), [""; 0]);
     }
 }
@@ -417,40 +425,40 @@ fn the_result_of_a_call_that_closed_a_question_closes_no_later_one_after_a_resta
     let relay = site.start(2, |_| {});
     close_first_of_two_questions(&relay);
     ask_and_move_to_terminal(&relay, 6, "third");
-    publish_each(&relay, &[event("s", 8).kind("tool.completed").string_field("cause", "call")]);
-    publish_each(&relay, &[event("s", 9).kind("attention.resolved").string_field("subject", "second")]);
+    publish_one_by_one(&relay, &[event("s", 8).kind("tool.completed").string_field("cause", "call")]);
+    publish_one_by_one(&relay, &[event("s", 9).kind("attention.resolved").string_field("subject", "second")]);
     site.stop(relay);
     assert_eq!(question_ids(&site.start(2, |_| {}), &[]), ["third"]);
 }
 
 #[test]
-fn a_restart_remembers_a_call_that_closed_the_only_question() {
+fn the_result_of_a_call_that_closed_the_only_question_closes_no_new_one_after_a_restart() {
     let site = RelayLauncher::new(RestartStorage::History);
     let relay = site.start(2, |_| {});
     ask_and_move_to_terminal(&relay, 1, "first");
-    publish_each(&relay, &[event("s", 3).kind("tool.requested").id("call")]);
+    publish_one_by_one(&relay, &[event("s", 3).kind("tool.requested").id("call")]);
     site.stop(relay);
     let relay = site.start(3, |_| {});
     ask_and_move_to_terminal(&relay, 4, "second");
-    publish_each(&relay, &[event("s", 6).kind("tool.completed").string_field("cause", "call")]);
+    publish_one_by_one(&relay, &[event("s", 6).kind("tool.completed").string_field("cause", "call")]);
     assert_eq!(question_ids(&relay, &[]), ["second"]);
 }
 
 #[test]
-fn a_call_closes_its_moved_question_in_a_history_that_has_not_recorded_that() {
+fn a_terminal_question_closed_by_a_tool_call_stays_closed_if_the_closure_was_not_stored() {
     for cause in ["upgrade", "import", "failed write"] {
         let site =
             RelayLauncher::new(if cause == "import" { RestartStorage::Snapshot } else { RestartStorage::History });
         let relay = site.start(2, |_| {});
         if cause == "failed write" {
             let refusal = "CREATE TRIGGER refusal BEFORE DELETE ON question BEGIN SELECT RAISE(ABORT, 'refused'); END";
-            site.database().execute_batch(refusal).unwrap();
+            site.open_history_database().execute_batch(refusal).unwrap();
         }
         close_first_of_two_questions(&relay);
         site.stop(relay);
         match cause {
-            "upgrade" => site.database().execute_batch(BACK_TO_SCHEMA_5).unwrap(),
-            "failed write" => site.database().execute_batch("DROP TRIGGER refusal").unwrap(),
+            "upgrade" => site.open_history_database().execute_batch(BACK_TO_SCHEMA_5).unwrap(),
+            "failed write" => site.open_history_database().execute_batch("DROP TRIGGER refusal").unwrap(),
             _ => {}
         }
         for start in 0..3 {
@@ -476,7 +484,7 @@ fn a_history_that_imports_a_snapshot_reports_the_questions_whose_events_were_evi
     for (sessions, incomplete) in [(&["b", "c"][..], Value::Null), (&["a", "b", "c"], json!(true))] {
         let site = RelayLauncher::new(RestartStorage::Snapshot);
         let relay = site.start(2, |_| {});
-        sessions.iter().for_each(|session| publish_each(&relay, &[question_event(session)]));
+        sessions.iter().for_each(|session| publish_one_by_one(&relay, &[question_event(session)]));
         site.stop(relay);
         let relay = site.start(2, |options| _ = options.env("AEP_HISTORY", "on"));
         assert_eq!(question_ids(&relay, &[]), ["c", "b"]);

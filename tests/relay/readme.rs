@@ -28,7 +28,7 @@ pub fn files_under(folder: &str) -> Vec<String> {
 }
 
 /// Returns each command and its expected output from the code blocks that open with `fence`.
-fn console_lines(text: &str, fence: &str) -> Vec<(String, String)> {
+fn commands_and_expected_output(text: &str, fence: &str) -> Vec<(String, String)> {
     let mut found: Vec<(String, String)> = Vec::new();
     let mut inside = false;
     for line in text.lines() {
@@ -59,11 +59,11 @@ fn run_shell(script: &str) -> String {
 #[test]
 #[ignore = "needs curl"]
 fn console_examples_print_what_the_pages_show() {
-    require::program("curl");
+    require::program_path("curl");
     let mut commands = 0;
     for (path, text) in manual_pages() {
         let mut relay = None;
-        for (command, expected) in console_lines(&text, "```console") {
+        for (command, expected) in commands_and_expected_output(&text, "```console") {
             assert!(command.contains(ADDRESS), "{path}: use a `text` block if this cannot run here: {command}");
             let address = relay.get_or_insert_with(Relay::start_default).address();
             let command = command.replace(ADDRESS, &format!("http://{address}"));
@@ -90,8 +90,8 @@ fn mask_ids_and_times(printed: &str) -> String {
 #[test]
 #[ignore = "needs curl"]
 fn sessions_example_prints_what_the_page_shows() {
-    require::program("curl");
-    let lines = console_lines(&read_page("docs/guide/work-queues.md"), "```console sessions");
+    require::program_path("curl");
+    let lines = commands_and_expected_output(&read_page("docs/guide/work-queues.md"), "```console sessions");
     assert!(lines.len() >= 8, "the sessions example was not found");
     let directory = crate::support::scratch_path("readme");
     let relay = Relay::start(|options| {
@@ -121,8 +121,12 @@ fn mask_names_and_numbers(printed: &str) -> String {
 #[ignore = "needs the device-client example"]
 fn devices_example_prints_what_the_page_shows() {
     let client = Path::new(env!("CARGO_BIN_EXE_aep-relay")).with_file_name("examples").join("device-client");
-    require::unwrap_or_explain("the device-client example", "cargo build --examples", client.exists().then_some(()));
-    let lines = console_lines(&read_page("docs/guide/devices.md"), "```console devices");
+    require::unwrap_or_panic_with_remedy(
+        "the device-client example",
+        "cargo build --examples",
+        client.exists().then_some(()),
+    );
+    let lines = commands_and_expected_output(&read_page("docs/guide/devices.md"), "```console devices");
     assert!(lines.len() >= 5, "the devices example was not found");
     let directory = crate::support::scratch_path("readme-devices");
     let relay = Relay::start(|options| {

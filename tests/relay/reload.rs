@@ -44,7 +44,7 @@ fn request_status(relay: &Relay, target: &str, fields: &[(&str, &str)]) -> u16 {
 }
 
 /// The answer to a hello, or to what follows it.
-fn response_type(ws: &mut Ws, text: &str) -> String {
+fn send_and_read_reply_type(ws: &mut Ws, text: &str) -> String {
     ws.send_text(text);
     ws.read_json()["type"].as_str().unwrap().to_owned()
 }
@@ -64,24 +64,25 @@ const LIMIT_CASES: &[Case] = &[
     ("metrics", "true", "false", |relay| request_status(relay, "/metrics", &[]) == 404),
     ("page", "true", "false", |relay| request_status(relay, "/", &[("Accept", "text/html")]) == 404),
     ("max-body", r#""1MiB""#, "300", |relay| {
-        relay.post(event("s", 1).string_field("note", &"x".repeat(300)).build()).status == 413
+        relay.post_event(event("s", 1).string_field("note", &"x".repeat(300)).build()).status == 413
     }),
     ("validate", r#""compatible""#, r#""Strict""#, |relay| {
-        relay.post(event("s", 1).string_field("time", "yesterday").build()).status == 400
+        relay.post_event(event("s", 1).string_field("time", "yesterday").build()).status == 400
     }),
     ("max-batch", "2", "1", |relay| {
-        relay.post_lines([event("s", 1).build(), event("s", 2).build()].join("\n")).status == 413
+        relay.post_ndjson([event("s", 1).build(), event("s", 2).build()].join("\n")).status == 413
     }),
     ("head-bytes", "2000", "500", |relay| request_status(relay, "/healthz", &[("X-Long", &"x".repeat(600))]) == 431),
     ("hello-bytes", "2000", "100", |relay| {
         let hello = r#"{"type":"hello","versions":["0.1"],"role":"consumer","identity":{"agent":"a","instance":"a-1"},"capabilities":{}}"#;
-        response_type(&mut Ws::connect(relay), hello) == "error"
+        send_and_read_reply_type(&mut Ws::connect(relay), hello) == "error"
     }),
     ("max-subscriptions", "2", "1", |relay| {
-        response_type(&mut Ws::connect_consumer(relay, "{}"), r#"{"type":"subscribe","id":"second"}"#) == "error"
+        send_and_read_reply_type(&mut Ws::connect_consumer(relay, "{}"), r#"{"type":"subscribe","id":"second"}"#)
+            == "error"
     }),
     ("max-claims", "2", "1", |relay| {
-        let mut emitter = Ws::connect_as(relay, "emitter", "worker");
+        let mut emitter = Ws::connect_with_role(relay, "emitter", "worker");
         ["s1", "s2"].iter().for_each(|session| emitter.send_text(event(session, 1).build()));
         emitter.sync_with_ping();
         relay.get("/connections").json()["connections"][0]["sessions"].as_array().unwrap().len() == 1
@@ -100,20 +101,24 @@ const LIMIT_CASES: &[Case] = &[
     }),
     ("max-sessions", "2", "1", |relay| {
         relay.publish(&[event("s1", 1).build(), event("s2", 1).build()]);
-        relay.health_count("sessions") == 1
+        relay.healthz_counter("sessions") == 1
     }),
 ];
 
 /// The former value of each is so long that a test would not see its end.
 const TIMES: &[Case] = &[
-    ("head-time", "600", "0.2", |relay| Http::exchange(relay, "GET /healthz HTTP/1.1\r\n").1.status == 408),
-    ("body-time", "600", "0.2", |relay| Http::exchange(relay, format!("{UPLOAD}\r\n{{")).1.status == 408),
+    ("head-time", "600", "0.2", |relay| {
+        Http::send_on_new_connection(relay, "GET /healthz HTTP/1.1\r\n").1.status == 408
+    }),
+    ("body-time", "600", "0.2", |relay| Http::send_on_new_connection(relay, format!("{UPLOAD}\r\n{{")).1.status == 408),
     ("idle-time", "600", "0.2", |relay| Http::connect(relay).read_to_end().is_empty()),
-    ("heartbeat", "25", "1", |relay| Sse::open(relay, "/stream").next() == Some(Message::Comment("ping".to_owned()))),
+    ("heartbeat", "25", "1", |relay| {
+        Sse::open(relay, "/stream").next_message_or_end() == Some(Message::Comment("ping".to_owned()))
+    }),
     ("hello-time", "600", "0.2", |relay| Ws::connect(relay).read_json()["code"] == "hello-required"),
     ("drain-time", "6000", "0.2", |relay| {
         // Its body is in flight once it is asked for.
-        let (mut upload, go_on) = Http::exchange(relay, format!("{UPLOAD}Expect: 100-continue\r\n\r\n"));
+        let (mut upload, go_on) = Http::send_on_new_connection(relay, format!("{UPLOAD}Expect: 100-continue\r\n\r\n"));
         relay.signal("TERM");
         go_on.status == 100 && upload.read_response().status == 503
     }),
@@ -149,7 +154,7 @@ fn log_level_takes_effect_on_reload() {
     let relay = &reloading.relay;
     let over = " DEBUG aep_relay::engine::connections::trails: connection closed";
     reloading.reload("log = \"debug\"");
-    relay.health();
+    relay.fetch_healthz();
     wait_until(over, || relay.stderr().contains(over));
 }
 
@@ -175,7 +180,7 @@ fn reloaded_token_is_required_but_existing_connections_continue() {
     let sent = event("s", 1).build();
     let fields = [("Content-Type", "application/json"), ("Authorization", &bearer("third"))];
     assert_eq!(relay.request("POST", "/events", &fields, sent.as_bytes()).status, 202);
-    stream.expect(&[sent]);
+    stream.expect_events(&[sent]);
     tokens.iter().for_each(|file| fs::remove_file(file).unwrap());
 }
 
@@ -210,17 +215,17 @@ fn a_reload_cannot_turn_authentication_off() {
     for (settings, reason) in [("", "would turn authentication off"), (&settings, "the file is empty")] {
         reloading.reload(settings);
         wait_until(reason, || reloading.relay.stderr().contains(reason));
-        assert_eq!(reloading.relay.post(event("s", 1).build()).status, 401);
+        assert_eq!(reloading.relay.post_event(event("s", 1).build()).status, 401);
         assert_eq!(request_status(&reloading.relay, "/stream?live=0", &[("Authorization", "Bearer sesame")]), 200);
     }
     fs::remove_file(token).unwrap();
 }
 
 #[test]
-fn a_wrong_file_or_one_that_needs_a_restart_changes_nothing() {
+fn a_reload_changes_nothing_if_the_file_is_invalid_or_needs_a_restart() {
     let reloading = ReloadableRelay::start("wrong", "max-batch = 2");
     let relay = &reloading.relay;
-    let two = || relay.post_lines([event("s", 1).build(), event("s", 2).build()].join("\n")).status;
+    let two = || relay.post_ndjson([event("s", 1).build(), event("s", 2).build()].join("\n")).status;
     for (settings, said) in [
         ("max-batch = 1\nmax-boddy = 5", ":2: unknown setting max-boddy; did you mean max-body?"),
         ("max-batch = 1\nheartbeat = 0", ":2: heartbeat is \"0\"; accepted: a duration in seconds, from 1 to 25"),
@@ -264,10 +269,10 @@ fn lowering_the_session_limit_evicts_immediately() {
     let reloading = ReloadableRelay::start("cap", "");
     let events: Vec<String> = (0..200).map(|index| event(&format!("s{index}"), 1).build()).collect();
     reloading.relay.publish(&events);
-    assert_eq!(reloading.relay.health_count("sessions"), 200);
+    assert_eq!(reloading.relay.healthz_counter("sessions"), 200);
     reloading.reload("max-sessions = 3");
-    wait_until("the others are evicted", || reloading.relay.health_count("sessions") == 3);
-    assert_eq!(reloading.relay.metric("limit", "what=\"max-sessions\""), 3);
+    wait_until("the others are evicted", || reloading.relay.healthz_counter("sessions") == 3);
+    assert_eq!(reloading.relay.metric_sum("limit", "what=\"max-sessions\""), 3);
     let left = Sse::replay(&reloading.relay, &[("from", "all")]);
     let left: BTreeSet<String> = left.iter().map(|message| message.data().to_owned()).collect();
     assert_eq!(left, events[197..].iter().cloned().collect());
@@ -298,9 +303,9 @@ fn hundred_reloads_with_a_thousand_streams_cause_no_loss_duplicate_or_disconnect
     });
     assert!(!sent.is_empty());
     for stream in &mut streams {
-        stream.expect(&sent);
+        stream.expect_events(&sent);
     }
-    assert_eq!(relay.health_count("subscribers"), 1000);
+    assert_eq!(relay.healthz_counter("subscribers"), 1000);
 }
 
 #[test]
@@ -312,7 +317,7 @@ fn every_setting_that_check_config_lists_as_reloadable_is_tested() {
     let tested = LIMIT_CASES.iter().chain(TIMES).map(|(setting, ..)| *setting).chain(["log", "token", "token-file"]);
     // `write_delay.rs` tests the write delay, and `tests/auth/fairness.rs` the limits per principal.
     let tested = tested.chain(["write-delay", "principal-rate", "principal-byte-rate", "principal-connections"]);
-    // `affinity.rs` tests the session affinity.
+    // `session_affinity.rs` tests the session affinity.
     let tested = tested.chain(["session-affinity"]);
     // `tls/mod.rs` tests the certificate, and `tests/auth` the `[auth]` table.
     assert_eq!(
@@ -336,7 +341,7 @@ fn the_systemd_units_reload_command_fails_if_the_relay_refuses_the_file() {
         fs::write(&file, settings).unwrap();
         let mut options = Options::default();
         environment(&mut options);
-        let output = options.command().args(value("ExecReload=/usr/bin/aep-relay ").split(' ')).output().unwrap();
+        let output = options.build_command().args(value("ExecReload=/usr/bin/aep-relay ").split(' ')).output().unwrap();
         (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
     };
     let (status, printed) = reload("");
@@ -352,7 +357,7 @@ fn the_systemd_units_reload_command_fails_if_the_relay_refuses_the_file() {
             let (status, printed) = reload(settings);
             assert!(status == 1 && printed.contains(reason), "{settings}: {status} {printed}");
         }
-        assert_eq!(relay.metric("config_reloads", "refused"), 3);
+        assert_eq!(relay.metric_sum("config_reloads", "refused"), 3);
         assert_eq!(reload("buffer = 7"), (0, "configuration reloaded: no setting has changed\n".to_owned()));
         relay.kill();
     }
@@ -361,5 +366,5 @@ fn the_systemd_units_reload_command_fails_if_the_relay_refuses_the_file() {
 
 #[test]
 fn a_relay_reloads_although_the_tests_run_under_nohup() {
-    crate::support::subprocess::run(&["nohup"], || Relay::start_default().reload());
+    crate::support::subprocess::run_in_child_process(&["nohup"], || Relay::start_default().reload());
 }

@@ -13,7 +13,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use crate::cursor::client::{CursorStream, replay_result};
+use crate::cursor::client::{CursorStream, expected_replay};
 use crate::support::*;
 
 /// A file of its own, which goes with the test.
@@ -49,9 +49,9 @@ impl Drop for SnapshotFile {
 fn collect_replays(relay: &Relay) -> Vec<Vec<Message>> {
     let mut all = vec![Sse::replay(relay, &[("from", "all")])];
     for position in ["a:0:1", "a:0:4", "a:0:8", "gone:0:1", "new:0:1"] {
-        let (mut stream, _) = Sse::accept({
+        let (mut stream, _) = Sse::from_pending_response({
             let mut http = Http::connect(relay);
-            http.send(request("GET", "/stream?live=0", &[("Last-Event-ID", position)], b""));
+            http.send(request_bytes("GET", "/stream?live=0", &[("Last-Event-ID", position)], b""));
             http
         });
         all.push(stream.remaining_messages());
@@ -87,7 +87,7 @@ fn replays_are_identical_after_a_restart_with_a_snapshot() {
     assert_eq!(collect_replays(&next), before);
     assert!(!snapshot.path().exists(), "nobody takes it twice");
     next.publish(&[event("a", 8).id("a8").build()]);
-    assert_eq!(next.metric("duplicates", ""), 1, "it knows what it has");
+    assert_eq!(next.metric_sum("duplicates", ""), 1, "it knows what it has");
     assert!(next.terminate().success());
     assert!(snapshot.path().exists());
 }
@@ -112,13 +112,13 @@ fn an_unreadable_snapshot_is_reported_and_left_in_place() {
     ] {
         fs::write(snapshot.path(), broken).unwrap();
         let mut relay = snapshot.start_relay(|_| {});
-        assert_eq!(relay.health_count("sessions"), 0);
+        assert_eq!(relay.healthz_counter("sessions"), 0);
         wait_until("it says so", || relay.stderr().contains("cannot load AEP_SNAPSHOT"));
         relay.kill();
         assert_eq!(fs::read(snapshot.path()).unwrap(), broken);
     }
     fs::write(snapshot.path(), whole).unwrap();
-    assert_eq!(snapshot.start_relay(|_| {}).health_count("sessions"), 1);
+    assert_eq!(snapshot.start_relay(|_| {}).healthz_counter("sessions"), 1);
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn shutdown_keeps_every_unreadable_snapshot_beside_the_new_one() {
 fn a_pipe_as_snapshot_is_refused_without_blocking() {
     let snapshot = SnapshotFile::new("pipe");
     assert!(Command::new("mkfifo").arg(snapshot.path()).status().unwrap().success());
-    let output = Options::default().env("AEP_SNAPSHOT", snapshot.path().display()).command().output().unwrap();
+    let output = Options::default().env("AEP_SNAPSHOT", snapshot.path().display()).build_command().output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&output.stderr).contains("the wrong file type"), "{output:?}");
 }
@@ -160,7 +160,7 @@ fn a_snapshot_is_private_and_a_failed_write_gives_exit_status_1() {
     let snapshot = SnapshotFile::new("private");
     fs::write(snapshot.0.join("relay.snapshot.new"), "from an interrupted write").unwrap();
     let mut relay = snapshot.start_relay(|options| {
-        options.shell_prelude("umask 022");
+        options.run_shell_before_start("umask 022");
     });
     assert!(relay.terminate().success());
     assert_eq!(fs::metadata(snapshot.path()).unwrap().permissions().mode() & 0o777, 0o600);
@@ -187,7 +187,7 @@ fn signals_during_startup_are_handled_after_it() {
     let mut options = Options::default();
     options.env("AEP_DEVICES", "on").env("AEP_DATA_DIR", snapshot.0.display());
     options.env("AEP_DATABASE_URL", format!("postgres://aep@{}/aep", database.local_addr().unwrap()));
-    let relay = options.command().spawn().unwrap();
+    let relay = options.build_command().spawn().unwrap();
     let asked = database.accept().unwrap();
     let sent = Command::new("sh").arg("-c").arg(format!("kill -HUP {0}; kill -TERM {0}", relay.id())).status();
     assert!(sent.unwrap().success());
@@ -204,37 +204,37 @@ fn numbered_events(seqs: std::ops::Range<u64>) -> Vec<String> {
 }
 
 /// Publishes events, and returns the cursors after them from a stream and from `/history`.
-fn cursors_after(relay: &Relay, events: &[String]) -> [String; 2] {
+fn publish_and_get_cursors(relay: &Relay, events: &[String]) -> [String; 2] {
     relay.publish(events);
     [CursorStream::open_at_now(relay, "{}").cursor, relay.get("/history").json()["cursor"].as_str().unwrap().to_owned()]
 }
 
 /// Saves a snapshot and copies it and `FILE.started` to `*.copy`. A second process accepts more events, and then
 /// `put_back` ends it and restores the first snapshot. Checks that the cursors of both processes get a gap.
-fn expect_gaps_after(name: &str, put_back: impl FnOnce(&mut Relay, &dyn Fn(&str) -> PathBuf)) {
+fn expect_gaps_after_snapshot_rollback(name: &str, put_back: impl FnOnce(&mut Relay, &dyn Fn(&str) -> PathBuf)) {
     let snapshot = SnapshotFile::new(name);
     let file = |suffix: &str| snapshot.0.join(format!("relay.snapshot{suffix}"));
     let mut first = snapshot.start_relay(|_| {});
-    let early = cursors_after(&first, &numbered_events(0..2));
+    let early = publish_and_get_cursors(&first, &numbered_events(0..2));
     assert!(first.terminate().success());
     fs::copy(file(""), file(".copy")).unwrap();
     fs::write(file(".started.copy"), fs::read(file(".started")).unwrap_or_default()).unwrap();
     let mut second = snapshot.start_relay(|_| {});
-    let late = cursors_after(&second, &numbered_events(2..4));
+    let late = publish_and_get_cursors(&second, &numbered_events(2..4));
     put_back(&mut second, &file);
 
     let mut third = snapshot.start_relay(|_| {});
-    let current = cursors_after(&third, &numbered_events(4..12));
+    let current = publish_and_get_cursors(&third, &numbered_events(4..12));
     let held = [numbered_events(0..2), numbered_events(4..12)].concat();
     let check = |relay: &Relay| {
         for cursor in early.iter().chain(&late) {
             assert_eq!(
                 CursorStream::resume(relay, "{}", cursor).read_replay(),
-                replay_result(&["unknown-cursor"], &held)
+                expected_replay(&["unknown-cursor"], &held)
             );
         }
         for cursor in &current {
-            assert_eq!(CursorStream::resume(relay, "{}", cursor).read_replay(), replay_result(&[], &[]));
+            assert_eq!(CursorStream::resume(relay, "{}", cursor).read_replay(), expected_replay(&[], &[]));
         }
     };
     check(&third);
@@ -244,7 +244,7 @@ fn expect_gaps_after(name: &str, put_back: impl FnOnce(&mut Relay, &dyn Fn(&str)
 
 #[test]
 fn cursors_get_a_gap_when_the_loaded_snapshot_is_renamed_back_after_a_crash() {
-    expect_gaps_after("renamed", |relay, file| {
+    expect_gaps_after_snapshot_rollback("renamed", |relay, file| {
         relay.kill();
         fs::rename(file(".read"), file("")).unwrap();
     });
@@ -252,7 +252,7 @@ fn cursors_get_a_gap_when_the_loaded_snapshot_is_renamed_back_after_a_crash() {
 
 #[test]
 fn cursors_get_a_gap_when_a_copy_replaces_a_newer_snapshot() {
-    expect_gaps_after("copied", |relay, file| {
+    expect_gaps_after_snapshot_rollback("copied", |relay, file| {
         assert!(relay.terminate().success());
         fs::copy(file(".copy"), file("")).unwrap();
     });
@@ -260,7 +260,7 @@ fn cursors_get_a_gap_when_a_copy_replaces_a_newer_snapshot() {
 
 #[test]
 fn cursors_get_a_gap_when_the_whole_directory_is_restored_and_the_started_file_is_emptied() {
-    expect_gaps_after("directory", |relay, file| {
+    expect_gaps_after_snapshot_rollback("directory", |relay, file| {
         assert!(relay.terminate().success());
         fs::copy(file(".copy"), file("")).unwrap();
         fs::copy(file(".started.copy"), file(".started")).unwrap();
@@ -270,11 +270,11 @@ fn cursors_get_a_gap_when_the_whole_directory_is_restored_and_the_started_file_i
 
 /// A version that does not write `FILE.started` leaves the file missing (an upgrade) or unchanged (a rollback).
 #[test]
-fn cursors_survive_a_process_that_does_not_record_its_start() {
+fn cursors_stay_valid_across_a_version_that_does_not_write_the_started_file() {
     let snapshot = SnapshotFile::new("unrecorded");
     let started = snapshot.0.join("relay.snapshot.started");
     let mut relay = snapshot.start_relay(|_| {});
-    let [cursor, _] = cursors_after(&relay, &numbered_events(0..2));
+    let [cursor, _] = publish_and_get_cursors(&relay, &numbered_events(0..2));
     assert!(relay.terminate().success());
     fs::remove_file(&started).unwrap();
     assert!(snapshot.start_relay(|_| {}).terminate().success());
@@ -285,7 +285,7 @@ fn cursors_survive_a_process_that_does_not_record_its_start() {
     fs::write(&started, before_rollback).unwrap();
     assert_eq!(
         CursorStream::resume(&snapshot.start_relay(|_| {}), "{}", &cursor).read_replay(),
-        replay_result(&[], &numbered_events(2..4))
+        expected_replay(&[], &numbered_events(2..4))
     );
 }
 
@@ -377,16 +377,24 @@ fn drain_spread_disconnects_clients_gradually() {
     });
     let mut streams: Vec<Sse> = (0..20).map(|_| Sse::open(&relay, "/stream")).collect();
     let mut http = Http::connect(&relay);
-    http.expect_alive();
+    http.expect_still_serves_requests();
     relay.signal("TERM");
     wait_until("the port is closed", || TcpStream::connect(relay.address()).is_err());
     // Who is connected is served on.
-    http.send(request("POST", "/events", &[("Content-Type", "application/json")], event("s", 1).build().as_bytes()));
+    http.send(request_bytes(
+        "POST",
+        "/events",
+        &[("Content-Type", "application/json")],
+        event("s", 1).build().as_bytes(),
+    ));
     assert_eq!(http.read_response().status, 202);
-    let served = streams.iter_mut().filter_map(Sse::next).filter(|message| matches!(message, Message::Event { .. }));
+    let served = streams
+        .iter_mut()
+        .filter_map(Sse::next_message_or_end)
+        .filter(|message| matches!(message, Message::Event { .. }));
     assert!(served.count() > 0, "somebody was there still");
     drop(streams);
-    assert!(relay.exit_status().success());
+    assert!(relay.wait_for_exit().success());
 }
 
 #[test]
@@ -419,7 +427,7 @@ fn service_manager_is_notified_of_start_reload_and_stop() {
 
 #[test]
 fn every_socket_from_the_service_manager_is_served() {
-    fn status_line(mut stream: impl Read + Write, target: &str) -> String {
+    fn fetch_status_line(mut stream: impl Read + Write, target: &str) -> String {
         let mut line = String::new();
         let _reported_as_empty =
             write!(stream, "GET {target} HTTP/1.0\r\n\r\n").and_then(|()| BufReader::new(stream).read_line(&mut line));
@@ -433,18 +441,19 @@ fn every_socket_from_the_service_manager_is_served() {
         let mut options = Options::default();
         options.env("AEP_ADMIN", 0).env("LISTEN_FDS", 3).env("LISTEN_FDNAMES", [name; 3].join(":"));
         // The standard streams carry the sockets to the shell, which renumbers them as systemd would.
-        options.shell_prelude("exec 3<&0 4<&1 5<&2 </dev/null >/dev/null 2>&1; export LISTEN_PID=$$");
+        options.run_shell_before_start("exec 3<&0 4<&1 5<&2 </dev/null >/dev/null 2>&1; export LISTEN_PID=$$");
         let [first, second] = ports.map(OwnedFd::from);
-        let mut relay = options.command().stdin(first).stdout(second).stderr(OwnedFd::from(socket)).spawn().unwrap();
+        let mut relay =
+            options.build_command().stdin(first).stdout(second).stderr(OwnedFd::from(socket)).spawn().unwrap();
         let mut answers = Vec::new();
         for stream in tcp {
             stream.set_read_timeout(Some(DEADLINE)).unwrap();
-            answers.push(status_line(stream, target));
+            answers.push(fetch_status_line(stream, target));
         }
         // Unlike the others, this client connects after startup.
         let unix = UnixStream::connect(directory.0.join(name)).unwrap();
         unix.set_read_timeout(Some(DEADLINE)).unwrap();
-        answers.push(status_line(unix, target));
+        answers.push(fetch_status_line(unix, target));
         relay.kill().unwrap();
         relay.wait().unwrap();
         assert!(answers.iter().all(|line| line.contains(" 200 ")), "{name}: {answers:?}");
@@ -462,13 +471,13 @@ fn two_signals_in_quick_succession_count_as_one_and_the_snapshot_is_written() {
     // This upload keeps the drain open until both signals have arrived.
     let mut upload = Http::connect(&relay);
     upload.send("POST /events HTTP/1.1\r\nHost: r\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{");
-    relay.health();
+    relay.fetch_healthz();
     // The loop takes about a millisecond, so that the kernel does not merge the signals.
     let pid = relay.pid();
     let twice = format!("kill -TERM {pid}; i=0; while [ $i -lt 500 ]; do i=$((i + 1)); done; kill -TERM {pid}");
     assert!(Command::new("sh").args(["-c", &twice]).status().unwrap().success());
     wait_until("the relay stops listening", || TcpStream::connect(relay.address()).is_err());
     drop(upload);
-    assert_eq!(relay.exit_status().code(), Some(0), "{}", relay.stderr());
-    Sse::open(&snapshot.start_relay(|_| {}), "/stream?live=0").expect(&events);
+    assert_eq!(relay.wait_for_exit().code(), Some(0), "{}", relay.stderr());
+    Sse::open(&snapshot.start_relay(|_| {}), "/stream?live=0").expect_events(&events);
 }

@@ -2,20 +2,20 @@
 
 use serde_json::Value;
 
-use crate::support::routing::{expect_refused, expect_routed, fetch_roster};
+use crate::support::command_routing::{expect_refused, expect_routed, fetch_roster};
 use crate::support::*;
 
-fn start(cores: usize) -> Relay {
+fn start_relay_with_cores(cores: usize) -> Relay {
     Relay::start(|options| {
         options.token("sesame").env("AEP_CORES", cores);
     })
 }
 
 fn connect_agent(relay: &Relay, name: &str) -> Ws {
-    Ws::connect_as(relay, "emitter", name)
+    Ws::connect_with_role(relay, "emitter", name)
 }
 
-fn publish(agent: &mut Ws, event: &EventBuilder) {
+fn publish_and_sync(agent: &mut Ws, event: &EventBuilder) {
     agent.send_text(event.build());
     agent.sync_with_ping();
 }
@@ -38,13 +38,13 @@ fn await_roster(client: &mut Ws, expected: &[(&str, &str)]) {
 #[test]
 fn reconnected_agent_receives_commands_for_its_unfinished_sessions() {
     for cores in [1, 4] {
-        let relay = start(cores);
-        let mut sender = Ws::connect_as(&relay, "consumer", "page");
+        let relay = start_relay_with_cores(cores);
+        let mut sender = Ws::connect_with_role(&relay, "consumer", "page");
         let mut coder = connect_agent(&relay, "coder");
         for session in ["a", "b", "c", "ended"] {
-            publish(&mut coder, &event(session, 1).kind("attention.requested"));
+            publish_and_sync(&mut coder, &event(session, 1).kind("attention.requested"));
         }
-        publish(&mut coder, &event("ended", 2).kind("session.ended"));
+        publish_and_sync(&mut coder, &event("ended", 2).kind("session.ended"));
         for _ in 0..2 {
             drop(coder);
             await_roster(&mut sender, &[]);
@@ -58,12 +58,12 @@ fn reconnected_agent_receives_commands_for_its_unfinished_sessions() {
 
 #[test]
 fn claims_pass_to_the_new_connection_when_the_old_one_ends_later() {
-    let relay = start(4);
-    let mut sender = Ws::connect_as(&relay, "consumer", "page");
+    let relay = start_relay_with_cores(4);
+    let mut sender = Ws::connect_with_role(&relay, "consumer", "page");
     let mut old = connect_agent(&relay, "coder");
-    publish(&mut old, &event("s", 1));
+    publish_and_sync(&mut old, &event("s", 1));
     let mut new = connect_agent(&relay, "coder");
-    publish(&mut new, &event("other", 1));
+    publish_and_sync(&mut new, &event("other", 1));
     expect_routed(&mut sender, "s", &mut old);
     drop(old);
     wait_until("the new connection has both claims", || {
@@ -74,17 +74,17 @@ fn claims_pass_to_the_new_connection_when_the_old_one_ends_later() {
 }
 
 #[test]
-fn a_dead_connection_gives_way_to_its_successor_and_a_live_one_does_not() {
-    let relay = start(4);
+fn a_dead_connection_loses_its_claims_to_its_successor_and_a_live_one_keeps_them() {
+    let relay = start_relay_with_cores(4);
     dead_connections::expect_dead_claimants_replaced(&relay, &relay);
 }
 
 #[test]
 fn another_instance_agent_or_a_consumer_gets_no_claims() {
-    let relay = start(2);
-    let mut sender = Ws::connect_as(&relay, "consumer", "page");
+    let relay = start_relay_with_cores(2);
+    let mut sender = Ws::connect_with_role(&relay, "consumer", "page");
     let mut coder = connect_agent(&relay, "coder");
-    publish(&mut coder, &event("s", 1));
+    publish_and_sync(&mut coder, &event("s", 1));
     drop(coder);
     await_roster(&mut sender, &[]);
     let _others = [
@@ -105,16 +105,16 @@ fn another_instance_agent_or_a_consumer_gets_no_claims() {
 
 #[test]
 fn restored_claim_yields_to_another_claimant_until_its_agent_publishes() {
-    let relay = start(2);
-    let mut sender = Ws::connect_as(&relay, "consumer", "page");
-    publish(&mut connect_agent(&relay, "coder"), &event("s", 1));
+    let relay = start_relay_with_cores(2);
+    let mut sender = Ws::connect_with_role(&relay, "consumer", "page");
+    publish_and_sync(&mut connect_agent(&relay, "coder"), &event("s", 1));
     await_roster(&mut sender, &[]);
     let mut coder = connect_agent(&relay, "coder");
     let mut successor = connect_agent(&relay, "successor");
-    publish(&mut successor, &event("s", 2));
+    publish_and_sync(&mut successor, &event("s", 2));
     await_roster(&mut sender, &[("coder", "s"), ("successor", "s")]);
     expect_routed(&mut sender, "s", &mut successor);
-    publish(&mut coder, &event("s", 3));
+    publish_and_sync(&mut coder, &event("s", 3));
     expect_refused(&mut sender, "s", "ambiguous");
 }
 
@@ -128,17 +128,17 @@ fn claims_survive_a_restart_with_a_snapshot_and_another_core_count() {
     };
     let mut relay = start(2);
     let mut coder = connect_agent(&relay, "coder");
-    publish(&mut coder, &event("s", 1).kind("attention.requested"));
+    publish_and_sync(&mut coder, &event("s", 1).kind("attention.requested"));
     assert_eq!(relay.terminate().code(), Some(0));
     let relay = start(3);
-    let mut sender = Ws::connect_as(&relay, "consumer", "page");
+    let mut sender = Ws::connect_with_role(&relay, "consumer", "page");
     let mut coder = connect_agent(&relay, "coder");
     await_roster(&mut sender, &[("coder", "s")]);
     expect_routed(&mut sender, "s", &mut coder);
 }
 
 #[test]
-fn a_socket_that_does_not_read_keeps_its_commands_beside_a_sibling() {
-    let relay = start(4);
-    dead_connections::expect_siblings_to_keep_their_claims(&relay, &relay);
+fn a_stalled_socket_keeps_its_claims_when_the_same_agent_opens_another() {
+    let relay = start_relay_with_cores(4);
+    dead_connections::expect_stalled_sockets_keep_claims(&relay, &relay);
 }

@@ -11,12 +11,12 @@ fn position_json(session: &str, epoch: u64, seq: u64) -> String {
 }
 
 /// `from` with one position.
-fn from_parameter(session: &str, epoch: u64, seq: u64) -> String {
+fn from_query_value(session: &str, epoch: u64, seq: u64) -> String {
     format!("[{}]", position_json(session, epoch, seq))
 }
 
 /// One word per message: an event's SSE id, or its type if it has none; a comment behind a `#`.
-fn outline_messages(messages: &[Message]) -> Vec<String> {
+fn message_labels(messages: &[Message]) -> Vec<String> {
     let word = |message: &Message| match message {
         Message::Event { id: Some(id), .. } => id.clone(),
         Message::Event { kind, .. } => kind.clone(),
@@ -27,11 +27,11 @@ fn outline_messages(messages: &[Message]) -> Vec<String> {
 
 /// The outline of what a resume from there replays.
 #[track_caller]
-fn resume_outline(relay: &Relay, session: &str, epoch: u64, seq: u64) -> Vec<String> {
-    outline_messages(&Sse::replay(relay, &[("from", &from_parameter(session, epoch, seq))]))
+fn resume_and_label_messages(relay: &Relay, session: &str, epoch: u64, seq: u64) -> Vec<String> {
+    message_labels(&Sse::replay(relay, &[("from", &from_query_value(session, epoch, seq))]))
 }
 
-fn publish_range(relay: &Relay, session: &str, range: std::ops::RangeInclusive<u64>) {
+fn publish_seq_range(relay: &Relay, session: &str, range: std::ops::RangeInclusive<u64>) {
     relay.publish(&numbered_events(session, range));
 }
 
@@ -47,12 +47,12 @@ fn start_with_limits(events: usize, sessions: usize) -> Relay {
 #[test]
 fn resume_delivers_only_events_after_its_position() {
     let relay = Relay::start_default();
-    publish_range(&relay, "s", 1..=4);
-    publish_range(&relay, "other", 1..=4);
-    assert_eq!(resume_outline(&relay, "s", 0, 2), ["s:0:3", "s:0:4"]);
-    assert_eq!(resume_outline(&relay, "s", 0, 4), [""; 0]);
-    assert_eq!(resume_outline(&relay, "s", 0, 9), [""; 0], "a position ahead of everything");
-    assert_eq!(resume_outline(&relay, "s", 7, 0), [""; 0]);
+    publish_seq_range(&relay, "s", 1..=4);
+    publish_seq_range(&relay, "other", 1..=4);
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 2), ["s:0:3", "s:0:4"]);
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 4), [""; 0]);
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 9), [""; 0], "a position ahead of everything");
+    assert_eq!(resume_and_label_messages(&relay, "s", 7, 0), [""; 0]);
 }
 
 #[test]
@@ -62,12 +62,12 @@ fn positions_order_by_epoch_first() {
         relay.publish(&[event("s", seq).epoch(epoch).build()]);
     }
     assert_eq!(
-        outline_messages(&Sse::replay(&relay, &[("from", "all")])),
+        message_labels(&Sse::replay(&relay, &[("from", "all")])),
         ["s:0:1", "s:0:5", "s:0:6", "s:1:0", "s:1:9", "s:2:3"]
     );
-    assert_eq!(resume_outline(&relay, "s", 0, 5), ["s:0:6", "s:1:0", "s:1:9", "s:2:3"]);
-    assert_eq!(resume_outline(&relay, "s", 0, 100), ["s:1:0", "s:1:9", "s:2:3"]);
-    assert_eq!(resume_outline(&relay, "s", 1, 9), ["s:2:3"]);
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 5), ["s:0:6", "s:1:0", "s:1:9", "s:2:3"]);
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 100), ["s:1:0", "s:1:9", "s:2:3"]);
+    assert_eq!(resume_and_label_messages(&relay, "s", 1, 9), ["s:2:3"]);
 }
 
 #[test]
@@ -76,8 +76,8 @@ fn live_events_are_ordered_by_arrival_and_replays_by_position() {
     let mut stream = Sse::open(&relay, "/stream");
     let sent: Vec<String> = [5, 1, 9, 3].map(|seq| event("s", seq).build()).to_vec();
     relay.publish(&sent);
-    stream.expect(&sent);
-    assert_eq!(outline_messages(&Sse::replay(&relay, &[])), ["s:0:1", "s:0:3", "s:0:5", "s:0:9"]);
+    stream.expect_events(&sent);
+    assert_eq!(message_labels(&Sse::replay(&relay, &[])), ["s:0:1", "s:0:3", "s:0:5", "s:0:9"]);
 }
 
 #[test]
@@ -104,19 +104,19 @@ fn event_without_seq_sorts_after_the_highest_retained_position() {
         Sse::replay(&relay, parameters).iter().map(seqs).collect()
     };
     assert_eq!(ids(&[("from", "all")]), ["r0", "1", "3", "5", "r1", "r2", "5", "9", "r3"]);
-    assert_eq!(ids(&[("from", &from_parameter("s", 0, 9))]), ["r3"], "placed at the asked position");
-    assert_eq!(ids(&[("from", &from_parameter("s", 0, 5))]), ["r1", "r2", "9", "r3"]);
-    assert_eq!(ids(&[("from", &from_parameter("s", 0, 4))]), ["5", "r1", "r2", "5", "9", "r3"]);
-    assert_eq!(ids(&[("from", &from_parameter("s", 0, 1))]), ["3", "5", "r1", "r2", "5", "9", "r3"]);
+    assert_eq!(ids(&[("from", &from_query_value("s", 0, 9))]), ["r3"], "placed at the asked position");
+    assert_eq!(ids(&[("from", &from_query_value("s", 0, 5))]), ["r1", "r2", "9", "r3"]);
+    assert_eq!(ids(&[("from", &from_query_value("s", 0, 4))]), ["5", "r1", "r2", "5", "9", "r3"]);
+    assert_eq!(ids(&[("from", &from_query_value("s", 0, 1))]), ["3", "5", "r1", "r2", "5", "9", "r3"]);
 }
 
 #[test]
 fn event_without_seq_creates_a_session_and_counts_towards_its_buffer() {
     let relay = start_with_limits(3, 10);
     relay.publish(&[event_without_seq("attention.routed", "s").build()]);
-    assert_eq!(relay.health_count("sessions"), 1);
+    assert_eq!(relay.healthz_counter("sessions"), 1);
     relay.publish(&[event("s", 1).build(), event_without_seq("attention.routed", "s").build(), event("s", 2).build()]);
-    assert_eq!(outline_messages(&Sse::replay(&relay, &[])), ["s:0:1", "attention.routed", "s:0:2"]);
+    assert_eq!(message_labels(&Sse::replay(&relay, &[])), ["s:0:1", "attention.routed", "s:0:2"]);
 }
 
 // ── exhaustion ──
@@ -124,85 +124,86 @@ fn event_without_seq_creates_a_session_and_counts_towards_its_buffer() {
 #[test]
 fn resume_from_an_evicted_position_reports_the_earliest_position() {
     let relay = start_with_limits(3, 10);
-    publish_range(&relay, "s", 1..=5);
+    publish_seq_range(&relay, "s", 1..=5);
     let rest = ["s:0:3", "s:0:4", "s:0:5"];
     let announced = ["#replay-exhausted s 0:3", "s:0:3", "s:0:4", "s:0:5"];
-    assert_eq!(resume_outline(&relay, "s", 0, 0), announced);
-    assert_eq!(resume_outline(&relay, "s", 0, 1), announced);
-    assert_eq!(resume_outline(&relay, "s", 0, 2), rest, "nothing above this position is gone");
-    assert_eq!(resume_outline(&relay, "s", 0, 3), rest[1..]);
-    assert_eq!(outline_messages(&Sse::replay(&relay, &[("from", "all")])), rest, "all never announces");
-    assert_eq!(outline_messages(&Sse::replay(&relay, &[])), rest, "nor does a replay without a position");
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 0), announced);
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 1), announced);
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 2), rest, "nothing above this position is gone");
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 3), rest[1..]);
+    assert_eq!(message_labels(&Sse::replay(&relay, &[("from", "all")])), rest, "all never announces");
+    assert_eq!(message_labels(&Sse::replay(&relay, &[])), rest, "nor does a replay without a position");
 }
 
 #[test]
 fn long_disconnect_gets_a_single_gap_notice() {
     let relay = start_with_limits(100, 10);
-    publish_range(&relay, "s", 1..=10);
-    publish_range(&relay, "s", 11..=510);
-    let messages = resume_outline(&relay, "s", 0, 10);
+    publish_seq_range(&relay, "s", 1..=10);
+    publish_seq_range(&relay, "s", 11..=510);
+    let messages = resume_and_label_messages(&relay, "s", 0, 10);
     assert_eq!((messages.len(), messages[0].as_str()), (101, "#replay-exhausted s 0:411"));
     assert_eq!((messages[1].as_str(), messages[100].as_str()), ("s:0:411", "s:0:510"));
 }
 
 #[test]
-fn resume_before_the_first_event_gets_a_gap_notice_unless_adjacent() {
+fn resume_before_the_first_event_gets_a_gap_notice_unless_no_position_is_skipped() {
     let relay = Relay::start_default();
-    publish_range(&relay, "s", 5..=6);
-    assert_eq!(resume_outline(&relay, "s", 0, 3), ["#replay-exhausted s 0:5", "s:0:5", "s:0:6"]);
-    assert_eq!(resume_outline(&relay, "s", 0, 4), ["s:0:5", "s:0:6"]);
+    publish_seq_range(&relay, "s", 5..=6);
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 3), ["#replay-exhausted s 0:5", "s:0:5", "s:0:6"]);
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 4), ["s:0:5", "s:0:6"]);
     relay.publish(&[event("e", 0).epoch(1).build()]);
     assert_eq!(
-        resume_outline(&relay, "e", 0, 9),
+        resume_and_label_messages(&relay, "e", 0, 9),
         ["#replay-exhausted e 1:0", "e:1:0"],
         "another epoch is never adjacent"
     );
     relay.publish(&[event("z", 0).build()]);
-    assert_eq!(resume_outline(&relay, "z", 0, 0), [""; 0]);
+    assert_eq!(resume_and_label_messages(&relay, "z", 0, 0), [""; 0]);
 }
 
 #[test]
 fn skipped_seq_numbers_cause_no_gap_notice() {
     let relay = Relay::start_default();
     relay.publish(&[event("s", 1).build(), event("s", 7).build(), event("s", 0).epoch(3).build()]);
-    assert_eq!(resume_outline(&relay, "s", 0, 1), ["s:0:7", "s:3:0"]);
-    assert_eq!(resume_outline(&relay, "s", 0, 4), ["s:0:7", "s:3:0"]);
-    assert_eq!(resume_outline(&relay, "s", 0, 7), ["s:3:0"]);
-    assert_eq!(resume_outline(&relay, "s", 2, 0), ["s:3:0"]);
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 1), ["s:0:7", "s:3:0"]);
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 4), ["s:0:7", "s:3:0"]);
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 7), ["s:3:0"]);
+    assert_eq!(resume_and_label_messages(&relay, "s", 2, 0), ["s:3:0"]);
 }
 
 #[test]
 fn late_event_with_the_lowest_position_is_evicted_first() {
     let relay = start_with_limits(2, 10);
-    publish_range(&relay, "s", 3..=4);
+    publish_seq_range(&relay, "s", 3..=4);
     relay.publish(&[event("s", 1).build()]);
-    assert_eq!(resume_outline(&relay, "s", 0, 2), ["s:0:3", "s:0:4"]);
-    assert_eq!(resume_outline(&relay, "s", 0, 0), ["#replay-exhausted s 0:3", "s:0:3", "s:0:4"]);
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 2), ["s:0:3", "s:0:4"]);
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 0), ["#replay-exhausted s 0:3", "s:0:3", "s:0:4"]);
     relay.publish(&[event("s", 1).build()]);
-    assert_eq!(outline_messages(&Sse::replay(&relay, &[])), ["s:0:3", "s:0:4"]);
+    assert_eq!(message_labels(&Sse::replay(&relay, &[])), ["s:0:3", "s:0:4"]);
 }
 
 #[test]
 fn gap_notice_does_not_depend_on_the_filter() {
     let relay = start_with_limits(3, 10);
-    publish_range(&relay, "s", 1..=4);
+    publish_seq_range(&relay, "s", 1..=4);
     relay.publish(&[event("s", 5).kind("tool.failed").build()]);
     let replayed =
-        Sse::replay(&relay, &[("from", &from_parameter("s", 0, 1)), ("filter", r#"{"type":"tool.failed"}"#)]);
-    assert_eq!(outline_messages(&replayed), ["#replay-exhausted s 0:3", "s:0:5"]);
-    let replayed = Sse::replay(&relay, &[("from", &from_parameter("s", 0, 1)), ("filter", r#"{"type":"never.seen"}"#)]);
-    assert!(outline_messages(&replayed).len() <= 1, "{replayed:?}");
+        Sse::replay(&relay, &[("from", &from_query_value("s", 0, 1)), ("filter", r#"{"type":"tool.failed"}"#)]);
+    assert_eq!(message_labels(&replayed), ["#replay-exhausted s 0:3", "s:0:5"]);
+    let replayed =
+        Sse::replay(&relay, &[("from", &from_query_value("s", 0, 1)), ("filter", r#"{"type":"never.seen"}"#)]);
+    assert!(message_labels(&replayed).len() <= 1, "{replayed:?}");
 }
 
 #[test]
-fn the_earliest_position_is_that_of_an_event_with_seq() {
+fn a_gap_notices_earliest_position_ignores_events_without_seq() {
     let relay = start_with_limits(2, 10);
-    publish_range(&relay, "s", 1..=3);
+    publish_seq_range(&relay, "s", 1..=3);
     relay.publish(&[event_without_seq("attention.routed", "s").build()]);
-    assert_eq!(resume_outline(&relay, "s", 0, 1), ["#replay-exhausted s 0:3", "s:0:3", "attention.routed"]);
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 1), ["#replay-exhausted s 0:3", "s:0:3", "attention.routed"]);
     relay.publish(&[event_without_seq("attention.routed", "s").build()]);
     assert_eq!(
-        resume_outline(&relay, "s", 0, 1),
+        resume_and_label_messages(&relay, "s", 0, 1),
         ["#replay-exhausted s 0:4", "attention.routed", "attention.routed"],
         "with none held it is the one right after the highest ever admitted"
     );
@@ -211,23 +212,27 @@ fn the_earliest_position_is_that_of_an_event_with_seq() {
 #[test]
 fn idle_session_resumes_without_a_gap_notice() {
     let relay = Relay::start_default();
-    publish_range(&relay, "s", 1..=1);
-    publish_range(&relay, "other", 1..=500);
-    assert_eq!(resume_outline(&relay, "s", 0, 1), [""; 0]);
-    publish_range(&relay, "s", 2..=2);
-    assert_eq!(resume_outline(&relay, "s", 0, 1), ["s:0:2"]);
+    publish_seq_range(&relay, "s", 1..=1);
+    publish_seq_range(&relay, "other", 1..=500);
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 1), [""; 0]);
+    publish_seq_range(&relay, "s", 2..=2);
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 1), ["s:0:2"]);
 }
 
 #[test]
 fn gap_notice_names_any_session_without_breaking_the_stream() {
     let relay = start_with_limits(1, 50);
     for session in ["with space", "größe 日本 😀", "a:b", "quo\"te", "\u{2028}"] {
-        publish_range(&relay, session, 1..=3);
-        assert_eq!(resume_outline(&relay, session, 0, 1)[0], format!("#replay-exhausted {session} 0:3"), "{session:?}");
+        publish_seq_range(&relay, session, 1..=3);
+        assert_eq!(
+            resume_and_label_messages(&relay, session, 0, 1)[0],
+            format!("#replay-exhausted {session} 0:3"),
+            "{session:?}"
+        );
     }
     for session in ["a\nb", "a\r\n\r\ndata: x", "\0", "tab\t", "\u{7f}", "\u{1b}[0m\"\\"] {
-        publish_range(&relay, session, 1..=3);
-        let announced = &resume_outline(&relay, session, 0, 1)[0];
+        publish_seq_range(&relay, session, 1..=3);
+        let announced = &resume_and_label_messages(&relay, session, 0, 1)[0];
         let name = announced.strip_prefix("#replay-exhausted ").and_then(|rest| rest.strip_suffix(" 0:3"));
         let name = name.unwrap_or_else(|| panic!("{announced}"));
         assert!(!name.contains(char::is_control), "{name:?}");
@@ -243,12 +248,12 @@ fn resume_from_the_maximum_position_replays_nothing() {
         relay.publish(&[event("s", seq).epoch(LAST).build()]);
     }
     let last = format!("s:{LAST}:{LAST}");
-    assert_eq!(resume_outline(&relay, "s", LAST, LAST - 1), std::slice::from_ref(&last));
-    assert_eq!(resume_outline(&relay, "s", LAST, LAST), [""; 0]);
-    assert_eq!(resume_outline(&relay, "s", 0, 0), [format!("#replay-exhausted s {LAST}:{LAST}"), last]);
-    publish_range(&relay, "other", 1..=1);
-    assert_eq!(resume_outline(&relay, "s", LAST, LAST), [""; 0]);
-    let announced = resume_outline(&relay, "s", LAST, LAST - 1);
+    assert_eq!(resume_and_label_messages(&relay, "s", LAST, LAST - 1), std::slice::from_ref(&last));
+    assert_eq!(resume_and_label_messages(&relay, "s", LAST, LAST), [""; 0]);
+    assert_eq!(resume_and_label_messages(&relay, "s", 0, 0), [format!("#replay-exhausted s {LAST}:{LAST}"), last]);
+    publish_seq_range(&relay, "other", 1..=1);
+    assert_eq!(resume_and_label_messages(&relay, "s", LAST, LAST), [""; 0]);
+    let announced = resume_and_label_messages(&relay, "s", LAST, LAST - 1);
     assert!(announced.len() == 1 && announced[0].starts_with("#replay-exhausted s "), "{announced:?}");
 }
 
@@ -258,31 +263,35 @@ fn resume_from_the_maximum_position_replays_nothing() {
 fn least_recently_written_session_is_evicted() {
     let relay = start_with_limits(10, 3);
     for session in ["a", "b", "c"] {
-        publish_range(&relay, session, 1..=2);
+        publish_seq_range(&relay, session, 1..=2);
     }
-    publish_range(&relay, "a", 3..=3);
-    assert_eq!(relay.health_count("sessions"), 3);
-    publish_range(&relay, "d", 1..=1);
-    assert_eq!(relay.health_count("sessions"), 3);
-    assert_eq!(resume_outline(&relay, "b", 0, 0), ["#replay-exhausted b 0:3"], "the one right after the highest");
-    assert_eq!(resume_outline(&relay, "b", 0, 1), ["#replay-exhausted b 0:3"]);
-    assert_eq!(resume_outline(&relay, "b", 0, 2), [""; 0], "nothing above this was evicted");
-    assert_eq!(resume_outline(&relay, "a", 0, 0), ["a:0:1", "a:0:2", "a:0:3"]);
-    assert_eq!(resume_outline(&relay, "c", 0, 1), ["c:0:2"]);
+    publish_seq_range(&relay, "a", 3..=3);
+    assert_eq!(relay.healthz_counter("sessions"), 3);
+    publish_seq_range(&relay, "d", 1..=1);
+    assert_eq!(relay.healthz_counter("sessions"), 3);
+    assert_eq!(
+        resume_and_label_messages(&relay, "b", 0, 0),
+        ["#replay-exhausted b 0:3"],
+        "the one right after the highest"
+    );
+    assert_eq!(resume_and_label_messages(&relay, "b", 0, 1), ["#replay-exhausted b 0:3"]);
+    assert_eq!(resume_and_label_messages(&relay, "b", 0, 2), [""; 0], "nothing above this was evicted");
+    assert_eq!(resume_and_label_messages(&relay, "a", 0, 0), ["a:0:1", "a:0:2", "a:0:3"]);
+    assert_eq!(resume_and_label_messages(&relay, "c", 0, 1), ["c:0:2"]);
 }
 
 #[test]
-fn reading_does_not_refresh_a_session_and_a_duplicate_does_not_either() {
+fn neither_a_read_nor_a_duplicate_event_postpones_a_sessions_eviction() {
     let relay = start_with_limits(10, 2);
     let first = event("a", 1).build();
     relay.publish(&[&first]);
-    publish_range(&relay, "b", 1..=1);
+    publish_seq_range(&relay, "b", 1..=1);
     relay.publish(&[&first]);
-    assert_eq!(resume_outline(&relay, "a", 0, 0), ["a:0:1"]);
+    assert_eq!(resume_and_label_messages(&relay, "a", 0, 0), ["a:0:1"]);
     relay.publish(&[agent_event("agent.presence").build()]);
-    publish_range(&relay, "c", 1..=1);
-    assert_eq!(resume_outline(&relay, "a", 0, 0), ["#replay-exhausted a 0:2"]);
-    assert_eq!(resume_outline(&relay, "b", 0, 0), ["b:0:1"]);
+    publish_seq_range(&relay, "c", 1..=1);
+    assert_eq!(resume_and_label_messages(&relay, "a", 0, 0), ["#replay-exhausted a 0:2"]);
+    assert_eq!(resume_and_label_messages(&relay, "b", 0, 0), ["b:0:1"]);
 }
 
 #[test]
@@ -291,14 +300,14 @@ fn the_session_cap_is_exact_across_cores() {
         options.env("AEP_CORES", 4).env("AEP_MAX_SESSIONS", 20);
     });
     for n in 0..100 {
-        publish_range(&relay, &format!("s{n}"), 1..=1);
-        assert_eq!(relay.health_count("sessions"), 20.min(n + 1));
+        publish_seq_range(&relay, &format!("s{n}"), 1..=1);
+        assert_eq!(relay.healthz_counter("sessions"), 20.min(n + 1));
     }
     // One batch over the cap: the earlier lines leave for the later ones.
     let batch: Vec<String> = (0..60).map(|n| event(&format!("t{n}"), 1).build()).collect();
     relay.publish(&batch);
-    assert_eq!(relay.health_count("sessions"), 20);
-    let mut kept: Vec<String> = outline_messages(&Sse::replay(&relay, &[]));
+    assert_eq!(relay.healthz_counter("sessions"), 20);
+    let mut kept: Vec<String> = message_labels(&Sse::replay(&relay, &[]));
     kept.sort();
     let mut expected: Vec<String> = (40..60).map(|n| format!("t{n}:0:1")).collect();
     expected.sort();
@@ -307,14 +316,14 @@ fn the_session_cap_is_exact_across_cores() {
 
 /// Sends each pair of events in order: to the least recently written session, and to a new one over the cap. The former
 /// keeps its history, the next one goes, on any number of cores.
-fn check_refresh_precedes_eviction(cores: usize, mut send: impl FnMut(&Relay, [String; 2])) {
+fn assert_just_written_session_is_not_evicted(cores: usize, mut send: impl FnMut(&Relay, [String; 2])) {
     let relay = Relay::start(|options| {
         options.env("AEP_CORES", cores).env("AEP_MAX_SESSIONS", 8);
     });
     // Sessions from the least to the most recently written, with the highest `seq` each has.
     let mut sessions: VecDeque<(String, u64)> = (0..8).map(|n| (format!("s{n}"), 1)).collect();
     for (session, _) in &sessions {
-        publish_range(&relay, session, 1..=1);
+        publish_seq_range(&relay, session, 1..=1);
     }
     for round in 8..80 {
         let (oldest, highest) = sessions.pop_front().unwrap();
@@ -323,13 +332,13 @@ fn check_refresh_precedes_eviction(cores: usize, mut send: impl FnMut(&Relay, [S
         send(&relay, [event(&oldest, highest + 1).build(), event(&new, 1).build()]);
         let kept: Vec<String> = (1..=highest + 1).map(|seq| format!("{oldest}:0:{seq}")).collect();
         assert_eq!(
-            resume_outline(&relay, &oldest, 0, 0),
+            resume_and_label_messages(&relay, &oldest, 0, 0),
             kept,
             "{cores} cores, round {round}: written before {new} came"
         );
         let evicted = format!("#replay-exhausted {next} 0:{}", next_highest + 1);
         assert_eq!(
-            resume_outline(&relay, &next, 0, 0),
+            resume_and_label_messages(&relay, &next, 0, 0),
             [evicted],
             "{cores} cores, round {round}: the least recently written"
         );
@@ -340,7 +349,7 @@ fn check_refresh_precedes_eviction(cores: usize, mut send: impl FnMut(&Relay, [S
 #[test]
 fn session_written_earlier_in_a_batch_is_not_evicted_by_a_later_new_one() {
     for cores in [1, 2, 4] {
-        check_refresh_precedes_eviction(cores, |relay, events| relay.publish(&events));
+        assert_just_written_session_is_not_evicted(cores, |relay, events| relay.publish(&events));
     }
 }
 
@@ -348,8 +357,8 @@ fn session_written_earlier_in_a_batch_is_not_evicted_by_a_later_new_one() {
 fn session_written_earlier_on_a_websocket_is_not_evicted_by_a_later_new_one() {
     for cores in [1, 2, 4] {
         let mut socket = None;
-        check_refresh_precedes_eviction(cores, |relay, events| {
-            let socket = socket.get_or_insert_with(|| Ws::connect_as(relay, "emitter", "coder"));
+        assert_just_written_session_is_not_evicted(cores, |relay, events| {
+            let socket = socket.get_or_insert_with(|| Ws::connect_with_role(relay, "emitter", "coder"));
             events.iter().for_each(|event| socket.send_text(event));
             socket.sync_with_ping();
         });
@@ -366,23 +375,25 @@ fn session_limit_is_enforced_after_a_batch_whose_client_disconnected() {
             let batch: Vec<String> = (0..300).map(|n| event(&format!("s{round}-{n}"), 1).build()).collect();
             let mut http = Http::connect(&relay);
             let fields = [("Content-Type", "application/x-ndjson")];
-            http.send(request("POST", "/events", &fields, batch.join("\n").as_bytes()));
+            http.send(request_bytes("POST", "/events", &fields, batch.join("\n").as_bytes()));
             drop(http);
         }
         // Whether a batch came in whole before its client was gone or not, nothing of it stays over the cap.
         relay.publish(&(0..5).map(|n| event(&format!("last{n}"), 1).build()).collect::<Vec<_>>());
-        wait_until("the cap is kept", || relay.health_count("sessions") == 4 && relay.metric("sessions", "") == 4);
+        wait_until("the cap is kept", || {
+            relay.healthz_counter("sessions") == 4 && relay.metric_sum("sessions", "") == 4
+        });
     }
 }
 
 #[test]
 fn recreated_session_still_reports_the_gap_from_its_eviction() {
     let relay = start_with_limits(10, 1);
-    publish_range(&relay, "a", 1..=4);
-    publish_range(&relay, "b", 1..=1);
-    publish_range(&relay, "a", 5..=6);
-    assert_eq!(resume_outline(&relay, "a", 0, 4), ["a:0:5", "a:0:6"]);
-    assert_eq!(resume_outline(&relay, "a", 0, 3), ["#replay-exhausted a 0:5", "a:0:5", "a:0:6"]);
+    publish_seq_range(&relay, "a", 1..=4);
+    publish_seq_range(&relay, "b", 1..=1);
+    publish_seq_range(&relay, "a", 5..=6);
+    assert_eq!(resume_and_label_messages(&relay, "a", 0, 4), ["a:0:5", "a:0:6"]);
+    assert_eq!(resume_and_label_messages(&relay, "a", 0, 3), ["#replay-exhausted a 0:5", "a:0:5", "a:0:6"]);
 }
 
 #[test]
@@ -408,18 +419,18 @@ fn resume_of_an_unknown_session_checks_for_a_gap_at_its_first_event() {
         if announced {
             assert_eq!(stream.next_comment(), format!("replay-exhausted {session} {epoch}:{seq}"));
         }
-        stream.expect(&[&sent]);
+        stream.expect_events(&[&sent]);
     }
-    assert_eq!(resume_outline(&relay, "never heard of", 0, 5), [""; 0]);
+    assert_eq!(resume_and_label_messages(&relay, "never heard of", 0, 5), [""; 0]);
 }
 
 // ── how a position is given ──
 
 #[test]
-fn from_takes_positions_in_every_documented_form() {
+fn the_from_parameter_accepts_positions_in_every_documented_form() {
     let relay = Relay::start_default();
     for session in ["a", "b"] {
-        publish_range(&relay, session, 1..=3);
+        publish_seq_range(&relay, session, 1..=3);
         relay.publish(&[event(session, 1).epoch(1).build()]);
     }
     for (from, expected) in [
@@ -431,10 +442,10 @@ fn from_takes_positions_in_every_documented_form() {
         (r#" [ {"session" : "\u0061" , "seq" : 2} ] "#, &["a:0:3", "a:1:1"]),
         (r#"[{"session":"a","epoch":9223372036854775807,"seq":9223372036854775807}]"#, &[]),
     ] {
-        assert_eq!(outline_messages(&Sse::replay(&relay, &[("from", from)])), expected, "{from}");
+        assert_eq!(message_labels(&Sse::replay(&relay, &[("from", from)])), expected, "{from}");
     }
     let both = format!("[{},{}]", position_json("a", 0, 3), position_json("b", 1, 0));
-    let mut outlines = outline_messages(&Sse::replay(&relay, &[("from", &both)]));
+    let mut outlines = message_labels(&Sse::replay(&relay, &[("from", &both)]));
     outlines.sort();
     assert_eq!(outlines, ["a:1:1", "b:1:1"]);
 }
@@ -442,20 +453,20 @@ fn from_takes_positions_in_every_documented_form() {
 #[test]
 fn an_empty_list_of_positions_replays_nothing() {
     let relay = Relay::start_default();
-    publish_range(&relay, "s", 1..=3);
+    publish_seq_range(&relay, "s", 1..=3);
     let mut stream = Sse::subscribe(&relay, &[("from", "[]")]);
     let mut plain = Sse::open(&relay, "/stream");
     let sent = event("s", 4).build();
     relay.publish(&[&sent]);
-    stream.expect(&[&sent]);
-    plain.expect(&[&sent]);
+    stream.expect_events(&[&sent]);
+    plain.expect_events(&[&sent]);
 }
 
 #[test]
 fn from_all_replays_every_session_and_then_goes_live() {
     let relay = start_with_limits(50, 100);
     for n in 0..40 {
-        publish_range(&relay, &format!("s{n}"), 1..=60);
+        publish_seq_range(&relay, &format!("s{n}"), 1..=60);
     }
     let mut stream = Sse::subscribe(&relay, &[("from", "all")]);
     let mut next = [11; 40];
@@ -468,32 +479,32 @@ fn from_all_replays_every_session_and_then_goes_live() {
     assert_eq!(next, [61; 40]);
     let sent = event("s0", 61).build();
     relay.publish(&[&sent]);
-    stream.expect(&[&sent]);
+    stream.expect_events(&[&sent]);
 }
 
 /// The outline of a replay asked for by `Last-Event-ID`.
 fn resume_by_last_event_id(relay: &Relay, target: &str, id: &[u8]) -> Vec<String> {
     let head = format!("GET {target} HTTP/1.1\r\nHost: r\r\nLast-Event-ID: ");
     let (mut stream, _) = Sse::open_with_request(relay, &[head.as_bytes(), id, b"\r\n\r\n"].concat());
-    outline_messages(&stream.remaining_messages())
+    message_labels(&stream.remaining_messages())
 }
 
 #[test]
-fn last_event_id_is_a_position_split_from_the_right() {
+fn last_event_id_is_parsed_from_the_right_so_session_names_may_contain_colons() {
     let relay = start_with_limits(3, 50);
     for session in ["s", "a:b:c", "größe 日本", ":", "x:0:1"] {
-        publish_range(&relay, session, 1..=3);
+        publish_seq_range(&relay, session, 1..=3);
         let id = format!("{session}:0:2");
         let expected = [format!("{session}:0:3"), "#replay-complete".to_owned()];
         assert_eq!(resume_by_last_event_id(&relay, "/stream?live=0", id.as_bytes()), expected, "{session:?}");
     }
-    publish_range(&relay, "s", 4..=5);
+    publish_seq_range(&relay, "s", 4..=5);
     assert_eq!(
         resume_by_last_event_id(&relay, "/stream?live=0", b"s:0:1"),
         ["#replay-exhausted s 0:3", "s:0:3", "s:0:4", "s:0:5", "#replay-complete"]
     );
     assert_eq!(resume_by_last_event_id(&relay, "/stream?live=0&from=", b"s:0:4"), ["s:0:5", "#replay-complete"]);
-    let target = path_with_query("/stream", &[("live", "0"), ("from", &from_parameter("s", 0, 3))]);
+    let target = path_with_query("/stream", &[("live", "0"), ("from", &from_query_value("s", 0, 3))]);
     assert_eq!(
         resume_by_last_event_id(&relay, &target, b"s:0:4"),
         ["s:0:4", "s:0:5", "#replay-complete"],
@@ -504,7 +515,7 @@ fn last_event_id_is_a_position_split_from_the_right() {
 #[test]
 fn a_malformed_last_event_id_is_ignored_with_a_comment() {
     let relay = Relay::start_default();
-    publish_range(&relay, "s", 1..=2);
+    publish_seq_range(&relay, "s", 1..=2);
     for id in [
         &b""[..],
         b"s",
@@ -531,7 +542,7 @@ fn a_malformed_last_event_id_is_ignored_with_a_comment() {
     // A control character makes the head itself malformed, or the id is ignored; never a crash or a cut id.
     for id in [&b"s\x01:0:1"[..], b"s\x7f:0:1"] {
         let head = b"GET /stream?live=0 HTTP/1.1\r\nHost: r\r\nLast-Event-ID: ";
-        let (_, response) = Http::exchange(&relay, [head, id, b"\r\n\r\n"].concat());
+        let (_, response) = Http::send_on_new_connection(&relay, [head, id, b"\r\n\r\n"].concat());
         assert!(response.status == 400 || response.text().contains("id: s:0:1\n"), "{response:?}");
     }
 }
@@ -540,7 +551,7 @@ fn a_malformed_last_event_id_is_ignored_with_a_comment() {
 fn reconnect_with_last_event_id_continues_with_live_events() {
     let relay = Relay::start_default();
     let mut stream = Sse::open(&relay, "/stream");
-    publish_range(&relay, "s", 1..=2);
+    publish_seq_range(&relay, "s", 1..=2);
     let mut last = String::new();
     for _ in 0..2 {
         match stream.next_message() {
@@ -552,10 +563,10 @@ fn reconnect_with_last_event_id_continues_with_live_events() {
     let missed: Vec<String> = (3..=5).map(|seq| event("s", seq).build()).collect();
     relay.publish(&missed);
     let mut stream = Sse::open_with(&relay, "/stream", &[("Last-Event-ID", &last)]);
-    stream.expect(&missed);
+    stream.expect_events(&missed);
     let sent = event("s", 6).build();
     relay.publish(&[&sent]);
-    stream.expect(&[&sent]);
+    stream.expect_events(&[&sent]);
 }
 
 // ── from replay to live ──
@@ -564,11 +575,11 @@ fn reconnect_with_last_event_id_continues_with_live_events() {
 fn nothing_is_lost_or_doubled_between_replay_and_live() {
     const EVENTS: u64 = 4000;
     let relay = Relay::start_default();
-    publish_range(&relay, "s", 1..=1000);
+    publish_seq_range(&relay, "s", 1..=1000);
     thread::scope(|scope| {
         scope.spawn(|| {
             for first in (1001..=EVENTS).step_by(20) {
-                publish_range(&relay, "s", first..=first + 19);
+                publish_seq_range(&relay, "s", first..=first + 19);
             }
         });
         for reader in 0..12 {
@@ -577,10 +588,10 @@ fn nothing_is_lost_or_doubled_between_replay_and_live() {
                 let mut ws = None;
                 let mut sse = None;
                 if reader % 2 == 0 {
-                    sse = Some(Sse::subscribe(relay, &[("from", &from_parameter("s", 0, 0))]));
+                    sse = Some(Sse::subscribe(relay, &[("from", &from_query_value("s", 0, 0))]));
                 } else {
-                    let mut socket = Ws::connect_as(relay, "consumer", "reader");
-                    socket.subscribe("a", &format!(r#""from":{}"#, from_parameter("s", 0, 0)));
+                    let mut socket = Ws::connect_with_role(relay, "consumer", "reader");
+                    socket.subscribe("a", &format!(r#""from":{}"#, from_query_value("s", 0, 0)));
                     ws = Some(socket);
                 }
                 for seq in 1..=EVENTS {
@@ -611,7 +622,7 @@ fn a_replay_larger_than_the_sockets_buffers_arrives_whole() {
     for (index, text) in sent.iter().enumerate() {
         assert!(stream.next_event() == *text, "event {index}");
     }
-    stream.expect(&[&live]);
+    stream.expect_events(&[&live]);
 }
 
 #[test]
@@ -623,7 +634,7 @@ fn replay_overtaken_by_eviction_gets_another_gap_notice() {
     let publish = |range: std::ops::Range<u64>| range.for_each(|seq| relay.publish(&[placed(seq)]));
     publish(1..401);
     // 40 MB wait for a reader that does not read; meanwhile most of them are evicted.
-    let mut stream = Sse::subscribe(&relay, &[("from", &from_parameter("s", 0, 0))]);
+    let mut stream = Sse::subscribe(&relay, &[("from", &from_query_value("s", 0, 0))]);
     publish(401..1201);
     let mut expected = 1;
     let mut announcements = 0;

@@ -32,9 +32,9 @@ fn six_thousand_consumers_get_every_event_and_an_orderly_end() {
     let mut flock = ConsumerPool::new();
     flock.add_streams(&relay, STREAMS, &[("filter", r#"{"session":"s"}"#)]);
     flock.add_websockets(&relay, WEBSOCKETS, "{}");
-    assert_eq!(relay.health_count("subscribers"), flock.len() as u64);
-    assert_eq!(relay.metric("connections", "kind=\"sse\""), STREAMS as u64);
-    assert_eq!(relay.metric("connections", "kind=\"websocket\""), WEBSOCKETS as u64);
+    assert_eq!(relay.healthz_counter("subscribers"), flock.len() as u64);
+    assert_eq!(relay.metric_sum("connections", "kind=\"sse\""), STREAMS as u64);
+    assert_eq!(relay.metric_sum("connections", "kind=\"websocket\""), WEBSOCKETS as u64);
 
     let sent: Vec<String> = (1..=EVENTS).map(|seq| event("s", seq).severity("notice").build()).collect();
     relay.publish(&sent);
@@ -57,15 +57,15 @@ fn six_thousand_consumers_get_every_event_and_an_orderly_end() {
         flock.read_until_goal(1, |member, piece| {
             let said = goodbyes.entry(member).or_default();
             match (*said, piece) {
-                (0, ReceivedUnit::Chunk(b": shutting-down\n\n")) | (1, ReceivedUnit::Chunk(b"")) => {}
-                (0, ReceivedUnit::Frame(opcode::TEXT, text)) => {
+                (0, ChunkOrFrame::Chunk(b": shutting-down\n\n")) | (1, ChunkOrFrame::Chunk(b"")) => {}
+                (0, ChunkOrFrame::Frame(opcode::TEXT, text)) => {
                     assert_eq!(String::from_utf8_lossy(text), String::from_utf8_lossy(closing));
                 }
-                (1, ReceivedUnit::Frame(opcode::CLOSE, code)) => {
+                (1, ChunkOrFrame::Frame(opcode::CLOSE, code)) => {
                     assert_eq!(code[..2], 1001_u16.to_be_bytes());
                     answers.push(member);
                 }
-                (2, ReceivedUnit::End) => ended += 1,
+                (2, ChunkOrFrame::End) => ended += 1,
                 (said, piece) => panic!("consumer {member}, after {said} goodbyes: {piece:?}"),
             }
             *said += 1;
@@ -75,5 +75,5 @@ fn six_thousand_consumers_get_every_event_and_an_orderly_end() {
             flock.send_if_open(member, &frame_bytes(true, opcode::CLOSE, &1001_u16.to_be_bytes()));
         }
     }
-    assert_eq!(relay.exit_status().code(), Some(0), "drained");
+    assert_eq!(relay.wait_for_exit().code(), Some(0), "drained");
 }

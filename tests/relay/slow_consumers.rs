@@ -18,13 +18,13 @@ fn kilobyte_event(session: &str, seq: u64, severity: &str) -> String {
     event(session, seq).severity(severity).data(&format!(r#"{{"text":"{}"}}"#, "x".repeat(850))).build()
 }
 
-fn event_series(session: &str, seqs: std::ops::RangeInclusive<u64>, severity: &str) -> Vec<String> {
+fn kilobyte_events(session: &str, seqs: std::ops::RangeInclusive<u64>, severity: &str) -> Vec<String> {
     seqs.map(|seq| kilobyte_event(session, seq, severity)).collect()
 }
 
 /// Publishes in batches of [`BATCH`].
 #[track_caller]
-fn publish_all(relay: &Relay, events: &[String]) {
+fn publish_in_batches(relay: &Relay, events: &[String]) {
     for batch in events.chunks(BATCH as usize) {
         relay.publish(batch);
     }
@@ -36,7 +36,7 @@ fn event_seq(event: &str) -> u64 {
 
 /// Reads what a stalled stream still holds: events in order from 1, and the clean end. Answers the last `seq`.
 #[track_caller]
-fn drain_stream(stream: &mut Sse, sent: &[String]) -> usize {
+fn read_stalled_stream_to_end(stream: &mut Sse, sent: &[String]) -> usize {
     let mut seen = 0;
     for message in stream.remaining_messages() {
         if let Message::Event { data, .. } = message {
@@ -51,13 +51,13 @@ fn drain_stream(stream: &mut Sse, sent: &[String]) -> usize {
 /// Reads what a stalled socket still holds: events in order, dropped ones announced, then the closing frame with the
 /// position of the last one, then code 1013. Answers how many of `sent` have passed, and the positions.
 #[track_caller]
-fn drain_socket(ws: &mut Ws, sent: &[String], session: &str) -> (usize, Value) {
-    drain_socket_after(ws, sent, 0, session)
+fn read_stalled_websocket_to_close(ws: &mut Ws, sent: &[String], session: &str) -> (usize, Value) {
+    read_rest_of_stalled_websocket(ws, sent, 0, session)
 }
 
-/// Continues like [`drain_socket`] after the first `passed` events have been read.
+/// Continues like [`read_stalled_websocket_to_close`] after the first `passed` events have been read.
 #[track_caller]
-fn drain_socket_after(ws: &mut Ws, sent: &[String], mut passed: usize, session: &str) -> (usize, Value) {
+fn read_rest_of_stalled_websocket(ws: &mut Ws, sent: &[String], mut passed: usize, session: &str) -> (usize, Value) {
     let mut last = passed;
     let closing = loop {
         let message = ws.read_text();
@@ -98,14 +98,14 @@ fn stalled_consumers_are_disconnected_and_resume_without_affecting_others() {
         })
         .collect();
 
-    let sent = event_series("s", 1..=EVENTS, "notice");
+    let sent = kilobyte_events("s", 1..=EVENTS, "notice");
     let mut positions: Vec<(usize, Option<Value>)> = Vec::new();
     thread::scope(|scope| {
-        let publisher = scope.spawn(|| publish_all(&relay, &sent));
+        let publisher = scope.spawn(|| publish_in_batches(&relay, &sent));
         let healthy = scope.spawn(|| {
             let mut next = vec![0; flock.len()];
             flock.read_until_goal(next.len() * sent.len(), |member, piece| {
-                assert_ne!(piece, ReceivedUnit::End, "consumer {member} was cut");
+                assert_ne!(piece, ChunkOrFrame::End, "consumer {member} was cut");
                 for event in piece.events() {
                     assert!(event == sent[next[member]].as_bytes(), "consumer {member} at {}", next[member]);
                     next[member] += 1;
@@ -115,15 +115,15 @@ fn stalled_consumers_are_disconnected_and_resume_without_affecting_others() {
         });
         // A reader that began before its own core had disconnected it would catch up, and its stream would never end.
         // After the disconnect, it has one second to read the rest.
-        wait_until("all stalled readers are disconnected", || relay.metric("slow_consumers", "") == 6);
+        wait_until("all stalled readers are disconnected", || relay.metric_sum("slow_consumers", "") == 6);
         let sent = &sent;
         let streams: Vec<_> =
-            streams.iter_mut().map(|stream| scope.spawn(|| (drain_stream(stream, sent), None))).collect();
+            streams.iter_mut().map(|stream| scope.spawn(|| (read_stalled_stream_to_end(stream, sent), None))).collect();
         let sockets: Vec<_> = sockets
             .iter_mut()
             .map(|ws| {
                 scope.spawn(|| {
-                    let (seen, delivered) = drain_socket(ws, sent, "s");
+                    let (seen, delivered) = read_stalled_websocket_to_close(ws, sent, "s");
                     (seen, Some(delivered))
                 })
             })
@@ -132,8 +132,8 @@ fn stalled_consumers_are_disconnected_and_resume_without_affecting_others() {
         publisher.join().unwrap();
         healthy.join().unwrap();
     });
-    assert_eq!(relay.metric("slow_consumers", ""), 6);
-    assert_eq!(relay.metric("dropped", ""), 0);
+    assert_eq!(relay.metric_sum("slow_consumers", ""), 6);
+    assert_eq!(relay.metric_sum("dropped", ""), 0);
 
     for (seen, delivered) in positions {
         assert!(seen < sent.len(), "it was cut");
@@ -157,14 +157,15 @@ fn active_consumers_stay_connected_with_the_smallest_queue() {
         flock.add_streams(&relay, 20, &[]);
         flock.add_websockets(&relay, 20, "{}");
         let sessions = ["a", "b", "c"];
-        let sent: Vec<Vec<String>> = sessions.iter().map(|session| event_series(session, 1..=1500, "notice")).collect();
+        let sent: Vec<Vec<String>> =
+            sessions.iter().map(|session| kilobyte_events(session, 1..=1500, "notice")).collect();
         thread::scope(|scope| {
             for events in &sent {
                 scope.spawn(|| events.chunks(batch).for_each(|batch| relay.publish(batch)));
             }
             let mut next = vec![[0; 3]; flock.len()];
             flock.read_until_goal(flock.len() * 3 * 1500, |member, piece| {
-                assert_ne!(piece, ReceivedUnit::End, "consumer {member} was cut with bodies of {body}");
+                assert_ne!(piece, ChunkOrFrame::End, "consumer {member} was cut with bodies of {body}");
                 for event in piece.events() {
                     let next = &mut next[member];
                     let which =
@@ -175,7 +176,7 @@ fn active_consumers_stay_connected_with_the_smallest_queue() {
                 piece.events().count()
             });
         });
-        assert_eq!(relay.metric("slow_consumers", ""), 0);
+        assert_eq!(relay.metric_sum("slow_consumers", ""), 0);
     }
 }
 
@@ -264,7 +265,7 @@ fn drop_notices_count_exactly_the_dropped_events() {
         }
     }
     // Both read all there is, until what is missing is exactly what the relay has counted as dropped.
-    while 2 * EVENTS - by_stream.seen - by_socket.seen > relay.metric("dropped", "") {
+    while 2 * EVENTS - by_stream.seen - by_socket.seen > relay.metric_sum("dropped", "") {
         while by_stream.seen < EVENTS && has_pending_message(&mut stream) {
             tally_sse_message(&mut stream, &mut by_stream);
         }
@@ -272,7 +273,7 @@ fn drop_notices_count_exactly_the_dropped_events() {
             tally_websocket_message(&mut ws, &mut by_socket);
         }
     }
-    let dropped = relay.metric("dropped", "");
+    let dropped = relay.metric_sum("dropped", "");
     assert!(dropped > 0, "the readers fell behind");
     // A last event tells of what was dropped behind the last one seen.
     relay.publish(&[kilobyte_event("s", EVENTS + 1, "notice")]);
@@ -286,7 +287,7 @@ fn drop_notices_count_exactly_the_dropped_events() {
         assert_eq!(account.seen + account.announced, EVENTS + 1, "seen + announced = published");
     }
     assert_eq!(by_stream.announced + by_socket.announced, dropped, "the metric agrees");
-    assert_eq!(relay.metric("slow_consumers", ""), 0, "nobody is cut for events that may be dropped");
+    assert_eq!(relay.metric_sum("slow_consumers", ""), 0, "nobody is cut for events that may be dropped");
 }
 
 /// Whether a message can be read now or soon.
@@ -306,7 +307,7 @@ fn has_pending_message(http: &mut Http) -> bool {
 }
 
 #[test]
-fn notice_event_on_a_full_queue_disconnects_and_resume_includes_dropped_events() {
+fn notice_severity_event_on_a_full_queue_disconnects_and_a_resume_recovers_dropped_events() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_BODY", BODY);
         // On one core an event has been delivered once its publisher is answered.
@@ -315,30 +316,30 @@ fn notice_event_on_a_full_queue_disconnects_and_resume_includes_dropped_events()
     let mut ws = Ws::connect_with_small_buffer(&relay, "consumer", "watcher", "{}");
     ws.subscribe("s", "");
     let mut sent = Vec::new();
-    while relay.metric("dropped", "") == 0 {
+    while relay.metric_sum("dropped", "") == 0 {
         let from = sent.len() as u64 + 1;
-        let batch = event_series("s", from..=from + BATCH - 1, "info");
+        let batch = kilobyte_events("s", from..=from + BATCH - 1, "info");
         relay.publish(&batch);
         sent.extend(batch);
     }
     // Room was kept for what may not be dropped: some of it fits, and only beyond that comes the cut.
     let notices = |sent: &[String], count: u64| {
         let from = sent.len() as u64 + 1;
-        event_series("s", from..=from + count - 1, "notice")
+        kilobyte_events("s", from..=from + count - 1, "notice")
     };
     let first = notices(&sent, 40);
     relay.publish(&first);
     sent.extend(first);
-    assert_eq!(relay.metric("slow_consumers", ""), 0, "room is kept for notices");
+    assert_eq!(relay.metric_sum("slow_consumers", ""), 0, "room is kept for notices");
     let beyond = notices(&sent, 60);
     relay.publish(&beyond);
     sent.extend(beyond);
-    wait_until("the cut comes last", || relay.metric("slow_consumers", "") == 1);
-    let (seen, delivered) = drain_socket(&mut ws, &sent, "s");
+    wait_until("the cut comes last", || relay.metric_sum("slow_consumers", "") == 1);
+    let (seen, delivered) = read_stalled_websocket_to_close(&mut ws, &sent, "s");
     assert!(seen < sent.len() - 1);
-    let mut resumed = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut resumed = Ws::connect_with_role(&relay, "consumer", "watcher");
     resumed.subscribe("s", &format!(r#""from":{delivered}"#));
-    resumed.expect(&sent[seen..]);
+    resumed.expect_messages(&sent[seen..]);
 }
 
 // ── commands ──
@@ -352,25 +353,25 @@ fn command_is_rejected_when_its_targets_queue_is_full() {
         Ws::connect_with_small_buffer(&relay, "both", "worker", r#"{"control":{"accepts":["control.cancel"]}}"#);
     target.send_text(event("own", 1).build());
     target.subscribe("s", r#""filter":{"session":"noise"}"#);
-    let mut sender = Ws::connect_as(&relay, "consumer", "controller");
+    let mut sender = Ws::connect_with_role(&relay, "consumer", "controller");
     // Events that may be dropped fill its queue to the brim and do not cut it. The system's own buffers grow a little
     // at first.
     let mut seq = 0;
     let mut full = 0;
     while full < 5 {
-        let dropped = relay.metric("dropped", "");
-        relay.publish(&event_series("noise", seq + 1..=seq + BATCH, "info"));
+        let dropped = relay.metric_sum("dropped", "");
+        relay.publish(&kilobyte_events("noise", seq + 1..=seq + BATCH, "info"));
         seq += BATCH;
-        full = if relay.metric("dropped", "") > dropped { full + 1 } else { 0 };
+        full = if relay.metric_sum("dropped", "") > dropped { full + 1 } else { 0 };
     }
-    assert_eq!(relay.metric("slow_consumers", ""), 0);
+    assert_eq!(relay.metric_sum("slow_consumers", ""), 0);
     let large = format!(r#"{{"reason":"{}"}}"#, "x".repeat(BODY - 1000));
-    let command = command("control.cancel", "own").data(&large).build();
+    let command = command_event("control.cancel", "own").data(&large).build();
     sender.send_text(&command);
     let refusal = sender.expect_error("no-route");
     let id = serde_json::from_str::<Value>(&command).unwrap()["id"].clone();
     assert_eq!(refusal["cause"], id);
-    assert_eq!(relay.metric("slow_consumers", ""), 1, "the target was cut");
+    assert_eq!(relay.metric_sum("slow_consumers", ""), 1, "the target was cut");
     // Nothing of it is in the session's history, and the claim is gone.
     let history = Sse::replay(&relay, &[("filter", r#"{"session":"own"}"#)]);
     assert_eq!(history.len(), 1, "{history:?}");
@@ -383,7 +384,7 @@ fn command_is_rejected_when_its_targets_queue_is_full() {
     target.sync_with_ping();
     sender.send_text(&command);
     sender.sync_with_ping();
-    target.expect(&[&command]);
+    target.expect_messages(&[&command]);
 }
 
 // ── memory ──
@@ -401,17 +402,17 @@ fn stalled_consumers_use_no_more_memory_than_their_queues() {
     let before = relay.resident_kib();
     let mut healthy = Sse::open(&relay, "/stream");
     for batch in 0..1000 {
-        let events = event_series("s", batch * 50 + 1..=batch * 50 + 50, "info");
+        let events = kilobyte_events("s", batch * 50 + 1..=batch * 50 + 50, "info");
         relay.publish(&events);
-        healthy.expect(&events);
+        healthy.expect_events(&events);
     }
     let grown = relay.resident_kib().saturating_sub(before) as usize * KIB;
     let bound = READERS * QUEUE + (16 << 20);
     assert!(grown < bound, "{} KiB for 50 MB of events and {READERS} stalled readers", grown / KIB);
-    assert!(relay.metric("dropped", "") > 0);
-    assert_eq!(relay.metric("slow_consumers", ""), 0);
+    assert!(relay.metric_sum("dropped", "") > 0);
+    assert_eq!(relay.metric_sum("slow_consumers", ""), 0);
     drop(stalled);
-    wait_until("their backlog is given back", || relay.metric("backlog_bytes", "") == 0);
+    wait_until("their backlog is given back", || relay.metric_sum("backlog_bytes", "") == 0);
 }
 
 #[test]
@@ -424,23 +425,23 @@ fn total_backlog_of_all_consumers_is_limited() {
     let mut healthy = Sse::open(&relay, "/stream");
     let mut seq = 0;
     // Forty full queues would be five times the budget.
-    while relay.metric("slow_consumers", "") == 0 {
-        assert!(seq < 100_000, "nobody was cut; backlog {}", relay.metric("backlog_bytes", ""));
-        let events = event_series("s", seq + 1..=seq + 50, "info");
+    while relay.metric_sum("slow_consumers", "") == 0 {
+        assert!(seq < 100_000, "nobody was cut; backlog {}", relay.metric_sum("backlog_bytes", ""));
+        let events = kilobyte_events("s", seq + 1..=seq + 50, "info");
         relay.publish(&events);
-        healthy.expect(&events);
+        healthy.expect_events(&events);
         seq += 50;
     }
     for _ in 0..100 {
-        let events = event_series("s", seq + 1..=seq + 50, "info");
+        let events = kilobyte_events("s", seq + 1..=seq + 50, "info");
         relay.publish(&events);
-        healthy.expect(&events);
+        healthy.expect_events(&events);
         seq += 50;
-        let backlog = relay.metric("backlog_bytes", "") as usize;
+        let backlog = relay.metric_sum("backlog_bytes", "") as usize;
         // One queue may be on its way over it before the largest is cut.
         assert!(backlog <= BUDGET + 128 * KIB, "{backlog} bytes");
     }
-    assert!((relay.metric("slow_consumers", "") as usize) < stalled.len(), "the largest go first, not all");
+    assert!((relay.metric_sum("slow_consumers", "") as usize) < stalled.len(), "the largest go first, not all");
     wait_until("the log says so", || relay.stderr().contains("AEP_BACKLOG_BYTES is reached"));
 }
 
@@ -464,11 +465,11 @@ fn stalled_consumers_are_disconnected_before_a_new_one_with_a_larger_backlog() {
     thread::sleep(Duration::from_secs(3));
 
     let (mut reader, unread) = fall_behind(4, 1000 * KIB);
-    let three_are_disconnected = || relay.metric("slow_consumers", "") >= 3;
+    let three_are_disconnected = || relay.metric_sum("slow_consumers", "") >= 3;
     let later = (5..9).take_while(|_| !three_are_disconnected());
     let _later: Vec<_> = later.map(|index| fall_behind(index, 900 * KIB)).collect();
     wait_until("three consumers are disconnected", three_are_disconnected);
-    reader.expect(&unread);
+    reader.expect_events(&unread);
 }
 
 #[test]
@@ -480,7 +481,7 @@ fn a_replay_is_paced_by_the_socket() {
     });
     let mut sent = Vec::new();
     for session in ["a", "b"] {
-        let events = event_series(session, 1..=8000, "notice");
+        let events = kilobyte_events(session, 1..=8000, "notice");
         for batch in events.chunks(50) {
             relay.publish(batch);
         }
@@ -504,7 +505,7 @@ fn a_replay_is_paced_by_the_socket() {
     sent[0].push(last);
     let grown = relay.resident_kib().saturating_sub(before) as usize * KIB;
     assert!(grown < READERS * 128 * KIB + (8 << 20), "{} KiB for {READERS} stalled replays", grown / KIB);
-    assert_eq!(relay.metric("slow_consumers", ""), 0, "a replay waits for its reader");
+    assert_eq!(relay.metric_sum("slow_consumers", ""), 0, "a replay waits for its reader");
 
     // Everything comes when it is read, each session in order, the live event last of its own.
     let sent = &sent;
@@ -542,7 +543,7 @@ fn memory_is_flat_once_the_replay_buffer_is_full() {
     flock.add_streams(&relay, READERS, &[]);
     let mut resident = Vec::new();
     for half in 0..3 {
-        let sent = event_series("s", half * HALF + 1..=(half + 1) * HALF, "info");
+        let sent = kilobyte_events("s", half * HALF + 1..=(half + 1) * HALF, "info");
         thread::scope(|scope| {
             scope.spawn(|| {
                 for event in sent.chunks(20) {
@@ -556,11 +557,11 @@ fn memory_is_flat_once_the_replay_buffer_is_full() {
     // The first round filled buffer and queues; from there on nothing grows with what is published.
     let slack = resident[0] / 10 + 2048;
     assert!(resident[2] < resident[1] + slack && resident[1] < resident[0] + slack, "KiB: {resident:?}");
-    assert_eq!(relay.metric("dropped", ""), 0);
+    assert_eq!(relay.metric_sum("dropped", ""), 0);
 }
 
 /// Connects an agent that claims the session `mine`, subscribes to `busy` with `members`, and does not read.
-fn lagging_agent(relay: &Relay, members: &str) -> Ws {
+fn connect_non_reading_agent(relay: &Relay, members: &str) -> Ws {
     let mut agent =
         Ws::connect_with_small_buffer(relay, "emitter", "lagging", r#"{"control":{"accepts":["control.cancel"]}}"#);
     agent.send_text(event("mine", 0).build());
@@ -568,8 +569,8 @@ fn lagging_agent(relay: &Relay, members: &str) -> Ws {
     agent
 }
 
-fn send_command(sender: &mut Ws, id: &str) -> String {
-    let sent = command("control.cancel", "mine").id(id).build();
+fn send_cancel_command(sender: &mut Ws, id: &str) -> String {
+    let sent = command_event("control.cancel", "mine").id(id).build();
     sender.send_text(&sent);
     sender.sync_with_ping();
     sent
@@ -583,13 +584,13 @@ fn commands_overtake_the_events_queued_for_a_lagging_agent_and_keep_their_order(
             options.token("secret").env("AEP_MAX_BODY", BODY).env("AEP_QUEUE_BYTES", 16 << 20);
             options.env("AEP_DELIVERY_BYTES", delivery_bytes);
         });
-        let mut agent = lagging_agent(&relay, members);
-        let mut sender = Ws::connect_as(&relay, "consumer", "page");
-        let events = event_series("busy", 1..=6000, "debug");
+        let mut agent = connect_non_reading_agent(&relay, members);
+        let mut sender = Ws::connect_with_role(&relay, "consumer", "page");
+        let events = kilobyte_events("busy", 1..=6000, "debug");
         let mut commands = Vec::new();
         for (index, part) in events.chunks(2000).enumerate() {
-            publish_all(&relay, part);
-            commands.push(send_command(&mut sender, &format!("c{index}")));
+            publish_in_batches(&relay, part);
+            commands.push(send_cancel_command(&mut sender, &format!("c{index}")));
         }
 
         let messages =
@@ -605,27 +606,27 @@ fn commands_overtake_the_events_queued_for_a_lagging_agent_and_keep_their_order(
 }
 
 #[test]
-fn closing_reports_the_last_event_sent_although_a_command_overtook_others() {
+fn closing_frame_reports_the_last_event_sent_although_a_command_overtook_others() {
     let relay = Relay::start(|options| {
         options.token("secret").env("AEP_MAX_BODY", BODY).env("AEP_QUEUE_BYTES", 2 << 20);
     });
-    let mut agent = lagging_agent(&relay, "");
+    let mut agent = connect_non_reading_agent(&relay, "");
     // A second subscription gives the agent its own position log.
     agent.subscribe("other", r#""filter":{"session":"other"}"#);
-    let events = event_series("busy", 1..=5000, "warning");
-    publish_all(&relay, &events[..1500]);
-    let sent = send_command(&mut Ws::connect_as(&relay, "consumer", "page"), "c");
+    let events = kilobyte_events("busy", 1..=5000, "warning");
+    publish_in_batches(&relay, &events[..1500]);
+    let sent = send_cancel_command(&mut Ws::connect_with_role(&relay, "consumer", "page"), "c");
     let mut passed = 0;
     while agent.read_text() != sent {
         passed += 1;
     }
     assert!(passed < 600, "{passed} events came before the command");
     // The agent has a second to read its `closing` message, so publishing stops as soon as it is disconnected.
-    for batch in events[1500..].chunks(50).take_while(|_| relay.metric("slow_consumers", "") == 0) {
+    for batch in events[1500..].chunks(50).take_while(|_| relay.metric_sum("slow_consumers", "") == 0) {
         relay.publish(batch);
     }
     // This checks the reported position against the last event received.
-    let (last, _) = drain_socket_after(&mut agent, &events, passed, "busy");
+    let (last, _) = read_rest_of_stalled_websocket(&mut agent, &events, passed, "busy");
     assert!(last < 1500, "the relay discarded events that the command had overtaken");
 }
 
@@ -638,7 +639,7 @@ fn a_finite_response_waits_for_a_reader_that_pauses() {
     let mut replays =
         [("from", from), ("cursor", "start")].map(|start| Sse::open_with_small_buffer(&relay, &[start, ("live", "0")]));
     let mut history = Http::connect_with_small_buffer(&relay);
-    history.send(request("GET", "/history?session=s", &[("Connection", "close")], b""));
+    history.send(request_bytes("GET", "/history?session=s", &[("Connection", "close")], b""));
     // A closing connection whose peer does not answer is given up after five seconds at most.
     thread::sleep(Duration::from_secs(7));
     for replay in &mut replays {

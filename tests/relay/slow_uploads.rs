@@ -29,48 +29,48 @@ fn event_with_size(bytes: usize, session: &str) -> String {
 }
 
 /// The head of a POST that announces so many bytes.
-fn post_head(bytes: usize) -> String {
+fn post_request_head(bytes: usize) -> String {
     format!("POST /events HTTP/1.1\r\nHost: r\r\nContent-Type: application/json\r\nContent-Length: {bytes}\r\n\r\n")
 }
 
 /// Uploads that use the room for a MiB up with what never waits, and stand still.
 fn fill_receive_budget(relay: &Relay) -> Vec<Http> {
     const EACH: usize = 16_000;
-    let before = relay.metric("bytes_in", "");
+    let before = relay.metric_sum("bytes_in", "");
     let crowd: Vec<Http> = (0..80)
         .map(|_| {
             let mut http = Http::connect(relay);
-            http.send(post_head(MIB));
+            http.send(post_request_head(MIB));
             http.send([b' '; EACH]);
             http
         })
         .collect();
-    wait_for_bytes(relay, before, crowd.len() * EACH);
+    wait_until_relay_has_read(relay, before, crowd.len() * EACH);
     crowd
 }
 
 /// The relay has read at least so many bytes since it had read `before`.
-fn wait_for_bytes(relay: &Relay, before: u64, bytes: usize) {
-    wait_until("the relay has read that", || relay.metric("bytes_in", "") >= before + bytes as u64);
+fn wait_until_relay_has_read(relay: &Relay, before: u64, bytes: usize) {
+    wait_until("the relay has read that", || relay.metric_sum("bytes_in", "") >= before + bytes as u64);
 }
 
 /// A POST that announces a MiB and has brought so much of it.
 fn start_partial_post(relay: &Relay, body: &str, bytes: usize) -> Http {
-    let before = relay.metric("bytes_in", "");
+    let before = relay.metric_sum("bytes_in", "");
     let mut http = Http::connect(relay);
-    http.send(post_head(body.len()));
+    http.send(post_request_head(body.len()));
     http.send(&body.as_bytes()[..bytes]);
-    wait_for_bytes(relay, before, bytes);
+    wait_until_relay_has_read(relay, before, bytes);
     http
 }
 
 /// The same as a message on a WebSocket.
 fn start_partial_message(relay: &Relay, message: &str, bytes: usize) -> Ws {
-    let mut ws = Ws::connect_as(relay, "both", "holder");
-    let before = relay.metric("bytes_in", "");
+    let mut ws = Ws::connect_with_role(relay, "both", "holder");
+    let before = relay.metric_sum("bytes_in", "");
     let frame = frame_bytes(true, opcode::TEXT, message.as_bytes());
     ws.send(&frame[..frame.len() - (message.len() - bytes)]);
-    wait_for_bytes(relay, before, bytes);
+    wait_until_relay_has_read(relay, before, bytes);
     ws
 }
 
@@ -80,7 +80,8 @@ fn start_partial_message(relay: &Relay, message: &str, bytes: usize) -> Ws {
 #[test]
 fn small_requests_and_messages_never_wait_for_receive_memory() {
     for websocket in [false, true] {
-        let relay = Relay::start(|options| _ = limit_receive_memory(options, 1).timeout_ms("UPLOAD_QUOTA", 5000));
+        let relay =
+            Relay::start(|options| _ = limit_receive_memory(options, 1).override_timeout_ms("UPLOAD_QUOTA", 5000));
         let mut stream = Sse::open(&relay, "/stream");
         let mut early = Ws::connect_consumer(&relay, "{}");
         let blanks = " ".repeat(MIB);
@@ -101,10 +102,10 @@ fn small_requests_and_messages_never_wait_for_receive_memory() {
             relay.publish(&sent[..1]);
             early.send_text(&sent[1]);
             for ws in [&mut early, &mut late] {
-                ws.expect(&sent);
+                ws.expect_messages(&sent);
                 ws.sync_with_ping();
             }
-            stream.expect(&sent);
+            stream.expect_events(&sent);
         }
         // Who stands still is told in time, whatever it had brought before.
         if let Some(http) = &mut post {
@@ -116,7 +117,7 @@ fn small_requests_and_messages_never_wait_for_receive_memory() {
             ws.expect_close(1008);
         }
         drop(other);
-        relay.post(event_with_size(MIB, "s")).expect(202, r#"{"accepted":1}"#);
+        relay.post_event(event_with_size(MIB, "s")).expect_status_and_body(202, r#"{"accepted":1}"#);
     }
 }
 
@@ -130,14 +131,14 @@ fn partial_websocket_message_is_subject_to_the_body_timeout() {
     let mut late: Vec<Ws> = begun
         .iter()
         .map(|bytes| {
-            let mut ws = Ws::connect_as(&relay, "both", "late");
+            let mut ws = Ws::connect_with_role(&relay, "both", "late");
             ws.send(bytes);
             ws
         })
         .collect();
-    let mut idle = Ws::connect_as(&relay, "both", "idle");
+    let mut idle = Ws::connect_with_role(&relay, "both", "idle");
     // Pings inside a message are answered, and are no progress of it.
-    let mut pinging = Ws::connect_as(&relay, "both", "pinging");
+    let mut pinging = Ws::connect_with_role(&relay, "both", "pinging");
     pinging.send(&frame);
     let end = Instant::now() + DEADLINE;
     loop {
@@ -145,7 +146,7 @@ fn partial_websocket_message_is_subject_to_the_body_timeout() {
         if !pinging.send_if_open(frame_bytes(true, opcode::PING, b"p")) {
             break;
         }
-        let answer = pinging.recv();
+        let answer = pinging.expect_frame();
         if answer.opcode == opcode::CLOSE {
             assert_eq!(answer.payload[..2], 1008_u16.to_be_bytes());
             break;
@@ -171,8 +172,8 @@ fn slow_but_steady_upload_is_accepted() {
     let message = event_with_size(PIECES * 2048, "t");
     let mut watcher = Ws::connect_consumer(&relay, "{}");
     let mut http = Http::connect(&relay);
-    http.send(post_head(body.len()));
-    let mut ws = Ws::connect_as(&relay, "both", "slow");
+    http.send(post_request_head(body.len()));
+    let mut ws = Ws::connect_with_role(&relay, "both", "slow");
     for (index, piece) in body.as_bytes().chunks(2048).enumerate() {
         std::thread::park_timeout(Duration::from_millis(200));
         http.send(piece);
@@ -180,7 +181,7 @@ fn slow_but_steady_upload_is_accepted() {
         let code = if index == 0 { opcode::TEXT } else { opcode::CONTINUATION };
         ws.send_frame(index + 1 == PIECES, code, &message.as_bytes()[at..at + 2048]);
     }
-    http.read_response().expect(202, r#"{"accepted":1}"#);
+    http.read_response().expect_status_and_body(202, r#"{"accepted":1}"#);
     let came = std::collections::HashSet::from([watcher.read_text(), watcher.read_text()]);
     assert_eq!(came, std::collections::HashSet::from([body, message]));
     ws.sync_with_ping();
@@ -201,10 +202,10 @@ fn upload_waiting_for_memory_gets_an_error_at_its_own_timeout() {
     let mut messages = Vec::new();
     for _ in 0..EACH {
         let mut http = Http::connect(&relay);
-        http.send(post_head(large.len()));
+        http.send(post_request_head(large.len()));
         http.send(&large.as_bytes()[..FREE * 4]);
         posts.push(http);
-        let mut ws = Ws::connect_as(&relay, "both", "waiting");
+        let mut ws = Ws::connect_with_role(&relay, "both", "waiting");
         ws.send(&frame_bytes(true, opcode::TEXT, large.as_bytes())[..FREE * 4]);
         messages.push(ws);
     }
@@ -223,7 +224,7 @@ fn upload_waiting_for_memory_gets_an_error_at_its_own_timeout() {
     wait_until("the log says so", || relay.stderr().contains("AEP_RECEIVE_BYTES is reached"));
     let mut refused = 0;
     for ws in &mut messages {
-        let frame = ws.recv();
+        let frame = ws.expect_frame();
         assert_eq!(frame.opcode, opcode::CLOSE, "{frame:?}");
         let code = u16::from_be_bytes([frame.payload[0], frame.payload[1]]);
         assert!(matches!(code, 1008 | 1013), "{code}");
@@ -232,11 +233,11 @@ fn upload_waiting_for_memory_gets_an_error_at_its_own_timeout() {
     assert!(refused >= EACH / 2, "{refused} of {EACH} have waited in vain");
     // Nobody is left, and there is room again.
     drop((posts, messages, holders));
-    relay.post(&large).expect(202, r#"{"accepted":1}"#);
+    relay.post_event(&large).expect_status_and_body(202, r#"{"accepted":1}"#);
 }
 
 #[test]
-fn stalled_priority_upload_yields_to_a_waiting_upload() {
+fn stalled_upload_with_memory_priority_yields_to_a_waiting_upload() {
     for websocket in [false, true] {
         let relay = start_with_small_receive_budget(60);
         let mut watcher = Ws::connect_consumer(&relay, "{}");
@@ -245,7 +246,7 @@ fn stalled_priority_upload_yields_to_a_waiting_upload() {
         let half = |index: usize| start_partial_post(&relay, &large[index], HELD / 2);
         let finish = |mut http: Http, index: usize| {
             http.send(&large[index].as_bytes()[HELD / 2..]);
-            http.read_response().expect(202, r#"{"accepted":1}"#);
+            http.read_response().expect_status_and_body(202, r#"{"accepted":1}"#);
         };
         let mut came = |index: usize| assert!(watcher.read_text() == large[index], "{index} is not next");
         // Read on, it goes on whenever it likes, for nobody waits.
@@ -259,14 +260,14 @@ fn stalled_priority_upload_yields_to_a_waiting_upload() {
             ws.send(&frame[frame.len() - (MIB - HELD)..]);
             ws.sync_with_ping();
         } else {
-            relay.post(&large[2]).expect(202, r#"{"accepted":1}"#);
+            relay.post_event(&large[2]).expect_status_and_body(202, r#"{"accepted":1}"#);
         }
         came(2);
         finish(first, 1);
         came(1);
         // With two of them standing still a third one is served, and one of the two has to go.
         let mut stalled = [half(3), half(4)];
-        relay.post(&large[5]).expect(202, r#"{"accepted":1}"#);
+        relay.post_event(&large[5]).expect_status_and_body(202, r#"{"accepted":1}"#);
         came(5);
         for http in &stalled {
             http.stream().set_nonblocking(true).unwrap();
@@ -293,9 +294,9 @@ fn maximum_size_bodies_are_accepted_in_turn_when_only_one_fits() {
                 scope.spawn(move || {
                     for round in 0..4 {
                         let body = event_with_size(MIB, &format!("s{index}.{round}"));
-                        relay.post(body).expect(202, r#"{"accepted":1}"#);
+                        relay.post_event(body).expect_status_and_body(202, r#"{"accepted":1}"#);
                     }
-                    let mut ws = Ws::connect_as(relay, "emitter", "large");
+                    let mut ws = Ws::connect_with_role(relay, "emitter", "large");
                     for round in 0..4 {
                         ws.send_text(event_with_size(MIB, &format!("t{index}.{round}")));
                     }
@@ -303,7 +304,7 @@ fn maximum_size_bodies_are_accepted_in_turn_when_only_one_fits() {
                 });
             }
         });
-        assert_eq!(relay.health_count("sessions"), 64);
+        assert_eq!(relay.healthz_counter("sessions"), 64);
     }
 }
 
@@ -323,7 +324,7 @@ fn hello_is_rejected_once_it_exceeds_its_size_limit() {
         }
         let error = ws.expect_error("invalid-hello");
         assert!(error["detail"].as_str().unwrap().contains("AEP_HELLO_BYTES"), "{error}");
-        let close = ws.recv();
+        let close = ws.expect_frame();
         assert_eq!((close.opcode, &close.payload[..2]), (opcode::CLOSE, &1008_u16.to_be_bytes()[..]));
         // What still comes is read past.
         for _ in 0..100 {
@@ -349,7 +350,7 @@ fn binary_or_oversize_message_is_rejected_from_its_frame_header() {
         (b"\x81\xFF\0\0\0\0\x01\0\0\x01", 1009),
         (b"\x01\xFF\0\0\0\x01\0\0\0\0", 1009),
     ] {
-        let mut ws = Ws::connect_as(&relay, "both", "coder");
+        let mut ws = Ws::connect_with_role(&relay, "both", "coder");
         ws.send(bytes);
         ws.expect_close(code);
     }

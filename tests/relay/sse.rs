@@ -8,7 +8,7 @@ use crate::support::*;
 fn the_stream_opens_at_once_with_its_head_and_a_comment() {
     let relay = Relay::start_default();
     let mut http = Http::connect(&relay);
-    http.send(request("GET", "/stream", &[("Accept", "text/html")], b""));
+    http.send(request_bytes("GET", "/stream", &[("Accept", "text/html")], b""));
     let head = http.read_response_head();
     assert_eq!(head.status, 200);
     for (name, value) in [
@@ -29,7 +29,7 @@ fn the_stream_opens_at_once_with_its_head_and_a_comment() {
 fn event_message_has_an_id_a_type_and_unchanged_data() {
     let relay = Relay::start_default();
     let mut http = Http::connect(&relay);
-    http.send(request("GET", "/stream", &[], b""));
+    http.send(request_bytes("GET", "/stream", &[], b""));
     http.read_response_head();
     assert_eq!(http.read_chunk().as_deref(), Some(&b": open\n\n"[..]));
     let sent = event("a:b", 7).epoch(3).kind("tool.completed").build();
@@ -51,7 +51,7 @@ fn an_http_1_0_client_reads_until_the_close() {
     let (mut live, _) = Sse::open_with_request(&relay, b"GET /stream HTTP/1.0\r\n\r\n");
     let sent = event("s", 3).build();
     relay.publish(&[&sent]);
-    live.expect(&[&sent]);
+    live.expect_events(&[&sent]);
 }
 
 /// The id line with which an event of this session arrives.
@@ -147,13 +147,13 @@ fn line_breaks_between_tokens_do_not_split_an_event() {
     {
         let tricky = r#"{"text":"a\n\r\ndata: x\n\nid: 9","raw":"  : , "}"#;
         let sent = event("s", seq as u64).data(tricky);
-        relay.post(sent.build_with_separators(colon, comma)).expect(202, r#"{"accepted":1}"#);
+        relay.post_event(sent.build_with_separators(colon, comma)).expect_status_and_body(202, r#"{"accepted":1}"#);
         let message = stream.next_message();
         assert_eq!(message.data(), sent.build(), "only white space outside strings goes, and all of it");
     }
     let spaced = event("s", 10).data(r#"{ "a" : [ 1 , 2 ] }"#).build_with_separators(" : ", " , ");
-    relay.post(format!(" \t{spaced}  ")).expect(202, r#"{"accepted":1}"#);
-    stream.expect(&[&spaced]);
+    relay.post_event(format!(" \t{spaced}  ")).expect_status_and_body(202, r#"{"accepted":1}"#);
+    stream.expect_events(&[&spaced]);
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn unicode_line_separators_are_delivered_unchanged() {
         event("s", 3).data(r#"{"t":"data: x","u":"id: 1","v":"retry: 5"}"#).build(),
     ];
     relay.publish(&sent);
-    stream.expect(&sent);
+    stream.expect_events(&sent);
 }
 
 #[test]
@@ -177,21 +177,21 @@ fn idle_stream_gets_pings() {
     let mut idle = Sse::open(&relay, "/stream");
     let mut elsewhere = Sse::subscribe(&relay, &[("filter", r#"{"session":"other"}"#)]);
     for _ in 0..3 {
-        assert_eq!(idle.next(), Some(Message::Comment("ping".to_owned())));
+        assert_eq!(idle.next_message_or_end(), Some(Message::Comment("ping".to_owned())));
         // Events that do not match fill no silence.
         relay.publish(&[event("s", 1).build()]);
-        assert_eq!(elsewhere.next(), Some(Message::Comment("ping".to_owned())));
-        assert!(matches!(idle.next(), Some(Message::Event { .. })));
+        assert_eq!(elsewhere.next_message_or_end(), Some(Message::Comment("ping".to_owned())));
+        assert!(matches!(idle.next_message_or_end(), Some(Message::Event { .. })));
     }
     // The request timers ended neither.
     let sent = event("other", 1).build();
     relay.publish(&[&sent]);
-    elsewhere.expect(&[&sent]);
-    idle.expect(&[&sent]);
+    elsewhere.expect_events(&[&sent]);
+    idle.expect_events(&[&sent]);
 }
 
 #[test]
-fn live_0_ends_the_stream_and_anything_else_does_not() {
+fn only_live_0_ends_the_stream_after_the_replay() {
     let relay = Relay::start_default();
     let sent = event("s", 1).build();
     relay.publish(&[&sent]);
@@ -206,7 +206,7 @@ fn live_0_ends_the_stream_and_anything_else_does_not() {
         let mut stream = Sse::open(&relay, target);
         let later = event("s", 2).build();
         relay.publish(&[&later]);
-        stream.expect(&[&later]);
+        stream.expect_events(&[&later]);
     }
 }
 
@@ -214,19 +214,19 @@ fn live_0_ends_the_stream_and_anything_else_does_not() {
 fn connection_is_reusable_or_cleanly_closed_after_a_stream_ends() {
     let relay = Relay::start_default();
     let mut http = Http::connect(&relay);
-    http.send(request("GET", "/stream?live=0", &[], b""));
+    http.send(request_bytes("GET", "/stream?live=0", &[], b""));
     let head = http.read_response();
     assert_eq!(String::from_utf8(head.body.clone()).unwrap(), ": open\n\n: replay-complete\n\n");
     // It may close after the stream if it said so; else it serves on.
     if head.closes_connection() {
         http.expect_clean_close();
     } else {
-        http.expect_alive();
+        http.expect_still_serves_requests();
     }
 }
 
 #[test]
-fn parameters_are_form_encoded() {
+fn query_parameters_are_form_decoded() {
     let relay = Relay::start_default();
     let sent = event("a b+c", 1).string_field("subject", "ü").build();
     relay.publish(&[&sent]);
@@ -250,7 +250,7 @@ fn malformed_parameters_are_refused_before_the_stream_opens() {
     });
     let mut http = Http::connect(&relay);
     let mut refuse = |target: &str, code: &str| {
-        http.send(request("GET", target, &[], b""));
+        http.send(request_bytes("GET", target, &[], b""));
         http.read_response().expect_error(400, code)["detail"].as_str().unwrap().to_owned()
     };
     for target in [
@@ -288,8 +288,8 @@ fn malformed_parameters_are_refused_before_the_stream_opens() {
     let three = r#"[{"session":"a","seq":1},{"session":"b","seq":1},{"session":"c","seq":1}]"#;
     let detail = refuse(&path_with_query("/stream", &[("from", three)]), "limit-exceeded");
     assert!(detail.contains("AEP_MAX_FROM"), "{detail}");
-    http.expect_alive();
-    assert_eq!(relay.health_count("subscribers"), 0);
+    http.expect_still_serves_requests();
+    assert_eq!(relay.healthz_counter("subscribers"), 0);
 }
 
 #[test]
@@ -299,16 +299,16 @@ fn client_input_on_a_stream_is_ignored() {
     stream.send("GET /healthz HTTP/1.1\r\nHost: r\r\n\r\nand anything else");
     let sent = event("s", 1).build();
     relay.publish(&[&sent]);
-    stream.expect(&[&sent]);
+    stream.expect_events(&[&sent]);
 }
 
 #[test]
 fn disconnected_client_is_cleaned_up() {
     let relay = Relay::start_default();
     let streams: Vec<Sse> = (0..20).map(|_| Sse::open(&relay, "/stream")).collect();
-    assert_eq!(relay.health_count("subscribers"), 20);
+    assert_eq!(relay.healthz_counter("subscribers"), 20);
     drop(streams);
-    wait_until("no subscriber is left", || relay.health_count("subscribers") == 0);
+    wait_until("no subscriber is left", || relay.healthz_counter("subscribers") == 0);
     relay.publish(&[event("s", 1).build()]);
 }
 
@@ -324,12 +324,12 @@ fn half_closed_client_gets_the_whole_replay() {
     for (at, version) in [(0, "1.1"), (20, "1.1"), (0, "1.0")] {
         let bytes = format!("GET {target} HTTP/{version}\r\nHost: r\r\n\r\n");
         let mut http = Http::connect(&relay);
-        http.send_split(bytes.as_bytes(), at);
+        http.send_in_two_writes(bytes.as_bytes(), at);
         http.shutdown_write();
-        let (mut stream, _) = Sse::accept(http);
-        stream.expect(&sent);
+        let (mut stream, _) = Sse::from_pending_response(http);
+        stream.expect_events(&sent);
         assert_eq!(stream.next_comment(), "replay-complete");
-        assert_eq!(stream.next(), None);
+        assert_eq!(stream.next_message_or_end(), None);
         stream.expect_clean_close();
     }
 }
@@ -342,23 +342,23 @@ fn half_closed_live_stream_continues_without_busy_looping() {
     let mut stream = Sse::open(&relay, "/stream");
     stream.shutdown_write();
     let ping = Message::Comment("ping".to_owned());
-    assert_eq!(stream.next().as_ref(), Some(&ping), "asked whether it still reads");
+    assert_eq!(stream.next_message_or_end().as_ref(), Some(&ping), "asked whether it still reads");
     let sent = [event("s", 1).build(), event("s", 2).build()];
     relay.publish(&sent);
-    stream.expect(&sent);
+    stream.expect_events(&sent);
     // A socket that is for ever at its end must not keep a core awake: two seconds of that are a hundred thousand
     // turns.
-    let turns = relay.metric("turns", "");
+    let turns = relay.metric_sum("turns", "");
     for _ in 0..2 {
-        assert_eq!(stream.next().as_ref(), Some(&ping));
+        assert_eq!(stream.next_message_or_end().as_ref(), Some(&ping));
     }
-    let turns = relay.metric("turns", "") - turns;
+    let turns = relay.metric_sum("turns", "") - turns;
     assert!(turns < 1000, "{turns} turns in two heartbeats");
     relay.signal("TERM");
     assert_eq!(stream.next_comment(), "shutting-down");
-    assert_eq!(stream.next(), None);
+    assert_eq!(stream.next_message_or_end(), None);
     stream.expect_clean_close();
-    assert_eq!(relay.exit_status().code(), Some(0));
+    assert_eq!(relay.wait_for_exit().code(), Some(0));
 }
 
 #[test]
@@ -370,19 +370,19 @@ fn half_closed_client_is_cleaned_up_after_it_disconnects() {
     let half_closed = || {
         let mut stream = Sse::open(&relay, "/stream");
         stream.shutdown_write();
-        assert_eq!(stream.next(), Some(Message::Comment("ping".to_owned())));
+        assert_eq!(stream.next_message_or_end(), Some(Message::Comment("ping".to_owned())));
         stream
     };
     // By a reset.
     let stream = half_closed();
     socket2::SockRef::from(stream.stream()).set_linger(Some(Duration::ZERO)).unwrap();
-    assert_eq!(relay.health_count("subscribers"), 1);
+    assert_eq!(relay.healthz_counter("subscribers"), 1);
     drop(stream);
-    wait_until("the reset is seen", || relay.health_count("subscribers") == 0);
+    wait_until("the reset is seen", || relay.healthz_counter("subscribers") == 0);
     // Without a word: what is sent next meets nobody.
     drop(half_closed());
     relay.publish(&[event("s", 1).build()]);
-    wait_until("the silence is seen", || relay.health_count("subscribers") == 0);
+    wait_until("the silence is seen", || relay.healthz_counter("subscribers") == 0);
 }
 
 #[test]
@@ -392,7 +392,7 @@ fn a_batch_arrives_in_order_and_whole_at_every_stream() {
     let sent: Vec<String> = (0..500).map(|seq| event("s", seq).build()).collect();
     relay.publish(&sent);
     for stream in &mut streams {
-        stream.expect(&sent);
+        stream.expect_events(&sent);
     }
 }
 

@@ -6,7 +6,7 @@ use crate::support::*;
 #[test]
 fn a_subscription_to_one_session_is_confirmed_after_earlier_events_of_all_sessions() {
     let relay = Relay::start(|options| _ = options.env("AEP_CORES", 8));
-    let mut client = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut client = Ws::connect_with_role(&relay, "consumer", "watcher");
     client.subscribe("all", "");
     for round in 0..40 {
         let sent: Vec<String> = (0..16).map(|number| event(&format!("other-{number}"), round).build()).collect();

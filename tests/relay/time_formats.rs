@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use crate::history::{fetch_all_pages, member_values};
+use crate::history::{fetch_all_pages, member_of_each_list_item};
 use crate::support::*;
 
 /// 2024-02-28T00:00:00Z. The generated times span a leap day and the end of a month.
@@ -98,7 +98,7 @@ fn evaluate_in_watch_page(events: &[String], function: &str) -> serde_json::Valu
     );
     let events_in_script = "process.argv.slice(1).map((json) => parseEvent(json))";
     let script = format!("{page}console.log(JSON.stringify({events_in_script}.map({function})));");
-    let mut node = Command::new(require::program("node"));
+    let mut node = Command::new(require::program_path("node"));
     let output = node.env("TZ", "Asia/Kolkata").args(["--eval", &script]).args(events).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()
@@ -129,7 +129,7 @@ fn the_watch_page_reads_a_deadline_in_any_date_notation_but_not_from_a_plain_num
 }
 
 /// Checks `since` and `until` at, before and after each time. Event `seq` of session `s` has `times[seq]`.
-fn check_ranges(relay: &Relay, times: &[(String, Option<i64>)]) {
+fn assert_since_and_until_select_events(relay: &Relay, times: &[(String, Option<i64>)]) {
     let around = |ms| [(Some(ms), Some(ms)), (Some(ms + 1), None), (None, Some(ms - 1))];
     for (since, until) in times.iter().filter_map(|(_, ms)| *ms).flat_map(around).chain([(None, None)]) {
         let matches = |ms: Option<i64>| {
@@ -140,8 +140,8 @@ fn check_ranges(relay: &Relay, times: &[(String, Option<i64>)]) {
         let [since, until] = [since, until].map(|bound| bound.map(format_utc).unwrap_or_default());
         let range = [("since", &*since), ("until", &*until)];
         let events = fetch_all_pages(relay, &[&range[..], &[("session", "s")]].concat());
-        assert_eq!(member_values(&events[0], "events", "time"), expected, "{range:?}");
-        let counts = member_values(&fetch_all_pages(relay, &range)[0], "sessions", "events");
+        assert_eq!(member_of_each_list_item(&events[0], "events", "time"), expected, "{range:?}");
+        let counts = member_of_each_list_item(&fetch_all_pages(relay, &range)[0], "sessions", "events");
         assert_eq!(counts.first().map_or(Some(0), |count| count.as_u64()), Some(expected.len() as u64), "{range:?}");
     }
 }
@@ -155,7 +155,7 @@ proptest! {
         let events: Vec<String> = timed.collect();
         let in_memory = Relay::start_default();
         in_memory.publish(&events);
-        check_ranges(&in_memory, &times);
+        assert_since_and_until_select_events(&in_memory, &times);
 
         let directory = scratch_path("times");
         let start = || Relay::start(|options| {
@@ -164,7 +164,7 @@ proptest! {
         let mut stored = start();
         stored.publish(&events);
         assert!(stored.terminate().success());
-        check_ranges(&start(), &times);
+        assert_since_and_until_select_events(&start(), &times);
         std::fs::remove_dir_all(&directory).unwrap();
     }
 
@@ -178,7 +178,7 @@ proptest! {
         sorted.sort_unstable();
         for count in [1, 5, NOTATIONS.len()] {
             let meaning = |event: &serde_json::Value| times.iter().find(|(text, _)| event["time"] == **text).unwrap().1;
-            let printed: Vec<_> = tail_last(&relay, count).iter().map(meaning).collect();
+            let printed: Vec<_> = run_tail_last(&relay, count).iter().map(meaning).collect();
             assert_eq!(printed, sorted[sorted.len() - count..]);
         }
     }
@@ -188,7 +188,7 @@ proptest! {
     fn the_watch_page_understands_every_notation(times in time_text_strategy()) {
         let epochs = ["2", "2.7", "\"2\"", "\"2.7\"", "20e-1"].iter().cycle();
         let events = times.iter().zip(epochs).map(|((time, _), epoch)| {
-            event("s", 1).field("time", &serde_json::json!(time).to_string()).field("epoch", epoch).build()
+            event("s", 1).json_field("time", &serde_json::json!(time).to_string()).json_field("epoch", epoch).build()
         });
         let parsed = parse_in_watch_page(&events.collect::<Vec<_>>());
         assert_eq!(parsed, times.iter().map(|(_, ms)| (*ms, 2)).collect::<Vec<_>>(), "{times:?}");
@@ -206,7 +206,7 @@ proptest! {
             let seq = 7 + at % 6;
             let epoch = ["N", "N.0", "N.7", "\"N\"", "N0e-1"][epoch_notation].replace('N', &epoch.to_string());
             let seq = ["N", "N.0", "N0e-1"][seq_notation].replace('N', &seq.to_string());
-            event("s", at).field("epoch", &epoch).field("seq", &seq).build()
+            event("s", at).json_field("epoch", &epoch).json_field("seq", &seq).build()
         }).collect();
         relay.publish(&order.iter().map(|at| &events[*at as usize]).collect::<Vec<_>>());
         let replayed = Sse::replay(&relay, &[("from", r#"[{"session":"s","epoch":9,"seq":9}]"#)]);
@@ -215,8 +215,8 @@ proptest! {
 }
 
 #[cfg(feature = "client")]
-fn tail_last(relay: &Relay, count: usize) -> Vec<serde_json::Value> {
-    let mut tail = std::process::Command::new(Relay::binary());
+fn run_tail_last(relay: &Relay, count: usize) -> Vec<serde_json::Value> {
+    let mut tail = std::process::Command::new(Relay::binary_path());
     tail.env_clear().args(["tail", "--no-follow", "--last", &count.to_string()]);
     let output = tail.arg(format!("--url=http://{}", relay.address())).output().unwrap();
     assert!(output.status.success(), "{output:?}");

@@ -14,7 +14,7 @@ const ACCEPT: &str = "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;
 #[track_caller]
 fn request_without_token(relay: &Relay, method: &str, path: &str, fields: &[(&str, &str)]) -> Response {
     let mut http = Http::connect(relay);
-    http.send(request(method, path, fields, b""));
+    http.send(request_bytes(method, path, fields, b""));
     if method == "HEAD" { http.read_response_to_head_request() } else { http.read_response() }
 }
 
@@ -51,7 +51,7 @@ fn page_needs_an_allowed_host_but_no_token() {
     });
     assert_eq!(request_without_token(&relay, "GET", "/", &[("Accept", ACCEPT)]).status, 200);
     let foreign = b"GET / HTTP/1.1\r\nHost: evil.test\r\nAccept: text/html\r\n\r\n";
-    assert_eq!(Http::exchange(&relay, foreign).1.status, 421);
+    assert_eq!(Http::send_on_new_connection(&relay, foreign).1.status, 421);
 }
 
 #[test]

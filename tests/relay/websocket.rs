@@ -22,7 +22,7 @@ fn offered_extensions_and_extra_headers_do_not_fail_the_upgrade() {
         ("Origin", "https://any.example"),
         ("Cookie", "a=b"),
     ];
-    let mut socket = Ws::connect_with(&relay, &offers);
+    let mut socket = Ws::connect_with_headers(&relay, &offers);
     socket.send_text(HELLO);
     assert_eq!(socket.read_json()["type"], "hello");
     socket.close();
@@ -37,7 +37,7 @@ fn upgrade_headers_are_case_insensitive_and_may_be_lists() {
     {
         let mut http = Http::connect(&relay);
         http.send(custom_upgrade_request(&[connection, upgrade_field, "Sec-WebSocket-Version: 13", &key]));
-        Ws::accept(http).close();
+        Ws::from_pending_upgrade(http).close();
     }
 }
 
@@ -109,7 +109,7 @@ fn unlisted_origin_cannot_open_a_websocket() {
         assert_eq!(response.json()["error"], "forbidden-origin");
         assert!(response.json()["detail"].is_string());
     }
-    Ws::connect_with(&relay, &[("Origin", "https://good.example")]).close();
+    Ws::connect_with_headers(&relay, &[("Origin", "https://good.example")]).close();
     Ws::connect(&relay).close();
 }
 
@@ -126,13 +126,13 @@ fn upgrade_and_frames_may_be_split_at_any_byte() {
     bytes.extend(frame_bytes(true, opcode::CONTINUATION, second));
     bytes.extend(frame_bytes(true, opcode::TEXT, br#"{"type":"ping","t":1}"#));
     let check = |http: Http| {
-        let mut socket = Ws::accept(http);
+        let mut socket = Ws::from_pending_upgrade(http);
         assert_eq!(socket.read_json()["type"], "hello");
         assert_eq!(socket.read_json(), json!({"type": "subscribed", "id": "s"}));
         let mut pongs = Vec::new();
         let mut texts = Vec::new();
         while pongs.is_empty() || texts.len() < 2 {
-            let frame = socket.recv();
+            let frame = socket.expect_frame();
             let list = if frame.opcode == opcode::PONG { &mut pongs } else { &mut texts };
             list.push(String::from_utf8(frame.payload).unwrap());
         }
@@ -142,7 +142,7 @@ fn upgrade_and_frames_may_be_split_at_any_byte() {
     };
     for at in 0..=bytes.len() {
         let mut http = Http::connect(&relay);
-        http.send_split(&bytes, at);
+        http.send_in_two_writes(&bytes, at);
         check(http);
     }
     let mut http = Http::connect(&relay);
@@ -156,7 +156,7 @@ fn upgrade_and_frames_may_be_split_at_any_byte() {
 #[track_caller]
 fn expect_close_after_bytes(relay: &Relay, bytes: &[u8], code: u16) {
     for said_hello in [true, false] {
-        let mut socket = if said_hello { Ws::connect_as(relay, "both", "coder") } else { Ws::connect(relay) };
+        let mut socket = if said_hello { Ws::connect_with_role(relay, "both", "coder") } else { Ws::connect(relay) };
         socket.send(bytes);
         socket.expect_close(code);
     }
@@ -196,12 +196,12 @@ fn announced_64_bit_frame_length_allocates_no_memory() {
     let before = relay.resident_kib();
     let sockets: Vec<Ws> = (0..10)
         .map(|_| {
-            let mut socket = Ws::connect_as(&relay, "both", "coder");
+            let mut socket = Ws::connect_with_role(&relay, "both", "coder");
             socket.send(b"\x81\xFF\x00\x00\x00\x00\x00\xF0\x00\x00\x01\x02\x03\x04{"); // just under the limit
             socket
         })
         .collect();
-    assert_eq!(relay.health()["ok"], true);
+    assert_eq!(relay.fetch_healthz()["ok"], true);
     let grown = relay.resident_kib().saturating_sub(before);
     assert!(grown < 16 * 1024, "{grown} KiB for ten announced messages");
     drop(sockets);
@@ -214,7 +214,7 @@ fn a_message_over_the_limit_closes_with_1009() {
         options.env("AEP_MAX_BODY", 1000);
     });
     let padded = |length: usize| format!("{{{}}}", " ".repeat(length - 2));
-    let mut socket = Ws::connect_as(&relay, "both", "coder");
+    let mut socket = Ws::connect_with_role(&relay, "both", "coder");
     socket.send_text(padded(1000));
     socket.sync_with_ping();
     let whole = padded(1000).into_bytes();
@@ -225,7 +225,7 @@ fn a_message_over_the_limit_closes_with_1009() {
     socket.send_text(padded(1001));
     socket.expect_close(1009);
 
-    let mut socket = Ws::connect_as(&relay, "both", "coder");
+    let mut socket = Ws::connect_with_role(&relay, "both", "coder");
     socket.send_frame(false, opcode::TEXT, first);
     socket.send_frame(false, opcode::CONTINUATION, second);
     socket.send_frame(true, opcode::CONTINUATION, b" ");
@@ -263,12 +263,12 @@ fn invalid_utf_8_closes_with_1007() {
                 frame_bytes(true, opcode::CONTINUATION, &payload[at..]),
             ]
             .concat();
-            let mut socket = Ws::connect_as(&relay, "both", "coder");
+            let mut socket = Ws::connect_with_role(&relay, "both", "coder");
             socket.send(pieces);
             // The ping may have been answered before the fault was there to be seen.
-            let mut frame = socket.recv();
+            let mut frame = socket.expect_frame();
             if frame.opcode == opcode::PONG {
-                frame = socket.recv();
+                frame = socket.expect_frame();
             }
             assert_eq!(
                 (frame.opcode, &frame.payload[..2]),
@@ -287,13 +287,13 @@ fn invalid_utf_8_closes_with_1007() {
     expect_close_after_bytes(&relay, &frame_bytes(true, opcode::CLOSE, b"\x03\xE8\xFF\xFE"), 1007);
     expect_close_after_bytes(&relay, &frame_bytes(true, opcode::CLOSE, b"\x03\xE8\xED\xA0\x80"), 1007);
     watcher.sync_with_ping(); // nothing was published
-    assert_eq!(relay.health_count("sessions"), 0);
+    assert_eq!(relay.healthz_counter("sessions"), 0);
 }
 
 #[test]
 fn a_character_may_be_split_across_fragments() {
     let relay = Relay::start_default();
-    let mut socket = Ws::connect_as(&relay, "both", "coder");
+    let mut socket = Ws::connect_with_role(&relay, "both", "coder");
     socket.subscribe("s", "");
     let sent = event("s", 1).string_field("subject", "€ and 😀").data(r#"{"t":"€😀"}"#).build();
     for (index, byte) in sent.bytes().enumerate() {
@@ -304,7 +304,7 @@ fn a_character_may_be_split_across_fragments() {
     let mut pongs = Vec::new();
     let mut text = None;
     while text.is_none() || pongs.len() < sent.len() {
-        let frame = socket.recv();
+        let frame = socket.expect_frame();
         match frame.opcode {
             opcode::PONG => pongs.push(frame.payload),
             _ => text = Some(frame.payload),
@@ -318,7 +318,7 @@ fn a_character_may_be_split_across_fragments() {
 #[test]
 fn fragments_may_be_empty() {
     let relay = Relay::start_default();
-    let mut socket = Ws::connect_as(&relay, "both", "coder");
+    let mut socket = Ws::connect_with_role(&relay, "both", "coder");
     socket.send_frame(false, opcode::TEXT, b"");
     socket.send_frame(false, opcode::CONTINUATION, b"");
     socket.send_frame(false, opcode::CONTINUATION, br#"{"type":"ping","t":"sync"}"#);
@@ -329,12 +329,12 @@ fn fragments_may_be_empty() {
 #[test]
 fn thousands_of_tiny_fragments_pin_no_memory() {
     let relay = Relay::start_default();
-    let mut witness = Ws::connect_as(&relay, "both", "coder");
+    let mut witness = Ws::connect_with_role(&relay, "both", "coder");
     let before = relay.resident_kib();
     let fragment = frame_bytes(false, opcode::CONTINUATION, b" ").repeat(1000);
     let sockets: Vec<Ws> = (0..10)
         .map(|_| {
-            let mut socket = Ws::connect_as(&relay, "both", "coder");
+            let mut socket = Ws::connect_with_role(&relay, "both", "coder");
             socket.send_frame(false, opcode::TEXT, b"{");
             // Either it is told 1008 or 1009 at a limit, or the bytes are kept as bytes.
             let _ = (0..100).all(|_| socket.send_if_open(&fragment));
@@ -353,7 +353,7 @@ fn pings_are_answered_with_their_payload() {
     let mut socket = Ws::connect(&relay);
     for payload in [&b""[..], b"a", &[0xFF; 125]] {
         socket.send_frame(true, opcode::PING, payload);
-        let frame = socket.recv();
+        let frame = socket.expect_frame();
         assert_eq!((frame.opcode, frame.payload.as_slice()), (opcode::PONG, payload));
     }
     socket.send_frame(true, opcode::PONG, b"unasked");
@@ -364,9 +364,9 @@ fn pings_are_answered_with_their_payload() {
 #[test]
 fn a_flood_of_pings_by_a_peer_that_does_not_read_pins_no_memory() {
     let relay = Relay::start_default();
-    let mut witness = Ws::connect_as(&relay, "both", "coder");
+    let mut witness = Ws::connect_with_role(&relay, "both", "coder");
     let before = relay.resident_kib();
-    let socket = Ws::connect_as(&relay, "both", "flooder");
+    let socket = Ws::connect_with_role(&relay, "both", "flooder");
     socket.stream().set_write_timeout(Some(std::time::Duration::from_millis(500))).unwrap();
     let pings = frame_bytes(true, opcode::PING, &[b'p'; 125]).repeat(1000);
     // Until the relay stops reading, or 64 MB were taken.
@@ -383,9 +383,10 @@ fn a_close_is_answered_with_its_own_code() {
     let relay = Relay::start_default();
     for said_hello in [true, false] {
         for code in [1000_u16, 1001, 1002, 1003, 1007, 1008, 1009, 1010, 1011, 3000, 4000, 4999] {
-            let mut socket = if said_hello { Ws::connect_as(&relay, "both", "coder") } else { Ws::connect(&relay) };
+            let mut socket =
+                if said_hello { Ws::connect_with_role(&relay, "both", "coder") } else { Ws::connect(&relay) };
             socket.send_frame(true, opcode::CLOSE, &[&code.to_be_bytes()[..], b"bye \xE2\x82\xAC"].concat());
-            let frame = socket.recv();
+            let frame = socket.expect_frame();
             assert_eq!(frame.opcode, opcode::CLOSE);
             assert_eq!(frame.payload[..2], code.to_be_bytes(), "{code}");
             socket.expect_clean_close();
@@ -396,7 +397,7 @@ fn a_close_is_answered_with_its_own_code() {
 #[test]
 fn an_empty_close_is_answered_empty() {
     let relay = Relay::start_default();
-    let mut socket = Ws::connect_as(&relay, "both", "coder");
+    let mut socket = Ws::connect_with_role(&relay, "both", "coder");
     socket.send(b"\x88\x80\0\0\0\0");
     assert_eq!(socket.read_exact(2), b"\x88\x00");
     socket.expect_clean_close();
@@ -415,28 +416,28 @@ fn reserved_close_codes_are_a_protocol_error() {
 fn frames_after_a_close_are_ignored() {
     let relay = Relay::start_default();
     let mut watcher = Ws::connect_consumer(&relay, "{}");
-    let mut socket = Ws::connect_as(&relay, "both", "coder");
+    let mut socket = Ws::connect_with_role(&relay, "both", "coder");
     let close = frame_bytes(true, opcode::CLOSE, &1000_u16.to_be_bytes());
     let late = frame_bytes(true, opcode::TEXT, event("late", 1).build().as_bytes());
     socket.send([close, late].concat());
-    assert_eq!(socket.recv().opcode, opcode::CLOSE);
+    assert_eq!(socket.expect_frame().opcode, opcode::CLOSE);
     socket.expect_close_or_reset();
     watcher.sync_with_ping();
-    assert_eq!(relay.health_count("sessions"), 0);
+    assert_eq!(relay.healthz_counter("sessions"), 0);
 }
 
 #[test]
 fn events_sent_before_a_close_are_ingested() {
     let relay = Relay::start_default();
     let mut watcher = Ws::connect_consumer(&relay, "{}");
-    let mut socket = Ws::connect_as(&relay, "emitter", "coder");
+    let mut socket = Ws::connect_with_role(&relay, "emitter", "coder");
     let sent: Vec<String> = (0..50).map(|seq| event("s", seq).build()).collect();
     let mut bytes: Vec<u8> = sent.iter().flat_map(|text| frame_bytes(true, opcode::TEXT, text.as_bytes())).collect();
     bytes.extend(frame_bytes(true, opcode::CLOSE, &1000_u16.to_be_bytes()));
     socket.send(bytes);
-    assert_eq!(socket.recv().opcode, opcode::CLOSE);
+    assert_eq!(socket.expect_frame().opcode, opcode::CLOSE);
     socket.expect_clean_close();
-    watcher.expect(&sent);
+    watcher.expect_messages(&sent);
 }
 
 #[test]
@@ -445,9 +446,9 @@ fn connection_dropped_without_a_close_frame_is_cleaned_up() {
     let mut sockets: Vec<Ws> = (0..10).map(|_| Ws::connect_consumer(&relay, "{}")).collect();
     sockets[0].send(b"\x81\xFE\x10"); // within a frame head
     sockets[1].send_frame(false, opcode::TEXT, b"{"); // within a message
-    assert_eq!(relay.health_count("subscribers"), 10);
+    assert_eq!(relay.healthz_counter("subscribers"), 10);
     drop(sockets);
-    wait_until("no subscriber is left", || relay.health_count("subscribers") == 0);
+    wait_until("no subscriber is left", || relay.healthz_counter("subscribers") == 0);
 }
 
 // ── a client we did not write ──

@@ -3,13 +3,13 @@
 use crate::support::*;
 use serde_json::{Value, json};
 
-fn hello(members: &str) -> String {
+fn hello_message(members: &str) -> String {
     format!(r#"{{"type":"hello",{members}}}"#)
 }
 
 /// Sends this first message: answered by an error with this code and close 1008.
 #[track_caller]
-fn expect_refused(relay: &Relay, first: &str, code: &str) -> Value {
+fn expect_first_message_refused(relay: &Relay, first: &str, code: &str) -> Value {
     let mut socket = Ws::connect(relay);
     socket.send_text(first);
     let error = socket.read_json();
@@ -27,18 +27,18 @@ fn hello_response_matches_the_discovery_document() {
     let discovery = relay.get("/events").json();
     let mut instances = Vec::new();
     for first in [
-        hello(
+        hello_message(
             r#""versions":["0.1"],"role":"emitter","identity":{"agent":"coder","instance":"i","card":"c"},"capabilities":{}"#,
         ),
-        hello(r#""versions":["9.9","0.1"],"role":"both","identity":{"agent":"coder"}"#),
-        hello(r#""versions":["0.1"],"role":"consumer""#),
-        hello(r#""versions":["0.1"],"role":"consumer","identity":null,"capabilities":null"#),
-        hello(r#""versions":["0.1"],"role":"consumer","identity":{"agent":null,"instance":null,"card":null}"#),
-        hello(
+        hello_message(r#""versions":["9.9","0.1"],"role":"both","identity":{"agent":"coder"}"#),
+        hello_message(r#""versions":["0.1"],"role":"consumer""#),
+        hello_message(r#""versions":["0.1"],"role":"consumer","identity":null,"capabilities":null"#),
+        hello_message(r#""versions":["0.1"],"role":"consumer","identity":{"agent":null,"instance":null,"card":null}"#),
+        hello_message(
             r#""versions":["0.1"],"role":"consumer","identity":{},"capabilities":{"control":{"accepts":7},"x":[[[]]]}"#,
         ),
-        hello(r#""versions":["0.1"],"role":"consumer","capabilities":"none","unknown":1e400"#),
-        format!(" {} ", hello("\n\"versions\" : [ \"0.1\" ] , \"role\" : \"consumer\"")),
+        hello_message(r#""versions":["0.1"],"role":"consumer","capabilities":"none","unknown":1e400"#),
+        format!(" {} ", hello_message("\n\"versions\" : [ \"0.1\" ] , \"role\" : \"consumer\"")),
     ] {
         let mut socket = Ws::connect(&relay);
         socket.send_text(&first);
@@ -75,17 +75,20 @@ fn first_message_other_than_hello_is_rejected() {
         "",
         "no json",
     ] {
-        expect_refused(&relay, first, "hello-required");
+        expect_first_message_refused(&relay, first, "hello-required");
     }
-    assert_eq!(relay.health_count("sessions"), 0);
+    assert_eq!(relay.healthz_counter("sessions"), 0);
 }
 
 #[test]
 fn hello_without_a_common_version_is_rejected_before_other_checks() {
     let relay = Relay::start_default();
     for versions in [r#"["0.2"]"#, "[]", r#"["1.0","0.10",""]"#, r#"["0.1 "]"#] {
-        let error =
-            expect_refused(&relay, &hello(&format!(r#""versions":{versions},"role":"nobody""#)), "version-unsupported");
+        let error = expect_first_message_refused(
+            &relay,
+            &hello_message(&format!(r#""versions":{versions},"role":"nobody""#)),
+            "version-unsupported",
+        );
         assert_eq!(error["versions"], json!(["0.1"]));
     }
     for missing in [
@@ -94,7 +97,7 @@ fn hello_without_a_common_version_is_rejected_before_other_checks() {
         r#""versions":"0.1","role":"consumer""#,
         r#""versions":[0.1],"role":"consumer""#,
     ] {
-        expect_refused(&relay, &hello(missing), "version-unsupported");
+        expect_first_message_refused(&relay, &hello_message(missing), "version-unsupported");
     }
 }
 
@@ -115,7 +118,7 @@ fn hello_is_accepted_without_a_known_role_or_an_agent() {
         r#""role":"emitter","identity":"coder""#,
     ] {
         let mut socket = Ws::connect(&relay);
-        socket.send_text(hello(&format!(r#""versions":["0.1"],{members}"#)));
+        socket.send_text(hello_message(&format!(r#""versions":["0.1"],{members}"#)));
         assert_eq!(socket.read_json()["type"], "hello");
     }
 }
@@ -124,13 +127,13 @@ fn hello_is_accepted_without_a_known_role_or_an_agent() {
 fn an_oversize_hello_is_refused() {
     let relay = Relay::start_default();
     let padded = |length: usize| {
-        let bare = hello(r#""versions":["0.1"],"role":"consumer","capabilities":"""#);
+        let bare = hello_message(r#""versions":["0.1"],"role":"consumer","capabilities":"""#);
         bare.replace(r#""""#, &format!(r#""{}""#, "x".repeat(length - bare.len())))
     };
     let mut socket = Ws::connect(&relay);
     socket.send_text(padded(64 * 1024));
     assert_eq!(socket.read_json()["type"], "hello");
-    expect_refused(&relay, &padded(64 * 1024 + 1), "invalid-hello");
+    expect_first_message_refused(&relay, &padded(64 * 1024 + 1), "invalid-hello");
 }
 
 #[test]
@@ -142,20 +145,20 @@ fn connection_without_a_timely_hello_is_rejected() {
     let mut slow = Ws::connect(&relay);
     slow.send_frame(false, opcode::TEXT, b"{");
     slow.send_frame(true, opcode::PING, b"");
-    assert_eq!(slow.recv().opcode, opcode::PONG, "a ping is answered, and buys no time");
+    assert_eq!(slow.expect_frame().opcode, opcode::PONG, "a ping is answered, and buys no time");
     for socket in [&mut silent, &mut slow] {
         socket.expect_error("hello-required");
         socket.expect_close(1008);
     }
-    let mut in_time = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut in_time = Ws::connect_with_role(&relay, "consumer", "watcher");
     in_time.subscribe("s", "");
     let mut later = Sse::open(&relay, "/stream");
     silent = Ws::connect(&relay);
     silent.expect_error("hello-required");
     let sent = event("s", 1).build();
     relay.publish(&[&sent]);
-    in_time.expect(&[&sent]);
-    later.expect(&[&sent]);
+    in_time.expect_messages(&[&sent]);
+    later.expect_events(&[&sent]);
 }
 
 #[test]
@@ -165,16 +168,16 @@ fn client_may_pipeline_messages_without_waiting_for_responses() {
         let relay = Relay::start(|options| {
             options.env("AEP_CORES", cores);
         });
-        check_pipelined_messages(&relay);
+        assert_pipelined_messages_are_handled(&relay);
     }
 }
 
 #[track_caller]
-fn check_pipelined_messages(relay: &Relay) {
+fn assert_pipelined_messages_are_handled(relay: &Relay) {
     let sent = event("s", 1).build();
     let mut bytes = upgrade_request(relay, &[]);
     for text in [
-        &hello(r#""versions":["0.1"],"role":"both","identity":{"agent":"coder"}"#),
+        &hello_message(r#""versions":["0.1"],"role":"both","identity":{"agent":"coder"}"#),
         r#"{"type":"subscribe","id":"a"}"#,
         r#"{"type":"subscribe","id":"a"}"#,
         "oops",
@@ -188,7 +191,7 @@ fn check_pipelined_messages(relay: &Relay) {
     }
     let mut http = Http::connect(relay);
     http.send(bytes);
-    let mut socket = Ws::accept(http);
+    let mut socket = Ws::from_pending_upgrade(http);
     let types: Vec<String> = (0..8).map(|_| socket.read_json()["type"].as_str().unwrap().to_owned()).collect();
     assert_eq!(types, ["hello", "subscribed", "subscribed", "error", "pong", "unsubscribed", "roster", "pong"]);
 }
@@ -199,7 +202,7 @@ fn check_pipelined_messages(relay: &Relay) {
 fn events_pass_byte_for_byte_between_http_and_websocket() {
     let relay = Relay::start_default();
     let mut stream = Sse::open(&relay, "/stream");
-    let mut socket = Ws::connect_as(&relay, "both", "coder");
+    let mut socket = Ws::connect_with_role(&relay, "both", "coder");
     socket.subscribe("s", "");
     for sent in [
         event("s", 1).data(r#"{"n":[1e400,-0,9223372036854775808],"t":"\ud800\u0000\/"}"#).build(),
@@ -230,30 +233,32 @@ fn every_role_may_publish() {
     let mut stream = Sse::open(&relay, "/stream");
     for (role, seq) in [("consumer", 1), ("emitter", 2), ("both", 3)] {
         let sent = event("s", seq).build();
-        Ws::connect_as(&relay, role, "coder").send_text(&sent);
-        stream.expect(&[&sent]);
+        Ws::connect_with_role(&relay, role, "coder").send_text(&sent);
+        stream.expect_events(&[&sent]);
     }
 }
 
 #[test]
 fn an_invalid_event_is_answered_and_the_connection_survives() {
-    let relay = Relay::start_strict();
-    let mut socket = Ws::connect_as(&relay, "both", "coder");
+    let relay = Relay::start_with_strict_validation();
+    let mut socket = Ws::connect_with_role(&relay, "both", "coder");
     socket.subscribe("s", "");
     for invalid in [
-        event("s", 1).id("x1").field("seq", "-1"),
-        event("s", 1).id("x1").without("agent"),
+        event("s", 1).id("x1").json_field("seq", "-1"),
+        event("s", 1).id("x1").without_field("agent"),
         event("s", 1).id("x1").kind("banana.peeled"),
-        event("s", 1).id("x1").kind(".").without("session"),
+        event("s", 1).id("x1").kind(".").without_field("session"),
         event("s", 1).id("x1").kind("tool.Completed"),
-        event("s", 1).id("x1").field("data", "null"),
-        command("control.cancel", "s").id("x1").field("seq", "1"),
+        event("s", 1).id("x1").json_field("data", "null"),
+        command_event("control.cancel", "s").id("x1").json_field("seq", "1"),
     ] {
         socket.send_text(invalid.build());
         let error = socket.expect_error("invalid-event");
         assert_eq!(error["cause"], "x1", "{error}");
     }
-    for invalid in [event("s", 1).without("id"), event("s", 1).field("id", "7"), event("s", 1).field("id", "\"\"")] {
+    for invalid in
+        [event("s", 1).without_field("id"), event("s", 1).json_field("id", "7"), event("s", 1).json_field("id", "\"\"")]
+    {
         socket.send_text(invalid.build());
         let error = socket.expect_error("invalid-event");
         assert_eq!(error.get("cause"), serde_json::from_str::<serde_json::Value>(&invalid.build()).unwrap().get("id"));
@@ -283,13 +288,13 @@ fn an_invalid_event_is_answered_and_the_connection_survives() {
         socket.expect_error("invalid-json");
     }
     socket.sync_with_ping();
-    assert_eq!(relay.health_count("sessions"), 0);
+    assert_eq!(relay.healthz_counter("sessions"), 0);
 }
 
 #[test]
 fn unknown_frames_are_ignored() {
     let relay = Relay::start_default();
-    let mut socket = Ws::connect_as(&relay, "both", "coder");
+    let mut socket = Ws::connect_with_role(&relay, "both", "coder");
     for ignored in [
         r#"{"type":"unknown"}"#,
         r#"{"type":"unknown-too","id":"x"}"#,
@@ -317,7 +322,7 @@ fn unknown_frames_are_ignored() {
 #[test]
 fn pong_echoes_any_ping_payload() {
     let relay = Relay::start_default();
-    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut socket = Ws::connect_with_role(&relay, "consumer", "watcher");
     for t in
         ["1", "\"text \\u00e9\"", "null", "{\"a\":[1,2,{}]}", "12345678901234567890", "1.50", "true", "\"\\ud800\""]
     {
@@ -333,7 +338,7 @@ fn every_subscribe_gets_exactly_one_answer() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_SUBSCRIPTIONS", 3).env("AEP_MAX_FROM", 2);
     });
-    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut socket = Ws::connect_with_role(&relay, "consumer", "watcher");
     socket.subscribe("a", r#""filter":{"session":"a"},"from":"all","capture":"full","unknown":[1]"#);
     socket.subscribe("b ü \\\"", r#""filter":{"session":"b"},"from":[]"#);
     let three = r#"[{"session":"a","seq":1},{"session":"b","seq":1},{"session":"c","seq":1}]"#;
@@ -362,7 +367,7 @@ fn every_subscribe_gets_exactly_one_answer() {
     let error = socket.expect_error("limit-exceeded");
     assert_eq!(error["id"], "d");
     assert!(error["detail"].as_str().unwrap().contains("AEP_MAX_SUBSCRIPTIONS"), "{error}");
-    assert_eq!(relay.health_count("subscribers"), 3);
+    assert_eq!(relay.healthz_counter("subscribers"), 3);
     for id in ["c", "c", "never"] {
         socket.send_text(json!({"type": "unsubscribe", "id": id}).to_string());
         assert_eq!(socket.read_json(), json!({"type": "unsubscribed", "id": id}));
@@ -371,18 +376,18 @@ fn every_subscribe_gets_exactly_one_answer() {
     let sent = ["a", "b", "c"].map(|session| event(session, 1).build());
     for line in &sent {
         relay.publish(&[line]);
-        socket.expect(&[line]);
+        socket.expect_messages(&[line]);
     }
 }
 
 #[test]
 fn emitter_can_subscribe() {
     let relay = Relay::start_default();
-    let mut socket = Ws::connect_as(&relay, "emitter", "coder");
+    let mut socket = Ws::connect_with_role(&relay, "emitter", "coder");
     socket.subscribe("s", "");
     let sent = event("s", 1).build();
     socket.send_text(&sent);
-    socket.expect(&[sent]);
+    socket.expect_messages(&[sent]);
 }
 
 #[test]
@@ -392,43 +397,43 @@ fn replay_comes_after_subscribed_and_before_live_events() {
     });
     let mut events: Vec<String> = (1..=5).map(|seq| event("s", seq).build()).collect();
     relay.publish(&events);
-    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut socket = Ws::connect_with_role(&relay, "consumer", "watcher");
     socket.subscribe("gap", r#""from":[{"session":"s","epoch":0,"seq":1}]"#);
     assert_eq!(
         socket.read_json(),
         json!({"type": "replay-exhausted", "sub": "gap", "session": "s", "earliest": {"epoch": 0, "seq": 3}})
     );
-    socket.expect(&events[2..]);
+    socket.expect_messages(&events[2..]);
     socket.sync_with_ping();
 
-    let mut other = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut other = Ws::connect_with_role(&relay, "consumer", "watcher");
     other.subscribe("no-gap", r#""from":[{"session":"s","seq":2}]"#);
-    other.expect(&events[2..]);
-    let mut all = Ws::connect_as(&relay, "consumer", "watcher");
+    other.expect_messages(&events[2..]);
+    let mut all = Ws::connect_with_role(&relay, "consumer", "watcher");
     all.subscribe("all", r#""from":"all""#);
-    all.expect(&events[2..]);
-    let mut none = Ws::connect_as(&relay, "consumer", "watcher");
+    all.expect_messages(&events[2..]);
+    let mut none = Ws::connect_with_role(&relay, "consumer", "watcher");
     none.subscribe("live", r#""from":[]"#);
     none.sync_with_ping();
 
     events.push(event("s", 6).build());
     relay.publish(&events[5..]);
     for socket in [&mut socket, &mut other, &mut all, &mut none] {
-        socket.expect(&events[5..]);
+        socket.expect_messages(&events[5..]);
     }
 }
 
 #[test]
 fn unsubscribe_stops_delivery() {
     let relay = Relay::start_default();
-    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut socket = Ws::connect_with_role(&relay, "consumer", "watcher");
     socket.subscribe("a", r#""filter":{"agent":"one"}"#);
     socket.subscribe("b", r#""filter":{"agent":"two"}"#);
     socket.send_text(r#"{"type":"unsubscribe","id":"a"}"#);
     assert_eq!(socket.read_json(), json!({"type": "unsubscribed", "id": "a"}));
     let sent = [event("s", 1).agent("one").build(), event("s", 2).agent("two").build()];
     relay.publish(&sent);
-    socket.expect(&sent[1..]);
+    socket.expect_messages(&sent[1..]);
     socket.sync_with_ping();
 }
 
@@ -437,7 +442,7 @@ fn an_event_for_several_subscriptions_comes_once_at_the_highest_ceiling() {
     let relay = Relay::start_default();
     let full = event("s", 1).kind("run.started").capture("full").data(r#"{"prompt":"x","k":1}"#);
     let metadata = full.clone().capture("metadata").data(r#"{"k":1}"#).build();
-    let none = full.clone().capture("none").without("data").build();
+    let none = full.clone().capture("none").without_field("data").build();
     for (ceilings, expected) in [
         (&["none"][..], &none),
         (&["none", "metadata"], &metadata),
@@ -445,7 +450,7 @@ fn an_event_for_several_subscriptions_comes_once_at_the_highest_ceiling() {
         (&["none", "redacted", "metadata"], &metadata),
         (&["metadata", "full", "none"], &full.build()),
     ] {
-        let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
+        let mut socket = Ws::connect_with_role(&relay, "consumer", "watcher");
         for (index, ceiling) in ceilings.iter().enumerate() {
             socket.subscribe(&index.to_string(), &format!(r#""filter":{{"session":"s"}},"capture":"{ceiling}""#));
         }
@@ -454,14 +459,14 @@ fn an_event_for_several_subscriptions_comes_once_at_the_highest_ceiling() {
         let lowest_marker =
             if ceilings == ["none"] { marker.replace('}', r#","capture":"none"}"#) } else { marker.clone() };
         relay.publish(&[&full.build(), &marker]);
-        socket.expect(&[expected, &lowest_marker]);
+        socket.expect_messages(&[expected, &lowest_marker]);
         socket.sync_with_ping();
     }
-    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut socket = Ws::connect_with_role(&relay, "consumer", "watcher");
     socket.subscribe("low", r#""capture":"none""#);
     socket.subscribe("open", r#""filter":{"agent":"coder"}"#);
     relay.publish(&[full.build()]);
-    socket.expect(&[full.build()]);
+    socket.expect_messages(&[full.build()]);
     socket.sync_with_ping();
 }
 
@@ -471,14 +476,14 @@ fn events_delivered_by_another_subscription_are_not_replayed() {
     let events: Vec<String> =
         (1..=6).map(|seq| event("s", seq).agent(if seq % 2 == 0 { "even" } else { "odd" }).build()).collect();
     relay.publish(&events[..4]);
-    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut socket = Ws::connect_with_role(&relay, "consumer", "watcher");
     socket.subscribe("even", r#""filter":{"agent":"even"},"from":"all""#);
-    socket.expect(&[&events[1], &events[3]]);
+    socket.expect_messages(&[&events[1], &events[3]]);
     socket.subscribe("all", r#""from":"all""#);
-    socket.expect(&[&events[0], &events[2]]);
+    socket.expect_messages(&[&events[0], &events[2]]);
     socket.subscribe("again", r#""from":[{"session":"s","seq":0}]"#);
     relay.publish(&events[4..]);
-    socket.expect(&events[4..]);
+    socket.expect_messages(&events[4..]);
     socket.sync_with_ping();
 }
 
@@ -487,7 +492,7 @@ fn subscriptions_sent_together_share_one_replay() {
     let relay = Relay::start_default();
     let events: Vec<String> = (1..=300).map(|seq| event("s", seq).build()).collect();
     relay.publish(&events);
-    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut socket = Ws::connect_with_role(&relay, "consumer", "watcher");
     let asked: Vec<u8> = (0..20)
         .flat_map(|n| {
             let text = format!(r#"{{"type":"subscribe","id":"{n}","from":"all"}}"#);
@@ -513,9 +518,9 @@ fn unsubscribe_ends_a_replay_in_progress() {
     let padding = format!(r#"{{"p":"{}"}}"#, "x".repeat(10_000));
     let events: Vec<String> = (1..=1500).map(|seq| event("s", seq).data(&padding).build()).collect();
     relay.publish(&events);
-    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut socket = Ws::connect_with_role(&relay, "consumer", "watcher");
     socket.subscribe("s", r#""from":"all""#);
-    socket.expect(&events[..1]);
+    socket.expect_messages(&events[..1]);
     socket.send_text(r#"{"type":"unsubscribe","id":"s"}"#);
     let mut delivered = 1;
     loop {
@@ -538,20 +543,20 @@ fn close_right_after_a_subscribe_is_answered() {
     let relay = Relay::start_default();
     relay.publish(&(1..=500).map(|seq| event("s", seq).build()).collect::<Vec<_>>());
     for from in ["[]", "\"all\""] {
-        let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
+        let mut socket = Ws::connect_with_role(&relay, "consumer", "watcher");
         let subscribe = format!(r#"{{"type":"subscribe","id":"s","from":{from}}}"#);
         let close = frame_bytes(true, opcode::CLOSE, &1000_u16.to_be_bytes());
         socket.send([frame_bytes(true, opcode::TEXT, subscribe.as_bytes()), close].concat());
-        while socket.recv().opcode != opcode::CLOSE {}
+        while socket.expect_frame().opcode != opcode::CLOSE {}
         socket.expect_clean_close();
     }
-    wait_until("the subscriptions are forgotten", || relay.health_count("subscribers") == 0);
+    wait_until("the subscriptions are forgotten", || relay.healthz_counter("subscribers") == 0);
 }
 
 #[test]
 fn many_subscriptions_of_one_connection_are_allowed_up_to_the_limit() {
     let relay = Relay::start_default();
-    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut socket = Ws::connect_with_role(&relay, "consumer", "watcher");
     for first in (0..4096).step_by(256) {
         for n in first..first + 256 {
             socket.send_text(format!(r#"{{"type":"subscribe","id":"{n}","filter":{{"session":"s{n}"}}}}"#));
@@ -564,15 +569,15 @@ fn many_subscriptions_of_one_connection_are_allowed_up_to_the_limit() {
     assert_eq!(socket.expect_error("limit-exceeded")["id"], "more");
     let sent = event("s4095", 1).build();
     relay.publish(&[&sent]);
-    socket.expect(&[&sent]);
+    socket.expect_messages(&[&sent]);
     drop(socket);
-    wait_until("all of them are forgotten", || relay.health_count("subscribers") == 0);
+    wait_until("all of them are forgotten", || relay.healthz_counter("subscribers") == 0);
 }
 
 #[test]
 fn subscriptions_are_found_by_id_in_small_and_large_sets() {
     let relay = Relay::start_default();
-    let mut socket = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut socket = Ws::connect_with_role(&relay, "consumer", "watcher");
     let subscribe = |n: usize| format!(r#"{{"type":"subscribe","id":"{n}","filter":{{"session":"s{n}"}}}}"#);
     let unsubscribe = |n: usize| format!(r#"{{"type":"unsubscribe","id":"{n}"}}"#);
     for _round in 0..2 {

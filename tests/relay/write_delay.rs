@@ -15,7 +15,7 @@ fn start_relay(configure: impl FnOnce(&mut Options)) -> Relay {
 /// Returns whether the relay has written bytes that `consumer` has not read. The relay has one core, so it has flushed
 /// earlier events by the time it answers a further request.
 fn has_unread_bytes(relay: &Relay, consumer: &Http) -> bool {
-    relay.health();
+    relay.fetch_healthz();
     consumer.stream().set_nonblocking(true).unwrap();
     let has_arrived = consumer.stream().peek(&mut [0]).is_ok();
     consumer.stream().set_nonblocking(false).unwrap();
@@ -46,14 +46,14 @@ fn urgent_events_commands_and_replies_flush_delayed_events() {
         has_unread_bytes(&relay, &stream) && has_unread_bytes(&relay, &socket),
         "the first event is written at once"
     );
-    stream.expect(&[&first]);
-    socket.expect(&[&first]);
+    stream.expect_events(&[&first]);
+    socket.expect_messages(&[&first]);
 
-    let mut operator = Ws::connect_as(&relay, "consumer", "operator");
+    let mut operator = Ws::connect_with_role(&relay, "consumer", "operator");
     for (seq, urgent) in [
         (1, event("s", 2).severity("warning")),
         (3, event("s", 4).kind("attention.requested")),
-        (5, command("control.cancel", "s")),
+        (5, command_event("control.cancel", "s")),
     ] {
         let events = [event("s", seq).severity(if seq == 1 { "notice" } else { "info" }).build(), urgent.build()];
         publish_and_expect_delayed(&relay, &stream, &events[0], began);
@@ -61,40 +61,40 @@ fn urgent_events_commands_and_replies_flush_delayed_events() {
         operator.send_text(&events[1]);
         operator.sync_with_ping();
         if seq == 5 {
-            agent.expect(&events[1..]);
+            agent.expect_messages(&events[1..]);
         }
         assert!(has_unread_bytes(&relay, &stream) && has_unread_bytes(&relay, &socket), "{} was delayed", events[1]);
-        stream.expect(&events);
-        socket.expect(&events);
+        stream.expect_events(&events);
+        socket.expect_messages(&events);
     }
 
     let held = event("s", 6).build();
     publish_and_expect_delayed(&relay, &socket, &held, began);
     socket.send_text(r#"{"type":"ping","t":1}"#);
-    relay.health();
+    relay.fetch_healthz();
     assert!(has_unread_bytes(&relay, &socket));
-    socket.expect(&[held.as_str(), r#"{"type":"pong","t":1}"#]);
+    socket.expect_messages(&[held.as_str(), r#"{"type":"pong","t":1}"#]);
 }
 
 #[test]
-fn held_events_arrive_in_few_writes_when_the_delay_ends() {
+fn delayed_events_arrive_in_few_writes_when_the_delay_ends() {
     let relay = start_relay(|options| {
         options.env("AEP_WRITE_DELAY", "200ms");
     });
     let mut streams: Vec<Sse> = (0..20).map(|_| Sse::open(&relay, "/stream")).collect();
     let events: Vec<String> = (1..=40).map(|seq| event("s", seq).build()).collect();
-    let before = relay.metric("writes", "");
+    let before = relay.metric_sum("writes", "");
     let began = Instant::now();
     events.iter().for_each(|event| relay.publish(&[event]));
-    streams.iter_mut().for_each(|stream| stream.expect(&events));
+    streams.iter_mut().for_each(|stream| stream.expect_events(&events));
     // The other writes are the responses to the publisher and to the first request for metrics.
-    let writes = relay.metric("writes", "") - before - 41;
+    let writes = relay.metric_sum("writes", "") - before - 41;
     let periods = u64::try_from(began.elapsed().as_millis() / 199).unwrap();
     assert!(writes <= 20 * (periods + 1) + 2, "{writes} writes in {periods} periods");
 }
 
 #[test]
-fn held_bytes_do_not_count_towards_the_queue_limit() {
+fn delayed_bytes_do_not_count_towards_the_queue_limit() {
     let relay = start_relay(|options| {
         options.env("AEP_MAX_BODY", "100KiB").env("AEP_QUEUE_BYTES", "164KiB");
     });
@@ -102,8 +102,8 @@ fn held_bytes_do_not_count_towards_the_queue_limit() {
     let padded = |seq, len| event("s", seq).string_field("pad", &"x".repeat(len)).build();
     let events = [padded(1, 0), padded(2, 8000), padded(3, 100_000)];
     events.iter().for_each(|event| relay.publish(&[event]));
-    stream.expect(&events);
-    assert_eq!((relay.metric("dropped", ""), relay.metric("slow_consumers", "")), (0, 0));
+    stream.expect_events(&events);
+    assert_eq!((relay.metric_sum("dropped", ""), relay.metric_sum("slow_consumers", "")), (0, 0));
 }
 
 #[test]
@@ -119,25 +119,25 @@ fn a_reload_changes_the_delay_and_a_shutdown_delivers_held_events() {
         std::fs::write(&file, format!("write-delay = {seconds}\n")).unwrap();
         relay.signal("HUP");
         wait_until("the relay has reloaded", || relay.stderr().matches("reloaded: ").count() == count);
-        relay.health();
+        relay.fetch_healthz();
     };
     for (round, pair) in events.chunks(2).enumerate() {
         reload(&relay, DELAY.as_secs(), 2 * round + 1);
         let began = Instant::now();
         relay.publish(&pair[..1]);
         if round == 0 {
-            stream.expect(&pair[..1]);
+            stream.expect_events(&pair[..1]);
             publish_and_expect_delayed(&relay, &stream, &pair[1], began);
             reload(&relay, 0, 2);
             assert!(has_unread_bytes(&relay, &stream));
-            stream.expect(&pair[1..]);
+            stream.expect_events(&pair[1..]);
         } else {
             relay.publish(&pair[1..]);
             relay.signal("TERM");
-            stream.expect(pair);
+            stream.expect_events(pair);
         }
     }
-    assert!(relay.exit_status().success());
+    assert!(relay.wait_for_exit().success());
     std::fs::remove_file(file).unwrap();
 }
 
@@ -151,7 +151,7 @@ fn log_counts_consumers_disconnected_during_the_drain() {
     for seq in 1..=8 {
         relay.publish(&[event("s", seq).string_field("pad", &"x".repeat(500_000)).build()]);
     }
-    wait_until("both consumers' sockets are full", || relay.metric("lagging", "64KiB") == 2);
+    wait_until("both consumers' sockets are full", || relay.metric_sum("lagging", "64KiB") == 2);
     assert!(relay.terminate().success());
     wait_until("the last line is logged", || relay.stderr().contains("exiting"));
     let log = relay.stderr();

@@ -4,9 +4,9 @@ use std::slice::from_ref;
 
 use serde_json::{Value, json};
 
-use crate::client::{
-    Server, Stream, ack, event, expect_error_response, nack, on_one_and_many_cores, task, task_with_retry,
-    tracked_subscription, with_member,
+use crate::harness::{
+    Server, Stream, ack_event, at_least_once_subscription, expect_error_response, nack_event, new_event,
+    new_task_event, run_on_one_and_four_cores, task_with_retry_policy, with_json_member,
 };
 use crate::support::{path_with_query, wait_until};
 
@@ -50,18 +50,18 @@ fn read_all_pages(server: &Server, path: &str, list: &str, tenant: Option<&str>)
 
 #[test]
 fn every_delivery_is_counted_by_its_outcome() {
-    on_one_and_many_cores(|cores| {
+    run_on_one_and_four_cores(|cores| {
         let server = start_with_token(cores);
         assert_eq!(
             get_json(&server, STATS),
             json!({"totalSequences": 0, "pending": 0, "acknowledged": 0, "deadLettered": 0})
         );
-        let mut stream = Stream::open_first(&server, "s");
-        let subscription = server.subscribe("s", &mut stream, tracked_subscription());
-        let sent = [task(), task(), task()];
+        let mut stream = Stream::open_for_new_session(&server, "s");
+        let subscription = server.subscribe("s", &mut stream, at_least_once_subscription());
+        let sent = [new_task_event(), new_task_event(), new_task_event()];
         server.post_expecting_accepted("s", &sent);
         stream.expect_events(&sent);
-        server.post_expecting_accepted("s", &[ack(&sent[0]), nack(&sent[1], false)]);
+        server.post_expecting_accepted("s", &[ack_event(&sent[0]), nack_event(&sent[1], false)]);
         stream.expect_event("event.dead_lettered");
         wait_until("the dead letter is held", || get_json(&server, STATS)["deadLettered"] == 1);
         let stats = get_json(&server, STATS);
@@ -76,7 +76,7 @@ fn every_delivery_is_counted_by_its_outcome() {
         let record = &subscriptions["subscriptions"][0];
         assert_eq!((&record["id"], &record["session_id"]), (&json!(subscription), &json!("s")));
         assert_eq!((&record["mode"], &record["pending"]), (&json!("at_least_once"), &json!(1)));
-        assert_eq!((&record["last_sequence"], &record["filter"]), (&json!(5), &tracked_subscription()));
+        assert_eq!((&record["last_sequence"], &record["filter"]), (&json!(5), &at_least_once_subscription()));
         assert!(record["created_at"].is_string());
     });
 }
@@ -85,15 +85,15 @@ fn every_delivery_is_counted_by_its_outcome() {
 fn a_delivery_waiting_for_a_stream_has_no_next_retry_time() {
     let server = start_with_token(2);
     server.open_session("s");
-    server.post_expecting_accepted("s", &[event("subscription.requested", tracked_subscription())]);
-    server.post_expecting_accepted("s", &[task()]);
+    server.post_expecting_accepted("s", &[new_event("subscription.requested", at_least_once_subscription())]);
+    server.post_expecting_accepted("s", &[new_task_event()]);
     let record = &get_json(&server, PENDING)["records"][0];
     assert_eq!((&record["attempts"], &record["next_retry_at"]), (&json!(0), &Value::Null), "{record}");
 }
 
 #[test]
 fn lists_are_paginated_and_can_be_filtered_by_tenant() {
-    on_one_and_many_cores(|cores| {
+    run_on_one_and_four_cores(|cores| {
         let server = start_with_token(cores);
         let mut sent = Vec::new();
         for n in 0..5 {
@@ -106,10 +106,10 @@ fn lists_are_paginated_and_can_be_filtered_by_tenant() {
                 &mut stream,
                 json!({"types": ["task.*"], "delivery_mode": "at_least_once", "topic": session}),
             );
-            let events = [(); 3].map(|()| with_member(task(), "topic", session.clone()));
+            let events = [(); 3].map(|()| with_json_member(new_task_event(), "topic", session.clone()));
             server.post_expecting_accepted(&session, &events);
             stream.expect_events(&events);
-            server.post_expecting_accepted(&session, &[nack(&events[2], false)]);
+            server.post_expecting_accepted(&session, &[nack_event(&events[2], false)]);
             stream.expect_event("event.dead_lettered");
             sent.push(events);
         }
@@ -139,10 +139,10 @@ fn lists_are_paginated_and_can_be_filtered_by_tenant() {
 /// A dead letter of session `s`, and its record's id.
 #[track_caller]
 fn create_dead_letter(server: &Server, stream: &mut Stream) -> (Value, String) {
-    let sent = task_with_retry(json!({"max_attempts": 1}));
+    let sent = task_with_retry_policy(json!({"max_attempts": 1}));
     server.post_expecting_accepted("s", from_ref(&sent));
     stream.expect_events(from_ref(&sent));
-    server.post_expecting_accepted("s", &[nack(&sent, true)]);
+    server.post_expecting_accepted("s", &[nack_event(&sent, true)]);
     let letter = stream.expect_event("event.dead_lettered");
     let mut record = Value::Null;
     wait_until("the dead letter is held", || {
@@ -157,10 +157,10 @@ fn create_dead_letter(server: &Server, stream: &mut Stream) -> (Value, String) {
 
 #[test]
 fn a_dead_letter_can_be_redriven_or_deleted() {
-    on_one_and_many_cores(|cores| {
+    run_on_one_and_four_cores(|cores| {
         let server = start_with_token(cores);
-        let mut stream = Stream::open_first(&server, "s");
-        server.subscribe("s", &mut stream, tracked_subscription());
+        let mut stream = Stream::open_for_new_session(&server, "s");
+        server.subscribe("s", &mut stream, at_least_once_subscription());
         let redrive = |id: &str| server.request("POST", &format!("{DEAD}/{id}/redrive"), &[], b"");
         let delete = |id: &str| server.request("DELETE", &format!("{DEAD}/{id}"), &[], b"");
         let (sent, id) = create_dead_letter(&server, &mut stream);
@@ -171,7 +171,7 @@ fn a_dead_letter_can_be_redriven_or_deleted() {
         assert_eq!((&record["event_id"], &record["attempts"]), (&sent["id"], &json!(1)));
         assert_eq!(get_json(&server, DEAD)["records"], json!([]), "the record is gone");
         expect_error_response(&redrive(&id), 404, "session_error");
-        server.post_expecting_accepted("s", &[ack(&sent)]);
+        server.post_expecting_accepted("s", &[ack_event(&sent)]);
         let (_, id) = create_dead_letter(&server, &mut stream);
         assert_eq!(delete(&id).status, 204);
         expect_error_response(&delete(&id), 404, "session_error");
@@ -182,15 +182,16 @@ fn a_dead_letter_can_be_redriven_or_deleted() {
 #[test]
 fn redrive_without_a_subscription_gets_409_and_keeps_the_dead_letter() {
     let server = start_with_token(2);
-    let mut stream = Stream::open_first(&server, "s");
-    let subscription = server.subscribe("s", &mut stream, tracked_subscription());
+    let mut stream = Stream::open_for_new_session(&server, "s");
+    let subscription = server.subscribe("s", &mut stream, at_least_once_subscription());
     let (sent, id) = create_dead_letter(&server, &mut stream);
-    server.post_expecting_accepted("s", &[event("subscription.cancelled", json!({"subscription_id": subscription}))]);
+    server
+        .post_expecting_accepted("s", &[new_event("subscription.cancelled", json!({"subscription_id": subscription}))]);
     let target = format!("{DEAD}/{id}/redrive");
     expect_error_response(&server.request("POST", &target, &[], b""), 409, "session_error");
     assert_eq!(get_json(&server, DEAD)["deadLettered"], 1);
-    let mut other = Stream::open_first(&server, "other");
-    server.subscribe("other", &mut other, tracked_subscription());
+    let mut other = Stream::open_for_new_session(&server, "other");
+    server.subscribe("other", &mut other, at_least_once_subscription());
     assert!(expect_error_response(&server.request("POST", &target, &[], b""), 409, "session_error").contains("to=all"));
     expect_error_response(&server.request("POST", &format!("{target}?to=other"), &[], b""), 400, "protocol_error");
     assert_eq!(server.request("POST", &format!("{target}?to=all"), &[], b"").status, 202);
@@ -209,12 +210,13 @@ fn admin_changes_get_403_when_no_token_is_configured() {
 #[test]
 fn a_redrive_goes_to_a_new_subscription_of_the_same_session_only() {
     let server = start_with_token(2);
-    let mut stream = Stream::open_first(&server, "s");
-    let subscription = server.subscribe("s", &mut stream, tracked_subscription());
+    let mut stream = Stream::open_for_new_session(&server, "s");
+    let subscription = server.subscribe("s", &mut stream, at_least_once_subscription());
     let (sent, id) = create_dead_letter(&server, &mut stream);
-    server.post_expecting_accepted("s", &[event("subscription.cancelled", json!({"subscription_id": subscription}))]);
-    server.subscribe("s", &mut stream, tracked_subscription());
-    server.open_and_subscribe("other", tracked_subscription());
+    server
+        .post_expecting_accepted("s", &[new_event("subscription.cancelled", json!({"subscription_id": subscription}))]);
+    server.subscribe("s", &mut stream, at_least_once_subscription());
+    server.open_session_and_subscribe("other", at_least_once_subscription());
     assert_eq!(server.request("POST", &format!("{DEAD}/{id}/redrive"), &[], b"").json()["subscriptions"], 1);
     stream.expect_events(&[sent]);
 }
@@ -222,31 +224,37 @@ fn a_redrive_goes_to_a_new_subscription_of_the_same_session_only() {
 #[test]
 fn a_late_ack_removes_the_dead_letter_of_its_own_session() {
     let mut server = Server::start_default();
-    let mut stream = Stream::open_first(&server, "s");
-    server.subscribe("s", &mut stream, tracked_subscription());
+    let mut stream = Stream::open_for_new_session(&server, "s");
+    server.subscribe("s", &mut stream, at_least_once_subscription());
     let (sent, _) = create_dead_letter(&server, &mut stream);
-    server.post_as_publisher(&[ack(&sent)]);
-    assert_eq!(server.stats_count("deadLettered"), 1);
+    server.post_from_publisher_session(&[ack_event(&sent)]);
+    assert_eq!(server.fetch_stats_counter("deadLettered"), 1);
     server.crash_and_restart();
-    server.post_expecting_accepted("s", &[ack(&sent)]);
-    assert_eq!((server.stats_count("deadLettered"), server.stats_count("acknowledged")), (0, 1));
+    server.post_expecting_accepted("s", &[ack_event(&sent)]);
+    assert_eq!((server.fetch_stats_counter("deadLettered"), server.fetch_stats_counter("acknowledged")), (0, 1));
 }
 
 #[test]
 fn events_marked_at_least_once_without_a_tracked_subscriber_are_counted() {
     let server = start_with_token(4);
-    let marked =
-        |topic: &str| with_member(with_member(task(), "topic", topic), "delivery", json!({"mode": "at_least_once"}));
+    let marked = |topic: &str| {
+        with_json_member(
+            with_json_member(new_task_event(), "topic", topic),
+            "delivery",
+            json!({"mode": "at_least_once"}),
+        )
+    };
     let topics = ["a", "b", "c", "d"];
-    topics
-        .iter()
-        .for_each(|topic| server.open_and_subscribe(topic, with_member(tracked_subscription(), "topic", *topic)));
-    server.open_and_subscribe("watcher", json!({"types": "task.*"}));
-    server.post_as_publisher(&topics.map(marked));
-    let outcome = server.post_for_outcome("local", crate::client::to_ndjson(&[marked("x"), task(), marked("y")]));
+    topics.iter().for_each(|topic| {
+        server.open_session_and_subscribe(topic, with_json_member(at_least_once_subscription(), "topic", *topic))
+    });
+    server.open_session_and_subscribe("watcher", json!({"types": "task.*"}));
+    server.post_from_publisher_session(&topics.map(marked));
+    let outcome = server
+        .post_and_read_result_json("local", crate::harness::to_ndjson(&[marked("x"), new_task_event(), marked("y")]));
     assert_eq!(
         (&outcome["accepted"], &outcome["unmatched"]),
         (&json!(3), &json!([{"event_index": 0}, {"event_index": 2}]))
     );
-    assert_eq!(server.metric("session_unmatched", ""), 2);
+    assert_eq!(server.metric_sum("session_unmatched", ""), 2);
 }

@@ -7,8 +7,8 @@ use std::slice::from_ref;
 
 use serde_json::json;
 
-use crate::client::{Server, Stream, nack, task};
-use crate::data_commands::{command, expect_failure, expect_success_output};
+use crate::data_directory_cli::{data_directory_command, expect_failure, expect_success_output};
+use crate::harness::{Server, Stream, nack_event, new_task_event};
 use crate::support::wait_until;
 
 #[test]
@@ -16,22 +16,22 @@ fn a_backup_under_load_serves_offline_commands_and_a_restored_relay() {
     let mut server = Server::start(|options| {
         options.env("AEP_DEVICES", "on");
     });
-    let copy = server.directory().join("backups/today's copy");
-    expect_success_output(server.directory(), &["account", "add", "ada"]);
-    let token = expect_success_output(server.directory(), &["token", "issue", "ada"]);
-    let mut stream = Stream::open_first(&server, "worker");
+    let copy = server.data_directory().join("backups/today's copy");
+    expect_success_output(server.data_directory(), &["account", "add", "ada"]);
+    let token = expect_success_output(server.data_directory(), &["token", "issue", "ada"]);
+    let mut stream = Stream::open_for_new_session(&server, "worker");
     server.subscribe("worker", &mut stream, json!({"types": ["task.*"], "delivery_mode": "at_least_once"}));
-    let [failed, pending] = [task(), task()];
+    let [failed, pending] = [new_task_event(), new_task_event()];
     for event in [&failed, &pending] {
         server.post_expecting_accepted("worker", from_ref(event));
         stream.expect_events(from_ref(event));
     }
-    server.post_expecting_accepted("worker", &[nack(&failed, false)]);
-    let letters = expect_success_output(server.directory(), &["dlq", "list", "--json"]);
+    server.post_expecting_accepted("worker", &[nack_event(&failed, false)]);
+    let letters = expect_success_output(server.data_directory(), &["dlq", "list", "--json"]);
 
-    let mut backup = command(server.directory(), &["backup"]).arg(&copy).spawn().unwrap();
+    let mut backup = data_directory_command(server.data_directory(), &["backup"]).arg(&copy).spawn().unwrap();
     wait_until("the backup ends while tasks keep arriving", || {
-        server.post_expecting_accepted("worker", &[task()]);
+        server.post_expecting_accepted("worker", &[new_task_event()]);
         backup.try_wait().unwrap().is_some()
     });
     let output = backup.wait_with_output().unwrap();
@@ -47,7 +47,7 @@ fn a_backup_under_load_serves_offline_commands_and_a_restored_relay() {
     expect_success_output(&copy, &["dlq", "drop", id]);
     assert_eq!(expect_success_output(&copy, &["dlq", "list", "--json"]), "");
     assert_eq!(
-        expect_success_output(server.directory(), &["dlq", "list", "--json"]),
+        expect_success_output(server.data_directory(), &["dlq", "list", "--json"]),
         letters,
         "the original is untouched"
     );
@@ -63,15 +63,15 @@ fn a_backup_under_load_serves_offline_commands_and_a_restored_relay() {
     server.crash_and_restart_with(|options| {
         options.env("AEP_DEVICES", "on").env("AEP_DATA_DIR", copy.display());
     });
-    assert_eq!(Stream::open(&server, "worker").skip_to("task.submitted")["id"], pending["id"]);
+    assert_eq!(Stream::open(&server, "worker").skip_to_event_type("task.submitted")["id"], pending["id"]);
 }
 
 #[test]
 fn a_failed_backup_overwrites_nothing_and_leaves_no_database() {
     let mut server = Server::start_default();
     server.kill();
-    let source = server.directory();
-    let copy = server.directory().join("copy");
+    let source = server.data_directory();
+    let copy = server.data_directory().join("copy");
     let refused =
         |source: &Path, target: &Path, reason| expect_failure(source, &["backup", target.to_str().unwrap()], reason);
     refused(&source.join("missing"), &copy, "no database to back up");

@@ -9,14 +9,18 @@ use std::thread;
 
 use serde_json::{Value, json};
 
-use crate::client::{EVENTS, Server, ack, event, on_one_and_many_cores, task, to_ndjson};
-use crate::support::{path_with_query, request, wait_until};
+use crate::harness::{EVENTS, Server, ack_event, new_event, new_task_event, run_on_one_and_four_cores, to_ndjson};
+use crate::support::{path_with_query, request_bytes, wait_until};
 
 /// Posts to a relay that may die meanwhile; whether the 202 came. None if nobody listens any more.
-fn post(address: SocketAddr, session: &str, events: &[Value]) -> Option<bool> {
+fn try_post_events(address: SocketAddr, session: &str, events: &[Value]) -> Option<bool> {
     let fields = [("Content-Type", "application/x-ndjson"), ("Connection", "close")];
-    let request =
-        request("POST", &path_with_query(EVENTS, &[("session_id", session)]), &fields, to_ndjson(events).as_bytes());
+    let request = request_bytes(
+        "POST",
+        &path_with_query(EVENTS, &[("session_id", session)]),
+        &fields,
+        to_ndjson(events).as_bytes(),
+    );
     let mut stream = TcpStream::connect(address).ok()?;
     let mut answer = Vec::new();
     let _ = stream.write_all(&request).and_then(|()| stream.read_to_end(&mut answer));
@@ -41,10 +45,10 @@ fn event_id(event: &Value) -> String {
     event["id"].as_str().unwrap().to_owned()
 }
 
-fn publish(address: SocketAddr, known: &Mutex<ClientObservations>) {
+fn publish_until_relay_dies(address: SocketAddr, known: &Mutex<ClientObservations>) {
     loop {
-        let events: Vec<Value> = (0..5).map(|_| task()).collect();
-        let Some(answered) = post(address, "source", &events) else { return };
+        let events: Vec<Value> = (0..5).map(|_| new_task_event()).collect();
+        let Some(answered) = try_post_events(address, "source", &events) else { return };
         let mut known = known.lock().unwrap();
         known.posts += 1;
         if answered {
@@ -54,9 +58,9 @@ fn publish(address: SocketAddr, known: &Mutex<ClientObservations>) {
 }
 
 /// Reads the consumer's stream until the relay dies.
-fn receive(address: SocketAddr, known: &Mutex<ClientObservations>) {
+fn receive_until_relay_dies(address: SocketAddr, known: &Mutex<ClientObservations>) {
     let Ok(mut stream) = TcpStream::connect(address) else { return };
-    let _ = stream.write_all(&request("GET", &path_with_query(EVENTS, &[("session_id", "consumer")]), &[], b""));
+    let _ = stream.write_all(&request_bytes("GET", &path_with_query(EVENTS, &[("session_id", "consumer")]), &[], b""));
     for line in BufReader::new(stream).lines().map_while(Result::ok) {
         if let Some(Ok(event)) = line.strip_prefix("data: ").map(serde_json::from_str::<Value>) {
             known.lock().unwrap().received.insert(event_id(&event));
@@ -64,15 +68,15 @@ fn receive(address: SocketAddr, known: &Mutex<ClientObservations>) {
     }
 }
 
-fn acknowledge(address: SocketAddr, known: &Mutex<ClientObservations>) {
+fn acknowledge_until_relay_dies(address: SocketAddr, known: &Mutex<ClientObservations>) {
     loop {
         let taken: Vec<Value> = {
             let ClientObservations { promised, received, .. } = &mut *known.lock().unwrap();
             let half = promised.len().min(8) / 2;
             promised.extract_if(..half, |event| received.contains(&event_id(event))).collect()
         };
-        let acks: Vec<Value> = taken.iter().map(ack).chain([ack(&task())]).collect();
-        let answered = post(address, "consumer", &acks);
+        let acks: Vec<Value> = taken.iter().map(ack_event).chain([ack_event(&new_task_event())]).collect();
+        let answered = try_post_events(address, "consumer", &acks);
         let mut known = known.lock().unwrap();
         let to = if answered == Some(true) { &mut known.settled } else { &mut known.unclear };
         to.extend(taken.iter().map(event_id));
@@ -84,7 +88,7 @@ fn acknowledge(address: SocketAddr, known: &Mutex<ClientObservations>) {
 
 /// Everything pending, by event, with its sequence.
 #[track_caller]
-fn pending_sequences(server: &Server) -> BTreeMap<String, u64> {
+fn pending_sequence_by_event_id(server: &Server) -> BTreeMap<String, u64> {
     let mut found = BTreeMap::new();
     let mut after = None::<String>;
     loop {
@@ -106,14 +110,14 @@ fn pending_sequences(server: &Server) -> BTreeMap<String, u64> {
 #[test]
 fn accepted_posts_and_acks_survive_kills_at_random_moments() {
     let rounds = std::env::var("CRASH_ROUNDS").map_or(4, |rounds| rounds.parse().unwrap());
-    on_one_and_many_cores(|cores| {
+    run_on_one_and_four_cores(|cores| {
         let mut server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
         server.open_session("source");
         server.open_session("consumer");
         let filter = json!({"types": ["task.*"], "delivery_mode": "at_least_once"});
-        server.post_expecting_accepted("consumer", &[event("subscription.requested", filter)]);
+        server.post_expecting_accepted("consumer", &[new_event("subscription.requested", filter)]);
         let known = Mutex::new(ClientObservations::default());
         let mut sequences: BTreeMap<u64, String> = BTreeMap::new();
         for round in 0..rounds {
@@ -121,16 +125,16 @@ fn accepted_posts_and_acks_survive_kills_at_random_moments() {
             let end = known.lock().unwrap().posts + 20 + 37 * round % 50;
             known.lock().unwrap().received.clear();
             thread::scope(|scope| {
-                scope.spawn(|| receive(address, &known));
+                scope.spawn(|| receive_until_relay_dies(address, &known));
                 for _ in 0..3 {
-                    scope.spawn(|| publish(address, &known));
+                    scope.spawn(|| publish_until_relay_dies(address, &known));
                 }
-                scope.spawn(|| acknowledge(address, &known));
+                scope.spawn(|| acknowledge_until_relay_dies(address, &known));
                 wait_until("some posts are answered", || known.lock().unwrap().posts >= end);
                 server.kill();
             });
             server.crash_and_restart();
-            let pending = pending_sequences(&server);
+            let pending = pending_sequence_by_event_id(&server);
             let known = known.lock().unwrap();
             for event in &known.promised {
                 assert!(

@@ -2,12 +2,14 @@
 
 use serde_json::{Value, json};
 
-use crate::client::{Server, Stream, StreamMessage, event, expect_error_response, task, to_ndjson, with_member};
+use crate::harness::{
+    Server, Stream, StreamMessage, expect_error_response, new_event, new_task_event, to_ndjson, with_json_member,
+};
 
 /// Posts the line in front of a good event; answers code and message of its rejection.
 #[track_caller]
 fn post_expecting_rejection(server: &Server, line: &str) -> (String, String) {
-    let outcome = server.post_for_outcome("local", format!("\n{line}\n\n{}", task()));
+    let outcome = server.post_and_read_result_json("local", format!("\n{line}\n\n{}", new_task_event()));
     let error = &outcome["errors"][0]["error"];
     let expected = json!({"accepted": 1, "rejected": 1, "errors": [{"event_index": 0, "error": error}]});
     assert_eq!(outcome, expected, "{line}");
@@ -26,7 +28,7 @@ fn expect_rejections(server: &Server, code: &str, lines: &[String]) {
 #[track_caller]
 fn expect_accepted(server: &Server, lines: &[String]) {
     for line in lines {
-        let outcome = server.post_for_outcome("local", line);
+        let outcome = server.post_and_read_result_json("local", line);
         assert_eq!(outcome["accepted"], 1, "{line}: {outcome}");
     }
 }
@@ -38,7 +40,7 @@ fn without_member(mut event: Value, member: &str) -> Value {
 
 /// The event's text with JSON text as one more member, its last.
 fn event_with_raw_member(member: &str) -> String {
-    let text = task().to_string();
+    let text = new_task_event().to_string();
     format!("{},{member}}}", text.strip_suffix('}').unwrap())
 }
 
@@ -46,21 +48,26 @@ fn event_with_raw_member(member: &str) -> String {
 fn required_members_must_be_present_and_have_the_right_type() {
     let server = Server::start_default();
     for member in ["aep_version", "id", "type", "source", "created_at", "payload"] {
-        let (code, message) = post_expecting_rejection(&server, &without_member(task(), member).to_string());
+        let (code, message) = post_expecting_rejection(&server, &without_member(new_task_event(), member).to_string());
         assert_eq!((code, message), ("invalid_envelope".to_owned(), format!("missing required field: {member}")));
     }
     let mut wrong = Vec::new();
     for member in ["aep_version", "id", "type", "source", "created_at"] {
         wrong.extend(
-            [json!(""), json!(1), json!([]), json!({})].map(|value| with_member(task(), member, value).to_string()),
+            [json!(""), json!(1), json!([]), json!({})]
+                .map(|value| with_json_member(new_task_event(), member, value).to_string()),
         );
     }
-    wrong.extend(["today", "2026-13-01T00:00:00Z"].map(|time| with_member(task(), "created_at", time).to_string()));
+    wrong.extend(
+        ["today", "2026-13-01T00:00:00Z"]
+            .map(|time| with_json_member(new_task_event(), "created_at", time).to_string()),
+    );
     wrong.extend(["3", "[]", "null", "\"x\""].map(str::to_owned));
     expect_rejections(&server, "invalid_envelope", &wrong);
     expect_accepted(
         &server,
-        &[json!(null), json!(0), json!("x"), json!([])].map(|p| with_member(task(), "payload", p).to_string()),
+        &[json!(null), json!(0), json!("x"), json!([])]
+            .map(|p| with_json_member(new_task_event(), "payload", p).to_string()),
     );
 }
 
@@ -69,16 +76,16 @@ fn known_optional_members_are_strings_or_null() {
     let server = Server::start_default();
     let known = "target topic session_id conversation_id task_id correlation_id causation_id payload_schema expires_at";
     for member in known.split(' ') {
-        expect_rejections(&server, "invalid_envelope", &[with_member(task(), member, 1).to_string()]);
-        expect_accepted(&server, &[with_member(task(), member, Value::Null).to_string()]);
+        expect_rejections(&server, "invalid_envelope", &[with_json_member(new_task_event(), member, 1).to_string()]);
+        expect_accepted(&server, &[with_json_member(new_task_event(), member, Value::Null).to_string()]);
     }
     let wrong = [
-        with_member(task(), "expires_at", "soon"),
-        with_member(task(), "tenant_id", 1),
-        with_member(task(), "delivery", "fast"),
+        with_json_member(new_task_event(), "expires_at", "soon"),
+        with_json_member(new_task_event(), "tenant_id", 1),
+        with_json_member(new_task_event(), "delivery", "fast"),
     ];
     expect_rejections(&server, "invalid_envelope", &wrong.map(|event| event.to_string()));
-    expect_accepted(&server, &[with_member(task(), "of_ours", json!({"any": [1]})).to_string()]);
+    expect_accepted(&server, &[with_json_member(new_task_event(), "of_ours", json!({"any": [1]})).to_string()]);
 }
 
 #[test]
@@ -86,7 +93,7 @@ fn repeated_members_deep_nesting_and_lone_surrogates_are_rejected() {
     let server = Server::start_default();
     let nested = |levels: usize| {
         let payload = format!("{}{}", "[".repeat(levels - 1), "]".repeat(levels - 1));
-        task().to_string().replace(r#""payload":{}"#, &format!(r#""payload":{payload}"#))
+        new_task_event().to_string().replace(r#""payload":{}"#, &format!(r#""payload":{payload}"#))
     };
     expect_accepted(&server, &[nested(128)]);
     let wrong = [
@@ -103,12 +110,14 @@ fn an_id_over_256_bytes_or_with_control_characters_is_rejected() {
     let server = Server::start_default();
     expect_accepted(
         &server,
-        &["x".repeat(256), "é".repeat(128), " a b ".to_owned()].map(|id| with_member(task(), "id", id).to_string()),
+        &["x".repeat(256), "é".repeat(128), " a b ".to_owned()]
+            .map(|id| with_json_member(new_task_event(), "id", id).to_string()),
     );
-    let wrong = ["x".repeat(257), "é".repeat(129)].map(|id| with_member(task(), "id", id).to_string());
+    let wrong = ["x".repeat(257), "é".repeat(129)].map(|id| with_json_member(new_task_event(), "id", id).to_string());
     expect_rejections(&server, "invalid_envelope", &wrong);
     for escape in [r"\r", r"\n", r"\u0000", r"\u007f", r"\u0085", r"\ud800", r"\udc00x"] {
-        let line = without_member(task(), "id").to_string().replacen('{', &format!(r#"{{"id":"a{escape}","#), 1);
+        let line =
+            without_member(new_task_event(), "id").to_string().replacen('{', &format!(r#"{{"id":"a{escape}","#), 1);
         expect_rejections(&server, "invalid_envelope", &[line]);
     }
 }
@@ -117,7 +126,7 @@ fn an_id_over_256_bytes_or_with_control_characters_is_rejected() {
 fn an_event_with_several_errors_reports_the_first_one_checked() {
     let server = Server::start_default();
     let all = json!({"authorization": "Bearer x", "aep_version": "0.2", "type": "custom.foo", "tenant_id": "other"});
-    let mut event = task();
+    let mut event = new_task_event();
     event.as_object_mut().unwrap().extend(all.as_object().unwrap().clone());
     let mut codes = vec![post_expecting_rejection(&server, &without_member(event.clone(), "source").to_string())];
     codes.push(post_expecting_rejection(&server, &event.to_string()));
@@ -135,14 +144,15 @@ fn an_event_with_several_errors_reports_the_first_one_checked() {
 #[test]
 fn an_unsupported_version_error_lists_the_supported_versions() {
     let server = Server::start_default();
-    let outcome = server.post_for_outcome("local", with_member(task(), "aep_version", "0.2").to_string());
+    let outcome =
+        server.post_and_read_result_json("local", with_json_member(new_task_event(), "aep_version", "0.2").to_string());
     assert!(outcome["errors"][0]["error"]["details"]["supported"].to_string().contains("0.1"), "{outcome}");
 }
 
 #[test]
 fn unknown_types_are_accepted_only_with_the_open_types_setting() {
     let server = Server::start_default();
-    let of = |kind: &str| event(kind, json!({})).to_string();
+    let of = |kind: &str| new_event(kind, json!({})).to_string();
     let (code, message) = post_expecting_rejection(&server, &of("custom.foo"));
     assert_eq!((code.as_str(), message.as_str()), ("invalid_event_type", "unknown event type: custom.foo"));
     let open = Server::start(|options| {
@@ -157,7 +167,7 @@ fn unknown_types_are_accepted_only_with_the_open_types_setting() {
 }
 
 #[test]
-fn retry_values_are_clamped_and_strings_are_not_numbers() {
+fn out_of_range_retry_numbers_are_accepted_and_non_numbers_are_rejected() {
     let server = Server::start_default();
     let retry = |value: &str| event_with_raw_member(&format!(r#""delivery":{{"retry":{{"max_attempts":{value}}}}}"#));
     expect_accepted(&server, &["-1", "0", "2.5", "1e400", "null"].map(retry));
@@ -172,8 +182,8 @@ fn retry_values_are_clamped_and_strings_are_not_numbers() {
 #[test]
 fn invalid_json_rejects_the_whole_body() {
     let server = Server::start_default();
-    let mut stream = Stream::open_first(&server, "s");
-    let good = task().to_string();
+    let mut stream = Stream::open_for_new_session(&server, "s");
+    let good = new_task_event().to_string();
     let bodies: [Vec<u8>; 9] = [
         b"".to_vec(),
         b"\n \n".to_vec(),
@@ -188,7 +198,7 @@ fn invalid_json_rejects_the_whole_body() {
     for body in bodies {
         expect_error_response(&server.post_to_session("s", &body), 400, "protocol_error");
     }
-    let last = task();
+    let last = new_task_event();
     server.post_expecting_accepted("s", std::slice::from_ref(&last));
     stream.expect_events(&[last]);
 }
@@ -196,15 +206,15 @@ fn invalid_json_rejects_the_whole_body() {
 /// Posts the text and answers it as the session's stream tells it, in text.
 #[track_caller]
 fn post_and_receive_text(server: &Server, stream: &mut Stream, text: &str) -> String {
-    assert_eq!(server.post_for_outcome("s", text)["accepted"], 1, "{text}");
+    assert_eq!(server.post_and_read_result_json("s", text)["accepted"], 1, "{text}");
     let StreamMessage::Event { data, placed: true } = stream.expect_message() else { panic!("an event") };
     data
 }
 
 #[test]
-fn delivery_has_each_relay_member_once_and_leaves_the_rest_as_posted() {
+fn the_relay_sets_each_of_its_delivery_members_once_and_leaves_the_rest_unchanged() {
     let server = Server::start_default();
-    let mut stream = Stream::open_first(&server, "s");
+    let mut stream = Stream::open_for_new_session(&server, "s");
     let mut sequences = Vec::new();
     for delivery in [
         r#"{"sequence":7,"other":1.50,"sequence":8,"mode":"replayable","cursor":"x","sequ\u0065nce":9}"#,
@@ -235,8 +245,8 @@ fn delivery_has_each_relay_member_once_and_leaves_the_rest_as_posted() {
 #[test]
 fn a_pretty_printed_event_is_delivered_on_one_line() {
     let server = Server::start_default();
-    let mut stream = Stream::open_first(&server, "s");
-    let event = with_member(task(), "payload", json!({"text": "a  b: {\n", "more": [1, 2]}));
+    let mut stream = Stream::open_for_new_session(&server, "s");
+    let event = with_json_member(new_task_event(), "payload", json!({"text": "a  b: {\n", "more": [1, 2]}));
     let pretty = serde_json::to_string_pretty(&event).unwrap().replace('\n', "\r\n");
     let fields = [("Content-Type", "application/json")];
     let response = server.request("POST", "/aep/events?session_id=s", &fields, pretty.as_bytes());
@@ -248,9 +258,15 @@ fn a_pretty_printed_event_is_delivered_on_one_line() {
 #[test]
 fn each_event_of_a_batch_is_validated_separately() {
     let server = Server::start_default();
-    let mut stream = Stream::open_first(&server, "s");
-    let events = [task(), without_member(task(), "id"), task(), event("custom.foo", json!({})), task()];
-    let outcome = server.post_for_outcome("s", to_ndjson(&events));
+    let mut stream = Stream::open_for_new_session(&server, "s");
+    let events = [
+        new_task_event(),
+        without_member(new_task_event(), "id"),
+        new_task_event(),
+        new_event("custom.foo", json!({})),
+        new_task_event(),
+    ];
+    let outcome = server.post_and_read_result_json("s", to_ndjson(&events));
     let indices: Vec<&Value> =
         outcome["errors"].as_array().unwrap().iter().map(|error| &error["event_index"]).collect();
     assert_eq!(
@@ -263,12 +279,12 @@ fn each_event_of_a_batch_is_validated_separately() {
 #[test]
 fn a_json_array_is_refused_with_advice_to_use_ndjson() {
     let server = Server::start_default();
-    let array = json!([task(), task()]);
+    let array = json!([new_task_event(), new_task_event()]);
     for kind in ["application/json", "application/x-ndjson"] {
         for body in [array.to_string(), format!("\n {array:#}\n"), "[]".to_owned()] {
             let response = server.request("POST", "/aep/events", &[("Content-Type", kind)], body.as_bytes());
             assert!(
-                crate::client::expect_error_response(&response, 400, "protocol_error").contains("NDJSON"),
+                crate::harness::expect_error_response(&response, 400, "protocol_error").contains("NDJSON"),
                 "{kind} {body}"
             );
         }
@@ -278,8 +294,8 @@ fn a_json_array_is_refused_with_advice_to_use_ndjson() {
 #[test]
 fn a_batch_in_another_wrong_format_is_refused_with_its_cause_and_the_remedy() {
     let server = Server::start_default();
-    let a = task();
-    let b = task();
+    let a = new_task_event();
+    let b = new_task_event();
     for (kind, body, status, cause) in [
         ("application/x-ndjson", format!("{a:#}\n{b:#}"), 400, "pretty-printed"),
         ("application/x-ndjson", format!("{a}{b}"), 400, "--data-binary"),

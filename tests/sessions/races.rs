@@ -5,12 +5,15 @@ use std::thread;
 
 use serde_json::{Value, json};
 
-use crate::client::{Server, Stream, StreamMessage, ack, event, nack, on_one_and_many_cores, task, task_with_retry};
+use crate::harness::{
+    Server, Stream, StreamMessage, ack_event, nack_event, new_event, new_task_event, run_on_one_and_four_cores,
+    task_with_retry_policy,
+};
 use crate::support::wait_until;
 
 #[test]
 fn racing_ack_nack_cancel_and_retry_produce_exactly_one_outcome() {
-    on_one_and_many_cores(|cores| {
+    run_on_one_and_four_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
@@ -19,11 +22,11 @@ fn racing_ack_nack_cancel_and_retry_produce_exactly_one_outcome() {
             let mut stream = Stream::open_at_log_end(&server, "s");
             let filter = json!({"types": ["task.*"], "delivery_mode": "at_least_once"});
             let subscription = server.subscribe("s", &mut stream, filter);
-            let sent = task_with_retry(json!({"ack_timeout_ms": 10, "backoff_ms": 0, "max_attempts": 2}));
+            let sent = task_with_retry_policy(json!({"ack_timeout_ms": 10, "backoff_ms": 0, "max_attempts": 2}));
             server.post_expecting_accepted("s", from_ref(&sent));
-            let cancel = event("subscription.cancelled", json!({"subscription_id": subscription}));
+            let cancel = new_event("subscription.cancelled", json!({"subscription_id": subscription}));
             thread::scope(|scope| {
-                for said in [ack(&sent), nack(&sent, false), cancel, ack(&sent)] {
+                for said in [ack_event(&sent), nack_event(&sent, false), cancel, ack_event(&sent)] {
                     let server = &server;
                     scope.spawn(move || server.post_expecting_accepted("s", from_ref(&said)));
                 }
@@ -43,13 +46,13 @@ fn racing_ack_nack_cancel_and_retry_produce_exactly_one_outcome() {
 
 #[test]
 fn concurrent_publishers_are_all_delivered_in_per_publisher_order() {
-    on_one_and_many_cores(|cores| {
+    run_on_one_and_four_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
-        let mut streams = ["a", "b"].map(|session| Stream::open_first(&server, session));
+        let mut streams = ["a", "b"].map(|session| Stream::open_for_new_session(&server, session));
         server.subscribe("b", &mut streams[1], json!({"types": ["task.*"], "delivery_mode": "at_least_once"}));
-        let sent: Vec<Vec<Value>> = (0..6).map(|_| (0..60).map(|_| task()).collect()).collect();
+        let sent: Vec<Vec<Value>> = (0..6).map(|_| (0..60).map(|_| new_task_event()).collect()).collect();
         thread::scope(|scope| {
             for events in &sent {
                 let server = &server;
@@ -75,13 +78,13 @@ fn an_untracked_stream_that_stops_reading_is_ended_and_misses_nothing_when_it_re
     let server = Server::start(|options| {
         options.env("AEP_MAX_BODY", 1 << 16);
     });
-    let mut slow = Stream::open_first(&server, "s");
+    let mut slow = Stream::open_for_new_session(&server, "s");
     let filler = "x".repeat(60_000);
-    let sent: Vec<Value> = (0..400).map(|_| event("task.output", json!(filler))).collect();
+    let sent: Vec<Value> = (0..400).map(|_| new_event("task.output", json!(filler))).collect();
     for event in &sent {
         server.post_expecting_accepted("s", from_ref(event));
     }
-    let last = slow.read_to_last_event_id();
+    let last = slow.read_to_end_for_last_event_id();
     let read = sent.iter().position(|event| event["id"] == *last).map_or(0, |at| at + 1);
     assert!(read < sent.len(), "it was cut");
     let mut resumed = Stream::resume(&server, "s", &last);
@@ -99,7 +102,7 @@ fn an_untracked_stream_that_stops_reading_is_ended_and_misses_nothing_when_it_re
 
 #[test]
 fn a_repeatedly_disconnected_client_sees_the_log_without_gaps_or_duplicates() {
-    on_one_and_many_cores(|cores| {
+    run_on_one_and_four_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
@@ -108,8 +111,9 @@ fn a_repeatedly_disconnected_client_sees_the_log_without_gaps_or_duplicates() {
         server.subscribe("s", &mut first, json!({"types": ["task.*"], "delivery_mode": "at_least_once"}));
         drop(first);
         server.open_session("source");
-        let sent: Vec<Value> =
-            (0..1500).map(|n| if n % 3 == 0 { event("tool.call.started", json!({})) } else { task() }).collect();
+        let sent: Vec<Value> = (0..1500)
+            .map(|n| if n % 3 == 0 { new_event("tool.call.started", json!({})) } else { new_task_event() })
+            .collect();
         let (own, foreign): (Vec<Value>, Vec<Value>) =
             sent.into_iter().partition(|event| event["type"] != "task.submitted");
         let mut last = ready["id"].as_str().unwrap().to_owned();
@@ -125,7 +129,7 @@ fn a_repeatedly_disconnected_client_sees_the_log_without_gaps_or_duplicates() {
                 let until = 1501.min(heard.len() + (random >> 33) as usize % 150);
                 while heard.len() < until {
                     // What it has not acknowledged comes again each time, ahead of its place.
-                    let event = stream.next_logged_event();
+                    let event = stream.next_event_in_log_order();
                     last = event["id"].as_str().unwrap().to_owned();
                     sequences.push(event["delivery"]["sequence"].as_u64().unwrap());
                     heard.push(event["id"].clone());

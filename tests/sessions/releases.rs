@@ -6,10 +6,12 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::client::{Server, Stream, ack, event, task, tracked_subscription, with_member};
-use crate::fleet::{Fleet, job};
-use crate::support::postgres::{Postgres, url};
+use crate::harness::{
+    Server, Stream, ack_event, at_least_once_subscription, new_event, new_task_event, with_json_member,
+};
+use crate::support::postgres::{Postgres, app_role_url};
 use crate::support::{require, scratch_path, wait_until};
+use crate::worker_fleet::{Fleet, named_task};
 
 /// Each released commit, with its manual page for sessions and whether it has an example worker.
 const RELEASES: [(&str, &str, bool); 5] = [
@@ -25,7 +27,7 @@ fn read_file_at_commit(commit: &str, path: &str) -> String {
     let show =
         Command::new("git").args(["-C", env!("CARGO_MANIFEST_DIR"), "show", &format!("{commit}:{path}")]).output();
     let file = show.ok().filter(|show| show.status.success()).map(|show| String::from_utf8(show.stdout).unwrap());
-    require::unwrap_or_explain("the Git history", "git fetch --unshallow", file)
+    require::unwrap_or_panic_with_remedy("the Git history", "git fetch --unshallow", file)
 }
 
 /// Returns the page's code blocks that have this info string.
@@ -45,15 +47,18 @@ fn run_manual_script(script: &str, server: &Server) -> String {
 
 /// Checks that `actual` has everything that `shown` has, apart from ids and times.
 #[track_caller]
-fn assert_includes(actual: &Value, shown: &Value) {
+fn assert_json_includes_documented_output(actual: &Value, shown: &Value) {
     match shown {
         Value::Object(members) => {
             let stable = members.iter().filter(|(name, _)| !name.ends_with("_at"));
-            stable.for_each(|(name, member)| assert_includes(&actual[name], member));
+            stable.for_each(|(name, member)| assert_json_includes_documented_output(&actual[name], member));
         }
         Value::Array(items) => {
             assert_eq!(actual.as_array().map(Vec::len), Some(items.len()), "{actual} is not {shown}");
-            items.iter().enumerate().for_each(|(index, item)| assert_includes(&actual[index], item));
+            items
+                .iter()
+                .enumerate()
+                .for_each(|(index, item)| assert_json_includes_documented_output(&actual[index], item));
         }
         Value::String(id) if id.starts_with("dl_") || id.starts_with("sub_") => assert!(actual.is_string()),
         _ => assert_eq!(actual, shown),
@@ -73,7 +78,7 @@ curl() {
 }
 "#;
 
-fn check_walkthrough(commit: &str, page: &str) {
+fn assert_walkthrough_matches_manual(commit: &str, page: &str) {
     let page = read_file_at_commit(commit, page);
     let server = Server::start(|options| _ = options.token("sesame"));
     let lines: Vec<_> = code_blocks(&page, "console sessions").next().unwrap().lines().collect();
@@ -88,7 +93,7 @@ fn check_walkthrough(commit: &str, page: &str) {
     assert_eq!(printed.len(), shown.len(), "{commit}: {printed:#?}");
     for (printed, shown) in printed.into_iter().zip(shown) {
         let parse = |line: &str| serde_json::from_str(line).unwrap_or_else(|_| json!(line));
-        assert_includes(&parse(printed), &parse(shown));
+        assert_json_includes_documented_output(&parse(printed), &parse(shown));
     }
 }
 
@@ -96,7 +101,9 @@ fn check_walkthrough(commit: &str, page: &str) {
 #[ignore = "needs the Git history, bash and curl"]
 fn the_walkthrough_of_each_release_prints_what_its_manual_shows() {
     std::thread::scope(|scope| {
-        RELEASES.iter().for_each(|(commit, page, _)| _ = scope.spawn(|| check_walkthrough(commit, page)));
+        RELEASES
+            .iter()
+            .for_each(|(commit, page, _)| _ = scope.spawn(|| assert_walkthrough_matches_manual(commit, page)));
     });
 }
 
@@ -107,8 +114,8 @@ fn write_released_worker(commit: &str) -> String {
     path.display().to_string()
 }
 
-fn jobs(prefix: &str, count: usize) -> Vec<Value> {
-    (0..count).map(|number| event("task.submitted", json!({"do": format!("{prefix}{number}")}))).collect()
+fn numbered_tasks(prefix: &str, count: usize) -> Vec<Value> {
+    (0..count).map(|number| new_event("task.submitted", json!({"do": format!("{prefix}{number}")}))).collect()
 }
 
 /// Stops the workers, and returns the sorted names of the jobs that they have printed.
@@ -124,12 +131,12 @@ fn stop_and_collect_jobs(fleet: &mut Fleet) -> Vec<String> {
 }
 
 /// Runs the workers of these releases on one queue, through a cut connection and a restart of the relay.
-fn check_workers(commits: &[&str]) {
+fn assert_released_workers_survive_restart(commits: &[&str]) {
     let mut fleet = Fleet::start(&[]);
     let mut expected = vec!["sweep".to_owned()];
     for commit in commits {
         let worker = write_released_worker(commit);
-        fleet.spawn(&[&worker]);
+        fleet.spawn_python_worker(&[&worker]);
     }
     let (commit, page, _) = RELEASES.into_iter().find(|(commit, ..)| *commit == commits[0]).unwrap();
     let page = read_file_at_commit(commit, page);
@@ -138,7 +145,11 @@ fn check_workers(commits: &[&str]) {
     assert_eq!(outcome, json!({"accepted": 2, "rejected": 0, "errors": []}));
 
     // The workers reject a task without a job.
-    fleet.server.post_as_publisher(&[with_member(task(), "delivery", json!({"retry": {"backoff_ms": 0}}))]);
+    fleet.server.post_from_publisher_session(&[with_json_member(
+        new_task_event(),
+        "delivery",
+        json!({"retry": {"backoff_ms": 0}}),
+    )]);
     for phase in ["first", "cut", "restart"] {
         match phase {
             "cut" => {
@@ -148,17 +159,17 @@ fn check_workers(commits: &[&str]) {
             "restart" => fleet.restart_relay(),
             _ => {}
         }
-        let tasks = jobs(phase, 40);
-        fleet.server.post_as_publisher(&tasks);
+        let tasks = numbered_tasks(phase, 40);
+        fleet.server.post_from_publisher_session(&tasks);
         expected.extend(tasks.iter().map(|task| task["payload"]["do"].as_str().unwrap().to_owned()));
         fleet.restore_connections();
         wait_until("the tasks are done", || {
-            (fleet.server.stats_count("pending"), fleet.server.stats_count("deadLettered")) == (0, 1)
+            (fleet.server.fetch_stats_counter("pending"), fleet.server.fetch_stats_counter("deadLettered")) == (0, 1)
         });
         // The relay answers an ack after its commit. This request waits for a later commit.
-        fleet.server.post_expecting_accepted("worker", &[ack(&tasks[0])]);
+        fleet.server.post_expecting_accepted("worker", &[ack_event(&tasks[0])]);
     }
-    assert_eq!(fleet.server.subscriptions().len(), 1);
+    assert_eq!(fleet.server.list_subscriptions().len(), 1);
     expected.sort();
     assert_eq!(stop_and_collect_jobs(&mut fleet), expected, "{commits:?}");
 }
@@ -168,8 +179,10 @@ fn check_workers(commits: &[&str]) {
 fn the_worker_and_producer_of_each_release_run_every_task_once() {
     let commits: Vec<_> = RELEASES.iter().filter(|(.., has_worker)| *has_worker).map(|(commit, ..)| *commit).collect();
     std::thread::scope(|scope| {
-        commits.iter().for_each(|&commit| _ = scope.spawn(move || check_workers(&[commit, commit])));
-        scope.spawn(|| check_workers(&commits));
+        commits
+            .iter()
+            .for_each(|&commit| _ = scope.spawn(move || assert_released_workers_survive_restart(&[commit, commit])));
+        scope.spawn(|| assert_released_workers_survive_restart(&commits));
     });
 }
 
@@ -179,13 +192,13 @@ fn released_workers_without_resume_run_a_long_task_once_across_three_disconnects
     for commit in ["282b774", "5752bb7"] {
         let mut fleet = Fleet::start(&[]);
         let worker = read_file_at_commit(commit, "docs/examples/worker.py");
-        fs::write(fleet.server.directory().join("worker.py"), worker).unwrap();
-        fleet.examples = fleet.server.directory().display().to_string();
+        fs::write(fleet.server.data_directory().join("worker.py"), worker).unwrap();
+        fleet.examples = fleet.server.data_directory().display().to_string();
         (0..2).for_each(|_| fleet.add_worker());
         wait_until("the workers connect", || fleet.open_stream_count() == 2);
-        let tasks = [job(if commit == "282b774" { "long" } else { "checked" })];
-        fleet.server.post_as_publisher(&tasks);
-        wait_until("the task starts", || fleet.task_runs().len() == 1);
+        let tasks = [named_task(if commit == "282b774" { "long" } else { "checked" })];
+        fleet.server.post_from_publisher_session(&tasks);
+        wait_until("the task starts", || fleet.recorded_task_runs().len() == 1);
         for _ in 0..3 {
             fleet.disconnect_workers();
             wait_until("the streams end", || fleet.open_stream_count() == 0);
@@ -194,36 +207,40 @@ fn released_workers_without_resume_run_a_long_task_once_across_three_disconnects
         }
         if commit == "5752bb7" {
             // This worker would abandon the task if it were told that its lease is lost.
-            fleet.await_renewals(&tasks[0]);
+            fleet.await_lease_renewals(&tasks[0]);
         }
         fleet.finish_long_tasks();
         fleet.expect_each_task_ran_once(&tasks);
-        assert_eq!(fleet.server.metric("session_retries", ""), 0);
+        assert_eq!(fleet.server.metric_sum("session_retries", ""), 0);
     }
 }
 
 fn shared_queue_subscription(max_in_flight: u32) -> Value {
-    with_member(with_member(tracked_subscription(), "distribution", "shared"), "max_in_flight", max_in_flight)
+    with_json_member(
+        with_json_member(at_least_once_subscription(), "distribution", "shared"),
+        "max_in_flight",
+        max_in_flight,
+    )
 }
 
 fn cancel_subscription(server: &Server, id: &str) {
-    server.post_expecting_accepted("s", &[event("subscription.cancelled", json!({"subscription_id": id}))]);
+    server.post_expecting_accepted("s", &[new_event("subscription.cancelled", json!({"subscription_id": id}))]);
 }
 
 /// The manual of ae8b413 changes options this way.
 #[test]
-fn a_queue_survives_until_each_of_its_ids_is_cancelled() {
+fn a_queue_survives_until_each_of_its_subscription_ids_is_cancelled() {
     for (cancelled, restarts) in [(0, false), (0, true), (1, false), (1, true)] {
         let mut server = Server::start(|options| _ = options.token("sesame"));
-        let mut stream = Stream::open_first(&server, "s");
+        let mut stream = Stream::open_for_new_session(&server, "s");
         let options = [shared_queue_subscription(16), shared_queue_subscription(32)];
         let ids = options.clone().map(|options| server.subscribe("s", &mut stream, options));
         assert_ne!(ids[0], ids[1]);
         // Workers of both versions reconnect during a deploy.
         assert_eq!(options.clone().map(|options| server.subscribe("s", &mut stream, options)), ids);
         drop(stream);
-        let tasks = [task(), task()];
-        server.post_as_publisher(&tasks[..1]);
+        let tasks = [new_task_event(), new_task_event()];
+        server.post_from_publisher_session(&tasks[..1]);
         let restart = |server: &mut Server| {
             if restarts {
                 server.crash_and_restart_with(|options| _ = options.token("sesame"));
@@ -232,21 +249,21 @@ fn a_queue_survives_until_each_of_its_ids_is_cancelled() {
         restart(&mut server);
         (0..2).for_each(|_| cancel_subscription(&server, &ids[cancelled]));
         restart(&mut server);
-        server.post_as_publisher(&tasks[1..]);
+        server.post_from_publisher_session(&tasks[1..]);
         let left: Vec<_> =
-            server.subscriptions().iter().map(|one| (one["id"].clone(), one["filter"].clone())).collect();
+            server.list_subscriptions().iter().map(|one| (one["id"].clone(), one["filter"].clone())).collect();
         assert_eq!(left, [(json!(ids[1 - cancelled]), options[1 - cancelled].clone())]);
         Stream::open(&server, "s").expect_tasks(&tasks);
         cancel_subscription(&server, &ids[1 - cancelled]);
-        assert_eq!((server.subscriptions().len(), server.stats_count("deadLettered")), (0, 2));
+        assert_eq!((server.list_subscriptions().len(), server.fetch_stats_counter("deadLettered")), (0, 2));
     }
 }
 
 #[test]
 #[ignore = "needs PostgreSQL"]
-fn superseded_ids_survive_restarts_on_postgresql() {
+fn superseded_subscription_ids_survive_restarts_on_postgresql() {
     let postgres = Postgres::start();
-    let url = url(&[postgres.port], "plain?sslmode=disable");
+    let url = app_role_url(&[postgres.port], "plain?sslmode=disable");
     let start = || {
         let server =
             Server::start(|options| _ = options.env("AEP_SESSION_DATABASE_URL", &url).env("AEP_LEASE_TIME", 120));
@@ -254,42 +271,43 @@ fn superseded_ids_survive_restarts_on_postgresql() {
         server
     };
     let mut server = start();
-    let mut stream = Stream::open_first(&server, "s");
+    let mut stream = Stream::open_for_new_session(&server, "s");
     let ids = [1, 2, 3].map(|limit| server.subscribe("s", &mut stream, shared_queue_subscription(limit)));
     drop(stream);
-    server.post_as_publisher(&[task()]);
+    server.post_from_publisher_session(&[new_task_event()]);
     // Each step gives the id that it cancels and the id that is current afterwards.
     for (cancelled, current) in [(0, Some(2)), (2, Some(1)), (1, None)] {
         assert!(server.terminate().success());
         server = start();
         cancel_subscription(&server, &ids[cancelled]);
-        let left: Vec<_> = server.subscriptions().iter().map(|one| one["id"].clone()).collect();
+        let left: Vec<_> = server.list_subscriptions().iter().map(|one| one["id"].clone()).collect();
         assert_eq!(left, Vec::from_iter(current.map(|index: usize| json!(ids[index]))));
-        assert_eq!(server.stats_count("pending"), u64::from(current.is_some()));
+        assert_eq!(server.fetch_stats_counter("pending"), u64::from(current.is_some()));
     }
     assert_eq!(postgres.run_as_superuser("plain", "SELECT count(*) FROM delivery_subscription"), "0");
 }
 
 #[test]
-fn deleting_a_superseded_id_keeps_the_queue_and_deleting_the_listed_id_ends_it() {
+fn deleting_a_superseded_subscription_id_keeps_the_queue_and_the_current_id_ends_it() {
     let server = Server::start(|options| _ = options.token("sesame"));
-    let mut stream = Stream::open_first(&server, "s");
+    let mut stream = Stream::open_for_new_session(&server, "s");
     let ids = [1, 2, 3].map(|limit| server.subscribe("s", &mut stream, shared_queue_subscription(limit)));
     let delete = |id: &str| server.request("DELETE", &format!("/aep/api/subscriptions/{id}"), &[], b"").status;
-    assert_eq!((delete(&ids[0]), delete(&ids[0]), server.subscriptions().len()), (204, 404, 1));
-    assert_eq!((delete(&ids[2]), delete(&ids[1]), server.subscriptions().len()), (204, 404, 0));
+    assert_eq!((delete(&ids[0]), delete(&ids[0]), server.list_subscriptions().len()), (204, 404, 1));
+    assert_eq!((delete(&ids[2]), delete(&ids[1]), server.list_subscriptions().len()), (204, 404, 0));
 }
 
 /// The manual of 282b774 changes options this way.
 #[test]
 fn a_queue_with_prefetch_keeps_its_id_and_ends_with_one_cancellation() {
     let server = Server::start_default();
-    let mut stream = Stream::open_first(&server, "s");
+    let mut stream = Stream::open_for_new_session(&server, "s");
     let first = server.subscribe("s", &mut stream, shared_queue_subscription(16));
-    let ids = [1, 2]
-        .map(|prefetch| server.subscribe("s", &mut stream, with_member(tracked_subscription(), "prefetch", prefetch)));
+    let ids = [1, 2].map(|prefetch| {
+        server.subscribe("s", &mut stream, with_json_member(at_least_once_subscription(), "prefetch", prefetch))
+    });
     cancel_subscription(&server, &first);
-    assert_eq!((&ids[0], server.subscriptions().len()), (&ids[1], 1));
+    assert_eq!((&ids[0], server.list_subscriptions().len()), (&ids[1], 1));
     cancel_subscription(&server, &ids[0]);
-    assert!(server.subscriptions().is_empty());
+    assert!(server.list_subscriptions().is_empty());
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use crate::client::{Server, Stream, StreamMessage, event, task, task_with_retry};
+use crate::harness::{Server, Stream, StreamMessage, new_event, new_task_event, task_with_retry_policy};
 
 /// A relay whose sessions have two events in memory.
 fn start_with_two_event_buffer() -> Server {
@@ -33,14 +33,15 @@ fn expect_message_for_each_event(stream: &mut Stream, kind: &str, events: &[Valu
 #[test]
 fn deliveries_complete_after_their_events_are_evicted_from_memory() {
     let server = start_with_two_event_buffer();
-    let mut stream = Stream::open_first(&server, "s");
+    let mut stream = Stream::open_for_new_session(&server, "s");
     server.subscribe("s", &mut stream, json!({"types": "task.*", "delivery_mode": "at_least_once"}));
-    let tasks: Vec<Value> =
-        (0..20).map(|_| task_with_retry(json!({"max_attempts": 2, "ack_timeout_ms": 40, "backoff_ms": 10}))).collect();
+    let tasks: Vec<Value> = (0..20)
+        .map(|_| task_with_retry_policy(json!({"max_attempts": 2, "ack_timeout_ms": 40, "backoff_ms": 10})))
+        .collect();
     server.post_expecting_accepted("s", &tasks);
     // More leaves memory while the file is being read.
     for _ in 0..10 {
-        server.post_expecting_accepted("s", &[event("tool.call.started", json!({}))]);
+        server.post_expecting_accepted("s", &[new_event("tool.call.started", json!({}))]);
     }
     expect_message_for_each_event(&mut stream, "event.dead_lettered", &tasks, |told| {
         told["payload"]["original_event_id"].clone()
@@ -50,24 +51,24 @@ fn deliveries_complete_after_their_events_are_evicted_from_memory() {
 #[test]
 fn replay_and_resume_read_the_whole_stored_log() {
     let mut server = start_with_two_event_buffer();
-    let mut stream = Stream::open_first(&server, "s");
+    let mut stream = Stream::open_for_new_session(&server, "s");
     server.subscribe("s", &mut stream, json!({"types": "task.*", "delivery_mode": "replayable"}));
-    let tasks: Vec<Value> = (0..50).map(|_| task()).collect();
+    let tasks: Vec<Value> = (0..50).map(|_| new_task_event()).collect();
     server.post_expecting_accepted("s", &tasks);
     stream.expect_events(&tasks[..1]);
     let first = tasks[0]["id"].as_str().unwrap();
     let mut resumed = Stream::resume(&server, "s", first);
     for task in &tasks[1..] {
-        assert_eq!(resumed.next_logged_event()["id"], task["id"]);
+        assert_eq!(resumed.next_event_in_log_order()["id"], task["id"]);
     }
 
     // A restart leaves a gap of sequences between what it finds and what it adds.
     server.crash_and_restart();
     let mut resumed = Stream::resume(&server, "s", first);
     for task in &tasks[1..] {
-        assert_eq!(resumed.next_logged_event()["id"], task["id"]);
+        assert_eq!(resumed.next_event_in_log_order()["id"], task["id"]);
     }
-    assert_eq!(resumed.next_logged_event()["type"], "session.ready");
+    assert_eq!(resumed.next_event_in_log_order()["type"], "session.ready");
     let cursor = server.request("GET", "/aep/api/subscriptions", &[], b"").json();
     assert_eq!(cursor["subscriptions"][0]["pending"], 50);
 }

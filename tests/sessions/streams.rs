@@ -2,14 +2,14 @@
 
 use serde_json::{Value, json};
 
-use crate::client::{
-    EVENTS, Server, Stream, StreamMessage, ack, event, expect_error_response, on_one_and_many_cores, task,
-    task_with_retry, to_ndjson, with_member,
+use crate::harness::{
+    EVENTS, Server, Stream, StreamMessage, ack_event, expect_error_response, new_event, new_task_event,
+    run_on_one_and_four_cores, task_with_retry_policy, to_ndjson, with_json_member,
 };
-use crate::support::{Http, path_with_query, request};
+use crate::support::{Http, path_with_query, request_bytes};
 
-fn tasks<const N: usize>() -> [Value; N] {
-    std::array::from_fn(|_| task())
+fn new_task_events<const N: usize>() -> [Value; N] {
+    std::array::from_fn(|_| new_task_event())
 }
 
 fn event_id(event: &Value) -> &str {
@@ -18,15 +18,15 @@ fn event_id(event: &Value) -> &str {
 
 #[test]
 fn the_first_stream_gets_the_log_from_its_beginning() {
-    on_one_and_many_cores(|cores| {
+    run_on_one_and_four_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
-        let sent = tasks::<3>();
-        server.post_expecting_accepted("s", &[&[event("session.opened", json!({}))], &sent[..]].concat());
-        let mut stream = Stream::open_first(&server, "s");
+        let sent = new_task_events::<3>();
+        server.post_expecting_accepted("s", &[&[new_event("session.opened", json!({}))], &sent[..]].concat());
+        let mut stream = Stream::open_for_new_session(&server, "s");
         stream.expect_events(&sent);
-        let live = task();
+        let live = new_task_event();
         server.post_expecting_accepted("s", std::slice::from_ref(&live));
         stream.expect_events(&[live]);
     });
@@ -57,20 +57,20 @@ fn session_ready_lists_the_relays_capabilities() {
 
 #[test]
 fn a_later_stream_starts_at_the_log_end_and_gets_a_resume_position() {
-    on_one_and_many_cores(|cores| {
+    run_on_one_and_four_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
         for session in ["s", "local"] {
-            let mut first = Stream::open_first(&server, session);
-            let sent = tasks::<2>();
+            let mut first = Stream::open_for_new_session(&server, session);
+            let sent = new_task_events::<2>();
             server.post_expecting_accepted(session, &sent);
             first.expect_events(&sent);
             let mut second = Stream::open(&server, session);
             assert_eq!(second.expect_message(), StreamMessage::Place(event_id(&sent[1]).to_owned()));
             let ready = second.expect_out_of_order_event("session.ready");
             assert_eq!(ready["payload"]["session_id"], session);
-            let live = tasks::<2>();
+            let live = new_task_events::<2>();
             server.post_expecting_accepted(session, &live);
             first.expect_events(&live);
             second.expect_events(&live);
@@ -81,8 +81,8 @@ fn a_later_stream_starts_at_the_log_end_and_gets_a_resume_position() {
 #[test]
 fn a_last_event_id_decides_where_a_stream_begins() {
     let server = Server::start_default();
-    let mut first = Stream::open_first(&server, "s");
-    let [a, b, c] = tasks();
+    let mut first = Stream::open_for_new_session(&server, "s");
+    let [a, b, c] = new_task_events();
     let sent = [a.clone(), b.clone(), c.clone(), b.clone()];
     server.post_expecting_accepted("s", &sent);
     first.expect_events(&sent);
@@ -93,7 +93,7 @@ fn a_last_event_id_decides_where_a_stream_begins() {
     let oldest = unknown.expect_event("session.ready");
     assert_eq!(exhausted, format!("replay-exhausted {}", event_id(&oldest)));
     unknown.expect_events(&sent);
-    let live = task();
+    let live = new_task_event();
     server.post_expecting_accepted("s", std::slice::from_ref(&live));
     unknown.expect_events(&[live]);
 }
@@ -101,7 +101,7 @@ fn a_last_event_id_decides_where_a_stream_begins() {
 #[test]
 fn a_non_utf8_last_event_id_is_treated_as_unknown() {
     let server = Server::start_default();
-    Stream::open_first(&server, "s");
+    Stream::open_for_new_session(&server, "s");
     let resume = |odd: &[u8]| {
         let head = b"GET /aep/events?session_id=s HTTP/1.1\r\nHost: r\r\nLast-Event-ID: a";
         [head, odd, b"b\r\n\r\n"].concat()
@@ -110,7 +110,7 @@ fn a_non_utf8_last_event_id_is_treated_as_unknown() {
     assert!(matches!(stream.expect_message(), StreamMessage::Comment(text) if text.starts_with("replay-exhausted ")));
     stream.expect_event("session.ready");
     // No field holds a control character: that is refused before anyone looks for its path.
-    Http::exchange(&server, resume(b"\x01")).1.expect_error(400, "bad-request");
+    Http::send_on_new_connection(&server, resume(b"\x01")).1.expect_error(400, "bad-request");
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn a_stream_that_misses_trimmed_events_gets_replay_exhausted() {
     let server = Server::start(|options| {
         options.env("AEP_BUFFER", 3);
     });
-    let sent = tasks::<5>();
+    let sent = new_task_events::<5>();
     server.open_session("s");
     server.post_expecting_accepted("s", &sent);
     let mut first = Stream::open(&server, "s");
@@ -132,13 +132,16 @@ fn a_stream_that_misses_trimmed_events_gets_replay_exhausted() {
 
 #[test]
 fn session_closed_ends_streams_and_session() {
-    on_one_and_many_cores(|cores| {
+    run_on_one_and_four_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
-        let mut streams = [Stream::open_first(&server, "s"), Stream::open_additional(&server, "s")];
-        let closed = event("session.closed", json!({}));
-        let outcome = server.post_for_outcome("s", to_ndjson(&[task(), closed.clone(), task(), task()]));
+        let mut streams = [Stream::open_for_new_session(&server, "s"), Stream::open_for_existing_session(&server, "s")];
+        let closed = new_event("session.closed", json!({}));
+        let outcome = server.post_and_read_result_json(
+            "s",
+            to_ndjson(&[new_task_event(), closed.clone(), new_task_event(), new_task_event()]),
+        );
         let codes: Vec<&Value> = outcome["errors"].as_array().unwrap().iter().map(|e| &e["error"]["code"]).collect();
         assert_eq!((&outcome["accepted"], codes), (&json!(2), vec![&json!("session_closed"); 2]));
         for stream in &mut streams {
@@ -146,7 +149,7 @@ fn session_closed_ends_streams_and_session() {
             assert_eq!(stream.expect_event("session.closed")["id"], closed["id"]);
             stream.expect_end();
         }
-        expect_error_response(&server.post_to_session("s", task().to_string()), 410, "session_closed");
+        expect_error_response(&server.post_to_session("s", new_task_event().to_string()), 410, "session_closed");
         expect_error_response(&server.get("/aep/events?session_id=s"), 410, "session_closed");
     });
 }
@@ -154,11 +157,11 @@ fn session_closed_ends_streams_and_session() {
 #[test]
 fn the_default_session_always_exists_and_restarts_when_closed() {
     let server = Server::start_default();
-    assert_eq!(server.post_with_parameters(&[], task().to_string()).status, 202);
+    assert_eq!(server.post_with_parameters(&[], new_task_event().to_string()).status, 202);
     let mut stream = Stream::open_with(&server, &[], &[]);
     stream.expect_event("session.ready");
     stream.expect_event("task.submitted");
-    server.post_expecting_accepted("local", &[event("session.closed", json!({}))]);
+    server.post_expecting_accepted("local", &[new_event("session.closed", json!({}))]);
     stream.expect_event("session.closed");
     stream.expect_end();
     let mut anew = Stream::open(&server, "local");
@@ -171,11 +174,11 @@ fn an_idle_session_times_out_and_can_be_reopened() {
     let server = Server::start(|options| {
         options.env("AEP_SESSION_IDLE_TIME", "0.3");
     });
-    let mut stream = Stream::open_first(&server, "s");
+    let mut stream = Stream::open_for_new_session(&server, "s");
     let error = stream.expect_event("session.error");
     assert_eq!(error["payload"]["error"]["code"], "session_timeout");
     stream.expect_end();
-    expect_error_response(&server.post_to_session("s", task().to_string()), 410, "session_closed");
+    expect_error_response(&server.post_to_session("s", new_task_event().to_string()), 410, "session_closed");
     assert_eq!(Stream::open(&server, "s").expect_event("session.ready")["delivery"]["sequence"], 1);
 }
 
@@ -184,11 +187,11 @@ fn a_session_without_streams_ends_after_its_grace_period() {
     let server = Server::start(|options| {
         options.env("AEP_SESSION_GRACE_TIME", "0.2").env("AEP_SUBSCRIPTION_EXPIRY", 0);
     });
-    let mut watcher = Stream::open_first(&server, "watcher");
+    let mut watcher = Stream::open_for_new_session(&server, "watcher");
     server.subscribe("watcher", &mut watcher, json!({"types": ["event.dead_lettered"]}));
-    let mut stream = Stream::open_first(&server, "s");
+    let mut stream = Stream::open_for_new_session(&server, "s");
     server.subscribe("s", &mut stream, json!({"types": ["task.*"], "delivery_mode": "at_least_once"}));
-    let sent = task();
+    let sent = new_task_event();
     server.post_expecting_accepted("s", std::slice::from_ref(&sent));
     stream.expect_events(std::slice::from_ref(&sent));
     drop(stream);
@@ -196,7 +199,7 @@ fn a_session_without_streams_ends_after_its_grace_period() {
     assert_eq!((&dead["payload"]["original_event_id"], &dead["payload"]["attempts"]), (&sent["id"], &json!(1)));
     assert_eq!(dead["payload"]["error"]["code"], "session_error");
     assert_eq!(dead["payload"]["error"]["message"], "consumer disconnected");
-    expect_error_response(&server.post_to_session("s", task().to_string()), 410, "session_closed");
+    expect_error_response(&server.post_to_session("s", new_task_event().to_string()), 410, "session_closed");
     assert_eq!(Stream::open(&server, "s").expect_event("session.ready")["delivery"]["sequence"], 1);
 }
 
@@ -206,13 +209,15 @@ fn an_idle_stream_gets_heartbeats_at_the_negotiated_interval() {
     let mut stream = Stream::open_with(&server, &[("session_id", "s"), ("heartbeat_interval_ms", "10")], &[]);
     let ready = stream.expect_event("session.ready");
     assert_eq!(ready["payload"]["capabilities"]["heartbeat_interval_ms"], 1000, "clamped");
-    assert_eq!(stream.next(), Some(StreamMessage::Comment("heartbeat".to_owned())));
-    server.post_expecting_accepted("t", &[event("session.opened", json!({"heartbeat_interval_ms": 0}))]);
+    assert_eq!(stream.next_message(), Some(StreamMessage::Comment("heartbeat".to_owned())));
+    server.post_expecting_accepted("t", &[new_event("session.opened", json!({"heartbeat_interval_ms": 0}))]);
     let ready = Stream::open(&server, "t").expect_event("session.ready");
     assert_eq!(ready["payload"]["capabilities"]["heartbeat_interval_ms"], 60_000);
     for interval in [json!("5"), json!(1.5), json!(-1)] {
-        let outcome = server
-            .post_for_outcome("t", event("session.opened", json!({"heartbeat_interval_ms": interval})).to_string());
+        let outcome = server.post_and_read_result_json(
+            "t",
+            new_event("session.opened", json!({"heartbeat_interval_ms": interval})).to_string(),
+        );
         assert_eq!(outcome["errors"][0]["error"]["code"], "invalid_envelope", "{interval}");
     }
 }
@@ -220,20 +225,20 @@ fn an_idle_stream_gets_heartbeats_at_the_negotiated_interval() {
 #[test]
 fn capabilities_are_declared_on_request_and_announced_on_change() {
     let server = Server::start_default();
-    let mut stream = Stream::open_first(&server, "s");
-    let asked = with_member(event("capabilities.requested", json!({})), "correlation_id", "c-1");
+    let mut stream = Stream::open_for_new_session(&server, "s");
+    let asked = with_json_member(new_event("capabilities.requested", json!({})), "correlation_id", "c-1");
     server.post_expecting_accepted("s", std::slice::from_ref(&asked));
     let declared = stream.expect_event("capabilities.declared");
     let answered = ["causation_id", "target", "correlation_id"].map(|member| &declared[member]);
     assert_eq!(answered, [&asked["id"], &asked["source"], &asked["correlation_id"]]);
-    server.post_expecting_accepted("s", &[event("session.opened", json!({"heartbeat_interval_ms": 2000}))]);
+    server.post_expecting_accepted("s", &[new_event("session.opened", json!({"heartbeat_interval_ms": 2000}))]);
     let changed = stream.expect_event("capabilities.changed");
     assert_eq!(changed["payload"]["capabilities"]["heartbeat_interval_ms"], 2000);
 }
 
 #[test]
 fn a_session_rejects_requests_and_events_of_other_tenants() {
-    on_one_and_many_cores(|cores| {
+    run_on_one_and_four_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
@@ -241,17 +246,24 @@ fn a_session_rejects_requests_and_events_of_other_tenants() {
         let mut stream = Stream::open_with(&server, &of_a, &[]);
         stream.expect_event("session.ready");
         expect_error_response(&server.get(&path_with_query(EVENTS, &of_b)), 404, "session_error");
-        expect_error_response(&server.post_with_parameters(&of_b, task().to_string()), 404, "session_error");
-        let events = [with_member(task(), "tenant_id", "a"), task(), with_member(task(), "tenant_id", "b")];
-        let outcome = server.post_for_outcome("s", to_ndjson(&events));
+        expect_error_response(&server.post_with_parameters(&of_b, new_task_event().to_string()), 404, "session_error");
+        let events = [
+            with_json_member(new_task_event(), "tenant_id", "a"),
+            new_task_event(),
+            with_json_member(new_task_event(), "tenant_id", "b"),
+        ];
+        let outcome = server.post_and_read_result_json("s", to_ndjson(&events));
         assert_eq!(outcome["errors"][0]["event_index"], 2, "{outcome}");
         assert_eq!(outcome["errors"][0]["error"]["code"], "unauthorized");
         stream.expect_events(&events[..2]);
-        let outcome = server.post_for_outcome("local", events[0].to_string());
+        let outcome = server.post_and_read_result_json("local", events[0].to_string());
         assert_eq!(outcome["errors"][0]["error"]["code"], "unauthorized", "a nameless session has no tenant");
-        server.post_expecting_accepted("t", &[with_member(event("session.opened", json!({})), "tenant_id", "b")]);
+        server.post_expecting_accepted(
+            "t",
+            &[with_json_member(new_event("session.opened", json!({})), "tenant_id", "b")],
+        );
         expect_error_response(
-            &server.post_with_parameters(&[("session_id", "t"), ("tenant_id", "a")], task().to_string()),
+            &server.post_with_parameters(&[("session_id", "t"), ("tenant_id", "a")], new_task_event().to_string()),
             404,
             "session_error",
         );
@@ -261,8 +273,8 @@ fn a_session_rejects_requests_and_events_of_other_tenants() {
 #[test]
 fn one_client_on_two_sessions_gets_separate_streams() {
     let server = Server::start_default();
-    let mut streams = ["a", "b"].map(|session| (session, Stream::open_first(&server, session)));
-    let sent = tasks::<2>();
+    let mut streams = ["a", "b"].map(|session| (session, Stream::open_for_new_session(&server, session)));
+    let sent = new_task_events::<2>();
     for (event, (session, _)) in sent.iter().zip(&streams) {
         server.post_expecting_accepted(session, std::slice::from_ref(event));
     }
@@ -276,29 +288,29 @@ fn one_client_on_two_sessions_gets_separate_streams() {
 #[test]
 fn a_disconnected_client_resumes_at_its_last_position() {
     let server = Server::start_default();
-    let mut stream = Stream::open_first(&server, "s");
+    let mut stream = Stream::open_for_new_session(&server, "s");
     server.subscribe("s", &mut stream, json!({"types": ["task.*"], "delivery_mode": "at_least_once"}));
-    let early = task_with_retry(json!({"ack_timeout_ms": 50, "backoff_ms": 0, "max_attempts": 100}));
-    let later = tasks::<2>();
+    let early = task_with_retry_policy(json!({"ack_timeout_ms": 50, "backoff_ms": 0, "max_attempts": 100}));
+    let later = new_task_events::<2>();
     server.post_expecting_accepted("s", std::slice::from_ref(&early));
     stream.expect_events(std::slice::from_ref(&early));
     server.post_expecting_accepted("s", &later[..1]);
-    assert_eq!(stream.next_logged_event()["id"], later[0]["id"]);
+    assert_eq!(stream.next_event_in_log_order()["id"], later[0]["id"]);
     stream.skip_to_redelivery(&early);
     drop(stream);
-    server.post_expecting_accepted("s", &[ack(&early), ack(&later[0]), later[1].clone()]);
+    server.post_expecting_accepted("s", &[ack_event(&early), ack_event(&later[0]), later[1].clone()]);
     let mut resumed = Stream::resume(&server, "s", event_id(&later[0]));
-    assert_eq!(resumed.next_logged_event()["id"], later[1]["id"]);
+    assert_eq!(resumed.next_event_in_log_order()["id"], later[1]["id"]);
 }
 
 #[test]
 fn a_drain_ends_every_stream_cleanly_with_a_shutdown_comment() {
     let mut server = Server::start_default();
-    let mut streams = ["a", "b", "local"].map(|session| Stream::open_first(&server, session));
-    let sent = task();
+    let mut streams = ["a", "b", "local"].map(|session| Stream::open_for_new_session(&server, session));
+    let sent = new_task_event();
     server.post_expecting_accepted("a", std::slice::from_ref(&sent));
     let mut idle = Http::connect(&server);
-    idle.send(request("GET", "/healthz", &[], b""));
+    idle.send(request_bytes("GET", "/healthz", &[], b""));
     assert_eq!(idle.read_response().status, 200);
     server.signal("TERM");
     streams[0].expect_events(&[sent]);
@@ -306,5 +318,5 @@ fn a_drain_ends_every_stream_cleanly_with_a_shutdown_comment() {
         stream.expect_comment("shutting-down");
         stream.expect_end();
     }
-    assert!(server.exit_status().success());
+    assert!(server.wait_for_exit().success());
 }

@@ -2,14 +2,15 @@
 
 use serde_json::{Value, json};
 
-use crate::client::{
-    Server, Stream, ack, event, on_one_and_many_cores, task, to_ndjson, tracked_subscription, with_member,
+use crate::harness::{
+    Server, Stream, ack_event, at_least_once_subscription, new_event, new_task_event, run_on_one_and_four_cores,
+    to_ndjson, with_json_member,
 };
 
 /// Posts a request that the relay has to refuse, and answers the error.
 #[track_caller]
 fn expect_subscription_rejected(server: &Server, stream: &mut Stream, filter: Value) -> Value {
-    server.post_expecting_accepted("s", &[event("subscription.requested", filter.clone())]);
+    server.post_expecting_accepted("s", &[new_event("subscription.requested", filter.clone())]);
     let rejected = stream.expect_event("subscription.rejected");
     let payload = &rejected["payload"];
     assert_eq!((&payload["subscription_id"], &payload["filter"]), (&Value::Null, &filter));
@@ -18,19 +19,23 @@ fn expect_subscription_rejected(server: &Server, stream: &mut Stream, filter: Va
 
 #[test]
 fn a_subscription_receives_matching_events_from_other_sessions() {
-    on_one_and_many_cores(|cores| {
+    run_on_one_and_four_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
-        let mut source = Stream::open_first(&server, "source");
-        let mut others = ["b", "c", "d"].map(|session| (session, Stream::open_first(&server, session)));
+        let mut source = Stream::open_for_new_session(&server, "source");
+        let mut others = ["b", "c", "d"].map(|session| (session, Stream::open_for_new_session(&server, session)));
         for (session, stream) in &mut others {
             server.subscribe(session, stream, json!({"types": ["task.*"], "target": "tool:me"}));
             server.subscribe(session, stream, json!({"types": "task.submitted"}));
         }
-        let matching = with_member(task(), "target", "tool:me");
-        let posted =
-            [event("tool.call.started", json!({})), matching.clone(), event("task.started", json!({})), task()];
+        let matching = with_json_member(new_task_event(), "target", "tool:me");
+        let posted = [
+            new_event("tool.call.started", json!({})),
+            matching.clone(),
+            new_event("task.started", json!({})),
+            new_task_event(),
+        ];
         server.post_expecting_accepted("source", &posted);
         source.expect_events(&posted);
         for (_, stream) in &mut others {
@@ -42,11 +47,12 @@ fn a_subscription_receives_matching_events_from_other_sessions() {
 }
 
 #[test]
-fn patterns_work_on_segments_and_all_members_must_match() {
+fn type_wildcards_match_whole_segments_and_all_filter_members_must_match() {
     let server = Server::start_default();
-    let mut stream = Stream::open_first(&server, "s");
+    let mut stream = Stream::open_for_new_session(&server, "s");
     server.open_session("other");
-    let base = with_member(with_member(event("tool.call.output", json!({})), "topic", "t"), "task_id", "7");
+    let base =
+        with_json_member(with_json_member(new_event("tool.call.output", json!({})), "topic", "t"), "task_id", "7");
     let rows = [
         (json!({"types": ["tool.call.output"]}), true),
         (json!({"types": ["tool.*.output"]}), true),
@@ -65,14 +71,15 @@ fn patterns_work_on_segments_and_all_members_must_match() {
     for (filter, matches) in rows {
         let subscription = server.subscribe("s", &mut stream, filter.clone());
         // What is said last shows that nothing else was.
-        let [sent, last] = [with_member(base.clone(), "id", format!("{filter}").replace('"', "'")), task()];
+        let [sent, last] =
+            [with_json_member(base.clone(), "id", format!("{filter}").replace('"', "'")), new_task_event()];
         let watched = server.subscribe("s", &mut stream, json!({"types": ["task.submitted"]}));
         server.post_expecting_accepted("other", &[sent.clone(), last.clone()]);
         if matches {
             assert_eq!(stream.expect_event("tool.call.output")["id"], sent["id"], "{filter}");
         }
         while stream.expect_event("task.submitted")["id"] != last["id"] {}
-        let cancel = |id: String| event("subscription.cancelled", json!({"subscription_id": id}));
+        let cancel = |id: String| new_event("subscription.cancelled", json!({"subscription_id": id}));
         server.post_expecting_accepted("s", &[cancel(subscription), cancel(watched)]);
     }
 }
@@ -80,7 +87,7 @@ fn patterns_work_on_segments_and_all_members_must_match() {
 #[test]
 fn a_malformed_filter_rejects_the_subscription_but_not_the_post() {
     let server = Server::start_default();
-    let mut stream = Stream::open_first(&server, "s");
+    let mut stream = Stream::open_for_new_session(&server, "s");
     let many: Vec<String> = (0..257).map(|n| n.to_string()).collect();
     for filter in [
         json!({}),
@@ -93,9 +100,9 @@ fn a_malformed_filter_rejects_the_subscription_but_not_the_post() {
         json!({"types": [1]}),
         json!({"source": many}),
         json!({"types": ["*"], "delivery_mode": "twice"}),
-        with_member(tracked_subscription(), "max_in_flight", 0),
-        with_member(tracked_subscription(), "max_in_flight", "3"),
-        with_member(tracked_subscription(), "distribution", "random"),
+        with_json_member(at_least_once_subscription(), "max_in_flight", 0),
+        with_json_member(at_least_once_subscription(), "max_in_flight", "3"),
+        with_json_member(at_least_once_subscription(), "distribution", "random"),
         json!({"types": "*", "distribution": "shared"}),
         json!([]),
         json!(null),
@@ -109,10 +116,10 @@ fn a_malformed_filter_rejects_the_subscription_but_not_the_post() {
 #[test]
 fn subscriptions_above_the_per_session_limit_are_rejected() {
     let server = Server::start_default();
-    let mut stream = Stream::open_first(&server, "s");
+    let mut stream = Stream::open_for_new_session(&server, "s");
     let first = server.subscribe("s", &mut stream, json!({"topic": "t"}));
     let requests: Vec<Value> =
-        (1..256).map(|n| event("subscription.requested", json!({"topic": format!("t{n}")}))).collect();
+        (1..256).map(|n| new_event("subscription.requested", json!({"topic": format!("t{n}")}))).collect();
     server.post_expecting_accepted("s", &requests);
     requests.iter().for_each(|_| drop(stream.expect_event("subscription.created")));
     assert_eq!(server.subscribe("s", &mut stream, json!({"topic": "t"})), first, "a repeat needs no capacity");
@@ -120,24 +127,24 @@ fn subscriptions_above_the_per_session_limit_are_rejected() {
         expect_subscription_rejected(&server, &mut stream, json!({"topic": "u"}))["code"],
         "subscription_rejected"
     );
-    server.post_expecting_accepted("s", &[event("subscription.cancelled", json!({"subscription_id": first}))]);
+    server.post_expecting_accepted("s", &[new_event("subscription.cancelled", json!({"subscription_id": first}))]);
     server.subscribe("s", &mut stream, json!({"topic": "t"}));
 }
 
 #[test]
 fn a_session_can_cancel_only_its_own_subscriptions() {
-    on_one_and_many_cores(|cores| {
+    run_on_one_and_four_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
-        let mut streams = ["a", "b"].map(|session| Stream::open_first(&server, session));
+        let mut streams = ["a", "b"].map(|session| Stream::open_for_new_session(&server, session));
         let ids = [0, 1].map(|n| server.subscribe(["a", "b"][n], &mut streams[n], json!({"types": ["task.*"]})));
-        let cancel = |id: &str| event("subscription.cancelled", json!({"subscription_id": id}));
+        let cancel = |id: &str| new_event("subscription.cancelled", json!({"subscription_id": id}));
         server.post_expecting_accepted("a", &[cancel(&ids[0]), cancel(&ids[1]), cancel("never"), cancel(&ids[0])]);
-        let sent = task();
-        server.post_expecting_accepted("source", &[event("session.opened", json!({})), sent.clone()]);
+        let sent = new_task_event();
+        server.post_expecting_accepted("source", &[new_event("session.opened", json!({})), sent.clone()]);
         streams[1].expect_events(&[sent]);
-        let own = event("tool.call.started", json!({}));
+        let own = new_event("tool.call.started", json!({}));
         server.post_expecting_accepted("a", std::slice::from_ref(&own));
         streams[0].expect_events(&[own]);
     });
@@ -145,7 +152,7 @@ fn a_session_can_cancel_only_its_own_subscriptions() {
 
 #[test]
 fn tenants_do_not_receive_each_others_events() {
-    on_one_and_many_cores(|cores| {
+    run_on_one_and_four_cores(|cores| {
         let server = Server::start(|options| {
             options.env("AEP_CORES", cores);
         });
@@ -155,8 +162,8 @@ fn tenants_do_not_receive_each_others_events() {
             server.subscribe(session, &mut stream, json!({"types": ["*"]}));
             stream
         });
-        let opened = event("session.opened", json!({}));
-        let sent = [task(), task(), task()];
+        let opened = new_event("session.opened", json!({}));
+        let sent = [new_task_event(), new_task_event(), new_task_event()];
         for (tenant, event) in [(Some("a"), &sent[0]), (Some("b"), &sent[1]), (None, &sent[2])] {
             let mut parameters = vec![("session_id", tenant.unwrap_or("nameless"))];
             parameters.extend(tenant.map(|tenant| ("tenant_id", tenant)));
@@ -165,13 +172,13 @@ fn tenants_do_not_receive_each_others_events() {
                 202
             );
         }
-        let last = [task(), task()];
+        let last = [new_task_event(), new_task_event()];
         for (n, session) in ["a1", "b1"].into_iter().enumerate() {
             server.post_expecting_accepted(session, &last[n..=n]);
             let mut heard = Vec::new();
             while heard.last() != Some(&last[n]["id"]) {
                 let told = serde_json::from_str::<Value>(match &streams[n].expect_message() {
-                    crate::client::StreamMessage::Event { data, .. } => data,
+                    crate::harness::StreamMessage::Event { data, .. } => data,
                     told => panic!("{told:?}"),
                 });
                 heard.push(told.unwrap()["id"].clone());
@@ -185,7 +192,7 @@ fn tenants_do_not_receive_each_others_events() {
 #[test]
 fn a_replay_redelivers_the_events_after_its_cursor() {
     let server = Server::start_default();
-    let mut stream = Stream::open_first(&server, "s");
+    let mut stream = Stream::open_for_new_session(&server, "s");
     let replayable = |cursor: Option<&Value>| {
         let mut filter = json!({"types": ["task.*"], "delivery_mode": "replayable"});
         if let Some(cursor) = cursor {
@@ -194,11 +201,11 @@ fn a_replay_redelivers_the_events_after_its_cursor() {
         filter
     };
     server.subscribe("s", &mut stream, replayable(None));
-    let sent = [task(), event("tool.call.started", json!({})), task(), task()];
+    let sent = [new_task_event(), new_event("tool.call.started", json!({})), new_task_event(), new_task_event()];
     server.post_expecting_accepted("s", &sent);
     let told: Vec<Value> = sent.iter().map(|event| stream.expect_event(event["type"].as_str().unwrap())).collect();
     assert_eq!(told[0]["delivery"]["mode"], "replayable");
-    server.post_expecting_accepted("s", &sent.each_ref().map(ack));
+    server.post_expecting_accepted("s", &sent.each_ref().map(ack_event));
     server.subscribe("s", &mut stream, replayable(Some(&told[0]["delivery"]["cursor"])));
     for before in &told[2..] {
         let again = stream.expect_out_of_order_event("task.submitted");
@@ -213,7 +220,7 @@ fn a_replay_redelivers_the_events_after_its_cursor() {
 #[test]
 fn a_malformed_cursor_or_one_from_another_session_is_rejected() {
     let server = Server::start_default();
-    let mut stream = Stream::open_first(&server, "s");
+    let mut stream = Stream::open_for_new_session(&server, "s");
     let foreign = Stream::open(&server, "t").expect_event("session.ready")["delivery"]["cursor"].clone();
     server.subscribe("s", &mut stream, json!({"types": ["task.*"], "delivery_mode": "replayable"}));
     for cursor in [json!("x"), json!(""), json!(3), foreign.clone()] {
@@ -232,7 +239,7 @@ fn a_malformed_cursor_or_one_from_another_session_is_rejected() {
 /// Subscribes from a cursor on, and does not wait for an answer.
 fn subscribe_from_cursor(server: &Server, cursor: &Value) {
     let filter = json!({"types": ["task.*"], "delivery_mode": "replayable", "from_cursor": cursor});
-    server.post_expecting_accepted("s", &[event("subscription.requested", filter)]);
+    server.post_expecting_accepted("s", &[new_event("subscription.requested", filter)]);
 }
 
 #[test]
@@ -240,9 +247,9 @@ fn a_replay_uses_half_of_the_pending_limit_and_waits_for_acks() {
     let server = Server::start(|options| {
         options.env("AEP_SESSION_MAX_PENDING", 10);
     });
-    let mut stream = Stream::open_first(&server, "s");
+    let mut stream = Stream::open_for_new_session(&server, "s");
     server.subscribe("s", &mut stream, json!({"types": ["tool.*"], "delivery_mode": "replayable"}));
-    let sent: [Value; 23] = std::array::from_fn(|_| task());
+    let sent: [Value; 23] = std::array::from_fn(|_| new_task_event());
     server.post_expecting_accepted("s", &sent);
     let first = stream.expect_event("task.submitted");
     stream.expect_events(&sent[1..]);
@@ -256,7 +263,7 @@ fn a_replay_uses_half_of_the_pending_limit_and_waits_for_acks() {
             assert_eq!(stream.expect_out_of_order_event("task.submitted")["id"], event["id"]);
         }
         assert!(pending() <= 5, "half of ten");
-        server.post_expecting_accepted("s", &page.iter().map(ack).collect::<Vec<_>>());
+        server.post_expecting_accepted("s", &page.iter().map(ack_event).collect::<Vec<_>>());
         left = rest;
     }
     assert_eq!(stream.expect_event("event.replayed")["payload"]["events_replayed"], 22);
@@ -265,18 +272,18 @@ fn a_replay_uses_half_of_the_pending_limit_and_waits_for_acks() {
 #[test]
 fn a_cursor_survives_a_restart_but_not_the_end_of_its_session() {
     let mut server = Server::start_default();
-    let mut stream = Stream::open_first(&server, "s");
+    let mut stream = Stream::open_for_new_session(&server, "s");
     server.subscribe("s", &mut stream, json!({"types": ["task.*"], "delivery_mode": "replayable"}));
-    let sent = [task(), task(), task()];
+    let sent = [new_task_event(), new_task_event(), new_task_event()];
     server.post_expecting_accepted("s", &sent);
     let told = sent.each_ref().map(|_| stream.expect_event("task.submitted"));
-    server.post_expecting_accepted("s", &sent.each_ref().map(ack));
+    server.post_expecting_accepted("s", &sent.each_ref().map(ack_event));
     server.crash_and_restart();
     let mut stream = Stream::open_at_log_end(&server, "s");
     subscribe_from_cursor(&server, &told[0]["delivery"]["cursor"]);
     let mut again = Vec::new();
     while again.len() < 2 {
-        if let crate::client::StreamMessage::Event { data, .. } = stream.expect_message() {
+        if let crate::harness::StreamMessage::Event { data, .. } = stream.expect_message() {
             let event: Value = serde_json::from_str(&data).unwrap();
             again.extend((event["type"] == "task.submitted").then_some(event));
         }
@@ -284,13 +291,13 @@ fn a_cursor_survives_a_restart_but_not_the_end_of_its_session() {
     let place = |event: &Value| (event["id"].clone(), event["delivery"]["sequence"].clone());
     assert!(again.iter().map(place).eq(told[1..].iter().map(place)), "{again:?}");
 
-    let mut local = Stream::open_first(&server, "local");
-    let ready = Stream::resume(&server, "local", "never").skip_to("session.ready");
-    server.post_expecting_accepted("local", &[event("session.closed", json!({}))]);
+    let mut local = Stream::open_for_new_session(&server, "local");
+    let ready = Stream::resume(&server, "local", "never").skip_to_event_type("session.ready");
+    server.post_expecting_accepted("local", &[new_event("session.closed", json!({}))]);
     local.expect_event("session.closed");
-    let mut anew = Stream::open_first(&server, "local");
+    let mut anew = Stream::open_for_new_session(&server, "local");
     let filter = json!({"types": ["*"], "delivery_mode": "replayable", "from_cursor": ready["delivery"]["cursor"]});
-    server.post_expecting_accepted("local", &[event("subscription.requested", filter)]);
+    server.post_expecting_accepted("local", &[new_event("subscription.requested", filter)]);
     let rejected = anew.expect_event("subscription.rejected");
     assert!(rejected["payload"]["error"]["details"].get("earliest_cursor").is_some(), "{rejected}");
 }
@@ -298,30 +305,42 @@ fn a_cursor_survives_a_restart_but_not_the_end_of_its_session() {
 #[test]
 fn a_repeated_request_returns_the_existing_subscription() {
     let mut server = Server::start_default();
-    let mut stream = Stream::open_first(&server, "s");
-    let request =
-        |n| with_member(event("subscription.requested", tracked_subscription()), "source", format!("worker:{n}"));
+    let mut stream = Stream::open_for_new_session(&server, "s");
+    let request = |n| {
+        with_json_member(
+            new_event("subscription.requested", at_least_once_subscription()),
+            "source",
+            format!("worker:{n}"),
+        )
+    };
     server.post_expecting_accepted("s", &[1, 2, 3, 4, 5].map(request));
-    let id = server.subscriptions()[0]["id"].clone();
+    let id = server.list_subscriptions()[0]["id"].clone();
     (0..5).for_each(|_| assert_eq!(stream.expect_event("subscription.created")["payload"]["subscription_id"], id));
     server.crash_and_restart();
-    let mut stream = Stream::open_additional(&server, "s");
-    assert_eq!(id, server.subscribe("s", &mut stream, with_member(tracked_subscription(), "types", "task.*")));
-    server.post_as_publisher(&[task()]);
-    assert_eq!((server.subscriptions().len(), server.stats_count("pending")), (1, 1));
+    let mut stream = Stream::open_for_existing_session(&server, "s");
+    assert_eq!(
+        id,
+        server.subscribe("s", &mut stream, with_json_member(at_least_once_subscription(), "types", "task.*"))
+    );
+    server.post_from_publisher_session(&[new_task_event()]);
+    assert_eq!((server.list_subscriptions().len(), server.fetch_stats_counter("pending")), (1, 1));
 }
 
 #[test]
 fn at_least_once_replays_retained_events_and_reports_a_gap() {
     let server = Server::start(|options| _ = options.env("AEP_BUFFER", 6));
-    let mut stream = Stream::open_first(&server, "s");
-    server.subscribe("s", &mut stream, tracked_subscription());
-    let sent = [(); 10].map(|()| task());
-    server.post_as_publisher(&sent);
+    let mut stream = Stream::open_for_new_session(&server, "s");
+    server.subscribe("s", &mut stream, at_least_once_subscription());
+    let sent = [(); 10].map(|()| new_task_event());
+    server.post_from_publisher_session(&sent);
     let cursors = sent.each_ref().map(|_| stream.expect_event("task.submitted")["delivery"]["cursor"].clone());
     let mut replay = |after: usize, expected: &[Value]| {
-        server.post_expecting_accepted("s", &sent.each_ref().map(ack));
-        server.subscribe("s", &mut stream, with_member(tracked_subscription(), "from_cursor", cursors[after].clone()));
+        server.post_expecting_accepted("s", &sent.each_ref().map(ack_event));
+        server.subscribe(
+            "s",
+            &mut stream,
+            with_json_member(at_least_once_subscription(), "from_cursor", cursors[after].clone()),
+        );
         for task in expected {
             let again = stream.expect_out_of_order_event("task.submitted");
             assert_eq!((&again["id"], &again["delivery"]["mode"]), (&task["id"], &json!("at_least_once")));
@@ -331,12 +350,12 @@ fn at_least_once_replays_retained_events_and_reports_a_gap() {
     assert_eq!(replay(7, &sent[8..]).get("gap"), None);
     let replayed = replay(0, &sent[7..]);
     assert_eq!((&replayed["gap"], &replayed["earliest_cursor"]), (&json!(true), &cursors[6]));
-    assert_eq!(server.stats_count("pending"), 3);
+    assert_eq!(server.fetch_stats_counter("pending"), 3);
 }
 
 #[test]
 fn a_batch_reaches_many_sessions_with_each_ones_own_sequences_and_cursors() {
-    on_one_and_many_cores(|cores| {
+    run_on_one_and_four_cores(|cores| {
         let server = Server::start(|options| _ = options.env("AEP_CORES", cores));
         let topics = ["a", "b", "c"];
         let subscribe = |n: usize| {
@@ -347,13 +366,14 @@ fn a_batch_reaches_many_sessions_with_each_ones_own_sequences_and_cursors() {
             (stream, cursor, ids)
         };
         let sessions: Vec<_> = (0..24).map(subscribe).collect();
-        let numbered = |n: usize| with_member(event("task.submitted", json!("x".repeat(300))), "topic", topics[n % 3]);
+        let numbered =
+            |n: usize| with_json_member(new_event("task.submitted", json!("x".repeat(300))), "topic", topics[n % 3]);
         let mut sent: Vec<Value> = (0..100).map(numbered).collect();
         sent[5]["delivery"] = json!({"sequence": 0, "note": 1});
         sent[80]["expires_at"] = json!("2999-01-01T00:00:00Z");
-        server.post_as_publisher(&sent);
-        Stream::open_first(&server, "publisher").expect_events(&sent);
-        let listed = server.subscriptions();
+        server.post_from_publisher_session(&sent);
+        Stream::open_for_new_session(&server, "publisher").expect_events(&sent);
+        let listed = server.list_subscriptions();
         for (n, (mut stream, cursor, ids)) in sessions.into_iter().enumerate() {
             let mut last = [0; 2];
             for (sequence, mut event) in

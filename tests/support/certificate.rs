@@ -42,7 +42,7 @@ impl Certificate {
     }
 
     /// Returns a certificate for tests that do not change its files.
-    pub fn shared() -> &'static Self {
+    pub fn shared_for_all_tests() -> &'static Self {
         static SHARED: LazyLock<Certificate> = LazyLock::new(|| Certificate::issue(Certificate::P256, 2));
         &SHARED
     }
@@ -66,7 +66,7 @@ impl Certificate {
         Arc::new(config)
     }
 
-    pub fn der(&self) -> CertificateDer<'static> {
+    pub fn to_der(&self) -> CertificateDer<'static> {
         CertificateDer::from_pem_file(&self.cert).unwrap()
     }
 
@@ -77,7 +77,7 @@ impl Certificate {
 }
 
 fn run_shell(directory: &Path, script: &str) -> String {
-    super::require::program("openssl");
+    super::require::program_path("openssl");
     let output = Command::new("sh").args(["-c", script]).current_dir(directory).output().unwrap();
     assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap().trim().to_owned()

@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
 
-use super::http::{path_with_query, request};
+use super::http::{path_with_query, request_bytes};
 use super::relay::Relay;
-use super::transport::Transport;
+use super::tcp_or_tls::Transport;
 use super::websocket::{frame_bytes, opcode, upgrade_request};
 
 /// How long a flock may be without any progress before its test fails.
@@ -24,7 +24,7 @@ const TURN_BYTES: usize = 1 << 20;
 
 /// What a member has read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReceivedUnit<'a> {
+pub enum ChunkOrFrame<'a> {
     /// One HTTP chunk of an event stream: whole messages. The last chunk of the body is empty.
     Chunk(&'a [u8]),
     /// One WebSocket frame.
@@ -33,7 +33,7 @@ pub enum ReceivedUnit<'a> {
     End,
 }
 
-impl<'a> ReceivedUnit<'a> {
+impl<'a> ChunkOrFrame<'a> {
     /// The events in it, as they were received: the data of messages, the text of frames. Comments are skipped.
     pub fn events(self) -> impl Iterator<Item = &'a [u8]> {
         let (mut chunk, frame): (&[u8], _) = match self {
@@ -104,11 +104,11 @@ impl ConsumerPool {
     pub fn add_streams(&mut self, relay: &Relay, count: usize, parameters: &[(&str, &str)]) {
         let authorization = relay.token().map(|token| format!("Bearer {token}"));
         let fields: Vec<(&str, &str)> = authorization.iter().map(|value| ("Authorization", value.as_str())).collect();
-        let request = request("GET", &path_with_query("/stream", parameters), &fields, b"");
+        let request = request_bytes("GET", &path_with_query("/stream", parameters), &fields, b"");
         for _ in 0..count {
-            self.add(relay.address(), ConsumerKind::EventStream, &request);
+            self.add_consumer(relay.address(), ConsumerKind::EventStream, &request);
         }
-        let opened = ReceivedUnit::Chunk(b": open\n\n");
+        let opened = ChunkOrFrame::Chunk(b": open\n\n");
         self.read_until_goal(count, |_, piece| {
             assert_eq!(piece, opened, "a stream opens");
             1
@@ -124,17 +124,17 @@ impl ConsumerPool {
         bytes.extend(frame_bytes(true, opcode::TEXT, hello));
         bytes.extend(frame_bytes(true, opcode::TEXT, subscribe.as_bytes()));
         for _ in 0..count {
-            self.add(relay.address(), ConsumerKind::WebSocket, &bytes);
+            self.add_consumer(relay.address(), ConsumerKind::WebSocket, &bytes);
         }
         self.read_until_goal(count, |_, piece| match piece {
-            ReceivedUnit::Frame(opcode::TEXT, br#"{"type":"subscribed","id":"s"}"#) => 1,
-            ReceivedUnit::Frame(opcode::TEXT, text) if text.starts_with(br#"{"type":"hello""#) => 0,
+            ChunkOrFrame::Frame(opcode::TEXT, br#"{"type":"subscribed","id":"s"}"#) => 1,
+            ChunkOrFrame::Frame(opcode::TEXT, text) if text.starts_with(br#"{"type":"hello""#) => 0,
             other => panic!("a subscription is answered, not {other:?}"),
         });
     }
 
     #[track_caller]
-    fn add(&mut self, address: SocketAddr, kind: ConsumerKind, request: &[u8]) {
+    fn add_consumer(&mut self, address: SocketAddr, kind: ConsumerKind, request: &[u8]) {
         let mut stream = Transport::new(TcpStream::connect(address).expect("the relay accepts connections"));
         stream.write_all(request).expect("the relay takes the request");
         stream.set_nonblocking(true).unwrap();
@@ -154,7 +154,7 @@ impl ConsumerPool {
     /// Reads all members until what `on` has answered adds up to `goal`. `on` is told the member and what it read, and
     /// answers how much closer to the goal that is.
     #[track_caller]
-    pub fn read_until_goal(&mut self, goal: usize, mut on: impl FnMut(usize, ReceivedUnit) -> usize) {
+    pub fn read_until_goal(&mut self, goal: usize, mut on: impl FnMut(usize, ChunkOrFrame) -> usize) {
         let mut events = Events::with_capacity(1024);
         let mut reached = 0;
         let mut quiet_since = Instant::now();
@@ -170,7 +170,7 @@ impl ConsumerPool {
             for _ in 0..ready {
                 let index = self.again.pop_front().expect("a member is ready");
                 let member = &mut self.members[index];
-                if member.read(&mut self.scratch, |piece| reached += on(index, piece)) {
+                if member.read_and_dispatch(&mut self.scratch, |piece| reached += on(index, piece)) {
                     self.again.push_back(index);
                 }
             }
@@ -184,36 +184,36 @@ impl ConsumerPool {
 impl PooledConsumer {
     /// Reads for one turn and hands on what is whole. Answers whether there may be more.
     #[track_caller]
-    fn read(&mut self, scratch: &mut [u8], mut on: impl FnMut(ReceivedUnit)) -> bool {
+    fn read_and_dispatch(&mut self, scratch: &mut [u8], mut on: impl FnMut(ChunkOrFrame)) -> bool {
         let mut taken = 0;
         while taken < TURN_BYTES && !self.ended {
             match self.stream.read(scratch) {
                 Ok(0) => {
-                    assert!(self.unread.is_empty(), "ended within a message: {:?}", self.excerpt());
+                    assert!(self.unread.is_empty(), "ended within a message: {:?}", self.unread_text_excerpt());
                     self.ended = true;
-                    on(ReceivedUnit::End);
+                    on(ChunkOrFrame::End);
                 }
                 Ok(count) => {
                     taken += count;
                     self.unread.extend_from_slice(&scratch[..count]);
-                    self.dispatch_complete_units(&mut on);
+                    self.dispatch_complete_chunks_or_frames(&mut on);
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return false,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => panic!("the connection broke ({error}) at {:?}", self.excerpt()),
+                Err(error) => panic!("the connection broke ({error}) at {:?}", self.unread_text_excerpt()),
             }
         }
         !self.ended
     }
 
     #[track_caller]
-    fn dispatch_complete_units(&mut self, on: &mut impl FnMut(ReceivedUnit)) {
+    fn dispatch_complete_chunks_or_frames(&mut self, on: &mut impl FnMut(ChunkOrFrame)) {
         let mut at = 0;
         if self.in_head {
             let Some(end) = self.unread.windows(4).position(|window| window == b"\r\n\r\n") else { return };
             let expected: &[u8] =
                 if self.kind == ConsumerKind::EventStream { b"HTTP/1.1 200 " } else { b"HTTP/1.1 101 " };
-            assert!(self.unread.starts_with(expected), "{:?}", self.excerpt());
+            assert!(self.unread.starts_with(expected), "{:?}", self.unread_text_excerpt());
             self.in_head = false;
             at = end + 4;
         }
@@ -225,14 +225,14 @@ impl PooledConsumer {
         self.unread.drain(..at);
     }
 
-    fn excerpt(&self) -> String {
+    fn unread_text_excerpt(&self) -> String {
         String::from_utf8_lossy(&self.unread[..self.unread.len().min(500)]).into_owned()
     }
 }
 
 /// The first chunk and its whole length.
 #[track_caller]
-fn parse_chunk(bytes: &[u8]) -> Option<(ReceivedUnit<'_>, usize)> {
+fn parse_chunk(bytes: &[u8]) -> Option<(ChunkOrFrame<'_>, usize)> {
     let line = bytes.iter().position(|byte| *byte == b'\n')?;
     let size = std::str::from_utf8(&bytes[..line]).ok().and_then(|size| size.strip_suffix('\r'));
     let size = size.and_then(|size| usize::from_str_radix(size, 16).ok()).expect("a chunk size");
@@ -241,12 +241,12 @@ fn parse_chunk(bytes: &[u8]) -> Option<(ReceivedUnit<'_>, usize)> {
     let close = bytes.get(end..end + 2)?;
     assert_eq!(close, b"\r\n", "a chunk ends in CR LF");
     assert!(chunk.is_empty() || chunk.ends_with(b"\n\n"), "a chunk holds whole messages");
-    Some((ReceivedUnit::Chunk(chunk), end + 2))
+    Some((ChunkOrFrame::Chunk(chunk), end + 2))
 }
 
 /// The first frame and its whole length.
 #[track_caller]
-fn parse_frame(bytes: &[u8]) -> Option<(ReceivedUnit<'_>, usize)> {
+fn parse_frame(bytes: &[u8]) -> Option<(ChunkOrFrame<'_>, usize)> {
     let &first = bytes.first()?;
     let &second = bytes.get(1)?;
     assert!(first & 0xF0 == 0x80 && second & 0x80 == 0, "whole and unmasked: {first:x} {second:x}");
@@ -256,5 +256,5 @@ fn parse_frame(bytes: &[u8]) -> Option<(ReceivedUnit<'_>, usize)> {
         short => (2, usize::from(short)),
     };
     let payload = bytes.get(head..head + length)?;
-    Some((ReceivedUnit::Frame(first & 0x0F, payload), head + length))
+    Some((ChunkOrFrame::Frame(first & 0x0F, payload), head + length))
 }

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::routing::{expect_refused, expect_routed, fetch_roster};
+use super::command_routing::{expect_refused, expect_routed, fetch_roster};
 use super::{Relay, Ws, event, opcode, wait_until};
 
 const CONTROL: &str = r#"{"control":{"accepts":["control.cancel"]}}"#;
@@ -19,7 +19,7 @@ fn roster_entries(client: &mut Ws, session: &str) -> Vec<Value> {
 }
 
 /// Returns the agents that claim a session.
-fn claimants(client: &mut Ws, session: &str) -> Vec<String> {
+fn claiming_agent_names(client: &mut Ws, session: &str) -> Vec<String> {
     roster_entries(client, session).iter().map(|entry| entry["agent"].as_str().unwrap().to_owned()).collect()
 }
 
@@ -31,23 +31,23 @@ fn await_only_claimant_with_control(client: &mut Ws, session: &str) {
 /// Connects agents to `old`, lets them fall silent, and connects their successors to `new`. Each case has its own
 /// session, and all run at once, because a probe takes ten seconds.
 pub fn expect_dead_claimants_replaced(old: &Relay, new: &Relay) {
-    let mut sender = Ws::connect_as(new, "consumer", "page");
+    let mut sender = Ws::connect_with_role(new, "consumer", "page");
     let _dead_waiting = connect_claimant(old, "waiting", "{}", "waiting");
     let _dead_publishing = connect_claimant(old, "first", CONTROL, "publishing");
     let mut busy = connect_claimant(old, "busy", CONTROL, "busy");
     let mut live = connect_claimant(old, "live", CONTROL, "shared");
     let mut dies_later = connect_claimant(old, "early", CONTROL, "overlap");
-    assert_eq!(claimants(&mut sender, "overlap"), ["early"]);
+    assert_eq!(claiming_agent_names(&mut sender, "overlap"), ["early"]);
 
     let mut rival = connect_claimant(new, "rival", CONTROL, "shared");
     let mut overlapping = connect_claimant(new, "late", CONTROL, "overlap");
     for answering in [&mut live, &mut dies_later] {
-        assert_eq!(answering.recv().opcode, opcode::PING);
+        assert_eq!(answering.expect_frame().opcode, opcode::PING);
         answering.send_frame(true, opcode::PONG, b"");
         answering.sync_with_ping();
     }
     expect_refused(&mut sender, "overlap", "ambiguous");
-    assert_eq!(overlapping.recv().opcode, opcode::PING);
+    assert_eq!(overlapping.expect_frame().opcode, opcode::PING);
     overlapping.sync_with_ping();
     let mut waiting = Ws::connect_with_capabilities(new, "emitter", "waiting", CONTROL);
     let mut publishing = connect_claimant(new, "second", CONTROL, "publishing");
@@ -62,7 +62,7 @@ pub fn expect_dead_claimants_replaced(old: &Relay, new: &Relay) {
         ("busy", "reader", &mut reader),
     ];
     for (session, name, agent) in successors {
-        wait_until("only the successor claims the session", || claimants(&mut sender, session) == [name]);
+        wait_until("only the successor claims the session", || claiming_agent_names(&mut sender, session) == [name]);
         expect_routed(&mut sender, session, agent);
     }
     expect_refused(&mut sender, "shared", "ambiguous");
@@ -70,19 +70,19 @@ pub fn expect_dead_claimants_replaced(old: &Relay, new: &Relay) {
 
     // The agent that was only busy is still connected. A mere pong gives it its regular claim back.
     busy.send_frame(true, opcode::PONG, b"");
-    wait_until("both agents claim the session", || claimants(&mut sender, "busy").len() == 2);
+    wait_until("both agents claim the session", || claiming_agent_names(&mut sender, "busy").len() == 2);
     expect_refused(&mut sender, "busy", "ambiguous");
     drop(reader);
-    wait_until("the rival has left", || claimants(&mut sender, "busy") == ["busy"]);
+    wait_until("the rival has left", || claiming_agent_names(&mut sender, "busy") == ["busy"]);
     expect_routed(&mut sender, "busy", &mut busy);
 }
 
 /// Connects clients that have a WebSocket per session to `old` and `new`. Most read nothing until a probe times out.
-pub fn expect_siblings_to_keep_their_claims(old: &Relay, new: &Relay) {
-    let mut sender = Ws::connect_as(new, "consumer", "page");
+pub fn expect_stalled_sockets_keep_claims(old: &Relay, new: &Relay) {
+    let mut sender = Ws::connect_with_role(new, "consumer", "page");
     let mut claim_and_wait = |relay, name, session| {
         let agent = connect_claimant(relay, name, CONTROL, session);
-        wait_until("the session is claimed", || !claimants(&mut sender, session).is_empty());
+        wait_until("the session is claimed", || !claiming_agent_names(&mut sender, session).is_empty());
         (session, agent)
     };
     let mut sockets = [
@@ -95,11 +95,11 @@ pub fn expect_siblings_to_keep_their_claims(old: &Relay, new: &Relay) {
     // A socket that answers its probe shows that a spare connection is no reconnect.
     let (_, mut answering) = claim_and_wait(old, "pool", "answering");
     let _spare = Ws::connect_with_capabilities(old, "emitter", "pool", CONTROL);
-    assert_eq!(answering.recv().opcode, opcode::PING);
+    assert_eq!(answering.expect_frame().opcode, opcode::PING);
     answering.sync_with_ping();
     let short = claim_and_wait(new, "batch", "short");
     for relay in [new, old] {
-        Ws::connect_as(relay, "emitter", "batch").close();
+        Ws::connect_with_role(relay, "emitter", "batch").close();
     }
     drop(short);
 
@@ -113,7 +113,7 @@ pub fn expect_siblings_to_keep_their_claims(old: &Relay, new: &Relay) {
     let (_, mut successor) = claim_and_wait(new, "moved", "fresh");
     successor.send_text(event("continued", 1).build());
     successor.sync_with_ping();
-    wait_until("the session is claimed", || !claimants(&mut sender, "right").is_empty());
+    wait_until("the session is claimed", || !claiming_agent_names(&mut sender, "right").is_empty());
     let mut waiting = Ws::connect_with_capabilities(new, "emitter", "pair", CONTROL);
     for session in ["left", "right"] {
         await_only_claimant_with_control(&mut sender, session);

@@ -5,8 +5,8 @@ use std::ops::{Deref, DerefMut};
 
 use serde_json::Value;
 
+use super::buffered_connection::BufferedConnection;
 use super::relay::Relay;
-use super::wire::BufferedConnection;
 
 /// A connection that speaks HTTP/1.1.
 #[derive(Debug)]
@@ -45,7 +45,7 @@ impl Http {
 
     /// Sends these bytes on a connection of their own and reads the answer.
     #[track_caller]
-    pub fn exchange(relay: &Relay, bytes: impl AsRef<[u8]>) -> (Self, Response) {
+    pub fn send_on_new_connection(relay: &Relay, bytes: impl AsRef<[u8]>) -> (Self, Response) {
         let mut http = Self::connect(relay);
         http.send(bytes);
         let response = http.read_response();
@@ -71,7 +71,7 @@ impl Http {
     /// Status line and fields; the body, if any, is left unread.
     #[track_caller]
     pub fn read_response_head(&mut self) -> Response {
-        let head = self.wire.read_through(b"\r\n\r\n").expect("an answer before the end of the connection");
+        let head = self.wire.read_until_inclusive(b"\r\n\r\n").expect("an answer before the end of the connection");
         let head = String::from_utf8(head).expect("an answer's head is text");
         let mut lines = head.strip_suffix("\r\n\r\n").unwrap().split("\r\n");
         let status_line = lines.next().unwrap();
@@ -114,7 +114,7 @@ impl Http {
     /// One chunk of a chunked body; nothing at its end.
     #[track_caller]
     pub fn read_chunk(&mut self) -> Option<Vec<u8>> {
-        let line = self.wire.read_through(b"\r\n").expect("a chunk, not the end of the connection");
+        let line = self.wire.read_until_inclusive(b"\r\n").expect("a chunk, not the end of the connection");
         let size = std::str::from_utf8(&line[..line.len() - 2]).expect("a chunk size");
         let size = usize::from_str_radix(size, 16).unwrap_or_else(|_| panic!("a chunk size, not {size:?}"));
         let mut chunk = self.wire.read_exact(size + 2);
@@ -125,7 +125,7 @@ impl Http {
 
     /// The connection still serves requests.
     #[track_caller]
-    pub fn expect_alive(&mut self) {
+    pub fn expect_still_serves_requests(&mut self) {
         self.send("GET /healthz HTTP/1.1\r\nHost: r\r\n\r\n");
         let response = self.read_response();
         assert_eq!(response.status, 200, "the connection still serves: {response:?}");
@@ -158,7 +158,7 @@ impl Response {
 
     /// The members of a list field, lower-case.
     #[track_caller]
-    pub fn header_list(&self, name: &str) -> Vec<String> {
+    pub fn comma_separated_header_values(&self, name: &str) -> Vec<String> {
         let value = self.header(name).unwrap_or_else(|| panic!("{name} is missing: {self:?}"));
         value.split(',').map(|item| item.trim().to_ascii_lowercase()).collect()
     }
@@ -187,7 +187,7 @@ impl Response {
 
     /// It is exactly this status and body.
     #[track_caller]
-    pub fn expect(&self, status: u16, body: &str) {
+    pub fn expect_status_and_body(&self, status: u16, body: &str) {
         assert_eq!((self.status, self.text().as_str()), (status, body), "{self:?}");
     }
 
@@ -207,7 +207,7 @@ fn is_imf_fixdate(date: &str) -> bool {
 }
 
 /// A well-formed request with `Host` and, with a body or for POST, `Content-Length`.
-pub fn request(method: &str, target: &str, fields: &[(&str, &str)], body: &[u8]) -> Vec<u8> {
+pub fn request_bytes(method: &str, target: &str, fields: &[(&str, &str)], body: &[u8]) -> Vec<u8> {
     let mut bytes = format!("{method} {target} HTTP/1.1\r\nHost: relay.test\r\n").into_bytes();
     for (name, value) in fields {
         bytes.extend(format!("{name}: {value}\r\n").bytes());

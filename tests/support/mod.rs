@@ -3,13 +3,16 @@
 //! The clients share no code with the relay: what it sends is checked here byte by byte, so that its encoders and
 //! decoders cannot err together. Every read has a deadline; a missing answer fails its test instead of hanging it.
 
+mod buffered_connection;
 mod certificate;
-#[allow(dead_code, reason = "only some suites set the clock")]
-pub mod clock;
+#[allow(dead_code, reason = "only some suites send commands")]
+pub mod command_routing;
 mod consumer_pool;
 #[allow(dead_code, reason = "only some suites test dead connections")]
 pub mod dead_connections;
-mod event;
+mod event_builder;
+#[allow(dead_code, reason = "only some suites set the clock")]
+pub mod fake_clock;
 pub mod http;
 pub mod port;
 #[allow(dead_code, reason = "only some suites use PostgreSQL")]
@@ -22,26 +25,23 @@ pub mod proxy;
 mod relay;
 #[allow(dead_code, reason = "each suite needs other programs")]
 pub mod require;
-#[allow(dead_code, reason = "only some suites send commands")]
-pub mod routing;
-mod scratch;
 #[allow(dead_code, reason = "only some suites measure sockets")]
 pub mod socket_queues;
 mod sse;
 #[allow(dead_code, reason = "only some suites isolate tests")]
 pub mod subprocess;
-mod transport;
+mod tcp_or_tls;
+mod temp_paths;
 pub mod wait;
 mod websocket;
-mod wire;
 
 pub use certificate::Certificate;
-pub use consumer_pool::{ConsumerPool, ReceivedUnit};
-pub use event::{EventBuilder, agent_event, command, event, event_without_seq, numbered_events};
-pub use http::{Http, Response, path_with_query, request};
+pub use consumer_pool::{ChunkOrFrame, ConsumerPool};
+pub use event_builder::{EventBuilder, agent_event, command_event, event, event_without_seq, numbered_events};
+pub use http::{Http, Response, path_with_query, request_bytes};
 pub use port::free_address;
 pub use relay::{Options, Relay};
-pub use scratch::{damage_file, scratch_directory, scratch_path, system_scratch_path};
 pub use sse::{Message, Sse};
+pub use temp_paths::{damage_file, scratch_directory, scratch_path, system_scratch_path};
 pub use wait::{DEADLINE, retry_on_interrupt, wait_until};
 pub use websocket::{Frame, KEY, Ws, frame_bytes, opcode, tungstenite_client, upgrade_request};

@@ -22,11 +22,15 @@ pub fn find_postgres_program(name: &str) -> PathBuf {
     }
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().map(|entry| entry.unwrap().path());
     let packaged = versions.max().map(|newest| newest.join("bin").join(name)).filter(|file| file.is_file());
-    require::unwrap_or_explain("PostgreSQL", "apt install postgresql", packaged.or_else(|| require::find_program(name)))
+    require::unwrap_or_panic_with_remedy(
+        "PostgreSQL",
+        "apt install postgresql",
+        packaged.or_else(|| require::find_program(name)),
+    )
 }
 
 #[track_caller]
-fn run(command: &mut Command) -> String {
+fn run_expecting_success(command: &mut Command) -> String {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{command:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
@@ -41,7 +45,7 @@ pub struct Certificates(PathBuf);
 
 impl Certificates {
     pub fn new() -> Self {
-        let openssl = require::program("openssl");
+        let openssl = require::program_path("openssl");
         let files = Self(super::system_scratch_path("servers"));
         fs::create_dir(&files.0).unwrap();
         let signed = "-CA ca.crt -CAkey ca.key -addext basicConstraints=CA:FALSE";
@@ -50,12 +54,12 @@ impl Certificates {
                 "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN={name} \
                  -keyout {name}.key -out {name}.crt -addext subjectAltName=IP:127.0.0.1 {more}"
             );
-            run(Command::new(&openssl).args(arguments.split_whitespace()).current_dir(&files.0));
+            run_expecting_success(Command::new(&openssl).args(arguments.split_whitespace()).current_dir(&files.0));
         }
         files
     }
 
-    pub fn path(&self, name: &str) -> String {
+    pub fn file_path(&self, name: &str) -> String {
         self.0.join(name).display().to_string()
     }
 }
@@ -75,15 +79,17 @@ pub struct Postgres {
 }
 
 /// Returns the URL for the role `app` on these ports. `rest` is the database and the query.
-pub fn url(ports: &[u16], rest: &str) -> String {
+pub fn app_role_url(ports: &[u16], rest: &str) -> String {
     let hosts: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     format!("postgres://{LOGIN}@{}/{rest}", hosts.join(","))
 }
 
 /// Runs SQL with `psql` and returns its output.
 #[track_caller]
-pub fn psql(url: &str, sql: &str) -> String {
-    run(Command::new(find_postgres_program("psql")).env("PGCLIENTENCODING", "UTF8").args(["-XAtq", url, "-c", sql]))
+pub fn run_psql(url: &str, sql: &str) -> String {
+    run_expecting_success(
+        Command::new(find_postgres_program("psql")).env("PGCLIENTENCODING", "UTF8").args(["-XAtq", url, "-c", sql]),
+    )
 }
 
 impl Postgres {
@@ -91,18 +97,20 @@ impl Postgres {
         find_postgres_program("initdb");
         let servers = Self { port: free_port(), files: Certificates::new(), bouncer: None };
         if is_root() {
-            run(Command::new("chown").args(["-R", "postgres"]).arg(&servers.files.0));
+            run_expecting_success(Command::new("chown").args(["-R", "postgres"]).arg(&servers.files.0));
         }
-        run(&mut servers.command("initdb -D primary -U admin -A trust -E UTF8 --locale=C --no-sync"));
+        run_expecting_success(
+            &mut servers.unprivileged_command("initdb -D primary -U admin -A trust -E UTF8 --locale=C --no-sync"),
+        );
         let rules = "host all,replication admin 127.0.0.1/32 trust\nlocal all all trust\n\
                      hostssl secure app 127.0.0.1/32 scram-sha-256\nhostnossl plain app 127.0.0.1/32 scram-sha-256\n";
-        fs::write(servers.files.path("primary/pg_hba.conf"), rules).unwrap();
+        fs::write(servers.files.file_path("primary/pg_hba.conf"), rules).unwrap();
         let settings = format!(
             "listen_addresses='127.0.0.1'\nunix_socket_directories='{}'\nfsync=off\nshared_buffers=16MB\n\
              ssl=on\nssl_cert_file='../server.crt'\nssl_key_file='../server.key'\n",
             servers.files.0.display()
         );
-        fs::write(servers.files.path("primary/postgresql.conf"), settings).unwrap();
+        fs::write(servers.files.file_path("primary/postgresql.conf"), settings).unwrap();
         servers.run_pg_ctl(&format!("start -D primary -o -p{}", servers.port));
         servers.run_as_superuser("postgres", &format!("CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'"));
         for database in ["secure", "plain"] {
@@ -112,13 +120,13 @@ impl Postgres {
     }
 
     /// The servers refuse to run as root.
-    fn command(&self, line: &str) -> Command {
+    fn unprivileged_command(&self, line: &str) -> Command {
         let (program, arguments) = line.split_once(' ').unwrap();
         let mut command = Command::new("setpriv");
         if is_root() {
             command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]);
         }
-        let file = if program == "pgbouncer" { require::program(program) } else { find_postgres_program(program) };
+        let file = if program == "pgbouncer" { require::program_path(program) } else { find_postgres_program(program) };
         command.arg(file).args(arguments.split(' ')).current_dir(&self.files.0);
         command
     }
@@ -126,7 +134,7 @@ impl Postgres {
     /// Runs `pg_ctl`.
     #[track_caller]
     pub fn run_pg_ctl(&self, arguments: &str) {
-        run(&mut self.command(&format!("pg_ctl --wait --log=log {arguments}")));
+        run_expecting_success(&mut self.unprivileged_command(&format!("pg_ctl --wait --log=log {arguments}")));
     }
 
     pub fn admin_url(&self, database: &str) -> String {
@@ -136,13 +144,16 @@ impl Postgres {
     /// Runs SQL on the primary as a superuser.
     #[track_caller]
     pub fn run_as_superuser(&self, database: &str, sql: &str) -> String {
-        psql(&self.admin_url(database), sql)
+        run_psql(&self.admin_url(database), sql)
     }
 
     /// Starts a streaming standby and returns its port.
     pub fn start_standby(&self) -> u16 {
         let port = free_port();
-        run(&mut self.command(&format!("pg_basebackup -D standby -R -N -c fast -d {}", self.admin_url("postgres"))));
+        run_expecting_success(&mut self.unprivileged_command(&format!(
+            "pg_basebackup -D standby -R -N -c fast -d {}",
+            self.admin_url("postgres")
+        )));
         self.run_pg_ctl(&format!("start -D standby -o -p{port}"));
         port
     }
@@ -156,9 +167,10 @@ impl Postgres {
              default_pool_size = 1\nserver_tls_sslmode = disable\n",
             self.port
         );
-        fs::write(self.files.path("pgbouncer.ini"), settings).unwrap();
-        fs::write(self.files.path("users"), format!("\"app\" \"{PASSWORD}\"\n")).unwrap();
-        self.bouncer = Some(self.command("pgbouncer pgbouncer.ini").stderr(Stdio::null()).spawn().unwrap());
+        fs::write(self.files.file_path("pgbouncer.ini"), settings).unwrap();
+        fs::write(self.files.file_path("users"), format!("\"app\" \"{PASSWORD}\"\n")).unwrap();
+        self.bouncer =
+            Some(self.unprivileged_command("pgbouncer pgbouncer.ini").stderr(Stdio::null()).spawn().unwrap());
         wait_until("PgBouncer listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
         port
     }
@@ -169,8 +181,8 @@ impl Drop for Postgres {
         if let Some(bouncer) = &mut self.bouncer {
             let _ = (bouncer.kill(), bouncer.wait());
         }
-        for data in ["standby", "primary"].into_iter().filter(|data| Path::new(&self.files.path(data)).exists()) {
-            let _ = self.command(&format!("pg_ctl stop -m immediate -D {data}")).output();
+        for data in ["standby", "primary"].into_iter().filter(|data| Path::new(&self.files.file_path(data)).exists()) {
+            let _ = self.unprivileged_command(&format!("pg_ctl stop -m immediate -D {data}")).output();
         }
     }
 }

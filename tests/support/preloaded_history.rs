@@ -21,10 +21,10 @@ fn session_event(number: usize) -> String {
 
 /// Returns the events that every relay starts with, which are none unless `TEST_HISTORY` is set.
 pub fn preloaded_events() -> Vec<String> {
-    (0..if is_enabled_by_default() { COUNT } else { 0 }).map(session_event).collect()
+    (0..if is_preloading_enabled_by_env() { COUNT } else { 0 }).map(session_event).collect()
 }
 
-pub(super) fn is_enabled_by_default() -> bool {
+pub(super) fn is_preloading_enabled_by_env() -> bool {
     std::env::var_os("TEST_HISTORY").is_some()
 }
 
@@ -40,7 +40,7 @@ static ORIGINAL: LazyLock<PathBuf> = LazyLock::new(|| {
 
 impl Options {
     /// Gives the relay its own copy of the history.
-    pub fn with_old_sessions(&mut self) -> &mut Self {
+    pub fn with_preloaded_history(&mut self) -> &mut Self {
         let directory = scratch_directory("history");
         for file in fs::read_dir(&*ORIGINAL).unwrap().map(Result::unwrap) {
             fs::copy(file.path(), directory.join(file.file_name())).unwrap();

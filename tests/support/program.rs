@@ -33,7 +33,7 @@ pub fn expect_success(command: &mut Command) -> String {
 
 /// Returns the message of an `aep-relay` command that failed with status 1 and printed only one line.
 #[track_caller]
-pub fn error_line(arguments: &[&str], output: Output) -> String {
+pub fn expect_single_error_line(arguments: &[&str], output: Output) -> String {
     assert_eq!((output.status.code(), output.stdout.len()), (Some(1), 0), "{arguments:?}: {output:?}");
     let line = String::from_utf8(output.stderr).unwrap();
     assert!(line.ends_with('\n') && line.lines().count() == 1, "{line:?}");
@@ -42,7 +42,7 @@ pub fn error_line(arguments: &[&str], output: Output) -> String {
 
 /// Sends a signal by name, such as `TERM`. Uses the shell's `kill`, which every machine has.
 #[track_caller]
-pub fn signal(pid: u32, name: &str) {
+pub fn send_signal(pid: u32, name: &str) {
     let status = Command::new("sh").arg("-c").arg(format!("kill -{name} {pid}")).status();
     assert!(status.expect("a shell").success(), "the signal could not be sent");
 }
@@ -50,7 +50,7 @@ pub fn signal(pid: u32, name: &str) {
 /// Sends SIGSTOP, and waits until the process has stopped.
 #[track_caller]
 pub fn pause_process(pid: u32) {
-    signal(pid, "STOP");
+    send_signal(pid, "STOP");
     let status = || std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     super::wait_until("the process has stopped", || status().contains("(stopped)"));
 }

@@ -12,8 +12,8 @@ use std::thread;
 use serde_json::Value;
 
 use super::certificate::Certificate;
-use super::http::{Http, Response, request};
-use super::transport::TLS_RELAYS;
+use super::http::{Http, Response, request_bytes};
+use super::tcp_or_tls::TLS_RELAYS;
 use super::wait::{DEADLINE, wait_until};
 
 /// Settings of one relay. Nothing of the environment's own `AEP_*` reaches it.
@@ -40,8 +40,8 @@ impl Options {
         self.env("AEP_TOKEN", token)
     }
 
-    /// Shortens a timeout that the relay reads with `ops::test_timeouts::timeout`. A release build ignores this.
-    pub fn timeout_ms(&mut self, name: &str, milliseconds: u64) -> &mut Self {
+    /// Shortens a timeout that the relay reads with `ops::test_timeouts::test_override_or_default`. A release build ignores this.
+    pub fn override_timeout_ms(&mut self, name: &str, milliseconds: u64) -> &mut Self {
         self.env(&format!("TEST_AEP_{name}_MS"), milliseconds)
     }
 
@@ -51,29 +51,29 @@ impl Options {
     }
 
     /// What a shell does before it becomes the relay.
-    pub fn shell_prelude(&mut self, command: &str) -> &mut Self {
+    pub fn run_shell_before_start(&mut self, command: &str) -> &mut Self {
         self.before.push(command.to_owned());
         self
     }
 
     /// Lowers the process's limit of file descriptors, soft and hard.
     pub fn descriptor_limit(&mut self, count: u32) -> &mut Self {
-        self.shell_prelude(&format!("ulimit -n {count}"))
+        self.run_shell_before_start(&format!("ulimit -n {count}"))
     }
 
     /// SIGHUP is ignored at the start, as under `nohup`.
-    pub fn nohup(&mut self) -> &mut Self {
-        self.shell_prelude("trap '' HUP")
+    pub fn ignore_sighup(&mut self) -> &mut Self {
+        self.run_shell_before_start("trap '' HUP")
     }
 
     /// The relay is given that port, as a service manager would.
     pub fn inherit_listener(&mut self, port: &TcpListener) -> &mut Self {
         self.port = Some(port.try_clone().unwrap());
         // The shell becomes the relay, so its number is the relay's.
-        self.shell_prelude("exec 3<&0 0</dev/null; export LISTEN_FDS=1 LISTEN_PID=$$")
+        self.run_shell_before_start("exec 3<&0 0</dev/null; export LISTEN_FDS=1 LISTEN_PID=$$")
     }
 
-    /// Nobody reads stderr until [`Relay::read_stderr`].
+    /// Nobody reads stderr until [`Relay::start_reading_stderr`].
     pub fn leave_stderr_unread(&mut self) -> &mut Self {
         self.unread = true;
         self
@@ -81,9 +81,9 @@ impl Options {
 
     /// The command that starts the relay. It runs on two cores (or `TEST_CORES`), so that the ways between cores are
     /// taken on every machine.
-    pub fn command(&self) -> Command {
+    pub fn build_command(&self) -> Command {
         super::program::restore_signals_for_children();
-        let binary = Relay::binary();
+        let binary = Relay::binary_path();
         let mut command = if self.before.is_empty() {
             Command::new(binary)
         } else {
@@ -92,7 +92,7 @@ impl Options {
             shell.arg("-c").arg(format!("{}; exec \"$0\" \"$@\"", self.before.join("; "))).arg(binary);
             shell
         };
-        for (name, _) in std::env::vars_os().filter(|(name, _)| is_setting(name)) {
+        for (name, _) in std::env::vars_os().filter(|(name, _)| is_aep_variable(name)) {
             command.env_remove(name);
         }
         let cores = std::env::var("TEST_CORES").unwrap_or_else(|_| "2".to_owned());
@@ -119,7 +119,7 @@ pub struct Relay {
 
 impl Relay {
     /// Returns the program under test: `AEP_TEST_RELAY`, or else the one that Cargo built.
-    pub fn binary() -> PathBuf {
+    pub fn binary_path() -> PathBuf {
         std::env::var_os("AEP_TEST_RELAY").map_or_else(|| env!("CARGO_BIN_EXE_aep-relay").into(), PathBuf::from)
     }
 
@@ -129,10 +129,10 @@ impl Relay {
     pub fn start(configure: impl FnOnce(&mut Options)) -> Self {
         let mut options = Options::default();
         if std::env::var_os("TEST_TLS").is_some() {
-            options.tls(Certificate::shared());
+            options.tls(Certificate::shared_for_all_tests());
         }
-        if super::preloaded_history::is_enabled_by_default() {
-            options.with_old_sessions();
+        if super::preloaded_history::is_preloading_enabled_by_env() {
+            options.with_preloaded_history();
         }
         configure(&mut options);
         Self::spawn(options)
@@ -140,7 +140,7 @@ impl Relay {
 
     #[track_caller]
     pub(super) fn spawn(options: Options) -> Self {
-        let mut command = options.command();
+        let mut command = options.build_command();
         let mut child = command.spawn().expect("the relay's binary starts");
 
         let stderr = Arc::default();
@@ -156,7 +156,7 @@ impl Relay {
             let mut line = String::new();
             let _ = output.read_line(&mut line);
             let _ = boot.send(line);
-            copy(output, &rest);
+            copy_into_shared_buffer(output, &rest);
         });
         let boot_line = booted.recv_timeout(DEADLINE).unwrap_or_default();
         let address = boot_line
@@ -191,7 +191,7 @@ impl Relay {
 
     /// Starts a relay that validates events against the full schema.
     #[track_caller]
-    pub fn start_strict() -> Self {
+    pub fn start_with_strict_validation() -> Self {
         Self::start(|options| {
             options.env("AEP_VALIDATE", "strict");
         })
@@ -223,7 +223,7 @@ impl Relay {
     }
 
     /// Begins to read stderr, which was started [`Options::leave_stderr_unread`].
-    pub fn read_stderr(&mut self) {
+    pub fn start_reading_stderr(&mut self) {
         spawn_output_collector(self.unread.take().expect("nobody reads it"), &self.stderr);
     }
 
@@ -245,7 +245,7 @@ impl Relay {
 
     /// Sends a signal by name, such as `TERM`.
     pub fn signal(&self, name: &str) {
-        super::program::signal(self.pid(), name);
+        super::program::send_signal(self.pid(), name);
     }
 
     /// Sends SIGHUP, and waits until the relay logs a successful reload.
@@ -266,7 +266,7 @@ impl Relay {
 
     /// Waits for the end of the process.
     #[track_caller]
-    pub fn exit_status(&mut self) -> ExitStatus {
+    pub fn wait_for_exit(&mut self) -> ExitStatus {
         let child = &mut self.child;
         let mut status = None;
         wait_until("the relay exits", || {
@@ -278,19 +278,19 @@ impl Relay {
 
     /// Repeats SIGTERM during a drain until the process ends. The relay ignores a signal that closely follows the first.
     #[track_caller]
-    pub fn force_exit(&mut self) -> ExitStatus {
+    pub fn repeat_sigterm_until_exit(&mut self) -> ExitStatus {
         wait_until("a repeated signal ends the relay", || {
             self.signal("TERM");
             !self.is_running()
         });
-        self.exit_status()
+        self.wait_for_exit()
     }
 
     /// Asks for the shutdown and waits for its end.
     #[track_caller]
     pub fn terminate(&mut self) -> ExitStatus {
         self.signal("TERM");
-        self.exit_status()
+        self.wait_for_exit()
     }
 
     /// Ends the process without a chance to say anything.
@@ -304,18 +304,18 @@ impl Relay {
     }
 
     /// The field that bears the token, if there is one.
-    pub fn authorization(&self) -> Option<(&'static str, String)> {
+    pub fn authorization_header(&self) -> Option<(&'static str, String)> {
         self.token.as_ref().map(|token| ("Authorization", format!("Bearer {token}")))
     }
 
     /// One request on a connection of its own, with the token if there is one.
     #[track_caller]
     pub fn request(&self, method: &str, target: &str, fields: &[(&str, &str)], body: &[u8]) -> Response {
-        let authorization = self.authorization();
+        let authorization = self.authorization_header();
         let mut all = fields.to_vec();
         all.extend(authorization.as_ref().map(|(name, value)| (*name, value.as_str())));
         let mut http = Http::connect(self);
-        http.send(request(method, target, &all, body));
+        http.send(request_bytes(method, target, &all, body));
         if method == "HEAD" { http.read_response_to_head_request() } else { http.read_response() }
     }
 
@@ -326,13 +326,13 @@ impl Relay {
 
     /// Posts one event.
     #[track_caller]
-    pub fn post(&self, body: impl AsRef<[u8]>) -> Response {
+    pub fn post_event(&self, body: impl AsRef<[u8]>) -> Response {
         self.request("POST", "/events", &[("Content-Type", "application/json")], body.as_ref())
     }
 
     /// Posts NDJSON as it is given.
     #[track_caller]
-    pub fn post_lines(&self, body: impl AsRef<[u8]>) -> Response {
+    pub fn post_ndjson(&self, body: impl AsRef<[u8]>) -> Response {
         self.request("POST", "/events", &[("Content-Type", "application/x-ndjson")], body.as_ref())
     }
 
@@ -340,14 +340,14 @@ impl Relay {
     #[track_caller]
     pub fn publish(&self, events: &[impl AsRef<str>]) {
         let lines: Vec<&str> = events.iter().map(AsRef::as_ref).collect();
-        let response = self.post_lines(lines.join("\n"));
+        let response = self.post_ndjson(lines.join("\n"));
         let accepted = format!("{{\"accepted\":{}}}", events.len());
         assert_eq!((response.status, response.text()), (202, accepted), "the batch is accepted");
     }
 
     /// The authorized answer of `/healthz`.
     #[track_caller]
-    pub fn health(&self) -> Value {
+    pub fn fetch_healthz(&self) -> Value {
         let response = self.get("/healthz");
         assert_eq!(response.status, 200);
         response.json()
@@ -355,15 +355,15 @@ impl Relay {
 
     /// One count of `/healthz`.
     #[track_caller]
-    pub fn health_count(&self, member: &str) -> u64 {
-        self.health()[member].as_u64().unwrap_or_else(|| panic!("/healthz tells {member}"))
+    pub fn healthz_counter(&self, member: &str) -> u64 {
+        self.fetch_healthz()[member].as_u64().unwrap_or_else(|| panic!("/healthz tells {member}"))
     }
 }
 
 impl Relay {
     /// The metrics as text.
     #[track_caller]
-    pub fn metrics(&self) -> String {
+    pub fn fetch_metrics_text(&self) -> String {
         let response = self.get("/metrics");
         assert_eq!(response.status, 200, "metrics are served");
         response.text()
@@ -371,8 +371,8 @@ impl Relay {
 
     /// The sum of all samples of `aep_relay_{name}` whose labels hold `label`.
     #[track_caller]
-    pub fn metric(&self, name: &str, label: &str) -> u64 {
-        let metrics = self.metrics();
+    pub fn metric_sum(&self, name: &str, label: &str) -> u64 {
+        let metrics = self.fetch_metrics_text();
         let samples: Vec<u64> = metrics
             .lines()
             .filter_map(|line| line.strip_prefix("aep_relay_")?.strip_prefix(name))
@@ -400,16 +400,16 @@ impl Drop for Relay {
     }
 }
 
-fn is_setting(name: &OsStr) -> bool {
+fn is_aep_variable(name: &OsStr) -> bool {
     name.to_string_lossy().starts_with("AEP_")
 }
 
 fn spawn_output_collector(output: impl Read + Send + 'static, to: &Arc<Mutex<Vec<u8>>>) {
     let sink = Arc::clone(to);
-    thread::spawn(move || copy(output, &sink));
+    thread::spawn(move || copy_into_shared_buffer(output, &sink));
 }
 
-fn copy(mut from: impl Read, to: &Mutex<Vec<u8>>) {
+fn copy_into_shared_buffer(mut from: impl Read, to: &Mutex<Vec<u8>>) {
     let mut chunk = [0; 4096];
     while let Ok(count @ 1..) = from.read(&mut chunk) {
         to.lock().unwrap().extend_from_slice(&chunk[..count]);

@@ -12,7 +12,7 @@ const SEE_MANUAL: &str = "see docs/contributing/development.md";
 
 /// Returns the value in `found`, or fails the test with a message that names `what` it needs and the `remedy`.
 #[track_caller]
-pub fn unwrap_or_explain<T>(what: &str, remedy: &str, found: Option<T>) -> T {
+pub fn unwrap_or_panic_with_remedy<T>(what: &str, remedy: &str, found: Option<T>) -> T {
     let Some(found) = found else { panic!("this test needs {what}: {remedy}") };
     let runs_ignored_tests = env::args().any(|argument| argument == "--ignored" || argument == "--include-ignored");
     // With `TEST_TLS`, every test needs a certificate.
@@ -30,46 +30,46 @@ pub fn find_program(name: &str) -> Option<PathBuf> {
 
 /// Returns the path of a program.
 #[track_caller]
-pub fn program(name: &str) -> PathBuf {
-    unwrap_or_explain(name, "install it from Debian or conda-forge, and put it on PATH", find_program(name))
+pub fn program_path(name: &str) -> PathBuf {
+    unwrap_or_panic_with_remedy(name, "install it from Debian or conda-forge, and put it on PATH", find_program(name))
 }
 
 /// Checks that all of these programs are installed.
 #[track_caller]
-pub fn programs(names: &[&str]) {
+pub fn installed_programs(names: &[&str]) {
     for name in names {
-        program(name);
+        program_path(name);
     }
 }
 
 /// Returns the value of the environment variable `name`, which says where `what` is.
 #[track_caller]
-pub fn variable(name: &str, what: &str) -> String {
-    unwrap_or_explain(what, &format!("set {name}; {SEE_MANUAL}"), non_empty_variable(name))
+pub fn env_variable(name: &str, what: &str) -> String {
+    unwrap_or_panic_with_remedy(what, &format!("set {name}; {SEE_MANUAL}"), non_empty_variable(name))
 }
 
 /// Returns a Python interpreter that can import these modules: `AEP_PYTHON`, or else `python3`.
 #[track_caller]
-pub fn python(modules: &[&str]) -> PathBuf {
+pub fn python_with_modules(modules: &[&str]) -> PathBuf {
     const FIND_MODULES: &str = "import sys, importlib.util as u; sys.exit(not all(map(u.find_spec, sys.argv[1:])))";
     let python = PathBuf::from(non_empty_variable("AEP_PYTHON").unwrap_or_else(|| "python3".to_owned()));
     let output = Command::new(&python).args(["-c", FIND_MODULES]).args(modules).output();
     let what = if modules.is_empty() { "Python".to_owned() } else { format!("Python with {}", modules.join(", ")) };
     let remedy = "pip install --pre agenteventprotocol-sdk -r .ci/requirements.txt, and set AEP_PYTHON to that Python";
-    unwrap_or_explain(&what, remedy, output.is_ok_and(|output| output.status.success()).then_some(python))
+    unwrap_or_panic_with_remedy(&what, remedy, output.is_ok_and(|output| output.status.success()).then_some(python))
 }
 
 /// Returns the directory of the reference relay's `server.cjs`.
 #[track_caller]
-pub fn reference_relay() -> PathBuf {
+pub fn reference_relay_directory() -> PathBuf {
     let directory = Path::new(ROOT).join("target/reference/tests/fixtures/relay");
     let is_installed = directory.join("node_modules/ws").is_dir();
-    unwrap_or_explain("the reference relay", "run tests/reference/install", is_installed.then_some(directory))
+    unwrap_or_panic_with_remedy("the reference relay", "run tests/reference/install", is_installed.then_some(directory))
 }
 
 /// Returns the path of a file or directory of the test data, such as `aep/downlevel.json`.
 #[track_caller]
-pub fn data_path(path: &str) -> PathBuf {
+pub fn test_data_path(path: &str) -> PathBuf {
     let root =
         non_empty_variable("AEP_TEST_SHARED").map_or_else(|| Path::new(ROOT).join("../shared/data"), PathBuf::from);
     let replacements =
@@ -80,13 +80,13 @@ pub fn data_path(path: &str) -> PathBuf {
     });
     let file = replaced.unwrap_or_else(|| root.join(path));
     let remedy = format!("{} does not exist; {SEE_MANUAL}", file.display());
-    unwrap_or_explain("test data", &remedy, file.exists().then_some(file))
+    unwrap_or_panic_with_remedy("test data", &remedy, file.exists().then_some(file))
 }
 
 /// Reads a file of the test data.
 #[track_caller]
-pub fn data(path: &str) -> String {
-    fs::read_to_string(data_path(path)).unwrap()
+pub fn test_data_text(path: &str) -> String {
+    fs::read_to_string(test_data_path(path)).unwrap()
 }
 
 fn non_empty_variable(name: &str) -> Option<String> {

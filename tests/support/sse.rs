@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use serde_json::Value;
 
-use super::http::{Http, Response, path_with_query, request};
+use super::http::{Http, Response, path_with_query, request_bytes};
 use super::relay::Relay;
 use super::wait::DEADLINE;
 
@@ -41,10 +41,10 @@ impl Sse {
     /// Opens a stream with further request fields.
     #[track_caller]
     pub fn open_with(relay: &Relay, target: &str, fields: &[(&str, &str)]) -> Self {
-        let authorization = relay.authorization();
+        let authorization = relay.authorization_header();
         let mut all = fields.to_vec();
         all.extend(authorization.as_ref().map(|(name, value)| (*name, value.as_str())));
-        let (stream, _) = Self::open_with_request(relay, &request("GET", target, &all, b""));
+        let (stream, _) = Self::open_with_request(relay, &request_bytes("GET", target, &all, b""));
         stream
     }
 
@@ -53,27 +53,27 @@ impl Sse {
     pub fn open_with_request(relay: &Relay, request: &[u8]) -> (Self, Response) {
         let mut http = Http::connect(relay);
         http.send(request);
-        Self::accept(http)
+        Self::from_pending_response(http)
     }
 
     /// Opens a stream on a connection with a small receive buffer.
     #[track_caller]
     pub fn open_with_small_buffer(relay: &Relay, parameters: &[(&str, &str)]) -> Self {
-        let authorization = relay.authorization();
+        let authorization = relay.authorization_header();
         let fields: Vec<(&str, &str)> = authorization.iter().map(|(name, value)| (*name, value.as_str())).collect();
         let mut http = Http::connect_with_small_buffer(relay);
-        http.send(request("GET", &path_with_query("/stream", parameters), &fields, b""));
-        Self::accept(http).0
+        http.send(request_bytes("GET", &path_with_query("/stream", parameters), &fields, b""));
+        Self::from_pending_response(http).0
     }
 
     /// Reads the answer to a request that was sent and must open a stream.
     #[track_caller]
-    pub fn accept(mut http: Http) -> (Self, Response) {
+    pub fn from_pending_response(mut http: Http) -> (Self, Response) {
         let head = http.read_response_head();
         assert_eq!(head.status, 200, "a stream opens: {head:?} {}", http.unread_text());
         let chunked = head.header("transfer-encoding") == Some("chunked");
         let mut stream = Self { http, chunked, pending: VecDeque::new() };
-        assert_eq!(stream.next(), Some(Message::Comment("open".to_owned())), "the first message");
+        assert_eq!(stream.next_message_or_end(), Some(Message::Comment("open".to_owned())), "the first message");
         (stream, head)
     }
 
@@ -92,10 +92,10 @@ impl Sse {
     /// The next message; nothing at the clean end of the body.
     #[track_caller]
     #[allow(clippy::should_implement_trait, reason = "an iterator would hide the place of the failing call")]
-    pub fn next(&mut self) -> Option<Message> {
+    pub fn next_message_or_end(&mut self) -> Option<Message> {
         while self.pending.is_empty() {
-            let block = if self.chunked { self.http.read_chunk() } else { self.http.read_through(b"\n\n") }?;
-            self.pending.extend(parse(&block));
+            let block = if self.chunked { self.http.read_chunk() } else { self.http.read_until_inclusive(b"\n\n") }?;
+            self.pending.extend(parse_messages(&block));
         }
         self.pending.pop_front()
     }
@@ -105,7 +105,7 @@ impl Sse {
     pub fn next_message(&mut self) -> Message {
         let began = Instant::now();
         loop {
-            match self.next().expect("a message before the end of the stream") {
+            match self.next_message_or_end().expect("a message before the end of the stream") {
                 Message::Comment(text) if text == "ping" => assert!(began.elapsed() < 3 * DEADLINE, "only pings came"),
                 message => return message,
             }
@@ -132,7 +132,7 @@ impl Sse {
 
     /// The next events are exactly these, byte for byte.
     #[track_caller]
-    pub fn expect(&mut self, events: &[impl AsRef<str>]) {
+    pub fn expect_events(&mut self, events: &[impl AsRef<str>]) {
         for event in events {
             assert_eq!(self.next_event(), event.as_ref());
         }
@@ -142,7 +142,7 @@ impl Sse {
     #[track_caller]
     pub fn remaining_messages(&mut self) -> Vec<Message> {
         let mut messages = Vec::new();
-        while let Some(message) = self.next() {
+        while let Some(message) = self.next_message_or_end() {
             messages.push(message);
         }
         messages
@@ -182,7 +182,7 @@ impl Message {
 
 /// Splits a block into messages; whatever is not exactly in the contract's form fails.
 #[track_caller]
-fn parse(block: &[u8]) -> Vec<Message> {
+fn parse_messages(block: &[u8]) -> Vec<Message> {
     let text = std::str::from_utf8(block).expect("a stream is UTF-8");
     assert!(!text.contains('\r'), "lines end in a lone LF: {text:?}");
     let body = text.strip_suffix("\n\n").unwrap_or_else(|| panic!("not a whole number of messages: {text:?}"));

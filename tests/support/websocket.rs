@@ -5,9 +5,9 @@ use std::ops::{Deref, DerefMut};
 
 use serde_json::Value;
 
-use super::http::{Http, Response, request};
+use super::http::{Http, Response, request_bytes};
 use super::relay::Relay;
-use super::transport::Transport;
+use super::tcp_or_tls::Transport;
 
 /// A client key, and what RFC 6455 §1.3 says a server answers to it.
 pub const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
@@ -41,24 +41,24 @@ impl Ws {
     /// Upgrades, with the relay's token.
     #[track_caller]
     pub fn connect(relay: &Relay) -> Self {
-        Self::connect_with(relay, &[])
+        Self::connect_with_headers(relay, &[])
     }
 
     /// Upgrades with further request fields.
     #[track_caller]
-    pub fn connect_with(relay: &Relay, fields: &[(&str, &str)]) -> Self {
+    pub fn connect_with_headers(relay: &Relay, fields: &[(&str, &str)]) -> Self {
         let mut http = Http::connect(relay);
         http.send(upgrade_request(relay, fields));
-        Self::accept(http)
+        Self::from_pending_upgrade(http)
     }
 
     /// Reads the answer to an upgrade that was sent, and checks it.
     #[track_caller]
-    pub fn accept(mut http: Http) -> Self {
+    pub fn from_pending_upgrade(mut http: Http) -> Self {
         let head = http.read_response_head();
         assert_eq!(head.status, 101, "the upgrade is accepted: {head:?} {}", http.unread_text());
         assert!(head.header("upgrade").is_some_and(|value| value.eq_ignore_ascii_case("websocket")), "{head:?}");
-        assert_eq!(head.header_list("connection"), ["upgrade"]);
+        assert_eq!(head.comma_separated_header_values("connection"), ["upgrade"]);
         assert_eq!(head.header("sec-websocket-accept"), Some(ACCEPT));
         assert_eq!(head.header("sec-websocket-extensions"), None, "no extension is agreed");
         assert_eq!(head.header("sec-websocket-protocol"), None, "no subprotocol is agreed");
@@ -68,12 +68,12 @@ impl Ws {
     /// Sends this upgrade, which must be refused, and answers the refusal.
     #[track_caller]
     pub fn expect_upgrade_rejected(relay: &Relay, request: impl AsRef<[u8]>) -> Response {
-        Http::exchange(relay, request).1
+        Http::send_on_new_connection(relay, request).1
     }
 
     /// Upgrades and says hello with this role, as the agent `name` where the role wants one.
     #[track_caller]
-    pub fn connect_as(relay: &Relay, role: &str, name: &str) -> Self {
+    pub fn connect_with_role(relay: &Relay, role: &str, name: &str) -> Self {
         Self::connect_with_capabilities(relay, role, name, "{}")
     }
 
@@ -90,7 +90,7 @@ impl Ws {
     pub fn connect_with_small_buffer(relay: &Relay, role: &str, name: &str, capabilities: &str) -> Self {
         let mut http = Http::connect_with_small_buffer(relay);
         http.send(upgrade_request(relay, &[]));
-        let mut ws = Self::accept(http);
+        let mut ws = Self::from_pending_upgrade(http);
         ws.exchange_hello(role, name, capabilities);
         ws
     }
@@ -108,7 +108,7 @@ impl Ws {
     /// A consumer with one subscription `s` to this filter.
     #[track_caller]
     pub fn connect_consumer(relay: &Relay, filter: &str) -> Self {
-        let mut ws = Self::connect_as(relay, "consumer", "watcher");
+        let mut ws = Self::connect_with_role(relay, "consumer", "watcher");
         ws.subscribe("s", &format!(r#""filter":{filter}"#));
         ws
     }
@@ -165,7 +165,7 @@ impl Ws {
     }
 
     #[track_caller]
-    pub fn recv(&mut self) -> Frame {
+    pub fn expect_frame(&mut self) -> Frame {
         self.next_frame().expect("a frame before the end of the connection")
     }
 
@@ -173,7 +173,7 @@ impl Ws {
     #[track_caller]
     pub fn read_text(&mut self) -> String {
         loop {
-            let frame = self.recv();
+            let frame = self.expect_frame();
             match frame.opcode {
                 opcode::TEXT => {
                     return String::from_utf8(frame.payload).expect("a text message is UTF-8");
@@ -194,7 +194,7 @@ impl Ws {
 
     /// The next messages are exactly these, byte for byte.
     #[track_caller]
-    pub fn expect(&mut self, messages: &[impl AsRef<str>]) {
+    pub fn expect_messages(&mut self, messages: &[impl AsRef<str>]) {
         for message in messages {
             assert_eq!(self.read_text(), message.as_ref());
         }
@@ -212,7 +212,7 @@ impl Ws {
     /// The next frame is a close with this code. It is answered, and the relay ends the connection.
     #[track_caller]
     pub fn expect_close(&mut self, code: u16) {
-        let frame = self.recv();
+        let frame = self.expect_frame();
         assert_eq!(frame.opcode, opcode::CLOSE, "close {code} expected: {frame:?}");
         assert_eq!(close_code_and_reason(&frame).map(|(code, _)| code), Some(code), "{frame:?}");
         self.send_if_open(frame_bytes(true, opcode::CLOSE, &code.to_be_bytes()));
@@ -224,7 +224,7 @@ impl Ws {
     pub fn close(mut self) {
         self.send_frame(true, opcode::CLOSE, &1000_u16.to_be_bytes());
         loop {
-            let frame = self.recv();
+            let frame = self.expect_frame();
             if frame.opcode == opcode::CLOSE {
                 assert_eq!(frame.payload, 1000_u16.to_be_bytes(), "the code comes back");
                 break;
@@ -277,7 +277,7 @@ fn close_code_and_reason(frame: &Frame) -> Option<(u16, String)> {
 
 /// The upgrade request with the relay's token and further fields.
 pub fn upgrade_request(relay: &Relay, fields: &[(&str, &str)]) -> Vec<u8> {
-    let authorization = relay.authorization();
+    let authorization = relay.authorization_header();
     let mut all = vec![
         ("Connection", "Upgrade"),
         ("Upgrade", "websocket"),
@@ -286,7 +286,7 @@ pub fn upgrade_request(relay: &Relay, fields: &[(&str, &str)]) -> Vec<u8> {
     ];
     all.extend_from_slice(fields);
     all.extend(authorization.as_ref().map(|(name, value)| (*name, value.as_str())));
-    request("GET", "/socket", &all, b"")
+    request_bytes("GET", "/socket", &all, b"")
 }
 
 /// The bytes of one masked frame with the shortest form of its length. The mask is fixed and has no zero byte.

@@ -12,17 +12,17 @@ use hdrhistogram::Histogram;
 use mio::net::TcpStream;
 use mio::{Registry, Token};
 
-use super::stream_check::StreamChecker;
+use super::session_stream_check::StreamChecker;
 use super::{ConsumerPlan, ConsumerStats};
 use crate::load::arguments::PublishTransport;
 use crate::load::decode::SseLabels;
-use crate::load::event::session::{EventKey, SessionWorkload};
+use crate::load::event::session_workload::{EventKey, SessionWorkload};
 use crate::load::event::{EventVerifier, VerificationResult};
 use crate::load::failure::Failure;
-use crate::load::latencies::record;
-use crate::load::publishers::connection::{Batch, Connection};
+use crate::load::latencies::record_nanoseconds;
+use crate::load::publishers::connection::{Batch, PublisherConnection};
 use crate::load::run_state::RunState;
-use crate::load::target::Target;
+use crate::load::target_server::Target;
 
 /// Maximum acknowledgements per POST, chosen to stay below the relay's request limit.
 const ACKS_MAX: usize = 500;
@@ -43,7 +43,7 @@ pub(super) struct Acknowledger {
 /// A session's connection for acknowledgements.
 #[derive(Debug)]
 struct AckConnection {
-    http: Connection,
+    http: PublisherConnection,
     workload: Arc<SessionWorkload>,
     session: Arc<str>,
     /// Due but not yet sent.
@@ -54,7 +54,7 @@ struct AckConnection {
 
 impl Acknowledger {
     /// Opens the acknowledgement connections. Their tokens follow the consumers' tokens.
-    pub(super) fn open(
+    pub(super) fn open_connections(
         target: &Arc<Target>,
         shared: &Arc<RunState>,
         plans: &[ConsumerPlan],
@@ -69,8 +69,13 @@ impl Acknowledger {
                 // Connecting one at a time keeps thousands of connections from overflowing the accept backlog.
                 let socket = target.connect()?;
                 socket.set_nonblocking(true).map_err(|error| target.connection_failure(error))?;
-                let http =
-                    Connection::new(target, PublishTransport::Http, TcpStream::from_std(socket), registry, token)?;
+                let http = PublisherConnection::new(
+                    target,
+                    PublishTransport::Http,
+                    TcpStream::from_std(socket),
+                    registry,
+                    token,
+                )?;
                 let workload = watched.workload;
                 let session = watched.session;
                 Ok(AckConnection { http, workload, session, waiting: Vec::new(), posted: Vec::new() })
@@ -91,11 +96,11 @@ impl Acknowledger {
         let (Some(check), Some(labels)) = (self.checks.get_mut(consumer), labels) else {
             return reader.verify_cached(event, labels);
         };
-        let before = check.pending_count();
+        let before = check.unsettled_delivery_count();
         let received = check.check_event(reader, event, labels);
-        update_unsettled(&self.shared, before, check.pending_count());
+        update_unsettled_delivery_total(&self.shared, before, check.unsettled_delivery_count());
         if let Some(Some(connection)) = self.connections.get(consumer) {
-            let at = self.shared.now() + connection.workload.ack_delay;
+            let at = self.shared.elapsed_ns() + connection.workload.ack_delay;
             self.due.extend(check.to_ack.drain(..).map(|name| (at, consumer, name)));
         }
         received
@@ -103,13 +108,14 @@ impl Acknowledger {
 
     /// Returns the time until the next acknowledgement is due.
     pub(super) fn time_until_next_ack(&self) -> Duration {
-        let left = |&(at, ..): &(u64, usize, EventKey)| Duration::from_nanos(at.saturating_sub(self.shared.now()));
+        let left =
+            |&(at, ..): &(u64, usize, EventKey)| Duration::from_nanos(at.saturating_sub(self.shared.elapsed_ns()));
         self.due.front().map_or(Duration::MAX, left)
     }
 
     /// Sends the acknowledgements that are due. Call it after all consumers have read their input.
     pub(super) fn send_due_acks(&mut self, registry: &Registry) -> Result<(), Failure> {
-        let now = self.shared.now();
+        let now = self.shared.elapsed_ns();
         let mut ready = Vec::new();
         while let Some((_, consumer, name)) = self.due.pop_front_if(|(at, ..)| *at <= now) {
             let Some(Some(connection)) = self.connections.get_mut(consumer) else { continue };
@@ -120,7 +126,7 @@ impl Acknowledger {
         }
         for consumer in ready {
             if let Some(check) = self.checks.get_mut(consumer) {
-                check.expire_completed(now);
+                check.remove_old_settled_deliveries(now);
             }
             self.post_acks(consumer, now, registry)?;
         }
@@ -128,28 +134,28 @@ impl Acknowledger {
     }
 
     /// Handles a readiness event of an acknowledgement connection.
-    pub(super) fn on_ready(
+    pub(super) fn on_socket_ready(
         &mut self,
         token: usize,
         closed: bool,
         registry: &Registry,
         response_times: &mut Histogram<u64>,
     ) -> Result<(), Failure> {
-        let now = self.shared.now();
+        let now = self.shared.elapsed_ns();
         let consumer = token - self.checks.len();
         let (Some(Some(connection)), Some(check)) = (self.connections.get_mut(consumer), self.checks.get_mut(consumer))
         else {
             return Ok(());
         };
-        let on_answer = &mut |batch: Batch| record(response_times, now.saturating_sub(batch.due));
+        let on_answer = &mut |batch: Batch| record_nanoseconds(response_times, now.saturating_sub(batch.due));
         connection
             .http
             .on_ready(closed, registry, on_answer)
             .map_err(|error| error.into_failure(&self.target, "acknowledging"))?;
-        if connection.http.in_flight() == 0 {
-            let before = check.pending_count();
+        if connection.http.in_flight_batch_count() == 0 {
+            let before = check.unsettled_delivery_count();
             connection.posted.drain(..).for_each(|name| check.on_acknowledged(name, now));
-            update_unsettled(&self.shared, before, check.pending_count());
+            update_unsettled_delivery_total(&self.shared, before, check.unsettled_delivery_count());
         }
         self.post_acks(consumer, now, registry)
     }
@@ -157,7 +163,7 @@ impl Acknowledger {
     /// Sends a consumer's waiting acknowledgements, unless a request is in flight.
     fn post_acks(&mut self, consumer: usize, now: u64, registry: &Registry) -> Result<(), Failure> {
         let Some(Some(connection)) = self.connections.get_mut(consumer) else { return Ok(()) };
-        if connection.http.in_flight() > 0 || connection.waiting.is_empty() {
+        if connection.http.in_flight_batch_count() > 0 || connection.waiting.is_empty() {
             return Ok(());
         }
         connection.posted.extend(connection.waiting.drain(..connection.waiting.len().min(ACKS_MAX)));
@@ -173,8 +179,8 @@ impl Acknowledger {
     pub(super) fn close(&mut self, seen: &mut ConsumerStats) {
         for check in &self.checks {
             seen.outcomes.add(&check.outcomes);
-            if check.pending_count() > 0 && !self.shared.is_publishing_stopped() {
-                seen.tally.damaged += check.pending_count();
+            if check.unsettled_delivery_count() > 0 && !self.shared.is_publishing_stopped() {
+                seen.tally.damaged += check.unsettled_delivery_count();
                 self.shared.record_problem("some tracked deliveries were neither acknowledged nor dead-lettered");
             }
         }
@@ -182,7 +188,7 @@ impl Acknowledger {
 }
 
 /// Applies a change in one stream's unsettled deliveries to the run's total.
-fn update_unsettled(shared: &RunState, before: u64, after: u64) {
+fn update_unsettled_delivery_total(shared: &RunState, before: u64, after: u64) {
     // A decrease wraps around, and so does the addition.
     shared.unsettled.fetch_add(after.wrapping_sub(before), Ordering::SeqCst);
 }

@@ -15,7 +15,7 @@ use crate::load::delivery_check::DeliveryCounts;
 use crate::load::event::EventVerifier;
 use crate::load::failure::Failure;
 use crate::load::run_state::RunState;
-use crate::load::target::Target;
+use crate::load::target_server::Target;
 
 const POLL_TIMEOUT: Duration = Duration::from_millis(50);
 
@@ -65,7 +65,7 @@ impl CatchUpConsumer<'_> {
 
 impl CatchUp<'_> {
     /// Reads until no consumer lacks an event, or until none has received one for its plan's `catch_up_timeout`.
-    pub(super) fn run(mut self, consumers: &mut [Consumer]) -> Result<CatchUpStats, Failure> {
+    pub(super) fn read_until_caught_up(mut self, consumers: &mut [Consumer]) -> Result<CatchUpStats, Failure> {
         let mut total = CatchUpStats::default();
         let Some(timeout) = consumers.iter().find_map(|consumer| consumer.plan.catch_up_timeout) else {
             return Ok(total);
@@ -75,13 +75,13 @@ impl CatchUp<'_> {
             .map(|(index, consumer)| CatchUpConsumer { token: Token(index), consumer, stats: CatchUpStats::default() })
             .collect();
         let published = self.shared.published_counts();
-        let evicted = self.evicted_counts(&published)?;
+        let evicted = self.evicted_counts_per_session(&published)?;
         let mut events = Events::with_capacity(1024);
         let mut progress_at = Instant::now();
         while progress_at.elapsed() < timeout {
             let mut is_complete = true;
             for reader in &mut readers {
-                if self.read(reader)? {
+                if self.read_or_resume_consumer(reader)? {
                     progress_at = Instant::now();
                 }
                 is_complete &= reader.delivery_counts(&published, &evicted).lost == 0;
@@ -97,7 +97,7 @@ impl CatchUp<'_> {
             }
         }
         // Other publishers may have caused more evictions in the meantime.
-        let evicted = self.evicted_counts(&published)?;
+        let evicted = self.evicted_counts_per_session(&published)?;
         for reader in &readers {
             total.add(&CatchUpStats { tally: reader.delivery_counts(&published, &evicted), ..reader.stats });
         }
@@ -105,10 +105,10 @@ impl CatchUp<'_> {
     }
 
     /// Returns how many of each session's events the relay no longer holds. A session loses its oldest events first.
-    fn evicted_counts(&self, published: &[u64]) -> Result<Vec<u64>, Failure> {
+    fn evicted_counts_per_session(&self, published: &[u64]) -> Result<Vec<u64>, Failure> {
         let mut evicted = vec![0; published.len()];
         for server in self.target.servers() {
-            let buffered = server.buffered_events()?;
+            let buffered = server.buffered_counts_per_session()?;
             for ((session, published), evicted) in (0..).zip(published).zip(&mut evicted) {
                 let held = buffered.get(&self.shared.session_name(session)).copied().unwrap_or(0);
                 *evicted = published.saturating_sub(held).max(*evicted);
@@ -119,10 +119,13 @@ impl CatchUp<'_> {
 
     /// Reads what has arrived, and resumes from the cursor if the connection has ended. Returns whether a new event
     /// arrived.
-    fn read(&mut self, CatchUpConsumer { token, consumer, stats }: &mut CatchUpConsumer<'_>) -> Result<bool, Failure> {
+    fn read_or_resume_consumer(
+        &mut self,
+        CatchUpConsumer { token, consumer, stats }: &mut CatchUpConsumer<'_>,
+    ) -> Result<bool, Failure> {
         let mut has_new_event = false;
         let mut refusal = None;
-        consumer.end_stall();
+        consumer.resume_reading();
         let status = consumer.on_ready(self.target, true, self.buffer, &mut |check, message| match message {
             ServerMessage::Event(event, labels) => match check
                 .on_event(self.verifier.verify_cached(event, labels.as_ref()))
@@ -148,7 +151,7 @@ impl CatchUp<'_> {
                 self.shared.record_problem(format!("a stalled consumer's stream was malformed: {why}"));
             }
         }
-        match consumer.connect(self.target, self.shared, self.shared.now(), self.poll.registry(), *token) {
+        match consumer.connect(self.target, self.shared, self.shared.elapsed_ns(), self.poll.registry(), *token) {
             ConnectionStatus::Failed(failure) => Err(failure),
             _ => Ok(has_new_event),
         }

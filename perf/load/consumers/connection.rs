@@ -7,7 +7,7 @@ use mio::{Interest, Registry, Token};
 
 use crate::load::decode::{Decoder, MessageHandler};
 use crate::load::failure::Failure;
-use crate::load::target::Target;
+use crate::load::target_server::Target;
 use crate::load::transport::Transport;
 
 /// A stalled consumer's receive buffer, kept small so that backpressure reaches the server soon.

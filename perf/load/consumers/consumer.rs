@@ -11,7 +11,7 @@ use crate::load::decode::ServerMessage;
 use crate::load::delivery_check::DeliveryChecker;
 use crate::load::failure::{Failure, is_out_of_ports};
 use crate::load::run_state::RunState;
-use crate::load::target::{CursorRequest, Subscription, Target};
+use crate::load::target_server::{CursorRequest, Subscription, Target};
 
 #[derive(Debug)]
 pub(crate) struct Consumer {
@@ -49,8 +49,8 @@ impl Consumer {
             initial: if self.plan.from_beginning { "start" } else { "now" },
             latest: self.check.resume_by_cursor(target.servers().count() > 1),
         });
-        let target = target.server(self.server);
-        let positions = self.check.positions().map(|(session, seq)| (shared.session_name(session), seq));
+        let target = target.server_at_index(self.server);
+        let positions = self.check.highest_seq_per_session().map(|(session, seq)| (shared.session_name(session), seq));
         let from = (cursor.is_none() && (self.was_open || self.plan.from_beginning)).then(|| positions.collect());
         let (out, decoder) = target.consumer_handshake(&Subscription {
             websocket: self.plan.websocket,
@@ -100,7 +100,7 @@ impl Consumer {
     }
 
     /// Makes a stalled consumer read again.
-    pub(crate) fn end_stall(&mut self) {
+    pub(crate) fn resume_reading(&mut self) {
         self.plan.stalls = false;
     }
 
@@ -109,7 +109,7 @@ impl Consumer {
     }
 
     /// Disconnects with a TCP reset, which frees the local port at once for the next run.
-    pub(crate) fn reset(&mut self) {
+    pub(crate) fn disconnect_with_tcp_reset(&mut self) {
         if let Some(link) = self.link.take() {
             let _best_effort = socket2::SockRef::from(link.stream.socket()).set_linger(Some(Duration::ZERO));
         }
@@ -128,7 +128,7 @@ impl Consumer {
             if *was_open {
                 ConnectionStatus::Ended(error.to_string())
             } else {
-                ConnectionStatus::Failed(connection_failure(target.server(*server), error))
+                ConnectionStatus::Failed(connection_failure(target.server_at_index(*server), error))
             }
         };
         if plan.stalls && link.open {
@@ -139,7 +139,7 @@ impl Consumer {
 
     /// Reads a stalled consumer's backlog, subtracting the bytes from the budget `left`, and drops the connection if it
     /// has ended. Returns the number of events reported as dropped.
-    pub(crate) fn drain(&mut self, buffer: &mut [u8], left: &mut usize) -> u64 {
+    pub(crate) fn read_stalled_backlog(&mut self, buffer: &mut [u8], left: &mut usize) -> u64 {
         let mut shed = 0;
         while let Some(link) = &mut self.link
             && *left > 0

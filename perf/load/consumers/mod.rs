@@ -6,7 +6,7 @@ mod acks;
 mod catch_up;
 mod connection;
 mod consumer;
-mod stream_check;
+mod session_stream_check;
 mod worker;
 
 use std::ops::Range;
@@ -19,17 +19,17 @@ use hdrhistogram::Histogram;
 
 use super::arguments::{Binding, ConsumerArgs, Filter};
 use super::delivery_check::{DeliveryCounts, FollowedSessions};
-use super::event::session::SessionWorkload;
+use super::event::session_workload::SessionWorkload;
 use super::event::source_name;
 use super::failure::Failure;
 use super::latencies::{Latencies, add_histogram};
 use super::phase_stats::nanosecond_histogram;
 use super::run_state::RunState;
-use super::target::Target;
+use super::target_server::Target;
 
 pub(crate) use catch_up::CatchUpStats;
 pub(crate) use connection::{BufferedConnection, ConnectionStatus};
-use stream_check::DeliveryOutcomes;
+use session_stream_check::DeliveryOutcomes;
 use worker::ConsumerWorker;
 
 /// A filter with this many session names fits in the URLs that proxies accept by default.
@@ -106,7 +106,7 @@ pub(crate) fn plan_numbered_consumers(
     numbers: Range<u32>,
 ) -> Vec<ConsumerPlan> {
     let sessions = shared.session_count();
-    let everything: Arc<[String]> = filter_for_run(shared);
+    let everything: Arc<[String]> = filter_for_all_run_events(shared);
     let plan = |index: u32| {
         let follows = match arguments.filter {
             Filter::All => FollowedSessions::all(sessions),
@@ -118,7 +118,7 @@ pub(crate) fn plan_numbered_consumers(
         let unused = arguments.distinct_filters.then(|| unused_session_name(shared, index));
         let filters = match (arguments.filter, &unused) {
             (Filter::All, None) => Arc::clone(&everything),
-            _ => session_filter(follows.sessions().map(|session| shared.session_name(session)).chain(unused)),
+            _ => session_filter(follows.session_numbers().map(|session| shared.session_name(session)).chain(unused)),
         };
         ConsumerPlan::new(follows, filters).with_connection_options(arguments, index)
     };
@@ -126,7 +126,7 @@ pub(crate) fn plan_numbered_consumers(
 }
 
 /// Returns a filter for all events of the run, which leaves out those of other publishers if a filter can.
-fn filter_for_run(shared: &RunState) -> Arc<[String]> {
+fn filter_for_all_run_events(shared: &RunState) -> Arc<[String]> {
     let sessions = shared.session_count();
     match shared.replay {
         None => Arc::new([serde_json::json!({ "source": source_name(shared.run) }).to_string()]),
@@ -261,7 +261,10 @@ impl ConsumerThreads {
             match worker.join() {
                 Ok(share) => seen.add(&share),
                 Err(_) => {
-                    self.shared.fail(Failure::Local("a consumer thread", std::io::Error::other("the thread panicked")));
+                    self.shared.abort_with_failure(Failure::Local(
+                        "a consumer thread",
+                        std::io::Error::other("the thread panicked"),
+                    ));
                 }
             }
         }

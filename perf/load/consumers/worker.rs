@@ -19,7 +19,7 @@ use crate::load::decode::ServerMessage;
 use crate::load::event::{EventVerifier, VerificationResult};
 use crate::load::failure::Failure;
 use crate::load::run_state::RunState;
-use crate::load::target::Target;
+use crate::load::target_server::Target;
 
 /// Maximum connections being opened per thread, to stay below any server's accept backlog.
 const OPENING_MAX: usize = 64;
@@ -72,11 +72,12 @@ impl ConsumerWorker {
         plans: Vec<ConsumerPlan>,
         ramp: Option<f64>,
     ) -> Result<Self, Failure> {
-        let reader =
-            EventVerifier::new(shared.run).with_prefix(&shared.session_prefix).with_replay(shared.replay.clone());
+        let reader = EventVerifier::new(shared.run)
+            .with_session_prefix(&shared.session_prefix)
+            .with_trace_replay(shared.replay.clone());
         let poll = Poll::new().map_err(|error| Failure::Local("creating an event loop", error))?;
         Ok(Self {
-            acknowledger: Acknowledger::open(&target, &shared, &plans, poll.registry())?,
+            acknowledger: Acknowledger::open_connections(&target, &shared, &plans, poll.registry())?,
             target,
             shared,
             stop,
@@ -94,26 +95,26 @@ impl ConsumerWorker {
     pub(crate) fn run(mut self) -> ConsumerStats {
         let mut events = Events::with_capacity(self.consumers.len().max(1024));
         let mut buffer = vec![0; BUFFER_BYTES];
-        let start = self.shared.now();
+        let start = self.shared.elapsed_ns();
         while !self.stop.load(Ordering::Relaxed) && !self.shared.is_stopped() {
             let timeout = self.open_more_connections(start).min(self.acknowledger.time_until_next_ack());
             match self.poll.poll(&mut events, Some(timeout)) {
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => {
-                    self.shared.fail(Failure::Local("polling", error));
+                    self.shared.abort_with_failure(Failure::Local("polling", error));
                 }
                 _ => {}
             }
-            let began = self.shared.now();
+            let began = self.shared.elapsed_ns();
             for event in &events {
                 self.on_ready(event.token().0, event.is_read_closed(), &mut buffer);
             }
-            self.shared.longest_read_pass.fetch_max(self.shared.now() - began, Ordering::Relaxed);
+            self.shared.longest_read_pass.fetch_max(self.shared.elapsed_ns() - began, Ordering::Relaxed);
             if let Err(failure) = self.acknowledger.send_due_acks(self.poll.registry()) {
-                self.shared.fail(failure);
+                self.shared.abort_with_failure(failure);
             }
         }
         self.read_until_quiet(&mut events, &mut buffer);
-        self.close(&mut buffer)
+        self.finish_checks_into_stats(&mut buffer)
     }
 
     /// Reads until the connections are quiet, to catch duplicates that arrive after all expected events.
@@ -131,7 +132,7 @@ impl ConsumerWorker {
     /// Starts as many connections as `ramp` and `OPENING_MAX` allow. Returns the timeout for the next poll.
     fn open_more_connections(&mut self, start: u64) -> Duration {
         while self.opening < OPENING_MAX && !self.waiting.is_empty() {
-            let now = self.shared.now();
+            let now = self.shared.elapsed_ns();
             let allowed = self.ramp.map_or(u64::MAX, |ramp| ((now - start) as f64 / 1e9 * ramp) as u64);
             if self.begun > allowed {
                 return Duration::from_millis(1);
@@ -144,7 +145,7 @@ impl ConsumerWorker {
                 self.shared.subtract_delivered(consumer.check.on_resume());
             }
             let status = consumer.connect(&self.target, &self.shared, now, self.poll.registry(), Token(index));
-            self.on_status(index, status);
+            self.on_connection_status(index, status);
         }
         POLL_TIMEOUT
     }
@@ -152,12 +153,13 @@ impl ConsumerWorker {
     fn on_ready(&mut self, index: usize, closed: bool, buffer: &mut [u8]) {
         let Self { consumers, shared, reader, acknowledger, seen, target, poll, .. } = self;
         let Some(consumer) = consumers.get_mut(index) else {
-            if let Err(failure) = acknowledger.on_ready(index, closed, poll.registry(), &mut seen.acknowledging) {
-                shared.fail(failure);
+            if let Err(failure) = acknowledger.on_socket_ready(index, closed, poll.registry(), &mut seen.acknowledging)
+            {
+                shared.abort_with_failure(failure);
             }
             return;
         };
-        let now = shared.now();
+        let now = shared.elapsed_ns();
         let measured_from = shared.measured_from.load(Ordering::Relaxed);
         let mut summary = ReadSummary::default();
         let uses_cursor = consumer.plan.uses_cursor;
@@ -187,11 +189,11 @@ impl ConsumerWorker {
                 summary.opened = true;
                 // This cannot be deferred, because the first event may be in the same read.
                 if std::mem::take(&mut is_joining) {
-                    check.skip_to(|session| shared.add_follower(session, from_beginning));
+                    check.skip_already_published(|session| shared.add_session_consumer(session, from_beginning));
                 }
             }
             ServerMessage::Dropped(count) => {
-                check.on_dropped(count);
+                check.on_dropped_notice(count);
                 shared.excused.fetch_add(count, Ordering::Relaxed);
                 summary.delivered += count;
             }
@@ -209,10 +211,10 @@ impl ConsumerWorker {
         shared.wire_bytes.fetch_add(consumer.take_received_bytes(), Ordering::Relaxed);
         shared.event_bytes.fetch_add(summary.event_bytes, Ordering::Relaxed);
         if summary.opened && !consumer.is_open() {
-            self.on_open(index, now);
+            self.on_consumer_opened(index, now);
         }
         if let Some((status, answer)) = summary.refused {
-            self.shared.fail(self.target.failure_from_response("a subscription", status, answer));
+            self.shared.abort_with_failure(self.target.failure_from_response("a subscription", status, answer));
             return;
         }
         if summary.delivered > 0 {
@@ -222,12 +224,12 @@ impl ConsumerWorker {
             (ConnectionStatus::Ended(_), Some(reason)) => ConnectionStatus::Ended(reason),
             (status, _) => status,
         };
-        self.on_status(index, status);
+        self.on_connection_status(index, status);
         // A resume repeats the events after the last cursor, so counting those could prevent all progress.
         self.disconnect_if_due(index, if uses_cursor { summary.delivered } else { summary.events });
     }
 
-    fn on_open(&mut self, index: usize, now: u64) {
+    fn on_consumer_opened(&mut self, index: usize, now: u64) {
         let Some(consumer) = self.consumers.get_mut(index) else { return };
         let first = !consumer.was_open;
         consumer.mark_open();
@@ -238,20 +240,20 @@ impl ConsumerWorker {
         self.shared.open.fetch_add(u64::from(first), Ordering::SeqCst);
     }
 
-    fn on_status(&mut self, index: usize, status: ConnectionStatus) {
+    fn on_connection_status(&mut self, index: usize, status: ConnectionStatus) {
         let Some(consumer) = self.consumers.get_mut(index) else { return };
         if matches!(status, ConnectionStatus::Broken(_)) {
             consumer.check.on_corrupt_event();
         }
         match status {
             ConnectionStatus::Open => {}
-            ConnectionStatus::Failed(failure) => self.shared.fail(failure),
+            ConnectionStatus::Failed(failure) => self.shared.abort_with_failure(failure),
             ConnectionStatus::Ended(why) | ConnectionStatus::Broken(why) => {
                 let is_open = consumer.is_open();
                 let was_open = consumer.was_open;
                 consumer.disconnect();
                 if !is_open {
-                    self.shared.fail(if was_open {
+                    self.shared.abort_with_failure(if was_open {
                         Failure::Stuck(format!("a consumer could not resume: {why}"))
                     } else {
                         Failure::WrongProtocol(format!(
@@ -284,18 +286,18 @@ impl ConsumerWorker {
     }
 
     /// Finishes every consumer's checks and returns the results.
-    fn close(mut self, buffer: &mut [u8]) -> ConsumerStats {
+    fn finish_checks_into_stats(mut self, buffer: &mut [u8]) -> ConsumerStats {
         if !self.shared.is_stopped() && !self.shared.is_publishing_stopped() {
             let target = &*self.target;
             let shared = &*self.shared;
             let catch_up = CatchUp { target, shared, poll: &mut self.poll, verifier: &mut self.reader, buffer };
-            match catch_up.run(&mut self.consumers) {
+            match catch_up.read_until_caught_up(&mut self.consumers) {
                 Ok(stats) => self.seen.caught_up = stats,
-                Err(failure) => shared.fail(failure),
+                Err(failure) => shared.abort_with_failure(failure),
             }
         }
         self.consumers.retain(|consumer| consumer.plan.catch_up_timeout.is_none());
-        self.drain_stalled(buffer);
+        self.drain_stalled_consumers(buffer);
         self.acknowledger.close(&mut self.seen);
         let published = self.shared.published_counts();
         for consumer in &mut self.consumers {
@@ -306,20 +308,20 @@ impl ConsumerWorker {
                 let is_truncated = consumer.is_mid_message() && !self.shared.is_publishing_stopped();
                 self.seen.tally.add(&consumer.check.final_counts(&published, is_truncated));
             }
-            consumer.reset();
+            consumer.disconnect_with_tcp_reset();
         }
         self.seen
     }
 
     /// Drains the stalled consumers to learn whether the server dropped their events or disconnected them.
-    fn drain_stalled(&mut self, buffer: &mut [u8]) {
+    fn drain_stalled_consumers(&mut self, buffer: &mut [u8]) {
         let mut stalled: Vec<&mut Consumer> = self.consumers.iter_mut().filter(|one| one.plan.stalls).collect();
         let mut quiet = 0;
         let mut left = STALLED_BYTES_MAX;
         while !stalled.is_empty() && quiet < QUIET_READS && left > 0 {
             let before = left;
             for consumer in &mut stalled {
-                self.seen.stalled_shed += consumer.drain(buffer, &mut left);
+                self.seen.stalled_shed += consumer.read_stalled_backlog(buffer, &mut left);
             }
             quiet = if left == before { quiet + 1 } else { 0 };
             if quiet > 0 {

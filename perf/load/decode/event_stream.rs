@@ -50,7 +50,7 @@ impl SseDecoder {
         if let State::Head(reader) = &mut self.state {
             let Some((head, after)) = reader.feed(input)? else { return Ok(()) };
             rest = after;
-            self.state = self.on_head(&head, on)?;
+            self.state = self.on_response_head(&head, on)?;
         }
         match &mut self.state {
             State::Head(_) => {}
@@ -78,7 +78,7 @@ impl SseDecoder {
         Ok(())
     }
 
-    fn on_head(&mut self, head: &ResponseHead, on: MessageHandler<'_>) -> Result<State, ProtocolError> {
+    fn on_response_head(&mut self, head: &ResponseHead, on: MessageHandler<'_>) -> Result<State, ProtocolError> {
         let body = head.body_decoder()?;
         if head.status != 200 {
             if body.is_done() {
@@ -136,7 +136,7 @@ impl MessageSplitter {
             let boundary = self.pending.len() - 1;
             self.pending.extend_from_slice(piece);
             let Some(end) = self.pending.get(boundary..).and_then(|tail| memmem::find(tail, b"\n\n")) else {
-                return self.check_size();
+                return self.check_message_size_limit();
             };
             let message_bytes = boundary + end + 2;
             let mut pending = std::mem::take(&mut self.pending);
@@ -152,10 +152,10 @@ impl MessageSplitter {
             rest = after;
         }
         self.pending.extend_from_slice(rest);
-        self.check_size()
+        self.check_message_size_limit()
     }
 
-    fn check_size(&self) -> Result<(), ProtocolError> {
+    fn check_message_size_limit(&self) -> Result<(), ProtocolError> {
         if self.pending.len() > MESSAGE_BYTES_MAX {
             return Err(ProtocolError::new("an SSE message is too large"));
         }
@@ -288,14 +288,14 @@ fn on_comment(dialect: SseDialect, comment: &[u8], on: MessageHandler<'_>) -> bo
 #[cfg(test)]
 mod tests {
     use super::super::Decoder;
-    use super::super::testing::{assert_decodes, decode_in_pieces};
+    use super::super::testing::{assert_decodes_at_any_split, decode_in_pieces};
     use super::*;
 
     fn relay_decoder() -> Decoder {
         Decoder::EventStream(SseDecoder::new(SseDialect::Relay))
     }
 
-    fn other_server_decoder() -> Decoder {
+    fn any_dialect_decoder() -> Decoder {
         Decoder::EventStream(SseDecoder::new(SseDialect::Any))
     }
 
@@ -324,7 +324,7 @@ mod tests {
             "exhausted",
             "goodbye shutting-down",
         ];
-        assert_decodes(relay_decoder, &input, &expected);
+        assert_decodes_at_any_split(relay_decoder, &input, &expected);
     }
 
     #[test]
@@ -357,14 +357,18 @@ mod tests {
             ": open\n\nid: a\n\nevent: session.ready\ndata: {}\n\n",
             "id: b\nevent: task.output\ndata: {}\n\n: heartbeat\n\n",
         ]);
-        assert_decodes(stream, &input, &["open", "event {} of  session.ready", "event {} of b task.output"]);
+        assert_decodes_at_any_split(
+            stream,
+            &input,
+            &["open", "event {} of  session.ready", "event {} of b task.output"],
+        );
         for message in [": ping\n\n", ": dropped 1\n\n", "data: {}\n\n", "event: a.b\n\n", "id: a\nevent: a.b\n\n"] {
             assert!(decode_in_pieces(stream(), &chunked_response(&[message]), 1000).2.is_err(), "{message:?}");
         }
     }
 
     #[test]
-    fn a_cursor_follows_its_event_and_notices_are_named_messages() {
+    fn cursor_streams_decode_each_cursor_after_its_event_and_notices_by_name() {
         let stream = || Decoder::EventStream(SseDecoder::new(SseDialect::Cursors));
         let input = chunked_response(&[
             ": open\n\nid: A\n\nevent: gap\ndata: {}\n\ndata: 1\n\nid: B\n: live\n\nid: C\ndata: 2\n\n",
@@ -372,7 +376,7 @@ mod tests {
         ]);
         let expected =
             ["open", "cursor A", "gap", "event 1", "cursor B", "event 2", "cursor C", "shed 3", "goodbye busy"];
-        assert_decodes(stream, &input, &expected);
+        assert_decodes_at_any_split(stream, &input, &expected);
         assert!(
             decode_in_pieces(stream(), &chunked_response(&["id: s:0:1\nevent: a.b\ndata: {}\n\n"]), 1000).2.is_err()
         );
@@ -382,7 +386,11 @@ mod tests {
     fn messages_across_chunks_and_data_of_several_lines_are_joined() {
         let input =
             chunked_response(&["id: 7\ndata: on", "e\ndata: two\n", "\ndata:three\n\nda", "ta: four\n", "\n: hi\n\n"]);
-        assert_decodes(other_server_decoder, &input, &["open", "event one\ntwo", "event three", "event four"]);
+        assert_decodes_at_any_split(
+            any_dialect_decoder,
+            &input,
+            &["open", "event one\ntwo", "event three", "event four"],
+        );
     }
 
     #[test]
@@ -401,7 +409,7 @@ mod tests {
     #[test]
     fn error_response_reports_its_status_and_body() {
         let input = b"HTTP/1.1 401 Unauthorized\r\nContent-Length: 24\r\n\r\n{\"error\":\"unauthorized\"}";
-        assert_decodes(relay_decoder, input, &["refused 401 {\"error\":\"unauthorized\"}"]);
+        assert_decodes_at_any_split(relay_decoder, input, &["refused 401 {\"error\":\"unauthorized\"}"]);
     }
 
     #[test]

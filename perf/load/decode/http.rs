@@ -105,7 +105,7 @@ impl BodyDecoder {
     pub(crate) fn next_content<'a>(&mut self, input: &mut &'a [u8]) -> Result<&'a [u8], ProtocolError> {
         match self {
             Self::Length(left) => {
-                let (piece, rest) = input.split_at(readable_len(*left, input.len()));
+                let (piece, rest) = input.split_at(min_of_remaining_and_available(*left, input.len()));
                 *left -= piece.len() as u64;
                 *input = rest;
                 Ok(piece)
@@ -143,8 +143,8 @@ impl ChunkedDecoder {
                 ChunkPart::End => return Ok(&[]),
                 ChunkPart::Data => {
                     // The last two bytes of `left` are the chunk's CRLF.
-                    let (taken, rest) = input.split_at(readable_len(self.left, input.len()));
-                    let content = readable_len(self.left.saturating_sub(2), taken.len());
+                    let (taken, rest) = input.split_at(min_of_remaining_and_available(self.left, input.len()));
+                    let content = min_of_remaining_and_available(self.left.saturating_sub(2), taken.len());
                     let (piece, end) = taken.split_at(content);
                     if !is_chunk_terminator(end, self.left - content as u64) {
                         return Err(ProtocolError::new("an HTTP chunk's size differs from its declared length"));
@@ -170,11 +170,11 @@ impl ChunkedDecoder {
                     let (line, rest) = input.split_at(end + 1);
                     *input = rest;
                     if self.line.is_empty() {
-                        self.on_line(line)?;
+                        self.on_size_or_trailer_line(line)?;
                     } else {
                         let mut whole = std::mem::take(&mut self.line);
                         whole.extend_from_slice(line);
-                        self.on_line(&whole)?;
+                        self.on_size_or_trailer_line(&whole)?;
                         whole.clear();
                         self.line = whole;
                     }
@@ -183,7 +183,7 @@ impl ChunkedDecoder {
         }
     }
 
-    fn on_line(&mut self, line: &[u8]) -> Result<(), ProtocolError> {
+    fn on_size_or_trailer_line(&mut self, line: &[u8]) -> Result<(), ProtocolError> {
         let line =
             line.strip_suffix(b"\r\n").ok_or_else(|| ProtocolError::new("an HTTP chunk line does not end in CR LF"))?;
         if self.place == ChunkPart::Trailer {
@@ -206,10 +206,13 @@ impl ChunkedDecoder {
 
 /// Returns whether `bytes` continue a chunk's CRLF, of which `left` bytes remain.
 fn is_chunk_terminator(bytes: &[u8], left: u64) -> bool {
-    bytes.is_empty() || (2 - readable_len(left, 2)..).zip(bytes).all(|(place, byte)| b"\r\n".get(place) == Some(byte))
+    bytes.is_empty()
+        || (2 - min_of_remaining_and_available(left, 2)..)
+            .zip(bytes)
+            .all(|(place, byte)| b"\r\n".get(place) == Some(byte))
 }
 
-fn readable_len(left: u64, have: usize) -> usize {
+fn min_of_remaining_and_available(left: u64, have: usize) -> usize {
     usize::try_from(left).map_or(have, |left| left.min(have))
 }
 

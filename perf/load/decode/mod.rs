@@ -163,7 +163,7 @@ pub(crate) mod testing {
     }
 
     /// Asserts that every piece size yields the `expected` messages.
-    pub(crate) fn assert_decodes(decoder: impl Fn() -> Decoder, input: &[u8], expected: &[&str]) {
+    pub(crate) fn assert_decodes_at_any_split(decoder: impl Fn() -> Decoder, input: &[u8], expected: &[&str]) {
         for piece in 1..=input.len() {
             let (all, _, result) = decode_in_pieces(decoder(), input, piece);
             assert_eq!(result, Ok(()), "pieces of {piece}");

@@ -69,7 +69,7 @@ fn decode_operations(input: &[u8], reply: &mut Vec<u8>, on: MessageHandler<'_>) 
 #[cfg(test)]
 mod tests {
     use super::super::Decoder;
-    use super::super::testing::{assert_decodes, decode_in_pieces};
+    use super::super::testing::{assert_decodes_at_any_split, decode_in_pieces};
     use super::*;
 
     fn nats_decoder() -> Decoder {
@@ -79,13 +79,13 @@ mod tests {
     #[test]
     fn messages_decode_at_any_split() {
         let input = b"INFO {\"a\":1}\r\nPONG\r\nMSG load.1 1 5\r\nhe\nlo\r\nPING\r\nMSG load.1 1 0\r\n\r\n";
-        assert_decodes(nats_decoder, input, &["open", "event he\nlo", "event "]);
+        assert_decodes_at_any_split(nats_decoder, input, &["open", "event he\nlo", "event "]);
         assert_eq!(decode_in_pieces(nats_decoder(), input, 3).1, b"PONG\r\n");
     }
 
     #[test]
     fn err_is_reported_as_a_rejection_and_other_protocols_fail() {
-        assert_decodes(
+        assert_decodes_at_any_split(
             nats_decoder,
             b"-ERR 'Authorization Violation'\r\n",
             &["refused 0 -ERR 'Authorization Violation'"],

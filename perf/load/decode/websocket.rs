@@ -78,7 +78,7 @@ impl WebSocketDecoder {
                 head.header("sec-websocket-extensions").and_then(MessageInflater::from_extensions_header).map(Box::new);
             rest = after;
             for text in self.greeting.drain(..) {
-                push_text(reply, text.as_bytes());
+                push_masked_text_frame(reply, text.as_bytes());
             }
             if self.awaited.unwrap_or(0) == 0 {
                 on(ServerMessage::Open);
@@ -126,7 +126,7 @@ fn decode_frames(
         }
         match header.opcode {
             OpCode::Data(Data::Text) => match awaited {
-                Some(awaited) => on_text(payload, awaited, on)?,
+                Some(awaited) => on_text_message(payload, awaited, on)?,
                 None => on(ServerMessage::Event(payload, None)),
             },
             OpCode::Control(Control::Ping) => push_frame(reply, OpCode::Control(Control::Pong), payload),
@@ -152,7 +152,7 @@ fn is_event(text: &[u8]) -> bool {
 }
 
 /// Handles an event or a protocol frame.
-fn on_text(text: &[u8], awaited: &mut usize, on: MessageHandler<'_>) -> Result<(), ProtocolError> {
+fn on_text_message(text: &[u8], awaited: &mut usize, on: MessageHandler<'_>) -> Result<(), ProtocolError> {
     if is_event(text) {
         on(ServerMessage::Event(text, None));
         return Ok(());
@@ -188,7 +188,7 @@ fn on_text(text: &[u8], awaited: &mut usize, on: MessageHandler<'_>) -> Result<(
 }
 
 /// Appends a masked text frame.
-pub(crate) fn push_text(out: &mut Vec<u8>, text: &[u8]) {
+pub(crate) fn push_masked_text_frame(out: &mut Vec<u8>, text: &[u8]) {
     push_frame(out, OpCode::Data(Data::Text), text);
 }
 
@@ -203,7 +203,7 @@ fn push_frame(out: &mut Vec<u8>, opcode: OpCode, payload: &[u8]) {
 #[cfg(test)]
 mod tests {
     use super::super::Decoder;
-    use super::super::testing::{assert_decodes, decode_in_pieces};
+    use super::super::testing::{assert_decodes_at_any_split, decode_in_pieces};
     use super::*;
 
     const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
@@ -214,7 +214,7 @@ mod tests {
         Decoder::WebSocket(WebSocketDecoder::new(KEY, vec!["hi".into()], 1))
     }
 
-    fn upgrade_with_frames(texts: &[&str]) -> Vec<u8> {
+    fn upgrade_response_with_text_frames(texts: &[&str]) -> Vec<u8> {
         let mut input = UPGRADE.as_bytes().to_vec();
         for text in texts {
             input.extend_from_slice(&[0x81, u8::try_from(text.len()).unwrap()]);
@@ -225,14 +225,14 @@ mod tests {
 
     #[test]
     fn events_and_frames_decode_at_any_split() {
-        let input = upgrade_with_frames(&[
+        let input = upgrade_response_with_text_frames(&[
             r#"{"type":"hello"}"#,
             r#"{"type":"subscribed","id":"0"}"#,
             r#"{"aep":"0.1","n":1}"#,
             r#"{"type":"dropped","count":3}"#,
             r#"{"type":"closing","reason":"slow-consumer"}"#,
         ]);
-        assert_decodes(
+        assert_decodes_at_any_split(
             websocket_decoder,
             &input,
             &["open", r#"event {"aep":"0.1","n":1}"#, "shed 3", "goodbye slow-consumer"],
@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     fn the_greeting_and_pongs_are_sent_masked() {
-        let mut input = upgrade_with_frames(&[]);
+        let mut input = upgrade_response_with_text_frames(&[]);
         input.extend_from_slice(&[0x89, 1, b'x']);
         let reply = decode_in_pieces(websocket_decoder(), &input, 1000).1;
         let mut expected = vec![0x81, 0x82];
@@ -258,11 +258,14 @@ mod tests {
         assert_eq!(decode_in_pieces(websocket_decoder(), b"HTTP/1.1 503 Busy\r\n\r\n", 100).0, ["refused 503 "]);
         let wrong = UPGRADE.replace("s3pP", "xxxx");
         assert!(decode_in_pieces(websocket_decoder(), wrong.as_bytes(), 1000).2.is_err());
-        let mut fragmented = upgrade_with_frames(&[]);
+        let mut fragmented = upgrade_response_with_text_frames(&[]);
         fragmented.extend_from_slice(&[0x01, 1, b'x']);
         assert!(decode_in_pieces(websocket_decoder(), &fragmented, 1000).2.is_err());
         for text in ["", "x", r#"{"type":"droppee","count":1}"#, r#"{"type":"dropped","cnt":1}"#, r#"{"bep":"0.1"}"#] {
-            assert!(decode_in_pieces(websocket_decoder(), &upgrade_with_frames(&[text]), 1000).2.is_err(), "{text}");
+            assert!(
+                decode_in_pieces(websocket_decoder(), &upgrade_response_with_text_frames(&[text]), 1000).2.is_err(),
+                "{text}"
+            );
         }
     }
 }

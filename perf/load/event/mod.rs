@@ -4,12 +4,12 @@
 //! the preceding bytes. That is enough to detect loss, duplicates, reordering and corruption, and to measure latency,
 //! without parsing JSON. Each session has one publisher, so its events reach the server in sequence order.
 //!
-//! [`session`] wraps the mark in the session transport's envelope. Events from a [`trace`] have no mark; [`replay`]
+//! [`session_workload`] wraps the mark in the session transport's envelope. Events from a [`trace`] have no mark; [`trace_replay`]
 //! writes and verifies them.
 
-pub(crate) mod replay;
-pub(crate) mod session;
+pub(crate) mod session_workload;
 pub(crate) mod trace;
+pub(crate) mod trace_replay;
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use memchr::memchr;
 use memchr::memmem::Finder;
 
 use super::decode::SseLabels;
-use replay::TraceReplay;
+use trace_replay::TraceReplay;
 
 /// The start of every event, up to its id.
 const BEGINNING: &str = "{\"aep\":\"0.1\",\"id\":\"";
@@ -75,10 +75,10 @@ pub(crate) enum EventSource {
 
 impl EventSource {
     /// Appends the event `seq` of a session, which is due to be sent at `at`.
-    pub(crate) fn write(&self, out: &mut Vec<u8>, session: u32, seq: u64, at: u64) {
+    pub(crate) fn write_event(&self, out: &mut Vec<u8>, session: u32, seq: u64, at: u64) {
         match self {
-            Self::Generated(generator) => generator.write(out, session, seq, at),
-            Self::Replayed(replay) => replay.write(out, session, seq, at),
+            Self::Generated(generator) => generator.write_event(out, session, seq, at),
+            Self::Replayed(replay) => replay.write_event_and_record_time(out, session, seq, at),
         }
     }
 }
@@ -108,7 +108,7 @@ impl EventGenerator {
         Self::from_fixed_text(
             run,
             size,
-            (0..sessions).map(|number| build_fixed_text(run, number, attributes, time)).collect(),
+            (0..sessions).map(|number| build_constant_event_text(run, number, attributes, time)).collect(),
         )
     }
 
@@ -118,7 +118,7 @@ impl EventGenerator {
     }
 
     /// Appends one event.
-    pub(crate) fn write(&self, out: &mut Vec<u8>, session: u32, seq: u64, at: u64) {
+    pub(crate) fn write_event(&self, out: &mut Vec<u8>, session: u32, seq: u64, at: u64) {
         let Some([before_id, after_id, before_mark, end]) = self.sessions.get(session as usize) else { return };
         let start = out.len();
         let mut digits = [0; 20];
@@ -149,7 +149,7 @@ impl EventGenerator {
 }
 
 /// Builds the fixed text of a session's events.
-fn build_fixed_text(run: u32, session: u32, attributes: Attributes<'_>, time: &str) -> FixedText {
+fn build_constant_event_text(run: u32, session: u32, attributes: Attributes<'_>, time: &str) -> FixedText {
     let Attributes { kind, severity, session_prefix } = attributes;
     let severity = severity.map_or(String::new(), |level| format!(",\"severity\":\"{level}\""));
     let after_id = format!(
@@ -168,14 +168,14 @@ fn build_fixed_text(run: u32, session: u32, attributes: Attributes<'_>, time: &s
 
 /// Returns the smallest `--size` that all events of such a run fit in.
 pub(crate) fn event_bytes_min(sessions: u32, attributes: Attributes<'_>) -> usize {
-    unpadded_bytes(build_fixed_text(0, sessions.saturating_sub(1), attributes, SOME_TIME))
+    unpadded_bytes(build_constant_event_text(0, sessions.saturating_sub(1), attributes, SOME_TIME))
 }
 
 /// Returns the maximum length of an event without padding.
 fn unpadded_bytes(frame: FixedText) -> usize {
     let generator = EventGenerator::from_fixed_text(0, 0, vec![frame]);
     let mut event = Vec::new();
-    generator.write(&mut event, 0, LONGEST_SEQ, 0);
+    generator.write_event(&mut event, 0, LONGEST_SEQ, 0);
     event.len()
 }
 
@@ -214,7 +214,7 @@ struct CachedEvent {
 
 impl CachedEvent {
     /// Returns the mark if the event and its labels equal the cached ones.
-    fn mark_if_equal(&self, event: &[u8], labels: Option<&SseLabels<'_>>) -> Option<EventMark> {
+    fn cached_identity_if_equal(&self, event: &[u8], labels: Option<&SseLabels<'_>>) -> Option<EventMark> {
         // `==` would call musl's `memcmp` in the static build, which compares one byte at a time.
         let is_same = is_equal(&self.event, event)
             && labels.is_none_or(|labels| self.id == labels.id && self.name == labels.name);
@@ -244,20 +244,23 @@ impl EventVerifier {
     }
 
     /// Expects session names that start with `prefix`.
-    pub(crate) fn with_prefix(self, prefix: &str) -> Self {
+    pub(crate) fn with_session_prefix(self, prefix: &str) -> Self {
         Self { session: format!("{prefix}{}", self.session), ..self }
     }
 
     /// Expects the events of `replay`, if there is one, instead of generated events.
-    pub(crate) fn with_replay(self, replay: Option<Arc<TraceReplay>>) -> Self {
+    pub(crate) fn with_trace_replay(self, replay: Option<Arc<TraceReplay>>) -> Self {
         Self { replay, ..self }
     }
 
     /// Verifies that an event and its SSE labels are exactly what was sent.
     pub(crate) fn verify_cached(&mut self, event: &[u8], labels: Option<&SseLabels<'_>>) -> VerificationResult {
-        let place =
-            if self.replay.is_some() { crc32fast::hash(event) as usize % CACHED_EVENTS } else { cache_slot(event) };
-        if let Some(mark) = self.cached.get(place).and_then(|cached| cached.mark_if_equal(event, labels)) {
+        let place = if self.replay.is_some() {
+            crc32fast::hash(event) as usize % CACHED_EVENTS
+        } else {
+            cache_slot_for_event(event)
+        };
+        if let Some(mark) = self.cached.get(place).and_then(|cached| cached.cached_identity_if_equal(event, labels)) {
             return VerificationResult::Intact(mark);
         }
         let received = self.verify(event, labels);
@@ -271,9 +274,9 @@ impl EventVerifier {
 
     fn verify(&self, event: &[u8], labels: Option<&SseLabels<'_>>) -> VerificationResult {
         if let Some(replay) = &self.replay {
-            return replay.verify(event, labels);
+            return replay.verify_received_event(event, labels);
         }
-        let Some(mark) = self.parse_mark(event).filter(|mark| mark.run == self.run) else {
+        let Some(mark) = self.parse_embedded_identity(event).filter(|mark| mark.run == self.run) else {
             let is_ours = self.name.find(event).is_some();
             return if is_ours {
                 VerificationResult::Damaged(
@@ -286,13 +289,13 @@ impl EventVerifier {
         if stored_checksum(event) != Some(u64::from(crc32fast::hash(checksummed_bytes(event)))) {
             return VerificationResult::Damaged("the event's checksum is wrong");
         }
-        if labels.is_some_and(|labels| !self.has_matching_labels(event, mark, labels)) {
+        if labels.is_some_and(|labels| !self.has_matching_sse_labels(event, mark, labels)) {
             return VerificationResult::Damaged("the SSE id: or event: line does not match the event");
         }
         VerificationResult::Intact(mark)
     }
 
-    fn parse_mark(&self, event: &[u8]) -> Option<EventMark> {
+    fn parse_embedded_identity(&self, event: &[u8]) -> Option<EventMark> {
         let start = self.mark.find(event)? + MARK_KEY.len();
         let mut rest = event.get(start..start + MARK_BYTES)?;
         let mut fields = [0; WIDTHS.len()];
@@ -309,7 +312,7 @@ impl EventVerifier {
     }
 
     /// Returns whether the labels match the event's position and type.
-    fn has_matching_labels(&self, event: &[u8], mark: EventMark, labels: &SseLabels<'_>) -> bool {
+    fn has_matching_sse_labels(&self, event: &[u8], mark: EventMark, labels: &SseLabels<'_>) -> bool {
         let mut session = [0; 20];
         let mut seq = [0; 20];
         let mut number = |id: &[u8]| {
@@ -328,7 +331,7 @@ fn is_of_type(event: &[u8], name: &[u8]) -> Option<bool> {
 }
 
 /// Returns the event's cache slot, derived from its checksum.
-fn cache_slot(event: &[u8]) -> usize {
+fn cache_slot_for_event(event: &[u8]) -> usize {
     let digits = event.get(checksummed_bytes(event).len()..).unwrap_or_default();
     let digits = digits.first_chunk().map_or(0, |digits| u64::from_le_bytes(*digits));
     // The low four bits distinguish most hexadecimal digits. The multiplication mixes them into the high bits.
@@ -386,7 +389,7 @@ mod tests {
         let attributes = Attributes { severity: Some("notice"), ..PLAIN };
         let generator = EventGenerator::new(0xfeed, 3, size, attributes, "2026-01-01T00:00:00Z");
         let mut out = b"before".to_vec();
-        generator.write(&mut out, 2, seq, 123_456_789);
+        generator.write_event(&mut out, 2, seq, 123_456_789);
         out.split_off("before".len())
     }
 
@@ -395,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn event_has_the_requested_size_and_mark() {
+    fn a_generated_event_has_the_requested_size_identity_and_send_time() {
         for seq in [1, 9, 10, 123_456_789] {
             let event = generate_event(400, seq);
             assert_eq!(event.len(), 400);
@@ -425,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn cached_events_are_verified_as_strictly() {
+    fn flipped_bits_and_wrong_labels_are_detected_even_in_cached_events() {
         let mut reader = EventVerifier::new(0xfeed);
         let event = generate_event(400, 42);
         let labels = SseLabels { id: b"load-0000feed-2:0:42", name: b"tool.output" };
@@ -492,7 +495,7 @@ mod tests {
         let generator = EventGenerator::new(u32::MAX, 12, least, PLAIN, SOME_TIME);
         for (session, seq) in [(0, 1), (11, 1), (11, LONGEST_SEQ)] {
             let mut event = Vec::new();
-            generator.write(&mut event, session, seq, u64::MAX >> 8);
+            generator.write_event(&mut event, session, seq, u64::MAX >> 8);
             assert_eq!(event.len(), least, "session {session}, seq {seq}");
         }
     }

@@ -102,7 +102,7 @@ impl Trace {
         if sessions.is_empty() {
             return Err("the file has no event with both `session` and `seq`".into());
         }
-        plan_edits(&mut sessions);
+        plan_replay_edits_for_sessions(&mut sessions);
         let untimed = sessions.iter().flat_map(|session| &session.events).filter(|event| event.time.is_none()).count();
         Ok(Self { typical_gap: typical_pause(&sessions), sessions, skipped, untimed })
     }
@@ -171,7 +171,7 @@ struct Scalar<'a> {
 }
 
 /// Lists the string and number values of a valid JSON object.
-fn find_scalars(text: &[u8]) -> Vec<Scalar<'_>> {
+fn find_json_scalars(text: &[u8]) -> Vec<Scalar<'_>> {
     let mut found = Vec::new();
     let mut attribute = &text[..0];
     let mut depth = 0_usize;
@@ -233,7 +233,7 @@ impl<'a> Vocabulary<'a> {
         let mut owners: HashMap<&[u8], Option<usize>> = HashMap::new();
         for (index, session) in sessions.iter().enumerate() {
             for Template { text, .. } in &session.events {
-                for Scalar { range, .. } in find_scalars(text) {
+                for Scalar { range, .. } in find_json_scalars(text) {
                     let parts =
                         if range.len() > IDENTIFIER_BYTES_MAX { vec![] } else { find_words(text, range.clone()) };
                     for part in parts.into_iter().chain([range]) {
@@ -252,12 +252,12 @@ impl<'a> Vocabulary<'a> {
 }
 
 /// Fills in the edits of every template.
-fn plan_edits(sessions: &mut [RecordedSession]) {
+fn plan_replay_edits_for_sessions(sessions: &mut [RecordedSession]) {
     let vocabulary = Vocabulary::from_sessions(sessions);
     let planned: Vec<_> = sessions
         .iter()
         .flat_map(|session| {
-            session.events.iter().map(|event| plan_event_edits(&event.text, &session.name, &vocabulary))
+            session.events.iter().map(|event| plan_replay_edits_for_event(&event.text, &session.name, &vocabulary))
         })
         .collect();
     for (event, edits) in sessions.iter_mut().flat_map(|session| &mut session.events).zip(planned) {
@@ -266,15 +266,15 @@ fn plan_edits(sessions: &mut [RecordedSession]) {
 }
 
 /// Decides which ranges of an event of `session` a replay rewrites.
-fn plan_event_edits(text: &[u8], session: &str, vocabulary: &Vocabulary<'_>) -> Vec<(Range<usize>, Edit)> {
+fn plan_replay_edits_for_event(text: &[u8], session: &str, vocabulary: &Vocabulary<'_>) -> Vec<(Range<usize>, Edit)> {
     let mut edits = Vec::new();
-    for Scalar { attribute, range, is_string, is_nested } in find_scalars(text) {
+    for Scalar { attribute, range, is_string, is_nested } in find_json_scalars(text) {
         let value = &text[range.clone()];
         match attribute {
             b"session" => edits.push((range, Edit::Session)),
             b"seq" => edits.push((range, Edit::Seq)),
             b"epoch" if !is_nested => edits.push((range, Edit::Epoch)),
-            b"time" => edits.extend(time_edits(text, range).into_iter().flatten()),
+            b"time" => edits.extend(timestamp_edits(text, range).into_iter().flatten()),
             b"id" if is_string => {
                 let mut scrambled = Vec::new();
                 push_string_edits(text, range.clone(), session, vocabulary, &mut scrambled);
@@ -298,7 +298,7 @@ fn plan_event_edits(text: &[u8], session: &str, vocabulary: &Vocabulary<'_>) -> 
 }
 
 /// Returns the edits for the date and time, and for the fraction of a second.
-fn time_edits(text: &[u8], range: Range<usize>) -> Option<[(Range<usize>, Edit); 2]> {
+fn timestamp_edits(text: &[u8], range: Range<usize>) -> Option<[(Range<usize>, Edit); 2]> {
     let (date_time, rest) = text[range.clone()].split_at_checked(DATE_TIME_BYTES)?;
     let local = parse_local_time(std::str::from_utf8(date_time).ok()?)?;
     let end = range.start + DATE_TIME_BYTES;

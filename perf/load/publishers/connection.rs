@@ -14,13 +14,13 @@ use super::responses::{HttpResponseDecoder, ResponseSummary};
 use crate::load::arguments::PublishTransport;
 use crate::load::decode::{Decoder, ProtocolError, ServerMessage};
 use crate::load::failure::Failure;
-use crate::load::target::Target;
+use crate::load::target_server::Target;
 use crate::load::transport::Transport;
 
 const BUFFER_BYTES: usize = 16 << 10;
 
 #[derive(Debug)]
-pub(crate) struct Connection {
+pub(crate) struct PublisherConnection {
     target: Arc<Target>,
     /// Also selects the server among the targets.
     token: Token,
@@ -79,7 +79,7 @@ impl ConnectionError {
     }
 }
 
-impl Connection {
+impl PublisherConnection {
     /// Takes over a non-blocking socket, which may still be connecting.
     pub(crate) fn new(
         target: &Arc<Target>,
@@ -88,7 +88,7 @@ impl Connection {
         registry: &Registry,
         token: Token,
     ) -> Result<Self, Failure> {
-        let (out, decoder, handshake) = match target.server(token.0).publisher_handshake(publishing)? {
+        let (out, decoder, handshake) = match target.server_at_index(token.0).publisher_handshake(publishing)? {
             None => (Vec::new(), ResponseDecoder::Http(HttpResponseDecoder::default()), None),
             // The handshake ends with a ping, whose reply is awaited.
             Some((opening, decoder)) => {
@@ -108,13 +108,15 @@ impl Connection {
             is_on_trial: false,
             reconnects: 0,
         };
-        connection.attach(socket, registry).map_err(|error| Failure::Local("a publisher's connection", error))?;
+        connection
+            .attach_socket(socket, registry)
+            .map_err(|error| Failure::Local("a publisher's connection", error))?;
         Ok(connection)
     }
 
-    fn attach(&mut self, mut socket: TcpStream, registry: &Registry) -> io::Result<()> {
+    fn attach_socket(&mut self, mut socket: TcpStream, registry: &Registry) -> io::Result<()> {
         registry.register(&mut socket, self.token, Interest::READABLE | Interest::WRITABLE)?;
-        self.stream = Some(Transport::new(socket, self.target.server(self.token.0).tls.as_ref())?);
+        self.stream = Some(Transport::new(socket, self.target.server_at_index(self.token.0).tls.as_ref())?);
         Ok(())
     }
 
@@ -128,7 +130,7 @@ impl Connection {
     }
 
     /// Returns the number of unanswered batches.
-    pub(crate) fn in_flight(&self) -> usize {
+    pub(crate) fn in_flight_batch_count(&self) -> usize {
         self.in_flight.len()
     }
 
@@ -149,7 +151,7 @@ impl Connection {
         write: impl FnOnce(&Target, &mut Vec<u8>) -> usize,
     ) -> Result<(), ConnectionError> {
         let before = self.out.len();
-        let responses = write(self.target.server(self.token.0), &mut self.out);
+        let responses = write(self.target.server_at_index(self.token.0), &mut self.out);
         self.in_flight.push_back(InFlightBatch { batch: Some(batch), bytes: self.out.len() - before, responses });
         if self.stream.is_none() {
             return self.reconnect(registry);
@@ -193,8 +195,8 @@ impl Connection {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => return self.on_closed(error.to_string(), registry),
             };
-            let answers = self.decode(&buffer[..count]).map_err(|error| ConnectionError::Ended(error.0))?;
-            self.on_accepted(answers.accepted, on_answer);
+            let answers = self.decode_responses(&buffer[..count]).map_err(|error| ConnectionError::Ended(error.0))?;
+            self.on_success_responses(answers.accepted, on_answer);
             if let Some((status, text)) = answers.refused {
                 return Err(ConnectionError::Refused(status, text));
             }
@@ -211,7 +213,7 @@ impl Connection {
         Ok(())
     }
 
-    fn decode(&mut self, input: &[u8]) -> Result<ResponseSummary, ProtocolError> {
+    fn decode_responses(&mut self, input: &[u8]) -> Result<ResponseSummary, ProtocolError> {
         let mut answers = ResponseSummary::default();
         match &mut self.decoder {
             ResponseDecoder::Http(responses) => responses.feed(input, &mut answers)?,
@@ -224,7 +226,7 @@ impl Connection {
         Ok(answers)
     }
 
-    fn on_accepted(&mut self, responses: usize, on_answer: &mut dyn FnMut(Batch)) {
+    fn on_success_responses(&mut self, responses: usize, on_answer: &mut dyn FnMut(Batch)) {
         let mut bytes = 0;
         for _ in 0..responses {
             let Some(oldest) = self.in_flight.front_mut() else { break };
@@ -256,8 +258,8 @@ impl Connection {
     fn reconnect(&mut self, registry: &Registry) -> Result<(), ConnectionError> {
         self.is_on_trial = true;
         self.reconnects += 1;
-        let socket = self.target.server(self.token.0).start_connecting(None);
-        let attached = socket.and_then(|socket| self.attach(socket, registry));
+        let socket = self.target.server_at_index(self.token.0).start_connecting(None);
+        let attached = socket.and_then(|socket| self.attach_socket(socket, registry));
         attached.map_err(|error| ConnectionError::Ended(format!("cannot reconnect: {error}")))
     }
 }

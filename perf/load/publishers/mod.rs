@@ -24,11 +24,11 @@ use mio::{Events, Poll, Token, Waker};
 use super::arguments::PublishTransport;
 use super::event::EventSource;
 use super::failure::Failure;
-use super::latencies::record;
+use super::latencies::record_nanoseconds;
 use super::run_state::RunState;
-use super::target::{SerializedEvent, Target};
+use super::target_server::{SerializedEvent, Target};
 
-use connection::{Batch, Connection};
+use connection::{Batch, PublisherConnection};
 pub(crate) use phase::Pace;
 use phase::Phase;
 use publisher::Publisher;
@@ -112,10 +112,10 @@ impl Publishers {
     fn connect_more(&mut self, count: usize) -> Result<(), Failure> {
         let first = self.publishers.len();
         for index in first..count.min(first + OPENING_MAX) {
-            let server = self.target.server(index);
+            let server = self.target.server_at_index(index);
             let socket = server.start_connecting(None).map_err(|error| server.connection_failure(error))?;
             let connection =
-                Connection::new(&self.target, self.publishing, socket, self.poll.registry(), Token(index))?;
+                PublisherConnection::new(&self.target, self.publishing, socket, self.poll.registry(), Token(index))?;
             let sessions = (index as u32..self.shared.session_count()).step_by(count).collect();
             self.publishers.push(Publisher::new(connection, sessions));
         }
@@ -124,13 +124,13 @@ impl Publishers {
             if began.elapsed() > self.patience {
                 return Err(Failure::Stuck("the server did not accept a publisher's connection in time".into()));
             }
-            self.wait(u64::MAX, None)?;
+            self.poll_responses_until(u64::MAX, None)?;
         }
         Ok(())
     }
 
     /// Publishes at `pace` from the time `start`, and returns when every batch that was sent has been answered.
-    pub(crate) fn publish(&mut self, pace: &Pace, start: u64, round_trip: Duration) -> Result<(), Failure> {
+    pub(crate) fn publish_at_pace(&mut self, pace: &Pace, start: u64, round_trip: Duration) -> Result<(), Failure> {
         self.stats = PublisherStats::new();
         self.queue.clear();
         let mut phase = Phase::new(pace, start, &self.shared, self.publishers.len(), round_trip);
@@ -139,26 +139,26 @@ impl Publishers {
             let sessions = self.shared.session_count();
             publisher.start_phase(if pace.evenly { publisher.event_quota(pace.events, sessions) } else { u64::MAX });
             if let (EventSource::Replayed(replay), Some(speed)) = (&self.source, pace.speed) {
-                publisher.follow_recording(Arc::clone(replay), speed, phase.start);
+                publisher.follow_recorded_timing(Arc::clone(replay), speed, phase.start);
             }
-            self.enqueue(index, &phase, phase.start);
+            self.enqueue_next_batch(index, &phase, phase.start);
         }
-        let result = self.run(&mut phase);
-        phase.end_early(self.shared.now());
+        let result = self.run_phase(&mut phase);
+        phase.end_early(self.shared.elapsed_ns());
         self.stats.reconnects = self.publishers.iter().map(|publisher| publisher.connection.reconnects).sum();
-        self.stats.period = phase.period();
-        self.stats.not_sent = self.overdue_events(&phase).min(phase.left);
+        self.stats.period = phase.batch_interval();
+        self.stats.not_sent = self.overdue_event_count(&phase).min(phase.left);
         result
     }
 
-    fn run(&mut self, phase: &mut Phase) -> Result<(), Failure> {
+    fn run_phase(&mut self, phase: &mut Phase) -> Result<(), Failure> {
         let mut moved = (self.progress_counters(), phase.start);
         while !self.shared.is_stopped() {
-            let now = self.shared.now();
+            let now = self.shared.elapsed_ns();
             if self.shared.is_publishing_stopped() {
                 phase.end_early(now);
             }
-            let next = self.send_due(phase)?;
+            let next = self.send_due_batches(phase)?;
             let is_answered = self.shared.answered.load(Ordering::SeqCst) == self.shared.sent.load(Ordering::SeqCst);
             if is_answered && next == WaitFor::Response && (now >= phase.end || phase.left == 0) {
                 return Ok(());
@@ -169,7 +169,7 @@ impl Publishers {
                 moved = (self.progress_counters(), now);
             } else if Duration::from_nanos(now - moved.1) > self.patience {
                 if !is_answered {
-                    self.record_unanswered(phase, now);
+                    self.record_unanswered_batch_ages(phase, now);
                     return Err(Failure::Stuck("the server stopped answering publishers".into()));
                 }
                 self.shared.record_problem("the server stopped delivering the published events");
@@ -179,17 +179,17 @@ impl Publishers {
                 WaitFor::At(due) => due,
                 _ => [phase.end, phase.deadline].into_iter().find(|time| *time > now).unwrap_or(u64::MAX),
             };
-            self.wait(wake, Some(phase))?;
+            self.poll_responses_until(wake, Some(phase))?;
             if next == WaitFor::Gate {
-                self.gated_until = self.shared.now();
+                self.gated_until = self.shared.elapsed_ns();
             }
         }
         Ok(())
     }
 
     /// Records the age of every batch in flight, which is the least that its latency will be.
-    fn record_unanswered(&mut self, phase: &Phase, now: u64) {
-        let followers = self.shared.mean_followers();
+    fn record_unanswered_batch_ages(&mut self, phase: &Phase, now: u64) {
+        let followers = self.shared.mean_consumers_per_session();
         for batch in self.publishers.iter().flat_map(|publisher| publisher.connection.unanswered_batches()) {
             let due = batch.due.saturating_sub(phase.start);
             let age = now.saturating_sub(batch.due);
@@ -202,9 +202,10 @@ impl Publishers {
     }
 
     /// Queues a publisher's next batch, if it has one and its connection can take it. Returns whether it did.
-    fn enqueue(&mut self, index: usize, phase: &Phase, now: u64) -> bool {
+    fn enqueue_next_batch(&mut self, index: usize, phase: &Phase, now: u64) -> bool {
         let publisher = &mut self.publishers[index];
-        let has_room = publisher.connection.in_flight() < phase.in_flight_max && publisher.connection.is_flushed();
+        let has_room =
+            publisher.connection.in_flight_batch_count() < phase.in_flight_max && publisher.connection.is_flushed();
         let recorded = publisher.timetable.as_ref().map(|timetable| timetable.peek_next().0);
         let due = recorded.or(phase.next_due_time(index, publisher.batches)).unwrap_or(now);
         if publisher.is_queued || !has_room || publisher.share == 0 || due >= phase.end {
@@ -216,9 +217,9 @@ impl Publishers {
     }
 
     /// Sends batches that are due, and returns what to wait for next.
-    fn send_due(&mut self, phase: &mut Phase) -> Result<WaitFor, Failure> {
+    fn send_due_batches(&mut self, phase: &mut Phase) -> Result<WaitFor, Failure> {
         for _ in 0..TURN_MAX {
-            let now = self.shared.now();
+            let now = self.shared.elapsed_ns();
             let Some(&Reverse((due, index))) = self.queue.peek().filter(|_| now < phase.deadline && phase.left > 0)
             else {
                 return Ok(WaitFor::Response);
@@ -229,12 +230,12 @@ impl Publishers {
             // Without its consumers, the window may never open. Only sending shows whether the server is gone.
             let may_be_gone =
                 self.publishers[index].connection.is_closed() && self.shared.ended.load(Ordering::SeqCst) > 0;
-            if !may_be_gone && !self.shared.is_within_window(phase.ahead) {
+            if !may_be_gone && !self.shared.is_within_delivery_window(phase.ahead) {
                 return Ok(WaitFor::Gate);
             }
             self.queue.pop();
-            self.send(index, phase, due, now)?;
-            self.enqueue(index, phase, now);
+            self.send_next_batch(index, phase, due, now)?;
+            self.enqueue_next_batch(index, phase, now);
         }
         Ok(WaitFor::At(0))
     }
@@ -245,17 +246,17 @@ impl Publishers {
     }
 
     /// Returns how many events were due in the phase but have not been sent.
-    fn overdue_events(&self, phase: &Phase) -> u64 {
+    fn overdue_event_count(&self, phase: &Phase) -> u64 {
         let published = self.shared.published_counts();
         let overdue = self.publishers.iter().enumerate().map(|(index, publisher)| match &publisher.timetable {
-            Some(timetable) => timetable.overdue_events(phase.end, &published),
-            None => phase.overdue_events(index, publisher.batches),
+            Some(timetable) => timetable.overdue_event_count(phase.end, &published),
+            None => phase.overdue_event_count(index, publisher.batches),
         });
         overdue.fold(0, u64::saturating_add)
     }
 
     /// Sends a publisher's next batch.
-    fn send(&mut self, index: usize, phase: &mut Phase, due: u64, now: u64) -> Result<(), Failure> {
+    fn send_next_batch(&mut self, index: usize, phase: &mut Phase, due: u64, now: u64) -> Result<(), Failure> {
         let publisher = &mut self.publishers[index];
         let batch =
             Batch { events: phase.take_batch(publisher.share), due: if phase.is_scheduled { due } else { now } };
@@ -264,25 +265,25 @@ impl Publishers {
         publisher.share -= batch.events;
         if phase.is_scheduled {
             let possible_at = due.max(publisher.unblocked_at).max(self.gated_until);
-            record(&mut self.stats.send_delay, now.saturating_sub(possible_at));
+            record_nanoseconds(&mut self.stats.send_delay, now.saturating_sub(possible_at));
         }
         self.written.resize_with(batch.events as usize, SerializedEvent::default);
         for written in &mut self.written {
             let (session, seq) = publisher.next_event(|session| self.shared.next_seq(session));
             written.session = session;
             written.text.clear();
-            self.source.write(&mut written.text, session, seq, batch.due);
+            self.source.write_event(&mut written.text, session, seq, batch.due);
             self.stats.bytes += written.text.len() as u64;
         }
         let sent = publisher.connection.send(batch, self.poll.registry(), |server, out| {
-            server.push_batch(out, self.publishing, self.shared.run, &self.written)
+            server.push_batch_requests(out, self.publishing, self.shared.run, &self.written)
         });
         sent.map_err(|error| error.into_failure(&self.target, "publishing"))
     }
 
     /// Polls for responses, returning no later than `until`. Queues the publishers that can continue the `phase`.
-    fn wait(&mut self, until: u64, phase: Option<&Phase>) -> Result<(), Failure> {
-        let left = until.saturating_sub(self.shared.now());
+    fn poll_responses_until(&mut self, until: u64, phase: Option<&Phase>) -> Result<(), Failure> {
+        let left = until.saturating_sub(self.shared.elapsed_ns());
         let timeout = if left > POLL_RESOLUTION_NS {
             Duration::from_nanos(left - POLL_RESOLUTION_NS / 2).min(POLL_TIMEOUT)
         } else {
@@ -298,7 +299,7 @@ impl Publishers {
         }
         let ready = self.events.iter().filter(|event| event.token() != GATE);
         let ready: Vec<(usize, bool)> = ready.map(|event| (event.token().0, event.is_read_closed())).collect();
-        let now = self.shared.now();
+        let now = self.shared.elapsed_ns();
         let start = phase.map_or(0, |phase| phase.start);
         for (index, closed) in ready {
             let Publisher { connection, busy_since, .. } = &mut self.publishers[index];
@@ -306,12 +307,12 @@ impl Publishers {
                 self.shared.answered.fetch_add(batch.events, Ordering::SeqCst);
                 self.stats.response_times.record(batch.due.saturating_sub(start), now.saturating_sub(batch.due));
                 if let Some(previous) = busy_since.replace(now) {
-                    record(&mut self.stats.response_gaps, now - previous);
+                    record_nanoseconds(&mut self.stats.response_gaps, now - previous);
                 }
             });
             answered.map_err(|error| error.into_failure(&self.target, "publishing"))?;
-            busy_since.take_if(|_| connection.in_flight() == 0);
-            if phase.is_some_and(|phase| self.enqueue(index, phase, now)) {
+            busy_since.take_if(|_| connection.in_flight_batch_count() == 0);
+            if phase.is_some_and(|phase| self.enqueue_next_batch(index, phase, now)) {
                 self.publishers[index].unblocked_at = now;
             }
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::load::arguments::{LoadArgs, PaceArgs};
 use crate::load::run_state::RunState;
-use crate::load::schedule::OVERDUE_GRACE;
+use crate::load::schedule_stats::OVERDUE_GRACE;
 
 /// At a fixed rate, a publisher keeps sending while its responses are at most this late, beyond two round trips.
 /// Waiting then keeps an overloaded server's backlog short, so that the phase ends soon after its duration.
@@ -82,7 +82,8 @@ impl Phase {
     pub(super) fn new(pace: &Pace, start: u64, shared: &RunState, publishers: usize, round_trip: Duration) -> Self {
         let end = start.saturating_add(u64::try_from(pace.duration.as_nanos()).unwrap_or(u64::MAX));
         let batch = u64::from(pace.batch);
-        let ahead = |window: u64| (window.saturating_sub(batch) as f64 * shared.mean_followers()).round() as u64;
+        let ahead =
+            |window: u64| (window.saturating_sub(batch) as f64 * shared.mean_consumers_per_session()).round() as u64;
         let interval = pace.rate.map(|rate| batch as f64 / rate * 1e9);
         let allowance = (RESPONSE_ALLOWANCE + 2 * round_trip).as_nanos() as f64;
         let in_flight_max = match interval {
@@ -106,23 +107,23 @@ impl Phase {
 
     /// Returns when a publisher's next batch is due at a fixed rate, after it has sent `batches`.
     pub(super) fn next_due_time(&self, publisher: usize, batches: u64) -> Option<u64> {
-        self.slot_time(batches * self.publishers + publisher as u64)
+        self.due_time_of_turn(batches * self.publishers + publisher as u64)
     }
 
     /// Returns the time between two batches of one publisher, at a fixed rate.
-    pub(super) fn period(&self) -> Option<Duration> {
+    pub(super) fn batch_interval(&self) -> Option<Duration> {
         self.interval.map(|interval| Duration::from_nanos((interval * self.publishers as f64) as u64))
     }
 
-    fn slot_time(&self, turn: u64) -> Option<u64> {
+    fn due_time_of_turn(&self, turn: u64) -> Option<u64> {
         self.interval.map(|interval| self.start.saturating_add((interval * turn as f64) as u64))
     }
 
     /// Returns how many events a publisher that has sent `batches` still had to send before the end, at a fixed rate.
-    pub(super) fn overdue_events(&self, publisher: usize, batches: u64) -> u64 {
+    pub(super) fn overdue_event_count(&self, publisher: usize, batches: u64) -> u64 {
         let Some(interval) = self.interval else { return 0 };
         let last = ((self.end - self.start) as f64 / interval).round() as u64;
-        let turns = last.saturating_add(u64::from(self.slot_time(last) < Some(self.end)));
+        let turns = last.saturating_add(u64::from(self.due_time_of_turn(last) < Some(self.end)));
         let own = turns.saturating_sub(publisher as u64).div_ceil(self.publishers);
         own.saturating_sub(batches).saturating_mul(self.batch)
     }
@@ -147,16 +148,16 @@ mod tests {
 
     use super::*;
 
-    fn pace(batch: u32, rate: f64, duration: Duration) -> Pace {
+    fn fixed_rate_pace(batch: u32, rate: f64, duration: Duration) -> Pace {
         Pace { batch, rate: Some(rate), speed: None, window: None, duration, events: u64::MAX, evenly: false }
     }
 
     #[test]
     fn phase_staggers_publishers_and_limits_batches() {
         let shared = RunState::new(1, 1);
-        shared.add_follower(0, false);
-        shared.add_follower(0, false);
-        let pace = Pace { window: Some(10), events: 6, ..pace(4, 1000.0, Duration::from_secs(1)) };
+        shared.add_session_consumer(0, false);
+        shared.add_session_consumer(0, false);
+        let pace = Pace { window: Some(10), events: 6, ..fixed_rate_pace(4, 1000.0, Duration::from_secs(1)) };
         let mut phase = Phase::new(&pace, 7, &shared, 2, Duration::ZERO);
         let due_ms = [(0, 0), (1, 0), (0, 1)]
             .map(|(of, sent)| (phase.next_due_time(of, sent).unwrap() - phase.start) / 1_000_000);
@@ -167,7 +168,7 @@ mod tests {
 
     #[test]
     fn a_publisher_may_have_more_than_a_round_trip_of_batches_in_flight() {
-        let pace = pace(1, 5000.0, Duration::from_secs(1));
+        let pace = fixed_rate_pace(1, 5000.0, Duration::from_secs(1));
         assert!(Phase::new(&pace, 7, &RunState::new(1, 1), 1, Duration::from_secs(1)).in_flight_max > 5000);
     }
 
@@ -179,12 +180,12 @@ mod tests {
             tenths in 0_u64..30,
             publishers in 1_usize..8,
         ) {
-            let pace = pace(batch, rate.into(), Duration::from_millis(100 * tenths));
+            let pace = fixed_rate_pace(batch, rate.into(), Duration::from_millis(100 * tenths));
             let phase = Phase::new(&pace, 7, &RunState::new(1, 1), publishers, Duration::ZERO);
             for publisher in 0..publishers {
                 let due = (0..).take_while(|sent| phase.next_due_time(publisher, *sent).unwrap() < phase.end).count() as u64;
-                prop_assert_eq!(phase.overdue_events(publisher, 0), due * u64::from(batch));
-                prop_assert_eq!(phase.overdue_events(publisher, due), 0);
+                prop_assert_eq!(phase.overdue_event_count(publisher, 0), due * u64::from(batch));
+                prop_assert_eq!(phase.overdue_event_count(publisher, due), 0);
             }
         }
     }

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use super::connection::Connection;
+use super::connection::PublisherConnection;
 use super::trace_schedule::TraceSchedule;
-use crate::load::event::replay::TraceReplay;
+use crate::load::event::trace_replay::TraceReplay;
 
 #[derive(Debug)]
 pub(super) struct Publisher {
-    pub(super) connection: Connection,
+    pub(super) connection: PublisherConnection,
     /// The sessions that this publisher writes, in rotation.
     sessions: Vec<u32>,
     rotation: usize,
@@ -27,7 +27,7 @@ pub(super) struct Publisher {
 }
 
 impl Publisher {
-    pub(super) fn new(connection: Connection, sessions: Vec<u32>) -> Self {
+    pub(super) fn new(connection: PublisherConnection, sessions: Vec<u32>) -> Self {
         Self {
             connection,
             sessions,
@@ -51,7 +51,7 @@ impl Publisher {
     }
 
     /// Makes the current phase follow the recorded timing from `start`, `speed` times as fast.
-    pub(super) fn follow_recording(&mut self, replay: Arc<TraceReplay>, speed: f64, start: u64) {
+    pub(super) fn follow_recorded_timing(&mut self, replay: Arc<TraceReplay>, speed: f64, start: u64) {
         self.timetable = Some(TraceSchedule::new(replay, speed, &self.sessions, start));
     }
 

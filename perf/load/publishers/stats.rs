@@ -6,8 +6,8 @@ use hdrhistogram::Histogram;
 
 use crate::load::latencies::Latencies;
 use crate::load::phase_stats::nanosecond_histogram;
-use crate::load::schedule::p99;
-use crate::load::units::format_duration;
+use crate::load::schedule_stats::p99;
+use crate::load::unit_format::format_duration;
 
 /// With a shorter round trip, waiting for it cannot be told apart from the server's work.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(1);
@@ -50,7 +50,7 @@ impl PublisherStats {
     }
 
     /// Returns the median time between a busy connection's responses, if that is too long for the rate.
-    fn excessive_response_interval(&self) -> Option<Duration> {
+    fn response_interval_if_too_slow(&self) -> Option<Duration> {
         let period = self.period?;
         let gap = Duration::from_nanos(self.response_gaps.value_at_percentile(50.0));
         (gap > period.mul_f64(1.05)).then_some(gap)
@@ -58,16 +58,17 @@ impl PublisherStats {
 
     /// If the publishers fell behind, returns how many times as many would keep up at the current response rate. That
     /// is 1 if only their reconnects were too slow.
-    pub(crate) fn needed_publishers_factor(&self, round_trip: Duration) -> Option<f64> {
-        let lag = self.excessive_response_interval().zip(self.period).map(|(gap, period)| gap.div_duration_f64(period));
+    pub(crate) fn publisher_multiplier_to_keep_up(&self, round_trip: Duration) -> Option<f64> {
+        let lag =
+            self.response_interval_if_too_slow().zip(self.period).map(|(gap, period)| gap.div_duration_f64(period));
         lag.or(self.diagnose_publisher_shortage(round_trip).map(|_| 1.0))
     }
 
     /// Returns the p99 response time and an explanation, if more publishers would have avoided that delay.
     pub(crate) fn diagnose_publisher_shortage(&self, round_trip: Duration) -> Option<(Duration, String)> {
         let period = self.period.filter(|_| round_trip >= ROUND_TRIP_MIN)?;
-        let responses = self.response_times.merged();
-        let gap = self.excessive_response_interval().unwrap_or_default();
+        let responses = self.response_times.merged_histogram();
+        let gap = self.response_interval_if_too_slow().unwrap_or_default();
         let is_serialized = (round_trip.mul_f64(0.9)..round_trip.mul_f64(1.5)).contains(&gap);
         let pause = round_trip * RECONNECT_ROUND_TRIPS;
         let delayed = self.reconnects as f64 * pause.div_duration_f64(period).max(1.0);
@@ -100,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn reconnects_explain_only_a_delay_of_a_few_round_trips() {
+    fn a_send_delay_is_blamed_on_reconnects_only_if_it_is_a_few_round_trips() {
         let explains = |stats: PublisherStats| stats.diagnose_publisher_shortage(Duration::from_millis(20)).is_some();
         assert_eq!(
             [sample_stats(4, 80), sample_stats(0, 80), sample_stats(4, 2000)].map(explains),

@@ -5,7 +5,7 @@ use std::collections::BinaryHeap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::load::event::replay::TraceReplay;
+use crate::load::event::trace_replay::TraceReplay;
 
 /// Counting stops here, because at a high speed any number of events can be due.
 const OVERDUE_MAX: usize = 1_000_000;
@@ -31,10 +31,10 @@ impl TraceSchedule {
     }
 
     /// Returns how many events are due before `end`, given the number that each session has `published`.
-    pub(super) fn overdue_events(&self, end: u64, published: &[u64]) -> u64 {
+    pub(super) fn overdue_event_count(&self, end: u64, published: &[u64]) -> u64 {
         let due_times = self.upcoming.iter().flat_map(|&Reverse((first, session))| {
             let next = move |&(due, seq): &(u64, u64)| {
-                Some((add_scaled_pause(due, self.replay.pause_after(session, seq), self.speed), seq + 1))
+                Some((add_scaled_pause(due, self.replay.pause_after_event(session, seq), self.speed), seq + 1))
             };
             std::iter::successors(Some((first, published[session as usize] + 1)), next)
                 .take_while(|(due, _)| *due < end)
@@ -45,8 +45,10 @@ impl TraceSchedule {
     /// Records that the next event was sent as number `seq` of its session.
     pub(super) fn advance(&mut self, seq: u64) {
         if let Some(Reverse((due, session))) = self.upcoming.pop() {
-            self.upcoming
-                .push(Reverse((add_scaled_pause(due, self.replay.pause_after(session, seq), self.speed), session)));
+            self.upcoming.push(Reverse((
+                add_scaled_pause(due, self.replay.pause_after_event(session, seq), self.speed),
+                session,
+            )));
         }
     }
 }

@@ -6,8 +6,8 @@ use serde::Serialize;
 
 use super::per_second::percentile_micros;
 use super::{Report, Verdict};
-use crate::load::schedule::Bottleneck;
-use crate::load::units::{format_micros, format_number};
+use crate::load::schedule_stats::Bottleneck;
+use crate::load::unit_format::{format_micros, format_number};
 
 /// All runs of a search, in order.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub(crate) struct SearchStep {
 }
 
 impl SearchStep {
-    /// Summarizes a run that has been [judged](Report::evaluate).
+    /// Summarizes a run that has been [judged](Report::evaluate_schedule_and_latency).
     pub(crate) fn from_report(load: u32, publishers: u32, confirms: bool, report: &Report) -> Self {
         let percentile =
             |percentile| report.times.as_ref().and_then(|times| percentile_micros(&times.whole, percentile));

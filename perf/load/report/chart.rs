@@ -10,7 +10,7 @@ use plotters::style::text_anchor::{HPos, Pos, VPos};
 use super::capacity_steps::{SearchStep, SearchSteps};
 use super::per_second::SecondStats;
 use crate::load::phase_stats::IntervalStats;
-use crate::load::units::format_micros;
+use crate::load::unit_format::format_micros;
 use crate::palette::{BASELINE, FAINT, MAIN, TEXT, add_svg_title};
 use crate::plot::{
     DrawResult, FONT, Point, chart_builder, draw_grid, draw_latency_by_load, log_grid_lines, padded_range,
@@ -45,7 +45,7 @@ fn percentile_to_nines(percentile: f64) -> f64 {
 }
 
 /// Returns how many nines `samples` support, or `None` if they do not support the median.
-fn supported_nines(samples: u64) -> Option<f64> {
+fn max_percentile_nines_for_samples(samples: u64) -> Option<f64> {
     let reach = (samples as f64 / TAIL_SAMPLES_MIN).log10().min(NINES_MAX);
     (reach >= percentile_to_nines(50.0)).then_some(reach)
 }
@@ -55,7 +55,9 @@ pub(super) fn plot_percentiles(title: &str, runs: &[NamedRun<Histogram<u64>>]) -
     let value =
         |times: &Histogram<u64>, nines: f64| (times.value_at_quantile(1.0 - 10_f64.powf(-nines)) as f64 / 1e3).max(0.1);
     let lines: Vec<(RGBColor, f64, &NamedRun<Histogram<u64>>)> = (runs.iter().enumerate())
-        .filter_map(|(place, run)| Some((series_colour(place, runs.len()), supported_nines(run.1.len())?, run)))
+        .filter_map(|(place, run)| {
+            Some((series_colour(place, runs.len()), max_percentile_nines_for_samples(run.1.len())?, run))
+        })
         .collect();
     let end = lines.iter().map(|(_, reach, _)| *reach).reduce(f64::max)?;
     let least = lines.iter().map(|(_, _, (_, times))| value(times, 0.0)).fold(f64::MAX, f64::min);
@@ -63,7 +65,7 @@ pub(super) fn plot_percentiles(title: &str, runs: &[NamedRun<Histogram<u64>>]) -
     let (low, high) = padded_range(least, greatest);
     let marked =
         |reach: f64| MARKED.into_iter().filter(move |percentile| percentile_to_nines(*percentile) <= reach + 1e-9);
-    let svg = draw(title, |area| {
+    let svg = render_svg(title, |area| {
         let (bold, light) = percentile_grid_lines(end);
         let (bold_times, light_times) = log_grid_lines(low, high);
         let mut chart = chart_builder(&area).build_cartesian_2d(
@@ -121,7 +123,7 @@ pub(super) fn plot_throughput(title: &str, runs: &[NamedRun<Vec<IntervalStats>>]
     let greatest = all().map(rate).fold(1.0, f64::max) * 1.1;
     let scales = [(1e6, "million "), (1e3, "thousand ")];
     let (scale, unit) = scales.into_iter().find(|(scale, _)| greatest >= 2.0 * scale).unwrap_or((1.0, ""));
-    let svg = draw(title, |area| {
+    let svg = render_svg(title, |area| {
         let mut chart = chart_builder(&area).build_cartesian_2d(0.0..end, 0.0..greatest / scale)?;
         draw_grid(&mut chart, "seconds", &format!("{unit}{what}"), &format_axis_label, &format_axis_label)?;
         for (place, (_, timeline)) in runs.iter().enumerate() {
@@ -145,7 +147,7 @@ pub(super) fn plot_latency_by_second(title: &str, seconds: &[SecondStats]) -> Op
     let end = p99.get(1..)?.last()?.0 + 0.5;
     let least = p50.iter().map(|(_, micros)| *micros).fold(f64::MAX, f64::min);
     let (low, high) = padded_range(least, p99.iter().map(|(_, micros)| *micros).fold(0.0, f64::max));
-    let svg = draw(title, |area| {
+    let svg = render_svg(title, |area| {
         let (bold, light) = log_grid_lines(low, high);
         let mut chart = chart_builder(&area)
             .build_cartesian_2d(0.0..end, (low..high).log_scale().with_key_points(bold).with_light_points(light))?;
@@ -168,7 +170,7 @@ pub(super) fn plot_latency_by_step(title: &str, search: &SearchSteps) -> Option<
         return None;
     }
     let limit = Some(search.p99.as_secs_f64() * 1e6);
-    let svg = draw(title, |area| draw_latency_by_load(&area, search.unit, &series, limit))?;
+    let svg = render_svg(title, |area| draw_latency_by_load(&area, search.unit, &series, limit))?;
     Some(Chart { svg, legend: vec![(MAIN, "p99; a ring marks a step that failed".into()), (BASELINE, "p50".into())] })
 }
 
@@ -193,7 +195,7 @@ fn format_axis_label(value: &f64) -> String {
 }
 
 /// Renders an SVG. A failure only omits the chart, since the table has the figures.
-fn draw(title: &str, picture: impl FnOnce(DrawingArea<SVGBackend<'_>, Shift>) -> DrawResult) -> Option<String> {
+fn render_svg(title: &str, picture: impl FnOnce(DrawingArea<SVGBackend<'_>, Shift>) -> DrawResult) -> Option<String> {
     let mut svg = String::new();
     let drawn = {
         let area = SVGBackend::with_string(&mut svg, SIZE).into_drawing_area();
@@ -215,11 +217,11 @@ mod tests {
     #[test]
     fn the_percentile_axis_ends_where_samples_become_too_few() {
         for (samples, expected) in [(0, None), (9, None), (50, Some(1.0)), (500, Some(2.0)), (u64::MAX, Some(5.0))] {
-            assert_eq!(supported_nines(samples), expected, "{samples}");
+            assert_eq!(max_percentile_nines_for_samples(samples), expected, "{samples}");
         }
-        assert_eq!(supported_nines(10), Some(percentile_to_nines(50.0)));
+        assert_eq!(max_percentile_nines_for_samples(10), Some(percentile_to_nines(50.0)));
         let labels = |samples| -> Vec<String> {
-            let (labelled, _) = percentile_grid_lines(supported_nines(samples).unwrap());
+            let (labelled, _) = percentile_grid_lines(max_percentile_nines_for_samples(samples).unwrap());
             labelled.into_iter().map(percentile_label).collect()
         };
         assert_eq!(labels(60), ["0", "90", "50"]);

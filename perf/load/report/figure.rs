@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::load::phase_stats::ValueRange;
-use crate::load::units::{best_unit, format_number};
+use crate::load::unit_format::{best_unit, format_number};
 
 /// Name suffixes and their units. The first match applies.
 const UNITS: [(&str, &str); 9] = [
@@ -114,14 +114,14 @@ fn json_number(value: f64) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::load::units::format_micros;
+    use crate::load::unit_format::format_micros;
 
-    fn figure(name: &str, value: f64) -> Figure {
+    fn figure_without_range(name: &str, value: f64) -> Figure {
         Figure { name: name.into(), value, spread: None }
     }
 
     #[test]
-    fn names_become_labels_and_units() {
+    fn display_labels_and_units_are_derived_from_json_keys() {
         for (name, expected) in [
             ("delivered", ("delivered", "")),
             ("events_per_s", ("events", "/s")),
@@ -138,7 +138,7 @@ mod tests {
             ("generator_share", ("aep-load cpu share", "of all processors")),
             ("p99_with_to_without", ("p99, with / without", "×")),
         ] {
-            let figure = figure(name, 1.0);
+            let figure = figure_without_range(name, 1.0);
             assert_eq!((figure.label().as_str(), figure.display_value_and_unit().1), expected, "{name}");
         }
     }
@@ -154,7 +154,7 @@ mod tests {
             ("server_memory_bytes", 6_815_744.0, ("6.50", "MiB")),
             ("measured_s", 10.0, ("10", "s")),
         ] {
-            let (shown, unit) = figure(name, value).display_value_and_unit();
+            let (shown, unit) = figure_without_range(name, value).display_value_and_unit();
             assert_eq!((shown.as_str(), unit), expected, "{name}");
         }
         assert_eq!([100.0, 1000.0, 2_500.0].map(format_micros), ["100 µs", "1 ms", "2.50 ms"]);
@@ -163,7 +163,7 @@ mod tests {
     #[test]
     fn a_range_is_shown_in_the_unit_of_its_value() {
         let spread = Some(ValueRange { least: 900.0, greatest: 3100.0 });
-        let figure = Figure { spread, ..figure("latency_p99_us", 1250.0) };
+        let figure = Figure { spread, ..figure_without_range("latency_p99_us", 1250.0) };
         assert_eq!(figure.format_range(), "0.900–3.10");
         let members: Vec<(String, Value)> = figure.json_members().collect();
         let expected = [("latency_p99_us", 1250), ("latency_p99_us_least", 900), ("latency_p99_us_greatest", 3100)];

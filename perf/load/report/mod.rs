@@ -24,8 +24,8 @@ use super::latencies::Latencies;
 use super::phase_stats::{IntervalStats, PhaseStats, ValueRange};
 use super::process_stats;
 use super::publishers::PublisherStats;
-use super::schedule::{BUSY, Bottleneck, ScheduleStats};
-use super::units::format_micros;
+use super::schedule_stats::{BUSY, Bottleneck, ScheduleStats};
+use super::unit_format::format_micros;
 
 pub(crate) use capacity_steps::{SearchStep, SearchSteps};
 use chart::NamedRun;
@@ -188,23 +188,27 @@ impl Report {
     }
 
     /// Compares the cost of publishing without and with non-matching subscriptions.
-    pub(crate) fn compare_phases(&mut self, without: &PhaseStats, with: &PhaseStats) {
+    pub(crate) fn add_idle_subscription_comparison(&mut self, without: &PhaseStats, with: &PhaseStats) {
         if without.server_cpu.is_some() {
             let cpu = IntervalStats::cpu_us_per_event;
             self.add_figure_with_range(
                 "server_cpu_us_per_event_without",
                 cpu(&without.totals()),
-                without.range_over_parts(cpu),
+                without.value_range_over_subsamples(cpu),
             );
             let parts = with
-                .interleaved_parts()
+                .round_robin_subsamples()
                 .into_iter()
-                .zip(without.interleaved_parts())
+                .zip(without.round_robin_subsamples())
                 .map(|(with, without)| [cpu(&with), cpu(&without)]);
             self.add_ratio("cpu_with_to_without", [cpu(&with.totals()), cpu(&without.totals())], parts);
         }
         let rate = IntervalStats::events_per_s;
-        self.add_figure_with_range("events_per_s_without", rate(&without.totals()), without.range_over_parts(rate));
+        self.add_figure_with_range(
+            "events_per_s_without",
+            rate(&without.totals()),
+            without.value_range_over_subsamples(rate),
+        );
     }
 
     /// Adds a span's rates, CPU and timeline.
@@ -228,13 +232,13 @@ impl Report {
         self.add_figure_with_range(
             "events_per_s",
             whole.events_per_s(),
-            span.range_over_parts(IntervalStats::events_per_s),
+            span.value_range_over_subsamples(IntervalStats::events_per_s),
         );
         if span.delivered > 0 {
             self.add_figure_with_range(
                 "deliveries_per_s",
                 whole.deliveries_per_s(),
-                span.range_over_parts(IntervalStats::deliveries_per_s),
+                span.value_range_over_subsamples(IntervalStats::deliveries_per_s),
             );
         }
         if span.event_bytes > 0 {
@@ -260,7 +264,7 @@ impl Report {
                 ("server_cpu_us_per_delivery", span.delivered, IntervalStats::cpu_us_per_delivery),
             ] {
                 if of > 0 {
-                    self.add_figure_with_range(name, figure(&whole), span.range_over_parts(figure));
+                    self.add_figure_with_range(name, figure(&whole), span.value_range_over_subsamples(figure));
                 }
             }
         }
@@ -277,7 +281,7 @@ impl Report {
     }
 
     /// Adds the first of two runs, with which the second is compared.
-    pub(crate) fn add_baseline(&mut self, span: PhaseStats) {
+    pub(crate) fn add_baseline_phase(&mut self, span: PhaseStats) {
         if let Some(ScheduleStats { not_sent: count @ 1.., .. }) = span.schedule {
             self.mark_too_slow(format!("{count} events were due but not sent in the first run"));
         }
@@ -298,7 +302,7 @@ impl Report {
 
     /// Adds the latencies and the generator's send delay.
     pub(crate) fn add_latency(&mut self, latencies: &Latencies, send_delay: &Histogram<u64>) {
-        let latency = &latencies.merged();
+        let latency = &latencies.merged_histogram();
         if !send_delay.is_empty() {
             let lag = p99_us(send_delay);
             self.add_figure("generator_lag_p99_us", lag);
@@ -313,7 +317,7 @@ impl Report {
         }
         if !latency.is_empty() {
             self.add_figure("latencies", latency.len() as f64);
-            self.add_timings("latency", "Latency", latencies);
+            self.add_main_latencies("latency", "Latency", latencies);
         }
     }
 
@@ -326,9 +330,9 @@ impl Report {
     }
 
     /// Adds the times that `--p99`, `--histograms` and the results for each second refer to.
-    pub(crate) fn add_timings(&mut self, what: &str, title: &'static str, latencies: &Latencies) {
-        let seconds = (0..).zip(latencies.per_second().iter().cloned()).collect();
-        self.set_main_timings(what, Timings { title, whole: latencies.merged(), seconds });
+    pub(crate) fn add_main_latencies(&mut self, what: &str, title: &'static str, latencies: &Latencies) {
+        let seconds = (0..).zip(latencies.histograms_per_second().iter().cloned()).collect();
+        self.set_main_timings(what, Timings { title, whole: latencies.merged_histogram(), seconds });
     }
 
     fn set_main_timings(&mut self, what: &str, times: Timings) {

@@ -6,7 +6,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 
 use super::Report;
-use crate::load::units::{format_micros, format_number};
+use crate::load::unit_format::{format_micros, format_number};
 
 /// The times that a scenario measures, such as delivery latency.
 #[derive(Debug)]

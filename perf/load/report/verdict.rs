@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::Report;
-use crate::load::schedule::p99;
-use crate::load::units::format_duration;
+use crate::load::schedule_stats::p99;
+use crate::load::unit_format::format_duration;
 
 /// Without `--p99`, a run has fallen behind if its p99 latency exceeds the round trip by more than this.
 const ACCEPTABLE_DELAY: Duration = Duration::from_millis(100);
@@ -24,7 +24,7 @@ pub(crate) enum Verdict {
 
 impl Report {
     /// Compares the run with its schedule and with the latency limit `p99_max`, and finds its bottleneck.
-    pub(crate) fn evaluate(&mut self, p99_max: Option<Duration>) {
+    pub(crate) fn evaluate_schedule_and_latency(&mut self, p99_max: Option<Duration>) {
         let measured = self.times.as_ref().map(|times| &times.whole).filter(|whole| !whole.is_empty()).map(p99);
         match (measured, p99_max) {
             (Some(p99), Some(max)) if p99 > max => {
@@ -41,12 +41,12 @@ impl Report {
     }
 
     /// Returns whether the run had errors other than lost events.
-    pub(crate) fn is_corrupt(&self) -> bool {
+    pub(crate) fn has_errors_other_than_loss(&self) -> bool {
         self.has_corruption
     }
 
     /// Returns how many times more publishers the run may have needed, if it was too slow.
-    pub(crate) fn needed_publishers_factor(&self) -> Option<f64> {
+    pub(crate) fn publisher_multiplier_to_keep_up(&self) -> Option<f64> {
         self.schedule.as_ref().filter(|_| self.verdict() == Verdict::TooSlow)?.publishers_factor
     }
 

@@ -15,32 +15,37 @@ pub(super) fn run(
     load: &LoadArgs,
     background: &BackgroundConsumerArgs,
 ) -> Result<Report, Failure> {
-    let rig = Harness::for_load(common, load, Some(consumers))?;
+    let rig = Harness::from_load_args(common, load, Some(consumers))?;
     let mut report = Report::new("fanout");
-    let memory = rig.server_memory();
+    let memory = rig.server_memory_bytes();
     let fleet = rig.start_consumers(
         [plan_consumers(consumers, &rig.shared), plan_quiet_consumers(consumers, &rig.shared, background.quiet)]
             .concat(),
     )?;
-    report.add_memory_per_connection(memory, rig.server_memory(), (consumers.consumers + background.quiet).into());
+    report.add_memory_per_connection(
+        memory,
+        rig.server_memory_bytes(),
+        (consumers.consumers + background.quiet).into(),
+    );
     let mut publishers = rig.connect_publishers(load)?;
     let pace = Pace::from_load_args(load);
     rig.warm_up(&mut publishers, pace, load.pace.warmup)?;
-    let joining = consumers.consumers..consumers.consumers.saturating_add(background.joining_count(&load.pace));
+    let joining =
+        consumers.consumers..consumers.consumers.saturating_add(background.joining_consumer_count(&load.pace));
     let late = background
         .joins
         .map(|rate| rig.start_consumers_gradually(plan_numbered_consumers(consumers, &rig.shared, joining), rate));
     let late = late.transpose()?;
     let span = rig.measure_publishing(&mut publishers, &pace, "publishing")?;
     // A server may allocate a connection's compressor only when it first sends to it.
-    if let (Some(before), Some(after)) = (memory, rig.server_memory()) {
+    if let (Some(before), Some(after)) = (memory, rig.server_memory_bytes()) {
         let connections = rig.shared.open.load(Ordering::SeqCst) as f64;
         report.add_figure("final_memory_per_connection_bytes", after.saturating_sub(before) as f64 / connections);
     }
     let late = late.map(ConsumerThreads::finish);
     let mut seen = fleet.finish();
     if let Some(late) = late {
-        report.add_figure("joined", late.opening.merged().len() as f64);
+        report.add_figure("joined", late.opening.merged_histogram().len() as f64);
         seen.add(&late);
     }
     rig.mark_report_if_incomplete(&mut report);

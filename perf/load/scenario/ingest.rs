@@ -7,7 +7,7 @@ use crate::load::publishers::Pace;
 use crate::load::report::Report;
 
 pub(super) fn run(common: &CommonArgs, load: &LoadArgs) -> Result<Report, Failure> {
-    let rig = Harness::for_load(common, load, None)?;
+    let rig = Harness::from_load_args(common, load, None)?;
     let mut report = Report::new("ingest");
     let mut publishers = rig.connect_publishers(load)?;
     let pace = Pace::from_load_args(load);
@@ -20,7 +20,7 @@ pub(super) fn run(common: &CommonArgs, load: &LoadArgs) -> Result<Report, Failur
         report.add_figure("megabytes_per_server_cpu_s", publishers.stats.bytes as f64 / 1e6 / cpu.as_secs_f64());
     }
     report.add_phase_stats(span);
-    report.add_timings("answer", "Response time", &publishers.stats.response_times);
+    report.add_main_latencies("answer", "Response time", &publishers.stats.response_times);
     rig.report_problems(&mut report);
     Ok(report)
 }

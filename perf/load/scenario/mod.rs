@@ -4,7 +4,7 @@ mod capacity;
 mod connect;
 mod devices;
 mod fanout;
-mod idle_match;
+mod idle_subscriptions;
 mod ingest;
 mod resume;
 mod sessions;
@@ -62,12 +62,12 @@ pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> R
         Command::Sessions { sessions, pace } => sessions::run(common, sessions, pace),
         Command::Devices { devices } => devices::run(common, devices),
         Command::IdleMatch { load, subscriptions, per_connection, shape } => {
-            idle_match::run(common, load, *subscriptions, *per_connection, *shape)
+            idle_subscriptions::run(common, load, *subscriptions, *per_connection, *shape)
         }
         Command::Merge { files } => Report::from_histogram_logs(files),
         Command::Man => Err(Failure::Usage("`man` is not a scenario".into())),
     }?;
-    report.evaluate(common.p99);
+    report.evaluate_schedule_and_latency(common.p99);
     Ok(report)
 }
 
@@ -76,7 +76,7 @@ fn connection_count(command: &Command) -> u64 {
     match command {
         Command::Capacity { .. } | Command::Merge { .. } | Command::Man => 0,
         Command::Fanout { consumers, load, background } => {
-            [consumers.consumers, load.pace.publishers, background.quiet, background.joining_count(&load.pace)]
+            [consumers.consumers, load.pace.publishers, background.quiet, background.joining_consumer_count(&load.pace)]
                 .map(u64::from)
                 .iter()
                 .sum()

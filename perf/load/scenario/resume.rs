@@ -28,7 +28,7 @@ pub(super) fn run(
                 .into(),
         );
     }
-    let rig = Harness::for_load(common, load, Some(consumers))?;
+    let rig = Harness::from_load_args(common, load, Some(consumers))?;
     let replays = rig.target.kind == ServerKind::Bare && cut_every == 0;
     if !rig.target.is_relay() && !replays {
         return usage(
@@ -66,13 +66,13 @@ pub(super) fn run(
         plan.from_beginning = preload > 0;
         plan.cut_every = (cut_every > 0).then_some(cut_every);
     }
-    let memory = rig.server_memory();
+    let memory = rig.server_memory_bytes();
     let (fleet, replay) = if preload > 0 {
         rig.measure_consumer_startup(plans, None, true)?
     } else {
         (rig.start_consumers(plans)?, PhaseStats::default())
     };
-    report.add_memory_per_connection(memory, rig.server_memory(), consumers.consumers.into());
+    report.add_memory_per_connection(memory, rig.server_memory_bytes(), consumers.consumers.into());
     if preload > 0 {
         report.add_figure("replayed", replay.delivered as f64);
         report.add_figure("replayed_per_s", replay.delivered as f64 / replay.seconds);
@@ -91,7 +91,7 @@ pub(super) fn run(
     report.add_figure("published", rig.shared.published_counts().iter().sum::<u64>() as f64);
     report.add_consumer_stats(&seen, rig.expected_deliveries(&seen));
     report.add_phase_stats(span);
-    report.add_percentiles("opening", &seen.opening.merged());
+    report.add_percentiles("opening", &seen.opening.merged_histogram());
     if live {
         // These latencies include the time that a consumer was disconnected.
         report.add_delivery_latency(&seen.latency, &publishers.stats);

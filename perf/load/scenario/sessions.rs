@@ -6,13 +6,13 @@ use super::for_each_in_parallel;
 use crate::load::arguments::{CommonArgs, PaceArgs, PublishTransport, ServerKind, SessionArgs};
 use crate::load::consumers::{ConsumerPlan, SessionStream};
 use crate::load::delivery_check::FollowedSessions;
-use crate::load::event::session::{SessionWorkload, control_event, publishing_session};
+use crate::load::event::session_workload::{SessionWorkload, control_event, publishing_session_name};
 use crate::load::event::{EventGenerator, EventSource, session_name};
 use crate::load::failure::Failure;
 use crate::load::harness::{Harness, now_rfc3339};
 use crate::load::publishers::Pace;
 use crate::load::report::Report;
-use crate::load::target::Target;
+use crate::load::target_server::Target;
 
 /// Non-matching subscriptions per session.
 const UNMATCHED_PER_SESSION: u32 = 200;
@@ -20,15 +20,16 @@ const UNMATCHED_PER_SESSION: u32 = 200;
 pub(super) fn run(common: &CommonArgs, arguments: &SessionArgs, load: &PaceArgs) -> Result<Report, Failure> {
     arguments.validate(load)?;
     let common = CommonArgs { kind: ServerKind::Sessions, ..common.clone() };
-    let workload = |run| Arc::new(SessionWorkload::new(run, load.publishers, arguments.tracking()));
-    let rig = Harness::new(&common, workload(0).strand_count())?;
+    let workload = |run| Arc::new(SessionWorkload::new(run, load.publishers, arguments.tracking_options()));
+    let rig = Harness::new(&common, workload(0).event_sequence_count())?;
     let workload = workload(rig.shared.run);
     let mut report = Report::new("sessions");
     let pending = rig.target.pending_delivery_count()?;
-    let memory = rig.server_memory();
+    let memory = rig.server_memory_bytes();
     open_sessions(&rig, &workload, arguments.subscribers)?;
-    let fleet = rig.start_consumers(plan_streams(&rig, &workload, arguments))?;
-    let generator = EventGenerator::from_fixed_text(rig.shared.run, load.size, workload.fixed_texts(&now_rfc3339()));
+    let fleet = rig.start_consumers(plan_stream_consumers(&rig, &workload, arguments))?;
+    let generator =
+        EventGenerator::from_fixed_text(rig.shared.run, load.size, workload.constant_event_texts(&now_rfc3339()));
     let mut publishers =
         rig.connect_publishers_with_source(EventSource::Generated(generator), load.publishers, PublishTransport::Http)?;
     let pace = Pace::new(load);
@@ -39,7 +40,7 @@ pub(super) fn run(common: &CommonArgs, arguments: &SessionArgs, load: &PaceArgs)
         open_unmatched_sessions(&rig, arguments.unmatched)?;
     }
     let span = rig.measure_publishing(&mut publishers, &pace, "publishing")?;
-    if let (Some(before), Some(after)) = (memory, rig.server_memory()) {
+    if let (Some(before), Some(after)) = (memory, rig.server_memory_bytes()) {
         let sessions = f64::from(arguments.subscribers.max(1));
         report.add_figure("memory_per_session_bytes", after.saturating_sub(before) as f64 / sessions);
     }
@@ -55,13 +56,13 @@ pub(super) fn run(common: &CommonArgs, arguments: &SessionArgs, load: &PaceArgs)
         report.add_delivery_outcomes(&seen, rig.target.pending_delivery_count()?.abs_diff(pending + kept));
     }
     if let Some(without) = without {
-        report.compare_phases(&without, &span);
+        report.add_idle_subscription_comparison(&without, &span);
         report.run = "without non-matching subscriptions";
-        report.add_baseline(without);
+        report.add_baseline_phase(without);
         report.run = "with non-matching subscriptions";
     }
     report.add_phase_stats(span);
-    report.add_percentiles("answer", &publishers.stats.response_times.merged());
+    report.add_percentiles("answer", &publishers.stats.response_times.merged_histogram());
     report.add_delivery_latency(&seen.latency, &publishers.stats);
     rig.report_problems(&mut report);
     Ok(report)
@@ -69,11 +70,12 @@ pub(super) fn run(common: &CommonArgs, arguments: &SessionArgs, load: &PaceArgs)
 
 fn open_sessions(rig: &Harness<'_>, workload: &SessionWorkload, subscribers: u32) -> Result<(), Failure> {
     let run = rig.shared.run;
-    let own = if subscribers == 0 && workload.has_tracked_events() { workload.filters() } else { Vec::new() };
-    let subscribing = (0..subscribers).map(|number| (session_name(run, number), workload.filters()));
+    let own =
+        if subscribers == 0 && workload.has_tracked_events() { workload.subscription_payloads() } else { Vec::new() };
+    let subscribing = (0..subscribers).map(|number| (session_name(run, number), workload.subscription_payloads()));
     open_with_subscriptions(
         &rig.target,
-        &std::iter::once((publishing_session(run), own)).chain(subscribing).collect::<Vec<_>>(),
+        &std::iter::once((publishing_session_name(run), own)).chain(subscribing).collect::<Vec<_>>(),
     )
 }
 
@@ -100,10 +102,14 @@ fn open_with_subscriptions(target: &Target, sessions: &[(String, Vec<String>)]) 
 }
 
 /// Plans the streams. The first stream of each session acknowledges.
-fn plan_streams(rig: &Harness<'_>, workload: &Arc<SessionWorkload>, arguments: &SessionArgs) -> Vec<ConsumerPlan> {
+fn plan_stream_consumers(
+    rig: &Harness<'_>,
+    workload: &Arc<SessionWorkload>,
+    arguments: &SessionArgs,
+) -> Vec<ConsumerPlan> {
     let run = rig.shared.run;
     let watched: Vec<Arc<str>> = match arguments.subscribers {
-        0 => vec![publishing_session(run).into()],
+        0 => vec![publishing_session_name(run).into()],
         subscribers => (0..subscribers).map(|number| session_name(run, number).into()).collect(),
     };
     let plan = |stream: u32, session: &Arc<str>| ConsumerPlan {

@@ -27,7 +27,7 @@ pub(super) fn run(
     let stalled = stalled as u32;
     let mut report = Report::new("slow");
     let without = run_load_once(common, consumers, load, 0, &mut report)?.latency;
-    report.add_percentiles("latency_without_stalled", &without.merged());
+    report.add_percentiles("latency_without_stalled", &without.merged_histogram());
     if report.incomplete.is_some() {
         return Ok(report);
     }
@@ -39,10 +39,14 @@ pub(super) fn run(
         report_drops(&with, &mut report);
     }
     let p99 = |times: &Histogram<u64>| times.value_at_percentile(99.0).max(1) as f64;
-    let parts = with.latency.parts().iter().zip(without.parts());
+    let parts = with.latency.interleaved_histograms().iter().zip(without.interleaved_histograms());
     let parts = parts.filter(|(with, without)| !with.is_empty() && !without.is_empty());
     let parts = parts.map(|(with, without)| [p99(with), p99(without)]);
-    report.add_ratio("p99_with_to_without", [p99(&with.latency.merged()), p99(&without.merged())], parts);
+    report.add_ratio(
+        "p99_with_to_without",
+        [p99(&with.latency.merged_histogram()), p99(&without.merged_histogram())],
+        parts,
+    );
     Ok(report)
 }
 
@@ -76,19 +80,19 @@ fn run_load_once(
     stalled: u32,
     report: &mut Report,
 ) -> Result<ConsumerStats, Failure> {
-    let rig = Harness::for_load(common, load, Some(consumers))?;
+    let rig = Harness::from_load_args(common, load, Some(consumers))?;
     let mut plans = plan_consumers(consumers, &rig.shared);
     for plan in plans.iter_mut().take(stalled as usize) {
         plan.stalls = true;
         plan.catch_up_timeout = plan.uses_cursor.then_some(common.patience);
     }
-    let memory = rig.server_memory();
+    let memory = rig.server_memory_bytes();
     let fleet = rig.start_consumers(plans)?;
     if stalled == 0 {
-        report.add_memory_per_connection(memory, rig.server_memory(), consumers.consumers.into());
+        report.add_memory_per_connection(memory, rig.server_memory_bytes(), consumers.consumers.into());
     }
     // A catch-up is invisible to its consumer, so only the relay can show that there was one.
-    let replays_before = (stalled > 0 && consumers.cursor).then(|| rig.target.replay_count());
+    let replays_before = (stalled > 0 && consumers.cursor).then(|| rig.target.fetch_started_replay_count());
     let mut publishers = rig.connect_publishers(load)?;
     let pace = Pace::from_load_args(load);
     rig.warm_up(&mut publishers, pace, load.pace.warmup)?;
@@ -97,7 +101,7 @@ fn run_load_once(
     let seen = fleet.finish();
     rig.mark_report_if_incomplete(report);
     if let Some(before) = replays_before.filter(|_| seen.caught_up.cuts + seen.caught_up.shed == 0) {
-        match before.zip(rig.target.replay_count()) {
+        match before.zip(rig.target.fetch_started_replay_count()) {
             Some((before, after)) if after > before => {}
             Some(_) => report.notes.push(TOO_LIGHT.into()),
             None => report.notes.push(NO_METRICS.into()),
@@ -105,8 +109,8 @@ fn run_load_once(
     }
     if stalled == 0 {
         report.update_verdict(&seen.tally);
-        report.add_baseline(span);
-        report.add_percentile_curve("Latency", &seen.latency.merged());
+        report.add_baseline_phase(span);
+        report.add_percentile_curve("Latency", &seen.latency.merged_histogram());
     } else {
         report.add_consumer_stats(&seen, rig.expected_deliveries(&seen));
         report.add_phase_stats(span);

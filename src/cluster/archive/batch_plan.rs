@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use super::cache::ChunkCache;
 use super::catalog::StreamCatalog;
+use super::catalog_session::CatalogSession;
 use super::chunk::{ChunkKind, ChunkRequest};
-use super::search::FilterSearch;
-use super::session::CatalogSession;
-use crate::relay::filter::group_match::GroupMatch;
+use super::filter_search::FilterSearch;
+use crate::relay::filter::partial_attribute_match::GroupMatch;
 use crate::relay::mail::history::HistoryTarget;
 use crate::relay::mail::read_progress::ReplayPhase;
 use crate::relay::mail::replay_page::PageRequest;
-use crate::relay::replay::store::ANY_TIME;
+use crate::relay::replay::event_store::ANY_TIME;
 
 /// Starting to read a subject takes about as long as receiving this many bytes of records.
 const SUBJECT_COST_BYTES: u64 = 128 << 10;
@@ -34,18 +34,19 @@ pub(super) fn plan_batch_load(
     let ChunkKind::Part(name) = &single.key.0 else { return None };
     let first = catalog.fully_indexed_session(name)?;
     let is_loaded = |session: &CatalogSession| {
-        cache.find_part(&(ChunkKind::Part(Arc::clone(session.name())), 0), session.last_arrival()).is_some()
+        cache.find_session_part(&(ChunkKind::Part(Arc::clone(session.name())), 0), session.last_arrival()).is_some()
     };
-    let later = upcoming_sessions(catalog, search, page, first)?.into_iter().filter(|session| session.name() != name);
+    let later =
+        sessions_to_be_read_next(catalog, search, page, first)?.into_iter().filter(|session| session.name() != name);
     let later = later.filter(|session| catalog.fully_indexed_session(session.name()).is_some() && !is_loaded(session));
-    let later = later.filter_map(|session| Some((session, session.single_part_bytes()?)));
+    let later = later.filter_map(|session| Some((session, session.loaded_bytes_if_single_part()?)));
     let mut names = Vec::new();
     let mut best = None;
     let mut after = u64::MAX;
     let mut until = 0;
     let mut bytes = 0;
-    for (session, own_bytes) in [(first, first.single_part_bytes()?)].into_iter().chain(later) {
-        after = after.min(session.known_since() - 1).max(catalog.expired_until());
+    for (session, own_bytes) in [(first, first.loaded_bytes_if_single_part()?)].into_iter().chain(later) {
+        after = after.min(session.first_known_arrival() - 1).max(catalog.last_expired_arrival());
         until = until.max(session.last_arrival());
         bytes += own_bytes;
         let pass_bytes = catalog.estimate_bytes(after, until);
@@ -63,7 +64,7 @@ pub(super) fn plan_batch_load(
 }
 
 /// Returns the sessions whose events a walk or a list will read next.
-fn upcoming_sessions<'a>(
+fn sessions_to_be_read_next<'a>(
     catalog: &'a StreamCatalog,
     search: Option<&FilterSearch>,
     PageRequest { filter, progress, .. }: &PageRequest,
@@ -71,16 +72,19 @@ fn upcoming_sessions<'a>(
 ) -> Option<Vec<&'a CatalogSession>> {
     match &progress.phase {
         ReplayPhase::Sessions(_) => {
-            let ahead = catalog.sessions_by_rank(current.rank()..).take(SESSIONS_MAX).map(|(_, session)| session);
-            Some(ahead.filter(|session| session.matches(filter, &ANY_TIME) != GroupMatch::None).collect())
+            let ahead = catalog
+                .sessions_by_last_unique_arrival(current.last_unique_arrival()..)
+                .take(SESSIONS_MAX)
+                .map(|(_, session)| session);
+            Some(ahead.filter(|session| session.match_against_filter(filter, &ANY_TIME) != GroupMatch::None).collect())
         }
         ReplayPhase::History(query) => {
             let HistoryTarget::Sessions(listing) = &query.target else { return None };
             let queued = listing.queue.iter().rev().filter_map(|(_, name)| catalog.session(name));
             let lacks_summary = |session: &&CatalogSession| {
-                session.matches(filter, &query.times) == GroupMatch::Unknown
-                    || session.is_trimmed(catalog.expired_until())
-                    || session.boundary_events().iter().any(Vec::is_empty)
+                session.match_against_filter(filter, &query.times) == GroupMatch::Unknown
+                    || session.has_expired_events(catalog.last_expired_arrival())
+                    || session.first_and_latest_events().iter().any(Vec::is_empty)
             };
             let may_match = |session: &&CatalogSession| {
                 search.is_none_or(|search| !search.excludes_session(catalog, session, &query.times, progress.until))

@@ -39,11 +39,11 @@ impl ChunkCache {
 
     /// Drops what the stream no longer has.
     pub(super) fn drop_stale(&mut self, catalog: &StreamCatalog) {
-        if std::mem::replace(&mut self.version, catalog.version()) != self.version {
+        if std::mem::replace(&mut self.version, catalog.chunk_cache_version()) != self.version {
             self.chunks.clear();
             self.bytes = 0;
         }
-        if std::mem::replace(&mut self.floor, catalog.expired_until()) != self.floor {
+        if std::mem::replace(&mut self.floor, catalog.last_expired_arrival()) != self.floor {
             for (_, cached) in self.chunks.iter_mut().filter(|((_, after), _)| *after < self.floor) {
                 cached.chunk.events.retain(|event| event.key.arrival() > self.floor);
             }
@@ -56,7 +56,7 @@ impl ChunkCache {
             ChunkKind::Window(None) => 0,
             ChunkKind::Window(Some(names)) | ChunkKind::Batch(names) => names.iter().map(|name| name.len()).sum(),
         };
-        let events: usize = chunk.events.iter().map(ChunkEvent::bytes).sum();
+        let events: usize = chunk.events.iter().map(ChunkEvent::memory_bytes).sum();
         let bytes = CHUNK_BYTES + names + events;
         let cached = CachedChunk { chunk, is_half_read: Cell::new(false), used: Cell::new(Instant::now()), bytes };
         self.bytes += bytes;
@@ -64,7 +64,7 @@ impl ChunkCache {
     }
 
     /// Returns the part with this key, if it reaches the arrival number `until`.
-    pub(super) fn find_part(&self, key: &ChunkKey, until: u64) -> Option<&CachedChunk> {
+    pub(super) fn find_session_part(&self, key: &ChunkKey, until: u64) -> Option<&CachedChunk> {
         self.chunks
             .get(key)
             .filter(|cached| cached.chunk.until >= until)
@@ -72,7 +72,7 @@ impl ChunkCache {
     }
 
     /// Returns a window that continues at the key's arrival number. Otherwise returns where the next window begins.
-    pub(super) fn find_window(&self, key: &ChunkKey) -> Result<&CachedChunk, Option<u64>> {
+    pub(super) fn find_window_at_arrival(&self, key: &ChunkKey) -> Result<&CachedChunk, Option<u64>> {
         let earlier = self.chunks.range(..=key).next_back();
         if let Some((_, cached)) = earlier.filter(|((kind, _), cached)| *kind == key.0 && cached.chunk.until > key.1) {
             cached.used.set(Instant::now());

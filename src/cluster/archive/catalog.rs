@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::RangeBounds;
 use std::sync::Arc;
 
+use super::catalog_session::CatalogSession;
 use super::chunk::StreamChunk;
 use super::dropped_sessions::DroppedSessions;
-use super::session::CatalogSession;
 use crate::cluster::nats::StoredRecord;
-use crate::cluster::record::{feed_index_of, first_arrival};
+use crate::cluster::record::{feed_index_of_arrival, first_arrival_of_record};
 use crate::relay::event::Event;
-use crate::relay::replay::store::LossWatermarks;
+use crate::relay::replay::event_store::LossWatermarks;
 
 /// A session begins a new part after this many bytes of events.
 const PART_BYTES_MAX: usize = 1 << 20;
@@ -27,18 +27,18 @@ const REPEATS_MAX: usize = 16 << 10;
 pub(in crate::cluster) struct StreamNumbering(pub u64);
 
 impl StreamNumbering {
-    pub(super) fn sequence_of(self, arrival: u64) -> u64 {
-        feed_index_of(arrival).saturating_sub(self.0)
+    pub(super) fn sequence_of_arrival(self, arrival: u64) -> u64 {
+        feed_index_of_arrival(arrival).saturating_sub(self.0)
     }
 
     /// Returns whether an arrival number belongs to an earlier numbering.
     pub(super) fn is_outdated(self, arrival: u64) -> bool {
-        self.0 > 0 && self.sequence_of(arrival) == 0
+        self.0 > 0 && self.sequence_of_arrival(arrival) == 0
     }
 
     /// Returns an arrival number between the record with this sequence number and the record before it.
-    pub(super) fn arrival_before(self, sequence: u64) -> u64 {
-        first_arrival(self.0 + sequence) - 1
+    pub(super) fn arrival_before_sequence(self, sequence: u64) -> u64 {
+        first_arrival_of_record(self.0 + sequence) - 1
     }
 }
 
@@ -74,7 +74,7 @@ pub(in crate::cluster) struct StreamCatalog {
     /// The sequence numbers of the records that a relay's retry has stored again.
     repeats: BTreeSet<u64>,
     unlisted: DroppedSessions,
-    /// The sums of [`CatalogSession::bytes`], and their common limit.
+    /// The sums of [`CatalogSession::entry_and_boundary_event_bytes`], and their common limit.
     entry_bytes: usize,
     end_bytes: usize,
     bytes_max: usize,
@@ -88,8 +88,8 @@ impl StreamCatalog {
     }
 
     /// Empties the catalog for a stream whose oldest record has the sequence number `first`.
-    pub(in crate::cluster) fn restart(&mut self, numbering: StreamNumbering, first: u64) {
-        let until = numbering.arrival_before(first);
+    pub(in crate::cluster) fn reset_for_stream(&mut self, numbering: StreamNumbering, first: u64) {
+        let until = numbering.arrival_before_sequence(first);
         *self = Self { numbering, version: self.version + 1, until, ..Self::new(self.bytes_max) };
         self.expire_before(first);
         self.unread = self.floor;
@@ -97,13 +97,13 @@ impl StreamCatalog {
 
     /// Records that the feed begins again at this sequence number, after a gap.
     pub(in crate::cluster) fn on_gap(&mut self, sequence: u64) {
-        self.gap = self.numbering.arrival_before(sequence);
+        self.gap = self.numbering.arrival_before_sequence(sequence);
         self.version += 1;
     }
 
     /// Records that indexing has found a record missing before this sequence number.
     pub(in crate::cluster) fn on_missing_record(&mut self, sequence: u64) {
-        self.hole = self.numbering.arrival_before(sequence);
+        self.hole = self.numbering.arrival_before_sequence(sequence);
     }
 
     /// Records that the stream has been read up to this record.
@@ -111,74 +111,74 @@ impl StreamCatalog {
         let sequence = record.sequence;
         self.records += 1;
         self.record_bytes += record.payload.len() as u64;
-        self.until = self.numbering.arrival_before(sequence + 1) - 1;
+        self.until = self.numbering.arrival_before_sequence(sequence + 1) - 1;
         if is_repeat && self.repeats.insert(sequence) && self.repeats.len() > REPEATS_MAX {
             self.repeats.pop_first();
         }
     }
 
-    pub(in crate::cluster) fn add(&mut self, event: &Event<'_>, arrival: u64) {
+    pub(in crate::cluster) fn add_event(&mut self, event: &Event<'_>, arrival: u64) {
         let Some(name) = event.session() else { return };
         let floor = self.floor;
         let part_bytes = PART_BYTES_MAX.min(self.bytes_max / 8);
-        let add = |session: &mut CatalogSession| session.add(event, arrival, floor, part_bytes);
+        let add = |session: &mut CatalogSession| session.add_event(event, arrival, floor, part_bytes);
         let Some(&slot) = self.by_name.get(name) else {
-            let mut session = CatalogSession::new(name.into(), event, arrival, !self.may_have_dropped(name));
+            let mut session = CatalogSession::new(name.into(), event, arrival, !self.may_have_dropped_session(name));
             add(&mut session);
-            self.insert(Box::new(session));
-            return self.trim();
+            self.insert_session(Box::new(session));
+            return self.trim_to_memory_limit();
         };
-        if self.update(slot, add) == Some(false) {
+        if self.update_session(slot, add) == Some(false) {
             self.unverified.insert(slot);
             self.disordered = arrival;
         }
-        self.trim();
+        self.trim_to_memory_limit();
     }
 
-    fn insert(&mut self, session: Box<CatalogSession>) {
+    fn insert_session(&mut self, session: Box<CatalogSession>) {
         let slot = self.vacant.pop().unwrap_or_else(|| {
             self.slots.push(None);
             (self.slots.len() - 1) as u32
         });
-        let (own, ends) = session.bytes();
+        let (own, ends) = session.entry_and_boundary_event_bytes();
         self.entry_bytes += INDEX_BYTES + own;
         self.end_bytes += ends;
         self.by_name.insert(Arc::clone(session.name()), slot);
-        self.by_rank.insert(session.rank(), slot);
+        self.by_rank.insert(session.last_unique_arrival(), slot);
         self.slots[slot as usize] = Some(session);
     }
 
-    fn remove(&mut self, slot: u32) -> Option<Box<CatalogSession>> {
+    fn remove_session(&mut self, slot: u32) -> Option<Box<CatalogSession>> {
         let session = self.slots[slot as usize].take()?;
-        let (own, ends) = session.bytes();
+        let (own, ends) = session.entry_and_boundary_event_bytes();
         self.entry_bytes -= INDEX_BYTES + own;
         self.end_bytes -= ends;
         self.by_name.remove(session.name());
-        self.by_rank.remove(&session.rank());
+        self.by_rank.remove(&session.last_unique_arrival());
         self.unverified.remove(&slot);
         self.vacant.push(slot);
         Some(session)
     }
 
-    fn update<T>(&mut self, slot: u32, change: impl FnOnce(&mut CatalogSession) -> T) -> Option<T> {
+    fn update_session<T>(&mut self, slot: u32, change: impl FnOnce(&mut CatalogSession) -> T) -> Option<T> {
         let session = self.slots[slot as usize].as_deref_mut()?;
-        let rank = session.rank();
-        let before = session.bytes();
+        let rank = session.last_unique_arrival();
+        let before = session.entry_and_boundary_event_bytes();
         let result = change(session);
-        let after = session.bytes();
+        let after = session.entry_and_boundary_event_bytes();
         self.entry_bytes = self.entry_bytes + after.0 - before.0;
         self.end_bytes = self.end_bytes + after.1 - before.1;
-        if session.rank() != rank {
+        if session.last_unique_arrival() != rank {
             self.by_rank.remove(&rank);
-            self.by_rank.insert(session.rank(), slot);
+            self.by_rank.insert(session.last_unique_arrival(), slot);
         }
         Some(result)
     }
 
     /// Frees memory. A fifth of the limit is reserved for the first and latest events of the newest sessions.
-    fn trim(&mut self) {
+    fn trim_to_memory_limit(&mut self) {
         while self.entry_bytes > self.bytes_max / 5 * 4
-            && let Some(oldest) = self.by_rank.values().next().copied().and_then(|slot| self.remove(slot))
+            && let Some(oldest) = self.by_rank.values().next().copied().and_then(|slot| self.remove_session(slot))
         {
             let had_unlisted = self.has_dropped_sessions();
             self.dropped = self.dropped.max(oldest.last_arrival());
@@ -191,11 +191,11 @@ impl StreamCatalog {
                 );
             }
         }
-        while self.entry_bytes + self.end_bytes + self.unlisted.bytes() > self.bytes_max
+        while self.entry_bytes + self.end_bytes + self.unlisted.bloom_filter_bytes() > self.bytes_max
             && let Some((&rank, &slot)) = self.by_rank.range(self.stripped..).next()
         {
             self.stripped = rank + 1;
-            self.update(slot, CatalogSession::drop_boundary_events);
+            self.update_session(slot, CatalogSession::drop_first_and_latest_events);
         }
     }
 
@@ -203,9 +203,9 @@ impl StreamCatalog {
     pub(super) fn verify_session_part(&mut self, name: &str, after: u64, chunk: &StreamChunk) {
         let Some(&slot) = self.by_name.get(name) else { return };
         let floor = self.floor;
-        let is_done = self.update(slot, |session| {
-            session.verify_duplicates(after, floor, chunk);
-            session.is_verified()
+        let is_done = self.update_session(slot, |session| {
+            session.identify_duplicates_from_chunk(after, floor, chunk);
+            session.are_duplicates_identified()
         });
         if is_done == Some(true) {
             self.unverified.remove(&slot);
@@ -215,16 +215,16 @@ impl StreamCatalog {
     /// Records that NATS has discarded the records before the sequence number `first`.
     pub(super) fn expire_before(&mut self, first: u64) {
         if first > 1 {
-            self.floor = self.floor.max((self.numbering.arrival_before(first) - 1).min(self.until));
+            self.floor = self.floor.max((self.numbering.arrival_before_sequence(first) - 1).min(self.until));
         }
     }
 
     /// Returns whether NATS may still have an event that a cursor's entry has passed.
-    pub(super) fn may_retain_before(&self, entry: u64) -> bool {
-        feed_index_of(entry.saturating_sub(1)) > self.numbering.sequence_of(self.floor)
+    pub(super) fn may_retain_events_before(&self, entry: u64) -> bool {
+        feed_index_of_arrival(entry.saturating_sub(1)) > self.numbering.sequence_of_arrival(self.floor)
     }
 
-    pub(super) fn loss_horizon(&self) -> LossWatermarks {
+    pub(super) fn loss_watermarks(&self) -> LossWatermarks {
         let forgotten = self.unread.max(self.dropped.min(self.floor));
         LossWatermarks {
             removed: self.floor,
@@ -241,19 +241,19 @@ impl StreamCatalog {
     /// Returns a session's entry if that describes all of its events in the stream.
     pub(super) fn fully_indexed_session(&self, name: &str) -> Option<&CatalogSession> {
         self.session(name).filter(|session| {
-            let is_after_gap = session.known_since().max(self.floor + 1) >= self.gap;
+            let is_after_gap = session.first_known_arrival().max(self.floor + 1) >= self.gap;
             session.is_fully_indexed() && is_after_gap
         })
     }
 
     /// Returns an arrival number after which every event is known to be new and in order.
-    pub(in crate::cluster) fn ordered_after(&self) -> u64 {
+    pub(in crate::cluster) fn last_possibly_disordered_arrival(&self) -> u64 {
         if self.has_dropped_sessions() { u64::MAX } else { self.disordered }
     }
 
     /// Returns about how many bytes the records between two arrival numbers have.
     pub(super) fn estimate_bytes(&self, after: u64, until: u64) -> u64 {
-        feed_index_of(until.saturating_sub(after)) * self.mean_record_bytes()
+        feed_index_of_arrival(until.saturating_sub(after)) * self.mean_record_bytes()
     }
 
     pub(super) fn mean_record_bytes(&self) -> u64 {
@@ -261,7 +261,7 @@ impl StreamCatalog {
     }
 
     /// Returns the sessions in a range of ranks, with their slots.
-    pub(super) fn sessions_by_rank(
+    pub(super) fn sessions_by_last_unique_arrival(
         &self,
         ranks: impl RangeBounds<u64>,
     ) -> impl DoubleEndedIterator<Item = (u32, &CatalogSession)> {
@@ -272,7 +272,7 @@ impl StreamCatalog {
         self.unverified.iter().filter_map(|slot| self.slots[*slot as usize].as_deref())
     }
 
-    pub(super) fn is_repeat(&self, sequence: u64) -> bool {
+    pub(super) fn is_duplicate_record(&self, sequence: u64) -> bool {
         self.repeats.contains(&sequence)
     }
 
@@ -282,31 +282,31 @@ impl StreamCatalog {
     }
 
     /// Returns whether the stream may still have events of this session that the catalog has dropped.
-    pub(super) fn may_have_dropped(&self, name: &str) -> bool {
-        self.unlisted.may_include(name, self.floor)
+    pub(super) fn may_have_dropped_session(&self, name: &str) -> bool {
+        self.unlisted.may_include_name(name, self.floor)
     }
 
     pub(super) fn dropped_sessions(&self) -> &DroppedSessions {
         &self.unlisted
     }
 
-    pub(super) fn numbering(&self) -> StreamNumbering {
+    pub(super) fn stream_numbering(&self) -> StreamNumbering {
         self.numbering
     }
 
-    pub(super) fn version(&self) -> u64 {
+    pub(super) fn chunk_cache_version(&self) -> u64 {
         self.version
     }
 
-    pub(super) fn read_until(&self) -> u64 {
+    pub(super) fn last_read_arrival(&self) -> u64 {
         self.until
     }
 
-    pub(in crate::cluster) fn expired_until(&self) -> u64 {
+    pub(in crate::cluster) fn last_expired_arrival(&self) -> u64 {
         self.floor
     }
 
-    pub(super) fn gap_arrival(&self) -> u64 {
+    pub(super) fn arrival_after_last_gap(&self) -> u64 {
         self.gap
     }
 

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::base::footprint;
-use crate::relay::buffer::{Key, StoredEvent};
+use crate::base::memory_footprint;
+use crate::relay::buffer::{EventSortKey, StoredEvent};
 use crate::relay::event::{Outline, Position};
 
 /// The memory that a cached chunk takes in addition to its events.
@@ -32,7 +32,7 @@ pub(super) struct ChunkRequest {
 #[derive(Debug)]
 pub(super) struct ChunkEvent {
     pub session: Arc<str>,
-    pub key: Key,
+    pub key: EventSortKey,
     pub position: Option<Position>,
     pub fingerprint: u128,
     pub outline: Outline,
@@ -40,15 +40,15 @@ pub(super) struct ChunkEvent {
 }
 
 impl ChunkEvent {
-    pub(super) fn as_stored(&self) -> StoredEvent<'_> {
+    pub(super) fn as_stored_event(&self) -> StoredEvent<'_> {
         let Self { key, position, outline, .. } = *self;
-        StoredEvent { position, placement: key.placement(), arrival: key.arrival(), outline, raw: &self.raw }
+        StoredEvent { position, placement: key.sort_position(), arrival: key.arrival(), outline, raw: &self.raw }
     }
 
-    pub(super) fn bytes(&self) -> usize {
-        footprint::collection_item_bytes::<Self>()
-            + footprint::allocation_bytes(self.raw.len())
-            + footprint::arc_str_bytes(self.session.len())
+    pub(super) fn memory_bytes(&self) -> usize {
+        memory_footprint::collection_item_bytes::<Self>()
+            + memory_footprint::allocation_bytes(self.raw.len())
+            + memory_footprint::arc_str_bytes(self.session.len())
     }
 }
 

@@ -3,10 +3,10 @@
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::ops::RangeInclusive;
 
-use super::attributes::AttributeSummary;
-use super::session::CatalogSession;
+use super::attribute_summary::AttributeSummary;
+use super::catalog_session::CatalogSession;
 use crate::relay::filter::Filter;
-use crate::relay::filter::group_match::GroupMatch;
+use crate::relay::filter::partial_attribute_match::GroupMatch;
 
 /// The sessions that were dropped during one period.
 #[derive(Default)]
@@ -56,16 +56,16 @@ impl DroppedSessions {
         [&self.older, &self.newer].into_iter().filter(move |group| group.last > floor)
     }
 
-    pub(super) fn may_include(&self, name: &str, floor: u64) -> bool {
+    pub(super) fn may_include_name(&self, name: &str, floor: u64) -> bool {
         let mut filters = self.unexpired_groups(floor).map(|group| &group.names);
         filters.any(|names| bloom_bits(name, names.len()).iter().all(|(byte, mask)| names[*byte] & mask != 0))
     }
 
-    pub(super) fn may_match(&self, filter: &Filter, times: &RangeInclusive<i64>, floor: u64) -> bool {
+    pub(super) fn may_match_filter(&self, filter: &Filter, times: &RangeInclusive<i64>, floor: u64) -> bool {
         self.unexpired_groups(floor).any(|group| group.attributes.matches(None, filter, times) != GroupMatch::None)
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn bloom_filter_bytes(&self) -> usize {
         self.older.names.len() + self.newer.names.len()
     }
 }

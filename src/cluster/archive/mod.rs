@@ -7,15 +7,15 @@
 //!
 //! `AEP_CLUSTER_COLD_BYTES` is split in three: the catalog, the cache with the searches, and the chunk being loaded.
 
-mod attributes;
+mod attribute_summary;
 mod batch_plan;
 mod cache;
 pub(super) mod catalog;
+mod catalog_session;
 mod chunk;
+mod chunk_loader;
 mod dropped_sessions;
-mod load;
-mod search;
-mod session;
+mod filter_search;
 mod store;
 
 use std::collections::VecDeque;
@@ -34,10 +34,10 @@ use crate::relay::mail::history::HistoryTarget;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::read_progress::{PageSource, ReplayPhase};
 use crate::relay::mail::replay_page::{Page, PageItem, PageRequest};
-use crate::relay::replay::{ReadOutcome, read_archive};
+use crate::relay::replay::{ReadOutcome, read_page_from_archive};
 use cache::{CACHE_TIME, ChunkCache, PIN_TIME};
 use chunk::ChunkRequest;
-use search::{MISSES_PER_SLICE, SearchTable};
+use filter_search::{MISSES_PER_SLICE, SearchTable};
 use store::{MissReason, StreamStore};
 
 /// The chunks that are loaded for one page. The client must then ask again, so a read ends soon after it has left.
@@ -70,12 +70,14 @@ pub(super) async fn serve_page_jobs(context: Arc<ClusterContext>, jobs: Unbounde
         if archive.cache.evict_to_limit(false)
             && let Some(job) = archive.waiting.pop_front()
         {
-            if let Err((job, error)) = archive.serve_job(job).await {
+            if let Err((job, error)) = archive.serve_page_job(job).await {
                 tracing::warn!(
                     "cannot read history from NATS, so the relay tells resuming consumers to reconnect: {error}"
                 );
                 for (_, read) in archive.waiting.drain(..).chain([job]) {
-                    archive.context.post(read.consumer_core, RelayNotice::PageFailed(read.request.requester));
+                    archive
+                        .context
+                        .send_notice_to_core(read.consumer_core, RelayNotice::PageFailed(read.request.requester));
                 }
             }
         } else {
@@ -94,29 +96,29 @@ pub(super) async fn serve_page_jobs(context: Arc<ClusterContext>, jobs: Unbounde
 }
 
 /// Keeps the catalog informed of the records that NATS discards.
-pub(super) async fn track_expiry(context: Arc<ClusterContext>) {
+pub(super) async fn track_expired_records(context: Arc<ClusterContext>) {
     loop {
         sleep(EXPIRY_INTERVAL).await;
         if context.stream.is_connected() {
-            let _reported_by_the_feed = load::check_expiry(&context).await;
+            let _reported_by_the_feed = chunk_loader::update_catalog_expiry(&context).await;
         }
     }
 }
 
 impl StreamArchive {
     /// Answers a job, and loads the chunks that it needs.
-    async fn serve_job(&mut self, mut job: PageJob) -> Result<(), (PageJob, String)> {
+    async fn serve_page_job(&mut self, mut job: PageJob) -> Result<(), (PageJob, String)> {
         for loads in 0.. {
             let Some((unfinished, request)) = self.try_serve_from_cache(job) else { return Ok(()) };
             job = unfinished;
             if loads == LOADS_PER_PAGE || (loads > 0 && !self.cache.evict_to_limit(true)) {
                 break;
             }
-            if self.extend_search(&mut job.1.request).await {
+            if self.extend_filter_search(&mut job.1.request).await {
                 break;
             }
             let batch = self.plan_batch(&job.1.request, &request);
-            if let Err(error) = self.load(&request, batch.as_ref()).await {
+            if let Err(error) = self.load_chunks_into_cache(&request, batch.as_ref()).await {
                 return Err((job, error));
             }
         }
@@ -125,7 +127,7 @@ impl StreamArchive {
     }
 
     /// Searches one more slice of the stream if a list keeps loading sessions in vain. Returns whether it did.
-    async fn extend_search(&mut self, PageRequest { filter, progress, .. }: &mut PageRequest) -> bool {
+    async fn extend_filter_search(&mut self, PageRequest { filter, progress, .. }: &mut PageRequest) -> bool {
         let ReplayPhase::History(query) = &mut progress.phase else { return false };
         let HistoryTarget::Sessions(listing) = &mut query.target else { return false };
         if listing.misses < MISSES_PER_SLICE {
@@ -133,11 +135,13 @@ impl StreamArchive {
         }
         listing.misses = 0;
         let context = Arc::clone(&self.context);
-        let mut search = self.searches.take(&context.catalog(), filter);
-        let slice = search.next_slice(&context.catalog(), progress.until);
+        let mut search = self.searches.take_or_begin_search(&context.catalog(), filter);
+        let slice = search.next_sequence_range(&context.catalog(), progress.until);
         // After an error, the list goes on with loads, which retry and report their errors.
         let has_grown = match slice {
-            Some(slice) => self.accept_jobs_during(search.read_slice(&context, slice)).await.is_ok(),
+            Some(slice) => {
+                self.serve_cached_jobs_while_awaiting(search.search_sequence_range(&context, slice)).await.is_ok()
+            }
             None => false,
         };
         self.searches.put_back(search);
@@ -150,15 +154,19 @@ impl StreamArchive {
     }
 
     /// Loads chunks into the cache.
-    async fn load(&mut self, request: &ChunkRequest, batch: Option<&ChunkRequest>) -> Result<(), String> {
+    async fn load_chunks_into_cache(
+        &mut self,
+        request: &ChunkRequest,
+        batch: Option<&ChunkRequest>,
+    ) -> Result<(), String> {
         let context = Arc::clone(&self.context);
-        let chunks = self.accept_jobs_during(load::load_chunks(&context, request, batch)).await?;
+        let chunks = self.serve_cached_jobs_while_awaiting(chunk_loader::load_chunks(&context, request, batch)).await?;
         chunks.into_iter().for_each(|(key, chunk)| self.cache.insert(key, chunk));
         Ok(())
     }
 
     /// Waits for a read from NATS, and meanwhile answers the jobs that need none.
-    async fn accept_jobs_during<T>(&mut self, reading: impl Future<Output = T>) -> T {
+    async fn serve_cached_jobs_while_awaiting<T>(&mut self, reading: impl Future<Output = T>) -> T {
         let mut reading = std::pin::pin!(reading);
         loop {
             tokio::select! {
@@ -182,27 +190,31 @@ impl StreamArchive {
         self.cache.drop_stale(&catalog);
         let search = self.searches.get(&catalog, &read.request.filter);
         let store = StreamStore::new(&catalog, &self.cache, search, &read);
-        let outcome = if catalog.numbering().is_outdated(read.request.progress.until) {
+        let outcome = if catalog.stream_numbering().is_outdated(read.request.progress.until) {
             ReadOutcome::Reconnect(read.request.requester)
         } else if store.rejects_cursor() {
             let PageRequest { requester, mut memory, .. } = read.request;
             memory.items.push(PageItem::Gap(GapReason::UnknownCursor));
             ReadOutcome::Page(Page::new(requester, None, memory))
         } else {
-            read_archive(&store, &context.shared, owner, &mut self.parser, read.request)
+            read_page_from_archive(&store, &context.shared, owner, &mut self.parser, read.request)
         };
         match (outcome, store.into_miss_reason()) {
-            (ReadOutcome::Page(page), _) => context.post(owner, RelayNotice::ArchivePage(consumer_core, page)),
-            (ReadOutcome::Reconnect(requester), _) => context.post(consumer_core, RelayNotice::PageFailed(requester)),
+            (ReadOutcome::Page(page), _) => {
+                context.send_notice_to_core(owner, RelayNotice::ArchivePage(consumer_core, page))
+            }
+            (ReadOutcome::Reconnect(requester), _) => {
+                context.send_notice_to_core(consumer_core, RelayNotice::PageFailed(requester))
+            }
             (ReadOutcome::Missed(request), Some(MissReason::Chunk(chunk))) => {
                 return Some(((owner, StreamPageRequest { consumer_core, request, cached }), chunk));
             }
             (ReadOutcome::Missed(mut request), Some(MissReason::Memory(source))) => {
                 request.progress.source = source;
-                context.post(owner, ClusterMail::Returned(consumer_core, Box::new(request)));
+                context.send_notice_to_core(owner, ClusterMail::Returned(consumer_core, Box::new(request)));
             }
             (ReadOutcome::Missed(request), None) => {
-                context.post(consumer_core, RelayNotice::PageFailed(request.requester))
+                context.send_notice_to_core(consumer_core, RelayNotice::PageFailed(request.requester))
             }
         }
         None
@@ -216,5 +228,8 @@ fn send_partial_page(context: &ClusterContext, (owner, read): PageJob) {
         // The owner must describe its memory again.
         progress.source = PageSource::Any;
     }
-    context.post(owner, RelayNotice::ArchivePage(read.consumer_core, Page::new(requester, Some(progress), memory)));
+    context.send_notice_to_core(
+        owner,
+        RelayNotice::ArchivePage(read.consumer_core, Page::new(requester, Some(progress), memory)),
+    );
 }

@@ -2,7 +2,7 @@
 
 mod login;
 mod payload_limit;
-mod setup;
+mod stream_config;
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 
 pub(super) use self::login::NatsLogin;
 use self::payload_limit::{PayloadLimits, RECORDS_PER_STREAM_MIN};
-use self::setup::AccountInfo;
+use self::stream_config::AccountInfo;
 use super::record::{HEAD_BYTES_MAX, RecordTopic};
 use crate::ops::config::ClusterSettings;
 
@@ -71,7 +71,7 @@ impl NatsStream {
     }
 
     async fn try_open(settings: &ClusterSettings, login: &Arc<NatsLogin>) -> Result<Self, OpenFailure> {
-        let limits = Arc::new(PayloadLimits::probe(settings, login).await);
+        let limits = Arc::new(PayloadLimits::probe_from_server(settings, login).await);
         let client = connect(settings, Arc::clone(login), Arc::clone(&limits)).await?;
         let mut jetstream = match &settings.domain {
             Some(domain) => jetstream::with_domain(client.clone(), domain),
@@ -82,7 +82,8 @@ impl NatsStream {
         // A leaf node does not report whether the JetStream of another domain is clustered.
         let is_remote = settings.domain.is_some() && settings.domain != server.domain;
         let replicas = if server.cluster.is_some() || is_remote { 3 } else { 1 };
-        let config = setup::config_from_settings(settings, &setup::default_config(&settings.name, replicas));
+        let config =
+            stream_config::config_from_settings(settings, &stream_config::default_config(&settings.name, replicas));
         let mut this = Self { client, jetstream, config, domain: settings.domain.clone(), limits };
         let least = RECORDS_PER_STREAM_MIN * this.payload_bytes_max();
         if settings.stream_bytes.is_some_and(|bytes| bytes < least) {
@@ -100,7 +101,7 @@ impl NatsStream {
             );
         }
         if let Some(id) = &settings.relay_id {
-            this.reserve_id(&settings.name, id).await?;
+            this.reserve_relay_id(&settings.name, id).await?;
         }
         // The releases up to 2.12 fixed several causes (nats-io/nats-server pull requests 4365, 5939, 6459 and 6944).
         if this.is_replicated() && !this.client.is_server_compatible(2, 12, 0) {
@@ -115,15 +116,15 @@ impl NatsStream {
 
     /// Adopts an existing stream's values for the settings that are unset, or else creates the stream.
     async fn find_or_create(&mut self, settings: &ClusterSettings) -> Result<stream::Info, OpenFailure> {
-        let mut existing = self.find().await?;
+        let mut existing = self.fetch_info_if_exists().await?;
         let account = self.jetstream.request::<_, _, AccountInfo>("INFO", &()).await;
         let account = account.inspect_err(|error| {
             tracing::warn!(%error, "cannot check the NATS account's limits; allow publishing to $JS.API.INFO");
         });
         loop {
             if let Some(found) = &existing {
-                self.config = setup::config_from_settings(settings, &found.config);
-                setup::check_config_matches(&found.config, &self.config).map_err(OpenFailure::Permanent)?;
+                self.config = stream_config::config_from_settings(settings, &found.config);
+                stream_config::check_config_matches(&found.config, &self.config).map_err(OpenFailure::Permanent)?;
             }
             if let Ok(account) = &account {
                 let checked = account.check_stream_fits(
@@ -153,8 +154,8 @@ impl NatsStream {
         loop {
             let before = self.event_bytes_max();
             self.limits.stale.notified().await;
-            self.limits.refresh(settings, login, self.payload_bytes_max()).await;
-            let _repeated_after_the_next_failed_write = self.find().await;
+            self.limits.probe_again_if_reconnected(settings, login, self.payload_bytes_max()).await;
+            let _repeated_after_the_next_failed_write = self.fetch_info_if_exists().await;
             if self.event_bytes_max() != before {
                 tracing::warn!("the limits in NATS have changed: one event may have {} bytes", self.event_bytes_max());
             }
@@ -164,7 +165,7 @@ impl NatsStream {
 
     /// Fails if a running relay responds to requests for `id`. Otherwise this relay responds to them from now on. A
     /// crashed relay does not respond, so its replacement can reuse the id at once.
-    async fn reserve_id(&self, cluster: &str, id: &str) -> Result<(), OpenFailure> {
+    async fn reserve_relay_id(&self, cluster: &str, id: &str) -> Result<(), OpenFailure> {
         let client = self.client.clone();
         let subject = format!("aep.{cluster}.relay.{id}");
         if client.request(subject.clone(), Bytes::new()).await.is_ok() {
@@ -191,15 +192,15 @@ impl NatsStream {
 
     /// Returns the stream's configuration and state. Creates the stream if it does not exist.
     pub(super) async fn ensure_exists(&self) -> Result<stream::Info, OpenFailure> {
-        match self.find().await? {
+        match self.fetch_info_if_exists().await? {
             Some(found) => Ok(found),
             None => self.create().await.map_err(|(_, failure)| failure),
         }
     }
 
-    async fn find(&self) -> Result<Option<stream::Info>, OpenFailure> {
+    async fn fetch_info_if_exists(&self) -> Result<Option<stream::Info>, OpenFailure> {
         match self.jetstream.get_stream(&self.config.name).await {
-            Ok(stream) => Ok(Some(self.record_limits(&stream))),
+            Ok(stream) => Ok(Some(self.store_limits_and_return_info(&stream))),
             Err(error) => match error.kind() {
                 GetStreamErrorKind::JetStream(error) if error.error_code() == ErrorCode::STREAM_NOT_FOUND => Ok(None),
                 GetStreamErrorKind::JetStream(error) => Err(self.describe_open_error(&error, Some(error.error_code()))),
@@ -210,7 +211,7 @@ impl NatsStream {
 
     async fn create(&self) -> Result<stream::Info, (Option<ErrorCode>, OpenFailure)> {
         let created = self.jetstream.create_stream(self.config.clone()).await;
-        created.map(|stream| self.record_limits(&stream)).map_err(|error| match error.kind() {
+        created.map(|stream| self.store_limits_and_return_info(&stream)).map_err(|error| match error.kind() {
             CreateStreamErrorKind::JetStream(error) => {
                 (Some(error.error_code()), self.describe_open_error(&error, Some(error.error_code())))
             }
@@ -218,7 +219,7 @@ impl NatsStream {
         })
     }
 
-    fn record_limits(&self, stream: &stream::Stream) -> stream::Info {
+    fn store_limits_and_return_info(&self, stream: &stream::Stream) -> stream::Info {
         self.limits.apply_stream_config(&stream.cached_info().config);
         stream.cached_info().clone()
     }
@@ -274,12 +275,12 @@ impl NatsStream {
     }
 
     /// Returns the maximum total size of a record's lines.
-    pub(super) fn lines_bytes_max(&self) -> usize {
+    pub(super) fn record_content_bytes_max(&self) -> usize {
         self.payload_bytes_max().saturating_sub(HEAD_BYTES_MAX)
     }
 
     /// Sends a record without asking for an acknowledgement. Returns `false` if the connection cannot take it now.
-    pub(super) fn try_send(&self, subject: String, payload: Bytes) -> bool {
+    pub(super) fn try_publish_without_ack(&self, subject: String, payload: Bytes) -> bool {
         let fits = payload.len() <= self.payload_bytes_max();
         let publish = tokio::task::unconstrained(self.client.publish(subject, payload));
         fits && self.is_connected() && publish.now_or_never().is_some_and(|result| result.is_ok())
@@ -297,11 +298,11 @@ impl NatsStream {
 
     /// Returns the sequence number of the oldest record that NATS has not discarded.
     pub(super) async fn first_sequence(&self) -> Result<u64, String> {
-        Ok(self.find().await?.ok_or("the stream has been deleted")?.state.first_sequence)
+        Ok(self.fetch_info_if_exists().await?.ok_or("the stream has been deleted")?.state.first_sequence)
     }
 
     /// Returns the sequence number of a subject's newest record.
-    pub(super) async fn last_sequence_for(&self, subject: &str) -> Result<Option<u64>, String> {
+    pub(super) async fn last_sequence_for_subject(&self, subject: &str) -> Result<Option<u64>, String> {
         let stream = self.jetstream.get_stream_no_info(&self.config.name).await.map_err(error_text)?;
         match stream.get_last_raw_message_by_subject(subject).await {
             Ok(message) => Ok(Some(message.sequence)),
@@ -311,7 +312,11 @@ impl NatsStream {
     }
 
     /// Starts reading at `start_sequence`. An empty `filter_subject` reads every record.
-    pub(super) async fn read(&self, start_sequence: u64, filter_subject: String) -> Result<StreamReader, String> {
+    pub(super) async fn open_reader(
+        &self,
+        start_sequence: u64,
+        filter_subject: String,
+    ) -> Result<StreamReader, String> {
         let config = pull::Config {
             deliver_policy: DeliverPolicy::ByStartSequence { start_sequence },
             ack_policy: AckPolicy::None,
@@ -366,7 +371,7 @@ impl StreamReader {
     }
 
     /// Returns the next record. After an error, the reader must be replaced.
-    pub(super) async fn next(&mut self) -> Result<StoredRecord, String> {
+    pub(super) async fn next_record(&mut self) -> Result<StoredRecord, String> {
         let next = timeout(READ_TIMEOUT, self.messages.next()).await.ok().flatten();
         let message = next.ok_or("timed out waiting for the next record from NATS")?.map_err(error_text)?;
         let info = message.info().map_err(error_text)?;
@@ -448,7 +453,7 @@ fn connection_event_callback(
 ) -> impl Fn(async_nats::Event) -> std::future::Ready<()> + Send + Sync + 'static {
     let last = std::sync::Mutex::new(String::new());
     move |event| {
-        limits.on_event(&event);
+        limits.on_connection_event(&event);
         let message = event.to_string();
         let is_new = last.lock().is_ok_and(|mut last| std::mem::replace(&mut *last, message.clone()) != message);
         if is_new && !matches!(event, async_nats::Event::Connected | async_nats::Event::Closed) {

@@ -51,7 +51,7 @@ pub(super) struct PayloadLimits {
 
 impl PayloadLimits {
     /// Asks NATS for the limit. If that fails, the caller's own attempt to connect reports why.
-    pub(super) async fn probe(settings: &ClusterSettings, login: &NatsLogin) -> Self {
+    pub(super) async fn probe_from_server(settings: &ClusterSettings, login: &NatsLogin) -> Self {
         Self::new(probe_any_server(settings, login).await.unwrap_or(usize::MAX))
     }
 
@@ -77,7 +77,7 @@ impl PayloadLimits {
         self.stream.store(bytes, Relaxed);
     }
 
-    pub(super) fn on_event(&self, event: &Event) {
+    pub(super) fn on_connection_event(&self, event: &Event) {
         match event {
             Event::Connected => {
                 self.connections.fetch_add(1, Relaxed);
@@ -91,17 +91,22 @@ impl PayloadLimits {
     }
 
     /// Asks NATS again if the relay has reconnected. `current` is the limit in effect.
-    pub(super) async fn refresh(&self, settings: &ClusterSettings, login: &NatsLogin, current: usize) {
+    pub(super) async fn probe_again_if_reconnected(
+        &self,
+        settings: &ClusterSettings,
+        login: &NatsLogin,
+        current: usize,
+    ) {
         let connections = self.connections.load(Relaxed);
         if self.probed.fetch_max(connections, Relaxed) >= connections {
             return;
         }
         let was_exceeded = self.was_exceeded.swap(false, Relaxed);
-        self.update(probe_any_server(settings, login).await, was_exceeded, current);
+        self.apply_probe_result(probe_any_server(settings, login).await, was_exceeded, current);
     }
 
     /// Applies the result of a probe, which is `None` if NATS did not answer.
-    fn update(&self, probed_bytes: Option<usize>, was_exceeded: bool, current: usize) {
+    fn apply_probe_result(&self, probed_bytes: Option<usize>, was_exceeded: bool, current: usize) {
         let was_lowered = self.was_lowered.swap(false, Relaxed);
         let bytes = match probed_bytes {
             Some(bytes) => bytes,
@@ -228,11 +233,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rejections_halve_the_limit_except_the_first_after_a_probe_lowered_it() {
+    fn oversize_rejections_halve_the_payload_limit_except_right_after_a_probe_lowered_it() {
         let limits = PayloadLimits::new(1 << 20);
-        limits.update(Some(1 << 19), false, limits.bytes_max());
+        limits.apply_probe_result(Some(1 << 19), false, limits.bytes_max());
         for expected in [1 << 19, 1 << 18, 1 << 17] {
-            limits.update(None, true, limits.bytes_max());
+            limits.apply_probe_result(None, true, limits.bytes_max());
             assert_eq!(limits.bytes_max(), expected);
         }
     }

@@ -6,7 +6,7 @@ use super::{AfterWrite, ClusterNode};
 use crate::cluster::ClusterContext;
 use crate::cluster::claims::{ClaimHolder, ListedClaim};
 use crate::cluster::record::{ClusterNote, ConnKey, RecordTopic};
-use crate::cluster::writer::StreamWriter;
+use crate::cluster::stream_writer::StreamWriter;
 use crate::relay::lapsed_claims::ClientTag;
 use crate::relay::mail::claim::PROBED_CLAIMANTS_MAX;
 use crate::relay::mail::cluster::ClaimDetails;
@@ -84,12 +84,12 @@ impl ClusterNode {
     /// one in question, if that is known.
     pub(super) fn probe_local_claimants(&self, holders: impl Iterator<Item = ClaimHolder>, session: Option<&str>) {
         for holder in holders.filter(|(relay, _)| *relay == self.context.instance).take(PROBED_CLAIMANTS_MAX) {
-            let (core, conn) = holder.1.parts();
+            let (core, conn) = holder.1.core_and_conn_id();
             let is_contested = self.view.claims.is_contested(holder, session);
             let probe = if is_contested { RelayNotice::Contest } else { RelayNotice::Probe };
             // Any writer of the stream can name a core.
             if usize::from(core.0) < self.context.shared.owners.cores() {
-                self.context.post(core, probe(conn));
+                self.context.send_notice_to_core(core, probe(conn));
             }
         }
     }
@@ -97,17 +97,17 @@ impl ClusterNode {
     /// Asks the other relays to check the claiming connections of a client that has just connected to this one.
     pub(super) fn probe_remote_claimants(&mut self, client: &ClientTag) {
         let others = self.view.claims.holders_for_client(client).filter(|(relay, _)| *relay != self.context.instance);
-        self.request_probes(others.take(PROBED_CLAIMANTS_MAX).collect(), Some(client.clone()));
+        self.request_claimant_probes(others.take(PROBED_CLAIMANTS_MAX).collect(), Some(client.clone()));
     }
 
     /// Tells the other relays that a connection has closed, if its client has claims there.
-    pub(super) fn report_disconnect(&mut self, client: ClientTag) {
+    pub(super) fn announce_claimant_disconnect(&mut self, client: ClientTag) {
         if self.view.claims.holders_for_client(&client).any(|(relay, _)| relay != self.context.instance) {
             self.send_claimant_updates(ClaimantUpdates { disconnected: Some(client), ..ClaimantUpdates::default() });
         }
     }
 
-    pub(super) fn request_probes(&mut self, probe: Vec<ClaimHolder>, connected: Option<ClientTag>) {
+    pub(super) fn request_claimant_probes(&mut self, probe: Vec<ClaimHolder>, connected: Option<ClientTag>) {
         if !probe.is_empty() {
             self.send_claimant_updates(ClaimantUpdates { probe, connected, disconnected: None });
         }
@@ -116,7 +116,7 @@ impl ClusterNode {
     fn send_claimant_updates(&mut self, news: ClaimantUpdates) {
         // A heartbeat after this relay's `Gone` would make it a member again.
         if !self.is_leaving && self.context.link.is_available.load(Ordering::Relaxed) {
-            self.send_heartbeat_with(news);
+            self.send_heartbeat_with_claimant_updates(news);
         }
     }
 
@@ -124,7 +124,7 @@ impl ClusterNode {
         let client = self.view.claims.end_claim(holder, session);
         self.cores.notify_claim_change(session, None, &self.view.claims);
         if let Some(client) = client.filter(|_| lapsed) {
-            save_or_restore_claims(&self.context, &client, &[session], self.commands.stream_time_ms());
+            save_claims_or_restore_if_reconnected(&self.context, &client, &[session], self.commands.stream_time_ms());
         }
     }
 
@@ -134,7 +134,7 @@ impl ClusterNode {
         let mut ended = Vec::new();
         self.view.claims.end_relay_claims(instance, |client, sessions| {
             ended.extend(sessions.iter().map(|session| Box::<str>::from(*session)));
-            save_or_restore_claims(&self.context, client, sessions, now_ms);
+            save_claims_or_restore_if_reconnected(&self.context, client, sessions, now_ms);
         });
         for session in ended {
             self.cores.notify_claim_change(&session, None, &self.view.claims);
@@ -143,9 +143,10 @@ impl ClusterNode {
 }
 
 /// Remembers claims for their client's return, or restores them if it has already reconnected to this relay.
-fn save_or_restore_claims(context: &ClusterContext, client: &ClientTag, sessions: &[&str], now_ms: u64) {
-    if let Some(offer) = context.shared.counts.lapsed_claims.save_or_offer_claims(client, sessions, now_ms) {
-        context.post(offer.to.0, RelayNotice::ClaimsLapsed(offer));
+fn save_claims_or_restore_if_reconnected(context: &ClusterContext, client: &ClientTag, sessions: &[&str], now_ms: u64) {
+    if let Some(offer) = context.shared.counts.lapsed_claims.save_claims_or_offer_to_reconnect(client, sessions, now_ms)
+    {
+        context.send_notice_to_core(offer.to.0, RelayNotice::ClaimsLapsed(offer));
     }
 }
 

@@ -8,10 +8,10 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use super::StreamView;
-use super::dispatch::CoreDispatch;
+use super::core_dispatch::CoreDispatch;
 use crate::base::time::whole_ms;
 use crate::cluster::ClusterContext;
-use crate::cluster::writer::StreamWriter;
+use crate::cluster::stream_writer::StreamWriter;
 use crate::ops::health::ClusterStatus;
 use crate::relay::mail::cluster::ClusterMail;
 
@@ -75,7 +75,7 @@ impl HealthMonitor {
     /// Updates readiness and metrics, and makes the cores refuse or end clients if necessary.
     pub(super) fn check<T>(&mut self, writer: &StreamWriter<T>, view: &StreamView, cores: &CoreDispatch) {
         let ClusterContext { instance, settings, stream, shared, link, metrics, vitals, .. } = &*self.context;
-        let lag = writer.lag();
+        let lag = writer.oldest_pending_write_age();
         let level = if !settings.isolation_time.is_zero() && lag >= settings.isolation_time {
             HealthLevel::Isolated
         } else if lag >= settings.publish_time {
@@ -92,13 +92,14 @@ impl HealthMonitor {
         // A core that sees these flags must also see the size limit, and the events that were sent to the cores.
         link.is_ready.store(level == HealthLevel::Ready, Ordering::Release);
         link.is_available.store(level < HealthLevel::Unavailable, Ordering::Release);
-        vitals.set_cluster(ClusterStatus { ready: level == HealthLevel::Ready, members });
+        vitals.set_cluster_status(ClusterStatus { ready: level == HealthLevel::Ready, members });
         match level {
             HealthLevel::Ready => (self.refilling, self.progress) = (None, None),
             HealthLevel::NotReady => {}
-            HealthLevel::Unavailable => {
-                shared.owners.every_core().for_each(|core| self.context.post(core, ClusterMail::Unavailable))
-            }
+            HealthLevel::Unavailable => shared
+                .owners
+                .all_cores()
+                .for_each(|core| self.context.send_notice_to_core(core, ClusterMail::Unavailable)),
             HealthLevel::Isolated => cores.disconnect_all_clients(),
         }
         if !view.has_joined {

@@ -1,12 +1,12 @@
 //! The cluster thread's event loop. It turns the cores' requests into records and acts when they have come back.
 //! `index` and `apply` handle the records that it reads, and `health` reports how far behind it is.
 
-mod apply;
+mod apply_records;
 mod claim_sync;
-mod cursors;
-mod dispatch;
+mod core_dispatch;
+mod cursor_timeline;
 mod health;
-mod index;
+mod old_record_indexing;
 mod questions;
 
 use std::collections::{HashMap, VecDeque};
@@ -22,12 +22,12 @@ use super::ClusterContext;
 use super::archive::{self, PageJob};
 use super::claims::ClaimTable;
 use super::commands::{CommandRouter, OUT_OF_SYNC};
-use super::continuity::ContinuityCheck;
-use super::cursor_issuers::{self, IssuerTable};
-use super::feed::{self, FeedEvent, GapKind};
+use super::cursor_issuers::{self, CursorIssuerTable};
 use super::members::MemberTable;
-use super::record::{ClusterNote, ConnKey, RecordTopic, first_arrival};
-use super::writer::StreamWriter;
+use super::record::{ClusterNote, ConnKey, RecordTopic, first_arrival_of_record};
+use super::record_continuity::ContinuityCheck;
+use super::stream_follower::{self, FeedEvent, GapKind};
+use super::stream_writer::StreamWriter;
 use crate::base::time::whole_ms;
 use crate::engine::service::{ConnId, CoreId};
 use crate::relay::error::ErrorCode;
@@ -37,7 +37,7 @@ use crate::relay::mail::cluster::{
 };
 use crate::relay::mail::{BatchReceipt, OwnerBatch};
 use claim_sync::{ClaimChange, ClaimantUpdates};
-use dispatch::CoreDispatch;
+use core_dispatch::CoreDispatch;
 use health::HealthMonitor;
 use questions::StreamQuestions;
 
@@ -82,12 +82,12 @@ struct StreamView {
     sequence: u64,
     /// When NATS stored that last record, in Unix milliseconds.
     time_ms: u64,
-    /// The value of [`feed::StreamOrigin::get`] at the first record.
+    /// The value of [`stream_follower::StreamOrigin::id_and_lost_until_sequence`] at the first record.
     origin: (u64, u64),
     /// Added to a sequence number, this gives the feed index, which keeps rising even if the stream is replaced.
     base: u64,
     members: MemberTable,
-    issuers: IssuerTable,
+    issuers: CursorIssuerTable,
     continuity: ContinuityCheck,
     follows_gap: bool,
     /// The arrival number up to which the cores have been told to drop events.
@@ -143,8 +143,8 @@ impl ClusterNode {
     ) {
         let (records, mut feed) = mpsc::channel(READ_AHEAD);
         let (pages, jobs) = mpsc::unbounded_channel();
-        tokio::spawn(feed::follow_stream(Arc::clone(&context), records));
-        tokio::spawn(archive::track_expiry(Arc::clone(&context)));
+        tokio::spawn(stream_follower::follow_stream(Arc::clone(&context), records));
+        tokio::spawn(archive::track_expired_records(Arc::clone(&context)));
         tokio::spawn(archive::serve_page_jobs(Arc::clone(&context), jobs));
         let mut node = Self::new(context, pages, refilling);
         let mut ticks = tokio::time::interval(TICK);
@@ -152,9 +152,9 @@ impl ClusterNode {
         let mut asked = Vec::new();
         let mut read = Vec::new();
         node.join();
-        while node.finish_step().is_continue() {
+        while node.complete_writes_and_flush().is_continue() {
             if node.view.has_read_join && !node.view.has_joined {
-                node.cores.drain().await;
+                node.cores.wait_until_cores_applied_all().await;
                 node.view.has_joined = true;
                 node.health.check(&node.writer, &node.view, &node.cores);
                 continue;
@@ -164,24 +164,24 @@ impl ClusterNode {
             tokio::select! {
                 _ = requests.recv_many(&mut asked, REQUESTS_PER_STEP) => {}
                 1.. = feed.recv_many(&mut read, READ_AHEAD), if has_room && !node.is_halted => {}
-                () = dispatch::wait_for_cores(), if !has_room => {}
+                () = core_dispatch::wait_for_cores(), if !has_room => {}
                 () = tokio::task::yield_now(), if has_queries => {}
                 _ = ticks.tick() => {
                     node.on_tick();
-                    node.reject_oversized().await;
+                    node.reject_oversized_requests().await;
                 }
             }
             for (core, request) in asked.drain(..) {
-                node.on_request(core, request);
+                node.on_core_request(core, request);
             }
             for event in read.drain(..) {
                 match event {
                     _ if node.is_halted => {}
                     FeedEvent::Record(record, _charge) => node.apply_record(&record).await,
                     FeedEvent::OldRecord(record, _charge) => node.index_record(&record),
-                    FeedEvent::IndexExpired => node.restart_index(),
+                    FeedEvent::IndexExpired => node.restart_catalog_indexing(),
                     FeedEvent::MayJoin => node.may_write = true,
-                    FeedEvent::Gap(kind) => node.on_gap(kind).await,
+                    FeedEvent::Gap(kind) => node.on_stream_gap(kind).await,
                     FeedEvent::Rewind => node.on_stream_rewind().await,
                 }
             }
@@ -195,7 +195,7 @@ impl ClusterNode {
     ) -> Self {
         Self {
             id: context.settings.relay_id.clone().unwrap_or_else(|| format!("{:08x}", context.instance >> 32)),
-            tag: cursor_issuers::new_tag(0),
+            tag: cursor_issuers::new_random_cursor_tag(0),
             lost_until_ms: None,
             parser: Parser::lenient(context.shared.fingerprinter.clone()),
             writer: StreamWriter::new(Arc::clone(&context)),
@@ -224,7 +224,7 @@ impl ClusterNode {
 
     /// Schedules `action` for when every record that the stream holds now has been applied. Any record sent from now on
     /// is stored after those, so concurrent callers share one heartbeat.
-    fn schedule_after_sync(&mut self, action: AfterWrite) {
+    fn schedule_after_stream_catch_up(&mut self, action: AfterWrite) {
         if !self.writer.has_unsent(RecordTopic::Members) {
             self.send_heartbeat();
         }
@@ -232,21 +232,24 @@ impl ClusterNode {
     }
 
     fn send_heartbeat(&mut self) {
-        self.send_heartbeat_with(ClaimantUpdates::default());
+        self.send_heartbeat_with_claimant_updates(ClaimantUpdates::default());
     }
 
-    fn send_heartbeat_with(&mut self, ClaimantUpdates { probe, connected, disconnected }: ClaimantUpdates) {
+    fn send_heartbeat_with_claimant_updates(
+        &mut self,
+        ClaimantUpdates { probe, connected, disconnected }: ClaimantUpdates,
+    ) {
         let id = self.id.clone();
         let lag_ms = whole_ms(self.round_trip);
         let beat = ClusterNote::Beat { id, lag_ms, tag: Some(self.tag), probe, connected, disconnected };
         self.writer.queue_note(RecordTopic::Members, &beat, None);
     }
 
-    fn on_request(&mut self, core: CoreId, request: ClusterRequest) {
+    fn on_core_request(&mut self, core: CoreId, request: ClusterRequest) {
         match request {
             ClusterRequest::Publish { owner, batch, details, charge } => {
                 let receipt = batch.acknowledge;
-                self.publish(core, *batch, &details);
+                self.queue_batch_for_stream(core, *batch, &details);
                 self.writer.schedule_after_write(AfterWrite::Acknowledge { core, owner, receipt, _charge: charge });
             }
             ClusterRequest::Unclaim { conn, sessions } => {
@@ -261,11 +264,11 @@ impl ClusterNode {
                 }
             }
             ClusterRequest::Connected(client) => self.probe_remote_claimants(&client),
-            ClusterRequest::Disconnected(client) => self.report_disconnect(client),
+            ClusterRequest::Disconnected(client) => self.announce_claimant_disconnect(client),
             ClusterRequest::Command(command) => {
-                let number = self.commands.accept(core, command);
+                let number = self.commands.register_outgoing_command(core, command);
                 if self.context.link.is_available.load(Ordering::Relaxed) {
-                    self.schedule_after_sync(AfterWrite::Query(ClaimQuery::Route(number)));
+                    self.schedule_after_stream_catch_up(AfterWrite::Query(ClaimQuery::Route(number)));
                 } else {
                     self.commands.reply_to_sender(number, Err((ErrorCode::NoRoute, OUT_OF_SYNC)));
                 }
@@ -274,9 +277,9 @@ impl ClusterNode {
                 self.commands.report_outcome(command, result, &mut self.writer)
             }
             ClusterRequest::Roster(query) => {
-                self.schedule_after_sync(AfterWrite::Query(ClaimQuery::Roster(core, query)))
+                self.schedule_after_stream_catch_up(AfterWrite::Query(ClaimQuery::Roster(core, query)))
             }
-            ClusterRequest::Sync(fence) => self.schedule_after_sync(AfterWrite::Fence(fence)),
+            ClusterRequest::Sync(fence) => self.schedule_after_stream_catch_up(AfterWrite::Fence(fence)),
             ClusterRequest::Read(read) => drop(self.archive.send((core, *read))),
             ClusterRequest::Routes(read) => self.queries.push_back(ClaimQuery::Routes(core, read)),
             ClusterRequest::Leave => {
@@ -287,7 +290,7 @@ impl ClusterNode {
     }
 
     /// Queues a batch. A claim precedes its event, so a consumer that sees the event can send a command in reply.
-    fn publish(&mut self, core: CoreId, owned: OwnerBatch, details: &HashMap<ConnId, ClaimDetails>) {
+    fn queue_batch_for_stream(&mut self, core: CoreId, owned: OwnerBatch, details: &HashMap<ConnId, ClaimDetails>) {
         let mut askers = questions::find_questions(&owned).into_iter().peekable();
         let batch = Arc::new(owned.batch);
         let mut claims = owned.claims.iter().peekable();
@@ -302,7 +305,7 @@ impl ClusterNode {
                 self.change_claim(ConnKey::new(core, claim.conn), session.unwrap_or_default(), change);
             }
             if let Some((_, principal)) = askers.next_if(|(index, _)| *index == start) {
-                self.announce_asker(session.unwrap_or_default(), principal);
+                self.announce_question_principal(session.unwrap_or_default(), principal);
             }
             let limit = claims.peek().map_or(batch.len(), |claim| claim.event as usize);
             let limit = askers.peek().map_or(limit, |(index, _)| limit.min(*index));
@@ -313,29 +316,29 @@ impl ClusterNode {
     }
 
     /// Acts on completed writes, then sends what this step has produced to NATS and the cores.
-    fn finish_step(&mut self) -> ControlFlow<()> {
+    fn complete_writes_and_flush(&mut self) -> ControlFlow<()> {
         // No other relay knows of this one yet.
         if self.is_leaving && !self.may_write {
             return ControlFlow::Break(());
         }
         loop {
             self.announce_claims();
-            let Some(action) = self.writer.take_completed() else { break };
-            self.on_written(action)?;
+            let Some(action) = self.writer.take_completed_write_action() else { break };
+            self.run_after_write_action(action)?;
         }
         let view = &mut self.view;
         // A relay that did not read the stream from its start needs a heartbeat interval to discover every member.
         let knows_members = view.has_joined && (view.first == 1 || view.beats >= 2);
-        view.has_all_claims = view.has_all_claims || (knows_members && view.members.have_all_announced());
+        view.has_all_claims = view.has_all_claims || (knows_members && view.members.have_all_announced_claims());
         // One query in a step, because a large roster takes time.
         match self.queries.pop_front_if(|_| view.has_all_claims) {
             Some(ClaimQuery::Route(number)) => {
-                let rivals = self.commands.route(number, &view.claims, &mut self.writer);
-                self.request_probes(rivals, None);
+                let rivals = self.commands.offer_to_claimant_or_refuse(number, &view.claims, &mut self.writer);
+                self.request_claimant_probes(rivals, None);
             }
-            Some(ClaimQuery::Roster(core, query)) => {
-                self.context.post(core, ClusterMail::Answer(query.conn, Some(view.claims.roster(&query))))
-            }
+            Some(ClaimQuery::Roster(core, query)) => self
+                .context
+                .send_notice_to_core(core, ClusterMail::Answer(query.conn, Some(view.claims.roster(&query)))),
             Some(ClaimQuery::Routes(owner, read)) => self.add_question_routes(owner, *read),
             None => {}
         }
@@ -354,16 +357,16 @@ impl ClusterNode {
         self.writer.schedule_after_write(AfterWrite::Announced(after));
     }
 
-    fn on_written(&mut self, action: AfterWrite) -> ControlFlow<()> {
+    fn run_after_write_action(&mut self, action: AfterWrite) -> ControlFlow<()> {
         match action {
             AfterWrite::Acknowledge { core, owner, receipt, .. } => {
                 if let Some(receipt) = receipt {
-                    self.cores.push(owner, FeedItem::Stored(core, receipt));
+                    self.cores.queue_for_core(owner, FeedItem::Stored(core, receipt));
                 }
             }
             AfterWrite::Fence(fence) => {
                 let fence = Arc::new(fence);
-                self.cores.broadcast(|| FeedItem::Fence(Arc::clone(&fence)));
+                self.cores.queue_for_all_cores(|| FeedItem::Fence(Arc::clone(&fence)));
             }
             AfterWrite::Query(query) => self.queries.push_back(query),
             AfterWrite::Joined => self.view.has_read_join = true,
@@ -404,29 +407,29 @@ impl ClusterNode {
     fn on_tick(&mut self) {
         self.idle_ticks = self.idle_ticks.map(|ticks| ticks + 1);
         if self.idle_ticks.take_if(|ticks| *ticks >= TICKS_PER_BEAT).is_some() && !self.is_leaving {
-            self.schedule_after_sync(AfterWrite::Beat(Instant::now()));
+            self.schedule_after_stream_catch_up(AfterWrite::Beat(Instant::now()));
         }
-        if let records @ 1.. = self.writer.resend_lost(self.view.sequence) {
+        if let records @ 1.. = self.writer.resend_lost_records(self.view.sequence) {
             tracing::warn!(
                 records,
                 "NATS acknowledged records that are not in the stream, so this relay is sending those records again; \
                  check the NATS servers' logs for storage or replication errors"
             );
         }
-        let floor = self.context.catalog().expired_until();
+        let floor = self.context.catalog().last_expired_arrival();
         if self.view.first > 0 && std::mem::replace(&mut self.view.expired, floor) < floor {
-            self.cores.broadcast(|| FeedItem::Expire(floor));
+            self.cores.queue_for_all_cores(|| FeedItem::Expire(floor));
         }
-        self.commands.expire();
+        self.commands.expire_commands_and_offers();
         self.health.check(&self.writer, &self.view, &self.cores);
     }
 
     /// Fails the requests whose events no longer fit in a record, before anything can confirm those requests.
-    async fn reject_oversized(&mut self) {
+    async fn reject_oversized_requests(&mut self) {
         let mut count = 0;
         for action in self.writer.repack_oversized(self.view.sequence) {
             if let AfterWrite::Acknowledge { core, receipt, .. } = action {
-                self.cores.reject_oversized(*core, *receipt);
+                self.cores.reject_oversized_request(*core, *receipt);
                 count += 1;
             }
         }
@@ -435,13 +438,13 @@ impl ClusterNode {
                 "events that were waiting to be stored exceed a limit that was lowered in NATS; their POST requests get \
                  413, and an event from a WebSocket makes the clients on its thread reconnect"
             );
-            self.cores.drain().await;
+            self.cores.wait_until_cores_applied_all().await;
         }
     }
 
     /// Starts over like a new relay. The sessions that lost events are unknown, so every consumer must resume, and is
     /// then notified of its own gaps.
-    async fn on_gap(&mut self, kind: GapKind) {
+    async fn on_stream_gap(&mut self, kind: GapKind) {
         tracing::error!(
             after_sequence = self.view.sequence,
             "unread records are missing from the NATS stream, so consumers must reconnect; raise \
@@ -449,25 +452,25 @@ impl ClusterNode {
         );
         // A starting relay cannot tell a loss from a purged session. After other gaps, it builds the tables again.
         if self.view.has_joined && matches!(kind, GapKind::Interior) {
-            let arrival = first_arrival(self.view.base + self.view.sequence + 1);
-            self.cores.broadcast(|| FeedItem::QuestionsLost(arrival));
+            let arrival = first_arrival_of_record(self.view.base + self.view.sequence + 1);
+            self.cores.queue_for_all_cores(|| FeedItem::QuestionsLost(arrival));
         }
         self.view.has_joined = false;
         self.health.check(&self.writer, &self.view, &self.cores);
         self.context.metrics.cluster_gaps.increment();
         self.context.link.is_available.store(false, Ordering::Relaxed);
         self.cores.disconnect_all_clients();
-        self.cores.drain().await;
-        self.cores.broadcast(|| FeedItem::Clear);
-        self.cores.drain().await;
+        self.cores.wait_until_cores_applied_all().await;
+        self.cores.queue_for_all_cores(|| FeedItem::Clear);
+        self.cores.wait_until_cores_applied_all().await;
         let StreamView { base, sequence, issuers, .. } = std::mem::take(&mut self.view);
         let empty = StreamView { follows_gap: true, ..StreamView::default() };
         self.view = match kind {
             GapKind::Interior => StreamView { base, sequence, issuers, ..empty },
             GapKind::Restart => StreamView { base: base + sequence, ..empty },
         };
-        self.commands.on_gap();
-        self.writer.resend_lost(u64::MAX);
+        self.commands.on_stream_gap();
+        self.writer.resend_lost_records(u64::MAX);
         self.join();
         self.health.check(&self.writer, &self.view, &self.cores);
     }

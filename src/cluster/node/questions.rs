@@ -17,8 +17,8 @@ use crate::relay::mail::read_progress::ReplayPhase;
 use crate::relay::mail::replay_page::{Page, PageRequest};
 use crate::relay::mail::{OwnerBatch, history};
 use crate::relay::questions::QuestionTable;
-use crate::relay::questions::claims::SessionClaim;
-use crate::relay::questions::rules::{REQUEST, RESPONSE};
+use crate::relay::questions::closing_rules::{REQUEST, RESPONSE};
+use crate::relay::questions::unclaimed_sessions::SessionClaim;
 
 /// What this relay has learned about questions from the stream, and not yet passed to the owners.
 #[derive(Default)]
@@ -31,11 +31,11 @@ pub(super) struct StreamQuestions {
 
 impl StreamQuestions {
     /// Begins empty tables, which will replace those of the owners.
-    pub(super) fn restart(&mut self, shared: &Shared) {
-        self.tables = shared.owners.every_core().map(|_| shared.new_question_table()).collect();
+    pub(super) fn reset_question_tables(&mut self, shared: &Shared) {
+        self.tables = shared.owners.all_cores().map(|_| shared.new_question_table()).collect();
     }
 
-    pub(super) fn on_note(&mut self, from: u64, stored: &StoredRecord, note: &ClusterNote) {
+    pub(super) fn track_asker_from_note(&mut self, from: u64, stored: &StoredRecord, note: &ClusterNote) {
         match note {
             ClusterNote::Announced { asker: Some(asker), .. } => {
                 _ = self.askers.insert((from, stored.topic), asker.clone())
@@ -46,13 +46,18 @@ impl StreamQuestions {
     }
 
     /// Returns whether a note has named the asker of a question that is still to come.
-    pub(super) fn expects_question(&self) -> bool {
+    pub(super) fn has_announced_question_pending(&self) -> bool {
         !self.askers.is_empty()
     }
 
     /// Returns who asked, if the event is a question and a note has said so.
-    pub(super) fn take_asker(&mut self, from: u64, stored: &StoredRecord, event: &Event<'_>) -> Option<QuestionOrigin> {
-        if !self.expects_question() || event.kind() != REQUEST {
+    pub(super) fn take_question_origin(
+        &mut self,
+        from: u64,
+        stored: &StoredRecord,
+        event: &Event<'_>,
+    ) -> Option<QuestionOrigin> {
+        if !self.has_announced_question_pending() || event.kind() != REQUEST {
             return None;
         }
         self.askers.remove(&(from, stored.topic))
@@ -67,13 +72,13 @@ impl StreamQuestions {
         event: &Event<'_>,
         arrival: u64,
     ) {
-        let asker = self.take_asker(from, stored, event).unwrap_or_default();
+        let asker = self.take_question_origin(from, stored, event).unwrap_or_default();
         if let Some(session) = event.session()
             && let Some(table) = self.tables.get_mut(usize::from(shared.owners.owner_of(session).0))
             && table.may_be_affected_by(session, event)
         {
             table.set_time(stored.time_ms);
-            table.apply(event, arrival, asker.principal);
+            table.apply_event(event, arrival, asker.principal);
             if let Some(client) = &asker.client {
                 table.set_claim(session, SessionClaim::lapsed(client));
             }
@@ -84,13 +89,13 @@ impl StreamQuestions {
 /// Returns the index of each question in a batch, with the key of its principal.
 pub(super) fn find_questions(owned: &OwnerBatch) -> Vec<(usize, u64)> {
     let questions = owned.batch.events().enumerate().filter(|(_, event)| event.kind() == REQUEST);
-    let key_at = |index| owned.publisher(index).map_or(0, |publisher| publisher.key()).max(1);
+    let key_at = |index| owned.publisher(index).map_or(0, |publisher| publisher.name_hash()).max(1);
     questions.map(|(index, _)| (index, key_at(index))).collect()
 }
 
 impl ClusterNode {
     /// Writes the note that must precede a question.
-    pub(super) fn announce_asker(&mut self, session: &str, principal: u64) {
+    pub(super) fn announce_question_principal(&mut self, session: &str, principal: u64) {
         let client = self.own_claims.claiming_client(session).or(self.view.claims.claiming_client(session));
         let asker = QuestionOrigin { principal, client: client.map(|client| client.key().to_owned()) };
         self.writer.queue_note(
@@ -103,7 +108,7 @@ impl ClusterNode {
     /// Sends the owners the tables that indexing has built, if any.
     pub(super) fn send_question_tables(&mut self) {
         for (owner, table) in (0..).map(CoreId).zip(self.view.questions.tables.drain(..)) {
-            self.cores.push(owner, FeedItem::Questions(Box::new(table)));
+            self.cores.queue_for_core(owner, FeedItem::Questions(Box::new(table)));
         }
     }
 
@@ -111,9 +116,13 @@ impl ClusterNode {
     pub(super) fn add_question_routes(&self, owner: CoreId, read: StreamPageRequest) {
         let PageRequest { requester, mut progress, memory, .. } = read.request;
         if let ReplayPhase::History(query) = &mut progress.phase {
-            history::add_answerability(query, |session| self.view.claims.routing_error(session, RESPONSE));
+            history::mark_questions_answerable_or_not(query, |session| {
+                self.view.claims.command_routing_error(session, RESPONSE)
+            });
         }
-        self.context
-            .post(owner, RelayNotice::ArchivePage(read.consumer_core, Page::new(requester, Some(progress), memory)));
+        self.context.send_notice_to_core(
+            owner,
+            RelayNotice::ArchivePage(read.consumer_core, Page::new(requester, Some(progress), memory)),
+        );
     }
 }

@@ -3,8 +3,8 @@
 use std::error::Error;
 use std::io::Write;
 
-use super::link::RelayLink;
-use crate::commands::terminal::escape_unprintable;
+use super::relay_link::RelayLink;
+use crate::commands::terminal_escaping::escape_unprintable;
 use crate::ops::config::{Config, EraseCommand};
 use crate::wire::json::{Kind, value_at};
 

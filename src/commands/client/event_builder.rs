@@ -5,8 +5,8 @@ use std::time::SystemTime;
 
 use uuid::Uuid;
 
-use super::attributes::EventPosition;
-use crate::base::text;
+use super::event_attributes::EventPosition;
+use crate::base::text_encoding;
 use crate::wire::json::{Kind, ObjectWriter, Value, scan};
 
 /// The `source` of an event that does not name its machine.
@@ -34,7 +34,7 @@ pub(super) fn begin_event_with_id(id: &str, kind: &str, source: &str, agent: &st
 /// Parses the value of a flag that takes a JSON object.
 pub(super) fn parse_object_argument<'a>(flag: &str, json: &'a str) -> Result<Value<'a>, String> {
     let hint = r#"pass an object in single quotes, such as '{"name":"value"}'"#;
-    match scan(text::trim(json).as_bytes()) {
+    match scan(text_encoding::trim_bom_and_whitespace(json).as_bytes()) {
         Ok(document) if document.root.kind == Kind::Object => Ok(document.root),
         Ok(_) => Err(format!("{flag} is not a JSON object; {hint}")),
         Err(error) => Err(format!("{flag} is not valid JSON: {error}; {hint}")),

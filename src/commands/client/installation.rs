@@ -8,8 +8,8 @@ use std::{env, fs, io};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::user_files::{read_text, user_directory};
-use crate::base::text;
+use super::user_files::{directory_from_env_or_home, read_text};
+use crate::base::text_encoding;
 use crate::ops::auth::Token;
 use crate::ops::relay_url::RelayUrl;
 
@@ -80,7 +80,7 @@ pub(super) struct Installation {
 impl Installation {
     pub(super) fn locate() -> Result<Self, Box<dyn Error>> {
         let directory = |variable, default| -> Result<PathBuf, Box<dyn Error>> {
-            Ok(path::absolute(user_directory(variable, default)?.join("aep-relay"))?)
+            Ok(path::absolute(directory_from_env_or_home(variable, default)?.join("aep-relay"))?)
         };
         let config = directory("XDG_CONFIG_HOME", ".config")?;
         Ok(Self {
@@ -123,12 +123,12 @@ pub(in crate::commands) fn new_token() -> String {
 
 /// Returns the token in a file, unless the file is missing or invalid.
 pub(super) fn read_token(path: &Path) -> Option<Token> {
-    let content = text::read(fs::File::open(path).ok()?, TOKEN_FILE_BYTES_MAX).ok()?;
-    Token::parse_outgoing(text::trim(&content))
+    let content = text_encoding::read_and_decode(fs::File::open(path).ok()?, TOKEN_FILE_BYTES_MAX).ok()?;
+    Token::parse_for_client_command(text_encoding::trim_bom_and_whitespace(&content))
 }
 
 /// Returns the files named `name` in the directories of `PATH`. Relative directories are left out.
-pub(super) fn find_programs(name: &str) -> Vec<PathBuf> {
+pub(super) fn find_programs_in_path(name: &str) -> Vec<PathBuf> {
     let directories = env::var_os("PATH").unwrap_or_default();
     let paths = env::split_paths(&directories).map(|directory| directory.join(name));
     paths.filter(|path| path.is_absolute() && path.is_file()).collect()
@@ -148,5 +148,5 @@ pub(super) fn stable_program_path() -> io::Result<PathBuf> {
             && path.file_name() == Some(OsStr::new("aep-relay"))
             && fs::canonicalize(path).is_ok_and(|resolved| resolved == program)
     };
-    Ok(find_programs("aep-relay").into_iter().chain(invoked).find(is_usable).unwrap_or(program))
+    Ok(find_programs_in_path("aep-relay").into_iter().chain(invoked).find(is_usable).unwrap_or(program))
 }

@@ -1,31 +1,31 @@
 //! The client commands (`tail`, `pub`, `send`, `questions`, `roster`, `check`, `erase`, `hook`, `notify`, `setup` and
 //! `doctor`) and the simulated agents of `demo`.
 //!
-//! They use only the wire protocol in `docs/reference/protocol-activity.md`, so they work with any AEP relay. `link.rs`
-//! and `socket.rs` connect over HTTP and WebSocket. `sse_reader.rs`, `feed/` and `attributes.rs` parse what arrives, and
-//! `output.rs` formats events. Each command has its own module.
+//! They use only the wire protocol in `docs/reference/protocol-activity.md`, so they work with any AEP relay. `relay_link.rs`
+//! and `socket.rs` connect over HTTP and WebSocket. `sse_reader.rs`, `feed/` and `event_attributes.rs` parse what arrives, and
+//! `event_output.rs` formats events. Each command has its own module.
 //!
 //! Invariants: the token is sent only in `Authorization`, and text from a relay cannot control the terminal.
 
-mod attributes;
 mod backoff;
-mod check;
 mod demo;
 pub(super) mod erase;
 pub(super) mod error;
+mod event_attributes;
 mod event_builder;
+pub(super) mod event_output;
 mod feed;
 pub(super) mod hook;
 mod installation;
 pub(super) mod interrupt;
-pub(super) mod link;
 pub(super) mod notify;
-pub(super) mod output;
 mod publish;
 mod question_pages;
 pub(super) mod questions;
+mod relay_check;
+pub(super) mod relay_link;
 mod roster;
-mod send;
+mod send_command;
 pub(super) mod setup;
 mod socket;
 mod sse_reader;
@@ -35,13 +35,13 @@ mod user_files;
 use std::error::Error;
 use std::io::{self, Write};
 
-use super::terminal::escape_unprintable;
+use super::terminal_escaping::escape_unprintable;
 use crate::ops::auth::Token;
 use crate::ops::config::{ClientAction, ClientCommand, Config};
 use crate::ops::relay_url::RelayUrl;
+use event_output::OutputFormat;
 pub(super) use installation::new_token;
-use link::RelayLink;
-use output::OutputFormat;
+use relay_link::RelayLink;
 
 /// Runs a client command and returns its exit status.
 pub(super) fn run(command: &ClientCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
@@ -53,9 +53,9 @@ pub(super) fn run(command: &ClientCommand, config: &Config, out: &mut dyn Write)
         ClientAction::Publish(publication) => {
             publish::run(&link, publication, config.arguments.capture.as_deref(), format, out)
         }
-        ClientAction::Send(steering) => send::run(&link, steering, format, out),
+        ClientAction::Send(steering) => send_command::run(&link, steering, format, out),
         ClientAction::Roster => roster::run(&link, format, out),
-        ClientAction::Check { warn, critical } => check::run(&link, [*warn, *critical], command.json, out),
+        ClientAction::Check { warn, critical } => relay_check::run(&link, [*warn, *critical], command.json, out),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::error::LinkError;
 use super::tail::subscription::TailSubscription;
-use crate::commands::http::percent_encode;
+use crate::commands::http_client::percent_encode;
 use crate::wire::json::{Kind, Value, value_at};
 
 /// Maximum questions per page.

@@ -4,10 +4,10 @@ use std::error::Error;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use super::attributes::EventAttributes;
-use super::link::RelayLink;
-use super::output::{self, OutputFormat, format_duration};
+use super::event_attributes::EventAttributes;
+use super::event_output::{self, OutputFormat, format_duration};
 use super::question_pages::{ListedQuestion, NO_ROUTE, QuestionPage};
+use super::relay_link::RelayLink;
 use super::tail::subscription::TailSubscription;
 use super::{interrupt, print_notice};
 use crate::commands::table::TextTable;
@@ -34,7 +34,7 @@ pub(in crate::commands) fn run(
     loop {
         let page = QuestionPage::fetch(&subscription, before.as_deref())?.ok_or(NO_ROUTE)?;
         if format == OutputFormat::Json {
-            page.questions.iter().try_for_each(|question| output::print_json_line(out, &question.json))?;
+            page.questions.iter().try_for_each(|question| event_output::print_json_line(out, &question.json))?;
         } else {
             write_rows(out, &mut table, &page.questions)?;
         }
@@ -57,7 +57,7 @@ fn write_rows(
     table: &mut TextTable<{ HEAD.len() }>,
     questions: &[ListedQuestion],
 ) -> io::Result<()> {
-    let text = table.format_page(questions.iter().map(question_cells));
+    let text = table.format_page(questions.iter().map(question_table_cells));
     let lines: Vec<&str> = text.lines().collect();
     let (headings, rows) = lines.split_at(lines.len() - questions.len());
     headings.iter().try_for_each(|line| writeln!(out, "{line}"))?;
@@ -66,30 +66,30 @@ fn write_rows(
         let summary = if question.is_truncated {
             "(too large to list; read it with `aep-relay tail --session SESSION --no-follow`)".to_owned()
         } else {
-            output::summarize_payload(&attrs)
+            event_output::summarize_payload(&attrs)
         };
         writeln!(out, "{row}")?;
         if !summary.is_empty() {
             writeln!(out, "{:INDENT$}{summary}", "")?;
         }
-        output::print_question_details(out, &attrs, INDENT)?;
+        event_output::print_question_details(out, &attrs, INDENT)?;
     }
     Ok(())
 }
 
-fn question_cells(question: &ListedQuestion) -> [String; HEAD.len()] {
+fn question_table_cells(question: &ListedQuestion) -> [String; HEAD.len()] {
     let attrs = EventAttributes::read(&question.request);
     let asked_ms = timestamp::parse_zoned_unix_ms(&attrs.time).and_then(|time| u64::try_from(time).ok());
     let age = asked_ms.map(|time| Duration::from_millis(now_ms().saturating_sub(time)));
     let age = age.map_or_else(|| "-".to_owned(), |age| format_duration(age.as_secs_f64() * 1000.0));
     let answerable = match question.reason.as_deref() {
         None => "yes".to_owned(),
-        Some(reason) => format!("no: {}", explain_reason(reason)),
+        Some(reason) => format!("no: {}", explain_unanswerable_reason(reason)),
     };
     [attrs.session.into_owned(), attrs.id.into_owned(), attrs.agent.into_owned(), age, answerable]
 }
 
-fn explain_reason(reason: &str) -> &str {
+fn explain_unanswerable_reason(reason: &str) -> &str {
     match reason {
         "terminal" => "it waits in the agent's terminal",
         "unauthorized" => "answers need a token that may send commands",

@@ -3,9 +3,9 @@
 use std::error::Error;
 use std::io::Write;
 
-use super::link::RelayLink;
-use super::output::OutputFormat;
+use super::event_output::OutputFormat;
 use super::print_notice;
+use super::relay_link::RelayLink;
 use crate::commands::table::TextTable;
 use crate::wire::json::{Value, value_at};
 
@@ -19,7 +19,7 @@ pub(super) fn run(link: &RelayLink, format: OutputFormat, out: &mut dyn Write) -
     let entries = || roster.member("entries").into_iter().flat_map(|entries| entries.elements());
     let text = match format {
         OutputFormat::Json => entries().map(|entry| format!("{}\n", entry.text)).collect(),
-        OutputFormat::Readable { .. } => TextTable::new(HEAD).format_page(entries().map(roster_cells)),
+        OutputFormat::Readable { .. } => TextTable::new(HEAD).format_page(entries().map(roster_table_cells)),
     };
     out.write_all(text.as_bytes())?;
     out.flush()?;
@@ -29,7 +29,7 @@ pub(super) fn run(link: &RelayLink, format: OutputFormat, out: &mut dyn Write) -
     Ok(0)
 }
 
-fn roster_cells(entry: Value<'_>) -> [String; HEAD.len()] {
+fn roster_table_cells(entry: Value<'_>) -> [String; HEAD.len()] {
     let word = |value: Option<Value<'_>>| value.and_then(Value::string_lossy).unwrap_or_default().into_owned();
     let accepts = entry.member("control").and_then(|control| control.member("accepts"));
     let accepts: Vec<String> =

@@ -7,13 +7,13 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{self, Path, PathBuf};
 use std::{env, process};
 
-use crate::base::text;
+use crate::base::text_encoding;
 
 /// A larger file is refused.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// Returns the directory in `variable`, or else `default` in the home directory.
-pub(super) fn user_directory(variable: &str, default: &str) -> Result<PathBuf, Box<dyn Error>> {
+pub(super) fn directory_from_env_or_home(variable: &str, default: &str) -> Result<PathBuf, Box<dyn Error>> {
     let named = env::var_os(variable).filter(|path| !path.is_empty()).map(PathBuf::from);
     let directory = named.or_else(|| env::home_dir().map(|home| home.join(default)));
     Ok(directory.ok_or_else(|| format!("cannot find the home directory; set HOME or {variable}"))?)
@@ -30,7 +30,7 @@ pub(super) fn read_text(path: &Path) -> io::Result<Option<String>> {
     if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(io::Error::other(format!("it is larger than {} MiB", FILE_BYTES_MAX >> 20)));
     }
-    let decoded = text::decode(&bytes)?;
+    let decoded = text_encoding::decode(&bytes)?;
     let utf8 = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
     Ok(Some(utf8.map_or(decoded, |text| text.trim_start_matches('\u{feff}').to_owned())))
 }

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::error::Error;
 
-use super::relay::DeadLetterClient;
+use super::http_client::DeadLetterClient;
 use super::{DeadLetterError, DeadLetterFilter, DeadLetterSource};
 use crate::sessions::admin::lists::{self, LIST_BYTES_MAX};
 use crate::store::leased::OfflineStore;
@@ -14,7 +14,7 @@ pub(super) struct SqliteDeadLetters(pub(super) OpenStore);
 
 impl DeadLetterSource for SqliteDeadLetters {
     fn read_page(&self, filter: DeadLetterFilter<'_>, after: &str, limit: u64) -> Result<Vec<u8>, Box<dyn Error>> {
-        page_body(self.0.query(&page_query(filter, after, limit)?)?)
+        page_as_api_json(self.0.run_store_query(&page_query(filter, after, limit)?)?)
     }
 
     fn redrive(&self, _: &str, _: bool) -> Result<(), Box<dyn Error>> {
@@ -22,8 +22,9 @@ impl DeadLetterSource for SqliteDeadLetters {
     }
 
     fn delete(&mut self, id: &str) -> Result<(), Box<dyn Error>> {
-        let (rows, _) =
-            into_dead_letter_rows(self.0.query(&StoreQuery::Released(DeliveryQuery::DeadLetter(id.to_owned())))?)?;
+        let (rows, _) = into_dead_letter_rows(
+            self.0.run_store_query(&StoreQuery::Released(DeliveryQuery::DeadLetter(id.to_owned())))?,
+        )?;
         let letter = rows.into_iter().next().ok_or("no such dead letter")?;
         Ok(self.0.edit(&Edit::DropDeadLetter(letter.id))?)
     }
@@ -37,7 +38,7 @@ pub(super) struct PostgresDeadLetters {
 
 impl DeadLetterSource for PostgresDeadLetters {
     fn read_page(&self, filter: DeadLetterFilter<'_>, after: &str, limit: u64) -> Result<Vec<u8>, Box<dyn Error>> {
-        page_body(self.store.borrow_mut().query(&page_query(filter, after, limit)?)?)
+        page_as_api_json(self.store.borrow_mut().query(&page_query(filter, after, limit)?)?)
     }
 
     fn redrive(&self, id: &str, to_all: bool) -> Result<(), Box<dyn Error>> {
@@ -70,7 +71,7 @@ fn page_query(filter: DeadLetterFilter<'_>, after: &str, limit: u64) -> Result<S
 }
 
 /// Formats a page as the relay's API does.
-fn page_body(found: QueryResult) -> Result<Vec<u8>, Box<dyn Error>> {
+fn page_as_api_json(found: QueryResult) -> Result<Vec<u8>, Box<dyn Error>> {
     let (rows, more) = into_dead_letter_rows(found)?;
     Ok(lists::dead_letter_page(rows.len() as u64, &rows, more).response().body.into_owned())
 }

@@ -1,10 +1,10 @@
 //! The `aep-relay dlq` commands.
 //!
-//! They use a running relay's API (`relay.rs`) or read the database (`database.rs`). Both return pages in the API's
+//! They use a running relay's API (`http_client.rs`) or read the database (`database.rs`). Both return pages in the API's
 //! format.
 
 mod database;
-mod relay;
+mod http_client;
 
 use std::error::Error;
 use std::fmt;
@@ -12,12 +12,12 @@ use std::io::Write;
 
 use super::table::TextTable;
 use crate::ops::config::{Config, DeadLetterCommand};
-use crate::server::session_store;
+use crate::server::session_store_location;
 use crate::store::leased::OfflineStore;
 use crate::store::{OpenStore, StoreError};
 use crate::wire::json::{Value, value_at};
 use database::{PostgresDeadLetters, SqliteDeadLetters};
-use relay::DeadLetterClient;
+use http_client::DeadLetterClient;
 
 const PAGE_RECORDS_MAX: u64 = 1000;
 
@@ -62,18 +62,18 @@ pub(super) fn run(command: &DeadLetterCommand, config: &Config, out: &mut dyn Wr
             let shown = if *json { None } else { Some(TextTable::new(LETTER_HEAD)) };
             let filter =
                 DeadLetterFilter { tenant: tenant.as_deref(), session: config.arguments.listed_session.as_deref() };
-            list(&*source, filter, limit.unwrap_or(u64::MAX), shown, out)
+            print_dead_letter_list(&*source, filter, limit.unwrap_or(u64::MAX), shown, out)
         }
-        DeadLetterCommand::Show(id) => show(&*source, id, out),
+        DeadLetterCommand::Show(id) => print_dead_letter(&*source, id, out),
         DeadLetterCommand::Redrive(id) => source.redrive(id, false),
         DeadLetterCommand::RedriveToAll(id) => source.redrive(id, true),
         DeadLetterCommand::RedriveSession { session, tenant, to_all } => {
             let ids = collect_session_ids(&*source, session, tenant.as_deref())?;
-            apply_to_each(&ids, "redriven", out, |id| source.redrive(id, *to_all))
+            apply_to_each_dead_letter(&ids, "redriven", out, |id| source.redrive(id, *to_all))
         }
         DeadLetterCommand::DropSession { session, tenant } => {
             let ids = collect_session_ids(&*source, session, tenant.as_deref())?;
-            apply_to_each(&ids, "dropped", out, |id| source.delete(id))
+            apply_to_each_dead_letter(&ids, "dropped", out, |id| source.delete(id))
         }
         DeadLetterCommand::Drop(id) => source.delete(id),
     }
@@ -85,9 +85,9 @@ fn open_source(config: &Config) -> Result<Box<dyn DeadLetterSource>, Box<dyn Err
     if let Some(url) = &config.arguments.relay_url {
         return Ok(Box::new(DeadLetterClient::from_url(url.clone(), token)));
     }
-    if let Some(location) = session_store(config) {
+    if let Some(location) = session_store_location(config) {
         let mut store = OfflineStore::open_existing(&location)?;
-        let active = store.active_address()?.map(|address| DeadLetterClient::new(&address, token));
+        let active = store.lease_holder_address()?.map(|address| DeadLetterClient::new(&address, token));
         return Ok(Box::new(PostgresDeadLetters { store: store.into(), active }));
     }
     match OpenStore::existing(&config.data_dir) {
@@ -121,7 +121,7 @@ fn collect_session_ids(
 }
 
 /// Applies `action` to each dead letter and reports how many succeeded.
-fn apply_to_each(
+fn apply_to_each_dead_letter(
     ids: &[String],
     done: &str,
     out: &mut dyn Write,
@@ -147,7 +147,7 @@ fn apply_to_each(
 }
 
 /// Prints up to `limit` records, in `table` or else as JSON lines.
-fn list(
+fn print_dead_letter_list(
     source: &dyn DeadLetterSource,
     filter: DeadLetterFilter<'_>,
     mut limit: u64,
@@ -160,7 +160,7 @@ fn list(
         let page = parse_page(&page)?;
         let records: Vec<Value<'_>> = page.member("records").into_iter().flat_map(|list| list.elements()).collect();
         let text = match &mut table {
-            Some(table) => table.format_page(records.iter().copied().map(record_cells)),
+            Some(table) => table.format_page(records.iter().copied().map(dead_letter_table_cells)),
             None => records.iter().map(|record| format!("{}\n", record.text)).collect(),
         };
         out.write_all(text.as_bytes())?;
@@ -173,7 +173,7 @@ fn list(
     Ok(out.flush()?)
 }
 
-fn record_cells(record: Value<'_>) -> [String; LETTER_HEAD.len()] {
+fn dead_letter_table_cells(record: Value<'_>) -> [String; LETTER_HEAD.len()] {
     let text = |value: Option<Value<'_>>| {
         value.and_then(|value| value.string().or(Some(value.text.into()))).unwrap_or_default().into_owned()
     };
@@ -189,7 +189,7 @@ fn record_cells(record: Value<'_>) -> [String; LETTER_HEAD.len()] {
     ]
 }
 
-fn show(source: &dyn DeadLetterSource, id: &str, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+fn print_dead_letter(source: &dyn DeadLetterSource, id: &str, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
     // All ids have the same length, so the record is the first after `id` with its last character decremented.
     let mut before = id.to_owned();
     if let Some(last) = before.pop() {
@@ -240,7 +240,7 @@ mod tests {
     fn list_reads_pages_until_the_end_or_the_limit() {
         let listed = |letters: &FakeDeadLetters, limit| {
             let mut out = Vec::new();
-            list(letters, DeadLetterFilter::default(), limit, None, &mut out).unwrap();
+            print_dead_letter_list(letters, DeadLetterFilter::default(), limit, None, &mut out).unwrap();
             String::from_utf8(out).unwrap().replace("{\"id\":\"dl_", "").replace("\"}\n", " ")
         };
         assert_eq!(listed(&LETTERS, u64::MAX), "09 0a 0b 10 1f ");
@@ -255,15 +255,17 @@ mod tests {
         let record = r#"{"id":"dl_1","created_at":"noon","session_id":"s","original_event_id":"e","attempts":3,
             "original_event":{"type":"task.submitted"},"last_error":{"message":"no room"}}"#;
         let expected = ["dl_1", "noon", "s", "e", "task.submitted", "3", "no room"];
-        assert_eq!(record_cells(value_at(record, 0).unwrap()), expected);
-        assert_eq!(record_cells(value_at("{}", 0).unwrap()), [""; LETTER_HEAD.len()]);
+        assert_eq!(dead_letter_table_cells(value_at(record, 0).unwrap()), expected);
+        assert_eq!(dead_letter_table_cells(value_at("{}", 0).unwrap()), [""; LETTER_HEAD.len()]);
     }
 
     #[test]
-    fn show_needs_the_exact_id() {
+    fn show_finds_a_dead_letter_only_by_its_exact_id() {
         let shown = |id: &str| {
             let mut out = Vec::new();
-            show(&LETTERS, id, &mut out).map(|()| String::from_utf8(out).unwrap()).map_err(|error| error.to_string())
+            print_dead_letter(&LETTERS, id, &mut out)
+                .map(|()| String::from_utf8(out).unwrap())
+                .map_err(|error| error.to_string())
         };
         for id in LETTERS.0 {
             assert_eq!(shown(id), Ok(format!("{{\"id\":\"{id}\"}}\n")));

@@ -80,7 +80,7 @@ impl ApiRoute {
         }
     }
 
-    fn permits(self, bearer: &Caller) -> bool {
+    fn permits_caller(self, bearer: &Caller) -> bool {
         match self {
             Self::List => bearer.scopes.read,
             Self::Save | Self::Change | Self::Forget => bearer.scopes.write,
@@ -143,7 +143,7 @@ impl UncheckedRequest {
     /// # Errors
     /// A response with status 403, 400 or 404, checked in that order.
     pub fn check(&self, bearer: &Caller) -> Result<AccountQuery, Response> {
-        if !self.route.permits(bearer) {
+        if !self.route.permits_caller(bearer) {
             let detail =
                 "this API key does not permit this request; use a user token, or a key with the required scope";
             return Err(Refusal::new(AccountErrorCode::Forbidden, detail).response(Vec::new()));
@@ -212,7 +212,7 @@ fn parse_device_name(body: &FlatObject<'_>) -> Option<String> {
 
 /// Returns the kind of request that runs `question`.
 #[must_use]
-pub const fn request_kind(question: &AccountQuery) -> RequestKind {
+pub const fn request_kind_for_query(question: &AccountQuery) -> RequestKind {
     match question.without_credential() {
         AccountQuery::ForgetDevice { device, .. } => RequestKind::Forget(*device),
         AccountQuery::Revoke(_) => RequestKind::Logout,
@@ -312,7 +312,7 @@ mod tests {
         is_signed_in: true,
     };
 
-    fn validation_status(endpoint: DeviceEndpoint, bearer: &Caller, body: &str) -> u16 {
+    fn http_status_after_validation(endpoint: DeviceEndpoint, bearer: &Caller, body: &str) -> u16 {
         let request = UncheckedRequest { route: endpoint.into(), device: DeviceId::parse(DEVICE), body: body.into() };
         request.check(bearer).map_or_else(|refused| refused.status, |_| 200)
     }
@@ -328,7 +328,7 @@ mod tests {
             (DeviceEndpoint::Logout, 403),
             (DeviceEndpoint::List, 200),
         ] {
-            assert_eq!(validation_status(endpoint, &key, "x"), of_key, "{endpoint:?}");
+            assert_eq!(http_status_after_validation(endpoint, &key, "x"), of_key, "{endpoint:?}");
         }
         let nobodys = UncheckedRequest { route: ApiRoute::Change, device: None, body: b"x".to_vec() };
         assert_eq!(nobodys.check(&USER).unwrap_err().status, 400);
@@ -338,7 +338,7 @@ mod tests {
     #[test]
     fn bodies_with_invalid_fields_get_400() {
         let save = |id: &str, kind: &str, name: &str| {
-            validation_status(
+            http_status_after_validation(
                 DeviceEndpoint::Save,
                 &USER,
                 &format!(r#"{{"id":"{id}","type":"{kind}","name":"{name}"}}"#),
@@ -353,7 +353,7 @@ mod tests {
         assert_eq!(save(DEVICE, "mobile", "\\u0000"), 400);
         let token = |length: usize| {
             let body = format!(r#"{{"deviceId":"{DEVICE}","platform":"ios","token":"{}"}}"#, "t".repeat(length));
-            validation_status(DeviceEndpoint::PushToken, &USER, &body)
+            http_status_after_validation(DeviceEndpoint::PushToken, &USER, &body)
         };
         assert_eq!([0, 1, 4096, 4097].map(token), [400, 200, 200, 400]);
         for (body, expected) in [
@@ -363,7 +363,7 @@ mod tests {
             (r#"{"relayEnabled":0}"#, 400),
             (r#"{"name":"a","name":"a"}"#, 400),
         ] {
-            assert_eq!(validation_status(DeviceEndpoint::Change, &USER, body), expected, "{body}");
+            assert_eq!(http_status_after_validation(DeviceEndpoint::Change, &USER, body), expected, "{body}");
         }
     }
 }

@@ -93,7 +93,7 @@ impl EventType {
     /// Like [`read`](Self::read), but an error names the invalid field.
     pub(super) fn parse(self, payload: &FlatObject<'_>, start: usize) -> Result<(Content, TextEdit), FrameRejection> {
         let content = match self {
-            Self::Update => return parse_update(payload, start),
+            Self::Update => return parse_timeline_update(payload, start),
             Self::Interest => Content::Interest(parse_session_id(payload)?, required_boolean(payload, "active")?),
             Self::Visibility => {
                 parse_state_change(payload, DeviceStateChange::Visible(required_boolean(payload, "visible")?))?
@@ -149,7 +149,7 @@ fn required_boolean(payload: &FlatObject<'_>, name: &'static str) -> Result<bool
     })
 }
 
-fn parse_update(payload: &FlatObject<'_>, start: usize) -> Result<(Content, TextEdit), FrameRejection> {
+fn parse_timeline_update(payload: &FlatObject<'_>, start: usize) -> Result<(Content, TextEdit), FrameRejection> {
     let number = |name| {
         let read = |value: Value<'_>| Some(value).filter(|value| value.kind == Kind::Number)?.text.parse().ok();
         required_field(payload, name, "must be an integer from 0 to 2^64 - 1", read)
@@ -164,7 +164,7 @@ fn parse_update(payload: &FlatObject<'_>, start: usize) -> Result<(Content, Text
     let snapshot = required_field(payload, "snapshot", "is required", |value| Some(value.range()))?;
     // `authorizationGeneration` is removed, because the phones have no use for it.
     let (authorization, removed) = required_identifier(payload, "authorizationGeneration", STRING_RULE, |value| {
-        Some((decode_string(value)?.into(), payload.removal_range("authorizationGeneration")?))
+        Some((decode_string(value)?.into(), payload.member_removal_range("authorizationGeneration")?))
     })?;
     let shift = if removed.start < snapshot.start { removed.len() } else { 0 };
     let head = UpdateMetadata {

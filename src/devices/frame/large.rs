@@ -46,11 +46,11 @@ impl LargeFrame {
     /// # Errors
     /// The frame is invalid, or `sender` may not send it.
     pub fn parse_more(&mut self, sender: &Sender, budget: usize) -> Result<Option<(Content, TextEdit)>, FrameError> {
-        self.parse_slice(sender, budget).map_err(|rejection| rejection.error)
+        self.parse_more_with_field_errors(sender, budget).map_err(|rejection| rejection.error)
     }
 
     /// Like [`parse_more`](Self::parse_more), but an error names the invalid field.
-    pub(in crate::devices) fn parse_slice(
+    pub(in crate::devices) fn parse_more_with_field_errors(
         &mut self,
         sender: &Sender,
         mut budget: usize,

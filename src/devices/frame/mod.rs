@@ -288,8 +288,10 @@ fn parse_call(object: &FlatObject<'_>, sender: &Sender) -> Result<TopLevelFrame,
     if object.get("method").is_none_or(|method| method.kind != Kind::String) {
         return Err(FrameErrorCode::Frame.into());
     }
-    let edit =
-        TextEdit { remove: object.removal_range("route"), append: Some((object.end(), sender.tag.to_json_member())) };
+    let edit = TextEdit {
+        remove: object.member_removal_range("route"),
+        append: Some((object.end(), sender.tag.to_json_member())),
+    };
     Ok(TopLevelFrame::Whole(Content::Call(id), edit))
 }
 
@@ -304,7 +306,7 @@ fn parse_reply(object: &FlatObject<'_>, sender: &Sender) -> Result<TopLevelFrame
         Some(_) => return Err(FrameErrorCode::Frame.into()),
     };
     let route = object.non_null_member("route").map(RouteTag::from_json);
-    let edit = TextEdit { remove: object.removal_range("route"), append: None };
+    let edit = TextEdit { remove: object.member_removal_range("route"), append: None };
     Ok(TopLevelFrame::Whole(Content::Reply { id, is_final, route }, edit))
 }
 

@@ -63,37 +63,37 @@ impl<'a> FlatObject<'a> {
         }
         let is_before = |index: usize, member: &MemberSpan| {
             let name = self.member_name(member);
-            self.members.iter().take(index).any(|other| self.has_name(other, &name))
+            self.members.iter().take(index).any(|other| self.member_has_name(other, &name))
         };
         self.members.iter().enumerate().any(|(index, member)| is_before(index, member))
     }
 
-    fn has_name(&self, member: &MemberSpan, name: &str) -> bool {
+    fn member_has_name(&self, member: &MemberSpan, name: &str) -> bool {
         // Most names differ in length.
         let may_be = member.name_escaped || (member.name_end - member.name_start) as usize == name.len();
         may_be && self.member_name(member) == name
     }
 
     fn member_name(&self, member: &MemberSpan) -> Cow<'a, str> {
-        let name = self.text_between(member.name_start, member.name_end);
+        let name = self.text_between_offsets(member.name_start, member.name_end);
         // A name with a lone surrogate stays escaped, and matches no known name.
         if member.name_escaped { unescape(name).unwrap_or(Cow::Borrowed(name)) } else { Cow::Borrowed(name) }
     }
 
-    fn text_between(&self, start: u32, end: u32) -> &'a str {
+    fn text_between_offsets(&self, start: u32, end: u32) -> &'a str {
         let range = (start as usize - self.root.start)..(end as usize - self.root.start);
         self.root.text.get(range).unwrap_or_default()
     }
 
     fn member_index(&self, name: &str) -> Option<usize> {
-        self.members.iter().position(|member| self.has_name(member, name))
+        self.members.iter().position(|member| self.member_has_name(member, name))
     }
 
     /// Returns a member's value.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<Value<'a>> {
         let member = self.members.get(self.member_index(name)?)?;
-        let text = self.text_between(member.value_start, member.value_end);
+        let text = self.text_between_offsets(member.value_start, member.value_end);
         Some(Value { kind: member.kind, text, start: member.value_start as usize })
     }
 
@@ -110,7 +110,7 @@ impl<'a> FlatObject<'a> {
 
     /// Returns the range to delete to remove a member and its comma.
     #[must_use]
-    pub fn removal_range(&self, name: &str) -> Option<Range<usize>> {
+    pub fn member_removal_range(&self, name: &str) -> Option<Range<usize>> {
         let index = self.member_index(name)?;
         let member = self.members.get(index)?;
         let start = member.name_start as usize - 1;
@@ -141,14 +141,14 @@ mod tests {
         assert_eq!((object.get("d"), &text[object.end()..=object.end()]), (None, "}"));
         let without = |name| {
             let mut text = text.to_owned();
-            text.replace_range(object.removal_range(name).unwrap(), "");
+            text.replace_range(object.member_removal_range(name).unwrap(), "");
             let json: serde_json::Value = serde_json::from_str(&text).expect(&text);
             json.as_object().unwrap().keys().cloned().collect::<String>()
         };
         assert_eq!(["a", "b", "c"].map(without), ["bc", "ac", "ab"]);
         let mut members = Vec::new();
         let only = FlatObject::read(br#"{"a":1}"#, &mut members).unwrap();
-        assert_eq!(only.removal_range("a"), Some(1..6));
+        assert_eq!(only.member_removal_range("a"), Some(1..6));
     }
 
     #[test]

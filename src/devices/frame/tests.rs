@@ -13,7 +13,7 @@ const PHONE: Sender = Sender {
 const DESKTOP: Sender = Sender { kind: DeviceKind::Desktop, ..PHONE };
 
 /// Returns a frame's meaning and forwarded text.
-fn parse(text: &str, sender: &Sender) -> Result<(Content, String), FrameErrorCode> {
+fn parse_content_and_forwarded_text(text: &str, sender: &Sender) -> Result<(Content, String), FrameErrorCode> {
     let (content, edit) = read_frame(text.as_bytes(), &mut Vec::new(), sender).map_err(|error| error.fault)?;
     let whole = edit.apply(Payload::Joined(text.into()));
     // Parsing in slices must give the same result.
@@ -51,8 +51,11 @@ fn ids_are_short_strings_or_integers_of_64_bits() {
 
 #[test]
 fn a_call_is_forwarded_with_its_phones_route() {
-    let (content, text) =
-        parse(r#"{"route":"mine","type":"rpc.request","id":7,"method":"m","params":{"a":[1.50]}} "#, &PHONE).unwrap();
+    let (content, text) = parse_content_and_forwarded_text(
+        r#"{"route":"mine","type":"rpc.request","id":7,"method":"m","params":{"a":[1.50]}} "#,
+        &PHONE,
+    )
+    .unwrap();
     assert_eq!(content, Content::Call(parse_call_id("7").unwrap()));
     assert_eq!(text, r#"{"type":"rpc.request","id":7,"method":"m","params":{"a":[1.50]},"route":"00000000000000ab"}"#);
     for text in [
@@ -61,30 +64,38 @@ fn a_call_is_forwarded_with_its_phones_route() {
         r#"{"type":"rpc.request","id":1}"#,
         r#"{"type":"rpc.request","id":1,"id":2,"method":"m"}"#,
     ] {
-        assert_eq!(parse(text, &PHONE), Err(FrameErrorCode::Frame), "{text}");
+        assert_eq!(parse_content_and_forwarded_text(text, &PHONE), Err(FrameErrorCode::Frame), "{text}");
     }
     let call = r#"{"type":"rpc.request","id":1,"method":"m"}"#;
-    assert_eq!(parse(call, &DESKTOP), Err(FrameErrorCode::Forbidden));
-    assert_eq!(parse(call, &Sender { may_send: false, ..PHONE }), Err(FrameErrorCode::Forbidden));
+    assert_eq!(parse_content_and_forwarded_text(call, &DESKTOP), Err(FrameErrorCode::Forbidden));
+    assert_eq!(
+        parse_content_and_forwarded_text(call, &Sender { may_send: false, ..PHONE }),
+        Err(FrameErrorCode::Forbidden)
+    );
 }
 
 #[test]
 fn a_reply_is_forwarded_without_its_route() {
-    let (content, text) =
-        parse(r#"{"type":"rpc.response","id":"a","route":"00000000000000ab","final":false,"result":1}"#, &DESKTOP)
-            .unwrap();
+    let (content, text) = parse_content_and_forwarded_text(
+        r#"{"type":"rpc.response","id":"a","route":"00000000000000ab","final":false,"result":1}"#,
+        &DESKTOP,
+    )
+    .unwrap();
     assert_eq!(
         content,
         Content::Reply { id: parse_call_id("\"a\"").unwrap(), is_final: false, route: Some(PHONE.tag) }
     );
     assert_eq!(text, r#"{"type":"rpc.response","id":"a","final":false,"result":1}"#);
-    let reply = |text| parse(text, &DESKTOP).map(|(content, _)| content);
+    let reply = |text| parse_content_and_forwarded_text(text, &DESKTOP).map(|(content, _)| content);
     let whole = Content::Reply { id: parse_call_id("1").unwrap(), is_final: true, route: None };
     assert_eq!(reply(r#"{"type":"rpc.response","id":1}"#), Ok(whole));
     let foreign = Content::Reply { id: parse_call_id("1").unwrap(), is_final: true, route: Some(RouteTag(0)) };
     assert_eq!(reply(r#"{"type":"rpc.response","id":1,"route":5}"#), Ok(foreign));
     assert_eq!(reply(r#"{"type":"rpc.response","id":1,"final":"no"}"#), Err(FrameErrorCode::Frame));
-    assert_eq!(parse(r#"{"type":"rpc.response","id":1}"#, &PHONE), Err(FrameErrorCode::Forbidden));
+    assert_eq!(
+        parse_content_and_forwarded_text(r#"{"type":"rpc.response","id":1}"#, &PHONE),
+        Err(FrameErrorCode::Forbidden)
+    );
 }
 
 fn event_frame(kind: &str, payload: &str) -> String {
@@ -97,7 +108,7 @@ fn an_update_is_forwarded_without_its_authorization() {
         "chat:timeline-updated",
         r#"{"appSessionId":" s:skills-agent","threadId":null,"authorizationGeneration":"g","settlementEpoch":2,"revision":3,"snapshot":{"x":1}}"#,
     );
-    let (content, text) = parse(&text, &DESKTOP).unwrap();
+    let (content, text) = parse_content_and_forwarded_text(&text, &DESKTOP).unwrap();
     let Content::Update(head) = content else { panic!("{content:?}") };
     assert_eq!((&*head.session, &head.thread, &*head.authorization, head.order), ("s", &None, "g", (2, 3)));
     assert_eq!(&text[head.snapshot], r#"{"x":1}"#);
@@ -112,7 +123,7 @@ fn an_update_is_forwarded_without_its_authorization() {
         "[]",
     ] {
         assert_eq!(
-            parse(&event_frame("chat:timeline-updated", wrong), &DESKTOP),
+            parse_content_and_forwarded_text(&event_frame("chat:timeline-updated", wrong), &DESKTOP),
             Err(FrameErrorCode::Payload),
             "{wrong}"
         );
@@ -123,7 +134,8 @@ fn an_update_is_forwarded_without_its_authorization() {
 fn a_lease_needs_a_valid_session_name() {
     let interest = |session: &str| {
         let payload = format!("{{\"appSessionId\":{session},\"active\":true}}");
-        parse(&event_frame("chat:timeline-interest", &payload), &PHONE).map(|(content, _)| content)
+        parse_content_and_forwarded_text(&event_frame("chat:timeline-interest", &payload), &PHONE)
+            .map(|(content, _)| content)
     };
     assert_eq!(interest("\" s \""), Ok(Content::Interest("s".into(), true)));
     assert_eq!(interest("\"s:skills-agent\""), Ok(Content::Interest("s".into(), true)));
@@ -133,13 +145,17 @@ fn a_lease_needs_a_valid_session_name() {
         assert_eq!(interest(session), Err(FrameErrorCode::Payload), "{session}");
     }
     let text = event_frame("chat:timeline-interest", r#"{"appSessionId":"s","active":true}"#);
-    assert_eq!(parse(&text, &DESKTOP), Err(FrameErrorCode::Forbidden));
-    assert_eq!(parse(&text, &Sender { has_target: false, ..PHONE }), Err(FrameErrorCode::Payload));
+    assert_eq!(parse_content_and_forwarded_text(&text, &DESKTOP), Err(FrameErrorCode::Forbidden));
+    assert_eq!(
+        parse_content_and_forwarded_text(&text, &Sender { has_target: false, ..PHONE }),
+        Err(FrameErrorCode::Payload)
+    );
 }
 
 #[test]
 fn events_are_classified_by_type_and_sender() {
-    let fate = |kind, sender| parse(&event_frame(kind, "1"), sender).map(|(content, _)| content);
+    let fate =
+        |kind, sender| parse_content_and_forwarded_text(&event_frame(kind, "1"), sender).map(|(content, _)| content);
     for kind in ["chat:timeline-interest-updated", "device-status", "device-unlinked"] {
         assert_eq!(fate(kind, &PHONE), Err(FrameErrorCode::Reserved));
     }
@@ -153,21 +169,25 @@ fn events_are_classified_by_type_and_sender() {
     assert_eq!(fate("agent-notification-requested", &DESKTOP), Err(FrameErrorCode::Payload));
     assert_eq!(fate("anything", &Sender { may_send: false, ..PHONE }), Err(FrameErrorCode::Forbidden));
     let alert = format!(r#"{{"sessionId":"s","title":"{}","body":""}}"#, "é".repeat(200));
-    let Ok((Content::Alert(alert), _)) = parse(&event_frame("agent-notification-requested", &alert), &DESKTOP) else {
+    let Ok((Content::Alert(alert), _)) =
+        parse_content_and_forwarded_text(&event_frame("agent-notification-requested", &alert), &DESKTOP)
+    else {
         panic!("expected an alert")
     };
     assert_eq!(alert.title, "é".repeat(128), "the title should be truncated at a character boundary");
     for text in [r#"{"type":"event"}"#, r#"{"type":"event","eventType":1}"#, r#"{"type":"register"}"#] {
-        assert_eq!(parse(text, &PHONE), Err(FrameErrorCode::Frame), "{text}");
+        assert_eq!(parse_content_and_forwarded_text(text, &PHONE), Err(FrameErrorCode::Frame), "{text}");
     }
     for text in ["{}", r#"{"type":"other"}"#, r#"{"type":5}"#] {
-        assert_eq!(parse(text, &PHONE), Ok((Content::Nothing, text.to_owned())));
+        assert_eq!(parse_content_and_forwarded_text(text, &PHONE), Ok((Content::Nothing, text.to_owned())));
     }
 }
 
 #[test]
 fn a_state_change_applies_to_the_named_device_or_the_sender() {
-    let note = |kind: &str, payload: &str| parse(&event_frame(kind, payload), &PHONE).map(|(content, _)| content);
+    let note = |kind: &str, payload: &str| {
+        parse_content_and_forwarded_text(&event_frame(kind, payload), &PHONE).map(|(content, _)| content)
+    };
     let visible = |payload| note("device-visibility-updated", payload);
     let device = "6ba7b810-9dad-11d1-80b4-00c04fd430c8";
     assert_eq!(visible(r#"{"visible":false}"#), Ok(Content::Note(None, DeviceStateChange::Visible(false))));
@@ -234,6 +254,6 @@ fn an_oversized_string_makes_the_payload_invalid() {
             ),
         )
     };
-    assert!(parse(&update("\\n"), &DESKTOP).is_ok());
-    assert_eq!(parse(&update(&long), &DESKTOP), Err(FrameErrorCode::Payload));
+    assert!(parse_content_and_forwarded_text(&update("\\n"), &DESKTOP).is_ok());
+    assert_eq!(parse_content_and_forwarded_text(&update(&long), &DESKTOP), Err(FrameErrorCode::Payload));
 }

@@ -53,7 +53,7 @@ impl Calls {
         if self.by_key.get(&key).is_some_and(|call| !call.until.is_due(now)) {
             return false;
         }
-        self.end(&key);
+        self.remove_call(&key);
         self.next += 1;
         let call = OpenCall { phone, number: self.next, desktop: at, until: now.after(limits.call_time) };
         self.by_phone.insert((phone, self.next), key.clone());
@@ -65,12 +65,12 @@ impl Calls {
         if own.count() >= own_max
             && let Some(oldest) = oldest
         {
-            self.end(&oldest);
+            self.remove_call(&oldest);
         }
         true
     }
 
-    fn end(&mut self, key: &CallKey) -> Option<OpenCall> {
+    fn remove_call(&mut self, key: &CallKey) -> Option<OpenCall> {
         let call = self.by_key.remove(key)?;
         self.by_phone.remove(&(call.phone, call.number));
         Some(call)
@@ -85,11 +85,11 @@ impl Calls {
         is_final: bool,
         is_for: impl FnOnce(DeviceId) -> bool,
     ) -> Option<DeviceId> {
-        self.match_reply_at(Now(0), desktop, id, is_final, is_for)
+        self.match_reply_unless_timed_out(Now(0), desktop, id, is_final, is_for)
     }
 
     /// Matches a reply like [`Calls::match_reply`], but returns `None` if the call has timed out by `now`.
-    pub(super) fn match_reply_at(
+    pub(super) fn match_reply_unless_timed_out(
         &mut self,
         now: Now,
         desktop: (DeviceId, Address),
@@ -101,22 +101,29 @@ impl Calls {
         let call = self.by_key.get(&key).filter(|call| !call.until.is_due(now));
         let phone = call.filter(|call| call.desktop == desktop.1 && is_for(call.phone))?.phone;
         if is_final {
-            self.end(&key);
+            self.remove_call(&key);
         }
         Some(phone)
     }
 
     /// Ends the calls sent to a desktop's connection, and returns each call with its phone.
     pub fn interrupt(&mut self, desktop: DeviceId, at: Address) -> Vec<(DeviceId, CallId)> {
-        self.interrupt_at(Now(0), desktop, at)
+        self.interrupt_omitting_timed_out(Now(0), desktop, at)
     }
 
     /// Ends calls like [`Calls::interrupt`], but does not return those that have timed out by `now`.
-    pub(super) fn interrupt_at(&mut self, now: Now, desktop: DeviceId, at: Address) -> Vec<(DeviceId, CallId)> {
+    pub(super) fn interrupt_omitting_timed_out(
+        &mut self,
+        now: Now,
+        desktop: DeviceId,
+        at: Address,
+    ) -> Vec<(DeviceId, CallId)> {
         let first = (desktop, CallId::min_value());
         let own = self.by_key.range(first..).take_while(|((of, _), _)| *of == desktop);
         let ended: Vec<CallKey> = own.filter(|(_, call)| call.desktop == at).map(|(key, _)| key.clone()).collect();
-        let end = |key: CallKey| self.end(&key).filter(|call| !call.until.is_due(now)).map(|call| (call.phone, key.1));
+        let end = |key: CallKey| {
+            self.remove_call(&key).filter(|call| !call.until.is_due(now)).map(|call| (call.phone, key.1))
+        };
         ended.into_iter().filter_map(end).collect()
     }
 
@@ -125,7 +132,7 @@ impl Calls {
         let over = self.by_key.iter().filter(|(_, call)| call.until.is_due(now));
         let over: Vec<CallKey> = over.map(|(key, _)| key.clone()).collect();
         for key in over {
-            self.end(&key);
+            self.remove_call(&key);
         }
     }
 

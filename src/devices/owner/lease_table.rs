@@ -131,7 +131,7 @@ mod tests {
 
     const DESKTOP: DeviceId = DeviceId(Uuid::nil());
 
-    fn lease_end(at: u64) -> LeaseEnd {
+    fn lease_ending_at(at: u64) -> LeaseEnd {
         LeaseEnd { at: Deadline(at), epoch_ms: at }
     }
 
@@ -144,7 +144,7 @@ mod tests {
         let mut table = LeaseTable::default();
         let mut issued = 0;
         let mut grant = |table: &mut LeaseTable, number, at: u64| {
-            let until = lease_end(at + 60);
+            let until = lease_ending_at(at + 60);
             let state = table.grant(DESKTOP, "s", (phone_id(number), until), Now(at), || {
                 issued += 1;
                 issued.to_string().into()
@@ -155,7 +155,7 @@ mod tests {
         assert_eq!(grant(&mut table, 2, 30), (1, 90));
         assert_eq!(grant(&mut table, 1, 31), (1, 91));
         let left = table.end(DESKTOP, "s", phone_id(1), Now(40)).unwrap();
-        assert_eq!(left, LeaseState { authorization: "1".into(), until: Some(lease_end(90)) });
+        assert_eq!(left, LeaseState { authorization: "1".into(), until: Some(lease_ending_at(90)) });
         let shows = |table: &LeaseTable, authorization: &str, at| {
             table.subscribed_phones(DESKTOP, "s", authorization, Now(at)).collect::<Vec<_>>()
         };

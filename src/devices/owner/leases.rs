@@ -14,7 +14,7 @@ use super::account::Account;
 use super::lease_table::{LeaseEnd, LeaseState};
 
 /// Grants or renews a phone's lease on `session`, or ends it if `is_active` is false.
-pub fn set_interest(
+pub fn grant_or_end_lease(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
     phone: DeviceId,
@@ -41,7 +41,7 @@ pub fn set_interest(
     let authorization = || context.shared().secrets.uuid().to_string().into();
     let lease_state = account.leases.grant(desktop, session, (phone, until), now, authorization);
     context.send_command(address, SocketCommand::Lease(Some((session.into(), until.at))));
-    notify_desktop(context, account, desktop, session, &lease_state);
+    send_lease_state_to_desktop(context, account, desktop, session, &lease_state);
 }
 
 /// Ends a phone's lease, if any.
@@ -50,24 +50,29 @@ pub fn end_lease(context: &mut OwnerContext<'_>, account: &mut Account, phone: D
     let (at, Some(desktop), Some(session)) = (route.at, route.target, route.shows.take()) else { return };
     context.send_command(at, SocketCommand::Lease(None));
     if let Some(lease_state) = account.leases.end(desktop, &session, phone, context.now()) {
-        notify_desktop(context, account, desktop, &session, &lease_state);
+        send_lease_state_to_desktop(context, account, desktop, &session, &lease_state);
     }
 }
 
-fn notify_desktop(
+fn send_lease_state_to_desktop(
     context: &mut OwnerContext<'_>,
     account: &mut Account,
     desktop: DeviceId,
     session: &str,
     lease_state: &LeaseState,
 ) {
-    let text = encode_state(context, account, session, lease_state);
+    let text = encode_lease_state(context, account, session, lease_state);
     if let Some(route) = account.desktop(desktop).and_then(|known| known.route.as_ref()) {
         context.send_command(route.at, SocketCommand::Text(text));
     }
 }
 
-fn encode_state(context: &OwnerContext<'_>, account: &mut Account, session: &str, lease_state: &LeaseState) -> Vec<u8> {
+fn encode_lease_state(
+    context: &OwnerContext<'_>,
+    account: &mut Account,
+    session: &str,
+    lease_state: &LeaseState,
+) -> Vec<u8> {
     account.revision += 1;
     let state = InterestState {
         session,
@@ -81,11 +86,11 @@ fn encode_state(context: &OwnerContext<'_>, account: &mut Account, session: &str
 }
 
 /// Encodes the lease state of each of a desktop's leased sessions.
-pub fn encode_all_states(context: &OwnerContext<'_>, account: &mut Account, desktop: DeviceId) -> Vec<Vec<u8>> {
+pub fn encode_all_lease_states(context: &OwnerContext<'_>, account: &mut Account, desktop: DeviceId) -> Vec<Vec<u8>> {
     let leased = account.leases.leased_sessions(desktop, context.now());
     let leased: Vec<(String, LeaseState)> =
         leased.map(|(session, lease_state)| (session.to_owned(), lease_state)).collect();
-    leased.iter().map(|(session, lease_state)| encode_state(context, account, session, lease_state)).collect()
+    leased.iter().map(|(session, lease_state)| encode_lease_state(context, account, session, lease_state)).collect()
 }
 
 /// Forwards a desktop's update to the subscribed phones, or drops it if the account has used its share of the memory.

@@ -5,7 +5,7 @@
 
 pub mod account;
 pub mod calls;
-mod dispatch;
+mod frame_routing;
 pub mod lease_table;
 mod leases;
 mod presence;
@@ -68,7 +68,7 @@ pub struct AccountOwner {
 }
 
 impl AccountOwner {
-    pub(super) const fn expect_successor(&mut self) {
+    pub(super) const fn mark_successor_expected(&mut self) {
         self.has_successor = true;
     }
 
@@ -94,7 +94,7 @@ impl AccountOwner {
             return context.send_command(at, SocketCommand::Refused(RegistrationError::Draining));
         }
         let user = registration.bearer.user;
-        let device = registration.route_id();
+        let device = registration.routing_device_id();
         match registration::validate(&registration, answer) {
             Err(fault) => context.send_command(at, SocketCommand::Refused(fault)),
             Ok(false) => context.send_command(at, SocketCommand::Close(DeviceClose::Revoked)),
@@ -121,7 +121,7 @@ impl AccountOwner {
         text: Vec<u8>,
     ) -> bool {
         let account = self.accounts.get_mut(&user);
-        account.is_none_or(|account| dispatch::handle_frame(context, account, (device, from), content, text))
+        account.is_none_or(|account| frame_routing::handle_frame(context, account, (device, from), content, text))
     }
 
     /// Handles a device's disconnect.
@@ -135,9 +135,9 @@ impl AccountOwner {
     }
 
     /// Starts an HTTP request's database query.
-    pub fn start_request(&mut self, context: &mut OwnerContext<'_>, request: AccountRequest) {
+    pub fn start_http_request_query(&mut self, context: &mut OwnerContext<'_>, request: AccountRequest) {
         let AccountRequest { at, user, question } = request;
-        context.submit_query(PendingQuery::Request(user, Some(at), api::request_kind(&question)), question);
+        context.submit_query(PendingQuery::Request(user, Some(at), api::request_kind_for_query(&question)), question);
     }
 
     /// Responds to an HTTP request whose query finished or timed out. First disconnects a deleted or disabled device.
@@ -201,7 +201,7 @@ impl AccountOwner {
 
     /// Sweeps and fires due timers, up to the limits per iteration. Returns whether more timers may be due.
     pub fn run_due_timers(&mut self, context: &mut OwnerContext<'_>) -> bool {
-        self.sweep_expired(context);
+        self.sweep_expired_calls_and_sessions(context);
         for _ in 0..TIMERS_PER_TURN {
             let Some(&(at, timer)) = self.timers.first().filter(|(at, _)| at.is_due(context.now())) else {
                 return false;
@@ -230,7 +230,7 @@ impl AccountOwner {
     }
 
     /// Removes expired calls and resume sessions from the next few accounts.
-    fn sweep_expired(&mut self, context: &OwnerContext<'_>) {
+    fn sweep_expired_calls_and_sessions(&mut self, context: &OwnerContext<'_>) {
         let now = context.now();
         let Some((_, from)) = self.sweep.filter(|(at, _)| at.is_due(now)) else { return };
         let mut accounts = self.accounts.range_mut(from..);

@@ -9,7 +9,7 @@ use crate::store::accounts::rows::{DeviceKind, DeviceStateChange, Presence};
 
 use super::super::context::OwnerContext;
 use super::super::error::{CallError, DeviceClose};
-use super::super::mail::{Address, SocketCommand, listener_id};
+use super::super::mail::{Address, SocketCommand, listen_only_device_id};
 use super::super::message;
 use super::super::pending_queries::PendingQuery;
 use super::account::{Account, KnownDevice};
@@ -79,7 +79,7 @@ pub fn broadcast_state_change(
     context.broadcast(account.user, account.cores.iter(), Some(from), text);
     let desktop = account.desktop(ticket.device).and_then(|known| known.route.as_ref());
     if ticket.hides && desktop.is_some_and(|route| route.at == from) {
-        close_route(context, account, ticket.device, DeviceClose::Hidden);
+        close_registered_connection(context, account, ticket.device, DeviceClose::Hidden);
     }
 }
 
@@ -90,7 +90,7 @@ pub fn clean_up_connection(context: &mut OwnerContext<'_>, account: &mut Account
     let Some(known) = account.devices.get_mut(&device) else { return };
     let Some(route) = known.route.take() else { return };
     account.cores.remove(route.at.core);
-    for (phone, id) in account.calls.interrupt_at(context.now(), device, route.at) {
+    for (phone, id) in account.calls.interrupt_omitting_timed_out(context.now(), device, route.at) {
         if let Some(phone) = account.route(phone) {
             context.send_command(phone.at, SocketCommand::Text(message::call_error(&id, CallError::Interrupted)));
         }
@@ -108,7 +108,7 @@ pub fn handle_disconnect(
     let is_forgotten = route.closing == Some(DeviceClose::Forgotten);
     clean_up_connection(context, account, device);
     if is_forgotten {
-        remove_deleted(context, account, device);
+        remove_deleted_device(context, account, device);
         return None;
     }
     if account.devices.get(&device)?.kind == DeviceKind::Phone {
@@ -140,17 +140,22 @@ pub fn close_device_connections(
     let listeners = account.devices.iter().filter_map(|(id, known)| {
         let waiting = known.waiting.as_ref().map(|waiting| waiting.bearer.credential);
         let credential = known.route.as_ref().map(|route| route.credential).or(waiting)?;
-        (listener_id(device, credential) == *id).then_some(*id)
+        (listen_only_device_id(device, credential) == *id).then_some(*id)
     });
     for id in listeners.chain([device]).collect::<Vec<_>>() {
         if let Some(waiting) = account.devices.get_mut(&id).and_then(|known| known.waiting.take()) {
             context.send_command(waiting.at, SocketCommand::Close(why));
         }
-        close_route(context, account, id, why);
+        close_registered_connection(context, account, id, why);
     }
 }
 
-fn close_route(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId, why: DeviceClose) {
+fn close_registered_connection(
+    context: &mut OwnerContext<'_>,
+    account: &mut Account,
+    device: DeviceId,
+    why: DeviceClose,
+) {
     if let Some(route) = account.devices.get_mut(&device).and_then(|known| known.route.as_mut()) {
         route.closing = route.closing.filter(|first| *first == DeviceClose::Forgotten).or(Some(why));
         context.send_command(route.at, SocketCommand::Close(why));
@@ -166,13 +171,13 @@ pub fn handle_device_deletion(context: &mut OwnerContext<'_>, account: &mut Acco
     known.resume = None;
     // Without a connection, no later `leave` will remove the device.
     if known.route.is_none() {
-        remove_deleted(context, account, device);
+        remove_deleted_device(context, account, device);
     }
 }
 
 /// Removes a deleted, disconnected device, unless a registration is waiting. Saves it as offline, because it may have
 /// been added again and saved as connected meanwhile.
-fn remove_deleted(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
+fn remove_deleted_device(context: &mut OwnerContext<'_>, account: &mut Account, device: DeviceId) {
     let Some(known) = account.devices.get_mut(&device) else { return };
     known.presence = Presence::Offline;
     if known.waiting.is_none() {
@@ -198,7 +203,7 @@ pub fn close_revoked_connections(context: &mut OwnerContext<'_>, account: &mut A
             context.send_command(waiting.at, SocketCommand::Close(DeviceClose::Revoked));
         }
         if known.route.as_ref().is_some_and(|route| route.credential == credential) {
-            close_route(context, account, device, DeviceClose::Revoked);
+            close_registered_connection(context, account, device, DeviceClose::Revoked);
         }
     }
 }

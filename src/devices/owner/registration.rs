@@ -106,13 +106,13 @@ fn register(context: &mut OwnerContext<'_>, account: &mut Account, registration:
     known.generation += 1;
     known.registered_at = context.now();
     let generation = known.generation;
-    let welcome = start_session(context, known, registration);
+    let welcome = resume_or_start_session(context, known, registration);
     let credential = registration.bearer.credential;
     known.route = Some(DeviceRoute { at, credential, target: registration.target, shows: None, closing: None });
     account.cores.add(at.core);
     let mut texts = vec![welcome];
     if registration.kind == DeviceKind::Desktop {
-        texts.extend(leases::encode_all_states(context, account, device));
+        texts.extend(leases::encode_all_lease_states(context, account, device));
     }
     context.send_command(at, SocketCommand::Registered(texts));
     presence::set_presence(context, account, device, Presence::Connected, Some(at));
@@ -123,7 +123,11 @@ fn register(context: &mut OwnerContext<'_>, account: &mut Account, registration:
 }
 
 /// Resumes the session or starts a new one. Returns the reply frame.
-fn start_session(context: &OwnerContext<'_>, known: &mut KnownDevice, registration: &Registration) -> Vec<u8> {
+fn resume_or_start_session(
+    context: &OwnerContext<'_>,
+    known: &mut KnownDevice,
+    registration: &Registration,
+) -> Vec<u8> {
     let until = context.now().after(context.limits().resume_time);
     let resumed = known.resume.as_mut().filter(|_| registration.resume_token.is_some());
     let (session, token) = match resumed {

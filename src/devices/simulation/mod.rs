@@ -53,7 +53,7 @@ fn devices_receive_only_their_own_frames_and_no_state_leaks() {
     let frame_counts = RefCell::new(BTreeMap::<String, usize>::new());
     for_each_seed(SEEDS, |seed| {
         let mut world = World::new(seed);
-        (0..STEPS).for_each(|_| world.step());
+        (0..STEPS).for_each(|_| world.perform_random_action());
         world.clear_faults_and_finish_work();
         world.check_presence();
         for (kind, times) in world.frame_counts() {
@@ -72,7 +72,7 @@ fn devices_receive_only_their_own_frames_and_no_state_leaks() {
 fn a_drain_under_load_closes_all_connections() {
     for_each_seed(SEEDS, |seed| {
         let mut world = World::new(seed);
-        (0..STEPS / 2).for_each(|_| world.step());
-        world.drain();
+        (0..STEPS / 2).for_each(|_| world.perform_random_action());
+        world.run_graceful_shutdown();
     });
 }

@@ -86,24 +86,24 @@ impl World {
             }
         }
         let cores = [1, 2, 4][usize::try_from(seed % 3).unwrap()];
-        let machine = simulated_relay(cores, &short_timeout_limits(), seed, &accounts.handle());
+        let machine = simulated_relay(cores, &short_timeout_limits(), seed, &accounts.accounts_handle());
         Self { machine, random: Random(seed), accounts, tokens, peers, requests: Vec::new(), serial: 0 }
     }
 
-    pub(super) fn step(&mut self) {
-        let core = self.random.index(self.machine.cores.len());
-        let peer = self.random.index(self.peers.len());
-        match self.random.below(27) {
+    pub(super) fn perform_random_action(&mut self) {
+        let core = self.random.index_below(self.machine.cores.len());
+        let peer = self.random.index_below(self.peers.len());
+        match self.random.number_below(27) {
             0..=3 => self.connect(peer),
             4..=9 => self.send_random_frame(peer),
             10 => self.break_random_connection(peer),
             11 => {
-                let window = self.random.pick(&[0, 30, 500, usize::MAX]);
+                let window = self.random.pick_one(&[0, 30, 500, usize::MAX]);
                 self.for_each_connection(peer, |machine, at| machine.socket(at).unwrap().window = window);
             }
             12..=15 => self.run_queries(),
             16 => {
-                let fault = match self.random.below(12) {
+                let fault = match self.random.number_below(12) {
                     0 => Some(AccountQueryError::Unreachable),
                     1 => Some(AccountQueryError::Query),
                     _ => None,
@@ -112,19 +112,19 @@ impl World {
             }
             17 | 18 => self.machine.sleep_until_next_timer(core, &mut self.random),
             19 => self.apply_random_admin_action(peer),
-            20 if self.random.chance(1, 4) => self.replace_token(self.peers[peer].account),
+            20 if self.random.is_true_with_odds(1, 4) => self.replace_token(self.peers[peer].account),
             _ => self.machine.run_iteration_under_load(core, &mut self.random),
         }
-        self.receive();
+        self.pass_received_bytes_to_peers();
     }
 
     /// Answers a few database queries.
     fn run_queries(&mut self) {
-        let messages = self.accounts.step(usize::try_from(self.random.below(6)).unwrap());
-        self.deliver(messages);
+        let messages = self.accounts.step(usize::try_from(self.random.number_below(6)).unwrap());
+        self.deliver_accounts_messages(messages);
     }
 
-    fn deliver(&mut self, messages: Vec<AccountsMessage>) {
+    fn deliver_accounts_messages(&mut self, messages: Vec<AccountsMessage>) {
         messages.into_iter().for_each(|message| deliver_accounts_message(&mut self.machine, message));
     }
 
@@ -136,13 +136,16 @@ impl World {
             let fields = format!("{bearer}Content-Type: application/json\r\n");
             SimRequest::with_body(line, &fields, [body.to_string().into_bytes()])
         };
-        let ask = match self.random.below(5) {
+        let ask = match self.random.number_below(5) {
             0 => SimRequest::new(&format!("DELETE /api/devices/{id}"), &bearer),
             1 => SimRequest::new("GET /api/devices", &bearer),
-            2 => with_body(&format!("PATCH /api/devices/{id}"), json!({"relayEnabled": self.random.chance(1, 2)})),
+            2 => with_body(
+                &format!("PATCH /api/devices/{id}"),
+                json!({"relayEnabled": self.random.is_true_with_odds(1, 2)}),
+            ),
             _ => with_body("POST /api/devices", json!({"id": id.to_string(), "type": kind.as_str(), "name": "again"})),
         };
-        let core = self.random.index(self.machine.cores.len());
+        let core = self.random.index_below(self.machine.cores.len());
         self.requests.push(self.machine.connect(core, ask));
     }
 
@@ -167,17 +170,17 @@ impl World {
             return;
         }
         let target =
-            DeviceId(Uuid::from_u128((device.account * DEVICES) as u128 + 1 + u128::from(self.random.below(2))));
+            DeviceId(Uuid::from_u128((device.account * DEVICES) as u128 + 1 + u128::from(self.random.number_below(2))));
         let fields = format!(
             "Authorization: Bearer {}\r\nX-Client-Type: {}\r\nX-Target-Desktop-Device-ID: {target}\r\n",
             self.tokens[device.account].2,
             device.kind.as_str(),
         );
-        let core = self.random.index(self.machine.cores.len());
-        let at = self.machine.connect(core, SimRequest::upgrade("/devices/socket").with_headers(&fields));
+        let core = self.random.index_below(self.machine.cores.len());
+        let at = self.machine.connect(core, SimRequest::websocket_upgrade("/devices/socket").with_headers(&fields));
         let mut register =
             json!({"type": "register", "deviceId": device.id.to_string(), "relayProtocolVersion": "1.0"});
-        if let Some(token) = device.resume_token.as_ref().filter(|_| self.random.chance(2, 3)) {
+        if let Some(token) = device.resume_token.as_ref().filter(|_| self.random.is_true_with_odds(2, 3)) {
             register["resumeToken"] = json!(token);
         }
         self.machine.socket(at).unwrap().inbox.push_back(register.to_string().into_bytes());
@@ -192,33 +195,38 @@ impl World {
         let device = &mut self.peers[peer];
         let account = device.account;
         let Some(link) = device.links.last_mut().filter(|link| link.is_registered) else { return };
-        let session = format!("session-{}", random.below(SESSIONS));
+        let session = format!("session-{}", random.number_below(SESSIONS));
         let event = |kind: &str, payload| json!({"type": "event", "eventType": kind, "payload": payload});
-        let frame = match (device.kind, random.below(6)) {
+        let frame = match (device.kind, random.number_below(6)) {
             (_, 0) => json!({"type": "heartbeat"}),
             (_, 1) => event("anything", json!({"account": account})),
-            (_, 2) if random.chance(1, 4) => {
-                event("device-visibility-updated", json!({"visible": random.chance(1, 2), "account": account}))
-            }
+            (_, 2) if random.is_true_with_odds(1, 4) => event(
+                "device-visibility-updated",
+                json!({"visible": random.is_true_with_odds(1, 2), "account": account}),
+            ),
             (DeviceKind::Phone, 2 | 3) => {
                 let id = format!("call-{serial}");
                 device.calls.insert(id.clone());
                 json!({"type": "rpc.request", "id": id, "method": "m", "params": {"account": account}, "route": "x"})
             }
             (DeviceKind::Phone, _) => {
-                let active = random.chance(3, 4);
+                let active = random.is_true_with_odds(3, 4);
                 if active {
                     link.leased.insert(session.clone());
                 }
                 event("chat:timeline-interest", json!({"appSessionId": session, "active": active}))
             }
             (DeviceKind::Desktop, 2 | 3) if !link.open_calls.is_empty() => {
-                let at = random.index(link.open_calls.len());
+                let at = random.index_below(link.open_calls.len());
                 // Some calls are answered twice, and some with a wrong route.
-                let call =
-                    if random.chance(4, 5) { link.open_calls.swap_remove(at) } else { link.open_calls[at].clone() };
-                let route = if random.chance(4, 5) { call["route"].clone() } else { json!("0000000000000001") };
-                let is_final = random.chance(2, 3);
+                let call = if random.is_true_with_odds(4, 5) {
+                    link.open_calls.swap_remove(at)
+                } else {
+                    link.open_calls[at].clone()
+                };
+                let route =
+                    if random.is_true_with_odds(4, 5) { call["route"].clone() } else { json!("0000000000000001") };
+                let is_final = random.is_true_with_odds(2, 3);
                 json!({"type": "rpc.response", "id": call["id"], "route": route, "final": is_final, "result": {"account": account}})
             }
             (DeviceKind::Desktop, _) => {
@@ -240,9 +248,9 @@ impl World {
         if self.peers[peer].links.is_empty() {
             return;
         }
-        let link = self.random.index(self.peers[peer].links.len());
+        let link = self.random.index_below(self.peers[peer].links.len());
         let at = self.peers[peer].links[link].at;
-        match self.random.below(3) {
+        match self.random.number_below(3) {
             0 => self.machine.hang_up(at),
             1 => self.machine.report_queue_overflow(at),
             _ => {
@@ -254,7 +262,7 @@ impl World {
     }
 
     /// Passes received bytes to the peers, and removes closed connections.
-    fn receive(&mut self) {
+    fn pass_received_bytes_to_peers(&mut self) {
         for peer in &mut self.peers {
             let mut link = 0;
             while let Some(at) = peer.links.get(link).map(|link| link.at) {
@@ -294,19 +302,19 @@ impl World {
             self.for_each_connection(peer, |machine, at| machine.socket(at).unwrap().window = usize::MAX);
         }
         let revoked = self.accounts.poll_revocations();
-        self.deliver(revoked);
-        self.run_idle(60);
+        self.deliver_accounts_messages(revoked);
+        self.run_without_new_input(60);
     }
 
     /// Runs the database and each core `iterations` times, without new input.
-    fn run_idle(&mut self, iterations: usize) {
+    fn run_without_new_input(&mut self, iterations: usize) {
         for _ in 0..iterations {
             let messages = self.accounts.step(usize::MAX);
-            self.deliver(messages);
+            self.deliver_accounts_messages(messages);
             for core in 0..self.machine.cores.len() {
                 self.machine.sleep_until_next_timer(core, &mut self.random);
             }
-            self.receive();
+            self.pass_received_bytes_to_peers();
         }
     }
 
@@ -333,7 +341,7 @@ impl World {
         self.clear_faults_and_finish_work();
         for _ in 0..30 {
             self.machine.cores.iter_mut().for_each(|core| core.out.advance_time(30_000));
-            self.run_idle(4);
+            self.run_without_new_input(4);
         }
         self.clear_faults_and_finish_work();
         self.machine.cores.iter().for_each(|core| core.protocol.assert_empty());
@@ -342,18 +350,18 @@ impl World {
         }
     }
 
-    pub(super) fn drain(&mut self) {
+    pub(super) fn run_graceful_shutdown(&mut self) {
         let accounts = &mut self.accounts;
         accounts.inject_fault(None);
-        self.machine.drain(&mut self.random, |machine, random, core| {
-            for message in accounts.step(usize::try_from(random.below(4)).unwrap()) {
+        self.machine.run_until_shut_down(&mut self.random, |machine, random, core| {
+            for message in accounts.step(usize::try_from(random.number_below(4)).unwrap()) {
                 deliver_accounts_message(machine, message);
             }
-            if machine.cores[core].stage() == ShutdownStage::Serve && random.chance(1, 3) {
+            if machine.cores[core].shutdown_stage() == ShutdownStage::Serve && random.is_true_with_odds(1, 3) {
                 machine.begin_drain(core);
             }
         });
-        self.receive();
+        self.pass_received_bytes_to_peers();
         for peer in &self.peers {
             for link in &peer.links {
                 let socket = self.machine.socket(link.at).unwrap();

@@ -35,7 +35,7 @@ fn send_while_database_stalls(scenario: &mut DeviceScenario, at: SimConn, name: 
 #[test]
 fn an_oversized_state_change_is_rejected() {
     let mut scenario = DeviceScenario::new();
-    let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
+    let (phone, _) = scenario.register_with_target_desktop(DESKTOP, PHONE, None);
     let mut frame = project_directory_event("/");
     frame["more"] = "x".repeat(64 << 10).into();
     scenario.send(phone, &frame);
@@ -45,7 +45,7 @@ fn an_oversized_state_change_is_rejected() {
 #[test]
 fn repeated_failed_saves_are_retried_once_a_second() {
     let mut scenario = DeviceScenario::new();
-    let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
+    let (phone, _) = scenario.register_with_target_desktop(DESKTOP, PHONE, None);
     scenario.accounts.inject_fault(Some(AccountQueryError::Query));
     (0..20).for_each(|number| scenario.send(phone, &project_directory_event(&number.to_string())));
     let before = scenario.db_messages;
@@ -63,10 +63,10 @@ fn repeated_failed_saves_are_retried_once_a_second() {
 #[test]
 fn an_older_value_is_never_broadcast_after_a_newer_one_when_saves_fail() {
     let mut scenario = DeviceScenario::new();
-    let (observer, _) = scenario.connect_to(DESKTOP, OBSERVER, None);
-    let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
+    let (observer, _) = scenario.register_with_target_desktop(DESKTOP, OBSERVER, None);
+    let (phone, _) = scenario.register_with_target_desktop(DESKTOP, PHONE, None);
     send_while_database_stalls(&mut scenario, phone, "older");
-    let handle = scenario.accounts.handle();
+    let handle = scenario.accounts.accounts_handle();
     let anybody = || AccountQuery::Bearer(SecretHash::from_secret(uuid::Uuid::new_v4().as_bytes()));
     while handle.submit_query(CoreId(0), 0, anybody()) {}
     send_while_database_stalls(&mut scenario, phone, "newer");
@@ -78,8 +78,8 @@ fn an_older_value_is_never_broadcast_after_a_newer_one_when_saves_fail() {
 #[test]
 fn changes_are_broadcast_at_once_after_a_database_timeout() {
     let mut scenario = DeviceScenario::new();
-    let (observer, _) = scenario.connect_to(DESKTOP, OBSERVER, None);
-    let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
+    let (observer, _) = scenario.register_with_target_desktop(DESKTOP, OBSERVER, None);
+    let (phone, _) = scenario.register_with_target_desktop(DESKTOP, PHONE, None);
     send_while_database_stalls(&mut scenario, phone, "first");
     assert_eq!(received_directories(&mut scenario, observer), [""; 0], "the change is not saved yet");
     scenario.machine.cores[0].out.advance_time(5_000);
@@ -96,7 +96,7 @@ fn changes_are_broadcast_at_once_after_a_database_timeout() {
 #[test]
 fn state_changes_cannot_use_the_query_slots_reserved_for_logins() {
     let scenario = DeviceScenario::new();
-    let handle = scenario.accounts.handle();
+    let handle = scenario.accounts.accounts_handle();
     let change = || AccountQuery::Revoke(CredentialId(uuid::Uuid::new_v4()));
     while handle.submit_query(CoreId(0), 0, change()) {}
     assert!(handle.submit_query(CoreId(0), 0, AccountQuery::Bearer(SecretHash::from_secret(b"anybody"))));
@@ -105,9 +105,9 @@ fn state_changes_cannot_use_the_query_slots_reserved_for_logins() {
 #[test]
 fn a_phone_named_as_target_receives_no_calls_or_leases() {
     let mut scenario = DeviceScenario::new();
-    let (observer, _) = scenario.connect_to(DESKTOP, OBSERVER, None);
-    let (phone, _) = scenario.connect_to(OBSERVER, PHONE, None);
-    scenario.take_lease(phone);
+    let (observer, _) = scenario.register_with_target_desktop(DESKTOP, OBSERVER, None);
+    let (phone, _) = scenario.register_with_target_desktop(OBSERVER, PHONE, None);
+    scenario.request_session_lease(phone);
     scenario.send(phone, &json!({"type": "rpc.request", "id": 1, "method": "m"}));
     assert_eq!(scenario.receive(phone)[0]["error"]["code"], -32010);
     assert_eq!(scenario.receive(observer), [Value::Null; 0]);
@@ -116,9 +116,9 @@ fn a_phone_named_as_target_receives_no_calls_or_leases() {
 #[test]
 fn a_large_frame_does_not_wait_for_a_larger_one() {
     let mut scenario = DeviceScenario::new();
-    let (observer, _) = scenario.connect_to(DESKTOP, OBSERVER, None);
-    let (desktop, _) = scenario.connect_to(DESKTOP, DESKTOP, None);
-    let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
+    let (observer, _) = scenario.register_with_target_desktop(DESKTOP, OBSERVER, None);
+    let (desktop, _) = scenario.register_with_target_desktop(DESKTOP, DESKTOP, None);
+    let (phone, _) = scenario.register_with_target_desktop(DESKTOP, PHONE, None);
     scenario.receive(observer);
     for (from, bytes) in [(desktop, 24 << 20), (phone, 300 << 10)] {
         let text = event_frame("any", json!("x".repeat(bytes))).to_string();
@@ -136,9 +136,9 @@ fn a_large_frame_does_not_wait_for_a_larger_one() {
 fn an_update_waits_if_its_header_would_overflow_the_queue() {
     const FRAME: usize = 100_000;
     let mut scenario = DeviceScenario::with_limits(|limits| limits.frame_bytes_max = FRAME);
-    let (desktop, _) = scenario.connect_to(DESKTOP, DESKTOP, None);
-    let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
-    scenario.take_lease(phone);
+    let (desktop, _) = scenario.register_with_target_desktop(DESKTOP, DESKTOP, None);
+    let (phone, _) = scenario.register_with_target_desktop(DESKTOP, PHONE, None);
+    scenario.request_session_lease(phone);
     let authorization = scenario.receive(desktop).pop().unwrap()["payload"]["authorizationGeneration"].clone();
     scenario.receive(phone);
     scenario.machine.socket(phone).unwrap().window = 0;
@@ -165,7 +165,7 @@ fn an_update_waits_if_its_header_would_overflow_the_queue() {
 #[test]
 fn a_deleted_device_is_removed_from_memory() {
     let mut scenario = DeviceScenario::new();
-    let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
+    let (phone, _) = scenario.register_with_target_desktop(DESKTOP, PHONE, None);
     scenario.delete_device(PHONE);
     assert!(scenario.machine.socket(phone).unwrap().is_closing());
     let _unseen = scenario.machine.disconnect(phone);
@@ -177,9 +177,9 @@ fn a_deleted_device_is_removed_from_memory() {
 fn a_newer_update_replaces_the_queued_one_when_memory_is_short() {
     let mut scenario =
         DeviceScenario::with_limits(|limits| (limits.event_bytes, limits.waiting_bytes_max) = (100, 1_000));
-    let (desktop, _) = scenario.connect_to(DESKTOP, DESKTOP, None);
-    let phones = [PHONE, OBSERVER].map(|phone| scenario.connect_to(DESKTOP, phone, None).0);
-    phones.iter().for_each(|phone| scenario.take_lease(*phone));
+    let (desktop, _) = scenario.register_with_target_desktop(DESKTOP, DESKTOP, None);
+    let phones = [PHONE, OBSERVER].map(|phone| scenario.register_with_target_desktop(DESKTOP, phone, None).0);
+    phones.iter().for_each(|phone| scenario.request_session_lease(*phone));
     let received = scenario.receive(desktop).pop().unwrap();
     phones.iter().for_each(|phone| drop(scenario.receive(*phone)));
     // Together these updates exceed `waiting_bytes_max`.
@@ -203,9 +203,9 @@ fn a_newer_update_replaces_the_queued_one_when_memory_is_short() {
 
 /// Sends 16 updates of different threads to a phone that does not read, and returns the phone's connection.
 fn flood_stalled_phone(scenario: &mut DeviceScenario) -> SimConn {
-    let (desktop, _) = scenario.connect_to(DESKTOP, DESKTOP, None);
-    let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
-    scenario.take_lease(phone);
+    let (desktop, _) = scenario.register_with_target_desktop(DESKTOP, DESKTOP, None);
+    let (phone, _) = scenario.register_with_target_desktop(DESKTOP, PHONE, None);
+    scenario.request_session_lease(phone);
     let received = scenario.receive(desktop).pop().unwrap();
     scenario.machine.socket(phone).unwrap().window = 0;
     for thread in 0..16 {
@@ -246,8 +246,8 @@ fn updates_that_do_not_fit_in_memory_are_counted_as_dropped() {
 #[test]
 fn a_reply_after_the_call_timeout_is_ignored_before_the_next_sweep() {
     let mut scenario = DeviceScenario::with_limits(|limits| limits.call_time = std::time::Duration::from_secs(10));
-    let (desktop, _) = scenario.connect_to(DESKTOP, DESKTOP, None);
-    let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
+    let (desktop, _) = scenario.register_with_target_desktop(DESKTOP, DESKTOP, None);
+    let (phone, _) = scenario.register_with_target_desktop(DESKTOP, PHONE, None);
     scenario.send(phone, &json!({"type": "rpc.request", "id": 1, "method": "m"}));
     let called_at = scenario.now();
     for (delay_ms, forwarded) in [(9_000, 1), (11_000, 0)] {
@@ -260,8 +260,8 @@ fn a_reply_after_the_call_timeout_is_ignored_before_the_next_sweep() {
 #[test]
 fn a_desktop_disconnect_fails_only_calls_that_have_not_timed_out() {
     let mut scenario = DeviceScenario::with_limits(|limits| limits.call_time = std::time::Duration::from_secs(10));
-    let (desktop, _) = scenario.connect_to(DESKTOP, DESKTOP, None);
-    let (phone, _) = scenario.connect_to(DESKTOP, PHONE, None);
+    let (desktop, _) = scenario.register_with_target_desktop(DESKTOP, DESKTOP, None);
+    let (phone, _) = scenario.register_with_target_desktop(DESKTOP, PHONE, None);
     for id in [1, 2] {
         scenario.send(phone, &json!({"type": "rpc.request", "id": id, "method": "m"}));
         scenario.advance_to(scenario.now() + 6_000);

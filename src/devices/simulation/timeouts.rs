@@ -47,7 +47,7 @@ impl DeviceScenario {
         }
         let mut limits = Limits { devices: DeviceLimits { on: true, ..DeviceLimits::default() }, ..Limits::default() };
         change(&mut limits.devices);
-        let machine = simulated_relay(1, &limits, 7, &accounts.handle());
+        let machine = simulated_relay(1, &limits, 7, &accounts.accounts_handle());
         Self { machine, accounts, db_messages: 0, secret, random: Random(7) }
     }
 
@@ -83,18 +83,23 @@ impl DeviceScenario {
     }
 
     fn connect(&mut self, device: u128, resume_token: Option<&str>) -> (SimConn, Value) {
-        self.connect_to(DESKTOP, device, resume_token)
+        self.register_with_target_desktop(DESKTOP, device, resume_token)
     }
 
     /// Registers a device with a target desktop. Returns its connection and first frame.
-    pub(super) fn connect_to(&mut self, target: u128, device: u128, resume_token: Option<&str>) -> (SimConn, Value) {
+    pub(super) fn register_with_target_desktop(
+        &mut self,
+        target: u128,
+        device: u128,
+        resume_token: Option<&str>,
+    ) -> (SimConn, Value) {
         let kind = if device == DESKTOP { "desktop" } else { "mobile" };
         let target = Uuid::from_u128(target);
         let fields = format!(
             "Authorization: Bearer {}\r\nX-Client-Type: {kind}\r\nX-Target-Desktop-Device-ID: {target}\r\n",
             self.secret
         );
-        let at = self.machine.connect(0, SimRequest::upgrade("/devices/socket").with_headers(&fields));
+        let at = self.machine.connect(0, SimRequest::websocket_upgrade("/devices/socket").with_headers(&fields));
         let mut register = register_frame(device);
         if let Some(token) = resume_token {
             register["resumeToken"] = json!(token);
@@ -105,9 +110,9 @@ impl DeviceScenario {
     }
 
     /// Opens a phone's WebSocket without registering.
-    fn open_phone(&mut self) -> SimConn {
+    fn open_unregistered_phone_socket(&mut self) -> SimConn {
         let fields = format!("Authorization: Bearer {}\r\nX-Client-Type: mobile\r\n", self.secret);
-        let at = self.machine.connect(0, SimRequest::upgrade("/devices/socket").with_headers(&fields));
+        let at = self.machine.connect(0, SimRequest::websocket_upgrade("/devices/socket").with_headers(&fields));
         self.run_until_idle();
         at
     }
@@ -155,7 +160,7 @@ impl DeviceScenario {
         frames.map(|frame| frame["payload"]["status"].as_str().unwrap().to_owned()).collect()
     }
 
-    pub(super) fn take_lease(&mut self, phone: SimConn) {
+    pub(super) fn request_session_lease(&mut self, phone: SimConn) {
         let payload = json!({"appSessionId": "s", "active": true});
         self.send(phone, &json!({"type": "event", "eventType": "chat:timeline-interest", "payload": payload}));
     }
@@ -213,9 +218,9 @@ fn a_lease_expires_silently_60_seconds_after_its_last_renewal() {
     let mut scenario = DeviceScenario::new();
     let (desktop, _) = scenario.connect(DESKTOP, None);
     let (phone, _) = scenario.connect(PHONE, None);
-    scenario.take_lease(phone);
+    scenario.request_session_lease(phone);
     scenario.advance_to(20_000);
-    scenario.take_lease(phone);
+    scenario.request_session_lease(phone);
     let renewed_at = scenario.now();
     let frame = scenario.receive(desktop).pop().unwrap();
     let authorization = frame["payload"]["authorizationGeneration"].clone();
@@ -233,7 +238,7 @@ fn a_lease_expires_silently_60_seconds_after_its_last_renewal() {
     let late = scenario.receive(phone);
     assert!(late.iter().all(|frame| frame["payload"]["revision"] != 3), "{late:?}");
     assert_eq!((scenario.receive(desktop), renewed_at < expires_at), (vec![], true));
-    scenario.take_lease(phone);
+    scenario.request_session_lease(phone);
     assert_ne!(scenario.receive(desktop)[0]["payload"]["authorizationGeneration"], authorization);
 }
 
@@ -242,13 +247,13 @@ fn updates_of_an_expired_lease_are_not_sent_under_the_next() {
     let mut scenario = DeviceScenario::with_limits(|limits| limits.flush_interval = Duration::from_secs(5));
     let (desktop, _) = scenario.connect(DESKTOP, None);
     let (phone, _) = scenario.connect(PHONE, None);
-    scenario.take_lease(phone);
+    scenario.request_session_lease(phone);
     let frame = scenario.receive(desktop).pop().unwrap();
     let expires_at = frame["payload"]["expiresAt"].as_u64().unwrap();
     scenario.advance_to(expires_at - 3_000);
     scenario.send_update(desktop, &frame["payload"]["authorizationGeneration"], 1);
     scenario.advance_to(expires_at);
-    scenario.take_lease(phone);
+    scenario.request_session_lease(phone);
     let frame = scenario.receive(desktop).pop().unwrap();
     scenario.advance_to(expires_at + 10_000);
     assert_eq!(scenario.receive(phone), Vec::<Value>::new());
@@ -263,7 +268,7 @@ fn wall_clock_changes_do_not_affect_leases() {
         let mut scenario = DeviceScenario::new();
         let (desktop, _) = scenario.connect(DESKTOP, None);
         let (phone, _) = scenario.connect(PHONE, None);
-        scenario.take_lease(phone);
+        scenario.request_session_lease(phone);
         let shown_at = scenario.now();
         let authorization = scenario.receive(desktop).pop().unwrap()["payload"]["authorizationGeneration"].clone();
         let clock = &mut scenario.machine.cores[0].out.time_of_day;
@@ -301,8 +306,8 @@ fn only_the_newest_throttled_registration_is_admitted() {
     let mut scenario = DeviceScenario::with_limits(|limits| limits.register_interval = Duration::from_secs(10));
     scenario.advance_to(10_000);
     let (first, _) = scenario.connect(PHONE, None);
-    let second = scenario.open_phone();
-    let third = scenario.open_phone();
+    let second = scenario.open_unregistered_phone_socket();
+    let third = scenario.open_unregistered_phone_socket();
     scenario.send(second, &register_frame(PHONE));
     scenario.send(third, &register_frame(PHONE));
     assert_eq!([first, second, third].map(|at| scenario.is_closing(at)), [false, true, false]);
@@ -317,8 +322,8 @@ fn a_throttled_registration_does_not_replace_a_later_one() {
     let mut scenario = DeviceScenario::with_limits(|limits| limits.register_interval = Duration::from_secs(10));
     scenario.advance_to(10_000);
     scenario.connect(PHONE, None);
-    let second = scenario.open_phone();
-    let third = scenario.open_phone();
+    let second = scenario.open_unregistered_phone_socket();
+    let third = scenario.open_unregistered_phone_socket();
     scenario.send(second, &register_frame(PHONE));
     // The third registration's lookup finishes just as the second's timer is due, and is handled first.
     scenario.machine.socket(third).unwrap().inbox.push_back(register_frame(PHONE).to_string().into_bytes());

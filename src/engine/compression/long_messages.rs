@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use super::standalone::StandalonePieces;
+use super::standalone_pieces::StandalonePieces;
 use crate::wire::deflate::{PIECE_BYTES_MAX, SYNC_TAIL};
 use crate::wire::websocket::frame;
 
@@ -57,11 +57,11 @@ impl LongFrame {
     }
 
     /// Compresses the next piece of `message`. Returns the piece's length.
-    pub(super) fn compress_piece(&mut self, message: &[u8], pieces: &mut StandalonePieces) -> usize {
+    pub(super) fn compress_next_piece(&mut self, message: &[u8], pieces: &mut StandalonePieces) -> usize {
         let FrameStage::Compressing(done) = self.stage else { return 0 };
         let content = &message[frame::head_len(message)..];
         let end = content.len().min(done + PIECE_BYTES_MAX);
-        let deflated = pieces.deflate(&content[done..end]);
+        let deflated = pieces.deflate_uncached(&content[done..end]);
         if self.bytes.len() + deflated.len() >= content.len() {
             self.stage = FrameStage::Incompressible;
             self.bytes = Vec::new();
@@ -81,7 +81,7 @@ impl LongFrame {
     }
 
     /// Returns the bytes that count towards the memory limit. The minimum keeps the list of frames short.
-    fn charged_bytes(&self) -> usize {
+    fn bytes_toward_memory_limit(&self) -> usize {
         self.bytes.capacity().max(PIECE_BYTES_MAX)
     }
 }
@@ -103,7 +103,11 @@ impl LongFrames {
 
     /// Returns a ticket for the frame of the message at `place`, which is `len` bytes long. Returns `None` if the
     /// message is too long, or if the frames in use leave no memory for it.
-    pub(super) fn acquire_ticket(&mut self, place: Option<MessageLocation>, len: usize) -> Option<FrameTicket> {
+    pub(super) fn try_acquire_frame_ticket(
+        &mut self,
+        place: Option<MessageLocation>,
+        len: usize,
+    ) -> Option<FrameTicket> {
         if let Some(frame) = self.frames.iter().rfind(|frame| place.is_some() && frame.place == place) {
             return Some(frame.ticket.clone());
         }
@@ -111,11 +115,11 @@ impl LongFrames {
         if len > self.bytes_max / 2 {
             return None;
         }
-        let mut excess = (self.bytes() + len).saturating_sub(self.bytes_max);
+        let mut excess = (self.bytes_toward_memory_limit() + len).saturating_sub(self.bytes_max);
         self.frames.retain(|frame| {
             let is_kept = excess == 0 || Arc::strong_count(&frame.ticket.0) > 1;
             if !is_kept {
-                excess = excess.saturating_sub(frame.charged_bytes());
+                excess = excess.saturating_sub(frame.bytes_toward_memory_limit());
                 self.evicted = self.evicted.max(frame.place.filter(|_| frame.is_live));
             }
             is_kept
@@ -140,7 +144,7 @@ impl LongFrames {
     }
 
     /// Returns the bytes that count towards the memory limit.
-    pub(super) fn bytes(&self) -> usize {
-        self.frames.iter().map(LongFrame::charged_bytes).sum()
+    pub(super) fn bytes_toward_memory_limit(&self) -> usize {
+        self.frames.iter().map(LongFrame::bytes_toward_memory_limit).sum()
     }
 }

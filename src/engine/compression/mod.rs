@@ -3,7 +3,7 @@
 //! Write queues hold uncompressed bytes, so protocols, queue limits and marks are unaware of compression. As with TLS,
 //! bytes leave the queue when they are encoded, and count as handed to the consumer from then on.
 //!
-//! The members of a protocol's group of consumers share one deflate stream (`compression/stream.rs`). The first member
+//! The members of a protocol's group of consumers share one deflate stream (`compression/shared_stream.rs`). The first member
 //! to be flushed compresses the new bytes and adds the piece to the stream's log. The other members copy the piece.
 //!
 //! A consumer is *in step* if it has received every piece since the stream's last reset, and nothing else has entered
@@ -16,16 +16,16 @@
 //! may get before its own heartbeat is due.
 
 mod long_messages;
-mod standalone;
-mod stream;
+mod shared_stream;
+mod standalone_pieces;
 #[cfg(test)]
 mod tests;
 
 use self::long_messages::{FrameTicket, LongFrames};
-use self::standalone::StandalonePieces;
-use self::stream::{LoggedPiece, SharedStream, SharedStreams, StreamKey};
+use self::shared_stream::{SharedCompressedPiece, SharedStream, SharedStreams, StreamKey};
+use self::standalone_pieces::StandalonePieces;
 use crate::base::time::Now;
-use crate::engine::blocks::Blocks;
+use crate::engine::delivery_blocks::DeliveryBlocks;
 use crate::engine::write_queue::{FrontOrigin, WriteQueue};
 use crate::limits::core_settings::CoreSettings;
 use crate::wire::deflate::{Coding, GzipChecksum, PIECE_BYTES_MAX, PieceEncoder, PieceInput, PieceSummary};
@@ -94,7 +94,7 @@ impl CompressionState {
     }
 
     /// Records that [`END_MARKER`] has been queued. Nothing more may be queued until the body is finished.
-    pub(super) const fn on_end_queued(&mut self) {
+    pub(super) const fn on_end_marker_queued(&mut self) {
         self.stage = BodyStage::Ending;
     }
 
@@ -103,25 +103,25 @@ impl CompressionState {
         self.stage == BodyStage::Finished
     }
 
-    pub(super) fn unsent(&self) -> &[u8] {
+    pub(super) fn unsent_output(&self) -> &[u8] {
         &self.unsent
     }
 
-    pub(super) fn set_unsent(&mut self, bytes: Box<[u8]>) {
+    pub(super) fn set_unsent_output(&mut self, bytes: Box<[u8]>) {
         self.unsent = bytes;
     }
 
-    fn record_piece(&mut self, crc_before: u32, summary: PieceSummary) {
+    fn record_encoded_piece(&mut self, crc_before: u32, summary: PieceSummary) {
         self.message_left = summary.message_left;
-        self.checksum.add(crc_before, summary);
+        self.checksum.add_piece(crc_before, summary);
         if summary.enters_window {
             self.last_piece = 0;
         }
     }
 
-    fn append_logged_piece(&mut self, serial: u64, piece: &LoggedPiece, out: &mut Vec<u8>) {
+    fn append_shared_stream_piece(&mut self, serial: u64, piece: &SharedCompressedPiece, out: &mut Vec<u8>) {
         out.extend_from_slice(&piece.encoded);
-        self.record_piece(piece.crc_before, piece.summary);
+        self.record_encoded_piece(piece.crc_before, piece.summary);
         self.last_piece = serial;
     }
 }
@@ -183,21 +183,21 @@ impl Compressors {
     }
 
     /// Returns the number of shared streams that have a compressor.
-    pub(super) fn active_count(&self) -> usize {
+    pub(super) fn active_compressor_count(&self) -> usize {
         self.streams.compressor_count()
     }
 
     /// Adds a connection to the stream `key`. Creates the stream and sets `key` if there is none. Does nothing for a
     /// WebSocket without context takeover.
-    pub(super) fn join_stream(&mut self, key: &mut Option<StreamKey>, state: &mut CompressionState) {
+    pub(super) fn join_shared_stream(&mut self, key: &mut Option<StreamKey>, state: &mut CompressionState) {
         if state.coding != (Coding::WebSocket { takeover: false }) && (key.is_none() || state.stream != *key) {
-            self.leave_stream(state);
+            self.leave_shared_stream(state);
             state.stream = Some(self.streams.join(key));
         }
     }
 
     /// Removes a connection from its stream, if it has one. Call this after its queue has been cut.
-    pub(super) fn leave_stream(&mut self, state: &mut CompressionState) {
+    pub(super) fn leave_shared_stream(&mut self, state: &mut CompressionState) {
         // A cut keeps only a message that is partly sent.
         state.long_frame.take_if(|_| state.message_left == 0);
         state.last_piece = 0;
@@ -207,19 +207,24 @@ impl Compressors {
     }
 
     /// Records the offset at which the bytes pushed to a stream's members end.
-    pub(super) fn set_stream_end(&mut self, key: StreamKey, end: u64) {
+    pub(super) fn set_stream_end_offset(&mut self, key: StreamKey, end: u64) {
         if let Some(stream) = self.streams.get_mut(key) {
-            stream.set_end(end);
+            stream.set_end_offset(end);
         }
     }
 
     /// Moves the start of a queue into `out` in encoded form, for one write. Appends nothing if the queue must wait for
     /// the next flush. Returns the work that was spent on a shared stream, as input bytes.
-    pub(super) fn encode(&mut self, mut job: EncodeJob<'_>, blocks: &mut Blocks, out: &mut Vec<u8>) -> usize {
+    pub(super) fn encode_queue_front(
+        &mut self,
+        mut job: EncodeJob<'_>,
+        blocks: &mut DeliveryBlocks,
+        out: &mut Vec<u8>,
+    ) -> usize {
         let mut work = 0;
         while !job.queue.is_empty() && out.len() < WRITE_BYTES && work < WRITE_WORK_BYTES {
             let Some(used) = self.encode_piece(&mut job, blocks, &mut work, out) else { break };
-            job.queue.advance(blocks, used);
+            job.queue.discard_sent_bytes(blocks, used);
         }
         work
     }
@@ -228,11 +233,11 @@ impl Compressors {
     fn encode_piece(
         &mut self,
         job: &mut EncodeJob<'_>,
-        blocks: &Blocks,
+        blocks: &DeliveryBlocks,
         work: &mut usize,
         out: &mut Vec<u8>,
     ) -> Option<usize> {
-        let mut bytes = job.queue.first_part(blocks);
+        let mut bytes = job.queue.first_unsent_slice(blocks);
         if job.queue.unsent_head_bytes() > 0 {
             let len = bytes.len().min(job.queue.unsent_head_bytes()).min(PIECE_BYTES_MAX);
             out.extend_from_slice(&bytes[..len]);
@@ -252,28 +257,29 @@ impl Compressors {
             let left = job.state.message_left as usize;
             return Some(self.append_long_message_part(job.state, bytes, left, out));
         }
-        if let Some(len) = job.state.coding.long_frame_len(bytes) {
-            let origin = job.queue.front_origin(blocks);
+        if let Some(len) = job.state.coding.oversized_websocket_frame_len(bytes) {
+            let origin = job.queue.front_position_in_block(blocks);
             let stream = job.state.stream.and_then(|key| self.streams.get_mut(key));
-            let is_shared = stream.zip(origin).is_some_and(|(stream, at)| stream.offset_of(at.mark, len).is_some());
-            let message = bytes.get(..len).filter(|message| frame::is_text(message));
+            let is_shared =
+                stream.zip(origin).is_some_and(|(stream, at)| stream.offset_of_queued_bytes(at.mark, len).is_some());
+            let message = bytes.get(..len).filter(|message| frame::starts_with_text_frame(message));
             let is_ready =
                 message.is_none_or(|message| self.compress_long_message(job.state, message, origin, is_shared, work));
             return is_ready.then(|| self.append_long_message_part(job.state, bytes, len, out));
         }
-        let step = match (job.state.stream, job.queue.front_origin(blocks)) {
+        let step = match (job.state.stream, job.queue.front_position_in_block(blocks)) {
             (Some(key), Some(origin)) => {
                 let front = QueueFront { bytes, origin, heartbeat: job.heartbeat, now: job.now };
-                self.encode_shared(key, job.state, front, work, out)
+                self.encode_shared_stream_piece(key, job.state, front, work, out)
             }
             _ => SharedStep::Private,
         };
         match step {
             SharedStep::Encoded(used) => Some(used),
-            SharedStep::Standalone(wanted) => self.encode_standalone(job.state, bytes, wanted, false, out),
+            SharedStep::Standalone(wanted) => self.encode_piece_without_history(job.state, bytes, wanted, false, out),
             SharedStep::Private => {
                 let may_wait = job.state.stage == BodyStage::Ending || PAGE_BYTES.contains(&job.queue.bytes());
-                self.encode_standalone(job.state, bytes, PIECE_BYTES_MAX, may_wait, out)
+                self.encode_piece_without_history(job.state, bytes, PIECE_BYTES_MAX, may_wait, out)
             }
         }
     }
@@ -290,7 +296,7 @@ impl Compressors {
     ) -> bool {
         if state.long_frame.is_none() {
             state.long_frame =
-                self.long_frames.acquire_ticket(origin.map(|at| (at.block_age, at.start)), message.len());
+                self.long_frames.try_acquire_frame_ticket(origin.map(|at| (at.block_age, at.start)), message.len());
         }
         let ticket = state.long_frame.as_ref();
         let Some((long, is_live)) = ticket.and_then(|ticket| self.long_frames.get_mut(ticket, is_shared)) else {
@@ -299,7 +305,7 @@ impl Compressors {
         let (work, work_max) =
             if is_live { (work, WRITE_WORK_BYTES) } else { (&mut self.replay_work, FLUSH_WORK_BYTES) };
         while long.is_pending() && *work < work_max {
-            *work += long.compress_piece(message, &mut self.standalone) + PIECE_WORK_BYTES;
+            *work += long.compress_next_piece(message, &mut self.standalone) + PIECE_WORK_BYTES;
         }
         !long.is_pending()
     }
@@ -321,7 +327,7 @@ impl Compressors {
         out.extend_from_slice(&rest[..len]);
         let used = if compressed.is_some() && len == rest.len() { left } else { len };
         let message_left = (left - used) as u32;
-        state.record_piece(
+        state.record_encoded_piece(
             0,
             PieceSummary { message_left, enters_window: compressed.is_some(), ..PieceSummary::default() },
         );
@@ -330,7 +336,7 @@ impl Compressors {
     }
 
     /// Appends the shared stream's piece for the start of `bytes`, and makes that piece if no other member has.
-    fn encode_shared(
+    fn encode_shared_stream_piece(
         &mut self,
         key: StreamKey,
         state: &mut CompressionState,
@@ -339,7 +345,7 @@ impl Compressors {
         out: &mut Vec<u8>,
     ) -> SharedStep {
         let Some(stream) = self.streams.get_mut(key) else { return SharedStep::Private };
-        let Some(offset) = stream.offset_of(origin.mark, bytes.len()) else {
+        let Some(offset) = stream.offset_of_queued_bytes(origin.mark, bytes.len()) else {
             let is_heartbeat = state.message_left == 0 && state.coding.equals_sse_message(bytes, heartbeat);
             return if is_heartbeat {
                 encode_heartbeat(stream, &mut self.encoder, state, bytes, out)
@@ -351,12 +357,12 @@ impl Compressors {
             && (piece.is_heartbeat() || piece.matches_queue_front(origin, bytes.len()))
         {
             let used = piece.input_bytes();
-            state.append_logged_piece(serial, piece, out);
-            stream.record_usage(used, now);
+            state.append_shared_stream_piece(serial, piece, out);
+            stream.record_delivered_bytes(used, now);
             return SharedStep::Encoded(used);
         }
-        if stream.is_ahead_of_log(offset) {
-            let len = state.coding.piece_len(bytes, state.message_left, PIECE_BYTES_MAX);
+        if stream.is_offset_not_yet_compressed(offset) {
+            let len = state.coding.next_compression_piece_len(bytes, state.message_left, PIECE_BYTES_MAX);
             let input = PieceInput { coding: state.coding, bytes: &bytes[..len], message_left: state.message_left };
             if self.streams.compress_next_piece(key, &mut self.encoder, input, (origin, offset), state.last_piece, now)
             {
@@ -366,15 +372,16 @@ impl Compressors {
         let Some(stream) = self.streams.get_mut(key) else { return SharedStep::Private };
         match stream.piece_at_offset(offset) {
             Some((serial, piece))
-                if piece.matches_queue_front(origin, bytes.len()) && piece.can_follow(serial, state.last_piece) =>
+                if piece.matches_queue_front(origin, bytes.len())
+                    && piece.is_decodable_after(serial, state.last_piece) =>
             {
                 let used = piece.input_bytes();
-                state.append_logged_piece(serial, piece, out);
-                stream.record_usage(used, now);
+                state.append_shared_stream_piece(serial, piece, out);
+                stream.record_delivered_bytes(used, now);
                 SharedStep::Encoded(used)
             }
             Some((_, piece)) => {
-                let wanted = piece.bytes_to_boundary(offset).min(bytes.len());
+                let wanted = piece.distance_to_start_or_end(offset).min(bytes.len());
                 stream.record_standalone_bytes(offset, wanted, now);
                 SharedStep::Standalone(wanted)
             }
@@ -383,7 +390,7 @@ impl Compressors {
     }
 
     /// Appends a piece without history. Returns `None` if the work limit is reached and the piece `may_wait`.
-    fn encode_standalone(
+    fn encode_piece_without_history(
         &mut self,
         state: &mut CompressionState,
         bytes: &[u8],
@@ -391,22 +398,22 @@ impl Compressors {
         may_wait: bool,
         out: &mut Vec<u8>,
     ) -> Option<usize> {
-        let len = state.coding.piece_len(bytes, state.message_left, wanted);
+        let len = state.coding.next_compression_piece_len(bytes, state.message_left, wanted);
         let input = PieceInput { coding: state.coding, bytes: &bytes[..len], message_left: state.message_left };
         let work = if may_wait { &mut self.replay_work } else { &mut self.live_work };
         let summary = if len < STANDALONE_BYTES_MIN {
             self.encoder.encode(input, None, 0, out)
-        } else if let Some(summary) = self.standalone.append_cached(input, out) {
+        } else if let Some(summary) = self.standalone.append_piece_if_cached(input, out) {
             summary
         } else if *work < FLUSH_WORK_BYTES {
             *work += len + PIECE_WORK_BYTES;
-            self.standalone.compress(&mut self.encoder, input, out)
+            self.standalone.compress_and_cache(&mut self.encoder, input, out)
         } else if may_wait {
             return None;
         } else {
             self.encoder.encode(input, None, 0, out)
         };
-        state.record_piece(0, summary);
+        state.record_encoded_piece(0, summary);
         Some(len)
     }
 }
@@ -422,7 +429,7 @@ fn encode_heartbeat(
     stream.add_heartbeat(encoder, PieceInput { coding: state.coding, bytes, message_left: 0 }, state.last_piece);
     match stream.piece_after(state.last_piece) {
         Some((serial, piece)) if piece.is_heartbeat() => {
-            state.append_logged_piece(serial, piece, out);
+            state.append_shared_stream_piece(serial, piece, out);
             SharedStep::Encoded(bytes.len())
         }
         _ => SharedStep::Private,

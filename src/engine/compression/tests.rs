@@ -38,7 +38,7 @@ struct TestConsumer {
 struct TestCore {
     coding: Coding,
     compressors: Compressors,
-    blocks: Blocks,
+    blocks: DeliveryBlocks,
     groups: [(Option<StreamKey>, u64); 2],
     consumers: Vec<TestConsumer>,
     events: u64,
@@ -48,7 +48,7 @@ impl TestCore {
     fn new(coding: Coding, compressors_max: usize) -> Self {
         let settings = CoreSettings { compressors_max, ..CoreSettings::default() };
         let compressors = Compressors::new(&settings);
-        let blocks = Blocks::default();
+        let blocks = DeliveryBlocks::default();
         Self { coding, compressors, blocks, groups: Default::default(), consumers: Vec::new(), events: 0 }
     }
 
@@ -77,22 +77,22 @@ impl TestCore {
         let mut wire = Vec::new();
         let mut checksum = GzipChecksum::default();
         if let Coding::Gzip { output, .. } = self.coding {
-            checksum = GzipChecksum::begin(output, b": open\n\n", &mut wire);
+            checksum = GzipChecksum::write_gzip_header(output, b": open\n\n", &mut wire);
             assert!(ends_with_sync_flush(self.coding, &wire), "an inflater may hold back the first message");
         }
         let plain = if wire.is_empty() { Vec::new() } else { self.frame_text(": open\n\n") };
         let mut state = CompressionState::new(self.coding, checksum);
-        self.compressors.join_stream(&mut self.groups[group].0, &mut state);
+        self.compressors.join_shared_stream(&mut self.groups[group].0, &mut state);
         self.consumers.push(TestConsumer { group, state, queue: WriteQueue::default(), plain, wire, is_open: true });
     }
 
     /// Sends an event to the groups in the bit set `groups`, except to the consumer `dropped`.
     fn publish(&mut self, len: usize, groups: u8, dropped: Option<usize>) {
         let event = self.next_event(len);
-        let run = self.blocks.write(Lane(0), &event);
+        let run = self.blocks.append_shared(Lane(0), &event);
         for (group, (key, end)) in self.groups.iter_mut().enumerate().filter(|(group, _)| groups >> group & 1 == 1) {
             *end += event.len() as u64;
-            key.iter().for_each(|key| self.compressors.set_stream_end(*key, *end));
+            key.iter().for_each(|key| self.compressors.set_stream_end_offset(*key, *end));
             for (index, consumer) in self.consumers.iter_mut().enumerate() {
                 if consumer.group == group && consumer.is_open && Some(index) != dropped {
                     assert!(consumer.queue.push(&mut self.blocks, run, *end));
@@ -102,27 +102,27 @@ impl TestCore {
         }
     }
 
-    fn push_private(&mut self, index: usize, bytes: &[u8], mark: u64) {
-        let run = self.blocks.write_private(bytes);
+    fn push_to_one_consumer(&mut self, index: usize, bytes: &[u8], mark: u64) {
+        let run = self.blocks.append_for_one_connection(bytes);
         assert!(self.consumers[index].queue.push(&mut self.blocks, run, mark));
         self.consumers[index].plain.extend(bytes);
     }
 
     fn send_heartbeat(&mut self, index: usize) {
         if self.consumers[index].queue.is_empty() {
-            self.push_private(index, &self.frame_text(HEARTBEAT), 0);
+            self.push_to_one_consumer(index, &self.frame_text(HEARTBEAT), 0);
         }
     }
 
     /// Makes one write. Returns its length and the work spent on a shared stream.
-    fn write(&mut self, index: usize) -> (usize, usize) {
+    fn write_once_to_consumer(&mut self, index: usize) -> (usize, usize) {
         let TestConsumer { state, queue, wire, .. } = &mut self.consumers[index];
         let mut out = Vec::new();
         let job = EncodeJob { state, queue, heartbeat: HEARTBEAT.as_bytes(), now: Now(0) };
-        let work = self.compressors.encode(job, &mut self.blocks, &mut out);
+        let work = self.compressors.encode_queue_front(job, &mut self.blocks, &mut out);
         assert!(out.len() <= crate::engine::socket::tls::PLAINTEXT_BYTES_MAX);
         assert!(work <= WRITE_WORK_BYTES + PIECE_BYTES_MAX + 2 * PIECE_WORK_BYTES, "one write stalls the core");
-        assert!(self.compressors.long_frames.bytes() <= LONG_FRAMES_BYTES_MAX);
+        assert!(self.compressors.long_frames.bytes_toward_memory_limit() <= LONG_FRAMES_BYTES_MAX);
         assert!(state.is_finished() || ends_with_sync_flush(self.coding, &out), "an inflater may hold back this write");
         wire.extend(&out);
         (out.len(), work)
@@ -135,7 +135,7 @@ impl TestCore {
         while self.consumers.iter().any(|consumer| !consumer.queue.is_empty()) {
             self.compressors.begin_flush();
             for (index, total) in lens.iter_mut().enumerate() {
-                let (len, work) = self.write(index);
+                let (len, work) = self.write_once_to_consumer(index);
                 *total += len;
                 total_work += work;
             }
@@ -156,12 +156,12 @@ impl TestCore {
             };
             consumer.queue.truncate_at_message_boundary(&mut self.blocks, message_len);
             consumer.plain.truncate(consumer.plain.len() - (before - consumer.queue.bytes()));
-            self.compressors.leave_stream(&mut consumer.state);
+            self.compressors.leave_shared_stream(&mut consumer.state);
         }
         if matches!(self.coding, Coding::Gzip { .. }) {
-            let run = self.blocks.write_private(END_MARKER);
+            let run = self.blocks.append_for_one_connection(END_MARKER);
             assert!(consumer.queue.push(&mut self.blocks, run, 0));
-            consumer.state.on_end_queued();
+            consumer.state.on_end_marker_queued();
         }
     }
 
@@ -183,9 +183,9 @@ impl TestCore {
                 }
             }
             assert_eq!(expected.count(), 0, "messages are missing");
-            self.compressors.leave_stream(state);
+            self.compressors.leave_shared_stream(state);
         }
-        assert_eq!(self.compressors.active_count(), 0);
+        assert_eq!(self.compressors.active_compressor_count(), 0);
         early
     }
 }
@@ -300,9 +300,9 @@ proptest! {
                 TestStep::Publish { len, groups, dropped } => core.publish(len, groups, dropped),
                 TestStep::Replay { index, events } if is_open(index) => {
                     let page: Vec<u8> = (0..events).flat_map(|_| core.next_event(500)).collect();
-                    core.push_private(index, &page, PRIVATE);
+                    core.push_to_one_consumer(index, &page, PRIVATE);
                 }
-                TestStep::Reply(index) if is_open(index) => core.push_private(index, &core.frame_text(": x\n\n"), PRIVATE),
+                TestStep::Reply(index) if is_open(index) => core.push_to_one_consumer(index, &core.frame_text(": x\n\n"), PRIVATE),
                 TestStep::Heartbeat(index) if is_open(index) => {
                     has_lone_heartbeats = true;
                     core.send_heartbeat(index);
@@ -312,7 +312,7 @@ proptest! {
                     let open: Vec<usize> = (0..core.consumers.len()).filter(|at| core.consumers[*at].is_open).collect();
                     open.into_iter().for_each(|index| core.send_heartbeat(index));
                 }
-                TestStep::Write(index) if index < core.consumers.len() => drop(core.write(index)),
+                TestStep::Write(index) if index < core.consumers.len() => drop(core.write_once_to_consumer(index)),
                 TestStep::Flush => drop(core.flush()),
                 TestStep::Detach(index) if is_open(index) => {
                     core.consumers[index].queue.move_to_backlog(&mut core.blocks, u64::MAX);
@@ -320,7 +320,7 @@ proptest! {
                 TestStep::Move(index) if is_open(index) => {
                     let consumer = &mut core.consumers[index];
                     consumer.group ^= 1;
-                    core.compressors.join_stream(&mut core.groups[consumer.group].0, &mut consumer.state);
+                    core.compressors.join_shared_stream(&mut core.groups[consumer.group].0, &mut consumer.state);
                 }
                 TestStep::End { index, cuts } if is_open(index) => core.end_consumer(index, cuts),
                 _ => {}
@@ -369,7 +369,7 @@ fn heartbeats_and_short_websocket_replies_keep_consumers_on_the_shared_stream() 
             core.flush();
         }
         if matches!(coding, Coding::WebSocket { .. }) {
-            core.push_private(2, &core.frame_text(r#"{"type":"pong"}"#), PRIVATE);
+            core.push_to_one_consumer(2, &core.frame_text(r#"{"type":"pong"}"#), PRIVATE);
         }
         let (lens, _) = publish_and_flush(&mut core, 1);
         assert!(lens.iter().all(|len| *len < WITH_HISTORY), "{lens:?}");
@@ -397,12 +397,12 @@ fn disconnect_drops_a_long_websocket_message_unless_its_frame_has_begun() {
         let mut core = TestCore::new(CODINGS[2], 1);
         core.add_consumer(0);
         core.publish(300_000, 1, None);
-        while core.write(0).0 == 0 && has_begun {}
+        while core.write_once_to_consumer(0).0 == 0 && has_begun {}
         core.end_consumer(0, true);
         assert_eq!(core.consumers[0].queue.is_empty(), !has_begun);
         // A `closing` message can be long too.
         let closing = core.next_event(200_000);
-        core.push_private(0, &closing, PRIVATE);
+        core.push_to_one_consumer(0, &closing, PRIVATE);
         core.finish_and_verify();
     }
 }
@@ -413,12 +413,12 @@ fn a_long_websocket_message_goes_uncompressed_beyond_the_size_or_memory_limit() 
     let lens = [MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX - 10, MESSAGE_BYTES_MAX - 10, 100_000];
     for (index, len) in lens.into_iter().enumerate() {
         core.add_consumer(0);
-        core.push_private(index, &core.frame_text(&"x".repeat(len)), PRIVATE);
+        core.push_to_one_consumer(index, &core.frame_text(&"x".repeat(len)), PRIVATE);
     }
     let (sent, _) = core.flush();
     let is_compressed: Vec<bool> = sent.iter().zip(lens).map(|(sent, len)| *sent < len).collect();
     assert_eq!(is_compressed, [false, true, true, false], "{sent:?}");
-    core.push_private(3, &core.frame_text(&"x".repeat(100_000)), PRIVATE);
+    core.push_to_one_consumer(3, &core.frame_text(&"x".repeat(100_000)), PRIVATE);
     assert!(core.flush().0[3] < 1000, "the memory is free again");
     core.finish_and_verify();
 }
@@ -429,9 +429,9 @@ fn long_websocket_messages_of_replays_share_the_work_limit() {
     for index in 0..10 {
         core.add_consumer(0);
         let event = core.next_event(60_000);
-        core.push_private(index, &event, PRIVATE);
+        core.push_to_one_consumer(index, &event, PRIVATE);
     }
-    assert_eq!((0..10).filter(|index| core.write(*index).0 > 0).count(), 1);
+    assert_eq!((0..10).filter(|index| core.write_once_to_consumer(*index).0 > 0).count(), 1);
     core.finish_and_verify();
 }
 
@@ -445,7 +445,7 @@ fn the_last_compressor_moves_to_the_group_that_saves_most() {
     assert!(lens[0] < WITH_HISTORY && lens[1] > WITH_HISTORY, "{lens:?}");
     let lens = (0..20).map(|_| publish_and_flush(&mut core, 3).0).last().unwrap();
     assert!(lens[0] > WITH_HISTORY && lens[10] < WITH_HISTORY, "{lens:?}");
-    assert_eq!(core.compressors.active_count(), 1);
+    assert_eq!(core.compressors.active_compressor_count(), 1);
     core.finish_and_verify();
 }
 
@@ -455,15 +455,15 @@ fn beyond_the_work_limit_replays_wait_and_live_events_go_uncompressed() {
     for index in 0..20 {
         core.add_consumer(0);
         let page: Vec<u8> = (0..40).flat_map(|_| core.next_event(500)).collect();
-        core.push_private(index, &page, PRIVATE);
+        core.push_to_one_consumer(index, &page, PRIVATE);
     }
-    let written = (0..20).filter(|index| core.write(*index).0 > 0).count();
+    let written = (0..20).filter(|index| core.write_once_to_consumer(*index).0 > 0).count();
     assert_eq!(written, 4, "64 KiB of replays per flush, in pages of 20 KiB");
     core.flush();
     let lens: Vec<usize> = (0..100)
         .map(|_| {
             core.publish(500, 1, None);
-            core.write(0).0
+            core.write_once_to_consumer(0).0
         })
         .collect();
     assert!(lens[0] < 500 && lens[99] > 500, "{lens:?}");
@@ -472,5 +472,5 @@ fn beyond_the_work_limit_replays_wait_and_live_events_go_uncompressed() {
 
 #[test]
 fn a_compressed_consumer_takes_little_memory() {
-    assert!(crate::base::footprint::allocation_bytes(size_of::<CompressionState>()) <= 112);
+    assert!(crate::base::memory_footprint::allocation_bytes(size_of::<CompressionState>()) <= 112);
 }

@@ -71,7 +71,7 @@ impl CloseState {
     }
 
     /// Enters [`ClosePhase::Finishing`]. Returns false if the connection was not open.
-    pub(in crate::engine) const fn begin_finishing(&mut self, linger: Linger) -> bool {
+    pub(in crate::engine) const fn enter_finishing_phase(&mut self, linger: Linger) -> bool {
         let was_open = self.is_open();
         if was_open {
             self.phase = ClosePhase::Finishing(linger);
@@ -118,11 +118,11 @@ impl Linger {
     }
 
     /// Creates limits like [`Linger::new`], whose timeout starts only when the whole response has been written.
-    pub(in crate::engine) fn after_response(timeout: Duration) -> Self {
+    pub(in crate::engine) fn with_timeout_after_response(timeout: Duration) -> Self {
         Self { is_response: true, ..Self::new(timeout) }
     }
 
-    pub(in crate::engine) const fn starts_after_response(self) -> bool {
+    pub(in crate::engine) const fn timeout_starts_after_response(self) -> bool {
         self.is_response
     }
 
@@ -134,12 +134,12 @@ impl Linger {
         progress_at.after(Duration::from_millis(u64::from(self.timeout_ms)))
     }
 
-    pub(in crate::engine) const fn is_extensible(self) -> bool {
+    pub(in crate::engine) const fn is_timeout_extensible(self) -> bool {
         !self.strict
     }
 
     /// Counts discarded input. Returns whether it is within the limit.
-    pub(in crate::engine) fn count_discarded(&mut self, bytes: usize) -> bool {
+    pub(in crate::engine) fn count_discarded_input(&mut self, bytes: usize) -> bool {
         let left = u32::try_from(bytes).ok().and_then(|bytes| self.discard_bytes.checked_sub(bytes));
         self.discard_bytes = left.unwrap_or(0);
         left.is_some()
@@ -161,13 +161,13 @@ mod tests {
         assert!(!close_state.on_queue_emptied(), "a write must not finish a connection that is not closing");
         assert!(close_state.set_reason(Ending::Timeout) && close_state.is_open());
         assert!(
-            close_state.begin_finishing(linger)
-                && !close_state.begin_finishing(Linger::with_fixed_timeout(Duration::ZERO))
+            close_state.enter_finishing_phase(linger)
+                && !close_state.enter_finishing_phase(Linger::with_fixed_timeout(Duration::ZERO))
         );
         assert!(close_state.on_queue_emptied() && !close_state.on_queue_emptied());
         assert_eq!(close_state.phase(), ClosePhase::Lingering(linger));
         assert!(!close_state.set_reason(Ending::Peer));
-        assert!(close_state.mark_ended() && !close_state.mark_ended() && !close_state.begin_finishing(linger));
+        assert!(close_state.mark_ended() && !close_state.mark_ended() && !close_state.enter_finishing_phase(linger));
         assert_eq!((close_state.phase(), close_state.reason()), (ClosePhase::Over, Some(Ending::Timeout)));
     }
 
@@ -179,7 +179,7 @@ mod tests {
         assert_eq!(linger.deadline(Now(1000)), Deadline(2000));
         linger.shorten_timeout(Duration::from_secs(3));
         assert_eq!(linger.deadline(Now(1000)), Deadline(2000));
-        assert!(linger.count_discarded(DISCARD_BYTES_MAX));
-        assert!(!linger.count_discarded(1));
+        assert!(linger.count_discarded_input(DISCARD_BYTES_MAX));
+        assert!(!linger.count_discarded_input(1));
     }
 }

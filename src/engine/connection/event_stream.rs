@@ -49,7 +49,7 @@ impl EventStream {
         }
     }
 
-    pub(in crate::engine) const fn group(&self) -> Group {
+    pub(in crate::engine) const fn backpressure_group(&self) -> Group {
         self.group
     }
 
@@ -58,11 +58,11 @@ impl EventStream {
     }
 
     /// Returns the heartbeat message, without framing.
-    pub(in crate::engine) const fn heartbeat(&self) -> &'static [u8] {
+    pub(in crate::engine) const fn heartbeat_message(&self) -> &'static [u8] {
         self.heartbeat
     }
 
-    pub(in crate::engine) const fn on_pushed(&mut self, now: Now) {
+    pub(in crate::engine) const fn on_message_queued(&mut self, now: Now) {
         self.sent_at = now;
     }
 
@@ -101,14 +101,14 @@ impl EventStream {
     }
 
     /// Counts discarded input. Returns whether it is within the limit.
-    pub(in crate::engine) const fn count_discarded(&mut self, bytes: usize) -> bool {
+    pub(in crate::engine) const fn count_discarded_input(&mut self, bytes: usize) -> bool {
         self.discarded_bytes = self.discarded_bytes.saturating_add(bytes);
         self.discarded_bytes <= DISCARD_BYTES_MAX
     }
 }
 
 /// Returns the function that measures the first message in bytes with this framing.
-pub(in crate::engine) const fn message_len_fn(framing: StreamFraming) -> fn(&[u8]) -> Option<usize> {
+pub(in crate::engine) const fn message_length_parser(framing: StreamFraming) -> fn(&[u8]) -> Option<usize> {
     match framing {
         StreamFraming::Chunked => chunk_len,
         StreamFraming::UntilClose => sse_message_len,
@@ -144,7 +144,7 @@ mod tests {
     }
 
     /// Returns the most of 1,000 streams' deadlines that fall into the same 100 ms. An even spread gives 20.
-    fn largest_burst(streams: &[EventStream]) -> usize {
+    fn most_heartbeats_in_100_ms(streams: &[EventStream]) -> usize {
         let mut slots: Vec<u64> = streams.iter().map(|sse| sse.deadline().0 / 100).collect();
         slots.sort_unstable();
         slots.chunk_by(|a, b| a == b).map(<[u64]>::len).max().unwrap()
@@ -154,24 +154,24 @@ mod tests {
     fn heartbeats_stay_spread_at_startup_after_a_common_event_and_after_a_pause() {
         let open = |seed| EventStream { sent_at: Now(0), ..test_stream(StreamFraming::Chunked, seed) };
         let mut streams: Vec<EventStream> = (0..1000).map(open).collect();
-        assert!(largest_burst(&streams) <= 25);
+        assert!(most_heartbeats_in_100_ms(&streams) <= 25);
         for sse in &mut streams {
             let due = sse.deadline().0;
             sse.on_deadline(Now(due), true, &mut Vec::new());
             assert_eq!(sse.deadline().0, due + 10_000, "further heartbeats keep the whole interval");
-            sse.on_pushed(Now(12_000));
+            sse.on_message_queued(Now(12_000));
             assert!((17_000..=22_000).contains(&sse.deadline().0));
         }
-        assert!(largest_burst(&streams) <= 25);
+        assert!(most_heartbeats_in_100_ms(&streams) <= 25);
         streams.iter_mut().for_each(|sse| sse.on_deadline(Now(60_000), true, &mut Vec::new()));
-        assert!(largest_burst(&streams) <= 25);
+        assert!(most_heartbeats_in_100_ms(&streams) <= 25);
     }
 
     #[test]
     fn idle_stream_gets_a_heartbeat_and_a_delivery_postpones_it() {
         let mut sse = test_stream(StreamFraming::Chunked, 0);
         let mut out = Vec::new();
-        sse.on_pushed(Now(104_000));
+        sse.on_message_queued(Now(104_000));
         sse.on_deadline(Now(110_000), true, &mut out);
         assert!(out.is_empty());
         assert_eq!(sse.deadline(), Deadline(114_000));
@@ -184,7 +184,7 @@ mod tests {
     fn changed_interval_counts_from_the_last_message() {
         let mut sse = test_stream(StreamFraming::UntilClose, 0);
         let mut out = Vec::new();
-        sse.on_pushed(Now(104_000));
+        sse.on_message_queued(Now(104_000));
         sse.set_heartbeat_interval(Duration::from_secs(2));
         assert_eq!(sse.deadline(), Deadline(106_000));
         sse.set_heartbeat_interval(Duration::from_secs(60));
@@ -219,8 +219,8 @@ mod tests {
 
     #[test]
     fn the_end_of_a_message_is_found_in_either_framing() {
-        assert_eq!(message_len_fn(StreamFraming::UntilClose)(b"data: 1\n\ndata: 2\n\n"), Some(9));
-        assert_eq!(message_len_fn(StreamFraming::UntilClose)(b"data: 1\n"), None);
-        assert_eq!(message_len_fn(StreamFraming::Chunked)(b"3\r\nabc\r\n3\r\n"), Some(8));
+        assert_eq!(message_length_parser(StreamFraming::UntilClose)(b"data: 1\n\ndata: 2\n\n"), Some(9));
+        assert_eq!(message_length_parser(StreamFraming::UntilClose)(b"data: 1\n"), None);
+        assert_eq!(message_length_parser(StreamFraming::Chunked)(b"3\r\nabc\r\n3\r\n"), Some(8));
     }
 }

@@ -1,6 +1,6 @@
 //! The HTTP state machine of a connection, which decodes requests and bodies. It does no I/O.
 //!
-//! `core/service_host/feed.rs` drives it, calls the service and sets the timeouts.
+//! `core/service_host/input_dispatch.rs` drives it, calls the service and sets the timeouts.
 //!
 //! ```text
 //! Head ──request──▶ Answer ──read_body──▶ Body ──complete──▶ Answer ──answer──▶ Head
@@ -19,7 +19,7 @@ use crate::engine::service::{HttpError, Terms};
 use crate::limits::{DISCARD_BYTES_MAX, RECEIVE_BYTES_FREE};
 use crate::ops::metrics::{Endpoint, RouteLabel};
 use crate::wire::Decoded;
-use crate::wire::deflate::offer::CompressionOffer;
+use crate::wire::deflate::negotiation::CompressionOffer;
 use crate::wire::http1::body::{BodyDecoder, BodyError};
 use crate::wire::http1::gzip::{Inflater, has_content_encoding};
 use crate::wire::http1::head::{HeadLimits, HeadSearch};
@@ -108,7 +108,7 @@ pub(in crate::engine) enum HttpStep<'a> {
     Request(RequestHead<'a>),
     /// A complete body. Its request now needs a response.
     Body {
-        /// The tag given to [`Http::read_body`].
+        /// The tag given to [`Http::begin_receiving_body`].
         tag: u32,
         body: Vec<u8>,
     },
@@ -137,7 +137,7 @@ pub(in crate::engine) enum WaitingFor {
 
 impl Http {
     /// Returns the state of a connection whose request the service has deferred.
-    pub(in crate::engine) fn deferred() -> Self {
+    pub(in crate::engine) fn for_deferred_request() -> Self {
         Self { state: HttpState::Deferred, search: HeadSearch::default() }
     }
 
@@ -159,7 +159,7 @@ impl Http {
         matches!(self.state, HttpState::Head) && self.search.is_begun()
     }
 
-    pub(in crate::engine) const fn waiting_for(&self) -> WaitingFor {
+    pub(in crate::engine) const fn awaited_stage(&self) -> WaitingFor {
         match &self.state {
             HttpState::Head if self.search.is_begun() => WaitingFor::Head,
             HttpState::Head => WaitingFor::Request,
@@ -194,7 +194,7 @@ impl Http {
     }
 
     /// Records that the current request is being passed to the service.
-    pub(in crate::engine) fn mark_dispatched(&mut self) {
+    pub(in crate::engine) fn mark_request_dispatched(&mut self) {
         if let HttpState::Answer(exchange) = &mut self.state {
             exchange.passed_on = true;
         }
@@ -220,7 +220,7 @@ impl Http {
         }
     }
 
-    pub(in crate::engine) const fn is_dispatched(&self) -> bool {
+    pub(in crate::engine) const fn is_request_dispatched(&self) -> bool {
         matches!(&self.state, HttpState::Answer(Exchange { passed_on: true, .. }))
     }
 
@@ -229,7 +229,7 @@ impl Http {
     ///
     /// # Errors
     /// The declared length exceeds `bytes_max`.
-    pub(in crate::engine) fn read_body(
+    pub(in crate::engine) fn begin_receiving_body(
         &mut self,
         tag: u32,
         mut buffer: Vec<u8>,
@@ -247,7 +247,7 @@ impl Http {
         let HttpState::Answer(mut exchange) = std::mem::take(&mut self.state) else { return Ok(false) };
         exchange.unread = Framing::None;
         let ask = exchange.expect_continue && unread != Framing::None;
-        buffer.reserve_exact(initial_capacity(unread).min(bytes_max));
+        buffer.reserve_exact(initial_body_capacity(unread).min(bytes_max));
         self.state = HttpState::Body(IncomingBody {
             exchange,
             decoder: BodyDecoder::new(unread),
@@ -263,7 +263,7 @@ impl Http {
     /// Prepares for an error response that closes the connection. Must not be called while a body is being discarded,
     /// because that request already has its response.
     pub(in crate::engine) fn prepare_error_response(&mut self) {
-        self.await_response();
+        self.enter_awaiting_response_state();
         if let HttpState::Answer(exchange) = &mut self.state {
             exchange.to.keep_alive = false;
         }
@@ -296,9 +296,9 @@ impl Http {
     }
 
     /// Returns the memory held for the body being received.
-    pub(in crate::engine) fn held_bytes(&self) -> usize {
+    pub(in crate::engine) fn body_memory_bytes(&self) -> usize {
         match &self.state {
-            HttpState::Body(body) => body.bytes.capacity() + body.inflater.held_bytes(),
+            HttpState::Body(body) => body.bytes.capacity() + body.inflater.decoder_memory_bytes(),
             _ => 0,
         }
     }
@@ -313,7 +313,7 @@ impl Http {
     /// Reports the body's progress to its timer.
     pub(in crate::engine) fn record_upload_progress(&mut self, now: Now) {
         if let HttpState::Body(body) = &mut self.state {
-            body.upload.on_bytes(body.bytes.len(), now);
+            body.upload.record_total_received(body.bytes.len(), now);
         }
     }
 
@@ -340,7 +340,7 @@ impl Http {
         matches!(&self.state, HttpState::Body(body) if body.exchange.gzip)
     }
 
-    fn await_response(&mut self) {
+    fn enter_awaiting_response_state(&mut self) {
         self.state = HttpState::Answer(match std::mem::take(&mut self.state) {
             HttpState::Answer(exchange) => exchange,
             HttpState::Body(body) => body.exchange,
@@ -368,7 +368,7 @@ impl Http {
     fn decode_body<'a>(&mut self, input: &'a [u8]) -> (usize, HttpStep<'a>) {
         let HttpState::Body(body) = &mut self.state else { return (0, HttpStep::Need) };
         let decoded = if body.exchange.gzip {
-            body.inflater.step(&mut body.decoder, input, body.bytes_max, &mut body.bytes)
+            body.inflater.inflate_next_input(&mut body.decoder, input, body.bytes_max, &mut body.bytes)
         } else {
             body.decoder.decode(input, body.bytes_max, &mut body.bytes)
         };
@@ -377,7 +377,7 @@ impl Http {
             Ok(progress) => {
                 let tag = body.tag;
                 let content = std::mem::take(&mut body.bytes);
-                self.await_response();
+                self.enter_awaiting_response_state();
                 (progress.consumed, HttpStep::Body { tag, body: content })
             }
             Err(fault) => {
@@ -440,7 +440,7 @@ impl Exchange {
     }
 }
 
-const fn initial_capacity(content: Framing) -> usize {
+const fn initial_body_capacity(content: Framing) -> usize {
     match content {
         Framing::None => 0,
         Framing::Length(length) if length < BODY_INITIAL_CAPACITY_MAX as u64 => length as usize,
@@ -491,7 +491,7 @@ mod tests {
                     }
                     HttpStep::Request(head) if head.method == "POST" => {
                         let method = head.method.to_owned();
-                        match http.read_body(7, Vec::new(), LIMIT, Now(0), TIME) {
+                        match http.begin_receiving_body(7, Vec::new(), LIMIT, Now(0), TIME) {
                             Ok(_) => true,
                             Err(fault) => {
                                 http.prepare_error_response();
@@ -523,7 +523,7 @@ mod tests {
     }
 
     #[track_caller]
-    fn assert_steps(input: &str, expected: &[&str]) {
+    fn assert_decode_steps_at_any_split(input: &str, expected: &[&str]) {
         for cut in 0..=input.len() {
             assert_eq!(feed_split_input(input.as_bytes(), cut), expected, "cut at {cut}");
         }
@@ -531,7 +531,7 @@ mod tests {
 
     #[test]
     fn pipelined_requests_are_decoded_one_at_a_time() {
-        assert_steps(
+        assert_decode_steps_at_any_split(
             "GET /a HTTP/1.1\r\nHost: x\r\n\r\nPOST /b HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nhello\
              POST /c HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhe\r\n3\r\nllo\r\n0\r\n\r\n\
              GET /d HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n",
@@ -541,11 +541,11 @@ mod tests {
 
     #[test]
     fn oversized_body_closes_the_connection() {
-        assert_steps(
+        assert_decode_steps_at_any_split(
             "POST /a HTTP/1.1\r\nHost: x\r\nContent-Length: 21\r\n\r\n012345678901234567890",
             &["POST BodyTooLarge(20) false"],
         );
-        assert_steps(
+        assert_decode_steps_at_any_split(
             "POST /a HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n14\r\n01234567890123456789\r\n1\r\n0",
             &["BodyTooLarge(20) false"],
         );
@@ -553,26 +553,26 @@ mod tests {
 
     #[test]
     fn invalid_request_closes_the_connection() {
-        assert_steps("GET / HTTP/2.0\r\n\r\n", &["Version false"]);
+        assert_decode_steps_at_any_split("GET / HTTP/2.0\r\n\r\n", &["Version false"]);
     }
 
     #[test]
     fn unwanted_body_is_discarded_up_to_a_limit() {
-        assert_steps(
+        assert_decode_steps_at_any_split(
             "GET /a HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n\r\nabcGET /b HTTP/1.1\r\nHost: x\r\n\r\n",
             &["GET /a true", "GET /b true"],
         );
-        assert_steps(
+        assert_decode_steps_at_any_split(
             "GET /a HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\nzz\r\n",
             &["GET /a true", "abandon"],
         );
         let endless = format!("GET /a HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n", DISCARD_BYTES_MAX + 1);
-        assert_steps(&endless, &["GET /a false"]);
+        assert_decode_steps_at_any_split(&endless, &["GET /a false"]);
     }
 
     #[test]
     fn response_instead_of_100_continue_closes_the_connection() {
-        assert_steps(
+        assert_decode_steps_at_any_split(
             "GET /a HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 3\r\n\r\n",
             &["GET /a false"],
         );
@@ -595,7 +595,7 @@ mod tests {
         let limits = HeadLimits::from(&Limits::default());
         http.decode_next(b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n", &limits);
         assert!(http.upload_timer_mut().is_none());
-        http.read_body(0, Vec::new(), 90_000, Now(500), TIME).unwrap();
+        http.begin_receiving_body(0, Vec::new(), 90_000, Now(500), TIME).unwrap();
         let mut deadline = |input: &[u8], now| {
             http.decode_next(input, &limits);
             http.record_upload_progress(Now(now));
@@ -612,12 +612,12 @@ mod tests {
         let mut http = Http::default();
         let limits = HeadLimits::from(&Limits::default());
         http.decode_next(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n", &limits);
-        assert!(!http.has_response_metadata() && !http.is_dispatched());
+        assert!(!http.has_response_metadata() && !http.is_request_dispatched());
         http.set_response_metadata(Terms { fields: vec![("vary", "origin".into())], endpoint: Endpoint::Events }, None);
-        http.mark_dispatched();
-        http.read_body(0, Vec::new(), 9, Now(0), TIME).unwrap();
+        http.mark_request_dispatched();
+        http.begin_receiving_body(0, Vec::new(), 9, Now(0), TIME).unwrap();
         http.prepare_error_response();
-        assert!(http.has_response_metadata() && http.is_dispatched());
+        assert!(http.has_response_metadata() && http.is_request_dispatched());
         let (to, terms) = http.complete_request(false).unwrap();
         assert!(!to.keep_alive && terms.is_some_and(|terms| terms.fields == [("vary", "origin".into())]));
         assert!(!http.has_response_metadata());

@@ -17,7 +17,7 @@ impl LeftoverInput {
     }
 
     /// Returns whether decoding needs more input.
-    pub(in crate::engine) const fn is_partial(&self) -> bool {
+    pub(in crate::engine) const fn needs_more_input(&self) -> bool {
         self.partial
     }
 
@@ -56,13 +56,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn consumed_bytes_are_dropped_when_the_rest_is_partial() {
+    fn consumed_bytes_are_freed_once_the_remainder_needs_more_input() {
         let mut leftover = LeftoverInput::new(b"GET / ...GET", false);
         assert!(leftover.consume(6, false));
-        assert!(!leftover.is_partial());
+        assert!(!leftover.needs_more_input());
         assert_eq!(leftover.unconsumed(), b"...GET");
         assert!(leftover.consume(3, true));
-        assert_eq!((leftover.len(), leftover.is_partial()), (3, true));
+        assert_eq!((leftover.len(), leftover.needs_more_input()), (3, true));
         leftover.extend(b" /");
         assert_eq!(leftover.unconsumed(), b"GET /");
         assert!(!leftover.consume(5, true));

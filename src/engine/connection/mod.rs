@@ -28,7 +28,7 @@ use crate::engine::connection::upload_timer::UploadTimer;
 use crate::engine::connection::websocket::WebSocket;
 use crate::engine::receive_buffer::ReceiveBuffer;
 use crate::engine::service::Group;
-use crate::engine::service::audience::Audience;
+use crate::engine::service::audience_size::AudienceSize;
 use crate::engine::socket::Socket;
 use crate::engine::write_queue::WriteQueue;
 use crate::limits::{Limits, RECEIVE_BYTES_FREE};
@@ -48,7 +48,7 @@ pub(in crate::engine) struct Connection {
     pub(in crate::engine) timers: Timers,
     pub(in crate::engine) membership: ListMembership,
     /// The audience of the push that last found the queue empty. It selects the flush list.
-    pub(in crate::engine) audience: Audience,
+    pub(in crate::engine) audience: AudienceSize,
     /// When the socket last accepted data, or data was added to an empty queue.
     pub(in crate::engine) progress_at: Now,
     /// When a push last found the queue empty, or was held back by the write delay.
@@ -136,7 +136,7 @@ impl Connection {
             leftover: None,
             timers: Timers::new(),
             membership: ListMembership::default(),
-            audience: Audience::default(),
+            audience: AudienceSize::default(),
             progress_at: now,
             behind_since: now,
             receiving_bytes: 0,
@@ -159,11 +159,11 @@ impl Connection {
     }
 
     /// Returns the backpressure group of an SSE stream or WebSocket.
-    pub(in crate::engine) const fn group(&self) -> Option<Group> {
+    pub(in crate::engine) const fn backpressure_group(&self) -> Option<Group> {
         match &self.protocol {
             ProtocolState::Http(_) => None,
-            ProtocolState::WebSocket(protocol) => Some(protocol.group()),
-            ProtocolState::EventStream(protocol) => Some(protocol.group()),
+            ProtocolState::WebSocket(protocol) => Some(protocol.backpressure_group()),
+            ProtocolState::EventStream(protocol) => Some(protocol.backpressure_group()),
         }
     }
 
@@ -180,7 +180,7 @@ impl Connection {
     }
 
     /// Returns whether the service may queue messages.
-    pub(in crate::engine) fn accepts_pushes(&self) -> bool {
+    pub(in crate::engine) fn accepts_outgoing_messages(&self) -> bool {
         self.close_state.is_open()
             && self.close_state.reason().is_none()
             && match &self.protocol {
@@ -208,7 +208,7 @@ impl Connection {
 
     /// Returns whether the socket may have input, or buffered input can be decoded.
     pub(in crate::engine) fn has_input(&self) -> bool {
-        self.flags.readable || self.leftover.as_ref().is_some_and(|leftover| !leftover.is_partial())
+        self.flags.readable || self.leftover.as_ref().is_some_and(|leftover| !leftover.needs_more_input())
     }
 
     /// Returns the bytes received of the current head, body or message, or `None` if input is being discarded.
@@ -223,9 +223,9 @@ impl Connection {
             }
             (ClosePhase::Open, ProtocolState::Http(protocol)) => Some(protocol.body_bytes()),
             (ClosePhase::Open, ProtocolState::WebSocket(protocol)) if protocol.has_compressed_message() => {
-                Some(RECEIVE_BYTES_FREE + protocol.message_bytes())
+                Some(RECEIVE_BYTES_FREE + protocol.current_message_bytes())
             }
-            (ClosePhase::Open, ProtocolState::WebSocket(protocol)) => Some(protocol.message_bytes()),
+            (ClosePhase::Open, ProtocolState::WebSocket(protocol)) => Some(protocol.current_message_bytes()),
             (ClosePhase::Open, ProtocolState::EventStream(_))
             | (ClosePhase::Finishing(_) | ClosePhase::Lingering(_) | ClosePhase::Over, _) => None,
         }
@@ -236,7 +236,7 @@ impl Connection {
         let ProtocolState::Http(protocol) = &self.protocol else { return None };
         let leftover = self.leftover.as_ref().map_or(0, |leftover| leftover.len());
         let unfinished = self.close_state.is_open() && (protocol.is_receiving_body() || protocol.has_partial_head());
-        let record = self.socket.tls().map_or(0, |tls| tls.partial_input().len());
+        let record = self.socket.tls().map_or(0, |tls| tls.incomplete_record_bytes().len());
         unfinished.then(|| record + leftover + protocol.body_bytes())
     }
 
@@ -244,8 +244,10 @@ impl Connection {
     pub(in crate::engine) fn held_bytes(&self) -> usize {
         let leftover = self.leftover.as_ref().map_or(0, |leftover| leftover.held_bytes());
         let protocol = match &self.protocol {
-            ProtocolState::Http(protocol) => protocol.held_bytes(),
-            ProtocolState::WebSocket(protocol) if self.flags.parked => protocol.held_bytes() + protocol.parked_bytes(),
+            ProtocolState::Http(protocol) => protocol.body_memory_bytes(),
+            ProtocolState::WebSocket(protocol) if self.flags.parked => {
+                protocol.held_bytes() + protocol.paused_message_bytes()
+            }
             ProtocolState::WebSocket(protocol) => protocol.held_bytes(),
             ProtocolState::EventStream(_) => 0,
         };
@@ -253,10 +255,10 @@ impl Connection {
     }
 
     /// Returns the function that measures the first message in a queued piece.
-    pub(in crate::engine) const fn message_len_fn(&self) -> fn(&[u8]) -> Option<usize> {
+    pub(in crate::engine) const fn message_length_parser(&self) -> fn(&[u8]) -> Option<usize> {
         match &self.protocol {
             ProtocolState::WebSocket(_) => frame_len,
-            ProtocolState::EventStream(protocol) => event_stream::message_len_fn(protocol.framing()),
+            ProtocolState::EventStream(protocol) => event_stream::message_length_parser(protocol.framing()),
             ProtocolState::Http(_) => |_| None,
         }
     }

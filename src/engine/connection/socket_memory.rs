@@ -20,21 +20,21 @@ impl SocketMemory {
 
     /// Adds bytes that the socket has accepted. Returns by how much [`Self::bytes`] grew.
     #[inline]
-    pub(in crate::engine) fn add_sent(&mut self, sent: usize) -> usize {
+    pub(in crate::engine) fn add_sent_bytes(&mut self, sent: usize) -> usize {
         let before = self.bytes;
         self.bytes = before.saturating_add(sent as u32);
         (self.bytes - before) as usize
     }
 
     /// Replaces the estimate with a measurement.
-    pub(in crate::engine) fn set_measured(&mut self, bytes: u32, now: Now) {
+    pub(in crate::engine) fn set_measured_bytes(&mut self, bytes: u32, now: Now) {
         let has_delivered = bytes < self.bytes;
         self.bytes = bytes;
         self.stalled_since = if has_delivered { None } else { self.stalled_since.or(NonZeroU32::new(now.0 as u32)) };
     }
 
     /// Returns whether the last measurement found that the peer had received something.
-    pub(in crate::engine) const fn has_delivered(self) -> bool {
+    pub(in crate::engine) const fn had_progress_at_last_measurement(self) -> bool {
         self.stalled_since.is_none()
     }
 
@@ -54,15 +54,15 @@ mod tests {
         let second = Duration::from_secs(1);
         for start in [5_000, u64::from(u32::MAX) - 500] {
             let mut socket = SocketMemory::default();
-            socket.add_sent(20_000);
+            socket.add_sent_bytes(20_000);
             assert!(!socket.is_stalled_for(second, Now(start)), "the time before the first measurement does not count");
-            socket.set_measured(21_000, Now(start));
-            socket.add_sent(1_000);
-            socket.set_measured(22_000, Now(start + 999));
+            socket.set_measured_bytes(21_000, Now(start));
+            socket.add_sent_bytes(1_000);
+            socket.set_measured_bytes(22_000, Now(start + 999));
             assert!(!socket.is_stalled_for(second, Now(start + 999)));
             assert!(socket.is_stalled_for(second, Now(start + 1_000)));
-            socket.add_sent(5_000);
-            socket.set_measured(26_000, Now(start + 1_000));
+            socket.add_sent_bytes(5_000);
+            socket.set_measured_bytes(26_000, Now(start + 1_000));
             assert!(!socket.is_stalled_for(second, Now(start + 9_000)));
         }
     }

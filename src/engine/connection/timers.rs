@@ -51,18 +51,18 @@ impl Timers {
         self.deadline
     }
 
-    /// Must be followed by [`Self::arm`].
+    /// Must be followed by [`Self::arm_wheel_entry_if_earlier`].
     pub(in crate::engine) const fn set_deadline(&mut self, deadline: Deadline) {
         self.deadline = deadline;
     }
 
-    /// Must be followed by [`Self::arm`], unless `alarm` is [`NEVER`].
-    pub(in crate::engine) const fn set_alarm(&mut self, alarm: Deadline) {
+    /// Must be followed by [`Self::arm_wheel_entry_if_earlier`], unless `alarm` is [`NEVER`].
+    pub(in crate::engine) const fn set_service_alarm(&mut self, alarm: Deadline) {
         self.alarm = alarm;
     }
 
     /// Returns the time for a new wheel entry, or `None` if the existing entry is early enough.
-    pub(in crate::engine) fn arm(&mut self) -> Option<Deadline> {
+    pub(in crate::engine) fn arm_wheel_entry_if_earlier(&mut self) -> Option<Deadline> {
         let next = self.deadline.min(self.alarm);
         let is_earlier = next < self.armed;
         if is_earlier {
@@ -71,7 +71,7 @@ impl Timers {
         is_earlier.then_some(next)
     }
 
-    /// Records that the connection has no wheel entry, as on a new core. Must be followed by [`Self::arm`].
+    /// Records that the connection has no wheel entry, as on a new core. Must be followed by [`Self::arm_wheel_entry_if_earlier`].
     pub(in crate::engine) const fn clear_wheel_entry(&mut self) {
         self.armed = NEVER;
     }
@@ -85,7 +85,7 @@ impl Timers {
         is_due
     }
 
-    /// Clears and returns the expired timers. Must be followed by [`Self::arm`].
+    /// Clears and returns the expired timers. Must be followed by [`Self::arm_wheel_entry_if_earlier`].
     pub(in crate::engine) fn take_expired(&mut self, now: Now) -> ExpiredTimers {
         let take = |at: &mut Deadline| {
             let is_due = at.is_due(now);
@@ -105,19 +105,19 @@ mod tests {
     #[test]
     fn only_an_earlier_deadline_adds_a_wheel_entry() {
         let mut timers = Timers::new();
-        assert_eq!(timers.arm(), None);
+        assert_eq!(timers.arm_wheel_entry_if_earlier(), None);
         timers.set_deadline(Deadline(20));
-        assert_eq!(timers.arm(), Some(Deadline(20)));
+        assert_eq!(timers.arm_wheel_entry_if_earlier(), Some(Deadline(20)));
         timers.set_deadline(Deadline(50));
-        timers.set_alarm(Deadline(30));
-        assert_eq!(timers.arm(), None, "the timer that is set for 20 fires first");
+        timers.set_service_alarm(Deadline(30));
+        assert_eq!(timers.arm_wheel_entry_if_earlier(), None, "the timer that is set for 20 fires first");
         assert!(
             !timers.on_wheel_entry_expired(Now(19))
                 && timers.on_wheel_entry_expired(Now(20))
                 && !timers.on_wheel_entry_expired(Now(20))
         );
         assert_eq!(timers.take_expired(Now(20)), ExpiredTimers { deadline: false, alarm: false });
-        assert_eq!(timers.arm(), Some(Deadline(30)));
+        assert_eq!(timers.arm_wheel_entry_if_earlier(), Some(Deadline(30)));
         assert_eq!(timers.take_expired(Now(50)), ExpiredTimers { deadline: true, alarm: true });
         assert_eq!(timers.deadline(), NEVER);
     }

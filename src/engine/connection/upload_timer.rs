@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use crate::base::time::{Deadline, Now};
 use crate::limits::{BODY_BYTES_PER_SECOND_MIN, BODY_RATE_TIME, FAVOUR_TIME};
-use crate::ops::test_timeouts::timeout;
+use crate::ops::test_timeouts::test_override_or_default;
 
 /// The size of the read buffer, and the limit on one connection's input per iteration.
 pub(in crate::engine) const CONNECTION_BYTES_MAX: usize = 256 << 10;
@@ -51,7 +51,7 @@ impl UploadTimer {
     }
 
     /// Records the total content received.
-    pub(in crate::engine) fn on_bytes(&mut self, bytes: usize, now: Now) {
+    pub(in crate::engine) fn record_total_received(&mut self, bytes: usize, now: Now) {
         if bytes == self.bytes {
             return;
         }
@@ -60,7 +60,7 @@ impl UploadTimer {
         let waited = self.waits_until.take().is_some();
         if waited || bytes >= self.quota_at {
             self.quota_at = bytes + QUOTA_BYTES;
-            self.until = self.until.max(now.after(timeout("UPLOAD_QUOTA", QUOTA_TIME)));
+            self.until = self.until.max(now.after(test_override_or_default("UPLOAD_QUOTA", QUOTA_TIME)));
         }
     }
 
@@ -86,7 +86,7 @@ impl UploadTimer {
 
     /// Checks the timeouts. `has_room` means that the receive budget has capacity. `must_give_back` means that another
     /// upload needs the memory that this one has borrowed.
-    pub(in crate::engine) fn check(&mut self, now: Now, has_room: bool, must_give_back: bool) -> UploadStatus {
+    pub(in crate::engine) fn check_timeouts(&mut self, now: Now, has_room: bool, must_give_back: bool) -> UploadStatus {
         if has_room {
             self.borrow_check_at = None;
             // Memory has just become free, so the upload is about to be read.
@@ -115,13 +115,13 @@ mod tests {
     const TIME: Duration = Duration::from_secs(30);
 
     fn status_at_second(upload: &mut UploadTimer, second: u64) -> UploadStatus {
-        upload.check(Now(second * 1000), false, false)
+        upload.check_timeouts(Now(second * 1000), false, false)
     }
 
     #[test]
-    fn upload_below_the_quota_gets_exactly_its_initial_timeout() {
+    fn an_upload_with_too_few_bytes_for_an_extension_expires_at_its_initial_timeout() {
         let mut upload = UploadTimer::new(Now(500), TIME);
-        upload.on_bytes(QUOTA_BYTES - 1, Now(29_000));
+        upload.record_total_received(QUOTA_BYTES - 1, Now(29_000));
         assert_eq!(upload.deadline(), Deadline(30_500));
         assert_eq!(status_at_second(&mut upload, 30), UploadStatus::Good);
         assert_eq!(status_at_second(&mut upload, 31), UploadStatus::TooSlow);
@@ -131,7 +131,7 @@ mod tests {
     fn short_timeout_requires_the_same_minimum_rate() {
         let passes = |bytes| {
             let mut upload = UploadTimer::new(Now(0), Duration::from_secs(2));
-            upload.on_bytes(bytes, Now(1_900));
+            upload.record_total_received(bytes, Now(1_900));
             status_at_second(&mut upload, 2) == UploadStatus::Good
         };
         assert!(passes(2048) && !passes(2047));
@@ -141,7 +141,7 @@ mod tests {
     fn early_burst_does_not_pay_for_a_later_stall() {
         let mut upload = UploadTimer::new(Now(0), TIME);
         for second in 0..30 {
-            upload.on_bytes((second + 1) << 20, Now(second as u64 * 1000));
+            upload.record_total_received((second + 1) << 20, Now(second as u64 * 1000));
         }
         assert_eq!(upload.deadline(), Deadline(29_000 + 11_000));
         assert_eq!(status_at_second(&mut upload, 39), UploadStatus::Good);
@@ -156,8 +156,8 @@ mod tests {
                 // Some packets are 0.9 s late.
                 let late = if second % 7 == 0 { 900 } else { 0 };
                 let now = Now(second * 1000 + late);
-                let before = upload.check(now, false, false);
-                upload.on_bytes(second as usize * bytes_per_second, now);
+                let before = upload.check_timeouts(now, false, false);
+                upload.record_total_received(second as usize * bytes_per_second, now);
                 before
             });
             assert_eq!(status.into_iter().all(|status| status == UploadStatus::Good), passes, "{bytes_per_second}");
@@ -167,17 +167,17 @@ mod tests {
     #[test]
     fn wait_for_memory_has_a_separate_timeout() {
         let mut upload = UploadTimer::new(Now(0), TIME);
-        upload.on_bytes(100, Now(0));
+        upload.record_total_received(100, Now(0));
         upload.on_memory_wait(Now(2_000), TIME);
         upload.on_memory_wait(Now(20_000), TIME);
         assert_eq!(upload.deadline(), Deadline(32_000));
         assert_eq!(status_at_second(&mut upload, 31), UploadStatus::Good);
         assert_eq!(status_at_second(&mut upload, 32), UploadStatus::NoRoom);
         // The wait does not time out if memory has become free.
-        assert_eq!(upload.check(Now(32_000), true, false), UploadStatus::Good);
+        assert_eq!(upload.check_timeouts(Now(32_000), true, false), UploadStatus::Good);
         assert_eq!(upload.deadline(), Deadline(33_000));
         // A new quota begins after the wait.
-        upload.on_bytes(101, Now(33_000));
+        upload.record_total_received(101, Now(33_000));
         assert_eq!(upload.deadline(), Deadline(44_000));
         assert_eq!(status_at_second(&mut upload, 44), UploadStatus::TooSlow);
     }
@@ -185,15 +185,15 @@ mod tests {
     #[test]
     fn over_budget_upload_is_rejected_only_when_its_memory_is_needed() {
         let mut upload = UploadTimer::new(Now(0), TIME);
-        assert_eq!(upload.check(Now(0), false, true), UploadStatus::Good, "nothing was borrowed");
-        upload.on_bytes(1 << 20, Now(0));
+        assert_eq!(upload.check_timeouts(Now(0), false, true), UploadStatus::Good, "nothing was borrowed");
+        upload.record_total_received(1 << 20, Now(0));
         upload.on_read_over_budget(Now(0));
         assert_eq!(upload.deadline(), Deadline(1_000));
-        assert_eq!(upload.check(Now(1_000), false, false), UploadStatus::Good);
+        assert_eq!(upload.check_timeouts(Now(1_000), false, false), UploadStatus::Good);
         assert_eq!(upload.deadline(), Deadline(2_000));
-        assert_eq!(upload.check(Now(2_000), false, true), UploadStatus::NoRoom);
+        assert_eq!(upload.check_timeouts(Now(2_000), false, true), UploadStatus::NoRoom);
         // Borrowing ends once the budget has capacity.
-        assert_eq!(upload.check(Now(3_000), true, false), UploadStatus::Good);
+        assert_eq!(upload.check_timeouts(Now(3_000), true, false), UploadStatus::Good);
         assert!(!upload.is_over_budget());
         assert_eq!(upload.deadline(), Deadline(30_000));
     }

@@ -139,26 +139,26 @@ impl WebSocket {
     }
 
     /// Accepts compressed messages from now on.
-    pub(in crate::engine) const fn accept_compressed(&mut self) {
-        self.decoder.accept_compressed();
+    pub(in crate::engine) const fn enable_compressed_input(&mut self) {
+        self.decoder.allow_compressed_messages();
     }
 
     /// Makes a compressed message wait for the receive budget before it is inflated.
     pub(in crate::engine) const fn set_memory_scarce(&mut self, is_scarce: bool) {
-        self.decoder.set_memory_scarce(is_scarce);
+        self.decoder.set_pause_before_inflating(is_scarce);
     }
 
     /// Returns whether [`Self::decode_next`] has paused in the middle of its input, to limit the work of inflating.
     pub(in crate::engine) const fn is_inflating(&self) -> bool {
-        self.decoder.is_paused()
+        self.decoder.is_inflation_paused()
     }
 
     /// Returns whether a compressed message is being received.
     pub(in crate::engine) fn has_compressed_message(&self) -> bool {
-        self.decoder.has_compressed_message()
+        self.decoder.has_partial_compressed_message()
     }
 
-    pub(in crate::engine) const fn group(&self) -> Group {
+    pub(in crate::engine) const fn backpressure_group(&self) -> Group {
         self.group
     }
 
@@ -197,15 +197,15 @@ impl WebSocket {
 
     #[cold]
     fn on_input_end(&mut self, end: InputEnd, out: &mut Vec<u8>) -> WebSocketStep<'static> {
-        if self.try_delay_input_end(end) {
+        if self.defer_input_end_if_replies_owed(end) {
             return WebSocketStep::Done;
         }
-        self.reply_to_input_end(end, out);
+        self.close_after_input_end(end, out);
         WebSocketStep::Closed(end.close_reason())
     }
 
     /// Keeps `end` for later if the service still owes replies. Returns whether it does.
-    pub(in crate::engine) fn try_delay_input_end(&mut self, end: InputEnd) -> bool {
+    pub(in crate::engine) fn defer_input_end_if_replies_owed(&mut self, end: InputEnd) -> bool {
         self.delayed_end = self.delays_close.then(|| Box::new(end));
         self.delays_close
     }
@@ -217,7 +217,7 @@ impl WebSocket {
     }
 
     /// Enters the closed state, and appends a close frame to `out` if one is due.
-    pub(in crate::engine) fn reply_to_input_end(&mut self, end: InputEnd, out: &mut Vec<u8>) {
+    pub(in crate::engine) fn close_after_input_end(&mut self, end: InputEnd, out: &mut Vec<u8>) {
         match end {
             _ if !self.is_open() => {}
             InputEnd::Close(code) => encode_close(out, code, ""),
@@ -230,7 +230,7 @@ impl WebSocket {
     pub(in crate::engine) fn on_close_queued(&mut self) {
         if self.state == WebSocketState::Open {
             self.state = WebSocketState::Closing;
-            self.decoder.discard_messages();
+            self.decoder.start_discarding_messages();
             self.upload = None;
         }
     }
@@ -248,16 +248,16 @@ impl WebSocket {
         self.decoder.held_bytes()
     }
 
-    pub(in crate::engine) fn on_parked(&mut self, message_bytes: usize) {
+    pub(in crate::engine) fn set_paused_message_bytes(&mut self, message_bytes: usize) {
         self.parked_bytes = u32::try_from(message_bytes).unwrap_or(u32::MAX);
     }
 
-    pub(in crate::engine) const fn parked_bytes(&self) -> usize {
+    pub(in crate::engine) const fn paused_message_bytes(&self) -> usize {
         self.parked_bytes as usize
     }
 
     /// Returns the bytes received of the current message.
-    pub(in crate::engine) fn message_bytes(&self) -> usize {
+    pub(in crate::engine) fn current_message_bytes(&self) -> usize {
         self.decoder.message_bytes()
     }
 
@@ -265,7 +265,7 @@ impl WebSocket {
     pub(in crate::engine) fn record_upload_progress(&mut self, now: Now, time: Duration) {
         if self.state == WebSocketState::Open && self.decoder.is_open() {
             let upload = self.upload.get_or_insert_with(|| Box::new(UploadTimer::new(now, time)));
-            upload.on_bytes(self.decoder.message_bytes(), now);
+            upload.record_total_received(self.decoder.message_bytes(), now);
         } else {
             self.upload = None;
         }
@@ -286,12 +286,12 @@ impl WebSocket {
         std::mem::replace(&mut self.is_silent, false)
     }
 
-    pub(in crate::engine) const fn is_silent(&self) -> bool {
+    pub(in crate::engine) const fn is_peer_silent(&self) -> bool {
         self.is_silent
     }
 
     /// Returns whether this ends the tolerance for a peer that is already silent, so that its timeout must be checked.
-    pub(in crate::engine) const fn tolerate_silence(&mut self, tolerate: bool) -> bool {
+    pub(in crate::engine) const fn set_tolerate_peer_silence(&mut self, tolerate: bool) -> bool {
         std::mem::replace(&mut self.tolerates_silence, tolerate) && !tolerate && self.is_silent
     }
 
@@ -317,7 +317,7 @@ impl WebSocket {
     }
 
     /// Records that `bytes` have left the write queue.
-    pub(in crate::engine) fn on_sent(&mut self, bytes: usize) {
+    pub(in crate::engine) fn on_bytes_sent(&mut self, bytes: usize) {
         self.pongs_end = self.pongs_end.saturating_sub(u32::try_from(bytes).unwrap_or(u32::MAX));
         if self.pongs_end == 0 {
             self.pong_bytes = 0;
@@ -356,7 +356,7 @@ impl WebSocket {
             (self.pinged_at, self.is_staggered) = match self.rules.liveness {
                 // After a pause of the process, all pings are sent together, so they must be staggered again.
                 Liveness::Silence { .. } => (now, !due.after(STANDSTILL_MIN).is_due(now)),
-                Liveness::Ticks { every, .. } => (last_tick(due, every, now), true),
+                Liveness::Ticks { every, .. } => (latest_tick_at_or_before(due, every, now), true),
             };
         }
         let next = self.next_liveness_check(awake_since);
@@ -392,7 +392,7 @@ impl WebSocket {
 }
 
 /// Returns the latest tick at or before `now`, counting from `from`. A late core skips the ticks that it missed.
-fn last_tick(from: Now, every: Duration, now: Now) -> Now {
+fn latest_tick_at_or_before(from: Now, every: Duration, now: Now) -> Now {
     let every_ms = whole_ms(every).max(1);
     Now(now.0 - now.0.saturating_sub(from.0) % every_ms)
 }
@@ -526,14 +526,14 @@ mod tests {
     }
 
     #[test]
-    fn a_tolerated_silence_is_reported_and_ends_with_any_activity() {
+    fn if_silence_is_tolerated_an_idle_peer_is_flagged_not_closed_until_it_is_active_again() {
         assert_eq!(run_liveness_checks(&mut test_websocket(), 0, 1000), Some(90));
         let mut ws = test_websocket();
-        ws.tolerate_silence(true);
-        assert_eq!((run_liveness_checks(&mut ws, 0, 89), ws.is_silent()), (None, false));
-        assert_eq!((run_liveness_checks(&mut ws, 90, 1000), ws.is_silent()), (None, true));
+        ws.set_tolerate_peer_silence(true);
+        assert_eq!((run_liveness_checks(&mut ws, 0, 89), ws.is_peer_silent()), (None, false));
+        assert_eq!((run_liveness_checks(&mut ws, 90, 1000), ws.is_peer_silent()), (None, true));
         assert_eq!([ws.on_activity(Now(1_000_000)), ws.on_activity(Now(1_000_000))], [true, false]);
-        assert_eq!((run_liveness_checks(&mut ws, 1000, 1089), ws.is_silent()), (None, false));
+        assert_eq!((run_liveness_checks(&mut ws, 1000, 1089), ws.is_peer_silent()), (None, false));
     }
 
     #[test]
@@ -546,8 +546,8 @@ mod tests {
             ws
         };
         let mut unanswered = probed();
-        assert_eq!((run_liveness_checks(&mut unanswered, 9, 14), unanswered.is_silent()), (None, false));
-        assert_eq!((run_liveness_checks(&mut unanswered, 14, 15), unanswered.is_silent()), (None, true));
+        assert_eq!((run_liveness_checks(&mut unanswered, 9, 14), unanswered.is_peer_silent()), (None, false));
+        assert_eq!((run_liveness_checks(&mut unanswered, 14, 15), unanswered.is_peer_silent()), (None, true));
         assert_eq!(
             run_liveness_checks(&mut unanswered, 16, 1000),
             Some(95),
@@ -558,7 +558,7 @@ mod tests {
         run_liveness_checks(&mut answered, 9, 60);
         unread.on_deadline(Now(15_000), Now(0), false, &mut Vec::new());
         paused.on_deadline(Now(60_000), Now(59_000), true, &mut Vec::new());
-        assert_eq!([answered, unread, paused].map(|ws| ws.is_silent()), [false; 3]);
+        assert_eq!([answered, unread, paused].map(|ws| ws.is_peer_silent()), [false; 3]);
     }
 
     #[test]
@@ -599,9 +599,9 @@ mod tests {
             ws.on_replies_queued(out.len() + 500);
         }
         assert!(out.len() <= PONG_BYTES_MAX as usize + 102);
-        ws.on_sent(out.len());
+        ws.on_bytes_sent(out.len());
         assert!(!ws.accepts_input(), "500 bytes were queued before the pongs");
-        ws.on_sent(500);
+        ws.on_bytes_sent(500);
         assert!(ws.accepts_input());
     }
 

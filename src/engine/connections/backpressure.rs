@@ -7,7 +7,7 @@
 //! | Condition | Heavy publishers wait from | Light publishers wait from |
 //! |---|---|---|
 //! | Unprocessed bytes in an inter-core queue | half of its limit | its limit |
-//! | Bytes queued for a writable socket | [`Limits::large_queue_bytes`] | a quarter of the queue's limit |
+//! | Bytes queued for a writable socket | [`Limits::large_queue_threshold_bytes`] | a quarter of the queue's limit |
 //! | Publishing rate, while a consumer is slow | [`Limits::slowed_bytes_per_second`] | [`Limits::overdraft_bytes`] beyond that |
 //! | The group's backlogs, while a consumer is slow | half of [`Limits::group_backlog_bytes_max`] | all of it |
 //!
@@ -27,10 +27,10 @@
 use crate::base::time::Now;
 use crate::engine::connection::Connection;
 use crate::engine::connections::Connections;
-use crate::engine::connections::resources::{CoreResources, NextWakeup};
+use crate::engine::connections::core_resources::{CoreResources, NextWakeup};
 use crate::engine::group_backpressure::CoreBackpressure;
 use crate::engine::mailbox::Mailbox;
-use crate::engine::mailbox::wakeup::{WakeCondition, notify};
+use crate::engine::mailbox::wakeup::{WakeCondition, wake_waiting_cores};
 use crate::engine::service::{Admits, ConnId, CoreId, GROUPS, Group, Mail};
 use crate::limits::{CATCH_UP_TIME, Limits, READING_TIME};
 
@@ -41,20 +41,21 @@ impl Connections {
         let limits = &resources.limits;
         let mut by_group = [CoreBackpressure { admits: Admits::Everything, slow: false }; GROUPS];
         self.lists.retain_with_large_queue(&mut self.all, |conn| {
-            let is_heavy = conn.queue.bytes() > limits.large_queue_bytes() && conn.accepts_pushes();
-            if is_heavy && let Some(group) = conn.group() {
-                add_backpressure(&mut by_group[group.index()], conn, now, limits, &resources.next_wakeup);
+            let is_heavy =
+                conn.queue.bytes() > limits.large_queue_threshold_bytes() && conn.accepts_outgoing_messages();
+            if is_heavy && let Some(group) = conn.backpressure_group() {
+                add_connection_backpressure(&mut by_group[group.index()], conn, now, limits, &resources.next_wakeup);
             }
             is_heavy
         });
         let mut is_congested = false;
         for (group, mut backpressure) in Group::all().zip(by_group) {
             let pace = resources.process.group_backpressure(group);
-            if !backpressure.slow && pace.backlog_admission(limits) != Admits::Everything {
+            if !backpressure.slow && pace.level_from_backlogs(limits) != Admits::Everything {
                 backpressure.slow = self.has_reading_consumer_with_backlog(group, resources);
             }
             if pace.set_backpressure(resources.core, backpressure) {
-                notify(&resources.process.inboxes, WakeCondition::backpressure_eased(group));
+                wake_waiting_cores(&resources.process.inboxes, WakeCondition::backpressure_eased(group));
             }
             is_congested |= backpressure.slow || backpressure.admits != Admits::Everything;
         }
@@ -66,52 +67,64 @@ impl Connections {
     /// Returns whether a consumer in `group` has a backlog and is still reading.
     fn has_reading_consumer_with_backlog(&self, group: Group, resources: &CoreResources) -> bool {
         let reads = |id: &ConnId| {
-            let conn = self.get(*id).filter(|conn| conn.group() == Some(group));
-            let conn = conn
-                .filter(|conn| conn.causes_backpressure() && conn.queue.backlog_bytes() > 0 && conn.accepts_pushes());
-            conn.is_some_and(|conn| is_reading(conn, resources.clock.now(), &resources.next_wakeup))
+            let conn = self.get(*id).filter(|conn| conn.backpressure_group() == Some(group));
+            let conn = conn.filter(|conn| {
+                conn.causes_backpressure() && conn.queue.backlog_bytes() > 0 && conn.accepts_outgoing_messages()
+            });
+            conn.is_some_and(|conn| is_consumer_still_reading(conn, resources.clock.now(), &resources.next_wakeup))
         };
         self.lists.backlog_candidates().any(reads)
     }
 }
 
 /// Returns which publishers may continue, given the group's consumers and fan-out queues.
-pub(super) fn group_admission<M: Mail>(resources: &CoreResources, mailbox: &Mailbox<M>, group: Group) -> Admits {
+pub(super) fn group_backpressure_level<M: Mail>(
+    resources: &CoreResources,
+    mailbox: &Mailbox<M>,
+    group: Group,
+) -> Admits {
     let limits = &resources.limits;
     let pace = resources.process.group_backpressure(group);
-    let mail = || mailbox.depths().fanout.strictest_admission(group);
-    let admits =
-        admission_or_register_wakeup(mailbox, group, || pace.admission(limits, resources.clock.now()).min(mail()));
+    let mail = || mailbox.lane_depths().fanout.strictest_backpressure_level(group);
+    let admits = compute_level_and_register_wakeup(mailbox, group, || {
+        pace.combined_level(limits, resources.clock.now()).min(mail())
+    });
     if admits != Admits::Everything
         && let Some(eases_at) = pace.rate_limit_eases_at(limits)
     {
-        resources.next_wakeup.request_by(eases_at);
+        resources.next_wakeup.request_no_later_than(eases_at);
     }
     admits
 }
 
 /// Returns which of the group's publishers may send to the ingest queue of core `to`.
-pub(super) fn ingest_admission<M: Mail>(mailbox: &Mailbox<M>, to: CoreId, group: Group) -> Admits {
-    admission_or_register_wakeup(mailbox, group, || mailbox.depths().ingest.admission(to, group))
+pub(super) fn ingest_backpressure_level<M: Mail>(mailbox: &Mailbox<M>, to: CoreId, group: Group) -> Admits {
+    compute_level_and_register_wakeup(mailbox, group, || mailbox.lane_depths().ingest.backpressure_level(to, group))
 }
 
 /// Returns which of the group's publishers may send to the fullest ingest queue.
-pub(super) fn strictest_ingest_admission<M: Mail>(mailbox: &Mailbox<M>, group: Group) -> Admits {
-    admission_or_register_wakeup(mailbox, group, || mailbox.depths().ingest.strictest_admission(group))
+pub(super) fn strictest_ingest_backpressure_level<M: Mail>(mailbox: &Mailbox<M>, group: Group) -> Admits {
+    compute_level_and_register_wakeup(mailbox, group, || {
+        mailbox.lane_depths().ingest.strictest_backpressure_level(group)
+    })
 }
 
 /// Computes a backpressure level. If it is restrictive, registers for a wakeup and computes it again, to avoid a race.
-fn admission_or_register_wakeup<M: Mail>(mailbox: &Mailbox<M>, group: Group, level: impl Fn() -> Admits) -> Admits {
+fn compute_level_and_register_wakeup<M: Mail>(
+    mailbox: &Mailbox<M>,
+    group: Group,
+    level: impl Fn() -> Admits,
+) -> Admits {
     let admits = level();
     if admits == Admits::Everything {
         return admits;
     }
-    mailbox.inbox().wait_for(WakeCondition::backpressure_eased(group));
+    mailbox.inbox().register_for_wakeup(WakeCondition::backpressure_eased(group));
     level()
 }
 
 /// Adds the backpressure from one connection with a large queue.
-fn add_backpressure(
+fn add_connection_backpressure(
     backpressure: &mut CoreBackpressure,
     conn: &Connection,
     now: Now,
@@ -122,18 +135,19 @@ fn add_backpressure(
     if conn.flags.writable {
         backpressure.admits = backpressure.admits.min(if is_quarter_full { Admits::Nothing } else { Admits::Little });
     } else {
-        backpressure.slow |= conn.causes_backpressure() && is_quarter_full && is_reading(conn, now, next_wakeup);
+        backpressure.slow |=
+            conn.causes_backpressure() && is_quarter_full && is_consumer_still_reading(conn, now, next_wakeup);
     }
 }
 
 /// Returns whether a consumer is still reading, and schedules a wakeup for when that expires.
-fn is_reading(conn: &Connection, now: Now, next_wakeup: &NextWakeup) -> bool {
+fn is_consumer_still_reading(conn: &Connection, now: Now, next_wakeup: &NextWakeup) -> bool {
     let catch_up_until = conn.behind_since.after(CATCH_UP_TIME);
     let until =
         if conn.flags.writable { catch_up_until } else { catch_up_until.min(conn.progress_at.after(READING_TIME)) };
     let reads = !until.is_due(now);
     if reads {
-        next_wakeup.request_by(until);
+        next_wakeup.request_no_later_than(until);
     }
     reads
 }

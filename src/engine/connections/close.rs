@@ -11,7 +11,7 @@ use crate::engine::connection::close_state::Linger;
 use crate::engine::connection::list_membership::WorkList;
 use crate::engine::connection::timers::NEVER;
 use crate::engine::connections::ConnectionMut;
-use crate::engine::connections::resources::leave_shared_stream;
+use crate::engine::connections::core_resources::leave_shared_stream;
 use crate::engine::service::{Ending, WebSocketClose};
 use crate::limits::{CLOSE_TIME, DISCARD_TIME};
 use crate::wire::http1::StreamFraming;
@@ -24,7 +24,7 @@ impl ConnectionMut<'_> {
         let linger = match self.conn.protocol {
             _ if !self.conn.flags.counted => Linger::with_fixed_timeout(CLOSE_TIME),
             // A client may not read an error response until it has finished sending its request, so it gets longer.
-            ProtocolState::Http(_) if !self.resources.draining => Linger::after_response(DISCARD_TIME),
+            ProtocolState::Http(_) if !self.resources.draining => Linger::with_timeout_after_response(DISCARD_TIME),
             _ => Linger::new(CLOSE_TIME),
         };
         self.close_with_linger(ending, linger);
@@ -34,7 +34,7 @@ impl ConnectionMut<'_> {
     pub(in crate::engine) fn close_immediately(&mut self, ending: Ending) {
         if self.conn.close_state.mark_ended() {
             self.begin_close(ending);
-            self.lists.add_ended(self.id);
+            self.lists.add_ended_connection(self.id);
         }
     }
 
@@ -47,7 +47,9 @@ impl ConnectionMut<'_> {
         let conn = &mut *self.conn;
         let resources = &mut *self.resources;
         let may_linger = matches!(conn.protocol, ProtocolState::Http(_)) && !resources.draining;
-        if may_linger && resources.socket_budget.measure(&conn.socket, &mut conn.socket_use, resources.clock.now()) {
+        if may_linger
+            && resources.socket_budget.measure_socket(&conn.socket, &mut conn.socket_use, resources.clock.now())
+        {
             self.close_gracefully(ending);
         } else {
             self.close_immediately(ending);
@@ -66,27 +68,29 @@ impl ConnectionMut<'_> {
     pub(in crate::engine) fn end_event_stream(&mut self, last: &[u8]) {
         let ProtocolState::EventStream(protocol) = &self.conn.protocol else { return };
         let framing = protocol.framing();
-        self.queue_unchecked(|_, out| framing.encode(out, last));
+        self.queue_ignoring_limit_and_close(|_, out| framing.encode(out, last));
         self.queue_body_end(framing);
         self.close_gracefully(Ending::Complete);
     }
 
     /// Ends an SSE stream like [`Self::end_event_stream`], but waits for a slow reader.
-    pub(in crate::engine) fn end_event_stream_when_read(&mut self, last: &[u8]) {
+    pub(in crate::engine) fn end_event_stream_awaiting_slow_reader(&mut self, last: &[u8]) {
         self.end_event_stream(last);
-        if let Some(linger) = self.conn.close_state.linger_mut().filter(|linger| linger.is_extensible()) {
-            *linger = Linger::after_response(CLOSE_TIME);
+        if let Some(linger) = self.conn.close_state.linger_mut().filter(|linger| linger.is_timeout_extensible()) {
+            *linger = Linger::with_timeout_after_response(CLOSE_TIME);
         }
     }
 
     /// Queues the end of a response body that is framed as `framing`.
     pub(super) fn queue_body_end(&mut self, framing: StreamFraming) {
-        self.queue_unchecked(|conn, out| match conn.compression.as_mut().filter(|state| !state.is_finished()) {
-            Some(state) => {
-                state.on_end_queued();
-                out.extend_from_slice(END_MARKER);
+        self.queue_ignoring_limit_and_close(|conn, out| {
+            match conn.compression.as_mut().filter(|state| !state.is_finished()) {
+                Some(state) => {
+                    state.on_end_marker_queued();
+                    out.extend_from_slice(END_MARKER);
+                }
+                None => out.extend_from_slice(framing.terminator()),
             }
-            None => out.extend_from_slice(framing.terminator()),
         });
     }
 
@@ -97,23 +101,23 @@ impl ConnectionMut<'_> {
         self.resources.log.record_close_reason(self.id, close.reason);
         let code = CloseCode::from_wire(close.code);
         debug_assert!(code.is_some(), "the close code is not allowed in a close frame");
-        self.queue_unchecked(|_, out| encode_close(out, code, close.reason));
+        self.queue_ignoring_limit_and_close(|_, out| encode_close(out, code, close.reason));
         self.conn.flags.parked = false;
         self.conn.membership.leave(WorkList::Starved);
         self.begin_close(ending);
         self.update_receive_usage();
         self.set_deadline(self.resources.clock.now().after(CLOSE_TIME));
         self.delay_close(false);
-        self.schedule_input();
+        self.schedule_input_processing();
     }
 
     /// Implements `Outbox::delay_close`.
     pub(super) fn delay_close(&mut self, delay: bool) {
         let ProtocolState::WebSocket(protocol) = &mut self.conn.protocol else { return };
         let Some(end) = protocol.delay_close(delay) else { return };
-        self.queue_unchecked(|conn, out| {
+        self.queue_ignoring_limit_and_close(|conn, out| {
             if let ProtocolState::WebSocket(protocol) = &mut conn.protocol {
-                protocol.reply_to_input_end(*end, out);
+                protocol.close_after_input_end(*end, out);
             }
         });
         self.close_gracefully(end.close_reason());
@@ -122,16 +126,21 @@ impl ConnectionMut<'_> {
     /// Disconnects a consumer and discards its queue, except for a partly sent message.
     pub(super) fn disconnect(&mut self, last: &[u8], close: WebSocketClose<'_>, ending: Ending) {
         let conn = &mut *self.conn;
-        self.resources.cuts.extend(self.resources.log.disconnect_record(self.id, conn, ending, &self.resources.clock));
+        self.resources.cuts.extend(self.resources.log.build_disconnect_record(
+            self.id,
+            conn,
+            ending,
+            &self.resources.clock,
+        ));
         let backlog = conn.queue.backlog_bytes();
-        let message_len = conn.message_len_fn();
-        conn.queue.truncate_at_message_boundary(self.resources.output.blocks(), message_len);
+        let message_len = conn.message_length_parser();
+        conn.queue.truncate_at_message_boundary(self.resources.output.delivery_blocks(), message_len);
         self.resources.update_backlog_totals(conn, backlog);
         // The mark of a truncated piece no longer gives its offset in the stream.
         leave_shared_stream(self.resources, conn);
         match &conn.protocol {
             ProtocolState::WebSocket(_) => {
-                self.queue_unchecked(|_, out| out.extend_from_slice(last));
+                self.queue_ignoring_limit_and_close(|_, out| out.extend_from_slice(last));
                 self.close_websocket(close, ending);
                 self.conn.flags.strict = true;
             }
@@ -145,23 +154,23 @@ impl ConnectionMut<'_> {
     }
 
     fn close_with_linger(&mut self, ending: Ending, linger: Linger) {
-        if self.conn.close_state.begin_finishing(linger) {
+        if self.conn.close_state.enter_finishing_phase(linger) {
             self.conn.leftover = None;
             self.conn.membership.leave(WorkList::Starved);
             self.begin_close(ending);
             self.set_deadline(linger.deadline(self.resources.clock.now()));
             self.update_receive_usage();
             self.schedule_flush();
-            self.schedule_input();
+            self.schedule_input_processing();
         }
     }
 
     /// Records the reason for closing, unless there is one. Cancels the service's timer and queues its notification.
     fn begin_close(&mut self, ending: Ending) {
         if self.conn.close_state.set_reason(ending) {
-            self.conn.timers.set_alarm(NEVER);
+            self.conn.timers.set_service_alarm(NEVER);
             if self.conn.flags.known {
-                self.lists.add_closing(self.id);
+                self.lists.add_closing_connection(self.id);
             }
         }
     }

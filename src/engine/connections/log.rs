@@ -57,13 +57,13 @@ impl ConnectionLog {
     /// Starts recording a new connection, if details are wanted.
     pub(in crate::engine) fn start_record(&mut self, id: ConnId, socket: &Socket, now: Now) {
         if self.is_watched || enabled!(target: LOG_TARGET, Level::DEBUG) {
-            let record = ConnectionRecord { peer: socket.peer(), opened: now, ..ConnectionRecord::default() };
-            self.put(id, Some(Box::new(record)));
+            let record = ConnectionRecord { peer: socket.client_address(), opened: now, ..ConnectionRecord::default() };
+            self.insert_record(id, Some(Box::new(record)));
         }
     }
 
     /// Stores a connection's details, if it has any.
-    pub(in crate::engine) fn put(&mut self, id: ConnId, record: Option<Box<ConnectionRecord>>) {
+    pub(in crate::engine) fn insert_record(&mut self, id: ConnId, record: Option<Box<ConnectionRecord>>) {
         let Some(record) = record else { return };
         let slot = id.slot as usize;
         if self.by_slot.len() <= slot {
@@ -73,7 +73,7 @@ impl ConnectionLog {
     }
 
     /// Removes a connection's details.
-    pub(in crate::engine) fn take(&mut self, id: ConnId) -> Option<Box<ConnectionRecord>> {
+    pub(in crate::engine) fn take_record(&mut self, id: ConnId) -> Option<Box<ConnectionRecord>> {
         self.by_slot.get_mut(id.slot as usize)?.take()
     }
 
@@ -86,7 +86,7 @@ impl ConnectionLog {
     }
 
     /// Returns whether the connection's end will be logged.
-    pub(in crate::engine) fn will_log(&mut self, id: ConnId) -> bool {
+    pub(in crate::engine) fn will_log_close(&mut self, id: ConnId) -> bool {
         enabled!(target: LOG_TARGET, Level::DEBUG) && self.get_mut(id).is_some()
     }
 
@@ -151,7 +151,7 @@ impl ConnectionLog {
         ending: Ending,
         who: &ClientIdentity,
     ) {
-        let Some(details) = self.take(id) else { return };
+        let Some(details) = self.take_record(id) else { return };
         debug!(
             target: LOG_TARGET,
             conn = %ConnName(core, id),
@@ -169,7 +169,7 @@ impl ConnectionLog {
 
     /// Captures the state of a connection that is about to be disconnected, if it will be logged or listed. The
     /// client's identity is added later in the iteration.
-    pub(super) fn disconnect_record(
+    pub(super) fn build_disconnect_record(
         &self,
         id: ConnId,
         conn: &Connection,
@@ -180,7 +180,7 @@ impl ConnectionLog {
         (self.is_watched || enabled!(target: LOG_TARGET, Level::INFO)).then(|| DisconnectRecord {
             conn: id,
             at: clock.time_of_day(),
-            peer: conn.socket.peer(),
+            peer: conn.socket.client_address(),
             kind: conn.kind(),
             who: ClientIdentity::default(),
             ending,

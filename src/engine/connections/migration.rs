@@ -3,7 +3,7 @@
 use crate::engine::connection::leftover_input::LeftoverInput;
 use crate::engine::connection::list_membership::ListMembership;
 use crate::engine::connection::{Connection, MoveState};
-use crate::engine::connections::resources::CoreResources;
+use crate::engine::connections::core_resources::CoreResources;
 use crate::engine::connections::work_lists::RequestedMove;
 use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::service::{ConnId, CoreId};
@@ -20,7 +20,7 @@ impl ConnectionMut<'_> {
             && usize::from(to.0) < resources.process.cores()
             && message.is_none_or(|message| message.len() <= RECEIVE_BYTES_FREE)
             && self.is_movable();
-        if !is_allowed || !resources.process.moves.try_add(key) {
+        if !is_allowed || !resources.process.moves.try_increment(key) {
             return false;
         }
         self.conn.move_state = MoveState::Requested(key);
@@ -49,7 +49,7 @@ impl ConnectionMut<'_> {
     /// Leaves the connection on this core for good.
     pub(in crate::engine) fn cancel_move(&mut self) {
         if let MoveState::Requested(key) = std::mem::replace(&mut self.conn.move_state, MoveState::Cancelled) {
-            self.resources.process.moves.remove(key);
+            self.resources.process.moves.decrement(key);
         }
         if !self.conn.queue.is_empty() {
             self.schedule_flush();
@@ -66,8 +66,8 @@ impl Connections {
     ) -> Option<Connection> {
         let mut conn = self.all.remove(id)?;
         resources.set_receive_usage(&mut conn, 0, false);
-        resources.process.release_upload_priority(resources.global_id(id), resources.clock.now());
-        resources.socket_budget.release(&mut { conn.socket_use });
+        resources.process.release_upload_priority(resources.global_conn_id(id), resources.clock.now());
+        resources.socket_budget.release_socket(&mut { conn.socket_use });
         resources.metrics.connections.lower(conn.kind());
         // The entries in this core's lists and timer wheel are stale now.
         conn.membership = ListMembership::default();
@@ -79,12 +79,16 @@ impl Connections {
     }
 
     /// Reverses [`Connections::remove_for_move`] on the connection's new core.
-    pub(in crate::engine) fn insert_moved(&mut self, mut conn: Connection, resources: &mut CoreResources) -> ConnId {
+    pub(in crate::engine) fn insert_moved_connection(
+        &mut self,
+        mut conn: Connection,
+        resources: &mut CoreResources,
+    ) -> ConnId {
         let socket_bytes = std::mem::take(&mut conn.socket_use).bytes();
-        resources.socket_budget.add(&mut conn.socket_use, socket_bytes);
+        resources.socket_budget.add_sent_bytes(&mut conn.socket_use, socket_bytes);
         resources.metrics.connections.raise(conn.kind());
         let id = self.all.insert(conn);
-        if let Some(mut conn) = self.find(id, resources) {
+        if let Some(mut conn) = self.get_mut_with_resources(id, resources) {
             conn.arm_timer();
         }
         id

@@ -8,19 +8,19 @@
 
 pub(super) mod backpressure;
 mod close;
+pub(super) mod core_resources;
 pub(super) mod flush;
-mod latency;
+mod flush_latency;
 pub(super) mod log;
+mod message_queueing;
 mod migration;
 pub(super) mod outbox;
 pub(super) mod output;
 pub(super) mod publish_ordering;
-mod push;
 mod receive_budget;
-pub(super) mod resources;
 pub(super) mod responses;
 pub(super) mod socket_budget;
-mod socket_scan;
+mod socket_memory_scan;
 pub(super) mod spare_buffers;
 mod work_lists;
 mod write_delay;
@@ -29,16 +29,16 @@ use std::ops::{Deref, DerefMut};
 
 use crate::base::slab::Slab;
 use crate::base::time::{Deadline, Now};
-use crate::engine::blocks::Blocks;
 use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::{Connection, MoveState, ProtocolState};
-use crate::engine::connections::latency::FlushLatency;
-use crate::engine::connections::resources::{CoreResources, leave_shared_stream};
-use crate::engine::connections::socket_scan::SocketScan;
+use crate::engine::connections::core_resources::{CoreResources, leave_shared_stream};
+use crate::engine::connections::flush_latency::FlushLatency;
+use crate::engine::connections::socket_memory_scan::SocketScan;
 use crate::engine::connections::work_lists::WorkLists;
 use crate::engine::connections::write_delay::HeldWrites;
+use crate::engine::delivery_blocks::DeliveryBlocks;
 use crate::engine::service::ConnId;
-use crate::engine::service::audience::Audience;
+use crate::engine::service::audience_size::AudienceSize;
 use crate::engine::write_queue::WriteQueue;
 
 #[derive(Debug)]
@@ -47,8 +47,8 @@ pub(in crate::engine) struct Connections {
     lists: WorkLists,
     held: HeldWrites,
     /// The audience of the pushes that the service is making.
-    audience: Audience,
-    latency: [FlushLatency; Audience::ALL.len()],
+    audience: AudienceSize,
+    latency: [FlushLatency; AudienceSize::ALL.len()],
     scan: SocketScan,
     /// When to update the metric of lagging consumers. `None` while there are none.
     lagging_at: Option<Deadline>,
@@ -79,20 +79,22 @@ impl Connections {
         let mut conn = self.all.remove(id)?;
         resources.opening.unread -= usize::from(!conn.flags.known);
         // `close_notify` shows the peer that no data was truncated.
-        if let Some(tls) = conn.socket.tls_mut().filter(|_| conn.queue.bytes() == conn.queue.encoded_bytes()) {
+        if let Some(tls) =
+            conn.socket.tls_mut().filter(|_| conn.queue.bytes() == conn.queue.encrypted_or_compressed_bytes())
+        {
             tls.close();
         }
         if let MoveState::Requested(key) | MoveState::Moved(key) = conn.move_state {
-            resources.process.moves.remove(key);
+            resources.process.moves.decrement(key);
         }
         leave_shared_stream(resources, &mut conn);
         let backlog = conn.queue.backlog_bytes();
-        conn.queue.clear(resources.output.blocks());
+        conn.queue.clear(resources.output.delivery_blocks());
         resources.update_backlog_totals(&conn, backlog);
         resources.set_receive_usage(&mut conn, 0, false);
-        conn.receive_buffer.release(&resources.process.receive_buffers);
-        self.retire_socket(&mut conn, resources);
-        resources.process.release_upload_priority(resources.global_id(id), resources.clock.now());
+        conn.receive_buffer.return_growth_to_budget(&resources.process.receive_buffers);
+        self.account_for_closing_socket(&mut conn, resources);
+        resources.process.release_upload_priority(resources.global_conn_id(id), resources.clock.now());
         Some(conn)
     }
 
@@ -102,7 +104,7 @@ impl Connections {
     }
 
     #[inline]
-    pub(in crate::engine) fn find<'a>(
+    pub(in crate::engine) fn get_mut_with_resources<'a>(
         &'a mut self,
         id: ConnId,
         resources: &'a mut CoreResources,
@@ -186,13 +188,13 @@ impl ConnectionMut<'_> {
 
     /// Adds a timer wheel entry for the next deadline, if one is needed.
     pub(in crate::engine) fn arm_timer(&mut self) {
-        if let Some(at) = self.conn.timers.arm() {
+        if let Some(at) = self.conn.timers.arm_wheel_entry_if_earlier() {
             self.resources.wheel.insert(at, self.id);
         }
     }
 
     /// Puts the connection on the input list if it has input that can be processed.
-    pub(in crate::engine) fn schedule_input(&mut self) {
+    pub(in crate::engine) fn schedule_input_processing(&mut self) {
         self.lists.schedule_input(self.id, self.conn);
     }
 
@@ -208,7 +210,7 @@ impl ConnectionMut<'_> {
     /// Makes the service's timer for this connection fire as soon as possible.
     #[cold]
     pub(in crate::engine) fn trigger_service_timer(&mut self) {
-        self.conn.timers.set_alarm(Deadline(self.resources.clock.now().0));
+        self.conn.timers.set_service_alarm(Deadline(self.resources.clock.now().0));
         self.arm_timer();
     }
 
@@ -226,13 +228,13 @@ impl ConnectionMut<'_> {
     }
 
     /// Queues the bytes that `encode` writes, regardless of the close phase and the queue limit.
-    pub(in crate::engine) fn queue_unchecked<R>(
+    pub(in crate::engine) fn queue_ignoring_limit_and_close<R>(
         &mut self,
         encode: impl FnOnce(&mut Connection, &mut Vec<u8>) -> R,
     ) -> R {
-        let (result, run) = self.resources.output.encode_private_run(|out| encode(self.conn, out));
+        let (result, run) = self.resources.output.encode_for_one_connection(|out| encode(self.conn, out));
         if let Some(run) = run {
-            self.enqueue(|queue, blocks| {
+            self.enqueue_and_schedule_flush(|queue, blocks| {
                 let queued = queue.push(blocks, run, 0);
                 debug_assert!(queued, "bytes must be queued in the iteration that wrote them");
             });
@@ -241,17 +243,17 @@ impl ConnectionMut<'_> {
     }
 
     /// Queues an HTTP head and any content that `encode` writes with it.
-    fn queue_head(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
-        if let ((), Some(run)) = self.resources.output.encode_private_run(encode) {
-            self.enqueue(|queue, blocks| queue.push_head(blocks, run));
+    fn queue_http_head(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
+        if let ((), Some(run)) = self.resources.output.encode_for_one_connection(encode) {
+            self.enqueue_and_schedule_flush(|queue, blocks| queue.push_http_head(blocks, run));
         }
     }
 
-    fn enqueue(&mut self, push: impl FnOnce(&mut WriteQueue, &mut Blocks)) {
+    fn enqueue_and_schedule_flush(&mut self, push: impl FnOnce(&mut WriteQueue, &mut DeliveryBlocks)) {
         if self.conn.queue.is_empty() {
             self.conn.progress_at = self.resources.clock.now();
         }
-        push(&mut self.conn.queue, self.resources.output.blocks());
+        push(&mut self.conn.queue, self.resources.output.delivery_blocks());
         self.schedule_flush();
     }
 

@@ -24,7 +24,7 @@ use std::io;
 use crate::engine::connection::ProtocolState;
 use crate::engine::connection::list_membership::WorkList;
 use crate::engine::connection::upload_timer::{CONNECTION_BYTES_MAX, UploadStatus, UploadTimer};
-use crate::engine::connections::resources::CoreResources;
+use crate::engine::connections::core_resources::CoreResources;
 use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::limit_warnings::ProcessLimit;
 use crate::engine::process_state::ReceiveGrant;
@@ -36,15 +36,15 @@ const WOKEN_MAX: usize = 64;
 
 impl Connections {
     /// Retries the connections that have waited longest for the receive budget.
-    pub(in crate::engine) fn retry_starved(&mut self, resources: &mut CoreResources) {
+    pub(in crate::engine) fn retry_receive_budget_waiters(&mut self, resources: &mut CoreResources) {
         let mut left = WOKEN_MAX;
         while left > 0
-            && let Some(id) = self.lists.next_starved()
+            && let Some(id) = self.lists.pop_receive_budget_waiter()
         {
-            if let Some(mut conn) = self.find(id, resources)
+            if let Some(mut conn) = self.get_mut_with_resources(id, resources)
                 && conn.membership.leave(WorkList::Starved)
             {
-                conn.schedule_input();
+                conn.schedule_input_processing();
                 left -= 1;
             }
         }
@@ -66,16 +66,16 @@ impl ConnectionMut<'_> {
     }
 
     /// Returns how many bytes the connection may read now, or 0 if it must wait.
-    pub(in crate::engine) fn read_capacity(&mut self) -> usize {
+    pub(in crate::engine) fn allowed_read_bytes(&mut self) -> usize {
         let Some(received) = self.conn.received_bytes() else { return CONNECTION_BYTES_MAX };
-        let global_id = self.resources.global_id(self.id);
+        let global_id = self.resources.global_conn_id(self.id);
         let now = self.resources.clock.now();
         let process = &self.resources.process;
         let borrows = self.conn.flags.borrows;
-        let mut grant = process.grant_receive(received, borrows, global_id, now);
+        let mut grant = process.grant_receive_budget(received, borrows, global_id, now);
         if grant == ReceiveGrant::Nothing {
             process.wait_for_receive_budget(self.resources.core);
-            grant = process.grant_receive(received, borrows, global_id, now);
+            grant = process.grant_receive_budget(received, borrows, global_id, now);
         }
         match grant {
             ReceiveGrant::All => CONNECTION_BYTES_MAX,
@@ -88,7 +88,7 @@ impl ConnectionMut<'_> {
             }
             ReceiveGrant::Nothing => {
                 if let Some(free_at) = process.upload_priority_free_at(global_id) {
-                    self.resources.next_wakeup.request_by(free_at);
+                    self.resources.next_wakeup.request_no_later_than(free_at);
                 }
                 0
             }
@@ -100,7 +100,7 @@ impl ConnectionMut<'_> {
         if let Some(upload) = self.conn.protocol.upload_timer_mut() {
             upload.on_memory_wait(self.resources.clock.now(), self.resources.limits.body_time);
         }
-        self.lists.add_starved(self.id, self.conn);
+        self.lists.add_receive_budget_waiter(self.id, self.conn);
     }
 
     /// Records upload progress after decoding. `read` is the number of bytes just read from the socket.
@@ -112,7 +112,7 @@ impl ConnectionMut<'_> {
             ProtocolState::EventStream(_) => {}
         }
         if self.conn.upload_timer().is_some_and(UploadTimer::is_over_budget) {
-            self.resources.process.extend_upload_priority(self.resources.global_id(self.id), read, now);
+            self.resources.process.extend_upload_priority(self.resources.global_conn_id(self.id), read, now);
         }
     }
 
@@ -124,7 +124,7 @@ impl ConnectionMut<'_> {
         if self.conn.received_bytes().is_none_or(|received| received < RECEIVE_BYTES_FREE) {
             self.resources
                 .process
-                .release_upload_priority(self.resources.global_id(self.id), self.resources.clock.now());
+                .release_upload_priority(self.resources.global_conn_id(self.id), self.resources.clock.now());
         }
     }
 
@@ -137,12 +137,13 @@ impl ConnectionMut<'_> {
     }
 
     /// Checks the timeouts of the current upload, if there is one.
-    pub(in crate::engine) fn check_upload(&mut self) -> Option<UploadStatus> {
+    pub(in crate::engine) fn check_upload_timeouts(&mut self) -> Option<UploadStatus> {
         let now = self.resources.clock.now();
         let process = &self.resources.process;
         let upload = self.conn.protocol.upload_timer_mut()?;
-        let must_give_back = upload.is_over_budget() && process.must_release_memory(self.resources.global_id(self.id));
-        let status = upload.check(now, process.has_receive_capacity(), must_give_back);
+        let must_give_back =
+            upload.is_over_budget() && process.must_release_memory(self.resources.global_conn_id(self.id));
+        let status = upload.check_timeouts(now, process.has_receive_capacity(), must_give_back);
         if status == UploadStatus::Good {
             self.update_receive_usage();
         } else if status == UploadStatus::NoRoom {

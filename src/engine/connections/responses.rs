@@ -12,12 +12,12 @@ use crate::engine::connection::timers::Jitter;
 use crate::engine::connection::websocket::WebSocket;
 use crate::engine::connection::{Connection, ProtocolState};
 use crate::engine::connections::ConnectionMut;
-use crate::engine::connections::resources::CoreResources;
+use crate::engine::connections::core_resources::CoreResources;
 use crate::engine::service::{Ending, EventStreamOpen, Response, Terms, WebSocketUpgrade};
 use crate::engine::socket::Socket;
 use crate::limits::DISCARD_TIME;
 use crate::ops::metrics::Endpoint;
-use crate::wire::deflate::offer::CompressionOffer;
+use crate::wire::deflate::negotiation::CompressionOffer;
 use crate::wire::deflate::{Coding, GzipChecksum};
 use crate::wire::http1::response::{
     Field, ReplyTo, encode_event_stream_head, encode_response, encode_switch_to_websocket,
@@ -58,35 +58,37 @@ impl ConnectionMut<'_> {
             // The length is not known in advance, and HTTP/1.0 has no chunks.
             to.keep_alive &= to.version == Version::Http11;
             self.queue_gzip_head(to, fields, StreamFraming::UntilClose, b"");
-            self.queue_unchecked(|_, out| out.extend_from_slice(&response.body));
+            self.queue_ignoring_limit_and_close(|_, out| out.extend_from_slice(&response.body));
             self.queue_body_end(StreamFraming::for_version(to.version));
         } else {
-            self.queue_unchecked(|_, out| encode_response(out, to, date, response.status, fields, &response.body));
+            self.queue_ignoring_limit_and_close(|_, out| {
+                encode_response(out, to, date, response.status, fields, &response.body)
+            });
         }
         if let Some(terms) = terms {
-            self.resources.spare.put_headers(terms.fields);
+            self.resources.spare.recycle_headers(terms.fields);
         }
         if let Some(read_at) = read_at.filter(|_| response.status == ACCEPTED) {
             self.resources.metrics.publish_seconds.observe(self.resources.clock.elapsed_since(read_at));
         }
         if to.keep_alive {
-            self.await_request();
+            self.start_next_request_timeout();
         } else {
             self.close_gracefully(if draining { Ending::Drain } else { ending });
         }
     }
 
     /// Starts the timeout for the next request, or for discarding the rest of the body.
-    pub(in crate::engine) fn await_request(&mut self) {
-        let discarding = matches!(&self.conn.protocol, ProtocolState::Http(protocol) if protocol.waiting_for() == WaitingFor::Discard);
+    pub(in crate::engine) fn start_next_request_timeout(&mut self) {
+        let discarding = matches!(&self.conn.protocol, ProtocolState::Http(protocol) if protocol.awaited_stage() == WaitingFor::Discard);
         let time = if discarding { DISCARD_TIME } else { self.resources.limits.keep_alive_time };
         self.set_deadline(self.resources.clock.now().after(time));
-        self.schedule_input();
+        self.schedule_input_processing();
     }
 
     /// Responds with 101 and switches to WebSocket. A request with a body gets 400, because the body would be read as
     /// frames.
-    pub(in crate::engine) fn upgrade(&mut self, upgrade: WebSocketUpgrade) {
+    pub(in crate::engine) fn upgrade_to_websocket(&mut self, upgrade: WebSocketUpgrade) {
         let now = self.resources.clock.now();
         let date = self.resources.clock.http_date();
         if matches!(&self.conn.protocol, ProtocolState::Http(protocol) if protocol.has_unread_body()) {
@@ -102,11 +104,11 @@ impl ConnectionMut<'_> {
         if let Some(deflate) = deflate {
             fields.to_mut().push(("sec-websocket-extensions", deflate.response_header_value().into()));
         }
-        self.queue_head(|out| encode_switch_to_websocket(out, &upgrade.accept, date, &fields));
+        self.queue_http_head(|out| encode_switch_to_websocket(out, &upgrade.accept, date, &fields));
         let mut protocol = WebSocket::new(upgrade, now);
         protocol.set_ping_jitter(Jitter::for_slot(self.id.slot));
         if let Some(deflate) = deflate {
-            protocol.accept_compressed();
+            protocol.enable_compressed_input();
             let coding = Coding::WebSocket { takeover: deflate.takeover };
             self.conn.compression = Some(CompressionState::new(coding, GzipChecksum::default()));
         }
@@ -114,7 +116,7 @@ impl ConnectionMut<'_> {
         let check_at = protocol.next_liveness_check(now);
         self.switch_protocol(ProtocolState::WebSocket(protocol));
         self.set_deadline(check_at);
-        self.schedule_input();
+        self.schedule_input_processing();
     }
 
     /// Responds with an SSE stream. Further input is discarded.
@@ -135,7 +137,7 @@ impl ConnectionMut<'_> {
         if may_compress && offer.gzip {
             self.queue_gzip_head(to, fields, framing, open.first);
         } else {
-            self.queue_head(|out| {
+            self.queue_http_head(|out| {
                 encode_event_stream_head(out, to, date, fields);
                 framing.encode(out, open.first);
             });
@@ -145,7 +147,7 @@ impl ConnectionMut<'_> {
         let deadline = protocol.deadline();
         self.switch_protocol(ProtocolState::EventStream(protocol));
         self.set_deadline(deadline);
-        self.schedule_input();
+        self.schedule_input_processing();
     }
 
     /// Queues the head of a gzip response and its `first` content. Further content must be queued framed as `input`.
@@ -153,9 +155,9 @@ impl ConnectionMut<'_> {
         let date = self.resources.clock.http_date();
         let output = StreamFraming::for_version(to.version);
         let mut checksum = GzipChecksum::default();
-        self.queue_head(|out| {
+        self.queue_http_head(|out| {
             encode_event_stream_head(out, to, date, [fields[0], &[fields[1], &[GZIP]].concat()]);
-            checksum = GzipChecksum::begin(output, first, out);
+            checksum = GzipChecksum::write_gzip_header(output, first, out);
         });
         self.conn.compression = Some(CompressionState::new(Coding::Gzip { input, output }, checksum));
     }
@@ -166,9 +168,9 @@ impl ConnectionMut<'_> {
         let metrics = &self.resources.metrics;
         metrics.connections.lower(self.conn.kind());
         let backlog = self.conn.queue.backlog_bytes();
-        process.update_backlog_totals(self.conn.group(), backlog, 0);
+        process.update_backlog_totals(self.conn.backpressure_group(), backlog, 0);
         self.conn.protocol = protocol;
-        process.update_backlog_totals(self.conn.group(), 0, backlog);
+        process.update_backlog_totals(self.conn.backpressure_group(), 0, backlog);
         metrics.connections.raise(self.conn.kind());
     }
 }
@@ -203,7 +205,7 @@ pub(in crate::engine) fn write_rejection(
     let date = resources.clock.http_date();
     let fields = [resources.record_response(Some(&terms), response.status), &response.fields];
     let encode = |out: &mut Vec<u8>| encode_response(out, to, date, response.status, fields, &response.body);
-    let (taken, all) = resources.output.write_directly(socket, encode);
+    let (taken, all) = resources.output.write_bypassing_queue(socket, encode);
     resources.metrics.writes.increment();
     resources.metrics.bytes_out.add(taken as u64);
     socket.shutdown_write();

@@ -3,7 +3,7 @@
 //! Sockets may use the memory that the budget reserves for connections, and the part of `AEP_BACKLOG_BYTES` that no
 //! backlog uses. Each core has an equal share.
 //!
-//! Writes only add to an estimate, so that they cost no further system call. *Scans* (`socket_scan.rs`) replace the
+//! Writes only add to an estimate, so that they cost no further system call. *Scans* (`socket_memory_scan.rs`) replace the
 //! estimates with measurements. While more than half of the share is in use, the budget is *tight*:
 //!
 //! - A socket may hold no more than is still free. Competing sockets thus converge on equal parts, and leave one part
@@ -20,7 +20,7 @@ use crate::engine::connection::socket_memory::SocketMemory;
 use crate::engine::process_state::ProcessState;
 use crate::engine::socket::Socket;
 use crate::limits::{READING_TIME, RECEIVE_BYTES_FREE};
-use crate::ops::test_timeouts::timeout;
+use crate::ops::test_timeouts::test_override_or_default;
 
 /// The kernel memory that each socket may hold, however full the budget is. Less than this is never measured.
 pub(super) const SOCKET_BYTES_FREE: usize = 8 << 10;
@@ -52,7 +52,7 @@ impl SocketBudget {
         self.limit
     }
 
-    pub(super) const fn used(&self) -> usize {
+    pub(super) const fn used_bytes(&self) -> usize {
         self.used
     }
 
@@ -63,27 +63,27 @@ impl SocketBudget {
 
     /// Counts bytes that a socket has accepted.
     #[inline]
-    pub(super) fn add(&mut self, of: &mut SocketMemory, sent: usize) {
-        self.used += of.add_sent(sent);
+    pub(super) fn add_sent_bytes(&mut self, of: &mut SocketMemory, sent: usize) {
+        self.used += of.add_sent_bytes(sent);
     }
 
     /// Stops counting a socket.
-    pub(super) fn release(&mut self, of: &mut SocketMemory) {
+    pub(super) fn release_socket(&mut self, of: &mut SocketMemory) {
         self.used -= std::mem::take(of).bytes();
     }
 
     /// Replaces a socket's estimate with a measurement. Returns whether it holds [`SOCKET_BYTES_FREE`] or more.
-    pub(super) fn measure(&mut self, socket: &Socket, of: &mut SocketMemory, now: Now) -> bool {
+    pub(super) fn measure_socket(&mut self, socket: &Socket, of: &mut SocketMemory, now: Now) -> bool {
         if of.bytes() >= SOCKET_BYTES_FREE {
             self.used -= of.bytes();
-            of.set_measured(socket.kernel_bytes(), now);
+            of.set_measured_bytes(socket.kernel_output_memory_bytes(), now);
             self.used += of.bytes();
         }
         of.bytes() >= SOCKET_BYTES_FREE
     }
 
     /// Returns how many bytes a socket may be given now.
-    pub(super) fn capacity(&self, of: SocketMemory, now: Now) -> usize {
+    pub(super) fn writable_bytes_for_socket(&self, of: SocketMemory, now: Now) -> usize {
         if !self.is_over_half_used() {
             return usize::MAX;
         }
@@ -93,7 +93,7 @@ impl SocketBudget {
 
     /// Returns whether a socket is worth resetting: less than a quarter of the budget is free, and the socket has
     /// long been stalled with more than half of an equal part among `sockets`.
-    fn is_worth_resetting(&self, of: SocketMemory, sockets: usize, now: Now) -> bool {
+    fn is_stalled_socket_worth_resetting(&self, of: SocketMemory, sockets: usize, now: Now) -> bool {
         self.used > self.limit - self.limit / 4
             && of.bytes() > self.limit / 2 / sockets.max(1)
             && of.is_stalled_for(stall_reset_timeout(), now)
@@ -109,7 +109,7 @@ impl SocketBudget {
         now: Now,
     ) -> bool {
         // A Unix socket's output is already with its peer, so a reset would free nothing.
-        self.is_worth_resetting(of, sockets, now)
+        self.is_stalled_socket_worth_resetting(of, sockets, now)
             && socket.unacknowledged_time().is_some_and(|unanswered| !may_stall || unanswered >= stall_reset_timeout())
     }
 }
@@ -120,7 +120,7 @@ fn per_core_budget(process: &ProcessState) -> usize {
 }
 
 fn stall_reset_timeout() -> Duration {
-    timeout("SOCKET_RESET", RESET_TIME)
+    test_override_or_default("SOCKET_RESET", RESET_TIME)
 }
 
 #[cfg(test)]
@@ -134,8 +134,8 @@ mod tests {
     const SOCKET_BYTES_MAX: usize = 256 << 10;
 
     fn write_within_budget(budget: &mut SocketBudget, socket: &mut SocketMemory, bytes: usize, now: Now) -> usize {
-        let taken = bytes.min(budget.capacity(*socket, now)).min(SOCKET_BYTES_MAX - socket.bytes());
-        budget.add(socket, taken);
+        let taken = bytes.min(budget.writable_bytes_for_socket(*socket, now)).min(SOCKET_BYTES_MAX - socket.bytes());
+        budget.add_sent_bytes(socket, taken);
         taken
     }
 
@@ -151,17 +151,17 @@ mod tests {
             let mut sockets = vec![SocketMemory::default(); count];
             for &(index, bytes) in &writes {
                 write_within_budget(&mut budget, &mut sockets[index % count], bytes, Now(1));
-                prop_assert!(budget.used() <= LIMIT + count * SOCKET_BYTES_FREE);
+                prop_assert!(budget.used_bytes() <= LIMIT + count * SOCKET_BYTES_FREE);
             }
             let later = Now(1 + RESET_TIME.as_millis() as u64);
             for socket in &mut sockets {
-                socket.set_measured(socket.bytes() as u32, Now(1));
-                if budget.is_worth_resetting(*socket, count, later) {
-                    budget.release(socket);
+                socket.set_measured_bytes(socket.bytes() as u32, Now(1));
+                if budget.is_stalled_socket_worth_resetting(*socket, count, later) {
+                    budget.release_socket(socket);
                 }
             }
-            prop_assert_eq!(budget.used(), sockets.iter().map(|socket| socket.bytes()).sum::<usize>());
-            prop_assert!(budget.used() <= LIMIT - LIMIT / 4);
+            prop_assert_eq!(budget.used_bytes(), sockets.iter().map(|socket| socket.bytes()).sum::<usize>());
+            prop_assert!(budget.used_bytes() <= LIMIT - LIMIT / 4);
             let taken = write_within_budget(&mut budget, &mut SocketMemory::default(), usize::MAX, later);
             prop_assert_eq!(taken, SOCKET_BYTES_MAX);
         }

@@ -25,7 +25,7 @@ impl SpareBuffers {
         body
     }
 
-    pub(super) fn put_body(&mut self, mut body: Vec<u8>) {
+    pub(super) fn recycle_body(&mut self, mut body: Vec<u8>) {
         let bytes = body.capacity();
         if (1..=RECEIVE_BYTES_FREE).contains(&bytes) && self.body_bytes + bytes <= BODY_BYTES_MAX {
             body.clear();
@@ -39,7 +39,7 @@ impl SpareBuffers {
         self.lists.pop().unwrap_or_default()
     }
 
-    pub(super) fn put_headers(&mut self, mut fields: Fields) {
+    pub(super) fn recycle_headers(&mut self, mut fields: Fields) {
         if self.lists.len() < LISTS_MAX {
             fields.clear();
             self.lists.push(fields);
@@ -55,7 +55,7 @@ mod tests {
     fn spare_bodies_are_empty_and_within_the_limits() {
         let mut spare = SpareBuffers::default();
         for bytes in (0..100).rev().map(|kib| kib << 10) {
-            spare.put_body(vec![1; bytes]);
+            spare.recycle_body(vec![1; bytes]);
         }
         let bodies: Vec<_> = std::iter::repeat_with(|| spare.take_body()).take(100).collect();
         assert!(bodies.iter().all(|body| body.is_empty() && body.capacity() <= RECEIVE_BYTES_FREE));

@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use crate::base::slab::Slab;
 use crate::engine::connection::list_membership::WorkList;
 use crate::engine::connection::{Connection, ProtocolState};
-use crate::engine::service::audience::Audience;
+use crate::engine::service::audience_size::AudienceSize;
 use crate::engine::service::{ConnId, CoreId};
 
 /// A move that the service has asked for in this iteration.
@@ -29,7 +29,7 @@ pub(in crate::engine) struct RequestedMove {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FlushList {
     Responses,
-    Consumers(Audience),
+    Consumers(AudienceSize),
 }
 
 #[derive(Debug, Default)]
@@ -45,12 +45,12 @@ pub(in crate::engine) struct WorkLists {
     /// HTTP connections with queued output. These are written first.
     answers: VecDeque<ConnId>,
     /// SSE streams and WebSockets with queued output, by audience.
-    consumers: [VecDeque<ConnId>; Audience::ALL.len()],
+    consumers: [VecDeque<ConnId>; AudienceSize::ALL.len()],
     /// Connections whose replay or response waits for the compression budget.
     compressing: VecDeque<ConnId>,
     /// Connections with queued output and a full socket.
     lagging: Vec<ConnId>,
-    /// Connections whose write queue exceeds `Limits::large_queue_bytes`.
+    /// Connections whose write queue exceeds `Limits::large_queue_threshold_bytes`.
     heavy: Vec<ConnId>,
     /// Connections that need `Service::on_drained`.
     drained: Vec<ConnId>,
@@ -64,7 +64,10 @@ impl WorkLists {
     /// Returns whether there is work that no readiness event will announce.
     pub(in crate::engine) fn has_work(&self) -> bool {
         let has_output = !self.answers.is_empty() || self.consumers.iter().any(|list| !list.is_empty());
-        self.input_counts() != (0, 0) || has_output || !self.compressing.is_empty() || !self.closing.is_empty()
+        self.input_and_handshake_counts() != (0, 0)
+            || has_output
+            || !self.compressing.is_empty()
+            || !self.closing.is_empty()
     }
 
     // ── input ──
@@ -83,31 +86,31 @@ impl WorkLists {
     }
 
     /// Returns the next connection that has input for its TLS handshake.
-    pub(in crate::engine) fn next_handshake(&mut self) -> Option<ConnId> {
+    pub(in crate::engine) fn pop_pending_handshake(&mut self) -> Option<ConnId> {
         self.handshakes.pop_front()
     }
 
     /// Returns how many established connections have input, and how many handshakes.
-    pub(in crate::engine) fn input_counts(&self) -> (usize, usize) {
+    pub(in crate::engine) fn input_and_handshake_counts(&self) -> (usize, usize) {
         (self.input.len(), self.handshakes.len())
     }
 
     /// Pops the next connection with input. The caller clears its membership.
-    pub(in crate::engine) fn next_input(&mut self) -> Option<ConnId> {
+    pub(in crate::engine) fn pop_connection_with_input(&mut self) -> Option<ConnId> {
         self.input.pop_front()
     }
 
-    pub(super) fn add_starved(&mut self, id: ConnId, conn: &mut Connection) {
+    pub(super) fn add_receive_budget_waiter(&mut self, id: ConnId, conn: &mut Connection) {
         conn.membership.join(WorkList::Starved);
         self.starved.push_back(id);
     }
 
     /// Returns whether a connection may be waiting for the receive budget.
-    pub(in crate::engine) fn has_starved_connections(&self) -> bool {
+    pub(in crate::engine) fn has_receive_budget_waiters(&self) -> bool {
         !self.starved.is_empty()
     }
 
-    pub(super) fn next_starved(&mut self) -> Option<ConnId> {
+    pub(super) fn pop_receive_budget_waiter(&mut self) -> Option<ConnId> {
         self.starved.pop_front()
     }
 
@@ -115,7 +118,7 @@ impl WorkLists {
         self.moves.push_back(request);
     }
 
-    pub(in crate::engine) fn next_move(&mut self) -> Option<RequestedMove> {
+    pub(in crate::engine) fn pop_connection_to_move(&mut self) -> Option<RequestedMove> {
         self.moves.pop_front()
     }
 
@@ -135,12 +138,12 @@ impl WorkLists {
     }
 
     /// Returns how many HTTP connections and how many consumers of each audience wait for a flush.
-    pub(super) fn flush_counts(&self) -> (usize, [usize; Audience::ALL.len()]) {
+    pub(super) fn pending_flush_counts(&self) -> (usize, [usize; AudienceSize::ALL.len()]) {
         (self.answers.len(), self.consumers.each_ref().map(VecDeque::len))
     }
 
     /// Pops the next connection to write. The caller clears its membership.
-    pub(super) fn next_flush(&mut self, list: FlushList) -> Option<ConnId> {
+    pub(super) fn pop_connection_to_flush(&mut self, list: FlushList) -> Option<ConnId> {
         match list {
             FlushList::Responses => self.answers.pop_front(),
             FlushList::Consumers(audience) => self.consumers[audience as usize].pop_front(),
@@ -159,7 +162,7 @@ impl WorkLists {
         self.compressing.pop_front()
     }
 
-    pub(super) fn add_lagging(&mut self, id: ConnId, conn: &mut Connection) {
+    pub(super) fn add_lagging_consumer(&mut self, id: ConnId, conn: &mut Connection) {
         if conn.membership.join(WorkList::Lagging) {
             self.lagging.push(id);
         }
@@ -179,7 +182,7 @@ impl WorkLists {
     }
 
     /// Returns the connections on all flush lists.
-    pub(super) fn awaiting_flush(&self) -> impl Iterator<Item = &ConnId> {
+    pub(super) fn connections_awaiting_flush(&self) -> impl Iterator<Item = &ConnId> {
         self.answers.iter().chain(self.consumers.iter().flatten()).chain(&self.compressing)
     }
 
@@ -205,27 +208,27 @@ impl WorkLists {
 
     // ── notifications for the service ──
 
-    pub(super) fn add_drained(&mut self, id: ConnId) {
+    pub(super) fn add_drained_connection(&mut self, id: ConnId) {
         self.drained.push(id);
     }
 
-    pub(in crate::engine) fn take_drained(&mut self) -> Vec<ConnId> {
+    pub(in crate::engine) fn take_drained_connections(&mut self) -> Vec<ConnId> {
         std::mem::take(&mut self.drained)
     }
 
-    pub(super) fn add_closing(&mut self, id: ConnId) {
+    pub(super) fn add_closing_connection(&mut self, id: ConnId) {
         self.closing.push(id);
     }
 
-    pub(in crate::engine) fn next_closing(&mut self) -> Option<ConnId> {
+    pub(in crate::engine) fn pop_closing_connection(&mut self) -> Option<ConnId> {
         self.closing.pop()
     }
 
-    pub(super) fn add_ended(&mut self, id: ConnId) {
+    pub(super) fn add_ended_connection(&mut self, id: ConnId) {
         self.ended.push(id);
     }
 
-    pub(in crate::engine) fn next_ended(&mut self) -> Option<ConnId> {
+    pub(in crate::engine) fn pop_ended_connection(&mut self) -> Option<ConnId> {
         self.ended.pop()
     }
 }

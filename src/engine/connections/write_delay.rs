@@ -15,8 +15,8 @@ use crate::base::timer_wheel::TimerWheel;
 use crate::engine::connection::ProtocolState;
 use crate::engine::connection::list_membership::WorkList;
 use crate::engine::connections::Connections;
-use crate::engine::connections::push::would_exceed_queue_limit;
-use crate::engine::connections::resources::CoreResources;
+use crate::engine::connections::core_resources::CoreResources;
+use crate::engine::connections::message_queueing::would_exceed_queue_limit;
 use crate::engine::service::{ConnId, Pushed, Run};
 use crate::limits::QueueShare;
 
@@ -43,13 +43,13 @@ impl HeldWrites {
 
 impl Connections {
     /// Makes every push of this iteration that includes `run` skip the delay.
-    pub(super) fn mark_urgent(&mut self, run: Run) {
+    pub(super) fn exempt_from_write_delay(&mut self, run: Run) {
         self.held.urgent.insert((run.block, run.start));
     }
 
-    /// Queues events like [`Connections::push`], and holds them back if the consumer's last event write was recent.
+    /// Queues events like [`Connections::queue_shared_bytes`], and holds them back if the consumer's last event write was recent.
     #[inline(never)]
-    pub(super) fn push_delayed(
+    pub(super) fn queue_with_write_delay(
         &mut self,
         resources: &mut CoreResources,
         id: ConnId,
@@ -59,23 +59,26 @@ impl Connections {
     ) -> Pushed {
         let now = resources.clock.now();
         let delay = resources.core_settings.write_delay;
-        let Some(conn) = self.all.get_mut(id).filter(|conn| conn.flags.delays && conn.accepts_pushes()) else {
-            return self.push(resources, id, run, Some(room), mark);
+        let Some(conn) = self.all.get_mut(id).filter(|conn| conn.flags.delays && conn.accepts_outgoing_messages())
+        else {
+            return self.queue_shared_bytes(resources, id, run, Some(room), mark);
         };
         let bytes = conn.queue.bytes() + run.len as usize;
         let is_quiet = conn.next_event_write.is_due(now) && !conn.membership.contains(WorkList::Held);
-        if is_quiet || self.held.is_urgent(run) || bytes > HELD_BYTES_MAX.min(resources.limits.large_queue_bytes() / 2)
+        if is_quiet
+            || self.held.is_urgent(run)
+            || bytes > HELD_BYTES_MAX.min(resources.limits.large_queue_threshold_bytes() / 2)
         {
             conn.next_event_write = now.after(delay);
-            return self.push(resources, id, run, Some(room), mark);
+            return self.queue_shared_bytes(resources, id, run, Some(room), mark);
         }
         if !conn.flags.writable || conn.membership.contains(WorkList::Flush) {
-            return self.push(resources, id, run, Some(room), mark);
+            return self.queue_shared_bytes(resources, id, run, Some(room), mark);
         }
         if would_exceed_queue_limit(conn, run.len as usize, Some(room), &resources.limits) {
             return Pushed::Full;
         }
-        if !conn.queue.push(resources.output.blocks(), run, mark) {
+        if !conn.queue.push(resources.output.delivery_blocks(), run, mark) {
             return Pushed::Stale;
         }
         conn.delayed_bytes = bytes as u32;
@@ -83,7 +86,7 @@ impl Connections {
         conn.progress_at = now;
         conn.behind_since = now;
         if let ProtocolState::EventStream(protocol) = &mut conn.protocol {
-            protocol.on_pushed(now);
+            protocol.on_message_queued(now);
         }
         if conn.membership.join(WorkList::Held) {
             self.held.wheel.get_or_insert_default().insert(conn.next_event_write, id);
@@ -106,7 +109,7 @@ impl Connections {
         let now = resources.clock.now();
         let delay = resources.core_settings.write_delay;
         let releases_all =
-            delay.is_zero() || resources.output.blocks().bytes_in_use() > resources.limits.delivery_bytes_max;
+            delay.is_zero() || resources.output.delivery_blocks().bytes_in_use() > resources.limits.delivery_bytes_max;
         timers.advance(if releases_all { Now(u64::MAX) } else { now }, due);
         for id in due.drain(..) {
             let Some(conn) = self.all.get_mut(id) else { continue };

@@ -16,18 +16,18 @@ use tracing::debug;
 
 use crate::base::time::Deadline;
 use crate::engine::connection::Connection;
+use crate::engine::connection_handover::Handover;
 use crate::engine::connections::outbox::Context;
 use crate::engine::connections::publish_ordering;
 use crate::engine::connections::responses::write_rejection;
 use crate::engine::core::input::SocketReader;
 use crate::engine::core::migration;
 use crate::engine::core::service_host::ServiceHost;
-use crate::engine::handover::Handover;
 use crate::engine::limit_warnings::ProcessLimit;
 use crate::engine::listener::{Accepted, Acceptor};
+use crate::engine::poll_token;
 use crate::engine::service::{ConnId, Ending, HttpError, Service};
 use crate::engine::socket::Socket;
-use crate::engine::token;
 use crate::limits::CLOSE_TIME;
 use crate::ops::metrics::ConnectionKind;
 
@@ -65,21 +65,21 @@ impl AcceptState {
     }
 
     /// Returns whether sockets from other cores wait to be registered.
-    pub(super) fn has_handovers(&self) -> bool {
+    pub(super) fn has_sockets_from_other_cores(&self) -> bool {
         !self.handovers.is_empty()
     }
 
     /// Accepts up to [`ACCEPTS_MAX`] connections, and registers those that other cores have passed to this one.
-    pub(super) fn accept<S: Service>(
+    pub(super) fn accept_batch<S: Service>(
         &mut self,
         host: &mut ServiceHost<S>,
         reader: &mut SocketReader,
         registry: &Registry,
     ) {
-        if !self.is_ready() && self.retry_at().is_none() && !self.has_handovers() {
+        if !self.is_ready() && self.retry_at().is_none() && !self.has_sockets_from_other_cores() {
             return;
         }
-        publish_ordering::before_accept(&host.context().resources);
+        publish_ordering::announce_upcoming_accept(&host.context().resources);
         for _ in 0..ACCEPTS_MAX {
             if !self.accept_next(host, reader, registry) {
                 break;
@@ -94,13 +94,13 @@ impl AcceptState {
     }
 
     /// Empties the accept queue and stops listening. An inherited listener's queue is left for the next process.
-    pub(super) fn accept_all<S: Service>(
+    pub(super) fn accept_all_and_stop_listening<S: Service>(
         &mut self,
         host: &mut ServiceHost<S>,
         reader: &mut SocketReader,
         registry: &Registry,
     ) {
-        if !self.acceptor.is_inherited() {
+        if !self.acceptor.has_inherited_listener() {
             self.acceptor.on_ready();
             while self.accept_next(host, reader, registry) {}
         }
@@ -126,28 +126,28 @@ impl AcceptState {
             Accepted::Nothing => return false,
             Accepted::OnReservedDescriptor(stream) => {
                 process.limit_warnings.record_limit_hit(ProcessLimit::Descriptors, now);
-                self.register_guest(host, reader, registry, stream);
+                self.register_over_limit_connection(host, reader, registry, stream);
             }
             Accepted::OnLastDescriptor(stream) => {
                 process.limit_warnings.record_limit_hit(ProcessLimit::Descriptors, now);
-                self.close_oldest_guest(host, reader);
-                host.remove_ended();
+                self.close_oldest_over_limit_connection(host, reader);
+                host.remove_ended_connections();
                 self.acceptor.refill_reserved_fds();
                 if self.acceptor.has_reserved_fds() {
-                    self.register_guest(host, reader, registry, stream);
+                    self.register_over_limit_connection(host, reader, registry, stream);
                 } else {
-                    reject_without_request(host, reader, stream);
+                    reject_before_reading_request(host, reader, stream);
                     self.acceptor.refill_reserved_fds();
                 }
             }
             Accepted::Connection(stream) => match process.assign_core(core) {
                 None => {
                     process.limit_warnings.record_limit_hit(ProcessLimit::Connections, now);
-                    self.register_guest(host, reader, registry, stream);
+                    self.register_over_limit_connection(host, reader, registry, stream);
                 }
                 Some(target) if target == core => register_counted_connection(host, registry, stream),
                 Some(target) => {
-                    let is_sent = process.hand_over(target, Handover::Accepted(stream));
+                    let is_sent = process.hand_connection_to_core(target, Handover::Accepted(stream));
                     host.context().resources.metrics.handed_over.add(u64::from(is_sent));
                 }
             },
@@ -156,7 +156,7 @@ impl AcceptState {
     }
 
     /// Registers a guest, and closes the oldest one if there are too many.
-    fn register_guest<S: Service>(
+    fn register_over_limit_connection<S: Service>(
         &mut self,
         host: &mut ServiceHost<S>,
         reader: &mut SocketReader,
@@ -164,12 +164,12 @@ impl AcceptState {
         stream: TcpStream,
     ) {
         if self.guests.len() >= GUESTS_MAX {
-            self.guests.retain(|guest| host.context().connections.get(*guest).is_some_and(is_guest));
+            self.guests.retain(|guest| host.context().connections.get(*guest).is_some_and(is_over_limit_connection));
         }
         if self.guests.len() >= GUESTS_MAX {
-            self.close_oldest_guest(host, reader);
+            self.close_oldest_over_limit_connection(host, reader);
         }
-        if let Some(id) = register(host, registry, stream) {
+        if let Some(id) = register_socket(host, registry, stream) {
             self.guests.push_back(id);
             let until = host.now().after(CLOSE_TIME);
             if let Some(mut conn) = host.find_connection(id) {
@@ -181,36 +181,36 @@ impl AcceptState {
 
     /// Closes the oldest guest. Reads it first, because its request may have arrived, and because closing with unread
     /// input sends a reset, which makes some clients lose the response.
-    fn close_oldest_guest<S: Service>(&mut self, host: &mut ServiceHost<S>, reader: &mut SocketReader) {
+    fn close_oldest_over_limit_connection<S: Service>(&mut self, host: &mut ServiceHost<S>, reader: &mut SocketReader) {
         let connections = &host.context().connections;
         let mut oldest = std::iter::from_fn(|| self.guests.pop_front());
-        let Some(id) = oldest.find(|id| connections.get(*id).is_some_and(is_guest)) else { return };
+        let Some(id) = oldest.find(|id| connections.get(*id).is_some_and(is_over_limit_connection)) else { return };
         // A TLS handshake would be costly, and could not finish any more.
         if let Some(mut conn) = host.find_connection(id).filter(|conn| !conn.socket.is_handshaking()) {
             conn.flags.readable = true;
             reader.read_connection(host, id);
         }
-        if !host.context().connections.get(id).is_some_and(is_guest) {
+        if !host.context().connections.get(id).is_some_and(is_over_limit_connection) {
             return;
         }
         if host.context().connections.get(id).is_some_and(|conn| conn.close_state.is_open()) {
-            host.reject_busy(id);
+            host.reject_at_connection_limit(id);
         }
         let context = host.context_mut();
-        context.connections.flush_one(id, &mut context.resources);
+        context.connections.flush_one_connection(id, &mut context.resources);
         if let Some(mut conn) = host.find_connection(id) {
             conn.close_immediately(Ending::Refused);
         }
     }
 }
 
-const fn is_guest(conn: &Connection) -> bool {
+const fn is_over_limit_connection(conn: &Connection) -> bool {
     !conn.flags.counted
 }
 
 /// Registers a connection that already counts towards the limit.
 fn register_counted_connection<S: Service>(host: &mut ServiceHost<S>, registry: &Registry, stream: TcpStream) {
-    let id = register(host, registry, stream);
+    let id = register_socket(host, registry, stream);
     let resources = &host.context().resources;
     let Some(id) = id else {
         resources.process.release_connection(resources.core);
@@ -230,20 +230,20 @@ fn register_counted_connection<S: Service>(host: &mut ServiceHost<S>, registry: 
 }
 
 /// Rejects a connection without waiting for its request, because its file descriptor is needed.
-fn reject_without_request<S: Service>(host: &mut ServiceHost<S>, reader: &mut SocketReader, stream: TcpStream) {
+fn reject_before_reading_request<S: Service>(host: &mut ServiceHost<S>, reader: &mut SocketReader, stream: TcpStream) {
     let terms = host.service().terms(None);
     let response = host.service().refusal(HttpError::Busy, None);
     let resources = &mut host.context_mut().resources;
     resources.metrics.refused.increment();
     let Ok(mut socket) = Socket::from_accepted(stream, resources.process.tls.get()) else { return };
-    debug!(peer = socket.peer().map(display), "connection rejected: out of file descriptors");
+    debug!(peer = socket.client_address().map(display), "connection rejected: out of file descriptors");
     // A TLS client could not read a refusal without a handshake, and the descriptor is needed now.
     if !socket.is_handshaking() && write_rejection(&mut socket, resources, terms, &response) {
         reader.read_and_discard(&mut socket);
     }
 }
 
-fn register<S: Service>(host: &mut ServiceHost<S>, registry: &Registry, stream: TcpStream) -> Option<ConnId> {
+fn register_socket<S: Service>(host: &mut ServiceHost<S>, registry: &Registry, stream: TcpStream) -> Option<ConnId> {
     let context = host.context_mut();
     let socket = Socket::from_accepted(stream, context.resources.process.tls.get());
     let mut socket = socket.inspect_err(|error| debug!(%error, "cannot start a TLS session")).ok()?;
@@ -251,8 +251,8 @@ fn register<S: Service>(host: &mut ServiceHost<S>, registry: &Registry, stream: 
         socket.allow_proxy_header(proxies).ok()?;
     }
     let id = context.connections.insert(Connection::new(socket, context.resources.clock.now()), &mut context.resources);
-    let mut conn = context.connections.find(id, &mut context.resources)?;
-    if let Err(error) = conn.socket.register(registry, token::from_conn_id(id)) {
+    let mut conn = context.connections.get_mut_with_resources(id, &mut context.resources)?;
+    if let Err(error) = conn.socket.register(registry, poll_token::from_conn_id(id)) {
         debug!(%error, "cannot register the connection with the event loop");
         context.connections.remove(id, &mut context.resources);
         return None;

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use crate::engine::connections::resources::CoreResources;
+use crate::engine::connections::core_resources::CoreResources;
 use crate::engine::socket::Socket;
 
 /// Sockets closed per iteration: about a millisecond.
@@ -31,7 +31,7 @@ impl CloseQueue {
     }
 
     /// Spends what is left of this iteration's budget, and renews it.
-    pub(super) fn end_iteration(&mut self, resources: &CoreResources) {
+    pub(super) fn close_sockets_and_renew_budget(&mut self, resources: &CoreResources) {
         if !self.is_empty() {
             self.close_within_budget(resources);
         }

@@ -139,11 +139,12 @@ impl Drain {
     pub(super) fn should_close_port<S: Service>(&self, host: &ServiceHost<S>) -> bool {
         let DrainStage::Work(until) = self.stage else { return false };
         let resources = &host.context().resources;
-        until.is_due(host.now()) || !resources.process.report_busy(resources.core, is_busy(host))
+        until.is_due(host.now())
+            || !resources.process.set_core_busy_and_check_any(resources.core, has_work_or_open_requests(host))
     }
 
     /// Enters the sweep stage, after the port has been closed.
-    pub(super) fn begin_sweep<S: Service>(&mut self, host: &mut ServiceHost<S>) {
+    pub(super) fn enter_sweep_stage<S: Service>(&mut self, host: &mut ServiceHost<S>) {
         let now = host.now();
         let resources = &mut host.context_mut().resources;
         resources.accepts_late_input = false;
@@ -160,7 +161,7 @@ impl Drain {
                 // Input that has already arrived needs a response, even if its readiness event has not been seen.
                 conn.flags.readable = true;
             }
-            conn.schedule_input();
+            conn.schedule_input_processing();
         }
     }
 
@@ -168,7 +169,7 @@ impl Drain {
     /// not registered yet. Returns the outcome once the core can exit.
     pub(super) fn advance<S: Service>(&mut self, host: &mut ServiceHost<S>, expects_more: bool) -> Option<Outcome> {
         loop {
-            host.remove_ended();
+            host.remove_ended_connections();
             match self.next_stage(host, expects_more) {
                 DrainStep::To(stage) => {
                     debug!(core = host.context().resources.core.0, ?stage, "shutting down: {}", stage.description());
@@ -196,7 +197,7 @@ impl Drain {
     fn next_stage<S: Service>(&mut self, host: &mut ServiceHost<S>, expects_more: bool) -> DrainStep {
         let now = host.now();
         if self.idle_until.take_if(|until| until.is_due(now)).is_some() {
-            apply_to_all(host, DrainAction::CloseIdle);
+            apply_action_to_all_connections(host, DrainAction::CloseIdle);
         }
         self.reject_stalled_requests(host);
         let context = host.context();
@@ -212,34 +213,38 @@ impl Drain {
         let work_left = has_work_left(host);
         match self.stage {
             DrainStage::Sweep(until)
-                if context.connections.work_lists().input_counts() == (0, 0) || until.is_due(now) =>
+                if context.connections.work_lists().input_and_handshake_counts() == (0, 0) || until.is_due(now) =>
             {
                 DrainStep::To(DrainStage::Answer)
             }
             DrainStage::Answer => {
                 if self.bodies_until.is_due(now) {
-                    apply_to_all(host, DrainAction::RefuseUnfinished);
+                    apply_action_to_all_connections(host, DrainAction::RefuseUnfinished);
                 }
-                if is_busy(host) {
+                if has_work_or_open_requests(host) {
                     return DrainStep::Wait;
                 }
-                host.context_mut().mailbox.end_ingest();
+                host.context_mut().mailbox.send_ingest_end_marker();
                 DrainStep::To(DrainStage::Own)
             }
-            DrainStage::Own if host.lane_ends().ingest == cores && !work_left && host.service().is_quiescent() => {
-                host.context_mut().mailbox.end_fanout();
+            DrainStage::Own
+                if host.received_lane_end_markers().ingest == cores && !work_left && host.service().is_quiescent() =>
+            {
+                host.context_mut().mailbox.send_fanout_end_marker();
                 DrainStep::To(DrainStage::Deliver)
             }
             DrainStage::Deliver
-                if host.lane_ends().fanout == cores
+                if host.received_lane_end_markers().fanout == cores
                     && !work_left
                     && (self.idle_until.is_none()
-                        || !any_http_connection(host, |protocol| protocol.waiting_for() == WaitingFor::Request)) =>
+                        || !any_http_connection_matches(host, |protocol| {
+                            protocol.awaited_stage() == WaitingFor::Request
+                        })) =>
             {
                 if host.send_closing_messages() != Work::Idle {
                     return DrainStep::Wait;
                 }
-                apply_to_all(host, DrainAction::CloseAll);
+                apply_action_to_all_connections(host, DrainAction::CloseAll);
                 DrainStep::To(DrainStage::Leave)
             }
             DrainStage::Work(_) | DrainStage::Sweep(_) | DrainStage::Own | DrainStage::Deliver | DrainStage::Leave => {
@@ -276,32 +281,32 @@ fn has_work_left<S: Service>(host: &ServiceHost<S>) -> bool {
 }
 
 /// Returns whether the core has pending work, an unanswered request or an incomplete body.
-fn is_busy<S: Service>(host: &ServiceHost<S>) -> bool {
-    has_work_left(host) || !host.service().is_quiescent() || any_http_connection(host, Http::is_receiving_body)
+fn has_work_or_open_requests<S: Service>(host: &ServiceHost<S>) -> bool {
+    has_work_left(host) || !host.service().is_quiescent() || any_http_connection_matches(host, Http::is_receiving_body)
 }
 
 fn has_unread_input(conn: &Connection) -> bool {
     conn.membership.contains(WorkList::Input) || conn.membership.contains(WorkList::Starved)
 }
 
-fn any_http_connection<S: Service>(host: &ServiceHost<S>, is: impl Fn(&Http) -> bool) -> bool {
+fn any_http_connection_matches<S: Service>(host: &ServiceHost<S>, is: impl Fn(&Http) -> bool) -> bool {
     let mut connections = host.context().connections.iter().filter(|(_, conn)| conn.close_state.is_open());
     connections.any(|(_, conn)| matches!(&conn.protocol, ProtocolState::Http(protocol) if is(protocol)))
 }
 
-fn apply_to_all<S: Service>(host: &mut ServiceHost<S>, action: DrainAction) {
+fn apply_action_to_all_connections<S: Service>(host: &mut ServiceHost<S>, action: DrainAction) {
     for id in connection_ids(&host.context().connections) {
-        apply_action(host, action, id);
+        apply_action_to_connection(host, action, id);
     }
 }
 
-fn apply_action<S: Service>(host: &mut ServiceHost<S>, action: DrainAction, id: ConnId) {
+fn apply_action_to_connection<S: Service>(host: &mut ServiceHost<S>, action: DrainAction, id: ConnId) {
     let Some(mut conn) = host.find_connection(id).filter(|conn| conn.close_state.is_open()) else { return };
     let waiting = match &conn.protocol {
-        ProtocolState::Http(protocol) => protocol.waiting_for(),
+        ProtocolState::Http(protocol) => protocol.awaited_stage(),
         // A connection that is already closing has its own timeout.
         ProtocolState::EventStream(_) | ProtocolState::WebSocket(_)
-            if action != DrainAction::CloseAll || !conn.accepts_pushes() =>
+            if action != DrainAction::CloseAll || !conn.accepts_outgoing_messages() =>
         {
             return;
         }

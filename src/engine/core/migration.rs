@@ -9,13 +9,13 @@
 use mio::Registry;
 use tracing::debug;
 
+use crate::engine::connection_handover::{Handover, MovedConnection};
 use crate::engine::connections::outbox::Context;
 use crate::engine::connections::publish_ordering;
 use crate::engine::core::input::SocketReader;
 use crate::engine::core::service_host::ServiceHost;
-use crate::engine::handover::{Handover, MovedConnection};
+use crate::engine::poll_token;
 use crate::engine::service::{ConnId, ConnName, CoreId, Ending, Outbox, Service};
-use crate::engine::token;
 
 /// Carries out the moves that the service has asked for since the last call.
 #[inline]
@@ -24,15 +24,15 @@ pub(super) fn perform_requested_moves<S: Service>(
     reader: &mut SocketReader,
     registry: &Registry,
 ) {
-    while let Some(request) = host.context_mut().connections.work_lists_mut().next_move() {
+    while let Some(request) = host.context_mut().connections.work_lists_mut().pop_connection_to_move() {
         let id = request.id;
         let to = request.to;
         let Context { connections, resources, .. } = host.context_mut();
         // The input may have arrived together with a hello or a TLS handshake, whose reply is still queued.
-        connections.flush_one(id, resources);
+        connections.flush_one_connection(id, resources);
         let Some(mut conn) = host.find_connection(id) else { continue };
         if conn.prepare_move(request) && conn.socket.deregister(registry).is_ok() {
-            send_to_core(host, id, to);
+            move_connection_to_core(host, id, to);
         } else {
             conn.cancel_move();
             host.context_mut().resume(id);
@@ -43,21 +43,21 @@ pub(super) fn perform_requested_moves<S: Service>(
 }
 
 #[inline(never)]
-fn send_to_core<S: Service>(host: &mut ServiceHost<S>, id: ConnId, to: CoreId) {
+fn move_connection_to_core<S: Service>(host: &mut ServiceHost<S>, id: ConnId, to: CoreId) {
     let state = host.call_service(|service, context| service.on_move_out(context, id));
     let Context { connections, resources, .. } = host.context_mut();
     let Some(conn) = connections.remove_for_move(id, resources) else { return };
     let moved = MovedConnection {
         conn,
         previous_name: ConnName(resources.core, id),
-        record: resources.log.take(id),
+        record: resources.log.take_record(id),
         is_stream_request: publish_ordering::has_stream_request(resources, id),
         state,
     };
     resources.feature_metrics.connections_moved.increment();
-    resources.process.move_load(resources.core, to);
+    resources.process.move_connection_count(resources.core, to);
     // Every core outlives the last iteration in which another one is not draining.
-    resources.process.hand_over(to, Handover::Moved(Box::new(moved)));
+    resources.process.hand_connection_to_core(to, Handover::Moved(Box::new(moved)));
 }
 
 /// Takes over a connection from another core, and resumes its input.
@@ -68,8 +68,8 @@ pub(super) fn adopt_moved_connection<S: Service>(
 ) {
     let MovedConnection { conn, previous_name, record, is_stream_request, state } = moved;
     let Context { connections, resources, .. } = host.context_mut();
-    let id = connections.insert_moved(conn, resources);
-    resources.log.put(id, record);
+    let id = connections.insert_moved_connection(conn, resources);
+    resources.log.insert_record(id, record);
     if is_stream_request {
         publish_ordering::on_stream_request(resources, id);
     }
@@ -77,7 +77,7 @@ pub(super) fn adopt_moved_connection<S: Service>(
     host.call_service(|service, context| service.on_move_in(context, id, state));
     host.context_mut().resume(id);
     if let Some(mut conn) = host.find_connection(id)
-        && let Err(error) = conn.socket.register(registry, token::from_conn_id(id))
+        && let Err(error) = conn.socket.register(registry, poll_token::from_conn_id(id))
     {
         debug!(%error, "cannot register the connection with the event loop");
         conn.close_immediately(Ending::SocketError);

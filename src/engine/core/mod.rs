@@ -26,13 +26,14 @@ use tracing::{debug, warn};
 use crate::base::time::Deadline;
 use crate::base::timer_wheel::TimerWheel;
 use crate::engine::clock::Clock;
+use crate::engine::connection_handover::Handover;
+use crate::engine::connections::core_resources::{CoreResources, NextWakeup};
 use crate::engine::connections::flush::batch::SendBatch;
 use crate::engine::connections::log::ConnectionLog;
 use crate::engine::connections::outbox::{self, Context};
 use crate::engine::connections::output::{CompressedOutput, Output};
 use crate::engine::connections::publish_ordering;
 use crate::engine::connections::publish_ordering::state::OpeningOrder;
-use crate::engine::connections::resources::{CoreResources, NextWakeup};
 use crate::engine::connections::socket_budget::SocketBudget;
 use crate::engine::connections::spare_buffers::SpareBuffers;
 use crate::engine::core::accept::AcceptState;
@@ -40,13 +41,12 @@ use crate::engine::core::drain::{Drain, Outcome};
 use crate::engine::core::input::SocketReader;
 use crate::engine::core::service_host::ServiceHost;
 use crate::engine::core::timer_expiry::TimerExpiry;
-use crate::engine::handover::Handover;
 use crate::engine::listener::Acceptor;
 use crate::engine::mailbox::Mailbox;
+use crate::engine::poll_token;
 use crate::engine::process_state::ProcessState;
 use crate::engine::service::{CoreId, Outbox, Service, Work};
 use crate::engine::socket::ring::SendRing;
-use crate::engine::token;
 use crate::ops::metrics::{CoreMetrics, FeatureMetrics};
 
 /// The maximum number of readiness events per poll.
@@ -165,31 +165,33 @@ impl<S: Service> Core<S> {
         mailbox.inbox().clear_notification();
         events.iter().for_each(|event| self.record_readiness(event));
         self.apply_reloads();
-        self.accept_state.accept(&mut self.host, &mut self.reader, self.poll.registry());
+        self.accept_state.accept_batch(&mut self.host, &mut self.reader, self.poll.registry());
         self.begin_drain();
-        self.expiry.handle_expired(&mut self.host);
+        self.expiry.handle_expired_timers(&mut self.host);
         self.reader.read_ready_connections(&mut self.host);
         migration::perform_requested_moves(&mut self.host, &mut self.reader, self.poll.registry());
-        self.host.remove_ended();
+        self.host.remove_ended_connections();
         self.host.exchange_mail();
-        self.host.remove_ended();
+        self.host.remove_ended_connections();
         let Context { connections, resources, .. } = self.host.context_mut();
         connections.flush(resources, self.batch.as_mut());
-        self.expiry.fire_postponed(&mut self.host);
-        self.host.notify_drained();
+        self.expiry.fire_postponed_timers(&mut self.host);
+        self.host.notify_of_emptied_queues();
         self.host.enforce_backlog_limit();
         self.host.reset_stalled_sockets();
-        self.host.reclaim_blocks();
+        self.host.enforce_delivery_block_limit();
         let Context { connections, resources, .. } = self.host.context_mut();
         connections.update_lagging_metric(resources);
         connections.update_backpressure(resources);
-        self.host.remove_ended();
+        self.host.remove_ended_connections();
         self.host.close_sockets();
         let context = self.host.context_mut();
-        for publisher in publish_ordering::end_iteration(&context.connections, &mut context.resources) {
+        for publisher in
+            publish_ordering::report_progress_and_release_publishes(&context.connections, &mut context.resources)
+        {
             context.resume(publisher);
         }
-        let expects_more = self.accept_state.has_handovers();
+        let expects_more = self.accept_state.has_sockets_from_other_cores();
         let outcome = self.drain.as_mut().and_then(|drain| drain.advance(&mut self.host, expects_more));
         outbox::end_iteration(self.host.context_mut());
         outcome
@@ -198,14 +200,14 @@ impl<S: Service> Core<S> {
     /// Records a readiness event on its connection or listener.
     fn record_readiness(&mut self, event: &Event) {
         match event.token() {
-            token::WAKER => {}
-            token::LISTENER => self.accept_state.on_ready(),
+            poll_token::WAKER => {}
+            poll_token::LISTENER => self.accept_state.on_ready(),
             connection => {
-                let Some(mut conn) = self.host.find_connection(token::to_conn_id(connection)) else { return };
+                let Some(mut conn) = self.host.find_connection(poll_token::to_conn_id(connection)) else { return };
                 if event.is_readable() || event.is_read_closed() || event.is_error() {
                     conn.flags.readable = true;
                     conn.flags.peer_ended |= event.is_read_closed();
-                    conn.schedule_input();
+                    conn.schedule_input_processing();
                 }
                 if event.is_writable() || event.is_error() {
                     conn.on_writable();
@@ -225,8 +227,8 @@ impl<S: Service> Core<S> {
             self.drain = Some(Drain::begin(&mut self.host));
         }
         if let Some(drain) = self.drain.as_mut().filter(|drain| drain.should_close_port(&self.host)) {
-            self.accept_state.accept_all(&mut self.host, &mut self.reader, self.poll.registry());
-            drain.begin_sweep(&mut self.host);
+            self.accept_state.accept_all_and_stop_listening(&mut self.host, &mut self.reader, self.poll.registry());
+            drain.enter_sweep_stage(&mut self.host);
         }
     }
 
@@ -248,7 +250,7 @@ impl<S: Service> Core<S> {
             resources.metrics.turn_seconds.observe(turn_ended.saturating_sub(began));
             connections.record_latency(turn_ended, resources);
         }
-        let begins_round = publish_ordering::begin_round(&mut self.host.context_mut().resources);
+        let begins_round = publish_ordering::begin_requested_sync_rounds(&mut self.host.context_mut().resources);
         let mut timeout = if begins_round { Some(Duration::ZERO) } else { self.poll_timeout() };
         let sleeps = timeout != Some(Duration::ZERO);
         if sleeps {
@@ -284,7 +286,7 @@ impl<S: Service> Core<S> {
             || self.expiry.has_work()
             || self.accept_state.is_ready()
             || self.host.pending_work() == Work::Left
-            || (lists.has_starved_connections() && context.resources.process.has_receive_capacity())
+            || (lists.has_receive_budget_waiters() && context.resources.process.has_receive_capacity())
             || context.mailbox.has_mail();
         if busy {
             return Some(Duration::ZERO);
@@ -307,8 +309,8 @@ impl<S: Service> Core<S> {
         let context = self.host.context();
         context.mailbox.has_mail()
             || context.mailbox.inbox().is_notified()
-            || publish_ordering::is_round_requested(&context.resources)
-            || self.accept_state.has_handovers()
+            || publish_ordering::is_sync_round_requested(&context.resources)
+            || self.accept_state.has_sockets_from_other_cores()
             || (self.drain.is_none() && context.resources.process.control.drain.load(Ordering::Acquire))
             || context.resources.process.control.reloads.load(Ordering::Acquire) != self.reloads
     }

@@ -46,7 +46,7 @@ impl TimerExpiry {
     }
 
     /// Handles a limited number of expired timers. Puts connections that may have unread input on the input list.
-    pub(super) fn handle_expired<S: Service>(&mut self, host: &mut ServiceHost<S>) {
+    pub(super) fn handle_expired_timers<S: Service>(&mut self, host: &mut ServiceHost<S>) {
         let now = host.now();
         host.context_mut().resources.wheel.advance(now, &mut self.due);
         if !self.due.is_empty() {
@@ -70,7 +70,7 @@ impl TimerExpiry {
     }
 
     /// Handles the postponed timers of connections that have been read and written since.
-    pub(super) fn fire_postponed<S: Service>(&mut self, host: &mut ServiceHost<S>) {
+    pub(super) fn fire_postponed_timers<S: Service>(&mut self, host: &mut ServiceHost<S>) {
         self.postponed.retain_mut(|postponed| {
             let waits = host.find_connection(postponed.id).is_some_and(|mut conn| postponed.still_awaits_io(&mut conn));
             if !waits {
@@ -109,6 +109,6 @@ fn schedule_io_before_timer(conn: &mut ConnectionMut<'_>, now: Now) -> bool {
     // be counted as waiting for memory.
     conn.flags.readable = conn.flags.readable || conn.socket.has_input();
     conn.flags.unread = true;
-    conn.schedule_input();
+    conn.schedule_input_processing();
     has_pending_io(conn)
 }

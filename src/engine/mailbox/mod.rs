@@ -1,17 +1,17 @@
 //! Inter-core messages. Each core has two FIFO queues (*lanes*), and messages are sent in one batch per destination.
 //!
-//! - The *ingest* lane carries client input. Its senders check [`Mailbox::depths`] and pause the client if the
+//! - The *ingest* lane carries client input. Its senders check [`Mailbox::lane_depths`] and pause the client if the
 //!   lane is full. Senders on the *fan-out* lane never wait, so cores cannot deadlock.
 //! - Messages from one core to another keep their order within a lane. A core's messages to itself take the same path.
 //! - A lane's depth is its unprocessed bytes. A message counts with its weight at sending until the service has
 //!   received it. After that, only what the service reports counts ([`Mailbox::set_unprocessed_bytes`]). Messages are never
 //!   rejected.
-//! - Each core ends each lane once ([`Mailbox::end_ingest`], [`Mailbox::end_fanout`]). Only replies may follow.
+//! - Each core ends each lane once ([`Mailbox::send_ingest_end_marker`], [`Mailbox::send_fanout_end_marker`]). Only replies may follow.
 //! - Only a sleeping core is woken. The sleeper sets its flag and then checks its lanes; the sender fills the lane and
 //!   then checks the flag. With a fence on both sides, at least one sees the other.
 
-pub(super) mod depths;
-pub(super) mod poster;
+pub(super) mod external_sender;
+pub(super) mod lane_depths;
 pub(super) mod wakeup;
 
 use std::sync::Arc;
@@ -21,8 +21,8 @@ use crossbeam_channel::{Receiver, Sender, unbounded};
 use mio::Waker;
 use smallvec::SmallVec;
 
-use crate::engine::mailbox::depths::MailDepths;
-use crate::engine::mailbox::wakeup::{WakeCondition, notify};
+use crate::engine::mailbox::lane_depths::MailDepths;
+use crate::engine::mailbox::wakeup::{WakeCondition, wake_waiting_cores};
 use crate::engine::service::{CoreId, GROUPS, Group, Mail, UnprocessedBytes};
 
 /// The storage of a batch. An event and its acknowledgement fit without an allocation.
@@ -189,39 +189,39 @@ impl<M: Mail> Mailbox<M> {
     }
 
     /// Adds a message to the ingest batch for core `to`.
-    pub(in crate::engine) fn send_ingest(&mut self, to: CoreId, mail: M) {
+    pub(in crate::engine) fn queue_ingest_message(&mut self, to: CoreId, mail: M) {
         if usize::from(to.0) < self.inboxes.len() {
             let bytes = mail.weight();
             self.depths.ingest.add(to, mail.group(), bytes);
-            self.add_destination(to);
+            self.mark_core_for_dispatch(to);
             self.ingest.add_to_batch(to, WeightedMail { mail, bytes });
         }
     }
 
     /// Adds a message to the fan-out batch for core `to`.
-    pub(in crate::engine) fn send_fanout(&mut self, to: CoreId, mail: M) {
+    pub(in crate::engine) fn queue_fanout_message(&mut self, to: CoreId, mail: M) {
         if usize::from(to.0) < self.inboxes.len() {
             let bytes = mail.weight();
             self.depths.fanout.add(to, mail.group(), bytes);
-            self.add_destination(to);
+            self.mark_core_for_dispatch(to);
             self.fanout.add_to_batch(to, WeightedMail { mail, bytes });
         }
     }
 
     /// Lists `to` for the next dispatch. Call this before adding a message for it.
-    fn add_destination(&mut self, to: CoreId) {
+    fn mark_core_for_dispatch(&mut self, to: CoreId) {
         if !self.ingest.has_batch_for(to) && !self.fanout.has_batch_for(to) {
             self.destinations.push(to);
         }
     }
 
     /// Returns the depths of all cores' lanes. Senders read them, because a busy core cannot report them.
-    pub(in crate::engine) fn depths(&self) -> &MailDepths {
+    pub(in crate::engine) fn lane_depths(&self) -> &MailDepths {
         &self.depths
     }
 
     /// Returns the unprocessed bytes in both of this core's lanes.
-    pub(in crate::engine) fn bytes(&self) -> usize {
+    pub(in crate::engine) fn unprocessed_bytes(&self) -> usize {
         let MailDepths { ingest, fanout } = &*self.depths;
         Group::all().map(|group| ingest.bytes(self.core, group) + fanout.bytes(self.core, group)).sum()
     }
@@ -240,33 +240,33 @@ impl<M: Mail> Mailbox<M> {
     }
 
     fn update_depths(&self, group: Group, before: UnprocessedBytes, now: UnprocessedBytes) {
-        let ingest_eased = self.depths.ingest.update_share(self.core, group, before.ingest, now.ingest);
-        let fanout_eased = self.depths.fanout.update_share(self.core, group, before.fanout, now.fanout);
+        let ingest_eased = self.depths.ingest.adjust_own_lane_bytes(self.core, group, before.ingest, now.ingest);
+        let fanout_eased = self.depths.fanout.adjust_own_lane_bytes(self.core, group, before.fanout, now.fanout);
         if ingest_eased || fanout_eased {
-            notify(&self.inboxes, WakeCondition::backpressure_eased(group));
+            wake_waiting_cores(&self.inboxes, WakeCondition::backpressure_eased(group));
         }
     }
 
     /// Sends all non-empty batches and wakes their receivers.
-    pub(in crate::engine) fn dispatch(&mut self) {
+    pub(in crate::engine) fn send_batches(&mut self) {
         self.subtract_handled_mail();
         if self.destinations.is_empty() {
             return;
         }
         for to in self.destinations.drain(..) {
-            let ingest = self.ingest.dispatch(self.core, to);
-            let fanout = self.fanout.dispatch(self.core, to);
+            let ingest = self.ingest.send_batch(self.core, to);
+            let fanout = self.fanout.send_batch(self.core, to);
             if (ingest || fanout) && to != self.core {
                 self.inboxes[usize::from(to.0)].wake_if_sleeping();
             }
         }
     }
 
-    pub(in crate::engine) fn next_ingest(&mut self) -> Option<LaneItem<M>> {
+    pub(in crate::engine) fn next_ingest_item(&mut self) -> Option<LaneItem<M>> {
         self.subtract_handled_mail();
         // The caller limits the number of messages, not of batches.
-        let next = self.ingest.next(&mut { usize::MAX })?;
-        Some(self.receive_item(next, |bytes| UnprocessedBytes { ingest: bytes, fanout: 0 }))
+        let next = self.ingest.next_item(&mut { usize::MAX })?;
+        Some(self.track_received_item(next, |bytes| UnprocessedBytes { ingest: bytes, fanout: 0 }))
     }
 
     /// Returns the number of unopened batches in the fan-out lane.
@@ -275,13 +275,13 @@ impl<M: Mail> Mailbox<M> {
     }
 
     /// Returns the next fan-out item. Opens at most `batches` further batches, and counts them down.
-    pub(in crate::engine) fn next_fanout(&mut self, batches: &mut usize) -> Option<LaneItem<M>> {
+    pub(in crate::engine) fn next_fanout_item(&mut self, batches: &mut usize) -> Option<LaneItem<M>> {
         self.subtract_handled_mail();
-        let next = self.fanout.next(batches)?;
-        Some(self.receive_item(next, |bytes| UnprocessedBytes { ingest: 0, fanout: bytes }))
+        let next = self.fanout.next_item(batches)?;
+        Some(self.track_received_item(next, |bytes| UnprocessedBytes { ingest: 0, fanout: bytes }))
     }
 
-    fn receive_item(&mut self, next: WeightedItem<M>, of_lane: fn(usize) -> UnprocessedBytes) -> LaneItem<M> {
+    fn track_received_item(&mut self, next: WeightedItem<M>, of_lane: fn(usize) -> UnprocessedBytes) -> LaneItem<M> {
         match next {
             WeightedItem::End => LaneItem::End,
             WeightedItem::Mail(from, WeightedMail { mail, bytes }) => {
@@ -295,24 +295,24 @@ impl<M: Mail> Mailbox<M> {
         self.ingest.has_mail() || self.fanout.has_mail()
     }
 
-    pub(in crate::engine) const fn has_ended_ingest(&self) -> bool {
+    pub(in crate::engine) const fn has_sent_ingest_end_marker(&self) -> bool {
         self.ingest.ended
     }
 
-    pub(in crate::engine) const fn has_ended_fanout(&self) -> bool {
+    pub(in crate::engine) const fn has_sent_fanout_end_marker(&self) -> bool {
         self.fanout.ended
     }
 
     /// Sends the ingest lane's end marker to every core, after all earlier messages.
-    pub(in crate::engine) fn end_ingest(&mut self) {
-        self.dispatch();
+    pub(in crate::engine) fn send_ingest_end_marker(&mut self) {
+        self.send_batches();
         self.ingest.send_end_marker();
         self.inboxes.iter().for_each(Inbox::wake_if_sleeping);
     }
 
     /// Sends the fan-out lane's end marker to every core, after all earlier messages.
-    pub(in crate::engine) fn end_fanout(&mut self) {
-        self.dispatch();
+    pub(in crate::engine) fn send_fanout_end_marker(&mut self) {
+        self.send_batches();
         self.fanout.send_end_marker();
         self.inboxes.iter().for_each(Inbox::wake_if_sleeping);
     }
@@ -336,14 +336,14 @@ impl<M> MailLane<M> {
     }
 
     /// Sends the batch for core `to`. Returns false if it is empty or the core has exited.
-    fn dispatch(&mut self, from: CoreId, to: CoreId) -> bool {
+    fn send_batch(&mut self, from: CoreId, to: CoreId) -> bool {
         let outgoing = self.outgoing.get_mut(usize::from(to.0));
         let Some(outgoing) = outgoing.filter(|outgoing| !outgoing.filling.is_empty()) else { return false };
         outgoing.channel.send(MailBatch::Mail(from, std::mem::take(&mut outgoing.filling))).is_ok()
     }
 
     /// Returns the next item. Opens at most `batches` further batches.
-    fn next(&mut self, batches: &mut usize) -> Option<WeightedItem<M>> {
+    fn next_item(&mut self, batches: &mut usize) -> Option<WeightedItem<M>> {
         loop {
             if let Some((from, batch)) = &mut self.open {
                 if let Some(weighted) = batch.next() {
@@ -422,66 +422,66 @@ mod tests {
     #[test]
     fn messages_and_end_marker_arrive_in_order() {
         let (_polls, mut cores) = mailbox_pair::<TestMail>();
-        cores[0].send_ingest(ONE, TestMail(1));
-        cores[0].send_ingest(ONE, TestMail(2));
-        assert_eq!(cores[1].next_ingest(), None, "a batch must not arrive before it is dispatched");
-        cores[0].dispatch();
-        cores[0].send_ingest(ONE, TestMail(3));
-        cores[0].end_ingest();
+        cores[0].queue_ingest_message(ONE, TestMail(1));
+        cores[0].queue_ingest_message(ONE, TestMail(2));
+        assert_eq!(cores[1].next_ingest_item(), None, "a batch must not arrive before it is dispatched");
+        cores[0].send_batches();
+        cores[0].queue_ingest_message(ONE, TestMail(3));
+        cores[0].send_ingest_end_marker();
         for weight in 1..=3 {
-            assert_eq!(cores[1].next_ingest(), Some(LaneItem::Mail(CoreId(0), TestMail(weight))));
+            assert_eq!(cores[1].next_ingest_item(), Some(LaneItem::Mail(CoreId(0), TestMail(weight))));
         }
-        assert_eq!(cores[1].next_ingest(), Some(LaneItem::End));
-        assert_eq!(cores[0].next_ingest(), Some(LaneItem::End), "the end goes to every core");
+        assert_eq!(cores[1].next_ingest_item(), Some(LaneItem::End));
+        assert_eq!(cores[0].next_ingest_item(), Some(LaneItem::End), "the end goes to every core");
     }
 
     #[test]
     fn lane_depth_counts_unprocessed_messages() {
         let (_polls, mut cores) = mailbox_pair();
-        cores[0].send_ingest(ONE, TestMail(100));
+        cores[0].queue_ingest_message(ONE, TestMail(100));
         assert_eq!(
             (cores[0].depths.ingest.bytes(CoreId(0), Group(0)), cores[0].depths.ingest.bytes(ONE, Group(0))),
             (0, 100)
         );
-        cores[0].dispatch();
+        cores[0].send_batches();
         assert_eq!(cores[0].depths.ingest.bytes(ONE, Group(0)), 100);
-        cores[1].next_ingest();
+        cores[1].next_ingest_item();
         assert_eq!(cores[0].depths.ingest.bytes(ONE, Group(0)), 100, "a message counts while the service handles it");
         cores[1].set_unprocessed_bytes(Group(0), UnprocessedBytes { ingest: 90, fanout: 7 });
-        assert_eq!(cores[1].next_ingest(), None);
+        assert_eq!(cores[1].next_ingest_item(), None);
         assert_eq!((cores[0].depths.ingest.bytes(ONE, Group(0)), cores[0].depths.fanout.bytes(ONE, Group(0))), (90, 7));
         cores[1].set_unprocessed_bytes(Group(0), UnprocessedBytes::default());
-        assert_eq!(cores[1].bytes(), 0);
+        assert_eq!(cores[1].unprocessed_bytes(), 0);
     }
 
     #[test]
     fn later_batches_wait_for_the_next_iteration() {
         let (_polls, mut cores) = mailbox_pair();
         for batch in [[1, 2], [3, 4]] {
-            batch.into_iter().for_each(|weight| cores[0].send_fanout(ONE, TestMail(weight)));
-            cores[0].dispatch();
+            batch.into_iter().for_each(|weight| cores[0].queue_fanout_message(ONE, TestMail(weight)));
+            cores[0].send_batches();
         }
         let mut batches = cores[1].fanout_batch_count();
         for weight in 1..=4 {
-            assert_eq!(cores[1].next_fanout(&mut batches), Some(LaneItem::Mail(CoreId(0), TestMail(weight))));
+            assert_eq!(cores[1].next_fanout_item(&mut batches), Some(LaneItem::Mail(CoreId(0), TestMail(weight))));
             // Messages arrive as fast as they are received.
-            cores[0].send_fanout(ONE, TestMail(5));
-            cores[0].dispatch();
+            cores[0].queue_fanout_message(ONE, TestMail(5));
+            cores[0].send_batches();
         }
-        assert_eq!(cores[1].next_fanout(&mut batches), None, "later messages should wait for the next iteration");
+        assert_eq!(cores[1].next_fanout_item(&mut batches), None, "later messages should wait for the next iteration");
         assert!(cores[1].has_mail() && cores[1].fanout_batch_count() == 4);
     }
 
     #[test]
-    fn depth_uses_the_weight_at_sending() {
+    fn lane_depth_uses_the_size_that_a_message_had_when_sent() {
         let (_polls, mut cores) = mailbox_pair();
-        cores[0].send_ingest(ONE, GrowingMail(Cell::new(100)));
-        cores[0].send_fanout(ONE, GrowingMail(Cell::new(100)));
-        cores[0].dispatch();
-        assert_eq!(cores[1].bytes(), 200);
-        assert!(cores[1].next_ingest().is_some() && cores[1].next_fanout(&mut 1).is_some());
-        cores[1].dispatch();
-        assert_eq!(cores[1].bytes(), 0);
+        cores[0].queue_ingest_message(ONE, GrowingMail(Cell::new(100)));
+        cores[0].queue_fanout_message(ONE, GrowingMail(Cell::new(100)));
+        cores[0].send_batches();
+        assert_eq!(cores[1].unprocessed_bytes(), 200);
+        assert!(cores[1].next_ingest_item().is_some() && cores[1].next_fanout_item(&mut 1).is_some());
+        cores[1].send_batches();
+        assert_eq!(cores[1].unprocessed_bytes(), 0);
     }
 
     #[test]
@@ -489,14 +489,14 @@ mod tests {
         let (mut polls, mut cores) = mailbox_pair();
         let mut events = Events::with_capacity(4);
         let zero = Some(std::time::Duration::ZERO);
-        cores[0].send_fanout(ONE, TestMail(1));
-        cores[0].dispatch();
+        cores[0].queue_fanout_message(ONE, TestMail(1));
+        cores[0].send_batches();
         polls[1].poll(&mut events, zero).unwrap();
         assert!(events.is_empty(), "core 1 is awake");
         cores[1].inbox().before_sleep();
         assert!(cores[1].has_mail(), "the check before sleeping should find the message");
-        cores[0].send_fanout(ONE, TestMail(1));
-        cores[0].dispatch();
+        cores[0].queue_fanout_message(ONE, TestMail(1));
+        cores[0].send_batches();
         polls[1].poll(&mut events, zero).unwrap();
         assert!(!events.is_empty());
     }

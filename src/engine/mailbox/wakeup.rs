@@ -1,7 +1,7 @@
 //! Wakes the cores that wait for a count to fall below its limit, so that they need not poll.
 //!
-//! A core that finds a count at its limit calls [`Inbox::wait_for`] and then checks again. A core that lowers the count
-//! then calls [`notify`]. With a fence on both sides, at least one sees the other. A woken core must register again.
+//! A core that finds a count at its limit calls [`Inbox::register_for_wakeup`] and then checks again. A core that lowers the count
+//! then calls [`wake_waiting_cores`]. With a fence on both sides, at least one sees the other. A woken core must register again.
 
 use std::sync::atomic::{AtomicUsize, Ordering, fence};
 
@@ -26,7 +26,7 @@ impl WakeCondition {
 
 impl Inbox {
     /// Registers the core for a wakeup. The core must then check the condition once more.
-    pub(in crate::engine) fn wait_for(&self, awaited: WakeCondition) {
+    pub(in crate::engine) fn register_for_wakeup(&self, awaited: WakeCondition) {
         if self.awaited.load(Ordering::Relaxed) & awaited.0 == 0 {
             self.awaited.fetch_or(awaited.0, Ordering::Relaxed);
         }
@@ -48,11 +48,11 @@ impl Inbox {
 }
 
 /// Wakes all cores that wait for `awaited`. The caller must first store the change.
-pub(in crate::engine) fn notify(inboxes: &[Inbox], awaited: WakeCondition) {
+pub(in crate::engine) fn wake_waiting_cores(inboxes: &[Inbox], awaited: WakeCondition) {
     fence(Ordering::SeqCst);
     for inbox in inboxes {
         let waits = |bits: u8| bits & awaited.0 != 0;
-        // A core that clears the notification must then see its bit cleared, or `wait_for` would not set it again.
+        // A core that clears the notification must then see its bit cleared, or `register_for_wakeup` would not set it again.
         // `Release` is not enough, because the core may overwrite this store without having read it.
         if waits(inbox.awaited.load(Ordering::Relaxed)) && waits(inbox.awaited.fetch_and(!awaited.0, Ordering::SeqCst))
         {
@@ -64,7 +64,7 @@ pub(in crate::engine) fn notify(inboxes: &[Inbox], awaited: WakeCondition) {
 
 /// Changes a share of `total` from `before` to `now`. Returns whether the level that `allows` computes has risen, in
 /// which case waiting cores must be woken.
-pub(in crate::engine) fn update_share<L: PartialOrd>(
+pub(in crate::engine) fn adjust_total_and_check_eased<L: PartialOrd>(
     total: &AtomicUsize,
     before: usize,
     now: usize,
@@ -93,22 +93,23 @@ mod tests {
     fn only_waiting_cores_are_notified_and_only_once() {
         let inbox = || Inbox::new(Waker::new(Poll::new().unwrap().registry(), Token(0)).unwrap());
         let inboxes = [inbox(), inbox(), inbox()];
-        inboxes[0].wait_for(BACKPRESSURE_EASED);
-        inboxes[1].wait_for(WakeCondition::RECEIVING);
+        inboxes[0].register_for_wakeup(BACKPRESSURE_EASED);
+        inboxes[1].register_for_wakeup(WakeCondition::RECEIVING);
         let notified = || inboxes.each_ref().map(Inbox::is_notified);
-        notify(&inboxes, BACKPRESSURE_EASED);
+        wake_waiting_cores(&inboxes, BACKPRESSURE_EASED);
         assert_eq!(notified(), [true, false, false]);
         inboxes[0].clear_notification();
-        notify(&inboxes, BACKPRESSURE_EASED);
+        wake_waiting_cores(&inboxes, BACKPRESSURE_EASED);
         assert_eq!(notified(), [false; 3], "a core that was woken must ask again");
-        notify(&inboxes, WakeCondition::RECEIVING);
+        wake_waiting_cores(&inboxes, WakeCondition::RECEIVING);
         assert_eq!(notified(), [false, true, false]);
     }
 
     #[test]
-    fn update_share_reports_a_fall_below_a_threshold() {
+    fn adjusting_a_total_reports_eased_backpressure_only_when_it_falls_below_a_threshold() {
         let total = AtomicUsize::new(0);
-        let recount = |before, now| update_share(&total, before, now, |bytes| Admits::for_queue_size(bytes, 100));
+        let recount =
+            |before, now| adjust_total_and_check_eased(&total, before, now, |bytes| Admits::for_queue_size(bytes, 100));
         assert!(!recount(0, 120) && !recount(20, 10) && !recount(10, 10));
         assert!(recount(20, 0), "the total fell from 110 to below the limit");
         assert!(!recount(40, 0), "the admission level did not change");

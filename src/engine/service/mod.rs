@@ -8,10 +8,10 @@
 //! cores share data by sending messages.
 //!
 //! The module documentation in `protocol/mod.rs` lists the rules of this interface and the tests that check them. For a
-//! small example, see `Demo` in `tests/engine/service.rs`.
+//! small example, see `Demo` in `tests/engine/demo_service.rs`.
 
-pub(crate) mod audience;
-mod lane;
+pub(crate) mod audience_size;
+mod send_lane;
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -29,7 +29,7 @@ use crate::ops::metrics::{Endpoint, FeatureMetrics, RouteLabel};
 use crate::wire::http1::RequestHead;
 use crate::wire::http1::response_value::Fields;
 
-pub(crate) use lane::SendLane;
+pub(crate) use send_lane::SendLane;
 
 pub use crate::engine::compat::service::*;
 pub use crate::ops::metrics::{ConnectionKind, Ending};
@@ -601,7 +601,7 @@ pub trait Outbox {
     }
     /// Returns this core's values of the metrics that `CoreMetrics` has no field for.
     fn extra_metrics(&self) -> &FeatureMetrics {
-        FeatureMetrics::unreported()
+        FeatureMetrics::unexported_instance()
     }
     /// Returns read access to this core's connections, or `None` in a simulation.
     fn survey(&self) -> Option<&dyn Survey> {

@@ -4,7 +4,7 @@
 //! and remembers the readiness.
 
 mod kernel_state;
-pub(super) mod proxy;
+pub(super) mod proxy_protocol;
 #[cfg_attr(not(target_os = "linux"), path = "socket/no_ring.rs")]
 pub(super) mod ring;
 pub(super) mod tls;
@@ -20,9 +20,9 @@ use mio::{Interest, Registry, Token};
 use rustls::ServerConfig;
 use socket2::SockRef;
 
-use self::proxy::ProxyState;
+use self::proxy_protocol::ProxyState;
 use self::tls::TlsSession;
-use crate::ops::proxies::TrustedProxies;
+use crate::ops::trusted_proxies::TrustedProxies;
 
 /// A connection's socket and its TLS session, if it has one. Reads and writes carry the bytes on the wire.
 #[derive(Debug)]
@@ -65,7 +65,7 @@ impl Socket {
     /// connection, as a load balancer's health check does.
     pub(super) fn allow_proxy_header(&mut self, proxies: &TrustedProxies) -> io::Result<()> {
         let peer = SockRef::from(&self.stream).peer_addr()?;
-        if proxies.trusts(peer.as_socket().map(|peer| peer.ip())) {
+        if proxies.trusts_peer(peer.as_socket().map(|peer| peer.ip())) {
             self.proxy = Some(Box::new(ProxyState::AwaitsHeader));
         }
         Ok(())
@@ -75,7 +75,7 @@ impl Socket {
         matches!(self.proxy.as_deref(), Some(ProxyState::AwaitsHeader))
     }
 
-    /// Ends the wait for a PROXY protocol header. From now on, [`Self::peer`] returns `client` if there is one.
+    /// Ends the wait for a PROXY protocol header. From now on, [`Self::client_address`] returns `client` if there is one.
     pub(super) fn set_proxied_client(&mut self, client: Option<SocketAddr>) {
         self.proxy = client.map(|client| Box::new(ProxyState::Client(client)));
     }
@@ -98,7 +98,7 @@ impl Socket {
     }
 
     /// Returns the kernel memory that the socket's unsent and unacknowledged output holds, in bytes.
-    pub(super) fn kernel_bytes(&self) -> u32 {
+    pub(super) fn kernel_output_memory_bytes(&self) -> u32 {
         kernel_state::output_bytes(self.stream.as_fd()).unwrap_or(0)
     }
 
@@ -142,14 +142,14 @@ impl Socket {
 
     /// Returns how much ciphertext waits in the session.
     pub(super) fn unsent_bytes(&self) -> usize {
-        self.tls().map_or(0, |tls| tls.unsent().len())
+        self.tls().map_or(0, |tls| tls.unsent_ciphertext().len())
     }
 
     /// Writes the ciphertext that waits in the session. Returns how much was taken.
     pub(super) fn write_unsent(&mut self) -> io::Result<usize> {
-        let Some(tls) = self.tls.as_mut().filter(|tls| !tls.unsent().is_empty()) else { return Ok(0) };
-        let taken = would_block_as_zero(retry_on_interrupt(|| self.stream.write(tls.unsent())))?;
-        tls.advance(taken);
+        let Some(tls) = self.tls.as_mut().filter(|tls| !tls.unsent_ciphertext().is_empty()) else { return Ok(0) };
+        let taken = would_block_as_zero(retry_on_interrupt(|| self.stream.write(tls.unsent_ciphertext())))?;
+        tls.discard_sent_ciphertext(taken);
         Ok(taken)
     }
 
@@ -165,7 +165,7 @@ impl Socket {
 
     /// Returns the client's address from the PROXY protocol header, or else the peer's. Returns `None` for a Unix
     /// socket or a connection that has been closed or reset.
-    pub(super) fn peer(&self) -> Option<SocketAddr> {
+    pub(super) fn client_address(&self) -> Option<SocketAddr> {
         match self.proxy.as_deref() {
             Some(ProxyState::Client(client)) => Some(*client),
             _ => self.stream.peer_addr().ok(),

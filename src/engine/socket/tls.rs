@@ -65,17 +65,17 @@ impl TlsSession {
     }
 
     /// Returns the bytes that the next input to [`Self::decrypt`] must start with.
-    pub(in crate::engine) fn partial_input(&self) -> &[u8] {
+    pub(in crate::engine) fn incomplete_record_bytes(&self) -> &[u8] {
         &self.partial
     }
 
     /// Returns the ciphertext that waits for the socket.
-    pub(in crate::engine) fn unsent(&self) -> &[u8] {
+    pub(in crate::engine) fn unsent_ciphertext(&self) -> &[u8] {
         &self.unsent
     }
 
     /// Processes every complete record in `input` and appends the application data to `plaintext`. Handshake replies
-    /// and alerts are added to [`Self::unsent`].
+    /// and alerts are added to [`Self::unsent_ciphertext`].
     pub(in crate::engine) fn decrypt(&mut self, input: &mut [u8], plaintext: &mut Vec<u8>) -> io::Result<()> {
         if self.stage == TlsStage::Failed {
             return Err(invalid_data_error("the TLS session is unusable after an earlier error"));
@@ -129,7 +129,7 @@ impl TlsSession {
     /// length. Ciphertext that the socket does not accept must be passed to [`Self::store_unsent`].
     pub(in crate::engine) fn encrypt(&mut self, plaintext: &[u8], out: &mut [u8]) -> io::Result<usize> {
         debug_assert!(self.unsent.is_empty(), "TLS records must be written in order");
-        self.writer()?.encrypt(plaintext, out).map_err(invalid_data_error)
+        self.traffic_writer()?.encrypt(plaintext, out).map_err(invalid_data_error)
     }
 
     /// Stores ciphertext that the socket did not take.
@@ -137,25 +137,26 @@ impl TlsSession {
         self.unsent.extend_from_slice(ciphertext);
     }
 
-    /// Drops the first `taken` bytes of [`Self::unsent`] and frees their memory.
-    pub(in crate::engine) fn advance(&mut self, taken: usize) {
+    /// Drops the first `taken` bytes of [`Self::unsent_ciphertext`] and frees their memory.
+    pub(in crate::engine) fn discard_sent_ciphertext(&mut self, taken: usize) {
         if taken > 0 {
             self.unsent = self.unsent.get(taken..).unwrap_or_default().to_vec();
         }
     }
 
-    /// Adds `close_notify` to [`Self::unsent`] if the session is open.
+    /// Adds `close_notify` to [`Self::unsent_ciphertext`] if the session is open.
     pub(in crate::engine) fn close(&mut self) {
         let mut alert = [0; OVERHEAD_BYTES_MAX];
-        if let Ok(len) =
-            self.writer().and_then(|mut writer| writer.queue_close_notify(&mut alert).map_err(invalid_data_error))
+        if let Ok(len) = self
+            .traffic_writer()
+            .and_then(|mut writer| writer.queue_close_notify(&mut alert).map_err(invalid_data_error))
         {
             self.store_unsent(&alert[..len]);
             self.stage = TlsStage::Closed;
         }
     }
 
-    fn writer(&mut self) -> io::Result<WriteTraffic<'_, ServerConnectionData>> {
+    fn traffic_writer(&mut self) -> io::Result<WriteTraffic<'_, ServerConnectionData>> {
         // rustls holds offsets into a partial handshake message, so it needs these bytes on every call.
         if self.stage == TlsStage::Open
             && let Ok(ConnectionState::WriteTraffic(writer)) =

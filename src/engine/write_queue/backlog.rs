@@ -73,7 +73,7 @@ impl Backlog {
     }
 
     /// Inserts a copy of a piece after the piece at `index`.
-    pub(super) fn insert_after(&mut self, mut index: usize, bytes: &[u8], mark: u64) {
+    pub(super) fn insert_copy_after_piece(&mut self, mut index: usize, bytes: &[u8], mark: u64) {
         let mut at = 0;
         while let Some(span) = self.spans.get(at).filter(|span| index >= span.pieces.len()) {
             index -= span.pieces.len();
@@ -91,12 +91,12 @@ impl Backlog {
         self.bytes += bytes.len();
     }
 
-    pub(super) fn pieces(&self) -> impl Iterator<Item = QueuedPiece> {
+    pub(super) fn queued_pieces(&self) -> impl Iterator<Item = QueuedPiece> {
         self.spans.iter().flat_map(|span| &span.pieces).copied()
     }
 
     /// Returns the bytes of each span.
-    pub(super) fn parts(&self) -> impl Iterator<Item = &[u8]> {
+    pub(super) fn byte_slices(&self) -> impl Iterator<Item = &[u8]> {
         self.spans.iter().map(|span| span.bytes.get(span.start..).unwrap_or_default())
     }
 

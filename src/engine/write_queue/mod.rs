@@ -16,7 +16,7 @@ mod backlog;
 
 use std::collections::VecDeque;
 
-use crate::engine::blocks::{BlockSlice, Blocks};
+use crate::engine::delivery_blocks::{BlockSlice, DeliveryBlocks};
 use crate::engine::service::{Run, Unsent};
 use crate::engine::write_queue::backlog::{Backlog, QueuedPiece};
 
@@ -66,31 +66,35 @@ impl WriteQueue {
         self.head_left as usize
     }
 
-    /// Returns where [`Self::first_part`] begins, or `None` if it is not in a delivery block.
-    pub(super) fn front_origin(&self, blocks: &Blocks) -> Option<FrontOrigin> {
+    /// Returns where [`Self::first_unsent_slice`] begins, or `None` if it is not in a delivery block.
+    pub(super) fn front_position_in_block(&self, blocks: &DeliveryBlocks) -> Option<FrontOrigin> {
         let is_in_block = self.first.len > 0 && self.backlog.as_ref().is_none_or(|backlog| backlog.bytes() == 0);
         let BlockSlice { start, mark, .. } = self.first;
-        is_in_block.then(|| FrontOrigin { block_age: blocks.age(&self.first), start: start + self.sent, mark })
+        is_in_block.then(|| FrontOrigin {
+            block_age: blocks.block_creation_order(&self.first),
+            start: start + self.sent,
+            mark,
+        })
     }
 
     /// Returns how many of [`Self::bytes`] are already encrypted or compressed, and are stored with the connection.
-    pub(super) fn encoded_bytes(&self) -> usize {
+    pub(super) fn encrypted_or_compressed_bytes(&self) -> usize {
         self.backlog.as_ref().map_or(0, |backlog| backlog.encoded_bytes())
     }
 
     /// Records how many encrypted or compressed bytes are stored with the connection.
-    pub(super) fn set_encoded_bytes(&mut self, bytes: usize) {
-        self.bytes = self.bytes - self.encoded_bytes() + bytes;
+    pub(super) fn set_encrypted_or_compressed_bytes(&mut self, bytes: usize) {
+        self.bytes = self.bytes - self.encrypted_or_compressed_bytes() + bytes;
         self.backlog.get_or_insert_default().set_encoded_bytes(bytes);
         self.backlog.take_if(|backlog| backlog.is_empty());
     }
 
     /// Queues a run. Returns false, and queues nothing, if the run is stale.
     #[must_use]
-    pub(super) fn push(&mut self, blocks: &mut Blocks, run: Run, mark: u64) -> bool {
-        let Some(slice) = blocks.hold(run, mark) else { return false };
+    pub(super) fn push(&mut self, blocks: &mut DeliveryBlocks, run: Run, mark: u64) -> bool {
+        let Some(slice) = blocks.acquire_slice(run, mark) else { return false };
         if slice.len == 0 {
-            blocks.release(slice);
+            blocks.release_slice(slice);
             return true;
         }
         self.bytes += slice.len as usize;
@@ -106,7 +110,7 @@ impl WriteQueue {
         if adjacent && one_stream && self.head_left == 0 {
             last.len += slice.len;
             last.mark = slice.mark;
-            blocks.release(slice);
+            blocks.release_slice(slice);
         } else {
             self.more.push_back(slice);
         }
@@ -115,20 +119,20 @@ impl WriteQueue {
 
     /// Inserts a message after the front piece, which may be partly sent, and after all pieces with [`PRIORITY_MARK`].
     /// The queue must have a piece, and no unsent HTTP head.
-    pub(super) fn insert_with_priority(&mut self, blocks: &mut Blocks, message: &[u8]) {
+    pub(super) fn insert_with_priority(&mut self, blocks: &mut DeliveryBlocks, message: &[u8]) {
         let mut pieces = 0;
         let mut after = 0;
         self.for_each_unsent(&mut |piece| {
             after = if piece.mark == PRIORITY_MARK { pieces } else { after };
             pieces += 1;
         });
-        let in_backlog = pieces - self.slices().count();
+        let in_backlog = pieces - self.block_slices().count();
         if let Some(backlog) = self.backlog.as_mut().filter(|_| after < in_backlog) {
-            backlog.insert_after(after, message, PRIORITY_MARK);
+            backlog.insert_copy_after_piece(after, message, PRIORITY_MARK);
             self.bytes += message.len();
         } else {
-            let run = blocks.write_private(message);
-            let slice = blocks.hold(run, PRIORITY_MARK);
+            let run = blocks.append_for_one_connection(message);
+            let slice = blocks.acquire_slice(run, PRIORITY_MARK);
             debug_assert!(slice.is_some(), "a run cannot be stale in the iteration that wrote it");
             if let Some(slice) = slice {
                 self.more.insert(after - in_backlog, slice);
@@ -138,48 +142,48 @@ impl WriteQueue {
     }
 
     /// Queues an HTTP head and any content in the same run. Bytes that are already queued count as part of the head.
-    pub(super) fn push_head(&mut self, blocks: &mut Blocks, run: Run) {
+    pub(super) fn push_http_head(&mut self, blocks: &mut DeliveryBlocks, run: Run) {
         let queued = self.push(blocks, run, 0);
         debug_assert!(queued, "an HTTP head must be queued in the iteration that wrote it");
-        self.head_left = u32::try_from(self.bytes - self.encoded_bytes()).unwrap_or(u32::MAX);
+        self.head_left = u32::try_from(self.bytes - self.encrypted_or_compressed_bytes()).unwrap_or(u32::MAX);
     }
 
     /// Visits the unsent pieces in order.
     pub(super) fn for_each_unsent(&self, visit: &mut dyn FnMut(Unsent)) {
         let mut sent = self.sent;
-        let backlog = self.backlog.iter().flat_map(|backlog| backlog.pieces());
-        let slices = self.slices().map(|slice| QueuedPiece { len: slice.len, mark: slice.mark });
+        let backlog = self.backlog.iter().flat_map(|backlog| backlog.queued_pieces());
+        let slices = self.block_slices().map(|slice| QueuedPiece { len: slice.len, mark: slice.mark });
         for piece in backlog.chain(slices) {
             visit(Unsent { mark: piece.mark, bytes: (piece.len - std::mem::take(&mut sent)) as usize });
         }
     }
 
     /// Returns the unsent bytes in order, as contiguous parts.
-    pub(super) fn parts<'a>(&'a self, blocks: &'a Blocks) -> impl Iterator<Item = &'a [u8]> {
+    pub(super) fn unsent_byte_slices<'a>(&'a self, blocks: &'a DeliveryBlocks) -> impl Iterator<Item = &'a [u8]> {
         let mut sent = self.sent as usize;
-        let backlog = self.backlog.iter().flat_map(|backlog| backlog.parts());
-        let slices = self.slices().map(|slice| blocks.bytes(slice));
+        let backlog = self.backlog.iter().flat_map(|backlog| backlog.byte_slices());
+        let slices = self.block_slices().map(|slice| blocks.slice_bytes(slice));
         backlog.chain(slices).map(move |part| part.get(std::mem::take(&mut sent)..).unwrap_or_default())
     }
 
     /// Returns the unsent bytes of the first piece.
-    pub(super) fn first_part<'a>(&'a self, blocks: &'a Blocks) -> &'a [u8] {
+    pub(super) fn first_unsent_slice<'a>(&'a self, blocks: &'a DeliveryBlocks) -> &'a [u8] {
         self.front(blocks).get(self.sent as usize..).unwrap_or_default()
     }
 
     /// Returns up to `bytes_max` unsent bytes as one slice. They are copied into `scratch` if they span several parts.
     pub(super) fn contiguous_prefix<'a>(
         &'a self,
-        blocks: &'a Blocks,
+        blocks: &'a DeliveryBlocks,
         bytes_max: usize,
         scratch: &'a mut Vec<u8>,
     ) -> &'a [u8] {
         let len = self.bytes.min(bytes_max);
-        if let Some(whole) = self.first_part(blocks).get(..len) {
+        if let Some(whole) = self.first_unsent_slice(blocks).get(..len) {
             return whole;
         }
         scratch.clear();
-        for part in self.parts(blocks) {
+        for part in self.unsent_byte_slices(blocks) {
             scratch.extend_from_slice(&part[..part.len().min(len - scratch.len())]);
             if scratch.len() == len {
                 break;
@@ -189,7 +193,7 @@ impl WriteQueue {
     }
 
     /// Removes `taken` bytes from the front.
-    pub(super) fn advance(&mut self, blocks: &mut Blocks, taken: usize) {
+    pub(super) fn discard_sent_bytes(&mut self, blocks: &mut DeliveryBlocks, taken: usize) {
         debug_assert!(taken <= self.bytes, "the socket accepted more bytes than were queued");
         self.bytes = self.bytes.saturating_sub(taken);
         let had_head = self.head_left > 0;
@@ -198,8 +202,8 @@ impl WriteQueue {
         self.sent = 0;
         // Nearly every write to a consumer ends the queue's only slice.
         if left > 0 && left == self.first.len as usize && self.backlog.is_none() && self.more.is_empty() {
-            blocks.release(std::mem::take(&mut self.first));
-        } else if !self.pop_sent(blocks, left) {
+            blocks.release_slice(std::mem::take(&mut self.first));
+        } else if !self.pop_sent_pieces(blocks, left) {
             return;
         }
         self.shrink(if had_head { 0 } else { SLICES_KEPT });
@@ -208,7 +212,7 @@ impl WriteQueue {
     /// Removes the pieces that the first `left` bytes cover, and records how much of the next is sent. Returns whether
     /// no piece remains.
     #[inline(never)]
-    fn pop_sent(&mut self, blocks: &mut Blocks, mut left: usize) -> bool {
+    fn pop_sent_pieces(&mut self, blocks: &mut DeliveryBlocks, mut left: usize) -> bool {
         while let Some(len) = self.front_len() {
             if left < len as usize {
                 self.sent = left as u32;
@@ -224,7 +228,7 @@ impl WriteQueue {
     /// measure a message, the rest of its piece is kept.
     pub(super) fn truncate_at_message_boundary(
         &mut self,
-        blocks: &mut Blocks,
+        blocks: &mut DeliveryBlocks,
         message_len: fn(&[u8]) -> Option<usize>,
     ) {
         let keep = if self.head_left > 0 {
@@ -235,17 +239,17 @@ impl WriteQueue {
         self.truncate(blocks, keep);
     }
 
-    pub(super) fn clear(&mut self, blocks: &mut Blocks) {
-        for slice in self.slices() {
-            blocks.release(*slice);
+    pub(super) fn clear(&mut self, blocks: &mut DeliveryBlocks) {
+        for slice in self.block_slices() {
+            blocks.release_slice(*slice);
         }
         *self = Self::default();
     }
 
     /// Moves all slices up to the last one in a block older than `age` into the backlog. A large block that only this
     /// queue refers to is moved without copying. Returns the bytes moved.
-    pub(super) fn move_to_backlog(&mut self, blocks: &mut Blocks, age: u64) -> usize {
-        let old = self.slices().enumerate().filter(|(_, slice)| blocks.age(slice) < age);
+    pub(super) fn move_to_backlog(&mut self, blocks: &mut DeliveryBlocks, age: u64) -> usize {
+        let old = self.block_slices().enumerate().filter(|(_, slice)| blocks.block_creation_order(slice) < age);
         let Some((last, _)) = old.last() else { return 0 };
         let backlog = self.backlog.get_or_insert_default();
         let before = backlog.bytes();
@@ -254,35 +258,35 @@ impl WriteQueue {
             if let Some(memory) = blocks.take_unshared_memory(slice) {
                 backlog.push_owned(memory, slice.len, slice.mark);
             } else {
-                backlog.push_copy(blocks.bytes(&slice), slice.mark);
-                blocks.release(slice);
+                backlog.push_copy(blocks.slice_bytes(&slice), slice.mark);
+                blocks.release_slice(slice);
             }
         }
         backlog.bytes() - before
     }
 
-    fn slices(&self) -> impl Iterator<Item = &BlockSlice> {
+    fn block_slices(&self) -> impl Iterator<Item = &BlockSlice> {
         (self.first.len > 0).then_some(&self.first).into_iter().chain(&self.more)
     }
 
     fn front_len(&self) -> Option<u32> {
         match &self.backlog {
-            Some(backlog) if backlog.bytes() > 0 => backlog.pieces().next().map(|piece| piece.len),
+            Some(backlog) if backlog.bytes() > 0 => backlog.queued_pieces().next().map(|piece| piece.len),
             _ => (self.first.len > 0).then_some(self.first.len),
         }
     }
 
-    fn front<'a>(&'a self, blocks: &'a Blocks) -> &'a [u8] {
+    fn front<'a>(&'a self, blocks: &'a DeliveryBlocks) -> &'a [u8] {
         match &self.backlog {
             Some(backlog) if backlog.bytes() > 0 => backlog.front(),
-            _ if self.first.len > 0 => blocks.bytes(&self.first),
+            _ if self.first.len > 0 => blocks.slice_bytes(&self.first),
             _ => &[],
         }
     }
 
-    fn pop_front(&mut self, blocks: &mut Blocks) {
+    fn pop_front(&mut self, blocks: &mut DeliveryBlocks) {
         let Some(backlog) = self.backlog.as_mut().filter(|backlog| backlog.bytes() > 0) else {
-            blocks.release(std::mem::replace(&mut self.first, self.more.pop_front().unwrap_or_default()));
+            blocks.release_slice(std::mem::replace(&mut self.first, self.more.pop_front().unwrap_or_default()));
             return;
         };
         backlog.pop_front();
@@ -292,7 +296,7 @@ impl WriteQueue {
     }
 
     /// Keeps the first `keep` unsent bytes.
-    fn truncate(&mut self, blocks: &mut Blocks, keep: usize) {
+    fn truncate(&mut self, blocks: &mut DeliveryBlocks, keep: usize) {
         let mut left = self.sent as usize + keep;
         if let Some(backlog) = &mut self.backlog {
             backlog.truncate(left);
@@ -307,18 +311,18 @@ impl WriteQueue {
             *len > 0
         };
         if self.first.len > 0 && !shorten(&mut self.first.len) {
-            blocks.release(std::mem::take(&mut self.first));
+            blocks.release_slice(std::mem::take(&mut self.first));
         }
         self.more.retain_mut(|slice| {
             let kept = shorten(&mut slice.len);
             if !kept {
-                blocks.release(*slice);
+                blocks.release_slice(*slice);
             }
             kept
         });
-        self.bytes = keep + self.encoded_bytes();
+        self.bytes = keep + self.encrypted_or_compressed_bytes();
         // The front piece may end exactly where the socket stopped.
-        self.advance(blocks, 0);
+        self.discard_sent_bytes(blocks, 0);
     }
 
     /// Frees an empty queue's capacity if it exceeds `kept` slices. After an HTTP head, `kept` is 0, because the slices
@@ -345,7 +349,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::engine::blocks::BLOCK_BYTES;
+    use crate::engine::delivery_blocks::BLOCK_BYTES;
     use crate::engine::service::Lane;
 
     /// Test messages: a length byte, then as many bytes.
@@ -365,36 +369,36 @@ mod tests {
         pieces
     }
 
-    fn queued_bytes(queue: &WriteQueue, blocks: &Blocks) -> Vec<u8> {
-        queue.parts(blocks).collect::<Vec<_>>().concat()
+    fn queued_bytes(queue: &WriteQueue, blocks: &DeliveryBlocks) -> Vec<u8> {
+        queue.unsent_byte_slices(blocks).collect::<Vec<_>>().concat()
     }
 
-    fn push(queue: &mut WriteQueue, blocks: &mut Blocks, lane: u8, bytes: &[u8], mark: u64) {
-        let run = blocks.write(Lane(lane), bytes);
+    fn push(queue: &mut WriteQueue, blocks: &mut DeliveryBlocks, lane: u8, bytes: &[u8], mark: u64) {
+        let run = blocks.append_shared(Lane(lane), bytes);
         assert!(queue.push(blocks, run, mark));
     }
 
     #[test]
-    fn adjacent_runs_of_two_streams_stay_apart() {
+    fn adjacent_bytes_with_unrelated_stream_offsets_stay_separate_pieces() {
         let mut queue = WriteQueue::default();
-        let mut blocks = Blocks::default();
+        let mut blocks = DeliveryBlocks::default();
         push(&mut queue, &mut blocks, 0, b"one", 103);
         push(&mut queue, &mut blocks, 0, b"two", 7);
         assert_eq!(unsent_pieces(&queue), [(103, 3), (7, 3)]);
     }
 
     #[test]
-    fn adjacent_runs_of_one_stream_join_under_the_newest_mark() {
+    fn adjacent_bytes_of_one_stream_merge_and_keep_the_newest_offset() {
         let mut queue = WriteQueue::default();
-        let mut blocks = Blocks::default();
+        let mut blocks = DeliveryBlocks::default();
         push(&mut queue, &mut blocks, 0, b"one", 103);
         push(&mut queue, &mut blocks, 0, b"two", 106);
         push(&mut queue, &mut blocks, 1, b"three", 3);
         assert_eq!(unsent_pieces(&queue), [(106, 6), (3, 5)]);
-        queue.advance(&mut blocks, 4);
+        queue.discard_sent_bytes(&mut blocks, 4);
         assert_eq!(unsent_pieces(&queue), [(106, 2), (3, 5)]);
         assert_eq!(queued_bytes(&queue, &blocks), b"wothree");
-        queue.advance(&mut blocks, 7);
+        queue.discard_sent_bytes(&mut blocks, 7);
         assert!(queue.is_empty());
         assert_eq!(unsent_pieces(&queue), []);
     }
@@ -403,11 +407,11 @@ mod tests {
     fn truncation_leaves_only_whole_messages() {
         for sent in 0..=9 {
             let mut queue = WriteQueue::default();
-            let mut blocks = Blocks::default();
+            let mut blocks = DeliveryBlocks::default();
             for (lane, mark) in [(0, 1), (0, 2), (1, 3)] {
                 push(&mut queue, &mut blocks, lane, &length_prefixed_message(2, b'x'), mark);
             }
-            queue.advance(&mut blocks, sent);
+            queue.discard_sent_bytes(&mut blocks, sent);
             queue.truncate_at_message_boundary(&mut blocks, message_len);
             assert_eq!(queue.bytes(), (3 - sent % 3) % 3, "sent {sent}");
             assert_eq!(queued_bytes(&queue, &blocks).len(), queue.bytes());
@@ -419,12 +423,12 @@ mod tests {
     #[test]
     fn truncation_keeps_a_partly_sent_head_and_drops_the_rest() {
         let mut queue = WriteQueue::default();
-        let mut blocks = Blocks::default();
-        let head = blocks.write_private(b"HTTP/1.1 101\r\n\r\n");
-        queue.push_head(&mut blocks, head);
-        let run = blocks.write_private(&length_prefixed_message(5, b'x'));
+        let mut blocks = DeliveryBlocks::default();
+        let head = blocks.append_for_one_connection(b"HTTP/1.1 101\r\n\r\n");
+        queue.push_http_head(&mut blocks, head);
+        let run = blocks.append_for_one_connection(&length_prefixed_message(5, b'x'));
         assert!(queue.push(&mut blocks, run, 1));
-        queue.advance(&mut blocks, 4);
+        queue.discard_sent_bytes(&mut blocks, 4);
         queue.truncate_at_message_boundary(&mut blocks, message_len);
         assert_eq!(queued_bytes(&queue, &blocks), b"/1.1 101\r\n\r\n");
     }
@@ -432,32 +436,32 @@ mod tests {
     #[test]
     fn truncation_keeps_a_message_of_unknown_length_whole() {
         let mut queue = WriteQueue::default();
-        let mut blocks = Blocks::default();
+        let mut blocks = DeliveryBlocks::default();
         push(&mut queue, &mut blocks, 0, b"abcdef", 1);
-        queue.advance(&mut blocks, 2);
+        queue.discard_sent_bytes(&mut blocks, 2);
         queue.truncate_at_message_boundary(&mut blocks, |_| None);
         assert_eq!(queued_bytes(&queue, &blocks), b"cdef");
     }
 
     #[test]
-    fn moving_to_the_backlog_frees_the_blocks_and_keeps_marks() {
+    fn moving_to_the_backlog_frees_the_delivery_blocks_and_keeps_stream_offsets() {
         let mut queue = WriteQueue::default();
-        let mut blocks = Blocks::default();
+        let mut blocks = DeliveryBlocks::default();
         for mark in 1..=3 {
             push(&mut queue, &mut blocks, 0, &[mark as u8; BLOCK_BYTES], mark);
         }
-        queue.advance(&mut blocks, 10);
+        queue.discard_sent_bytes(&mut blocks, 10);
         let before = queued_bytes(&queue, &blocks);
-        let age = blocks.seal_oldest_over_limit(BLOCK_BYTES);
+        let age = blocks.seal_oldest_blocks_over_limit(BLOCK_BYTES);
         assert_eq!(queue.move_to_backlog(&mut blocks, age), 2 * BLOCK_BYTES);
         blocks.end_iteration();
         assert_eq!(blocks.bytes_in_use(), BLOCK_BYTES);
         assert_eq!(unsent_pieces(&queue), [(1, BLOCK_BYTES - 10), (2, BLOCK_BYTES), (3, BLOCK_BYTES)]);
         assert_eq!(queued_bytes(&queue, &blocks), before);
-        queue.advance(&mut blocks, BLOCK_BYTES);
+        queue.discard_sent_bytes(&mut blocks, BLOCK_BYTES);
         assert_eq!(queued_bytes(&queue, &blocks), before[BLOCK_BYTES..]);
         assert!(queue.backlog_bytes() <= 2 * BLOCK_BYTES);
-        queue.advance(&mut blocks, 2 * BLOCK_BYTES - 10);
+        queue.discard_sent_bytes(&mut blocks, 2 * BLOCK_BYTES - 10);
         assert_eq!((queue.bytes(), queue.backlog_bytes()), (0, 0));
     }
 
@@ -467,28 +471,28 @@ mod tests {
         for shared in [false, true] {
             let mut queue = WriteQueue::default();
             let mut other = WriteQueue::default();
-            let mut blocks = Blocks::default();
+            let mut blocks = DeliveryBlocks::default();
             push(&mut queue, &mut blocks, 0, b"small", 1);
-            let run = blocks.write_private(&large);
+            let run = blocks.append_for_one_connection(&large);
             assert!(queue.push(&mut blocks, run, 2));
             if shared {
                 assert!(other.push(&mut blocks, run, 2));
             }
             push(&mut queue, &mut blocks, 0, b"behind", 3);
-            let place = |queue: &WriteQueue, blocks: &Blocks| {
-                let part = queue.parts(blocks).find(|part| part.len() >= large.len()).map(<[u8]>::as_ptr);
+            let place = |queue: &WriteQueue, blocks: &DeliveryBlocks| {
+                let part = queue.unsent_byte_slices(blocks).find(|part| part.len() >= large.len()).map(<[u8]>::as_ptr);
                 part.expect("the large message should be in one part")
             };
             let before = place(&queue, &blocks);
             let all = queued_bytes(&queue, &blocks);
-            let age = blocks.seal_oldest_over_limit(0);
+            let age = blocks.seal_oldest_blocks_over_limit(0);
             assert_eq!(queue.move_to_backlog(&mut blocks, age), all.len());
             assert_eq!(place(&queue, &blocks) == before, !shared);
             assert_eq!(unsent_pieces(&queue), [(1, 5), (2, large.len()), (3, 6)]);
             blocks.end_iteration();
             assert_eq!(queued_bytes(&queue, &blocks), all);
             assert_eq!(blocks.bytes_in_use(), if shared { large.len() } else { 0 });
-            queue.advance(&mut blocks, 5 + large.len());
+            queue.discard_sent_bytes(&mut blocks, 5 + large.len());
             assert_eq!(queue.backlog_bytes(), 6);
         }
     }
@@ -522,7 +526,7 @@ mod tests {
         #[test]
         fn write_queue_behaves_like_a_plain_vector(steps in proptest::collection::vec(arbitrary_step(), 1..80)) {
             let mut queue = WriteQueue::default();
-            let mut blocks = Blocks::default();
+            let mut blocks = DeliveryBlocks::default();
             let mut model: Vec<u8> = Vec::new();
             // The bytes at the front of the model that belong to a partly sent message.
             let mut begun = 0;
@@ -545,7 +549,7 @@ mod tests {
                     Step::InsertAhead(_) if model.is_empty() => {}
                     Step::InsertAhead(len) => {
                         mark += 1;
-                        let at = inserted_end.max(queue.first_part(&blocks).len());
+                        let at = inserted_end.max(queue.first_unsent_slice(&blocks).len());
                         let inserted = length_prefixed_message(len, mark as u8);
                         queue.insert_with_priority(&mut blocks, &inserted);
                         inserted_end = at + inserted.len();
@@ -553,7 +557,7 @@ mod tests {
                     }
                     Step::Advance(taken) => {
                         let taken = taken.min(model.len());
-                        queue.advance(&mut blocks, taken);
+                        queue.discard_sent_bytes(&mut blocks, taken);
                         let mut boundary = begun;
                         while boundary < taken {
                             boundary += 1 + usize::from(model[boundary]);
@@ -563,7 +567,7 @@ mod tests {
                         inserted_end = inserted_end.saturating_sub(taken);
                     }
                     Step::Detach(keep) => {
-                        let age = blocks.seal_oldest_over_limit(keep * BLOCK_BYTES);
+                        let age = blocks.seal_oldest_blocks_over_limit(keep * BLOCK_BYTES);
                         queue.move_to_backlog(&mut blocks, age);
                     }
                     Step::Cut => {

@@ -42,7 +42,11 @@ struct ApiServer {
 /// Builds the document as JSON, without the routes that the fragment `disabled` describes.
 ///
 /// A fragment that describes none of the routes adds nothing.
-pub(super) fn build(fragments: &[&str], disabled: Option<&str>, routes: impl Iterator<Item = ServedRoute>) -> Vec<u8> {
+pub(super) fn build_document_json(
+    fragments: &[&str],
+    disabled: Option<&str>,
+    routes: impl Iterator<Item = ServedRoute>,
+) -> Vec<u8> {
     let disabled = disabled.map(ApiFragment::parse);
     let is_disabled = |route: &ServedRoute| {
         disabled.as_ref().is_some_and(|fragment| fragment.find_operation(route.pattern, route.method).is_some())

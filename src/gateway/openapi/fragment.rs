@@ -58,7 +58,7 @@ impl ApiFragment {
         for (status, response) in &self.common_responses {
             operation.responses.entry(status.clone()).or_insert_with(|| response.clone());
         }
-        Some((template.clone(), if is_head { head_operation(operation) } else { operation }))
+        Some((template.clone(), if is_head { head_operation_from_get(operation) } else { operation }))
     }
 }
 
@@ -68,7 +68,7 @@ fn route_pattern(template: &str) -> String {
     segments.collect::<Vec<_>>().join("/")
 }
 
-fn head_operation(get: ApiOperation) -> ApiOperation {
+fn head_operation_from_get(get: ApiOperation) -> ApiOperation {
     let without_body = |status| (status, json!({"description": "As for GET, without the body."}));
     ApiOperation {
         operation_id: get.operation_id.map(|id| id + "Head"),

@@ -28,11 +28,11 @@ const ACCOUNTS: &str = include_str!("accounts.json");
 
 /// The description holds no data, so it is public, like the watch page. The admin listener requires its token.
 const PUBLIC_ROUTE: &[Path<OwnEndpoint>] =
-    &[route(&[("GET", Auth::Open, OwnEndpoint::OpenApi), ("HEAD", Auth::Open, OwnEndpoint::OpenApi)])];
+    &[openapi_json_route(&[("GET", Auth::Open, OwnEndpoint::OpenApi), ("HEAD", Auth::Open, OwnEndpoint::OpenApi)])];
 const ADMIN_ROUTE: &[Path<OwnEndpoint>] =
-    &[route(&[("GET", Auth::Token, OwnEndpoint::OpenApi), ("HEAD", Auth::Token, OwnEndpoint::OpenApi)])];
+    &[openapi_json_route(&[("GET", Auth::Token, OwnEndpoint::OpenApi), ("HEAD", Auth::Token, OwnEndpoint::OpenApi)])];
 
-const fn route(methods: &'static [(&'static str, Auth, OwnEndpoint)]) -> Path<OwnEndpoint> {
+const fn openapi_json_route(methods: &'static [(&'static str, Auth, OwnEndpoint)]) -> Path<OwnEndpoint> {
     Path { pattern: "/openapi.json", label: metrics::Endpoint::Discovery, methods }
 }
 
@@ -53,7 +53,7 @@ impl DescribedListener {
     }
 
     /// Returns the fragment whose routes are in a route table only to respond that their feature is off.
-    const fn disabled_fragment(self) -> Option<&'static str> {
+    const fn disabled_feature_fragment(self) -> Option<&'static str> {
         match self {
             Self::Admin { has_accounts: false } => Some(ACCOUNTS),
             Self::Admin { has_accounts: true } | Self::Main => None,
@@ -107,7 +107,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             .chain(self.served_routes(third))
             .chain(self.served_routes(if self.config.page { page::PATHS } else { &[] }))
             .chain(self.served_routes(self.openapi_route()));
-        document::build(listener.fragments(), listener.disabled_fragment(), served)
+        document::build_document_json(listener.fragments(), listener.disabled_feature_fragment(), served)
     }
 
     /// Lists each method of each path of a route table.
@@ -116,12 +116,12 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             methods.iter().map(move |&(method, auth, _)| ServedRoute {
                 pattern,
                 method,
-                token: self.token_rule(pattern, method, auth),
+                token: self.token_rule_for_route(pattern, method, auth),
             })
         })
     }
 
-    fn token_rule(&self, pattern: &str, method: &str, auth: Auth) -> Option<TokenRule> {
+    fn token_rule_for_route(&self, pattern: &str, method: &str, auth: Auth) -> Option<TokenRule> {
         let is_required = match auth {
             Auth::Own => return None,
             Auth::Open => false,

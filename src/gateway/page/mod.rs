@@ -17,8 +17,8 @@ use crate::protocol::routes::{Auth, Path};
 use crate::wire::http1::RequestHead;
 use crate::wire::url::Target;
 
-/// The page's routes. They apply only to a request that [`is_requested`] accepts.
-pub(super) const PATHS: &[Path<OwnEndpoint>] = &[route("/"), route(CLIENT_PATH)];
+/// The page's routes. They apply only to a request that [`is_page_or_script_request`] accepts.
+pub(super) const PATHS: &[Path<OwnEndpoint>] = &[public_page_route("/"), public_page_route(CLIENT_PATH)];
 
 const CLIENT_PATH: &str = "/client.js";
 const CLIENT_SOURCE: &str = include_str!("client.js");
@@ -62,8 +62,8 @@ static PAGE: LazyLock<BrowserFile> = LazyLock::new(|| {
     let policy = format!(
         "default-src 'none'; script-src 'sha256-{}'; style-src 'sha256-{}'; connect-src 'self'; img-src data:; \
          frame-ancestors 'none'; base-uri 'none'; form-action 'none'",
-        hash(&script),
-        hash(STYLE)
+        sha256_base64(&script),
+        sha256_base64(STYLE)
     );
     let headers = vec![
         ("content-security-policy", policy),
@@ -75,7 +75,7 @@ static PAGE: LazyLock<BrowserFile> = LazyLock::new(|| {
 static CLIENT: LazyLock<BrowserFile> =
     LazyLock::new(|| BrowserFile::new("text/javascript; charset=utf-8", CLIENT_SOURCE.to_owned(), Vec::new()));
 
-const fn route(pattern: &'static str) -> Path<OwnEndpoint> {
+const fn public_page_route(pattern: &'static str) -> Path<OwnEndpoint> {
     let methods = &[("GET", Auth::Open, OwnEndpoint::Page), ("HEAD", Auth::Open, OwnEndpoint::Page)];
     Path { pattern, label: metrics::Endpoint::Page, methods }
 }
@@ -107,7 +107,7 @@ struct BrowserFile {
 
 impl BrowserFile {
     fn new(content_type: &str, body: String, mut headers: Vec<(&'static str, String)>) -> Self {
-        let etag = format!("\"{}\"", hash(&body));
+        let etag = format!("\"{}\"", sha256_base64(&body));
         let common = [
             ("content-type", content_type),
             ("x-content-type-options", "nosniff"),
@@ -119,13 +119,13 @@ impl BrowserFile {
     }
 }
 
-fn hash(text: &str) -> String {
+fn sha256_base64(text: &str) -> String {
     STANDARD.encode(Sha256::digest(text))
 }
 
 /// Returns whether a request is for `/client.js` or the page. The page is served only to requests that accept
 /// `text/html`.
-pub(super) fn is_requested(head: &RequestHead<'_>, path: &str) -> bool {
+pub(super) fn is_page_or_script_request(head: &RequestHead<'_>, path: &str) -> bool {
     matches!(head.method, "GET" | "HEAD")
         && (path == CLIENT_PATH || (path == "/" && head.fields_named("accept").any(accepts_html)))
 }

@@ -3,9 +3,9 @@
 use std::ffi::OsString;
 use std::fmt;
 
-use super::table::rows;
+use super::table::all_setting_rows;
 use super::{CommandLine, Config, ConfigError, file};
-use crate::ops::machine::Machine;
+use crate::ops::machine_resources::Machine;
 
 /// The settings and secrets that a program has given to an embedded relay.
 #[derive(Clone, Default)]
@@ -18,7 +18,7 @@ pub(crate) struct EmbeddedSettings {
 
 impl EmbeddedSettings {
     pub(super) fn command_line(&self) -> Result<CommandLine, ConfigError> {
-        let known = self.values.iter().map(|(key, value)| match rows().find(|row| row.flag == key) {
+        let known = self.values.iter().map(|(key, value)| match all_setting_rows().find(|row| row.flag == key) {
             Some(row) => Ok((row.flag, value.clone())),
             None => Err(ConfigError::new(file::unknown_setting_message(&key.escape_debug().to_string()))),
         });
@@ -40,7 +40,7 @@ impl fmt::Debug for EmbeddedSettings {
 impl Config {
     /// Resolves the settings of an embedded relay. Ignores the process's arguments and variables, and does not raise
     /// its file descriptor limit.
-    pub(crate) fn embedded(given: EmbeddedSettings) -> Result<Self, ConfigError> {
+    pub(crate) fn from_embedded_settings(given: EmbeddedSettings) -> Result<Self, ConfigError> {
         // An empty variable counts as unset, but an empty secret from a program must not turn authentication off.
         if let Some((name, _)) = given.secrets.iter().find(|(_, value)| value.is_empty()) {
             return Err(ConfigError::new(format!("{name} is empty; pass a value or leave it unset")));

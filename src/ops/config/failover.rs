@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::database::{self, DatabaseUrl};
+use super::database_url::{self, DatabaseUrl};
 use super::setting::{ConfigError, Settings};
 use crate::limits::Limits;
 
@@ -36,9 +36,9 @@ impl FailoverSettings {
         }
         let accepted = "1 to 63 lower-case letters, digits, hyphens and underscores";
         Ok(Self {
-            session_database_url: database::resolve(settings, SESSION_DATABASE)?,
+            session_database_url: database_url::resolve_database_url(settings, SESSION_DATABASE)?,
             store_name: settings
-                .parse_with("store-name", accepted, parse_store_name)?
+                .parse_setting_with("store-name", accepted, parse_store_name)?
                 .unwrap_or_else(|| "default".to_owned()),
             lease_time: settings.read_duration("lease-time", LEASE_TIME, LEASE_TIMES)?,
             includes_devices,

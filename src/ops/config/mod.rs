@@ -7,24 +7,24 @@
 //! A [`Config`] satisfies every relation between limits that `limits/mod.rs` states. A value that breaks one is refused
 //! with exit status 2, never adjusted. Errors never contain a secret.
 
-mod accounts;
-mod admin;
+mod account_command_args;
 #[cfg(feature = "client")]
-mod client;
+mod admin_command_args;
+mod admin_listener;
+#[cfg(feature = "client")]
+mod client_command_args;
 mod command;
-mod database;
-mod dead_letters;
+mod database_url;
+mod dead_letter_command_args;
 mod embedded;
 mod failover;
 mod file;
 #[cfg(feature = "client")]
-mod generate;
-mod listing;
-mod memory;
-#[cfg(feature = "client")]
-mod operator;
+mod generate_command_args;
+mod memory_budget;
 mod reload;
 mod setting;
+mod settings_listing;
 mod table;
 mod token;
 mod unit_warnings;
@@ -39,16 +39,18 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-pub use accounts::AccountCommand;
-pub use admin::AdminSettings;
+pub use account_command_args::AccountCommand;
 #[cfg(feature = "client")]
-pub use client::{ClientAction, ClientCommand, PublishArgs, SendArgs, TailArgs, TailFrom};
+pub use admin_command_args::{EntrySelection, OperatorAction, OperatorCommand};
+pub use admin_listener::AdminSettings;
+#[cfg(feature = "client")]
+pub use client_command_args::{ClientAction, ClientCommand, PublishArgs, SendArgs, TailArgs, TailFrom};
 pub use command::CliCommand;
-pub(crate) use command::arguments::{CommandArguments, Subcommand};
 #[cfg(feature = "client")]
 pub(crate) use command::erase::EraseCommand;
 #[cfg(feature = "client")]
 pub(crate) use command::hook::{CodingAgent, HookAction, HookCommand};
+pub(crate) use command::internal_subcommands::{CommandArguments, Subcommand};
 pub use command::jwt::JwtCommand;
 #[cfg(feature = "client")]
 pub(crate) use command::notify::{NotifyCommand, NotifyFormat, SecretSource};
@@ -56,18 +58,16 @@ pub(crate) use command::notify::{NotifyCommand, NotifyFormat, SecretSource};
 pub(crate) use command::questions::QuestionsCommand;
 #[cfg(feature = "client")]
 pub(crate) use command::setup::SetupCommand;
-pub use database::DatabaseUrl;
-pub use dead_letters::DeadLetterCommand;
+pub use database_url::DatabaseUrl;
+pub use dead_letter_command_args::DeadLetterCommand;
 pub(crate) use embedded::EmbeddedSettings;
 #[cfg(feature = "client")]
-pub(crate) use generate::KubernetesCommand;
+pub(crate) use generate_command_args::KubernetesCommand;
 #[cfg(feature = "client")]
-pub use generate::{GenerateCommand, GeneratedFilesKind};
-pub use listing::ListedSetting;
-#[cfg(feature = "client")]
-pub use operator::{EntrySelection, OperatorAction, OperatorCommand};
+pub use generate_command_args::{GenerateCommand, GeneratedFilesKind};
 pub use reload::ReloadError;
 pub use setting::{ConfigError, Source};
+pub use settings_listing::ListedSetting;
 pub(crate) use table::cluster::ClusterSettings;
 pub use table::command_line::CommandLine;
 #[cfg(feature = "client")]
@@ -78,19 +78,19 @@ pub use table::{command_line::documented_command, example_file};
 use crate::base::listen_address::{ListenAddress, UNIX, unix_path};
 use crate::limits::core_settings::{AllLimits, CoreSettings};
 use crate::limits::{Limits, MemoryBudget};
+use crate::ops::allowed_hosts::Hosts;
 use crate::ops::auth::Token;
 use crate::ops::auth_settings::{AuthSettings, ClientLimits};
 pub use crate::ops::compat::config::*;
-use crate::ops::hosts::Hosts;
 use crate::ops::log::{self, LogFormat};
-use crate::ops::machine::Machine;
+use crate::ops::machine_resources::Machine;
 use crate::ops::origins::{Origins, is_origin};
 use crate::ops::tls::{TlsIdentity, TlsSettings};
-use command::scope::SettingScope;
+use command::setting_scope::SettingScope;
 use failover::{FailoverSettings, SESSION_DATABASE};
 use setting::{Setting, Settings};
 use table::history::{HISTORY, HistorySettings};
-use table::{DEVICES, SESSIONS, rows};
+use table::{DEVICES, SESSIONS, all_setting_rows};
 use unknown_variables::UnknownVariables;
 use watched_files::{FileReader, LoadedFiles};
 
@@ -318,30 +318,35 @@ impl Config {
         running: HashMap<&'static str, Setting>,
         earlier_files: &LoadedFiles,
     ) -> Result<Self, ConfigError> {
-        let flag = |flag: &str| args.flag(flag).map(str::to_owned);
+        let flag = |flag: &str| args.flag_value(flag).map(str::to_owned);
         let settings =
             Settings::new(&flag, variable).with_scope(args.scope).with_files(FileReader::for_reload(earlier_files));
-        let (file, auth) = file::read(&settings)?;
-        let settings = settings.with_fallback(running.into_iter().chain(file).collect());
-        let cores = memory::resolve_cores(&settings, machine)?;
+        let (file, auth) = file::read_config_file(&settings)?;
+        let settings = settings.with_fallback_values(running.into_iter().chain(file).collect());
+        let cores = memory_budget::resolve_cores(&settings, machine)?;
         let (socket, host) = listen_address(&settings)?;
-        let (token, token_source) = token::resolve(&settings, "AEP_TOKEN", "token-file")?;
+        let (token, token_source) = token::resolve_token_setting(&settings, "AEP_TOKEN", "token-file")?;
         let port = settings.read_port("port", if args.scope == SettingScope::Demo { 0 } else { PORT_DEFAULT })?;
         let (admin, admin_token, admin_source) =
-            admin::resolve(&settings, token.as_ref(), socket.is_none().then_some(port))?;
-        let (limits, memory, is_scaled) = memory::resolve_limits(&settings, args.scope, cores, machine)?;
-        token::check_distinct(auth.as_ref(), [&token, &admin_token])?;
-        let database_url = database::resolve(&settings, "database-url")?;
+            admin_listener::resolve_admin_settings(&settings, token.as_ref(), socket.is_none().then_some(port))?;
+        let (limits, memory, is_scaled) = memory_budget::resolve_limits(&settings, args.scope, cores, machine)?;
+        token::reject_named_token_equal_to_unrestricted(auth.as_ref(), [&token, &admin_token])?;
+        let database_url = database_url::resolve_database_url(&settings, "database-url")?;
         let failover = FailoverSettings::resolve(&settings, &limits.released, database_url.as_ref())?;
         let admin_secret = ("admin-token", admin_token.is_some(), admin_source);
         let secrets = [
             ("token", token.is_some(), token_source),
             admin_secret,
-            database::listing_entry("database-url", database_url.as_ref()),
-            database::listing_entry(SESSION_DATABASE, failover.session_database_url.as_ref()),
+            database_url::settings_listing_entry("database-url", database_url.as_ref()),
+            database_url::settings_listing_entry(SESSION_DATABASE, failover.session_database_url.as_ref()),
         ];
         Ok(Self {
-            listed: listing::list_settings(&settings, secrets, &limits, [("cores", cores), ("memory", memory)]),
+            listed: settings_listing::list_settings(
+                &settings,
+                secrets,
+                &limits,
+                [("cores", cores), ("memory", memory)],
+            ),
             command: resolve_command(args, &settings)?,
             arguments: args.command_arguments(&settings)?,
             host,
@@ -350,15 +355,15 @@ impl Config {
             token,
             admin,
             admin_token,
-            cluster: table::cluster::resolve(&settings)?,
-            history: table::history::resolve(&settings)?,
+            cluster: table::cluster::resolve_cluster_settings(&settings)?,
+            history: table::history::resolve_history_settings(&settings)?,
             failover,
             io_uring: resolve_io_uring(&settings)?,
-            tls: table::tls::resolve(&settings)?,
+            tls: table::tls::resolve_tls_settings(&settings)?,
             snapshot: settings.read_path("snapshot")?,
             reload_socket: settings.read_path("reload-socket")?,
             cores,
-            origins: settings.parse_with("origins", Origins::ACCEPTED, Origins::parse)?.unwrap_or(Origins::Any),
+            origins: settings.parse_setting_with("origins", Origins::ACCEPTED, Origins::parse)?.unwrap_or(Origins::Any),
             hosts: resolve_allowed_hosts(&settings, host)?,
             metrics: settings.read_switch("metrics", true)?,
             page: settings.read_switch("page", true)?,
@@ -367,24 +372,26 @@ impl Config {
             device_policy: settings.read_path("device-policy")?,
             any_session_type: settings.read_binary_choice("session-types", "standard", "open")?,
             push_url: resolve_push_url(&settings)?,
-            push_topic: settings.parse_with(
+            push_topic: settings.parse_setting_with(
                 "push-topic",
                 "the iOS app's bundle id, such as com.example.app",
                 parse_bundle_id,
             )?,
             log: resolve_log_filter(&settings)?,
-            log_format: settings.parse_with("log-format", LogFormat::ACCEPTED, LogFormat::parse)?.unwrap_or_default(),
+            log_format: settings
+                .parse_setting_with("log-format", LogFormat::ACCEPTED, LogFormat::parse)?
+                .unwrap_or_default(),
             limits: Limits { logs_commands: auth.is_some(), ..limits.released },
             core_settings: limits.core,
             auth,
-            clients: table::clients::resolve(&settings)?,
+            clients: table::client_limits::resolve_client_limits(&settings)?,
             memory,
             is_scaled,
             machine,
             // Must come after every setting that reads a file.
             files: settings.loaded_files(),
             unknown: UnknownVariables::default(),
-            value_warnings: [unit_warnings::warnings(&settings), args.warnings.clone()].concat(),
+            value_warnings: [unit_warnings::unitless_duration_warnings(&settings), args.warnings.clone()].concat(),
             embedded: None,
         })
     }
@@ -398,7 +405,7 @@ impl Config {
     /// Returns the token that grants everything, or `None` if authentication is off. With `[auth]` and no `AEP_TOKEN`
     /// it is a random one, which keeps anonymous clients out and lets the admin listener read events.
     pub(crate) fn full_access_token(&self) -> Option<&Token> {
-        self.token.as_ref().or_else(|| self.auth.as_ref().map(|_| Token::internal()))
+        self.token.as_ref().or_else(|| self.auth.as_ref().map(|_| Token::random_process_token()))
     }
 
     /// Returns the address to bind.
@@ -414,7 +421,7 @@ impl Config {
     }
 
     /// Returns whether the relay competes with other relays for a lease.
-    pub(crate) fn uses_lease(&self) -> bool {
+    pub(crate) fn uses_failover_lease(&self) -> bool {
         self.session_database().is_some() || self.failover.includes_devices
     }
 
@@ -473,11 +480,11 @@ impl Config {
     }
 
     /// Returns a warning if the relay uses the default host inside a container, where published ports cannot reach it.
-    pub(crate) fn container_warning(&self) -> Option<&'static str> {
+    pub(crate) fn default_host_in_container_warning(&self) -> Option<&'static str> {
         if self.is_embedded() {
             return None;
         }
-        let is_default = self.command.is_none() && !self.is_set("host") && !self.is_set("listen");
+        let is_default = self.command.is_none() && !self.is_explicitly_set("host") && !self.is_explicitly_set("listen");
         let in_container = ["container", "KUBERNETES_SERVICE_HOST"].iter().any(|name| std::env::var_os(name).is_some())
             || ["/.dockerenv", "/run/.containerenv"].iter().any(|marker| Path::new(marker).exists());
         (is_default && in_container).then_some(
@@ -486,13 +493,13 @@ impl Config {
     }
 
     /// Whether a flag, a variable or the file sets the setting with this name.
-    pub(crate) fn is_set(&self, name: &str) -> bool {
+    pub(crate) fn is_explicitly_set(&self, name: &str) -> bool {
         self.listed.iter().any(|setting| setting.name == name && setting.source != Source::Default)
     }
 
     /// Returns a warning if `setting` was given as a flag that other settings make ineffective.
     fn unused_flag_warning(&self, setting: &ListedSetting) -> Option<String> {
-        let row = rows().find(|row| row.flag == setting.name && setting.source == Source::Flag)?;
+        let row = all_setting_rows().find(|row| row.flag == setting.name && setting.source == Source::Flag)?;
         let sessions = self.limits.sessions;
         let devices = self.limits.devices.on;
         let condition = match row.flag {
@@ -501,7 +508,7 @@ impl Config {
                 "without --history, --sessions or --devices"
             }
             "data-dir" | "history" | "sessions" | "devices" => return None,
-            "store-name" | "lease-time" if self.uses_lease() => return None,
+            "store-name" | "lease-time" if self.uses_failover_lease() => return None,
             "store-name" | "lease-time" => "without AEP_SESSION_DATABASE_URL or --device-failover",
             flag if flag.starts_with("admin-") && self.admin.is_none() => "without --admin",
             _ if row.heading == table::cluster::CLUSTER && self.cluster.is_none() => "without --cluster-url",
@@ -514,8 +521,8 @@ impl Config {
     }
 
     /// Returns how many publishers may connect beyond the connection limit.
-    pub(crate) fn publisher_reserve(&self) -> usize {
-        self.machine.publisher_reserve(self.cores, self.limits.connections_max)
+    pub(crate) fn reserved_publisher_connections(&self) -> usize {
+        self.machine.reserved_publisher_connections(self.cores, self.limits.connections_max)
     }
 
     /// Returns the most memory that the limits allow.
@@ -544,7 +551,7 @@ impl Config {
                 self.budget()
             )
         });
-        let cores = (self.cores < self.machine.cores && !self.is_set("cores")).then(|| {
+        let cores = (self.cores < self.machine.cores && !self.is_explicitly_set("cores")).then(|| {
             format!(
                 "using {} of {} CPUs to fit the memory budget; raise AEP_MEMORY for more",
                 self.cores, self.machine.cores
@@ -584,24 +591,25 @@ fn resolve_command(args: &CommandLine, settings: &Settings<'_>) -> Result<Option
 
 /// Reads the Unix socket, if one is set, and the host.
 fn listen_address(settings: &Settings<'_>) -> Result<(Option<PathBuf>, Host), ConfigError> {
-    let socket = settings.parse_with("listen", UNIX, |text| unix_path(text).map(Path::to_owned))?;
-    let host = settings.parse_with("host", Host::ACCEPTED, Host::parse)?.filter(|_| socket.is_none());
+    let socket = settings.parse_setting_with("listen", UNIX, |text| unix_path(text).map(Path::to_owned))?;
+    let host = settings.parse_setting_with("host", Host::ACCEPTED, Host::parse)?.filter(|_| socket.is_none());
     Ok((socket, host.unwrap_or(Host::DEFAULT)))
 }
 
 fn resolve_allowed_hosts(settings: &Settings<'_>, host: Host) -> Result<Option<Hosts>, ConfigError> {
-    let hosts = settings.parse_with("hosts", Hosts::ACCEPTED, Hosts::parse)?;
-    let name = settings.find("host").map_or_else(|| host.to_string(), |setting| setting.value);
+    let hosts = settings.parse_setting_with("hosts", Hosts::ACCEPTED, Hosts::parse)?;
+    let name = settings.find_by_precedence("host").map_or_else(|| host.to_string(), |setting| setting.value);
     Ok(hosts.map(|hosts| hosts.with_host(name.trim()).with_host(&host.ip().to_string())))
 }
 
 fn resolve_log_filter(settings: &Settings<'_>) -> Result<String, ConfigError> {
-    let log = settings.parse_with("log", log::FILTER_ACCEPTED, |text| log::is_filter(text).then(|| text.to_owned()))?;
+    let log = settings
+        .parse_setting_with("log", log::FILTER_ACCEPTED, |text| log::is_filter(text).then(|| text.to_owned()))?;
     Ok(log.unwrap_or_else(|| "info".to_owned()))
 }
 
 fn resolve_push_url(settings: &Settings<'_>) -> Result<Option<String>, ConfigError> {
-    settings.parse_with("push-url", PUSH_URL_ACCEPTED, |text| {
+    settings.parse_setting_with("push-url", PUSH_URL_ACCEPTED, |text| {
         (matches!(text.split_once("://"), Some(("http" | "https", _))) && is_origin(text)).then(|| text.to_owned())
     })
 }
@@ -610,7 +618,7 @@ fn resolve_io_uring(settings: &Settings<'_>) -> Result<Option<bool>, ConfigError
     let parse = |text: &str| {
         if text.eq_ignore_ascii_case("auto") { Some(None) } else { setting::value::parse_switch(text).map(Some) }
     };
-    Ok(settings.parse_with("io-uring", "auto, on or off", parse)?.flatten())
+    Ok(settings.parse_setting_with("io-uring", "auto, on or off", parse)?.flatten())
 }
 
 fn parse_bundle_id(text: &str) -> Option<String> {

@@ -7,9 +7,9 @@ use std::collections::HashMap;
 use std::fmt;
 
 use super::failover::SESSION_DATABASE;
-use super::listing::ListedSetting;
 use super::setting::{ConfigError, Setting, Source};
-use super::table::{SettingRow, rows};
+use super::settings_listing::ListedSetting;
+use super::table::{SettingRow, all_setting_rows};
 use super::{ClusterSettings, CommandLine, Config, DatabaseUrl, EnvLookup};
 use crate::limits::core_settings::AllLimits;
 
@@ -50,8 +50,8 @@ impl Config {
         args: &CommandLine,
         variable: EnvLookup<'_>,
     ) -> Result<(Self, Vec<&'static str>), ReloadError> {
-        let mut running = running_values(&self.listed, self.all_limits());
-        if !self.is_set("cores") {
+        let mut running = limit_values_kept_on_reload(&self.listed, self.all_limits());
+        if !self.is_explicitly_set("cores") {
             let value = self.cores.to_string();
             running.insert("cores", Setting { name: "cores".to_owned(), source: Source::Default, value });
         }
@@ -75,7 +75,7 @@ impl Config {
             ("database-url", &self.database_url, &new.database_url),
             (SESSION_DATABASE, &self.failover.session_database_url, &new.failover.session_database_url),
         ] {
-            let [old, new] = [old, new].map(|url| url.as_ref().map(DatabaseUrl::restart_only_parts));
+            let [old, new] = [old, new].map(|url| url.as_ref().map(DatabaseUrl::non_reloadable_parts));
             if new != old && !needs_restart.contains(&name) {
                 needs_restart.push(name);
             }
@@ -112,9 +112,10 @@ impl Config {
 }
 
 /// Returns the running values of the unset limits that need a restart, or that the memory budget has determined.
-fn running_values(listed: &[ListedSetting], mut limits: AllLimits) -> HashMap<&'static str, Setting> {
+fn limit_values_kept_on_reload(listed: &[ListedSetting], mut limits: AllLimits) -> HashMap<&'static str, Setting> {
     let is_default = |name| listed.iter().any(|setting| setting.name == name && setting.source == Source::Default);
-    let kept = rows().filter(|row| (!row.reloadable || row.counts_toward_memory_budget()) && is_default(row.flag));
+    let kept =
+        all_setting_rows().filter(|row| (!row.reloadable || row.counts_toward_memory_budget()) && is_default(row.flag));
     let setting = |row: &SettingRow| {
         let name = format!("{} (which cannot change without a restart)", row.flag);
         let value = row.format_limit_value(&mut limits)?;

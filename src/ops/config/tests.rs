@@ -21,7 +21,7 @@ fn resolve_error_message(arguments: &[&str], environment: &[(&str, &str)]) -> St
 
 /// `(flag without dashes, variable, documented default)` of every setting, from its help.
 fn documented_settings() -> Vec<(String, String, String)> {
-    let command = table::command_line::command();
+    let command = table::command_line::build_full_parser();
     let described = command.get_arguments().filter(|argument| argument.get_help_heading().is_some());
     described
         .map(|argument| {
@@ -50,7 +50,7 @@ fn empty_configuration_uses_the_documented_defaults() {
 fn every_flag_names_its_variable_and_its_true_default() {
     let plain = resolve_with(&[], &[]).unwrap();
     let all = documented_settings();
-    assert_eq!(all.len(), rows().count());
+    assert_eq!(all.len(), all_setting_rows().count());
     for (flag, variable, default) in all {
         assert_eq!(setting::flag_to_variable(&flag), variable);
         let Some(value) = default.strip_prefix("default ") else {
@@ -368,7 +368,7 @@ fn unset_limits_shrink_to_fit_the_memory_budget() {
 }
 
 #[test]
-fn unset_totals_grow_with_the_memory_budget() {
+fn default_process_wide_byte_limits_grow_with_the_memory_budget() {
     let resolve = |cores: &str, memory: &str, more: &str| {
         let raw = CommandLine::parse(["aep-relay", "--cores", cores, "--memory", memory, more]).unwrap();
         let config = Config::resolve(&raw, &|_| None, Machine { descriptors: 1 << 20, ..MACHINE }).unwrap();

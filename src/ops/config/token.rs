@@ -4,19 +4,23 @@
 //! No flag takes a secret itself, because every local user can read a process's arguments. Errors name the source and
 //! never the value.
 
-use super::command::scope::SettingScope;
+use super::command::setting_scope::SettingScope;
 use super::setting::{ConfigError, Setting, Settings, Source};
-use crate::base::text;
+use crate::base::text_encoding;
 use crate::ops::auth::Token;
 use crate::ops::auth_settings::AuthSettings;
-use crate::ops::renewable_file::RenewableFile;
+use crate::ops::renewable_credential_file::RenewableFile;
 
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// Reads a bearer token as a [`read_secret`].
-pub(super) fn resolve(settings: &Settings<'_>, name: &str, flag: &str) -> Result<(Option<Token>, Source), ConfigError> {
+pub(super) fn resolve_token_setting(
+    settings: &Settings<'_>,
+    name: &str,
+    flag: &str,
+) -> Result<(Option<Token>, Source), ConfigError> {
     if matches!(settings.scope(), SettingScope::Client | SettingScope::DeadLetters) {
-        return read_secret(settings, name, flag, Token::ACCEPTED, Token::parse_outgoing);
+        return read_secret(settings, name, flag, Token::ACCEPTED, Token::parse_for_client_command);
     }
     read_secret(settings, name, flag, Token::ACCEPTED, |text| Token::parse(text.as_bytes()))
 }
@@ -30,8 +34,8 @@ pub(super) fn read_secret<T>(
     accepted: &str,
     parse: impl Fn(&str) -> Option<T>,
 ) -> Result<(Option<T>, Source), ConfigError> {
-    let parse = |value: &str| parse(text::trim(value));
-    match (settings.variable(name), settings.find(flag)) {
+    let parse = |value: &str| parse(text_encoding::trim_bom_and_whitespace(value));
+    match (settings.env_variable(name), settings.find_by_precedence(flag)) {
         (Some(_), Some(file)) if file.source == Source::Environment => {
             Err(ConfigError::new(format!("{} and {name} are both set; unset one of them", file.name)))
         }
@@ -59,12 +63,14 @@ pub(super) fn secret_file(
     name: &str,
     flag: &str,
 ) -> Result<Option<RenewableFile>, ConfigError> {
-    let file = settings.find(flag).filter(|file| file.source == Source::Flag || settings.variable(name).is_none());
+    let file = settings
+        .find_by_precedence(flag)
+        .filter(|file| file.source == Source::Flag || settings.env_variable(name).is_none());
     file.map(|file| settings.parse_path(&file).map(RenewableFile::new)).transpose()
 }
 
 /// Refuses a named token that equals an unrestricted one, because its grants would not limit it.
-pub(super) fn check_distinct(
+pub(super) fn reject_named_token_equal_to_unrestricted(
     auth: Option<&AuthSettings>,
     unrestricted: [&Option<Token>; 2],
 ) -> Result<(), ConfigError> {

@@ -4,16 +4,17 @@ use std::time::Duration;
 
 use super::setting::value::{parse_bytes, parse_duration};
 use super::setting::{Setting, Settings, Source};
-use super::table::rows;
+use super::table::all_setting_rows;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
 pub(super) const DAY: Duration = Duration::from_secs(86_400);
 
 /// Checks every duration and size that the operator has set.
-pub(super) fn warnings(settings: &Settings<'_>) -> Vec<String> {
-    let warnings = rows().filter_map(|row| {
-        let Setting { name, value, .. } = settings.find(row.flag).filter(|given| given.source != Source::Default)?;
+pub(super) fn unitless_duration_warnings(settings: &Settings<'_>) -> Vec<String> {
+    let warnings = all_setting_rows().filter_map(|row| {
+        let Setting { name, value, .. } =
+            settings.find_by_precedence(row.flag).filter(|given| given.source != Source::Default)?;
         let value = value.trim();
         let default_text = row.default_text();
         let default = default_text.strip_prefix("default ").unwrap_or_default();

@@ -3,7 +3,7 @@
 //! A name that is close to a setting's is probably misspelt and gets a warning. Others may belong to another AEP tool
 //! and get only a notice. Values are never read here.
 
-use super::table::{SettingRow, rows};
+use super::table::{SettingRow, all_setting_rows};
 
 /// The largest edit distance that counts as a misspelling.
 const EDITS_MAX: usize = 2;
@@ -18,7 +18,7 @@ pub(super) struct UnknownVariables {
 
 impl UnknownVariables {
     pub(super) fn from_names(names: impl IntoIterator<Item = String>) -> Self {
-        let mut settings: Vec<String> = rows().map(SettingRow::variable_name).collect();
+        let mut settings: Vec<String> = all_setting_rows().map(SettingRow::variable_name).collect();
         // These are not in the table. `cargo run` passes on the last two from the build script.
         let others = [
             "AEP_TOKEN",

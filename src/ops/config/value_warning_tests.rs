@@ -1,7 +1,7 @@
 //! A value that probably does not mean what was intended gets one warning, and a similar healthy value gets none.
 
 use super::{CommandLine, Config};
-use crate::ops::machine::Machine;
+use crate::ops::machine_resources::Machine;
 
 const MACHINE: Machine = Machine { cores: 2, descriptors: 20_000, memory: 20 << 30 };
 

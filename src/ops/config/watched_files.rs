@@ -54,7 +54,7 @@ impl FileGroup {
     }
 
     /// Returns whether the files still have these versions.
-    pub(crate) fn is_current(&self) -> bool {
+    pub(crate) fn are_files_unchanged(&self) -> bool {
         self.0.iter().all(|(path, stamp)| FileStamp::from_path(path) == *stamp)
     }
 }
@@ -122,7 +122,7 @@ impl FileReader {
     }
 
     /// Returns the record of the files that have been read. `name_of` maps a flag to its `Setting::name`, if it is set.
-    pub(super) fn finish(&self, name_of: impl Fn(&str) -> Option<String>) -> LoadedFiles {
+    pub(super) fn loaded_files(&self, name_of: impl Fn(&str) -> Option<String>) -> LoadedFiles {
         let unwatched: Vec<_> = UNWATCHED.into_iter().filter_map(&name_of).collect();
         let pair: Vec<_> = TLS_PAIR.into_iter().filter_map(&name_of).collect();
         let mut files = self.read.take();
@@ -136,7 +136,7 @@ impl FileReader {
 
 impl Config {
     /// Returns whether any setting was read from a file.
-    pub(crate) fn has_files(&self) -> bool {
+    pub(crate) fn has_settings_from_files(&self) -> bool {
         !self.files.files.is_empty()
     }
 

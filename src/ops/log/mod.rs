@@ -152,7 +152,8 @@ impl<'a> MakeWriter<'a> for QueuedStderr {
 impl io::Write for LogLineWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if let Some(lines) = LINES.get()
-            && let Some(gap) = rate_limit::limiter_for(self.0, self.1).admit(line.len(), rate_limit::now())
+            && let Some(gap) =
+                rate_limit::limiter_for_level_or_audit(self.0, self.1).try_admit_line(line.len(), rate_limit::now())
         {
             if gap > 0 {
                 let notice =

@@ -27,7 +27,7 @@ pub(super) struct LogRateLimiter {
 }
 
 /// Returns the limiter of the audit target, or else that of the level.
-pub(super) fn limiter_for(level: Level, is_audit: bool) -> &'static LogRateLimiter {
+pub(super) fn limiter_for_level_or_audit(level: Level, is_audit: bool) -> &'static LogRateLimiter {
     let [error, warn, info, debug, trace, audit] = &*LIMITERS;
     match level {
         _ if is_audit => audit,
@@ -55,7 +55,7 @@ impl LogRateLimiter {
     }
 
     /// Admits a line and returns how many were dropped just before it, or returns `None` to drop it.
-    pub(super) fn admit(&self, bytes: usize, now: Now) -> Option<u64> {
+    pub(super) fn try_admit_line(&self, bytes: usize, now: Now) -> Option<u64> {
         self.bytes.refill(now);
         if self.bytes.is_empty() {
             self.gap.fetch_add(1, Ordering::Relaxed);
@@ -75,10 +75,10 @@ mod tests {
     fn a_flood_is_rate_limited_and_the_next_line_reports_the_gap() {
         let limiter = LogRateLimiter::new();
         let line = 128;
-        let written = (0..1_000_000).filter(|_| limiter.admit(line, Now(0)).is_some()).count();
+        let written = (0..1_000_000).filter(|_| limiter.try_admit_line(line, Now(0)).is_some()).count();
         assert_eq!(written, LOG_BURST_BYTES / line);
         // One second refills the bucket by its rate, and the first line reports the gap.
-        let later: Vec<u64> = (0..1_000).filter_map(|_| limiter.admit(line, Now(1000))).collect();
+        let later: Vec<u64> = (0..1_000).filter_map(|_| limiter.try_admit_line(line, Now(1000))).collect();
         assert_eq!(later.len() as u64, LOG_BYTES_PER_SECOND / line as u64);
         assert_eq!(later.first(), Some(&(1_000_000 - written as u64)));
         assert!(later.iter().skip(1).all(|gap| *gap == 0));

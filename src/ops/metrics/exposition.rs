@@ -16,7 +16,7 @@ use super::process::process_metrics;
 use super::value::{BUCKETS, MetricKind};
 use super::{CoreMetrics, MetricRow, Metrics, ROWS, Sample};
 use crate::ops::log;
-use crate::ops::principals::{UsageMeasure, top_reports};
+use crate::ops::principals::{UsageMeasure, top_usage_reports};
 
 /// Each metric by principal has series for at most this many, those with the highest values. The help texts name it.
 const PRINCIPALS_MAX: usize = 10;
@@ -119,16 +119,24 @@ impl Collector for RelayCollector {
             let more = FEATURE_ROWS.iter().filter(|more| CONTINUED == (row.name, more.name));
             let more: Vec<Sample> = more.flat_map(|more| combine_samples(more, &metrics.feature_sets)).collect();
             match RENAMED.iter().find(|(before, _)| *before == row.name) {
-                None => encode_row(&mut encoder, row.name, help, row, sets, metrics.cores, &more)?,
+                None => encode_metric_family(&mut encoder, row.name, help, row, sets, metrics.cores, &more)?,
                 Some((before, name)) => {
-                    encode_row(&mut encoder, name, help, row, sets, metrics.cores, &more)?;
+                    encode_metric_family(&mut encoder, name, help, row, sets, metrics.cores, &more)?;
                     let help = format!("Alias of aep_relay_{name}_total.");
-                    encode_row(&mut encoder, before, &help, row, sets, metrics.cores, &more)?;
+                    encode_metric_family(&mut encoder, before, &help, row, sets, metrics.cores, &more)?;
                 }
             }
         }
         for row in FEATURE_ROWS.iter().filter(|row| row.name != CONTINUED.1) {
-            encode_row(&mut encoder, row.name, row.help.trim_start(), row, &metrics.feature_sets, metrics.cores, &[])?;
+            encode_metric_family(
+                &mut encoder,
+                row.name,
+                row.help.trim_start(),
+                row,
+                &metrics.feature_sets,
+                metrics.cores,
+                &[],
+            )?;
         }
         encode_busy_seconds(&mut encoder, metrics)?;
         encode_limits(&mut encoder, metrics)?;
@@ -180,7 +188,7 @@ impl Collector for ProcessCollector {
 fn encode_busy_seconds(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt::Result {
     let help = "Time each core spent working. Its rate is the core's utilization, from 0 to 1.";
     let mut metric = encoder.encode_descriptor("core_busy_seconds", help, None, MetricType::Counter)?;
-    for (core, set) in metrics.cores().enumerate() {
+    for (core, set) in metrics.per_core_metrics().enumerate() {
         let labels = [("core", core.to_string())];
         metric.encode_family(&labels)?.encode_counter::<NoLabelSet, f64, f64>(&set.turn_seconds.sum(), None)?;
     }
@@ -189,16 +197,16 @@ fn encode_busy_seconds(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -
 
 /// Encodes the usage of the heaviest principals.
 fn encode_principals(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt::Result {
-    let mut reports = metrics.principals().usage_reports();
+    let mut reports = metrics.principal_table().usage_reports();
     for (name, help, measure) in PRINCIPAL_GAUGES {
         let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-        for report in top_reports(&mut reports, measure, PRINCIPALS_MAX) {
+        for report in top_usage_reports(&mut reports, measure, PRINCIPALS_MAX) {
             metric.encode_family(&[("principal", &*report.principal)])?.encode_gauge(&measure(report))?;
         }
     }
     let help = "Bytes published with scoped tokens, for the top 10 principals.";
     let mut metric = encoder.encode_descriptor("principal_published_bytes", help, None, MetricType::Counter)?;
-    for report in top_reports(&mut reports, |report| report.bytes, PRINCIPALS_MAX) {
+    for report in top_usage_reports(&mut reports, |report| report.bytes, PRINCIPALS_MAX) {
         metric
             .encode_family(&[("principal", &*report.principal)])?
             .encode_counter::<NoLabelSet, u64, u64>(&report.bytes, None)?;
@@ -223,7 +231,7 @@ fn encode_limits(encoder: &mut DescriptorEncoder<'_>, metrics: &Metrics) -> fmt:
 
 /// Encodes one metric, followed by the series in `more`. The first `cores` of the `sets` belong to cores, and the rest
 /// to other threads.
-fn encode_row<S>(
+fn encode_metric_family<S>(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
     help: &str,
@@ -277,7 +285,7 @@ fn combine_samples<S>(row: &MetricRow<S>, sets: &[Arc<S>]) -> Vec<Sample> {
     let mut total = values.next().map(|value| value.samples()).unwrap_or_default();
     for value in values {
         for (sum, sample) in total.iter_mut().zip(value.samples()) {
-            sum.value = value.combine(sum.value, sample.value);
+            sum.value = value.combine_thread_values(sum.value, sample.value);
         }
     }
     total

@@ -1,6 +1,6 @@
 //! The metrics that were added after [`CoreMetrics`](super::CoreMetrics) was released.
 //!
-//! A core counts through `Outbox::extra_metrics`. Another thread gets its own set from `Metrics::thread_features`.
+//! A core counts through `Outbox::extra_metrics`. Another thread gets its own set from `Metrics::thread_feature_metrics`.
 
 use std::sync::LazyLock;
 
@@ -164,7 +164,7 @@ pub(super) mod refusals {
 
 impl FeatureMetrics {
     /// Returns a set that no exposition includes.
-    pub(crate) fn unreported() -> &'static Self {
+    pub(crate) fn unexported_instance() -> &'static Self {
         static UNREPORTED: LazyLock<FeatureMetrics> = LazyLock::new(FeatureMetrics::default);
         &UNREPORTED
     }

@@ -18,7 +18,7 @@ pub(super) struct LimitRow {
     pub(super) max: AtomicUsize,
 }
 
-pub(super) fn limit_rows(limits: &Limits, cores: usize) -> Vec<LimitRow> {
+pub(super) fn exported_limit_rows(limits: &Limits, cores: usize) -> Vec<LimitRow> {
     let row = |what, used, max| LimitRow { what, used, max: AtomicUsize::new(max) };
     let mut rows = vec![
         row("max-connections", CoreMetrics::open_connections, limits.connections_max),

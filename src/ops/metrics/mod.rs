@@ -9,7 +9,7 @@
 //! between cores.
 //!
 //! Labels are enums, never client text, so clients cannot add series. `metrics/limit_usage.rs` reports the usage of
-//! limits, and `metrics/process.rs` the `process_` metrics. `metrics/page_tests.rs` generates
+//! limits, and `metrics/process.rs` the `process_` metrics. `metrics/metrics_doc_tests.rs` generates
 //! `docs/reference/metrics.md` from the exposition.
 
 /// Declares a set of metrics: the struct, and the list of its rows for the exposition.
@@ -39,7 +39,7 @@ mod features;
 mod labels;
 mod limit_usage;
 #[cfg(all(test, target_os = "linux"))]
-mod page_tests;
+mod metrics_doc_tests;
 mod process;
 mod value;
 
@@ -285,7 +285,7 @@ impl Metrics {
     /// Also reports the usage of `limits`.
     #[must_use]
     pub fn with_limits(self, limits: &Limits) -> Self {
-        Self { limit_rows: limit_usage::limit_rows(limits, self.cores).into(), ..self }
+        Self { limit_rows: limit_usage::exported_limit_rows(limits, self.cores).into(), ..self }
     }
 
     /// Returns a named thread's set. The values of an unknown thread are not reported.
@@ -302,17 +302,17 @@ impl Metrics {
     }
 
     /// Returns the feature metrics of a named thread. The values of an unknown thread are not reported.
-    pub(crate) fn thread_features(&self, name: &str) -> Arc<FeatureMetrics> {
+    pub(crate) fn thread_feature_metrics(&self, name: &str) -> Arc<FeatureMetrics> {
         let place = self.threads.iter().position(|thread| *thread == name);
         place.and_then(|place| self.feature_sets.get(self.cores + place)).cloned().unwrap_or_default()
     }
 
     /// Returns the feature metrics of a core. The values of an unknown core are not reported.
-    pub(crate) fn core_features(&self, index: usize) -> Arc<FeatureMetrics> {
+    pub(crate) fn core_feature_metrics(&self, index: usize) -> Arc<FeatureMetrics> {
         self.feature_sets.get(..self.cores).and_then(|cores| cores.get(index)).cloned().unwrap_or_default()
     }
 
-    pub(crate) fn principals(&self) -> &Arc<PrincipalTable> {
+    pub(crate) fn principal_table(&self) -> &Arc<PrincipalTable> {
         &self.principals
     }
 
@@ -324,7 +324,7 @@ impl Metrics {
 
     /// Updates the reported limits after a reload.
     pub fn set_limits(&self, limits: &Limits) {
-        let new = limit_usage::limit_rows(limits, self.cores);
+        let new = limit_usage::exported_limit_rows(limits, self.cores);
         for (row, new) in self.limit_rows.iter().zip(new) {
             row.max.store(new.max.into_inner(), Ordering::Relaxed);
         }
@@ -339,7 +339,7 @@ impl Metrics {
         })
     }
 
-    fn cores(&self) -> impl Iterator<Item = &CoreMetrics> {
+    fn per_core_metrics(&self) -> impl Iterator<Item = &CoreMetrics> {
         self.sets.iter().take(self.cores).map(Arc::as_ref)
     }
 

@@ -61,7 +61,7 @@ impl Gauge {
 }
 
 /// A [`Counter`] for each member of a label.
-pub struct Counters<L>(PerMember<Counter, L>);
+pub struct Counters<L>(PerLabelValue<Counter, L>);
 
 impl<L: Label> Counters<L> {
     /// Adds 1 to the member's count.
@@ -82,7 +82,7 @@ impl<L: Label> Counters<L> {
 }
 
 /// A [`Gauge`] for each member of a label.
-pub struct Gauges<L>(PerMember<Gauge, L>);
+pub struct Gauges<L>(PerLabelValue<Gauge, L>);
 
 impl<L: Label> Gauges<L> {
     /// Raises the member's level by 1.
@@ -160,18 +160,18 @@ impl Histogram {
 }
 
 /// One value per member of a label, in the order of [`Label::members`].
-struct PerMember<V, L> {
+struct PerLabelValue<V, L> {
     values: Box<[V]>,
     label: PhantomData<fn(L)>,
 }
 
-impl<V: Default, L: Label> PerMember<V, L> {
+impl<V: Default, L: Label> PerLabelValue<V, L> {
     fn new() -> Self {
         Self { values: L::members().map(|_| V::default()).collect(), label: PhantomData }
     }
 }
 
-impl<V, L: Label> PerMember<V, L> {
+impl<V, L: Label> PerLabelValue<V, L> {
     /// Applies `act` to the member's value, which always exists.
     fn with_value<T: Default>(&self, member: L, act: impl FnOnce(&V) -> T) -> T {
         let value = self.values.get(member.index());
@@ -184,7 +184,7 @@ macro_rules! per_member_traits {
     ($($kind:ident),+) => {$(
         impl<L: Label> Default for $kind<L> {
             fn default() -> Self {
-                Self(PerMember::new())
+                Self(PerLabelValue::new())
             }
         }
 
@@ -217,7 +217,7 @@ pub(super) trait MetricValue {
     fn samples(&self) -> Vec<Sample>;
 
     /// Combines the values of two threads.
-    fn combine(&self, one: u64, other: u64) -> u64 {
+    fn combine_thread_values(&self, one: u64, other: u64) -> u64 {
         one.wrapping_add(other)
     }
 }
@@ -228,7 +228,7 @@ pub(crate) struct AgeGauge(Gauge);
 
 impl AgeGauge {
     /// Sets the point in time, in Unix milliseconds. Without one, the age is 0.
-    pub(crate) fn set_start(&self, start_ms: Option<u64>) {
+    pub(crate) fn set_start_time(&self, start_ms: Option<u64>) {
         self.0.set(start_ms.unwrap_or(0));
     }
 }
@@ -244,7 +244,7 @@ impl MetricValue for AgeGauge {
         vec![Sample { labels: Vec::new(), value: age_ms / 1000 }]
     }
 
-    fn combine(&self, one: u64, other: u64) -> u64 {
+    fn combine_thread_values(&self, one: u64, other: u64) -> u64 {
         one.max(other)
     }
 }
@@ -306,7 +306,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gauge_comes_back_to_zero() {
+    fn a_gauge_raised_and_lowered_equally_reads_zero() {
         let gauge = Gauge::default();
         gauge.raise(7);
         gauge.lower(3);

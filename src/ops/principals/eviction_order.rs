@@ -37,7 +37,12 @@ pub(crate) struct OldestSessions(OnceLock<Box<[(AtomicU64, AtomicU8)]>>);
 
 impl OldestSessions {
     /// Publishes the session of one of `cores` cores. Returns the previous tick.
-    pub(crate) fn replace(&self, core: usize, cores: usize, oldest: Option<(u64, SessionStage)>) -> Option<u64> {
+    pub(crate) fn replace_for_core(
+        &self,
+        core: usize,
+        cores: usize,
+        oldest: Option<(u64, SessionStage)>,
+    ) -> Option<u64> {
         let all = self.0.get_or_init(|| (0..cores).map(|_| (AtomicU64::new(NO_SESSION), AtomicU8::new(0))).collect());
         let (tick, stage) = all.get(core)?;
         let (new_tick, new_stage) = oldest.unwrap_or((NO_SESSION, SessionStage::Ended));
@@ -45,16 +50,16 @@ impl OldestSessions {
         Some(tick.swap(new_tick, Ordering::AcqRel)).filter(|tick| *tick != NO_SESSION)
     }
 
-    pub(crate) fn for_core(&self, core: usize) -> Option<(u64, SessionStage)> {
+    pub(crate) fn oldest_on_core(&self, core: usize) -> Option<(u64, SessionStage)> {
         let (tick, stage) = self.0.get()?.get(core)?;
         let tick = Some(tick.load(Ordering::Acquire)).filter(|tick| *tick != NO_SESSION)?;
         Some((tick, SessionStage::ALL[usize::from(stage.load(Ordering::Relaxed))]))
     }
 
     /// Returns the core, tick and stage of the oldest session of all cores.
-    pub(super) fn across_cores(&self) -> Option<(usize, u64, SessionStage)> {
+    pub(super) fn oldest_across_cores(&self) -> Option<(usize, u64, SessionStage)> {
         let cores = 0..self.0.get()?.len();
-        let sessions = cores.filter_map(|core| self.for_core(core).map(|(tick, stage)| (core, tick, stage)));
+        let sessions = cores.filter_map(|core| self.oldest_on_core(core).map(|(tick, stage)| (core, tick, stage)));
         sessions.min_by_key(|(_, tick, _)| *tick)
     }
 }

@@ -6,7 +6,7 @@
 //! The table keeps a principal only while a token, a session, stored events or an unpaid rate refers to it.
 
 mod eviction_order;
-mod rate;
+mod rate_limiter;
 mod usage;
 
 use std::collections::{BTreeMap, HashMap};
@@ -119,7 +119,8 @@ impl PrincipalTable {
             let stored = &registry.history_bytes;
             // Unlike `strong_count`, `get_mut` makes the last holder's charges visible.
             registry.by_name.retain(|_, usage| {
-                Arc::get_mut(usage).is_none_or(|usage| !usage.has_full_burst(now) || stored.contains_key(&usage.key()))
+                Arc::get_mut(usage)
+                    .is_none_or(|usage| !usage.has_full_burst(now) || stored.contains_key(&usage.name_hash()))
             });
             registry.sweep_at = 2 * registry.by_name.len();
         }
@@ -146,8 +147,8 @@ impl PrincipalTable {
                 let before = held.load(Ordering::Relaxed);
                 let after = before.saturating_add_signed(change);
                 held.store(after, Ordering::Relaxed);
-                let entry = ranking.remove(&(before, usage.key())).unwrap_or_else(|| Arc::clone(usage));
-                ranking.extend((after > 0).then_some(((after, usage.key()), entry)));
+                let entry = ranking.remove(&(before, usage.name_hash())).unwrap_or_else(|| Arc::clone(usage));
+                ranking.extend((after > 0).then_some(((after, usage.name_hash()), entry)));
             }
         }
     }
@@ -166,7 +167,8 @@ impl PrincipalTable {
         let rankings = lock(&self.rankings);
         let ranking = &rankings[limit as usize];
         let (&(mut amount, _), mut heaviest) = ranking.last_key_value()?;
-        let is_shared = ranking.len() > 1 || writer.is_some_and(|(writer, _)| writer.key() != heaviest.key());
+        let is_shared =
+            ranking.len() > 1 || writer.is_some_and(|(writer, _)| writer.name_hash() != heaviest.name_hash());
         if let Some((writer, needed)) = writer {
             let wanted = writer.held[limit as usize].load(Ordering::Relaxed) + needed as u64;
             if wanted > amount {
@@ -182,17 +184,17 @@ impl PrincipalTable {
     }
 
     /// Returns the core and tick of a session that must be evicted before the oldest one of `heaviest`.
-    pub(crate) fn session_to_evict_instead(
+    pub(crate) fn older_session_to_evict_first(
         &self,
         heaviest: &PrincipalUsage,
         limit: BufferLimit,
         capacity: usize,
     ) -> Option<(usize, u64)> {
-        let (_, own_tick, own_stage) = heaviest.oldest.across_cores()?;
+        let (_, own_tick, own_stage) = heaviest.oldest.oldest_across_cores()?;
         let held = heaviest.held[limit as usize].load(Ordering::Relaxed);
         let stages =
             SessionStage::ALL.into_iter().filter(|stage| stage.is_evicted_before(own_stage, held, capacity as u64));
-        let mut oldest = stages.filter_map(|stage| self.oldest_sessions_in_stage(stage).across_cores());
+        let mut oldest = stages.filter_map(|stage| self.oldest_sessions_in_stage(stage).oldest_across_cores());
         oldest.find(|(_, tick, _)| *tick < own_tick).map(|(core, tick, _)| (core, tick))
     }
 
@@ -203,14 +205,14 @@ impl PrincipalTable {
 
     /// Finds a principal by its key. This visits all principals.
     pub(crate) fn find(&self, key: u64) -> Option<Arc<PrincipalUsage>> {
-        lock(&self.registry).by_name.values().chain([&self.main]).find(|usage| usage.key() == key).cloned()
+        lock(&self.registry).by_name.values().chain([&self.main]).find(|usage| usage.name_hash() == key).cloned()
     }
 
     /// Returns the counters of all principals, in no order.
     pub(crate) fn usage_reports(&self) -> Vec<UsageReport> {
         let registry = lock(&self.registry);
         let all = registry.by_name.values().chain(self.is_enabled().then_some(&self.main));
-        all.map(|usage| usage.to_report(registry.history_bytes.get(&usage.key()).copied().unwrap_or(0))).collect()
+        all.map(|usage| usage.to_report(registry.history_bytes.get(&usage.name_hash()).copied().unwrap_or(0))).collect()
     }
 }
 
@@ -218,7 +220,7 @@ impl PrincipalTable {
 pub(crate) type UsageMeasure = fn(&UsageReport) -> u64;
 
 /// Returns the `count` reports with the highest `measure`, highest first.
-pub(crate) fn top_reports(reports: &mut [UsageReport], measure: UsageMeasure, count: usize) -> &[UsageReport] {
+pub(crate) fn top_usage_reports(reports: &mut [UsageReport], measure: UsageMeasure, count: usize) -> &[UsageReport] {
     let order = |one: &UsageReport, other: &UsageReport| {
         measure(other).cmp(&measure(one)).then_with(|| one.principal.cmp(&other.principal))
     };
@@ -232,12 +234,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_subjects_do_not_grow_the_table_or_displace_those_in_use() {
+    fn many_unused_jwt_subjects_neither_grow_the_table_nor_evict_active_principals() {
         let table = PrincipalTable::default();
         table.set_limits(PrincipalLimits { events: Some(1), ..PrincipalLimits::default() }, BTreeMap::new());
         table.adjust_buffer_usage(&table.usage_for_principal("holds"), 1, 1);
-        table.set_history_bytes([(table.usage_for_principal("stored").key(), 1)].into());
-        assert_eq!(table.usage_for_principal("owes").try_charge(9, 0, Now(0)), Ok(()));
+        table.set_history_bytes([(table.usage_for_principal("stored").name_hash(), 1)].into());
+        assert_eq!(table.usage_for_principal("owes").try_charge_rate_limits(9, 0, Now(0)), Ok(()));
         (0..20 * SWEEP_MIN).for_each(|subject| drop(table.usage_for_principal(&format!("jwt:{subject}"))));
         let reports = table.usage_reports();
         assert!(reports.len() <= SWEEP_MIN, "{}", reports.len());

@@ -9,7 +9,7 @@ use siphasher::sip::SipHasher13;
 use tracing::warn;
 
 use super::eviction_order::OldestSessions;
-use super::rate::RateLimiter;
+use super::rate_limiter::RateLimiter;
 use crate::base::log_throttle::LogThrottle;
 use crate::base::time::{Deadline, Now};
 use crate::ops::auth_settings::PrincipalLimits;
@@ -86,7 +86,7 @@ impl PrincipalUsage {
     }
 
     /// Returns a hash of the name, which is 0 only for clients without a scoped token.
-    pub(crate) fn key(&self) -> u64 {
+    pub(crate) fn name_hash(&self) -> u64 {
         self.key
     }
 
@@ -96,7 +96,7 @@ impl PrincipalUsage {
         self.connections_max.store(limits.connections.unwrap_or(0) as u64, Ordering::Relaxed);
     }
 
-    pub(crate) fn connections_in_reserve(&self) -> u64 {
+    pub(crate) fn reserved_connections_in_use(&self) -> u64 {
         self.reserve_connections.load(Ordering::Relaxed)
     }
 
@@ -114,14 +114,14 @@ impl PrincipalUsage {
     }
 
     /// Charges a whole request if both rates allow anything now. Otherwise returns when to try again.
-    pub(crate) fn try_charge(&self, events: usize, bytes: usize, now: Now) -> Result<(), Deadline> {
+    pub(crate) fn try_charge_rate_limits(&self, events: usize, bytes: usize, now: Now) -> Result<(), Deadline> {
         let charged = match self.byte_rate.blocked_until(now) {
             Some(at) => Err(at.max(self.event_rate.blocked_until(now).unwrap_or(at))),
             None => self.event_rate.try_charge(events, now),
         };
         charged.inspect_err(|_| self.report_rate_limited(now))?;
         self.byte_rate.charge(bytes, now);
-        self.count_published(events, bytes);
+        self.record_published(events, bytes);
         Ok(())
     }
 
@@ -131,12 +131,12 @@ impl PrincipalUsage {
     }
 
     /// Charges one event unconditionally. Returns the time until which it must wait, or `None` if it may proceed.
-    pub(crate) fn charge(&self, bytes: usize, now: Now) -> Option<Deadline> {
-        self.count_published(1, bytes);
+    pub(crate) fn force_charge_one_event(&self, bytes: usize, now: Now) -> Option<Deadline> {
+        self.record_published(1, bytes);
         self.event_rate.charge(1, now).max(self.byte_rate.charge(bytes, now)).inspect(|_| self.report_rate_limited(now))
     }
 
-    fn count_published(&self, events: usize, bytes: usize) {
+    fn record_published(&self, events: usize, bytes: usize) {
         self.events.fetch_add(events as u64, Ordering::Relaxed);
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
@@ -144,7 +144,7 @@ impl PrincipalUsage {
     #[cold]
     fn report_rate_limited(&self, now: Now) {
         self.rate_limited.fetch_add(1, Ordering::Relaxed);
-        if self.rate_warnings.record(now).is_some() {
+        if self.rate_warnings.record_and_count_if_due(now).is_some() {
             warn!(
                 principal = self.name(),
                 "a principal is publishing faster than its rate limit: refusing its POSTs and slowing its WebSockets"

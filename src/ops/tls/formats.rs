@@ -8,7 +8,7 @@ use rustls::sign::SigningKey;
 use x509_cert::Certificate;
 use x509_cert::der::Decode;
 
-use crate::base::text;
+use crate::base::text_encoding;
 
 const DAMAGED: &str = "the PEM text is truncated or damaged";
 const PKCS7_PEM: &str =
@@ -80,7 +80,7 @@ pub(crate) fn parse_key(file: &[u8]) -> Result<Arc<dyn SigningKey>, &'static str
         },
     };
     rustls::crypto::ring::sign::any_supported_type(&key).map_err(|_| {
-        let has = |oid| contains(key.secret_der(), oid);
+        let has = |oid| contains_subslice(key.secret_der(), oid);
         if has(OID_EXPLICIT_CURVE) {
             "the key has explicit curve parameters, which TLS clients refuse; convert it with `openssl ec -param_enc \
              named_curve -in FILE -out key.pem`, and issue the certificate again"
@@ -100,7 +100,7 @@ pub(crate) fn parse_key(file: &[u8]) -> Result<Arc<dyn SigningKey>, &'static str
 /// Files that were joined with `cat` may lack the line break between them, and each may start with a byte order mark.
 fn pem_text(file: &[u8]) -> Result<Option<String>, &'static str> {
     // Comments between the sections, such as a subject's name, may be in any encoding.
-    let text = text::decode(file).unwrap_or_else(|_| String::from_utf8_lossy(file).into_owned());
+    let text = text_encoding::decode(file).unwrap_or_else(|_| String::from_utf8_lossy(file).into_owned());
     if !text.contains("-----BEGIN ") {
         return Ok(None);
     }
@@ -127,8 +127,8 @@ fn detect_unsupported_format(file: &[u8]) -> Option<&'static str> {
     Some(match file {
         [0xFE, 0xED, 0xFE, 0xED, ..] | [0xCE, 0xCE, 0xCE, 0xCE, ..] => KEYSTORE,
         [0x30, 0x82, _, _, 2, 1, 3, ..] | [0x30, 0x80, 2, 1, 3, ..] => PKCS12,
-        [0x30, ..] if contains(start, OID_SIGNED_DATA) => PKCS7_DER,
-        [0x30, ..] if contains(start, OID_PBES2) => ENCRYPTED,
+        [0x30, ..] if contains_subslice(start, OID_SIGNED_DATA) => PKCS7_DER,
+        [0x30, ..] if contains_subslice(start, OID_PBES2) => ENCRYPTED,
         _ if file.starts_with(b"LS0tLS1CRUdJTi") => {
             "the file is PEM text in base64, as in a Kubernetes manifest; decode it with `base64 -d FILE`"
         }
@@ -139,6 +139,6 @@ fn detect_unsupported_format(file: &[u8]) -> Option<&'static str> {
     })
 }
 
-fn contains(bytes: &[u8], part: &[u8]) -> bool {
+fn contains_subslice(bytes: &[u8], part: &[u8]) -> bool {
     memchr::memmem::find(bytes, part).is_some()
 }

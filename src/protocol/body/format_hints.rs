@@ -24,7 +24,7 @@ impl BatchFormatError {
     /// Examines a text that should have been one event. `fault` is its JSON error, if it has one.
     #[cold]
     pub(crate) fn detect_in_event(text: &[u8], fault: Option<&JsonError>) -> Option<Self> {
-        match inspected_prefix(text).trim_ascii_start().split_first()? {
+        match prefix_to_inspect(text).trim_ascii_start().split_first()? {
             // A log line such as `[INFO] started` is not an array.
             (b'[', rest) if fault.is_none() || matches!(rest.trim_ascii_start(), [] | [b'{', ..]) => Some(Self::Array),
             (b'{', _) => Self::detect_in_object(text, fault?),
@@ -35,7 +35,7 @@ impl BatchFormatError {
     /// Examines the first line of an NDJSON body that has not been parsed.
     #[cold]
     pub(super) fn detect_in_first_line(body: &[u8]) -> Option<Self> {
-        let start = inspected_prefix(body).trim_ascii_start();
+        let start = prefix_to_inspect(body).trim_ascii_start();
         let line = start.get(..memchr::memchr(b'\n', start)?)?;
         Self::detect_in_event(line, scan(line).err().as_ref())
     }
@@ -65,6 +65,6 @@ impl BatchFormatError {
     }
 }
 
-fn inspected_prefix(text: &[u8]) -> &[u8] {
+fn prefix_to_inspect(text: &[u8]) -> &[u8] {
     text.get(..WINDOW_BYTES).unwrap_or(text)
 }

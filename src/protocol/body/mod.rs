@@ -64,14 +64,14 @@ impl BodyKind {
 
     /// Encodes the format as the tag that the engine passes back to `on_body`.
     #[must_use]
-    pub const fn tag(self) -> u32 {
+    pub const fn to_body_callback_tag(self) -> u32 {
         self as u32
     }
 
-    /// Decodes a [`BodyKind::tag`].
+    /// Decodes a [`BodyKind::to_body_callback_tag`].
     #[must_use]
-    pub const fn from_tag(tag: u32) -> Self {
-        if tag == Self::Lines.tag() { Self::Lines } else { Self::Single }
+    pub const fn from_body_callback_tag(tag: u32) -> Self {
+        if tag == Self::Lines.to_body_callback_tag() { Self::Lines } else { Self::Single }
     }
 }
 
@@ -97,7 +97,7 @@ impl BodyLines {
     #[must_use]
     pub fn new(kind: BodyKind, body: Vec<u8>) -> Self {
         let mut lines = Self { kind, body, count: Some(LineCount::default()), line: 0..0, number: 1 };
-        lines.seek(0);
+        lines.seek_to_line_at(0);
         lines
     }
 
@@ -114,7 +114,7 @@ impl BodyLines {
     }
 
     #[must_use]
-    pub const fn is_counted(&self) -> bool {
+    pub const fn is_line_counting_finished(&self) -> bool {
         self.count.is_none()
     }
 
@@ -155,12 +155,12 @@ impl BodyLines {
         self.body
     }
 
-    pub fn advance(&mut self) {
+    pub fn advance_to_next_line(&mut self) {
         self.number += 1;
-        self.seek((self.line.end + 1).min(self.body.len()));
+        self.seek_to_line_at((self.line.end + 1).min(self.body.len()));
     }
 
-    fn seek(&mut self, start: usize) {
+    fn seek_to_line_at(&mut self, start: usize) {
         let rest = self.body.get(start..).unwrap_or_default();
         let end = if self.kind == BodyKind::Lines { memchr(b'\n', rest) } else { None };
         self.line = start..start + end.unwrap_or(rest.len());
@@ -176,7 +176,7 @@ mod tests {
         let mut seen = Vec::new();
         while let Some((number, line)) = lines.current_line() {
             seen.push((number, String::from_utf8(line.to_vec()).unwrap()));
-            lines.advance();
+            lines.advance_to_next_line();
         }
         seen
     }
@@ -198,9 +198,9 @@ mod tests {
                 if let Some(count) = lines.count(9, &mut { budget }) {
                     break count;
                 }
-                assert!(!lines.is_counted());
+                assert!(!lines.is_line_counting_finished());
             };
-            assert_eq!((counted, lines.is_counted(), lines.count(9, &mut 1000)), (3, true, None));
+            assert_eq!((counted, lines.is_line_counting_finished(), lines.count(9, &mut 1000)), (3, true, None));
         }
         let mut lines = BodyLines::new(BodyKind::Lines, b"a\nb\nc\nd\n".to_vec());
         assert_eq!(lines.count(2, &mut 1000), Some(3), "counting should stop one line above the limit");
@@ -209,7 +209,8 @@ mod tests {
     #[test]
     fn body_kind_round_trips_through_its_tag() {
         assert_eq!(
-            [BodyKind::Single, BodyKind::Lines].map(|kind| BodyKind::from_tag(kind.tag())),
+            [BodyKind::Single, BodyKind::Lines]
+                .map(|kind| BodyKind::from_body_callback_tag(kind.to_body_callback_tag())),
             [BodyKind::Single, BodyKind::Lines]
         );
     }

@@ -13,8 +13,8 @@ use std::ops::Range;
 
 use smallvec::SmallVec;
 
-use crate::base::footprint;
-use crate::engine::service::audience::with_audience;
+use crate::base::memory_footprint;
+use crate::engine::service::audience_size::push_with_audience_size;
 use crate::engine::service::{ConnId, Outbox, Pushed, Run};
 use crate::limits::QueueShare;
 
@@ -59,7 +59,7 @@ pub struct BackloggedMember<K> {
 /// The result of [`BroadcastGroup::flush`].
 #[derive(Debug)]
 pub struct GroupFlushResult<K> {
-    /// The frames, valid until the iteration ends. Return the vector with [`BroadcastGroup::reuse_allocation`].
+    /// The frames, valid until the iteration ends. Return the vector with [`BroadcastGroup::recycle_frame_vector`].
     pub pieces: Vec<PendingFrame>,
     /// The number of frames queued, summed over all members.
     pub queued: usize,
@@ -91,8 +91,8 @@ impl<K> Default for BroadcastGroup<K> {
 
 impl<K: Copy> BroadcastGroup<K> {
     /// The heap size in bytes of a group with one member.
-    pub const FOOTPRINT: usize = footprint::allocation_bytes(FIRST_MEMBERS * size_of::<GroupMember<K>>())
-        + footprint::allocation_bytes(RETAINED_PIECES * size_of::<PendingFrame>());
+    pub const FOOTPRINT: usize = memory_footprint::allocation_bytes(FIRST_MEMBERS * size_of::<GroupMember<K>>())
+        + memory_footprint::allocation_bytes(RETAINED_PIECES * size_of::<PendingFrame>());
 
     #[must_use]
     pub fn members(&self) -> &[GroupMember<K>] {
@@ -152,7 +152,7 @@ impl<K: Copy> BroadcastGroup<K> {
     /// gets them one by one, each with its own [`QueueShare`].
     pub fn flush(&mut self, out: &mut dyn Outbox) -> GroupFlushResult<K> {
         let pieces = std::mem::take(&mut self.pieces);
-        let joined = merge_adjacent(&pieces);
+        let joined = merge_adjacent_frames(&pieces);
         let joined = joined.as_slice();
         if out.extra_limits().compression {
             let mut joiners = self.members.iter().skip(self.reported as usize).map(|member| member.conn);
@@ -163,7 +163,7 @@ impl<K: Copy> BroadcastGroup<K> {
         let mut missed = 0;
         let mut behind = Vec::new();
         let audience = std::mem::take(&mut self.audience).max(self.members.len());
-        with_audience(out, audience, |out| {
+        push_with_audience_size(out, audience, |out| {
             for &member in &self.members {
                 for &MergedRun { run, first, end } in joined {
                     match out.push_run(member.conn, run, QueueShare::Unreserved, end) {
@@ -199,7 +199,7 @@ impl<K: Copy> BroadcastGroup<K> {
     }
 
     /// Takes back [`GroupFlushResult::pieces`] to reuse its allocation.
-    pub fn reuse_allocation(&mut self, mut pieces: Vec<PendingFrame>) {
+    pub fn recycle_frame_vector(&mut self, mut pieces: Vec<PendingFrame>) {
         debug_assert!(self.is_flushed(), "pending frames must be released before new ones are added");
         pieces.clear();
         pieces.shrink_to(RETAINED_PIECES);
@@ -218,7 +218,7 @@ struct MergedRun {
 }
 
 /// Merges adjacent frames. A few runs need no allocation, which matters when every consumer has its own group.
-fn merge_adjacent(pieces: &[PendingFrame]) -> SmallVec<[MergedRun; RETAINED_PIECES]> {
+fn merge_adjacent_frames(pieces: &[PendingFrame]) -> SmallVec<[MergedRun; RETAINED_PIECES]> {
     let mut joined = SmallVec::<[MergedRun; RETAINED_PIECES]>::new();
     for (index, piece) in pieces.iter().enumerate() {
         if let Some(last) = joined.last_mut()

@@ -176,7 +176,7 @@ fn adjacent_frames_are_queued_with_one_push_per_member() {
         for slot in [7, 8, 9] {
             assert_eq!(out.take_pushes(slot), expected_pushes([(&turn.concat(), mark)]), "{slot}");
         }
-        group.reuse_allocation(settled.pieces);
+        group.recycle_frame_vector(settled.pieces);
         assert!(group.is_flushed(), "frames must not be pushed twice");
     }
 }

@@ -144,7 +144,7 @@ impl<M> SimOutbox<M> {
     }
 
     /// Marks a connection's request as answered. Returns `None` if the connection is closing or closed.
-    fn mark_answered(&mut self, conn: ConnId) -> Option<&mut Socket> {
+    fn mark_request_answered(&mut self, conn: ConnId) -> Option<&mut Socket> {
         let socket = self.sockets.get_mut(&conn).filter(|socket| !socket.is_closing())?;
         let owed = socket.kind == SocketKind::Http && matches!(socket.exchange, RequestState::Answer);
         assert!(owed, "a request must be answered exactly once");
@@ -172,7 +172,7 @@ impl<M> SimOutbox<M> {
     fn queue_unshared_bytes(&mut self, conn: ConnId, bytes: &[u8], mark: u64, room: Option<QueueShare>) -> Pushed {
         match self.socket_with_capacity(conn, bytes.len(), room) {
             Ok(socket) => {
-                socket.push_unshared(bytes, mark);
+                socket.queue_unshared_output(bytes, mark);
                 Pushed::Queued
             }
             Err(refused) => refused,
@@ -213,7 +213,7 @@ impl<M> Outbox for SimOutbox<M> {
 
     fn respond(&mut self, conn: ConnId, response: Response) {
         (conn, response.status, &response.body).hash(&mut self.trace);
-        if let Some(socket) = self.mark_answered(conn) {
+        if let Some(socket) = self.mark_request_answered(conn) {
             if response.close {
                 socket.begin_close(Ending::Complete);
             }
@@ -222,16 +222,16 @@ impl<M> Outbox for SimOutbox<M> {
     }
 
     fn open_event_stream(&mut self, conn: ConnId, open: EventStreamOpen) {
-        if let Some(socket) = self.mark_answered(conn) {
+        if let Some(socket) = self.mark_request_answered(conn) {
             socket.kind = SocketKind::Stream;
             let mut first = Vec::new();
             StreamFraming::Chunked.encode(&mut first, open.first);
-            socket.push_unshared(&first, 0);
+            socket.queue_unshared_output(&first, 0);
         }
     }
 
     fn upgrade(&mut self, conn: ConnId, upgrade: WebSocketUpgrade) {
-        if let Some(socket) = self.mark_answered(conn) {
+        if let Some(socket) = self.mark_request_answered(conn) {
             socket.kind = SocketKind::WebSocket;
             socket.queue_bytes_max = Some(upgrade.rules.queue_bytes_max);
         }
@@ -243,7 +243,7 @@ impl<M> Outbox for SimOutbox<M> {
         if let Some(socket) = self.streaming_socket(conn) {
             let mut bytes = Vec::new();
             StreamFraming::Chunked.encode(&mut bytes, last);
-            socket.push_unshared(&bytes, 0);
+            socket.queue_unshared_output(&bytes, 0);
             socket.begin_close(Ending::Complete);
         }
     }
@@ -258,7 +258,7 @@ impl<M> Outbox for SimOutbox<M> {
         if let Some(socket) = self.streaming_socket(conn) {
             socket.discard_unsent();
             if !last.is_empty() {
-                socket.push_unshared(last, 0);
+                socket.queue_unshared_output(last, 0);
             }
             socket.begin_close(ending);
         }
@@ -285,7 +285,7 @@ impl<M> Outbox for SimOutbox<M> {
         let bytes = block.bytes[start..start + run.len as usize].to_vec();
         match self.socket_with_capacity(conn, bytes.len(), Some(room)) {
             Ok(socket) => {
-                socket.push(&bytes, run, mark);
+                socket.queue_output(&bytes, run, mark);
                 Pushed::Queued
             }
             Err(refused) => refused,
@@ -310,7 +310,7 @@ impl<M> Outbox for SimOutbox<M> {
 
     fn unsent(&self, conn: ConnId, visit: &mut dyn FnMut(Unsent)) {
         let Some(socket) = self.sockets.get(&conn) else { return };
-        socket.unsent_pieces().for_each(|(mark, bytes)| visit(Unsent { mark, bytes }));
+        socket.unsent_marks_and_lengths().for_each(|(mark, bytes)| visit(Unsent { mark, bytes }));
     }
 
     fn notify_drained(&mut self, conn: ConnId) {
@@ -365,7 +365,7 @@ impl<M> Outbox for SimOutbox<M> {
 
 impl<M: Mail> SimOutbox<M> {
     /// Checks the rules of the lane and records the message.
-    fn send(&mut self, to: CoreId, lane: SendLane, mail: M) {
+    fn check_and_queue_mail(&mut self, to: CoreId, lane: SendLane, mail: M) {
         match lane {
             SendLane::Ingest => {
                 assert!(
@@ -396,19 +396,19 @@ impl<M: Mail> Post<M> for SimOutbox<M> {
     }
 
     fn mail_ingest(&mut self, to: CoreId, mail: M) {
-        self.send(to, SendLane::Ingest, mail);
+        self.check_and_queue_mail(to, SendLane::Ingest, mail);
     }
 
     fn mail_fanout(&mut self, to: CoreId, mail: M) {
-        self.send(to, SendLane::Fanout, mail);
+        self.check_and_queue_mail(to, SendLane::Fanout, mail);
     }
 
     fn mail_ingest_reserved(&mut self, to: CoreId, mail: M) {
-        self.send(to, SendLane::IngestReserved, mail);
+        self.check_and_queue_mail(to, SendLane::IngestReserved, mail);
     }
 
     fn mail_fanout_reserved(&mut self, to: CoreId, mail: M) {
-        self.send(to, SendLane::FanoutReserved, mail);
+        self.check_and_queue_mail(to, SendLane::FanoutReserved, mail);
     }
 
     fn ingest_room(&self, to: CoreId, _group: Group) -> Admits {

@@ -28,39 +28,39 @@ enum ConnectionStage {
 pub(super) struct LifecycleChecker(BTreeMap<ConnId, ConnectionStage>);
 
 impl LifecycleChecker {
-    fn transition(&mut self, conn: ConnId, from: &[ConnectionStage], to: ConnectionStage) {
+    fn check_and_set_stage(&mut self, conn: ConnId, from: &[ConnectionStage], to: ConnectionStage) {
         let life = self.0.entry(conn).or_insert(ConnectionStage::Idle);
         assert!(from.contains(life), "{conn:?} cannot change from {life:?} to {to:?}");
         *life = to;
     }
 
     pub(super) fn on_request(&mut self, conn: ConnId) {
-        self.transition(conn, &[ConnectionStage::Idle], ConnectionStage::AwaitingResponse);
+        self.check_and_set_stage(conn, &[ConnectionStage::Idle], ConnectionStage::AwaitingResponse);
     }
 
     pub(super) fn on_body_requested(&mut self, conn: ConnId) {
-        self.transition(conn, &[ConnectionStage::AwaitingResponse], ConnectionStage::Body);
+        self.check_and_set_stage(conn, &[ConnectionStage::AwaitingResponse], ConnectionStage::Body);
     }
 
     pub(super) fn on_body(&mut self, conn: ConnId) {
-        self.transition(conn, &[ConnectionStage::Body], ConnectionStage::AwaitingResponse);
+        self.check_and_set_stage(conn, &[ConnectionStage::Body], ConnectionStage::AwaitingResponse);
     }
 
     pub(super) fn on_response(&mut self, conn: ConnId) {
-        self.transition(conn, &[ConnectionStage::AwaitingResponse], ConnectionStage::Idle);
+        self.check_and_set_stage(conn, &[ConnectionStage::AwaitingResponse], ConnectionStage::Idle);
     }
 
     pub(super) fn on_open(&mut self, conn: ConnId) {
-        self.transition(conn, &[ConnectionStage::AwaitingResponse], ConnectionStage::Open);
+        self.check_and_set_stage(conn, &[ConnectionStage::AwaitingResponse], ConnectionStage::Open);
     }
 
     /// Checks that a message or a timer arrives only while the connection is open.
     pub(super) fn on_input(&mut self, conn: ConnId) {
-        self.transition(conn, &[ConnectionStage::Open], ConnectionStage::Open);
+        self.check_and_set_stage(conn, &[ConnectionStage::Open], ConnectionStage::Open);
     }
 
     pub(super) fn on_closing(&mut self, conn: ConnId) {
-        self.transition(
+        self.check_and_set_stage(
             conn,
             &[ConnectionStage::Idle, ConnectionStage::AwaitingResponse, ConnectionStage::Body, ConnectionStage::Open],
             ConnectionStage::Closing,
@@ -68,11 +68,11 @@ impl LifecycleChecker {
     }
 
     pub(super) fn on_gone(&mut self, conn: ConnId) {
-        self.transition(conn, &[ConnectionStage::Closing], ConnectionStage::Gone);
+        self.check_and_set_stage(conn, &[ConnectionStage::Closing], ConnectionStage::Gone);
     }
 
     /// Checks that every connection got both `on_closing` and `on_gone`.
-    pub(super) fn check_all_gone(&self) {
+    pub(super) fn assert_all_connections_closed(&self) {
         assert!(self.0.values().all(|life| *life == ConnectionStage::Gone), "{self:?}");
     }
 }
@@ -117,7 +117,7 @@ impl OrderChecker {
     }
 
     /// Checks that a lane delivers its messages in order and without gaps.
-    pub(super) fn check_received<T>(&mut self, from: CoreId, mail: SequencedMail<T>) -> T {
+    pub(super) fn check_received_in_order<T>(&mut self, from: CoreId, mail: SequencedMail<T>) -> T {
         let received = self.received.entry((mail.lane, from)).or_default();
         *received += 1;
         assert_eq!(mail.number, *received, "a message in lane {} from {from:?} is out of order", mail.lane);

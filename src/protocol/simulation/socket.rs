@@ -29,7 +29,7 @@ impl SimRequest {
     }
 
     /// Creates a WebSocket upgrade request.
-    pub(crate) fn upgrade(path: &str) -> Self {
+    pub(crate) fn websocket_upgrade(path: &str) -> Self {
         let fields = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
                       Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
         Self::new(&format!("GET {path}"), fields)
@@ -152,7 +152,7 @@ impl Socket {
     }
 
     /// Returns whether input is waiting, even if the connection is paused. With `is_blocked`, only a body counts.
-    pub(crate) fn has_unread(&self, is_blocked: bool) -> bool {
+    pub(crate) fn has_unread_input(&self, is_blocked: bool) -> bool {
         match (self.kind, &self.exchange) {
             (SocketKind::Http, RequestState::Body { .. }) => true,
             (SocketKind::Http, RequestState::Idle) => !is_blocked && !self.requests.is_empty(),
@@ -162,8 +162,8 @@ impl Socket {
     }
 
     /// Returns whether waiting input can be delivered now.
-    pub(crate) fn has_input(&self, is_blocked: bool) -> bool {
-        self.has_unread(is_blocked) && !self.parked && !self.is_closing()
+    pub(crate) fn has_deliverable_input(&self, is_blocked: bool) -> bool {
+        self.has_unread_input(is_blocked) && !self.parked && !self.is_closing()
     }
 
     /// Starts closing, and cancels the timer. The first reason is kept.
@@ -190,7 +190,7 @@ impl Socket {
     }
 
     /// Queues bytes. As in the engine, adjacent runs merge if their marks are equal or continue as stream offsets.
-    pub(crate) fn push(&mut self, bytes: &[u8], run: Run, mark: u64) {
+    pub(crate) fn queue_output(&mut self, bytes: &[u8], run: Run, mark: u64) {
         self.queued += bytes.len();
         let end = (run.block, run.start + run.len);
         if let Some(last) = self.pieces.back_mut()
@@ -205,13 +205,13 @@ impl Socket {
         }
     }
 
-    pub(crate) fn push_unshared(&mut self, bytes: &[u8], mark: u64) {
-        self.push(bytes, Run { block: u64::MAX, start: 0, len: u32::try_from(bytes.len()).unwrap() }, mark);
+    pub(crate) fn queue_unshared_output(&mut self, bytes: &[u8], mark: u64) {
+        self.queue_output(bytes, Run { block: u64::MAX, start: 0, len: u32::try_from(bytes.len()).unwrap() }, mark);
         self.pieces.back_mut().unwrap().end = (u64::MAX, u32::MAX);
     }
 
     /// Iterates over the queue, yielding each piece's mark and unsent byte count.
-    pub(crate) fn unsent_pieces(&self) -> impl Iterator<Item = (u64, usize)> {
+    pub(crate) fn unsent_marks_and_lengths(&self) -> impl Iterator<Item = (u64, usize)> {
         let mut sent = self.sent;
         self.pieces.iter().map(move |piece| (piece.mark, piece.bytes.len() - std::mem::take(&mut sent)))
     }

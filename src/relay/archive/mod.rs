@@ -4,14 +4,14 @@
 //! together and numbers their events, so that arrival numbers are unique across cores and restarts. The caller supplies
 //! the thread and the time, so that the simulation can run the same code step by step.
 
-mod convert;
-mod disk;
-pub(crate) mod import;
-pub(crate) mod label;
-mod questions;
+mod disk_store;
+pub(crate) mod event_label;
+mod process_registration;
+mod question_recovery;
 mod removal;
-mod timeline;
-mod writeback;
+mod row_conversions;
+pub(crate) mod snapshot_import;
+mod wal_writeback;
 
 use std::collections::VecDeque;
 use std::hash::Hasher;
@@ -29,17 +29,17 @@ use crate::relay::buffer::agent_hash;
 use crate::relay::cursor::CursorTimeline;
 use crate::relay::event::{Event, Parser, Scope};
 use crate::relay::mail::archive::{ArchiveLink, ArchiveRequest, ArchiveResponse, ArchiveStatus};
-use crate::relay::mail::erase::EraseRequest;
+use crate::relay::mail::erase_request::EraseRequest;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::replay_page::PageRequest;
 use crate::relay::mail::{OwnerBatch, RelayMail};
-use crate::relay::questions::rules::REQUEST;
-use crate::relay::replay::{ReadOutcome, read_archive};
+use crate::relay::questions::closing_rules::REQUEST;
+use crate::relay::replay::{ReadOutcome, read_page_from_archive};
 use crate::relay::{Relay, Shared};
 use crate::store::history::{HistoryDatabase, HistoryResult, IncomingEvent};
-use disk::DiskStore;
+use disk_store::DiskStore;
 use removal::{RemovalStep, UnloggedRemoval};
-use writeback::LogWriteback;
+use wal_writeback::LogWriteback;
 
 /// How often commits are written through to the disk, and the age limit is checked.
 const TICK_MS: u64 = 1000;
@@ -108,7 +108,7 @@ pub(crate) struct ArchiveWorker {
 
 impl ArchiveWorker {
     /// Makes the relays of all cores continue the history in `database`. They must not have any events yet.
-    pub(crate) fn attach<'a>(
+    pub(crate) fn attach_to_relays<'a>(
         mut database: HistoryDatabase,
         relays: impl IntoIterator<Item = &'a mut Relay>,
         shared: Arc<Shared>,
@@ -116,16 +116,16 @@ impl ArchiveWorker {
     ) -> HistoryResult<Self> {
         let (sender, requests) = unbounded();
         let status = Arc::new(ArchiveStatus::default());
-        let bounds = database.bounds();
-        status.set_committed(bounds.last, bounds.disordered);
+        let bounds = database.arrival_bounds();
+        status.set_committed_arrivals(bounds.last, bounds.disordered);
         shared.set_stored_sessions(database.session_count());
         let link = ArchiveLink { requests: sender, status: Arc::clone(&status) };
         let mut relays: Vec<_> = relays.into_iter().collect();
         let first = relays.first().expect("a relay has at least one core");
-        let timeline = Arc::new(timeline::register_process(&mut database, first.owner.timeline())?);
+        let timeline = Arc::new(process_registration::register_process(&mut database, first.owner.timeline())?);
         relays.iter_mut().for_each(|relay| relay.owner.attach_archive(link.clone(), Arc::clone(&timeline)));
         let mut tables: Vec<_> = relays.iter_mut().map(|relay| relay.owner.questions_mut()).collect();
-        questions::restore_question_tables(&mut database, &mut tables, &shared);
+        question_recovery::restore_question_tables(&mut database, &mut tables, &shared);
         Ok(Self {
             timeline,
             database,
@@ -154,7 +154,7 @@ impl ArchiveWorker {
     }
 
     /// Returns the function of a thread that writes the log to the disk in advance. It ends after this worker.
-    pub(crate) fn start_writeback(&mut self) -> impl FnOnce() + Send + use<> {
+    pub(crate) fn create_wal_writeback_task(&mut self) -> impl FnOnce() + Send + use<> {
         let (writeback, run) = LogWriteback::new(self.database.wal_sync_callback());
         self.writeback = Some(writeback);
         run
@@ -171,7 +171,7 @@ impl ArchiveWorker {
                 Err(RecvTimeoutError::Disconnected) => break,
             }
         }
-        self.report_removed(None);
+        self.count_and_log_removals(None);
         // This only shortens the next start.
         while self.database.run_indexing_step() == Ok(true) {}
         if let Err(error) = self.database.truncate_wal() {
@@ -182,7 +182,7 @@ impl ArchiveWorker {
     /// Commits the waiting batches, takes a step of removal and reads a few pages. Returns whether work is left.
     pub(crate) fn step(&mut self, now_ms: u64, post: &mut ArchivePost<'_>) -> bool {
         if now_ms.abs_diff(self.ticked_ms) >= TICK_MS {
-            self.tick(now_ms);
+            self.run_periodic_maintenance(now_ms);
         }
         let mut batches = Vec::new();
         let mut changes = Vec::new();
@@ -201,7 +201,7 @@ impl ArchiveWorker {
                     self.begin_erasure(owner, erasure, post);
                 }
                 ArchiveRequest::ConfirmErasure(client, erasure) => {
-                    let scrub_round = self.database.required_scrub_round();
+                    let scrub_round = self.database.scrub_round_covering_all_erasures();
                     self.erasures.push(WaitingErasure { scrub_round, client, erasure });
                     self.resume_removal();
                 }
@@ -210,9 +210,9 @@ impl ArchiveWorker {
         self.write_batches(batches, now_ms, post);
         if !changes.is_empty() {
             // A failure leaves the rows of closed questions, which the next start removes.
-            let _unrecorded = self
-                .database
-                .write(|database| changes.iter().try_for_each(|change| database.apply_question_change(change)));
+            let _unrecorded = self.database.in_write_transaction(|database| {
+                changes.iter().try_for_each(|change| database.apply_question_change(change))
+            });
         }
         self.run_removal_step(now_ms, post);
         self.notify_owners_of_removal(post);
@@ -231,7 +231,7 @@ impl ArchiveWorker {
     }
 
     /// Enforces the age limit, and writes commits through to the disk.
-    fn tick(&mut self, now_ms: u64) {
+    fn run_periodic_maintenance(&mut self, now_ms: u64) {
         self.ticked_ms = now_ms;
         self.recent_bytes /= 2;
         let result = self.database.expire_by_age(now_ms);
@@ -246,7 +246,7 @@ impl ArchiveWorker {
         if let Ok(Some(shares)) = self.database.take_principal_usage() {
             self.shared.principals().set_history_bytes(shares);
         }
-        self.metrics.history_span_seconds.set(self.database.retained_span_ms(now_ms) / 1000);
+        self.metrics.history_span_seconds.set(self.database.complete_history_age_ms(now_ms) / 1000);
     }
 
     fn write_batches(&mut self, mut batches: Vec<(CoreId, Box<OwnerBatch>)>, now_ms: u64, post: &mut ArchivePost<'_>) {
@@ -259,7 +259,7 @@ impl ArchiveWorker {
             let result =
                 self.database.ensure_disk_space(bytes).and_then(|()| self.database.run_urgent_maintenance()).and_then(
                     |()| {
-                        self.database.write(|database| {
+                        self.database.in_write_transaction(|database| {
                             batches
                                 .iter_mut()
                                 .map(|(_, batch)| append_batch(database, batch, now_ms))
@@ -268,8 +268,8 @@ impl ArchiveWorker {
                     },
                 );
             if let Ok(stored) = result {
-                let bounds = self.database.bounds();
-                self.status.set_committed(bounds.last, bounds.disordered);
+                let bounds = self.database.arrival_bounds();
+                self.status.set_committed_arrivals(bounds.last, bounds.disordered);
                 self.shared.set_stored_sessions(self.database.session_count());
                 self.metrics.history_events.add(stored);
                 self.recent_bytes += bytes;
@@ -293,11 +293,11 @@ impl ArchiveWorker {
 
     /// Makes the owners drop from memory what retention has removed.
     fn notify_owners_of_removal(&mut self, post: &mut ArchivePost<'_>) {
-        if let Some(bounds) = self.database.committed_bounds().filter(|bounds| bounds.removed > self.expired) {
+        if let Some(bounds) = self.database.committed_arrival_bounds().filter(|bounds| bounds.removed > self.expired) {
             self.expired = bounds.removed;
             self.is_untidy = true;
             self.resume_removal();
-            self.shared.owners.every_core().for_each(|owner| post(owner, RelayNotice::Expired(bounds.removed).into()));
+            self.shared.owners.all_cores().for_each(|owner| post(owner, RelayNotice::Expired(bounds.removed).into()));
         }
     }
 
@@ -327,13 +327,13 @@ impl ArchiveWorker {
         post: &mut ArchivePost<'_>,
     ) {
         let requester = request.requester;
-        let page = self.database.read(|database| {
+        let page = self.database.in_read_transaction(|database| {
             let store = DiskStore::new(database);
-            let outcome = read_archive(&store, &self.shared, owner, &mut self.parser, request);
-            store.finish().map(|()| outcome)
+            let outcome = read_page_from_archive(&store, &self.shared, owner, &mut self.parser, request);
+            store.into_recorded_error().map(|()| outcome)
         });
         self.metrics.history_pages.increment();
-        if self.database.take_damage_flag() {
+        if self.database.take_found_damaged_event_flag() {
             self.metrics.history_read_errors.increment();
             if should_log_error(&mut self.damage_logged_ms, now_ms) {
                 error!("history.db has damaged events, so clients get a notice instead of them; check the disk");
@@ -353,7 +353,7 @@ impl ArchiveWorker {
     }
 
     #[cfg(test)]
-    pub(crate) fn waiting_requests(&self) -> usize {
+    pub(crate) fn waiting_request_count(&self) -> usize {
         self.requests.len() + self.reads.len() + self.erasures.len()
     }
 
@@ -379,7 +379,7 @@ fn should_log_error(logged_ms: &mut Option<u64>, now_ms: u64) -> bool {
 
 /// Numbers a batch's events and stores those that are new and have a session. Returns how many it stored.
 fn append_batch(database: &mut HistoryDatabase, owned: &mut OwnerBatch, now_ms: u64) -> HistoryResult<u64> {
-    owned.arrival = database.bounds().last;
+    owned.arrival = database.arrival_bounds().last;
     // Only the database decides what is a duplicate. Otherwise memory could lack an event that the disk has.
     owned.batch.make_fingerprints_unique(owned.arrival);
     let mut stored = 0;
@@ -388,7 +388,7 @@ fn append_batch(database: &mut HistoryDatabase, owned: &mut OwnerBatch, now_ms: 
         match to_incoming_event(&event, owned.publisher(index as usize), &mut label) {
             Some(event) if database.append(&event, now_ms)? => stored += 1,
             Some(_) => owned.stored_before.push(index),
-            None => database.skip_to_arrival(database.bounds().last + 1),
+            None => database.raise_last_arrival_to(database.arrival_bounds().last + 1),
         }
     }
     Ok(stored)
@@ -406,13 +406,13 @@ fn to_incoming_event<'a>(
     identity.write(&(event.source().len() as u64).to_le_bytes());
     identity.write(event.source().as_bytes());
     identity.write(event.id().as_bytes());
-    label::write_label(event, label);
+    event_label::write_label(event, label);
     Some(IncomingEvent {
         session: event.session()?,
         // A command's `agent` names its sender, not the session's agent.
         agent: if event.scope() == Scope::Command { 0 } else { agent_hash(event.agent()) },
-        principal: publisher.map_or(0, |publisher| publisher.key()),
-        position: event.position().map(convert::position_to_placement),
+        principal: publisher.map_or(0, |publisher| publisher.name_hash()),
+        position: event.position().map(row_conversions::to_database_position),
         identity: identity.finish().cast_signed(),
         time_ms: event.time_ms(),
         label,

@@ -9,7 +9,7 @@ use super::{ArchivePost, ArchiveWorker, WaitingErasure, should_log_error};
 use crate::engine::service::CoreId;
 use crate::ops::metrics::RemovalReason;
 use crate::relay::mail::archive::ArchiveResponse;
-use crate::relay::mail::erase::EraseRequest;
+use crate::relay::mail::erase_request::EraseRequest;
 use crate::relay::mail::notice::RelayNotice;
 use crate::store::history::{HistoryError, HistoryResult, RemovalCause, RemovedAmount};
 
@@ -41,7 +41,7 @@ pub(super) struct UnloggedRemoval {
 
 impl ArchiveWorker {
     pub(super) fn begin_erasure(&mut self, owner: CoreId, mut erasure: Box<EraseRequest>, post: &mut ArchivePost<'_>) {
-        let owner_at = |arrival| self.timeline.owner_at(&erasure.session, arrival);
+        let owner_at = |arrival| self.timeline.session_owner_at_arrival(&erasure.session, arrival);
         match self.database.begin_session_erasure(&erasure.session, owner_at) {
             Ok(was_found) => erasure.was_found = was_found,
             Err(error) => mark_erasure_failed(&mut erasure, &error),
@@ -70,13 +70,16 @@ impl ArchiveWorker {
         };
         // After a failure, the next tick tries again.
         self.removal = *next.as_ref().unwrap_or(&RemovalStep::Idle);
-        self.report_removed(Some(now_ms));
+        self.count_and_log_removals(Some(now_ms));
         if let Err(error) = next {
             self.reply_to_erasures(self.erasures.len(), &Err(error.clone()), post);
             return self.report_write_result(Err(error), now_ms);
         }
-        let scrubbed =
-            self.erasures.iter().take_while(|waiting| self.database.has_scrubbed(waiting.scrub_round)).count();
+        let scrubbed = self
+            .erasures
+            .iter()
+            .take_while(|waiting| self.database.is_scrub_round_finished(waiting.scrub_round))
+            .count();
         if scrubbed > 0 || !self.database.is_erasing() {
             let result = self.database.finish_erasures();
             self.reply_to_erasures(scrubbed, &result, post);
@@ -89,7 +92,7 @@ impl ArchiveWorker {
             if let Err(error) = result {
                 mark_erasure_failed(&mut erasure, error);
                 if erasure.was_found {
-                    self.database.expect_repeated_erasure(&erasure.session);
+                    self.database.remember_erasure_for_retry(&erasure.session);
                 }
             }
             post(client, RelayNotice::Erased(erasure).into());
@@ -97,7 +100,7 @@ impl ArchiveWorker {
     }
 
     /// Counts what has been removed, and logs the removals that have ended. Without a time, logs all that is left.
-    pub(super) fn report_removed(&mut self, now_ms: Option<u64>) {
+    pub(super) fn count_and_log_removals(&mut self, now_ms: Option<u64>) {
         for ((cause, label, reason), unlogged) in CAUSES.into_iter().zip(&mut self.unlogged) {
             let amount = self.database.take_removed_amount(cause);
             self.metrics.history_events_removed.add(label, amount.events);
@@ -109,7 +112,8 @@ impl ArchiveWorker {
             };
             if unlogged.amount.events > 0 && now_ms.is_none_or(is_time) {
                 let RemovedAmount { events, bytes } = std::mem::take(&mut unlogged.amount);
-                let heaviest = self.database.last_heaviest_principal().filter(|_| cause == RemovalCause::Size);
+                let heaviest =
+                    self.database.heaviest_principal_at_last_eviction().filter(|_| cause == RemovalCause::Size);
                 let heaviest = heaviest.and_then(|key| self.shared.principals().find(key));
                 let principal = heaviest.as_ref().map(|heaviest| heaviest.name());
                 info!(events, bytes, principal, "removed events from the history because {reason}");

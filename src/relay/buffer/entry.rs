@@ -3,7 +3,7 @@
 use crate::base::segment_pool::Segment;
 use crate::relay::event::{Outline, Position};
 
-use super::watermarks::Key;
+use super::watermarks::EventSortKey;
 
 /// The metadata of one buffered event.
 #[derive(Debug)]
@@ -36,8 +36,8 @@ impl Entry {
         outline: Outline::NONE,
     };
 
-    pub(super) fn key(&self) -> Key {
-        Key { placement: self.placement, arrival: self.arrival }
+    pub(super) fn sort_key(&self) -> EventSortKey {
+        EventSortKey { placement: self.placement, arrival: self.arrival }
     }
 
     pub(super) fn position(&self) -> Option<Position> {

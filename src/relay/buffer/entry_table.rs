@@ -6,7 +6,7 @@
 //! session becomes empty and never shrink otherwise, so the session's event limit determines their maximum size.
 //!
 //! Invariants:
-//! - `order` lists exactly the live entries, ascending by [`Key`].
+//! - `order` lists exactly the live entries, ascending by [`EventSortKey`].
 //! - `arrivals` is ascending. An item is *current* if its number is its entry's `arrival` or `duplicate_arrival`, and
 //!   *stale* otherwise. Both numbers of a live entry have an item, unless 0.
 //! - The first item of `arrivals` is current.
@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 
 use super::entry::Entry;
 use super::fingerprints::{BUCKET_BYTES, Fingerprints, bucket_count_for};
-use super::watermarks::Key;
+use super::watermarks::EventSortKey;
 use crate::base::segment_pool::{PoolFull, SegmentPool};
 
 const CAPACITY_MIN: usize = 8;
@@ -55,35 +55,39 @@ impl EntryTable {
     }
 
     /// Returns the id of the entry with this fingerprint.
-    pub(super) fn find(&self, fingerprint: u128) -> Option<u32> {
+    pub(super) fn find_by_fingerprint(&self, fingerprint: u128) -> Option<u32> {
         self.fingerprints.find(fingerprint, |id| self.entry(id).fingerprint == fingerprint)
     }
 
     /// Loads the buckets for inserting `fingerprints`, and for evicting the entries that then exceed `entries_max`.
-    pub(super) fn prefetch(&self, fingerprints: impl ExactSizeIterator<Item = u128>, entries_max: usize) {
+    pub(super) fn prefetch_fingerprint_buckets(
+        &self,
+        fingerprints: impl ExactSizeIterator<Item = u128>,
+        entries_max: usize,
+    ) {
         let evicted = (self.len() + fingerprints.len()).saturating_sub(entries_max).min(fingerprints.len());
         self.fingerprints.prefetch(fingerprints);
         self.fingerprints.prefetch(self.order.iter().take(evicted).map(|&id| self.entry(id).fingerprint));
     }
 
-    pub(super) fn lowest(&self) -> Option<&Entry> {
+    pub(super) fn lowest_entry(&self) -> Option<&Entry> {
         self.order.front().map(|&id| self.entry(id))
     }
 
-    pub(super) fn highest(&self) -> Option<&Entry> {
+    pub(super) fn highest_entry(&self) -> Option<&Entry> {
         self.order.back().map(|&id| self.entry(id))
     }
 
     /// Returns the entries in ascending order, skipping the prefix for which `is_before` is true. `is_before` must be
     /// false for all later entries.
-    pub(super) fn ascending(&self, is_before: impl Fn(Key) -> bool) -> impl Iterator<Item = &Entry> {
-        let start = self.order.partition_point(|&id| is_before(self.entry(id).key()));
+    pub(super) fn entries_ascending(&self, is_before: impl Fn(EventSortKey) -> bool) -> impl Iterator<Item = &Entry> {
+        let start = self.order.partition_point(|&id| is_before(self.entry(id).sort_key()));
         self.order.range(start..).map(|&id| self.entry(id))
     }
 
     /// Returns the entries in descending order, from the last one below `before`.
-    pub(super) fn descending(&self, before: Option<Key>) -> impl Iterator<Item = &Entry> {
-        let end = self.order.partition_point(|&id| before.is_none_or(|before| self.entry(id).key() < before));
+    pub(super) fn entries_descending(&self, before: Option<EventSortKey>) -> impl Iterator<Item = &Entry> {
+        let end = self.order.partition_point(|&id| before.is_none_or(|before| self.entry(id).sort_key() < before));
         self.order.range(..end).rev().map(|&id| self.entry(id))
     }
 
@@ -106,7 +110,7 @@ impl EntryTable {
     }
 
     /// Reserves capacity for one more entry and its arrival. The capacity doubles, up to `entries_max`.
-    pub(super) fn reserve(&mut self, pool: &mut SegmentPool, entries_max: usize) -> Result<(), PoolFull> {
+    pub(super) fn reserve_entry(&mut self, pool: &mut SegmentPool, entries_max: usize) -> Result<(), PoolFull> {
         if self.order.len() == self.capacity {
             let capacity = (self.capacity * 2).max(CAPACITY_MIN).min(entries_max).max(self.capacity + 1);
             // Ids have 32 bits, and `u32::MAX` marks an empty bucket.
@@ -143,7 +147,7 @@ impl EntryTable {
         Ok(())
     }
 
-    pub(super) fn next_id(&self) -> u32 {
+    pub(super) fn next_entry_id(&self) -> u32 {
         // `reserve` keeps ids below u32::MAX.
         self.vacant.last().copied().unwrap_or(self.entries.len() as u32)
     }
@@ -155,8 +159,8 @@ impl EntryTable {
 
     /// Adds an entry, which must be the latest arrival. Call `reserve` first.
     pub(super) fn insert(&mut self, entry: Entry) {
-        let id = self.next_id();
-        let key = entry.key();
+        let id = self.next_entry_id();
+        let key = entry.sort_key();
         debug_assert!(self.arrivals.back().is_none_or(|last| last.number < entry.arrival), "arrivals out of order");
         self.fingerprints.insert(entry.fingerprint, id);
         self.arrivals.push_back(Arrival { number: entry.arrival, id });
@@ -164,17 +168,17 @@ impl EntryTable {
             Some(id) => self.entries[id as usize] = entry,
             None => self.entries.push(entry),
         }
-        if self.highest().is_none_or(|highest| highest.key() < key) {
+        if self.highest_entry().is_none_or(|highest| highest.sort_key() < key) {
             self.order.push_back(id);
         } else {
-            let at = self.order.partition_point(|&other| self.entry(other).key() < key);
+            let at = self.order.partition_point(|&other| self.entry(other).sort_key() < key);
             self.order.insert(at, id);
             self.reordered = key.arrival;
         }
     }
 
     /// Records the arrival of a duplicate of entry `id`. Call `reserve_arrival` first.
-    pub(super) fn record_duplicate(&mut self, id: u32, arrival: u64) {
+    pub(super) fn record_duplicate_arrival(&mut self, id: u32, arrival: u64) {
         debug_assert!(self.arrivals.back().is_none_or(|last| last.number < arrival), "arrivals out of order");
         self.entries[id as usize].duplicate_arrival = arrival;
         self.arrivals.push_back(Arrival { number: arrival, id });
@@ -212,13 +216,13 @@ impl EntryTable {
         assert!(self.arrivals.len() <= self.arrivals_capacity);
         assert_eq!(self.order.len() + self.vacant.len(), self.entries.len());
         assert_eq!(self.fingerprints.len(), self.order.len());
-        assert!(self.order.iter().is_sorted_by(|&&a, &&b| self.entry(a).key() < self.entry(b).key()));
+        assert!(self.order.iter().is_sorted_by(|&&a, &&b| self.entry(a).sort_key() < self.entry(b).sort_key()));
         assert!(self.arrivals.iter().is_sorted_by(|a, b| a.number < b.number));
         assert!(self.arrivals.front().is_none_or(|&first| is_current_arrival(&self.entries, first)));
         for &id in &self.order {
             let entry = self.entry(id);
             assert!(entry.arrival > 0 && (entry.placement.is_some() || !entry.sequenced));
-            assert_eq!(self.find(entry.fingerprint), Some(id));
+            assert_eq!(self.find_by_fingerprint(entry.fingerprint), Some(id));
             let numbers = [entry.arrival, entry.duplicate_arrival];
             let items = self.arrivals.iter().filter(|a| a.id == id && numbers.contains(&a.number)).count();
             assert_eq!(items, 1 + usize::from(entry.duplicate_arrival > 0));

@@ -9,7 +9,7 @@
 //! Invariants: the number of buckets is 0, or a power of two greater than the number of entries. No bucket between an
 //! entry's home bucket and its actual one is empty.
 
-/// The id of an empty bucket. `EntryTable::reserve` keeps real ids below it.
+/// The id of an empty bucket. `EntryTable::reserve_entry` keeps real ids below it.
 const EMPTY: u32 = u32::MAX;
 
 pub(super) const BUCKET_BYTES: usize = size_of::<FingerprintBucket>();
@@ -37,41 +37,43 @@ impl Fingerprints {
         let empty = vec![FingerprintBucket { tag: 0, id: EMPTY }; buckets].into_boxed_slice();
         for bucket in std::mem::replace(&mut self.buckets, empty) {
             if bucket.id != EMPTY {
-                self.place_bucket(bucket);
+                self.insert_in_first_free_bucket(bucket);
             }
         }
     }
 
     /// Returns the first id whose tag matches `fingerprint` and for which `is_match` is true.
     pub(super) fn find(&self, fingerprint: u128, is_match: impl Fn(u32) -> bool) -> Option<u32> {
-        let tag = bucket_tag(fingerprint);
-        self.probe(tag)
+        let tag = truncate_fingerprint(fingerprint);
+        self.probe_occupied_buckets(tag)
             .find(|&at| self.buckets[at].tag == tag && is_match(self.buckets[at].id))
             .map(|at| self.buckets[at].id)
     }
 
     /// Loads the buckets of `fingerprints` into the CPU cache. The loads are independent, so their misses overlap.
     pub(super) fn prefetch(&self, fingerprints: impl Iterator<Item = u128>) {
-        let buckets =
-            fingerprints.filter_map(|fingerprint| self.buckets.get(self.home_bucket(bucket_tag(fingerprint))));
+        let buckets = fingerprints
+            .filter_map(|fingerprint| self.buckets.get(self.home_bucket(truncate_fingerprint(fingerprint))));
         std::hint::black_box(buckets.fold(0, |sum, bucket| sum ^ bucket.id));
     }
 
     /// Adds a new entry. The table must have an empty bucket.
     pub(super) fn insert(&mut self, fingerprint: u128, id: u32) {
-        self.place_bucket(FingerprintBucket { tag: bucket_tag(fingerprint), id });
+        self.insert_in_first_free_bucket(FingerprintBucket { tag: truncate_fingerprint(fingerprint), id });
     }
 
     pub(super) fn remove(&mut self, fingerprint: u128, id: u32) {
-        let Some(mut hole) = self.probe(bucket_tag(fingerprint)).find(|&at| self.buckets[at].id == id) else {
+        let Some(mut hole) =
+            self.probe_occupied_buckets(truncate_fingerprint(fingerprint)).find(|&at| self.buckets[at].id == id)
+        else {
             debug_assert!(false, "the entry's fingerprint is not in the table");
             return;
         };
         let mut next = self.next_bucket(hole);
         while self.buckets[next].id != EMPTY {
             // The entry can fill the hole unless its home bucket is after the hole.
-            let from_home = next.wrapping_sub(self.home_bucket(self.buckets[next].tag)) & self.mask();
-            let from_hole = next.wrapping_sub(hole) & self.mask();
+            let from_home = next.wrapping_sub(self.home_bucket(self.buckets[next].tag)) & self.bucket_index_mask();
+            let from_hole = next.wrapping_sub(hole) & self.bucket_index_mask();
             if from_home >= from_hole {
                 self.buckets[hole] = self.buckets[next];
                 hole = next;
@@ -82,13 +84,13 @@ impl Fingerprints {
     }
 
     /// Returns the occupied buckets from the tag's home bucket up to the first empty one.
-    fn probe(&self, tag: u32) -> impl Iterator<Item = usize> {
+    fn probe_occupied_buckets(&self, tag: u32) -> impl Iterator<Item = usize> {
         let home = self.home_bucket(tag);
-        let all = (0..self.buckets.len()).map(move |distance| home.wrapping_add(distance) & self.mask());
+        let all = (0..self.buckets.len()).map(move |distance| home.wrapping_add(distance) & self.bucket_index_mask());
         all.take_while(|&at| self.buckets[at].id != EMPTY)
     }
 
-    fn place_bucket(&mut self, bucket: FingerprintBucket) {
+    fn insert_in_first_free_bucket(&mut self, bucket: FingerprintBucket) {
         let mut at = self.home_bucket(bucket.tag);
         while self.buckets[at].id != EMPTY {
             at = self.next_bucket(at);
@@ -97,14 +99,14 @@ impl Fingerprints {
     }
 
     fn home_bucket(&self, tag: u32) -> usize {
-        tag as usize & self.mask()
+        tag as usize & self.bucket_index_mask()
     }
 
     fn next_bucket(&self, at: usize) -> usize {
-        (at + 1) & self.mask()
+        (at + 1) & self.bucket_index_mask()
     }
 
-    fn mask(&self) -> usize {
+    fn bucket_index_mask(&self) -> usize {
         self.buckets.len().wrapping_sub(1)
     }
 
@@ -116,7 +118,7 @@ impl Fingerprints {
 
 /// Returns the bits stored in a bucket. The low ones select the home bucket; the rest reject most mismatches without
 /// loading the entry.
-fn bucket_tag(fingerprint: u128) -> u32 {
+fn truncate_fingerprint(fingerprint: u128) -> u32 {
     fingerprint as u32
 }
 

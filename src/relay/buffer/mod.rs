@@ -26,7 +26,7 @@ mod watermarks;
 pub(crate) use paging::ScanOrder;
 pub use paging::{CatchUpCursor, PageCursor, PageEnd, ReplayCursor, StoredEvent};
 pub use watermarks::Marks;
-pub(crate) use watermarks::{Key, agent_hash};
+pub(crate) use watermarks::{EventSortKey, agent_hash};
 
 use crate::base::segment_pool::{PoolFull, SegmentPool};
 use crate::relay::buffer::entry::Entry;
@@ -100,7 +100,7 @@ impl SessionBuffer {
     /// Returns the placement of the event that sorts last.
     #[must_use]
     pub fn highest(&self) -> Option<Position> {
-        self.table.highest().and_then(|entry| entry.placement)
+        self.table.highest_entry().and_then(|entry| entry.placement)
     }
 
     /// Returns the bytes used by segments and indexes.
@@ -116,24 +116,24 @@ impl SessionBuffer {
     }
 
     /// Returns the lowest arrival number among the events held.
-    pub(crate) fn first_arrival(&self) -> Option<u64> {
+    pub(crate) fn lowest_arrival_number(&self) -> Option<u64> {
         self.table.arrivals_after(0).next().map(|(number, _)| number)
     }
 
     /// Returns the lowest arrival number above `after` among the events held.
-    pub(crate) fn next_arrival(&self, after: u64, with_duplicates: bool) -> Option<u64> {
+    pub(crate) fn next_arrival_number(&self, after: u64, with_duplicates: bool) -> Option<u64> {
         let next = self.table.arrivals_after(after).find(|(number, entry)| with_duplicates || *number == entry.arrival);
         next.map(|(number, _)| number)
     }
 
     /// Evicts the lowest events until none is left that arrived up to `arrival`.
-    pub(crate) fn expire(&mut self, pool: &mut SegmentPool, arrival: u64) {
+    pub(crate) fn evict_up_to_arrival(&mut self, pool: &mut SegmentPool, arrival: u64) {
         let mut left = self.table.entries_arrived_between(0, arrival).count();
         while left > 0
-            && let Some(lowest) = self.table.lowest()
+            && let Some(lowest) = self.table.lowest_entry()
         {
             left -= usize::from(lowest.arrival <= arrival);
-            self.evict_lowest(pool);
+            self.evict_lowest_event(pool);
         }
     }
 
@@ -160,20 +160,20 @@ impl SessionBuffer {
         event: &NewEvent<'_>,
         events_max: usize,
     ) -> Result<Admission, PoolFull> {
-        if let Some(id) = self.table.find(event.fingerprint) {
+        if let Some(id) = self.table.find_by_fingerprint(event.fingerprint) {
             self.table.reserve_arrival(pool)?;
-            self.table.record_duplicate(id, event.arrival);
+            self.table.record_duplicate_arrival(id, event.arrival);
             self.last_arrival = event.arrival;
             return Ok(Admission::Duplicate);
         }
         let len = u32::try_from(event.raw.len()).map_err(|_| PoolFull)?;
-        let placement = self.sort_position(event);
-        let below_all = self.table.lowest().is_some_and(|lowest| placement < lowest.placement);
+        let placement = self.sort_position_for_event(event);
+        let below_all = self.table.lowest_entry().is_some_and(|lowest| placement < lowest.placement);
         if below_all && self.table.len() >= events_max {
-            return Ok(self.evict_on_arrival(event));
+            return Ok(self.record_as_evicted(event));
         }
-        self.table.reserve(pool, events_max.saturating_add(1))?;
-        let id = self.table.next_id();
+        self.table.reserve_entry(pool, events_max.saturating_add(1))?;
+        let id = self.table.next_entry_id();
         let body = self.log.append(pool, self.table.entries_mut(), id, event.raw)?;
         self.table.insert(Entry {
             placement,
@@ -188,28 +188,32 @@ impl SessionBuffer {
         self.marks.on_admitted(event.position);
         self.last_arrival = event.arrival;
         let mut evicted = 0;
-        while self.table.len() > events_max && evicted < EVICTIONS_MAX && self.evict_lowest(pool) {
+        while self.table.len() > events_max && evicted < EVICTIONS_MAX && self.evict_lowest_event(pool) {
             evicted += 1;
         }
         Ok(Admission::Placed { placement, kept: true, evicted })
     }
 
     /// Warms the CPU cache for admitting events with these fingerprints.
-    pub(crate) fn prefetch(&self, fingerprints: impl ExactSizeIterator<Item = u128>, events_max: usize) {
-        self.table.prefetch(fingerprints, events_max);
+    pub(crate) fn prefetch_for_admission(&self, fingerprints: impl ExactSizeIterator<Item = u128>, events_max: usize) {
+        self.table.prefetch_fingerprint_buckets(fingerprints, events_max);
     }
 
     /// Records an event as evicted on arrival because memory is full, so that resumes report the gap. A duplicate is
     /// still detected, but its arrival is not recorded.
-    pub fn admit_as_evicted(&mut self, event: &NewEvent<'_>) -> Admission {
-        if self.table.find(event.fingerprint).is_some() { Admission::Duplicate } else { self.evict_on_arrival(event) }
+    pub fn record_as_evicted_unless_duplicate(&mut self, event: &NewEvent<'_>) -> Admission {
+        if self.table.find_by_fingerprint(event.fingerprint).is_some() {
+            Admission::Duplicate
+        } else {
+            self.record_as_evicted(event)
+        }
     }
 
     /// Evicts the lowest events until `bytes` bytes are freed or none is left. Returns the number evicted.
     pub fn trim_lowest(&mut self, pool: &mut SegmentPool, bytes: usize) -> usize {
         let held = self.held_bytes();
         let mut evicted = 0;
-        while held.saturating_sub(self.held_bytes()) < bytes && self.evict_lowest(pool) {
+        while held.saturating_sub(self.held_bytes()) < bytes && self.evict_lowest_event(pool) {
             evicted += 1;
         }
         evicted
@@ -219,8 +223,8 @@ impl SessionBuffer {
     #[must_use = "the returned marks record which of the session's events were evicted"]
     pub fn close(mut self, pool: &mut SegmentPool) -> Marks {
         for entry in self.table.take_all(pool) {
-            self.marks.on_evicted(entry.key(), entry.sequenced);
-            self.log.free_if_multi_segment(pool, entry.body);
+            self.marks.on_evicted(entry.sort_key(), entry.sequenced);
+            self.log.free_record_if_multi_segment(pool, entry.body);
         }
         self.log.clear(pool);
         self.marks
@@ -228,39 +232,42 @@ impl SessionBuffer {
 
     /// Returns the earliest available position if a resume from `from` may have a gap.
     #[must_use]
-    pub fn gap_position(&self, from: Position) -> Option<Position> {
+    pub fn earliest_position_if_gap(&self, from: Position) -> Option<Position> {
         if self.marks.may_have_gap_after(from) { self.earliest() } else { None }
     }
 
     /// Returns the lowest buffered position or, without one, the position after the highest ever admitted.
     #[must_use]
     pub fn earliest(&self) -> Option<Position> {
-        self.table.ascending(|_| false).find_map(Entry::position).or_else(|| self.marks.next_expected_position())
+        self.table
+            .entries_ascending(|_| false)
+            .find_map(Entry::position)
+            .or_else(|| self.marks.next_expected_position())
     }
 
     /// Returns the event's sort position. An event without `seq` follows the highest buffered or evicted position.
-    fn sort_position(&self, event: &NewEvent<'_>) -> Option<Position> {
-        let buffered = || self.table.highest().and_then(|entry| entry.placement);
+    fn sort_position_for_event(&self, event: &NewEvent<'_>) -> Option<Position> {
+        let buffered = || self.table.highest_entry().and_then(|entry| entry.placement);
         event.position.or_else(|| buffered().max(self.marks.highest_evicted()))
     }
 
     /// Records an event as admitted and evicted, without storing it.
-    fn evict_on_arrival(&mut self, event: &NewEvent<'_>) -> Admission {
-        let placement = self.sort_position(event);
+    fn record_as_evicted(&mut self, event: &NewEvent<'_>) -> Admission {
+        let placement = self.sort_position_for_event(event);
         self.marks.on_admitted(event.position);
-        self.marks.on_evicted(Key { placement, arrival: event.arrival }, event.position.is_some());
+        self.marks.on_evicted(EventSortKey { placement, arrival: event.arrival }, event.position.is_some());
         self.last_arrival = event.arrival;
         Admission::Placed { placement, kept: false, evicted: 1 }
     }
 
-    fn evict_lowest(&mut self, pool: &mut SegmentPool) -> bool {
+    fn evict_lowest_event(&mut self, pool: &mut SegmentPool) -> bool {
         let Some(entry) = self.table.remove_lowest() else {
             return false;
         };
-        self.marks.on_evicted(entry.key(), entry.sequenced);
+        self.marks.on_evicted(entry.sort_key(), entry.sequenced);
         self.log.remove(pool, self.table.entries_mut(), entry.body, entry.len as usize);
         if self.table.len() == 0 {
-            self.log.free_tail(pool);
+            self.log.free_tail_segment(pool);
             drop(self.table.take_all(pool));
         }
         true
@@ -270,7 +277,8 @@ impl SessionBuffer {
     pub(crate) fn check_invariants(&self) {
         self.table.check_invariants();
         self.marks.check_invariants();
-        self.log.check_invariants(self.table.ascending(|_| false).map(|entry| (&entry.body, entry.len as usize)));
+        self.log
+            .check_invariants(self.table.entries_ascending(|_| false).map(|entry| (&entry.body, entry.len as usize)));
         assert!(self.log.is_compact());
         assert!(!self.is_empty() || self.held_bytes() == 0 || self.table.charged_bytes() > 0);
     }

@@ -90,11 +90,14 @@ impl BufferModel {
 
     fn apply_step(&mut self, step: Step) {
         match step {
-            Step::Admit(position, fingerprint, bytes) => self.admit(position.map(to_position), fingerprint, bytes),
+            Step::Admit(position, fingerprint, bytes) => {
+                self.admit_event(position.map(to_position), fingerprint, bytes)
+            }
             Step::Unkept(position, fingerprint) => {
                 self.arrival += 1;
                 let event = self.make_event(position.map(to_position), fingerprint, 3);
-                let admission = self.buffer.admit_as_evicted(&new_event(&event, position.map(to_position)));
+                let admission =
+                    self.buffer.record_as_evicted_unless_duplicate(&new_event(&event, position.map(to_position)));
                 if self.held.iter().any(|held| held.fingerprint == event.fingerprint) {
                     assert_eq!(admission, Admission::Duplicate);
                 } else {
@@ -118,7 +121,7 @@ impl BufferModel {
             Step::Read(from) => self.subscribe(from.map(to_position)),
             Step::Page(bytes_max) => self.read_page(bytes_max),
         }
-        self.check();
+        self.assert_buffer_matches_model();
     }
 
     fn make_event(&self, position: Option<Position>, fingerprint: u8, bytes: usize) -> Event {
@@ -136,7 +139,7 @@ impl BufferModel {
         }
     }
 
-    fn admit(&mut self, position: Option<Position>, fingerprint: u8, bytes: usize) {
+    fn admit_event(&mut self, position: Option<Position>, fingerprint: u8, bytes: usize) {
         self.arrival += 1;
         let event = self.make_event(position, fingerprint, bytes);
         let before = (*self.buffer.marks(), self.buffer.last_arrival());
@@ -185,13 +188,13 @@ impl BufferModel {
         let by_arrival = self.is_replay_done(&reader);
         let mut visit = |stored: StoredEvent<'_>| served.push((stored.arrival, stored.position, stored.raw.to_vec()));
         let finished = if let Some(cursor) = reader.replay {
-            reader.gap_reported |= self.buffer.replay_gap_position(&cursor).is_some();
+            reader.gap_reported |= self.buffer.replay_position_if_gap(&cursor).is_some();
             let until = reader.arrived_until;
             let end = self.buffer.page(&self.pool, cursor, until, bytes_max, &mut scratch, &mut visit);
             reader.replay = Some(end.next).filter(|_| !end.finished);
             end.finished
         } else {
-            reader.gap_reported |= self.buffer.catch_up_gap_position(&reader.catch_up).is_some();
+            reader.gap_reported |= self.buffer.catch_up_position_if_gap(&reader.catch_up).is_some();
             let cursor = reader.catch_up;
             let end = self.buffer.page(&self.pool, cursor, self.arrival, bytes_max, &mut scratch, &mut visit);
             reader.catch_up = end.next;
@@ -209,7 +212,7 @@ impl BufferModel {
             if by_arrival { &mut reader.caught_up } else { &mut reader.given }.push(number);
         }
         if finished {
-            self.check_reader(&reader, by_arrival);
+            self.assert_reader_missed_nothing(&reader, by_arrival);
         }
         self.reader = Some(reader);
     }
@@ -219,7 +222,7 @@ impl BufferModel {
     }
 
     /// Checks that no event was repeated, reordered or lost without a gap report.
-    fn check_reader(&self, reader: &Reader, by_arrival: bool) {
+    fn assert_reader_missed_nothing(&self, reader: &Reader, by_arrival: bool) {
         let lost = |number: &u64| self.evicted.iter().any(|event| event.arrival == *number);
         if !by_arrival {
             let mut expected = reader.expected.clone();
@@ -238,7 +241,7 @@ impl BufferModel {
         }
     }
 
-    fn check(&mut self) {
+    fn assert_buffer_matches_model(&mut self) {
         self.pool.check_invariants();
         self.buffer.check_invariants();
         assert!(self.pool.held_bytes() >= self.buffer.held_bytes());
@@ -254,12 +257,12 @@ impl BufferModel {
         for epoch in 0..3 {
             for seq in 0..12 {
                 let from = Position { epoch, seq };
-                assert_eq!(self.buffer.gap_position(from), self.gap_position(from), "from {from}");
+                assert_eq!(self.buffer.earliest_position_if_gap(from), self.expected_gap_position(from), "from {from}");
             }
         }
     }
 
-    fn gap_position(&self, from: Position) -> Option<Position> {
+    fn expected_gap_position(&self, from: Position) -> Option<Position> {
         let positions = || self.admitted.iter().filter_map(Event::position);
         let lowest = positions().min();
         let adjacent = |lowest: Position| lowest.epoch == from.epoch && lowest.seq == from.seq + 1;
@@ -318,7 +321,7 @@ impl Session {
         Self { pool, buffer: SessionBuffer::default(), arrival: 0 }
     }
 
-    fn admit(&mut self, position: (u64, u64), bytes: usize, events_max: usize) -> Result<Admission, PoolFull> {
+    fn admit_event(&mut self, position: (u64, u64), bytes: usize, events_max: usize) -> Result<Admission, PoolFull> {
         self.arrival += 1;
         let raw: Vec<u8> = self.arrival.to_le_bytes().into_iter().cycle().take(bytes).collect();
         let fingerprint = u128::from(self.arrival.wrapping_mul(0x9E37_79B9_7F4A_7C15));
@@ -332,7 +335,7 @@ impl Session {
         self.buffer.admit(&mut self.pool, &event, events_max)
     }
 
-    fn check(&self) {
+    fn assert_stored_events_intact(&self) {
         self.buffer.check_invariants();
         let all = ReplayCursor::everything(self.buffer.marks());
         let mut scratch = Vec::new();
@@ -345,13 +348,13 @@ impl Session {
 #[test]
 fn long_lived_event_does_not_pin_later_segments() {
     let mut session = Session::new(64 << 20);
-    session.admit((9, 0), 300, 1000).unwrap();
+    session.admit_event((9, 0), 300, 1000).unwrap();
     for seq in 0..100_000 {
-        session.admit((0, seq), 300, 1000).unwrap();
+        session.admit_event((0, seq), 300, 1000).unwrap();
     }
     assert_eq!(session.buffer.len(), 1000);
     assert!(session.buffer.log.held_bytes() <= 1000 * 308 + 3 * CHUNK_BYTES);
-    session.check();
+    session.assert_stored_events_intact();
 }
 
 #[test]
@@ -359,39 +362,39 @@ fn scattered_live_records_are_compacted() {
     let mut session = Session::new(64 << 20);
     // One event in fifty stays; the others sort lower and are evicted.
     for number in 0..100_000 {
-        session.admit((u64::from(number % 50 == 0), number), 300, 2000).unwrap();
+        session.admit_event((u64::from(number % 50 == 0), number), 300, 2000).unwrap();
         assert!(session.buffer.log.is_compact());
     }
     assert!(session.buffer.log.held_bytes() <= 2 * 2000 * 308 + 2 * CHUNK_BYTES);
-    session.check();
+    session.assert_stored_events_intact();
 }
 
 #[test]
 fn full_pool_compacts_a_segment_to_admit_an_event() {
     let mut session = Session::new(4 * CHUNK_BYTES);
     let mut seq = 0;
-    while session.admit((seq % 3, seq), 2000, 1000).is_ok() {
+    while session.admit_event((seq % 3, seq), 2000, 1000).is_ok() {
         seq += 1;
     }
     // Evict a third of every segment: too little to trigger compaction or free a segment.
     let held = session.buffer.held_bytes();
     for _ in 0..seq / 3 {
-        session.buffer.evict_lowest(&mut session.pool);
+        session.buffer.evict_lowest_event(&mut session.pool);
     }
     assert_eq!(session.buffer.held_bytes(), held);
-    session.admit((3, 0), 2000, 1000).unwrap();
+    session.admit_event((3, 0), 2000, 1000).unwrap();
     assert_eq!(session.buffer.held_bytes(), held);
-    session.check();
+    session.assert_stored_events_intact();
 }
 
 #[test]
 fn largest_event_is_stored_intact_and_fully_freed() {
     let mut session = Session::new(20 << 20);
-    session.admit((0, 1), 16 << 20, 10).unwrap();
+    session.admit_event((0, 1), 16 << 20, 10).unwrap();
     let held = session.pool.held_bytes();
-    assert_eq!(session.admit((0, 2), 16 << 20, 10), Err(PoolFull));
+    assert_eq!(session.admit_event((0, 2), 16 << 20, 10), Err(PoolFull));
     assert_eq!(session.pool.held_bytes(), held);
-    session.check();
+    session.assert_stored_events_intact();
     assert_eq!(session.buffer.trim_lowest(&mut session.pool, 1), 1);
     assert_eq!(session.pool.held_bytes(), 0);
 }
@@ -414,7 +417,7 @@ fn the_same_event_is_admitted_again_once_it_was_evicted() {
     let late = NewEvent { arrival: 4, ..event };
     let admission = session.buffer.admit(&mut session.pool, &late, 1).unwrap();
     assert_eq!(admission, Admission::Placed { placement: Some(to_position((0, 1))), kept: false, evicted: 1 });
-    assert_eq!(session.buffer.gap_position(to_position((0, 0))), Some(to_position((0, 2))));
+    assert_eq!(session.buffer.earliest_position_if_gap(to_position((0, 0))), Some(to_position((0, 2))));
 }
 
 #[test]

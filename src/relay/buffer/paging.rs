@@ -5,12 +5,12 @@
 //! later events by arrival ([`CatchUpCursor`]). The session is not copied. Cursors hold keys and arrival numbers rather
 //! than entry ids, so they stay valid across admissions, evictions and the recreation of the session.
 //!
-//! Call [`SessionBuffer::replay_gap_position`] before each page to detect evictions ahead of the cursor since the previous page.
+//! Call [`SessionBuffer::replay_position_if_gap`] before each page to detect evictions ahead of the cursor since the previous page.
 //! It never misses one, but may report a gap again if positions below long-evicted ones were readmitted.
 
 use super::SessionBuffer;
 use super::record_log::RecordLog;
-use super::watermarks::{Key, Marks};
+use super::watermarks::{EventSortKey, Marks};
 use crate::base::segment_pool::SegmentPool;
 use crate::relay::buffer::entry::Entry;
 use crate::relay::event::{Outline, Position};
@@ -24,7 +24,7 @@ pub struct ReplayCursor {
     /// Events at or below this position are skipped. `None` replays everything.
     from: Option<Position>,
     /// The last entry served.
-    last_served: Option<Key>,
+    last_served: Option<EventSortKey>,
     /// The session's eviction count when the last page was served.
     evictions: u64,
 }
@@ -79,14 +79,14 @@ pub(crate) enum ScanOrder {
     /// Those that arrived in `(after, until]`, in order of arrival. An event can count again for its latest duplicate.
     ArrivedBetween { after: u64, until: u64, with_duplicates: bool },
     /// Those above this key, or all, in ascending order.
-    After(Option<Key>),
+    After(Option<EventSortKey>),
     /// Those below this key, or all, in descending order.
-    Before(Option<Key>),
+    Before(Option<EventSortKey>),
 }
 
 impl StoredEvent<'_> {
-    pub(crate) fn key(&self) -> Key {
-        Key { placement: self.placement, arrival: self.arrival }
+    pub(crate) fn sort_key(&self) -> EventSortKey {
+        EventSortKey { placement: self.placement, arrival: self.arrival }
     }
 }
 
@@ -98,7 +98,7 @@ impl ReplayCursor {
     }
 
     /// Creates a cursor over the events after `from`, including unsequenced ones placed at `from`.
-    /// [`SessionBuffer::gap_position`] reports gaps that already exist.
+    /// [`SessionBuffer::earliest_position_if_gap`] reports gaps that already exist.
     #[must_use]
     pub fn after(marks: &Marks, from: Position) -> Self {
         Self { from: Some(from), ..Self::everything(marks) }
@@ -109,7 +109,7 @@ impl ReplayCursor {
     #[must_use]
     pub fn has_missed_events(&self, marks: &Marks) -> bool {
         self.from.is_some_and(|from| {
-            marks.eviction_count() != self.evictions && marks.has_evicted_needed_event(from, self.last_served)
+            marks.eviction_count() != self.evictions && marks.has_evicted_unserved_event(from, self.last_served)
         })
     }
 }
@@ -134,7 +134,7 @@ impl CatchUpCursor {
 
     /// Returns the position to report if the eviction of the whole session caused a gap ahead of the cursor.
     #[must_use]
-    pub fn gap_position(&self, marks: &Marks) -> Option<Position> {
+    pub fn resume_position_if_gap(&self, marks: &Marks) -> Option<Position> {
         self.has_missed_events(marks).then(|| marks.next_expected_position().unwrap_or(LOWEST))
     }
 }
@@ -142,19 +142,19 @@ impl CatchUpCursor {
 impl SessionBuffer {
     /// Returns the position to report if an event ahead of the cursor was evicted since the last page.
     #[must_use]
-    pub fn replay_gap_position(&self, cursor: &ReplayCursor) -> Option<Position> {
+    pub fn replay_position_if_gap(&self, cursor: &ReplayCursor) -> Option<Position> {
         if cursor.has_missed_events(&self.marks) { self.earliest() } else { None }
     }
 
     /// Returns the position to report if an arrival ahead of the cursor was evicted since the last page. It is `0:0` if
     /// the session never had a sequenced event.
     #[must_use]
-    pub fn catch_up_gap_position(&self, cursor: &CatchUpCursor) -> Option<Position> {
+    pub fn catch_up_position_if_gap(&self, cursor: &CatchUpCursor) -> Option<Position> {
         cursor.has_missed_events(&self.marks).then(|| self.earliest().unwrap_or(LOWEST))
     }
 
     /// Visits events in `order` until `visit` returns false. Returns true if the scan reached the end.
-    pub(crate) fn scan(
+    pub(crate) fn scan_events(
         &self,
         pool: &SegmentPool,
         order: ScanOrder,
@@ -172,8 +172,8 @@ impl SessionBuffer {
                 let mut wanted = arrivals.filter(|(number, entry)| with_duplicates || *number == entry.arrival);
                 wanted.all(|(number, entry)| visit_as(number, entry))
             }
-            ScanOrder::After(after) => self.table.ascending(|key| Some(key) <= after).all(visit),
-            ScanOrder::Before(before) => self.table.descending(before).all(visit),
+            ScanOrder::After(after) => self.table.entries_ascending(|key| Some(key) <= after).all(visit),
+            ScanOrder::Before(before) => self.table.entries_descending(before).all(visit),
         }
     }
 
@@ -203,21 +203,21 @@ pub trait PageCursor: Copy {
 impl PageCursor for ReplayCursor {
     fn serve(self, buffer: &SessionBuffer, arrived_until: u64, serving: &mut PageInProgress<'_>) -> PageEnd<Self> {
         let mut next = Self { evictions: buffer.marks.eviction_count(), ..self };
-        let is_before = |key: Key| match self.last_served {
+        let is_before = |key: EventSortKey| match self.last_served {
             Some(last_served) => key <= last_served,
             None => self.from.is_some_and(|from| key.placement < Some(from)),
         };
         let mut passed = 0;
-        for entry in buffer.table.ascending(is_before) {
+        for entry in buffer.table.entries_ascending(is_before) {
             let at_or_below = self.from.is_some() && entry.position().is_some_and(|own| Some(own) <= self.from);
             if entry.arrival > arrived_until || at_or_below {
                 passed += 1;
                 continue;
             }
-            if !serving.visit_if_fits(entry, entry.arrival) {
+            if !serving.visit_entry_if_it_fits(entry, entry.arrival) {
                 return PageEnd { next, finished: false, passed };
             }
-            next.last_served = Some(entry.key());
+            next.last_served = Some(entry.sort_key());
         }
         PageEnd { next, finished: true, passed }
     }
@@ -230,7 +230,7 @@ impl PageCursor for CatchUpCursor {
         for (number, entry) in
             buffer.table.arrivals_after(self.after).take_while(|&(number, _)| number <= arrived_until)
         {
-            if !serving.visit_if_fits(entry, number) {
+            if !serving.visit_entry_if_it_fits(entry, number) {
                 return PageEnd { next, finished: false, passed: 0 };
             }
             next.after = number;
@@ -253,7 +253,7 @@ pub struct PageInProgress<'a> {
 
 impl PageInProgress<'_> {
     /// Visits an entry, or returns false if it does not fit. The first entry always fits, so that paging advances.
-    fn visit_if_fits(&mut self, entry: &Entry, arrival: u64) -> bool {
+    fn visit_entry_if_it_fits(&mut self, entry: &Entry, arrival: u64) -> bool {
         let len = entry.len as usize;
         if len > self.left && !self.is_empty {
             return false;

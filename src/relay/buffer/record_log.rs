@@ -71,12 +71,12 @@ impl RecordLog {
         raw: &[u8],
     ) -> Result<BodyLocation, PoolFull> {
         if raw.len() > WHOLE_BYTES_MAX {
-            return self.append_multi_segment(pool, raw).map(BodyLocation::Spread);
+            return self.append_multi_segment_record(pool, raw).map(BodyLocation::Spread);
         }
         let need = HEADER_BYTES + raw.len();
         let index = match self.tail {
             Some(tail) if self.tail_free_bytes() >= need => tail,
-            _ => self.open_tail(pool, entries, need)?,
+            _ => self.open_tail_segment(pool, entries, need)?,
         };
         let Some(tail) = self.segments[index as usize].as_mut() else {
             return Err(PoolFull);
@@ -96,7 +96,7 @@ impl RecordLog {
     /// Removes a record of `len` bytes and compacts if needed. Its entry must already be [`Entry::VACANT`].
     pub(super) fn remove(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], body: BodyLocation, len: usize) {
         match body {
-            BodyLocation::Spread(segments) => self.free_multi_segment(pool, segments.into_vec()),
+            BodyLocation::Spread(segments) => self.free_multi_segment_record(pool, segments.into_vec()),
             BodyLocation::Whole(place) => {
                 let need = HEADER_BYTES + len;
                 self.live -= need;
@@ -143,14 +143,14 @@ impl RecordLog {
     }
 
     /// Frees a record's dedicated segments, if any. Call it for every record before [`RecordLog::clear`].
-    pub(super) fn free_if_multi_segment(&mut self, pool: &mut SegmentPool, body: BodyLocation) {
+    pub(super) fn free_record_if_multi_segment(&mut self, pool: &mut SegmentPool, body: BodyLocation) {
         if let BodyLocation::Spread(segments) = body {
-            self.free_multi_segment(pool, segments.into_vec());
+            self.free_multi_segment_record(pool, segments.into_vec());
         }
     }
 
     /// Frees the tail segment of an empty log.
-    pub(super) fn free_tail(&mut self, pool: &mut SegmentPool) {
+    pub(super) fn free_tail_segment(&mut self, pool: &mut SegmentPool) {
         debug_assert_eq!(self.live, 0, "only an empty log may free its tail segment");
         if let Some(tail) = self.tail.take() {
             self.free_segment(pool, tail);
@@ -169,14 +169,19 @@ impl RecordLog {
     }
 
     /// Starts a tail with space for `need` bytes: a new segment or, failing that, a compacted one.
-    fn open_tail(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], need: usize) -> Result<u32, PoolFull> {
+    fn open_tail_segment(
+        &mut self,
+        pool: &mut SegmentPool,
+        entries: &mut [Entry],
+        need: usize,
+    ) -> Result<u32, PoolFull> {
         let least = SegmentClass::smallest_for(need).ok_or(PoolFull)?;
-        let mut class = Some(least.max(self.next_segment_class()));
+        let mut class = Some(least.max(self.next_segment_size_class()));
         // A nearly full pool may still have a smaller segment.
         while let Some(wanted) = class.filter(|&class| class >= least) {
             if let Ok(segment) = pool.take(wanted) {
-                let tail = self.insert(segment);
-                self.set_tail(pool, tail);
+                let tail = self.insert_segment(segment);
+                self.set_tail_segment(pool, tail);
                 return Ok(tail);
             }
             class = wanted.smaller();
@@ -188,17 +193,17 @@ impl RecordLog {
             return Err(PoolFull);
         };
         self.compact_in_place(pool, entries, victim);
-        self.set_tail(pool, victim);
+        self.set_tail_segment(pool, victim);
         Ok(victim)
     }
 
     /// Returns the size of the next segment: the smallest above a quarter of `held`, up to 64 KiB.
-    fn next_segment_class(&self) -> SegmentClass {
+    fn next_segment_size_class(&self) -> SegmentClass {
         let fits = |class: &SegmentClass| self.held < 4 * class.bytes();
         SegmentClass::ALL.into_iter().find(fits).unwrap_or(SegmentClass::Kib64)
     }
 
-    fn insert(&mut self, segment: Segment) -> u32 {
+    fn insert_segment(&mut self, segment: Segment) -> u32 {
         self.held += segment.bytes();
         let segment = Some(LogSegment { segment, used: 0, live: 0 });
         if let Some(index) = self.vacant.pop() {
@@ -211,7 +216,7 @@ impl RecordLog {
     }
 
     /// Makes `tail` the segment to append to, and frees the previous tail if it is empty.
-    fn set_tail(&mut self, pool: &mut SegmentPool, tail: u32) {
+    fn set_tail_segment(&mut self, pool: &mut SegmentPool, tail: u32) {
         let Some(former) = self.tail.replace(tail) else {
             return;
         };
@@ -245,10 +250,10 @@ impl RecordLog {
             return false;
         }
         match self.tail {
-            Some(tail) if self.tail_free_bytes() >= live => self.move_to_tail(pool, entries, victim, tail),
+            Some(tail) if self.tail_free_bytes() >= live => self.move_live_records_to_tail(pool, entries, victim, tail),
             _ => {
                 self.compact_in_place(pool, entries, victim);
-                self.set_tail(pool, victim);
+                self.set_tail_segment(pool, victim);
             }
         }
         true
@@ -267,7 +272,7 @@ impl RecordLog {
     }
 
     /// Appends the live records of segment `from` to the tail, and frees that segment.
-    fn move_to_tail(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], from: u32, tail: u32) {
+    fn move_live_records_to_tail(&mut self, pool: &mut SegmentPool, entries: &mut [Entry], from: u32, tail: u32) {
         let Some(source) = self.segments[from as usize].take() else {
             return;
         };
@@ -298,11 +303,11 @@ impl RecordLog {
         segment.used = used;
     }
 
-    fn append_multi_segment(&mut self, pool: &mut SegmentPool, raw: &[u8]) -> Result<Box<[Segment]>, PoolFull> {
+    fn append_multi_segment_record(&mut self, pool: &mut SegmentPool, raw: &[u8]) -> Result<Box<[Segment]>, PoolFull> {
         let mut segments = Vec::with_capacity(raw.len() / CHUNK_BYTES + 9);
         let mut rest = raw;
         while !rest.is_empty() {
-            let Ok(segment) = pool.take(segment_class_for_remainder(rest.len())) else {
+            let Ok(segment) = pool.take(size_class_for_remaining_bytes(rest.len())) else {
                 segments.into_iter().for_each(|segment| pool.put(segment));
                 return Err(PoolFull);
             };
@@ -315,7 +320,7 @@ impl RecordLog {
         Ok(segments.into_boxed_slice())
     }
 
-    fn free_multi_segment(&mut self, pool: &mut SegmentPool, segments: Vec<Segment>) {
+    fn free_multi_segment_record(&mut self, pool: &mut SegmentPool, segments: Vec<Segment>) {
         for segment in segments {
             self.spread -= segment.bytes();
             pool.put(segment);
@@ -355,7 +360,7 @@ impl RecordLog {
 
 /// Returns the segment size for the last `left` bytes of a spread record: the smallest that fits if it wastes less than
 /// a quarter, or else the next smaller one.
-fn segment_class_for_remainder(left: usize) -> SegmentClass {
+fn size_class_for_remaining_bytes(left: usize) -> SegmentClass {
     match SegmentClass::smallest_for(left) {
         None => SegmentClass::Kib64,
         Some(class) if left * 4 > class.bytes() * 3 => class,
@@ -404,7 +409,7 @@ mod tests {
             let mut left = len;
             let mut held = 0;
             while left > 0 {
-                let class = segment_class_for_remainder(left);
+                let class = size_class_for_remaining_bytes(left);
                 held += class.bytes();
                 left = left.saturating_sub(class.bytes());
             }

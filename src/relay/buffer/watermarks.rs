@@ -15,13 +15,13 @@ use crate::wire::json::{ObjectWriter, Value};
 
 /// An event's sort key within its session: placement, then arrival number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Key {
+pub struct EventSortKey {
     /// The event's position, or the one it follows if it has none. `None` sorts first.
     pub(super) placement: Option<Position>,
     pub(super) arrival: u64,
 }
 
-impl Key {
+impl EventSortKey {
     pub(crate) fn new(placement: Option<Position>, arrival: u64) -> Self {
         Self { placement, arrival }
     }
@@ -30,7 +30,7 @@ impl Key {
         self.arrival
     }
 
-    pub(crate) fn placement(self) -> Option<Position> {
+    pub(crate) fn sort_position(self) -> Option<Position> {
         self.placement
     }
 
@@ -39,14 +39,14 @@ impl Key {
     }
 
     /// Returns the key as URL-safe text: `ARRIVAL` or `ARRIVAL-EPOCH-SEQ`.
-    pub(crate) fn to_token(self) -> String {
+    pub(crate) fn to_url_token(self) -> String {
         match self.placement {
             Some(Position { epoch, seq }) => format!("{}-{epoch}-{seq}", self.arrival),
             None => self.arrival.to_string(),
         }
     }
 
-    /// Parses the result of [`Key::to_token`].
+    /// Parses the result of [`EventSortKey::to_url_token`].
     pub(crate) fn parse(token: &str) -> Option<Self> {
         let numbers: Vec<u64> = token.split('-').map(|number| number.parse().ok()).collect::<Option<_>>()?;
         match numbers[..] {
@@ -70,9 +70,9 @@ pub struct Marks {
     lowest_admitted: Option<Position>,
     highest_admitted: Option<Position>,
     /// The highest evicted event that has a position.
-    evicted: Option<Key>,
+    evicted: Option<EventSortKey>,
     /// The highest evicted event that has no position.
-    evicted_unsequenced: Option<Key>,
+    evicted_unsequenced: Option<EventSortKey>,
     evicted_arrival: u64,
     evictions: u64,
     /// The [`agent_hash`] of the agent that began the session; 0 if it is unknown.
@@ -90,7 +90,7 @@ impl Marks {
     ) -> Self {
         let mut marks = Self { lowest_admitted, highest_admitted, agent, ..Self::default() };
         if let Some((placement, sequenced)) = removed {
-            marks.on_evicted(Key { placement, arrival: 0 }, sequenced);
+            marks.on_evicted(EventSortKey { placement, arrival: 0 }, sequenced);
         }
         marks
     }
@@ -102,7 +102,7 @@ impl Marks {
     }
 
     /// Returns these marks after the loss of the event with this key.
-    pub(crate) fn with_evicted(mut self, key: Key, sequenced: bool) -> Self {
+    pub(crate) fn with_evicted_event(mut self, key: EventSortKey, sequenced: bool) -> Self {
         self.on_evicted(key, sequenced);
         self
     }
@@ -113,7 +113,7 @@ impl Marks {
         self.highest_admitted = self.highest_admitted.max(Some(position));
     }
 
-    pub(super) fn on_evicted(&mut self, key: Key, sequenced: bool) {
+    pub(super) fn on_evicted(&mut self, key: EventSortKey, sequenced: bool) {
         let highest = if sequenced { &mut self.evicted } else { &mut self.evicted_unsequenced };
         *highest = (*highest).max(Some(key));
         self.evicted_arrival = self.evicted_arrival.max(key.arrival);
@@ -124,11 +124,11 @@ impl Marks {
     /// position ever admitted and not adjacent to it.
     #[must_use]
     pub fn may_have_gap_after(&self, from: Position) -> bool {
-        self.begins_after(from) || self.has_evicted_needed_event(from, None)
+        self.has_gap_before_first_event(from) || self.has_evicted_unserved_event(from, None)
     }
 
     /// Returns whether `from` is below the lowest position ever admitted, and not adjacent to it.
-    pub(crate) fn begins_after(&self, from: Position) -> bool {
+    pub(crate) fn has_gap_before_first_event(&self, from: Position) -> bool {
         self.lowest_admitted.is_some_and(|lowest| from < lowest && !lowest.follows(from))
     }
 
@@ -138,10 +138,10 @@ impl Marks {
 
     /// Returns whether an event was evicted that a resume from `from` needs and that sorts after `last_served`, the
     /// last key served.
-    pub(crate) fn has_evicted_needed_event(&self, from: Position, last_served: Option<Key>) -> bool {
-        let ahead = |key: Key| last_served.is_none_or(|last_served| key > last_served);
-        let sequenced = |key: Key| key.placement > Some(from) && ahead(key);
-        let unsequenced = |key: Key| key.placement >= Some(from) && ahead(key);
+    pub(crate) fn has_evicted_unserved_event(&self, from: Position, last_served: Option<EventSortKey>) -> bool {
+        let ahead = |key: EventSortKey| last_served.is_none_or(|last_served| key > last_served);
+        let sequenced = |key: EventSortKey| key.placement > Some(from) && ahead(key);
+        let unsequenced = |key: EventSortKey| key.placement >= Some(from) && ahead(key);
         self.evicted.is_some_and(sequenced) || self.evicted_unsequenced.is_some_and(unsequenced)
     }
 
@@ -153,7 +153,7 @@ impl Marks {
 
     /// Returns the position to report if a resume from `from` may have a gap and no event is buffered.
     #[must_use]
-    pub fn gap_position(&self, from: Position) -> Option<Position> {
+    pub fn next_position_if_gap(&self, from: Position) -> Option<Position> {
         if self.may_have_gap_after(from) { self.next_expected_position() } else { None }
     }
 
@@ -180,12 +180,12 @@ impl Marks {
     }
 
     /// Returns whether any event was evicted, in this process or an earlier one.
-    pub(crate) fn has_evicted(&self) -> bool {
+    pub(crate) fn has_evicted_any_event(&self) -> bool {
         self.evicted.is_some() || self.evicted_unsequenced.is_some()
     }
 
     /// Returns whether an event that is sorted after `key` was evicted.
-    pub(crate) fn has_evicted_above(&self, key: Key) -> bool {
+    pub(crate) fn has_evicted_event_after(&self, key: EventSortKey) -> bool {
         self.evicted.max(self.evicted_unsequenced) > Some(key)
     }
 
@@ -226,7 +226,7 @@ impl Marks {
     #[must_use]
     pub fn from_json(value: Value<'_>) -> Self {
         let position = |name| value.member(name).and_then(|value| Position::parse(&value.string()?));
-        let key = |placement| Key { placement, arrival: 0 };
+        let key = |placement| EventSortKey { placement, arrival: 0 };
         let number = |name| value.member(name).and_then(|value| value.text.parse().ok());
         let has_evicted = value.member("evicted").or(value.member("evicted_behind")).is_some();
         Self {
@@ -268,30 +268,30 @@ fn next_position(position: Position) -> Position {
 mod tests {
     use super::*;
 
-    fn position_at(epoch: u64, seq: u64) -> Position {
+    fn test_position(epoch: u64, seq: u64) -> Position {
         Position { epoch, seq }
     }
 
-    fn key(placement: Position, arrival: u64) -> Key {
-        Key { placement: Some(placement), arrival }
+    fn test_sort_key(placement: Position, arrival: u64) -> EventSortKey {
+        EventSortKey { placement: Some(placement), arrival }
     }
 
     #[test]
-    fn empty_marks_report_no_gap() {
-        assert_eq!(Marks::default().gap_position(position_at(0, 0)), None);
+    fn empty_watermarks_report_no_gap() {
+        assert_eq!(Marks::default().next_position_if_gap(test_position(0, 0)), None);
     }
 
     #[test]
     fn resume_below_lowest_admitted_position_reports_a_gap_unless_adjacent() {
         let mut marks = Marks::default();
-        marks.on_admitted(Some(position_at(1, 5)));
-        marks.on_admitted(Some(position_at(1, 9)));
-        assert_eq!(marks.gap_position(position_at(1, 3)), Some(position_at(1, 10)));
-        assert_eq!(marks.gap_position(position_at(1, 4)), None);
-        assert_eq!(marks.gap_position(position_at(1, 5)), None);
-        assert_eq!(marks.gap_position(position_at(0, 4)), Some(position_at(1, 10)));
+        marks.on_admitted(Some(test_position(1, 5)));
+        marks.on_admitted(Some(test_position(1, 9)));
+        assert_eq!(marks.next_position_if_gap(test_position(1, 3)), Some(test_position(1, 10)));
+        assert_eq!(marks.next_position_if_gap(test_position(1, 4)), None);
+        assert_eq!(marks.next_position_if_gap(test_position(1, 5)), None);
+        assert_eq!(marks.next_position_if_gap(test_position(0, 4)), Some(test_position(1, 10)));
         assert_eq!(
-            marks.gap_position(position_at(1, 7)),
+            marks.next_position_if_gap(test_position(1, 7)),
             None,
             "sequence numbers that were never published are not a loss"
         );
@@ -300,25 +300,25 @@ mod tests {
     #[test]
     fn resume_reports_a_gap_only_if_a_later_event_was_evicted() {
         let mut marks = Marks::default();
-        (1..=3).for_each(|seq| marks.on_admitted(Some(position_at(0, seq))));
-        marks.on_evicted(key(position_at(0, 2), 1), true);
-        assert!(marks.may_have_gap_after(position_at(0, 1)));
-        assert!(!marks.may_have_gap_after(position_at(0, 2)));
+        (1..=3).for_each(|seq| marks.on_admitted(Some(test_position(0, seq))));
+        marks.on_evicted(test_sort_key(test_position(0, 2), 1), true);
+        assert!(marks.may_have_gap_after(test_position(0, 1)));
+        assert!(!marks.may_have_gap_after(test_position(0, 2)));
         // A resume from 2 needs an unsequenced event that follows 2.
-        marks.on_evicted(key(position_at(0, 2), 4), false);
-        assert!(marks.may_have_gap_after(position_at(0, 2)));
-        assert!(!marks.may_have_gap_after(position_at(0, 3)));
+        marks.on_evicted(test_sort_key(test_position(0, 2), 4), false);
+        assert!(marks.may_have_gap_after(test_position(0, 2)));
+        assert!(!marks.may_have_gap_after(test_position(0, 3)));
         // No resume needs an event that sorts before all positions.
         let mut marks = Marks::default();
-        marks.on_evicted(Key { placement: None, arrival: 1 }, false);
-        assert!(!marks.may_have_gap_after(position_at(0, 0)));
+        marks.on_evicted(EventSortKey { placement: None, arrival: 1 }, false);
+        assert!(!marks.may_have_gap_after(test_position(0, 0)));
     }
 
     #[test]
-    fn successor_stays_within_valid_positions() {
+    fn next_position_rolls_over_to_the_next_epoch_and_saturates() {
         let max = i64::MAX as u64;
-        assert_eq!(next_position(position_at(0, 7)), position_at(0, 8));
-        assert_eq!(next_position(position_at(0, max)), position_at(1, 0));
-        assert_eq!(next_position(position_at(max, max)), position_at(max, max));
+        assert_eq!(next_position(test_position(0, 7)), test_position(0, 8));
+        assert_eq!(next_position(test_position(0, max)), test_position(1, 0));
+        assert_eq!(next_position(test_position(max, max)), test_position(max, max));
     }
 }

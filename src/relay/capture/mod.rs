@@ -8,13 +8,13 @@
 //! Invariant: the output is no longer than the input plus the values that replace prompts and labels, each written once
 //! per object, and the `capture` member.
 
-mod annotations;
-mod lowering;
-mod payload;
-mod splice;
+mod json_container_copy;
+mod level_lowering;
+mod payload_rules;
+mod sensitive_fields;
 
-pub use annotations::{AnnotatedField, FieldRewrite, registered_types, sensitive_fields};
-pub use lowering::Lowering;
+pub use level_lowering::Lowering;
+pub use sensitive_fields::{AnnotatedField, FieldRewrite, registered_types, sensitive_fields};
 
 use super::event::{Capture, Event};
 pub use crate::relay::compat::capture::*;
@@ -46,7 +46,7 @@ pub fn lower(event: &Event<'_>, ceiling: Capture, out: &mut Vec<u8>) -> Lowered 
     Lowered::Rewritten(level)
 }
 
-fn write_level(level: Capture, out: &mut Vec<u8>) {
+fn write_capture_level_json(level: Capture, out: &mut Vec<u8>) {
     json::write_string(out, level.as_str());
 }
 

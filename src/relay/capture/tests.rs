@@ -7,13 +7,13 @@ use super::*;
 use crate::relay::event::testing::with_parsed_event;
 
 /// Returns an event with `members` after the required ones.
-fn event(kind: &str, members: &str) -> String {
+fn event_json(kind: &str, members: &str) -> String {
     format!(
         r#"{{"aep":"0.1","id":"e","type":"{kind}","time":"2026-01-01T00:00:00Z","source":"s","agent":"worker","session":"n","seq":1,{members}}}"#
     )
 }
 
-fn lower_text(text: &str, ceiling: Capture) -> (Lowered, String) {
+fn apply_ceiling_to_json(text: &str, ceiling: Capture) -> (Lowered, String) {
     let mut out = Vec::new();
     let lowered = with_parsed_event(text.as_bytes(), |event| lower(&event, ceiling, &mut out));
     (lowered, String::from_utf8(out).unwrap())
@@ -22,9 +22,9 @@ fn lower_text(text: &str, ceiling: Capture) -> (Lowered, String) {
 /// Returns `data` lowered from `full` to `metadata`, and checks that only `capture` changes elsewhere.
 fn lower_data_to_metadata(kind: &str, data: &str) -> String {
     let members = |data: &str, level: &str| format!("\"subject\":\"sub\",\"data\":{data},\"capture\":\"{level}\"");
-    let (lowered, text) = lower_text(&event(kind, &members(data, "full")), Capture::Metadata);
+    let (lowered, text) = apply_ceiling_to_json(&event_json(kind, &members(data, "full")), Capture::Metadata);
     assert_eq!(lowered, Lowered::Rewritten(Capture::Metadata));
-    let before = event(kind, &members("\0", "metadata"));
+    let before = event_json(kind, &members("\0", "metadata"));
     let (head, tail) = before.split_once('\0').unwrap();
     let data = text.strip_prefix(head).and_then(|rest| rest.strip_suffix(tail));
     data.unwrap_or_else(|| panic!("{text}")).to_owned()
@@ -36,14 +36,14 @@ fn a_ceiling_at_or_above_the_level_changes_nothing() {
     for level in levels {
         for ceiling in levels.into_iter().filter(|ceiling| *ceiling >= level) {
             let text =
-                event("tool.completed", &format!("\"capture\":\"{}\",\"data\":{{\"result\":1}}", level.as_str()));
-            assert_eq!(lower_text(&text, ceiling), (Lowered::Unchanged, String::new()));
+                event_json("tool.completed", &format!("\"capture\":\"{}\",\"data\":{{\"result\":1}}", level.as_str()));
+            assert_eq!(apply_ceiling_to_json(&text, ceiling), (Lowered::Unchanged, String::new()));
         }
     }
 }
 
 #[test]
-fn lowering_never_yields_redacted() {
+fn a_redacted_ceiling_lowers_a_full_event_to_metadata() {
     use Capture::{Full, Metadata, None, Redacted};
     for (capture, ceiling, reached) in [
         (Full, Redacted, Metadata),
@@ -69,26 +69,26 @@ fn ceiling_none_removes_data_and_rewrites_capture_in_place() {
         (r#""data":{"a":1}"#, r#""capture":"none""#),
         (r#""x":1 "#, r#""x":1 ,"capture":"none""#),
     ] {
-        let (lowered, text) = lower_text(&event("tool.completed", members), Capture::None);
+        let (lowered, text) = apply_ceiling_to_json(&event_json("tool.completed", members), Capture::None);
         assert_eq!(lowered, Lowered::Rewritten(Capture::None));
-        assert_eq!(text, event("tool.completed", left));
+        assert_eq!(text, event_json("tool.completed", left));
     }
 }
 
 #[test]
 fn lowering_appends_to_existing_output() {
     let mut out = b"before".to_vec();
-    let text = event("run.started", "\"capture\":\"full\"");
+    let text = event_json("run.started", "\"capture\":\"full\"");
     with_parsed_event(text.as_bytes(), |event| lower(&event, Capture::Metadata, &mut out));
-    assert_eq!(out, format!("before{}", event("run.started", "\"capture\":\"metadata\"")).as_bytes());
+    assert_eq!(out, format!("before{}", event_json("run.started", "\"capture\":\"metadata\"")).as_bytes());
 }
 
 #[test]
 fn unregistered_type_loses_its_data_and_metadata_only_type_keeps_it() {
     let members = r#""data":{"a":"free text"},"capture":"full""#;
     for kind in ["x.acme.session.blob", "tool.unheard", "message.user.submitted"] {
-        let (_, text) = lower_text(&event(kind, members), Capture::Redacted);
-        assert_eq!(text, event(kind, "\"capture\":\"metadata\""));
+        let (_, text) = apply_ceiling_to_json(&event_json(kind, members), Capture::Redacted);
+        assert_eq!(text, event_json(kind, "\"capture\":\"metadata\""));
     }
     assert_eq!(
         lower_data_to_metadata("tool.denied", r#"{ "a" : "b" , "n":1e400, "s":"\ud800" }"#),
@@ -167,12 +167,12 @@ fn lowering_replaces_a_prompt_with_a_sentence_built_from_attributes() {
         assert_eq!(lower_data_to_metadata("attention.requested", before), after, "{before}");
     }
     let text = r#"{"aep":"0.1","id":"e","type":"attention.requested","time":"2026-01-01T00:00:00Z","source":"s","agent":"a\"\u00e9","session":"n","seq":1,"capture":"full","data":{"prompt":"m"}}"#;
-    let (_, lowered) = lower_text(text, Capture::Redacted);
+    let (_, lowered) = apply_ceiling_to_json(text, Capture::Redacted);
     assert!(lowered.ends_with(r#""capture":"metadata","data":{"prompt":"a\"é requests attention"}}"#), "{lowered}");
 }
 
 #[test]
-fn lowering_replaces_a_label_with_its_id() {
+fn lowering_replaces_an_options_label_with_the_options_id() {
     for (before, after) in [
         (r#"[{"id":"a","label":"m"},{"label":"m","id":"b"}]"#, r#"[{"id":"a","label":"a"},{"label":"b","id":"b"}]"#),
         (r#"[{"label":"m"},{"x":1}]"#, r#"[{},{"x":1}]"#),
@@ -204,7 +204,7 @@ fn lowering_replaces_a_label_with_its_id() {
 }
 
 #[test]
-fn answer_values_keep_numbers_and_booleans() {
+fn lowering_keeps_only_numbers_and_booleans_in_answer_values() {
     for (before, after) in [
         (
             r#"{"answer":{"values":{"a":"m","b":true,"c":1e400,"d":["m"],"e":{"f":1},"g":null,"h":false,"b":"m"},"text":"m","option":"1"}}"#,
@@ -315,40 +315,40 @@ proptest! {
             "resource.citation.recorded", "run.step.finished",
         ]),
     ) {
-        let text = event(kind, &format!("\"capture\":\"full\",\"data\":{payload}"));
-        let (lowered, once) = lower_text(&text, Capture::Redacted);
+        let text = event_json(kind, &format!("\"capture\":\"full\",\"data\":{payload}"));
+        let (lowered, once) = apply_ceiling_to_json(&text, Capture::Redacted);
         prop_assert_eq!(lowered, Lowered::Rewritten(Capture::Metadata));
         let level = with_parsed_event(once.as_bytes(), |event| event.capture());
         prop_assert_eq!(level, Capture::Metadata);
         let value: serde_json::Value = serde_json::from_str(&once).unwrap();
         prop_assert!(!leaks_secret(kind, &value["data"], ""), "{}", once);
-        prop_assert_eq!(&lower_text(&once, Capture::Metadata).0, &Lowered::Unchanged);
+        prop_assert_eq!(&apply_ceiling_to_json(&once, Capture::Metadata).0, &Lowered::Unchanged);
         // Lowering is idempotent, even if the result is relabelled `full`.
         let again = once.replacen("\"capture\":\"metadata\"", "\"capture\":\"full\"", 1);
-        prop_assert_eq!(lower_text(&again, Capture::Metadata).1, once);
+        prop_assert_eq!(apply_ceiling_to_json(&again, Capture::Metadata).1, once);
     }
 }
 
 #[test]
 fn incremental_lowering_equals_single_pass() {
     let texts = [
-        event(
+        event_json(
             "tool.completed",
             r#""capture" : "full" ,"data":{ "a" : [ 1, {"b":[]} ] , "result" : {"x":"y"}, "z":{} } "#,
         ),
-        event(
+        event_json(
             "attention.requested",
             r#""subject":"s","capture":"full","data":{"prompt":"p","kind":"q\n","prompt":"r", "x":[1]}"#,
         ),
-        event(
+        event_json(
             "resource.retrieval.returned",
             r#""capture":"full","data":{"documents":[ {"id":1,"content":"x" , "content_redacted":"y"} , 7,{ },{"id":"b"}],"n":{ }}"#,
         ),
-        event("x.acme.a.b", r#""capture":"full","data":{"a":1},"zz":"last""#),
+        event_json("x.acme.a.b", r#""capture":"full","data":{"a":1},"zz":"last""#),
     ];
     for text in &texts {
         for ceiling in [Capture::None, Capture::Metadata] {
-            let (_, whole) = lower_text(text, ceiling);
+            let (_, whole) = apply_ceiling_to_json(text, ceiling);
             for slice in 1..60 {
                 let mut out = Vec::new();
                 let slices = with_parsed_event(text.as_bytes(), |event| {

@@ -1,10 +1,11 @@
 //! The `cursor` fuzz target. The first line is a cursor. Each later pair of bytes advances one of its entries.
 
 use super::{
-    ArchivedProcess, CursorScope, CursorStart, CursorTimeline, LiveCursor, SPREAD_MAX, StreamCursor, split_tag,
+    ArchivedProcess, CursorScope, CursorStart, CursorTimeline, LiveCursor, SPREAD_MAX, StreamCursor,
+    split_timeline_id_and_tag,
 };
 use crate::engine::service::CoreId;
-use crate::protocol::owners::Owners;
+use crate::protocol::core_ownership::Owners;
 
 /// Checks that a cursor survives encoding, and that neither resuming nor advancing it skips an event.
 pub fn fuzz_cursor(input: &[u8]) {
@@ -14,27 +15,27 @@ pub fn fuzz_cursor(input: &[u8]) {
     assert_eq!(CursorStart::parse(&text[..text.len() - 1]), None, "a truncated cursor was accepted");
 
     let again = StreamCursor::parse(cursor.text().as_bytes()).expect("an encoded cursor is valid");
-    let (id, tag) = split_tag(cursor.timeline);
-    assert_eq!((split_tag(again.timeline).0, &again.arrivals), (id, &cursor.arrivals));
+    let (id, tag) = split_timeline_id_and_tag(cursor.timeline);
+    assert_eq!((split_timeline_id_and_tag(again.timeline).0, &again.arrivals), (id, &cursor.arrivals));
     assert!(tag == 0 || again == cursor, "the tag was lost");
 
     let owners = Owners::with_keys(cursor.arrivals.len(), (1, 2));
-    check_resume(&cursor, id, owners);
-    check_advance(&cursor, &CursorTimeline::for_process(id, owners), steps);
+    check_resume_in_later_process(&cursor, id, owners);
+    check_text_after_advancing(&cursor, &CursorTimeline::for_process(id, owners), steps);
 }
 
 /// Resumes the cursor in a later process that has three cores.
-fn check_resume(cursor: &StreamCursor, id: u64, owners: Owners) {
+fn check_resume_in_later_process(cursor: &StreamCursor, id: u64, owners: Owners) {
     let later = CursorTimeline::for_process(id ^ 2, Owners::with_keys(3, (3, 4)));
-    assert!(later.resolve(cursor).is_none(), "an unrelated relay accepted the cursor");
+    assert!(later.resolve_to_resume_point(cursor).is_none(), "an unrelated relay accepted the cursor");
     let entry = cursor.arrivals[usize::from(owners.owner_of("s1").0)];
     let resume = |timeline: CursorTimeline| {
         let CursorStart::After(cursor) = timeline.translate_imported_cursor(&CursorStart::After(cursor.clone())) else {
             panic!("translation dropped the cursor");
         };
-        let point = timeline.resolve(&cursor).expect("the timeline includes the cursor's process");
+        let point = timeline.resolve_to_resume_point(&cursor).expect("the timeline includes the cursor's process");
         let after = point.last_read_arrival(CoreId(0), "s1");
-        let (lowest, highest) = point.last_read_range(CoreId(0));
+        let (lowest, highest) = point.last_read_arrival_range(CoreId(0));
         assert!((lowest..=highest).contains(&after));
         (after, point.may_cover_lost_events())
     };
@@ -48,16 +49,16 @@ fn check_resume(cursor: &StreamCursor, id: u64, owners: Owners) {
 }
 
 /// Compares the text that is updated in place with the entries that it stands for.
-fn check_advance(cursor: &StreamCursor, timeline: &CursorTimeline, steps: &[u8]) {
+fn check_text_after_advancing(cursor: &StreamCursor, timeline: &CursorTimeline, steps: &[u8]) {
     let mut entries = cursor.arrivals.clone();
     let mut is_exact = true;
     let mut live = LiveCursor::new(entries.len());
     live.set_timeline(timeline);
-    (0..).zip(&entries).for_each(|(owner, entry)| live.advance(CoreId(owner), *entry));
+    (0..).zip(&entries).for_each(|(owner, entry)| live.advance_owner_to(CoreId(owner), *entry));
     for [owner, bits] in steps.as_chunks::<2>().0.iter().take(32) {
         let owner = usize::from(*owner) % entries.len();
         entries[owner] = entries[owner].saturating_add(1 << (bits % 48));
-        live.advance(CoreId(owner as u16), entries[owner]);
+        live.advance_owner_to(CoreId(owner as u16), entries[owner]);
         let lowest = entries.iter().copied().min().unwrap_or(0);
         is_exact &= entries.iter().all(|entry| entry - lowest < SPREAD_MAX);
         let mut sent = |scope| StreamCursor::parse(live.text(scope)).expect("a live cursor is valid").arrivals;

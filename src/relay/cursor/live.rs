@@ -1,8 +1,11 @@
 //! The cursor that advances while a core delivers events, and its text.
 
-use super::{CursorTimeline, HEAD_DIGITS, SPREAD_MAX, StreamCursor, TAG_SHIFT, encode_cursor, split_tag, write_number};
+use super::{
+    CursorTimeline, HEAD_DIGITS, SPREAD_MAX, StreamCursor, TAG_SHIFT, encode_cursor, split_timeline_id_and_tag,
+    write_number,
+};
 use crate::engine::service::CoreId;
-use crate::protocol::owners::CoreMask;
+use crate::protocol::core_ownership::CoreMask;
 
 /// The owners whose entries a consumer's cursor has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -34,7 +37,7 @@ struct CursorText {
 
 impl CursorText {
     /// Replaces the entry at `index`. Discards the text if the new entry does not fit.
-    fn set(&mut self, index: usize, entry: u64) {
+    fn set_entry(&mut self, index: usize, entry: u64) {
         let above = entry.checked_sub(self.base).filter(|above| above >> (6 * self.width) == 0);
         let start = HEAD_DIGITS + index * self.width;
         match above.zip(self.digits.get_mut(start..start + self.width)) {
@@ -81,18 +84,18 @@ impl LiveCursor {
     pub(crate) fn set_timeline(&mut self, timeline: &CursorTimeline) {
         self.timeline = timeline.id;
         self.offset = timeline.offset;
-        self.compact();
+        self.reset_to_shortest_text();
     }
 
     /// Makes the next text as short as possible.
-    pub(crate) fn compact(&mut self) {
+    pub(crate) fn reset_to_shortest_text(&mut self) {
         self.all_owners.digits.clear();
         self.one_owner.digits.clear();
     }
 
     /// Records that the events of `owner` have been delivered up to `arrival`.
     #[inline]
-    pub(crate) fn advance(&mut self, owner: CoreId, arrival: u64) {
+    pub(crate) fn advance_owner_to(&mut self, owner: CoreId, arrival: u64) {
         if let Some(entry) = self.arrivals.get_mut(usize::from(owner.0)) {
             *entry = arrival.max(*entry);
             self.stale.insert(owner);
@@ -100,7 +103,7 @@ impl LiveCursor {
     }
 
     /// Returns the arrival number up to which the events of `owner` have been delivered.
-    pub(crate) fn arrival(&self, owner: CoreId) -> u64 {
+    pub(crate) fn delivered_arrival_for_owner(&self, owner: CoreId) -> u64 {
         self.arrivals.get(usize::from(owner.0)).copied().unwrap_or(0)
     }
 
@@ -110,27 +113,28 @@ impl LiveCursor {
     }
 
     /// Returns a copy in which `entry` replaces the arrival numbers of some owners.
-    pub(crate) fn with_entries(&self, entry: impl Fn(CoreId) -> Option<u64>) -> Self {
+    pub(crate) fn with_replaced_arrivals(&self, entry: impl Fn(CoreId) -> Option<u64>) -> Self {
         let arrivals = (0..).map(CoreId).zip(&self.arrivals).map(|(owner, own)| entry(owner).unwrap_or(*own));
         Self::from_arrivals(self.timeline, self.offset, arrivals.collect())
     }
 
     /// Returns whether this cursor's text stays exact while any of its entries advances up to that of `newest`.
-    pub(crate) fn stays_exact_up_to(&self, newest: &Self) -> bool {
+    pub(crate) fn text_stays_exact_up_to(&self, newest: &Self) -> bool {
         let lowest = self.arrivals.iter().min().map_or(0, |lowest| self.offset.max(*lowest));
         newest.arrivals.iter().all(|arrival| arrival.saturating_sub(lowest) < SPREAD_MAX)
     }
 
     /// Returns `cursor` with every entry raised to at least this relay's arrival number `level`. It gets this relay's
     /// tag, because the relay that made it may never have reached that level, or may know no tags.
-    pub(crate) fn raise_entries(&self, cursor: &StreamCursor, level: u64) -> StreamCursor {
+    pub(crate) fn cursor_raised_to_arrival(&self, cursor: &StreamCursor, level: u64) -> StreamCursor {
         let level = level.saturating_sub(self.offset);
-        let timeline = split_tag(cursor.timeline).0 | (u64::from(split_tag(self.timeline).1) << TAG_SHIFT);
+        let timeline = split_timeline_id_and_tag(cursor.timeline).0
+            | (u64::from(split_timeline_id_and_tag(self.timeline).1) << TAG_SHIFT);
         StreamCursor { timeline, arrivals: cursor.arrivals.iter().map(|entry| level.max(*entry)).collect() }
     }
 
     /// Returns a number that changes whenever the cursor moves.
-    pub(crate) fn change_marker(&self) -> u64 {
+    pub(crate) fn version_for_change_detection(&self) -> u64 {
         self.arrivals.iter().fold(0, |sum, arrival| sum.wrapping_add(*arrival))
     }
 
@@ -141,13 +145,13 @@ impl LiveCursor {
             CursorScope::AllOwners => {
                 while let Some(owner) = self.stale.pop() {
                     let index = usize::from(owner.0);
-                    self.all_owners.set(index, entry(&self.arrivals[index]));
+                    self.all_owners.set_entry(index, entry(&self.arrivals[index]));
                 }
                 self.all_owners.get_or_encode(self.timeline, self.arrivals.iter().map(entry))
             }
             CursorScope::Owner(owner) => {
-                let entry = entry(&self.arrival(owner));
-                self.one_owner.set(0, entry);
+                let entry = entry(&self.delivered_arrival_for_owner(owner));
+                self.one_owner.set_entry(0, entry);
                 self.one_owner.get_or_encode(self.timeline, std::iter::once(entry))
             }
         }
@@ -160,65 +164,65 @@ mod tests {
 
     use super::*;
     use crate::limits::CORES_MAX;
-    use crate::relay::cursor::tests::timeline;
+    use crate::relay::cursor::tests::test_timeline;
     use crate::relay::cursor::{CursorTags, TAG_MIN};
 
     proptest! {
         #[test]
-        fn the_text_for_one_owner_has_a_fixed_size_and_resumes_every_session_at_its_entry(
+        fn single_owner_cursor_has_a_fixed_size_and_resumes_all_sessions_at_its_arrival(
             cores in 2..=CORES_MAX,
             tag in prop::option::of(TAG_MIN..),
             steps in prop::collection::vec((any::<u16>(), 0..50_u32, any::<u16>()), 1..60),
         ) {
             let tags = tag.map(|own| CursorTags { own, valid: vec![(own, u64::MAX)], unseen: 0 });
-            let timeline = tags.into_iter().fold(timeline(9, cores), CursorTimeline::with_tags);
+            let timeline = tags.into_iter().fold(test_timeline(9, cores), CursorTimeline::with_tags);
             let mut live = LiveCursor::new(cores);
             live.set_timeline(&timeline);
             // A stream's first event is above every tag.
-            (0..).take(cores).for_each(|owner| live.advance(CoreId(owner), 1 << 16));
+            (0..).take(cores).for_each(|owner| live.advance_owner_to(CoreId(owner), 1 << 16));
             for (advanced, bits, watched) in steps {
                 let [advanced, watched] = [advanced, watched].map(|core| CoreId(core % cores as u16));
-                live.advance(advanced, live.arrival(advanced) + (1 << bits));
+                live.advance_owner_to(advanced, live.delivered_arrival_for_owner(advanced) + (1 << bits));
                 let text = live.text(CursorScope::for_owners(CoreMask::single(watched), cores));
                 prop_assert!(text.len() == 24 || (tag.is_some() && text.len() == 25));
                 let parsed = StreamCursor::parse(text).unwrap();
-                prop_assert!(tag.is_none_or(|tag| split_tag(parsed.timeline).1 == tag));
-                let point = timeline.resolve(&parsed).unwrap();
-                prop_assert_eq!(point.last_read_arrival(advanced, "any session"), live.arrival(watched));
+                prop_assert!(tag.is_none_or(|tag| split_timeline_id_and_tag(parsed.timeline).1 == tag));
+                let point = timeline.resolve_to_resume_point(&parsed).unwrap();
+                prop_assert_eq!(point.last_read_arrival(advanced, "any session"), live.delivered_arrival_for_owner(watched));
             }
         }
 
         #[test]
-        fn the_live_text_equals_the_arrivals_after_any_updates(
+        fn cursor_text_parses_to_the_current_arrival_numbers_after_any_updates(
             steps in prop::collection::vec((0..3_u16, 0..36_u32), 1..60),
         ) {
-            let timeline = timeline(9, 3);
+            let timeline = test_timeline(9, 3);
             let mut live = LiveCursor::new(3);
             let mut arrivals = [0_u64; 3];
             live.set_timeline(&timeline);
             for (owner, bits) in steps {
                 arrivals[usize::from(owner)] += 1 << bits;
-                live.advance(CoreId(owner), arrivals[usize::from(owner)]);
+                live.advance_owner_to(CoreId(owner), arrivals[usize::from(owner)]);
                 let parsed = StreamCursor::parse(live.text(CursorScope::AllOwners)).unwrap();
-                prop_assert_eq!((split_tag(parsed.timeline).0, &*parsed.arrivals), (timeline.id(), &arrivals[..]));
+                prop_assert_eq!((split_timeline_id_and_tag(parsed.timeline).0, &*parsed.arrivals), (timeline.id(), &arrivals[..]));
             }
         }
 
         #[test]
-        fn a_tag_survives_live_updates_and_changes_no_entry(
+        fn cursor_text_keeps_its_timeline_tag_and_exact_arrivals_across_updates(
             own in TAG_MIN..,
             steps in prop::collection::vec((0..2_u16, 0..36_u32), 1..60),
         ) {
-            let timeline = timeline(9, 2).with_tags(CursorTags { own, valid: Vec::new(), unseen: 0 });
+            let timeline = test_timeline(9, 2).with_tags(CursorTags { own, valid: Vec::new(), unseen: 0 });
             let mut live = LiveCursor::new(2);
             let mut arrivals = [1_u64 << 16; 2];
             live.set_timeline(&timeline);
-            (0..2).for_each(|owner| live.advance(CoreId(owner), 1 << 16));
+            (0..2).for_each(|owner| live.advance_owner_to(CoreId(owner), 1 << 16));
             for (owner, bits) in steps {
                 arrivals[usize::from(owner)] += 1 << bits;
-                live.advance(CoreId(owner), arrivals[usize::from(owner)]);
+                live.advance_owner_to(CoreId(owner), arrivals[usize::from(owner)]);
                 let parsed = StreamCursor::parse(live.text(CursorScope::AllOwners)).unwrap();
-                prop_assert_eq!((split_tag(parsed.timeline), &*parsed.arrivals), ((9, own), &arrivals[..]));
+                prop_assert_eq!((split_timeline_id_and_tag(parsed.timeline), &*parsed.arrivals), ((9, own), &arrivals[..]));
                 prop_assert!(live.text(CursorScope::AllOwners).len() <= 36);
             }
         }

@@ -27,7 +27,7 @@ use std::sync::Arc;
 
 use crate::engine::service::CoreId;
 use crate::limits::CORES_MAX;
-use crate::protocol::owners::Owners;
+use crate::protocol::core_ownership::Owners;
 pub(crate) use crate::store::history::OwnerId;
 
 pub(crate) use live::{CursorScope, LiveCursor};
@@ -132,7 +132,7 @@ fn write_number(digits: &mut [u8], mut number: u64) {
 }
 
 /// Returns a timeline's id, and its tag or 0.
-fn split_tag(timeline: u64) -> (u64, u16) {
+fn split_timeline_id_and_tag(timeline: u64) -> (u64, u16) {
     (timeline % (1 << TAG_SHIFT), (timeline >> TAG_SHIFT) as u16)
 }
 
@@ -144,7 +144,7 @@ fn encode_cursor(
 ) -> (u64, usize) {
     let lowest = arrivals.clone().min().unwrap_or(0);
     let highest = arrivals.clone().max().unwrap_or(0);
-    let (_, tag) = split_tag(timeline);
+    let (_, tag) = split_timeline_id_and_tag(timeline);
     let base = if tag == 0 || highest < tag.into() {
         lowest
     } else {
@@ -194,20 +194,20 @@ pub(crate) struct ArchivedProcess {
     pub(crate) owners: Owners,
     /// The history lacks the process's events above this arrival number, as after a power failure.
     pub(crate) end: u64,
-    /// Whether its events came from a snapshot, and were renumbered as [`imported_range`] describes.
+    /// Whether its events came from a snapshot, and were renumbered as [`stored_range_for_snapshot_arrival`] describes.
     pub(crate) is_imported: bool,
 }
 
 impl ArchivedProcess {
     /// Returns the id of the cursors whose entries are arrival numbers of the stored history.
-    fn current_id(self) -> u64 {
+    fn stored_history_timeline_id(self) -> u64 {
         self.id ^ u64::from(self.is_imported)
     }
 }
 
 /// Returns the range `(after, until]` of stored arrival numbers that replaces one number of a snapshot, which each core
 /// may have used.
-pub(crate) fn imported_range(arrival: u64) -> (u64, u64) {
+pub(crate) fn stored_range_for_snapshot_arrival(arrival: u64) -> (u64, u64) {
     let until = arrival.saturating_mul(CORES_MAX as u64).min(1 << 62);
     (until.saturating_sub(CORES_MAX as u64), until)
 }
@@ -237,7 +237,7 @@ pub struct CursorTimeline {
 impl CursorTimeline {
     /// Returns the timeline of a single relay. Only the low 48 bits of `id` are used.
     pub(crate) fn for_process(id: u64, owners: Owners) -> Self {
-        let (id, _) = split_tag(id);
+        let (id, _) = split_timeline_id_and_tag(id);
         Self {
             id,
             owners,
@@ -277,16 +277,16 @@ impl CursorTimeline {
     /// Returns `start`, with a cursor from an imported snapshot replaced by its equivalent in the stored history.
     pub(crate) fn translate_imported_cursor(&self, start: &CursorStart) -> CursorStart {
         let CursorStart::After(cursor) = start else { return start.clone() };
-        let (id, _) = split_tag(cursor.timeline);
+        let (id, _) = split_timeline_id_and_tag(cursor.timeline);
         let Some(process) = self.archived.iter().find(|process| process.is_imported && process.id == id) else {
             return start.clone();
         };
-        let arrivals = cursor.arrivals.iter().map(|entry| imported_range(*entry).1).collect();
-        CursorStart::After(StreamCursor { timeline: process.current_id(), arrivals })
+        let arrivals = cursor.arrivals.iter().map(|entry| stored_range_for_snapshot_arrival(*entry).1).collect();
+        CursorStart::After(StreamCursor { timeline: process.stored_history_timeline_id(), arrivals })
     }
 
     /// Returns the ids and owners of all processes, oldest first.
-    pub(crate) fn processes(&self) -> impl Iterator<Item = (u64, Owners)> {
+    pub(crate) fn process_ids_and_owners(&self) -> impl Iterator<Item = (u64, Owners)> {
         self.predecessors.iter().map(|process| (process.id, process.owners)).chain([(self.id(), self.owners)])
     }
 
@@ -296,17 +296,17 @@ impl CursorTimeline {
     }
 
     /// Returns the owner that gave an event of `session` the number `arrival`.
-    pub(crate) fn owner_at(&self, session: &str, arrival: u64) -> OwnerId {
+    pub(crate) fn session_owner_at_arrival(&self, session: &str, arrival: u64) -> OwnerId {
         let earlier = self.predecessors.iter().chain(&self.archived).find(|process| arrival <= process.end);
         let owners = earlier.map_or(self.owners, |process| process.owners);
-        (owners.keys().0, owners.owner_of(session).0)
+        (owners.hash_keys().0, owners.owner_of(session).0)
     }
 
     pub(crate) fn id(&self) -> u64 {
-        split_tag(self.id).0
+        split_timeline_id_and_tag(self.id).0
     }
 
-    pub(crate) fn offset(&self) -> u64 {
+    pub(crate) fn arrival_offset(&self) -> u64 {
         self.offset
     }
 
@@ -319,30 +319,32 @@ impl CursorTimeline {
     }
 
     /// Returns the arrival number up to which this relay has not buffered the stream's events, or 0.
-    pub(crate) fn unbuffered_until(&self) -> u64 {
+    pub(crate) fn last_unbuffered_arrival(&self) -> u64 {
         self.offset + self.tags.as_ref().map_or(self.unseen, |tags| tags.unseen)
     }
 
     /// Returns the cursor that follows these arrival numbers, one for each owner.
-    pub(crate) fn cursor_after(&self, arrivals: impl Iterator<Item = u64>) -> StreamCursor {
+    pub(crate) fn cursor_after_arrivals(&self, arrivals: impl Iterator<Item = u64>) -> StreamCursor {
         StreamCursor { timeline: self.id, arrivals: arrivals.map(|at| at.saturating_sub(self.offset)).collect() }
     }
 
     /// Returns the cursor that precedes all events.
     #[cfg(test)]
     pub(crate) fn initial_cursor(&self) -> StreamCursor {
-        self.cursor_after(self.owners.every_core().map(|_| 0))
+        self.cursor_after_arrivals(self.owners.all_cores().map(|_| 0))
     }
 
     /// Translates a cursor into this relay's arrival numbers. Returns `None` for a cursor of another timeline.
-    pub(crate) fn resolve(&self, cursor: &StreamCursor) -> Option<Arc<ResumePoint>> {
+    pub(crate) fn resolve_to_resume_point(&self, cursor: &StreamCursor) -> Option<Arc<ResumePoint>> {
         let cores = cursor.arrivals.len();
-        let (timeline, tag) = split_tag(cursor.timeline);
-        let (owners, end) = match self.processes().find(|(id, _)| *id == timeline) {
+        let (timeline, tag) = split_timeline_id_and_tag(cursor.timeline);
+        let (owners, end) = match self.process_ids_and_owners().find(|(id, _)| *id == timeline) {
             Some((_, owners)) => (owners, u64::MAX),
-            None => {
-                self.archived.iter().rfind(|process| process.current_id() == timeline).map(|at| (at.owners, at.end))?
-            }
+            None => self
+                .archived
+                .iter()
+                .rfind(|process| process.stored_history_timeline_id() == timeline)
+                .map(|at| (at.owners, at.end))?,
         };
         if !self.is_shared && ![1, owners.cores()].contains(&cores) {
             return None;
@@ -356,7 +358,7 @@ impl CursorTimeline {
         }
         let local = |entry: u64| entry.min(end).saturating_add(self.offset);
         Some(Arc::new(ResumePoint {
-            owners: Owners::with_keys(cores, owners.keys()),
+            owners: Owners::with_keys(cores, owners.hash_keys()),
             arrivals: cursor.arrivals.iter().copied().map(local).collect(),
             range: (local(lowest), local(highest)),
             has_same_owners: timeline == self.id() && cores == self.owners.cores(),
@@ -388,12 +390,12 @@ impl ResumePoint {
     }
 
     /// Returns an owner's entry, if the cursor has one for it.
-    pub(crate) fn owner_entry(&self, (key, core): OwnerId) -> Option<u64> {
-        self.arrivals.get(usize::from(core)).copied().filter(|_| key == self.owners.keys().0)
+    pub(crate) fn arrival_for_owner(&self, (key, core): OwnerId) -> Option<u64> {
+        self.arrivals.get(usize::from(core)).copied().filter(|_| key == self.owners.hash_keys().0)
     }
 
     /// Returns the lowest and the highest value of [`ResumePoint::last_read_arrival`] among the sessions of `owner`.
-    pub(crate) fn last_read_range(&self, owner: CoreId) -> (u64, u64) {
+    pub(crate) fn last_read_arrival_range(&self, owner: CoreId) -> (u64, u64) {
         let own = self.arrivals.get(usize::from(owner.0)).filter(|_| self.has_same_owners);
         own.map_or(self.range, |own| (*own, *own))
     }
@@ -430,7 +432,7 @@ impl GapReason {
 mod tests {
     use super::*;
 
-    pub(super) fn timeline(id: u64, cores: usize) -> CursorTimeline {
+    pub(super) fn test_timeline(id: u64, cores: usize) -> CursorTimeline {
         CursorTimeline::for_process(id, Owners::with_keys(cores, (id, 2)))
     }
 
@@ -438,7 +440,7 @@ mod tests {
     fn a_cursor_takes_at_most_40_bytes_on_two_cores_and_512_on_64() {
         for (cores, bytes_max) in [(2, 40), (64, 512)] {
             let widest = (0..cores).map(|core| if core == 0 { 0 } else { u64::MAX });
-            let text = timeline(u64::MAX, cores).cursor_after(widest).text();
+            let text = test_timeline(u64::MAX, cores).cursor_after_arrivals(widest).text();
             assert!(text.len() <= bytes_max, "{} bytes on {cores} cores", text.len());
             assert!(text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)));
         }
@@ -446,7 +448,7 @@ mod tests {
 
     #[test]
     fn a_truncated_or_extended_cursor_is_malformed() {
-        let text = timeline(7, 4).cursor_after([5, 6, 7, 8].into_iter()).text();
+        let text = test_timeline(7, 4).cursor_after_arrivals([5, 6, 7, 8].into_iter()).text();
         assert!((0..text.len()).all(|len| CursorStart::parse(&text.as_bytes()[..len]).is_none()));
         assert_eq!(CursorStart::parse(format!("{text}AA").as_bytes()), None);
         assert_eq!(CursorStart::parse(format!("cAC{}", "_".repeat(21)).as_bytes()), None, "the base overflows");
@@ -454,29 +456,34 @@ mod tests {
 
     #[test]
     fn cursor_from_an_earlier_process_resumes_each_session_at_its_former_owners_entry() {
-        let earlier = timeline(1, 4);
-        let other = timeline(3, 4);
+        let earlier = test_timeline(1, 4);
+        let other = test_timeline(3, 4);
         let process = ArchivedProcess { id: earlier.id(), owners: earlier.owners, end: 13, is_imported: false };
-        let later = timeline(2, 3).with_predecessors(vec![process]);
-        let point = later.resolve(&earlier.cursor_after([10, 11, 12, 13].into_iter())).unwrap();
+        let later = test_timeline(2, 3).with_predecessors(vec![process]);
+        let point =
+            later.resolve_to_resume_point(&earlier.cursor_after_arrivals([10, 11, 12, 13].into_iter())).unwrap();
         for name in ["a", "b", "c", "d", "e"] {
             assert_eq!(point.last_read_arrival(CoreId(0), name), 10 + u64::from(earlier.owners.owner_of(name).0));
         }
-        assert!(later.resolve(&other.initial_cursor()).is_none());
+        assert!(later.resolve_to_resume_point(&other.initial_cursor()).is_none());
     }
 
     #[test]
-    fn a_single_relay_accepts_only_one_entry_or_one_for_each_core() {
-        let timeline = timeline(1, 4);
-        let is_accepted = |entries| timeline.resolve(&timeline.cursor_after(std::iter::repeat_n(7, entries))).is_some();
+    fn a_single_relay_accepts_only_cursors_with_one_entry_or_one_per_core() {
+        let timeline = test_timeline(1, 4);
+        let is_accepted = |entries| {
+            timeline.resolve_to_resume_point(&timeline.cursor_after_arrivals(std::iter::repeat_n(7, entries))).is_some()
+        };
         assert_eq!([1, 2, 4, 5].map(is_accepted), [true, false, true, false]);
     }
 
     #[test]
-    fn cursor_is_tagged_even_with_an_unread_owner_but_the_initial_cursor_is_not() {
-        let timeline = timeline(9, 2).with_tags(CursorTags { own: 50_000, valid: Vec::new(), unseen: 0 });
-        let resolve = |cursor: StreamCursor| timeline.resolve(&StreamCursor::parse(cursor.text().as_bytes()).unwrap());
-        assert!(resolve(timeline.cursor_after([0, 1 << 20].into_iter())).is_none(), "the tag is not valid");
+    fn an_invalid_tag_rejects_a_cursor_with_a_zero_entry_but_not_the_initial_cursor() {
+        let timeline = test_timeline(9, 2).with_tags(CursorTags { own: 50_000, valid: Vec::new(), unseen: 0 });
+        let resolve = |cursor: StreamCursor| {
+            timeline.resolve_to_resume_point(&StreamCursor::parse(cursor.text().as_bytes()).unwrap())
+        };
+        assert!(resolve(timeline.cursor_after_arrivals([0, 1 << 20].into_iter())).is_none(), "the tag is not valid");
         assert!(resolve(timeline.initial_cursor()).is_some());
     }
 }

@@ -45,7 +45,7 @@ impl ForgottenEvents {
     }
 
     /// Returns whether an event may be above both `lowest` and its owner's `read_until`.
-    pub(crate) fn has_unread(&self, lowest: u64, read_until: &dyn Fn(OwnerId) -> u64) -> bool {
+    pub(crate) fn may_include_unread_event(&self, lowest: u64, read_until: &dyn Fn(OwnerId) -> u64) -> bool {
         self.any_owner > lowest || self.erased.iter().any(|(arrival, owner)| *arrival > lowest.max(read_until(*owner)))
     }
 }

@@ -6,7 +6,7 @@
 //! - [`Directory::write`] either succeeds or returns [`PoolFull`] and changes nothing. The caller then evicts the
 //!   process's least recently written session ([`Directory::evict`]) and retries. If no other session is left, it
 //!   evicts the written session's lowest events ([`Directory::trim_lowest`]). The last resort is
-//!   [`Directory::write_as_evicted`], which cannot fail. Each step frees memory, so the loop ends.
+//!   [`Directory::record_event_as_evicted`], which cannot fail. Each step frees memory, so the loop ends.
 //! - A duplicate event does not refresh a session's recency.
 //! - A [`SessionId`] is never reused, even if a session with the same name is created again.
 //!
@@ -16,7 +16,7 @@
 pub(crate) mod forgotten_events;
 mod principal_sessions;
 mod recency;
-mod stages;
+mod session_stages;
 mod tombstones;
 
 use std::collections::{BTreeMap, HashMap};
@@ -62,7 +62,7 @@ impl SessionId {
 /// The outcome of writing an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteOutcome {
-    /// The session, or `None` if there was no memory to create it ([`Directory::write_as_evicted`]).
+    /// The session, or `None` if there was no memory to create it ([`Directory::record_event_as_evicted`]).
     pub session: Option<SessionId>,
     /// Whether this write created the session.
     pub created: bool,
@@ -80,7 +80,7 @@ pub enum BufferOrTombstone<'a> {
 }
 
 impl<'a> BufferOrTombstone<'a> {
-    pub(crate) fn marks(&self) -> &'a Marks {
+    pub(crate) fn watermarks(&self) -> &'a Marks {
         match self {
             Self::Held(_, buffer) => buffer.marks(),
             Self::Gone(marks) => marks,
@@ -157,7 +157,7 @@ impl Directory {
     }
 
     /// Sets the maximum events per session, at least 1. A longer session is trimmed on its next write.
-    pub fn set_events_max(&mut self, events_max: usize) {
+    pub fn set_events_per_session_max(&mut self, events_max: usize) {
         self.events_max = events_max;
     }
 
@@ -168,7 +168,7 @@ impl Directory {
     pub fn write(&mut self, name: &str, event: &NewEvent<'_>, tick: u64) -> Result<WriteOutcome, PoolFull> {
         let (id, created) = match self.session(name) {
             Some(id) => (id, false),
-            None => (self.create(name, tick)?, true),
+            None => (self.create_session(name, tick)?, true),
         };
         let Some(session) = session_in_slot(&mut self.slots, id) else {
             return Err(PoolFull);
@@ -180,7 +180,7 @@ impl Directory {
                 Ok(WriteOutcome { session: Some(id), created, admission })
             }
             Err(no_room) => {
-                if created && let Some(session) = self.take(id) {
+                if created && let Some(session) = self.take_session(id) {
                     // Release any tables that grew. The session's marks are still in its tombstone.
                     let _ = session.buffer.close(&mut self.pool);
                 }
@@ -190,20 +190,20 @@ impl Directory {
     }
 
     /// Records an event that does not fit in memory as evicted on arrival, so that resuming consumers get a gap notice.
-    pub fn write_as_evicted(&mut self, name: &str, event: &NewEvent<'_>, tick: u64) -> WriteOutcome {
+    pub fn record_event_as_evicted(&mut self, name: &str, event: &NewEvent<'_>, tick: u64) -> WriteOutcome {
         let (id, created) = match self.session(name) {
             Some(id) => (Some(id), false),
-            None => (self.create(name, tick).ok(), true),
+            None => (self.create_session(name, tick).ok(), true),
         };
         if let Some((id, session)) = id.and_then(|id| Some((id, session_in_slot(&mut self.slots, id)?))) {
-            let admission = session.buffer.admit_as_evicted(event);
+            let admission = session.buffer.record_as_evicted_unless_duplicate(event);
             self.changes.make_newest(id.slot, event.arrival);
             self.on_written(id, name, created, admission, tick);
             return WriteOutcome { session: Some(id), created, admission };
         }
         // There is no memory even for the session, so record the event in a tombstone.
         let mut buffer = SessionBuffer::new(self.tombstone(name).copied().unwrap_or_default());
-        let admission = buffer.admit_as_evicted(event);
+        let admission = buffer.record_as_evicted_unless_duplicate(event);
         let marks = buffer.close(&mut self.pool);
         self.tombstones.insert(&mut self.pool, name.into(), marks);
         WriteOutcome { session: None, created: false, admission }
@@ -218,7 +218,7 @@ impl Directory {
     }
 
     /// Records the timeline and its newest arrival number when the core ends.
-    pub(crate) fn set_final_timeline(&mut self, timeline: Arc<CursorTimeline>, arrival: u64) {
+    pub(crate) fn set_timeline_at_shutdown(&mut self, timeline: Arc<CursorTimeline>, arrival: u64) {
         self.ending = Some((timeline, arrival));
     }
 
@@ -230,7 +230,7 @@ impl Directory {
         &self.questions
     }
 
-    pub(crate) fn final_timeline(&self) -> Option<&(Arc<CursorTimeline>, u64)> {
+    pub(crate) fn timeline_at_shutdown(&self) -> Option<&(Arc<CursorTimeline>, u64)> {
         self.ending.as_ref()
     }
 
@@ -266,42 +266,46 @@ impl Directory {
             && let Some(session) = session_in_slot(&mut self.slots, id)
         {
             let bytes = session_overhead_bytes(&session.name) + session.buffer.held_bytes();
-            holdings.update(id.slot, bytes, publisher, event, &self.recency);
+            holdings.update_session_usage(id.slot, bytes, publisher, event, &self.recency);
         }
     }
 
     fn update_all_principal_usage(&mut self) {
         if self.holdings.is_some() {
-            let oldest_first: Vec<_> = self.oldest_first().collect();
+            let oldest_first: Vec<_> = self.session_ids_oldest_first().collect();
             oldest_first.into_iter().for_each(|(_, id)| self.update_principal_usage(id, None, None));
         }
     }
 
     /// Returns the principal of a session that is held, if principals are recorded.
-    pub(crate) fn principal(&self, id: SessionId) -> Option<&Arc<PrincipalUsage>> {
+    pub(crate) fn session_principal(&self, id: SessionId) -> Option<&Arc<PrincipalUsage>> {
         self.holdings.as_ref()?.principal(id.slot)
     }
 
     /// Returns the tick and id of a principal's least recently written session other than `except`.
-    pub(crate) fn oldest_for_principal(
+    pub(crate) fn oldest_session_of_principal(
         &self,
         principal: &PrincipalUsage,
         except: Option<SessionId>,
     ) -> Option<(u64, SessionId)> {
-        let (tick, slot) = self.holdings.as_ref()?.oldest(principal.key(), except.map(|id| id.slot), &self.recency)?;
-        Some((tick, self.id(slot)))
+        let (tick, slot) = self.holdings.as_ref()?.oldest_session_of_principal(
+            principal.name_hash(),
+            except.map(|id| id.slot),
+            &self.recency,
+        )?;
+        Some((tick, self.session_id_for_slot(slot)))
     }
 
     /// Returns the session with this tick, if it is the least recently written of all, of its principal or of its stage.
-    pub(crate) fn oldest_with_tick(&self, tick: u64) -> Option<SessionId> {
+    pub(crate) fn eviction_candidate_with_tick(&self, tick: u64) -> Option<SessionId> {
         let oldest = self.oldest().filter(|(oldest, _)| *oldest == tick).map(|(_, id)| id);
-        oldest.or_else(|| Some(self.id(self.holdings.as_ref()?.oldest_slot_with_tick(tick)?)))
+        oldest.or_else(|| Some(self.session_id_for_slot(self.holdings.as_ref()?.eviction_candidate_with_tick(tick)?)))
     }
 
     // ── Eviction ──
 
     /// Returns the highest arrival number that may belong to an evicted event of which no marks are left.
-    pub(crate) fn forgotten_arrival(&self) -> u64 {
+    pub(crate) fn highest_forgotten_arrival(&self) -> u64 {
         self.forgotten_events().highest_arrival()
     }
 
@@ -311,22 +315,22 @@ impl Directory {
 
     /// Returns an arrival number that no event of a session, buffered or evicted, exceeds.
     pub(crate) fn newest_arrival(&self) -> u64 {
-        self.changes.newest_tick().max(self.tombstones.evicted_arrival()).max(self.forgotten_arrival())
+        self.changes.newest_tick().max(self.tombstones.highest_evicted_arrival()).max(self.highest_forgotten_arrival())
     }
 
     /// Returns the arrival number after which no event was evicted. This visits every session.
-    pub(crate) fn evicted_arrival(&self) -> u64 {
-        let trimmed = self.newest_first().map(|(_, _, buffer)| buffer.marks().evicted_arrival());
-        trimmed.fold(self.tombstones.evicted_arrival().max(self.forgotten_arrival()), u64::max)
+    pub(crate) fn highest_evicted_arrival(&self) -> u64 {
+        let trimmed = self.sessions_newest_first().map(|(_, _, buffer)| buffer.marks().evicted_arrival());
+        trimmed.fold(self.tombstones.highest_evicted_arrival().max(self.highest_forgotten_arrival()), u64::max)
     }
 
     /// Evicts at least the events that arrived up to `arrival`. Returns how many sessions that has evicted whole.
-    pub(crate) fn expire(&mut self, arrival: u64) -> usize {
+    pub(crate) fn evict_up_to_arrival(&mut self, arrival: u64) -> usize {
         let mut emptied = Vec::new();
         for (slot, session) in (0..).zip(&mut self.slots) {
             let Some(Session { buffer, generation, .. }) = session else { continue };
-            if buffer.next_arrival(arrival, false).is_some() {
-                buffer.expire(&mut self.pool, arrival);
+            if buffer.next_arrival_number(arrival, false).is_some() {
+                buffer.evict_up_to_arrival(&mut self.pool, arrival);
             } else {
                 emptied.push(SessionId { slot, generation: *generation });
             }
@@ -335,32 +339,32 @@ impl Directory {
         emptied.into_iter().filter_map(|id| self.evict(id)).count()
     }
 
-    /// Raises [`Directory::forgotten_arrival`] to that of an earlier process.
+    /// Raises [`Directory::highest_forgotten_arrival`] to that of an earlier process.
     pub(crate) fn raise_forgotten_arrival(&mut self, arrival: u64) {
         self.tombstones.forgotten_events_mut().record_forgotten(arrival);
     }
 
     /// Adds what the process that wrote a snapshot had forgotten.
-    pub(crate) fn restore_forgotten(&mut self, forgotten: &ForgottenEvents) {
+    pub(crate) fn restore_forgotten_events(&mut self, forgotten: &ForgottenEvents) {
         self.tombstones.forgotten_events_mut().merge(forgotten);
     }
 
     /// Returns the tick and id of the least recently written session.
     #[must_use]
     pub fn oldest(&self) -> Option<(u64, SessionId)> {
-        self.recency.ascending().next().map(|(tick, slot)| (tick, self.id(slot)))
+        self.recency.slots_oldest_first().next().map(|(tick, slot)| (tick, self.session_id_for_slot(slot)))
     }
 
     /// Returns the tick and id of the least recently written session other than `writer`.
     #[must_use]
     pub fn oldest_except(&self, writer: SessionId) -> Option<(u64, SessionId)> {
-        let mut ids = self.recency.ascending().map(|(tick, slot)| (tick, self.id(slot)));
+        let mut ids = self.recency.slots_oldest_first().map(|(tick, slot)| (tick, self.session_id_for_slot(slot)));
         ids.find(|&(_, id)| id != writer)
     }
 
     /// Evicts a whole session, and keeps its marks in a tombstone.
     pub fn evict(&mut self, id: SessionId) -> Option<EvictionTotals> {
-        let session = self.take(id)?;
+        let session = self.take_session(id)?;
         let evicted = EvictionTotals { events: session.buffer.len(), bytes: session.buffer.held_bytes() };
         let marks = session.buffer.close(&mut self.pool);
         self.tombstones.insert_new(&mut self.pool, session.name, marks);
@@ -369,10 +373,12 @@ impl Directory {
 
     /// Removes a session and its tombstone, so that only a cursor's gap notice shows that it existed. Returns whether
     /// it was buffered.
-    pub(crate) fn erase(&mut self, name: &str, timeline: &CursorTimeline) -> bool {
+    pub(crate) fn erase_session(&mut self, name: &str, timeline: &CursorTimeline) -> bool {
         let was_held = self.session(name).and_then(|id| self.evict(id)).is_some();
         if let Some(arrival) = self.tombstone(name).map(Marks::evicted_arrival) {
-            self.tombstones.forgotten_events_mut().record_erased(arrival, timeline.owner_at(name, arrival));
+            self.tombstones
+                .forgotten_events_mut()
+                .record_erased(arrival, timeline.session_owner_at_arrival(name, arrival));
         }
         self.tombstones.remove(&mut self.pool, name);
         was_held
@@ -396,27 +402,27 @@ impl Directory {
 
     /// Returns a session's name.
     #[cfg(test)]
-    pub fn name(&self, id: SessionId) -> Option<&Arc<str>> {
-        self.find(id).map(|session| &session.name)
+    pub fn session_name(&self, id: SessionId) -> Option<&Arc<str>> {
+        self.find_session(id).map(|session| &session.name)
     }
 
     /// Returns each session's tick, name and buffer, most recently written first.
-    pub fn newest_first(&self) -> impl Iterator<Item = (u64, &str, &SessionBuffer)> {
-        self.recency.descending().filter_map(|(tick, slot)| {
+    pub fn sessions_newest_first(&self) -> impl Iterator<Item = (u64, &str, &SessionBuffer)> {
+        self.recency.slots_newest_first().filter_map(|(tick, slot)| {
             let session = self.slots.get(slot as usize)?.as_ref()?;
             Some((tick, &*session.name, &session.buffer))
         })
     }
 
     /// Returns each session's tick and id, least recently written first.
-    pub fn oldest_first(&self) -> impl Iterator<Item = (u64, SessionId)> {
-        self.recency.ascending().map(|(tick, slot)| (tick, self.id(slot)))
+    pub fn session_ids_oldest_first(&self) -> impl Iterator<Item = (u64, SessionId)> {
+        self.recency.slots_oldest_first().map(|(tick, slot)| (tick, self.session_id_for_slot(slot)))
     }
 
     /// Returns a session's name and buffer.
     #[must_use]
     pub fn name_and_buffer(&self, id: SessionId) -> Option<(&str, &SessionBuffer)> {
-        self.find(id).map(|session| (&*session.name, &session.buffer))
+        self.find_session(id).map(|session| (&*session.name, &session.buffer))
     }
 
     /// Returns the names and marks of all tombstones.
@@ -434,7 +440,7 @@ impl Directory {
     /// Returns a session's buffer.
     #[must_use]
     pub fn buffer(&self, id: SessionId) -> Option<&SessionBuffer> {
-        self.find(id).map(|session| &session.buffer)
+        self.find_session(id).map(|session| &session.buffer)
     }
 
     /// Returns the marks of an evicted session.
@@ -473,34 +479,37 @@ impl Directory {
     /// Returns the names of at least those sessions that got an event after the arrival number `after`. Returns `None`
     /// if there are more than `count_max`, or if one of them may have been evicted whole.
     pub(crate) fn sessions_changed_since(&self, after: u64, count_max: usize) -> Option<Vec<&str>> {
-        let changed = self.changes.descending().take_while(|(arrival, _)| *arrival > after).take(count_max + 1);
+        let changed = self.changes.slots_newest_first().take_while(|(arrival, _)| *arrival > after).take(count_max + 1);
         let names: Vec<&str> =
             changed.filter_map(|(_, slot)| Some(&*self.slots[slot as usize].as_ref()?.name)).collect();
-        (names.len() <= count_max && self.tombstones.evicted_arrival() <= after).then_some(names)
+        (names.len() <= count_max && self.tombstones.highest_evicted_arrival() <= after).then_some(names)
     }
 
     /// Returns each session's tick and name, most recently written first.
     pub(crate) fn names_newest_first(&self) -> impl Iterator<Item = (u64, &Arc<str>)> {
-        self.recency.descending().filter_map(|(tick, slot)| Some((tick, &self.slots[slot as usize].as_ref()?.name)))
+        self.recency
+            .slots_newest_first()
+            .filter_map(|(tick, slot)| Some((tick, &self.slots[slot as usize].as_ref()?.name)))
     }
 
     /// Returns each session's tick, slot, name and buffer, least recently written first. The list begins at `slot` if
     /// that still has `tick`.
-    pub(crate) fn oldest_first_from(
+    pub(crate) fn sessions_oldest_first_from(
         &self,
         tick: u64,
         slot: u32,
     ) -> impl Iterator<Item = (u64, u32, &Arc<str>, &SessionBuffer)> {
-        let is_unmoved = self.slots.get(slot as usize).is_some_and(Option::is_some) && self.recency.tick(slot) == tick;
-        self.recency.ascending_from(is_unmoved.then_some(slot)).filter_map(|(tick, slot)| {
+        let is_unmoved =
+            self.slots.get(slot as usize).is_some_and(Option::is_some) && self.recency.tick_of_slot(slot) == tick;
+        self.recency.slots_oldest_first_from(is_unmoved.then_some(slot)).filter_map(|(tick, slot)| {
             let session = self.slots[slot as usize].as_ref()?;
             Some((tick, slot, &session.name, &session.buffer))
         })
     }
 
     /// Returns the tick of a session that is held.
-    pub(crate) fn tick(&self, id: SessionId) -> u64 {
-        self.recency.tick(id.slot)
+    pub(crate) fn last_write_tick(&self, id: SessionId) -> u64 {
+        self.recency.tick_of_slot(id.slot)
     }
 
     /// Returns the number of sessions.
@@ -535,17 +544,22 @@ impl Directory {
     }
 
     /// Visits a session's events until `visit` returns false. Returns false if `visit` stopped the scan.
-    pub(crate) fn scan(&self, id: SessionId, order: ScanOrder, visit: &mut dyn FnMut(StoredEvent<'_>) -> bool) -> bool {
-        self.buffer(id).is_none_or(|buffer| buffer.scan(&self.pool, order, visit))
+    pub(crate) fn scan_session_events(
+        &self,
+        id: SessionId,
+        order: ScanOrder,
+        visit: &mut dyn FnMut(StoredEvent<'_>) -> bool,
+    ) -> bool {
+        self.buffer(id).is_none_or(|buffer| buffer.scan_events(&self.pool, order, visit))
     }
 
     // ── Slots ──
 
-    fn id(&self, slot: u32) -> SessionId {
+    fn session_id_for_slot(&self, slot: u32) -> SessionId {
         SessionId { slot, generation: self.slots[slot as usize].as_ref().map_or(0, |session| session.generation) }
     }
 
-    fn find(&self, id: SessionId) -> Option<&Session> {
+    fn find_session(&self, id: SessionId) -> Option<&Session> {
         self.slots.get(id.slot as usize)?.as_ref().filter(|session| session.generation == id.generation)
     }
 
@@ -555,7 +569,7 @@ impl Directory {
     }
 
     /// Creates an empty session that inherits its tombstone's marks. The tombstone stays until the write succeeds.
-    fn create(&mut self, name: &str, tick: u64) -> Result<SessionId, PoolFull> {
+    fn create_session(&mut self, name: &str, tick: u64) -> Result<SessionId, PoolFull> {
         self.pool.charge(self.overhead_bytes(name, self.generation + 1))?;
         let name: Arc<str> = name.into();
         let buffer = SessionBuffer::new(self.tombstone(&name).copied().unwrap_or_default());
@@ -584,7 +598,7 @@ impl Directory {
     }
 
     /// Removes a session from all indexes. The caller must close its buffer.
-    fn take(&mut self, id: SessionId) -> Option<Session> {
+    fn take_session(&mut self, id: SessionId) -> Option<Session> {
         let slot = self.slots.get_mut(id.slot as usize)?;
         let session = slot.take_if(|session| session.generation == id.generation)?;
         self.vacant.push(id.slot);
@@ -602,7 +616,7 @@ impl Directory {
     /// Returns the bytes that a session counts for its principal.
     #[cfg(test)]
     pub(crate) fn charged_bytes(&self, id: SessionId) -> usize {
-        self.find(id).map_or(0, |session| session_overhead_bytes(&session.name) + session.buffer.held_bytes())
+        self.find_session(id).map_or(0, |session| session_overhead_bytes(&session.name) + session.buffer.held_bytes())
     }
 
     #[cfg(test)]
@@ -610,18 +624,18 @@ impl Directory {
         self.pool.check_invariants();
         self.recency.check_invariants();
         self.changes.check_invariants();
-        assert_eq!(self.changes.ascending().count(), self.names.len());
+        assert_eq!(self.changes.slots_oldest_first().count(), self.names.len());
         self.tombstones.check_invariants();
         let occupied = || self.slots.iter().flatten();
         assert_eq!(occupied().count() + self.vacant.len(), self.slots.len());
         assert_eq!(occupied().count(), self.names.len());
-        assert_eq!(self.recency.ascending().count(), self.names.len());
+        assert_eq!(self.recency.slots_oldest_first().count(), self.names.len());
         assert_eq!(self.by_name.len(), self.names.len());
         assert!(self.by_name.iter().all(|(name, id)| self.names.get(name) == Some(id)));
         let mut bytes = self.tombstones.bytes();
         for session in occupied() {
             session.buffer.check_invariants();
-            assert_eq!(self.name(self.names[&session.name]), Some(&session.name));
+            assert_eq!(self.session_name(self.names[&session.name]), Some(&session.name));
             assert!(self.tombstone(&session.name).is_none());
             bytes += session.buffer.held_bytes() + session_overhead_bytes(&session.name);
         }

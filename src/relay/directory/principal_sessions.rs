@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::recency::RecencyList;
-use super::stages::StageLists;
+use super::session_stages::StageLists;
 use crate::ops::principals::{PrincipalTable, PrincipalUsage, SessionStage};
 use crate::relay::event::Event;
 
@@ -68,7 +68,7 @@ impl PrincipalSessions {
 
     /// Records a session's size and recency after a change. `publisher` is the scoped principal that wrote to it,
     /// and `event` is the new event, if any.
-    pub(super) fn update(
+    pub(super) fn update_session_usage(
         &mut self,
         slot: u32,
         bytes: usize,
@@ -76,12 +76,12 @@ impl PrincipalSessions {
         event: Option<&Event<'_>>,
         recency: &RecencyList,
     ) {
-        self.stages.update(slot, recency.tick(slot), event);
-        self.publish_oldest_per_stage();
-        if publisher.is_some_and(|publisher| publisher.key() != 0)
-            && self.principal(slot).is_some_and(|holder| holder.key() == 0)
+        self.stages.apply_session_event(slot, recency.tick_of_slot(slot), event);
+        self.publish_oldest_tick_per_stage();
+        if publisher.is_some_and(|publisher| publisher.name_hash() != 0)
+            && self.principal(slot).is_some_and(|holder| holder.name_hash() == 0)
         {
-            self.release(slot, recency);
+            self.release_session(slot, recency);
         }
         let Some(Some(held)) = self.sessions.get_mut(slot as usize) else {
             return self.insert(slot, bytes, Arc::clone(publisher.unwrap_or(self.table.main())), recency);
@@ -90,7 +90,7 @@ impl PrincipalSessions {
             self.table.adjust_buffer_usage(&held.principal, 0, bytes as i64 - held.bytes as i64);
             held.bytes = bytes;
         }
-        if self.heads.contains_key(&(held.filed, held.principal.key())) {
+        if self.heads.contains_key(&(held.filed, held.principal.name_hash())) {
             let principal = Arc::clone(&held.principal);
             self.publish_oldest_tick(&principal, recency);
         }
@@ -98,38 +98,38 @@ impl PrincipalSessions {
 
     fn insert(&mut self, slot: u32, bytes: usize, principal: Arc<PrincipalUsage>, recency: &RecencyList) {
         let index = slot as usize;
-        let filed = recency.tick(slot);
+        let filed = recency.tick_of_slot(slot);
         if index >= self.sessions.len() {
             self.sessions.resize_with(index + 1, || None);
         }
         self.sessions[index] = Some(HeldSession { principal: Arc::clone(&principal), filed, bytes });
-        self.order.insert(FiledSession { key: principal.key(), filed, slot });
+        self.order.insert(FiledSession { key: principal.name_hash(), filed, slot });
         self.publish_oldest_tick(&principal, recency);
         self.table.adjust_buffer_usage(&principal, 1, bytes as i64);
     }
 
     pub(super) fn remove(&mut self, slot: u32, recency: &RecencyList) {
         self.stages.remove(slot);
-        self.publish_oldest_per_stage();
-        self.release(slot, recency);
+        self.publish_oldest_tick_per_stage();
+        self.release_session(slot, recency);
     }
 
     /// Publishes the oldest session of each stage that can yield to another.
-    fn publish_oldest_per_stage(&self) {
+    fn publish_oldest_tick_per_stage(&self) {
         for stage in [SessionStage::Ended, SessionStage::Open] {
             let published = self.table.oldest_sessions_in_stage(stage);
-            let oldest = self.stages.oldest(stage).map(|(tick, _)| (tick, stage));
-            if published.for_core(self.core) != oldest {
-                published.replace(self.core, self.cores, oldest);
+            let oldest = self.stages.oldest_session_in_stage(stage).map(|(tick, _)| (tick, stage));
+            if published.oldest_on_core(self.core) != oldest {
+                published.replace_for_core(self.core, self.cores, oldest);
             }
         }
     }
 
     /// Takes a session away from its principal.
-    fn release(&mut self, slot: u32, recency: &RecencyList) {
+    fn release_session(&mut self, slot: u32, recency: &RecencyList) {
         let Some(held) = self.sessions.get_mut(slot as usize).and_then(Option::take) else { return };
         self.table.adjust_buffer_usage(&held.principal, -1, -(held.bytes as i64));
-        self.order.remove(&FiledSession { key: held.principal.key(), filed: held.filed, slot });
+        self.order.remove(&FiledSession { key: held.principal.name_hash(), filed: held.filed, slot });
         self.publish_oldest_tick(&held.principal, recency);
     }
 
@@ -142,38 +142,45 @@ impl PrincipalSessions {
 
     /// Files a principal's sessions again until the first has its current tick, and publishes that tick.
     fn publish_oldest_tick(&mut self, principal: &PrincipalUsage, recency: &RecencyList) {
-        let key = principal.key();
+        let key = principal.name_hash();
         let head = loop {
             let head = self.sessions_by_tick(key).next();
-            let Some((filed, slot)) = head.filter(|(filed, slot)| *filed != recency.tick(*slot)) else { break head };
+            let Some((filed, slot)) = head.filter(|(filed, slot)| *filed != recency.tick_of_slot(*slot)) else {
+                break head;
+            };
             self.order.remove(&FiledSession { key, filed, slot });
-            self.order.insert(FiledSession { key, filed: recency.tick(slot), slot });
+            self.order.insert(FiledSession { key, filed: recency.tick_of_slot(slot), slot });
             if let Some(held) = &mut self.sessions[slot as usize] {
-                held.filed = recency.tick(slot);
+                held.filed = recency.tick_of_slot(slot);
             }
         };
-        let oldest = head.map(|(tick, slot)| (tick, self.stages.stage(slot)));
-        if let Some(previous) = principal.oldest.replace(self.core, self.cores, oldest) {
+        let oldest = head.map(|(tick, slot)| (tick, self.stages.stage_of_session(slot)));
+        if let Some(previous) = principal.oldest.replace_for_core(self.core, self.cores, oldest) {
             self.heads.remove(&(previous, key));
         }
         self.heads.extend(head.map(|(tick, slot)| ((tick, key), slot)));
     }
 
     /// Returns the slot of a head, or of a stage's oldest session, that has this tick.
-    pub(super) fn oldest_slot_with_tick(&self, tick: u64) -> Option<u32> {
+    pub(super) fn eviction_candidate_with_tick(&self, tick: u64) -> Option<u32> {
         let head = self.heads.range((tick, 0)..=(tick, u64::MAX)).next().map(|(_, slot)| *slot);
-        let mut oldest = SessionStage::ALL.into_iter().filter_map(|stage| self.stages.oldest(stage));
+        let mut oldest = SessionStage::ALL.into_iter().filter_map(|stage| self.stages.oldest_session_in_stage(stage));
         head.or_else(|| oldest.find(|(own, _)| *own == tick).map(|(_, slot)| slot))
     }
 
     /// Returns the tick and slot of a principal's least recently written session other than `except`.
-    pub(super) fn oldest(&self, key: u64, except: Option<u32>, recency: &RecencyList) -> Option<(u64, u32)> {
+    pub(super) fn oldest_session_of_principal(
+        &self,
+        key: u64,
+        except: Option<u32>,
+        recency: &RecencyList,
+    ) -> Option<(u64, u32)> {
         let mut oldest: Option<(u64, u32)> = None;
         for (filed, slot) in self.sessions_by_tick(key).filter(|(_, slot)| Some(*slot) != except) {
             if oldest.is_some_and(|(tick, _)| tick <= filed) {
                 break;
             }
-            oldest = oldest.into_iter().chain([(recency.tick(slot), slot)]).min();
+            oldest = oldest.into_iter().chain([(recency.tick_of_slot(slot), slot)]).min();
         }
         oldest
     }

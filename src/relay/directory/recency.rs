@@ -33,10 +33,10 @@ impl RecencyList {
     /// Inserts a slot that is not in the list.
     pub(super) fn insert(&mut self, slot: u32, tick: u64) {
         let mut older = self.newest;
-        while older != NONE && self.link(older).tick > tick {
-            older = self.link(older).older;
+        while older != NONE && self.link_of_slot(older).tick > tick {
+            older = self.link_of_slot(older).older;
         }
-        let newer = if older == NONE { self.oldest } else { self.link(older).newer };
+        let newer = if older == NONE { self.oldest } else { self.link_of_slot(older).newer };
         let link = Link { tick, older, newer };
         let at = slot as usize;
         if at >= self.links.len() {
@@ -48,7 +48,7 @@ impl RecencyList {
     }
 
     pub(super) fn remove(&mut self, slot: u32) {
-        let Link { older, newer, .. } = self.link(slot);
+        let Link { older, newer, .. } = self.link_of_slot(slot);
         if older == NONE {
             self.oldest = newer;
         } else {
@@ -63,7 +63,7 @@ impl RecencyList {
 
     /// Moves a listed slot to `tick`, unless its current tick is higher.
     pub(super) fn touch(&mut self, slot: u32, tick: u64) {
-        if tick < self.link(slot).tick {
+        if tick < self.link_of_slot(slot).tick {
             return;
         }
         if self.newest == slot {
@@ -95,30 +95,32 @@ impl RecencyList {
         self.newest = slot;
     }
 
-    pub(super) fn tick(&self, slot: u32) -> u64 {
-        self.link(slot).tick
+    pub(super) fn tick_of_slot(&self, slot: u32) -> u64 {
+        self.link_of_slot(slot).tick
     }
 
-    pub(super) fn ascending(&self) -> impl Iterator<Item = (u64, u32)> {
-        self.ascending_from(None)
+    pub(super) fn slots_oldest_first(&self) -> impl Iterator<Item = (u64, u32)> {
+        self.slots_oldest_first_from(None)
     }
 
     /// Returns the list from the tick of the listed slot `first` on, or all of it.
-    pub(super) fn ascending_from(&self, first: Option<u32>) -> impl Iterator<Item = (u64, u32)> {
+    pub(super) fn slots_oldest_first_from(&self, first: Option<u32>) -> impl Iterator<Item = (u64, u32)> {
         let follow = |slot: u32| Some(slot).filter(|&slot| slot != NONE);
-        let tied = |slot: &u32| follow(self.link(*slot).older).filter(|older| self.tick(*older) == self.tick(*slot));
+        let tied = |slot: &u32| {
+            follow(self.link_of_slot(*slot).older).filter(|older| self.tick_of_slot(*older) == self.tick_of_slot(*slot))
+        };
         let first = std::iter::successors(first, tied).last();
-        std::iter::successors(follow(first.unwrap_or(self.oldest)), move |&slot| follow(self.link(slot).newer))
-            .map(|slot| (self.link(slot).tick, slot))
+        std::iter::successors(follow(first.unwrap_or(self.oldest)), move |&slot| follow(self.link_of_slot(slot).newer))
+            .map(|slot| (self.link_of_slot(slot).tick, slot))
     }
 
-    pub(super) fn descending(&self) -> impl Iterator<Item = (u64, u32)> {
+    pub(super) fn slots_newest_first(&self) -> impl Iterator<Item = (u64, u32)> {
         let follow = |slot: u32| Some(slot).filter(|&slot| slot != NONE);
-        std::iter::successors(follow(self.newest), move |&slot| follow(self.link(slot).older))
-            .map(|slot| (self.link(slot).tick, slot))
+        std::iter::successors(follow(self.newest), move |&slot| follow(self.link_of_slot(slot).older))
+            .map(|slot| (self.link_of_slot(slot).tick, slot))
     }
 
-    fn link(&self, slot: u32) -> Link {
+    fn link_of_slot(&self, slot: u32) -> Link {
         self.links[slot as usize]
     }
 
@@ -135,9 +137,9 @@ impl RecencyList {
 
     #[cfg(test)]
     pub(super) fn check_invariants(&self) {
-        let forward: Vec<_> = self.ascending().collect();
+        let forward: Vec<_> = self.slots_oldest_first().collect();
         assert!(forward.is_sorted_by_key(|&(tick, _)| tick));
-        let mut backward: Vec<_> = self.descending().collect();
+        let mut backward: Vec<_> = self.slots_newest_first().collect();
         backward.reverse();
         assert_eq!(forward, backward);
     }
@@ -178,7 +180,7 @@ mod tests {
                     }
                 }
                 recency.check_invariants();
-                prop_assert!(recency.ascending().eq(model.iter().copied()));
+                prop_assert!(recency.slots_oldest_first().eq(model.iter().copied()));
             }
         }
     }

@@ -11,7 +11,7 @@ use crate::relay::event::{Outline, Position};
 const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 const EVENTS_MAX: usize = 5;
 
-fn directory(capacity: usize) -> Directory {
+fn directory_with_capacity(capacity: usize) -> Directory {
     Directory::new(SegmentPool::new(PoolBudget::new(capacity)), EVENTS_MAX, 1)
 }
 
@@ -22,7 +22,7 @@ struct Emitter {
 }
 
 impl Emitter {
-    fn next<'a>(&mut self, raw: &'a [u8]) -> NewEvent<'a> {
+    fn next_event<'a>(&mut self, raw: &'a [u8]) -> NewEvent<'a> {
         self.arrival += 1;
         let position = Some(Position { epoch: 0, seq: self.arrival });
         let fingerprint = u128::from(self.arrival.wrapping_mul(0x9E37_79B9_7F4A_7C15));
@@ -52,24 +52,24 @@ fn write_with_eviction(all: &mut [Directory], own: usize, name: &str, event: &Ne
         if let Some((_, at, id)) = oldest.min() {
             all[at].evict(id).unwrap();
         } else if writer.is_none_or(|writer| all[own].trim_lowest(writer, event.raw.len()) == 0) {
-            return all[own].write_as_evicted(name, event, tick);
+            return all[own].record_event_as_evicted(name, event, tick);
         }
     }
 }
 
 #[test]
 fn duplicates_and_older_ticks_do_not_make_a_session_the_newest() {
-    let mut directory = directory(1 << 20);
+    let mut directory = directory_with_capacity(1 << 20);
     let mut emitter = Emitter::default();
-    let first = emitter.next(b"{}");
+    let first = emitter.next_event(b"{}");
     let a = written_session_id(directory.write("a", &first, 10));
-    let b = written_session_id(directory.write("b", &emitter.next(b"{}"), 20));
-    let copy = NewEvent { arrival: emitter.next(b"{}").arrival, ..first };
+    let b = written_session_id(directory.write("b", &emitter.next_event(b"{}"), 20));
+    let copy = NewEvent { arrival: emitter.next_event(b"{}").arrival, ..first };
     assert_eq!(directory.write("a", &copy, 30).unwrap().admission, Admission::Duplicate);
     assert_eq!(directory.oldest(), Some((10, a)));
-    directory.write("a", &emitter.next(b"{}"), 15).unwrap();
+    directory.write("a", &emitter.next_event(b"{}"), 15).unwrap();
     assert_eq!(directory.oldest(), Some((15, a)));
-    directory.write("a", &emitter.next(b"{}"), 20).unwrap();
+    directory.write("a", &emitter.next_event(b"{}"), 20).unwrap();
     assert_eq!(directory.oldest(), Some((20, b)), "within one tick, the later write should be the newer one");
     assert_eq!(directory.oldest_except(b), Some((20, a)));
     assert!(directory.evict(b).is_some());
@@ -79,29 +79,29 @@ fn duplicates_and_older_ticks_do_not_make_a_session_the_newest() {
 
 #[test]
 fn a_recreated_session_keeps_its_marks_and_gets_a_new_id() {
-    let mut directory = directory(1 << 20);
+    let mut directory = directory_with_capacity(1 << 20);
     let mut emitter = Emitter::default();
-    let before = written_session_id(directory.write("a", &emitter.next(b"{}"), 1));
+    let before = written_session_id(directory.write("a", &emitter.next_event(b"{}"), 1));
     assert_eq!(directory.evict(before).unwrap().events, 1);
     let from = Position { epoch: 0, seq: 0 };
     let next = Position { epoch: 0, seq: 2 };
-    assert_eq!(directory.tombstone("a").and_then(|marks| marks.gap_position(from)), Some(next));
-    let after = written_session_id(directory.write("a", &emitter.next(b"{}"), 2));
+    assert_eq!(directory.tombstone("a").and_then(|marks| marks.next_position_if_gap(from)), Some(next));
+    let after = written_session_id(directory.write("a", &emitter.next_event(b"{}"), 2));
     assert_ne!(before, after);
     assert!(directory.buffer(before).is_none() && directory.evict(before).is_none());
-    assert_eq!(directory.buffer(after).unwrap().gap_position(from), Some(next));
+    assert_eq!(directory.buffer(after).unwrap().earliest_position_if_gap(from), Some(next));
     assert_eq!(directory.tombstone("a"), None);
     directory.check_invariants();
 }
 
 #[test]
 fn evicting_a_session_frees_all_but_its_tombstone() {
-    let mut directory = directory(8 << 20);
+    let mut directory = directory_with_capacity(8 << 20);
     let mut emitter = Emitter::default();
     let raw = vec![b'x'; 100_000];
     for _ in 0..EVENTS_MAX {
-        directory.write("a", &emitter.next(&raw), 1).unwrap();
-        directory.write("a", &emitter.next(&raw[..2000]), 1).unwrap();
+        directory.write("a", &emitter.next_event(&raw), 1).unwrap();
+        directory.write("a", &emitter.next_event(&raw[..2000]), 1).unwrap();
     }
     directory.evict(directory.session("a").unwrap()).unwrap();
     assert!(directory.held_bytes() <= 400, "a tombstone holds {} bytes", directory.held_bytes());
@@ -110,22 +110,22 @@ fn evicting_a_session_frees_all_but_its_tombstone() {
 
 #[test]
 fn tombstones_are_bounded_by_count_and_by_bytes() {
-    let mut directory = directory(64 << 20);
+    let mut directory = directory_with_capacity(64 << 20);
     let mut emitter = Emitter::default();
     for number in 0..TOMBSTONES_MAX + 10 {
-        let id = written_session_id(directory.write(&format!("session-{number}"), &emitter.next(b"{}"), 1));
+        let id = written_session_id(directory.write(&format!("session-{number}"), &emitter.next_event(b"{}"), 1));
         directory.evict(id).unwrap();
     }
     assert!(directory.tombstone("session-9").is_none() && directory.tombstone("session-10").is_some());
     for number in 0..100 {
         let long = format!("{number}{}", "x".repeat(1 << 20));
-        let id = written_session_id(directory.write(&long, &emitter.next(b"{}"), 1));
+        let id = written_session_id(directory.write(&long, &emitter.next_event(b"{}"), 1));
         directory.evict(id).unwrap();
         assert!(directory.held_bytes() <= (64 << 20) / TOMBSTONES_SHARE);
     }
     directory.check_invariants();
     let vast = "x".repeat(8 << 20);
-    let id = written_session_id(directory.write(&vast, &emitter.next(b"{}"), 1));
+    let id = written_session_id(directory.write(&vast, &emitter.next_event(b"{}"), 1));
     directory.evict(id).unwrap();
     assert!(directory.tombstone(&vast).is_none(), "a name larger than the tombstone limit must not be kept");
 }
@@ -138,7 +138,7 @@ fn publishing_succeeds_with_any_memory_budget() {
         let mut emitter = Emitter::default();
         for number in 0..600 {
             let raw = vec![b'x'; [300, 3, 40_000, 900, 17_000][number % 5]];
-            let event = emitter.next(&raw);
+            let event = emitter.next_event(&raw);
             let own = number * 7 % 2;
             let written = write_with_eviction(&mut all, own, NAMES[number * 5 % 6], &event, number as u64);
             assert!(matches!(written.admission, Admission::Placed { .. }));
@@ -151,11 +151,11 @@ fn publishing_succeeds_with_any_memory_budget() {
 
 #[test]
 fn iteration_visits_each_session_once_despite_evictions() {
-    let mut directory = directory(8 << 20);
+    let mut directory = directory_with_capacity(8 << 20);
     let mut emitter = Emitter::default();
     let names: Vec<String> = (0..40).map(|number| format!("session-{number}")).collect();
     for name in &names {
-        directory.write(name, &emitter.next(b"{}"), 1).unwrap();
+        directory.write(name, &emitter.next_event(b"{}"), 1).unwrap();
     }
     let mut held = Vec::new();
     let mut gone = Vec::new();
@@ -175,14 +175,14 @@ fn iteration_visits_each_session_once_despite_evictions() {
                 // ahead. Add new sessions on both sides.
                 directory.evict(id).unwrap();
                 if held.len() % 2 == 0 {
-                    directory.write(&name, &emitter.next(b"{}"), 2).unwrap();
+                    directory.write(&name, &emitter.next_event(b"{}"), 2).unwrap();
                 }
                 if held.len() % 3 == 0 {
                     next.map(|id| directory.evict(id).unwrap());
                 }
                 if held.len() <= 10 {
-                    directory.write(&format!("{name}-new"), &emitter.next(b"{}"), 2).unwrap();
-                    directory.write(&format!("behind-{name}"), &emitter.next(b"{}"), 2).unwrap();
+                    directory.write(&format!("{name}-new"), &emitter.next_event(b"{}"), 2).unwrap();
+                    directory.write(&format!("behind-{name}"), &emitter.next_event(b"{}"), 2).unwrap();
                 }
                 held.push(name.to_string());
             }
@@ -200,7 +200,7 @@ proptest! {
     /// Compares recency, names and tombstones with a map from name to `(tick, step, events)`.
     #[test]
     fn directory_matches_a_naive_model(steps in prop::collection::vec((0usize..6, 0u64..3, 0u8..8), 1..120)) {
-        let mut directory = directory(3 * CHUNK_BYTES);
+        let mut directory = directory_with_capacity(3 * CHUNK_BYTES);
         let mut emitter = Emitter::default();
         let mut model: HashMap<&str, (u64, usize, usize)> = HashMap::new();
         let mut evicted: HashSet<&str> = HashSet::new();
@@ -222,7 +222,7 @@ proptest! {
                 _ => {
                     let before = directory.session(name);
                     let tick = 5 + step as u64 - lag.min(step as u64);
-                    match directory.write(name, &emitter.next(&raw), tick) {
+                    match directory.write(name, &emitter.next_event(&raw), tick) {
                         Ok(written) => {
                             prop_assert_eq!(written.created, !model.contains_key(name));
                             let entry = model.entry(name).or_insert((tick, step, 0));
@@ -239,7 +239,7 @@ proptest! {
             }
             directory.check_invariants();
             let oldest = model.iter().min_by_key(|(_, entry)| (entry.0, entry.1)).map(|(name, entry)| (entry.0, *name));
-            let found = directory.oldest().map(|(tick, id)| (tick, directory.name(id).unwrap().to_string()));
+            let found = directory.oldest().map(|(tick, id)| (tick, directory.session_name(id).unwrap().to_string()));
             prop_assert_eq!(found, oldest.map(|(tick, name)| (tick, name.to_string())));
             for name in NAMES {
                 let events = directory.session(name).map(|id| directory.buffer(id).unwrap().len());

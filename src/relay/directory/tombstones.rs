@@ -40,7 +40,7 @@ impl Tombstones {
         }
     }
 
-    pub(super) fn evicted_arrival(&self) -> u64 {
+    pub(super) fn highest_evicted_arrival(&self) -> u64 {
         self.evicted_arrival
     }
 

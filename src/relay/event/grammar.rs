@@ -27,7 +27,7 @@ pub(super) fn event_type_scope(kind: &str) -> Option<Scope> {
     if first == "x" {
         return vendor_type_scope(rest);
     }
-    if !CATEGORIES.contains(&first) || !is_dotted_tokens(rest) {
+    if !CATEGORIES.contains(&first) || !is_dot_separated_tokens(rest) {
         return None;
     }
     Some(match (first, rest) {
@@ -42,7 +42,7 @@ pub(super) fn event_type_scope(kind: &str) -> Option<Scope> {
 fn vendor_type_scope(rest: &str) -> Option<Scope> {
     let (vendor, tokens) = rest.split_once('.')?;
     let (category, name) = tokens.split_once('.')?;
-    if !is_vendor(vendor) || !is_dotted_tokens(category) || !is_dotted_tokens(name) {
+    if !is_valid_vendor_name(vendor) || !is_dot_separated_tokens(category) || !is_dot_separated_tokens(name) {
         return None;
     }
     Some(if category == "control" { Scope::Command } else { Scope::Session })
@@ -50,11 +50,11 @@ fn vendor_type_scope(rest: &str) -> Option<Scope> {
 
 /// Returns whether a type consists of two or more dotted tokens, whatever its category.
 pub(super) fn is_dotted_name(kind: &str) -> bool {
-    kind.contains('.') && is_dotted_tokens(kind)
+    kind.contains('.') && is_dot_separated_tokens(kind)
 }
 
 /// Returns whether the text is one or more tokens of `a-z0-9_`, joined by dots.
-fn is_dotted_tokens(text: &str) -> bool {
+fn is_dot_separated_tokens(text: &str) -> bool {
     let mut in_token = false;
     for byte in text.bytes() {
         in_token = match byte {
@@ -66,7 +66,7 @@ fn is_dotted_tokens(text: &str) -> bool {
     in_token
 }
 
-fn is_vendor(vendor: &str) -> bool {
+fn is_valid_vendor_name(vendor: &str) -> bool {
     !vendor.is_empty() && vendor.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-'))
 }
 

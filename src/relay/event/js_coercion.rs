@@ -6,11 +6,11 @@ use std::borrow::Cow;
 
 use crate::wire::json::{self, Kind, Value};
 
-/// Prefix of a [`encode_match_key`]. A string in a filter cannot contain `*`, so it never equals a key.
+/// Prefix of a [`scalar_to_filter_text`]. A string in a filter cannot contain `*`, so it never equals a key.
 const KEY_PREFIX: &str = "*\0";
 
 /// Returns the text of a string. A string with a lone surrogate has no UTF-8 form and keeps its escaped spelling.
-pub(in crate::relay) fn string_text(value: Value<'_>) -> Option<Cow<'_, str>> {
+pub(in crate::relay) fn unescaped_string(value: Value<'_>) -> Option<Cow<'_, str>> {
     value.raw_string().map(|raw| json::unescape(raw).unwrap_or(Cow::Borrowed(raw)))
 }
 
@@ -33,7 +33,7 @@ pub(in crate::relay) fn is_truthy(value: Value<'_>) -> bool {
 }
 
 /// Encodes a JSON number or boolean as text, so that filters can match it where the schema expects another type.
-pub(in crate::relay) fn encode_match_key(scalar: &str) -> String {
+pub(in crate::relay) fn scalar_to_filter_text(scalar: &str) -> String {
     match (parse_whole_number(scalar), scalar.parse::<f64>()) {
         (Some(integer), _) => format!("{KEY_PREFIX}{integer}"),
         (None, Ok(number)) => format!("{KEY_PREFIX}{:?}", number.clamp(f64::MIN, f64::MAX)),
@@ -41,7 +41,7 @@ pub(in crate::relay) fn encode_match_key(scalar: &str) -> String {
     }
 }
 
-/// Returns the JSON scalar that a [`encode_match_key`] encodes, or `None` for ordinary text.
-pub(in crate::relay) fn decode_match_key(text: &str) -> Option<&str> {
+/// Returns the JSON scalar that a [`scalar_to_filter_text`] encodes, or `None` for ordinary text.
+pub(in crate::relay) fn scalar_from_filter_text(text: &str) -> Option<&str> {
     text.strip_prefix(KEY_PREFIX)
 }

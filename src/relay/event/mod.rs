@@ -26,7 +26,7 @@ pub use attribute::{ATTRIBUTES, Attribute, Capture, Position, Scalar, Scope, Sev
 pub use batch::Batch;
 pub use fingerprint::Fingerprinter;
 pub use grammar::is_extension_name;
-pub(super) use parser::survives_lowering;
+pub(super) use parser::is_attribute_kept_when_redacting;
 pub use parser::{EventError, IncrementalParse, Parser};
 
 /// The time of an event whose `time` is not a timestamp. It precedes the year 0, so a range of times can exclude it.
@@ -47,7 +47,7 @@ impl Span {
     const ABSENT: Self = Self { start: 0, len: 0, unescaped: false };
 
     #[inline(always)]
-    fn resolve<'a>(self, raw: &'a str, text: &'a str) -> &'a str {
+    fn slice_text<'a>(self, raw: &'a str, text: &'a str) -> &'a str {
         let store = if self.unescaped { text } else { raw };
         let start = self.start as usize;
         let found = store.get(start..start + self.len as usize);
@@ -150,7 +150,7 @@ impl<'a> Event<'a> {
     #[must_use]
     pub fn attribute(&self, attribute: Attribute) -> Option<&'a str> {
         let span = self.meta.attributes[attribute as usize];
-        (span.len > 0 || span.start > 0).then(|| span.resolve(self.raw, self.text))
+        (span.len > 0 || span.start > 0).then(|| span.slice_text(self.raw, self.text))
     }
 
     fn required_attribute(&self, attribute: Attribute) -> &'a str {
@@ -257,7 +257,7 @@ impl<'a> Event<'a> {
     #[must_use]
     pub fn extension(&self, name: &str) -> Option<Scalar<'a>> {
         let at = self.extensions.binary_search_by(|extension| self.span_text(extension.name).cmp(name)).ok()?;
-        Some(self.extension_scalar(self.extensions[at].value))
+        Some(self.extension_value_to_scalar(self.extensions[at].value))
     }
 
     /// Returns all extension attributes, sorted by name.
@@ -265,14 +265,14 @@ impl<'a> Event<'a> {
         let event = *self;
         self.extensions
             .iter()
-            .map(move |extension| (event.span_text(extension.name), event.extension_scalar(extension.value)))
+            .map(move |extension| (event.span_text(extension.name), event.extension_value_to_scalar(extension.value)))
     }
 
     fn span_text(&self, span: Span) -> &'a str {
-        span.resolve(self.raw, self.text)
+        span.slice_text(self.raw, self.text)
     }
 
-    fn extension_scalar(&self, value: ExtensionValue) -> Scalar<'a> {
+    fn extension_value_to_scalar(&self, value: ExtensionValue) -> Scalar<'a> {
         match value {
             ExtensionValue::Text(span) => Scalar::Text(self.span_text(span)),
             ExtensionValue::Integer(integer) => Scalar::Integer(integer),

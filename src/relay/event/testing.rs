@@ -4,7 +4,7 @@ use crate::relay::event::{Event, Fingerprinter, Parser};
 
 /// Calls `inspect` with an event that has these JSON members, plus defaults for `aep`, `id`, `time`, `source` and
 /// `agent`.
-pub(in crate::relay) fn with_event<R>(members: &str, inspect: impl FnOnce(Event<'_>) -> R) -> R {
+pub(in crate::relay) fn with_event_from_members<R>(members: &str, inspect: impl FnOnce(Event<'_>) -> R) -> R {
     let mut text = format!("{{{members}");
     for (name, member) in [
         ("aep", r#""aep":"0.1""#),

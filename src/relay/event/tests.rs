@@ -4,19 +4,19 @@ use super::*;
 use crate::wire::json::JsonErrorKind;
 use proptest::prelude::*;
 
-fn parser() -> Parser {
+fn new_parser() -> Parser {
     Parser::new(Fingerprinter::new())
 }
 
 fn parse_into_batch(text: &str) -> Batch {
     let mut batch = Batch::default();
-    let mut parser = parser();
+    let mut parser = new_parser();
     batch.push(parser.parse(text.as_bytes()).unwrap_or_else(|fault| panic!("{fault}: {text}")));
     batch
 }
 
 fn parse_error(text: &str) -> EventError {
-    match parser().parse(text.as_bytes()) {
+    match new_parser().parse(text.as_bytes()) {
         Ok(_) => panic!("accepted: {text}"),
         Err(fault) => fault,
     }
@@ -31,7 +31,7 @@ fn rejected_attribute(text: &str) -> String {
 }
 
 /// Returns a session event with one member added or replaced. An empty `value` removes it.
-fn event_with(name: &str, value: &str) -> String {
+fn event_json_with_member(name: &str, value: &str) -> String {
     let mut members = vec![
         ("aep", r#""0.1""#),
         ("id", r#""i1""#),
@@ -49,8 +49,8 @@ fn event_with(name: &str, value: &str) -> String {
     json_object(&members)
 }
 
-fn event_without(name: &str) -> String {
-    event_with(name, "")
+fn event_json_without_member(name: &str) -> String {
+    event_json_with_member(name, "")
 }
 
 fn json_object(members: &[(&str, &str)]) -> String {
@@ -87,7 +87,7 @@ fn every_attribute_is_read() {
 
 #[test]
 fn omitted_attributes_get_their_defaults() {
-    let batch = parse_into_batch(&event_with("seq", "0"));
+    let batch = parse_into_batch(&event_json_with_member("seq", "0"));
     let event = batch.event(0);
     assert_eq!((event.epoch(), event.severity(), event.capture()), (0, Severity::Info, Capture::Metadata));
     assert_eq!(event.attribute(Attribute::Run), None);
@@ -118,22 +118,26 @@ fn each_rule_accepts_valid_values_and_names_invalid_attributes() {
         ("zone", "-9223372036854775808", &["{}", "[]", "null", "1.5", "1e2", "9223372036854775808", "\"\\ud800\""]),
         ("abcdefghij0123456789", "\"\"", &["null"]),
     ] {
-        parse_into_batch(&event_with(name, right));
+        parse_into_batch(&event_json_with_member(name, right));
         for wrong in wrong {
-            assert_eq!(rejected_attribute(&event_with(name, wrong)), name, "{name}={wrong}");
+            assert_eq!(rejected_attribute(&event_json_with_member(name, wrong)), name, "{name}={wrong}");
         }
     }
     for name in ["", "Zone", "acme_ext", "a.b", "é", "abcdefghij0123456789x", "Seq", "a\\ud800"] {
-        assert_eq!(rejected_attribute(&event_with(name, "1")), name, "the name is not a valid extension name");
+        assert_eq!(
+            rejected_attribute(&event_json_with_member(name, "1")),
+            name,
+            "the name is not a valid extension name"
+        );
     }
 }
 
 #[test]
 fn missing_required_attribute_is_rejected() {
     for name in ["aep", "id", "time", "source", "agent", "session", "seq"] {
-        assert_eq!(rejected_attribute(&event_without(name)), name);
+        assert_eq!(rejected_attribute(&event_json_without_member(name)), name);
     }
-    assert_eq!(parse_error(&event_without("type")), EventError::Undotted);
+    assert_eq!(parse_error(&event_json_without_member("type")), EventError::Undotted);
 }
 
 #[test]
@@ -180,19 +184,19 @@ fn each_scope_enforces_its_required_and_forbidden_attributes() {
 #[test]
 fn repeated_members_are_refused_after_unescaping() {
     for repeated in [r#","id":"i1""#, r#","\u0069d":"i2""#, r#","data":{},"data":{}"#, r#","zone":1,"zone":1"#] {
-        let mut text = event_with("seq", "1");
+        let mut text = event_json_with_member("seq", "1");
         text.insert_str(text.len() - 1, repeated);
         assert!(matches!(parse_error(&text), EventError::Invalid { rule: "must not be repeated", .. }), "{text}");
     }
     // Many extension attributes, the repeated one written in two ways, far apart.
-    let mut text = event_with("seq", "1");
+    let mut text = event_json_with_member("seq", "1");
     let many: String = (0..1000).map(|number| format!(",\"z{number}\":{number}")).collect();
     text.insert_str(text.len() - 1, &many);
     assert_eq!(parse_into_batch(&text).event(0).extension("z999"), Some(Scalar::Integer(999)));
     text.insert_str(text.len() - 1, r#","\u007a500":1"#);
     assert_eq!(rejected_attribute(&text), "z500");
     // Members inside `data` are not checked.
-    parse_into_batch(&event_with("data", r#"{"a":1,"a":2,"\ud800":"\ud800"}"#));
+    parse_into_batch(&event_json_with_member("data", r#"{"a":1,"a":2,"\ud800":"\ud800"}"#));
 }
 
 #[test]
@@ -207,10 +211,10 @@ fn escaped_names_and_values_are_unescaped() {
 }
 
 #[test]
-fn delivered_bytes_are_the_received_ones() {
-    let text = event_with("data", "{ \"a\" : [ 1 , \"x y\" ] }");
+fn event_bytes_are_kept_except_for_outer_whitespace_and_multiline_compaction() {
+    let text = event_json_with_member("data", "{ \"a\" : [ 1 , \"x y\" ] }");
     let around = format!(" \t{text}\r\n ");
-    let mut parser = parser();
+    let mut parser = new_parser();
     assert_eq!(
         parser.parse(around.as_bytes()).unwrap().raw(),
         text.as_bytes(),
@@ -229,13 +233,13 @@ fn delivered_bytes_are_the_received_ones() {
         );
     }
     // Unicode line separators and escaped newlines are not line breaks.
-    let odd = event_with("data", "{\"a\":\"\u{2028}\u{85}data: x\\n\"}");
+    let odd = event_json_with_member("data", "{\"a\":\"\u{2028}\u{85}data: x\\n\"}");
     assert_eq!(parser.parse(odd.as_bytes()).unwrap().raw(), odd.as_bytes());
 }
 
 #[test]
 fn numbers_in_data_keep_their_digits() {
-    let mut parser = parser();
+    let mut parser = new_parser();
     for number in [
         "9007199254740993",
         "9223372036854775808",
@@ -246,21 +250,21 @@ fn numbers_in_data_keep_their_digits() {
         "1000000000000000000e0",
         "1234567890123456789012345678901234567890123456789012345678901234567890",
     ] {
-        let text = event_with("data", &format!("{{\"n\":{number}}}"));
+        let text = event_json_with_member("data", &format!("{{\"n\":{number}}}"));
         assert_eq!(parser.parse(text.as_bytes()).unwrap().raw(), text.as_bytes());
     }
     for spaces in 0..128 {
         let pad = " ".repeat(spaces);
-        let text = event_with("data", &format!("{{\"p\":\"{pad}\",\"v\":3077999.0000000000000000}}"));
+        let text = event_json_with_member("data", &format!("{{\"p\":\"{pad}\",\"v\":3077999.0000000000000000}}"));
         assert_eq!(parser.parse(text.as_bytes()).unwrap().raw(), text.as_bytes());
     }
-    let text = event_with("zone", "9007199254740993");
+    let text = event_json_with_member("zone", "9007199254740993");
     assert_eq!(parse_into_batch(&text).event(0).extension("zone"), Some(Scalar::Integer(9_007_199_254_740_993)));
 }
 
 #[test]
 fn errors_identify_byte_order_mark_nul_invalid_utf8_and_excess_depth() {
-    let text = event_with("data", "{\"a\":\"@\"}");
+    let text = event_json_with_member("data", "{\"a\":\"@\"}");
     for (bytes, kind, word) in [
         (format!("\u{feff}{text}").into_bytes(), JsonErrorKind::ByteOrderMark, "byte order mark"),
         (text.replace('@', "\0").into_bytes(), JsonErrorKind::Nul, "NUL"),
@@ -270,14 +274,15 @@ fn errors_identify_byte_order_mark_nul_invalid_utf8_and_excess_depth() {
         (format!("{text}{text}").into_bytes(), JsonErrorKind::Trailing, "after"),
         (b" ".to_vec(), JsonErrorKind::Empty, "no JSON value"),
     ] {
-        let mut parser = parser();
+        let mut parser = new_parser();
         let fault = parser.parse(&bytes).unwrap_err();
         assert!(matches!(&fault, EventError::Json(json) if json.kind == kind), "{fault:?}");
         assert!(fault.to_string().contains(word), "{fault}");
     }
     parse_into_batch(&text.replace('@', "\\u0000"));
     // The event itself is the first level.
-    let deep = |levels: usize| event_with("data", &format!("{}1{}", "{\"a\":".repeat(levels), "}".repeat(levels)));
+    let deep =
+        |levels: usize| event_json_with_member("data", &format!("{}1{}", "{\"a\":".repeat(levels), "}".repeat(levels)));
     parse_into_batch(&deep(127));
     let fault = parse_error(&deep(128));
     assert!(fault.to_string().starts_with("nesting deeper than 128"), "{fault}");
@@ -326,14 +331,14 @@ fn error_for_a_rejected_event_includes_its_id() {
 #[test]
 fn errors_truncate_long_member_names() {
     let name = "é".repeat(100_000);
-    let fault = parse_error(&event_with(&name, "1"));
+    let fault = parse_error(&event_json_with_member(&name, "1"));
     assert!(fault.to_string().len() < 400, "{}", fault.to_string().len());
 }
 
 #[test]
 fn every_truncated_event_is_a_json_error() {
-    let text = event_with("data", "{\"a\":[1,\"\\u00e9€\",null]}");
-    let mut parser = parser();
+    let text = event_json_with_member("data", "{\"a\":[1,\"\\u00e9€\",null]}");
+    let mut parser = new_parser();
     for end in 0..text.len() {
         assert!(matches!(parser.parse(&text.as_bytes()[..end]), Err(EventError::Json(_))), "{end}");
     }
@@ -342,12 +347,12 @@ fn every_truncated_event_is_a_json_error() {
 #[test]
 fn batched_events_keep_their_own_text_and_attributes() {
     let texts = [
-        event_with("session", r#""a\nb""#),
-        event_with("zone", r#""eu""#),
-        event_with("zone", r#""\u0075s""#),
-        event_without("nothing"),
+        event_json_with_member("session", r#""a\nb""#),
+        event_json_with_member("zone", r#""eu""#),
+        event_json_with_member("zone", r#""\u0075s""#),
+        event_json_without_member("nothing"),
     ];
-    let mut parser = parser();
+    let mut parser = new_parser();
     let mut batch = Batch::default();
     assert!(batch.is_empty());
     for text in &texts {
@@ -371,22 +376,26 @@ fn batched_events_keep_their_own_text_and_attributes() {
 
 #[test]
 fn fingerprints_depend_only_on_source_and_id() {
-    let mut parser = parser();
+    let mut parser = new_parser();
     let mut print = |text: String| parser.parse(text.as_bytes()).unwrap().fingerprint();
-    let one = print(event_with("seq", "1"));
-    assert_eq!(print(event_with("seq", "2")), one);
-    assert_eq!(print(event_with("id", r#""\u0069\u0031""#)), one, "the fingerprint should use the unescaped id");
-    assert_ne!(print(event_with("id", r#""i2""#)), one);
-    assert_ne!(print(event_with("source", r#""other""#)), one);
+    let one = print(event_json_with_member("seq", "1"));
+    assert_eq!(print(event_json_with_member("seq", "2")), one);
+    assert_eq!(
+        print(event_json_with_member("id", r#""\u0069\u0031""#)),
+        one,
+        "the fingerprint should use the unescaped id"
+    );
+    assert_ne!(print(event_json_with_member("id", r#""i2""#)), one);
+    assert_ne!(print(event_json_with_member("source", r#""other""#)), one);
 }
 
 #[test]
 fn parser_buffers_shrink_after_a_huge_event() {
-    let mut parser = parser();
+    let mut parser = new_parser();
     let many: String = (0..200_000).map(|number| format!("\"z{number}\":1,")).collect();
-    let text = event_with("seq", "1").replacen('{', &format!("{{\n{many}"), 1);
+    let text = event_json_with_member("seq", "1").replacen('{', &format!("{{\n{many}"), 1);
     assert_eq!(parser.parse(text.as_bytes()).unwrap().extensions().len(), 200_000);
-    let small = event_with("seq", "1");
+    let small = event_json_with_member("seq", "1");
     parser.parse(small.as_bytes()).unwrap();
     assert!(parser.capacity_bytes() <= 4 << 20, "{}", parser.capacity_bytes());
 }
@@ -426,8 +435,8 @@ fn mutated_event() -> impl Strategy<Value = String> {
     ]);
     prop::collection::vec((names, values), 0..4).prop_map(|changes| {
         let mut changes = changes.into_iter();
-        let Some((name, value)) = changes.next() else { return event_with("seq", "1") };
-        let mut text = event_with(name, value);
+        let Some((name, value)) = changes.next() else { return event_json_with_member("seq", "1") };
+        let mut text = event_json_with_member(name, value);
         for (name, value) in changes {
             text.insert_str(text.len() - 1, &format!(",\"{name}\":{value}"));
         }
@@ -438,8 +447,8 @@ fn mutated_event() -> impl Strategy<Value = String> {
 proptest! {
     #[test]
     fn parser_agrees_with_serde_json_and_accepted_events_reparse_identically(text in mutated_event()) {
-        let mut first = parser();
-        let mut again = parser();
+        let mut first = new_parser();
+        let mut again = new_parser();
         match first.parse(text.as_bytes()) {
             Ok(event) => {
                 serde_json::from_slice::<serde::de::IgnoredAny>(text.as_bytes()).unwrap();
@@ -467,16 +476,16 @@ proptest! {
     fn json_accepted_by_simd_json_is_accepted(text in mutated_event()) {
         let mut scratch = text.clone().into_bytes();
         if simd_json::to_tape(&mut scratch).is_ok() {
-            prop_assert!(!matches!(parser().parse(text.as_bytes()), Err(EventError::Json(_))), "{}", text);
+            prop_assert!(!matches!(new_parser().parse(text.as_bytes()), Err(EventError::Json(_))), "{}", text);
         }
     }
 
     #[test]
     fn one_changed_byte_never_panics(at in 0_usize..200, byte in any::<u8>()) {
-        let mut text = event_with("data", "{\"a\":[1,\"\\u00e9\"]}").into_bytes();
+        let mut text = event_json_with_member("data", "{\"a\":[1,\"\\u00e9\"]}").into_bytes();
         let at = at % text.len();
         text[at] = byte;
-        if let Ok(event) = parser().parse(&text) {
+        if let Ok(event) = new_parser().parse(&text) {
             prop_assert!(event.position().is_some() || event.scope() != Scope::Session);
         }
     }

@@ -21,10 +21,10 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use crate::base::footprint;
+use crate::base::memory_footprint;
 use crate::engine::service::{ConnId, Outbox, Pushed, Run};
 use crate::limits::QueueShare;
-use crate::protocol::binding::Binding;
+use crate::protocol::transport_binding::Binding;
 
 use crate::relay::event::{Event, Position, Severity};
 use crate::relay::fanout::positions::ConsumerPositionLog;
@@ -99,7 +99,7 @@ impl Consumer {
     }
 
     #[must_use]
-    pub fn binding(&self) -> Binding {
+    pub fn transport_binding(&self) -> Binding {
         self.binding
     }
 
@@ -116,26 +116,26 @@ impl Consumer {
         self.wants_cursor_events
     }
 
-    /// Appends a cursor on its own for this consumer. See [`cursor::append_cursor`] for the arguments.
-    pub(crate) fn append_cursor(&self, out: &mut Vec<u8>, sub: &str, text: &[u8], ends_replay: bool) {
+    /// Appends a cursor on its own for this consumer. See [`cursor::append_cursor_message`] for the arguments.
+    pub(crate) fn append_cursor_message(&self, out: &mut Vec<u8>, sub: &str, text: &[u8], ends_replay: bool) {
         match self.binding {
             Binding::Stream(framing) if self.wants_cursor_events => {
-                cursor::append_cursor_event(out, framing, text, ends_replay);
+                cursor::append_named_sse_cursor_event(out, framing, text, ends_replay);
             }
-            binding => cursor::append_cursor(out, binding, sub, text, ends_replay),
+            binding => cursor::append_cursor_message(out, binding, sub, text, ends_replay),
         }
     }
 
     /// Queues a cursor message. A cursor must not overtake a `dropped` notice and must not cause a disconnection, so a
     /// slow consumer gets one only after its queue has drained.
-    pub(crate) fn push_cursor(&mut self, out: &mut dyn Outbox, frame: &[u8]) {
+    pub(crate) fn push_or_defer_cursor(&mut self, out: &mut dyn Outbox, frame: &[u8]) {
         if !self.ended && (self.dropped > 0 || self.push_frame(out, frame) == PushOutcome::NoRoom) {
-            self.defer_cursor(out);
+            self.defer_cursor_until_drained(out);
         }
     }
 
     /// Records that the consumer must get a cursor once its queue has drained.
-    pub(crate) fn defer_cursor(&mut self, out: &mut dyn Outbox) {
+    pub(crate) fn defer_cursor_until_drained(&mut self, out: &mut dyn Outbox) {
         self.missed_cursor = true;
         out.notify_drained(self.conn);
     }
@@ -209,11 +209,11 @@ impl Consumer {
         {
             return PushOutcome::NoRoom;
         }
-        let mark = self.next_queue_mark(run.len);
+        let mark = self.advance_offset_for_push(run.len);
         match out.push_run(self.conn, run, room, mark) {
             Pushed::Queued => PushOutcome::Queued,
             Pushed::Full => {
-                self.undo_queue_mark(run.len);
+                self.undo_offset_for_failed_push(run.len);
                 PushOutcome::NoRoom
             }
             Pushed::Gone | Pushed::NotOpen | Pushed::Stale => PushOutcome::Gone,
@@ -231,12 +231,12 @@ impl Consumer {
 
     /// Queues a frame that must not be dropped, such as a reply or a comment.
     pub fn push_frame(&mut self, out: &mut dyn Outbox, bytes: &[u8]) -> PushOutcome {
-        let mark = self.next_queue_mark(message::length_as_u32(bytes));
+        let mark = self.advance_offset_for_push(message::length_as_u32(bytes));
         match out.push(self.conn, bytes, mark) {
             Pushed::Queued => PushOutcome::Queued,
             Pushed::Gone | Pushed::NotOpen | Pushed::Stale => PushOutcome::Gone,
             Pushed::Full => {
-                self.undo_queue_mark(message::length_as_u32(bytes));
+                self.undo_offset_for_failed_push(message::length_as_u32(bytes));
                 PushOutcome::NoRoom
             }
         }
@@ -252,16 +252,16 @@ impl Consumer {
         }
     }
 
-    /// Queues replay frames that were counted with [`Consumer::advance_log_offset`]. They may exceed the queue's limit, since an
+    /// Queues replay frames that were counted with [`Consumer::advance_position_log_offset`]. They may exceed the queue's limit, since an
     /// owner's next page is requested only after the previous one has drained.
-    pub fn push_page(&mut self, out: &mut dyn Outbox, frames: &[u8]) {
-        let mark = self.next_queue_mark(0);
+    pub fn push_replay_frames(&mut self, out: &mut dyn Outbox, frames: &[u8]) {
+        let mark = self.advance_offset_for_push(0);
         out.push_always(self.conn, frames, mark);
     }
 
     /// Advances the position log's offset by `len` bytes that will be pushed later.
-    pub fn advance_log_offset(&mut self, len: u32) {
-        self.next_queue_mark(len);
+    pub fn advance_position_log_offset(&mut self, len: u32) {
+        self.advance_offset_for_push(len);
     }
 
     /// Queues the `dropped` notice with `push`, which decides whether the queue's limit applies. Returns whether it was
@@ -272,23 +272,23 @@ impl Consumer {
             binding => message::encode_dropped(binding, self.dropped),
         };
         let len = message::length_as_u32(&announcement);
-        let mark = self.next_queue_mark(len);
+        let mark = self.advance_offset_for_push(len);
         let queued = push(self.conn, &announcement, mark) == Pushed::Queued;
         if queued {
             self.dropped = 0;
         } else {
-            self.undo_queue_mark(len);
+            self.undo_offset_for_failed_push(len);
         }
         queued
     }
 
-    fn next_queue_mark(&mut self, len: u32) -> u64 {
-        self.positions.as_mut().map_or(OWN_MARK, |positions| positions.next_queue_mark(len))
+    fn advance_offset_for_push(&mut self, len: u32) -> u64 {
+        self.positions.as_mut().map_or(OWN_MARK, |positions| positions.advance_offset_for_push(len))
     }
 
-    fn undo_queue_mark(&mut self, len: u32) {
+    fn undo_offset_for_failed_push(&mut self, len: u32) {
         if let Some(positions) = &mut self.positions {
-            positions.undo_queue_mark(len);
+            positions.undo_offset_for_failed_push(len);
         }
     }
 
@@ -336,8 +336,8 @@ impl Consumer {
     }
 
     /// Returns the memory of the remembered commands, in bytes.
-    pub(crate) fn command_bytes(&self) -> usize {
-        self.delivered_commands().map_or(0, HashSet::len) * footprint::table_entry_bytes::<u128>()
+    pub(crate) fn delivered_command_bytes(&self) -> usize {
+        self.delivered_commands().map_or(0, HashSet::len) * memory_footprint::table_entry_bytes::<u128>()
     }
 
     pub fn clear_delivered_commands(&mut self) {

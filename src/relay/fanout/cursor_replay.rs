@@ -14,9 +14,9 @@
 
 use std::sync::Arc;
 
-use crate::base::footprint;
+use crate::base::memory_footprint;
 use crate::engine::service::CoreId;
-use crate::protocol::owners::{CoreMask, Owners, PerCoreNumbers};
+use crate::protocol::core_ownership::{CoreMask, Owners, PerCoreNumbers};
 use crate::protocol::paging::Paging;
 use crate::relay::cursor::{
     CursorScope, CursorStart, CursorTimeline, GapReason, LiveCursor, ResumePoint, SPREAD_MAX, UncheckedTag,
@@ -88,7 +88,7 @@ impl CursorReplay {
         let start = timeline.translate_imported_cursor(start);
         let (point, gap) = match &start {
             CursorStart::Now | CursorStart::Start => (None, None),
-            CursorStart::After(cursor) => match timeline.resolve(cursor) {
+            CursorStart::After(cursor) => match timeline.resolve_to_resume_point(cursor) {
                 Some(point) => (Some(Arc::clone(&point)), point.may_cover_lost_events().then_some(GapReason::Evicted)),
                 None => (None, Some(GapReason::UnknownCursor)),
             },
@@ -97,7 +97,7 @@ impl CursorReplay {
         let mut uneven = (CoreMask::NONE, 0);
         if let Some(point) = &point {
             let highest;
-            (replay.progress, highest) = cursor_entry_ranges(point, filter, watched, owners);
+            (replay.progress, highest) = resume_arrival_range_per_owner(point, filter, watched, owners);
             for owner in watched.iter().filter(|owner| replay.progress.get(*owner) < highest.get(*owner)) {
                 uneven = (uneven.0.union(CoreMask::single(owner)), uneven.1.max(highest.get(owner).unwrap_or(0)));
             }
@@ -126,12 +126,12 @@ impl CursorReplay {
     /// Returns the heap size in bytes of a replay from `watched` owners with one page request, excluding the cursor
     /// that it began with.
     pub(super) fn footprint(watched: usize) -> usize {
-        footprint::allocation_bytes(size_of::<Self>())
-            + PerCoreNumbers::footprint(watched)
-            + footprint::allocation_bytes(size_of::<ArrivalRound>())
+        memory_footprint::allocation_bytes(size_of::<Self>())
+            + PerCoreNumbers::memory_bytes(watched)
+            + memory_footprint::allocation_bytes(size_of::<ArrivalRound>())
     }
 
-    pub(super) fn owners(&self) -> CoreMask {
+    pub(super) fn owners_to_read(&self) -> CoreMask {
         self.progress.cores()
     }
 
@@ -197,26 +197,26 @@ impl CursorReplay {
                     }
                     end = if uneven.0.without(*up_to_date).is_empty() { 0 } else { uneven.1 };
                 } else {
-                    self.progress = PerCoreNumbers::new(self.owners(), 0);
+                    self.progress = PerCoreNumbers::new(self.owners_to_read(), 0);
                 }
                 self.levelling = OwnerAlignment::new(&self.progress, snapshots, end);
                 cursor.text()
             }
         };
-        self.begin_pass(unread);
+        self.begin_pass_over_owners(unread);
         Some(text)
     }
 
     /// Starts again from the oldest event, because the archive has rejected the cursor.
     pub(super) fn restart_from_oldest(&mut self, snapshots: &PerCoreNumbers, unread: &mut CoreMask) {
-        self.progress = PerCoreNumbers::new(self.owners(), 0);
+        self.progress = PerCoreNumbers::new(self.owners_to_read(), 0);
         self.levelling = OwnerAlignment::new(&self.progress, snapshots, 0);
-        self.begin_pass(unread);
+        self.begin_pass_over_owners(unread);
     }
 
     /// Makes every owner unread for the next levelling pass, or else for the rest of the replay.
-    fn begin_pass(&mut self, unread: &mut CoreMask) {
-        *unread = self.owners();
+    fn begin_pass_over_owners(&mut self, unread: &mut CoreMask) {
+        *unread = self.owners_to_read();
         if let Some(levelling) = &mut self.levelling {
             levelling.level = levelling.level.saturating_add(levelling.pass_length).min(levelling.end);
             levelling.pass_length = levelling.pass_length.saturating_mul(PASS_GROWTH);
@@ -250,7 +250,7 @@ impl CursorReplay {
     }
 
     /// Returns the request that reads this pass for all owners from the archive, unless that is needless or done.
-    pub(super) fn multi_owner_request(&self, snapshots: &PerCoreNumbers) -> Option<ReadProgress> {
+    pub(super) fn multi_owner_archive_request(&self, snapshots: &PerCoreNumbers) -> Option<ReadProgress> {
         let opening = self.opening.as_ref().filter(|opening| opening.needs_archive)?;
         let level = self.levelling.map_or(u64::MAX, |levelling| levelling.level);
         // An owner that is ahead of this pass is included, so that its gap is reported before any event.
@@ -279,30 +279,30 @@ impl CursorReplay {
     }
 
     /// Returns whether owners are being read only up to a common level, so that none of them goes live.
-    pub(super) fn is_aligning_owners(&self) -> bool {
+    pub(super) fn is_reading_owners_to_common_arrival(&self) -> bool {
         self.levelling.is_some()
     }
 
     /// Ends a levelling pass and makes the owners unread again. Returns the consumer's cursor, unless the pass was the
     /// last.
-    pub(super) fn end_pass(&mut self, unread: &mut CoreMask, core: &LiveCursor) -> Option<String> {
+    pub(super) fn finish_owner_alignment_pass(&mut self, unread: &mut CoreMask, core: &LiveCursor) -> Option<String> {
         let OwnerAlignment { level, end, .. } = self.levelling?;
         self.levelling.take_if(|_| level == end);
-        self.begin_pass(unread);
+        self.begin_pass_over_owners(unread);
         let raised = match self.opening.as_ref().filter(|_| level < end)? {
             InitialReplayState { start: CursorStart::After(cursor), point: Some(_), .. } => {
-                core.raise_entries(cursor, level)
+                core.cursor_raised_to_arrival(cursor, level)
             }
-            _ => core.raise_entries(&core.initial_cursor(), level),
+            _ => core.cursor_raised_to_arrival(&core.initial_cursor(), level),
         };
         Some(raised.text())
     }
 
     /// Queues an owner whose events after the arrival number `after` were not delivered live.
-    pub(super) fn queue_catch_up(&mut self, paging: &mut Paging<ReadProgress>, owner: CoreId, after: u64) {
+    pub(super) fn queue_owner_for_catch_up(&mut self, paging: &mut Paging<ReadProgress>, owner: CoreId, after: u64) {
         self.progress.set(owner, after);
         let round = ReplayPhase::Arrivals(Box::new(ArrivalRound { after, ..ArrivalRound::default() }));
-        paging.push(owner, ReadProgress::new(round, after, GapNoticeMode::ForCursor, true));
+        paging.queue_core_last(owner, ReadProgress::new(round, after, GapNoticeMode::ForCursor, true));
     }
 
     /// Returns how far the events of a watched owner that is not live have been delivered.
@@ -314,16 +314,17 @@ impl CursorReplay {
     /// page's progress cannot be expressed as a cursor.
     pub(super) fn cursor(&self, core: &LiveCursor, live: CoreMask) -> Option<LiveCursor> {
         let entry = |owner: CoreId| self.progress.get(owner).filter(|_| !live.contains(owner));
-        Some(core.with_entries(entry)).filter(|cursor| !self.is_aligning_owners() && cursor.stays_exact_up_to(core))
+        Some(core.with_replaced_arrivals(entry))
+            .filter(|cursor| !self.is_reading_owners_to_common_arrival() && cursor.text_stays_exact_up_to(core))
     }
 
     /// Returns the cursor of a stream with `live=0` that has no owner left to read.
     pub(super) fn final_cursor(&self, core: &LiveCursor, scope: CursorScope) -> String {
-        let mut cursor = core.with_entries(|owner| self.progress.get(owner));
+        let mut cursor = core.with_replaced_arrivals(|owner| self.progress.get(owner));
         String::from_utf8_lossy(cursor.text(scope)).into_owned()
     }
 
-    pub(super) fn bytes_since_cursor(&self) -> usize {
+    pub(super) fn bytes_since_last_cursor(&self) -> usize {
         self.uncovered_bytes
     }
 
@@ -335,7 +336,7 @@ impl CursorReplay {
 }
 
 /// Returns, for each `watched` owner, the lowest and the highest entry of `point` among the sessions that can match.
-fn cursor_entry_ranges(
+fn resume_arrival_range_per_owner(
     point: &ResumePoint,
     filter: &Filter,
     watched: CoreMask,
@@ -353,7 +354,7 @@ fn cursor_entry_ranges(
             let entry = point.last_read_arrival(owner, name);
             include(owner, (entry, entry));
         }),
-        None => watched.iter().for_each(|owner| include(owner, point.last_read_range(owner))),
+        None => watched.iter().for_each(|owner| include(owner, point.last_read_arrival_range(owner))),
     }
     (lowest, highest)
 }

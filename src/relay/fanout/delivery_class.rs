@@ -12,13 +12,13 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::base::buckets::shrink_if_sparse;
-use crate::base::footprint;
+use crate::base::filter_buckets::shrink_if_sparse;
+use crate::base::memory_footprint;
 use crate::base::slab::{Slab, slab_key};
 use crate::engine::service::{ConnId, CoreId, Outbox, Run};
 use crate::limits::QueueShare;
-use crate::protocol::binding::Binding;
 use crate::protocol::broadcast_group::{BroadcastGroup, GroupFlushResult, GroupMember};
+use crate::protocol::transport_binding::Binding;
 
 use crate::relay::cursor::CursorScope;
 use crate::relay::event::{Capture, Event, Position};
@@ -107,18 +107,18 @@ impl DeliveryClass {
     }
 
     /// Returns the origins of the frames that are pending or being pushed. Empty for a class without cursors.
-    pub(super) fn event_origins(&self) -> &[EventOrigin] {
+    pub(super) fn pending_event_origins(&self) -> &[EventOrigin] {
         &self.origins
     }
 
     /// Returns the offset in the class's byte stream up to which frames have been pushed to the members.
     #[must_use]
-    pub fn pushed_offset(&self) -> u64 {
+    pub fn flushed_stream_offset(&self) -> u64 {
         self.group.flushed_offset()
     }
 
     /// Compacts the log records whose frames every member has sent.
-    fn compact_log(&mut self, out: &dyn Outbox) {
+    fn compact_position_log(&mut self, out: &dyn Outbox) {
         let Some(log) = &mut self.log else { return };
         if log.needs_compaction(self.group.members().len()) {
             let most = self.group.members().iter().map(|member| out.queued_bytes(member.conn)).max().unwrap_or(0);
@@ -152,13 +152,13 @@ impl DeliveryClasses {
     pub fn footprint(filter: &Filter, cores: usize) -> usize {
         const FIXED: usize = size_of::<DeliveryClass>()
             + 2 * size_of::<usize>()
-            + footprint::table_entry_bytes::<(ClassKey, ClassId)>()
-            + footprint::table_entry_bytes::<(Arc<Filter>, usize)>()
+            + memory_footprint::table_entry_bytes::<(ClassKey, ClassId)>()
+            + memory_footprint::table_entry_bytes::<(Arc<Filter>, usize)>()
             + BroadcastGroup::<SubRef>::FOOTPRINT
-            + footprint::allocation_bytes(INDIVIDUALS_CAPACITY * size_of::<SubRef>())
-            + footprint::allocation_bytes(ORIGINS_CAPACITY * size_of::<EventOrigin>())
-            + footprint::allocation_bytes(size_of::<PositionLog<Arc<str>>>());
-        let owners = if cores > 1 { Index::<CoreId>::owned_footprint(filter, cores) } else { 0 };
+            + memory_footprint::allocation_bytes(INDIVIDUALS_CAPACITY * size_of::<SubRef>())
+            + memory_footprint::allocation_bytes(ORIGINS_CAPACITY * size_of::<EventOrigin>())
+            + memory_footprint::allocation_bytes(size_of::<PositionLog<Arc<str>>>());
+        let owners = if cores > 1 { Index::<CoreId>::footprint_on_all_owners(filter, cores) } else { 0 };
         FIXED + filter.footprint() + Index::<ClassId>::footprint(filter) + owners
     }
 
@@ -218,7 +218,13 @@ impl DeliveryClasses {
     }
 
     /// Lists a registered subscription as a member or as an individual. The class must have no pending frames.
-    pub fn add_to_list(&mut self, id: ClassId, conn: ConnId, sub: SubRef, member: bool) -> ClassMembership {
+    pub fn add_subscription_to_class(
+        &mut self,
+        id: ClassId,
+        conn: ConnId,
+        sub: SubRef,
+        member: bool,
+    ) -> ClassMembership {
         let Some(class) = self.class_mut(id) else { return ClassMembership::Unlisted };
         class.is_registered = true;
         if member {
@@ -230,7 +236,11 @@ impl DeliveryClasses {
 
     /// Removes a subscription from its list. The class must have no pending frames. Returns the subscription that moved
     /// into the freed index, and that index.
-    pub fn remove_from_list(&mut self, id: ClassId, membership: ClassMembership) -> Option<(SubRef, u32)> {
+    pub fn remove_subscription_from_class(
+        &mut self,
+        id: ClassId,
+        membership: ClassMembership,
+    ) -> Option<(SubRef, u32)> {
         let class = self.class_mut(id)?;
         match membership {
             ClassMembership::Unlisted => None,
@@ -255,14 +265,14 @@ impl DeliveryClasses {
     }
 
     /// Records the origin of the event that was just added to a class with cursors.
-    pub(super) fn add_event_origin(&mut self, id: ClassId, origin: EventOrigin) {
+    pub(super) fn record_pending_event_origin(&mut self, id: ClassId, origin: EventOrigin) {
         if let Some(class) = self.slab.get_mut(id) {
             class.origins.push(origin);
         }
     }
 
     /// Returns the length of the list of classes with pending frames.
-    pub(super) fn unflushed_count(&self) -> usize {
+    pub(super) fn unflushed_class_count(&self) -> usize {
         self.unflushed.len()
     }
 
@@ -276,30 +286,30 @@ impl DeliveryClasses {
     }
 
     /// Returns the next class that had pending frames. They may have been pushed since.
-    pub fn take_unflushed(&mut self) -> Option<ClassId> {
+    pub fn pop_unflushed_class(&mut self) -> Option<ClassId> {
         self.unflushed.pop()
     }
 
-    /// Pushes a class's pending frames, if any, to its members. The result must be passed to [`DeliveryClasses::recycle_flushed`].
+    /// Pushes a class's pending frames, if any, to its members. The result must be passed to [`DeliveryClasses::recycle_flushed_frames`].
     pub fn flush(&mut self, id: ClassId, out: &mut dyn Outbox) -> Option<GroupFlushResult<SubRef>> {
         let class = self.class_mut(id)?;
         (!class.group.is_flushed()).then(|| class.group.flush(out))
     }
 
     /// Takes back the memory of pushed frames and compacts the log. Returns the log's size in bytes before and after.
-    pub fn recycle_flushed(
+    pub fn recycle_flushed_frames(
         &mut self,
         id: ClassId,
         settled: GroupFlushResult<SubRef>,
         out: &dyn Outbox,
     ) -> (usize, usize) {
         let Some(class) = self.slab.get_mut(id) else { return (0, 0) };
-        class.group.reuse_allocation(settled.pieces);
+        class.group.recycle_frame_vector(settled.pieces);
         if !class.origins.is_empty() {
             class.origins.clear();
             class.origins.shrink_to(ORIGINS_CAPACITY);
         }
-        class.compact_log(out);
+        class.compact_position_log(out);
         let now = class.log.as_ref().map_or(0, |log| log.footprint());
         let before = std::mem::replace(&mut class.log_footprint, now);
         class.footprint = class.footprint - before + now;
@@ -323,7 +333,7 @@ impl DeliveryClasses {
 
     /// Collects the classes whose filter may match the event, without duplicates.
     #[inline]
-    pub fn collect_candidates(&self, event: &Event<'_>, into: &mut Vec<ClassId>) {
+    pub fn collect_candidate_classes(&self, event: &Event<'_>, into: &mut Vec<ClassId>) {
         self.index.candidates(event, &mut |id| into.push(id));
         if self.restricted > 0 {
             into.sort_unstable();
@@ -342,7 +352,7 @@ impl DeliveryClasses {
     }
 
     #[cfg(test)]
-    pub(in crate::relay) fn check_flushed(&self) {
+    pub(in crate::relay) fn assert_all_flushed(&self) {
         assert!(self.unflushed.is_empty(), "frames are still pending after the iteration");
     }
 }

@@ -26,9 +26,12 @@ pub fn subscriptions_json(consumers: &Consumers, conn: ConnId) -> Vec<u8> {
     let described = subs.iter().take(SUBSCRIPTIONS_SHOWN).filter_map(|&sub| {
         let subscription = all.get(sub)?;
         let mut members = ObjectWriter::with_capacity(128);
-        members.optional("id", subscription.id().map(|id| display_id(id)).as_deref());
+        members.optional("id", subscription.id().map(|id| subscription_id_for_display(id)).as_deref());
         members.optional("filter", filter_text(consumers, sub).as_deref());
-        members.string("capture", consumers.classes().class(subscription.class())?.key().ceiling.as_str());
+        members.string(
+            "capture",
+            consumers.delivery_classes().class(subscription.delivery_class_id())?.key().ceiling.as_str(),
+        );
         members.string("state", state_name(subscription));
         Some(members.finish())
     });
@@ -36,13 +39,13 @@ pub fn subscriptions_json(consumers: &Consumers, conn: ConnId) -> Vec<u8> {
 }
 
 /// Returns a subscription's id for display: a string without its quotes, any other value as JSON.
-fn display_id(id: &str) -> String {
+fn subscription_id_for_display(id: &str) -> String {
     excerpt(value_at(id, 0).and_then(|value| value.string()).as_deref().unwrap_or(id))
 }
 
 fn filter_text(consumers: &Consumers, sub: SubRef) -> Option<String> {
-    let class = consumers.subscriptions().get(sub)?.class();
-    let filter = &consumers.classes().class(class)?.key().filter;
+    let class = consumers.subscriptions().get(sub)?.delivery_class_id();
+    let filter = &consumers.delivery_classes().class(class)?.key().filter;
     (filter.footprint() <= FILTER_BYTES_SHOWN).then(|| excerpt(&filter.to_string()))
 }
 

@@ -52,24 +52,24 @@ impl CursorHeartbeat {
     pub(super) fn on_drain(&mut self, sent: &mut RelayMailQueue, shared: &Shared) {
         self.is_draining = true;
         if self.probe_at.take().is_some() {
-            self.query_owners(sent, shared);
+            self.request_arrivals_from_owners(sent, shared);
         }
     }
 
-    fn query_owners(&mut self, sent: &mut RelayMailQueue, shared: &Shared) {
+    fn request_arrivals_from_owners(&mut self, sent: &mut RelayMailQueue, shared: &Shared) {
         self.unanswered += shared.owners.cores();
-        sent.extend(shared.owners.every_core().map(|owner| (owner, RelayMail::Owner(OwnerInput::ReportArrival))));
+        sent.extend(shared.owners.all_cores().map(|owner| (owner, RelayMail::Owner(OwnerInput::ReportArrival))));
     }
 
     /// Counts an owner's answer. After the last one, schedules the heartbeats over half an interval. They begin after
     /// a pause, in which busy consumers get the new cursor with their events and so need no heartbeat.
     pub(super) fn on_owner_response(&mut self, now: Now, consumers: &mut Consumers, shared: &Shared) {
         self.unanswered -= 1;
-        let progress = consumers.cursor_mut().change_marker();
+        let progress = consumers.cursor_mut().version_for_change_detection();
         if self.unanswered > 0 || self.is_draining || std::mem::replace(&mut self.progress, progress) == progress {
             return;
         }
-        consumers.cursor_mut().compact();
+        consumers.cursor_mut().reset_to_shortest_text();
         let all = consumers.subscriptions().consumers();
         self.due = all
             .filter(|(_, consumer)| consumer.uses_cursors())
@@ -93,7 +93,7 @@ impl CursorHeartbeat {
         if self.probe_at.take_if(|at| at.is_due(now)).is_some() && consumers.has_cursor_subscriptions() {
             self.start(now, shared);
             if self.is_idle() {
-                self.query_owners(sent, shared);
+                self.request_arrivals_from_owners(sent, shared);
             }
         }
         if self.step_at.take_if(|at| at.is_due(now)).is_some() {

@@ -1,7 +1,7 @@
 //! Delivers an owner's live events, in order of arrival, to the matching subscriptions (protocol §3, §6.3, §9).
 //!
 //! The cost of an event grows with the number of candidate classes, not of members. Each format of the event is built
-//! once per core. A class's members get its frames later, in one push ([`Consumers::flush_classes`]). Individual
+//! once per core. A class's members get its frames later, in one push ([`Consumers::flush_delivery_classes`]). Individual
 //! subscriptions get each event immediately.
 //!
 //! Invariant: an event that matches several subscriptions of a connection is delivered to it once, at the highest of
@@ -9,12 +9,12 @@
 
 use std::sync::Arc;
 
-use crate::engine::service::audience::{Audience, with_audience};
+use crate::engine::service::audience_size::{AudienceSize, push_with_audience_size};
 use crate::engine::service::{ConnId, CoreId, Outbox};
 use crate::limits::QueueShare;
-use crate::protocol::binding::Binding;
 use crate::protocol::broadcast_group::GroupMember;
 use crate::protocol::inbound_queue::IterationBudget;
+use crate::protocol::transport_binding::Binding;
 
 use crate::relay::cursor::CursorScope;
 use crate::relay::event::{Capture, Event, Position};
@@ -71,41 +71,41 @@ impl LiveDelivery {
         let except = fanout.except.and_then(|(core, conn)| (core == self.core).then_some(conn));
         let events = fanout.batch.len();
         let mut candidates = std::mem::take(&mut self.candidates);
-        while let Some(index) = slice.next_item(events) {
+        while let Some(index) = slice.next_item_index(events) {
             let event = fanout.batch.event(index);
             candidates.clear();
-            consumers.classes().collect_candidates(&event, &mut candidates);
+            consumers.delivery_classes().collect_candidate_classes(&event, &mut candidates);
             slice.spend(1 + candidates.len());
             if candidates.is_empty() {
                 continue;
             }
-            frames.begin_event(Some((fanout.owner, fanout.arrival)));
+            frames.reset_for_new_event(Some((fanout.owner, fanout.arrival)));
             // The events of a batch have consecutive arrival numbers.
             let arrived = (fanout.owner, fanout.arrival - (events - 1 - index) as u64);
             if consumers.has_cursor_subscriptions() {
-                consumers.cursor_mut().advance(arrived.0, arrived.1);
+                consumers.cursor_mut().advance_owner_to(arrived.0, arrived.1);
             }
             self.hits.clear();
             self.members = 0;
-            let unflushed = consumers.classes().unflushed_count();
+            let unflushed = consumers.delivery_classes().unflushed_class_count();
             for &id in &candidates {
-                slice.spend(self.match_class(out, consumers, frames, id, &event, arrived, except));
+                slice.spend(self.queue_event_if_class_matches(out, consumers, frames, id, &event, arrived, except));
             }
             // A crowd may consist of many small classes, because its filters or tokens differ.
             let audience = self.members + self.hits.len();
-            if Audience::for_consumer_count(audience) != Audience::Small {
+            if AudienceSize::for_consumer_count(audience) != AudienceSize::Small {
                 consumers.set_consumer_count(unflushed, audience);
             }
             if !self.hits.is_empty() {
                 let note = fanout.notes.get(index).copied().unwrap_or_default();
-                with_audience(out, audience, |out| {
-                    self.deliver_individual_matches(
+                push_with_audience_size(out, audience, |out| {
+                    self.deliver_to_individual_subscriptions(
                         out,
                         consumers,
                         frames,
                         &event,
                         note,
-                        event_origin(&event, arrived),
+                        arrival_if_session_event(&event, arrived),
                     );
                 });
             }
@@ -115,17 +115,17 @@ impl LiveDelivery {
             }
         }
         self.candidates = candidates;
-        if !slice.is_complete(events) {
+        if !slice.are_all_items_processed(events) {
             return FanoutProgress::Partial;
         }
-        consumers.cursor_mut().advance(fanout.owner, fanout.arrival);
+        consumers.cursor_mut().advance_owner_to(fanout.owner, fanout.arrival);
         FanoutProgress::Complete
     }
 
     /// If the event matches a class, adds it to the class's pending frames and adds the class's individual
     /// subscriptions to `hits`. Returns the number of subscriptions examined.
     #[expect(clippy::too_many_arguments, reason = "the arguments are separate borrows of the fan-out's state")]
-    fn match_class(
+    fn queue_event_if_class_matches(
         &mut self,
         out: &mut dyn Outbox,
         consumers: &mut Consumers,
@@ -135,12 +135,12 @@ impl LiveDelivery {
         arrived: EventArrival,
         except: Option<ConnId>,
     ) -> usize {
-        let Some(class) = consumers.classes().class(id) else { return 0 };
+        let Some(class) = consumers.delivery_classes().class(id) else { return 0 };
         let &ClassKey { ref filter, ceiling, binding, cursors } = class.key();
         if !filter.matches(event) {
             return 0;
         }
-        let ceiling = filter.granted_ceiling(event, ceiling);
+        let ceiling = filter.granted_capture_ceiling(event, ceiling);
         for &sub in class.individual_subscriptions() {
             let Some(subscription) = consumers.subscriptions().get(sub) else { continue };
             let due = match event.session() {
@@ -162,7 +162,7 @@ impl LiveDelivery {
         if cursors.is_some() && binding == Binding::WebSocket {
             consumers.schedule_cursor_frame(id);
         }
-        let Some(class) = consumers.classes().class(id) else { return 0 };
+        let Some(class) = consumers.delivery_classes().class(id) else { return 0 };
         let individuals = class.individual_subscriptions().len();
         let members = class.members();
         if members.is_empty() {
@@ -172,11 +172,19 @@ impl LiveDelivery {
         if let Some(except) = except {
             let looked_at = individuals + members.len();
             if members.iter().any(|member| member.conn == except) {
-                deliver_command_except_target(out, consumers, frames, id, event, event_origin(event, arrived), except);
+                deliver_command_to_non_targets(
+                    out,
+                    consumers,
+                    frames,
+                    id,
+                    event,
+                    arrival_if_session_event(event, arrived),
+                    except,
+                );
                 return looked_at;
             }
         }
-        let at = if class.position_log().is_some() { position_to_log(consumers, event) } else { None };
+        let at = if class.position_log().is_some() { position_for_closing_frame(consumers, event) } else { None };
         let run = match (binding, cursors) {
             (Binding::Stream(framing), Some(scope)) => frames.shared_cursor_frame(
                 out,
@@ -186,12 +194,12 @@ impl LiveDelivery {
                 scope,
                 Some(consumers.cursor_mut().text(scope)),
             ),
-            _ => frames.shared_frame(out, event, binding, ceiling),
+            _ => frames.get_or_write_shared_frame(out, event, binding, ceiling),
         };
         if cursors.is_some() {
-            let origin = event_origin(event, arrived);
+            let origin = arrival_if_session_event(event, arrived);
             // Events that can be replayed leave the queue's reserve to replies and commands.
-            consumers.add_pending_frame_with_origin(
+            consumers.add_pending_frame_for_cursor_class(
                 id,
                 run,
                 origin.map_or_else(|| queue_limit_for(event), |_| QueueShare::Unreserved),
@@ -205,7 +213,7 @@ impl LiveDelivery {
     }
 
     /// Delivers an event once to each connection in `hits`.
-    fn deliver_individual_matches(
+    fn deliver_to_individual_subscriptions(
         &mut self,
         out: &mut dyn Outbox,
         consumers: &mut Consumers,
@@ -223,29 +231,30 @@ impl LiveDelivery {
             let same = rest.iter().take_while(|hit| hit.conn == first.conn).count();
             let (mine, others) = rest.split_at(same);
             rest = others;
-            let Some(binding) = consumers.subscriptions().consumer(first.conn).map(|consumer| consumer.binding())
+            let Some(binding) =
+                consumers.subscriptions().consumer(first.conn).map(|consumer| consumer.transport_binding())
             else {
                 continue;
             };
             for hit in mine.iter().filter(|hit| hit.has_gap_checks) {
-                consumers.resolve_gap_check(out, hit.sub, event.session(), event.position(), note);
+                consumers.resolve_pending_gap_check(out, hit.sub, event.session(), event.position(), note);
             }
             let run = match (binding, first.cursors) {
                 (Binding::Stream(framing), Some((scope, is_live))) => {
                     let cursor = is_live.then(|| consumers.cursor_mut().text(scope));
                     frames.shared_cursor_frame(out, event, framing, first.ceiling, scope, cursor)
                 }
-                _ => frames.shared_frame(out, event, binding, first.ceiling),
+                _ => frames.get_or_write_shared_frame(out, event, binding, first.ceiling),
             };
             let at = match binding {
-                Binding::WebSocket => at.get_or_insert_with(|| position_to_log(consumers, event)).as_ref(),
+                Binding::WebSocket => at.get_or_insert_with(|| position_for_closing_frame(consumers, event)).as_ref(),
                 Binding::Stream(_) => None,
             };
             let subs = mine.iter().map(|hit| hit.sub);
             if let Some(arrived) = origin
                 && mine.iter().any(|hit| hit.cursors.is_some())
             {
-                consumers.deliver_or_postpone(out, first.conn, (run, queue_limit_for(event)), arrived, subs, at);
+                consumers.deliver_or_postpone_event(out, first.conn, (run, queue_limit_for(event)), arrived, subs, at);
             } else {
                 consumers.deliver(out, first.conn, run, queue_limit_for(event), subs, at);
             }
@@ -253,15 +262,15 @@ impl LiveDelivery {
     }
 }
 
-fn event_origin(event: &Event<'_>, arrived: EventArrival) -> EventOrigin {
+fn arrival_if_session_event(event: &Event<'_>, arrived: EventArrival) -> EventOrigin {
     event.session().map(|_| arrived)
 }
 
 /// Returns an event's interned session name and position, if a `closing` frame can report them.
-fn position_to_log(consumers: &mut Consumers, event: &Event<'_>) -> Option<(Arc<str>, Position)> {
+fn position_for_closing_frame(consumers: &mut Consumers, event: &Event<'_>) -> Option<(Arc<str>, Position)> {
     let session = event.session()?;
     let position = event.position()?;
-    Some((consumers.interned_name(session)?, position))
+    Some((consumers.interned_session_name(session)?, position))
 }
 
 /// Strips sensitive content from up to `bytes` more bytes of a large event, for each ceiling that needs it. Returns
@@ -278,20 +287,20 @@ pub fn continue_redaction(
     let event = fanout.batch.event(0);
     let arrived = (fanout.owner, fanout.arrival);
     let mut candidates = Vec::new();
-    consumers.classes().collect_candidates(&event, &mut candidates);
+    consumers.delivery_classes().collect_candidate_classes(&event, &mut candidates);
     candidates.into_iter().all(|id| {
-        consumers.classes().class(id).is_none_or(|class| {
+        consumers.delivery_classes().class(id).is_none_or(|class| {
             let ClassKey { filter, ceiling, .. } = class.key();
-            let ceiling = filter.granted_ceiling(&event, *ceiling);
+            let ceiling = filter.granted_capture_ceiling(&event, *ceiling);
             event.capture() <= ceiling
                 || !filter.matches(&event)
-                || frames.continue_lowering(arrived, &event, ceiling, &mut bytes)
+                || frames.continue_capture_lowering(arrived, &event, ceiling, &mut bytes)
         })
     })
 }
 
 /// Delivers a command to each member of a class except its target, which already has a copy.
-fn deliver_command_except_target(
+fn deliver_command_to_non_targets(
     out: &mut dyn Outbox,
     consumers: &mut Consumers,
     frames: &mut FrameEncoder,
@@ -300,18 +309,18 @@ fn deliver_command_except_target(
     origin: EventOrigin,
     except: ConnId,
 ) {
-    let Some(class) = consumers.classes().class(id) else { return };
+    let Some(class) = consumers.delivery_classes().class(id) else { return };
     let &ClassKey { ref filter, ceiling, binding, cursors } = class.key();
-    let ceiling = filter.granted_ceiling(event, ceiling);
+    let ceiling = filter.granted_capture_ceiling(event, ceiling);
     // The flush may turn members into individuals, which must get the command too.
     let members: Vec<_> = class.members().iter().copied().filter(|member| member.conn != except).collect();
-    consumers.flush_class(out, id);
-    let run = frames.shared_frame(out, event, binding, ceiling);
-    with_audience(out, members.len(), |out| {
+    consumers.flush_delivery_class(out, id);
+    let run = frames.get_or_write_shared_frame(out, event, binding, ceiling);
+    push_with_audience_size(out, members.len(), |out| {
         for GroupMember { conn, key } in members {
             // Commands have no position, so they can bypass the class's log and offset.
             let is_queued = match origin.filter(|_| cursors.is_some()) {
-                Some(arrived) => consumers.deliver_or_postpone(
+                Some(arrived) => consumers.deliver_or_postpone_event(
                     out,
                     conn,
                     (run, queue_limit_for(event)),
@@ -323,7 +332,7 @@ fn deliver_command_except_target(
             };
             if !is_queued {
                 // A consumer that is behind or has a pending `dropped` notice cannot stay a member.
-                consumers.update_first_subscription_membership(out, conn);
+                consumers.update_first_subscription_class_membership(out, conn);
             }
         }
     });

@@ -27,9 +27,9 @@ use std::sync::atomic::Ordering;
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{ConnId, CoreId, Outbox, Work};
 use crate::ops::metrics::CoreMetrics;
-use crate::protocol::binding::Binding;
 use crate::protocol::inbound_queue::IterationBudget;
 use crate::protocol::principal::TokenLapse;
+use crate::protocol::transport_binding::Binding;
 use crate::wire::{sse, websocket};
 
 use crate::relay::event::{Event, Parser};
@@ -87,8 +87,8 @@ impl Fanout {
         self.registered.pop_front()
     }
 
-    pub fn take_disconnected(&mut self) -> Option<ConnId> {
-        self.consumers.take_disconnected()
+    pub fn pop_disconnected_consumer(&mut self) -> Option<ConnId> {
+        self.consumers.pop_disconnected_consumer()
     }
 
     pub fn add_consumer(&mut self, conn: ConnId, binding: Binding) {
@@ -106,8 +106,8 @@ impl Fanout {
     }
 
     /// Decides whether a WebSocket stays unread until its replays have ended. If so, it is resumed then.
-    pub(crate) fn pause_for_replays(&mut self, conn: ConnId) -> bool {
-        self.consumers.pause_for_replays(conn)
+    pub(crate) fn pause_if_replay_memory_high(&mut self, conn: ConnId) -> bool {
+        self.consumers.pause_if_replay_memory_high(conn)
     }
 
     pub fn next_deadline(&self) -> Option<Deadline> {
@@ -119,7 +119,7 @@ impl Fanout {
         self.heartbeat.is_idle()
     }
 
-    /// Advances the cursors of quiet consumers. Call this right after [`Fanout::flush_classes`].
+    /// Advances the cursors of quiet consumers. Call this right after [`Fanout::flush_delivery_classes`].
     pub fn send_heartbeats(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue) {
         if self.heartbeat.next_deadline().is_some() {
             self.heartbeat.send_due_heartbeats(out, sent, &mut self.consumers, &self.shared);
@@ -139,11 +139,11 @@ impl Fanout {
 
     /// Records that this core has received all of an owner's events up to `arrival`.
     fn advance_cursor(&mut self, owner: CoreId, arrival: u64) {
-        self.consumers.cursor_mut().advance(owner, arrival);
+        self.consumers.cursor_mut().advance_owner_to(owner, arrival);
     }
 
     /// Handles an owner's confirmation of a subscription.
-    pub fn on_registered(&mut self, owner: CoreId, sub: SubRef, arrival: u64) {
+    pub fn on_subscription_registered(&mut self, owner: CoreId, sub: SubRef, arrival: u64) {
         self.advance_cursor(owner, arrival);
         let Some(subscription) = self.consumers.subscriptions_mut().get_mut(sub) else { return };
         if subscription.on_registered(owner, arrival) {
@@ -157,12 +157,12 @@ impl Fanout {
 
     /// Starts delivery for a subscription that has been confirmed to its client.
     pub fn begin_delivery(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, sub: SubRef) {
-        let Some(subscription) = self.consumers.begin_subscription(sub) else { return };
+        let Some(subscription) = self.consumers.mark_subscription_confirmed(sub) else { return };
         let conn = subscription.conn();
         let has_replay = subscription.replay_priority().is_some();
         if subscription.ignores_last_event_id()
             && let Some(Binding::Stream(framing)) =
-                self.subscriptions().consumer(conn).map(|consumer| consumer.binding())
+                self.subscriptions().consumer(conn).map(|consumer| consumer.transport_binding())
         {
             let mut comment = Vec::new();
             sse::encode_comment(&mut comment, framing, b"last-event-id-ignored expected SESSION:EPOCH:SEQ");
@@ -171,7 +171,7 @@ impl Fanout {
         if self.consumers.uses_cursors(sub) {
             self.consumers.start_cursor_replay(out, sub);
         }
-        self.consumers.update_membership(out, sub);
+        self.consumers.update_class_membership(out, sub);
         // Finding the next replay visits all subscriptions of the connection, which may have thousands.
         if has_replay {
             self.continue_replay(out, sent, conn);
@@ -185,7 +185,7 @@ impl Fanout {
     /// Ends a subscription, and starts the connection's next replay if one was waiting.
     pub fn unsubscribe(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, sub: SubRef) {
         let Some(conn) = self.remove_subscription(out, sent, sub) else { return };
-        self.consumers.update_first_subscription_membership(out, conn);
+        self.consumers.update_first_subscription_class_membership(out, conn);
         self.continue_replay(out, sent, conn);
     }
 
@@ -204,7 +204,7 @@ impl Fanout {
         // Remove the consumer first, so that removing its subscriptions does not carry over positions that can no
         // longer be reported.
         let Some(consumer) = self.consumers.subscriptions_mut().remove_consumer(conn) else { return };
-        self.consumers.clear_pause(conn);
+        self.consumers.forget_paused_connection(conn);
         for sub in consumer.subscriptions() {
             self.remove_subscription(out, sent, *sub);
         }
@@ -212,7 +212,7 @@ impl Fanout {
             self.shared.update_reserved_bytes(&self.metrics, positions.charged_bytes(), 0);
         }
         if consumer.delivered_commands().is_some() {
-            self.shared.update_reserved_bytes(&self.metrics, consumer.command_bytes(), 0);
+            self.shared.update_reserved_bytes(&self.metrics, consumer.delivered_command_bytes(), 0);
         }
     }
 
@@ -227,10 +227,10 @@ impl Fanout {
             consumer.push_dropped_notice(|conn, bytes, mark| out.push(conn, bytes, mark));
         }
         if consumer.take_deferred_cursor() {
-            self.consumers.flush_classes(out);
+            self.consumers.flush_delivery_classes(out);
             self.consumers.send_cursor(out, conn);
         }
-        self.consumers.update_first_subscription_membership(out, conn);
+        self.consumers.update_first_subscription_class_membership(out, conn);
         if self.consumers.subscriptions_mut().on_write_queue_drained(conn) {
             self.continue_replay(out, sent, conn);
         }
@@ -251,13 +251,13 @@ impl Fanout {
         live_delivery::continue_redaction(&self.consumers, &mut self.frames, fanout, self.shared.budgets.lowered_bytes)
     }
 
-    pub fn flush_classes(&mut self, out: &mut dyn Outbox) {
-        self.consumers.flush_classes(out);
+    pub fn flush_delivery_classes(&mut self, out: &mut dyn Outbox) {
+        self.consumers.flush_delivery_classes(out);
     }
 
     /// Lets other replays continue after a subscription's page has failed to arrive.
-    pub(crate) fn abandon_page(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, sub: SubRef) {
-        self.replays.abandon_page(out, &mut self.consumers, sent, sub);
+    pub(crate) fn abandon_page_request(&mut self, out: &mut dyn Outbox, sent: &mut RelayMailQueue, sub: SubRef) {
+        self.replays.abandon_page_request(out, &mut self.consumers, sent, sub);
     }
 
     /// Handles a replay page, or the result of an owner's check while it registered a cursor subscription.
@@ -290,13 +290,15 @@ impl Fanout {
     /// Queues a command for its target, after the target's pending events unless it is far behind (§7). Returns whether
     /// it was queued.
     pub fn push_command(&mut self, out: &mut dyn Outbox, conn: ConnId, command: &Event<'_>) -> bool {
-        if self.consumers.has_too_many_commands(conn) {
-            self.consumers.disconnect_slow(out, conn);
+        if self.consumers.is_delivered_command_memory_full(conn) {
+            self.consumers.disconnect_slow_consumer(out, conn);
             return false;
         }
         let first = self.consumers.subscriptions().for_connection(conn).first().copied();
-        if let Some(class) = first.and_then(|sub| self.consumers.subscriptions().get(sub)).map(Subscription::class) {
-            self.consumers.flush_class(out, class);
+        if let Some(class) =
+            first.and_then(|sub| self.consumers.subscriptions().get(sub)).map(Subscription::delivery_class_id)
+        {
+            self.consumers.flush_delivery_class(out, class);
         }
         let mut bytes = Vec::new();
         websocket::frame::encode_text(&mut bytes, command.raw());
@@ -307,8 +309,8 @@ impl Fanout {
         taken
     }
 
-    pub fn disconnect_slow(&mut self, out: &mut dyn Outbox, conn: ConnId) {
-        self.consumers.disconnect_slow(out, conn);
+    pub fn disconnect_slow_consumer(&mut self, out: &mut dyn Outbox, conn: ConnId) {
+        self.consumers.disconnect_slow_consumer(out, conn);
     }
 
     /// Closes a consumer after its queued data, telling it when to reconnect.
@@ -318,7 +320,7 @@ impl Fanout {
 
     /// Closes a limited number of consumers for shutdown, each after its queued data.
     pub fn close_for_shutdown(&mut self, out: &mut dyn Outbox) -> Work {
-        self.consumers.flush_classes(out);
+        self.consumers.flush_delivery_classes(out);
         let most = self.shared.budgets.goodbyes;
         let open = self.consumers.subscriptions().consumers().filter(|(_, consumer)| !consumer.has_ended());
         let mut some: Vec<ConnId> = open.map(|(conn, _)| conn).take(most + 1).collect();

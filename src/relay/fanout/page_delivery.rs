@@ -9,8 +9,8 @@ use smallvec::{SmallVec, smallvec};
 
 use crate::engine::service::{ConnId, CoreId, Outbox};
 use crate::ops::metrics::CoreMetrics;
-use crate::protocol::binding::Binding;
-use crate::protocol::owners::Owners;
+use crate::protocol::core_ownership::Owners;
+use crate::protocol::transport_binding::Binding;
 use crate::relay::cursor::{CursorScope, GapReason, LiveCursor};
 use crate::relay::event::{Capture, Event, Outline, Parser, Position, Scope};
 use crate::relay::fanout::consumer::Consumer;
@@ -88,15 +88,15 @@ impl<'a> PageDelivery<'a> {
         let scope = joint.map_or_else(|| smallvec![(owner, u64::MAX)], |replay| replay.snapshots.iter().collect());
         let subscription = consumers.subscriptions().get(sub)?;
         let conn = subscription.conn();
-        let class = subscription.class();
+        let class = subscription.delivery_class_id();
         let (cursor, uncovered_bytes) = subscription.replay_cursor(consumers.cursor());
-        let key = consumers.classes().class(class)?.key();
+        let key = consumers.delivery_classes().class(class)?.key();
         let ceiling = key.ceiling;
         let cursors = key.cursors.is_some();
         let grants = key.filter.grants().cloned();
         let cursor_scope = consumers.cursor_scope(conn);
         let consumer = consumers.subscriptions_mut().consumer_mut(conn)?;
-        let binding = consumer.binding();
+        let binding = consumer.transport_binding();
         let alone = consumer.subscriptions().len() == 1;
         if consumer.has_unreported_drops() {
             // Live events of other subscriptions were dropped since the page was requested.
@@ -134,13 +134,18 @@ impl<'a> PageDelivery<'a> {
     }
 
     /// Queues the page. Returns how many deferred gap checks it has added to the subscription.
-    pub(super) fn deliver(&mut self, frames: &mut FrameEncoder, parser: &mut Parser, metrics: &CoreMetrics) -> usize {
+    pub(super) fn queue_page_frames(
+        &mut self,
+        frames: &mut FrameEncoder,
+        parser: &mut Parser,
+        metrics: &CoreMetrics,
+    ) -> usize {
         let page = self.page;
         let mut gap_checks = 0;
         let mut gap = None;
         for (index, item) in page.items.iter().enumerate() {
             match *item {
-                PageItem::Session { name, note } => self.begin_session(session_name(page, name), note),
+                PageItem::Session { name, note } => self.switch_to_session(session_name(page, name), note),
                 PageItem::Covered(arrival) => self.advance_cursor(arrival),
                 PageItem::Exhausted { earliest } => {
                     self.push_pending_frames();
@@ -148,7 +153,7 @@ impl<'a> PageDelivery<'a> {
                 }
                 PageItem::Gap(reason) => {
                     self.push_pending_frames();
-                    self.consumers.send_gap(self.out, self.sub, reason);
+                    self.consumers.send_gap_notice(self.out, self.sub, reason);
                     gap = Some(reason);
                 }
                 PageItem::Unknown { asked } => {
@@ -161,7 +166,7 @@ impl<'a> PageDelivery<'a> {
                     let stored = EventOrder { arrival, placement };
                     let is_covered =
                         matches!(page.items.get(index + 1), Some(PageItem::Covered(until)) if *until == arrival);
-                    let event = PageEvent { raw: page.slice(raw), position, outline, stored, is_covered };
+                    let event = PageEvent { raw: page.item_bytes(raw), position, outline, stored, is_covered };
                     if self.write_event(frames, parser, event) {
                         metrics.deliveries.increment();
                     }
@@ -200,17 +205,17 @@ impl<'a> PageDelivery<'a> {
         self.uncovered_bytes = 0;
     }
 
-    fn begin_session(&mut self, session: &'a str, note: SessionGapState) {
+    fn switch_to_session(&mut self, session: &'a str, note: SessionGapState) {
         self.session = session;
         self.note = note;
         self.interned_name =
-            if self.binding == Binding::WebSocket { self.consumers.interned_name(session) } else { None };
+            if self.binding == Binding::WebSocket { self.consumers.interned_session_name(session) } else { None };
         if !self.plain {
             self.owner = self.owners.owner_of(session);
         }
         if let Some(others) = &mut self.coverage {
             let collect = || ReplayDedup::new(self.consumers, self.conn, self.sub, self.owner);
-            others.entry(self.owner).or_insert_with(collect).next_session();
+            others.entry(self.owner).or_insert_with(collect).begin_next_session();
         }
     }
 
@@ -219,7 +224,7 @@ impl<'a> PageDelivery<'a> {
         let PageEvent { raw, position, outline, stored, is_covered } = event;
         if self.consumers.subscriptions().get(self.sub).is_some_and(|sub| sub.pending_gap_checks() > 0) {
             self.push_pending_frames();
-            self.consumers.resolve_gap_check(self.out, self.sub, Some(self.session), position, self.note);
+            self.consumers.resolve_pending_gap_check(self.out, self.sub, Some(self.session), position, self.note);
         }
         let begun = self.pending.len();
         let cursor_framing = match self.binding {
@@ -236,13 +241,13 @@ impl<'a> PageDelivery<'a> {
                 let Ok(event) = parser.parse(raw) else { return false };
                 let others = self.coverage.as_mut().and_then(|others| others.get_mut(&self.owner));
                 if others.is_some_and(|others| others.is_duplicate(self.consumers, &event, stored))
-                    || self.is_command_routed_here(&event, stored.arrival)
+                    || self.is_command_routed_to_this_consumer(&event, stored.arrival)
                 {
                     return false;
                 }
                 let granted = self.grants.as_ref().map_or(Some(Capture::Full), |grants| grants.capture_ceiling(&event));
                 let Some(granted) = granted else { return false };
-                frames.begin_event(None);
+                frames.reset_for_new_event(None);
                 let ceiling = self.ceiling.min(granted);
                 match cursor_framing {
                     Some(framing) => self.append_cursor_event(framing, id, frames.event_json(&event, ceiling)),
@@ -253,7 +258,7 @@ impl<'a> PageDelivery<'a> {
         let len = message::length_as_u32(self.pending.get(begun..).unwrap_or_default());
         self.uncovered_bytes = if id.is_some() { 0 } else { self.uncovered_bytes + len as usize };
         if let Some(consumer) = self.consumers.subscriptions_mut().consumer_mut(self.conn) {
-            consumer.advance_log_offset(len);
+            consumer.advance_position_log_offset(len);
             if let (Some(name), Some(position)) = (&self.interned_name, position) {
                 consumer.record_position(std::iter::once(self.sub), len, name, position);
             }
@@ -270,7 +275,7 @@ impl<'a> PageDelivery<'a> {
             advance_owner_cursors(cursor, &self.scope, arrival);
             cursor.text(self.cursor_scope)
         });
-        cursor::append_event(self.pending, framing, id, data);
+        cursor::append_sse_event(self.pending, framing, id, data);
     }
 
     fn push_pending_frames(&mut self) {
@@ -278,7 +283,7 @@ impl<'a> PageDelivery<'a> {
             && let Some(consumer) = self.consumers.subscriptions_mut().consumer_mut(self.conn)
             && !consumer.has_ended()
         {
-            consumer.push_page(self.out, self.pending);
+            consumer.push_replay_frames(self.out, self.pending);
             self.consumers.compact_positions(self.out, self.conn);
         }
         self.pending.clear();
@@ -305,10 +310,10 @@ impl<'a> PageDelivery<'a> {
     }
 
     /// Returns whether the event is a command that was routed to this connection after the subscription began (§7).
-    fn is_command_routed_here(&self, event: &Event<'_>, arrival: u64) -> bool {
+    fn is_command_routed_to_this_consumer(&self, event: &Event<'_>, arrival: u64) -> bool {
         let subscriptions = self.consumers.subscriptions();
         let commands = subscriptions.consumer(self.conn).and_then(Consumer::delivered_commands);
-        let covered = subscriptions.get(self.sub).and_then(Subscription::covered_events);
+        let covered = subscriptions.get(self.sub).and_then(Subscription::covered_events_for_dedup);
         event.scope() == Scope::Command
             && commands.is_some_and(|commands| commands.contains(&event.fingerprint()))
             && covered.and_then(|covered| covered.since.get(self.owner)).is_some_and(|since| arrival > since)
@@ -316,9 +321,9 @@ impl<'a> PageDelivery<'a> {
 }
 
 fn advance_owner_cursors(cursor: &mut LiveCursor, scope: &[(CoreId, u64)], arrival: u64) {
-    scope.iter().for_each(|(owner, until)| cursor.advance(*owner, arrival.min(*until)));
+    scope.iter().for_each(|(owner, until)| cursor.advance_owner_to(*owner, arrival.min(*until)));
 }
 
 fn session_name(page: &Page, name: (u32, u32)) -> &str {
-    std::str::from_utf8(page.slice(name)).unwrap_or_default()
+    std::str::from_utf8(page.item_bytes(name)).unwrap_or_default()
 }

@@ -17,7 +17,7 @@ pub(super) struct PageRequestLimiter {
     /// The waiting connections in order. Some may have closed.
     queue: VecDeque<ConnId>,
     queued: HashSet<ConnId>,
-    /// The connection that [`PageRequestLimiter::next_waiting`] has just taken from the queue.
+    /// The connection that [`PageRequestLimiter::admit_next_waiting_connection`] has just taken from the queue.
     called: Option<ConnId>,
 }
 
@@ -45,7 +45,7 @@ impl PageRequestLimiter {
     }
 
     /// Returns the connection whose turn has come, if any. Call this after [`PageRequestLimiter::release`] until it returns `None`.
-    pub(super) fn next_waiting(&mut self) -> Option<ConnId> {
+    pub(super) fn admit_next_waiting_connection(&mut self) -> Option<ConnId> {
         self.called = if self.in_flight.len() < self.in_flight_max { self.queue.pop_front() } else { None };
         self.queued.remove(&self.called?);
         if self.queue.is_empty() {
@@ -80,7 +80,7 @@ mod tests {
         for slot in 0..3 {
             turns.release(SubRef { slot, generation: 0 });
             assert!(!try_acquire(&mut turns, slot));
-            while let Some(conn) = turns.next_waiting() {
+            while let Some(conn) = turns.admit_next_waiting_connection() {
                 assert!(try_acquire(&mut turns, conn.slot));
                 served.push(conn.slot);
             }

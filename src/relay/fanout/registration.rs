@@ -13,7 +13,7 @@
 use std::sync::Arc;
 
 use crate::engine::service::{ConnId, CoreId, Outbox};
-use crate::protocol::owners::CoreMask;
+use crate::protocol::core_ownership::CoreMask;
 use crate::relay::cursor::{CursorScope, CursorTimeline};
 use crate::relay::fanout::Fanout;
 use crate::relay::fanout::consumers::SubscriptionSpec;
@@ -48,7 +48,7 @@ impl Fanout {
         let watched = spec.filter.matching_owners(&owners);
         let replay = Replay::new(&spec.from, spec.live, &spec.filter, watched, &owners, timeline);
         let replays = replay.is_some();
-        let read = replay.as_ref().map_or(watched, |replay| replay.owners());
+        let read = replay.as_ref().map_or(watched, |replay| replay.owners_to_read());
         let point = replay.as_ref().and_then(|replay| replay.cursors.as_ref()?.resume_point().cloned());
         if uses_cursors {
             self.consumers.cursor_mut().set_timeline(timeline);
@@ -66,20 +66,23 @@ impl Fanout {
         let added = self.consumers.add_subscription(out, conn, spec, replay, watched, confirming);
         let Some((sub, interest)) = added else { return };
         self.metrics.replays.add(u64::from(replays));
-        let class = self.subscriptions().get(sub).and_then(|added| self.consumers.classes().class(added.class()));
+        let class = self
+            .subscriptions()
+            .get(sub)
+            .and_then(|added| self.consumers.delivery_classes().class(added.delivery_class_id()));
         let Some((filter, is_known)) = class.map(|class| (Arc::clone(&class.key().filter), class.is_registered()))
         else {
             return;
         };
         // A cursor has an entry for every owner, also for those that the subscription does not watch.
         for owner in if uses_cursors { all } else { confirming }.iter() {
-            let progress = self.advance_to_published_arrival(owner, required);
+            let progress = self.advance_cursor_from_owner_status(owner, required);
             if !confirming.contains(owner) {
                 continue;
             }
             let has_missed_nothing = |progress: &OwnerProgress| {
                 point.as_ref().is_none_or(|point| {
-                    let (lowest, highest) = point.last_read_range(owner);
+                    let (lowest, highest) = point.last_read_arrival_range(owner);
                     progress.newest_event <= lowest && highest <= progress.arrival
                 })
             };
@@ -99,13 +102,15 @@ impl Fanout {
 
     /// Advances this core's cursor to an owner's published arrival number, unless the owner must be asked or has sent
     /// events that are not delivered yet.
-    fn advance_to_published_arrival(&mut self, owner: CoreId, required: RequiredOwners) -> Option<OwnerProgress> {
+    fn advance_cursor_from_owner_status(&mut self, owner: CoreId, required: RequiredOwners) -> Option<OwnerProgress> {
         if owner == self.core || required != RequiredOwners::None {
             return None;
         }
-        let progress =
-            self.shared.owner_status(owner).progress_for(self.core, self.consumers.cursor().arrival(owner))?;
-        self.consumers.cursor_mut().advance(owner, progress.arrival);
+        let progress = self
+            .shared
+            .owner_status(owner)
+            .progress_if_reader_caught_up(self.core, self.consumers.cursor().delivered_arrival_for_owner(owner))?;
+        self.consumers.cursor_mut().advance_owner_to(owner, progress.arrival);
         Some(progress)
     }
 }

@@ -44,7 +44,7 @@ pub struct ReplayDelivery {
 impl ReplayDelivery {
     #[must_use]
     pub fn new(shared: Arc<Shared>, metrics: Arc<CoreMetrics>) -> Self {
-        let turns = PageRequestLimiter::new(shared.budgets.pages_in_flight());
+        let turns = PageRequestLimiter::new(shared.budgets.max_pages_in_flight());
         let newest_live = vec![0; shared.owners.cores()].into();
         Self { shared, metrics, frames: Vec::new(), memory: Vec::new(), yields: 0, turns, newest_live }
     }
@@ -78,7 +78,7 @@ impl ReplayDelivery {
                 return;
             }
             let Some(subscription) = consumers.subscriptions_mut().get_mut(sub) else { return };
-            let class = subscription.class();
+            let class = subscription.delivery_class_id();
             if subscription.replay_mut().is_some_and(|replay| replay.paging.is_finished()) {
                 subscription.queue_next_owner(&self.newest_live);
             }
@@ -97,7 +97,7 @@ impl ReplayDelivery {
             match replay.paging.next_step() {
                 PageStep::Ask(owner, progress) => {
                     replay.turn = ReplayPriority::Running;
-                    let Some(class) = consumers.classes().class(class) else { return };
+                    let Some(class) = consumers.delivery_classes().class(class) else { return };
                     return request_page(
                         sent,
                         owner,
@@ -110,7 +110,7 @@ impl ReplayDelivery {
                 PageStep::Over if uses_cursors => consumers.on_all_owners_replayed(out, sub),
                 PageStep::Over if replay.live => {
                     consumers.end_replay(out, sub);
-                    consumers.update_membership(out, sub);
+                    consumers.update_class_membership(out, sub);
                 }
                 PageStep::Over => {
                     if consumers.subscriptions_mut().consumer_mut(conn).is_some_and(Consumer::end_delivery) {
@@ -123,7 +123,7 @@ impl ReplayDelivery {
         if let Some(consumer) = consumers.subscriptions_mut().consumer_mut(conn)
             && consumer.delivered_commands().is_some()
         {
-            self.shared.update_reserved_bytes(&self.metrics, consumer.command_bytes(), 0);
+            self.shared.update_reserved_bytes(&self.metrics, consumer.delivered_command_bytes(), 0);
             consumer.clear_delivered_commands();
         }
     }
@@ -144,7 +144,8 @@ impl ReplayDelivery {
         let mut next = page.next.take();
         let subscription = consumers.subscriptions().get(sub);
         // A page that moves from owner to owner is filled first, so that short sessions do not cost a write each.
-        if let Some(class) = subscription.and_then(|subscription| consumers.classes().class(subscription.class()))
+        if let Some(class) =
+            subscription.and_then(|subscription| consumers.delivery_classes().class(subscription.delivery_class_id()))
             && page.size_bytes() < self.shared.limits.page_bytes() / 2
             && subscription
                 .and_then(|own| consumers.subscriptions().consumer(own.conn()))
@@ -161,7 +162,7 @@ impl ReplayDelivery {
             let owners = &self.shared.owners;
             if let Some(mut delivery) = PageDelivery::new(out, consumers, &mut self.frames, &page, (owner, owners), sub)
             {
-                unstored -= delivery.deliver(frames, parser, &self.metrics);
+                unstored -= delivery.queue_page_frames(frames, parser, &self.metrics);
             }
             self.continue_after_page(out, consumers, sent, owner, sub, next);
         }
@@ -171,13 +172,13 @@ impl ReplayDelivery {
         if self.memory.len() < PAGE_MEMORY_KEPT {
             self.memory.push(page.into_buffers(self.shared.limits.page_bytes()));
         }
-        while let Some(conn) = self.turns.next_waiting() {
+        while let Some(conn) = self.turns.admit_next_waiting_connection() {
             self.continue_replay(out, consumers, sent, conn);
         }
     }
 
     /// Ends the turn of a subscription whose page will not arrive.
-    pub(super) fn abandon_page(
+    pub(super) fn abandon_page_request(
         &mut self,
         out: &mut dyn Outbox,
         consumers: &mut Consumers,
@@ -185,7 +186,7 @@ impl ReplayDelivery {
         sub: SubRef,
     ) {
         self.turns.release(sub);
-        while let Some(conn) = self.turns.next_waiting() {
+        while let Some(conn) = self.turns.admit_next_waiting_connection() {
             self.continue_replay(out, consumers, sent, conn);
         }
     }
@@ -203,13 +204,13 @@ impl ReplayDelivery {
         let Some(subscription) = consumers.subscriptions_mut().get_mut(sub) else { return };
         let conn = subscription.conn();
         let Some(replay) = subscription.replay_mut() else { return };
-        let has_ended_round = next.as_ref().is_some_and(ReadProgress::is_between_rounds);
+        let has_ended_round = next.as_ref().is_some_and(ReadProgress::is_between_replay_rounds);
         let uses_cursors = replay.cursors.is_some();
         let has_more = replay.paging.on_page(next);
         // An owner that gets events faster than the consumer reads must not keep the others waiting.
         if has_ended_round {
-            replay.paging.rotate();
-            if replay.can_yield() {
+            replay.paging.move_current_core_to_back();
+            if replay.can_yield_to_other_replays() {
                 self.yields += 1;
                 replay.turn = ReplayPriority::Yielded(self.yields);
             }
@@ -221,7 +222,7 @@ impl ReplayDelivery {
         if has_ended_round || (uses_cursors && !has_more) {
             subscription.queue_next_owner(&self.newest_live);
         }
-        consumers.charge_replay_growth(sub);
+        consumers.update_replay_memory_charge(sub);
         if has_more {
             out.notify_drained(conn);
         } else {

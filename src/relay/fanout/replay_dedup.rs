@@ -72,27 +72,32 @@ impl ReplayDedup {
         let needs_cursors =
             consumers.uses_cursors(except) && subscriptions.consumer(conn).is_some_and(Consumer::has_dropped_events);
         // An event that would have been delivered live is due at the highest ceiling of the matching subscriptions.
-        let was_live = subscriptions.get(except).filter(|own| own.delivered_until(owner).is_some());
-        let ceiling_min = was_live.and_then(|own| consumers.classes().class(own.class())).map(|own| own.key().ceiling);
+        let was_live = subscriptions.get(except).filter(|own| own.last_delivered_arrival(owner).is_some());
+        let ceiling_min = was_live
+            .and_then(|own| consumers.delivery_classes().class(own.delivery_class_id()))
+            .map(|own| own.key().ceiling);
         let is_reliable =
             |key: &ClassKey| (key.cursors.is_some() || !needs_cursors) && Some(key.ceiling) >= ceiling_min;
         let mut groups: HashMap<ClassId, SmallVec<[FilterGroup; 1]>> = HashMap::new();
         for &sub in subscriptions.for_connection(conn).iter().filter(|sub| **sub != except) {
             let Some(other) = subscriptions.get(sub) else { continue };
-            let Some((until, covered)) = other.delivered_until(owner).zip(other.covered_events()) else { continue };
-            let class = consumers.classes().class(other.class());
+            let Some((until, covered)) = other.last_delivered_arrival(owner).zip(other.covered_events_for_dedup())
+            else {
+                continue;
+            };
+            let class = consumers.delivery_classes().class(other.delivery_class_id());
             let Some(class) = class.filter(|class| is_reliable(class.key())) else { continue };
-            let of_class = groups.entry(other.class()).or_default();
+            let of_class = groups.entry(other.delivery_class_id()).or_default();
             let at = of_class.iter().position(|group| group.until == until).unwrap_or(of_class.len());
             if at == of_class.len() {
                 of_class.push(FilterGroup::new(&class.key().filter, until));
             }
-            of_class[at].add(sub, covered, owner);
+            of_class[at].add_subscription(sub, covered, owner);
         }
         Self { groups, session: 0, candidates: Vec::new() }
     }
 
-    pub fn next_session(&mut self) {
+    pub fn begin_next_session(&mut self) {
         self.session += 1;
     }
 
@@ -100,13 +105,15 @@ impl ReplayDedup {
     pub fn is_duplicate(&mut self, consumers: &Consumers, event: &Event<'_>, stored: EventOrder) -> bool {
         let Self { groups, session, candidates } = self;
         let mut covers = |of_class: &mut SmallVec<[FilterGroup; 1]>| {
-            of_class.iter_mut().any(|group| group.delivers_event(consumers.subscriptions(), *session, event, stored))
+            of_class
+                .iter_mut()
+                .any(|group| group.any_subscription_delivers(consumers.subscriptions(), *session, event, stored))
         };
         if groups.len() <= LINEAR_SCAN_GROUPS_MAX {
             return groups.values_mut().any(covers);
         }
         candidates.clear();
-        consumers.classes().collect_candidates(event, candidates);
+        consumers.delivery_classes().collect_candidate_classes(event, candidates);
         candidates.iter().any(|class| groups.get_mut(class).is_some_and(&mut covers))
     }
 }
@@ -119,7 +126,7 @@ impl FilterGroup {
         Self { filter, since: u64::MAX, until, everything: false, resumed, cursors, lowest: (0, None) }
     }
 
-    fn add(&mut self, sub: SubRef, covered: &CoveredEvents, owner: CoreId) {
+    fn add_subscription(&mut self, sub: SubRef, covered: &CoveredEvents, owner: CoreId) {
         if let Some(since) = covered.since.get(owner) {
             self.since = self.since.min(since);
         }
@@ -131,23 +138,37 @@ impl FilterGroup {
         }
     }
 
-    fn delivers_event(&mut self, all: &Subscriptions, session: u64, event: &Event<'_>, stored: EventOrder) -> bool {
+    fn any_subscription_delivers(
+        &mut self,
+        all: &Subscriptions,
+        session: u64,
+        event: &Event<'_>,
+        stored: EventOrder,
+    ) -> bool {
         let name = event.session().unwrap_or_default();
         let is_past = self.everything
             || stored.arrival > self.since
             || self.cursors.iter().any(|(point, owner)| stored.arrival > point.last_read_arrival(*owner, name))
-            || self.has_replayed(all, session, event, stored);
+            || self.any_resume_covers_event(all, session, event, stored);
         is_past && stored.arrival <= self.until && self.filter.matches(event)
     }
 
-    fn has_replayed(&mut self, all: &Subscriptions, session: u64, event: &Event<'_>, stored: EventOrder) -> bool {
+    fn any_resume_covers_event(
+        &mut self,
+        all: &Subscriptions,
+        session: u64,
+        event: &Event<'_>,
+        stored: EventOrder,
+    ) -> bool {
         if self.resumed.is_empty() {
             return false;
         }
         if self.lowest.0 != session {
             let name = event.session().unwrap_or_default();
-            let asked =
-                self.resumed.iter().filter_map(|sub| all.get(*sub)?.covered_events()?.past.resume_position(name));
+            let asked = self
+                .resumed
+                .iter()
+                .filter_map(|sub| all.get(*sub)?.covered_events_for_dedup()?.past.resume_position(name));
             self.lowest = (session, asked.map(|asked| asked.position).min());
         }
         match (self.lowest.1, event.position()) {

@@ -11,11 +11,11 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
-use crate::base::footprint;
+use crate::base::memory_footprint;
 use crate::engine::service::{ConnId, CoreId};
 use crate::limits::CORES_MAX;
 use crate::protocol::broadcast_group::GroupMember;
-use crate::protocol::owners::{CoreMask, Owners, PerCoreNumbers};
+use crate::protocol::core_ownership::{CoreMask, Owners, PerCoreNumbers};
 use crate::protocol::paging::Paging;
 
 use crate::relay::cursor::{CursorStart, CursorTimeline, GapReason, LiveCursor, ResumePoint};
@@ -164,7 +164,7 @@ impl Replay {
     }
 
     /// Returns the owners that a subscription's first replay reads.
-    pub(super) fn owners(&self) -> CoreMask {
+    pub(super) fn owners_to_read(&self) -> CoreMask {
         self.snapshots.cores()
     }
 
@@ -173,9 +173,9 @@ impl Replay {
     }
 
     /// Returns the first page request of a joint read, if one is due.
-    fn multi_owner_request(&self) -> Option<ReadProgress> {
+    fn multi_owner_page_request(&self) -> Option<ReadProgress> {
         if let Some(cursors) = &self.cursors {
-            return cursors.multi_owner_request(&self.snapshots);
+            return cursors.multi_owner_archive_request(&self.snapshots);
         }
         let source = self.all_sessions?;
         let range = MultiOwnerRange { until: self.snapshots.clone(), ..MultiOwnerRange::default() };
@@ -200,20 +200,20 @@ impl Replay {
 
     /// Returns how far a cursor subscription has been sent the events of an owner that is not live. Returns `None`
     /// until that includes all events from before the registration.
-    fn replayed_until(&self, owner: CoreId) -> Option<u64> {
+    fn last_replayed_arrival(&self, owner: CoreId) -> Option<u64> {
         let registered_at = self.snapshots.get(owner).unwrap_or(0);
         self.cursors.as_ref()?.owner_progress(owner).filter(|progress| *progress >= registered_at)
     }
 
     /// Returns whether the connection's other replays may run first, because they can tell what this one has delivered.
-    pub(super) fn can_yield(&self) -> bool {
-        self.cursors.is_some() && self.owners().iter().all(|owner| self.replayed_until(owner).is_some())
+    pub(super) fn can_yield_to_other_replays(&self) -> bool {
+        self.cursors.is_some() && self.owners_to_read().iter().all(|owner| self.last_replayed_arrival(owner).is_some())
     }
 
     /// Returns the heap size in bytes of a replay from `owners` owners that reads one at a time.
     fn footprint(owners: usize) -> usize {
-        footprint::allocation_bytes(size_of::<Self>())
-            + PerCoreNumbers::footprint(owners)
+        memory_footprint::allocation_bytes(size_of::<Self>())
+            + PerCoreNumbers::memory_bytes(owners)
             + Paging::<ReadProgress>::footprint(1)
     }
 
@@ -221,10 +221,10 @@ impl Replay {
     fn extra_heap_bytes(&self) -> usize {
         self.progress_bytes
             + self.cursors.as_ref().map_or(0, |cursors| {
-                let per_walk =
-                    Paging::<ReadProgress>::footprint(1) + footprint::allocation_bytes(size_of::<ArrivalRound>());
-                let state = Self::footprint(0) + CursorReplay::footprint(cursors.owners().len());
-                let further_walks = self.paging.capacity().saturating_sub(1) * per_walk;
+                let per_walk = Paging::<ReadProgress>::footprint(1)
+                    + memory_footprint::allocation_bytes(size_of::<ArrivalRound>());
+                let state = Self::footprint(0) + CursorReplay::footprint(cursors.owners_to_read().len());
+                let further_walks = self.paging.core_capacity().saturating_sub(1) * per_walk;
                 further_walks + if cursors.is_catch_up() { state } else { 0 }
             })
     }
@@ -357,12 +357,12 @@ pub(crate) struct ResumeFootprint {
 
 impl ResumeFootprint {
     /// Returns the bytes that the end of the replay releases.
-    pub(super) fn temporary_bytes(self) -> usize {
+    pub(super) fn bytes_freed_after_replay(self) -> usize {
         self.cursor + self.replay
     }
 
     pub(super) fn bytes(self) -> usize {
-        self.temporary_bytes() + self.kept
+        self.bytes_freed_after_replay() + self.kept
     }
 }
 
@@ -404,7 +404,7 @@ impl Subscription {
 
     /// Records a gap that an owner found while it registered this cursor subscription.
     pub(super) fn record_gap(&mut self, reason: GapReason) {
-        if let Some(cursors) = self.registering_cursor_replay() {
+        if let Some(cursors) = self.cursor_replay_if_registering() {
             cursors.record_gap(reason);
             if reason == GapReason::UnknownCursor {
                 self.mark_full_replay();
@@ -421,19 +421,19 @@ impl Subscription {
 
     /// Records that a registering subscription with a cursor has missed no event of `owner`.
     pub(super) fn mark_owner_up_to_date(&mut self, owner: CoreId) {
-        if let Some(cursors) = self.registering_cursor_replay() {
+        if let Some(cursors) = self.cursor_replay_if_registering() {
             cursors.mark_owner_up_to_date(owner);
         }
     }
 
     /// Records that a registering subscription with a cursor has missed events that an owner's memory lacks.
     pub(super) fn mark_needs_archive(&mut self) {
-        if let Some(cursors) = self.registering_cursor_replay() {
+        if let Some(cursors) = self.cursor_replay_if_registering() {
             cursors.mark_needs_archive();
         }
     }
 
-    fn registering_cursor_replay(&mut self) -> Option<&mut CursorReplay> {
+    fn cursor_replay_if_registering(&mut self) -> Option<&mut CursorReplay> {
         let SubscriptionStage::Registering { replay: Some(replay), .. } = &mut self.stage else { return None };
         replay.cursors.as_deref_mut()
     }
@@ -448,7 +448,7 @@ impl Subscription {
     }
 
     #[must_use]
-    pub fn class(&self) -> ClassId {
+    pub fn delivery_class_id(&self) -> ClassId {
         self.class
     }
 
@@ -465,16 +465,16 @@ impl Subscription {
     }
 
     #[must_use]
-    pub fn membership(&self) -> ClassMembership {
+    pub fn class_membership(&self) -> ClassMembership {
         self.membership
     }
 
-    pub fn replace_membership(&mut self, membership: ClassMembership) -> ClassMembership {
+    pub fn replace_class_membership(&mut self, membership: ClassMembership) -> ClassMembership {
         std::mem::replace(&mut self.membership, membership)
     }
 
     /// Updates the subscription's index after it has moved within its class's list.
-    pub fn set_class_index(&mut self, to: u32) {
+    pub fn set_index_within_class(&mut self, to: u32) {
         match &mut self.membership {
             ClassMembership::Unlisted => {}
             ClassMembership::Member { at, .. } | ClassMembership::Individual(at) => *at = to,
@@ -495,7 +495,7 @@ impl Subscription {
                 progress.until = arrival;
             }
             replay.snapshots.set(owner, arrival);
-            record_coverage_start(&mut self.covered, owner, arrival);
+            record_delivery_start_for_dedup(&mut self.covered, owner, arrival);
         }
         if !waiting.is_empty() {
             return false;
@@ -509,10 +509,10 @@ impl Subscription {
 
     /// Records where a subscription without a replay begins: after the arrival numbers that the core had received when
     /// the client got its confirmation.
-    pub(super) fn record_live_start(&mut self, delivered: &LiveCursor) {
+    pub(super) fn record_live_start_arrivals(&mut self, delivered: &LiveCursor) {
         if self.is_live() {
             for owner in self.watched.iter() {
-                record_coverage_start(&mut self.covered, owner, delivered.arrival(owner));
+                record_delivery_start_for_dedup(&mut self.covered, owner, delivered.delivered_arrival_for_owner(owner));
             }
         }
     }
@@ -557,17 +557,17 @@ impl Subscription {
         if let Some(replay) = self.replay_mut()
             // Any owner can begin a joint read.
             && let Some(owner) = replay.unread.iter().nth(spread % replay.unread.len().max(1))
-            && let Some(progress) = replay.multi_owner_request()
+            && let Some(progress) = replay.multi_owner_page_request()
         {
             replay.is_joint = true;
             replay.all_sessions = None;
-            return replay.paging.push_first(owner, progress);
+            return replay.paging.queue_core_first(owner, progress);
         }
         while let Some(replay) = self.replay_mut()
             && let Some(owner) = replay.unread.pop()
         {
             match replay.first_page_request(owner, newest_live[usize::from(owner.0)]) {
-                Some(progress) => return replay.paging.push_first(owner, progress),
+                Some(progress) => return replay.paging.queue_core_first(owner, progress),
                 None => self.on_owner_replayed(owner),
             }
         }
@@ -577,7 +577,7 @@ impl Subscription {
     pub fn on_owner_replayed(&mut self, owner: CoreId) {
         if let SubscriptionStage::Replaying { live, replay } = &mut self.stage
             && replay.live
-            && !replay.cursors.as_ref().is_some_and(|cursors| cursors.is_aligning_owners())
+            && !replay.cursors.as_ref().is_some_and(|cursors| cursors.is_reading_owners_to_common_arrival())
         {
             live.insert(owner);
         }
@@ -596,7 +596,7 @@ impl Subscription {
             && live.contains(owner)
         {
             live.remove(owner);
-            cursors.queue_catch_up(&mut replay.paging, owner, after);
+            cursors.queue_owner_for_catch_up(&mut replay.paging, owner, after);
         }
     }
 
@@ -621,10 +621,10 @@ impl Subscription {
 
     /// Returns the arrival number up to which an owner's events have been delivered, or `u64::MAX` if they are
     /// delivered live. Returns `None` until that owner's earlier events have been replayed.
-    pub(super) fn delivered_until(&self, owner: CoreId) -> Option<u64> {
+    pub(super) fn last_delivered_arrival(&self, owner: CoreId) -> Option<u64> {
         match &self.stage {
             _ if self.is_live_for_owner(owner) => Some(u64::MAX),
-            SubscriptionStage::Replaying { replay, .. } => replay.replayed_until(owner),
+            SubscriptionStage::Replaying { replay, .. } => replay.last_replayed_arrival(owner),
             SubscriptionStage::Registering { .. } | SubscriptionStage::Live => None,
         }
     }
@@ -632,16 +632,16 @@ impl Subscription {
     /// Returns the cursor for a page of the replay to advance, and the bytes queued since the last cursor.
     pub(super) fn replay_cursor(&self, core: &LiveCursor) -> (Option<LiveCursor>, usize) {
         self.cursor_replay()
-            .map_or((None, 0), |(replay, live)| (replay.cursor(core, live), replay.bytes_since_cursor()))
+            .map_or((None, 0), |(replay, live)| (replay.cursor(core, live), replay.bytes_since_last_cursor()))
     }
 
     /// Returns the bytes that are charged only while the current replay lasts, in addition to the weight.
-    pub(super) fn replay_growth_bytes(&self) -> usize {
+    pub(super) fn extra_replay_memory_bytes(&self) -> usize {
         if let SubscriptionStage::Replaying { replay, .. } = &self.stage { replay.growth } else { 0 }
     }
 
-    /// Updates [`Subscription::replay_growth_bytes`] to what the replay uses now, and returns it.
-    pub(super) fn update_replay_growth(&mut self) -> usize {
+    /// Updates [`Subscription::extra_replay_memory_bytes`] to what the replay uses now, and returns it.
+    pub(super) fn recount_extra_replay_memory(&mut self) -> usize {
         let Some(replay) = self.replay_mut() else { return 0 };
         replay.growth = replay.extra_heap_bytes();
         replay.growth
@@ -649,7 +649,7 @@ impl Subscription {
 
     /// Removes from the weight what the resume no longer uses. Returns that size in bytes.
     pub(super) fn release_resume_memory(&mut self) -> usize {
-        let is_level = self.cursor_replay().is_some_and(|(replay, _)| !replay.is_aligning_owners());
+        let is_level = self.cursor_replay().is_some_and(|(replay, _)| !replay.is_reading_owners_to_common_arrival());
         let is_live = self.is_live();
         let keeps_nothing = self.covered.is_none() && self.gap_checks.is_none();
         let ResumeFootprint { cursor, replay, kept, .. } = &mut self.weight.resume;
@@ -689,20 +689,21 @@ impl Subscription {
 
     /// Returns the events that the connection's other subscriptions must not repeat. Returns `None` on SSE.
     #[must_use]
-    pub fn covered_events(&self) -> Option<&CoveredEvents> {
+    pub fn covered_events_for_dedup(&self) -> Option<&CoveredEvents> {
         self.covered.as_deref()
     }
 
     /// Adds a deferred gap notice to a subscription's weight, for as long as the subscription lasts. Returns its size.
-    pub(super) fn charge_deferred_gap(&mut self, session: &str) -> usize {
-        let bytes = footprint::table_entry_bytes::<(Arc<str>, PendingGap)>() + footprint::arc_str_bytes(session.len());
+    pub(super) fn charge_deferred_gap_memory(&mut self, session: &str) -> usize {
+        let bytes = memory_footprint::table_entry_bytes::<(Arc<str>, PendingGap)>()
+            + memory_footprint::arc_str_bytes(session.len());
         self.weight.own += bytes;
         bytes
     }
 }
 
 /// Records that the subscription delivers an owner's events after `arrival`.
-fn record_coverage_start(covered: &mut Option<Box<CoveredEvents>>, owner: CoreId, arrival: u64) {
+fn record_delivery_start_for_dedup(covered: &mut Option<Box<CoveredEvents>>, owner: CoreId, arrival: u64) {
     if let Some(covered) = covered {
         covered.since.set(owner, arrival);
     }
@@ -712,13 +713,14 @@ fn record_coverage_start(covered: &mut Option<Box<CoveredEvents>>, owner: CoreId
 pub(super) fn base_footprint(id: Option<&str>, watched: usize) -> usize {
     const FIXED: usize = size_of::<Subscription>()
         + 2 * size_of::<usize>()
-        + footprint::collection_item_bytes::<SubRef>()
-        + footprint::collection_item_bytes::<GroupMember<SubRef>>();
+        + memory_footprint::collection_item_bytes::<SubRef>()
+        + memory_footprint::collection_item_bytes::<GroupMember<SubRef>>();
     let named = id.map_or(0, |id| {
-        let covered = footprint::allocation_bytes(size_of::<CoveredEvents>()) + PerCoreNumbers::footprint(watched);
-        let indexed = footprint::table_entry_bytes::<(Arc<str>, Vec<SubRef>)>()
-            + footprint::allocation_bytes(4 * size_of::<SubRef>());
-        footprint::arc_str_bytes(id.len()) + indexed + covered
+        let covered =
+            memory_footprint::allocation_bytes(size_of::<CoveredEvents>()) + PerCoreNumbers::memory_bytes(watched);
+        let indexed = memory_footprint::table_entry_bytes::<(Arc<str>, Vec<SubRef>)>()
+            + memory_footprint::allocation_bytes(4 * size_of::<SubRef>());
+        memory_footprint::arc_str_bytes(id.len()) + indexed + covered
     });
     FIXED + named
 }
@@ -735,12 +737,12 @@ pub(super) fn resume_footprint(
         _ if live && from.starts_at_next_event() => (0, 0),
         SubscriptionStart::Now | SubscriptionStart::All => (Replay::footprint(watched), 0),
         SubscriptionStart::Positions(asked) => {
-            let names: usize = asked.iter().map(|asked| footprint::arc_str_bytes(asked.session.len())).sum();
+            let names: usize = asked.iter().map(|asked| memory_footprint::arc_str_bytes(asked.session.len())).sum();
             let owners = asked.len().min(CORES_MAX);
-            let lists = owners * footprint::allocation_bytes(4 * size_of::<ResumePosition>())
-                + asked.len() * footprint::collection_item_bytes::<ResumePosition>();
+            let lists = owners * memory_footprint::allocation_bytes(4 * size_of::<ResumePosition>())
+                + asked.len() * memory_footprint::collection_item_bytes::<ResumePosition>();
             let replay = Replay::footprint(watched + owners) + Paging::<ReadProgress>::footprint(owners) + lists;
-            let gap_checks = asked.len() * footprint::table_entry_bytes::<(Arc<str>, PendingGap)>();
+            let gap_checks = asked.len() * memory_footprint::table_entry_bytes::<(Arc<str>, PendingGap)>();
             // A WebSocket's positions share their names. On SSE, a pending gap check copies its name.
             if is_socket {
                 (replay, names + gap_checks + size_of_val(&asked[..]))
@@ -750,12 +752,12 @@ pub(super) fn resume_footprint(
         }
         SubscriptionStart::Cursor(start) => {
             let entries = if let CursorStart::After(cursor) = start {
-                footprint::allocation_bytes(cursor.footprint())
+                memory_footprint::allocation_bytes(cursor.footprint())
             } else {
                 0
             };
             let point = if entries > 0 {
-                footprint::allocation_bytes(2 * size_of::<usize>() + size_of::<ResumePoint>()) + entries
+                memory_footprint::allocation_bytes(2 * size_of::<usize>() + size_of::<ResumePoint>()) + entries
             } else {
                 0
             };

@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use crate::base::slab::Slab;
 use crate::engine::service::ConnId;
-use crate::protocol::binding::Binding;
 use crate::protocol::conn_map::ConnMap;
+use crate::protocol::transport_binding::Binding;
 
 use crate::relay::fanout::consumer::Consumer;
 use crate::relay::fanout::subscription::Subscription;
@@ -115,7 +115,7 @@ impl Subscriptions {
 
     /// Returns whether a subscription can receive its class's shared frames without a check per event.
     #[must_use]
-    pub fn can_be_class_member(&self, subscription: &Subscription) -> bool {
+    pub fn can_receive_shared_class_frames(&self, subscription: &Subscription) -> bool {
         subscription.is_live()
             && subscription.pending_gap_checks() == 0
             && self

@@ -49,7 +49,7 @@ impl Scalars {
 
 /// Returns the JSON form of a filter's text, which may be the match key of a number or boolean.
 fn scalar_json(text: &str) -> Vec<u8> {
-    js_coercion::decode_match_key(text).map_or_else(|| quoted(text), Vec::from)
+    js_coercion::scalar_from_filter_text(text).map_or_else(|| quoted(text), Vec::from)
 }
 
 /// Returns a JSON array, or the value itself if there is only one.

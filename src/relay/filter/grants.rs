@@ -39,7 +39,7 @@ impl ActivityGrants {
         let kind = event.kind();
         let category = kind.split('.').nth(if kind.starts_with("x.") { 2 } else { 0 });
         let is_control = category == Some("control") && !matches!(kind, "control.accepted" | "control.rejected");
-        self.publish.allows(event) && (!is_control || self.command.allows(event))
+        self.publish.allows_event(event) && (!is_control || self.command.allows_event(event))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -48,7 +48,7 @@ impl ActivityGrants {
 
     /// Returns the list that decides, through [`GrantList::may_reveal_session`], which sessions the roster shows: those that
     /// the token may read or command.
-    pub(crate) fn roster_grants(&self) -> GrantList {
+    pub(crate) fn grants_for_roster_visibility(&self) -> GrantList {
         let commanded = self.command.0.iter().map(|entry| {
             // Rules on a command's type or levels do not limit which sessions it can target. If the entry has a session
             // rule, all its other rules are ignored too.
@@ -63,11 +63,11 @@ impl ActivityGrants {
     }
 
     /// Returns whether these grants certainly allow everything that `other` does.
-    pub(crate) fn covers(&self, other: &Self) -> bool {
-        self.publish.covers(&other.publish)
-            && self.read.covers(&other.read)
-            && self.command.covers(&other.command)
-            && self.erase.covers(&other.erase)
+    pub(crate) fn is_superset_of(&self, other: &Self) -> bool {
+        self.publish.is_superset_of(&other.publish)
+            && self.read.is_superset_of(&other.read)
+            && self.command.is_superset_of(&other.command)
+            && self.erase.is_superset_of(&other.erase)
     }
 }
 
@@ -88,26 +88,26 @@ pub(super) struct GrantEntry {
 
 impl GrantList {
     /// Parses a `publish` or `command` member.
-    pub(crate) fn parse_filters(value: Value<'_>) -> Result<Self, String> {
+    pub(crate) fn parse_publish_or_command_grants(value: Value<'_>) -> Result<Self, String> {
         Self::parse(value, GrantEntry::parse_filter)
     }
 
     /// Parses an `erase` member. A session is erased whole, so an entry can select only by its name.
-    pub(crate) fn parse_erase(value: Value<'_>) -> Result<Self, String> {
-        let list = Self::parse_filters(value)?;
+    pub(crate) fn parse_erase_grants(value: Value<'_>) -> Result<Self, String> {
+        let list = Self::parse_publish_or_command_grants(value)?;
         if !list.filters().all(Filter::is_everything) {
             return Err("each entry of this grant may have only the key session".to_owned());
         }
         Ok(list)
     }
 
-    pub(crate) fn parse_read(value: Value<'_>) -> Result<Self, String> {
-        Self::parse(value, GrantEntry::parse_read)
+    pub(crate) fn parse_read_grants(value: Value<'_>) -> Result<Self, String> {
+        Self::parse(value, GrantEntry::parse_read_grant)
     }
 
     fn parse(value: Value<'_>, entry: fn(Value<'_>) -> Result<GrantEntry, String>) -> Result<Self, String> {
         match value.kind {
-            Kind::True => Ok(Self(Arc::new([GrantEntry::everything()]))),
+            Kind::True => Ok(Self(Arc::new([GrantEntry::unrestricted()]))),
             Kind::False => Ok(Self::default()),
             Kind::Array if value.elements().count() <= ENTRIES_MAX => {
                 value.elements().map(entry).collect::<Result<_, _>>().map(Self)
@@ -122,7 +122,7 @@ impl GrantList {
         self.0.is_empty()
     }
 
-    pub(crate) fn allows(&self, event: &Event<'_>) -> bool {
+    pub(crate) fn allows_event(&self, event: &Event<'_>) -> bool {
         self.capture_ceiling(event).is_some()
     }
 
@@ -138,7 +138,7 @@ impl GrantList {
     }
 
     /// Returns whether an event of some session whose name begins with `prefix` could match an entry.
-    pub(crate) fn may_match_prefix(&self, prefix: &str) -> bool {
+    pub(crate) fn may_match_session_prefix(&self, prefix: &str) -> bool {
         self.may_match_session(prefix)
             || (self.0.iter().filter_map(|entry| entry.sessions.as_ref()))
                 .any(|any| any.exact().iter().chain(any.prefixes()).any(|name| name.starts_with(prefix)))
@@ -155,14 +155,14 @@ impl GrantList {
                     Some(any) => any.contains(session),
                     None => {
                         filter.texts.len() == usize::from(agents.is_some())
-                            && covers_ignoring_texts(filter, &Filter::everything())
+                            && is_superset_ignoring_text_rules(filter, &Filter::everything())
                     }
                 }
         })
     }
 
     /// Limits a subscription's filter and ceiling to these grants.
-    pub(crate) fn restrict(&self, filter: &mut Filter, ceiling: &mut Capture) {
+    pub(crate) fn restrict_filter_and_ceiling(&self, filter: &mut Filter, ceiling: &mut Capture) {
         *ceiling = self.0.iter().map(|entry| entry.ceiling).max().unwrap_or(Capture::None).min(*ceiling);
         let is_unrestricted =
             |entry: &GrantEntry| entry.sessions.is_none() && entry.filter.is_everything() && entry.ceiling >= *ceiling;
@@ -185,17 +185,17 @@ impl GrantList {
         self.filters().map(Filter::footprint).chain(self.0.iter().map(|entry| sessions(&entry.sessions))).sum()
     }
 
-    fn covers(&self, other: &Self) -> bool {
-        self == other || other.0.iter().all(|narrow| self.0.iter().any(|wide| wide.covers(narrow)))
+    fn is_superset_of(&self, other: &Self) -> bool {
+        self == other || other.0.iter().all(|narrow| self.0.iter().any(|wide| wide.is_superset_of(narrow)))
     }
 }
 
 impl GrantEntry {
-    fn everything() -> Self {
+    fn unrestricted() -> Self {
         Self { sessions: None, filter: Filter::everything(), ceiling: Capture::Full }
     }
 
-    fn parse_read(value: Value<'_>) -> Result<Self, String> {
+    fn parse_read_grant(value: Value<'_>) -> Result<Self, String> {
         const RULE: &str =
             "each entry of this grant must be an object with only the keys filter and capture, each at most once";
         let mut entry = None;
@@ -213,7 +213,7 @@ impl GrantEntry {
                 _ => return Err(RULE.to_owned()),
             }
         }
-        Ok(Self { ceiling: ceiling.unwrap_or(Capture::Full), ..entry.unwrap_or_else(Self::everything) })
+        Ok(Self { ceiling: ceiling.unwrap_or(Capture::Full), ..entry.unwrap_or_else(Self::unrestricted) })
     }
 
     /// Parses a filter, and refuses the mistakes that a subscription's filter tolerates.
@@ -241,23 +241,26 @@ impl GrantEntry {
             && (self.filter.epochs.is_none() || event.is_strictly_valid())
     }
 
-    fn covers(&self, narrow: &Self) -> bool {
+    fn is_superset_of(&self, narrow: &Self) -> bool {
         self.ceiling >= narrow.ceiling
-            && self.sessions.as_ref().is_none_or(|any| narrow.sessions.as_ref().is_some_and(|some| any.covers(some)))
-            && filter_covers(&self.filter, &narrow.filter)
+            && self
+                .sessions
+                .as_ref()
+                .is_none_or(|any| narrow.sessions.as_ref().is_some_and(|some| any.is_superset_of(some)))
+            && is_filter_superset(&self.filter, &narrow.filter)
     }
 }
 
 /// Returns whether every event that matches `narrow` also matches `wide`.
-fn filter_covers(wide: &Filter, narrow: &Filter) -> bool {
-    covers_ignoring_texts(wide, narrow)
+fn is_filter_superset(wide: &Filter, narrow: &Filter) -> bool {
+    is_superset_ignoring_text_rules(wide, narrow)
         && wide
             .texts
             .iter()
             .all(|(attribute, any)| narrow.texts(*attribute).is_some_and(|some| contains_all(any, some)))
 }
 
-fn covers_ignoring_texts(wide: &Filter, narrow: &Filter) -> bool {
+fn is_superset_ignoring_text_rules(wide: &Filter, narrow: &Filter) -> bool {
     let scalars = |any: &Scalars, some: &Scalars| {
         contains_all(&any.texts, &some.texts)
             && contains_all(&any.integers, &some.integers)
@@ -266,7 +269,7 @@ fn covers_ignoring_texts(wide: &Filter, narrow: &Filter) -> bool {
     narrow.severities & !wide.severities == 0
         && narrow.captures & !wide.captures == 0
         && wide.epochs.as_ref().is_none_or(|any| narrow.epochs.as_ref().is_some_and(|some| contains_all(any, some)))
-        && wide.kinds().is_none_or(|any| narrow.kinds().is_some_and(|some| any.covers(some)))
+        && wide.kinds().is_none_or(|any| narrow.kinds().is_some_and(|some| any.is_superset_of(some)))
         && wide.extensions().all(|(name, any)| narrow.extensions().any(|(own, some)| own == name && scalars(any, some)))
 }
 
@@ -279,11 +282,14 @@ mod tests {
     use super::*;
 
     fn parse_grant_list(filter: &str) -> GrantList {
-        GrantList::parse_filters(crate::wire::json::scan(format!("[{filter}]").as_bytes()).unwrap().root).unwrap()
+        GrantList::parse_publish_or_command_grants(
+            crate::wire::json::scan(format!("[{filter}]").as_bytes()).unwrap().root,
+        )
+        .unwrap()
     }
 
     #[test]
-    fn narrowing_is_detected_in_every_kind_of_rule() {
+    fn a_wider_grant_covers_a_narrower_one_but_not_the_reverse_for_every_rule() {
         for (wide, narrow) in [
             (r#"{"session":["a","b"]}"#, r#"{"session":"a"}"#),
             (r#"{"session":"a*"}"#, r#"{"session":["a","ab*"]}"#),
@@ -300,8 +306,8 @@ mod tests {
         ] {
             for (wide, narrow) in [(wide, narrow), ("{}", wide)] {
                 assert!(
-                    parse_grant_list(wide).covers(&parse_grant_list(narrow))
-                        && !parse_grant_list(narrow).covers(&parse_grant_list(wide)),
+                    parse_grant_list(wide).is_superset_of(&parse_grant_list(narrow))
+                        && !parse_grant_list(narrow).is_superset_of(&parse_grant_list(wide)),
                     "{wide} {narrow}"
                 );
             }
@@ -317,8 +323,8 @@ mod tests {
             (r#"{"session":"t*"}"#, [false; 2]),
             (r#"{"team":"x"}"#, [false; 2]),
         ] {
-            let roster =
-                ActivityGrants { command: parse_grant_list(filter), ..ActivityGrants::default() }.roster_grants();
+            let roster = ActivityGrants { command: parse_grant_list(filter), ..ActivityGrants::default() }
+                .grants_for_roster_visibility();
             assert_eq!(["a", "b"].map(|agent| roster.may_reveal_session("s", Some(agent))), expected, "{filter}");
         }
     }

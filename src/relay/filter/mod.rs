@@ -13,8 +13,8 @@
 //! - An any-of list may mix scalar types. Values that the attribute cannot have match nothing.
 
 pub(crate) mod grants;
-pub(crate) mod group_match;
 pub mod index;
+pub(crate) mod partial_attribute_match;
 
 mod display;
 mod parse;
@@ -23,8 +23,8 @@ use std::sync::Arc;
 
 use self::grants::GrantList;
 use super::event::{Attribute, Capture, Event, Scalar};
-use crate::base::footprint;
-use crate::protocol::owners::{CoreMask, Owners};
+use crate::base::memory_footprint;
+use crate::protocol::core_ownership::{CoreMask, Owners};
 pub use crate::relay::compat::filter::*;
 use crate::wire::json::{self, Value};
 
@@ -112,7 +112,7 @@ impl Filter {
     }
 
     /// Returns the canonical filter that matches no event.
-    fn nothing() -> Self {
+    fn matching_nothing() -> Self {
         Self { severities: 0, ..Self::everything() }
     }
 
@@ -150,12 +150,12 @@ impl Filter {
                 .iter()
                 .all(|(attribute, any)| event.attribute(*attribute).is_some_and(|value| contains_text(any, value)))
             && self.extensions.iter().all(|(name, any)| event.extension(name).is_some_and(|value| any.contains(value)))
-            && self.grants.as_ref().is_none_or(|grants| grants.allows(event))
+            && self.grants.as_ref().is_none_or(|grants| grants.allows_event(event))
     }
 
     /// Lowers a subscription's ceiling to what its grants allow for a matching event.
     #[inline]
-    pub(crate) fn granted_ceiling(&self, event: &Event<'_>, asked: Capture) -> Capture {
+    pub(crate) fn granted_capture_ceiling(&self, event: &Event<'_>, asked: Capture) -> Capture {
         self.grants.as_ref().map_or(asked, |grants| grants.capture_ceiling(event).unwrap_or(Capture::None).min(asked))
     }
 
@@ -193,7 +193,7 @@ impl Filter {
     }
 
     /// Returns the most owners whose events can match, however sessions are assigned to `cores` cores.
-    pub(crate) fn matching_owners_max(&self, cores: usize) -> usize {
+    pub(crate) fn max_matching_owner_count(&self, cores: usize) -> usize {
         self.named_sessions().map_or(cores, |names| names.take(cores).count())
     }
 
@@ -218,13 +218,16 @@ impl Filter {
     #[must_use]
     pub fn footprint(&self) -> usize {
         let kinds = self.kinds.as_ref().map_or(0, NamePatterns::footprint);
-        let texts: usize = self.texts.iter().map(|(_, any)| texts_footprint(any)).sum();
-        let extensions: usize =
-            self.extensions.iter().map(|(name, any)| footprint::arc_str_bytes(name.len()) + any.footprint()).sum();
-        footprint::allocation_bytes(2 * size_of::<usize>() + size_of::<Self>())
-            + self.epochs.as_ref().map_or(0, |epochs| footprint::allocation_bytes(size_of_val(&**epochs)))
-            + footprint::allocation_bytes(size_of_val(&*self.texts))
-            + footprint::allocation_bytes(size_of_val(&*self.extensions))
+        let texts: usize = self.texts.iter().map(|(_, any)| string_list_footprint(any)).sum();
+        let extensions: usize = self
+            .extensions
+            .iter()
+            .map(|(name, any)| memory_footprint::arc_str_bytes(name.len()) + any.footprint())
+            .sum();
+        memory_footprint::allocation_bytes(2 * size_of::<usize>() + size_of::<Self>())
+            + self.epochs.as_ref().map_or(0, |epochs| memory_footprint::allocation_bytes(size_of_val(&**epochs)))
+            + memory_footprint::allocation_bytes(size_of_val(&*self.texts))
+            + memory_footprint::allocation_bytes(size_of_val(&*self.extensions))
             + kinds
             + texts
             + extensions
@@ -248,11 +251,11 @@ impl NamePatterns {
     }
 
     fn footprint(&self) -> usize {
-        texts_footprint(&self.exact) + texts_footprint(&self.prefixes)
+        string_list_footprint(&self.exact) + string_list_footprint(&self.prefixes)
     }
 
     /// Returns whether this list contains every name that `other` contains.
-    fn covers(&self, other: &Self) -> bool {
+    fn is_superset_of(&self, other: &Self) -> bool {
         other.exact.iter().all(|name| self.contains(name))
             && other.prefixes.iter().all(|prefix| self.has_prefix_of(prefix))
     }
@@ -298,9 +301,9 @@ impl Scalars {
     }
 
     fn footprint(&self) -> usize {
-        texts_footprint(&self.texts)
-            + footprint::allocation_bytes(size_of_val(&*self.integers))
-            + footprint::allocation_bytes(size_of_val(&*self.booleans))
+        string_list_footprint(&self.texts)
+            + memory_footprint::allocation_bytes(size_of_val(&*self.integers))
+            + memory_footprint::allocation_bytes(size_of_val(&*self.booleans))
     }
 
     /// Returns the allowed strings.
@@ -329,9 +332,9 @@ fn sorted_unique<V: Ord>(mut values: Vec<V>) -> Box<[V]> {
     values.into()
 }
 
-fn texts_footprint(any: &[Arc<str>]) -> usize {
-    footprint::allocation_bytes(size_of_val(any))
-        + any.iter().map(|text| footprint::arc_str_bytes(text.len())).sum::<usize>()
+fn string_list_footprint(any: &[Arc<str>]) -> usize {
+    memory_footprint::allocation_bytes(size_of_val(any))
+        + any.iter().map(|text| memory_footprint::arc_str_bytes(text.len())).sum::<usize>()
 }
 
 fn contains_text(any: &[Arc<str>], value: &str) -> bool {

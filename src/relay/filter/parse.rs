@@ -66,12 +66,12 @@ impl Literal<'_> {
     }
 
     /// Returns the text to match against an attribute that may hold any scalar under lenient validation.
-    fn match_text(self) -> Arc<str> {
+    fn into_comparison_text(self) -> Arc<str> {
         match self {
             Self::Text(text) | Self::Exact(text) | Self::Prefix(text) => text.into(),
-            Self::Integer(integer) => js_coercion::encode_match_key(&integer.to_string()).into(),
-            Self::Boolean(boolean) => js_coercion::encode_match_key(&boolean.to_string()).into(),
-            Self::Number(number) => js_coercion::encode_match_key(number).into(),
+            Self::Integer(integer) => js_coercion::scalar_to_filter_text(&integer.to_string()).into(),
+            Self::Boolean(boolean) => js_coercion::scalar_to_filter_text(&boolean.to_string()).into(),
+            Self::Number(number) => js_coercion::scalar_to_filter_text(number).into(),
         }
     }
 }
@@ -85,7 +85,7 @@ struct ScalarBudget {
 }
 
 impl ScalarBudget {
-    fn take(&mut self) -> Result<(), FilterError> {
+    fn consume_one(&mut self) -> Result<(), FilterError> {
         self.left = self.left.checked_sub(1).ok_or(FilterError::TooManyScalars { max: self.max })?;
         Ok(())
     }
@@ -144,7 +144,7 @@ impl FilterBuilder {
                 let literals = parse_scalar_list(name, value, budget)?.into_iter();
                 let any = match attribute {
                     Attribute::Run | Attribute::Step | Attribute::Subject | Attribute::Cause => {
-                        literals.map(Literal::match_text).collect()
+                        literals.map(Literal::into_comparison_text).collect()
                     }
                     _ => literals.filter_map(Literal::text).collect(),
                 };
@@ -178,7 +178,7 @@ impl FilterBuilder {
             || texts.iter().any(|(_, any)| any.is_empty())
             || self.extensions.values().any(Scalars::is_empty);
         if unsatisfiable {
-            return Filter::nothing();
+            return Filter::matching_nothing();
         }
         Filter {
             severities: self.severities.unwrap_or(SEVERITIES_ALL),
@@ -210,10 +210,10 @@ fn parse_scalar_list<'a>(
 }
 
 fn parse_scalar<'a>(name: &str, value: Value<'a>, budget: &mut ScalarBudget) -> Result<Literal<'a>, FilterError> {
-    budget.take()?;
+    budget.consume_one()?;
     Ok(match value.kind {
         Kind::String => {
-            let text = js_coercion::string_text(value).unwrap_or_default();
+            let text = js_coercion::unescaped_string(value).unwrap_or_default();
             match text.find('*') {
                 Some(at) if budget.is_grant && name == "session" && at + 1 == text.len() => {
                     Literal::Prefix(text.trim_end_matches('*').to_owned().into())
@@ -312,7 +312,7 @@ fn parse_extension_rule(name: &str, value: Value<'_>, budget: &mut ScalarBudget)
         match literal {
             Literal::Integer(integer) => integers.push(integer),
             Literal::Boolean(boolean) => booleans.push(boolean),
-            other => texts.push(other.match_text()),
+            other => texts.push(other.into_comparison_text()),
         }
     }
     Ok(Scalars { texts: sorted_unique(texts), integers: sorted_unique(integers), booleans: sorted_unique(booleans) })
@@ -342,7 +342,7 @@ fn parse_severity_range(name: &str, value: Value<'_>, budget: &mut ScalarBudget)
     let mut gte = None;
     let mut lte = None;
     for member in value.members() {
-        budget.take()?;
+        budget.consume_one()?;
         let operator = json::unescape(member.name).map_err(|_| {
             invalid_key_error(name, "a filter operator's name contains invalid Unicode (a lone surrogate)")
         })?;
@@ -357,7 +357,7 @@ fn parse_severity_range(name: &str, value: Value<'_>, budget: &mut ScalarBudget)
                 "the value of gte or lte must be a severity name, such as \"warning\"",
             ));
         }
-        let bit = severity_bit(&js_coercion::string_text(member.value).unwrap_or_default());
+        let bit = severity_bit(&js_coercion::unescaped_string(member.value).unwrap_or_default());
         if bit == 0 {
             return Err(invalid_key_error(
                 name,

@@ -6,7 +6,7 @@ use std::hash::{BuildHasher, RandomState};
 use proptest::prelude::*;
 
 use super::*;
-use crate::relay::event::testing::{with_event, with_parsed_event};
+use crate::relay::event::testing::{with_event_from_members, with_parsed_event};
 
 fn parse(text: &str) -> Result<Filter, FilterError> {
     Filter::parse(text.as_bytes(), 1024)
@@ -26,7 +26,7 @@ fn parse_error_message(text: &str) -> String {
 
 fn matches(filter: &str, members: &str) -> bool {
     let filter = parse_valid(filter);
-    with_event(members, |event| filter.matches(&event))
+    with_event_from_members(members, |event| filter.matches(&event))
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn every_key_accepts_a_single_value_or_a_list() {
 }
 
 #[test]
-fn all_members_must_match() {
+fn an_event_must_match_every_key_of_a_filter() {
     let event = r#""type":"tool.completed","agent":"a","session":"n","seq":1"#;
     assert!(matches("{}", event));
     assert!(matches(r#"{"agent":"a","session":"n"}"#, event));
@@ -163,7 +163,7 @@ fn severity_filter_supports_gte_and_lte() {
 }
 
 #[test]
-fn invalid_filters_name_their_key() {
+fn filter_errors_name_the_invalid_key() {
     for (text, named) in [
         (r#"{"seq":5}"#, "seq"),
         (r#"{"data":{}}"#, "data"),

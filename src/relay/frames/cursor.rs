@@ -2,17 +2,17 @@
 
 use memchr::memchr2;
 
-use crate::protocol::binding::Binding;
+use crate::protocol::transport_binding::Binding;
 use crate::relay::cursor::GapReason;
 use crate::wire::http1::chunk::{CHUNK_END, StreamFraming, encode_chunk_head};
 use crate::wire::json::ObjectWriter;
 use crate::wire::websocket;
 
 /// Appends an SSE event without an `event:` line. `cursor` is its id, if a cursor covers exactly the events so far.
-pub(crate) fn append_event(out: &mut Vec<u8>, framing: StreamFraming, cursor: Option<&[u8]>, data: &[u8]) {
+pub(crate) fn append_sse_event(out: &mut Vec<u8>, framing: StreamFraming, cursor: Option<&[u8]>, data: &[u8]) {
     if memchr2(b'\r', b'\n', data).is_some() {
         let line: Vec<u8> = data.iter().copied().filter(|byte| !matches!(byte, b'\r' | b'\n')).collect();
-        return append_event(out, framing, cursor, &line);
+        return append_sse_event(out, framing, cursor, &line);
     }
     if framing == StreamFraming::Chunked {
         encode_chunk_head(
@@ -35,27 +35,32 @@ pub(crate) fn append_event(out: &mut Vec<u8>, framing: StreamFraming, cursor: Op
 
 /// Appends a cursor on its own. `sub` is the JSON text of a subscription's id, or empty if the message is for all live
 /// subscriptions of a connection. `ends_replay` adds the marker that live events follow.
-pub(crate) fn append_cursor(out: &mut Vec<u8>, binding: Binding, sub: &str, cursor: &[u8], ends_replay: bool) {
+pub(crate) fn append_cursor_message(out: &mut Vec<u8>, binding: Binding, sub: &str, cursor: &[u8], ends_replay: bool) {
     if binding == Binding::WebSocket {
         let sub_name: &[u8] = if sub.is_empty() { b"" } else { b",\"sub\":" };
         let end: &[u8] = if ends_replay { b"\",\"live\":true}" } else { b"\"}" };
         let parts: [&[u8]; 6] = [b"{\"type\":\"cursor\"", sub_name, sub.as_bytes(), b",\"cursor\":\"", cursor, end];
-        append_message(out, binding, &parts);
+        append_framed_message(out, binding, &parts);
     } else {
         let end: &[u8] = if ends_replay { b"\n: live\n\n" } else { b"\n\n" };
-        append_message(out, binding, &[b"id: ", cursor, end]);
+        append_framed_message(out, binding, &[b"id: ", cursor, end]);
     }
 }
 
 /// Appends a cursor as a named SSE event, for clients that ignore the id of a message without data.
-pub(crate) fn append_cursor_event(out: &mut Vec<u8>, framing: StreamFraming, cursor: &[u8], ends_replay: bool) {
+pub(crate) fn append_named_sse_cursor_event(
+    out: &mut Vec<u8>,
+    framing: StreamFraming,
+    cursor: &[u8],
+    ends_replay: bool,
+) {
     let end: &[u8] = if ends_replay { b"\",\"live\":true}\n\n" } else { b"\"}\n\n" };
     let parts: [&[u8]; 5] = [b"id: ", cursor, b"\nevent: cursor\ndata: {\"cursor\":\"", cursor, end];
-    append_message(out, Binding::Stream(framing), &parts);
+    append_framed_message(out, Binding::Stream(framing), &parts);
 }
 
 /// Appends the message that consists of `parts`, with the binding's framing.
-fn append_message(out: &mut Vec<u8>, binding: Binding, parts: &[&[u8]]) {
+fn append_framed_message(out: &mut Vec<u8>, binding: Binding, parts: &[&[u8]]) {
     let len = parts.iter().map(|part| part.len()).sum();
     let is_chunked = binding == Binding::Stream(StreamFraming::Chunked);
     if is_chunked {
@@ -78,14 +83,17 @@ pub(crate) fn encode_gap(binding: Binding, sub: &str, reason: GapReason) -> Vec<
             frame.raw("sub", sub.as_bytes());
         }
         frame.string("reason", reason.as_str());
-        return frame_message(binding, &frame.finish());
+        return encode_framed_message(binding, &frame.finish());
     }
-    frame_message(binding, format!("event: gap\ndata: {{\"reason\":\"{}\"}}\n\n", reason.as_str()).as_bytes())
+    encode_framed_message(binding, format!("event: gap\ndata: {{\"reason\":\"{}\"}}\n\n", reason.as_str()).as_bytes())
 }
 
 /// Encodes the SSE notice that `count` events were dropped.
 pub(crate) fn encode_dropped(framing: StreamFraming, count: u64) -> Vec<u8> {
-    frame_message(Binding::Stream(framing), format!("event: dropped\ndata: {{\"count\":{count}}}\n\n").as_bytes())
+    encode_framed_message(
+        Binding::Stream(framing),
+        format!("event: dropped\ndata: {{\"count\":{count}}}\n\n").as_bytes(),
+    )
 }
 
 /// Encodes the last message of an SSE stream, without chunk framing. `reason` must need no escaping.
@@ -97,8 +105,8 @@ pub(crate) fn encode_closing(reason: &str, retry_ms: Option<u64>) -> Vec<u8> {
     .into_bytes()
 }
 
-fn frame_message(binding: Binding, message: &[u8]) -> Vec<u8> {
+fn encode_framed_message(binding: Binding, message: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    append_message(&mut out, binding, &[message]);
+    append_framed_message(&mut out, binding, &[message]);
     out
 }

@@ -5,7 +5,7 @@
 
 use std::fmt::Write as _;
 
-use crate::protocol::binding::Binding;
+use crate::protocol::transport_binding::Binding;
 use crate::wire::http1::chunk::StreamFraming;
 use crate::wire::json::{self, ObjectWriter, Value};
 use crate::wire::{sse, websocket};
@@ -83,7 +83,7 @@ pub fn request_id(frame: Value<'_>) -> String {
     }
 }
 
-fn write_id(frame: &mut ObjectWriter, name: &str, id: &str) {
+fn write_id_unless_empty(frame: &mut ObjectWriter, name: &str, id: &str) {
     if !id.is_empty() {
         frame.raw(name, id.as_bytes());
     }
@@ -99,7 +99,7 @@ pub fn encode_hello(json: &str) -> Vec<u8> {
 #[must_use]
 pub fn encode_subscribed(id: &str) -> Vec<u8> {
     let mut frame = begin_typed_object("subscribed");
-    write_id(&mut frame, "id", id);
+    write_id_unless_empty(&mut frame, "id", id);
     encode_text_frame(&frame.finish())
 }
 
@@ -107,7 +107,7 @@ pub fn encode_subscribed(id: &str) -> Vec<u8> {
 #[must_use]
 pub fn encode_unsubscribed(id: &str) -> Vec<u8> {
     let mut frame = begin_typed_object("unsubscribed");
-    write_id(&mut frame, "id", id);
+    write_id_unless_empty(&mut frame, "id", id);
     encode_text_frame(&frame.finish())
 }
 
@@ -125,10 +125,10 @@ pub fn encode_pong(t: Option<&str>) -> Vec<u8> {
 #[must_use]
 pub fn encode_roster(id: &str, entries: &[u8], truncated: bool) -> Vec<u8> {
     let mut frame = begin_typed_object("roster");
-    write_id(&mut frame, "id", id);
+    write_id_unless_empty(&mut frame, "id", id);
     frame.raw("entries", b"[");
     let head = frame.unfinished();
-    let tail = list_closing_bytes(truncated);
+    let tail = json_list_suffix(truncated);
     let payload_bytes = head.len() + entries.len() + tail.len();
     // The entries can be large, so copy them only once.
     let mut out = Vec::with_capacity(payload_bytes + 10);
@@ -141,7 +141,7 @@ pub fn encode_roster(id: &str, entries: &[u8], truncated: bool) -> Vec<u8> {
 
 /// Returns the bytes that close a list and its enclosing object, adding `truncated` if needed.
 #[must_use]
-pub fn list_closing_bytes(truncated: bool) -> &'static [u8] {
+pub fn json_list_suffix(truncated: bool) -> &'static [u8] {
     if truncated { b"],\"truncated\":true}" } else { b"]}" }
 }
 
@@ -162,7 +162,7 @@ pub fn encode_event_error(cause: Option<&str>, code: ErrorCode, detail: &str) ->
 #[must_use]
 pub fn encode_error_with_id(member: &str, id: &str, code: ErrorCode, detail: &str) -> Vec<u8> {
     let mut frame = begin_typed_object("error");
-    write_id(&mut frame, member, id);
+    write_id_unless_empty(&mut frame, member, id);
     frame.string("code", code.as_str());
     frame.string("detail", detail);
     encode_text_frame(&frame.finish())
@@ -184,7 +184,7 @@ pub fn encode_version_unsupported(detail: &str) -> Vec<u8> {
 pub fn encode_closing(reason: &str, delivered: &[(&str, &str, Position)], retry_ms: Option<u64>) -> Vec<u8> {
     let list = json::array(delivered.iter().map(|(sub, session, position)| {
         let mut entry = ObjectWriter::with_capacity(96 + sub.len() + session.len());
-        write_id(&mut entry, "sub", sub);
+        write_id_unless_empty(&mut entry, "sub", sub);
         entry.string("session", session);
         entry.number("epoch", position.epoch);
         entry.number("seq", position.seq);
@@ -213,7 +213,7 @@ pub fn encode_dropped(binding: Binding, count: u64) -> Vec<u8> {
 pub fn encode_replay_exhausted(binding: Binding, sub: Option<&str>, session: &str, earliest: Position) -> Vec<u8> {
     let Binding::Stream(framing) = binding else {
         let mut frame = begin_typed_object("replay-exhausted");
-        write_id(&mut frame, "sub", sub.unwrap_or_default());
+        write_id_unless_empty(&mut frame, "sub", sub.unwrap_or_default());
         frame.string("session", session);
         frame.raw("earliest", format!("{{\"epoch\":{},\"seq\":{}}}", earliest.epoch, earliest.seq).as_bytes());
         return encode_text_frame(&frame.finish());

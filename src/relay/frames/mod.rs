@@ -8,8 +8,8 @@ pub mod discovery;
 pub mod message;
 
 use crate::engine::service::{CoreId, Lane, Outbox, Run};
-use crate::protocol::binding::{BINDINGS, Binding};
 use crate::protocol::shares::ACTIVITY;
+use crate::protocol::transport_binding::{BINDINGS, Binding};
 use crate::wire::http1::chunk::StreamFraming;
 use crate::wire::sse::EventId;
 
@@ -34,7 +34,7 @@ pub(crate) fn output_lane(binding: Binding, ceiling: Capture) -> Lane {
 #[inline]
 fn write_event(out: &mut dyn Outbox, lane: Lane, event: &Event<'_>, frame: &[u8]) -> Run {
     let run = out.write_run(lane, frame);
-    if is_urgent(event) {
+    if skips_write_delay(event) {
         out.mark_urgent(run);
     }
     run
@@ -74,7 +74,7 @@ pub struct FrameEncoder {
 
 impl FrameEncoder {
     /// Clears the cache for a new event. Lowered forms are kept if `prepare` built them for `arrived`.
-    pub fn begin_event(&mut self, arrived: Option<EventArrival>) {
+    pub fn reset_for_new_event(&mut self, arrived: Option<EventArrival>) {
         if self.prepared.take().is_none_or(|prepared| Some(prepared) != arrived) {
             self.to_none.clear();
             self.to_metadata.clear();
@@ -85,7 +85,7 @@ impl FrameEncoder {
 
     /// Continues lowering an event to `ceiling` within `budget`. Returns whether it is done. The result is kept only if
     /// this event is the next to be framed.
-    pub fn continue_lowering(
+    pub fn continue_capture_lowering(
         &mut self,
         arrived: EventArrival,
         event: &Event<'_>,
@@ -93,10 +93,10 @@ impl FrameEncoder {
         budget: &mut usize,
     ) -> bool {
         if self.prepared != Some(arrived) {
-            self.begin_event(None);
+            self.reset_for_new_event(None);
             self.prepared = Some(arrived);
         }
-        let Some((form, target)) = self.lowered_form(event, ceiling) else { return true };
+        let Some((form, target)) = self.cache_slot_for_ceiling(event, ceiling) else { return true };
         if !form.is_complete {
             let mut lowering = form.in_progress.take().unwrap_or_else(|| {
                 form.bytes.clear();
@@ -109,7 +109,7 @@ impl FrameEncoder {
     }
 
     /// Returns the cache slot and level for `ceiling`, or `None` if the event is within it.
-    fn lowered_form(&mut self, event: &Event<'_>, ceiling: Capture) -> Option<(&mut LoweredForm, Capture)> {
+    fn cache_slot_for_ceiling(&mut self, event: &Event<'_>, ceiling: Capture) -> Option<(&mut LoweredForm, Capture)> {
         match ceiling {
             _ if event.capture() <= ceiling => None,
             Capture::None => Some((&mut self.to_none, Capture::None)),
@@ -119,7 +119,13 @@ impl FrameEncoder {
     }
 
     /// Returns the event's shared frame for this binding and ceiling, writing it on first use.
-    pub fn shared_frame(&mut self, out: &mut dyn Outbox, event: &Event<'_>, binding: Binding, ceiling: Capture) -> Run {
+    pub fn get_or_write_shared_frame(
+        &mut self,
+        out: &mut dyn Outbox,
+        event: &Event<'_>,
+        binding: Binding,
+        ceiling: Capture,
+    ) -> Run {
         let row = binding.index();
         let column = ceiling as usize;
         if let Some(run) = self.runs[row][column] {
@@ -153,7 +159,7 @@ impl FrameEncoder {
         }
         let mut frame = std::mem::take(&mut self.frame);
         frame.clear();
-        cursor::append_event(&mut frame, framing, cursor, self.event_json(event, ceiling));
+        cursor::append_sse_event(&mut frame, framing, cursor, self.event_json(event, ceiling));
         let run = write_event(out, lane, event, &frame);
         self.frame = frame;
         self.cursor_runs.push((key, run));
@@ -183,7 +189,7 @@ impl FrameEncoder {
     /// Returns the event's JSON text under a ceiling.
     #[inline]
     pub(crate) fn event_json<'a>(&'a mut self, event: &Event<'a>, ceiling: Capture) -> &'a [u8] {
-        match self.lowered_form(event, ceiling) {
+        match self.cache_slot_for_ceiling(event, ceiling) {
             None => event.raw(),
             Some((form, target)) => {
                 if !form.is_complete {
@@ -198,7 +204,7 @@ impl FrameEncoder {
 }
 
 /// Returns whether an event skips the write delay.
-fn is_urgent(event: &Event<'_>) -> bool {
+fn skips_write_delay(event: &Event<'_>) -> bool {
     event.severity() >= Severity::Warning || event.scope() == Scope::Command || event.kind().starts_with("attention.")
 }
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use super::{HistoryRequest, LIMIT_MAX, RunningRequest, build_response, send_query};
 use crate::engine::service::CoreId;
 use crate::limits::Limits;
-use crate::protocol::owners::Owners;
-use crate::relay::buffer::Key;
+use crate::protocol::core_ownership::Owners;
+use crate::relay::buffer::EventSortKey;
 use crate::relay::event::{Fingerprinter, Parser};
 use crate::relay::mail::history::HistoryQuery;
 use crate::relay::mail::read_progress::ReplayPhase;
@@ -28,8 +28,10 @@ const SESSIONS: [(&str, &[(u64, u64)]); 4] = [
 /// Checks that following the `next` tokens, from any `before` token, gives the same items as one large page.
 pub fn fuzz_history_token(input: &[u8]) {
     let Ok(query) = str::from_utf8(input) else { return };
-    if let Some(key) = history_target(query).first_value_lossy("before").and_then(|token| Key::parse(&token)) {
-        assert_eq!(Key::parse(&key.to_token()), Some(key));
+    if let Some(key) =
+        history_request_target(query).first_query_value_lossy("before").and_then(|token| EventSortKey::parse(&token))
+    {
+        assert_eq!(EventSortKey::parse(&key.to_url_token()), Some(key));
     }
     let Some(limit) = parse_request(query).map(|request| request.limit) else { return };
     assert!(limit <= LIMIT_MAX);
@@ -50,20 +52,20 @@ pub fn fuzz_history_token(input: &[u8]) {
     assert!(limit == 0 || paged == all, "the pages end early");
 }
 
-fn history_target(query: &str) -> Target<'_> {
+fn history_request_target(query: &str) -> Target<'_> {
     Target { path: "/history", query }
 }
 
 fn parse_request(query: &str) -> Option<HistoryRequest> {
-    HistoryRequest::parse(history_target(query), SubscriptionLimits::from_limits(&Limits::default()), None).ok()
+    HistoryRequest::parse(history_request_target(query), SubscriptionLimits::from_limits(&Limits::default()), None).ok()
 }
 
-fn owners() -> Owners {
+fn two_core_owners() -> Owners {
     Owners::with_keys(2, (1, 2))
 }
 
 fn cores_with_events() -> [Owner; 2] {
-    let shared = Arc::new(Shared { owners: owners(), ..Shared::new(Limits::default(), 2, false) });
+    let shared = Arc::new(Shared { owners: two_core_owners(), ..Shared::new(Limits::default(), 2, false) });
     let mut cores = [0, 1].map(|core| Owner::new(CoreId(core), Arc::clone(&shared), Arc::default()));
     let mut lines = Vec::new();
     for (session, positions) in SESSIONS {
@@ -98,7 +100,7 @@ fn read_page(cores: &mut [Owner], query: &str) -> (Vec<String>, Option<String>) 
 fn run_query(owner: &mut Owner, core: CoreId, request: &HistoryRequest) -> Box<HistoryQuery> {
     let mut parser = Parser::lenient(Fingerprinter::new());
     let mut mail = RelayMailQueue::new();
-    let mut progress = request.owner_query(core, &owners(), owner.timeline());
+    let mut progress = request.first_query_for_owner(core, &two_core_owners(), owner.timeline());
     loop {
         match progress.phase {
             ReplayPhase::History(query) if query.found.is_finished => return query,

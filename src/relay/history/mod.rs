@@ -14,11 +14,11 @@ use std::sync::Arc;
 
 use crate::engine::service::{ConnId, CoreId, Outbox, Response};
 use crate::protocol::AccessRefusal;
+use crate::protocol::core_ownership::{CoreMask, Owners, PerCoreNumbers};
 use crate::protocol::moment::unix_millis;
-use crate::protocol::owners::{CoreMask, Owners, PerCoreNumbers};
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
-use crate::relay::buffer::Key;
+use crate::relay::buffer::EventSortKey;
 use crate::relay::cursor::CursorTimeline;
 use crate::relay::event::{Capture, NO_TIME_MS};
 use crate::relay::filter::Filter;
@@ -68,7 +68,7 @@ enum HistorySubject {
     /// The list of sessions. A later page has the timeline id and the rank of the previous page's last session.
     Sessions(Option<(u64, u64)>),
     /// A session's events before a key.
-    Events(Arc<str>, Option<Key>),
+    Events(Arc<str>, Option<EventSortKey>),
     /// The open questions. A later page has the timeline id and the arrival number of the previous page's last one.
     Questions(QuestionListing, Option<(u64, u64)>),
 }
@@ -80,17 +80,17 @@ impl HistoryRequest {
         bounds: SubscriptionLimits,
         principal: Option<&Principal>,
     ) -> Result<Self, Response> {
-        Self::parse_with(target, bounds, principal, |session, before| match session {
+        Self::parse_common_parameters(target, bounds, principal, |session, before| match session {
             Some(session) => {
-                let before = before.map(|text| Key::parse(text).ok_or_else(|| bad_request(BEFORE_RULE)));
+                let before = before.map(|text| EventSortKey::parse(text).ok_or_else(|| bad_request(BEFORE_RULE)));
                 Ok(HistorySubject::Events(session, before.transpose()?))
             }
-            None => Ok(HistorySubject::Sessions(before.map(parse_rank).transpose()?)),
+            None => Ok(HistorySubject::Sessions(before.map(parse_before_token).transpose()?)),
         })
     }
 
     /// Parses the query string of `/questions` and applies the token's grants.
-    pub(super) fn parse_questions(
+    pub(super) fn parse_questions_query(
         target: Target<'_>,
         bounds: SubscriptionLimits,
         principal: Option<&Principal>,
@@ -98,27 +98,30 @@ impl HistoryRequest {
     ) -> Result<Self, Response> {
         let mut commands = Filter::everything();
         if let Some(principal) = principal {
-            ActivityGrants::for_principal(principal).command.restrict(&mut commands, &mut Capture::None);
+            ActivityGrants::for_principal(principal)
+                .command
+                .restrict_filter_and_ceiling(&mut commands, &mut Capture::None);
         }
         let commands = has_commands.then(|| Arc::new(commands));
-        Self::parse_with(target, bounds, principal, |session, before| {
+        Self::parse_common_parameters(target, bounds, principal, |session, before| {
             let listing = QuestionListing { session, commands, ..QuestionListing::default() };
-            Ok(HistorySubject::Questions(listing, before.map(parse_rank).transpose()?))
+            Ok(HistorySubject::Questions(listing, before.map(parse_before_token).transpose()?))
         })
     }
 
     /// Parses the parameters of both routes. `subject_of` takes `session` and `before`.
-    fn parse_with(
+    fn parse_common_parameters(
         target: Target<'_>,
         bounds: SubscriptionLimits,
         principal: Option<&Principal>,
         subject_of: impl FnOnce(Option<Arc<str>>, Option<&str>) -> Result<HistorySubject, Response>,
     ) -> Result<Self, Response> {
-        let parameter = |name| target.first_value_lossy(name).filter(|value| !value.is_empty());
+        let parameter = |name| target.first_query_value_lossy(name).filter(|value| !value.is_empty());
         let mut filter = parameter("filter")
             .map_or(Ok(Filter::everything()), |text| stream_params::parse_filter(text.as_bytes(), bounds))
             .map_err(|refusal| refusal.response(Vec::new()))?;
-        let mut ceiling = parameter("capture").map_or(Capture::Full, |level| stream_params::parse_capture(&level));
+        let mut ceiling =
+            parameter("capture").map_or(Capture::Full, |level| stream_params::parse_capture_ceiling(&level));
         let limit = match parameter("limit") {
             None => LIMIT_DEFAULT,
             Some(text) if text.bytes().all(|byte| byte.is_ascii_digit()) => text.parse().unwrap_or(LIMIT_MAX),
@@ -132,14 +135,15 @@ impl HistoryRequest {
             // An event without a readable time matches neither parameter.
             (since, until) => since.unwrap_or(NO_TIME_MS + 1)..=until.unwrap_or(i64::MAX),
         };
-        let subject = subject_of(target.first_value_lossy("session").map(Arc::from), parameter("before").as_deref())?;
+        let subject =
+            subject_of(target.first_query_value_lossy("session").map(Arc::from), parameter("before").as_deref())?;
         let grants = principal.map(ActivityGrants::for_principal);
         if let Some(grants) = grants {
             let asks_position = limit == 0 && matches!(subject, HistorySubject::Events(..));
             if grants.read.is_empty() && (grants.publish.is_empty() || !asks_position) {
                 return Err(refusal::access_denied_response(AccessRefusal::NotGranted(NO_READ)));
             }
-            grants.read.restrict(&mut filter, &mut ceiling);
+            grants.read.restrict_filter_and_ceiling(&mut filter, &mut ceiling);
         }
         let publish = grants.map(|grants| grants.publish.clone());
         Ok(Self { filter: Arc::new(filter), ceiling, limit: limit.min(LIMIT_MAX), publish, subject, times })
@@ -151,9 +155,9 @@ impl HistoryRequest {
     }
 
     /// Returns the list to read, unless the request is for none.
-    fn session_listing(&self, timeline: &CursorTimeline) -> Option<HistoryTarget> {
+    fn session_list_target(&self, timeline: &CursorTimeline) -> Option<HistoryTarget> {
         let (HistorySubject::Sessions(before), 1..) = (&self.subject, self.limit) else { return None };
-        let before = before.map_or(u64::MAX, |(_, rank)| rank.saturating_add(timeline.offset()));
+        let before = before.map_or(u64::MAX, |(_, rank)| rank.saturating_add(timeline.arrival_offset()));
         Some(HistoryTarget::Sessions(SessionListing { before: Some(before), ..SessionListing::default() }))
     }
 
@@ -171,15 +175,15 @@ impl HistoryRequest {
     }
 
     /// Returns the first query for an owner.
-    fn owner_query(&self, owner: CoreId, owners: &Owners, timeline: &CursorTimeline) -> ReadProgress {
+    fn first_query_for_owner(&self, owner: CoreId, owners: &Owners, timeline: &CursorTimeline) -> ReadProgress {
         // Twice an even share fills most pages, although sessions are not spread evenly.
         let share_bytes = PAGE_BYTES.min(2 * PAGE_BYTES / owners.cores());
-        let mut query = match (&self.subject, self.session_listing(timeline)) {
+        let mut query = match (&self.subject, self.session_list_target(timeline)) {
             (_, Some(list)) if !timeline.has_archive() => self.build_query(list, share_bytes),
             (HistorySubject::Questions(listing, before), _)
                 if self.limit > 0 && listing.session.as_deref().is_none_or(|name| owners.owner_of(name) == owner) =>
             {
-                let before = before.map_or(u64::MAX, |(_, arrival)| arrival.saturating_add(timeline.offset()));
+                let before = before.map_or(u64::MAX, |(_, arrival)| arrival.saturating_add(timeline.arrival_offset()));
                 let bytes_max = if listing.session.is_some() { PAGE_BYTES } else { share_bytes };
                 self.build_query(HistoryTarget::Questions(QuestionListing { before, ..listing.clone() }), bytes_max)
             }
@@ -187,7 +191,7 @@ impl HistoryRequest {
                 let listing = EventListing {
                     session: Arc::clone(session),
                     publish: self.publish.clone(),
-                    before: before.map(|key| key.with_arrival(key.arrival().saturating_add(timeline.offset()))),
+                    before: before.map(|key| key.with_arrival(key.arrival().saturating_add(timeline.arrival_offset()))),
                     oldest_item: None,
                     last: None,
                     evicted: false,
@@ -201,7 +205,7 @@ impl HistoryRequest {
     }
 }
 
-fn parse_rank(text: &str) -> Result<(u64, u64), Response> {
+fn parse_before_token(text: &str) -> Result<(u64, u64), Response> {
     let (timeline, rank) = text.split_once('-').unwrap_or_default();
     u64::from_str_radix(timeline, 16).ok().zip(rank.parse().ok()).ok_or_else(|| bad_request(BEFORE_RULE))
 }
@@ -234,7 +238,7 @@ struct RunningRequest {
 impl RunningRequest {
     /// Returns the query that lists the archive's sessions, if that is still to do. It replaces the part of `owner`.
     fn archive_listing_query(&self, owner: CoreId) -> Option<ReadProgress> {
-        let list = self.request.session_listing(&self.timeline).filter(|_| self.conn.is_some())?;
+        let list = self.request.session_list_target(&self.timeline).filter(|_| self.conn.is_some())?;
         let own =
             self.parts[usize::from(owner.0)].as_ref().filter(|own| matches!(own.target, HistoryTarget::Nothing))?;
         let mut query = self.request.build_query(list, PAGE_BYTES);
@@ -259,24 +263,24 @@ pub(super) struct HistoryRequests {
 }
 
 impl HistoryRequests {
-    /// Queues a request. [`HistoryRequests::start`] must follow.
+    /// Queues a request. [`HistoryRequests::start_waiting_requests`] must follow.
     pub(super) fn push(&mut self, conn: ConnId, request: HistoryRequest) {
         self.waiting[request.queue_index()].push_back((conn, request));
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        !self.has_waiting() && self.running.is_empty()
+        !self.has_waiting_requests() && self.running.is_empty()
     }
 
-    pub(super) fn can_start(&self) -> bool {
-        self.has_waiting() && self.ready_queue().is_some()
+    pub(super) fn can_start_request(&self) -> bool {
+        self.has_waiting_requests() && self.startable_queue_index().is_some()
     }
 
-    fn has_waiting(&self) -> bool {
+    fn has_waiting_requests(&self) -> bool {
         self.waiting.iter().any(|queue| !queue.is_empty())
     }
 
-    fn ready_queue(&self) -> Option<usize> {
+    fn startable_queue_index(&self) -> Option<usize> {
         let running = |queue| self.running.values().filter(|running| running.request.queue_index() == queue).count();
         (0..self.waiting.len()).find(|queue| !self.waiting[*queue].is_empty() && running(*queue) < RUNNING_MAX)
     }
@@ -292,19 +296,19 @@ impl HistoryRequests {
     }
 
     /// Drops the request that a failed query belongs to, and returns its connection.
-    pub(super) fn abandon(&mut self, number: u32) -> Option<ConnId> {
+    pub(super) fn abandon_failed_request(&mut self, number: u32) -> Option<ConnId> {
         self.running.remove(&number)?.conn
     }
 
     /// Sends the queries of as many waiting requests as may run.
-    pub(super) fn start(
+    pub(super) fn start_waiting_requests(
         &mut self,
         out: &mut dyn Outbox,
         sent: &mut RelayMailQueue,
         owners: &Owners,
         timeline: &Arc<CursorTimeline>,
     ) {
-        while let Some(queue) = self.ready_queue()
+        while let Some(queue) = self.startable_queue_index()
             && let Some((conn, mut request)) = self.waiting[queue].pop_front()
         {
             let before = match &mut request.subject {
@@ -320,10 +324,16 @@ impl HistoryRequests {
                 continue;
             }
             self.next_number = self.next_number.wrapping_add(1);
-            for owner in owners.every_core() {
-                send_query(sent, owner, self.next_number, &request, request.owner_query(owner, owners, timeline));
+            for owner in owners.all_cores() {
+                send_query(
+                    sent,
+                    owner,
+                    self.next_number,
+                    &request,
+                    request.first_query_for_owner(owner, owners, timeline),
+                );
             }
-            let parts = owners.every_core().map(|_| None).collect();
+            let parts = owners.all_cores().map(|_| None).collect();
             let timeline = Arc::clone(timeline);
             let running =
                 RunningRequest { conn: Some(conn), in_flight: owners.cores(), steps: 0, request, timeline, parts };
@@ -380,9 +390,11 @@ fn build_response(running: RunningRequest) -> Response {
     let parts: Vec<Box<HistoryQuery>> = parts.into_iter().flatten().collect();
     let mut body = ObjectWriter::default();
     match request.subject {
-        HistorySubject::Sessions(_) => write_list(&mut body, "sessions", &parts, request.limit, &timeline),
-        HistorySubject::Questions(..) => write_list(&mut body, "questions", &parts, request.limit, &timeline),
-        HistorySubject::Events(..) => parts.iter().for_each(|part| write_events(&mut body, part, timeline.offset())),
+        HistorySubject::Sessions(_) => merge_and_write_list(&mut body, "sessions", &parts, request.limit, &timeline),
+        HistorySubject::Questions(..) => merge_and_write_list(&mut body, "questions", &parts, request.limit, &timeline),
+        HistorySubject::Events(..) => {
+            parts.iter().for_each(|part| write_events(&mut body, part, timeline.arrival_offset()))
+        }
     }
     if parts.iter().any(|part| part.found.has_damage) {
         body.raw("damaged", b"true");
@@ -391,7 +403,7 @@ fn build_response(running: RunningRequest) -> Response {
         body.raw("incomplete", b"true");
     }
     let arrivals = || parts.iter().map(|part| part.until.unwrap_or(0));
-    body.string("cursor", &timeline.cursor_after(arrivals()).text());
+    body.string("cursor", &timeline.cursor_after_arrivals(arrivals()).text());
     // NATS has no index by type, so a cluster offers what it can replay from memory.
     let recent = |part: &HistoryQuery| {
         let on_disk = part.until.filter(|_| timeline.has_archive() && !timeline.is_shared());
@@ -400,14 +412,14 @@ fn build_response(running: RunningRequest) -> Response {
     if !matches!(request.subject, HistorySubject::Questions(..))
         && let Some(recent) = parts.iter().map(|part| recent(part)).collect::<Option<Vec<_>>>()
     {
-        body.string("recent_cursor", &timeline.cursor_after(recent.into_iter()).text());
+        body.string("recent_cursor", &timeline.cursor_after_arrivals(recent.into_iter()).text());
     }
     let fields = vec![("cache-control", Cow::Borrowed("no-store")), ("vary", Cow::Borrowed("accept-encoding"))];
     json_response(200, fields, body.finish())
 }
 
 /// Merges the owners' items by rank, and writes them as the member `name`.
-fn write_list(
+fn merge_and_write_list(
     body: &mut ObjectWriter,
     name: &str,
     parts: &[Box<HistoryQuery>],
@@ -429,7 +441,7 @@ fn write_list(
     let count = fitting.count();
     items.truncate(count);
     let next = items.last().filter(|_| count < all || complete_from.is_some());
-    let next = next.map(|(rank, _)| format!("{:x}-{}", timeline.id(), rank.saturating_sub(timeline.offset())));
+    let next = next.map(|(rank, _)| format!("{:x}-{}", timeline.id(), rank.saturating_sub(timeline.arrival_offset())));
     body.raw(name, &json::array(items.iter().map(|(_, item)| item)));
     body.nullable("next", next.as_deref());
 }
@@ -437,7 +449,7 @@ fn write_list(
 fn write_events(body: &mut ObjectWriter, part: &HistoryQuery, offset: u64) {
     let HistoryTarget::Events(listing) = &part.target else { return };
     let next = listing.oldest_item.filter(|_| part.found.has_more);
-    let next = next.map(|key| key.with_arrival(key.arrival().saturating_sub(offset)).to_token());
+    let next = next.map(|key| key.with_arrival(key.arrival().saturating_sub(offset)).to_url_token());
     let last = listing.last.map(|last| format!("{{\"epoch\":{},\"seq\":{}}}", last.epoch, last.seq));
     body.string("session", &listing.session);
     body.raw("events", &json::array(part.found.items.iter().rev().map(|(_, item)| item)));

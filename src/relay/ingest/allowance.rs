@@ -62,7 +62,7 @@ impl PublishAllowances {
     }
 
     /// Charges for an item that has already been accepted. Returns whether the connection may keep publishing.
-    pub fn charge_accepted(&mut self, admits: Admits, conn: ConnId, bytes: usize, now: Now) -> bool {
+    pub fn charge_for_accepted_item(&mut self, admits: Admits, conn: ConnId, bytes: usize, now: Now) -> bool {
         if admits != Admits::Everything {
             self.charge(conn, bytes, now);
         }
@@ -145,18 +145,18 @@ mod tests {
     }
 
     #[test]
-    fn an_accepted_item_costs_at_most_one_allowance() {
+    fn an_oversized_item_empties_the_allowance_but_leaves_no_debt() {
         let mut allowances = PublishAllowances::new(BYTES);
-        assert!(allowances.charge_accepted(Admits::Little, conn_id(1), 1, NOW));
-        assert!(!allowances.charge_accepted(Admits::Little, conn_id(1), 100 * BYTES, NOW));
+        assert!(allowances.charge_for_accepted_item(Admits::Little, conn_id(1), 1, NOW));
+        assert!(!allowances.charge_for_accepted_item(Admits::Little, conn_id(1), 100 * BYTES, NOW));
         assert!(!allowances.has_allowance(conn_id(1), NOW));
         assert!(allowances.has_allowance(conn_id(1), Now(NOW.0 + 2)));
-        assert!(!allowances.charge_accepted(Admits::Nothing, conn_id(2), 1, NOW));
-        assert!(allowances.charge_accepted(Admits::Everything, conn_id(2), 100 * BYTES, NOW));
+        assert!(!allowances.charge_for_accepted_item(Admits::Nothing, conn_id(2), 1, NOW));
+        assert!(allowances.charge_for_accepted_item(Admits::Everything, conn_id(2), 100 * BYTES, NOW));
     }
 
     #[test]
-    fn full_buckets_are_removed_from_the_table() {
+    fn refilled_token_buckets_are_removed_from_the_table() {
         let mut allowances = PublishAllowances::new(BYTES);
         for slot in 0..10_000 {
             let now = Now(NOW.0 + u64::from(slot));

@@ -32,12 +32,12 @@ impl Relay {
         let Self { core, ingest, allowances, owner, inflow, cluster, .. } = self;
         let now = out.out().now();
         let websocket_events = ingest.unsent_websocket_bytes();
-        ingest.offer_batches(&mut |conn, to, batch| {
+        ingest.try_send_batches(&mut |conn, to, batch| {
             let bytes = batch.batch.weight();
             if let Some(conn) = conn {
                 let admits = match cluster {
-                    Some(cluster) => cluster.queue_backpressure().min(out.out().admits(ACTIVITY.group)),
-                    None => owner_capacity(out, to),
+                    Some(cluster) => cluster.queue_admission_level().min(out.out().admits(ACTIVITY.group)),
+                    None => owner_admission_level(out, to),
                 };
                 if !allowances.try_admit(admits, conn, bytes, now) {
                     return Some(batch);
@@ -60,9 +60,9 @@ impl Relay {
     }
 
     /// Returns which WebSockets may publish. Their next events may be for any owner, so the fullest queue decides.
-    pub(in crate::relay) fn websocket_capacity(&self, out: &dyn Post<RelayMail>) -> Admits {
+    pub(in crate::relay) fn websocket_admission_level(&self, out: &dyn Post<RelayMail>) -> Admits {
         if let Some(cluster) = &self.cluster {
-            return cluster.queue_backpressure().min(out.out().admits(ACTIVITY.group));
+            return cluster.queue_admission_level().min(out.out().admits(ACTIVITY.group));
         }
         out.least_ingest_room(ACTIVITY.group).min(out.out().admits(ACTIVITY.group))
     }
@@ -72,7 +72,7 @@ impl Relay {
         if self.parked.is_empty() {
             return;
         }
-        let room = self.websocket_capacity(out);
+        let room = self.websocket_admission_level(out);
         let allowances = &mut self.allowances;
         let now = out.out().now();
         // The first connection resumed may use all capacity, so rotate the order.
@@ -88,7 +88,7 @@ impl Relay {
 }
 
 /// Returns which publishers may send events to `owner`, outside a cluster.
-pub(in crate::relay) fn owner_capacity(out: &dyn Post<RelayMail>, owner: CoreId) -> Admits {
+pub(in crate::relay) fn owner_admission_level(out: &dyn Post<RelayMail>, owner: CoreId) -> Admits {
     out.ingest_room(owner, ACTIVITY.group).min(out.out().admits(ACTIVITY.group))
 }
 

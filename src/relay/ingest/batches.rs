@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::engine::service::CoreId;
-use crate::protocol::owners::CoreMask;
+use crate::protocol::core_ownership::CoreMask;
 use crate::protocol::principal::Principal;
 use crate::relay::event::Event;
 use crate::relay::mail::claim::ClaimChange;
@@ -88,7 +88,7 @@ impl BatchesByOwner {
             batch.claims.push(ClaimChange { event: u32::try_from(batch.batch.len()).unwrap_or(u32::MAX), ..claim });
         }
         if publisher.is_some() || !batch.publishers.is_empty() {
-            set_next_publisher(batch, publisher);
+            set_publisher_of_next_event(batch, publisher);
         }
         batch.batch.push(event);
         batch.ordinals.push(self.events);
@@ -104,7 +104,7 @@ impl BatchesByOwner {
     }
 
     /// Assigns recency ticks to the events and `receipt` to the batches. Returns the number of batches.
-    pub(super) fn seal(&mut self, shared: &Shared, receipt: BatchReceipt) -> usize {
+    pub(super) fn assign_ticks_and_receipt(&mut self, shared: &Shared, receipt: BatchReceipt) -> usize {
         let first_tick = shared.take_ticks(self.events as usize);
         let mut sealed = 0;
         for owner in self.owners.iter() {
@@ -118,7 +118,7 @@ impl BatchesByOwner {
     }
 
     /// Offers each owner's next batch, and keeps those that `offer` returns. Returns whether any was accepted.
-    pub(super) fn offer_next_batches(
+    pub(super) fn try_send_next_batches(
         &mut self,
         mut offer: impl FnMut(CoreId, Box<OwnerBatch>) -> Option<Box<OwnerBatch>>,
     ) -> bool {
@@ -180,7 +180,7 @@ impl BatchTablePool {
 
 /// Sets the publisher of the event that is added to `owned` next.
 #[inline(never)]
-fn set_next_publisher(owned: &mut OwnerBatch, publisher: Option<&Principal>) {
+fn set_publisher_of_next_event(owned: &mut OwnerBatch, publisher: Option<&Principal>) {
     let next = owned.batch.len();
     let usage = publisher.map(|publisher| &publisher.usage);
     if owned.publisher(next).map(Arc::as_ptr) != usage.map(Arc::as_ptr) {
@@ -201,7 +201,7 @@ fn batch_with_capacity<'a>(
             || (!last.batch.is_empty() && last.batch.bytes_len() + event_bytes > bytes_max)
     });
     if full {
-        batches.push_back(shared.spare_batches(core).take());
+        batches.push_back(shared.spare_batch_pool(core).take());
     }
     let last = batches.len() - 1;
     &mut batches[last]

@@ -52,7 +52,7 @@ impl MergedPosts {
         self.conns.is_empty() && self.waiting.iter().all(VecDeque::is_empty)
     }
 
-    /// Returns whether [`MergedPosts::seal`] must be called before the next event is added.
+    /// Returns whether [`MergedPosts::finish_merged_batches`] must be called before the next event is added.
     pub(super) fn is_full(&self) -> bool {
         self.is_full
     }
@@ -89,12 +89,17 @@ impl MergedPosts {
     }
 
     /// Seals the events added since the last call as job `number`. Returns their batches, if there are any.
-    pub(super) fn seal(&mut self, shared: &Shared, number: u64, spare: &mut BatchTablePool) -> Option<BatchesByOwner> {
+    pub(super) fn finish_merged_batches(
+        &mut self,
+        shared: &Shared,
+        number: u64,
+        spare: &mut BatchTablePool,
+    ) -> Option<BatchesByOwner> {
         if self.conns.is_empty() {
             return None;
         }
         let mut batches = std::mem::replace(&mut self.open, spare.take());
-        batches.seal(shared, BatchReceipt::Post(number));
+        batches.assign_ticks_and_receipt(shared, BatchReceipt::Post(number));
         for (owner, batch) in batches.iter() {
             let waiting = &mut self.waiting[usize::from(owner.0)];
             debug_assert!(waiting.back().is_none_or(|(job, _)| *job < number), "each owner must get one batch");
@@ -106,7 +111,7 @@ impl MergedPosts {
     }
 
     /// Returns the publishers of a batch that `owner` has acknowledged, or `None` if job `number` is an ordinary POST.
-    pub(super) fn take_acknowledged(&mut self, number: u64, owner: CoreId) -> Option<PublisherConns> {
+    pub(super) fn take_acknowledged_publishers(&mut self, number: u64, owner: CoreId) -> Option<PublisherConns> {
         let idle_capacity = IDLE_CAPACITY / self.waiting.len();
         let waiting = self.waiting.get_mut(usize::from(owner.0))?;
         let start = waiting.partition_point(|(job, _)| *job < number);

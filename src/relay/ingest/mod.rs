@@ -11,7 +11,7 @@
 //! POSTs of a single event share their batches (`merged_posts.rs`).
 //!
 //! WebSocket events are collected and sent once per event loop iteration, or earlier if a message must not overtake
-//! them. A client that waits for them waits for all batches sent so far ([`Barrier`]).
+//! them. A client that waits for them waits for all batches sent so far ([`AckBarrier`]).
 //!
 //! Invariants: no event of a POST is sent before its last line is validated. A POST runs to completion even if its
 //! connection closes.
@@ -27,9 +27,9 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use crate::engine::service::{ConnId, CoreId, Response};
-use crate::protocol::barrier::Barrier;
+use crate::protocol::ack_barrier::AckBarrier;
 use crate::protocol::body::{BodyKind, BodyLines};
-use crate::protocol::owners::SessionHome;
+use crate::protocol::core_ownership::SessionHome;
 use crate::protocol::principal::Principal;
 use crate::relay::filter::grants::{ActivityGrants, NO_PUBLISH};
 use crate::wire::http1::response_value::json_response;
@@ -132,7 +132,7 @@ pub struct Ingest {
     /// Frames that wait for `websocket_events`. They join the barrier when those are sent.
     replies: Vec<(ConnId, Vec<u8>)>,
     /// Tracks the unacknowledged batches of WebSocket events.
-    barrier: Barrier<PendingEvictions>,
+    barrier: AckBarrier<PendingEvictions>,
     /// The largest event that the cluster can store. Unlimited outside a cluster.
     event_bytes_max: usize,
 }
@@ -151,7 +151,7 @@ impl Ingest {
             spent_bodies: Vec::new(),
             websocket_events: BatchesByOwner::new(core),
             replies: Vec::new(),
-            barrier: Barrier::new(cores),
+            barrier: AckBarrier::new(cores),
             event_bytes_max: usize::MAX,
         }
     }
@@ -265,7 +265,7 @@ impl Ingest {
                 Ok(_) => {}
                 Err(refusal) => {
                     let figures = excess_count.map(|count| [("max", shared.limits.batch_events_max), ("count", count)]);
-                    let response = refusal.response_with_numbers(Vec::new(), figures.as_slice().as_flattened());
+                    let response = refusal.response_with_numeric_members(Vec::new(), figures.as_slice().as_flattened());
                     refused.push((conn, refusal.code, response));
                 }
             }
@@ -276,8 +276,8 @@ impl Ingest {
     }
 
     /// Returns where the session of a publisher's first single event is, the first time that this is known.
-    pub(in crate::relay) fn take_publisher_affinity(&mut self, conn: ConnId) -> Option<SessionHome> {
-        self.homes.take(conn)
+    pub(in crate::relay) fn take_publisher_home_core(&mut self, conn: ConnId) -> Option<SessionHome> {
+        self.homes.take_home_core(conn)
     }
 
     /// Returns a body that [`Ingest::parse_posts`] has finished with.
@@ -288,7 +288,7 @@ impl Ingest {
     /// Seals a validated POST and queues it for sending, after the merged POSTs that were parsed before it.
     fn queue_post(&mut self, shared: &Shared, number: u64, conn: ConnId, mut batches: BatchesByOwner) {
         self.queue_merged_posts(shared);
-        let missing = batches.seal(shared, BatchReceipt::Post(number));
+        let missing = batches.assign_ticks_and_receipt(shared, BatchReceipt::Post(number));
         // Do this before sending any batch: the first owner may acknowledge before the last batch is sent.
         self.waiting.insert(
             number,
@@ -299,7 +299,7 @@ impl Ingest {
 
     /// Seals the merged POSTs, if there are any, and queues them for sending.
     fn queue_merged_posts(&mut self, shared: &Shared) {
-        if let Some(batches) = self.merged.seal(shared, self.next_job, &mut self.spare_tables) {
+        if let Some(batches) = self.merged.finish_merged_batches(shared, self.next_job, &mut self.spare_tables) {
             self.next_job += 1;
             self.ready.push_back(ValidatedPost { conn: None, batches });
         }
@@ -307,14 +307,14 @@ impl Ingest {
 
     /// Offers batches round-robin, until none is accepted in a full round or the budget is spent. A batch that `offer`
     /// returns stays first in its queue.
-    pub fn offer_batches(&mut self, offer: &mut TrySendBatch<'_>) {
+    pub fn try_send_batches(&mut self, offer: &mut TrySendBatch<'_>) {
         let mut refused = 0;
         for _ in 0..OFFERS_PER_TURN {
             if refused >= self.ready.len() {
                 return;
             }
             let Some(mut job) = self.ready.pop_front() else { return };
-            let taken = job.batches.offer_next_batches(|owner, batch| offer(job.conn, owner, batch));
+            let taken = job.batches.try_send_next_batches(|owner, batch| offer(job.conn, owner, batch));
             refused = if taken { 0 } else { refused + 1 };
             if job.batches.is_empty() {
                 self.spare_tables.put(job.batches);
@@ -337,7 +337,7 @@ impl Ingest {
             self.schedule_evictions(owed);
             return None;
         };
-        if let Some(publishers) = self.merged.take_acknowledged(job, owner) {
+        if let Some(publishers) = self.merged.take_acknowledged_publishers(job, owner) {
             return Some(PendingEvictions { owed, answer: Some(DeferredReply::Accepted(publishers)) });
         }
         let waiting = self.waiting.get_mut(&job)?;
@@ -357,7 +357,7 @@ impl Ingest {
         if let Some(waiting) = self.waiting.get_mut(&job) {
             waiting.has_failed = true;
         }
-        self.merged.take_acknowledged(job, owner).unwrap_or_default()
+        self.merged.take_acknowledged_publishers(job, owner).unwrap_or_default()
     }
 
     /// Schedules `owed` evictions for when all WebSocket events sent so far are buffered. Merging keeps the barrier
@@ -366,7 +366,7 @@ impl Ingest {
         if owed == 0 {
             return;
         }
-        let joined = self.barrier.merge_into_last(|last| {
+        let joined = self.barrier.try_merge_into_last_waiter(|last| {
             if last.answer.is_some() {
                 return false;
             }
@@ -387,19 +387,19 @@ impl Ingest {
     pub fn reply_after_websocket_events(&mut self, conn: ConnId, frame: Vec<u8>) {
         self.replies.push((conn, frame));
         if self.websocket_events.event_count() == 0 {
-            self.move_replies_to_barrier();
+            self.queue_replies_behind_sent_events();
         }
     }
 
-    fn move_replies_to_barrier(&mut self) {
+    fn queue_replies_behind_sent_events(&mut self) {
         for (conn, frame) in self.replies.drain(..) {
             self.barrier.push_waiter(PendingEvictions { owed: 0, answer: Some(DeferredReply::Windowed(conn, frame)) });
         }
     }
 
     /// Returns the next evictions or frame whose preceding WebSocket events are all buffered.
-    pub fn take_websocket_evictions(&mut self) -> Option<PendingEvictions> {
-        self.barrier.pop_ready()
+    pub fn pop_ready_evictions_or_reply(&mut self) -> Option<PendingEvictions> {
+        self.barrier.pop_ready_waiter()
     }
 
     /// Adds a WebSocket event to its owner's batch, and sets the event index in `claim`.
@@ -418,12 +418,12 @@ impl Ingest {
         if self.websocket_events.event_count() == 0 {
             return;
         }
-        self.websocket_events.seal(shared, BatchReceipt::Live);
+        self.websocket_events.assign_ticks_and_receipt(shared, BatchReceipt::Live);
         self.websocket_events.drain(|owner, batch| {
             self.barrier.record_sent(usize::from(owner.0));
             take(owner, OwnerInput::Events(batch));
         });
-        self.move_replies_to_barrier();
+        self.queue_replies_behind_sent_events();
     }
 }
 
@@ -431,7 +431,7 @@ impl ParsingPost {
     /// Continues counting the body's events. Returns whether the count is complete.
     fn count_events(&mut self, events_max: usize, budget: &mut usize) -> Result<bool, Refusal<ErrorCode>> {
         match self.lines.count(usize::MAX, budget) {
-            None => Ok(self.lines.is_counted()),
+            None => Ok(self.lines.is_line_counting_finished()),
             Some(0) if self.kind == BodyKind::Single => {
                 let empty = Refusal::new(ErrorCode::InvalidJson, "the body contains no event");
                 Err(Refusal { line: Some(1), ..empty })
@@ -479,7 +479,7 @@ impl ParsingPost {
                     return Err(Refusal { line: Some(number), ..refusal });
                 }
                 Ok(event) if event.raw().len() > self.event_bytes_max => {
-                    return Err(Refusal { line: Some(number), ..event_too_large(self.event_bytes_max) });
+                    return Err(Refusal { line: Some(number), ..event_too_large_refusal(self.event_bytes_max) });
                 }
                 Ok(event)
                     if self
@@ -502,14 +502,14 @@ impl ParsingPost {
                 Err(fault) => return Err(invalid_event_rejection(&fault, &self.lines, number)),
             }
             self.large = None;
-            self.lines.advance();
+            self.lines.advance_to_next_line();
         }
         Ok(if self.lines.current_line().is_none() { ParseProgress::Complete } else { ParseProgress::Partial })
     }
 }
 
 #[cold]
-pub(in crate::relay) fn event_too_large(bytes_max: usize) -> Refusal<ErrorCode> {
+pub(in crate::relay) fn event_too_large_refusal(bytes_max: usize) -> Refusal<ErrorCode> {
     let detail = format!("NATS (max_payload or max_msg_size) limits one event to {bytes_max} bytes");
     Refusal::new(ErrorCode::EventTooLarge, detail)
 }
@@ -546,14 +546,14 @@ fn invalid_event_rejection(fault: &EventError, lines: &BodyLines, line: u64) -> 
 mod tests {
     use super::*;
     use crate::limits::Limits;
-    use crate::relay::event::testing::with_event;
+    use crate::relay::event::testing::with_event_from_members;
 
     fn conn_id(slot: usize) -> ConnId {
         ConnId { slot: slot as u32, generation: 0 }
     }
 
     fn event_json(session: &str) -> String {
-        with_event(&format!(r#""type":"run.started","session":"{session}","seq":1"#), |event| {
+        with_event_from_members(&format!(r#""type":"run.started","session":"{session}","seq":1"#), |event| {
             String::from_utf8_lossy(event.raw()).into_owned()
         })
     }
@@ -562,13 +562,18 @@ mod tests {
     type OfferedBatch = (Option<ConnId>, CoreId, Box<OwnerBatch>);
 
     /// Posts each body from the connection with the body's index, and runs one iteration.
-    fn post_bodies(ingest: &mut Ingest, shared: &Shared, bodies: &[String], may_merge: bool) -> Vec<OfferedBatch> {
+    fn post_bodies_and_collect_batches(
+        ingest: &mut Ingest,
+        shared: &Shared,
+        bodies: &[String],
+        may_merge: bool,
+    ) -> Vec<OfferedBatch> {
         for (slot, body) in bodies.iter().enumerate() {
             ingest.begin_post(conn_id(slot), BodyKind::Lines, body.clone().into_bytes(), None);
         }
         ingest.parse_posts(shared, &mut Parser::new(shared.fingerprinter.clone()), &|_| may_merge);
         let mut offered = Vec::new();
-        ingest.offer_batches(&mut |conn, owner, batch| {
+        ingest.try_send_batches(&mut |conn, owner, batch| {
             offered.push((conn, owner, batch));
             None
         });
@@ -585,7 +590,7 @@ mod tests {
         let mut ingest = Ingest::new(CoreId(0), 1);
         let [a, b, c, d, e] = ["a", "b", "c", "d", "e"].map(event_json);
         let bodies = [a.clone(), format!("{a}\n{{"), format!("{b}\n"), format!("{c}\n{d}"), e];
-        let offered = post_bodies(&mut ingest, &shared, &bodies, true);
+        let offered = post_bodies_and_collect_batches(&mut ingest, &shared, &bodies, true);
         assert_eq!(batch_sizes(&offered), [(None, 2), (Some(conn_id(3)), 2), (None, 1)]);
         assert_eq!(offered.iter().map(|(.., owned)| owned.first_tick).collect::<Vec<_>>(), [1, 3, 5]);
         let answers = [
@@ -607,22 +612,26 @@ mod tests {
         let shared = Shared::new(limits, 1, false);
         let bodies = vec![event_json("a"); 20];
         let alone = |slots: std::ops::Range<usize>| slots.map(|slot| (Some(conn_id(slot)), 1)).collect::<Vec<_>>();
-        assert_eq!(batch_sizes(&post_bodies(&mut Ingest::new(CoreId(0), 1), &shared, &bodies, false)), alone(0..20));
+        assert_eq!(
+            batch_sizes(&post_bodies_and_collect_batches(&mut Ingest::new(CoreId(0), 1), &shared, &bodies, false)),
+            alone(0..20)
+        );
         let merged = 1024 / bodies[0].len();
         let mut ingest = Ingest::new(CoreId(0), 1);
         for _iteration in 0..2 {
-            let offered = post_bodies(&mut ingest, &shared, &bodies, true);
+            let offered = post_bodies_and_collect_batches(&mut ingest, &shared, &bodies, true);
             assert_eq!(batch_sizes(&offered), [vec![(None, merged)], alone(merged..20)].concat());
         }
     }
 
     #[test]
-    fn each_merged_post_is_answered_once_by_its_own_owner() {
+    fn each_merged_post_is_answered_once_when_its_sessions_owner_acknowledges() {
         let shared = Shared::new(Limits::default(), 8, false);
         let mut ingest = Ingest::new(CoreId(0), 8);
         let bodies: Vec<_> = (0..200).map(|slot| event_json(&slot.to_string())).collect();
         let mut answered = Vec::new();
-        for (_, owner, owned) in post_bodies(&mut ingest, &shared, &bodies, true).into_iter().rev() {
+        for (_, owner, owned) in post_bodies_and_collect_batches(&mut ingest, &shared, &bodies, true).into_iter().rev()
+        {
             assert!(owned.batch.len() <= 8, "{} events in one batch", owned.batch.len());
             let publishers: Vec<_> =
                 owned.batch.events().map(|event| conn_id(event.session().unwrap().parse().unwrap())).collect();
@@ -640,26 +649,26 @@ mod tests {
         let shared = Shared::new(Limits::default(), 1, false);
         let mut ingest = Ingest::new(CoreId(0), 1);
         for slot in 0..2 {
-            with_event(r#""type":"run.started","session":"a","seq":1"#, |event| {
+            with_event_from_members(r#""type":"run.started","session":"a","seq":1"#, |event| {
                 ingest.push_websocket_event(&shared, event, None, None);
             });
             ingest.reply_after_websocket_events(conn_id(slot), Vec::new());
         }
-        assert_eq!(ingest.take_websocket_evictions(), None, "the events are not sent yet");
+        assert_eq!(ingest.pop_ready_evictions_or_reply(), None, "the events are not sent yet");
         let mut batches = 0;
         ingest.flush_websocket_events(&shared, &mut |_, _| batches += 1);
         assert_eq!(batches, 1);
-        assert_eq!(ingest.take_websocket_evictions(), None, "the events are not buffered yet");
+        assert_eq!(ingest.pop_ready_evictions_or_reply(), None, "the events are not buffered yet");
         ingest.on_batch_acknowledged(CoreId(0), BatchReceipt::Live, 0);
         for slot in 0..2 {
-            let answer = ingest.take_websocket_evictions().unwrap().answer;
+            let answer = ingest.pop_ready_evictions_or_reply().unwrap().answer;
             assert_eq!(answer, Some(DeferredReply::Windowed(conn_id(slot), Vec::new())));
         }
         assert!(ingest.is_idle());
     }
 
     #[test]
-    fn pending_evictions_merge_with_earlier_ones_but_not_with_a_reply() {
+    fn scheduled_evictions_are_summed_in_the_queue_but_never_across_a_reply() {
         let mut ingest = Ingest::new(CoreId(0), 1);
         ingest.barrier.record_sent(0);
         let conn = ConnId { slot: 1, generation: 0 };
@@ -669,11 +678,11 @@ mod tests {
         ingest.reply_after_websocket_events(conn, Vec::new());
         ingest.schedule_evictions(0);
         ingest.schedule_evictions(4);
-        assert_eq!(ingest.take_websocket_evictions(), None, "nothing is admitted");
+        assert_eq!(ingest.pop_ready_evictions_or_reply(), None, "nothing is admitted");
         ingest.barrier.record_ack(0);
         let answer = Some(DeferredReply::Windowed(conn, Vec::new()));
         for (owed, answer) in [(1, None), (5, None), (0, answer), (4, None)] {
-            assert_eq!(ingest.take_websocket_evictions(), Some(PendingEvictions { owed, answer }));
+            assert_eq!(ingest.pop_ready_evictions_or_reply(), Some(PendingEvictions { owed, answer }));
         }
         assert!(ingest.is_idle());
     }

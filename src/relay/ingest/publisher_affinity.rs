@@ -1,8 +1,8 @@
-//! Remembers the session of each HTTP publisher's first single event, for `relay/affinity.rs`.
+//! Remembers the session of each HTTP publisher's first single event, for `relay/session_affinity.rs`.
 
 use crate::engine::service::ConnId;
 use crate::protocol::conn_map::ConnMap;
-use crate::protocol::owners::{Owners, SessionHome};
+use crate::protocol::core_ownership::{Owners, SessionHome};
 use crate::relay::event::Event;
 
 /// Each publisher's home, or `None` once that has been taken. A closed connection's entry stays until its slot is
@@ -18,13 +18,13 @@ impl PublisherAffinity {
             && self.0.get(conn).is_none()
             && let Some(session) = event.session()
         {
-            self.0.insert(conn, Some(owners.session_home(session)));
+            self.0.insert(conn, Some(owners.owner_and_short_key(session)));
         }
     }
 
     /// Returns a publisher's home, but only once.
     #[inline]
-    pub(super) fn take(&mut self, conn: ConnId) -> Option<SessionHome> {
+    pub(super) fn take_home_core(&mut self, conn: ConnId) -> Option<SessionHome> {
         self.0.get_mut(conn)?.take()
     }
 }

@@ -133,12 +133,12 @@ mod tests {
         Shared::new(Limits { sessions_max, ..Limits::default() }, cores, false)
     }
 
-    fn deferred_frame(n: u32) -> DeferredReply {
+    fn test_deferred_reply(n: u32) -> DeferredReply {
         DeferredReply::Frame(ConnId { slot: n, generation: 0 }, Vec::new())
     }
 
     fn pending_evictions(owed: usize, n: u32) -> PendingEvictions {
-        PendingEvictions { owed, answer: Some(deferred_frame(n)) }
+        PendingEvictions { owed, answer: Some(test_deferred_reply(n)) }
     }
 
     #[test]
@@ -160,18 +160,18 @@ mod tests {
         assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Evict(CoreId(0), 7)));
         shared.publish_oldest(CoreId(0), None);
         cap.on_eviction_result(&shared, true);
-        assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Answer(deferred_frame(1))));
+        assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Answer(test_deferred_reply(1))));
         assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Evict(CoreId(1), 9)));
         cap.on_eviction_result(&shared, true);
-        assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Answer(deferred_frame(2))));
-        assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Answer(deferred_frame(3))));
+        assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Answer(test_deferred_reply(2))));
+        assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Answer(test_deferred_reply(3))));
         assert_eq!(cap.next_action(&shared), None);
         assert!(cap.is_idle());
         assert_eq!(shared.sessions(), 2);
     }
 
     /// Sets up one core with two sessions and a limit of one, whose eviction request is in flight.
-    fn cap_with_eviction_in_flight() -> (Shared, SessionCap) {
+    fn session_cap_with_pending_eviction() -> (Shared, SessionCap) {
         let shared = shared_state(1, 1);
         assert_eq!((shared.session_created(), shared.session_created()), (false, true));
         shared.publish_oldest(CoreId(0), Some(1));
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn another_session_is_evicted_if_the_chosen_one_was_written_again() {
-        let (shared, mut cap) = cap_with_eviction_in_flight();
+        let (shared, mut cap) = session_cap_with_pending_eviction();
         assert_eq!(shared.sessions(), 1, "a session that is being evicted should not be counted");
         shared.publish_oldest(CoreId(0), Some(2));
         cap.on_eviction_result(&shared, false);
@@ -193,13 +193,13 @@ mod tests {
 
     #[test]
     fn an_eviction_for_memory_also_satisfies_the_session_limit() {
-        let (shared, mut cap) = cap_with_eviction_in_flight();
+        let (shared, mut cap) = session_cap_with_pending_eviction();
         // The memory budget evicts both sessions before the request is handled, so the count is briefly negative.
         shared.session_evicted();
         shared.session_evicted();
         assert!(!shared.claim_eviction());
         cap.on_eviction_result(&shared, false);
-        assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Answer(deferred_frame(1))));
+        assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Answer(test_deferred_reply(1))));
         assert_eq!(shared.sessions(), 0);
     }
 

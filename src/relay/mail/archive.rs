@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crossbeam_channel::Sender;
 
 use super::OwnerBatch;
-use super::erase::EraseRequest;
+use super::erase_request::EraseRequest;
 use super::replay_page::PageRequest;
 use crate::engine::service::CoreId;
 use crate::store::history::QuestionChange;
@@ -37,7 +37,7 @@ impl ArchiveStatus {
         self.disordered.load(Ordering::Acquire)
     }
 
-    pub(crate) fn set_committed(&self, committed: u64, disordered: u64) {
+    pub(crate) fn set_committed_arrivals(&self, committed: u64, disordered: u64) {
         self.disordered.store(disordered, Ordering::Release);
         self.committed.store(committed, Ordering::Release);
     }

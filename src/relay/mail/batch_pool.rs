@@ -57,7 +57,7 @@ pub(crate) struct FanoutBatchPool(VecDeque<Arc<FanoutBatch>>);
 
 impl FanoutBatchPool {
     /// Makes `fanout` shareable. Also returns an earlier batch that no core reads any more, or else an empty one.
-    pub(crate) fn share_and_recycle(&mut self, fanout: FanoutBatch) -> (Arc<FanoutBatch>, Batch) {
+    pub(crate) fn share_batch_and_take_spare(&mut self, fanout: FanoutBatch) -> (Arc<FanoutBatch>, Batch) {
         if !is_reusable(&fanout.batch) {
             return (Arc::new(fanout), Batch::default());
         }
@@ -91,12 +91,12 @@ mod tests {
     use super::*;
     use crate::engine::service::CoreId;
     use crate::protocol::simulation::random::Random;
-    use crate::relay::event::testing::with_event;
+    use crate::relay::event::testing::with_event_from_members;
 
     /// Adds an event with `padding` bytes of data to `batch`.
-    fn fanout_with_event(mut batch: Batch, arrival: u64, padding: usize) -> FanoutBatch {
+    fn test_fanout_batch(mut batch: Batch, arrival: u64, padding: usize) -> FanoutBatch {
         let members = format!(r#""type":"run.started","session":"s","seq":{arrival},"x":"{}""#, "x".repeat(padding));
-        with_event(&members, |event| batch.push(event));
+        with_event_from_members(&members, |event| batch.push(event));
         FanoutBatch { owner: CoreId(0), batch, arrival, notes: Vec::new(), except: None }
     }
 
@@ -109,11 +109,12 @@ mod tests {
         let mut reused = 0;
         for arrival in 1..2000 {
             spare.clear();
-            let (shared, spent) = lent.share_and_recycle(fanout_with_event(spare, arrival, random.index(1000)));
+            let (shared, spent) =
+                lent.share_batch_and_take_spare(test_fanout_batch(spare, arrival, random.index_below(1000)));
             reused += usize::from(!spent.is_empty());
             spare = spent;
             unread.push((arrival, shared));
-            unread.retain(|_| random.chance(2, 3));
+            unread.retain(|_| random.is_true_with_odds(2, 3));
             for (arrival, fanout) in &unread {
                 assert_eq!(fanout.arrival, *arrival);
                 assert_eq!(fanout.batch.event(0).position().unwrap().seq, *arrival);
@@ -131,7 +132,7 @@ mod tests {
             let mut heavy = 0;
             for (arrival, padding) in (1..).zip([0, large, 0, 0, 0, 0, 0, 0, 0]) {
                 spare.clear();
-                let (shared, spent) = lent.share_and_recycle(fanout_with_event(spare, arrival, padding));
+                let (shared, spent) = lent.share_batch_and_take_spare(test_fanout_batch(spare, arrival, padding));
                 heavy += usize::from(padding == 0 && shared.batch.weight() > WEIGHT_FREE);
                 assert!(spent.weight() <= WEIGHT_MAX);
                 spare = spent;

@@ -42,14 +42,14 @@ impl ControlCapabilities {
 
     /// Returns the declared `accepts` member.
     #[must_use]
-    pub fn declared_accepts(&self) -> Option<Value<'_>> {
+    pub fn declared_command_types(&self) -> Option<Value<'_>> {
         json::value_at(self.as_str()?, 0)?.member("accepts")
     }
 
     /// Returns whether the claimant takes commands of this type. One that declares no `accepts` takes all of them.
     #[must_use]
-    pub fn accepts(&self, kind: &str) -> bool {
-        let Some(declared) = self.declared_accepts().filter(|accepts| js_coercion::is_truthy(*accepts)) else {
+    pub fn accepts_command_type(&self, kind: &str) -> bool {
+        let Some(declared) = self.declared_command_types().filter(|accepts| js_coercion::is_truthy(*accepts)) else {
             return true;
         };
         match declared.string() {

@@ -52,7 +52,7 @@ impl SharedByteCount {
     }
 
     /// Counts `bytes` until the result is dropped.
-    pub(crate) fn charge(&self, bytes: usize) -> ByteCharge {
+    pub(crate) fn add_until_dropped(&self, bytes: usize) -> ByteCharge {
         self.0.fetch_add(bytes, Ordering::AcqRel);
         ByteCharge(Arc::clone(&self.0), bytes)
     }

@@ -7,7 +7,7 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use crate::relay::buffer::Key;
+use crate::relay::buffer::EventSortKey;
 use crate::relay::capture::{self, Lowered};
 use crate::relay::error::ErrorCode;
 use crate::relay::event::{Capture, Event, Position};
@@ -65,7 +65,7 @@ pub(crate) fn add_item_if_fits(found: &mut HistoryItems, rank: u64, item: Vec<u8
 /// Returns an event without the content that the client must not receive.
 pub(crate) fn render_event(event: &Event<'_>, filter: &Filter, ceiling: Capture) -> Vec<u8> {
     let mut lowered = Vec::new();
-    match capture::lower(event, filter.granted_ceiling(event, ceiling), &mut lowered) {
+    match capture::lower(event, filter.granted_capture_ceiling(event, ceiling), &mut lowered) {
         Lowered::Unchanged => event.raw().to_vec(),
         Lowered::Rewritten(_) => lowered,
     }
@@ -95,26 +95,29 @@ pub struct QuestionListing {
     pub(crate) now_ms: u64,
     /// Questions from this arrival number on have been examined.
     pub(crate) before: u64,
-    /// The index and the session of each item that [`add_answerability`] must complete.
+    /// The index and the session of each item that [`mark_questions_answerable_or_not`] must complete.
     pub(crate) unrouted: Vec<(usize, Arc<str>)>,
 }
 
 impl HistoryQuery {
-    pub(crate) fn needs_answerability(&self) -> bool {
+    pub(crate) fn needs_answerable_check(&self) -> bool {
         matches!(&self.target, HistoryTarget::Questions(listing) if !listing.unrouted.is_empty())
     }
 }
 
 /// Completes a query's items of questions. `refusal_of` returns the error that an answer in a session would get.
-pub(crate) fn add_answerability(query: &mut HistoryQuery, refusal_of: impl Fn(&str) -> Option<ErrorCode>) {
+pub(crate) fn mark_questions_answerable_or_not(
+    query: &mut HistoryQuery,
+    refusal_of: impl Fn(&str) -> Option<ErrorCode>,
+) {
     let HistoryTarget::Questions(listing) = &mut query.target else { return };
     for (index, session) in listing.unrouted.drain(..) {
-        write_answerable(&mut query.found.items[index].1, refusal_of(&session).map(ErrorCode::as_str));
+        write_answerable_member(&mut query.found.items[index].1, refusal_of(&session).map(ErrorCode::as_str));
     }
 }
 
 /// Ends a question's item with whether it can be answered. `reason` is the code that says why it cannot.
-pub(crate) fn write_answerable(item: &mut Vec<u8>, reason: Option<&str>) {
+pub(crate) fn write_answerable_member(item: &mut Vec<u8>, reason: Option<&str>) {
     match reason {
         None => item.extend_from_slice(br#","answerable":true}"#),
         Some(reason) => item.extend_from_slice(format!(r#","answerable":false,"reason":"{reason}"}}"#).as_bytes()),
@@ -138,7 +141,7 @@ pub struct SessionListing {
 #[derive(Debug, Default)]
 pub struct SessionSummary {
     /// The last event examined.
-    pub after: Option<Key>,
+    pub after: Option<EventSortKey>,
     /// How many matched.
     pub count: u64,
     /// The first match, as published.
@@ -155,9 +158,9 @@ pub struct EventListing {
     /// The publish grants of a scoped token, which also permit reading `last`.
     pub publish: Option<GrantList>,
     /// Events from this one on have been examined.
-    pub before: Option<Key>,
+    pub before: Option<EventSortKey>,
     /// The oldest event among the items.
-    pub oldest_item: Option<Key>,
+    pub oldest_item: Option<EventSortKey>,
     /// The session's highest position, if the client may know it.
     pub last: Option<Position>,
     /// Whether events older than all items are known to be gone.

@@ -1,6 +1,6 @@
 //! The messages that the relays of all cores exchange.
 //!
-//! Each session has one owner core (`protocol/owners.rs`), which buffers and orders its events. Events without a
+//! Each session has one owner core (`protocol/core_ownership.rs`), which buffers and orders its events. Events without a
 //! session are ordered by the owner of their agent's name.
 //!
 //! Messages travel in two FIFO lanes (`engine/mailbox/`):
@@ -15,7 +15,7 @@ pub(crate) mod batch_pool;
 pub mod claim;
 pub mod cluster;
 pub mod connection_list;
-pub(crate) mod erase;
+pub(crate) mod erase_request;
 pub mod history;
 pub mod list_size_limit;
 pub(crate) mod notice;
@@ -39,7 +39,7 @@ use crate::relay::filter::Filter;
 
 use claim::{ClaimChange, Claimant, ClusterClaimUpdate};
 use connection_list::{ListPart, ListPartRequest};
-use erase::EraseRequest;
+use erase_request::EraseRequest;
 use notice::RelayNotice;
 use replay_page::{Page, PageRequest, SessionGapState};
 
@@ -222,9 +222,9 @@ impl OwnerBatch {
     }
 
     /// Returns the key of the principal that is charged for the question at `index`.
-    pub(crate) fn asking_principal_key(&self, index: usize) -> u64 {
+    pub(crate) fn question_principal_key(&self, index: usize) -> u64 {
         let from_stream = if index == 0 { self.asker } else { 0 };
-        self.publisher(index).map_or(from_stream, |publisher| publisher.key())
+        self.publisher(index).map_or(from_stream, |publisher| publisher.name_hash())
     }
 
     /// Returns whether the history thread found the event at `index` to be a duplicate.

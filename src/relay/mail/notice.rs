@@ -2,7 +2,7 @@
 
 use super::archive::ArchiveResponse;
 use super::cluster::ClusterMail;
-use super::erase::EraseRequest;
+use super::erase_request::EraseRequest;
 use super::replay_page::{Page, PageRequester};
 use super::{BatchReceipt, RelayMail};
 use crate::engine::service::{ConnId, CoreId};

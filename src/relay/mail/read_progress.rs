@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::base::footprint;
+use crate::base::memory_footprint;
 use crate::engine::service::CoreId;
-use crate::protocol::owners::PerCoreNumbers;
-use crate::relay::buffer::Key;
+use crate::protocol::core_ownership::PerCoreNumbers;
+use crate::relay::buffer::EventSortKey;
 use crate::relay::cursor::{ResumePoint, UncheckedTag};
 use crate::relay::event::Position;
 use crate::relay::mail::history::{HistoryQuery, HistoryTarget};
@@ -24,7 +24,7 @@ pub struct ResumePosition {
 impl ResumePosition {
     /// Returns the position just before an epoch's first event. No event has it, since `seq` is at most 2^63-1.
     #[must_use]
-    pub fn before_epoch(epoch: u64) -> Option<Position> {
+    pub fn position_before_epoch(epoch: u64) -> Option<Position> {
         epoch.checked_sub(1).map(|epoch| Position { epoch, seq: u64::MAX })
     }
 
@@ -80,7 +80,7 @@ impl ReadProgress {
     }
 
     /// Returns whether a cursor subscription has finished a round on one owner, and has not begun the next.
-    pub(crate) fn is_between_rounds(&self) -> bool {
+    pub(crate) fn is_between_replay_rounds(&self) -> bool {
         self.notices == GapNoticeMode::ForCursor
             && self.joint.is_none()
             && matches!(&self.phase, ReplayPhase::Arrivals(round) if !round.has_begun)
@@ -89,8 +89,8 @@ impl ReadProgress {
     /// Returns the bytes that the read uses in addition to what its subscription was charged at the start.
     pub(crate) fn extra_heap_bytes(&self) -> usize {
         let joint = self.joint.as_ref().map_or(0, |range| {
-            footprint::allocation_bytes(size_of::<MultiOwnerRange>())
-                + 2 * PerCoreNumbers::footprint(range.until.cores().len())
+            memory_footprint::allocation_bytes(size_of::<MultiOwnerRange>())
+                + 2 * PerCoreNumbers::memory_bytes(range.until.cores().len())
         });
         let phase = match &self.phase {
             ReplayPhase::Arrivals(round) => round.merge.pending.heap_bytes(),
@@ -153,7 +153,7 @@ pub(crate) enum ReplayPhase {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SessionProgress {
     /// The last event examined.
-    pub(crate) last: Option<Key>,
+    pub(crate) last: Option<EventSortKey>,
     /// A number that changes whenever the session loses an event.
     pub(crate) loss_stamp: u64,
 }
@@ -187,7 +187,7 @@ pub(crate) struct ArrivalRound {
     pub(crate) reported: u64,
     /// The losses up to this arrival number whose sessions are unknown happened before `cursor=start`.
     pub(crate) excused: u64,
-    /// The archive's removals have been checked up to this `LossWatermarks::version`.
+    /// The archive's removals have been checked up to this `LossWatermarks::change_counter`.
     pub(crate) checked: u64,
     /// While they are being checked, how far they went and the rank of the next session to report.
     pub(crate) checking: Option<(u64, u64)>,

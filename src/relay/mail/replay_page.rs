@@ -120,7 +120,7 @@ impl Page {
 
     /// Returns the bytes at an item's offset and length.
     #[must_use]
-    pub fn slice(&self, (start, len): (u32, u32)) -> &[u8] {
+    pub fn item_bytes(&self, (start, len): (u32, u32)) -> &[u8] {
         self.bytes.get(start as usize..start as usize + len as usize).unwrap_or_default()
     }
 

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::sync::Arc;
 
-use crate::base::footprint;
+use crate::base::memory_footprint;
 use crate::store::history::OldestSessionsSearch;
 
 /// The progress of a walk over sessions, the least recently written first.
@@ -24,7 +24,7 @@ pub(crate) struct RecencyScan {
 
 impl RecencyScan {
     pub(crate) fn heap_bytes(&self) -> usize {
-        let names: usize = self.queue.iter().map(|(_, name)| footprint::arc_str_bytes(name.len())).sum();
+        let names: usize = self.queue.iter().map(|(_, name)| memory_footprint::arc_str_bytes(name.len())).sum();
         names + size_of_val(&self.queue[..]) + size_of_val(&self.visited.0[..])
     }
 }
@@ -82,7 +82,7 @@ pub(crate) struct MergeQueue {
 
 impl MergeQueue {
     /// Returns the arrival number at which a merge up to `until` ends.
-    pub(crate) fn end_arrival(&self, until: u64) -> u64 {
+    pub(crate) fn merge_end_arrival(&self, until: u64) -> u64 {
         self.end.unwrap_or(until)
     }
 
@@ -117,6 +117,6 @@ impl MergeQueue {
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
-        footprint::allocation_bytes(self.heap.capacity() * size_of::<NextEvent>())
+        memory_footprint::allocation_bytes(self.heap.capacity() * size_of::<NextEvent>())
     }
 }

@@ -31,10 +31,10 @@ impl Relay {
         }
         // A batch does not record its WebSockets, so every client with unconfirmed events must reconnect.
         let clients = self.clients.all().iter();
-        let unconfirmed =
-            clients.filter(|(conn, client)| client.published || client.awaiting || self.windows.has_pending(*conn));
+        let unconfirmed = clients
+            .filter(|(conn, client)| client.published || client.awaiting || self.windows.has_pending_replies(*conn));
         let conns: Vec<ConnId> = unconfirmed.map(|(conn, _)| conn).collect();
-        self.fanout.flush_classes(out);
+        self.fanout.flush_delivery_classes(out);
         conns.into_iter().for_each(|conn| self.fanout.close_gracefully(out, conn));
     }
 }

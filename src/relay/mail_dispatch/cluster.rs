@@ -13,16 +13,15 @@ use std::time::Duration;
 
 use crate::base::time::Deadline;
 use crate::engine::service::{Admits, ConnId, CoreId, Outbox, Post, Response, Work};
-use crate::protocol::binding::Binding;
-use crate::protocol::owners::Owners;
+use crate::protocol::core_ownership::Owners;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::protocol::shares::ACTIVITY;
-use crate::relay::affinity::Affinity;
+use crate::protocol::transport_binding::Binding;
 use crate::relay::event::Event;
 use crate::relay::fanout::consumers::SubscriptionSpec;
 use crate::relay::fanout::subscription;
 use crate::relay::history::HistoryRequest;
-use crate::relay::ingest::event_too_large;
+use crate::relay::ingest::event_too_large_refusal;
 use crate::relay::ingest::session_cap::PendingEvictions;
 use crate::relay::lapsed_claims::ClientTag;
 use crate::relay::mail::cluster::{
@@ -32,6 +31,7 @@ use crate::relay::mail::cluster::{
 use crate::relay::mail::connection_list::ListKind;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::{OwnerBatch, OwnerInput, RelayMail};
+use crate::relay::session_affinity::Affinity;
 use crate::relay::shared::Shared;
 use crate::relay::websocket::clients::WebSocketClients;
 use crate::relay::{Relay, stream_params};
@@ -71,7 +71,7 @@ pub(in crate::relay) struct CoreCluster {
 
 impl CoreCluster {
     /// Returns which publishers the cluster's queue has capacity for.
-    pub(in crate::relay) fn queue_backpressure(&self) -> Admits {
+    pub(in crate::relay) fn queue_admission_level(&self) -> Admits {
         let room = Admits::for_queue_size(self.link.queued.get(), self.link.queued_bytes_max);
         if room != Admits::Everything {
             self.caused_backpressure.store(true, Ordering::Relaxed);
@@ -96,7 +96,7 @@ impl CoreCluster {
         self.is_draining = true;
     }
 
-    pub(in crate::relay) fn on_gone(&mut self, conn: ConnId) {
+    pub(in crate::relay) fn on_connection_closed(&mut self, conn: ConnId) {
         self.subscribing.remove(&conn);
     }
 
@@ -110,8 +110,10 @@ impl CoreCluster {
     ) {
         // The parsed batch stays in memory next to the record that is built from it.
         let events = batch.batch.weight() + batch.batch.bytes_len();
-        let charge =
-            self.link.queued.charge(events + details.values().map(|details| details.members.len()).sum::<usize>());
+        let charge = self
+            .link
+            .queued
+            .add_until_dropped(events + details.values().map(|details| details.members.len()).sum::<usize>());
         (self.link.send)(core, ClusterRequest::Publish { owner, batch, details, charge });
     }
 }
@@ -122,7 +124,7 @@ pub(crate) fn attach_to_cluster(relays: &mut [Relay], link: &Arc<ClusterLink>) -
     let shared =
         Arc::new(Shared { owners: Owners::with_keys(shared.owners.cores(), OWNER_KEYS), ..Shared::clone(shared) });
     for relay in relays {
-        relay.set_shared(Arc::clone(&shared));
+        relay.replace_shared_state(Arc::clone(&shared));
         relay.affinity = Affinity::new(relay.core, false);
         relay.cluster = Some(Box::new(CoreCluster {
             link: Arc::clone(link),
@@ -150,13 +152,13 @@ pub(in crate::relay) fn cluster_unavailable_response() -> Response {
 impl Relay {
     /// Takes the outgoing messages that the cluster handles. Returns any other message.
     #[inline(never)]
-    pub(super) fn intercept_for_cluster(&mut self, to: CoreId, mail: RelayMail) -> Option<RelayMail> {
+    pub(super) fn divert_mail_to_cluster(&mut self, to: CoreId, mail: RelayMail) -> Option<RelayMail> {
         let Some(cluster) = &mut self.cluster else { return Some(mail) };
         match mail {
             RelayMail::Owner(OwnerInput::Events(batch)) => {
                 let mut details = HashMap::new();
                 for note in batch.claims.iter().filter(|note| note.begins.is_some()) {
-                    details.entry(note.conn).or_insert_with(|| claim_details(&self.clients, note.conn));
+                    details.entry(note.conn).or_insert_with(|| claim_details_for_roster(&self.clients, note.conn));
                 }
                 cluster.publish(self.core, to, batch, details);
             }
@@ -178,7 +180,7 @@ impl Relay {
         None
     }
 
-    pub(in crate::relay) fn announce_client(&self, tag: &ClientTag) {
+    pub(in crate::relay) fn announce_client_connected(&self, tag: &ClientTag) {
         if let Some(cluster) = &self.cluster {
             (cluster.link.send)(self.core, ClusterRequest::Connected(tag.clone()));
         }
@@ -195,7 +197,7 @@ impl Relay {
 
     pub(in crate::relay) fn announce_claims_to_cluster(&self, conn: ConnId, sessions: Vec<Arc<str>>, restored: bool) {
         let Some(cluster) = &self.cluster else { return };
-        let details = claim_details(&self.clients, conn);
+        let details = claim_details_for_roster(&self.clients, conn);
         (cluster.link.send)(self.core, ClusterRequest::Reclaim { conn, details, sessions, restored });
     }
 
@@ -257,7 +259,7 @@ impl Relay {
                 match is_awaited.then(|| cluster.subscribing.remove(&conn)).flatten() {
                     Some((_, request)) if is_broken.into_inner() || !cluster.is_available() => {
                         let is_draining = cluster.is_draining;
-                        self.reject_fenced_request(out, conn, &request, is_draining);
+                        self.reject_request_awaiting_catch_up(out, conn, &request, is_draining);
                     }
                     Some((_, FencedRequest::Subscription(spec))) => self.register_subscription(out, conn, spec),
                     Some((_, FencedRequest::History(request))) => self.histories.push(conn, request),
@@ -279,7 +281,7 @@ impl Relay {
                 if let Some(frame) = frame {
                     self.fanout.push_frame(out, conn, &frame);
                 }
-                self.resume_after_reply(out, conn);
+                self.resume_reading_after_reply(out, conn);
             }
             ClusterMail::Returned(consumer_core, request) => {
                 self.owner.push(consumer_core, OwnerInput::ReadPage(request))
@@ -289,7 +291,7 @@ impl Relay {
                 let mut posts = cluster.link.oversized_posts.lock().unwrap_or_else(PoisonError::into_inner);
                 for (_, post, _charge) in posts.extract_if(.., |(core, ..)| *core == self.core) {
                     let Some(conn) = self.ingest.abandon_post(post) else { continue };
-                    let refusal = event_too_large(cluster.link.event_bytes_max.load(Ordering::Relaxed));
+                    let refusal = event_too_large_refusal(cluster.link.event_bytes_max.load(Ordering::Relaxed));
                     self.metrics.rejected.increment(refusal.code.into());
                     out.respond(conn, refusal.response(Vec::new()));
                 }
@@ -305,14 +307,14 @@ impl Relay {
         command: &Event<'_>,
     ) -> CommandDeliveryResult {
         match self.clients.get(conn).and_then(|client| client.hello.as_ref()) {
-            Some(hello) if !hello.control.accepts(command.kind()) => CommandDeliveryResult::Unsupported,
+            Some(hello) if !hello.control.accepts_command_type(command.kind()) => CommandDeliveryResult::Unsupported,
             Some(_) if self.fanout.push_command(out, conn, command) => CommandDeliveryResult::Delivered,
             _ => CommandDeliveryResult::Disconnected,
         }
     }
 
     /// Refuses a request that cannot wait for the stream any longer.
-    fn reject_fenced_request(
+    fn reject_request_awaiting_catch_up(
         &mut self,
         out: &mut dyn Outbox,
         conn: ConnId,
@@ -321,7 +323,7 @@ impl Relay {
     ) {
         if self.clients.get(conn).is_some() {
             self.fanout.close_gracefully(out, conn);
-            self.resume_after_reply(out, conn);
+            self.resume_reading_after_reply(out, conn);
         } else {
             self.fanout.remove_consumer(out, &mut self.sent, conn);
             let uses_cursors = matches!(request, FencedRequest::Subscription(spec) if spec.uses_cursors());
@@ -349,11 +351,11 @@ impl Relay {
         }
         if !is_available || cluster.is_draining {
             for (conn, (_, request)) in std::mem::take(&mut cluster.subscribing) {
-                self.reject_fenced_request(out.outbox(), conn, &request, cluster.is_draining);
+                self.reject_request_awaiting_catch_up(out.outbox(), conn, &request, cluster.is_draining);
             }
         }
         cluster.dismissing.take_if(|_| self.disconnect_some_clients(out.outbox()) == Work::Idle);
-        let work = self.apply_feed(&mut cluster, out);
+        let work = self.pass_stream_items_to_owner(&mut cluster, out);
         let work = if cluster.dismissing.is_some() { Work::Left } else { work };
         let may_wait = self.ingest.has_posts_to_parse()
             || self.ingest.has_batches_to_send()
@@ -367,14 +369,15 @@ impl Relay {
 
     /// Closes a limited number of streams and WebSockets, telling them to reconnect.
     fn disconnect_some_clients(&mut self, out: &mut dyn Outbox) -> Work {
-        self.fanout.flush_classes(out);
+        self.fanout.flush_delivery_classes(out);
         let all = self.fanout.subscriptions();
         let mut open = all.consumers().filter(|(_, consumer)| !consumer.has_ended()).peekable();
         let work = if open.peek().is_some() { Work::Left } else { Work::Idle };
         // An SSE stream can only be ended after its response has begun.
         let is_registered = |sub| all.get(sub).is_some_and(|subscription| subscription.is_registered());
         let begun = open.filter(|(_, consumer)| {
-            consumer.binding() == Binding::WebSocket || consumer.subscriptions().iter().copied().any(is_registered)
+            consumer.transport_binding() == Binding::WebSocket
+                || consumer.subscriptions().iter().copied().any(is_registered)
         });
         let conns: Vec<ConnId> = begun.map(|(conn, _)| conn).take(self.shared.budgets.goodbyes).collect();
         for conn in conns {
@@ -384,7 +387,7 @@ impl Relay {
     }
 
     /// Passes items from the stream to the owner, under the same backpressure as a high-volume publisher.
-    fn apply_feed(&mut self, cluster: &mut CoreCluster, out: &mut dyn Post<RelayMail>) -> Work {
+    fn pass_stream_items_to_owner(&mut self, cluster: &mut CoreCluster, out: &mut dyn Post<RelayMail>) -> Work {
         while let Some((item, _)) = cluster.feed.front() {
             match item {
                 FeedItem::Events(_) if cluster.is_draining => {}
@@ -403,7 +406,10 @@ impl Relay {
                 FeedItem::Progress(arrival) => self.owner.push(CoreId::OUTSIDE, OwnerInput::Progress(arrival)),
                 FeedItem::Expire(arrival) => self.owner.push(CoreId::OUTSIDE, OwnerInput::Expire(arrival)),
                 FeedItem::Questions(table) => *self.owner.questions_mut() = *table,
-                FeedItem::QuestionsLost(arrival) => self.owner.questions_mut().add_loss(QuestionLoss::unknown(arrival)),
+                FeedItem::QuestionsLost(arrival) => self
+                    .owner
+                    .questions_mut()
+                    .add_loss_for_unknown_sessions(QuestionLoss::with_unknown_deadline(arrival)),
                 FeedItem::Claim(news) => self.owner.push(CoreId::OUTSIDE, OwnerInput::ClusterClaim(news)),
                 FeedItem::Timeline(timeline) => self.owner.set_timeline(timeline),
                 FeedItem::Events(batch) => {
@@ -421,16 +427,16 @@ impl Relay {
                         self.sent.push_back((fence.core, RelayNotice::Cluster(ClusterMail::Synced(fence)).into()));
                     }
                 }
-                FeedItem::Clear => self.owner.clear_history(),
+                FeedItem::Clear => self.owner.drop_all_sessions_and_tombstones(),
             }
         }
         Work::Idle
     }
 }
 
-fn claim_details(clients: &WebSocketClients, conn: ConnId) -> ClaimDetails {
+fn claim_details_for_roster(clients: &WebSocketClients, conn: ConnId) -> ClaimDetails {
     let client = clients.get(conn);
-    let template = client.and_then(|client| client.list_entry_template(ListKind::Roster, || 0));
+    let template = client.and_then(|client| client.connection_list_entry_template(ListKind::Roster, || 0));
     let members = template.as_ref().and_then(|template| template.suffix.strip_prefix(b","));
     ClaimDetails {
         members: format!("{{{}", String::from_utf8_lossy(members.unwrap_or(b"}"))).into(),

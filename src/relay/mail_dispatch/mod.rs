@@ -12,8 +12,8 @@ use tracing::warn;
 
 use crate::engine::service::{ConnId, CoreId, Mail, Outbox, Post};
 use crate::ops::metrics::EvictionCause;
-use crate::protocol::binding::sse_response_start;
 use crate::protocol::shares::ACTIVITY;
+use crate::protocol::transport_binding::sse_response_start;
 
 use crate::relay::fanout::consumers::SubscriptionSpec;
 use crate::relay::fanout::live_delivery::FanoutProgress;
@@ -30,10 +30,10 @@ const EVICTION_STEPS_PER_TURN: usize = 512;
 
 impl Relay {
     /// Sends all queued outgoing messages in order. A message to this core is received at once.
-    pub(super) fn send_outgoing(&mut self, out: &mut dyn Post<RelayMail>) {
+    pub(super) fn send_outgoing_mail(&mut self, out: &mut dyn Post<RelayMail>) {
         while let Some((to, mut mail)) = self.sent.pop_front() {
             if self.cluster.is_some() {
-                let Some(local) = self.intercept_for_cluster(to, mail) else { continue };
+                let Some(local) = self.divert_mail_to_cluster(to, mail) else { continue };
                 mail = local;
             }
             match &mail {
@@ -60,7 +60,7 @@ impl Relay {
         if bytes > 0 && self.cluster.is_none() {
             out.outbox().admitted(ACTIVITY.group, bytes);
         }
-        self.send_outgoing(out);
+        self.send_outgoing_mail(out);
     }
 
     /// Receives a message from any core. A message for the fan-out is queued after earlier ones.
@@ -81,7 +81,7 @@ impl Relay {
                 RelayMail::Fanout(fanout)
                     if bytes >= self.shared.budgets.large_bytes && !self.fanout.continue_redaction(&fanout) =>
                 {
-                    self.inflow.pause(from, RelayMail::Fanout(fanout));
+                    self.inflow.put_back_and_end_iteration(from, RelayMail::Fanout(fanout));
                     return;
                 }
                 RelayMail::Fanout(fanout) => {
@@ -98,7 +98,7 @@ impl Relay {
                     self.dispatch_mail(out, from, mail);
                 }
             }
-            self.inflow.record_processed(bytes);
+            self.inflow.record_processed_bytes(bytes);
         }
     }
 
@@ -115,7 +115,7 @@ impl Relay {
                 None => {}
             },
             RelayMail::Registered { sub, arrival } => {
-                self.fanout.on_registered(from, sub, arrival);
+                self.fanout.on_subscription_registered(from, sub, arrival);
                 self.confirm_subscriptions(out.outbox());
             }
             RelayMail::Page(page) => match page.requester {
@@ -137,10 +137,10 @@ impl Relay {
                 if let Some((id, code, detail)) = refused {
                     self.fanout.push_frame(out.outbox(), conn, &message::encode_event_error(Some(&id), code, detail));
                 }
-                self.resume_after_reply(out.outbox(), conn);
+                self.resume_reading_after_reply(out.outbox(), conn);
             }
             RelayMail::Evict { tick, cause } => {
-                let done = self.owner.evict_oldest_with_tick(tick, cause);
+                let done = self.owner.evict_session_if_still_oldest(tick, cause);
                 self.sent.push_back((from, RelayMail::EvictAnswered { cause, done }));
             }
             RelayMail::EvictAnswered { cause: EvictionCause::Bytes, .. } => self.owner.on_eviction_response(),
@@ -148,7 +148,7 @@ impl Relay {
                 self.session_cap.on_eviction_result(&self.shared, done);
             }
             RelayMail::Cluster(notice) => self.on_notice(out.outbox(), from, *notice),
-            RelayMail::Gather(ask) => self.lists.on_part_request(from, ask),
+            RelayMail::Gather(ask) => self.lists.on_list_part_request(from, ask),
             RelayMail::Gathered(part) => {
                 if let Some(answer) = self.lists.on_part(&mut self.sent, part, out.out().now()) {
                     self.send_reply(out.outbox(), answer);
@@ -169,8 +169,8 @@ impl Relay {
             RelayNotice::Unstored(receipt) => self.on_batch_not_stored(out, from, receipt),
             RelayNotice::Erased(erasure) => self.on_erased(out, &erasure),
             RelayNotice::ClaimsLapsed(offer) => self.on_claim_offer(out, offer),
-            RelayNotice::Probe(conn) => self.probe_claimant(out, conn),
-            RelayNotice::Contest(conn) => self.probe_contested_claimant(out, conn),
+            RelayNotice::Probe(conn) => self.probe_claimant_liveness(out, conn),
+            RelayNotice::Contest(conn) => self.probe_claimant_after_rival_publish(out, conn),
             RelayNotice::Arrival(arrival) => self.fanout.on_heartbeat_response(out.now(), from, arrival),
         }
     }
@@ -180,7 +180,7 @@ impl Relay {
     fn on_page_failure(&mut self, out: &mut dyn Outbox, requester: PageRequester) {
         match requester {
             PageRequester::History(number) => {
-                if let Some(conn) = self.histories.abandon(number) {
+                if let Some(conn) = self.histories.abandon_failed_request(number) {
                     out.respond(
                         conn,
                         if self.cluster.is_some() {
@@ -195,20 +195,20 @@ impl Relay {
                 if let Some(conn) = self.fanout.subscriptions().get(sub).map(|subscription| subscription.conn()) {
                     self.fanout.close_gracefully(out, conn);
                 }
-                self.fanout.abandon_page(out, &mut self.sent, sub);
+                self.fanout.abandon_page_request(out, &mut self.sent, sub);
             }
         }
     }
 
     /// Evicts sessions to enforce `AEP_MAX_SESSIONS`, and sends the responses that waited for those evictions.
     pub(super) fn enforce_session_limit(&mut self, out: &mut dyn Post<RelayMail>) {
-        while let Some(settlement) = self.ingest.take_websocket_evictions() {
+        while let Some(settlement) = self.ingest.pop_ready_evictions_or_reply() {
             self.session_cap.push(settlement);
         }
         for _ in 0..EVICTION_STEPS_PER_TURN {
             match self.session_cap.next_action(&self.shared) {
                 Some(SessionCapAction::Evict(core, tick)) if core == self.core => {
-                    let done = self.owner.evict_oldest_with_tick(tick, EvictionCause::Sessions);
+                    let done = self.owner.evict_session_if_still_oldest(tick, EvictionCause::Sessions);
                     self.session_cap.on_eviction_result(&self.shared, done);
                 }
                 Some(SessionCapAction::Evict(core, tick)) => {
@@ -221,16 +221,16 @@ impl Relay {
     }
 
     /// Counts the evicted sessions that were still active, and logs a warning at most once a minute.
-    pub(super) fn report_active_evictions(&mut self, out: &mut dyn Outbox) {
+    pub(super) fn report_evicted_active_sessions(&mut self, out: &mut dyn Outbox) {
         let now = out.now();
-        let count = self.owner.take_active_evictions(out.now());
-        self.owner.log_evicted_principal(now);
+        let count = self.owner.take_evicted_active_session_count(out.now());
+        self.owner.log_principal_that_lost_events(now);
         // With a stored history, an eviction loses nothing.
         if count == 0 || self.owner.has_archive() {
             return;
         }
         out.extra_metrics().active_sessions_evicted.add(count);
-        if self.shared.counts.active_evictions.record(now).is_some() {
+        if self.shared.counts.active_evictions.record_and_count_if_due(now).is_some() {
             warn!(
                 limit = self.shared.limits.sessions_max,
                 "AEP_MAX_SESSIONS is reached: evicting sessions that got an event in the last minute, so consumers \
@@ -246,15 +246,15 @@ impl Relay {
             DeferredReply::Windowed(conn, frame) => self.send_pending_reply(out, conn, &frame),
             DeferredReply::Frame(conn, frame) => {
                 self.fanout.push_frame(out, conn, &frame);
-                self.resume_after_reply(out, conn);
+                self.resume_reading_after_reply(out, conn);
             }
         }
     }
 
     /// Resumes reading from a WebSocket if it was waiting for the reply that has just been queued, unless it must
     /// now wait for its replays.
-    fn resume_after_reply(&mut self, out: &mut dyn Outbox, conn: ConnId) {
-        if self.clients.take_awaiting_reply(conn) && !self.fanout.pause_for_replays(conn) {
+    fn resume_reading_after_reply(&mut self, out: &mut dyn Outbox, conn: ConnId) {
+        if self.clients.take_awaiting_reply(conn) && !self.fanout.pause_if_replay_memory_high(conn) {
             out.resume(conn);
         }
     }
@@ -295,7 +295,7 @@ impl Relay {
                 }
             }
             self.fanout.begin_delivery(out, &mut self.sent, sub);
-            self.resume_after_reply(out, conn);
+            self.resume_reading_after_reply(out, conn);
         }
     }
 }

@@ -24,7 +24,7 @@ pub(super) struct SessionActivity {
 impl SessionActivity {
     /// Takes a sample if one is due. Call this before sessions are written.
     #[inline]
-    pub(super) fn sample_if_due(&mut self, now: Now, newest_tick: impl FnOnce() -> u64) {
+    pub(super) fn sample_newest_tick_if_due(&mut self, now: Now, newest_tick: impl FnOnce() -> u64) {
         if self.next_sample.is_none_or(|at| at.is_due(now)) {
             self.expire_samples(now);
             self.samples.push_back((now.after(ACTIVE_TIME), newest_tick()));
@@ -45,12 +45,12 @@ impl SessionActivity {
         }
     }
 
-    pub(super) fn has_evicted(&self) -> bool {
+    pub(super) fn has_unreported_evictions(&self) -> bool {
         !self.evicted.is_empty()
     }
 
     /// Returns how many of the sessions evicted since the last call were active.
-    pub(super) fn take_active_evictions(&mut self, now: Now) -> u64 {
+    pub(super) fn take_evicted_active_session_count(&mut self, now: Now) -> u64 {
         self.expire_samples(now);
         let idle_until = self.samples.front().map_or(u64::MAX, |(_, tick)| *tick);
         self.evicted.drain(..).filter(|tick| *tick > idle_until).count() as u64
@@ -62,14 +62,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_evicted_session_counts_only_if_it_was_written_in_the_last_minute() {
+    fn an_evicted_session_counts_as_active_only_if_written_in_the_last_minute() {
         let mut activity = SessionActivity::default();
         // Ticks up to 10 were restored. Tick 11 is written at 0 s, and tick 12 at 30 s.
-        activity.sample_if_due(Now(0), || 10);
-        activity.sample_if_due(Now(30_000), || 11);
+        activity.sample_newest_tick_if_due(Now(0), || 10);
+        activity.sample_newest_tick_if_due(Now(30_000), || 11);
         let counts = [59_000, 61_000, 91_000].map(|at| {
             (10..=12).for_each(|tick| activity.on_evicted(tick));
-            activity.take_active_evictions(Now(at))
+            activity.take_evicted_active_session_count(Now(at))
         });
         assert_eq!(counts, [2, 1, 0]);
     }

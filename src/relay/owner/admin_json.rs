@@ -16,7 +16,7 @@ pub(super) fn list_sessions(
     count_max: usize,
     take: &mut dyn FnMut(u64, &str, Vec<u8>) -> bool,
 ) {
-    for (tick, name, buffer) in directory.newest_first().take(count_max) {
+    for (tick, name, buffer) in directory.sessions_newest_first().take(count_max) {
         if !take(tick, name, session_json_fields(core, name, Some(buffer)).finish()) {
             break;
         }

@@ -19,27 +19,27 @@ impl Owner {
     }
 
     pub(crate) fn set_timeline(&mut self, timeline: Arc<CursorTimeline>) {
-        self.directory.raise_forgotten_arrival(timeline.unbuffered_until());
+        self.directory.raise_forgotten_arrival(timeline.last_unbuffered_arrival());
         self.timeline = timeline;
     }
 
     /// Drops every session and tombstone, so that resumes are checked against the stream alone.
-    pub(in crate::relay) fn clear_history(&mut self) {
+    pub(in crate::relay) fn drop_all_sessions_and_tombstones(&mut self) {
         while let Some((_, session)) = self.directory.oldest() {
-            self.evict(session, EvictionCause::Bytes);
+            self.evict_session(session, EvictionCause::Bytes);
         }
         let Shared { replay_budget, limits, owners, .. } = &*self.shared;
         self.directory =
             Directory::new(SegmentPool::new(Arc::clone(replay_budget)), limits.buffer_events_max, owners.cores());
-        self.publish_state();
+        self.publish_metrics_and_oldest_tick();
     }
 
     /// Drops the events up to `arrival`, which the archive has removed.
     #[cold]
     pub(super) fn expire_events_up_to(&mut self, arrival: u64) {
-        self.questions.close_until(arrival);
-        let sessions = self.directory.expire(arrival);
-        self.publish_state();
+        self.questions.close_up_to_arrival(arrival);
+        let sessions = self.directory.evict_up_to_arrival(arrival);
+        self.publish_metrics_and_oldest_tick();
         (0..sessions).for_each(|_| self.shared.session_evicted());
     }
 }

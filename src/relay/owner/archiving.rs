@@ -42,7 +42,7 @@ impl OwnerArchive {
     }
 
     /// Returns the highest arrival number that is certainly below those of all batches still to be buffered.
-    pub(super) fn safe_arrival_watermark(&self) -> u64 {
+    pub(super) fn arrival_below_pending_batches(&self) -> u64 {
         if self.unbuffered == 0 { self.link.status.last_committed_arrival() } else { 0 }
     }
 
@@ -54,13 +54,13 @@ impl OwnerArchive {
         self.unbuffered -= 1;
     }
 
-    pub(super) fn send(&self, owner: CoreId, request: ArchiveRequest) {
+    pub(super) fn send_to_history_thread(&self, owner: CoreId, request: ArchiveRequest) {
         // The thread outlives the cores, or its panic stops the relay.
         let _stopping = self.link.requests.send((owner, request));
     }
 
     #[cfg(test)]
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn held_input_bytes(&self) -> usize {
         let bytes = |held: &HeldInput| match held {
             HeldInput::Sent { bytes, .. } => *bytes,
             HeldInput::Waiting(_, input) => input.event_bytes(),
@@ -76,7 +76,7 @@ impl Owner {
         self.arrival = arrival;
         self.timeline = timeline;
         self.directory.raise_forgotten_arrival(arrival);
-        self.shared.owner_status(self.core).publish(OwnerProgress { arrival, newest_event: arrival });
+        self.shared.owner_status(self.core).publish_progress(OwnerProgress { arrival, newest_event: arrival });
         self.archive = Some(Box::new(OwnerArchive { link, held: VecDeque::new(), ordered: 0, unbuffered: 0 }));
     }
 
@@ -118,7 +118,7 @@ impl Owner {
         };
         archive.ordered += usize::from(keeps_order);
         archive.held.push_back(HeldInput::Sent { from, bytes, keeps_order });
-        archive.send(self.core, request);
+        archive.send_to_history_thread(self.core, request);
     }
 
     /// Queues the answer to the oldest request that was sent to the history thread, and the inputs that waited for it.

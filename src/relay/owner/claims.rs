@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::base::buckets::shrink_if_sparse;
+use crate::base::filter_buckets::shrink_if_sparse;
 use crate::engine::service::{ConnId, CoreId};
 
 use crate::relay::mail::claim::Claimant;
@@ -66,21 +66,21 @@ mod tests {
     use crate::engine::service::ConnId;
     use crate::relay::mail::claim::ControlCapabilities;
 
-    fn claimant(slot: u32) -> Claimant {
+    fn test_claimant(slot: u32) -> Claimant {
         Claimant { at: (CoreId(0), ConnId { slot, generation: 0 }), control: ControlCapabilities::default() }
     }
 
     #[test]
     fn claimants_are_distinguished_by_connection() {
         let mut claims = Claims::default();
-        claims.add(&"s".into(), claimant(1));
-        claims.add(&"s".into(), claimant(1));
-        assert_eq!(claims.claimants("s"), [claimant(1)]);
-        claims.add(&"s".into(), claimant(2));
-        assert_eq!(claims.claimants("s"), [claimant(1), claimant(2)]);
-        claims.remove("s", claimant(1).at);
-        assert_eq!(claims.claimants("s"), [claimant(2)]);
-        claims.remove("s", claimant(2).at);
+        claims.add(&"s".into(), test_claimant(1));
+        claims.add(&"s".into(), test_claimant(1));
+        assert_eq!(claims.claimants("s"), [test_claimant(1)]);
+        claims.add(&"s".into(), test_claimant(2));
+        assert_eq!(claims.claimants("s"), [test_claimant(1), test_claimant(2)]);
+        claims.remove("s", test_claimant(1).at);
+        assert_eq!(claims.claimants("s"), [test_claimant(2)]);
+        claims.remove("s", test_claimant(2).at);
         assert_eq!(claims.claimants("s"), []);
         assert!(claims.by_session.is_empty());
     }

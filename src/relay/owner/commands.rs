@@ -29,7 +29,7 @@ pub(crate) const NOT_ACCEPTED: &str =
 pub(crate) const TARGET_GONE: &str = "the agent was disconnected before the command could be sent";
 
 /// Returns the only one of a session's claimants if that `accepts` a command, or else the command's error.
-pub(crate) fn choose_target<T>(
+pub(crate) fn sole_accepting_claimant<T>(
     mut claimants: impl Iterator<Item = T>,
     accepts: impl FnOnce(&T) -> bool,
 ) -> Result<T, (ErrorCode, &'static str)> {
@@ -89,18 +89,23 @@ impl OwnerCommands {
     pub(super) fn add_claim(&mut self, sent: &mut RelayMailQueue, session: &Arc<str>, claimant: Claimant) {
         let at = claimant.at;
         self.claims.add(session, claimant);
-        self.probe_claimants(sent, session, Some(at));
+        self.request_claimant_liveness_checks(sent, session, Some(at));
     }
 
     pub(super) fn restore_claims(&mut self, sent: &mut RelayMailQueue, claimant: &Claimant, sessions: &[Arc<str>]) {
         for session in sessions {
             self.claims.restore(Arc::clone(session), claimant.clone());
-            self.probe_claimants(sent, session, Some(claimant.at));
+            self.request_claimant_liveness_checks(sent, session, Some(claimant.at));
         }
     }
 
     /// Has a session's newest claimants checked, because one may be a connection that died without a notice.
-    fn probe_claimants(&self, sent: &mut RelayMailQueue, session: &str, except: Option<(CoreId, ConnId)>) {
+    fn request_claimant_liveness_checks(
+        &self,
+        sent: &mut RelayMailQueue,
+        session: &str,
+        except: Option<(CoreId, ConnId)>,
+    ) {
         let claimants = self.claims.claimants(session);
         let probe = if claimants.len() > 1 { RelayNotice::Contest } else { RelayNotice::Probe };
         let others = claimants.iter().rev().map(|claimant| claimant.at).filter(|at| Some(*at) != except);
@@ -112,9 +117,14 @@ impl OwnerCommands {
     }
 
     /// Returns the connection that a command of the type `kind` would go to, or the error that it would get.
-    pub(super) fn find_target(&self, session: &str, kind: &str) -> Result<(CoreId, ConnId), (ErrorCode, &'static str)> {
+    pub(super) fn find_target_connection(
+        &self,
+        session: &str,
+        kind: &str,
+    ) -> Result<(CoreId, ConnId), (ErrorCode, &'static str)> {
         let claimants = self.claims.claimants(session).iter();
-        choose_target(claimants, |claimant| claimant.control.accepts(kind)).map(|claimant| claimant.at)
+        sole_accepting_claimant(claimants, |claimant| claimant.control.accepts_command_type(kind))
+            .map(|claimant| claimant.at)
     }
 
     pub(super) fn remove_claims(&mut self, at: (CoreId, ConnId), sessions: &[Box<str>]) {
@@ -124,16 +134,16 @@ impl OwnerCommands {
     }
 
     /// Sends a command to the core of its session's only claimant, or refuses it.
-    pub(super) fn route(&mut self, sent: &mut RelayMailQueue, from: CoreId, command: Command) {
+    pub(super) fn route_command(&mut self, sent: &mut RelayMailQueue, from: CoreId, command: Command) {
         let Command { batch, tick, sender } = command;
         if batch.is_empty() {
             return;
         }
         let event = batch.event(0);
         let session = event.session().unwrap_or_default();
-        let target = self.find_target(session, event.kind());
+        let target = self.find_target_connection(session, event.kind());
         if matches!(target, Err((ErrorCode::Ambiguous, _))) {
-            self.probe_claimants(sent, session, None);
+            self.request_claimant_liveness_checks(sent, session, None);
         }
         match target {
             Ok(target) => {
@@ -144,11 +154,11 @@ impl OwnerCommands {
                 self.handed_over.insert(token, CommandInFlight { batch, tick, routed });
                 sent.push_back((target.0, RelayMail::Handover { token, target: target.1, command: copy }));
             }
-            Err((code, detail)) => self.reject(sent, &batch, (from, sender), code, detail),
+            Err((code, detail)) => self.reject_command(sent, &batch, (from, sender), code, detail),
         }
     }
 
-    fn reject(
+    fn reject_command(
         &self,
         sent: &mut RelayMailQueue,
         batch: &Batch,
@@ -177,7 +187,7 @@ impl OwnerCommands {
     ) -> Option<(CoreId, OwnerBatch)> {
         let CommandInFlight { batch, tick, routed } = self.handed_over.remove(&token)?;
         if !taken {
-            self.reject(sent, &batch, routed.sender, ErrorCode::NoRoute, TARGET_GONE);
+            self.reject_command(sent, &batch, routed.sender, ErrorCode::NoRoute, TARGET_GONE);
             return None;
         }
         self.metrics.commands.increment(CommandOutcome::Routed);

@@ -34,34 +34,36 @@ impl Owner {
     ) -> Result<bool, RemoteEviction> {
         let writer = self.directory.session(writer);
         let table = self.shared.principals();
-        let payer = writer.and_then(|id| self.directory.principal(id)).or(publisher).unwrap_or(table.main());
+        let payer = writer.and_then(|id| self.directory.session_principal(id)).or(publisher).unwrap_or(table.main());
         let capacity = self.shared.replay_budget.capacity_bytes();
         let heaviest = table.principal_to_evict_from(BufferLimit::Bytes, capacity, Some((payer, needed)));
         if let Some(heaviest) = &heaviest
-            && let Some((core, tick)) = table.session_to_evict_instead(heaviest, BufferLimit::Bytes, capacity)
+            && let Some((core, tick)) = table.older_session_to_evict_first(heaviest, BufferLimit::Bytes, capacity)
         {
             if core != usize::from(self.core.0) {
                 return Err(RemoteEviction(CoreId(core as u16), tick));
             }
-            if let Some(session) = self.directory.oldest_with_tick(tick).filter(|session| Some(*session) != writer) {
-                self.evict(session, EvictionCause::Bytes);
+            if let Some(session) =
+                self.directory.eviction_candidate_with_tick(tick).filter(|session| Some(*session) != writer)
+            {
+                self.evict_session(session, EvictionCause::Bytes);
                 return Ok(true);
             }
         }
         let here = match (&heaviest, writer) {
-            (Some(heaviest), _) => self.directory.oldest_for_principal(heaviest, writer),
+            (Some(heaviest), _) => self.directory.oldest_session_of_principal(heaviest, writer),
             (None, Some(writer)) => self.directory.oldest_except(writer),
             (None, None) => self.directory.oldest(),
         };
-        let elsewhere = self.shared.oldest_for_principal(heaviest.as_deref(), Some(self.core));
+        let elsewhere = self.shared.oldest_session_of_principal(heaviest.as_deref(), Some(self.core));
         match (here, elsewhere) {
             (Some((tick, session)), _) if elsewhere.is_none_or(|(_, other)| tick < other) => {
-                self.evict(session, EvictionCause::Bytes);
+                self.evict_session(session, EvictionCause::Bytes);
                 Ok(true)
             }
             (_, Some((core, tick))) => Err(RemoteEviction(core, tick)),
             // Another core has just evicted that principal's last session.
-            _ if heaviest.is_some_and(|heaviest| heaviest.key() != payer.key()) => Ok(true),
+            _ if heaviest.is_some_and(|heaviest| heaviest.name_hash() != payer.name_hash()) => Ok(true),
             _ => {
                 let Some(writer) = writer else { return Ok(false) };
                 self.record_eviction(writer, EvictionCause::Bytes);
@@ -70,11 +72,11 @@ impl Owner {
         }
     }
 
-    pub(super) fn evict(&mut self, session: SessionId, cause: EvictionCause) {
+    pub(super) fn evict_session(&mut self, session: SessionId, cause: EvictionCause) {
         self.metrics.sessions_evicted.increment(cause);
         self.record_eviction(session, cause);
         self.directory.evict(session);
-        self.publish_state();
+        self.publish_metrics_and_oldest_tick();
         match cause {
             EvictionCause::Bytes => self.shared.session_evicted(),
             // Reserving the eviction has already lowered the count.
@@ -84,9 +86,9 @@ impl Owner {
 
     /// Evicts the session whose tick is `tick`, if it is this core's oldest of all, of its principal or of its stage.
     /// Returns whether it was evicted.
-    pub fn evict_oldest_with_tick(&mut self, tick: u64, cause: EvictionCause) -> bool {
-        let Some(session) = self.directory.oldest_with_tick(tick) else { return false };
-        self.evict(session, cause);
+    pub fn evict_session_if_still_oldest(&mut self, tick: u64, cause: EvictionCause) -> bool {
+        let Some(session) = self.directory.eviction_candidate_with_tick(tick) else { return false };
+        self.evict_session(session, cause);
         if cause == EvictionCause::Sessions {
             self.activity.on_evicted(tick);
         }
@@ -95,27 +97,27 @@ impl Owner {
 
     /// Counts an eviction for the session's principal. With a stored history, an eviction loses nothing.
     fn record_eviction(&mut self, session: SessionId, cause: EvictionCause) {
-        if let Some(principal) = self.directory.principal(session).filter(|_| self.archive.is_none()) {
+        if let Some(principal) = self.directory.session_principal(session).filter(|_| self.archive.is_none()) {
             principal.count_eviction();
             self.last_evicted = Some((Arc::clone(principal), cause));
         }
     }
 
-    /// Returns whether there are evictions to report with [`Owner::take_active_evictions`] or
-    /// [`Owner::log_evicted_principal`].
+    /// Returns whether there are evictions to report with [`Owner::take_evicted_active_session_count`] or
+    /// [`Owner::log_principal_that_lost_events`].
     pub(crate) fn has_evictions_to_report(&self) -> bool {
-        self.activity.has_evicted() || self.last_evicted.is_some()
+        self.activity.has_unreported_evictions() || self.last_evicted.is_some()
     }
 
     /// Returns how many active sessions the session limit has evicted since the last call.
-    pub(crate) fn take_active_evictions(&mut self, now: Now) -> u64 {
-        self.activity.take_active_evictions(now)
+    pub(crate) fn take_evicted_active_session_count(&mut self, now: Now) -> u64 {
+        self.activity.take_evicted_active_session_count(now)
     }
 
     /// Logs the principal that has last lost events, at most once a minute for all cores.
-    pub(crate) fn log_evicted_principal(&mut self, now: Now) {
+    pub(crate) fn log_principal_that_lost_events(&mut self, now: Now) {
         if let Some((principal, cause)) = self.last_evicted.take()
-            && self.shared.counts.principal_evictions.record(now).is_some()
+            && self.shared.counts.principal_evictions.record_and_count_if_due(now).is_some()
         {
             let limit = match cause {
                 EvictionCause::Bytes => "AEP_BUFFER_BYTES",

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::limits::Limits;
-use crate::relay::event::testing::with_event;
+use crate::relay::event::testing::with_event_from_members;
 
 const PRINCIPALS: [&str; 4] = ["AEP_TOKEN", "token:a", "token:b", "jwt:c"];
 const SESSIONS_MAX: usize = 12;
@@ -16,9 +16,9 @@ type SessionList = BTreeMap<String, (String, u64, u64)>;
 
 fn list_sessions(owners: &[Owner]) -> SessionList {
     let sessions = owners.iter().flat_map(|Owner { directory, .. }| {
-        directory.oldest_first().map(move |(tick, id)| {
+        directory.session_ids_oldest_first().map(move |(tick, id)| {
             let name = directory.name_and_buffer(id).unwrap().0;
-            let principal = directory.principal(id).unwrap();
+            let principal = directory.session_principal(id).unwrap();
             (name.to_owned(), (principal.name().to_owned(), tick, directory.charged_bytes(id) as u64))
         })
     });
@@ -66,7 +66,7 @@ proptest! {
         let shared = Arc::new(Shared::new(limits, cores, false));
         shared.principals().enable();
         let mut owners: Vec<_> =
-            shared.owners.every_core().map(|core| Owner::new(core, Arc::clone(&shared), Arc::default())).collect();
+            shared.owners.all_cores().map(|core| Owner::new(core, Arc::clone(&shared), Arc::default())).collect();
         for (tick, (principal, session, bytes)) in (1..).zip(writes) {
             // Later principals have fewer sessions.
             let name = format!("{principal}-{}", session >> principal);
@@ -76,11 +76,11 @@ proptest! {
             let data = "x".repeat(bytes);
             let members = format!(r#""type":"run.started","session":"{name}","seq":{tick},"x":"{data}""#);
             let before = list_sessions(&owners);
-            let needed = with_event(&members, |event| {
+            let needed = with_event_from_members(&members, |event| {
                 while let Err(RemoteEviction(core, oldest)) =
                     owners[own].write_event(&name, &event, Some(&usage), tick, &mut 0)
                 {
-                    assert!(owners[usize::from(core.0)].evict_oldest_with_tick(oldest, EvictionCause::Bytes));
+                    assert!(owners[usize::from(core.0)].evict_session_if_still_oldest(oldest, EvictionCause::Bytes));
                 }
                 event.raw().len() as u64
             });
@@ -88,7 +88,7 @@ proptest! {
             check_evicted(before, &written, EvictionCause::Bytes, (&name, principal, needed));
             while shared.claim_eviction() {
                 let (core, oldest) = shared.next_session_to_evict().unwrap();
-                prop_assert!(owners[usize::from(core.0)].evict_oldest_with_tick(oldest, EvictionCause::Sessions));
+                prop_assert!(owners[usize::from(core.0)].evict_session_if_still_oldest(oldest, EvictionCause::Sessions));
             }
             let after = list_sessions(&owners);
             prop_assert_eq!(after.len(), written.len().min(SESSIONS_MAX));

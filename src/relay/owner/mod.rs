@@ -18,9 +18,9 @@ mod archive_cache;
 mod archiving;
 pub mod claims;
 pub(crate) mod commands;
+mod cpu_prefetch;
 mod eviction;
 mod page_reads;
-mod prefetch;
 mod question_list;
 mod questions;
 pub mod snapshot;
@@ -34,13 +34,13 @@ use std::time::SystemTime;
 
 use crossbeam_channel::Sender;
 
-use crate::base::buckets::RefCountChange;
+use crate::base::filter_buckets::RefCountChange;
 use crate::base::segment_pool::SegmentPool;
 use crate::base::time::Now;
 use crate::engine::service::CoreId;
 use crate::ops::metrics::{CoreMetrics, EvictionCause};
 use crate::ops::principals::PrincipalUsage;
-use crate::protocol::owners::CoreMask;
+use crate::protocol::core_ownership::CoreMask;
 
 use super::buffer::{Admission, NewEvent};
 use super::event::{Event, Parser, Scope};
@@ -51,7 +51,7 @@ use crate::relay::filter::index::Index;
 use crate::relay::mail::archive::ArchiveRequest;
 use crate::relay::mail::batch_pool::FanoutBatchPool;
 use crate::relay::mail::cluster::ClusterLink;
-use crate::relay::mail::erase::EraseRequest;
+use crate::relay::mail::erase_request::EraseRequest;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::replay_page::SessionGapState;
 use crate::relay::mail::{CommandRoute, FanoutBatch, OwnerBatch, OwnerInput, RelayMail, RelayMailQueue, SubRef};
@@ -60,7 +60,7 @@ use crate::relay::owner::archiving::OwnerArchive;
 use crate::relay::owner::commands::OwnerCommands;
 use crate::relay::owner::questions::SweepSchedule;
 use crate::relay::questions::QuestionTable;
-use crate::relay::questions::claims::SessionClaim;
+use crate::relay::questions::unclaimed_sessions::SessionClaim;
 use crate::relay::shared::Shared;
 use crate::relay::shared::budgets::Budgets;
 
@@ -92,7 +92,7 @@ const SMALL_PAGE_BYTES: usize = 4 << 10;
 impl OwnerWork {
     /// Counts a page or a cursor check. If its filter lists sessions and it examines little, it costs about as much as
     /// one event for each of them. Otherwise it may walk over all sessions.
-    fn count_lookup(&mut self, listed_sessions: Option<usize>, scanned: usize) {
+    fn add_lookup_cost(&mut self, listed_sessions: Option<usize>, scanned: usize) {
         match listed_sessions.filter(|_| scanned <= SMALL_PAGE_BYTES) {
             Some(sessions) => self.events += 1 + sessions,
             None => self.pages += 1,
@@ -194,7 +194,7 @@ impl Owner {
     /// Applies reloaded settings.
     pub fn reload(&mut self, shared: &Arc<Shared>) {
         self.shared = Arc::clone(shared);
-        self.directory.set_events_max(shared.limits.buffer_events_max);
+        self.directory.set_events_per_session_max(shared.limits.buffer_events_max);
         self.track_principals();
     }
 
@@ -247,7 +247,7 @@ impl Owner {
     /// Stops the owner, and sends its directory to the channel given to [`Owner::set_snapshot_sender`], if any.
     pub fn stop(mut self) {
         if let Some(snapshot_sender) = self.snapshot_sender {
-            self.directory.set_final_timeline(self.timeline, self.arrival);
+            self.directory.set_timeline_at_shutdown(self.timeline, self.arrival);
             self.directory.set_questions(self.questions.save());
             let _receiver_may_be_gone = snapshot_sender.send(self.directory);
         }
@@ -286,7 +286,7 @@ impl Owner {
                 OwnerInput::Events(batch) => self.begin_batch(from, batch),
                 OwnerInput::Unstored(batch) => self.drop_unstored_batch(sent, from, &batch),
                 OwnerInput::Erase(erasure) => self.erase_session(sent, from, erasure),
-                OwnerInput::Command(command) => self.commands.route(sent, from, *command),
+                OwnerInput::Command(command) => self.commands.route_command(sent, from, *command),
                 OwnerInput::HandedOver { token, taken } => {
                     if let Some((from, command)) = self.commands.on_delivery_result(sent, token, taken) {
                         self.begin_batch(from, Box::new(command));
@@ -294,7 +294,7 @@ impl Owner {
                 }
                 OwnerInput::Register { sub, interest, cursor } => {
                     if let Some(cursor) = cursor {
-                        self.check_cursor(sent, (from, sub), &cursor, &mut spent);
+                        self.report_cursor_gap_status(sent, (from, sub), &cursor, &mut spent);
                     }
                     self.register_subscription(sent, from, sub, interest.as_deref());
                 }
@@ -304,17 +304,19 @@ impl Owner {
                     self.raise_arrival_to_latest();
                     sent.push_back((from, RelayNotice::Arrival(self.arrival).into()));
                 }
-                OwnerInput::Withdraw { interest } => self.change_interest(from, &interest, RefCountChange::Remove),
+                OwnerInput::Withdraw { interest } => {
+                    self.update_core_filter_index(from, &interest, RefCountChange::Remove)
+                }
                 OwnerInput::ReadPage(request) => self.read_page(parser, sent, from, *request, &mut spent),
                 OwnerInput::RestoreClaims(claimant, sessions) => {
                     spent.events += sessions.len();
                     self.commands.restore_claims(sent, &claimant, &sessions);
-                    sessions.iter().for_each(|session| self.track_claimant(session));
+                    sessions.iter().for_each(|session| self.update_question_table_claimant(session));
                 }
                 OwnerInput::ResumeClaims(claimant, sessions) => {
                     spent.events += sessions.len();
                     sessions.iter().for_each(|session| self.commands.add_claim(sent, session, (*claimant).clone()));
-                    sessions.iter().for_each(|session| self.track_claimant(session));
+                    sessions.iter().for_each(|session| self.update_question_table_claimant(session));
                 }
                 OwnerInput::ClusterClaim(news) => {
                     spent.events += 1;
@@ -324,7 +326,7 @@ impl Owner {
                 OwnerInput::Unclaim { conn, sessions } => {
                     spent.events += sessions.len();
                     self.commands.remove_claims((from, conn), &sessions);
-                    sessions.iter().for_each(|session| self.track_claimant(session));
+                    sessions.iter().for_each(|session| self.update_question_table_claimant(session));
                 }
             }
         }
@@ -334,8 +336,8 @@ impl Owner {
     /// Continues a batch, and either finishes it or keeps it until the queue is unblocked.
     fn continue_batch(&mut self, sent: &mut RelayMailQueue, mut current: BatchInProgress, spent: &mut OwnerWork) {
         let begun = current.next;
-        let step = self.buffer_batch(sent, &mut current);
-        spent.events += current.next - begun + self.questions.take_work_count();
+        let step = self.buffer_remaining_events(sent, &mut current);
+        spent.events += current.next - begun + self.questions.take_work_cost_in_events();
         match step {
             BatchOutcome::Blocked => self.current = Some(current),
             BatchOutcome::Done => {
@@ -356,7 +358,7 @@ impl Owner {
         interest: Option<&Filter>,
     ) {
         if let Some(filter) = interest {
-            self.change_interest(from, filter, RefCountChange::Insert);
+            self.update_core_filter_index(from, filter, RefCountChange::Insert);
         }
         let arrival = self.arrival;
         sent.push_back((from, RelayMail::Registered { sub, arrival }));
@@ -367,7 +369,7 @@ impl Owner {
     /// bound for all sessions after a restart.
     fn raise_arrival_to_latest(&mut self) {
         let level = match &self.archive {
-            Some(archive) => archive.safe_arrival_watermark(),
+            Some(archive) => archive.arrival_below_pending_batches(),
             None if self.cluster.is_some() => self.progress,
             None => self.shared.take_ticks(0),
         };
@@ -375,11 +377,11 @@ impl Owner {
         self.shared.owner_status(self.core).publish_arrival(self.arrival);
     }
 
-    fn change_interest(&mut self, from: CoreId, filter: &Filter, change: RefCountChange) {
+    fn update_core_filter_index(&mut self, from: CoreId, filter: &Filter, change: RefCountChange) {
         let core = self.core;
         let owners = &self.shared.owners;
         if owners.cores() > 1 {
-            self.interest.update_for_owner(filter, |session| owners.owner_of(session) == core, from, change);
+            self.interest.insert_or_remove_for_owner(filter, |session| owners.owner_of(session) == core, from, change);
         }
     }
 
@@ -402,13 +404,13 @@ impl Owner {
     }
 
     /// Buffers the remaining events of a batch, in order.
-    fn buffer_batch(&mut self, sent: &mut RelayMailQueue, current: &mut BatchInProgress) -> BatchOutcome {
+    fn buffer_remaining_events(&mut self, sent: &mut RelayMailQueue, current: &mut BatchInProgress) -> BatchOutcome {
         let has_gap_checks = self.shared.counts.judgements.load(Ordering::Relaxed) > 0;
         let is_multi_core = self.shared.owners.cores() > 1;
         let BatchInProgress { from, batch: owned, next, owed, notes, interested } = current;
         while *next < owned.batch.len() {
             let index = *next;
-            prefetch::prefetch_if_window_starts(
+            cpu_prefetch::prefetch_next_events_if_due(
                 &self.directory,
                 &owned.batch,
                 index,
@@ -451,9 +453,9 @@ impl Owner {
             self.commands.apply_claim_changes(sent, *from, &owned.claims, index, &event);
             if let Some(session) = session.filter(|session| self.questions.may_be_affected_by(session, &event)) {
                 if written.is_some_and(|written| written.admission != Admission::Duplicate) {
-                    self.track_question(session, &event, owned.asking_principal_key(index));
+                    self.track_question(session, &event, owned.question_principal_key(index));
                 }
-                self.track_claimant(session);
+                self.update_question_table_claimant(session);
             }
             *next += 1;
         }
@@ -481,7 +483,7 @@ impl Owner {
                 Ok(written) => break written,
                 Err(_) if self.free_memory(session, event.raw().len(), publisher)? => {}
                 // The event does not fit even after evicting everything. It is still delivered live.
-                Err(_) => break self.directory.write_as_evicted(session, &new, tick),
+                Err(_) => break self.directory.record_event_as_evicted(session, &new, tick),
             }
         };
         self.arrival += 1;
@@ -495,7 +497,7 @@ impl Owner {
                 (written.admission != Admission::Duplicate).then_some(event),
             );
         }
-        self.publish_state();
+        self.publish_metrics_and_oldest_tick();
         if written.created {
             *owed += usize::from(self.shared.session_created());
             // A command's `agent` names its sender, not the session's agent.
@@ -509,10 +511,10 @@ impl Owner {
     /// Erases a session from memory, and reports the result.
     #[cold]
     fn erase_session(&mut self, sent: &mut RelayMailQueue, from: CoreId, mut erasure: Box<EraseRequest>) {
-        erasure.was_found |= self.questions.erase(&erasure.session);
-        if self.directory.erase(&erasure.session, &self.timeline) {
+        erasure.was_found |= self.questions.erase_session(&erasure.session);
+        if self.directory.erase_session(&erasure.session, &self.timeline) {
             erasure.was_found = true;
-            self.publish_state();
+            self.publish_metrics_and_oldest_tick();
             self.shared.session_evicted();
         }
         if let Some(sender) = &self.erasure_sender {
@@ -520,13 +522,13 @@ impl Owner {
         }
         match &self.archive {
             Some(archive) if !erasure.has_failed => {
-                archive.send(self.core, ArchiveRequest::ConfirmErasure(from, erasure))
+                archive.send_to_history_thread(self.core, ArchiveRequest::ConfirmErasure(from, erasure))
             }
             _ => sent.push_back((from, RelayNotice::Erased(erasure).into())),
         }
     }
 
-    fn publish_state(&self) {
+    fn publish_metrics_and_oldest_tick(&self) {
         self.metrics.sessions.set(self.directory.sessions() as u64);
         self.metrics.replay_bytes.set(self.directory.held_bytes() as u64);
         self.shared.publish_oldest(self.core, self.directory.oldest().map(|(tick, _)| tick));
@@ -537,7 +539,9 @@ impl Owner {
     #[inline]
     pub(crate) fn set_time(&mut self, now: Now, time_of_day: SystemTime) {
         self.time_of_day = Some(time_of_day);
-        self.activity.sample_if_due(now, || self.directory.newest_first().next().map_or(0, |(tick, ..)| tick));
+        self.activity.sample_newest_tick_if_due(now, || {
+            self.directory.sessions_newest_first().next().map_or(0, |(tick, ..)| tick)
+        });
     }
 
     /// Unblocks the queue after another core has replied to an eviction request. The write is retried either way.
@@ -551,15 +555,20 @@ impl Owner {
         let OwnerBatch { acknowledge, routed, .. } = *owned;
         let except = routed.map(|routed| routed.target);
         if self.shared.owners.cores() > 1 {
-            self.shared.owner_status(self.core).publish_batch(self.arrival, interested);
+            self.shared.owner_status(self.core).publish_batch_end_arrival(self.arrival, interested);
         }
         let batch = std::mem::take(&mut owned.batch);
-        let (fanout, spent) =
-            self.lent.share_and_recycle(FanoutBatch { owner: self.core, batch, arrival: self.arrival, notes, except });
+        let (fanout, spent) = self.lent.share_batch_and_take_spare(FanoutBatch {
+            owner: self.core,
+            batch,
+            arrival: self.arrival,
+            notes,
+            except,
+        });
         owned.batch = spent;
         // In a cluster, batches come from another thread.
         if from != CoreId::OUTSIDE {
-            self.shared.spare_batches(from).put(owned);
+            self.shared.spare_batch_pool(from).put(owned);
         }
         sent.extend(interested.iter().map(|core| (core, RelayMail::Fanout(Arc::clone(&fanout)))));
         if let Some(CommandRoute { sender: (core, conn), .. }) = routed {
@@ -573,7 +582,7 @@ impl Owner {
     #[cfg(test)]
     pub(in crate::relay) fn check_invariants(&self) {
         let waiting: usize = self.inputs.iter().map(|(_, input)| input.event_bytes()).sum();
-        assert_eq!(self.waiting_bytes, waiting + self.archive.as_ref().map_or(0, |archive| archive.bytes()));
+        assert_eq!(self.waiting_bytes, waiting + self.archive.as_ref().map_or(0, |archive| archive.held_input_bytes()));
         assert!(!self.is_blocked || self.current.is_some(), "the owner is blocked without a current batch");
     }
 

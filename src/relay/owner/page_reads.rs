@@ -14,7 +14,7 @@ use crate::relay::mail::read_progress::ReplayPhase;
 use crate::relay::mail::replay_page::{Page, PageBuffers, PageItem, PageRequest, PageRequester};
 use crate::relay::mail::{CursorRegistration, RelayMail, RelayMailQueue, SubRef};
 use crate::relay::replay::ReadOutcome;
-use crate::relay::replay::router::PageRouter;
+use crate::relay::replay::page_router::PageRouter;
 use crate::relay::shared::Shared;
 
 impl Owner {
@@ -31,7 +31,7 @@ impl Owner {
     }
 
     /// Reports whether a new cursor subscription has missed events that memory lacks, or has missed nothing.
-    pub(super) fn check_cursor(
+    pub(super) fn report_cursor_gap_status(
         &mut self,
         sent: &mut RelayMailQueue,
         (consumer_core, sub): (CoreId, SubRef),
@@ -41,8 +41,8 @@ impl Owner {
         self.raise_arrival_to_latest();
         let Some(point) = point else { return };
         // A token's grants can make the check walk over all sessions.
-        spent.count_lookup(filter_session_count(filter).filter(|_| filter.grants().is_none()), 0);
-        if let Some(item) = self.page_router().check_cursor(filter, point) {
+        spent.add_lookup_cost(sessions_named_by_filter_count(filter).filter(|_| filter.grants().is_none()), 0);
+        if let Some(item) = self.page_router().check_cursor_for_gap(filter, point) {
             let memory = PageBuffers { items: vec![item], bytes: Vec::new() };
             let page = Page { arrival: self.arrival, ..Page::new(PageRequester::Subscription(sub), None, memory) };
             send_page(&self.shared, sent, consumer_core, page);
@@ -58,30 +58,30 @@ impl Owner {
         mut request: PageRequest,
         spent: &mut OwnerWork,
     ) {
-        let mut listed = filter_session_count(&request.filter);
+        let mut listed = sessions_named_by_filter_count(&request.filter);
         if let ReplayPhase::History(query) = &mut request.progress.phase {
             listed = None;
             if query.until.is_none() {
                 self.raise_arrival_to_latest();
                 query.until = Some(self.arrival);
                 request.progress.until = self.arrival;
-                query.cached_after = query.cached_after.map(|_| self.directory.evicted_arrival());
+                query.cached_after = query.cached_after.map(|_| self.directory.highest_evicted_arrival());
             }
             if matches!(query.target, HistoryTarget::Questions(_)) {
                 return self.list_questions(sent, consumer_core, request, spent);
             }
         }
-        match self.page_router().read(parser, request) {
+        match self.page_router().read_page_from_memory(parser, request) {
             (ReadOutcome::Page(page), _) => {
-                spent.count_lookup(listed, page.scanned);
+                spent.add_lookup_cost(listed, page.scanned);
                 spent.scanned += page.scanned;
                 spent.largest = page.scanned.max(spent.largest);
                 send_page(&self.shared, sent, consumer_core, page);
             }
             (ReadOutcome::Missed(request), cached) => {
-                spent.count_lookup(listed, request.memory.bytes.len());
+                spent.add_lookup_cost(listed, request.memory.bytes.len());
                 if let Some(archive) = &self.archive {
-                    archive.send(self.core, ArchiveRequest::Read(consumer_core, Box::new(request)));
+                    archive.send_to_history_thread(self.core, ArchiveRequest::Read(consumer_core, Box::new(request)));
                 } else if let Some(link) = &self.cluster {
                     (link.send)(
                         self.core,
@@ -96,7 +96,7 @@ impl Owner {
     }
 }
 
-fn filter_session_count(filter: &Filter) -> Option<usize> {
+fn sessions_named_by_filter_count(filter: &Filter) -> Option<usize> {
     filter.texts(Attribute::Session).map(<[_]>::len)
 }
 

@@ -12,8 +12,8 @@ use crate::protocol::moment::unix_millis;
 use crate::relay::event::Event;
 use crate::relay::mail::archive::ArchiveRequest;
 use crate::relay::questions::QuestionTable;
-use crate::relay::questions::claims::SessionClaim;
-use crate::relay::questions::rules::Question;
+use crate::relay::questions::closing_rules::Question;
+use crate::relay::questions::unclaimed_sessions::SessionClaim;
 
 /// The shortest time between two sweeps, each of which visits all questions.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
@@ -39,10 +39,10 @@ impl Owner {
         if let Some(time) = self.time_of_day {
             self.questions.set_time(unix_millis(time));
         }
-        self.questions.apply(event, self.arrival, publisher);
+        self.questions.apply_event(event, self.arrival, publisher);
         // A request can arrive after the first event of a later epoch.
         if let Some(highest) =
-            self.directory.find_buffer_or_tombstone(session).and_then(|kept| kept.marks().highest_admitted())
+            self.directory.find_buffer_or_tombstone(session).and_then(|kept| kept.watermarks().highest_admitted())
         {
             self.questions.close_before_epoch(session, highest.epoch);
         }
@@ -50,7 +50,7 @@ impl Owner {
 
     /// Tells the table about a session's claimants. In a cluster, the cluster thread does that instead.
     #[inline(never)]
-    pub(super) fn track_claimant(&mut self, session: &str) {
+    pub(super) fn update_question_table_claimant(&mut self, session: &str) {
         if self.cluster.is_none() {
             let claimants = self.commands.claimants(session);
             let client = claimants.last().and_then(|newest| newest.control.client_key());
@@ -59,15 +59,15 @@ impl Owner {
     }
 
     /// Returns until when the list would be incomplete if only the buffered events were left.
-    pub(in crate::relay) fn questions_incomplete_until(&self, now_ms: u64) -> u64 {
+    pub(in crate::relay) fn buffered_questions_incomplete_until_ms(&self, now_ms: u64) -> u64 {
         let is_evicted = |(arrival, question): &(u64, &Question)| {
-            let session = self.directory.session(question.request().session().unwrap_or_default());
-            let first = session.and_then(|id| self.directory.buffer(id)?.first_arrival());
+            let session = self.directory.session(question.request_event().session().unwrap_or_default());
+            let first = session.and_then(|id| self.directory.buffer(id)?.lowest_arrival_number());
             first.is_none_or(|first| first > *arrival)
         };
-        let evicted = self.questions.questions_before(u64::MAX).filter(is_evicted);
-        let ends = evicted.map(|(_, question)| question.incomplete_until_if_lost(Some(now_ms)));
-        ends.fold(self.questions.incomplete_until(None), u64::max)
+        let evicted = self.questions.questions_before_arrival(u64::MAX).filter(is_evicted);
+        let ends = evicted.map(|(_, question)| question.loss_warning_deadline_ms(Some(now_ms)));
+        ends.fold(self.questions.may_lack_questions_until_ms(None), u64::max)
     }
 
     /// Returns when [`Owner::maintain_questions`] is next due.
@@ -81,33 +81,33 @@ impl Owner {
     pub(crate) fn maintain_questions(&mut self, out: &dyn Outbox) {
         let now = out.now();
         if self.sweeps.earliest.is_none_or(|earliest| earliest.is_due(now)) {
-            self.sweep_questions(out);
+            self.sweep_expired_questions(out);
         } else {
             self.sweeps.due = self.sweeps.earliest;
         }
-        let changes = self.questions.take_changes();
+        let changes = self.questions.take_journal_changes();
         if let Some(archive) = self.archive.as_ref().filter(|_| !changes.is_empty()) {
-            archive.send(self.core, ArchiveRequest::Questions(changes));
+            archive.send_to_history_thread(self.core, ArchiveRequest::Questions(changes));
         }
     }
 
-    fn sweep_questions(&mut self, out: &dyn Outbox) {
+    fn sweep_expired_questions(&mut self, out: &dyn Outbox) {
         let now = out.now();
         let now_ms = unix_millis(out.time_of_day());
-        let summary = self.questions.sweep(now_ms);
+        let summary = self.questions.remove_expired_and_summarize(now_ms);
         let wait = summary.next_ms.map(|next_ms| Duration::from_millis(next_ms - now_ms));
         self.sweeps.due = wait.map(|wait| now.after(wait.clamp(SWEEP_INTERVAL, WAIT_MAX)));
         self.sweeps.earliest = Some(now.after(SWEEP_INTERVAL));
         let metrics = out.extra_metrics();
         metrics.open_questions.set(summary.open);
-        metrics.oldest_question_seconds.set_start(summary.oldest_ms);
+        metrics.oldest_question_seconds.set_start_time(summary.oldest_ms);
         let dropped = self.questions.take_dropped_count();
         metrics.questions_dropped.add(dropped);
         self.log_dropped_questions(dropped, now);
     }
 
     fn log_dropped_questions(&self, dropped: u64, now: Now) {
-        if dropped > 0 && self.sweeps.overflow_log.record(now).is_some() {
+        if dropped > 0 && self.sweeps.overflow_log.record_and_count_if_due(now).is_some() {
             warn!(
                 dropped,
                 "a principal or a session has too many open questions, so /questions omits its oldest; to prevent \

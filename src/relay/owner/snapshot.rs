@@ -28,7 +28,7 @@ use crate::engine::service::CoreId;
 use crate::limits::CORES_MAX;
 use crate::ops::metrics::EvictionCause;
 use crate::ops::principals::PrincipalUsage;
-use crate::protocol::owners::Owners;
+use crate::protocol::core_ownership::Owners;
 use crate::relay::buffer::{Marks, ScanOrder};
 use crate::relay::cursor::ArchivedProcess;
 use crate::relay::directory::Directory;
@@ -70,15 +70,15 @@ struct SavedProcess {
 
 impl SavedTimeline {
     fn from_directories(directories: &[Directory]) -> Self {
-        let endings = directories.iter().filter_map(Directory::final_timeline);
+        let endings = directories.iter().filter_map(Directory::timeline_at_shutdown);
         // If a core left no directory, its events are lost. Omitting the processes gives every cursor a gap notice.
         let timeline = endings.clone().next().map(|(timeline, _)| timeline);
-        let processes: Vec<_> = timeline.into_iter().flat_map(|timeline| timeline.processes()).collect();
+        let processes: Vec<_> = timeline.into_iter().flat_map(|timeline| timeline.process_ids_and_owners()).collect();
         let is_whole = processes.last().is_some_and(|(_, owners)| owners.cores() == directories.len());
         let saved = |(id, owners): (u64, Owners)| SavedProcess {
             id,
             cores: owners.cores(),
-            keys: owners.keys(),
+            keys: owners.hash_keys(),
             end: timeline.and_then(|timeline| timeline.last_arrival_of_process(id)),
         };
         let mut forgotten = ForgottenEvents::default();
@@ -99,7 +99,7 @@ impl SavedTimeline {
         let saved: Self = simd_json::from_slice(line).ok()?;
         let has_valid_cores = saved.processes.iter().all(|process| (1..=CORES_MAX).contains(&process.cores));
         let has_valid_details =
-            saved.forgotten_by_owner.iter().all(|details| !details.has_unread(saved.forgotten, &|_| 0));
+            saved.forgotten_by_owner.iter().all(|details| !details.may_include_unread_event(saved.forgotten, &|_| 0));
         (has_valid_cores && has_valid_details && saved.arrival.max(saved.forgotten) <= ARRIVAL_MAX).then_some(saved)
     }
 
@@ -119,11 +119,11 @@ impl SavedTimeline {
             owner.arrival = self.arrival;
             owner.timeline = Arc::clone(&timeline);
             match &self.forgotten_by_owner {
-                Some(forgotten) => owner.directory.restore_forgotten(forgotten),
+                Some(forgotten) => owner.directory.restore_forgotten_events(forgotten),
                 None => owner.directory.raise_forgotten_arrival(self.forgotten),
             }
             let progress = OwnerProgress { arrival: self.arrival, newest_event: owner.directory.newest_arrival() };
-            owner.shared.owner_status(owner.core).publish(progress);
+            owner.shared.owner_status(owner.core).publish_progress(progress);
         }
     }
 
@@ -159,7 +159,7 @@ pub fn write(directories: &[Directory], out: &mut dyn Write) -> io::Result<Snaps
     let mut sessions: Vec<_> = directories
         .iter()
         .enumerate()
-        .flat_map(|(core, directory)| directory.oldest_first().map(move |(tick, id)| (tick, core, id)))
+        .flat_map(|(core, directory)| directory.session_ids_oldest_first().map(move |(tick, id)| (tick, core, id)))
         .collect();
     sessions.sort_unstable_by_key(|(tick, ..)| *tick);
     let mut counts = SnapshotCounts { sessions: sessions.len(), events: 0 };
@@ -168,15 +168,15 @@ pub fn write(directories: &[Directory], out: &mut dyn Write) -> io::Result<Snaps
         let Some((name, buffer)) = directory.name_and_buffer(id) else { continue };
         let mut steps = Vec::with_capacity(buffer.len());
         let mut previous = 0;
-        directory.scan(id, ScanOrder::ArrivedAfter(0), &mut |stored| {
+        directory.scan_session_events(id, ScanOrder::ArrivedAfter(0), &mut |stored| {
             steps.push(stored.arrival - std::mem::replace(&mut previous, stored.arrival));
             true
         });
-        let principal = directory.principal(id).filter(|principal| principal.key() != 0);
+        let principal = directory.session_principal(id).filter(|principal| principal.name_hash() != 0);
         write_session_header(out, name, principal.map(|principal| principal.name()), buffer.marks(), &steps)?;
         counts.events += steps.len();
         let mut result = Ok(());
-        directory.scan(id, ScanOrder::ArrivedAfter(0), &mut |stored| {
+        directory.scan_session_events(id, ScanOrder::ArrivedAfter(0), &mut |stored| {
             result = out.write_all(stored.raw).and_then(|()| out.write_all(b"\n"));
             result.is_ok()
         });
@@ -302,7 +302,7 @@ fn restore_event(
         .write_event(session, event, principal, tick, &mut owed)
         .map_err(|RemoteEviction(core, oldest)| (core, oldest))?;
     if owner.questions.may_be_affected_by(session, event) {
-        owner.track_question(session, event, principal.map_or(0, |principal| principal.key()));
+        owner.track_question(session, event, principal.map_or(0, |principal| principal.name_hash()));
     }
     Ok(())
 }
@@ -320,7 +320,7 @@ fn next_line(source: &mut dyn BufRead, line: &mut Vec<u8>) -> io::Result<bool> {
 
 fn evict_oldest_on_core(owners: &mut [&mut Owner], core: CoreId, tick: u64, cause: EvictionCause) {
     if let Some(owner) = owners.get_mut(usize::from(core.0)) {
-        owner.evict_oldest_with_tick(tick, cause);
+        owner.evict_session_if_still_oldest(tick, cause);
     }
 }
 
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn an_eviction_above_the_highest_arrival_number_is_refused() {
+    fn a_snapshot_with_an_out_of_range_evicted_arrival_is_refused() {
         let session = format!("{{\"session\":\"s\",\"marks\":{{\"evicted_arrival\":{}}}}}\n\n", ARRIVAL_MAX + 1);
         assert_eq!(read_error_message(&session), INVALID_ARRIVALS);
     }

@@ -9,7 +9,7 @@ use crate::relay::mail::SubRef;
 use crate::relay::mail::read_progress::{GapNoticeMode, ReadProgress, ReplayPhase};
 use crate::relay::mail::replay_page::{Page, PageBuffers, PageItem, PageRequest, PageRequester};
 
-const BUDGETS: Budgets = Budgets::tiny();
+const BUDGETS: Budgets = Budgets::tiny_for_simulation();
 const HERE: CoreId = CoreId(0);
 const EVENTS: usize = 400;
 const REPLAYS: u32 = 20;

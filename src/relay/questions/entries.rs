@@ -5,10 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use super::claims::{SessionClaim, UnclaimedEntry, UnclaimedSessions};
-use super::rules::Question;
-use crate::base::buckets::shrink_if_sparse;
-use crate::base::footprint;
+use super::closing_rules::Question;
+use super::unclaimed_sessions::{SessionClaim, UnclaimedEntry, UnclaimedSessions};
+use crate::base::filter_buckets::shrink_if_sparse;
+use crate::base::memory_footprint;
 
 /// The memory of a question's entries in the tables, if it is the only one of its session and of its principal.
 const ENTRY_BYTES: usize = 1 << 10;
@@ -37,7 +37,7 @@ struct PrincipalShare {
 pub(super) struct QuestionEntries {
     by_arrival: BTreeMap<u64, Question>,
     sessions: HashMap<Arc<str>, WaitingSession>,
-    /// The number of `sessions` for each value of [`session_bucket`]. It spares most events the keyed hash of `sessions`.
+    /// The number of `sessions` for each value of [`session_name_bucket`]. It spares most events the keyed hash of `sessions`.
     buckets: Vec<u32>,
     shares: HashMap<u64, PrincipalShare>,
     bytes: usize,
@@ -47,10 +47,10 @@ impl QuestionEntries {
     /// Returns false only if the session has no question.
     #[inline]
     pub(super) fn may_have_questions(&self, session: &str) -> bool {
-        !self.sessions.is_empty() && self.buckets[session_bucket(session)] > 0
+        !self.sessions.is_empty() && self.buckets[session_name_bucket(session)] > 0
     }
 
-    pub(super) fn all(&self) -> &BTreeMap<u64, Question> {
+    pub(super) fn questions_by_arrival(&self) -> &BTreeMap<u64, Question> {
         &self.by_arrival
     }
 
@@ -64,12 +64,12 @@ impl QuestionEntries {
         self.bytes
     }
 
-    pub(super) fn publisher_bytes(&self, publisher: u64) -> usize {
+    pub(super) fn bytes_used_by_publisher(&self, publisher: u64) -> usize {
         self.shares.get(&publisher).map_or(0, |share| share.bytes)
     }
 
     /// Returns the question that a principal loses first: one that has expired, or else its oldest.
-    pub(super) fn first_to_drop(&self, publisher: u64, now_ms: u64) -> Option<u64> {
+    pub(super) fn first_question_to_drop(&self, publisher: u64, now_ms: u64) -> Option<u64> {
         let share = self.shares.get(&publisher)?;
         let expired = share.deadlines.first().filter(|(deadline, _)| *deadline <= now_ms);
         expired.map(|(_, arrival)| arrival).or(share.arrivals.first()).copied()
@@ -105,10 +105,10 @@ impl QuestionEntries {
 
     /// Adds a question, or replaces the one with the same arrival number by its next stage.
     pub(super) fn insert(&mut self, arrival: u64, question: Question) {
-        let session = question.request().session().unwrap_or_default();
+        let session = question.request_event().session().unwrap_or_default();
         if !self.sessions.contains_key(session) {
             self.buckets.resize(1 << BUCKET_BITS, 0);
-            self.buckets[session_bucket(session)] += 1;
+            self.buckets[session_name_bucket(session)] += 1;
         }
         let arrivals = &mut self.sessions.entry(session.into()).or_default().arrivals;
         if let Err(index) = arrivals.binary_search(&arrival) {
@@ -140,13 +140,13 @@ impl QuestionEntries {
             self.shares.remove(&question.publisher);
             shrink_if_sparse(&mut self.shares);
         }
-        let session = question.request().session().unwrap_or_default();
+        let session = question.request_event().session().unwrap_or_default();
         let waiting = self.sessions.get_mut(session)?;
         waiting.arrivals.retain(|other| *other != arrival);
         if waiting.arrivals.is_empty() {
             self.sessions.remove(session);
             shrink_if_sparse(&mut self.sessions);
-            self.buckets[session_bucket(session)] -= 1;
+            self.buckets[session_name_bucket(session)] -= 1;
         }
         Some(question)
     }
@@ -154,13 +154,13 @@ impl QuestionEntries {
 
 /// Returns the memory that a question takes in the table.
 pub(super) fn question_bytes(question: &Question) -> usize {
-    let name = footprint::arc_str_bytes(question.request().session().map_or(0, str::len));
+    let name = memory_footprint::arc_str_bytes(question.request_event().session().map_or(0, str::len));
     ENTRY_BYTES + question.events.weight() + question.prompt_start.len() + 2 * name
 }
 
 /// Hashes a name's length and both of its ends. A collision costs only a lookup, so the hash needs no key.
 #[inline]
-fn session_bucket(session: &str) -> usize {
+fn session_name_bucket(session: &str) -> usize {
     const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
     let name = session.as_bytes();
     let ends = match name.first_chunk().zip(name.last_chunk()) {

@@ -2,19 +2,19 @@
 //!
 //! The table sees every event that its owner orders, and keeps its own copy of each request, so a question outlives its
 //! session's buffer. The same table is rebuilt from a snapshot (`snapshot.rs`), from `history.db`
-//! (`relay/archive/questions.rs`) or from the NATS stream (`cluster/node/questions.rs`).
+//! (`relay/archive/question_recovery.rs`) or from the NATS stream (`cluster/node/questions.rs`).
 //!
 //! A principal may fill half of the bytes that the others leave. Beyond that, a new question replaces the principal's own
 //! oldest ones, and never those of another.
 
-pub(crate) mod claims;
+pub(crate) mod closing_rules;
+mod dropped_questions;
 mod entries;
-mod losses;
 mod recent_endings;
-pub(crate) mod rules;
 pub(crate) mod snapshot;
 #[cfg(test)]
 mod tests;
+pub(crate) mod unclaimed_sessions;
 
 use std::sync::Arc;
 
@@ -23,11 +23,11 @@ use crate::relay::capture::{self, Lowered};
 use crate::relay::event::{Batch, Capture, Event, Fingerprinter, Parser};
 use crate::relay::filter::grants::GrantList;
 use crate::store::history::{QuestionChange, QuestionLoss};
-use claims::{SessionClaim, UnclaimedSessions};
+use closing_rules::{EventEffect, EventRole, LOSS_MS, Question, QuestionStage};
+use dropped_questions::QuestionLosses;
 use entries::{QuestionEntries, question_bytes};
-use losses::QuestionLosses;
-use recent_endings::{RecentEndings, call_key};
-use rules::{EventEffect, EventRole, LOSS_MS, Question, QuestionStage};
+use recent_endings::{RecentEndings, hash_tool_call_id};
+use unclaimed_sessions::{SessionClaim, UnclaimedSessions};
 
 /// The tables of all owners together have `AEP_BUFFER_BYTES` divided by this. The memory budget excludes them, because
 /// counting them would lower the other limits of released configurations.
@@ -42,7 +42,7 @@ const CHECKS_PER_EVENT: usize = 8;
 /// How long an expired question is kept out of sight, because its timeout may still move it to the terminal.
 const EXPIRED_MS: u64 = 60 * 60 * 1000;
 
-/// The result of [`QuestionTable::sweep`].
+/// The result of [`QuestionTable::remove_expired_and_summarize`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct QuestionSummary {
     pub(crate) open: u64,
@@ -77,7 +77,7 @@ pub struct QuestionTable {
     unclaimed: UnclaimedSessions,
     bytes_max: usize,
     phase: TablePhase,
-    /// The questions that events were checked against since [`QuestionTable::take_work_count`].
+    /// The questions that events were checked against since [`QuestionTable::take_work_cost_in_events`].
     checks: usize,
     losses: QuestionLosses,
     /// The open questions that were dropped since [`QuestionTable::take_dropped_count`].
@@ -103,7 +103,7 @@ impl QuestionTable {
         }
     }
 
-    /// Returns false only if [`QuestionTable::apply`] would ignore an event of this session.
+    /// Returns false only if [`QuestionTable::apply_event`] would ignore an event of this session.
     #[inline]
     pub(crate) fn may_be_affected_by(&self, session: &str, event: &Event<'_>) -> bool {
         EventRole::from_event(event) != EventRole::Other || self.entries.may_have_questions(session)
@@ -116,28 +116,28 @@ impl QuestionTable {
 
     /// Returns the work of applying events since the last call, counted in events.
     #[inline]
-    pub(crate) fn take_work_count(&mut self) -> usize {
+    pub(crate) fn take_work_cost_in_events(&mut self) -> usize {
         std::mem::take(&mut self.checks) / CHECKS_PER_EVENT
     }
 
     /// Applies an event that the principal with the key `publisher` has published.
-    pub(crate) fn apply(&mut self, event: &Event<'_>, arrival: u64, publisher: u64) {
-        let is_update = self.apply_to_open(event, arrival, true);
+    pub(crate) fn apply_event(&mut self, event: &Event<'_>, arrival: u64, publisher: u64) {
+        let is_update = self.apply_event_to_open_questions(event, arrival, true);
         if EventRole::from_event(event) != EventRole::Request {
             return;
         }
         let session = event.session().unwrap_or_default();
-        let is_repeated = self.entries.for_session(session).any(|(_, open)| open.has_event(event.id()));
-        if is_update || is_repeated || event.position().is_none() || self.endings.has_ended(event) {
+        let is_repeated = self.entries.for_session(session).any(|(_, open)| open.has_event_with_id(event.id()));
+        if is_update || is_repeated || event.position().is_none() || self.endings.has_question_already_ended(event) {
             return self.record_change(QuestionChange::Closed(arrival));
         }
         let mut question = Question::from_request(event, publisher);
-        question.is_truncated = self.add_event(&mut question, event);
+        question.is_truncated = self.append_event_to_question(&mut question, event);
         let arrival = self.next_unused_arrival(arrival);
-        self.admit(arrival, question);
+        self.insert_question_within_quota(arrival, question);
         if self.entries.for_session(session).nth(SESSION_QUESTIONS_MAX).is_some() {
             let oldest = self.entries.for_session(session).min_by_key(|(_, open)| !self.has_expired(open));
-            oldest.map(|(arrival, _)| arrival).into_iter().for_each(|arrival| self.evict(arrival));
+            oldest.map(|(arrival, _)| arrival).into_iter().for_each(|arrival| self.evict_question(arrival));
         }
         if let Some(client) = self.entries.last_claimant(session).cloned() {
             self.record_change(QuestionChange::Claimed(arrival, client));
@@ -148,12 +148,18 @@ impl QuestionTable {
     ///
     /// `is_new` is false if the event is applied again, to only those questions that it has left open. A tool call that
     /// closes one of several questions then closes none.
-    pub(crate) fn apply_to_open(&mut self, event: &Event<'_>, event_arrival: u64, is_new: bool) -> bool {
+    pub(crate) fn apply_event_to_open_questions(
+        &mut self,
+        event: &Event<'_>,
+        event_arrival: u64,
+        is_new: bool,
+    ) -> bool {
         let Some(session) = event.session().filter(|_| event.position().is_some()) else { return false };
         let role = EventRole::from_event(event);
-        let is_for_terminal = rules::moves_question_to_terminal(event);
-        self.endings.record(event, role);
-        let effect_on = |(arrival, open): (u64, &Question)| (arrival, open.event_effect(event, role, is_for_terminal));
+        let is_for_terminal = closing_rules::moves_question_to_terminal(event);
+        self.endings.record_if_ending_event(event, role);
+        let effect_on =
+            |(arrival, open): (u64, &Question)| (arrival, open.effect_of_event(event, role, is_for_terminal));
         let effects: Vec<_> = self.entries.for_session(session).map(effect_on).collect();
         self.checks += effects.len();
         let mut is_update = false;
@@ -161,51 +167,53 @@ impl QuestionTable {
         for (arrival, effect) in effects {
             match effect {
                 EventEffect::None => {}
-                EventEffect::Closes => self.close(arrival),
+                EventEffect::Closes => self.close_question(arrival),
                 EventEffect::MayClose => candidates.push(arrival),
                 // A request announces only one question.
                 EventEffect::Updates(QuestionStage::Terminal) if is_update => {}
                 EventEffect::Updates(stage) => {
-                    self.update(arrival, event, stage);
+                    self.advance_question_stage(arrival, event, stage);
                     is_update = true;
                 }
             }
         }
         if let Some(&question) = candidates.first() {
             self.record_change(QuestionChange::CallApplied { question, call: event_arrival });
-            if self.endings.mark_call_used(event) && is_new {
-                self.record_change(QuestionChange::CallSpent { question, key: call_key(event.id()) });
-                self.close_best_match(&candidates, event);
+            if self.endings.record_wait_ending_tool_call(event) && is_new {
+                self.record_change(QuestionChange::CallSpent { question, key: hash_tool_call_id(event.id()) });
+                self.close_best_match_for_tool_call(&candidates, event);
             }
         }
         is_update
     }
 
     /// Remembers a [`QuestionChange::CallSpent`] from before a restart.
-    pub(crate) fn restore_used_call(&mut self, session: &str, key: u64) {
-        self.endings.restore_used_call(session, key);
+    pub(crate) fn restore_wait_ending_tool_call(&mut self, session: &str, key: u64) {
+        self.endings.restore_wait_ending_tool_call(session, key);
     }
 
     /// Closes the candidate that fits a tool call best.
-    fn close_best_match(&mut self, candidates: &[u64], call: &Event<'_>) {
-        let quotations = rules::tool_call_quotations(call);
-        let likeness = |arrival: &&u64| self.entries.all().get(arrival).map(|open| open.match_score(call, &quotations));
+    fn close_best_match_for_tool_call(&mut self, candidates: &[u64], call: &Event<'_>) {
+        let quotations = closing_rules::texts_that_quote_tool_call(call);
+        let likeness = |arrival: &&u64| {
+            self.entries.questions_by_arrival().get(arrival).map(|open| open.tool_call_match_score(call, &quotations))
+        };
         if let Some(arrival) = candidates.iter().rev().max_by_key(likeness) {
-            self.close(*arrival);
+            self.close_question(*arrival);
         }
     }
 
-    fn update(&mut self, arrival: u64, event: &Event<'_>, stage: QuestionStage) {
-        let Some(earlier) = self.entries.all().get(&arrival) else { return };
+    fn advance_question_stage(&mut self, arrival: u64, event: &Event<'_>, stage: QuestionStage) {
+        let Some(earlier) = self.entries.questions_by_arrival().get(&arrival) else { return };
         let events = earlier.events.clone();
-        let prompt_start = rules::prompt_start(&earlier.request());
+        let prompt_start = closing_rules::prompt_prefix(&earlier.request_event());
         let mut question = Question { events, stage, deadline_ms: None, expired_ms: None, prompt_start, ..*earlier };
-        self.add_event(&mut question, event);
-        self.admit(arrival, question);
+        self.append_event_to_question(&mut question, event);
+        self.insert_question_within_quota(arrival, question);
     }
 
     /// Appends a copy of an event to a question. Returns whether it had to leave out the payload.
-    fn add_event(&self, question: &mut Question, event: &Event<'_>) -> bool {
+    fn append_event_to_question(&self, question: &mut Question, event: &Event<'_>) -> bool {
         let mut lowered = Vec::new();
         let is_truncated = event.raw().len() > self.publisher_bytes_max(question.publisher) / EVENT_SHARE
             && matches!(capture::lower(event, Capture::None, &mut lowered), Lowered::Rewritten(_));
@@ -221,7 +229,7 @@ impl QuestionTable {
 
     /// Returns the bytes that a principal may hold. It keeps what it has if the others' share has grown since.
     fn publisher_bytes_max(&self, publisher: u64) -> usize {
-        let own = self.entries.publisher_bytes(publisher);
+        let own = self.entries.bytes_used_by_publisher(publisher);
         let others = self.entries.bytes() - own;
         let left = self.bytes_max.saturating_sub(others);
         own.max(match self.phase {
@@ -233,11 +241,11 @@ impl QuestionTable {
 
     /// Returns the first unused number from `arrival` on. In an old snapshot, different owners used the same numbers.
     fn next_unused_arrival(&self, arrival: u64) -> u64 {
-        (arrival..u64::MAX).find(|number| !self.entries.all().contains_key(number)).unwrap_or(arrival)
+        (arrival..u64::MAX).find(|number| !self.entries.questions_by_arrival().contains_key(number)).unwrap_or(arrival)
     }
 
     /// Stores a question, and then drops its principal's expired and oldest questions until that is within its limit.
-    fn admit(&mut self, arrival: u64, question: Question) {
+    fn insert_question_within_quota(&mut self, arrival: u64, question: Question) {
         let publisher = question.publisher;
         let limit = self.publisher_bytes_max(publisher);
         let fits = question_bytes(&question) <= limit;
@@ -246,12 +254,12 @@ impl QuestionTable {
         self.entries.insert(arrival, question);
         self.is_changed = true;
         if !fits {
-            self.evict(arrival);
+            self.evict_question(arrival);
         }
-        while self.entries.publisher_bytes(publisher) > limit
-            && let Some(next) = self.entries.first_to_drop(publisher, now_ms)
+        while self.entries.bytes_used_by_publisher(publisher) > limit
+            && let Some(next) = self.entries.first_question_to_drop(publisher, now_ms)
         {
-            self.evict(next);
+            self.evict_question(next);
         }
     }
 
@@ -260,45 +268,49 @@ impl QuestionTable {
     }
 
     /// Drops a question for lack of capacity.
-    fn evict(&mut self, arrival: u64) {
-        if let Some(question) = self.entries.all().get(&arrival).filter(|question| !self.has_expired(question)) {
-            let loss = QuestionLoss { arrival, until_ms: question.incomplete_until_if_lost(self.phase.now_ms()) };
-            self.losses.add(question.publisher, question.request().session().unwrap_or_default(), loss);
+    fn evict_question(&mut self, arrival: u64) {
+        if let Some(question) =
+            self.entries.questions_by_arrival().get(&arrival).filter(|question| !self.has_expired(question))
+        {
+            let loss = QuestionLoss { arrival, until_ms: question.loss_warning_deadline_ms(self.phase.now_ms()) };
+            self.losses.add(question.publisher, question.request_event().session().unwrap_or_default(), loss);
             self.dropped += 1;
             self.record_change(QuestionChange::Lost(loss));
         }
-        self.close(arrival);
+        self.close_question(arrival);
     }
 
     /// Removes the question with this arrival number, if there is one, and its row in `history.db`.
-    pub(crate) fn close(&mut self, arrival: u64) {
+    pub(crate) fn close_question(&mut self, arrival: u64) {
         self.entries.remove(arrival);
         self.record_change(QuestionChange::Closed(arrival));
     }
 
-    fn close_all(&mut self, arrivals: Vec<u64>) {
-        arrivals.into_iter().for_each(|arrival| self.close(arrival));
+    fn close_questions(&mut self, arrivals: Vec<u64>) {
+        arrivals.into_iter().for_each(|arrival| self.close_question(arrival));
     }
 
     /// Closes a session's questions from before `epoch`.
     pub(crate) fn close_before_epoch(&mut self, session: &str, epoch: u64) {
         let earlier = self.entries.for_session(session).filter(|(_, open)| open.epoch() < epoch);
-        self.close_all(earlier.map(|(arrival, _)| arrival).collect());
+        self.close_questions(earlier.map(|(arrival, _)| arrival).collect());
     }
 
     /// Closes the questions up to an arrival number, which the store has removed.
-    pub(crate) fn close_until(&mut self, arrival: u64) {
-        self.close_all(self.entries.all().range(..=arrival).map(|(arrival, _)| *arrival).collect());
+    pub(crate) fn close_up_to_arrival(&mut self, arrival: u64) {
+        self.close_questions(
+            self.entries.questions_by_arrival().range(..=arrival).map(|(arrival, _)| *arrival).collect(),
+        );
         self.losses.retain(|loss| loss.arrival > arrival);
     }
 
     /// Forgets a session. Returns whether it had questions.
-    pub(crate) fn erase(&mut self, session: &str) -> bool {
+    pub(crate) fn erase_session(&mut self, session: &str) -> bool {
         self.endings.remove_session(session);
         self.losses.erase_session_name(session);
         let arrivals: Vec<u64> = self.entries.for_session(session).map(|(arrival, _)| arrival).collect();
         let had_questions = !arrivals.is_empty();
-        self.close_all(arrivals);
+        self.close_questions(arrivals);
         had_questions
     }
 
@@ -312,8 +324,8 @@ impl QuestionTable {
     }
 
     /// Returns the questions below an arrival number, newest first. They may have expired.
-    pub(crate) fn questions_before(&self, arrival: u64) -> impl Iterator<Item = (u64, &Question)> {
-        self.entries.all().range(..arrival).rev().map(|(arrival, question)| (*arrival, question))
+    pub(crate) fn questions_before_arrival(&self, arrival: u64) -> impl Iterator<Item = (u64, &Question)> {
+        self.entries.questions_by_arrival().range(..arrival).rev().map(|(arrival, question)| (*arrival, question))
     }
 
     /// Returns whether the agent's next step can end one of a session's questions.
@@ -322,18 +334,18 @@ impl QuestionTable {
     }
 
     /// Returns until when the table may lack an open question that a client with these grants could read.
-    pub(crate) fn incomplete_until(&self, grants: Option<&GrantList>) -> u64 {
-        self.losses.loss_visible_to(grants).until_ms
+    pub(crate) fn may_lack_questions_until_ms(&self, grants: Option<&GrantList>) -> u64 {
+        self.losses.loss_visible_to_grants(grants).until_ms
     }
 
     /// Records a loss of questions whose sessions are unknown.
-    pub(crate) fn add_loss(&mut self, loss: QuestionLoss) {
+    pub(crate) fn add_loss_for_unknown_sessions(&mut self, loss: QuestionLoss) {
         self.losses.add_for_unknown_session(loss);
         self.is_changed = true;
     }
 
     /// Removes the questions that expired long ago, and summarizes the others.
-    pub(crate) fn sweep(&mut self, now_ms: u64) -> QuestionSummary {
+    pub(crate) fn remove_expired_and_summarize(&mut self, now_ms: u64) -> QuestionSummary {
         self.losses.retain(|loss| {
             loss.until_ms = loss.until_ms.min(now_ms + LOSS_MS);
             loss.until_ms > now_ms
@@ -341,7 +353,7 @@ impl QuestionTable {
         self.entries.mark_expired(now_ms);
         let mut summary = QuestionSummary::default();
         let mut over = Vec::new();
-        for (arrival, question) in self.entries.all() {
+        for (arrival, question) in self.entries.questions_by_arrival() {
             let mut next_ms = question.deadline_ms;
             if question.has_expired(now_ms) {
                 next_ms = question.expired_ms.map(|since| since + EXPIRED_MS).filter(|end| *end > now_ms);
@@ -352,7 +364,7 @@ impl QuestionTable {
             }
             summary.next_ms = summary.next_ms.into_iter().chain(next_ms).min();
         }
-        self.close_all(over);
+        self.close_questions(over);
         summary
     }
 
@@ -361,13 +373,13 @@ impl QuestionTable {
         self.is_changed
     }
 
-    /// Makes [`QuestionTable::take_changes`] return what `history.db` must record.
+    /// Makes [`QuestionTable::take_journal_changes`] return what `history.db` must record.
     pub(crate) fn enable_journal(&mut self) {
         self.journal = Some(Vec::new());
     }
 
     /// Resets [`QuestionTable::is_changed`], and returns the journal's entries since the last call.
-    pub(crate) fn take_changes(&mut self) -> Vec<QuestionChange> {
+    pub(crate) fn take_journal_changes(&mut self) -> Vec<QuestionChange> {
         self.is_changed = false;
         self.journal.as_mut().map(std::mem::take).unwrap_or_default()
     }

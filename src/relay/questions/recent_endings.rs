@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, RandomState};
 
-use super::rules::{EventRole, event_run_id, non_empty_attribute, referenced_question_ids};
+use super::closing_rules::{EventRole, event_run_id, non_empty_attribute, referenced_question_ids};
 use crate::relay::buffer::agent_hash;
 use crate::relay::event::{Attribute, Event, Position};
 
@@ -16,7 +16,7 @@ enum EndedItem<'a> {
     Question(&'a str),
     Run(&'a str),
     Session,
-    /// The wait of a question that named no call, by the call with this [`call_key`].
+    /// The wait of a question that named no call, by the call with this [`hash_tool_call_id`].
     Wait(u64),
 }
 
@@ -30,7 +30,7 @@ struct EndingRecord {
 }
 
 /// Returns a hash of a tool event's id that is the same in every process.
-pub(super) fn call_key(id: &str) -> u64 {
+pub(super) fn hash_tool_call_id(id: &str) -> u64 {
     agent_hash(id)
 }
 
@@ -42,37 +42,37 @@ pub(super) struct RecentEndings {
 
 impl RecentEndings {
     /// Remembers what an event ends, if anything.
-    pub(super) fn record(&mut self, event: &Event<'_>, role: EventRole) {
+    pub(super) fn record_if_ending_event(&mut self, event: &Event<'_>, role: EventRole) {
         match role {
             EventRole::Outcome => {
-                referenced_question_ids(event).for_each(|id| self.push(event, EndedItem::Question(id)))
+                referenced_question_ids(event).for_each(|id| self.push_ending_for_event(event, EndedItem::Question(id)))
             }
-            EventRole::RunEnd => self.push(event, EndedItem::Run(event_run_id(event))),
-            EventRole::SessionEnd => self.push(event, EndedItem::Session),
+            EventRole::RunEnd => self.push_ending_for_event(event, EndedItem::Run(event_run_id(event))),
+            EventRole::SessionEnd => self.push_ending_for_event(event, EndedItem::Session),
             EventRole::Request | EventRole::Other => {}
         }
     }
 
     /// Returns whether an event at a later position has already ended a request's question.
-    pub(super) fn has_ended(&self, request: &Event<'_>) -> bool {
+    pub(super) fn has_question_already_ended(&self, request: &Event<'_>) -> bool {
         let ends = [EndedItem::Question(request.id()), EndedItem::Run(event_run_id(request)), EndedItem::Session];
-        self.find_matching(request, ends).any(|ending| ending.at >= request.position())
+        self.find_matching_endings(request, ends).any(|ending| ending.at >= request.position())
     }
 
     /// Records that a tool event ends a wait. Returns false if an event of the same call has already ended one.
-    pub(super) fn mark_call_used(&mut self, event: &Event<'_>) -> bool {
+    pub(super) fn record_wait_ending_tool_call(&mut self, event: &Event<'_>) -> bool {
         let cause = non_empty_attribute(event, Attribute::Cause).unwrap_or(event.id());
-        let waits = [event.id(), cause].map(|id| EndedItem::Wait(call_key(id)));
-        let is_spent = self.find_matching(event, waits).next().is_some();
+        let waits = [event.id(), cause].map(|id| EndedItem::Wait(hash_tool_call_id(id)));
+        let is_spent = self.find_matching_endings(event, waits).next().is_some();
         if !is_spent {
-            self.push(event, waits[0]);
+            self.push_ending_for_event(event, waits[0]);
         }
         !is_spent
     }
 
     /// Remembers a call that ended a wait before a restart.
-    pub(super) fn restore_used_call(&mut self, session: &str, key: u64) {
-        self.push_at(Some(session), None, EndedItem::Wait(key));
+    pub(super) fn restore_wait_ending_tool_call(&mut self, session: &str, key: u64) {
+        self.push_ending_at_position(Some(session), None, EndedItem::Wait(key));
     }
 
     pub(super) fn remove_session(&mut self, session: &str) {
@@ -80,11 +80,11 @@ impl RecentEndings {
         self.entries.retain(|ending| ending.session != session);
     }
 
-    fn push(&mut self, event: &Event<'_>, what: EndedItem<'_>) {
-        self.push_at(event.session(), event.position(), what);
+    fn push_ending_for_event(&mut self, event: &Event<'_>, what: EndedItem<'_>) {
+        self.push_ending_at_position(event.session(), event.position(), what);
     }
 
-    fn push_at(&mut self, session: Option<&str>, at: Option<Position>, what: EndedItem<'_>) {
+    fn push_ending_at_position(&mut self, session: Option<&str>, at: Option<Position>, what: EndedItem<'_>) {
         if self.entries.len() == ENDINGS_MAX {
             self.entries.pop_front();
         }
@@ -92,7 +92,7 @@ impl RecentEndings {
         self.entries.push_back(EndingRecord { session, what: self.hasher.hash_one(what), at });
     }
 
-    fn find_matching<const N: usize>(
+    fn find_matching_endings<const N: usize>(
         &self,
         event: &Event<'_>,
         wanted: [EndedItem<'_>; N],

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::QuestionTable;
-use super::claims::SessionClaim;
-use super::rules::{Question, QuestionStage, prompt_start};
+use super::closing_rules::{Question, QuestionStage, prompt_prefix};
+use super::unclaimed_sessions::SessionClaim;
 use crate::relay::event::{Batch, Parser};
 use crate::store::history::QuestionLoss;
 
@@ -44,14 +44,17 @@ impl SavedQuestions {
         owner_of: impl Fn(&str) -> usize,
     ) {
         for table in tables.iter_mut() {
-            table.close_until(u64::MAX);
-            table.add_loss(QuestionLoss { arrival: self.lost_arrival, until_ms: self.lost_until_ms });
+            table.close_up_to_arrival(u64::MAX);
+            table.add_loss_for_unknown_sessions(QuestionLoss {
+                arrival: self.lost_arrival,
+                until_ms: self.lost_until_ms,
+            });
         }
         for saved in &self.open {
             let Some(question) = saved.parse(parser) else { continue };
-            let session = question.request().session().unwrap_or_default().to_owned();
+            let session = question.request_event().session().unwrap_or_default().to_owned();
             let Some(table) = tables.get_mut(owner_of(&session)) else { continue };
-            table.admit(table.next_unused_arrival(saved.arrival), question);
+            table.insert_question_within_quota(table.next_unused_arrival(saved.arrival), question);
             if let Some(client) = &saved.client {
                 table.set_claim(&session, SessionClaim::lapsed(client));
             }
@@ -66,7 +69,7 @@ impl SavedQuestion {
             events.push(parser.parse(text.as_bytes()).ok().filter(|event| event.position().is_some())?);
         }
         let request = events.events().next()?;
-        let prompt_start = if events.len() > 1 { prompt_start(&request) } else { Box::default() };
+        let prompt_start = if events.len() > 1 { prompt_prefix(&request) } else { Box::default() };
         let Self { stage, publisher, deadline_ms, is_truncated, .. } = *self;
         // A clone has no spare capacity.
         let events = events.clone();
@@ -83,15 +86,15 @@ impl SavedQuestion {
 
 impl QuestionTable {
     pub(crate) fn save(&self) -> SavedQuestions {
-        let open = self.entries.all().iter().map(|(arrival, question)| {
+        let open = self.entries.questions_by_arrival().iter().map(|(arrival, question)| {
             let Question { stage, publisher, deadline_ms, is_truncated, .. } = *question;
-            let session = question.request().session().unwrap_or_default();
+            let session = question.request_event().session().unwrap_or_default();
             let client = self.entries.last_claimant(session).map(|client| client.to_string());
             let events = question.events.events().map(|event| event.raw_text().to_owned()).collect();
             SavedQuestion { arrival: *arrival, events, stage, publisher, client, deadline_ms, is_truncated }
         });
         // The sessions' names are left out, so that none outlasts an erasure in a file.
-        let loss = self.losses.loss_visible_to(None);
+        let loss = self.losses.loss_visible_to_grants(None);
         SavedQuestions { open: open.collect(), lost_arrival: loss.arrival, lost_until_ms: loss.until_ms }
     }
 }

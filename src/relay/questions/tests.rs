@@ -1,7 +1,7 @@
 //! Tests of the closing rules and of the table's limits.
 
 use super::*;
-use crate::relay::event::testing::with_event;
+use crate::relay::event::testing::with_event_from_members;
 
 /// 2026-01-01T00:00:00Z.
 const NOW: u64 = 1_767_225_600_000;
@@ -26,37 +26,37 @@ impl Fixture {
     /// Applies events to the session `s`.
     fn with_events(events: &[&str]) -> Self {
         let mut fixture = Self::new();
-        events.iter().for_each(|members| fixture.apply("s", 0, members));
+        events.iter().for_each(|members| fixture.apply_event("s", 0, members));
         fixture
     }
 
     /// Applies an event. Unless `members` has a `seq`, that is the arrival number.
-    fn apply(&mut self, session: &str, publisher: u64, members: &str) {
+    fn apply_event(&mut self, session: &str, publisher: u64, members: &str) {
         self.arrival += 1;
         let seq = if members.contains("\"seq\"") { String::new() } else { format!(r#""seq":{},"#, self.arrival) };
-        with_event(&format!(r#""session":"{session}",{seq}{members}"#), |event| {
+        with_event_from_members(&format!(r#""session":"{session}",{seq}{members}"#), |event| {
             if self.table.may_be_affected_by(session, &event) {
-                self.table.apply(&event, self.arrival, publisher);
+                self.table.apply_event(&event, self.arrival, publisher);
             }
         });
     }
 
     /// Returns the open questions, oldest first, each as the ids of its events.
     fn open_questions(&self) -> Vec<String> {
-        let open = self.table.entries.all().values().filter(|question| !question.has_expired(NOW));
+        let open = self.table.entries.questions_by_arrival().values().filter(|question| !question.has_expired(NOW));
         open.map(|question| question.events.events().map(|event| event.id()).collect::<Vec<_>>().join(" ")).collect()
     }
 
-    fn is_incomplete(&self, now_ms: u64) -> bool {
-        self.table.incomplete_until(None) > now_ms
+    fn is_list_incomplete(&self, now_ms: u64) -> bool {
+        self.table.may_lack_questions_until_ms(None) > now_ms
     }
 
     fn publisher_question_count(&self, publisher: u64) -> usize {
-        self.table.entries.all().values().filter(|question| question.publisher == publisher).count()
+        self.table.entries.questions_by_arrival().values().filter(|question| question.publisher == publisher).count()
     }
 
-    fn flood(&mut self, publisher: u64, count: usize) {
-        (0..count).for_each(|_| self.apply(&format!("s{}", self.arrival), publisher, ASK));
+    fn ask_many_questions(&mut self, publisher: u64, count: usize) {
+        (0..count).for_each(|_| self.apply_event(&format!("s{}", self.arrival), publisher, ASK));
     }
 }
 
@@ -186,74 +186,77 @@ fn an_expired_question_can_move_to_the_terminal_until_it_is_removed() {
     let expiring = format!(r#"{ASK},"data":{{"expires_at":"2026-01-01T00:00:00Z"}}"#);
     for (waited_ms, expected) in [(EXPIRED_MS - 1, vec!["q t"]), (EXPIRED_MS, vec![])] {
         let mut fixture = Fixture::with_events(&[&expiring]);
-        assert_eq!(fixture.table.sweep(NOW - 1), QuestionSummary { open: 1, oldest_ms: Some(NOW), next_ms: Some(NOW) });
+        assert_eq!(
+            fixture.table.remove_expired_and_summarize(NOW - 1),
+            QuestionSummary { open: 1, oldest_ms: Some(NOW), next_ms: Some(NOW) }
+        );
         let hidden = QuestionSummary { open: 0, oldest_ms: None, next_ms: Some(NOW + EXPIRED_MS) };
-        assert_eq!(fixture.table.sweep(NOW), hidden);
-        fixture.table.sweep(NOW + waited_ms);
-        fixture.apply("s", 0, MOVE);
+        assert_eq!(fixture.table.remove_expired_and_summarize(NOW), hidden);
+        fixture.table.remove_expired_and_summarize(NOW + waited_ms);
+        fixture.apply_event("s", 0, MOVE);
         assert_eq!(fixture.open_questions(), expected);
     }
 }
 
 #[test]
-fn a_flood_replaces_only_its_own_principals_questions() {
+fn a_principal_that_asks_too_many_questions_evicts_only_its_own() {
     let mut fixture = Fixture::new();
-    fixture.flood(1, 30);
-    assert!(!fixture.is_incomplete(NOW));
+    fixture.ask_many_questions(1, 30);
+    assert!(!fixture.is_list_incomplete(NOW));
     for flooder in 2..40 {
-        fixture.flood(flooder, 200);
+        fixture.ask_many_questions(flooder, 200);
         assert_eq!(fixture.publisher_question_count(1), 30);
         assert!(fixture.table.entries.bytes() <= fixture.table.bytes_max);
     }
     assert!(
         fixture.publisher_question_count(2) > 0
             && fixture.publisher_question_count(3) > 0
-            && fixture.is_incomplete(NOW)
+            && fixture.is_list_incomplete(NOW)
     );
     let kept: usize = (1..40).map(|publisher| fixture.publisher_question_count(publisher)).sum();
     assert_eq!(fixture.table.take_dropped_count() as usize, 30 + 38 * 200 - kept);
-    fixture.table.close_until(u64::MAX);
-    assert_eq!((fixture.table.entries.bytes(), fixture.is_incomplete(NOW)), (0, false));
+    fixture.table.close_up_to_arrival(u64::MAX);
+    assert_eq!((fixture.table.entries.bytes(), fixture.is_list_incomplete(NOW)), (0, false));
 }
 
 #[test]
 fn an_overflow_is_reported_until_the_dropped_questions_have_expired_or_for_a_week() {
     for (data, until_ms) in [(r#"{"expires_at":"2026-01-01T00:01:00Z"}"#, NOW + 60_000), ("{}", NOW + LOSS_MS)] {
         let mut fixture = Fixture::new();
-        (0..100).for_each(|number| fixture.apply(&format!("s{number}"), 0, &format!(r#"{ASK},"data":{data}"#)));
-        fixture.table.sweep(NOW);
-        assert!(fixture.is_incomplete(until_ms - 1) && !fixture.is_incomplete(until_ms));
+        (0..100).for_each(|number| fixture.apply_event(&format!("s{number}"), 0, &format!(r#"{ASK},"data":{data}"#)));
+        fixture.table.remove_expired_and_summarize(NOW);
+        assert!(fixture.is_list_incomplete(until_ms - 1) && !fixture.is_list_incomplete(until_ms));
     }
 }
 
 #[test]
 fn dropped_questions_are_reported_for_any_number_of_principals() {
     let mut losses = QuestionLosses::default();
-    for number in 1..3 * losses::PRINCIPALS_MAX as u64 {
+    for number in 1..3 * dropped_questions::PRINCIPALS_MAX as u64 {
         let loss = QuestionLoss { arrival: number, until_ms: number };
         // These names differ in the middle of a character.
         ["é", "è"].iter().for_each(|session| losses.add(number, session, loss));
-        assert_eq!(losses.loss_visible_to(None), loss);
+        assert_eq!(losses.loss_visible_to_grants(None), loss);
     }
 }
 
 #[test]
-fn a_session_keeps_its_newest_questions() {
+fn a_session_over_its_question_limit_drops_the_oldest_question() {
     let mut fixture = Fixture::new();
     fixture.table.bytes_max = usize::MAX;
     for number in 0..=SESSION_QUESTIONS_MAX {
-        fixture.apply("s", 0, &format!(r#""type":"attention.requested","id":"q{number}""#));
+        fixture.apply_event("s", 0, &format!(r#""type":"attention.requested","id":"q{number}""#));
     }
     assert_eq!((fixture.open_questions().len(), &*fixture.open_questions()[0]), (SESSION_QUESTIONS_MAX, "q1"));
-    assert!(fixture.is_incomplete(NOW));
+    assert!(fixture.is_list_incomplete(NOW));
 }
 
 #[test]
 fn an_erased_session_can_ask_the_same_question_again() {
     let first = format!(r#"{ASK},"seq":1"#);
     let mut fixture = Fixture::with_events(&[&first, r#""type":"session.ended""#]);
-    assert!(!fixture.table.erase("s"));
-    fixture.apply("s", 0, &first);
+    assert!(!fixture.table.erase_session("s"));
+    fixture.apply_event("s", 0, &first);
     assert_eq!(fixture.open_questions(), ["q"]);
 }
 
@@ -261,8 +264,8 @@ fn an_erased_session_can_ask_the_same_question_again() {
 fn expired_questions_are_dropped_before_an_older_open_one() {
     let mut fixture = Fixture::with_events(&[ASK]);
     let expired = r#""type":"attention.requested","data":{"expires_at":"2025-01-01T00:00:00Z"}"#;
-    (0..300).for_each(|number| fixture.apply(&format!("s{number}"), 0, expired));
-    assert_eq!((fixture.open_questions(), fixture.is_incomplete(NOW)), (vec!["q".to_owned()], false));
+    (0..300).for_each(|number| fixture.apply_event(&format!("s{number}"), 0, expired));
+    assert_eq!((fixture.open_questions(), fixture.is_list_incomplete(NOW)), (vec!["q".to_owned()], false));
 }
 
 #[test]
@@ -270,50 +273,51 @@ fn a_restore_drops_expired_questions_before_an_older_open_one() {
     let mut fixture = Fixture::with_events(&[ASK]);
     fixture.table.phase = TablePhase::Restoring;
     let expired = r#""type":"attention.requested","id":"old","data":{"expires_at":"2001-01-01T00:00:00Z"}"#;
-    (0..200).for_each(|number| fixture.apply(&format!("s{number}"), 0, expired));
+    (0..200).for_each(|number| fixture.apply_event(&format!("s{number}"), 0, expired));
     fixture.table.set_time(NOW);
     assert!(fixture.publisher_question_count(0) < 200, "the table has overflowed");
     assert_eq!(fixture.open_questions(), ["q"]);
-    assert!(!fixture.is_incomplete(NOW));
+    assert!(!fixture.is_list_incomplete(NOW));
 }
 
 #[test]
 fn erasing_a_session_removes_its_name_from_the_losses_but_keeps_the_warning() {
     let mut fixture = Fixture::new();
     for number in 0..=SESSION_QUESTIONS_MAX {
-        fixture.apply("private-name", 0, &format!(r#""type":"attention.requested","id":"q{number}""#));
+        fixture.apply_event("private-name", 0, &format!(r#""type":"attention.requested","id":"q{number}""#));
     }
     assert!(format!("{:?}", fixture.table.losses).contains("private-name"));
-    fixture.table.erase("private-name");
+    fixture.table.erase_session("private-name");
     assert!(!format!("{:?}", fixture.table.losses).contains("private-name"));
-    assert!(fixture.is_incomplete(NOW));
+    assert!(fixture.is_list_incomplete(NOW));
 }
 
 #[test]
 fn restore_keeps_each_principals_questions_regardless_of_order() {
     let mut fixture = Fixture::new();
-    fixture.flood(1, 200);
-    fixture.flood(2, 200);
+    fixture.ask_many_questions(1, 200);
+    fixture.ask_many_questions(2, 200);
     let counts = [1, 2].map(|publisher| fixture.publisher_question_count(publisher));
     let mut restored = Fixture::new();
     restored.table.phase = TablePhase::Restoring;
     restored.arrival = 100;
-    restored.flood(2, counts[1]);
-    restored.flood(1, counts[0]);
+    restored.ask_many_questions(2, counts[1]);
+    restored.ask_many_questions(1, counts[0]);
     assert_eq!([1, 2].map(|publisher| restored.publisher_question_count(publisher)), counts);
 }
 
 #[test]
-fn checking_an_event_against_many_questions_counts_as_work() {
+fn checking_an_event_against_many_questions_is_charged_to_the_work_budget() {
     let mut fixture = Fixture::new();
-    (0..16).for_each(|number| fixture.apply("s", 0, &format!(r#""type":"attention.requested","id":"q{number}""#)));
-    fixture.table.take_work_count();
-    fixture.apply("s", 0, r#""type":"progress.status""#);
-    assert_eq!(fixture.table.take_work_count(), 16 / CHECKS_PER_EVENT);
+    (0..16)
+        .for_each(|number| fixture.apply_event("s", 0, &format!(r#""type":"attention.requested","id":"q{number}""#)));
+    fixture.table.take_work_cost_in_events();
+    fixture.apply_event("s", 0, r#""type":"progress.status""#);
+    assert_eq!(fixture.table.take_work_cost_in_events(), 16 / CHECKS_PER_EVENT);
 }
 
 #[test]
-fn a_session_waits_for_its_last_client_only_while_it_has_a_question_and_no_claimant() {
+fn a_session_is_listed_as_unclaimed_only_with_a_question_and_no_claimant() {
     let mut fixture = Fixture::with_events(&[ASK]);
     let list = fixture.table.unclaimed.clone();
     fixture.table.set_claim("s", SessionClaim { client: Some("first"), is_held: true });
@@ -322,10 +326,10 @@ fn a_session_waits_for_its_last_client_only_while_it_has_a_question_and_no_claim
     for _repeated in 0..2 {
         fixture.table.set_claim("s", SessionClaim { client: None, is_held: false });
     }
-    fixture.apply("s", 0, MOVE);
+    fixture.apply_event("s", 0, MOVE);
     assert_eq!(list.sessions_for_client("first"), ["s".into()]);
     fixture.table.set_claim("s", SessionClaim::lapsed("second"));
     assert_eq!((list.sessions_for_client("first"), list.sessions_for_client("second")), (vec![], vec!["s".into()]));
-    assert!(fixture.table.erase("s"));
+    assert!(fixture.table.erase_session("s"));
     assert_eq!(list.sessions_for_client("second"), []);
 }

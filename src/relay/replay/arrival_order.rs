@@ -2,11 +2,11 @@
 //!
 //! Invariant: a gap notice precedes every [`PageItem::Covered`] that passes the lost event.
 
-use super::gap::{LossCheck, ReadWatermarks};
-use super::page_writer::ReplayPageWriter;
-use super::store::{
+use super::event_store::{
     ArrivalVisitor, EventSelection, ScanItem, SessionMetadata, SessionRequirement, StoreResult, StoreUnavailable,
 };
+use super::gap::{LossCheck, ReadWatermarks};
+use super::page_writer::ReplayPageWriter;
 use super::{PageReader, PhaseStep, StoreRole};
 use crate::relay::mail::read_progress::{ArrivalRound, GapNoticeMode, MultiOwnerRange};
 use crate::relay::mail::replay_page::PageItem;
@@ -14,7 +14,11 @@ use crate::relay::mail::scan_state::MergeStage;
 
 impl PageReader<'_> {
     /// Returns whether `cursor=start` must read session by session, because it sends each sorted by position.
-    pub(super) fn needs_sorting(self, selection: &EventSelection<'_>, round: &ArrivalRound) -> StoreResult<bool> {
+    pub(super) fn must_read_session_by_session(
+        self,
+        selection: &EventSelection<'_>,
+        round: &ArrivalRound,
+    ) -> StoreResult<bool> {
         let is_needed = round.is_start
             && round.merge.stage == MergeStage::New
             && self.can_scan_by_recency(selection)
@@ -22,7 +26,7 @@ impl PageReader<'_> {
         if is_needed && self.role == StoreRole::Cache { Err(StoreUnavailable) } else { Ok(is_needed) }
     }
 
-    pub(super) fn read_arrival_round(
+    pub(super) fn read_round_in_arrival_order(
         self,
         writer: &mut ReplayPageWriter<'_>,
         selection: &EventSelection<'_>,
@@ -40,7 +44,7 @@ impl PageReader<'_> {
         let by_owner = joint.map(|range| &range.after);
         let floor = ReadWatermarks { owners: selection.owners, lowest: after, by_owner, point: point.as_deref() };
         let mut visitor = RoundVisitor { reader: self, writer, round, floor, until, uncovered: None, end: None };
-        visitor.check_losses(selection)?;
+        visitor.report_losses_that_scans_miss(selection)?;
         if visitor.end.is_none() {
             self.store.scan_by_arrival(after, selection, &mut merge, &mut visitor)?;
         }
@@ -53,7 +57,7 @@ impl PageReader<'_> {
         }
         round.merge = merge;
         if writer.gap_notice_mode() == GapNoticeMode::ForCursor && round.after > after && uncovered.is_none() {
-            writer.push(PageItem::Covered(round.after));
+            writer.push_item(PageItem::Covered(round.after));
         }
         Ok(PhaseStep::EndPage)
     }
@@ -73,24 +77,25 @@ struct RoundVisitor<'a, 'w> {
 
 impl RoundVisitor<'_, '_> {
     /// Handles the losses that a scan cannot find. Memory's scan finds those of known sessions, a page at a time.
-    fn check_losses(&mut self, selection: &EventSelection<'_>) -> StoreResult<()> {
+    fn report_losses_that_scans_miss(&mut self, selection: &EventSelection<'_>) -> StoreResult<()> {
         let PageReader { store, role, .. } = self.reader;
         let check = LossCheck { store, selection, floor: self.floor };
         let horizon = store.loss_watermarks();
         let notices = self.writer.gap_notice_mode();
         if role == StoreRole::Cache {
-            return check.highest_unattributed_loss()?.map_or(Ok(()), |_| Err(StoreUnavailable));
+            return check.highest_loss_in_unknown_session()?.map_or(Ok(()), |_| Err(StoreUnavailable));
         }
         if self.round.is_start || notices == GapNoticeMode::None {
             self.round.excused = horizon.forgotten.max(horizon.unattributed);
-            self.round.checked = horizon.version();
+            self.round.checked = horizon.change_counter();
             return Ok(());
         }
-        if let Some(arrival) = check.highest_unattributed_loss()?.filter(|arrival| *arrival > self.round.excused) {
+        if let Some(arrival) = check.highest_loss_in_unknown_session()?.filter(|arrival| *arrival > self.round.excused)
+        {
             self.report_gap(None, arrival);
         }
         if role == StoreRole::Archive
-            && horizon.version() > self.round.checked
+            && horizon.change_counter() > self.round.checked
             && horizon.highest_known_loss() > self.round.after
         {
             if notices == GapNoticeMode::BySession {
@@ -108,7 +113,7 @@ impl RoundVisitor<'_, '_> {
                 self.round.reported = self.round.reported.max(reported);
                 checked?;
             }
-            self.round.checked = horizon.version();
+            self.round.checked = horizon.change_counter();
         }
         Ok(())
     }
@@ -166,7 +171,7 @@ impl ArrivalVisitor for RoundVisitor<'_, '_> {
         if self.end.is_some() || item.key().arrival() <= self.floor.for_session(session) {
             return self.writer.count_skipped_events(1);
         }
-        if !self.writer.is_in_session(session) {
+        if !self.writer.is_current_session(session) {
             // The consumer's core needs the facts only for notices that name a session.
             let needs_facts = self.writer.gap_notice_mode() == GapNoticeMode::BySession;
             match if needs_facts { self.reader.store.session_metadata(session) } else { Ok(None) } {
@@ -181,7 +186,7 @@ impl ArrivalVisitor for RoundVisitor<'_, '_> {
                 }
             }
             ScanItem::Skipped(_, events) => self.writer.count_skipped_events(events),
-            ScanItem::Damaged(key) => self.writer.add_damage_notice(key),
+            ScanItem::Damaged(key) => self.writer.add_gap_for_damaged_event(key),
         }
     }
 
@@ -195,7 +200,7 @@ impl ArrivalVisitor for RoundVisitor<'_, '_> {
         }
     }
 
-    fn advance(&mut self, arrival: u64, skipped: usize) -> bool {
+    fn mark_visited_up_to(&mut self, arrival: u64, skipped: usize) -> bool {
         if self.end.is_some() {
             return false;
         }
@@ -205,7 +210,7 @@ impl ArrivalVisitor for RoundVisitor<'_, '_> {
         if let Some(written) = self.uncovered.take_if(|written| *written <= arrival)
             && self.writer.gap_notice_mode() == GapNoticeMode::ForCursor
         {
-            self.writer.push(PageItem::Covered(written));
+            self.writer.push_item(PageItem::Covered(written));
         }
         self.writer.count_skipped_events(skipped);
         !self.writer.is_full()

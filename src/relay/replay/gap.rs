@@ -5,11 +5,13 @@
 
 use std::sync::Arc;
 
-use super::store::{EventSelection, EventStore, KeyRange, LossWatermarks, ScanItem, SessionMetadata, StoreResult};
+use super::event_store::{
+    EventSelection, EventStore, KeyRange, LossWatermarks, ScanItem, SessionMetadata, StoreResult,
+};
 use super::visibility::filter_reveals_session;
 use crate::engine::service::CoreId;
-use crate::protocol::owners::{Owners, PerCoreNumbers};
-use crate::relay::buffer::Key;
+use crate::protocol::core_ownership::{Owners, PerCoreNumbers};
+use crate::relay::buffer::EventSortKey;
 use crate::relay::cursor::{OwnerId, ResumePoint};
 use crate::relay::event::{Attribute, Capture, Position};
 use crate::relay::filter::Filter;
@@ -34,15 +36,15 @@ pub(super) fn has_gap_after_position(
     // If the store has neither that position nor the next, it may have forgotten the session and begun it again.
     let all = EventSelection { filter: &Filter::everything(), ..selection.clone() };
     let mut next = None;
-    store.scan_by_position(name, KeyRange::After(Some(Key::new(Some(seen), 0))), &all, &mut |item| {
-        next = item.key().placement();
+    store.scan_by_position(name, KeyRange::After(Some(EventSortKey::new(Some(seen), 0))), &all, &mut |item| {
+        next = item.key().sort_position();
         matches!(item, ScanItem::Skipped(..))
     })?;
     // The session may have begun after the subscription.
     Ok(next.or(marks.lowest_admitted()).is_none_or(|next| next != seen && !next.follows(seen)))
 }
 
-pub(super) fn loss_version(facts: &SessionMetadata) -> u64 {
+pub(super) fn loss_change_counter(facts: &SessionMetadata) -> u64 {
     facts.marks.eviction_count().wrapping_add(facts.marks.evicted_arrival())
 }
 
@@ -54,11 +56,12 @@ pub(super) fn has_lost_unread_event(
 ) -> bool {
     let Some(facts @ SessionMetadata { marks, .. }) = facts else { return true };
     let has_lost_unread = match (from, at.last) {
-        (Some(from), last) => marks.has_evicted_needed_event(from, last),
-        (None, last) => last.is_some_and(|last| marks.has_evicted_above(last)),
+        (Some(from), last) => marks.has_evicted_unserved_event(from, last),
+        (None, last) => last.is_some_and(|last| marks.has_evicted_event_after(last)),
     };
-    let reached = at.last.and_then(Key::placement);
-    (has_lost_unread && loss_version(facts) != at.loss_stamp) || reached.is_some_and(|at| marks.begins_after(at))
+    let reached = at.last.and_then(EventSortKey::sort_position);
+    (has_lost_unread && loss_change_counter(facts) != at.loss_stamp)
+        || reached.is_some_and(|at| marks.has_gap_before_first_event(at))
 }
 
 /// The arrival numbers up to which a consumer has read each session.
@@ -84,9 +87,9 @@ impl ReadWatermarks<'_> {
 
     /// Returns how far the consumer has read the sessions of an owner, which may be one of an earlier process.
     fn for_owner(&self, owner @ (key, core): OwnerId) -> u64 {
-        let current = self.by_owner.filter(|_| key == self.owners.keys().0);
+        let current = self.by_owner.filter(|_| key == self.owners.hash_keys().0);
         let of_owner = current.and_then(|numbers| numbers.get(CoreId(core)));
-        let of_cursor = self.point.and_then(|point| point.owner_entry(owner));
+        let of_cursor = self.point.and_then(|point| point.arrival_for_owner(owner));
         of_owner.max(of_cursor).unwrap_or(0).max(self.lowest)
     }
 }
@@ -103,7 +106,7 @@ type NamedSessionMetadata<'a> = Vec<(&'a Arc<str>, Option<SessionMetadata>)>;
 impl<'a> LossCheck<'a> {
     /// Returns the watched sessions if they are named. Returns `None` if the filter names one that the token may not
     /// know of: a gap notice must not depend on that name, or it would confirm a guess.
-    fn named_sessions(&self) -> StoreResult<Option<NamedSessionMetadata<'a>>> {
+    fn named_sessions_if_all_visible(&self) -> StoreResult<Option<NamedSessionMetadata<'a>>> {
         let Some(names) = self.selection.named_sessions(usize::MAX) else { return Ok(None) };
         let filter = self.selection.filter;
         let mut named = Vec::with_capacity(names.len());
@@ -119,7 +122,7 @@ impl<'a> LossCheck<'a> {
     }
 
     /// Returns the highest arrival number that the consumer may have missed in a session that the store cannot name.
-    pub(super) fn highest_unattributed_loss(&self) -> StoreResult<Option<u64>> {
+    pub(super) fn highest_loss_in_unknown_session(&self) -> StoreResult<Option<u64>> {
         let LossWatermarks { forgotten, unattributed, .. } = self.store.loss_watermarks();
         let highest = forgotten.max(unattributed);
         if highest <= self.floor.lowest {
@@ -134,7 +137,7 @@ impl<'a> LossCheck<'a> {
             let after = self.floor.for_session(name);
             unattributed > after || (forgotten > after && facts.is_none_or(|facts| facts.known_since > after))
         };
-        Ok(self.named_sessions()?.is_none_or(|named| named.iter().any(is_in_doubt)).then_some(highest))
+        Ok(self.named_sessions_if_all_visible()?.is_none_or(|named| named.iter().any(is_in_doubt)).then_some(highest))
     }
 
     /// Visits the sessions that have lost an event which the consumer has not read, until `visit` returns false.
@@ -144,7 +147,7 @@ impl<'a> LossCheck<'a> {
     ) -> StoreResult<()> {
         let has_lost =
             |name: &str, facts: &SessionMetadata| facts.marks.evicted_arrival() > self.floor.for_session(name);
-        if let Some(named) = self.named_sessions()? {
+        if let Some(named) = self.named_sessions_if_all_visible()? {
             let known = named.iter().filter_map(|(name, facts)| Some((name, facts.as_ref()?)));
             let _visited_all =
                 known.filter(|(name, facts)| has_lost(name, facts)).all(|(name, facts)| visit(name, facts));
@@ -152,7 +155,7 @@ impl<'a> LossCheck<'a> {
         }
         let mut granted = Filter::everything();
         if let Some(grants) = self.selection.filter.grants() {
-            grants.restrict(&mut granted, &mut Capture::Full);
+            grants.restrict_filter_and_ceiling(&mut granted, &mut Capture::Full);
         }
         let granted = EventSelection { filter: &granted, ..self.selection.clone() };
         self.store.visit_losses(self.floor.lowest, &granted, &mut |name, facts| {
@@ -161,7 +164,7 @@ impl<'a> LossCheck<'a> {
     }
 
     pub(super) fn has_any_loss(&self) -> StoreResult<bool> {
-        let mut has_loss = self.highest_unattributed_loss()?.is_some();
+        let mut has_loss = self.highest_loss_in_unknown_session()?.is_some();
         if !has_loss {
             self.visit_session_losses(&mut |_, _| {
                 has_loss = true;

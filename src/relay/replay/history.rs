@@ -4,12 +4,12 @@
 
 use std::sync::Arc;
 
-use super::page_writer::ReplayPageWriter;
-use super::router::CacheGuard;
-use super::store::{
+use super::event_store::{
     ANY_TIME, EventSelection, EventStore, KeyRange, MatchSummary, ScanItem, SessionBatch, SessionRequirement,
     StoreResult,
 };
+use super::page_router::CacheGuard;
+use super::page_writer::ReplayPageWriter;
 use super::visibility::{excludes_type, filter_reveals_session, grants_reveal_session};
 use crate::relay::buffer::Marks;
 use crate::relay::event::Capture;
@@ -58,7 +58,7 @@ struct HistoryReader<'a, 'w> {
 
 impl HistoryReader<'_, '_> {
     /// Returns an event's text if the event belongs in the response.
-    fn text_if_matching<'e>(&mut self, item: ScanItem<'e>) -> Option<&'e [u8]> {
+    fn event_text_if_matching<'e>(&mut self, item: ScanItem<'e>) -> Option<&'e [u8]> {
         self.work.count_skipped_events(if let ScanItem::Skipped(_, events) = item { events } else { 2 });
         self.found.has_damage |= matches!(item, ScanItem::Damaged(_));
         let EventSelection { filter, times, .. } = self.selection;
@@ -130,7 +130,7 @@ impl HistoryReader<'_, '_> {
             return Ok(true);
         }
         store.scan_by_position(name, KeyRange::After(summary.after), selection, &mut |item| {
-            if let Some(raw) = self.text_if_matching(item) {
+            if let Some(raw) = self.event_text_if_matching(item) {
                 if summary.count == 0 {
                     summary.first = raw.to_vec();
                 }
@@ -160,7 +160,7 @@ impl HistoryReader<'_, '_> {
                     if self.found.has_more || self.work.is_full() {
                         return false;
                     }
-                    if let Some(raw) = self.text_if_matching(item) {
+                    if let Some(raw) = self.event_text_if_matching(item) {
                         let rendered = self.render_redacted(raw);
                         if !add_item_if_fits(self.found, 0, rendered, self.bytes_max) {
                             return false;
@@ -176,7 +176,7 @@ impl HistoryReader<'_, '_> {
         }
         if !self.found.items.is_empty() || self.may_reveal_session(listing, &marks)? {
             listing.last = marks.highest_admitted();
-            listing.evicted = self.limit > 0 && !self.found.has_more && marks.has_evicted();
+            listing.evicted = self.limit > 0 && !self.found.has_more && marks.has_evicted_any_event();
         } else {
             // The notice would confirm that the session exists.
             self.found.has_damage = false;
@@ -208,7 +208,7 @@ impl HistoryReader<'_, '_> {
                         .work
                         .parser()
                         .parse(stored.raw)
-                        .is_ok_and(|event| grants.any(|grants| grants.allows(&event)));
+                        .is_ok_and(|event| grants.any(|grants| grants.allows_event(&event)));
                 stored.position.is_none()
             })?;
         }

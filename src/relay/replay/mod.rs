@@ -1,7 +1,7 @@
 //! Reads past events, for replays and for `GET /history` (protocol §3, §10, §11).
 //!
 //! The same code reads every [`EventStore`]: an owner's memory (`memory/mod.rs`) and the *archive*, which is `history.db`
-//! or a NATS stream. `router.rs` chooses the store for each page, and `gap.rs` decides who is told of lost events.
+//! or a NATS stream. `page_router.rs` chooses the store for each page, and `gap.rs` decides who is told of lost events.
 //! Stores agree on arrival numbers and sort keys, so a read can change between them at any event.
 //!
 //! Neither an owner nor a store keeps state for a read. The consumer's core sends a [`ReadProgress`] with each request
@@ -16,13 +16,13 @@
 //! A page is limited by the bytes examined, not by those that match, so a read cannot block a thread.
 
 mod arrival_order;
+pub(crate) mod event_store;
 mod gap;
 mod history;
 mod memory;
+pub(crate) mod page_router;
 mod page_writer;
-pub(crate) mod router;
 mod session_order;
-pub(crate) mod store;
 #[cfg(test)]
 mod tests;
 pub(crate) mod visibility;
@@ -32,9 +32,9 @@ use crate::relay::event::Parser;
 use crate::relay::mail::read_progress::{ArrivalRound, GapNoticeMode, PageSource, ReadProgress, ReplayPhase};
 use crate::relay::mail::replay_page::{Page, PageItem, PageRequest, PageRequester};
 use crate::relay::shared::Shared;
+use event_store::{ANY_TIME, EventSelection, EventStore, ReadScope, StoreResult};
+use page_router::CacheGuard;
 use page_writer::ReplayPageWriter;
-use router::CacheGuard;
-use store::{ANY_TIME, EventSelection, EventStore, ReadScope, StoreResult};
 
 /// What it means if a store lacks an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,14 +66,14 @@ enum PhaseStep {
 }
 
 /// Fills a page from the archive, for a request that `owner` has passed on.
-pub(crate) fn read_archive(
+pub(crate) fn read_page_from_archive(
     store: &dyn EventStore,
     shared: &Shared,
     owner: CoreId,
     parser: &mut Parser,
     request: PageRequest,
 ) -> ReadOutcome {
-    PageReader { store, role: StoreRole::Archive, shared, owner, newest: 0 }.read(
+    PageReader { store, role: StoreRole::Archive, shared, owner, newest: 0 }.read_page(
         parser,
         &mut CacheGuard::disabled(),
         request,
@@ -91,7 +91,7 @@ struct PageReader<'a> {
 }
 
 impl PageReader<'_> {
-    fn read(self, parser: &mut Parser, guard: &mut CacheGuard<'_>, request: PageRequest) -> ReadOutcome {
+    fn read_page(self, parser: &mut Parser, guard: &mut CacheGuard<'_>, request: PageRequest) -> ReadOutcome {
         let PageRequest { requester, filter, mut progress, memory } = request;
         let mut writer = ReplayPageWriter::new(parser, &filter, progress.notices, memory, self.shared);
         let end = self.fill_page(&mut writer, guard, &mut progress);
@@ -113,16 +113,16 @@ impl PageReader<'_> {
         progress: &mut ReadProgress,
     ) -> StoreResult<PhaseStep> {
         // After a round of several pages, the fan-out gives the other owners a turn.
-        let yields = progress.notices == GapNoticeMode::ForCursor && !progress.is_between_rounds();
+        let yields = progress.notices == GapNoticeMode::ForCursor && !progress.is_between_replay_rounds();
         loop {
-            let mut step = self.step_phase(writer, guard, progress)?;
+            let mut step = self.advance_current_phase(writer, guard, progress)?;
             if step == PhaseStep::Finished {
                 if progress.notices == GapNoticeMode::ForCursor {
-                    writer.push(PageItem::Covered(progress.until));
+                    writer.push_item(PageItem::Covered(progress.until));
                 }
                 let is_archive = self.role == StoreRole::Archive;
                 if progress.live && (is_archive || progress.until < self.newest) {
-                    begin_round(progress, self.newest);
+                    begin_next_replay_round(progress, self.newest);
                     step = if yields || is_archive { PhaseStep::EndPage } else { PhaseStep::Continue };
                 }
             }
@@ -132,7 +132,7 @@ impl PageReader<'_> {
         }
     }
 
-    fn step_phase(
+    fn advance_current_phase(
         self,
         writer: &mut ReplayPageWriter<'_>,
         guard: &mut CacheGuard<'_>,
@@ -155,11 +155,11 @@ impl PageReader<'_> {
             }
             ReplayPhase::Sessions(walk) => self.read_sessions(writer, guard, selection, walk),
             ReplayPhase::Arrivals(round) => {
-                if self.needs_sorting(&selection, round)? {
+                if self.must_read_session_by_session(&selection, round)? {
                     *phase = ReplayPhase::Sessions(Box::default());
                     return Ok(PhaseStep::Continue);
                 }
-                self.read_arrival_round(writer, &selection, round, joint.as_deref())
+                self.read_round_in_arrival_order(writer, &selection, round, joint.as_deref())
             }
             // The page carries the query back, finished or not.
             ReplayPhase::History(query) => {
@@ -170,7 +170,7 @@ impl PageReader<'_> {
 }
 
 /// Begins the round that follows a finished phase, and ends at the arrival number `newest`.
-fn begin_round(progress: &mut ReadProgress, newest: u64) {
+fn begin_next_replay_round(progress: &mut ReadProgress, newest: u64) {
     let mut next = ArrivalRound { after: progress.until, ..ArrivalRound::default() };
     if let ReplayPhase::Arrivals(round) = &mut progress.phase {
         next.point = round.point.take();

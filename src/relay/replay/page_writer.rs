@@ -1,12 +1,12 @@
 //! Fills a page with the events that match a filter, and counts the work that this takes.
 
-use super::store::SessionMetadata;
+use super::event_store::SessionMetadata;
 use super::visibility::excludes_type;
-use crate::relay::buffer::{Key, StoredEvent};
+use crate::relay::buffer::{EventSortKey, StoredEvent};
 use crate::relay::cursor::GapReason;
 use crate::relay::event::{Parser, Position};
 use crate::relay::filter::Filter;
-use crate::relay::filter::group_match::{GroupMatch, KnownAttributes};
+use crate::relay::filter::partial_attribute_match::{GroupMatch, KnownAttributes};
 use crate::relay::mail::read_progress::GapNoticeMode;
 use crate::relay::mail::replay_page::{PageBuffers, PageItem, SessionGapState};
 use crate::relay::shared::Shared;
@@ -70,7 +70,7 @@ impl<'a> ReplayPageWriter<'a> {
         self.parser
     }
 
-    pub(super) fn push(&mut self, item: PageItem) {
+    pub(super) fn push_item(&mut self, item: PageItem) {
         self.memory.items.push(item);
     }
 
@@ -90,29 +90,29 @@ impl<'a> ReplayPageWriter<'a> {
         self.scanned += SKIP_COST * events;
     }
 
-    fn append(&mut self, bytes: &[u8]) -> (u32, u32) {
-        let span = (page_offset(self.memory.bytes.len()), page_offset(bytes.len()));
+    fn append_bytes(&mut self, bytes: &[u8]) -> (u32, u32) {
+        let span = (offset_as_u32(self.memory.bytes.len()), offset_as_u32(bytes.len()));
         self.memory.bytes.extend_from_slice(bytes);
         span
     }
 
-    pub(super) fn is_in_session(&self, name: &str) -> bool {
+    pub(super) fn is_current_session(&self, name: &str) -> bool {
         self.named.is_some_and(|(start, len)| self.memory.bytes[start as usize..][..len as usize] == *name.as_bytes())
     }
 
     /// Begins a session's items, unless it is already the current session.
     pub(super) fn begin_session(&mut self, name: &str, facts: Option<&SessionMetadata>) {
-        if self.is_in_session(name) {
+        if self.is_current_session(name) {
             return;
         }
         let note = facts.map_or_else(SessionGapState::default, |SessionMetadata { marks, earliest, .. }| {
             SessionGapState { lowest: marks.lowest_admitted(), earliest: *earliest, agent: marks.agent() }
         });
         let known = KnownAttributes { session: Some(name), ..KnownAttributes::default() };
-        self.takes_session = self.is_unfiltered || self.filter.matches_group(known) == GroupMatch::All;
-        let name = self.append(name.as_bytes());
+        self.takes_session = self.is_unfiltered || self.filter.match_known_attributes(known) == GroupMatch::All;
+        let name = self.append_bytes(name.as_bytes());
         self.named = Some(name);
-        self.push(PageItem::Session { name, note });
+        self.push_item(PageItem::Session { name, note });
     }
 
     /// Adds an event of the current session if it matches the filter. Returns whether it does.
@@ -124,16 +124,16 @@ impl<'a> ReplayPageWriter<'a> {
         self.scanned += stored.raw.len();
         let wanted = self.takes_session || self.parser.parse(stored.raw).is_ok_and(|event| self.filter.matches(&event));
         if wanted {
-            let raw = self.append(stored.raw);
+            let raw = self.append_bytes(stored.raw);
             let StoredEvent { position, placement, arrival, outline, .. } = *stored;
-            self.push(PageItem::Event { raw, arrival, position, placement, outline });
+            self.push_item(PageItem::Event { raw, arrival, position, placement, outline });
         }
         wanted
     }
 
     /// Adds a notice that the current session has lost events and continues at `earliest`.
     pub(super) fn add_gap_notice(&mut self, earliest: Option<Position>) {
-        self.push(match self.notices {
+        self.push_item(match self.notices {
             GapNoticeMode::ForCursor => PageItem::Gap(GapReason::Evicted),
             GapNoticeMode::BySession | GapNoticeMode::None => {
                 PageItem::Exhausted { earliest: earliest.unwrap_or(Position { epoch: 0, seq: 0 }) }
@@ -142,9 +142,9 @@ impl<'a> ReplayPageWriter<'a> {
     }
 
     /// Adds a notice in place of the current session's event with this key.
-    pub(super) fn add_damage_notice(&mut self, key: Key) {
+    pub(super) fn add_gap_for_damaged_event(&mut self, key: EventSortKey) {
         self.count_skipped_events(1);
-        self.add_gap_notice(key.placement().map(next_position));
+        self.add_gap_notice(key.sort_position().map(next_position));
     }
 }
 
@@ -154,7 +154,7 @@ pub(super) fn next_position(Position { epoch, seq }: Position) -> Position {
 }
 
 /// Converts an offset in a page. A page exceeds its limit by little more than one event, so it stays far below 4 GiB.
-fn page_offset(at: usize) -> u32 {
+fn offset_as_u32(at: usize) -> u32 {
     debug_assert!(u32::try_from(at).is_ok(), "a page must be shorter than 4 GiB");
     u32::try_from(at).unwrap_or(u32::MAX)
 }

@@ -2,14 +2,14 @@
 
 use std::collections::VecDeque;
 
-use super::page_writer::{ReplayPageWriter, next_position};
-use super::router::CacheGuard;
-use super::store::{
+use super::event_store::{
     EventSelection, KeyRange, ReadScope, RecencyScanStep, ScanItem, SessionRequirement, StoreResult, StoreUnavailable,
 };
+use super::page_router::CacheGuard;
+use super::page_writer::{ReplayPageWriter, next_position};
 use super::{PageReader, PhaseStep, StoreRole, gap};
-use crate::protocol::owners::CoreMask;
-use crate::relay::buffer::Key;
+use crate::protocol::core_ownership::CoreMask;
+use crate::relay::buffer::EventSortKey;
 use crate::relay::mail::read_progress::{
     GapNoticeMode, OwnerScan, PageSource, ResumePosition, SessionProgress, SessionScan,
 };
@@ -130,7 +130,7 @@ impl PageReader<'_> {
         let name = &*asked.session;
         let from = asked.position;
         let last = at.and_then(|at| at.last);
-        let reached = last.and_then(Key::placement).or(from);
+        let reached = last.and_then(EventSortKey::sort_position).or(from);
         let facts = guard.open_session(self.store, name, SessionRequirement::Events(reached))?;
         let seen = asked.last_seen_position().filter(|_| at.is_none());
         let has_gap = match seen {
@@ -144,20 +144,20 @@ impl PageReader<'_> {
         writer.begin_session(name, facts.as_ref());
         let highest = facts.and_then(|facts| facts.marks.highest_admitted());
         if let (Some(asked), None) = (seen, highest) {
-            writer.push(PageItem::Unknown { asked });
+            writer.push_item(PageItem::Unknown { asked });
         }
         if has_gap && writer.gap_notice_mode() != GapNoticeMode::None {
             // If the session is unknown, the notice names the position that the consumer expects next.
             writer.add_gap_notice(facts.and_then(|facts| facts.earliest).or(reached.map(next_position)));
         }
         let Some(facts) = facts else { return Ok(true) };
-        let at = at.insert(SessionProgress { last, loss_stamp: gap::loss_version(&facts) });
+        let at = at.insert(SessionProgress { last, loss_stamp: gap::loss_change_counter(&facts) });
         let is_finished = self.write_events(writer, selection, asked, &mut at.last)?;
         if is_finished
             && facts.has_uncertain_end
             && let (GapNoticeMode::BySession, Some(asked)) = (writer.gap_notice_mode(), highest.max(from))
         {
-            writer.push(PageItem::Unknown { asked });
+            writer.push_item(PageItem::Unknown { asked });
         }
         Ok(is_finished)
     }
@@ -168,10 +168,10 @@ impl PageReader<'_> {
         writer: &mut ReplayPageWriter<'_>,
         selection: &EventSelection<'_>,
         ResumePosition { session, position: from }: &ResumePosition,
-        last: &mut Option<Key>,
+        last: &mut Option<EventSortKey>,
     ) -> StoreResult<bool> {
         // Events without a position of their own can be placed at `from`, and are then replayed.
-        let start = last.or(from.map(|from| Key::new(Some(from), 0)));
+        let start = last.or(from.map(|from| EventSortKey::new(Some(from), 0)));
         let mut is_first = true;
         self.store.scan_by_position(session, KeyRange::After(start), selection, &mut |item| {
             let bytes = if let ScanItem::Event(event) = &item { event.raw.len() } else { 1 };
@@ -184,7 +184,7 @@ impl PageReader<'_> {
                 }
                 ScanItem::Event(_) => writer.count_skipped_events(1),
                 ScanItem::Skipped(_, events) => writer.count_skipped_events(*events),
-                ScanItem::Damaged(key) => writer.add_damage_notice(*key),
+                ScanItem::Damaged(key) => writer.add_gap_for_damaged_event(*key),
             }
             *last = Some(item.key());
             true

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::router::PageRouter;
+use super::page_router::PageRouter;
 use super::*;
 use crate::base::segment_pool::{PoolBudget, SegmentPool};
 use crate::limits::Limits;
@@ -25,7 +25,7 @@ struct CatchUpFixture {
 }
 
 impl CatchUpFixture {
-    fn with_writes(writes: &[&str]) -> Self {
+    fn with_events_in_sessions(writes: &[&str]) -> Self {
         let directory = Directory::new(SegmentPool::new(PoolBudget::new(8 << 20)), 100, 1);
         let phase = ReplayPhase::Positions { asked: VecDeque::new(), at: None };
         let progress = Some(ReadProgress::new(phase, 0, GapNoticeMode::BySession, true));
@@ -58,13 +58,15 @@ impl CatchUpFixture {
         let shared = &Shared::new(Limits::default(), 1, false);
         let directory = &self.directory;
         let router = PageRouter { shared, owner: CoreId(0), directory, newest: self.arrival, archive_disorder: None };
-        let ReadOutcome::Page(mut page) = router.read(&mut parser, request).0 else { panic!("no page was read") };
+        let ReadOutcome::Page(mut page) = router.read_page_from_memory(&mut parser, request).0 else {
+            panic!("no page was read")
+        };
         self.progress = page.next.take();
         let mut name = "";
         let mut summaries = Vec::new();
         for item in &page.items {
             match item {
-                PageItem::Session { name: span, .. } => name = std::str::from_utf8(page.slice(*span)).unwrap(),
+                PageItem::Session { name: span, .. } => name = std::str::from_utf8(page.item_bytes(*span)).unwrap(),
                 PageItem::Event { arrival, .. } => summaries.push(format!("{name}{arrival}")),
                 PageItem::Exhausted { .. } => summaries.push(format!("{name}!")),
                 PageItem::Unknown { .. } | PageItem::Gap(_) | PageItem::Covered(_) | PageItem::Uncached => {
@@ -88,7 +90,7 @@ impl CatchUpFixture {
 
 #[test]
 fn a_session_evicted_after_its_replay_causes_no_gap() {
-    let mut catching_up = CatchUpFixture::with_writes(&["a", "b", "c"]);
+    let mut catching_up = CatchUpFixture::with_events_in_sessions(&["a", "b", "c"]);
     assert_eq!(catching_up.summarize_next_page(), "a1");
     catching_up.evict("a");
     assert_eq!(catching_up.summarize_next_page(), "b2");
@@ -99,7 +101,7 @@ fn a_session_evicted_after_its_replay_causes_no_gap() {
 
 #[test]
 fn a_session_evicted_before_its_replay_causes_a_gap() {
-    let mut catching_up = CatchUpFixture::with_writes(&["a", "b", "c", "d"]);
+    let mut catching_up = CatchUpFixture::with_events_in_sessions(&["a", "b", "c", "d"]);
     assert_eq!(catching_up.summarize_next_page(), "a1");
     catching_up.evict("b");
     catching_up.evict("c");
@@ -110,7 +112,7 @@ fn a_session_evicted_before_its_replay_causes_a_gap() {
 #[test]
 fn a_session_evicted_during_its_replay_causes_a_gap() {
     for comes_back in [false, true] {
-        let mut catching_up = CatchUpFixture::with_writes(&["b", "b", "c"]);
+        let mut catching_up = CatchUpFixture::with_events_in_sessions(&["b", "b", "c"]);
         assert_eq!(catching_up.summarize_next_page(), "b1");
         catching_up.evict("b");
         if comes_back {
@@ -123,7 +125,7 @@ fn a_session_evicted_during_its_replay_causes_a_gap() {
 
 #[test]
 fn an_event_evicted_between_replay_rounds_causes_a_gap_in_the_next_round() {
-    let mut catching_up = CatchUpFixture::with_writes(&["a", "b"]);
+    let mut catching_up = CatchUpFixture::with_events_in_sessions(&["a", "b"]);
     assert_eq!(catching_up.summarize_next_page(), "a1");
     catching_up.write("a");
     catching_up.evict("a");

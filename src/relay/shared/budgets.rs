@@ -33,7 +33,7 @@ pub struct Budgets {
 impl Budgets {
     /// Returns how many pages a core may have in flight. The default of 128 keeps up with the connections that a core
     /// accepts during a round trip. The square makes it so small in the simulation that its few replays must wait.
-    pub(crate) fn pages_in_flight(&self) -> usize {
+    pub(crate) fn max_pages_in_flight(&self) -> usize {
         (self.pages.saturating_mul(self.pages) / 2).max(1)
     }
 }
@@ -59,7 +59,7 @@ impl Default for Budgets {
 #[cfg(test)]
 impl Budgets {
     /// Returns budgets so small that the simulation's few, small events exceed them all.
-    pub(in crate::relay) const fn tiny() -> Self {
+    pub(in crate::relay) const fn tiny_for_simulation() -> Self {
         Self {
             looks: 24,
             large_bytes: 2 << 10,

@@ -19,14 +19,14 @@ use crate::engine::service::CoreId;
 use crate::limits::Limits;
 use crate::ops::metrics::CoreMetrics;
 use crate::ops::principals::{BufferLimit, PrincipalTable, PrincipalUsage};
-use crate::protocol::owners::Owners;
+use crate::protocol::core_ownership::Owners;
 use crate::wire::json::ObjectWriter;
 
 use crate::relay::event::Fingerprinter;
 use crate::relay::lapsed_claims::LapsedClaims;
 use crate::relay::mail::batch_pool::BatchPool;
 use crate::relay::questions::QuestionTable;
-use crate::relay::questions::claims::UnclaimedSessions;
+use crate::relay::questions::unclaimed_sessions::UnclaimedSessions;
 use crate::relay::sibling_connections::SiblingTable;
 use budgets::Budgets;
 use owner_status::{CacheAligned, OwnerStatus};
@@ -92,7 +92,7 @@ pub struct Counts {
     pub(crate) siblings: SiblingTable,
 }
 
-/// The error detail for a request that [`Shared::should_reject_reservation`] rejects.
+/// The error detail for a request that [`Shared::should_reject_memory_reservation`] rejects.
 pub const REMEMBERS_TOO_MUCH: &str =
     "AEP_SUBSCRIPTION_BYTES: the relay's memory for subscriptions is full; try again later";
 
@@ -169,7 +169,7 @@ impl Shared {
     }
 
     /// Returns whether replays use so much memory that a connection may not begin many at once.
-    pub(crate) fn has_many_replays(&self) -> bool {
+    pub(crate) fn is_replay_memory_high(&self) -> bool {
         self.counts.replay_bytes.load(Ordering::Relaxed) > self.limits.remembered_bytes_max / MANY_REPLAYS_SHARE
     }
 
@@ -182,15 +182,15 @@ impl Shared {
     /// Checks [`Shared::would_exceed_subscription_limit`] for a new subscription or hello. If the limit is exceeded, logs a warning
     /// at most once a minute.
     #[must_use]
-    pub fn should_reject_reservation(&self, more: usize, now: Now) -> bool {
-        self.should_reject_with_headroom(0, more, now)
+    pub fn should_reject_memory_reservation(&self, more: usize, now: Now) -> bool {
+        self.should_reject_memory_with_headroom(0, more, now)
     }
 
-    /// Like [`Shared::should_reject_reservation`], but lets the total exceed the limit by `headroom` bytes.
-    pub(crate) fn should_reject_with_headroom(&self, headroom: usize, more: usize, now: Now) -> bool {
+    /// Like [`Shared::should_reject_memory_reservation`], but lets the total exceed the limit by `headroom` bytes.
+    pub(crate) fn should_reject_memory_with_headroom(&self, headroom: usize, more: usize, now: Now) -> bool {
         let total = self.counts.remembered_bytes.load(Ordering::Relaxed).saturating_add(more);
         let refuses = total > self.limits.remembered_bytes_max.saturating_add(headroom);
-        if refuses && let Some(times) = self.counts.refusals.record(now) {
+        if refuses && let Some(times) = self.counts.refusals.record_and_count_if_due(now) {
             warn!(
                 times,
                 "AEP_SUBSCRIPTION_BYTES is reached: rejecting new subscriptions and large hello messages; raise \
@@ -207,7 +207,7 @@ impl Shared {
             .all(|bytes| bytes.load(Ordering::Relaxed) == 0)
     }
 
-    pub(crate) fn spare_batches(&self, core: CoreId) -> &BatchPool {
+    pub(crate) fn spare_batch_pool(&self, core: CoreId) -> &BatchPool {
         &self.counts.spare_batches[usize::from(core.0)]
     }
 
@@ -230,7 +230,7 @@ impl Shared {
     }
 
     /// Writes the counts that `/healthz` and `/connections` report.
-    pub(crate) fn write_counts(&self, members: &mut ObjectWriter) {
+    pub(crate) fn write_status_counts_json(&self, members: &mut ObjectWriter) {
         let stored = self.counts.stored_sessions.load(Ordering::Relaxed);
         members.number("sessions", stored.max(self.sessions() as u64));
         members.number("subscribers", self.counts.subscribers.load(Ordering::Relaxed) as u64);
@@ -268,7 +268,7 @@ impl Shared {
     /// Publishes the tick of a core's least recently written session to the other cores.
     pub fn publish_oldest(&self, core: CoreId, tick: Option<u64>) {
         if let Some(status) = self.counts.owners.get(usize::from(core.0)) {
-            status.set_oldest_tick(tick);
+            status.set_oldest_session_tick(tick);
         }
     }
 
@@ -279,13 +279,13 @@ impl Shared {
     /// Returns the core that has the least recently written session, and that session's tick.
     #[must_use]
     pub fn oldest(&self) -> Option<(CoreId, u64)> {
-        self.oldest_for_principal(None, None)
+        self.oldest_session_of_principal(None, None)
     }
 
     /// Returns the core and tick of the least recently written session on any core but `except`.
     #[must_use]
     pub fn oldest_elsewhere(&self, except: CoreId) -> Option<(CoreId, u64)> {
-        self.oldest_for_principal(None, Some(except))
+        self.oldest_session_of_principal(None, Some(except))
     }
 
     pub(crate) fn principals(&self) -> &Arc<PrincipalTable> {
@@ -298,22 +298,22 @@ impl Shared {
         let capacity = self.limits.sessions_max;
         let heaviest = table.principal_to_evict_from(BufferLimit::Sessions, capacity, None);
         if let Some(heaviest) = &heaviest
-            && let Some((core, tick)) = table.session_to_evict_instead(heaviest, BufferLimit::Sessions, capacity)
+            && let Some((core, tick)) = table.older_session_to_evict_first(heaviest, BufferLimit::Sessions, capacity)
         {
             return Some((CoreId(core as u16), tick));
         }
-        self.oldest_for_principal(heaviest.as_deref(), None)
+        self.oldest_session_of_principal(heaviest.as_deref(), None)
     }
 
     /// Returns the core and tick of the least recently written session of one principal or of all.
-    pub(crate) fn oldest_for_principal(
+    pub(crate) fn oldest_session_of_principal(
         &self,
         principal: Option<&PrincipalUsage>,
         except: Option<CoreId>,
     ) -> Option<(CoreId, u64)> {
         let oldest = |core: CoreId, status: &OwnerStatus| match principal {
-            Some(principal) => principal.oldest.for_core(usize::from(core.0)).map(|(tick, _)| tick),
-            None => status.oldest_tick(),
+            Some(principal) => principal.oldest.oldest_on_core(usize::from(core.0)).map(|(tick, _)| tick),
+            None => status.oldest_session_tick(),
         };
         (0u16..)
             .map(CoreId)

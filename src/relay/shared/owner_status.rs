@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::engine::service::CoreId;
 use crate::limits::CORES_MAX;
-use crate::protocol::owners::CoreMask;
+use crate::protocol::core_ownership::CoreMask;
 
 /// The oldest tick of a core that has no sessions.
 const NO_SESSION: u64 = u64::MAX;
@@ -59,7 +59,7 @@ impl Default for OwnerStatus {
 }
 
 impl OwnerStatus {
-    pub(super) fn set_oldest_tick(&self, tick: Option<u64>) {
+    pub(super) fn set_oldest_session_tick(&self, tick: Option<u64>) {
         let tick = tick.unwrap_or(NO_SESSION);
         // Most events leave the tick unchanged, and a store would take the cache line from the cores that read it.
         if self.oldest.load(Ordering::Relaxed) != tick {
@@ -67,19 +67,19 @@ impl OwnerStatus {
         }
     }
 
-    pub(super) fn oldest_tick(&self) -> Option<u64> {
+    pub(super) fn oldest_session_tick(&self) -> Option<u64> {
         Some(self.oldest.load(Ordering::Acquire)).filter(|tick| *tick != NO_SESSION)
     }
 
     /// Publishes a batch that ends at `arrival`, before it is sent to `receivers` or acknowledged.
-    pub(crate) fn publish_batch(&self, arrival: u64, receivers: CoreMask) {
+    pub(crate) fn publish_batch_end_arrival(&self, arrival: u64, receivers: CoreMask) {
         for core in receivers.iter() {
             self.fanned_out[usize::from(core.0)].store(arrival, Ordering::Relaxed);
         }
-        self.publish(OwnerProgress { arrival, newest_event: arrival });
+        self.publish_progress(OwnerProgress { arrival, newest_event: arrival });
     }
 
-    pub(crate) fn publish(&self, progress: OwnerProgress) {
+    pub(crate) fn publish_progress(&self, progress: OwnerProgress) {
         self.newest_event.store(progress.newest_event, Ordering::Relaxed);
         self.publish_arrival(progress.arrival);
     }
@@ -89,13 +89,13 @@ impl OwnerStatus {
         self.arrival.store(arrival, Ordering::Release);
     }
 
-    pub(crate) fn arrival(&self) -> u64 {
+    pub(crate) fn published_arrival(&self) -> u64 {
         self.arrival.load(Ordering::Acquire)
     }
 
     /// Returns the owner's progress as `consumer_core` may use it, which has delivered this owner's events up to `delivered`.
     /// Returns `None` if more events are on their way to `consumer_core`.
-    pub(crate) fn progress_for(&self, consumer_core: CoreId, delivered: u64) -> Option<OwnerProgress> {
+    pub(crate) fn progress_if_reader_caught_up(&self, consumer_core: CoreId, delivered: u64) -> Option<OwnerProgress> {
         let arrival = self.arrival.load(Ordering::Acquire);
         let newest_event = self.newest_event.load(Ordering::Relaxed);
         let fanned_out = self.fanned_out[usize::from(consumer_core.0)].load(Ordering::Relaxed);
@@ -110,11 +110,11 @@ mod tests {
     #[test]
     fn progress_is_withheld_from_a_core_with_undelivered_events() {
         let status = OwnerStatus::default();
-        status.publish_batch(5, CoreMask::single(CoreId(1)));
-        status.publish_batch(8, CoreMask::single(CoreId(2)));
+        status.publish_batch_end_arrival(5, CoreMask::single(CoreId(1)));
+        status.publish_batch_end_arrival(8, CoreMask::single(CoreId(2)));
         status.publish_arrival(20);
         let progress = Some(OwnerProgress { arrival: 20, newest_event: 8 });
-        assert_eq!([0, 5].map(|delivered| status.progress_for(CoreId(1), delivered)), [None, progress]);
-        assert_eq!(status.progress_for(CoreId(3), 0), progress);
+        assert_eq!([0, 5].map(|delivered| status.progress_if_reader_caught_up(CoreId(1), delivered)), [None, progress]);
+        assert_eq!(status.progress_if_reader_caught_up(CoreId(3), 0), progress);
     }
 }

@@ -31,12 +31,16 @@ impl SimulatedDisk {
     }
 
     /// Gives the relays of a new machine the history in `database`.
-    pub(super) fn attach(machine: &mut SimEngine<Relay>, database: HistoryDatabase, now_ms: u64) -> Rc<RefCell<Self>> {
+    pub(super) fn attach_to_relays(
+        machine: &mut SimEngine<Relay>,
+        database: HistoryDatabase,
+        now_ms: u64,
+    ) -> Rc<RefCell<Self>> {
         let shared = Arc::clone(&machine.cores[0].protocol.shared);
         let relays = machine.cores.iter_mut().map(|core| &mut core.protocol);
-        let worker = ArchiveWorker::attach(database, relays, shared, Arc::default()).unwrap();
+        let worker = ArchiveWorker::attach_to_relays(database, relays, shared, Arc::default()).unwrap();
         let disk = Rc::new(RefCell::new(Self { worker, now_ms, pause: 0 }));
-        machine.set_background(disk.clone());
+        machine.set_background_thread(disk.clone());
         disk
     }
 
@@ -54,10 +58,10 @@ impl SimulatedDisk {
     }
 
     pub(super) fn set_failing(&mut self, fails: bool) {
-        self.worker.database().fail_commits(fails);
+        self.worker.database().set_commits_failing(fails);
     }
 
-    pub(super) fn stall(&mut self, iterations: u64) {
+    pub(super) fn stall_for_iterations(&mut self, iterations: u64) {
         self.pause = iterations;
     }
 }
@@ -69,13 +73,13 @@ impl BackgroundThread<RelayMail> for SimulatedDisk {
             self.pause -= 1;
         } else {
             self.worker.step(self.now_ms, &mut |core, mail| answers.push((core, mail)));
-            self.pause = if random.chance(1, 20) { random.below(30) } else { random.below(2) };
+            self.pause = if random.is_true_with_odds(1, 20) { random.number_below(30) } else { random.number_below(2) };
         }
         answers
     }
 
     fn has_work(&self) -> bool {
-        self.worker.waiting_requests() > 0
+        self.worker.waiting_request_count() > 0
     }
 }
 
@@ -84,8 +88,8 @@ fn a_stalled_disk_holds_publishers_back_and_lets_consumers_subscribe() {
     let mut random = Random(1);
     let limits = Limits { write_queue_bytes_max: 64 << 10, ..Limits::default() };
     let mut machine = simulated_relays(2, &limits, &mut random);
-    let disk = SimulatedDisk::attach(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
-    disk.borrow_mut().stall(u64::MAX);
+    let disk = SimulatedDisk::attach_to_relays(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
+    disk.borrow_mut().stall_for_iterations(u64::MAX);
     let mut run =
         |machine: &mut SimEngine<Relay>| (0..100).for_each(|turn| machine.run_iteration(turn % 2, &mut random));
     let event = |seq: usize| {
@@ -101,7 +105,7 @@ fn a_stalled_disk_holds_publishers_back_and_lets_consumers_subscribe() {
     assert!(opening.contains(": live") && !opening.contains("data:"), "{opening}");
     assert!(posts.iter().all(|post| machine.socket(*post).unwrap().answers.is_empty()));
     assert!(machine.cores.iter().all(|core| core.protocol.ingest.has_batches_to_send()), "there is no backpressure");
-    disk.borrow_mut().stall(0);
+    disk.borrow_mut().stall_for_iterations(0);
     machine.run_until_idle(&mut random);
     assert!(posts.iter().all(|post| machine.socket(*post).unwrap().answers[0].status == 202));
     assert_eq!(received(&mut machine).unwrap().matches("data:").count(), posts.len());
@@ -112,8 +116,8 @@ fn clients_that_hang_up_cannot_queue_unlimited_work_for_a_stalled_disk() {
     for line in ["DELETE /history?session=s", "GET /history"] {
         let mut random = Random(1);
         let mut machine = simulated_relays(1, &Limits::default(), &mut random);
-        let disk = SimulatedDisk::attach(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
-        disk.borrow_mut().stall(u64::MAX);
+        let disk = SimulatedDisk::attach_to_relays(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
+        disk.borrow_mut().stall_for_iterations(u64::MAX);
         let mut refused = 0;
         for _ in 0..20 {
             let client = machine.connect(0, SimRequest::new(line, ""));
@@ -121,9 +125,9 @@ fn clients_that_hang_up_cannot_queue_unlimited_work_for_a_stalled_disk() {
             refused += machine.socket(client).unwrap().answers.iter().filter(|answer| answer.status == 503).count();
             machine.disconnect(client);
         }
-        assert_eq!(disk.borrow().worker.waiting_requests(), 8, "{line}");
+        assert_eq!(disk.borrow().worker.waiting_request_count(), 8, "{line}");
         assert_eq!(refused, if line.starts_with("DELETE") { 12 } else { 0 });
-        disk.borrow_mut().stall(0);
+        disk.borrow_mut().stall_for_iterations(0);
         machine.run_until_idle(&mut random);
         let client = machine.connect(0, SimRequest::new(line, ""));
         machine.run_until_idle(&mut random);
@@ -136,7 +140,7 @@ fn an_agent_that_lags_while_its_command_is_stored_gets_the_command_once() {
     let mut random = Random(1);
     let limits = Limits { write_queue_bytes_max: 64 << 10, ..Limits::default() };
     let mut machine = simulated_relays(1, &limits, &mut random);
-    let disk = SimulatedDisk::attach(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
+    let disk = SimulatedDisk::attach_to_relays(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
     let envelope = r#""aep":"0.1","time":"2026-01-01T00:00:00Z","source":"x","agent":"a","session":"s""#;
     let event = |seq: usize, bytes: usize| {
         format!(r#"{{{envelope},"type":"run.started","id":"e{seq}","seq":{seq},"pad":"{}"}}"#, "x".repeat(bytes))
@@ -144,7 +148,7 @@ fn an_agent_that_lags_while_its_command_is_stored_gets_the_command_once() {
     let hello = r#"{"type":"hello","versions":["0.1"],"role":"both","identity":{"agent":"a"},
                     "capabilities":{"control":{"accepts":["control.cancel"]}}}"#;
     let subscribe = r#"{"type":"subscribe","id":"all","filter":{},"cursor":"now"}"#;
-    let [agent, sender] = [0, 0].map(|core| machine.connect(core, SimRequest::upgrade("/socket")));
+    let [agent, sender] = [0, 0].map(|core| machine.connect(core, SimRequest::websocket_upgrade("/socket")));
     machine.socket(agent).unwrap().inbox.extend([hello.into(), event(0, 1).into(), subscribe.into()]);
     machine.socket(sender).unwrap().inbox.push_back(hello.into());
     machine.run_until_idle(&mut random);
@@ -163,13 +167,13 @@ fn an_agent_that_lags_while_its_command_is_stored_gets_the_command_once() {
     machine.socket(agent).unwrap().window = 0;
     machine.connect(0, publish_request(first.clone().into()));
     assert!(run(&mut machine) > first.len(), "the agent fell behind too early");
-    disk.borrow_mut().stall(u64::MAX);
+    disk.borrow_mut().stall_for_iterations(u64::MAX);
     machine.connect(0, publish_request(second.clone().into()));
     let queued = run(&mut machine);
     let command = format!(r#"{{{envelope},"type":"control.cancel","id":"c"}}"#);
     machine.socket(sender).unwrap().inbox.push_back(command.clone().into());
     assert!(run(&mut machine) > queued + command.len(), "the command waits for the disk");
-    disk.borrow_mut().stall(0);
+    disk.borrow_mut().stall_for_iterations(0);
     assert!(run(&mut machine) < queued + second.len(), "the agent did not fall behind");
     machine.run_until_idle(&mut random);
     let received = String::from_utf8_lossy(&machine.socket(agent).unwrap().received);
@@ -180,7 +184,7 @@ fn an_agent_that_lags_while_its_command_is_stored_gets_the_command_once() {
 fn a_session_takes_new_events_while_its_old_ones_are_being_erased() {
     let mut random = Random(1);
     let mut machine = simulated_relays(2, &Limits::default(), &mut random);
-    let disk = SimulatedDisk::attach(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
+    let disk = SimulatedDisk::attach_to_relays(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
     let event = |seq: usize| {
         let envelope = r#""aep":"0.1","type":"run.started","time":"2026-01-01T00:00:00Z","source":"x","agent":"a""#;
         format!(r#"{{{envelope},"id":"e{seq}","session":"s","seq":{seq}}}"#)

@@ -11,7 +11,7 @@ use crate::relay::shared::budgets::Budgets;
 
 const EVENTS: usize = 40;
 /// Enough for one event to exceed an iteration's budget.
-const SUBSCRIPTIONS: usize = 2 * Budgets::tiny().looks;
+const SUBSCRIPTIONS: usize = 2 * Budgets::tiny_for_simulation().looks;
 
 const HELLO: &str = r#"{"type":"hello","versions":["0.1"],"role":"both","identity":{"agent":"a"}}"#;
 
@@ -23,7 +23,7 @@ fn event_json(number: usize) -> String {
     )
 }
 
-fn send_texts(machine: &mut SimEngine<Relay>, at: SimConn, texts: impl IntoIterator<Item = String>) {
+fn send_websocket_messages(machine: &mut SimEngine<Relay>, at: SimConn, texts: impl IntoIterator<Item = String>) {
     machine.socket(at).unwrap().inbox.extend(texts.into_iter().map(String::into_bytes));
 }
 
@@ -52,16 +52,16 @@ fn a_client_with_many_subscriptions_does_not_block_others() {
     for (seed, cores) in (0..30).zip([1, 2, 4].into_iter().cycle()) {
         let mut random = Random(seed);
         let mut machine = simulated_relays(cores, &Limits::default(), &mut random);
-        let [many, one, bystander] = [(); 3].map(|()| machine.connect(0, SimRequest::upgrade("/socket")));
+        let [many, one, bystander] = [(); 3].map(|()| machine.connect(0, SimRequest::websocket_upgrade("/socket")));
         for at in [many, one, bystander] {
-            send_texts(&mut machine, at, [HELLO.into()]);
+            send_websocket_messages(&mut machine, at, [HELLO.into()]);
         }
         // Many identical filters, and as many distinct filters that also match everything.
         let same = (0..SUBSCRIPTIONS).map(|n| format!(r#"{{"type":"subscribe","id":"{n}","filter":{{}}}}"#));
         let other = (0..SUBSCRIPTIONS)
             .map(|n| format!(r#"{{"type":"subscribe","id":"o{n}","filter":{{"epoch":[0,{}]}}}}"#, n + 1));
-        send_texts(&mut machine, many, same.chain(other));
-        send_texts(&mut machine, one, [r#"{"type":"subscribe","id":"a"}"#.into()]);
+        send_websocket_messages(&mut machine, many, same.chain(other));
+        send_websocket_messages(&mut machine, one, [r#"{"type":"subscribe","id":"a"}"#.into()]);
         machine.run_until_idle(&mut random);
         let _hellos = (
             take_received_text(&mut machine, many),
@@ -75,7 +75,7 @@ fn a_client_with_many_subscriptions_does_not_block_others() {
         let mut to_many = Vec::new();
         let mut to_one = Vec::new();
         while to_one.len() < EVENTS {
-            send_texts(&mut machine, bystander, [r#"{"type":"ping","t":1}"#.into()]);
+            send_websocket_messages(&mut machine, bystander, [r#"{"type":"ping","t":1}"#.into()]);
             for core in 0..cores {
                 machine.run_iteration(core, &mut random);
             }

@@ -23,7 +23,7 @@ const FILTERS: [&[&str]; 3] =
 
 fn principal(name: &str, filters: &[&str]) -> Arc<Principal> {
     let text = format!("[{}]", filters.join(",")).replace('@', name);
-    let list = GrantList::parse_filters(json::scan(text.as_bytes()).unwrap().root).unwrap();
+    let list = GrantList::parse_publish_or_command_grants(json::scan(text.as_bytes()).unwrap().root).unwrap();
     let activity =
         Arc::new(ActivityGrants { publish: list.clone(), read: list.clone(), command: list, ..Default::default() });
     Arc::new(Principal {
@@ -53,32 +53,32 @@ fn send_text(machine: &mut SimEngine<Relay>, at: SimConn, text: String) {
 /// Returns everything that each client received, with the name of its principal.
 fn run_seed(seed: u64) -> Vec<(&'static str, String)> {
     let mut random = Random(seed);
-    let cores = random.pick(&[1, 2, 4]);
-    let limits = Limits { buffer_events_max: 3, sessions_max: 4 + random.index(3), ..Limits::default() };
+    let cores = random.pick_one(&[1, 2, 4]);
+    let limits = Limits { buffer_events_max: 3, sessions_max: 4 + random.index_below(3), ..Limits::default() };
     let mut machine = simulated_relays(cores, &limits, &mut random);
     let positions = NAMES.map(|name| format!(r#"{{"session":"{name}0","seq":0}},{{"session":"{name}1","seq":0}}"#));
     let positions = format!("[{}]", positions.join(","));
     let mut clients = Vec::new();
     let mut sockets = [None; 3];
     for step in 0..300 {
-        let own = random.index(3);
-        let core = random.index(cores);
+        let own = random.index_below(3);
+        let core = random.index_below(cores);
         let name = NAMES[own];
         let by = principal(NAMES[own], FILTERS[own]);
-        let target = if random.chance(1, 3) { random.pick(&NAMES) } else { name };
-        let filter = random.pick(&["{}", r#"{"agent":"@"}"#, r#"{"session":"@0"}"#]).replace('@', target);
+        let target = if random.is_true_with_odds(1, 3) { random.pick_one(&NAMES) } else { name };
+        let filter = random.pick_one(&["{}", r#"{"agent":"@"}"#, r#"{"session":"@0"}"#]).replace('@', target);
         let socket = *sockets[own].get_or_insert_with(|| {
-            let at = machine.connect(core, SimRequest::upgrade("/socket").with_principal(&by));
+            let at = machine.connect(core, SimRequest::websocket_upgrade("/socket").with_principal(&by));
             send_text(&mut machine, at, format!(r#"{{"type":"hello","versions":["0.1"],"identity":{{"agent":"{name}"}},"capabilities":{{"control":{{"accepts":["control.cancel"]}}}}}}"#));
             clients.push((name, at));
             at
         });
-        let from = random.pick(&["[]", "\"all\"", &positions]);
+        let from = random.pick_one(&["[]", "\"all\"", &positions]);
         let stream = SimRequest::new(
             &format!("GET /stream?filter={}&from={}", percent_encode(&filter), percent_encode(from.trim_matches('"'))),
             "",
         );
-        match random.below(24) {
+        match random.number_below(24) {
             0..=2 => clients.push((
                 name,
                 machine.connect(core, publish_request(event_json(name, target, step).into()).with_principal(&by)),
@@ -91,8 +91,8 @@ fn run_seed(seed: u64) -> Vec<(&'static str, String)> {
                 format!(r#"{{"type":"subscribe","id":{step},"filter":{filter},"from":{from}}}"#),
             ),
             9 => send_text(&mut machine, socket, r#"{"type":"roster"}"#.to_owned()),
-            10 => machine.socket(random.pick(&clients).1).unwrap().window = random.pick(&[0, 100, 1 << 20]),
-            11 if random.chance(1, 3) => {
+            10 => machine.socket(random.pick_one(&clients).1).unwrap().window = random.pick_one(&[0, 100, 1 << 20]),
+            11 if random.is_true_with_odds(1, 3) => {
                 let core = &mut machine.cores[socket.core];
                 if core.protocol.clients.get(socket.conn).is_some() {
                     core.protocol.on_token_lapse(&mut core.out, socket.conn, TokenLapse::Expired);
@@ -102,11 +102,11 @@ fn run_seed(seed: u64) -> Vec<(&'static str, String)> {
             _ => machine.run_iteration(core, &mut random),
         }
     }
-    disconnect_and_collect(machine, random, clients)
+    disconnect_and_collect_received(machine, random, clients)
 }
 
 /// Disconnects the clients and returns what they received. Checks that the relay keeps nothing of them.
-fn disconnect_and_collect(
+fn disconnect_and_collect_received(
     mut machine: SimEngine<Relay>,
     mut random: Random,
     clients: Vec<(&'static str, SimConn)>,
@@ -146,7 +146,7 @@ fn no_byte_of_one_principal_reaches_another() {
 }
 
 #[test]
-fn equal_grants_share_a_class_and_other_grants_are_not_examined() {
+fn equal_grants_share_a_delivery_class_and_unrelated_classes_are_not_candidates() {
     let mut random = Random(0);
     let mut machine = simulated_relays(1, &Limits::default(), &mut random);
     for index in 0..200 {
@@ -159,8 +159,8 @@ fn equal_grants_share_a_class_and_other_grants_are_not_examined() {
     let relay = &machine.cores[0].protocol;
     let text = event_json("x", "n7-", 0);
     let mut found = Vec::new();
-    let classes = relay.fanout.consumers().classes();
-    classes.collect_candidates(
+    let classes = relay.fanout.consumers().delivery_classes();
+    classes.collect_candidate_classes(
         &Parser::lenient(relay.shared.fingerprinter.clone()).parse(text.as_bytes()).unwrap(),
         &mut found,
     );

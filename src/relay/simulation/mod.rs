@@ -26,7 +26,7 @@ use super::shared::budgets::Budgets;
 use super::{Relay, Shared};
 use crate::limits::Limits;
 use crate::ops::metrics::Metrics;
-use crate::protocol::owners::Owners;
+use crate::protocol::core_ownership::Owners;
 use crate::protocol::simulation::for_each_seed;
 use crate::protocol::simulation::machine::SimEngine;
 use crate::protocol::simulation::random::Random;
@@ -39,9 +39,9 @@ const STEPS: usize = 400;
 fn simulated_relays(cores: usize, limits: &Limits, random: &mut Random) -> SimEngine<Relay> {
     // Reconnect delays do not come from the seed.
     let mut shared = Shared::new(Limits { retry_spread: std::time::Duration::ZERO, ..limits.clone() }, cores, true);
-    shared.budgets = Budgets::tiny();
-    shared.owners = Owners::with_keys(cores, (random.next(), random.next()));
-    shared.instance = format!("{:x}", shared.owners.keys().0);
+    shared.budgets = Budgets::tiny_for_simulation();
+    shared.owners = Owners::with_keys(cores, (random.next_u64(), random.next_u64()));
+    shared.instance = format!("{:x}", shared.owners.hash_keys().0);
     let shared = Arc::new(shared);
     let metrics = Metrics::new(cores);
     SimEngine::new(cores, limits, Relay::check_invariants, |core| {
@@ -77,7 +77,7 @@ fn run_seed_in_world(create: fn(u64, usize) -> World, seed: u64) -> u64 {
         world.check_all();
         world.disconnect_all();
         world.machine.cores.iter().for_each(|core| core.protocol.check_empty());
-        let shared = world.shared();
+        let shared = world.shared_state();
         assert_eq!(
             shared.counts.judgements.load(std::sync::atomic::Ordering::Relaxed),
             0,
@@ -131,8 +131,8 @@ fn a_drain_during_commands_and_evictions_loses_nothing() {
         if seed.is_multiple_of(2) {
             world.send_commands_when_idle();
         }
-        world.drain();
-        world.check_reference_consumer();
+        world.shut_down_and_check_responses();
+        world.check_witness_received_everything();
     });
 }
 
@@ -146,7 +146,7 @@ fn the_session_cap_evicts_exactly_the_least_recently_written() {
         let mut written: Vec<usize> = Vec::new();
         let mut random = Random(seed);
         for _ in 0..60 {
-            let session = random.index(world.sessions.len());
+            let session = random.index_below(world.sessions.len());
             world.post_one_event(session);
             world.run_until_idle();
             written.retain(|other| *other != session);
@@ -169,7 +169,7 @@ fn a_connection_start_time_follows_the_wall_clock() {
     let mut machine = simulated_relays(1, &Limits::default(), &mut Random(0));
     for (seconds, since) in [(784_111_777, "1994-11-06T08:49:37Z"), (951_782_400, "2000-02-29T00:00:00Z")] {
         machine.cores[0].out.time_of_day = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-        let at = machine.connect(0, SimRequest::upgrade("/socket"));
+        let at = machine.connect(0, SimRequest::websocket_upgrade("/socket"));
         let connected = machine.cores[0].protocol.clients.get(at.conn).unwrap().since;
         assert_eq!(humantime::format_rfc3339_seconds(connected).to_string(), since);
     }
@@ -183,7 +183,8 @@ fn a_claim_ended_and_renewed_in_one_iteration_stays_active() {
         let mut random = Random(seed);
         let limits = Limits { claims_per_connection_max: 1, ..Limits::default() };
         let mut machine = simulated_relays(cores, &limits, &mut random);
-        let [emitter, sender] = [0, cores - 1].map(|core| machine.connect(core, SimRequest::upgrade("/socket")));
+        let [emitter, sender] =
+            [0, cores - 1].map(|core| machine.connect(core, SimRequest::websocket_upgrade("/socket")));
         let hello = r#"{"type":"hello","versions":["0.1"],"role":"both","identity":{"agent":"a"},"capabilities":{"control":{"accepts":["control.cancel"]}}}"#;
         let event = |id: &str, kind: &str, session: &str, seq: &str| {
             format!(
@@ -218,7 +219,7 @@ fn the_simulation_moves_connections_between_cores() {
     let moves = |seed| {
         let mut world = World::new(seed, 4);
         world.run(STEPS);
-        world.machine.move_count()
+        world.machine.migration_count()
     };
     let total: usize = (0..10).map(moves).sum();
     assert!(total >= 10, "only {total} connections moved");

@@ -24,7 +24,7 @@ impl World {
     /// Runs all checks. The relays must be idle, and all clients must have read their input.
     pub(super) fn check_all(&mut self) {
         let held = self.buffered_events();
-        let arrivals = self.check_reference_consumer();
+        let arrivals = self.check_witness_received_everything();
         for index in 1..self.clients.len() {
             let client = &self.clients[index];
             self.check_duplicates(index, client, &arrivals);
@@ -35,15 +35,19 @@ impl World {
             self.check_gap_notices(index, client, &arrivals);
         }
         let sessions: u64 = self.machine.cores.iter().map(|core| core.protocol.metrics.sessions.value()).sum();
-        assert_eq!(sessions, self.shared().sessions() as u64, "the session count does not match the stored sessions");
+        assert_eq!(
+            sessions,
+            self.shared_state().sessions() as u64,
+            "the session count does not match the stored sessions"
+        );
         let written: HashSet<usize> = arrivals.counts.keys().filter_map(|event| self.sent[*event].session).collect();
-        let max = self.shared().limits.sessions_max;
+        let max = self.shared_state().limits.sessions_max;
         let allowed = written.len().min(max) as u64;
         assert!(sessions == allowed || self.cramped && sessions < allowed, "{sessions} sessions of {allowed}");
     }
 
     /// Checks that the witness received each event as often as it was accepted, and each session's in order.
-    pub(super) fn check_reference_consumer(&self) -> ArrivalOrder {
+    pub(super) fn check_witness_received_everything(&self) -> ArrivalOrder {
         let mut arrivals = ArrivalOrder { counts: HashMap::new(), places: HashMap::new() };
         let mut last: HashMap<usize, (u64, usize)> = HashMap::new();
         for (place, event) in self.clients[WITNESS].received_events().enumerate() {
@@ -171,7 +175,7 @@ impl World {
             );
         }
         let never_ended = client.subs.iter().all(|sub| !sub.ended);
-        if never_ended && last.len() <= self.shared().limits.sessions_max {
+        if never_ended && last.len() <= self.shared_state().limits.sessions_max {
             for (session, seq) in last {
                 let named = delivered.iter().any(|(_, named, at)| *named == session && *at == seq);
                 assert!(
@@ -279,7 +283,7 @@ impl World {
     }
 
     fn has_forgotten_sessions(&self) -> bool {
-        self.machine.cores.iter().any(|core| core.protocol.owner.directory().forgotten_arrival() > 0)
+        self.machine.cores.iter().any(|core| core.protocol.owner.directory().highest_forgotten_arrival() > 0)
     }
 
     /// Checks that gap notices are sent only for real gaps, and before the events that follow them.

@@ -29,7 +29,7 @@ fn other_requests_do_not_advance_a_blocked_replay() {
         let mut random = Random(seed);
         let mut machine = simulated_relays(cores, &Limits::default(), &mut random);
         publish_events(&mut machine, cores - 1);
-        let at = machine.connect(0, SimRequest::upgrade("/socket"));
+        let at = machine.connect(0, SimRequest::websocket_upgrade("/socket"));
         send_text(&mut machine, at, r#"{"type":"hello","versions":["0.1"],"role":"both","identity":{"agent":"b"}}"#);
         machine.run_until_idle(&mut random);
 

@@ -30,11 +30,11 @@ impl ReplyWindowFixture {
     }
 
     fn add_disk(&mut self) -> Rc<RefCell<SimulatedDisk>> {
-        SimulatedDisk::attach(&mut self.machine, SimulatedDisk::empty_database(FOREVER), 1)
+        SimulatedDisk::attach_to_relays(&mut self.machine, SimulatedDisk::empty_database(FOREVER), 1)
     }
 
     fn connect(&mut self) -> SimConn {
-        let client = self.machine.connect(0, SimRequest::upgrade("/socket"));
+        let client = self.machine.connect(0, SimRequest::websocket_upgrade("/socket"));
         self.send(client, &json!({"type": "hello", "versions": ["0.1"], "role": "both", "identity": {"agent": "a"}}));
         self.run_until_idle();
         assert_eq!(self.receive(client).len(), 1);
@@ -69,7 +69,7 @@ impl ReplyWindowFixture {
         self.machine.run_until_idle(&mut self.random);
     }
 
-    fn disconnect_and_check(&mut self, clients: &[SimConn]) {
+    fn disconnect_and_assert_empty(&mut self, clients: &[SimConn]) {
         clients.iter().for_each(|client| _ = self.machine.disconnect(*client));
         self.run_until_idle();
         self.machine.cores.iter().for_each(|core| core.protocol.check_empty());
@@ -91,11 +91,11 @@ fn ping_json(id: usize) -> Value {
 fn random_message(random: &mut Random, id: usize) -> (Value, Option<&'static str>) {
     let request = |kind| json!({"type": kind, "id": id.to_string(), "filter": {"session": "none"}});
     let mut event = event_json(id, id);
-    if random.chance(1, 10) {
+    if random.is_true_with_odds(1, 10) {
         // Large enough to be parsed in a later iteration.
         event["data"] = json!({"text": "x".repeat(3000)});
     }
-    match random.below(24) {
+    match random.number_below(24) {
         0 => (request("subscribe"), Some("subscribed")),
         1 => (request("unsubscribe"), Some("unsubscribed")),
         2 => (request("roster"), Some("roster")),
@@ -127,8 +127,9 @@ fn replies_keep_their_order_and_a_pong_follows_the_buffering_of_all_earlier_even
             if expected.peek().is_none() {
                 break;
             }
-            let core = setup.random.index(cores);
-            let admits = setup.random.pick(&[Admits::Nothing, Admits::Little, Admits::Everything, Admits::Everything]);
+            let core = setup.random.index_below(cores);
+            let admits =
+                setup.random.pick_one(&[Admits::Nothing, Admits::Little, Admits::Everything, Admits::Everything]);
             setup.machine.cores[core].out.admits = admits;
             setup.machine.run_iteration_under_load(core, &mut setup.random);
             for reply in setup.receive(client) {
@@ -143,7 +144,7 @@ fn replies_keep_their_order_and_a_pong_follows_the_buffering_of_all_earlier_even
             }
         }
         assert_eq!(expected.next(), None, "a request got no reply");
-        setup.disconnect_and_check(&[client]);
+        setup.disconnect_and_assert_empty(&[client]);
     });
 }
 
@@ -152,7 +153,7 @@ fn a_publisher_is_read_until_its_reply_window_is_full() {
     let mut setup = ReplyWindowFixture::new(1, 1, 8 << 20);
     let disk = setup.add_disk();
     let client = setup.connect();
-    disk.borrow_mut().stall(u64::MAX);
+    disk.borrow_mut().stall_for_iterations(u64::MAX);
     let count = WINDOW_REPLIES as usize + 10;
     for id in 0..count {
         setup.send(client, &event_json(id, 0));
@@ -160,7 +161,7 @@ fn a_publisher_is_read_until_its_reply_window_is_full() {
     }
     setup.run(1000);
     assert_eq!((setup.unread_message_count(client), setup.receive(client).len()), (2 * 10, 0));
-    disk.borrow_mut().stall(0);
+    disk.borrow_mut().stall_for_iterations(0);
     setup.run_until_idle();
     let pongs: Vec<_> = (0..count).map(|id| json!({"type": "pong", "t": id})).collect();
     assert_eq!(setup.receive(client), pongs);
@@ -171,7 +172,7 @@ fn each_publisher_gets_one_pending_reply_when_the_cores_reply_window_is_full() {
     let mut setup = ReplyWindowFixture::new(1, 1, 64 << 10);
     let disk = setup.add_disk();
     let clients = [setup.connect(), setup.connect()];
-    disk.borrow_mut().stall(u64::MAX);
+    disk.borrow_mut().stall_for_iterations(u64::MAX);
     for (session, client) in clients.into_iter().enumerate() {
         setup.send(client, &event_json(session, session));
         (0..100).for_each(|id| setup.send(client, &ping_json(id)));
@@ -180,10 +181,10 @@ fn each_publisher_gets_one_pending_reply_when_the_cores_reply_window_is_full() {
     assert!((70..90).contains(&setup.unread_message_count(clients[0])), "4 KiB hold about 20 pongs");
     assert_eq!(setup.unread_message_count(clients[1]), 99);
     setup.machine.disconnect(clients[0]);
-    disk.borrow_mut().stall(0);
+    disk.borrow_mut().stall_for_iterations(0);
     setup.run_until_idle();
     assert_eq!(setup.receive(clients[1]).len(), 100);
-    setup.disconnect_and_check(&clients[1..]);
+    setup.disconnect_and_assert_empty(&clients[1..]);
 }
 
 #[test]
@@ -194,7 +195,7 @@ fn a_failed_write_confirms_nothing_and_disconnects_only_publishers_with_unconfir
     setup.send(confirmed, &event_json(0, 0));
     setup.send(confirmed, &ping_json(0));
     setup.run_until_idle();
-    disk.borrow_mut().stall(u64::MAX);
+    disk.borrow_mut().stall_for_iterations(u64::MAX);
     for id in 1..5 {
         setup.send(unconfirmed, &event_json(id, 1));
         setup.send(unconfirmed, &ping_json(id));
@@ -202,10 +203,10 @@ fn a_failed_write_confirms_nothing_and_disconnects_only_publishers_with_unconfir
     setup.send(unconfirmed, &json!({"type": "subscribe", "id": "held"}));
     setup.run(100);
     disk.borrow_mut().set_failing(true);
-    disk.borrow_mut().stall(0);
+    disk.borrow_mut().stall_for_iterations(0);
     setup.run_until_idle();
     let kinds: Vec<_> = setup.receive(unconfirmed).iter().map(|message| message["type"].clone()).collect();
     assert_eq!(kinds, ["closing"]);
     assert!(!setup.machine.socket(confirmed).unwrap().is_closing());
-    setup.disconnect_and_check(&[confirmed, unconfirmed]);
+    setup.disconnect_and_assert_empty(&[confirmed, unconfirmed]);
 }

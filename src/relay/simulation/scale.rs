@@ -13,7 +13,7 @@ use super::{percent_encode, publish_request};
 use crate::limits::Limits;
 use crate::ops::metrics::Metrics;
 use crate::protocol::Protocol;
-use crate::protocol::owners::Owners;
+use crate::protocol::core_ownership::Owners;
 use crate::protocol::simulation::machine::{SimConn, SimEngine};
 use crate::protocol::simulation::random::Random;
 use crate::protocol::simulation::socket::SimRequest;
@@ -46,21 +46,21 @@ impl ScaleWorld {
         };
         let mut random = Random(seed);
         let mut shared = Shared::new(limits.clone(), CORES, false);
-        shared.owners = Owners::with_keys(CORES, (random.next(), random.next()));
+        shared.owners = Owners::with_keys(CORES, (random.next_u64(), random.next_u64()));
         let shared = Arc::new(shared);
         let metrics = Metrics::new(CORES);
         let relay = |core| Relay::new(core, Arc::clone(&shared), metrics.core(usize::from(core.0)));
         Self { random, machine: SimEngine::new(CORES, &limits, |_| {}, relay), sessions, peak_bytes: 0 }
     }
 
-    fn counted_bytes(&self) -> usize {
+    fn reserved_bytes_on_all_cores(&self) -> usize {
         self.machine.cores.iter().map(|core| core.protocol.metrics.remembered_bytes.value() as usize).sum()
     }
 
     /// Runs one iteration of every core. Returns whether work is left.
     fn step(&mut self) -> bool {
-        self.peak_bytes = self.peak_bytes.max(self.counted_bytes());
-        self.machine.exchange_mail(&mut self.random)
+        self.peak_bytes = self.peak_bytes.max(self.reserved_bytes_on_all_cores());
+        self.machine.run_mail_only_iteration(&mut self.random)
     }
 
     fn run_until_idle(&mut self) {
@@ -83,7 +83,7 @@ impl ScaleWorld {
         for (index, cursor) in cursors.iter().enumerate() {
             let filter = percent_encode(&format!(r#"{{"session":"{}"}}"#, session_name(index % self.sessions)));
             let request = SimRequest::new(&format!("GET /stream?cursor={cursor}&filter={filter}"), "");
-            streams.push(self.machine.connect(self.random.index(CORES), request));
+            streams.push(self.machine.connect(self.random.index_below(CORES), request));
             if streams.len().is_multiple_of(CORES * ACCEPTS_PER_ITERATION) {
                 self.step();
             }
@@ -133,7 +133,7 @@ fn resume_after_a_restart(consumers: usize) -> [usize; 3] {
     let streams = world.connect(&vec!["now".to_owned(); consumers]);
     world.publish(0);
     let cursors = world.expect_event(&streams, 0);
-    let before = world.counted_bytes();
+    let before = world.reserved_bytes_on_all_cores();
     // The consumers never read this event, so each must get it from the snapshot.
     world.publish(1);
     let saved = world.into_snapshot();
@@ -145,7 +145,7 @@ fn resume_after_a_restart(consumers: usize) -> [usize; 3] {
     world.expect_event(&streams, 1);
     world.publish(2);
     world.expect_event(&streams, 2);
-    [before, world.peak_bytes, world.counted_bytes()]
+    [before, world.peak_bytes, world.reserved_bytes_on_all_cores()]
 }
 
 #[test]

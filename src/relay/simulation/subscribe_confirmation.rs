@@ -24,7 +24,7 @@ fn is_confirmed_without_the_other_core(prelude: PriorAction) -> bool {
     let session_of = |core| (0..).map(|n| format!("s{n}")).find(|name| owners.owner_of(&**name) == core).unwrap();
     let local = session_of(CoreId(0));
     let remote = session_of(CoreId(1));
-    let client = machine.connect(0, SimRequest::upgrade("/socket"));
+    let client = machine.connect(0, SimRequest::websocket_upgrade("/socket"));
     machine.socket(client).unwrap().inbox.push_back(HELLO.into());
     machine.run_until_idle(&mut random);
     match prelude {

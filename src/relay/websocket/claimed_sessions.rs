@@ -6,16 +6,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::base::aged_map::AgedMap;
-use crate::base::footprint;
+use crate::base::memory_footprint;
 
 use crate::relay::mail::claim::Claimant;
 
 /// Returns the bytes that a claim uses, on its connection's core and on the owner together.
 fn claim_footprint(session: &str) -> usize {
     const FIXED: usize = AgedMap::<()>::ENTRY_BYTES
-        + footprint::table_entry_bytes::<(Arc<str>, Vec<Claimant>)>()
-        + footprint::allocation_bytes(size_of::<Claimant>());
-    FIXED + footprint::arc_str_bytes(session.len())
+        + memory_footprint::table_entry_bytes::<(Arc<str>, Vec<Claimant>)>()
+        + memory_footprint::allocation_bytes(size_of::<Claimant>());
+    FIXED + memory_footprint::arc_str_bytes(session.len())
 }
 
 #[derive(Debug, Default)]
@@ -90,7 +90,7 @@ impl ClaimedSessions {
         self.claimed.take_if(|claimed| claimed.sessions.is_empty());
     }
 
-    pub(super) fn is_restored(&self, session: &str) -> bool {
+    pub(super) fn is_claim_restored(&self, session: &str) -> bool {
         self.claimed.as_ref().is_some_and(|claimed| claimed.restored.contains(session))
     }
 
@@ -106,7 +106,7 @@ impl ClaimedSessions {
 
     /// Returns the claims from the serial number `number` on, oldest first, each with its number. Numbers do not
     /// change.
-    pub fn iter_from(&self, number: u64) -> impl Iterator<Item = (u64, &str)> {
+    pub fn iter_from_serial(&self, number: u64) -> impl Iterator<Item = (u64, &str)> {
         self.claimed.iter().flat_map(move |claimed| claimed.sessions.iter_by_age_from(number))
     }
 }
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     fn session_names(claimed: &ClaimedSessions) -> Vec<&str> {
-        claimed.iter_from(0).map(|(_, name)| name).collect()
+        claimed.iter_from_serial(0).map(|(_, name)| name).collect()
     }
 
     #[test]

@@ -76,7 +76,7 @@ impl WebSocketClients {
         let Some(client) = self.by_conn.get_mut(conn) else { return };
         self.shared.update_reserved_bytes(&self.metrics, 0, hello.footprint());
         self.shared.counts.parties.fetch_add(1, Ordering::Relaxed);
-        client.serial = hello.client_tag().map_or(0, |tag| self.shared.counts.siblings.connect(tag));
+        client.serial = hello.client_tag().map_or(0, |tag| self.shared.counts.siblings.record_connect(tag));
         client.hello = Some(Box::new(hello));
     }
 
@@ -95,7 +95,7 @@ impl WebSocketClients {
         Some(client)
     }
 
-    pub(in crate::relay) fn add_migrated(&mut self, conn: ConnId, client: WebSocketClient) {
+    pub(in crate::relay) fn add_migrated_client(&mut self, conn: ConnId, client: WebSocketClient) {
         self.shared.update_reserved_bytes(&self.metrics, 0, client.hello.as_ref().map_or(0, |hello| hello.footprint()));
         self.by_conn.insert(conn, client);
     }
@@ -138,7 +138,7 @@ impl WebSocketClients {
     }
 
     /// Returns whether the client has published since the last call.
-    pub fn take_published_flag(&mut self, conn: ConnId) -> bool {
+    pub fn take_has_published_flag(&mut self, conn: ConnId) -> bool {
         self.by_conn.get_mut(conn).is_some_and(|client| std::mem::take(&mut client.published))
     }
 
@@ -183,7 +183,7 @@ impl WebSocketClients {
         if let Some(hello) = &client.hello {
             self.shared.counts.parties.fetch_sub(1, Ordering::Relaxed);
             if let Some(tag) = hello.client_tag() {
-                self.shared.counts.siblings.disconnect(tag, client.serial);
+                self.shared.counts.siblings.record_disconnect(tag, client.serial);
             }
             self.shared.update_reserved_bytes(&self.metrics, hello.footprint(), 0);
         }
@@ -200,7 +200,7 @@ impl WebSocketClients {
     /// because the client's next event may claim one of the sessions again.
     pub(super) fn suspend_claims(&mut self, conn: ConnId, sent: &mut RelayMailQueue) {
         let Some(WebSocketClient { claims, suspended, .. }) = self.by_conn.get_mut(conn) else { return };
-        withdraw_claims(&self.shared, conn, claims.iter_from(0).map(|(_, session)| session), sent);
+        withdraw_claims(&self.shared, conn, claims.iter_from_serial(0).map(|(_, session)| session), sent);
         *suspended = std::mem::take(claims);
     }
 

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::time::SystemTime;
 
 use crate::base::excerpt::excerpt;
-use crate::base::footprint;
+use crate::base::memory_footprint;
 use crate::base::time::Deadline;
 use crate::wire::json::{self, ObjectWriter, Value};
 
@@ -161,7 +161,7 @@ impl WebSocketClient {
         {
             members.raw("instance", instance.text.as_bytes());
         }
-        let claims = self.claims.iter_from(0).map(|(_, session)| session);
+        let claims = self.claims.iter_from_serial(0).map(|(_, session)| session);
         let mut names =
             claims.filter(|session| session.len() <= DESCRIBED_BYTES_MAX).take(DESCRIBED_CLAIMS_MAX).peekable();
         if names.peek().is_some() {
@@ -171,7 +171,7 @@ impl WebSocketClient {
 
     /// Returns the template for the client's part of a list: one entry per claim in the roster, or one entry in `GET
     /// /connections`. Returns `None` if the client is not listed.
-    pub fn list_entry_template(
+    pub fn connection_list_entry_template(
         &self,
         list: ListKind,
         subscriptions: impl FnOnce() -> usize,
@@ -183,7 +183,7 @@ impl WebSocketClient {
                     return None;
                 }
                 let mut suffix = Vec::new();
-                hello.write_identity(&mut suffix);
+                hello.write_agent_and_instance(&mut suffix);
                 write_json_member(&mut suffix, "control", hello.control.as_str());
                 write_json_member(&mut suffix, "emits", hello.emits.as_deref());
                 suffix.push(b'}');
@@ -191,8 +191,8 @@ impl WebSocketClient {
             }
             ListKind::Connections => {
                 let mut head = format!("{{\"role\":\"{}\"", hello.role.as_str()).into_bytes();
-                hello.write_identity(&mut head);
-                let accepts = hello.control.declared_accepts().map(|accepts| accepts.text);
+                hello.write_agent_and_instance(&mut head);
+                let accepts = hello.control.declared_command_types().map(|accepts| accepts.text);
                 write_json_member(&mut head, "identity", hello.identity.as_deref().or(Some("null")));
                 write_json_member(&mut head, "accepts", accepts.or(Some("null")));
                 head.extend_from_slice(b",\"sessions\":[");
@@ -208,10 +208,10 @@ impl Hello {
     #[must_use]
     pub fn footprint(&self) -> usize {
         let verbatim = [&self.identity, &self.emits];
-        footprint::allocation_bytes(size_of::<Self>())
-            + verbatim.into_iter().flatten().map(|text| footprint::allocation_bytes(text.len())).sum::<usize>()
-            + self.control.as_str().map_or(0, |text| footprint::arc_str_bytes(text.len()))
-            + self.control.client_key().map_or(0, |key| footprint::arc_str_bytes(key.len()))
+        memory_footprint::allocation_bytes(size_of::<Self>())
+            + verbatim.into_iter().flatten().map(|text| memory_footprint::allocation_bytes(text.len())).sum::<usize>()
+            + self.control.as_str().map_or(0, |text| memory_footprint::arc_str_bytes(text.len()))
+            + self.control.client_key().map_or(0, |key| memory_footprint::arc_str_bytes(key.len()))
             + self.client.as_ref().map_or(0, |_| ClientTag::CONNECTED_BYTES + SiblingTable::CLIENT_BYTES)
     }
 
@@ -230,7 +230,7 @@ impl Hello {
 
     /// Returns an excerpt of the agent's name, for the log.
     #[must_use]
-    pub fn agent_excerpt(&self) -> Option<String> {
+    pub fn agent_name_for_log(&self) -> Option<String> {
         Some(excerpt(&self.agent_name()?))
     }
 
@@ -242,7 +242,7 @@ impl Hello {
         json::value_at(self.identity.as_deref()?, 0)?.non_null_member(name)
     }
 
-    fn write_identity(&self, out: &mut Vec<u8>) {
+    fn write_agent_and_instance(&self, out: &mut Vec<u8>) {
         for name in ["agent", "instance"] {
             write_json_member(out, name, self.identity_field(name).map(|value| value.text));
         }
@@ -317,7 +317,7 @@ mod tests {
                 r#"{{"type":"hello","versions":["0.1"],"role":"consumer","capabilities":{{"control":{{"accepts":{accepts}}}}}}}"#
             );
             let hello = Hello::parse(message.as_bytes()).unwrap();
-            assert_eq!(hello.control.accepts("control.cancel"), expected, "{accepts}");
+            assert_eq!(hello.control.accepts_command_type("control.cancel"), expected, "{accepts}");
         }
     }
 
@@ -337,7 +337,8 @@ mod tests {
         };
         client.claims.claim("s\"1");
         let entry_for = |list| {
-            let ListEntryTemplate { head, item, suffix, tail } = client.list_entry_template(list, || 3).unwrap();
+            let ListEntryTemplate { head, item, suffix, tail } =
+                client.connection_list_entry_template(list, || 3).unwrap();
             let mut entry = [&head, item.as_bytes()].concat();
             json::write_string(&mut entry, "s\"1");
             entry.extend([suffix, tail].concat());

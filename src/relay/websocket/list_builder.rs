@@ -41,7 +41,7 @@ impl ListPartQueue {
 
     /// Does up to `budget` units of work on the first request. Once it is complete, returns the requesting core and the
     /// part.
-    pub fn step(
+    pub fn continue_first_request(
         &mut self,
         clients: &ConnMap<WebSocketClient>,
         subscriptions: &dyn Fn(ConnId) -> usize,
@@ -49,7 +49,7 @@ impl ListPartQueue {
     ) -> Option<(CoreId, ListPart)> {
         let mut budget = ListWorkBudget(budget);
         let listing = self.asked.front_mut()?;
-        if !listing.step(clients, subscriptions, &mut budget) {
+        if !listing.continue_within_budget(clients, subscriptions, &mut budget) {
             return None;
         }
         self.asked.pop_front().map(ListPartBuilder::into_part)
@@ -134,7 +134,7 @@ impl ListPartBuilder {
     }
 
     /// Continues until the budget is spent. Returns whether the part is complete.
-    fn step(
+    fn continue_within_budget(
         &mut self,
         clients: &ConnMap<WebSocketClient>,
         subscriptions: &dyn Fn(ConnId) -> usize,
@@ -142,7 +142,7 @@ impl ListPartBuilder {
     ) -> bool {
         while budget.0 > 0 {
             if let Some(current) = self.current.take() {
-                self.current = self.continue_connection(clients, current, budget);
+                self.current = self.continue_connection_entries(clients, current, budget);
                 continue;
             }
             if self.slot >= clients.slot_count() {
@@ -152,21 +152,27 @@ impl ListPartBuilder {
             let found = clients.get_by_slot(self.slot);
             self.slot += 1;
             let Some((conn, client)) = found else { continue };
-            let Some(template) = client.list_entry_template(self.list, || subscriptions(conn)) else { continue };
+            let Some(template) = client.connection_list_entry_template(self.list, || subscriptions(conn)) else {
+                continue;
+            };
             // Building the template scans the whole hello, however little of it is listed.
             budget.spend(template.bytes().max(client.hello.as_ref().map_or(0, |hello| hello.footprint())));
-            self.current = self.begin_connection(conn, template);
+            self.current = self.begin_connection_entries(conn, template);
         }
         false
     }
 
     /// Begins a connection's entries. Returns `None` if even the text without claims does not fit.
-    fn begin_connection(&mut self, conn: ConnId, template: ListEntryTemplate) -> Option<ConnectionListProgress> {
+    fn begin_connection_entries(
+        &mut self,
+        conn: ConnId,
+        template: ListEntryTemplate,
+    ) -> Option<ConnectionListProgress> {
         let start = self.written.len();
         // A non-empty head also counts the comma before it.
         let bytes = template.head.len() + template.tail.len() + usize::from(!template.head.is_empty());
         if self.sizes.is_none() {
-            if !self.fits(start, bytes) {
+            if !self.connection_entry_fits(start, bytes) {
                 self.truncated = true;
                 return None;
             }
@@ -179,12 +185,12 @@ impl ListPartBuilder {
     }
 
     /// Returns whether `bytes` bytes for one connection fit at the offset `start`.
-    fn fits(&self, start: usize, bytes: usize) -> bool {
+    fn connection_entry_fits(&self, start: usize, bytes: usize) -> bool {
         bytes <= self.share && start + bytes <= self.bytes_max
     }
 
     /// Continues with a connection's claims. Returns `None` once the connection is finished.
-    fn continue_connection(
+    fn continue_connection_entries(
         &mut self,
         clients: &ConnMap<WebSocketClient>,
         mut current: ConnectionListProgress,
@@ -195,7 +201,7 @@ impl ListPartBuilder {
             return None;
         };
         let agent = self.grants.as_ref().and_then(|_| client.hello.as_ref()?.agent_name());
-        for (number, session) in client.claims.iter_from(current.next_claim) {
+        for (number, session) in client.claims.iter_from_serial(current.next_claim) {
             if budget.0 == 0 {
                 return Some(current);
             }
@@ -212,7 +218,7 @@ impl ListPartBuilder {
             budget.spend(self.scratch.len());
             let ListEntryTemplate { item, suffix, .. } = &current.template;
             let more = if is_listed { 1 + item.len() + self.scratch.len() + suffix.len() } else { 0 };
-            let fits = self.fits(current.start, current.bytes + more);
+            let fits = self.connection_entry_fits(current.start, current.bytes + more);
             if self.sizes.is_some() {
                 current.bytes += more;
                 if !fits {
@@ -291,12 +297,16 @@ mod tests {
     }
 
     /// Returns the requested part and the number of steps that it took.
-    fn build_part(clients: &ConnMap<WebSocketClient>, ask: ListPartRequest, bytes_max: usize) -> (ListPart, usize) {
+    fn build_list_part(
+        clients: &ConnMap<WebSocketClient>,
+        ask: ListPartRequest,
+        bytes_max: usize,
+    ) -> (ListPart, usize) {
         let mut listings = ListPartQueue::default();
         listings.push(FIRST, ask, bytes_max);
         for steps in 1.. {
             assert!(!listings.is_empty());
-            if let Some((to, part)) = listings.step(clients, &|_| 2, BUDGET) {
+            if let Some((to, part)) = listings.continue_first_request(clients, &|_| 2, BUDGET) {
                 assert_eq!(to, FIRST);
                 assert!(listings.is_empty());
                 return (part, steps);
@@ -312,14 +322,14 @@ mod tests {
         share: usize,
         bytes_max: usize,
     ) -> (String, bool) {
-        match build_part(clients, ListPartRequest::Entries { list, share }, bytes_max).0 {
+        match build_list_part(clients, ListPartRequest::Entries { list, share }, bytes_max).0 {
             ListPart::Entries { entries, truncated } => (String::from_utf8(entries).unwrap(), truncated),
             ListPart::Sizes(_) => panic!("sizes were not asked for"),
         }
     }
 
-    fn measure_sizes(clients: &ConnMap<WebSocketClient>, list: ListKind, bytes_max: usize) -> SizeHistogram {
-        match build_part(clients, ListPartRequest::Sizes(list), bytes_max).0 {
+    fn measure_entry_sizes(clients: &ConnMap<WebSocketClient>, list: ListKind, bytes_max: usize) -> SizeHistogram {
+        match build_list_part(clients, ListPartRequest::Sizes(list), bytes_max).0 {
             ListPart::Sizes(sizes) => *sizes,
             ListPart::Entries { .. } => panic!("entries were not asked for"),
         }
@@ -329,15 +339,15 @@ mod tests {
     fn each_step_stays_within_its_budget() {
         for list in [ListKind::Roster, ListKind::Connections] {
             for ask in [ListPartRequest::Sizes(list), ListPartRequest::Entries { list, share: usize::MAX }] {
-                let (_, steps) = build_part(&clients_with_claims(&[1000]), ask.clone(), usize::MAX);
+                let (_, steps) = build_list_part(&clients_with_claims(&[1000]), ask.clone(), usize::MAX);
                 assert!(steps >= 1000 / BUDGET, "{ask:?}: {steps} steps");
-                let (_, steps) = build_part(&clients_with_claims(&[0; 1000]), ask.clone(), usize::MAX);
+                let (_, steps) = build_list_part(&clients_with_claims(&[0; 1000]), ask.clone(), usize::MAX);
                 assert!(steps >= 1000 / BUDGET, "{ask:?}: {steps} steps");
             }
         }
         let mut one = ConnMap::default();
         one.insert(conn_id(999), client_with_claims("late", 1));
-        let (_, steps) = build_part(&one, ListPartRequest::Sizes(ListKind::Roster), usize::MAX);
+        let (_, steps) = build_list_part(&one, ListPartRequest::Sizes(ListKind::Roster), usize::MAX);
         assert!(steps >= 1000 / BUDGET, "empty slots should count against the budget");
     }
 
@@ -357,7 +367,7 @@ mod tests {
         for (list, written) in [(ListKind::Roster, roster), (ListKind::Connections, connections)] {
             // Every entry is counted with a comma.
             let enough = written.len() + 8;
-            let share = measure_sizes(&all, list, enough).per_connection_limit(enough);
+            let share = measure_entry_sizes(&all, list, enough).per_connection_limit(enough);
             assert_eq!(build_entries(&all, list, share, enough), (written, false));
         }
     }
@@ -367,7 +377,7 @@ mod tests {
         let all = clients_with_claims(&[1, 500, 2]);
         for list in [ListKind::Roster, ListKind::Connections] {
             for bytes_max in [460, 1000, 2000] {
-                let share = measure_sizes(&all, list, bytes_max).per_connection_limit(bytes_max);
+                let share = measure_entry_sizes(&all, list, bytes_max).per_connection_limit(bytes_max);
                 let (listed, truncated) = build_entries(&all, list, share, bytes_max);
                 assert!(truncated && listed.len() <= bytes_max && listed.len() > bytes_max / 2, "{listed}");
                 let listed: serde_json::Value = serde_json::from_str(&format!("[{listed}]")).unwrap();
@@ -410,11 +420,12 @@ mod tests {
             let mut listings = ListPartQueue::default();
             listings.push(FIRST, ListPartRequest::Entries { list, share: 100_000 }, 100_000);
             for _ in 0..4 {
-                assert!(listings.step(&all, &|_| 0, BUDGET).is_none());
+                assert!(listings.continue_first_request(&all, &|_| 0, BUDGET).is_none());
             }
             all.remove(conn_id(1));
             all.insert(ConnId { slot: 1, generation: 1 }, client_with_claims("stranger", 1));
-            let part = std::iter::repeat_with(|| listings.step(&all, &|_| 0, BUDGET)).flatten().next();
+            let part =
+                std::iter::repeat_with(|| listings.continue_first_request(&all, &|_| 0, BUDGET)).flatten().next();
             let Some((_, ListPart::Entries { entries, truncated: false })) = part else { panic!("{part:?}") };
             let listed: serde_json::Value = serde_json::from_slice(&[b"[", &entries[..], b"]"].concat()).unwrap();
             let agents: Vec<&str> =

@@ -15,11 +15,11 @@ use crate::engine::service::{ConnId, ConnName, Flow, Message, Outbox, Post, WebS
 use crate::limits::CONNECTION_BYTES;
 use crate::ops::auth::AUDIT_TARGET;
 use crate::ops::metrics::{CommandOutcome, RejectionCode};
-use crate::protocol::binding::Binding;
 use crate::protocol::body::BatchFormatError;
 use crate::protocol::moment::unix_millis;
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::Refusal;
+use crate::protocol::transport_binding::Binding;
 use crate::wire::json;
 use crate::wire::websocket::close::CloseCode;
 
@@ -29,7 +29,7 @@ use crate::relay::event::Batch;
 use crate::relay::event::{Event, EventError, IncrementalParse, Scope};
 use crate::relay::filter::grants::{ActivityGrants, NO_PUBLISH};
 use crate::relay::frames::{discovery, message};
-use crate::relay::ingest::event_too_large;
+use crate::relay::ingest::event_too_large_refusal;
 use crate::relay::mail::{Command, OwnerInput, RelayMail};
 use crate::relay::shared::REMEMBERS_TOO_MUCH;
 use crate::relay::sibling_connections::SiblingTable;
@@ -74,7 +74,7 @@ impl Relay {
             }
             Message::Text(text) if text.len() >= self.shared.budgets.large_bytes => {
                 self.clients.pin_to_core(conn);
-                self.deferred.push_back(self.deferred_message(conn, text.into_vec()));
+                self.deferred.push_back(self.new_deferred_message(conn, text.into_vec()));
                 self.clients.set_awaiting_reply(conn);
                 return Flow::Park;
             }
@@ -99,7 +99,7 @@ impl Relay {
             return;
         };
         self.clients.take_awaiting_reply(conn);
-        self.inflow.record_processed(text.len());
+        self.inflow.record_processed_bytes(text.len());
         if self.handle_text(out, conn, &text, Some(parse), principal.as_deref(), is_charged) == Flow::Continue {
             out.outbox().resume(conn);
         }
@@ -121,14 +121,14 @@ impl Relay {
         };
         match parsed {
             Ok(event) if event.raw().len() > self.ingest.event_bytes_max() => {
-                let Refusal { code, detail, .. } = event_too_large(self.ingest.event_bytes_max());
+                let Refusal { code, detail, .. } = event_too_large_refusal(self.ingest.event_bytes_max());
                 self.metrics.rejected.increment(code.into());
                 let error = message::encode_event_error(Some(event.id()), code, &detail);
                 return self.reject_message(out.outbox(), conn, code, error);
             }
             Ok(event) if event.scope() == Scope::Command => {
-                if self.windows.has_pending(conn) {
-                    return self.hold_message(conn, text);
+                if self.windows.has_pending_replies(conn) {
+                    return self.hold_message_until_replies_sent(conn, text);
                 }
                 self.clients.pin_to_core(conn);
                 let mut batch = Batch::default();
@@ -144,25 +144,25 @@ impl Relay {
             }
             Ok(event) => {
                 if self.clients.pin_to_core(conn) {
-                    let home = event.session().map(|session| self.shared.owners.session_home(session));
+                    let home = event.session().map(|session| self.shared.owners.owner_and_short_key(session));
                     if self.affinity.move_to_owner_core(out.outbox(), conn, home, Some(text)) {
                         return Flow::Park;
                     }
                 }
                 if let Some(principal) = principal
                     && !is_charged
-                    && let Some(at) = principal.usage.charge(text.len(), out.out().now())
+                    && let Some(at) = principal.usage.force_charge_one_event(text.len(), out.out().now())
                 {
                     return self.throttle_event(out.outbox(), conn, text, at);
                 }
                 let claim = self.clients.record_published_event(conn, &event);
                 let bytes = event.raw().len();
                 self.ingest.push_websocket_event(&self.shared, event, claim, principal);
-                // Check the backpressure before `end_excess_claims` can send the event.
+                // Check the backpressure before `end_claims_over_limit` can send the event.
                 self.report_backlog(out.outbox());
-                let room = self.websocket_capacity(out);
-                self.end_excess_claims(out, conn);
-                if !self.allowances.charge_accepted(room, conn, bytes, out.out().now()) {
+                let room = self.websocket_admission_level(out);
+                self.end_claims_over_limit(out, conn);
+                if !self.allowances.charge_for_accepted_item(room, conn, bytes, out.out().now()) {
                     self.parked.push(conn);
                     return Flow::Park;
                 }
@@ -209,21 +209,22 @@ impl Relay {
         let bytes = hello.footprint();
         // The client cannot shorten its entry in the sibling table, so that does not make its hello a large one.
         let sibling_bytes = hello.client_tag().map_or(0, |_| SiblingTable::CLIENT_BYTES);
-        if bytes - sibling_bytes > CONNECTION_BYTES && self.shared.should_reject_reservation(bytes, out.now()) {
+        if bytes - sibling_bytes > CONNECTION_BYTES && self.shared.should_reject_memory_reservation(bytes, out.now()) {
             return reject_hello(out, conn, HelloError { code: ErrorCode::LimitExceeded, detail: REMEMBERS_TOO_MUCH });
         }
         out.disarm(conn);
         out.tolerate_silence(conn, hello.role.is_emitter());
         self.clients.set_hello(conn, hello);
         self.fanout.add_consumer(conn, Binding::WebSocket);
-        let hello = discovery::hello_json(&self.shared.instance, self.advertised_store());
+        let hello = discovery::hello_json(&self.shared.instance, self.advertised_storage_kind());
         self.fanout.push_frame(out, conn, &message::encode_hello(&hello));
         self.on_client_connected(out, conn);
     }
 
     fn handle_command(&mut self, out: &mut dyn Outbox, conn: ConnId, batch: Batch, principal: Option<&Principal>) {
         let event = batch.event(0);
-        let allowed = principal.is_none_or(|principal| ActivityGrants::for_principal(principal).command.allows(&event));
+        let allowed =
+            principal.is_none_or(|principal| ActivityGrants::for_principal(principal).command.allows_event(&event));
         if self.shared.limits.logs_commands {
             log_command(ConnName(out.core(), conn), &event, principal, allowed);
         }
@@ -248,7 +249,7 @@ impl Relay {
 
     /// Ends the claims above a limit. The withdrawals follow the events that displaced the claims, and precede any
     /// event that claims the same session again.
-    fn end_excess_claims(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
+    fn end_claims_over_limit(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId) {
         let Some(mut session) = self.clients.pop_excess_claim(conn) else { return };
         self.flush_websocket_events(out);
         loop {
@@ -275,18 +276,19 @@ impl Relay {
         let now = out.out().now();
         let may_command =
             principal.is_none_or(|principal| !ActivityGrants::for_principal(principal).command.is_empty());
-        let roster_grants = || principal.map(|principal| ActivityGrants::for_principal(principal).roster_grants());
+        let roster_grants =
+            || principal.map(|principal| ActivityGrants::for_principal(principal).grants_for_roster_visibility());
         match (RequestContext { shared: &self.shared, consumers, client, conn, now, grants, may_command })
             .parse_request(text)
         {
             FrameRequest::Nothing => {}
             // A pong after events confirms that they are buffered and that the resulting evictions are done.
-            FrameRequest::Pong(pong) if self.clients.take_published_flag(conn) => {
-                return self.reply_after_events(out.outbox(), conn, pong);
+            FrameRequest::Pong(pong) if self.clients.take_has_published_flag(conn) => {
+                return self.reply_after_events_are_buffered(out.outbox(), conn, pong);
             }
             FrameRequest::Refused(code, error) => return self.reject_message(out.outbox(), conn, code, error),
             FrameRequest::Pong(pong) => return self.reply_in_order(out.outbox(), conn, pong),
-            _ if self.windows.has_pending(conn) => return self.hold_message(conn, text),
+            _ if self.windows.has_pending_replies(conn) => return self.hold_message_until_replies_sent(conn, text),
             FrameRequest::Subscribe(spec) => {
                 if self.clients.pin_to_core(conn)
                     && self.affinity.move_to_owner_core(
@@ -330,15 +332,15 @@ impl Relay {
         self.reply_in_order(out, conn, error)
     }
 
-    fn deferred_message(&self, conn: ConnId, text: Vec<u8>) -> DeferredMessage {
+    fn new_deferred_message(&self, conn: ConnId, text: Vec<u8>) -> DeferredMessage {
         let principal = self.principals.get(conn).cloned();
         DeferredMessage { conn, text, parse: IncrementalParse::default(), principal, is_charged: false }
     }
 
     /// Holds back a message, and its connection, until the pending replies have been sent.
     #[cold]
-    fn hold_message(&mut self, conn: ConnId, text: &[u8]) -> Flow {
-        self.windows.hold_message(conn, self.deferred_message(conn, text.to_vec()));
+    fn hold_message_until_replies_sent(&mut self, conn: ConnId, text: &[u8]) -> Flow {
+        self.windows.hold_message_until_replies_sent(conn, self.new_deferred_message(conn, text.to_vec()));
         Flow::Park
     }
 
@@ -347,7 +349,7 @@ impl Relay {
     fn throttle_event(&mut self, out: &mut dyn Outbox, conn: ConnId, text: &[u8], until: Deadline) -> Flow {
         if self.clients.get(conn).is_some() {
             self.throttled
-                .insert(conn, DeferredMessage { is_charged: true, ..self.deferred_message(conn, text.to_vec()) });
+                .insert(conn, DeferredMessage { is_charged: true, ..self.new_deferred_message(conn, text.to_vec()) });
             out.arm(conn, until);
         } else {
             self.report_dropped_throttled_event(conn);

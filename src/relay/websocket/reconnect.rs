@@ -27,7 +27,7 @@ impl Relay {
         if earlier.is_none() {
             sessions.extend(self.shared.counts.unclaimed.sessions_for_client(tag.key()));
         }
-        self.announce_client(tag);
+        self.announce_client_connected(tag);
         self.restore_claims(conn, sessions);
     }
 
@@ -40,8 +40,8 @@ impl Relay {
         if client.claims.is_empty() || self.cluster.is_some() {
             return;
         }
-        let sessions: Vec<&str> = client.claims.iter_from(0).map(|(_, session)| session).collect();
-        self.sent.extend(offer_claims(&self.shared, out, tag, &sessions));
+        let sessions: Vec<&str> = client.claims.iter_from_serial(0).map(|(_, session)| session).collect();
+        self.sent.extend(save_or_offer_lapsed_claims(&self.shared, out, tag, &sessions));
     }
 
     /// Restores offered claims. If their connection has moved or ended meanwhile, they lapse again.
@@ -51,7 +51,7 @@ impl Relay {
             self.restore_claims(conn, sessions);
         } else if self.cluster.is_none() {
             let sessions: Vec<&str> = sessions.iter().map(|session| &**session).collect();
-            self.sent.extend(offer_claims(&self.shared, out, &tag, &sessions));
+            self.sent.extend(save_or_offer_lapsed_claims(&self.shared, out, &tag, &sessions));
         }
     }
 
@@ -64,11 +64,11 @@ impl Relay {
             sessions.retain(|session| grants.may_reveal_session(session, agent.as_deref()));
         }
         self.clients.restore_claims(conn, &mut sessions);
-        self.announce_claims(conn, sessions, true);
+        self.announce_claims_to_owners(conn, sessions, true);
     }
 
     /// Tells the sessions' owners, or the cluster, of claims that no event has made.
-    pub(super) fn announce_claims(&mut self, conn: ConnId, sessions: Vec<Arc<str>>, restored: bool) {
+    pub(super) fn announce_claims_to_owners(&mut self, conn: ConnId, sessions: Vec<Arc<str>>, restored: bool) {
         let hello = self.clients.get(conn).and_then(|client| client.hello.as_ref());
         let Some(hello) = hello.filter(|_| !sessions.is_empty()) else { return };
         if self.cluster.is_some() {
@@ -84,7 +84,13 @@ impl Relay {
 }
 
 /// Remembers claims that have lost their connection. Returns the message that offers them to a newer one, if any.
-fn offer_claims(shared: &Shared, out: &dyn Outbox, tag: &ClientTag, sessions: &[&str]) -> Option<(CoreId, RelayMail)> {
-    let offer = shared.counts.lapsed_claims.save_or_offer_claims(tag, sessions, unix_millis(out.time_of_day()))?;
+fn save_or_offer_lapsed_claims(
+    shared: &Shared,
+    out: &dyn Outbox,
+    tag: &ClientTag,
+    sessions: &[&str],
+) -> Option<(CoreId, RelayMail)> {
+    let offer =
+        shared.counts.lapsed_claims.save_claims_or_offer_to_reconnect(tag, sessions, unix_millis(out.time_of_day()))?;
     Some((offer.to.0, RelayNotice::ClaimsLapsed(offer).into()))
 }

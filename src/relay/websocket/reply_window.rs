@@ -41,12 +41,12 @@ pub(in crate::relay) struct ReplyWindows {
 }
 
 impl ReplyWindows {
-    pub(in crate::relay) fn has_pending(&self, conn: ConnId) -> bool {
+    pub(in crate::relay) fn has_pending_replies(&self, conn: ConnId) -> bool {
         self.by_conn.get(conn).is_some()
     }
 
     /// Keeps a message until the connection's pending replies have been sent.
-    pub(super) fn hold_message(&mut self, conn: ConnId, message: DeferredMessage) {
+    pub(super) fn hold_message_until_replies_sent(&mut self, conn: ConnId, message: DeferredMessage) {
         if let Some(window) = self.by_conn.get_mut(conn) {
             window.held = Some(Box::new(message));
         }
@@ -65,16 +65,21 @@ impl ReplyWindows {
 impl Relay {
     /// Sends a reply now, or after the connection's pending replies.
     pub(super) fn reply_in_order(&mut self, out: &mut dyn Outbox, conn: ConnId, frame: Vec<u8>) -> Flow {
-        if self.windows.has_pending(conn) {
-            return self.reply_after_events(out, conn, frame);
+        if self.windows.has_pending_replies(conn) {
+            return self.reply_after_events_are_buffered(out, conn, frame);
         }
         self.fanout.push_frame(out, conn, &frame);
         Flow::Continue
     }
 
     /// Sends a reply once the events received so far are buffered, and their evictions are done.
-    pub(super) fn reply_after_events(&mut self, out: &mut dyn Outbox, conn: ConnId, frame: Vec<u8>) -> Flow {
-        if !self.windows.has_pending(conn) {
+    pub(super) fn reply_after_events_are_buffered(
+        &mut self,
+        out: &mut dyn Outbox,
+        conn: ConnId,
+        frame: Vec<u8>,
+    ) -> Flow {
+        if !self.windows.has_pending_replies(conn) {
             self.windows.by_conn.insert(conn, ReplyWindow::default());
             out.delay_close(conn, true);
         }

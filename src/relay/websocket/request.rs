@@ -109,11 +109,11 @@ impl RequestContext<'_> {
                 _ => return Err(Refusal::new(ErrorCode::InvalidFilter, stream_params::FROM_RULE)),
             },
             // On a WebSocket, every error in a `subscribe` except an exceeded limit is `invalid-filter` (§6.3).
-            Some(positions) => stream_params::parse_positions(positions, bounds).map_err(as_invalid_filter)?,
+            Some(positions) => stream_params::parse_positions(positions, bounds).map_err(with_invalid_filter_code)?,
         };
         let level = object.member("capture").filter(|level| js_coercion::is_truthy(*level));
-        let ceiling =
-            level.map_or(Capture::Full, |level| stream_params::parse_capture(&level.string().unwrap_or_default()));
+        let ceiling = level
+            .map_or(Capture::Full, |level| stream_params::parse_capture_ceiling(&level.string().unwrap_or_default()));
         let mut spec = SubscriptionSpec {
             filter,
             ceiling,
@@ -124,7 +124,7 @@ impl RequestContext<'_> {
             cursor_events: false,
         };
         if let Some(grants) = self.grants {
-            grants.restrict(&mut spec.filter, &mut spec.ceiling);
+            grants.restrict_filter_and_ceiling(&mut spec.filter, &mut spec.ceiling);
         }
         self.check_memory_limits(&spec)?;
         Ok(spec)
@@ -172,7 +172,7 @@ impl RequestContext<'_> {
     }
 }
 
-fn as_invalid_filter(refusal: Refusal<ErrorCode>) -> Refusal<ErrorCode> {
+fn with_invalid_filter_code(refusal: Refusal<ErrorCode>) -> Refusal<ErrorCode> {
     match refusal.code {
         ErrorCode::LimitExceeded => refusal,
         _ => Refusal { code: ErrorCode::InvalidFilter, ..refusal },

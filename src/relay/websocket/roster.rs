@@ -48,10 +48,10 @@ impl ConnectionLists {
     }
 
     pub fn cancel_request(&mut self, conn: ConnId) {
-        self.gatherings.cancel(conn);
+        self.gatherings.cancel_queued_gather(conn);
     }
 
-    pub fn on_part_request(&mut self, from: CoreId, ask: ListPartRequest) {
+    pub fn on_list_part_request(&mut self, from: CoreId, ask: ListPartRequest) {
         self.listings.push(from, ask, self.shared.limits.listing_bytes_max());
     }
 
@@ -67,22 +67,24 @@ impl ConnectionLists {
     }
 
     /// Starts the next list request, and continues building this core's parts.
-    pub fn advance(
+    pub fn advance_list_requests(
         &mut self,
         sent: &mut RelayMailQueue,
         clients: &WebSocketClients,
         subscriptions: &dyn Fn(ConnId) -> usize,
     ) {
-        if let Some(ask) = self.gatherings.start_next(self.shared.owners.cores()) {
+        if let Some(ask) = self.gatherings.start_next_gather(self.shared.owners.cores()) {
             self.query_all_cores(sent, ask);
         }
-        if let Some((core, part)) = self.listings.step(clients.all(), subscriptions, self.shared.budgets.list_looks) {
+        if let Some((core, part)) =
+            self.listings.continue_first_request(clients.all(), subscriptions, self.shared.budgets.list_looks)
+        {
             sent.push_back((core, RelayMail::Gathered(part)));
         }
     }
 
     fn query_all_cores(&self, sent: &mut RelayMailQueue, ask: ListPartRequest) {
-        sent.extend(self.shared.owners.every_core().map(|core| (core, RelayMail::Gather(ask.clone()))));
+        sent.extend(self.shared.owners.all_cores().map(|core| (core, RelayMail::Gather(ask.clone()))));
     }
 
     #[must_use]
@@ -144,9 +146,8 @@ impl MergedList {
         match request {
             ListRequest::Roster(id) => DeferredReply::Frame(conn, message::encode_roster(&id, &entries, truncated)),
             ListRequest::Connections => {
-                let list =
-                    [&connections_body_prefix(shared, now)[..], &entries, message::list_closing_bytes(truncated)]
-                        .concat();
+                let list = [&connections_body_prefix(shared, now)[..], &entries, message::json_list_suffix(truncated)]
+                    .concat();
                 DeferredReply::Response(conn, json_response(200, Vec::new(), list))
             }
         }
@@ -169,7 +170,7 @@ impl MergedList {
 /// Returns the body of `GET /connections` up to the first entry of its list.
 fn connections_body_prefix(shared: &Shared, now: Now) -> Vec<u8> {
     let mut relay = ObjectWriter::default();
-    shared.write_counts(&mut relay);
+    shared.write_status_counts_json(&mut relay);
     relay.number("uptime_s", now.0 / 1000);
     relay.raw("control", if shared.control { b"true" } else { b"false" });
     let mut head = ObjectWriter::default();
@@ -211,7 +212,12 @@ mod tests {
     use super::*;
 
     /// Merges the `sizes` and `parts` of several cores, and asserts that the computed limit is `share`.
-    fn merge_parts(sizes: &[&[usize]], share: usize, parts: &[&str], bytes_max: usize) -> (String, bool) {
+    fn merge_parts_and_assert_limit(
+        sizes: &[&[usize]],
+        share: usize,
+        parts: &[&str],
+        bytes_max: usize,
+    ) -> (String, bool) {
         let mut list = MergedList::new(ListRequest::Roster("r".into()), bytes_max);
         assert_eq!(list.first_query(), ListPartRequest::Sizes(ListKind::Roster));
         for of_core in sizes {
@@ -229,19 +235,22 @@ mod tests {
 
     #[test]
     fn the_parts_of_all_cores_merge_into_one_list() {
-        assert_eq!(merge_parts(&[&[], &[]], 100, &["", ""], 100), (String::new(), false));
+        assert_eq!(merge_parts_and_assert_limit(&[&[], &[]], 100, &["", ""], 100), (String::new(), false));
         let parts = ["{1}", "", "{2},{3}"];
-        assert_eq!(merge_parts(&[&[4], &[], &[4, 4]], 100, &parts, 100), ("{1},{2},{3}".into(), false));
+        assert_eq!(
+            merge_parts_and_assert_limit(&[&[4], &[], &[4, 4]], 100, &parts, 100),
+            ("{1},{2},{3}".into(), false)
+        );
     }
 
     #[test]
     fn connections_on_all_cores_get_the_same_size_limit() {
-        assert_eq!(merge_parts(&[&[10, 900], &[20]], 70, &["{1}", "{2}"], 100).0, "{1},{2}");
+        assert_eq!(merge_parts_and_assert_limit(&[&[10, 900], &[20]], 70, &["{1}", "{2}"], 100).0, "{1},{2}");
     }
 
     #[test]
     fn claims_added_after_measuring_do_not_exceed_the_limit() {
-        assert_eq!(merge_parts(&[&[3], &[3]], 7, &["{1}", "{2},{3}"], 7), ("{1}".into(), true));
+        assert_eq!(merge_parts_and_assert_limit(&[&[3], &[3]], 7, &["{1}", "{2},{3}"], 7), ("{1}".into(), true));
     }
 
     #[test]

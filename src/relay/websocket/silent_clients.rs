@@ -21,17 +21,17 @@ const SIBLING_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Relay {
     /// Checks whether a claimant is alive, because another connection may have replaced it.
-    pub(in crate::relay) fn probe_claimant(&self, out: &mut dyn Outbox, conn: ConnId) {
+    pub(in crate::relay) fn probe_claimant_liveness(&self, out: &mut dyn Outbox, conn: ConnId) {
         if self.clients.get(conn).is_some_and(|client| !client.claims.is_empty() || !client.suspended.is_empty()) {
             out.probe_peer(conn);
         }
     }
 
     /// Probes a claimant, because another connection has published to one of its sessions.
-    pub(in crate::relay) fn probe_contested_claimant(&mut self, out: &mut dyn Outbox, conn: ConnId) {
+    pub(in crate::relay) fn probe_claimant_after_rival_publish(&mut self, out: &mut dyn Outbox, conn: ConnId) {
         // A stall of the core delays the probe's result.
         self.clients.mark_claims_contested(conn, out.now().after(2 * PROBE_TIME));
-        self.probe_claimant(out, conn);
+        self.probe_claimant_liveness(out, conn);
     }
 
     /// Suspends or resumes a client's claims, according to whether it is silent.
@@ -39,7 +39,7 @@ impl Relay {
         let Some(client) = self.clients.get(conn) else { return };
         let is_silent = out.out().is_silent(conn);
         if let Some(tag) = client.hello.as_ref().and_then(|hello| hello.client_tag()) {
-            self.shared.counts.siblings.set_silent(tag, client.serial, is_silent);
+            self.shared.counts.siblings.set_connection_silent(tag, client.serial, is_silent);
         }
         if !is_silent {
             return self.resume_claims(conn);
@@ -57,14 +57,15 @@ impl Relay {
             // A withdrawal must not overtake the event that made the claim.
             self.flush_websocket_events(out);
             self.clients.suspend_claims(conn, &mut self.sent);
-            self.send_outgoing(out);
+            self.send_outgoing_mail(out);
         }
     }
 
     fn keeps_claims_while_silent(&self, out: &dyn Outbox, client: &WebSocketClient) -> bool {
         let Some(tag) = client.hello.as_ref().and_then(|hello| hello.client_tag()) else { return false };
         let now_ms = unix_millis(out.time_of_day());
-        client.contested_until.is_due(out.now()) && self.shared.counts.siblings.has_sibling(tag, client.serial, now_ms)
+        client.contested_until.is_due(out.now())
+            && self.shared.counts.siblings.has_sibling_connection(tag, client.serial, now_ms)
     }
 
     /// Gives a client its suspended claims back, exactly as they were.
@@ -72,11 +73,11 @@ impl Relay {
     pub(super) fn resume_claims(&mut self, conn: ConnId) {
         let Some(client) = self.clients.resume_claims(conn) else { return };
         if let Some(tag) = client.hello.as_ref().and_then(|hello| hello.client_tag()) {
-            self.shared.counts.lapsed_claims.record_reactivation(tag, (self.core, conn));
+            self.shared.counts.lapsed_claims.record_connection_active_again(tag, (self.core, conn));
         }
-        let sessions = client.claims.iter_from(0).map(|(_, session)| Arc::from(session));
-        let (restored, regular) = sessions.partition(|session: &Arc<str>| client.claims.is_restored(session));
-        self.announce_claims(conn, restored, true);
-        self.announce_claims(conn, regular, false);
+        let sessions = client.claims.iter_from_serial(0).map(|(_, session)| Arc::from(session));
+        let (restored, regular) = sessions.partition(|session: &Arc<str>| client.claims.is_claim_restored(session));
+        self.announce_claims_to_owners(conn, restored, true);
+        self.announce_claims_to_owners(conn, regular, false);
     }
 }

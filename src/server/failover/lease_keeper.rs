@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, never, select, unbounded};
 
-use super::report::LeaseReporter;
-use super::term::TermRunner;
+use super::lease_reporter::LeaseReporter;
+use super::lease_term_runner::LeaseTermRunner;
 use crate::base::lease_term::LeaseTerm;
 use crate::base::time::Deadline;
 use crate::engine::spawn;
@@ -23,7 +23,7 @@ const RENEWALS: u32 = 5;
 pub(super) struct LeaseKeeper {
     lease: StoreLease,
     address: String,
-    runner: Arc<TermRunner>,
+    runner: Arc<LeaseTermRunner>,
     reporter: LeaseReporter,
     /// Receives the shutdown request, with the time that requests in flight may still take.
     stop: Receiver<Duration>,
@@ -37,7 +37,7 @@ impl LeaseKeeper {
     pub(super) const fn new(
         lease: StoreLease,
         address: String,
-        runner: Arc<TermRunner>,
+        runner: Arc<LeaseTermRunner>,
         reporter: LeaseReporter,
         stop: Receiver<Duration>,
         starting: Sender<()>,
@@ -49,7 +49,7 @@ impl LeaseKeeper {
     pub(super) fn run(mut self) {
         while !self.is_stopping {
             match self.try_acquire() {
-                Ok(Some((grant, expires_at))) => self.run_term(&grant, expires_at),
+                Ok(Some((grant, expires_at))) => self.run_lease_term(&grant, expires_at),
                 Ok(None) => {}
                 Err(error) => self.reporter.record_error(&error),
             }
@@ -79,8 +79,8 @@ impl LeaseKeeper {
 
     fn report_lease_held(&mut self, grant: &LeaseGrant, is_loading: bool) {
         let address = Some(self.address.clone());
-        self.reporter.record_reading(LeaseSnapshot {
-            term: grant.term(),
+        self.reporter.record_lease_state(LeaseSnapshot {
+            term: grant.term_number(),
             address,
             remaining: self.lease_duration(),
             is_loading,
@@ -88,7 +88,7 @@ impl LeaseKeeper {
     }
 
     /// Runs one term, until the cores and the term's thread have dropped its state.
-    fn run_term(&mut self, grant: &LeaseGrant, expires_at: Deadline) {
+    fn run_lease_term(&mut self, grant: &LeaseGrant, expires_at: Deadline) {
         self.terms += 1;
         self.report_lease_held(grant, true);
         let term = Arc::new(LeaseTerm::new(self.terms, expires_at));
@@ -99,8 +99,8 @@ impl LeaseKeeper {
         if let Err(error) = spawn("store", move || runner.run(&own_grant, &own_term, &in_use)) {
             tracing::error!("cannot start the store thread: {error}");
         }
-        self.hold_lease(grant, &term, &users);
-        term.end();
+        self.renew_until_lost_or_stopped(grant, &term, &users);
+        term.expire_now();
         self.runner.wake_cores();
         if !self.is_stopping {
             self.reporter.record_lease_lost();
@@ -118,18 +118,18 @@ impl LeaseKeeper {
             }
         }
         self.runner.clear_gauges();
-        if !term.is_loaded() {
+        if !term.is_core_state_loaded() {
             // Another relay may be able to load the store, so let it try first.
             self.sleep_unless_stopped(self.lease_duration() / RENEWALS);
         }
     }
 
     /// Renews the lease until it is lost, or until shutdown has finished the term's work or run out of time.
-    fn hold_lease(&mut self, grant: &LeaseGrant, term: &LeaseTerm, users: &Receiver<()>) {
+    fn renew_until_lost_or_stopped(&mut self, grant: &LeaseGrant, term: &LeaseTerm, users: &Receiver<()>) {
         let clock = self.runner.clock;
         let mut renew_at = clock.now().after(self.lease_duration() / RENEWALS);
         let mut stop_at = None;
-        while term.check_held(clock.now()) && stop_at.is_none_or(|at: Deadline| !at.is_due(clock.now())) {
+        while term.is_held_or_expire(clock.now()) && stop_at.is_none_or(|at: Deadline| !at.is_due(clock.now())) {
             if renew_at.is_due(clock.now()) {
                 renew_at = self.renew(grant, term);
                 continue;
@@ -149,7 +149,7 @@ impl LeaseKeeper {
                     }
                     self.reporter.record_activation();
                     // The next renewal repeats this, and reports the error if it lasts.
-                    let _failed = self.lease.announce_loaded(grant);
+                    let _failed = self.lease.announce_store_loaded(grant);
                     self.starting = None;
                 }
                 default(Duration::from_millis(wake_at.0.saturating_sub(clock.now().0))) => {}
@@ -161,12 +161,12 @@ impl LeaseKeeper {
     fn renew(&mut self, grant: &LeaseGrant, term: &LeaseTerm) -> Deadline {
         let sent_at = self.runner.clock.now();
         let interval = self.lease_duration() / RENEWALS;
-        match self.lease.renew(grant, term.is_loaded()) {
+        match self.lease.renew(grant, term.is_core_state_loaded()) {
             Ok(true) => {
                 term.extend(sent_at.after(self.lease_duration()));
-                self.report_lease_held(grant, !term.is_loaded());
+                self.report_lease_held(grant, !term.is_core_state_loaded());
             }
-            Ok(false) => term.end(),
+            Ok(false) => term.expire_now(),
             Err(error) => {
                 self.reporter.record_error(&error);
                 return self.runner.clock.now().after(POLL_TIME.min(interval));

@@ -1,12 +1,12 @@
 //! Runs the session transport and the device relay only while this relay holds its store's lease.
 //!
 //! The lease thread (`lease_keeper.rs`) takes, renews and releases the lease. For each term it starts a second thread
-//! (`term.rs`), which loads the store, hands the protocols to the cores and then writes the store. Renewals therefore
+//! (`lease_term_runner.rs`), which loads the store, hands the protocols to the cores and then writes the store. Renewals therefore
 //! never wait for a load or a commit.
 
 mod lease_keeper;
-mod report;
-mod term;
+mod lease_reporter;
+mod lease_term_runner;
 
 use std::error::Error;
 use std::sync::Arc;
@@ -22,13 +22,13 @@ use crate::devices::Devices;
 use crate::engine::{Engine, Poster, spawn};
 use crate::ops::config::Config;
 use crate::ops::metrics::Metrics;
-use crate::protocol::leased::{Leasable, LeaseTermOffer, LeasedProtocol};
+use crate::protocol::leased_protocol::{Leasable, LeaseTermOffer, LeasedProtocol};
 use crate::sessions::Sessions;
 use crate::store::backup::DELIVERY_FILE;
 use crate::store::leased::{SqlError, StoreLease, StoreLocation};
 use lease_keeper::LeaseKeeper;
-use report::LeaseReporter;
-use term::TermRunner;
+use lease_reporter::LeaseReporter;
+use lease_term_runner::LeaseTermRunner;
 
 /// Names the metrics of the lease thread.
 pub(super) const LEASE: &str = "lease";
@@ -37,21 +37,21 @@ pub(super) const LEASE: &str = "lease";
 const WAIT_TIME: Duration = Duration::from_secs(5);
 
 /// Returns the store that `AEP_SESSION_DATABASE_URL` and `--store-name` select.
-pub(crate) fn session_store(config: &Config) -> Option<StoreLocation> {
+pub(crate) fn session_store_location(config: &Config) -> Option<StoreLocation> {
     let url = config.failover.session_database_url.as_ref()?.with_login_file();
     Some(StoreLocation { url, variable: "AEP_SESSION_DATABASE_URL", name: config.failover.store_name.clone() })
 }
 
 /// Returns the store that `--store-name` selects in the account database.
-pub(crate) fn account_store(config: &Config) -> Option<StoreLocation> {
+pub(crate) fn account_store_location(config: &Config) -> Option<StoreLocation> {
     let url = config.database_url.as_ref()?.with_login_file();
     Some(StoreLocation { url, variable: "AEP_DATABASE_URL", name: config.failover.store_name.clone() })
 }
 
 /// Returns the store whose lease the relay competes for.
-pub(crate) fn lease_store(config: &Config) -> Option<StoreLocation> {
-    let for_devices = || account_store(config).filter(|_| config.failover.includes_devices);
-    session_store(config).filter(|_| config.limits.sessions).or_else(for_devices)
+pub(crate) fn lease_store_location(config: &Config) -> Option<StoreLocation> {
+    let for_devices = || account_store_location(config).filter(|_| config.failover.includes_devices);
+    session_store_location(config).filter(|_| config.limits.sessions).or_else(for_devices)
 }
 
 /// Creates the lease and runs `connect` on it, which returns warnings. An unreachable database is only a warning too,
@@ -60,27 +60,27 @@ fn open_lease(
     config: &Config,
     connect: fn(&mut StoreLease) -> Result<Vec<String>, SqlError>,
 ) -> Result<Option<(StoreLease, Vec<String>)>, String> {
-    let Some(location) = lease_store(config) else { return Ok(None) };
+    let Some(location) = lease_store_location(config) else { return Ok(None) };
     let settings = &config.failover;
     let variable = location.variable;
     let mut lease = StoreLease::new(location, settings.lease_time, settings.includes_devices)
         .map_err(|error| error.to_string())?
-        .with_sessions(config.session_database().is_some());
+        .with_sessions_enabled(config.session_database().is_some());
     let mut warnings = match connect(&mut lease) {
         Ok(warnings) => warnings,
         Err(SqlError::Unreachable(why)) => vec![format!("cannot reach the database at {variable}: {why}")],
         Err(SqlError::Failed(why)) => return Err(format!("cannot use the database at {variable}: {why}")),
     };
-    warnings.extend(ignored_file_warning(config));
+    warnings.extend(ignored_sqlite_file_warning(config));
     Ok(Some((lease, warnings)))
 }
 
 /// Checks the database as startup does, without changing anything. Returns warnings.
-pub(super) fn check(config: &Config) -> Result<Vec<String>, String> {
-    Ok(open_lease(config, StoreLease::check)?.map(|(_, warnings)| warnings).unwrap_or_default())
+pub(super) fn check_lease_database(config: &Config) -> Result<Vec<String>, String> {
+    Ok(open_lease(config, StoreLease::check_database)?.map(|(_, warnings)| warnings).unwrap_or_default())
 }
 
-fn ignored_file_warning(config: &Config) -> Option<String> {
+fn ignored_sqlite_file_warning(config: &Config) -> Option<String> {
     let file = config.data_dir.join(DELIVERY_FILE);
     (config.session_database().is_some() && file.exists()).then(|| {
         format!(
@@ -103,7 +103,7 @@ impl Failover {
     /// Connects and creates the tables, if the relay uses a lease.
     pub(super) fn open(config: &Config) -> Result<Option<Self>, String> {
         // The lease logs its own warnings, because it may first reach the database long after startup.
-        let prepare = |lease: &mut StoreLease| lease.prepare().map(|()| Vec::new());
+        let prepare = |lease: &mut StoreLease| lease.check_and_create_tables().map(|()| Vec::new());
         let Some((lease, warnings)) = open_lease(config, prepare)? else { return Ok(None) };
         for warning in warnings {
             tracing::warn!("{warning}");
@@ -112,20 +112,24 @@ impl Failover {
     }
 
     /// Returns the channel that makes the relay give up the lease. A message is how long requests may still take.
-    pub(super) fn stop_sender(&self) -> Sender<Duration> {
+    pub(super) fn stop_request_sender(&self) -> Sender<Duration> {
         self.stop.0.clone()
     }
 
     /// Puts the session transport under the lease, and returns its standby for each core.
-    pub(super) fn add_sessions(&mut self, cores: usize) -> Vec<LeasedProtocol<Sessions>> {
-        let (offers, standbys) = create_standbys(cores);
+    pub(super) fn put_sessions_under_lease(&mut self, cores: usize) -> Vec<LeasedProtocol<Sessions>> {
+        let (offers, standbys) = create_standby_protocols(cores);
         self.sessions = offers;
         standbys
     }
 
     /// Puts the device relay under the lease, and returns its standby for each core.
-    pub(super) fn add_devices(&mut self, builder: DeviceBuilder, cores: usize) -> Vec<LeasedProtocol<Devices>> {
-        let (offers, standbys) = create_standbys(cores);
+    pub(super) fn put_devices_under_lease(
+        &mut self,
+        builder: DeviceBuilder,
+        cores: usize,
+    ) -> Vec<LeasedProtocol<Devices>> {
+        let (offers, standbys) = create_standby_protocols(cores);
         self.devices = Some((builder, offers));
         standbys
     }
@@ -142,14 +146,21 @@ impl Failover {
         let Self { lease, sessions, devices, stop: (stopper, stop) } = self;
         let reporter = LeaseReporter::new(
             &config.failover.store_name,
-            metrics.thread_features(LEASE),
+            metrics.thread_feature_metrics(LEASE),
             Arc::clone(&shutdown.vitals),
         );
         let address = advertised_address(engine.address(), config.limits.tls);
         let config = config.clone();
         let metrics = metrics.clone();
-        let runner =
-            TermRunner { config, metrics, engine: engine.handle(), clock: engine.clock(), poster, sessions, devices };
+        let runner = LeaseTermRunner {
+            config,
+            metrics,
+            engine: engine.handle(),
+            clock: engine.clock(),
+            poster,
+            sessions,
+            devices,
+        };
         let (starting, started) = bounded::<()>(0);
         let (running, ended) = bounded::<()>(0);
         let keeper = LeaseKeeper::new(lease, address, Arc::new(runner), reporter, stop, starting);
@@ -163,8 +174,8 @@ impl Failover {
     }
 }
 
-fn create_standbys<P: Leasable>(cores: usize) -> (Vec<Sender<LeaseTermOffer<P>>>, Vec<LeasedProtocol<P>>) {
-    (0..cores).map(|_| unbounded()).map(|(sender, offers)| (sender, LeasedProtocol::standby(offers))).unzip()
+fn create_standby_protocols<P: Leasable>(cores: usize) -> (Vec<Sender<LeaseTermOffer<P>>>, Vec<LeasedProtocol<P>>) {
+    (0..cores).map(|_| unbounded()).map(|(sender, offers)| (sender, LeasedProtocol::new_standby(offers))).unzip()
 }
 
 /// Returns the address at which `aep-relay dlq` on another machine can reach this relay.

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::io::{self, Cursor};
 use std::sync::Arc;
 
-use super::{encode, read};
+use super::{encode_snapshot, verify_and_read_snapshot};
 use crate::engine::service::CoreId;
 use crate::limits::Limits;
-use crate::protocol::owners::Owners;
+use crate::protocol::core_ownership::Owners;
 use crate::relay::Directory;
 use crate::relay::buffer::ScanOrder;
 use crate::relay::lapsed_claims::LapsedClaims;
@@ -42,7 +42,7 @@ pub fn fuzz_snapshot(input: &[u8]) {
 
     // A relay that could read only part of a snapshot must write a valid one too.
     let mut saved = Vec::new();
-    encode(&mut saved, &first.directories, &first.claims).expect("writing to memory succeeds");
+    encode_snapshot(&mut saved, &first.directories, &first.claims).expect("writing to memory succeeds");
     let second = RestoredRelay::from_snapshot(&saved, &Limits::default(), 2);
     second.result.as_ref().expect("the relay reads its own snapshot");
     assert_eq!(second.events(), events);
@@ -63,9 +63,10 @@ impl RestoredRelay {
         let owners = Owners::with_keys(cores, (1, 2));
         let shared = Arc::new(Shared { owners, instance: "1".into(), ..Shared::new(limits.clone(), cores, false) });
         let owner = |core: CoreId| Owner::new(core, Arc::clone(&shared), Arc::default());
-        let mut owners = owners.every_core().map(owner).collect::<Vec<_>>();
+        let mut owners = owners.all_cores().map(owner).collect::<Vec<_>>();
         let claims = LapsedClaims::default();
-        let result = read(Cursor::new(file), &mut owners.iter_mut().collect::<Vec<_>>(), &claims).map(drop);
+        let result =
+            verify_and_read_snapshot(Cursor::new(file), &mut owners.iter_mut().collect::<Vec<_>>(), &claims).map(drop);
         let (sender, directories) = crossbeam_channel::bounded(cores);
         for mut owner in owners {
             owner.set_snapshot_sender(sender.clone());
@@ -78,9 +79,9 @@ impl RestoredRelay {
     fn events(&self) -> BTreeMap<&str, Vec<(u64, Vec<u8>)>> {
         let mut events = BTreeMap::<_, Vec<_>>::new();
         for directory in &self.directories {
-            for (_, id) in directory.oldest_first() {
+            for (_, id) in directory.session_ids_oldest_first() {
                 let (name, _) = directory.name_and_buffer(id).expect("the session is held");
-                directory.scan(id, ScanOrder::ArrivedAfter(0), &mut |event| {
+                directory.scan_session_events(id, ScanOrder::ArrivedAfter(0), &mut |event| {
                     events.entry(name).or_default().push((event.arrival, event.raw.to_vec()));
                     true
                 });

@@ -47,8 +47,8 @@ const BUFFER_BYTES: usize = 1 << 20;
 /// Restores the snapshot, if there is one, and leaves an unusable one in place. `preflight.rs` has checked that the
 /// path is not a pipe, which could block forever.
 pub(super) fn load(path: &Path, relays: &mut [Relay], claims: &LapsedClaims) {
-    if restore(path, relays, claims, true)
-        && let Err(error) = fs::rename(path, with_suffix(path, "read"))
+    if restore_into_relays(path, relays, claims, true)
+        && let Err(error) = fs::rename(path, path_with_suffix(path, "read"))
     {
         warn!(
             %error,
@@ -60,10 +60,10 @@ pub(super) fn load(path: &Path, relays: &mut [Relay], claims: &LapsedClaims) {
 
 /// Reads the snapshot into the relays. Returns whether there was a usable one. `will_serve` is false if the relays only
 /// hold the events for an import.
-pub(super) fn restore(path: &Path, relays: &mut [Relay], claims: &LapsedClaims, will_serve: bool) -> bool {
+pub(super) fn restore_into_relays(path: &Path, relays: &mut [Relay], claims: &LapsedClaims, will_serve: bool) -> bool {
     let mut owners: Vec<&mut Owner> = relays.iter_mut().map(Relay::owner_mut).collect();
-    let loaded = File::open(path).and_then(|file| read(file, &mut owners, claims));
-    discard_superseded_cursors(&with_suffix(path, "started"), &mut owners, will_serve);
+    let loaded = File::open(path).and_then(|file| verify_and_read_snapshot(file, &mut owners, claims));
+    discard_superseded_cursors(&path_with_suffix(path, "started"), &mut owners, will_serve);
     match &loaded {
         Ok(SnapshotCounts { sessions, events }) if will_serve => info!(sessions, events, "snapshot restored"),
         Ok(_) => {}
@@ -85,8 +85,8 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
 }
 
 /// Deletes the snapshot that was loaded last, and one whose writing was interrupted.
-pub(super) fn remove_copies(path: &Path) {
-    for copy in ["read", "new"].map(|suffix| with_suffix(path, suffix)) {
+pub(super) fn remove_leftover_snapshots(path: &Path) {
+    for copy in ["read", "new"].map(|suffix| path_with_suffix(path, suffix)) {
         if let Some(error) = fs::remove_file(&copy).err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
             error!(%error, path = %copy.display(), "cannot delete an old snapshot, which may hold erased sessions");
         }
@@ -94,23 +94,23 @@ pub(super) fn remove_copies(path: &Path) {
 }
 
 /// Starts a thread that deletes the old copies of the snapshot whenever a session is erased. It ends with the relays.
-pub(super) fn remove_copies_on_erasure(path: &Path, relays: &mut [Relay]) -> io::Result<JoinHandle<()>> {
+pub(super) fn spawn_cleanup_on_session_erasure(path: &Path, relays: &mut [Relay]) -> io::Result<JoinHandle<()>> {
     let (sender, erasures) = bounded(1);
     let path = path.to_owned();
     relays.iter_mut().for_each(|relay| relay.owner_mut().report_erasures_to(sender.clone()));
-    spawn("snapshot", move || erasures.iter().for_each(|()| remove_copies(&path)))
+    spawn("snapshot", move || erasures.iter().for_each(|()| remove_leftover_snapshots(&path)))
 }
 
 /// Forgets the restored cursors if a later process has run since they were saved. Then records this process.
 fn discard_superseded_cursors(started: &Path, owners: &mut [&mut Owner], will_serve: bool) {
     let Some(timeline) = owners.first().map(|owner| Arc::clone(owner.timeline())) else { return };
-    let is_newest = match read_process_marker(started) {
+    let is_newest = match read_process_id_file(started) {
         // Earlier versions do not write the file, so the process need not be the snapshot's last one.
-        Ok(last) => timeline.processes().any(|(id, _)| last == process_marker_line(id).as_bytes()),
+        Ok(last) => timeline.process_ids_and_owners().any(|(id, _)| last == process_id_line(id).as_bytes()),
         // The snapshot comes from an earlier version or from another machine.
         Err(error) => error.kind() == io::ErrorKind::NotFound,
     };
-    if !is_newest && timeline.processes().count() > 1 {
+    if !is_newest && timeline.process_ids_and_owners().count() > 1 {
         warn!(
             "the snapshot is not from the last relay that ran here, so consumers that resume a cursor get a gap notice"
         );
@@ -120,7 +120,7 @@ fn discard_superseded_cursors(started: &Path, owners: &mut [&mut Owner], will_se
     if !will_serve {
         return;
     }
-    if let Err(error) = write_process_marker(started, timeline.id()) {
+    if let Err(error) = write_process_id_file(started, timeline.id()) {
         warn!(
             %error,
             path = %started.display(),
@@ -129,36 +129,36 @@ fn discard_superseded_cursors(started: &Path, owners: &mut [&mut Owner], will_se
     }
 }
 
-fn process_marker_line(process: u64) -> String {
+fn process_id_line(process: u64) -> String {
     format!("{process:012x}\n")
 }
 
-fn read_process_marker(started: &Path) -> io::Result<Vec<u8>> {
+fn read_process_id_file(started: &Path) -> io::Result<Vec<u8>> {
     let metadata = fs::metadata(started)?;
     // Opening a pipe could block forever.
     if metadata.is_file() && metadata.len() <= LAST_LINE_BYTES_MAX { fs::read(started) } else { Ok(Vec::new()) }
 }
 
 /// Replaces the file durably, because it must survive the power failure that makes an operator put a snapshot back.
-fn write_process_marker(started: &Path, process: u64) -> io::Result<()> {
-    let unfinished = with_suffix(started, "new");
-    let mut file = create_private(&unfinished)?;
-    file.write_all(process_marker_line(process).as_bytes())?;
+fn write_process_id_file(started: &Path, process: u64) -> io::Result<()> {
+    let unfinished = path_with_suffix(started, "new");
+    let mut file = create_private_file(&unfinished)?;
+    file.write_all(process_id_line(process).as_bytes())?;
     file.sync_all()?;
     fs::rename(unfinished, started)?;
     File::open(Path::new(".").join(started).parent().unwrap_or(started))?.sync_all()
 }
 
 /// Creates a file that only its owner can read.
-fn create_private(path: &Path) -> io::Result<File> {
+fn create_private_file(path: &Path) -> io::Result<File> {
     // A file left by an interrupted write would keep its old mode.
     let _missing = fs::remove_file(path);
     File::options().write(true).create_new(true).mode(0o600).open(path)
 }
 
 /// Writes the replay buffers of all cores and logs the result.
-pub(super) fn save(path: &Path, directories: Vec<Directory>, claims: &LapsedClaims) -> Result<(), String> {
-    match write(path, &directories, claims) {
+pub(super) fn save_and_log(path: &Path, directories: Vec<Directory>, claims: &LapsedClaims) -> Result<(), String> {
+    match write_snapshot_file(path, &directories, claims) {
         Ok(SnapshotCounts { sessions, events }) => {
             info!(sessions, events, "snapshot saved");
             Ok(())
@@ -170,10 +170,10 @@ pub(super) fn save(path: &Path, directories: Vec<Directory>, claims: &LapsedClai
     }
 }
 
-fn write(path: &Path, directories: &[Directory], claims: &LapsedClaims) -> io::Result<SnapshotCounts> {
-    let unfinished = with_suffix(path, "new");
-    let mut file = BufWriter::with_capacity(BUFFER_BYTES, create_private(&unfinished)?);
-    let counts = encode(&mut file, directories, claims)?;
+fn write_snapshot_file(path: &Path, directories: &[Directory], claims: &LapsedClaims) -> io::Result<SnapshotCounts> {
+    let unfinished = path_with_suffix(path, "new");
+    let mut file = BufWriter::with_capacity(BUFFER_BYTES, create_private_file(&unfinished)?);
+    let counts = encode_snapshot(&mut file, directories, claims)?;
     file.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
     rename_leftover_file(path)?;
     fs::rename(unfinished, path)?;
@@ -185,19 +185,19 @@ fn rename_leftover_file(path: &Path) -> io::Result<()> {
     if !path.is_file() {
         return Ok(());
     }
-    let mut kept = with_suffix(path, "unreadable");
+    let mut kept = path_with_suffix(path, "unreadable");
     for number in 2_u64.. {
         if fs::symlink_metadata(&kept).is_err() {
             break;
         }
-        kept = with_suffix(path, &format!("unreadable.{number}"));
+        kept = path_with_suffix(path, &format!("unreadable.{number}"));
     }
     fs::rename(path, &kept)?;
     warn!(path = %kept.display(), "renamed the snapshot that was not loaded; delete it if you do not need its events");
     Ok(())
 }
 
-fn encode(out: impl Write, directories: &[Directory], claims: &LapsedClaims) -> io::Result<SnapshotCounts> {
+fn encode_snapshot(out: impl Write, directories: &[Directory], claims: &LapsedClaims) -> io::Result<SnapshotCounts> {
     let mut out = ChecksumWriter { inner: out, sum: Hasher::new() };
     out.write_all(FIRST_LINE)?;
     out.write_all(&simd_json::to_vec(&claims.save()).map_err(io::Error::other)?)?;
@@ -210,7 +210,11 @@ fn encode(out: impl Write, directories: &[Directory], claims: &LapsedClaims) -> 
     Ok(counts)
 }
 
-fn read(mut file: impl Read + Seek, owners: &mut [&mut Owner], claims: &LapsedClaims) -> io::Result<SnapshotCounts> {
+fn verify_and_read_snapshot(
+    mut file: impl Read + Seek,
+    owners: &mut [&mut Owner],
+    claims: &LapsedClaims,
+) -> io::Result<SnapshotCounts> {
     let len = file.seek(SeekFrom::End(0))?;
     file.seek(SeekFrom::Start(len.saturating_sub(LAST_LINE_BYTES_MAX)))?;
     let mut last = Vec::new();
@@ -220,7 +224,7 @@ fn read(mut file: impl Read + Seek, owners: &mut [&mut Owner], claims: &LapsedCl
         .rsplit(|byte| *byte == b'\n')
         .next()
         .filter(|_| ends)
-        .ok_or_else(|| invalid_data("the snapshot file is truncated"))?;
+        .ok_or_else(|| invalid_data_error("the snapshot file is truncated"))?;
     let content = len - 1 - last.len() as u64;
     file.seek(SeekFrom::Start(0))?;
     let mut sum = ChecksumWriter { inner: io::sink(), sum: Hasher::new() };
@@ -228,13 +232,13 @@ fn read(mut file: impl Read + Seek, owners: &mut [&mut Owner], claims: &LapsedCl
     let mut first = Vec::new();
     reader.read_until(b'\n', &mut first)?;
     if first != FIRST_LINE && first != FIRST_LINE_1 {
-        return Err(invalid_data("the file is not a snapshot in a known format"));
+        return Err(invalid_data_error("the file is not a snapshot in a known format"));
     }
     sum.write_all(&first)?;
     io::copy(&mut reader.by_ref().take(content.saturating_sub(first.len() as u64)), &mut sum)?;
     let crc32 = format!("\"crc32\":\"{:08x}\"}}", sum.sum.finalize());
     if !last.ends_with(crc32.as_bytes()) {
-        return Err(invalid_data("the snapshot's checksum does not match its content"));
+        return Err(invalid_data_error("the snapshot's checksum does not match its content"));
     }
     reader.seek(SeekFrom::Start(first.len() as u64))?;
     let mut rest = reader.take(content - first.len() as u64);
@@ -244,16 +248,16 @@ fn read(mut file: impl Read + Seek, owners: &mut [&mut Owner], claims: &LapsedCl
         // The scanner limits the nesting depth, which deserializing does not.
         let is_json = json::scan(&line).is_ok();
         let saved = is_json.then(|| simd_json::from_slice::<Vec<SavedClaims>>(&mut line).ok()).flatten();
-        claims.load(&saved.ok_or_else(|| invalid_data("the snapshot's claims are invalid"))?);
+        claims.load(&saved.ok_or_else(|| invalid_data_error("the snapshot's claims are invalid"))?);
     }
     snapshot::read(&mut rest, owners, first == FIRST_LINE)
 }
 
-fn invalid_data(what: &str) -> io::Error {
+fn invalid_data_error(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.to_owned())
 }
 
-fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+fn path_with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".");
     name.push(suffix);

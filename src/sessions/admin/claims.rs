@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn claim_is_exclusive_until_dropped() {
+    fn a_dead_letter_cannot_be_claimed_again_until_its_claim_is_dropped() {
         let claims = DeadLetterClaims::default();
         let first = claims.claim("a".to_owned());
         assert!(first.is_some() && claims.claim("a".to_owned()).is_none() && claims.claim("b".to_owned()).is_some());

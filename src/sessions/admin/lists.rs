@@ -117,7 +117,7 @@ impl ListPart {
 
     /// Creates an empty part of a list that has `total` records.
     #[must_use]
-    pub fn with_total(total: u64) -> Self {
+    pub fn empty_with_total_count(total: u64) -> Self {
         Self { total, ..Self::default() }
     }
 
@@ -197,29 +197,32 @@ fn serialize_dead_letter(row: &DeadLetterRow) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    fn list_request(limit: usize) -> ListRequest {
+    fn test_list_request(limit: usize) -> ListRequest {
         ListRequest { of: AdminList::Pending, tenant: None, after: None, limit }
     }
 
-    fn list_part(keys: &[&str], more: bool) -> ListPart {
+    fn list_part_with_keys(keys: &[&str], more: bool) -> ListPart {
         let records = keys.iter().map(|key| ((*key).to_owned(), key.as_bytes().to_vec())).collect();
         ListPart { total: keys.len() as u64, records, more, ..ListPart::default() }
     }
 
-    fn merged_page(limit: usize, parts: Vec<ListPart>) -> (String, Option<String>) {
-        let page = merge(&list_request(limit), parts);
+    fn merge_parts_into_page(limit: usize, parts: Vec<ListPart>) -> (String, Option<String>) {
+        let page = merge(&test_list_request(limit), parts);
         (String::from_utf8(page.records.join(&b' ')).unwrap(), page.next)
     }
 
     #[test]
     fn merged_page_has_the_lowest_keys_without_gaps() {
-        let all = || vec![list_part(&["a", "d"], false), list_part(&["b", "c"], false)];
-        assert_eq!(merged_page(9, all()), ("a b c d".to_owned(), None));
-        assert_eq!(merged_page(3, all()), ("a b c".to_owned(), Some("c".to_owned())));
+        let all = || vec![list_part_with_keys(&["a", "d"], false), list_part_with_keys(&["b", "c"], false)];
+        assert_eq!(merge_parts_into_page(9, all()), ("a b c d".to_owned(), None));
+        assert_eq!(merge_parts_into_page(3, all()), ("a b c".to_owned(), Some("c".to_owned())));
         // The second core's next key after c might precede d.
-        let more = vec![list_part(&["a", "d"], false), list_part(&["b", "c"], true)];
-        assert_eq!(merged_page(9, more), ("a b c".to_owned(), Some("c".to_owned())));
-        assert_eq!(merged_page(9, vec![list_part(&["a"], true)]), ("a".to_owned(), Some("a".to_owned())));
+        let more = vec![list_part_with_keys(&["a", "d"], false), list_part_with_keys(&["b", "c"], true)];
+        assert_eq!(merge_parts_into_page(9, more), ("a b c".to_owned(), Some("c".to_owned())));
+        assert_eq!(
+            merge_parts_into_page(9, vec![list_part_with_keys(&["a"], true)]),
+            ("a".to_owned(), Some("a".to_owned()))
+        );
     }
 
     #[test]
@@ -227,8 +230,9 @@ mod tests {
         let read = |query| {
             ListRequest::read(AdminList::Pending, Target { path: "/", query }).map_err(|refused| refused.status)
         };
-        assert_eq!(read(""), Ok(list_request(100)));
-        let expected = ListRequest { tenant: Some("t".to_owned()), after: Some("k".to_owned()), ..list_request(7) };
+        assert_eq!(read(""), Ok(test_list_request(100)));
+        let expected =
+            ListRequest { tenant: Some("t".to_owned()), after: Some("k".to_owned()), ..test_list_request(7) };
         assert_eq!(read("limit=7&after=k&tenant_id=t"), Ok(expected));
         for query in ["limit=0", "limit=1001", "limit=x", "limit=", "after=%zz"] {
             assert_eq!(read(query), Err(400), "{query}");

@@ -187,8 +187,8 @@ impl Admin {
         let session = session.to_owned();
         let after = after.unwrap_or_default();
         let page = SessionDeadLetterQuery { session, tenant, after, limit, bytes_max: LIST_BYTES_MAX };
-        let token = self.register_query(conn, DeadLetterQueryPurpose::SessionCount(page.clone()), None);
-        self.store.query(self.core, token, StoreQuery::SessionLetterCount(page));
+        let token = self.register_dead_letter_query(conn, DeadLetterQueryPurpose::SessionCount(page.clone()), None);
+        self.store.send_store_query(self.core, token, StoreQuery::SessionLetterCount(page));
     }
 
     fn query_dead_letter_page(&mut self, conn: ConnId, ask: ListRequest, total: Option<u64>) {
@@ -205,7 +205,7 @@ impl Admin {
         self.start_redrive(conn, id, false, None)
     }
 
-    pub(crate) fn unsubscribe(&mut self, conn: ConnId, id: &str, tenant: Option<&str>) {
+    pub(crate) fn start_subscription_deletion(&mut self, conn: ConnId, id: &str, tenant: Option<&str>) {
         self.clients.insert(conn);
         self.gatherings.push(conn, PartialResponse::Unsubscribe(id.into(), tenant.map(Arc::from), Some(false)));
     }
@@ -263,11 +263,11 @@ impl Admin {
         question: DeliveryQuery,
         tenant: Option<&str>,
     ) {
-        let token = self.register_query(conn, why, tenant);
+        let token = self.register_dead_letter_query(conn, why, tenant);
         self.store.send_query(self.core, token, question);
     }
 
-    fn register_query(&mut self, conn: ConnId, why: DeadLetterQueryPurpose, tenant: Option<&str>) -> u64 {
+    fn register_dead_letter_query(&mut self, conn: ConnId, why: DeadLetterQueryPurpose, tenant: Option<&str>) -> u64 {
         self.clients.insert(conn);
         self.tokens += 1;
         self.queries.insert(self.tokens, (conn, why, tenant.map(str::to_owned)));
@@ -301,8 +301,8 @@ impl Admin {
                 None
             }
             DeadLetterQueryPurpose::SessionCount(page) => {
-                let token = self.register_query(conn, DeadLetterQueryPurpose::List(Some(count)), None);
-                self.store.query(self.core, token, StoreQuery::SessionLetters(page));
+                let token = self.register_dead_letter_query(conn, DeadLetterQueryPurpose::List(Some(count)), None);
+                self.store.send_store_query(self.core, token, StoreQuery::SessionLetters(page));
                 None
             }
             DeadLetterQueryPurpose::Count(None) => {
@@ -335,7 +335,7 @@ impl Admin {
 
     /// Starts the next query of all cores if none is running.
     pub fn start_next_query(&mut self, sent: &mut Outbound) {
-        if let Some(ask) = self.gatherings.start_next(self.cores) {
+        if let Some(ask) = self.gatherings.start_next_gather(self.cores) {
             self.send_to_all_cores(sent, &ask);
         }
     }
@@ -401,14 +401,14 @@ impl Admin {
     }
 
     /// Returns the response to the oldest deletion, whose commit has finished.
-    pub(super) fn on_deleted(&mut self, is_stored: bool) -> Option<(ConnId, Response)> {
+    pub(super) fn on_deletion_committed(&mut self, is_stored: bool) -> Option<(ConnId, Response)> {
         let DeadLetterDeletion { conn, success, failure, .. } = self.deleting.pop_front()?;
         self.clients.remove(&conn);
         Some((conn, if is_stored { success } else { error::error_response(503, failure) }))
     }
 
     /// Takes the dead letter deletions. They must be committed in this iteration.
-    pub fn take_deletions(&mut self) -> impl Iterator<Item = Edit> + '_ {
+    pub fn take_dead_letter_deletions(&mut self) -> impl Iterator<Item = Edit> + '_ {
         self.deletions.drain(..)
     }
 
@@ -420,7 +420,7 @@ impl Admin {
 
     /// Abandons the cross-core query of a client that has disconnected.
     pub fn cancel_query(&mut self, conn: ConnId) {
-        self.gatherings.cancel(conn);
+        self.gatherings.cancel_queued_gather(conn);
         self.clients.remove(&conn);
     }
 

@@ -57,16 +57,16 @@ pub(crate) const ROUTES: &[Path<SessionRoute>] = &[
         label: metrics::Endpoint::SessionEvents,
         methods: &[("GET", Auth::Token, SessionRoute::Stream), ("POST", Auth::Token, SessionRoute::Publish)],
     },
-    admin_path("/aep/api/stats", &[("GET", Auth::Token, SessionRoute::Stats)]),
-    admin_path("/aep/api/pending", &[("GET", Auth::Token, SessionRoute::List(AdminList::Pending))]),
-    admin_path("/aep/api/subscriptions", &[("GET", Auth::Token, SessionRoute::List(AdminList::Subscriptions))]),
-    admin_path("/aep/api/subscriptions/{}", &[("DELETE", Auth::TokenOrForbidden, SessionRoute::Unsubscribe)]),
-    admin_path("/aep/api/dlq", &[("GET", Auth::Token, SessionRoute::List(AdminList::DeadLetters))]),
-    admin_path("/aep/api/dlq/{}/redrive", &[("POST", Auth::TokenOrForbidden, SessionRoute::Redrive)]),
-    admin_path("/aep/api/dlq/{}", &[("DELETE", Auth::TokenOrForbidden, SessionRoute::Drop)]),
+    admin_route_entry("/aep/api/stats", &[("GET", Auth::Token, SessionRoute::Stats)]),
+    admin_route_entry("/aep/api/pending", &[("GET", Auth::Token, SessionRoute::List(AdminList::Pending))]),
+    admin_route_entry("/aep/api/subscriptions", &[("GET", Auth::Token, SessionRoute::List(AdminList::Subscriptions))]),
+    admin_route_entry("/aep/api/subscriptions/{}", &[("DELETE", Auth::TokenOrForbidden, SessionRoute::Unsubscribe)]),
+    admin_route_entry("/aep/api/dlq", &[("GET", Auth::Token, SessionRoute::List(AdminList::DeadLetters))]),
+    admin_route_entry("/aep/api/dlq/{}/redrive", &[("POST", Auth::TokenOrForbidden, SessionRoute::Redrive)]),
+    admin_route_entry("/aep/api/dlq/{}", &[("DELETE", Auth::TokenOrForbidden, SessionRoute::Drop)]),
 ];
 
-const fn admin_path(
+const fn admin_route_entry(
     pattern: &'static str,
     methods: &'static [(&'static str, Auth, SessionRoute)],
 ) -> Path<SessionRoute> {
@@ -117,7 +117,7 @@ fn parse_sorted_sequences(list: &str) -> Option<Vec<u64>> {
 }
 
 /// Returns the tenant that a request with a scoped token is confined to, or `None` if it may use all tenants.
-pub(super) fn granted_tenant<'a>(
+pub(super) fn tenant_required_by_token<'a>(
     route: SessionRoute,
     target: Target<'_>,
     principal: &'a Principal,
@@ -149,7 +149,7 @@ pub(super) fn parse_session_in_tenant(target: Target<'_>, tenant: Option<&str>) 
     Ok(SessionName { tenant: tenant.map(Arc::from).or(named.tenant), ..named })
 }
 
-pub(super) fn is_redrive_to_all(target: Target<'_>) -> Result<bool, Response> {
+pub(super) fn is_redrive_to_all_subscriptions(target: Target<'_>) -> Result<bool, Response> {
     match target.first("to") {
         None => Ok(false),
         Some(Ok(to)) if to == "all" => Ok(true),
@@ -195,13 +195,13 @@ pub(super) fn check_body_headers(request: &Request<'_>, bytes_max: usize) -> Res
 mod tests {
     use super::*;
 
-    fn target_with_query(query: &str) -> Target<'_> {
+    fn request_target_with_query(query: &str) -> Target<'_> {
         Target { path: "/aep/events", query }
     }
 
     #[test]
-    fn session_name_is_the_first_parameter_and_defaults_to_local() {
-        let name = |query: &str| parse_session_name(target_with_query(query)).map_err(|refused| refused.status);
+    fn session_name_comes_from_the_first_session_id_parameter_or_defaults_to_local() {
+        let name = |query: &str| parse_session_name(request_target_with_query(query)).map_err(|refused| refused.status);
         let expected =
             |name: &str, tenant: Option<&str>| Ok(SessionName { name: name.into(), tenant: tenant.map(Arc::from) });
         assert_eq!(name(""), expected("local", None));

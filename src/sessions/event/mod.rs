@@ -8,14 +8,14 @@
 //! that starts at 0, where no value can be. The appended text is no longer than the event, so 32-bit offsets suffice
 //! for [`MESSAGE_BYTES_MAX`](crate::limits::MESSAGE_BYTES_MAX).
 
+mod delivery_stamp;
 mod parse;
 pub(crate) mod receipt;
-mod splice;
 mod types;
 mod version;
 
+pub use delivery_stamp::DeliveryStamp;
 pub use parse::{EventReader, LineError};
-pub use splice::DeliveryStamp;
 pub use types::TypeRule;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,9 +25,9 @@ use crate::sessions::pending::retry::RetryPolicy;
 use crate::wire::json::{Kind, MemberSpan, Value};
 
 pub use crate::sessions::compat::event::*;
+pub(crate) use delivery_stamp::AttemptStamp;
+use delivery_stamp::DeliveryStampRanges;
 use receipt::TrackingReceipt;
-pub(crate) use splice::AttemptStamp;
-use splice::Splice;
 pub(crate) use version::EnvelopeVersion;
 
 /// A byte range in an event's text.
@@ -97,7 +97,7 @@ pub struct SessionEvent {
     json_bytes: u32,
     members: [TextRange; MEMBERS],
     payload: TextRange,
-    splice: Splice,
+    splice: DeliveryStampRanges,
     /// The `expires_at` member, in Unix milliseconds.
     expires_at: Option<i64>,
     /// Boxed because it is rare.
@@ -163,7 +163,7 @@ impl SessionEvent {
     }
 
     /// Returns whether the publisher asked for tracked delivery and no tracked subscription has matched so far.
-    pub(crate) fn lacks_subscriber(&self) -> bool {
+    pub(crate) fn lacks_tracked_subscriber(&self) -> bool {
         self.lacks_subscriber.load(Ordering::Relaxed)
     }
 
@@ -176,7 +176,7 @@ impl SessionEvent {
     }
 
     /// Returns what the tracked subscriptions of all cores did with this event.
-    pub(crate) const fn receipt(&self) -> &TrackingReceipt {
+    pub(crate) const fn tracking_receipt(&self) -> &TrackingReceipt {
         &self.receipt
     }
 
@@ -201,7 +201,7 @@ impl SessionEvent {
     }
 
     /// Returns whether this event renews the lease on the task that it names.
-    pub(crate) fn is_progress(&self) -> bool {
+    pub(crate) fn is_progress_event(&self) -> bool {
         self.kind().ends_with(".progress")
     }
 
@@ -216,12 +216,17 @@ impl SessionEvent {
 
     /// Appends the event as it is delivered, on one line.
     pub fn write_delivered(&self, out: &mut Vec<u8>, stamp: &DeliveryStamp<'_>) {
-        self.write_attempt(out, stamp, None);
+        self.write_delivered_with_attempt(out, stamp, None);
     }
 
     /// Appends the event as it is delivered, with the attempt that this transmission belongs to.
-    pub(crate) fn write_attempt(&self, out: &mut Vec<u8>, stamp: &DeliveryStamp<'_>, attempt: Option<AttemptStamp>) {
-        self.splice.write(out, &self.text, self.json_bytes, stamp, attempt);
+    pub(crate) fn write_delivered_with_attempt(
+        &self,
+        out: &mut Vec<u8>,
+        stamp: &DeliveryStamp<'_>,
+        attempt: Option<AttemptStamp>,
+    ) {
+        self.splice.write_stamped_event(out, &self.text, self.json_bytes, stamp, attempt);
     }
 
     /// Returns the event's memory use in bytes.

@@ -5,8 +5,8 @@
 use std::borrow::Cow;
 use std::collections::HashSet;
 
+use super::delivery_stamp::DeliveryStampRanges;
 use super::receipt::TrackingReceipt;
-use super::splice::Splice;
 use super::types::ADDED_IN_V02;
 use super::{EnvelopeVersion, EventMember, MEMBERS, SessionEvent, TextRange, TypeRule};
 use crate::sessions::delivery_mode::DeliveryMode;
@@ -92,7 +92,7 @@ impl EventReader {
 impl EventReader {
     /// Parses an event that the relay built or has already accepted. The JSON is not validated again, so the nesting
     /// limit does not apply: a dead letter contains a whole event.
-    pub fn parse_trusted(&mut self, json: &[u8]) -> Option<SessionEvent> {
+    pub fn parse_without_json_validation(&mut self, json: &[u8]) -> Option<SessionEvent> {
         let root = json::value_at(std::str::from_utf8(json).ok()?, 0)?;
         self.members.clear();
         self.members.extend(root.members().map(|member| MemberSpan {
@@ -188,10 +188,10 @@ fn parse_event(root: Value<'_>, members: &[MemberSpan], types: TypeRule) -> Resu
     }
     let mut envelope = Envelope::new(root.text);
     envelope.locate_members(members)?;
-    envelope.check_strings()?;
+    envelope.check_required_and_string_members()?;
     let expires_at = envelope.expires_at()?;
-    let (splice, retry) = envelope.parse_delivery(members)?;
-    envelope.check_acceptable(types)?;
+    let (splice, retry) = envelope.parse_delivery_member(members)?;
+    envelope.check_credential_version_and_type(types)?;
     let Envelope { json, more, texts, payload, wants_tracking, sets_ack_timeout, version, .. } = envelope;
     let mut text = String::with_capacity(json.len() + more.len());
     text.push_str(json);
@@ -245,7 +245,9 @@ impl<'a> Envelope<'a> {
 
     /// Locates the known members. Rejects repeated names, and string members of another type.
     fn locate_members(&mut self, members: &[MemberSpan]) -> Result<(), SessionProtocolError> {
-        let repeated = |name: &str| Err(invalid_envelope_error(format!("repeated member: {}", quote_input(name))));
+        let repeated = |name: &str| {
+            Err(invalid_envelope_error(format!("repeated member: {}", escape_and_truncate_for_error(name))))
+        };
         let mut seen = 0_u32;
         let mut spec_version = None;
         let mut others = HashSet::new();
@@ -275,7 +277,8 @@ impl<'a> Envelope<'a> {
         // Beside `aep_version`, `spec_version` is passed through like any unknown member.
         if let Some(member) = spec_version.filter(|_| self.texts[EventMember::Version as usize].start == 0) {
             self.version = EnvelopeVersion::V02;
-            self.texts[EventMember::Version as usize] = self.read_string_member(member, self.version.member_name())?;
+            self.texts[EventMember::Version as usize] =
+                self.read_string_member(member, self.version.version_member_name())?;
         }
         Ok(())
     }
@@ -307,7 +310,7 @@ impl<'a> Envelope<'a> {
     }
 
     /// Checks that the required members are present, and that names and `created_at` are well-formed.
-    fn check_strings(&self) -> Result<(), SessionProtocolError> {
+    fn check_required_and_string_members(&self) -> Result<(), SessionProtocolError> {
         let missing = REQUIRED.iter().find(|(member, _)| self.member_text(*member).is_empty()).map(|(_, name)| *name);
         if let Some(name) = missing.or((self.payload.start == 0).then_some("payload")) {
             return Err(invalid_envelope_error(format!("missing required field: {name}")));
@@ -340,11 +343,11 @@ impl<'a> Envelope<'a> {
     }
 
     /// Parses `delivery`. Returns where the relay's members go, and the retry policy.
-    fn parse_delivery(
+    fn parse_delivery_member(
         &mut self,
         members: &[MemberSpan],
-    ) -> Result<(Splice, Option<Box<RetryPolicy>>), SessionProtocolError> {
-        let splice = Splice::find(self.json.len() as u32 - 1, members, self.delivery);
+    ) -> Result<(DeliveryStampRanges, Option<Box<RetryPolicy>>), SessionProtocolError> {
+        let splice = DeliveryStampRanges::locate_in_members(self.json.len() as u32 - 1, members, self.delivery);
         let posted = match self.delivery.and_then(|index| members.get(index)) {
             Some(posted) if posted.kind == Kind::Object => posted,
             Some(posted) if posted.kind != Kind::Null => {
@@ -386,26 +389,26 @@ impl<'a> Envelope<'a> {
     }
 
     /// Rejects a well-formed envelope that has credentials, an unsupported version or an unknown type.
-    fn check_acceptable(&self, types: TypeRule) -> Result<(), SessionProtocolError> {
+    fn check_credential_version_and_type(&self, types: TypeRule) -> Result<(), SessionProtocolError> {
         if self.has_credential {
             return Err(SessionProtocolError::new(
                 ErrorCode::Unauthorized,
                 "events must not carry credentials; remove the authorization field from the event",
             ));
         }
-        if self.member_text(EventMember::Version) != self.version.number() {
+        if self.member_text(EventMember::Version) != self.version.version_string() {
             let fault = SessionProtocolError::new(
                 ErrorCode::UnsupportedVersion,
-                format!("unsupported {}", self.version.member_name()),
+                format!("unsupported {}", self.version.version_member_name()),
             );
             return Err(SessionProtocolError {
-                detail: Some(("supported", format!("[\"{}\"]", self.version.number()))),
+                detail: Some(("supported", format!("[\"{}\"]", self.version.version_string()))),
                 ..fault
             });
         }
         let kind = self.member_text(EventMember::Type);
         if !(types.admits(kind) || self.version == EnvelopeVersion::V02 && ADDED_IN_V02.contains(&kind)) {
-            let message = format!("unknown event type: {}", quote_input(kind));
+            let message = format!("unknown event type: {}", escape_and_truncate_for_error(kind));
             return Err(SessionProtocolError::new(ErrorCode::InvalidEventType, message));
         }
         Ok(())
@@ -420,6 +423,6 @@ fn parse_delivery_mode(mode: Value<'_>) -> Result<DeliveryMode, SessionProtocolE
 }
 
 /// Escapes and shortens client input for an error message.
-fn quote_input(word: &str) -> String {
+fn escape_and_truncate_for_error(word: &str) -> String {
     word.escape_debug().take(QUOTED_CHARS_MAX).collect()
 }

@@ -60,29 +60,29 @@ impl TrackingReceipt {
     }
 
     /// Records a subscription that had no room. Returns false if too many are recorded already.
-    pub(crate) fn record_full_subscription(&self, subscription: FullSubscription) -> bool {
+    pub(crate) fn record_subscription_at_capacity(&self, subscription: FullSubscription) -> bool {
         self.has_full.store(true, Ordering::Relaxed);
-        let mut full = self.full_subscriptions();
+        let mut full = self.subscriptions_at_capacity();
         let has_room = full.len() < FULL_MAX;
         full.extend(has_room.then_some(subscription));
         has_room
     }
 
-    pub(crate) fn has_full_subscription(&self) -> bool {
+    pub(crate) fn has_subscription_at_capacity(&self) -> bool {
         self.has_full.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn full_subscriptions(&self) -> MutexGuard<'_, Vec<FullSubscription>> {
+    pub(crate) fn subscriptions_at_capacity(&self) -> MutexGuard<'_, Vec<FullSubscription>> {
         self.full.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that the event was accepted although some subscriptions were full. A core that receives the event again
     /// stores a dead letter for each of those, and does not deliver it.
-    pub(crate) fn begin_overflow(&self) {
+    pub(crate) fn mark_for_overflow_dead_letters(&self) {
         self.is_overflowing.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_overflowing(&self) -> bool {
+    pub(crate) fn needs_overflow_dead_letters(&self) -> bool {
         self.is_overflowing.load(Ordering::Relaxed)
     }
 }

@@ -30,7 +30,7 @@ const REQUIRED: [(&str, &str); 6] = [
     ("payload", "{}"),
 ];
 
-fn event_with(name: &str, value: &str) -> String {
+fn event_json_with_member(name: &str, value: &str) -> String {
     let kept = REQUIRED.into_iter().filter(|(present, _)| *present != name);
     json_object(&kept.chain([(name, value)]).collect::<Vec<_>>())
 }
@@ -66,19 +66,22 @@ fn every_envelope_member_is_parsed() {
 
 #[test]
 fn absent_members_are_none() {
-    let event = valid_event(&event_with("payload", "null"));
+    let event = valid_event(&event_json_with_member("payload", "null"));
     assert_eq!((event.member(EventMember::Target), event.expires_at(), event.retry()), (None, None, None));
     assert_eq!((event.payload().kind, event.payload().text), (Kind::Null, "null"), "a payload may be null");
 }
 
 #[test]
 fn invalid_json_rejects_the_whole_body() {
-    let good = event_with("payload", "1");
+    let good = event_json_with_member("payload", "1");
     let expected = [
         ([b"\xEF\xBB\xBF", good.as_bytes()].concat(), JsonErrorKind::ByteOrderMark),
         ([good.as_bytes(), b"\0"].concat(), JsonErrorKind::Nul),
         ([good.as_bytes(), b" ", good.as_bytes()].concat(), JsonErrorKind::Trailing),
-        (event_with("payload", "\"\u{ff}\"").replace('\u{ff}', "\u{1}").into_bytes(), JsonErrorKind::Syntax("")),
+        (
+            event_json_with_member("payload", "\"\u{ff}\"").replace('\u{ff}', "\u{1}").into_bytes(),
+            JsonErrorKind::Syntax(""),
+        ),
         ([b"{\"id\":\"\xFF\"", good.as_bytes()].concat(), JsonErrorKind::InvalidUtf8),
         (b" ".to_vec(), JsonErrorKind::Empty),
     ];
@@ -91,36 +94,44 @@ fn invalid_json_rejects_the_whole_body() {
 #[test]
 fn an_envelope_that_breaks_a_rule_is_rejected() {
     let long = |bytes: usize| format!("\"{}\"", "x".repeat(bytes));
-    let deep = |levels: usize| event_with("payload", &format!("{}{}", "[".repeat(levels - 1), "]".repeat(levels - 1)));
+    let deep = |levels: usize| {
+        event_json_with_member("payload", &format!("{}{}", "[".repeat(levels - 1), "]".repeat(levels - 1)))
+    };
     valid_event(&deep(128));
-    valid_event(&event_with("id", &long(256)));
-    valid_event(&event_with("tenant_id", &long(256)));
+    valid_event(&event_json_with_member("id", &long(256)));
+    valid_event(&event_json_with_member("tenant_id", &long(256)));
     let mut cases = vec![
         ("[1]".to_owned(), "an event must be a JSON object"),
         ("{}".to_owned(), "missing required field: aep_version"),
         (deep(129), "nesting deeper than 128 at byte 245"),
-        (event_with("id", &long(257)), "id must have at most 256 bytes"),
-        (event_with("tenant_id", &long(257)), "tenant_id must have at most 256 bytes"),
-        (event_with("id", "7"), "id must be a string"),
-        (event_with("target", "[]"), "target must be a string"),
-        (event_with("payload_schema", "{}"), "payload_schema must be a string"),
-        (event_with("topic", r#""\udc00""#), "topic must not hold invalid Unicode (a lone surrogate)"),
-        (event_with("created_at", r#""2026-07-09""#), "created_at must be an RFC 3339 time"),
-        (event_with("expires_at", r#""""#), "expires_at must be an RFC 3339 time"),
-        (event_with("type", r#""task.started\u007f""#), "type must not hold control characters"),
-        (event_with("delivery", "[]"), "delivery must be an object"),
-        (event_with("delivery", r#"{"retry":3}"#), "delivery.retry must be an object of numbers"),
-        (event_with("delivery", r#"{"retry":{"backoff_ms":"1"}}"#), "delivery.retry must be an object of numbers"),
+        (event_json_with_member("id", &long(257)), "id must have at most 256 bytes"),
+        (event_json_with_member("tenant_id", &long(257)), "tenant_id must have at most 256 bytes"),
+        (event_json_with_member("id", "7"), "id must be a string"),
+        (event_json_with_member("target", "[]"), "target must be a string"),
+        (event_json_with_member("payload_schema", "{}"), "payload_schema must be a string"),
+        (event_json_with_member("topic", r#""\udc00""#), "topic must not hold invalid Unicode (a lone surrogate)"),
+        (event_json_with_member("created_at", r#""2026-07-09""#), "created_at must be an RFC 3339 time"),
+        (event_json_with_member("expires_at", r#""""#), "expires_at must be an RFC 3339 time"),
+        (event_json_with_member("type", r#""task.started\u007f""#), "type must not hold control characters"),
+        (event_json_with_member("delivery", "[]"), "delivery must be an object"),
+        (event_json_with_member("delivery", r#"{"retry":3}"#), "delivery.retry must be an object of numbers"),
         (
-            event_with("delivery", r#"{"mode":"twice"}"#),
+            event_json_with_member("delivery", r#"{"retry":{"backoff_ms":"1"}}"#),
+            "delivery.retry must be an object of numbers",
+        ),
+        (
+            event_json_with_member("delivery", r#"{"mode":"twice"}"#),
             "delivery.mode must be best_effort, at_least_once or replayable",
         ),
     ];
     for escape in ["\\r", "\\n", "\\u0000", "\\u0085", "\u{85}", "\u{7f}"] {
-        cases.push((event_with("id", &format!("\"a{escape}\"")), "id must not hold control characters"));
-        cases.push((event_with("tenant_id", &format!("\"a{escape}\"")), "tenant_id must not hold control characters"));
+        cases.push((event_json_with_member("id", &format!("\"a{escape}\"")), "id must not hold control characters"));
+        cases.push((
+            event_json_with_member("tenant_id", &format!("\"a{escape}\"")),
+            "tenant_id must not hold control characters",
+        ));
     }
-    cases.push((event_with("id", r#""\ud800""#), "id must not hold invalid Unicode (a lone surrogate)"));
+    cases.push((event_json_with_member("id", r#""\ud800""#), "id must not hold invalid Unicode (a lone surrogate)"));
     for (line, message) in cases {
         assert_eq!(parse_error(&line), (ErrorCode::InvalidEnvelope, message.to_owned()), "{line}");
     }
@@ -133,16 +144,19 @@ fn missing_required_member_is_named() {
         let others: Vec<_> = REQUIRED.into_iter().filter(|(other, _)| *other != name).collect();
         assert_eq!(parse_error(&json_object(&others)), missing);
         if name != "payload" {
-            assert_eq!(parse_error(&event_with(name, "null")), missing);
-            assert_eq!(parse_error(&event_with(name, "\"\"")), missing);
+            assert_eq!(parse_error(&event_json_with_member(name, "null")), missing);
+            assert_eq!(parse_error(&event_json_with_member(name, "\"\"")), missing);
         }
     }
 }
 
 #[test]
 fn repeated_members_are_detected_after_unescaping() {
-    let with = |more: &str| event_with("payload", &format!("1,{more}"));
-    assert_eq!(valid_event(&event_with("id", r#""e1","\u0074arget":"x""#)).member(EventMember::Target), Some("x"));
+    let with = |more: &str| event_json_with_member("payload", &format!("1,{more}"));
+    assert_eq!(
+        valid_event(&event_json_with_member("id", r#""e1","\u0074arget":"x""#)).member(EventMember::Target),
+        Some("x")
+    );
     for (more, name) in [
         (r#""id":"e2""#, "id"),
         (r#""\u0069d":"e2""#, "\\\\u0069d"),
@@ -189,7 +203,7 @@ fn validation_checks_envelope_then_credential_then_version_then_type() {
 
 #[test]
 fn unknown_type_is_truncated_and_escaped_in_the_error() {
-    let (code, message) = parse_error(&event_with("type", &format!("\"a\u{202e}{}\"", "b".repeat(10_000))));
+    let (code, message) = parse_error(&event_json_with_member("type", &format!("\"a\u{202e}{}\"", "b".repeat(10_000))));
     assert_eq!(code, ErrorCode::InvalidEventType);
     assert_eq!(message, format!("unknown event type: a\\u{{202e}}{}", "b".repeat(55)));
 }
@@ -204,7 +218,11 @@ fn events_about_deliveries_and_sessions_are_never_tracked() {
         ("task.started", true),
         ("environment.error", true),
     ] {
-        assert_eq!(valid_event(&event_with("type", &format!("\"{kind}\""))).is_trackable(), trackable, "{kind}");
+        assert_eq!(
+            valid_event(&event_json_with_member("type", &format!("\"{kind}\""))).is_trackable(),
+            trackable,
+            "{kind}"
+        );
     }
 }
 
@@ -244,12 +262,12 @@ fn pretty_printed_event_is_compacted() {
 }
 
 #[test]
-fn sliced_scan_equals_single_pass() {
+fn incremental_parse_equals_single_pass_parse() {
     let seen = |event: Result<SessionEvent, LineError>| event.map(|event| format!("{event:?}"));
     for line in [
-        event_with("target", r#""\u00fc""#),
-        format!("\n {}\n", event_with("delivery", "null").replace(',', ",\n")),
-        event_with("id", "1"),
+        event_json_with_member("target", r#""\u00fc""#),
+        format!("\n {}\n", event_json_with_member("delivery", "null").replace(',', ",\n")),
+        event_json_with_member("id", "1"),
         "  [1]".to_owned(),
     ] {
         let mut scan = SlicedScan::default();
@@ -260,22 +278,22 @@ fn sliced_scan_equals_single_pass() {
 }
 
 #[test]
-fn weight_includes_unescaped_strings() {
-    let plain = valid_event(&event_with("target", r#""ab""#));
-    let escaped = valid_event(&event_with("target", r#""\u0061b""#));
+fn event_memory_weight_includes_unescaped_string_copies() {
+    let plain = valid_event(&event_json_with_member("target", r#""ab""#));
+    let escaped = valid_event(&event_json_with_member("target", r#""\u0061b""#));
     assert_eq!(plain.weight(), size_of::<SessionEvent>() + plain.json().len());
     assert_eq!(escaped.weight(), plain.weight() + 5 + 2);
 }
 
 /// Reads one of the protocol's public fixtures.
 fn read_fixture(name: &str) -> String {
-    crate::require::data(&format!("sessions/{name}"))
+    crate::require::test_data_text(&format!("sessions/{name}"))
 }
 
 #[test]
 #[ignore = "needs unpublished test data"]
 fn standard_types_match_the_registry() {
-    let registry = crate::require::data("sessions/types.json");
+    let registry = crate::require::test_data_text("sessions/types.json");
     let registry: serde_json::Value = serde_json::from_str(&registry).unwrap();
     let listed: Vec<&str> = registry["types"].as_array().unwrap().iter().map(|kind| kind.as_str().unwrap()).collect();
     assert_eq!(types::STANDARD, *listed);
@@ -322,7 +340,7 @@ fn posted_delivery_strategy() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
-    fn delivery_changes_only_the_relays_members(
+    fn delivered_event_differs_from_the_posted_one_only_in_relay_set_members(
         delivery in prop::option::of(posted_delivery_strategy()),
         other in json_value_strategy(3),
         at in 0_usize..=7,

@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn standard_types_are_sorted_and_valid_as_open_types() {
+    fn standard_types_are_sorted_and_accepted_by_both_type_rules() {
         assert!(STANDARD.is_sorted_by(|one, next| one < next));
         for kind in STANDARD {
             assert!(TypeRule::Standard.admits(kind) && TypeRule::Open.admits(kind), "{kind}");
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn open_types_are_dotted_tokens() {
+    fn open_type_rule_accepts_only_lowercase_dotted_custom_types() {
         for kind in ["custom.foo", "a.b", "a1.b_2.c", "x.y.z9_"] {
             assert!(TypeRule::Open.admits(kind) && !TypeRule::Standard.admits(kind), "{kind}");
         }

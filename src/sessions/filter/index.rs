@@ -4,12 +4,12 @@
 //! before its first `*`. An event costs one lookup per member, plus its candidates. The caller must still evaluate each
 //! candidate's filter.
 //!
-//! Invariant: memory use is proportional to the current entries (`base/buckets.rs`).
+//! Invariant: memory use is proportional to the current entries (`base/filter_buckets.rs`).
 
 use std::sync::Arc;
 
 use super::{FilterMember, SessionFilter, Subject};
-use crate::base::buckets::{Bucket, Buckets, PrefixBuckets, RefCountChange};
+use crate::base::filter_buckets::{Bucket, Buckets, PrefixBuckets, RefCountChange};
 
 /// An index of subscriptions by filter. `K` identifies a subscription.
 #[derive(Debug)]
@@ -40,19 +40,19 @@ impl<K: Copy + Ord> FilterIndex<K> {
 
     /// Adds a subscription.
     pub fn insert(&mut self, filter: &SessionFilter, key: K) {
-        self.apply_change(filter, key, RefCountChange::Insert);
+        self.insert_or_remove_filter(filter, key, RefCountChange::Insert);
     }
 
     /// Removes a subscription that was added with the same filter.
     pub fn remove(&mut self, filter: &SessionFilter, key: K) {
-        self.apply_change(filter, key, RefCountChange::Remove);
+        self.insert_or_remove_filter(filter, key, RefCountChange::Remove);
     }
 
     /// Adds the keys of all subscriptions that may match, then sorts and deduplicates `found`.
     pub fn candidates(&self, subject: &Subject<'_>, found: &mut Vec<K>) {
         let mut add = |key| found.push(key);
         for (member, buckets) in FilterMember::ALL.into_iter().zip(&self.exact) {
-            if let Some(value) = member.value_in_subject(subject) {
+            if let Some(value) = member.value_in_event(subject) {
                 buckets.for_each_target(value, &mut add);
             }
         }
@@ -62,8 +62,8 @@ impl<K: Copy + Ord> FilterIndex<K> {
         found.dedup();
     }
 
-    fn apply_change(&mut self, filter: &SessionFilter, key: K, change: RefCountChange) {
-        let Some((member, any)) = filter.members().next() else { return };
+    fn insert_or_remove_filter(&mut self, filter: &SessionFilter, key: K, change: RefCountChange) {
+        let Some((member, any)) = filter.members_by_selectivity().next() else { return };
         for (_, value) in any {
             match value.split_once('*').filter(|_| member == FilterMember::Types) {
                 None => self.exact[member as usize].update_ref_count(value, key, change),

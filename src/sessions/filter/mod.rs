@@ -67,11 +67,11 @@ impl FilterMember {
     }
 
     /// Returns whether a filter may consist of this member alone.
-    fn is_sufficient_alone(self) -> bool {
+    fn may_be_only_filter_member(self) -> bool {
         self >= Self::Topic
     }
 
-    fn value_in_subject<'a>(self, subject: &Subject<'a>) -> Option<&'a str> {
+    fn value_in_event<'a>(self, subject: &Subject<'a>) -> Option<&'a str> {
         match self {
             Self::TaskId => subject.task_id,
             Self::ConversationId => subject.conversation_id,
@@ -107,10 +107,10 @@ impl SessionFilter {
         for (member, value) in FilterMember::ALL.into_iter().zip(found) {
             match value {
                 Some(Value { kind: Kind::Null, .. }) | None => {}
-                Some(value) => read_values(member, value, &mut rules)?,
+                Some(value) => parse_member_values(member, value, &mut rules)?,
             }
         }
-        if !rules.iter().any(|(member, _)| member.is_sufficient_alone()) {
+        if !rules.iter().any(|(member, _)| member.may_be_only_filter_member()) {
             return Err("a filter needs at least one of types, source, target or topic".into());
         }
         rules.sort_unstable();
@@ -121,8 +121,8 @@ impl SessionFilter {
     /// Returns whether the event matches.
     #[must_use]
     pub fn matches(&self, subject: &Subject<'_>) -> bool {
-        self.members().all(|(member, any)| {
-            member.value_in_subject(subject).is_some_and(|value| match member {
+        self.members_by_selectivity().all(|(member, any)| {
+            member.value_in_event(subject).is_some_and(|value| match member {
                 FilterMember::Types => any.iter().any(|(_, pattern)| pattern::matches_type(pattern, value)),
                 _ => any.iter().any(|(_, wanted)| wanted.as_ref() == value),
             })
@@ -130,14 +130,14 @@ impl SessionFilter {
     }
 
     /// Iterates over the filter's members with their values, most selective first.
-    fn members(&self) -> impl Iterator<Item = (FilterMember, &[(FilterMember, Arc<str>)])> {
+    fn members_by_selectivity(&self) -> impl Iterator<Item = (FilterMember, &[(FilterMember, Arc<str>)])> {
         let same = |one: &(FilterMember, _), other: &(FilterMember, _)| one.0 == other.0;
         self.rules.chunk_by(same).filter_map(|any| Some((any.first()?.0, any)))
     }
 }
 
 /// Adds a member's values, given as a string or an array of strings.
-fn read_values(
+fn parse_member_values(
     member: FilterMember,
     value: Value<'_>,
     rules: &mut Vec<(FilterMember, Arc<str>)>,

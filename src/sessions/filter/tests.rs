@@ -84,7 +84,7 @@ fn build_index(payloads: &[&str]) -> FilterIndex<usize> {
 }
 
 #[test]
-fn candidates_depend_on_the_most_selective_member() {
+fn index_finds_candidates_by_each_filters_most_selective_member_only() {
     let index = build_index(&[
         r#"{"types":"*","task_id":"task_02"}"#,
         r#"{"types":"no","task_id":"task_01"}"#,

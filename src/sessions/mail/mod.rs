@@ -1,6 +1,6 @@
 //! The session transport's inter-core messages.
 //!
-//! A session has one owner core (`protocol/owners.rs`), which holds its log, subscriptions, pending deliveries and
+//! A session has one owner core (`protocol/core_ownership.rs`), which holds its log, subscriptions, pending deliveries and
 //! timers. A client's connection may be on any core.
 //!
 //! - *core → owner* (ingest lane): parts of a POST, and streams that attach, request a page or detach.
@@ -9,7 +9,7 @@
 //! A stream's switch from replay to live relies on the fan-out lane being FIFO: events sent live before the last page
 //! are in a page, and later ones arrive after it.
 
-pub(super) mod decoded;
+pub(super) mod mail_decoding;
 pub(super) mod notice;
 mod notice_encoding;
 

@@ -3,7 +3,7 @@
 use crate::protocol::moment::{Moment, unix_millis};
 use crate::store::{DeliveryEdit, Edit, RejectionRow};
 
-use super::control;
+use super::control_events;
 use super::ledger::LedgerEntry;
 use super::ledger::rows;
 use super::routing::live_streams;
@@ -21,16 +21,16 @@ pub(super) fn acknowledge(state: &mut OwnerState, at: Moment, of: SessionRef, ta
     let Some(session) = state.book.get_mut(of) else { return };
     let event = target.event_id;
     let mut settled = session.deliveries.apply_ack(target);
-    if settled.is_empty() && live_streams::begin_attempts_before_ack(session, target, at) {
+    if settled.is_empty() && live_streams::begin_attempts_of_acked_held_event(session, target, at) {
         settled = session.deliveries.apply_ack(target);
     }
-    session.deliveries.record_late_response(target, settled.is_empty(), at.now);
+    session.deliveries.record_late_response_as_activity(target, settled.is_empty(), at.now);
     if settled.is_empty() {
         // An earlier ack's commit may fail while this one succeeds, so its edits are repeated.
         state.spent += state.ledger.waiting() / ENTRIES_PER_DELIVERY;
         for key in state.ledger.deliveries_with_unstored_ack(of, event) {
-            rows::delete_pending_edits(session, key).for_each(|edit| state.ledger.add_edit(edit, None));
-            state.ledger.add_waiting_entry(LedgerEntry::SettledAgain(of, key));
+            rows::edits_to_delete_pending_delivery(session, key).for_each(|edit| state.ledger.add_edit(edit, None));
+            state.ledger.add_entry_awaiting_commit(LedgerEntry::SettledAgain(of, key));
         }
     }
     // The counter covers dead letters that are not written yet.
@@ -52,7 +52,7 @@ pub(super) fn acknowledge(state: &mut OwnerState, at: Moment, of: SessionRef, ta
             // Only `keep` guarantees that the edit is written after the dead letter, but its edits pile up while the
             // store fails.
             if state.ledger.can_accept_edits() {
-                state.ledger.add_retried_edit(edit)
+                state.ledger.add_edit_retried_until_stored(edit)
             } else {
                 state.ledger.add_edit(edit, None)
             }
@@ -62,8 +62,8 @@ pub(super) fn acknowledge(state: &mut OwnerState, at: Moment, of: SessionRef, ta
     for (key, before) in settled {
         session.deliveries.record_ack_or_nack(&before, at.now);
         session.deliveries.record_attempt_outcome(&before, false, at.now);
-        rows::delete_pending_edits(session, key).for_each(|edit| state.ledger.add_edit(edit, None));
-        state.ledger.add_waiting_entry(LedgerEntry::Settled(of, key, before));
+        rows::edits_to_delete_pending_delivery(session, key).for_each(|edit| state.ledger.add_edit(edit, None));
+        state.ledger.add_entry_awaiting_commit(LedgerEntry::Settled(of, key, before));
         state.metrics.session_acknowledged.increment();
     }
     update_stall_timeout(state, at, of);
@@ -76,15 +76,16 @@ pub(super) fn renew_lease(state: &mut OwnerState, at: Moment, of: SessionRef, pr
     if causation_id.or(task_id).is_none() {
         return;
     }
-    let worker = control::worker_name(progress).map(|name| session.viewers.worker_id_by_name(&name));
-    let report = ProgressReport { causation_id, task_id, attempt: control::parse_attempt_number(progress), worker };
+    let worker = control_events::worker_name(progress).map(|name| session.viewers.worker_id_by_name(&name));
+    let report =
+        ProgressReport { causation_id, task_id, attempt: control_events::parse_attempt_number(progress), worker };
     let renewal = session.deliveries.renew_leases(report, at.now);
     state.spent += renewal.examined;
     if let Some(worker) = worker.flatten() {
         session.deliveries.record_worker_activity(worker, at.now);
     } else if worker.is_none() && !renewal.is_held {
         for event_id in causation_id.into_iter().chain(task_id) {
-            session.deliveries.record_late_response(
+            session.deliveries.record_late_response_as_activity(
                 AckTarget { event_id, sequence: None, attempt: None },
                 true,
                 at.now,
@@ -94,7 +95,7 @@ pub(super) fn renew_lease(state: &mut OwnerState, at: Moment, of: SessionRef, pr
     // In a session that takes no tasks, progress is an ordinary event.
     if !renewal.is_held && (report.attempt.is_some() || session.subscriptions.values().any(|one| one.mode.is_tracked()))
     {
-        progress.receipt().mark_lost_lease();
+        progress.tracking_receipt().mark_lost_lease();
     }
     if renewal.examined > 0 {
         update_stall_timeout(state, at, of);
@@ -105,8 +106,8 @@ pub(super) fn renew_lease(state: &mut OwnerState, at: Moment, of: SessionRef, pr
 fn update_stall_timeout(state: &mut OwnerState, at: Moment, of: SessionRef) {
     let Some(session) = state.book.get_mut(of) else { return };
     let has_backlog = !session.deliveries.is_empty();
-    if session.viewers.update_backlog(has_backlog, at.now) {
-        for (stream, _) in session.viewers.sorted_by_worker() {
+    if session.viewers.update_backlog_flag(has_backlog, at.now) {
+        for (stream, _) in session.viewers.streams_sorted_by_worker() {
             state.book.queue_stream_instruction(of, stream, StreamOrder::TolerateStalls(has_backlog));
         }
     }
@@ -115,9 +116,9 @@ fn update_stall_timeout(state: &mut OwnerState, at: Moment, of: SessionRef) {
 /// Fails the attempt that a nack names.
 pub(super) fn handle_nack(state: &mut OwnerState, at: Moment, of: SessionRef, target: AckTarget<'_>, nack: &Nack) {
     let Some(session) = state.book.get_mut(of) else { return };
-    live_streams::begin_attempts_before_ack(session, target, at);
+    live_streams::begin_attempts_of_acked_held_event(session, target, at);
     let refused = session.deliveries.apply_nack(target, nack, at.now);
-    session.deliveries.record_late_response(target, refused.is_empty(), at.now);
+    session.deliveries.record_late_response_as_activity(target, refused.is_empty(), at.now);
     for (key, before) in refused {
         session.deliveries.record_ack_or_nack(&before, at.now);
         session.deliveries.record_attempt_outcome(&before, nack.retryable, at.now);
@@ -144,11 +145,11 @@ pub(super) fn handle_nack(state: &mut OwnerState, at: Moment, of: SessionRef, ta
 }
 
 /// Removes a delivery whose creation was rolled back or whose repeated ack was stored. Returns whether it was pending.
-pub fn untrack(state: &mut OwnerState, of: SessionRef, key: PendingKey) -> bool {
+pub fn remove_pending_delivery(state: &mut OwnerState, of: SessionRef, key: PendingKey) -> bool {
     let session = state.book.get_mut(of);
     let was_pending = session.is_some_and(|session| session.deliveries.remove(key).is_some());
     if was_pending {
-        state.book.refresh_session(of);
+        state.book.refresh_session_timer_and_accounting(of);
     }
     was_pending
 }
@@ -166,6 +167,6 @@ pub fn restore_delivery(state: &mut OwnerState, at: Moment, of: SessionRef, key:
     let session = state.book.get_mut(of);
     if let Some(session) = session.filter(|session| session.subscriptions.contains_key(&key.subscription)) {
         session.deliveries.restore(key, before, at.now);
-        state.book.refresh_session(of);
+        state.book.refresh_session_timer_and_accounting(of);
     }
 }

@@ -34,24 +34,24 @@ pub fn handle_admin_query(
         AdminQuery::List(ask) => AdminPart::List(list_subscriptions(state, ask)),
         AdminQuery::Redrive { letter, is_afresh } => match redrive(state, at, letter, *is_afresh) {
             Some(subscriptions @ 1..) => {
-                state.ledger.await_commit(CommitWaiter::Redrive { core: from, subscriptions });
+                state.ledger.add_commit_waiter(CommitWaiter::Redrive { core: from, subscriptions });
                 return None;
             }
             taken => AdminPart::Redriven(taken),
         },
         AdminQuery::Unsubscribe(id, tenant) => {
-            let first = state.subscribers.by_id().iter_from(tenant.as_deref(), id.clone()).next();
+            let first = state.subscribers.subscription_id_index().iter_from(tenant.as_deref(), id.clone()).next();
             match first.filter(|(found, _)| *found == id).map(|(_, found)| found) {
                 None => AdminPart::Unsubscribed(Some(false)),
                 Some(_) if !state.ledger.can_accept_edits() => AdminPart::Unsubscribed(None),
-                Some(found) if updates::withdraw_superseded(state, found, id) => {
-                    state.ledger.add_waiting_entry(LedgerEntry::Unsubscribed(from));
+                Some(found) if updates::cancel_superseded_request(state, found, id) => {
+                    state.ledger.add_entry_awaiting_commit(LedgerEntry::Unsubscribed(from));
                     return None;
                 }
                 Some(found) => {
                     let fault = SessionProtocolError::new(ErrorCode::SessionClosed, "subscription deleted");
                     let ending = SessionEnding::of_subscriptions(state, found.session, vec![found.number], &fault);
-                    return Some(ending.with_admin_reply_to(from));
+                    return Some(ending.with_waiting_admin_core(from));
                 }
             }
         }
@@ -61,13 +61,13 @@ pub fn handle_admin_query(
 }
 
 fn list_deliveries(state: &OwnerState, at: Moment, ask: &ListRequest) -> ListPart {
-    let busy = state.book.busy_sessions();
+    let busy = state.book.sessions_with_pending_deliveries();
     let tenant = ask.tenant.as_deref();
     let number = |start: usize| u64::from_str_radix(ask.after.as_ref()?.get(start..start + 16)?, 16).ok();
-    let mut part = ListPart::with_total(busy.total(tenant) as u64);
-    let sessions = busy.sessions().iter_from(tenant, number(0).zip(number(16)).unwrap_or_default());
+    let mut part = ListPart::empty_with_total_count(busy.pending_delivery_total(tenant) as u64);
+    let sessions = busy.sessions_by_age().iter_from(tenant, number(0).zip(number(16)).unwrap_or_default());
     for session in sessions.filter_map(|(_, of)| state.book.get(of)) {
-        if !list_pending(at, ask, &session_list_key(session), session, &mut part) {
+        if !list_session_pending_deliveries(at, ask, &session_pagination_key(session), session, &mut part) {
             break;
         }
     }
@@ -76,7 +76,7 @@ fn list_deliveries(state: &OwnerState, at: Moment, ask: &ListRequest) -> ListPar
 
 fn list_subscriptions(state: &OwnerState, ask: &ListRequest) -> ListPart {
     let after = ask.after.as_deref().unwrap_or_default();
-    let all = state.subscribers.by_id().iter_from(ask.tenant.as_deref(), after.into());
+    let all = state.subscribers.subscription_id_index().iter_from(ask.tenant.as_deref(), after.into());
     let mut part = ListPart::default();
     for (id, of) in all.filter(|(id, _)| ***id != *after) {
         let Some(session) = state.book.get(of.session) else { continue };
@@ -95,19 +95,26 @@ fn redrive(state: &mut OwnerState, at: Moment, letter: &DeadLetterRow, is_afresh
     let payload = std::str::from_utf8(&letter.payload).ok();
     let payload = payload.and_then(|payload| json::value_at(payload, 0));
     let original = payload.and_then(|payload| payload.non_null_member("original_event"));
-    let Some(event) = original.and_then(|event| state.announcer.parse_trusted(event.text.as_bytes())) else {
+    let Some(event) = original.and_then(|event| state.announcer.parse_without_json_validation(event.text.as_bytes()))
+    else {
         return Some(0);
     };
     routing::redrive(state, at, &event, letter, is_afresh)
 }
 
 /// Returns a session's list key, which sorts by age.
-fn session_list_key(session: &OpenSession) -> String {
+fn session_pagination_key(session: &OpenSession) -> String {
     format!("{:016x}{:016x}", session.created_at_ms, session.incarnation)
 }
 
 /// Lists a session's pending deliveries after the requested key. Returns false if the part is full.
-fn list_pending(at: Moment, ask: &ListRequest, session_key: &str, session: &OpenSession, part: &mut ListPart) -> bool {
+fn list_session_pending_deliveries(
+    at: Moment,
+    ask: &ListRequest,
+    session_key: &str,
+    session: &OpenSession,
+    part: &mut ListPart,
+) -> bool {
     let mut after = PendingKey { sequence: 0, subscription: 0 };
     if let Some(asked) = &ask.after {
         if asked.get(..session_key.len()).is_some_and(|asked| asked > session_key) {
@@ -124,7 +131,7 @@ fn list_pending(at: Moment, ask: &ListRequest, session_key: &str, session: &Open
         let keys = session.deliveries.page(after, u64::MAX, PENDING_AT_A_TIME);
         let Some(last) = keys.last() else { return true };
         for key in &keys {
-            let Some(record) = serialize_pending(at, session, *key) else { continue };
+            let Some(record) = serialize_pending_delivery(at, session, *key) else { continue };
             let place = format!("{session_key}{:016x}{:08x}", key.sequence, key.subscription);
             if !part.push(ask, place, record) {
                 return false;
@@ -134,7 +141,7 @@ fn list_pending(at: Moment, ask: &ListRequest, session_key: &str, session: &Open
     }
 }
 
-fn serialize_pending(at: Moment, session: &OpenSession, key: PendingKey) -> Option<Vec<u8>> {
+fn serialize_pending_delivery(at: Moment, session: &OpenSession, key: PendingKey) -> Option<Vec<u8>> {
     let delivery = session.deliveries.get(key)?;
     let subscription = session.subscriptions.get(&key.subscription)?;
     let next =

@@ -12,9 +12,9 @@ use crate::base::time::Deadline;
 use crate::engine::service::CoreId;
 use crate::store::{Edit, EndedSessionRow};
 
-use super::history::{self, LogRead};
 use super::ledger::LedgerEntry;
 use super::ledger::rows::{self, SEQUENCES_RESERVED};
+use super::log_lookup::{self, LogRead};
 use super::matching::SubscriptionRef;
 use super::routing;
 use super::session_table::SessionEnd;
@@ -39,11 +39,11 @@ pub fn open(
     wanted: &SessionName,
     heartbeat: Option<Duration>,
 ) -> Result<SessionRef, PostRejection> {
-    open_with_version(state, at, wanted, heartbeat, None)
+    open_with_envelope_version(state, at, wanted, heartbeat, None)
 }
 
 /// Opens a session like [`open`], in the envelope version that its client asks for.
-pub(super) fn open_with_version(
+pub(super) fn open_with_envelope_version(
     state: &mut OwnerState,
     at: Moment,
     wanted: &SessionName,
@@ -56,7 +56,7 @@ pub(super) fn open_with_version(
             message: "tenant_id: not allowed for the default session \"local\"".into(),
         });
     }
-    let dormant = state.book.dormant_candidates(wanted);
+    let dormant = state.book.dormant_sessions_matching(wanted);
     if dormant.len() > 1 {
         let message = "tenant_id: required, because several tenants have a timed-out session of this name".into();
         return Err(PostRejection { status: 400, message });
@@ -74,21 +74,26 @@ pub(super) fn open_with_version(
             session.stays_until = Deadline(0);
             session.heartbeat = heartbeat.unwrap_or(session.heartbeat);
         }
-        state.book.reopen(of);
+        state.book.reopen_dormant_session(of);
         of
     } else {
         let heartbeat = heartbeat.unwrap_or(state.shared.limits.session_heartbeat);
         state.book.insert(OpenSession::new(wanted.clone(), heartbeat, 1, at))
     };
     save_session(state, opened);
-    if !version.is_some_and(|version| set_version(state, at, opened, version)) {
-        announce_ready(state, at, opened);
+    if !version.is_some_and(|version| set_envelope_version(state, at, opened, version)) {
+        emit_session_ready(state, at, opened);
     }
     Ok(opened)
 }
 
 /// Changes a session's envelope version and emits `session.ready`. Returns false if the version is the same.
-pub(super) fn set_version(state: &mut OwnerState, at: Moment, of: SessionRef, version: EnvelopeVersion) -> bool {
+pub(super) fn set_envelope_version(
+    state: &mut OwnerState,
+    at: Moment,
+    of: SessionRef,
+    version: EnvelopeVersion,
+) -> bool {
     let Some(session) = state.book.get_mut(of) else { return false };
     session.is_version_chosen = true;
     if session.version == version {
@@ -97,11 +102,11 @@ pub(super) fn set_version(state: &mut OwnerState, at: Moment, of: SessionRef, ve
     session.version = version;
     session.is_version_unsaved = true;
     save_session(state, of);
-    announce_ready(state, at, of);
+    emit_session_ready(state, at, of);
     true
 }
 
-pub(crate) fn announce_ready(state: &mut OwnerState, at: Moment, of: SessionRef) {
+pub(crate) fn emit_session_ready(state: &mut OwnerState, at: Moment, of: SessionRef) {
     let Some(payload) = state.book.get(of).map(|session| capabilities(state, session)) else { return };
     routing::queue_relay_event(state, at, of, "session.ready", None, &payload);
 }
@@ -112,9 +117,11 @@ pub(super) fn save_session(state: &mut OwnerState, of: SessionRef) {
     if session.reserved == 0 {
         session.reserved = session.log.next() + SEQUENCES_RESERVED;
     }
-    rows::session_and_state_edits(session).into_iter().for_each(|edit| state.ledger.add_retried_edit(edit));
+    rows::save_session_and_state_edits(session)
+        .into_iter()
+        .for_each(|edit| state.ledger.add_edit_retried_until_stored(edit));
     if std::mem::take(&mut session.is_version_unsaved) {
-        state.ledger.add_retried_edit(Edit::SaveSubscription(rows::envelope_version_row(session)));
+        state.ledger.add_edit_retried_until_stored(Edit::SaveSubscription(rows::envelope_version_row(session)));
     }
 }
 
@@ -148,7 +155,7 @@ pub fn final_event_if_timed_out(state: &mut OwnerState, at: Moment, of: SessionR
     let session = state.book.get(of).filter(|session| !session.has_ended() && session.dormancy.is_none())?;
     let is_due = |deadline: Option<Deadline>| deadline.is_some_and(|deadline| deadline.is_due(at.now));
     let limits = &state.shared.limits;
-    let (kind, fault) = if is_due(session.grace_deadline(limits)) {
+    let (kind, fault) = if is_due(session.reconnect_grace_deadline(limits)) {
         (
             "session.closed",
             SessionProtocolError::new(ErrorCode::SessionClosed, "no client connected within AEP_SESSION_GRACE_TIME"),
@@ -196,7 +203,7 @@ impl SessionEnding {
             let name = session.name.to_string();
             let is_closed = end == SessionEnd::Closed;
             let row = EndedSessionRow { name, is_closed, ended_at_ms: unix_millis(at.time) };
-            state.ledger.add_retried_edit(Edit::SaveEndedSession(row));
+            state.ledger.add_edit_retried_until_stored(Edit::SaveEndedSession(row));
         }
         state.book.end(of, end, at.now);
         // This includes subscriptions that are already ending, because the session must outlast them.
@@ -234,7 +241,7 @@ impl SessionEnding {
     }
 
     /// Makes an admin request on `core` wait for this ending.
-    pub(super) fn with_admin_reply_to(self, core: CoreId) -> Self {
+    pub(super) fn with_waiting_admin_core(self, core: CoreId) -> Self {
         Self { admin: Some(core), ..self }
     }
 
@@ -244,7 +251,7 @@ impl SessionEnding {
     }
 
     /// Turns pending deliveries into dead letters, within the work limit `left`. Returns whether all are done.
-    pub fn advance(&mut self, state: &mut OwnerState, at: Moment, left: &mut usize) -> bool {
+    pub fn dead_letter_pending_deliveries(&mut self, state: &mut OwnerState, at: Moment, left: &mut usize) -> bool {
         let of = self.session;
         while let Some(&number) = self.subscriptions.last() {
             let Some(session) = state.book.get(of) else { return true };
@@ -260,7 +267,7 @@ impl SessionEnding {
                 return false;
             }
             *left -= 1;
-            let posted = match history::read_event(state, at, of, key.sequence) {
+            let posted = match log_lookup::read_event(state, at, of, key.sequence) {
                 LogRead::Loading => return false,
                 LogRead::Available(logged) => {
                     *left = left.saturating_sub(routing::cost(&logged.event) - 1);
@@ -273,12 +280,12 @@ impl SessionEnding {
                 routing::dead_letter(state, at, of, key, &pending, &self.fault, &posted);
             }
         }
-        state.book.refresh_session(of);
-        !self.awaits_held_events(state)
+        state.book.refresh_session_timer_and_accounting(of);
+        !self.must_wait_for_uncommitted_events(state)
     }
 
     /// Returns whether the session's final event would have to wait behind events that are not stored yet.
-    fn awaits_held_events(&self, state: &OwnerState) -> bool {
+    fn must_wait_for_uncommitted_events(&self, state: &OwnerState) -> bool {
         let has_held = state.book.get(self.session).is_some_and(|session| !session.held.is_empty());
         has_held && self.last.is_some() && self.subscriptions.is_empty()
     }
@@ -287,20 +294,20 @@ impl SessionEnding {
     #[must_use]
     pub fn is_waiting(&self, state: &OwnerState) -> bool {
         state.book.get(self.session).is_some_and(|session| session.fetched.is_coming)
-            || self.awaits_held_events(state)
+            || self.must_wait_for_uncommitted_events(state)
             || self.subscriptions.last().is_some_and(|number| state.ledger.has_unstored_ack(self.session, *number))
     }
 
-    /// Takes the ledger entry of the request that waits for this. Call it once [`Self::advance`] has finished.
+    /// Takes the ledger entry of the request that waits for this. Call it once [`Self::dead_letter_pending_deliveries`] has finished.
     #[must_use]
-    pub fn take_ledger_entry(&mut self) -> Option<LedgerEntry> {
+    pub fn take_waiting_request_entry(&mut self) -> Option<LedgerEntry> {
         let Some((post, index, event)) = self.asked.take() else {
             return self.admin.take().map(LedgerEntry::Unsubscribed);
         };
         Some(LedgerEntry::Post { post, session: None, stored: vec![(index, event)], failed: Vec::new() })
     }
 
-    /// Takes the session and its final event. Call it once [`Self::advance`] has finished.
+    /// Takes the session and its final event. Call it once [`Self::dead_letter_pending_deliveries`] has finished.
     #[must_use]
     pub fn take_final_event(&mut self) -> Option<(SessionRef, Arc<SessionEvent>)> {
         self.last.take().map(|last| (self.session, last))
@@ -309,24 +316,27 @@ impl SessionEnding {
 
 /// Removes a subscription that has no pending deliveries.
 pub(super) fn drop_subscription(state: &mut OwnerState, of: SessionRef, number: u32) {
-    updates::drop_superseded(state, SubscriptionRef { session: of, number });
+    updates::drop_all_superseded_requests(state, SubscriptionRef { session: of, number });
     let Some(session) = state.book.get_mut(of) else { return };
     session.deliveries.remove_queue(number);
     let gone = session.subscriptions.remove(&number);
     session.subscription_bytes -= gone.map_or(0, |gone| gone.bytes());
-    state.ledger.add_retried_edit(Edit::DropSubscription { session: session.incarnation, subscription: number });
+    state
+        .ledger
+        .add_edit_retried_until_stored(Edit::DropSubscription { session: session.incarnation, subscription: number });
 }
 
 /// Ends a session's streams and deletes it from the database, after its final event has been routed.
 pub fn close(state: &mut OwnerState, sent: &mut Outbound, of: SessionRef) {
-    for (stream, _) in state.book.get(of).map(|session| session.viewers.sorted_by_worker()).unwrap_or_default() {
+    for (stream, _) in state.book.get(of).map(|session| session.viewers.streams_sorted_by_worker()).unwrap_or_default()
+    {
         state.book.queue_stream_instruction(of, stream, StreamOrder::TolerateStalls(false));
     }
     state.book.flush(sent);
     let Some(session) = state.book.get_mut(of) else { return };
     session.stage = SessionStage::Over;
     if session.reserved > 0 {
-        state.ledger.add_retried_edit(Edit::EndSession(session.incarnation));
+        state.ledger.add_edit_retried_until_stored(Edit::EndSession(session.incarnation));
     }
     sent.extend(session.viewers.cores().iter().map(|core| (core, SessionMail::Over { session: of })));
     if is_removable(session) {

@@ -14,10 +14,10 @@ use crate::store::Edit;
 use crate::wire::http1::StreamFraming;
 use crate::wire::sse::{self, EventId};
 
-use super::attempts::dispatch;
-use super::history::{self, IdLookup, LogRead, LoggedEvent};
+use super::attempts::queue_dispatch;
+use super::log_lookup::{self, IdLookup, LogRead, LoggedEvent};
 use super::session_table::session::{OpenSession, SessionStage, start_lease};
-use super::session_table::sse_message::{BESIDE_THE_LOG, write_attempt};
+use super::session_table::sse_message::{BESIDE_THE_LOG, write_event_with_attempt};
 use super::state::OwnerState;
 use crate::protocol::moment::{Moment, unix_millis};
 use crate::sessions::delivery_mode::DeliveryMode;
@@ -86,7 +86,7 @@ impl LogReader {
     }
 
     /// Builds the next page. Returns `None` during a database read, after which it must be called again.
-    pub fn make_page(&mut self, state: &mut OwnerState, at: Moment) -> Option<LogPage> {
+    pub fn build_next_page(&mut self, state: &mut OwnerState, at: Moment) -> Option<LogPage> {
         if matches!(self.write_missed_retries(state, at), PageProgress::Loading) {
             return None;
         }
@@ -97,7 +97,7 @@ impl LogReader {
             if self.text.len() >= state.shared.limits.page_bytes() || examined > EVENTS_PER_PAGE {
                 break Some(self.place);
             }
-            match self.write_next(state, at) {
+            match self.write_next_event(state, at) {
                 PageProgress::On => {}
                 PageProgress::Over => break None,
                 PageProgress::Loading => return None,
@@ -111,7 +111,7 @@ impl LogReader {
     fn choose_start_position(&mut self, state: &mut OwnerState, at: Moment) {
         let Some(open) = state.book.get(self.session) else { return };
         let first = open.oldest();
-        let next = open.readable_end();
+        let next = open.first_unreadable_sequence();
         if open.stage == SessionStage::Opened {
             let is_trimmed = first > open.begins;
             self.place = LogPosition::beginning(first);
@@ -121,7 +121,7 @@ impl LogReader {
             }
             return;
         }
-        let newest = match (next > first).then(|| history::read_event(state, at, self.session, next - 1)) {
+        let newest = match (next > first).then(|| log_lookup::read_event(state, at, self.session, next - 1)) {
             Some(LogRead::Available(newest)) => Some(newest),
             Some(LogRead::Loading | LogRead::Missing) | None => None,
         };
@@ -137,7 +137,7 @@ impl LogReader {
     /// Writes the `replay-exhausted` comment, with the oldest event's id if it is available.
     fn write_replay_exhausted(&mut self, state: &mut OwnerState, at: Moment) {
         let first = state.book.get(self.session).map_or(0, OpenSession::oldest);
-        let oldest = match history::read_event(state, at, self.session, first) {
+        let oldest = match log_lookup::read_event(state, at, self.session, first) {
             LogRead::Available(oldest) => format!("replay-exhausted {}", oldest.event.id()),
             LogRead::Loading | LogRead::Missing => "replay-exhausted".to_owned(),
         };
@@ -157,8 +157,15 @@ impl LogReader {
             state.shared.limits.body_bytes_max,
         );
         let cursor = open.cursor(self.place.log_from.saturating_sub(1));
-        let ready = state.announcer.unlogged_event("session.ready", &name, &cursor, &payload, at.time);
-        write_attempt(&mut self.text, &ready, newest.or(Some(ready.id())), &BESIDE_THE_LOG, None, open.version);
+        let ready = state.announcer.build_event_outside_log("session.ready", &name, &cursor, &payload, at.time);
+        write_event_with_attempt(
+            &mut self.text,
+            &ready,
+            newest.or(Some(ready.id())),
+            &BESIDE_THE_LOG,
+            None,
+            open.version,
+        );
     }
 
     /// Finds the position of `Last-Event-ID`. The id of an event that was sent outside the log contains a cursor, so it
@@ -166,7 +173,7 @@ impl LogReader {
     fn find_last_event_id(&self, state: &mut OwnerState, at: Moment, id: &str) -> IdLookup {
         let sequence = relay_events::cursor_from_event_id(id)
             .and_then(|cursor| state.book.get(self.session)?.parse_cursor(cursor));
-        match sequence.map(|sequence| history::is_sequence_skipped(state, at, self.session, sequence)) {
+        match sequence.map(|sequence| log_lookup::is_sequence_missing_from_log(state, at, self.session, sequence)) {
             Some(None) => return IdLookup::Loading,
             Some(Some(true)) => return IdLookup::NotFound,
             Some(Some(false)) | None => {}
@@ -178,7 +185,7 @@ impl LogReader {
             attached.skips_settled_below = open.log.next();
             return IdLookup::At(sequence);
         }
-        history::find_event_by_id(state, at, self.session, id)
+        log_lookup::find_event_by_id(state, at, self.session, id)
     }
 
     /// Writes the retries that became due for events which this stream has passed, until the page is full.
@@ -213,7 +220,8 @@ impl LogReader {
             let skips =
                 open.viewers.get_mut(self.conn()).is_some_and(|attached| sequence < attached.skips_settled_below);
             // Only a work queue's task is readable before its commit, and that queue may have been cancelled since.
-            let is_task = open.deliveries.awaits_commit(sequence) || dispatch::is_queued(open, event);
+            let is_task = open.deliveries.awaits_commit(sequence)
+                || queue_dispatch::is_delivered_only_by_work_queues(open, event);
             return !skips && !is_task;
         }
         // The notice of an earlier timeout would make a client give up the session that it has just reopened.
@@ -223,7 +231,7 @@ impl LogReader {
         !is_timeout || (open.has_ended() && sequence + 1 == open.log.next())
     }
 
-    fn write_next(&mut self, state: &mut OwnerState, at: Moment) -> PageProgress {
+    fn write_next_event(&mut self, state: &mut OwnerState, at: Moment) -> PageProgress {
         if let Some(id) = &self.resume_id {
             let seen = self.find_last_event_id(state, at, std::str::from_utf8(id).unwrap_or_default());
             if seen == IdLookup::Loading {
@@ -240,7 +248,7 @@ impl LogReader {
         }
         let Some(open) = state.book.get(self.session) else { return PageProgress::Over };
         // A stream that skips evicted events must not skip held ones, which it gets when it is live.
-        let end = open.readable_end();
+        let end = open.first_unreadable_sequence();
         self.place =
             LogPosition { pending_from: self.place.pending_from.min(end), log_from: self.place.log_from.min(end) };
         let LogPosition { pending_from, log_from } = self.place;
@@ -260,21 +268,21 @@ impl LogReader {
 
     /// Writes a pending event that precedes the stream's position in the log.
     fn write_pending_event(&mut self, state: &mut OwnerState, at: Moment, sequence: u64) -> PageProgress {
-        let LoggedEvent { event, mode, .. } = match history::read_event(state, at, self.session, sequence) {
+        let LoggedEvent { event, mode, .. } = match log_lookup::read_event(state, at, self.session, sequence) {
             LogRead::Available(logged) => *logged,
             LogRead::Loading => return PageProgress::Loading,
             LogRead::Missing => {
-                history::drop_deliveries(state, self.session, sequence);
+                log_lookup::drop_deliveries_of_lost_event(state, self.session, sequence);
                 return PageProgress::On;
             }
         };
-        if let Some(attempt) = self.write_attempts(state, at, sequence, &event)
+        if let Some(attempt) = self.begin_attempts_and_write_redelivered(state, at, sequence, &event)
             && let Some(open) = state.book.get(self.session)
         {
             let cursor = open.cursor(sequence);
             // A replay may track an event that was first logged as best effort.
             let stamp = DeliveryStamp { mode: mode.max(DeliveryMode::AtLeastOnce), place: Some((sequence, &cursor)) };
-            write_attempt(&mut self.text, &event, None, &stamp, Some(attempt), open.version);
+            write_event_with_attempt(&mut self.text, &event, None, &stamp, Some(attempt), open.version);
         }
         self.place.pending_from = self.place.pending_from.max(sequence + 1);
         PageProgress::On
@@ -289,17 +297,17 @@ impl LogReader {
             self.place.log_from = first;
             return PageProgress::On;
         }
-        match history::read_event(state, at, self.session, sequence) {
+        match log_lookup::read_event(state, at, self.session, sequence) {
             LogRead::Loading => return PageProgress::Loading,
             LogRead::Available(logged) => {
                 // A redriven event has an attempt even if it has expired.
-                let attempt = self.write_attempts(state, at, sequence, &logged.event);
+                let attempt = self.begin_attempts_and_write_redelivered(state, at, sequence, &logged.event);
                 if (attempt.is_some() || self.should_send_event(state, sequence, &logged))
                     && let Some(open) = state.book.get(self.session)
                 {
                     let cursor = open.cursor(sequence);
                     let stamp = DeliveryStamp { mode: logged.mode, place: Some((sequence, &cursor)) };
-                    write_attempt(
+                    write_event_with_attempt(
                         &mut self.text,
                         &logged.event,
                         Some(logged.event.id()),
@@ -311,14 +319,14 @@ impl LogReader {
             }
             LogRead::Missing => {}
         }
-        let next = history::next_sequence(state, self.session, sequence);
+        let next = log_lookup::next_possible_sequence(state, self.session, sequence);
         self.place = LogPosition { pending_from: next, log_from: next };
         PageProgress::On
     }
 
     /// Begins or repeats the attempts of an event that is about to be written, and writes `event.redelivered` for each
     /// that was sent before. Returns the highest of these attempts.
-    fn write_attempts(
+    fn begin_attempts_and_write_redelivered(
         &mut self,
         state: &mut OwnerState,
         at: Moment,
@@ -329,7 +337,7 @@ impl LogReader {
         let before = PendingKey { sequence, subscription: 0 };
         let mut highest = None;
         for key in session.deliveries.page(before, sequence, session.subscriptions.len() + 1) {
-            if !session.deliveries.queues().is_for_every_stream(key) {
+            if !session.deliveries.queues().is_delivered_to_every_stream(key) {
                 continue;
             }
             let before = session.deliveries.get(key).map_or(0, |pending| pending.attempts());
@@ -343,11 +351,16 @@ impl LogReader {
             if attempt.again {
                 let payload = relay_events::redelivered_payload(pending.event_id(), &subscription.id, attempt.number);
                 let cursor = session.cursor(self.place.log_from.saturating_sub(1));
-                let notice =
-                    state.announcer.unlogged_event("event.redelivered", &session.name, &cursor, &payload, at.time);
-                write_attempt(&mut self.text, &notice, None, &BESIDE_THE_LOG, None, session.version);
+                let notice = state.announcer.build_event_outside_log(
+                    "event.redelivered",
+                    &session.name,
+                    &cursor,
+                    &payload,
+                    at.time,
+                );
+                write_event_with_attempt(&mut self.text, &notice, None, &BESIDE_THE_LOG, None, session.version);
             }
-            state.ledger.add_retried_edit(Edit::Attempt {
+            state.ledger.add_edit_retried_until_stored(Edit::Attempt {
                 session: session.incarnation,
                 sequence,
                 subscription: key.subscription,
@@ -355,7 +368,7 @@ impl LogReader {
                 at_ms,
             });
         }
-        state.book.refresh_session(self.session);
+        state.book.refresh_session_timer_and_accounting(self.session);
         highest
     }
 }

@@ -98,11 +98,11 @@ impl Subscribers {
         let current = session.subscriptions.get(&of.number).map(|subscription| &subscription.id);
         let superseded = session.superseded.iter().filter(|request| request.subscription == of.number);
         for id in superseded.map(|request| &request.id).chain(current) {
-            self.by_id.set(session.tenant.as_ref(), &Arc::from(&**id), is_present.then_some(of));
+            self.by_id.insert_or_remove(session.tenant.as_ref(), &Arc::from(&**id), is_present.then_some(of));
         }
     }
 
-    pub(crate) const fn by_id(&self) -> &TenantIndex<Arc<str>, SubscriptionRef> {
+    pub(crate) const fn subscription_id_index(&self) -> &TenantIndex<Arc<str>, SubscriptionRef> {
         &self.by_id
     }
 

@@ -4,12 +4,12 @@
 //! |---|---|
 //! | `state.rs` | the state that all files here share |
 //! | `session_table/` | the session table, logs and attached streams |
-//! | `posts.rs`, `control.rs` | posted events, and the control events among them |
+//! | `posted_events.rs`, `control_events.rs` | posted events, and the control events among them |
 //! | `routing/mod.rs`, `matching.rs` | routing of an event to logs and streams |
 //! | `routing/admission.rs` | duplicates and full subscriptions |
 //! | `routing/live_streams.rs` | sending events to live streams, after their commit if they are tracked |
 //! | `subscriptions/mod.rs`, `acks.rs` | subscriptions; acks and nacks |
-//! | `log_reader.rs`, `replays.rs`, `history.rs` | streams that catch up, replays from a cursor, and reading the log |
+//! | `log_reader.rs`, `replays.rs`, `log_lookup.rs` | streams that catch up, replays from a cursor, and reading the log |
 //! | `attempts/mod.rs`, `attempts/` | retries, dead letters, work queues and workers |
 //! | `lifecycle.rs`, `timeouts.rs` | opening and ending sessions; timeouts, dormancy and expiry |
 //! | `admin_queries.rs` | replies to admin queries |
@@ -21,13 +21,13 @@
 mod acks;
 mod admin_queries;
 mod attempts;
-mod control;
-mod history;
+mod control_events;
 pub mod ledger;
 pub mod lifecycle;
+mod log_lookup;
 mod log_reader;
 pub mod matching;
-mod posts;
+mod posted_events;
 mod replays;
 pub mod routing;
 pub mod session_table;
@@ -45,13 +45,13 @@ use crate::protocol::moment::Moment;
 use crate::store::{StoreHandle, StoreResponse};
 
 use super::admin::queries::AdminPart;
-use super::mail::decoded::{DecodedMail, MailForOwner};
+use super::mail::mail_decoding::{DecodedMail, MailForOwner};
 use super::mail::notice::{SessionNotice, StreamOptions};
 use super::mail::{AttachReply, AttachRequest, Outbound, PostRejection, SessionMail, SessionRef};
-use super::pending::fleet::Departure;
+use super::pending::worker_tracking::Departure;
 use super::shared::SessionsShared;
-use attempts::budget::TimerBudget;
-use attempts::{HELD_TIME, dispatch, workers};
+use attempts::timer_budget::TimerBudget;
+use attempts::{HELD_TIME, queue_dispatch, worker_leases};
 use ledger::{CommitWaiter, LedgerEntry};
 use lifecycle::SessionEnding;
 use log_reader::LogReader;
@@ -149,7 +149,7 @@ impl SessionOwner {
         mail: MailForOwner,
     ) -> Option<MailForOwner> {
         self.state.spent = 0;
-        self.fanout = self.fanout.take().and_then(|batch| batch.advance(&mut self.state, at));
+        self.fanout = self.fanout.take().and_then(|batch| batch.deliver_to_next_sessions(&mut self.state, at));
         if self.fanout.is_some() {
             return Some(mail);
         }
@@ -178,17 +178,17 @@ impl SessionOwner {
                 _ = self.stream_options.insert((from, conn), options)
             }
             MailForOwner::Notice(SessionNotice::Dismissed { conn, session }) => {
-                self.record_relay_disconnect(from, conn, session)
+                self.record_relay_initiated_disconnect(from, conn, session)
             }
         }
-        self.route_announcements(at, sent);
+        self.route_queued_relay_events(at, sent);
         self.is_mid_message = rest.is_some() && self.fanout.is_none();
         rest
     }
 
     /// Returns the cost of the last message, measured in deliveries of small events.
     #[must_use]
-    pub const fn last_message_cost(&self) -> usize {
+    pub const fn last_message_work_cost(&self) -> usize {
         self.state.spent
     }
 
@@ -202,7 +202,7 @@ impl SessionOwner {
     }
 
     /// Records that the relay itself is closing a stream, so that the disconnection does not count as a worker failure.
-    fn record_relay_disconnect(&mut self, core: CoreId, conn: ConnId, of: SessionRef) {
+    fn record_relay_initiated_disconnect(&mut self, core: CoreId, conn: ConnId, of: SessionRef) {
         if let Some(attached) = self.state.book.get_mut(of).and_then(|session| session.viewers.get_mut((core, conn))) {
             attached.is_dismissed = true;
         }
@@ -215,12 +215,12 @@ impl SessionOwner {
 
     /// Ends an iteration: runs due timers and replays, flushes live text, and commits the ledger.
     pub fn run(&mut self, at: Moment, sent: &mut Outbound) -> Work {
-        let mut left = self.timers.grant(!sent.is_empty());
+        let mut left = self.timers.deliveries_allowed_this_iteration(!sent.is_empty());
         // Dead letters that cannot be written would pile up in memory, so none are made.
         let is_held = !self.endings.is_empty() && !self.state.ledger.can_accept_edits() && !self.is_draining;
         self.held_until = is_held.then(|| at.now.after(HELD_TIME));
         if !is_held {
-            self.advance_endings(at, sent, &mut left);
+            self.advance_ending_sessions_and_subscriptions(at, sent, &mut left);
         }
         let mut work = Work::Idle;
         if !self.is_draining {
@@ -230,18 +230,18 @@ impl SessionOwner {
         if !is_held && !self.endings.iter().all(|ending| ending.is_waiting(&self.state)) {
             work = Work::Left;
         }
-        self.route_announcements(at, sent);
+        self.route_queued_relay_events(at, sent);
         let fresh_max =
             self.state.shared.limits.session_bytes_max / self.state.shared.owners.cores() / UNFLUSHED_DIVISOR;
         if !self.is_mid_message || self.state.book.unflushed_bytes() > fresh_max {
             self.state.book.flush(sent);
         }
-        self.timers.end_iteration(!self.is_draining && self.state.book.due_session(at.now).is_some());
+        self.timers.end_iteration(!self.is_draining && self.state.book.session_with_due_timer(at.now).is_some());
         self.state.ledger.commit();
         work
     }
 
-    fn route_announcements(&mut self, at: Moment, sent: &mut Outbound) {
+    fn route_queued_relay_events(&mut self, at: Moment, sent: &mut Outbound) {
         self.awaited_replies += routing::route_relay_events(&mut self.state, at, sent);
     }
 
@@ -253,9 +253,9 @@ impl SessionOwner {
         let found = match self.state.book.find(&name, at.now) {
             SessionLookup::Open(session) => Ok(session),
             SessionLookup::Foreign => refusal(404, "session_id: no such session"),
-            SessionLookup::Ended(SessionEnd::Closed) => refusal(410, posts::CLOSED_BY_CLIENT),
+            SessionLookup::Ended(SessionEnd::Closed) => refusal(410, posted_events::CLOSED_BY_CLIENT),
             SessionLookup::Ended(SessionEnd::Left) | SessionLookup::Unknown => {
-                lifecycle::open_with_version(&mut self.state, at, &name, heartbeat, options.version)
+                lifecycle::open_with_envelope_version(&mut self.state, at, &name, heartbeat, options.version)
             }
         };
         let session = match found {
@@ -263,13 +263,13 @@ impl SessionOwner {
             Err(refusal) => return sent.push_back((core, SessionMail::Attached { conn, attached: Err(refusal) })),
         };
         if let Some(version) = options.version {
-            lifecycle::set_version(&mut self.state, at, session, version);
+            lifecycle::set_envelope_version(&mut self.state, at, session, version);
         }
         if let Some(interval) = heartbeat {
             lifecycle::set_heartbeat(&mut self.state, at, sent, session, interval);
         }
-        self.route_announcements(at, sent);
-        workers::attach_stream(&mut self.state, at, session, (core, conn), options);
+        self.route_queued_relay_events(at, sent);
+        worker_leases::attach_stream(&mut self.state, at, session, (core, conn), options);
         let Some(open) = self.state.book.get_mut(session) else { return };
         // In a new session, `Last-Event-ID` comes from an earlier one, whose version is unknown.
         open.is_version_chosen |= last_event_id.is_some() && open.stage == SessionStage::Ready;
@@ -280,7 +280,7 @@ impl SessionOwner {
             open.stage = SessionStage::Ready;
             lifecycle::save_session(&mut self.state, session);
         }
-        self.state.book.refresh_session(session);
+        self.state.book.refresh_session_timer_and_accounting(session);
         self.send_next_page(at, sent, reader);
     }
 
@@ -293,7 +293,7 @@ impl SessionOwner {
         }
         // Earlier live text must precede this page, or the stream would receive it twice.
         self.state.book.flush(sent);
-        let Some(page) = reader.make_page(&mut self.state, at) else {
+        let Some(page) = reader.build_next_page(&mut self.state, at) else {
             return self.stalled.entry(session).or_default().push(reader);
         };
         if page.next.is_none()
@@ -301,12 +301,12 @@ impl SessionOwner {
         {
             open.viewers.go_live(core, conn);
             open.viewers.record_sent_bytes(page.text.len().saturating_sub(open.viewers.outstanding_bytes()));
-            open.last_shown = open.last_shown.max(open.readable_end() - 1);
+            open.last_shown = open.last_shown.max(open.first_unreadable_sequence() - 1);
             open.missed = Vec::new();
-            self.state.book.refresh_session(session);
+            self.state.book.refresh_session_timer_and_accounting(session);
         }
         // Charging for the page lets stalled streams be detected before many more pages are built.
-        self.state.spent += routing::copy_cost(page.text.len());
+        self.state.spent += routing::work_cost_of_copying(page.text.len());
         sent.push_back((core, SessionMail::Page { conn, page }));
     }
 
@@ -316,7 +316,7 @@ impl SessionOwner {
             return;
         }
         let why = if self.is_draining { Departure::Orderly } else { Departure::Failure };
-        workers::detach_stream(&mut self.state, at, of, (core, conn), why, self.reconnect_time);
+        worker_leases::detach_stream(&mut self.state, at, of, (core, conn), why, self.reconnect_time);
         let Some(session) = self.state.book.get_mut(of) else { return };
         if session.viewers.is_empty() {
             // The next stream starts with all pending deliveries anyway.
@@ -326,26 +326,26 @@ impl SessionOwner {
         if lifecycle::is_removable(session) {
             self.state.book.remove(of);
         } else {
-            self.state.book.refresh_session(of);
+            self.state.book.refresh_session_timer_and_accounting(of);
         }
     }
 
     /// Continues the ending sessions and subscriptions, within the work limit `left`.
-    fn advance_endings(&mut self, at: Moment, sent: &mut Outbound, left: &mut usize) {
+    fn advance_ending_sessions_and_subscriptions(&mut self, at: Moment, sent: &mut Outbound, left: &mut usize) {
         for _ in 0..self.endings.len() {
             let Some(mut ending) = self.endings.pop_front() else { break };
-            if !ending.advance(&mut self.state, at, left) {
+            if !ending.dead_letter_pending_deliveries(&mut self.state, at, left) {
                 self.endings.push_back(ending);
                 continue;
             }
             // The session's final event.
             if let Some((session, last)) = ending.take_final_event() {
                 self.state.announcer.enqueue(session, last, true);
-                self.route_announcements(at, sent);
+                self.route_queued_relay_events(at, sent);
                 lifecycle::close(&mut self.state, sent, session);
             }
-            if let Some(asked) = ending.take_ledger_entry() {
-                self.state.ledger.add_waiting_entry(asked);
+            if let Some(asked) = ending.take_waiting_request_entry() {
+                self.state.ledger.add_entry_awaiting_commit(asked);
             }
         }
     }
@@ -353,18 +353,18 @@ impl SessionOwner {
     /// Runs the due timers of sessions, within the work limit `left`.
     fn run_timers(&mut self, at: Moment, sent: &mut Outbound, mut left: usize) {
         while left > 0
-            && let Some(session) = self.state.book.due_session(at.now)
+            && let Some(session) = self.state.book.session_with_due_timer(at.now)
         {
             left -= 1;
-            if history::retry_failed_read(&mut self.state, at, session) {
+            if log_lookup::retry_failed_read(&mut self.state, at, session) {
                 self.resume_waiting_streams(at, sent, session);
             }
             attempts::handle_due_deliveries(&mut self.state, at, session, &mut left);
-            workers::run_timers(&mut self.state, at, session);
-            dispatch::send_queued(&mut self.state, at, session);
+            worker_leases::remove_timed_out_workers(&mut self.state, at, session);
+            queue_dispatch::send_queued_deliveries(&mut self.state, at, session);
             routing::trim_history(&mut self.state, at, session);
             self.check_timeouts(at, sent, session);
-            self.state.book.refresh_session(session);
+            self.state.book.refresh_session_timer_and_accounting(session);
         }
     }
 
@@ -373,7 +373,7 @@ impl SessionOwner {
         let mut left = REPLAYED_PER_TURN;
         self.replays.retain_mut(|replay| {
             loop {
-                match replay.advance(&mut self.state, at) {
+                match replay.replay_next_event(&mut self.state, at) {
                     ReplayProgress::On if left > 0 => left -= 1,
                     progress => return progress != ReplayProgress::Over,
                 }
@@ -385,24 +385,24 @@ impl SessionOwner {
     fn on_store_response(&mut self, at: Moment, sent: &mut Outbound, answer: StoreResponse) {
         match answer {
             StoreResponse::Committed { ticket } => {
-                let entries = self.state.ledger.take_finished_entries(ticket);
-                let sessions = end_commit(&mut self.state, &entries, true);
+                let entries = self.state.ledger.take_entries_of_finished_commits(ticket);
+                let sessions = mark_event_commits_finished(&mut self.state, &entries, true);
                 entries.into_iter().for_each(|entry| self.complete_ledger_entry(at, sent, entry));
-                self.finish_commit(at, sent, ticket, &sessions, true);
+                self.release_events_and_replies_after_commit(at, sent, ticket, &sessions, true);
             }
             StoreResponse::Failed { ticket } => {
                 self.state.ledger.remove_unstored_fingerprints(ticket);
                 // A repeated subscription request wrote nothing. Its answer depends on what is left after the rollback.
                 let is_repeat = |entry: &LedgerEntry| matches!(entry, LedgerEntry::Resubscribed(..));
                 let (repeats, failed): (Vec<_>, Vec<_>) =
-                    self.state.ledger.take_finished_entries(ticket).into_iter().partition(is_repeat);
-                let sessions = end_commit(&mut self.state, &failed, false);
-                failed.into_iter().rev().for_each(|entry| roll_back(&mut self.state, at, sent, entry));
+                    self.state.ledger.take_entries_of_finished_commits(ticket).into_iter().partition(is_repeat);
+                let sessions = mark_event_commits_finished(&mut self.state, &failed, false);
+                failed.into_iter().rev().for_each(|entry| roll_back_ledger_entry(&mut self.state, at, sent, entry));
                 repeats.into_iter().for_each(|entry| self.complete_ledger_entry(at, sent, entry));
-                self.finish_commit(at, sent, ticket, &sessions, false);
+                self.release_events_and_replies_after_commit(at, sent, ticket, &sessions, false);
             }
             StoreResponse::Answered { token, found } => {
-                if let Some(session) = history::on_query_result(&mut self.state, at, token, found) {
+                if let Some(session) = log_lookup::on_query_result(&mut self.state, at, token, found) {
                     self.resume_waiting_streams(at, sent, session);
                 }
             }
@@ -410,7 +410,7 @@ impl SessionOwner {
     }
 
     /// Sends the events of `sessions` that waited for a commit, and answers the admin requests that did.
-    fn finish_commit(
+    fn release_events_and_replies_after_commit(
         &mut self,
         at: Moment,
         sent: &mut Outbound,
@@ -418,8 +418,8 @@ impl SessionOwner {
         sessions: &[SessionRef],
         is_stored: bool,
     ) {
-        sessions.iter().for_each(|of| routing::live_streams::release_held_events(&mut self.state, at, *of));
-        while let Some(waiter) = self.state.ledger.take_waiter(ticket) {
+        sessions.iter().for_each(|of| routing::live_streams::send_committed_held_events(&mut self.state, at, *of));
+        while let Some(waiter) = self.state.ledger.pop_finished_commit_waiter(ticket) {
             match waiter {
                 CommitWaiter::Redrive { core, subscriptions } => {
                     sent.push_back((core, SessionMail::Part(AdminPart::Redriven(is_stored.then_some(subscriptions)))));
@@ -434,7 +434,7 @@ impl SessionOwner {
         for reader in self.stalled.remove(&session).unwrap_or_default() {
             self.send_next_page(at, sent, reader);
         }
-        self.state.book.refresh_session(session);
+        self.state.book.refresh_session_timer_and_accounting(session);
     }
 
     /// Completes a ledger entry whose commit succeeded.
@@ -444,7 +444,7 @@ impl SessionOwner {
             | LedgerEntry::Settled(..)
             | LedgerEntry::Refused(..)
             | LedgerEntry::Redriven(..) => {}
-            LedgerEntry::SettledAgain(session, key) => _ = acks::untrack(&mut self.state, session, key),
+            LedgerEntry::SettledAgain(session, key) => _ = acks::remove_pending_delivery(&mut self.state, session, key),
             LedgerEntry::Subscribed(session, number, cause) => {
                 subscriptions::emit_subscription_created(&mut self.state, at, session, number, &cause);
                 self.replays.iter_mut().for_each(|replay| replay.on_subscription_stored(session, number));
@@ -456,7 +456,7 @@ impl SessionOwner {
             LedgerEntry::Unsubscribed(core) => {
                 sent.push_back((core, SessionMail::Part(AdminPart::Unsubscribed(Some(true)))))
             }
-            LedgerEntry::Post { post, failed, .. } => self.state.ledger.send_stored_reply(sent, post, failed),
+            LedgerEntry::Post { post, failed, .. } => self.state.ledger.send_post_commit_result(sent, post, failed),
         }
     }
 
@@ -488,15 +488,15 @@ impl SessionOwner {
 }
 
 /// Records that the commit of the events in `entries` has finished. Returns the sessions in which any waited for it.
-fn end_commit(state: &mut OwnerState, entries: &[LedgerEntry], is_stored: bool) -> Vec<SessionRef> {
+fn mark_event_commits_finished(state: &mut OwnerState, entries: &[LedgerEntry], is_stored: bool) -> Vec<SessionRef> {
     let mut sessions = Vec::new();
     for entry in entries {
         if let LedgerEntry::Tracked(of, key) = entry
             && let Some(session) = state.book.get_mut(*of)
-            && session.deliveries.end_commit(key.sequence)
+            && session.deliveries.on_commit_finished(key.sequence)
         {
             if !is_stored {
-                session.held.withdraw(key.sequence);
+                session.held.mark_commit_failed(key.sequence);
             }
             sessions.push(*of);
         }
@@ -507,10 +507,10 @@ fn end_commit(state: &mut OwnerState, entries: &[LedgerEntry], is_stored: bool) 
 }
 
 /// Rolls back a ledger entry whose commit failed.
-fn roll_back(state: &mut OwnerState, at: Moment, sent: &mut Outbound, entry: LedgerEntry) {
+fn roll_back_ledger_entry(state: &mut OwnerState, at: Moment, sent: &mut Outbound, entry: LedgerEntry) {
     match entry {
         LedgerEntry::Tracked(session, key) => {
-            if !acks::untrack(state, session, key) {
+            if !acks::remove_pending_delivery(state, session, key) {
                 state.ledger.cancel_ack_rollback(session, key);
             }
         }
@@ -525,10 +525,10 @@ fn roll_back(state: &mut OwnerState, at: Moment, sent: &mut Outbound, entry: Led
             for (index, event) in stored {
                 failed.push(index);
                 if let Some(session) = session {
-                    posts::emit_event_rejected(state, at, session, &event);
+                    posted_events::emit_event_rejected(state, at, session, &event);
                 }
             }
-            state.ledger.send_stored_reply(sent, post, failed);
+            state.ledger.send_post_commit_result(sent, post, failed);
         }
     }
 }

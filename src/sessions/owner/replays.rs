@@ -10,13 +10,13 @@
 use std::sync::Arc;
 
 use crate::engine::service::CoreId;
-use crate::protocol::owners::CoreMask;
+use crate::protocol::core_ownership::CoreMask;
 use crate::store::Edit;
 
 use super::attempts;
-use super::history::{self, LogRead, LoggedEvent};
 use super::ledger::LedgerEntry;
 use super::ledger::rows;
+use super::log_lookup::{self, LogRead, LoggedEvent};
 use super::matching::subject;
 use super::routing::{self, expires_at};
 use super::session_table::session::start_lease;
@@ -85,7 +85,7 @@ impl LogReplay {
         }
     }
 
-    pub const fn target(&self) -> (SessionRef, u32) {
+    pub const fn target_subscription(&self) -> (SessionRef, u32) {
         (self.session, self.subscription)
     }
 
@@ -102,7 +102,7 @@ impl LogReplay {
     }
 
     /// Replays at most one event.
-    pub fn advance(&mut self, state: &mut OwnerState, at: Moment) -> ReplayProgress {
+    pub fn replay_next_event(&mut self, state: &mut OwnerState, at: Moment) -> ReplayProgress {
         let Some(session) = state.book.get(self.session) else { return ReplayProgress::Over };
         let is_wanted = session.subscriptions.get(&self.subscription).is_some_and(|known| !known.is_over);
         if !is_wanted {
@@ -120,14 +120,14 @@ impl LogReplay {
         let sequence = self.next;
         let oldest = session.oldest();
         if !self.is_start_checked {
-            let Some(is_skipped) = history::is_sequence_skipped(state, at, self.session, self.after) else {
+            let Some(is_skipped) = log_lookup::is_sequence_missing_from_log(state, at, self.session, self.after) else {
                 return ReplayProgress::Waits;
             };
-            self.gap = is_skipped.then(|| history::next_sequence(state, self.session, self.after) - 1);
+            self.gap = is_skipped.then(|| log_lookup::next_possible_sequence(state, self.session, self.after) - 1);
             self.is_start_checked = true;
         }
         if sequence >= self.end {
-            self.finish(state, at);
+            self.emit_replayed_event(state, at);
             return ReplayProgress::Over;
         }
         // If an ack could not be stored, its delivery returns and would collide with the replayed one.
@@ -135,13 +135,13 @@ impl LogReplay {
         if state.ledger.is_delivery_ack_unstored(self.session, key) {
             return ReplayProgress::Waits;
         }
-        let posted = history::read_event(state, at, self.session, sequence);
-        let next = history::next_sequence(state, self.session, sequence);
+        let posted = log_lookup::read_event(state, at, self.session, sequence);
+        let next = log_lookup::next_possible_sequence(state, self.session, sequence);
         let missing_from = match posted {
             LogRead::Loading => return ReplayProgress::Waits,
             LogRead::Missing => sequence,
             LogRead::Available(logged) => {
-                if state.book.pause_if_behind(self.session, logged.event.json().len()) {
+                if state.book.pause_streams_if_window_full(self.session, logged.event.json().len()) {
                     return ReplayProgress::Waits;
                 }
                 if !logged.is_expired {
@@ -173,7 +173,7 @@ impl LogReplay {
             if !is_queued {
                 attempts::send_attempt(state, at, self.session, key, logged, None);
             }
-            return state.book.refresh_session(self.session);
+            return state.book.refresh_session_timer_and_accounting(self.session);
         }
         let mut attempt = None;
         if mode.is_tracked() {
@@ -191,16 +191,16 @@ impl LogReplay {
         let cursor = session.cursor(sequence);
         let stamp = DeliveryStamp { mode, place: Some((sequence, &cursor)) };
         if !is_queued
-            && state.book.queue_live_attempt(self.session, event, false, &stamp, attempt)
+            && state.book.queue_live_event_with_attempt(self.session, event, false, &stamp, attempt)
                 >= state.shared.limits.page_bytes()
             && let Some(session) = state.book.get_mut(self.session)
         {
             self.undrained = session.viewers.request_write_confirmation();
         }
-        state.book.refresh_session(self.session);
+        state.book.refresh_session_timer_and_accounting(self.session);
     }
 
-    fn finish(&self, state: &mut OwnerState, at: Moment) {
+    fn emit_replayed_event(&self, state: &mut OwnerState, at: Moment) {
         let Some(session) = state.book.get(self.session) else { return };
         let from = session.cursor(self.after);
         let to = session.cursor(self.last);

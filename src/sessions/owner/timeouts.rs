@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tracing::warn;
 
-use super::attempts::workers;
+use super::attempts::worker_leases;
 use super::lifecycle::{self, SessionEnding};
 use super::matching::SubscriptionRef;
 use super::session_table::SessionEnd;
@@ -19,14 +19,14 @@ use super::{SessionOwner, routing};
 use crate::protocol::moment::{Moment, unix_millis};
 use crate::sessions::error::{ErrorCode, SessionProtocolError};
 use crate::sessions::mail::{Outbound, SessionRef, StreamOrder};
-use crate::sessions::pending::fleet::Departure;
+use crate::sessions::pending::worker_tracking::Departure;
 use crate::sessions::relay_events;
 
 fn make_dormant(state: &mut OwnerState, at: Moment, of: SessionRef) {
-    let streams = state.book.get(of).map(|session| session.viewers.sorted_by_worker()).unwrap_or_default();
+    let streams = state.book.get(of).map(|session| session.viewers.streams_sorted_by_worker()).unwrap_or_default();
     for (stream, _) in streams {
         state.book.queue_stream_instruction(of, stream, StreamOrder::End);
-        workers::detach_stream(state, at, of, stream, Departure::Orderly, Duration::ZERO);
+        worker_leases::detach_stream(state, at, of, stream, Departure::Orderly, Duration::ZERO);
     }
     let Some(session) = state.book.get_mut(of) else { return };
     session.missed = Vec::new();
@@ -59,7 +59,7 @@ impl SessionOwner {
             return self.endings.push_back(SessionEnding::of_session(&mut self.state, at, of, SessionEnd::Left, last));
         }
         self.state.announcer.enqueue(of, last, true);
-        self.route_announcements(at, sent);
+        self.route_queued_relay_events(at, sent);
         self.stalled.remove(&of);
         make_dormant(&mut self.state, at, of);
         while let Some(oldest) = self.state.book.oldest_dormant_over_limit() {

@@ -22,19 +22,19 @@ pub(super) struct AckProgress {
 
 impl AckProgress {
     /// Returns the number of an attempt that is sent now.
-    pub(super) fn next_send_order(&mut self) -> u64 {
+    pub(super) fn allocate_send_number(&mut self) -> u64 {
         self.sent += 1;
         self.sent
     }
 
     /// Keeps answers for as long as they can matter to `entry`.
-    pub(super) fn extend_retention_for(&mut self, entry: &Pending) {
+    pub(super) fn extend_ack_retention_for(&mut self, entry: &Pending) {
         let policy = entry.policy();
         self.horizon_ms = self.horizon_ms.max(policy.ack_timeout_ms + policy.max_backoff_ms);
     }
 
     /// Returns the new ack deadline of `entry`, if an ack or nack of an earlier attempt has extended it.
-    fn extended_deadline(&self, entry: &Pending) -> Option<Deadline> {
+    fn extended_ack_deadline(&self, entry: &Pending) -> Option<Deadline> {
         if entry.fails_at == NEVER || entry.nack().is_some() || entry.lease == QueueLease::Ended {
             return None;
         }
@@ -51,12 +51,12 @@ impl Deliveries {
             return;
         }
         if answered.attempts > 0 {
-            self.restart_later_timeouts(answered.order, now);
+            self.restart_timeouts_of_later_attempts(answered.order, now);
         }
     }
 
     /// Restarts the timeouts of all attempts that were sent after the one with the number `answered`.
-    pub(super) fn restart_later_timeouts(&mut self, answered: u64, now: Now) {
+    pub(super) fn restart_timeouts_of_later_attempts(&mut self, answered: u64, now: Now) {
         let AckProgress { answers, horizon_ms, .. } = &mut self.progress;
         while answers.back().is_some_and(|(order, _)| *order >= answered) {
             answers.pop_back();
@@ -70,22 +70,24 @@ impl Deliveries {
         // With very long timeouts the stack would outgrow the deliveries. Applying it to all of them empties it.
         if answers.len() > 1024 + self.ids.len() {
             for key in self.page(PendingKey { sequence: 0, subscription: 0 }, u64::MAX, usize::MAX) {
-                self.extend_timeout(key);
+                self.extend_timeout_after_earlier_acks(key);
             }
             self.progress.answers = VecDeque::new();
         }
     }
 
     /// Applies the recorded answers to one delivery. Returns whether its deadline moved.
-    pub(crate) fn extend_timeout(&mut self, key: PendingKey) -> bool {
-        let Some(later) = self.get(key).and_then(|entry| self.progress.extended_deadline(entry)) else { return false };
-        self.update_entry(key, |entry| entry.fails_at = later);
+    pub(crate) fn extend_timeout_after_earlier_acks(&mut self, key: PendingKey) -> bool {
+        let Some(later) = self.get(key).and_then(|entry| self.progress.extended_ack_deadline(entry)) else {
+            return false;
+        };
+        self.modify_delivery_and_reindex(key, |entry| entry.fails_at = later);
         true
     }
 
     /// Returns [`Pending::next_retry_at`] with the recorded answers applied.
     pub(crate) fn next_retry_at(&self, entry: &Pending) -> Option<Deadline> {
-        let fails_at = self.progress.extended_deadline(entry).unwrap_or(entry.fails_at);
+        let fails_at = self.progress.extended_ack_deadline(entry).unwrap_or(entry.fails_at);
         Pending { fails_at, ..entry.clone() }.next_retry_at()
     }
 }

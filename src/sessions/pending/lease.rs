@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::retry::RetryPolicy;
-use super::workers::WorkerId;
+use super::worker_eligibility::WorkerId;
 use super::{
     AT_ONCE, Attempt, Deliveries, HashedKey, NEVER, Nack, Pending, PendingKey, QueueLease, RetryTerms, SAME_ID_MAX,
 };
@@ -61,13 +61,13 @@ pub(crate) struct LeaseRenewal {
 }
 
 /// Hashes a `task_id`. The hash is never 0, and is the same in every process because it is stored.
-fn task_hash(task_id: &str) -> u32 {
+fn hash_task_id(task_id: &str) -> u32 {
     crc32fast::hash(task_id.as_bytes()).max(1)
 }
 
 impl Pending {
     /// Marks the last attempt as interrupted by a restart. The delivery waits for a stream and uses no attempt.
-    pub(crate) const fn interrupted_by_restart(mut self) -> Self {
+    pub(crate) const fn with_attempt_interrupted_by_restart(mut self) -> Self {
         if self.attempts > 0 {
             self.is_interrupted = true;
             self.fails_at = NEVER;
@@ -75,7 +75,7 @@ impl Pending {
         self
     }
 
-    pub(crate) const fn is_suspect(&self) -> bool {
+    pub(crate) const fn is_suspected_of_crashing_workers(&self) -> bool {
         self.is_suspect
     }
 
@@ -100,7 +100,7 @@ impl Deliveries {
         let timeout = terms.ack_timeout_ms.or(self.queues.ack_timeout_ms(key.subscription));
         let timeout = timeout.unwrap_or(RetryPolicy::default().ack_timeout_ms);
         let content = crc32fast::hash(terms.json.as_bytes()).max(1);
-        self.set_lease_properties(key, timeout, content, terms.task_id.map_or(0, task_hash));
+        self.set_lease_properties(key, timeout, content, terms.task_id.map_or(0, hash_task_id));
         self.begin_attempt(key, now, wall_ms)
     }
 
@@ -119,7 +119,7 @@ impl Deliveries {
                 self.last_terms = terms;
             }
             entry.terms.clone_from(&self.last_terms);
-            self.progress.extend_retention_for(entry);
+            self.progress.extend_ack_retention_for(entry);
         }
     }
 
@@ -128,8 +128,8 @@ impl Deliveries {
     pub(crate) fn restore_lease(&mut self, key: PendingKey, worker: WorkerId, task: u32, timeout_ms: u64, now: Now) {
         self.set_lease_properties(key, timeout_ms, 0, task);
         self.fleet.removals.insert(worker, (AT_ONCE, None));
-        let order = self.progress.next_send_order();
-        self.update_entry(key, |entry| {
+        let order = self.progress.allocate_send_number();
+        self.modify_delivery_and_reindex(key, |entry| {
             entry.lease = QueueLease::Held;
             entry.order = order;
             entry.fails_at = now.after(entry.policy().ack_timeout());
@@ -137,15 +137,15 @@ impl Deliveries {
         self.assign_worker(key, worker, true);
     }
 
-    pub(crate) fn restore_suspect(&mut self, key: PendingKey) {
-        self.update_entry(key, |entry| entry.is_suspect = true);
+    pub(crate) fn restore_crash_suspect_flag(&mut self, key: PendingKey) {
+        self.modify_delivery_and_reindex(key, |entry| entry.is_suspect = true);
     }
 
     /// Ends the lease of a queued delivery whose timer is due, which frees its slot. Returns whether it did.
     pub(crate) fn end_lease(&mut self, key: PendingKey, now: Now) -> bool {
         let has_lapsed = self.get(key).is_some_and(|entry| entry.is_leased() && !entry.is_expired_or_exhausted(now));
         if has_lapsed {
-            self.update_entry(key, |entry| {
+            self.modify_delivery_and_reindex(key, |entry| {
                 // The timeout of a kept lease is the first evidence that its worker restarted.
                 let has_crashed = entry.lease == QueueLease::Kept;
                 entry.is_suspect |= has_crashed;
@@ -160,7 +160,7 @@ impl Deliveries {
     }
 
     /// Returns whether any delivery awaits an ack or waits out a backoff.
-    pub(crate) const fn has_active_delivery(&self) -> bool {
+    pub(crate) const fn has_delivery_in_flight_or_backoff(&self) -> bool {
         self.active > 0
     }
 
@@ -170,7 +170,7 @@ impl Deliveries {
         let ProgressReport { causation_id, task_id, .. } = report;
         let mut keys: Vec<_> =
             causation_id.into_iter().chain(task_id).flat_map(|id| self.keys_for_event_id(id)).collect();
-        if let Some(hash) = task_id.map(task_hash) {
+        if let Some(hash) = task_id.map(hash_task_id) {
             let named = self
                 .tasks
                 .iter_from(HashedKey::first(hash))
@@ -187,9 +187,9 @@ impl Deliveries {
                 let own = self.get(key).filter(|entry| report.is_from_lease_holder(entry)).map(|entry| entry.worker);
                 is_held |= own.is_some();
                 let was_kept = self.is_lease_kept_after_reconnect(key);
-                self.update_entry(key, |entry| {
+                self.modify_delivery_and_reindex(key, |entry| {
                     if own.is_some() {
-                        entry.confirm_receipt();
+                        entry.confirm_worker_received();
                         entry.is_started |= is_unambiguous;
                     }
                     let is_earlier =
@@ -207,7 +207,7 @@ impl Deliveries {
         }
         for (worker, order) in earliest {
             let Some(worker) = worker else {
-                self.restart_later_timeouts(order, now);
+                self.restart_timeouts_of_later_attempts(order, now);
                 continue;
             };
             for (_, key) in self.leases_held_by(worker).into_iter().filter(|(later, _)| *later > order) {
@@ -241,10 +241,10 @@ impl Deliveries {
 
     /// Gives an attempt its whole ack timeout again. Returns false if it has already failed or was not sent.
     fn restart_timeout(&mut self, key: PendingKey, now: Now) -> bool {
-        self.extend_timeout(key);
+        self.extend_timeout_after_earlier_acks(key);
         let is_running = self.get(key).is_some_and(|entry| entry.is_in_flight(now));
         if is_running {
-            self.update_entry(key, |entry| entry.fails_at = now.after(entry.policy().ack_timeout()));
+            self.modify_delivery_and_reindex(key, |entry| entry.fails_at = now.after(entry.policy().ack_timeout()));
         }
         is_running
     }
@@ -266,11 +266,11 @@ impl Deliveries {
         if let Some(attempt) = target.attempt {
             keys.retain(|key| self.get(*key).is_some_and(|entry| entry.attempts() <= attempt));
         }
-        self.reject_keys(keys, nack, now)
+        self.apply_nack_to_deliveries(keys, nack, now)
     }
 
     /// Returns the sequence of the oldest event with the id that an answer names, if the answer finds no sent one.
-    pub(crate) fn oldest_sequence_if_none_sent(&self, target: AckTarget<'_>) -> Option<u64> {
+    pub(crate) fn oldest_unsent_sequence_for_ack(&self, target: AckTarget<'_>) -> Option<u64> {
         let oldest = self.keys_for_event_id(target.event_id).map(|key| key.sequence).min();
         oldest.filter(|_| target.sequence.is_none() && self.keys_for_ack_target(target).is_empty())
     }

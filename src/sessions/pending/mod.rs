@@ -7,12 +7,12 @@
 
 mod ack_progress;
 mod dense_map;
-pub(crate) mod fleet;
 pub(crate) mod lease;
 pub(crate) mod queue;
 pub mod retry;
 mod scheduler;
-pub(crate) mod workers;
+pub(crate) mod worker_eligibility;
+pub(crate) mod worker_tracking;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
@@ -23,10 +23,10 @@ use crate::base::time::{Deadline, Now};
 pub use crate::sessions::compat::pending::*;
 use ack_progress::AckProgress;
 use dense_map::DenseMap;
-use fleet::WorkerFleet;
 use queue::WorkQueues;
 use retry::RetryPolicy;
-use workers::{AttemptRisk, WorkerId};
+use worker_eligibility::{AttemptRisk, WorkerId};
+use worker_tracking::WorkerFleet;
 
 /// The deadline of a timer that is not running.
 const NEVER: Deadline = Deadline(u64::MAX);
@@ -116,7 +116,7 @@ impl PackedTime {
         Self([(ms >> 32) as u16, (ms >> 16) as u16, ms as u16])
     }
 
-    fn ms(self) -> u64 {
+    fn as_millis(self) -> u64 {
         self.0.iter().fold(0, |ms, part| ms << 16 | u64::from(*part))
     }
 }
@@ -253,11 +253,11 @@ impl Pending {
     /// Fails the delivery now. If `why` is not retryable, it is due as a dead letter at once.
     #[must_use]
     pub fn with_failure(mut self, why: Nack, now: Now) -> Self {
-        self.fail(why, now);
+        self.fail_current_attempt(why, now);
         self
     }
 
-    fn fail(&mut self, why: Nack, now: Now) {
+    fn fail_current_attempt(&mut self, why: Nack, now: Now) {
         self.fails_at = Deadline(now.0);
         self.is_interrupted = false;
         self.terms = RetryTerms::new(self.policy(), Some(why));
@@ -302,7 +302,7 @@ impl Pending {
     /// Returns the start of the last attempt, in Unix milliseconds.
     #[must_use]
     pub fn last_attempt_ms(&self) -> Option<u64> {
-        (self.attempts > 0).then_some(self.last_attempt.ms())
+        (self.attempts > 0).then_some(self.last_attempt.as_millis())
     }
 
     /// Returns the nack of the last attempt, if there was one.
@@ -332,14 +332,14 @@ impl Pending {
     }
 
     /// Records that the worker has shown that it has the delivery, so that the attempt counts.
-    fn confirm_receipt(&mut self) {
+    fn confirm_worker_received(&mut self) {
         self.is_interrupted = false;
         if self.is_leased() {
             self.lease = QueueLease::Held;
         }
     }
 
-    fn attempt_risk(&self, attempt: u32) -> AttemptRisk {
+    fn dead_letter_risk_of_attempt(&self, attempt: u32) -> AttemptRisk {
         let is_last = attempt >= self.policy().max_attempts;
         AttemptRisk { is_retry: attempt > 1, is_last, is_suspect: self.is_suspect }
     }
@@ -379,9 +379,9 @@ impl Deliveries {
             self.last_terms.clone_from(&entry.terms);
         }
         if entry.attempts > 0 && entry.order == 0 {
-            entry.order = self.progress.next_send_order();
+            entry.order = self.progress.allocate_send_number();
         }
-        self.progress.extend_retention_for(&entry);
+        self.progress.extend_ack_retention_for(&entry);
         self.queues.index_delivery(&mut self.fleet, key, &entry);
         self.ids.insert(HashedKey::new(self.hash_event_id(&entry.event_id), key), ());
         if entry.task != 0 {
@@ -394,13 +394,13 @@ impl Deliveries {
         self.subscriptions.entry(key.subscription).or_default().insert(key.sequence, entry);
     }
 
-    /// Holds back the deliveries of the newest event until [`Self::end_commit`].
-    pub(crate) fn await_commit(&mut self, sequence: u64) {
+    /// Holds back the deliveries of the newest event until [`Self::on_commit_finished`].
+    pub(crate) fn hold_until_committed(&mut self, sequence: u64) {
         self.unstored.push_back(sequence);
     }
 
     /// Records that an event's commit has succeeded or failed. Returns whether the event was waiting for it.
-    pub(crate) fn end_commit(&mut self, sequence: u64) -> bool {
+    pub(crate) fn on_commit_finished(&mut self, sequence: u64) -> bool {
         let was_waiting = self.unstored.binary_search(&sequence).map(|index| self.unstored.remove(index)).is_ok();
         if self.unstored.is_empty() {
             self.unstored = VecDeque::new();
@@ -431,16 +431,16 @@ impl Deliveries {
     /// Begins the next attempt, or repeats the one in flight with the same number and deadline. `wall_ms` is the Unix
     /// time. Returns `None` if the delivery is settled, expired, in backoff or about to become a dead letter.
     pub fn begin_attempt(&mut self, key: PendingKey, now: Now, wall_ms: u64) -> Option<Attempt> {
-        self.extend_timeout(key);
+        self.extend_timeout_after_earlier_acks(key);
         let entry = self.get(key).filter(|entry| !entry.is_expired_or_exhausted(now))?;
         let again = entry.attempts > 0;
         if !entry.is_in_flight(now) {
             if entry.next_retry_at().is_some_and(|at| !at.is_due(now)) {
                 return None;
             }
-            let order = self.progress.next_send_order();
+            let order = self.progress.allocate_send_number();
             let is_queued = self.queues.options(key.subscription).is_some();
-            self.update_entry(key, |entry| {
+            self.modify_delivery_and_reindex(key, |entry| {
                 if !std::mem::take(&mut entry.is_interrupted) {
                     entry.attempts = entry.attempts.saturating_add(1);
                 }
@@ -468,12 +468,17 @@ impl Deliveries {
     /// Fails the event's attempts that are in flight. A non-retryable nack makes all its deliveries due as dead
     /// letters. Returns the previous states of the changed deliveries.
     pub fn reject(&mut self, event_id: &str, nack: &Nack, now: Now) -> Vec<(PendingKey, Pending)> {
-        self.reject_keys(self.keys_for_event_id(event_id).collect(), nack, now)
+        self.apply_nack_to_deliveries(self.keys_for_event_id(event_id).collect(), nack, now)
     }
 
-    fn reject_keys(&mut self, mut keys: Vec<PendingKey>, nack: &Nack, now: Now) -> Vec<(PendingKey, Pending)> {
+    fn apply_nack_to_deliveries(
+        &mut self,
+        mut keys: Vec<PendingKey>,
+        nack: &Nack,
+        now: Now,
+    ) -> Vec<(PendingKey, Pending)> {
         for &key in &keys {
-            self.extend_timeout(key);
+            self.extend_timeout_after_earlier_acks(key);
         }
         let concerns = |entry: &Pending| {
             !entry.is_expired_or_exhausted(now) && (!nack.retryable || entry.is_in_flight(now) || entry.is_interrupted)
@@ -481,7 +486,7 @@ impl Deliveries {
         keys.retain(|&key| self.get(key).is_some_and(concerns));
         let before = keys.iter().filter_map(|&key| Some((key, self.get(key)?.clone()))).collect();
         for key in keys {
-            self.update_entry(key, |entry| entry.fail(nack.clone(), now));
+            self.modify_delivery_and_reindex(key, |entry| entry.fail_current_attempt(nack.clone(), now));
         }
         before
     }
@@ -522,7 +527,7 @@ impl Deliveries {
         let key = self.due(now)?;
         let entry = self.get(key)?;
         if !entry.is_expired_or_exhausted(now) {
-            self.update_entry(key, |entry| entry.fails_at = NEVER);
+            self.modify_delivery_and_reindex(key, |entry| entry.fails_at = NEVER);
             return Some(DueDelivery::Attempt(key));
         }
         let why = match entry.nack() {
@@ -617,7 +622,7 @@ impl Deliveries {
     }
 
     /// Modifies a delivery and updates its timer and work queue.
-    fn update_entry(&mut self, key: PendingKey, change: impl FnOnce(&mut Pending)) {
+    fn modify_delivery_and_reindex(&mut self, key: PendingKey, change: impl FnOnce(&mut Pending)) {
         let entries = self.subscriptions.get_mut(&key.subscription);
         let Some(entry) = entries.and_then(|entries| entries.get_mut(key.sequence)) else { return };
         let before = entry.next_timer_at();

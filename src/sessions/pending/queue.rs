@@ -1,7 +1,7 @@
 //! Work queues: the state of subscriptions that set `max_in_flight`, `prefetch` or `distribution: shared` (protocol
 //! §5).
 //!
-//! Their deliveries do not follow the session log. `owner/attempts/dispatch.rs` sends them when there is capacity. A
+//! Their deliveries do not follow the session log. `owner/attempts/queue_dispatch.rs` sends them when there is capacity. A
 //! delivery is in flight while its lease is held, which excludes its backoff.
 //!
 //! Ready deliveries wait in *lanes*. Workers treat all deliveries of a lane alike, so `scheduler.rs` examines only the
@@ -9,8 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::fleet::WorkerFleet;
-use super::workers::{AttemptRisk, WorkerId};
+use super::worker_eligibility::{AttemptRisk, WorkerId};
+use super::worker_tracking::WorkerFleet;
 use super::{Deliveries, NEVER, Pending, PendingKey, QueueLease};
 use crate::base::time::{Deadline, Now};
 
@@ -49,7 +49,8 @@ impl QueueLane {
     fn for_delivery(entry: &Pending) -> Option<Self> {
         let holder = entry.worker.filter(|_| entry.lease == QueueLease::Unconfirmed && !entry.is_last_attempt());
         let next = entry.attempts() + u32::from(!entry.is_interrupted);
-        (entry.fails_at == NEVER || holder.is_some()).then(|| Self { risk: entry.attempt_risk(next), holder })
+        (entry.fails_at == NEVER || holder.is_some())
+            .then(|| Self { risk: entry.dead_letter_risk_of_attempt(next), holder })
     }
 }
 
@@ -73,7 +74,7 @@ struct WorkQueue {
 }
 
 impl WorkQueue {
-    fn may_send(&self) -> bool {
+    fn can_send_another_delivery(&self) -> bool {
         !self.is_stopped && self.in_flight.len() < self.options.max_in_flight
     }
 }
@@ -106,8 +107,8 @@ impl WorkQueues {
     }
 
     /// Iterates over the first delivery of each lane, in the queues that may send.
-    pub(super) fn lane_heads(&self) -> impl Iterator<Item = LaneHead> {
-        let open = self.by_subscription.iter().filter(|(_, queue)| queue.may_send());
+    pub(super) fn first_delivery_of_each_lane(&self) -> impl Iterator<Item = LaneHead> {
+        let open = self.by_subscription.iter().filter(|(_, queue)| queue.can_send_another_delivery());
         open.flat_map(|(&subscription, queue)| {
             queue.ready.iter().filter_map(move |(&QueueLane { risk, holder }, ready)| {
                 let key = PendingKey { sequence: *ready.first()?, subscription };
@@ -117,7 +118,7 @@ impl WorkQueues {
     }
 
     /// Returns whether every stream that attaches receives this delivery.
-    pub(crate) fn is_for_every_stream(&self, key: PendingKey) -> bool {
+    pub(crate) fn is_delivered_to_every_stream(&self, key: PendingKey) -> bool {
         let queue = self.by_subscription.get(&key.subscription);
         queue.is_none_or(|queue| !queue.options.is_shared && queue.in_flight.contains(&key.sequence))
     }
@@ -134,7 +135,10 @@ impl WorkQueues {
             worker.leases.insert((entry.order, key));
             worker.last_order = worker.last_order.max(entry.order);
             if entry.lease == QueueLease::Held {
-                *worker.held.entry((key.subscription, entry.attempt_risk(entry.attempts()))).or_default() += 1;
+                *worker
+                    .held
+                    .entry((key.subscription, entry.dead_letter_risk_of_attempt(entry.attempts())))
+                    .or_default() += 1;
             }
         }
     }
@@ -151,7 +155,10 @@ impl WorkQueues {
             && worker.leases.remove(&(entry.order, key))
             && entry.lease == QueueLease::Held
         {
-            worker.held.entry((key.subscription, entry.attempt_risk(entry.attempts()))).and_modify(|count| *count -= 1);
+            worker
+                .held
+                .entry((key.subscription, entry.dead_letter_risk_of_attempt(entry.attempts())))
+                .and_modify(|count| *count -= 1);
             worker.held.retain(|_, count| *count > 0);
         }
     }
@@ -192,29 +199,29 @@ impl Deliveries {
         let entries = self.subscriptions.get(&subscription).into_iter().flat_map(|entries| entries.iter_from(0));
         for sequence in entries.map(|(sequence, _)| *sequence).collect::<Vec<_>>() {
             let key = PendingKey { sequence, subscription };
-            self.extend_timeout(key);
-            self.update_entry(key, |entry| {
+            self.extend_timeout_after_earlier_acks(key);
+            self.modify_delivery_and_reindex(key, |entry| {
                 entry.lease = if entry.is_in_flight(now) { QueueLease::Held } else { QueueLease::Ended };
             });
         }
     }
 
     /// Returns the earliest arrival or previous attempt among the first deliveries of all lanes, in Unix milliseconds.
-    pub(crate) fn waiting_since_ms(&self) -> Option<u64> {
+    pub(crate) fn oldest_queued_since_ms(&self) -> Option<u64> {
         let heads = self.queues.by_subscription.iter().flat_map(|(&subscription, queue)| {
             let lanes = queue.ready.values().filter_map(BTreeSet::first);
             lanes.filter_map(move |&sequence| self.get(PendingKey { sequence, subscription }))
         });
-        heads.map(|entry| entry.last_attempt.ms()).min()
+        heads.map(|entry| entry.last_attempt.as_millis()).min()
     }
 
     /// Prepares a ready delivery for sending: ends an unconfirmed lease, and leaves an expired delivery to its timer.
-    pub(crate) fn dequeue(&mut self, key: PendingKey, now: Now) {
+    pub(crate) fn prepare_delivery_for_sending(&mut self, key: PendingKey, now: Now) {
         if self
             .get(key)
             .is_some_and(|entry| entry.lease == QueueLease::Unconfirmed || entry.is_expired_or_exhausted(now))
         {
-            self.update_entry(key, |entry| {
+            self.modify_delivery_and_reindex(key, |entry| {
                 entry.fails_at = if entry.is_expired_or_exhausted(now) { Deadline(now.0) } else { NEVER };
                 entry.lease = QueueLease::Ended;
             });
@@ -235,6 +242,6 @@ impl Deliveries {
     /// Records which stream received the attempt that has just begun.
     pub(crate) fn assign_worker(&mut self, key: PendingKey, worker: WorkerId, is_named: bool) {
         self.fleet.workers.entry(worker).or_default().is_named = is_named;
-        self.update_entry(key, |entry| (entry.worker, entry.is_started) = (Some(worker), false));
+        self.modify_delivery_and_reindex(key, |entry| (entry.worker, entry.is_started) = (Some(worker), false));
     }
 }

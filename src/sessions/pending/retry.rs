@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_clamped_and_override_the_defaults() {
+    fn retry_policy_values_are_clamped_and_override_the_defaults() {
         let default = RetryPolicy::default();
         assert_eq!(parse_policy("{}"), Ok(default));
         assert_eq!(parse_policy(r#"{"max_attempts":null,"other":"x"}"#), Ok(default));
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn non_numeric_members_are_rejected() {
+    fn non_numeric_retry_policy_values_are_rejected() {
         for retry in [r#"{"max_attempts":"3"}"#, r#"{"backoff_ms":true}"#, "[]", "3", r#"{"ack_timeout_ms":{}}"#] {
             assert_eq!(parse_policy(retry), Err(InvalidRetryPolicy), "{retry}");
         }

@@ -1,12 +1,12 @@
 //! Chooses the next delivery of a session's work queues, and the worker that gets it (protocol §5).
 //!
 //! Each worker makes an *offer* for the first delivery of each lane, unless a rule excludes it. The best offer wins.
-//! The rules that concern only one worker are in `workers.rs`.
+//! The rules that concern only one worker are in `worker_eligibility.rs`.
 
 use std::cell::OnceCell;
 
 use super::queue::LaneHead;
-use super::workers::{AttemptRisk, QueueWorker, WorkerHealth, WorkerId};
+use super::worker_eligibility::{AttemptRisk, QueueWorker, WorkerHealth, WorkerId};
 use super::{AT_ONCE, Deliveries, PendingKey};
 use crate::base::time::{Deadline, Now};
 
@@ -44,7 +44,7 @@ struct SuspectReservation {
 
 impl SuspectReservation {
     /// Returns whether `head` is a newer last attempt that would keep the reserved worker busy.
-    fn excludes(self, head: LaneHead, id: WorkerId, worker: &QueueWorker) -> bool {
+    fn blocks_newer_last_attempt(self, head: LaneHead, id: WorkerId, worker: &QueueWorker) -> bool {
         let is_newer_last_attempt = head.risk.is_last && self.sequence < head.key.sequence;
         self.worker == id && is_newer_last_attempt && !worker.held.is_empty()
     }
@@ -75,21 +75,21 @@ where
         self.deliveries.fleet.workers.get(&id).unwrap_or(&self.new_worker)
     }
 
-    fn has_credit(&self, worker: &QueueWorker, head: LaneHead) -> bool {
-        worker.has_credit(head.key.subscription, head.options.prefetch, self.total_prefetch)
+    fn has_prefetch_credit(&self, worker: &QueueWorker, head: LaneHead) -> bool {
+        worker.has_prefetch_credit(head.key.subscription, head.options.prefetch, self.total_prefetch)
     }
 
     /// Reserves the worker that can take `head` soonest, if `head` is a suspect that any worker may get.
-    fn reserve_worker_for_suspect(&self, head: LaneHead) -> Option<SuspectReservation> {
+    fn reserve_worker_for_crash_suspect(&self, head: LaneHead) -> Option<SuspectReservation> {
         if !head.risk.is_suspect || head.holder.is_some() {
             return None;
         }
         let waiting_since = self.deliveries.get(head.key)?.order;
         let has_slot =
-            |id: &WorkerId| self.worker(*id).has_slot_for_suspect(head.key, waiting_since, head.options.prefetch);
+            |id: &WorkerId| self.worker(*id).has_slot_for_crash_suspect(head.key, waiting_since, head.options.prefetch);
         let worker = self.live.clone().filter(has_slot).min_by_key(|id| {
             let worker = self.worker(*id);
-            let is_full = !self.has_credit(worker, head);
+            let is_full = !self.has_prefetch_credit(worker, head);
             let last_attempts = worker.count_confirmed_leases(|_, held| held.is_last);
             (worker.health(), is_full, last_attempts, *id)
         })?;
@@ -97,7 +97,11 @@ where
     }
 
     /// Returns when and where `head` can be sent, or `None` if it must wait for a commit or a worker.
-    fn choose_dispatch(&self, head: LaneHead, reservation: Option<SuspectReservation>) -> Option<DispatchChoice> {
+    fn choose_send_time_and_worker(
+        &self,
+        head: LaneHead,
+        reservation: Option<SuspectReservation>,
+    ) -> Option<DispatchChoice> {
         let key = head.key;
         if !self.deliveries.is_stored(key.sequence) {
             return None;
@@ -107,20 +111,26 @@ where
         }
         let previous = self.deliveries.get(key)?.worker;
         let may_get = |id: &WorkerId| head.holder.is_none_or(|holder| holder == *id);
-        let is_unreserved = |id: &WorkerId| !reservation.is_some_and(|one| one.excludes(head, *id, self.worker(*id)));
+        let is_unreserved =
+            |id: &WorkerId| !reservation.is_some_and(|one| one.blocks_newer_last_attempt(head, *id, self.worker(*id)));
         let candidates = self.live.clone().filter(may_get).filter(is_unreserved);
-        let best = candidates.filter_map(|id| self.worker_offer(head, id, previous)).min()?;
+        let best = candidates.filter_map(|id| self.worker_availability_for_task(head, id, previous)).min()?;
         Some(DispatchChoice { from: best.from, is_unheld: head.holder.is_none(), key, worker: Some(best.worker) })
     }
 
     /// Returns a worker's offer for `head`, whose last attempt went to `previous`.
-    fn worker_offer(&self, head: LaneHead, id: WorkerId, previous: Option<WorkerId>) -> Option<WorkerOffer> {
+    fn worker_availability_for_task(
+        &self,
+        head: LaneHead,
+        id: WorkerId,
+        previous: Option<WorkerId>,
+    ) -> Option<WorkerOffer> {
         let worker = self.worker(id);
-        if !self.has_credit(worker, head) {
+        if !self.has_prefetch_credit(worker, head) {
             return None;
         }
         let LaneHead { risk, options, holder, .. } = head;
-        let healthy_from = self.health_wait_deadline(worker, risk)?;
+        let healthy_from = self.yield_to_healthier_worker_until(worker, risk)?;
         let is_prefetch_doubted = self.deliveries.fleet.is_prefetch_doubted;
         let safe_from =
             worker.earliest_safe_attempt_time(risk, options.prefetch, holder.is_none(), is_prefetch_doubted)?;
@@ -142,28 +152,30 @@ where
     }
 
     /// Returns whether more workers reject tasks than are healthy, which points to a cause outside the workers.
-    fn is_outage(&self) -> bool {
+    fn do_rejecting_workers_outnumber_healthy(&self) -> bool {
         *self.is_outage.get_or_init(|| {
             let workers = self
                 .connected
                 .clone()
                 .chain(self.deliveries.fleet.workers_awaiting_reconnect())
                 .map(|id| self.worker(id));
-            let rejecting = workers.clone().filter(|worker| worker.is_rejecting()).count();
+            let rejecting = workers.clone().filter(|worker| worker.is_unhealthy_from_rejections()).count();
             let healthy = workers.filter(|worker| worker.health() == WorkerHealth::Healthy).count();
             rejecting > healthy
         })
     }
 
     /// Returns whether an outage explains a worker's one or two failures.
-    fn is_excused_by_outage(&self, worker: &QueueWorker) -> bool {
-        worker.health() == WorkerHealth::Failed && worker.is_rejecting() && self.is_outage()
+    fn are_failures_explained_by_outage(&self, worker: &QueueWorker) -> bool {
+        worker.health() == WorkerHealth::Failed
+            && worker.is_unhealthy_from_rejections()
+            && self.do_rejecting_workers_outnumber_healthy()
     }
 
     /// Returns until when a worker leaves an attempt to a healthier one, or `None` if it does so until it recovers.
-    fn health_wait_deadline(&self, worker: &QueueWorker, risk: AttemptRisk) -> Option<Deadline> {
-        if self.has_healthier_peer(worker) && !self.is_excused_by_outage(worker) {
-            return worker.penalty_deadline(risk);
+    fn yield_to_healthier_worker_until(&self, worker: &QueueWorker, risk: AttemptRisk) -> Option<Deadline> {
+        if self.has_healthier_peer(worker) && !self.are_failures_explained_by_outage(worker) {
+            return worker.failure_penalty_deadline(risk);
         }
         let awaits_replacement = risk.is_last && risk.is_retry && worker.health() == WorkerHealth::FailedRepeatedly;
         Some(self.deliveries.fleet.replacement_due.filter(|_| awaits_replacement).unwrap_or(AT_ONCE))
@@ -179,7 +191,7 @@ impl Deliveries {
 
     /// Returns when the next queued delivery can be sent, which it is, and its worker if the queue is shared. `live`
     /// are those of the `connected` workers whose streams have caught up.
-    pub(crate) fn next_queued(
+    pub(crate) fn next_queued_dispatch(
         &self,
         live: impl Iterator<Item = WorkerId> + Clone,
         connected: impl Iterator<Item = WorkerId> + Clone,
@@ -196,8 +208,16 @@ impl Deliveries {
             new_worker: QueueWorker::default(),
         };
         // Only the oldest suspect gets a reservation.
-        let reservation = self.queues.lane_heads().filter_map(|head| scheduler.reserve_worker_for_suspect(head)).min();
-        let next = self.queues.lane_heads().filter_map(|head| scheduler.choose_dispatch(head, reservation)).min()?;
+        let reservation = self
+            .queues
+            .first_delivery_of_each_lane()
+            .filter_map(|head| scheduler.reserve_worker_for_crash_suspect(head))
+            .min();
+        let next = self
+            .queues
+            .first_delivery_of_each_lane()
+            .filter_map(|head| scheduler.choose_send_time_and_worker(head, reservation))
+            .min()?;
         Some((next.from, next.key, next.worker))
     }
 }

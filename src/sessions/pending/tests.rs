@@ -5,35 +5,35 @@ use proptest::prelude::*;
 
 const WALL: u64 = 1_700_000_000_000;
 
-fn key(sequence: u64, subscription: u32) -> PendingKey {
+fn pending_key(sequence: u64, subscription: u32) -> PendingKey {
     PendingKey { sequence, subscription }
 }
 
 /// Returns a policy of two attempts, with an ack timeout of 100 ms and a backoff of 50 ms.
-fn policy() -> RetryPolicy {
+fn two_attempt_policy() -> RetryPolicy {
     RetryPolicy { max_attempts: 2, backoff_ms: 50, ack_timeout_ms: 100, ..RetryPolicy::default() }
 }
 
 fn pending_entry(id: &str) -> Pending {
-    Pending::new(id, policy(), None, 0)
+    Pending::new(id, two_attempt_policy(), None, 0)
 }
 
 fn expiring_entry(id: &str, at: u64) -> Pending {
-    Pending::new(id, policy(), Some(Deadline(at)), 0)
+    Pending::new(id, two_attempt_policy(), Some(Deadline(at)), 0)
 }
 
-fn nack(retryable: bool) -> Nack {
+fn test_nack(retryable: bool) -> Nack {
     Nack { error: r#"{"code":"internal_error"}"#.into(), retryable }
 }
 
 fn deliveries_with_first_attempt(entry: Pending) -> Deliveries {
     let mut deliveries = Deliveries::default();
-    deliveries.track(key(1, 7), entry);
-    assert_eq!(deliveries.begin_attempt(key(1, 7), Now(0), WALL), Some(Attempt { number: 1, again: false }));
+    deliveries.track(pending_key(1, 7), entry);
+    assert_eq!(deliveries.begin_attempt(pending_key(1, 7), Now(0), WALL), Some(Attempt { number: 1, again: false }));
     deliveries
 }
 
-fn keys(entries: &[(PendingKey, Pending)]) -> Vec<PendingKey> {
+fn keys_of_entries(entries: &[(PendingKey, Pending)]) -> Vec<PendingKey> {
     entries.iter().map(|(key, _)| *key).collect()
 }
 
@@ -46,7 +46,7 @@ fn take_due_action(deliveries: &mut Deliveries, now: u64) -> Option<(PendingKey,
 
 fn assert_empty(deliveries: &Deliveries) {
     assert!(deliveries.is_empty() && deliveries.subscriptions.is_empty() && deliveries.times.is_empty());
-    assert!(deliveries.tasks.is_empty() && !deliveries.has_active_delivery());
+    assert!(deliveries.tasks.is_empty() && !deliveries.has_delivery_in_flight_or_backoff());
 }
 
 #[test]
@@ -54,10 +54,13 @@ fn unanswered_attempts_back_off_then_become_a_dead_letter() {
     let mut deliveries = deliveries_with_first_attempt(pending_entry("a"));
     assert_eq!(deliveries.next_at(), Some(Deadline(150)), "expected 100 ms for the ack and 50 ms of backoff");
     assert_eq!(take_due_action(&mut deliveries, 149), None);
-    assert_eq!(take_due_action(&mut deliveries, 150), Some((key(1, 7), None)));
+    assert_eq!(take_due_action(&mut deliveries, 150), Some((pending_key(1, 7), None)));
     assert_eq!(take_due_action(&mut deliveries, 150), None, "a due delivery should be returned only once");
-    assert_eq!(deliveries.begin_attempt(key(1, 7), Now(150), WALL + 150), Some(Attempt { number: 2, again: true }));
-    assert_eq!(deliveries.get(key(1, 7)).unwrap().last_attempt_ms(), Some(WALL + 150));
+    assert_eq!(
+        deliveries.begin_attempt(pending_key(1, 7), Now(150), WALL + 150),
+        Some(Attempt { number: 2, again: true })
+    );
+    assert_eq!(deliveries.get(pending_key(1, 7)).unwrap().last_attempt_ms(), Some(WALL + 150));
     assert_eq!(take_due_action(&mut deliveries, 249), None);
     let Some(DueDelivery::DeadLetter(_, dead, DeadLetterReason::NoAck)) = deliveries.take_due(Now(250)) else {
         panic!()
@@ -70,49 +73,55 @@ fn unanswered_attempts_back_off_then_become_a_dead_letter() {
 fn an_ack_settles_the_delivery_regardless_of_attempt() {
     let mut deliveries = deliveries_with_first_attempt(pending_entry("a"));
     take_due_action(&mut deliveries, 150);
-    deliveries.begin_attempt(key(1, 7), Now(150), WALL);
+    deliveries.begin_attempt(pending_key(1, 7), Now(150), WALL);
     assert_eq!(
-        keys(&deliveries.acknowledge("a")),
-        [key(1, 7)],
+        keys_of_entries(&deliveries.acknowledge("a")),
+        [pending_key(1, 7)],
         "a late ack of the first attempt should settle the delivery"
     );
     assert_eq!(deliveries.acknowledge("a"), [], "the delivery is already settled");
-    assert_eq!(deliveries.begin_attempt(key(1, 7), Now(160), WALL), None);
+    assert_eq!(deliveries.begin_attempt(pending_key(1, 7), Now(160), WALL), None);
     assert_empty(&deliveries);
 }
 
 #[test]
 fn an_ack_settles_every_delivery_of_its_event_and_no_other() {
     let mut deliveries = Deliveries::default();
-    for (at, id) in [(key(1, 0), "a"), (key(1, 1), "a"), (key(2, 0), "b"), (key(9, 1), "a")] {
+    for (at, id) in
+        [(pending_key(1, 0), "a"), (pending_key(1, 1), "a"), (pending_key(2, 0), "b"), (pending_key(9, 1), "a")]
+    {
         deliveries.track(at, pending_entry(id));
     }
     assert_eq!(deliveries.acknowledge("c"), []);
-    let mut settled = keys(&deliveries.acknowledge("a"));
+    let mut settled = keys_of_entries(&deliveries.acknowledge("a"));
     settled.sort();
-    assert_eq!(settled, [key(1, 0), key(1, 1), key(9, 1)]);
+    assert_eq!(settled, [pending_key(1, 0), pending_key(1, 1), pending_key(9, 1)]);
     assert_eq!(deliveries.len(), 1);
 }
 
 #[test]
 fn nack_fails_only_the_attempt_in_flight() {
     let mut deliveries = deliveries_with_first_attempt(pending_entry("a"));
-    assert_eq!(keys(&deliveries.reject("a", &nack(true), Now(30))), [key(1, 7)]);
+    assert_eq!(keys_of_entries(&deliveries.reject("a", &test_nack(true), Now(30))), [pending_key(1, 7)]);
     assert_eq!(deliveries.next_at(), Some(Deadline(80)), "the backoff should start at the nack");
-    assert_eq!(deliveries.reject("a", &nack(true), Now(60)), [], "a nack during the backoff should change nothing");
-    assert_eq!(take_due_action(&mut deliveries, 80), Some((key(1, 7), None)));
     assert_eq!(
-        deliveries.reject("a", &nack(true), Now(81)),
+        deliveries.reject("a", &test_nack(true), Now(60)),
+        [],
+        "a nack during the backoff should change nothing"
+    );
+    assert_eq!(take_due_action(&mut deliveries, 80), Some((pending_key(1, 7), None)));
+    assert_eq!(
+        deliveries.reject("a", &test_nack(true), Now(81)),
         [],
         "a nack while the delivery waits for a stream should change nothing"
     );
-    deliveries.begin_attempt(key(1, 7), Now(90), WALL);
-    assert_eq!(deliveries.get(key(1, 7)).unwrap().nack(), None, "a new attempt should clear the previous nack");
-    deliveries.reject("a", &nack(true), Now(95));
+    deliveries.begin_attempt(pending_key(1, 7), Now(90), WALL);
+    assert_eq!(deliveries.get(pending_key(1, 7)).unwrap().nack(), None, "a new attempt should clear the previous nack");
+    deliveries.reject("a", &test_nack(true), Now(95));
     let Some(DueDelivery::DeadLetter(_, dead, DeadLetterReason::Nacked)) = deliveries.take_due(Now(95)) else {
         panic!()
     };
-    assert_eq!(dead.nack(), Some(&nack(true)), "the last attempt's nack should be kept");
+    assert_eq!(dead.nack(), Some(&test_nack(true)), "the last attempt's nack should be kept");
 }
 
 #[test]
@@ -122,11 +131,11 @@ fn a_non_retryable_nack_dead_letters_at_once_in_every_state() {
     let in_back_off = deliveries_with_first_attempt(pending_entry("a"));
     for (mut deliveries, now) in [(waiting, 20), (in_flight, 20), (in_back_off, 120)] {
         if deliveries.is_empty() {
-            deliveries.track(key(1, 7), pending_entry("a"));
+            deliveries.track(pending_key(1, 7), pending_entry("a"));
         }
-        deliveries.reject("a", &nack(false), Now(now));
-        assert_eq!(deliveries.begin_attempt(key(1, 7), Now(now), WALL), None);
-        assert_eq!(take_due_action(&mut deliveries, now), Some((key(1, 7), Some(DeadLetterReason::Nacked))));
+        deliveries.reject("a", &test_nack(false), Now(now));
+        assert_eq!(deliveries.begin_attempt(pending_key(1, 7), Now(now), WALL), None);
+        assert_eq!(take_due_action(&mut deliveries, now), Some((pending_key(1, 7), Some(DeadLetterReason::Nacked))));
         assert_empty(&deliveries);
     }
 }
@@ -134,16 +143,16 @@ fn a_non_retryable_nack_dead_letters_at_once_in_every_state() {
 #[test]
 fn an_expired_delivery_becomes_a_dead_letter_in_every_state() {
     let mut waiting = Deliveries::default();
-    waiting.track(key(1, 7), expiring_entry("a", 70));
+    waiting.track(pending_key(1, 7), expiring_entry("a", 70));
     let in_flight = deliveries_with_first_attempt(expiring_entry("a", 70));
     let in_back_off = deliveries_with_first_attempt(expiring_entry("a", 120));
     let mut without_stream = deliveries_with_first_attempt(expiring_entry("a", 300));
-    assert_eq!(take_due_action(&mut without_stream, 150), Some((key(1, 7), None)));
+    assert_eq!(take_due_action(&mut without_stream, 150), Some((pending_key(1, 7), None)));
     for (mut deliveries, at) in [(waiting, 70), (in_flight, 70), (in_back_off, 120), (without_stream, 300)] {
         assert_eq!(deliveries.next_at(), Some(Deadline(at)));
         assert_eq!(take_due_action(&mut deliveries, at - 1), None);
-        assert_eq!(deliveries.begin_attempt(key(1, 7), Now(at), WALL), None, "no further attempt should begin");
-        assert_eq!(take_due_action(&mut deliveries, at), Some((key(1, 7), Some(DeadLetterReason::Expired))));
+        assert_eq!(deliveries.begin_attempt(pending_key(1, 7), Now(at), WALL), None, "no further attempt should begin");
+        assert_eq!(take_due_action(&mut deliveries, at), Some((pending_key(1, 7), Some(DeadLetterReason::Expired))));
         assert_empty(&deliveries);
     }
 }
@@ -151,24 +160,24 @@ fn an_expired_delivery_becomes_a_dead_letter_in_every_state() {
 #[test]
 fn a_due_attempt_is_not_counted_until_a_stream_attaches() {
     let mut deliveries = deliveries_with_first_attempt(pending_entry("a"));
-    assert_eq!(take_due_action(&mut deliveries, 150), Some((key(1, 7), None)));
+    assert_eq!(take_due_action(&mut deliveries, 150), Some((pending_key(1, 7), None)));
     assert_eq!(deliveries.next_at(), None, "no timer should be set");
-    let waiting = deliveries.get(key(1, 7)).unwrap();
+    let waiting = deliveries.get(pending_key(1, 7)).unwrap();
     assert_eq!((waiting.attempts(), waiting.next_retry_at()), (1, None));
-    let attempt = deliveries.begin_attempt(key(1, 7), Now(9000), WALL);
+    let attempt = deliveries.begin_attempt(pending_key(1, 7), Now(9000), WALL);
     assert_eq!(attempt, Some(Attempt { number: 2, again: true }), "the next stream should get the second attempt");
     assert_eq!(deliveries.next_at(), Some(Deadline(9100)));
 }
 
 #[test]
-fn new_stream_gets_the_current_attempt_or_the_next() {
+fn a_new_stream_repeats_the_attempt_in_flight_or_gets_the_next_after_backoff() {
     let mut deliveries = deliveries_with_first_attempt(pending_entry("a"));
-    let repeated = deliveries.begin_attempt(key(1, 7), Now(99), WALL + 99);
+    let repeated = deliveries.begin_attempt(pending_key(1, 7), Now(99), WALL + 99);
     assert_eq!(repeated, Some(Attempt { number: 1, again: true }));
-    let in_flight = deliveries.get(key(1, 7)).unwrap();
+    let in_flight = deliveries.get(pending_key(1, 7)).unwrap();
     assert_eq!((in_flight.next_retry_at(), in_flight.last_attempt_ms()), (Some(Deadline(150)), Some(WALL)));
-    assert_eq!(deliveries.begin_attempt(key(1, 7), Now(149), WALL + 149), None, "the backoff is not skipped");
-    let next = deliveries.begin_attempt(key(1, 7), Now(150), WALL + 150);
+    assert_eq!(deliveries.begin_attempt(pending_key(1, 7), Now(149), WALL + 149), None, "the backoff is not skipped");
+    let next = deliveries.begin_attempt(pending_key(1, 7), Now(150), WALL + 150);
     assert_eq!(next, Some(Attempt { number: 2, again: true }), "the second attempt should begin after the backoff");
     assert_eq!(deliveries.next_at(), Some(Deadline(250)));
 }
@@ -179,7 +188,7 @@ fn unstored_ack_or_nack_is_rolled_back() {
     for (at, before) in deliveries.acknowledge("a") {
         deliveries.restore(at, before, Now(20));
     }
-    for (at, before) in deliveries.reject("a", &nack(false), Now(30)) {
+    for (at, before) in deliveries.reject("a", &test_nack(false), Now(30)) {
         deliveries.restore(at, before, Now(40));
     }
     assert_eq!(
@@ -188,11 +197,11 @@ fn unstored_ack_or_nack_is_rolled_back() {
         "a rollback should restore the earlier state"
     );
     take_due_action(&mut deliveries, 150);
-    let waiting = deliveries.remove(key(1, 7)).unwrap();
-    deliveries.restore(key(1, 7), waiting, Now(200));
+    let waiting = deliveries.remove(pending_key(1, 7)).unwrap();
+    deliveries.restore(pending_key(1, 7), waiting, Now(200));
     assert_eq!(
         take_due_action(&mut deliveries, 250),
-        Some((key(1, 7), None)),
+        Some((pending_key(1, 7), None)),
         "a restored delivery should become due again"
     );
 }
@@ -200,11 +209,11 @@ fn unstored_ack_or_nack_is_rolled_back() {
 #[test]
 fn restart_gives_the_last_attempt_a_full_timeout() {
     let mut deliveries = Deliveries::default();
-    deliveries.track(key(1, 0), pending_entry("a").with_restored_attempts(2, WALL, Now(10)));
-    deliveries.track(key(2, 0), pending_entry("b").with_restored_attempts(0, 0, Now(10)));
+    deliveries.track(pending_key(1, 0), pending_entry("a").with_restored_attempts(2, WALL, Now(10)));
+    deliveries.track(pending_key(2, 0), pending_entry("b").with_restored_attempts(0, 0, Now(10)));
     assert_eq!(deliveries.next_at(), Some(Deadline(110)));
-    assert_eq!(deliveries.begin_attempt(key(1, 0), Now(109), WALL), Some(Attempt { number: 2, again: true }));
-    assert_eq!(take_due_action(&mut deliveries, 110), Some((key(1, 0), Some(DeadLetterReason::NoAck))));
+    assert_eq!(deliveries.begin_attempt(pending_key(1, 0), Now(109), WALL), Some(Attempt { number: 2, again: true }));
+    assert_eq!(take_due_action(&mut deliveries, 110), Some((pending_key(1, 0), Some(DeadLetterReason::NoAck))));
     assert_eq!((deliveries.len(), deliveries.next_at()), (1, None));
 }
 
@@ -212,10 +221,10 @@ fn restart_gives_the_last_attempt_a_full_timeout() {
 fn due_deliveries_come_oldest_first() {
     let mut deliveries = Deliveries::default();
     for (sequence, begins) in [(1, 30), (2, 10), (3, 20), (4, 10)] {
-        deliveries.track(key(sequence, 0), pending_entry("a"));
-        deliveries.begin_attempt(key(sequence, 0), Now(begins), WALL);
+        deliveries.track(pending_key(sequence, 0), pending_entry("a"));
+        deliveries.begin_attempt(pending_key(sequence, 0), Now(begins), WALL);
     }
-    assert_eq!((deliveries.due(Now(159)), deliveries.due(Now(160))), (None, Some(key(2, 0))));
+    assert_eq!((deliveries.due(Now(159)), deliveries.due(Now(160))), (None, Some(pending_key(2, 0))));
     let due: Vec<_> =
         std::iter::from_fn(|| take_due_action(&mut deliveries, 500)).map(|(key, _)| key.sequence).collect();
     assert_eq!(due, [2, 4, 3, 1]);
@@ -224,23 +233,32 @@ fn due_deliveries_come_oldest_first() {
 #[test]
 fn pages_are_ordered_by_sequence_across_subscriptions() {
     let mut deliveries = Deliveries::default();
-    let all = [key(1, 3), key(2, 0), key(2, 3), key(2, 5), key(4, 0), key(7, 3)];
+    let all = [
+        pending_key(1, 3),
+        pending_key(2, 0),
+        pending_key(2, 3),
+        pending_key(2, 5),
+        pending_key(4, 0),
+        pending_key(7, 3),
+    ];
     for at in all {
         deliveries.track(at, pending_entry("a"));
     }
-    assert_eq!(deliveries.page(key(0, 0), u64::MAX, 10), all);
-    assert_eq!(deliveries.page(key(0, 0), 2, 10), all[..4]);
-    assert_eq!(deliveries.page(key(0, 0), 2, 2), all[..2]);
-    assert_eq!(deliveries.page(key(2, 0), 4, 2), all[2..4], "a page may end within a sequence");
-    assert_eq!(deliveries.page(key(2, u32::MAX), 4, 2), all[4..5]);
-    assert_eq!(deliveries.page(key(7, 3), 4, 2), []);
+    assert_eq!(deliveries.page(pending_key(0, 0), u64::MAX, 10), all);
+    assert_eq!(deliveries.page(pending_key(0, 0), 2, 10), all[..4]);
+    assert_eq!(deliveries.page(pending_key(0, 0), 2, 2), all[..2]);
+    assert_eq!(deliveries.page(pending_key(2, 0), 4, 2), all[2..4], "a page may end within a sequence");
+    assert_eq!(deliveries.page(pending_key(2, u32::MAX), 4, 2), all[4..5]);
+    assert_eq!(deliveries.page(pending_key(7, 3), 4, 2), []);
 }
 
 #[test]
-fn subscription_count_and_cursor_follow_acks_and_removal() {
+fn a_subscriptions_pending_count_and_cursor_are_updated_by_acks_and_removal() {
     let mut deliveries = Deliveries::default();
-    for (at, previous) in [(key(3, 1), 0), (key(5, 1), 3), (key(8, 1), 5), (key(8, 2), 6)] {
-        deliveries.track(at, Pending::new(&at.sequence.to_string(), policy(), None, previous));
+    for (at, previous) in
+        [(pending_key(3, 1), 0), (pending_key(5, 1), 3), (pending_key(8, 1), 5), (pending_key(8, 2), 6)]
+    {
+        deliveries.track(at, Pending::new(&at.sequence.to_string(), two_attempt_policy(), None, previous));
     }
     let standing = |deliveries: &Deliveries| (deliveries.count(1), deliveries.cursor(1));
     assert_eq!(standing(&deliveries), (3, Some(0)));
@@ -248,19 +266,19 @@ fn subscription_count_and_cursor_follow_acks_and_removal() {
     assert_eq!(standing(&deliveries), (2, Some(0)), "the first delivery is still pending");
     deliveries.acknowledge("3");
     assert_eq!(standing(&deliveries), (1, Some(5)));
-    deliveries.track(key(9, 1), pending_entry("9"));
-    assert_eq!(deliveries.first_pending_key(1), Some(key(8, 1)));
-    assert_eq!(keys(&deliveries.end_subscription(1, 1)), [key(8, 1)]);
-    assert_eq!(keys(&deliveries.end_subscription(1, 10)), [key(9, 1)]);
+    deliveries.track(pending_key(9, 1), pending_entry("9"));
+    assert_eq!(deliveries.first_pending_key(1), Some(pending_key(8, 1)));
+    assert_eq!(keys_of_entries(&deliveries.end_subscription(1, 1)), [pending_key(8, 1)]);
+    assert_eq!(keys_of_entries(&deliveries.end_subscription(1, 10)), [pending_key(9, 1)]);
     assert_eq!((standing(&deliveries), deliveries.len()), ((0, None), 1));
 }
 
 #[test]
-fn repeated_event_id_is_limited_until_acknowledged() {
+fn pending_deliveries_per_event_id_are_capped_until_an_ack() {
     let mut deliveries = Deliveries::default();
     for sequence in 1..=SAME_ID_MAX as u64 {
         assert!(!deliveries.is_event_id_at_limit("a"));
-        deliveries.track(key(sequence, 0), pending_entry("a"));
+        deliveries.track(pending_key(sequence, 0), pending_entry("a"));
     }
     assert!(deliveries.is_event_id_at_limit("a") && !deliveries.is_event_id_at_limit("b"));
     assert_eq!(deliveries.acknowledge("a").len(), SAME_ID_MAX);
@@ -272,18 +290,18 @@ fn repeated_event_id_is_limited_until_acknowledged() {
 fn an_ack_restarts_the_timeouts_of_later_deliveries_only() {
     let mut deliveries = Deliveries::default();
     for (sequence, id) in [(1, "a"), (2, "b"), (3, "c")] {
-        deliveries.track(key(sequence, 1), pending_entry(id));
-        deliveries.begin_attempt(key(sequence, 1), Now(0), WALL);
+        deliveries.track(pending_key(sequence, 1), pending_entry(id));
+        deliveries.begin_attempt(pending_key(sequence, 1), Now(0), WALL);
     }
     let answer = |deliveries: &mut Deliveries, id, now| {
         let (_, settled) = deliveries.acknowledge(id).remove(0);
         deliveries.record_ack_or_nack(&settled, Now(now));
     };
     let retry_at =
-        |deliveries: &Deliveries, sequence| deliveries.next_retry_at(deliveries.get(key(sequence, 1)).unwrap());
+        |deliveries: &Deliveries, sequence| deliveries.next_retry_at(deliveries.get(pending_key(sequence, 1)).unwrap());
     answer(&mut deliveries, "b", 90);
     assert_eq!([1, 3].map(|sequence| retry_at(&deliveries, sequence)), [Some(Deadline(150)), Some(Deadline(240))]);
-    deliveries.begin_attempt(key(1, 1), Now(150), WALL);
+    deliveries.begin_attempt(pending_key(1, 1), Now(150), WALL);
     answer(&mut deliveries, "c", 180);
     assert_eq!(retry_at(&deliveries, 1), Some(Deadline(280)), "the retry was sent after the third delivery");
 }
@@ -327,7 +345,7 @@ enum State {
 }
 
 impl ModelDelivery {
-    fn fail(&mut self, at: u64, why: DeadLetterReason) {
+    fn fail_attempt(&mut self, at: u64, why: DeadLetterReason) {
         let back_off = self.policy.backoff_ms << self.attempts.saturating_sub(1);
         let last = self.attempts == self.policy.max_attempts;
         self.state = if last { State::Over(why) } else { State::BackOff { until: at + back_off } };
@@ -337,7 +355,7 @@ impl ModelDelivery {
         if let State::InFlight { until } = self.state
             && until <= now
         {
-            self.fail(until, DeadLetterReason::NoAck);
+            self.fail_attempt(until, DeadLetterReason::NoAck);
         }
         if self.expires_at.is_some_and(|at| at <= now) {
             self.state = State::Over(DeadLetterReason::Expired);
@@ -365,7 +383,7 @@ impl ModelDelivery {
         match self.state {
             State::Over(_) => return false,
             _ if !retryable => self.state = State::Over(DeadLetterReason::Nacked),
-            State::InFlight { .. } => self.fail(now, DeadLetterReason::Nacked),
+            State::InFlight { .. } => self.fail_attempt(now, DeadLetterReason::Nacked),
             State::Waits | State::BackOff { .. } => return false,
         }
         true
@@ -384,7 +402,7 @@ impl Model {
     }
 
     /// Takes the due deliveries, sorted by key.
-    fn take_due(&mut self) -> Vec<(PendingKey, Option<DeadLetterReason>)> {
+    fn take_due_deliveries(&mut self) -> Vec<(PendingKey, Option<DeadLetterReason>)> {
         let mut due = Vec::new();
         for entry in &mut self.entries {
             entry.advance_to(self.now);
@@ -423,7 +441,7 @@ enum Step {
 }
 
 fn step_strategy() -> impl Strategy<Value = Step> {
-    let keys = || (1..12u64, 0..4u32).prop_map(|(sequence, subscription)| key(sequence, subscription));
+    let keys = || (1..12u64, 0..4u32).prop_map(|(sequence, subscription)| pending_key(sequence, subscription));
     let policy = (1..4u32, 0..4u64, 1..5u64).prop_map(|(max_attempts, backoff_ms, ack_timeout_ms)| RetryPolicy {
         max_attempts,
         backoff_ms,
@@ -474,7 +492,7 @@ impl ModelComparison {
             Step::Ack(id) => {
                 self.before =
                     (self.real.acknowledge(&id.to_string()), self.model.remove_matching(|entry| entry.id == id));
-                self.compare_previous_states();
+                self.assert_rollback_keys_match();
             }
             Step::Nack(id, retryable) => {
                 let of_id = self.model.entries.iter_mut().filter(|entry| entry.id == id);
@@ -483,8 +501,8 @@ impl ModelComparison {
                     entry.apply_nack(retryable, now).then_some(before)
                 });
                 self.before.1 = refused.collect();
-                self.before.0 = self.real.reject(&id.to_string(), &nack(retryable), Now(now));
-                self.compare_previous_states();
+                self.before.0 = self.real.reject(&id.to_string(), &test_nack(retryable), Now(now));
+                self.assert_rollback_keys_match();
             }
             Step::Undo => self.roll_back(),
             Step::Remove(key) => {
@@ -495,7 +513,7 @@ impl ModelComparison {
             Step::End(subscription) => {
                 let ended = self.model.remove_matching(|entry| entry.key.subscription == subscription);
                 let expected: Vec<_> = ended.iter().map(|entry| entry.key).collect();
-                assert_eq!(keys(&self.real.end_subscription(subscription, usize::MAX)), expected);
+                assert_eq!(keys_of_entries(&self.real.end_subscription(subscription, usize::MAX)), expected);
             }
             Step::Page(after, up_to, most) => {
                 let all = self.model.entries.iter().map(|entry| entry.key);
@@ -512,9 +530,9 @@ impl ModelComparison {
         assert_eq!(self.real.begin_attempt(key, Now(now), WALL), entry.and_then(|entry| entry.begin_attempt(now)));
     }
 
-    fn compare_previous_states(&mut self) {
+    fn assert_rollback_keys_match(&mut self) {
         self.before.0.sort_by_key(|(key, _)| *key);
-        assert_eq!(keys(&self.before.0), self.before.1.iter().map(|entry| entry.key).collect::<Vec<_>>());
+        assert_eq!(keys_of_entries(&self.before.0), self.before.1.iter().map(|entry| entry.key).collect::<Vec<_>>());
     }
 
     fn roll_back(&mut self) {
@@ -524,7 +542,7 @@ impl ModelComparison {
         }
         for mut entry in model {
             if entry.state == State::Waits {
-                entry.fail(self.model.now, DeadLetterReason::NoAck);
+                entry.fail_attempt(self.model.now, DeadLetterReason::NoAck);
             }
             self.model.insert(entry);
         }
@@ -532,7 +550,7 @@ impl ModelComparison {
 
     /// Handles all due deliveries, then advances one millisecond.
     fn advance_one_ms(&mut self, stream: bool) {
-        let expected = self.model.take_due();
+        let expected = self.model.take_due_deliveries();
         let now = self.model.now;
         assert_eq!(self.real.next_at().is_some_and(|at| at.is_due(Now(now))), !expected.is_empty());
         let mut due: Vec<_> = std::iter::from_fn(|| take_due_action(&mut self.real, now)).collect();
@@ -542,7 +560,7 @@ impl ModelComparison {
         self.model.now += 1;
     }
 
-    fn compare(&self) {
+    fn assert_matches_model(&self) {
         let entries = &self.model.entries;
         assert_eq!(self.real.len(), entries.len());
         for entry in entries {
@@ -562,7 +580,7 @@ proptest! {
         let mut pair = ModelComparison::default();
         for step in steps {
             pair.step(step);
-            pair.compare();
+            pair.assert_matches_model();
         }
         (0..4).for_each(|subscription| pair.step(Step::End(subscription)));
         assert_empty(&pair.real);

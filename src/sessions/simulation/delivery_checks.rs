@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::model::{PostOutcome, PostedEvent, Reply, Subscription, event_index_from_id, is_overflow};
+use super::model::{PostOutcome, PostedEvent, Reply, Subscription, event_index_from_id, is_overflow_dead_letter};
 use super::world::{WALL_MS, World};
 use crate::sessions::pending::retry::RetryPolicy;
 use crate::store::{DeadLetterRow, Edit, PendingRow, PolicyRow};
@@ -37,7 +37,7 @@ impl Attempts {
         Self { event: event_index_from_id(&row.event_id).unwrap_or(NOTICE), policy, begun, last: 0 }
     }
 
-    fn add(&mut self, attempt: u32, at_ms: u64) {
+    fn record_attempt(&mut self, attempt: u32, at_ms: u64) {
         self.last = self.last.max(at_ms);
         if attempt as usize > self.begun.len() {
             assert_eq!(attempt as usize, self.begun.len() + 1, "attempt numbers must be consecutive");
@@ -66,19 +66,19 @@ impl World {
             for (event, sent) in self.sent.iter().enumerate().filter(|(event, _)| !self.redriven.contains(event)) {
                 let must = sent.outcome == PostOutcome::Accepted
                     && sent.is_trackable()
-                    && self.must_receive(subscription, sent);
+                    && self.must_receive_event(subscription, sent);
                 let is_missing = must && !stored.contains(&format!("{id} e{event}"));
                 let is_lost = is_missing
-                    && self.acks(subscription.session, event).all(|ack| ack.outcome == PostOutcome::Rejected);
+                    && self.acks_for_event(subscription.session, event).all(|ack| ack.outcome == PostOutcome::Rejected);
                 assert!(!is_lost, "lost: {event} {sent:?} for {subscription:?}");
             }
         }
     }
 
     /// Checks that every tracked delivery was acknowledged or became exactly one dead letter.
-    pub(super) fn check_outcomes(&self) {
+    pub(super) fn check_each_acked_or_dead_lettered(&self) {
         let mut letters: BTreeMap<(&str, &str), Vec<&DeadLetterRow>> = BTreeMap::new();
-        for edit in self.store.edits() {
+        for edit in self.store.received_edits() {
             if let Edit::SaveDeadLetter(row) = edit {
                 letters.entry((&row.subscription_id, &row.event_id)).or_default().push(row);
             }
@@ -99,25 +99,26 @@ impl World {
                 }
                 let acked = self.first_ack_time(subscription, event);
                 // The ack of an overflowing event is about another subscription of the session.
-                let is_unrelated =
-                    may_return || self.redriven.contains(&event) || letters.iter().any(|one| is_overflow(one));
+                let is_unrelated = may_return
+                    || self.redriven.contains(&event)
+                    || letters.iter().any(|one| is_overflow_dead_letter(one));
                 if let (Some(made), Some(acked), false) =
-                    (made, self.settling_ack_time(subscription, event), is_unrelated)
+                    (made, self.time_of_ack_that_settled_event(subscription, event), is_unrelated)
                 {
                     assert!(
                         made <= acked,
                         "a second outcome at {made} of {event} {sent:?}: {:?}",
-                        self.replies_to(event)
+                        self.acks_and_nacks_for_event(event)
                     );
                 }
                 let must = sent.outcome == PostOutcome::Accepted
                     && self.subscriptions_outlast_timeouts()
-                    && self.must_receive(subscription, sent)
+                    && self.must_receive_event(subscription, sent)
                     && !self.may_be_acknowledged(subscription, event);
                 assert!(
                     !must || made.or(acked).is_some(),
                     "no outcome: {event} {sent:?} for {subscription:?}: {:?}",
-                    self.replies_to(event)
+                    self.acks_and_nacks_for_event(event)
                 );
             }
         }
@@ -127,7 +128,7 @@ impl World {
     pub(super) fn check_redrive_outcomes(&self) {
         let mut held = BTreeMap::new();
         let mut dropped = BTreeSet::new();
-        for edit in self.store.edits() {
+        for edit in self.store.received_edits() {
             match edit {
                 Edit::SaveDeadLetter(row) => {
                     held.extend(event_index_from_id(&row.event_id).map(|event| (&row.id, event)))
@@ -137,7 +138,7 @@ impl World {
             }
         }
         for event in dropped {
-            let mut acks = (0..self.sessions.len()).flat_map(|session| self.acks(session, event));
+            let mut acks = (0..self.sessions.len()).flat_map(|session| self.acks_for_event(session, event));
             let has_outcome =
                 acks.any(|ack| ack.outcome != PostOutcome::Rejected) || held.values().any(|held| *held == event);
             assert!(has_outcome || self.has_lost_edits(), "a dead letter disappeared without an outcome: {event}");
@@ -145,12 +146,12 @@ impl World {
     }
 
     /// Returns the acks and nacks that were posted for an event.
-    fn replies_to(&self, event: usize) -> Vec<&PostedEvent> {
+    fn acks_and_nacks_for_event(&self, event: usize) -> Vec<&PostedEvent> {
         let replies = self.replies.iter().filter(|reply| event_index_from_id(&reply.event) == Some(event));
         replies.filter_map(|reply| reply.sent).map(|sent| &self.sent[sent]).collect()
     }
 
-    fn acks(&self, session: usize, event: usize) -> impl Iterator<Item = &PostedEvent> {
+    fn acks_for_event(&self, session: usize, event: usize) -> impl Iterator<Item = &PostedEvent> {
         let is_ack = move |reply: &&Reply| {
             reply.session == session && reply.refuses.is_none() && event_index_from_id(&reply.event) == Some(event)
         };
@@ -160,7 +161,7 @@ impl World {
     /// Returns whether a settled event may be delivered again: by a replay, because a crash lost the ack, or because
     /// the ack reached a later session of the same name.
     fn may_be_redelivered(&self, to: &Subscription) -> bool {
-        to.after.is_some() || self.has_lost_edits() || self.may_have_ended(to.session)
+        to.after.is_some() || self.has_lost_edits() || self.may_session_have_ended(to.session)
     }
 
     /// Returns whether the run has had only one core, so that all sessions share each commit.
@@ -171,7 +172,7 @@ impl World {
     /// Returns whether an ack may have taken effect without confirmation: it got no response, or only another core
     /// failed to store it.
     fn may_be_acknowledged(&self, subscription: &Subscription, event: usize) -> bool {
-        let mut acks = self.acks(subscription.session, event);
+        let mut acks = self.acks_for_event(subscription.session, event);
         acks.any(|ack| {
             ack.outcome == PostOutcome::Unknown || (ack.outcome == PostOutcome::Failed && !self.has_one_core())
         })
@@ -179,24 +180,24 @@ impl World {
 
     /// Returns when an ack of the event was first confirmed in the subscription's session.
     fn first_ack_time(&self, subscription: &Subscription, event: usize) -> Option<u64> {
-        let taken = self.acks(subscription.session, event).filter(|ack| ack.outcome == PostOutcome::Accepted);
+        let taken = self.acks_for_event(subscription.session, event).filter(|ack| ack.outcome == PostOutcome::Accepted);
         taken.map(|ack| ack.answered).min()
     }
 
     /// Returns when an ack was answered that must have settled the event. An ack without a sequence does not settle a
     /// delivery that a work queue has not sent, even if the client got the event through another subscription.
-    fn settling_ack_time(&self, subscription: &Subscription, event: usize) -> Option<u64> {
+    fn time_of_ack_that_settled_event(&self, subscription: &Subscription, event: usize) -> Option<u64> {
         let is_binding = |reply: &&Reply| {
             (reply.session, reply.refuses, event_index_from_id(&reply.event))
                 == (subscription.session, None, Some(event))
-                && (reply.is_exact || !self.may_be_unsent(subscription, event))
+                && (reply.is_exact || !self.may_still_be_in_work_queue(subscription, event))
         };
         let acks = self.replies.iter().filter(is_binding).filter_map(|reply| reply.sent).map(|sent| &self.sent[sent]);
         acks.filter(|ack| ack.outcome == PostOutcome::Accepted).map(|ack| ack.answered).min()
     }
 
     /// Returns whether a client may have an event that this subscription's queue still holds back.
-    fn may_be_unsent(&self, subscription: &Subscription, event: usize) -> bool {
+    fn may_still_be_in_work_queue(&self, subscription: &Subscription, event: usize) -> bool {
         let is_other =
             |other: &Subscription| other.session == subscription.session && other.request != subscription.request;
         let matches = |other: &Subscription| self.sent.get(event).is_none_or(|sent| other.matches(sent.kind));
@@ -204,7 +205,7 @@ impl World {
     }
 
     /// Checks that no attempt is early, exceeds the limit, or follows a confirmed ack.
-    pub(super) fn check_attempts(&self) {
+    pub(super) fn check_attempts_follow_retry_policy(&self) {
         let refused: BTreeSet<usize> = self
             .replies
             .iter()
@@ -214,7 +215,7 @@ impl World {
         let mut all: BTreeMap<DeliveryKey, Attempts> = BTreeMap::new();
         let mut subscriptions = BTreeMap::new();
         let mut shared = BTreeSet::new();
-        for edit in self.store.edits() {
+        for edit in self.store.received_edits() {
             match edit {
                 Edit::SaveSubscription(row) => {
                     if row.filter.contains("shared") || row.filter.contains("prefetch") {
@@ -227,7 +228,7 @@ impl World {
                     all.insert((row.session, row.sequence, row.subscription), Attempts::from_row(row));
                 }
                 Edit::Attempt { session, sequence, subscription, attempts, at_ms } => {
-                    all.get_mut(&(*session, *sequence, *subscription)).unwrap().add(*attempts, *at_ms);
+                    all.get_mut(&(*session, *sequence, *subscription)).unwrap().record_attempt(*attempts, *at_ms);
                 }
                 _ => {}
             }
@@ -238,11 +239,11 @@ impl World {
                 .get(&(key.0, key.2))
                 .filter(|known| !self.may_be_redelivered(known) && !self.redriven.contains(event))
             {
-                let acked = self.settling_ack_time(subscription, *event);
+                let acked = self.time_of_ack_that_settled_event(subscription, *event);
                 assert!(
                     acked.is_none_or(|acked| *last <= WALL_MS + acked),
                     "{key:?} of {event} was sent at {last}, after its ack: {:?}",
-                    self.replies_to(*event)
+                    self.acks_and_nacks_for_event(*event)
                 );
             }
             assert!(begun.len() <= policy.max_attempts as usize, "{key:?} of {event} had too many attempts: {begun:?}");

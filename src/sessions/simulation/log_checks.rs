@@ -13,9 +13,9 @@ impl World {
         for session in 0..self.sessions.len() {
             self.check_log(session);
         }
-        self.check_outcomes();
+        self.check_each_acked_or_dead_lettered();
         self.check_redrive_outcomes();
-        self.check_attempts();
+        self.check_attempts_follow_retry_policy();
     }
 
     /// Checks that a stream got the log without gaps from its start, and up to the end if it is still connected.
@@ -35,7 +35,7 @@ impl World {
                 let is_timeout = sent.is_none() && ["session.closed", "session.error"].contains(&&*missed.kind);
                 let may = is_lost
                     || is_timeout
-                    || self.is_queued(session, &missed.kind)
+                    || self.may_use_work_queue(session, &missed.kind)
                     || sent.is_some_and(|sent| sent.expires);
                 assert!(may, "a stream of {session} did not receive {place:?}: {missed:?}");
             }
@@ -79,16 +79,17 @@ impl World {
         for (event, (sent, times)) in self.sent.iter().zip(times).enumerate() {
             let subscriptions = || self.subscriptions.iter().filter(|one| one.session == session);
             let is_own = sent.session == session && sent.is_logged();
-            let must = is_own || subscriptions().any(|one| self.must_receive(one, sent));
-            let may = is_own || subscriptions().any(|one| self.may_receive(one, sent));
+            let must = is_own || subscriptions().any(|one| self.must_receive_event(one, sent));
+            let may = is_own || subscriptions().any(|one| self.may_receive_event(one, sent));
             let is_kept = self.has_large_logs
                 || subscriptions().any(|one| one.mode == "replayable" && self.was_subscribed_before_post(one, sent));
             let is_there = is_kept
                 && sent.is_guaranteed_logged()
                 && !sent.expires
                 && sent.begun > self.began
-                && !self.may_have_ended(session);
-            let least = usize::from(must && is_there && !sent.has_overflowed && !self.is_queued(session, sent.kind));
+                && !self.may_session_have_ended(session);
+            let least =
+                usize::from(must && is_there && !sent.has_overflowed && !self.may_use_work_queue(session, sent.kind));
             let most = usize::from(may && sent.outcome != PostOutcome::Rejected);
             let most = if self.redriven.contains(&event) { usize::MAX } else { most };
             assert!(
@@ -99,7 +100,7 @@ impl World {
     }
 
     /// Returns whether a work queue, instead of the log, may deliver events of this type.
-    fn is_queued(&self, session: usize, kind: &str) -> bool {
+    fn may_use_work_queue(&self, session: usize, kind: &str) -> bool {
         self.subscriptions.iter().any(|one| one.session == session && one.is_queued && one.matches(kind))
     }
 
@@ -118,7 +119,7 @@ impl World {
     }
 
     /// Returns whether the subscription matches the event and existed throughout its POST.
-    pub(super) fn must_receive(&self, subscription: &Subscription, sent: &PostedEvent) -> bool {
+    pub(super) fn must_receive_event(&self, subscription: &Subscription, sent: &PostedEvent) -> bool {
         let lasts = subscription.cancelled.is_none_or(|event| self.sent[event].begun > sent.answered);
         self.was_subscribed_before_post(subscription, sent) && lasts && self.matches_subscription(subscription, sent)
     }
@@ -131,11 +132,11 @@ impl World {
 
     /// Returns whether a crash lost edits that the store had not been able to write.
     pub(super) fn has_lost_edits(&self) -> bool {
-        !self.store.lost_edits().is_empty()
+        !self.store.edits_lost_in_crash().is_empty()
     }
 
     /// Returns whether the subscription matches the event and may have existed when it arrived.
-    fn may_receive(&self, subscription: &Subscription, sent: &PostedEvent) -> bool {
+    fn may_receive_event(&self, subscription: &Subscription, sent: &PostedEvent) -> bool {
         let request = &self.sent[subscription.request];
         let is_end = |end: &PostedEvent| {
             end.outcome == PostOutcome::Accepted && request.answered < end.begun && end.answered < sent.begun

@@ -30,8 +30,8 @@ use crate::base::time::Now;
 use crate::engine::service::CoreId;
 use crate::limits::Limits;
 use crate::ops::metrics::Metrics;
+use crate::protocol::core_ownership::Owners;
 use crate::protocol::moment::Moment;
-use crate::protocol::owners::Owners;
 use crate::protocol::principal::TokenLapse;
 use crate::protocol::simulation::for_each_seed;
 use crate::protocol::simulation::machine::SimEngine;
@@ -52,10 +52,11 @@ fn start_process(
     let mut shared = SessionsShared::new(limits.clone(), TypeRule::Standard, cores, Metrics::new(cores));
     shared.owners = Owners::with_keys(cores, keys);
     let shared = Arc::new(shared);
-    let core = |core| Sessions::new(core, Arc::clone(&shared), store.handle());
+    let core = |core| Sessions::new(core, Arc::clone(&shared), store.store_handle());
     let mut sessions: Vec<Sessions> = (0..).map(CoreId).take(cores).map(core).collect();
     let at = Moment { now: Now(0), time };
-    recover_with_state(|take| store.for_each_pending(take), recovered, store.load_state(), &mut sessions, at).unwrap();
+    recover_with_state(|take| store.for_each_pending_delivery(take), recovered, store.load_state(), &mut sessions, at)
+        .unwrap();
     let sessions = RefCell::new(sessions.into_iter());
     let mut machine = SimEngine::new(cores, limits, |_| {}, |_| sessions.borrow_mut().next().unwrap());
     machine.cores.iter_mut().for_each(|core| core.out.time_of_day = time);
@@ -74,7 +75,7 @@ fn run_seeds(seeds: u64, run: fn(&mut World)) {
 }
 
 #[test]
-fn guarantees_hold_across_restarts() {
+fn log_order_and_delivery_guarantees_hold_across_restarts() {
     run_seeds(SEEDS, |world| {
         for _ in 0..3 {
             (0..STEPS / 4).for_each(|_| world.step());
@@ -88,7 +89,7 @@ fn guarantees_hold_across_restarts() {
 }
 
 #[test]
-fn guarantees_hold_for_random_clients() {
+fn log_order_and_delivery_guarantees_hold_for_random_clients() {
     run_seeds(SEEDS, |world| {
         (0..STEPS).for_each(|_| world.step());
         world.finish_all_work();
@@ -107,16 +108,16 @@ fn slow_and_shared_workers_with_long_absences_get_no_dead_letters() {
 
 #[test]
 fn long_tasks_deploys_restarts_and_retrying_producers_run_every_task_once() {
-    run_seeds(SEEDS / 8, |world| world.run_fleet(false));
+    run_seeds(SEEDS / 8, |world| world.run_workers_and_check_task_runs(false));
 }
 
 #[test]
 fn only_the_poison_task_becomes_a_dead_letter() {
-    run_seeds(SEEDS / 8, |world| world.run_fleet(true));
+    run_seeds(SEEDS / 8, |world| world.run_workers_and_check_task_runs(true));
 }
 
 #[test]
-fn post_reports_the_events_of_an_early_commit_that_failed() {
+fn a_post_spanning_several_commits_reports_the_events_of_its_failed_first_commit() {
     run_seeds(SEEDS / 16, World::fail_first_commit_of_a_post);
 }
 
@@ -136,11 +137,11 @@ fn frozen_worker_is_disconnected_and_no_task_is_lost() {
 }
 
 #[test]
-fn random_fleets_obey_the_five_scheduling_rules() {
+fn scheduler_invariants_hold_for_random_workers_on_named_queues() {
     run_seeds(SEEDS / 2, |world| world.check_scheduling_rules(true));
 }
 
 #[test]
-fn random_fleets_on_unnamed_queues_obey_the_five_scheduling_rules() {
+fn scheduler_invariants_hold_for_random_workers_on_unnamed_queues() {
     run_seeds(SEEDS / 2, |world| world.check_scheduling_rules(false));
 }

@@ -63,7 +63,7 @@ impl SimulatedSession {
     }
 
     /// Returns whether this is the default session, which reopens after it is closed.
-    pub(super) fn is_local(&self) -> bool {
+    pub(super) fn is_default_session(&self) -> bool {
         self.name == "local"
     }
 
@@ -123,7 +123,7 @@ pub(super) struct Reply {
 }
 
 /// Returns whether a dead letter was made because its subscription was full.
-pub(super) fn is_overflow(letter: &DeadLetterRow) -> bool {
+pub(super) fn is_overflow_dead_letter(letter: &DeadLetterRow) -> bool {
     let payload: serde_json::Value = serde_json::from_slice(&letter.payload).unwrap();
     payload["sequence"].is_null()
 }

@@ -64,11 +64,11 @@ impl<T> FairQueue<T> {
 
     /// Removes the first item of the heaviest tenant if the total weight exceeds `weight_max`.
     pub(crate) fn evict_if_over_limit(&mut self, weight_max: usize) -> Option<T> {
-        self.evict_expendable_first(weight_max, |_| true)
+        self.evict_preferring_expendable_items(weight_max, |_| true)
     }
 
     /// Like [`Self::evict_if_over_limit`], but removes the tenant's first expendable item, if it has one.
-    pub(crate) fn evict_expendable_first(
+    pub(crate) fn evict_preferring_expendable_items(
         &mut self,
         weight_max: usize,
         is_expendable: impl Fn(&T) -> bool,
@@ -80,7 +80,7 @@ impl<T> FairQueue<T> {
     }
 
     /// Returns the total weight of all items.
-    pub(crate) const fn weight(&self) -> usize {
+    pub(crate) const fn total_weight(&self) -> usize {
         self.weight
     }
 
@@ -131,6 +131,6 @@ mod tests {
         }
         assert_eq!([queue.evict_if_over_limit(60), queue.evict_if_over_limit(60)], [Some("a1"), None]);
         assert_eq!(std::iter::from_fn(|| queue.pop()).collect::<Vec<_>>(), ["c1", "a2", "b1", "a3", "b2", "a4"]);
-        assert_eq!((queue.weight(), queue.turns.len(), queue.by_weight.len()), (0, 0, 0));
+        assert_eq!((queue.total_weight(), queue.turns.len(), queue.by_weight.len()), (0, 0, 0));
     }
 }

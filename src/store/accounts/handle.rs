@@ -58,13 +58,13 @@ struct PendingCounts {
 }
 
 impl PendingTasks {
-    fn counts(&self) -> MutexGuard<'_, PendingCounts> {
+    fn lock_counts(&self) -> MutexGuard<'_, PendingCounts> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes a slot if the tenant's share allows it. Half of all slots are reserved for logins.
-    fn acquire(&self, slot: QueueSlot, slots: usize) -> bool {
-        let mut counts = self.counts();
+    fn try_acquire_slot(&self, slot: QueueSlot, slots: usize) -> bool {
+        let mut counts = self.lock_counts();
         let mut free = slots - counts.total;
         if !slot.is_login {
             free = free.min(slots.div_ceil(2) - (counts.total - counts.logins));
@@ -78,8 +78,8 @@ impl PendingTasks {
         true
     }
 
-    pub(super) fn release(&self, slot: QueueSlot) {
-        let mut counts = self.counts();
+    pub(super) fn release_slot(&self, slot: QueueSlot) {
+        let mut counts = self.lock_counts();
         counts.total -= 1;
         counts.logins -= usize::from(slot.is_login);
         if let Some(held @ 2..) = counts.by_tenant.remove(&slot.tenant) {
@@ -88,7 +88,7 @@ impl PendingTasks {
     }
 
     pub(super) fn total(&self) -> u64 {
-        self.counts().total as u64
+        self.lock_counts().total as u64
     }
 }
 
@@ -130,7 +130,7 @@ impl AccountsHandle {
             question,
             AccountQuery::Bearer(_) | AccountQuery::SignIn { .. } | AccountQuery::Registration { .. }
         );
-        self.submit(
+        self.submit_within_limit(
             QueueSlot { tenant: question.tenant(), is_login },
             AccountTask::Question(core, token, question, jwt),
         )
@@ -144,22 +144,22 @@ impl AccountsHandle {
         operation: ManagementOperation,
         reply: impl FnOnce(Option<ManagementResult>) + Send + 'static,
     ) -> bool {
-        self.submit(QueueSlot::default(), AccountTask::Manage(operation, Box::new(reply)))
+        self.submit_within_limit(QueueSlot::default(), AccountTask::Manage(operation, Box::new(reply)))
     }
 
     /// Tells the thread to finish its queue and close the database. Unlike the other methods, waits up to `timeout`.
     pub(crate) fn close(&self, timeout: Duration) {
         let (closing, closed) = bounded(0);
-        if self.send(QueueSlot::default(), AccountTask::Close(closing)) {
+        if self.enqueue_without_limit(QueueSlot::default(), AccountTask::Close(closing)) {
             let _disconnected = closed.recv_timeout(timeout);
         }
     }
 
-    fn submit(&self, slot: QueueSlot, task: AccountTask) -> bool {
-        self.pending.acquire(slot, self.pending_max) && self.send(slot, task)
+    fn submit_within_limit(&self, slot: QueueSlot, task: AccountTask) -> bool {
+        self.pending.try_acquire_slot(slot, self.pending_max) && self.enqueue_without_limit(slot, task)
     }
 
-    fn send(&self, slot: QueueSlot, task: AccountTask) -> bool {
+    fn enqueue_without_limit(&self, slot: QueueSlot, task: AccountTask) -> bool {
         self.queue.send(QueuedTask { task, slot, at: Instant::now() }).is_ok()
     }
 }

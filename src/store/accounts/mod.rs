@@ -11,7 +11,6 @@ pub mod handle;
 pub mod ids;
 pub(crate) mod jwt;
 pub(crate) mod management;
-mod policy;
 mod postgres;
 pub mod query;
 pub mod rows;
@@ -20,6 +19,7 @@ mod sql;
 mod sqlite;
 mod statements;
 pub mod version;
+mod version_policy;
 mod worker;
 
 use std::fmt;
@@ -33,16 +33,16 @@ use crossbeam_channel::{Receiver, unbounded};
 use tracing::warn;
 
 use self::handle::{AccountsHandle, QueuedTask};
-use self::policy::VersionPolicy;
 use self::postgres::PostgresAccounts;
 use self::query::AccountsMessage;
 use self::sql::{SqlEngine, SqlResult};
 use self::sqlite::SqliteEngine;
+use self::version_policy::VersionPolicy;
 use self::worker::AccountsWorker;
 use crate::engine::spawn;
 use crate::limits::DeviceLimits;
 use crate::ops::metrics::CoreMetrics;
-use crate::store::directory::{DataDirectory, create_private, is_locked};
+use crate::store::data_directory::{DataDirectory, create_private_file_if_missing, is_locked};
 use crate::store::error::StoreError;
 
 pub use crate::store::error::SqlError;
@@ -125,11 +125,11 @@ impl AccountsConfig {
     }
 
     /// Fails if the policy file is unreadable or invalid.
-    pub(crate) fn check_policy(&self) -> Result<(), StoreError> {
+    pub(crate) fn check_version_policy_file(&self) -> Result<(), StoreError> {
         let Some(file) = &self.policy else { return Ok(()) };
         let invalid =
             |error| StoreError::Directory(file.clone(), io::Error::other(format!("{error} (see --device-policy)")));
-        policy::read_policy_file(file).map(drop).map_err(invalid)
+        version_policy::read_policy_file(file).map(drop).map_err(invalid)
     }
 
     /// Checks the PostgreSQL database, if any, without changing anything. Returns warnings. An unreachable server is
@@ -144,7 +144,7 @@ impl AccountsConfig {
     }
 
     /// Fails if a running relay uses an earlier schema. That relay could not restart after a migration.
-    pub(crate) fn check_no_older_relay(&self) -> Result<(), StoreError> {
+    pub(crate) fn check_no_relay_uses_older_schema(&self) -> Result<(), StoreError> {
         let advice = match &self.database_url {
             Some(url) => {
                 let mut sql = PostgresAccounts::new(url, self.limits.validation_time).map_err(to_store_error)?;
@@ -152,7 +152,7 @@ impl AccountsConfig {
                     .map_err(to_store_error)?
                     .then_some("upgrade that relay first, or run aep-relay migrate")
             }
-            None => (is_locked(&self.data_dir.join(LOCK)) && self.open_database()?.is_outdated())
+            None => (is_locked(&self.data_dir.join(LOCK)) && self.open_database()?.is_schema_outdated())
                 .then_some("upgrade or stop that relay first"),
         };
         advice.map_or(Ok(()), |advice| {
@@ -163,19 +163,19 @@ impl AccountsConfig {
     }
 
     /// Marks every device offline, for a relay that has taken over.
-    pub(crate) fn mark_all_offline(&self) -> Result<(), StoreError> {
+    pub(crate) fn mark_all_devices_offline(&self) -> Result<(), StoreError> {
         self.open_database()?.initialize().map(drop).map_err(to_store_error)
     }
 
     fn open_database(&self) -> Result<AccountsDatabase, StoreError> {
         if self.database_url.is_none() {
-            create_private(&self.sqlite_path())?;
+            create_private_file_if_missing(&self.sqlite_path())?;
         }
-        let sql = self.open_engine().map_err(to_store_error)?;
+        let sql = self.open_sql_engine().map_err(to_store_error)?;
         Ok(AccountsDatabase::new(sql, VersionPolicy(self.policy.clone()), self.limits))
     }
 
-    fn open_engine(&self) -> SqlResult<Box<dyn SqlEngine>> {
+    fn open_sql_engine(&self) -> SqlResult<Box<dyn SqlEngine>> {
         Ok(match &self.database_url {
             Some(url) => Box::new(PostgresAccounts::new(url, self.limits.validation_time)?),
             None => Box::new(SqliteEngine::open(&self.sqlite_path())?),
@@ -263,7 +263,7 @@ impl OpenAccounts {
         on_message: impl FnMut(AccountsMessage) + Send + 'static,
     ) -> Result<JoinHandle<()>, StoreError> {
         if let Some(directory) = &self.directory {
-            directory.write_address(address)?;
+            directory.write_address_to_lock_file(address)?;
         }
         let worker = AccountsWorker::new(self, metrics, on_message);
         spawn("accounts", move || worker.run()).map_err(StoreError::Thread)

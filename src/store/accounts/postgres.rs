@@ -9,7 +9,7 @@ use super::database::needs_migration;
 use super::sql::{SqlEngine, SqlRow, SqlValue};
 use super::statements;
 use crate::store::error::{SqlError, SqlResult};
-use crate::store::postgres::inspect::{DatabaseFindings, DatabaseRule};
+use crate::store::postgres::privilege_and_setting_checks::{DatabaseFindings, DatabaseRule};
 use crate::store::postgres::{PostgresEngine, SqlParameter};
 
 const NARROW_ENCODING: DatabaseRule = (
@@ -35,9 +35,9 @@ impl PostgresAccounts {
 
     /// Fails if privileges or settings keep a relay from using the database. Changes nothing. Returns warnings.
     pub(super) fn check(&mut self) -> SqlResult<Vec<String>> {
-        let warnings = self.inspect()?.into_warnings()?;
+        let warnings = self.inspect_settings_and_privileges()?.into_warnings()?;
         if needs_migration(self.schema_version()?)? {
-            self.0.check_migration(statements::TABLES)?;
+            self.0.check_migration_privileges(statements::TABLES)?;
         }
         Ok(warnings)
     }
@@ -45,7 +45,9 @@ impl PostgresAccounts {
     /// Returns whether the tables have an earlier schema and a relay seems to be using them.
     pub(super) fn has_older_relay(&mut self) -> SqlResult<bool> {
         let schema = self.schema_version()?;
-        Ok(schema > 0 && needs_migration(schema)? && !self.0.violations(&[], &[SIMILAR_CONNECTIONS])?.is_empty())
+        Ok(schema > 0
+            && needs_migration(schema)?
+            && !self.0.violated_rule_messages(&[], &[SIMILAR_CONNECTIONS])?.is_empty())
     }
 
     /// Returns the schema version, which is 0 if there are no tables.
@@ -63,7 +65,7 @@ impl SqlEngine for PostgresAccounts {
         self.0.query(statement, &parameters)?.iter().map(convert_row).collect()
     }
 
-    fn run_all(&mut self, statements: &str) -> SqlResult<()> {
+    fn execute_batch(&mut self, statements: &str) -> SqlResult<()> {
         self.0.execute(statements)
     }
 
@@ -83,8 +85,8 @@ impl SqlEngine for PostgresAccounts {
         self.0.execute(statements::EMPTY_WRITE)
     }
 
-    fn inspect(&mut self) -> SqlResult<DatabaseFindings> {
-        self.0.inspect(statements::TABLES, &[NARROW_ENCODING])
+    fn inspect_settings_and_privileges(&mut self) -> SqlResult<DatabaseFindings> {
+        self.0.inspect_settings_and_privileges(statements::TABLES, &[NARROW_ENCODING])
     }
 }
 

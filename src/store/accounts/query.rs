@@ -126,7 +126,7 @@ impl AccountQuery {
     }
 
     /// Returns whether the query writes, or must see all earlier writes.
-    pub(super) const fn is_change(&self) -> bool {
+    pub(super) const fn must_run_in_write_order(&self) -> bool {
         !matches!(self, Self::Bearer(_) | Self::Registration { .. } | Self::PushTokens(_))
     }
 }

@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::query::AccountQueryError;
 pub(super) use crate::store::error::{SqlError, SqlResult};
-use crate::store::postgres::inspect::DatabaseFindings;
+use crate::store::postgres::privilege_and_setting_checks::DatabaseFindings;
 
 /// A connection to a database.
 pub(super) trait SqlEngine: Send {
@@ -17,7 +17,7 @@ pub(super) trait SqlEngine: Send {
     fn run(&mut self, statement: &'static str, values: &[SqlValue]) -> SqlResult<Vec<SqlRow>>;
 
     /// Runs statements that have neither parameters nor rows.
-    fn run_all(&mut self, statements: &str) -> SqlResult<()>;
+    fn execute_batch(&mut self, statements: &str) -> SqlResult<()>;
 
     /// Begins a write transaction.
     fn begin(&mut self) -> SqlResult<()>;
@@ -33,7 +33,7 @@ pub(super) trait SqlEngine: Send {
     }
 
     /// Inspects the server's settings and the role's privileges on the existing tables.
-    fn inspect(&mut self) -> SqlResult<DatabaseFindings> {
+    fn inspect_settings_and_privileges(&mut self) -> SqlResult<DatabaseFindings> {
         Ok(DatabaseFindings::default())
     }
 

@@ -55,7 +55,7 @@ impl SqlEngine for SqliteEngine {
         self.query_rows(statement, values).map_err(sql_error)
     }
 
-    fn run_all(&mut self, statements: &str) -> SqlResult<()> {
+    fn execute_batch(&mut self, statements: &str) -> SqlResult<()> {
         self.0.execute_batch(statements).map_err(sql_error)
     }
 

@@ -5,7 +5,7 @@
 
 use std::sync::LazyLock;
 
-use crate::store::postgres::inspect::TableUse;
+use crate::store::postgres::privilege_and_setting_checks::TableUse;
 
 /// Step `n` upgrades schema `n` to `n + 1`. Schema 0 is an empty database.
 pub(super) const MIGRATIONS: &[&str] = &[

@@ -6,8 +6,8 @@ use rusqlite::{Result, Row, params};
 
 use super::Database;
 use crate::store::backend::ack_matches_dead_letter;
-use crate::store::decode::RowReader;
 use crate::store::query::SessionDeadLetterQuery;
+use crate::store::row_reader::RowReader;
 use crate::store::rows::{DeadLetterRow, QueryResult};
 
 impl Database {
@@ -26,7 +26,7 @@ impl Database {
     }
 
     /// Deletes the dead letters of a session that a late ack settles.
-    pub(super) fn acknowledge_dead_letters(
+    pub(super) fn delete_acknowledged_dead_letters(
         &mut self,
         session: &str,
         tenant: Option<&str>,

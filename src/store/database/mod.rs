@@ -3,7 +3,7 @@
 //! Invariant: a failed transaction changes neither the file nor the dead letter counters.
 
 mod dead_letters;
-mod state;
+mod restart_state;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,9 +12,9 @@ use rusqlite::types::{FromSqlError, ValueRef};
 use rusqlite::{Connection, OptionalExtension, Result, Row, ToSql, params};
 
 use crate::store::backend::DeadLetterCount;
-use crate::store::decode::{FromRow, RowReader};
 use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::query::StoreQuery;
+use crate::store::row_reader::{FromRow, RowReader};
 use crate::store::rows::{
     DeadLetterRow, DeliveryQuery, Edit, EventRow, PendingRow, QueryResult, SessionRow, SubscriptionRow,
 };
@@ -89,7 +89,7 @@ impl Database {
 
     /// Loads all sessions and subscriptions, deletes orphaned pending deliveries, and reserves each session's next
     /// `block` sequences. The returned rows have the values from before the reservation.
-    pub(super) fn recover(&self, block: u64) -> Result<(Vec<SessionRow>, Vec<SubscriptionRow>)> {
+    pub(super) fn recover_sessions(&self, block: u64) -> Result<(Vec<SessionRow>, Vec<SubscriptionRow>)> {
         let transaction = self.connection.unchecked_transaction()?;
         self.connection.execute("DELETE FROM pending WHERE session NOT IN (SELECT incarnation FROM session)", [])?;
         let sessions = self.query_all("SELECT * FROM session ORDER BY incarnation")?;
@@ -105,7 +105,7 @@ impl Database {
     }
 
     /// Passes every pending delivery to `take`, ordered by session and sequence.
-    pub(super) fn for_each_pending(&self, mut take: impl FnMut(PendingRow)) -> Result<()> {
+    pub(super) fn for_each_pending_delivery(&self, mut take: impl FnMut(PendingRow)) -> Result<()> {
         let query = "SELECT * FROM pending ORDER BY session, sequence, subscription";
         let mut statement = self.connection.prepare(query)?;
         let mut rows = statement.query([])?;
@@ -117,11 +117,11 @@ impl Database {
 
     /// Applies `edits` in one transaction.
     pub(super) fn apply_edits<'a>(&mut self, edits: impl Iterator<Item = &'a Edit>) -> Result<()> {
-        self.apply_with_delivery_edits(edits, &[])
+        self.apply_edits_and_delivery_edits(edits, &[])
     }
 
     /// Applies `edits` and then `delivery_edits` in one transaction.
-    pub(super) fn apply_with_delivery_edits<'a>(
+    pub(super) fn apply_edits_and_delivery_edits<'a>(
         &mut self,
         edits: impl Iterator<Item = &'a Edit>,
         delivery_edits: &[DeliveryEdit],
@@ -140,13 +140,13 @@ impl Database {
         delivery_edits: &[DeliveryEdit],
     ) -> Result<()> {
         self.execute_counting_rows("BEGIN IMMEDIATE", &[])?;
-        let applied = edits.into_iter().try_for_each(|edit| self.apply(edit));
+        let applied = edits.into_iter().try_for_each(|edit| self.apply_edit(edit));
         let applied = applied.and_then(|()| delivery_edits.iter().try_for_each(|edit| self.apply_delivery_edit(edit)));
         // A subscription's cursor must outlive its last pending row.
         let settled = std::mem::take(&mut self.settled).into_iter();
         let mut cursors =
             settled.map(|((session, subscription), sequence)| Edit::Reach { session, subscription, sequence });
-        let applied = applied.and_then(|()| cursors.try_for_each(|edit| self.apply(&edit)));
+        let applied = applied.and_then(|()| cursors.try_for_each(|edit| self.apply_edit(&edit)));
         let result = applied.and_then(|()| self.execute_counting_rows("COMMIT", &[]));
         if result.is_err() && !self.connection.is_autocommit() {
             self.execute_counting_rows("ROLLBACK", &[])?;
@@ -159,7 +159,7 @@ impl Database {
         self.connection.prepare_cached(statement)?.execute(values)
     }
 
-    fn apply(&mut self, edit: &Edit) -> Result<()> {
+    fn apply_edit(&mut self, edit: &Edit) -> Result<()> {
         match edit {
             Edit::SaveSession(row) => self.save_session(row),
             Edit::EndSession(session) => self.end_session(*session),
@@ -191,9 +191,9 @@ impl Database {
             }
             Edit::SaveSessionState(row) => self.save_session_state(row),
             Edit::SaveEndedSession(row) => self.save_ended_session(row),
-            Edit::Reject(row) => self.save_rejection(row),
+            Edit::Reject(row) => self.save_nack(row),
             Edit::AcknowledgeDeadLetters { session, tenant, event_id } => {
-                self.acknowledge_dead_letters(session, tenant.as_deref(), event_id, None)
+                self.delete_acknowledged_dead_letters(session, tenant.as_deref(), event_id, None)
             }
             Edit::SaveDeadLetter(row) => self.save_dead_letter(row),
             Edit::DropDeadLetter(id) => {
@@ -337,7 +337,7 @@ impl Database {
 
     /// Checks for free space by writing and deleting 1 MiB. Then returns free pages and the write-ahead log's space to
     /// the file system, which may be nearly full.
-    pub(super) fn check_space(&self) -> Result<()> {
+    pub(super) fn check_free_disk_space(&self) -> Result<()> {
         self.connection.execute_batch(
             "CREATE TABLE IF NOT EXISTS room AS SELECT zeroblob(1048576) AS bytes;
              DROP TABLE room;",
@@ -356,7 +356,7 @@ impl Database {
 
     /// Does one step of cleanup: deletes events of an ended session, or shrinks the file. Returns whether more may
     /// remain.
-    pub(super) fn clean_up(&mut self) -> Result<bool> {
+    pub(super) fn run_cleanup_step(&mut self) -> Result<bool> {
         if let Some(session) = self.ended.last() {
             // The session still exists if its end was rolled back, and then keeps its events.
             let tails = "DELETE FROM event_tail WHERE ?1 NOT IN (SELECT incarnation FROM session) AND
@@ -478,11 +478,11 @@ impl RowReader for Row<'_> {
         Ok(self.get_ref(column)?.as_bytes_or_null()?)
     }
 
-    fn real(&self, column: &str) -> Result<f64> {
+    fn read_f64(&self, column: &str) -> Result<f64> {
         self.get(column)
     }
 
-    fn invalid(column: &str) -> rusqlite::Error {
+    fn invalid_column_error(column: &str) -> rusqlite::Error {
         FromSqlError::Other(format!("the column {column} has an invalid value").into()).into()
     }
 }

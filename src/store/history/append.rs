@@ -1,4 +1,4 @@
-//! Adds events to the newest segment. These functions must run inside [`HistoryDatabase::write`].
+//! Adds events to the newest segment. These functions must run inside [`HistoryDatabase::in_write_transaction`].
 
 use rusqlite::params;
 
@@ -16,14 +16,14 @@ impl HistoryDatabase {
     pub(crate) fn append(&mut self, event: &IncomingEvent<'_>, now_ms: u64) -> HistoryResult<bool> {
         let arrival = self.bounds.last + 1;
         if !self.unindexed.contains_key(event.session) {
-            self.open_session(event, arrival)?;
+            self.prepare_session_for_append(event, arrival)?;
         }
         if self.is_duplicate(event)? {
-            self.skip_to_arrival(arrival);
+            self.raise_last_arrival_to(arrival);
             return Ok(false);
         }
         self.rotate_segment(arrival, now_ms)?;
-        self.rotate_chunk()?;
+        self.start_new_chunk_if_full()?;
         let (Some(open), Some(segment)) = (self.unindexed.get_mut(event.session), self.segments.values().next_back())
         else {
             unreachable!("the session and the segment have just been opened");
@@ -54,7 +54,7 @@ impl HistoryDatabase {
             json
         ];
         self.connection.prepare_cached(&segment.insert)?.execute(values)?;
-        self.chunk.add(ChunkEntry { arrival, session: head.session, label }, time_ms);
+        self.chunk.add_entry_if_new(ChunkEntry { arrival, session: head.session, label }, time_ms);
         self.labels.on_event_queued(label);
         if !open.add(place) {
             self.bounds.disordered = arrival;
@@ -74,13 +74,13 @@ impl HistoryDatabase {
     }
 
     /// Gives out the arrival numbers up to `arrival` without storing an event.
-    pub(crate) fn skip_to_arrival(&mut self, arrival: u64) {
+    pub(crate) fn raise_last_arrival_to(&mut self, arrival: u64) {
         self.bounds.last = self.bounds.last.max(arrival);
         self.has_unsaved_bounds = true;
     }
 
     /// Records that events up to `arrival` may be missing, although retention has not removed them.
-    pub(crate) fn record_loss(&mut self, arrival: u64) {
+    pub(crate) fn record_loss_up_to_arrival(&mut self, arrival: u64) {
         self.bounds.unattributed = self.bounds.unattributed.max(arrival);
         self.has_unsaved_bounds = true;
     }

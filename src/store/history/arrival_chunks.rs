@@ -7,7 +7,7 @@ use rusqlite::{OptionalExtension, params};
 
 use super::HistoryDatabase;
 use super::blob_encoding::{BlobReader, BlobWriter, blob_column};
-use super::digest::EventDigest;
+use super::event_digest::EventDigest;
 use super::labels::{LabelId, UNLABELLED};
 use super::query::IndexMatcher;
 use super::rows::{clamp_to_i64, read_u64_column};
@@ -23,7 +23,7 @@ pub(super) struct ChunkEntry {
 
 impl ChunkEntry {
     /// Returns the entry for rows that are missing up to `arrival`. No session has its id.
-    pub(super) fn missing(arrival: u64) -> Self {
+    pub(super) fn for_missing_rows(arrival: u64) -> Self {
         Self { arrival, session: 0, label: UNLABELLED }
     }
 }
@@ -40,14 +40,14 @@ impl ArrivalChunk {
         Self { after, digest: EventDigest::EMPTY, entries: Vec::new() }
     }
 
-    pub(super) fn end(&self) -> u64 {
+    pub(super) fn last_arrival(&self) -> u64 {
         self.after.max(self.digest.last_arrival())
     }
 
     /// Adds an entry, unless the index already has it.
-    pub(super) fn add(&mut self, entry: ChunkEntry, time_ms: i64) {
-        if entry.arrival > self.end() {
-            self.digest.add(entry.arrival, time_ms, entry.label);
+    pub(super) fn add_entry_if_new(&mut self, entry: ChunkEntry, time_ms: i64) {
+        if entry.arrival > self.last_arrival() {
+            self.digest.add_event(entry.arrival, time_ms, entry.label);
             self.entries.push(entry);
         }
     }
@@ -76,21 +76,21 @@ impl HistoryDatabase {
     }
 
     /// Begins a new chunk if the newest is full.
-    pub(super) fn rotate_chunk(&mut self) -> rusqlite::Result<()> {
+    pub(super) fn start_new_chunk_if_full(&mut self) -> rusqlite::Result<()> {
         if self.chunk.entries.len() >= CHUNK_EVENTS {
-            self.save_chunk()?;
-            self.chunk = ArrivalChunk::new(self.chunk.end());
+            self.save_newest_chunk()?;
+            self.chunk = ArrivalChunk::new(self.chunk.last_arrival());
         }
         Ok(())
     }
 
-    pub(super) fn save_chunk(&self) -> rusqlite::Result<()> {
-        self.put_chunk(&self.chunk)
+    pub(super) fn save_newest_chunk(&self) -> rusqlite::Result<()> {
+        self.write_chunk_row(&self.chunk)
     }
 
-    fn put_chunk(&self, ArrivalChunk { after, digest, entries }: &ArrivalChunk) -> rusqlite::Result<()> {
+    fn write_chunk_row(&self, ArrivalChunk { after, digest, entries }: &ArrivalChunk) -> rusqlite::Result<()> {
         let mut writer = BlobWriter::default();
-        let mut previous = ChunkEntry::missing(*after);
+        let mut previous = ChunkEntry::for_missing_rows(*after);
         for entry in entries {
             writer.write_varint(entry.arrival - previous.arrival);
             writer.write_delta(entry.session.cast_signed(), previous.session.cast_signed());
@@ -108,7 +108,7 @@ impl HistoryDatabase {
 
     /// Removes the entries in `[first, last]` that `keep` rejects, and joins the chunks that then fit in one. Each
     /// chunk keeps its bounds, so that the next one still follows it.
-    pub(super) fn retain_in_chunks(
+    pub(super) fn retain_chunk_entries(
         &mut self,
         first: u64,
         last: u64,
@@ -141,7 +141,7 @@ impl HistoryDatabase {
             let Some(entries) = self.chunk_entries(after)? else { continue };
             let mut chunk = retained(self, &ArrivalChunk { after, digest, entries })?;
             let fits = |other: &mut ArrivalChunk| {
-                other.end() == after && other.entries.len() + chunk.entries.len() <= CHUNK_EVENTS
+                other.last_arrival() == after && other.entries.len() + chunk.entries.len() <= CHUNK_EVENTS
             };
             if let Some(mut joined) = previous.take_if(fits) {
                 for delete in ["DELETE FROM chunk WHERE follows = ?1", "DELETE FROM chunk_content WHERE follows = ?1"] {
@@ -151,12 +151,12 @@ impl HistoryDatabase {
                 joined.digest.extend_to_cover(&chunk.digest);
                 chunk = joined;
             }
-            self.put_chunk(&chunk)?;
+            self.write_chunk_row(&chunk)?;
             previous = Some(chunk);
         }
         if self.chunk.after < last {
             self.chunk = retained(self, &self.chunk)?;
-            self.save_chunk()?;
+            self.save_newest_chunk()?;
         }
         Ok(())
     }
@@ -173,7 +173,10 @@ impl HistoryDatabase {
 
     fn chunk_entries(&self, after: u64) -> rusqlite::Result<Option<Vec<ChunkEntry>>> {
         let mut select = self.connection.prepare_cached("SELECT entries FROM chunk_content WHERE follows = ?1")?;
-        Ok(select.query_row([after.cast_signed()], |row| Ok(unpack(blob_column(row, 0), after))).optional()?.flatten())
+        Ok(select
+            .query_row([after.cast_signed()], |row| Ok(decode_chunk_entries(blob_column(row, 0), after)))
+            .optional()?
+            .flatten())
     }
 
     /// Visits the entries above `done`. A chunk without a wanted event appears empty.
@@ -205,7 +208,7 @@ impl HistoryDatabase {
                 }
             }
             if done < self.chunk.after {
-                let entries = self.entries_from_segments(done, self.chunk.after)?;
+                let entries = self.rebuild_entries_from_segments(done, self.chunk.after)?;
                 let end = entries.last().map_or(self.chunk.after, |last| last.arrival);
                 if !visit(&entries, &mut done, end)? {
                     return Ok(());
@@ -216,10 +219,10 @@ impl HistoryDatabase {
     }
 
     /// Returns about a chunk's worth of the first entries in `(after, until]`.
-    fn entries_from_segments(&self, after: u64, until: u64) -> rusqlite::Result<Vec<ChunkEntry>> {
+    fn rebuild_entries_from_segments(&self, after: u64, until: u64) -> rusqlite::Result<Vec<ChunkEntry>> {
         let mut entries = Vec::new();
         self.scan_segments(after, until, &mut |row| {
-            entries.push(row.map_or_else(ChunkEntry::missing, |row| ChunkEntry {
+            entries.push(row.map_or_else(ChunkEntry::for_missing_rows, |row| ChunkEntry {
                 arrival: row.head.place.arrival,
                 session: row.head.session,
                 label: row.head.place.label,
@@ -230,9 +233,9 @@ impl HistoryDatabase {
     }
 }
 
-fn unpack(blob: &[u8], after: u64) -> Option<Vec<ChunkEntry>> {
+fn decode_chunk_entries(blob: &[u8], after: u64) -> Option<Vec<ChunkEntry>> {
     let mut reader = BlobReader::new(blob, after)?;
-    let mut entry = ChunkEntry::missing(after);
+    let mut entry = ChunkEntry::for_missing_rows(after);
     let mut entries = Vec::with_capacity(CHUNK_EVENTS);
     while !reader.remaining().is_empty() {
         entry = ChunkEntry {

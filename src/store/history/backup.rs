@@ -7,7 +7,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, OptionalExtension};
 
 /// Opens the database that is to be copied, in a way that deletes none of its files.
-pub(in crate::store) fn open_original(file: &Path, flags: OpenFlags) -> Result<Connection, Box<dyn Error>> {
+pub(in crate::store) fn open_source_database(file: &Path, flags: OpenFlags) -> Result<Connection, Box<dyn Error>> {
     // Opening an emptied database would delete its log.
     super::is_empty_database_file(file)?;
     // Closing the last connection deletes the `-shm` file. The history needs that file to start on a full disk.
@@ -18,7 +18,7 @@ pub(in crate::store) fn open_original(file: &Path, flags: OpenFlags) -> Result<C
 }
 
 /// Makes every cursor of the original get a gap notice from the copy, which lacks whatever the original stores later.
-pub(in crate::store) fn mark_gap_in_copy(copy: &Connection) -> rusqlite::Result<()> {
+pub(in crate::store) fn force_gap_notices_in_backup(copy: &Connection) -> rusqlite::Result<()> {
     // A first start that failed leaves a file without tables.
     if !copy.column_exists(None, "state", "last_arrival")? {
         return Ok(());

@@ -18,7 +18,7 @@ impl HistoryDatabase {
         let log = self.directory.file_bytes(LOG_FILE);
         let file = self.directory.file_bytes(HISTORY_FILE);
         // Dropping a segment logs all of its pages, which can be half empty.
-        let removal = (2 * self.limits.segment_bytes() + STEP_BYTES).min(file + log + bytes);
+        let removal = (2 * self.limits.target_segment_bytes() + STEP_BYTES).min(file + log + bytes);
         free >= log + 2 * bytes + removal + COMMIT_BYTES
     }
 
@@ -36,7 +36,7 @@ impl HistoryDatabase {
             if !self.has_disk_space(bytes)
                 && !self.vacuum(0)?
                 && !self.delete_expired()?
-                && !self.thin_segment_step()?
+                && !self.run_partial_eviction_step()?
             {
                 return Err(HistoryError::new("the disk is nearly full"));
             }

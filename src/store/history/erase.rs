@@ -43,7 +43,7 @@ impl HistoryDatabase {
         name: &str,
         owner_at: impl Fn(u64) -> OwnerId,
     ) -> HistoryResult<bool> {
-        let session = self.read(|database| database.session(name))?;
+        let session = self.in_read_transaction(|database| database.session(name))?;
         // The name of a session that retention has removed may be left too.
         if session.is_some() || self.has_remains {
             self.commit_removal(|database| {
@@ -68,21 +68,21 @@ impl HistoryDatabase {
 
     /// Returns whether [`HistoryDatabase::run_removal_step`] has work left for an erasure.
     pub(crate) fn is_erasing(&self) -> bool {
-        self.scrub_rounds_left() > 0
+        self.name_scrub_rounds_left() > 0
     }
 
-    fn scrub_rounds_left(&self) -> u64 {
+    fn name_scrub_rounds_left(&self) -> u64 {
         // After a rollback, one round may be in progress and another needed, whatever the fields say.
         if self.is_stale { 2 } else { u64::from(self.scrub.is_some()) + u64::from(self.needs_scrub) }
     }
 
     /// Returns the round of scrubbing that covers all erasures that have begun.
-    pub(crate) fn required_scrub_round(&self) -> u64 {
-        self.finished_scrubs + self.scrub_rounds_left()
+    pub(crate) fn scrub_round_covering_all_erasures(&self) -> u64 {
+        self.finished_scrubs + self.name_scrub_rounds_left()
     }
 
     /// Returns whether the erasures that `round` covers need only [`HistoryDatabase::finish_erasures`].
-    pub(crate) fn has_scrubbed(&self, round: u64) -> bool {
+    pub(crate) fn is_scrub_round_finished(&self, round: u64) -> bool {
         round <= self.finished_scrubs || !self.is_erasing()
     }
 
@@ -96,7 +96,7 @@ impl HistoryDatabase {
     }
 
     /// Makes the next erasure of a session report its events again, because the client was told to repeat this one.
-    pub(crate) fn expect_repeated_erasure(&mut self, name: &str) {
+    pub(crate) fn remember_erasure_for_retry(&mut self, name: &str) {
         self.half_erased.insert(0, name.into());
         self.half_erased.truncate(HALF_ERASED_MAX);
     }
@@ -138,7 +138,7 @@ impl HistoryDatabase {
     }
 
     /// Overwrites some events of an erased session. Returns whether there was work.
-    pub(super) fn overwrite_erased_step(&mut self) -> HistoryResult<bool> {
+    pub(super) fn overwrite_next_erased_events(&mut self) -> HistoryResult<bool> {
         let select = "SELECT session, remaining, searched, last_arrival FROM erasure WHERE remaining IS NOT NULL";
         let pending = self.connection.prepare_cached(select)?.query_row([], |row| {
             let number = |column| read_u64_column(row, column);
@@ -151,7 +151,7 @@ impl HistoryDatabase {
         });
         let Some(mut erasure) = pending.optional()? else { return Ok(false) };
         let amount = self.commit_removal(|database| {
-            let amount = match database.first_block(erasure.session, ScanOrder::After(None))? {
+            let amount = match database.first_index_block(erasure.session, ScanOrder::After(None))? {
                 Some(block) => Some(database.overwrite_indexed_events(&mut erasure, &block)?),
                 None if erasure.remaining == 0 || erasure.searched >= erasure.last_arrival => None,
                 None => Some(database.overwrite_unindexed_events(&mut erasure)?),
@@ -162,7 +162,7 @@ impl HistoryDatabase {
             database.delete_expired_erasures()?;
             Ok(amount.unwrap_or_default())
         })?;
-        self.count_removal(RemovalCause::Erasure, amount);
+        self.add_removed_amount(RemovalCause::Erasure, amount);
         Ok(true)
     }
 
@@ -171,7 +171,7 @@ impl HistoryDatabase {
         erasure: &mut PendingErasure,
         block: &IndexBlock,
     ) -> rusqlite::Result<RemovedAmount> {
-        let mut places = self.take_block(erasure.session, block)?;
+        let mut places = self.delete_block_and_return_entries(erasure.session, block)?;
         let mut amount = RemovedAmount::default();
         let mut other_bytes = 0;
         let mut previous = 0;
@@ -192,7 +192,7 @@ impl HistoryDatabase {
             erasure.remaining = erasure.remaining.wrapping_sub(found);
             self.labels.on_event_removed(place.label);
         }
-        self.put_blocks(erasure.session, &places)?;
+        self.store_entries_as_blocks(erasure.session, &places)?;
         Ok(amount)
     }
 
@@ -202,7 +202,7 @@ impl HistoryDatabase {
         let mut amount = RemovedAmount::default();
         erasure.searched = self.segments.keys().find(|first| **first > next).map_or(u64::MAX, |first| first - 1);
         if let Some((first, _)) = self.segments.range(..=next).next_back() {
-            for (arrival, _) in self.next_row_batch(&format!("event_{first}"), next.cast_signed())? {
+            for (arrival, _) in self.next_rows_to_remove(&format!("event_{first}"), next.cast_signed())? {
                 erasure.searched = arrival.cast_unsigned();
                 amount = amount + self.overwrite_event(erasure.session, erasure.searched, None)?;
             }
@@ -230,18 +230,18 @@ impl HistoryDatabase {
     }
 
     #[cfg(any(test, fuzzing))]
-    pub(crate) fn begin_erasure(&mut self, name: &str) -> HistoryResult<bool> {
+    pub(crate) fn begin_erasure_with_default_owner(&mut self, name: &str) -> HistoryResult<bool> {
         self.begin_session_erasure(name, |_| OwnerId::default())
     }
 
     /// Takes all steps of an erasure.
     #[cfg(any(test, fuzzing))]
-    pub(crate) fn erase(&mut self, name: &str) -> HistoryResult<bool> {
-        let had_events = self.begin_erasure(name)?;
+    pub(crate) fn erase_session_to_completion(&mut self, name: &str) -> HistoryResult<bool> {
+        let had_events = self.begin_erasure_with_default_owner(name)?;
         while self.run_removal_step()? {}
         let result = self.finish_erasures();
         if result.is_err() && had_events {
-            self.expect_repeated_erasure(name);
+            self.remember_erasure_for_retry(name);
         }
         result.map(|()| had_events)
     }

@@ -18,10 +18,10 @@ use rusqlite::{OptionalExtension, params};
 
 use super::HistoryDatabase;
 use super::append::ROW_BYTES;
-use super::by_recency::ZONE_ARRIVALS;
 use super::checksum::ERASED_SUM;
 use super::rows::{HistoryResult, RemovalCause, RemovedAmount, read_u64_column, select_sessions};
 use super::schema::SEGMENT_COLUMNS;
+use super::sessions_by_recency::ZONE_ARRIVALS;
 
 /// The sessions that one commit sweeps.
 const STEP_SESSIONS: usize = if cfg!(test) { 2 } else { 32 };
@@ -52,11 +52,11 @@ pub(crate) struct ThinnedRange {
 }
 
 impl HistoryDatabase {
-    pub(crate) fn thinned_range(&self) -> ThinnedRange {
+    pub(crate) fn partly_evicted_range(&self) -> ThinnedRange {
         self.thinned
     }
 
-    pub(super) fn load_thinning_state(&mut self) -> rusqlite::Result<()> {
+    pub(super) fn load_partial_eviction_state(&mut self) -> rusqlite::Result<()> {
         let select = "SELECT coalesce(max(removed_arrival), 0) FROM session WHERE removed_arrival > 0";
         self.thinned.until = self.connection.query_row(select, [], |row| read_u64_column(row, 0))?;
         self.thinned.version = self.thinned.version.max(u64::from(self.thinned.until > self.bounds.removed));
@@ -71,8 +71,8 @@ impl HistoryDatabase {
     /// have been measured.
     pub(super) fn begin_evicting_heaviest_principals(&mut self, oldest: u64, newest: u64) -> HistoryResult<bool> {
         // One large event in the open segment can outweigh all closed segments.
-        if self.segment_bytes > 2 * self.limits.segment_bytes() {
-            self.commit_removal(|database| Ok(database.measure_segment(newest)?))?;
+        if self.segment_bytes > 2 * self.limits.target_segment_bytes() {
+            self.commit_removal(|database| Ok(database.measure_segment_usage_by_principal(newest)?))?;
         }
         let principals = self.heaviest_principals()?;
         self.last_heaviest = principals.first().copied();
@@ -82,14 +82,14 @@ impl HistoryDatabase {
         let segment = self.connection.query_row(&select, [&keys], |row| read_u64_column(row, 0)).optional()?;
         let others = format!("SELECT 1 FROM share WHERE segment = ?2 AND NOT {heavy}");
         if !self.connection.prepare(&others)?.exists(params![keys, oldest.cast_signed()])? {
-            return self.expire_until(oldest, RemovalCause::Size).map(|()| true);
+            return self.expire_segments_through(oldest, RemovalCause::Size).map(|()| true);
         }
         let Some(segment) = segment.filter(|segment| *segment != newest) else { return Ok(false) };
         self.has_remains = true;
         self.commit_removal(|database| {
             let insert = "REPLACE INTO thinning SELECT value, ?2 FROM json_each(?1)";
             database.connection.execute(insert, params![keys, segment.cast_signed()])?;
-            if database.merge_target(segment)?.is_none() {
+            if database.segment_to_merge_into(segment)?.is_none() {
                 database.connection.execute(&format!("CREATE TABLE new_event {SEGMENT_COLUMNS}"), [])?;
             }
             database.thinning = Some(ThinningStage::Sweeping { segment, next: segment });
@@ -98,45 +98,49 @@ impl HistoryDatabase {
     }
 
     /// Returns the previous segment if it can take what remains of `segment`. That keeps the number of tables bounded.
-    fn merge_target(&self, segment: u64) -> rusqlite::Result<Option<u64>> {
+    fn segment_to_merge_into(&self, segment: u64) -> rusqlite::Result<Option<u64>> {
         let mut segments = self.segments.range(..=segment).rev();
         let (Some((_, own)), Some((&first, previous))) = (segments.next(), segments.next()) else { return Ok(None) };
-        let is_small = self.measured_bytes(first)?.unwrap_or(0) < self.limits.segment_bytes() / 2;
-        Ok((is_small && previous.can_absorb(own, self.limits)).then_some(first))
+        let is_small = self.measured_segment_bytes(first)?.unwrap_or(0) < self.limits.target_segment_bytes() / 2;
+        Ok((is_small && previous.can_merge_with_next(own, self.limits)).then_some(first))
     }
 
     /// Takes the next step of thinning a segment. Returns whether one is being thinned.
-    pub(super) fn thin_segment_step(&mut self) -> HistoryResult<bool> {
+    pub(super) fn run_partial_eviction_step(&mut self) -> HistoryResult<bool> {
         match self.thinning {
             None => return Ok(false),
-            Some(ThinningStage::Emptying) => self.commit_removal(|database| Ok(database.delete_old_rows()?))?,
+            Some(ThinningStage::Emptying) => {
+                self.commit_removal(|database| Ok(database.delete_replaced_segment_rows()?))?
+            }
             // After a crash, only the rows would show what their sessions have lost.
-            Some(ThinningStage::Sweeping { segment, .. }) if self.indexed_until() < self.segment_end(segment) => {
+            Some(ThinningStage::Sweeping { segment, .. })
+                if self.last_indexed_arrival() < self.segment_last_arrival(segment) =>
+            {
                 self.run_indexing_step()?;
             }
             Some(ThinningStage::Sweeping { segment, next }) => {
                 // Without expired entries, the chosen principals' sessions all begin in this segment or later.
                 if !self.sweep_expired_entries(0)? {
-                    self.commit_removal(|database| Ok(database.sweep_heaviest_principals(segment, next)?))?;
+                    self.commit_removal(|database| Ok(database.unindex_heaviest_principals_events(segment, next)?))?;
                 }
             }
             Some(ThinningStage::Copying { segment, next }) => {
-                let amount = self.commit_removal(|database| Ok(database.copy_rows(segment, next)?))?;
-                self.count_removal(RemovalCause::Size, amount);
+                let amount = self.commit_removal(|database| Ok(database.copy_next_surviving_rows(segment, next)?))?;
+                self.add_removed_amount(RemovalCause::Size, amount);
             }
         }
         Ok(true)
     }
 
     /// Deletes a segment's index entries from some of the chosen principals' sessions that begin at `next` or later.
-    fn sweep_heaviest_principals(&mut self, segment: u64, mut next: u64) -> rusqlite::Result<()> {
+    fn unindex_heaviest_principals_events(&mut self, segment: u64, mut next: u64) -> rusqlite::Result<()> {
         let select = select_sessions!(
             "first_arrival BETWEEN ?1 AND ?2 AND +principal IN (SELECT principal FROM thinning) \
              ORDER BY first_arrival LIMIT 1"
         );
-        let end = self.segment_end(segment);
+        let end = self.segment_last_arrival(segment);
         for _ in 0..STEP_SESSIONS {
-            let Some(session) = self.first_session(select, [next, end].map(u64::cast_signed))? else {
+            let Some(session) = self.query_first_session(select, [next, end].map(u64::cast_signed))? else {
                 self.thinning = Some(ThinningStage::Copying { segment, next: i64::MIN });
                 return Ok(());
             };
@@ -145,7 +149,7 @@ impl HistoryDatabase {
                 self.index_session(&session.name)?;
             } else {
                 self.thinned = ThinnedRange { until: self.thinned.until.max(end), version: self.thinned.version + 1 };
-                self.sweep_session(session, end)?;
+                self.delete_expired_session_entries(session, end)?;
             }
         }
         self.thinning = Some(ThinningStage::Sweeping { segment, next });
@@ -153,12 +157,12 @@ impl HistoryDatabase {
     }
 
     /// Copies the next rows that stay, or replaces the segment if none is left. Returns what it has left out.
-    fn copy_rows(&mut self, segment: u64, next: i64) -> rusqlite::Result<RemovedAmount> {
+    fn copy_next_surviving_rows(&mut self, segment: u64, next: i64) -> rusqlite::Result<RemovedAmount> {
         let previous = self.segments.range(..segment).next_back().map(|(first, _)| *first);
         let is_merged = !self.connection.table_exists(None, "new_event")?;
         let merged_into = previous.filter(|_| is_merged);
         let table = format!("event_{segment}");
-        let step = self.next_row_batch(&table, next)?;
+        let step = self.next_rows_to_remove(&table, next)?;
         let Some(&(last, _)) = step.last().filter(|_| next < i64::MAX) else {
             return self.replace_segment(segment, merged_into).map(|()| RemovedAmount::default());
         };
@@ -170,7 +174,7 @@ impl HistoryDatabase {
         );
         let rows = format!("{table} WHERE arrival BETWEEN ?1 AND ?2");
         let target = merged_into.map_or_else(|| "new_event".to_owned(), |first| format!("event_{first}"));
-        let added = self.segments[&segment].added_columns();
+        let added = self.segments[&segment].label_and_outline_sql();
         // A restart begins the copy again, and finds the first rows already there.
         let copy = format!(
             "INSERT OR IGNORE INTO {target} SELECT arrival, session, epoch, seq, is_sequenced, identity, time_ms, \
@@ -194,9 +198,9 @@ impl HistoryDatabase {
 
     /// Puts the copy in the place of a segment, and removes from the indexes what the copy lacks.
     fn replace_segment(&mut self, segment: u64, merged_into: Option<u64>) -> rusqlite::Result<()> {
-        let end = self.segment_end(segment);
+        let end = self.segment_last_arrival(segment);
         let mut lost = HashMap::new();
-        self.retain_in_chunks(segment, end, &mut |database, entry| {
+        self.retain_chunk_entries(segment, end, &mut |database, entry| {
             let until = match lost.entry(entry.session) {
                 Entry::Occupied(known) => *known.get(),
                 Entry::Vacant(vacant) => *vacant.insert(database.last_removed_arrival(entry.session)?),
@@ -220,11 +224,11 @@ impl HistoryDatabase {
             self.remove_segment(segment, None)?;
         } else if merged_into.is_some() {
             self.remove_segment(segment, merged_into)?;
-            self.measure_segment(kept)?;
+            self.measure_segment_usage_by_principal(kept)?;
         } else {
             self.connection.execute(&format!("ALTER TABLE new_event RENAME TO event_{segment}"), [])?;
             self.on_segment_copied(segment);
-            self.measure_segment(kept)?;
+            self.measure_segment_usage_by_principal(kept)?;
         }
         // Damage can hide a row from the sweep. It must not make these principals' turn come again and again.
         self.connection.execute_batch(&format!(
@@ -237,8 +241,8 @@ impl HistoryDatabase {
         Ok(())
     }
 
-    fn delete_old_rows(&mut self) -> rusqlite::Result<()> {
-        match self.next_row_batch("old_event", i64::MIN)?.last() {
+    fn delete_replaced_segment_rows(&mut self) -> rusqlite::Result<()> {
+        match self.next_rows_to_remove("old_event", i64::MIN)?.last() {
             Some((last, _)) => self.connection.execute("DELETE FROM old_event WHERE arrival <= ?1", [last]).map(drop),
             None => {
                 self.thinning = None;

@@ -57,12 +57,13 @@ pub fn fuzz_stored_history(input: &[u8]) {
     let database = HistoryDatabase::in_memory(LIMITS);
     let mut history = FuzzedHistory { database, appended: Vec::new(), now_ms: 0, is_damaged: false };
     let mut lines = input.split(|byte| *byte == b'\n').take(OPERATIONS_MAX);
-    let result = lines.try_for_each(|line| history.apply(line)).and_then(|()| history.check());
+    let result =
+        lines.try_for_each(|line| history.apply_operation(line)).and_then(|()| history.check_reads_match_expected());
     assert!(result.is_ok() || history.is_damaged, "{result:?}");
 }
 
 impl FuzzedHistory {
-    fn apply(&mut self, line: &[u8]) -> HistoryResult<()> {
+    fn apply_operation(&mut self, line: &[u8]) -> HistoryResult<()> {
         let name = |session: u8| SESSIONS[usize::from(session) % SESSIONS.len()];
         match *line {
             // No event is empty, and erasure relies on that.
@@ -85,10 +86,14 @@ impl FuzzedHistory {
                 };
                 self.appended.push((json.to_vec(), Some(session)));
                 self.database.run_urgent_maintenance()?;
-                self.database.write(|database| database.append(&event, self.now_ms))?;
+                self.database.in_write_transaction(|database| database.append(&event, self.now_ms))?;
             }
             [kind @ (b'e' | b'b'), session, ..] => {
-                let erase = if kind == b'e' { HistoryDatabase::erase } else { HistoryDatabase::begin_erasure };
+                let erase = if kind == b'e' {
+                    HistoryDatabase::erase_session_to_completion
+                } else {
+                    HistoryDatabase::begin_erasure_with_default_owner
+                };
                 erase(&mut self.database, name(session))?;
                 self.appended.iter_mut().for_each(|(_, of)| *of = of.filter(|of| *of != name(session)));
             }
@@ -102,15 +107,17 @@ impl FuzzedHistory {
             }
             [b's', ..] => _ = self.database.run_removal_step()?,
             [b'i', ..] => while self.database.run_idle_maintenance()? {},
-            [b'r', ..] => self.database.load()?,
-            [b'd', table, row, column, bit, ..] => self.damage([table, row, column, bit].map(usize::from))?,
+            [b'r', ..] => self.database.load_state_from_file()?,
+            [b'd', table, row, column, bit, ..] => {
+                self.corrupt_cell_and_check([table, row, column, bit].map(usize::from))?
+            }
             _ => {}
         }
         Ok(())
     }
 
-    fn damage(&mut self, [table, row, column, bit]: [usize; 4]) -> HistoryResult<()> {
-        self.check()?;
+    fn corrupt_cell_and_check(&mut self, [table, row, column, bit]: [usize; 4]) -> HistoryResult<()> {
+        self.check_reads_match_expected()?;
         let segments = self.database.segments.keys().map(|first| format!("event_{first}"));
         let tables: Vec<_> = segments.chain(TABLES.map(String::from)).collect();
         let table = &tables[table % tables.len()];
@@ -119,15 +126,15 @@ impl FuzzedHistory {
         self.database.cache.get_mut().clear();
         // Two changes can cancel out in a short checksum.
         if table.starts_with("event_") && !was_damaged {
-            let is_complete = self.scan()? == self.retained_identities(|_| true);
-            assert!(is_complete || self.database.take_damage_flag(), "an event was lost without a report");
+            let is_complete = self.scan_event_identities()? == self.expected_event_identities(|_| true);
+            assert!(is_complete || self.database.take_found_damaged_event_flag(), "an event was lost without a report");
         }
         Ok(())
     }
 
     /// Returns the identities of the events that an intact database must have.
-    fn retained_identities(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<i64> {
-        let events = (0..).zip(&self.appended).skip(self.database.bounds().removed as usize);
+    fn expected_event_identities(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<i64> {
+        let events = (0..).zip(&self.appended).skip(self.database.arrival_bounds().removed as usize);
         events.filter(|(_, (_, session))| session.is_some_and(&is_wanted)).map(|(identity, _)| identity).collect()
     }
 
@@ -138,9 +145,9 @@ impl FuzzedHistory {
         Some(identity)
     }
 
-    fn scan(&self) -> HistoryResult<Vec<i64>> {
+    fn scan_event_identities(&self) -> HistoryResult<Vec<i64>> {
         let mut found = Vec::new();
-        self.database.scan(0, &AllEventsQuery, &mut |event| {
+        self.database.scan_events_by_arrival(0, &AllEventsQuery, &mut |event| {
             if let ScannedEvent::Wanted(_, place, text) = event {
                 found.extend(self.verify_event(place.identity, text));
             }
@@ -150,10 +157,10 @@ impl FuzzedHistory {
     }
 
     /// Reads all events in order of arrival, and then through each session's index.
-    fn check(&mut self) -> HistoryResult<()> {
+    fn check_reads_match_expected(&mut self) -> HistoryResult<()> {
         self.database.reload_if_stale()?;
         assert!(
-            self.scan()? == self.retained_identities(|_| true) || self.is_damaged,
+            self.scan_event_identities()? == self.expected_event_identities(|_| true) || self.is_damaged,
             "the scan returns the wrong events"
         );
         let (listed, _) = self.database.latest_sessions(u64::MAX, SESSIONS.len(), &AllEventsQuery)?;
@@ -176,12 +183,12 @@ impl FuzzedHistory {
             }
             if !self.is_damaged {
                 found.sort_unstable();
-                assert_eq!(found, self.retained_identities(|of| of == name));
+                assert_eq!(found, self.expected_event_identities(|of| of == name));
                 assert_eq!(count, found.len() as u64);
                 assert_eq!(listed.iter().any(|(_, listed)| **listed == *name), count > 0);
             }
         }
-        assert!(!self.database.take_damage_flag() || self.is_damaged, "an intact database reports damage");
+        assert!(!self.database.take_found_damaged_event_flag() || self.is_damaged, "an intact database reports damage");
         Ok(())
     }
 }

@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use super::HistoryDatabase;
 use super::arrival_chunks::ChunkEntry;
-use super::by_recency::ZONE_ARRIVALS;
-use super::digest::EventDigest;
+use super::event_digest::EventDigest;
 use super::rows::{HistoryResult, IncomingEvent, IndexEntry, NO_PLACEMENT, ScanOrder, StoredSession};
 use super::schema::corruption_error;
+use super::sessions_by_recency::ZONE_ARRIVALS;
 
 /// The most events that startup must read again after a crash.
 pub(super) const INDEX_LAG: u64 = if cfg!(test) { 24 } else { 128 << 10 };
@@ -66,7 +66,7 @@ impl UnindexedSession {
         }
         session.highest = session.highest.max(place.placement);
         session.is_disordered |= !is_in_order;
-        session.digest.add(place.arrival, place.time_ms, place.label);
+        session.digest.add_event(place.arrival, place.time_ms, place.label);
         self.waiting.push(place);
         is_in_order
     }
@@ -86,7 +86,7 @@ impl HistoryDatabase {
         }
         if open.recent.contains(&event.identity) {
             let may_have_expired = open.session.digest.first_arrival() <= self.bounds.removed;
-            if !may_have_expired || self.recent_identities(&open.session)?.contains(&event.identity) {
+            if !may_have_expired || self.recent_event_identities(&open.session)?.contains(&event.identity) {
                 return Ok(true);
             }
         }
@@ -95,7 +95,7 @@ impl HistoryDatabase {
         };
         let mut is_found = open.waiting.iter().any(|own| is_same(own.identity, own.arrival));
         let mut compared = 0;
-        self.visit_blocks(open.session.id, ScanOrder::Before(Some((position, u64::MAX))), &mut |block| {
+        self.visit_index_blocks(open.session.id, ScanOrder::Before(Some((position, u64::MAX))), &mut |block| {
             if is_found || block.last.0 < position {
                 return Ok(false);
             }
@@ -109,7 +109,11 @@ impl HistoryDatabase {
     }
 
     /// Makes an event's session ready for new entries, and creates it if it is new.
-    pub(super) fn open_session(&mut self, event: &IncomingEvent<'_>, arrival: u64) -> rusqlite::Result<()> {
+    pub(super) fn prepare_session_for_append(
+        &mut self,
+        event: &IncomingEvent<'_>,
+        arrival: u64,
+    ) -> rusqlite::Result<()> {
         // One commit can open many sessions, each with the counts of many labels.
         while self.open_bytes > OPEN_BYTES_MAX + OPEN_BYTES_MAX / 16
             && let Some(oldest) = self.index_queue.values().next().cloned()
@@ -127,11 +131,11 @@ impl HistoryDatabase {
     }
 
     /// Returns the identities of the latest retained events in a session's blocks.
-    fn recent_identities(&self, session: &StoredSession) -> rusqlite::Result<Box<[i64]>> {
+    fn recent_event_identities(&self, session: &StoredSession) -> rusqlite::Result<Box<[i64]>> {
         let mut recent = Vec::with_capacity(RECENT_MIN);
         let removed = self.bounds.removed;
         if session.last_arrival() > removed {
-            self.visit_blocks(session.id, ScanOrder::Before(None), &mut |block| {
+            self.visit_index_blocks(session.id, ScanOrder::Before(None), &mut |block| {
                 if block.digest.last_arrival() <= removed {
                     return Ok(session.is_disordered);
                 }
@@ -144,7 +148,7 @@ impl HistoryDatabase {
     }
 
     fn enqueue_for_indexing(&mut self, session: StoredSession, queued_at: u64) -> rusqlite::Result<()> {
-        let recent = self.recent_identities(&session)?;
+        let recent = self.recent_event_identities(&session)?;
         let name = Arc::clone(&session.name);
         let bytes =
             OPEN_SESSION_BYTES + name.len() + size_of_val(session.digest.label_counts()) + size_of_val(&*recent);
@@ -155,20 +159,20 @@ impl HistoryDatabase {
     }
 
     /// Returns an arrival number up to which every event is in a block or waits for one.
-    fn indexed_or_queued_until(&self) -> u64 {
+    fn last_indexed_or_queued_arrival(&self) -> u64 {
         self.migrated_until.unwrap_or(self.bounds.last)
     }
 
     /// Returns an arrival number up to which every event is in a block.
-    pub(super) fn indexed_until(&self) -> u64 {
-        self.index_queue.first_key_value().map_or(self.indexed_or_queued_until(), |(queued_at, _)| queued_at - 1)
+    pub(super) fn last_indexed_arrival(&self) -> u64 {
+        self.index_queue.first_key_value().map_or(self.last_indexed_or_queued_arrival(), |(queued_at, _)| queued_at - 1)
     }
 
     /// Returns whether entries have waited for more than `lag` events or [`SEGMENT_LAG`] segments, or take too much
     /// memory.
     pub(super) fn is_indexing_due(&self, lag: u64) -> bool {
-        let indexed = self.indexed_until();
-        let entered = self.indexed_or_queued_until();
+        let indexed = self.last_indexed_arrival();
+        let entered = self.last_indexed_or_queued_arrival();
         let lagging = self.segments.range(..=entered).nth_back(SEGMENT_LAG);
         lagging.is_some_and(|(first, _)| indexed + 1 < *first)
             || entered - indexed > lag
@@ -176,7 +180,7 @@ impl HistoryDatabase {
     }
 
     /// Writes the entries of some of the sessions that have waited longest.
-    pub(super) fn index_oldest(&mut self) -> HistoryResult<()> {
+    pub(super) fn index_longest_waiting_sessions(&mut self) -> HistoryResult<()> {
         let mut cost = 0;
         while cost < STEP_ENTRIES
             && let Some(name) = self.index_queue.values().next().cloned()
@@ -200,13 +204,13 @@ impl HistoryDatabase {
         if waiting.len() as u64 == session.digest.event_count() {
             self.save_session(&mut session)?;
         } else {
-            self.extend_session(&session)?;
+            self.update_session_row_after_append(&session)?;
         }
         self.merge_index_entries(&session, waiting)
     }
 
     /// Rebuilds the waiting entries from the events after `indexed_until`.
-    pub(super) fn load_unindexed(&mut self, indexed_until: u64) -> rusqlite::Result<()> {
+    pub(super) fn load_unindexed_entries(&mut self, indexed_until: u64) -> rusqlite::Result<()> {
         let mut newest = Vec::new();
         self.scan_segments(indexed_until, u64::MAX, &mut |row| {
             // Without its session and position, an event's loss could not be reported to those who resume by position.
@@ -222,7 +226,7 @@ impl HistoryDatabase {
         let IndexEntry { arrival, label, time_ms, .. } = place;
         self.bounds.last = self.bounds.last.max(arrival);
         self.last_stored = self.last_stored.max(arrival);
-        self.chunk.add(ChunkEntry { arrival, session, label }, time_ms);
+        self.chunk.add_entry_if_new(ChunkEntry { arrival, session, label }, time_ms);
         let Some(name) = self.session_name(session)? else { return Ok(None) };
         if !self.unindexed.contains_key(&name) {
             let select = "SELECT 1 FROM session WHERE id = ?1 AND max(last_arrival, removed_arrival) < ?2";

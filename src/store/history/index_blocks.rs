@@ -9,7 +9,7 @@ use rusqlite::{OptionalExtension, Params, params};
 
 use super::HistoryDatabase;
 use super::blob_encoding::{BlobReader, BlobWriter, blob_column};
-use super::digest::{EventDigest, UNKNOWN_TIME};
+use super::event_digest::{EventDigest, UNKNOWN_TIME};
 use super::rows::{IndexEntry, IndexKey, ScanOrder, StoredSession, clamp_to_i64, read_u64_column};
 
 const BLOCK_EVENTS: usize = if cfg!(test) { 4 } else { 480 };
@@ -34,20 +34,20 @@ pub(super) struct IndexBlock {
 /// Receives a block, and returns whether to continue.
 type BlockVisitor<'a> = dyn FnMut(IndexBlock) -> rusqlite::Result<bool> + 'a;
 
-fn key_parameters(session: u64, ((epoch, seq), arrival): IndexKey) -> [i64; 4] {
+fn index_key_sql_parameters(session: u64, ((epoch, seq), arrival): IndexKey) -> [i64; 4] {
     [session.cast_signed(), epoch, seq, clamp_to_i64(arrival)]
 }
 
 impl HistoryDatabase {
     /// Visits the blocks that may have keys in `order`. Returns whether all were visited.
-    pub(super) fn visit_blocks(
+    pub(super) fn visit_index_blocks(
         &self,
         session: u64,
         order: ScanOrder,
         visit: &mut BlockVisitor<'_>,
     ) -> rusqlite::Result<bool> {
         if let ScanOrder::Before(Some(key)) = order
-            && let Some(block) = self.first_block(session, ScanOrder::After(Some(key)))?
+            && let Some(block) = self.first_index_block(session, ScanOrder::After(Some(key)))?
             && !visit(block)?
         {
             return Ok(false);
@@ -56,15 +56,15 @@ impl HistoryDatabase {
             ScanOrder::After(key) => (ASCENDING, key.unwrap_or(((i64::MIN, 0), 0))),
             ScanOrder::Before(key) => (DESCENDING, key.unwrap_or(((i64::MAX, i64::MAX), u64::MAX))),
         };
-        let end = self.find_block(select, key_parameters(session, key), |block| {
+        let end = self.find_index_block(select, index_key_sql_parameters(session, key), |block| {
             Ok(if visit(block)? { Continue(()) } else { Break(()) })
         })?;
         Ok(end.is_none())
     }
 
-    pub(super) fn first_block(&self, session: u64, order: ScanOrder) -> rusqlite::Result<Option<IndexBlock>> {
+    pub(super) fn first_index_block(&self, session: u64, order: ScanOrder) -> rusqlite::Result<Option<IndexBlock>> {
         let mut first = None;
-        self.visit_blocks(session, order, &mut |block| {
+        self.visit_index_blocks(session, order, &mut |block| {
             first = Some(block);
             Ok(false)
         })?;
@@ -78,12 +78,12 @@ impl HistoryDatabase {
         after: u64,
         is_wanted: impl Fn(&EventDigest) -> bool,
     ) -> rusqlite::Result<Option<IndexBlock>> {
-        self.find_block(ARRIVED, [session.cast_signed(), clamp_to_i64(after)], |block| {
+        self.find_index_block(ARRIVED, [session.cast_signed(), clamp_to_i64(after)], |block| {
             Ok(if is_wanted(&block.digest) { Break(block) } else { Continue(()) })
         })
     }
 
-    fn find_block<T>(
+    fn find_index_block<T>(
         &self,
         select: &str,
         values: impl Params,
@@ -108,8 +108,9 @@ impl HistoryDatabase {
     /// Returns a block's entries. If they are damaged, returns one entry that reads as a damaged event.
     pub(super) fn block_entries(&self, block: &IndexBlock) -> rusqlite::Result<Vec<IndexEntry>> {
         let mut select = self.connection.prepare_cached("SELECT places FROM block_content WHERE id = ?1")?;
-        let places =
-            select.query_row([block.content], |row| Ok(unpack(blob_column(row, 0), block.last.1))).optional()?;
+        let places = select
+            .query_row([block.content], |row| Ok(decode_index_entries(blob_column(row, 0), block.last.1)))
+            .optional()?;
         Ok(places.flatten().unwrap_or_else(|| {
             self.has_met_damage.set(true);
             let (placement, arrival) = block.last;
@@ -118,7 +119,11 @@ impl HistoryDatabase {
     }
 
     /// Deletes a block, and returns its entries.
-    pub(super) fn take_block(&self, session: u64, block: &IndexBlock) -> rusqlite::Result<Vec<IndexEntry>> {
+    pub(super) fn delete_block_and_return_entries(
+        &self,
+        session: u64,
+        block: &IndexBlock,
+    ) -> rusqlite::Result<Vec<IndexEntry>> {
         let places = self.block_entries(block)?;
         let ((epoch, seq), arrival) = block.last;
         let delete = "DELETE FROM block WHERE session = ?1 AND epoch = ?2 AND seq = ?3 AND arrival = ?4";
@@ -128,14 +133,14 @@ impl HistoryDatabase {
     }
 
     /// Stores sorted entries, in whose range the session has no block.
-    pub(super) fn put_blocks(&self, session: u64, places: &[IndexEntry]) -> rusqlite::Result<()> {
+    pub(super) fn store_entries_as_blocks(&self, session: u64, places: &[IndexEntry]) -> rusqlite::Result<()> {
         if places.is_empty() {
             return Ok(());
         }
         for part in places.chunks(places.len().div_ceil(places.len().div_ceil(BLOCK_EVENTS))) {
             let ((epoch, seq), arrival) = part[part.len() - 1].key();
             let mut insert = self.connection.prepare_cached("INSERT INTO block_content VALUES (NULL, ?1)")?;
-            let content = insert.insert([pack(part, arrival)])?;
+            let content = insert.insert([encode_index_entries(part, arrival)])?;
             let digest = summarize_entries(part).pack(arrival);
             let values = params![session.cast_signed(), epoch, seq, arrival.cast_signed(), content, digest];
             self.connection.prepare_cached("REPLACE INTO block VALUES (?1, ?2, ?3, ?4, ?5, ?6)")?.execute(values)?;
@@ -155,14 +160,17 @@ impl HistoryDatabase {
         let mut rest = &places[..];
         let mut written = 0;
         while let Some(first) = rest.first() {
-            let mut block = self.first_block(session, ScanOrder::Before(is_disordered.then(|| first.key())))?;
+            let mut block = self.first_index_block(session, ScanOrder::Before(is_disordered.then(|| first.key())))?;
             let end = block.as_ref().map(|block| block.last).filter(|last| *last >= first.key());
             block.take_if(|block| end.is_none() && block.digest.event_count() >= SMALL_BLOCK_EVENTS);
-            let mut merged = block.map(|block| self.take_block(session, &block)).transpose()?.unwrap_or_default();
+            let mut merged = block
+                .map(|block| self.delete_block_and_return_entries(session, &block))
+                .transpose()?
+                .unwrap_or_default();
             let count = rest.partition_point(|place| end.is_none_or(|end| place.key() <= end));
             merged.extend_from_slice(&rest[..count]);
             merged.sort_by_key(IndexEntry::key);
-            self.put_blocks(session, &merged)?;
+            self.store_entries_as_blocks(session, &merged)?;
             written += merged.len();
             rest = &rest[count..];
         }
@@ -172,11 +180,11 @@ impl HistoryDatabase {
 
 fn summarize_entries(places: &[IndexEntry]) -> EventDigest {
     let mut digest = EventDigest::EMPTY;
-    places.iter().for_each(|place| digest.add(place.arrival, place.time_ms, place.label));
+    places.iter().for_each(|place| digest.add_event(place.arrival, place.time_ms, place.label));
     digest
 }
 
-fn pack(places: &[IndexEntry], key: u64) -> Vec<u8> {
+fn encode_index_entries(places: &[IndexEntry], key: u64) -> Vec<u8> {
     let mut writer = BlobWriter::with_capacity(2 * ENTRY_BYTES_MIN * places.len());
     let mut previous = IndexEntry::default();
     for place in places {
@@ -191,7 +199,7 @@ fn pack(places: &[IndexEntry], key: u64) -> Vec<u8> {
     writer.finish(key)
 }
 
-fn unpack(blob: &[u8], key: u64) -> Option<Vec<IndexEntry>> {
+fn decode_index_entries(blob: &[u8], key: u64) -> Option<Vec<IndexEntry>> {
     let mut reader = BlobReader::new(blob, key)?;
     let mut place = IndexEntry::default();
     let mut places = Vec::with_capacity(blob.len() / ENTRY_BYTES_MIN);

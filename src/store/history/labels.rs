@@ -59,17 +59,17 @@ impl LabelTable {
         self.uses[usize::from(id)] = LabelUsage { text: Some(text), indexed, waiting: 0 };
     }
 
-    pub(super) fn text(&self, id: LabelId) -> Option<&str> {
+    pub(super) fn label_text(&self, id: LabelId) -> Option<&str> {
         self.uses.get(usize::from(id))?.text.as_deref()
     }
 
     /// Returns the number for a label, and adds the label if it is new.
     pub(super) fn intern(&mut self, text: &str) -> LabelId {
-        let whole = self.find_or_add(text, WHOLE_LABELS_MAX);
-        whole.or_else(|| self.find_or_add(text.split_once('\n')?.0, LABELS_MAX)).unwrap_or(UNLABELLED)
+        let whole = self.find_or_add_within_limit(text, WHOLE_LABELS_MAX);
+        whole.or_else(|| self.find_or_add_within_limit(text.split_once('\n')?.0, LABELS_MAX)).unwrap_or(UNLABELLED)
     }
 
-    fn find_or_add(&mut self, text: &str, count_max: usize) -> Option<LabelId> {
+    fn find_or_add_within_limit(&mut self, text: &str, count_max: usize) -> Option<LabelId> {
         if let Some(id) = self.ids.get(text) {
             return Some(*id);
         }

@@ -24,18 +24,18 @@ impl RetentionLimits {
         (self.bytes / 16).min(LOG_BYTES_MAX)
     }
 
-    pub(super) fn segment_bytes(self) -> u64 {
+    pub(super) fn target_segment_bytes(self) -> u64 {
         (self.bytes / SEGMENTS).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX)
     }
 
     /// Returns the bytes that the database file may have. The rest is for the log, which a commit can overfill.
     pub(super) fn file_bytes_max(self) -> u64 {
-        self.bytes.saturating_sub(2 * self.wal_checkpoint_bytes() + self.segment_bytes() + SMALL_FILES_BYTES)
+        self.bytes.saturating_sub(2 * self.wal_checkpoint_bytes() + self.target_segment_bytes() + SMALL_FILES_BYTES)
     }
 
     /// Returns the bytes in use above which a segment is dropped. The rest is room for the next commits.
     pub(super) fn used_bytes_max(self) -> u64 {
-        self.file_bytes_max().saturating_sub(self.segment_bytes())
+        self.file_bytes_max().saturating_sub(self.target_segment_bytes())
     }
 
     /// Returns the bytes of tombstones above which the oldest are dropped.
@@ -45,10 +45,10 @@ impl RetentionLimits {
 
     /// Returns for how long a segment takes events.
     pub(super) fn segment_duration_ms(self) -> u64 {
-        (self.age_ms() / SEGMENTS).max(1)
+        (self.max_age_ms() / SEGMENTS).max(1)
     }
 
-    pub(super) fn age_ms(self) -> u64 {
+    pub(super) fn max_age_ms(self) -> u64 {
         u64::try_from(self.age.as_millis()).unwrap_or(u64::MAX)
     }
 }

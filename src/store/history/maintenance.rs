@@ -25,9 +25,9 @@ impl HistoryDatabase {
     pub(crate) fn run_urgent_maintenance(&mut self) -> HistoryResult<()> {
         self.reload_if_stale()?;
         while self.is_indexing_due(INDEX_LAG) {
-            self.write(Self::index_oldest)?;
+            self.in_write_transaction(Self::index_longest_waiting_sessions)?;
         }
-        if self.unchecked_bytes >= self.limits.segment_bytes() / 16 {
+        if self.unchecked_bytes >= self.limits.target_segment_bytes() / 16 {
             let allowed = self.limits.used_bytes_max().max(self.checked_size);
             let work_max = WORK_RATIO.saturating_mul(self.unchecked_bytes);
             self.work_bytes = 0;
@@ -45,9 +45,11 @@ impl HistoryDatabase {
             // An expired segment may hold events of an erased session, and the labels must be released before a scrub.
             // Overwriting comes first, because a full history under load nearly always has an expired segment.
             if self.scrub.is_some()
-                || !(self.thin_segment_step()? || self.overwrite_erased_step()? || self.delete_expired()?)
+                || !(self.run_partial_eviction_step()?
+                    || self.overwrite_next_erased_events()?
+                    || self.delete_expired()?)
             {
-                self.commit_removal(Self::scrub_step)?;
+                self.commit_removal(Self::run_name_scrub_step)?;
                 self.finished_scrubs += u64::from(self.scrub.is_none());
             }
             return Ok(true);
@@ -59,11 +61,11 @@ impl HistoryDatabase {
     /// Takes one step towards the limits. Returns whether there was any work.
     pub(super) fn run_retention_step(&mut self) -> HistoryResult<bool> {
         let lag = INDEX_LAG.min((self.bounds.last - self.bounds.removed) / 8);
-        Ok(self.thin_segment_step()?
+        Ok(self.run_partial_eviction_step()?
             || self.delete_expired()?
             || self.sweep_expired_entries(lag)?
-            || self.drop_tombstones()?
-            || self.measure_next_segment()?
+            || self.drop_tombstones_over_limit()?
+            || self.measure_next_segment_usage()?
             || self.expire_by_size()?)
     }
 
@@ -71,13 +73,17 @@ impl HistoryDatabase {
     pub(crate) fn run_idle_maintenance(&mut self) -> HistoryResult<bool> {
         Ok(self.run_indexing_step()?
             || self.sweep_expired_entries(0)?
-            || self.vacuum(2 * self.limits.segment_bytes())?)
+            || self.vacuum(2 * self.limits.target_segment_bytes())?)
     }
 
     /// Writes some waiting index entries. Returns whether there were any.
     pub(crate) fn run_indexing_step(&mut self) -> HistoryResult<bool> {
         self.reload_if_stale()?;
-        if self.unindexed.is_empty() { Ok(false) } else { self.commit_removal(Self::index_oldest).map(|()| true) }
+        if self.unindexed.is_empty() {
+            Ok(false)
+        } else {
+            self.commit_removal(Self::index_longest_waiting_sessions).map(|()| true)
+        }
     }
 
     /// Shrinks the file if more than `kept_bytes` are free. Returns whether it did.
@@ -86,7 +92,7 @@ impl HistoryDatabase {
         if before - used <= kept_bytes {
             return Ok(false);
         }
-        self.write(|database| {
+        self.in_write_transaction(|database| {
             let pages = STEP_BYTES / PAGE_BYTES;
             let mut statement = database.connection.prepare(&format!("PRAGMA incremental_vacuum({pages})"))?;
             let mut steps = statement.query([])?;
@@ -103,10 +109,10 @@ impl HistoryDatabase {
     ) -> HistoryResult<T> {
         self.truncate_wal_if_disk_low();
         self.has_unsaved_bounds = true;
-        self.write(changes)
+        self.in_write_transaction(changes)
     }
 
-    pub(super) fn count_removal(&mut self, cause: RemovalCause, amount: RemovedAmount) {
+    pub(super) fn add_removed_amount(&mut self, cause: RemovalCause, amount: RemovedAmount) {
         self.removals[cause as usize] = self.removals[cause as usize] + amount;
     }
 

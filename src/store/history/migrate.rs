@@ -29,7 +29,7 @@ impl HistoryDatabase {
                 if database.unindexed.is_empty() {
                     return Ok(database.end_migration()?);
                 }
-                database.index_oldest()?;
+                database.index_longest_waiting_sessions()?;
             }
             Ok(())
         })?;
@@ -85,13 +85,13 @@ impl HistoryDatabase {
                     bytes += json.len();
                     events.push((head.session, head.place, label_of(json)));
                 }
-                Err(until) => events.extend(self.missing_events(done, until)?),
+                Err(until) => events.extend(self.entries_for_damaged_rows(done, until)?),
             }
             done = row.map_or_else(|until| until, |row| row.head.place.arrival);
             Ok(events.len() < STEP_ROWS && bytes < STEP_ROWS << 10)
         })?;
         for (session, place, label) in events {
-            self.rotate_chunk()?;
+            self.start_new_chunk_if_full()?;
             let label = self.labels.intern(&label);
             if let Some(full) = self.reindex_event(session, IndexEntry { label, ..place })? {
                 self.index_session(&full)?;
@@ -103,7 +103,7 @@ impl HistoryDatabase {
     }
 
     /// Returns entries for the damaged rows in `(after, until]`, so that reads continue to report them.
-    fn missing_events(&self, after: u64, until: u64) -> rusqlite::Result<Vec<(u64, IndexEntry, String)>> {
+    fn entries_for_damaged_rows(&self, after: u64, until: u64) -> rusqlite::Result<Vec<(u64, IndexEntry, String)>> {
         // Only a damaged file needs this index.
         self.execute_statement("CREATE INDEX IF NOT EXISTS place_by_arrival ON place (arrival)")?;
         let mut statement = self.connection.prepare_cached(&format!(
@@ -114,13 +114,13 @@ impl HistoryDatabase {
         let listed = statement.query_map([after, until].map(u64::cast_signed), |row| {
             Ok((read_u64_column(row, 6)?, IndexEntry::from_row(row)?, String::new()))
         })?;
-        let ChunkEntry { arrival, session, .. } = ChunkEntry::missing(until);
+        let ChunkEntry { arrival, session, .. } = ChunkEntry::for_missing_rows(until);
         listed.chain([Ok((session, IndexEntry { arrival, ..IndexEntry::default() }, String::new()))]).collect()
     }
 
     fn end_migration(&mut self) -> rusqlite::Result<()> {
         self.migrated_until = None;
-        self.save_chunk()?;
+        self.save_newest_chunk()?;
         // The table holds no text, and overwriting it would pass all of its pages through the log at once.
         self.connection.execute_batch("PRAGMA secure_delete = FAST; DROP TABLE place; PRAGMA secure_delete = ON")
     }

@@ -2,7 +2,7 @@
 //!
 //! Events are appended in order of arrival to *segments*, which are tables that expire whole or are replaced by a
 //! thinner copy (`fair_eviction.rs`). Three indexes lead to them: by session and position (`index_blocks.rs`), by arrival
-//! (`arrival_chunks.rs`) and by a session's last event (`by_recency.rs`). Each groups its entries under digests, by which a
+//! (`arrival_chunks.rs`) and by a session's last event (`sessions_by_recency.rs`). Each groups its entries under digests, by which a
 //! query skips what it does not want.
 //!
 //! Updating the indexes with every commit would rewrite one page per session, so the newest entries wait in memory and
@@ -15,14 +15,11 @@ mod append;
 mod arrival_chunks;
 mod backup;
 mod blob_encoding;
-mod by_arrival;
-mod by_position;
-mod by_recency;
 mod checksum;
-mod digest;
-mod disabled_runs;
 mod disk_space;
 mod erase;
+mod event_digest;
+mod expired_index_sweep;
 mod fair_eviction;
 #[cfg(fuzzing)]
 pub(super) mod fuzzing;
@@ -32,17 +29,20 @@ mod labels;
 mod limits;
 mod maintenance;
 mod migrate;
+mod name_scrubbing;
 mod principal_usage;
 mod query;
 mod questions;
 mod read;
 mod retention;
 mod rows;
+mod runs_without_history;
+mod scan_by_arrival;
+mod scan_by_position;
 mod schema;
-mod scrub;
 mod segments;
 mod sessions;
-mod sweep;
+mod sessions_by_recency;
 #[cfg(test)]
 mod tests;
 
@@ -55,23 +55,19 @@ use std::time::Duration;
 use rusqlite::{Connection, params};
 
 use super::StoreError;
-use super::directory::{self, DataDirectory};
+use super::data_directory::{self, DataDirectory};
 use crate::base::mutex::lock;
 use arrival_chunks::ArrivalChunk;
-pub(super) use backup::{mark_gap_in_copy, open_original};
-pub(crate) use by_arrival::ScannedEvent;
-pub(crate) use by_position::ScannedEntry;
-pub(crate) use by_recency::OldestSessionsSearch;
+pub(super) use backup::{force_gap_notices_in_backup, open_source_database};
 pub(crate) use checksum::StoredText;
-use digest::EventDigest;
-pub(crate) use disabled_runs::DisabledRun;
-use disabled_runs::DisabledRunStage;
 pub(crate) use erase::OwnerId;
+use event_digest::EventDigest;
 use fair_eviction::{ThinnedRange, ThinningStage};
 use index::UnindexedSession;
 use labels::LabelTable;
 pub(crate) use limits::RetentionLimits;
 use migrate::EventLabeller;
+use name_scrubbing::ScrubStage;
 pub(crate) use query::{IndexQuery, NamePattern};
 pub(crate) use questions::{QuestionChange, QuestionLoss, QuestionRow};
 use read::RowCache;
@@ -79,10 +75,14 @@ pub(crate) use rows::{
     ArrivalBounds, HistoryError, HistoryResult, IncomingEvent, IndexEntry, IndexKey, NO_PLACEMENT, ProcessRow,
     RemovalCause, RemovedAmount, ScanOrder, SortPosition, StoredSession,
 };
+use runs_without_history::DisabledRunStage;
+pub(crate) use runs_without_history::RunWithoutHistory;
+pub(crate) use scan_by_arrival::ScannedEvent;
+pub(crate) use scan_by_position::ScannedEntry;
 pub(super) use schema::NEWEST_SCHEMA;
 pub(crate) use schema::PAGE_BYTES;
-use scrub::ScrubStage;
 use segments::SegmentTable;
+pub(crate) use sessions_by_recency::OldestSessionsSearch;
 
 /// The database's name in the data directory.
 pub(crate) const HISTORY_FILE: &str = "history.db";
@@ -105,7 +105,7 @@ pub(crate) struct HistoryDatabase {
     bounds: ArrivalBounds,
     /// The arrival number of the last event that was stored, or 0.
     last_stored: u64,
-    /// Whether a query has met a damaged event since [`HistoryDatabase::take_damage_flag`].
+    /// Whether a query has met a damaged event since [`HistoryDatabase::take_found_damaged_event_flag`].
     has_met_damage: Cell<bool>,
     /// Whether the next commit must write `bounds`, because they cannot be derived from the events.
     has_unsaved_bounds: bool,
@@ -187,11 +187,11 @@ impl HistoryDatabase {
                 "history.db is empty, so the history begins again; if it held events, restore a backup"
             );
         }
-        directory::create_private(&file)?;
+        data_directory::create_private_file_if_missing(&file)?;
         let connection = schema::open(&file, limits.wal_checkpoint_bytes())?;
         directory.watch_database_files(&file);
         let mut database = Self::new(connection, directory, limits);
-        database.load().map_err(|error| schema::open_error(&file, error))?;
+        database.load_state_from_file().map_err(|error| schema::open_error(&file, error))?;
         if database.migrated_until.is_some() && !database.segments.is_empty() {
             tracing::info!(path = %file.display(), "indexing the history of an earlier version before the relay starts");
         }
@@ -262,21 +262,21 @@ impl HistoryDatabase {
     }
 
     /// Writes the relay's address to the lock file, for the error message of a second relay.
-    pub(crate) fn write_address(&self, address: &str) -> Result<(), StoreError> {
-        self.directory.write_address(address)
+    pub(crate) fn write_address_to_lock_file(&self, address: &str) -> Result<(), StoreError> {
+        self.directory.write_address_to_lock_file(address)
     }
 
-    pub(crate) fn bounds(&self) -> ArrivalBounds {
+    pub(crate) fn arrival_bounds(&self) -> ArrivalBounds {
         self.bounds
     }
 
     /// Returns the bounds, unless they may include changes that were rolled back.
-    pub(crate) fn committed_bounds(&self) -> Option<ArrivalBounds> {
+    pub(crate) fn committed_arrival_bounds(&self) -> Option<ArrivalBounds> {
         Some(self.bounds).filter(|_| !self.is_stale)
     }
 
     /// Loads the fields from the file. The time that this takes does not depend on the number of stored events.
-    fn load(&mut self) -> rusqlite::Result<()> {
+    fn load_state_from_file(&mut self) -> rusqlite::Result<()> {
         let select = "SELECT last_arrival, removed_until, erased_until, disordered_until, forgotten_until, \
                       indexed_until, last_stored, tombstone_bytes, needs_scrub FROM state";
         let indexed_until = self.connection.query_row(select, [], |row| {
@@ -305,28 +305,28 @@ impl HistoryDatabase {
         self.labels = LabelTable::load(&self.connection)?;
         self.load_segments()?;
         self.load_scrub_state()?;
-        self.load_thinning_state()?;
+        self.load_partial_eviction_state()?;
         self.load_chunk(indexed_until.min(self.last_stored))?;
         self.migrated_until = self.connection.table_exists(None, "place")?.then_some(indexed_until);
         if self.migrated_until.is_some() {
             // After a crash, `state` can be older than the newest segments.
             self.bounds.last = self.segments.keys().copied().fold(self.bounds.last, u64::max);
         } else {
-            self.begin_reading()?;
-            let unindexed = self.load_unindexed(indexed_until);
-            self.end_reading()?;
+            self.begin_read_transaction()?;
+            let unindexed = self.load_unindexed_entries(indexed_until);
+            self.end_read_transaction()?;
             unindexed?;
         }
-        if !self.has_consistent_bounds(indexed_until) {
+        if !self.has_consistent_arrival_bounds(indexed_until) {
             return Err(schema::corruption_error(CONTRADICTION));
         }
-        self.apply_uncommitted_loss();
+        self.apply_uncommitted_loss_to_bounds();
         self.is_stale = false;
         Ok(())
     }
 
     /// Checks the numbers from `state` and `segment`, which have no checksum. Retention relies on their order.
-    fn has_consistent_bounds(&self, indexed_until: u64) -> bool {
+    fn has_consistent_arrival_bounds(&self, indexed_until: u64) -> bool {
         let ArrivalBounds { last, removed, .. } = self.bounds;
         i64::try_from(last).is_ok()
             && removed.max(indexed_until).max(self.last_stored) <= last
@@ -337,11 +337,11 @@ impl HistoryDatabase {
     }
 
     /// Begins a transaction for several queries, which would otherwise each take and release a file lock.
-    fn begin_reading(&self) -> rusqlite::Result<()> {
+    fn begin_read_transaction(&self) -> rusqlite::Result<()> {
         self.execute_statement("BEGIN")
     }
 
-    fn end_reading(&self) -> rusqlite::Result<()> {
+    fn end_read_transaction(&self) -> rusqlite::Result<()> {
         if self.connection.is_autocommit() { Ok(()) } else { self.execute_statement("ROLLBACK") }
     }
 
@@ -351,25 +351,31 @@ impl HistoryDatabase {
 
     fn reload_if_stale(&mut self) -> rusqlite::Result<()> {
         if self.is_stale {
-            self.end_reading()?;
-            self.load()?;
+            self.end_read_transaction()?;
+            self.load_state_from_file()?;
         }
         Ok(())
     }
 
     /// Runs queries in one transaction.
-    pub(crate) fn read<T>(&mut self, queries: impl FnOnce(&Self) -> HistoryResult<T>) -> HistoryResult<T> {
+    pub(crate) fn in_read_transaction<T>(
+        &mut self,
+        queries: impl FnOnce(&Self) -> HistoryResult<T>,
+    ) -> HistoryResult<T> {
         self.reload_if_stale()?;
-        self.begin_reading()?;
+        self.begin_read_transaction()?;
         let result = queries(self);
-        self.end_reading()?;
+        self.end_read_transaction()?;
         result
     }
 
     /// Commits `changes`, or none of them. The commit survives the end of the process at once, and a power failure
     /// after the next [`HistoryDatabase::sync`].
-    pub(crate) fn write<T>(&mut self, changes: impl FnOnce(&mut Self) -> HistoryResult<T>) -> HistoryResult<T> {
-        self.directory.check_files_in_place()?;
+    pub(crate) fn in_write_transaction<T>(
+        &mut self,
+        changes: impl FnOnce(&mut Self) -> HistoryResult<T>,
+    ) -> HistoryResult<T> {
+        self.directory.check_files_not_removed_or_replaced()?;
         self.reload_if_stale()?;
         self.execute_statement("BEGIN IMMEDIATE")?;
         let session_count = self.session_count;
@@ -378,7 +384,7 @@ impl HistoryDatabase {
             self.session_count = session_count;
             self.is_stale = true;
             // If this fails, `refresh` tries again.
-            let _unfinished = self.end_reading();
+            let _unfinished = self.end_read_transaction();
         }
         result
     }
@@ -386,15 +392,15 @@ impl HistoryDatabase {
     fn commit(&mut self) -> HistoryResult<()> {
         self.labels.save(&self.connection)?;
         if !self.unsaved_zones.is_empty() {
-            self.save_zone_digests()?;
-            self.save_chunk()?;
+            self.save_arrival_zone_digests()?;
+            self.save_newest_chunk()?;
         }
         if self.has_unsaved_bounds {
             let ArrivalBounds { last, removed, unattributed, disordered, forgotten } = self.bounds;
             let update = "UPDATE state SET last_arrival = ?1, removed_until = ?2, erased_until = ?3, \
                           disordered_until = ?4, forgotten_until = ?5, indexed_until = ?6, last_stored = ?7, \
                           tombstone_bytes = ?8, needs_scrub = ?9";
-            let indexed = self.indexed_until();
+            let indexed = self.last_indexed_arrival();
             let stored = self.last_stored;
             let tombstones = self.tombstone_bytes;
             let scrub = self.needs_scrub.into();
@@ -438,7 +444,7 @@ impl HistoryDatabase {
         if let Some(error) = lock(&self.log_failure).take() {
             return Err(error.into());
         }
-        self.delete_off_file_if_committed();
+        self.delete_history_off_file_if_committed();
         Ok(())
     }
 
@@ -449,7 +455,7 @@ impl HistoryDatabase {
         let failure = Arc::clone(&self.log_failure);
         move || {
             // A file that cannot be opened, as when descriptors run out, is left to `sync`.
-            if let Ok(Err(error)) = directory::try_sync_file(&path) {
+            if let Ok(Err(error)) = data_directory::try_sync_file(&path) {
                 *lock(&failure) = Some(StoreError::Directory(path.clone(), error));
             }
         }
@@ -464,12 +470,12 @@ impl HistoryDatabase {
         if is_blocked? {
             return Err(HistoryError::new("another process, such as a backup, is reading history.db"));
         }
-        self.delete_off_file_if_committed();
+        self.delete_history_off_file_if_committed();
         Ok(())
     }
 
     /// Returns the processes that have used the database, oldest first.
-    pub(crate) fn processes(&self) -> HistoryResult<Vec<ProcessRow>> {
+    pub(crate) fn recorded_relay_processes(&self) -> HistoryResult<Vec<ProcessRow>> {
         let select = "SELECT id, cores, key0, key1, began_after, is_imported FROM process ORDER BY number";
         let mut statement = self.connection.prepare(select)?;
         let processes = statement.query_map([], |row| {
@@ -482,7 +488,7 @@ impl HistoryDatabase {
     }
 
     /// Records a process with the next commit that succeeds, so that the relay can start on a full disk.
-    pub(crate) fn add_process(&mut self, process: ProcessRow) {
+    pub(crate) fn record_relay_process(&mut self, process: ProcessRow) {
         self.new_processes.push(process);
     }
 
@@ -491,7 +497,7 @@ impl HistoryDatabase {
     pub(crate) fn in_memory(limits: RetentionLimits) -> Self {
         let connection = Connection::open_in_memory().expect("SQLite opens");
         schema::configure_and_migrate(&connection, 0, limits.wal_checkpoint_bytes()).expect("the schema is valid");
-        let mut database = Self::new(connection, DataDirectory::placeholder(), limits);
+        let mut database = Self::new(connection, DataDirectory::in_memory_placeholder(), limits);
         database.complete_migration(&mut |_| String::new()).expect("an empty database loads");
         database
     }
@@ -502,13 +508,13 @@ impl HistoryDatabase {
         self.new_processes.clear();
         self.fails_commits = false;
         self.clock_ms = None;
-        self.load().unwrap();
+        self.load_state_from_file().unwrap();
         self.load_session_count();
     }
 
     /// Makes every commit fail, or succeed again.
     #[cfg(test)]
-    pub(crate) fn fail_commits(&mut self, fails: bool) {
+    pub(crate) fn set_commits_failing(&mut self, fails: bool) {
         self.fails_commits = fails;
     }
 }

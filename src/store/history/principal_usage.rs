@@ -24,7 +24,7 @@ impl HistoryDatabase {
     }
 
     /// Measures one closed segment that has not been measured. Returns whether there was one.
-    pub(super) fn measure_next_segment(&mut self) -> HistoryResult<bool> {
+    pub(super) fn measure_next_segment_usage(&mut self) -> HistoryResult<bool> {
         if !self.has_principals()? {
             return Ok(false);
         }
@@ -36,14 +36,14 @@ impl HistoryDatabase {
             database
                 .connection
                 .execute(&format!("UPDATE segment SET is_measured = 1 WHERE first_arrival = {first}"), [])?;
-            Ok(database.measure_segment(first)?)
+            Ok(database.measure_segment_usage_by_principal(first)?)
         })?;
-        self.work_bytes = self.work_bytes.saturating_add(self.measured_bytes(first)?.unwrap_or(0));
+        self.work_bytes = self.work_bytes.saturating_add(self.measured_segment_bytes(first)?.unwrap_or(0));
         Ok(true)
     }
 
     /// Replaces a segment's rows in `share`. The events of erased sessions count for principal 0.
-    pub(super) fn measure_segment(&mut self, first: u64) -> rusqlite::Result<()> {
+    pub(super) fn measure_segment_usage_by_principal(&mut self, first: u64) -> rusqlite::Result<()> {
         self.has_new_shares = true;
         self.connection.execute_batch(&format!(
             "DELETE FROM share WHERE segment = {first};
@@ -54,7 +54,7 @@ impl HistoryDatabase {
     }
 
     /// Returns the bytes of a segment that has been measured.
-    pub(super) fn measured_bytes(&self, first: u64) -> rusqlite::Result<Option<u64>> {
+    pub(super) fn measured_segment_bytes(&self, first: u64) -> rusqlite::Result<Option<u64>> {
         let select = "SELECT sum(bytes) FROM share WHERE segment = ?1";
         let bytes: Option<i64> = self.connection.query_row(select, [first.cast_signed()], |row| row.get(0))?;
         Ok(bytes.map(i64::cast_unsigned))
@@ -90,7 +90,7 @@ impl HistoryDatabase {
     }
 
     /// Returns the key of the heaviest principal at the last removal for size, if it was chosen among principals.
-    pub(crate) fn last_heaviest_principal(&self) -> Option<u64> {
+    pub(crate) fn heaviest_principal_at_last_eviction(&self) -> Option<u64> {
         self.last_heaviest
     }
 }

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::ops::RangeInclusive;
 
 use super::HistoryDatabase;
-use super::digest::{EventDigest, UNKNOWN_TIME};
+use super::event_digest::{EventDigest, UNKNOWN_TIME};
 use super::labels::{LabelId, LabelTable};
 use super::rows::IndexEntry;
 
@@ -17,12 +17,12 @@ pub(crate) enum NamePattern<'a> {
 /// The events that a read wants. The provided methods want all of them.
 pub(crate) trait IndexQuery {
     /// Returns the last wanted arrival number of a session, or `None` if the session is not wanted.
-    fn arrival_limit(&self, _session: &str) -> Option<u64> {
+    fn last_wanted_arrival(&self, _session: &str) -> Option<u64> {
         Some(u64::MAX)
     }
 
-    /// Returns the range of the results of [`IndexQuery::arrival_limit`].
-    fn arrival_limit_range(&self) -> RangeInclusive<u64> {
+    /// Returns the range of the results of [`IndexQuery::last_wanted_arrival`].
+    fn last_wanted_arrival_range(&self) -> RangeInclusive<u64> {
         u64::MAX..=u64::MAX
     }
 
@@ -58,9 +58,11 @@ pub(super) struct IndexMatcher<'a> {
 }
 
 impl HistoryDatabase {
-    pub(super) fn matcher<'a>(&'a self, query: &'a dyn IndexQuery, session: Option<&'a str>) -> IndexMatcher<'a> {
-        let until =
-            session.map_or_else(|| *query.arrival_limit_range().end(), |name| query.arrival_limit(name).unwrap_or(0));
+    pub(super) fn index_matcher<'a>(&'a self, query: &'a dyn IndexQuery, session: Option<&'a str>) -> IndexMatcher<'a> {
+        let until = session.map_or_else(
+            || *query.last_wanted_arrival_range().end(),
+            |name| query.last_wanted_arrival(name).unwrap_or(0),
+        );
         let arrivals = self.bounds.removed + 1..=until;
         let times = query.time_range();
         IndexMatcher { query, labels: &self.labels, session, arrivals, times, verdicts: RefCell::default() }
@@ -68,17 +70,17 @@ impl HistoryDatabase {
 }
 
 impl IndexMatcher<'_> {
-    fn label_verdict(&self, label: LabelId) -> Option<bool> {
+    fn label_match_if_known(&self, label: LabelId) -> Option<bool> {
         let mut verdicts = self.verdicts.borrow_mut();
         let index = verdicts.binary_search_by_key(&label, |(label, _)| *label).unwrap_or_else(|index| {
-            verdicts.insert(index, (label, self.query.matches(self.session, self.labels.text(label))));
+            verdicts.insert(index, (label, self.query.matches(self.session, self.labels.label_text(label))));
             index
         });
         verdicts[index].1
     }
 
     pub(super) fn may_match_label(&self, label: LabelId) -> bool {
-        self.label_verdict(label) != Some(false)
+        self.label_match_if_known(label) != Some(false)
     }
 
     pub(super) fn may_match_entry(&self, place: &IndexEntry) -> bool {
@@ -95,8 +97,8 @@ impl IndexMatcher<'_> {
     }
 
     /// Returns whether every admitted event of a group is certainly wanted.
-    pub(super) fn is_exact(&self, digest: &EventDigest) -> bool {
-        digest.label_counts().iter().all(|(label, _)| self.label_verdict(*label).is_some())
+    pub(super) fn are_all_label_matches_certain(&self, digest: &EventDigest) -> bool {
+        digest.label_counts().iter().all(|(label, _)| self.label_match_if_known(*label).is_some())
     }
 
     /// Returns the number of a group's admitted events, if its digest shows that.

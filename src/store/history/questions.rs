@@ -9,9 +9,9 @@ use std::sync::Arc;
 use rusqlite::params;
 
 use super::HistoryDatabase;
-use super::by_arrival::ScannedEvent;
 use super::query::IndexQuery;
 use super::rows::{HistoryResult, IndexEntry, SortPosition, clamp_to_i64, read_u64_column};
+use super::scan_by_arrival::ScannedEvent;
 
 /// The rows that `spent_call` keeps. The oldest are deleted first.
 const SPENT_CALLS_MAX: i64 = 1024;
@@ -27,7 +27,7 @@ pub(crate) struct QuestionLoss {
 
 impl QuestionLoss {
     /// Returns the loss of questions up to an arrival number, whose deadlines are unknown.
-    pub(crate) fn unknown(arrival: u64) -> Self {
+    pub(crate) fn with_unknown_deadline(arrival: u64) -> Self {
         Self { arrival, until_ms: u64::MAX }
     }
 
@@ -83,9 +83,9 @@ impl HistoryDatabase {
         if self.connection.query_row("SELECT is_listed FROM question_state", [], |row| row.get(0))? {
             return Ok(());
         }
-        self.write(|database| {
+        self.in_write_transaction(|database| {
             let mut found = Vec::new();
-            database.scan(0, requests, &mut |event| {
+            database.scan_events_by_arrival(0, requests, &mut |event| {
                 if let ScannedEvent::Wanted(name, place, _) = event {
                     found.push((Box::<str>::from(name), place));
                 }
@@ -117,7 +117,7 @@ impl HistoryDatabase {
     }
 
     /// Returns the session and key of each recent [`QuestionChange::CallSpent`], oldest first, unless it was erased.
-    pub(crate) fn question_closing_calls(&self) -> HistoryResult<Vec<(Arc<str>, u64)>> {
+    pub(crate) fn tool_calls_that_closed_questions(&self) -> HistoryResult<Vec<(Arc<str>, u64)>> {
         let mut select = self.connection.prepare("SELECT session, call FROM spent_call ORDER BY number")?;
         let rows = select.query_map([], |row| {
             Ok(self.session_name(read_u64_column(row, 0)?)?.zip(Some(read_u64_column(row, 1)?)))
@@ -126,14 +126,14 @@ impl HistoryDatabase {
     }
 
     /// Returns the recorded loss, unless its requests have expired.
-    pub(crate) fn question_loss(&self) -> HistoryResult<QuestionLoss> {
+    pub(crate) fn recorded_question_loss(&self) -> HistoryResult<QuestionLoss> {
         let loss = self.connection.query_row("SELECT lost_arrival, lost_until_ms FROM question_state", [], |row| {
             Ok(QuestionLoss { arrival: read_u64_column(row, 0)?, until_ms: read_u64_column(row, 1)? })
         })?;
         Ok(if loss.arrival > self.bounds.removed { loss } else { QuestionLoss::default() })
     }
 
-    /// Applies a change. This must run inside [`HistoryDatabase::write`].
+    /// Applies a change. This must run inside [`HistoryDatabase::in_write_transaction`].
     pub(crate) fn apply_question_change(&self, change: &QuestionChange) -> HistoryResult<()> {
         match change {
             QuestionChange::Closed(arrival) => {
@@ -155,7 +155,7 @@ impl HistoryDatabase {
                 self.connection.prepare_cached(delete)?.execute([SPENT_CALLS_MAX])?;
             }
             QuestionChange::Lost(loss) => {
-                let loss = loss.merged(self.question_loss()?);
+                let loss = loss.merged(self.recorded_question_loss()?);
                 let values = [loss.arrival, loss.until_ms].map(clamp_to_i64);
                 let update = "UPDATE question_state SET lost_arrival = ?1, lost_until_ms = ?2";
                 self.connection.prepare_cached(update)?.execute(values)?;

@@ -77,7 +77,7 @@ impl HistoryDatabase {
     }
 
     /// Returns whether a query has met a damaged event since the last call.
-    pub(crate) fn take_damage_flag(&mut self) -> bool {
+    pub(crate) fn take_found_damaged_event_flag(&mut self) -> bool {
         self.has_met_damage.take()
     }
 

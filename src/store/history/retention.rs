@@ -6,9 +6,9 @@
 use rusqlite::params;
 
 use super::HistoryDatabase;
-use super::by_recency::ZONE_ARRIVALS;
 use super::rows::{HistoryResult, RemovalCause, RemovedAmount, read_u64_column};
 use super::segments::SegmentTable;
+use super::sessions_by_recency::ZONE_ARRIVALS;
 
 impl HistoryDatabase {
     fn retained_segments(&self) -> impl Iterator<Item = (&u64, &SegmentTable)> {
@@ -16,7 +16,7 @@ impl HistoryDatabase {
     }
 
     /// Returns the age of the oldest segment from which on no session has lost an event.
-    pub(crate) fn retained_span_ms(&self, now_ms: u64) -> u64 {
+    pub(crate) fn complete_history_age_ms(&self, now_ms: u64) -> u64 {
         self.retained_segments()
             .find(|(first, _)| **first > self.thinned.until)
             .map_or(0, |(_, oldest)| oldest.age_ms(now_ms))
@@ -25,14 +25,14 @@ impl HistoryDatabase {
     /// Expires the segments that are too old.
     pub(crate) fn expire_by_age(&mut self, now_ms: u64) -> HistoryResult<()> {
         self.reload_if_stale()?;
-        self.correct_segment_times(now_ms)?;
+        self.adjust_segment_times_to_clock_and_limit(now_ms)?;
         let limits = self.limits;
-        let is_old = |segment: &SegmentTable| segment.age_ms(now_ms) >= limits.age_ms();
+        let is_old = |segment: &SegmentTable| segment.age_ms(now_ms) >= limits.max_age_ms();
         if self.retained_segments().next().is_some_and(|(_, oldest)| is_old(oldest)) {
-            while self.thin_segment_step()? {}
+            while self.run_partial_eviction_step()? {}
         }
         match self.retained_segments().take_while(|(_, segment)| is_old(segment)).last() {
-            Some((&last, _)) => self.expire_until(last, RemovalCause::Age),
+            Some((&last, _)) => self.expire_segments_through(last, RemovalCause::Age),
             None => Ok(()),
         }
     }
@@ -48,19 +48,19 @@ impl HistoryDatabase {
                     return self.begin_evicting_heaviest_principals(oldest, newest);
                 }
                 self.last_heaviest = None;
-                self.expire_until(oldest, RemovalCause::Size).map(|()| true)
+                self.expire_segments_through(oldest, RemovalCause::Size).map(|()| true)
             }
             _ => Ok(false),
         }
     }
 
     /// Returns the highest arrival number that the segment `first` can have.
-    pub(super) fn segment_end(&self, first: u64) -> u64 {
+    pub(super) fn segment_last_arrival(&self, first: u64) -> u64 {
         self.segments.range(first + 1..).next().map_or(self.bounds.last, |(next, _)| next - 1)
     }
 
     /// Expires the segments up to the one that begins at `last`.
-    pub(super) fn expire_until(&mut self, last: u64, cause: RemovalCause) -> HistoryResult<()> {
+    pub(super) fn expire_segments_through(&mut self, last: u64, cause: RemovalCause) -> HistoryResult<()> {
         self.cache.get_mut().clear();
         self.has_remains = true;
         self.commit_removal(|database| {
@@ -72,7 +72,7 @@ impl HistoryDatabase {
             // Numbers without an event may follow the segment's last one. A cursor there has missed nothing.
             let select = format!("SELECT coalesce(max(arrival), {last} - 1) FROM event_{last}");
             let arrival = database.connection.query_row(&select, [], |row| read_u64_column(row, 0))?;
-            database.bounds.removed = database.bounds.removed.max(arrival.min(database.segment_end(last)));
+            database.bounds.removed = database.bounds.removed.max(arrival.min(database.segment_last_arrival(last)));
             Ok(())
         })
     }
@@ -87,13 +87,13 @@ impl HistoryDatabase {
         let Some((&first, &SegmentTable { removal_cause: Some(cause), .. })) = self.segments.first_key_value() else {
             return Ok(false);
         };
-        let end = self.segment_end(first).min(self.bounds.removed);
+        let end = self.segment_last_arrival(first).min(self.bounds.removed);
         // After a crash, only the rows would show what their sessions have lost.
-        if self.indexed_until() < end {
+        if self.last_indexed_arrival() < end {
             return self.run_indexing_step();
         }
         let amount = self.commit_removal(|database| {
-            let rows = database.next_row_batch(&format!("event_{first}"), i64::MIN)?;
+            let rows = database.next_rows_to_remove(&format!("event_{first}"), i64::MIN)?;
             match rows.last() {
                 Some((last, _)) => {
                     let delete = format!("DELETE FROM event_{first} WHERE arrival <= ?1");
@@ -103,7 +103,7 @@ impl HistoryDatabase {
             }
             Ok(rows.iter().fold(RemovedAmount::default(), |sum, (_, amount)| sum + *amount))
         })?;
-        self.count_removal(cause, amount);
+        self.add_removed_amount(cause, amount);
         Ok(true)
     }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use rusqlite::Row;
 
 use super::blob_encoding::blob_column;
-use super::digest::EventDigest;
+use super::event_digest::EventDigest;
 use super::labels::{LabelId, UNLABELLED};
 use crate::store::StoreError;
 
@@ -37,7 +37,7 @@ impl ScanOrder {
         }
     }
 
-    pub(super) fn contains(self, key: IndexKey) -> bool {
+    pub(super) fn is_key_past_start(self, key: IndexKey) -> bool {
         let (Self::After(start) | Self::Before(start)) = self;
         start.is_none_or(|start| self.compare(start, key).is_lt())
     }
@@ -243,7 +243,8 @@ impl StoredSession {
             highest: (row.get(7)?, row.get(8)?),
             removed: row.get::<_, Option<i64>>(9)?.zip(row.get(10)?).zip(row.get(11)?),
             is_disordered: row.get(12)?,
-            digest: EventDigest::unpack(blob_column(row, 13), id).unwrap_or_else(|| EventDigest::unknown(arrivals)),
+            digest: EventDigest::unpack(blob_column(row, 13), id)
+                .unwrap_or_else(|| EventDigest::matching_every_query(arrivals)),
             principal: read_u64_column(row, 14)?,
             ..Self::new(id, row.get(15)?, read_u64_column(row, 1)?)
         };

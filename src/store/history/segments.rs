@@ -38,7 +38,7 @@ pub(super) struct SegmentTable {
 
 impl SegmentTable {
     fn new(first: u64, opened_ms: u64, closes_ms: u64, has_labels: bool) -> Self {
-        let added = added_columns(has_labels);
+        let added = label_and_outline_sql(has_labels);
         let select = format!("SELECT {}, {}, {added} FROM event_{first}", IndexEntry::COLUMNS, SegmentRow::COLUMNS);
         Self {
             opened_ms,
@@ -54,18 +54,18 @@ impl SegmentTable {
         }
     }
 
-    pub(super) fn added_columns(&self) -> &'static str {
-        added_columns(self.has_labels)
+    pub(super) fn label_and_outline_sql(&self) -> &'static str {
+        label_and_outline_sql(self.has_labels)
     }
 
     /// Returns whether this segment may take the events of the next one, without either expiring much later or earlier.
-    pub(super) fn can_absorb(&self, next: &Self, limits: RetentionLimits) -> bool {
+    pub(super) fn can_merge_with_next(&self, next: &Self, limits: RetentionLimits) -> bool {
         let is_close =
             next.closes_ms.checked_sub(self.opened_ms).is_some_and(|span| span <= limits.segment_duration_ms());
         self.has_labels && self.removal_cause.is_none() && is_close
     }
 
-    fn is_in_future(&self, now_ms: u64, limits: RetentionLimits) -> bool {
+    fn has_future_open_time(&self, now_ms: u64, limits: RetentionLimits) -> bool {
         self.opened_ms.saturating_sub(now_ms) > limits.segment_duration_ms()
     }
 
@@ -76,7 +76,7 @@ impl SegmentTable {
 }
 
 /// Returns what to select for the columns that a segment of schema 2 lacks.
-fn added_columns(has_labels: bool) -> &'static str {
+fn label_and_outline_sql(has_labels: bool) -> &'static str {
     if has_labels { "label, outline" } else { "0, 0" }
 }
 
@@ -108,10 +108,11 @@ impl HistoryDatabase {
     /// Begins a segment at `arrival`, unless the newest one can take another event.
     pub(super) fn rotate_segment(&mut self, arrival: u64, now_ms: u64) -> rusqlite::Result<()> {
         let newest = self.segments.values().next_back();
-        let open = newest.filter(|newest| now_ms < newest.closes_ms && !newest.is_in_future(now_ms, self.limits));
+        let open =
+            newest.filter(|newest| now_ms < newest.closes_ms && !newest.has_future_open_time(now_ms, self.limits));
         let is_usable =
             open.is_some_and(|open| open.has_labels && open.doubted_ms == 0 && open.removal_cause.is_none());
-        if is_usable && self.segment_bytes < self.limits.segment_bytes() {
+        if is_usable && self.segment_bytes < self.limits.target_segment_bytes() {
             return Ok(());
         }
         let closes_ms = now_ms + self.limits.segment_duration_ms();
@@ -163,8 +164,8 @@ impl HistoryDatabase {
     }
 
     /// Adjusts the segments to a clock that has jumped, and to a lowered age limit.
-    pub(super) fn correct_segment_times(&mut self, now_ms: u64) -> HistoryResult<()> {
-        if self.clock_ms.is_none() && self.segments.values().any(|own| own.is_in_future(now_ms, self.limits)) {
+    pub(super) fn adjust_segment_times_to_clock_and_limit(&mut self, now_ms: u64) -> HistoryResult<()> {
+        if self.clock_ms.is_none() && self.segments.values().any(|own| own.has_future_open_time(now_ms, self.limits)) {
             tracing::warn!(
                 "the history has events that were stored in the future, so the clock was wrong then or is wrong now; \
                  they and all later events age only while the relay runs, until the clock reaches them or they expire"
@@ -174,7 +175,9 @@ impl HistoryDatabase {
         let step_ms = step_ms.filter(|step_ms| *step_ms <= CLOCK_STEP_MS_MAX).unwrap_or(0);
         let interval_ms = self.limits.segment_duration_ms().min(UNSAVED_MS_MAX);
         let mut changed = Vec::new();
-        for (first, segment) in self.segments.iter_mut().filter(|(_, own)| own.is_in_future(now_ms, self.limits)) {
+        for (first, segment) in
+            self.segments.iter_mut().filter(|(_, own)| own.has_future_open_time(now_ms, self.limits))
+        {
             segment.doubted_ms += step_ms;
             if segment.doubted_ms % interval_ms < step_ms {
                 changed.push([*first, segment.doubted_ms]);
@@ -197,7 +200,7 @@ impl HistoryDatabase {
 
     /// Returns one step's worth of a table's arrival numbers from `start` on, each with what removing its row
     /// removes.
-    pub(super) fn next_row_batch(&self, table: &str, start: i64) -> rusqlite::Result<Vec<(i64, RemovedAmount)>> {
+    pub(super) fn next_rows_to_remove(&self, table: &str, start: i64) -> rusqlite::Result<Vec<(i64, RemovedAmount)>> {
         let select =
             format!("SELECT arrival, length(json), text_sum IS ?2 FROM {table} WHERE arrival >= ?1 ORDER BY arrival");
         let mut statement = self.connection.prepare_cached(&select)?;

@@ -1,4 +1,4 @@
-//! Reads and writes the rows of sessions. Names have their own tables, which an erasure must rebuild (`scrub.rs`).
+//! Reads and writes the rows of sessions. Names have their own tables, which an erasure must rebuild (`name_scrubbing.rs`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +20,10 @@ const SELECTED_BYTES_MAX: usize = 1 << 20;
 impl HistoryDatabase {
     /// Returns the summary of a session, even if all of its events have expired.
     pub(crate) fn session(&self, name: &str) -> HistoryResult<Option<StoredSession>> {
-        Ok(self.session_including_expired(name)?.map(|session| self.summary_without_expired(session)).transpose()?)
+        Ok(self
+            .session_including_expired(name)?
+            .map(|session| self.session_without_expired_events(session))
+            .transpose()?)
     }
 
     /// Returns the number of sessions with events. It follows expiry, and a session that begins again, after a delay.
@@ -36,7 +39,7 @@ impl HistoryDatabase {
     }
 
     /// Removes a session's row from the totals.
-    fn subtract_from_totals(&mut self, session: &StoredSession) {
+    fn subtract_session_from_totals(&mut self, session: &StoredSession) {
         self.tombstone_bytes = self.tombstone_bytes.saturating_sub(session.counted_bytes);
         self.session_count = self.session_count.saturating_sub((session.counted_bytes == 0).into());
     }
@@ -56,12 +59,15 @@ impl HistoryDatabase {
     }
 
     /// Returns the wanted sessions, if the query names only a few. Their summaries may include expired events.
-    pub(super) fn selected_sessions(&self, query: &dyn IndexQuery) -> rusqlite::Result<Option<Vec<StoredSession>>> {
-        self.select_sessions_up_to(SELECTED_MAX, query)
+    pub(super) fn sessions_named_by_query(
+        &self,
+        query: &dyn IndexQuery,
+    ) -> rusqlite::Result<Option<Vec<StoredSession>>> {
+        self.sessions_named_by_query_up_to(SELECTED_MAX, query)
     }
 
     /// Returns the wanted sessions, unless the query's patterns cover more than `count_max`.
-    pub(super) fn select_sessions_up_to(
+    pub(super) fn sessions_named_by_query_up_to(
         &self,
         count_max: usize,
         query: &dyn IndexQuery,
@@ -86,14 +92,15 @@ impl HistoryDatabase {
                 }
             }
         }
-        let wanted = names.iter().filter(|name| query.arrival_limit(name).is_some());
+        let wanted = names.iter().filter(|name| query.last_wanted_arrival(name).is_some());
         wanted.filter_map(|name| self.session_including_expired(name).transpose()).collect::<Result<_, _>>().map(Some)
     }
 
     /// Returns true only if each wanted session's events arrived in the order of their positions.
-    pub(crate) fn has_ordered_arrivals(&self, query: &dyn IndexQuery) -> HistoryResult<bool> {
+    pub(crate) fn did_events_arrive_in_position_order(&self, query: &dyn IndexQuery) -> HistoryResult<bool> {
         let are_in_order = |sessions: Vec<StoredSession>| sessions.iter().all(|session| !session.is_disordered);
-        Ok(self.bounds.disordered <= self.bounds.removed || self.selected_sessions(query)?.is_some_and(are_in_order))
+        Ok(self.bounds.disordered <= self.bounds.removed
+            || self.sessions_named_by_query(query)?.is_some_and(are_in_order))
     }
 
     pub(super) fn session_name(&self, id: u64) -> rusqlite::Result<Option<Arc<str>>> {
@@ -113,7 +120,7 @@ impl HistoryDatabase {
     }
 
     pub(super) fn create_session(&mut self, session: &mut StoredSession) -> rusqlite::Result<()> {
-        self.insert_name(session.id, &session.name)?;
+        self.insert_session_name(session.id, &session.name)?;
         self.session_count += 1;
         self.save_session(session)
     }
@@ -146,7 +153,7 @@ impl HistoryDatabase {
         ];
         let replace = "REPLACE INTO session VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15)";
         self.connection.prepare_cached(replace)?.execute(values)?;
-        self.subtract_from_totals(session);
+        self.subtract_session_from_totals(session);
         session.counted_bytes = session.tombstone_bytes();
         self.session_count += u64::from(session.counted_bytes == 0);
         self.tombstone_bytes = self.tombstone_bytes.saturating_add(session.counted_bytes);
@@ -154,7 +161,7 @@ impl HistoryDatabase {
     }
 
     /// Saves what new events change in the row of a session that already had events. This leaves two indexes alone.
-    pub(super) fn extend_session(&self, session: &StoredSession) -> rusqlite::Result<()> {
+    pub(super) fn update_session_row_after_append(&self, session: &StoredSession) -> rusqlite::Result<()> {
         let update = "UPDATE session SET last_arrival = ?2, lowest_epoch = ?3, lowest_seq = ?4, highest_epoch = ?5, \
                       highest_seq = ?6, is_disordered = ?7, digest = ?8 WHERE id = ?1";
         let StoredSession { id, lowest, highest, is_disordered, .. } = *session;
@@ -167,9 +174,9 @@ impl HistoryDatabase {
     /// Deletes the row and the name of a session that has no waiting entries.
     pub(super) fn delete_session(&mut self, session: &StoredSession) -> rusqlite::Result<()> {
         self.connection.prepare_cached("DELETE FROM session WHERE id = ?1")?.execute([session.id.cast_signed()])?;
-        self.delete_name(session.id, &session.name)?;
+        self.delete_session_name(session.id, &session.name)?;
         self.names.get_mut().remove(&session.id);
-        self.subtract_from_totals(session);
+        self.subtract_session_from_totals(session);
         self.bounds.forgotten = self.bounds.forgotten.max(session.last_arrival());
         self.has_unsaved_bounds = true;
         Ok(())

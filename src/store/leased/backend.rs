@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 
 use tracing::{debug, info, warn};
 
-use super::batch::EditBatch;
 use super::connection::{RowStatement, StoreConnection, cells};
 use super::dead_letters::DeadLetterTally;
+use super::edit_batch::EditBatch;
 use super::lease::LeaseGrant;
 use super::read;
 use crate::base::lease_term::LeaseTerm;
@@ -74,8 +74,9 @@ impl PostgresBackend {
             .ok_or_else(lease_lost_error)?;
         let letters =
             connection.read_with_load_timeout(|connection| DeadLetterTally::load(connection, dead_letters_max))?;
-        let ended =
-            connection.read_with_load_timeout(|connection| read::missing_sessions(connection, "delivery_event"))?;
+        let ended = connection.read_with_load_timeout(|connection| {
+            read::deleted_sessions_with_leftover_rows(connection, "delivery_event")
+        })?;
         Ok(Self {
             has_role_timeouts: connection.has_role_timeouts()?,
             connection,
@@ -92,7 +93,7 @@ impl PostgresBackend {
     /// Applies `work` and then `last` exactly once or not at all. Ends the term if it cannot learn the outcome, or
     /// cannot connect for a whole lease time: the lease's own connection may still work, and another relay may be able
     /// to write.
-    fn transaction<T>(
+    fn run_transaction_exactly_once<T>(
         &mut self,
         last: &[RowStatement<'_>],
         mut work: impl FnMut(&mut StoreConnection) -> SqlResult<T>,
@@ -116,7 +117,7 @@ impl PostgresBackend {
             }
             if failures > 2 * ATTEMPTS_MAX || (!was_connected && began.elapsed() >= self.lease_time) {
                 warn!("cannot commit to the session database, so this relay gives up the lease: {error}");
-                self.term.end();
+                self.term.expire_now();
             }
             self.connection.wait_before_reconnect();
         }
@@ -142,7 +143,7 @@ impl PostgresBackend {
                  WHERE store = $1 AND holder = $2 AND number IN ($3 - 1, $3) AND {HOLDS_LEASE} RETURNING previous
              ) SELECT max(previous) FROM advanced"
         );
-        let previous = self.connection.begin_with_query(&advance, &[self.holder, next])?;
+        let previous = self.connection.begin_transaction_with_query(&advance, &[self.holder, next])?;
         *was_connected = true;
         match previous {
             Some(previous) if previous < next => {
@@ -165,7 +166,7 @@ impl PostgresBackend {
                 warn!(
                     "the database refused a commit, because this relay's lease has ended or earlier commits are missing"
                 );
-                self.term.end();
+                self.term.expire_now();
                 self.connection.roll_back();
                 return Err(lease_lost_error());
             }
@@ -175,24 +176,27 @@ impl PostgresBackend {
     }
 
     /// Loads sessions and subscriptions, and reserves each session's next `sequence_block` sequences.
-    pub(in crate::store) fn recover(&mut self, sequence_block: u64) -> BackendResult<RecoveredSessions> {
+    pub(in crate::store) fn recover_sessions(&mut self, sequence_block: u64) -> BackendResult<RecoveredSessions> {
         let recovered = self.connection.read_with_load_timeout(read::load_sessions)?;
         let reserve = "UPDATE delivery_session SET sequence_reserved = sequence_reserved + $2 WHERE store = $1";
         let orphans = "DELETE FROM delivery_pending WHERE store = $1 AND session = ANY ($2)";
-        let missing = self
-            .connection
-            .read_with_load_timeout(|connection| read::missing_sessions(connection, "delivery_pending"))?;
+        let missing = self.connection.read_with_load_timeout(|connection| {
+            read::deleted_sessions_with_leftover_rows(connection, "delivery_pending")
+        })?;
         let missing: Vec<_> = missing.into_iter().map(|session| cells![session]).collect();
-        self.transaction(&[], |connection| {
-            connection.run_for_rows(orphans, &missing)?;
-            connection.run(reserve, cells![sequence_block])
+        self.run_transaction_exactly_once(&[], |connection| {
+            connection.run_with_column_arrays(orphans, &missing)?;
+            connection.run_statement(reserve, cells![sequence_block])
         })?;
         Ok(recovered)
     }
 
     /// Passes every pending delivery to `take`, ordered by session and sequence.
-    pub(in crate::store) fn for_each_pending(&mut self, take: &mut dyn FnMut(PendingRow)) -> BackendResult<()> {
-        Ok(self.connection.read_with_load_timeout(|connection| read::for_each_pending(connection, take))?)
+    pub(in crate::store) fn for_each_pending_delivery(
+        &mut self,
+        take: &mut dyn FnMut(PendingRow),
+    ) -> BackendResult<()> {
+        Ok(self.connection.read_with_load_timeout(|connection| read::for_each_pending_delivery(connection, take))?)
     }
 
     /// Loads the remaining state, with about `recent_max` recent events.
@@ -208,7 +212,7 @@ fn end_open_transaction(connection: &mut StoreConnection, holder: u64) -> SqlRes
         "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
          WHERE backend_xid = (SELECT xmax FROM delivery_commit WHERE store = $1) AND {HOLDS_LEASE}"
     );
-    match connection.run(&terminate, cells![holder]) {
+    match connection.run_statement(&terminate, cells![holder]) {
         // Without the permission, the next statement waits for the transaction's timeout.
         Err(SqlError::Failed(why)) => warn!("cannot end an earlier transaction on the session database: {why}"),
         other => _ = other?,
@@ -231,10 +235,11 @@ impl StoreBackend for PostgresBackend {
     ) -> BackendResult<()> {
         let batch = EditBatch::from_edits(edits, delivery_edits);
         match batch.pipelined_statements() {
-            Some(statements) => self.transaction(&statements, |_| Ok(()))?,
+            Some(statements) => self.run_transaction_exactly_once(&statements, |_| Ok(()))?,
             None => {
                 let before = self.letters.clone();
-                self.letters = self.transaction(&[], |connection| batch.apply(connection, before.clone()))?;
+                self.letters = self
+                    .run_transaction_exactly_once(&[], |connection| batch.run_statements(connection, before.clone()))?;
             }
         }
         self.ended.extend(batch.ended_sessions());
@@ -242,17 +247,18 @@ impl StoreBackend for PostgresBackend {
     }
 
     fn query(&mut self, query: &StoreQuery) -> BackendResult<QueryResult> {
-        if self.has_closed() {
+        if self.has_lost_lease() {
             return Err(lease_lost_error().into());
         }
-        let run = |connection: &mut StoreConnection| read::query(connection, query);
-        let found = if self.has_role_timeouts { self.connection.read(run) } else { run(&mut self.connection) };
+        let run = |connection: &mut StoreConnection| read::run_store_query(connection, query);
+        let found =
+            if self.has_role_timeouts { self.connection.in_read_transaction(run) } else { run(&mut self.connection) };
         // The role may have got a timeout since the term began.
         self.has_role_timeouts |= found.is_err();
         Ok(found?)
     }
 
-    fn clean_up(&mut self) -> BackendResult<bool> {
+    fn run_cleanup_step(&mut self) -> BackendResult<bool> {
         let first = self.ended.len().saturating_sub(SWEPT_EVENTS);
         let sessions: Vec<_> = self.ended[first..].iter().map(|session| cells![*session]).collect();
         if sessions.is_empty() {
@@ -267,7 +273,11 @@ impl StoreBackend for PostgresBackend {
                  LIMIT {SWEPT_EVENTS}
              )) RETURNING sequence"
         );
-        if self.transaction(&[], |connection| connection.run_for_rows(&sweep, &sessions))?.len() < SWEPT_EVENTS {
+        if self
+            .run_transaction_exactly_once(&[], |connection| connection.run_with_column_arrays(&sweep, &sessions))?
+            .len()
+            < SWEPT_EVENTS
+        {
             self.ended.truncate(first);
         }
         Ok(!self.ended.is_empty())
@@ -277,11 +287,11 @@ impl StoreBackend for PostgresBackend {
         self.letters.count()
     }
 
-    fn last_evicted_session(&self) -> &str {
+    fn last_session_to_lose_dead_letter(&self) -> &str {
         self.letters.last_evicted_session()
     }
 
-    fn has_closed(&self) -> bool {
+    fn has_lost_lease(&self) -> bool {
         self.term.has_ended()
     }
 }

@@ -6,10 +6,10 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use super::schema;
-use crate::store::decode::{FromRow, RowReader};
 use crate::store::error::{SqlError, SqlResult};
-use crate::store::postgres::inspect::DatabaseRule;
+use crate::store::postgres::privilege_and_setting_checks::DatabaseRule;
 use crate::store::postgres::{PostgresEngine, SqlParameter};
+use crate::store::row_reader::{FromRow, RowReader};
 
 /// The pause before connecting again. It must be short compared with the lease time.
 const RECONNECT_TIME: Duration = Duration::from_millis(100);
@@ -101,7 +101,11 @@ type ParameterForm<'a> = for<'c> fn(&'c SqlColumn<'a>) -> SqlParameter<'c>;
 /// A statement, and the rows that it receives as arrays from `$2` on.
 pub(super) type RowStatement<'a> = (String, &'a [Vec<SqlCell<'a>>]);
 
-fn parameters<'a, 'c>(store: &'c i64, columns: &'c [SqlColumn<'a>], form: ParameterForm<'a>) -> Vec<SqlParameter<'c>> {
+fn parameters_with_store_id<'a, 'c>(
+    store: &'c i64,
+    columns: &'c [SqlColumn<'a>],
+    form: ParameterForm<'a>,
+) -> Vec<SqlParameter<'c>> {
     std::iter::once((store as _, Type::INT8)).chain(columns.iter().map(form)).collect()
 }
 
@@ -167,7 +171,7 @@ impl StoreConnection {
 
     /// Looks up the store without changing anything. Returns whether it exists.
     pub(super) fn find_store(&mut self) -> SqlResult<bool> {
-        if schema::version(&mut self.sql)? > 0 {
+        if schema::schema_version(&mut self.sql)? > 0 {
             let rows = self.sql.query("SELECT id FROM delivery_store WHERE name = $1", &[(&self.name, Type::TEXT)])?;
             self.id = rows.first().map_or(Ok(0), |row| row.number("id"))?;
         }
@@ -175,14 +179,20 @@ impl StoreConnection {
     }
 
     /// Fails if privileges or settings keep a relay from using the database. Changes nothing. Returns warnings.
-    pub(super) fn inspect(&mut self, location: &StoreLocation, has_sessions: bool) -> SqlResult<Vec<String>> {
-        let mut findings = self.sql.inspect(if has_sessions { schema::TABLES } else { schema::LEASE_TABLES }, &[])?;
-        let limited = self.sql.violations(&[], &[SINGLE_CONNECTION])?;
+    pub(super) fn check_privileges_and_settings(
+        &mut self,
+        location: &StoreLocation,
+        has_sessions: bool,
+    ) -> SqlResult<Vec<String>> {
+        let mut findings = self
+            .sql
+            .inspect_settings_and_privileges(if has_sessions { schema::TABLES } else { schema::LEASE_TABLES }, &[])?;
+        let limited = self.sql.violated_rule_messages(&[], &[SINGLE_CONNECTION])?;
         if has_sessions && !limited.is_empty() && Self::new(location, PROBE_TIME)?.sql.execute("SELECT").is_err() {
             findings.errors.extend(limited);
         }
         let warnings = findings.into_warnings()?;
-        schema::check_migration(&mut self.sql)?;
+        schema::check_migration_allowed(&mut self.sql)?;
         Ok(warnings)
     }
 
@@ -192,7 +202,7 @@ impl StoreConnection {
     }
 
     /// Creates the tables and the store if they are missing.
-    pub(super) fn create(&mut self) -> SqlResult<()> {
+    pub(super) fn create_tables_and_store_if_missing(&mut self) -> SqlResult<()> {
         self.migrate()?;
         if !self.find_store()? {
             let insert =
@@ -205,42 +215,50 @@ impl StoreConnection {
     }
 
     /// Runs a statement whose parameters from `$2` on are `values`.
-    pub(super) fn run(&mut self, statement: &str, values: Vec<SqlCell<'_>>) -> SqlResult<Vec<Row>> {
-        self.send(statement, &[values], SqlColumn::scalar_parameter)
+    pub(super) fn run_statement(&mut self, statement: &str, values: Vec<SqlCell<'_>>) -> SqlResult<Vec<Row>> {
+        self.run_with_parameter_form(statement, &[values], SqlColumn::scalar_parameter)
     }
 
     /// Runs a statement whose parameters from `$2` on are arrays, one for each column of `rows`.
-    pub(super) fn run_for_rows(&mut self, statement: &str, rows: &[Vec<SqlCell<'_>>]) -> SqlResult<Vec<Row>> {
+    pub(super) fn run_with_column_arrays(&mut self, statement: &str, rows: &[Vec<SqlCell<'_>>]) -> SqlResult<Vec<Row>> {
         let mut returned = Vec::new();
         for rows in rows.chunks(STATEMENT_ROWS_MAX) {
-            returned.append(&mut self.send(statement, rows, SqlColumn::array_parameter)?);
+            returned.append(&mut self.run_with_parameter_form(statement, rows, SqlColumn::array_parameter)?);
         }
         Ok(returned)
     }
 
-    fn send<'a>(&mut self, statement: &str, rows: &[Vec<SqlCell<'a>>], form: ParameterForm<'a>) -> SqlResult<Vec<Row>> {
+    fn run_with_parameter_form<'a>(
+        &mut self,
+        statement: &str,
+        rows: &[Vec<SqlCell<'a>>],
+        form: ParameterForm<'a>,
+    ) -> SqlResult<Vec<Row>> {
         self.sql.restart_timeout();
-        self.sql.query(statement, &parameters(&self.id, &SqlColumn::from_rows(rows), form))
+        self.sql.query(statement, &parameters_with_store_id(&self.id, &SqlColumn::from_rows(rows), form))
     }
 
     /// Runs a query and converts its rows.
     pub(super) fn query_all<T: FromRow>(&mut self, query: &str, values: Vec<SqlCell<'_>>) -> SqlResult<Vec<T>> {
-        self.run(query, values)?.iter().map(T::from_row).collect()
+        self.run_statement(query, values)?.iter().map(T::from_row).collect()
     }
 
     /// Runs a query, and returns the column `value` of its first row.
     pub(super) fn query_value(&mut self, query: &str, values: Vec<SqlCell<'_>>) -> SqlResult<Option<u64>> {
-        self.run(query, values)?.first().map_or(Ok(None), |row| row.optional_number("value"))
+        self.run_statement(query, values)?.first().map_or(Ok(None), |row| row.optional_number("value"))
     }
 
     /// Begins a transaction and runs `work` in it. After success, the caller must [commit](Self::commit).
-    pub(super) fn begin_and_run<T>(&mut self, work: impl FnOnce(&mut Self) -> SqlResult<T>) -> SqlResult<T> {
+    pub(super) fn begin_transaction_and_run<T>(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> SqlResult<T>,
+    ) -> SqlResult<T> {
         self.sql.begin_transaction(&format!("{PLANNER_SETTINGS}; {DURABLY}"))?;
         work(self).inspect_err(|_| self.sql.roll_back_transaction())
     }
 
     /// Runs queries in a transaction, so that the role's timeouts do not apply.
-    pub(super) fn read<T>(&mut self, work: impl FnOnce(&mut Self) -> SqlResult<T>) -> SqlResult<T> {
+    pub(super) fn in_read_transaction<T>(&mut self, work: impl FnOnce(&mut Self) -> SqlResult<T>) -> SqlResult<T> {
         self.sql.begin_transaction("")?;
         let found = work(self);
         self.sql.restart_timeout();
@@ -250,7 +268,7 @@ impl StoreConnection {
 
     /// Runs queries that read a whole store, with [`LOAD_TIME`].
     pub(super) fn read_with_load_timeout<T>(&mut self, work: impl FnOnce(&mut Self) -> SqlResult<T>) -> SqlResult<T> {
-        self.with_timeout(LOAD_TIME, |connection| connection.read(work))
+        self.with_timeout(LOAD_TIME, |connection| connection.in_read_transaction(work))
     }
 
     /// Returns whether the server limits the time of statements outside the relay's transactions.
@@ -261,13 +279,13 @@ impl StoreConnection {
     }
 
     /// Makes the rest of the transaction read rows only by key.
-    pub(super) fn prefer_indexes(&mut self) -> SqlResult<()> {
+    pub(super) fn force_index_scans(&mut self) -> SqlResult<()> {
         self.sql.execute(PLANNER_SETTINGS)
     }
 
     /// Begins a transaction with `query`, in one round trip, and returns the number that it selects. The query must
     /// return one row, and have no parameters other than `$1` and `numbers`.
-    pub(super) fn begin_with_query(&mut self, query: &str, numbers: &[u64]) -> SqlResult<Option<u64>> {
+    pub(super) fn begin_transaction_with_query(&mut self, query: &str, numbers: &[u64]) -> SqlResult<Option<u64>> {
         let values = std::iter::once(self.id).chain(numbers.iter().map(|number| number.cast_signed()));
         let inline = |query: String, (value, index)| query.replace(&format!("${index}"), &format!("'{value}'::bigint"));
         let query = values.zip(1..).fold(query.to_owned(), inline);
@@ -283,7 +301,9 @@ impl StoreConnection {
         let columns: Vec<_> = last.iter().map(|(_, rows)| SqlColumn::from_rows(rows)).collect();
         let statements = last.iter().zip(&columns);
         let statements: Vec<_> = statements
-            .map(|((text, _), columns)| (&**text, parameters(&self.id, columns, SqlColumn::array_parameter)))
+            .map(|((text, _), columns)| {
+                (&**text, parameters_with_store_id(&self.id, columns, SqlColumn::array_parameter))
+            })
             .collect();
         self.sql.restart_timeout();
         self.sql.commit_transaction(&statements)
@@ -311,19 +331,19 @@ impl RowReader for Row {
     type Error = SqlError;
 
     fn optional_number(&self, column: &str) -> SqlResult<Option<u64>> {
-        let number: Option<i64> = self.try_get(column).map_err(|_| Self::invalid(column))?;
+        let number: Option<i64> = self.try_get(column).map_err(|_| Self::invalid_column_error(column))?;
         Ok(number.map(i64::cast_unsigned))
     }
 
     fn optional_bytes(&self, column: &str) -> SqlResult<Option<&[u8]>> {
-        self.try_get(column).map_err(|_| Self::invalid(column))
+        self.try_get(column).map_err(|_| Self::invalid_column_error(column))
     }
 
-    fn real(&self, column: &str) -> SqlResult<f64> {
-        self.try_get(column).map_err(|_| Self::invalid(column))
+    fn read_f64(&self, column: &str) -> SqlResult<f64> {
+        self.try_get(column).map_err(|_| Self::invalid_column_error(column))
     }
 
-    fn invalid(column: &str) -> SqlError {
+    fn invalid_column_error(column: &str) -> SqlError {
         SqlError::Failed(format!("the column {column} has an invalid value; check whether another program changed it"))
     }
 }

@@ -4,11 +4,11 @@ use std::collections::BinaryHeap;
 
 use tokio_postgres::Row;
 
-use super::changes::ChangeKind;
+use super::change_statements::ChangeKind;
 use super::connection::{SqlCell, StoreConnection, cells};
 use crate::store::backend::{DeadLetterCount, ack_matches_dead_letter};
-use crate::store::decode::RowReader;
 use crate::store::error::SqlResult;
+use crate::store::row_reader::RowReader;
 
 /// The numbers of dead letters. A transaction changes a copy, which replaces the original after the commit.
 #[derive(Debug, Clone)]
@@ -34,7 +34,12 @@ impl DeadLetterTally {
     }
 
     /// Handles the rows that a statement of `kind` has returned.
-    pub(super) fn record(&mut self, connection: &mut StoreConnection, kind: ChangeKind, rows: &[Row]) -> SqlResult<()> {
+    pub(super) fn apply_statement_result(
+        &mut self,
+        connection: &mut StoreConnection,
+        kind: ChangeKind,
+        rows: &[Row],
+    ) -> SqlResult<()> {
         match kind {
             ChangeKind::SaveDeadLetter => self.count.held += rows.len() as u64,
             ChangeKind::DropDeadLetter => self.count.held = self.count.held.saturating_sub(rows.len() as u64),
@@ -45,7 +50,7 @@ impl DeadLetterTally {
                         ids.push(cells![row.bytes("id")?]);
                     }
                 }
-                let deleted = delete(connection, &ids)?;
+                let deleted = delete_dead_letters_by_id(connection, &ids)?;
                 self.count.held = self.count.held.saturating_sub(deleted);
                 self.count.acknowledged += deleted;
             }
@@ -55,16 +60,18 @@ impl DeadLetterTally {
     }
 
     /// Deletes the dead letters above the limit, always the oldest of the session that has the most.
-    pub(super) fn evict(&mut self, connection: &mut StoreConnection) -> SqlResult<()> {
+    pub(super) fn evict_over_limit(&mut self, connection: &mut StoreConnection) -> SqlResult<()> {
         let excess = self.count.held.saturating_sub(self.max);
         if excess == 0 {
             return Ok(());
         }
         let largest = "SELECT * FROM delivery_dead_letter_count WHERE store = $1 ORDER BY letters DESC LIMIT $2";
-        let owners = connection.run(largest, cells![excess])?;
+        let owners = connection.run_statement(largest, cells![excess])?;
         let counts: Vec<u64> = owners.iter().map(|owner| owner.number("letters")).collect::<SqlResult<_>>()?;
         let mut quotas = Vec::new();
-        for (owner, quota) in owners.iter().zip(eviction_quotas(&counts, excess)).filter(|(_, quota)| *quota > 0) {
+        for (owner, quota) in
+            owners.iter().zip(eviction_counts_per_session(&counts, excess)).filter(|(_, quota)| *quota > 0)
+        {
             quotas.push(cells![owner.bytes("session")?, owner.bytes("tenant")?, quota]);
             self.last_evicted = owner.text("session")?;
         }
@@ -75,7 +82,7 @@ impl DeadLetterTally {
                               ORDER BY id LIMIT e.quota
                           ) oldest
                       )) RETURNING store";
-        let deleted = connection.run_for_rows(oldest, &quotas)?.len() as u64;
+        let deleted = connection.run_with_column_arrays(oldest, &quotas)?.len() as u64;
         self.count.held -= deleted;
         self.count.evictions += deleted;
         Ok(())
@@ -83,7 +90,7 @@ impl DeadLetterTally {
 }
 
 /// Returns how many dead letters each session loses if `excess` are taken, one at a time, from whichever has the most.
-fn eviction_quotas(counts: &[u64], excess: u64) -> Vec<u64> {
+fn eviction_counts_per_session(counts: &[u64], excess: u64) -> Vec<u64> {
     let mut quotas = vec![0; counts.len()];
     let mut remaining: BinaryHeap<(u64, usize)> = counts.iter().copied().zip(0..).collect();
     for _ in 0..excess {
@@ -95,10 +102,10 @@ fn eviction_quotas(counts: &[u64], excess: u64) -> Vec<u64> {
 }
 
 /// Deletes dead letters by id, and returns how many there were.
-pub(super) fn delete(connection: &mut StoreConnection, ids: &[Vec<SqlCell<'_>>]) -> SqlResult<u64> {
+pub(super) fn delete_dead_letters_by_id(connection: &mut StoreConnection, ids: &[Vec<SqlCell<'_>>]) -> SqlResult<u64> {
     let mut deleted = 0;
     for statement in ChangeKind::DropDeadLetter.statements() {
-        deleted += connection.run_for_rows(&statement, ids)?.len() as u64;
+        deleted += connection.run_with_column_arrays(&statement, ids)?.len() as u64;
     }
     Ok(deleted)
 }
@@ -108,9 +115,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn eviction_levels_the_largest_sessions() {
-        assert_eq!(eviction_quotas(&[10, 7, 2], 3), [3, 0, 0]);
-        assert_eq!(eviction_quotas(&[10, 7, 2], 7), [5, 2, 0]);
-        assert_eq!(eviction_quotas(&[2, 1], 9), [2, 1]);
+    fn eviction_takes_from_the_sessions_with_the_most_dead_letters_first() {
+        assert_eq!(eviction_counts_per_session(&[10, 7, 2], 3), [3, 0, 0]);
+        assert_eq!(eviction_counts_per_session(&[10, 7, 2], 7), [5, 2, 0]);
+        assert_eq!(eviction_counts_per_session(&[2, 1], 9), [2, 1]);
     }
 }

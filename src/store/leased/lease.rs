@@ -9,8 +9,8 @@ use uuid::Uuid;
 
 use super::connection::{DURABLY, StoreConnection, StoreLocation, cells};
 use crate::base::time::whole_ms;
-use crate::store::decode::RowReader;
 use crate::store::error::{SqlError, SqlResult};
+use crate::store::row_reader::RowReader;
 
 /// The timeout for logging in and creating the tables.
 const SETUP_TIME: Duration = Duration::from_secs(5);
@@ -45,7 +45,7 @@ pub(crate) struct LeaseGrant {
 
 impl LeaseGrant {
     /// Returns how often the lease has been taken, including this time.
-    pub(crate) const fn term(&self) -> u64 {
+    pub(crate) const fn term_number(&self) -> u64 {
         self.term
     }
 }
@@ -74,28 +74,29 @@ impl StoreLease {
             time,
             routes_devices,
             has_sessions: true,
-            instance: random(),
+            instance: random_u64(),
             is_prepared: false,
         })
     }
 
     /// Sets whether the store holds sessions. If not, the relay uses only the lease's tables.
-    pub(crate) fn with_sessions(self, has_sessions: bool) -> Self {
+    pub(crate) fn with_sessions_enabled(self, has_sessions: bool) -> Self {
         Self { has_sessions, ..self }
     }
 
     /// Logs in and checks the schema version, privileges and settings, without changing anything. Returns warnings.
-    pub(crate) fn check(&mut self) -> SqlResult<Vec<String>> {
+    pub(crate) fn check_database(&mut self) -> SqlResult<Vec<String>> {
         let Self { connection, location, has_sessions, .. } = self;
-        let warnings = connection.with_timeout(SETUP_TIME, |connection| connection.inspect(location, *has_sessions))?;
+        let warnings = connection
+            .with_timeout(SETUP_TIME, |connection| connection.check_privileges_and_settings(location, *has_sessions))?;
         Ok(warnings.iter().map(|warning| format!("in the database at {}, {warning}", location.variable)).collect())
     }
 
     /// Checks the database and creates the tables and the store, unless that has been done.
-    pub(crate) fn prepare(&mut self) -> SqlResult<()> {
+    pub(crate) fn check_and_create_tables(&mut self) -> SqlResult<()> {
         if !self.is_prepared {
-            let warnings = self.check()?;
-            self.connection.with_timeout(SETUP_TIME, StoreConnection::create)?;
+            let warnings = self.check_database()?;
+            self.connection.with_timeout(SETUP_TIME, StoreConnection::create_tables_and_store_if_missing)?;
             warnings.iter().for_each(|warning| warn!("{warning}"));
             self.is_prepared = true;
         }
@@ -104,7 +105,7 @@ impl StoreLease {
 
     /// Reads the lease. Also returns whether this process may take it.
     pub(crate) fn read_state(&mut self) -> SqlResult<(LeaseSnapshot, bool)> {
-        self.prepare()?;
+        self.check_and_create_tables()?;
         let (state, instance) =
             self.connection.with_timeout((self.time / 3).clamp(CHECK_TIME_MIN, SETUP_TIME), read_lease)?;
         let is_available = state.address.is_none() || instance == Some(self.instance);
@@ -113,11 +114,11 @@ impl StoreLease {
 
     /// Takes the lease unless another process holds it.
     pub(crate) fn acquire(&mut self, address: &str) -> SqlResult<Option<LeaseGrant>> {
-        self.prepare()?;
+        self.check_and_create_tables()?;
         if self.routes_devices {
             self.check_no_other_device_store()?;
         }
-        let holder = random();
+        let holder = random_u64();
         let take = format!(
             "UPDATE delivery_store
                     SET term = term + 1, instance = $2, holder = $3, address = $4, routes_devices = ($5 = 1),
@@ -134,9 +135,9 @@ impl StoreLease {
     }
 
     /// Shows other relays that the holder has loaded the store and serves it.
-    pub(crate) fn announce_loaded(&mut self, grant: &LeaseGrant) -> SqlResult<()> {
+    pub(crate) fn announce_store_loaded(&mut self, grant: &LeaseGrant) -> SqlResult<()> {
         let announce = "UPDATE delivery_store SET address = $3 WHERE id = $1 AND holder = $2";
-        self.connection.run(announce, cells![grant.holder, &*grant.address]).map(drop)
+        self.connection.run_statement(announce, cells![grant.holder, &*grant.address]).map(drop)
     }
 
     /// Fails while the relay of another store routes devices. A unique index settles a race between two stores.
@@ -147,7 +148,7 @@ impl StoreLease {
                      )
                      SELECT convert_to(name, 'UTF8') AS name FROM delivery_store
                      WHERE id <> $1 AND routes_devices AND expires_at > statement_timestamp()";
-        let Some(row) = self.connection.run(other, Vec::new())?.pop() else { return Ok(()) };
+        let Some(row) = self.connection.run_statement(other, Vec::new())?.pop() else { return Ok(()) };
         Err(SqlError::Failed(format!(
             "the store {:?} already routes the devices; set AEP_DEVICE_FAILOVER for one store only",
             row.text("name")?
@@ -168,7 +169,7 @@ impl StoreLease {
     /// Lets another process take the lease at once.
     pub(crate) fn release(&mut self, grant: &LeaseGrant) -> SqlResult<()> {
         let release = "UPDATE delivery_store SET holder = NULL, expires_at = DEFAULT WHERE id = $1 AND holder = $2";
-        self.connection.run(release, cells![grant.holder]).map(drop)
+        self.connection.run_statement(release, cells![grant.holder]).map(drop)
     }
 }
 
@@ -178,7 +179,7 @@ pub(super) fn read_lease(connection: &mut StoreConnection) -> SqlResult<(LeaseSn
                         greatest(0, ceil(1000 * extract(epoch FROM expires_at - clock_timestamp())))::bigint AS ms
                  FROM delivery_store WHERE id = $1";
     let deleted = || SqlError::Failed("the store was deleted from delivery_store; restart the relay".to_owned());
-    let row = connection.run(query, Vec::new())?.pop().ok_or_else(deleted)?;
+    let row = connection.run_statement(query, Vec::new())?.pop().ok_or_else(deleted)?;
     let remaining = Duration::from_millis(row.number("ms")?);
     let address = row.optional_text("address")?.filter(|_| !remaining.is_zero());
     let loading = address.as_deref().and_then(|address| address.strip_suffix(LOADING)).map(str::to_owned);
@@ -187,7 +188,7 @@ pub(super) fn read_lease(connection: &mut StoreConnection) -> SqlResult<(LeaseSn
     Ok((LeaseSnapshot { term: row.number("term")?, address, remaining, is_loading }, row.optional_number("instance")?))
 }
 
-fn random() -> u64 {
+fn random_u64() -> u64 {
     let (high, low) = Uuid::new_v4().as_u64_pair();
     high ^ low
 }

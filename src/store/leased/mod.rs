@@ -6,20 +6,20 @@
 //! | `connection.rs` | Runs statements for one named store |
 //! | `lease.rs` | Takes, renews and releases the lease |
 //! | `backend.rs` | Commits under the lease, and resolves commits whose outcome is unknown |
-//! | `batch.rs`, `changes.rs` | Turn a commit's edits into a few statements |
+//! | `edit_batch.rs`, `change_statements.rs` | Turn a commit's edits into a few statements |
 //! | `dead_letters.rs`, `read.rs` | Dead letters, queries and recovery |
-//! | `offline.rs`, `copy.rs` | Access for commands, without the lease |
+//! | `access_without_lease.rs`, `sqlite_import.rs` | Access for commands, without the lease |
 
+mod access_without_lease;
 mod backend;
-mod batch;
-mod changes;
+mod change_statements;
 mod connection;
-mod copy;
 mod dead_letters;
+mod edit_batch;
 mod lease;
-mod offline;
 mod read;
 mod schema;
+mod sqlite_import;
 #[cfg(test)]
 pub(super) mod tests;
 
@@ -39,9 +39,9 @@ use crate::ops::metrics::CoreMetrics;
 use backend::PostgresBackend;
 
 pub(crate) use super::error::SqlError;
+pub(crate) use access_without_lease::OfflineStore;
 pub(crate) use connection::StoreLocation;
 pub(crate) use lease::{LeaseGrant, LeaseSnapshot, StoreLease};
-pub(crate) use offline::OfflineStore;
 
 /// A store that this relay may write for one term of the lease.
 pub(crate) struct LeasedStore {
@@ -61,22 +61,22 @@ impl LeasedStore {
         })
     }
 
-    pub(crate) fn handle(&self) -> StoreHandle {
+    pub(crate) fn store_handle(&self) -> StoreHandle {
         self.handle.clone()
     }
 
     /// Loads everything but the pending deliveries, and reserves each session's next `sequence_block` sequences.
-    pub(crate) fn recover(
+    pub(crate) fn recover_sessions_and_state(
         &mut self,
         sequence_block: u64,
         recent_max: usize,
     ) -> Result<(RecoveredSessions, RecoveredState), Box<dyn Error>> {
-        Ok((self.backend.recover(sequence_block)?, self.backend.load_state(recent_max)?))
+        Ok((self.backend.recover_sessions(sequence_block)?, self.backend.load_state(recent_max)?))
     }
 
     /// Passes every pending delivery to `take`, ordered by session and sequence.
-    pub(crate) fn for_each_pending(&mut self, take: &mut dyn FnMut(PendingRow)) -> Result<(), Box<dyn Error>> {
-        self.backend.for_each_pending(take)
+    pub(crate) fn for_each_pending_delivery(&mut self, take: &mut dyn FnMut(PendingRow)) -> Result<(), Box<dyn Error>> {
+        self.backend.for_each_pending_delivery(take)
     }
 
     /// Serves the handles on the calling thread, until they are all dropped or the term ends. Calls `on_ready` first.

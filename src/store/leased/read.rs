@@ -2,11 +2,11 @@
 
 use super::connection::{SqlCell, StoreConnection, cells};
 use crate::store::RecoveredSessions;
-use crate::store::decode::{FromRow, RowReader};
 use crate::store::error::SqlResult;
 use crate::store::query::{SessionDeadLetterQuery, StoreQuery};
 use crate::store::recent_events::RecentEventsRow;
 use crate::store::recovered_state::RecoveredState;
+use crate::store::row_reader::{FromRow, RowReader};
 use crate::store::rows::{DeliveryQuery, PendingRow, QueryResult};
 
 /// The most rows that one page examines.
@@ -20,7 +20,7 @@ const EVENT_WEIGHT: &str = "length(event_id) + length(posted)";
 const LETTER_WEIGHT: &str = "length(id) + length(session) + coalesce(length(tenant), 0) + length(subscription_id) \
                              + length(event_id) + length(payload)";
 
-pub(super) fn query(connection: &mut StoreConnection, query: &StoreQuery) -> SqlResult<QueryResult> {
+pub(super) fn run_store_query(connection: &mut StoreConnection, query: &StoreQuery) -> SqlResult<QueryResult> {
     match query {
         StoreQuery::Released(question) => run_delivery_query(connection, question),
         StoreQuery::SessionLetters(SessionDeadLetterQuery { session, tenant, after, limit, bytes_max }) => {
@@ -115,7 +115,7 @@ fn query_page<T: FromRow>(
     );
     let limit = limit.min(PAGE_ROWS_MAX);
     let bounds = cells![limit as u64 + 1, (bytes_max as u64).min(i64::MAX.cast_unsigned())];
-    let rows = connection.run(&query, [bounds, values].concat())?;
+    let rows = connection.run_statement(&query, [bounds, values].concat())?;
     let found: usize = rows.first().map_or(Ok(0), |row| row.number("found"))?;
     let rows: Vec<T> = rows.iter().take(limit).map(T::from_row).collect::<SqlResult<_>>()?;
     let more = found > rows.len();
@@ -132,7 +132,10 @@ pub(super) fn load_sessions(connection: &mut StoreConnection) -> SqlResult<Recov
 }
 
 /// Returns the sessions that have rows in `table` but no longer exist. Reads one index entry per session.
-pub(super) fn missing_sessions(connection: &mut StoreConnection, table: &str) -> SqlResult<Vec<u64>> {
+pub(super) fn deleted_sessions_with_leftover_rows(
+    connection: &mut StoreConnection,
+    table: &str,
+) -> SqlResult<Vec<u64>> {
     let query = format!(
         "WITH RECURSIVE owner (session) AS (
              SELECT min(session) FROM {table} WHERE store = $1
@@ -143,14 +146,17 @@ pub(super) fn missing_sessions(connection: &mut StoreConnection, table: &str) ->
          SELECT session FROM owner WHERE session IS NOT NULL
          EXCEPT SELECT incarnation FROM delivery_session WHERE store = $1"
     );
-    connection.run(&query, Vec::new())?.iter().map(|row| row.number("session")).collect()
+    connection.run_statement(&query, Vec::new())?.iter().map(|row| row.number("session")).collect()
 }
 
 /// Passes every pending delivery to `take`, ordered by session and sequence.
-pub(super) fn for_each_pending(connection: &mut StoreConnection, take: &mut dyn FnMut(PendingRow)) -> SqlResult<()> {
+pub(super) fn for_each_pending_delivery(
+    connection: &mut StoreConnection,
+    take: &mut dyn FnMut(PendingRow),
+) -> SqlResult<()> {
     let query = "SELECT * FROM delivery_pending WHERE store = $1 AND (session, sequence, subscription) > ($2, $3, $4)
                  ORDER BY session, sequence, subscription LIMIT $5";
-    connection.prefer_indexes()?;
+    connection.force_index_scans()?;
     let mut after = [SqlCell::Number(Some(i64::MIN)); 3];
     loop {
         let rows: Vec<PendingRow> = connection.query_all(query, [after.to_vec(), cells![LOADED_ROWS]].concat())?;
@@ -190,13 +196,13 @@ fn load_recent_events(connection: &mut StoreConnection, events_max: usize) -> Sq
     let mut events = 0;
     let mut before = i64::MAX.cast_unsigned();
     while events < events_max {
-        let rows = connection.run(query, cells![before, LOADED_ROWS.div_ceil(10)])?;
+        let rows = connection.run_statement(query, cells![before, LOADED_ROWS.div_ceil(10)])?;
         let Some(last) = rows.last() else { break };
         before = last.number("id")?;
         for row in &rows {
             if events < events_max {
                 let row = RecentEventsRow::from_row(row)?;
-                events += row.events().len();
+                events += row.sessions_and_fingerprints().len();
                 loaded.push(row);
             }
         }

@@ -5,10 +5,10 @@
 
 use tokio_postgres::types::Type;
 
-use crate::store::decode::RowReader;
 use crate::store::error::{SqlError, SqlResult};
 use crate::store::postgres::PostgresEngine;
-use crate::store::postgres::inspect::{TableUse, migration_error};
+use crate::store::postgres::privilege_and_setting_checks::{TableUse, migration_error};
+use crate::store::row_reader::RowReader;
 
 /// Each step leads to the next schema version.
 const MIGRATIONS: &[&str] = &["
@@ -179,7 +179,7 @@ pub(super) const LEASE_TABLES: &[TableUse] = TABLES.split_at(3).0;
 const LOCK: &str = "SELECT pg_advisory_xact_lock(x'6165702d7461736b'::bigint)";
 
 /// Returns the schema version, which is 0 if there are no tables. Fails if it is newer than this program.
-pub(super) fn version(sql: &mut PostgresEngine) -> SqlResult<usize> {
+pub(super) fn schema_version(sql: &mut PostgresEngine) -> SqlResult<usize> {
     if sql.query("SELECT WHERE to_regclass('delivery_schema') IS NOT NULL", &[])?.is_empty() {
         return Ok(0);
     }
@@ -196,22 +196,22 @@ pub(super) fn version(sql: &mut PostgresEngine) -> SqlResult<usize> {
 
 /// Creates or upgrades the tables. A current schema needs no DDL, so a role without the CREATE privilege can use it.
 pub(super) fn migrate(sql: &mut PostgresEngine) -> SqlResult<()> {
-    if version(sql)? == MIGRATIONS.len() {
+    if schema_version(sql)? == MIGRATIONS.len() {
         return Ok(());
     }
     sql.begin_transaction(LOCK)?;
-    let done = apply_steps(sql).and_then(|()| sql.commit_transaction(&[]));
+    let done = apply_pending_migrations(sql).and_then(|()| sql.commit_transaction(&[]));
     done.inspect_err(|_| sql.roll_back_transaction()).map_err(migration_error)
 }
 
 /// Fails if [`migrate`] would be refused. Changes nothing.
-pub(super) fn check_migration(sql: &mut PostgresEngine) -> SqlResult<()> {
-    if version(sql)? == MIGRATIONS.len() { Ok(()) } else { sql.check_migration(TABLES) }
+pub(super) fn check_migration_allowed(sql: &mut PostgresEngine) -> SqlResult<()> {
+    if schema_version(sql)? == MIGRATIONS.len() { Ok(()) } else { sql.check_migration_privileges(TABLES) }
 }
 
-fn apply_steps(sql: &mut PostgresEngine) -> SqlResult<()> {
+fn apply_pending_migrations(sql: &mut PostgresEngine) -> SqlResult<()> {
     sql.execute("CREATE TABLE IF NOT EXISTS delivery_schema (version bigint PRIMARY KEY)")?;
-    for (step, next) in MIGRATIONS.iter().zip(1_i64..).skip(version(sql)?) {
+    for (step, next) in MIGRATIONS.iter().zip(1_i64..).skip(schema_version(sql)?) {
         sql.execute(step)?;
         sql.query("INSERT INTO delivery_schema VALUES ($1)", &[(&next, Type::INT8)])?;
     }

@@ -35,27 +35,27 @@ impl ScratchStore {
 
     /// Opens the default store as a new process does once the lease has expired.
     pub(in crate::store) fn take_over(&self, dead_letters_max: u64) -> PostgresBackend {
-        let mut lease = self.lease("default", false);
+        let mut lease = self.prepared_lease("default", false);
         self.expire_lease();
-        open(&lease.acquire("new").unwrap().unwrap(), dead_letters_max)
+        open_backend(&lease.acquire("new").unwrap().unwrap(), dead_letters_max)
     }
 
-    fn lease(&self, name: &str, routes_devices: bool) -> StoreLease {
+    fn prepared_lease(&self, name: &str, routes_devices: bool) -> StoreLease {
         let mut lease = StoreLease::new(self.location(name), LEASE_TIME, routes_devices).unwrap();
-        lease.prepare().unwrap();
+        lease.check_and_create_tables().unwrap();
         lease
     }
 
-    fn run(&self, statements: &str) {
+    fn execute_sql(&self, statements: &str) {
         self.0.connect().execute(statements).unwrap();
     }
 
     fn expire_lease(&self) {
-        self.run("UPDATE delivery_store SET expires_at = now()");
+        self.execute_sql("UPDATE delivery_store SET expires_at = now()");
     }
 }
 
-fn open(grant: &LeaseGrant, dead_letters_max: u64) -> PostgresBackend {
+fn open_backend(grant: &LeaseGrant, dead_letters_max: u64) -> PostgresBackend {
     PostgresBackend::open(grant, Arc::new(LeaseTerm::new(1, Deadline(u64::MAX))), dead_letters_max).unwrap()
 }
 
@@ -63,16 +63,16 @@ fn save_session(store: &mut PostgresBackend, incarnation: u64) -> Result<(), Str
     store.write([Edit::SaveSession(session_row(incarnation))].iter(), &[]).map_err(|error| error.to_string())
 }
 
-fn stored_incarnations(store: &mut PostgresBackend) -> Vec<u64> {
-    store.recover(0).unwrap().sessions.iter().map(|row| row.incarnation).collect()
+fn stored_session_incarnations(store: &mut PostgresBackend) -> Vec<u64> {
+    store.recover_sessions(0).unwrap().sessions.iter().map(|row| row.incarnation).collect()
 }
 
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn a_lease_has_one_holder_until_it_is_released_or_expires() {
     let store = ScratchStore::new();
-    let mut first = store.lease("default", false);
-    let mut second = store.lease("default", false);
+    let mut first = store.prepared_lease("default", false);
+    let mut second = store.prepared_lease("default", false);
     let grant = first.acquire("a").unwrap().unwrap();
     assert!(second.acquire("b").unwrap().is_none() && first.renew(&grant, true).unwrap());
     let (state, is_available) = second.read_state().unwrap();
@@ -86,17 +86,17 @@ fn a_lease_has_one_holder_until_it_is_released_or_expires() {
     assert!(first.acquire("a").unwrap().is_none(), "a late release must not end the next term");
 
     store.expire_lease();
-    assert_eq!(first.acquire("a").unwrap().unwrap().term(), 3);
+    assert_eq!(first.acquire("a").unwrap().unwrap().term_number(), 3);
     assert!(!second.renew(&taken, true).unwrap());
     assert!(first.acquire("a").unwrap().is_some(), "a process need not wait for its own lease");
 }
 
 #[test]
 #[ignore = "needs PostgreSQL"]
-fn a_holder_counts_as_loading_until_it_announces_or_renews_as_loaded() {
+fn a_lease_holder_is_shown_as_loading_until_it_reports_the_store_as_loaded() {
     let store = ScratchStore::new();
-    let mut holder = store.lease("default", false);
-    let mut standby = store.lease("default", false);
+    let mut holder = store.prepared_lease("default", false);
+    let mut standby = store.prepared_lease("default", false);
     let mut is_loading = || {
         let (state, is_available) = standby.read_state().unwrap();
         assert_eq!((state.address.as_deref(), is_available), (Some("a"), false));
@@ -104,7 +104,7 @@ fn a_holder_counts_as_loading_until_it_announces_or_renews_as_loaded() {
     };
     let grant = holder.acquire("a").unwrap().unwrap();
     assert!(holder.renew(&grant, false).unwrap() && is_loading());
-    holder.announce_loaded(&grant).unwrap();
+    holder.announce_store_loaded(&grant).unwrap();
     assert!(!is_loading());
     let grant = holder.acquire("a").unwrap().unwrap();
     assert!(is_loading() && holder.renew(&grant, true).unwrap() && !is_loading());
@@ -118,8 +118,8 @@ fn a_standby_with_a_short_lease_reconnects_although_logging_in_is_slow() {
     let name = uuid::Uuid::new_v4().simple();
     location.url += &format!("%20-cpost_auth_delay%3D1&application_name={name}");
     let mut lease = StoreLease::new(location, Duration::from_secs(1), false).unwrap();
-    lease.prepare().unwrap();
-    store.run(&format!(
+    lease.check_and_create_tables().unwrap();
+    store.execute_sql(&format!(
         "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE application_name = '{name}'"
     ));
     assert!(lease.read_state().unwrap().1);
@@ -129,7 +129,7 @@ fn a_standby_with_a_short_lease_reconnects_although_logging_in_is_slow() {
 #[ignore = "needs PostgreSQL"]
 fn the_privilege_check_covers_every_table() {
     let store = ScratchStore::new();
-    drop(store.lease("default", false));
+    drop(store.prepared_lease("default", false));
     let query = "SELECT tablename::text FROM pg_tables WHERE schemaname = current_schema()";
     let tables: BTreeSet<String> = store.0.connect().query(query, &[]).unwrap().iter().map(|row| row.get(0)).collect();
     assert_eq!(tables, super::schema::TABLES.iter().map(|(name, _)| (*name).to_owned()).collect());
@@ -140,7 +140,8 @@ fn the_privilege_check_covers_every_table() {
 fn relays_that_start_together_create_the_tables_once_and_one_gets_the_lease() {
     let store = ScratchStore::new();
     let holders = std::thread::scope(|scope| {
-        let relays = [(); 6].map(|()| scope.spawn(|| store.lease("default", false).acquire("a").unwrap().is_some()));
+        let relays =
+            [(); 6].map(|()| scope.spawn(|| store.prepared_lease("default", false).acquire("a").unwrap().is_some()));
         relays.into_iter().map(|relay| usize::from(relay.join().unwrap())).sum::<usize>()
     });
     assert_eq!(holders, 1);
@@ -153,9 +154,9 @@ fn an_earlier_holder_cannot_commit_after_a_takeover() {
     let mut paused = store.take_over(9);
     save_session(&mut paused, 1).unwrap();
     let mut active = store.take_over(9);
-    assert!(save_session(&mut paused, 2).is_err() && paused.has_closed());
+    assert!(save_session(&mut paused, 2).is_err() && paused.has_lost_lease());
     save_session(&mut active, 3).unwrap();
-    assert_eq!(stored_incarnations(&mut active), [1, 3]);
+    assert_eq!(stored_session_incarnations(&mut active), [1, 3]);
 }
 
 #[test]
@@ -164,7 +165,7 @@ fn a_commit_fails_once_the_lease_has_expired() {
     let store = ScratchStore::new();
     let mut backend = store.take_over(9);
     store.expire_lease();
-    assert!(save_session(&mut backend, 1).is_err() && backend.has_closed());
+    assert!(save_session(&mut backend, 1).is_err() && backend.has_lost_lease());
 }
 
 #[test]
@@ -185,8 +186,8 @@ fn lease_term_ends_when_the_database_has_lost_commits() {
     let store = ScratchStore::new();
     let mut backend = store.take_over(9);
     save_session(&mut backend, 1).unwrap();
-    store.run("UPDATE delivery_commit SET number = previous; DELETE FROM delivery_session");
-    assert!(save_session(&mut backend, 2).is_err() && backend.has_closed());
+    store.execute_sql("UPDATE delivery_commit SET number = previous; DELETE FROM delivery_session");
+    assert!(save_session(&mut backend, 2).is_err() && backend.has_lost_lease());
 }
 
 #[test]
@@ -194,34 +195,34 @@ fn lease_term_ends_when_the_database_has_lost_commits() {
 fn rejected_commit_writes_nothing_and_keeps_the_lease() {
     let store = ScratchStore::new();
     let mut backend = store.take_over(9);
-    store.run("ALTER TABLE delivery_session ADD CHECK (incarnation <> 2)");
+    store.execute_sql("ALTER TABLE delivery_session ADD CHECK (incarnation <> 2)");
     let edits = [
         Edit::SaveSession(session_row(1)),
         Edit::EndSession(1),
         Edit::SaveSession(session_row(1)),
         Edit::SaveSession(session_row(2)),
     ];
-    assert!(backend.write(edits.iter(), &[]).is_err() && !backend.has_closed());
+    assert!(backend.write(edits.iter(), &[]).is_err() && !backend.has_lost_lease());
     save_session(&mut backend, 3).unwrap();
-    assert_eq!(stored_incarnations(&mut backend), [3]);
+    assert_eq!(stored_session_incarnations(&mut backend), [3]);
 }
 
 #[test]
 #[ignore = "needs PostgreSQL"]
-fn a_holder_that_cannot_reconnect_gives_up_its_term() {
+fn a_lease_holder_that_cannot_reconnect_ends_its_lease_term() {
     let store = ScratchStore::new();
     let role = format!("aep_{}", uuid::Uuid::new_v4().simple());
-    store.run(&format!("CREATE ROLE {role} LOGIN SUPERUSER PASSWORD '{role}'"));
-    let mut grant = store.lease("default", false).acquire("a").unwrap().unwrap();
+    store.execute_sql(&format!("CREATE ROLE {role} LOGIN SUPERUSER PASSWORD '{role}'"));
+    let mut grant = store.prepared_lease("default", false).acquire("a").unwrap().unwrap();
     grant.location.url += &format!("&user={role}&password={role}");
     grant.lease_time = Duration::from_millis(300);
-    let mut backend = open(&grant, 9);
+    let mut backend = open_backend(&grant, 9);
     save_session(&mut backend, 1).unwrap();
-    store.run(&format!("ALTER ROLE {role} NOLOGIN"));
-    store.run(&format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{role}'"));
+    store.execute_sql(&format!("ALTER ROLE {role} NOLOGIN"));
+    store.execute_sql(&format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{role}'"));
     // The server process may commit once more before it handles the signal.
-    assert!((2..1000).any(|incarnation| save_session(&mut backend, incarnation).is_err()) && backend.has_closed());
-    store.run(&format!("DROP ROLE {role}"));
+    assert!((2..1000).any(|incarnation| save_session(&mut backend, incarnation).is_err()) && backend.has_lost_lease());
+    store.execute_sql(&format!("DROP ROLE {role}"));
 }
 
 #[test]
@@ -234,15 +235,15 @@ fn an_ack_is_not_confirmed_ahead_of_a_failed_earlier_change() {
     let answer = move |_, answer| sender.send(answer).unwrap();
     let worker = StoreWorker::new(store.take_over(9), queue, handle.health(), Arc::default(), answer);
     let thread = std::thread::spawn(move || worker.run());
-    store.run("ALTER TABLE delivery_session ADD CONSTRAINT refuse CHECK (incarnation <> 1)");
+    store.execute_sql("ALTER TABLE delivery_session ADD CONSTRAINT refuse CHECK (incarnation <> 1)");
     handle.commit(CoreId(0), 1, Vec::new(), vec![Edit::SaveSession(session_row(1))]);
     assert_eq!(answers.recv().unwrap(), StoreResponse::Failed { ticket: 1 });
     handle.commit(CoreId(0), 2, Vec::new(), Vec::new());
     assert_eq!(answers.recv().unwrap(), StoreResponse::Failed { ticket: 2 });
-    store.run("ALTER TABLE delivery_session DROP CONSTRAINT refuse");
+    store.execute_sql("ALTER TABLE delivery_session DROP CONSTRAINT refuse");
     handle.commit(CoreId(0), 3, Vec::new(), Vec::new());
     assert_eq!(answers.recv().unwrap(), StoreResponse::Committed { ticket: 3 });
-    assert_eq!(stored_incarnations(&mut store.take_over(9)), [1]);
+    assert_eq!(stored_session_incarnations(&mut store.take_over(9)), [1]);
     drop(handle);
     thread.join().unwrap();
 }
@@ -251,18 +252,19 @@ fn an_ack_is_not_confirmed_ahead_of_a_failed_earlier_change() {
 #[ignore = "needs PostgreSQL"]
 fn stores_with_different_names_have_their_own_leases_and_rows() {
     let store = ScratchStore::new();
-    let mut backends = ["a", "b"].map(|name| open(&store.lease(name, false).acquire(name).unwrap().unwrap(), 9));
+    let mut backends =
+        ["a", "b"].map(|name| open_backend(&store.prepared_lease(name, false).acquire(name).unwrap().unwrap(), 9));
     backends.iter_mut().for_each(|backend| save_session(backend, 1).unwrap());
     backends[0].write([Edit::EndSession(1)].iter(), &[]).unwrap();
-    assert_eq!(backends.each_mut().map(stored_incarnations), [vec![], vec![1]]);
+    assert_eq!(backends.each_mut().map(stored_session_incarnations), [vec![], vec![1]]);
 }
 
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn only_one_store_at_a_time_routes_devices() {
     let store = ScratchStore::new();
-    let mut first = store.lease("a", true);
-    let mut second = store.lease("b", true);
+    let mut first = store.prepared_lease("a", true);
+    let mut second = store.prepared_lease("b", true);
     let grant = first.acquire("a").unwrap().unwrap();
     assert!(second.acquire("b").is_err_and(|error| error.to_string().contains(r#"store "a" already routes"#)));
     store.expire_lease();
@@ -274,9 +276,10 @@ fn only_one_store_at_a_time_routes_devices() {
 #[ignore = "needs PostgreSQL"]
 fn a_newer_schema_is_refused() {
     let store = ScratchStore::new();
-    drop(store.lease("default", false));
-    store.run("INSERT INTO delivery_schema VALUES (99)");
-    let refused = StoreLease::new(store.location("default"), LEASE_TIME, false).unwrap().prepare().unwrap_err();
+    drop(store.prepared_lease("default", false));
+    store.execute_sql("INSERT INTO delivery_schema VALUES (99)");
+    let refused =
+        StoreLease::new(store.location("default"), LEASE_TIME, false).unwrap().check_and_create_tables().unwrap_err();
     assert_eq!(
         refused.to_string(),
         "the database has schema 99, but this version supports only up to 1; upgrade aep-relay"

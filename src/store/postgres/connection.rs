@@ -47,10 +47,10 @@ impl PostgresConnection {
         // The driver applies this to each address of the host name. Leave time for a second address.
         host.connect_timeout(time * 2 / 3);
         let late = |_| SqlError::Unreachable(format!("connecting timed out after {time:.1?}"));
-        timeout(time, Self::negotiate(host, tls)).await.map_err(late)?
+        timeout(time, Self::connect_with_tls_negotiation(host, tls)).await.map_err(late)?
     }
 
-    async fn negotiate(mut host: Config, tls: &PostgresTls) -> SqlResult<Self> {
+    async fn connect_with_tls_negotiation(mut host: Config, tls: &PostgresTls) -> SqlResult<Self> {
         let connector = tls.connector().map_err(SqlError::Failed)?;
         // PostgreSQL offers no TLS on Unix sockets.
         let attempts = if matches!(host.get_hosts(), [Host::Unix(_)]) { &[SslMode::Disable] } else { tls.attempts };
@@ -87,14 +87,14 @@ impl PostgresConnection {
     }
 
     /// Runs one statement. With `prepare`, the server keeps the statement's plan for later runs.
-    pub(super) async fn run(
+    pub(super) async fn run_statement(
         &mut self,
         statement: &str,
         parameters: &[SqlParameter<'_>],
         prepare: bool,
     ) -> Result<Vec<Row>, Error> {
         let prepared = self.prepare_cached(statement, parameters, prepare).await?;
-        self.send(statement, parameters, prepared).await
+        self.query_with_optional_plan(statement, parameters, prepared).await
     }
 
     /// Sends `statements` and `COMMIT` without waiting in between. Returns the outcome of the commit, unless a
@@ -112,13 +112,13 @@ impl PostgresConnection {
         // that moment, and then COMMIT must not be queued.
         let mut replies = Vec::new();
         for ((statement, parameters), plan) in statements.iter().zip(plans) {
-            let mut reply = Box::pin(self.send(statement, parameters, plan));
+            let mut reply = Box::pin(self.query_with_optional_plan(statement, parameters, plan));
             match poll_fn(|context| Poll::Ready(reply.as_mut().poll(context))).await {
                 Poll::Ready(result) => _ = result?,
                 Poll::Pending => replies.push(reply),
             }
         }
-        let mut commit = pin!(self.run_all("COMMIT"));
+        let mut commit = pin!(self.execute_batch("COMMIT"));
         let early = poll_fn(|context| Poll::Ready(commit.as_mut().poll(context))).await;
         for reply in replies {
             reply.await?;
@@ -145,7 +145,7 @@ impl PostgresConnection {
         }))
     }
 
-    async fn send(
+    async fn query_with_optional_plan(
         &self,
         statement: &str,
         parameters: &[SqlParameter<'_>],
@@ -157,7 +157,7 @@ impl PostgresConnection {
     }
 
     /// Runs statements that have no parameters. Returns the first column of the last row, as text.
-    pub(super) async fn query_last_value(&self, statements: &str) -> Result<Option<String>, Error> {
+    pub(super) async fn query_text_of_last_row(&self, statements: &str) -> Result<Option<String>, Error> {
         let messages = self.client.simple_query(statements).await?;
         let row = messages.iter().rev().find_map(|message| match message {
             SimpleQueryMessage::Row(row) => Some(row),
@@ -167,7 +167,7 @@ impl PostgresConnection {
     }
 
     /// Runs statements that have no parameters.
-    pub(super) async fn run_all(&self, statements: &str) -> Result<(), Error> {
+    pub(super) async fn execute_batch(&self, statements: &str) -> Result<(), Error> {
         self.client.batch_execute(statements).await
     }
 

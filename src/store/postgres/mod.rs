@@ -8,7 +8,7 @@
 //! errors contain neither the password nor values from a row.
 
 mod connection;
-pub(super) mod inspect;
+pub(super) mod privilege_and_setting_checks;
 mod tls;
 mod url;
 
@@ -25,7 +25,7 @@ use uuid::Uuid;
 use self::connection::PostgresConnection;
 use self::tls::PostgresTls;
 use super::error::{SqlError, SqlResult};
-use crate::ops::renewable_file::RenewableFile;
+use crate::ops::renewable_credential_file::RenewableFile;
 
 /// Default pause after connecting has failed.
 const RETRY_TIME: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1000 });
@@ -152,7 +152,7 @@ impl PostgresEngine {
     }
 
     /// Runs `work` on the current connection, within the current deadline.
-    fn run_connected<T>(
+    fn run_on_current_connection<T>(
         &mut self,
         work: impl AsyncFnOnce(&mut PostgresConnection) -> Result<T, Error>,
     ) -> SqlResult<T> {
@@ -185,27 +185,28 @@ impl PostgresEngine {
     ) -> SqlResult<T> {
         if self.connection.is_some() {
             self.until = Instant::now() + self.time;
-            let done = self.run_connected(&work);
+            let done = self.run_on_current_connection(&work);
             if self.connection.is_some() || self.until <= Instant::now() {
                 return done;
             }
         }
         self.connection = Some(self.connect()?);
         self.until = Instant::now() + self.time;
-        self.run_connected(&work)
+        self.run_on_current_connection(&work)
     }
 
     /// Runs one statement. Outside a transaction, it may run twice.
     pub(super) fn query(&mut self, statement: &str, parameters: &[SqlParameter<'_>]) -> SqlResult<Vec<Row>> {
         let prepare = self.prepared_statements;
-        let run = async |connection: &mut PostgresConnection| connection.run(statement, parameters, prepare).await;
-        if self.is_in_transaction { self.run_connected(run) } else { self.run_with_reconnect(run) }
+        let run =
+            async |connection: &mut PostgresConnection| connection.run_statement(statement, parameters, prepare).await;
+        if self.is_in_transaction { self.run_on_current_connection(run) } else { self.run_with_reconnect(run) }
     }
 
     /// Runs statements that have no parameters. Outside a transaction, they may run twice.
     pub(super) fn execute(&mut self, statements: &str) -> SqlResult<()> {
-        let run = async |connection: &mut PostgresConnection| connection.run_all(statements).await;
-        if self.is_in_transaction { self.run_connected(run) } else { self.run_with_reconnect(run) }
+        let run = async |connection: &mut PostgresConnection| connection.execute_batch(statements).await;
+        if self.is_in_transaction { self.run_on_current_connection(run) } else { self.run_with_reconnect(run) }
     }
 
     /// Begins a transaction, and runs the statements in `setup` in the same round trip. Returns the first column of the
@@ -222,7 +223,7 @@ impl PostgresEngine {
                  SET LOCAL idle_in_transaction_session_timeout = {ms}; SET LOCAL lock_timeout = 0;
                  SET LOCAL client_min_messages = warning; {setup}"
             );
-            connection.query_last_value(&statements).await
+            connection.query_text_of_last_row(&statements).await
         };
         let value = self.run_with_reconnect(begin).inspect_err(|_| self.disconnect())?;
         self.is_in_transaction = true;
@@ -233,7 +234,8 @@ impl PostgresEngine {
     /// refused a statement and nothing was applied. After [`SqlError::Unreachable`], the outcome is unknown.
     pub(super) fn commit_transaction(&mut self, statements: &[SqlStatement<'_>]) -> SqlResult<()> {
         let prepare = self.prepared_statements;
-        let result = self.run_connected(async |connection| connection.run_and_commit(statements, prepare).await);
+        let result =
+            self.run_on_current_connection(async |connection| connection.run_and_commit(statements, prepare).await);
         self.is_in_transaction = false;
         // Some errors of COMMIT itself, such as a PANIC, can follow the write of the commit record.
         let result = result.and_then(|commit| commit.map_err(|error| SqlError::Unreachable(describe_error(&error))));
@@ -242,7 +244,7 @@ impl PostgresEngine {
 
     pub(super) fn roll_back_transaction(&mut self) {
         self.is_in_transaction = false;
-        if self.run_connected(async |connection| connection.run_all("ROLLBACK").await).is_err() {
+        if self.run_on_current_connection(async |connection| connection.execute_batch("ROLLBACK").await).is_err() {
             self.disconnect();
         }
     }

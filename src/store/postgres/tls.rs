@@ -12,7 +12,7 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootC
 use tokio_postgres::config::SslMode;
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use crate::base::text;
+use crate::base::text_encoding;
 use crate::ops::tls::parse_certificates;
 
 /// The value of `sslrootcert` that selects the operating system's CA certificates.
@@ -84,7 +84,7 @@ impl TrustedCertificates {
         let certificates = if source == SYSTEM_ROOTS {
             rustls_native_certs::load_native_certs().certs
         } else {
-            let pem = File::open(source).and_then(|file| text::read(file, ROOTS_BYTES_MAX));
+            let pem = File::open(source).and_then(|file| text_encoding::read_and_decode(file, ROOTS_BYTES_MAX));
             let pem = pem.map_err(|error| format!("cannot read sslrootcert {source:?}: {error}"))?;
             parse_certificates(pem).map_err(|problem| {
                 format!("sslrootcert {source:?} has no certificates to trust: {problem}; use your provider's CA file")

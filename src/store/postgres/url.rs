@@ -8,7 +8,7 @@ use tokio_postgres::config::Host;
 
 use super::describe_error;
 use super::tls::PostgresTls;
-use crate::ops::renewable_file::RenewableFile;
+use crate::ops::renewable_credential_file::RenewableFile;
 use crate::wire::url::form_decode;
 
 /// The settings in a database URL.
@@ -38,9 +38,13 @@ pub(super) fn parse(url: &str) -> Result<PostgresUrl, String> {
     let mut addresses = String::new();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         match pair.split_once('=') {
-            Some(("sslmode", value)) => mode = Some(decode(value)?),
-            Some(("sslrootcert", value)) => roots = Some(decode(value)?).filter(|path| !path.is_empty()),
-            Some(("login_file", value)) => login_file = Some(RenewableFile::new(decode(value)?.into())),
+            Some(("sslmode", value)) => mode = Some(percent_decode_parameter(value)?),
+            Some(("sslrootcert", value)) => {
+                roots = Some(percent_decode_parameter(value)?).filter(|path| !path.is_empty())
+            }
+            Some(("login_file", value)) => {
+                login_file = Some(RenewableFile::new(percent_decode_parameter(value)?.into()))
+            }
             Some(("prepared_statements", value)) => {
                 prepared_statements = value.parse().map_err(|_| "prepared_statements must be true or false")?;
             }
@@ -60,7 +64,7 @@ pub(super) fn parse(url: &str) -> Result<PostgresUrl, String> {
     })
 }
 
-fn decode(value: &str) -> Result<String, &'static str> {
+fn percent_decode_parameter(value: &str) -> Result<String, &'static str> {
     // Unlike in a form, `+` does not mean a space here.
     form_decode(&value.replace('+', "%2B"))
         .map(String::from)

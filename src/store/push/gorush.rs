@@ -9,7 +9,7 @@ use serde::Deserialize;
 use ureq::{Agent, SendBody};
 
 use super::{PushBatch, REQUESTS_MAX, notification};
-use crate::ops::https;
+use crate::ops::https_client_tls;
 use crate::store::accounts::rows::PushToken;
 
 /// Lower-case parts of the errors with which APNs and FCM report a token that will never work again.
@@ -131,13 +131,13 @@ impl Gorush {
         let mut config = Agent::config_builder().proxy(None).max_redirects(0).http_status_as_error(false);
         config = config.max_idle_connections(REQUESTS_MAX).max_idle_connections_per_host(REQUESTS_MAX);
         if server.starts_with("https://") {
-            config = config.tls_config(https::tls_config_with_system_roots());
+            config = config.tls_config(https_client_tls::tls_config_with_system_roots());
         }
         Self { agent: config.build().into(), url: format!("{server}/api/push"), topic }
     }
 
     /// Sends a batch. `timeout` applies separately to connecting, sending and receiving.
-    pub(super) fn push(&self, batch: &PushBatch, timeout: Duration) -> Result<(), PushError> {
+    pub(super) fn send_batch(&self, batch: &PushBatch, timeout: Duration) -> Result<(), PushError> {
         let body = notification::encode(batch, self.topic.as_deref());
         let body = body.map_err(|error| batch_rejected_error(batch, error.to_string()))?;
         let timeout = Some(timeout);

@@ -79,7 +79,7 @@ impl PushQueue {
     }
 
     /// Takes all queued pushes. Returns `None` once all handles are dropped.
-    pub(super) fn take(&self) -> Option<PushInbox> {
+    pub(super) fn take_queued_pushes(&self) -> Option<PushInbox> {
         let is_open = self.woken.try_recv() != Err(TryRecvError::Disconnected);
         is_open.then(|| std::mem::take(&mut *self.inbox.lock().unwrap_or_else(PoisonError::into_inner)))
     }

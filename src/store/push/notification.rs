@@ -81,9 +81,9 @@ pub(super) fn encode(batch: &PushBatch, topic: Option<&str>) -> simd_json::Resul
             },
         ),
         PushContent::Alert { session_id, title, body } => {
-            let (session_id, session_bytes) = truncate(session_id, SESSION_BYTES_MAX);
-            let (title, title_bytes) = truncate(title, TITLE_BYTES_MAX);
-            let (message, _) = truncate(body, TEXT_BYTES_MAX - session_bytes - title_bytes);
+            let (session_id, session_bytes) = truncate_to_escaped_size(session_id, SESSION_BYTES_MAX);
+            let (title, title_bytes) = truncate_to_escaped_size(title, TITLE_BYTES_MAX);
+            let (message, _) = truncate_to_escaped_size(body, TEXT_BYTES_MAX - session_bytes - title_bytes);
             let android = AndroidOptions::Notification { tag: &id, sound: "default" };
             (&*id, android, PushDisplay::Alert { title, message, sound: "default" }, PushData::Alert { session_id })
         }
@@ -98,7 +98,7 @@ pub(super) fn encode(batch: &PushBatch, topic: Option<&str>) -> simd_json::Resul
 }
 
 /// Returns the longest prefix that takes at most `bytes_max` bytes once Go has escaped it as JSON, and that size.
-fn truncate(text: &str, bytes_max: usize) -> (&str, usize) {
+fn truncate_to_escaped_size(text: &str, bytes_max: usize) -> (&str, usize) {
     let mut bytes = 0;
     for (at, character) in text.char_indices() {
         let escaped = match character {

@@ -63,7 +63,7 @@ impl<S: Send + 'static> SenderPool<S> {
         self.capacity
     }
 
-    pub(super) const fn results(&self) -> &Receiver<AttemptResult<S>> {
+    pub(super) const fn result_receiver(&self) -> &Receiver<AttemptResult<S>> {
         &self.results.1
     }
 
@@ -87,9 +87,9 @@ impl<S: Send + 'static> SenderPool<S> {
 impl PushClient {
     fn run_attempt<S>(&self, PushAttempt { mut batch, is_stale, timeout, state }: PushAttempt<S>) -> AttemptResult<S> {
         let phones = batch.to.len();
-        let checked = if is_stale { self.remove_signed_out(&mut batch, timeout) } else { Ok(()) };
+        let checked = if is_stale { self.remove_signed_out_phones(&mut batch, timeout) } else { Ok(()) };
         let outcome =
-            checked.and_then(|()| if batch.to.is_empty() { Ok(()) } else { self.server.push(&batch, timeout) });
+            checked.and_then(|()| if batch.to.is_empty() { Ok(()) } else { self.server.send_batch(&batch, timeout) });
         if let Err(PushError::Failed(failures)) = &outcome
             && !failures.dead.is_empty()
         {
@@ -100,7 +100,7 @@ impl PushClient {
     }
 
     /// Removes the phones that have lost access while the push waited.
-    fn remove_signed_out(&self, batch: &mut PushBatch, timeout: Duration) -> Result<(), PushError> {
+    fn remove_signed_out_phones(&self, batch: &mut PushBatch, timeout: Duration) -> Result<(), PushError> {
         if self.accounts.is_none() || batch.user == UserId::NIL {
             return Ok(());
         }

@@ -138,10 +138,10 @@ impl PushWorker {
     pub(super) fn run_iteration(&mut self, wake_at: Instant) -> Option<Instant> {
         let mut sources = Select::new();
         sources.recv(self.queue.wake_receiver());
-        sources.recv(self.senders.results());
+        sources.recv(self.senders.result_receiver());
         let _ready_or_timed_out = sources.ready_deadline(wake_at);
-        let mut inbox = self.queue.take()?;
-        while let Ok(result) = self.senders.results().try_recv() {
+        let mut inbox = self.queue.take_queued_pushes()?;
+        while let Ok(result) = self.senders.result_receiver().try_recv() {
             self.finish_attempt(result);
         }
         let now = Instant::now();
@@ -150,7 +150,7 @@ impl PushWorker {
             self.enqueue(batch, RetryState { since: now, at: now, pause, was_unanswered: false, is_last: false });
         }
         while let Some((evicted, _)) =
-            self.waiting.evict_expendable_first(self.limits.phones_max, |push| !push.0.is_alert())
+            self.waiting.evict_preferring_expendable_items(self.limits.phones_max, |push| !push.0.is_alert())
         {
             inbox.dropped += evicted.to.len();
         }
@@ -167,7 +167,7 @@ impl PushWorker {
                 self.start_attempt(batch, retry, self.limits.patience);
             }
         }
-        self.metrics.push_queue.set((self.waiting.weight() + self.in_flight.phones) as u64);
+        self.metrics.push_queue.set((self.waiting.total_weight() + self.in_flight.phones) as u64);
         // A push that is already due waits for a sender, whose result ends the next wait.
         let next = self.waiting.iter().map(|(_, retry)| retry.at).filter(|at| *at > now).min();
         Some(next.unwrap_or(now + self.limits.pause_max))
@@ -257,10 +257,10 @@ impl PushWorker {
             if self.in_flight.all.total == 0 {
                 break;
             }
-            let Ok(result) = self.senders.results().recv_deadline(until) else { break };
+            let Ok(result) = self.senders.result_receiver().recv_deadline(until) else { break };
             self.finish_attempt(result);
         }
-        let lost = self.waiting.weight() + self.in_flight.phones;
+        let lost = self.waiting.total_weight() + self.in_flight.phones;
         if lost > 0 {
             warn!("{lost} push notifications were lost: the push server did not accept them before shutdown");
         }

@@ -4,7 +4,7 @@ use super::{
     DeadLetterRow, EndedSessionRow, EventRow, PendingRow, PolicyRow, RejectionRow, SessionRow, SessionStateRow,
     SubscriptionRow,
 };
-use crate::store::decode::{FromRow, RowReader};
+use crate::store::row_reader::{FromRow, RowReader};
 
 impl FromRow for DeadLetterRow {
     fn from_row<R: RowReader>(row: &R) -> Result<Self, R::Error> {
@@ -23,7 +23,11 @@ impl FromRow for DeadLetterRow {
 
 impl FromRow for EndedSessionRow {
     fn from_row<R: RowReader>(row: &R) -> Result<Self, R::Error> {
-        Ok(Self { name: row.text("name")?, is_closed: row.flag("is_closed")?, ended_at_ms: row.number("ended_at_ms")? })
+        Ok(Self {
+            name: row.text("name")?,
+            is_closed: row.read_bool("is_closed")?,
+            ended_at_ms: row.number("ended_at_ms")?,
+        })
     }
 }
 
@@ -36,7 +40,7 @@ impl FromRow for EventRow {
             mode: row.text("mode")?.into(),
             arrived_at_ms: row.number("arrived_at_ms")?,
             expires_at_ms: row.optional_number("expires_at_ms")?,
-            replayable: row.flag("replayable")?,
+            replayable: row.read_bool("replayable")?,
             posted: row.bytes("posted")?.into(),
         })
     }
@@ -63,7 +67,7 @@ impl FromRow for PolicyRow {
         Ok(Self {
             max_attempts: row.number("max_attempts")?,
             backoff_ms: row.number("backoff_ms")?,
-            backoff_multiplier: row.real("backoff_multiplier")?,
+            backoff_multiplier: row.read_f64("backoff_multiplier")?,
             max_backoff_ms: row.number("max_backoff_ms")?,
             ack_timeout_ms: row.number("ack_timeout_ms")?,
         })
@@ -79,7 +83,7 @@ impl FromRow for RejectionRow {
             attempt: row.number("rejected_attempt")?,
             at_ms: row.number("rejected_at_ms")?,
             error: row.text("rejection")?,
-            retryable: row.flag("retryable")?,
+            retryable: row.read_bool("retryable")?,
         })
     }
 }
@@ -102,7 +106,7 @@ impl FromRow for SessionStateRow {
     fn from_row<R: RowReader>(row: &R) -> Result<Self, R::Error> {
         Ok(Self {
             session: row.number("incarnation")?,
-            is_ready: row.flag("is_ready")?,
+            is_ready: row.read_bool("is_ready")?,
             dormant_since_ms: row.optional_number("dormant_since_ms")?,
         })
     }

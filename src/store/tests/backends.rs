@@ -19,12 +19,12 @@ macro_rules! loadable {
     ($($backend:ty),+) => {$(
         impl LoadableBackend for $backend {
             fn load_sessions(&mut self, sequence_block: u64) -> RecoveredSessions {
-                self.recover(sequence_block).unwrap()
+                self.recover_sessions(sequence_block).unwrap()
             }
 
             fn load_pending(&mut self) -> Vec<PendingRow> {
                 let mut rows = Vec::new();
-                self.for_each_pending(&mut |row| rows.push(row)).unwrap();
+                self.for_each_pending_delivery(&mut |row| rows.push(row)).unwrap();
                 rows
             }
 
@@ -78,7 +78,7 @@ on_both_databases! {
     an_event_stays_while_a_delivery_of_it_is_pending
     the_oldest_dead_letters_are_evicted_above_the_limit
     the_session_with_the_most_dead_letters_loses_its_oldest
-    a_session_filter_pages_through_one_tenant_or_all
+    dead_letters_of_a_session_are_paged_for_one_tenant_or_all
     recent_events_are_deleted_after_their_window
     cleanup_deletes_the_events_of_ended_sessions_even_after_a_restart
     names_and_ids_are_stored_byte_for_byte
@@ -218,13 +218,13 @@ fn the_session_with_the_most_dead_letters_loses_its_oldest(place: &impl TestStor
     database.write([letter("1", "careful", None), letter("2", "forgotten", Some("other"))].iter(), &[]).unwrap();
     database.write(["3", "4", "5", "6"].map(|id| letter(id, "forgotten", None)).iter(), &[]).unwrap();
     assert_eq!(held(&mut database), ["1", "2", "5", "6"]);
-    assert_eq!(database.last_evicted_session(), "forgotten");
+    assert_eq!(database.last_session_to_lose_dead_letter(), "forgotten");
     database.write([Edit::DropDeadLetter("5".to_owned())].iter(), &[]).unwrap();
     database.write(["7", "8"].map(|id| letter(id, "careful", None)).iter(), &[]).unwrap();
     assert_eq!(held(&mut database), ["2", "6", "7", "8"]);
 }
 
-fn a_session_filter_pages_through_one_tenant_or_all(place: &impl TestStore) {
+fn dead_letters_of_a_session_are_paged_for_one_tenant_or_all(place: &impl TestStore) {
     let mut database = place.open(9);
     let letters = [("1", "w", Some("b")), ("2", "x", None), ("3", "w", None), ("4", "w", Some("b"))];
     let edits = letters.map(|(id, session, tenant)| {
@@ -251,12 +251,12 @@ fn recent_events_are_deleted_after_their_window(place: &impl TestStore) {
     let mut database = place.open(4);
     for time in 0..100 {
         let mut row = RecentEventsRow::new(time, 10);
-        row.push(7, [time, u64::MAX]);
+        row.push_fingerprint(7, [time, u64::MAX]);
         database.write(iter::empty(), &[DeliveryEdit::SaveRecentEvents(row)]).unwrap();
     }
     let mut loaded = |most| {
         let rows = database.load_recovered_state(most).recent;
-        rows.iter().flat_map(RecentEventsRow::events).collect::<Vec<_>>()
+        rows.iter().flat_map(RecentEventsRow::sessions_and_fingerprints).collect::<Vec<_>>()
     };
     assert_eq!(loaded(usize::MAX).len(), 11);
     assert_eq!(loaded(2), [(7, [98, u64::MAX]), (7, [99, u64::MAX])]);
@@ -269,12 +269,12 @@ fn cleanup_deletes_the_events_of_ended_sessions_even_after_a_restart(place: &imp
     };
     let edits: Vec<_> = rows(1, 2500).chain(rows(2, 3)).chain(rows(u64::MAX, 3)).collect();
     store.write(edits.iter().chain(&[Edit::EndSession(1)]), &[]).unwrap();
-    while store.clean_up().unwrap() {}
+    while store.run_cleanup_step().unwrap() {}
     assert_eq!([1, 2, u64::MAX].map(|id| stored_events(&mut store, id).len()), [0, 3, 3]);
     store.write([Edit::EndSession(u64::MAX)].iter(), &[]).unwrap();
     drop(store);
     let mut store = place.open(9);
-    while store.clean_up().unwrap() {}
+    while store.run_cleanup_step().unwrap() {}
     assert_eq!([1, 2, u64::MAX].map(|id| stored_events(&mut store, id).len()), [0, 3, 0]);
 }
 
@@ -409,7 +409,7 @@ fn random_commit(random: &mut impl Rng) -> (Vec<Edit>, Vec<DeliveryEdit>) {
 }
 
 /// Describes everything in a store, one sorted line per row.
-fn contents(store: &mut impl LoadableBackend) -> Vec<String> {
+fn describe_all_rows(store: &mut impl LoadableBackend) -> Vec<String> {
     fn debug_lines<T: std::fmt::Debug>(rows: Vec<T>) -> Vec<String> {
         rows.iter().map(|row| format!("{row:?}")).collect()
     }
@@ -459,14 +459,18 @@ fn postgres_batches_have_the_same_effect_as_single_edits_on_sqlite() {
         }
         sqlite.write(edits.iter(), &delivery_edits).unwrap();
         postgres.write(edits.iter(), &delivery_edits).unwrap();
-        assert_eq!(contents(&mut postgres), contents(&mut sqlite), "commit {commit}: {edits:?} {delivery_edits:?}");
+        assert_eq!(
+            describe_all_rows(&mut postgres),
+            describe_all_rows(&mut sqlite),
+            "commit {commit}: {edits:?} {delivery_edits:?}"
+        );
         assert_eq!(postgres.dead_letter_count(), sqlite.dead_letter_count());
     }
 }
 
 #[test]
 #[ignore = "needs PostgreSQL"]
-fn a_copy_has_every_row_and_needs_an_empty_store() {
+fn copying_from_sqlite_transfers_every_row_and_needs_an_empty_target() {
     for seed in 0..4 {
         let file = ScratchDirectory::new();
         let database = ScratchStore::new();
@@ -475,18 +479,18 @@ fn a_copy_has_every_row_and_needs_an_empty_store() {
         for time in 0..8 {
             let (edits, mut delivery_edits) = random_commit(&mut random);
             let mut recent = RecentEventsRow::new(time, 1000);
-            recent.push(1, [time, u64::MAX]);
+            recent.push_fingerprint(1, [time, u64::MAX]);
             delivery_edits.push(DeliveryEdit::SaveRecentEvents(recent));
             sqlite.write(edits.iter(), &delivery_edits).unwrap();
         }
         sqlite.load_sessions(0);
-        let expected = contents(&mut sqlite);
+        let expected = describe_all_rows(&mut sqlite);
         drop(sqlite);
         let source = OpenStore::existing(file.path()).unwrap();
-        let copy = || OfflineStore::create(&database.location("default")).unwrap().copy_from(&source);
+        let copy = || OfflineStore::create(&database.location("default")).unwrap().copy_from_sqlite(&source);
         assert!(copy().unwrap().contains(&("recent_events", 8)));
         assert!(copy().unwrap_err().to_string().contains("not empty"));
-        assert_eq!(contents(&mut database.open(99)), expected);
+        assert_eq!(describe_all_rows(&mut database.open(99)), expected);
         assert!(copy().unwrap_err().to_string().contains("a relay is active"));
     }
 }

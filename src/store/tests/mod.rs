@@ -58,7 +58,10 @@ pub(super) fn run_on_small_disk(body: fn()) {
     let mount_point = ScratchDirectory::new();
     std::fs::create_dir_all(mount_point.path()).unwrap();
     let script = r#"mount -t tmpfs -o size=40m tmpfs "$0" && TMPDIR=$0 exec "$@""#;
-    crate::subprocess::run(&["unshare", "--mount", "sh", "-c", script, mount_point.path().to_str().unwrap()], body);
+    crate::subprocess::run_in_child_process(
+        &["unshare", "--mount", "sh", "-c", script, mount_point.path().to_str().unwrap()],
+        body,
+    );
 }
 
 /// A temporary schema in the database at `AEP_TEST_POSTGRES`.
@@ -70,7 +73,7 @@ pub(super) struct ScratchSchema {
 impl ScratchSchema {
     pub(super) fn new() -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
-        let url = crate::require::variable("AEP_TEST_POSTGRES", "PostgreSQL");
+        let url = crate::require::env_variable("AEP_TEST_POSTGRES", "PostgreSQL");
         let schema =
             Self { url, name: format!("aep_{}_{}", std::process::id(), NUMBER.fetch_add(1, Ordering::Relaxed)) };
         schema.connect().execute(&format!("CREATE SCHEMA {}", schema.name)).unwrap();
@@ -224,7 +227,7 @@ fn dead_letter_ids(found: QueryResult) -> (Vec<String>, bool) {
     }
 }
 
-fn all_pending(store: &OpenStore) -> Vec<PendingRow> {
+fn all_pending_deliveries(store: &OpenStore) -> Vec<PendingRow> {
     let mut all = Vec::new();
     store.each_pending(|row| all.push(row)).unwrap();
     all
@@ -243,7 +246,7 @@ fn a_confirmed_commit_survives_a_crash() {
     for file in ["delivery.db", "delivery.db-wal"] {
         fs::copy(scratch.path().join(file), other.path().join(file)).unwrap();
     }
-    assert_eq!(all_pending(&other.open().0), [pending_row(7, 1)]);
+    assert_eq!(all_pending_deliveries(&other.open().0), [pending_row(7, 1)]);
     running.stop();
 }
 
@@ -311,7 +314,7 @@ fn full_database_rejects_events_retries_required_edits_and_recovers_after_acks()
     assert_eq!(running.commit(3000, save(3000), Vec::new()), committed_response(3000));
     running.stop();
     let (store, _) = scratch.open();
-    assert_eq!(all_pending(&store), [pending_row(7, 1), pending_row(7, 3000)]);
+    assert_eq!(all_pending_deliveries(&store), [pending_row(7, 1), pending_row(7, 3000)]);
     assert_eq!(
         scratch.count_rows("event"),
         3,
@@ -320,7 +323,7 @@ fn full_database_rejects_events_retries_required_edits_and_recovers_after_acks()
 }
 
 #[test]
-fn a_failed_commit_drops_posted_edits_and_retries_kept_ones() {
+fn a_failed_commit_drops_edits_from_posts_and_retries_required_edits() {
     let scratch = ScratchDirectory::new();
     let running = RunningStore::start(scratch.open().0);
     let operator = Connection::open(scratch.database_path()).unwrap();
@@ -358,10 +361,10 @@ fn cleanup_deletes_an_ended_session_and_shrinks_the_file() {
     };
     let edits: Vec<_> = of(1, 10).chain(of(u64::MAX, 2500)).chain(of(3, 10)).collect();
     database.apply_edits(edits.iter()).unwrap();
-    while database.clean_up().unwrap() {}
+    while database.run_cleanup_step().unwrap() {}
     assert_eq!(scratch.count_rows("event"), 2520);
     database.apply_edits([Edit::EndSession(u64::MAX)].iter()).unwrap();
-    let slices = iter::repeat_with(|| database.clean_up().unwrap()).take_while(|has_more| *has_more).count();
+    let slices = iter::repeat_with(|| database.run_cleanup_step().unwrap()).take_while(|has_more| *has_more).count();
     assert!((3..50).contains(&slices), "{slices}");
     for (table, rows) in [("session", 2), ("subscription", 2), ("pending", 20), ("event", 20), ("event_tail", 2)] {
         assert_eq!(scratch.count_rows(table), rows, "{table}");
@@ -418,7 +421,7 @@ fn edits_are_idempotent() {
 }
 
 /// Returns the error from opening the store, and asserts that the file is unchanged.
-fn open_error(scratch: &ScratchDirectory) -> String {
+fn expect_open_error(scratch: &ScratchDirectory) -> String {
     let before = fs::read(scratch.database_path()).unwrap();
     let error = OpenStore::open(scratch.path(), 100).unwrap_err();
     assert!(fs::read(scratch.database_path()).unwrap() == before, "the file was changed");
@@ -438,14 +441,14 @@ fn a_damaged_file_is_refused_and_left_unchanged() {
     let middle = bytes.len() / 2;
     bytes[middle..middle + 4096].fill(0xa5);
     fs::write(scratch.database_path(), &bytes).unwrap();
-    let message = open_error(&scratch);
+    let message = expect_open_error(&scratch);
     assert!(message.starts_with("DIR/delivery.db is damaged and was left as it is: "), "{message}");
     assert!(!message.contains('\n'), "{message}");
 
     fs::write(scratch.database_path(), &sound[..sound.len() / 2]).unwrap();
-    assert!(open_error(&scratch).contains("is damaged"));
+    assert!(expect_open_error(&scratch).contains("is damaged"));
     fs::write(scratch.database_path(), "no database, but long enough for a header".repeat(9)).unwrap();
-    assert!(open_error(&scratch).contains("is damaged"));
+    assert!(expect_open_error(&scratch).contains("is damaged"));
     fs::write(scratch.database_path(), &sound).unwrap();
     scratch.open();
 }
@@ -463,7 +466,7 @@ fn an_older_schema_is_migrated_and_a_newer_one_refused() {
     connection.pragma_update(None, "user_version", 99).unwrap();
     drop(connection);
     assert_eq!(
-        open_error(&scratch),
+        expect_open_error(&scratch),
         "DIR/delivery.db was written by a newer version (schema 99, this version supports up to 3); upgrade aep-relay"
     );
 }

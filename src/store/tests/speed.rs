@@ -30,7 +30,7 @@ fn tracked_event_throughput_compared_with_bare_sqlite() {
     }
 }
 
-fn sequences(ticket: u64, batch: u64) -> impl Iterator<Item = u64> {
+fn sequences_of_commit(ticket: u64, batch: u64) -> impl Iterator<Item = u64> {
     ticket * batch + 1..=ticket * batch + batch
 }
 
@@ -41,11 +41,11 @@ fn measure_store_throughput(batch: u64, batches: u64, settled: bool) -> f64 {
     let began = Instant::now();
     for ticket in 0..batches {
         let saved = |n| [Edit::SaveEvent(event_row(7, n, POSTED.as_bytes())), Edit::Track(pending_row(7, n))];
-        let edits = sequences(ticket, batch).flat_map(saved).collect();
+        let edits = sequences_of_commit(ticket, batch).flat_map(saved).collect();
         assert_eq!(running.commit(ticket, edits, Vec::new()), committed_response(ticket));
         if settled {
             let acked = |n| [settle_delivery_edit(7, n), Edit::DropEvents { session: 7, sequences: n..n + 1 }];
-            let edits = sequences(ticket, batch).flat_map(acked).collect();
+            let edits = sequences_of_commit(ticket, batch).flat_map(acked).collect();
             assert_eq!(running.commit(ticket, edits, Vec::new()), committed_response(ticket));
         }
     }
@@ -69,7 +69,7 @@ fn measure_bare_sqlite_throughput(batch: u64, batches: u64, settled: bool) -> f6
     let mut drop = prepare("DELETE FROM event WHERE session = ?1 AND sequence = ?2");
     let transaction = |work: &mut dyn FnMut(i64), ticket| {
         connection.execute_batch("BEGIN IMMEDIATE").unwrap();
-        sequences(ticket, batch).for_each(|n| work(n as i64));
+        sequences_of_commit(ticket, batch).for_each(|n| work(n as i64));
         connection.execute_batch("COMMIT").unwrap();
     };
     let mut insert = |n: i64| {
@@ -103,7 +103,7 @@ fn startup_time_with_a_million_pending_deliveries() {
             let event = EventRow { replayable: true, ..event_row(session, n, &POSTED.as_bytes()[..300]) };
             [Edit::SaveEvent(event), Edit::Track(pending_row(session, n))]
         };
-        let edits = sequences(batch, 1000).flat_map(saved);
+        let edits = sequences_of_commit(batch, 1000).flat_map(saved);
         let edits: Vec<_> = edits.chain((0..100).map(|n| Edit::SaveSession(session_row(n)))).collect();
         database.apply_edits(edits.iter()).unwrap();
     }

@@ -22,7 +22,7 @@ use crate::store::query::StoreQuery;
 use crate::store::rows::{Edit, StoreResponse};
 
 #[cfg(test)]
-pub(crate) mod stepped;
+pub(crate) mod simulated_store;
 
 /// The interval between retries after a failed write.
 const RETRY_TIME: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1000 });
@@ -83,8 +83,8 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
             evictions_logged: None,
             reported: DeadLetterCount::default(),
         };
-        worker.report_dead_letters();
-        if let Err(error) = worker.backend.reserve_space() {
+        worker.report_dead_letter_counts();
+        if let Err(error) = worker.backend.reserve_disk_space() {
             worker.on_write_error(&error);
         }
         worker
@@ -94,16 +94,16 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
     pub(super) fn run(mut self) {
         while self.receive_requests() {
             self.commit();
-            if self.backend.has_closed() {
+            if self.backend.has_lost_lease() {
                 return;
             }
             if self.retry_at.is_some_and(|time| time <= Instant::now()) {
-                self.retry();
+                self.retry_failed_writes();
             }
             self.run_queries();
-            self.clean_up();
+            self.run_cleanup_step();
         }
-        self.retry();
+        self.retry_failed_writes();
         if !self.kept.is_empty() {
             error!(
                 "{} changes could not be written to {} before shutdown; some events may be delivered again",
@@ -153,7 +153,7 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
         }
         let earlier = if B::RETRIES_WITH_EACH_COMMIT { self.kept.len() } else { 0 };
         if self.retry_at.is_some() && !B::RETRIES_WITH_EACH_COMMIT {
-            self.save_for_retry(&mut kept);
+            self.keep_edits_for_retry(&mut kept);
         }
         let began = Instant::now();
         let result = self.backend.write(self.kept[..earlier].iter().chain(&posted).chain(&kept), &delivery_edits);
@@ -165,15 +165,15 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
                 self.kept.drain(..earlier);
             }
             // The commit may have been applied, so the cores must not be told that it failed.
-            Err(_) if self.backend.has_closed() => return,
+            Err(_) if self.backend.has_lost_lease() => return,
             Err(error) => {
-                self.save_for_retry(&mut kept);
+                self.keep_edits_for_retry(&mut kept);
                 self.on_write_error(&**error);
             }
         }
         let waiting = self.health.queued_bytes.fetch_sub(bytes, Ordering::Relaxed).saturating_sub(bytes);
         self.metrics.store_queue_bytes.set(waiting as u64);
-        self.report_dead_letters();
+        self.report_dead_letter_counts();
         for (core, ticket) in tickets {
             let answer =
                 if result.is_ok() { StoreResponse::Committed { ticket } } else { StoreResponse::Failed { ticket } };
@@ -182,7 +182,7 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
     }
 
     /// Publishes the number of dead letters, and logs evictions.
-    fn report_dead_letters(&mut self) {
+    fn report_dead_letter_counts(&mut self) {
         let count @ DeadLetterCount { held, evictions, acknowledged } = self.backend.dead_letter_count();
         let reported = std::mem::replace(&mut self.reported, count);
         self.health.dead_letters.store(held, Ordering::Relaxed);
@@ -195,22 +195,22 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
             warn!(
                 "the dead letter queue is full at {held} entries: deleted the {evicted} oldest of the sessions that \
                  hold the most, last from session {:?}; resend or drop them with aep-relay dlq",
-                self.backend.last_evicted_session()
+                self.backend.last_session_to_lose_dead_letter()
             );
         }
     }
 
     /// Saves kept edits for the next retry, except for attempts.
-    fn save_for_retry(&mut self, edits: &mut Vec<Edit>) {
+    fn keep_edits_for_retry(&mut self, edits: &mut Vec<Edit>) {
         self.kept.extend(edits.drain(..).filter(|edit| !matches!(edit, Edit::Attempt { .. })));
     }
 
     fn on_write_error(&mut self, error: &dyn Display) {
-        if self.backend.has_closed() {
+        if self.backend.has_lost_lease() {
             return;
         }
         if self.retry_at.is_none() {
-            self.backend.release_space();
+            self.backend.release_reserved_disk_space();
             error!("cannot write {}, so tracked events are refused with 500 until writing works: {error}", B::NAME);
         }
         self.metrics.store_failures.increment();
@@ -220,16 +220,18 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
     }
 
     /// Writes the kept edits if writes are failing. Ends the failure state if there is also free space.
-    fn retry(&mut self) {
+    fn retry_failed_writes(&mut self) {
         if self.retry_at.is_none() {
             return;
         }
         let written = self.backend.write(self.kept.iter(), &[]);
         if written.is_ok() {
             self.kept.clear();
-            self.report_dead_letters();
+            self.report_dead_letter_counts();
         }
-        let has_space = written.is_ok() && self.backend.check_space().is_ok() && self.backend.reserve_space().is_ok();
+        let has_space = written.is_ok()
+            && self.backend.check_free_disk_space().is_ok()
+            && self.backend.reserve_disk_space().is_ok();
         // The pause starts now, because a retry on a slow disk can outlast it, and would then delay every commit.
         self.retry_at = (!has_space).then(|| Instant::now() + RETRY_TIME);
         if has_space {
@@ -251,9 +253,9 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
     }
 
     /// Does one step of cleanup, unless writes are failing.
-    fn clean_up(&mut self) {
+    fn run_cleanup_step(&mut self) {
         if self.needs_cleanup && self.retry_at.is_none() {
-            match self.backend.clean_up() {
+            match self.backend.run_cleanup_step() {
                 Ok(more) => self.needs_cleanup = more,
                 Err(error) => self.on_write_error(&error),
             }

@@ -4,9 +4,9 @@
 //! The input is the bytes that an uncompressed connection would receive. It is encoded one *piece* at a time. A piece
 //! ends with a sync flush, so it ends on a byte boundary and the client can decode it at once. An SSE message that is
 //! longer than [`PIECE_BYTES_MAX`] spans several pieces. A WebSocket piece consists of whole messages, and the caller
-//! encodes longer ones itself ([`Coding::long_frame_len`]).
+//! encodes longer ones itself ([`Coding::oversized_websocket_frame_len`]).
 
-pub(crate) mod offer;
+pub(crate) mod negotiation;
 
 use flate2::{Compress, Compression, FlushCompress};
 
@@ -54,7 +54,7 @@ pub(crate) struct PieceSummary {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PieceInput<'a> {
     pub(crate) coding: Coding,
-    /// A prefix of the unsent bytes, of the length that [`Coding::piece_len`] returned.
+    /// A prefix of the unsent bytes, of the length that [`Coding::next_compression_piece_len`] returned.
     pub(crate) bytes: &'a [u8],
     /// The bytes that remain of a message that an earlier piece began.
     pub(crate) message_left: u32,
@@ -68,7 +68,7 @@ pub(crate) fn new_compressor() -> Compress {
 impl Coding {
     /// Returns the length of the next piece of `bytes`, which end with a whole message. The piece is at most `wanted`
     /// bytes long if it can end there.
-    pub(crate) fn piece_len(self, bytes: &[u8], message_left: u32, wanted: usize) -> usize {
+    pub(crate) fn next_compression_piece_len(self, bytes: &[u8], message_left: u32, wanted: usize) -> usize {
         let wanted = wanted.clamp(1, PIECE_BYTES_MAX);
         // A piece never ends inside a chunk's line ending.
         let part_of = |message: usize, wanted: usize| if message > wanted + CHUNK_END.len() { wanted } else { message };
@@ -78,12 +78,12 @@ impl Coding {
         if message_left > 0 {
             return part_of(message_left as usize, wanted).min(bytes.len());
         }
-        let mut end = self.message_len(bytes);
+        let mut end = self.framed_message_len(bytes);
         if end > PIECE_BYTES_MAX {
             return part_of(end, wanted.max(FIRST_PIECE_BYTES_MIN)).min(bytes.len());
         }
         while let Some(rest) = bytes.get(end..).filter(|rest| !rest.is_empty())
-            && let longer = end + self.message_len(rest)
+            && let longer = end + self.framed_message_len(rest)
             && longer <= wanted
         {
             end = longer;
@@ -92,7 +92,7 @@ impl Coding {
     }
 
     /// Returns the length of the WebSocket frame that `bytes` begin with, if it is too long for a piece.
-    pub(crate) fn long_frame_len(self, bytes: &[u8]) -> Option<usize> {
+    pub(crate) fn oversized_websocket_frame_len(self, bytes: &[u8]) -> Option<usize> {
         match self {
             Self::Gzip { .. } => None,
             Self::WebSocket { .. } => frame_len(bytes).filter(|len| *len > PIECE_BYTES_MAX),
@@ -104,14 +104,15 @@ impl Coding {
         match self {
             Self::Gzip { input: StreamFraming::UntilClose, .. } => bytes == content,
             Self::Gzip { input: StreamFraming::Chunked, .. } => {
-                bytes.get(self.header_len(bytes)..).and_then(|rest| rest.strip_suffix(CHUNK_END)) == Some(content)
+                bytes.get(self.framing_header_len(bytes)..).and_then(|rest| rest.strip_suffix(CHUNK_END))
+                    == Some(content)
             }
             Self::WebSocket { .. } => false,
         }
     }
 
     /// Returns the length of the message that `bytes` begin with, including its framing.
-    fn message_len(self, bytes: &[u8]) -> usize {
+    fn framed_message_len(self, bytes: &[u8]) -> usize {
         let len = match self {
             Self::Gzip { input: StreamFraming::Chunked, .. } => chunk_len(bytes),
             Self::Gzip { input: StreamFraming::UntilClose, .. } => None,
@@ -121,7 +122,7 @@ impl Coding {
     }
 
     /// Returns the length of the framing before the content of the message that `bytes` begin with.
-    fn header_len(self, bytes: &[u8]) -> usize {
+    fn framing_header_len(self, bytes: &[u8]) -> usize {
         match self {
             Self::Gzip { input: StreamFraming::Chunked, .. } => memchr::memchr(b'\n', bytes).map_or(0, |at| at + 1),
             Self::Gzip { input: StreamFraming::UntilClose, .. } => 0,
@@ -145,12 +146,12 @@ impl<'a> PieceInput<'a> {
         while !rest.is_empty() {
             let is_first = left == 0;
             if is_first {
-                left = self.coding.message_len(rest);
+                left = self.coding.framed_message_len(rest);
             }
             let (framed, after) = rest.split_at(left.min(rest.len()));
             rest = after;
             left -= framed.len();
-            let start = if is_first { self.coding.header_len(framed) } else { 0 };
+            let start = if is_first { self.coding.framing_header_len(framed) } else { 0 };
             let end = framed.len().saturating_sub(if is_chunked && left == 0 { CHUNK_END.len() } else { 0 });
             let content = framed.get(start..end).unwrap_or_default();
             visit(MessagePart { framed, content });
@@ -191,7 +192,8 @@ impl PieceEncoder {
             Coding::WebSocket { takeover } => {
                 let mut enters_window = false;
                 let message_left = input.for_each_message(|part| {
-                    let is_eligible = part.framed.len() >= FRAME_BYTES_MIN && frame::is_text(part.framed);
+                    let is_eligible =
+                        part.framed.len() >= FRAME_BYTES_MIN && frame::starts_with_text_frame(part.framed);
                     let Some(compressor) = compressor.as_deref_mut().filter(|_| is_eligible) else {
                         return out.extend_from_slice(part.framed);
                     };
@@ -199,7 +201,7 @@ impl PieceEncoder {
                         compressor.reset();
                     }
                     deflate(Some(compressor), part.content, deflated);
-                    frame::encode_deflated(out, deflated.strip_suffix(&SYNC_TAIL).unwrap_or(deflated));
+                    frame::encode_deflated_frame(out, deflated.strip_suffix(&SYNC_TAIL).unwrap_or(deflated));
                     enters_window = true;
                 });
                 PieceSummary { message_left, enters_window, ..PieceSummary::default() }
@@ -211,7 +213,7 @@ impl PieceEncoder {
 /// Replaces `out` with `content` as deflate blocks that end with a sync flush.
 pub(crate) fn deflate(compressor: Option<&mut Compress>, mut content: &[u8], out: &mut Vec<u8>) {
     out.clear();
-    let Some(compressor) = compressor else { return append_stored_blocks(content, out) };
+    let Some(compressor) = compressor else { return append_uncompressed_blocks(content, out) };
     loop {
         out.reserve(content.len() + content.len() / 8 + 64);
         let before = compressor.total_in();
@@ -227,7 +229,7 @@ pub(crate) fn deflate(compressor: Option<&mut Compress>, mut content: &[u8], out
 
 /// Appends `content` as stored deflate blocks, and then the empty block of a sync flush. Go's inflater, which Caddy and
 /// Traefik use, holds back its output until it reads that block.
-fn append_stored_blocks(content: &[u8], out: &mut Vec<u8>) {
+fn append_uncompressed_blocks(content: &[u8], out: &mut Vec<u8>) {
     for block in content.chunks(usize::from(u16::MAX)) {
         let len = block.len() as u16;
         out.push(STORED_BLOCK);
@@ -257,15 +259,15 @@ pub(crate) struct GzipChecksum {
 
 impl GzipChecksum {
     /// Appends the start of a gzip member to `out`, with `first` as its first content.
-    pub(crate) fn begin(framing: StreamFraming, first: &[u8], out: &mut Vec<u8>) -> Self {
+    pub(crate) fn write_gzip_header(framing: StreamFraming, first: &[u8], out: &mut Vec<u8>) -> Self {
         let mut start = GZIP_HEADER.to_vec();
-        append_stored_blocks(first, &mut start);
+        append_uncompressed_blocks(first, &mut start);
         framing.encode(out, &start);
         Self { difference: crc32fast::hash(first), total_bytes: first.len() as u32, ..Self::default() }
     }
 
     /// Adds a piece whose CRC continued from `crc_before`.
-    pub(crate) fn add(&mut self, crc_before: u32, piece: PieceSummary) {
+    pub(crate) fn add_piece(&mut self, crc_before: u32, piece: PieceSummary) {
         if piece.content_bytes == 0 {
             return;
         }

@@ -137,7 +137,7 @@ impl BodyDecoder {
             if let BodyState::Length(left) | BodyState::Content(left) = next.state {
                 let (content, after) = rest.split_at(usize::try_from(left).unwrap_or(usize::MAX).min(rest.len()));
                 sink(content);
-                next.advance_content(content.len() as u64);
+                next.record_content_consumed(content.len() as u64);
                 rest = after;
             }
             if next.is_done() {
@@ -159,7 +159,7 @@ impl BodyDecoder {
         }
     }
 
-    fn advance_content(&mut self, bytes: u64) {
+    fn record_content_consumed(&mut self, bytes: u64) {
         self.received = self.received.saturating_add(bytes);
         self.state = match self.state {
             BodyState::Length(left) if left > bytes => BodyState::Length(left - bytes),
@@ -183,13 +183,13 @@ impl BodyDecoder {
             (BodyState::Size { digits: 0, .. }, _) => return malformed("a chunk does not begin with its size"),
             (BodyState::Size { size, .. } | BodyState::Extension { size }, b'\r') => BodyState::SizeLf { size },
             (BodyState::Size { size, .. } | BodyState::BeforeExtension { size }, b';') => {
-                self.count_extension_byte(size)?
+                self.count_chunk_extension_byte(size)?
             }
             (BodyState::Size { size, .. } | BodyState::BeforeExtension { size }, b' ' | b'\t') => {
-                self.count_extension_byte(size)?;
+                self.count_chunk_extension_byte(size)?;
                 BodyState::BeforeExtension { size }
             }
-            (BodyState::Extension { size }, b) if is_text_byte(b) => self.count_extension_byte(size)?,
+            (BodyState::Extension { size }, b) if is_tab_or_non_control(b) => self.count_chunk_extension_byte(size)?,
             (BodyState::Size { .. } | BodyState::BeforeExtension { .. } | BodyState::Extension { .. }, _) => {
                 return malformed("expected an extension or CR LF after the chunk size");
             }
@@ -209,7 +209,9 @@ impl BodyDecoder {
             }
             (BodyState::TrailerName, b':') => self.count_trailer_byte(BodyState::TrailerValue)?,
             (BodyState::TrailerValue, b'\r') => BodyState::TrailerLf,
-            (BodyState::TrailerValue, b) if is_text_byte(b) => self.count_trailer_byte(BodyState::TrailerValue)?,
+            (BodyState::TrailerValue, b) if is_tab_or_non_control(b) => {
+                self.count_trailer_byte(BodyState::TrailerValue)?
+            }
             (BodyState::Trailer | BodyState::TrailerName | BodyState::TrailerValue, _) => {
                 return malformed("a trailer is not a valid header line");
             }
@@ -223,7 +225,7 @@ impl BodyDecoder {
         })
     }
 
-    fn count_extension_byte(&mut self, size: u64) -> Result<BodyState, BodyError> {
+    fn count_chunk_extension_byte(&mut self, size: u64) -> Result<BodyState, BodyError> {
         self.extension_bytes += 1;
         if self.extension_bytes > EXTENSION_BYTES_MAX {
             return Err(BodyError::Malformed("the chunk extensions are too large"));
@@ -241,7 +243,7 @@ impl BodyDecoder {
 }
 
 /// Returns whether a byte is allowed in an extension or a trailer value: a tab, or any non-control byte.
-fn is_text_byte(b: u8) -> bool {
+fn is_tab_or_non_control(b: u8) -> bool {
     b == b'\t' || (b >= b' ' && b != 0x7f)
 }
 
@@ -296,16 +298,16 @@ mod tests {
         decode(Framing::Chunked, bytes)
     }
 
-    fn complete_outcome(content: &str, consumed: usize) -> Outcome {
+    fn expected_complete_body(content: &str, consumed: usize) -> Outcome {
         Ok(Some((content.into(), consumed)))
     }
 
     #[test]
     fn fixed_length_body_ends_at_its_length() {
-        assert_eq!(decode(Framing::Length(5), "helloPOST"), complete_outcome("hello", 5));
+        assert_eq!(decode(Framing::Length(5), "helloPOST"), expected_complete_body("hello", 5));
         assert_eq!(decode(Framing::Length(5), "hell"), Ok(None));
-        assert_eq!(decode(Framing::None, "GET"), complete_outcome("", 0));
-        assert_eq!(decode(Framing::Length(0), "GET"), complete_outcome("", 0));
+        assert_eq!(decode(Framing::None, "GET"), expected_complete_body("", 0));
+        assert_eq!(decode(Framing::Length(0), "GET"), expected_complete_body("", 0));
     }
 
     #[test]
@@ -320,7 +322,11 @@ mod tests {
             ("5 \t;x\r\nhello\r\n0\r\n\r\n", "hello"),
             ("5\r\nhello\r\n0\r\nContent-Length: 7\r\nX:\r\nY: \t\u{e9}\r\n\r\n", "hello"),
         ] {
-            assert_eq!(decode_chunked(format!("{bytes}GET")), complete_outcome(content, bytes.len()), "{bytes:?}");
+            assert_eq!(
+                decode_chunked(format!("{bytes}GET")),
+                expected_complete_body(content, bytes.len()),
+                "{bytes:?}"
+            );
             assert_eq!(decode_chunked(&bytes[..bytes.len() - 1]), Ok(None), "{bytes:?}");
         }
     }

@@ -18,7 +18,7 @@ pub enum Framing {
 
 /// The framing and connection headers seen so far in one request.
 #[derive(Debug, Default)]
-pub(super) struct FieldFacts {
+pub(super) struct FramingHeaders {
     host: bool,
     content_length: Option<u64>,
     chunked: bool,
@@ -30,7 +30,7 @@ pub(super) struct FieldFacts {
     pub(super) expect_other: bool,
 }
 
-impl FieldFacts {
+impl FramingHeaders {
     /// Records one header line.
     #[inline]
     pub(super) fn record_header(&mut self, name: &str, value: &[u8]) -> Result<(), HeadError> {
@@ -75,7 +75,7 @@ impl FieldFacts {
         !self.close && (self.keep_alive || version == Version::Http11)
     }
 
-    pub(super) fn framing(&self, version: Version) -> Result<Framing, HeadError> {
+    pub(super) fn body_framing(&self, version: Version) -> Result<Framing, HeadError> {
         match (self.chunked, self.content_length) {
             (true, Some(_)) => Err(HeadError::Malformed("send Content-Length or Transfer-Encoding, not both")),
             // RFC 9112 §6.1: an HTTP/1.0 proxy may have forwarded the header without decoding the body.
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn http_1_0_has_no_transfer_codings() {
+    fn transfer_encoding_is_rejected_in_http_1_0() {
         // RFC 9112 §6.1
         assert_eq!(parse_head("1.0", "Transfer-Encoding: chunked\r\n"), None);
         assert_eq!(parse_head("1.0", "Content-Length: 5\r\n"), Some((Framing::Length(5), false, false, false)));
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn persistence_follows_version_and_connection_options() {
+    fn keep_alive_depends_on_http_version_and_connection_header() {
         // RFC 9112 §9.3
         for (version, lines, persists) in [
             ("1.1", "", true),

@@ -40,7 +40,7 @@ impl Inflater {
     ///
     /// # Errors
     /// The framing or the gzip data is invalid, or the body exceeds `bytes_max` before or after inflating.
-    pub(crate) fn step(
+    pub(crate) fn inflate_next_input(
         &mut self,
         framing: &mut BodyDecoder,
         input: &[u8],
@@ -66,7 +66,7 @@ impl Inflater {
     }
 
     /// Returns the memory that the decoder may hold, in bytes.
-    pub(crate) const fn held_bytes(&self) -> usize {
+    pub(crate) const fn decoder_memory_bytes(&self) -> usize {
         if self.decoder.is_some() { DECODER_BYTES } else { 0 }
     }
 
@@ -110,7 +110,7 @@ mod tests {
         let mut at = 0;
         while at < input.len() {
             let before = out.len();
-            at += inflater.step(&mut framing, &input[at..], plain.len(), &mut out).unwrap().consumed;
+            at += inflater.inflate_next_input(&mut framing, &input[at..], plain.len(), &mut out).unwrap().consumed;
             assert!(out.len() - before <= 256 << 10);
         }
         assert!(out == plain && out.capacity() == plain.len());

@@ -19,7 +19,7 @@ use std::ops::Range;
 use memchr::memchr2;
 use smallvec::SmallVec;
 
-use super::framing::{FieldFacts, Framing};
+use super::framing::{Framing, FramingHeaders};
 use super::head_error::{HeadError, Version};
 use crate::limits::{HEADER_FIELDS_MAX, Limits};
 use crate::wire::Decoded;
@@ -83,7 +83,7 @@ impl<'a> RequestHead<'a> {
     pub fn fields_named<'s>(&'s self, name: &'s str) -> impl Iterator<Item = &'a [u8]> + 's {
         self.fields
             .iter()
-            .filter(move |[own, _]| self.is_header_name(own, name))
+            .filter(move |[own, _]| self.range_equals_header_name(own, name))
             .map(|[_, value]| self.bytes_in_range(value))
     }
 
@@ -92,14 +92,14 @@ impl<'a> RequestHead<'a> {
     }
 
     #[inline]
-    fn is_header_name(&self, range: &Range<u32>, name: &str) -> bool {
+    fn range_equals_header_name(&self, range: &Range<u32>, name: &str) -> bool {
         (range.end - range.start) as usize == name.len()
             && self.bytes_in_range(range).eq_ignore_ascii_case(name.as_bytes())
     }
 
     /// Returns a copy without the headers named `name`.
-    pub(crate) fn without_field(&self, name: &str) -> Self {
-        let fields = self.fields.iter().filter(|[own, _]| !self.is_header_name(own, name)).cloned().collect();
+    pub(crate) fn without_header(&self, name: &str) -> Self {
+        let fields = self.fields.iter().filter(|[own, _]| !self.range_equals_header_name(own, name)).cloned().collect();
         Self { fields, ..*self }
     }
 
@@ -119,7 +119,7 @@ impl<'a> RequestHead<'a> {
             return Err(HeadError::Malformed("the request target must be a path or an absolute URL"));
         }
         let version = if minor == 0 { Version::Http10 } else { Version::Http11 };
-        let mut facts = FieldFacts::default();
+        let mut facts = FramingHeaders::default();
         let mut fields = SmallVec::new();
         for header in request.headers.iter() {
             let value = header.value.trim_ascii();
@@ -133,7 +133,7 @@ impl<'a> RequestHead<'a> {
             method,
             target,
             version,
-            framing: facts.framing(version)?,
+            framing: facts.body_framing(version)?,
             keep_alive: facts.is_keep_alive(version),
             expect_continue: http11 && facts.expect_continue,
             expect_other: http11 && facts.expect_other,
@@ -327,7 +327,7 @@ mod tests {
         Fault(HeadError),
     }
 
-    fn to_outcome(decoded: Decoded<RequestHead<'_>, HeadError>) -> Outcome {
+    fn to_comparable_outcome(decoded: Decoded<RequestHead<'_>, HeadError>) -> Outcome {
         match decoded {
             Decoded::Done { value, consumed } => Outcome::Head {
                 line: format!("{} {} {:?}", value.method, value.target, value.version),
@@ -348,19 +348,19 @@ mod tests {
     }
 
     fn decode_in_one_piece(bytes: &[u8], limits: &HeadLimits) -> Outcome {
-        to_outcome(decode_head(bytes, limits))
+        to_comparable_outcome(decode_head(bytes, limits))
     }
 
     /// Decodes `bytes` in pieces that end at `cuts`, and returns the first definite outcome.
     fn decode_in_pieces(bytes: &[u8], cuts: impl IntoIterator<Item = usize>, limits: &HeadLimits) -> Outcome {
         let mut search = HeadSearch::default();
         for cut in cuts {
-            match to_outcome(search.decode(&bytes[..cut], limits)) {
+            match to_comparable_outcome(search.decode(&bytes[..cut], limits)) {
                 Outcome::Need => {}
                 decided => return decided,
             }
         }
-        to_outcome(search.decode(bytes, limits))
+        to_comparable_outcome(search.decode(bytes, limits))
     }
 
     /// Decodes `bytes`, and checks that splitting the input gives the same outcome.

@@ -9,19 +9,19 @@
 
 mod object;
 mod scan;
-mod text;
+mod string_and_token_helpers;
 
 use std::ops::Range;
 
 pub use object::{ObjectWriter, array};
 pub use scan::{Document, JsonError, JsonErrorKind, MemberSpan, SlicedScan, scan, scan_members};
-pub use text::{
+pub use string_and_token_helpers::{
     LoneSurrogate, ValueWalk, compact, compact_some, has_line_break, integer, quoted, skip_white_space, string_end,
     unescape, unescape_into, write_number, write_string,
 };
 
 pub use crate::wire::compat::json::*;
-use text::value_end;
+use string_and_token_helpers::find_value_end;
 
 /// The type of a JSON value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -74,7 +74,7 @@ pub struct Value<'a> {
 #[must_use]
 pub fn value_at(text: &str, start: usize) -> Option<Value<'_>> {
     let kind = Kind::from_first_byte(*text.as_bytes().get(start)?)?;
-    let end = value_end(text.as_bytes(), start)?;
+    let end = find_value_end(text.as_bytes(), start)?;
     Some(Value { kind, text: text.get(start..end)?, start })
 }
 
@@ -205,7 +205,7 @@ impl<'a> ContainerCursor<'a> {
         let bytes = self.text.as_bytes();
         let start = skip_white_space(bytes, self.at);
         let kind = Kind::from_first_byte(*bytes.get(start)?)?;
-        let end = value_end(bytes, start)?;
+        let end = find_value_end(bytes, start)?;
         self.at = end;
         Some(Value { kind, text: self.text.get(start..end)?, start: self.origin + start })
     }
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn walking_unchecked_text_ends_without_panic() {
+    fn iterating_over_truncated_json_ends_without_panic() {
         let text = "{\"a\":[1,{\"b\":\"\\u00fc\"}],\"c\":tru";
         for end in 0..=text.len() {
             for kind in [Kind::Object, Kind::Array] {

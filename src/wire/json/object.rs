@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use crate::wire::digits::push_decimal;
 
-use super::text::unescape_lossy;
+use super::string_and_token_helpers::unescape_lossy;
 use super::{Kind, Value, unescape, write_string};
 
 impl<'a> Value<'a> {

@@ -55,7 +55,7 @@ pub struct WebSocketError {
 }
 
 impl WebSocketError {
-    pub(super) const fn protocol(reason: &'static str) -> Self {
+    pub(super) const fn protocol_violation(reason: &'static str) -> Self {
         Self { code: CloseCode::PROTOCOL_ERROR, reason }
     }
 
@@ -63,23 +63,27 @@ impl WebSocketError {
         Self { code: CloseCode::INVALID_PAYLOAD, reason }
     }
 
-    pub(super) const fn not_text() -> Self {
+    pub(super) const fn non_text_message() -> Self {
         Self { code: CloseCode::UNSUPPORTED_DATA, reason: "text messages only" }
     }
 
-    pub(super) const fn too_big(reason: &'static str) -> Self {
+    pub(super) const fn message_too_big(reason: &'static str) -> Self {
         Self { code: CloseCode::MESSAGE_TOO_BIG, reason }
     }
 }
 
 /// Returns the code in an unmasked close frame body, or `None` if the body is empty (§5.5.1). The reason is validated
 /// and discarded, to keep a peer's text out of the log.
-pub(super) fn decode_close(body: &[u8]) -> Result<Option<CloseCode>, WebSocketError> {
+pub(super) fn decode_close_code(body: &[u8]) -> Result<Option<CloseCode>, WebSocketError> {
     let Some((code, reason)) = body.split_first_chunk::<2>() else {
-        return if body.is_empty() { Ok(None) } else { Err(WebSocketError::protocol("truncated close code")) };
+        return if body.is_empty() {
+            Ok(None)
+        } else {
+            Err(WebSocketError::protocol_violation("truncated close code"))
+        };
     };
     let code = CloseCode::from_wire(u16::from_be_bytes(*code))
-        .ok_or(WebSocketError::protocol("the close frame has a reserved or invalid close code"))?;
+        .ok_or(WebSocketError::protocol_violation("the close frame has a reserved or invalid close code"))?;
     match simdutf8::basic::from_utf8(reason) {
         Ok(_) => Ok(Some(code)),
         Err(_) => Err(WebSocketError::invalid_utf8("close reason is not UTF-8")),
@@ -115,7 +119,7 @@ mod tests {
             (b"\x03\xe8\xff\xfe", fault(1007)),
             (b"\x03\xe8\xe2\x82", fault(1007)),
         ] {
-            assert_eq!(decode_close(body).map_err(|fault| Some(fault.code)), expected, "{body:02x?}");
+            assert_eq!(decode_close_code(body).map_err(|fault| Some(fault.code)), expected, "{body:02x?}");
         }
     }
 }

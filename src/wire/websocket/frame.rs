@@ -98,7 +98,7 @@ pub(super) fn decode_head_with_compression<E: From<WebSocketError>>(
     is_compressed: bool,
     admit: impl Fn(Opcode, u64) -> Result<(), E>,
 ) -> Decoded<FrameHead, E> {
-    let broken = |rule| Decoded::Invalid(WebSocketError::protocol(rule).into());
+    let broken = |rule| Decoded::Invalid(WebSocketError::protocol_violation(rule).into());
     let Some((&first, rest)) = bytes.split_first() else { return Decoded::Need };
     if first & RESERVED != if is_compressed { COMPRESSED } else { 0 } {
         return broken("reserved bit set");
@@ -118,7 +118,7 @@ pub(super) fn decode_head_with_compression<E: From<WebSocketError>>(
     if opcode.is_control() && usize::from(second & LENGTH) > CONTROL_BYTES_MAX {
         return broken("control frame over 125 bytes");
     }
-    let (payload_bytes, length_bytes) = match decode_length(second & LENGTH, rest) {
+    let (payload_bytes, length_bytes) = match decode_payload_length(second & LENGTH, rest) {
         Decoded::Done { value, consumed } => (value, consumed),
         Decoded::Need => return Decoded::Need,
         Decoded::Invalid(rule) => return broken(rule),
@@ -141,7 +141,7 @@ pub(super) fn decode_head_with_compression<E: From<WebSocketError>>(
 pub fn frame_len(bytes: &[u8]) -> Option<usize> {
     let (&second, rest) = bytes.get(1..)?.split_first()?;
     debug_assert!(second & MASKED == 0, "server frames must not be masked");
-    match decode_length(second & LENGTH, rest) {
+    match decode_payload_length(second & LENGTH, rest) {
         Decoded::Done { value, consumed } => usize::try_from(value).ok()?.checked_add(2 + consumed),
         Decoded::Need | Decoded::Invalid(_) => None,
     }
@@ -157,12 +157,12 @@ pub(crate) fn head_len(bytes: &[u8]) -> usize {
 }
 
 /// Returns whether `bytes` begin with a text frame.
-pub(crate) fn is_text(bytes: &[u8]) -> bool {
+pub(crate) fn starts_with_text_frame(bytes: &[u8]) -> bool {
     bytes.first().is_some_and(|first| first & OPCODE == Opcode::Text as u8)
 }
 
 /// Appends a compressed text message as one frame.
-pub(crate) fn encode_deflated(out: &mut Vec<u8>, payload: &[u8]) {
+pub(crate) fn encode_deflated_frame(out: &mut Vec<u8>, payload: &[u8]) {
     encode_deflated_head(out, payload.len());
     out.extend_from_slice(payload);
 }
@@ -187,18 +187,18 @@ pub fn encode_text_head(out: &mut Vec<u8>, payload_bytes: usize) {
 
 /// Appends a ping.
 pub fn encode_ping(out: &mut Vec<u8>, payload: &[u8]) {
-    encode_control(out, Opcode::Ping, payload);
+    encode_control_frame(out, Opcode::Ping, payload);
 }
 
 /// Appends a pong. `payload` must be the ping's.
 pub fn encode_pong(out: &mut Vec<u8>, payload: &[u8]) {
-    encode_control(out, Opcode::Pong, payload);
+    encode_control_frame(out, Opcode::Pong, payload);
 }
 
 /// Appends a close frame, truncating a long reason at a character boundary. Without a code the body is empty, as in the
 /// reply to an empty close frame (§5.5.1).
 pub fn encode_close(out: &mut Vec<u8>, code: Option<CloseCode>, reason: &str) {
-    let Some(code) = code else { return encode_control(out, Opcode::Close, &[]) };
+    let Some(code) = code else { return encode_control_frame(out, Opcode::Close, &[]) };
     let code = code.value().to_be_bytes();
     let reason = &reason[..reason.floor_char_boundary(CONTROL_BYTES_MAX - code.len())];
     encode_head(out, Opcode::Close, code.len() + reason.len());
@@ -206,7 +206,7 @@ pub fn encode_close(out: &mut Vec<u8>, code: Option<CloseCode>, reason: &str) {
     out.extend_from_slice(reason.as_bytes());
 }
 
-fn encode_control(out: &mut Vec<u8>, opcode: Opcode, payload: &[u8]) {
+fn encode_control_frame(out: &mut Vec<u8>, opcode: Opcode, payload: &[u8]) {
     debug_assert!(payload.len() <= CONTROL_BYTES_MAX, "the payload is too long for a control frame");
     let payload = payload.get(..CONTROL_BYTES_MAX).unwrap_or(payload);
     encode_head(out, opcode, payload.len());
@@ -227,7 +227,7 @@ fn encode_head(out: &mut Vec<u8>, opcode: Opcode, payload_bytes: usize) {
 }
 
 /// Decodes the payload length from its 7-bit field `short` and any extended length in `rest` (§5.2).
-fn decode_length(short: u8, rest: &[u8]) -> Decoded<u64, &'static str> {
+fn decode_payload_length(short: u8, rest: &[u8]) -> Decoded<u64, &'static str> {
     let (length, consumed, least) = match short {
         LENGTH_16 => match rest.first_chunk() {
             Some(bytes) => (u64::from(u16::from_be_bytes(*bytes)), 2, u64::from(LENGTH_16)),
@@ -280,7 +280,7 @@ mod tests {
         for (section, bytes, reason) in cases {
             assert_eq!(
                 decode_head_without_limits(bytes),
-                Decoded::Invalid(WebSocketError::protocol(reason)),
+                Decoded::Invalid(WebSocketError::protocol_violation(reason)),
                 "{section}"
             );
             assert_eq!(
@@ -295,7 +295,7 @@ mod tests {
     fn refused_opcode_or_length_fails_before_the_mask() {
         let few = |opcode, bytes| {
             let refused = opcode == Opcode::Binary || bytes > 300;
-            if refused { Err(WebSocketError::too_big("refused")) } else { Ok(()) }
+            if refused { Err(WebSocketError::message_too_big("refused")) } else { Ok(()) }
         };
         for bytes in [&b"\x82"[..], b"\x81\xfe\x01\x2d", b"\x81\xff\0\0\0\0\0\x01\0\0"] {
             assert!(matches!(decode_head(bytes, few), Decoded::Invalid(_)), "{bytes:02x?}");

@@ -25,22 +25,23 @@ pub fn fuzz_websocket_deflate(input: &[u8]) {
     let read = usize::from(read).max(1);
     let first_max = 1 << (4 + limit % 15);
     let limits = (first_max << (limit / 128), first_max);
-    for frames in [bytes, &compressed_frames(bytes, 125)] {
-        let whole = decode(frames, usize::MAX, limits, false);
-        assert_eq!(decode(frames, 1, limits, false), whole);
-        assert_eq!(decode(frames, read, limits, true), whole);
+    for frames in [bytes, &frame_as_compressed_message(bytes, 125)] {
+        let whole = decode_frames_in_chunks(frames, usize::MAX, limits, false);
+        assert_eq!(decode_frames_in_chunks(frames, 1, limits, false), whole);
+        assert_eq!(decode_frames_in_chunks(frames, read, limits, true), whole);
     }
 
     let text = String::from_utf8_lossy(bytes).into_owned();
     let mut deflated = Vec::new();
     deflate(Some(&mut new_compressor()), text.as_bytes(), &mut deflated);
-    let frames = compressed_frames(deflated.strip_suffix(&SYNC_TAIL).expect("deflate flushes"), read.min(125));
+    let frames =
+        frame_as_compressed_message(deflated.strip_suffix(&SYNC_TAIL).expect("deflate flushes"), read.min(125));
     let expected = if text.len() <= first_max { DecoderOutput::Text(text) } else { DecoderOutput::Fault(1009) };
-    assert_eq!(decode(&frames, read, (first_max, first_max), false), [expected]);
+    assert_eq!(decode_frames_in_chunks(&frames, read, (first_max, first_max), false), [expected]);
 }
 
 /// Frames `payload` as one compressed message. `fragment_bytes` must be at most 125.
-fn compressed_frames(payload: &[u8], fragment_bytes: usize) -> Vec<u8> {
+fn frame_as_compressed_message(payload: &[u8], fragment_bytes: usize) -> Vec<u8> {
     let mut frames = Vec::new();
     for (index, fragment) in payload.chunks(fragment_bytes).enumerate() {
         let compressed_text = if index == 0 { 0x41 } else { 0 };
@@ -52,15 +53,20 @@ fn compressed_frames(payload: &[u8], fragment_bytes: usize) -> Vec<u8> {
     frames
 }
 
-fn decode(frames: &[u8], read: usize, (bytes_max, first_max): (usize, usize), is_scarce: bool) -> Vec<DecoderOutput> {
+fn decode_frames_in_chunks(
+    frames: &[u8],
+    read: usize,
+    (bytes_max, first_max): (usize, usize),
+    is_scarce: bool,
+) -> Vec<DecoderOutput> {
     let mut decoder = MessageDecoder::new(bytes_max, first_max, usize::MAX);
-    decoder.accept_compressed();
-    decoder.set_memory_scarce(is_scarce);
+    decoder.allow_compressed_messages();
+    decoder.set_pause_before_inflating(is_scarce);
     let mut outputs = Vec::new();
     for mut rest in frames.to_vec().chunks_mut(read) {
         loop {
             let (consumed, incoming) = decoder.decode(rest);
-            let is_done = incoming.is_none() && !decoder.is_paused();
+            let is_done = incoming.is_none() && !decoder.is_inflation_paused();
             outputs.extend(incoming.map(|incoming| to_decoder_output(incoming, bytes_max)));
             rest = &mut rest[consumed..];
             assert!(decoder.held_bytes() <= bytes_max + OVERHEAD_BYTES);

@@ -1,6 +1,6 @@
 //! Validates a WebSocket upgrade request (RFC 6455 §4.2.1).
 //!
-//! The gateway checks `Origin` and selects a subprotocol. `wire/deflate/offer.rs` reads the offered extensions.
+//! The gateway checks `Origin` and selects a subprotocol. `wire/deflate/negotiation.rs` reads the offered extensions.
 
 use base64::Engine as _;
 use base64::alphabet;
@@ -92,23 +92,23 @@ mod tests {
     const GOOD: &str = "GET /socket HTTP/1.1\r\nHost: r\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
         Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
 
-    fn validate(request: &str) -> Handshake {
+    fn handshake_from_request_text(request: &str) -> Handshake {
         Handshake::from_request(&RequestHead::decode_whole(request.as_bytes()).expect(request))
     }
 
-    fn validate_with_replacement(from: &str, to: &str) -> Handshake {
+    fn handshake_from_edited_request(from: &str, to: &str) -> Handshake {
         assert!(GOOD.contains(from), "{from}");
-        validate(&GOOD.replace(from, to))
+        handshake_from_request_text(&GOOD.replace(from, to))
     }
 
     #[test]
-    fn matches_the_rfc_example() {
-        assert_eq!(validate(GOOD), Handshake::Accept(*b"s3pPLMBiTxaQ9kYGzzhZRbK+xOo="));
+    fn accept_key_matches_the_rfc_example() {
+        assert_eq!(handshake_from_request_text(GOOD), Handshake::Accept(*b"s3pPLMBiTxaQ9kYGzzhZRbK+xOo="));
     }
 
     #[test]
     fn headers_are_case_insensitive_and_may_list_several_tokens() {
-        let accepted = validate(GOOD);
+        let accepted = handshake_from_request_text(GOOD);
         for (from, to) in [
             ("Upgrade: websocket", "UPGRADE: WebSocket"),
             ("Upgrade: websocket", "Upgrade: h2c , websocket"),
@@ -117,7 +117,7 @@ mod tests {
             ("Connection: Upgrade", "Connection: keep-alive\r\nConnection: upgrade"),
             ("\r\n\r\n", "\r\nSec-WebSocket-Extensions: permessage-deflate\r\nSec-WebSocket-Protocol: chat\r\n\r\n"),
         ] {
-            assert_eq!(validate_with_replacement(from, to), accepted, "{to}");
+            assert_eq!(handshake_from_edited_request(from, to), accepted, "{to}");
         }
     }
 
@@ -134,17 +134,17 @@ mod tests {
             ("Host: r", "Host: r\r\nContent-Length: 5"),
             ("Host: r", "Host: r\r\nTransfer-Encoding: chunked"),
         ] {
-            assert_eq!(validate_with_replacement(from, to), Handshake::NotAnUpgrade, "{to}");
+            assert_eq!(handshake_from_edited_request(from, to), Handshake::NotAnUpgrade, "{to}");
         }
     }
 
     #[test]
     fn version_other_than_13_is_refused() {
         for to in ["Sec-WebSocket-Version: 8", "Sec-WebSocket-Version: 013", "Sec-WebSocket-Version: 13, 8", "X: y"] {
-            assert_eq!(validate_with_replacement("Sec-WebSocket-Version: 13", to), Handshake::BadVersion, "{to}");
+            assert_eq!(handshake_from_edited_request("Sec-WebSocket-Version: 13", to), Handshake::BadVersion, "{to}");
         }
         let twice = "Sec-WebSocket-Version: 13\r\nSec-WebSocket-Version: 13";
-        assert_eq!(validate_with_replacement("Sec-WebSocket-Version: 13", twice), Handshake::BadVersion);
+        assert_eq!(handshake_from_edited_request("Sec-WebSocket-Version: 13", twice), Handshake::BadVersion);
     }
 
     #[test]
@@ -160,14 +160,14 @@ mod tests {
             "dGhlIHNhbXBsZSBub25jZQ==, dGhlIHNhbXBsZSBub25jZQ==",
         ] {
             assert!(
-                matches!(validate_with_replacement("dGhlIHNhbXBsZSBub25jZQ==", key), Handshake::BadKey(_)),
+                matches!(handshake_from_edited_request("dGhlIHNhbXBsZSBub25jZQ==", key), Handshake::BadKey(_)),
                 "{key}"
             );
         }
         let line = "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
-        assert_eq!(validate_with_replacement(line, ""), Handshake::BadKey("missing Sec-WebSocket-Key header"));
+        assert_eq!(handshake_from_edited_request(line, ""), Handshake::BadKey("missing Sec-WebSocket-Key header"));
         assert_eq!(
-            validate_with_replacement(line, &line.repeat(2)),
+            handshake_from_edited_request(line, &line.repeat(2)),
             Handshake::BadKey("more than one Sec-WebSocket-Key")
         );
     }
@@ -176,7 +176,7 @@ mod tests {
     fn key_with_nonzero_trailing_bits_is_accepted() {
         let key = "dGhlIHNhbXBsZSBub25jZZ==";
         let expected = tungstenite::handshake::derive_accept_key(key.as_bytes());
-        let Handshake::Accept(accept) = validate_with_replacement("dGhlIHNhbXBsZSBub25jZQ==", key) else {
+        let Handshake::Accept(accept) = handshake_from_edited_request("dGhlIHNhbXBsZSBub25jZQ==", key) else {
             panic!("the handshake was refused")
         };
         assert_eq!(accept, *expected.as_bytes());

@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn matches_the_rfc_example() {
+    fn unmasking_matches_the_rfc_example() {
         let mut payload = *b"\x7f\x9f\x4d\x51\x58";
         unmask(&mut payload, [0x37, 0xfa, 0x21, 0x3d], 0);
         assert_eq!(&payload, b"Hello");

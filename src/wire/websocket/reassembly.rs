@@ -81,12 +81,12 @@ impl ReassemblyBuffer {
         self.bytes.len()
     }
 
-    pub(super) const fn held_bytes(&self) -> usize {
+    pub(super) const fn allocated_bytes(&self) -> usize {
         self.bytes.capacity() + if self.inflater.is_some() { INFLATER_BYTES } else { 0 }
     }
 
     /// Counts another frame, and returns the total.
-    pub(super) const fn count_fragment(&mut self) -> u32 {
+    pub(super) const fn increment_fragment_count(&mut self) -> u32 {
         self.fragments = self.fragments.saturating_add(1);
         self.fragments
     }
@@ -131,10 +131,10 @@ mod tests {
     fn memory_grows_with_received_bytes_not_declared_length() {
         let mut assembly = ReassemblyBuffer::new();
         assembly.push(b"a", 16 << 20).unwrap();
-        assert_eq!(assembly.held_bytes(), GROWTH_MIN);
+        assert_eq!(assembly.allocated_bytes(), GROWTH_MIN);
         for _ in 0..10_000 {
             assembly.push(b"a", 16 << 20).unwrap();
-            assert!(assembly.held_bytes() <= (2 * assembly.len()).max(GROWTH_MIN));
+            assert!(assembly.allocated_bytes() <= (2 * assembly.len()).max(GROWTH_MIN));
         }
     }
 
@@ -144,7 +144,7 @@ mod tests {
         for _ in 0..1_000 {
             assembly.push(b"a", 1_000).unwrap();
         }
-        assert_eq!((assembly.len(), assembly.held_bytes()), (1_000, 1_000));
+        assert_eq!((assembly.len(), assembly.allocated_bytes()), (1_000, 1_000));
     }
 
     #[test]

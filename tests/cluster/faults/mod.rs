@@ -2,17 +2,17 @@
 
 #![allow(clippy::print_stderr, reason = "the schedule explains a failure")]
 
-mod clients;
+mod client_workload;
 
 use std::net::TcpListener;
 use std::thread::sleep;
 use std::time::Duration;
 
 use crate::is_ready;
-use crate::nats::{Nats, NatsProxy, configure, start_clustered_relay};
+use crate::nats::{Nats, NatsProxy, set_cluster_options, start_clustered_relay};
 use crate::random::{Random, number_from_env};
 use crate::support::Relay;
-use clients::Workload;
+use client_workload::Workload;
 
 /// Three relays. Each keeps its port across restarts, as under socket activation, and has its own links to NATS.
 struct RelayCluster {
@@ -26,13 +26,13 @@ impl RelayCluster {
         let ports = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let links = [(); 3].map(|()| servers.iter().map(|server| NatsProxy::start(server.address())).collect());
         let mut fleet = Self { ports, links, relays: Vec::new() };
-        fleet.relays = (0..3).map(|index| fleet.spawn(index)).collect();
+        fleet.relays = (0..3).map(|index| fleet.spawn_relay(index)).collect();
         fleet
     }
 
-    fn spawn(&self, index: usize) -> Relay {
+    fn spawn_relay(&self, index: usize) -> Relay {
         let urls: Vec<_> = self.links[index].iter().map(NatsProxy::url).collect();
-        Relay::start(|options| configure(options.inherit_listener(&self.ports[index]), &urls.join(","), &[]))
+        Relay::start(|options| set_cluster_options(options.inherit_listener(&self.ports[index]), &urls.join(","), &[]))
     }
 
     fn start_workload(&self) -> Workload {
@@ -61,7 +61,12 @@ fn seeded_faults_with_one_nats_server_lose_and_reorder_nothing_and_repeat_no_com
     let nats = Nats::start();
     let mut servers = [nats];
     let mut fleet = RelayCluster::start(&servers);
-    run_faults(&[KillRelay, KillNats, PartitionRelay, PauseNats, PauseRelay], &mut servers, &[], &mut fleet);
+    inject_faults_and_verify_history(
+        &[KillRelay, KillNats, PartitionRelay, PauseNats, PauseRelay],
+        &mut servers,
+        &[],
+        &mut fleet,
+    );
 }
 
 /// Before 2.12, the replicas can diverge when a NATS server fails.
@@ -71,31 +76,36 @@ fn seeded_faults_with_three_nats_servers_lose_and_reorder_nothing_and_repeat_no_
     use Fault::*;
     let version = Nats::start().version();
     assert!(version >= (2, 12), "this test needs nats-server 2.12 or later, but found {version:?}");
-    run_faults_on_three_servers(&[KillRelay, KillNats, PartitionRelay, PauseNats, PauseRelay, PartitionNats]);
+    inject_faults_with_three_nats_servers(&[KillRelay, KillNats, PartitionRelay, PauseNats, PauseRelay, PartitionNats]);
 }
 
 #[test]
 #[ignore = "needs nats-server"]
 fn seeded_faults_of_only_the_relays_lose_nothing_with_three_nats_servers_of_any_version() {
     use Fault::*;
-    run_faults_on_three_servers(&[KillRelay, PartitionRelay, PauseRelay]);
+    inject_faults_with_three_nats_servers(&[KillRelay, PartitionRelay, PauseRelay]);
 }
 
-fn run_faults_on_three_servers(faults: &[Fault]) {
+fn inject_faults_with_three_nats_servers(faults: &[Fault]) {
     let (mut servers, routes) = Nats::start_cluster();
     let mut fleet = RelayCluster::start(&servers);
-    assert_eq!(servers[0].request("$JS.API.STREAM.INFO.AEP_aep", "")["config"]["num_replicas"], 3);
-    run_faults(faults, &mut servers, &routes, &mut fleet);
+    assert_eq!(servers[0].request_json("$JS.API.STREAM.INFO.AEP_aep", "")["config"]["num_replicas"], 3);
+    inject_faults_and_verify_history(faults, &mut servers, &routes, &mut fleet);
 }
 
 /// Applies `faults` in turn under load, each once by default, and then checks every relay's history.
-fn run_faults(faults: &[Fault], servers: &mut [Nats], routes: &[Vec<NatsProxy>], fleet: &mut RelayCluster) {
+fn inject_faults_and_verify_history(
+    faults: &[Fault],
+    servers: &mut [Nats],
+    routes: &[Vec<NatsProxy>],
+    fleet: &mut RelayCluster,
+) {
     use Fault::*;
     let cycle = faults.len() as u64;
     let rounds: u64 = number_from_env("CLUSTER_ROUNDS", cycle);
     let seed: u64 = number_from_env("CLUSTER_SEED", 1);
     let mut generator = Random::new(seed);
-    let mut random = |limit| generator.below(limit);
+    let mut random = |limit| generator.number_below(limit);
     let mut workload = fleet.start_workload();
     for (round, fault) in (0..rounds).zip(faults.iter().cycle()) {
         fleet.await_recovery(&mut workload);
@@ -105,7 +115,7 @@ fn run_faults(faults: &[Fault], servers: &mut [Nats], routes: &[Vec<NatsProxy>],
         let time = Duration::from_millis(200 + random(longest_ms));
         let directions = random(3);
         let server = victim % servers.len();
-        let gaps: u64 = fleet.relays.iter().map(|relay| relay.metric("cluster_gaps", "")).sum();
+        let gaps: u64 = fleet.relays.iter().map(|relay| relay.metric_sum("cluster_gaps", "")).sum();
         eprintln!("seed {seed}, round {round}: {fault:?} {victim} for {time:?}; stream gaps so far: {gaps}");
         match fault {
             KillRelay => fleet.relays[victim].kill(),
@@ -122,7 +132,7 @@ fn run_faults(faults: &[Fault], servers: &mut [Nats], routes: &[Vec<NatsProxy>],
         }
         sleep(time);
         match fault {
-            KillRelay => fleet.relays[victim] = fleet.spawn(victim),
+            KillRelay => fleet.relays[victim] = fleet.spawn_relay(victim),
             KillNats => servers[server].restart(),
             PauseRelay => fleet.relays[victim].signal("CONT"),
             PauseNats => servers[server].signal("CONT"),
@@ -134,7 +144,7 @@ fn run_faults(faults: &[Fault], servers: &mut [Nats], routes: &[Vec<NatsProxy>],
     fleet.await_recovery(&mut workload);
     // This relay buffers almost nothing, so its replays show what the stream holds.
     fleet.relays.push(start_clustered_relay(&servers[0].url(), &[("AEP_BUFFER", "1")]));
-    eprintln!("{}", workload.verify(&fleet.relays));
+    eprintln!("{}", workload.stop_and_verify_history(&fleet.relays));
 }
 
 #[test]
@@ -146,9 +156,9 @@ fn rolling_restart_under_load_loses_nothing() {
     for index in 0..3 {
         fleet.await_recovery(&mut workload);
         assert!(fleet.relays[index].terminate().success());
-        fleet.relays[index] = fleet.spawn(index);
+        fleet.relays[index] = fleet.spawn_relay(index);
     }
     fleet.await_recovery(&mut workload);
-    eprintln!("{}", workload.verify(&fleet.relays));
-    assert!(fleet.relays.iter().all(|relay| relay.metric("cluster_gaps", "") == 0));
+    eprintln!("{}", workload.stop_and_verify_history(&fleet.relays));
+    assert!(fleet.relays.iter().all(|relay| relay.metric_sum("cluster_gaps", "") == 0));
 }

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::random::Random;
-use crate::support::{Http, Relay, event_without_seq, path_with_query, request};
+use crate::support::{Http, Relay, event_without_seq, path_with_query, request_bytes};
 
 /// An epoch and a sequence number.
 pub type Position = (u64, u64);
@@ -16,7 +16,7 @@ pub struct Event {
     pub kind: &'static str,
     pub agent: &'static str,
     pub severity: &'static str,
-    /// The `time` attribute, as an argument of [`timestamp`].
+    /// The `time` attribute, as an argument of [`rfc3339_time_at_second`].
     pub second: u64,
     pub padding: usize,
 }
@@ -27,16 +27,16 @@ impl Event {
             .id(&self.id.to_string())
             .agent(self.agent)
             .severity(self.severity)
-            .string_field("time", &timestamp(self.second))
+            .string_field("time", &rfc3339_time_at_second(self.second))
             .data(&format!(r#"{{"text":"{}"}}"#, "x".repeat(self.padding)));
         match self.position {
-            Some((epoch, seq)) => event.epoch(epoch).field("seq", &seq.to_string()).build(),
+            Some((epoch, seq)) => event.epoch(epoch).json_field("seq", &seq.to_string()).build(),
             None => event.build(),
         }
     }
 }
 
-pub fn timestamp(second: u64) -> String {
+pub fn rfc3339_time_at_second(second: u64) -> String {
     humantime::format_rfc3339(std::time::UNIX_EPOCH + std::time::Duration::from_secs(1_770_000_000 + second))
         .to_string()
 }
@@ -46,24 +46,24 @@ pub fn timestamp(second: u64) -> String {
 pub struct AttributeRules(pub Vec<(&'static str, Vec<String>)>);
 
 impl AttributeRules {
-    pub fn with(mut self, attribute: &'static str, values: &[impl ToString]) -> Self {
+    pub fn with_allowed_values(mut self, attribute: &'static str, values: &[impl ToString]) -> Self {
         self.0.push((attribute, values.iter().map(ToString::to_string).collect()));
         self
     }
 
-    pub fn values(&self, attribute: &str) -> Option<&[String]> {
+    pub fn allowed_values(&self, attribute: &str) -> Option<&[String]> {
         self.0.iter().find(|(name, _)| *name == attribute).map(|(_, values)| &values[..])
     }
 
-    pub fn allows(&self, attribute: &str, value: &str) -> bool {
+    pub fn allows_value(&self, attribute: &str, value: &str) -> bool {
         let fits = |rule: &String| rule.strip_suffix('*').map_or(rule == value, |prefix| value.starts_with(prefix));
-        self.values(attribute).is_none_or(|rules| rules.iter().any(fits))
+        self.allowed_values(attribute).is_none_or(|rules| rules.iter().any(fits))
     }
 
-    fn matches(&self, event: &Event) -> bool {
+    fn matches_event(&self, event: &Event) -> bool {
         [("session", &*event.session), ("type", event.kind), ("agent", event.agent), ("severity", event.severity)]
             .iter()
-            .all(|(attribute, value)| self.allows(attribute, value))
+            .all(|(attribute, value)| self.allows_value(attribute, value))
     }
 
     pub fn to_json(&self) -> Value {
@@ -87,21 +87,21 @@ impl Token {
     pub const SCOPED: [Self; 4] = [Self::Prefix, Self::Named, Self::Agent, Self::Kind];
     pub const CONFIGURED: [Self; 5] = [Self::Prefix, Self::Named, Self::Agent, Self::Kind, Self::Approver];
 
-    pub fn read_grant(self) -> AttributeRules {
+    pub fn read_grant_rules(self) -> AttributeRules {
         let rules = AttributeRules::default();
         match self {
             Self::Main => rules,
-            Self::Prefix => rules.with("session", &["a-*"]),
-            Self::Named => rules.with("session", &["a-0", "b-3", "a-8"]),
-            Self::Agent => rules.with("agent", &["coder"]),
-            Self::Kind => rules.with("type", &["run.*"]),
-            Self::Approver => rules.with("type", &["attention.requested"]),
+            Self::Prefix => rules.with_allowed_values("session", &["a-*"]),
+            Self::Named => rules.with_allowed_values("session", &["a-0", "b-3", "a-8"]),
+            Self::Agent => rules.with_allowed_values("agent", &["coder"]),
+            Self::Kind => rules.with_allowed_values("type", &["run.*"]),
+            Self::Approver => rules.with_allowed_values("type", &["attention.requested"]),
         }
     }
 
     /// Returns all grants of a scoped token, as the configuration states them.
-    pub fn grants(self) -> Value {
-        let filter = self.read_grant().to_json();
+    pub fn grants_json(self) -> Value {
+        let filter = self.read_grant_rules().to_json();
         if self != Self::Approver {
             return json!({ "read": [{ "filter": filter }] });
         }
@@ -111,7 +111,7 @@ impl Token {
         })
     }
 
-    pub fn may_answer(self, session: &str) -> bool {
+    pub fn may_answer_questions(self, session: &str) -> bool {
         self == Self::Main || (self == Self::Approver && session.starts_with("a-"))
     }
 
@@ -128,12 +128,12 @@ pub struct View {
 }
 
 impl View {
-    pub fn matches(&self, event: &Event) -> bool {
-        self.filter.matches(event) && self.token.read_grant().matches(event)
+    pub fn matches_filter_and_grant(&self, event: &Event) -> bool {
+        self.filter.matches_event(event) && self.token.read_grant_rules().matches_event(event)
     }
 
     pub fn allows_session(&self, session: &str) -> bool {
-        self.filter.allows("session", session) && self.token.read_grant().allows("session", session)
+        self.filter.allows_value("session", session) && self.token.read_grant_rules().allows_value("session", session)
     }
 }
 
@@ -174,8 +174,9 @@ pub struct ListRequest {
 }
 
 impl ListRequest {
-    pub fn matches(&self, event: &Event) -> bool {
-        self.view.matches(event) && (self.since.unwrap_or(0)..=self.until.unwrap_or(u64::MAX)).contains(&event.second)
+    pub fn matches_event(&self, event: &Event) -> bool {
+        self.view.matches_filter_and_grant(event)
+            && (self.since.unwrap_or(0)..=self.until.unwrap_or(u64::MAX)).contains(&event.second)
     }
 
     /// Requests one page from `path`, with some more parameters.
@@ -184,14 +185,14 @@ impl ListRequest {
             ("filter", Some(self.view.filter.to_json().to_string())),
             ("session", self.session.clone()),
             ("limit", Some(self.limit.to_string())),
-            ("since", self.since.map(timestamp)),
-            ("until", self.until.map(timestamp)),
+            ("since", self.since.map(rfc3339_time_at_second)),
+            ("until", self.until.map(rfc3339_time_at_second)),
             ("access_token", Some(self.view.token.secret())),
         ];
         let all = values.iter().map(|(name, value)| (*name, value.as_deref())).chain(more.iter().copied());
         let parameters: Vec<_> = all.filter_map(|(name, value)| Some((name, value?))).collect();
         let target = path_with_query(path, &parameters);
-        let (_, response) = Http::exchange(relay, request("GET", &target, &[], b""));
+        let (_, response) = Http::send_on_new_connection(relay, request_bytes("GET", &target, &[], b""));
         assert_eq!(response.status, 200, "{target}: {}", response.text());
         response.json()
     }
@@ -212,7 +213,7 @@ impl ProcessSettings {
             cores: random.pick(&[1, 1, 2, 3, 7]),
             cached_events: random.pick(&[1, 5, 10_000]),
             cached_sessions: random.pick(&[1, 4, 500]),
-            has_few_bytes: random.one_in(2),
+            has_few_bytes: random.chance_one_in(2),
         }
     }
 }

@@ -2,7 +2,7 @@
 //! it.
 
 use super::operation::{Event, Position, Token, View};
-use super::store::Store;
+use super::store_deployment::Store;
 
 /// `AEP_BUFFER` and `AEP_MAX_SESSIONS` of the relay that has only memory.
 pub const MEMORY_EVENTS: usize = 25;
@@ -25,7 +25,7 @@ impl ExpectedNotice {
         }
     }
 
-    pub fn allows(self, was_sent: bool) -> bool {
+    pub fn is_consistent_with_sent(self, was_sent: bool) -> bool {
         self != if was_sent { Self::Forbidden } else { Self::Required }
     }
 }
@@ -42,7 +42,7 @@ pub struct Record {
 }
 
 impl Record {
-    pub fn is_after(&self, position: Position) -> bool {
+    pub fn is_after_position(&self, position: Position) -> bool {
         self.placement > Some(position) || (self.placement == Some(position) && self.event.position.is_none())
     }
 }
@@ -64,7 +64,7 @@ impl Model {
     }
 
     /// Returns the model's equivalent of a cursor.
-    pub fn end_cursor(&self) -> usize {
+    pub fn cursor_at_end(&self) -> usize {
         self.records.len()
     }
 
@@ -76,66 +76,71 @@ impl Model {
             let is_duplicate = held.iter().any(|record| record.event.id == event.id);
             let placement = event.position.or_else(|| self.highest_position(&event.session));
             let text = event.to_json_text();
-            let arrival = self.end_cursor();
+            let arrival = self.cursor_at_end();
             self.records.push(Record { event: event.clone(), text, arrival, placement, is_duplicate, is_lost: false });
             if !is_duplicate {
                 written.insert(&event.session);
-                self.mark_most_recent(&event.session);
+                self.mark_session_most_recent(&event.session);
             }
             if self.store == Store::Memory {
-                self.evict(&event.session, MEMORY_EVENTS);
+                self.evict_oldest_session_events(&event.session, MEMORY_EVENTS);
             }
         }
         if self.store == Store::Memory {
-            self.sessions().iter().rev().skip(MEMORY_SESSIONS).for_each(|session| self.evict(session, 0));
+            self.sessions()
+                .iter()
+                .rev()
+                .skip(MEMORY_SESSIONS)
+                .for_each(|session| self.evict_oldest_session_events(session, 0));
         }
         written.len()
     }
 
-    pub fn mark_most_recent(&mut self, session: &str) {
+    pub fn mark_session_most_recent(&mut self, session: &str) {
         self.recency.retain(|other| other != session);
         self.recency.push(session.to_owned());
     }
 
-    fn evict(&mut self, session: &str, kept: usize) {
+    fn evict_oldest_session_events(&mut self, session: &str, kept: usize) {
         let evicted: Vec<usize> =
             self.retained_records(session).iter().rev().skip(kept).map(|record| record.arrival).collect();
         evicted.into_iter().for_each(|arrival| self.records[arrival].is_lost = true);
     }
 
-    pub fn next_day(&mut self) {
+    pub fn advance_day_and_expire_events(&mut self) {
         if self.store != Store::Memory {
-            (self.expired, self.before_today) = (self.before_today, Some(self.end_cursor()));
+            (self.expired, self.before_today) = (self.before_today, Some(self.cursor_at_end()));
             self.records[..self.expired.unwrap_or(0)].iter_mut().for_each(|record| record.is_lost = true);
         }
     }
 
-    pub fn restart(&mut self) {
-        self.before_start = Some(self.end_cursor());
+    pub fn record_restart(&mut self) {
+        self.before_start = Some(self.cursor_at_end());
     }
 
     /// Returns the number of lost records that a cluster relay may never have seen. It can be 0, because the stream also
     /// holds heartbeats.
-    fn forgotten_record_count(&self) -> Option<usize> {
+    fn records_expired_before_restart_count(&self) -> Option<usize> {
         self.expired.min(self.before_start).filter(|_| self.store == Store::Nats)
     }
 
-    pub fn may_have_forgotten(&self, session: &str) -> bool {
-        self.all_session_records(session).any(|record| Some(record.arrival) < self.forgotten_record_count())
+    pub fn has_records_expired_before_restart(&self, session: &str) -> bool {
+        self.all_session_records(session)
+            .any(|record| Some(record.arrival) < self.records_expired_before_restart_count())
     }
 
     /// Returns the events after a cursor in order of arrival, including the lost ones.
-    pub fn records_after(&self, cursor: usize) -> impl Iterator<Item = &Record> {
+    pub fn records_after_cursor(&self, cursor: usize) -> impl Iterator<Item = &Record> {
         self.records[cursor..].iter().filter(|record| !record.is_duplicate)
     }
 
     /// Returns the duplicates that a cluster may take for new events.
-    pub fn repeatable_duplicates(&self, cursor: usize) -> impl Iterator<Item = &Record> {
+    pub fn duplicates_a_cluster_may_redeliver(&self, cursor: usize) -> impl Iterator<Item = &Record> {
         self.records[cursor..].iter().filter(|record| record.is_duplicate && self.store == Store::Nats)
     }
 
     pub fn all_session_records(&self, session: &str) -> impl Iterator<Item = &Record> {
-        self.records_after(0).filter(move |record| record.event.session == session)
+        self.records_after_cursor(0).filter(move |record| record.event.session == session)
     }
 
     /// Returns the events that a session still has, by position.
@@ -156,23 +161,26 @@ impl Model {
 
     pub fn expected_gap_notice(&self, view: &View, cursor: usize) -> ExpectedNotice {
         let is_missed = |record: &Record| record.is_lost && view.allows_session(&record.event.session);
-        let is_beyond_memory = Some(cursor) <= self.forgotten_record_count();
+        let is_beyond_memory = Some(cursor) <= self.records_expired_before_restart_count();
         // A cluster relay does not know which of a session's records was the last that NATS discarded.
         let is_partly_lost =
             |record: &Record| is_missed(record) && !self.retained_records(&record.event.session).is_empty();
-        let is_unplaced =
-            self.store == Store::Nats && Some(cursor) <= self.expired && self.records_after(0).any(is_partly_lost);
+        let is_unplaced = self.store == Store::Nats
+            && Some(cursor) <= self.expired
+            && self.records_after_cursor(0).any(is_partly_lost);
         // A gap that depended on the names in the filter would let such a token confirm that a session exists.
-        let names_hidden_session = view.filter.values("session").unwrap_or_default().iter().any(|name| {
+        let names_hidden_session = view.filter.allowed_values("session").unwrap_or_default().iter().any(|name| {
             view.allows_session(name)
                 && (!self.is_session_visible(view.token, name)
-                    || (view.token == Token::Agent && self.may_have_forgotten(name)))
+                    || (view.token == Token::Agent && self.has_records_expired_before_restart(name)))
         });
         let is_masked =
             names_hidden_session && self.expected_gap_notice(&View::default(), cursor) != ExpectedNotice::Forbidden;
-        let is_in_doubt =
-            is_beyond_memory || is_masked || is_unplaced || self.repeatable_duplicates(cursor).any(is_missed);
-        ExpectedNotice::new(self.records_after(cursor).any(is_missed), is_in_doubt)
+        let is_in_doubt = is_beyond_memory
+            || is_masked
+            || is_unplaced
+            || self.duplicates_a_cluster_may_redeliver(cursor).any(is_missed);
+        ExpectedNotice::new(self.records_after_cursor(cursor).any(is_missed), is_in_doubt)
     }
 
     /// Returns whether a resume gets `replay-exhausted`. `gets_events` says whether it gets an event of the session.
@@ -185,14 +193,15 @@ impl Model {
     ) -> ExpectedNotice {
         let lowest = self.all_session_records(session).filter_map(|record| record.event.position).min();
         // If the consumer's position or the next arrived after the forgotten events, nothing suggests their loss.
-        let is_known = |record: &Record| Some(record.arrival) >= self.forgotten_record_count();
+        let is_known = |record: &Record| Some(record.arrival) >= self.records_expired_before_restart_count();
         let is_adjacent = |record: &Record| [Some(from), Some((from.0, from.1 + 1))].contains(&record.event.position);
         let knows_position = self.all_session_records(session).any(|record| is_known(record) && is_adjacent(record));
         let is_noticeable = |record: &Record| record.is_lost && (is_known(record) || !knows_position);
         let has_missed = lowest > Some((from.0, from.1 + 1))
-            || self.all_session_records(session).any(|record| is_noticeable(record) && record.is_after(from));
-        let is_forgotten = self.may_have_forgotten(session);
-        let is_ahead = self.forgotten_record_count().is_some() && Some(from) > self.highest_position(session);
+            || self.all_session_records(session).any(|record| is_noticeable(record) && record.is_after_position(from));
+        let is_forgotten = self.has_records_expired_before_restart(session);
+        let is_ahead =
+            self.records_expired_before_restart_count().is_some() && Some(from) > self.highest_position(session);
         let notice = ExpectedNotice::new(has_missed, is_forgotten || is_ahead);
         match token {
             _ if gets_events => notice,
@@ -205,19 +214,19 @@ impl Model {
     /// Returns whether a token may learn of a session without receiving one of its events.
     pub fn is_session_visible(&self, token: Token, session: &str) -> bool {
         match token {
-            Token::Main | Token::Prefix | Token::Named => token.read_grant().allows("session", session),
+            Token::Main | Token::Prefix | Token::Named => token.read_grant_rules().allows_value("session", session),
             Token::Agent => self
                 .all_session_records(session)
                 .next()
-                .is_some_and(|first| token.read_grant().allows("agent", first.event.agent)),
+                .is_some_and(|first| token.read_grant_rules().allows_value("agent", first.event.agent)),
             Token::Kind | Token::Approver => false,
         }
     }
 
     /// Returns the position that `replay-exhausted` names, or `None` if the relay may have to guess it.
-    pub fn earliest_position(&self, session: &str, from: Position) -> Option<Position> {
+    pub fn position_in_exhausted_notice(&self, session: &str, from: Position) -> Option<Position> {
         let (epoch, seq) = self.highest_position(session).filter(|highest| from <= *highest)?;
         let lowest_held = self.retained_records(session).iter().find_map(|record| record.event.position);
-        lowest_held.or((!self.may_have_forgotten(session)).then_some((epoch, seq + 1)))
+        lowest_held.or((!self.has_records_expired_before_restart(session)).then_some((epoch, seq + 1)))
     }
 }

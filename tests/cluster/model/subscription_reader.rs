@@ -8,7 +8,7 @@ use flate2::write::GzDecoder;
 use serde_json::{Value, json};
 
 use super::operation::{Position, ReplayStart, Subscription, Transport};
-use crate::support::{DEADLINE, Http, KEY, Relay, Ws, path_with_query, request};
+use crate::support::{DEADLINE, Http, KEY, Relay, Ws, path_with_query, request_bytes};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReceivedItem {
@@ -43,7 +43,7 @@ impl SubscriptionReader {
     /// Subscribes. `cursor` is the text for [`ReplayStart::Cursor`].
     pub fn open(relay: &Relay, subscription: &Subscription, cursor: &str, is_live: bool) -> Self {
         let mut members = vec![("filter", subscription.view.filter.to_json())];
-        members.extend(start_parameter(&subscription.start, cursor));
+        members.extend(replay_start_parameter(&subscription.start, cursor));
         let bearer = format!("Bearer {}", subscription.view.token.secret());
         let connection = match subscription.transport {
             Transport::Socket => open_socket(relay, &bearer, &members),
@@ -64,17 +64,17 @@ impl SubscriptionReader {
             assert!(began.elapsed() < 3 * DEADLINE, "the stream does not deliver what is expected");
             match self.items.pop_front() {
                 Some(item) => items.push(item),
-                None => self.receive(),
+                None => self.read_from_connection(),
             }
         }
         items
     }
 
-    fn receive(&mut self) {
+    fn read_from_connection(&mut self) {
         let bytes = match &mut self.connection {
             Connection::Socket(socket) => {
                 let text = socket.read_text();
-                return self.handle_json(None, &text);
+                return self.parse_event_or_notice(None, &text);
             }
             Connection::Sse(http) => http.read_chunk().expect("the stream continues"),
             Connection::Gzip(http, decoder) => {
@@ -85,18 +85,18 @@ impl SubscriptionReader {
         };
         let text = std::mem::take(&mut self.partial) + str::from_utf8(&bytes).unwrap();
         let (whole, rest) = text.rsplit_once("\n\n").unwrap_or(("", &text));
-        whole.split("\n\n").for_each(|message| self.handle_message(message));
+        whole.split("\n\n").for_each(|message| self.parse_sse_message(message));
         self.partial = rest.to_owned();
     }
 
-    fn handle_message(&mut self, message: &str) {
+    fn parse_sse_message(&mut self, message: &str) {
         let field = |name| message.lines().find_map(|line| line.strip_prefix(name));
         let cursor = field("id: ").map(|id| ReceivedItem::Cursor(id.to_owned()));
         if field("event: ") == Some("closing") {
             self.items.extend(cursor.clone());
         }
         if let Some(data) = field("data: ") {
-            self.handle_json(field("event: "), data);
+            self.parse_event_or_notice(field("event: "), data);
         }
         if field("event: ").is_none() {
             self.items.extend(cursor);
@@ -113,7 +113,7 @@ impl SubscriptionReader {
         }
     }
 
-    fn handle_json(&mut self, name: Option<&str>, text: &str) {
+    fn parse_event_or_notice(&mut self, name: Option<&str>, text: &str) {
         let value: Value = serde_json::from_str(text).unwrap();
         let string = |member: &str| value[member].as_str().unwrap().to_owned();
         self.items.push_back(match name.or(value["type"].as_str()).unwrap() {
@@ -135,7 +135,7 @@ pub fn parse_position(value: &Value) -> Option<Position> {
     value["epoch"].as_u64().zip(value["seq"].as_u64())
 }
 
-fn start_parameter(start: &ReplayStart, cursor: &str) -> Option<(&'static str, Value)> {
+fn replay_start_parameter(start: &ReplayStart, cursor: &str) -> Option<(&'static str, Value)> {
     let entry =
         |(session, (epoch, seq)): &(String, Position)| json!({ "session": session, "epoch": epoch, "seq": seq });
     match start {
@@ -152,7 +152,7 @@ fn open_stream(relay: &Relay, bearer: &str, members: &[(&str, Value)], is_gzip: 
     let parameters: Vec<_> = texts.iter().map(|(name, text)| (*name, text.trim_matches('"'))).collect();
     let headers = [("Authorization", bearer), ("Accept-Encoding", if is_gzip { "gzip" } else { "identity" })];
     let mut http = Http::connect(relay);
-    http.send(request("GET", &path_with_query("/stream", &parameters), &headers, b""));
+    http.send(request_bytes("GET", &path_with_query("/stream", &parameters), &headers, b""));
     let head = http.read_response_head();
     assert_eq!(
         (head.status, head.header("content-encoding")),
@@ -172,8 +172,8 @@ fn open_socket(relay: &Relay, bearer: &str, members: &[(&str, Value)]) -> Connec
         ("Sec-WebSocket-Key", KEY),
     ];
     let mut http = Http::connect(relay);
-    http.send(request("GET", "/socket", &headers, b""));
-    let mut socket = Ws::accept(http);
+    http.send(request_bytes("GET", "/socket", &headers, b""));
+    let mut socket = Ws::from_pending_upgrade(http);
     socket.send_text(r#"{"type":"hello","versions":["0.1"],"role":"consumer"}"#);
     assert_eq!(socket.read_json()["type"], "hello");
     let members: Vec<String> = members.iter().map(|(name, value)| format!("\"{name}\":{value}")).collect();

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::interests::{Interests, base_session_id};
-use super::link::{Device, Link, SocketAction};
+use super::connection_state::{Device, Link, SocketAction};
 use super::queue::{EventQueue, QueueOutcome, Snapshot};
+use super::session_interests::{Interests, normalize_session_id};
 
 /// One event leaves per tick. Replies do not wait for it.
 const EVENT_INTERVAL: Duration = Duration::from_millis(350);
@@ -63,7 +63,7 @@ impl Desktop {
         update: Update<'_>,
         snapshot: impl FnOnce() -> Value,
     ) -> QueueOutcome {
-        let session = base_session_id(update.session);
+        let session = normalize_session_id(update.session);
         let Some(generation) = self.interests.authorization_generation(now, session) else {
             return QueueOutcome::Unwatched;
         };
@@ -94,13 +94,13 @@ impl Desktop {
 }
 
 impl Device for Desktop {
-    fn link(&mut self) -> &mut Link {
+    fn relay_link_mut(&mut self) -> &mut Link {
         &mut self.link
     }
 
     fn next_action(&mut self, now: Duration) -> Option<SocketAction> {
         let wish = self.link.next_action(now);
-        if !self.link.is_ready() {
+        if !self.link.is_registered() {
             // What waited for a connection went with it: the phones ask anew.
             self.replies.clear();
             self.events = EventQueue::default();
@@ -121,7 +121,11 @@ impl Device for Desktop {
     }
 
     fn next_deadline(&self) -> Duration {
-        if self.link.is_ready() { self.link.next_deadline().min(self.next_event) } else { self.link.next_deadline() }
+        if self.link.is_registered() {
+            self.link.next_deadline().min(self.next_event)
+        } else {
+            self.link.next_deadline()
+        }
     }
 
     fn on_frame(&mut self, now: Duration, frame: &Value) {

@@ -64,9 +64,9 @@ fn run_desktop(arguments: &ArgMatches) -> Result<(), Box<dyn Error>> {
     let mut runner =
         Runner::new(string_argument(arguments, "url"), string_argument(arguments, "token"), "desktop", desktop)?;
     let mut revision = 0;
-    let mut next_news = runner.now();
+    let mut next_news = runner.time_since_unix_epoch();
     loop {
-        match runner.next_frame(next_news.saturating_sub(runner.now())) {
+        match runner.next_frame(next_news.saturating_sub(runner.time_since_unix_epoch())) {
             Ok(Some(frame)) => {
                 println!("{frame}");
                 if frame["type"] == "rpc.request" {
@@ -74,11 +74,15 @@ fn run_desktop(arguments: &ArgMatches) -> Result<(), Box<dyn Error>> {
                 }
             }
             Ok(None) => {
-                next_news = runner.now() + NEWS_INTERVAL;
+                next_news = runner.time_since_unix_epoch() + NEWS_INTERVAL;
                 revision += 1;
-                for session in runner.device.watched_sessions(runner.now()) {
+                for session in runner.device.watched_sessions(runner.time_since_unix_epoch()) {
                     let update = Update { session: &session, thread: None, settlement_epoch: 0, revision };
-                    runner.device.queue_snapshot(runner.now(), update, || json!({"text": format!("state {revision}")}));
+                    runner.device.queue_snapshot(
+                        runner.time_since_unix_epoch(),
+                        update,
+                        || json!({"text": format!("state {revision}")}),
+                    );
                 }
             }
             Err(lost) => eprintln!("{lost}; trying again"),

@@ -4,15 +4,15 @@
 //! frame and every time. Times are those since the Unix epoch, by a clock that is never set. [`Runner`] has the socket.
 //! `main.rs` makes a program of them: `cargo run --example device-client -- --help`.
 
+mod connection_state;
 mod desktop;
-mod interests;
-mod link;
 mod phone;
 mod queue;
-mod runner;
+mod session_interests;
+mod socket_loop;
 
+pub use connection_state::{Device, Link, SocketAction};
 pub use desktop::{Desktop, Update};
-pub use link::{Device, Link, SocketAction};
 pub use phone::Phone;
 pub use queue::{EventQueue, FRAME_MAX, PENDING_MAX, QueueOutcome, Snapshot};
-pub use runner::{Runner, random_fraction};
+pub use socket_loop::{Runner, random_fraction};

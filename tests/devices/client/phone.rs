@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::link::{Device, Link, SocketAction};
+use super::connection_state::{Device, Link, SocketAction};
 
 /// The relay forgets who watches after three of these.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(20);
@@ -57,13 +57,13 @@ fn interest_frame(session: &str, active: bool) -> String {
 }
 
 impl Device for Phone {
-    fn link(&mut self) -> &mut Link {
+    fn relay_link_mut(&mut self) -> &mut Link {
         &mut self.link
     }
 
     fn next_action(&mut self, now: Duration) -> Option<SocketAction> {
         let wish = self.link.next_action(now);
-        if !self.link.is_ready() {
+        if !self.link.is_registered() {
             // The relay forgot who watches with the connection.
             self.next_renewal = Duration::ZERO;
             return wish;
@@ -82,7 +82,11 @@ impl Device for Phone {
     }
 
     fn next_deadline(&self) -> Duration {
-        if self.link.is_ready() { self.link.next_deadline().min(self.next_renewal) } else { self.link.next_deadline() }
+        if self.link.is_registered() {
+            self.link.next_deadline().min(self.next_renewal)
+        } else {
+            self.link.next_deadline()
+        }
     }
 
     fn on_frame(&mut self, now: Duration, frame: &Value) {

@@ -70,7 +70,7 @@ impl EventQueue {
         if self.closed || others == OTHERS_MAX || !self.evict_until_fits(frame.len(), 0) {
             return self.close();
         }
-        self.insert(self.next_turn, QueuedFrame { frame, snapshot: None })
+        self.insert_at_position(self.next_turn, QueuedFrame { frame, snapshot: None })
     }
 
     /// Takes a snapshot. It has the turn of the one that it replaces.
@@ -98,7 +98,7 @@ impl EventQueue {
         } else if !self.evict_until_fits(newest.frame.len(), 1) {
             return self.close();
         }
-        self.insert(turn, newest)
+        self.insert_at_position(turn, newest)
     }
 
     /// Turn and version of the snapshot that waits for the same thread, and whether it is this one.
@@ -125,7 +125,7 @@ impl EventQueue {
         }
     }
 
-    fn insert(&mut self, turn: u64, waiting: QueuedFrame) -> QueueOutcome {
+    fn insert_at_position(&mut self, turn: u64, waiting: QueuedFrame) -> QueueOutcome {
         self.waiting.insert(turn, waiting);
         self.next_turn += 1;
         QueueOutcome::Waits

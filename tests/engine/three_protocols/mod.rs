@@ -1,6 +1,6 @@
 //! Three protocols in one process, composed as the gateway composes them: the activity relay and two small ones.
 
-mod protocols;
+mod stub_protocols;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,18 +16,22 @@ use aep_relay::ops::origins::Origins;
 use aep_relay::relay::{Relay, Shared};
 
 use crate::harness::{Client, Server, start_with_service, wait_until};
-use protocols::{CallLog, Chat, Notes, RecordingProtocol};
+use stub_protocols::{CallLog, Chat, Notes, RecordingProtocol};
 
 const TOKEN: &str = "secret";
 const UPGRADE: &str = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
                        Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
 const TEXT: u8 = 0x81;
 
-fn start(cores: usize, token: Option<&str>) -> (Server, CallLog) {
-    start_with(cores, token, Limits { body_time: Duration::from_millis(300), ..Limits::default() })
+fn start_three_protocol_server(cores: usize, token: Option<&str>) -> (Server, CallLog) {
+    start_three_protocol_server_with(
+        cores,
+        token,
+        Limits { body_time: Duration::from_millis(300), ..Limits::default() },
+    )
 }
 
-fn start_with(cores: usize, token: Option<&str>, limits: Limits) -> (Server, CallLog) {
+fn start_three_protocol_server_with(cores: usize, token: Option<&str>, limits: Limits) -> (Server, CallLog) {
     let metrics = Metrics::new(cores);
     let shared = Arc::new(Shared::new(limits.clone(), cores, token.is_some()));
     let config = GatewayConfig {
@@ -63,7 +67,7 @@ fn send_request(client: &mut Client, request: &str, fields: &str, body: &str) {
 
 /// The head of an answer, and its body by its length.
 fn read_response(client: &mut Client) -> (String, String) {
-    let head = client.read_through("\r\n\r\n");
+    let head = client.read_until_inclusive("\r\n\r\n");
     let length = head.lines().find_map(|line| line.strip_prefix("Content-Length: "));
     let body = client.read_exactly(length.map_or(0, |length| length.parse().unwrap()));
     (head, String::from_utf8(body).unwrap())
@@ -76,7 +80,7 @@ fn parse_status(head: &str) -> u16 {
 fn connect_expecting_status(server: &Server, request: &str, fields: &str, wanted: u16) -> Client {
     let mut client = server.connect();
     send_request(&mut client, request, fields, "");
-    let head = client.read_through("\r\n\r\n");
+    let head = client.read_until_inclusive("\r\n\r\n");
     assert_eq!(parse_status(&head), wanted, "{request}: {head}");
     client
 }
@@ -94,7 +98,7 @@ fn publish(client: &mut Client, id: &str) {
 }
 
 /// Every call about each connection, in order, by protocol.
-fn calls_by_connection(record: &CallLog) -> HashMap<(CoreId, ConnId), Vec<(&'static str, &'static str)>> {
+fn callbacks_by_connection(record: &CallLog) -> HashMap<(CoreId, ConnId), Vec<(&'static str, &'static str)>> {
     let mut calls: HashMap<_, Vec<_>> = HashMap::new();
     for &(protocol, core, conn, call) in record.lock().unwrap().iter() {
         calls.entry((core, conn)).or_default().push((protocol, call));
@@ -105,7 +109,7 @@ fn calls_by_connection(record: &CallLog) -> HashMap<(CoreId, ConnId), Vec<(&'sta
 #[test]
 fn each_protocol_gets_callbacks_only_for_its_own_connections() {
     for cores in [1, 2, 4] {
-        let (mut server, record) = start(cores, None);
+        let (mut server, record) = start_three_protocol_server(cores, None);
         let mut relay: Vec<Client> =
             (0..5).map(|_| connect_expecting_status(&server, "GET /stream", "", 200)).collect();
         let mut notes: Vec<Client> = (0..5).map(|_| connect_expecting_status(&server, "GET /notes", "", 200)).collect();
@@ -135,9 +139,9 @@ fn each_protocol_gets_callbacks_only_for_its_own_connections() {
         }
         drop((relay, notes, chat, publisher, writer));
         wait_until("all are gone", || record.lock().unwrap().iter().filter(|(.., call)| *call == "gone").count() == 17);
-        server.stop();
-        assert_eq!(server.join(), Outcome::Drained);
-        let calls = calls_by_connection(&record);
+        server.request_stop();
+        assert_eq!(server.wait_for_exit(), Outcome::Drained);
+        let calls = callbacks_by_connection(&record);
         assert_eq!(calls.len(), 17);
         let mut connections: HashMap<&str, usize> = HashMap::new();
         for (conn, calls) in &calls {
@@ -154,7 +158,7 @@ fn each_protocol_gets_callbacks_only_for_its_own_connections() {
 
 #[test]
 fn keep_alive_connection_belongs_to_the_protocol_of_its_last_request() {
-    let (server, record) = start(1, None);
+    let (server, record) = start_three_protocol_server(1, None);
     let mut client = server.connect();
     for (request, body) in [
         ("GET /notes/one", "one"),
@@ -194,7 +198,7 @@ fn keep_alive_connection_belongs_to_the_protocol_of_its_last_request() {
         assert_eq!(parse_status(&read_response(&mut client).0), 200);
     }
     drop(client);
-    server.wait_until(
+    server.wait_until_metric(
         "it is gone",
         |core| core.connections.value(aep_relay::ops::metrics::ConnectionKind::Http),
         |now| now == 0,
@@ -206,24 +210,24 @@ fn keep_alive_connection_belongs_to_the_protocol_of_its_last_request() {
 #[test]
 fn drain_closes_the_connections_of_all_three_protocols() {
     for cores in [1, 2, 4] {
-        let (mut server, _) = start(cores, None);
+        let (mut server, _) = start_three_protocol_server(cores, None);
         let mut relay = connect_expecting_status(&server, "GET /stream", "", 200);
         let mut notes = connect_expecting_status(&server, "GET /notes", "", 200);
         let mut chat = connect_expecting_status(&server, "GET /chat", UPGRADE, 101);
-        server.stop();
+        server.request_stop();
         assert!(relay.read_to_end().ends_with(b"0\r\n\r\n"));
         let text = String::from_utf8(notes.read_to_end()).unwrap();
         assert!(text.contains(": no more notes\n\n"), "{text}");
         let (first, payload) = chat.read_frame();
         assert_eq!((first, payload), (0x88, [&4000_u16.to_be_bytes(), b"no more chat".as_slice()].concat()));
         drop((relay, notes, chat));
-        assert_eq!(server.join(), Outcome::Drained, "{cores} cores");
+        assert_eq!(server.wait_for_exit(), Outcome::Drained, "{cores} cores");
     }
 }
 
 #[test]
 fn engine_rejection_uses_the_protocols_error_format_and_the_requests_cors_headers() {
-    let (server, _) = start(1, None);
+    let (server, _) = start_three_protocol_server(1, None);
     for (origin, allowed) in [("https://good.example", true), ("", false)] {
         for (path, form, rest, wanted) in [
             ("/notes", "notes: ", "Transfer-Encoding: chunked\r\n\r\n7d0\r\n".to_owned() + &"x".repeat(1001), 413),
@@ -270,7 +274,7 @@ fn each_route_enforces_its_own_access_rule() {
         (Some(TOKEN), "GET /chat", bearer("mine") + UPGRADE, 101),
         (Some(TOKEN), "GET /chat", UPGRADE.to_owned(), 101),
     ] {
-        let (server, _) = start(1, token);
+        let (server, _) = start_three_protocol_server(1, token);
         let mut client = server.connect();
         send_request(&mut client, request, &fields, "");
         let (head, body) = read_response(&mut client);
@@ -294,7 +298,7 @@ fn each_route_enforces_its_own_access_rule() {
 
 #[test]
 fn deferred_response_is_counted_like_an_immediate_one() {
-    let (server, _) = start(1, None);
+    let (server, _) = start_three_protocol_server(1, None);
     let count = |endpoint, status| {
         server
             .metrics
@@ -322,12 +326,12 @@ fn deferred_response_is_counted_like_an_immediate_one() {
 fn health_checks_and_allowed_protocol_input_are_served_during_a_drain() {
     let devices = DeviceLimits { on: true, drain_time: Duration::from_secs(200), ..DeviceLimits::default() };
     let limits = Limits { devices, drain_time: Duration::from_secs(2000), ..Limits::default() };
-    let (mut server, _) = start_with(1, None, limits);
+    let (mut server, _) = start_three_protocol_server_with(1, None, limits);
     // A body on its way is work in progress.
     let mut writer = server.connect();
     writer.send("POST /notes HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\n");
-    writer.read_through("\r\n\r\n");
-    server.stop();
+    writer.read_until_inclusive("\r\n\r\n");
+    server.request_stop();
     let status_of = |path: &str| {
         let mut client = server.connect();
         send_request(&mut client, &format!("GET {path}"), "", "");
@@ -342,5 +346,5 @@ fn health_checks_and_allowed_protocol_input_are_served_during_a_drain() {
     assert_eq!(parse_status(&read_response(&mut writer).0), 202);
     assert_eq!(chat.read_frame().0, 0x88);
     drop((writer, chat));
-    assert_eq!(server.join(), Outcome::Drained);
+    assert_eq!(server.wait_for_exit(), Outcome::Drained);
 }

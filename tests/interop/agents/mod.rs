@@ -3,7 +3,7 @@
 //! They run only in a network namespace that has nothing but loopback, with an empty environment and a temporary home
 //! directory. `AEP_AGENTS` names a directory with the programs `qwen`, `gemini` and `node`.
 
-mod failures;
+mod broken_installation;
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::hooks::{PATIENT, TOKEN, TempHome};
-use crate::namespace::{self, assert_isolated, read_request};
-use crate::schemas::assert_valid;
+use crate::network_namespace::{self, assert_isolated, read_json_request_body};
+use crate::schemas::assert_events_valid;
 use crate::support::wait::wait_with_timeout;
 use crate::support::*;
 
@@ -32,48 +32,48 @@ pub const AWAY: &[&str] = &["--capture=redacted", "--wait-while-away", "--wait-u
 #[test]
 #[ignore = "needs Qwen Code and network namespaces"]
 fn the_real_qwen_code_runs_a_command_only_if_it_is_allowed() {
-    run_isolated(check_qwen_code_approval);
+    run_in_network_namespace(check_qwen_code_approval);
 }
 
 #[test]
 #[ignore = "needs Qwen Code and network namespaces"]
 fn the_real_qwen_code_waits_while_its_user_is_away_except_for_its_plan() {
-    run_isolated(check_qwen_code_with_absent_user);
+    run_in_network_namespace(check_qwen_code_with_absent_user);
 }
 
 #[test]
 #[ignore = "needs Gemini CLI and network namespaces"]
 fn the_real_gemini_cli_shows_its_question_as_waiting_in_the_terminal() {
-    run_isolated(check_gemini_cli_question);
+    run_in_network_namespace(check_gemini_cli_question);
 }
 
-fn run_isolated(body: fn()) {
-    require::variable("AEP_AGENTS", "Qwen Code and Gemini CLI");
-    namespace::run(body);
+fn run_in_network_namespace(body: fn()) {
+    require::env_variable("AEP_AGENTS", "Qwen Code and Gemini CLI");
+    network_namespace::run_isolated(body);
 }
 
 fn check_qwen_code_approval() {
     const FILES: [&str; 3] = ["allowed.txt", "denied.txt", "unattended.txt"];
     let (mut agent, model) = start_qwen_code("default", HELD);
-    FILES.iter().for_each(|file| model.reply(qwen_command(&format!("touch {file}"))));
-    model.reply(qwen_reply(&json!({"content": "done"}), "stop"));
+    FILES.iter().for_each(|file| model.queue_reply(qwen_shell_command_reply(&format!("touch {file}"))));
+    model.queue_reply(qwen_reply(&json!({"content": "done"}), "stop"));
 
     for (file, option) in [(FILES[0], "allow"), (FILES[1], "deny")] {
-        let question = agent.hold_next_question();
+        let question = agent.send_hold_for_next_question();
         assert!(question["data"]["prompt"].as_str().unwrap().contains(&format!("touch {file}")), "{question}");
         assert!(!agent.project.join(file).exists());
         agent.choose_option(&question, option);
     }
     // A hook without a decision must not count as an approval.
-    agent.next_event("attention.timeout");
-    agent.wait_for_screen("Allow execution");
+    agent.next_event_of_type("attention.timeout");
+    agent.wait_for_terminal_text("Allow execution");
     assert_eq!(FILES.map(|file| agent.project.join(file).exists()), [true, false, false]);
-    agent.press_enter_until(FILES[2]);
+    agent.press_enter_until_file_exists(FILES[2]);
 
     let answered = "attention.requested control.accepted control.accepted attention.answered attention.resolved";
     let ran = "tool.requested tool.completed";
     let unattended = "attention.requested attention.timeout";
-    agent.next_event("run.finished");
+    agent.next_event_of_type("run.finished");
     agent.expect_event_types(&format!(
         "session.started run.started {answered} {ran} {answered} {unattended} {ran} run.finished"
     ));
@@ -85,22 +85,22 @@ fn check_qwen_code_with_absent_user() {
     agent.simulate_absent_user();
     // Plan mode asks about a command that it cannot classify.
     fs::write(agent.project.join("inspect"), "touch returned.txt").unwrap();
-    model.reply(qwen_command("sh inspect"));
-    agent.hold_next_question();
-    agent.press("\x1b[C");
-    let waited = agent.next_event("attention.timeout")["data"]["after_ms"].as_u64().unwrap();
+    model.queue_reply(qwen_shell_command_reply("sh inspect"));
+    agent.send_hold_for_next_question();
+    agent.press_keys("\x1b[C");
+    let waited = agent.next_event_of_type("attention.timeout")["data"]["after_ms"].as_u64().unwrap();
     assert!(waited < 55_000, "the wait has expired instead");
-    agent.press_enter_until("returned.txt");
-    agent.next_event("tool.completed");
+    agent.press_enter_until_file_exists("returned.txt");
+    agent.next_event_of_type("tool.completed");
 
     agent.simulate_absent_user();
-    model.reply(qwen_tool_call("exit_plan_mode", &json!({"plan": "Paint the shed"})));
-    let question = agent.next_event("attention.requested");
+    model.queue_reply(qwen_tool_call_reply("exit_plan_mode", &json!({"plan": "Paint the shed"})));
+    let question = agent.next_event_of_type("attention.requested");
     assert!(question["data"]["prompt"].as_str().unwrap().contains("Paint the shed"), "{question}");
     assert_eq!(question["data"]["respond_via"], json!(["oob"]));
-    agent.wait_for_screen("keep planning");
+    agent.wait_for_terminal_text("keep planning");
     agent.close_terminal();
-    agent.next_event("session.ended");
+    agent.next_event_of_type("session.ended");
     agent.expect_event_types(
         "session.started run.started attention.requested control.accepted attention.timeout tool.requested \
          tool.completed attention.requested attention.resolved run.cancelled session.ended",
@@ -111,7 +111,7 @@ fn check_qwen_code_with_absent_user() {
 fn start_qwen_code(mode: &str, flags: &[&str]) -> (TerminalAgent, ScriptedModel) {
     let (model, settings, program) = prepare_qwen_code(mode);
     let line = format!("{program} -i go");
-    (TerminalAgent::start("qwen-code", flags, &line, |home| add_settings(home, ".qwen", settings)), model)
+    (TerminalAgent::start("qwen-code", flags, &line, |home| add_agent_settings(home, ".qwen", settings)), model)
 }
 
 /// Starts a model for Qwen Code. Returns it with the agent's settings and the start of its shell command.
@@ -135,17 +135,17 @@ fn qwen_reply(delta: &Value, finish: &str) -> ModelReply {
     let chunk = |choice: Value| json!({"id": "c", "object": "chat.completion.chunk", "choices": [choice]});
     let first = chunk(json!({"index": 0, "delta": delta}));
     let last = chunk(json!({"index": 0, "delta": {}, "finish_reason": finish}));
-    ModelReply::stream(format!("data: {first}\n\ndata: {last}\n\ndata: [DONE]\n\n"))
+    ModelReply::from_sse_body(format!("data: {first}\n\ndata: {last}\n\ndata: [DONE]\n\n"))
 }
 
-fn qwen_tool_call(tool: &str, arguments: &Value) -> ModelReply {
+fn qwen_tool_call_reply(tool: &str, arguments: &Value) -> ModelReply {
     let function = json!({"name": tool, "arguments": arguments.to_string()});
     let id = arguments.to_string().replace(|character: char| !character.is_ascii_alphanumeric(), "");
     qwen_reply(&json!({"tool_calls": [{"index": 0, "id": id, "type": "function", "function": function}]}), "tool_calls")
 }
 
-fn qwen_command(command: &str) -> ModelReply {
-    qwen_tool_call("run_shell_command", &json!({"command": command, "is_background": false}))
+fn qwen_shell_command_reply(command: &str) -> ModelReply {
+    qwen_tool_call_reply("run_shell_command", &json!({"command": command, "is_background": false}))
 }
 
 /// Starts a model that makes Gemini CLI create `hello.txt`. Returns what [`prepare_qwen_code`] returns.
@@ -157,7 +157,7 @@ fn prepare_gemini_cli() -> (ScriptedModel, Value, String) {
             json!({"functionCall": {"name": "run_shell_command", "args": {"command": "touch hello.txt"}}})
         };
         let candidate = json!({"content": {"role": "model", "parts": [part]}, "finishReason": "STOP"});
-        Some(ModelReply::stream(format!("data: {}\n\n", json!({ "candidates": [candidate] }))))
+        Some(ModelReply::from_sse_body(format!("data: {}\n\n", json!({ "candidates": [candidate] }))))
     });
     let settings = json!({
         "security": {"auth": {"selectedType": "gemini-api-key"}, "folderTrust": {"enabled": false}},
@@ -173,17 +173,18 @@ fn prepare_gemini_cli() -> (ScriptedModel, Value, String) {
 fn check_gemini_cli_question() {
     let (_model, settings, program) = prepare_gemini_cli();
     let line = format!("{program} -i go");
-    let mut agent = TerminalAgent::start("gemini-cli", HELD, &line, |home| add_settings(home, ".gemini", settings));
+    let mut agent =
+        TerminalAgent::start("gemini-cli", HELD, &line, |home| add_agent_settings(home, ".gemini", settings));
 
-    let question = agent.next_event("attention.requested");
+    let question = agent.next_event_of_type("attention.requested");
     assert!(question["data"]["prompt"].as_str().unwrap().ends_with("touch hello.txt"), "{question}");
     assert_eq!(question["data"]["respond_via"], json!(["oob"]));
-    agent.wait_for_screen("Allow execution");
+    agent.wait_for_terminal_text("Allow execution");
     assert!(!agent.project.join("hello.txt").exists());
-    agent.press_enter_until("hello.txt");
-    agent.next_event("run.finished");
+    agent.press_enter_until_file_exists("hello.txt");
+    agent.next_event_of_type("run.finished");
     agent.close_terminal();
-    agent.next_event("session.ended");
+    agent.next_event_of_type("session.ended");
     agent.expect_event_types(
         "session.started run.started tool.requested attention.requested attention.resolved tool.completed \
          run.finished session.ended",
@@ -191,7 +192,7 @@ fn check_gemini_cli_question() {
 }
 
 /// Adds `settings` to the file in `directory` that holds the installed hooks.
-fn add_settings(home: &TempHome, directory: &str, mut settings: Value) {
+fn add_agent_settings(home: &TempHome, directory: &str, mut settings: Value) {
     let path = home.0.join(directory).join("settings.json");
     settings["hooks"] = serde_json::from_slice::<Value>(&fs::read(&path).unwrap()).unwrap()["hooks"].take();
     fs::write(path, settings.to_string()).unwrap();
@@ -210,7 +211,7 @@ pub struct ModelReply {
 }
 
 impl ModelReply {
-    pub fn stream(body: String) -> Self {
+    pub fn from_sse_body(body: String) -> Self {
         Self { status: "200 OK", body }
     }
 }
@@ -222,14 +223,14 @@ pub struct ScriptedModel {
 }
 
 impl ScriptedModel {
-    /// Starts the server. A request for which `script` has no reply waits for the next call of [`Self::reply`].
+    /// Starts the server. A request for which `script` has no reply waits for the next call of [`Self::queue_reply`].
     pub fn start(script: fn(&Value) -> Option<ModelReply>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let (replies, queued) = mpsc::channel();
         thread::spawn(move || {
             for mut connection in listener.incoming().map(Result::unwrap) {
-                let reply = script(&read_request(&connection)).or_else(|| queued.recv().ok());
+                let reply = script(&read_json_request_body(&connection)).or_else(|| queued.recv().ok());
                 let Some(ModelReply { status, body }) = reply else { return };
                 let head = format!("HTTP/1.1 {status}\r\nContent-Type: text/event-stream\r\nConnection: close");
                 // The agent may have abandoned the request.
@@ -239,7 +240,7 @@ impl ScriptedModel {
         Self { address, replies }
     }
 
-    pub fn reply(&self, reply: ModelReply) {
+    pub fn queue_reply(&self, reply: ModelReply) {
         self.replies.send(reply).unwrap();
     }
 }
@@ -266,25 +267,25 @@ impl TerminalAgent {
         let project = home.0.join("project");
         fs::create_dir(&project).unwrap();
         let url = format!("--url=http://{}", relay.address());
-        let mut install = home.aep_relay(&["hook", "install", agent, &url, PATIENT]);
+        let mut install = home.aep_relay_command(&["hook", "install", agent, &url, PATIENT]);
         assert!(install.args(flags).env("AEP_TOKEN", TOKEN).output().unwrap().status.success());
         configure(&home);
 
         let socket = Ws::connect_consumer(&relay, &json!({ "agent": agent }).to_string());
         let line = format!("tty > ../terminal; stty cols 160 rows 50; exec env {line}");
-        let mut script = home.command("script");
+        let mut script = home.command_in_home("script");
         script.args(["-qfec", &line, "/dev/null"]).current_dir(&project);
         let programs = std::env::var("AEP_AGENTS").map(|directory| directory + ":").unwrap_or_default();
         script.env("PATH", programs + "/usr/bin:/bin").env("TERM", "xterm");
         let screen = File::create(home.0.join("screen")).unwrap();
         let terminal = script.stdin(Stdio::piped()).stdout(screen).spawn().unwrap();
         let this = Self { terminal, project, socket, events: Vec::new(), relay, home };
-        wait_with_timeout(START_TIME, "the agent has started", || this.relay.health_count("sessions") > 0);
+        wait_with_timeout(START_TIME, "the agent has started", || this.relay.healthz_counter("sessions") > 0);
         this
     }
 
     /// Reads events up to the next one of this type, and returns it.
-    pub fn next_event(&mut self, kind: &str) -> Value {
+    pub fn next_event_of_type(&mut self, kind: &str) -> Value {
         loop {
             let event = self.socket.read_json();
             // Whether the monitor sees a key before the agent continues is a matter of timing.
@@ -298,12 +299,13 @@ impl TerminalAgent {
     }
 
     /// Holds the next question as a page or a notifier does, and returns it.
-    pub fn hold_next_question(&mut self) -> Value {
-        let question = self.next_event("attention.requested");
+    pub fn send_hold_for_next_question(&mut self) -> Value {
+        let question = self.next_event_of_type("attention.requested");
         assert_eq!(question["data"]["respond_via"], json!(["control"]));
-        self.socket
-            .send_text(response_command(&question, "hold").field("hold", "true").data(r#"{"answer":{}}"#).build());
-        self.next_event("control.accepted");
+        self.socket.send_text(
+            attention_response_command(&question, "hold").json_field("hold", "true").data(r#"{"answer":{}}"#).build(),
+        );
+        self.next_event_of_type("control.accepted");
         question
     }
 
@@ -313,7 +315,7 @@ impl TerminalAgent {
 
     pub fn send_answer(&mut self, question: &Value, answer: &Value) {
         let data = json!({"answer": answer}).to_string();
-        self.socket.send_text(response_command(question, "answer").data(&data).build());
+        self.socket.send_text(attention_response_command(question, "answer").data(&data).build());
     }
 
     /// Makes the terminal look as if it has had no input for a minute.
@@ -321,7 +323,7 @@ impl TerminalAgent {
         set_terminal_idle(&self.home.0.join("terminal"), 60);
     }
 
-    pub fn press(&mut self, keys: &str) {
+    pub fn press_keys(&mut self, keys: &str) {
         self.terminal.stdin.as_mut().unwrap().write_all(keys.as_bytes()).unwrap();
     }
 
@@ -332,21 +334,21 @@ impl TerminalAgent {
     }
 
     /// Returns everything that the agent has written to its terminal.
-    fn screen(&self) -> String {
+    fn terminal_output(&self) -> String {
         String::from_utf8_lossy(&fs::read(self.home.0.join("screen")).unwrap()).into_owned()
     }
 
-    pub fn wait_for_screen(&self, text: &str) {
-        wait_until(text, || self.screen().contains(text));
+    pub fn wait_for_terminal_text(&self, text: &str) {
+        wait_until(text, || self.terminal_output().contains(text));
     }
 
     /// Accepts the terminal's prompt. An agent ignores keys for a moment after it has drawn one, and Codex draws none
     /// until a second after the last key.
-    pub fn press_enter_until(&mut self, file: &str) {
+    pub fn press_enter_until_file_exists(&mut self, file: &str) {
         let mut pressed: Option<Instant> = None;
         wait_until("the command has run", || {
             if pressed.is_none_or(|pressed| pressed.elapsed() > Duration::from_millis(1500)) {
-                self.press("\r");
+                self.press_keys("\r");
                 pressed = Some(Instant::now());
             }
             self.project.join(file).exists()
@@ -360,21 +362,21 @@ impl TerminalAgent {
         let types: Vec<&str> = types.filter(|kind| *kind != "x.aep-relay.attention.presence").collect();
         assert_eq!(types.join(" "), expected);
         let known = self.events.iter().filter(|event| !event["type"].as_str().unwrap().starts_with("x."));
-        assert_valid(&known.map(Value::to_string).collect::<Vec<_>>());
+        assert_events_valid(&known.map(Value::to_string).collect::<Vec<_>>());
     }
 }
 
-fn response_command(question: &Value, purpose: &str) -> EventBuilder {
+fn attention_response_command(question: &Value, purpose: &str) -> EventBuilder {
     let session = question["session"].as_str().unwrap();
     let id = question["id"].as_str().unwrap();
-    command("control.attention.respond", session).id(&format!("{purpose}-{id}")).string_field("subject", id)
+    command_event("control.attention.respond", session).id(&format!("{purpose}-{id}")).string_field("subject", id)
 }
 
 impl Drop for TerminalAgent {
     #[allow(clippy::print_stderr, reason = "the agent's screen explains a failed test")]
     fn drop(&mut self) {
         if thread::panicking() {
-            let screen = self.screen();
+            let screen = self.terminal_output();
             eprintln!(
                 "{:?}\n{}",
                 self.events,

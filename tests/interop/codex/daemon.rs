@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::terminal::{function_call, reply_with_items, start_with, tool_call_reply};
+use super::terminal::{function_call_item, reply_with_items, start_codex_in_terminal_with, tool_call_reply};
 use super::{CONFIG, run_in_network_namespace};
 use crate::agents::{ModelReply, PRESENCE, ScriptedModel, TerminalAgent, set_terminal_idle};
 use crate::chromium::Chromium;
@@ -46,27 +46,27 @@ fn an_answer_reaches_only_the_request_of_the_real_codex_that_was_shown() {
 #[test]
 #[ignore = "needs Codex, ntfy and network namespaces"]
 fn the_real_codex_notifies_only_for_a_question_that_its_user_leaves_unanswered() {
-    require::program("ntfy");
-    run_in_network_namespace(check_notifications);
+    require::program_path("ntfy");
+    run_in_network_namespace(assert_only_unanswered_questions_notify);
 }
 
 #[test]
 #[ignore = "needs Codex and network namespaces"]
 fn the_real_codex_asks_nobody_about_a_request_that_another_hook_decides() {
-    run_in_network_namespace(check_another_hook_decides);
+    run_in_network_namespace(assert_no_question_if_another_hook_decides);
 }
 
 #[test]
 #[ignore = "needs Codex and network namespaces"]
 fn a_question_of_the_real_codex_moves_to_the_terminal_if_a_background_process_is_killed() {
-    run_in_network_namespace(check_killed_background_processes);
+    run_in_network_namespace(assert_question_outlives_killed_helpers);
 }
 
-fn check_killed_background_processes() {
-    let (mut codex, model, _daemon) = start("", |_| {});
+fn assert_question_outlives_killed_helpers() {
+    let (mut codex, model, _daemon) = start_codex_with_daemon("", |_| {});
     for (name, flag) in [("sharer", "--share-question"), ("listener", "--listen-for=")] {
-        model.reply(append_to_file_reply(name));
-        next_shared_question(&mut codex, name);
+        model.queue_reply(append_to_file_reply(name));
+        next_question_in_relay_and_terminal(&mut codex, name);
         let home = codex.home.0.to_str().unwrap().to_owned();
         let has_flag_last = |process: &PathBuf| {
             let line = fs::read_to_string(process.join("cmdline")).unwrap_or_default();
@@ -76,40 +76,40 @@ fn check_killed_background_processes() {
         for process in processes.filter(has_flag_last) {
             Command::new("kill").arg("-KILL").arg(process.file_name().unwrap()).status().unwrap();
         }
-        assert_eq!(codex.next_event("attention.resolved")["data"]["respond_via"], json!(["oob"]), "{name}");
-        codex.press_enter_until(name);
-        assert_eq!(codex.next_event("attention.resolved")["data"]["via"], "oob");
-        codex.next_event("tool.completed");
+        assert_eq!(codex.next_event_of_type("attention.resolved")["data"]["respond_via"], json!(["oob"]), "{name}");
+        codex.press_enter_until_file_exists(name);
+        assert_eq!(codex.next_event_of_type("attention.resolved")["data"]["via"], "oob");
+        codex.next_event_of_type("tool.completed");
     }
 }
 
 fn check_first_answer_wins() {
-    let (mut codex, model, _daemon) = start("", |_| {});
+    let (mut codex, model, _daemon) = start_codex_with_daemon("", |_| {});
     let url = format!("http://{}/#token={TOKEN}", codex.relay.address());
-    let mut page = Page::open(&Chromium::find(), &codex.relay, &url);
+    let mut page = Page::open(&Chromium::find_executable(), &codex.relay, &url);
     let asked = "tool.requested attention.requested";
     let from_page = format!("{asked} control.accepted attention.answered attention.resolved tool.completed");
 
     // The user has just typed.
-    codex.press("\x1b[C");
-    model.reply(append_to_file_reply("page"));
-    next_shared_question(&mut codex, "echo page");
+    codex.press_keys("\x1b[C");
+    model.queue_reply(append_to_file_reply("page"));
+    next_question_in_relay_and_terminal(&mut codex, "echo page");
     page.wait_for_text(".question .command", "echo page");
-    page.press(".question button:enabled", "Allow");
-    codex.next_event("tool.completed");
+    page.click_element_with_text(".question button:enabled", "Allow");
+    codex.next_event_of_type("tool.completed");
     // An open prompt would take these keys.
-    model.reply(final_message());
-    codex.next_event("run.finished");
+    model.queue_reply(final_model_reply());
+    codex.next_event_of_type("run.finished");
     submit_prompt(&mut codex, "continue");
 
-    model.reply(append_to_file_reply("terminal"));
-    next_shared_question(&mut codex, "echo terminal");
+    model.queue_reply(append_to_file_reply("terminal"));
+    next_question_in_relay_and_terminal(&mut codex, "echo terminal");
     page.wait_for_text(".question .command", "echo terminal");
-    codex.press_enter_until("terminal");
-    let resolved = codex.next_event("attention.resolved");
+    codex.press_enter_until_file_exists("terminal");
+    let resolved = codex.next_event_of_type("attention.resolved");
     assert_eq!((&resolved["data"]["resolution"], &resolved["data"]["via"]), (&"answered".into(), &"oob".into()));
     page.wait_until_true("the card has no buttons", "!document.querySelector('.question .choices button:enabled')");
-    codex.next_event("tool.completed");
+    codex.next_event_of_type("tool.completed");
     codex.expect_event_types(&format!(
         "session.started run.started {from_page} run.finished run.started {asked} attention.resolved tool.completed"
     ));
@@ -118,107 +118,111 @@ fn check_first_answer_wins() {
     let delays = [0, 10, 25, 50];
     for delay in delays {
         let name = format!("both{delay}");
-        model.reply(append_to_file_reply(&name));
-        let question = next_shared_question(&mut codex, &format!("echo {name}"));
+        model.queue_reply(append_to_file_reply(&name));
+        let question = next_question_in_relay_and_terminal(&mut codex, &format!("echo {name}"));
         // Codex ignores keys for a moment after it has drawn a prompt.
         thread::sleep(Duration::from_millis(1500));
         codex.choose_option(&question, "allow");
         thread::sleep(Duration::from_millis(delay));
-        codex.press("\r");
-        assert_eq!(codex.next_event("attention.resolved")["subject"], question["id"]);
-        codex.next_event("tool.completed");
+        codex.press_keys("\r");
+        assert_eq!(codex.next_event_of_type("attention.resolved")["subject"], question["id"]);
+        codex.next_event_of_type("tool.completed");
     }
-    model.reply(final_message());
-    codex.next_event("run.finished");
+    model.queue_reply(final_model_reply());
+    codex.next_event_of_type("run.finished");
     submit_prompt(&mut codex, "again");
     for name in delays.map(|delay| format!("both{delay}")).iter().map(String::as_str).chain(["page", "terminal"]) {
         assert_eq!(fs::read_to_string(codex.project.join(name)).unwrap(), format!("{name}\n"));
     }
 
-    model.reply(append_to_file_reply("closed"));
-    next_shared_question(&mut codex, "echo closed");
+    model.queue_reply(append_to_file_reply("closed"));
+    next_question_in_relay_and_terminal(&mut codex, "echo closed");
     codex.close_terminal();
-    assert_eq!(codex.next_event("attention.resolved")["data"]["resolution"], "dismissed");
-    assert_eq!(codex.next_event("session.ended")["data"]["reason"], "killed");
+    assert_eq!(codex.next_event_of_type("attention.resolved")["data"]["resolution"], "dismissed");
+    assert_eq!(codex.next_event_of_type("session.ended")["data"]["reason"], "killed");
     assert!(!codex.project.join("closed").exists());
 }
 
 fn check_answers_reach_their_requests() {
     let server = format!("[mcp_servers.notes]\ncommand = \"sh\"\nargs = [\"-c\", {}]\n", json!(MCP_SERVER));
-    let (mut codex, model, _daemon) = start(&server, |_| {});
+    let (mut codex, model, _daemon) = start_codex_with_daemon(&server, |_| {});
 
     // Two parallel calls differ only in their directory.
     let calls = ["left", "right"].map(|directory| {
         fs::create_dir(codex.project.join(directory)).unwrap();
         let mut arguments = escalated_command_arguments("echo \"it's $((1 + 1))\" >> 'a file'");
         arguments["workdir"] = directory.into();
-        function_call("exec_command", directory, &arguments)
+        function_call_item("exec_command", directory, &arguments)
     });
-    model.reply(reply_with_items(&calls));
-    let mut questions = [(); 2].map(|()| codex.next_event("attention.requested"));
-    questions.sort_by_key(|question| prompt(question).contains("project/right"));
+    model.queue_reply(reply_with_items(&calls));
+    let mut questions = [(); 2].map(|()| codex.next_event_of_type("attention.requested"));
+    questions.sort_by_key(|question| question_prompt(question).contains("project/right"));
     codex.choose_option(&questions[1], "allow");
-    assert_eq!(codex.next_event("attention.resolved")["subject"], questions[1]["id"]);
+    assert_eq!(codex.next_event_of_type("attention.resolved")["subject"], questions[1]["id"]);
     codex.send_answer(&questions[0], &json!({"text": "Use another directory"}));
-    assert_eq!(codex.next_event("tool.denied")["cause"], questions[0]["cause"]);
+    assert_eq!(codex.next_event_of_type("tool.denied")["cause"], questions[0]["cause"]);
     // The reason reaches the model as a message of the user.
-    assert!(codex.next_event("run.started")["data"].to_string().contains("Use another directory"));
+    assert!(codex.next_event_of_type("run.started")["data"].to_string().contains("Use another directory"));
     assert_eq!(fs::read_to_string(codex.project.join("right/a file")).unwrap(), "it's 2\n");
     assert!(!codex.project.join("left/a file").exists());
 
     for (option, is_applied) in [("deny", false), ("allow", true)] {
         let patch = "cd left && apply_patch <<'EOF'\n*** Begin Patch\n*** Add File: new.txt\n+text\n*** End Patch\nEOF";
-        model.reply(tool_call_reply("exec_command", option, &json!({"cmd": patch})));
-        let question = next_shared_question(&mut codex, "new.txt");
-        assert!(prompt(&question).contains("Working directory: ~/project/left"), "{question}");
+        model.queue_reply(tool_call_reply("exec_command", option, &json!({"cmd": patch})));
+        let question = next_question_in_relay_and_terminal(&mut codex, "new.txt");
+        assert!(question_prompt(&question).contains("Working directory: ~/project/left"), "{question}");
         codex.choose_option(&question, option);
-        codex.next_event(if is_applied { "tool.completed" } else { "tool.denied" });
+        codex.next_event_of_type(if is_applied { "tool.completed" } else { "tool.denied" });
         assert_eq!(codex.project.join("left/new.txt").exists(), is_applied);
     }
 
     let calls = ["ann", "bob"].map(|name| {
-        let mut call = function_call("send_note", name, &json!({"to": name}));
+        let mut call = function_call_item("send_note", name, &json!({"to": name}));
         call["namespace"] = "mcp__notes".into();
         call
     });
-    model.reply(reply_with_items(&calls));
+    model.queue_reply(reply_with_items(&calls));
     for _call in &calls {
-        let question = codex.next_event("attention.requested");
+        let question = codex.next_event_of_type("attention.requested");
         assert_eq!(question["data"]["respond_via"], json!(["control", "oob"]), "{question}");
-        codex.choose_option(&question, if prompt(&question).contains("to: bob") { "allow" } else { "deny" });
+        codex.choose_option(&question, if question_prompt(&question).contains("to: bob") { "allow" } else { "deny" });
     }
-    model.reply(final_message());
-    codex.next_event("run.finished");
+    model.queue_reply(final_model_reply());
+    codex.next_event_of_type("run.finished");
     assert_eq!(fs::read_to_string(codex.project.join("notes")).unwrap(), "bob\n");
 }
 
-fn check_notifications() {
-    let (mut codex, model, _daemon) = start("", |_| {});
+fn assert_only_unanswered_questions_notify() {
+    let (mut codex, model, _daemon) = start_codex_with_daemon("", |_| {});
     let mut ntfy = Ntfy::start(free_address());
     // A busy machine needs more than the default of `--after` to draw the prompt and to press the key.
     let flags = ["--format=ntfy", "--link=http://127.0.0.1:8787", "--after=10s", "--capture=redacted"];
     let _notify = NotifyProcess::start(&codex.relay, &format!("http://{}/agents", ntfy.address), &flags);
 
-    model.reply(tool_call_reply("exec_command", "long", &escalated_command_arguments("touch approved; sleep 15")));
-    next_shared_question(&mut codex, "approved");
-    codex.press_enter_until("approved");
+    model.queue_reply(tool_call_reply(
+        "exec_command",
+        "long",
+        &escalated_command_arguments("touch approved; sleep 15"),
+    ));
+    next_question_in_relay_and_terminal(&mut codex, "approved");
+    codex.press_enter_until_file_exists("approved");
 
-    model.reply(append_to_file_reply("left"));
-    let question = next_shared_question(&mut codex, "echo left");
-    codex.press("\x1b[B");
+    model.queue_reply(append_to_file_reply("left"));
+    let question = next_question_in_relay_and_terminal(&mut codex, "echo left");
+    codex.press_keys("\x1b[B");
     let presence =
-        std::iter::repeat_with(|| codex.next_event(PRESENCE)).find(|event| event["subject"] == question["id"]);
+        std::iter::repeat_with(|| codex.next_event_of_type(PRESENCE)).find(|event| event["subject"] == question["id"]);
     assert_eq!(presence.unwrap()["data"], json!({"at_desk": true}));
     set_terminal_idle(&codex.home.0.join("terminal"), 60);
-    assert_eq!(codex.next_event(PRESENCE)["data"], json!({"at_desk": false}));
+    assert_eq!(codex.next_event_of_type(PRESENCE)["data"], json!({"at_desk": false}));
     let message = ntfy.next_message()["message"].to_string();
     assert!(message.contains("is waiting for an answer") && message.contains("echo left"), "{message}");
     codex.choose_option(&question, "allow");
     wait_until("the command has run", || codex.project.join("left").exists());
 }
 
-fn check_another_hook_decides() {
-    let (mut codex, model, _daemon) = start("", |home| {
+fn assert_no_question_if_another_hook_decides() {
+    let (mut codex, model, _daemon) = start_codex_with_daemon("", |home| {
         let path = home.0.join(".codex/hooks.json");
         let mut settings: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
         let decide = |behavior: &str| {
@@ -231,17 +235,17 @@ fn check_another_hook_decides() {
         fs::write(path, settings.to_string()).unwrap();
     });
     codex.simulate_absent_user();
-    model.reply(append_to_file_reply("trusted"));
-    codex.next_event("tool.completed");
-    model.reply(append_to_file_reply("forbidden"));
-    model.reply(append_to_file_reply("other"));
-    let question = next_shared_question(&mut codex, "echo other");
+    model.queue_reply(append_to_file_reply("trusted"));
+    codex.next_event_of_type("tool.completed");
+    model.queue_reply(append_to_file_reply("forbidden"));
+    model.queue_reply(append_to_file_reply("other"));
+    let question = next_question_in_relay_and_terminal(&mut codex, "echo other");
     // The denied call never ends, and its process must not take this request for its own, however long it waits.
     thread::sleep(Duration::from_secs(3));
     codex.choose_option(&question, "allow");
-    codex.next_event("tool.completed");
-    model.reply(final_message());
-    codex.next_event("run.finished");
+    codex.next_event_of_type("tool.completed");
+    model.queue_reply(final_model_reply());
+    codex.next_event_of_type("run.finished");
     codex.expect_event_types(
         "session.started run.started tool.requested tool.completed tool.requested tool.requested attention.requested \
          control.accepted attention.answered attention.resolved tool.completed run.finished",
@@ -249,33 +253,36 @@ fn check_another_hook_decides() {
 }
 
 /// Starts Codex and its daemon, with `more_config` and after `configure`.
-fn start(more_config: &str, configure: fn(&TempHome)) -> (TerminalAgent, ScriptedModel, RunningDaemon) {
+fn start_codex_with_daemon(
+    more_config: &str,
+    configure: fn(&TempHome),
+) -> (TerminalAgent, ScriptedModel, RunningDaemon) {
     let config = CONFIG.replace("daemon_auto_start = false", "") + more_config;
-    let (codex, model) = start_with(&config, "go", configure);
+    let (codex, model) = start_codex_in_terminal_with(&config, "go", configure);
     let daemon = RunningDaemon(codex.home.0.join(".codex/app-server-daemon"));
     assert!(daemon.0.join("daemon.pid").exists());
     (codex, model, daemon)
 }
 
 /// Returns the next question, once the terminal asks too. Both must show `text`.
-fn next_shared_question(codex: &mut TerminalAgent, text: &str) -> Value {
-    let question = codex.next_event("attention.requested");
-    assert!(prompt(&question).contains(text), "{question}");
+fn next_question_in_relay_and_terminal(codex: &mut TerminalAgent, text: &str) -> Value {
+    let question = codex.next_event_of_type("attention.requested");
+    assert!(question_prompt(&question).contains(text), "{question}");
     assert_eq!(question["data"]["respond_via"], json!(["control", "oob"]), "{question}");
     assert_eq!(question["data"]["needs_hold"], Value::Null);
-    codex.wait_for_screen("Yes, proceed");
+    codex.wait_for_terminal_text("Yes, proceed");
     question
 }
 
-fn prompt(question: &Value) -> &str {
+fn question_prompt(question: &Value) -> &str {
     question["data"]["prompt"].as_str().unwrap()
 }
 
 /// Types a prompt, and waits until it has started a run.
 fn submit_prompt(codex: &mut TerminalAgent, text: &str) {
     // Codex would take Enter for a part of the text if it came without the end of a paste.
-    codex.press(&format!("\x1b[200~{text}\x1b[201~\r"));
-    assert!(codex.next_event("run.started")["data"].to_string().contains(text));
+    codex.press_keys(&format!("\x1b[200~{text}\x1b[201~\r"));
+    assert!(codex.next_event_of_type("run.started")["data"].to_string().contains(text));
 }
 
 fn escalated_command_arguments(command: &str) -> Value {
@@ -287,7 +294,7 @@ fn append_to_file_reply(name: &str) -> ModelReply {
     tool_call_reply("exec_command", name, &escalated_command_arguments(&format!("echo {name} >> {name}")))
 }
 
-fn final_message() -> ModelReply {
+fn final_model_reply() -> ModelReply {
     reply_with_items(&[
         json!({"type": "message", "role": "assistant", "content": [{"type": "output_text", "text": "done"}]}),
     ])

@@ -1,5 +1,5 @@
 // @ts-check
-// Runs the npm package oidc-provider over HTTPS on loopback, for team.rs, and prints its issuer URL.
+// Runs the npm package oidc-provider over HTTPS on loopback, for team_approval.rs, and prints its issuer URL.
 // Arguments: a certificate, its key, the client's secret and its redirect URI.
 //
 // The login form takes any password. A user's only group is the login name. If the file `lifetime` is not

@@ -6,8 +6,8 @@
 mod daemon;
 mod notify;
 mod setup;
-mod sign_on;
-mod team;
+mod single_sign_on_servers;
+mod team_approval;
 mod terminal;
 
 use std::fs;
@@ -23,8 +23,8 @@ use serde_json::{Value, json};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::hooks::{PATIENT, TempHome};
-use crate::namespace::{self, assert_isolated, read_request};
-use crate::schemas::assert_valid;
+use crate::network_namespace::{self, assert_isolated, read_json_request_body};
+use crate::schemas::assert_events_valid;
 use crate::support::*;
 
 const CONFIG: &str = r#"
@@ -61,17 +61,17 @@ fn the_real_codex_runs_a_command_only_if_the_watch_page_allows_it() {
 
 /// Runs the body of a test that uses Codex in a new network namespace.
 fn run_in_network_namespace(body: fn()) {
-    require::variable("AEP_CODEX", "Codex");
-    namespace::run(body);
+    require::env_variable("AEP_CODEX", "Codex");
+    network_namespace::run_isolated(body);
 }
 
 fn check_approval_on_watch_page() {
     assert_isolated();
     let home = TempHome::new();
-    let (model, tool_outputs) = start_model();
+    let (model, tool_outputs) = start_scripted_model();
 
     // The README's steps. Nothing else can use the default port in this namespace.
-    let mut install = home.aep_relay(&["hook", "install", "codex", "--url=http://127.0.0.1:8787", PATIENT]);
+    let mut install = home.aep_relay_command(&["hook", "install", "codex", "--url=http://127.0.0.1:8787", PATIENT]);
     assert!(install.args(["--wait=5m", "--wait-unattended=15s"]).output().unwrap().status.success());
     let token = fs::read_to_string(home.0.join(".config/aep-relay/token")).unwrap();
     let relay = Relay::start(|options| {
@@ -80,22 +80,22 @@ fn check_approval_on_watch_page() {
     });
     configure_codex(&home, model);
     let url = format!("http://127.0.0.1:8787/#token={}", token.trim());
-    let mut page = Page::open(&Chromium::find(), &relay, &url);
+    let mut page = Page::open(&Chromium::find_executable(), &relay, &url);
 
     for (button, runs) in [("Allow", true), ("Deny", false)] {
         let project = home.0.join(button);
         fs::create_dir(&project).unwrap();
         let mut stream = Sse::subscribe(&relay, &[("filter", r#"{"agent":"codex"}"#)]);
         let mut exec = start_codex(&home, &project);
-        page.press("#sessions button", "question waiting");
+        page.click_element_with_text("#sessions button", "question waiting");
         page.wait_for_text(".question pre", &format!("Working directory: ~/{button}"));
         page.wait_for_text(".question .command", "touch hello.txt");
         page.wait_for_text(".question pre", "(Create hello.txt?)");
         assert!(!project.join("hello.txt").exists());
         if runs {
-            page.screenshot_and_audit("watch-codex");
+            page.screenshot_and_check_accessibility("watch-codex");
         }
-        page.press(".question button:enabled", button);
+        page.click_element_with_text(".question button:enabled", button);
         wait_until("Codex exits", || exec.try_wait().unwrap().is_some());
 
         assert_eq!(project.join("hello.txt").exists(), runs);
@@ -112,7 +112,7 @@ fn check_approval_on_watch_page() {
             assert_eq!((&event["type"], &event["seq"]), (&kind.into(), &seq.into()), "{event}");
             event.to_string()
         });
-        assert_valid(&events.collect::<Vec<_>>());
+        assert_events_valid(&events.collect::<Vec<_>>());
     }
     assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 }
@@ -132,7 +132,7 @@ fn start_codex(home: &TempHome, project: &Path) -> Child {
 }
 
 fn codex_command(home: &TempHome) -> Command {
-    let mut command = home.command(Path::new(&std::env::var_os("AEP_CODEX").unwrap()));
+    let mut command = home.command_in_home(Path::new(&std::env::var_os("AEP_CODEX").unwrap()));
     command.env("CODEX_HOME", home.0.join(".codex")).env("PATH", "/usr/bin:/bin");
     command
 }
@@ -166,13 +166,13 @@ fn hook_trust_settings(home: &TempHome) -> String {
 }
 
 /// Starts a model that asks for one command and then ends its turn. Returns its address, and the results of commands.
-fn start_model() -> (SocketAddr, Receiver<String>) {
+fn start_scripted_model() -> (SocketAddr, Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let (sender, outputs) = mpsc::channel();
     thread::spawn(move || {
         for mut connection in listener.incoming().map(Result::unwrap) {
-            let request = read_request(&connection);
+            let request = read_json_request_body(&connection);
             let mut items = request["input"].as_array().into_iter().flatten();
             let item = if let Some(output) = items.find(|item| item["type"] == "function_call_output") {
                 sender.send(output["output"].to_string()).unwrap();

@@ -21,8 +21,8 @@ fn without_its_daemon_the_real_codex_waits_only_while_its_user_is_away() {
 #[test]
 #[ignore = "needs Codex, ntfy and network namespaces"]
 fn the_real_codex_notifies_for_its_question_and_a_usage_limit_but_not_an_auto_review() {
-    crate::support::require::program("ntfy");
-    run_in_network_namespace(check_notifications);
+    crate::support::require::program_path("ntfy");
+    run_in_network_namespace(assert_questions_and_usage_limits_notify);
 }
 
 #[test]
@@ -32,35 +32,35 @@ fn the_real_codex_exec_waits_for_an_answer_although_its_user_has_just_typed() {
 }
 
 fn check_waits_only_while_away() {
-    let (mut codex, model) = start(CONFIG, "go");
+    let (mut codex, model) = start_codex_in_terminal(CONFIG, "go");
 
     codex.simulate_absent_user();
-    model.reply(create_file_reply("away.txt"));
-    let question = codex.hold_next_question();
+    model.queue_reply(create_file_reply("away.txt"));
+    let question = codex.send_hold_for_next_question();
     let time = |value: &Value| humantime::parse_rfc3339(value.as_str().unwrap()).unwrap();
     let wait = time(&question["data"]["expires_at"]).duration_since(time(&question["time"])).unwrap();
     assert!(wait.as_secs() > 23 * 3600, "{question}");
-    codex.wait_for_screen("answer here");
+    codex.wait_for_terminal_text("answer here");
     codex.choose_option(&question, "allow");
-    codex.next_event("tool.completed");
+    codex.next_event_of_type("tool.completed");
     assert!(codex.project.join("away.txt").exists());
 
-    model.reply(create_file_reply("returned.txt"));
-    codex.hold_next_question();
-    codex.press("\x1b[C");
-    assert_eq!(codex.next_event("attention.timeout")["data"]["respond_via"], json!(["oob"]));
+    model.queue_reply(create_file_reply("returned.txt"));
+    codex.send_hold_for_next_question();
+    codex.press_keys("\x1b[C");
+    assert_eq!(codex.next_event_of_type("attention.timeout")["data"]["respond_via"], json!(["oob"]));
     // Codex puts off its prompt for as long as keys arrive.
-    codex.wait_for_screen("Yes, proceed");
-    codex.press_enter_until("returned.txt");
+    codex.wait_for_terminal_text("Yes, proceed");
+    codex.press_enter_until_file_exists("returned.txt");
 
-    model.reply(create_file_reply("desk.txt"));
-    let question = codex.next_event("attention.requested");
+    model.queue_reply(create_file_reply("desk.txt"));
+    let question = codex.next_event_of_type("attention.requested");
     assert_eq!(question["data"]["respond_via"], json!(["oob"]));
     assert!(question["data"]["terminal_reason"].as_str().unwrap().contains("only one place"), "{question}");
-    codex.press("\x1b[B");
-    assert_eq!(codex.next_event(PRESENCE)["subject"], question["id"]);
+    codex.press_keys("\x1b[B");
+    assert_eq!(codex.next_event_of_type(PRESENCE)["subject"], question["id"]);
     codex.close_terminal();
-    assert_eq!(codex.next_event("session.ended")["data"]["reason"], "killed");
+    assert_eq!(codex.next_event_of_type("session.ended")["data"]["reason"], "killed");
     let asked = "tool.requested attention.requested";
     codex.expect_event_types(&format!(
         "session.started run.started \
@@ -70,9 +70,9 @@ fn check_waits_only_while_away() {
     ));
 }
 
-fn check_notifications() {
+fn assert_questions_and_usage_limits_notify() {
     let config = CONFIG.replace("[features]", "[features]\ndefault_mode_request_user_input = true");
-    let (mut codex, model) = start(&format!("approvals_reviewer = \"auto_review\"\n{config}"), "go");
+    let (mut codex, model) = start_codex_in_terminal(&format!("approvals_reviewer = \"auto_review\"\n{config}"), "go");
     let mut ntfy = Ntfy::start(free_address());
     let flags = ["--format=ntfy", "--link=http://127.0.0.1:8787", "--after=0s", "--capture=redacted"];
     let _notify = NotifyProcess::start(&codex.relay, &format!("http://{}/agents", ntfy.address), &flags);
@@ -82,29 +82,29 @@ fn check_notifications() {
     };
 
     codex.simulate_absent_user();
-    model.reply(create_file_reply("reviewed.txt"));
+    model.queue_reply(create_file_reply("reviewed.txt"));
     // The reviewer uses the same model.
     let verdict = json!([{"type": "output_text", "text": r#"{"outcome":"allow"}"#}]);
-    model.reply(reply_with_item(&json!({"type": "message", "role": "assistant", "content": verdict})));
-    codex.next_event("tool.completed");
+    model.queue_reply(reply_with_item(&json!({"type": "message", "role": "assistant", "content": verdict})));
+    codex.next_event_of_type("tool.completed");
     assert!(codex.project.join("reviewed.txt").exists());
 
     let options = json!([{"label": "SQLite", "description": "One file"}, {"label": "None", "description": "Later"}]);
     let question = json!({"id": "db", "header": "Storage", "question": "Which database?", "options": options});
-    model.reply(tool_call_reply("request_user_input", "ask", &json!({ "questions": [question] })));
+    model.queue_reply(tool_call_reply("request_user_input", "ask", &json!({ "questions": [question] })));
     let prompt = "Which database?\n• SQLite — One file\n• None — Later";
     let expected =
         json!({"kind": "input", "prompt": prompt, "respond_via": ["oob"], "terminal_reason": ONLY_IN_TERMINAL});
-    assert_eq!(codex.next_event("attention.requested")["data"], expected);
+    assert_eq!(codex.next_event_of_type("attention.requested")["data"], expected);
     expect_message(["is waiting in the terminal", "Which database?"]);
-    codex.wait_for_screen("Later");
-    codex.press("\r");
+    codex.wait_for_terminal_text("Later");
+    codex.press_keys("\r");
 
-    model.reply(usage_limit_reply());
-    assert_eq!(codex.next_event("run.failed")["data"]["reason"], "usage_limit_exceeded");
+    model.queue_reply(usage_limit_reply());
+    assert_eq!(codex.next_event_of_type("run.failed")["data"]["reason"], "usage_limit_exceeded");
     expect_message(["failed", "hit your usage limit"]);
     codex.close_terminal();
-    codex.next_event("session.ended");
+    codex.next_event_of_type("session.ended");
     codex.expect_event_types(
         "session.started run.started tool.requested x.codex.session.permission_request tool.completed \
          tool.requested attention.requested attention.resolved tool.completed run.failed session.ended",
@@ -112,13 +112,13 @@ fn check_notifications() {
 }
 
 fn check_exec_waits_for_answer() {
-    let (mut codex, model) = start(CONFIG, "exec --skip-git-repo-check go");
-    model.reply(create_file_reply("hello.txt"));
-    let question = codex.hold_next_question();
+    let (mut codex, model) = start_codex_in_terminal(CONFIG, "exec --skip-git-repo-check go");
+    model.queue_reply(create_file_reply("hello.txt"));
+    let question = codex.send_hold_for_next_question();
     codex.choose_option(&question, "allow");
     // `codex exec` exits at once after a failure, which must not look like a cancelled run.
-    model.reply(usage_limit_reply());
-    codex.next_event("session.ended");
+    model.queue_reply(usage_limit_reply());
+    codex.next_event_of_type("session.ended");
     assert!(codex.project.join("hello.txt").exists());
     codex.expect_event_types(
         "session.started run.started tool.requested attention.requested control.accepted control.accepted \
@@ -127,12 +127,16 @@ fn check_exec_waits_for_answer() {
 }
 
 /// Starts Codex with these `arguments` and this `config`.
-fn start(config: &str, arguments: &str) -> (TerminalAgent, ScriptedModel) {
-    start_with(config, arguments, |_| {})
+fn start_codex_in_terminal(config: &str, arguments: &str) -> (TerminalAgent, ScriptedModel) {
+    start_codex_in_terminal_with(config, arguments, |_| {})
 }
 
-/// Like [`start`], but calls `configure` before the hooks are trusted.
-pub(super) fn start_with(config: &str, arguments: &str, configure: fn(&TempHome)) -> (TerminalAgent, ScriptedModel) {
+/// Like [`start_codex_in_terminal`], but calls `configure` before the hooks are trusted.
+pub(super) fn start_codex_in_terminal_with(
+    config: &str,
+    arguments: &str,
+    configure: fn(&TempHome),
+) -> (TerminalAgent, ScriptedModel) {
     // A request without tools asks for the session's title.
     let model = ScriptedModel::start(|request| {
         let title = json!([{"type": "output_text", "text": r#"{"title":"Test"}"#}]);
@@ -161,15 +165,15 @@ fn reply_with_item(item: &Value) -> ModelReply {
 pub(super) fn reply_with_items(items: &[Value]) -> ModelReply {
     let done = items.iter().map(|item| json!({"type": "response.output_item.done", "item": item}));
     let events = done.chain([json!({"type": "response.completed", "response": {"id": "r1"}})]);
-    ModelReply::stream(events.map(|event| format!("data: {event}\n\n")).collect())
+    ModelReply::from_sse_body(events.map(|event| format!("data: {event}\n\n")).collect())
 }
 
-pub(super) fn function_call(tool: &str, id: &str, arguments: &Value) -> Value {
+pub(super) fn function_call_item(tool: &str, id: &str, arguments: &Value) -> Value {
     json!({"type": "function_call", "call_id": id, "name": tool, "arguments": arguments.to_string()})
 }
 
 pub(super) fn tool_call_reply(tool: &str, id: &str, arguments: &Value) -> ModelReply {
-    reply_with_item(&function_call(tool, id, arguments))
+    reply_with_item(&function_call_item(tool, id, arguments))
 }
 
 /// Returns a reply that needs permission to create `file`.

@@ -7,7 +7,7 @@ use std::thread;
 
 use serde_json::Value;
 
-use super::{ClientView, RelaySite, check_all_faults};
+use super::{ClientView, RestartableRelay, assert_clients_survive_all_faults};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::firefox::Firefox;
@@ -24,13 +24,13 @@ const READ_DASHBOARDS: &str = "[...document.querySelectorAll('iframe')].map(({ t
 ])";
 
 /// Returns the documents of a website: each dashboard for each route, and last a page that has them all in frames.
-fn website_documents(sites: &[RelaySite]) -> Vec<String> {
+fn dashboard_html_documents(sites: &[RestartableRelay]) -> Vec<String> {
     let mut documents = Vec::new();
     let mut frames = String::from("<!doctype html>");
     for page in MANUAL_PAGES {
         let dashboard = tool::manual_code_block(page, "html");
         assert!(dashboard.contains("http://127.0.0.1:8787"), "{dashboard}");
-        for (route, url) in sites.iter().flat_map(RelaySite::routes) {
+        for (route, url) in sites.iter().flat_map(RestartableRelay::direct_and_proxied_urls) {
             frames +=
                 &format!(r#"<iframe title="the dashboard of {page}, {route}" src="/{}"></iframe>"#, documents.len());
             documents.push(dashboard.replace("http://127.0.0.1:8787", &url));
@@ -41,7 +41,7 @@ fn website_documents(sites: &[RelaySite]) -> Vec<String> {
 }
 
 /// Serves each document under its index until the process ends.
-fn serve(documents: Vec<String>) -> SocketAddr {
+fn serve_documents(documents: Vec<String>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let documents = Arc::new(documents);
@@ -61,7 +61,7 @@ fn serve(documents: Vec<String>) -> SocketAddr {
     address
 }
 
-fn client_views(browser: &str, dashboards: Value) -> impl Iterator<Item = ClientView> {
+fn parse_dashboard_states(browser: &str, dashboards: Value) -> impl Iterator<Item = ClientView> {
     let dashboards: Vec<(String, Option<String>, Vec<String>)> = serde_json::from_value(dashboards).unwrap();
     assert_eq!(dashboards.len(), MANUAL_PAGES.len() * 4);
     dashboards.into_iter().map(move |(title, status, items)| ClientView {
@@ -73,30 +73,30 @@ fn client_views(browser: &str, dashboards: Value) -> impl Iterator<Item = Client
 }
 
 /// Serves the dashboards of all sites, and returns the URL of the page that contains them.
-fn serve_dashboards(sites: &[RelaySite]) -> String {
-    let documents = website_documents(sites);
+fn serve_dashboards(sites: &[RestartableRelay]) -> String {
+    let documents = dashboard_html_documents(sites);
     let index = documents.len() - 1;
-    format!("http://{}/{index}", serve(documents))
+    format!("http://{}/{index}", serve_documents(documents))
 }
 
 #[test]
 #[ignore = "needs Chromium and caddy"]
 fn the_manuals_dashboards_survive_a_disconnect_a_restart_a_stall_and_a_crash() {
-    let chromium = Chromium::find();
-    require::program("caddy");
-    check_all_faults(|sites| {
+    let chromium = Chromium::find_executable();
+    require::program_path("caddy");
+    assert_clients_survive_all_faults(|sites| {
         let mut page = Page::open(&chromium, &sites[0].relay, "about:blank");
-        page.visit(&serve_dashboards(sites));
-        move || client_views("Chromium", page.evaluate(READ_DASHBOARDS)).collect()
+        page.navigate_to(&serve_dashboards(sites));
+        move || parse_dashboard_states("Chromium", page.evaluate_js(READ_DASHBOARDS)).collect()
     });
 }
 
 #[test]
 #[ignore = "needs Firefox and caddy"]
 fn the_manuals_dashboards_survive_the_same_faults_in_firefox() {
-    require::programs(&["firefox", "geckodriver", "caddy"]);
-    check_all_faults(|sites| {
+    require::installed_programs(&["firefox", "geckodriver", "caddy"]);
+    assert_clients_survive_all_faults(|sites| {
         let firefox = Firefox::open(&sites[0].relay, &serve_dashboards(sites));
-        move || client_views("Firefox", firefox.evaluate(READ_DASHBOARDS)).collect()
+        move || parse_dashboard_states("Firefox", firefox.evaluate_js(READ_DASHBOARDS)).collect()
     });
 }

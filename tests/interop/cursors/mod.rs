@@ -5,9 +5,9 @@
 //! the same faults together, so that the suite waits for each restart only once.
 
 mod dashboards;
-mod example;
-mod libraries;
-mod site;
+mod python_example;
+mod restartable_relay;
+mod sse_libraries;
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use self::site::{BODY_BYTES, RelaySite};
+use self::restartable_relay::{BODY_BYTES, RestartableRelay};
 use crate::support::*;
 
 /// The line that a client shows for a gap notice.
@@ -41,20 +41,20 @@ struct ClientView {
 
 /// Two relays, their clients, and the lines that every client must show.
 struct FaultScenario<F> {
-    sites: [RelaySite; 2],
+    sites: [RestartableRelay; 2],
     views: F,
     expected: Vec<String>,
 }
 
 /// Puts clients through every fault. `connect` starts them, and returns a function that reads what they show.
-fn check_all_faults<F: FnMut() -> Vec<ClientView>>(connect: impl FnOnce(&[RelaySite]) -> F) {
-    let sites = ["off", "on"].map(RelaySite::start);
+fn assert_clients_survive_all_faults<F: FnMut() -> Vec<ClientView>>(connect: impl FnOnce(&[RestartableRelay]) -> F) {
+    let sites = ["off", "on"].map(RestartableRelay::start);
     let mut trial = FaultScenario { views: connect(&sites), sites, expected: Vec::new() };
     trial.wait_for_all_clients("connecting", |view| view.is_live);
     trial.disconnect_before_first_event();
-    trial.restart();
+    trial.restart_relays();
     trial.overflow_client_queues();
-    trial.crash();
+    trial.crash_relays();
 }
 
 impl<F: FnMut() -> Vec<ClientView>> FaultScenario<F> {
@@ -66,7 +66,7 @@ impl<F: FnMut() -> Vec<ClientView>> FaultScenario<F> {
         self.wait_for_expected_lines("a cut before the first event");
     }
 
-    fn restart(&mut self) {
+    fn restart_relays(&mut self) {
         for site in &mut self.sites {
             site.direct.refuse_connections();
             assert!(site.relay.terminate().success());
@@ -80,9 +80,9 @@ impl<F: FnMut() -> Vec<ClientView>> FaultScenario<F> {
     /// Publishes until every client's queue has overflowed. The relay counts a replay for each such client.
     fn overflow_client_queues(&mut self) {
         let clients = (self.views)().len() as u64 / 2;
-        let replays = |sites: &[RelaySite; 2]| sites.each_ref().map(|site| site.relay.metric("replays", ""));
+        let replays = |sites: &[RestartableRelay; 2]| sites.each_ref().map(|site| site.relay.metric_sum("replays", ""));
         let before = replays(&self.sites);
-        self.sites.iter().flat_map(RelaySite::fault_proxies).for_each(|wire| wire.hold_traffic(true, true));
+        self.sites.iter().flat_map(RestartableRelay::fault_proxies).for_each(|wire| wire.hold_traffic(true, true));
         let batch = (BODY_BYTES / BURST_EVENT_BYTES) as u64;
         let mut published = 0;
         while replays(&self.sites).iter().zip(before).any(|(now, before)| now - before < clients) {
@@ -91,13 +91,14 @@ impl<F: FnMut() -> Vec<ClientView>> FaultScenario<F> {
             self.sites.iter().for_each(|site| site.relay.publish(&events));
             published += batch;
         }
-        self.sites.iter().flat_map(RelaySite::fault_proxies).for_each(|wire| wire.release_traffic());
+        self.sites.iter().flat_map(RestartableRelay::fault_proxies).for_each(|wire| wire.release_traffic());
         self.wait_for_expected_lines("a stall");
-        let [plain, compressed] = self.sites.each_ref().map(|site| site.relay.metric("compression_input_bytes", ""));
+        let [plain, compressed] =
+            self.sites.each_ref().map(|site| site.relay.metric_sum("compression_input_bytes", ""));
         assert!(plain == 0 && compressed > 0, "only one relay compresses");
     }
 
-    fn crash(&mut self) {
+    fn crash_relays(&mut self) {
         self.expected.push(GAP.to_owned());
         let events = self.add_expected_events("crash", 0..3, 0);
         for site in &mut self.sites {

@@ -8,7 +8,7 @@ const URL: &str = "--url=unix:/nonexistent/relay.sock";
 
 #[track_caller]
 fn run_hook_subcommand(home: &TempHome, arguments: &[&str]) -> String {
-    let output = home.aep_relay(&[&["hook"], arguments].concat()).output().unwrap();
+    let output = home.aep_relay_command(&[&["hook"], arguments].concat()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
@@ -151,7 +151,8 @@ fn a_settings_file_that_is_not_understood_is_left_alone() {
     assert!(run_hook_subcommand(&home, &["uninstall", "codex"]).contains("no aep-relay hooks"));
     for text in ["{ // comment\n}", "[]", r#"{"hooks":[]}"#, r#"{"hooks":{"Stop":{}}}"#] {
         fs::write(home.0.join("hooks.json"), text).unwrap();
-        let output = home.aep_relay(&["hook", "install", "codex", URL, "--settings=hooks.json"]).output().unwrap();
+        let output =
+            home.aep_relay_command(&["hook", "install", "codex", URL, "--settings=hooks.json"]).output().unwrap();
         assert_eq!(output.status.code(), Some(1), "{output:?}");
         assert_eq!(fs::read_to_string(home.0.join("hooks.json")).unwrap(), text);
     }
@@ -162,7 +163,7 @@ fn a_settings_file_that_is_not_understood_is_left_alone() {
 fn the_installed_command_publishes_with_a_token_that_stays_in_its_own_file() {
     let HookFixture { home, relay, .. } = &HookFixture::new("codex");
     let port = relay.address().port().to_string();
-    let mut install = home.aep_relay(&["hook", "install", "codex", "--port", &port, PATIENT]);
+    let mut install = home.aep_relay_command(&["hook", "install", "codex", "--port", &port, PATIENT]);
     let output = install.env("AEP_TOKEN", TOKEN).output().unwrap();
     let printed = String::from_utf8(output.stdout).unwrap();
     let settings = fs::read_to_string(home.0.join(".codex/hooks.json")).unwrap();
@@ -172,8 +173,11 @@ fn the_installed_command_publishes_with_a_token_that_stays_in_its_own_file() {
 
     let settings: Value = serde_json::from_str(&settings).unwrap();
     let line = settings["hooks"]["Stop"][0]["hooks"][0]["command"].as_str().unwrap();
-    let mut shell = home.command("/bin/sh");
+    let mut shell = home.command_in_home("/bin/sh");
     shell.args(["-c", line]).current_dir("/");
-    assert_eq!(HookProcess::start(&mut shell, &hook_input("Stop", json!({})).to_string()).finish(), ["", ""]);
+    assert_eq!(
+        HookProcess::start(&mut shell, &hook_input("Stop", json!({})).to_string()).wait_for_stdout_and_stderr(),
+        ["", ""]
+    );
     assert_eq!(Sse::replay(relay, &[("from", "all")])[0].json()["type"], "run.finished");
 }

@@ -1,19 +1,19 @@
 //! `aep-relay hook`, run as an agent runs it: the protocol's mapping fixtures, questions, failures and installation.
 
-mod agents;
+mod agent_specific_questions;
 mod backlog;
-mod holds;
+mod event_mapping;
+mod faulty_proxy;
 mod install;
-mod interactive;
-mod mapping;
 mod presence;
-mod proxy;
 mod question_content;
 mod questions;
+mod qwen_and_gemini;
 mod rejected_events;
 mod session_end;
+mod shared_relay;
 mod simulated_agent;
-mod team;
+mod unattended_questions;
 mod user_reactions;
 
 use std::fs;
@@ -44,14 +44,14 @@ impl TempHome {
     }
 
     /// Returns a command whose environment holds only this home directory.
-    pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
+    pub fn command_in_home(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new(program);
         command.env_clear().env("HOME", &self.0).current_dir(&self.0);
         command
     }
 
-    pub fn aep_relay(&self, arguments: &[&str]) -> Command {
-        let mut command = self.command(env!("CARGO_BIN_EXE_aep-relay"));
+    pub fn aep_relay_command(&self, arguments: &[&str]) -> Command {
+        let mut command = self.command_in_home(env!("CARGO_BIN_EXE_aep-relay"));
         command.args(arguments);
         command
     }
@@ -76,22 +76,22 @@ impl HookProcess {
 
     /// Waits for the hook, which must succeed, and returns its standard output and standard error.
     #[track_caller]
-    fn finish(self) -> [String; 2] {
+    fn wait_for_stdout_and_stderr(self) -> [String; 2] {
         let output = self.0.wait_with_output().unwrap();
         assert_eq!(output.status.code(), Some(0), "{output:?}");
         [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap())
     }
 
     #[track_caller]
-    fn output(self) -> Value {
-        let [output, errors] = self.finish();
+    fn wait_for_json_output(self) -> Value {
+        let [output, errors] = self.wait_for_stdout_and_stderr();
         assert_eq!(errors, "");
         serde_json::from_str::<Value>(&output).unwrap()["hookSpecificOutput"].take()
     }
 
     #[track_caller]
     fn expect_no_decision(self, explanation: &str) {
-        let [output, errors] = self.finish();
+        let [output, errors] = self.wait_for_stdout_and_stderr();
         assert!(output.is_empty() && errors.contains(explanation), "{output:?} {errors:?}");
     }
 }
@@ -122,7 +122,7 @@ impl HookFixture {
 
     fn hook_command(&self, flags: &[&str]) -> Command {
         let url = format!("--url=http://{}", self.relay.address());
-        let mut command = self.home.aep_relay(&["hook", self.agent, &url, PATIENT]);
+        let mut command = self.home.aep_relay_command(&["hook", self.agent, &url, PATIENT]);
         command.args(flags).env("AEP_TOKEN", TOKEN);
         command
     }
@@ -134,17 +134,17 @@ impl HookFixture {
     /// Runs a hook that asks nothing, and must print nothing.
     #[track_caller]
     fn run_hook(&self, input: &Value, flags: &[&str]) {
-        assert_eq!(self.start_hook(input, flags).finish(), ["", ""], "{input}");
+        assert_eq!(self.start_hook(input, flags).wait_for_stdout_and_stderr(), ["", ""], "{input}");
     }
 
     /// Returns the retained events that hooks have published.
-    fn events(&self) -> Vec<Value> {
+    fn published_events(&self) -> Vec<Value> {
         let all = Sse::replay(&self.relay, &[("from", "all")]);
         all.iter().map(Message::json).filter(|event| event["seq"].is_u64()).collect()
     }
 
     fn event_types(&self) -> Vec<String> {
-        self.events().iter().map(|event| event["type"].as_str().unwrap().to_owned()).collect()
+        self.published_events().iter().map(|event| event["type"].as_str().unwrap().to_owned()).collect()
     }
 
     /// Starts a hook that asks a question, and returns it with the question once that is published.
@@ -155,19 +155,19 @@ impl HookFixture {
     }
 
     /// Sends an answer, and returns the acknowledgement or the relay's error.
-    fn try_answer(&self, question: &Value, answer: &Value) -> Value {
+    fn send_answer_and_read_reply(&self, question: &Value, answer: &Value) -> Value {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let mut ws = Ws::connect_consumer(&self.relay, r#"{"type":["control.accepted","control.rejected"]}"#);
         let id = format!("answer-{}", NEXT.fetch_add(1, Ordering::Relaxed));
-        let respond = command("control.attention.respond", question["session"].as_str().unwrap()).id(&id);
+        let respond = command_event("control.attention.respond", question["session"].as_str().unwrap()).id(&id);
         let data = json!({ "answer": answer }).to_string();
         ws.send_text(respond.string_field("subject", question["id"].as_str().unwrap()).data(&data).build());
         std::iter::repeat_with(|| ws.read_json()).find(|reply| reply["cause"] == id).unwrap()
     }
 
     #[track_caller]
-    fn answer(&self, question: &Value, answer: &Value) {
-        let reply = self.try_answer(question, answer);
+    fn answer_expecting_accepted(&self, question: &Value, answer: &Value) {
+        let reply = self.send_answer_and_read_reply(question, answer);
         assert_eq!(reply["type"], "control.accepted", "{reply}");
     }
 
@@ -184,9 +184,10 @@ impl HookFixture {
     }
 
     #[track_caller]
-    fn assert_schemas(&self) {
-        let known = self.events().into_iter().filter(|event| !event["type"].as_str().unwrap().starts_with("x."));
-        crate::schemas::assert_valid(&known.map(|event| event.to_string()).collect::<Vec<_>>());
+    fn assert_events_match_schemas(&self) {
+        let known =
+            self.published_events().into_iter().filter(|event| !event["type"].as_str().unwrap().starts_with("x."));
+        crate::schemas::assert_events_valid(&known.map(|event| event.to_string()).collect::<Vec<_>>());
     }
 }
 
@@ -197,30 +198,30 @@ fn hook_input(name: &str, mut members: Value) -> Value {
     members
 }
 
-fn permission_request(command: &str) -> Value {
+fn permission_request_input(command: &str) -> Value {
     hook_input("PermissionRequest", json!({"tool_name": "Bash", "tool_input": {"command": command}}))
 }
 
 #[test]
-fn no_failure_blocks_the_agent_or_decides_for_it() {
+fn a_failing_hook_neither_blocks_the_agent_nor_outputs_a_decision() {
     let setup = HookFixture::new("claude-code");
     let closed = format!("--url=http://{}", free_address());
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let silent = format!("--url=http://{}", silent.local_addr().unwrap());
-    for input in [permission_request("ls"), hook_input("PreToolUse", json!({"tool_name": "Bash"}))] {
+    for input in [permission_request_input("ls"), hook_input("PreToolUse", json!({"tool_name": "Bash"}))] {
         setup.start_hook(&input, &[&closed]).expect_no_decision("does not answer");
         setup.start_hook(&input, &[&silent, "--timeout=300ms"]).expect_no_decision("gave up after 300 ms");
         HookProcess::start(setup.hook_command(&[]).env("AEP_TOKEN", "wrong"), &input.to_string())
             .expect_no_decision("401");
     }
-    let input = permission_request("ls");
+    let input = permission_request_input("ls");
     setup.start_hook(&input, &["--capture=all"]).expect_no_decision("--capture");
     setup.start_hook(&input, &["--no-such-flag"]).expect_no_decision("--no-such-flag");
     setup.start_hook(&input, &["--token-file=missing"]).expect_no_decision("missing");
     HookProcess::start(setup.hook_command(&[]).env("HOME", "/dev/null"), &input.to_string())
         .expect_no_decision("XDG_STATE_HOME");
     for arguments in [&["hook"][..], &["hook", "cursor", &closed], &["--cores", "1", "hook", "codex", &closed]] {
-        HookProcess::start(&mut setup.home.aep_relay(arguments), "").expect_no_decision("aep-relay");
+        HookProcess::start(&mut setup.home.aep_relay_command(arguments), "").expect_no_decision("aep-relay");
     }
     for (input, explanation) in [
         ("", "not valid JSON"),
@@ -236,7 +237,7 @@ fn no_failure_blocks_the_agent_or_decides_for_it() {
     let _open = child.stdin.take();
     HookProcess(child).expect_no_decision("the input did not end");
     assert_eq!(setup.event_types(), [""; 0]);
-    assert_eq!(setup.home.aep_relay(&["hook", "install", "cursor"]).output().unwrap().status.code(), Some(2));
+    assert_eq!(setup.home.aep_relay_command(&["hook", "install", "cursor"]).output().unwrap().status.code(), Some(2));
 }
 
 #[test]
@@ -246,7 +247,7 @@ fn concurrent_hooks_arrive_in_the_order_of_their_sequence_numbers() {
     setup.run_hook(&hook_input("SessionStart", json!({"source": "startup"})), &[]);
     let call = |number: u32| hook_input("PreToolUse", json!({"tool_name": "Bash", "tool_use_id": number.to_string()}));
     let hooks: Vec<HookProcess> = (0..16).map(|number| setup.start_hook(&call(number), &[])).collect();
-    hooks.into_iter().for_each(|hook| assert_eq!(hook.finish(), ["", ""]));
+    hooks.into_iter().for_each(|hook| assert_eq!(hook.wait_for_stdout_and_stderr(), ["", ""]));
     for seq in 0..=16 {
         let event = stream.next_message().json();
         assert_eq!((&event["epoch"], &event["seq"]), (&Value::Null, &seq.into()));

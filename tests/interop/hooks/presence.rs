@@ -14,47 +14,52 @@ const AWAY: &str = "--wait-while-away --wait-unattended=1h";
 
 #[test]
 #[ignore = "needs Python and test data"]
-fn a_question_waits_from_the_idle_threshold_until_the_user_returns() {
+fn a_question_waits_if_the_terminal_is_idle_long_enough_and_until_the_user_returns() {
     // The second variant reads the processes from `ps`, as on macOS.
     for variables in ["", "TEST_AEP_FALLBACKS=1"] {
         let setup = HookFixture::new("qwen-code");
         let mut agent = SimulatedAgent::start(&setup, "qwen", &AgentInput::Terminal, variables);
-        agent.set_idle(5);
-        agent.start_hook(&permission_request("desk"), AWAY).expect_no_decision("the user is at the terminal");
-        agent.set_idle(31);
+        agent.set_terminal_idle_seconds(5);
+        agent.start_hook(&permission_request_input("desk"), AWAY).expect_no_decision("the user is at the terminal");
+        agent.set_terminal_idle_seconds(31);
         let patient = format!("{AWAY} --away-after=5m");
-        agent.start_hook(&permission_request("reading"), &patient).expect_no_decision("the user is at the terminal");
-        let waiting = agent.start_hook(&permission_request("away"), AWAY);
-        wait_until("the question is published", || setup.events().len() == 3);
-        agent.set_idle(0);
+        agent
+            .start_hook(&permission_request_input("reading"), &patient)
+            .expect_no_decision("the user is at the terminal");
+        let waiting = agent.start_hook(&permission_request_input("away"), AWAY);
+        wait_until("the question is published", || setup.published_events().len() == 3);
+        agent.set_terminal_idle_seconds(0);
         waiting.expect_no_decision("the user has returned");
-        let events = setup.events();
+        let events = setup.published_events();
         let channels: Vec<&Value> = events.iter().map(|event| &event["data"]["respond_via"][0]).collect();
         assert_eq!(json!(channels), json!(["oob", "oob", "control", null, "oob"]));
         assert_eq!(setup.event_types()[3..], [PRESENCE, "attention.timeout"]);
         assert_eq!(events[4]["data"]["terminal_reason"], "The user has returned to the terminal.");
         // A command that reaches a closing connection gets no response.
-        wait_until("the hook's connection has closed", || setup.relay.health_count("connections") == 0);
-        assert_ne!(setup.try_answer(&events[2], &json!({"option": "allow"}))["type"], "control.accepted");
-        setup.assert_schemas();
+        wait_until("the hook's connection has closed", || setup.relay.healthz_counter("connections") == 0);
+        assert_ne!(
+            setup.send_answer_and_read_reply(&events[2], &json!({"option": "allow"}))["type"],
+            "control.accepted"
+        );
+        setup.assert_events_match_schemas();
     }
 }
 
 #[test]
 #[ignore = "needs bash, script, setsid and ps"]
-fn a_question_of_claude_code_waits_from_the_start_until_the_next_key() {
+fn a_claude_code_question_waits_even_for_an_active_user_until_the_next_key_press() {
     let setup = HookFixture::new("claude-code");
     let mut agent = SimulatedAgent::start(&setup, "claude", &AgentInput::Terminal, "");
     agent.press_key();
-    let waiting = agent.start_hook(&permission_request("page"), AWAY);
-    wait_until("the question is published", || setup.events().len() == 1);
-    setup.answer(&setup.events()[0], &json!({"option": "allow"}));
-    assert!(waiting.finish().contains(r#""behavior":"allow""#));
+    let waiting = agent.start_hook(&permission_request_input("page"), AWAY);
+    wait_until("the question is published", || setup.published_events().len() == 1);
+    setup.answer_expecting_accepted(&setup.published_events()[0], &json!({"option": "allow"}));
+    assert!(waiting.wait_for_output().contains(r#""behavior":"allow""#));
 
     // Linux records one key in 8 seconds. At least one round lies within such a period.
     for round in 1..=2 {
         agent.press_key();
-        let waiting = agent.start_hook(&permission_request("desk"), AWAY);
+        let waiting = agent.start_hook(&permission_request_input("desk"), AWAY);
         let questions = || setup.event_types().iter().filter(|kind| *kind == "attention.requested").count();
         wait_until("the question is published", || questions() == round + 1);
         agent.press_key();
@@ -68,14 +73,14 @@ fn with_interactive_only_a_scripted_run_does_not_wait_but_a_terminal_does() {
     let setup = HookFixture::new("codex");
     let flags = format!("{AWAY} --interactive-only");
     let mut scripted = SimulatedAgent::start(&setup, "codex", &AgentInput::TerminalWith("exec"), "");
-    scripted.set_idle(600);
-    scripted.start_hook(&permission_request("ls"), &flags).expect_no_decision("a scripted run does not wait");
+    scripted.set_terminal_idle_seconds(600);
+    scripted.start_hook(&permission_request_input("ls"), &flags).expect_no_decision("a scripted run does not wait");
     let mut interactive = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
-    interactive.set_idle(600);
-    let waiting = interactive.start_hook(&permission_request("ls"), &flags);
-    wait_until("the question is published", || setup.events().len() == 2);
-    setup.answer(&setup.events()[1], &json!({"option": "allow"}));
-    assert!(waiting.finish().contains(r#""behavior":"allow""#));
+    interactive.set_terminal_idle_seconds(600);
+    let waiting = interactive.start_hook(&permission_request_input("ls"), &flags);
+    wait_until("the question is published", || setup.published_events().len() == 2);
+    setup.answer_expecting_accepted(&setup.published_events()[1], &json!({"option": "allow"}));
+    assert!(waiting.wait_for_output().contains(r#""behavior":"allow""#));
 }
 
 #[test]
@@ -83,21 +88,21 @@ fn with_interactive_only_a_scripted_run_does_not_wait_but_a_terminal_does() {
 fn a_hook_waits_for_the_answer_itself_if_the_daemon_of_codex_does_not_respond() {
     let setup = HookFixture::new("codex");
     let terminal = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
-    terminal.set_idle(600);
+    terminal.set_terminal_idle_seconds(600);
     let mut daemon = SimulatedAgent::start(&setup, "codex", &AgentInput::Clients, "");
     let socket = system_scratch_path("codex.sock");
     let silent = UnixListener::bind(&socket).unwrap();
     let directory = setup.home.0.join(".codex/app-server-control");
     fs::create_dir_all(&directory).unwrap();
     symlink(&socket, directory.join("app-server-control.sock")).unwrap();
-    let mut call = permission_request("ls");
+    let mut call = permission_request_input("ls");
     call["hook_event_name"] = "PreToolUse".into();
     daemon.run_hook(&call);
-    let waiting = daemon.start_hook(&permission_request("ls"), &format!("{AWAY} --timeout=6s"));
-    wait_until("the question is published", || setup.events().len() == 2);
-    assert_eq!(setup.events()[1]["data"]["respond_via"], json!(["control"]));
-    setup.answer(&setup.events()[1], &json!({"option": "allow"}));
-    assert!(waiting.finish().contains(r#""behavior":"allow""#));
+    let waiting = daemon.start_hook(&permission_request_input("ls"), &format!("{AWAY} --timeout=6s"));
+    wait_until("the question is published", || setup.published_events().len() == 2);
+    assert_eq!(setup.published_events()[1]["data"]["respond_via"], json!(["control"]));
+    setup.answer_expecting_accepted(&setup.published_events()[1], &json!({"option": "allow"}));
+    assert!(waiting.wait_for_output().contains(r#""behavior":"allow""#));
     silent.set_nonblocking(true).unwrap();
     silent.accept().expect("the hook has tried the daemon");
     fs::remove_file(socket).unwrap();
@@ -105,13 +110,13 @@ fn a_hook_waits_for_the_answer_itself_if_the_daemon_of_codex_does_not_respond() 
 
 #[test]
 #[ignore = "needs bash, script, setsid and ps"]
-fn the_user_of_the_daemon_of_codex_can_return_in_a_new_terminal() {
+fn opening_a_new_codex_terminal_ends_the_wait_of_a_daemon_question() {
     let setup = HookFixture::new("codex");
     let first = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
     let mut daemon = SimulatedAgent::start(&setup, "codex", &AgentInput::Clients, "");
-    first.set_idle(600);
-    let waiting = daemon.start_hook(&permission_request("ls"), AWAY);
-    wait_until("the question is published", || setup.events().len() == 1);
+    first.set_terminal_idle_seconds(600);
+    let waiting = daemon.start_hook(&permission_request_input("ls"), AWAY);
+    wait_until("the question is published", || setup.published_events().len() == 1);
     let _resumed = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
     waiting.expect_no_decision("the user has returned");
 }
@@ -123,10 +128,10 @@ fn the_word_exec_in_a_prompt_does_not_hide_the_user_at_the_terminal() {
     let arguments = AgentInput::TerminalWith("'fix the exec call'");
     let mut agent = SimulatedAgent::start(&setup, "codex", &arguments, "TEST_AEP_FALLBACKS=1");
     let path = setup.home.0.join("transcript");
-    let mut input = permission_request("ls");
+    let mut input = permission_request_input("ls");
     fs::write(&path, json!({"type": "session_meta", "payload": {"originator": "codex-tui"}}).to_string()).unwrap();
     input["transcript_path"] = json!(path);
-    agent.set_idle(0);
+    agent.set_terminal_idle_seconds(0);
     agent.start_hook(&input, "--wait-while-away").expect_no_decision("the user is at the terminal");
 }
 
@@ -136,8 +141,8 @@ fn a_question_does_not_wait_if_the_return_of_the_user_could_not_be_seen() {
     let setup = HookFixture::new("codex");
     for (program, input) in [("codex", AgentInput::Elsewhere), ("unknown", AgentInput::Terminal)] {
         let mut agent = SimulatedAgent::start(&setup, program, &input, "");
-        agent.set_idle(600);
-        agent.start_hook(&permission_request("ls"), AWAY).expect_no_decision("has no terminal");
+        agent.set_terminal_idle_seconds(600);
+        agent.start_hook(&permission_request_input("ls"), AWAY).expect_no_decision("has no terminal");
     }
 }
 
@@ -146,10 +151,12 @@ fn a_question_does_not_wait_if_the_return_of_the_user_could_not_be_seen() {
 fn a_question_of_an_absent_user_does_not_wait_if_no_answer_can_arrive() {
     let setup = HookFixture::new("codex");
     let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
-    agent.set_idle(600);
-    agent.start_hook(&permission_request("ls"), "--wait-while-away").expect_no_decision("no watch page or notifier");
+    agent.set_terminal_idle_seconds(600);
+    agent
+        .start_hook(&permission_request_input("ls"), "--wait-while-away")
+        .expect_no_decision("no watch page or notifier");
     let closed = format!("{AWAY} --url=http://{}", free_address());
-    agent.start_hook(&permission_request("ls"), &closed).expect_no_decision("does not answer");
+    agent.start_hook(&permission_request_input("ls"), &closed).expect_no_decision("does not answer");
 }
 
 #[test]
@@ -157,11 +164,13 @@ fn a_question_of_an_absent_user_does_not_wait_if_no_answer_can_arrive() {
 fn the_return_of_the_user_ends_the_wait_even_if_the_relay_has_frozen() {
     let setup = HookFixture::new("codex");
     let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
-    agent.set_idle(600);
-    let waiting = agent.start_hook(&permission_request("ls"), &format!("{AWAY} --timeout=5s"));
-    wait_until("the relay has confirmed the question", || setup.events().len() == 1 && setup.backlog_path().is_none());
+    agent.set_terminal_idle_seconds(600);
+    let waiting = agent.start_hook(&permission_request_input("ls"), &format!("{AWAY} --timeout=5s"));
+    wait_until("the relay has confirmed the question", || {
+        setup.published_events().len() == 1 && setup.backlog_path().is_none()
+    });
     setup.relay.signal("STOP");
-    agent.set_idle(0);
+    agent.set_terminal_idle_seconds(0);
     waiting.expect_no_decision("the user has returned");
     setup.relay.signal("CONT");
     let expected = ["attention.requested", PRESENCE, "attention.timeout"];
@@ -173,17 +182,19 @@ fn the_return_of_the_user_ends_the_wait_even_if_the_relay_has_frozen() {
 fn a_question_of_an_absent_user_survives_a_long_outage_of_the_relay() {
     let mut setup = HookFixture::new("codex");
     let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
-    agent.set_idle(600);
-    let waiting = agent.start_hook(&permission_request("ls"), &format!("{AWAY} --timeout=5s"));
-    wait_until("the relay has confirmed the question", || setup.events().len() == 1 && setup.backlog_path().is_none());
-    let question = setup.events().remove(0);
+    agent.set_terminal_idle_seconds(600);
+    let waiting = agent.start_hook(&permission_request_input("ls"), &format!("{AWAY} --timeout=5s"));
+    wait_until("the relay has confirmed the question", || {
+        setup.published_events().len() == 1 && setup.backlog_path().is_none()
+    });
+    let question = setup.published_events().remove(0);
     setup.relay.kill();
     // Without `--wait-while-away`, the question would end after 5 seconds.
     thread::sleep(Duration::from_secs(6));
     setup.restart_relay(|_| {});
-    wait_until("the question is published again", || setup.events() == [question.clone()]);
-    setup.answer(&question, &json!({"option": "allow"}));
-    assert!(waiting.finish().contains(r#""behavior":"allow""#));
+    wait_until("the question is published again", || setup.published_events() == [question.clone()]);
+    setup.answer_expecting_accepted(&question, &json!({"option": "allow"}));
+    assert!(waiting.wait_for_output().contains(r#""behavior":"allow""#));
 }
 
 #[test]
@@ -194,7 +205,7 @@ fn install_gives_the_hook_as_much_time_as_its_agent_allows() {
         ("claude-code", ".claude/settings.json", 86_406),
         ("qwen-code", ".qwen/settings.json", 64),
     ] {
-        let mut install = home.aep_relay(&["hook", "install", agent, "--wait-while-away", "--no-check"]);
+        let mut install = home.aep_relay_command(&["hook", "install", agent, "--wait-while-away", "--no-check"]);
         assert!(install.output().unwrap().status.success());
         let settings: Value = serde_json::from_slice(&fs::read(home.0.join(file)).unwrap()).unwrap();
         let handler = &settings["hooks"]["PermissionRequest"][0]["hooks"][0];
@@ -202,7 +213,8 @@ fn install_gives_the_hook_as_much_time_as_its_agent_allows() {
         assert_eq!(handler["timeout"], timeout);
     }
     for flags in [&["--away-after=1m"][..], &["--wait-while-away", "--away-after=9s"]] {
-        let status = home.aep_relay(&["hook", "install", "codex", "--no-check"]).args(flags).output().unwrap().status;
+        let status =
+            home.aep_relay_command(&["hook", "install", "codex", "--no-check"]).args(flags).output().unwrap().status;
         assert_eq!(status.code(), Some(2), "{flags:?}");
     }
 }
@@ -227,9 +239,9 @@ fn the_latest_turn_context_decides_whether_a_person_reviews_a_request() {
         (format!("{automatic}{}", "\n".repeat(32 << 20)), true),
     ] {
         fs::write(&path, &transcript).unwrap();
-        let mut input = permission_request("ls");
+        let mut input = permission_request_input("ls");
         input["transcript_path"] = json!(path);
-        assert_eq!(setup.start_hook(&input, &["--wait=0s"]).finish()[0], "");
+        assert_eq!(setup.start_hook(&input, &["--wait=0s"]).wait_for_stdout_and_stderr()[0], "");
         assert_eq!(setup.event_types().last().unwrap() == "attention.requested", asks, "{transcript:.200}");
     }
 }

@@ -8,15 +8,15 @@ const WARNING: &str = "Warning: part of this request is masked.";
 #[track_caller]
 fn question_payload(setup: &HookFixture, input: &Value, flags: &[&str]) -> Value {
     let (waiting, mut question) = setup.ask_question(input, &[flags, &["--wait=0"]].concat());
-    waiting.finish();
+    waiting.wait_for_stdout_and_stderr();
     question["data"].take()
 }
 
-fn mask_warning(data: &Value) -> Option<&str> {
+fn masked_values_warning(data: &Value) -> Option<&str> {
     data["prompt"].as_str().unwrap().lines().last().filter(|line| line.starts_with("Warning: "))
 }
 
-fn shown_command(data: &Value) -> Option<String> {
+fn command_in_prompt(data: &Value) -> Option<String> {
     let [start, end]: [usize; 2] = serde_json::from_value(data.get("command_range")?.clone()).unwrap();
     Some(data["prompt"].as_str().unwrap().chars().take(end).skip(start).collect())
 }
@@ -66,8 +66,8 @@ fn an_edit_shows_its_identifiers_and_says_whether_its_masked_values_differ() {
         for (tool, arguments) in [("Edit", edit), ("MultiEdit", edits), ("Write", write), ("apply_patch", patch)] {
             let data = question_payload(&setup, &tool_permission_input(tool, &arguments), &[]);
             let shown = [old, new].map(|text| data["prompt"].as_str().unwrap().contains(text.lines().next().unwrap()));
-            assert_eq!((shown, mask_warning(&data)), ([warning.is_none(); 2], warning), "{data}");
-            assert_eq!(shown_command(&data), None);
+            assert_eq!((shown, masked_values_warning(&data)), ([warning.is_none(); 2], warning), "{data}");
+            assert_eq!(command_in_prompt(&data), None);
         }
     }
 }
@@ -80,7 +80,7 @@ fn every_kind_of_question_warns_of_a_mask_and_reveals_nothing_at_metadata() {
     let questions = |text: &str| {
         let notification = json!({"notification_type": "permission_prompt", "message": text});
         [
-            (&claude, permission_request(&format!("echo '{text}'"))),
+            (&claude, permission_request_input(&format!("echo '{text}'"))),
             (&claude, tool_permission_input("Bash", &json!({"command": "ls", "description": text}))),
             (&claude, multiple_choice_input(&json!({ "label": text }))),
             (&claude, multiple_choice_input(&json!({"label": "Yes", "description": text}))),
@@ -101,9 +101,9 @@ fn every_kind_of_question_warns_of_a_mask_and_reveals_nothing_at_metadata() {
         for (number, (setup, mut input)) in questions(text).into_iter().enumerate() {
             input["session_id"] = format!("s{case}-{number}").into();
             let data = question_payload(setup, &input, &[flag]);
-            assert_eq!(mask_warning(&data), *warning, "{data}");
+            assert_eq!(masked_values_warning(&data), *warning, "{data}");
             assert_eq!(data.to_string().contains("PRIVATE"), *flag != "--capture=metadata", "{data}");
-            assert!(*flag != "--capture=metadata" || shown_command(&data).is_none(), "{data}");
+            assert!(*flag != "--capture=metadata" || command_in_prompt(&data).is_none(), "{data}");
         }
     }
     for (setup, count) in [(&claude, 35), (&gemini, 5)] {
@@ -114,12 +114,12 @@ fn every_kind_of_question_warns_of_a_mask_and_reveals_nothing_at_metadata() {
         for content in ["PRIVATE", "Warning", "/srv"] {
             assert!(!all.contains(content), "{content} in {all}");
         }
-        setup.assert_schemas();
+        setup.assert_events_match_schemas();
     }
 }
 
 #[test]
-fn a_command_has_its_position_in_code_points_unless_it_is_a_patch_or_truncated() {
+fn command_range_counts_code_points_and_is_absent_for_a_patch_or_truncated_command() {
     let setup = HookFixture::new("codex");
     let deploy = json!({"command": "TOKEN=abc make 🚀 — é\nls", "description": "Deploy", "timeout": 5});
     for (arguments, expected) in [
@@ -128,14 +128,15 @@ fn a_command_has_its_position_in_code_points_unless_it_is_a_patch_or_truncated()
         (json!({"command": "*** Begin Patch\n*** End Patch"}), None),
     ] {
         assert_eq!(
-            shown_command(&question_payload(&setup, &tool_permission_input("Bash", &arguments), &[])).as_deref(),
+            command_in_prompt(&question_payload(&setup, &tool_permission_input("Bash", &arguments), &[])).as_deref(),
             expected
         );
     }
-    let cut = question_payload(&setup, &permission_request(&format!("TOKEN=abc {}", "x".repeat(300_000))), &[]);
-    assert_eq!((mask_warning(&cut), shown_command(&cut)), (Some(WARNING), None));
+    let cut = question_payload(&setup, &permission_request_input(&format!("TOKEN=abc {}", "x".repeat(300_000))), &[]);
+    assert_eq!((masked_values_warning(&cut), command_in_prompt(&cut)), (Some(WARNING), None));
     assert_eq!(
-        shown_command(&question_payload(&HookFixture::new("gemini-cli"), &confirmation_input("ls"), &[])).as_deref(),
+        command_in_prompt(&question_payload(&HookFixture::new("gemini-cli"), &confirmation_input("ls"), &[]))
+            .as_deref(),
         Some("ls")
     );
 }
@@ -149,10 +150,10 @@ fn choices_have_descriptions_within_a_limit_and_the_agent_gets_the_original_labe
         let (waiting, question) = setup.ask_question(&input, &[]);
         let choices = json!([{"id": "1", "label": label}, {"id": "2", "label": "No"}]);
         assert_eq!(question["data"]["fields"][0]["choices"], choices);
-        setup.answer(&question, &answer);
+        setup.answer_expecting_accepted(&question, &answer);
         let answers = json!({"Which?": "Ask\nada@example.org"});
         let updated = json!({"questions": input["tool_input"]["questions"], "answers": answers});
-        assert_eq!(waiting.output()["decision"]["updatedInput"], updated);
+        assert_eq!(waiting.wait_for_json_output()["decision"]["updatedInput"], updated);
     }
 
     let many = (0..100).map(|number| json!({"const": number.to_string(), "description": "x".repeat(3000)}));

@@ -2,18 +2,20 @@
 
 use std::sync::Arc;
 
-use super::backlog::{KEPT, sequence_numbers, tool_call_input, with_session};
-use super::proxy::Proxy;
-use super::team::team_setup;
+use super::backlog::{KEPT, sequence_numbers, tool_call_input, with_session_id};
+use super::faulty_proxy::Proxy;
+use super::shared_relay::fixture_with_scoped_token;
 use super::*;
 
 impl HookFixture {
-    fn start_with_token(&self, token: &str, input: &Value) -> HookProcess {
+    fn start_hook_with_token(&self, token: &str, input: &Value) -> HookProcess {
         HookProcess::start(self.hook_command(&[]).env("AEP_TOKEN", token), &input.to_string())
     }
 
     fn session_sequence_numbers(&self, session: &str) -> Vec<u64> {
-        sequence_numbers(&Vec::from_iter(self.events().into_iter().filter(|event| event["session"] == session)))
+        sequence_numbers(&Vec::from_iter(
+            self.published_events().into_iter().filter(|event| event["session"] == session),
+        ))
     }
 
     #[track_caller]
@@ -24,9 +26,9 @@ impl HookFixture {
 
 #[test]
 fn a_token_without_a_publish_grant_keeps_the_events_until_it_is_corrected() {
-    let setup = team_setup("codex", "read = true");
-    for input in [with_session("ended", tool_call_input(0)), tool_call_input(0), tool_call_input(1)] {
-        setup.start_with_token("team-secret", &input).expect_no_decision(KEPT);
+    let setup = fixture_with_scoped_token("codex", "read = true");
+    for input in [with_session_id("ended", tool_call_input(0)), tool_call_input(0), tool_call_input(1)] {
+        setup.start_hook_with_token("team-secret", &input).expect_no_decision(KEPT);
     }
     setup.run_hook(&tool_call_input(2), &[]);
     setup.wait_for_empty_backlog();
@@ -37,14 +39,19 @@ fn a_token_without_a_publish_grant_keeps_the_events_until_it_is_corrected() {
 }
 
 #[test]
-fn a_forbidden_session_is_kept_and_blocks_no_other_session() {
-    let setup = team_setup("codex", "publish = [{ session = 'pay-*' }]");
-    for input in [tool_call_input(0), with_session("pay-ended", tool_call_input(0))] {
-        setup.start_with_token("wrong", &input).expect_no_decision(KEPT);
+fn events_of_a_forbidden_session_stay_in_the_backlog_and_block_no_other_session() {
+    let setup = fixture_with_scoped_token("codex", "publish = [{ session = 'pay-*' }]");
+    for input in [tool_call_input(0), with_session_id("pay-ended", tool_call_input(0))] {
+        setup.start_hook_with_token("wrong", &input).expect_no_decision(KEPT);
     }
-    setup.start_with_token("team-secret", &tool_call_input(1)).expect_no_decision(KEPT);
+    setup.start_hook_with_token("team-secret", &tool_call_input(1)).expect_no_decision(KEPT);
     wait_until("the allowed session is sent", || setup.session_sequence_numbers("pay-ended") == [0]);
-    assert_eq!(setup.start_with_token("team-secret", &with_session("pay-new", tool_call_input(0))).finish(), ["", ""]);
+    assert_eq!(
+        setup
+            .start_hook_with_token("team-secret", &with_session_id("pay-new", tool_call_input(0)))
+            .wait_for_stdout_and_stderr(),
+        ["", ""]
+    );
     assert_eq!([setup.session_sequence_numbers("pay-new"), setup.session_sequence_numbers("s")], [vec![0], vec![]]);
     setup.run_hook(&tool_call_input(2), &[]);
     wait_until("the kept events are sent", || setup.session_sequence_numbers("s") == [0, 1, 2]);
@@ -62,18 +69,18 @@ fn an_event_that_is_always_refused_is_dropped_and_reported_by_an_event() {
             .start_hook(&hook_input("Stop", json!({})), &[&proxy.flag])
             .expect_no_decision("dropped one run.finished event");
         setup.run_hook(&tool_call_input(3), &[&proxy.flag]);
-        let events = setup.events();
+        let events = setup.published_events();
         assert_eq!((sequence_numbers(&events), setup.backlog_path()), (vec![0, 2, 3], None), "{status}");
         let report = json!({"error": {"type": "event_refused"}, "code": "hook-events-lost", "count": 1});
         assert_eq!(events[1]["data"], report);
-        setup.assert_schemas();
+        setup.assert_events_match_schemas();
     }
 }
 
 #[test]
 fn an_invalid_event_does_not_block_the_events_behind_it() {
     let setup = HookFixture::new("codex");
-    setup.start_with_token("wrong", &tool_call_input(0)).expect_no_decision(KEPT);
+    setup.start_hook_with_token("wrong", &tool_call_input(0)).expect_no_decision(KEPT);
     let invalid = r#"{"type":"tool.requested","session":"s"}"#;
     let mut file = fs::OpenOptions::new().append(true).open(setup.backlog_path().unwrap()).unwrap();
     writeln!(file, "{:08x} {invalid}", crc32fast::hash(invalid.as_bytes())).unwrap();
@@ -98,23 +105,23 @@ fn events_are_kept_while_a_proxy_refuses_every_request() {
 }
 
 #[test]
-fn a_rate_limit_does_not_keep_the_backlog_from_passing_a_forbidden_event() {
-    let mut setup = team_setup("codex", "publish = [{ type = 'session.*' }]");
+fn events_queued_after_a_forbidden_event_are_sent_despite_a_rate_limit() {
+    let mut setup = fixture_with_scoped_token("codex", "publish = [{ type = 'session.*' }]");
     let config = setup.home.0.join("relay.toml");
     setup.relay.kill();
     setup.restart_relay(|options| {
         options.env("AEP_CONFIG", config.display()).env("AEP_PRINCIPAL_RATE", 2);
     });
     for input in [hook_input("SessionStart", json!({})), tool_call_input(1)] {
-        setup.start_with_token("wrong", &input).expect_no_decision(KEPT);
+        setup.start_hook_with_token("wrong", &input).expect_no_decision(KEPT);
     }
-    setup.start_with_token("team-secret", &hook_input("SessionEnd", json!({}))).expect_no_decision("429");
+    setup.start_hook_with_token("team-secret", &hook_input("SessionEnd", json!({}))).expect_no_decision("429");
     setup.wait_for_empty_backlog();
     assert_eq!(setup.session_sequence_numbers("s"), [0, 2]);
 }
 
 #[test]
-fn the_backlog_passes_a_forbidden_event_although_each_refused_batch_causes_a_long_retry_after() {
+fn events_queued_after_a_forbidden_event_are_sent_despite_long_retry_after_delays() {
     let setup = HookFixture::new("codex");
     let health_checks = Arc::new(AtomicU32::new(0));
     let shared = Arc::clone(&health_checks);
@@ -148,7 +155,7 @@ fn a_background_process_sends_a_question_after_a_proxy_has_answered_404() {
     // The first request is the hook's, and the second is the background process's.
     let is_down = move |request: &str| request.starts_with("POST") && posts.fetch_add(1, Ordering::Relaxed) < 2;
     let proxy = Proxy::start(&setup, move |request| is_down(request).then_some(404));
-    setup.start_hook(&permission_request("ls"), &[&proxy.flag, "--wait=0"]).expect_no_decision(KEPT);
+    setup.start_hook(&permission_request_input("ls"), &[&proxy.flag, "--wait=0"]).expect_no_decision(KEPT);
     setup.wait_for_empty_backlog();
     assert_eq!(setup.event_types(), ["attention.requested"]);
 }
@@ -162,12 +169,12 @@ fn an_open_question_survives_a_restart_behind_a_proxy_that_answers_404() {
         shared.fetch_add(request.starts_with("GET /socket").into(), Ordering::Relaxed);
         None
     });
-    let (waiting, question) = setup.ask_question(&permission_request("ls"), &[&proxy.flag]);
+    let (waiting, question) = setup.ask_question(&permission_request_input("ls"), &[&proxy.flag]);
     setup.wait_for_empty_backlog();
     setup.relay.kill();
     wait_until("the listener tries again after a 404", || sockets.load(Ordering::Relaxed) > 2);
     setup.restart_relay(|_| {});
-    wait_until("the question is published again", || setup.events() == [question.clone()]);
-    setup.answer(&question, &json!({"option": "allow"}));
-    assert_eq!(waiting.output()["decision"]["behavior"], "allow");
+    wait_until("the question is published again", || setup.published_events() == [question.clone()]);
+    setup.answer_expecting_accepted(&question, &json!({"option": "allow"}));
+    assert_eq!(waiting.wait_for_json_output()["decision"]["behavior"], "allow");
 }

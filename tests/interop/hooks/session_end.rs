@@ -16,12 +16,12 @@ fn prompt_input(session: &str) -> Value {
 }
 
 fn session_event_types(setup: &HookFixture, session: &str) -> String {
-    let events = setup.events().into_iter().filter(|event| event["session"] == session);
+    let events = setup.published_events().into_iter().filter(|event| event["session"] == session);
     events.map(|event| event["type"].as_str().unwrap().to_owned()).collect::<Vec<_>>().join(" ")
 }
 
 /// Returns the files with this extension among the sessions' files.
-fn session_files(setup: &HookFixture, extension: &str) -> Vec<PathBuf> {
+fn session_state_files(setup: &HookFixture, extension: &str) -> Vec<PathBuf> {
     let files = fs::read_dir(setup.home.0.join(".local/state/aep-relay/hooks")).unwrap();
     files.map(|file| file.unwrap().path()).filter(|path| path.extension().unwrap() == extension).collect()
 }
@@ -32,7 +32,7 @@ fn wait_until_no_monitor_runs(setup: &HookFixture) {
         // Closing alone leaves the lock held if a child that another test is starting has a copy of the descriptor.
         file.try_lock().is_ok() && file.unlock().is_ok()
     };
-    wait_until("the monitors have exited", || session_files(setup, "monitor").iter().all(is_free));
+    wait_until("the monitors have exited", || session_state_files(setup, "monitor").iter().all(is_free));
 }
 
 #[test]
@@ -42,16 +42,16 @@ fn closing_the_terminal_ends_a_waiting_question_all_runs_and_the_session() {
     let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
     agent.run_hook(&prompt_input("s"));
     agent.run_hook(&hook_input("UserPromptSubmit", json!({"turn_id": "delegated", "agent_id": "helper"})));
-    agent.start_hook(&permission_request("ls"), "--wait=1h");
-    wait_until("the question is published", || setup.events().len() == 3);
+    agent.start_hook(&permission_request_input("ls"), "--wait=1h");
+    wait_until("the question is published", || setup.published_events().len() == 3);
     drop(agent);
     let ended =
         "run.started run.started attention.requested attention.resolved run.cancelled run.cancelled session.ended";
     wait_until("the session has ended", || session_event_types(&setup, "s") == ended);
-    let events = setup.events();
+    let events = setup.published_events();
     assert_eq!([&events[4]["run"], &events[5]["run"]], ["delegated", "main"]);
     assert_eq!(events[6]["data"]["reason"], "killed");
-    setup.assert_schemas();
+    setup.assert_events_match_schemas();
     wait_until_no_monitor_runs(&setup);
     setup.run_hook(&hook_input("SessionEnd", json!({})), &[]);
     assert_eq!(session_event_types(&setup, "s"), ended, "a late hook does not end the session again");
@@ -59,13 +59,13 @@ fn closing_the_terminal_ends_a_waiting_question_all_runs_and_the_session() {
 
 #[test]
 #[ignore = "needs bash, script, setsid and ps"]
-fn a_session_in_the_daemon_of_codex_ends_only_if_it_asks_and_no_terminal_is_left() {
+fn a_codex_daemon_session_ends_only_if_it_has_a_question_and_no_terminal_is_left() {
     let setup = HookFixture::new("codex");
     let first = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
     let mut daemon = SimulatedAgent::start(&setup, "codex", &AgentInput::Clients, "");
     daemon.run_hook(&json!({"hook_event_name": "SessionStart", "session_id": "idle"}));
     daemon.run_hook(&prompt_input("s"));
-    daemon.start_hook(&permission_request("ls"), "--wait=0s").finish();
+    daemon.start_hook(&permission_request_input("ls"), "--wait=0s").wait_for_output();
     // `codex resume` runs no hook. Opening its terminal counts as a reaction to the question.
     let resumed = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
     drop(first);
@@ -87,7 +87,7 @@ fn only_the_agent_is_monitored_and_not_a_wrapper_with_a_similar_path() {
         [("codex-hook", 0), ("codex/sh", 0), ("codex-aarch64-apple-darwin", 1), ("codex/cli.js", 2)]
     {
         SimulatedAgent::start(&setup, program, &AgentInput::Terminal, "").run_hook(&prompt_input(program));
-        assert_eq!(session_files(&setup, "monitor").len(), monitors, "{program}");
+        assert_eq!(session_state_files(&setup, "monitor").len(), monitors, "{program}");
     }
     wait_until("the sessions have ended", || {
         setup.event_types().iter().filter(|kind| *kind == "session.ended").count() == 2
@@ -100,9 +100,9 @@ fn the_first_session_after_a_reboot_ends_the_sessions_from_before_it() {
     let setup = HookFixture::new("claude-code");
     let mut agent = SimulatedAgent::start(&setup, "claude", &AgentInput::Terminal, "");
     agent.run_hook(&prompt_input("s"));
-    agent.start_hook(&permission_request("ls"), "--wait=0s").finish();
+    agent.start_hook(&permission_request_input("ls"), "--wait=0s").wait_for_output();
     // The monitor exits once its file names no process. The file then returns with a process id that is in use again.
-    let path = session_files(&setup, "json").remove(0);
+    let path = session_state_files(&setup, "json").remove(0);
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     let state = fs::read_to_string(&path).unwrap().replace(boot.trim(), "earlier-boot");
     fs::remove_file(&path).unwrap();
@@ -120,17 +120,17 @@ fn the_first_session_after_a_reboot_ends_the_sessions_from_before_it() {
 #[test]
 #[ignore = "needs Python and unpublished test data"]
 fn the_recorded_run_of_a_codex_subagent_ends_with_the_subagent() {
-    let recording = require::data("agent-hooks/codex-subagent-recorded.jsonl");
+    let recording = require::test_data_text("agent-hooks/codex-subagent-recorded.jsonl");
     let setup = HookFixture::new("codex");
     for line in recording.lines().skip_while(|line| !line.contains("SPAWN")) {
-        HookProcess::start(&mut setup.hook_command(&["--wait=0s"]), line).finish();
+        HookProcess::start(&mut setup.hook_command(&["--wait=0s"]), line).wait_for_stdout_and_stderr();
     }
-    let events = setup.events();
+    let events = setup.published_events();
     let started = events.iter().rfind(|event| event["type"] == "run.started").unwrap();
     let [.., finished, stopped] = &events[..] else { panic!("{events:?}") };
     assert_eq!([&finished["type"], &stopped["type"]], ["run.finished", "delegation.subagent.stopped"]);
     assert_eq!((&finished["run"], &finished["cause"]), (&started["run"], &started["id"]));
-    setup.assert_schemas();
+    setup.assert_events_match_schemas();
 }
 
 #[test]
@@ -138,9 +138,9 @@ fn a_state_file_of_the_previous_release_keeps_its_position_and_its_run() {
     let setup = HookFixture::new("codex");
     setup.run_hook(&prompt_input("s"), &[]);
     let state = json!({"epoch": 0, "next_seq": 7, "run": {"id": "old", "event": "e"}, "calls": [], "questions": []});
-    fs::write(session_files(&setup, "json").remove(0), state.to_string()).unwrap();
+    fs::write(session_state_files(&setup, "json").remove(0), state.to_string()).unwrap();
     setup.run_hook(&hook_input("Stop", json!({})), &[]);
-    let finished = setup.events().into_iter().find(|event| event["type"] == "run.finished").unwrap();
+    let finished = setup.published_events().into_iter().find(|event| event["type"] == "run.finished").unwrap();
     assert_eq!((&finished["seq"], &finished["run"], &finished["cause"]), (&7.into(), &"old".into(), &"e".into()));
 }
 
@@ -150,7 +150,7 @@ fn a_monitor_that_has_outlived_an_upgrade_leaves_the_newer_state_unchanged() {
     let setup = HookFixture::new("codex");
     let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
     agent.run_hook(&prompt_input("s"));
-    let path = session_files(&setup, "json").remove(0);
+    let path = session_state_files(&setup, "json").remove(0);
     let state = r#"{"format":"newer"}"#;
     fs::write(&path, state).unwrap();
     wait_until_no_monitor_runs(&setup);

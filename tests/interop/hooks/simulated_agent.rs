@@ -33,7 +33,7 @@ pub(super) struct SimulatedHook(PathBuf);
 impl SimulatedAgent {
     /// Starts the agent `program`. `variables` are assignments for the shell that runs each hook.
     pub(super) fn start(setup: &HookFixture, program: &str, input: &AgentInput, variables: &str) -> Self {
-        crate::support::require::programs(&["bash", "script", "setsid", "ps"]);
+        crate::support::require::installed_programs(&["bash", "script", "setsid", "ps"]);
         let directory = scratch_directory("agent");
         fs::create_dir_all(directory.join(program).parent().unwrap()).unwrap();
         symlink("/bin/bash", directory.join(program)).unwrap();
@@ -46,7 +46,7 @@ impl SimulatedAgent {
             AgentInput::Clients => "app-server --listen unix:// < /dev/null",
         };
         let line = format!("tty > terminal; exec ./{program} script {arguments}");
-        let mut script = setup.home.command("script");
+        let mut script = setup.home.command_in_home("script");
         script.args(["-qfec", &line, "/dev/null"]).current_dir(&directory).env("AEP_TOKEN", TOKEN);
         let terminal = script.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
         let commands = File::options().write(true).open(directory.join("commands")).unwrap();
@@ -66,7 +66,7 @@ impl SimulatedAgent {
 
     /// Runs a hook that must print nothing.
     pub(super) fn run_hook(&mut self, input: &Value) {
-        assert_eq!(self.start_hook(input, "").finish(), "");
+        assert_eq!(self.start_hook(input, "").wait_for_output(), "");
     }
 
     /// Types a line, and waits until the agent has read it.
@@ -80,20 +80,20 @@ impl SimulatedAgent {
     }
 
     /// Runs a command for this many seconds.
-    pub(super) fn run_command(&mut self, seconds: u32) {
+    pub(super) fn run_command_for_seconds(&mut self, seconds: u32) {
         let done = self.directory.join(format!("command{}", fs::read_dir(&self.directory).unwrap().count()));
         writeln!(self.commands, "sleep {seconds}; touch '{}'", done.display()).unwrap();
         wait_until("the command has ended", || done.exists());
     }
 
     /// Starts a command that runs until the terminal is closed.
-    pub(super) fn start_command(&mut self) {
+    pub(super) fn start_endless_command(&mut self) {
         let started = self.directory.join(format!("command{}", fs::read_dir(&self.directory).unwrap().count()));
         writeln!(self.commands, "touch '{}'; while kill -0 $PPID; do sleep 1; done", started.display()).unwrap();
         wait_until("the command has started", || started.exists());
     }
 
-    pub(super) fn set_idle(&self, seconds: u32) {
+    pub(super) fn set_terminal_idle_seconds(&self, seconds: u32) {
         set_terminal_idle(&self.directory.join("terminal"), seconds);
     }
 }
@@ -109,7 +109,7 @@ impl Drop for SimulatedAgent {
 
 impl SimulatedHook {
     /// Waits for the hook, and returns what it has written to standard output and standard error.
-    pub(super) fn finish(self) -> String {
+    pub(super) fn wait_for_output(self) -> String {
         let output = self.0.with_extension("out");
         wait_until("the hook has exited", || output.exists());
         fs::read_to_string(output).unwrap()
@@ -117,7 +117,7 @@ impl SimulatedHook {
 
     #[track_caller]
     pub(super) fn expect_no_decision(self, explanation: &str) {
-        let output = self.finish();
+        let output = self.wait_for_output();
         assert!(output.contains(explanation) && !output.contains("hookSpecificOutput"), "{output}");
     }
 }

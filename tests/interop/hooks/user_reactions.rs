@@ -19,8 +19,8 @@ fn start_prompted_agent(setup: &HookFixture, program: &str, prompt_hook: &str) -
 }
 
 /// Returns the values of `at_desk` that have been reported for the first question.
-fn presence_reports(setup: &HookFixture) -> Vec<bool> {
-    let events = setup.events();
+fn reported_at_desk_values(setup: &HookFixture) -> Vec<bool> {
+    let events = setup.published_events();
     let question =
         events.iter().find(|event| event["type"] == "attention.requested" && event["session"] == "s").unwrap();
     let reports = events.iter().filter(|event| event["type"] == PRESENCE && event["subject"] == question["id"]);
@@ -36,22 +36,22 @@ fn only_a_key_press_after_a_terminal_question_counts_as_a_reaction() {
     {
         let setup = HookFixture::new(name);
         let mut agent = start_prompted_agent(&setup, program, "UserPromptSubmit");
-        agent.start_hook(&permission_request("sleep 15"), flags).expect_no_decision("asks in its terminal");
+        agent.start_hook(&permission_request_input("sleep 15"), flags).expect_no_decision("asks in its terminal");
         thread::sleep(MONITOR_TIME);
-        assert_eq!(presence_reports(&setup), [false; 0], "{name}");
+        assert_eq!(reported_at_desk_values(&setup), [false; 0], "{name}");
         agent.press_key();
-        wait_until("the reaction is reported", || presence_reports(&setup) == [true]);
-        assert_eq!(setup.events().last().unwrap()["capture"], "metadata");
+        wait_until("the reaction is reported", || reported_at_desk_values(&setup) == [true]);
+        assert_eq!(setup.published_events().last().unwrap()["capture"], "metadata");
         // The key has approved a command, so leaving afterwards is no reason to ring. Codex may not report its end.
         if name == "codex" {
-            agent.run_command(4);
+            agent.run_command_for_seconds(4);
         } else {
-            agent.start_command();
+            agent.start_endless_command();
             thread::sleep(MONITOR_TIME);
         }
-        agent.set_idle(600);
+        agent.set_terminal_idle_seconds(600);
         thread::sleep(MONITOR_TIME);
-        assert_eq!(presence_reports(&setup), [true], "{name}");
+        assert_eq!(reported_at_desk_values(&setup), [true], "{name}");
     }
 }
 
@@ -60,26 +60,26 @@ fn only_a_key_press_after_a_terminal_question_counts_as_a_reaction() {
 fn a_key_press_is_not_a_reaction_once_the_agent_has_continued() {
     let setup = HookFixture::new("codex");
     let mut agent = start_prompted_agent(&setup, "codex", "UserPromptSubmit");
-    agent.start_hook(&permission_request("ls"), "--wait=100ms").expect_no_decision("no answer arrived");
+    agent.start_hook(&permission_request_input("ls"), "--wait=100ms").expect_no_decision("no answer arrived");
     agent.run_hook(&hook_input("PostToolUse", json!({"tool_name": "Bash"})));
     agent.press_key();
     thread::sleep(MONITOR_TIME);
-    assert_eq!(presence_reports(&setup), [false; 0]);
+    assert_eq!(reported_at_desk_values(&setup), [false; 0]);
 }
 
 #[test]
 #[ignore = "needs bash, script, setsid and ps"]
-fn leaving_again_is_reported_while_a_hook_still_blocks_the_agent() {
+fn the_user_going_idle_again_is_reported_while_a_hook_still_blocks_the_agent() {
     let setup = HookFixture::new("codex");
     let mut agent = start_prompted_agent(&setup, "codex", "UserPromptSubmit");
-    let waiting = agent.start_hook(&permission_request("ls"), "");
-    wait_until("the question is published", || setup.events().len() == 2);
+    let waiting = agent.start_hook(&permission_request_input("ls"), "");
+    wait_until("the question is published", || setup.published_events().len() == 2);
     agent.press_key();
-    wait_until("the reaction is reported", || presence_reports(&setup) == [true]);
-    agent.set_idle(31);
-    wait_until("the absence is reported", || presence_reports(&setup) == [true, false]);
-    setup.answer(&setup.events()[1], &json!({"option": "allow"}));
-    assert!(waiting.finish().contains(r#""behavior":"allow""#));
+    wait_until("the reaction is reported", || reported_at_desk_values(&setup) == [true]);
+    agent.set_terminal_idle_seconds(31);
+    wait_until("the absence is reported", || reported_at_desk_values(&setup) == [true, false]);
+    setup.answer_expecting_accepted(&setup.published_events()[1], &json!({"option": "allow"}));
+    assert!(waiting.wait_for_output().contains(r#""behavior":"allow""#));
 }
 
 #[test]
@@ -87,9 +87,9 @@ fn leaving_again_is_reported_while_a_hook_still_blocks_the_agent() {
 fn a_claude_code_notification_after_a_user_reaction_opens_no_new_question() {
     let setup = HookFixture::new("claude-code");
     let mut agent = start_prompted_agent(&setup, "claude", "UserPromptSubmit");
-    agent.start_hook(&permission_request("ls"), "--wait=100ms").expect_no_decision("no answer arrived");
+    agent.start_hook(&permission_request_input("ls"), "--wait=100ms").expect_no_decision("no answer arrived");
     agent.press_key();
-    wait_until("the reaction is reported", || presence_reports(&setup) == [true]);
+    wait_until("the reaction is reported", || reported_at_desk_values(&setup) == [true]);
     agent.run_hook(&hook_input(
         "Notification",
         json!({"notification_type": "permission_prompt", "message": "Claude waits"}),
@@ -99,27 +99,27 @@ fn a_claude_code_notification_after_a_user_reaction_opens_no_new_question() {
 
 #[test]
 #[ignore = "needs bash, script, setsid and ps"]
-fn input_that_starts_no_command_only_delays_the_notification() {
+fn terminal_input_that_starts_no_command_only_delays_the_notification() {
     let setup = HookFixture::new("gemini-cli");
     let mut agent = start_prompted_agent(&setup, "gemini", "BeforeAgent");
-    agent.start_command();
+    agent.start_endless_command();
     agent.run_hook(&hook_input("Notification", json!({"notification_type": "ToolPermission", "message": "Confirm"})));
     // A process that starts before the input is no approved command.
-    agent.start_command();
+    agent.start_endless_command();
     thread::sleep(MONITOR_TIME);
     // This is how a focus report or the terminal's reply to a query looks.
-    agent.set_idle(0);
-    wait_until("the input is reported", || presence_reports(&setup) == [true]);
+    agent.set_terminal_idle_seconds(0);
+    wait_until("the input is reported", || reported_at_desk_values(&setup) == [true]);
     // Another hook is no command.
     let other = json!({"hook_event_name": "PermissionRequest", "session_id": "other", "tool_name": "Bash"});
     let _still_waiting = agent.start_hook(&other, "--wait=1m");
     // Neither is a process that ends without closing the question.
-    agent.run_command(4);
-    agent.set_idle(31);
-    wait_until("the absence is reported", || presence_reports(&setup) == [true, false]);
-    agent.set_idle(0);
+    agent.run_command_for_seconds(4);
+    agent.set_terminal_idle_seconds(31);
+    wait_until("the absence is reported", || reported_at_desk_values(&setup) == [true, false]);
+    agent.set_terminal_idle_seconds(0);
     thread::sleep(MONITOR_TIME);
-    assert_eq!(presence_reports(&setup), [true, false]);
+    assert_eq!(reported_at_desk_values(&setup), [true, false]);
 }
 
 #[test]
@@ -128,33 +128,35 @@ fn one_command_counts_as_the_answer_to_only_one_of_two_questions() {
     let setup = HookFixture::new("codex");
     let mut agent = start_prompted_agent(&setup, "codex", "UserPromptSubmit");
     for command in ["first", "second"] {
-        agent.start_hook(&permission_request(command), "--wait-while-away").expect_no_decision("at the terminal");
+        agent.start_hook(&permission_request_input(command), "--wait-while-away").expect_no_decision("at the terminal");
     }
     agent.press_key();
-    agent.start_command();
-    wait_until("the reaction is reported", || presence_reports(&setup) == [true]);
+    agent.start_endless_command();
+    wait_until("the reaction is reported", || reported_at_desk_values(&setup) == [true]);
     thread::sleep(MONITOR_TIME);
-    agent.set_idle(31);
-    wait_until("the absence is reported", || setup.events().last().unwrap()["data"]["at_desk"] == false);
-    let events = setup.events();
+    agent.set_terminal_idle_seconds(31);
+    wait_until("the absence is reported", || setup.published_events().last().unwrap()["data"]["at_desk"] == false);
+    let events = setup.published_events();
     assert_eq!(events.last().unwrap()["subject"], events[2]["id"]);
-    assert_eq!(presence_reports(&setup), [true]);
+    assert_eq!(reported_at_desk_values(&setup), [true]);
 }
 
 #[test]
 #[ignore = "needs bash, script, setsid and ps"]
-fn the_late_approval_of_a_reported_question_does_not_silence_the_next() {
+fn approving_an_old_question_in_the_terminal_does_not_suppress_the_next_notification() {
     let setup = HookFixture::new("codex");
     let mut agent = start_prompted_agent(&setup, "codex", "UserPromptSubmit");
-    agent.start_hook(&permission_request("first"), "--wait=0s").finish();
+    agent.start_hook(&permission_request_input("first"), "--wait=0s").wait_for_output();
     agent.press_key();
-    wait_until("the reaction is reported", || presence_reports(&setup) == [true]);
-    agent.set_idle(31);
-    wait_until("the absence is reported", || presence_reports(&setup) == [true, false]);
-    agent.start_hook(&permission_request("second"), "--wait=0s").finish();
+    wait_until("the reaction is reported", || reported_at_desk_values(&setup) == [true]);
+    agent.set_terminal_idle_seconds(31);
+    wait_until("the absence is reported", || reported_at_desk_values(&setup) == [true, false]);
+    agent.start_hook(&permission_request_input("second"), "--wait=0s").wait_for_output();
     agent.press_key();
-    agent.run_command(4);
-    agent.set_idle(31);
-    wait_until("the second absence is reported", || setup.events().last().unwrap()["data"]["at_desk"] == false);
+    agent.run_command_for_seconds(4);
+    agent.set_terminal_idle_seconds(31);
+    wait_until("the second absence is reported", || {
+        setup.published_events().last().unwrap()["data"]["at_desk"] == false
+    });
     assert_eq!(setup.event_types()[4..], ["attention.requested", PRESENCE, PRESENCE]);
 }

@@ -14,19 +14,19 @@ use crate::support::*;
 use crate::tool::{self, Program};
 
 fn example_command(interpreter: &Path, relay: &Relay, script: &Path, arguments: &[&str]) -> Command {
-    let mut command = tool::command(interpreter, relay);
+    let mut command = tool::command_with_relay_env(interpreter, relay);
     command.arg(script).args(arguments);
     command.env("AEP_URL", format!("http://{}", relay.address())).env("AEP_TOKEN", "sesame");
     command
 }
 
 fn agent_command(relay: &Relay, session: &str, tool: &str) -> Command {
-    example_command(&python::interpreter(), relay, &Path::new(ROOT).join("docs/examples/ask.py"), &[session, tool])
+    example_command(&python::python_with_sdk(), relay, &Path::new(ROOT).join("docs/examples/ask.py"), &[session, tool])
 }
 
 /// Waits until the session has an answerable question, and returns its id.
 #[track_caller]
-fn await_answerable(relay: &Relay, session: &str) -> String {
+fn await_answerable_question(relay: &Relay, session: &str) -> String {
     let mut listed = Value::Null;
     wait_until("the question is answerable", || {
         listed = relay.get(&format!("/questions?session={session}")).json()["questions"][0].clone();
@@ -39,7 +39,7 @@ fn await_answerable(relay: &Relay, session: &str) -> String {
 #[track_caller]
 fn start_asking_agent(relay: &Relay, session: &str, tool: &str) -> Program {
     let program = Program::start(&mut agent_command(relay, session, tool));
-    await_answerable(relay, session);
+    await_answerable_question(relay, session);
     program
 }
 
@@ -70,11 +70,11 @@ fn the_agent_is_answered_or_cancelled_after_a_restart_and_a_crash() {
 
     relay.terminate();
     relay = relay_with_history(port, &directory);
-    let id = await_answerable(&relay, "denied");
+    let id = await_answerable_question(&relay, "denied");
     let answer = |subject: &str, data: &str| {
         send_command(
             &relay,
-            &command("control.attention.respond", "denied").string_field("subject", subject).data(data),
+            &command_event("control.attention.respond", "denied").string_field("subject", subject).data(data),
         )
     };
     assert_eq!(answer("another-question", r#"{"answer":{"option":"allow"}}"#), "control.rejected");
@@ -86,9 +86,9 @@ fn the_agent_is_answered_or_cancelled_after_a_restart_and_a_crash() {
 
     relay.kill();
     relay = relay_with_history(port, &directory);
-    await_answerable(&relay, "cancelled");
+    await_answerable_question(&relay, "cancelled");
     assert_eq!(
-        send_command(&relay, &command("control.cancel", "cancelled").data(r#"{"scope":"run"}"#)),
+        send_command(&relay, &command_event("control.cancel", "cancelled").data(r#"{"scope":"run"}"#)),
         "control.accepted"
     );
     assert_eq!(cancelled.read_remaining_lines(), ["cancelled"]);
@@ -108,14 +108,17 @@ fn the_agent_asks_again_after_a_relay_without_history_has_crashed() {
     let agent = start_asking_agent(&relay, "s", "deploy");
     relay.kill();
     relay = start();
-    await_answerable(&relay, "s");
-    assert_eq!(send_command(&relay, &command("control.cancel", "s").data(r#"{"scope":"run"}"#)), "control.accepted");
+    await_answerable_question(&relay, "s");
+    assert_eq!(
+        send_command(&relay, &command_event("control.cancel", "s").data(r#"{"scope":"run"}"#)),
+        "control.accepted"
+    );
     assert_eq!(agent.read_remaining_lines(), ["cancelled"]);
 }
 
 #[test]
 #[ignore = "needs the Python SDK, Node.js 22, npm and TypeScript"]
-fn the_bot_approves_its_tools_after_its_own_restart_and_the_relays() {
+fn the_approval_bot_keeps_approving_tools_after_it_or_the_relay_restarts() {
     let node = node_22_path();
     let project = scratch_directory("approve");
     let script = project.join("approve.mjs");
@@ -142,7 +145,7 @@ fn the_bot_approves_its_tools_after_its_own_restart_and_the_relays() {
     expect_approval(&mut bot, Program::start(&mut agent_command(&relay, "live", "test")), "live");
 
     // The bot is killed after it has sent an answer. Its successor repeats that command.
-    let mut slow = Ws::connect_as(&relay, "emitter", "slow");
+    let mut slow = Ws::connect_with_role(&relay, "emitter", "slow");
     for (seq, option) in [(0, "skip"), (1, "allow")] {
         let request = event("slow", seq).id(option).kind("attention.requested").string_field("subject", "lint");
         let data = json!({"kind": "permission", "prompt": "Lint?", "options": [{"id": option}]});
@@ -157,12 +160,12 @@ fn the_bot_approves_its_tools_after_its_own_restart_and_the_relays() {
     relay = relay_with_history(port, &project);
     bot = start_bot(&relay);
     expect_approval(&mut bot, waiting, "while-stopped");
-    let repeat = Ws::connect_as(&relay, "emitter", "slow").read_json();
+    let repeat = Ws::connect_with_role(&relay, "emitter", "slow").read_json();
     assert_eq!((&repeat["source"], &repeat["id"]), (&first["source"], &first["id"]));
     relay.publish(&[event("slow", 2).kind("session.ended").build()]);
 
     relay.kill();
     relay = relay_with_history(port, &project);
     assert_eq!(Program::start(&mut agent_command(&relay, "after-crash", "test")).read_remaining_lines(), ["allow"]);
-    await_answerable(&relay, "risky");
+    await_answerable_question(&relay, "risky");
 }

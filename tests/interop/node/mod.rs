@@ -19,29 +19,33 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
 /// Returns the path of a file that the CI step `node_clients` installs.
 #[track_caller]
-fn installed_path(path: &str) -> PathBuf {
+fn ci_installed_path(path: &str) -> PathBuf {
     let path = Path::new(ROOT).join("target/ci").join(path);
-    require::unwrap_or_explain("Node.js 22 and ws", "bash .ci/run node_clients", path.exists().then_some(path))
+    require::unwrap_or_panic_with_remedy(
+        "Node.js 22 and ws",
+        "bash .ci/run node_clients",
+        path.exists().then_some(path),
+    )
 }
 
 #[track_caller]
 fn node_22_path() -> PathBuf {
-    installed_path("node22/bin/node")
+    ci_installed_path("node22/bin/node")
 }
 
 /// Returns a command that runs `driver.mjs` with the package's source files. Its first argument selects the WebSocket.
 #[track_caller]
-fn driver_command(relay: &Relay, address: SocketAddr, arguments: [&str; 3]) -> Command {
+fn driver_script_command(relay: &Relay, address: SocketAddr, arguments: [&str; 3]) -> Command {
     let project = scratch_directory("node");
     let package = project.join("node_modules/aep-relay-client");
     fs::create_dir_all(&package).unwrap();
     for file in ["client.js", "npm/index.mjs", "npm/package.json"].map(Path::new) {
         fs::copy(Path::new(ROOT).join("src/gateway/page").join(file), package.join(file.file_name().unwrap())).unwrap();
     }
-    symlink(installed_path("ws/node_modules/ws"), project.join("node_modules/ws")).unwrap();
+    symlink(ci_installed_path("ws/node_modules/ws"), project.join("node_modules/ws")).unwrap();
     fs::copy(Path::new(ROOT).join("tests/interop/node/driver.mjs"), project.join("driver.mjs")).unwrap();
-    let node = if arguments[0] == "builtin" { node_22_path() } else { require::program("node") };
-    let mut command = tool::command(node, relay);
+    let node = if arguments[0] == "builtin" { node_22_path() } else { require::program_path("node") };
+    let mut command = tool::command_with_relay_env(node, relay);
     command.env("RELAY_URL", format!("http://{address}")).arg(project.join("driver.mjs")).args(arguments);
     command
 }
@@ -59,7 +63,7 @@ fn next_line_with_member(program: &mut Program, name: &str) -> Value {
 
 /// Reads statuses until one has this state, and returns it.
 #[track_caller]
-fn await_state(program: &mut Program, state: &str) -> Value {
+fn await_connection_state(program: &mut Program, state: &str) -> Value {
     loop {
         let status = next_line_with_member(program, "state");
         if status["state"] == state {
@@ -74,8 +78,9 @@ fn a_refused_connection_is_retried_without_a_timeout_or_a_crash() {
     for web_socket in ["builtin", "ws-option", "ws-global"] {
         let relay = Relay::start_default();
         let wire = Proxy::forward_to(relay.address());
-        let mut program = Program::start(&mut driver_command(&relay, wire.address, [web_socket, "subscribe", "{}"]));
-        await_state(&mut program, "live");
+        let mut program =
+            Program::start(&mut driver_script_command(&relay, wire.address, [web_socket, "subscribe", "{}"]));
+        await_connection_state(&mut program, "live");
         wire.simulate_outage(|| {
             relay.publish(&numbered_events("s", 0..2));
             for reason in ["connection-lost", "cannot-connect", "cannot-connect"] {
@@ -96,10 +101,14 @@ fn a_refused_connection_is_retried_without_a_timeout_or_a_crash() {
 fn a_refused_upgrade_is_retried_without_a_timeout_or_a_crash() {
     let relay = Relay::start(|options| _ = options.token("sesame"));
     for web_socket in ["builtin", "ws-option"] {
-        let mut command = driver_command(&relay, relay.address(), [web_socket, "subscribe", "{}"]);
+        let mut command = driver_script_command(&relay, relay.address(), [web_socket, "subscribe", "{}"]);
         let mut program = Program::start(command.env("RELAY_TOKEN", "wrong"));
         for _ in 0..2 {
-            assert_eq!(await_state(&mut program, "reconnecting")["reason"], "cannot-connect", "{web_socket}");
+            assert_eq!(
+                await_connection_state(&mut program, "reconnecting")["reason"],
+                "cannot-connect",
+                "{web_socket}"
+            );
         }
     }
 }
@@ -110,7 +119,7 @@ fn without_a_websocket_subscriptions_throw_and_requests_work() {
     let relay = Relay::start_default();
     relay.publish(&[event("s", 0).build(), event("s", 1).kind("attention.requested").build()]);
     relay.publish(&[event("other", 0).kind("attention.requested").build()]);
-    let lines = Program::start(&mut driver_command(&relay, relay.address(), ["none", "withoutWebSocket", "{}"]))
+    let lines = Program::start(&mut driver_script_command(&relay, relay.address(), ["none", "withoutWebSocket", "{}"]))
         .read_remaining_lines();
     let error = "\"TypeError: RelayClient needs a WebSocket: use Node.js 22 or later, or pass the `ws` package's class as \
                  the `WebSocket` option\"";

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 
-use super::{await_state, driver_command, next_line_with_member};
+use super::{await_connection_state, driver_script_command, next_line_with_member};
 use crate::support::port::free_port;
 use crate::support::proxy::Proxy;
 use crate::support::*;
@@ -19,22 +19,22 @@ fn start_relay() -> Relay {
 }
 
 fn start_question_watcher(relay: &Relay, address: SocketAddr, options: &str) -> Program {
-    Program::start(&mut driver_command(relay, address, ["builtin", "watchQuestions", options]))
+    Program::start(&mut driver_script_command(relay, address, ["builtin", "watchQuestions", options]))
 }
 
 /// Returns the first question of a session. Its id is the session's name.
-fn question(session: &str) -> EventBuilder {
+fn question_event(session: &str) -> EventBuilder {
     event(session, 0).kind("attention.requested").id(session)
 }
 
-/// Returns an event that follows [`question`] and names it.
+/// Returns an event that follows [`question_event`] and names it.
 fn closing_event(session: &str, kind: &str) -> String {
     event(session, 1).kind(kind).string_field("subject", session).build()
 }
 
 /// Reads lists until one has exactly these ids and reasons, and returns it.
 #[track_caller]
-fn await_list(program: &mut Program, expected: &[&str]) -> Value {
+fn await_question_list(program: &mut Program, expected: &[&str]) -> Value {
     loop {
         let list = next_line_with_member(program, "questions");
         if list["questions"] == json!(expected) {
@@ -44,7 +44,7 @@ fn await_list(program: &mut Program, expected: &[&str]) -> Value {
 }
 
 fn questions_request_count(relay: &Relay) -> u64 {
-    relay.metric("requests", r#"endpoint="questions""#)
+    relay.metric_sum("requests", r#"endpoint="questions""#)
 }
 
 #[test]
@@ -52,7 +52,7 @@ fn questions_request_count(relay: &Relay) -> u64 {
 fn events_open_close_and_move_questions_that_match_the_filter() {
     let relay = start_relay();
     let ask = |session: &str| {
-        let request = question(session).string_field("team", "a").capture("full");
+        let request = question_event(session).string_field("team", "a").capture("full");
         relay.publish(&[request.data(r#"{"kind":"input","prompt":"secret"}"#).build()]);
     };
     ask("old");
@@ -61,15 +61,15 @@ fn events_open_close_and_move_questions_that_match_the_filter() {
         relay.address(),
         r#"{"refreshMs":1e9,"filter":{"team":"a"},"capture":"metadata"}"#,
     );
-    let prompt = await_list(&mut program, &["old no-route"])["prompt"].clone();
+    let prompt = await_question_list(&mut program, &["old no-route"])["prompt"].clone();
     assert!(prompt.as_str().unwrap().contains("requests input"), "{prompt}");
 
     // The endings lack the filter's attribute.
     let attention = ["attention.answered", "attention.resolved", "attention.timeout"];
     for kind in attention.into_iter().chain(["run.finished", "run.failed", "run.cancelled", "session.ended"]) {
-        relay.publish(&[question(&format!("other-team-{kind}")).build()]);
+        relay.publish(&[question_event(&format!("other-team-{kind}")).build()]);
         ask(kind);
-        assert_eq!(await_list(&mut program, &[&format!("{kind} no-route"), "old no-route"])["prompt"], prompt);
+        assert_eq!(await_question_list(&mut program, &[&format!("{kind} no-route"), "old no-route"])["prompt"], prompt);
         relay.publish(&[closing_event(kind, kind)]);
         assert_eq!(next_line_with_member(&mut program, "questions")["questions"], json!(["old no-route"]), "{kind}");
     }
@@ -78,27 +78,27 @@ fn events_open_close_and_move_questions_that_match_the_filter() {
     let long = "é".repeat(2000);
     ask(&long);
     let newest = format!("{long} no-route");
-    await_list(&mut program, &[&newest, "old no-route"]);
+    await_question_list(&mut program, &[&newest, "old no-route"]);
     let timeout = event("old", 1).kind("attention.timeout").string_field("subject", "old");
     relay.publish(&[timeout.data(r#"{"respond_via":["oob"]}"#).build()]);
-    await_list(&mut program, &[&newest, "old terminal"]);
+    await_question_list(&mut program, &[&newest, "old terminal"]);
     program.terminate();
     assert_eq!(program.read_remaining_lines().last().unwrap(), r#"{"state":"closed"}"#);
 }
 
 #[test]
 #[ignore = "needs Node.js 22 and ws"]
-fn changes_without_a_watched_event_appear_at_a_refresh() {
+fn a_periodic_refresh_picks_up_changes_that_no_subscribed_event_reports() {
     let relay = start_relay();
-    let mut agent = Ws::connect_as(&relay, "emitter", "agent");
-    agent.send_text(question("s").build());
+    let mut agent = Ws::connect_with_role(&relay, "emitter", "agent");
+    agent.send_text(question_event("s").build());
     agent.sync_with_ping();
     let mut program = start_question_watcher(&relay, relay.address(), r#"{"refreshMs":100}"#);
-    await_list(&mut program, &["s answerable"]);
+    await_question_list(&mut program, &["s answerable"]);
     agent.close();
-    await_list(&mut program, &["s no-route"]);
+    await_question_list(&mut program, &["s no-route"]);
     relay.publish(&[event("s", 0).epoch(1).build()]);
-    await_list(&mut program, &[]);
+    await_question_list(&mut program, &[]);
 }
 
 #[test]
@@ -110,26 +110,29 @@ fn the_list_is_reloaded_after_a_reconnect_and_after_a_crash() {
         let mut relay = start();
         let wire = Proxy::forward_to(relay.address());
         for session in ["kept", "restarted"] {
-            relay.publish(&[question(session).build()]);
+            relay.publish(&[question_event(session).build()]);
         }
-        let mut program =
-            Program::start(&mut driver_command(&relay, wire.address, [web_socket, "watchQuestions", WITHOUT_REFRESH]));
-        await_list(&mut program, &["restarted no-route", "kept no-route"]);
-        await_state(&mut program, "live");
+        let mut program = Program::start(&mut driver_script_command(
+            &relay,
+            wire.address,
+            [web_socket, "watchQuestions", WITHOUT_REFRESH],
+        ));
+        await_question_list(&mut program, &["restarted no-route", "kept no-route"]);
+        await_connection_state(&mut program, "live");
 
         // No watched event reveals the new epoch.
         wire.simulate_outage(|| relay.publish(&[event("restarted", 0).epoch(1).build()]));
-        await_state(&mut program, "reconnecting");
-        await_list(&mut program, &["kept no-route"]);
-        await_state(&mut program, "live");
+        await_connection_state(&mut program, "reconnecting");
+        await_question_list(&mut program, &["kept no-route"]);
+        await_connection_state(&mut program, "live");
 
         wire.simulate_outage(|| {
             relay.kill();
             relay = start();
-            relay.publish(&[question("new").build()]);
+            relay.publish(&[question_event("new").build()]);
         });
-        await_list(&mut program, &["new no-route"]);
-        await_state(&mut program, "live");
+        await_question_list(&mut program, &["new no-route"]);
+        await_connection_state(&mut program, "live");
     }
 }
 
@@ -138,7 +141,7 @@ fn the_list_is_reloaded_after_a_reconnect_and_after_a_crash() {
 fn a_long_list_is_read_in_pages_and_a_busy_relay_causes_few_requests() {
     let relay = start_relay();
     let ask = |sessions: std::ops::Range<u32>| {
-        relay.publish(&sessions.map(|number| question(&format!("s{number}")).build()).collect::<Vec<_>>());
+        relay.publish(&sessions.map(|number| question_event(&format!("s{number}")).build()).collect::<Vec<_>>());
     };
     let length =
         |program: &mut Program| next_line_with_member(program, "questions")["questions"].as_array().unwrap().len();
@@ -146,7 +149,7 @@ fn a_long_list_is_read_in_pages_and_a_busy_relay_causes_few_requests() {
     ask(600..1200);
     let mut program = start_question_watcher(&relay, relay.address(), WITHOUT_REFRESH);
     assert_eq!(length(&mut program), 1200);
-    await_state(&mut program, "live");
+    await_connection_state(&mut program, "live");
 
     // Runs without a question cause no request, and a change of one session does not read both pages.
     relay.publish(&(0..500).map(|number| closing_event(&format!("idle{number}"), "run.finished")).collect::<Vec<_>>());
@@ -170,15 +173,16 @@ fn a_scoped_token_sees_its_questions_and_a_wrong_one_is_reported() {
     fs::write(&config, format!("[[auth.token]]\nname = 'a'\nfile = '{}'\n{grants}\n", token_file.display())).unwrap();
     let relay = Relay::start(|options| _ = options.token("sesame").env("AEP_CONFIG", config.display()));
     let watch_with = |token: &str| {
-        let mut command = driver_command(&relay, relay.address(), ["builtin", "watchQuestions", WITHOUT_REFRESH]);
+        let mut command =
+            driver_script_command(&relay, relay.address(), ["builtin", "watchQuestions", WITHOUT_REFRESH]);
         Program::start(command.env("RELAY_TOKEN", token))
     };
     let mut program = watch_with(token);
-    await_list(&mut program, &[]);
-    relay.publish(&[question("b/1").build(), question("a/1").build()]);
+    await_question_list(&mut program, &[]);
+    relay.publish(&[question_event("b/1").build(), question_event("a/1").build()]);
     assert_eq!(next_line_with_member(&mut program, "questions")["questions"], json!(["a/1 unauthorized"]));
 
-    assert_eq!(await_state(&mut watch_with("wrong"), "reconnecting")["status"], 401);
+    assert_eq!(await_connection_state(&mut watch_with("wrong"), "reconnecting")["status"], 401);
 }
 
 #[test]
@@ -188,7 +192,7 @@ fn a_refused_filter_or_a_missing_route_ends_the_watch_and_an_overflow_is_reporte
     let server = |status: &'static str, body: &'static str| {
         Proxy::with_handler(move |mut client| {
             proxy::read_http_head(&mut client.reader)?;
-            client.respond(&format!(
+            client.respond_and_close(&format!(
                 "HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
                 body.len()
             ))
@@ -206,5 +210,8 @@ fn a_refused_filter_or_a_missing_route_ends_the_watch_and_an_overflow_is_reporte
     }
 
     let full_relay = server("200 OK", r#"{"questions":[],"next":null,"cursor":"c","incomplete":true}"#);
-    assert_eq!(await_list(&mut start_question_watcher(&relay, full_relay.address, "{}"), &[])["incomplete"], true);
+    assert_eq!(
+        await_question_list(&mut start_question_watcher(&relay, full_relay.address, "{}"), &[])["incomplete"],
+        true
+    );
 }

@@ -40,19 +40,19 @@ impl NotifyProcess {
         let child = command.arg("notify").args(arguments).stderr(File::create(&log).unwrap()).spawn().unwrap();
         let mut this = Self { child, log };
         wait_until("notify subscribes", || {
-            assert!(this.child.try_wait().unwrap().is_none(), "{}", this.log());
-            this.log().contains("watching the relay")
+            assert!(this.child.try_wait().unwrap().is_none(), "{}", this.read_log());
+            this.read_log().contains("watching the relay")
         });
         this
     }
 
-    pub fn log(&self) -> String {
+    pub fn read_log(&self) -> String {
         fs::read_to_string(&self.log).unwrap()
     }
 
     /// Stops the command as a service manager does.
     fn stop(mut self) {
-        crate::support::program::signal(self.child.id(), "TERM");
+        crate::support::program::send_signal(self.child.id(), "TERM");
         assert_eq!(self.child.wait().unwrap().code(), Some(143));
     }
 }
@@ -83,7 +83,7 @@ impl Ntfy {
             "cache-startup-queries": "pragma journal_mode = WAL; pragma busy_timeout = 15000;",
         });
         fs::write(&config, settings.to_string()).unwrap();
-        let mut command = Command::new(require::program("ntfy"));
+        let mut command = Command::new(require::program_path("ntfy"));
         let server = Program::start(command.env_clear().args(["serve", "--config"]).arg(config));
         wait_until("ntfy listens", || TcpStream::connect(address).is_ok());
         Self { address, seen: 0, _server: server }
@@ -138,7 +138,7 @@ impl ReceivedPost {
 }
 
 /// Starts a webhook receiver whose requests the test answers.
-fn start_receiver() -> (SocketAddr, Receiver<ReceivedPost>) {
+fn start_webhook_receiver() -> (SocketAddr, Receiver<ReceivedPost>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let (sender, posts) = mpsc::channel();
@@ -180,7 +180,7 @@ fn agent_event(session: &str, seq: u64, kind: &str, more: Value) -> String {
     event.to_string()
 }
 
-fn question(session: &str, seq: u64) -> String {
+fn question_event(session: &str, seq: u64) -> String {
     agent_event(session, seq, "attention.requested", json!({"data": {"kind": "permission", "prompt": "rm -r build"}}))
 }
 
@@ -191,11 +191,16 @@ fn run_failed_event(session: &str, seq: u64) -> String {
 #[test]
 #[ignore = "needs ntfy"]
 fn ntfy_receives_an_open_question_once_and_a_summary_after_a_restart() {
-    require::program("ntfy");
+    require::program_path("ntfy");
     let relay = start_relay();
     let ntfy_address = free_address();
     let started = agent_event("a b", 0, "session.started", json!({"data": {"label": "api\r\nX-Email: a@b.example"}}));
-    relay.publish(&[started, question("earlier", 0), answered_event("earlier", 1), run_failed_event("earlier", 2)]);
+    relay.publish(&[
+        started,
+        question_event("earlier", 0),
+        answered_event("earlier", 1),
+        run_failed_event("earlier", 2),
+    ]);
     let file = scratch_path("state");
     let to = format!("http://{ntfy_address}/agents");
     let state = format!("--state={}", file.display());
@@ -203,8 +208,8 @@ fn ntfy_receives_an_open_question_once_and_a_summary_after_a_restart() {
     let notify = NotifyProcess::start(&relay, &to, &arguments);
 
     // ntfy is down, and one of the two questions is answered before it is up.
-    relay.publish(&[question("a b", 1), question("quick", 0)]);
-    wait_until("the post fails", || notify.log().contains("cannot reach the destination"));
+    relay.publish(&[question_event("a b", 1), question_event("quick", 0)]);
+    wait_until("the post fails", || notify.read_log().contains("cannot reach the destination"));
     wait_until("notify has the question", || fs::read_to_string(&file).unwrap().contains("quick-0"));
     relay.publish(&[agent_event("quick", 1, "attention.answered", json!({"subject": "quick-0"}))]);
     wait_until("notify has the answer", || !fs::read_to_string(&file).unwrap().contains("quick-0"));
@@ -213,13 +218,13 @@ fn ntfy_receives_an_open_question_once_and_a_summary_after_a_restart() {
     assert_eq!((&message["title"], &message["priority"]), (&json!("1 question is waiting"), &json!(4)));
     assert_eq!(message["message"], "coder in api\\r ↵ X-Email: a@b.example is waiting for an answer");
     assert_eq!(message["click"], "https://relay.example/aep/#session=a%20b&question=a%20b-1");
-    assert!(!notify.log().contains("agents"), "{}", notify.log());
+    assert!(!notify.read_log().contains("agents"), "{}", notify.read_log());
     notify.stop();
 
     let old = agent_event("old", 0, "attention.requested", json!({"time": "2020-01-01T00:00:00Z"}));
     let resolved = agent_event("resolved", 1, "attention.resolved", json!({"subject": "resolved-0"}));
     let finished = agent_event("fine", 0, "run.finished", json!({}));
-    relay.publish(&[old, question("resolved", 0), resolved, finished, question("missed", 0)]);
+    relay.publish(&[old, question_event("resolved", 0), resolved, finished, question_event("missed", 0)]);
     relay.publish(&(0..30).map(|seq| run_failed_event("burst", seq)).collect::<Vec<_>>());
     let _notify = NotifyProcess::start(&relay, &to, &arguments);
     let summary = ntfy.next_message();
@@ -236,7 +241,7 @@ fn answered_event(session: &str, seq: u64) -> String {
 #[test]
 #[ignore = "needs ntfy"]
 fn ntfy_clears_a_message_once_all_of_its_questions_are_closed_even_after_a_restart() {
-    require::program("ntfy");
+    require::program_path("ntfy");
     let relay = start_relay();
     let ntfy_address = free_address();
     let file = scratch_path("state");
@@ -245,11 +250,11 @@ fn ntfy_clears_a_message_once_all_of_its_questions_are_closed_even_after_a_resta
     let state = format!("--state={}", file.display());
     let start = || NotifyProcess::start(&relay, &to, &["--format=ntfy", "--after=0", &state]);
     let notify = start();
-    relay.publish(&[question("single", 0)]);
+    relay.publish(&[question_event("single", 0)]);
     let single = ntfy.next_message()["sequence_id"].as_str().unwrap().to_owned();
     notify.stop();
 
-    relay.publish(&[question("a", 0), question("moved", 0)]);
+    relay.publish(&[question_event("a", 0), question_event("moved", 0)]);
     let notify = start();
     let summary = ntfy.next_message();
     assert_eq!(summary["title"], "2 questions are waiting");
@@ -272,13 +277,13 @@ fn ntfy_clears_a_message_once_all_of_its_questions_are_closed_even_after_a_resta
 #[ignore = "slow"]
 fn a_hung_or_failed_clear_request_delays_no_message_and_a_rejected_one_is_dropped() {
     let relay = start_relay();
-    let (address, posts) = start_receiver();
+    let (address, posts) = start_webhook_receiver();
     let file = scratch_path("state");
     let to = format!("http://:key@{address}/ntfy/hush?a=1");
     let state = format!("--state={}", file.display());
     let start = || NotifyProcess::start(&relay, &to, &["--format=ntfy", "--after=0", &state]);
     let notify = start();
-    relay.publish(&[question("s", 0)]);
+    relay.publish(&[question_event("s", 0)]);
     // The answer arrives while the message is in flight.
     let mut message = posts.recv_timeout(DEADLINE).unwrap();
     relay.publish(&[answered_event("s", 1)]);
@@ -292,25 +297,25 @@ fn a_hung_or_failed_clear_request_delays_no_message_and_a_rejected_one_is_droppe
     relay.publish(&[run_failed_event("s", 2)]);
     assert_eq!(respond_to_next_post(&posts, "200 OK").json()["title"], "1 run failed");
     clear.respond("503 Busy");
-    wait_until("the failure is logged", || notify.log().contains("status 503"));
+    wait_until("the failure is logged", || notify.read_log().contains("status 503"));
     notify.stop();
 
     let notify = start();
     assert_eq!(respond_to_next_post(&posts, "404 Not Found").line, clear.line);
     wait_until("the clear is dropped", || !fs::read_to_string(&file).unwrap().contains(&id));
-    assert!(notify.log().contains("version 2.16") && !notify.log().contains("hush"), "{}", notify.log());
+    assert!(notify.read_log().contains("version 2.16") && !notify.read_log().contains("hush"), "{}", notify.read_log());
 
-    relay.publish(&[question("denied", 0)]);
+    relay.publish(&[question_event("denied", 0)]);
     respond_to_next_post(&posts, "200 OK");
     relay.publish(&[answered_event("denied", 1)]);
     respond_to_next_post(&posts, "403 Forbidden");
-    wait_until("the refusal is logged without blaming the version", || notify.log().contains("status 403\n"));
+    wait_until("the refusal is logged without blaming the version", || notify.read_log().contains("status 403\n"));
 }
 
 #[test]
 fn a_state_file_from_an_earlier_release_still_loads() {
     let relay = start_relay();
-    let (address, posts) = start_receiver();
+    let (address, posts) = start_webhook_receiver();
     let file = scratch_path("state");
     let to = format!("http://{address}/agents");
     let state = format!("--state={}", file.display());
@@ -334,7 +339,7 @@ fn a_state_file_from_an_earlier_release_still_loads() {
 #[test]
 fn slack_gets_agent_text_as_plain_text_after_its_retry_delay() {
     let relay = start_relay();
-    let (address, posts) = start_receiver();
+    let (address, posts) = start_webhook_receiver();
     let to = format!("http://ada:p%40ss+@{address}/services/T0/B0/hush?key=1");
     let arguments = ["--format=slack", "--link=https://relay.example", "--capture=redacted", "--finished"];
     let mut notify = NotifyProcess::start(&relay, &to, &arguments);
@@ -357,20 +362,20 @@ fn slack_gets_agent_text_as_plain_text_after_its_retry_delay() {
     let expected = json!({"text": "1 run finished", "unfurl_links": false, "unfurl_media": false, "blocks": blocks});
     assert_eq!(post.json(), expected);
     assert_eq!(notify.child.wait().unwrap().code(), Some(1));
-    assert!(notify.log().contains("status 410") && !notify.log().contains("hush"), "{}", notify.log());
+    assert!(notify.read_log().contains("status 410") && !notify.read_log().contains("hush"), "{}", notify.read_log());
 }
 
 #[test]
 #[ignore = "needs Python"]
 fn webhooks_are_signed_and_resume_in_order() {
-    let python = python::interpreter();
+    let python = python::python_with_sdk();
     let relay = start_relay();
-    let (address, posts) = start_receiver();
+    let (address, posts) = start_webhook_receiver();
     let to = format!("http://{address}/hook");
     let state = format!("--state={}", scratch_path("state").display());
 
     let notify = NotifyProcess::start(&relay, &to, &["--format=json", "--after=0"]);
-    relay.publish(&[agent_event("s", 0, "run.started", json!({})), question("s", 1)]);
+    relay.publish(&[agent_event("s", 0, "run.started", json!({})), question_event("s", 1)]);
     let asked = respond_to_next_post(&posts, "200 OK");
     assert!(asked.json()["id"] == "s-1" && !asked.body.contains("rm -r"), "{}", asked.body);
     drop(notify);
@@ -407,7 +412,7 @@ fn webhooks_are_signed_and_resume_in_order() {
 #[test]
 fn a_question_is_reported_after_the_relay_restarts_behind_a_proxy_that_answers_404() {
     let relay_address = free_address();
-    let (address, posts) = start_receiver();
+    let (address, posts) = start_webhook_receiver();
     let start = || {
         Relay::start(|options| {
             options.token(TOKEN).env("AEP_PORT", relay_address.port());
@@ -424,7 +429,7 @@ fn a_question_is_reported_after_the_relay_restarts_behind_a_proxy_that_answers_4
     BufReader::new(&request).lines().find(|line| line.as_ref().unwrap().is_empty());
     write!(request, "HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n").unwrap();
     let relay = start();
-    relay.publish(&[question("s", 0)]);
+    relay.publish(&[question_event("s", 0)]);
     assert_eq!(
         respond_to_next_post(&posts, "200 OK").json()["blocks"][1]["text"]["text"],
         "coder in s is waiting for an answer"
@@ -434,18 +439,18 @@ fn a_question_is_reported_after_the_relay_restarts_behind_a_proxy_that_answers_4
 #[test]
 fn an_event_that_the_webhook_refuses_does_not_hold_up_later_ones() {
     let relay = start_relay();
-    let (address, posts) = start_receiver();
+    let (address, posts) = start_webhook_receiver();
     let _notify = NotifyProcess::start(&relay, &format!("http://{address}/"), &["--format=json", "--after=0"]);
-    relay.publish(&[run_failed_event("s", 0), question("s", 1)]);
+    relay.publish(&[run_failed_event("s", 0), question_event("s", 1)]);
     let ids = ["422 Unprocessable", "200 OK", "200 OK"]
         .map(|status| respond_to_next_post(&posts, status).json()["id"].clone());
     assert_eq!(ids, ["s-0", "s-1", "s-0"]);
 }
 
 #[test]
-fn questions_are_not_held_from_a_failed_message_until_one_is_delivered() {
+fn after_a_failed_notification_no_question_is_held_until_a_notification_succeeds() {
     let relay = start_relay();
-    let (address, posts) = start_receiver();
+    let (address, posts) = start_webhook_receiver();
     let file = scratch_path("state");
     let state = format!("--state={}", file.display());
     let arguments = ["--format=slack", "--link=https://relay.example", "--after=0", &state];
@@ -463,12 +468,12 @@ fn questions_are_not_held_from_a_failed_message_until_one_is_delivered() {
     agent.send_text(agent_event("s", 1, "attention.resolved", json!({"subject": "s-0"})));
     wait_until("notify has the answer", || fs::read_to_string(&file).unwrap().contains(r#""alerts":[]"#));
     refused.respond("403 Forbidden");
-    wait_until("the failure is logged", || notify.log().contains("status 403"));
+    wait_until("the failure is logged", || notify.read_log().contains("status 403"));
     // The retry's delay passes, and notify finds nothing left to send.
     thread::sleep(Duration::from_secs(3));
     agent.send_text(ask(2));
     respond_to_next_post(&posts, "200 OK");
-    wait_until("notify recovers", || notify.log().contains("accepts messages again"));
+    wait_until("notify recovers", || notify.read_log().contains("accepts messages again"));
     agent.send_text(ask(3));
     assert_eq!(agent.read_json()["subject"], "s-3");
 }
@@ -488,7 +493,7 @@ fn invalid_settings_are_explained_without_showing_secrets() {
         ("--format=json --to-file=url --secret-file=secret", "24 to 64 bytes"),
         ("--format=slack --to-file=url --filter={}", "--filter needs --format json"),
     ] {
-        let output = home.aep_relay(&["notify"]).args(arguments.split(' ')).output().unwrap();
+        let output = home.aep_relay_command(&["notify"]).args(arguments.split(' ')).output().unwrap();
         let printed = String::from_utf8_lossy(&output.stderr);
         assert!(
             output.status.code() == Some(2) && printed.contains(expected) && !printed.contains("hush"),
@@ -499,9 +504,9 @@ fn invalid_settings_are_explained_without_showing_secrets() {
 
 #[test]
 #[ignore = "slow"]
-fn a_stored_session_is_named_without_a_replay_of_the_history() {
-    let relay = Relay::start(|options| _ = options.token(TOKEN).with_old_sessions().env("AEP_CORES", 1));
-    let (address, posts) = start_receiver();
+fn a_notification_names_a_stored_session_without_replaying_the_history() {
+    let relay = Relay::start(|options| _ = options.token(TOKEN).with_preloaded_history().env("AEP_CORES", 1));
+    let (address, posts) = start_webhook_receiver();
     let started = |seq, data| agent_event("s", seq, "session.started", json!({ "data": data }));
     relay.publish(&[
         started(0, json!({"label": "first"})),
@@ -511,9 +516,9 @@ fn a_stored_session_is_named_without_a_replay_of_the_history() {
     for first in (0..101_000).step_by(1000) {
         relay.publish(&numbered_events("busy", first..first + 1000));
     }
-    let before = relay.metric("history_pages", "");
+    let before = relay.metric_sum("history_pages", "");
     let _notify = NotifyProcess::start(&relay, &format!("http://{address}/agents"), &["--format=ntfy"]);
-    let pages = relay.metric("history_pages", "") - before;
+    let pages = relay.metric_sum("history_pages", "") - before;
     assert!(pages <= 2, "{pages} pages were read from disk");
     // The second message has the name although the relay no longer does.
     for seq in [3, 4] {
@@ -524,9 +529,9 @@ fn a_stored_session_is_named_without_a_replay_of_the_history() {
 }
 
 #[test]
-fn a_recent_session_keeps_its_name_after_its_start_is_removed() {
-    let relay = Relay::start(|options| _ = options.token(TOKEN).with_old_sessions());
-    let (address, posts) = start_receiver();
+fn a_notification_uses_the_session_label_after_its_start_event_is_erased() {
+    let relay = Relay::start(|options| _ = options.token(TOKEN).with_preloaded_history());
+    let (address, posts) = start_webhook_receiver();
     relay.publish(&[agent_event("s", 0, "session.started", json!({"data": {"label": "api"}}))]);
     let _notify = NotifyProcess::start(&relay, &format!("http://{address}/agents"), &["--format=ntfy"]);
     assert_eq!(relay.request("DELETE", "/history?session=s", &[], b"").status, 200);

@@ -29,12 +29,17 @@ impl NotifyFixture {
             let fixed = shared.lock().unwrap().get(head.split([' ', '?']).nth(1).unwrap()).copied();
             let Some((status, body)) = fixed else {
                 // Each request must pass through this handler.
-                return client.forward(relay_address, head.replacen("\r\n", "\r\nConnection: close\r\n", 1).as_bytes());
+                return client.forward_to_server(
+                    relay_address,
+                    head.replacen("\r\n", "\r\nConnection: close\r\n", 1).as_bytes(),
+                );
             };
             let length = body.len();
-            client.respond(&format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"))
+            client.respond_and_close(&format!(
+                "HTTP/1.1 {status}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
+            ))
         });
-        let (address, posts) = start_receiver();
+        let (address, posts) = start_webhook_receiver();
         let to = format!("http://{address}/agents");
         let relay = Self::start_relay(relay_address);
         Self { relay, proxy, overrides, to, posts, state: scratch_path("state"), failures: 0 }
@@ -47,7 +52,7 @@ impl NotifyFixture {
     }
 
     /// Replaces the relay with one that knows nothing, while the proxy is down. `events` are its first.
-    fn replace_relay(&mut self, events: &[String]) {
+    fn replace_with_empty_relay(&mut self, events: &[String]) {
         self.proxy.refuse_connections();
         self.relay.kill();
         self.relay = Self::start_relay(self.relay.address());
@@ -65,7 +70,7 @@ impl NotifyFixture {
         self.start_notify(&["--format=json", "--after=0"])
     }
 
-    fn stub_response(&self, path: &'static str, response: FixedResponse) {
+    fn override_proxy_response(&self, path: &'static str, response: FixedResponse) {
         self.overrides.lock().unwrap().insert(path, response);
     }
 
@@ -77,7 +82,7 @@ impl NotifyFixture {
     }
 
     /// Returns the ids of the events that the webhook receives before a failure that is published now.
-    pub(super) fn posted_ids(&mut self) -> Vec<String> {
+    pub(super) fn collect_notified_event_ids(&mut self) -> Vec<String> {
         self.failures += 1;
         self.relay.publish(&[run_failed_event("last", self.failures)]);
         let ids = std::iter::repeat_with(|| {
@@ -89,12 +94,12 @@ impl NotifyFixture {
     /// Leaves a state file in which a question is still to be reported.
     fn save_unsent_question(&self, session: &str) {
         let notify = self.start_webhook_notify();
-        self.relay.publish(&[question(session, 0)]);
+        self.relay.publish(&[question_event(session, 0)]);
         respond_to_next_post(&self.posts, "503 Busy\r\nRetry-After: 120");
         notify.stop();
     }
 
-    fn saved_state(&self) -> Value {
+    fn read_state_file(&self) -> Value {
         serde_json::from_str(&fs::read_to_string(&self.state).unwrap()).unwrap()
     }
 }
@@ -111,57 +116,62 @@ fn terminal_prompt_event(session: &str) -> String {
 #[test]
 fn a_first_start_reports_each_open_question_once() {
     let mut scene = NotifyFixture::new();
-    scene.publish_and_evict(question("evicted", 0));
+    scene.publish_and_evict(question_event("evicted", 0));
     scene.relay.publish(&[
-        question("answered", 0),
+        question_event("answered", 0),
         answered_event("answered", 1),
         agent_event("old", 0, "attention.requested", json!({"time": "2020-01-01T00:00:00Z"})),
         agent_event("other", 0, "attention.requested", json!({"agent": "other"})),
         run_failed_event("failed", 0),
-        question("terminal", 0),
+        question_event("terminal", 0),
         moved_to_terminal_event("terminal"),
         terminal_prompt_event("terminal"),
     ]);
     let flags = ["--format=json", "--after=0", "--agent=coder"];
     let notify = scene.start_notify(&flags);
-    assert_eq!(scene.posted_ids(), ["evicted-0", "terminal-0"]);
+    assert_eq!(scene.collect_notified_event_ids(), ["evicted-0", "terminal-0"]);
     notify.stop();
 
     // The gap makes the next process read the list again.
-    scene.publish_and_evict(question("missed", 0));
+    scene.publish_and_evict(question_event("missed", 0));
     let _notify = scene.start_notify(&flags);
-    assert_eq!(scene.posted_ids(), ["missed-0"]);
+    assert_eq!(scene.collect_notified_event_ids(), ["missed-0"]);
 }
 
 #[test]
 fn the_delay_for_a_listed_question_counts_from_its_timestamp() {
     let mut scene = NotifyFixture::new();
     let time = humantime::format_rfc3339(SystemTime::now() - Duration::from_secs(1200)).to_string();
-    scene.relay.publish(&[question("new", 0), agent_event("due", 0, "attention.requested", json!({"time": time}))]);
+    scene
+        .relay
+        .publish(&[question_event("new", 0), agent_event("due", 0, "attention.requested", json!({"time": time}))]);
     let _notify = scene.start_notify(&["--format=json", "--after=10m"]);
-    assert_eq!(scene.posted_ids(), ["due-0"]);
+    assert_eq!(scene.collect_notified_event_ids(), ["due-0"]);
 }
 
 #[test]
-fn a_gap_drops_closed_questions_adds_missed_ones_and_keeps_failures() {
+fn after_a_gap_notify_skips_closed_questions_and_reports_missed_ones_and_run_failures() {
     let mut scene = NotifyFixture::new();
     scene.save_unsent_question("closed");
     scene.publish_and_evict(answered_event("closed", 1));
-    scene.publish_and_evict(question("missed", 0));
+    scene.publish_and_evict(question_event("missed", 0));
     scene.relay.publish(&[run_failed_event("failed", 0)]);
     let _notify = scene.start_webhook_notify();
-    assert_eq!(scene.posted_ids(), ["failed-0", "missed-0"]);
+    assert_eq!(scene.collect_notified_event_ids(), ["failed-0", "missed-0"]);
 }
 
 #[test]
-fn an_incomplete_list_drops_no_question() {
+fn a_question_missing_from_an_incomplete_list_is_not_dropped() {
     let mut scene = NotifyFixture::new();
     scene.save_unsent_question("unlisted");
     scene.publish_and_evict(agent_event("other", 0, "run.started", json!({})));
-    scene.stub_response("/questions", ("200 OK", r#"{"questions":[],"next":null,"cursor":"c","incomplete":true}"#));
+    scene.override_proxy_response(
+        "/questions",
+        ("200 OK", r#"{"questions":[],"next":null,"cursor":"c","incomplete":true}"#),
+    );
     let notify = scene.start_webhook_notify();
-    assert_eq!(scene.posted_ids(), ["unlisted-0"]);
-    assert!(notify.log().contains("too many questions"), "{}", notify.log());
+    assert_eq!(scene.collect_notified_event_ids(), ["unlisted-0"]);
+    assert!(notify.read_log().contains("too many questions"), "{}", notify.read_log());
 }
 
 #[test]
@@ -181,66 +191,66 @@ fn a_message_is_cleared_if_its_answer_was_lost_in_a_gap() {
 fn a_relay_that_has_lost_its_events_closes_no_question() {
     let mut scene = NotifyFixture::new();
     scene.save_unsent_question("unsent");
-    scene.replace_relay(&[]);
-    scene.publish_and_evict(question("missed", 0));
+    scene.replace_with_empty_relay(&[]);
+    scene.publish_and_evict(question_event("missed", 0));
     let _notify = scene.start_webhook_notify();
-    assert_eq!(scene.posted_ids(), ["unsent-0", "missed-0"]);
+    assert_eq!(scene.collect_notified_event_ids(), ["unsent-0", "missed-0"]);
 }
 
 #[test]
-fn a_lost_question_survives_later_lists_until_the_relay_knows_it_again() {
+fn a_question_that_the_relay_lost_stays_pending_until_the_relay_lists_it_again() {
     let mut scene = NotifyFixture::new();
     let notify = scene.start_webhook_notify();
-    let [lost, repeated] = [question("lost", 0), question("repeated", 0)];
+    let [lost, repeated] = [question_event("lost", 0), question_event("repeated", 0)];
     scene.relay.publish(&[&lost, &repeated]);
     respond_to_next_post(&scene.posts, "503 Busy\r\nRetry-After: 120");
-    wait_until("notify has both", || scene.saved_state().to_string().contains("repeated-0"));
-    scene.replace_relay(&[repeated]);
-    wait_until("notify reads the new relay", || notify.log().matches("watching the relay").count() == 2);
+    wait_until("notify has both", || scene.read_state_file().to_string().contains("repeated-0"));
+    scene.replace_with_empty_relay(&[repeated]);
+    wait_until("notify reads the new relay", || notify.read_log().matches("watching the relay").count() == 2);
     notify.stop();
 
     scene.publish_and_evict(answered_event("repeated", 1));
     let notify = scene.start_webhook_notify();
-    assert_eq!(scene.posted_ids(), ["lost-0"]);
-    assert!(notify.log().contains("no longer retained"), "{}", notify.log());
+    assert_eq!(scene.collect_notified_event_ids(), ["lost-0"]);
+    assert!(notify.read_log().contains("no longer retained"), "{}", notify.read_log());
 }
 
 #[test]
 fn a_question_that_is_published_again_after_a_crash_is_reported_once() {
     let mut scene = NotifyFixture::new();
     let notify = scene.start_webhook_notify();
-    let [reported, refused] = [question("reported", 0), question("refused", 0)];
+    let [reported, refused] = [question_event("reported", 0), question_event("refused", 0)];
     scene.relay.publish(&[&reported, &refused]);
     assert_eq!(respond_to_next_post(&scene.posts, "200 OK").json()["id"], "reported-0");
     let mut in_flight = scene.posts.recv_timeout(DEADLINE).unwrap();
 
     // After a power failure, a history lacks the questions, but its gap has the reason `evicted`.
-    scene.stub_response("/questions", ("200 OK", r#"{"questions":[],"next":null,"cursor":"c"}"#));
+    scene.override_proxy_response("/questions", ("200 OK", r#"{"questions":[],"next":null,"cursor":"c"}"#));
     scene.proxy.simulate_outage(|| scene.publish_and_evict(agent_event("other", 0, "run.started", json!({}))));
-    wait_until("notify drops the question", || !scene.saved_state().to_string().contains("refused-0"));
+    wait_until("notify drops the question", || !scene.read_state_file().to_string().contains("refused-0"));
     in_flight.respond("503 Busy");
-    assert!(scene.posted_ids().is_empty());
-    scene.stub_response("/questions", ("404 Not Found", ""));
-    scene.replace_relay(&[reported, refused]);
-    wait_until("notify reads the new relay", || notify.log().matches("watching the relay").count() == 3);
-    assert_eq!(scene.posted_ids(), ["refused-0"]);
+    assert!(scene.collect_notified_event_ids().is_empty());
+    scene.override_proxy_response("/questions", ("404 Not Found", ""));
+    scene.replace_with_empty_relay(&[reported, refused]);
+    wait_until("notify reads the new relay", || notify.read_log().matches("watching the relay").count() == 3);
+    assert_eq!(scene.collect_notified_event_ids(), ["refused-0"]);
 }
 
 #[test]
-fn without_a_state_file_no_list_repeats_a_question_from_before_the_start() {
+fn without_a_state_file_questions_from_before_the_start_are_never_reported() {
     let mut scene = NotifyFixture::new();
     scene.relay.publish(&[
-        question("earlier", 0),
-        question("terminal", 0),
+        question_event("earlier", 0),
+        question_event("terminal", 0),
         moved_to_terminal_event("terminal"),
         terminal_prompt_event("terminal"),
     ]);
     let url = format!("--url=http://{}", scene.proxy.address);
     let notify = NotifyProcess::start(&scene.relay, &scene.to, &["--format=json", "--after=0", &url]);
-    assert!(scene.posted_ids().is_empty());
-    scene.proxy.simulate_outage(|| scene.publish_and_evict(question("missed", 0)));
-    wait_until("notify reconnects", || notify.log().matches("watching the relay").count() == 2);
-    assert_eq!(scene.posted_ids(), ["missed-0"]);
+    assert!(scene.collect_notified_event_ids().is_empty());
+    scene.proxy.simulate_outage(|| scene.publish_and_evict(question_event("missed", 0)));
+    wait_until("notify reconnects", || notify.read_log().matches("watching the relay").count() == 2);
+    assert_eq!(scene.collect_notified_event_ids(), ["missed-0"]);
 }
 
 #[test]
@@ -248,7 +258,7 @@ fn a_request_that_is_too_large_for_the_list_is_reported_with_its_payload() {
     let relay = Relay::start(|options| {
         options.token(TOKEN).env("AEP_MAX_BODY", "256KiB").env("AEP_BUFFER_BYTES", "4MiB").env("AEP_CORES", 1);
     });
-    let (address, posts) = start_receiver();
+    let (address, posts) = start_webhook_receiver();
     let data = json!({"prompt": "x".repeat(100_000)});
     relay.publish(&[agent_event("s", 0, "attention.requested", json!({"data": data}))]);
     assert!(String::from_utf8_lossy(relay.request("GET", "/questions", &[], b"").body.as_ref()).contains("truncated"));
@@ -259,7 +269,7 @@ fn a_request_that_is_too_large_for_the_list_is_reported_with_its_payload() {
 }
 
 #[test]
-fn new_questions_are_reported_through_a_proxy_without_the_route() {
+fn new_questions_are_reported_through_a_proxy_without_the_questions_route() {
     for response in [
         ("404 Not Found", r#"{"error":"not-found"}"#),
         ("403 Forbidden", "denied"),
@@ -267,37 +277,37 @@ fn new_questions_are_reported_through_a_proxy_without_the_route() {
         ("503 Service Unavailable", "no server"),
     ] {
         let mut scene = NotifyFixture::new();
-        scene.stub_response("/questions", response);
-        scene.relay.publish(&[question("earlier", 0)]);
+        scene.override_proxy_response("/questions", response);
+        scene.relay.publish(&[question_event("earlier", 0)]);
         scene.save_unsent_question("saved");
-        scene.publish_and_evict(question("missed", 0));
-        scene.relay.publish(&[question("replayed", 0)]);
+        scene.publish_and_evict(question_event("missed", 0));
+        scene.relay.publish(&[question_event("replayed", 0)]);
         let notify = scene.start_webhook_notify();
-        assert_eq!(scene.posted_ids(), ["saved-0", "replayed-0"], "{response:?}");
-        assert_eq!(notify.log().matches("open questions").count(), 1, "{}", notify.log());
+        assert_eq!(scene.collect_notified_event_ids(), ["saved-0", "replayed-0"], "{response:?}");
+        assert_eq!(notify.read_log().matches("open questions").count(), 1, "{}", notify.read_log());
     }
 }
 
 #[test]
-fn a_list_that_failed_is_read_after_a_restart() {
+fn a_failed_open_questions_request_is_retried_after_notify_restarts() {
     let mut scene = NotifyFixture::new();
     scene.start_webhook_notify().stop();
-    scene.publish_and_evict(question("missed", 0));
-    scene.stub_response("/questions", ("503 Service Unavailable", r#"{"error":"busy"}"#));
+    scene.publish_and_evict(question_event("missed", 0));
+    scene.override_proxy_response("/questions", ("503 Service Unavailable", r#"{"error":"busy"}"#));
     let notify = scene.start_webhook_notify();
-    assert!(scene.posted_ids().is_empty());
+    assert!(scene.collect_notified_event_ids().is_empty());
     notify.stop();
     scene.overrides.lock().unwrap().clear();
     let notify = scene.start_webhook_notify();
-    assert_eq!(scene.posted_ids(), ["missed-0"]);
-    assert!(!notify.log().contains("gap"), "{}", notify.log());
+    assert_eq!(scene.collect_notified_event_ids(), ["missed-0"]);
+    assert!(!notify.read_log().contains("gap"), "{}", notify.read_log());
 }
 
 #[test]
 fn a_session_is_named_through_a_proxy_that_forwards_only_the_stream() {
     let scene = NotifyFixture::new();
     for path in ["/questions", "/history"] {
-        scene.stub_response(path, ("404 Not Found", ""));
+        scene.override_proxy_response(path, ("404 Not Found", ""));
     }
     scene.relay.publish(&[agent_event("s", 0, "session.started", json!({"data": {"label": "api"}}))]);
     let _notify = scene.start_notify(&["--format=ntfy"]);

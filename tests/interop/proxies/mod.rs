@@ -68,21 +68,21 @@ impl Proxy {
 
     /// Sends a request over HTTP/2 with curl. Returns the response body, then the HTTP version and the status.
     fn request_over_http2(&self, relay: &Relay, target: &str, arguments: &[&str]) -> String {
-        let mut curl = tool::command("curl", relay);
+        let mut curl = tool::command_with_relay_env("curl", relay);
         curl.args(["-s", "--http2", "--cacert", "tls.pem", "-m", "20", "-w", "HTTP/%{http_version} %{http_code}"]);
         curl.args(arguments).arg(format!("https://{}{target}", self.tls_address)).current_dir(&self.directory);
         String::from_utf8(curl.output().unwrap().stdout).unwrap()
     }
 
     /// Everything it has logged.
-    fn log(&self) -> String {
+    fn read_logs(&self) -> String {
         let files = fs::read_dir(&self.directory).unwrap().map(|entry| entry.unwrap().path());
         let logs = files.filter(|path| path.extension().is_some_and(|extension| extension == "log"));
         logs.map(|path| fs::read_to_string(path).unwrap()).collect()
     }
 
     #[track_caller]
-    fn send(&self, request: &[u8]) -> Http {
+    fn send_request(&self, request: &[u8]) -> Http {
         let mut http = Http::connect_to(self.address);
         http.send(request);
         http
@@ -91,7 +91,7 @@ impl Proxy {
     /// The status of an answer that may be the proxy's own, and less strict than the relay's.
     #[track_caller]
     fn response_status(&self, request: &[u8]) -> String {
-        let line = self.send(request).read_through(b"\r\n").expect("an answer");
+        let line = self.send_request(request).read_until_inclusive(b"\r\n").expect("an answer");
         String::from_utf8(line).unwrap().split(' ').nth(1).expect("a status").to_owned()
     }
 }
@@ -116,15 +116,15 @@ fn start_relay() -> Relay {
 fn check_proxy_requirements(mut relay: Relay, proxy: &Proxy) {
     // A batch of 2 MiB passes.
     let padding = format!("{{\"text\":{:?}}}", "x".repeat(2000));
-    let batch: Vec<String> = (1..=1000).map(|seq| event("s", seq).field("data", &padding).build()).collect();
+    let batch: Vec<String> = (1..=1000).map(|seq| event("s", seq).json_field("data", &padding).build()).collect();
     let batch = batch.join("\n");
     assert!(batch.len() > 2 << 20);
     let bearer = format!("Bearer {TOKEN}");
     let fields = [("Content-Type", "application/x-ndjson"), ("Authorization", &bearer)];
     proxy
-        .send(&request("POST", "/events", &fields, batch.as_bytes()))
+        .send_request(&request_bytes("POST", "/events", &fields, batch.as_bytes()))
         .read_response()
-        .expect(202, r#"{"accepted":1000}"#);
+        .expect_status_and_body(202, r#"{"accepted":1000}"#);
 
     // The proxy reports the client's address, so a forged header does not get around the limit per address.
     let streams: Vec<_> = (0..33)
@@ -135,67 +135,69 @@ fn check_proxy_requirements(mut relay: Relay, proxy: &Proxy) {
             socket.set_read_timeout(Some(DEADLINE)).unwrap();
             let forged = format!("192.0.2.{index}");
             let mut status = [0; 12];
-            (&socket).write_all(&request("GET", "/stream", &[fields[1], ("X-Forwarded-For", &forged)], b"")).unwrap();
+            (&socket)
+                .write_all(&request_bytes("GET", "/stream", &[fields[1], ("X-Forwarded-For", &forged)], b""))
+                .unwrap();
             (&socket).read_exact(&mut status).unwrap();
             assert_eq!(&status[9..], if index < 32 { b"200" } else { b"429" });
             socket
         })
         .collect();
     drop(streams);
-    wait_until("the streams have ended", || relay.health_count("subscribers") == 0);
+    wait_until("the streams have ended", || relay.healthz_counter("subscribers") == 0);
 
     // The metrics are for those who ask the relay itself.
     for target in ["/metrics", "/metrics?x=1"] {
-        assert_eq!(proxy.response_status(&request("GET", target, &fields[1..], b"")), "404");
+        assert_eq!(proxy.response_status(&request_bytes("GET", target, &fields[1..], b"")), "404");
     }
     assert_eq!(relay.get("/metrics").status, 200);
 
     // An event arrives while nothing follows that would push it out of a buffer.
     let target = path_with_query("/stream", &[("access_token", TOKEN)]);
-    let mut stream = Sse::accept(proxy.send(&request("GET", &target, &[], b""))).0;
+    let mut stream = Sse::from_pending_response(proxy.send_request(&request_bytes("GET", &target, &[], b""))).0;
     let live = event("live", 1).build();
     relay.publish(&[&live]);
-    stream.expect(&[&live]);
+    stream.expect_events(&[&live]);
 
     // So does a message, in both directions.
     let upgrade = [("Connection", "Upgrade"), ("Upgrade", "websocket"), ("Sec-WebSocket-Version", "13")];
     let target = path_with_query("/socket", &[("access_token", TOKEN)]);
     let fields = [&upgrade[..], &[("Sec-WebSocket-Key", KEY)]].concat();
-    let mut ws = Ws::accept(proxy.send(&request("GET", &target, &fields, b"")));
+    let mut ws = Ws::from_pending_upgrade(proxy.send_request(&request_bytes("GET", &target, &fields, b"")));
     ws.send_text(r#"{"type":"hello","versions":["0.1"],"role":"consumer","identity":{"agent":"a","instance":"a-1"}}"#);
     assert_eq!(ws.read_json()["type"], "hello");
     ws.sync_with_ping();
 
     // A quiet stream outlives the silence that the proxy bears, since the relay breaks it.
     for _ in 0..7 {
-        assert_eq!(stream.next(), Some(Message::Comment("ping".to_owned())));
+        assert_eq!(stream.next_message_or_end(), Some(Message::Comment("ping".to_owned())));
     }
 
     // Some proxies log headers, and these two carry secrets.
     let referer = format!("https://relay.example/dashboard?access_token={TOKEN}");
     let fields = [("Authorization", bearer.as_str()), ("Referer", &referer)];
-    let health = proxy.send(&request("GET", "/healthz", &fields, b"")).read_response();
+    let health = proxy.send_request(&request_bytes("GET", "/healthz", &fields, b"")).read_response();
     let page_key = health.header("aep-page-key").expect("a page key");
 
     // No request, not even a failed one, leaves a secret in a log.
     drop((stream, ws));
     wait_until("the requests are logged", || {
-        ["/stream", "/socket", "/healthz"].iter().all(|path| proxy.log().contains(path))
+        ["/stream", "/socket", "/healthz"].iter().all(|path| proxy.read_logs().contains(path))
     });
     relay.kill();
     let target = path_with_query("/healthz", &[("access_token", TOKEN)]);
-    let status = proxy.response_status(&request("GET", &target, &[], b""));
+    let status = proxy.response_status(&request_bytes("GET", &target, &[], b""));
     assert!(["502", "503"].contains(&status.as_str()), "{status}");
     wait_until("the failure is logged", || {
-        [format!(" {status} "), format!(r#""status":{status}"#)].iter().any(|entry| proxy.log().contains(entry))
+        [format!(" {status} "), format!(r#""status":{status}"#)].iter().any(|entry| proxy.read_logs().contains(entry))
     });
-    let log = proxy.log();
+    let log = proxy.read_logs();
     assert!([TOKEN, "access_token", page_key].iter().all(|secret| !log.contains(secret)), "{log}");
 }
 
 /// Checks that both proxies and the programs that test them are installed.
 pub fn require_tools() {
-    require::programs(&["nginx", "haproxy", "openssl", "curl"]);
+    require::installed_programs(&["nginx", "haproxy", "openssl", "curl"]);
 }
 
 pub fn start_nginx(relay: &Relay, changes: &[(&str, &str)]) -> Proxy {
@@ -252,7 +254,7 @@ fn start_caddy(relay: &Relay) -> Proxy {
 #[ignore = "needs nginx, HAProxy, caddy, openssl and curl"]
 fn caddy_lets_everything_through_but_metrics_and_logs_no_token() {
     require_tools();
-    require::program("caddy");
+    require::program_path("caddy");
     let relay = start_relay();
     let proxy = start_caddy(&relay);
     check_proxy_requirements(relay, &proxy);
@@ -298,13 +300,18 @@ fn a_refused_http2_upload_does_not_affect_the_next_client() {
         for (token, kind, size, status) in refusals.repeat(3) {
             fs::write(proxy.directory.join("upload"), " ".repeat(size)).unwrap();
             let refusal = post(token, kind, "@upload");
-            assert!(refusal.ends_with(&format!("HTTP/2 {status}")), "{refusal}\n{}", proxy.log());
-            assert_eq!(post(TOKEN, json, &event("s", 1).build()), r#"{"accepted":1}HTTP/2 202"#, "{}", proxy.log());
+            assert!(refusal.ends_with(&format!("HTTP/2 {status}")), "{refusal}\n{}", proxy.read_logs());
+            assert_eq!(
+                post(TOKEN, json, &event("s", 1).build()),
+                r#"{"accepted":1}HTTP/2 202"#,
+                "{}",
+                proxy.read_logs()
+            );
         }
     }
 }
 
-fn uuid(number: u32) -> String {
+fn numbered_uuid(number: u32) -> String {
     format!("3f2b8c1e-7a4d-4e9b-b6c5-{number:012x}")
 }
 
@@ -312,14 +319,15 @@ fn uuid(number: u32) -> String {
 #[ignore = "needs nginx, HAProxy, caddy, openssl and curl"]
 fn all_500_sessions_can_be_resumed_through_each_proxy() {
     require_tools();
-    require::program("caddy");
+    require::program_path("caddy");
     let relay = Relay::start_default();
-    let events: Vec<String> = (0..500).map(|number| event(&uuid(number), 10_001).build()).collect();
+    let events: Vec<String> = (0..500).map(|number| event(&numbered_uuid(number), 10_001).build()).collect();
     relay.publish(&events);
-    let from: Vec<String> = (0..500).map(|n| format!(r#"{{"session":"{}","epoch":0,"seq":10000}}"#, uuid(n))).collect();
+    let from: Vec<String> =
+        (0..500).map(|n| format!(r#"{{"session":"{}","epoch":0,"seq":10000}}"#, numbered_uuid(n))).collect();
     let target = path_with_query("/stream", &[("live", "0"), ("from", &format!("[{}]", from.join(",")))]);
     for proxy in [start_nginx(&relay, &[]), start_haproxy(&relay, &[]), start_caddy(&relay)] {
-        assert_eq!(proxy.response_status(&request("GET", &target, &[], b"")), "200");
+        assert_eq!(proxy.response_status(&request_bytes("GET", &target, &[], b"")), "200");
         let replay = proxy.request_over_http2(&relay, &target, &[]);
         assert!(replay.ends_with("HTTP/2 200") && replay.matches("data: ").count() == 500, "{replay:.300}");
     }

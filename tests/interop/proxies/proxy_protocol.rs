@@ -32,8 +32,8 @@ impl Balancer {
     }
 
     /// Returns a curl command that requests `target` from the address `client`.
-    fn curl(&self, relay: &Relay, client: &str, target: &str) -> Command {
-        let mut curl = tool::command("curl", relay);
+    fn curl_command(&self, relay: &Relay, client: &str, target: &str) -> Command {
+        let mut curl = tool::command_with_relay_env("curl", relay);
         curl.args(["-siN", "-m", "20", "--interface", client, "-H", "X-Forwarded-For: 192.0.2.1", "--cacert"]);
         curl.arg(Certificate::ca_path()).arg(format!(
             "http{}://{}{target}",
@@ -51,10 +51,10 @@ impl Drop for Balancer {
     }
 }
 
-fn start(uses_tls: bool, settings: &[(&str, &str)]) -> Relay {
+fn start_relay(uses_tls: bool, settings: &[(&str, &str)]) -> Relay {
     Relay::start(|options| {
         if uses_tls {
-            options.tls(Certificate::shared());
+            options.tls(Certificate::shared_for_all_tests());
         }
         settings
             .iter()
@@ -68,14 +68,14 @@ fn both_versions_give_the_clients_address_with_and_without_tls() {
     require_tools();
     let versions = ["send-proxy check", "send-proxy-v2 proxy-v2-options crc32c check"];
     for (uses_tls, options) in [false, true].into_iter().flat_map(|tls| versions.map(|options| (tls, options))) {
-        let relay = start(uses_tls, &[SETTINGS[0], SETTINGS[1], ("AEP_LOG", "debug")]);
+        let relay = start_relay(uses_tls, &[SETTINGS[0], SETTINGS[1], ("AEP_LOG", "debug")]);
         let balancer = Balancer::start(&relay, options);
         let mut streams = [("127.0.0.2", "200"), ("127.0.0.3", "200"), ("127.0.0.2", "429")].map(|(client, status)| {
-            let mut stream = tool::Program::start(&mut balancer.curl(&relay, client, "/stream"));
+            let mut stream = tool::Program::start(&mut balancer.curl_command(&relay, client, "/stream"));
             assert_eq!(stream.expect_line().split(' ').nth(1), Some(status), "{options}");
             stream
         });
-        wait_until("both are subscribed", || relay.health_count("subscribers") == 2);
+        wait_until("both are subscribed", || relay.healthz_counter("subscribers") == 2);
         // This request comes from the trusted address without a header.
         let sent = event("s", 1).build();
         relay.publish(&[&sent]);
@@ -96,8 +96,9 @@ fn unexpected_header_is_refused_and_the_log_names_the_setting() {
         for (uses_tls, options) in
             [false, true].into_iter().flat_map(|tls| [(tls, "send-proxy"), (tls, "send-proxy-v2")])
         {
-            let relay = start(uses_tls, settings);
-            let output = Balancer::start(&relay, options).curl(&relay, "127.0.0.2", "/healthz").output().unwrap();
+            let relay = start_relay(uses_tls, settings);
+            let output =
+                Balancer::start(&relay, options).curl_command(&relay, "127.0.0.2", "/healthz").output().unwrap();
             assert!(!output.stdout.starts_with(b"HTTP/1.1 200"));
             wait_until(&format!("{advice} is logged for {options}, TLS {uses_tls}"), || {
                 relay.stderr().contains(advice)
@@ -109,7 +110,7 @@ fn unexpected_header_is_refused_and_the_log_names_the_setting() {
 #[test]
 #[ignore = "needs openssl"]
 fn header_may_be_split_and_a_bad_or_truncated_one_ends_only_its_connection() {
-    let relay = start(false, &SETTINGS);
+    let relay = start_relay(false, &SETTINGS);
     let exchange = |input: &[u8], piece: usize| {
         let mut socket = TcpStream::connect(relay.address()).unwrap();
         socket.set_nodelay(true).unwrap();
@@ -126,12 +127,12 @@ fn header_may_be_split_and_a_bad_or_truncated_one_ends_only_its_connection() {
         answer
     };
     let header = &b"PROXY TCP4 192.0.2.1 192.0.2.2 7 443\r\n"[..];
-    let health = request("GET", "/healthz", &[], b"");
+    let health = request_bytes("GET", "/healthz", &[], b"");
     assert_eq!(exchange(&header[..20], 99), "");
     assert_eq!(exchange(b"PROXY TCP4 nonsense\r\n", 99), "");
     wait_until("the cause is logged", || relay.stderr().contains("malformed"));
     assert!(exchange(&[header, header, &health].concat(), 999).starts_with("HTTP/1.1 400"));
     assert!(exchange(&[header, &health].concat(), 1).starts_with("HTTP/1.1 200"));
-    let alone = Options::default().env(SETTINGS[0].0, "on").command().arg("check-config").output().unwrap();
+    let alone = Options::default().env(SETTINGS[0].0, "on").build_command().arg("check-config").output().unwrap();
     assert!(String::from_utf8_lossy(&alone.stderr).contains("also needs AEP_TRUSTED_PROXIES"));
 }

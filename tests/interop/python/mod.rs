@@ -1,6 +1,6 @@
 //! The AEP Python SDK: emitter, consumers, resume after a kill on either side, replay of everything, control.
 
-mod projection;
+mod sdk_pending_questions;
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -13,14 +13,14 @@ use crate::tool::{self, Program};
 
 /// Returns the interpreter that has the SDK.
 #[track_caller]
-pub fn interpreter() -> PathBuf {
-    require::python(&["aep_sdk"])
+pub fn python_with_sdk() -> PathBuf {
+    require::python_with_modules(&["aep_sdk"])
 }
 
 /// One of the scripts beside this file.
 fn script_command(interpreter: &PathBuf, relay: &Relay, name: &str) -> Command {
     let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/interop").join(name);
-    let mut command = tool::command(interpreter, relay);
+    let mut command = tool::command_with_relay_env(interpreter, relay);
     command.arg("-B").arg(file);
     command
 }
@@ -49,7 +49,7 @@ fn next_json_line(program: &mut Program) -> Value {
 
 /// The `seq` of the next line, which must be an event.
 #[track_caller]
-fn next_seq(program: &mut Program) -> u64 {
+fn next_printed_event_seq(program: &mut Program) -> u64 {
     let line = next_json_line(program);
     line["event"]["seq"].as_u64().unwrap_or_else(|| panic!("an event: {line}"))
 }
@@ -61,21 +61,21 @@ fn publish(relay: &Relay, session: &str, seqs: std::ops::RangeInclusive<u64>) {
 
 #[track_caller]
 fn wait_for_subscribers(relay: &Relay, count: u64) {
-    wait_until("the consumer is subscribed", || relay.health_count("subscribers") == count);
+    wait_until("the consumer is subscribed", || relay.healthz_counter("subscribers") == count);
 }
 
 #[test]
 #[ignore = "needs Python"]
 fn the_sdk_emitter_publishes_the_events_that_it_builds() {
-    let python = interpreter();
+    let python = python_with_sdk();
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
     let mut live = Sse::open(&relay, "/stream");
     let emitted = Program::start(&mut script_command(&python, &relay, "emit.py")).read_remaining_lines();
     assert_eq!(emitted.len(), 5);
-    live.expect(&emitted);
-    live.expect(&emitted[4..]);
+    live.expect_events(&emitted);
+    live.expect_events(&emitted[4..]);
     let held: Vec<String> = Sse::replay(&relay, &[]).iter().map(|message| message.data().to_owned()).collect();
     assert_eq!(held[preloaded_history::preloaded_events().len()..], emitted[1..], "the session's events, each once");
 }
@@ -83,7 +83,7 @@ fn the_sdk_emitter_publishes_the_events_that_it_builds() {
 #[test]
 #[ignore = "needs Python"]
 fn both_sdk_consumers_receive_matching_events_and_drop_duplicates() {
-    let python = interpreter();
+    let python = python_with_sdk();
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
@@ -113,7 +113,7 @@ fn both_sdk_consumers_receive_matching_events_and_drop_duplicates() {
 #[test]
 #[ignore = "needs Python"]
 fn a_consumer_that_was_killed_resumes_from_its_positions() {
-    let python = interpreter();
+    let python = python_with_sdk();
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_BUFFER", 10);
     });
@@ -137,11 +137,11 @@ fn a_consumer_that_was_killed_resumes_from_its_positions() {
         let mut second =
             Program::start(consumer_command(&python, &relay, flavour, 6, Some(&positions)).env("FILTER", &filter));
         for seq in 6..=9 {
-            assert_eq!(next_seq(&mut second), seq, "{flavour}: what it missed");
+            assert_eq!(next_printed_event_seq(&mut second), seq, "{flavour}: what it missed");
         }
         publish(&relay, session, 10..=11);
         for seq in 10..=11 {
-            assert_eq!(next_seq(&mut second), seq, "{flavour}: and then live");
+            assert_eq!(next_printed_event_seq(&mut second), seq, "{flavour}: and then live");
         }
         second.read_remaining_lines();
         wait_for_subscribers(&relay, 0);
@@ -155,7 +155,7 @@ fn a_consumer_that_was_killed_resumes_from_its_positions() {
             assert_eq!(next_json_line(&mut third), json!({"comment": format!("replay-exhausted {session} 0:31")}));
         }
         for seq in first..=40 {
-            assert_eq!(next_seq(&mut third), seq);
+            assert_eq!(next_printed_event_seq(&mut third), seq);
         }
         third.read_remaining_lines();
         wait_for_subscribers(&relay, 0);
@@ -165,7 +165,7 @@ fn a_consumer_that_was_killed_resumes_from_its_positions() {
 #[test]
 #[ignore = "needs Python"]
 fn a_consumer_survives_a_relay_restart() {
-    let python = interpreter();
+    let python = python_with_sdk();
     for flavour in ["blocking", "asyncio"] {
         let mut relay = Relay::start_default();
         let port = relay.address().port();
@@ -173,7 +173,7 @@ fn a_consumer_survives_a_relay_restart() {
         wait_for_subscribers(&relay, 1);
         publish(&relay, "s", 1..=3);
         for seq in 1..=3 {
-            assert_eq!(next_seq(&mut program), seq);
+            assert_eq!(next_printed_event_seq(&mut program), seq);
         }
         assert_eq!(relay.terminate().code(), Some(0));
         let relay = Relay::start(|options| {
@@ -191,7 +191,7 @@ fn a_consumer_survives_a_relay_restart() {
 #[test]
 #[ignore = "needs Python"]
 fn all_retained_events_can_be_replayed_without_naming_their_sessions() {
-    let python = interpreter();
+    let python = python_with_sdk();
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
@@ -245,14 +245,14 @@ fn all_retained_events_can_be_replayed_without_naming_their_sessions() {
 #[test]
 #[ignore = "needs Python"]
 fn a_consumer_of_thousands_of_sessions_gets_the_questions_that_it_missed_while_disconnected() {
-    let python = interpreter();
-    let relay = Relay::start(|options| _ = options.with_old_sessions().env("AEP_CORES", 4));
+    let python = python_with_sdk();
+    let relay = Relay::start(|options| _ = options.with_preloaded_history().env("AEP_CORES", 4));
     let wire = Proxy::with_small_buffer(relay.address());
     let active = preloaded_history::COUNT - preloaded_history::BATCH..preloaded_history::COUNT;
     let mut command =
         consumer_command(&python, &relay, "blocking", preloaded_history::COUNT + active.len(), Some(&json!("all")));
     let mut program = Program::start(command.env("RELAY_URL", format!("http://{}", wire.address)));
-    (0..preloaded_history::COUNT).for_each(|_| assert_eq!(next_seq(&mut program), 0));
+    (0..preloaded_history::COUNT).for_each(|_| assert_eq!(next_printed_event_seq(&mut program), 0));
 
     let questions =
         active.map(|number| event(&preloaded_history::session_name(number), 1).kind("attention.requested").build());
@@ -266,7 +266,7 @@ fn a_consumer_of_thousands_of_sessions_gets_the_questions_that_it_missed_while_d
 #[test]
 #[ignore = "needs Python"]
 fn sdk_control_commands_reach_their_target_and_are_acknowledged() {
-    let python = interpreter();
+    let python = python_with_sdk();
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_CORES", 4);
     });
@@ -291,7 +291,7 @@ fn sdk_control_commands_reach_their_target_and_are_acknowledged() {
 #[test]
 #[ignore = "needs Python"]
 fn a_send_only_websocket_keeps_its_events_after_the_idle_timeout() {
-    let interpreter = interpreter();
+    let interpreter = python_with_sdk();
     let relay = Relay::start_default();
     let events = numbered_events("idle", 0..4);
     Program::start(script_command(&interpreter, &relay, "idle.py").env("EVENTS", format!("[{}]", events.join(","))))

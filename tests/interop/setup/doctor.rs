@@ -31,13 +31,13 @@ pub struct TlsDestination {
 
 impl TlsDestination {
     pub fn start() -> Self {
-        let Certificate { cert, key } = Certificate::shared();
+        let Certificate { cert, key } = Certificate::shared_for_all_tests();
         let mut server =
-            Program::start(Command::new(require::program("python3")).args(["-c", DESTINATION]).args([cert, key]));
+            Program::start(Command::new(require::program_path("python3")).args(["-c", DESTINATION]).args([cert, key]));
         Self { port: server.expect_line(), server }
     }
 
-    pub fn flag(&self, topic: &str) -> String {
+    pub fn notify_flag(&self, topic: &str) -> String {
         format!("--notify=https://127.0.0.1:{}/{topic}", self.port)
     }
 
@@ -63,7 +63,8 @@ impl PrivateCaMachine {
         let machine = Machine::new();
         let destination = TlsDestination::start();
         fs::copy(Certificate::ca_path(), machine.home.0.join("ca.pem")).unwrap();
-        let mut setup = machine.home.aep_relay(&["setup", &machine.port_flag(), &destination.flag(topic)]);
+        let mut setup =
+            machine.home.aep_relay_command(&["setup", &machine.port_flag(), &destination.notify_flag(topic)]);
         setup.args(["--hook-flags", PATIENT, "--notify-flags", notify_flags]).env("SSL_CERT_FILE", "ca.pem");
         let printed = expect_success(setup.output().unwrap());
         Self { destination, _relay: machine.start_relay(&printed), printed, machine }
@@ -74,11 +75,18 @@ impl PrivateCaMachine {
     }
 
     fn run_doctor(&self) -> Output {
-        self.machine.home.aep_relay(&["doctor"]).env("SSL_CERT_FILE", "ca.pem").output().unwrap()
+        self.machine.home.aep_relay_command(&["doctor"]).env("SSL_CERT_FILE", "ca.pem").output().unwrap()
     }
 
     fn publish(&self, session: &str, kind: &str) {
-        expect_success(self.machine.run(&["pub", &self.machine.port_flag(), "--session", session, "--type", kind]));
+        expect_success(self.machine.run_aep_relay(&[
+            "pub",
+            &self.machine.port_flag(),
+            "--session",
+            session,
+            "--type",
+            kind,
+        ]));
     }
 }
 
@@ -100,24 +108,24 @@ fn doctor_tests_the_running_notifier_with_its_own_environment_and_destination() 
 
     // Only the service needs the CA.
     let _notifier = user.start_notifier();
-    assert!(!expect_success(user.machine.run(&["doctor"])).contains("note "));
+    assert!(!expect_success(user.machine.run_aep_relay(&["doctor"])).contains("note "));
     user.destination.expect_message("Test notification");
-    assert!(!expect_success(user.machine.run(&["questions", &user.machine.port_flag()])).contains("doctor"));
+    assert!(!expect_success(user.machine.run_aep_relay(&["questions", &user.machine.port_flag()])).contains("doctor"));
 
     // Without a request of `doctor`, its event sends nothing.
     user.publish("notify-aep-relay-doctor-aep-relay", "session.ended");
     user.publish("work", "run.failed");
     user.destination.expect_message("1 run failed");
 
-    let url = user.machine.read(".config/aep-relay/notify.url");
+    let url = user.machine.read_home_file(".config/aep-relay/notify.url");
     fs::write(user.machine.home.0.join(".config/aep-relay/notify.url"), url.replace("agents", "other")).unwrap();
     expect_failure(user.run_doctor(), "notify still uses an earlier URL");
 
     // A shell without the variable keeps it, until its file is gone.
-    expect_success(user.machine.run(&["setup"]));
-    assert!(user.machine.read(".config/aep-relay/setup.json").contains("ca.pem"));
+    expect_success(user.machine.run_aep_relay(&["setup"]));
+    assert!(user.machine.read_home_file(".config/aep-relay/setup.json").contains("ca.pem"));
     fs::remove_file(ca).unwrap();
-    assert!(!expect_success(user.machine.run(&["setup"])).contains("SSL_CERT_FILE"));
+    assert!(!expect_success(user.machine.run_aep_relay(&["setup"])).contains("SSL_CERT_FILE"));
 }
 
 #[test]
@@ -128,8 +136,13 @@ fn doctor_tests_a_notifier_with_filters_and_names_what_they_leave_out() {
     let checked = expect_success(user.run_doctor());
     user.destination.expect_message("Test notification");
     // The watch page hides a session whose name ends like this.
-    let events =
-        expect_success(user.machine.run(&["tail", &user.machine.port_flag(), "--from=all", "--no-follow", "--json"]));
+    let events = expect_success(user.machine.run_aep_relay(&[
+        "tail",
+        &user.machine.port_flag(),
+        "--from=all",
+        "--no-follow",
+        "--json",
+    ]));
     assert!(events.contains("notify-"), "{events}");
     for event in events.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()) {
         let ending = format!("aep-relay-doctor-{}", event["agent"].as_str().unwrap());
@@ -157,13 +170,13 @@ fn doctor_reports_a_notifier_that_receives_events_but_sends_nothing() {
 #[test]
 #[ignore = "needs ntfy"]
 fn doctor_names_the_first_problem_from_the_hooks_to_the_notification() {
-    require::program("ntfy");
+    require::program_path("ntfy");
     let machine = Machine::new();
     let ntfy_address = free_address();
-    let expect_problem = |explanation: &str| expect_failure(machine.run(&["doctor"]), explanation);
+    let expect_problem = |explanation: &str| expect_failure(machine.run_aep_relay(&["doctor"]), explanation);
     // Checks a problem that one file causes, and restores the file.
     let with_file = |path: &str, text: &str, explanation: &str| {
-        let before = machine.read(path);
+        let before = machine.read_home_file(path);
         fs::write(machine.home.0.join(path), text).unwrap();
         expect_problem(explanation);
         fs::write(machine.home.0.join(path), before).unwrap();
@@ -171,7 +184,7 @@ fn doctor_names_the_first_problem_from_the_hooks_to_the_notification() {
     expect_problem("nothing is set up");
 
     let notify = format!("--notify=http://{ntfy_address}/agents");
-    let printed = machine.set_up(&[&notify, &format!("--hook-flags={PATIENT}")]);
+    let printed = machine.run_setup(&[&notify, &format!("--hook-flags={PATIENT}")]);
     with_file(".config/aep-relay/setup.json", "{}", "it is damaged");
     with_file(".config/aep-relay/token", "", "does not hold a token");
     for (setting, explanation) in [
@@ -188,7 +201,7 @@ fn doctor_names_the_first_problem_from_the_hooks_to_the_notification() {
     fs::remove_file(&link).unwrap();
     write_script(&link, "echo aep-relay 0.0.1");
     expect_problem("start aep-relay 0.0.1, but this is");
-    expect_success(machine.run(&["setup"]));
+    expect_success(machine.run_aep_relay(&["setup"]));
     expect_problem("Start it with");
 
     // The relay reloads a changed token file after a few seconds, so it gets a copy that does not change.
@@ -197,7 +210,7 @@ fn doctor_names_the_first_problem_from_the_hooks_to_the_notification() {
     let _relay = machine.start_relay(&printed.replace("aep-relay/token", "aep-relay/first-token"));
     with_file(".config/aep-relay/token", "a-new-token", "started with an older token");
     let path = ".qwen/settings.json";
-    let settings = machine.read(".qwen/settings.json");
+    let settings = machine.read_home_file(".qwen/settings.json");
     with_file(path, "{}", "qwen-code has no hooks");
     with_file(path, &settings.replace("\"PermissionRequest\"", "\"Other\""), "lacks the hook PermissionRequest");
     with_file(path, &settings.replacen('{', "{\"disableAllHooks\": true,", 1), "Remove the setting disableAllHooks");
@@ -206,7 +219,7 @@ fn doctor_names_the_first_problem_from_the_hooks_to_the_notification() {
     let mut notifier = machine.start_printed_command(&printed, "--to-file");
     expect_problem("the test notification was not delivered");
     let mut ntfy = Ntfy::start(ntfy_address);
-    assert!(expect_success(machine.run(&["doctor"])).contains("ok       notify has received an event"));
+    assert!(expect_success(machine.run_aep_relay(&["doctor"])).contains("ok       notify has received an event"));
     assert_eq!(ntfy.next_message()["title"], "Test notification");
 
     notifier.kill();

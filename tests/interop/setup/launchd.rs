@@ -28,9 +28,9 @@ esac"#;
 struct Mac(Machine);
 
 impl Mac {
-    fn run(&self, arguments: &[&str]) -> Output {
+    fn run_with_fake_launchctl(&self, arguments: &[&str]) -> Output {
         let path = format!("{}/bin:{}", self.0.home.0.display(), std::env::var("PATH").unwrap());
-        let mut command = self.0.home.aep_relay(arguments);
+        let mut command = self.0.home.aep_relay_command(arguments);
         command.env("TEST_AEP_FALLBACKS", "1").env("PATH", path).env("XDG_DATA_HOME", self.0.home.0.join("R&D <x>"));
         command.env("SSL_CERT_FILE", Certificate::ca_path()).output().unwrap()
     }
@@ -38,30 +38,36 @@ impl Mac {
 
 impl Drop for Mac {
     fn drop(&mut self) {
-        self.run(&["setup", "--remove"]);
+        self.run_with_fake_launchctl(&["setup", "--remove"]);
     }
 }
 
 #[test]
 #[ignore = "needs python3 and a debug build"]
 fn on_macos_setup_loads_and_removes_a_launchd_agent() {
-    require::program("python3");
-    require::unwrap_or_explain("a debug build", "omit --release", cfg!(debug_assertions).then_some(()));
+    require::program_path("python3");
+    require::unwrap_or_panic_with_remedy("a debug build", "omit --release", cfg!(debug_assertions).then_some(()));
     let mac = Mac(Machine::new());
     let Mac(machine) = &mac;
     write_script(&machine.home.0.join("bin/launchctl"), LAUNCHCTL);
 
     let hook_flags = format!("--hook-flags={PATIENT}");
     let mut destination = TlsDestination::start();
-    let notify = destination.flag("agents");
-    let printed = expect_success(mac.run(&["setup", &machine.port_flag(), "--agent=qwen-code", &hook_flags, &notify]));
+    let notify = destination.notify_flag("agents");
+    let printed = expect_success(mac.run_with_fake_launchctl(&[
+        "setup",
+        &machine.port_flag(),
+        "--agent=qwen-code",
+        &hook_flags,
+        &notify,
+    ]));
     assert!(printed.contains("The relay is running"), "{printed}");
     destination.expect_message("Test notification");
     assert!(machine.home.0.join("R&D <x>/aep-relay/history.db").exists());
-    assert!(expect_success(mac.run(&["doctor"])).contains("the service aep-relay is running"));
-    assert!(!machine.read("Library/Logs/aep-relay.log").contains(&machine.token()));
+    assert!(expect_success(mac.run_with_fake_launchctl(&["doctor"])).contains("the service aep-relay is running"));
+    assert!(!machine.read_home_file("Library/Logs/aep-relay.log").contains(&machine.read_token_file()));
 
-    expect_success(mac.run(&["setup", "--remove"]));
+    expect_success(mac.run_with_fake_launchctl(&["setup", "--remove"]));
     assert!(!machine.home.0.join("Library/LaunchAgents/aep-relay.plist").exists());
     wait_until("the relay has stopped", || std::net::TcpStream::connect(machine.address).is_err());
 }

@@ -1,8 +1,8 @@
 //! `aep-relay setup` and `aep-relay doctor` in temporary home directories without a service manager.
 //! `codex/setup/mod.rs` runs them with the real systemd.
 
+mod broken_installation;
 pub mod doctor;
-mod failures;
 mod launchd;
 
 use std::collections::BTreeMap;
@@ -35,31 +35,31 @@ impl Machine {
         format!("--port={}", self.address.port())
     }
 
-    fn run(&self, arguments: &[&str]) -> Output {
-        self.home.aep_relay(arguments).output().unwrap()
+    fn run_aep_relay(&self, arguments: &[&str]) -> Output {
+        self.home.aep_relay_command(arguments).output().unwrap()
     }
 
     /// Runs `setup` for the first time, and returns its output.
     #[track_caller]
-    fn set_up(&self, flags: &[&str]) -> String {
-        expect_success(self.run(&[&["setup", &self.port_flag()], flags].concat()))
+    fn run_setup(&self, flags: &[&str]) -> String {
+        expect_success(self.run_aep_relay(&[&["setup", &self.port_flag()], flags].concat()))
     }
 
-    fn read(&self, path: &str) -> String {
+    fn read_home_file(&self, path: &str) -> String {
         fs::read_to_string(self.home.0.join(path)).unwrap()
     }
 
-    fn token(&self) -> String {
-        self.read(".config/aep-relay/token").trim().to_owned()
+    fn read_token_file(&self) -> String {
+        self.read_home_file(".config/aep-relay/token").trim().to_owned()
     }
 
-    fn hook_command(&self, settings: &str) -> String {
-        let settings: Value = serde_json::from_str(&self.read(settings)).unwrap();
+    fn installed_stop_hook_command(&self, settings: &str) -> String {
+        let settings: Value = serde_json::from_str(&self.read_home_file(settings)).unwrap();
         settings["hooks"]["Stop"][0]["hooks"][0]["command"].as_str().unwrap().to_owned()
     }
 
-    fn shell(&self, line: &str) -> Command {
-        let mut shell = self.home.command("/bin/sh");
+    fn shell_command(&self, line: &str) -> Command {
+        let mut shell = self.home.command_in_home("/bin/sh");
         shell.args(["-c", &format!("exec {line}")]);
         shell
     }
@@ -70,17 +70,17 @@ impl Machine {
             .lines()
             .find(|line| (line.starts_with("  '") || line.starts_with("  env ")) && line.contains(flag))
             .unwrap();
-        Program::start(&mut self.shell(line))
+        Program::start(&mut self.shell_command(line))
     }
 
     fn start_relay(&self, printed: &str) -> Program {
         let relay = self.start_printed_command(printed, "--history");
-        wait_until("the relay responds", || self.run(&["roster", &self.port_flag()]).status.success());
+        wait_until("the relay responds", || self.run_aep_relay(&["roster", &self.port_flag()]).status.success());
         relay
     }
 
     /// Returns the text of every file in the home directory, or the target of a symbolic link.
-    fn files(&self) -> BTreeMap<PathBuf, String> {
+    fn home_file_contents(&self) -> BTreeMap<PathBuf, String> {
         let mut files = BTreeMap::new();
         let mut pending = vec![self.home.0.clone()];
         while let Some(path) = pending.pop() {
@@ -129,142 +129,157 @@ fn setup_lists_every_file_that_it_changes_and_remove_undoes_them() {
     let machine = Machine::new();
     let settings = "{\n  // The fast one.\n  \"model\": \"m\" // for now\n}\n";
     fs::write(machine.home.0.join(".qwen/settings.json"), settings).unwrap();
-    let before = machine.files();
+    let before = machine.home_file_contents();
     let notify = "--notify=https://ntfy.example/secret-topic";
 
-    let planned = machine.set_up(&[notify, "--dry-run"]);
-    assert_eq!(machine.files(), before);
-    let printed = machine.set_up(&[notify]);
-    let files = machine.files();
+    let planned = machine.run_setup(&[notify, "--dry-run"]);
+    assert_eq!(machine.home_file_contents(), before);
+    let printed = machine.run_setup(&[notify]);
+    let files = machine.home_file_contents();
     for (path, text) in &files {
         assert!(planned.contains(path.to_str().unwrap()), "{path:?} is not in {planned}");
-        assert_eq!(text.contains(&machine.token()), path.ends_with("token"), "{path:?}");
+        assert_eq!(text.contains(&machine.read_token_file()), path.ends_with("token"), "{path:?}");
         assert_eq!(text.contains("secret-topic"), path.ends_with("notify.url"), "{path:?}");
     }
     for secret in ["token", "notify.url"] {
         let file = fs::metadata(machine.home.0.join(".config/aep-relay").join(secret)).unwrap();
         assert_eq!(file.permissions().mode() & 0o777, 0o600);
     }
-    assert!(!printed.contains(&machine.token()) && !printed.contains("secret-topic"), "{printed}");
-    assert!(machine.read(".qwen/settings.json").contains(" --capture redacted --wait-while-away --interactive-only "));
+    assert!(!printed.contains(&machine.read_token_file()) && !printed.contains("secret-topic"), "{printed}");
+    assert!(
+        machine
+            .read_home_file(".qwen/settings.json")
+            .contains(" --capture redacted --wait-while-away --interactive-only ")
+    );
 
-    assert!(expect_success(machine.run(&["setup"])).contains("up to date"));
-    assert_eq!(machine.files(), files);
+    assert!(expect_success(machine.run_aep_relay(&["setup"])).contains("up to date"));
+    assert_eq!(machine.home_file_contents(), files);
 
-    expect_success(machine.run(&["setup", "--remove"]));
-    assert_eq!(machine.read(".qwen/settings.json"), settings);
+    expect_success(machine.run_aep_relay(&["setup", "--remove"]));
+    assert_eq!(machine.read_home_file(".qwen/settings.json"), settings);
     let kept = ["bin/aep-relay", "relay.toml", "token"].map(|name| Path::new(".config/aep-relay").join(name));
-    assert_eq!(machine.files().into_keys().collect::<Vec<_>>(), [&kept[..], &[".qwen/settings.json".into()]].concat());
-    assert!(expect_success(machine.run(&["setup", "--remove"])).contains("nothing to remove"));
+    assert_eq!(
+        machine.home_file_contents().into_keys().collect::<Vec<_>>(),
+        [&kept[..], &[".qwen/settings.json".into()]].concat()
+    );
+    assert!(expect_success(machine.run_aep_relay(&["setup", "--remove"])).contains("nothing to remove"));
 }
 
 #[test]
-fn running_setup_again_changes_only_the_choices_that_are_given() {
+fn running_setup_again_changes_only_the_options_that_are_given() {
     let machine = Machine::new();
-    machine.set_up(&["--notify=https://hooks.slack.com/services/T/B/x", "--notify-flags", "--finished --after 9s"]);
+    machine.run_setup(&["--notify=https://hooks.slack.com/services/T/B/x", "--notify-flags", "--finished --after 9s"]);
     fs::write(machine.home.0.join(".config/aep-relay/relay.toml"), "cores = 2\n").unwrap();
-    let token = machine.token();
+    let token = machine.read_token_file();
 
-    let printed = expect_success(machine.run(&["setup", "--link=https://laptop.example", "--hook-flags=--keep-pii"]));
+    let printed =
+        expect_success(machine.run_aep_relay(&["setup", "--link=https://laptop.example", "--hook-flags=--keep-pii"]));
     assert!(
         printed.contains("--format slack") && printed.contains("--link https://laptop.example --finished --after 9s")
     );
     let url = format!("--url http://{} ", machine.address);
-    assert!(machine.hook_command(".qwen/settings.json").contains(&url));
+    assert!(machine.installed_stop_hook_command(".qwen/settings.json").contains(&url));
 
     // An agent that is installed later gets the chosen flags.
     fs::create_dir(machine.home.0.join(".claude")).unwrap();
     let other = free_address();
-    let printed = expect_success(machine.run(&["setup", "--no-link", &format!("--port={}", other.port())]));
+    let printed = expect_success(machine.run_aep_relay(&["setup", "--no-link", &format!("--port={}", other.port())]));
     assert!(printed.contains("--finished") && !printed.contains("--link"), "{printed}");
     for settings in [".qwen/settings.json", ".claude/settings.json"] {
-        let command = machine.hook_command(settings);
+        let command = machine.installed_stop_hook_command(settings);
         assert!(command.contains(&other.to_string()) && command.ends_with("token' --keep-pii || exit 1"), "{command}");
     }
 
-    assert!(!expect_success(machine.run(&["setup", "--no-notify", "--agent=claude-code"])).contains("--finished"));
-    expect_success(machine.run(&["setup"]));
-    assert_eq!(machine.read(".qwen/settings.json"), "{}\n");
-    expect_success(machine.home.aep_relay(&["setup", "--agent=all"]).env("AEP_PORT", "1").output().unwrap());
-    assert!(machine.hook_command(".qwen/settings.json").contains(&other.to_string()));
-    assert_eq!((machine.token(), machine.read(".config/aep-relay/relay.toml")), (token, "cores = 2\n".to_owned()));
+    assert!(
+        !expect_success(machine.run_aep_relay(&["setup", "--no-notify", "--agent=claude-code"])).contains("--finished")
+    );
+    expect_success(machine.run_aep_relay(&["setup"]));
+    assert_eq!(machine.read_home_file(".qwen/settings.json"), "{}\n");
+    expect_success(machine.home.aep_relay_command(&["setup", "--agent=all"]).env("AEP_PORT", "1").output().unwrap());
+    assert!(machine.installed_stop_hook_command(".qwen/settings.json").contains(&other.to_string()));
+    assert_eq!(
+        (machine.read_token_file(), machine.read_home_file(".config/aep-relay/relay.toml")),
+        (token, "cores = 2\n".to_owned())
+    );
 }
 
 #[test]
 fn existing_hooks_keep_their_flags_and_hooks_for_another_relay_are_left_alone() {
     let machine = Machine::new();
-    let install =
-        |arguments: &[&str]| expect_success(machine.run(&[&["hook", "install", "--no-check"], arguments].concat()));
+    let install = |arguments: &[&str]| {
+        expect_success(machine.run_aep_relay(&[&["hook", "install", "--no-check"], arguments].concat()))
+    };
     install(&["qwen-code", &machine.port_flag(), "--wait-unattended=1s", "--machine", "Ada's laptop"]);
     install(&["claude-code", "--url=https://team.example", "--session-prefix=pay-"]);
-    let token = machine.token();
-    let team = machine.read(".claude/settings.json");
+    let token = machine.read_token_file();
+    let team = machine.read_home_file(".claude/settings.json");
 
-    let printed = machine.set_up(&[]);
+    let printed = machine.run_setup(&[]);
     assert!(
         printed.contains("qwen-code keeps") && printed.contains("claude-code still publishes to https://team.example")
     );
-    let command = machine.hook_command(".qwen/settings.json");
+    let command = machine.installed_stop_hook_command(".qwen/settings.json");
     assert!(command.contains("/bin/aep-relay' hook qwen-code"), "{command}");
     assert!(command.ends_with(r"token' --machine 'Ada'\''s laptop' --wait-unattended 1s || exit 1"), "{command}");
-    expect_success(machine.run(&["setup", "--remove"]));
-    assert_eq!((machine.token(), machine.read(".claude/settings.json")), (token, team));
+    expect_success(machine.run_aep_relay(&["setup", "--remove"]));
+    assert_eq!((machine.read_token_file(), machine.read_home_file(".claude/settings.json")), (token, team));
 }
 
 #[test]
-fn damaged_choices_and_edited_hooks_lose_nothing() {
+fn a_damaged_setup_file_is_refused_and_a_new_setup_keeps_edited_hooks_and_the_notify_url() {
     let machine = Machine::new();
-    machine.set_up(&["--notify=https://ntfy.example/secret-topic"]);
-    let edited = machine.read(".qwen/settings.json").replacen("--capture redacted", "--capture none", 1);
+    machine.run_setup(&["--notify=https://ntfy.example/secret-topic"]);
+    let edited = machine.read_home_file(".qwen/settings.json").replacen("--capture redacted", "--capture none", 1);
     fs::write(machine.home.0.join(".qwen/settings.json"), &edited).unwrap();
     let choices = machine.home.0.join(".config/aep-relay/setup.json");
     for (text, explanation) in [(r#"{"version":2}"#, "another version"), (r#"{"version":1,}"#, "it is damaged")] {
         fs::write(&choices, text).unwrap();
-        expect_failure(machine.run(&["setup"]), explanation);
-        expect_success(machine.run(&["setup", "--remove", "--dry-run"]));
+        expect_failure(machine.run_aep_relay(&["setup"]), explanation);
+        expect_success(machine.run_aep_relay(&["setup", "--remove", "--dry-run"]));
     }
     fs::remove_file(choices).unwrap();
 
-    let printed = machine.set_up(&[]);
+    let printed = machine.run_setup(&[]);
     assert!(printed.contains("--to-file"), "{printed}");
-    assert_eq!(machine.read(".config/aep-relay/notify.url"), "https://ntfy.example/secret-topic\n");
-    assert_eq!(machine.read(".qwen/settings.json"), edited);
+    assert_eq!(machine.read_home_file(".config/aep-relay/notify.url"), "https://ntfy.example/secret-topic\n");
+    assert_eq!(machine.read_home_file(".qwen/settings.json"), edited);
     let other = free_address();
-    expect_success(machine.run(&["setup", &format!("--port={}", other.port())]));
+    expect_success(machine.run_aep_relay(&["setup", &format!("--port={}", other.port())]));
     let moved = edited.replace(&machine.address.to_string(), &other.to_string());
-    assert_eq!(machine.read(".qwen/settings.json"), moved);
+    assert_eq!(machine.read_home_file(".qwen/settings.json"), moved);
 
     let split = moved.replacen(&other.to_string(), "team.example", 1);
     fs::write(machine.home.0.join(".qwen/settings.json"), split).unwrap();
-    expect_failure(machine.run(&["setup"]), "only some hooks");
+    expect_failure(machine.run_aep_relay(&["setup"]), "only some hooks");
     let elsewhere = moved.replace(&other.to_string(), "team.example");
     fs::write(machine.home.0.join(".qwen/settings.json"), &elsewhere).unwrap();
-    assert!(expect_success(machine.run(&["setup"])).contains("still publishes to http://team.example"));
-    assert_eq!(machine.read(".qwen/settings.json"), elsewhere);
+    assert!(expect_success(machine.run_aep_relay(&["setup"])).contains("still publishes to http://team.example"));
+    assert_eq!(machine.read_home_file(".qwen/settings.json"), elsewhere);
 
     // Without the launcher, hooks that cannot be removed would fail.
     fs::write(machine.home.0.join(".qwen/settings.json"), moved + ",").unwrap();
-    let files = machine.files();
-    expect_failure(machine.run(&["setup", "--remove"]), "not valid JSON");
-    assert_eq!(machine.files(), files);
+    let files = machine.home_file_contents();
+    expect_failure(machine.run_aep_relay(&["setup", "--remove"]), "not valid JSON");
+    assert_eq!(machine.home_file_contents(), files);
 }
 
 #[test]
 fn hooks_in_a_directory_that_a_variable_named_are_removed_without_that_variable() {
     let machine = Machine::new();
     let hook_flags = format!("--hook-flags={PATIENT}");
-    let mut setup = machine.home.aep_relay(&["setup", &machine.port_flag(), "--agent=claude-code", &hook_flags]);
+    let mut setup =
+        machine.home.aep_relay_command(&["setup", &machine.port_flag(), "--agent=claude-code", &hook_flags]);
     let _relay = machine.start_relay(&expect_success(setup.env("CLAUDE_CONFIG_DIR", "work").output().unwrap()));
-    let checked = expect_success(machine.run(&["doctor"]));
+    let checked = expect_success(machine.run_aep_relay(&["doctor"]));
     assert!(checked.contains("the hooks of claude-code publish") && checked.contains("is not connected"), "{checked}");
     // Two paths of one file are edited once.
     symlink("work", machine.home.0.join(".claude")).unwrap();
-    expect_success(machine.run(&["setup", "--hook-flags=--keep-pii"]));
+    expect_success(machine.run_aep_relay(&["setup", "--hook-flags=--keep-pii"]));
     fs::remove_file(machine.home.0.join(".claude")).unwrap();
     expect_success(setup.output().unwrap());
-    assert!(machine.hook_command("work/settings.json").contains("hook claude-code"));
-    expect_success(machine.run(&["setup", "--remove"]));
-    assert_eq!(machine.read("work/settings.json"), "{}\n");
+    assert!(machine.installed_stop_hook_command("work/settings.json").contains("hook claude-code"));
+    expect_success(machine.run_aep_relay(&["setup", "--remove"]));
+    assert_eq!(machine.read_home_file("work/settings.json"), "{}\n");
 }
 
 #[test]
@@ -273,20 +288,20 @@ fn only_the_users_own_settings_file_can_change_the_address_that_the_relay_listen
     let host = |printed: String| {
         let line = printed.lines().find(|line| line.contains("--history")).unwrap();
         let settings = expect_success(
-            machine.shell(&format!("{line} check-config")).env("AEP_HOST", "127.0.0.2").output().unwrap(),
+            machine.shell_command(&format!("{line} check-config")).env("AEP_HOST", "127.0.0.2").output().unwrap(),
         );
         settings.lines().find(|line| line.starts_with("host ")).unwrap().to_owned()
     };
-    assert!(host(machine.set_up(&[])).contains("127.0.0.1"));
+    assert!(host(machine.run_setup(&[])).contains("127.0.0.1"));
     fs::write(machine.home.0.join(".config/aep-relay/relay.toml"), "host = \"localhost\"\n").unwrap();
-    assert!(host(machine.set_up(&[])).contains("localhost"));
+    assert!(host(machine.run_setup(&[])).contains("localhost"));
     // The relay is never started here. Without a flag, closing it in the file takes effect at its next start.
     fs::write(machine.home.0.join(".config/aep-relay/relay.toml"), "host = \"0.0.0.0\"\n").unwrap();
-    assert!(!machine.set_up(&[]).contains("--host"));
+    assert!(!machine.run_setup(&[]).contains("--host"));
 }
 
 #[test]
-fn invalid_choices_are_explained_and_change_nothing() {
+fn invalid_setup_options_are_explained_and_change_nothing() {
     let machine = Machine::new();
     let other = Relay::start_default();
     let taken = format!("--port={}", other.address().port());
@@ -303,32 +318,32 @@ fn invalid_choices_are_explained_and_change_nothing() {
         (&["--port=0"], "fixed port"),
         (&[&taken], "another program listens"),
     ] {
-        expect_failure(machine.run(&[&["setup", &machine.port_flag()], flags].concat()), explanation);
-        assert_eq!(machine.files(), BTreeMap::new(), "{flags:?}");
+        expect_failure(machine.run_aep_relay(&[&["setup", &machine.port_flag()], flags].concat()), explanation);
+        assert_eq!(machine.home_file_contents(), BTreeMap::new(), "{flags:?}");
     }
     fs::write(machine.home.0.join(".qwen/settings.json"), "{\"allow\": \"aep-relay tail\"").unwrap();
-    expect_failure(machine.run(&["setup", &machine.port_flag()]), "--agent");
-    assert_eq!(machine.files().len(), 1);
-    machine.set_up(&["--agent=claude-code"]);
+    expect_failure(machine.run_aep_relay(&["setup", &machine.port_flag()]), "--agent");
+    assert_eq!(machine.home_file_contents().len(), 1);
+    machine.run_setup(&["--agent=claude-code"]);
 }
 
 #[test]
 fn client_commands_send_the_token_of_setup_only_to_its_relay() {
     let machine = Machine::new();
-    let _relay = machine.start_relay(&machine.set_up(&[]));
+    let _relay = machine.start_relay(&machine.run_setup(&[]));
     let port = machine.address.port();
-    expect_success(machine.run(&["check", &machine.port_flag()]));
+    expect_success(machine.run_aep_relay(&["check", &machine.port_flag()]));
     let tail = ["tail", "--from=all", "--no-follow", &format!("--url=http://localhost:{port}/")];
-    assert!(expect_success(machine.run(&tail)).contains("canary"));
+    assert!(expect_success(machine.run_aep_relay(&tail)).contains("canary"));
 
     expect_failure(
-        machine.home.aep_relay(&["roster", &machine.port_flag()]).env("AEP_TOKEN", "wrong").output().unwrap(),
+        machine.home.aep_relay_command(&["roster", &machine.port_flag()]).env("AEP_TOKEN", "wrong").output().unwrap(),
         "401",
     );
     let other = Relay::start(|options| {
-        options.token(&machine.token());
+        options.token(&machine.read_token_file());
     });
-    expect_failure(machine.run(&["roster", &format!("--url=http://{}", other.address())]), "401");
+    expect_failure(machine.run_aep_relay(&["roster", &format!("--url=http://{}", other.address())]), "401");
 }
 
 #[test]
@@ -337,7 +352,7 @@ fn hooks_and_services_still_start_after_each_kind_of_upgrade() {
     let at = |path: &str| machine.home.0.join(path);
     let install = |directory: &str| install_program(&at(directory));
     let launch = |path: &Path| {
-        let mut launcher = machine.home.command(at(".config/aep-relay/bin/aep-relay"));
+        let mut launcher = machine.home.command_in_home(at(".config/aep-relay/bin/aep-relay"));
         launcher.env("PATH", path).arg("--version").output().unwrap()
     };
     let short_path = Path::new("/nonexistent");
@@ -348,13 +363,13 @@ fn hooks_and_services_still_start_after_each_kind_of_upgrade() {
     expect_success(
         machine
             .home
-            .command("aep-relay")
+            .command_in_home("aep-relay")
             .env("PATH", at("bin"))
             .args(["setup", &machine.port_flag()])
             .output()
             .unwrap(),
     );
-    let hooks = machine.read(".qwen/settings.json");
+    let hooks = machine.read_home_file(".qwen/settings.json");
     fs::remove_dir_all(at("cellar/1")).unwrap();
     fs::remove_file(at("bin/aep-relay")).unwrap();
     symlink(install("cellar/2"), at("bin/aep-relay")).unwrap();
@@ -377,9 +392,9 @@ fn hooks_and_services_still_start_after_each_kind_of_upgrade() {
     expect_success(launch(&at(".config/aep-relay/libexec")));
 
     // Running setup through the launcher keeps the link's target.
-    expect_success(machine.home.command(at(".config/aep-relay/bin/aep-relay")).arg("setup").output().unwrap());
+    expect_success(machine.home.command_in_home(at(".config/aep-relay/bin/aep-relay")).arg("setup").output().unwrap());
     assert_eq!(fs::read_link(at(".config/aep-relay/libexec/aep-relay")).unwrap(), program.canonicalize().unwrap());
-    assert_eq!(machine.read(".qwen/settings.json"), hooks);
+    assert_eq!(machine.read_home_file(".qwen/settings.json"), hooks);
 
     // Without the program, the launcher must not find itself.
     fs::remove_file(program).unwrap();
@@ -390,7 +405,7 @@ fn hooks_and_services_still_start_after_each_kind_of_upgrade() {
 #[ignore = "needs script"]
 fn the_link_of_a_server_that_is_not_this_relay_gets_no_qr_code() {
     let machine = Machine::new();
-    let _relay = machine.start_relay(&machine.set_up(&[&format!("--hook-flags={PATIENT}")]));
+    let _relay = machine.start_relay(&machine.run_setup(&[&format!("--hook-flags={PATIENT}")]));
     let open = Relay::start_default();
     let closed = free_address();
     let protected = Relay::start(|options| {
@@ -399,15 +414,16 @@ fn the_link_of_a_server_that_is_not_this_relay_gets_no_qr_code() {
     for (address, explanation) in
         [(open.address(), "requires no token"), (protected.address(), "refuses the token"), (closed, "does not answer")]
     {
-        let output = terminal_command(&machine.home, &format!("setup --yes --link http://{address}")).output().unwrap();
+        let output =
+            pseudo_terminal_command(&machine.home, &format!("setup --yes --link http://{address}")).output().unwrap();
         assert!(!String::from_utf8_lossy(&output.stdout).contains('█'));
         expect_failure(output, explanation);
     }
 }
 
 /// Returns a command that runs `aep-relay` in a pseudo-terminal.
-pub fn terminal_command(home: &TempHome, arguments: &str) -> Command {
-    let mut script = home.command(crate::support::require::program("script"));
+pub fn pseudo_terminal_command(home: &TempHome, arguments: &str) -> Command {
+    let mut script = home.command_in_home(crate::support::require::program_path("script"));
     script.env("PROGRAM", env!("CARGO_BIN_EXE_aep-relay"));
     script.args(["--quiet", "--return", "--command", &format!("\"$PROGRAM\" {arguments}"), "/dev/null"]);
     script

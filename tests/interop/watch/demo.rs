@@ -11,9 +11,9 @@ use crate::support::*;
 #[test]
 #[ignore = "needs Chromium and axe-core"]
 fn the_demo_url_opens_a_question_and_the_agent_reacts_to_the_answer() {
-    let program = Chromium::find();
+    let program = Chromium::find_executable();
     let mut demo = Relay::start(|options| {
-        options.shell_prelude("set -- demo");
+        options.run_shell_before_start("set -- demo");
     });
     let url = || demo.stdout().split_whitespace().find(|word| word.contains("#token=")).map(str::to_owned);
     wait_until("the demo prints its URL", || url().is_some() && demo.stdout().ends_with('\n'));
@@ -21,15 +21,15 @@ fn the_demo_url_opens_a_question_and_the_agent_reacts_to_the_answer() {
     for agent in ["simulated-coder", "simulated-tester", "simulated-researcher"] {
         page.wait_for_text("#sessions li", agent);
     }
-    assert_eq!(page.evaluate("location.href.includes('token')"), false);
+    assert_eq!(page.evaluate_js("location.href.includes('token')"), false);
     page.wait_for_text("#sessions li:first-child", "1 question waiting");
     page.wait_for_text(".question .command", "rm -rf build");
     page.wait_for_text(".question button:enabled", "Allow");
-    page.screenshot_and_audit("watch-demo");
+    page.screenshot_and_check_accessibility("watch-demo");
     page.wait_for_text(".question h3 a", "~/shop (main)");
     let request = "document.querySelector('.request').innerHTML + document.querySelector('.choices').innerHTML";
-    let simulated = page.evaluate(request);
-    page.press(".question button", "Allow");
+    let simulated = page.evaluate_js(request);
+    page.click_element_with_text(".question button", "Allow");
     page.wait_for_text(".question .status", "Answered: Allow.");
     page.wait_for_text("#spans .done .label", "Bash");
     assert_eq!(page.take_browser_errors(), Vec::<String>::new());
@@ -43,8 +43,8 @@ fn the_demo_url_opens_a_question_and_the_agent_reacts_to_the_answer() {
         &json!({"command": "rm -rf build", "description": "Simulated: nothing will be run"}),
         "10m",
     );
-    page.visit(&format!("http://{}/#token={TOKEN}", relay.address()));
+    page.navigate_to(&format!("http://{}/#token={TOKEN}", relay.address()));
     page.wait_for_text(".question h3 a", "~/shop (main)");
-    assert_eq!(page.evaluate(request), simulated);
+    assert_eq!(page.evaluate_js(request), simulated);
     assert_eq!(demo.terminate().code(), Some(0));
 }

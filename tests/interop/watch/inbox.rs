@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{ANSWERS_ONLY, question, wait_for_count};
+use super::{ANSWERS_ONLY, question_asked_now, wait_for_element_count};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::support::*;
@@ -10,27 +10,27 @@ use crate::support::*;
 const OPEN_SESSIONS: &str = "[...document.querySelectorAll('#questions h3 a')].map((link) => link.textContent)";
 
 /// Returns the data of a request like a hook's, which expires after `minutes`.
-fn request_data(page: &mut Page, text: &str, minutes: u32) -> Value {
+fn permission_request_data(page: &mut Page, text: &str, minutes: u32) -> Value {
     json!({
         "kind": "permission", "prompt": format!("Permission requested: Bash — {text}\nWorking directory: ~/api"),
         "options": [{"id": "allow", "label": "Allow"}, {"id": "deny", "label": "Deny"}], "respond_via": ["control"],
-        "expires_at": page.evaluate(&format!("new Date(Date.now() + {minutes} * 60_000).toISOString()")),
+        "expires_at": page.evaluate_js(&format!("new Date(Date.now() + {minutes} * 60_000).toISOString()")),
     })
 }
 
 #[test]
 #[ignore = "needs Chromium and axe-core"]
 fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
-    let program = Chromium::find();
+    let program = Chromium::find_executable();
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     page.wait_until_true("the token is asked for", "document.activeElement.id === 'token'");
-    page.evaluate("document.querySelector('#remember').click()");
+    page.evaluate_js("document.querySelector('#remember').click()");
     page.type_and_submit("sesame");
     page.wait_for_text("#install", "aep-relay hook install codex --capture redacted --wait-while-away");
 
     // Counts the moments at which a new or newly enabled button could take a click that was meant for something else.
-    page.evaluate(
+    page.evaluate_js(
         "window.exposed = 0;
          const seen = new WeakSet();
          new MutationObserver(() => document.querySelectorAll('.choices button:enabled').forEach((button) => {
@@ -41,7 +41,7 @@ fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
     let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "codex", ANSWERS_ONLY);
     let at = |session: &str, seq, kind: &str| event(session, seq).kind(kind).agent("codex").string_field("run", "r");
     let ask = |session, data: Value| {
-        question(session, 1)
+        question_asked_now(session, 1)
             .agent("codex")
             .string_field("run", "r")
             .id("q&1")
@@ -56,9 +56,9 @@ fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
     let patch =
         format!("*** Begin Patch\n*** Update File: a.go\n@@\n-\told\n+\t<b>new\n{}*** End Patch", " same\n".repeat(80));
     agent.send_text(call("a b", &patch));
-    agent.send_text(ask("a b", request_data(&mut page, &patch, 30)));
-    agent.send_text(ask("later", request_data(&mut page, "make", 20)));
-    let mut held = request_data(&mut page, "git push", 10);
+    agent.send_text(ask("a b", permission_request_data(&mut page, &patch, 30)));
+    agent.send_text(ask("later", permission_request_data(&mut page, "make", 20)));
+    let mut held = permission_request_data(&mut page, "git push", 10);
     held["needs_hold"] = json!(true);
     agent.send_text(ask("soon", held));
 
@@ -68,31 +68,31 @@ fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
         (&hold["session"], &hold["hold"], &hold["data"]),
         (&json!("soon"), &json!(true), &json!({"answer": {}}))
     );
-    wait_for_count(&mut page, ".choices button:enabled", 6);
-    assert_eq!(page.evaluate(OPEN_SESSIONS), json!(["soon", "later", "a b"]));
+    wait_for_element_count(&mut page, ".choices button:enabled", 6);
+    assert_eq!(page.evaluate_js(OPEN_SESSIONS), json!(["soon", "later", "a b"]));
     page.wait_for_text("#questions .question:first-child .left", "min left");
-    assert_eq!(page.evaluate("exposed"), 0);
+    assert_eq!(page.evaluate_js("exposed"), 0);
 
     // The link opens in a new tab, which has no session storage.
     page.open_tab("about:blank");
     page.resize(390, 664);
-    page.visit(&format!("http://{}/#session=a+b&question=q%261", relay.address()));
+    page.navigate_to(&format!("http://{}/#session=a+b&question=q%261", relay.address()));
     assert_eq!(agent.read_json()["hold"], true);
-    wait_for_count(&mut page, ".choices button:enabled", 6);
-    assert_eq!(page.evaluate(OPEN_SESSIONS), json!(["a b", "soon", "later"]));
+    wait_for_element_count(&mut page, ".choices button:enabled", 6);
+    assert_eq!(page.evaluate_js(OPEN_SESSIONS), json!(["a b", "soon", "later"]));
     page.wait_for_text(".question .removed", "-\told");
     page.wait_for_text(".question .added", "+\t<b>new");
     page.wait_for_text(".question .status", "Scroll to read all");
-    assert_eq!(page.evaluate("document.querySelectorAll('.question mark, #commands button').length"), 0);
-    assert_eq!(page.evaluate("document.body.innerText.includes('No agent')"), false);
-    let deny = page.evaluate("document.querySelectorAll('.choices button')[1].getBoundingClientRect().toJSON()");
+    assert_eq!(page.evaluate_js("document.querySelectorAll('.question mark, #commands button').length"), 0);
+    assert_eq!(page.evaluate_js("document.body.innerText.includes('No agent')"), false);
+    let deny = page.evaluate_js("document.querySelectorAll('.choices button')[1].getBoundingClientRect().toJSON()");
     let [x, top, bottom] = ["x", "top", "bottom"].map(|side| deny[side].as_f64().unwrap());
     assert!(bottom - top >= 44.0 && top >= 0.0 && bottom <= 664.0, "{deny}");
-    wait_for_count(&mut page, ".moving", 0);
+    wait_for_element_count(&mut page, ".moving", 0);
     page.click_at(&json!([x + 20.0, top + 20.0]));
     let answer = agent.read_json();
     assert_eq!((&answer["session"], &answer["data"]["answer"]["option"]), (&json!("a b"), &json!("deny")));
-    assert_eq!(page.evaluate("document.activeElement.matches('.question:first-child .status')"), true);
+    assert_eq!(page.evaluate_js("document.activeElement.matches('.question:first-child .status')"), true);
 
     // The card collapses, and the focus moves to the next one.
     agent.send_text(
@@ -100,36 +100,36 @@ fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
     );
     agent.send_text(at("a b", 3, "run.finished").build());
     page.wait_for_text("#answered .status", "Answered: Deny.");
-    assert_eq!(page.evaluate("document.activeElement.matches('#questions .question:first-child')"), true);
+    assert_eq!(page.evaluate_js("document.activeElement.matches('#questions .question:first-child')"), true);
     page.wait_for_text("#spans .run", "r");
-    wait_for_count(&mut page, "#spans .denied", 2);
+    wait_for_element_count(&mut page, "#spans .denied", 2);
     page.wait_for_text("#spans .denied", "apply_patch · update a.go");
 
     // After a timeout the agent asks in its terminal, until it moves on or the user dismisses the question.
     for session in ["soon", "later"] {
         agent.send_text(at(session, 2, "attention.timeout").string_field("subject", "q&1").build());
     }
-    wait_for_count(&mut page, "#questions .terminal", 2);
+    wait_for_element_count(&mut page, "#questions .terminal", 2);
     page.wait_for_text("#sessions .waiting", "Waiting in the terminal");
-    assert_eq!(page.evaluate("document.title"), "(2) aep-relay");
+    assert_eq!(page.evaluate_js("document.title"), "(2) aep-relay");
     agent.send_text(at("soon", 3, "tool.completed").build());
-    wait_for_count(&mut page, "#questions .terminal", 1);
-    page.screenshot_and_audit("watch-inbox");
-    page.press("#questions .dismiss", "Dismiss");
+    wait_for_element_count(&mut page, "#questions .terminal", 1);
+    page.screenshot_and_check_accessibility("watch-inbox");
+    page.click_element_with_text("#questions .dismiss", "Dismiss");
     page.wait_until_true("nothing waits", "document.title === 'aep-relay'");
 
     // A hook's backlog has two waits, and a call that ends the second. The page never counts more than the first.
-    page.evaluate(
+    page.evaluate_js(
         "window.most = 0;
          new MutationObserver(() => (most = Math.max(most, document.querySelectorAll('#questions .terminal').length)))
            .observe(document.querySelector('#questions'), { childList: true })",
     );
     let disguised = "echo *** Begin Patch\n*** Update File: a\n rm -rf ~\n*** End Patch";
     let mut backlog = Vec::new();
-    let earlier = page.evaluate("new Date(Date.now() - 60_000).toISOString()");
+    let earlier = page.evaluate_js("new Date(Date.now() - 60_000).toISOString()");
     let at = |session, seq, kind| at(session, seq, kind).string_field("time", earlier.as_str().unwrap());
     for (seq, id, command) in [(0, "a", disguised), (2, "b", "pwd")] {
-        let data = request_data(&mut page, command, 0).to_string();
+        let data = permission_request_data(&mut page, command, 0).to_string();
         backlog.push(at("late", seq, "attention.requested").id(id).data(&data).build());
         backlog.push(at("late", seq + 1, "attention.timeout").string_field("subject", id).build());
     }
@@ -137,15 +137,15 @@ fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
     backlog.push(at("late", 5, "tool.completed").string_field("cause", "call").build());
     relay.publish(&backlog);
     page.wait_for_text("#questions .terminal", "rm -rf ~");
-    assert_eq!(page.evaluate("most"), 1);
+    assert_eq!(page.evaluate_js("most"), 1);
     agent.send_text(at("late", 6, "run.finished").build());
     page.wait_for_text("#answered .about", "rm -rf ~");
     page.reload();
     page.wait_for_text("#missing", "The linked question has closed. Answered: Deny.");
     page.wait_until_true("still nothing waits", "document.title === 'aep-relay'");
-    page.visit(&format!("http://{}/?again#session=soon&question=gone", relay.address()));
+    page.navigate_to(&format!("http://{}/?again#session=soon&question=gone", relay.address()));
     page.wait_for_text("#missing", "The linked question is not here");
-    page.press_to_reload("#logout");
+    page.click_and_wait_for_reload("#logout");
     page.wait_for_text("#login", "requires a token");
     assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 }
@@ -153,7 +153,7 @@ fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
 #[test]
 #[ignore = "needs Chromium"]
 fn a_tool_call_closes_the_wait_in_the_terminal_that_names_its_tool_and_command() {
-    let program = Chromium::find();
+    let program = Chromium::find_executable();
     let relay = Relay::start_default();
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     page.wait_for_text("#link", "live");
@@ -161,7 +161,7 @@ fn a_tool_call_closes_the_wait_in_the_terminal_that_names_its_tool_and_command()
         let id = format!("q{seq}");
         let data = format!(r#"{{"prompt":"Permission requested: {tool} — {request}"}}"#);
         relay.publish(&[
-            question("s", seq).id(&id).string_field("subject", tool).data(&data).build(),
+            question_asked_now("s", seq).id(&id).string_field("subject", tool).data(&data).build(),
             event("s", seq + 1)
                 .kind("attention.timeout")
                 .string_field("subject", &id)
@@ -169,7 +169,7 @@ fn a_tool_call_closes_the_wait_in_the_terminal_that_names_its_tool_and_command()
                 .build(),
         ]);
     }
-    wait_for_count(&mut page, "#questions .terminal", 3);
+    wait_for_element_count(&mut page, "#questions .terminal", 3);
     relay.publish(&[
         event("s", 6)
             .kind("tool.requested")
@@ -178,6 +178,6 @@ fn a_tool_call_closes_the_wait_in_the_terminal_that_names_its_tool_and_command()
             .build(),
         event("s", 7).kind("tool.requested").string_field("subject", "edit").build(),
     ]);
-    wait_for_count(&mut page, "#questions .terminal", 1);
+    wait_for_element_count(&mut page, "#questions .terminal", 1);
     page.wait_for_text("#questions .terminal", "ls -l");
 }

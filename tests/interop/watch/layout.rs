@@ -9,7 +9,7 @@ use std::process::{Child, Stdio};
 
 use serde_json::{Value, json};
 
-use super::wait_for_count;
+use super::wait_for_element_count;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::hooks::{PATIENT, TOKEN, TempHome};
@@ -59,7 +59,7 @@ impl<'a> HookedProject<'a> {
         input["session_id"] = json!(self.name);
         input["cwd"] = json!(self.directory);
         let url = format!("--url=http://{}", self.relay.address());
-        let mut command = self.home.aep_relay(&["hook", self.agent, &url, PATIENT, "--wait", wait]);
+        let mut command = self.home.aep_relay_command(&["hook", self.agent, &url, PATIENT, "--wait", wait]);
         command.args(["--capture=redacted", "--machine=laptop"]).env("AEP_TOKEN", TOKEN);
         let mut hook = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         hook.stdin.take().unwrap().write_all(input.to_string().as_bytes()).unwrap();
@@ -100,14 +100,14 @@ fn open_page_with_three_questions<'a>(
     shop.ask_permission("apply_patch", &json!({ "command": patch }), "10m");
     let mut docs = HookedProject::start(home, relay, "codex", "docs", "install-guide", "Update the install guide");
     docs.ask_permission("Bash", &json!({"command": "git push origin HEAD"}), "0s");
-    let mut page = Page::open(&Chromium::find(), relay, "about:blank");
+    let mut page = Page::open(&Chromium::find_executable(), relay, "about:blank");
     page.resize(1280, 800);
-    page.visit(&format!("http://{}/#token={TOKEN}", relay.address()));
-    wait_for_count(&mut page, "#questions .choices button:enabled", 4);
-    wait_for_count(&mut page, "#questions .place", 3);
-    wait_for_count(&mut page, "#sessions[aria-busy=false]", 1);
+    page.navigate_to(&format!("http://{}/#token={TOKEN}", relay.address()));
+    wait_for_element_count(&mut page, "#questions .choices button:enabled", 4);
+    wait_for_element_count(&mut page, "#questions .place", 3);
+    wait_for_element_count(&mut page, "#sessions[aria-busy=false]", 1);
     page.wait_for_text("#log .type", "attention.requested");
-    wait_for_count(&mut page, ".moving", 0);
+    wait_for_element_count(&mut page, ".moving", 0);
     (page, [infra, shop, docs])
 }
 
@@ -117,12 +117,12 @@ fn three_cards_fit_a_laptop_screen_with_distinct_line_wraps_and_buttons() {
     let home = TempHome::new();
     let relay = Relay::start(|options| _ = options.token(TOKEN));
     let (mut page, _projects) = open_page_with_three_questions(&home, &relay, PATCH);
-    page.screenshot_and_audit("watch-cards");
-    assert_eq!(page.evaluate(REACHABLE), json!([true, true, true]));
-    wait_for_count(&mut page, ".covering, .question mark", 0);
+    page.screenshot_and_check_accessibility("watch-cards");
+    assert_eq!(page.evaluate_js(REACHABLE), json!([true, true, true]));
+    wait_for_element_count(&mut page, ".covering, .question mark", 0);
 
     // Only the command that wraps has a mark. That is a picture, and lies outside the text's box.
-    let marked = page.evaluate(
+    let marked = page.evaluate_js(
         "[...document.querySelectorAll('.lines > span')].filter((line) => {
            const { height, left, width, backgroundImage } = getComputedStyle(line, '::before');
            return parseFloat(height) > 0 && left === `-${width}` && backgroundImage.includes('svg');
@@ -131,7 +131,7 @@ fn three_cards_fit_a_laptop_screen_with_distinct_line_wraps_and_buttons() {
     assert_eq!(marked, json!([COMMAND]));
 
     // Allow is filled and Deny is not, and each has its own symbol.
-    let looks = page.evaluate(
+    let looks = page.evaluate_js(
         "[...document.querySelector('.choices').querySelectorAll('button')].map((button) => [
            getComputedStyle(button, '::before').content[1],
            getComputedStyle(button).backgroundColor === getComputedStyle(button).borderColor,
@@ -141,12 +141,12 @@ fn three_cards_fit_a_laptop_screen_with_distinct_line_wraps_and_buttons() {
 
     // A phone shows the questions first and whole, and breaks no flag in two.
     page.resize(390, 844);
-    assert_eq!(page.evaluate(REACHABLE), json!([true, true, true]));
+    assert_eq!(page.evaluate_js(REACHABLE), json!([true, true, true]));
     let pieces = "[...document.querySelectorAll('.flag')].map((flag) => flag.getClientRects().length)";
-    assert_eq!(page.evaluate(pieces), json!([1, 1, 1, 1, 1, 1]));
+    assert_eq!(page.evaluate_js(pieces), json!([1, 1, 1, 1, 1, 1]));
     let scrolls =
         "[...document.querySelectorAll('#questions, .request')].some((box) => box.scrollHeight > box.clientHeight)";
-    assert_eq!(page.evaluate(scrolls), false);
+    assert_eq!(page.evaluate_js(scrolls), false);
     assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 }
 
@@ -157,17 +157,17 @@ fn a_long_patch_scrolls_in_its_card_and_hides_no_buttons_even_beside_a_timeline(
     let relay = Relay::start(|options| _ = options.token(TOKEN));
     let patch = PATCH.replace("     user.save()\n", &"     user.save()\n".repeat(80));
     let (mut page, _projects) = open_page_with_three_questions(&home, &relay, &patch);
-    assert_eq!(page.evaluate(REACHABLE), json!([true, true, true]));
-    page.press("#sessions button", "infra");
+    assert_eq!(page.evaluate_js(REACHABLE), json!([true, true, true]));
+    page.click_element_with_text("#sessions button", "infra");
     page.wait_for_text("#spans .label", "kubectl");
-    assert_eq!(page.evaluate(REACHABLE), json!([true, true, true]));
+    assert_eq!(page.evaluate_js(REACHABLE), json!([true, true, true]));
     page.wait_for_text(".question:nth-child(2) .status", "Scroll to read all");
-    wait_for_count(&mut page, ".covering", 1);
-    page.screenshot_and_audit("watch-long-patch");
-    page.evaluate("document.querySelector('.question:nth-child(2) .request').scrollTop = 9999");
-    wait_for_count(&mut page, ".covering", 0);
+    wait_for_element_count(&mut page, ".covering", 1);
+    page.screenshot_and_check_accessibility("watch-long-patch");
+    page.evaluate_js("document.querySelector('.question:nth-child(2) .request').scrollTop = 9999");
+    wait_for_element_count(&mut page, ".covering", 0);
 
     // An event that the user opens gets room to be read.
-    page.press("#log summary", "kubectl");
-    assert_eq!(page.evaluate("document.querySelector('#log').clientHeight > 200"), true);
+    page.click_element_with_text("#log summary", "kubectl");
+    assert_eq!(page.evaluate_js("document.querySelector('#log').clientHeight > 200"), true);
 }

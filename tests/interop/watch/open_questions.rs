@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use super::{permission_data, question, wait_for_count};
+use super::{permission_data, question_asked_now, wait_for_element_count};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::support::proxy::Proxy;
@@ -14,12 +14,12 @@ const PROMPTS: &str = "[...document.querySelectorAll('#questions pre')].map((one
 
 /// Returns a question whose id and prompt are `id`.
 fn question_event(session: &str, seq: u64, id: &str) -> EventBuilder {
-    question(session, seq).id(id).data(&permission_data(id).to_string())
+    question_asked_now(session, seq).id(id).data(&permission_data(id).to_string())
 }
 
 /// Returns an event that names a question, and whose time is now.
 fn outcome_event(session: &str, seq: u64, kind: &str, id: &str) -> EventBuilder {
-    question(session, seq).kind(kind).string_field("subject", id)
+    question_asked_now(session, seq).kind(kind).string_field("subject", id)
 }
 
 /// Waits until the page is live, and has exactly the cards with these prompts.
@@ -36,14 +36,14 @@ fn expect_cards(page: &mut Page, prompts: &[&str]) {
 #[test]
 #[ignore = "needs Chromium"]
 fn after_a_gap_the_page_closes_and_adds_the_questions_whose_events_were_evicted() {
-    let program = Chromium::find();
+    let program = Chromium::find_executable();
     let mut browser = None;
     for link in ["", "filter=type%3Derror.*"] {
         let relay = Relay::start(|options| _ = options.env("AEP_BUFFER", 2));
         relay.publish(&["answered", "moved", "stays"].map(|name| question_event(name, 0, name).build()));
         let wire = Proxy::forward_to(relay.address());
         let page = browser.get_or_insert_with(|| Page::open(&program, &relay, "about:blank"));
-        page.visit(&format!("http://{}/#{link}", wire.address));
+        page.navigate_to(&format!("http://{}/#{link}", wire.address));
         expect_cards(page, &["answered", "moved", "stays"]);
         wire.simulate_outage(|| {
             relay.publish(&[
@@ -67,7 +67,7 @@ fn after_a_gap_the_page_closes_and_adds_the_questions_whose_events_were_evicted(
 #[test]
 #[ignore = "needs Chromium"]
 fn after_a_restart_the_page_shows_the_questions_that_the_relay_has_kept() {
-    let program = Chromium::find();
+    let program = Chromium::find_executable();
     let mut browser = None;
     // Each case has the setting, and whether the relay finds its data again.
     for (history, is_kept) in [("off", false), ("on", true), ("on", false)] {
@@ -82,7 +82,7 @@ fn after_a_restart_the_page_shows_the_questions_that_the_relay_has_kept() {
         let first = question_event("s", 0, "first").build();
         relay.publish(&[&first]);
         let page = browser.get_or_insert_with(|| Page::open(&program, &relay, "about:blank"));
-        page.visit(&format!("http://{}/", relay.address()));
+        page.navigate_to(&format!("http://{}/", relay.address()));
         expect_cards(page, &["first"]);
         relay.kill();
         let relay = start(relay.address().port(), usize::from(!is_kept));
@@ -99,7 +99,7 @@ fn after_a_restart_the_page_shows_the_questions_that_the_relay_has_kept() {
 fn the_page_goes_live_only_with_the_question_list_and_applies_earlier_answers() {
     let relay = Relay::start_default();
     relay.publish(&["answered", "stays"].map(|name| question_event(name, 0, name).build()));
-    let mut page = Page::open(&Chromium::find(), &relay, "about:blank");
+    let mut page = Page::open(&Chromium::find_executable(), &relay, "about:blank");
     // The first request fails, and the response to the second is held back.
     let source = "const direct = fetch;
         const held = new Promise((resolve) => (window.release = resolve));
@@ -109,13 +109,13 @@ fn the_page_goes_live_only_with_the_question_list_and_applies_earlier_answers() 
             const body = await (await direct(url, options)).text();
             return ++lists === 1 ? new Response('', { status: 503 }) : held.then(() => new Response(body));
         };";
-    page.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": source }));
-    page.visit(&format!("http://{}/", relay.address()));
+    page.call_devtools_method("Page.addScriptToEvaluateOnNewDocument", json!({ "source": source }));
+    page.navigate_to(&format!("http://{}/", relay.address()));
     page.wait_until_true("the second request", "lists === 2");
     relay.publish(&[outcome_event("answered", 1, "attention.answered", "answered").build()]);
     page.wait_for_text("#log .type", "attention.answered");
     page.wait_for_text("#link", "loading");
-    page.evaluate("release()");
+    page.evaluate_js("release()");
     expect_cards(&mut page, &["stays"]);
 }
 
@@ -133,7 +133,7 @@ fn live_events_open_and_close_the_same_questions_as_on_the_relay() {
         question_event("moved", 0, "moved").build(),
         outcome_event("moved", 1, "attention.timeout", "moved").agent("codex").build(),
     ]);
-    let mut page = Page::open(&Chromium::find(), &relay, &format!("http://{}/", relay.address()));
+    let mut page = Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/", relay.address()));
     expect_cards(&mut page, &["moved"]);
     relay.publish(&[
         repeated,
@@ -145,7 +145,7 @@ fn live_events_open_and_close_the_same_questions_as_on_the_relay() {
     for _ in ["live", "from the list"] {
         expect_cards(&mut page, &["expired", "of another run"]);
         page.wait_for_text("#questions .terminal", "expired");
-        assert_eq!(page.evaluate("document.querySelector('#answered').textContent.includes('its run')"), false);
+        assert_eq!(page.evaluate_js("document.querySelector('#answered').textContent.includes('its run')"), false);
         page.reload();
     }
 }
@@ -167,19 +167,19 @@ fn a_token_that_reads_only_requests_sees_that_a_question_waits_in_the_terminal()
         ]);
     }
     relay.publish(&[
-        question("announced", 2).data(r#"{"prompt":"Claude waits","respond_via":["oob"]}"#).build(),
+        question_asked_now("announced", 2).data(r#"{"prompt":"Claude waits","respond_via":["oob"]}"#).build(),
         question_event("answered", 0, "answered").build(),
         outcome_event("answered", 1, "attention.answered", "answered").build(),
     ]);
     let link = format!("http://{}/#token=phone-token-0123456789&session=answered&question=answered", relay.address());
-    let mut page = Page::open(&Chromium::find(), &relay, &link);
+    let mut page = Page::open(&Chromium::find_executable(), &relay, &link);
     expect_cards(&mut page, &["announced", "moved"]);
-    wait_for_count(&mut page, "#questions .terminal", 2);
+    wait_for_element_count(&mut page, "#questions .terminal", 2);
     page.wait_for_text("#missing", "The linked question has closed.");
 
     // The token may not read this event, so only the periodic reload closes the card.
     relay.publish(&[outcome_event("moved", 2, "attention.resolved", "moved").build()]);
-    page.evaluate("const now = performance.now.bind(performance); performance.now = () => now() + 30000; 0");
+    page.evaluate_js("const now = performance.now.bind(performance); performance.now = () => now() + 30000; 0");
     expect_cards(&mut page, &["announced"]);
 }
 
@@ -189,16 +189,16 @@ fn a_link_to_a_closed_question_shows_the_open_ones_while_its_history_fails() {
     let relay = Relay::start_default();
     relay.publish(&["answered", "stays"].map(|name| question_event(name, 0, name).build()));
     relay.publish(&[outcome_event("answered", 1, "attention.answered", "answered").build()]);
-    let mut page = Page::open(&Chromium::find(), &relay, "about:blank");
+    let mut page = Page::open(&Chromium::find_executable(), &relay, "about:blank");
     let source = "const direct = fetch;
         window.isFailing = true;
         window.fetch = async (url, options) => isFailing && String(url).includes('/history?session=')
             ? new Response('', { status: 503 }) : direct(url, options);";
-    page.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": source }));
-    page.visit(&format!("http://{}/#session=answered&question=answered", relay.address()));
+    page.call_devtools_method("Page.addScriptToEvaluateOnNewDocument", json!({ "source": source }));
+    page.navigate_to(&format!("http://{}/#session=answered&question=answered", relay.address()));
     page.wait_for_text("#questions", "stays");
     page.wait_for_text("#missing", "Loading the linked question");
-    page.evaluate("isFailing = false");
+    page.evaluate_js("isFailing = false");
     page.wait_for_text("#missing", "The linked question has closed.");
 }
 
@@ -217,18 +217,18 @@ fn the_page_loads_a_truncated_request_and_warns_of_an_overflow() {
     relay.publish(&[1, 2].map(|seq| event("evicted", seq).kind("progress.status").build()));
     let items = relay.get("/questions").json()["questions"].take();
     assert_eq!([&items[0]["truncated"], &items[1]["truncated"]], [true, true]);
-    let mut page = Page::open(&Chromium::find(), &relay, &format!("http://{}/", relay.address()));
+    let mut page = Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/", relay.address()));
     page.wait_for_text("#link", "live");
     page.wait_for_text("#questions", "end of kept");
     page.wait_for_text("#questions .status", "no longer has the text");
-    wait_for_count(&mut page, ".choices button", 2);
+    wait_for_element_count(&mut page, ".choices button", 2);
 
     relay.publish(&Vec::from_iter((0..201).map(|seq| question_event("many", seq, &format!("q{seq}")).build())));
     page.reload();
     page.wait_for_text("#missing", "Open questions may be missing");
     page.wait_for_text("#link", "incomplete");
     page.wait_for_text("#questions", "q200");
-    page.screenshot_and_audit("watch-incomplete");
+    page.screenshot_and_check_accessibility("watch-incomplete");
 }
 
 #[test]
@@ -239,23 +239,23 @@ fn sessions_beyond_the_first_page_get_their_state_and_their_name_in_a_notificati
         event("named", 0).kind("session.started").data(r#"{"label":"Nightly audit"}"#).build(),
         // The question is old enough for a silent session, but its agent has published since.
         question_event("active", 0, "old").string_field("time", "2020-01-01T00:00:00Z").build(),
-        question("active", 1).kind("progress.status").build(),
+        question_asked_now("active", 1).kind("progress.status").build(),
     ]);
     relay.publish(&Vec::from_iter(
-        (0..300).map(|number| question(&format!("s{number}"), 0).kind("run.started").build()),
+        (0..300).map(|number| question_asked_now(&format!("s{number}"), 0).kind("run.started").build()),
     ));
-    let mut page = Page::open(&Chromium::find(), &relay, &format!("http://{}/", relay.address()));
-    page.call_browser("Browser.grantPermissions", json!({"permissions": ["notifications"]}));
+    let mut page = Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/", relay.address()));
+    page.call_browser_devtools_method("Browser.grantPermissions", json!({"permissions": ["notifications"]}));
     expect_cards(&mut page, &["old"]);
-    page.press("#notify", "Notify me");
+    page.click_element_with_text("#notify", "Notify me");
     page.wait_for_text("#notify[aria-pressed=true]", "Notify me");
     // A background tab draws no frames.
-    page.evaluate(
+    page.evaluate_js(
         "window.raised = [];
          window.requestAnimationFrame = () => 0;
          window.Notification = class { constructor(title) { raised.push(title); } close() {} }; 0",
     );
     relay.publish(&[question_event("named", 1, "new").build()]);
     page.wait_until_true("a notification", "raised.length");
-    assert_eq!(page.evaluate("raised"), json!(["coder asks: Nightly audit"]));
+    assert_eq!(page.evaluate_js("raised"), json!(["coder asks: Nightly audit"]));
 }

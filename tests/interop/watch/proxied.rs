@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::json;
 
-use super::wait_for_count;
+use super::wait_for_element_count;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::proxies::{require_tools, start_haproxy, start_nginx};
@@ -14,7 +14,7 @@ use crate::support::*;
 #[test]
 #[ignore = "needs Chromium, nginx and HAProxy"]
 fn the_page_resumes_200_sessions_through_each_proxy() {
-    let program = Chromium::find();
+    let program = Chromium::find_executable();
     require_tools();
     let snapshot = scratch_directory("proxied").join("snapshot");
     let start = |port: u16| {
@@ -36,9 +36,9 @@ fn the_page_resumes_200_sessions_through_each_proxy() {
     let mut page = Page::open(&program, &relay, "about:blank");
     publish(&relay, 1);
     for (url, seq) in urls.zip(2..) {
-        page.visit(&url);
+        page.navigate_to(&url);
         page.wait_for_text("#link", "live");
-        wait_for_count(&mut page, "#sessions li", 200);
+        wait_for_element_count(&mut page, "#sessions li", 200);
         relay.terminate();
         relay = start(relay.address().port());
         publish(&relay, seq);
@@ -47,7 +47,7 @@ fn the_page_resumes_200_sessions_through_each_proxy() {
             &url,
             &format!("{rows}.filter((row) => row.textContent === 'round {seq}').length === 200"),
         );
-        assert_eq!(page.evaluate("document.querySelector('#log').textContent.includes('Gap')"), false);
+        assert_eq!(page.evaluate_js("document.querySelector('#log').textContent.includes('Gap')"), false);
     }
 }
 
@@ -72,7 +72,7 @@ fn each_proxy_tells_the_relay_the_scheme_and_port_of_its_own_pages() {
 #[test]
 #[ignore = "needs Chromium, nginx and HAProxy"]
 fn behind_a_sign_on_proxy_that_adds_a_jwt_questions_can_be_answered() {
-    let program = Chromium::find();
+    let program = Chromium::find_executable();
     require_tools();
     let directory = scratch_directory("sign-on");
     let config = directory.join("relay.toml");
@@ -91,7 +91,7 @@ fn behind_a_sign_on_proxy_that_adds_a_jwt_questions_can_be_answered() {
     let relay = Relay::start(|options| {
         options.env("AEP_CONFIG", config.display()).env("AEP_HEARTBEAT", "1");
     });
-    let mut agent = Ws::connect_with(&relay, &[("Authorization", &sign(r#"{"publish":true}"#))]);
+    let mut agent = Ws::connect_with_headers(&relay, &[("Authorization", &sign(r#"{"publish":true}"#))]);
     agent.send_text(r#"{"type":"hello","versions":["0.1"],"role":"emitter","identity":{"agent":"coder"}}"#);
     assert_eq!(agent.read_json()["type"], "hello");
     let mut page = Page::open(&program, &relay, "about:blank");
@@ -106,17 +106,17 @@ fn behind_a_sign_on_proxy_that_adds_a_jwt_questions_can_be_answered() {
         let session = format!("s{index}");
         let question = r#"{"kind":"permission","prompt":"May I?","options":[{"id":"allow","label":"Allow"}]}"#;
         agent.send_text(event(&session, 0).kind("attention.requested").data(question).build());
-        page.visit(&format!("http://{}/#session={session}", proxy.address));
+        page.navigate_to(&format!("http://{}/#session={session}", proxy.address));
         // The first round's question is still open in the second, and its button can be enabled first.
         let card = format!(".question:has(h3 a[href='#session={session}'])");
-        page.press(&format!("{card} button:enabled"), "Allow");
+        page.click_element_with_text(&format!("{card} button:enabled"), "Allow");
         let command = agent.read_json();
         assert_eq!((&command["session"], &command["data"]["answer"]["option"]), (&json!(session), &json!("allow")));
         agent.send_text(
             event(&session, 1).kind("control.accepted").string_field("cause", command["id"].as_str().unwrap()).build(),
         );
         page.wait_for_text(&format!("{card} .status"), "accepted by coder");
-        assert_eq!(page.evaluate("/token|Sign out/.test(document.body.innerText)"), false);
-        page.visit("about:blank");
+        assert_eq!(page.evaluate_js("/token|Sign out/.test(document.body.innerText)"), false);
+        page.navigate_to("about:blank");
     }
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{STOP_CLOCK, permission_data, question, wait_for_count};
+use super::{STOP_CLOCK, permission_data, question_asked_now, wait_for_element_count};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::schemas;
@@ -29,13 +29,13 @@ impl Agent {
             seq,
             received: Vec::new(),
         };
-        agent.emit("progress.status", ("subject", "connected"), json!({}));
+        agent.emit_event("progress.status", ("subject", "connected"), json!({}));
         agent
     }
 
     /// Emits an event. Fails if the page has sent a command that the test did not expect.
     #[track_caller]
-    fn emit(&mut self, kind: &str, (attribute, value): (&str, &str), data: Value) {
+    fn emit_event(&mut self, kind: &str, (attribute, value): (&str, &str), data: Value) {
         self.seq += 1;
         self.ws
             .send_text(event("s1", self.seq).kind(kind).string_field(attribute, value).data(&data.to_string()).build());
@@ -43,21 +43,21 @@ impl Agent {
     }
 
     #[track_caller]
-    fn receive(&mut self) -> Value {
+    fn receive_command(&mut self) -> Value {
         let command = self.ws.read_json();
         self.received.push(command.to_string());
         command
     }
 
     #[track_caller]
-    fn accept(&mut self, command: &Value) {
-        self.emit("control.accepted", ("cause", command["id"].as_str().unwrap()), json!({}));
+    fn acknowledge_command(&mut self, command: &Value) {
+        self.emit_event("control.accepted", ("cause", command["id"].as_str().unwrap()), json!({}));
     }
 }
 
 /// Starts a relay with a token, and opens the session `s1` in a browser.
 fn open_session_page() -> (Relay, Page) {
-    let program = Chromium::find();
+    let program = Chromium::find_executable();
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
@@ -67,8 +67,8 @@ fn open_session_page() -> (Relay, Page) {
 }
 
 #[track_caller]
-fn wait_for_enabled(page: &mut Page, count: usize) {
-    wait_for_count(page, ".choices button:enabled", count);
+fn wait_for_enabled_button_count(page: &mut Page, count: usize) {
+    wait_for_element_count(page, ".choices button:enabled", count);
 }
 
 #[test]
@@ -82,12 +82,12 @@ fn prompts_are_shown_whole_and_a_repeated_click_answers_no_other_question() {
         let first = format!("first-{width}");
         let second = format!("second-{width}");
         let long = "x".repeat(400);
-        agent.emit("attention.requested", ("id", &first), permission_data("echo hi\nrm -rf build"));
+        agent.emit_event("attention.requested", ("id", &first), permission_data("echo hi\nrm -rf build"));
         let hidden = format!("<b>a\u{202e}b\u{200b}\r\t\u{a0}\u{e0041}  {long}!\n\n\n\nend");
-        agent.emit("attention.requested", ("id", &second), permission_data(&hidden));
-        wait_for_enabled(&mut page, 4);
+        agent.emit_event("attention.requested", ("id", &second), permission_data(&hidden));
+        wait_for_enabled_button_count(&mut page, 4);
         assert_eq!(
-            page.evaluate("[...document.querySelectorAll('.question pre')].map((prompt) => prompt.textContent)"),
+            page.evaluate_js("[...document.querySelectorAll('.question pre')].map((prompt) => prompt.textContent)"),
             json!([
                 "echo hi\nrm -rf build",
                 format!("<b>a⟨U+202E⟩b⟨U+200B⟩⟨U+000D⟩\t⟨U+00A0⟩⟨U+E0041⟩  {long}!\n\n\n↵\nend")
@@ -96,61 +96,61 @@ fn prompts_are_shown_whole_and_a_repeated_click_answers_no_other_question() {
         page.wait_for_text("#sessions li:first-child", "2 questions waiting");
 
         // The user clicks the same spot before and after each step of the agent's reaction.
-        wait_for_count(&mut page, ".moving", 0);
-        let buttons = page.evaluate(BUTTONS);
+        wait_for_element_count(&mut page, ".moving", 0);
+        let buttons = page.evaluate_js(BUTTONS);
         page.click_at(&buttons[0]);
-        assert_eq!(page.evaluate("document.querySelectorAll('.choices button:disabled').length"), 2);
+        assert_eq!(page.evaluate_js("document.querySelectorAll('.choices button:disabled').length"), 2);
         page.click_at(&buttons[0]);
-        let command = agent.receive();
+        let command = agent.receive_command();
         assert_eq!((&command["subject"], &command["data"]), (&json!(first), &json!({"answer": {"option": "allow"}})));
-        agent.accept(&command);
+        agent.acknowledge_command(&command);
         page.wait_for_text(".question .status", "Allow: accepted by coder");
-        assert_eq!(page.evaluate(BUTTONS), buttons);
+        assert_eq!(page.evaluate_js(BUTTONS), buttons);
         // What a click on each button would hit at the moment when the answered card collapses.
-        page.evaluate(&format!(
+        page.evaluate_js(&format!(
             "new MutationObserver((_, observer) => {{
                window.hit = {BUTTONS}.map(([x, y]) => document.elementFromPoint(x, y).localName);
                observer.disconnect();
              }}).observe(document.querySelector('#answered'), {{ childList: true }})"
         ));
-        agent.emit("attention.answered", ("subject", &first), command["data"].clone());
-        agent.emit("attention.resolved", ("subject", &first), json!({"resolution": "answered"}));
+        agent.emit_event("attention.answered", ("subject", &first), command["data"].clone());
+        agent.emit_event("attention.resolved", ("subject", &first), json!({"resolution": "answered"}));
         // Neither a redelivered request nor the end of an unrelated run changes which questions are open.
-        agent.emit("attention.requested", ("id", &first), permission_data("again"));
-        agent.emit("run.finished", ("run", &first), json!({}));
+        agent.emit_event("attention.requested", ("id", &first), permission_data("again"));
+        agent.emit_event("run.finished", ("run", &first), json!({}));
         page.wait_for_text("#spans .run", &first);
         page.wait_for_text(".question .status", "Answered: Allow.");
         page.wait_for_text("#sessions li:first-child", "1 question waiting");
-        assert_eq!(page.evaluate("document.title"), "(1) aep-relay");
-        assert_eq!(page.evaluate("hit"), json!(["div", "div"]));
+        assert_eq!(page.evaluate_js("document.title"), "(1) aep-relay");
+        assert_eq!(page.evaluate_js("hit"), json!(["div", "div"]));
 
-        agent.emit("attention.timeout", ("subject", &second), json!({}));
+        agent.emit_event("attention.timeout", ("subject", &second), json!({}));
         page.wait_for_text(".question .status", "timed out");
         page.wait_for_text("#sessions li:first-child", "newer");
-        assert_eq!(page.evaluate("document.title"), "aep-relay");
-        page.press("#tidy", "Hide answered");
-        wait_for_count(&mut page, ".question", 0);
+        assert_eq!(page.evaluate_js("document.title"), "aep-relay");
+        page.click_element_with_text("#tidy", "Hide answered");
+        wait_for_element_count(&mut page, ".question", 0);
     }
 
     // When the last card of a scrolled list closes, the cards above it slide under the pointer.
     page.resize(1280, 800);
     for id in ["a", "b", "c", "d", "e"] {
-        agent.emit("attention.requested", ("id", id), permission_data(id));
+        agent.emit_event("attention.requested", ("id", id), permission_data(id));
     }
-    wait_for_enabled(&mut page, 10);
-    page.evaluate("document.querySelector('#questions .question:last-child button').focus()");
-    wait_for_count(&mut page, ".moving", 0);
-    page.evaluate(
+    wait_for_enabled_button_count(&mut page, 10);
+    page.evaluate_js("document.querySelector('#questions .question:last-child button').focus()");
+    wait_for_element_count(&mut page, ".moving", 0);
+    page.evaluate_js(
         "new MutationObserver((_, observer) => {
            window.guarded = document.querySelectorAll('#questions .moving').length;
            observer.disconnect();
          }).observe(document.querySelector('#answered'), { childList: true })",
     );
-    agent.emit("attention.resolved", ("subject", "e"), json!({}));
-    wait_for_enabled(&mut page, 8);
-    assert_eq!(page.evaluate("guarded"), 4);
-    assert_eq!(page.evaluate("document.activeElement.matches('#questions .question:last-child')"), true);
-    schemas::assert_valid(&agent.received);
+    agent.emit_event("attention.resolved", ("subject", "e"), json!({}));
+    wait_for_enabled_button_count(&mut page, 8);
+    assert_eq!(page.evaluate_js("guarded"), 4);
+    assert_eq!(page.evaluate_js("document.activeElement.matches('#questions .question:last-child')"), true);
+    schemas::assert_events_valid(&agent.received);
     assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 }
 
@@ -168,74 +168,74 @@ fn forms_text_answers_and_commands_match_the_schemas() {
         {"id": "db", "type": "select", "label": "Database", "other": true, "choices": choices("SQLite", "Redis")},
         {"id": "note", "type": "string", "label": "Note"},
     ]);
-    agent.emit(
+    agent.emit_event(
         "attention.requested",
         ("id", "form"),
         json!({"kind": "form", "prompt": "Deploy\nit?", "fields": fields}),
     );
-    wait_for_enabled(&mut page, 1);
-    page.fill(".question textarea", "billing");
+    wait_for_enabled_button_count(&mut page, 1);
+    page.fill_input(".question textarea", "billing");
     // Nothing is sent while a required field is empty or a number is out of range.
-    page.press(".question button", "Send answer");
-    page.fill(".question [type=number]", "6");
+    page.click_element_with_text(".question button", "Send answer");
+    page.fill_input(".question [type=number]", "6");
     for label in ["No", "east", "west", "SQLite"] {
-        page.press(".question .choices label", label);
+        page.click_element_with_text(".question .choices label", label);
     }
-    page.press(".question button", "Send answer");
-    page.fill(".question [type=number]", "0");
-    page.fill(".question input:not([type])", "MariaDB");
-    page.screenshot_and_audit("watch-form");
-    page.press(".question button", "Send answer");
-    let rejected = agent.receive();
+    page.click_element_with_text(".question button", "Send answer");
+    page.fill_input(".question [type=number]", "0");
+    page.fill_input(".question input:not([type])", "MariaDB");
+    page.screenshot_and_check_accessibility("watch-form");
+    page.click_element_with_text(".question button", "Send answer");
+    let rejected = agent.receive_command();
     let values = json!({"name": "billing", "count": 0, "staged": false, "regions": ["1", "2"], "db": "MariaDB"});
     assert_eq!(rejected["data"], json!({"answer": {"values": values}}));
 
     // A rejected form keeps its values and can be corrected.
     let reason = json!({"reason": "invalid", "detail": "unknown database"});
-    agent.emit("control.rejected", ("cause", rejected["id"].as_str().unwrap()), reason);
+    agent.emit_event("control.rejected", ("cause", rejected["id"].as_str().unwrap()), reason);
     page.wait_for_text(".question .status", "unknown database");
-    page.press(".question .choices label", "Redis");
-    page.press(".question button", "Send answer");
-    let corrected = agent.receive();
+    page.click_element_with_text(".question .choices label", "Redis");
+    page.click_element_with_text(".question button", "Send answer");
+    let corrected = agent.receive_command();
     assert_eq!(corrected["data"]["answer"]["values"]["db"], "2");
-    agent.accept(&corrected);
+    agent.acknowledge_command(&corrected);
 
-    agent.emit("attention.requested", ("id", "input"), json!({"kind": "input", "prompt": "Which branch?"}));
-    wait_for_enabled(&mut page, 1);
-    page.fill(".question textarea:enabled", "secret\nbranch");
-    page.press(".question button:enabled", "Send answer");
-    assert_eq!(agent.receive()["data"], json!({"answer": {"text": "secret\nbranch"}}));
+    agent.emit_event("attention.requested", ("id", "input"), json!({"kind": "input", "prompt": "Which branch?"}));
+    wait_for_enabled_button_count(&mut page, 1);
+    page.fill_input(".question textarea:enabled", "secret\nbranch");
+    page.click_element_with_text(".question button:enabled", "Send answer");
+    assert_eq!(agent.receive_command()["data"], json!({"answer": {"text": "secret\nbranch"}}));
 
     // A permission request takes text too, alone or as the reason for an option.
     for (id, answer) in
         [("text", json!({"text": "no secrets"})), ("both", json!({"option": "deny", "text": "no secrets"}))]
     {
-        agent.emit("attention.requested", ("id", id), permission_data("May I?"));
-        wait_for_enabled(&mut page, 2);
-        page.fill(".question .reply:enabled", "no secrets");
+        agent.emit_event("attention.requested", ("id", id), permission_data("May I?"));
+        wait_for_enabled_button_count(&mut page, 2);
+        page.fill_input(".question .reply:enabled", "no secrets");
         if id == "text" {
             page.type_and_submit("no secrets")
         } else {
-            page.press(".question button:enabled", "Deny")
+            page.click_element_with_text(".question button:enabled", "Deny")
         }
-        assert_eq!(agent.receive()["data"]["answer"], answer);
+        assert_eq!(agent.receive_command()["data"]["answer"], answer);
     }
     let mut observer = Sse::open(&relay, "/stream?live=0&capture=metadata");
-    let seen = format!("{:?}", std::iter::from_fn(|| observer.next()).collect::<Vec<_>>());
+    let seen = format!("{:?}", std::iter::from_fn(|| observer.next_message_or_end()).collect::<Vec<_>>());
     assert!(seen.contains("staged") && !seen.contains("billing") && !seen.contains("secret"), "{seen}");
 
     for (label, kind) in [("Pause agent", "control.pause"), ("Resume agent", "control.resume")] {
-        page.press("#commands button", label);
-        assert_eq!(agent.receive()["type"], kind);
+        page.click_element_with_text("#commands button", label);
+        assert_eq!(agent.receive_command()["type"], kind);
     }
     for (scope, run) in [("session", Value::Null), ("run", json!("r1"))] {
-        page.press("#commands button", &format!("Cancel {scope}"));
-        page.press("#commands button", "Really cancel?");
-        let command = agent.receive();
+        page.click_element_with_text("#commands button", &format!("Cancel {scope}"));
+        page.click_element_with_text("#commands button", "Really cancel?");
+        let command = agent.receive_command();
         assert_eq!((&command["data"], &command["run"]), (&json!({"scope": scope}), &run));
-        agent.emit("run.started", ("run", "r1"), json!({}));
+        agent.emit_event("run.started", ("run", "r1"), json!({}));
     }
-    schemas::assert_valid(&agent.received);
+    schemas::assert_events_valid(&agent.received);
     assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 }
 
@@ -243,10 +243,10 @@ fn forms_text_answers_and_commands_match_the_schemas() {
 #[ignore = "needs Chromium"]
 fn a_question_that_cannot_be_answered_says_why() {
     let (relay, mut page) = open_session_page();
-    let ask = |seq, data: Value| question("s1", seq).data(&data.to_string()).build();
+    let ask = |seq, data: Value| question_asked_now("s1", seq).data(&data.to_string()).build();
     let expect = |page: &mut Page, reason: &str| {
         page.wait_for_text(".question .status", reason);
-        wait_for_enabled(page, 0);
+        wait_for_enabled_button_count(page, 0);
     };
     relay.publish(&[
         ask(1, permission_data("May I?")),
@@ -263,19 +263,19 @@ fn a_question_that_cannot_be_answered_says_why() {
     deaf.ws.close();
 
     // An answer that is not acknowledged can be repeated, with the same id.
-    page.evaluate(&format!("addEventListener('click', {STOP_CLOCK}, true)"));
-    page.press(".question button:enabled", "Deny");
+    page.evaluate_js(&format!("addEventListener('click', {STOP_CLOCK}, true)"));
+    page.click_element_with_text(".question button:enabled", "Deny");
     page.wait_for_text(".question .status", "Deny: not confirmed");
-    page.press(".question button:enabled", "Deny");
-    assert_eq!(agent.receive()["id"], agent.receive()["id"]);
+    page.click_element_with_text(".question button:enabled", "Deny");
+    assert_eq!(agent.receive_command()["id"], agent.receive_command()["id"]);
 
-    page.press_to_reload("#logout");
+    page.click_and_wait_for_reload("#logout");
     page.wait_for_text("#login", "requires a token");
-    assert_eq!(page.evaluate("sessionStorage.length + localStorage.length"), 0);
+    assert_eq!(page.evaluate_js("sessionStorage.length + localStorage.length"), 0);
 
     let without_token = Relay::start_default();
     without_token.publish(&[ask(1, permission_data("May I?"))]);
-    page.visit(&format!("http://{}/#token=stale&session=s1", without_token.address()));
+    page.navigate_to(&format!("http://{}/#token=stale&session=s1", without_token.address()));
     expect(&mut page, "the relay has no token");
 }
 
@@ -297,7 +297,7 @@ fn the_card_shows_every_part_of_the_question_and_its_tool_call() {
     let question = event("s2", 601).kind("attention.requested").string_field("cause", "call").capture("metadata");
     events.push(question.data(&data.to_string()).build());
     relay.publish(&events);
-    page.press("#sessions button", "1 question waiting");
+    page.click_element_with_text("#sessions button", "1 question waiting");
     for part in [
         "May I write?",
         "d left",
@@ -316,9 +316,9 @@ fn the_card_shows_every_part_of_the_question_and_its_tool_call() {
     }
     page.wait_for_text(".question .left[title*='expires 2099-06-1']", "left");
     // The accessibility check is slow on hundreds of rows.
-    page.fill("#search", "write?");
+    page.fill_input("#search", "write?");
     page.wait_for_text("#loaded", "1 of 500");
-    page.screenshot_and_audit("watch-details");
+    page.screenshot_and_check_accessibility("watch-details");
 }
 
 #[test]
@@ -327,23 +327,23 @@ fn a_question_expires_at_its_deadline_or_when_its_agent_restarts() {
     let (relay, mut page) = open_session_page();
     let mut agent = Agent::connect(&relay, ACCEPTS_ALL, 0);
     let mut data = permission_data("with a deadline");
-    data["expires_at"] = page.evaluate("new Date(Date.now() + 3_600_000).toISOString()");
-    agent.emit("attention.requested", ("id", "first"), data);
-    agent.emit("attention.requested", ("id", "second"), permission_data("without one"));
-    wait_for_enabled(&mut page, 4);
+    data["expires_at"] = page.evaluate_js("new Date(Date.now() + 3_600_000).toISOString()");
+    agent.emit_event("attention.requested", ("id", "first"), data);
+    agent.emit_event("attention.requested", ("id", "second"), permission_data("without one"));
+    wait_for_enabled_button_count(&mut page, 4);
 
     // No event says that the deadline has passed.
-    page.evaluate("{ const now = Date.now; Date.now = () => now() + 3_600_000 } 0");
+    page.evaluate_js("{ const now = Date.now; Date.now = () => now() + 3_600_000 } 0");
     page.wait_for_text("#answered .status", "This question has expired.");
     page.wait_for_text("#spans .expired .label", "with a deadline");
-    wait_for_enabled(&mut page, 2);
+    wait_for_enabled_button_count(&mut page, 2);
 
     relay.publish(&[event("s1", 0).epoch(1).kind("progress.status").build()]);
     for _ in ["live", "from history"] {
         page.wait_for_text(".question .status", "expired, because its agent restarted");
         page.wait_for_text("#spans .expired .label", "without one");
-        wait_for_enabled(&mut page, 0);
-        assert_eq!(page.evaluate("document.title"), "aep-relay");
+        wait_for_enabled_button_count(&mut page, 0);
+        assert_eq!(page.evaluate_js("document.title"), "aep-relay");
         page.reload();
     }
 }

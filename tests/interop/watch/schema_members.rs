@@ -12,8 +12,8 @@ use crate::support::require;
 mod demo_script;
 
 /// Returns the payload schemas by event type.
-fn schemas() -> BTreeMap<String, Value> {
-    let directory = require::data_path("aep-schemas");
+fn payload_schemas_by_type() -> BTreeMap<String, Value> {
+    let directory = require::test_data_path("aep-schemas");
     let schemas = fs::read_dir(directory).unwrap().filter_map(|entry| {
         let path = entry.unwrap().path();
         let kind = path.file_name()?.to_str()?.strip_suffix(".schema.json").filter(|kind| *kind != "aep-event")?;
@@ -23,9 +23,10 @@ fn schemas() -> BTreeMap<String, Value> {
 }
 
 /// Returns whether the schema declares a dotted path. A member's own name may contain dots.
-fn declares_path(schema: &Value, path: &str) -> bool {
+fn schema_declares_member_path(schema: &Value, path: &str) -> bool {
     let members = &schema["properties"];
-    !members[path].is_null() || path.split_once('.').is_some_and(|(name, rest)| declares_path(&members[name], rest))
+    !members[path].is_null()
+        || path.split_once('.').is_some_and(|(name, rest)| schema_declares_member_path(&members[name], rest))
 }
 
 /// Returns the members of `value`, at any depth, that are missing from an object for which the schema lists members.
@@ -43,14 +44,14 @@ fn undeclared_members(schema: &Value, value: &Value) -> Vec<String> {
 #[test]
 #[ignore = "needs test data"]
 fn the_page_summarizes_each_type_by_members_of_its_schema() {
-    let schemas = schemas();
+    let schemas = payload_schemas_by_type();
     let source = include_str!("../../../src/gateway/page/script/words.js");
     let table = source.split_once("const SUMMARIES = ").unwrap().1.split_once(";\n").unwrap().0;
     let summaries: BTreeMap<String, String> = serde_json::from_str(table).unwrap();
-    assert!(!declares_path(&schemas["tool.requested"], "input.command"));
+    assert!(!schema_declares_member_path(&schemas["tool.requested"], "input.command"));
     for (kind, paths) in &summaries {
         for path in paths.split([' ', '|']) {
-            assert!(declares_path(&schemas[kind], path), "the schema of {kind} has no {path}");
+            assert!(schema_declares_member_path(&schemas[kind], path), "the schema of {kind} has no {path}");
         }
     }
     for (kind, schema) in &schemas {
@@ -62,7 +63,7 @@ fn the_page_summarizes_each_type_by_members_of_its_schema() {
 #[test]
 #[ignore = "needs test data"]
 fn the_demo_scripts_use_only_members_of_the_schemas() {
-    let schemas = schemas();
+    let schemas = payload_schemas_by_type();
     assert_eq!(undeclared_members(&schemas["tool.requested"], &serde_json::json!({"tool": {"id": 1}})), ["id"]);
     let starts = demo_script::AGENTS.map(|(_, session, _)| ("session.started", "info", session));
     let runs = demo_script::AGENTS.iter().flat_map(|(_, _, run)| *run);

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
 
-use super::{ANSWERS_ONLY, permission_data, wait_for_count};
+use super::{ANSWERS_ONLY, permission_data, wait_for_element_count};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::support::*;
@@ -27,7 +27,7 @@ fn session_with_old_question(session: &str, hours: u32, data: &Value) -> Vec<Str
 #[test]
 #[ignore = "needs Chromium"]
 fn the_end_of_a_subagents_run_leaves_the_main_agents_state_unchanged() {
-    let program = Chromium::find();
+    let program = Chromium::find_executable();
     let relay = Relay::start_default();
     let now = humantime::format_rfc3339(SystemTime::now()).to_string();
     let start = "run.started";
@@ -62,14 +62,14 @@ fn the_end_of_a_subagents_run_leaves_the_main_agents_state_unchanged() {
         expected[session] = json!(state);
     }
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
-    wait_for_count(&mut page, "#sessions[aria-busy=false]", 1);
-    assert_eq!(page.evaluate(STATES), expected);
+    wait_for_element_count(&mut page, "#sessions[aria-busy=false]", 1);
+    assert_eq!(page.evaluate_js(STATES), expected);
 }
 
 #[test]
 #[ignore = "needs Chromium"]
-fn a_silent_session_stops_waiting_unless_its_question_can_still_be_answered() {
-    let program = Chromium::find();
+fn a_silent_session_is_no_longer_shown_as_waiting_unless_its_question_is_answerable() {
+    let program = Chromium::find_executable();
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let in_terminal = json!({"prompt": "May I, at the desk?", "respond_via": ["oob"]});
     let mut held = permission_data("May I, later?");
@@ -95,22 +95,22 @@ fn a_silent_session_stops_waiting_unless_its_question_can_still_be_answered() {
 
     let mut page = Page::open(&program, &relay, &format!("http://{}/#token=sesame&session=ended", relay.address()));
     page.wait_for_text("#link", "live");
-    wait_for_count(&mut page, "#questions .question", 3);
-    wait_for_count(&mut page, "#sessions[aria-busy=false]", 1);
+    wait_for_element_count(&mut page, "#questions .question", 3);
+    wait_for_element_count(&mut page, "#sessions[aria-busy=false]", 1);
     let expected = json!({
         "connected": "1 question waiting", "held": "1 question waiting", "recent": "Waiting in the terminal",
         "closed terminal": "silent", "killed": "silent", "ended": "ended",
     });
-    assert_eq!(page.evaluate(STATES), expected);
-    assert_eq!(page.evaluate("document.title"), "(3) aep-relay");
-    wait_for_count(&mut page, "#spans .lost", 3);
+    assert_eq!(page.evaluate_js(STATES), expected);
+    assert_eq!(page.evaluate_js("document.title"), "(3) aep-relay");
+    wait_for_element_count(&mut page, "#spans .lost", 3);
 
     // The question of a silent session appears while that session is selected.
-    page.press("#sessions button[data-session='closed terminal']", "silent");
+    page.click_element_with_text("#sessions button[data-session='closed terminal']", "silent");
     page.wait_for_text("#questions .status", "No event for 13 h");
     page.wait_for_text("#waiting", "3 waiting");
-    wait_for_count(&mut page, "#spans .lost", 3);
-    page.press("#shut", "✕");
+    wait_for_element_count(&mut page, "#spans .lost", 3);
+    page.click_element_with_text("#shut", "✕");
 
     // The state follows the agents as they leave and return.
     agent.close();

@@ -5,8 +5,8 @@ use std::thread;
 
 use serde_json::json;
 
-use super::client::{open_dashboard, run_with_client};
-use super::question;
+use super::client::{open_dashboard, run_script_with_relay_client};
+use super::question_asked_now;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::support::proxy::Proxy;
@@ -23,7 +23,7 @@ const IS_LIVE: &str = "document.querySelector('#link').dataset.state === 'live'"
 #[test]
 #[ignore = "needs Chromium"]
 fn pages_drop_a_silent_connection_and_make_progress_on_a_slow_one() {
-    let program = Chromium::find();
+    let program = Chromium::find_executable();
     thread::scope(|scope| {
         scope.spawn(|| the_client_receives_a_large_event_and_sends_commands_meanwhile(&program));
         scope.spawn(|| the_client_resumes_and_reads_history_after_silence(&program));
@@ -41,7 +41,7 @@ fn relay_behind_proxy() -> (Relay, Proxy) {
 
 fn connected_dashboard(program: &Path, relay: &Relay, wire: &Proxy) -> Page {
     let mut page = open_dashboard(program, relay, wire.address);
-    run_with_client(&mut page, CONNECT);
+    run_script_with_relay_client(&mut page, CONNECT);
     page.wait_until_true("the client is live", "client.status.state === 'live'");
     page
 }
@@ -50,14 +50,14 @@ fn connected_dashboard(program: &Path, relay: &Relay, wire: &Proxy) -> Page {
 fn the_client_receives_a_large_event_and_sends_commands_meanwhile(program: &Path) {
     let (relay, wire) = relay_behind_proxy();
     let mut page = connected_dashboard(program, &relay, &wire);
-    wire.throttle(SLOW);
+    wire.limit_bytes_per_second(SLOW);
     let large = event("s", 1).string_field("pad", &"é".repeat(1_000_000)).build();
     let mut agent =
         Ws::connect_with_capabilities(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.pause"]}}"#);
     agent.send_text(event("s", 0).build());
     agent.sync_with_ping();
     // This command's acknowledgement follows the large event, so only the download brings it.
-    page.evaluate("client.command({ type: 'control.pause', session: 's' }, { timeoutMs: 300000 }).then(({ state }) => (window.early = state)); 0");
+    page.evaluate_js("client.command({ type: 'control.pause', session: 's' }, { timeoutMs: 300000 }).then(({ state }) => (window.early = state)); 0");
     let command = agent.read_json();
     agent.send_text(large);
     agent.send_text(
@@ -70,7 +70,7 @@ fn the_client_receives_a_large_event_and_sends_commands_meanwhile(program: &Path
 
     agent.send_text(event("other", 0).build());
     agent.sync_with_ping();
-    page.evaluate(
+    page.evaluate_js(
         "window.outcome = client.command({ type: 'control.pause', session: 'other' }, { timeoutMs: 60000 }); 0",
     );
     let command = agent.read_json();
@@ -78,14 +78,14 @@ fn the_client_receives_a_large_event_and_sends_commands_meanwhile(program: &Path
         event("other", 1).kind("control.accepted").string_field("cause", command["id"].as_str().unwrap()).build(),
     );
     assert_eq!(
-        page.evaluate("outcome.then(({ state }) => [state, shown.includes('s:1')])"),
+        page.evaluate_js("outcome.then(({ state }) => [state, shown.includes('s:1')])"),
         json!(["accepted", false])
     );
 
     page.wait_until_true("the client is live", "client.status.state === 'live'");
     let received = "[shown.filter((name) => /^s:[0-9]/.test(name)), shown.length - new Set(shown).size, gaps]";
-    assert_eq!(page.evaluate(received), json!([["s:0", "s:1", "s:2"], 0, 0]));
-    assert_eq!(page.evaluate("window.early ?? 'waiting'"), "accepted");
+    assert_eq!(page.evaluate_js(received), json!([["s:0", "s:1", "s:2"], 0, 0]));
+    assert_eq!(page.evaluate_js("window.early ?? 'waiting'"), "accepted");
 }
 
 fn the_client_resumes_and_reads_history_after_silence(program: &Path) {
@@ -93,28 +93,31 @@ fn the_client_resumes_and_reads_history_after_silence(program: &Path) {
     let mut page = connected_dashboard(program, &relay, &wire);
     // This client is idle throughout, on a link that works.
     let idle = format!("window.idle = []; new RelayClient({{ url: 'http://{}', token: 'sesame' }})", relay.address());
-    run_with_client(&mut page, &format!("{idle}.connect({{ onStatus: ({{ state }}) => idle.push(state) }})"));
+    run_script_with_relay_client(
+        &mut page,
+        &format!("{idle}.connect({{ onStatus: ({{ state }}) => idle.push(state) }})"),
+    );
     wire.blackhole_connections();
     relay.publish(&[event("s", 0).build()]);
     // The browser sends this request on a connection that it has kept.
-    page.evaluate("client.history('s').then(({ events }) => (window.read = events.length)); 0");
+    page.evaluate_js("client.history('s').then(({ events }) => (window.read = events.length)); 0");
     page.wait_until_true(
         "the event and the history",
         "shown.length === 1 && window.read === 1 && client.status.state === 'live'",
     );
     let statuses = json!(["connecting", "replaying", "live", "behind", "timeout", "replaying", "live"]);
-    assert_eq!(page.evaluate("[statuses, idle]"), json!([statuses, ["connecting", "replaying", "live"]]));
+    assert_eq!(page.evaluate_js("[statuses, idle]"), json!([statuses, ["connecting", "replaying", "live"]]));
 }
 
 fn the_page_shows_a_question_ahead_of_a_backlog_and_after_silence(program: &Path) {
     let (relay, wire) = relay_behind_proxy();
     let ask = |session: &str| {
         let data = json!({"kind": "permission", "prompt": format!("May {session} push?")}).to_string();
-        relay.publish(&[question(session, 0).severity("critical").data(&data).build()]);
+        relay.publish(&[question_asked_now(session, 0).severity("critical").data(&data).build()]);
     };
     let mut page = Page::open(program, &relay, &format!("http://{}/#token=sesame", wire.address));
     page.wait_until_true("the page is live", IS_LIVE);
-    wire.throttle(SLOW);
+    wire.limit_bytes_per_second(SLOW);
     let noise = |seq: u64| {
         let data = json!({"message": format!("noise {seq}")}).to_string();
         event("noise", seq)
@@ -128,13 +131,13 @@ fn the_page_shows_a_question_ahead_of_a_backlog_and_after_silence(program: &Path
     ask("first");
     page.wait_for_text(".question", "May first push?");
     page.wait_for_text("#link", "events delayed");
-    assert_eq!(page.evaluate("document.querySelector('#log').textContent.includes('noise 300')"), false);
-    wire.throttle(0);
+    assert_eq!(page.evaluate_js("document.querySelector('#log').textContent.includes('noise 300')"), false);
+    wire.limit_bytes_per_second(0);
     page.wait_until_true("the page is live", IS_LIVE);
     page.wait_until_true("each event once", "document.querySelectorAll('#log summary').length === 301");
 
     // The page shows "catching up" only for the few seconds until it reconnects.
-    page.evaluate(
+    page.evaluate_js(
         "const label = document.querySelector('#link');
          window.labels = [];
          new MutationObserver(() => label.checkVisibility() && labels.push(label.textContent))

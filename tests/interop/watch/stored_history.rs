@@ -2,20 +2,20 @@
 
 use serde_json::json;
 
-use super::{question, wait_for_count};
+use super::{question_asked_now, wait_for_element_count};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::support::*;
 
 fn history_request_count(page: &mut Page) -> u64 {
     let count = "performance.getEntriesByType('resource').filter(({ name }) => name.includes('/history')).length";
-    page.evaluate(count).as_u64().unwrap()
+    page.evaluate_js(count).as_u64().unwrap()
 }
 
 #[test]
 #[ignore = "needs Chromium"]
 fn the_page_reaches_stored_sessions_after_a_restart_and_starts_at_a_given_time() {
-    let program = Chromium::find();
+    let program = Chromium::find_executable();
     let directory = scratch_directory("page-history");
     let start = || {
         Relay::start(|options| {
@@ -43,26 +43,26 @@ fn the_page_reaches_stored_sessions_after_a_restart_and_starts_at_a_given_time()
     page.wait_for_text("#loaded", "11 loaded");
     page.wait_for_text("#log details:first-child", "step 2.10");
     page.wait_for_text("#sessions li:first-child", "day 2");
-    wait_for_count(&mut page, "#sessions li", 2);
+    wait_for_element_count(&mut page, "#sessions li", 2);
     page.wait_for_text("#questions", "May I, 1?");
-    page.press("#now", "Back to now");
+    page.click_element_with_text("#now", "Back to now");
     page.wait_for_text("#loaded", "20 loaded");
-    wait_for_count(&mut page, "#sessions li", 4);
+    wait_for_element_count(&mut page, "#sessions li", 4);
 
     page.wait_for_text("#sessions li", "day 3");
 
     // The question is not the latest event of its session, and no event of that session matches the filter.
-    page.visit(&format!("http://{}/?again#filter=session%3Ds4", relay.address()));
+    page.navigate_to(&format!("http://{}/?again#filter=session%3Ds4", relay.address()));
     page.wait_for_text("#questions", "May I, 1?");
     relay.publish(&[event("s1", 20).kind("attention.resolved").string_field("subject", "q").build()]);
-    wait_for_count(&mut page, "#questions .question", 0);
+    wait_for_element_count(&mut page, "#questions .question", 0);
     assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 }
 
 #[test]
 #[ignore = "needs Chromium"]
 fn the_page_finds_open_questions_among_many_stored_sessions_with_few_requests() {
-    let program = Chromium::find();
+    let program = Chromium::find_executable();
     let directory = scratch_directory("page-many");
     let relay = Relay::start(|options| {
         options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display()).env("AEP_CORES", 1);
@@ -71,7 +71,7 @@ fn the_page_finds_open_questions_among_many_stored_sessions_with_few_requests() 
     let session = |name: &str, is_open: bool, last: &str| {
         let started =
             event(name, 0).kind("session.started").data(&json!({"label": format!("{name} label")}).to_string());
-        let asked = question(name, 1).id(&format!("q-{name}"));
+        let asked = question_asked_now(name, 1).id(&format!("q-{name}"));
         let asked = asked.data(&json!({"prompt": format!("May {name}?")}).to_string());
         let next = if is_open { "progress.status" } else { "attention.resolved" };
         let next = event(name, 2).kind(next).string_field("subject", &format!("q-{name}"));
@@ -81,7 +81,7 @@ fn the_page_finds_open_questions_among_many_stored_sessions_with_few_requests() 
     relay.publish(&[session("unlisted", true, "tool.completed"), session("dormant", false, "tool.completed")].concat());
     relay.publish(&[session("ancient", false, "session.ended"), session("early", true, "tool.completed")].concat());
     // The answer to a later question leaves the first one open.
-    let later = question("unlisted", 4).id("later").build();
+    let later = question_asked_now("unlisted", 4).id("later").build();
     relay.publish(&[later, event("unlisted", 5).kind("attention.resolved").string_field("subject", "later").build()]);
     for number in 0..700 {
         if number == 400 {
@@ -95,13 +95,13 @@ fn the_page_finds_open_questions_among_many_stored_sessions_with_few_requests() 
     page.wait_for_text("#questions", "May s0?");
     page.wait_for_text("#questions", "May early?");
     page.wait_for_text("#questions", "May unlisted?");
-    wait_for_count(&mut page, "#sessions[aria-busy=false]", 1);
-    wait_for_count(&mut page, "#questions .question", 3);
+    wait_for_element_count(&mut page, "#sessions[aria-busy=false]", 1);
+    wait_for_element_count(&mut page, "#questions .question", 3);
     let requests = history_request_count(&mut page);
     assert!((1..60).contains(&requests), "{requests} requests");
-    relay.publish(&[question("dormant", 4).build()]);
+    relay.publish(&[question_asked_now("dormant", 4).build()]);
     page.wait_for_text("#sessions .name", "dormant label");
-    page.fill("#find", "ancient label");
+    page.fill_input("#find", "ancient label");
     page.wait_for_text("#sessions .name", "ancient label");
     assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 }
@@ -109,7 +109,7 @@ fn the_page_finds_open_questions_among_many_stored_sessions_with_few_requests() 
 #[test]
 #[ignore = "needs Chromium"]
 fn the_page_warns_of_a_damaged_event_that_it_meets_while_loading_or_downloading() {
-    let program = Chromium::find();
+    let program = Chromium::find_executable();
     let directory = scratch_directory("page-damage");
     let start =
         || Relay::start(|options| _ = options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display()));
@@ -128,18 +128,18 @@ fn the_page_warns_of_a_damaged_event_that_it_meets_while_loading_or_downloading(
     page.wait_for_text("#extent", "damaged");
 
     // The newest page of this session is intact.
-    page.visit(&format!("http://{}/?again#session=long", relay.address()));
+    page.navigate_to(&format!("http://{}/?again#session=long", relay.address()));
     page.wait_for_text("#loaded", "500 loaded");
-    assert_eq!(page.evaluate("document.querySelector('#extent').textContent.includes('damaged')"), false);
-    page.call_browser("Browser.setDownloadBehavior", json!({"behavior": "deny"}));
-    page.press("#download", "Download");
+    assert_eq!(page.evaluate_js("document.querySelector('#extent').textContent.includes('damaged')"), false);
+    page.call_browser_devtools_method("Browser.setDownloadBehavior", json!({"behavior": "deny"}));
+    page.click_element_with_text("#download", "Download");
     page.wait_for_text("#extent", "damaged");
 }
 
 #[test]
 #[ignore = "needs Chromium"]
 fn the_page_lists_older_sessions_on_demand() {
-    let program = Chromium::find();
+    let program = Chromium::find_executable();
     let directory = scratch_directory("page-older");
     let relay = Relay::start(|options| _ = options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display()));
     relay.publish(&Vec::from_iter(
@@ -147,18 +147,18 @@ fn the_page_lists_older_sessions_on_demand() {
     ));
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     page.wait_for_text("#total", "200+");
-    page.press("#more", "Show more");
-    wait_for_count(&mut page, "#sessions li", 400);
-    page.press("#more", "Show more");
-    wait_for_count(&mut page, "#sessions li", 500);
-    wait_for_count(&mut page, "#more[hidden]", 1);
+    page.click_element_with_text("#more", "Show more");
+    wait_for_element_count(&mut page, "#sessions li", 400);
+    page.click_element_with_text("#more", "Show more");
+    wait_for_element_count(&mut page, "#sessions li", 500);
+    wait_for_element_count(&mut page, "#more[hidden]", 1);
     assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 }
 
 #[test]
 #[ignore = "needs Chromium"]
 fn the_page_names_many_waiting_sessions_with_few_requests() {
-    let program = Chromium::find();
+    let program = Chromium::find_executable();
     let directory = scratch_directory("page-covered");
     let relay = Relay::start(|options| _ = options.env("AEP_HISTORY", "on").env("AEP_DATA_DIR", directory.display()));
     for (numbers, last) in [(0..100, "attention.requested"), (100..700, "session.ended")] {
@@ -166,14 +166,14 @@ fn the_page_names_many_waiting_sessions_with_few_requests() {
             let name = format!("s{number}");
             let started =
                 event(&name, 1).kind("session.started").data(&json!({"label": format!("job {number}")}).to_string());
-            [started.build(), question(&name, 2).kind(last).build()]
+            [started.build(), question_asked_now(&name, 2).kind(last).build()]
         })));
     }
     let mut page = Page::open(&program, &relay, &format!("http://{}/", relay.address()));
     page.wait_until_true("100 questions", "document.title.includes(100)");
     let names = "[...document.querySelectorAll('#questions h3 a')].filter((link) => link.text.startsWith('job'))";
     page.wait_until_true("their names", &format!("{names}.length === 100"));
-    wait_for_count(&mut page, "#sessions[aria-busy=false]", 1);
+    wait_for_element_count(&mut page, "#sessions[aria-busy=false]", 1);
     let requests = history_request_count(&mut page);
     assert!((1..60).contains(&requests), "{requests} requests");
     assert_eq!(page.take_browser_errors(), Vec::<String>::new());
@@ -184,9 +184,9 @@ fn the_page_names_many_waiting_sessions_with_few_requests() {
 fn the_page_warns_only_if_the_list_of_sessions_is_incomplete() {
     let relay = Relay::start_default();
     relay.publish(&numbered_events("s", 0..2));
-    let mut page = Page::open(&Chromium::find(), &relay, &format!("http://{}/", relay.address()));
+    let mut page = Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/", relay.address()));
     page.wait_for_text("#extent", "Select a session");
-    assert_eq!(page.evaluate("document.querySelector('#extent').textContent.includes('index is full')"), false);
+    assert_eq!(page.evaluate_js("document.querySelector('#extent').textContent.includes('index is full')"), false);
 
     // This stands in for a cluster with a full index.
     let source = "const realFetch = window.fetch;
@@ -195,7 +195,7 @@ fn the_page_warns_only_if_the_list_of_sessions_is_incomplete() {
             if (!String(url).includes('history')) return response;
             return Response.json({ ...(await response.json()), incomplete: true });
         }";
-    page.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": source }));
-    page.visit(&format!("http://{}/?again", relay.address()));
+    page.call_devtools_method("Page.addScriptToEvaluateOnNewDocument", json!({ "source": source }));
+    page.navigate_to(&format!("http://{}/?again", relay.address()));
     page.wait_for_text("#extent", "index is full");
 }

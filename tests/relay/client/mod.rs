@@ -1,10 +1,10 @@
 //! The commands that speak with a relay, run as people run them: what they print, how they end, and that `tail` comes
 //! back without losing or repeating anything.
 
-mod positions;
 mod publish;
 mod questions;
 mod tail;
+mod tail_positions_file;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -30,7 +30,7 @@ const ENCODINGS: [fn(&str) -> Vec<u8>; 4] = [
 
 /// The program with these arguments, which knows of that relay and nothing else.
 fn client_command(address: SocketAddr, token: Option<&str>, arguments: &[&str]) -> Command {
-    let mut command = Command::new(Relay::binary());
+    let mut command = Command::new(Relay::binary_path());
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("AEP_")) {
         command.env_remove(name);
     }
@@ -40,7 +40,7 @@ fn client_command(address: SocketAddr, token: Option<&str>, arguments: &[&str]) 
 }
 
 /// Its output when it has ended.
-fn run(relay: &Relay, arguments: &[&str]) -> Output {
+fn run_client_command(relay: &Relay, arguments: &[&str]) -> Output {
     client_command(relay.address(), relay.token(), arguments).output().unwrap()
 }
 
@@ -75,9 +75,9 @@ impl RunningCommand {
 
     /// A tail that follows already.
     fn start_tail(relay: &Relay, arguments: &[&str]) -> Self {
-        let before = relay.health_count("subscribers");
+        let before = relay.healthz_counter("subscribers");
         let tail = Self::start(client_command(relay.address(), relay.token(), &[&["tail"], arguments].concat()));
-        wait_until("the tail has subscribed", || relay.health_count("subscribers") > before);
+        wait_until("the tail has subscribed", || relay.healthz_counter("subscribers") > before);
         tail
     }
 
@@ -92,7 +92,7 @@ impl RunningCommand {
         tail
     }
 
-    fn lines(&self) -> Vec<String> {
+    fn stdout_lines(&self) -> Vec<String> {
         self.lines.lock().unwrap().clone()
     }
 
@@ -102,17 +102,17 @@ impl RunningCommand {
     }
 
     #[track_caller]
-    fn wait_for_notice(&self, words: &str) {
+    fn wait_for_stderr_text(&self, words: &str) {
         let is_told = || self.notices.lock().unwrap().iter().any(|line| line.contains(words));
         wait_until(&format!("{words:?} is said"), is_told);
     }
 
     fn interrupt(&self) {
-        program::signal(self.child.id(), "INT");
+        program::send_signal(self.child.id(), "INT");
     }
 
     #[track_caller]
-    fn status(&mut self) -> Option<i32> {
+    fn wait_for_exit_code(&mut self) -> Option<i32> {
         let mut status = None;
         wait_until("the command ends", || {
             status = self.child.try_wait().unwrap();
@@ -154,7 +154,7 @@ fn websocket_tail_reconnects_after_restarts() {
 fn check_tail_through_restarts(restarts: usize, arguments: &[&str]) {
     let address = free_address();
     let tail = RunningCommand::start(client_command(address, None, arguments));
-    tail.wait_for_notice("trying again");
+    tail.wait_for_stderr_text("trying again");
     let is_over = Arc::new(AtomicBool::new(false));
     let emitter = thread::spawn({
         let is_over = Arc::clone(&is_over);
@@ -179,7 +179,7 @@ fn check_tail_through_restarts(restarts: usize, arguments: &[&str]) {
         let session = format!("life-{life}");
         let events = numbered_events(&session, 0..3);
         relay.publish(&events);
-        wait_until("the tail has come back", || tail.lines().iter().any(|line| *line == events[2]));
+        wait_until("the tail has come back", || tail.stdout_lines().iter().any(|line| *line == events[2]));
         expected.insert(session, events);
         if life == restarts {
             is_over.store(true, Ordering::Relaxed);
@@ -191,7 +191,7 @@ fn check_tail_through_restarts(restarts: usize, arguments: &[&str]) {
         assert!(relay.terminate().success());
     }
     let mut told: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for line in tail.lines() {
+    for line in tail.stdout_lines() {
         let event: Value = serde_json::from_str(&line).unwrap();
         told.entry(event["session"].as_str().unwrap().to_owned()).or_default().push(line);
     }
@@ -215,8 +215,8 @@ fn a_hundred_thousand_events_pass_through_pub_and_tail() {
     assert_eq!((expect_stdout(&output, 0), output.stderr.len()), (String::new(), 0), "{output:?}");
     fs::remove_file(path).unwrap();
     tail.wait_for_lines(100_000);
-    assert_eq!(tail.status(), Some(0));
-    let mut told = tail.lines();
+    assert_eq!(tail.wait_for_exit_code(), Some(0));
+    let mut told = tail.stdout_lines();
     told.sort_unstable();
     sent.sort_unstable();
     assert!(told.iter().map(String::as_str).eq(sent.iter().map(|line| line.trim_end())), "each event once, as it was");
@@ -232,19 +232,19 @@ fn tail_resumes_from_its_positions_file() {
     relay.publish(&events[..3]);
     tail.wait_for_lines(3);
     tail.interrupt();
-    assert_eq!(tail.status(), Some(130));
+    assert_eq!(tail.wait_for_exit_code(), Some(130));
     relay.publish(&events[3..5]);
     // More positions than fit into a request go by WebSocket.
     let others: String = (0..200).map(|at| format!(r#"{{"session":"other-{at}","epoch":0,"seq":1}},"#)).collect();
     for (ws, others) in [(&[][..], ""), (&["--ws"], ""), (&[], &others)] {
         let kept = fs::read_to_string(&path).unwrap();
         fs::write(&path, kept.replacen('[', &format!("[{others}"), 1)).unwrap();
-        let output = run(&relay, &[&["tail", "-n", "2"], &follow[..], ws].concat());
+        let output = run_client_command(&relay, &[&["tail", "-n", "2"], &follow[..], ws].concat());
         assert_eq!(expect_stdout(&output, 0).lines().collect::<Vec<_>>(), events[3..5], "{ws:?}");
         fs::write(&path, kept).unwrap();
     }
     fs::write(&path, "nonsense").unwrap();
-    let output = run(&relay, &[&["tail"], &follow[..]].concat());
+    let output = run_client_command(&relay, &[&["tail"], &follow[..]].concat());
     assert_eq!(expect_stdout(&output, 1), "");
     fs::remove_file(path).unwrap();
 }
@@ -257,7 +257,7 @@ fn tail_prints_a_readable_gap_notice() {
     let events = numbered_events("s", 0..9);
     relay.publish(&events);
     for ws in [&[][..], &["--ws"]] {
-        let output = run(&relay, &[&["tail", "-n", "2", "--from", "s:0:4"], ws].concat());
+        let output = run_client_command(&relay, &[&["tail", "-n", "2", "--from", "s:0:4"], ws].concat());
         assert_eq!(expect_stdout(&output, 0).lines().collect::<Vec<_>>(), events[7..]);
         let said = String::from_utf8(output.stderr).unwrap();
         assert_eq!(said, "aep-relay: gap in s: events after 4 and before 7 are no longer retained\n");
@@ -277,10 +277,10 @@ fn tail_applies_filter_flags_and_prints_events_unchanged() {
     relay.publish(&[&others[..], std::slice::from_ref(&wanted)].concat());
     let conditions = ["--session=a", "--type=tool.*", "--severity=warning", r#"--filter={"agent":"coder"}"#];
     let asked = [&["tail", "--from=all", "-n=1"], &conditions[..]].concat();
-    assert_eq!(expect_stdout(&run(&relay, &asked), 0), format!("{wanted}\n"));
-    let raw = expect_stdout(&run(&relay, &[&asked[..], &["--raw"]].concat()), 0);
+    assert_eq!(expect_stdout(&run_client_command(&relay, &asked), 0), format!("{wanted}\n"));
+    let raw = expect_stdout(&run_client_command(&relay, &[&asked[..], &["--raw"]].concat()), 0);
     assert_eq!(raw, format!(": open\n\nid: a:0:1\nevent: tool.failed\ndata: {wanted}\n\n"));
-    let output = run(&relay, &["tail", r#"--filter={"Agent":"coder"}"#]);
+    let output = run_client_command(&relay, &["tail", r#"--filter={"Agent":"coder"}"#]);
     assert_eq!(expect_stdout(&output, 1), "");
     assert!(String::from_utf8(output.stderr).unwrap().contains("invalid-filter"));
 }
@@ -306,14 +306,14 @@ fn pub_builds_an_event_from_flags_with_the_next_seq() {
     relay.publish(&[event("s", 7).epoch(2).build()]);
     let data = r#"{"tool":{"name":"Bash"}}"#;
     let asked = ["pub", "--type=tool.requested", "--session=s", "--severity=notice", "--data", data];
-    let told: Value = serde_json::from_str(&expect_stdout(&run(&relay, &asked), 0)).unwrap();
+    let told: Value = serde_json::from_str(&expect_stdout(&run_client_command(&relay, &asked), 0)).unwrap();
     assert_eq!((&told["epoch"], &told["seq"], &told["severity"]), (&2.into(), &8.into(), &"notice".into()), "{told}");
     assert_eq!(told["data"].to_string(), data);
     assert_eq!(told["id"].as_str().unwrap().as_bytes()[14], b'7', "a UUID of version 7: {told}");
     let held = Sse::replay(&relay, &[("filter", r#"{"type":"tool.requested"}"#)]);
     assert_eq!(held.len(), 1);
-    assert_eq!(expect_stdout(&run(&relay, &["pub", "--type=agent.presence"]), 0).lines().count(), 1);
-    assert_eq!(expect_stdout(&run(&relay, &["pub", "--type=run.started"]), 1), "", "it has no session");
+    assert_eq!(expect_stdout(&run_client_command(&relay, &["pub", "--type=agent.presence"]), 0).lines().count(), 1);
+    assert_eq!(expect_stdout(&run_client_command(&relay, &["pub", "--type=run.started"]), 1), "", "it has no session");
 }
 
 #[test]
@@ -326,7 +326,7 @@ fn pub_reports_the_first_bad_line_and_publishes_those_before_it() {
     lines[7] = r#"{"aep":"0.1"}"#.to_owned();
     let path = crate::support::scratch_path("lines");
     fs::write(&path, lines.join("\n")).unwrap();
-    let output = run(&relay, &["pub", path.to_str().unwrap()]);
+    let output = run_client_command(&relay, &["pub", path.to_str().unwrap()]);
     assert_eq!(expect_stdout(&output, 1), "");
     let said = String::from_utf8(output.stderr).unwrap();
     assert!(said.starts_with("aep-relay: line 8: invalid-event (400): ") && said.lines().count() == 1, "{said}");
@@ -335,7 +335,7 @@ fn pub_reports_the_first_bad_line_and_publishes_those_before_it() {
 }
 
 #[test]
-fn a_publisher_waits_for_its_relay() {
+fn pub_retries_until_its_relay_starts() {
     let address = free_address();
     let mut publishing = client_command(address, None, &["pub"]);
     publishing.stdin(Stdio::piped());
@@ -343,7 +343,7 @@ fn a_publisher_waits_for_its_relay() {
     let mut input = publishing.child.stdin.take().unwrap();
     let events = numbered_events("s", 0..2);
     writeln!(input, "{}", events[0]).unwrap();
-    publishing.wait_for_notice("trying again");
+    publishing.wait_for_stderr_text("trying again");
     let relay = Relay::start(|options| {
         options.env("AEP_PORT", address.port());
     });
@@ -351,12 +351,12 @@ fn a_publisher_waits_for_its_relay() {
     // Without a line end, which the last line may lack.
     write!(input, "{}", events[1]).unwrap();
     drop(input);
-    assert_eq!(publishing.status(), Some(0));
+    assert_eq!(publishing.wait_for_exit_code(), Some(0));
     assert_eq!(Sse::replay(&relay, &[]).len(), 2);
 }
 
 #[test]
-fn a_command_is_acknowledged_rejected_or_refused() {
+fn send_reports_whether_a_command_was_acknowledged_rejected_or_refused() {
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
@@ -364,7 +364,7 @@ fn a_command_is_acknowledged_rejected_or_refused() {
     let mut target = Ws::connect_with_capabilities(&relay, "both", "coder", accepts);
     target.send_text(event("s", 1).build());
     wait_until("the session is claimed", || relay.get("/connections").text().contains(r#""sessions":["s"]"#));
-    let roster = expect_stdout(&run(&relay, &["roster"]), 0);
+    let roster = expect_stdout(&run_client_command(&relay, &["roster"]), 0);
     assert_eq!(
         roster,
         "{\"session\":\"s\",\"agent\":\"coder\",\"instance\":\"coder-1\",\"control\":{\"accepts\":[\"control.cancel\"]}}\n"
@@ -376,18 +376,18 @@ fn a_command_is_acknowledged_rejected_or_refused() {
         assert_eq!((&command["run"], &command["data"]["scope"]), (&"r1".into(), &"run".into()), "{command}");
         let answer = event("s", seq).kind(answer).string_field("cause", command["id"].as_str().unwrap()).build();
         target.send_text(&answer);
-        assert_eq!(sending.status(), Some(status));
+        assert_eq!(sending.wait_for_exit_code(), Some(status));
         sending.wait_for_lines(1);
-        assert_eq!(sending.lines(), [answer]);
+        assert_eq!(sending.stdout_lines(), [answer]);
     }
     for (session, kind, code) in [("s", "control.pause", "unsupported"), ("nobody", "control.cancel", "no-route")] {
-        let output = run(&relay, &["send", session, kind]);
+        let output = run_client_command(&relay, &["send", session, kind]);
         assert_eq!(expect_stdout(&output, 1), "");
         assert!(
             String::from_utf8(output.stderr).unwrap().contains(&format!("the relay refused the request: {code}: "))
         );
     }
-    let output = run(&relay, &["send", "s", "control.cancel", "--wait=1"]);
+    let output = run_client_command(&relay, &["send", "s", "control.cancel", "--wait=1"]);
     assert_eq!(expect_stdout(&output, 1), "");
     assert!(String::from_utf8(output.stderr).unwrap().contains("not acknowledged within 1.0 s"));
 }
@@ -406,10 +406,13 @@ fn check_uses_monitoring_plugin_exit_codes() {
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
-    assert_eq!(parse_check_output(&run(&relay, &["check"]), 0), ("AEP OK".to_owned(), 8));
-    assert_eq!(parse_check_output(&run(&relay, &["check", "--warn=0"]), 1), ("AEP WARNING".to_owned(), 8));
+    assert_eq!(parse_check_output(&run_client_command(&relay, &["check"]), 0), ("AEP OK".to_owned(), 8));
     assert_eq!(
-        parse_check_output(&run(&relay, &["check", "--warn=0", "--critical=0"]), 2),
+        parse_check_output(&run_client_command(&relay, &["check", "--warn=0"]), 1),
+        ("AEP WARNING".to_owned(), 8)
+    );
+    assert_eq!(
+        parse_check_output(&run_client_command(&relay, &["check", "--warn=0", "--critical=0"]), 2),
         ("AEP CRITICAL".to_owned(), 8)
     );
     let output = client_command(relay.address(), Some("wrong"), &["check"]).output().unwrap();
@@ -427,7 +430,8 @@ fn check_takes_a_url_flag_and_names_the_step_that_failed_or_was_slow() {
     let url = format!("--url=http://{}", relay.address());
     let report = expect_stdout(&client_command(free_address(), None, &["check", &url]).output().unwrap(), 2);
     assert!(report.starts_with("AEP CRITICAL: step publish failed: "), "{report}");
-    let report = expect_stdout(&run(&Relay::start_default(), &["check", "--warn=0ms", "--critical=1m"]), 1);
+    let report =
+        expect_stdout(&run_client_command(&Relay::start_default(), &["check", "--warn=0ms", "--critical=1m"]), 1);
     assert!(report.starts_with("AEP WARNING: step ") && report.contains("was too slow"), "{report}");
 }
 
@@ -436,7 +440,7 @@ fn text_given_to_send_reaches_the_agent_but_does_not_pass_a_capture_ceiling() {
     let relay = Relay::start(|options| {
         options.token("sesame");
     });
-    let mut agent = Ws::connect_as(&relay, "emitter", "coder");
+    let mut agent = Ws::connect_with_role(&relay, "emitter", "coder");
     agent.send_text(event("s", 0).build());
     agent.sync_with_ping();
     let mut observer = Sse::open(&relay, "/stream?capture=metadata");
@@ -471,8 +475,8 @@ fn invalid_commands_and_conflicting_flags_are_refused_before_connecting() {
     ] {
         let arguments: Vec<&str> = arguments.split(' ').collect();
         let mut command = RunningCommand::start(client_command(free_address(), None, &arguments));
-        assert_eq!(command.status(), Some(status), "{arguments:?}");
-        command.wait_for_notice(error);
+        assert_eq!(command.wait_for_exit_code(), Some(status), "{arguments:?}");
+        command.wait_for_stderr_text(error);
     }
 }
 

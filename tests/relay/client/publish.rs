@@ -32,11 +32,11 @@ fn every_layout_and_encoding_publishes_the_same_events() {
             let session = format!("s{layout}-{encoding}");
             let mut command = start_pub(&relay, &[]);
             command.child.stdin.take().unwrap().write_all(&encode(&text.replace("SESSION", &session))).unwrap();
-            assert_eq!(command.status(), Some(0), "{session}: {:?}", command.notices);
+            assert_eq!(command.wait_for_exit_code(), Some(0), "{session}: {:?}", command.notices);
             assert_eq!(retained_events(&relay, &session), [&a, &b].map(|event| event.replace("SESSION", &session)));
         }
     }
-    assert_eq!(expect_stdout(&run(&relay, &["pub"]), 0), "", "empty input is not an error");
+    assert_eq!(expect_stdout(&run_client_command(&relay, &["pub"]), 0), "", "empty input is not an error");
 }
 
 #[test]
@@ -57,31 +57,31 @@ fn malformed_input_is_reported_by_line_after_earlier_events_are_published() {
         let mut command = start_pub(&relay, &[]);
         write!(command.child.stdin.as_mut().unwrap(), "{good}\n\n{rest}").unwrap();
         drop(command.child.stdin.take_if(|_| input_ends));
-        assert_eq!(command.status(), Some(1), "{rest}");
-        command.wait_for_notice(error);
-        command.wait_for_notice("published before this error: 1");
+        assert_eq!(command.wait_for_exit_code(), Some(1), "{rest}");
+        command.wait_for_stderr_text(error);
+        command.wait_for_stderr_text("published before this error: 1");
         assert_eq!(retained_events(&relay, &session), [good]);
     }
 }
 
 #[test]
-fn a_blank_line_and_a_pause_neither_end_pub_nor_allow_a_burst() {
+fn pub_continues_after_a_blank_line_and_keeps_its_rate_limit_after_an_input_pause() {
     let relay = Relay::start_default();
     let mut stream = Sse::open(&relay, "/stream");
     let events = numbered_events("s", 0..6);
     let mut command = start_pub(&relay, &["--rate=10"]);
     let mut input = command.child.stdin.take().unwrap();
     writeln!(input, "{}", events[0]).unwrap();
-    stream.expect(&events[..1]);
+    stream.expect_events(&events[..1]);
     let (first_half, second_half) = events[1].split_at(12);
     write!(input, "\n{first_half}").unwrap();
     thread::sleep(Duration::from_millis(600));
     let resumed = Instant::now();
     writeln!(input, "{second_half}\n{}", events[2..].join("\n\n")).unwrap();
     drop(input);
-    stream.expect(&events[1..]);
+    stream.expect_events(&events[1..]);
     assert!(resumed.elapsed() >= Duration::from_millis(400), "five events are four intervals apart");
-    assert_eq!(command.status(), Some(0));
+    assert_eq!(command.wait_for_exit_code(), Some(0));
 }
 
 #[test]
@@ -94,13 +94,13 @@ fn parallel_publishers_number_their_events_in_arrival_order() {
     };
     let commands: Vec<RunningCommand> = (0..12).map(start).collect();
     for (seq, mut command) in commands.into_iter().enumerate() {
-        assert_eq!(command.status(), Some(0));
+        assert_eq!(command.wait_for_exit_code(), Some(0));
         assert_eq!(stream.next_message().json()["seq"], seq);
     }
 }
 
 #[test]
-fn an_event_from_flags_is_labelled_by_its_content() {
+fn an_event_from_flags_gets_the_capture_level_that_its_data_needs() {
     let relay = Relay::start_default();
     for (kind, data, flag, label) in [
         ("run.started", r#"{"trigger":"user"}"#, "--json", None),
@@ -114,7 +114,7 @@ fn an_event_from_flags_is_labelled_by_its_content() {
         ("x.acme.build.done", r#"{"count":1}"#, "--capture=metadata", Some("metadata")),
         ("run.started", r#"{"prompt":"PRIVATE"}"#, "--capture=redacted", Some("redacted")),
     ] {
-        let output = run(&relay, &["pub", "--session=s", "--type", kind, "--data", data, flag]);
+        let output = run_client_command(&relay, &["pub", "--session=s", "--type", kind, "--data", data, flag]);
         let event: Value = serde_json::from_str(&expect_stdout(&output, 0)).unwrap();
         assert_eq!(event["capture"].as_str(), label, "{data}");
     }

@@ -9,7 +9,7 @@ const TOKEN: &str = "sesame";
 const ANSWERS: &str = r#"{"control":{"accepts":["control.attention.respond"]}}"#;
 
 /// Builds a question with the id `q-SESSION`. `more` adds or replaces attributes.
-fn question(session: &str, more: &Value) -> String {
+fn question_event(session: &str, more: &Value) -> String {
     let mut event = json!({
         "aep": "0.1", "id": format!("q-{session}"), "type": "attention.requested", "time": "2026-01-01T12:00:00",
         "source": "aep://test/agent", "agent": "coder", "session": session, "seq": 0, "capture": "redacted",
@@ -21,12 +21,12 @@ fn question(session: &str, more: &Value) -> String {
 
 #[track_caller]
 fn list_questions(relay: &Relay, arguments: &[&str]) -> Vec<Value> {
-    let output = run(relay, &[&["questions"], arguments].concat());
+    let output = run_client_command(relay, &[&["questions"], arguments].concat());
     assert!(output.stderr.is_empty(), "{output:?}");
     expect_stdout(&output, 0).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-fn sessions(items: &[Value]) -> Vec<&str> {
+fn session_names_of_questions(items: &[Value]) -> Vec<&str> {
     items.iter().map(|item| item["event"]["session"].as_str().unwrap()).collect()
 }
 
@@ -34,8 +34,10 @@ fn sessions(items: &[Value]) -> Vec<&str> {
 fn fixed_response_server(status: &'static str, body: &'static str) -> Proxy {
     Proxy::with_handler(move |mut client| {
         read_http_head(&mut client.reader)?;
-        client
-            .respond(&format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len()))
+        client.respond_and_close(&format!(
+            "HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}",
+            body.len()
+        ))
     })
 }
 
@@ -45,12 +47,12 @@ fn all_pages_are_listed_with_the_newest_question_first() {
     assert!(list_questions(&relay, &[]).is_empty());
     let names: Vec<String> = (0..2100).map(|index| format!("s{index}")).collect();
     for batch in names.chunks(700) {
-        relay.publish(&batch.iter().map(|name| question(name, &json!({}))).collect::<Vec<_>>());
+        relay.publish(&batch.iter().map(|name| question_event(name, &json!({}))).collect::<Vec<_>>());
     }
     let answer = json!({"id": "a", "type": "attention.answered", "seq": 1, "subject": "q-s7", "data": {}});
-    relay.publish(&[question("s7", &answer)]);
+    relay.publish(&[question_event("s7", &answer)]);
     let expected: Vec<&String> = names.iter().rev().filter(|name| *name != "s7").collect();
-    assert_eq!(sessions(&list_questions(&relay, &[])), expected);
+    assert_eq!(session_names_of_questions(&list_questions(&relay, &[])), expected);
 }
 
 #[test]
@@ -59,7 +61,7 @@ fn flags_select_questions_and_limit_their_content() {
     let events =
         [("a b", json!({"run": "r1"})), ("b", json!({"agent": "other"})), ("c", json!({"severity": "warning"}))];
     for (session, more) in &events {
-        relay.publish(&[question(session, more)]);
+        relay.publish(&[question_event(session, more)]);
     }
     for (arguments, expected) in [
         (&["--session=a b", "--session=c"][..], &["a b", "c"][..]),
@@ -68,11 +70,11 @@ fn flags_select_questions_and_limit_their_content() {
         (&[r#"--filter={"run":"r1"}"#, "--json"], &["a b"]),
     ] {
         let items = list_questions(&relay, arguments);
-        let mut found = sessions(&items);
+        let mut found = session_names_of_questions(&items);
         found.sort_unstable();
         assert_eq!(found, expected, "{arguments:?}");
     }
-    let event: Value = serde_json::from_str(&question("b", &events[1].1)).unwrap();
+    let event: Value = serde_json::from_str(&question_event("b", &events[1].1)).unwrap();
     assert_eq!(
         list_questions(&relay, &["--session=b"]),
         [json!({"event": event, "answerable": false, "reason": "no-route"})]
@@ -87,7 +89,7 @@ fn flags_select_questions_and_limit_their_content() {
 }
 
 #[test]
-fn a_token_that_only_reads_lists_its_own_questions_as_unauthorized() {
+fn questions_are_listed_as_unanswerable_for_a_read_only_token() {
     let config = scratch_path("config.toml");
     let token_file = scratch_path("token");
     let token = "a-token-that-reads-only-one-session";
@@ -95,7 +97,7 @@ fn a_token_that_only_reads_lists_its_own_questions_as_unauthorized() {
     let grants = "read = [{ filter = { session = 'mine' } }]";
     fs::write(&config, format!("[[auth.token]]\nname = 'a'\nfile = '{}'\n{grants}\n", token_file.display())).unwrap();
     let relay = Relay::start(|options| _ = options.token(TOKEN).env("AEP_CONFIG", config.display()));
-    relay.publish(&[question("mine", &json!({})), question("theirs", &json!({}))]);
+    relay.publish(&[question_event("mine", &json!({})), question_event("theirs", &json!({}))]);
     let output = client_command(relay.address(), Some(token), &["questions"]).output().unwrap();
     let item: Value = serde_json::from_str(&expect_stdout(&output, 0)).unwrap();
     assert_eq!(item["event"]["id"], "q-mine");
@@ -103,7 +105,7 @@ fn a_token_that_only_reads_lists_its_own_questions_as_unauthorized() {
 }
 
 #[test]
-fn a_server_without_the_route_is_an_error() {
+fn the_command_fails_if_the_server_has_no_questions_route() {
     for (status, body) in [
         ("404 Not Found", r#"{"error":"not-found"}"#),
         ("403 Forbidden", "<h1>Forbidden</h1>"),
@@ -119,11 +121,11 @@ fn a_server_without_the_route_is_an_error() {
 }
 
 #[test]
-fn an_overflow_of_the_relays_table_is_reported() {
+fn an_overflow_of_the_relays_question_table_is_reported() {
     let relay = Relay::start_default();
-    let ask = |seq: u64| question("s", &json!({"id": format!("q{seq}"), "seq": seq}));
+    let ask = |seq: u64| question_event("s", &json!({"id": format!("q{seq}"), "seq": seq}));
     relay.publish(&(0..201).map(ask).collect::<Vec<_>>());
-    let output = run(&relay, &["questions"]);
+    let output = run_client_command(&relay, &["questions"]);
     assert_eq!(expect_stdout(&output, 0).lines().count(), 200);
     assert!(String::from_utf8_lossy(&output.stderr).contains("may be incomplete"), "{output:?}");
 }
@@ -131,17 +133,17 @@ fn an_overflow_of_the_relays_table_is_reported() {
 #[test]
 #[ignore = "needs script"]
 fn a_terminal_shows_how_to_answer_and_no_control_characters() {
-    let script = require::program("script");
+    let script = require::program_path("script");
     let relay = Relay::start(|options| _ = options.token(TOKEN).env("AEP_CORES", 1));
     let hostile = json!({"agent": "a\u{9b}", "data": {"prompt": "x\u{1b}[2J\ny\u{202e}", "respond_via": ["oob"]}});
-    relay.publish(&[question("t\n", &hostile), question("gone", &json!({}))]);
+    relay.publish(&[question_event("t\n", &hostile), question_event("gone", &json!({}))]);
     let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "coder", ANSWERS);
     let options = json!([{"id": "allow", "label": "Allow"}, {"id": "deny", "label": "Deny"}]);
-    agent.send_text(question("s1", &json!({"data": {"prompt": "Run the migration?", "options": options}})));
+    agent.send_text(question_event("s1", &json!({"data": {"prompt": "Run the migration?", "options": options}})));
     wait_until("the question is answerable", || list_questions(&relay, &[])[0]["answerable"] == true);
 
     let on_terminal = |flags: &str| {
-        let line = format!("'{}' questions {flags}", Relay::binary().display());
+        let line = format!("'{}' questions {flags}", Relay::binary_path().display());
         let mut command = Command::new(&script);
         command.env("AEP_URL", format!("http://{}", relay.address())).env("AEP_TOKEN", TOKEN);
         let output = command.args(["-qec", &line, "/dev/null"]).stdin(Stdio::null()).output().unwrap();
@@ -164,7 +166,7 @@ t\n      q-t\n   a\u009b  -    no: it waits in the agent's terminal
     assert_eq!(items, list_questions(&relay, &[]));
 
     let an_hour_ago = std::time::SystemTime::now() - std::time::Duration::from_secs(3600);
-    relay.publish(&[question("old", &json!({"time": humantime::format_rfc3339(an_hour_ago).to_string()}))]);
+    relay.publish(&[question_event("old", &json!({"time": humantime::format_rfc3339(an_hour_ago).to_string()}))]);
     let table = on_terminal("--session=old");
     assert!(table.contains("  1.0 h  "), "{table}");
 }

@@ -13,28 +13,29 @@ fn timed_event(session: &str, seq: u64, second: u64) -> EventBuilder {
 /// Starts a proxy that hides the relay's extensions, as if it were another AEP relay.
 fn proxy_without_extensions(relay: &Relay) -> SocketAddr {
     let relay = relay.address();
-    start_proxy(move |line| {
+    start_routing_proxy(move |line| {
         (!["/.well-known", "/history", "cursor="].iter().any(|part| line.contains(part))).then_some(relay)
     })
 }
 
 /// Starts a proxy that forwards each request to the address that `route` returns for its first line, or answers 404.
-fn start_proxy(route: impl Fn(&str) -> Option<SocketAddr> + Send + Sync + 'static) -> SocketAddr {
+fn start_routing_proxy(route: impl Fn(&str) -> Option<SocketAddr> + Send + Sync + 'static) -> SocketAddr {
     let proxy = Proxy::with_handler(move |mut client| {
         let head = read_http_head(&mut client.reader)?;
         let (line, headers) = head.split_once("\r\n").unwrap();
         let Some(relay) = route(line) else {
-            return client.respond("HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+            return client
+                .respond_and_close("HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
         };
         // One request per connection, so that each is inspected.
         let close = if line.contains("/socket") { "" } else { "Connection: close\r\n" };
-        client.forward(relay, format!("{line}\r\n{close}{headers}").as_bytes())
+        client.forward_to_server(relay, format!("{line}\r\n{close}{headers}").as_bytes())
     });
-    proxy.detach()
+    proxy.keep_running_until_exit()
 }
 
 #[track_caller]
-fn output_lines(address: SocketAddr, arguments: &[&str]) -> Vec<String> {
+fn run_tail_for_lines(address: SocketAddr, arguments: &[&str]) -> Vec<String> {
     let output = client_command(address, None, &[&["tail"], arguments].concat()).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
     expect_stdout(&output, 0).lines().map(str::to_owned).collect()
@@ -50,11 +51,11 @@ fn last_prints_the_latest_matching_events_of_all_sessions_and_then_follows() {
             .map(|second| timed_event(["a", "b", "c"][second as usize % 3], second / 3, second).kind(kind(second)));
         let sent: Vec<String> = sent.map(|event| event.build()).collect();
         sent.iter().for_each(|event| relay.publish(&[event]));
-        assert_eq!(output_lines(address, &["--last=4", "--no-follow"]), sent[8..]);
-        assert_eq!(output_lines(address, &["--last=99", "--no-follow"]), sent);
-        assert_eq!(output_lines(address, &["--last=2", "--no-follow", "--type=run.failed"]), sent[4..6]);
-        assert_eq!(output_lines(address, &["--last=2", "--no-follow", "--session=a"]), [&*sent[6], &*sent[9]]);
-        assert_eq!(output_lines(address, &["--last=4", "-n=1"]), sent[8..9]);
+        assert_eq!(run_tail_for_lines(address, &["--last=4", "--no-follow"]), sent[8..]);
+        assert_eq!(run_tail_for_lines(address, &["--last=99", "--no-follow"]), sent);
+        assert_eq!(run_tail_for_lines(address, &["--last=2", "--no-follow", "--type=run.failed"]), sent[4..6]);
+        assert_eq!(run_tail_for_lines(address, &["--last=2", "--no-follow", "--session=a"]), [&*sent[6], &*sent[9]]);
+        assert_eq!(run_tail_for_lines(address, &["--last=4", "-n=1"]), sent[8..9]);
 
         let mut tail = RunningCommand::start(client_command(address, None, &["tail", "--last=1", "-n=3"]));
         tail.wait_for_lines(1);
@@ -63,7 +64,7 @@ fn last_prints_the_latest_matching_events_of_all_sessions_and_then_follows() {
             relay.publish(&[event]);
             tail.wait_for_lines(count);
         }
-        assert_eq!((tail.status(), tail.lines()), (Some(0), [&sent[11..], &live].concat()));
+        assert_eq!((tail.wait_for_exit_code(), tail.stdout_lines()), (Some(0), [&sent[11..], &live].concat()));
     }
 }
 
@@ -72,7 +73,7 @@ fn last_reads_more_than_one_page_of_history() {
     let relay = Relay::start_default();
     let sent = numbered_events("s", 0..1500);
     relay.publish(&sent);
-    assert_eq!(output_lines(relay.address(), &["--last=1200", "--no-follow"]), sent[300..]);
+    assert_eq!(run_tail_for_lines(relay.address(), &["--last=1200", "--no-follow"]), sent[300..]);
 }
 
 #[test]
@@ -82,16 +83,16 @@ fn no_follow_exports_what_is_retained_and_continues_from_a_positions_file() {
         let address = if has_cursors { relay.address() } else { proxy_without_extensions(&relay) };
         let sent = numbered_events("s", 0..6);
         relay.publish(&sent[..4]);
-        assert_eq!(output_lines(address, &["--no-follow"]), sent[..4]);
-        assert_eq!(output_lines(address, &["--no-follow", "--from=s:0:1"]), sent[2..4]);
+        assert_eq!(run_tail_for_lines(address, &["--no-follow"]), sent[..4]);
+        assert_eq!(run_tail_for_lines(address, &["--no-follow", "--from=s:0:1"]), sent[2..4]);
 
         let path = crate::support::scratch_path("export");
         let export = ["--no-follow", "--positions", path.to_str().unwrap()];
-        assert_eq!(output_lines(address, &[&export[..], &["-n=1"]].concat()), sent[..1]);
-        assert_eq!(output_lines(address, &export), sent[1..4]);
-        assert_eq!(output_lines(address, &export), [""; 0]);
+        assert_eq!(run_tail_for_lines(address, &[&export[..], &["-n=1"]].concat()), sent[..1]);
+        assert_eq!(run_tail_for_lines(address, &export), sent[1..4]);
+        assert_eq!(run_tail_for_lines(address, &export), [""; 0]);
         relay.publish(&sent[4..]);
-        assert_eq!(output_lines(address, &export), sent[4..]);
+        assert_eq!(run_tail_for_lines(address, &export), sent[4..]);
         let output = client_command(address, None, &["pub", "--type=run.started", "--session=s"]).output().unwrap();
         assert!(expect_stdout(&output, 0).contains(r#""seq":6"#));
     }
@@ -100,7 +101,7 @@ fn no_follow_exports_what_is_retained_and_continues_from_a_positions_file() {
 }
 
 #[test]
-fn a_saved_cursor_repeats_no_event_and_reports_a_session_that_came_and_went() {
+fn a_saved_cursor_repeats_no_event_and_reports_a_session_evicted_between_runs() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_SESSIONS", 1);
     });
@@ -109,12 +110,12 @@ fn a_saved_cursor_repeats_no_event_and_reports_a_session_that_came_and_went() {
     // A position cannot say that an event without `seq` was seen.
     let sent = [event("s", 0).build(), event_without_seq("attention.routed", "s").build()];
     relay.publish(&sent);
-    assert_eq!(output_lines(relay.address(), &export), sent);
-    assert_eq!(output_lines(relay.address(), &export), [""; 0]);
+    assert_eq!(run_tail_for_lines(relay.address(), &export), sent);
+    assert_eq!(run_tail_for_lines(relay.address(), &export), [""; 0]);
     let kept = event("kept", 0).build();
     relay.publish(&[event("evicted", 0).build()]);
     relay.publish(&[&kept]);
-    let output = run(&relay, &[&["tail"], &export[..]].concat());
+    let output = run_client_command(&relay, &[&["tail"], &export[..]].concat());
     assert_eq!(expect_stdout(&output, 0).trim_end(), kept);
     assert!(String::from_utf8_lossy(&output.stderr).starts_with("aep-relay: gap: "), "{output:?}");
 }
@@ -133,7 +134,7 @@ fn a_tail_without_cursors_resumes_by_position_after_a_restart() {
     });
     relay.publish(&sent[1..]);
     tail.wait_for_lines(4);
-    assert_eq!(tail.lines().iter().collect::<BTreeSet<_>>(), sent.iter().collect());
+    assert_eq!(tail.stdout_lines().iter().collect::<BTreeSet<_>>(), sent.iter().collect());
 }
 
 #[test]
@@ -150,14 +151,14 @@ fn tail_keeps_its_cursor_through_a_restart_behind_a_proxy_that_answers_404() {
         // The relay's address, and the number of requests that get 404 first.
         let upstream = Arc::new(Mutex::new((relay.address(), 0_u32)));
         let shared = Arc::clone(&upstream);
-        let proxy = start_proxy(move |_| {
+        let proxy = start_routing_proxy(move |_| {
             let (address, refusals) = &mut *shared.lock().unwrap();
             let is_up = *refusals == 0;
             *refusals = refusals.saturating_sub(1);
             is_up.then_some(*address)
         });
         let tail = RunningCommand::start(client_command(proxy, None, &[&["tail"], transport].concat()));
-        wait_until("tail has subscribed", || relay.health_count("subscribers") == 1);
+        wait_until("tail has subscribed", || relay.healthz_counter("subscribers") == 1);
         let sent = [event("old", 0).build(), event("new", 0).build()];
         relay.publish(&sent[..1]);
         tail.wait_for_lines(1);
@@ -170,15 +171,15 @@ fn tail_keeps_its_cursor_through_a_restart_behind_a_proxy_that_answers_404() {
         *held = (relay.address(), refusals);
         drop(held);
         tail.wait_for_lines(2);
-        assert_eq!(tail.lines(), sent);
+        assert_eq!(tail.stdout_lines(), sent);
     }
 }
 
 #[test]
 fn tail_fails_if_its_first_request_gets_404() {
-    let mut tail = RunningCommand::start(client_command(start_proxy(|_| None), None, &["tail"]));
-    assert_eq!(tail.status(), Some(1));
-    tail.wait_for_notice("status 404");
+    let mut tail = RunningCommand::start(client_command(start_routing_proxy(|_| None), None, &["tail"]));
+    assert_eq!(tail.wait_for_exit_code(), Some(1));
+    tail.wait_for_stderr_text("status 404");
 }
 
 #[test]
@@ -187,9 +188,12 @@ fn tail_continues_by_position_if_its_relay_returns_without_cursors() {
     let second = Relay::start_default();
     let upstream = Arc::new(Mutex::new(first.address()));
     let shared = Arc::clone(&upstream);
-    let tail =
-        RunningCommand::start(client_command(start_proxy(move |_| Some(*shared.lock().unwrap())), None, &["tail"]));
-    wait_until("tail has subscribed", || first.health_count("subscribers") == 1);
+    let tail = RunningCommand::start(client_command(
+        start_routing_proxy(move |_| Some(*shared.lock().unwrap())),
+        None,
+        &["tail"],
+    ));
+    wait_until("tail has subscribed", || first.healthz_counter("subscribers") == 1);
     let sent = numbered_events("s", 0..2);
     first.publish(&sent[..1]);
     tail.wait_for_lines(1);
@@ -197,7 +201,7 @@ fn tail_continues_by_position_if_its_relay_returns_without_cursors() {
     *upstream.lock().unwrap() = proxy_without_extensions(&second);
     first.terminate();
     tail.wait_for_lines(2);
-    assert_eq!(tail.lines(), sent);
+    assert_eq!(tail.stdout_lines(), sent);
 }
 
 #[test]
@@ -209,8 +213,8 @@ fn last_finds_the_latest_events_in_sessions_that_are_not_the_most_recently_activ
     (10..30).for_each(|second| relay.publish(&[timed_event(&format!("s{second}"), 0, second).build()]));
     let address = relay.address();
     let refuses_whole_list =
-        start_proxy(move |line| (!line.contains("limit=1000") || line.contains("since=")).then_some(address));
-    assert_eq!(output_lines(refuses_whole_list, &["--last=2", "--no-follow"]), latest);
+        start_routing_proxy(move |line| (!line.contains("limit=1000") || line.contains("since=")).then_some(address));
+    assert_eq!(run_tail_for_lines(refuses_whole_list, &["--last=2", "--no-follow"]), latest);
 }
 
 #[test]
@@ -222,16 +226,16 @@ fn a_new_positions_file_records_the_stored_sessions_without_a_replay() {
     relay.publish(&[event("b", 7).build(), event_without_seq("attention.routed", "b").build()]);
     let address = relay.address();
     let path = scratch_path("positions");
-    let refuses_replay = start_proxy(move |line| (!line.contains("live=0")).then_some(address));
+    let refuses_replay = start_routing_proxy(move |line| (!line.contains("live=0")).then_some(address));
     let mut tail = RunningCommand::start(client_command(
         refuses_replay,
         None,
         &["tail", "-n=1", "--positions", path.to_str().unwrap()],
     ));
-    wait_until("tail has subscribed", || relay.health_count("subscribers") == 1);
+    wait_until("tail has subscribed", || relay.healthz_counter("subscribers") == 1);
     let live = numbered_events("c", 0..1);
     relay.publish(&live);
-    assert_eq!((tail.status(), tail.lines()), (Some(0), live));
+    assert_eq!((tail.wait_for_exit_code(), tail.stdout_lines()), (Some(0), live));
     let saved: Vec<serde_json::Value> = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
     let saved = saved.iter().map(|entry| (entry["session"].as_str().unwrap(), entry["seq"].as_u64().unwrap()));
     assert_eq!(saved.collect::<BTreeSet<_>>(), [("a", 2), ("b", 7), ("c", 0)].into());
@@ -249,12 +253,12 @@ fn a_new_positions_file_reads_a_session_only_back_to_its_last_position() {
     let address = relay.address();
     let path = scratch_path("positions");
     let (sender, requests) = std::sync::mpsc::channel();
-    let proxy = start_proxy(move |line| sender.send(line.to_owned()).ok().map(|()| address));
+    let proxy = start_routing_proxy(move |line| sender.send(line.to_owned()).ok().map(|()| address));
     let mut tail =
         RunningCommand::start(client_command(proxy, None, &["tail", "-n=1", "--positions", path.to_str().unwrap()]));
-    wait_until("tail has subscribed", || relay.health_count("subscribers") == 1);
+    wait_until("tail has subscribed", || relay.healthz_counter("subscribers") == 1);
     relay.publish(&numbered_events("b", 0..1));
-    assert_eq!(tail.status(), Some(0));
+    assert_eq!(tail.wait_for_exit_code(), Some(0));
     assert_eq!(requests.try_iter().filter(|line| line.contains("&session=a")).count(), 2);
     let saved: Vec<serde_json::Value> = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
     assert_eq!(saved.iter().find(|entry| entry["session"] == "a").unwrap()["seq"], 2499);
@@ -267,9 +271,9 @@ fn type_takes_a_list_and_an_impossible_type_gets_a_warning_on_standard_error() {
     let sent: Vec<String> = kinds.map(|(kind, seq)| event("a", seq).kind(kind).build()).collect();
     sent.iter().for_each(|event| relay.publish(&[event]));
     for types in ["tool.failed,run.failed", "tool.*, run.failed"] {
-        assert_eq!(output_lines(relay.address(), &["--no-follow", "--type", types]), sent[..2]);
+        assert_eq!(run_tail_for_lines(relay.address(), &["--no-follow", "--type", types]), sent[..2]);
     }
-    let output = run(&relay, &["tail", "--no-follow", "--type=tool"]);
+    let output = run_client_command(&relay, &["tail", "--no-follow", "--type=tool"]);
     assert_eq!(expect_stdout(&output, 0), "");
     let warning = String::from_utf8(output.stderr).unwrap();
     assert!(warning.starts_with("aep-relay: warning: --type is tool, ") && warning.contains("'tool.*'"), "{warning}");

@@ -5,7 +5,7 @@ use std::io::Write;
 
 use flate2::write::GzDecoder;
 
-use crate::support::{Http, request};
+use crate::support::{Http, request_bytes};
 
 pub const GZIP: (&str, &str) = ("Accept-Encoding", "gzip");
 
@@ -21,18 +21,18 @@ pub struct GzipStream {
 
 impl GzipStream {
     pub fn open(mut http: Http, target: &str) -> Self {
-        http.send(request("GET", target, &[GZIP], b""));
+        http.send(request_bytes("GET", target, &[GZIP], b""));
         let head = http.read_response_head();
         assert_eq!((head.status, head.header("content-encoding")), (200, Some("gzip")), "{head:?}");
         assert!(head.fields.contains(&("vary".into(), "accept-encoding".into())), "{head:?}");
         let decoder = GzDecoder::new(Vec::new());
         let mut stream = Self { http, decoder, messages: VecDeque::new(), wire_bytes: 0, plain_bytes: 0 };
-        assert_eq!(stream.next().as_deref(), Some(": open\n\n"));
+        assert_eq!(stream.next_message().as_deref(), Some(": open\n\n"));
         stream
     }
 
     /// Returns the next message. At the end of the body, verifies the gzip trailer and returns `None`.
-    pub fn next(&mut self) -> Option<String> {
+    pub fn next_message(&mut self) -> Option<String> {
         while self.messages.is_empty() {
             let Some(chunk) = self.http.read_chunk() else {
                 self.decoder.try_finish().expect("the CRC and the length match");
@@ -55,11 +55,12 @@ impl GzipStream {
 
     /// Returns the next event, or `None` at the end of the body.
     pub fn next_event(&mut self) -> Option<String> {
-        std::iter::from_fn(|| self.next()).find_map(|message| Some(message.split_once("data: ")?.1.trim_end().into()))
+        std::iter::from_fn(|| self.next_message())
+            .find_map(|message| Some(message.split_once("data: ")?.1.trim_end().into()))
     }
 
     #[track_caller]
-    pub fn expect(&mut self, events: &[String]) {
+    pub fn expect_events(&mut self, events: &[String]) {
         for event in events {
             assert!(self.next_event().as_ref() == Some(event), "expected {event:.200}");
         }

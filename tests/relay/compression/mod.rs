@@ -42,23 +42,23 @@ impl DeflateSocket {
 
     fn open_with_hello(relay: &Relay, http: Http, offer: &str) -> Self {
         let mut socket = Self::open(relay, http, offer);
-        socket.send(HELLO);
+        socket.send_compressed(HELLO);
         assert_eq!(socket.read_json()["type"], "hello");
         socket
     }
 
     fn subscribe(mut self, members: &str) -> Self {
-        self.send(&format!(r#"{{"type":"subscribe","id":"s"{members}}}"#));
+        self.send_compressed(&format!(r#"{{"type":"subscribe","id":"s"{members}}}"#));
         assert_eq!(self.read_json()["type"], "subscribed");
         self
     }
 
-    fn send(&mut self, text: &str) {
+    fn send_compressed(&mut self, text: &str) {
         self.http.send_if_open(frame_bytes(true, COMPRESSED | opcode::TEXT, &deflate_payload(text.as_bytes())));
     }
 
     /// Returns the next message's opcode and content. Skips pings.
-    fn receive(&mut self) -> (u8, Vec<u8>) {
+    fn read_message(&mut self) -> (u8, Vec<u8>) {
         let (first, mut payload) = loop {
             let head = self.http.read_exact(2);
             let extended = self.http.read_exact([0, 2, 8][usize::from(head[1].saturating_sub(125))]);
@@ -83,26 +83,26 @@ impl DeflateSocket {
     }
 
     fn read_json(&mut self) -> Value {
-        serde_json::from_slice(&self.receive().1).unwrap()
+        serde_json::from_slice(&self.read_message().1).unwrap()
     }
 
     #[track_caller]
-    fn expect(&mut self, events: &[String]) {
+    fn expect_events(&mut self, events: &[String]) {
         for event in events {
-            assert!(self.receive().1 == event.as_bytes(), "expected {event:.200}");
+            assert!(self.read_message().1 == event.as_bytes(), "expected {event:.200}");
         }
     }
 
     #[track_caller]
     fn expect_close(&mut self, code: u16) {
-        let (kind, payload) = self.receive();
+        let (kind, payload) = self.read_message();
         assert_eq!((kind, &payload[..2]), (opcode::CLOSE, &code.to_be_bytes()[..]), "{payload:?}");
     }
 }
 
 /// Reads a connection to its end at once, and replaces it with one that repeats those bytes. A client that was cut has
 /// too little time to decode while it reads.
-fn read_ahead(http: &mut Http) {
+fn buffer_remaining_response(http: &mut Http) {
     let bytes = http.read_to_end();
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     *http = Http::connect_to(listener.local_addr().unwrap());
@@ -126,8 +126,8 @@ fn half_compressible_event(seq: u64, len: usize) -> EventBuilder {
 }
 
 /// Returns the events of the trace of real sessions, with the sessions interleaved.
-fn trace_events() -> Vec<String> {
-    let text = require::data("traces/metadata.jsonl");
+fn recorded_trace_events() -> Vec<String> {
+    let text = require::test_data_text("traces/metadata.jsonl");
     let mut counts = std::collections::HashMap::<String, usize>::new();
     let mut rank = |line: &str| {
         let session = serde_json::from_str::<Value>(line).unwrap()["session"].to_string();
@@ -147,61 +147,61 @@ fn only_clients_that_offer_compression_get_it_and_only_when_it_is_on() {
         [(&off, "gzip", OFFER), (&on, "gzip;q=0, br", "permessage-deflate; server_max_window_bits=9")]
     {
         let (mut stream, head) =
-            Sse::open_with_request(relay, &request("GET", "/stream", &[("Accept-Encoding", coding)], b""));
+            Sse::open_with_request(relay, &request_bytes("GET", "/stream", &[("Accept-Encoding", coding)], b""));
         assert_eq!(head.header("content-encoding"), None);
-        let mut socket = Ws::connect_with(relay, &[("Sec-WebSocket-Extensions", offer)]);
+        let mut socket = Ws::connect_with_headers(relay, &[("Sec-WebSocket-Extensions", offer)]);
         socket.send_frame(true, COMPRESSED | opcode::TEXT, &deflate_payload(HELLO.as_bytes()));
         socket.expect_close(1002);
         relay.publish(&live);
-        stream.expect(&live);
+        stream.expect_events(&live);
     }
 }
 
 #[test]
 #[ignore = "needs unpublished test data"]
 fn real_events_published_singly_shrink_to_a_fifth_with_one_compressor_per_framing() {
-    let events = trace_events();
+    let events = recorded_trace_events();
     let relay = start_relay(|_| {});
     let mut streams: Vec<_> = (0..2).map(|_| GzipStream::open(Http::connect(&relay), "/stream")).collect();
     let mut sockets: Vec<_> =
         (0..2).map(|_| DeflateSocket::open_with_hello(&relay, Http::connect(&relay), OFFER).subscribe("")).collect();
     let mut publisher = Http::connect(&relay);
     for event in events[..1500].chunks(1) {
-        publisher.send(request("POST", "/events", &[("Content-Type", "application/json")], event[0].as_bytes()));
+        publisher.send(request_bytes("POST", "/events", &[("Content-Type", "application/json")], event[0].as_bytes()));
         assert_eq!(publisher.read_response().status, 202);
-        streams.iter_mut().for_each(|stream| stream.expect(event));
-        sockets.iter_mut().for_each(|socket| socket.expect(event));
+        streams.iter_mut().for_each(|stream| stream.expect_events(event));
+        sockets.iter_mut().for_each(|socket| socket.expect_events(event));
     }
     let streamed = streams.iter().map(|stream| (stream.wire_bytes, stream.plain_bytes));
     for (wire, plain) in streamed.chain(sockets.iter().map(|socket| (socket.wire_bytes, socket.plain_bytes))) {
         assert!(5 * wire <= plain, "{wire} bytes for {plain}");
     }
-    assert_eq!(relay.metric("compressors", ""), 2);
-    assert!(4 * relay.metric("compression_output_bytes", "") < relay.metric("compression_input_bytes", ""));
+    assert_eq!(relay.metric_sum("compressors", ""), 2);
+    assert!(4 * relay.metric_sum("compression_output_bytes", "") < relay.metric_sum("compression_input_bytes", ""));
     drop((streams, sockets));
     wait_until("the compressors are freed", || {
         relay.publish(&[agent_event("agent.presence").build()]);
-        relay.metric("compressors", "") == 0
+        relay.metric_sum("compressors", "") == 0
     });
 }
 
 #[test]
 fn short_writes_long_events_replays_and_shutdown_lose_nothing() {
-    check_short_writes(false);
+    assert_short_writes_lose_nothing(false);
 }
 
 #[test]
 #[ignore = "needs openssl"]
 fn short_writes_long_events_replays_and_shutdown_lose_nothing_over_tls() {
-    check_short_writes(true);
+    assert_short_writes_lose_nothing(true);
 }
 
-fn check_short_writes(tls: bool) {
+fn assert_short_writes_lose_nothing(tls: bool) {
     for mode in ["on", "off"] {
         let mut relay = start_relay(|options| {
             options.env("AEP_IO_URING", mode);
             if tls {
-                options.tls(Certificate::shared());
+                options.tls(Certificate::shared_for_all_tests());
             }
         });
         let len = |seq| if seq % 10 == 0 { 150_000 } else { 3000 };
@@ -220,25 +220,25 @@ fn check_short_writes(tls: bool) {
         ];
         for batch in events[..50].chunks(5) {
             relay.publish(batch);
-            streams[0].expect(batch);
-            sockets[0].expect(batch);
+            streams[0].expect_events(batch);
+            sockets[0].expect_events(batch);
         }
-        wait_until("a socket is full", || relay.metric("lagging", "") > 0);
-        streams[1].expect(&events[..50]);
-        sockets[1..].iter_mut().for_each(|socket| socket.expect(&events[..50]));
+        wait_until("a socket is full", || relay.metric_sum("lagging", "") > 0);
+        streams[1].expect_events(&events[..50]);
+        sockets[1..].iter_mut().for_each(|socket| socket.expect_events(&events[..50]));
 
         let mut resumed_stream = GzipStream::open(Http::connect(&relay), "/stream?from=all");
         let mut resumed_socket =
             DeflateSocket::open_with_hello(&relay, Http::connect(&relay), OFFER).subscribe(r#","from":"all""#);
-        resumed_stream.expect(&events[..50]);
-        resumed_socket.expect(&events[..50]);
+        resumed_stream.expect_events(&events[..50]);
+        resumed_socket.expect_events(&events[..50]);
         assert!(3 * resumed_stream.wire_bytes < 2 * resumed_stream.plain_bytes, "a replay is compressed");
         assert!(3 * resumed_socket.wire_bytes < 2 * resumed_socket.plain_bytes, "a replay is compressed");
         assert!(3 * sockets[0].wire_bytes < 2 * sockets[0].plain_bytes, "long live events are compressed");
 
         relay.publish(&events[50..]);
-        streams.iter_mut().chain([&mut resumed_stream]).for_each(|stream| stream.expect(&events[50..]));
-        sockets.iter_mut().chain([&mut resumed_socket]).for_each(|socket| socket.expect(&events[50..]));
+        streams.iter_mut().chain([&mut resumed_stream]).for_each(|stream| stream.expect_events(&events[50..]));
+        sockets.iter_mut().chain([&mut resumed_socket]).for_each(|socket| socket.expect_events(&events[50..]));
         relay.signal("TERM");
         for stream in streams.iter_mut().chain([&mut resumed_stream]) {
             assert_eq!(stream.next_event(), None, "io_uring {mode}, TLS {tls}");
@@ -247,7 +247,7 @@ fn check_short_writes(tls: bool) {
             assert_eq!(socket.read_json()["type"], "closing");
             socket.expect_close(1001);
         }
-        assert!(relay.exit_status().success());
+        assert!(relay.wait_for_exit().success());
     }
 }
 
@@ -266,7 +266,7 @@ fn stalled_cursor_consumers_catch_up_with_short_and_long_events_of_many_cores() 
         let len = if seq % 5 < 2 { 100_000 } else { 500 };
         sent.push(half_compressible_event(seq, len).string_field("session", &format!("s{}", seq % SESSIONS)).build());
         relay.publish(&sent[seq as usize..]);
-        sent_behind += u64::from(relay.metric("replays", "") >= 2);
+        sent_behind += u64::from(relay.metric_sum("replays", "") >= 2);
     }
     let check = |next_event: &mut dyn FnMut() -> String| {
         let mut next_seq: Vec<u64> = (0..SESSIONS).collect();
@@ -280,7 +280,7 @@ fn stalled_cursor_consumers_catch_up_with_short_and_long_events_of_many_cores() 
     };
     check(&mut || stream.next_event().unwrap());
     check(&mut || {
-        let mut messages = std::iter::repeat_with(|| String::from_utf8(socket.receive().1).unwrap());
+        let mut messages = std::iter::repeat_with(|| String::from_utf8(socket.read_message().1).unwrap());
         messages.find(|message| !message.starts_with(r#"{"type":"cursor""#)).unwrap()
     });
     assert!(3 * socket.wire_bytes < 2 * socket.plain_bytes, "a catch-up is compressed");
@@ -301,16 +301,16 @@ fn disconnected_slow_consumer_gets_whole_events_a_valid_end_and_its_position() {
             stream = Some(GzipStream::open(narrow, "/stream"));
         }
         let mut events = Vec::new();
-        while relay.metric("slow_consumers", "") == 0 {
+        while relay.metric_sum("slow_consumers", "") == 0 {
             events.push(half_compressible_event(events.len() as u64 + 1, 50_000).severity("warning").build());
             relay.publish(&events[events.len() - 1..]);
         }
         let connections = stream.iter_mut().map(|stream| &mut stream.http);
-        connections.chain(socket.iter_mut().map(|socket| &mut socket.http)).for_each(read_ahead);
+        connections.chain(socket.iter_mut().map(|socket| &mut socket.http)).for_each(buffer_remaining_response);
         let mut received: Vec<String> = std::iter::from_fn(|| stream.as_mut()?.next_event()).collect();
         if let Some(socket) = &mut socket {
             let closing = loop {
-                let message = String::from_utf8(socket.receive().1).unwrap();
+                let message = String::from_utf8(socket.read_message().1).unwrap();
                 if message.starts_with(r#"{"type":"closing""#) {
                     break message;
                 }
@@ -324,7 +324,7 @@ fn disconnected_slow_consumer_gets_whole_events_a_valid_end_and_its_position() {
 }
 
 #[test]
-fn consumers_with_other_ceilings_get_their_own_events_when_compressors_run_out() {
+fn consumers_keep_their_own_capture_ceiling_when_compressors_run_out() {
     let relay = start_relay(|options| {
         options.env("AEP_COMPRESSORS", 1).env("AEP_HEARTBEAT", 1);
     });
@@ -335,13 +335,13 @@ fn consumers_with_other_ceilings_get_their_own_events_when_compressors_run_out()
         for (compressed, plain) in &mut pairs {
             let event =
                 std::iter::repeat_with(|| plain.next_message()).find(|message| !matches!(message, Message::Comment(_)));
-            compressed.expect(&[event.unwrap().data().to_owned()]);
+            compressed.expect_events(&[event.unwrap().data().to_owned()]);
             if seq == 10 {
-                assert_eq!(compressed.next().as_deref(), Some(": ping\n\n"));
+                assert_eq!(compressed.next_message().as_deref(), Some(": ping\n\n"));
             }
         }
     }
-    assert_eq!(relay.metric("compressors", ""), 1);
+    assert_eq!(relay.metric_sum("compressors", ""), 1);
 }
 
 #[test]
@@ -365,10 +365,10 @@ fn consumers_with_different_grants_never_share_a_compressor() {
         relay.publish(&[&both]);
         relay.publish(&[&a, &b]);
         for (name, stream) in &mut streams {
-            stream.expect(&[both.clone(), if *name == "a" { a.clone() } else { b.clone() }]);
+            stream.expect_events(&[both.clone(), if *name == "a" { a.clone() } else { b.clone() }]);
         }
     }
-    assert_eq!(relay.metric("compressors", ""), 2);
+    assert_eq!(relay.metric_sum("compressors", ""), 2);
     std::fs::remove_dir_all(directory).unwrap();
 }
 
@@ -376,7 +376,9 @@ fn consumers_with_different_grants_never_share_a_compressor() {
 fn an_http_1_0_stream_is_one_gzip_member_without_chunks() {
     let relay = start_relay(|_| {});
     relay.publish(&(1..=100).map(|seq| event("s", seq).build()).collect::<Vec<_>>());
-    let get = |headers| Http::exchange(&relay, format!("GET /stream?from=all&live=0 HTTP/1.0\r\n{headers}\r\n")).1.body;
+    let get = |headers| {
+        Http::send_on_new_connection(&relay, format!("GET /stream?from=all&live=0 HTTP/1.0\r\n{headers}\r\n")).1.body
+    };
     let plain = get("");
     let compressed = get("Accept-Encoding: gzip\r\n");
     let mut decoder = GzDecoder::new(Vec::new());
@@ -405,8 +407,8 @@ fn expect_compressed_pages(target: &str, list: &str) {
     let plain = relay.get(target);
     assert_eq!((plain.header("content-encoding"), plain.json()[list].as_array().unwrap().len()), (None, 200));
     let mut http = Http::connect(&relay);
-    let compressed = request("GET", target, &[GZIP], b"");
-    let uncompressed = request("GET", target, &[], b"");
+    let compressed = request_bytes("GET", target, &[GZIP], b"");
+    let uncompressed = request_bytes("GET", target, &[], b"");
     let old = format!("GET {target} HTTP/1.0\r\nConnection: keep-alive\r\nAccept-Encoding: gzip\r\n\r\n");
     http.send([&compressed[..], &compressed, &uncompressed, old.as_bytes()].concat());
     for is_compressed in [true, true, false, true] {
@@ -436,10 +438,10 @@ fn cursor_streams_are_compressed_and_delayed_events_arrive_in_order() {
         live.iter().for_each(|event| relay.publish(&[event]));
     }
     for stream in &mut streams {
-        stream.expect(&events);
+        stream.expect_events(&events);
         assert!(2 * stream.wire_bytes < stream.plain_bytes, "{} of {}", stream.wire_bytes, stream.plain_bytes);
     }
-    assert_eq!(relay.metric("compressors", ""), 1);
+    assert_eq!(relay.metric_sum("compressors", ""), 1);
 }
 
 #[test]
@@ -465,7 +467,7 @@ fn the_streams_of_a_session_share_a_compressor() {
         }
     }
     assert!(streams.iter().all(|stream| 2 * stream.wire_bytes < stream.plain_bytes));
-    assert_eq!(relay.metric("compressors", ""), 1);
+    assert_eq!(relay.metric_sum("compressors", ""), 1);
     drop(relay);
     std::fs::remove_dir_all(directory).unwrap();
 }
@@ -503,12 +505,12 @@ fn compressed_messages_are_accepted_up_to_the_limit_on_their_inflated_size() {
     socket.http.send(frame_bytes(true, opcode::CONTINUATION, b""));
     socket.http.send_bytewise(&frame(&events[4]));
     socket.http.send(frame_bytes(true, opcode::TEXT, events[5].as_bytes()));
-    consumer.expect(&events);
-    socket.send(&sized(7, LIMIT + 1));
+    consumer.expect_events(&events);
+    socket.send_compressed(&sized(7, LIMIT + 1));
     socket.expect_close(1009);
 
     let mut socket = DeflateSocket::open(&relay, Http::connect(&relay), OFFER);
-    socket.send(&" ".repeat(100_000));
+    socket.send_compressed(&" ".repeat(100_000));
     assert_eq!(socket.read_json()["code"], "invalid-hello");
     socket.expect_close(1008);
 
@@ -527,14 +529,14 @@ fn compressed_messages_are_accepted_up_to_the_limit_on_their_inflated_size() {
 }
 
 #[test]
-fn pongs_between_compressed_events_never_stop_the_input() {
+fn bursts_of_pings_between_compressed_events_are_all_answered() {
     let relay = start_relay(|_| {});
     let mut socket = DeflateSocket::open_with_hello(&relay, Http::connect(&relay), OFFER).subscribe("");
     for seq in 1..=12 {
         let event = [event("s", seq).string_field("pad", &"x".repeat(50_000)).build()];
         relay.publish(&event);
         socket.http.send(frame_bytes(true, opcode::PING, &[b'p'; 125]).repeat(100));
-        let mut kinds: Vec<u8> = (0..101).map(|_| socket.receive().0).collect();
+        let mut kinds: Vec<u8> = (0..101).map(|_| socket.read_message().0).collect();
         kinds.retain(|kind| *kind != opcode::PONG);
         assert_eq!(kinds, [opcode::TEXT]);
     }
@@ -553,7 +555,7 @@ fn memory_does_not_grow_with_the_number_of_gzip_streams_that_have_ended() {
         let mut stream = GzipStream::open(Http::connect(&relay), &path_with_query("/stream", &[("filter", &filter)]));
         let events = numbered_events(&session, 0..3);
         relay.publish(&events);
-        stream.expect(&events);
+        stream.expect_events(&events);
         open.push_back(stream);
         if open.len() > 30 {
             open.pop_front();
@@ -572,9 +574,9 @@ fn compressed_connections_keep_working_after_they_move_to_another_core() {
             .subscribe(&format!(r#","filter":{filter}"#));
         let mut emitter = DeflateSocket::open_with_hello(&relay, Http::connect(&relay), OFFER);
         let events = numbered_events(&session, 1..=5);
-        events.iter().for_each(|event| emitter.send(event));
-        stream.expect(&events);
-        events.iter().for_each(|event| assert_eq!(consumer.receive().1, event.as_bytes()));
+        events.iter().for_each(|event| emitter.send_compressed(event));
+        stream.expect_events(&events);
+        events.iter().for_each(|event| assert_eq!(consumer.read_message().1, event.as_bytes()));
     }
-    assert!(relay.metric("connections_moved", "") > 0);
+    assert!(relay.metric_sum("connections_moved", "") > 0);
 }

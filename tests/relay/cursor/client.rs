@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::support::{Http, Relay, path_with_query, request};
+use crate::support::{Http, Relay, path_with_query, request_bytes};
 
 /// A message of a cursor stream that a script would see, or the marker that ends a replay.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub struct ReplayResult {
     pub events: Vec<String>,
 }
 
-pub fn replay_result(gaps: &[&str], events: &[String]) -> ReplayResult {
+pub fn expected_replay(gaps: &[&str], events: &[String]) -> ReplayResult {
     let mut events = events.to_vec();
     events.sort();
     ReplayResult { gaps: gaps.iter().map(ToString::to_string).collect(), events }
@@ -39,17 +39,17 @@ impl CursorStream {
     /// Opens `/stream` with the relay's token.
     #[track_caller]
     pub fn open(relay: &Relay, parameters: &[(&str, &str)], fields: &[(&str, &str)]) -> Self {
-        let authorization = relay.authorization();
+        let authorization = relay.authorization_header();
         let mut fields = fields.to_vec();
         fields.extend(authorization.as_ref().map(|(name, value)| (*name, value.as_str())));
         let mut http = Http::connect(relay);
-        http.send(request("GET", &path_with_query("/stream", parameters), &fields, b""));
-        Self::accept(http)
+        http.send(request_bytes("GET", &path_with_query("/stream", parameters), &fields, b""));
+        Self::from_pending_response(http)
     }
 
     /// Reads the response up to its opening id.
     #[track_caller]
-    pub fn accept(mut http: Http) -> Self {
+    pub fn from_pending_response(mut http: Http) -> Self {
         assert_eq!(http.read_response_head().status, 200);
         assert_eq!(http.read_chunk().unwrap(), b": open\n\n");
         let mut stream = Self { http, cursor: String::new() };

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::support::{Relay, Ws, command, event};
+use crate::support::{Relay, Ws, command_event, event};
 
 /// Stalls an agent and an observer on `relay`, which both follow a cursor, while `source` receives a burst and a
 /// command. Checks that each gets every event and the command once.
@@ -22,13 +22,13 @@ pub(super) fn check_command_during_catch_up(relay: &Relay, source: &Relay) {
         source.publish(&events);
         sent.extend(events);
     };
-    while relay.metric("replays", "") < 2 {
+    while relay.metric_sum("replays", "") < 2 {
         assert!(sent.len() < 4000, "the consumers do not fall behind");
         publish(&mut sent);
     }
     (0..10).for_each(|_| publish(&mut sent));
-    let mut sender = Ws::connect_as(source, "consumer", "controller");
-    let cancel = command("control.cancel", "s").build();
+    let mut sender = Ws::connect_with_role(source, "consumer", "controller");
+    let cancel = command_event("control.cancel", "s").build();
     sender.send_text(&cancel);
     sender.sync_with_ping();
     sent.push(cancel.clone());

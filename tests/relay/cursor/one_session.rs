@@ -9,7 +9,7 @@ const OTHERS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
 /// Reads a stream up to the first message that `is_last` accepts, and checks the length of every cursor.
 #[track_caller]
-fn read_until(stream: &mut CursorStream, is_last: impl Fn(&CursorMessage) -> bool) {
+fn read_checking_cursor_lengths(stream: &mut CursorStream, is_last: impl Fn(&CursorMessage) -> bool) {
     loop {
         assert_eq!(stream.cursor.len(), CURSOR_LENGTH, "{}", stream.cursor);
         if is_last(&stream.next_message().unwrap()) {
@@ -19,7 +19,7 @@ fn read_until(stream: &mut CursorStream, is_last: impl Fn(&CursorMessage) -> boo
 }
 
 /// Reads a WebSocket up to the first frame that `is_last` accepts. Returns the lengths of its cursors.
-fn cursor_lengths(ws: &mut Ws, is_last: impl Fn(&Value) -> bool) -> Vec<usize> {
+fn read_websocket_cursor_lengths(ws: &mut Ws, is_last: impl Fn(&Value) -> bool) -> Vec<usize> {
     let mut lengths = Vec::new();
     loop {
         let frame = ws.read_json();
@@ -34,18 +34,18 @@ fn cursor_lengths(ws: &mut Ws, is_last: impl Fn(&Value) -> bool) -> Vec<usize> {
 fn every_cursor_of_an_sse_stream_has_the_same_length_on_any_number_of_cores() {
     for cores in CORES {
         let relay = start_relay(&[("AEP_CORES", cores), ("AEP_HEARTBEAT", "1")]);
-        relay.publish(&events(&["mine", "a", "b"], 0..3));
+        relay.publish(&events_for_sessions(&["mine", "a", "b"], 0..3));
         let mut export = CursorStream::open(&relay, &[("cursor", "start"), ("filter", FILTER), ("live", "0")], &[]);
-        read_until(&mut export, |message| matches!(message, CursorMessage::Notice(..)));
+        read_checking_cursor_lengths(&mut export, |message| matches!(message, CursorMessage::Notice(..)));
         let mut stream = CursorStream::open(&relay, &[("cursor", "start"), ("filter", FILTER)], &[]);
-        read_until(&mut stream, |message| *message == CursorMessage::Live);
-        relay.publish(&events(&["mine"], 3..4));
-        read_until(&mut stream, |message| matches!(message, CursorMessage::Event(_)));
+        read_checking_cursor_lengths(&mut stream, |message| *message == CursorMessage::Live);
+        relay.publish(&events_for_sessions(&["mine"], 3..4));
+        read_checking_cursor_lengths(&mut stream, |message| matches!(message, CursorMessage::Event(_)));
         // These events cause a heartbeat.
-        relay.publish(&events(&OTHERS, 3..4));
-        read_until(&mut stream, |message| *message == CursorMessage::Cursor);
+        relay.publish(&events_for_sessions(&OTHERS, 3..4));
+        read_checking_cursor_lengths(&mut stream, |message| *message == CursorMessage::Cursor);
         relay.signal("TERM");
-        read_until(&mut stream, |message| matches!(message, CursorMessage::Notice(..)));
+        read_checking_cursor_lengths(&mut stream, |message| matches!(message, CursorMessage::Notice(..)));
     }
 }
 
@@ -54,14 +54,14 @@ fn every_cursor_of_a_websocket_has_the_same_length_on_any_number_of_cores() {
     for cores in CORES {
         let relay = start_relay(&[("AEP_CORES", cores)]);
         // This replay is long enough to have cursors between its events.
-        relay.publish(&events(&["mine", "a", "b"], 0..200));
-        let mut ws = Ws::connect_as(&relay, "consumer", "dashboard");
+        relay.publish(&events_for_sessions(&["mine", "a", "b"], 0..200));
+        let mut ws = Ws::connect_with_role(&relay, "consumer", "dashboard");
         ws.subscribe("mine", &format!(r#""filter":{FILTER},"cursor":"start""#));
-        let mut lengths = cursor_lengths(&mut ws, |frame| frame["live"] == true);
-        relay.publish(&events(&["mine"], 200..201));
-        lengths.extend(cursor_lengths(&mut ws, |frame| frame["type"] == "cursor"));
+        let mut lengths = read_websocket_cursor_lengths(&mut ws, |frame| frame["live"] == true);
+        relay.publish(&events_for_sessions(&["mine"], 200..201));
+        lengths.extend(read_websocket_cursor_lengths(&mut ws, |frame| frame["type"] == "cursor"));
         relay.signal("TERM");
-        lengths.extend(cursor_lengths(&mut ws, |frame| frame["type"] == "closing"));
+        lengths.extend(read_websocket_cursor_lengths(&mut ws, |frame| frame["type"] == "closing"));
         assert!(lengths.len() > 4 && lengths.iter().all(|len| *len == CURSOR_LENGTH), "{cores} cores: {lengths:?}");
     }
 }
@@ -80,19 +80,19 @@ fn an_events_cursor_resumes_exactly_with_any_filter_also_after_a_restart_with_ot
         };
         let mut relay = start(cores);
         let mut stream = CursorStream::open_at_now(&relay, FILTER);
-        relay.publish(&events(&OTHERS, 0..2));
+        relay.publish(&events_for_sessions(&OTHERS, 0..2));
         // This session's owner gets far more events than the others.
-        relay.publish(&events(&["mine"], 0..50));
+        relay.publish(&events_for_sessions(&["mine"], 0..50));
         stream.read_events(50);
-        let others = events(&OTHERS, 2..4);
-        let mine = events(&["mine"], 50..52);
+        let others = events_for_sessions(&OTHERS, 2..4);
+        let mine = events_for_sessions(&["mine"], 50..52);
         let all = [others, mine.clone()].concat();
         relay.publish(&all);
         let CursorStream { cursor, .. } = { stream };
         let check = |relay: &Relay| {
             for (filter, missed) in [(FILTER, &mine), ("{}", &all)] {
                 let replay = CursorStream::resume(relay, filter, &cursor).read_replay();
-                assert_eq!(replay, replay_result(&[], missed), "{store}, from {cores} cores");
+                assert_eq!(replay, expected_replay(&[], missed), "{store}, from {cores} cores");
             }
         };
         check(&relay);
@@ -109,17 +109,17 @@ fn streams_of_one_session_with_and_without_chunks_each_get_their_own_framing() {
     let open_unchunked = || {
         let mut http = Http::connect(&relay);
         http.send(&request);
-        http.read_through(b": live\n\n").unwrap();
+        http.read_until_inclusive(b": live\n\n").unwrap();
         http
     };
     // Each core gets consumers of both kinds.
     let mut streams: Vec<_> = (0..16).map(|_| (CursorStream::open_at_now(&relay, FILTER), open_unchunked())).collect();
-    let sent = events(&["mine"], 0..3);
+    let sent = events_for_sessions(&["mine"], 0..3);
     relay.publish(&sent);
     for (chunked, unchunked) in &mut streams {
         assert_eq!(chunked.read_events(sent.len()), sent);
         for event in &sent {
-            let message = String::from_utf8(unchunked.read_through(b"\n\n").unwrap()).unwrap();
+            let message = String::from_utf8(unchunked.read_until_inclusive(b"\n\n").unwrap()).unwrap();
             assert_eq!(message.strip_prefix("id: ").unwrap()[CURSOR_LENGTH..], format!("\ndata: {event}\n\n"));
         }
     }
@@ -131,15 +131,15 @@ fn a_consumer_of_one_session_does_not_shorten_the_cursors_of_other_consumers() {
     // Each core gets consumers of both kinds.
     let mut streams: Vec<_> =
         (0..16).map(|_| [FILTER, "{}"].map(|filter| CursorStream::open_at_now(&relay, filter))).collect();
-    let mut ws = Ws::connect_as(&relay, "consumer", "dashboard");
+    let mut ws = Ws::connect_with_role(&relay, "consumer", "dashboard");
     for session in ["mine", "a"] {
         ws.subscribe(session, &format!(r#""filter":{{"session":"{session}"}},"cursor":"now""#));
-        cursor_lengths(&mut ws, |frame| frame["live"] == true);
+        read_websocket_cursor_lengths(&mut ws, |frame| frame["live"] == true);
     }
-    relay.publish(&events(&["mine"], 0..1));
+    relay.publish(&events_for_sessions(&["mine"], 0..1));
     for pair in &mut streams {
         pair.iter_mut().for_each(|stream| _ = stream.read_events(1));
         assert_eq!(pair.each_ref().map(|stream| stream.cursor.len()), [CURSOR_LENGTH, CURSOR_LENGTH + 2]);
     }
-    assert_eq!(cursor_lengths(&mut ws, |frame| frame["type"] == "cursor"), [CURSOR_LENGTH + 2]);
+    assert_eq!(read_websocket_cursor_lengths(&mut ws, |frame| frame["type"] == "cursor"), [CURSOR_LENGTH + 2]);
 }

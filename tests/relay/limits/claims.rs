@@ -13,16 +13,16 @@ fn over_the_claim_limit_the_oldest_claim_lapses() {
     });
     let mut target =
         Ws::connect_with_capabilities(&relay, "emitter", "worker", r#"{"control":{"accepts":["control.cancel"]}}"#);
-    let mut sender = Ws::connect_as(&relay, "consumer", "controller");
+    let mut sender = Ws::connect_with_role(&relay, "consumer", "controller");
     for session in ["s1", "s2", "s3", "s4"] {
         target.send_text(event(session, 1).build());
     }
     target.sync_with_ping();
     for (session, routed) in [("s1", false), ("s2", true), ("s3", true), ("s4", true)] {
-        let command = command("control.cancel", session).build();
+        let command = command_event("control.cancel", session).build();
         sender.send_text(&command);
         if routed {
-            target.expect(&[&command]);
+            target.expect_messages(&[&command]);
         } else {
             sender.expect_error("no-route");
         }
@@ -47,15 +47,15 @@ fn the_names_of_claimed_sessions_are_bounded_in_bytes() {
         target.send_text(event(&name(index), 1).build());
     }
     target.sync_with_ping();
-    let mut sender = Ws::connect_as(&relay, "consumer", "sender");
+    let mut sender = Ws::connect_with_role(&relay, "consumer", "sender");
     for index in 0..20 {
-        let command = command("control.cancel", &name(index)).build();
+        let command = command_event("control.cancel", &name(index)).build();
         sender.send_text(&command);
         // Only the latest 16 MiB of names are kept.
         if index < 5 {
             sender.expect_error("no-route");
         } else {
-            target.expect(&[&command]);
+            target.expect_messages(&[&command]);
         }
     }
     // The roster omits such long names, and reports that.
@@ -70,10 +70,10 @@ fn oversized_roster_omits_only_entries_of_the_agent_with_the_most_claims() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_BODY", 65_536);
     });
-    let mut small = Ws::connect_as(&relay, "both", "small");
+    let mut small = Ws::connect_with_role(&relay, "both", "small");
     small.send_text(event("the only one", 1).build());
     small.sync_with_ping();
-    let mut large = Ws::connect_as(&relay, "both", "large");
+    let mut large = Ws::connect_with_role(&relay, "both", "large");
     let long = |claim: u64| format!("{claim}-{}", "x".repeat(1000));
     for claim in 0..CLAIMS {
         large.send_text(event(&long(claim), 1).build());
@@ -115,7 +115,7 @@ fn oversized_roster_omits_only_entries_of_the_agent_with_the_most_claims() {
 #[test]
 fn large_pipelined_responses_arrive_complete() {
     let relay = Relay::start_default();
-    let mut emitter = Ws::connect_as(&relay, "both", "worker");
+    let mut emitter = Ws::connect_with_role(&relay, "both", "worker");
     for claim in 0..10_000 {
         emitter.send_text(event(&format!("{claim}-{}", "x".repeat(100)), 1).build());
     }

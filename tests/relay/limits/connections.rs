@@ -29,7 +29,7 @@ fn connection_over_the_limit_gets_503_and_others_continue() {
     let mut ws = Ws::connect_consumer(&relay, "{}");
     let mut kept: Vec<Http> = (0..2).map(|_| Http::connect(&relay)).collect();
     for http in &mut kept {
-        http.expect_alive();
+        http.expect_still_serves_requests();
     }
     for _ in 0..10 {
         let mut refused = Http::connect(&relay);
@@ -43,10 +43,10 @@ fn connection_over_the_limit_gets_503_and_others_continue() {
     }
     // The earlier connections are unaffected.
     let sent = [event("s", 1).build()];
-    kept[0].send(request("POST", "/events", &[("Content-Type", "application/json")], sent[0].as_bytes()));
-    kept[0].read_response().expect(202, r#"{"accepted":1}"#);
-    stream.expect(&sent);
-    ws.expect(&sent);
+    kept[0].send(request_bytes("POST", "/events", &[("Content-Type", "application/json")], sent[0].as_bytes()));
+    kept[0].read_response().expect_status_and_body(202, r#"{"accepted":1}"#);
+    stream.expect_events(&sent);
+    ws.expect_messages(&sent);
     // Closing one connection makes room for another.
     drop(kept.pop());
     wait_until("a new connection is served", || is_new_connection_served(&relay));
@@ -59,9 +59,9 @@ fn hundreds_of_connections_over_the_limit_all_get_503_without_a_reset() {
     });
     let mut kept: Vec<Http> = (0..4).map(|_| Http::connect(&relay)).collect();
     for http in &mut kept {
-        http.expect_alive();
+        http.expect_still_serves_requests();
     }
-    let post = request("POST", "/events", &[("Content-Type", "application/json")], &[b' '; 4000]);
+    let post = request_bytes("POST", "/events", &[("Content-Type", "application/json")], &[b' '; 4000]);
     let mut crowd: Vec<Http> = (0..600)
         .map(|index| {
             let mut http = Http::connect(&relay);
@@ -79,7 +79,7 @@ fn hundreds_of_connections_over_the_limit_all_get_503_without_a_reset() {
         assert!(error.is_none(), "reset after the response: {error:?}");
     }
     for http in &mut kept {
-        http.expect_alive();
+        http.expect_still_serves_requests();
     }
 }
 
@@ -90,7 +90,7 @@ fn relay_recovers_after_running_out_of_file_descriptors() {
     });
     let mut stream = Sse::open(&relay, "/stream");
     let mut publisher = Http::connect(&relay);
-    publisher.expect_alive();
+    publisher.expect_still_serves_requests();
 
     for round in 1..=3 {
         let mut crowd: Vec<Http> = (0..120).map(|_| Http::connect(&relay)).collect();
@@ -99,9 +99,9 @@ fn relay_recovers_after_running_out_of_file_descriptors() {
         }
         // Existing connections are unaffected.
         let sent = [event("s", round).build()];
-        publisher.send(request("POST", "/events", &[("Content-Type", "application/json")], sent[0].as_bytes()));
-        publisher.read_response().expect(202, r#"{"accepted":1}"#);
-        stream.expect(&sent);
+        publisher.send(request_bytes("POST", "/events", &[("Content-Type", "application/json")], sent[0].as_bytes()));
+        publisher.read_response().expect_status_and_body(202, r#"{"accepted":1}"#);
+        stream.expect_events(&sent);
         // Every client gets a response, although no connection is closed to free a descriptor.
         let mut served = 0;
         for http in &mut crowd {
@@ -132,19 +132,19 @@ fn health_and_metrics_are_served_at_the_connection_limit() {
         // These idle connections outnumber those that the relay reserves for health checks.
         let crowd: Vec<Http> = (0..400).map(|_| Http::connect(&relay)).collect();
         for _ in 0..20 {
-            let (mut http, health) = Http::exchange(&relay, HEALTH);
-            health.expect(200, r#"{"ok":true}"#);
+            let (mut http, health) = Http::send_on_new_connection(&relay, HEALTH);
+            health.expect_status_and_body(200, r#"{"ok":true}"#);
             assert!(health.closes_connection(), "{health:?}");
             http.expect_clean_close();
             let metrics = relay.get("/metrics");
             assert_eq!(metrics.status, 200);
             assert!(metrics.text().contains("aep_relay_connections"));
             assert_eq!(relay.request("HEAD", "/healthz", &[], b"").status, 200);
-            let (_, unauthorized) = Http::exchange(&relay, "GET /metrics HTTP/1.1\r\nHost: r\r\n\r\n");
-            unauthorized.expect(401, r#"{"error":"unauthorized"}"#);
+            let (_, unauthorized) = Http::send_on_new_connection(&relay, "GET /metrics HTTP/1.1\r\nHost: r\r\n\r\n");
+            unauthorized.expect_status_and_body(401, r#"{"error":"unauthorized"}"#);
         }
         // Any other request gets 503, and so does a connection that sends nothing.
-        Http::exchange(&relay, DISCOVERY).1.expect_error(503, "busy");
+        Http::send_on_new_connection(&relay, DISCOVERY).1.expect_error(503, "busy");
         Http::connect(&relay).read_response().expect_error(503, "busy");
         drop(crowd);
         let message = if descriptors { "out of file descriptors" } else { "AEP_MAX_CONNECTIONS is reached" };
@@ -196,7 +196,7 @@ fn slow_requests_time_out_while_other_clients_are_served() {
         seq += 1;
         let sent = [event("s", seq).build()];
         relay.publish(&sent);
-        healthy.expect(&sent);
+        healthy.expect_events(&sent);
         crowd.retain_mut(|(kind, stream)| {
             if kind.dribble != 0 {
                 let _ = stream.write(&[kind.dribble]);
@@ -218,7 +218,7 @@ fn slow_requests_time_out_while_other_clients_are_served() {
     }
     assert!(is_new_connection_served(&relay));
     // Only the healthy stream and the metrics request remain.
-    wait_until("the slow connections are closed", || relay.metric("connections", "") == 2);
+    wait_until("the slow connections are closed", || relay.metric_sum("connections", "") == 2);
 }
 
 /// Returns the received text, which is empty after a close, or `None` if nothing has arrived.

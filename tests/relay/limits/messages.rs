@@ -33,7 +33,7 @@ fn a_hello_is_bounded_in_size() {
             ws.expect_close(1008);
         }
         // The limit does not apply to later messages.
-        let mut ws = Ws::connect_as(&relay, "emitter", "coder");
+        let mut ws = Ws::connect_with_role(&relay, "emitter", "coder");
         ws.send_text(event("s", 1).data(&format!(r#"{{"text":"{}"}}"#, "a".repeat(2 * limit))).build());
         ws.sync_with_ping();
     }
@@ -44,7 +44,7 @@ fn late_hello_times_out() {
     let relay = Relay::start(|options| {
         options.env("AEP_HELLO_TIME", 1);
     });
-    let mut in_time = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut in_time = Ws::connect_with_role(&relay, "consumer", "watcher");
     // Neither pings nor an incomplete hello extend the timeout.
     let mut silent = Ws::connect(&relay);
     let mut half = Ws::connect(&relay);
@@ -79,20 +79,20 @@ fn a_message_may_be_as_large_as_the_limit_and_no_larger() {
         padded(bytes - padded(0).len())
     };
     let mut watcher = Ws::connect_consumer(&relay, "{}");
-    let mut emitter = Ws::connect_as(&relay, "emitter", "coder");
+    let mut emitter = Ws::connect_with_role(&relay, "emitter", "coder");
     for size in [999, 1000] {
         let sent = of_size(size);
         emitter.send_text(&sent);
-        watcher.expect(&[&sent]);
+        watcher.expect_messages(&[&sent]);
         // The same in fragments.
         let sent = of_size(size);
         emitter.send_frame(false, opcode::TEXT, &sent.as_bytes()[..500]);
         emitter.send_frame(true, opcode::CONTINUATION, &sent.as_bytes()[500..]);
-        watcher.expect(&[&sent]);
+        watcher.expect_messages(&[&sent]);
     }
     emitter.send_text(of_size(1001));
     emitter.expect_close(1009);
-    let mut emitter = Ws::connect_as(&relay, "emitter", "coder");
+    let mut emitter = Ws::connect_with_role(&relay, "emitter", "coder");
     emitter.send_frame(false, opcode::TEXT, &of_size(1001).as_bytes()[..600]);
     emitter.send_frame(false, opcode::CONTINUATION, &[b'a'; 401]);
     emitter.expect_close(1009);
@@ -100,13 +100,13 @@ fn a_message_may_be_as_large_as_the_limit_and_no_larger() {
 }
 
 #[test]
-fn uploads_wait_for_each_other_when_their_memory_is_used_up() {
+fn uploads_are_accepted_in_turn_when_receive_memory_is_used_up() {
     const MIB: usize = 1 << 20;
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_BODY", MIB).env("AEP_RECEIVE_BYTES", 2 * MIB).env("AEP_BUFFER", 5);
     });
     let body = |seq: u64| event("s", seq).data(&format!(r#"{{"text":"{}"}}"#, "a".repeat(MIB - 1000))).build();
-    relay.post(body(0)).expect(202, r#"{"accepted":1}"#);
+    relay.post_event(body(0)).expect_status_and_body(202, r#"{"accepted":1}"#);
     let before = relay.resident_kib();
     // Each client first sends a quarter of its 1 MiB body.
     let bodies: Vec<String> = (1..=64).map(body).collect();
@@ -118,7 +118,8 @@ fn uploads_wait_for_each_other_when_their_memory_is_used_up() {
                 let relay = &relay;
                 scope.spawn(move || {
                     let mut http = Http::connect(relay);
-                    let request = request("POST", "/events", &[("Content-Type", "application/json")], body.as_bytes());
+                    let request =
+                        request_bytes("POST", "/events", &[("Content-Type", "application/json")], body.as_bytes());
                     let (head, _) = request.split_at(request.len() - body.len());
                     http.send(head);
                     http.send(&body.as_bytes()[..MIB / 4]);
@@ -134,7 +135,7 @@ fn uploads_wait_for_each_other_when_their_memory_is_used_up() {
             scope.spawn(move || {
                 let mut http = http;
                 http.send(&body.as_bytes()[MIB / 4..]);
-                http.read_response().expect(202, r#"{"accepted":1}"#);
+                http.read_response().expect_status_and_body(202, r#"{"accepted":1}"#);
             });
         }
     });

@@ -23,8 +23,8 @@ fn evicting_active_sessions_is_counted_and_logged_once() {
         numbers.for_each(|number| relay.publish(&[event(&format!("s{number}"), 0).build()]));
     };
     publish(0..3);
-    assert_eq!(relay.metric("active_sessions_evicted", ""), 0);
+    assert_eq!(relay.metric_sum("active_sessions_evicted", ""), 0);
     publish(3..10);
-    wait_until("each eviction is counted", || relay.metric("active_sessions_evicted", "") == 7);
+    wait_until("each eviction is counted", || relay.metric_sum("active_sessions_evicted", "") == 7);
     expect_logged_once(&relay, "AEP_MAX_SESSIONS is reached");
 }

@@ -22,7 +22,7 @@ fn resume_positions_are_bounded_by_the_number_of_sessions() {
         let positions: Vec<Value> = (0..count).map(|n| json!({"session": format!("s{n}"), "seq": 1})).collect();
         Value::from(positions).to_string()
     };
-    let mut ws = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut ws = Ws::connect_with_role(&relay, "consumer", "watcher");
     for count in [2, 3] {
         Sse::subscribe(&relay, &[("from", &positions(count))]);
         ws.subscribe(&format!("at-{count}"), &format!(r#""from":{}"#, positions(count)));
@@ -37,7 +37,7 @@ fn resume_positions_are_bounded_by_the_number_of_sessions() {
     // The connection and its other subscriptions go on.
     let sent = [event("s0", 2).build()];
     relay.publish(&sent);
-    ws.expect(&sent);
+    ws.expect_messages(&sent);
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn subscriptions_of_one_connection_are_bounded() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_SUBSCRIPTIONS", 3);
     });
-    let mut ws = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut ws = Ws::connect_with_role(&relay, "consumer", "watcher");
     for id in ["a", "b", "c"] {
         ws.subscribe(id, &format!(r#""filter":{{"agent":"{id}"}}"#));
     }
@@ -62,14 +62,14 @@ fn subscriptions_of_one_connection_are_bounded() {
     Ws::connect_consumer(&relay, "{}");
     let sent = ["a", "b", "c", "d"].map(|agent| event("s", 1).agent(agent).build());
     relay.publish(&sent);
-    ws.expect(&[&sent[0], &sent[2], &sent[3]]);
+    ws.expect_messages(&[&sent[0], &sent[2], &sent[3]]);
 }
 
 #[test]
 fn values_per_filter_are_limited() {
     let relay = Relay::start_default();
     let over = |detail: &Value| detail["detail"].as_str().is_some_and(|text| text.contains("AEP_MAX_SCALARS"));
-    let mut ws = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut ws = Ws::connect_with_role(&relay, "consumer", "watcher");
     for count in [1, 255, 256, 1024] {
         let filter = filter_with_values("a", count);
         let mut stream = Sse::subscribe(&relay, &[("filter", &filter)]);
@@ -78,7 +78,7 @@ fn values_per_filter_are_limited() {
         let foreign = format!("a{count}");
         let sent = [event("s", 1).agent(&last).build()];
         relay.publish(&[&event("s", 1).agent(&foreign).build(), &sent[0]]);
-        stream.expect(&sent);
+        stream.expect_events(&sent);
         // The filter of 256 lets the foreign agent of 255 pass, and so on: one connection with many subscriptions.
         while ws.read_text() != sent[0] {}
     }
@@ -120,11 +120,11 @@ fn memory_for_100_000_filter_values_is_released_on_disconnect() {
             (0..CONNECTIONS).map(|index| event("s", 1).agent(&format!("c{index}v{}", index * 7)).build()).collect();
         relay.publish(&sent);
         for (ws, event) in watchers.iter_mut().zip(&sent) {
-            ws.expect(&[event]);
+            ws.expect_messages(&[event]);
             ws.sync_with_ping();
         }
         drop(watchers);
-        wait_until("all subscriptions have ended", || relay.health_count("subscribers") == 0);
+        wait_until("all subscriptions have ended", || relay.healthz_counter("subscribers") == 0);
         sizes.push(relay.resident_kib());
     }
     // A leak would add 10 MiB in every round. Memory that the allocator retains only fluctuates.
@@ -137,7 +137,7 @@ fn memory_for_100_000_filter_values_is_released_on_disconnect() {
 #[ignore = "slow"]
 fn the_subscriptions_of_one_connection_are_bounded_in_bytes() {
     let relay = Relay::start_default();
-    let mut ws = Ws::connect_as(&relay, "consumer", "watcher");
+    let mut ws = Ws::connect_with_role(&relay, "consumer", "watcher");
     let long = "x".repeat(1 << 20);
     for members in [
         format!(r#""filter":{{"agent":"{long}"}}"#),
@@ -166,8 +166,8 @@ fn subscriptions_and_claims_of_all_connections_share_a_byte_limit() {
         options.env("AEP_MAX_BODY", 65_536).env("AEP_SUBSCRIPTION_BYTES", 131_072);
     });
     let filter = |agent: &str| format!(r#""filter":{{"agent":"{}"}}"#, agent.repeat(60_000));
-    let mut first = Ws::connect_as(&relay, "consumer", "first");
-    let mut second = Ws::connect_as(&relay, "both", "second");
+    let mut first = Ws::connect_with_role(&relay, "consumer", "first");
+    let mut second = Ws::connect_with_role(&relay, "both", "second");
     first.subscribe("one", &filter("x"));
     second.subscribe("two", &filter("y"));
     // A third large subscription is refused on either connection.

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use crate::support::*;
 
-fn uses_fallbacks() -> bool {
+fn uses_non_linux_fallbacks() -> bool {
     std::env::var_os("TEST_AEP_FALLBACKS").is_some()
 }
 
@@ -19,38 +19,39 @@ fn cores_share_one_listener_only_with_the_fallbacks() {
     // The table can repeat or omit rows while other tests open sockets.
     let listening = format!("0100007F:{:04X} 00000000:0000 0A", relay.address().port());
     let count = || fs::read_to_string("/proc/net/tcp").unwrap().matches(&listening).count();
-    wait_until("the expected number of listeners", || count() == if uses_fallbacks() { 1 } else { 3 });
+    wait_until("the expected number of listeners", || count() == if uses_non_linux_fallbacks() { 1 } else { 3 });
 
     let mut streams: Vec<_> = (0..30).map(|_| Sse::subscribe(&relay, &[])).collect();
     let events = numbered_events("s", 1..=3);
     relay.publish(&events);
-    streams.iter_mut().for_each(|stream| stream.expect(&events));
+    streams.iter_mut().for_each(|stream| stream.expect_events(&events));
 
-    let second = Options::default().env("AEP_PORT", relay.address().port()).command().output().unwrap();
+    let second = Options::default().env("AEP_PORT", relay.address().port()).build_command().output().unwrap();
     assert!(!second.status.success() && String::from_utf8_lossy(&second.stderr).contains("in use"), "{second:?}");
 }
 
 #[test]
 fn metrics_from_proc_are_omitted_only_with_the_fallbacks() {
-    let metrics = Relay::start_default().metrics();
+    let metrics = Relay::start_default().fetch_metrics_text();
     assert!(metrics.contains("process_max_fds"));
     for name in ["process_cpu_seconds", "process_resident_memory_bytes", "process_open_fds"] {
-        assert_eq!(metrics.contains(name), !uses_fallbacks(), "{name}");
+        assert_eq!(metrics.contains(name), !uses_non_linux_fallbacks(), "{name}");
     }
 }
 
 #[test]
-fn a_waiting_publisher_does_not_keep_a_relay_from_binding_in_tmp() {
+fn a_lock_held_by_pub_does_not_keep_a_relay_from_binding_a_unix_socket_in_tmp() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     silent.set_nonblocking(true).unwrap();
-    let mut command = Options::default().env("AEP_URL", format!("http://{}", silent.local_addr().unwrap())).command();
+    let mut command =
+        Options::default().env("AEP_URL", format!("http://{}", silent.local_addr().unwrap())).build_command();
     let mut publisher = command.args(["pub", "--type=run.started", "--session=waits-for-a-relay"]).spawn().unwrap();
     let mut connections = Vec::new();
     wait_until("the publisher to take its lock and connect", || silent.accept().map(|c| connections.push(c)).is_ok());
 
     let socket = Path::new("/tmp").join(scratch_path("relay").file_name().unwrap());
     let mut relay =
-        Options::default().env("AEP_LISTEN", format!("unix:{}", socket.display())).command().spawn().unwrap();
+        Options::default().env("AEP_LISTEN", format!("unix:{}", socket.display())).build_command().spawn().unwrap();
     wait_until("the relay's socket", || socket.exists());
     let has_waited = publisher.try_wait().unwrap().is_none();
     for process in [&mut publisher, &mut relay] {

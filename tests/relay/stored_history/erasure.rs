@@ -19,7 +19,7 @@ fn read_files(directory: &Path) -> impl Iterator<Item = String> {
     })
 }
 
-pub(super) fn is_in_files(directory: &Path, text: &str) -> bool {
+pub(super) fn any_file_contains(directory: &Path, text: &str) -> bool {
     read_files(directory).any(|content| content.contains(text))
 }
 
@@ -27,12 +27,12 @@ fn event_with_secret(seq: u64) -> String {
     event(SESSION, seq).capture("full").data(&format!(r#"{{"text":"{SECRET}"}}"#)).build()
 }
 
-fn erase(relay: &Relay, session: &str) -> Response {
+fn erase_session(relay: &Relay, session: &str) -> Response {
     relay.request("DELETE", &path_with_query("/history", &[("session", session)]), &[], b"")
 }
 
 #[test]
-fn a_search_of_the_files_finds_text_that_a_checkpoint_moves_meanwhile() {
+fn the_file_reading_helper_finds_text_that_a_concurrent_wal_checkpoint_moves() {
     for files_before in 0..3 {
         let directory = scratch_directory("checkpoint");
         let database = rusqlite::Connection::open(directory.join("history.db")).unwrap();
@@ -48,26 +48,29 @@ fn a_search_of_the_files_finds_text_that_a_checkpoint_moves_meanwhile() {
 #[test]
 fn an_erased_session_leaves_memory_and_files_and_can_begin_again() {
     let directory = scratch_path("history");
-    let mut relay = start(&directory, 3, &[]);
+    let mut relay = start_history_relay(&directory, 3, &[]);
     let cursor = current_cursor(&relay);
-    let mut others = six_session_events(0..5);
+    let mut others = events_for_six_sessions(0..5);
     let erased: Vec<String> = (0..20).map(event_with_secret).collect();
     relay.publish(&[erased.clone(), others.clone()].concat());
-    assert!(is_in_files(&directory, SECRET));
-    assert_eq!(erase(&relay, SESSION).json(), json!({"session": SESSION, "erased": true}));
-    assert!(!is_in_files(&directory, SECRET) && !is_in_files(&directory, "leaky"));
-    assert_eq!((relay.health_count("sessions"), relay.metric("sessions_erased", "")), (6, 1));
-    assert_eq!(relay.metric("history_events_removed", "erasure"), 20);
-    assert_eq!(relay.metric("history_removed_bytes", "erasure"), erased.concat().len() as u64);
+    assert!(any_file_contains(&directory, SECRET));
+    assert_eq!(erase_session(&relay, SESSION).json(), json!({"session": SESSION, "erased": true}));
+    assert!(!any_file_contains(&directory, SECRET) && !any_file_contains(&directory, "leaky"));
+    assert_eq!((relay.healthz_counter("sessions"), relay.metric_sum("sessions_erased", "")), (6, 1));
+    assert_eq!(relay.metric_sum("history_events_removed", "erasure"), 20);
+    assert_eq!(relay.metric_sum("history_removed_bytes", "erasure"), erased.concat().len() as u64);
     wait_until("the removal is logged", || relay.stderr().contains("because their session was erased"));
-    assert_eq!(erase(&relay, SESSION).json()["erased"], false);
+    assert_eq!(erase_session(&relay, SESSION).json()["erased"], false);
     others.push(event(SESSION, 0).build());
     relay.publish(&others[30..]);
     for _restart in 0..2 {
-        assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), replay_result(&["evicted"], &others));
-        assert_eq!(member_values(&relay.get("/history").json(), "sessions", "events"), [1, 5, 5, 5, 5, 5, 5]);
+        assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), expected_replay(&["evicted"], &others));
+        assert_eq!(
+            member_of_each_list_item(&relay.get("/history").json(), "sessions", "events"),
+            [1, 5, 5, 5, 5, 5, 5]
+        );
         relay.kill();
-        relay = start(&directory, 2, &[]);
+        relay = start_history_relay(&directory, 2, &[]);
     }
 }
 
@@ -75,58 +78,59 @@ fn an_erased_session_leaves_memory_and_files_and_can_begin_again() {
 fn without_history_a_session_is_erased_from_memory_and_from_the_snapshot_files() {
     let snapshots = scratch_directory("snapshot");
     let path = snapshots.join("relay.snapshot");
-    let start = || start(&snapshots, 2, &[("AEP_SNAPSHOT", path.to_str().unwrap()), ("AEP_HISTORY", "off")]);
+    let start =
+        || start_history_relay(&snapshots, 2, &[("AEP_SNAPSHOT", path.to_str().unwrap()), ("AEP_HISTORY", "off")]);
     let mut relay = start();
     let cursor = current_cursor(&relay);
     let other = [event("other", 0).build()];
     relay.publish(&[event_with_secret(0), other[0].clone()]);
     assert!(relay.terminate().success());
     let mut relay = start();
-    assert!(is_in_files(&snapshots, SECRET));
-    assert_eq!(erase(&relay, SESSION).json()["erased"], true);
-    wait_until("the loaded snapshot is deleted", || !is_in_files(&snapshots, SECRET));
-    assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), replay_result(&["evicted"], &other));
-    assert!(relay.terminate().success() && !is_in_files(&snapshots, "leaky"));
+    assert!(any_file_contains(&snapshots, SECRET));
+    assert_eq!(erase_session(&relay, SESSION).json()["erased"], true);
+    wait_until("the loaded snapshot is deleted", || !any_file_contains(&snapshots, SECRET));
+    assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), expected_replay(&["evicted"], &other));
+    assert!(relay.terminate().success() && !any_file_contains(&snapshots, "leaky"));
 }
 
 #[test]
 fn erasing_leaves_no_text_in_a_restored_backup() {
     let directory = scratch_path("history");
     let copy = scratch_path("backup");
-    let relay = start(&directory, 2, &[("AEP_HISTORY_BYTES", "8MiB")]);
+    let relay = start_history_relay(&directory, 2, &[("AEP_HISTORY_BYTES", "8MiB")]);
     relay.publish(&(0..900).flat_map(|seq| [event_with_secret(seq), event("other", seq).build()]).collect::<Vec<_>>());
-    program::expect_success(&mut command(&["backup", copy.to_str().unwrap()], &directory));
-    let restored = start(&copy, 2, &[]);
-    assert_eq!(erase(&restored, SESSION).json()["erased"], true);
-    assert!(!is_in_files(&copy, SECRET) && !is_in_files(&copy, "leaky"));
-    assert_eq!(replay(&restored, &[]).len(), 900);
+    program::expect_success(&mut data_directory_command(&["backup", copy.to_str().unwrap()], &directory));
+    let restored = start_history_relay(&copy, 2, &[]);
+    assert_eq!(erase_session(&restored, SESSION).json()["erased"], true);
+    assert!(!any_file_contains(&copy, SECRET) && !any_file_contains(&copy, "leaky"));
+    assert_eq!(replay_events(&restored, &[]).len(), 900);
 }
 
 #[test]
-fn a_loaded_snapshot_that_was_not_imported_stays_until_an_erasure() {
+fn a_leftover_snapshot_file_is_kept_until_an_erasure_deletes_it() {
     let snapshots = scratch_directory("snapshot");
     let path = snapshots.join("snapshot");
     fs::write(snapshots.join("snapshot.read"), SECRET).unwrap();
     let directory = scratch_path("history");
-    let start = || start(&directory, 2, &[("AEP_SNAPSHOT", path.to_str().unwrap())]);
+    let start = || start_history_relay(&directory, 2, &[("AEP_SNAPSHOT", path.to_str().unwrap())]);
     assert!(start().terminate().success());
     let relay = start();
-    assert!(is_in_files(&snapshots, SECRET));
-    erase(&relay, SESSION);
-    wait_until("the loaded snapshot is deleted", || !is_in_files(&snapshots, SECRET));
+    assert!(any_file_contains(&snapshots, SECRET));
+    erase_session(&relay, SESSION);
+    wait_until("the loaded snapshot is deleted", || !any_file_contains(&snapshots, SECRET));
 }
 
 #[test]
-fn erasing_needs_a_token_and_a_whole_session() {
-    erase(&Relay::start_default(), "s").expect_error(403, "unauthorized");
-    let relay = start(&scratch_path("history"), 2, &[]);
+fn erasing_is_refused_without_a_token_without_a_session_or_with_a_time_range() {
+    erase_session(&Relay::start_default(), "s").expect_error(403, "unauthorized");
+    let relay = start_history_relay(&scratch_path("history"), 2, &[]);
     relay.publish(&[event_with_secret(0)]);
     let target = path_with_query("/history", &[("session", SESSION)]);
-    assert_eq!(Http::exchange(&relay, request("DELETE", &target, &[], b"")).1.status, 401);
+    assert_eq!(Http::send_on_new_connection(&relay, request_bytes("DELETE", &target, &[], b"")).1.status, 401);
     for target in ["/history", "/history?session=", &format!("{target}&until=2026-01-01T00:00:00Z")] {
         relay.request("DELETE", target, &[], b"").expect_error(400, "bad-request");
     }
-    assert_eq!(replay(&relay, &[]).len(), 1);
+    assert_eq!(replay_events(&relay, &[]).len(), 1);
 }
 
 #[test]
@@ -148,12 +152,12 @@ fn grants_limit_what_is_read_from_disk_and_what_is_erased() {
     }
     let path = settings.join("relay.toml");
     fs::write(&path, config).unwrap();
-    let start = || start(&directory, 2, &[("AEP_CONFIG", path.to_str().unwrap())]);
+    let start = || start_history_relay(&directory, 2, &[("AEP_CONFIG", path.to_str().unwrap())]);
     start().publish(&[event_with_secret(0), event_with_secret(1), event("team-b/other", 0).build()]);
     let relay = start();
     let send = |name: &str, method: &str, target: &str| {
         let authorization = format!("Bearer {}", token(name));
-        Http::exchange(&relay, request(method, target, &[("Authorization", &authorization)], b"")).1
+        Http::send_on_new_connection(&relay, request_bytes(method, target, &[("Authorization", &authorization)], b"")).1
     };
     let own = path_with_query("/history", &[("session", SESSION)]);
     let other = "/history?session=team-b/other";
@@ -171,16 +175,17 @@ fn grants_limit_what_is_read_from_disk_and_what_is_erased() {
 #[test]
 fn the_erase_command_reports_whether_the_session_existed() {
     let directory = scratch_path("history");
-    let relay = start(&directory, 2, &[]);
+    let relay = start_history_relay(&directory, 2, &[]);
     relay.publish(&[event_with_secret(0)]);
     let run = || {
-        let mut erase = command(&["erase", SESSION, "--port", &relay.address().port().to_string()], &directory);
+        let mut erase =
+            data_directory_command(&["erase", SESSION, "--port", &relay.address().port().to_string()], &directory);
         erase.env("AEP_TOKEN", TOKEN).output().unwrap()
     };
     if !relay.uses_tls() {
         assert_eq!(String::from_utf8(run().stdout).unwrap(), format!("erased {SESSION}\n"));
         assert_eq!(run().status.code(), Some(1));
-        assert!(!is_in_files(&directory, SECRET));
+        assert!(!any_file_contains(&directory, SECRET));
     }
 }
 
@@ -188,7 +193,7 @@ fn the_erase_command_reports_whether_the_session_existed() {
 fn erasing_reaches_events_whose_index_entry_or_session_is_damaged() {
     let directory = scratch_path("history");
     let other = [event("other", 0).build()];
-    let mut relay = start(&directory, 2, &[]);
+    let mut relay = start_history_relay(&directory, 2, &[]);
     // The session's id is then 2, which takes as many bytes as 99, so that changing it leaves no copy of the row.
     relay.publish(&other);
     relay.publish(&(0..600).map(event_with_secret).collect::<Vec<_>>());
@@ -197,10 +202,10 @@ fn erasing_reaches_events_whose_index_entry_or_session_is_damaged() {
     assert_eq!(database.execute("DELETE FROM block WHERE seq = 599", []), Ok(1));
     assert_eq!(database.execute("UPDATE event_1 SET session = 99 WHERE seq = 4", []), Ok(1));
     drop(database);
-    let relay = start(&directory, 2, &[]);
-    assert_eq!(erase(&relay, SESSION).json()["erased"], true);
-    assert!(!is_in_files(&directory, SECRET));
-    assert_eq!(replay(&relay, &[]), other);
+    let relay = start_history_relay(&directory, 2, &[]);
+    assert_eq!(erase_session(&relay, SESSION).json()["erased"], true);
+    assert!(!any_file_contains(&directory, SECRET));
+    assert_eq!(replay_events(&relay, &[]), other);
 }
 
 #[test]
@@ -209,7 +214,7 @@ fn after_an_erasure_and_restarts_only_a_consumer_that_missed_an_erased_event_get
         let directory = scratch_directory("history");
         let snapshot = directory.join("relay.snapshot");
         let settings = [("AEP_HISTORY", history), ("AEP_SNAPSHOT", snapshot.to_str().unwrap())];
-        let mut relay = start(&directory, 8, &settings);
+        let mut relay = start_history_relay(&directory, 8, &settings);
         let mut stream = CursorStream::open_at_now(&relay, "{}");
         let [behind, complete, later] =
             [event_with_secret(0), event_with_secret(1), event("other", 0).build()].map(|event| {
@@ -220,14 +225,14 @@ fn after_an_erasure_and_restarts_only_a_consumer_that_missed_an_erased_event_get
         drop(stream);
         for restart in 0..4 {
             if restart == restarts_before {
-                assert_eq!(erase(&relay, SESSION).json()["erased"], true);
+                assert_eq!(erase_session(&relay, SESSION).json()["erased"], true);
             }
             if restart >= restarts_before {
                 let gaps = |cursor: &String| CursorStream::resume(&relay, "{}", cursor).read_replay().gaps.len();
                 assert_eq!([&behind, &complete, &later].map(gaps), [1, 0, 0], "history {history}, restart {restart}");
             }
             assert!(relay.terminate().success());
-            relay = start(&directory, 4 - restart, &settings);
+            relay = start_history_relay(&directory, 4 - restart, &settings);
         }
     }
 }

@@ -1,9 +1,9 @@
 //! `--history`: events on disk, through crashes, eviction, retention, a full disk and a restored backup.
 
-mod damage;
+mod damaged_database;
 mod erasure;
-mod kills;
-mod upgrade;
+mod kills_under_load;
+mod schema_upgrade;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -12,15 +12,15 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::cursor::client::{CursorMessage, CursorStream, replay_result};
-use crate::history::{fetch_all_pages, member_values};
+use crate::cursor::client::{CursorMessage, CursorStream, expected_replay};
+use crate::history::{fetch_all_pages, member_of_each_list_item};
 use crate::support::*;
 
 const TOKEN: &str = "sesame";
 /// Limits under which memory holds almost nothing.
 const TINY_MEMORY: [(&str, &str); 2] = [("AEP_BUFFER", "2"), ("AEP_MAX_SESSIONS", "2")];
 
-fn start_with(
+fn start_history_relay_with(
     directory: &Path,
     cores: usize,
     settings: &[(&str, &str)],
@@ -33,12 +33,12 @@ fn start_with(
     })
 }
 
-fn start(directory: &Path, cores: usize, settings: &[(&str, &str)]) -> Relay {
-    start_with(directory, cores, settings, |_| {})
+fn start_history_relay(directory: &Path, cores: usize, settings: &[(&str, &str)]) -> Relay {
+    start_history_relay_with(directory, cores, settings, |_| {})
 }
 
 /// Builds the events with `seqs` of the sessions `s0` to `s5`.
-fn six_session_events(seqs: std::ops::Range<u64>) -> Vec<String> {
+fn events_for_six_sessions(seqs: std::ops::Range<u64>) -> Vec<String> {
     seqs.flat_map(|seq| (0..6).map(move |session| event(&format!("s{session}"), seq).build())).collect()
 }
 
@@ -47,11 +47,11 @@ fn large_event(session: &str, seq: u64) -> String {
 }
 
 #[track_caller]
-fn replay(relay: &Relay, parameters: &[(&str, &str)]) -> Vec<String> {
+fn replay_events(relay: &Relay, parameters: &[(&str, &str)]) -> Vec<String> {
     Sse::replay(relay, parameters).iter().map(|message| message.data().to_owned()).collect()
 }
 
-fn sorted(mut events: Vec<String>) -> Vec<String> {
+fn sorted_events(mut events: Vec<String>) -> Vec<String> {
     events.sort();
     events
 }
@@ -64,8 +64,8 @@ fn list_files(directory: &Path) -> Vec<PathBuf> {
     fs::read_dir(directory).unwrap().map(|file| file.unwrap().path()).collect()
 }
 
-fn command(arguments: &[&str], directory: &Path) -> Command {
-    let mut command = Options::default().env("AEP_DATA_DIR", directory.display()).command();
+fn data_directory_command(arguments: &[&str], directory: &Path) -> Command {
+    let mut command = Options::default().env("AEP_DATA_DIR", directory.display()).build_command();
     command.args(arguments);
     command
 }
@@ -73,8 +73,8 @@ fn command(arguments: &[&str], directory: &Path) -> Command {
 #[test]
 fn relay_without_history_writes_no_file() {
     let directory = scratch_path("history");
-    let mut relay = start(&directory, 2, &[("AEP_HISTORY", "off")]);
-    relay.publish(&six_session_events(0..2));
+    let mut relay = start_history_relay(&directory, 2, &[("AEP_HISTORY", "off")]);
+    relay.publish(&events_for_six_sessions(0..2));
     assert_eq!(relay.get("/history").json().get("recent_cursor"), None);
     assert!(relay.terminate().success() && !directory.exists());
 }
@@ -82,7 +82,7 @@ fn relay_without_history_writes_no_file() {
 #[test]
 fn cluster_mode_rejects_the_history_setting() {
     let arguments = ["--history", "--cluster-url", "nats://127.0.0.1:1", "check-config"];
-    let output = command(&arguments, &scratch_path("history")).output().unwrap();
+    let output = data_directory_command(&arguments, &scratch_path("history")).output().unwrap();
     let error = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(2), "{error}");
     assert!(!cfg!(feature = "cluster") || error.contains("a cluster keeps its history in NATS"), "{error}");
@@ -91,67 +91,71 @@ fn cluster_mode_rejects_the_history_setting() {
 #[test]
 fn confirmed_events_and_commands_survive_a_kill_in_private_files() {
     let directory = scratch_path("history");
-    let mut relay = start(&directory, 3, &[]);
-    let mut sent = six_session_events(0..3);
+    let mut relay = start_history_relay(&directory, 3, &[]);
+    let mut sent = events_for_six_sessions(0..3);
     relay.publish(&sent);
     let mut agent =
         Ws::connect_with_capabilities(&relay, "emitter", "coder", r#"{"control":{"accepts":["control.cancel"]}}"#);
-    let own = [event("w", 0).build(), crate::support::command("control.cancel", "w").build(), event("w", 1).build()];
+    let own =
+        [event("w", 0).build(), crate::support::command_event("control.cancel", "w").build(), event("w", 1).build()];
     agent.send_text(&own[0]);
     agent.sync_with_ping();
-    let mut controller = Ws::connect_as(&relay, "consumer", "controller");
+    let mut controller = Ws::connect_with_role(&relay, "consumer", "controller");
     controller.send_text(&own[1]);
-    agent.expect(&own[1..2]);
+    agent.expect_messages(&own[1..2]);
     agent.send_text(&own[2]);
     agent.sync_with_ping();
     relay.kill();
     for path in list_files(&directory).into_iter().chain([directory.clone()]) {
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o077, 0, "{}", path.display());
     }
-    let relay = start(&directory, 2, &[]);
-    assert_eq!(replay(&relay, &[("filter", r#"{"session":"w"}"#)]), own);
+    let relay = start_history_relay(&directory, 2, &[]);
+    assert_eq!(replay_events(&relay, &[("filter", r#"{"session":"w"}"#)]), own);
     // A publisher that lost its connection sends its events again.
     relay.publish(&sent);
     sent.extend(own);
-    assert_eq!(sorted(replay(&relay, &[])), sorted(sent));
-    assert_eq!((relay.metric("history_events", ""), relay.metric("duplicates", "")), (0, 18));
+    assert_eq!(sorted_events(replay_events(&relay, &[])), sorted_events(sent));
+    assert_eq!((relay.metric_sum("history_events", ""), relay.metric_sum("duplicates", "")), (0, 18));
 }
 
 #[test]
 fn cursors_and_positions_resume_evicted_events_across_kills_and_core_counts() {
     let directory = scratch_path("history");
-    let mut relay = start(&directory, 4, &TINY_MEMORY);
-    relay.publish(&six_session_events(0..2));
+    let mut relay = start_history_relay(&directory, 4, &TINY_MEMORY);
+    relay.publish(&events_for_six_sessions(0..2));
     let cursor = current_cursor(&relay);
     let mut missed = Vec::new();
     for (round, cores) in (1..).zip([1, 3, 2]) {
-        let events = six_session_events(10 * round..10 * round + 10);
+        let events = events_for_six_sessions(10 * round..10 * round + 10);
         relay.publish(&events);
         missed.extend(events);
-        assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), replay_result(&[], &missed));
+        assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), expected_replay(&[], &missed));
         relay.kill();
-        relay = start(&directory, cores, &TINY_MEMORY);
+        relay = start_history_relay(&directory, cores, &TINY_MEMORY);
         let of_s4: Vec<String> = missed.iter().filter(|event| event.contains(r#""s4""#)).cloned().collect();
         assert_eq!(
             CursorStream::resume(&relay, r#"{"session":"s4"}"#, &cursor).read_replay(),
-            replay_result(&[], &of_s4)
+            expected_replay(&[], &of_s4)
         );
         assert_eq!(
-            replay(&relay, &[("filter", r#"{"session":"s4"}"#), ("from", r#"[{"session":"s4","epoch":0,"seq":1}]"#)]),
+            replay_events(
+                &relay,
+                &[("filter", r#"{"session":"s4"}"#), ("from", r#"[{"session":"s4","epoch":0,"seq":1}]"#)]
+            ),
             of_s4
         );
     }
     let mut stream = CursorStream::resume(&relay, "{}", &cursor);
-    assert_eq!(stream.read_replay(), replay_result(&[], &missed));
-    let live = six_session_events(50..51);
+    assert_eq!(stream.read_replay(), expected_replay(&[], &missed));
+    let live = events_for_six_sessions(50..51);
     relay.publish(&live);
-    assert_eq!(stream.read_events(6), sorted(live));
+    assert_eq!(stream.read_events(6), sorted_events(live));
 }
 
 #[test]
 fn memory_and_disk_replay_the_same_events_when_an_id_is_used_again() {
     let directory = scratch_path("history");
-    let mut relay = start(&directory, 2, &[]);
+    let mut relay = start_history_relay(&directory, 2, &[]);
     let first = numbered_events("s", 0..300);
     relay.publish(&first);
     let cursor = current_cursor(&relay);
@@ -162,20 +166,20 @@ fn memory_and_disk_replay_the_same_events_when_an_id_is_used_again() {
     let again = [with_id_of(1, 300), with_id_of(299, 301), first[2].clone(), with_id_of(1, 300)];
     relay.publish(&again);
     for is_in_memory in [true, false] {
-        assert_eq!(replay(&relay, &[("from", r#"[{"session":"s","epoch":0,"seq":299}]"#)]), again[..1]);
-        assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), replay_result(&[], &again[..1]));
-        assert_eq!(relay.metric("history_pages", "") == 0, is_in_memory);
+        assert_eq!(replay_events(&relay, &[("from", r#"[{"session":"s","epoch":0,"seq":299}]"#)]), again[..1]);
+        assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), expected_replay(&[], &again[..1]));
+        assert_eq!(relay.metric_sum("history_pages", "") == 0, is_in_memory);
         relay.kill();
-        relay = start(&directory, 2, &[]);
+        relay = start_history_relay(&directory, 2, &[]);
     }
 }
 
 #[test]
 fn a_replay_of_everything_sorts_each_session_by_position() {
-    let relay = start(&scratch_path("history"), 2, &TINY_MEMORY);
+    let relay = start_history_relay(&scratch_path("history"), 2, &TINY_MEMORY);
     let events = numbered_events("s", 0..9);
     relay.publish(&[4, 0, 8, 2, 1, 7, 3, 6, 5].map(|seq| &events[seq]));
-    assert_eq!(replay(&relay, &[]), events);
+    assert_eq!(replay_events(&relay, &[]), events);
     let mut stream = CursorStream::open(&relay, &[("cursor", "start")], &[]);
     assert_eq!((0..9).flat_map(|_| stream.read_events(1)).collect::<Vec<_>>(), events);
 }
@@ -183,16 +187,19 @@ fn a_replay_of_everything_sorts_each_session_by_position() {
 #[test]
 fn history_pages_reach_everything_on_disk_and_start_at_a_time() {
     let directory = scratch_path("history");
-    let mut relay = start(&directory, 3, &TINY_MEMORY);
+    let mut relay = start_history_relay(&directory, 3, &TINY_MEMORY);
     let at = |minute: u64| format!("2026-03-01T12:{minute:02}:00Z");
     for session in 0..9 {
         let events = (session..20).map(|seq| event(&format!("s{session}"), seq).string_field("time", &at(seq)).build());
         relay.publish(&events.collect::<Vec<_>>());
     }
     relay.kill();
-    let relay = start(&directory, 2, &TINY_MEMORY);
+    let relay = start_history_relay(&directory, 2, &TINY_MEMORY);
     let all = |parameters: &[(&str, &str)], list, member| -> Vec<Value> {
-        fetch_all_pages(&relay, parameters).iter().flat_map(|page| member_values(page, list, member)).collect()
+        fetch_all_pages(&relay, parameters)
+            .iter()
+            .flat_map(|page| member_of_each_list_item(page, list, member))
+            .collect()
     };
     assert_eq!(all(&[("limit", "2")], "sessions", "events"), (12..=20).collect::<Vec<_>>());
     assert_eq!(all(&[("limit", "2"), ("until", &at(2))], "sessions", "events"), [1, 2, 3]);
@@ -207,36 +214,40 @@ fn history_pages_reach_everything_on_disk_and_start_at_a_time() {
 }
 
 #[test]
-fn a_search_in_a_long_session_uses_the_index_or_reads_in_steps() {
-    let relay = start(&scratch_path("history"), 1, &TINY_MEMORY);
+fn a_search_in_a_long_session_reads_one_page_if_indexed_and_several_otherwise() {
+    let relay = start_history_relay(&scratch_path("history"), 1, &TINY_MEMORY);
     let at = |seq| if seq == 0 { "2026-03-01T12:00:00Z" } else { "2026-03-01T13:00:00Z" };
     let events: Vec<String> = (0..6500)
         .map(|seq| event("s", seq).string_field("time", at(seq)).string_field("subject", at(seq)).build())
         .collect();
     events.chunks(500).for_each(|events| relay.publish(events));
     for (target, list, member, value) in [("session=s&", "events", "seq", 0), ("", "sessions", "events", 1)] {
-        let before = relay.metric("history_pages", "");
+        let before = relay.metric_sum("history_pages", "");
         let page = relay.get(&format!("/history?{target}until=2026-03-01T12:30:00Z")).json();
-        assert_eq!(member_values(&page, list, member), [value]);
-        assert_eq!(relay.metric("history_pages", "") - before, 1);
+        assert_eq!(member_of_each_list_item(&page, list, member), [value]);
+        assert_eq!(relay.metric_sum("history_pages", "") - before, 1);
         let unindexed = path_with_query("/history", &[("filter", r#"{"subject":"2026-03-01T12:00:00Z"}"#)]);
-        assert_eq!(member_values(&relay.get(&format!("{unindexed}&{target}limit=9")).json(), list, member), [value]);
-        assert!(relay.metric("history_pages", "") - before >= 4, "publishers must get a turn between the steps");
+        assert_eq!(
+            member_of_each_list_item(&relay.get(&format!("{unindexed}&{target}limit=9")).json(), list, member),
+            [value]
+        );
+        assert!(relay.metric_sum("history_pages", "") - before >= 4, "publishers must get a turn between the steps");
     }
 }
 
 #[test]
 fn a_list_continues_past_thousands_of_sessions_that_do_not_match() {
     let directory = scratch_path("history");
-    let mut relay = start(&directory, 2, &[]);
+    let mut relay = start_history_relay(&directory, 2, &[]);
     for first in [0, 800, 1600] {
         relay
             .publish(&(first..first + 800).map(|session| event(&format!("s{session}"), 0).build()).collect::<Vec<_>>());
     }
     assert!(relay.terminate().success());
-    let listed = fetch_all_pages(&start(&directory, 2, &[]), &[("filter", r#"{"session":["s0","s1300"]}"#)]);
+    let listed =
+        fetch_all_pages(&start_history_relay(&directory, 2, &[]), &[("filter", r#"{"session":["s0","s1300"]}"#)]);
     assert_eq!(
-        listed.iter().flat_map(|page| member_values(page, "sessions", "session")).collect::<Vec<_>>(),
+        listed.iter().flat_map(|page| member_of_each_list_item(page, "sessions", "session")).collect::<Vec<_>>(),
         ["s1300", "s0"]
     );
 }
@@ -244,7 +255,7 @@ fn a_list_continues_past_thousands_of_sessions_that_do_not_match() {
 #[test]
 fn the_size_limit_removes_the_oldest_events_and_resumes_report_it() {
     let directory = scratch_path("history");
-    let relay = start(&directory, 2, &[("AEP_HISTORY_BYTES", "1MiB"), TINY_MEMORY[0]]);
+    let relay = start_history_relay(&directory, 2, &[("AEP_HISTORY_BYTES", "1MiB"), TINY_MEMORY[0]]);
     let cursor = current_cursor(&relay);
     let events: Vec<String> = (0..300).map(|seq| large_event("s", seq)).collect();
     for event in &events {
@@ -252,7 +263,7 @@ fn the_size_limit_removes_the_oldest_events_and_resumes_report_it() {
         let bytes: u64 = list_files(&directory).iter().map(|file| fs::metadata(file).unwrap().len()).sum();
         assert!(bytes <= 1 << 20, "{bytes} bytes");
     }
-    let kept = replay(&relay, &[]);
+    let kept = replay_events(&relay, &[]);
     assert!(kept.len() > 30 && events.ends_with(&kept), "{} events are kept", kept.len());
     let resumed = CursorStream::resume(&relay, "{}", &cursor).read_replay();
     assert!(resumed.gaps == ["evicted"] && resumed.events.contains(&events[299]), "{:?}", resumed.gaps);
@@ -260,7 +271,7 @@ fn the_size_limit_removes_the_oldest_events_and_resumes_report_it() {
     assert_eq!(resumed[0], Message::Comment(format!("replay-exhausted s 0:{}", resumed[1].json()["seq"])));
     assert_eq!(fetch_all_pages(&relay, &[("session", "s")]).last().unwrap()["evicted"], true);
     wait_until("the removal is counted", || {
-        relay.metric("history_events_removed", "size") + replay(&relay, &[]).len() as u64 == 300
+        relay.metric_sum("history_events_removed", "size") + replay_events(&relay, &[]).len() as u64 == 300
     });
     wait_until("the removal is logged", || relay.stderr().contains("because it had reached AEP_HISTORY_BYTES"));
 }
@@ -268,20 +279,20 @@ fn the_size_limit_removes_the_oldest_events_and_resumes_report_it() {
 #[test]
 fn an_expired_session_keeps_its_position_and_only_its_consumers_get_a_notice() {
     let directory = scratch_path("history");
-    let mut relay = start(&directory, 2, &[("AEP_HISTORY_AGE", "1")]);
+    let mut relay = start_history_relay(&directory, 2, &[("AEP_HISTORY_AGE", "1")]);
     relay.publish(&numbered_events("earlier", 0..1));
     let cursor = current_cursor(&relay);
     relay.publish(&numbered_events("s", 0..3));
-    wait_until("the events are removed", || relay.metric("history_events_removed", "age") == 4);
+    wait_until("the events are removed", || relay.metric_sum("history_events_removed", "age") == 4);
     wait_until("the removal is logged", || relay.stderr().contains("because they were older than AEP_HISTORY_AGE"));
-    wait_until("the events leave memory", || relay.health_count("sessions") == 0);
+    wait_until("the events leave memory", || relay.healthz_counter("sessions") == 0);
     for _restart in 0..2 {
         assert_eq!(relay.get("/history?session=s&limit=0").json()["last"], json!({"epoch": 0, "seq": 2}));
         for (session, gaps) in [("s", &["evicted"][..]), ("earlier", &[]), ("unknown", &[])] {
             let filter = json!({"session": session}).to_string();
             assert_eq!(
                 CursorStream::resume(&relay, &filter, &cursor).read_replay(),
-                replay_result(gaps, &[]),
+                expected_replay(gaps, &[]),
                 "{session}"
             );
         }
@@ -289,7 +300,7 @@ fn an_expired_session_keeps_its_position_and_only_its_consumers_get_a_notice() {
             |seq: u64| Sse::replay(&relay, &[("from", &json!([{"session": "s", "epoch": 0, "seq": seq}]).to_string())]);
         assert_eq!((resume(1), resume(2)), (vec![Message::Comment("replay-exhausted s 0:3".to_owned())], vec![]));
         relay.kill();
-        relay = start(&directory, 3, &[]);
+        relay = start_history_relay(&directory, 3, &[]);
     }
 }
 
@@ -304,8 +315,8 @@ fn indexed_filters_select_the_same_events_as_memory_does() {
             .build()
     });
     let events: Vec<String> = events.collect();
-    let relays =
-        [&TINY_MEMORY[..], &[("AEP_HISTORY", "off")]].map(|settings| start(&scratch_path("history"), 1, settings));
+    let relays = [&TINY_MEMORY[..], &[("AEP_HISTORY", "off")]]
+        .map(|settings| start_history_relay(&scratch_path("history"), 1, settings));
     relays.iter().for_each(|relay| relay.publish(&events));
     for filter in [
         json!({"type": "run.*", "agent": "two"}),
@@ -315,48 +326,49 @@ fn indexed_filters_select_the_same_events_as_memory_does() {
         let filter = [("filter", &*filter.to_string())];
         let [disk, memory] = relays
             .each_ref()
-            .map(|relay| (replay(relay, &filter), fetch_all_pages(relay, &filter)[0]["sessions"].take()));
+            .map(|relay| (replay_events(relay, &filter), fetch_all_pages(relay, &filter)[0]["sessions"].take()));
         assert!(disk == memory && !disk.0.is_empty(), "{filter:?}");
     }
 }
 
 #[test]
 fn the_age_limit_removes_events_without_further_publishing() {
-    let relay = start(&scratch_path("history"), 2, &[("AEP_HISTORY_AGE", "1")]);
-    relay.publish(&six_session_events(0..2));
-    assert_eq!(relay.metric("history_events", ""), 12);
+    let relay = start_history_relay(&scratch_path("history"), 2, &[("AEP_HISTORY_AGE", "1")]);
+    relay.publish(&events_for_six_sessions(0..2));
+    assert_eq!(relay.metric_sum("history_events", ""), 12);
     wait_until("the events are removed", || relay.get("/history").json()["sessions"] == json!([]));
 }
 
 #[test]
 fn a_lowered_age_limit_applies_to_old_and_new_events() {
     let directory = scratch_path("history");
-    let mut relay = start(&directory, 2, &[]);
-    relay.publish(&six_session_events(0..2));
+    let mut relay = start_history_relay(&directory, 2, &[]);
+    relay.publish(&events_for_six_sessions(0..2));
     relay.kill();
-    let relay = start(&directory, 2, &[("AEP_HISTORY_AGE", "1")]);
-    relay.publish(&six_session_events(2..4));
+    let relay = start_history_relay(&directory, 2, &[("AEP_HISTORY_AGE", "1")]);
+    relay.publish(&events_for_six_sessions(2..4));
     wait_until("the events are removed", || relay.get("/history").json()["sessions"] == json!([]));
 }
 
 #[test]
 fn metrics_report_the_size_and_the_span_of_the_history() {
     let directory = scratch_path("history");
-    let relay = start(&directory, 2, &[("AEP_HISTORY_AGE", "64")]);
-    assert_eq!(relay.metric("history_span_seconds", ""), 0);
+    let relay = start_history_relay(&directory, 2, &[("AEP_HISTORY_AGE", "64")]);
+    assert_eq!(relay.metric_sum("history_span_seconds", ""), 0);
     relay.publish(&[large_event("s", 0)]);
-    wait_until("the span grows", || (1..64).contains(&relay.metric("history_span_seconds", "")));
+    wait_until("the span grows", || (1..64).contains(&relay.metric_sum("history_span_seconds", "")));
     let size = || directory.join("history.db").metadata().unwrap().len();
-    wait_until("the size is the file's", || relay.metric("history_bytes", "") == size());
+    wait_until("the size is the file's", || relay.metric_sum("history_bytes", "") == size());
 }
 
 /// A limit on the size of files makes writes fail as on a full disk, and needs no privileges.
 #[test]
 #[ignore = "needs prlimit"]
 fn a_full_disk_refuses_publishers_keeps_what_is_stored_and_recovers() {
-    let prlimit = require::program("prlimit");
+    let prlimit = require::program_path("prlimit");
     let directory = scratch_path("history");
-    let mut relay = start_with(&directory, 2, &[], |options| _ = options.shell_prelude("trap '' XFSZ"));
+    let mut relay =
+        start_history_relay_with(&directory, 2, &[], |options| _ = options.run_shell_before_start("trap '' XFSZ"));
     let limit = |size: &str| {
         program::expect_success(
             Command::new(&prlimit).arg(format!("--pid={}", relay.pid())).arg(format!("--fsize={size}:")),
@@ -367,7 +379,7 @@ fn a_full_disk_refuses_publishers_keeps_what_is_stored_and_recovers() {
     let mut accepted = Vec::new();
     let refused = loop {
         let event = large_event("s", accepted.len() as u64);
-        let response = relay.post(&event);
+        let response = relay.post_event(&event);
         if response.status != 202 {
             response.expect_error(503, "busy");
             assert_eq!(response.header("retry-after"), Some("1"));
@@ -377,63 +389,66 @@ fn a_full_disk_refuses_publishers_keeps_what_is_stored_and_recovers() {
         assert!(accepted.len() < 500, "the limit has no effect");
     };
     limit("1");
-    relay.post_lines(six_session_events(0..3).join("\n")).expect_error(503, "busy");
-    let mut socket = Ws::connect_as(&relay, "emitter", "coder");
+    relay.post_ndjson(events_for_six_sessions(0..3).join("\n")).expect_error(503, "busy");
+    let mut socket = Ws::connect_with_role(&relay, "emitter", "coder");
     socket.send_text(large_event("w", 0));
     socket.send_text(r#"{"type":"ping"}"#);
     assert_eq!(socket.read_json()["type"], "closing", "an event that is not stored must get no pong");
-    assert!(!accepted.is_empty() && replay(&relay, &[]) == accepted);
-    assert_eq!(relay.metric("history_events_refused", ""), 20);
-    assert!(relay.metric("history_write_errors", "") > 0);
+    assert!(!accepted.is_empty() && replay_events(&relay, &[]) == accepted);
+    assert_eq!(relay.metric_sum("history_events_refused", ""), 20);
+    assert!(relay.metric_sum("history_write_errors", "") > 0);
     limit("unlimited");
-    wait_until("the relay accepts events again", || relay.post(&refused).status == 202);
+    wait_until("the relay accepts events again", || relay.post_event(&refused).status == 202);
     accepted.push(refused);
-    assert!(stream.read_events(accepted.len()) == sorted(accepted.clone()), "consumers must get only stored events");
+    assert!(
+        stream.read_events(accepted.len()) == sorted_events(accepted.clone()),
+        "consumers must get only stored events"
+    );
     relay.kill();
-    assert!(replay(&start(&directory, 2, &[]), &[]) == accepted);
+    assert!(replay_events(&start_history_relay(&directory, 2, &[]), &[]) == accepted);
 }
 
 #[test]
-fn a_drain_answers_what_it_has_accepted_and_leaves_everything_in_the_database() {
+fn a_drain_confirms_an_accepted_post_and_leaves_all_events_in_the_main_database_file() {
     let directory = scratch_path("history");
     let moved = scratch_directory("moved");
-    let mut relay = start(&directory, 2, &[]);
-    let sent = six_session_events(0..100);
+    let mut relay = start_history_relay(&directory, 2, &[]);
+    let sent = events_for_six_sessions(0..100);
     let mut publisher = Http::connect(&relay);
     let mut stream = CursorStream::open_at_now(&relay, "{}");
     let fields = [("Content-Type", "application/x-ndjson"), ("Authorization", &format!("Bearer {TOKEN}"))];
-    publisher.send(request("POST", "/events", &fields, sent.join("\n").as_bytes()));
+    publisher.send(request_bytes("POST", "/events", &fields, sent.join("\n").as_bytes()));
     stream.read_events(1);
     relay.signal("TERM");
     assert_eq!(publisher.read_response().status, 202);
     drop((publisher, stream));
-    assert!(relay.exit_status().success());
+    assert!(relay.wait_for_exit().success());
     fs::copy(directory.join("history.db"), moved.join("history.db")).unwrap();
-    assert_eq!(sorted(replay(&start(&moved, 2, &[]), &[])), sorted(sent));
+    assert_eq!(sorted_events(replay_events(&start_history_relay(&moved, 2, &[]), &[])), sorted_events(sent));
 }
 
 #[test]
 fn a_backup_has_the_history_and_every_cursor_gets_a_gap_after_a_restore() {
     let directory = scratch_path("history");
     let copy = scratch_path("backup");
-    let relay = start(&directory, 2, &[]);
+    let relay = start_history_relay(&directory, 2, &[]);
     let early = current_cursor(&relay);
-    let saved = six_session_events(0..3);
+    let saved = events_for_six_sessions(0..3);
     relay.publish(&saved);
-    program::expect_success(&mut command(&["backup", copy.to_str().unwrap()], &directory));
-    relay.publish(&six_session_events(3..4));
+    program::expect_success(&mut data_directory_command(&["backup", copy.to_str().unwrap()], &directory));
+    relay.publish(&events_for_six_sessions(3..4));
     let late = current_cursor(&relay);
-    let restored = start(&copy, 3, &[]);
-    let later = six_session_events(4..8);
+    let restored = start_history_relay(&copy, 3, &[]);
+    let later = events_for_six_sessions(4..8);
     restored.publish(&later);
-    assert_eq!(CursorStream::resume(&restored, "{}", &late).read_replay(), replay_result(&["evicted"], &later));
+    assert_eq!(CursorStream::resume(&restored, "{}", &late).read_replay(), expected_replay(&["evicted"], &later));
     assert_eq!(
         CursorStream::resume(&restored, "{}", &early).read_replay(),
-        replay_result(&["evicted"], &[saved, later].concat())
+        expected_replay(&["evicted"], &[saved, later].concat())
     );
     assert_eq!(
         CursorStream::resume(&restored, "{}", &current_cursor(&restored)).read_replay(),
-        replay_result(&[], &[])
+        expected_replay(&[], &[])
     );
 }
 
@@ -442,12 +457,12 @@ fn a_backup_has_the_history_and_every_cursor_gets_a_gap_after_a_restore() {
 fn a_backup_neither_removes_nor_adds_files_in_its_source() {
     let directory = scratch_path("history");
     let copy = scratch_path("backup");
-    assert!(start(&directory, 2, &[]).terminate().success());
+    assert!(start_history_relay(&directory, 2, &[]).terminate().success());
     assert!(directory.join("history.db-shm").exists());
     for (source, target) in [(&directory, &copy), (&copy, &scratch_path("backup"))] {
-        let names = || sorted(list_files(source).iter().map(|file| file.display().to_string()).collect());
+        let names = || sorted_events(list_files(source).iter().map(|file| file.display().to_string()).collect());
         let before = names();
-        program::expect_success(&mut command(&["backup", target.to_str().unwrap()], source));
+        program::expect_success(&mut data_directory_command(&["backup", target.to_str().unwrap()], source));
         assert_eq!(names(), before);
     }
 }
@@ -458,22 +473,22 @@ fn a_snapshot_is_imported_once_and_its_cursors_continue() {
     let snapshots = scratch_directory("snapshot");
     let path = snapshots.join("relay.snapshot");
     let snapshot = ("AEP_SNAPSHOT", path.to_str().unwrap());
-    let mut relay = start(&directory, 3, &[snapshot, ("AEP_HISTORY", "off")]);
-    let seen = six_session_events(0..4);
-    let mut missed = six_session_events(4..8);
+    let mut relay = start_history_relay(&directory, 3, &[snapshot, ("AEP_HISTORY", "off")]);
+    let seen = events_for_six_sessions(0..4);
+    let mut missed = events_for_six_sessions(4..8);
     relay.publish(&seen);
     let cursor = current_cursor(&relay);
     relay.publish(&missed);
     assert!(relay.terminate().success());
     for cores in [2, 4] {
-        let mut relay = start(&directory, cores, &[snapshot, TINY_MEMORY[0], TINY_MEMORY[1]]);
+        let mut relay = start_history_relay(&directory, cores, &[snapshot, TINY_MEMORY[0], TINY_MEMORY[1]]);
         missed.push(event("new", cores as u64).build());
         relay.publish(&missed[missed.len() - 1..]);
-        assert_eq!(sorted(replay(&relay, &[])), sorted([seen.clone(), missed.clone()].concat()));
+        assert_eq!(sorted_events(replay_events(&relay, &[])), sorted_events([seen.clone(), missed.clone()].concat()));
         let mut stream = CursorStream::resume(&relay, "{}", &cursor);
-        assert_eq!(stream.read_replay(), replay_result(&[], &missed));
+        assert_eq!(stream.read_replay(), expected_replay(&[], &missed));
         assert!(relay.terminate().success());
-        assert!(!erasure::is_in_files(&snapshots, "run.started"), "a snapshot still has events");
+        assert!(!erasure::any_file_contains(&snapshots, "run.started"), "a snapshot still has events");
         assert!(
             std::iter::from_fn(|| stream.next_message()).all(|message| !matches!(message, CursorMessage::Event(_)))
         );
@@ -486,41 +501,41 @@ fn a_cursor_gets_a_gap_if_a_snapshot_shows_that_events_were_evicted_while_histor
     let path = scratch_directory("snapshot").join("relay.snapshot");
     let snapshot = ("AEP_SNAPSHOT", path.to_str().unwrap());
     let events = numbered_events("s", 0..6);
-    let mut relay = start(&directory, 2, &[snapshot]);
+    let mut relay = start_history_relay(&directory, 2, &[snapshot]);
     relay.publish(&events[..1]);
     let cursor = current_cursor(&relay);
     assert!(relay.terminate().success());
-    let mut relay = start(&directory, 2, &[snapshot, ("AEP_HISTORY", "off"), ("AEP_BUFFER", "2")]);
+    let mut relay = start_history_relay(&directory, 2, &[snapshot, ("AEP_HISTORY", "off"), ("AEP_BUFFER", "2")]);
     relay.publish(&events[1..]);
     assert!(relay.terminate().success());
-    let mut relay = start(&directory, 2, &[snapshot]);
-    assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), replay_result(&["evicted"], &events[4..]));
+    let mut relay = start_history_relay(&directory, 2, &[snapshot]);
+    assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), expected_replay(&["evicted"], &events[4..]));
     let cursor = current_cursor(&relay);
     assert!(relay.terminate().success());
     assert_eq!(
-        CursorStream::resume(&start(&directory, 2, &[snapshot]), "{}", &cursor).read_replay(),
-        replay_result(&[], &[])
+        CursorStream::resume(&start_history_relay(&directory, 2, &[snapshot]), "{}", &cursor).read_replay(),
+        expected_replay(&[], &[])
     );
 }
 
 #[test]
 fn healthz_counts_the_stored_sessions_through_a_restart_an_erasure_and_expiry() {
     let directory = scratch_path("history");
-    let mut relay = start(&directory, 2, &TINY_MEMORY);
-    relay.publish(&six_session_events(0..2));
-    assert_eq!(relay.health()["sessions"], 6);
+    let mut relay = start_history_relay(&directory, 2, &TINY_MEMORY);
+    relay.publish(&events_for_six_sessions(0..2));
+    assert_eq!(relay.fetch_healthz()["sessions"], 6);
     relay.kill();
-    let relay = start(&directory, 3, &[]);
-    assert_eq!(relay.health()["sessions"], 6);
+    let relay = start_history_relay(&directory, 3, &[]);
+    assert_eq!(relay.fetch_healthz()["sessions"], 6);
     relay.publish(&[event("s0", 2).build(), event("new", 0).build()]);
-    assert_eq!(relay.health()["sessions"], 7);
+    assert_eq!(relay.fetch_healthz()["sessions"], 7);
     assert_eq!(relay.request("DELETE", "/history?session=s1", &[], b"").status, 200);
-    assert_eq!(relay.health()["sessions"], 6);
+    assert_eq!(relay.fetch_healthz()["sessions"], 6);
     drop(relay);
-    let mut relay = start(&directory, 2, &[("AEP_HISTORY_AGE", "1s")]);
-    wait_until("the sessions have expired", || relay.health()["sessions"] == 0);
+    let mut relay = start_history_relay(&directory, 2, &[("AEP_HISTORY_AGE", "1s")]);
+    wait_until("the sessions have expired", || relay.fetch_healthz()["sessions"] == 0);
     assert!(relay.terminate().success());
-    assert_eq!(start(&directory, 2, &[]).health()["sessions"], 0);
+    assert_eq!(start_history_relay(&directory, 2, &[]).fetch_healthz()["sessions"], 0);
 }
 
 /// Takes a cursor, calls `while_off` with a function that starts the relay without its history, and resumes the cursor.
@@ -530,7 +545,7 @@ fn resume_after_history_was_off(has_snapshot: bool, while_off: impl FnOnce(&dyn 
     let path = directory.join("relay.snapshot");
     let start = |history| {
         let settings = [("AEP_HISTORY", history), ("AEP_SNAPSHOT", path.to_str().unwrap())];
-        start(&directory, 2, &settings[..=usize::from(has_snapshot)])
+        start_history_relay(&directory, 2, &settings[..=usize::from(has_snapshot)])
     };
     let mut relay = start("on");
     relay.publish(&numbered_events("s", 0..1));
@@ -539,7 +554,7 @@ fn resume_after_history_was_off(has_snapshot: bool, while_off: impl FnOnce(&dyn 
     while_off(&|| start("off"));
     let later = current_cursor(&start("on"));
     let relay = start("on");
-    assert_eq!(CursorStream::resume(&relay, "{}", &later).read_replay(), replay_result(&[], &[]));
+    assert_eq!(CursorStream::resume(&relay, "{}", &later).read_replay(), expected_replay(&[], &[]));
     let replay = CursorStream::resume(&relay, r#"{"session":"s"}"#, &cursor).read_replay();
     (replay.gaps.len(), replay.events.len())
 }
@@ -569,9 +584,12 @@ fn a_cursor_gets_a_gap_only_if_events_were_lost_while_the_history_was_off() {
 #[test]
 fn another_relay_in_the_directory_of_a_running_history_causes_no_gap() {
     let directory = scratch_path("history");
-    let mut relay = start(&directory, 2, &[]);
+    let mut relay = start_history_relay(&directory, 2, &[]);
     let cursor = current_cursor(&relay);
-    start(&directory, 2, &[("AEP_HISTORY", "off")]).publish(&numbered_events("s", 0..1));
+    start_history_relay(&directory, 2, &[("AEP_HISTORY", "off")]).publish(&numbered_events("s", 0..1));
     assert!(relay.terminate().success());
-    assert_eq!(CursorStream::resume(&start(&directory, 2, &[]), "{}", &cursor).read_replay(), replay_result(&[], &[]));
+    assert_eq!(
+        CursorStream::resume(&start_history_relay(&directory, 2, &[]), "{}", &cursor).read_replay(),
+        expected_replay(&[], &[])
+    );
 }

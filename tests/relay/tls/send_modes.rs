@@ -6,21 +6,21 @@ use crate::support::*;
 
 #[test]
 fn short_writes_and_resets_lose_nothing_for_other_consumers() {
-    check_short_writes(false);
+    assert_short_writes_lose_nothing(false);
 }
 
 #[test]
 #[ignore = "needs openssl"]
 fn short_writes_and_resets_lose_nothing_for_other_consumers_over_tls() {
-    check_short_writes(true);
+    assert_short_writes_lose_nothing(true);
 }
 
-fn check_short_writes(tls: bool) {
+fn assert_short_writes_lose_nothing(tls: bool) {
     for mode in ["on", "off"] {
         let relay = Relay::start(|options| {
             options.env("AEP_IO_URING", mode).env("AEP_CORES", 1);
             if tls {
-                options.tls(Certificate::shared());
+                options.tls(Certificate::shared_for_all_tests());
             }
         });
         let mut stalled = Sse::open_with_small_buffer(&relay, &[]);
@@ -33,11 +33,11 @@ fn check_short_writes(tls: bool) {
                 socket2::SockRef::from(consumer.stream()).set_linger(Some(Duration::ZERO)).unwrap();
             }
             relay.publish(&[event]);
-            reader.expect(&[event]);
+            reader.expect_messages(&[event]);
         }
-        wait_until("the stalled consumer's socket is full", || relay.metric("lagging", "") > 0);
-        stalled.expect(&events);
-        assert_eq!(relay.health_count("subscribers"), 2, "io_uring {mode}, TLS {tls}");
+        wait_until("the stalled consumer's socket is full", || relay.metric_sum("lagging", "") > 0);
+        stalled.expect_events(&events);
+        assert_eq!(relay.healthz_counter("subscribers"), 2, "io_uring {mode}, TLS {tls}");
     }
 }
 
@@ -57,15 +57,17 @@ os.execv(sys.argv[2], sys.argv[2:])
 fn relay_falls_back_to_send_when_seccomp_forbids_io_uring() {
     const KILL: u32 = 0x8000_0000;
     const EPERM: u32 = 0x0005_0001;
-    require::program("python3");
+    require::program_path("python3");
     for (mode, action, reason) in [("auto", KILL, "a seccomp filter"), ("on", EPERM, "AEP_IO_URING is on, but")] {
         let relay = Relay::start(|options| {
-            options.env("AEP_IO_URING", mode).shell_prelude(&format!("exec python3 -c '{FILTER}' {action} \"$0\""));
+            options
+                .env("AEP_IO_URING", mode)
+                .run_shell_before_start(&format!("exec python3 -c '{FILTER}' {action} \"$0\""));
         });
         wait_until("the choice is logged", || relay.stderr().contains(&format!("socket writes use send(): {reason}")));
         let mut consumer = Sse::open(&relay, "/stream");
         let events = [event("s", 1).build()];
         relay.publish(&events);
-        consumer.expect(&events);
+        consumer.expect_events(&events);
     }
 }

@@ -18,12 +18,12 @@ impl TailProcess {
     fn start(balancer: &Balancer, flags: &[&str]) -> Self {
         let output = scratch_path("tail");
         let url = format!("http://{}", balancer.address);
-        let mut command = Options::default().token(TOKEN).command();
+        let mut command = Options::default().token(TOKEN).build_command();
         command.args(["tail", "--url", &url]).args(flags).stdout(File::create(&output).unwrap());
         Self { child: command.spawn().unwrap(), output }
     }
 
-    fn count(&self, session: &str) -> usize {
+    fn printed_event_count(&self, session: &str) -> usize {
         fs::read_to_string(&self.output)
             .unwrap()
             .lines()
@@ -48,9 +48,11 @@ fn expect_tails_and_publishers_share_a_relay(program: &str, has_backup: bool) {
     let publish = |session: &str, seq| client.post("/events", &support::event(session, seq).build()).is_some();
     let watchers = [&[][..], &["--ws"]].map(|flags| TailProcess::start(&balancer, flags));
     let expect_together_on = |relay: &Relay, session: &str| {
-        wait_until("both watchers connect to the relay", || relay.health_count("subscribers") == 2);
+        wait_until("both watchers connect to the relay", || relay.healthz_counter("subscribers") == 2);
         assert!((1..=36).all(|seq| publish(session, seq)));
-        wait_until("both watchers get every event", || watchers.iter().all(|watcher| watcher.count(session) == 36));
+        wait_until("both watchers get every event", || {
+            watchers.iter().all(|watcher| watcher.printed_event_count(session) == 36)
+        });
     };
     expect_together_on(&first, "before");
 
@@ -63,7 +65,7 @@ fn expect_tails_and_publishers_share_a_relay(program: &str, has_backup: bool) {
 
     let first = start(port);
     expect_together_on(&first, "after");
-    wait_until("the second relay has no watchers", || second.health_count("subscribers") == 0);
+    wait_until("the second relay has no watchers", || second.healthz_counter("subscribers") == 0);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::process::Command;
 use serde_json::json;
 
 use super::{database_url, is_active, start_active_relay, start_relay};
-use crate::client::{Server, tracked_subscription};
+use crate::harness::{Server, at_least_once_subscription};
 use crate::support::postgres::Postgres;
 use crate::support::{Options, require, scratch_directory, wait_until};
 
@@ -17,18 +17,18 @@ const SAMPLES_MIN: usize = 70;
 /// One value of each of [`SERIES`] for each of two relays.
 type Sample = [[String; 2]; 2];
 
-fn sample_metrics(relays: &[Server; 2]) -> Sample {
+fn scrape_metrics(relays: &[Server; 2]) -> Sample {
     relays.each_ref().map(|server| {
-        let metrics = server.metrics();
+        let metrics = server.fetch_metrics_text();
         SERIES.map(|name| metrics.lines().find_map(|line| line.strip_prefix(name)).unwrap().trim().to_owned())
     })
 }
 
 /// Replays the samples one second apart. From the 62nd on, the alert must be firing for `instances` relays.
 #[track_caller]
-fn expect_firing(samples: &[Sample], instances: usize) {
+fn expect_alert_firing(samples: &[Sample], instances: usize) {
     let directory = scratch_directory("alerts");
-    let rules = Options::default().command().args(["generate", "alerts"]).output().unwrap();
+    let rules = Options::default().build_command().args(["generate", "alerts"]).output().unwrap();
     fs::write(directory.join("alerts.yaml"), rules.stdout).unwrap();
     let series = [(0, 0), (0, 1), (1, 0), (1, 1)].map(|(relay, index): (usize, usize)| {
         let (name, label) = SERIES[index].split_once('{').unwrap_or((SERIES[index], "}"));
@@ -42,7 +42,7 @@ fn expect_firing(samples: &[Sample], instances: usize) {
     let test = json!({"interval": "1s", "input_series": series, "promql_expr_test": checks.collect::<Vec<_>>()});
     let file = json!({"rule_files": ["alerts.yaml"], "evaluation_interval": "1s", "tests": [test]});
     fs::write(directory.join("test.yaml"), file.to_string()).unwrap();
-    let mut promtool = Command::new(require::program("promtool"));
+    let mut promtool = Command::new(require::program_path("promtool"));
     let output = promtool.args(["test", "rules", "test.yaml"]).current_dir(&directory).output().unwrap();
     assert!(output.status.success(), "{samples:?}: {output:?}");
     fs::remove_dir_all(directory).unwrap();
@@ -51,11 +51,11 @@ fn expect_firing(samples: &[Sample], instances: usize) {
 #[test]
 #[ignore = "needs PostgreSQL and promtool"]
 fn the_no_active_relay_alert_fires_while_neither_relay_can_load_the_store() {
-    require::program("promtool");
+    require::program_path("promtool");
     let postgres = Postgres::start();
     let url = database_url(postgres.port);
     let mut earlier = start_active_relay(&url, |_| {});
-    earlier.open_and_subscribe("s", tracked_subscription());
+    earlier.open_session_and_subscribe("s", at_least_once_subscription());
     assert!(earlier.terminate().success());
     // Loading updates the sessions. It now fails slowly, so that the lease has a holder most of the time.
     postgres.run_as_superuser(
@@ -66,18 +66,18 @@ fn the_no_active_relay_alert_fires_while_neither_relay_can_load_the_store() {
     let relays = [(); 2].map(|()| start_relay(&url, |options| _ = options.env("AEP_LEASE_TIME", 5)));
     let mut samples = Vec::new();
     wait_until("each relay fails to load the store twice", || {
-        samples.push(sample_metrics(&relays));
+        samples.push(scrape_metrics(&relays));
         std::thread::park_timeout(std::time::Duration::from_millis(30));
         relays.iter().all(|server| server.stderr().matches("cannot load").count() >= 2)
     });
-    samples.resize_with(samples.len().max(SAMPLES_MIN), || sample_metrics(&relays));
-    expect_firing(&samples, 2);
+    samples.resize_with(samples.len().max(SAMPLES_MIN), || scrape_metrics(&relays));
+    expect_alert_firing(&samples, 2);
 
     postgres.run_as_superuser("plain", "DROP TRIGGER fail ON delivery_session");
     let mut healthy = None;
     wait_until("both relays see an active relay", || {
         relays.iter().any(is_active)
-            && healthy.insert(sample_metrics(&relays)).iter().all(|[remaining, _]| remaining != "0")
+            && healthy.insert(scrape_metrics(&relays)).iter().all(|[remaining, _]| remaining != "0")
     });
-    expect_firing(&vec![healthy.unwrap(); SAMPLES_MIN], 0);
+    expect_alert_firing(&vec![healthy.unwrap(); SAMPLES_MIN], 0);
 }

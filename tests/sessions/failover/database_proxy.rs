@@ -24,16 +24,16 @@ pub enum CommitTrap {
     Hold,
 }
 
-struct ArmedTrap {
+struct PendingCommitFault {
     trap: CommitTrap,
     /// The id of the event whose transaction triggers the trap.
     event_id: String,
 }
 
-impl ArmedTrap {
+impl PendingCommitFault {
     /// Returns the offset of the `COMMIT` in `bytes` that triggers the trap. `has_event` records whether this
     /// connection has sent the event.
-    fn find_commit(&self, bytes: &[u8], direction: Direction, has_event: &AtomicBool) -> Option<usize> {
+    fn find_triggering_commit(&self, bytes: &[u8], direction: Direction, has_event: &AtomicBool) -> Option<usize> {
         if direction == Direction::ToServer && memmem::find(bytes, self.event_id.as_bytes()).is_some() {
             has_event.store(true, Ordering::SeqCst);
         }
@@ -48,7 +48,7 @@ impl ArmedTrap {
 pub struct DatabaseProxy {
     pub port: u16,
     proxy: Proxy,
-    armed: Arc<Mutex<Option<ArmedTrap>>>,
+    armed: Arc<Mutex<Option<PendingCommitFault>>>,
 }
 
 impl DatabaseProxy {
@@ -56,23 +56,23 @@ impl DatabaseProxy {
         let armed = Arc::new(Mutex::new(None));
         let shared = Arc::clone(&armed);
         let proxy = Proxy::with_handler(move |client| {
-            let (to_server, to_client) = client.connect(("127.0.0.1", server_port))?;
+            let (to_server, to_client) = client.connect_pipes_to_server(("127.0.0.1", server_port))?;
             let has_event = AtomicBool::new(false);
             thread::scope(|scope| {
-                scope.spawn(|| forward(to_server, &shared, &has_event));
-                forward(to_client, &shared, &has_event)
+                scope.spawn(|| forward_with_commit_fault(to_server, &shared, &has_event));
+                forward_with_commit_fault(to_client, &shared, &has_event)
             })
         });
         Self { port: proxy.address.port(), proxy: proxy.without_half_close(), armed }
     }
 
     /// Sets a trap for the transaction that stores `event`.
-    pub fn arm_trap(&self, trap: CommitTrap, event: &Value) {
+    pub fn inject_fault_at_commit(&self, trap: CommitTrap, event: &Value) {
         let event_id = event["id"].as_str().unwrap().to_owned();
-        *self.armed.lock().unwrap() = Some(ArmedTrap { trap, event_id });
+        *self.armed.lock().unwrap() = Some(PendingCommitFault { trap, event_id });
     }
 
-    pub fn is_armed(&self) -> bool {
+    pub fn has_pending_fault(&self) -> bool {
         self.armed.lock().unwrap().is_some()
     }
 }
@@ -86,10 +86,16 @@ impl Deref for DatabaseProxy {
 }
 
 /// Forwards one direction of a connection, and applies the trap when its `COMMIT` arrives.
-fn forward(pipe: Pipe, armed: &Mutex<Option<ArmedTrap>>, has_event: &AtomicBool) -> io::Result<()> {
-    pipe.forward_with(|writer, bytes| {
+fn forward_with_commit_fault(
+    pipe: Pipe,
+    armed: &Mutex<Option<PendingCommitFault>>,
+    has_event: &AtomicBool,
+) -> io::Result<()> {
+    pipe.forward_through_handler(|writer, bytes| {
         let mut armed = armed.lock().unwrap();
-        let Some(offset) = armed.as_ref().and_then(|trap| trap.find_commit(bytes, writer.direction, has_event)) else {
+        let Some(offset) =
+            armed.as_ref().and_then(|trap| trap.find_triggering_commit(bytes, writer.direction, has_event))
+        else {
             drop(armed);
             return writer.write_all(bytes);
         };
@@ -97,7 +103,7 @@ fn forward(pipe: Pipe, armed: &Mutex<Option<ArmedTrap>>, has_event: &AtomicBool)
         let holds = armed.take().unwrap().trap == CommitTrap::Hold;
         writer.faults.hold_traffic(holds, holds);
         drop(armed);
-        writer.socket().write_all(&bytes[..offset])?;
+        writer.destination_socket().write_all(&bytes[..offset])?;
         if holds { writer.write_all(&bytes[offset..]) } else { Err(io::ErrorKind::ConnectionAborted.into()) }
     })
 }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::database_proxy::DatabaseProxy;
 use super::proxies::{Balancer, Client};
 use super::{database_url, list_all_records, start_active_relay, start_relay};
-use crate::client::{ack, event, nack, tracked_subscription, with_member};
+use crate::harness::{ack_event, at_least_once_subscription, nack_event, new_event, with_json_member};
 use crate::support::port::free_address;
 use crate::support::postgres::Postgres;
 use crate::support::{require, wait_until};
@@ -31,7 +31,7 @@ fn json_string(value: &Value) -> String {
     value.as_str().unwrap().to_owned()
 }
 
-fn delivery_key(task: &Value) -> Delivery {
+fn task_id_and_sequence(task: &Value) -> Delivery {
     (json_string(&task["id"]), task["delivery"]["sequence"].as_u64().unwrap())
 }
 
@@ -79,8 +79,8 @@ impl Workload {
         for worker in 0..WORKERS {
             let (sender, tasks) = mpsc::channel();
             let [producer, reader, answerer] = [(); 3].map(|()| Arc::clone(self));
-            threads.push(thread::spawn(move || producer.produce()));
-            threads.push(thread::spawn(move || reader.receive(worker, &sender)));
+            threads.push(thread::spawn(move || producer.post_tasks_until_stopped()));
+            threads.push(thread::spawn(move || reader.receive_tasks_until_stopped(worker, &sender)));
             threads.push(thread::spawn(move || answerer.ack_or_nack_tasks(worker, &tasks)));
         }
         threads
@@ -90,16 +90,16 @@ impl Workload {
         !self.stopped.load(Ordering::SeqCst)
     }
 
-    fn wait_while_frozen(&self, worker: usize) {
+    fn wait_while_worker_is_frozen(&self, worker: usize) {
         while self.is_running() && self.frozen[worker].load(Ordering::SeqCst) {
             sleep(PAUSE);
         }
     }
 
     /// Posts until the response is 202. Returns false if the workload stops first.
-    fn post(&self, session: &str, events: &[Value]) -> bool {
+    fn post_until_accepted(&self, session: &str, events: &[Value]) -> bool {
         while self.is_running() {
-            if self.client.submit(session, events) {
+            if self.client.open_session_and_post(session, events) {
                 return true;
             }
             sleep(PAUSE);
@@ -108,11 +108,12 @@ impl Workload {
     }
 
     /// Posts tasks to acknowledge, tasks to reject, and events for a subscriber that never connects.
-    fn produce(&self) {
+    fn post_tasks_until_stopped(&self) {
         loop {
-            let mut batch = ["ack", "ack", "ack", "reject"].map(|fate| event("task.submitted", json!(fate))).to_vec();
-            batch.push(event("task.output", json!({})));
-            if !self.post("boss", &batch) {
+            let mut batch =
+                ["ack", "ack", "ack", "reject"].map(|fate| new_event("task.submitted", json!(fate))).to_vec();
+            batch.push(new_event("task.output", json!({})));
+            if !self.post_until_accepted("boss", &batch) {
                 return;
             }
             self.ledger.lock().unwrap().accepted.extend(batch.iter().map(|event| json_string(&event["id"])));
@@ -120,14 +121,15 @@ impl Workload {
         }
     }
 
-    fn receive(&self, worker: usize, tasks: &mpsc::Sender<Value>) {
+    fn receive_tasks_until_stopped(&self, worker: usize, tasks: &mpsc::Sender<Value>) {
         while self.is_running() {
             let opened = Instant::now();
-            for task in self.client.stream_tasks(&format!("session_id=queue&worker_id=w{worker}")).into_iter().flatten()
+            for task in
+                self.client.open_task_stream(&format!("session_id=queue&worker_id=w{worker}")).into_iter().flatten()
             {
-                self.wait_while_frozen(worker);
+                self.wait_while_worker_is_frozen(worker);
                 let mut ledger = self.ledger.lock().unwrap();
-                let (id, sequence) = delivery_key(&task);
+                let (id, sequence) = task_id_and_sequence(&task);
                 // A rejected task becomes a dead letter, and a late retry of its post then rightly delivers it again.
                 let is_copy =
                     *ledger.sequences.entry(id.clone()).or_insert(sequence) != sequence && task["payload"] == "ack";
@@ -146,16 +148,16 @@ impl Workload {
 
     fn ack_or_nack_tasks(&self, worker: usize, received: &mpsc::Receiver<Value>) {
         while let Ok(first) = received.recv() {
-            self.wait_while_frozen(worker);
+            self.wait_while_worker_is_frozen(worker);
             let tasks: Vec<Value> = [first].into_iter().chain(received.try_iter()).collect();
             let answer = |task: &Value| {
-                let mut answer = if task["payload"] == "ack" { ack(task) } else { nack(task, false) };
+                let mut answer = if task["payload"] == "ack" { ack_event(task) } else { nack_event(task, false) };
                 answer["payload"]["sequence"] = task["delivery"]["sequence"].clone();
                 answer
             };
-            let acks = || tasks.iter().filter(|task| task["payload"] == "ack").map(delivery_key);
+            let acks = || tasks.iter().filter(|task| task["payload"] == "ack").map(task_id_and_sequence);
             self.ledger.lock().unwrap().answered.extend(acks().map(|(id, _)| id));
-            if !self.post("queue", &tasks.iter().map(answer).collect::<Vec<_>>()) {
+            if !self.post_until_accepted("queue", &tasks.iter().map(answer).collect::<Vec<_>>()) {
                 return;
             }
             let mut ledger = self.ledger.lock().unwrap();
@@ -195,7 +197,7 @@ enum InjectedFault {
 fn seeded_faults_lose_no_accepted_task_and_redeliver_no_acknowledged_one() {
     use InjectedFault::*;
     const FAULTS: [InjectedFault; 6] = [Kill, Pause, Terminate, Partition, CrashDatabase, FreezeWorker];
-    require::program("haproxy");
+    require::program_path("haproxy");
     let postgres = Postgres::start();
     let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse().unwrap());
     let rounds: u64 = setting("FAILOVER_ROUNDS", 6);
@@ -221,15 +223,16 @@ fn seeded_faults_lose_no_accepted_task_and_redeliver_no_acknowledged_one() {
     let faster_checks = [("inter 500ms", "inter 200ms"), ("timeout check 2s", "timeout check 500ms")];
     let balancer = Balancer::start("haproxy", addresses, &faster_checks);
     let client = Client::new(balancer.address, REQUEST_TIMEOUT);
-    let queue = with_member(
-        with_member(with_member(tracked_subscription(), "types", "task.submitted"), "prefetch", 20),
+    let queue = with_json_member(
+        with_json_member(with_json_member(at_least_once_subscription(), "types", "task.submitted"), "prefetch", 20),
         "ack_timeout_ms",
         ACK_TIMEOUT_MS,
     );
-    for (session, filter) in [("queue", queue), ("absent", with_member(tracked_subscription(), "types", "task.output"))]
+    for (session, filter) in
+        [("queue", queue), ("absent", with_json_member(at_least_once_subscription(), "types", "task.output"))]
     {
-        let request = [event("subscription.requested", filter)];
-        wait_until("the subscription is stored", || client.submit(session, &request));
+        let request = [new_event("subscription.requested", filter)];
+        wait_until("the subscription is stored", || client.open_session_and_post(session, &request));
     }
     let (stopped, frozen, reconnecting) = Default::default();
     let workload = Arc::new(Workload { client, ledger: Mutex::default(), stopped, frozen, reconnecting });

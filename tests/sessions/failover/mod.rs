@@ -3,31 +3,31 @@
 //! Most tests use a lease that outlasts them, so that a busy machine cannot cause a takeover. They end the lease in the
 //! database when they need one.
 
+mod active_and_standby;
 #[cfg(feature = "client")]
 mod activity_traffic;
 mod alerts;
-mod commands;
-mod commits;
 mod database_proxy;
+mod database_settings;
+mod dlq_and_copy_commands;
 mod fault_injection;
 mod proxies;
-mod roles;
-mod settings;
 mod takeover;
+mod uncertain_commits;
 
 use std::time::Instant;
 
 use serde_json::Value;
 
-use crate::client::{Server, Stream};
-use crate::support::postgres::{Postgres, url};
+use crate::harness::{Server, Stream};
+use crate::support::postgres::{Postgres, app_role_url};
 use crate::support::{DEADLINE, Options, path_with_query, wait_until};
 
 const TOKEN: &str = "sesame";
 
 /// Returns the URL of the test database behind `port`, without TLS.
 fn database_url(port: u16) -> String {
-    url(&[port], "plain?sslmode=disable")
+    app_role_url(&[port], "plain?sslmode=disable")
 }
 
 #[track_caller]
@@ -64,7 +64,7 @@ fn await_log(server: &Server, text: &str) {
 #[track_caller]
 fn await_stream_end(stream: &mut Stream) {
     let began = Instant::now();
-    while stream.next().is_some() {
+    while stream.next_message().is_some() {
         assert!(began.elapsed() < DEADLINE, "the stream stays open");
     }
 }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use ureq::Agent;
 
 use super::{TOKEN, await_active, database_url, event_ids, start_active_relay, start_relay, stored_pending_ids};
-use crate::client::{ack, event, task, to_ndjson, tracked_subscription, with_member};
+use crate::harness::{ack_event, at_least_once_subscription, new_event, new_task_event, to_ndjson, with_json_member};
 use crate::support::port::{free_address, free_port};
 use crate::support::postgres::{Certificates, Postgres};
 use crate::support::{self, DEADLINE, Options, Sse, require, wait_until};
@@ -18,8 +18,8 @@ use crate::support::{self, DEADLINE, Options, Sse, require, wait_until};
 const MANUAL: &str = include_str!("../../../docs/guide/proxies.md");
 
 /// Returns the generated configuration for `program`, edited as the manual's code block in that language says.
-fn config_from_recipe(program: &str) -> String {
-    let generated = Options::default().command().args(["generate", program]).output().unwrap();
+fn documented_balancer_config(program: &str) -> String {
+    let generated = Options::default().build_command().args(["generate", program]).output().unwrap();
     let mut site = String::from_utf8(generated.stdout).unwrap();
     let (_, section) = MANUAL.split_once("## Route to the active relay").unwrap();
     let block = section.split("```").find_map(|block| block.strip_prefix(&format!("{program}\n"))).unwrap();
@@ -41,20 +41,20 @@ pub struct Balancer {
 impl Balancer {
     /// Runs the recipe for two relays, without TLS and with the given replacements.
     pub fn start(program: &str, relays: [SocketAddr; 2], changes: &[(&str, &str)]) -> Self {
-        let mut command = Command::new(require::program(program));
+        let mut command = Command::new(require::program_path(program));
         let files = Certificates::new();
         let address = free_address();
-        let mut site = config_from_recipe(program);
-        let directory = files.path("");
-        let path = files.path("site.conf");
+        let mut site = documented_balancer_config(program);
+        let directory = files.file_path("");
+        let path = files.file_path("site.conf");
         let mut edits = vec![("10.0.0.1:8787", relays[0].to_string()), ("10.0.0.2:8787", relays[1].to_string())];
         edits.extend(changes.iter().map(|(old, new)| (*old, (*new).to_owned())));
         if program == "nginx" {
             edits.extend([
                 ("listen 443 ssl http2;", format!("listen {address};")),
                 ("listen [::]:443 ssl http2;", String::new()),
-                ("/etc/ssl/certs/relay.example.pem", files.path("server.crt")),
-                ("/etc/ssl/private/relay.example.key", files.path("server.key")),
+                ("/etc/ssl/certs/relay.example.pem", files.file_path("server.crt")),
+                ("/etc/ssl/private/relay.example.key", files.file_path("server.key")),
                 ("/var/log/nginx/", directory.clone()),
             ]);
             let spools = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|of| format!("{of}_temp_path {of};"));
@@ -70,7 +70,7 @@ impl Balancer {
             site = site.replace(old, &new);
         }
         fs::write(&path, site).unwrap();
-        let log = File::create(files.path("log")).unwrap();
+        let log = File::create(files.file_path("log")).unwrap();
         let child = command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
         let balancer = Self { child, files, address };
         wait_until("the balancer listens", || TcpStream::connect(address).is_ok());
@@ -82,7 +82,7 @@ impl Drop for Balancer {
     fn drop(&mut self) {
         let _ = (self.child.kill(), self.child.wait());
         if std::thread::panicking() {
-            eprintln!("── balancer ──\n{}", fs::read_to_string(self.files.path("log")).unwrap_or_default());
+            eprintln!("── balancer ──\n{}", fs::read_to_string(self.files.file_path("log")).unwrap_or_default());
         }
     }
 }
@@ -115,14 +115,14 @@ impl Client {
     }
 
     /// Posts `session.opened` and `events`. Returns whether the response was 202, which must then accept all of them.
-    pub fn submit(&self, session: &str, events: &[Value]) -> bool {
-        let body = to_ndjson(&[&[event("session.opened", json!({}))], events].concat());
+    pub fn open_session_and_post(&self, session: &str, events: &[Value]) -> bool {
+        let body = to_ndjson(&[&[new_event("session.opened", json!({}))], events].concat());
         let outcome = self.post(&format!("/aep/events?session_id={session}"), &body);
         outcome.inspect(|outcome| assert_eq!(outcome["accepted"], events.len() + 1, "{outcome}")).is_some()
     }
 
     /// Opens a session's stream and returns its tasks until it ends.
-    pub fn stream_tasks(&self, parameters: &str) -> Option<impl Iterator<Item = Value> + use<>> {
+    pub fn open_task_stream(&self, parameters: &str) -> Option<impl Iterator<Item = Value> + use<>> {
         let response = self.get(&format!("/aep/events?{parameters}")).filter(|response| response.status() == 200)?;
         let lines = BufReader::new(response.into_body().into_reader()).lines().map_while(Result::ok);
         let events = lines.filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok());
@@ -130,8 +130,8 @@ impl Client {
     }
 }
 
-fn expect_recipe_follows_the_lease(program: &str) {
-    require::program(program);
+fn expect_balancer_routes_to_active_relay(program: &str) {
+    require::program_path(program);
     let postgres = Postgres::start();
     // A quiet stream ends soon, so that a missing task fails the test instead of hanging it.
     let configure = |options: &mut Options| _ = options.env("AEP_SESSION_IDLE_TIME", DEADLINE.as_secs());
@@ -145,39 +145,42 @@ fn expect_recipe_follows_the_lease(program: &str) {
         wait_until("the balancer finds the active relay", || (0..4).all(is_served));
     };
     await_routing();
-    assert!(client.submit("s", &[event("subscription.requested", tracked_subscription())]));
-    let mut stream = client.stream_tasks("session_id=s").unwrap();
+    assert!(client.open_session_and_post("s", &[new_event("subscription.requested", at_least_once_subscription())]));
+    let mut stream = client.open_task_stream("session_id=s").unwrap();
     // nginx must be able to resend a body that does not fit in its memory buffers.
-    let tasks = [(); 4].map(|()| with_member(task(), "payload", "x".repeat(100_000)));
+    let tasks = [(); 4].map(|()| with_json_member(new_task_event(), "payload", "x".repeat(100_000)));
     for task in &tasks {
-        assert!(client.submit("boss", std::slice::from_ref(task)));
+        assert!(client.open_session_and_post("boss", std::slice::from_ref(task)));
         assert_eq!(stream.next().unwrap()["id"], task["id"]);
     }
     let mut consumer = Sse::open(&second, "/stream");
     for activity in [1, 2].map(|seq| support::event("agent", seq).build()) {
         assert_eq!(client.post("/events", &activity), Some(json!({"accepted": 1})));
-        consumer.expect(&[activity]);
+        consumer.expect_events(&[activity]);
     }
 
     assert!(first.terminate().success());
     assert_eq!(stream.next(), None);
     await_active(&second);
     await_routing();
-    assert_eq!(event_ids(&client.stream_tasks("session_id=s").unwrap().take(4).collect::<Vec<_>>()), event_ids(&tasks));
-    assert!(client.submit("s", &tasks.each_ref().map(ack)));
+    assert_eq!(
+        event_ids(&client.open_task_stream("session_id=s").unwrap().take(4).collect::<Vec<_>>()),
+        event_ids(&tasks)
+    );
+    assert!(client.open_session_and_post("s", &tasks.each_ref().map(ack_event)));
     assert!(stored_pending_ids(&postgres).is_empty());
 }
 
 #[test]
 #[ignore = "needs PostgreSQL and haproxy"]
 fn the_haproxy_recipe_sends_sessions_to_the_active_relay() {
-    expect_recipe_follows_the_lease("haproxy");
+    expect_balancer_routes_to_active_relay("haproxy");
 }
 
 #[test]
 #[ignore = "needs PostgreSQL and nginx"]
 fn the_nginx_recipe_sends_sessions_to_the_active_relay() {
-    expect_recipe_follows_the_lease("nginx");
+    expect_balancer_routes_to_active_relay("nginx");
 }
 
 #[test]
@@ -188,7 +191,7 @@ fn both_recipes_answer_503_with_retry_after_while_no_relay_is_active() {
         let addresses = relays.each_ref().map(|server| server.address());
         let balancer = Balancer::start(program, addresses, &[]);
         if program == "haproxy" {
-            let log = || fs::read_to_string(balancer.files.path("log")).unwrap();
+            let log = || fs::read_to_string(balancer.files.file_path("log")).unwrap();
             wait_until("both checks have failed", || log().contains("'aep_active' has no server available"));
         }
         let response = Client::new(balancer.address, DEADLINE).get("/aep/events").unwrap();

@@ -9,13 +9,13 @@ use super::{
     EXPIRE_LEASES, await_active, await_log, await_stream_end, database_url, event_ids, is_active, start_active_relay,
     start_relay, stored_pending_ids,
 };
-use crate::client::{
-    Server, Stream, ack, event, expect_error_response, nack, task, task_with_retry, to_ndjson, tracked_subscription,
-    with_member,
+use crate::harness::{
+    Server, Stream, ack_event, at_least_once_subscription, expect_error_response, nack_event, new_event,
+    new_task_event, task_with_retry_policy, to_ndjson, with_json_member,
 };
-use crate::leases::expect_attempt;
-use crate::support::postgres::{Postgres, psql, url};
-use crate::support::{Http, Sse, request, require, wait_until};
+use crate::support::postgres::{Postgres, app_role_url, run_psql};
+use crate::support::{Http, Sse, request_bytes, require, wait_until};
+use crate::task_leases::expect_task_attempt;
 
 fn open_worker_stream(server: &Server, name: &str) -> Stream {
     Stream::open_with(server, &[("session_id", "queue"), ("worker_id", name)], &[])
@@ -24,44 +24,47 @@ fn open_worker_stream(server: &Server, name: &str) -> Stream {
 /// Gives `first` tasks in every state, calls `stop` with one of its streams, and checks that a standby continues.
 fn expect_takeover(postgres: &Postgres, url: &str, mut first: Server, stop: impl FnOnce(&mut Server, &mut Stream)) {
     let second = start_relay(url, |_| {});
-    first.open_and_subscribe("queue", with_member(tracked_subscription(), "prefetch", 1));
-    first.open_and_subscribe("unanswered", tracked_subscription());
-    first.open_and_subscribe("audit", with_member(tracked_subscription(), "delivery_mode", "replayable"));
+    first.open_session_and_subscribe("queue", with_json_member(at_least_once_subscription(), "prefetch", 1));
+    first.open_session_and_subscribe("unanswered", at_least_once_subscription());
+    first.open_session_and_subscribe(
+        "audit",
+        with_json_member(at_least_once_subscription(), "delivery_mode", "replayable"),
+    );
     let mut holder = open_worker_stream(&first, "holder");
     // A takeover that used an attempt would make these dead letters.
-    let tasks = [(); 4].map(|()| task_with_retry(json!({"max_attempts": 1, "ack_timeout_ms": 600_000})));
+    let tasks = [(); 4].map(|()| task_with_retry_policy(json!({"max_attempts": 1, "ack_timeout_ms": 600_000})));
     let [done, failed, held, waiting] = &tasks;
-    first.post_as_publisher(&tasks);
+    first.post_from_publisher_session(&tasks);
     let mut streams = ["unanswered", "audit"].map(|session| Stream::open(&first, session));
     streams.iter_mut().for_each(|stream| stream.expect_tasks(&tasks));
-    first.post_expecting_accepted("audit", &tasks.each_ref().map(ack));
-    for (task, answer) in [(done, ack(done)), (failed, nack(failed, false))] {
-        expect_attempt(&mut holder, task, 1);
+    first.post_expecting_accepted("audit", &tasks.each_ref().map(ack_event));
+    for (task, answer) in [(done, ack_event(done)), (failed, nack_event(failed, false))] {
+        expect_task_attempt(&mut holder, task, 1);
         first.post_expecting_accepted("queue", &[answer]);
     }
-    expect_attempt(&mut holder, held, 1);
+    expect_task_attempt(&mut holder, held, 1);
     wait_until("the attempt is stored", || {
         postgres.run_as_superuser("plain", "SELECT count(*) FROM delivery_pending WHERE worker IS NOT NULL") == "1"
     });
-    let subscriptions = first.subscriptions();
+    let subscriptions = first.list_subscriptions();
     assert!(!is_active(&second));
 
     stop(&mut first, &mut holder);
     await_active(&second);
-    assert_eq!(second.subscriptions(), subscriptions);
-    second.post_as_publisher(&[done, held, waiting].map(Clone::clone));
+    assert_eq!(second.list_subscriptions(), subscriptions);
+    second.post_from_publisher_session(&[done, held, waiting].map(Clone::clone));
     assert_eq!(
-        (second.stats_count("pending"), second.stats_count("deadLettered")),
+        (second.fetch_stats_counter("pending"), second.fetch_stats_counter("deadLettered")),
         (6, 1),
         "a retried post is deduplicated"
     );
     Stream::resume(&second, "audit", done["id"].as_str().unwrap()).expect_tasks(&tasks[1..]);
     let mut unanswered = Stream::open(&second, "unanswered");
-    tasks.iter().for_each(|task| _ = expect_attempt(&mut unanswered, task, 1));
+    tasks.iter().for_each(|task| _ = expect_task_attempt(&mut unanswered, task, 1));
     // The older task stays with the named worker.
     let mut other = open_worker_stream(&second, "other");
-    expect_attempt(&mut other, waiting, 1);
-    second.post_expecting_accepted("queue", &[ack(held), ack(waiting)]);
+    expect_task_attempt(&mut other, waiting, 1);
+    second.post_expecting_accepted("queue", &[ack_event(held), ack_event(waiting)]);
     assert_eq!(stored_pending_ids(postgres), event_ids(&tasks));
 }
 
@@ -110,7 +113,7 @@ fn a_standby_takes_over_after_a_crash_when_the_lease_ends() {
 #[test]
 #[ignore = "needs PostgreSQL and pgbouncer"]
 fn a_takeover_works_through_pgbouncer_and_leaves_no_session_state() {
-    require::program("pgbouncer");
+    require::program_path("pgbouncer");
     let mut postgres = Postgres::start();
     let port = postgres.start_pgbouncer();
     let pooled = database_url(port);
@@ -118,18 +121,23 @@ fn a_takeover_works_through_pgbouncer_and_leaves_no_session_state() {
         let state = "SELECT (SELECT count(*) FROM pg_prepared_statements),
                             (SELECT count(*) FROM pg_settings WHERE source = 'session' AND name ~ 'timeout|commit'),
                             (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid())";
-        assert_eq!(psql(&pooled, state), "0|0|0");
-        psql(&url(&[port], "pgbouncer"), "RECONNECT");
+        assert_eq!(run_psql(&pooled, state), "0|0|0");
+        run_psql(&app_role_url(&[port], "pgbouncer"), "RECONNECT");
         assert!(first.terminate().success());
     });
 }
 
 /// Sends a `POST` without reading the response.
-fn begin_post(server: &Server, session: &str, events: &[Value]) -> Http {
-    let (name, bearer) = server.authorization().unwrap();
+fn post_without_reading_response(server: &Server, session: &str, events: &[Value]) -> Http {
+    let (name, bearer) = server.authorization_header().unwrap();
     let fields = [("Content-Type", "application/x-ndjson"), (name, &bearer)];
     let mut http = Http::connect(server);
-    http.send(request("POST", &format!("/aep/events?session_id={session}"), &fields, to_ndjson(events).as_bytes()));
+    http.send(request_bytes(
+        "POST",
+        &format!("/aep/events?session_id={session}"),
+        &fields,
+        to_ndjson(events).as_bytes(),
+    ));
     http
 }
 
@@ -140,21 +148,21 @@ fn a_paused_relay_cannot_commit_after_a_takeover() {
     let postgres = Postgres::start();
     let first = start_active_relay(&database_url(postgres.port), |_| {});
     let second = start_relay(&database_url(postgres.port), |_| {});
-    let tasks = [task(), task()];
-    first.open_and_subscribe("s", tracked_subscription());
-    first.post_as_publisher(&tasks[..1]);
+    let tasks = [new_task_event(), new_task_event()];
+    first.open_session_and_subscribe("s", at_least_once_subscription());
+    first.post_from_publisher_session(&tasks[..1]);
     let mut stream = Stream::open(&first, "s");
     stream.expect_tasks(&tasks[..1]);
 
     first.signal("STOP");
     postgres.run_as_superuser("plain", EXPIRE_LEASES);
     await_active(&second);
-    second.post_as_publisher(&tasks[1..]);
-    let mut late = begin_post(&first, "s", &[ack(&tasks[0]), task()]);
+    second.post_from_publisher_session(&tasks[1..]);
+    let mut late = post_without_reading_response(&first, "s", &[ack_event(&tasks[0]), new_task_event()]);
     first.signal("CONT");
     expect_error_response(&late.read_response(), 503, "internal_error");
     await_stream_end(&mut stream);
-    wait_until("the loss is counted", || first.metric("lease_losses", "") == 1);
+    wait_until("the loss is counted", || first.metric_sum("lease_losses", "") == 1);
     assert!(!is_active(&first) && is_active(&second));
     assert_eq!(stored_pending_ids(&postgres), event_ids(&tasks));
 }
@@ -166,17 +174,17 @@ fn a_commit_that_arrives_after_a_takeover_is_not_applied() {
     let link = DatabaseProxy::start(postgres.port);
     let first = start_active_relay(&database_url(link.port), |_| {});
     let second = start_relay(&database_url(postgres.port), |_| {});
-    first.open_and_subscribe("s", tracked_subscription());
-    let [late, next] = [task(), task()];
-    link.arm_trap(CommitTrap::Hold, &late);
-    let mut post = begin_post(&first, "s", from_ref(&late));
-    wait_until("the transaction is open", || !link.is_armed());
+    first.open_session_and_subscribe("s", at_least_once_subscription());
+    let [late, next] = [new_task_event(), new_task_event()];
+    link.inject_fault_at_commit(CommitTrap::Hold, &late);
+    let mut post = post_without_reading_response(&first, "s", from_ref(&late));
+    wait_until("the transaction is open", || !link.has_pending_fault());
 
     postgres.run_as_superuser("plain", EXPIRE_LEASES);
     await_active(&second);
     link.release_traffic();
     expect_error_response(&post.read_response(), 503, "internal_error");
-    second.post_as_publisher(from_ref(&next));
+    second.post_from_publisher_session(from_ref(&next));
     assert_eq!(stored_pending_ids(&postgres), event_ids(&[next]));
 }
 
@@ -186,14 +194,14 @@ fn a_partitioned_relay_ends_its_streams_and_later_becomes_active_again() {
     let postgres = Postgres::start();
     let link = DatabaseProxy::start(postgres.port);
     let server = start_active_relay(&database_url(link.port), |options| _ = options.env("AEP_LEASE_TIME", 4));
-    let tasks = [task(), task()];
-    server.open_and_subscribe("s", tracked_subscription());
-    server.post_as_publisher(&tasks[..1]);
+    let tasks = [new_task_event(), new_task_event()];
+    server.open_session_and_subscribe("s", at_least_once_subscription());
+    server.post_from_publisher_session(&tasks[..1]);
     let mut stream = Stream::open(&server, "s");
-    expect_attempt(&mut stream, &tasks[0], 1);
+    expect_task_attempt(&mut stream, &tasks[0], 1);
 
     link.hold_traffic(true, true);
-    let mut post = begin_post(&server, "s", &tasks[1..]);
+    let mut post = post_without_reading_response(&server, "s", &tasks[1..]);
     expect_error_response(&post.read_response(), 503, "internal_error");
     await_stream_end(&mut stream);
     await_log(&server, "lost the lease");
@@ -201,7 +209,7 @@ fn a_partitioned_relay_ends_its_streams_and_later_becomes_active_again() {
 
     link.release_traffic();
     await_active(&server);
-    server.post_expecting_accepted("s", &[event("session.opened", json!({})), tasks[1].clone()]);
+    server.post_expecting_accepted("s", &[new_event("session.opened", json!({})), tasks[1].clone()]);
     assert_eq!(stored_pending_ids(&postgres), event_ids(&tasks));
-    expect_attempt(&mut Stream::open(&server, "s"), &tasks[0], 1);
+    expect_task_attempt(&mut Stream::open(&server, "s"), &tasks[0], 1);
 }

@@ -86,10 +86,14 @@ pub struct Client {
 
 impl Client {
     /// Subjects an accepted socket to `faults`. Fails if the proxy rejects connections.
-    pub(super) fn register(socket: TcpStream, address: SocketAddr, faults: &Arc<Faults>) -> io::Result<Self> {
+    pub(super) fn register_accepted_socket(
+        socket: TcpStream,
+        address: SocketAddr,
+        faults: &Arc<Faults>,
+    ) -> io::Result<Self> {
         let client = Endpoint::new(socket)?;
-        let reader = reader(&client, faults);
-        let mut state = faults.state();
+        let reader = byte_limited_reader(&client, faults);
+        let mut state = faults.lock_state();
         if state.is_rejecting {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
@@ -99,32 +103,32 @@ impl Client {
     }
 
     /// Sends `response` in place of a server, and closes the connection.
-    pub fn respond(self, response: &str) -> io::Result<()> {
-        self.writer(Direction::ToClient).write_all(response.as_bytes())
+    pub fn respond_and_close(self, response: &str) -> io::Result<()> {
+        self.writer_for_direction(Direction::ToClient).write_all(response.as_bytes())
     }
 
     /// Sends `prefix` to `server`, and then forwards both directions unchanged.
-    pub fn forward(self, server: impl ToSocketAddrs, prefix: &[u8]) -> io::Result<()> {
-        let server = self.dial(server)?;
-        self.forward_over(server, prefix)
+    pub fn forward_to_server(self, server: impl ToSocketAddrs, prefix: &[u8]) -> io::Result<()> {
+        let server = self.open_server_socket(server)?;
+        self.forward_over_open_connection(server, prefix)
     }
 
     /// Sends `prefix` on an open connection to a server, and then forwards both directions unchanged.
-    pub fn forward_over(self, server: TcpStream, prefix: &[u8]) -> io::Result<()> {
-        let (mut to_server, to_client) = self.attach(server)?;
+    pub fn forward_over_open_connection(self, server: TcpStream, prefix: &[u8]) -> io::Result<()> {
+        let (mut to_server, to_client) = self.into_pipes(server)?;
         to_server.writer.write_all(prefix)?;
         thread::spawn(move || to_server.forward());
         to_client.forward()
     }
 
     /// Connects to `server`. Returns the pipe to the server and the pipe to the client.
-    pub fn connect(self, server: impl ToSocketAddrs) -> io::Result<(Pipe, Pipe)> {
-        let server = self.dial(server)?;
-        self.attach(server)
+    pub fn connect_pipes_to_server(self, server: impl ToSocketAddrs) -> io::Result<(Pipe, Pipe)> {
+        let server = self.open_server_socket(server)?;
+        self.into_pipes(server)
     }
 
-    fn dial(&self, server: impl ToSocketAddrs) -> io::Result<TcpStream> {
-        let receive_buffer = self.faults.state().receive_buffer;
+    fn open_server_socket(&self, server: impl ToSocketAddrs) -> io::Result<TcpStream> {
+        let receive_buffer = self.faults.lock_state().receive_buffer;
         let Some(bytes) = receive_buffer else { return TcpStream::connect(server) };
         let address = server.to_socket_addrs()?.next().ok_or(io::ErrorKind::AddrNotAvailable)?;
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
@@ -133,29 +137,29 @@ impl Client {
         Ok(socket.into())
     }
 
-    fn attach(self, server: TcpStream) -> io::Result<(Pipe, Pipe)> {
+    fn into_pipes(self, server: TcpStream) -> io::Result<(Pipe, Pipe)> {
         let server = Endpoint::new(server)?;
-        let responses = reader(&server, &self.faults);
+        let responses = byte_limited_reader(&server, &self.faults);
         self.connection.server.set(server).unwrap();
-        let mut state = self.faults.state();
+        let mut state = self.faults.lock_state();
         let was_cut = !state.connections.iter().any(|open| open.as_ptr() == Arc::as_ptr(&self.connection));
         if was_cut {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
         state.has_connected = true;
         drop(state);
-        let to_client = Pipe { writer: self.writer(Direction::ToClient), reader: responses };
-        let to_server = Pipe { writer: self.writer(Direction::ToServer), reader: self.reader };
+        let to_client = Pipe { writer: self.writer_for_direction(Direction::ToClient), reader: responses };
+        let to_server = Pipe { writer: self.writer_for_direction(Direction::ToServer), reader: self.reader };
         Ok((to_server, to_client))
     }
 
-    fn writer(&self, direction: Direction) -> Writer {
+    fn writer_for_direction(&self, direction: Direction) -> Writer {
         Writer { direction, faults: Arc::clone(&self.faults), connection: Arc::clone(&self.connection) }
     }
 }
 
-fn reader(endpoint: &Arc<Endpoint>, faults: &Faults) -> Reader {
-    let limit = faults.state().bytes_max.unwrap_or(u64::MAX);
+fn byte_limited_reader(endpoint: &Arc<Endpoint>, faults: &Faults) -> Reader {
+    let limit = faults.lock_state().bytes_max.unwrap_or(u64::MAX);
     BufReader::with_capacity(READ_BYTES, Source(Arc::clone(endpoint)).take(limit))
 }
 
@@ -168,11 +172,14 @@ pub struct Pipe {
 impl Pipe {
     /// Forwards the remaining bytes unchanged.
     pub fn forward(self) -> io::Result<()> {
-        self.forward_with(Writer::write_all)
+        self.forward_through_handler(Writer::write_all)
     }
 
     /// Passes each read to `send`, until the stream ends or `send` fails.
-    pub fn forward_with(mut self, mut send: impl FnMut(&mut Writer, &[u8]) -> io::Result<()>) -> io::Result<()> {
+    pub fn forward_through_handler(
+        mut self,
+        mut send: impl FnMut(&mut Writer, &[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
         for_each_read(self.reader, |bytes| send(&mut self.writer, bytes))
     }
 
@@ -225,33 +232,33 @@ pub struct Writer {
 
 impl Writer {
     /// Returns the destination socket. Writing to it bypasses the faults.
-    pub fn socket(&self) -> &TcpStream {
-        &self.endpoint().socket
+    pub fn destination_socket(&self) -> &TcpStream {
+        &self.destination_endpoint().socket
     }
 
-    fn endpoint(&self) -> &Endpoint {
+    fn destination_endpoint(&self) -> &Endpoint {
         match self.direction {
             Direction::ToServer => self.connection.server.get().unwrap(),
             Direction::ToClient => &self.connection.client,
         }
     }
 
-    fn is_silenced(&self) -> bool {
+    fn is_blackholed(&self) -> bool {
         self.connection.is_silenced.load(Ordering::SeqCst)
     }
 }
 
 impl Write for Writer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.faults.wait_for_release(self.direction);
-        let mut count = self.faults.wait_for_rate(bytes.len());
-        if self.is_silenced() {
+        self.faults.wait_while_traffic_is_held(self.direction);
+        let mut count = self.faults.wait_for_rate_limit(bytes.len());
+        if self.is_blackholed() {
             return Ok(count);
         }
         if self.direction == Direction::ToClient {
-            count = self.faults.wait_for_allowance(count);
+            count = self.faults.wait_for_byte_allowance(count);
         }
-        self.socket().write_all(&bytes[..count])?;
+        self.destination_socket().write_all(&bytes[..count])?;
         Ok(count)
     }
 
@@ -262,15 +269,15 @@ impl Write for Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        self.faults.wait_for_release(self.direction);
-        if self.is_silenced() {
+        self.faults.wait_while_traffic_is_held(self.direction);
+        if self.is_blackholed() {
             return;
         }
-        if self.faults.state().closes_both_directions {
-            self.endpoint().close();
+        if self.faults.lock_state().closes_both_directions {
+            self.destination_endpoint().close();
         } else {
             // The peer may have reset the connection.
-            let _ = self.socket().shutdown(Shutdown::Write);
+            let _ = self.destination_socket().shutdown(Shutdown::Write);
         }
     }
 }

@@ -40,13 +40,13 @@ pub(super) struct State {
 
 impl Faults {
     /// Returns whether a connection has reached the server since the last cut.
-    pub fn has_connected(&self) -> bool {
-        self.state().has_connected
+    pub fn has_connected_since_disconnect(&self) -> bool {
+        self.lock_state().has_connected
     }
 
     /// Closes every connection. New connections are not affected.
     pub fn disconnect_all(&self) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         for connection in state.connections.drain(..).filter_map(|connection| connection.upgrade()) {
             connection.close();
         }
@@ -55,14 +55,14 @@ impl Faults {
     }
 
     /// Closes every connection, and closes new ones right after the TCP handshake until `Proxy::resume_accepting` is called.
-    pub fn disconnect_and_reject(&self) {
-        self.state().is_rejecting = true;
+    pub fn disconnect_all_and_reject_new(&self) {
+        self.lock_state().is_rejecting = true;
         self.disconnect_all();
     }
 
     /// Makes the existing connections discard everything, including a FIN. New connections are not affected.
     pub fn blackhole_connections(&self) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         state.silenced = state.connections.iter().filter_map(Weak::upgrade).collect();
         for connection in &state.silenced {
             connection.is_silenced.store(true, Ordering::SeqCst);
@@ -71,7 +71,7 @@ impl Faults {
 
     /// Sets which directions are held, as in a network partition. Held bytes and FINs arrive after the release.
     pub fn hold_traffic(&self, to_server: bool, to_client: bool) {
-        self.state().held = [to_server, to_client];
+        self.lock_state().held = [to_server, to_client];
         self.changed.notify_all();
     }
 
@@ -81,47 +81,47 @@ impl Faults {
     }
 
     /// Holds both directions until `action` has returned.
-    pub fn stall_during(&self, action: impl FnOnce()) {
+    pub fn hold_traffic_during(&self, action: impl FnOnce()) {
         self.hold_traffic(true, true);
         action();
         self.release_traffic();
     }
 
     /// Pauses before forwarding each read of up to 64 KiB. This also limits the throughput.
-    pub fn delay(&self, milliseconds: u64) {
-        self.state().delay = Duration::from_millis(milliseconds);
+    pub fn set_delay_ms(&self, milliseconds: u64) {
+        self.lock_state().delay = Duration::from_millis(milliseconds);
     }
 
     /// Limits the rate of all connections together. 0 removes the limit.
-    pub fn throttle(&self, bytes_per_second: u64) {
-        self.state().bytes_per_second = bytes_per_second;
+    pub fn limit_bytes_per_second(&self, bytes_per_second: u64) {
+        self.lock_state().bytes_per_second = bytes_per_second;
     }
 
     /// Lets `bytes` more pass to all clients together, and holds the rest until the next call.
-    pub fn stall_after(&self, bytes: usize) {
-        self.state().allowance = Some(bytes);
+    pub fn stall_after_bytes(&self, bytes: usize) {
+        self.lock_state().allowance = Some(bytes);
         self.changed.notify_all();
     }
 
-    /// Returns whether the bytes that [`Self::stall_after`] allowed have passed.
-    pub fn is_allowance_used_up(&self) -> bool {
-        self.state().allowance == Some(0)
+    /// Returns whether the bytes that [`Self::stall_after_bytes`] allowed have passed.
+    pub fn is_byte_allowance_used_up(&self) -> bool {
+        self.lock_state().allowance == Some(0)
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn lock_state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap()
     }
 
     /// Waits for the delay, and then until `direction` is not held.
-    pub(super) fn wait_for_release(&self, direction: Direction) {
-        let delay = self.state().delay;
+    pub(super) fn wait_while_traffic_is_held(&self, direction: Direction) {
+        let delay = self.lock_state().delay;
         thread::sleep(delay);
-        drop(self.changed.wait_while(self.state(), |state| state.held[direction as usize]).unwrap());
+        drop(self.changed.wait_while(self.lock_state(), |state| state.held[direction as usize]).unwrap());
     }
 
     /// Waits until the rate limit lets some of `count` bytes pass, and returns how many.
-    pub(super) fn wait_for_rate(&self, count: usize) -> usize {
-        let mut state = self.state();
+    pub(super) fn wait_for_rate_limit(&self, count: usize) -> usize {
+        let mut state = self.lock_state();
         if state.bytes_per_second == 0 {
             return count;
         }
@@ -136,8 +136,8 @@ impl Faults {
     }
 
     /// Waits until the allowance lets some of `count` bytes pass to a client, and returns how many.
-    pub(super) fn wait_for_allowance(&self, count: usize) -> usize {
-        let mut state = self.changed.wait_while(self.state(), |state| state.allowance == Some(0)).unwrap();
+    pub(super) fn wait_for_byte_allowance(&self, count: usize) -> usize {
+        let mut state = self.changed.wait_while(self.lock_state(), |state| state.allowance == Some(0)).unwrap();
         let Some(allowance) = &mut state.allowance else { return count };
         let count = count.min(*allowance);
         *allowance -= count;

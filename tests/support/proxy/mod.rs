@@ -37,13 +37,13 @@ struct Acceptor {
 impl Proxy {
     /// Starts a proxy that forwards to `server`. While the server is down, it closes each new connection.
     pub fn forward_to(server: impl ToSocketAddrs + Send + Sync + 'static) -> Self {
-        Self::with_handler(move |client| client.forward(&server, b""))
+        Self::with_handler(move |client| client.forward_to_server(&server, b""))
     }
 
     /// Starts a proxy with a 128 KiB receive buffer toward `server`, so that a stall soon causes backpressure.
     pub fn with_small_buffer(server: SocketAddr) -> Self {
         let proxy = Self::forward_to(server);
-        proxy.state().receive_buffer = Some(128 << 10);
+        proxy.lock_state().receive_buffer = Some(128 << 10);
         proxy
     }
 
@@ -61,31 +61,31 @@ impl Proxy {
 
     /// Makes the end of either direction close the whole connection.
     pub fn without_half_close(self) -> Self {
-        self.state().closes_both_directions = true;
+        self.lock_state().closes_both_directions = true;
         self
     }
 
     /// Makes each direction of each connection end after `bytes` bytes.
-    pub fn closing_after(self, bytes: u64) -> Self {
-        self.state().bytes_max = Some(bytes);
+    pub fn closing_after_bytes(self, bytes: u64) -> Self {
+        self.lock_state().bytes_max = Some(bytes);
         self
     }
 
     /// Leaves the proxy running until the process exits, and returns its address.
-    pub fn detach(self) -> SocketAddr {
+    pub fn keep_running_until_exit(self) -> SocketAddr {
         std::mem::ManuallyDrop::new(self).address
     }
 
-    /// Serves new connections again after [`Self::refuse_connections`] or [`Faults::disconnect_and_reject`].
+    /// Serves new connections again after [`Self::refuse_connections`] or [`Faults::disconnect_all_and_reject_new`].
     pub fn resume_accepting(&self) {
-        self.state().is_rejecting = false;
-        self.acceptor.lock().unwrap().get_or_insert_with(|| self.listen());
+        self.lock_state().is_rejecting = false;
+        self.acceptor.lock().unwrap().get_or_insert_with(|| self.spawn_acceptor());
     }
 
     /// Refuses new connections, as the port of a stopped server does. Existing connections continue.
     pub fn refuse_connections(&self) {
         let Some(acceptor) = self.acceptor.lock().unwrap().take() else { return };
-        self.state().is_rejecting = true;
+        self.lock_state().is_rejecting = true;
         // Only Linux can shut down a listener. On other systems, new connections are accepted and closed.
         if SockRef::from(&acceptor.listener).shutdown(Shutdown::Both).is_ok() {
             acceptor.thread.join().unwrap();
@@ -102,14 +102,14 @@ impl Proxy {
         self.resume_accepting();
     }
 
-    fn listen(&self) -> Acceptor {
+    fn spawn_acceptor(&self) -> Acceptor {
         let listener = TcpListener::bind(self.address).unwrap();
         let accepting = listener.try_clone().unwrap();
         let faults = Arc::clone(&self.faults);
         let handler = Arc::clone(&self.handler);
         let thread = thread::spawn(move || {
             while let Ok((socket, address)) = accepting.accept() {
-                if let Ok(client) = Client::register(socket, address, &faults) {
+                if let Ok(client) = Client::register_accepted_socket(socket, address, &faults) {
                     let handler = Arc::clone(&handler);
                     thread::spawn(move || handler(client));
                 }
@@ -139,6 +139,6 @@ impl Drop for Proxy {
         self.disconnect_all();
         // Wake the forwarding threads so that they exit.
         self.release_traffic();
-        self.stall_after(usize::MAX);
+        self.stall_after_bytes(usize::MAX);
     }
 }

@@ -9,9 +9,9 @@ use crate::load::arguments::{
 };
 use crate::load::failure::{Failure, is_out_of_ports};
 use crate::load::report::{Report, SearchStep, SearchSteps, Verdict};
-use crate::load::schedule::Bottleneck;
-use crate::load::target::Target;
-use crate::load::units::{format_duration, format_number};
+use crate::load::schedule_stats::Bottleneck;
+use crate::load::target_server::Target;
+use crate::load::unit_format::{format_duration, format_number};
 
 use search::{Search, Trial};
 
@@ -72,7 +72,7 @@ pub(super) fn run(
         best: None,
         limit: None,
     };
-    let ending = capacity.search()?;
+    let ending = capacity.run_trials()?;
     Ok(capacity.into_report(ending))
 }
 
@@ -111,14 +111,14 @@ struct CapacitySearch<'a> {
 }
 
 impl CapacitySearch<'_> {
-    fn search(&mut self) -> Result<SearchOutcome, Failure> {
+    fn run_trials(&mut self) -> Result<SearchOutcome, Failure> {
         while let Some(trial) = self.search.next_trial(self.is_short_of_time()) {
-            let Some((step, report)) = self.try_load(trial)? else { return Ok(SearchOutcome::Interrupted) };
-            if report.is_corrupt() {
+            let Some((step, report)) = self.run_trial(trial)? else { return Ok(SearchOutcome::Interrupted) };
+            if report.has_errors_other_than_loss() {
                 return Ok(SearchOutcome::Corrupt(trial.load, Box::new(report)));
             }
-            self.record(trial, &step, report);
-            if step.miss.is_some() && !self.await_recovery() && !self.common.is_signalled() {
+            self.record_trial_result(trial, &step, report);
+            if step.miss.is_some() && !self.await_server_recovery() && !self.common.has_received_signal() {
                 return Ok(SearchOutcome::ServerGone(trial.load));
             }
         }
@@ -126,11 +126,11 @@ impl CapacitySearch<'_> {
     }
 
     /// Runs a load, and runs it again if the first failure may not be the server's. Returns `None` if interrupted.
-    fn try_load(&mut self, trial: Trial) -> Result<Option<(SearchStep, Report)>, Failure> {
+    fn run_trial(&mut self, trial: Trial) -> Result<Option<(SearchStep, Report)>, Failure> {
         let publishers = self.nearest_publisher_count(trial, self.publishers);
         let Some((step, first)) = self.run_step_with_retry(trial, publishers)? else { return Ok(None) };
         // Proxies, and the relay itself, handle a connection's requests one at a time.
-        let factor = first.needed_publishers_factor().filter(|_| !self.is_saturated);
+        let factor = first.publisher_multiplier_to_keep_up().filter(|_| !self.is_saturated);
         let wanted = factor.map_or(publishers, |factor| (f64::from(publishers) * factor * PUBLISHERS_HEADROOM) as u32);
         // One pause of either machine can spoil the p99 of a short run. An overload would delay most events.
         let is_median_fast = step.p50_us.is_some_and(|p50| p50 <= self.steps.p99.as_secs_f64() * 1e6 / 2.0);
@@ -143,7 +143,7 @@ impl CapacitySearch<'_> {
             let Some((repeated, second)) = self.run_step_with_retry(trial, more)? else { return Ok(None) };
             if more > publishers {
                 let rate = |report: &Report| report.figure_value("events_per_s").unwrap_or(0.0);
-                if second.incomplete.is_some() && !second.is_corrupt() {
+                if second.incomplete.is_some() && !second.has_errors_other_than_loss() {
                     // The server may have refused the added publishers, which says nothing about the load.
                     self.publishers_max = publishers.midpoint(more);
                     if self.is_short_of_time() {
@@ -164,9 +164,10 @@ impl CapacitySearch<'_> {
     /// Runs a step, and repeats it once if it ends early. A limit ends it again, but a restart of the server does not.
     fn run_step_with_retry(&mut self, trial: Trial, publishers: u32) -> Result<Option<(SearchStep, Report)>, Failure> {
         let outcome = self.run_step(trial, publishers)?;
-        let ended_early =
-            outcome.as_ref().is_some_and(|(_, report)| report.incomplete.is_some() && !report.is_corrupt());
-        if ended_early && self.await_recovery() { self.run_step(trial, publishers) } else { Ok(outcome) }
+        let ended_early = outcome
+            .as_ref()
+            .is_some_and(|(_, report)| report.incomplete.is_some() && !report.has_errors_other_than_loss());
+        if ended_early && self.await_server_recovery() { self.run_step(trial, publishers) } else { Ok(outcome) }
     }
 
     /// Runs and prints one step. Returns `None` if it was interrupted.
@@ -225,8 +226,8 @@ impl CapacitySearch<'_> {
         Command::Fanout { consumers, load, background: BackgroundConsumerArgs::default() }
     }
 
-    fn record(&mut self, trial: Trial, step: &SearchStep, report: Report) {
-        self.search.record(trial, step.miss.is_none());
+    fn record_trial_result(&mut self, trial: Trial, step: &SearchStep, report: Report) {
+        self.search.record_trial_result(trial, step.miss.is_none());
         match step.miss.clone().zip(step.bottleneck) {
             Some((miss, bottleneck)) => {
                 let evidence = report.bottleneck.map_or(String::new(), |(_, evidence)| format!("; {evidence}"));
@@ -237,11 +238,12 @@ impl CapacitySearch<'_> {
     }
 
     /// Waits for at most `--patience`, and returns whether the server answers again.
-    fn await_recovery(&mut self) -> bool {
+    fn await_server_recovery(&mut self) -> bool {
         let began = Instant::now();
         let target = Target::parse_list(self.common);
-        let answers =
-            |server: &Target| server.preflight().map_or_else(|failure| is_generator_failure(&failure), |()| true);
+        let answers = |server: &Target| {
+            server.check_reachable_and_kind().map_or_else(|failure| is_generator_failure(&failure), |()| true)
+        };
         while !self.is_server_gone {
             std::thread::sleep(RECOVERY);
             if target.as_ref().is_ok_and(|target| target.servers().all(answers)) {
@@ -277,7 +279,7 @@ impl CapacitySearch<'_> {
                 report.incomplete =
                     Some(format!("the server stopped answering at {}; {unconfirmed}", self.format_load(load)));
             }
-            (SearchOutcome::Interrupted, _) if self.common.is_signalled() => {
+            (SearchOutcome::Interrupted, _) if self.common.has_received_signal() => {
                 report.incomplete = Some(format!("interrupted; {unconfirmed}"));
             }
             (_, Some(trial)) => self.add_confirmed_load(trial.load, &mut report),
@@ -300,7 +302,7 @@ impl CapacitySearch<'_> {
     fn add_confirmed_load(&self, load: u32, report: &mut Report) {
         let bound = match report.bottleneck {
             Some((Bottleneck::Generator, _)) => "; aep-load was the limit, so the server may carry more",
-            _ if !self.search.is_precise() => "; --time-limit ended the search early, so the server may carry more",
+            _ if !self.search.has_converged() => "; --time-limit ended the search early, so the server may carry more",
             _ => "",
         };
         let figure = if self.load.pace.rate.is_some() { "capacity_consumers" } else { "capacity_events_per_s" };

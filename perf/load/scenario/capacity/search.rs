@@ -43,7 +43,7 @@ impl Search {
                 let step = if hurry { step.max(HURRIED_STEP) } else { step };
                 ((f64::from(failed) / step.min(2.0)).ceil() as u32).min(failed - 1)
             }
-            (Some(passed), _) if hurry || self.is_precise() => {
+            (Some(passed), _) if hurry || self.has_converged() => {
                 return (!passed.confirms).then_some(Trial { confirms: true, ..passed });
             }
             (Some(passed), None) => passed.load.saturating_mul(2).min(self.max),
@@ -55,7 +55,7 @@ impl Search {
         (load > 0).then_some(Trial { load, confirms })
     }
 
-    pub(super) fn record(&mut self, trial: Trial, has_passed: bool) {
+    pub(super) fn record_trial_result(&mut self, trial: Trial, has_passed: bool) {
         if has_passed {
             self.passed = Some(trial);
             return;
@@ -68,7 +68,7 @@ impl Search {
     }
 
     /// Returns whether no further load could improve the result by much.
-    pub(super) fn is_precise(&self) -> bool {
+    pub(super) fn has_converged(&self) -> bool {
         self.passed.is_some_and(|Trial { load, .. }| match self.failed {
             Some(failed) => failed - 1 <= load || f64::from(failed) <= f64::from(load) * PRECISION,
             None => load == self.max,
@@ -92,7 +92,7 @@ mod tests {
             assert!((1..=max).contains(&trial.load) && runs < 100, "{trial:?} in run {runs}");
             let has_passed = trial.load <= if trial.confirms { long } else { short };
             confirmed = confirmed.max((has_passed && trial.confirms).then_some(trial.load));
-            search.record(trial, has_passed);
+            search.record_trial_result(trial, has_passed);
             runs += 1;
         }
         (confirmed, runs)
@@ -124,8 +124,8 @@ mod tests {
     fn a_search_that_is_short_of_time_confirms_its_best_load() {
         let mut search = Search::new(10, 1000);
         assert_eq!(search.next_trial(true), Some(Trial { load: 10, confirms: false }));
-        search.record(Trial { load: 10, confirms: false }, true);
+        search.record_trial_result(Trial { load: 10, confirms: false }, true);
         assert_eq!(search.next_trial(true), Some(Trial { load: 10, confirms: true }));
-        assert!(!search.is_precise());
+        assert!(!search.has_converged());
     }
 }

@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::super::for_each_in_parallel;
 use crate::load::arguments::{CommonArgs, DeviceArgs, ServerKind};
 use crate::load::failure::Failure;
-use crate::load::target::Target;
+use crate::load::target_server::Target;
 
 /// The interval for polling a device list.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -84,7 +84,7 @@ impl Device {
         self.desktop.is_some()
     }
 
-    pub(super) fn is_calling(&self) -> bool {
+    pub(super) fn has_open_call(&self) -> bool {
         matches!(self.calling, CallState::Open { .. })
     }
 
@@ -102,7 +102,7 @@ impl Device {
     }
 
     /// Returns how long ago the first update after number `count` was sent, or zero.
-    pub(super) fn staleness(&self, count: u64, now: Instant) -> Duration {
+    pub(super) fn age_of_first_update_after(&self, count: u64, now: Instant) -> Duration {
         let newer = self.updates.iter().find(|(newer, _)| *newer > count);
         newer.map_or(Duration::ZERO, |(_, sent)| now - *sent)
     }
@@ -160,6 +160,6 @@ impl DeviceStats {
     }
 }
 
-pub(super) fn record(histogram: &mut Histogram<u64>, time: Duration) {
-    latencies::record(histogram, u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
+pub(super) fn record_duration(histogram: &mut Histogram<u64>, time: Duration) {
+    latencies::record_nanoseconds(histogram, u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
 }

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use mio::{Events, Poll, Token};
 
 use super::accounts::Account;
-use super::device::{CallState, Device, DeviceStats, record};
+use super::device::{CallState, Device, DeviceStats, record_duration};
 use super::template::{MessageId, MessageTemplate};
 use crate::load::arguments::{CommonArgs, DeviceArgs, Frequency, ServerKind};
 use crate::load::consumers::{BufferedConnection, ConnectionStatus};
 use crate::load::failure::Failure;
 use crate::load::phase_stats::{SLICE, TimelineSampler};
-use crate::load::schedule::OVERDUE_GRACE;
+use crate::load::schedule_stats::OVERDUE_GRACE;
 
 /// Maximum connections that are not yet registered, to stay below any server's accept backlog.
 const OPENING_MAX: usize = 64;
@@ -153,14 +153,14 @@ impl<'a> DeviceFleet<'a> {
         })
     }
 
-    pub(super) fn is_relay(&self) -> bool {
+    pub(super) fn is_target_aep_relay(&self) -> bool {
         self.common.kind == ServerKind::Aep
     }
 
     // Scheduling
 
     /// Connects all devices, and waits until they are registered.
-    pub(super) fn register(&mut self) -> Result<(), Failure> {
+    pub(super) fn connect_and_register_all(&mut self) -> Result<(), Failure> {
         let all = self.devices.len();
         let mut last = (0, Instant::now());
         while self.registered < all && !self.is_interrupted() {
@@ -188,19 +188,19 @@ impl<'a> DeviceFleet<'a> {
             let after = |period: f64| now + Duration::from_secs_f64(period * share);
             if !self.devices[index].is_phone() {
                 if arguments.updates > 0.0 {
-                    self.schedule(after(1.0 / arguments.updates), Task::Update(index));
+                    self.schedule_task(after(1.0 / arguments.updates), Task::Update(index));
                 }
             } else if arguments.flood {
-                self.schedule(now, Task::Flood(index));
+                self.schedule_task(now, Task::Flood(index));
             } else if arguments.calls != Frequency::Never {
                 self.schedule_call(index, after(self.call_period().as_secs_f64()));
             }
         }
         if arguments.events != Frequency::Never {
-            (0..self.accounts.len()).for_each(|account| self.schedule(now, Task::Broadcast(account)));
+            (0..self.accounts.len()).for_each(|account| self.schedule_task(now, Task::Broadcast(account)));
         }
         if arguments.drops > 0.0 {
-            self.schedule(now, Task::Drop);
+            self.schedule_task(now, Task::Drop);
         }
     }
 
@@ -211,7 +211,7 @@ impl<'a> DeviceFleet<'a> {
     }
 
     /// Sends what is overdue, and waits for messages in flight. Those that time out count as lost.
-    pub(super) fn finish(&mut self) -> Result<(), Failure> {
+    pub(super) fn send_overdue_and_await_in_flight(&mut self) -> Result<(), Failure> {
         let all = self.devices.len();
         let end = Instant::now();
         self.is_working = false;
@@ -234,7 +234,7 @@ impl<'a> DeviceFleet<'a> {
 
     /// Returns the number of unanswered calls plus outstanding deliveries of broadcasts.
     fn outstanding_messages(&self) -> u64 {
-        let calls = self.devices.iter().filter(|device| device.is_calling()).count();
+        let calls = self.devices.iter().filter(|device| device.has_open_call()).count();
         (calls + self.broadcasts.iter().flatten().map(|broadcast| broadcast.awaited).sum::<usize>()) as u64
     }
 
@@ -300,7 +300,7 @@ impl<'a> DeviceFleet<'a> {
         self.common.is_interrupted()
     }
 
-    pub(super) fn schedule(&mut self, at: Instant, task: Task) {
+    pub(super) fn schedule_task(&mut self, at: Instant, task: Task) {
         self.scheduled.push(Reverse((at, task)));
     }
 
@@ -308,13 +308,13 @@ impl<'a> DeviceFleet<'a> {
         if (self.is_working || self.ended.is_some()) && self.arguments.calls != Frequency::Never {
             self.devices[phone].calling = CallState::Due(at);
             self.devices[phone].scheduled_at = Instant::now();
-            self.schedule(at, Task::Call(phone));
+            self.schedule_task(at, Task::Call(phone));
         }
     }
 
     /// Returns whether a message that is due `at` may be sent now. If it is too late for that, counts the message and
     /// its successors, which follow every `period`, as not sent. A zero period means that there is no schedule.
-    fn may_send(&mut self, at: Instant, period: Duration) -> bool {
+    fn may_send_or_count_as_unsent(&mut self, at: Instant, period: Duration) -> bool {
         let Some(end) = self.ended.filter(|end| at < *end && !period.is_zero()) else { return self.is_working };
         let is_in_time = end.elapsed() < OVERDUE_GRACE;
         if !is_in_time {
@@ -344,26 +344,28 @@ impl<'a> DeviceFleet<'a> {
         match task {
             Task::Call(phone) => self.send_call(phone, at),
             Task::Subscribe(phone, registered_at) if self.devices[phone].registered_at == Some(registered_at) => {
-                self.send(phone, |_, out| crate::load::decode::websocket::push_text(out, INTEREST));
-                self.schedule(at + RENEWAL, task);
+                self.send_from_device(phone, |_, out| {
+                    crate::load::decode::websocket::push_masked_text_frame(out, INTEREST)
+                });
+                self.schedule_task(at + RENEWAL, task);
             }
             Task::Update(desktop) if self.is_working => {
                 self.send_update(desktop, at);
-                self.schedule(at + Duration::from_secs_f64(1.0 / self.arguments.updates), task);
+                self.schedule_task(at + Duration::from_secs_f64(1.0 / self.arguments.updates), task);
             }
-            Task::Broadcast(account) => self.broadcast(account, at),
+            Task::Broadcast(account) => self.broadcast_from_desktop(account, at),
             Task::Drop if self.is_working => {
                 self.disconnect_one_device();
-                self.schedule(at + Duration::from_secs_f64(1.0 / self.arguments.drops), task);
+                self.schedule_task(at + Duration::from_secs_f64(1.0 / self.arguments.drops), task);
             }
-            Task::Flood(phone) if self.is_working => self.flood(phone),
+            Task::Flood(phone) if self.is_working => self.send_flood_frames(phone),
             _ => {}
         }
     }
 
     // Sending
 
-    fn send(&mut self, index: usize, write: impl FnOnce(&mut MessageTemplates, &mut Vec<u8>)) {
+    fn send_from_device(&mut self, index: usize, write: impl FnOnce(&mut MessageTemplates, &mut Vec<u8>)) {
         if let Some(link) = &mut self.devices[index].link {
             write(&mut self.templates, &mut link.out);
             // An error recurs on the socket's next readiness event.
@@ -374,7 +376,7 @@ impl<'a> DeviceFleet<'a> {
     fn send_call(&mut self, phone: usize, at: Instant) {
         let device = &self.devices[phone];
         let is_due = device.calling == CallState::Due(at) && device.registered_at.is_some();
-        if !is_due || !self.may_send(at, self.call_period()) {
+        if !is_due || !self.may_send_or_count_as_unsent(at, self.call_period()) {
             return;
         }
         let device = &mut self.devices[phone];
@@ -383,9 +385,9 @@ impl<'a> DeviceFleet<'a> {
         device.calling = CallState::Open { number, due: at, sent };
         self.seen.sent += 1;
         if self.arguments.calls != Frequency::Always {
-            record(&mut self.seen.send_delay, sent - at.max(device.scheduled_at));
+            record_duration(&mut self.seen.send_delay, sent - at.max(device.scheduled_at));
         }
-        self.send(phone, |templates, out| templates.call.push_frame(out, number, b""));
+        self.send_from_device(phone, |templates, out| templates.call.push_frame(out, number, b""));
     }
 
     fn send_update(&mut self, desktop: usize, due: Instant) {
@@ -397,39 +399,39 @@ impl<'a> DeviceFleet<'a> {
         let number = device.next_message_id(desktop);
         device.record_update(number, now);
         self.seen.sent += 1;
-        record(&mut self.seen.send_delay, now - due);
-        self.send(desktop, |templates, out| templates.update.push_frame(out, number, &authorization));
+        record_duration(&mut self.seen.send_delay, now - due);
+        self.send_from_device(desktop, |templates, out| templates.update.push_frame(out, number, &authorization));
     }
 
-    fn broadcast(&mut self, account: usize, at: Instant) {
+    fn broadcast_from_desktop(&mut self, account: usize, at: Instant) {
         let each = self.devices.len() / self.accounts.len();
         let desktop = account * each;
         if self.broadcasts[account].is_some_and(|broadcast| broadcast.awaited > 0) {
             // `on_event` schedules the next broadcast once all devices have this one.
             return;
         }
-        if !self.may_send(at, self.broadcast_period()) {
+        if !self.may_send_or_count_as_unsent(at, self.broadcast_period()) {
             return;
         }
         let number = self.devices[desktop].next_message_id(desktop);
         self.broadcasts[account] = Some(Broadcast { number, at, awaited: each - 1 });
         self.seen.sent += 1;
-        self.send(desktop, |templates, out| templates.event.push_frame(out, number, b""));
+        self.send_from_device(desktop, |templates, out| templates.event.push_frame(out, number, b""));
     }
 
     /// Sends flood frames until the socket is full or the `FLOOD` budget is spent.
-    fn flood(&mut self, phone: usize) {
+    fn send_flood_frames(&mut self, phone: usize) {
         let [frames, times] = FLOOD;
         for _ in 0..times {
             if self.devices[phone].link.as_ref().is_none_or(|link| !link.out.is_empty()) {
                 return;
             }
             self.seen.sent += frames;
-            self.send(phone, |templates, out| {
+            self.send_from_device(phone, |templates, out| {
                 (0..frames).for_each(|count| templates.flood.push_frame(out, MessageId { device: phone, count }, b""));
             });
         }
-        self.schedule(Instant::now(), Task::Flood(phone));
+        self.schedule_task(Instant::now(), Task::Flood(phone));
     }
 
     // Connections
@@ -438,12 +440,12 @@ impl<'a> DeviceFleet<'a> {
         let connected = self.devices.len() - self.waiting.len();
         for _ in (connected - self.registered)..OPENING_MAX {
             let Some(index) = self.waiting.pop_front() else { break };
-            self.connect(index)?;
+            self.connect_device(index)?;
         }
         Ok(())
     }
 
-    fn connect(&mut self, index: usize) -> Result<(), Failure> {
+    fn connect_device(&mut self, index: usize) -> Result<(), Failure> {
         let id = |index: usize| {
             let device = &self.devices[index];
             let each = self.devices.len() / self.accounts.len();

@@ -17,7 +17,7 @@ use crate::load::phase_stats::{PhaseStats, TimelineSampler};
 use crate::load::process_stats;
 use crate::load::report::Report;
 use crate::load::run_state::new_run_id;
-use crate::load::schedule::{ScheduleStats, p99};
+use crate::load::schedule_stats::{ScheduleStats, p99};
 
 use fleet::DeviceFleet;
 
@@ -34,7 +34,7 @@ pub(super) fn run(common: &CommonArgs, arguments: &DeviceArgs) -> Result<Report,
     let memory = || (!common.pid.is_empty()).then(|| process_stats::memory_bytes(&common.pid));
     let before = memory();
     let mut fleet = DeviceFleet::new(common, arguments, &accounts)?;
-    let registering = measure_phase(common, &mut fleet, DeviceFleet::register)?;
+    let registering = measure_phase(common, &mut fleet, DeviceFleet::connect_and_register_all)?;
     report.add_figure("registered", fleet.registered as f64);
     report.add_figure("registered_per_s", fleet.registered as f64 / registering.seconds);
     report.add_percentiles("registering", &fleet.seen.registering);
@@ -46,7 +46,7 @@ pub(super) fn run(common: &CommonArgs, arguments: &DeviceArgs) -> Result<Report,
     let mut span = measure_phase(common, &mut fleet, |fleet| fleet.run_for(arguments.duration))?;
     report.add_memory_per_connection(before, memory(), arguments.connection_count());
     let slowest = fleet.fewest_updates_received() as f64 / span.seconds;
-    fleet.finish()?;
+    fleet.send_overdue_and_await_in_flight()?;
     span.schedule = schedule_stats(&fleet, &span);
     let mut wrong = 0;
     if fleet.is_interrupted() {

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::device::{CallState, record};
+use super::device::{CallState, record_duration};
 use super::fleet::{DeviceFleet, Task};
 use super::template::MessageId;
 use crate::load::arguments::Frequency;
@@ -44,16 +44,16 @@ impl DeviceFleet<'_> {
 
     /// Handles a text message. Returns `None` if it is invalid.
     fn on_text(&mut self, index: usize, text: &[u8], replies: &mut Vec<u8>) -> Option<()> {
-        if let Some((number, route)) = self.templates.call.match_message(text) {
+        if let Some((number, route)) = self.templates.call.extract_fields_if_matching(text) {
             return self.on_call(index, number, route, replies);
         }
-        if let Some((number, b"")) = self.templates.reply.match_message(text) {
+        if let Some((number, b"")) = self.templates.reply.extract_fields_if_matching(text) {
             return self.on_reply(index, number);
         }
-        if let Some((number, b"")) = self.templates.update.match_message(text) {
+        if let Some((number, b"")) = self.templates.update.extract_fields_if_matching(text) {
             return self.on_update(index, number);
         }
-        if let Some((number, b"")) = self.templates.event.match_message(text) {
+        if let Some((number, b"")) = self.templates.event.extract_fields_if_matching(text) {
             return self.on_event(index, number);
         }
         self.on_frame(index, &serde_json::from_slice(text).ok()?)
@@ -65,7 +65,8 @@ impl DeviceFleet<'_> {
             self.seen.tally.duplicated += 1;
         }
         phone.last_call = number.count;
-        let route = if self.is_relay() { [route.strip_prefix(b",\"route\":")?, b","].concat() } else { Vec::new() };
+        let route =
+            if self.is_target_aep_relay() { [route.strip_prefix(b",\"route\":")?, b","].concat() } else { Vec::new() };
         let route = if route.is_empty() { route } else { [b"\"route\":", &route[..]].concat() };
         self.templates.reply.push_frame(replies, number, &route);
         Some(())
@@ -97,8 +98,11 @@ impl DeviceFleet<'_> {
             Some((last, _)) if last == number.count => self.seen.tally.duplicated += 1,
             Some((last, _)) if last > number.count => self.seen.tally.out_of_order += 1,
             Some((_, at)) if self.is_working => {
-                record(&mut self.seen.lateness, (now - at).saturating_sub(super::PAUSE));
-                record(&mut self.seen.outdated, self.devices[number.device].staleness(number.count, now));
+                record_duration(&mut self.seen.lateness, (now - at).saturating_sub(super::PAUSE));
+                record_duration(
+                    &mut self.seen.outdated,
+                    self.devices[number.device].age_of_first_update_after(number.count, now),
+                );
             }
             _ => {}
         }
@@ -128,7 +132,7 @@ impl DeviceFleet<'_> {
                 _ => now,
             };
             let account = device.account;
-            self.schedule(next, Task::Broadcast(account));
+            self.schedule_task(next, Task::Broadcast(account));
         }
         Some(())
     }
@@ -152,13 +156,13 @@ impl DeviceFleet<'_> {
                 Some(())
             }
             // `aep-forward` passes a phone's subscription to the desktop unchanged.
-            ("event", Some("chat:timeline-interest")) if !self.is_relay() => Some(()),
+            ("event", Some("chat:timeline-interest")) if !self.is_target_aep_relay() => Some(()),
             _ => None,
         }
     }
 
     fn on_registered(&mut self, index: usize, frame: &Value) -> Option<()> {
-        let is_relay = self.is_relay();
+        let is_relay = self.is_target_aep_relay();
         let shows = self.arguments.updates > 0.0;
         let device = &mut self.devices[index];
         let now = Instant::now();
@@ -168,12 +172,12 @@ impl DeviceFleet<'_> {
         if let Some(token) = frame["resumeToken"].as_str() {
             device.resume_token = Some(token.to_owned());
         }
-        record(&mut self.seen.registering, now - device.began);
+        record_duration(&mut self.seen.registering, now - device.began);
         self.registered += 1;
         if device.is_phone() {
             self.schedule_call(index, now);
             if shows && is_relay {
-                self.schedule(now, Task::Subscribe(index, now));
+                self.schedule_task(now, Task::Subscribe(index, now));
             }
         } else if !is_relay {
             device.authorization = Some(Vec::new());

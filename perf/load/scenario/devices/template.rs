@@ -1,7 +1,7 @@
 //! Message templates for devices. Messages differ only in an id and in one member that the relay adds or removes, so a
 //! receiver can verify every other byte.
 
-use crate::load::decode::websocket::push_text;
+use crate::load::decode::websocket::push_masked_text_frame;
 
 /// Digits in an encoded id.
 const DIGITS: usize = 16;
@@ -49,11 +49,11 @@ impl MessageTemplate {
         if let Some(index) = self.message.get_mut(self.number_at + shift..self.number_at + shift + DIGITS) {
             index.copy_from_slice(digits.as_bytes());
         }
-        push_text(out, &self.message);
+        push_masked_text_frame(out, &self.message);
     }
 
     /// Returns a message's id and optional member, or `None` if it does not match the template.
-    pub(super) fn match_message<'a>(&self, received: &'a [u8]) -> Option<(MessageId, &'a [u8])> {
+    pub(super) fn extract_fields_if_matching<'a>(&self, received: &'a [u8]) -> Option<(MessageId, &'a [u8])> {
         let more = received.len().checked_sub(self.bytes.len())?;
         let (before, rest) = received.split_at_checked(self.member_at)?;
         let (member, after) = rest.split_at_checked(more)?;
@@ -89,14 +89,14 @@ mod tests {
             let plain = message(b"");
             let with_more = message(b"\"a\":1,");
             assert_eq!((plain.len(), with_more.len()), (60, 66), "{pattern}");
-            assert_eq!(text.match_message(&plain), Some((number, &b""[..])), "{pattern}");
-            assert_eq!(text.match_message(&with_more), Some((number, &b"\"a\":1,"[..])), "{pattern}");
+            assert_eq!(text.extract_fields_if_matching(&plain), Some((number, &b""[..])), "{pattern}");
+            assert_eq!(text.extract_fields_if_matching(&with_more), Some((number, &b"\"a\":1,"[..])), "{pattern}");
             for index in 0..plain.len() {
                 let mut damaged = plain.clone();
                 damaged[index] ^= 1;
-                assert_ne!(text.match_message(&damaged), Some((number, &b""[..])), "{index}");
+                assert_ne!(text.extract_fields_if_matching(&damaged), Some((number, &b""[..])), "{index}");
             }
-            assert_eq!(text.match_message(&plain[1..]), None);
+            assert_eq!(text.extract_fields_if_matching(&plain[1..]), None);
         }
     }
 }

@@ -8,9 +8,9 @@ use std::error::Error;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::attributes::{EventAttributes, EventPosition};
+use super::event_attributes::{EventAttributes, EventPosition};
 use super::event_builder;
-use super::link::RelayLink;
+use super::relay_link::RelayLink;
 use super::socket::RelaySocket;
 use script::ScriptedEvent;
 

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 use std::time::Duration;
 
-use crate::commands::client::attributes::EventPosition;
+use crate::commands::client::event_attributes::EventPosition;
 use crate::wire::json::{Value, integer, value_at};
 
 const TOKEN_LAPSED: &str = "the token has expired, was revoked or lost some of its permissions";

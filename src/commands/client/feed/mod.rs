@@ -29,7 +29,7 @@ impl Feed {
     }
 
     /// Returns the next message, raw and parsed, without blocking.
-    pub(super) fn next(&mut self) -> Option<(&[u8], ServerMessage<'_>)> {
+    pub(super) fn try_next_message(&mut self) -> Option<(&[u8], ServerMessage<'_>)> {
         match self {
             Self::Stream(stream) => stream.next_message().map(|message| (message, ServerMessage::from_sse(message))),
             Self::Socket { socket, waiting, current } => {

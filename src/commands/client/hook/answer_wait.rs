@@ -34,16 +34,16 @@ pub(super) fn wait_for_answer(
         match session.question(id) {
             Some(OpenQuestion { answer: Some(answer), .. }) => return Ok(answer.clone()),
             Some(OpenQuestion { stage: QuestionStage::Closed | QuestionStage::InTerminal, reason, .. }) => {
-                return Err(left_to_terminal_error(reason));
+                return Err(question_left_to_terminal_error(reason));
             }
-            None => return Err(left_to_terminal_error("the question was closed")),
-            Some(_) if files.lock_listener()?.is_some() => {
-                return Err(left_to_terminal_error(STOPPED));
+            None => return Err(question_left_to_terminal_error("the question was closed")),
+            Some(_) if files.try_acquire_listener_lock()?.is_some() => {
+                return Err(question_left_to_terminal_error(STOPPED));
             }
             Some(OpenQuestion { stage: QuestionStage::Published, .. }) => {
                 if let Some(notify) = on_published.take() {
                     drop(session);
-                    drop(files.lock_confirmation(id)?);
+                    drop(files.acquire_question_confirmation_lock(id)?);
                     notify();
                 }
             }
@@ -59,6 +59,6 @@ pub(super) fn poll_interval(started: Instant) -> Duration {
 }
 
 /// Returns the error of a hook that leaves its question to the terminal.
-pub(super) fn left_to_terminal_error(reason: &str) -> Box<dyn Error> {
+pub(super) fn question_left_to_terminal_error(reason: &str) -> Box<dyn Error> {
     format!("no decision, so the agent asks in its terminal: {reason}").into()
 }

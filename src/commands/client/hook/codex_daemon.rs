@@ -16,7 +16,7 @@ use tungstenite::{Error, Message, WebSocket};
 use super::HookResult;
 use crate::commands::connection::connect_unix;
 
-/// The longest time that one [`CodexDaemon::poll`] reads, if messages keep arriving.
+/// The longest time that one [`CodexDaemon::read_available_messages`] reads, if messages keep arriving.
 const POLL_TIME_MAX: Duration = Duration::from_millis(100);
 /// How long a denial waits for the daemon to take its reason. The terminal can still approve in that time.
 const STEER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -93,7 +93,7 @@ pub(super) struct CodexDaemon {
 
 impl CodexDaemon {
     /// Connects and subscribes to a running thread, within `timeout`. The daemon then repeats its pending requests.
-    pub(super) fn join_thread(path: &Path, thread: &str, timeout: Duration) -> HookResult<Self> {
+    pub(super) fn connect_and_subscribe_to_thread(path: &Path, thread: &str, timeout: Duration) -> HookResult<Self> {
         let deadline = Instant::now() + timeout;
         let stream = connect_unix(path)?;
         stream.set_read_timeout(Some(timeout))?;
@@ -105,9 +105,9 @@ impl CodexDaemon {
             "clientInfo": {"name": "aep-relay", "version": env!("CARGO_PKG_VERSION")},
             "capabilities": {"optOutNotificationMethods": UNWANTED_NOTIFICATIONS},
         });
-        daemon.call("initialize", &client, deadline)?;
+        daemon.send_request_and_wait("initialize", &client, deadline)?;
         daemon.send(&json!({"method": "initialized"}))?;
-        daemon.call("thread/resume", &json!({"threadId": thread, "excludeTurns": true}), deadline)?;
+        daemon.send_request_and_wait("thread/resume", &json!({"threadId": thread, "excludeTurns": true}), deadline)?;
         Ok(daemon)
     }
 
@@ -115,7 +115,7 @@ impl CodexDaemon {
         &self.pending
     }
 
-    pub(super) fn is_pending(&self, id: &OwnedValue) -> bool {
+    pub(super) fn is_request_pending(&self, id: &OwnedValue) -> bool {
         self.pending.iter().any(|request| request.id == *id)
     }
 
@@ -124,7 +124,7 @@ impl CodexDaemon {
     }
 
     /// Reads the messages that have arrived.
-    pub(super) fn poll(&mut self) -> HookResult<()> {
+    pub(super) fn read_available_messages(&mut self) -> HookResult<()> {
         let deadline = Instant::now() + POLL_TIME_MAX;
         while Instant::now() < deadline && self.read(Duration::ZERO)?.is_some() {}
         Ok(())
@@ -134,7 +134,7 @@ impl CodexDaemon {
     ///
     /// A denial cannot carry a `reason`, so that is sent before it, as a message of the user.
     pub(super) fn answer_request(&mut self, id: &OwnedValue, is_allowed: bool, reason: Option<&str>) -> HookResult<()> {
-        self.poll()?;
+        self.read_available_messages()?;
         let Some(request) = self.pending.iter().find(|request| request.id == *id) else { return Ok(()) };
         let word = if is_allowed { "accept" } else { "decline" };
         let result = match request.kind {
@@ -147,18 +147,19 @@ impl CodexDaemon {
                 "expectedTurnId": request.parameters.turn_id,
                 "input": [{"type": "text", "text": reason}],
             });
-            let _denied_without_reason = self.call("turn/steer", &message, Instant::now() + STEER_TIMEOUT);
+            let _denied_without_reason =
+                self.send_request_and_wait("turn/steer", &message, Instant::now() + STEER_TIMEOUT);
         }
         self.send(&json!({"id": id, "result": result}))?;
         let deadline = Instant::now() + self.timeout;
-        while self.is_pending(id) {
+        while self.is_request_pending(id) {
             self.read_with_deadline(deadline)?;
         }
         Ok(())
     }
 
     /// Sends a request whose id is its method, and waits for the response.
-    fn call(&mut self, method: &str, parameters: &OwnedValue, deadline: Instant) -> HookResult<()> {
+    fn send_request_and_wait(&mut self, method: &str, parameters: &OwnedValue, deadline: Instant) -> HookResult<()> {
         self.send(&json!({"id": method, "method": method, "params": parameters}))?;
         loop {
             match self.read_with_deadline(deadline)? {
@@ -191,17 +192,19 @@ impl CodexDaemon {
             Err(Error::Io(error)) if error.kind() == ErrorKind::WouldBlock => return Ok(None),
             Err(error) => return Err(error.into()),
         };
-        Ok(Some(simd_json::from_slice(&mut bytes).map_or(DaemonInput::Other, |message| self.apply(message))))
+        Ok(Some(
+            simd_json::from_slice(&mut bytes).map_or(DaemonInput::Other, |message| self.apply_daemon_message(message)),
+        ))
     }
 
-    fn apply(&mut self, message: DaemonMessage) -> DaemonInput {
+    fn apply_daemon_message(&mut self, message: DaemonMessage) -> DaemonInput {
         let parameters = message.params;
         match (message.id, message.method.as_deref()) {
             (Some(id), None) => return DaemonInput::Response { id, has_failed: message.error.is_some() },
             // The daemon also sends the messages of a thread's subagents.
             _ if parameters.thread_id.as_ref() != Some(&self.thread) => {}
             (Some(id), Some(method)) => {
-                if let Some(kind) = approval_kind(method, &parameters).filter(|_| !self.is_pending(&id)) {
+                if let Some(kind) = approval_kind(method, &parameters).filter(|_| !self.is_request_pending(&id)) {
                     self.pending.push(ApprovalRequest { id, kind, parameters });
                 }
             }

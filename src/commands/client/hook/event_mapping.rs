@@ -3,10 +3,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::content::{ContentFilter, ContentPolicy, digest};
+use super::content_filter::{ContentFilter, ContentPolicy, canonical_json_digest};
 use super::redaction::TextKind;
-use super::{agents, origin};
-use crate::commands::client::attributes::{attribute_text, readable_text};
+use super::{agent_differences, host_and_branch};
+use crate::commands::client::event_attributes::{attribute_text, string_value_lossy};
 use crate::ops::config::{CodingAgent, HookCommand};
 use crate::relay::event::Capture;
 use crate::wire::json::{Kind, ObjectWriter, Value, integer};
@@ -38,12 +38,13 @@ impl<'a> HookInput<'a> {
         let name = required("hook_event_name")?;
         let prefix = &command.session_prefix;
         let session = format!("{prefix}{}", required("session_id")?);
-        let name = agents::canonical_hook_name(command.agent, &name, root).to_owned();
+        let name = agent_differences::canonical_hook_name(command.agent, &name, root).to_owned();
         // Codex adds a description to the arguments when it asks, and Gemini CLI's question has only the command.
         let arguments = root.non_null_member("tool_input").or_else(|| root.non_null_member("details"));
         let arguments =
             arguments.filter(|_| !name.starts_with("Post") || root.non_null_member("tool_use_id").is_none());
-        let call_digest = arguments.map(|arguments| digest(arguments.non_null_member("command").unwrap_or(arguments)));
+        let call_digest =
+            arguments.map(|arguments| canonical_json_digest(arguments.non_null_member("command").unwrap_or(arguments)));
         let directory = read_display_text_member(root, "cwd");
         Ok(Self { agent: command.agent, name, session, has_prefix: !prefix.is_empty(), call_digest, directory, root })
     }
@@ -93,11 +94,13 @@ impl<'a> HookInput<'a> {
 
     /// Identifies what a question is about, so that the hook that reports its outcome can be matched with it. A
     /// permission request has no call id.
-    pub(super) fn question_topic(&self) -> String {
+    pub(super) fn question_match_key(&self) -> String {
         match (self.identifier_member("mcp_server_name"), self.root.non_null_member("tool_input")) {
             (Some(server), _) if self.name.starts_with("Elicitation") => format!("elicitation {server}"),
             // The user's response changes the input of an interactive tool.
-            (_, Some(input)) if !self.is_interactive_tool() => format!("{} {}", self.tool_name(), digest(input)),
+            (_, Some(input)) if !self.is_interactive_tool() => {
+                format!("{} {}", self.tool_name(), canonical_json_digest(input))
+            }
             _ => self.identifier_member("notification_type").unwrap_or_else(|| self.tool_name()),
         }
     }
@@ -115,7 +118,7 @@ pub(super) fn read_text_member(object: Value<'_>, name: &str) -> Option<String> 
 
 /// Returns a member that is a non-empty string for people to read.
 pub(super) fn read_display_text_member(object: Value<'_>, name: &str) -> Option<String> {
-    object.member(name).map(|value| readable_text(value).into_owned()).filter(|text| !text.is_empty())
+    object.member(name).map(|value| string_value_lossy(value).into_owned()).filter(|text| !text.is_empty())
 }
 
 fn read_identifier_member(object: Value<'_>, name: &str) -> Option<String> {
@@ -174,12 +177,12 @@ pub(super) fn map_hook_to_event(input: &HookInput<'_>, policy: &ContentPolicy) -
         }
         "SessionStart" => {
             data.data.raw("client", format!(r#"{{"name":"{}"}}"#, input.agent.name()).as_bytes());
-            data.copy_keyword("trigger", "source");
+            data.copy_keyword_member("trigger", "source");
             data.data.optional("gen_ai.request.model", input.identifier_member("model").as_deref());
             if is_qwen {
-                data.copy_keyword("permission_mode", "permission_mode");
+                data.copy_keyword_member("permission_mode", "permission_mode");
             }
-            data.copy_text("cwd", "cwd");
+            data.copy_text_member("cwd", "cwd");
             data.write_session_label();
             "session.started"
         }
@@ -189,13 +192,13 @@ pub(super) fn map_hook_to_event(input: &HookInput<'_>, policy: &ContentPolicy) -
         }
         "UserPromptSubmit" => {
             data.data.string("trigger", "user");
-            data.copy_text("prompt", "prompt");
+            data.copy_text_member("prompt", "prompt");
             "run.started"
         }
         "Stop" => {
-            data.copy_text("summary", if is_gemini { "prompt_response" } else { "last_assistant_message" });
+            data.copy_text_member("summary", if is_gemini { "prompt_response" } else { "last_assistant_message" });
             if is_qwen {
-                data.copy_count("gen_ai.usage.input_tokens", "input_tokens");
+                data.copy_count_member("gen_ai.usage.input_tokens", "input_tokens");
             }
             "run.finished"
         }
@@ -213,17 +216,17 @@ pub(super) fn map_hook_to_event(input: &HookInput<'_>, policy: &ContentPolicy) -
             "run.cancelled"
         }
         "PreToolUse" => {
-            data.write_tool();
-            data.copy_value("args", "tool_input", TextKind::Argument);
+            data.write_tool_fields();
+            data.copy_json_member("args", "tool_input", TextKind::Argument);
             "tool.requested"
         }
         "PostToolUse" => {
-            data.write_tool();
-            data.copy_value("result", "tool_response", TextKind::Prose);
+            data.write_tool_fields();
+            data.copy_json_member("result", "tool_response", TextKind::Prose);
             "tool.completed"
         }
         "PostToolUseFailure" if is_gemini => {
-            data.write_tool();
+            data.write_tool_fields();
             let error = input.root.member("tool_response").and_then(|response| response.member("error"));
             let kind = error.and_then(|error| read_keyword_member(error, "type"));
             let message = error.and_then(|error| data.filter.filter_text(&read_display_text_member(error, "message")?));
@@ -231,7 +234,7 @@ pub(super) fn map_hook_to_event(input: &HookInput<'_>, policy: &ContentPolicy) -
             "tool.failed"
         }
         "PostToolUseFailure" => {
-            data.write_tool();
+            data.write_tool_fields();
             let is_interrupt = input.root.member("is_interrupt").is_some_and(|flag| flag.kind == Kind::True);
             let interrupt = if is_qwen { "interrupt" } else { "interrupted" };
             let message = data.filtered_text("error");
@@ -240,7 +243,7 @@ pub(super) fn map_hook_to_event(input: &HookInput<'_>, policy: &ContentPolicy) -
         }
         "PermissionDenied" => {
             // The hook's `reason` is free text, and this type has no field that may hold any.
-            data.write_tool();
+            data.write_tool_fields();
             data.data.string("by", "policy");
             "tool.denied"
         }
@@ -250,20 +253,20 @@ pub(super) fn map_hook_to_event(input: &HookInput<'_>, policy: &ContentPolicy) -
             if input.name == "SubagentStart" { "delegation.subagent.started" } else { "delegation.subagent.stopped" }
         }
         "PostCompact" => {
-            data.copy_keyword("trigger", "trigger");
+            data.copy_keyword_member("trigger", "trigger");
             "session.compacted"
         }
         "TaskCreated" | "TaskCompleted" => {
-            data.write_task();
+            data.write_task_fields();
             if input.name == "TaskCreated" { "progress.task.planned" } else { "progress.task.completed" }
         }
         "Notification" => {
             if is_qwen || is_gemini {
                 data.subject = input.keyword_member("notification_type");
             } else {
-                data.copy_keyword("phase", "notification_type");
+                data.copy_keyword_member("phase", "notification_type");
             }
-            data.copy_text("message", "message");
+            data.copy_text_member("message", "message");
             "progress.status"
         }
         // `agent.idle` has no session, so a token that is limited to a prefix may not publish it.
@@ -288,7 +291,7 @@ struct PayloadWriter<'a> {
 }
 
 impl PayloadWriter<'_> {
-    fn copy_keyword(&mut self, field: &str, member: &str) {
+    fn copy_keyword_member(&mut self, field: &str, member: &str) {
         self.data.optional(field, self.input.keyword_member(member).as_deref());
     }
 
@@ -296,7 +299,7 @@ impl PayloadWriter<'_> {
         self.filter.filter_text(&self.input.text_member(member)?)
     }
 
-    fn copy_text(&mut self, field: &str, member: &str) {
+    fn copy_text_member(&mut self, field: &str, member: &str) {
         let text = self.filtered_text(member);
         self.data.optional(field, text.as_deref());
     }
@@ -305,7 +308,7 @@ impl PayloadWriter<'_> {
     /// schema marks as sensitive: a relay would deliver any other field to consumers that may read only metadata.
     fn write_session_label(&mut self) {
         let directory = self.input.text_member("cwd").filter(|_| self.filter.level >= Capture::Redacted);
-        let branch = directory.and_then(|directory| self.filter.filter_text(&origin::git_branch(&directory)?));
+        let branch = directory.and_then(|directory| self.filter.filter_text(&host_and_branch::git_branch(&directory)?));
         let title = self.filtered_text("session_title");
         let label = branch.and_then(|branch| {
             let directory = || Some(self.filtered_text("cwd")?.rsplit('/').find(|name| !name.is_empty())?.to_owned());
@@ -314,22 +317,22 @@ impl PayloadWriter<'_> {
         self.data.optional("label", label.or(title).as_deref());
     }
 
-    fn copy_value(&mut self, field: &str, member: &str, kind: TextKind) {
+    fn copy_json_member(&mut self, field: &str, member: &str, kind: TextKind) {
         if let Some(value) = self.input.root.non_null_member(member) {
             self.filter.write_value(&mut self.data, field, value, kind);
         }
     }
 
-    fn write_tool(&mut self) {
+    fn write_tool_fields(&mut self) {
         let mut tool = ObjectWriter::default();
         tool.string("name", &self.input.tool_name());
         tool.optional("call_id", self.input.identifier_member("tool_use_id").as_deref());
         self.data.raw("tool", &tool.finish());
         self.subject = Some(self.input.tool_name());
-        self.copy_count("duration_ms", "duration_ms");
+        self.copy_count_member("duration_ms", "duration_ms");
     }
 
-    fn copy_count(&mut self, field: &str, member: &str) {
+    fn copy_count_member(&mut self, field: &str, member: &str) {
         let count = self.input.root.member(member).and_then(|value| integer(value.text));
         if let Some(count) = count.and_then(|count| u64::try_from(count).ok()) {
             self.data.number(field, count);
@@ -343,7 +346,7 @@ impl PayloadWriter<'_> {
         self.data.raw("error", &error.finish());
     }
 
-    fn write_task(&mut self) {
+    fn write_task_fields(&mut self) {
         let is_qwen = self.input.agent == CodingAgent::QwenCode;
         self.subject = self.input.identifier_member(if is_qwen { "todo_id" } else { "task_id" });
         let title = self.filtered_text(if is_qwen { "todo_content" } else { "task_subject" });

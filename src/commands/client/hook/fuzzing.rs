@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use super::content::{ContentPolicy, digest};
+use super::content_filter::{ContentPolicy, canonical_json_digest};
 use super::event_mapping::{self, DraftEvent, HookInput};
 use super::redaction::TextKind;
 use super::terminal_question::question_from_hook;
-use crate::base::text;
+use crate::base::text_encoding;
 use crate::commands::client::event_builder;
 use crate::ops::config::{CodingAgent, HookAction, HookCommand};
 use crate::ops::relay_url::RelayUrl;
@@ -32,9 +32,9 @@ const CONTENT_MEMBERS: &str = "cwd details error error_details last_assistant_me
 /// Checks that a hook gives an event that the relay accepts, and that secrets stay masked.
 pub fn fuzz_hook_input(input: &[u8]) {
     let Some((&choice, bytes)) = input.split_first() else { return };
-    let Some(text) = text::decode(bytes).ok().filter(|text| !text.contains(&CANARY[..2])) else { return };
+    let Some(text) = text_encoding::decode(bytes).ok().filter(|text| !text.contains(&CANARY[..2])) else { return };
     match scan(text.as_bytes()) {
-        Ok(document) => check_payload(&text, document.root, usize::from(choice)),
+        Ok(document) => check_hook_payload_mapping(&text, document.root, usize::from(choice)),
         Err(_) => check_masking(&text, usize::from(choice)),
     }
 }
@@ -54,7 +54,7 @@ fn check_masking(text: &str, choice: usize) {
     }
 }
 
-fn check_payload(text: &str, root: Value<'_>, choice: usize) {
+fn check_hook_payload_mapping(text: &str, root: Value<'_>, choice: usize) {
     let agent =
         [CodingAgent::ClaudeCode, CodingAgent::Codex, CodingAgent::QwenCode, CodingAgent::GeminiCli][choice % 4];
     let level = [Capture::Redacted, Capture::Full, Capture::Metadata, Capture::None][choice / 4 % 4];
@@ -66,8 +66,12 @@ fn check_payload(text: &str, root: Value<'_>, choice: usize) {
     });
     let payload = format!("{{ {} }}", members.collect::<Vec<_>>().join(" , "));
     let filled = scan(payload.as_bytes()).expect("the payload is still JSON").root;
-    let Ok(input) = HookInput::new(&hook_command(agent), filled) else { return };
-    assert_eq!(digest(filled) == digest(root), !payload.contains(secret), "the digest must depend only on the content");
+    let Ok(input) = HookInput::new(&default_hook_command(agent), filled) else { return };
+    assert_eq!(
+        canonical_json_digest(filled) == canonical_json_digest(root),
+        !payload.contains(secret),
+        "the digest must depend only on the content"
+    );
     // The hook would look for a Git repository in an absolute directory.
     if input.text_member("cwd").is_some_and(|directory| directory.starts_with('/')) {
         return;
@@ -75,7 +79,7 @@ fn check_payload(text: &str, root: Value<'_>, choice: usize) {
     let policy = ContentPolicy::with_token(level, TOKEN);
     let question = question_from_hook(&input, &policy).map(|question| question.event);
     let Some(draft) = question.or_else(|| event_mapping::map_hook_to_event(&input, &policy)) else { return };
-    let event = add_envelope(&input, &draft);
+    let event = add_event_envelope(&input, &draft);
     assert!(!event.contains(CANARY), "a secret was published: {event}");
     assert!(!event.contains('\n'), "the backlog has one event per line");
     if let Err(error) = Parser::new(Fingerprinter::new()).parse(event.as_bytes()) {
@@ -84,7 +88,7 @@ fn check_payload(text: &str, root: Value<'_>, choice: usize) {
 }
 
 /// Adds the envelope that the hook would take from the session's file.
-fn add_envelope(input: &HookInput<'_>, draft: &DraftEvent) -> String {
+fn add_event_envelope(input: &HookInput<'_>, draft: &DraftEvent) -> String {
     let mut event =
         event_builder::begin_event_with_id("e1", &draft.kind, event_builder::GENERIC_SOURCE, input.agent.name());
     if !draft.kind.starts_with("agent.") {
@@ -100,7 +104,7 @@ fn add_envelope(input: &HookInput<'_>, draft: &DraftEvent) -> String {
     event_mapping::finish_json(event)
 }
 
-fn hook_command(agent: CodingAgent) -> HookCommand {
+fn default_hook_command(agent: CodingAgent) -> HookCommand {
     HookCommand {
         action: HookAction::Publish,
         agent,

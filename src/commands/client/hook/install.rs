@@ -3,13 +3,13 @@
 use std::io::{self, Write};
 use std::path::PathBuf;
 
-use super::settings_file::{HookSettingsFile, page_address};
+use super::settings_file::{HookSettingsFile, describe_where_to_answer};
 use super::token_probe::{self, TokenVerdict};
-use super::{HookResult, agents, listener};
+use super::{HookResult, agent_differences, answer_listener};
 use crate::commands::client::installation::{Installation, new_token, read_token, stable_program_path};
 use crate::commands::client::print_notice;
 use crate::commands::client::user_files::{replace_atomically, shell_quote_path};
-use crate::commands::terminal::escape_unprintable;
+use crate::commands::terminal_escaping::escape_unprintable;
 use crate::ops::auth::Token;
 use crate::ops::config::{CodingAgent, Config, HookCommand};
 use crate::ops::relay_url::RelayUrl;
@@ -20,13 +20,13 @@ pub(super) fn install(command: &HookCommand, config: &Config) -> HookResult<()> 
     let token_path = shell_quote_path(&token.path)?;
     let file = HookSettingsFile::read(command.agent, command.settings.clone())?;
     let installed = file.text_with_hooks(&stable_program_path()?, &token.path, |_| Ok(command.clone()))?;
-    let is_accepted = !command.skips_check && check_token(command, config, &token)?;
+    let is_accepted = !command.skips_check && check_token_may_publish(command, config, &token)?;
     token.write()?;
     let path = &file.path;
     let is_changed = file.write(installed.as_deref())?;
 
     let url = &command.url;
-    let page = page_address(&command.url);
+    let page = describe_where_to_answer(&command.url);
     let start = if url.to_string() == RelayUrl::DEFAULT {
         format!("Start the relay, unless it is running:  aep-relay --token-file {token_path}")
     } else {
@@ -37,11 +37,13 @@ pub(super) fn install(command: &HookCommand, config: &Config) -> HookResult<()> 
     } else {
         format!("Open {page} and sign in, or enter a token that may read these sessions.")
     };
-    let steps =
-        (!is_accepted).then_some(start).into_iter().chain([open, agents::start_advice(command.agent).to_owned()]);
+    let steps = (!is_accepted)
+        .then_some(start)
+        .into_iter()
+        .chain([open, agent_differences::post_install_advice(command.agent).to_owned()]);
     let mut lines =
         vec![format!("The hooks {} in {}.", if is_changed { "are now" } else { "were already" }, path.display())];
-    lines.extend(file.wrapper_note()?);
+    lines.extend(file.note_on_user_wrapped_hooks()?);
     lines.extend(is_accepted.then(|| format!("The relay at {url} lets the token publish.")));
     lines.extend([String::new(), "Next steps:".to_owned()]);
     lines.extend(steps.zip(1..).map(|(step, number)| format!("  {number}. {step}")));
@@ -54,10 +56,15 @@ pub(super) fn install(command: &HookCommand, config: &Config) -> HookResult<()> 
 }
 
 /// Returns whether the relay lets the token publish. Fails if the relay refuses a token that the user has given.
-fn check_token(command: &HookCommand, config: &Config, file: &TokenFile) -> HookResult<bool> {
+fn check_token_may_publish(command: &HookCommand, config: &Config, file: &TokenFile) -> HookResult<bool> {
     let token = config.token.clone().or_else(|| file.token());
     let url = &command.url;
-    match token_probe::check_token(command, config, token.as_ref(), listener::hello_frame(command.agent, "install"))? {
+    match token_probe::check_token(
+        command,
+        config,
+        token.as_ref(),
+        answer_listener::hello_frame(command.agent, "install"),
+    )? {
         TokenVerdict::Accepted(limitations) => {
             limitations.iter().for_each(|limitation| print_notice(&format!("warning: {limitation}")));
             return Ok(true);
@@ -82,7 +89,7 @@ pub(super) fn uninstall(command: &HookCommand) -> HookResult<()> {
     let path = &file.path;
     let is_changed = file.write(file.text_without_hooks()?.as_deref())?;
     let outcome = if is_changed { "Removed the hooks from" } else { "There are no aep-relay hooks in" };
-    let mut lines = [format!("{outcome} {}.", path.display())].into_iter().chain(file.wrapper_note()?);
+    let mut lines = [format!("{outcome} {}.", path.display())].into_iter().chain(file.note_on_user_wrapped_hooks()?);
     Ok(lines.try_for_each(|line| writeln!(io::stdout(), "{}", escape_unprintable(&line)))?)
 }
 
@@ -110,7 +117,7 @@ impl TokenFile {
 
     /// Returns the token that the file will hold.
     fn token(&self) -> Option<Token> {
-        self.content.as_deref().map_or_else(|| read_token(&self.path), Token::parse_outgoing)
+        self.content.as_deref().map_or_else(|| read_token(&self.path), Token::parse_for_client_command)
     }
 
     fn write(&self) -> Result<(), String> {

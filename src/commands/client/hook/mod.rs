@@ -1,44 +1,44 @@
 //! `aep-relay hook`: publishes a coding agent's hooks as events, and returns the answers to its questions.
 //!
 //! The agent starts one process per hook, so the processes of a session share a locked file (`session/mod.rs`).
-//! `event_mapping.rs` and `question/mod.rs` turn a hook into an event; `content.rs` and `redaction/mod.rs` decide what it reveals.
-//! Events wait in `backlog/mod.rs` until `delivery.rs` has sent them. A relay routes a session's commands to one connection
-//! only, so one background process (`listener.rs`) receives the answers for all waiting hooks. `install.rs` edits the
-//! agent's settings, after `token_probe.rs` has tried the token. `agents.rs` holds what differs between agents.
-//! `routing.rs` decides where a question is asked, from the input that `presence.rs` sees. `shared_question.rs` lets
-//! Codex ask in both places. `monitor.rs` ends the sessions of agents that were killed.
+//! `event_mapping.rs` and `question/mod.rs` turn a hook into an event; `content_filter.rs` and `redaction/mod.rs` decide what it reveals.
+//! Events wait in `backlog/mod.rs` until `backlog_delivery.rs` has sent them. A relay routes a session's commands to one connection
+//! only, so one background process (`answer_listener.rs`) receives the answers for all waiting hooks. `install.rs` edits the
+//! agent's settings, after `token_probe.rs` has tried the token. `agent_differences.rs` holds what differs between agents.
+//! `question_routing.rs` decides where a question is asked, from the input that `user_presence.rs` sees. `codex_shared_question.rs` lets
+//! Codex ask in both places. `session_monitor.rs` ends the sessions of agents that were killed.
 //!
 //! Invariants: a hook exits with status 0 and within its time limit, and prints a decision only if a person answered.
 //! Locks are taken in this order: the session's sender, the session's state, the backlog's file. Only the first is held
 //! during a request, so a request that hangs neither keeps a hook from storing its event nor delays another session.
 
-pub(super) mod agents;
-mod answer;
+pub(super) mod agent_differences;
+mod answer_listener;
+mod answer_validation;
 mod answer_wait;
 mod backlog;
+mod backlog_delivery;
 mod codex_daemon;
-mod content;
-mod delivery;
+mod codex_shared_question;
+mod codex_transcript;
+mod content_filter;
 mod event_mapping;
-mod files;
 #[cfg(fuzzing)]
 pub(in crate::commands) mod fuzzing;
+mod host_and_branch;
 mod install;
-mod listener;
-mod monitor;
-mod origin;
-mod presence;
+mod private_files;
 mod process;
 mod question;
+mod question_routing;
 mod redaction;
-mod routing;
 mod session;
+mod session_monitor;
 mod settings;
 pub(super) mod settings_file;
-mod shared_question;
 mod terminal_question;
 mod token_probe;
-mod transcript;
+mod user_presence;
 mod watchdog;
 
 use std::error::Error;
@@ -46,19 +46,19 @@ use std::io::{self, Read, Write};
 use std::{env, panic};
 
 use super::error::{LinkError, RelayRejection};
-use super::link::RelayLink;
-use super::output::format_duration;
+use super::event_output::format_duration;
 use super::print_notice;
-use super::user_files::user_directory;
-use crate::base::text;
+use super::relay_link::RelayLink;
+use super::user_files::directory_from_env_or_home;
+use crate::base::text_encoding;
 use crate::ops::config::{Config, HookAction, HookCommand, is_agent_hook};
 use crate::wire::json::scan;
-use answer_wait::{left_to_terminal_error, wait_for_answer};
+use answer_wait::{question_left_to_terminal_error, wait_for_answer};
 use backlog::{EventBacklog, event_session};
-use content::ContentPolicy;
-use delivery::BacklogDelivery;
+use backlog_delivery::BacklogDelivery;
+use content_filter::ContentPolicy;
 use event_mapping::HookInput;
-use routing::QuestionRoute;
+use question_routing::QuestionRoute;
 use session::{QuestionEnd, SavedEvents, SessionFiles};
 use watchdog::{HookWatchdog, log_and_exit};
 
@@ -77,18 +77,18 @@ pub(in crate::commands) fn run(command: &HookCommand, config: &Config) -> HookRe
     match &command.action {
         HookAction::Install(_) => install::install(command, config)?,
         HookAction::Uninstall => install::uninstall(command)?,
-        HookAction::Listen(session) => listener::run(command, config, session)?,
-        HookAction::Monitor(session) => monitor::run(command, config, session)?,
-        HookAction::ShareQuestion => shared_question::run(command, config)?,
+        HookAction::Listen(session) => answer_listener::run(command, config, session)?,
+        HookAction::Monitor(session) => session_monitor::run(command, config, session)?,
+        HookAction::ShareQuestion => codex_shared_question::run(command, config)?,
         HookAction::SendBacklog => {
             let link = RelayLink::from_config(&command.url, config);
             let backlog = EventBacklog::new(command)?;
             let policy = ContentPolicy::new(command, config);
-            BacklogDelivery { backlog: &backlog, link: &link, command, policy: &policy }.drain()?;
+            BacklogDelivery { backlog: &backlog, link: &link, command, policy: &policy }.send_all_sessions()?;
         }
         HookAction::Publish => {
             panic::set_hook(Box::new(|panic| log_and_exit(&format!("internal error: {panic}"))));
-            if let Err(error) = publish(command, config) {
+            if let Err(error) = publish_hook_from_stdin(command, config) {
                 log_and_exit(&error.to_string());
             }
         }
@@ -97,7 +97,7 @@ pub(in crate::commands) fn run(command: &HookCommand, config: &Config) -> HookRe
 }
 
 /// Publishes the hook on standard input. For a question, waits for the answer and prints the decision.
-fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
+fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult<()> {
     let limit = format_duration(command.timeout.as_secs_f64() * 1000.0);
     let slow = format!("gave up after {limit}: the input did not end, or {} is too slow; see --timeout", command.url);
     let watchdog = HookWatchdog::start(command.timeout, slow.clone())?;
@@ -110,7 +110,7 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
     }
     let policy = ContentPolicy::new(command, config);
     // Digests and redaction can take a while, so they are done before other hooks are locked out.
-    let needs_person = !transcript::is_reviewed_automatically(&input);
+    let needs_person = !codex_transcript::is_decided_by_auto_reviewer(&input);
     let question = needs_person.then(|| terminal_question::question_from_hook(&input, &policy)).flatten();
     // A tool that asks a question is a tool call too.
     let event = if question.is_none() || input.name == "PreToolUse" {
@@ -118,16 +118,17 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
     } else {
         None
     };
-    let question =
-        question.map(|mut question| (routing::choose_route(command, &input, &mut question, &files), question));
-    let processes = monitor::processes_to_monitor(&input);
+    let question = question.map(|mut question| {
+        (question_routing::choose_question_route(command, &input, &mut question, &files), question)
+    });
+    let processes = session_monitor::processes_to_monitor(&input);
     let link = RelayLink::from_config(&command.url, config);
     if input.name == "SessionStart" {
         files.remove_old_sessions();
     }
 
     let mut session = files.lock(input.starts_new_session())?;
-    if files.backlog().must_be_repaired_first() {
+    if files.backlog().needs_repair_before_append() {
         session.repair_backlog(policy.event_filter());
     }
     session.close_obsolete_questions(&input);
@@ -138,8 +139,8 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
         session.record_hook_event(&input, event);
     }
     if let Some(processes) = processes {
-        session.set_processes(processes);
-        if let Err(error) = monitor::start(&files) {
+        session.set_monitored_processes(processes);
+        if let Err(error) = session_monitor::start(&files) {
             print_notice(&format!("hook: cannot start the process that reports the agent's exit: {error}"));
         }
     }
@@ -150,13 +151,13 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
         Some((QuestionRoute::Terminal(reason), question)) => {
             session.ask_in_terminal(&input, &question, reason);
             if matches!(input.name.as_str(), "PermissionRequest" | "Elicitation") {
-                outcome = Err(left_to_terminal_error(reason));
+                outcome = Err(question_left_to_terminal_error(reason));
             }
         }
         Some((QuestionRoute::Relay(absence), question)) => {
             let id = session.queue_question(&input, &question, command.wait);
-            waiting = Some((files.mark_waiting(&id)?, id, absence));
-            listener::start(&files, &input.session)?;
+            waiting = Some((files.mark_hook_waiting_for_answer(&id)?, id, absence));
+            answer_listener::start(&files, &input.session)?;
         }
         Some((QuestionRoute::Shared, _)) | None => {}
     }
@@ -175,7 +176,7 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
 
     let mut was_published = false;
     let end_on_return = |is_published| {
-        let has_returned = is_published && absence.as_mut().is_some_and(|absence| absence.is_over());
+        let has_returned = is_published && absence.as_mut().is_some_and(|absence| absence.has_user_returned());
         has_returned.then_some(QuestionEnd::UserReturned)
     };
     let answer = wait_for_answer(&files, &id, end_on_return, &mut saved, || {
@@ -194,7 +195,7 @@ fn publish(command: &HookCommand, config: &Config) -> HookResult<()> {
             return send_events(&saved);
         }
     };
-    let decision = answer::decision_json(&input, &answer)?;
+    let decision = answer_validation::decision_json(&input, &answer)?;
     // The watchdog must not interrupt the output.
     drop(watchdog);
     writeln!(io::stdout(), "{decision}")?;
@@ -209,7 +210,7 @@ fn read_input() -> HookResult<String> {
     if bytes.len() as u64 > INPUT_BYTES_MAX {
         return Err(format!("the input is larger than {} MiB and was not published", INPUT_BYTES_MAX >> 20).into());
     }
-    Ok(text::decode(&bytes).map_err(|error| format!("cannot read the input: {error}"))?)
+    Ok(text_encoding::decode(&bytes).map_err(|error| format!("cannot read the input: {error}"))?)
 }
 
 /// Publishes the session's backlog, and then the hook's own events if they could not be stored in it. Leaves the events
@@ -226,16 +227,16 @@ fn send_backlog_and_own_events(
     let own = saved.events.last().filter(|_| saved.is_stored);
     // `agent.idle` has no session.
     let session = own.map_or_else(|| files.session.clone(), |event| event_session(event));
-    let mut sent = delivery.send_session(&session, own);
+    let mut sent = delivery.send_session_events(&session, own);
     if !saved.is_stored {
         link.publish(saved.events.join("\n").as_bytes(), "application/x-ndjson")?;
     }
     // The file is now usually small or gone, so checking all of it is cheap.
     if sent.is_ok() && backlog.has_damaged_lines() {
         files.lock(false)?.repair_backlog(policy.event_filter());
-        sent = delivery.send_session(&files.session, None);
+        sent = delivery.send_session_events(&files.session, None);
     }
-    let claim = |was_accepted| backlog.claim_handover(&session, was_accepted).unwrap_or(false);
+    let claim = |was_accepted| backlog.try_claim_background_drain(&session, was_accepted).unwrap_or(false);
     let hands_over = match sent.as_ref().map_err(|error| error.downcast_ref()) {
         Ok(()) => claim(true),
         // Unlike an outage or an unknown token, this refusal may concern only one session.

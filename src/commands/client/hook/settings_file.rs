@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::settings::AgentSettings;
-use super::settings::shell_command::{FAILURE_GUARD, bare_command};
-use super::{HookResult, agents};
+use super::settings::shell_command::{FAILURE_GUARD, command_without_comments_or_guard};
+use super::{HookResult, agent_differences};
 use crate::commands::client::installation::stable_program_path;
 use crate::commands::client::user_files::{
     absolute_path_string, read_text, replace_atomically, shell_quote, shell_quote_path,
@@ -14,7 +14,7 @@ use crate::ops::config::{CodingAgent, HookAction, HookCommand};
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::quoted;
 
-pub(in crate::commands::client) use super::settings::shell_command::{command_words, has_guard};
+pub(in crate::commands::client) use super::settings::shell_command::{command_words, has_exit_status_guard};
 
 /// What the agent allows a question's hook beyond the hook's own limits, before it kills the hook.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
@@ -30,7 +30,7 @@ pub(in crate::commands::client) struct HookSettingsFile {
 impl HookSettingsFile {
     /// Reads the file at `path`, or else in the agent's usual place.
     pub(in crate::commands::client) fn read(agent: CodingAgent, path: Option<PathBuf>) -> HookResult<Self> {
-        let path = path.map_or_else(|| agents::settings_path(agent), Ok)?;
+        let path = path.map_or_else(|| agent_differences::settings_path(agent), Ok)?;
         let missing = Self { agent, path, text: None };
         Ok(Self {
             text: read_text(&missing.path).map_err(|error| missing.error_message(&error.to_string()))?,
@@ -50,7 +50,7 @@ impl HookSettingsFile {
     }
 
     /// Returns the text after `change`, or `None` if that changes nothing.
-    fn edited_text(
+    fn edited_text_if_changed(
         &self,
         change: impl FnOnce(&mut AgentSettings<'_>) -> Result<(), String>,
     ) -> HookResult<Option<String>> {
@@ -73,18 +73,20 @@ impl HookSettingsFile {
             let command = command_of(hook)?;
             let bare = command_line(&command, program, token)?;
             // Codex stops trusting a command that changes. Of all failures, only status 2 blocks it.
-            let is_safe = |line: &String| self.agent == CodingAgent::Codex || has_guard(line);
-            let kept = installed.filter(|line| bare_command(line) == bare && is_safe(line));
+            let is_safe = |line: &String| self.agent == CodingAgent::Codex || has_exit_status_guard(line);
+            let kept = installed.filter(|line| command_without_comments_or_guard(line) == bare && is_safe(line));
             let line = kept.unwrap_or_else(|| bare + FAILURE_GUARD);
             Ok((hook, handler_json(hook, &command, &line)?))
         });
         let handlers: Vec<_> = handlers.collect::<HookResult<_>>()?;
-        self.edited_text(|settings| handlers.iter().try_for_each(|(hook, handler)| settings.set_handler(hook, handler)))
+        self.edited_text_if_changed(|settings| {
+            handlers.iter().try_for_each(|(hook, handler)| settings.set_handler(hook, handler))
+        })
     }
 
     /// Returns the text without our hooks, or `None` if the file has none.
     pub(in crate::commands::client) fn text_without_hooks(&self) -> HookResult<Option<String>> {
-        self.edited_text(|settings| {
+        self.edited_text_if_changed(|settings| {
             settings.remove_our_handlers();
             Ok(())
         })
@@ -93,7 +95,7 @@ impl HookSettingsFile {
     /// Returns each hook that `hook install` adds, with its installed shell command. A hook that the user's own command
     /// runs is left out, because a second handler would ask each question twice.
     pub(in crate::commands::client) fn installed_commands(&self) -> HookResult<Vec<(&'static str, Option<String>)>> {
-        let hooks = agents::hooks_to_install(self.agent).into_iter();
+        let hooks = agent_differences::hooks_to_install(self.agent).into_iter();
         self.with_parsed_settings(|settings| {
             Ok(hooks
                 .filter(|hook| !settings.is_wrapped_by_user_command(hook))
@@ -103,8 +105,8 @@ impl HookSettingsFile {
     }
 
     /// Returns a sentence that names the hooks which the user's own commands run, if there are any.
-    pub(in crate::commands::client) fn wrapper_note(&self) -> HookResult<Option<String>> {
-        let hooks = agents::hooks_to_install(self.agent).into_iter();
+    pub(in crate::commands::client) fn note_on_user_wrapped_hooks(&self) -> HookResult<Option<String>> {
+        let hooks = agent_differences::hooks_to_install(self.agent).into_iter();
         let wrapped: Vec<_> = self.with_parsed_settings(|settings| {
             Ok(hooks.filter(|hook| settings.is_wrapped_by_user_command(hook)).collect())
         })?;
@@ -115,8 +117,8 @@ impl HookSettingsFile {
     }
 
     /// Returns the setting that turns all hooks off, if the file has one.
-    pub(in crate::commands::client) fn disabling_setting(&self) -> HookResult<Option<&'static str>> {
-        self.with_parsed_settings(|settings| Ok(settings.disabling_setting()))
+    pub(in crate::commands::client) fn setting_that_disables_hooks(&self) -> HookResult<Option<&'static str>> {
+        self.with_parsed_settings(|settings| Ok(settings.setting_that_disables_hooks()))
     }
 
     /// Writes `text`, and returns whether there was any.
@@ -143,16 +145,19 @@ fn command_line(command: &HookCommand, program: &Path, token: &Path) -> HookResu
 fn handler_json(hook: &str, command: &HookCommand, line: &str) -> HookResult<String> {
     let mut members = format!(r#""type": "command", "command": {}"#, String::from_utf8(quoted(line))?);
     if matches!(hook, "PermissionRequest" | "Elicitation") {
-        let timeout = agents::timeout_setting(command.agent, command.wait + command.timeout * 2 + TIMEOUT_MARGIN);
+        let timeout = agent_differences::timeout_in_agent_units(
+            command.agent,
+            command.wait + command.timeout * 2 + TIMEOUT_MARGIN,
+        );
         // The agent shows this message while the hook runs.
         let release = if command.waits_while_away { ", or press a key to answer here" } else { "" };
-        let status = quoted(&format!("Waiting for an answer on {}{release}", page_address(&command.url)));
+        let status = quoted(&format!("Waiting for an answer on {}{release}", describe_where_to_answer(&command.url)));
         members += &format!(r#", "timeout": {timeout}, "statusMessage": {}"#, String::from_utf8(status)?);
     }
     Ok(format!("{{ {members} }}"))
 }
 
 /// Describes where a user answers questions.
-pub(super) fn page_address(url: &RelayUrl) -> String {
+pub(super) fn describe_where_to_answer(url: &RelayUrl) -> String {
     if url.socket().is_some() { "the relay's watch page".to_owned() } else { url.join("/") }
 }

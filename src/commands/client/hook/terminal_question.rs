@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-use super::content::ContentPolicy;
+use super::content_filter::ContentPolicy;
 use super::event_mapping::HookInput;
 use super::question::{AgentQuestion, NO_DECISION};
 use crate::ops::config::CodingAgent;
@@ -17,11 +17,12 @@ pub(super) fn question_from_hook(input: &HookInput<'_>, policy: &ContentPolicy) 
     let notification = input.identifier_member("notification_type");
     match (input.agent, input.name.as_str(), notification.as_deref()) {
         (CodingAgent::Codex, "PreToolUse", _) if input.tool_name() == CODEX_INPUT_TOOL => Some(
-            AgentQuestion::new_input(input, policy, Some(input.tool_name()), format_codex_questions(input))
+            AgentQuestion::new_input_question(input, policy, Some(input.tool_name()), format_codex_questions(input))
                 .into_terminal_only(NO_DECISION),
         ),
         (CodingAgent::ClaudeCode, "Notification", Some("agent_needs_input" | "elicitation_url_dialog")) => Some(
-            AgentQuestion::new_input(input, policy, None, input.text_member("message")).into_terminal_only(NO_DECISION),
+            AgentQuestion::new_input_question(input, policy, None, input.text_member("message"))
+                .into_terminal_only(NO_DECISION),
         ),
         (CodingAgent::QwenCode, "PermissionRequest", _)
             if QWEN_CODE_INTERACTIVE_TOOLS.contains(&&*input.tool_name()) =>

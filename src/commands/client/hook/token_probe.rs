@@ -9,12 +9,12 @@ use std::{io, thread};
 
 use uuid::Uuid;
 
-use super::content::ContentPolicy;
+use super::content_filter::ContentPolicy;
 use super::event_mapping::finish_json;
-use super::{origin, session};
+use super::{host_and_branch, session};
 use crate::commands::client::error::LinkError;
 use crate::commands::client::event_builder;
-use crate::commands::client::link::RelayLink;
+use crate::commands::client::relay_link::RelayLink;
 use crate::ops::auth::Token;
 use crate::ops::config::{Config, HookCommand};
 
@@ -75,7 +75,7 @@ pub(super) struct TokenProbe<'a> {
 
 impl TokenProbe<'_> {
     /// Returns whether the relay would accept `event` or any of the samples in `session`.
-    pub(super) fn may_publish_in(&self, session: &str, event: &str) -> Result<bool, LinkError> {
+    pub(super) fn may_publish_in_session(&self, session: &str, event: &str) -> Result<bool, LinkError> {
         let session = if session.is_empty() { self.new_session_name() } else { session.to_owned() };
         for line in SAMPLE_TYPES.iter().map(|kind| self.sample_event(kind, &session)).chain([event.to_owned()]) {
             match self.post_invalid_batch(&line) {
@@ -133,7 +133,7 @@ impl TokenProbe<'_> {
         let is_about_question = kind.starts_with("attention.") || kind.starts_with("control.");
         let filter = if is_about_question { self.policy.question_filter() } else { self.policy.event_filter() };
         let id = Uuid::now_v7().to_string();
-        let source = origin::event_source(self.command);
+        let source = host_and_branch::event_source(self.command);
         let mut event = event_builder::begin_event_with_id(&id, kind, &source, self.command.agent.name());
         event.string("session", session);
         event.number("seq", 0);

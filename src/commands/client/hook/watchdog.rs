@@ -20,7 +20,7 @@ pub(super) fn log_and_exit(reason: &str) -> ! {
 ///
 /// The new process must not hold the pipes that the agent reads to their end, and must survive when the agent kills
 /// this hook's process group.
-pub(super) fn start_in_background(argument: &str, input: Stdio) -> io::Result<()> {
+pub(super) fn respawn_self_in_background(argument: &str, input: Stdio) -> io::Result<()> {
     let mut command = Command::new(env::current_exe()?);
     command.args(env::args_os().skip(1)).arg(argument);
     command.stdin(input).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0).spawn().map(drop)
@@ -28,7 +28,7 @@ pub(super) fn start_in_background(argument: &str, input: Stdio) -> io::Result<()
 
 /// Starts a process that sends the backlog once the relay takes it.
 pub(super) fn send_backlog_in_background() {
-    let _left_to_later_hooks = start_in_background("--send-backlog", Stdio::null());
+    let _left_to_later_hooks = respawn_self_in_background("--send-backlog", Stdio::null());
 }
 
 /// A thread that ends the process when its time is up, whatever the process is blocked on.

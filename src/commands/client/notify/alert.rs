@@ -4,11 +4,11 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::base::time::whole_ms;
-use crate::commands::client::attributes::{EventAttributes, readable_text};
-use crate::commands::terminal::escape_unprintable;
+use crate::commands::client::event_attributes::{EventAttributes, string_value_lossy};
+use crate::commands::terminal_escaping::escape_unprintable;
 use crate::ops::config::{NotifyCommand, NotifyFormat};
 use crate::relay::event::{Attribute, Event, Position};
-use crate::relay::questions::rules::{self, QuestionStage, QuestionView};
+use crate::relay::questions::closing_rules::{self, QuestionStage, QuestionView};
 use crate::wire::json::{Kind, unescape, value_at};
 use crate::wire::timestamp;
 
@@ -39,7 +39,7 @@ impl AlertKind {
 /// An entry of the agenda and of the state file. Times are milliseconds since the Unix epoch, on this machine's clock.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Alert {
-    /// The event's [`event_key`].
+    /// The event's [`hash_event_source_and_id`].
     pub(super) key: String,
     pub(super) kind: AlertKind,
     /// The id of the event that the link opens.
@@ -114,7 +114,7 @@ impl Alert {
         let session = name.map_or_else(|| display_name(&attrs.session), str::to_owned);
         let given = |attribute| event.attribute(attribute).unwrap_or_default().to_owned();
         Self {
-            key: event_key(text),
+            key: hash_event_source_and_id(text),
             kind,
             id: given(Attribute::Id),
             other_ids: Vec::new(),
@@ -122,12 +122,14 @@ impl Alert {
             run: given(Attribute::Run),
             call: given(Attribute::Cause),
             tool: given(Attribute::Subject),
-            prompt_start: rules::prompt_start(event).into(),
+            prompt_start: closing_rules::prompt_prefix(event).into(),
             epoch: event.epoch(),
             seq: event.seq().unwrap_or(0),
             moved_seq: None,
             who: format!("{} in {session}", display_name(&attrs.agent)),
-            detail: detail.map(|detail| display_text(&readable_text(detail), DETAIL_BYTES_MAX)).unwrap_or_default(),
+            detail: detail
+                .map(|detail| display_text(&string_value_lossy(detail), DETAIL_BYTES_MAX))
+                .unwrap_or_default(),
             event: if command.format == NotifyFormat::Json { text.to_owned() } else { String::new() },
             began_ms,
             due_ms: began_ms + if kind.is_question() { whole_ms(command.after) } else { 0 },
@@ -143,7 +145,7 @@ impl Alert {
     }
 
     /// Returns the agent's name if `who` shows the session's id instead of a name.
-    pub(super) fn agent_if_session_unnamed(&self) -> Option<&str> {
+    pub(super) fn agent_name_if_session_unnamed(&self) -> Option<&str> {
         self.who.strip_suffix(&display_name(&self.session))?.strip_suffix(" in ")
     }
 
@@ -166,7 +168,7 @@ impl Alert {
     }
 
     /// Describes a question to the closing rules.
-    pub(super) fn question_view(&self) -> QuestionView<'_> {
+    pub(super) fn as_question_view(&self) -> QuestionView<'_> {
         let stage = match self.kind {
             AlertKind::InTerminal => QuestionStage::Terminal,
             AlertKind::HandedOver => QuestionStage::Moved,
@@ -190,7 +192,7 @@ impl Alert {
     }
 
     /// Returns the bytes of the fields whose length an agent controls.
-    pub(super) fn variable_size_bytes(&self) -> usize {
+    pub(super) fn variable_length_field_bytes(&self) -> usize {
         [&self.id, &self.session, &self.run, &self.call, &self.tool, &self.prompt_start, &self.event]
             .into_iter()
             .chain(&self.other_ids)
@@ -200,7 +202,7 @@ impl Alert {
 }
 
 /// Identifies an event by a hash of its source and id. The key is also the `webhook-id`, so it has no agent's text.
-pub(super) fn event_key(text: &str) -> String {
+pub(super) fn hash_event_source_and_id(text: &str) -> String {
     let EventAttributes { source, id, .. } = EventAttributes::read(text);
     let hash = Sha256::digest(format!("{}:{source}{id}", source.len()));
     hash.iter().take(16).fold("msg_".to_owned(), |key, byte| key + &format!("{byte:02x}"))
@@ -249,7 +251,7 @@ fn expiry_ms(time: &str, expires_at: &str, began_ms: u64) -> Option<u64> {
 
 /// Returns the label in a `session.started` event, or else the last part of its working directory.
 pub(super) fn session_name(attrs: &EventAttributes<'_>) -> Option<String> {
-    let member = |name| attrs.data?.member(name).map(readable_text).filter(|text| !text.is_empty());
+    let member = |name| attrs.data?.member(name).map(string_value_lossy).filter(|text| !text.is_empty());
     let directory = || Some(display_name(member("cwd")?.rsplit('/').find(|part| !part.is_empty())?));
     member("label").map(|label| display_name(&label)).or_else(directory)
 }

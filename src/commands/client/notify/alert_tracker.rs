@@ -1,22 +1,22 @@
 //! Tracks the open questions and the ended runs that are still to be reported.
 //!
-//! A question closes by the relay's rules (`src/relay/questions/rules.rs`). A reported question stays listed while it
+//! A question closes by the relay's rules (`src/relay/questions/closing_rules.rs`). A reported question stays listed while it
 //! is open, so that its move to the terminal is not reported as a new question.
 
 use std::collections::{HashMap, HashSet};
 
-use super::alert::{Alert, AlertKind, event_key, parse_zoned_time_ms, session_name, string_attribute};
-use super::presence::Presence;
+use super::alert::{Alert, AlertKind, hash_event_source_and_id, parse_zoned_time_ms, session_name, string_attribute};
+use super::presence_event::Presence;
 use crate::base::time::whole_ms;
-use crate::commands::client::attributes::EventAttributes;
-use crate::commands::client::attributes::PRESENCE;
+use crate::commands::client::event_attributes::EventAttributes;
+use crate::commands::client::event_attributes::PRESENCE;
 use crate::commands::client::print_notice;
 use crate::commands::client::question_pages::{ListedQuestion, QuestionPage};
 use crate::commands::client::tail::dedup::RecentEvents;
 use crate::commands::client::tail::positions::session_key;
 use crate::ops::config::NotifyCommand;
 use crate::relay::event::{Attribute, Event, Fingerprinter, Parser};
-use crate::relay::questions::rules::{self, EventEffect, EventRole, QuestionStage};
+use crate::relay::questions::closing_rules::{self, EventEffect, EventRole, QuestionStage};
 
 /// Maximum number of alerts. Above it, the oldest is dropped: of the reported or silenced questions, else of the
 /// ended runs. An unsent question is dropped last.
@@ -83,24 +83,24 @@ impl AlertTracker {
         &self.alerts
     }
 
-    pub(super) fn set_phase(&mut self, phase: FeedPhase) {
+    pub(super) fn set_feed_phase(&mut self, phase: FeedPhase) {
         self.phase = phase;
     }
 
     /// Returns whether the alerts have changed since the last call.
-    pub(super) fn take_changed(&mut self) -> bool {
+    pub(super) fn take_changed_flag(&mut self) -> bool {
         std::mem::take(&mut self.is_changed)
     }
 
     /// Returns whether the open questions must be listed, and resets that.
-    pub(super) fn take_needs_list(&mut self) -> bool {
+    pub(super) fn take_needs_question_list_flag(&mut self) -> bool {
         std::mem::take(&mut self.needs_list)
     }
 
     /// Applies an event of the feed.
     pub(super) fn apply_event(&mut self, text: &str, now_ms: u64) {
         if let Some(alert) =
-            self.update_or_create_alert(text, now_ms).filter(|alert| !self.is_old(alert.began_ms, now_ms))
+            self.update_or_create_alert(text, now_ms).filter(|alert| !self.exceeds_max_age(alert.began_ms, now_ms))
         {
             self.add(alert);
         }
@@ -112,11 +112,11 @@ impl AlertTracker {
         let mut parser = Parser::lenient(Fingerprinter::new());
         let event =
             parser.parse(text.as_bytes()).inspect_err(|fault| print_notice(&format!("invalid event: {fault}"))).ok()?;
-        if self.apply_to_questions(&event, &attrs.session) {
+        if self.apply_event_to_questions(&event, &attrs.session) {
             return None;
         }
         let kind = match &*attrs.kind {
-            "attention.requested" if rules::moves_question_to_terminal(&event) => AlertKind::InTerminal,
+            "attention.requested" if closing_rules::moves_question_to_terminal(&event) => AlertKind::InTerminal,
             "attention.requested" => AlertKind::Question,
             "run.failed" => AlertKind::RunFailed,
             "run.finished" if self.command.reports_finished => AlertKind::RunFinished,
@@ -125,27 +125,27 @@ impl AlertTracker {
                 return None;
             }
             PRESENCE => {
-                let presence = Presence::read(text)?;
+                let presence = Presence::parse_event(text)?;
                 // The question may have been too old to add.
                 self.needs_list |= !self.apply_presence(&presence, now_ms) && !presence.is_at_desk;
                 return None;
             }
             _ => return None,
         };
-        let key = event_key(text);
+        let key = hash_event_source_and_id(text);
         if self.alerts.iter().any(|known| known.key == key) {
             return None;
         }
         let stated_ms = parse_zoned_time_ms(&attrs.time);
         let began_ms = self.local_event_time_ms(stated_ms, now_ms);
-        self.late += usize::from(self.phase == FeedPhase::Live && self.is_old(began_ms, now_ms));
+        self.late += usize::from(self.phase == FeedPhase::Live && self.exceeds_max_age(began_ms, now_ms));
         let name = self.names.get(&*session_key(&attrs.session)).map(|(name, _)| name.as_str());
         Some(Alert::from_event(&event, kind, name, began_ms, &self.command))
     }
 
     /// Returns when an event happened. A live one is new unless it is too old, because the agent's clock may differ.
     fn local_event_time_ms(&self, stated_ms: Option<u64>, now_ms: u64) -> u64 {
-        let is_trusted = |time: &u64| self.phase != FeedPhase::Live || self.is_old(*time, now_ms);
+        let is_trusted = |time: &u64| self.phase != FeedPhase::Live || self.exceeds_max_age(*time, now_ms);
         stated_ms.filter(is_trusted).map_or(now_ms, |time| time.min(now_ms))
     }
 
@@ -160,13 +160,13 @@ impl AlertTracker {
     }
 
     /// Notes that the relay has lost its events. The questions may still be open.
-    pub(super) fn mark_all_lost(&mut self) {
+    pub(super) fn record_relay_event_loss(&mut self) {
         self.alerts.iter_mut().for_each(|alert| alert.is_lost = true);
         self.is_changed = true;
     }
 
     /// Notes that the relay has delivered the event with this key.
-    pub(super) fn mark_received(&mut self, key: &str) {
+    pub(super) fn mark_event_received(&mut self, key: &str) {
         for alert in self.alerts.iter_mut().filter(|alert| alert.is_lost && alert.key == key) {
             alert.is_lost = false;
             self.is_changed = true;
@@ -214,7 +214,9 @@ impl AlertTracker {
             if let Some(presence) = presence {
                 set_presence(&mut alert, presence, self.local_event_time_ms(presence.time_ms, now_ms));
             }
-            if alert.is_silenced || (alert.began_ms >= self.listed_from_ms && !self.is_old(alert.began_ms, now_ms)) {
+            if alert.is_silenced
+                || (alert.began_ms >= self.listed_from_ms && !self.exceeds_max_age(alert.began_ms, now_ms))
+            {
                 self.add(alert);
             }
         }
@@ -235,7 +237,7 @@ impl AlertTracker {
         self.alerts.insert(self.alerts.partition_point(|known| !known.is_refused), alert);
         self.is_changed = true;
         while self.alerts.len() > ALERTS_MAX
-            || self.alerts.iter().map(Alert::variable_size_bytes).sum::<usize>() > ALERT_BYTES_MAX
+            || self.alerts.iter().map(Alert::variable_length_field_bytes).sum::<usize>() > ALERT_BYTES_MAX
         {
             let worth = |alert: &Alert| (alert.is_unsent(), alert.kind.is_question(), alert.began_ms);
             let index = (0..self.alerts.len()).min_by_key(|index| worth(&self.alerts[*index]));
@@ -244,9 +246,9 @@ impl AlertTracker {
     }
 
     /// Closes, moves or announces a session's questions. Returns whether the event belongs to an open question.
-    fn apply_to_questions(&mut self, event: &Event<'_>, session: &str) -> bool {
+    fn apply_event_to_questions(&mut self, event: &Event<'_>, session: &str) -> bool {
         let role = EventRole::from_event(event);
-        let is_for_terminal = rules::moves_question_to_terminal(event);
+        let is_for_terminal = closing_rules::moves_question_to_terminal(event);
         // A hook publishes its open question again after a reconnect.
         let is_repeated = |alert: &Alert| alert.matches_question(session, event.id()) && alert.epoch >= event.epoch();
         let mut is_known = role == EventRole::Request && self.alerts.iter().any(is_repeated);
@@ -256,7 +258,7 @@ impl AlertTracker {
             if !alert.kind.is_question() || alert.session != session {
                 continue;
             }
-            match alert.question_view().event_effect(event, role, is_for_terminal) {
+            match alert.as_question_view().effect_of_event(event, role, is_for_terminal) {
                 EventEffect::None => continue,
                 EventEffect::Updates(QuestionStage::Terminal) if is_known => continue,
                 EventEffect::Closes => drop(self.alerts.remove(index)),
@@ -273,12 +275,13 @@ impl AlertTracker {
             }
             self.is_changed = true;
         }
-        let call = rules::non_empty_attribute(event, Attribute::Cause).filter(|_| event.kind() != "tool.requested");
+        let call =
+            closing_rules::non_empty_attribute(event, Attribute::Cause).filter(|_| event.kind() != "tool.requested");
         if !candidates.is_empty() && self.closing_calls.insert(session, call.unwrap_or(event.id())) {
-            let quotations = rules::tool_call_quotations(event);
+            let quotations = closing_rules::texts_that_quote_tool_call(event);
             let fitting = self.alerts.iter().enumerate().rev().filter(|(_, alert)| candidates.contains(&alert.key));
             if let Some((index, _)) =
-                fitting.max_by_key(|(_, alert)| alert.question_view().match_score(event, &quotations))
+                fitting.max_by_key(|(_, alert)| alert.as_question_view().tool_call_match_score(event, &quotations))
             {
                 self.alerts.remove(index);
             }
@@ -298,17 +301,17 @@ impl AlertTracker {
         self.names.insert(session_key(&attrs.session).into_owned(), (name, self.named));
     }
 
-    fn is_old(&self, began_ms: u64, now_ms: u64) -> bool {
+    fn exceeds_max_age(&self, began_ms: u64, now_ms: u64) -> bool {
         now_ms.saturating_sub(began_ms) > whole_ms(self.command.max_age)
     }
 
     /// Drops the alerts that are too old, and logs every alert that was dropped unreported.
-    pub(super) fn drop_old(&mut self, now_ms: u64) {
+    pub(super) fn drop_old_alerts(&mut self, now_ms: u64) {
         let mut alerts = std::mem::take(&mut self.alerts);
         let is_kept = |alert: &Alert| {
             !alert.is_unsent() && now_ms.saturating_sub(alert.expires_ms.unwrap_or(alert.began_ms)) <= REPORTED_MS
         };
-        let old = alerts.extract_if(.., |alert| self.is_old(alert.began_ms, now_ms) && !is_kept(alert));
+        let old = alerts.extract_if(.., |alert| self.exceeds_max_age(alert.began_ms, now_ms) && !is_kept(alert));
         let unsent = old.filter(|alert| alert.is_unsent() && !alert.is_expired(now_ms)).count();
         let unsent = unsent + std::mem::take(&mut self.late);
         self.alerts = alerts;
@@ -322,7 +325,7 @@ impl AlertTracker {
     }
 
     /// Returns the alerts that may be reported once they are due.
-    pub(super) fn unreported(&self, now_ms: u64) -> impl Iterator<Item = &Alert> {
+    pub(super) fn unreported_alerts(&self, now_ms: u64) -> impl Iterator<Item = &Alert> {
         self.alerts.iter().filter(move |alert| {
             let is_current = match self.phase {
                 FeedPhase::Disconnected => !alert.kind.is_question(),
@@ -346,7 +349,7 @@ impl AlertTracker {
     }
 
     /// Puts off the alerts of a refused message by the age of its newest one, and lets all others go first.
-    pub(super) fn postpone(&mut self, refused: &[Alert], now_ms: u64) {
+    pub(super) fn postpone_refused_alerts(&mut self, refused: &[Alert], now_ms: u64) {
         let age_ms = refused.iter().map(|alert| now_ms.saturating_sub(alert.began_ms)).min().unwrap_or(0);
         for alert in self.alerts.iter_mut().filter(|alert| refused.iter().any(|sent| sent.key == alert.key)) {
             alert.due_ms = now_ms + age_ms.min(POSTPONE_MS_MAX);
@@ -356,7 +359,7 @@ impl AlertTracker {
     }
 
     /// Returns the session and id of each new question that asks for a hold and will be reported before it expires.
-    pub(super) fn take_hold_requests(&mut self, now_ms: u64) -> Vec<(String, String)> {
+    pub(super) fn take_question_hold_requests(&mut self, now_ms: u64) -> Vec<(String, String)> {
         let mut holds = Vec::new();
         for alert in self.alerts.iter_mut().filter(|alert| self.phase == FeedPhase::Live && !alert.is_silenced) {
             if std::mem::take(&mut alert.needs_hold) && !alert.is_expired(alert.due_ms.max(now_ms)) {
@@ -405,7 +408,7 @@ mod tests {
     const TIMEOUT: &str = r#""type":"attention.timeout","id":"t","subject":"q","data":{"respond_via":["oob"]}"#;
 
     /// Returns an event with these members, and with defaults for the others. The default `seq` rises.
-    fn event(members: &str) -> String {
+    fn event_json_with_defaults(members: &str) -> String {
         static SEQ: AtomicU64 = AtomicU64::new(1);
         let seq = format!(r#""seq":{}"#, SEQ.fetch_add(1, Ordering::Relaxed));
         let defaults = [r#""aep":"0.1""#, r#""id":"e""#, r#""time":"?""#, r#""source":"x""#, r#""agent":"a""#, &seq];
@@ -429,13 +432,13 @@ mod tests {
             state: None,
         };
         let mut agenda = AlertTracker::new(&command, Vec::new(), 0);
-        agenda.set_phase(phase);
-        events.iter().for_each(|members| agenda.apply_event(&event(members), NOW));
+        agenda.set_feed_phase(phase);
+        events.iter().for_each(|members| agenda.apply_event(&event_json_with_defaults(members), NOW));
         agenda
     }
 
     fn due_alert_kinds(agenda: &AlertTracker) -> Vec<AlertKind> {
-        agenda.unreported(NOW + 5000).map(|alert| alert.kind).collect()
+        agenda.unreported_alerts(NOW + 5000).map(|alert| alert.kind).collect()
     }
 
     #[test]
@@ -471,7 +474,7 @@ mod tests {
         let expired = format!(r#"{ASK},"time":"2025-12-31T23:50:00Z","data":{{"expires_at":"2025-12-31T23:51:00Z"}}"#);
         let mut replayed = tracker_with_events(FeedPhase::Replaying, &[old, recent, &expired]);
         assert!(due_alert_kinds(&replayed).is_empty());
-        replayed.set_phase(FeedPhase::Live);
+        replayed.set_feed_phase(FeedPhase::Live);
         assert_eq!(due_alert_kinds(&replayed), [AlertKind::RunFailed]);
         let live = tracker_with_events(FeedPhase::Live, &[old, recent, &expired]);
         assert_eq!((due_alert_kinds(&live), live.late), (vec![AlertKind::RunFailed, AlertKind::Question], 1));
@@ -483,7 +486,7 @@ mod tests {
             let failure = format!(r#""type":"run.failed","id":"a","time":"{time}""#);
             for phase in [FeedPhase::Replaying, FeedPhase::Live] {
                 let mut agenda = tracker_with_events(phase, &[&failure]);
-                agenda.set_phase(FeedPhase::Live);
+                agenda.set_feed_phase(FeedPhase::Live);
                 assert_eq!(due_alert_kinds(&agenda), [], "{time}");
             }
         }
@@ -492,8 +495,8 @@ mod tests {
     fn question_page(request: &str, updates: &[&str], reason: Option<&str>) -> QuestionPage {
         let question = ListedQuestion {
             json: String::new(),
-            request: event(request),
-            updates: updates.iter().copied().map(event).collect(),
+            request: event_json_with_defaults(request),
+            updates: updates.iter().copied().map(event_json_with_defaults).collect(),
             reason: reason.map(str::to_owned),
             is_truncated: false,
         };
@@ -515,11 +518,11 @@ mod tests {
             agenda.add_listed_questions(&question_page(events[2], updates, None), &[], NOW);
             agenda.mark_reported(&agenda.alerts.clone(), "message");
             for members in events {
-                agenda.apply_event(&event(members), NOW);
+                agenda.apply_event(&event_json_with_defaults(members), NOW);
                 let reported: Vec<bool> = agenda.alerts.iter().map(|alert| alert.is_reported).collect();
                 assert_eq!(reported, [true], "{members} after {updates:?}");
             }
-            agenda.apply_event(&event(r#""seq":7,"type":"run.finished","run":"r""#), NOW);
+            agenda.apply_event(&event_json_with_defaults(r#""seq":7,"type":"run.finished","run":"r""#), NOW);
             assert!(agenda.alerts.is_empty());
         }
     }
@@ -566,10 +569,10 @@ mod tests {
     fn a_question_that_is_silenced_beyond_the_age_limit_is_due_once_the_user_leaves() {
         let later = NOW + 7_200_000;
         let mut agenda = tracker_with_events(FeedPhase::Live, &[ASK, &presence_event(2, "true")]);
-        agenda.drop_old(later);
-        agenda.apply_event(&event(&presence_event(3, "false")), later);
-        agenda.drop_old(later);
-        assert_eq!(agenda.unreported(later).map(|alert| alert.due_ms).collect::<Vec<_>>(), [NOW + 5000]);
+        agenda.drop_old_alerts(later);
+        agenda.apply_event(&event_json_with_defaults(&presence_event(3, "false")), later);
+        agenda.drop_old_alerts(later);
+        assert_eq!(agenda.unreported_alerts(later).map(|alert| alert.due_ms).collect::<Vec<_>>(), [NOW + 5000]);
     }
 
     #[test]
@@ -601,7 +604,7 @@ mod tests {
         let started = r#""type":"session.started","data":{"label":"\u00e9\ud83d"}"#;
         let mut agenda = tracker_with_events(FeedPhase::Live, &[started]);
         agenda.command.capture = "redacted".to_owned();
-        agenda.apply_event(&event(&format!(r#"{ASK},"data":{{"prompt":"a\nb \ud83d"}}"#)), NOW);
+        agenda.apply_event(&event_json_with_defaults(&format!(r#"{ASK},"data":{{"prompt":"a\nb \ud83d"}}"#)), NOW);
         let Alert { who, detail, .. } = &agenda.alerts[0];
         assert_eq!((&**who, &**detail), ("a in é\u{fffd}", "a ↵ b \u{fffd}"));
     }
@@ -613,20 +616,23 @@ mod tests {
         let ask = format!(r#"{ASK},"time":"2026-01-01T00:00:00Z","data":{data}"#);
         let announced = r#""type":"attention.requested","id":"n","data":{"respond_via":["oob"]}"#;
         let mut agenda = tracker_with_events(FeedPhase::Live, &[&ask]);
-        assert_eq!((agenda.take_hold_requests(NOW).len(), due_alert_kinds(&agenda)), (1, vec![AlertKind::Question]));
+        assert_eq!(
+            (agenda.take_question_hold_requests(NOW).len(), due_alert_kinds(&agenda)),
+            (1, vec![AlertKind::Question])
+        );
         agenda.mark_reported(&agenda.alerts.clone(), "message");
         for (hours, members) in [(2, ask.as_str()), (11, TIMEOUT), (11, announced)] {
-            agenda.drop_old(NOW + hours * HOUR);
-            agenda.apply_event(&event(members), NOW + hours * HOUR);
+            agenda.drop_old_alerts(NOW + hours * HOUR);
+            agenda.apply_event(&event_json_with_defaults(members), NOW + hours * HOUR);
             let listed: Vec<_> = agenda.alerts.iter().map(|alert| (alert.is_reported, &*alert.message_id)).collect();
             assert_eq!((listed, agenda.late), (vec![(true, "message")], 0), "{members}");
         }
-        agenda.drop_old(NOW + 25 * HOUR);
+        agenda.drop_old_alerts(NOW + 25 * HOUR);
         assert!(agenda.alerts.is_empty());
     }
 
     #[test]
-    fn one_tool_call_closes_only_one_question_that_names_no_call() {
+    fn each_tool_call_closes_only_one_of_the_questions_without_a_call_id() {
         let handed_over = |id: &str| {
             [format!(r#""type":"attention.requested","id":"{id}""#), TIMEOUT.replace(r#""q""#, &format!(r#""{id}""#))]
         };
@@ -666,12 +672,12 @@ mod tests {
         let mut agenda = tracker_with_events(FeedPhase::Live, &[r#""type":"run.failed","id":"refused""#, ASK]);
         let refused = agenda.alerts[..1].to_vec();
         for (age, delay) in [(2000, 2000), (60_000, 60_000), (1_000_000, POSTPONE_MS_MAX)] {
-            agenda.postpone(&refused, NOW + age);
+            agenda.postpone_refused_alerts(&refused, NOW + age);
             assert_eq!((&*agenda.alerts[1].id, agenda.alerts[1].due_ms), ("refused", NOW + age + delay));
         }
-        agenda.apply_event(&event(r#""type":"run.failed","id":"later""#), NOW + 500);
+        agenda.apply_event(&event_json_with_defaults(r#""type":"run.failed","id":"later""#), NOW + 500);
         assert_eq!(agenda.alerts.iter().map(|alert| &alert.id).collect::<Vec<_>>(), ["q", "later", "refused"]);
-        agenda.postpone(&agenda.alerts.clone(), NOW + 2000);
+        agenda.postpone_refused_alerts(&agenda.alerts.clone(), NOW + 2000);
         assert!(agenda.alerts.iter().all(|alert| alert.due_ms == NOW + 3500), "a summary stays together");
     }
 
@@ -681,8 +687,8 @@ mod tests {
         let events: Vec<&str> = [ASK].into_iter().chain(failures.iter().map(String::as_str)).collect();
         let mut agenda = tracker_with_events(FeedPhase::Live, &events);
         assert_eq!((agenda.alerts.len(), agenda.dropped, agenda.alerts[0].kind), (ALERTS_MAX, 1, AlertKind::Question));
-        agenda.postpone(&agenda.alerts.clone(), NOW);
-        agenda.apply_event(&event(r#""type":"run.failed","id":"newest""#), NOW + 1);
+        agenda.postpone_refused_alerts(&agenda.alerts.clone(), NOW);
+        agenda.apply_event(&event_json_with_defaults(r#""type":"run.failed","id":"newest""#), NOW + 1);
         assert_eq!((agenda.alerts.len(), &*agenda.alerts[0].id), (ALERTS_MAX, "newest"));
     }
 }

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::destination::{Destination, PostOutcome, read_secret};
-use super::message::HumanMessage;
-use crate::commands::client::attributes::EventAttributes;
+use super::message::NotificationMessage;
+use crate::commands::client::event_attributes::EventAttributes;
 use crate::commands::client::print_notice;
 use crate::commands::client::user_files::{read_text, replace_atomically};
 use crate::ops::config::{NotifyCommand, SecretSource};
@@ -62,7 +62,7 @@ impl DeliveryTestFile {
         simd_json::from_slice(&mut read_text(&self.path).ok()??.into_bytes()).ok()
     }
 
-    pub(in crate::commands::client) fn stage(&self) -> Option<DeliveryStage> {
+    pub(in crate::commands::client) fn read_stage(&self) -> Option<DeliveryStage> {
         self.read().map(|record| record.stage)
     }
 
@@ -75,7 +75,7 @@ impl DeliveryTestFile {
         let _already_gone = fs::remove_file(&self.path);
     }
 
-    fn report_stage(&self, stage: DeliveryStage) {
+    fn write_stage_or_warn(&self, stage: DeliveryStage) {
         if let Err(error) = self.write(stage) {
             print_notice(&format!("cannot write the result of a test to {}: {error}", self.path.display()));
         }
@@ -88,29 +88,29 @@ impl DeliveryTestFile {
         }
         let Some(request) = self.read().filter(|record| record.stage == DeliveryStage::Requested) else { return false };
         let is_current = request.addresses == self.addresses;
-        self.report_stage(if is_current { DeliveryStage::Received } else { DeliveryStage::OtherAddresses });
+        self.write_stage_or_warn(if is_current { DeliveryStage::Received } else { DeliveryStage::OtherAddresses });
         is_current
     }
 
     /// Sends the test message unless `doctor` has given up, and returns whether it was delivered.
     pub(super) fn deliver_test_message(&self, command: &NotifyCommand, destination: &Destination) -> bool {
-        if self.stage() != Some(DeliveryStage::Received) {
+        if self.read_stage() != Some(DeliveryStage::Received) {
             return false;
         }
-        let result = post_test(command, destination);
+        let result = post_test_message_to_destination(command, destination);
         let is_delivered = result.is_ok();
-        self.report_stage(result.map_or_else(DeliveryStage::Failed, |()| DeliveryStage::Delivered));
+        self.write_stage_or_warn(result.map_or_else(DeliveryStage::Failed, |()| DeliveryStage::Delivered));
         is_delivered
     }
 }
 
 /// Sends one test message from this process to the command's ntfy topic or Slack webhook.
-pub(in crate::commands::client) fn send_test(command: &NotifyCommand) -> Result<(), String> {
-    post_test(command, &Destination::new(command)?)
+pub(in crate::commands::client) fn send_test_message(command: &NotifyCommand) -> Result<(), String> {
+    post_test_message_to_destination(command, &Destination::new(command)?)
 }
 
-fn post_test(command: &NotifyCommand, destination: &Destination) -> Result<(), String> {
-    match destination.post_message(&HumanMessage::test_message(command.link.as_ref())) {
+fn post_test_message_to_destination(command: &NotifyCommand, destination: &Destination) -> Result<(), String> {
+    match destination.post_message(&NotificationMessage::test_message(command.link.as_ref())) {
         PostOutcome::Delivered => Ok(()),
         PostOutcome::Rejected(status) => Err(format!("the destination refused it with status {status}")),
         PostOutcome::Failed { why, .. } => Err(why),

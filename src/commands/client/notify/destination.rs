@@ -10,14 +10,14 @@ use base64::engine::general_purpose::STANDARD;
 use ring::hmac;
 use ureq::http::Uri;
 
-use super::message::HumanMessage;
-use crate::base::text;
+use super::message::NotificationMessage;
+use crate::base::text_encoding;
 use crate::commands::client::backoff::Backoff;
 use crate::commands::client::print_notice;
-use crate::commands::http::{HttpClient, HttpSendError, RelayRequest};
+use crate::commands::http_client::{HttpClient, HttpSendError, RelayRequest};
 use crate::ops::clock::now_ms;
 use crate::ops::config::{NotifyCommand, NotifyFormat, SecretSource};
-use crate::ops::https;
+use crate::ops::https_client_tls;
 use crate::ops::relay_url::RelayUrl;
 
 /// The timeout of a whole request.
@@ -58,7 +58,7 @@ pub(super) enum PostOutcome {
 }
 
 impl PostOutcome {
-    const fn no_response(why: String) -> Self {
+    const fn failed_without_response(why: String) -> Self {
         Self::Failed { why, retry_after: None, is_refusal: false }
     }
 }
@@ -83,8 +83,11 @@ impl Destination {
             path = &path[..=root.len()];
             topic = Some(name.to_owned());
         }
-        let tls =
-            if origin.is_secure() { https::tls_config_with_system_roots() } else { https::tls_config_with_roots(&[]) };
+        let tls = if origin.is_secure() {
+            https_client_tls::tls_config_with_system_roots()
+        } else {
+            https_client_tls::tls_config_with_roots(&[])
+        };
         Ok(Self {
             http: HttpClient::new(origin, tls),
             target: url.query().map_or_else(|| path.to_owned(), |query| format!("{path}?{query}")),
@@ -94,10 +97,10 @@ impl Destination {
         })
     }
 
-    pub(super) fn post_message(&self, message: &HumanMessage) -> PostOutcome {
+    pub(super) fn post_message(&self, message: &NotificationMessage) -> PostOutcome {
         match self.topic.as_ref().map_or_else(|| message.to_slack_json(), |topic| message.to_ntfy_json(topic)) {
             Ok(body) => self.post(Vec::new(), &body),
-            Err(error) => PostOutcome::no_response(format!("cannot encode the message: {error}")),
+            Err(error) => PostOutcome::failed_without_response(format!("cannot encode the message: {error}")),
         }
     }
 
@@ -127,7 +130,7 @@ impl Destination {
         headers.extend(self.authorization.as_deref().map(|value| ("authorization", value)));
         let response = match self.http.post_json(&self.target, &headers, body, POST_TIMEOUT) {
             Ok(response) => response,
-            Err(error) => return PostOutcome::no_response(describe_send_error(&error)),
+            Err(error) => return PostOutcome::failed_without_response(describe_send_error(&error)),
         };
         let status = response.status().as_u16();
         let advice = match status {
@@ -207,10 +210,10 @@ pub(in crate::commands::client) fn read_secret(source: &SecretSource, flag: &str
         SecretSource::Value(value) => value.clone(),
         // The path is not shown, in case the secret itself was passed by mistake.
         SecretSource::File(path) => File::open(path)
-            .and_then(|file| text::read(file, SECRET_FILE_BYTES_MAX))
+            .and_then(|file| text_encoding::read_and_decode(file, SECRET_FILE_BYTES_MAX))
             .map_err(|error| format!("cannot read the file of {flag}: {error}"))?,
     };
-    Ok(text::trim(&content).to_owned())
+    Ok(text_encoding::trim_bom_and_whitespace(&content).to_owned())
 }
 
 /// Decodes the signing secrets. There are several, separated by whitespace, while a secret is being rotated.

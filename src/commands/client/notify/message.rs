@@ -6,7 +6,7 @@
 use serde::Serialize;
 
 use super::alert::{Alert, AlertKind};
-use crate::commands::http::percent_encode;
+use crate::commands::http_client::percent_encode;
 use crate::ops::relay_url::RelayUrl;
 
 /// Maximum alerts that a summary lists. It counts the others. The body then fits ntfy's limit of 4,096 bytes.
@@ -17,7 +17,7 @@ const LINK_BYTES_MAX: usize = 2000;
 const SLACK_BYTES_MAX: usize = 2900;
 
 #[derive(Default)]
-pub(super) struct HumanMessage {
+pub(super) struct NotificationMessage {
     title: String,
     body: String,
     link: Option<String>,
@@ -26,7 +26,7 @@ pub(super) struct HumanMessage {
     sequence_id: Option<String>,
 }
 
-impl HumanMessage {
+impl NotificationMessage {
     /// Describes one alert, or summarizes several with the questions first. `page` is the watch page's address.
     /// `add_names` receives the alerts that the message lists.
     pub(super) fn new(alerts: &[Alert], page: Option<&RelayUrl>, add_names: impl FnOnce(&mut [Alert])) -> Self {
@@ -63,7 +63,7 @@ impl HumanMessage {
         }
     }
 
-    pub(super) fn sequence_id(&self) -> Option<&str> {
+    pub(super) fn ntfy_sequence_id(&self) -> Option<&str> {
         self.sequence_id.as_deref()
     }
 
@@ -85,7 +85,7 @@ impl HumanMessage {
         let click = self.link.as_deref();
         let title = &self.title;
         let message = &self.body;
-        let sequence_id = self.sequence_id();
+        let sequence_id = self.ntfy_sequence_id();
         simd_json::to_string(&NtfyPublication { topic, title, message, priority, click, sequence_id })
     }
 

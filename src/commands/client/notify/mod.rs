@@ -1,6 +1,6 @@
 //! `aep-relay notify`: follows a relay, and posts to ntfy, Slack or a webhook when an agent waits or a run ends.
 //!
-//! One thread follows the relay's cursor (`follow.rs`) and updates the agenda (`alert_tracker.rs`), which lists what is still
+//! One thread follows the relay's cursor (`cursor_follower.rs`) and updates the agenda (`alert_tracker.rs`), which lists what is still
 //! to be reported. A second thread sends what is due. It consults the agenda again before each retry, so a question
 //! that is answered during an outage of the destination is never sent. A third thread holds questions (`question_hold.rs`).
 //! A fourth clears the ntfy messages of closed questions (`ntfy_clear.rs`).
@@ -15,16 +15,16 @@
 
 mod alert;
 mod alert_tracker;
+mod cursor_follower;
 pub(super) mod delivery_test;
 mod destination;
-mod follow;
 mod message;
 mod ntfy_clear;
 mod open_questions;
-mod presence;
+mod presence_event;
 mod question_hold;
 mod session_names;
-mod state;
+mod state_file;
 
 use std::error::Error;
 use std::sync::mpsc::{self, Sender};
@@ -32,10 +32,10 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::attributes::EventAttributes;
-use super::attributes::PRESENCE;
+use super::event_attributes::EventAttributes;
+use super::event_attributes::PRESENCE;
 use super::feed::message::GapReason;
-use super::link::RelayLink;
+use super::relay_link::RelayLink;
 use super::tail::dedup::RecentEvents;
 use super::tail::subscription::TailSubscription;
 use super::{interrupt, print_notice};
@@ -43,13 +43,13 @@ use crate::ops::clock::now_ms;
 use crate::ops::config::{Config, NotifyCommand, NotifyFormat, TailArgs};
 use alert::Alert;
 use alert_tracker::{AlertTracker, FeedPhase};
+use cursor_follower::EventSink;
 use delivery_test::DeliveryTestFile;
 use destination::{Destination, PostOutcome, PostRetries};
-use follow::EventSink;
-use message::HumanMessage;
+use message::NotificationMessage;
 use open_questions::{ListOutcome, QuestionLister};
 use question_hold::HoldRequest;
-use state::StateFile;
+use state_file::StateFile;
 
 pub(super) use destination::read_secret;
 
@@ -69,7 +69,7 @@ pub(in crate::commands) fn run(command: &NotifyCommand, config: &Config) -> Resu
     interrupt::install_signal_handlers()?;
     let link = Arc::new(RelayLink::from_config_or_setup(&command.url, config));
     let wish = subscription_args(command);
-    let checked = validate(command).and_then(|()| {
+    let checked = reject_ignored_flags(command).and_then(|()| {
         Ok((Destination::new(command)?, TailSubscription::new(&link, &wish).map_err(|error| error.to_string())?))
     });
     let (destination, subscription) = match checked {
@@ -85,7 +85,7 @@ pub(in crate::commands) fn run(command: &NotifyCommand, config: &Config) -> Resu
     let (state, alerts) = StateFile::load(command.state.clone(), settings)?;
     let cursor = state.cursor().map(str::to_owned);
     if command.filter.is_some() {
-        follow::run(
+        cursor_follower::run(
             &subscription,
             cursor,
             &mut EventForwarder { destination, state, recent: RecentEvents::default() },
@@ -101,7 +101,8 @@ pub(in crate::commands) fn run(command: &NotifyCommand, config: &Config) -> Resu
     };
     let test = DeliveryTestFile::for_command(command);
     let notifier = Arc::new(Notifier { progress: Mutex::new(progress), changed: Condvar::new(), test });
-    let holds = command.link.is_some().then(|| question_hold::start(Arc::clone(&link))).transpose()?;
+    let holds =
+        command.link.is_some().then(|| question_hold::start_hold_sender_thread(Arc::clone(&link))).transpose()?;
     let (report, failure) = mpsc::channel();
     let feed_notifier = Arc::clone(&notifier);
     let report_feed = report.clone();
@@ -116,7 +117,7 @@ pub(in crate::commands) fn run(command: &NotifyCommand, config: &Config) -> Resu
                 names_from: wants_names.then_some(&*feed_link),
                 recent: RecentEvents::default(),
             };
-            follow::run(&subscription, cursor, &mut sink)
+            cursor_follower::run(&subscription, cursor, &mut sink)
         });
         report_feed.send(followed.map_err(|error| error.to_string()))
     })?;
@@ -137,8 +138,8 @@ pub(in crate::commands) fn run(command: &NotifyCommand, config: &Config) -> Resu
 }
 
 /// Checks a command's flags and destination, without connecting.
-pub(super) fn check_settings(command: &NotifyCommand) -> Result<(), String> {
-    validate(command)?;
+pub(super) fn check_flags_and_destination(command: &NotifyCommand) -> Result<(), String> {
+    reject_ignored_flags(command)?;
     if command.format == NotifyFormat::Json {
         return Err("setup sends notifications only to ntfy or Slack; run `notify --format json` yourself".to_owned());
     }
@@ -146,7 +147,7 @@ pub(super) fn check_settings(command: &NotifyCommand) -> Result<(), String> {
 }
 
 /// Refuses combinations of flags in which one would be ignored.
-fn validate(command: &NotifyCommand) -> Result<(), String> {
+fn reject_ignored_flags(command: &NotifyCommand) -> Result<(), String> {
     let is_json = command.format == NotifyFormat::Json;
     let conflict = if command.filter.is_some() && !is_json {
         "--filter needs --format json; use --session or --agent to narrow the messages of other formats"
@@ -170,7 +171,7 @@ fn subscription_args(command: &NotifyCommand) -> TailArgs {
     // A session's name needs the level `redacted`. `Alert::from_event` keeps all other content out of the message.
     let needs_names = command.format != NotifyFormat::Json && command.capture == "metadata";
     let capture = if needs_names { "redacted".to_owned() } else { command.capture.clone() };
-    TailArgs::with_selection(having, command.filter.clone(), Some(capture))
+    TailArgs::from_event_selection(having, command.filter.clone(), Some(capture))
 }
 
 /// The state that the threads share.
@@ -190,7 +191,7 @@ struct NotifyProgress {
 }
 
 impl Notifier {
-    fn lock(&self) -> MutexGuard<'_, NotifyProgress> {
+    fn lock_progress(&self) -> MutexGuard<'_, NotifyProgress> {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -210,11 +211,11 @@ impl Notifier {
             if alerts.is_empty() {
                 let is_delivered =
                     self.test.as_ref().is_some_and(|test| test.deliver_test_message(command, destination));
-                self.lock().is_failing &= !is_delivered;
+                self.lock_progress().is_failing &= !is_delivered;
                 continue;
             }
             let add_names = |listed: &mut [Alert]| stored_names.fill_in_names(listed);
-            let message = (!is_json).then(|| HumanMessage::new(&alerts, command.link.as_ref(), add_names));
+            let message = (!is_json).then(|| NotificationMessage::new(&alerts, command.link.as_ref(), add_names));
             let began = Instant::now();
             // An interrupt between the post and the save would repeat the message after a restart.
             let deferred = interrupt::defer_exit();
@@ -222,18 +223,18 @@ impl Notifier {
                 Some(message) => destination.post_message(message),
                 None => destination.post_event(&alerts[0].key, &alerts[0].event),
             };
-            let mut progress = self.lock();
+            let mut progress = self.lock_progress();
             progress.is_failing = !matches!(outcome, PostOutcome::Delivered);
             if matches!(outcome, PostOutcome::Delivered | PostOutcome::Rejected(_)) {
                 let NotifyProgress { agenda, state, .. } = &mut *progress;
                 let is_on_phone = command.format == NotifyFormat::Ntfy && matches!(outcome, PostOutcome::Delivered);
-                let id = message.as_ref().and_then(HumanMessage::sequence_id).filter(|_| is_on_phone);
+                let id = message.as_ref().and_then(NotificationMessage::ntfy_sequence_id).filter(|_| is_on_phone);
                 agenda.mark_reported(&alerts, id.unwrap_or_default());
                 id.inspect(|id| state.add_uncleared_message(id));
                 state.save(agenda.alerts())?;
                 self.changed.notify_all();
             } else if matches!(outcome, PostOutcome::Failed { is_refusal: true, .. }) {
-                progress.agenda.postpone(&alerts, now_ms());
+                progress.agenda.postpone_refused_alerts(&alerts, now_ms());
             }
             drop((progress, deferred));
             if retries.handle_outcome(outcome)? && !is_json {
@@ -245,16 +246,16 @@ impl Notifier {
     /// Waits until an alert has been due for `gather_ms`, and returns up to `count` due alerts. Returns none if a
     /// test is waiting.
     fn wait_for_due_alerts(&self, gather_ms: u64, count: usize) -> Vec<Alert> {
-        let mut progress = self.lock();
+        let mut progress = self.lock_progress();
         loop {
             if std::mem::take(&mut progress.has_test) {
                 return Vec::new();
             }
             let now = now_ms();
-            progress.agenda.drop_old(now);
-            let first = progress.agenda.unreported(now).map(|alert| alert.due_ms + gather_ms).min();
+            progress.agenda.drop_old_alerts(now);
+            let first = progress.agenda.unreported_alerts(now).map(|alert| alert.due_ms + gather_ms).min();
             if first.is_some_and(|first| first <= now) {
-                let due = progress.agenda.unreported(now).filter(|alert| alert.due_ms <= now);
+                let due = progress.agenda.unreported_alerts(now).filter(|alert| alert.due_ms <= now);
                 return due.take(count).cloned().collect();
             }
             let wait = first.map_or(IDLE_WAIT, |first| IDLE_WAIT.min(Duration::from_millis(first - now)));
@@ -271,21 +272,21 @@ struct AlertSink<'a> {
     lister: QuestionLister<'a>,
     /// The relay, until the names of its recent sessions have been read. `None` if messages show no names.
     names_from: Option<&'a RelayLink>,
-    /// Identifies events by their [`alert::event_key`] alone.
+    /// Identifies events by their [`alert::hash_event_source_and_id`] alone.
     recent: RecentEvents,
 }
 
 impl AlertSink<'_> {
     /// Applies the relay's list of open questions if one is needed. Returns the cursor of a list that it has read.
     fn list_questions(&mut self) -> Option<String> {
-        if !self.notifier.lock().state.needs_question_list() {
+        if !self.notifier.lock_progress().state.needs_question_list() {
             return None;
         }
-        let outcome = self.lister.list();
+        let outcome = self.lister.list_open_questions();
         if matches!(outcome, ListOutcome::TryLater) {
             return None;
         }
-        let mut progress = self.notifier.lock();
+        let mut progress = self.notifier.lock_progress();
         progress.state.set_needs_question_list(false);
         let ListOutcome::Listed(list, presence) = outcome else { return None };
         // An agent may publish a question again that the relay has lost.
@@ -296,14 +297,14 @@ impl AlertSink<'_> {
 }
 
 impl EventSink for AlertSink<'_> {
-    fn first_cursor(&mut self) -> Option<String> {
+    fn initial_cursor(&mut self) -> Option<String> {
         self.list_questions()
     }
 
     fn before_subscribe(&mut self) -> Result<(), Box<dyn Error>> {
         if let Some(link) = self.names_from {
             session_names::read_recent_session_starts(link, |start| {
-                self.notifier.lock().agenda.record_session_name(start)
+                self.notifier.lock_progress().agenda.record_session_name(start)
             })?;
             self.names_from = None;
         }
@@ -311,44 +312,44 @@ impl EventSink for AlertSink<'_> {
     }
 
     fn on_gap(&mut self, reason: GapReason) {
-        let mut progress = self.notifier.lock();
+        let mut progress = self.notifier.lock_progress();
         progress.state.set_needs_question_list(true);
         if reason == GapReason::UnknownCursor {
-            progress.agenda.mark_all_lost();
+            progress.agenda.record_relay_event_loss();
         }
     }
 
     fn on_event(&mut self, text: &str) -> Result<(), Box<dyn Error>> {
         if self.notifier.test.as_ref().is_some_and(|test| test.accept_test_event(text)) {
-            self.notifier.lock().has_test = true;
+            self.notifier.lock_progress().has_test = true;
         }
-        let key = alert::event_key(text);
-        let NotifyProgress { agenda, state, .. } = &mut *self.notifier.lock();
-        agenda.mark_received(&key);
+        let key = alert::hash_event_source_and_id(text);
+        let NotifyProgress { agenda, state, .. } = &mut *self.notifier.lock_progress();
+        agenda.mark_event_received(&key);
         if self.recent.insert(&key, "") {
             agenda.apply_event(text, now_ms());
         }
-        if agenda.take_needs_list() {
+        if agenda.take_needs_question_list_flag() {
             state.set_needs_question_list(true);
         }
         Ok(())
     }
 
-    fn on_checkpoint(&mut self, cursor: &str, phase: FeedPhase) -> Result<(), Box<dyn Error>> {
+    fn on_cursor_checkpoint(&mut self, cursor: &str, phase: FeedPhase) -> Result<(), Box<dyn Error>> {
         // The feed keeps its own cursor, because the list's would skip the runs that have ended in between.
         if phase == FeedPhase::Live {
             self.list_questions();
         }
-        let mut progress = self.notifier.lock();
+        let mut progress = self.notifier.lock_progress();
         let NotifyProgress { agenda, state, is_failing, .. } = &mut *progress;
-        agenda.set_phase(phase);
-        for (session, question) in agenda.take_hold_requests(now_ms()) {
+        agenda.set_feed_phase(phase);
+        for (session, question) in agenda.take_question_hold_requests(now_ms()) {
             // An agent must not wait for a message that cannot be delivered.
             if let Some(holds) = self.holds.as_ref().filter(|_| !*is_failing) {
                 holds.send(HoldRequest { session, question })?;
             }
         }
-        state.advance_cursor(cursor, agenda.take_changed(), agenda.alerts())?;
+        state.advance_cursor(cursor, agenda.take_changed_flag(), agenda.alerts())?;
         self.notifier.changed.notify_all();
         Ok(())
     }
@@ -367,13 +368,13 @@ impl EventSink for EventForwarder {
         if !self.recent.insert(&attrs.source, &attrs.id) {
             return Ok(());
         }
-        let key = alert::event_key(text);
+        let key = alert::hash_event_source_and_id(text);
         let mut retries = PostRetries::default();
         while !retries.handle_outcome(self.destination.post_event(&key, text))? {}
         Ok(())
     }
 
-    fn on_checkpoint(&mut self, cursor: &str, _: FeedPhase) -> Result<(), Box<dyn Error>> {
+    fn on_cursor_checkpoint(&mut self, cursor: &str, _: FeedPhase) -> Result<(), Box<dyn Error>> {
         Ok(self.state.advance_cursor(cursor, true, &[])?)
     }
 }

@@ -34,7 +34,7 @@ pub(super) fn run(notifier: &Notifier, destination: &Destination) -> io::Result<
         }
         logged = failure;
         if !may_retry {
-            let progress = &mut *notifier.lock();
+            let progress = &mut *notifier.lock_progress();
             progress.state.remove_uncleared_message(&id);
             progress.state.save(progress.agenda.alerts())?;
             pause = MESSAGE_INTERVAL;
@@ -46,12 +46,12 @@ pub(super) fn run(notifier: &Notifier, destination: &Destination) -> io::Result<
 
 /// Waits until no message is due, and returns the id of the newest message that has no open question.
 fn wait_for_clearable_message(notifier: &Notifier) -> String {
-    let mut progress = notifier.lock();
+    let mut progress = notifier.lock_progress();
     loop {
         let now = now_ms();
         let agenda = &progress.agenda;
         let uncleared = progress.state.uncleared_message_ids();
-        if !uncleared.is_empty() && agenda.unreported(now).all(|alert| alert.due_ms > now) {
+        if !uncleared.is_empty() && agenda.unreported_alerts(now).all(|alert| alert.due_ms > now) {
             let open: HashSet<&str> = agenda.alerts().iter().map(|alert| alert.message_id.as_str()).collect();
             if let Some(id) = uncleared.iter().rfind(|id| !open.contains(id.as_str())) {
                 return id.clone();

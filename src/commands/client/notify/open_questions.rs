@@ -6,16 +6,16 @@
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
-use super::alert::event_key;
+use super::alert::hash_event_source_and_id;
 use super::alert_tracker::{ALERT_BYTES_MAX, ALERTS_MAX};
-use super::presence::Presence;
-use crate::commands::client::attributes::EventAttributes;
-use crate::commands::client::attributes::PRESENCE;
+use super::presence_event::Presence;
 use crate::commands::client::error::LinkError;
+use crate::commands::client::event_attributes::EventAttributes;
+use crate::commands::client::event_attributes::PRESENCE;
 use crate::commands::client::print_notice;
 use crate::commands::client::question_pages::{NO_ROUTE, QuestionPage};
 use crate::commands::client::tail::subscription::TailSubscription;
-use crate::commands::http::percent_encode;
+use crate::commands::http_client::percent_encode;
 use crate::wire::json::{quoted, value_at};
 
 /// The shortest time between a failed request and the next one.
@@ -43,7 +43,7 @@ impl<'a> QuestionLister<'a> {
         Self { subscription, capture, failed_at: None }
     }
 
-    pub(super) fn list(&mut self) -> ListOutcome {
+    pub(super) fn list_open_questions(&mut self) -> ListOutcome {
         if self.failed_at.is_some_and(|time| time.elapsed() < RETRY_INTERVAL) {
             return ListOutcome::TryLater;
         }
@@ -54,7 +54,7 @@ impl<'a> QuestionLister<'a> {
                     print_notice("too many questions are open to list them all, so some may not be reported");
                 }
                 let mut presence = Vec::new();
-                if let Err(error) = self.read_details(&mut list, &mut presence) {
+                if let Err(error) = self.fetch_payloads_and_presence(&mut list, &mut presence) {
                     print_notice(&format!("cannot read the details of the listed questions: {error}"));
                 }
                 ListOutcome::Listed(list, presence)
@@ -91,7 +91,11 @@ impl<'a> QuestionLister<'a> {
     }
 
     /// Restores the payloads of truncated requests and reads the presence events, as far as the relay retains them.
-    fn read_details(&self, list: &mut QuestionPage, presence: &mut Vec<Presence>) -> Result<(), LinkError> {
+    fn fetch_payloads_and_presence(
+        &self,
+        list: &mut QuestionPage,
+        presence: &mut Vec<Presence>,
+    ) -> Result<(), LinkError> {
         let began = Instant::now();
         let mut sessions = HashSet::new();
         let mut restored_bytes = 0;
@@ -101,13 +105,13 @@ impl<'a> QuestionLister<'a> {
             }
             let attrs = EventAttributes::read(&question.request);
             if sessions.insert(attrs.session.to_string()) {
-                let events = self.read_events(&attrs.session, "type", PRESENCE)?;
-                presence.extend(events.iter().filter_map(|event| Presence::read(event)));
+                let events = self.fetch_matching_session_events(&attrs.session, "type", PRESENCE)?;
+                presence.extend(events.iter().filter_map(|event| Presence::parse_event(event)));
             }
             if question.is_truncated && restored_bytes < ALERT_BYTES_MAX {
-                let key = event_key(&question.request);
-                let events = self.read_events(&attrs.session, "id", &attrs.id)?;
-                if let Some(request) = events.into_iter().find(|event| event_key(event) == key) {
+                let key = hash_event_source_and_id(&question.request);
+                let events = self.fetch_matching_session_events(&attrs.session, "id", &attrs.id)?;
+                if let Some(request) = events.into_iter().find(|event| hash_event_source_and_id(event) == key) {
                     restored_bytes += request.len();
                     question.request = request;
                 }
@@ -117,7 +121,12 @@ impl<'a> QuestionLister<'a> {
     }
 
     /// Returns the latest page of a session's events whose `attribute` has this value.
-    fn read_events(&self, session: &str, attribute: &str, value: &str) -> Result<Vec<String>, LinkError> {
+    fn fetch_matching_session_events(
+        &self,
+        session: &str,
+        attribute: &str,
+        value: &str,
+    ) -> Result<Vec<String>, LinkError> {
         let filter = percent_encode(&format!(r#"{{"{attribute}":{}}}"#, String::from_utf8_lossy(&quoted(value))));
         let target = format!("/history?session={}&filter={filter}&capture={}", percent_encode(session), self.capture);
         let page = self.subscription.link.get_with_timeout(&target, HISTORY_TIME)?;

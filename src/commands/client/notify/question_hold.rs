@@ -9,9 +9,9 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::commands::client::attributes::EventAttributes;
 use crate::commands::client::error::{LinkError, RelayRejection};
-use crate::commands::client::link::RelayLink;
+use crate::commands::client::event_attributes::EventAttributes;
+use crate::commands::client::relay_link::RelayLink;
 use crate::commands::client::socket::RelaySocket;
 use crate::commands::client::{event_builder, print_notice};
 
@@ -26,21 +26,21 @@ pub(super) struct HoldRequest {
 }
 
 /// Starts the thread that sends holds.
-pub(super) fn start(link: Arc<RelayLink>) -> io::Result<Sender<HoldRequest>> {
+pub(super) fn start_hold_sender_thread(link: Arc<RelayLink>) -> io::Result<Sender<HoldRequest>> {
     let (sender, requests) = mpsc::channel();
-    let mut holder = QuestionHolder { link, socket: None, logged: String::new() };
+    let mut holder = QuestionHoldSender { link, socket: None, logged: String::new() };
     thread::Builder::new().name("holds".to_owned()).spawn(move || holder.run(&requests))?;
     Ok(sender)
 }
 
-struct QuestionHolder {
+struct QuestionHoldSender {
     link: Arc<RelayLink>,
     socket: Option<RelaySocket>,
     /// The last failure that was logged.
     logged: String,
 }
 
-impl QuestionHolder {
+impl QuestionHoldSender {
     fn run(&mut self, requests: &Receiver<HoldRequest>) {
         self.socket = self.link.open_websocket().ok();
         loop {
@@ -50,8 +50,8 @@ impl QuestionHolder {
             }
             match request {
                 Ok(request) => {
-                    if let Err(error) = self.send(&request) {
-                        self.log(error.to_string());
+                    if let Err(error) = self.send_hold_command(&request) {
+                        self.log_failure_if_new(error.to_string());
                         // The hooks behind the queued requests have stopped waiting by now.
                         requests.try_iter().for_each(drop);
                     }
@@ -62,7 +62,7 @@ impl QuestionHolder {
         }
     }
 
-    fn send(&mut self, request: &HoldRequest) -> Result<(), Box<dyn Error>> {
+    fn send_hold_command(&mut self, request: &HoldRequest) -> Result<(), Box<dyn Error>> {
         let (_, mut command) = event_builder::begin_event("control.attention.respond", "aep-relay-notify");
         command.string("session", &request.session);
         command.string("subject", &request.question);
@@ -81,14 +81,14 @@ impl QuestionHolder {
             let refusal = RelayRejection::parse(0, &frame);
             // `no-route` means that the hook has already ended.
             if EventAttributes::read(&frame).kind == "error" && refusal.code != "no-route" {
-                self.log(LinkError::Refused(refusal).to_string());
+                self.log_failure_if_new(LinkError::Refused(refusal).to_string());
             }
         }
         self.socket = Some(socket);
         Ok(())
     }
 
-    fn log(&mut self, why: String) {
+    fn log_failure_if_new(&mut self, why: String) {
         if why != self.logged {
             print_notice(&format!("cannot hold a question, so its agent may ask in the terminal instead: {why}"));
             self.logged = why;

@@ -8,14 +8,14 @@ use std::error::Error;
 use std::time::Duration;
 
 use super::alert::{Alert, session_name};
-use crate::commands::client::attributes::EventAttributes;
 use crate::commands::client::error::LinkError;
+use crate::commands::client::event_attributes::EventAttributes;
 use crate::commands::client::feed::Feed;
 use crate::commands::client::feed::message::ServerMessage;
-use crate::commands::client::link::{FEED_READ_TIMEOUT, RelayLink};
 use crate::commands::client::print_notice;
+use crate::commands::client::relay_link::{FEED_READ_TIMEOUT, RelayLink};
 use crate::commands::client::tail::positions::session_key;
-use crate::commands::http::percent_encode;
+use crate::commands::http_client::percent_encode;
 use crate::wire::json::value_at;
 
 /// The number of sessions whose names are read at the start.
@@ -48,7 +48,7 @@ pub(super) fn read_recent_session_starts(
                 link.open_stream(&format!("/stream?{}&live=0&from=all", session_started_query()), FEED_READ_TIMEOUT)?,
             );
             while feed.wait_for_input()? {
-                while let Some((_, parsed)) = feed.next() {
+                while let Some((_, parsed)) = feed.try_next_message() {
                     if let ServerMessage::Event(text) = parsed {
                         on_start(&text);
                     }
@@ -81,8 +81,8 @@ impl<'a> SessionNameCache<'a> {
     pub(super) fn fill_in_names(&mut self, alerts: &mut [Alert]) {
         let mut has_failed = false;
         for alert in alerts {
-            let Some(agent) = alert.agent_if_session_unnamed() else { continue };
-            if !has_failed && let Err(error) = self.load(&alert.session) {
+            let Some(agent) = alert.agent_name_if_session_unnamed() else { continue };
+            if !has_failed && let Err(error) = self.fetch_name_if_uncached(&alert.session) {
                 print_notice(&format!("cannot read the name of a session: {error}"));
                 has_failed = true;
             }
@@ -97,9 +97,9 @@ impl<'a> SessionNameCache<'a> {
         self.cache.iter().find(|(key, _)| *key == wanted).map(|(_, name)| name.as_str())
     }
 
-    fn load(&mut self, session: &str) -> Result<(), LinkError> {
+    fn fetch_name_if_uncached(&mut self, session: &str) -> Result<(), LinkError> {
         if self.cached_name(session).is_none()
-            && let Some(name) = read_name(self.link, session)?
+            && let Some(name) = fetch_session_name(self.link, session)?
         {
             if self.cache.len() == CACHED_NAMES_MAX {
                 self.cache.pop_front();
@@ -110,7 +110,7 @@ impl<'a> SessionNameCache<'a> {
     }
 }
 
-fn read_name(link: &RelayLink, session: &str) -> Result<Option<String>, LinkError> {
+fn fetch_session_name(link: &RelayLink, session: &str) -> Result<Option<String>, LinkError> {
     let page = link.get_with_timeout(
         &format!("/history?{}&session={}", session_started_query(), percent_encode(session)),
         NAME_TIMEOUT,

@@ -6,7 +6,7 @@
 use std::io::{self, Cursor, ErrorKind, Read};
 use std::mem;
 
-use crate::base::text::{self, Encoding, UTF8_BOM};
+use crate::base::text_encoding::{self, Encoding, UTF8_BOM};
 use crate::commands::client::sse_reader::MESSAGE_BYTES_MAX;
 use crate::wire::json::{compact, has_line_break, scan};
 
@@ -36,7 +36,7 @@ pub(super) fn read_events(
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,
             read => read.map_err(unreadable)?,
         };
-        let split = buffer[..count].iter().try_for_each(|byte| splitter.push(*byte));
+        let split = buffer[..count].iter().try_for_each(|byte| splitter.push_byte(*byte));
         publish(&mem::take(&mut splitter.complete))?;
         split?;
     }
@@ -48,13 +48,13 @@ fn as_utf8<'a>(mut source: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     source.by_ref().take(4).read_to_end(&mut start)?;
     if start.len() < 4 {
         // The input has ended. Another read of a terminal would wait for a second Ctrl-D.
-        return Ok(Box::new(Cursor::new(text::decode(&start)?)));
+        return Ok(Box::new(Cursor::new(text_encoding::decode(&start)?)));
     }
     let encoding = Encoding::detect(&start);
     let whole = Cursor::new(start).chain(source);
     Ok(match encoding {
         Encoding::Utf8 => Box::new(whole),
-        _ => Box::new(Cursor::new(text::read(whole, MESSAGE_BYTES_MAX as u64)?)),
+        _ => Box::new(Cursor::new(text_encoding::read_and_decode(whole, MESSAGE_BYTES_MAX as u64)?)),
     })
 }
 
@@ -75,12 +75,12 @@ struct EventSplitter {
 }
 
 impl EventSplitter {
-    fn push(&mut self, byte: u8) -> Result<(), String> {
+    fn push_byte(&mut self, byte: u8) -> Result<(), String> {
         self.line_breaks += usize::from(byte == b'\n');
-        if self.depth == 0 { self.push_between_events(byte) } else { self.push_inside_event(byte) }
+        if self.depth == 0 { self.push_byte_between_events(byte) } else { self.push_byte_inside_event(byte) }
     }
 
-    fn push_between_events(&mut self, byte: u8) -> Result<(), String> {
+    fn push_byte_between_events(&mut self, byte: u8) -> Result<(), String> {
         let line = self.line_breaks + 1;
         match (byte, self.array_line) {
             (b'{', _) => (self.event, self.event_line, self.depth) = (vec![byte], line, 1),
@@ -99,7 +99,7 @@ impl EventSplitter {
         Ok(())
     }
 
-    fn push_inside_event(&mut self, byte: u8) -> Result<(), String> {
+    fn push_byte_inside_event(&mut self, byte: u8) -> Result<(), String> {
         match (self.in_string, byte) {
             (true, b'\n') => {
                 return Err(invalid_line_error(self.line_breaks, "a JSON string in the input has no closing quote"));

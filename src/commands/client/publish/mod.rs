@@ -4,8 +4,8 @@
 //! after every event before it has been published.
 
 mod input;
+mod next_seq;
 mod sensitivity;
-mod sequence;
 
 use std::error::Error;
 use std::fs::File;
@@ -13,13 +13,13 @@ use std::io::{self, Read, Write};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::attributes::EventAttributes;
 use super::backoff::Backoff;
 use super::error::LinkError;
+use super::event_attributes::EventAttributes;
 use super::event_builder;
-use super::link::RelayLink;
-use super::output::OutputFormat;
+use super::event_output::OutputFormat;
 use super::print_notice;
+use super::relay_link::RelayLink;
 use crate::ops::config::PublishArgs;
 use input::InputEvent;
 
@@ -48,8 +48,8 @@ pub(super) fn run(
             event.optional("capture", capture.or_else(|| sensitivity::is_sensitive(kind, payload).then_some("full")));
             let session = attributes.iter().find(|(name, _)| *name == "session");
             let session = session.filter(|_| kind != "attention.routed");
-            let lock = session.map(|(_, session)| sequence::lock_session(session)).transpose()?;
-            let position = session.map(|(_, session)| sequence::next_position(link, session)).transpose()?;
+            let lock = session.map(|(_, session)| next_seq::lock_session(session)).transpose()?;
+            let position = session.map(|(_, session)| next_seq::next_position(link, session)).transpose()?;
             let event = event_builder::finish_event(event, attributes, position, data.as_deref())?;
             publish_with_retries(link, event.as_bytes(), "application/json")?;
             drop(lock);
@@ -100,11 +100,14 @@ fn publish_batch(link: &RelayLink, batch: &[InputEvent], published: &mut usize) 
 
 /// Publishes `events`, retrying connection failures and temporary refusals.
 fn publish_with_retries(link: &RelayLink, events: &[u8], kind: &str) -> Result<(), LinkError> {
-    retry(RETRY_TIME, || link.publish(events, kind))
+    retry_request(RETRY_TIME, || link.publish(events, kind))
 }
 
 /// Repeats `request` until it succeeds, is refused for good, or fails more than `retry_time` after its first failure.
-fn retry(retry_time: Duration, mut request: impl FnMut() -> Result<String, LinkError>) -> Result<(), LinkError> {
+fn retry_request(
+    retry_time: Duration,
+    mut request: impl FnMut() -> Result<String, LinkError>,
+) -> Result<(), LinkError> {
     let mut first_failure = None;
     let mut backoff = Backoff::default();
     loop {
@@ -132,7 +135,7 @@ mod tests {
     fn a_timeout_that_exceeds_the_retry_time_is_retried_once() {
         let retry_time = Duration::from_millis(500);
         let mut requests = 0;
-        let result = retry(retry_time, || {
+        let result = retry_request(retry_time, || {
             requests += 1;
             thread::sleep(retry_time + Duration::from_millis(1));
             Err(LinkError::Failed("timeout".to_owned()))

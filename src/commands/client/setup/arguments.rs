@@ -1,7 +1,7 @@
 //! Parses the command lines that `setup` installs, as their commands will, but without the environment's settings.
 
 use crate::ops::config::{CommandLine, Config, Subcommand};
-use crate::ops::machine::Machine;
+use crate::ops::machine_resources::Machine;
 
 /// The flags that name a relay, a destination or a secret. `setup` sets them itself.
 const OWN_FLAGS: [&str; 11] =
@@ -18,7 +18,7 @@ pub(super) fn parse_command(arguments: &[String]) -> Result<Subcommand, String> 
 }
 
 /// Refuses the user's `flags` in `option` if they include one of [`OWN_FLAGS`].
-pub(super) fn check_user_flags(option: &str, flags: Option<&[String]>) -> Result<(), String> {
+pub(super) fn reject_flags_reserved_for_setup(option: &str, flags: Option<&[String]>) -> Result<(), String> {
     let mut names = flags.into_iter().flatten().filter_map(|word| word.strip_prefix("--")?.split('=').next());
     match names.find(|name| OWN_FLAGS.contains(name)) {
         Some(name) => Err(format!("{option} must not have --{name}, because setup decides that")),

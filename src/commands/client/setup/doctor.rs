@@ -13,10 +13,10 @@ use serde::Serialize;
 use super::hooks::{self, InstalledHook};
 use super::service_manager::{UserServiceManager, run_for_output};
 use super::services::UserService;
-use super::{SetupResult, codex, delivery, launcher, notifier, print_lines, reachability};
-use crate::commands::client::hook::agents::program_name;
-use crate::commands::client::hook::settings_file::{HookSettingsFile, has_guard};
-use crate::commands::client::installation::{Installation, SetupChoices, find_programs, read_token};
+use super::{SetupResult, codex_hook_trust, launcher, notification_check, notifier, print_lines, reachability};
+use crate::commands::client::hook::agent_differences::program_name;
+use crate::commands::client::hook::settings_file::{HookSettingsFile, has_exit_status_guard};
+use crate::commands::client::installation::{Installation, SetupChoices, find_programs_in_path, read_token};
 use crate::commands::client::user_files::absolute_path_string;
 use crate::ops::auth::Token;
 use crate::ops::config::{CodingAgent, NotifyCommand, VERSION};
@@ -52,7 +52,7 @@ fn check_everything() -> SetupResult<&'static str> {
         installation,
         choices,
         token,
-        manager: UserServiceManager::find()?,
+        manager: UserServiceManager::detect()?,
         has_warned: Cell::new(false),
     };
     checks.check_launcher()?;
@@ -101,7 +101,8 @@ impl SetupChecks {
                 Err(format!("the service {name} does not start at login. {RUN_SETUP}").into())
             }
             Some(manager) if !manager.is_running(name) => {
-                Err(format!("the service {name} is not running. {RUN_SETUP}. {}", manager.log_advice(name)).into())
+                Err(format!("the service {name} is not running. {RUN_SETUP}. {}", manager.where_to_find_logs(name))
+                    .into())
             }
             Some(_) => print_passed(&format!("the service {name} is running, and starts at each login")),
         }
@@ -110,8 +111,8 @@ impl SetupChecks {
     /// Returns advice for a service that does not work.
     fn restart_advice(&self, service: &UserService) -> String {
         match &self.manager {
-            Some(manager) => format!("{RUN_SETUP} to restart it. {}", manager.log_advice(service.name)),
-            None => format!("Start it with `{}`", service.shell_line()),
+            Some(manager) => format!("{RUN_SETUP} to restart it. {}", manager.where_to_find_logs(service.name)),
+            None => format!("Start it with `{}`", service.shell_start_command()),
         }
     }
 
@@ -145,26 +146,27 @@ impl SetupChecks {
         let file = HookSettingsFile::read(agent, Some(path))?;
         let name = agent.name();
         let path = file.path.display();
-        if let Some(note) = file.wrapper_note()? {
+        if let Some(note) = file.note_on_user_wrapped_hooks()? {
             print_lines(&format!("note     {note}"))?;
         }
         if file.installed_commands()?.is_empty() {
             return print_skipped(&format!("{name} runs aep-relay only through your own commands"));
         }
         let hook = InstalledHook::find(&file)?.ok_or_else(|| format!("{name} has no hooks in {path}. {RUN_SETUP}"))?;
-        if !hook.belongs_to(&self.installation, Some(&self.choices)) {
+        if !hook.belongs_to_installation(&self.installation, Some(&self.choices)) {
             return print_skipped(&format!("{name} publishes to another relay, {}", hook.url));
         }
         if let Some((missing, _)) = file.installed_commands()?.into_iter().find(|(_, command)| command.is_none()) {
             return Err(format!("{name} lacks the hook {missing} in {path}. {RUN_SETUP}").into());
         }
-        if let Some(setting) = file.disabling_setting()? {
+        if let Some(setting) = file.setting_that_disables_hooks()? {
             return Err(format!("{name} runs no hooks. Remove the setting {setting} from {path}").into());
         }
-        self.warn_of_unguarded_hooks(&file)?;
+        self.warn_of_hooks_without_exit_guard(&file)?;
         if agent == CodingAgent::Codex {
-            let program = find_programs(program_name(agent)).into_iter().next();
-            match program.and_then(|program| codex::runs_hooks(&program, file.path.parent()?)) {
+            let program = find_programs_in_path(program_name(agent)).into_iter().next();
+            match program.and_then(|program| codex_hook_trust::codex_runs_all_our_hooks(&program, file.path.parent()?))
+            {
                 Some(true) => print_passed("codex trusts the hooks")?,
                 Some(false) => {
                     let advice =
@@ -175,17 +177,23 @@ impl SetupChecks {
             }
         }
         for event in ["SessionStart", "SessionEnd"] {
-            run_hook(&hook.line, agent, event).map_err(|why| format!("a hook of {name} fails: {why}. {RUN_SETUP}"))?;
+            run_installed_hook_command(&hook.line, agent, event)
+                .map_err(|why| format!("a hook of {name} fails: {why}. {RUN_SETUP}"))?;
         }
         print_passed(&format!("the hooks of {name} publish to the relay"))
     }
 
     /// Warns of commands that work now, but could block their agent once the program is gone.
-    fn warn_of_unguarded_hooks(&self, file: &HookSettingsFile) -> SetupResult<()> {
+    fn warn_of_hooks_without_exit_guard(&self, file: &HookSettingsFile) -> SetupResult<()> {
         // `setup` leaves the commands that Codex trusts unguarded, and relies on the launcher instead.
-        let relies_on_launcher = file.agent == CodingAgent::Codex && launcher::is_current(&self.installation)?;
+        let relies_on_launcher =
+            file.agent == CodingAgent::Codex && launcher::is_launcher_script_current(&self.installation)?;
         if relies_on_launcher
-            || file.installed_commands()?.into_iter().filter_map(|(_, line)| line).all(|line| has_guard(&line))
+            || file
+                .installed_commands()?
+                .into_iter()
+                .filter_map(|(_, line)| line)
+                .all(|line| has_exit_status_guard(&line))
         {
             return Ok(());
         }
@@ -196,7 +204,7 @@ impl SetupChecks {
     fn check_notifier(&self, service: &UserService) -> SetupResult<()> {
         self.check_service(service)?;
         let command = notifier::parse_notify_command(&service.command)?;
-        delivery::test_delivery(&command, &self.token, &self.restart_advice(service))?;
+        notification_check::check_notification_delivery(&command, &self.token, &self.restart_advice(service))?;
         print_passed(
             "notify has received an event and delivered a test notification, which your phone should show now",
         )?;
@@ -206,12 +214,12 @@ impl SetupChecks {
     /// Describes the user's flags that keep a real question from being reported as the test was.
     fn describe_notifier_limits(&self, command: &NotifyCommand) -> Vec<String> {
         let mut limits = Vec::new();
-        if let Some(agents) = delivery::filter_values(command, "agent") {
+        if let Some(agents) = notification_check::notifier_filter_values(command, "agent") {
             let connected = self.choices.settings_files.iter().map(|(name, _)| name);
             let omitted = connected.filter(|name| !agents.contains(name));
             limits.extend(omitted.map(|name| format!("--agent leaves out {name}")));
         }
-        if delivery::filter_values(command, "session").is_some() {
+        if notification_check::notifier_filter_values(command, "session").is_some() {
             limits.push("--session leaves out every other session, and each start of an agent is a new one".to_owned());
         }
         if command.after > LONG_DELAY {
@@ -225,7 +233,7 @@ impl SetupChecks {
 }
 
 /// Runs an installed hook command as its agent would. A hook reports a failure only on standard error.
-fn run_hook(line: &str, agent: CodingAgent, hook_event_name: &str) -> SetupResult<()> {
+fn run_installed_hook_command(line: &str, agent: CodingAgent, hook_event_name: &str) -> SetupResult<()> {
     #[derive(Serialize)]
     struct TestHookInput<'a> {
         hook_event_name: &'a str,

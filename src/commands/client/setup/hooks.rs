@@ -5,9 +5,9 @@ use std::path::{self, Path, PathBuf};
 use super::SetupResult;
 use super::arguments::parse_command;
 use super::plan::SetupPlan;
-use crate::commands::client::hook::agents::{program_name, settings_path, start_advice};
+use crate::commands::client::hook::agent_differences::{post_install_advice, program_name, settings_path};
 use crate::commands::client::hook::settings_file::{HookSettingsFile, command_words};
-use crate::commands::client::installation::{Installation, SetupChoices, find_programs};
+use crate::commands::client::installation::{Installation, SetupChoices, find_programs_in_path};
 use crate::commands::client::user_files::shell_join;
 use crate::ops::config::{CodingAgent, HookCommand, SetupCommand, Subcommand};
 use crate::ops::relay_url::RelayUrl;
@@ -51,7 +51,7 @@ impl InstalledHook {
     }
 
     /// Returns whether the hooks depend on what `setup` installs, or publish to its relay.
-    pub(super) fn belongs_to(&self, installation: &Installation, choices: Option<&SetupChoices>) -> bool {
+    pub(super) fn belongs_to_installation(&self, installation: &Installation, choices: Option<&SetupChoices>) -> bool {
         Path::new(&self.program) == installation.launcher
             || choices.is_some_and(|choices| choices.is_relay_url(&self.url))
     }
@@ -76,14 +76,14 @@ fn known_settings_files(choices: Option<&SetupChoices>) -> Vec<(CodingAgent, Pat
 /// settings directory.
 pub(super) fn chosen_settings_files(choices: &SetupChoices) -> Vec<(CodingAgent, PathBuf)> {
     let is_chosen = |(agent, path): &(CodingAgent, PathBuf)| match choices.agents.as_slice() {
-        [] => path.parent().is_some_and(Path::is_dir) || !find_programs(program_name(*agent)).is_empty(),
+        [] => path.parent().is_some_and(Path::is_dir) || !find_programs_in_path(program_name(*agent)).is_empty(),
         names => names.iter().any(|name| name == agent.name()),
     };
     known_settings_files(Some(choices)).into_iter().filter(is_chosen).collect()
 }
 
 /// Plans the hooks of the chosen agents, and removes those of the others. Returns advice for the user.
-pub(super) fn plan(
+pub(super) fn plan_hook_changes(
     command: &SetupCommand,
     installation: &Installation,
     choices: &SetupChoices,
@@ -105,10 +105,12 @@ pub(super) fn plan(
         let advise = |error| format!("{error}. Correct that{alternative}");
         let is_local =
             |url: &str| choices.is_relay_url(url) || earlier.is_some_and(|earlier| earlier.is_relay_url(url));
-        check_has_one_relay(&file, is_local).map_err(advise)?;
+        check_hooks_use_same_relay(&file, is_local).map_err(advise)?;
         // Without the earlier choices, any port on loopback may have been this relay's.
         let may_be_earlier = |hook: &InstalledHook| {
-            earlier.is_none() && hook.belongs_to(installation, None) && hook.url.starts_with("http://127.0.0.1:")
+            earlier.is_none()
+                && hook.belongs_to_installation(installation, None)
+                && hook.url.starts_with("http://127.0.0.1:")
         };
         let flags = match InstalledHook::find(&file).map_err(advise)? {
             Some(hook) if !is_local(&hook.url) && !may_be_earlier(&hook) => {
@@ -123,20 +125,20 @@ pub(super) fn plan(
             let own = if flags.is_empty() { "none".to_owned() } else { shell_join(&flags) };
             advice.push(format!("{name} keeps its hooks' flags ({own}). {replace}"));
         }
-        advice.extend(file.wrapper_note()?);
+        advice.extend(file.note_on_user_wrapped_hooks()?);
         // The user may have edited single hooks.
         let installed = if command.hook_flags.is_none() { file.installed_commands()? } else { Vec::new() };
         let command_of = |hook: &str| {
             let line = installed.iter().find(|(name, _)| *name == hook).and_then(|(_, line)| line.clone());
-            install_command(
+            build_hook_install_command(
                 agent,
                 &line.map_or_else(|| flags.clone(), |line| InstalledHook::parse(line).flags),
                 choices,
             )
         };
         if let Some(text) = file.text_with_hooks(&installation.launcher, &installation.token, command_of)? {
-            plan.edit(&file.path, file.text.clone(), text, &format!("hooks for {name}")).map_err(advise)?;
-            advice.push(start_advice(agent).to_owned());
+            plan.plan_file_edit(&file.path, file.text.clone(), text, &format!("hooks for {name}")).map_err(advise)?;
+            advice.push(post_install_advice(agent).to_owned());
         }
     }
     Ok(advice)
@@ -148,7 +150,7 @@ fn may_have_hooks(file: &HookSettingsFile) -> bool {
 }
 
 /// Fails if only some of an agent's hooks publish to another relay. Moving all or none of them would lose that choice.
-fn check_has_one_relay(file: &HookSettingsFile, is_local: impl Fn(&str) -> bool) -> SetupResult<()> {
+fn check_hooks_use_same_relay(file: &HookSettingsFile, is_local: impl Fn(&str) -> bool) -> SetupResult<()> {
     let lines = file.installed_commands()?.into_iter().filter_map(|(_, line)| line);
     let urls: Vec<String> = lines.map(|line| InstalledHook::parse(line).url).collect();
     match urls.iter().find(|url| !is_local(url)).filter(|_| urls.iter().any(|url| is_local(url))) {
@@ -158,7 +160,11 @@ fn check_has_one_relay(file: &HookSettingsFile, is_local: impl Fn(&str) -> bool)
 }
 
 /// Returns the `hook install` command for this relay with `flags`.
-fn install_command(agent: CodingAgent, flags: &[String], choices: &SetupChoices) -> SetupResult<HookCommand> {
+fn build_hook_install_command(
+    agent: CodingAgent,
+    flags: &[String],
+    choices: &SetupChoices,
+) -> SetupResult<HookCommand> {
     let name = agent.name();
     let url = choices.url().to_string();
     let words = [&["aep-relay", "hook", "install", name, "--url", &url].map(str::to_owned), flags].concat();
@@ -189,7 +195,7 @@ fn plan_agent_removal(
 ) -> SetupResult<()> {
     // A damaged file of an agent that was never connected must stop nothing.
     let Some(file) = HookSettingsFile::read(agent, Some(path)).ok().filter(may_have_hooks) else { return Ok(()) };
-    let is_ours = InstalledHook::find(&file)?.is_some_and(|hook| hook.belongs_to(installation, choices));
+    let is_ours = InstalledHook::find(&file)?.is_some_and(|hook| hook.belongs_to_installation(installation, choices));
     let Some(text) = file.text_without_hooks()?.filter(|_| is_ours) else { return Ok(()) };
-    plan.edit(&file.path, file.text.clone(), text, &format!("remove the hooks for {}", agent.name()))
+    plan.plan_file_edit(&file.path, file.text.clone(), text, &format!("remove the hooks for {}", agent.name()))
 }

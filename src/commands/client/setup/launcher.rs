@@ -51,16 +51,21 @@ fn launcher_script(link: &Path) -> SetupResult<String> {
 }
 
 /// Returns whether the installed script is the one that this release writes.
-pub(super) fn is_current(installation: &Installation) -> SetupResult<bool> {
+pub(super) fn is_launcher_script_current(installation: &Installation) -> SetupResult<bool> {
     let script = launcher_script(&installation.program_link)?;
     Ok(fs::read_to_string(&installation.launcher).is_ok_and(|installed| installed == script))
 }
 
 pub(super) fn plan_removal(installation: &Installation, plan: &mut SetupPlan) -> Result<(), String> {
     if installation.launcher.exists() {
-        plan.write_with_mode(&installation.launcher, RETIRED_SCRIPT, 0o700, "do nothing for agents that still run")?;
+        plan.plan_file_write_with_mode(
+            &installation.launcher,
+            RETIRED_SCRIPT,
+            0o700,
+            "do nothing for agents that still run",
+        )?;
     }
-    plan.delete(&installation.program_link, "the launcher's link");
+    plan.plan_file_deletion(&installation.program_link, "the launcher's link");
     Ok(())
 }
 
@@ -75,16 +80,16 @@ impl<'a> ProgramLauncher<'a> {
         Ok(Self { script: &installation.launcher, link: &installation.program_link, program: stable_program_path()? })
     }
 
-    fn is_linked(&self) -> bool {
+    fn symlink_points_to_program(&self) -> bool {
         fs::read_link(self.link).is_ok_and(|target| target == self.program)
     }
 
-    pub(super) fn plan(&self, plan: &mut SetupPlan) -> SetupResult<()> {
-        if !self.is_linked() {
+    pub(super) fn plan_symlink_and_script(&self, plan: &mut SetupPlan) -> SetupResult<()> {
+        if !self.symlink_points_to_program() {
             plan.add_description(format!("link {} to {}", self.link.display(), self.program.display()));
         }
         let script = launcher_script(self.link)?;
-        Ok(plan.write_with_mode(self.script, &script, 0o700, "a launcher that outlasts upgrades")?)
+        Ok(plan.plan_file_write_with_mode(self.script, &script, 0o700, "a launcher that outlasts upgrades")?)
     }
 
     /// Points the link to this program. Hooks may be running, so the link is replaced atomically.

@@ -3,17 +3,17 @@
 //! The command merges its flags into the saved choices, computes every file that follows from them (`plan.rs`), lists
 //! the differences and applies them. `hooks.rs` handles the agents' settings, `services.rs` and `service_manager.rs` the
 //! services, and `launcher.rs` the script that both run. `doctor.rs` checks the result, with the tests in `reachability.rs`
-//! and `delivery.rs`.
+//! and `notification_check.rs`.
 //!
 //! Invariants: nothing changes before the whole plan is known to be valid. The token is printed only to a terminal, and
 //! no service file or hook command contains it or the destination's URL.
 
 mod arguments;
-mod codex;
-mod delivery;
+mod codex_hook_trust;
 pub(in crate::commands) mod doctor;
 mod hooks;
 mod launcher;
+mod notification_check;
 mod notifier;
 mod plan;
 mod reachability;
@@ -26,9 +26,9 @@ use std::error::Error;
 use std::io::{self, IsTerminal, Write};
 
 use super::installation::{Installation, SetupChoices, new_token, read_token};
-use super::notify::delivery_test::send_test;
+use super::notify::delivery_test::send_test_message;
 use super::user_files::create_directory;
-use crate::commands::terminal::escape_unprintable;
+use crate::commands::terminal_escaping::escape_unprintable;
 use crate::ops::auth::Token;
 use crate::ops::config::{Config, PORT_DEFAULT, SetupCommand, Source};
 use launcher::ProgramLauncher;
@@ -41,7 +41,7 @@ type SetupResult<T> = Result<T, Box<dyn Error>>;
 pub(in crate::commands) fn run(command: &SetupCommand, config: &Config) -> SetupResult<u8> {
     let installation = Installation::locate()?;
     let earlier = installation.read_choices();
-    let manager = UserServiceManager::find()?;
+    let manager = UserServiceManager::detect()?;
     if command.removes {
         // Damaged choices must not prevent a removal.
         if let Err(error) = &earlier {
@@ -49,24 +49,24 @@ pub(in crate::commands) fn run(command: &SetupCommand, config: &Config) -> Setup
                 "Warning: {error}.\nHooks are therefore removed only from the agents' usual directories."
             ))?;
         }
-        remove(command, &installation, earlier.ok().flatten().as_ref(), manager.as_ref())?;
+        remove_installation(command, &installation, earlier.ok().flatten().as_ref(), manager.as_ref())?;
         return Ok(0);
     }
     let earlier = earlier?;
-    let choices = merge_choices(command, config, &installation, earlier.as_ref())?;
+    let choices = merge_flags_with_earlier_choices(command, config, &installation, earlier.as_ref())?;
     SetupRun { command, installation, earlier, choices, manager }.install()?;
     Ok(0)
 }
 
 /// Applies the command's flags to the earlier choices.
-fn merge_choices(
+fn merge_flags_with_earlier_choices(
     command: &SetupCommand,
     config: &Config,
     installation: &Installation,
     earlier: Option<&SetupChoices>,
 ) -> SetupResult<SetupChoices> {
-    arguments::check_user_flags("--hook-flags", command.hook_flags.as_deref())?;
-    arguments::check_user_flags("--notify-flags", command.notify_flags.as_deref())?;
+    arguments::reject_flags_reserved_for_setup("--hook-flags", command.hook_flags.as_deref())?;
+    arguments::reject_flags_reserved_for_setup("--notify-flags", command.notify_flags.as_deref())?;
     let mut choices = earlier.cloned().unwrap_or_else(|| SetupChoices::new(PORT_DEFAULT));
     // `AEP_PORT` may be meant for another relay, and must not move this one.
     if config.settings().iter().any(|setting| setting.name == "port" && setting.source == Source::Flag) {
@@ -88,7 +88,8 @@ fn merge_choices(
     choices.notify_flags = notifies.then(|| command.notify_flags.clone().or(choices.notify_flags).unwrap_or_default());
     // A destination that is named again starts with this shell's CAs alone.
     let earlier_environment = if command.notify.is_some() { &[][..] } else { &choices.notify_environment };
-    choices.notify_environment = if notifies { notifier::environment(earlier_environment)? } else { Vec::new() };
+    choices.notify_environment =
+        if notifies { notifier::notifier_environment(earlier_environment)? } else { Vec::new() };
     Ok(choices)
 }
 
@@ -105,37 +106,37 @@ impl SetupRun<'_> {
         let Self { command, installation, choices, manager, .. } = self;
         let mut plan = SetupPlan::default();
         let launcher = ProgramLauncher::new(installation)?;
-        launcher.plan(&mut plan)?;
-        plan.create(&installation.token, &format!("{}\n", new_token()), "the relay's token")?;
-        plan.create(&installation.relay_config, relay_config::INITIAL_TEXT, "the relay's settings")?;
-        plan.write(&installation.choices, &(simd_json::to_string(choices)? + "\n"), "your choices")?;
-        let destination = notifier::plan(command, installation, choices, &mut plan)?;
+        launcher.plan_symlink_and_script(&mut plan)?;
+        plan.plan_file_if_missing(&installation.token, &format!("{}\n", new_token()), "the relay's token")?;
+        plan.plan_file_if_missing(&installation.relay_config, relay_config::INITIAL_TEXT, "the relay's settings")?;
+        plan.plan_private_file_write(&installation.choices, &(simd_json::to_string(choices)? + "\n"), "your choices")?;
+        let destination = notifier::plan_notifier_files(command, installation, choices, &mut plan)?;
         let services = UserService::from_choices(installation, choices, destination.as_deref())?;
-        let advice = hooks::plan(command, installation, choices, self.earlier.as_ref(), &mut plan)?;
+        let advice = hooks::plan_hook_changes(command, installation, choices, self.earlier.as_ref(), &mut plan)?;
         if let Some(manager) = manager {
-            manager.plan(&services, &mut plan)?;
+            manager.plan_service_changes(&services, &mut plan)?;
         }
-        self.check_port()?;
-        if !confirm(command, &plan)? {
+        self.check_no_other_program_has_port()?;
+        if !confirm_plan_with_user(command, &plan)? {
             return Ok(());
         }
 
         launcher.update_symlink()?;
         installation.notify_state.parent().map_or(Ok(()), create_directory)?;
         if let Some(manager) = manager {
-            manager.stop_others(&services)?;
+            manager.stop_unlisted_services(&services)?;
         }
         plan.apply()?;
         let token = read_token(&installation.token).ok_or_else(|| reachability::invalid_token_message(installation))?;
         if let Some(manager) = manager {
-            manager.restart(&services)?;
-            let advise = |why| format!("{why}. {}", manager.log_advice(services::RELAY));
+            manager.reload_and_restart_services(&services)?;
+            let advise = |why| format!("{why}. {}", manager.where_to_find_logs(services::RELAY));
             reachability::wait_for_relay(choices, &token).map_err(advise)?;
         } else {
             print_lines(
                 "\nThere is no systemd or launchd for your user. Start the following now and after each reboot:\n",
             )?;
-            services.iter().try_for_each(|service| print_lines(&format!("  {}", service.shell_line())))?;
+            services.iter().try_for_each(|service| print_lines(&format!("  {}", service.shell_start_command())))?;
             if reachability::check_relay(&choices.url(), &token).is_err() {
                 print_lines("\nThen run `aep-relay setup` again, to sign in.")?;
                 return advice.iter().try_for_each(|line| print_lines(line));
@@ -146,7 +147,7 @@ impl SetupRun<'_> {
         advice.iter().try_for_each(|line| print_lines(line))?;
         let phone = choices.link.as_deref().map_or(Ok(()), |link| sign_in::show_phone_qr_code(link, choices, &token));
         if let Some(service) = services.get(1).filter(|_| command.link.is_some() || command.notify.is_some()) {
-            self.test_notifier(service, &token)?;
+            self.send_test_notification(service, &token)?;
             print_lines("Sent a test notification.")?;
         }
         phone?;
@@ -154,16 +155,20 @@ impl SetupRun<'_> {
     }
 
     /// Sends a test notification: through the service if it has been started, or else from this process.
-    fn test_notifier(&self, service: &UserService, token: &Token) -> SetupResult<()> {
+    fn send_test_notification(&self, service: &UserService, token: &Token) -> SetupResult<()> {
         let command = notifier::parse_notify_command(&service.command)?;
         match &self.manager {
-            Some(manager) => delivery::test_delivery(&command, token, &manager.log_advice(service.name)),
-            None => Ok(send_test(&command).map_err(|why| delivery::not_delivered_message(&why))?),
+            Some(manager) => notification_check::check_notification_delivery(
+                &command,
+                token,
+                &manager.where_to_find_logs(service.name),
+            ),
+            None => Ok(send_test_message(&command).map_err(|why| notification_check::not_delivered_message(&why))?),
         }
     }
 
     /// Fails if another program has the port, which the hooks would then send their token and events to.
-    fn check_port(&self) -> SetupResult<()> {
+    fn check_no_other_program_has_port(&self) -> SetupResult<()> {
         let url = self.choices.url();
         let token = read_token(&self.installation.token);
         let is_ours = || match &self.manager {
@@ -181,7 +186,7 @@ impl SetupRun<'_> {
     }
 }
 
-fn remove(
+fn remove_installation(
     command: &SetupCommand,
     installation: &Installation,
     earlier: Option<&SetupChoices>,
@@ -189,21 +194,21 @@ fn remove(
 ) -> SetupResult<()> {
     let mut plan = SetupPlan::default();
     hooks::plan_removal(installation, earlier, &mut plan)?;
-    manager.map_or(Ok(()), |manager| manager.plan(&[], &mut plan))?;
+    manager.map_or(Ok(()), |manager| manager.plan_service_changes(&[], &mut plan))?;
     notifier::plan_removal(installation, &mut plan);
     launcher::plan_removal(installation, &mut plan)?;
-    plan.delete(&installation.choices, "your choices");
-    if plan.lines().is_empty() {
+    plan.plan_file_deletion(&installation.choices, "your choices");
+    if plan.description_lines().is_empty() {
         return print_lines("There is nothing to remove.");
     }
-    if !confirm(command, &plan)? {
+    if !confirm_plan_with_user(command, &plan)? {
         return Ok(());
     }
-    manager.map_or(Ok(()), |manager| manager.stop_others(&[]))?;
+    manager.map_or(Ok(()), |manager| manager.stop_unlisted_services(&[]))?;
     plan.apply()?;
     manager.map_or_else(
         || print_lines("\nStop the relay and `notify` if they are running."),
-        |manager| manager.restart(&[]),
+        |manager| manager.reload_and_restart_services(&[]),
     )?;
     print_lines("\nThe token, the relay's settings, the history and the idle launcher stay until you delete them:")?;
     let kept = [&installation.token, &installation.relay_config, &installation.data, &installation.launcher];
@@ -211,13 +216,13 @@ fn remove(
 }
 
 /// Lists the changes, and returns whether to make them. Asks first if the input is a terminal.
-fn confirm(command: &SetupCommand, plan: &SetupPlan) -> SetupResult<bool> {
-    if plan.lines().is_empty() {
+fn confirm_plan_with_user(command: &SetupCommand, plan: &SetupPlan) -> SetupResult<bool> {
+    if plan.description_lines().is_empty() {
         print_lines("The files are up to date.")?;
         return Ok(!command.is_dry_run);
     }
     print_lines(if command.is_dry_run { "setup would:" } else { "setup will:" })?;
-    plan.lines().iter().try_for_each(|line| print_lines(&format!("  {line}")))?;
+    plan.description_lines().iter().try_for_each(|line| print_lines(&format!("  {line}")))?;
     if command.is_dry_run || command.skips_question || !io::stdin().is_terminal() {
         return Ok(!command.is_dry_run);
     }

@@ -4,7 +4,7 @@ use std::{env, io};
 
 use super::arguments::parse_command;
 use super::plan::SetupPlan;
-use super::{SetupResult, delivery};
+use super::{SetupResult, notification_check};
 use crate::commands::client::installation::{Installation, SetupChoices};
 use crate::commands::client::notify;
 use crate::commands::client::user_files::absolute_path_string;
@@ -14,7 +14,7 @@ use crate::ops::config::{NotifyCommand, SecretSource, SetupCommand, Subcommand};
 const CA_VARIABLES: [&str; 2] = ["SSL_CERT_FILE", "SSL_CERT_DIR"];
 
 /// Returns the notifier's variables: those of this shell, or else the `earlier` ones whose paths still exist.
-pub(super) fn environment(earlier: &[(String, String)]) -> io::Result<Vec<(String, String)>> {
+pub(super) fn notifier_environment(earlier: &[(String, String)]) -> io::Result<Vec<(String, String)>> {
     let mut variables = Vec::new();
     for name in CA_VARIABLES {
         if let Some(value) = env::var_os(name).filter(|value| !value.is_empty()) {
@@ -31,7 +31,7 @@ pub(super) fn environment(earlier: &[(String, String)]) -> io::Result<Vec<(Strin
 }
 
 /// Validates the notifier's settings and plans its files. Returns the destination's URL if notifications are on.
-pub(super) fn plan(
+pub(super) fn plan_notifier_files(
     command: &SetupCommand,
     installation: &Installation,
     choices: &SetupChoices,
@@ -45,17 +45,17 @@ pub(super) fn plan(
         Some(source) => notify::read_secret(source, "--notify-file")?,
         None => saved_destination(installation)?,
     };
-    let words = [vec!["aep-relay".to_owned()], arguments(installation, choices, &destination)?].concat();
-    notify::check_settings(&NotifyCommand {
+    let words = [vec!["aep-relay".to_owned()], notify_arguments(installation, choices, &destination)?].concat();
+    notify::check_flags_and_destination(&NotifyCommand {
         to: Some(SecretSource::Value(destination.clone())),
         ..parse_notify_command(&words)?
     })?;
-    plan.write(&installation.notify_url, &format!("{destination}\n"), "where notifications go")?;
+    plan.plan_private_file_write(&installation.notify_url, &format!("{destination}\n"), "where notifications go")?;
     Ok(Some(destination))
 }
 
 /// Returns the arguments of `notify`, without its token. The user's flags come last, so that they take precedence.
-pub(super) fn arguments(
+pub(super) fn notify_arguments(
     installation: &Installation,
     choices: &SetupChoices,
     destination: &str,
@@ -70,15 +70,15 @@ pub(super) fn arguments(
     let mut arguments: Vec<_> = own.into_iter().chain(link).chain(flags).map(str::to_owned).collect();
     let command = parse_notify_command(&[&["aep-relay".to_owned()], &arguments[..]].concat())?;
     // A notifier that is limited to some sessions must still see the event of a test.
-    if delivery::filter_values(&command, "session").is_some() {
-        arguments.extend(["--session".to_owned(), delivery::test_session(&command)]);
+    if notification_check::notifier_filter_values(&command, "session").is_some() {
+        arguments.extend(["--session".to_owned(), notification_check::test_session_name(&command)]);
     }
     Ok(arguments)
 }
 
 pub(super) fn plan_removal(installation: &Installation, plan: &mut SetupPlan) {
-    plan.delete(&installation.notify_url, "where notifications go");
-    plan.delete(&installation.notify_state, "the notifier's progress");
+    plan.plan_file_deletion(&installation.notify_url, "where notifications go");
+    plan.plan_file_deletion(&installation.notify_state, "the notifier's progress");
 }
 
 pub(super) fn saved_destination(installation: &Installation) -> Result<String, String> {

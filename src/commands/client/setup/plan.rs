@@ -26,7 +26,7 @@ enum FileChange {
 }
 
 impl SetupPlan {
-    pub(super) fn lines(&self) -> &[String] {
+    pub(super) fn description_lines(&self) -> &[String] {
         &self.lines
     }
 
@@ -36,41 +36,53 @@ impl SetupPlan {
     }
 
     /// Replaces the text `before` of a file, which keeps its permissions. Fails if its directory is read-only.
-    pub(super) fn edit(&mut self, path: &Path, before: Option<String>, text: String, what: &str) -> SetupResult<()> {
+    pub(super) fn plan_file_edit(
+        &mut self,
+        path: &Path,
+        before: Option<String>,
+        text: String,
+        what: &str,
+    ) -> SetupResult<()> {
         let resolved = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         if let Some(directory) = resolved.ancestors().find(|ancestor| ancestor.is_dir()) {
             access(directory, Access::WRITE_OK).map_err(|error| format!("cannot write {}: {error}", path.display()))?;
         }
-        self.push_write(path, before, text, None, what);
+        self.push_write_change(path, before, text, None, what);
         Ok(())
     }
 
     /// Writes a private file, unless it has this text already.
-    pub(super) fn write(&mut self, path: &Path, text: &str, what: &str) -> Result<(), String> {
-        self.write_with_mode(path, text, 0o600, what)
+    pub(super) fn plan_private_file_write(&mut self, path: &Path, text: &str, what: &str) -> Result<(), String> {
+        self.plan_file_write_with_mode(path, text, 0o600, what)
     }
 
-    pub(super) fn write_with_mode(&mut self, path: &Path, text: &str, mode: u32, what: &str) -> Result<(), String> {
-        let before = read(path)?;
+    pub(super) fn plan_file_write_with_mode(
+        &mut self,
+        path: &Path,
+        text: &str,
+        mode: u32,
+        what: &str,
+    ) -> Result<(), String> {
+        let before = read_existing_text(path)?;
         if before.as_deref() != Some(text) {
-            self.push_write(path, before, text.to_owned(), Some(mode), what);
+            self.push_write_change(path, before, text.to_owned(), Some(mode), what);
         }
         Ok(())
     }
 
     /// Writes a private file only if it is missing.
-    pub(super) fn create(&mut self, path: &Path, text: &str, what: &str) -> Result<(), String> {
-        if path.exists() { Ok(()) } else { self.write(path, text, what) }
+    pub(super) fn plan_file_if_missing(&mut self, path: &Path, text: &str, what: &str) -> Result<(), String> {
+        if path.exists() { Ok(()) } else { self.plan_private_file_write(path, text, what) }
     }
 
-    pub(super) fn delete(&mut self, path: &Path, what: &str) {
+    pub(super) fn plan_file_deletion(&mut self, path: &Path, what: &str) {
         if path.symlink_metadata().is_ok() {
             self.lines.push(format!("delete {}: {what}", path.display()));
             self.changes.push(FileChange::Delete(path.to_owned()));
         }
     }
 
-    fn push_write(&mut self, path: &Path, before: Option<String>, text: String, mode: Option<u32>, what: &str) {
+    fn push_write_change(&mut self, path: &Path, before: Option<String>, text: String, mode: Option<u32>, what: &str) {
         let verb = if before.is_some() { "change" } else { "create" };
         self.lines.push(format!("{verb} {}: {what}", path.display()));
         self.changes.push(FileChange::Write { path: path.to_owned(), before, text, mode });
@@ -79,7 +91,7 @@ impl SetupPlan {
     pub(super) fn apply(&self) -> Result<(), String> {
         self.changes.iter().try_for_each(|change| match change {
             // An agent can rewrite its settings while the user reads the plan.
-            FileChange::Write { path, before, .. } if read(path)? != *before => {
+            FileChange::Write { path, before, .. } if read_existing_text(path)? != *before => {
                 Err(format!("{} has changed in the meantime; run the command again", path.display()))
             }
             FileChange::Write { path, text, mode, .. } => replace_atomically(path, text, *mode)
@@ -93,6 +105,6 @@ impl SetupPlan {
     }
 }
 
-fn read(path: &Path) -> Result<Option<String>, String> {
+fn read_existing_text(path: &Path) -> Result<Option<String>, String> {
     read_text(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use serde::Deserialize;
 
 use crate::commands::client::installation::{Installation, SetupChoices};
-use crate::commands::client::link::RelayLink;
+use crate::commands::client::relay_link::RelayLink;
 use crate::commands::connection::{DEFAULT_TIMEOUT, connect_tcp};
 use crate::ops::auth::Token;
 use crate::ops::relay_url::RelayUrl;

@@ -37,14 +37,14 @@ pub(super) fn relay_arguments(installation: &Installation, choices: &SetupChoice
     let existing = existing.into_iter().filter(|(exists, _)| *exists).flat_map(|(_, flag)| flag.clone());
     let config =
         parse_config(&["aep-relay".to_owned()].into_iter().chain(own.clone()).chain(existing).collect::<Vec<_>>())?;
-    check_is_reachable(&config, choices).map_err(|problem| format!("{problem} in {path}"))?;
+    check_config_suits_hooks_and_page(&config, choices).map_err(|problem| format!("{problem} in {path}"))?;
     // An inherited `AEP_HOST` must not open the relay, and a flag must not keep it open once the file closes it.
     let is_open = config.host.ip().is_unspecified();
     let host = if is_open { Vec::new() } else { vec!["--host".to_owned(), config.host.to_string()] };
     Ok([&file[..], &host, &own, &token].concat())
 }
 
-fn check_is_reachable(config: &Config, choices: &SetupChoices) -> Result<(), String> {
+fn check_config_suits_hooks_and_page(config: &Config, choices: &SetupChoices) -> Result<(), String> {
     if !config.host.ip().is_unspecified() && config.host.ip() != Host::Localhost.ip() {
         return Err("the hooks connect to 127.0.0.1; set host to that or to 0.0.0.0".to_owned());
     }

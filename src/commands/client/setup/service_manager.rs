@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 use super::SetupResult;
 use super::plan::SetupPlan;
 use super::services::{MARK, NOTIFIER, RELAY, UserService};
-use crate::commands::client::user_files::{absolute_path_string, create_directory, read_text, user_directory};
+use crate::commands::client::user_files::{
+    absolute_path_string, create_directory, directory_from_env_or_home, read_text,
+};
 use crate::ops::platform::is_linux;
 
 /// launchd kills a service that has not ended 20 seconds after SIGTERM.
@@ -25,7 +27,7 @@ pub(super) enum UserServiceManager {
 impl UserServiceManager {
     /// Returns the manager if it runs for this user. Fails if it cannot be reached although `setup` has installed
     /// services, because they would keep running with their old settings.
-    pub(super) fn find() -> SetupResult<Option<Self>> {
+    pub(super) fn detect() -> SetupResult<Option<Self>> {
         let (manager, response) = if is_linux() {
             (Self::Systemd, systemctl(&["show", "--property=Version"]))
         } else {
@@ -45,8 +47,12 @@ impl UserServiceManager {
 
     fn service_file_path(&self, name: &str) -> SetupResult<PathBuf> {
         Ok(match self {
-            Self::Systemd => user_directory("XDG_CONFIG_HOME", ".config")?.join(format!("systemd/user/{name}.service")),
-            Self::Launchd { .. } => user_directory("HOME", "")?.join(format!("Library/LaunchAgents/{name}.plist")),
+            Self::Systemd => {
+                directory_from_env_or_home("XDG_CONFIG_HOME", ".config")?.join(format!("systemd/user/{name}.service"))
+            }
+            Self::Launchd { .. } => {
+                directory_from_env_or_home("HOME", "")?.join(format!("Library/LaunchAgents/{name}.plist"))
+            }
         })
     }
 
@@ -72,10 +78,10 @@ impl UserServiceManager {
     }
 
     /// Plans that exactly these services run.
-    pub(super) fn plan(&self, services: &[UserService], plan: &mut SetupPlan) -> SetupResult<()> {
+    pub(super) fn plan_service_changes(&self, services: &[UserService], plan: &mut SetupPlan) -> SetupResult<()> {
         for name in self.other_installed_services(services) {
             plan.add_description(format!("stop the service {name}"));
-            plan.delete(&self.service_file_path(name)?, "a service");
+            plan.plan_file_deletion(&self.service_file_path(name)?, "a service");
         }
         for service in services {
             let name = service.name;
@@ -84,7 +90,7 @@ impl UserServiceManager {
                 Self::Systemd => service.systemd_unit(),
                 Self::Launchd { .. } => service.launchd_plist(&launchd_log_path(name)?)?,
             };
-            plan.write_with_mode(&self.service_file_path(name)?, &text, 0o644, "a service")?;
+            plan.plan_file_write_with_mode(&self.service_file_path(name)?, &text, 0o644, "a service")?;
             let verb = if self.is_running(name) { "restart" } else { "start" };
             plan.add_description(format!("{verb} the service {name}, and start it at each login"));
         }
@@ -92,7 +98,7 @@ impl UserServiceManager {
     }
 
     /// Stops and disables the installed services that are not among `services`.
-    pub(super) fn stop_others(&self, services: &[UserService]) -> SetupResult<()> {
+    pub(super) fn stop_unlisted_services(&self, services: &[UserService]) -> SetupResult<()> {
         self.other_installed_services(services).try_for_each(|name| match self {
             Self::Systemd => Ok(systemctl(&["disable", "--now", &format!("{name}.service")]).map(drop)?),
             Self::Launchd { domain } => unload_launchd_service(&format!("{domain}/{name}")),
@@ -100,16 +106,18 @@ impl UserServiceManager {
     }
 
     /// Makes the manager read the service files again, and enables and restarts `services`.
-    pub(super) fn restart(&self, services: &[UserService]) -> SetupResult<()> {
+    pub(super) fn reload_and_restart_services(&self, services: &[UserService]) -> SetupResult<()> {
         if matches!(self, Self::Systemd) {
             systemctl(&["daemon-reload"])?;
         }
         services.iter().try_for_each(|service| {
-            Ok(self.restart_one(service.name).map_err(|error| format!("{error}. {}", self.log_advice(service.name)))?)
+            Ok(self
+                .enable_and_restart_service(service.name)
+                .map_err(|error| format!("{error}. {}", self.where_to_find_logs(service.name)))?)
         })
     }
 
-    fn restart_one(&self, name: &str) -> SetupResult<()> {
+    fn enable_and_restart_service(&self, name: &str) -> SetupResult<()> {
         let file = absolute_path_string(&self.service_file_path(name)?)?;
         match self {
             // With a path, `enable` also works if systemd has another XDG_CONFIG_HOME than this shell.
@@ -141,7 +149,7 @@ impl UserServiceManager {
     }
 
     /// Returns a sentence on where to find a service's messages.
-    pub(super) fn log_advice(&self, name: &str) -> String {
+    pub(super) fn where_to_find_logs(&self, name: &str) -> String {
         match self {
             Self::Systemd => format!("For its log, run `journalctl --user -e -u {name}`"),
             Self::Launchd { .. } => format!("Its log is in ~/Library/Logs/{name}.log"),
@@ -155,7 +163,7 @@ fn is_written_by_setup(file: &Path) -> bool {
 }
 
 fn launchd_log_path(name: &str) -> SetupResult<PathBuf> {
-    Ok(user_directory("HOME", "")?.join(format!("Library/Logs/{name}.log")))
+    Ok(directory_from_env_or_home("HOME", "")?.join(format!("Library/Logs/{name}.log")))
 }
 
 /// Stops a launchd service if it is loaded. `bootout` can return early, and the service cannot be loaded until it ends.

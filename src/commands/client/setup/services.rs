@@ -33,7 +33,7 @@ impl UserService {
         let relay = [launcher.clone()].into_iter().chain(relay_config::relay_arguments(installation, choices)?);
         let mut services = vec![Self { name: RELAY, command: relay.collect(), environment: Vec::new() }];
         if let Some(destination) = destination {
-            let arguments = notifier::arguments(installation, choices, destination)?;
+            let arguments = notifier::notify_arguments(installation, choices, destination)?;
             let command = [launcher].into_iter().chain(arguments).chain(token).collect();
             services.push(Self { name: NOTIFIER, command, environment: choices.notify_environment.clone() });
         }
@@ -45,7 +45,7 @@ impl UserService {
     }
 
     /// Returns the shell command that starts the service without a manager.
-    pub(super) fn shell_line(&self) -> String {
+    pub(super) fn shell_start_command(&self) -> String {
         let env = (!self.environment.is_empty()).then(|| "env".to_owned());
         shell_join(
             &env.into_iter()

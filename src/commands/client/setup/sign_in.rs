@@ -7,7 +7,7 @@ use qrcode::{EcLevel, QrCode};
 
 use super::{SetupResult, print_lines, reachability};
 use crate::commands::client::installation::{Installation, SetupChoices};
-use crate::commands::http::percent_encode;
+use crate::commands::http_client::percent_encode;
 use crate::ops::auth::Token;
 
 /// Black on white. Some scanners do not read the inverted code that a dark terminal would show.

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 
 use super::positions::{FollowedSessions, session_key};
-use crate::commands::client::attributes::{EventAttributes, EventPosition};
+use crate::commands::client::event_attributes::{EventAttributes, EventPosition};
 
 /// The events of one session that were missed.
 #[derive(Debug, Clone, Copy)]
@@ -26,7 +26,7 @@ pub(super) struct CatchUp {
 
 impl CatchUp {
     /// Plans a catch-up, or returns `None` if the subscription replays all that is needed.
-    pub(super) fn plan(sessions: &FollowedSessions, includes_new_sessions: bool) -> Option<Self> {
+    pub(super) fn plan_if_needed(sessions: &FollowedSessions, includes_new_sessions: bool) -> Option<Self> {
         let resumed = sessions.resume_positions();
         if !includes_new_sessions && resumed.len() == sessions.count() {
             return None;
@@ -40,7 +40,7 @@ impl CatchUp {
     }
 
     /// Returns whether the replay's next event was missed. A replay is ordered by position within each session.
-    pub(super) fn was_missed(&mut self, event: &EventAttributes<'_>) -> bool {
+    pub(super) fn was_event_missed(&mut self, event: &EventAttributes<'_>) -> bool {
         let Some(missed) = self.known.get_mut(&*session_key(&event.session)) else { return self.includes_new_sessions };
         match *missed {
             MissedEvents::After(last) if event.position >= Some(last) => {

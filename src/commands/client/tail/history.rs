@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::subscription::TailSubscription;
-use crate::commands::client::attributes::{EventAttributes, EventPosition};
 use crate::commands::client::error::LinkError;
-use crate::commands::http::percent_encode;
+use crate::commands::client::event_attributes::{EventAttributes, EventPosition};
+use crate::commands::http_client::percent_encode;
 use crate::wire::json::{Value, value_at};
 use crate::wire::rfc3339;
 
@@ -56,7 +56,7 @@ impl<'a> HistoryClient<'a> {
     /// `since`.
     pub(super) fn fetch_sessions(&mut self, count: usize, since_ms: Option<i64>) -> Result<Vec<LastMatch>, LinkError> {
         self.is_incomplete = false;
-        let since = since_ms.and_then(rfc3339::format_ms);
+        let since = since_ms.and_then(rfc3339::format_unix_ms);
         let since = since.map(|time| format!("&since={}", percent_encode(&time))).unwrap_or_default();
         self.read_pages(&since, count, count, |page| {
             let entries = page.member("sessions").into_iter().flat_map(|list| list.elements());
@@ -78,7 +78,7 @@ impl<'a> HistoryClient<'a> {
     }
 
     /// Returns the last position of each session, the most recently active last.
-    pub(super) fn fetch_positions(&mut self) -> Result<Vec<(String, EventPosition)>, LinkError> {
+    pub(super) fn fetch_last_session_positions(&mut self) -> Result<Vec<(String, EventPosition)>, LinkError> {
         let mut positions = Vec::new();
         for LastMatch { session, mut position, .. } in self.fetch_sessions(usize::MAX, None)?.into_iter().rev() {
             if position.is_none() {

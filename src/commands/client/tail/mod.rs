@@ -8,31 +8,31 @@
 
 mod catch_up;
 pub(super) mod dedup;
-mod follower;
+mod feed_printer;
 mod history;
-mod latest;
+mod latest_events;
 pub(super) mod positions;
-mod session_replay;
+mod sessions_from_replay;
 pub(super) mod subscription;
 
 use std::error::Error;
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-use super::attributes::EventPosition;
 use super::backoff::Backoff;
 use super::error::LinkError;
+use super::event_attributes::EventPosition;
+use super::event_output::{OutputFormat, format_duration};
 use super::feed::Feed;
-use super::link::RelayLink;
-use super::output::{OutputFormat, format_duration};
+use super::relay_link::RelayLink;
 use super::{interrupt, print_notice};
-use crate::commands::http::percent_encode;
+use crate::commands::http_client::percent_encode;
 use crate::ops::config::{CommandArguments, TailArgs, TailFrom};
 use crate::wire::json::{integer, value_at};
 use catch_up::CatchUp;
-use follower::{FeedEnd, Follower};
+use feed_printer::{FeedEnd, FeedPrinter};
 use history::HistoryClient;
-use latest::LatestEvents;
+use latest_events::LatestEvents;
 use positions::{FollowedSessions, SavedPosition};
 use subscription::{FROM_BYTES_MAX, TailSubscription};
 
@@ -54,9 +54,9 @@ pub(super) fn run(
     let subscription = TailSubscription::new(link, args)?;
     let mut sessions = FollowedSessions::load(args.positions.clone(), &subscription.filter)?;
     if let (0, TailFrom::Positions(positions)) = (sessions.count(), &args.from) {
-        positions
-            .iter()
-            .for_each(|(session, epoch, seq)| sessions.advance(session, EventPosition { epoch: *epoch, seq: *seq }));
+        positions.iter().for_each(|(session, epoch, seq)| {
+            sessions.advance_position(session, EventPosition { epoch: *epoch, seq: *seq })
+        });
     }
     let from_all = args.from == TailFrom::All || (arguments.no_follow && args.from == TailFrom::Latest);
     let mut tail = TailRun {
@@ -65,20 +65,20 @@ pub(super) fn run(
         follows: !arguments.no_follow,
         last: arguments.last,
         wants_everything: from_all || args.positions.is_some() || arguments.last.is_some(),
-        skips_history: args.positions.is_some() && !from_all && !sessions.is_restored(),
-        follower: Follower::new(out, format, args.raw, args.count, sessions),
+        skips_history: args.positions.is_some() && !from_all && !sessions.was_loaded_from_file(),
+        follower: FeedPrinter::new(out, format, args.raw, args.count, sessions),
         lost: None,
         connected: None,
         was_connected: false,
     };
-    tail.follow()?;
+    tail.follow_with_reconnects()?;
     Ok(0)
 }
 
 /// The state of one run of `tail`.
 struct TailRun<'a, 'out> {
     subscription: TailSubscription<'a>,
-    follower: Follower<'out>,
+    follower: FeedPrinter<'out>,
     is_raw: bool,
     follows: bool,
     /// The count of `--last`, until those events have been printed.
@@ -95,10 +95,10 @@ struct TailRun<'a, 'out> {
 }
 
 impl TailRun<'_, '_> {
-    fn follow(&mut self) -> Result<(), Box<dyn Error>> {
+    fn follow_with_reconnects(&mut self) -> Result<(), Box<dyn Error>> {
         let mut backoff = Backoff::default();
         loop {
-            let left = self.follower.remaining_count();
+            let left = self.follower.remaining_event_count();
             let (why, retry) =
                 match self.connect_and_print().map_err(|error| error.downcast::<LinkError>().map(|error| *error)) {
                     Ok(FeedEnd::Done) => return Ok(()),
@@ -121,7 +121,7 @@ impl TailRun<'_, '_> {
                 return Err(format!("{why}; the output is incomplete").into());
             }
             if self.connected.take().is_some_and(|since| since.elapsed() >= STABLE_TIME)
-                || self.follower.remaining_count() < left
+                || self.follower.remaining_event_count() < left
             {
                 backoff.reset();
             }
@@ -136,14 +136,14 @@ impl TailRun<'_, '_> {
     /// Connects, and prints events until the feed ends.
     fn connect_and_print(&mut self) -> FeedResult {
         // `--raw` shows the stream that the protocol defines.
-        let has_cursors = !self.is_raw && self.offers_cursors()?;
+        let has_cursors = !self.is_raw && self.relay_offers_cursors()?;
         if !has_cursors {
             self.follower.set_cursor(None, false);
         }
         if let Some(count) = self.last {
-            self.print_latest(count, has_cursors)?;
+            self.print_latest_events(count, has_cursors)?;
             self.last = None;
-            if !self.follows || self.follower.remaining_count() == 0 {
+            if !self.follows || self.follower.remaining_event_count() == 0 {
                 return Ok(FeedEnd::Done);
             }
         }
@@ -151,29 +151,31 @@ impl TailRun<'_, '_> {
             self.skip_history(has_cursors)?;
             self.skips_history = false;
             // Subscribing can take long, and the starting point must survive an interrupt during that time.
-            self.follower.save()?;
+            self.follower.flush_and_save_positions()?;
         }
-        match (has_cursors, self.follows, self.follower.sessions().count()) {
+        match (has_cursors, self.follows, self.follower.followed_sessions().count()) {
             (true, ..) => self.follow_cursor(),
-            (false, true, _) => self.follow_positions(),
-            (false, false, 0) => Ok(self.follower.read(&mut self.subscription.open_replay()?, &mut |_| true)?),
-            (false, false, _) => self.replay_positions(),
+            (false, true, _) => self.follow_without_cursors(),
+            (false, false, 0) => {
+                Ok(self.follower.read_and_print_feed(&mut self.subscription.open_replay()?, &mut |_| true)?)
+            }
+            (false, false, _) => self.print_replay_after_positions(),
         }
     }
 
     /// Returns whether the relay offers cursors. A proxy's 404 during an outage looks like a relay without them, so a
     /// cursor is given up only if the answer is the same after the relay has accepted a subscription.
-    fn offers_cursors(&self) -> Result<bool, LinkError> {
+    fn relay_offers_cursors(&self) -> Result<bool, LinkError> {
         let subscription = &self.subscription;
-        let has_cursors = subscription.offers_cursors()?;
+        let has_cursors = subscription.relay_offers_cursors()?;
         if has_cursors || self.follower.cursor().is_none() {
             return Ok(has_cursors);
         }
         drop(if subscription.ws { subscription.open_websocket(None) } else { subscription.open_stream("") }?);
-        subscription.offers_cursors()
+        subscription.relay_offers_cursors()
     }
 
-    fn print_latest(&mut self, count: u64, has_cursors: bool) -> Result<(), Box<dyn Error>> {
+    fn print_latest_events(&mut self, count: u64, has_cursors: bool) -> Result<(), Box<dyn Error>> {
         let mut latest = LatestEvents::new(count);
         let cursor = if has_cursors {
             let notes = latest.read_history(&self.subscription)?;
@@ -182,10 +184,11 @@ impl TailRun<'_, '_> {
             }
             notes.cursor
         } else {
-            self.follower
-                .skip_replay(self.subscription.open_replay()?, &mut |text, attrs| latest.add_candidate(text, attrs))?
+            self.follower.mark_replay_as_seen(self.subscription.open_replay()?, &mut |text, attrs| {
+                latest.add_candidate(text, attrs)
+            })?
         };
-        self.follower.print_all(latest.into_events())?;
+        self.follower.print_events(latest.into_events())?;
         self.follower.set_cursor(cursor, false);
         Ok(())
     }
@@ -193,30 +196,30 @@ impl TailRun<'_, '_> {
     /// Records the positions of the existing sessions. A relay that started while `tail` was waiting for it has only
     /// new events, so nothing is skipped.
     fn skip_history(&mut self, has_cursors: bool) -> Result<(), LinkError> {
-        let has_positions = self.follower.sessions().count() > 0;
+        let has_positions = self.follower.followed_sessions().count() > 0;
         if has_cursors && !has_positions && self.subscription.has_session_index()? {
-            return self.skip_listed_sessions();
+            return self.skip_history_via_session_list();
         }
         let history = if has_cursors {
             self.subscription.open_at_cursor("start", false)?.0
         } else {
             self.subscription.open_replay()?
         };
-        if self.relay_has_started() {
+        if self.relay_started_while_disconnected() {
             return Ok(());
         }
-        let cursor = self.follower.skip_replay(history, &mut |_, _| {})?;
+        let cursor = self.follower.mark_replay_as_seen(history, &mut |_, _| {})?;
         // Positions from `--from` are still to be replayed.
         self.follower.set_cursor(cursor.filter(|_| !has_positions), true);
         Ok(())
     }
 
     /// Does the work of [`Self::skip_history`] without a replay.
-    fn skip_listed_sessions(&mut self) -> Result<(), LinkError> {
+    fn skip_history_via_session_list(&mut self) -> Result<(), LinkError> {
         let mut history = HistoryClient::new(&self.subscription);
-        let positions = history.fetch_positions()?;
-        if !self.relay_has_started() {
-            self.follower.skip_to(&positions);
+        let positions = history.fetch_last_session_positions()?;
+        if !self.relay_started_while_disconnected() {
+            self.follower.mark_seen_up_to(&positions);
             self.follower.set_cursor(history.into_page_info().cursor, true);
         }
         Ok(())
@@ -225,16 +228,16 @@ impl TailRun<'_, '_> {
     fn follow_cursor(&mut self) -> FeedResult {
         let start = match self.follower.cursor() {
             Some(cursor) => cursor.to_owned(),
-            None if self.follower.sessions().count() > 0 => {
+            None if self.follower.followed_sessions().count() > 0 => {
                 // The cursor is taken first, so that it covers whatever is published during the replay.
                 let (_, cursor) = self.subscription.open_at_cursor("now", false)?;
-                match self.replay_positions()? {
+                match self.print_replay_after_positions()? {
                     FeedEnd::Ended => self.follower.set_cursor(Some(cursor.clone()), false),
                     end => return Ok(end),
                 }
                 cursor
             }
-            None if self.wants_everything || self.relay_has_started() => "start".to_owned(),
+            None if self.wants_everything || self.relay_started_while_disconnected() => "start".to_owned(),
             None => "now".to_owned(),
         };
         let (mut feed, opening) = self.subscription.open_at_cursor(&start, self.follows)?;
@@ -244,11 +247,11 @@ impl TailRun<'_, '_> {
     }
 
     /// Prints the retained events after the known positions, and then those of the other sessions if they are wanted.
-    fn replay_positions(&mut self) -> FeedResult {
+    fn print_replay_after_positions(&mut self) -> FeedResult {
         let plan = self.plan_catch_up(self.wants_everything);
-        let mut resumed = self.follower.sessions().resume_positions();
+        let mut resumed = self.follower.followed_sessions().resume_positions();
         // If its filter names one session, `live=0` replays all of that session unless `from` has a position for it.
-        if let Some(named) = self.subscription.filtered_sessions() {
+        if let Some(named) = self.subscription.sessions_named_in_filter() {
             resumed.retain(|known| named.contains(&known.session));
         }
         let mut rest = resumed.as_slice();
@@ -260,20 +263,22 @@ impl TailRun<'_, '_> {
             let mut feed = self
                 .subscription
                 .open_stream(&format!("&live=0&from={}", percent_encode(&positions_json(&rest[..count])?)))?;
-            match self.follower.read(&mut feed, &mut |_| true)? {
+            match self.follower.read_and_print_feed(&mut feed, &mut |_| true)? {
                 FeedEnd::Ended => rest = &rest[count..],
                 end => return Ok(end),
             }
         }
         let Some(mut plan) = plan else { return Ok(FeedEnd::Ended) };
-        Ok(self.follower.read(&mut self.subscription.open_replay()?, &mut |event| plan.was_missed(event))?)
+        Ok(self
+            .follower
+            .read_and_print_feed(&mut self.subscription.open_replay()?, &mut |event| plan.was_event_missed(event))?)
     }
 
     /// Follows a relay without cursors. Opens the live feed, catches up on the sessions that it does not resume, and
     /// then reads it.
-    fn follow_positions(&mut self) -> FeedResult {
-        let is_first = self.follower.sessions().count() == 0;
-        let resumed = self.follower.sessions().resume_positions();
+    fn follow_without_cursors(&mut self) -> FeedResult {
+        let is_first = self.follower.followed_sessions().count() == 0;
+        let resumed = self.follower.followed_sessions().resume_positions();
         let from = match (resumed.is_empty(), is_first && self.wants_everything) {
             (true, true) => Some("\"all\"".to_owned()),
             (true, false) => None,
@@ -287,24 +292,24 @@ impl TailRun<'_, '_> {
         } else {
             self.subscription.open_stream(&parameter)?
         };
-        let is_behind = if self.wants_everything { !is_first } else { self.relay_has_started() };
+        let is_behind = if self.wants_everything { !is_first } else { self.relay_started_while_disconnected() };
         let missed = self
             .plan_catch_up(is_behind)
             .map(|plan| self.subscription.open_replay().map(|feed| (feed, plan)))
             .transpose()?;
         self.report_reconnect(self.wants_everything || is_behind);
         if let Some((mut missed, mut plan)) = missed {
-            match self.follower.read(&mut missed, &mut |event| plan.was_missed(event))? {
+            match self.follower.read_and_print_feed(&mut missed, &mut |event| plan.was_event_missed(event))? {
                 FeedEnd::Ended => {}
                 end => return Ok(end),
             }
         }
         self.lost = None;
-        Ok(self.follower.read(&mut feed, &mut |_| true)?)
+        Ok(self.follower.read_and_print_feed(&mut feed, &mut |_| true)?)
     }
 
     fn plan_catch_up(&self, includes_new_sessions: bool) -> Option<CatchUp> {
-        let sessions = self.follower.sessions();
+        let sessions = self.follower.followed_sessions();
         let count = sessions.count() - sessions.resume_positions().len();
         if count > 0 {
             print_notice(&format!(
@@ -312,7 +317,7 @@ impl TailRun<'_, '_> {
                  missing"
             ));
         }
-        CatchUp::plan(sessions, includes_new_sessions)
+        CatchUp::plan_if_needed(sessions, includes_new_sessions)
     }
 
     /// Reports the end of an outage. `is_whole` says whether sessions that began during it are read from their start.
@@ -333,7 +338,7 @@ impl TailRun<'_, '_> {
     }
 
     /// Returns whether the relay has started while `tail` had no connection.
-    fn relay_has_started(&self) -> bool {
+    fn relay_started_while_disconnected(&self) -> bool {
         let Some(since) = self.lost else { return false };
         let health = self.subscription.link.get("/healthz").unwrap_or_default();
         let uptime = value_at(&health, 0).and_then(|health| integer(health.member("uptime_s")?.text));

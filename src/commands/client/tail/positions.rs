@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use siphasher::sip128::SipHasher;
 
-use crate::base::text;
-use crate::commands::client::attributes::{EventPosition, SUBSTITUTE};
+use crate::base::text_encoding;
+use crate::commands::client::event_attributes::{EventPosition, SUBSTITUTE};
 
 /// Maximum number of remembered sessions. At the limit, the least recently active half is forgotten.
 const SESSIONS_MAX: usize = 10_000;
@@ -77,7 +77,7 @@ impl FollowedSessions {
         let saved = file.as_deref().map(load_positions).transpose()?.flatten();
         let filter = filter.to_owned();
         let mut this = Self { file, filter, is_restored: saved.is_some(), is_changed: true, ..Self::default() };
-        saved.iter().flatten().for_each(|saved| this.advance(&saved.session, saved.position()));
+        saved.iter().flatten().for_each(|saved| this.advance_position(&saved.session, saved.position()));
         if this.is_restored {
             this.saved_cursor = this.load_cursor();
         }
@@ -87,12 +87,12 @@ impl FollowedSessions {
     fn load_cursor(&self) -> Option<String> {
         let file = File::open(path_with_suffix(self.file.as_ref()?, ".cursor")).ok()?;
         let saved: SavedCursor =
-            simd_json::from_slice(&mut text::read(file, FILE_BYTES_MAX).ok()?.into_bytes()).ok()?;
-        (saved.valid_for == self.fingerprint(&simd_json::to_string(&self.all_positions()).ok()?))
+            simd_json::from_slice(&mut text_encoding::read_and_decode(file, FILE_BYTES_MAX).ok()?.into_bytes()).ok()?;
+        (saved.valid_for == self.hash_filter_and_positions(&simd_json::to_string(&self.all_positions()).ok()?))
             .then_some(saved.cursor)
     }
 
-    fn fingerprint(&self, positions: &str) -> String {
+    fn hash_filter_and_positions(&self, positions: &str) -> String {
         format!("{:032x}", SipHasher::new().hash(format!("{}{positions}", self.filter).as_bytes()).as_u128())
     }
 
@@ -101,12 +101,12 @@ impl FollowedSessions {
     }
 
     /// Returns whether an earlier run wrote the file, even if that run saw no session.
-    pub(super) fn is_restored(&self) -> bool {
+    pub(super) fn was_loaded_from_file(&self) -> bool {
         self.is_restored
     }
 
     /// Records that `session` was followed up to `position`.
-    pub(super) fn advance(&mut self, session: &str, position: EventPosition) {
+    pub(super) fn advance_position(&mut self, session: &str, position: EventPosition) {
         let session = &*session_key(session);
         self.seen += 1;
         self.is_changed = true;
@@ -170,7 +170,7 @@ impl FollowedSessions {
         let Some(file) = self.file.as_ref().filter(|_| self.is_changed || has_moved) else { return Ok(()) };
         let json = simd_json::to_string(&self.all_positions()).map_err(io::Error::other)?;
         if let Some(cursor) = cursor {
-            let saved = SavedCursor { cursor: cursor.to_owned(), valid_for: self.fingerprint(&json) };
+            let saved = SavedCursor { cursor: cursor.to_owned(), valid_for: self.hash_filter_and_positions(&json) };
             replace_file(&path_with_suffix(file, ".cursor"), simd_json::to_string(&saved).map_err(io::Error::other)?)?;
         }
         if self.is_changed {
@@ -198,7 +198,7 @@ fn replace_file(file: &Path, json: String) -> io::Result<()> {
 
 fn load_positions(file: &Path) -> io::Result<Option<Vec<SavedPosition>>> {
     let failed = |reason: &str| io::Error::other(format!("cannot read positions from {}: {reason}", file.display()));
-    match File::open(file).and_then(|file| text::read(file, FILE_BYTES_MAX)) {
+    match File::open(file).and_then(|file| text_encoding::read_and_decode(file, FILE_BYTES_MAX)) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(failed(&error.to_string())),
         Ok(json) if json.is_empty() => Ok(None),
@@ -216,8 +216,8 @@ mod tests {
     fn recent_sessions_keep_their_highest_position() {
         let mut sessions = FollowedSessions::default();
         for seq in 0..=SESSIONS_MAX as u64 {
-            sessions.advance(&format!("s{seq}"), EventPosition { epoch: 0, seq });
-            sessions.advance("always", EventPosition { epoch: 1, seq: 7 - seq.min(7) });
+            sessions.advance_position(&format!("s{seq}"), EventPosition { epoch: 0, seq });
+            sessions.advance_position("always", EventPosition { epoch: 1, seq: 7 - seq.min(7) });
         }
         assert!(sessions.count() <= SESSIONS_MAX);
         assert_eq!(sessions.position("always"), Some(EventPosition { epoch: 1, seq: 7 }));

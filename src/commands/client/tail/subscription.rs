@@ -6,8 +6,8 @@ use crate::commands::client::error::{LinkError, RelayRejection};
 use crate::commands::client::event_builder;
 use crate::commands::client::feed::Feed;
 use crate::commands::client::feed::message::{ReceivedCursor, ServerMessage, parse_retry_delay};
-use crate::commands::client::link::{FEED_READ_TIMEOUT, RelayLink};
-use crate::commands::http::percent_encode;
+use crate::commands::client::relay_link::{FEED_READ_TIMEOUT, RelayLink};
+use crate::commands::http_client::percent_encode;
 use crate::ops::config::TailArgs;
 use crate::wire::json::{Kind, ObjectWriter, array, quoted, unescape, value_at};
 
@@ -35,14 +35,14 @@ impl<'a> TailSubscription<'a> {
     }
 
     /// Returns the sessions that the filter names, or `None` if it allows any.
-    pub(super) fn filtered_sessions(&self) -> Option<Vec<String>> {
+    pub(super) fn sessions_named_in_filter(&self) -> Option<Vec<String>> {
         let named = value_at(&self.filter, 0)?.member("session")?;
         let names = if named.kind == Kind::Array { named.elements().collect() } else { vec![named] };
         names.into_iter().map(|name| Some(name.string()?.into_owned())).collect()
     }
 
     /// Returns whether the relay advertises cursors, which come with `/history`.
-    pub(in crate::commands::client) fn offers_cursors(&self) -> Result<bool, LinkError> {
+    pub(in crate::commands::client) fn relay_offers_cursors(&self) -> Result<bool, LinkError> {
         self.advertises_capability(["cursor", "version"], "1")
     }
 
@@ -102,7 +102,7 @@ impl<'a> TailSubscription<'a> {
             self.open_stream(&format!("&cursor={}{}", percent_encode(cursor), if is_live { "" } else { "&live=0" }))?
         };
         let opening = loop {
-            match feed.next() {
+            match feed.try_next_message() {
                 // In a stream with cursors, a temporary refusal has status 200.
                 Some((received, ServerMessage::Ending(reason))) => {
                     let code = reason.to_owned();

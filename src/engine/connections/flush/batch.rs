@@ -7,11 +7,11 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::RawFd;
 
-use super::store_unsent;
+use super::store_unsent_remainder;
 use crate::engine::connection::Connection;
 use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::list_membership::WorkList;
-use crate::engine::connections::resources::CoreResources;
+use crate::engine::connections::core_resources::CoreResources;
 use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::service::ConnId;
 use crate::engine::socket::ring::SendRing;
@@ -55,16 +55,17 @@ impl SendBatch {
     }
 
     /// Adds a connection's queue to the batch. Returns false if the caller must write it instead.
-    pub(super) fn stage(&mut self, of: &mut ConnectionMut<'_>) -> bool {
+    pub(super) fn try_add_connection_queue(&mut self, of: &mut ConnectionMut<'_>) -> bool {
         let conn = &mut *of.conn;
-        let blocks = of.resources.output.blocks();
+        let blocks = of.resources.output.delivery_blocks();
         if !conn.membership.leave(WorkList::Flush) {
             // A stale entry. Its connection may be in the batch already.
             return true;
         }
         let len = conn.queue.bytes();
-        let is_ready =
-            conn.flags.writable && conn.close_state.phase() != ClosePhase::Over && conn.queue.encoded_bytes() == 0;
+        let is_ready = conn.flags.writable
+            && conn.close_state.phase() != ClosePhase::Over
+            && conn.queue.encrypted_or_compressed_bytes() == 0;
         if !is_ready || !(1..=PLAINTEXT_BYTES_MAX).contains(&len) {
             return false;
         }
@@ -78,7 +79,7 @@ impl SendBatch {
                     return true;
                 }
             }
-        } else if conn.queue.first_part(blocks).len() < len {
+        } else if conn.queue.first_unsent_slice(blocks).len() < len {
             if len > JOINED_BYTES_MAX {
                 return false;
             }
@@ -91,7 +92,7 @@ impl SendBatch {
     }
 
     /// Adds bytes that have already left a compressed connection's queue to the batch.
-    pub(super) fn stage_encoded(&mut self, id: ConnId, conn: &mut Connection, bytes: &[u8]) -> io::Result<()> {
+    pub(super) fn add_compressed_bytes(&mut self, id: ConnId, conn: &mut Connection, bytes: &[u8]) -> io::Result<()> {
         let start = self.staged_bytes;
         let free = &mut self.staged[self.staged_bytes..];
         self.staged_bytes += match conn.socket.tls_mut() {
@@ -110,15 +111,15 @@ impl SendBatch {
         if self.sends.is_empty() {
             return;
         }
-        let blocks = &*resources.output.blocks();
+        let blocks = &*resources.output.delivery_blocks();
         let bytes = |send: &StagedSend| match &send.staged {
             Some(range) => &self.staged[range.clone()],
-            None => connections.get(send.id).map_or(&[][..], |conn| conn.queue.first_part(blocks)),
+            None => connections.get(send.id).map_or(&[][..], |conn| conn.queue.first_unsent_slice(blocks)),
         };
         let sends: Vec<_> = self.sends.iter().map(|send| (send.socket, bytes(send))).collect();
         self.ring.send_all(&sends, &mut self.results);
         for (send, &result) in self.sends.drain(..).zip(&self.results) {
-            let Some(mut conn) = connections.find(send.id, resources) else { continue };
+            let Some(mut conn) = connections.get_mut_with_resources(send.id, resources) else { continue };
             let staged = &self.staged[send.staged.unwrap_or_default()];
             match usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result)) {
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => conn.on_write_error(&error),
@@ -135,16 +136,16 @@ fn complete_send(of: &mut ConnectionMut<'_>, staged: &[u8], taken: usize) {
     let resources = &mut *of.resources;
     let backlog_before = conn.queue.backlog_bytes();
     if conn.compression.is_some() {
-        store_unsent(conn, &staged[taken..]);
+        store_unsent_remainder(conn, &staged[taken..]);
     } else {
         let done = if conn.socket.tls().is_some() { conn.queue.bytes() } else { taken };
-        conn.queue.advance(resources.output.blocks(), done);
+        conn.queue.discard_sent_bytes(resources.output.delivery_blocks(), done);
         if let Some(tls) = conn.socket.tls_mut().filter(|_| taken < staged.len()) {
             tls.store_unsent(&staged[taken..]);
-            conn.queue.set_encoded_bytes(staged.len() - taken);
+            conn.queue.set_encrypted_or_compressed_bytes(staged.len() - taken);
         }
         conn.flags.writable = conn.queue.is_empty();
     }
     resources.update_backlog_totals(conn, backlog_before);
-    of.after_single_write(taken);
+    of.count_write_and_resume_waiting_work(taken);
 }

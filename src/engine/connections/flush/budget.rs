@@ -11,15 +11,16 @@ pub(super) const CALLS_MAX: usize = 256;
 pub(super) const BYTES_MAX: usize = 8 << 20;
 
 impl FlushBudget {
-    pub(super) const fn has_budget(&self) -> bool {
+    pub(super) const fn has_calls_and_bytes_left(&self) -> bool {
         self.calls > 0 && self.bytes > 0
     }
 
     /// Lets `write` spend one audience's share. `later` counts the waiting consumers of each audience after it.
     #[inline]
-    pub(super) fn with_audience_share<R>(&mut self, later: &[usize], write: impl FnOnce(&mut Self) -> R) -> R {
+    pub(super) fn spend_one_audience_share<R>(&mut self, later: &[usize], write: impl FnOnce(&mut Self) -> R) -> R {
         let rivals = later.iter().filter(|waiting| **waiting > 0).count();
-        let reserve = if rivals == 0 { Self { calls: 0, bytes: 0 } } else { self.later_audience_shares(later, rivals) };
+        let reserve =
+            if rivals == 0 { Self { calls: 0, bytes: 0 } } else { self.budget_for_later_audiences(later, rivals) };
         self.calls -= reserve.calls;
         self.bytes -= reserve.bytes;
         let result = write(self);
@@ -29,7 +30,7 @@ impl FlushBudget {
     }
 
     /// Returns the shares of the `later` audiences, of which `rivals` have waiting consumers.
-    fn later_audience_shares(&self, later: &[usize], rivals: usize) -> Self {
+    fn budget_for_later_audiences(&self, later: &[usize], rivals: usize) -> Self {
         let calls_each = self.calls / (rivals + 1);
         let bytes_each = self.bytes / (rivals + 1);
         Self { calls: later.iter().map(|waiting| calls_each.min(*waiting)).sum(), bytes: bytes_each * rivals }
@@ -45,8 +46,8 @@ mod tests {
         let mut budget = FlushBudget { calls: CALLS_MAX, bytes: BYTES_MAX };
         let mut written = [0; 3];
         for index in 0..3 {
-            budget.with_audience_share(&waiting[index + 1..], |budget| {
-                while written[index] < waiting[index] && budget.has_budget() {
+            budget.spend_one_audience_share(&waiting[index + 1..], |budget| {
+                while written[index] < waiting[index] && budget.has_calls_and_bytes_left() {
                     budget.calls -= 1;
                     budget.bytes = budget.bytes.saturating_sub(bytes);
                     written[index] += 1;

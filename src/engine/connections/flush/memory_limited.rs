@@ -4,7 +4,7 @@ use super::FlushBudget;
 use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::list_membership::WorkList;
 use crate::engine::connections::Connections;
-use crate::engine::connections::resources::CoreResources;
+use crate::engine::connections::core_resources::CoreResources;
 use crate::engine::service::ConnId;
 
 impl Connections {
@@ -17,21 +17,26 @@ impl Connections {
         resources: &mut CoreResources,
         flush: &mut FlushBudget,
     ) -> bool {
-        resources.socket_budget.is_over_half_used() && self.write_within_capacity(id, resources, flush)
+        resources.socket_budget.is_over_half_used() && self.write_within_socket_memory_limit(id, resources, flush)
     }
 
     #[cold]
-    fn write_within_capacity(&mut self, id: ConnId, resources: &mut CoreResources, flush: &mut FlushBudget) -> bool {
+    fn write_within_socket_memory_limit(
+        &mut self,
+        id: ConnId,
+        resources: &mut CoreResources,
+        flush: &mut FlushBudget,
+    ) -> bool {
         let now = resources.clock.now();
-        let Some(mut of) = self.find(id, resources) else { return false };
+        let Some(mut of) = self.get_mut_with_resources(id, resources) else { return false };
         let conn = &mut *of.conn;
         let resources = &mut *of.resources;
         let is_due = conn.membership.contains(WorkList::Flush) && conn.close_state.phase() != ClosePhase::Over;
         if !is_due || !conn.flags.writable || conn.queue.is_empty() {
             return false;
         }
-        resources.socket_budget.measure(&conn.socket, &mut conn.socket_use, now);
-        let capacity = resources.socket_budget.capacity(conn.socket_use, now);
+        resources.socket_budget.measure_socket(&conn.socket, &mut conn.socket_use, now);
+        let capacity = resources.socket_budget.writable_bytes_for_socket(conn.socket_use, now);
         // A compressed connection gets one small write per visit anyway.
         if capacity >= conn.queue.bytes() || (capacity > 0 && conn.compression.is_some()) {
             return false;
@@ -41,7 +46,7 @@ impl Connections {
         if capacity == 0 {
             conn.flags.writable = false;
             conn.flags.awaits_socket_budget = true;
-            of.after_write(0);
+            of.resume_work_waiting_for_write(0);
             self.request_scan(now);
             return true;
         }
@@ -52,7 +57,7 @@ impl Connections {
             Ok((taken, offered)) => {
                 conn.flags.writable = taken == offered;
                 flush.bytes = flush.bytes.saturating_sub(taken);
-                of.after_single_write(taken);
+                of.count_write_and_resume_waiting_work(taken);
             }
             Err(error) => of.on_write_error(&error),
         }

@@ -1,4 +1,4 @@
-//! Schedules socket writes: responses first, then consumers from the smallest [`Audience`] to the largest, which share
+//! Schedules socket writes: responses first, then consumers from the smallest [`AudienceSize`] to the largest, which share
 //! a budget (`flush/budget.rs`). Each list is FIFO. `output/mod.rs` makes the calls.
 //!
 //! - That order decides who gets the budget. With io_uring, small writes are submitted together, so a large write to
@@ -23,10 +23,10 @@ use self::budget::{BYTES_MAX, CALLS_MAX};
 use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::list_membership::WorkList;
 use crate::engine::connection::{Connection, MoveState, ProtocolState};
-use crate::engine::connections::resources::CoreResources;
+use crate::engine::connections::core_resources::CoreResources;
 use crate::engine::connections::work_lists::FlushList;
 use crate::engine::connections::{ConnectionMut, Connections};
-use crate::engine::service::audience::Audience;
+use crate::engine::service::audience_size::AudienceSize;
 use crate::engine::service::{ConnId, Ending};
 use crate::ops::metrics::{Label as _, LaggingOver};
 
@@ -48,33 +48,39 @@ impl Connections {
         let mut flush = FlushBudget { calls: CALLS_MAX, bytes: BYTES_MAX };
         self.release_held_writes(resources);
         // A connection that rejoins a list waits for the next flush.
-        let (answers, consumers) = self.lists.flush_counts();
+        let (answers, consumers) = self.lists.pending_flush_counts();
         resources.compression.compressors.begin_flush();
         while resources.compression.compressors.can_compress_replay()
             && flush.calls > CALLS_MAX / 2
             && let Some(id) = self.lists.next_awaiting_compressor()
         {
             if !self.write_if_memory_limited(id, resources, &mut flush)
-                && let Some(mut conn) = self.find(id, resources)
+                && let Some(mut conn) = self.get_mut_with_resources(id, resources)
             {
                 flush.write_compressed(&mut conn, None);
             }
         }
         if answers > 0 {
-            self.flush_list(FlushList::Responses, answers, resources, &mut flush, batch.as_deref_mut());
+            self.flush_connections_on_list(FlushList::Responses, answers, resources, &mut flush, batch.as_deref_mut());
         }
-        for (index, audience) in Audience::ALL.into_iter().enumerate() {
+        for (index, audience) in AudienceSize::ALL.into_iter().enumerate() {
             let waiting = consumers[index];
             if waiting == 0 {
                 continue;
             }
             // A crowd's large writes bypass the batch, and would overtake what is staged.
-            if let Some(batch) = batch.as_mut().filter(|_| audience != Audience::Small) {
+            if let Some(batch) = batch.as_mut().filter(|_| audience != AudienceSize::Small) {
                 batch.submit(self, resources);
             }
             self.latency[index].begin_flush(resources.clock.precise_now(), waiting);
-            let written = flush.with_audience_share(&consumers[index + 1..], |flush| {
-                self.flush_list(FlushList::Consumers(audience), waiting, resources, flush, batch.as_deref_mut())
+            let written = flush.spend_one_audience_share(&consumers[index + 1..], |flush| {
+                self.flush_connections_on_list(
+                    FlushList::Consumers(audience),
+                    waiting,
+                    resources,
+                    flush,
+                    batch.as_deref_mut(),
+                )
             });
             self.latency[index].end_flush(written);
         }
@@ -85,7 +91,7 @@ impl Connections {
 
     /// Writes up to `waiting` connections of a list. Returns how many it visited.
     #[inline(always)]
-    fn flush_list(
+    fn flush_connections_on_list(
         &mut self,
         list: FlushList,
         waiting: usize,
@@ -94,17 +100,17 @@ impl Connections {
         mut batch: Option<&mut SendBatch>,
     ) -> usize {
         let mut visited = 0;
-        while visited < waiting && flush.has_budget() {
-            let next = self.lists.next_flush(list);
+        while visited < waiting && flush.has_calls_and_bytes_left() {
+            let next = self.lists.pop_connection_to_flush(list);
             let next = next.filter(|&id| !self.write_if_memory_limited(id, resources, flush));
-            if let Some(mut conn) = next.and_then(|id| self.find(id, resources)) {
+            if let Some(mut conn) = next.and_then(|id| self.get_mut_with_resources(id, resources)) {
                 if conn.compression.is_some() {
                     flush.write_compressed(&mut conn, batch.as_deref_mut().filter(|_| list != FlushList::Responses));
                     if let Some(batch) = batch.as_mut().filter(|batch| batch.is_full()) {
                         batch.submit(self, resources);
                     }
                 } else if let Some(batch) = &mut batch
-                    && batch.stage(&mut conn)
+                    && batch.try_add_connection_queue(&mut conn)
                 {
                     flush.calls -= 1;
                     flush.bytes = flush.bytes.saturating_sub(conn.queue.bytes());
@@ -121,8 +127,8 @@ impl Connections {
     }
 
     /// Makes at most one write call for one connection.
-    pub(in crate::engine) fn flush_one(&mut self, id: ConnId, resources: &mut CoreResources) {
-        if let Some(mut conn) = self.find(id, resources) {
+    pub(in crate::engine) fn flush_one_connection(&mut self, id: ConnId, resources: &mut CoreResources) {
+        if let Some(mut conn) = self.get_mut_with_resources(id, resources) {
             let mut flush = FlushBudget { calls: 1, bytes: FAIR_BYTES_MAX };
             if conn.compression.is_some() {
                 flush.write_compressed(&mut conn, None)
@@ -134,18 +140,18 @@ impl Connections {
 
     /// Frees the oldest delivery blocks if they exceed their limit, by moving their unsent bytes into backlogs. Returns
     /// false if it had to stop because the backlogs are too large, since each consumer gets its own copy of a block.
-    pub(in crate::engine) fn reclaim_blocks(&mut self, resources: &mut CoreResources) -> bool {
+    pub(in crate::engine) fn free_delivery_blocks_over_limit(&mut self, resources: &mut CoreResources) -> bool {
         let bytes_max = resources.limits.delivery_bytes_max;
-        if resources.output.blocks().bytes_in_use() <= bytes_max {
+        if resources.output.delivery_blocks().bytes_in_use() <= bytes_max {
             return true;
         }
         // Freeing a quarter at once spreads the cost of visiting all lagging consumers over many blocks.
-        let age = resources.output.blocks().seal_oldest_over_limit(bytes_max - bytes_max / 4);
+        let age = resources.output.delivery_blocks().seal_oldest_blocks_over_limit(bytes_max - bytes_max / 4);
         self.lists.retain_lagging(&mut self.all, |conn| {
             move_old_output_to_backlog(conn, resources, age);
             is_lagging(conn)
         });
-        for id in self.lists.awaiting_flush() {
+        for id in self.lists.connections_awaiting_flush() {
             if let Some(conn) = self.all.get_mut(*id) {
                 move_old_output_to_backlog(conn, resources, age);
             }
@@ -180,7 +186,7 @@ impl Connections {
         }
         // The metric must also fall when the last consumer catches up on an idle core.
         if let Some(at) = self.lagging_at {
-            resources.next_wakeup.request_by(at);
+            resources.next_wakeup.request_no_later_than(at);
         }
     }
 }
@@ -198,8 +204,9 @@ impl FlushBudget {
         let calls_before = self.calls;
         let mut sent = 0;
         let mut result = Ok(());
-        while !conn.queue.is_empty() && conn.flags.writable && sent < FAIR_BYTES_MAX && self.has_budget() {
-            match resources.output.write(&mut conn.socket, &mut conn.queue) {
+        while !conn.queue.is_empty() && conn.flags.writable && sent < FAIR_BYTES_MAX && self.has_calls_and_bytes_left()
+        {
+            match resources.output.write_queue_once(&mut conn.socket, &mut conn.queue) {
                 Ok((taken, offered)) => {
                     conn.flags.writable = taken == offered;
                     sent += taken;
@@ -217,7 +224,7 @@ impl FlushBudget {
         resources.metrics.bytes_out.add(sent as u64);
         resources.log.record_bytes_written(of.id, sent);
         match result {
-            Ok(()) => of.after_write(sent),
+            Ok(()) => of.resume_work_waiting_for_write(sent),
             Err(error) => of.on_write_error(&error),
         }
     }
@@ -239,23 +246,23 @@ impl ConnectionMut<'_> {
         let unsent = self.conn.socket.unsent_bytes();
         if unsent > 0 {
             let before = self.conn.queue.backlog_bytes();
-            self.enqueue(|queue, _| queue.set_encoded_bytes(unsent));
+            self.enqueue_and_schedule_flush(|queue, _| queue.set_encrypted_or_compressed_bytes(unsent));
             self.resources.update_backlog_totals(self.conn, before);
         }
     }
 
     /// Counts one write call of which the socket took `sent` bytes, and continues whatever waited for it.
     #[inline(always)]
-    fn after_single_write(&mut self, sent: usize) {
+    fn count_write_and_resume_waiting_work(&mut self, sent: usize) {
         self.resources.metrics.writes.increment();
         self.resources.metrics.bytes_out.add(sent as u64);
         self.resources.log.record_bytes_written(self.id, sent);
-        self.after_write(sent);
+        self.resume_work_waiting_for_write(sent);
     }
 
     /// Continues whatever waited for a write, after the socket has taken `sent` bytes.
     #[inline(always)]
-    fn after_write(&mut self, sent: usize) {
+    fn resume_work_waiting_for_write(&mut self, sent: usize) {
         if let Some(tls) = self.conn.socket.tls_mut()
             && matches!(self.conn.close_state.phase(), ClosePhase::Finishing(_))
             && self.conn.queue.is_empty()
@@ -266,15 +273,15 @@ impl ConnectionMut<'_> {
         let conn = &mut *self.conn;
         conn.delayed_bytes = 0;
         if sent > 0 {
-            self.resources.socket_budget.add(&mut conn.socket_use, sent);
+            self.resources.socket_budget.add_sent_bytes(&mut conn.socket_use, sent);
             conn.progress_at = self.resources.clock.now();
             if let ProtocolState::WebSocket(protocol) = &mut conn.protocol {
-                protocol.on_sent(sent);
+                protocol.on_bytes_sent(sent);
             }
         }
         if conn.queue.is_empty() {
             if std::mem::take(&mut conn.flags.notify_drained) {
-                self.lists.add_drained(self.id);
+                self.lists.add_drained_connection(self.id);
             }
             if conn.close_state.on_queue_emptied() {
                 conn.socket.shutdown_write();
@@ -285,7 +292,7 @@ impl ConnectionMut<'_> {
         } else if conn.flags.writable {
             self.lists.schedule_flush(self.id, conn);
         } else {
-            self.lists.add_lagging(self.id, conn);
+            self.lists.add_lagging_consumer(self.id, conn);
         }
         // Input may have been paused until the queue shrank.
         self.lists.schedule_input(self.id, self.conn);
@@ -293,16 +300,16 @@ impl ConnectionMut<'_> {
 }
 
 /// Stores the `rest` of an encoded write, which the socket did not take.
-fn store_unsent(conn: &mut Connection, rest: &[u8]) {
+fn store_unsent_remainder(conn: &mut Connection, rest: &[u8]) {
     if rest.is_empty() {
         return;
     }
     if let Some(tls) = conn.socket.tls_mut() {
         tls.store_unsent(rest);
     } else if let Some(state) = &mut conn.compression {
-        state.set_unsent(rest.into());
+        state.set_unsent_output(rest.into());
     }
-    conn.queue.set_encoded_bytes(rest.len());
+    conn.queue.set_encrypted_or_compressed_bytes(rest.len());
     conn.flags.writable = false;
 }
 
@@ -312,7 +319,8 @@ fn is_lagging(conn: &Connection) -> bool {
 
 fn move_old_output_to_backlog(conn: &mut Connection, resources: &mut CoreResources, age: u64) {
     let before = conn.queue.backlog_bytes();
-    if !resources.process.is_backlog_far_over_limit() && conn.queue.move_to_backlog(resources.output.blocks(), age) > 0
+    if !resources.process.is_backlog_far_over_limit()
+        && conn.queue.move_to_backlog(resources.output.delivery_blocks(), age) > 0
     {
         resources.update_backlog_totals(conn, before);
     }

@@ -1,6 +1,6 @@
 //! Implements [`Outbox`] and [`Post`] for a core's [`Context`].
 //!
-//! A call does nothing if its connection is closed or of the wrong kind. `push.rs`, `responses.rs` and `close.rs` do
+//! A call does nothing if its connection is closed or of the wrong kind. `message_queueing.rs`, `responses.rs` and `close.rs` do
 //! the work.
 
 mod connection_stats;
@@ -13,10 +13,10 @@ use crate::base::time::{Deadline, Now};
 use crate::engine::connection::ProtocolState;
 use crate::engine::connection::timers::NEVER;
 use crate::engine::connections::backpressure;
-use crate::engine::connections::resources::CoreResources;
+use crate::engine::connections::core_resources::CoreResources;
 use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::mailbox::Mailbox;
-use crate::engine::service::audience::Audience;
+use crate::engine::service::audience_size::AudienceSize;
 use crate::engine::service::{
     Admits, ConnId, CoreId, Ending, EventStreamOpen, GROUPS, Group, Lane, Mail, Outbox, Post, Pushed, Response, Run,
     SendLane, Survey, UnprocessedBytes, Unsent, WebSocketClose, WebSocketUpgrade,
@@ -46,17 +46,20 @@ impl<M: Mail> Context<M> {
 /// Sends the batched messages, resets the capacity checks and frees unreferenced delivery blocks.
 pub(in crate::engine) fn end_iteration<M: Mail>(context: &mut Context<M>) {
     let Context { resources, mailbox, asked, .. } = context;
-    mailbox.dispatch();
+    mailbox.send_batches();
     asked.take();
-    let blocks = resources.output.blocks();
+    let blocks = resources.output.delivery_blocks();
     blocks.end_iteration();
     resources.metrics.delivery_block_bytes.set(blocks.bytes_in_use() as u64);
-    resources.metrics.mailbox_bytes.set(mailbox.bytes() as u64);
+    resources.metrics.mailbox_bytes.set(mailbox.unprocessed_bytes() as u64);
 }
 
 /// Returns the connection if it accepts pushes.
-fn find_open<M: Mail>(context: &mut Context<M>, id: ConnId) -> Option<ConnectionMut<'_>> {
-    context.connections.find(id, &mut context.resources).filter(|conn| conn.accepts_pushes())
+fn find_open_connection<M: Mail>(context: &mut Context<M>, id: ConnId) -> Option<ConnectionMut<'_>> {
+    context
+        .connections
+        .get_mut_with_resources(id, &mut context.resources)
+        .filter(|conn| conn.accepts_outgoing_messages())
 }
 
 /// Queues a message for a core. Debug builds check the rules of the lane.
@@ -66,15 +69,21 @@ fn queue_mail<M: Mail>(context: &mut Context<M>, to: CoreId, lane: SendLane, mai
         SendLane::Ingest => {
             let asked = context.asked.get()[mail.group().index()] & core_bit(to) != 0;
             debug_assert!(asked, "client input was sent without a check for capacity");
-            debug_assert!(!context.mailbox.has_ended_ingest(), "only replies may be sent after the end of a lane");
-            context.mailbox.send_ingest(to, mail);
+            debug_assert!(
+                !context.mailbox.has_sent_ingest_end_marker(),
+                "only replies may be sent after the end of a lane"
+            );
+            context.mailbox.queue_ingest_message(to, mail);
         }
         SendLane::Fanout => {
-            debug_assert!(!context.mailbox.has_ended_fanout(), "only replies may be sent after the end of a lane");
-            context.mailbox.send_fanout(to, mail);
+            debug_assert!(
+                !context.mailbox.has_sent_fanout_end_marker(),
+                "only replies may be sent after the end of a lane"
+            );
+            context.mailbox.queue_fanout_message(to, mail);
         }
-        SendLane::IngestReserved => context.mailbox.send_ingest(to, mail),
-        SendLane::FanoutReserved => context.mailbox.send_fanout(to, mail),
+        SendLane::IngestReserved => context.mailbox.queue_ingest_message(to, mail),
+        SendLane::FanoutReserved => context.mailbox.queue_fanout_message(to, mail),
     }
 }
 
@@ -108,7 +117,7 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn peer(&self, id: ConnId) -> Option<SocketAddr> {
-        self.connections.get(id)?.socket.peer()
+        self.connections.get(id)?.socket.client_address()
     }
 
     fn respond(&mut self, id: ConnId, response: Response) {
@@ -116,17 +125,17 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn respond_with(&mut self, id: ConnId, response: &Response) {
-        if let Some(mut conn) = self.connections.find(id, &mut self.resources) {
+        if let Some(mut conn) = self.connections.get_mut_with_resources(id, &mut self.resources) {
             conn.respond(response, Ending::Complete);
         }
     }
 
     fn recycle_body(&mut self, body: Vec<u8>) {
-        self.resources.spare.put_body(body);
+        self.resources.spare.recycle_body(body);
     }
 
     fn probe_client(&mut self, id: ConnId) {
-        let conn = self.connections.find(id, &mut self.resources);
+        let conn = self.connections.get_mut_with_resources(id, &mut self.resources);
         let Some(mut conn) = conn.filter(|conn| conn.flags.peer_ended) else { return };
         if conn.socket.has_failed() {
             conn.close_immediately(Ending::Peer);
@@ -134,24 +143,24 @@ impl<M: Mail> Outbox for Context<M> {
             && http.try_begin_interim_response()
         {
             // A FIN may be only a half-close. A client that has left answers this write with a reset.
-            conn.queue_unchecked(|_, out| encode_interim_continue(out));
+            conn.queue_ignoring_limit_and_close(|_, out| encode_interim_continue(out));
         }
     }
 
     fn open_event_stream(&mut self, id: ConnId, open: EventStreamOpen) {
-        if let Some(mut conn) = self.connections.find(id, &mut self.resources) {
+        if let Some(mut conn) = self.connections.get_mut_with_resources(id, &mut self.resources) {
             conn.open_event_stream(&open);
         }
     }
 
     fn upgrade(&mut self, id: ConnId, upgrade: WebSocketUpgrade) {
-        if let Some(mut conn) = self.connections.find(id, &mut self.resources) {
-            conn.upgrade(upgrade);
+        if let Some(mut conn) = self.connections.get_mut_with_resources(id, &mut self.resources) {
+            conn.upgrade_to_websocket(upgrade);
         }
     }
 
     fn set_heartbeat(&mut self, id: ConnId, interval: Duration) {
-        let Some(mut conn) = find_open(self, id) else { return };
+        let Some(mut conn) = find_open_connection(self, id) else { return };
         if let ProtocolState::EventStream(protocol) = &mut conn.protocol {
             protocol.set_heartbeat_interval(interval);
             let deadline = protocol.deadline();
@@ -160,37 +169,37 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn end_event_stream(&mut self, id: ConnId, last: &[u8]) {
-        if let Some(mut conn) = find_open(self, id) {
+        if let Some(mut conn) = find_open_connection(self, id) {
             conn.end_event_stream(last);
         }
     }
 
     fn complete_event_stream(&mut self, id: ConnId, last: &[u8]) {
-        if let Some(mut conn) = find_open(self, id) {
-            conn.end_event_stream_when_read(last);
+        if let Some(mut conn) = find_open_connection(self, id) {
+            conn.end_event_stream_awaiting_slow_reader(last);
         }
     }
 
     fn close_websocket(&mut self, id: ConnId, close: WebSocketClose<'_>) {
-        if let Some(mut conn) = find_open(self, id) {
+        if let Some(mut conn) = find_open_connection(self, id) {
             conn.close_websocket(close, Ending::Service);
         }
     }
 
     fn delay_close(&mut self, id: ConnId, delay: bool) {
-        if let Some(mut conn) = find_open(self, id) {
+        if let Some(mut conn) = find_open_connection(self, id) {
             conn.delay_close(delay);
         }
     }
 
     fn cut(&mut self, id: ConnId, last: &[u8], close: WebSocketClose<'_>, ending: Ending) {
-        if let Some(mut conn) = find_open(self, id) {
+        if let Some(mut conn) = find_open_connection(self, id) {
             conn.disconnect(last, close, ending);
         }
     }
 
     fn tolerate_stalls(&mut self, id: ConnId, tolerate: bool) {
-        if let Some(mut conn) = find_open(self, id) {
+        if let Some(mut conn) = find_open_connection(self, id) {
             conn.flags.may_stall = tolerate;
             conn.socket.set_stall_timeout((!tolerate).then_some(PEER_SILENCE_MAX));
         }
@@ -198,9 +207,9 @@ impl<M: Mail> Outbox for Context<M> {
 
     fn tolerate_silence(&mut self, id: ConnId, tolerate: bool) {
         let now = self.resources.clock.now();
-        if let Some(mut conn) = find_open(self, id)
+        if let Some(mut conn) = find_open_connection(self, id)
             && let ProtocolState::WebSocket(protocol) = &mut conn.protocol
-            && protocol.tolerate_silence(tolerate)
+            && protocol.set_tolerate_peer_silence(tolerate)
         {
             conn.set_deadline(Deadline(now.0));
         }
@@ -208,8 +217,8 @@ impl<M: Mail> Outbox for Context<M> {
 
     fn probe_peer(&mut self, id: ConnId) {
         let now = self.resources.clock.now();
-        let Some(mut conn) = find_open(self, id) else { return };
-        conn.queue_unchecked(|conn, out| {
+        let Some(mut conn) = find_open_connection(self, id) else { return };
+        conn.queue_ignoring_limit_and_close(|conn, out| {
             if let ProtocolState::WebSocket(protocol) = &mut conn.protocol {
                 protocol.send_probe_ping(now, out);
             }
@@ -220,7 +229,7 @@ impl<M: Mail> Outbox for Context<M> {
 
     fn is_silent(&self, id: ConnId) -> bool {
         let protocol = self.connections.get(id).map(|conn| &conn.protocol);
-        matches!(protocol, Some(ProtocolState::WebSocket(protocol)) if protocol.is_silent())
+        matches!(protocol, Some(ProtocolState::WebSocket(protocol)) if protocol.is_peer_silent())
     }
 
     fn is_above_limit(&self, id: ConnId) -> bool {
@@ -232,9 +241,9 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn admit_above_limit(&mut self, id: ConnId, held: usize) -> bool {
-        let found = self.connections.find(id, &mut self.resources);
+        let found = self.connections.get_mut_with_resources(id, &mut self.resources);
         let Some(ConnectionMut { conn, resources, .. }) = found else { return false };
-        if !conn.flags.counted && resources.process.assign_from_reserve(resources.core, held) {
+        if !conn.flags.counted && resources.process.try_take_reserved_connection_slot(resources.core, held) {
             conn.flags.counted = true;
             resources.metrics.accepted.increment();
             resources.metrics.connections.raise(conn.kind());
@@ -243,50 +252,62 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn write_run(&mut self, lane: Lane, bytes: &[u8]) -> Run {
-        self.resources.output.blocks().write(lane, bytes)
+        self.resources.output.delivery_blocks().append_shared(lane, bytes)
     }
 
     fn write_text_run(&mut self, lane: Lane, text: &[u8]) -> Run {
         let (bytes_max, write) = text_frame_writer(text);
-        self.resources.output.blocks().write_with(lane, bytes_max, write)
+        self.resources.output.delivery_blocks().append_shared_with(lane, bytes_max, write)
     }
 
     fn push_run(&mut self, conn: ConnId, run: Run, room: QueueShare, mark: u64) -> Pushed {
         if self.resources.delays_writes {
-            return self.connections.push_delayed(&mut self.resources, conn, run, room, mark);
+            return self.connections.queue_with_write_delay(&mut self.resources, conn, run, room, mark);
         }
-        self.connections.push(&mut self.resources, conn, run, Some(room), mark)
+        self.connections.queue_shared_bytes(&mut self.resources, conn, run, Some(room), mark)
     }
 
     fn set_audience(&mut self, consumers: usize) {
-        self.connections.audience = Audience::for_consumer_count(consumers);
+        self.connections.audience = AudienceSize::for_consumer_count(consumers);
     }
 
     fn mark_urgent(&mut self, run: Run) {
         if self.resources.delays_writes {
-            self.connections.mark_urgent(run);
+            self.connections.exempt_from_write_delay(run);
         }
     }
 
     fn share_compression(&mut self, key: &mut Option<(u32, u32)>, end: u64, joiners: &mut dyn Iterator<Item = ConnId>) {
         for id in joiners {
-            if let Some(ConnectionMut { conn, resources, .. }) = find_open(self, id)
+            if let Some(ConnectionMut { conn, resources, .. }) = find_open_connection(self, id)
                 && let Some(state) = &mut conn.compression
             {
-                resources.compression.compressors.join_stream(key, state);
+                resources.compression.compressors.join_shared_stream(key, state);
             }
         }
         if let Some(key) = *key {
-            self.resources.compression.compressors.set_stream_end(key, end);
+            self.resources.compression.compressors.set_stream_end_offset(key, end);
         }
     }
 
     fn push(&mut self, conn: ConnId, bytes: &[u8], mark: u64) -> Pushed {
-        self.connections.push_private(&mut self.resources, conn, raw_bytes_writer(bytes), Some(QueueShare::Whole), mark)
+        self.connections.queue_bytes_for_one_connection(
+            &mut self.resources,
+            conn,
+            raw_bytes_writer(bytes),
+            Some(QueueShare::Whole),
+            mark,
+        )
     }
 
     fn push_text(&mut self, conn: ConnId, text: &[u8], mark: u64) -> Pushed {
-        self.connections.push_private(&mut self.resources, conn, text_frame_writer(text), Some(QueueShare::Whole), mark)
+        self.connections.queue_bytes_for_one_connection(
+            &mut self.resources,
+            conn,
+            text_frame_writer(text),
+            Some(QueueShare::Whole),
+            mark,
+        )
     }
 
     fn push_ahead(&mut self, conn: ConnId, bytes: &[u8]) -> Pushed {
@@ -294,7 +315,7 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn push_always(&mut self, conn: ConnId, bytes: &[u8], mark: u64) -> Pushed {
-        self.connections.push_private(&mut self.resources, conn, raw_bytes_writer(bytes), None, mark)
+        self.connections.queue_bytes_for_one_connection(&mut self.resources, conn, raw_bytes_writer(bytes), None, mark)
     }
 
     fn queued_bytes(&self, conn: ConnId) -> usize {
@@ -308,7 +329,7 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn notify_drained(&mut self, id: ConnId) {
-        if let Some(mut conn) = find_open(self, id) {
+        if let Some(mut conn) = find_open_connection(self, id) {
             conn.flags.notify_drained = true;
             // The notification comes from the flush, so even an empty queue must be flushed.
             conn.schedule_flush();
@@ -316,31 +337,33 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn resume(&mut self, id: ConnId) {
-        if let Some(mut conn) = self.connections.find(id, &mut self.resources) {
+        if let Some(mut conn) = self.connections.get_mut_with_resources(id, &mut self.resources) {
             conn.flags.resumed = true;
             if std::mem::take(&mut conn.flags.parked) {
                 conn.update_receive_usage();
             }
-            conn.schedule_input();
+            conn.schedule_input_processing();
         }
     }
 
     fn move_connection(&mut self, id: ConnId, to: CoreId, key: u16, message: Option<&[u8]>) -> bool {
-        self.connections.find(id, &mut self.resources).is_some_and(|mut conn| conn.request_move(to, key, message))
+        self.connections
+            .get_mut_with_resources(id, &mut self.resources)
+            .is_some_and(|mut conn| conn.request_move(to, key, message))
     }
 
     fn arm(&mut self, id: ConnId, at: Deadline) {
-        if let Some(mut conn) = self.connections.find(id, &mut self.resources)
+        if let Some(mut conn) = self.connections.get_mut_with_resources(id, &mut self.resources)
             && conn.close_state.reason().is_none()
         {
-            conn.timers.set_alarm(at);
+            conn.timers.set_service_alarm(at);
             conn.arm_timer();
         }
     }
 
     fn disarm(&mut self, id: ConnId) {
-        if let Some(mut conn) = self.connections.find(id, &mut self.resources) {
-            conn.timers.set_alarm(NEVER);
+        if let Some(mut conn) = self.connections.get_mut_with_resources(id, &mut self.resources) {
+            conn.timers.set_service_alarm(NEVER);
         }
     }
 
@@ -353,7 +376,7 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn admits(&self, group: Group) -> Admits {
-        backpressure::group_admission(&self.resources, &self.mailbox, group)
+        backpressure::group_backpressure_level(&self.resources, &self.mailbox, group)
     }
 }
 
@@ -386,14 +409,14 @@ impl<M: Mail> Post<M> for Context<M> {
         let mut asked = self.asked.get();
         asked[group.index()] |= core_bit(to);
         self.asked.set(asked);
-        backpressure::ingest_admission(&self.mailbox, to, group)
+        backpressure::ingest_backpressure_level(&self.mailbox, to, group)
     }
 
     fn least_ingest_room(&self, group: Group) -> Admits {
         let mut asked = self.asked.get();
         asked[group.index()] = u64::MAX;
         self.asked.set(asked);
-        backpressure::strictest_ingest_admission(&self.mailbox, group)
+        backpressure::strictest_ingest_backpressure_level(&self.mailbox, group)
     }
 }
 

@@ -8,8 +8,8 @@ mod tls;
 use std::io::{self, IoSlice};
 
 use self::tls::TlsWriter;
-use crate::engine::blocks::Blocks;
 use crate::engine::compression::Compressors;
+use crate::engine::delivery_blocks::DeliveryBlocks;
 use crate::engine::service::Run;
 use crate::engine::socket::Socket;
 use crate::engine::write_queue::WriteQueue;
@@ -26,7 +26,7 @@ const SCRATCH_BYTES_KEPT: usize = 64 << 10;
 /// A core's delivery blocks and output buffers.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Output {
-    blocks: Blocks,
+    blocks: DeliveryBlocks,
     /// Holds the engine's own output while it is encoded. Empty between calls.
     scratch: Vec<u8>,
     /// Holds the joined small parts of one write.
@@ -50,14 +50,14 @@ impl CompressedOutput {
 
 impl Output {
     #[inline]
-    pub(in crate::engine) const fn blocks(&mut self) -> &mut Blocks {
+    pub(in crate::engine) const fn delivery_blocks(&mut self) -> &mut DeliveryBlocks {
         &mut self.blocks
     }
 
     /// Stores what `encode` writes, for a single connection. The run is `None` if nothing was written.
-    pub(super) fn encode_private_run<R>(&mut self, encode: impl FnOnce(&mut Vec<u8>) -> R) -> (R, Option<Run>) {
+    pub(super) fn encode_for_one_connection<R>(&mut self, encode: impl FnOnce(&mut Vec<u8>) -> R) -> (R, Option<Run>) {
         let result = encode(&mut self.scratch);
-        let run = (!self.scratch.is_empty()).then(|| self.blocks.write_private(&self.scratch));
+        let run = (!self.scratch.is_empty()).then(|| self.blocks.append_for_one_connection(&self.scratch));
         self.scratch.clear();
         self.scratch.shrink_to(SCRATCH_BYTES_KEPT);
         (result, run)
@@ -65,7 +65,11 @@ impl Output {
 
     /// Sends what `encode` writes directly to a new socket. Returns the bytes written, and whether the write was
     /// complete.
-    pub(super) fn write_directly(&mut self, socket: &mut Socket, encode: impl FnOnce(&mut Vec<u8>)) -> (usize, bool) {
+    pub(super) fn write_bypassing_queue(
+        &mut self,
+        socket: &mut Socket,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) -> (usize, bool) {
         encode(&mut self.scratch);
         let taken = socket.write(&self.scratch).unwrap_or(0);
         let all = taken == self.scratch.len();
@@ -75,16 +79,20 @@ impl Output {
 
     /// Makes one write call and advances the queue. Returns the bytes written and the bytes offered.
     #[inline]
-    pub(super) fn write(&mut self, socket: &mut Socket, queue: &mut WriteQueue) -> io::Result<(usize, usize)> {
+    pub(super) fn write_queue_once(
+        &mut self,
+        socket: &mut Socket,
+        queue: &mut WriteQueue,
+    ) -> io::Result<(usize, usize)> {
         if socket.tls().is_some() {
             return self.tls.write(socket, queue, &mut self.blocks, usize::MAX);
         }
-        let (taken, offered) = self.write_plain(socket, queue)?;
-        queue.advance(&mut self.blocks, taken);
+        let (taken, offered) = self.write_without_tls(socket, queue)?;
+        queue.discard_sent_bytes(&mut self.blocks, taken);
         Ok((taken, offered))
     }
 
-    /// Makes one write call like [`Output::write`], with at most `bytes_max` bytes from the queue.
+    /// Makes one write call like [`Output::write_queue_once`], with at most `bytes_max` bytes from the queue.
     pub(super) fn write_at_most(
         &mut self,
         socket: &mut Socket,
@@ -97,13 +105,13 @@ impl Output {
         let bytes = queue.contiguous_prefix(&self.blocks, bytes_max.min(SCRATCH_BYTES_KEPT), &mut self.gathered);
         let taken = socket.write(bytes)?;
         let offered = bytes.len();
-        queue.advance(&mut self.blocks, taken);
+        queue.discard_sent_bytes(&mut self.blocks, taken);
         Ok((taken, offered))
     }
 
     #[inline(always)]
-    fn write_plain(&mut self, socket: &mut Socket, queue: &WriteQueue) -> io::Result<(usize, usize)> {
-        let mut parts = queue.parts(&self.blocks);
+    fn write_without_tls(&mut self, socket: &mut Socket, queue: &WriteQueue) -> io::Result<(usize, usize)> {
+        let mut parts = queue.unsent_byte_slices(&self.blocks);
         let Some(first) = parts.next() else { return Ok((0, 0)) };
         let Some(second) = parts.next() else { return Ok((socket.write(first)?, first.len())) };
         with_io_slices([first, second].into_iter().chain(parts), &mut self.gathered, |slices, offered| {
@@ -174,7 +182,7 @@ fn with_io_slices<'a, R>(
 mod tests {
     use super::*;
 
-    fn gather_parts(parts: &[&[u8]]) -> (Vec<usize>, Vec<u8>, usize) {
+    fn gathered_slice_lengths_and_bytes(parts: &[&[u8]]) -> (Vec<usize>, Vec<u8>, usize) {
         let mut gathered = Vec::new();
         with_io_slices(parts.iter().copied(), &mut gathered, |slices, offered| {
             (
@@ -188,7 +196,8 @@ mod tests {
     #[test]
     fn adjacent_small_parts_are_copied_into_one_slice() {
         let large = vec![b'L'; COPY_BYTES_MAX];
-        let (lens, bytes, offered) = gather_parts(&[b"a", b"bc", &large, b"d", b"e", &large, &large]);
+        let (lens, bytes, offered) =
+            gathered_slice_lengths_and_bytes(&[b"a", b"bc", &large, b"d", b"e", &large, &large]);
         assert_eq!(lens, [3, COPY_BYTES_MAX, 2, COPY_BYTES_MAX, COPY_BYTES_MAX]);
         assert_eq!(bytes, [b"abc".as_slice(), &large, b"de", &large, &large].concat());
         assert_eq!(offered, bytes.len());
@@ -197,10 +206,10 @@ mod tests {
     #[test]
     fn one_write_call_takes_a_limited_number_of_parts() {
         let large = vec![b'L'; COPY_BYTES_MAX];
-        let (lens, bytes, offered) = gather_parts(&vec![large.as_slice(); PARTS_MAX + 1]);
+        let (lens, bytes, offered) = gathered_slice_lengths_and_bytes(&vec![large.as_slice(); PARTS_MAX + 1]);
         assert_eq!(lens.len(), PARTS_MAX);
         assert_eq!((bytes.len(), offered), (PARTS_MAX * COPY_BYTES_MAX, PARTS_MAX * COPY_BYTES_MAX));
-        let (lens, _, offered) = gather_parts(&vec![b"small".as_slice(); 1000]);
+        let (lens, _, offered) = gathered_slice_lengths_and_bytes(&vec![b"small".as_slice(); 1000]);
         assert_eq!((lens.as_slice(), offered), ([5000].as_slice(), 5000));
     }
 }

@@ -6,7 +6,7 @@
 
 use std::io;
 
-use crate::engine::blocks::Blocks;
+use crate::engine::delivery_blocks::DeliveryBlocks;
 use crate::engine::socket::Socket;
 use crate::engine::socket::tls::{OVERHEAD_BYTES_MAX, PLAINTEXT_BYTES_MAX};
 use crate::engine::write_queue::WriteQueue;
@@ -26,13 +26,13 @@ impl TlsWriter {
         &mut self,
         socket: &mut Socket,
         queue: &mut WriteQueue,
-        blocks: &mut Blocks,
+        blocks: &mut DeliveryBlocks,
         bytes_max: usize,
     ) -> io::Result<(usize, usize)> {
         let unsent = socket.unsent_bytes();
         if unsent > 0 {
             let taken = socket.write_unsent()?;
-            queue.set_encoded_bytes(unsent - taken);
+            queue.set_encrypted_or_compressed_bytes(unsent - taken);
             return Ok((taken, unsent));
         }
         self.ciphertext.resize(PLAINTEXT_BYTES_MAX + OVERHEAD_BYTES_MAX, 0);
@@ -40,10 +40,10 @@ impl TlsWriter {
         let len = socket.tls_mut().ok_or(io::ErrorKind::NotConnected)?.encrypt(plaintext, &mut self.ciphertext)?;
         let encrypted = plaintext.len();
         let taken = socket.write(&self.ciphertext[..len])?;
-        queue.advance(blocks, encrypted);
+        queue.discard_sent_bytes(blocks, encrypted);
         if let Some(tls) = socket.tls_mut().filter(|_| taken < len) {
             tls.store_unsent(&self.ciphertext[taken..len]);
-            queue.set_encoded_bytes(len - taken);
+            queue.set_encrypted_or_compressed_bytes(len - taken);
         }
         Ok((taken, len))
     }

@@ -21,9 +21,9 @@ use self::state::{StreamRequest, WaitingPublishes};
 use crate::engine::connection::ProtocolState;
 use crate::engine::connection::http::WaitingFor;
 use crate::engine::connections::Connections;
-use crate::engine::connections::resources::CoreResources;
+use crate::engine::connections::core_resources::CoreResources;
 use crate::engine::listener::cores_with_waiting_clients;
-use crate::engine::mailbox::wakeup::{WakeCondition, notify};
+use crate::engine::mailbox::wakeup::{WakeCondition, wake_waiting_cores};
 use crate::engine::process_state::{OpeningStatus, ProcessState};
 use crate::engine::service::ConnId;
 
@@ -34,18 +34,18 @@ const ROUNDS: u8 = 4;
 const TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Announces to the other cores that this one is about to accept connections.
-pub(in crate::engine) fn before_accept(resources: &CoreResources) {
-    own_opening_status(resources).is_opening.store(true, SeqCst);
+pub(in crate::engine) fn announce_upcoming_accept(resources: &CoreResources) {
+    this_core_opening_status(resources).is_opening.store(true, SeqCst);
 }
 
 /// Returns whether a round has been requested that this core has not begun.
-pub(in crate::engine) fn is_round_requested(resources: &CoreResources) -> bool {
-    own_opening_status(resources).requested.load(SeqCst) != resources.opening.round
+pub(in crate::engine) fn is_sync_round_requested(resources: &CoreResources) -> bool {
+    this_core_opening_status(resources).requested.load(SeqCst) != resources.opening.round
 }
 
 /// Begins the requested rounds. Returns whether there are any, in which case the next poll must not sleep.
-pub(in crate::engine) fn begin_round(resources: &mut CoreResources) -> bool {
-    let requested = own_opening_status(resources).requested.load(SeqCst);
+pub(in crate::engine) fn begin_requested_sync_rounds(resources: &mut CoreResources) -> bool {
+    let requested = this_core_opening_status(resources).requested.load(SeqCst);
     std::mem::replace(&mut resources.opening.round, requested) != requested
 }
 
@@ -60,12 +60,12 @@ pub(in crate::engine) fn has_stream_request(resources: &CoreResources, conn: Con
     resources.opening.streams.iter().rev().any(|request| request.conn == conn)
 }
 
-/// Returns whether a connection's first request, a publish, must wait. If so, [`end_iteration`] will return `conn`.
+/// Returns whether a connection's first request, a publish, must wait. If so, [`report_progress_and_release_publishes`] will return `conn`.
 pub(in crate::engine) fn hold_publish_if_needed(resources: &mut CoreResources, conn: ConnId) -> bool {
-    publish_opening_status(resources);
+    announce_pending_stream_opens(resources);
     let must_wait = resources.opening.waiting.is_some()
         || !resources.opening.queued.is_empty()
-        || opening_cores_mask(&resources.process) != 0;
+        || mask_of_cores_opening_connections(&resources.process) != 0;
     if must_wait {
         resources.opening.queued.push(conn);
     }
@@ -73,8 +73,11 @@ pub(in crate::engine) fn hold_publish_if_needed(resources: &mut CoreResources, c
 }
 
 /// Reports this core's progress to the others. Returns the connections whose publish has waited long enough.
-pub(in crate::engine) fn end_iteration(connections: &Connections, resources: &mut CoreResources) -> Vec<ConnId> {
-    finish_round(connections, resources);
+pub(in crate::engine) fn report_progress_and_release_publishes(
+    connections: &Connections,
+    resources: &mut CoreResources,
+) -> Vec<ConnId> {
+    finish_ready_sync_rounds(connections, resources);
     let mut released = Vec::new();
     while resources.opening.waiting.is_some() || !resources.opening.queued.is_empty() {
         let mut waiting = resources.opening.waiting.take().unwrap_or_else(|| WaitingPublishes {
@@ -83,8 +86,8 @@ pub(in crate::engine) fn end_iteration(connections: &Connections, resources: &mu
             rounds_left: ROUNDS,
             until: resources.clock.now().after(TIMEOUT),
         });
-        if !advance_round(&mut waiting, resources) {
-            resources.next_wakeup.request_by(waiting.until);
+        if !advance_sync_round(&mut waiting, resources) {
+            resources.next_wakeup.request_no_later_than(waiting.until);
             resources.opening.waiting = Some(waiting);
             break;
         }
@@ -94,16 +97,16 @@ pub(in crate::engine) fn end_iteration(connections: &Connections, resources: &mu
 }
 
 /// Requests the next round if the current one is finished. Returns whether the wait is over.
-fn advance_round(waiting: &mut WaitingPublishes, resources: &CoreResources) -> bool {
+fn advance_sync_round(waiting: &mut WaitingPublishes, resources: &CoreResources) -> bool {
     let process = &resources.process;
     if waiting.until.is_due(resources.clock.now()) {
         return true;
     }
-    process.inboxes[usize::from(resources.core.0)].wait_for(WakeCondition::ROUND);
+    process.inboxes[usize::from(resources.core.0)].register_for_wakeup(WakeCondition::ROUND);
     waiting.awaited.retain(|&(core, round)| process.opening[core].finished.load(SeqCst) < round);
     if waiting.awaited.is_empty() && waiting.rounds_left > 0 {
         waiting.rounds_left -= 1;
-        let cores = opening_cores_mask(process);
+        let cores = mask_of_cores_opening_connections(process);
         for core in (0..process.cores()).filter(|core| cores >> core & 1 == 1) {
             waiting.awaited.push((core, process.opening[core].requested.fetch_add(1, SeqCst) + 1));
             process.inboxes[core].wake_if_sleeping();
@@ -113,14 +116,14 @@ fn advance_round(waiting: &mut WaitingPublishes, resources: &CoreResources) -> b
 }
 
 /// Finishes every round that has no unanswered stream request, and wakes the cores that wait for a round.
-fn finish_round(connections: &Connections, resources: &mut CoreResources) {
+fn finish_ready_sync_rounds(connections: &Connections, resources: &mut CoreResources) {
     let order = &mut resources.opening;
     let now = resources.clock.now();
     let mut finished = order.round;
     while let Some(request) = order.streams.front() {
         let is_unanswered = connections.get(request.conn).is_some_and(|conn| {
             conn.flags.parked
-                || matches!(&conn.protocol, ProtocolState::Http(protocol) if protocol.waiting_for() == WaitingFor::Answer)
+                || matches!(&conn.protocol, ProtocolState::Http(protocol) if protocol.awaited_stage() == WaitingFor::Answer)
         });
         if is_unanswered && !request.until.is_due(now) {
             finished = request.round.saturating_sub(1);
@@ -128,23 +131,23 @@ fn finish_round(connections: &Connections, resources: &mut CoreResources) {
         }
         order.streams.pop_front();
     }
-    publish_opening_status(resources);
-    if own_opening_status(resources).finished.load(SeqCst) < finished {
-        own_opening_status(resources).finished.store(finished, SeqCst);
-        notify(&resources.process.inboxes, WakeCondition::ROUND);
+    announce_pending_stream_opens(resources);
+    if this_core_opening_status(resources).finished.load(SeqCst) < finished {
+        this_core_opening_status(resources).finished.store(finished, SeqCst);
+        wake_waiting_cores(&resources.process.inboxes, WakeCondition::ROUND);
     }
 }
 
 /// Announces to the other cores whether this one has unread connections or unanswered stream requests.
-fn publish_opening_status(resources: &CoreResources) {
+fn announce_pending_stream_opens(resources: &CoreResources) {
     let is_opening = resources.opening.unread > 0 || !resources.opening.streams.is_empty();
-    if own_opening_status(resources).is_opening.load(SeqCst) != is_opening {
-        own_opening_status(resources).is_opening.store(is_opening, SeqCst);
+    if this_core_opening_status(resources).is_opening.load(SeqCst) != is_opening {
+        this_core_opening_status(resources).is_opening.store(is_opening, SeqCst);
     }
 }
 
 /// Returns one bit for each core that is opening connections.
-fn opening_cores_mask(process: &ProcessState) -> u64 {
+fn mask_of_cores_opening_connections(process: &ProcessState) -> u64 {
     fn to_bit_mask(flags: impl Iterator<Item = bool>) -> u64 {
         flags.enumerate().fold(0, |bits, (core, flag)| bits | u64::from(flag) << core)
     }
@@ -159,6 +162,6 @@ fn opening_cores_mask(process: &ProcessState) -> u64 {
     waiting | announced() | handed_over() | announced() | handed_over() | announced()
 }
 
-fn own_opening_status(resources: &CoreResources) -> &OpeningStatus {
+fn this_core_opening_status(resources: &CoreResources) -> &OpeningStatus {
     &resources.process.opening[usize::from(resources.core.0)]
 }

@@ -1,6 +1,6 @@
 //! Reads connections within the budget of one iteration.
 //!
-//! Each read checks the receive budget (`connections/receive_budget.rs`), decodes the bytes (`service_host/feed.rs`) and updates the
+//! Each read checks the receive budget (`connections/receive_budget.rs`), decodes the bytes (`service_host/input_dispatch.rs`) and updates the
 //! timeout.
 //!
 //! - Buffered input is processed before the next read. A connection whose [`Connection::accepts_input`] is false is
@@ -10,7 +10,7 @@
 //!
 //! [`Connection::accepts_input`]: crate::engine::connection::Connection::accepts_input
 
-mod proxy;
+mod proxy_header;
 mod tls;
 
 use std::time::Duration;
@@ -48,18 +48,18 @@ impl SocketReader {
     /// Processes the connections that have input, within the budget of one iteration.
     pub(super) fn read_ready_connections<S: Service>(&mut self, host: &mut ServiceHost<S>) {
         let context = host.context_mut();
-        context.connections.retry_starved(&mut context.resources);
+        context.connections.retry_receive_budget_waiters(&mut context.resources);
         let mut left = TURN_BYTES_MAX;
-        let (established, _) = context.connections.work_lists().input_counts();
+        let (established, _) = context.connections.work_lists().input_and_handshake_counts();
         for _ in 0..established {
             if left == 0 {
                 break;
             }
-            let Some(id) = host.context_mut().connections.work_lists_mut().next_input() else { break };
+            let Some(id) = host.context_mut().connections.work_lists_mut().pop_connection_with_input() else { break };
             left = left.saturating_sub(self.read_connection(host, id));
         }
         let mut began = None;
-        while let Some(id) = host.context_mut().connections.work_lists_mut().next_handshake() {
+        while let Some(id) = host.context_mut().connections.work_lists_mut().pop_pending_handshake() {
             let began = *began.get_or_insert_with(|| host.context().resources.clock.elapsed_since(Duration::ZERO));
             self.read_connection(host, id);
             if host.context().resources.clock.elapsed_since(began) >= HANDSHAKE_TIME {
@@ -78,12 +78,12 @@ impl SocketReader {
         let mut inflating_cost = 0;
         loop {
             let Some(mut conn) = host.find_connection(id) else { return read };
-            let room = conn.read_capacity();
+            let room = conn.allowed_read_bytes();
             if !conn.has_input() || !conn.accepts_input() {
                 break;
             }
             if read + inflating_cost >= CONNECTION_BYTES_MAX {
-                conn.schedule_input();
+                conn.schedule_input_processing();
                 break;
             }
             if room == 0 {
@@ -93,13 +93,13 @@ impl SocketReader {
             if conn.protocol.is_inflating() {
                 inflating_cost = CONNECTION_BYTES_MAX;
             }
-            if let Some(leftover) = conn.leftover.take_if(|leftover| !leftover.is_partial()) {
+            if let Some(leftover) = conn.leftover.take_if(|leftover| !leftover.needs_more_input()) {
                 process_leftover_input(host, id, leftover);
                 record_upload_progress(host, id, 0);
                 continue;
             }
             let bytes = if conn.socket.awaits_proxy_header() {
-                proxy::read_header(host, id, &mut self.buffer)
+                proxy_header::read_header(host, id, &mut self.buffer)
             } else if conn.socket.tls().is_some() {
                 self.tls.read_once(host, id, room)
             } else {
@@ -130,7 +130,7 @@ impl SocketReader {
 fn read_and_process<S: Service>(host: &mut ServiceHost<S>, id: ConnId, buffer: &mut [u8]) -> Option<usize> {
     let bytes = read_from_socket(host, id, buffer)?;
     if bytes > 0 {
-        on_bytes(host, id, buffer.get_mut(..bytes).unwrap_or_default());
+        process_received_bytes(host, id, buffer.get_mut(..bytes).unwrap_or_default());
         record_upload_progress(host, id, bytes);
     }
     Some(bytes)
@@ -168,7 +168,7 @@ fn record_upload_progress<S: Service>(host: &mut ServiceHost<S>, id: ConnId, byt
     }
 }
 
-fn on_bytes<S: Service>(host: &mut ServiceHost<S>, id: ConnId, input: &mut [u8]) {
+fn process_received_bytes<S: Service>(host: &mut ServiceHost<S>, id: ConnId, input: &mut [u8]) {
     let Some(mut conn) = host.find_connection(id) else { return };
     conn.record_peer_activity();
     if let Some(mut leftover) = conn.leftover.take() {
@@ -176,7 +176,7 @@ fn on_bytes<S: Service>(host: &mut ServiceHost<S>, id: ConnId, input: &mut [u8])
         process_leftover_input(host, id, leftover);
         return;
     }
-    let fed = host.feed(id, input);
+    let fed = host.consume_input(id, input);
     let rest = input.get(fed.used..).unwrap_or_default();
     if !rest.is_empty()
         && let Some(mut conn) = host.find_connection(id)
@@ -186,7 +186,7 @@ fn on_bytes<S: Service>(host: &mut ServiceHost<S>, id: ConnId, input: &mut [u8])
 }
 
 fn process_leftover_input<S: Service>(host: &mut ServiceHost<S>, id: ConnId, mut leftover: Box<LeftoverInput>) {
-    let fed = host.feed(id, leftover.unconsumed());
+    let fed = host.consume_input(id, leftover.unconsumed());
     if leftover.consume(fed.used, fed.partial)
         && let Some(mut conn) = host.find_connection(id)
     {
@@ -201,7 +201,7 @@ fn on_eof<S: Service>(host: &mut ServiceHost<S>, id: ConnId) {
     conn.flags.readable = false;
     conn.flags.peer_ended = true;
     if let ProtocolState::WebSocket(protocol) = &mut conn.protocol
-        && protocol.try_delay_input_end(InputEnd::Eof)
+        && protocol.defer_input_end_if_replies_owed(InputEnd::Eof)
     {
         return;
     }
@@ -217,7 +217,7 @@ fn on_eof<S: Service>(host: &mut ServiceHost<S>, id: ConnId) {
             conn.close_immediately(Ending::Peer)
         }
         // A half-closed SSE client is served until a write meets a reset or times out. That causes another EOF event.
-        (ProtocolState::EventStream(_), ClosePhase::Open) => conn.queue_unchecked(|conn, out| {
+        (ProtocolState::EventStream(_), ClosePhase::Open) => conn.queue_ignoring_limit_and_close(|conn, out| {
             if let ProtocolState::EventStream(protocol) = &mut conn.protocol {
                 protocol.on_client_eof(now, conn.queue.is_empty(), out);
             }

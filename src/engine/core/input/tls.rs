@@ -5,7 +5,7 @@
 
 use tracing::debug;
 
-use super::{on_bytes, on_eof, read_from_socket, record_upload_progress};
+use super::{on_eof, process_received_bytes, read_from_socket, record_upload_progress};
 use crate::engine::connection::upload_timer::CONNECTION_BYTES_MAX;
 use crate::engine::core::service_host::ServiceHost;
 use crate::engine::service::{ConnId, Ending, HttpError, Service};
@@ -34,12 +34,12 @@ impl TlsReader {
             on_eof(host, id);
             return None;
         }
-        let held = tls.partial_input().len();
+        let held = tls.incomplete_record_bytes().len();
         let was_handshaking = tls.is_handshaking();
         if self.ciphertext.is_empty() {
             self.ciphertext = vec![0; RECORD_BYTES_MAX + CONNECTION_BYTES_MAX];
         }
-        self.ciphertext[..held].copy_from_slice(tls.partial_input());
+        self.ciphertext[..held].copy_from_slice(tls.incomplete_record_bytes());
         let room = room.clamp(READ_BYTES_MIN, CONNECTION_BYTES_MAX);
         let read = read_from_socket(host, id, &mut self.ciphertext[held..held + room])?;
         if read == 0 {
@@ -57,7 +57,7 @@ impl TlsReader {
         }
         self.plaintext.clear();
         if let Err(error) = tls.decrypt(input, &mut self.plaintext) {
-            debug!(peer = conn.socket.peer().map(display), %error, "closing a connection after a TLS error");
+            debug!(peer = conn.socket.client_address().map(display), %error, "closing a connection after a TLS error");
             conn.close_immediately(Ending::ProtocolError);
             if was_handshaking {
                 host.log_unexpected_proxy_header(id, input);
@@ -76,7 +76,7 @@ impl TlsReader {
             on_established(host, id, is_resumed);
         }
         if !self.plaintext.is_empty() {
-            on_bytes(host, id, &mut self.plaintext);
+            process_received_bytes(host, id, &mut self.plaintext);
         }
         record_upload_progress(host, id, read);
         Some(read)

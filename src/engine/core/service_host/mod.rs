@@ -5,7 +5,7 @@
 //!   delivered afterwards.
 //! - [`Service::on_turn`] runs after any other callback and before the core sleeps, except after `on_goodbye`.
 
-mod feed;
+mod input_dispatch;
 mod timeouts;
 
 use std::time::Duration;
@@ -70,7 +70,7 @@ impl<S: Service> ServiceHost<S> {
     }
 
     pub(super) fn find_connection(&mut self, id: ConnId) -> Option<ConnectionMut<'_>> {
-        self.context.connections.find(id, &mut self.context.resources)
+        self.context.connections.get_mut_with_resources(id, &mut self.context.resources)
     }
 
     /// Calls the service, and keeps the core awake until the next `on_turn`.
@@ -117,7 +117,9 @@ impl<S: Service> ServiceHost<S> {
         fault: HttpError,
         response: Option<crate::engine::service::Response>,
     ) {
-        let Some(mut conn) = self.context.connections.find(id, &mut self.context.resources) else { return };
+        let Some(mut conn) = self.context.connections.get_mut_with_resources(id, &mut self.context.resources) else {
+            return;
+        };
         if conn.socket.is_handshaking() {
             // No response can be sent before the TLS handshake is complete.
             conn.close_immediately(close_reason_for_error(fault));
@@ -128,27 +130,28 @@ impl<S: Service> ServiceHost<S> {
         if !protocol.has_response_metadata() {
             protocol.set_response_metadata(self.service.terms(None), None);
         }
-        let response = response.unwrap_or_else(|| self.service.refusal(fault, protocol.is_dispatched().then_some(id)));
+        let response =
+            response.unwrap_or_else(|| self.service.refusal(fault, protocol.is_request_dispatched().then_some(id)));
         conn.respond(&response, close_reason_for_error(fault));
     }
 
     /// Logs the cause if `input` is being refused because it starts with an unexpected PROXY protocol header.
     #[cold]
     pub(super) fn log_unexpected_proxy_header(&self, id: ConnId, input: &[u8]) {
-        let peer = || self.context.connections.get(id)?.socket.peer();
+        let peer = || self.context.connections.get(id)?.socket.client_address();
         self.context.resources.process.proxy.log_unexpected_header(input, peer, self.now());
     }
 
     /// Rejects a connection because the relay is at its connection limit.
-    pub(super) fn reject_busy(&mut self, id: ConnId) {
+    pub(super) fn reject_at_connection_limit(&mut self, id: ConnId) {
         self.context.resources.metrics.refused.increment();
         self.reject_request(id, HttpError::Busy);
     }
 
     /// Enforces the timeouts of a connection's upload. Returns whether the upload was rejected.
-    pub(super) fn check_upload(&mut self, id: ConnId) -> bool {
+    pub(super) fn enforce_upload_timeouts(&mut self, id: ConnId) -> bool {
         let Some(mut conn) = self.find_connection(id) else { return false };
-        let (fault, close, ending) = match conn.check_upload() {
+        let (fault, close, ending) = match conn.check_upload_timeouts() {
             None | Some(UploadStatus::Good) => return false,
             Some(UploadStatus::TooSlow) => {
                 let reason = "AEP_BODY_TIME: timed out while receiving the message";
@@ -176,19 +179,19 @@ impl<S: Service> ServiceHost<S> {
     // ── notifications ──
 
     /// Notifies the service of closing connections, and removes those that have ended.
-    pub(super) fn remove_ended(&mut self) {
+    pub(super) fn remove_ended_connections(&mut self) {
         while let Some(cut) = self.context.resources.cuts.pop() {
             let cut = DisconnectRecord { who: self.service.who(cut.conn), ..cut };
             self.context.resources.log.log_disconnect(self.context.resources.core, cut);
         }
         // A callback may close further connections.
         loop {
-            while let Some(id) = self.context.connections.work_lists_mut().next_closing() {
+            while let Some(id) = self.context.connections.work_lists_mut().pop_closing_connection() {
                 self.call_service(|service, context| service.on_closing(context, id));
             }
-            let Some(id) = self.context.connections.work_lists_mut().next_ended() else { break };
+            let Some(id) = self.context.connections.work_lists_mut().pop_ended_connection() else { break };
             let resources = &mut self.context.resources;
-            let who = if resources.log.will_log(id) { self.service.who(id) } else { ClientIdentity::default() };
+            let who = if resources.log.will_log_close(id) { self.service.who(id) } else { ClientIdentity::default() };
             let Some(conn) = self.context.connections.remove(id, resources) else { continue };
             let ending = conn.close_state.reason().unwrap_or(Ending::Peer);
             if conn.flags.counted {
@@ -209,7 +212,7 @@ impl<S: Service> ServiceHost<S> {
 
     /// Closes the next sockets of removed connections. Called once per iteration.
     pub(super) fn close_sockets(&mut self) {
-        self.closing.end_iteration(&self.context.resources);
+        self.closing.close_sockets_and_renew_budget(&self.context.resources);
     }
 
     pub(super) fn has_sockets_to_close(&self) -> bool {
@@ -217,9 +220,9 @@ impl<S: Service> ServiceHost<S> {
     }
 
     /// Notifies the service of write queues that have become empty.
-    pub(super) fn notify_drained(&mut self) {
-        for id in self.context.connections.work_lists_mut().take_drained() {
-            if self.context.connections.get(id).is_some_and(|conn| conn.accepts_pushes()) {
+    pub(super) fn notify_of_emptied_queues(&mut self) {
+        for id in self.context.connections.work_lists_mut().take_drained_connections() {
+            if self.context.connections.get(id).is_some_and(|conn| conn.accepts_outgoing_messages()) {
                 self.call_service(|service, context| service.on_drained(context, id));
             }
         }
@@ -241,18 +244,22 @@ impl<S: Service> ServiceHost<S> {
             {
                 // The backlog is one partly sent message, which only ending the connection can free.
                 conn.close_immediately(Ending::SlowConsumer);
-                self.remove_ended();
+                self.remove_ended_connections();
             }
         }
     }
 
     /// Brings the delivery blocks within their limit, and disconnects consumers whenever that overfills the backlogs.
-    pub(super) fn reclaim_blocks(&mut self) {
-        while !self.context.connections.reclaim_blocks(&mut self.context.resources) {
+    pub(super) fn enforce_delivery_block_limit(&mut self) {
+        while !self.context.connections.free_delivery_blocks_over_limit(&mut self.context.resources) {
             self.enforce_backlog_limit();
             if self.context.resources.process.is_backlog_over_limit() {
                 // Another core has the costliest backlog, and has been woken.
-                return self.context.resources.next_wakeup.request_by(self.now().after(Duration::from_millis(1)));
+                return self
+                    .context
+                    .resources
+                    .next_wakeup
+                    .request_no_later_than(self.now().after(Duration::from_millis(1)));
             }
         }
     }
@@ -279,25 +286,25 @@ impl<S: Service> ServiceHost<S> {
 
     /// Sends batched messages, delivers incoming ones, and runs the service's queued work.
     pub(super) fn exchange_mail(&mut self) {
-        self.context.mailbox.dispatch();
+        self.context.mailbox.send_batches();
         // Batches that arrive from now on wait for the next iteration, so that a fast sender cannot monopolize this
         // core.
         let mut batches = self.context.mailbox.fanout_batch_count();
-        while let Some(item) = self.context.mailbox.next_fanout(&mut batches) {
+        while let Some(item) = self.context.mailbox.next_fanout_item(&mut batches) {
             match item {
                 LaneItem::Mail(from, mail) => self.deliver_mail(from, mail),
                 LaneItem::End => self.ends.fanout += 1,
             }
         }
         for _ in 0..INGEST_MESSAGES_MAX {
-            match self.context.mailbox.next_ingest() {
+            match self.context.mailbox.next_ingest_item() {
                 Some(LaneItem::Mail(from, mail)) => self.deliver_mail(from, mail),
                 Some(LaneItem::End) => self.ends.ingest += 1,
                 None => break,
             }
         }
         self.work = self.service.on_turn(&mut self.context);
-        self.context.mailbox.dispatch();
+        self.context.mailbox.send_batches();
     }
 
     fn deliver_mail(&mut self, from: CoreId, mail: S::Mail) {
@@ -308,7 +315,7 @@ impl<S: Service> ServiceHost<S> {
         self.work
     }
 
-    pub(super) const fn lane_ends(&self) -> LaneEnds {
+    pub(super) const fn received_lane_end_markers(&self) -> LaneEnds {
         self.ends
     }
 }

@@ -1,6 +1,6 @@
 //! Acts on a connection's expired timers: timeouts, heartbeats, pings and the service's alarm.
 //!
-//! A stall of the core does not count as a peer's idle time (`Clock::awake_since`).
+//! A stall of the core does not count as a peer's idle time (`Clock::last_stall_end`).
 
 use crate::engine::connection::ProtocolState;
 use crate::engine::connection::close_state::ClosePhase;
@@ -45,13 +45,13 @@ impl<S: Service> ServiceHost<S> {
         let Some(mut conn) = self.find_connection(id) else { return };
         let ProtocolState::Http(protocol) = &conn.protocol else { return };
         let read_until = conn.progress_at.after(keep_alive_time);
-        match protocol.waiting_for() {
+        match protocol.awaited_stage() {
             WaitingFor::Answer => {}
-            WaitingFor::Request | WaitingFor::Head if !conn.flags.counted => self.reject_busy(id),
+            WaitingFor::Request | WaitingFor::Head if !conn.flags.counted => self.reject_at_connection_limit(id),
             WaitingFor::Request if conn.socket.is_handshaking() => self.reject_request(id, HttpError::Timeout),
             WaitingFor::Head => self.reject_request(id, HttpError::Timeout),
             WaitingFor::Body => {
-                if !self.check_upload(id)
+                if !self.enforce_upload_timeouts(id)
                     && let Some(mut conn) = self.find_connection(id)
                 {
                     conn.schedule_upload_check();
@@ -67,17 +67,17 @@ impl<S: Service> ServiceHost<S> {
     }
 
     fn on_websocket_deadline(&mut self, id: ConnId) {
-        if self.check_upload(id) {
+        if self.enforce_upload_timeouts(id) {
             return;
         }
         let now = self.now();
         let resources = &self.context().resources;
-        let awake_since = resources.clock.awake_since();
+        let awake_since = resources.clock.last_stall_end();
         let draining = resources.draining;
         let Some(mut conn) = self.find_connection(id) else { return };
         let is_read = conn.accepts_input() && !conn.membership.contains(WorkList::Starved);
         let was_probed = matches!(&conn.protocol, ProtocolState::WebSocket(protocol) if protocol.has_pending_probe());
-        let silence = conn.queue_unchecked(|conn, out| match &mut conn.protocol {
+        let silence = conn.queue_ignoring_limit_and_close(|conn, out| match &mut conn.protocol {
             ProtocolState::WebSocket(protocol) if protocol.is_open() => {
                 Some(protocol.on_deadline(now, awake_since, is_read, out))
             }
@@ -89,7 +89,7 @@ impl<S: Service> ServiceHost<S> {
                 conn.set_deadline(next);
                 conn.schedule_upload_check();
                 let ProtocolState::WebSocket(protocol) = &conn.protocol else { return };
-                let is_silent = is_read && protocol.is_silent();
+                let is_silent = is_read && protocol.is_peer_silent();
                 let has_missed_probe = is_silent && was_probed && !protocol.has_pending_probe();
                 if has_missed_probe && conn.socket.unacknowledged_time().is_some_and(|time| time >= PROBE_ACK_TIME) {
                     conn.socket.reset_on_close();
@@ -114,7 +114,7 @@ impl<S: Service> ServiceHost<S> {
 
     fn on_event_stream_deadline(&mut self, id: ConnId) {
         let now = self.now();
-        let awake_since = self.context().resources.clock.awake_since();
+        let awake_since = self.context().resources.clock.last_stall_end();
         let Some(mut conn) = self.find_connection(id) else { return };
         // Only Linux times out a peer that accepts no data, and only over TCP.
         let stuck_since = conn.progress_at.max(conn.behind_since).max(awake_since);
@@ -122,7 +122,7 @@ impl<S: Service> ServiceHost<S> {
             conn.close_immediately(Ending::Silent);
             return;
         }
-        let next = conn.queue_unchecked(|conn, out| {
+        let next = conn.queue_ignoring_limit_and_close(|conn, out| {
             let ProtocolState::EventStream(protocol) = &mut conn.protocol else { return None };
             protocol.on_deadline(now, conn.queue.is_empty(), out);
             Some(protocol.deadline())
@@ -142,8 +142,8 @@ impl<S: Service> ServiceHost<S> {
         let until = linger.deadline(conn.progress_at);
         // After the peer's EOF, a connection lingers only while the kernel holds its response.
         let has_output = !conn.queue.is_empty() || conn.flags.peer_ended;
-        let awaits_reader = linger.starts_after_response() && !draining && has_output;
-        if linger.is_extensible() && !until.is_due(now) {
+        let awaits_reader = linger.timeout_starts_after_response() && !draining && has_output;
+        if linger.is_timeout_extensible() && !until.is_due(now) {
             conn.set_deadline(until);
         } else if awaits_reader && !conn.progress_at.after(keep_alive_time).is_due(now) {
             conn.set_deadline(linger.deadline(now));

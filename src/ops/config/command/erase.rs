@@ -3,7 +3,7 @@
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Arg, ArgMatches, Command};
 
-use crate::ops::config::client::url_argument;
+use crate::ops::config::client_command_args::url_argument;
 use crate::ops::relay_url::RelayUrl;
 
 #[derive(Debug, Clone)]
@@ -19,7 +19,7 @@ impl EraseCommand {
     }
 }
 
-pub(super) fn command() -> Command {
+pub(super) fn define_erase_command() -> Command {
     let session = Arg::new("session").value_name("SESSION").required(true).help("Name of the session");
     Command::new("erase")
         .about("Erase a session from a relay's memory and disk")

@@ -7,7 +7,7 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
-use crate::ops::config::client::{CAPTURE_LEVELS, switch_argument, url_argument, value_argument};
+use crate::ops::config::client_command_args::{CAPTURE_LEVELS, switch_argument, url_argument, value_argument};
 use crate::ops::config::setting::value::parse_duration;
 use crate::ops::relay_url::RelayUrl;
 
@@ -48,7 +48,7 @@ impl CodingAgent {
     }
 
     /// Returns the longest wait after which the agent still applies a hook's decision.
-    const fn wait_max(self) -> Duration {
+    const fn max_hook_decision_wait(self) -> Duration {
         match self {
             Self::QwenCode => QWEN_CODE_WAIT_MAX,
             Self::ClaudeCode | Self::Codex | Self::GeminiCli => DURATION_MAX,
@@ -113,7 +113,9 @@ impl HookCommand {
     pub(super) fn from_matches(matches: &ArgMatches) -> Option<Self> {
         let (verb, given) = matches.subcommand()?;
         let (action, agent) = match verb {
-            "install" => (HookAction::Install(given_flags(given)), optional_value::<String>(given, "agent")?),
+            "install" => {
+                (HookAction::Install(given_hook_flags_as_words(given)), optional_value::<String>(given, "agent")?)
+            }
             "uninstall" => (HookAction::Uninstall, optional_value(given, "agent")?),
             _ if optional_value(given, "send-backlog") == Some(true) => (HookAction::SendBacklog, verb.to_owned()),
             _ if let Some(session) = optional_value(given, "monitor") => {
@@ -140,7 +142,7 @@ impl HookCommand {
             tls_ca: None,
             settings: optional_value(given, "settings"),
             capture: optional_value(given, "capture"),
-            wait: wait.min(agent.wait_max()),
+            wait: wait.min(agent.max_hook_decision_wait()),
             shared_wait,
             is_interactive_only: optional_value(given, "interactive-only").unwrap_or(false),
             unattended_wait: optional_value(given, "wait-unattended")
@@ -163,7 +165,7 @@ fn optional_value<T: Clone + Send + Sync + 'static>(given: &ArgMatches, id: &str
 }
 
 /// Returns the [`hook_arguments`] that were given, as words of a command line.
-fn given_flags(given: &ArgMatches) -> Vec<String> {
+fn given_hook_flags_as_words(given: &ArgMatches) -> Vec<String> {
     let mut words = Vec::new();
     for option in hook_arguments() {
         let id = option.get_id().as_str();
@@ -253,7 +255,7 @@ fn hook_arguments() -> [Arg; 11] {
     ]
 }
 
-pub(super) fn command() -> Command {
+pub(super) fn define_hook_command() -> Command {
     let url = || url_argument().long("url");
     let publish = |agent: CodingAgent, about: &'static str| {
         let listen = Arg::new("listen-for").long("listen-for").hide(true);

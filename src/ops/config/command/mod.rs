@@ -1,17 +1,17 @@
 //! Defines and parses the subcommands.
 
-pub(super) mod arguments;
 #[cfg(feature = "client")]
 pub(super) mod erase;
-pub(super) mod groups;
+pub(super) mod help_groups;
 #[cfg(feature = "client")]
 pub(super) mod hook;
+pub(super) mod internal_subcommands;
 pub(super) mod jwt;
 #[cfg(feature = "client")]
 pub(super) mod notify;
 #[cfg(feature = "client")]
 pub(super) mod questions;
-pub(super) mod scope;
+pub(super) mod setting_scope;
 #[cfg(feature = "client")]
 pub(super) mod setup;
 #[cfg(feature = "client")]
@@ -22,15 +22,15 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 
-use super::accounts::{self, AccountCommand};
+use super::account_command_args::{self, AccountCommand};
 #[cfg(feature = "client")]
-use super::client::{self, ClientCommand};
-use super::dead_letters::{self, DeadLetterCommand};
+use super::admin_command_args::{self, OperatorCommand};
 #[cfg(feature = "client")]
-use super::generate::{self, GenerateCommand};
+use super::client_command_args::{self, ClientCommand};
+use super::dead_letter_command_args::{self, DeadLetterCommand};
 #[cfg(feature = "client")]
-use super::operator::{self, OperatorCommand};
-use scope::SettingScope;
+use super::generate_command_args::{self, GenerateCommand};
+use setting_scope::SettingScope;
 
 /// A subcommand with its arguments.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -97,25 +97,28 @@ impl CliCommand {
     }
 }
 
-/// Returns every subcommand with the settings that it reads. `groups.rs` orders them for the help.
-pub(super) fn commands() -> impl Iterator<Item = (Command, SettingScope)> {
+/// Returns every subcommand with the settings that it reads. `help_groups.rs` orders them for the help.
+pub(super) fn define_all_subcommands() -> impl Iterator<Item = (Command, SettingScope)> {
     let mut all = Vec::new();
     #[cfg(feature = "client")]
     all.push((demo_command(), SettingScope::Demo));
-    all.extend(arguments::commands());
+    all.extend(internal_subcommands::define_internal_subcommands());
     #[cfg(feature = "client")]
     {
-        all.extend(client::commands().map(|command| (command, SettingScope::Client)));
-        all.extend(operator::commands().map(|command| (command, SettingScope::Operator)));
-        all.push((generate::command(), SettingScope::Generate));
+        all.extend(client_command_args::define_client_commands().map(|command| (command, SettingScope::Client)));
+        all.extend(admin_command_args::define_admin_commands().map(|command| (command, SettingScope::Operator)));
+        all.push((generate_command_args::define_generate_command(), SettingScope::Generate));
     }
     all.extend([
         (serve_command(), SettingScope::Server),
         (check_config_command(), SettingScope::Server),
         (backup_command(), SettingScope::Backup),
-        (dead_letters::command(), SettingScope::DeadLetters),
+        (dead_letter_command_args::define_dlq_command(), SettingScope::DeadLetters),
     ]);
-    all.extend(accounts::commands().map(|command| (jwt::add_subcommands(command), SettingScope::Accounts)));
+    all.extend(
+        account_command_args::define_account_commands()
+            .map(|command| (jwt::add_subcommands(command), SettingScope::Accounts)),
+    );
     all.into_iter()
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{ArgAction, ArgMatches, Command, value_parser};
 
-use crate::ops::config::client::{CAPTURE_LEVELS, switch_argument, url_argument, value_argument};
+use crate::ops::config::client_command_args::{CAPTURE_LEVELS, switch_argument, url_argument, value_argument};
 use crate::ops::config::setting::value::parse_duration;
 use crate::ops::relay_url::RelayUrl;
 
@@ -87,7 +87,7 @@ pub(super) fn parse_link(text: &str) -> Result<RelayUrl, &'static str> {
     url.ok_or("expected http://HOST[:PORT][/PATH] or https://..., without credentials, a query or a fragment")
 }
 
-pub(super) fn command() -> Command {
+pub(super) fn define_notify_command() -> Command {
     let duration = |name, default: &'static str, help| {
         value_argument(name, "DURATION", help).default_value(default).value_parser(|text: &str| {
             let duration = parse_duration(text).filter(|duration| *duration <= Duration::from_secs(30 * 86_400));

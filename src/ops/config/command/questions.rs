@@ -2,7 +2,7 @@
 
 use clap::{ArgMatches, Command};
 
-use crate::ops::config::client::{TailArgs, client_command, selection_arguments};
+use crate::ops::config::client_command_args::{TailArgs, define_client_command, selection_arguments};
 use crate::ops::relay_url::RelayUrl;
 
 #[derive(Debug, Clone)]
@@ -20,18 +20,22 @@ impl QuestionsCommand {
         let having = ["session", "agent"].into_iter().filter_map(values).collect();
         let selection = TailArgs {
             severity: given.get_one("severity").cloned(),
-            ..TailArgs::with_selection(having, given.get_one("filter").cloned(), given.get_one("capture").cloned())
+            ..TailArgs::from_event_selection(
+                having,
+                given.get_one("filter").cloned(),
+                given.get_one("capture").cloned(),
+            )
         };
         Some(Self { url: given.get_one("url").cloned()?, json: given.get_flag("json"), selection })
     }
 }
 
-pub(super) fn command() -> Command {
+pub(super) fn define_questions_command() -> Command {
     let examples = "Examples:
   aep-relay questions
   aep-relay questions --agent claude-code --json
 
 To answer one: aep-relay send SESSION respond --subject ID --option OPTION";
     let arguments = selection_arguments().into_iter().filter(|argument| argument.get_id() != "type");
-    client_command("questions", "List the questions that wait for an answer", examples).args(arguments)
+    define_client_command("questions", "List the questions that wait for an answer", examples).args(arguments)
 }

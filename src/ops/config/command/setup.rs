@@ -6,7 +6,7 @@ use clap::{ArgAction, ArgMatches, Command, value_parser};
 
 use super::hook::CodingAgent;
 use super::notify::{SecretSource, parse_link};
-use crate::ops::config::client::{switch_argument, value_argument};
+use crate::ops::config::client_command_args::{switch_argument, value_argument};
 use crate::ops::relay_url::RelayUrl;
 
 /// `aep-relay setup`. A choice that is `None` keeps its earlier value.
@@ -47,7 +47,7 @@ impl SetupCommand {
     }
 }
 
-pub(super) fn command() -> Command {
+pub(super) fn define_setup_command() -> Command {
     let flags = |name, help| {
         let split = |text: &str| shlex::split(text).ok_or("a quotation mark is not closed");
         value_argument(name, "FLAGS", help).allow_hyphen_values(true).value_parser(split)

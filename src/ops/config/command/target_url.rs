@@ -4,10 +4,10 @@
 //! default. The server's address variables are not read, because Kubernetes sets `AEP_PORT` for its own purposes.
 
 use super::CliCommand;
-use super::scope::SettingScope;
+use super::setting_scope::SettingScope;
 use crate::base::listen_address::ListenAddress;
 use crate::ops::config::setting::{ConfigError, Settings, Source};
-use crate::ops::config::{PORT_DEFAULT, admin, listen_address};
+use crate::ops::config::{PORT_DEFAULT, admin_listener, listen_address};
 use crate::ops::relay_url::RelayUrl;
 
 /// Replaces the command's URL if `settings` name an address with a higher precedence than `url_source`.
@@ -32,7 +32,8 @@ pub(in crate::ops::config) fn resolve_url(
     url_source: Option<Source>,
     settings: &Settings<'_>,
 ) -> Result<(), ConfigError> {
-    let given: Vec<_> = scope.address_settings().iter().filter_map(|name| settings.find(name)).collect();
+    let given: Vec<_> =
+        scope.relay_address_setting_names().iter().filter_map(|name| settings.find_by_precedence(name)).collect();
     let flags: Vec<&str> = given.iter().filter(|of| of.source == Source::Flag).map(|of| of.name.as_str()).collect();
     let conflict = |one, other| {
         ConfigError::new(format!("{one} and {other} both name the relay to connect to; remove one of them"))
@@ -44,7 +45,7 @@ pub(in crate::ops::config) fn resolve_url(
         _ => {}
     }
     let address = if scope == SettingScope::Operator {
-        admin::resolve_address(settings)?
+        admin_listener::resolve_address(settings)?
     } else {
         let (socket, host) = listen_address(settings)?;
         // `--host` and `--port` override a socket that the file names.
@@ -57,7 +58,7 @@ pub(in crate::ops::config) fn resolve_url(
         let tls = if scope == SettingScope::Operator {
             settings.read_switch("admin-tls", false)?
         } else {
-            settings.find("tls-cert").is_some()
+            settings.find_by_precedence("tls-cert").is_some()
         };
         *url = RelayUrl::from_listen_address(&address.for_connecting().to_string()).with_tls(tls);
     }

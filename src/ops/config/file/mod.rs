@@ -11,7 +11,7 @@ use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
 use super::setting::{ConfigError, Setting, Settings, Source, variable_to_flag};
-use super::table::{SettingRow, rows};
+use super::table::{SettingRow, all_setting_rows};
 use super::unknown_variables::closest_setting_name;
 use crate::ops::auth_settings::AuthSettings;
 
@@ -21,13 +21,16 @@ const SYNTAX_HINT: &str =
     "write each setting once as name = value, and put the value in quotes unless it is a plain number, true or false";
 
 /// Reads the file that the `config` setting names. Returns no entries if it names none.
-pub(super) fn read(
+pub(super) fn read_config_file(
     settings: &Settings<'_>,
 ) -> Result<(HashMap<&'static str, Setting>, Option<AuthSettings>), ConfigError> {
-    let Some(file) = settings.find("config") else { return Ok((HashMap::new(), None)) };
+    let Some(file) = settings.find_by_precedence("config") else { return Ok((HashMap::new(), None)) };
     let text = settings.read_file(&file, FILE_BYTES_MAX, "the path of a TOML file, at most 1 MiB")?;
-    let entries = parse(&file.value, &text)?;
-    Ok((entries, if settings.scope().includes("auth") { auth::read(settings, &file.value, &text)? } else { None }))
+    let entries = parse_top_level_keys(&file.value, &text)?;
+    Ok((
+        entries,
+        if settings.scope().includes("auth") { auth::read_auth_table(settings, &file.value, &text)? } else { None },
+    ))
 }
 
 fn line_number_at(text: &str, offset: usize) -> usize {
@@ -35,7 +38,7 @@ fn line_number_at(text: &str, offset: usize) -> usize {
 }
 
 /// Parses the top-level keys. `path` is used only in messages.
-fn parse(path: &str, text: &str) -> Result<HashMap<&'static str, Setting>, ConfigError> {
+fn parse_top_level_keys(path: &str, text: &str) -> Result<HashMap<&'static str, Setting>, ConfigError> {
     let line_at = |at: usize| line_number_at(text, at);
     let refusal = |at, problem: &str| ConfigError::at_line(path, line_at(at), problem);
     let table = DeTable::parse(text)
@@ -64,7 +67,7 @@ fn parse(path: &str, text: &str) -> Result<HashMap<&'static str, Setting>, Confi
 
 /// Returns the settings that a file may set: all but `config`.
 fn file_setting_rows() -> impl Iterator<Item = &'static SettingRow> {
-    rows().filter(|row| row.flag != "config")
+    all_setting_rows().filter(|row| row.flag != "config")
 }
 
 pub(super) fn unknown_setting_message(name: &str) -> String {
@@ -100,13 +103,13 @@ mod tests {
     use super::*;
 
     fn parse_error_message(text: &str) -> String {
-        parse("relay.toml", text).err().map(|error| error.to_string()).unwrap_or_default()
+        parse_top_level_keys("relay.toml", text).err().map(|error| error.to_string()).unwrap_or_default()
     }
 
     #[test]
     fn values_are_converted_to_flag_syntax() {
         let text = "# a comment\nmax-body = \"16MiB\"\nbuffer = 10_000\nhead-time = 0.25\n\nmetrics = false\n";
-        let file = parse("relay.toml", text).unwrap();
+        let file = parse_top_level_keys("relay.toml", text).unwrap();
         for (flag, line, value) in
             [("max-body", 2, "16MiB"), ("buffer", 3, "10000"), ("head-time", 4, "0.25"), ("metrics", 6, "off")]
         {

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue};
 
-use super::command::scope::SettingScope;
+use super::command::setting_scope::SettingScope;
 use super::watched_files::{FileReader, LoadedFiles};
-use crate::base::text;
+use crate::base::text_encoding;
 use value::{parse_bytes, parse_duration, parse_integer, parse_switch};
 
 /// An invalid setting. Displayed as one line, usually with its name, its value and the accepted values.
@@ -128,7 +128,7 @@ impl<'a> Settings<'a> {
     }
 
     pub(super) fn loaded_files(&self) -> LoadedFiles {
-        self.files.finish(|flag| Some(self.find(flag)?.name))
+        self.files.loaded_files(|flag| Some(self.find_by_precedence(flag)?.name))
     }
 
     pub(super) const fn scope(&self) -> SettingScope {
@@ -143,16 +143,16 @@ impl<'a> Settings<'a> {
     /// Returns a view with the flags and file entries of every scope, but without environment variables.
     #[cfg(feature = "client")]
     pub(super) fn without_environment(&self) -> Self {
-        Self::new(self.flag, &|_| None).with_fallback(self.fallback.clone())
+        Self::new(self.flag, &|_| None).with_fallback_values(self.fallback.clone())
     }
 
     /// Sets the values used when neither a flag nor a variable is given.
-    pub(super) fn with_fallback(self, fallback: HashMap<&'static str, Setting>) -> Self {
+    pub(super) fn with_fallback_values(self, fallback: HashMap<&'static str, Setting>) -> Self {
         Self { fallback, ..self }
     }
 
     /// Returns the flag, or else the variable unless it is empty, or else the file entry.
-    pub(super) fn find(&self, flag: &str) -> Option<Setting> {
+    pub(super) fn find_by_precedence(&self, flag: &str) -> Option<Setting> {
         if !self.scope.includes(flag) {
             return None;
         }
@@ -160,7 +160,7 @@ impl<'a> Settings<'a> {
             return Some(Setting { name: format!("--{flag}"), source: Source::Flag, value });
         }
         let name = flag_to_variable(flag);
-        match self.variable(&name) {
+        match self.env_variable(&name) {
             Some(value) => {
                 // Environment files and Kubernetes secrets often leave a line ending in the value.
                 let value = value.to_string_lossy().trim_end_matches(['\r', '\n']).to_owned();
@@ -171,33 +171,37 @@ impl<'a> Settings<'a> {
     }
 
     /// Returns the raw value of an `AEP_` variable, unless it is empty or out of scope.
-    pub(super) fn variable(&self, name: &str) -> Option<OsString> {
+    pub(super) fn env_variable(&self, name: &str) -> Option<OsString> {
         (self.variable)(name).filter(|value| !value.is_empty() && self.scope.includes(&variable_to_flag(name)))
     }
 
     /// Parses a setting, ignoring surrounding whitespace. `accepted` describes the valid values for the error.
-    pub(super) fn parse_with<T>(
+    pub(super) fn parse_setting_with<T>(
         &self,
         flag: &str,
         accepted: &str,
         parse: impl Fn(&str) -> Option<T>,
     ) -> Result<Option<T>, ConfigError> {
-        let Some(setting) = self.find(flag) else { return Ok(None) };
-        parse(text::trim(&setting.value)).map(Some).ok_or_else(|| ConfigError::invalid_value(&setting, accepted))
+        let Some(setting) = self.find_by_precedence(flag) else { return Ok(None) };
+        parse(text_encoding::trim_bom_and_whitespace(&setting.value))
+            .map(Some)
+            .ok_or_else(|| ConfigError::invalid_value(&setting, accepted))
     }
 
     pub(super) fn read_switch(&self, flag: &str, default: bool) -> Result<bool, ConfigError> {
-        Ok(self.parse_with(flag, "on or off, true or false, yes or no, 1 or 0", parse_switch)?.unwrap_or(default))
+        Ok(self
+            .parse_setting_with(flag, "on or off, true or false, yes or no, 1 or 0", parse_switch)?
+            .unwrap_or(default))
     }
 
     /// Reads a setting that is one of two words. Returns whether it is `other` rather than `default`.
     pub(super) fn read_binary_choice(&self, flag: &str, default: &str, other: &str) -> Result<bool, ConfigError> {
         let parse = |text: &str| [default, other].into_iter().find(|word| word.eq_ignore_ascii_case(text));
-        Ok(self.parse_with(flag, &format!("{default} or {other}"), parse)? == Some(other))
+        Ok(self.parse_setting_with(flag, &format!("{default} or {other}"), parse)? == Some(other))
     }
 
     pub(super) fn read_path(&self, flag: &str) -> Result<Option<PathBuf>, ConfigError> {
-        self.find(flag).map(|setting| self.parse_path(&setting)).transpose()
+        self.find_by_precedence(flag).map(|setting| self.parse_path(&setting)).transpose()
     }
 
     /// Parses a path and expands a leading `~`, which a shell leaves alone in files, in quotes and after `--flag=`.
@@ -221,7 +225,7 @@ impl<'a> Settings<'a> {
 
     /// Reads and decodes the text file that a setting names.
     pub(super) fn read_file(&self, setting: &Setting, bytes_max: u64, accepted: &str) -> Result<String, ConfigError> {
-        let text = text::decode(&self.read_file_bytes(setting, bytes_max, accepted)?);
+        let text = text_encoding::decode(&self.read_file_bytes(setting, bytes_max, accepted)?);
         text.map_err(|error| ConfigError::unusable_file(setting, &error, accepted))
     }
 
@@ -239,13 +243,13 @@ impl<'a> Settings<'a> {
     pub(super) fn read_port(&self, flag: &str, default: u16) -> Result<u16, ConfigError> {
         // Kubernetes sets `{SERVICE}_PORT=tcp://…` for each Service, and one may be named `aep`.
         let linked = |setting: Setting| setting.name == flag_to_variable(flag) && setting.value.starts_with("tcp://");
-        let accepted = if self.find(flag).is_some_and(linked) {
+        let accepted = if self.find_by_precedence(flag).is_some_and(linked) {
             "0 to 65535 (0 takes any free port); Kubernetes sets AEP_PORT to a tcp:// URL when a Service is named aep; \
              set AEP_PORT yourself in the container's env, or set enableServiceLinks: false, or rename the Service"
         } else {
             "0 to 65535 (0 takes any free port)"
         };
-        let port = self.parse_with(flag, accepted, |text| u16::try_from(parse_integer(text)?).ok())?;
+        let port = self.parse_setting_with(flag, accepted, |text| u16::try_from(parse_integer(text)?).ok())?;
         Ok(port.unwrap_or(default))
     }
 
@@ -256,7 +260,8 @@ impl<'a> Settings<'a> {
         range: RangeInclusive<usize>,
     ) -> Result<usize, ConfigError> {
         let accepted = format!("a count from {} to {}", range.start(), range.end());
-        let count = self.parse_with(flag, &accepted, |text| parse_integer(text).filter(|n| range.contains(n)))?;
+        let count =
+            self.parse_setting_with(flag, &accepted, |text| parse_integer(text).filter(|n| range.contains(n)))?;
         Ok(count.unwrap_or(default))
     }
 
@@ -274,7 +279,7 @@ impl<'a> Settings<'a> {
             range.start(),
             range.end()
         );
-        let bytes = self.parse_with(flag, &accepted, |text| parse_bytes(text).filter(|n| range.contains(n)))?;
+        let bytes = self.parse_setting_with(flag, &accepted, |text| parse_bytes(text).filter(|n| range.contains(n)))?;
         Ok(bytes.unwrap_or(default))
     }
 
@@ -289,8 +294,9 @@ impl<'a> Settings<'a> {
             min.as_secs_f64(),
             max.as_secs_f64()
         );
-        let time =
-            self.parse_with(flag, &accepted, |text| parse_duration(text).filter(|time| (min..=max).contains(time)))?;
+        let time = self.parse_setting_with(flag, &accepted, |text| {
+            parse_duration(text).filter(|time| (min..=max).contains(time))
+        })?;
         Ok(time.unwrap_or(default))
     }
 }
@@ -315,7 +321,7 @@ mod tests {
         fn a_config_error_is_one_printable_line(value in any::<String>()) {
             let given = |_: &str| Some(value.clone());
             let settings = Settings::new(&given, &|_| None);
-            let refused = settings.parse_with::<()>("x", "nothing", |_| None).unwrap_err();
+            let refused = settings.parse_setting_with::<()>("x", "nothing", |_| None).unwrap_err();
             prop_assert!(refused.to_string().chars().all(|c| !c.is_control()));
         }
     }

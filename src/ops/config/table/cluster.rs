@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{BYTES_MAX, DURATION_OR_ZERO_RANGE, SettingKind, SettingRow};
 use crate::ops::config::setting::{ConfigError, Settings};
 use crate::ops::config::token;
-use crate::ops::renewable_file::RenewableFile;
+use crate::ops::renewable_credential_file::RenewableFile;
 
 pub(in crate::ops::config) const CLUSTER: &str = "Cluster";
 
@@ -173,21 +173,23 @@ impl ClusterSettings {
 }
 
 /// Reads the settings. Returns `None` if no cluster is configured.
-pub(in crate::ops::config) fn resolve(settings: &Settings<'_>) -> Result<Option<ClusterSettings>, ConfigError> {
+pub(in crate::ops::config) fn resolve_cluster_settings(
+    settings: &Settings<'_>,
+) -> Result<Option<ClusterSettings>, ConfigError> {
     let name = |flag| {
-        settings.parse_with(flag, "1 to 63 letters, digits, hyphens or underscores", |text| {
-            (text.len() < 64 && has_only_alphanumerics_and(text, b"-_")).then(|| text.to_owned())
+        settings.parse_setting_with(flag, "1 to 63 letters, digits, hyphens or underscores", |text| {
+            (text.len() < 64 && is_alphanumeric_or_given_punctuation(text, b"-_")).then(|| text.to_owned())
         })
     };
     let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     let (password, _) =
         token::read_secret(settings, "AEP_CLUSTER_PASSWORD", "cluster-password-file", "a password", text)?;
-    let is_set = |flag| settings.find(flag).is_some();
+    let is_set = |flag| settings.find_by_precedence(flag).is_some();
     let resolved = ClusterSettings {
         urls: resolve_urls(settings)?,
         name: name("cluster-name")?.unwrap_or_else(|| "aep".to_owned()),
         relay_id: name("relay-id")?,
-        user: settings.parse_with("cluster-user", "a user name", text)?,
+        user: settings.parse_setting_with("cluster-user", "a user name", text)?,
         password: password.map(NatsPassword),
         password_file: token::secret_file(settings, "AEP_CLUSTER_PASSWORD", "cluster-password-file")?,
         creds: settings.read_path("cluster-creds")?.map(RenewableFile::new),
@@ -214,12 +216,12 @@ pub(in crate::ops::config) fn resolve(settings: &Settings<'_>) -> Result<Option<
 }
 
 fn resolve_urls(settings: &Settings<'_>) -> Result<Vec<String>, ConfigError> {
-    let Some(setting) = settings.find("cluster-url") else { return Ok(Vec::new()) };
+    let Some(setting) = settings.find_by_precedence("cluster-url") else { return Ok(Vec::new()) };
     let name = &setting.name;
     if !cfg!(feature = "cluster") {
         return Err(ConfigError::new(format!("{name} is set, but this binary was built without the cluster feature")));
     }
-    if let Some(snapshot) = settings.find("snapshot") {
+    if let Some(snapshot) = settings.find_by_precedence("snapshot") {
         return Err(ConfigError::new(format!(
             "{name} and {0} cannot be combined, because a cluster keeps its events in NATS instead of a snapshot file; \
              unset {0} (under systemd, add the line Environment=AEP_SNAPSHOT= to the service)",
@@ -229,13 +231,13 @@ fn resolve_urls(settings: &Settings<'_>) -> Result<Vec<String>, ConfigError> {
     let parse = |url: &str| {
         let url = url.trim().trim_end_matches('/').to_ascii_lowercase();
         let host = url.strip_prefix("nats://").or_else(|| url.strip_prefix("tls://"))?;
-        has_only_alphanumerics_and(host, b"-_.:[]").then_some(url)
+        is_alphanumeric_or_given_punctuation(host, b"-_.:[]").then_some(url)
     };
     // The error omits the value, which may contain a password.
     let urls: Option<_> = setting.value.split(',').map(parse).collect();
     urls.ok_or_else(|| ConfigError::invalid_secret(name, "is invalid", URL_ACCEPTED))
 }
 
-fn has_only_alphanumerics_and(text: &str, punctuation: &[u8]) -> bool {
+fn is_alphanumeric_or_given_punctuation(text: &str, punctuation: &[u8]) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || punctuation.contains(&byte))
 }

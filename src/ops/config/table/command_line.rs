@@ -6,12 +6,12 @@ use std::ffi::{OsStr, OsString};
 use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, Command};
 
-use super::{SettingRow, rows};
-use crate::ops::config::command::arguments::CommandArguments;
-use crate::ops::config::command::scope::SettingScope;
-use crate::ops::config::command::{CliCommand, SERVE, commands, groups, value_warnings};
+use super::{SettingRow, all_setting_rows};
+use crate::ops::config::command::internal_subcommands::CommandArguments;
+use crate::ops::config::command::setting_scope::SettingScope;
+use crate::ops::config::command::{CliCommand, SERVE, define_all_subcommands, help_groups, value_warnings};
 #[cfg(feature = "client")]
-use crate::ops::config::command::{arguments::Subcommand, target_url};
+use crate::ops::config::command::{internal_subcommands::Subcommand, target_url};
 #[cfg(feature = "client")]
 use crate::ops::config::setting::Source;
 use crate::ops::config::setting::{ConfigError, Settings};
@@ -81,27 +81,28 @@ impl CommandLine {
         let arguments: Vec<OsString> = arguments.into_iter().map(Into::into).collect();
         // Clap copies each setting into each subcommand. For all settings, that takes milliseconds, which an agent
         // would pay for each hook. Only help and error messages need the settings that the arguments do not name.
-        let named: Vec<_> = rows().filter(|row| arguments.iter().any(|word| row.matches_argument(word))).collect();
+        let named: Vec<_> =
+            all_setting_rows().filter(|row| arguments.iter().any(|word| row.matches_argument(word))).collect();
         let mut warnings: Vec<_> = named.iter().filter_map(|row| row.repeated_list_warning(&arguments)).collect();
         let mut matches = match_arguments(command_with_settings(&named), arguments.clone())
             .map_err(|error| reparse_with_all_settings(error, arguments))?;
         #[cfg(feature = "client")]
-        crate::ops::config::client::validate(&matches)?;
+        crate::ops::config::client_command_args::reject_ignored_arguments(&matches)?;
         let mut flags: HashMap<_, _> =
             named.iter().filter_map(|row| Some((row.flag, matches.remove_one(row.flag)?))).collect();
         let name = matches.subcommand_name().unwrap_or_default();
-        let definition = commands().find(|(command, _)| command.get_name() == name);
+        let definition = define_all_subcommands().find(|(command, _)| command.get_name() == name);
         let scope = definition.as_ref().map_or(SettingScope::Server, |(_, scope)| *scope);
         if let (Some((command, _)), Some((_, given))) = (&definition, matches.subcommand()) {
             warnings.extend(value_warnings::warnings(command, given));
         }
-        let applies = |flag| scope.includes(flag) || scope.address_settings().contains(&flag);
-        if let Some(row) = rows().find(|row| flags.contains_key(row.flag) && !applies(row.flag)) {
+        let applies = |flag| scope.includes(flag) || scope.relay_address_setting_names().contains(&flag);
+        if let Some(row) = all_setting_rows().find(|row| flags.contains_key(row.flag) && !applies(row.flag)) {
             let message = format!("--{} does not apply to 'aep-relay {name}'; remove it", row.flag);
             return Err(clap::Error::raw(ErrorKind::ArgumentConflict, message));
         }
         #[cfg(feature = "client")]
-        let url_source = matches.subcommand().and_then(|(_, matches)| url_source(matches));
+        let url_source = matches.subcommand().and_then(|(_, matches)| source_of_url_argument(matches));
         let command_arguments = CommandArguments::from_matches(&matches);
         let command = CliCommand::from_matches(matches).filter(|_| command_arguments.command.is_none());
         let scope = if matches!(command, Some(CliCommand::Jwt(_))) { SettingScope::Jwt } else { scope };
@@ -154,17 +155,17 @@ impl CommandLine {
         Ok(self.command_arguments.clone())
     }
 
-    pub(in crate::ops::config) fn flag(&self, flag: &str) -> Option<&str> {
+    pub(in crate::ops::config) fn flag_value(&self, flag: &str) -> Option<&str> {
         self.flags.get(flag).map(String::as_str)
     }
 }
 
 /// Finds where a subcommand's URL came from. Every URL argument has `url` in its id.
 #[cfg(feature = "client")]
-fn url_source(matches: &ArgMatches) -> Option<Source> {
+fn source_of_url_argument(matches: &ArgMatches) -> Option<Source> {
     use clap::parser::ValueSource;
     if let Some((_, inner)) = matches.subcommand() {
-        return url_source(inner);
+        return source_of_url_argument(inner);
     }
     let is_set = |id: &&str| matches.get_raw(id).is_some_and(|mut values| values.any(|value| !value.is_empty()));
     let urls = matches.ids().map(clap::Id::as_str).filter(|id| id.contains("url")).filter(is_set);
@@ -183,10 +184,10 @@ pub(crate) fn is_agent_hook(arguments: impl IntoIterator<Item = OsString>) -> bo
         if word == "hook" {
             return !words.any(|word| word == "install" || word == "uninstall");
         }
-        if commands().any(|(command, _)| command.get_name() == word) {
+        if define_all_subcommands().any(|(command, _)| command.get_name() == word) {
             break;
         }
-        if rows().any(|row| Some(row.flag) == word.strip_prefix("--") && !row.is_switch()) {
+        if all_setting_rows().any(|row| Some(row.flag) == word.strip_prefix("--") && !row.is_switch()) {
             words.next();
         }
     }
@@ -199,8 +200,8 @@ fn reparse_with_all_settings(error: clap::Error, arguments: Vec<OsString>) -> cl
         return error;
     }
     let is_brief = arguments.iter().any(|word| word == "-h");
-    let parser = if is_brief { with_brief_help(command()) } else { command() };
-    match_arguments(groups::with_grouped_help(parser, is_brief), arguments).err().unwrap_or(error)
+    let parser = if is_brief { with_brief_help(build_full_parser()) } else { build_full_parser() };
+    match_arguments(help_groups::with_grouped_help(parser, is_brief), arguments).err().unwrap_or(error)
 }
 
 fn match_arguments(parser: Command, mut arguments: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
@@ -214,7 +215,7 @@ fn add_implicit_switch_values(arguments: &mut [OsString], parser: &Command) {
     let mut arguments = arguments.iter_mut().take_while(|argument| *argument != "--").peekable();
     while let Some(argument) = arguments.next() {
         let flag = argument.to_str().and_then(|argument| argument.strip_prefix("--"));
-        let is_switch = rows().any(|row| Some(row.flag) == flag && row.is_switch());
+        let is_switch = all_setting_rows().any(|row| Some(row.flag) == flag && row.is_switch());
         if is_switch && arguments.peek().is_some_and(|next| is_subcommand(parser, next)) {
             argument.push("=on");
         }
@@ -226,8 +227,8 @@ fn is_subcommand(parent: &Command, word: &OsStr) -> bool {
 }
 
 /// Builds the parser with all settings.
-pub(in crate::ops::config) fn command() -> Command {
-    command_with_settings(&rows().collect::<Vec<_>>())
+pub(in crate::ops::config) fn build_full_parser() -> Command {
+    command_with_settings(&all_setting_rows().collect::<Vec<_>>())
 }
 
 /// Builds a parser that accepts `settings` before or after any subcommand. Each subcommand gets its own definitions of
@@ -237,7 +238,9 @@ fn command_with_settings(settings: &[&SettingRow]) -> Command {
         let arguments: Vec<Arg> = settings.iter().map(|row| row.to_subcommand_argument(&command, scope)).collect();
         command.args(arguments)
     };
-    root_command().args(settings.iter().map(|row| row.to_argument())).subcommands(commands().map(with_settings))
+    root_command()
+        .args(settings.iter().map(|row| row.to_argument()))
+        .subcommands(define_all_subcommands().map(with_settings))
 }
 
 /// Builds the command line for man pages and shell completions. Each subcommand has only the settings that it reads.
@@ -245,12 +248,14 @@ fn command_with_settings(settings: &[&SettingRow]) -> Command {
 #[must_use]
 pub fn documented_command() -> Command {
     let with_settings = |(command, scope): (Command, SettingScope)| {
-        let arguments: Vec<Arg> = rows().map(|row| row.to_subcommand_argument(&command, scope)).collect();
+        let arguments: Vec<Arg> = all_setting_rows().map(|row| row.to_subcommand_argument(&command, scope)).collect();
         command.args(arguments.into_iter().filter(|setting| !setting.is_hide_set()))
     };
-    let mut subcommands: Vec<Command> = commands().map(with_settings).collect();
-    subcommands.sort_by_key(groups::help_position);
-    let root = root_command().disable_help_subcommand(true).args(rows().map(|row| row.to_argument().global(false)));
+    let mut subcommands: Vec<Command> = define_all_subcommands().map(with_settings).collect();
+    subcommands.sort_by_key(help_groups::position_in_help);
+    let root = root_command()
+        .disable_help_subcommand(true)
+        .args(all_setting_rows().map(|row| row.to_argument().global(false)));
     root.subcommands(subcommands)
 }
 

@@ -41,13 +41,17 @@ pub(crate) struct HistorySettings {
 }
 
 /// Reads the settings. Returns `None` if history is off.
-pub(in crate::ops::config) fn resolve(settings: &Settings<'_>) -> Result<Option<HistorySettings>, ConfigError> {
+pub(in crate::ops::config) fn resolve_history_settings(
+    settings: &Settings<'_>,
+) -> Result<Option<HistorySettings>, ConfigError> {
     let bytes = settings.read_size("history-bytes", BYTES_DEFAULT, BYTES_MIN..=BYTES_MAX, "")?;
     let age = settings.read_duration("history-age", AGE_DEFAULT, AGE_RANGE)?;
     if !settings.read_switch("history", false)? {
         return Ok(None);
     }
-    if let Some((history, cluster)) = settings.find("history").zip(settings.find("cluster-url")) {
+    if let Some((history, cluster)) =
+        settings.find_by_precedence("history").zip(settings.find_by_precedence("cluster-url"))
+    {
         return Err(ConfigError::new(format!(
             "{0} and {1} cannot be combined, because a cluster keeps its history in NATS; remove {0}",
             history.name, cluster.name

@@ -3,20 +3,20 @@
 //! Rows are in help order. The variable's name follows from the flag (`--max-body`, `AEP_MAX_BODY`). Flags are taken as
 //! text, so that flags and variables get the same errors. The last value of a repeated flag counts.
 //!
-//! `docs/reference/settings.md` is generated from this table by `table/page_tests.rs`.
+//! `docs/reference/settings.md` is generated from this table by `table/settings_doc_tests.rs`.
 //!
 //! A [`SettingKind::Memory`] row must come after any other `Memory` row that its minimum depends on.
 
-pub(super) mod clients;
+pub(super) mod client_limits;
 pub(super) mod cluster;
 pub(super) mod command_line;
 mod devices;
 #[cfg(feature = "client")]
-mod example;
+mod example_file;
 pub(super) mod history;
-#[cfg(test)]
-mod page_tests;
 mod sessions;
+#[cfg(test)]
+mod settings_doc_tests;
 pub(super) mod tls;
 
 use std::time::Duration;
@@ -27,7 +27,7 @@ use crate::limits::core_settings::AllLimits;
 use crate::limits::{self, FRAMING_BYTES, Limits};
 use devices::DEVICE_ROWS;
 #[cfg(feature = "client")]
-pub use example::example_file;
+pub use example_file::example_file;
 use sessions::SESSION_ROWS;
 
 const COUNT_MAX: usize = u32::MAX as usize;
@@ -84,12 +84,12 @@ enum SettingKind {
 }
 
 /// Returns every setting that has a flag.
-pub(super) fn rows() -> impl Iterator<Item = &'static SettingRow> {
+pub(super) fn all_setting_rows() -> impl Iterator<Item = &'static SettingRow> {
     TABLE
         .iter()
         .chain(history::HISTORY_ROWS)
         .chain(tls::TLS_ROWS)
-        .chain(clients::CLIENT_ROWS)
+        .chain(client_limits::CLIENT_ROWS)
         .chain(SESSION_ROWS)
         .chain(DEVICE_ROWS)
         .chain(cluster::CLUSTER_ROWS)
@@ -624,7 +624,7 @@ pub(super) fn resolve_limit_rows(
     cores: usize,
     scaled: impl Fn(usize) -> usize,
 ) -> Result<AllLimits, ConfigError> {
-    for row in rows() {
+    for row in all_setting_rows() {
         match row.kind {
             SettingKind::Custom(_) | SettingKind::CountLike { .. } | SettingKind::Memory { .. } => {}
             SettingKind::Switch { field } => {
@@ -645,7 +645,7 @@ pub(super) fn resolve_limit_rows(
             }
         }
     }
-    for row in rows() {
+    for row in all_setting_rows() {
         match row.kind {
             SettingKind::Custom(_)
             | SettingKind::Switch { .. }

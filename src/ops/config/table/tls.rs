@@ -44,10 +44,10 @@ pub(super) const TLS_ROWS: &[SettingRow] = &[
 ];
 
 /// Reads and checks the certificates and the key.
-pub(in crate::ops::config) fn resolve(settings: &Settings<'_>) -> Result<TlsSettings, ConfigError> {
+pub(in crate::ops::config) fn resolve_tls_settings(settings: &Settings<'_>) -> Result<TlsSettings, ConfigError> {
     let admin = settings.read_switch("admin-tls", false)?;
     let needs = |what: &str, other: &str| ConfigError::new(format!("{what} also needs {other}"));
-    let identity = match (settings.find("tls-cert"), settings.find("tls-key")) {
+    let identity = match (settings.find_by_precedence("tls-cert"), settings.find_by_precedence("tls-key")) {
         (Some(cert), Some(key)) => {
             let chain = read_and_parse_file(settings, &cert, CHAIN_ACCEPTED, |file| parse_certificates(file))?;
             let identity = TlsIdentity::new(chain, read_and_parse_file(settings, &key, KEY_ACCEPTED, parse_key)?);
@@ -63,7 +63,7 @@ pub(in crate::ops::config) fn resolve(settings: &Settings<'_>) -> Result<TlsSett
         (None, None) => None,
     };
     let ca = settings
-        .find("tls-ca")
+        .find_by_precedence("tls-ca")
         .map(|ca| read_and_parse_file(settings, &ca, "a PEM file of certificates", |file| parse_certificates(file)));
     Ok(TlsSettings { identity, admin, ca: ca.transpose()? })
 }

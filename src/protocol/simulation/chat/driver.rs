@@ -61,7 +61,7 @@ impl ChatDriver {
     }
 
     fn connect(&mut self, core: usize) {
-        let at = self.machine.connect(core, SimRequest::upgrade("/chat"));
+        let at = self.machine.connect(core, SimRequest::websocket_upgrade("/chat"));
         self.peers.push(Peer {
             at,
             name: self.names,
@@ -73,11 +73,11 @@ impl ChatDriver {
         self.names += 1;
     }
 
-    fn step(&mut self) {
-        let core = self.random.index(self.machine.cores.len());
-        let peer = self.random.index(self.peers.len());
+    fn run_random_step(&mut self) {
+        let core = self.random.index_below(self.machine.cores.len());
+        let peer = self.random.index_below(self.peers.len());
         let other = Some(self.peers[peer].at).filter(|_| peer != WITNESS);
-        match (self.random.below(20), other) {
+        match (self.random.number_below(20), other) {
             (0 | 1, _) if self.peers.len() < 10 => self.connect(core),
             (2..=6, _) => self.send_messages(peer),
             (7, Some(at)) => {
@@ -87,27 +87,27 @@ impl ChatDriver {
             (8, Some(at)) => self.machine.hang_up(at),
             (9, Some(at)) => self.machine.report_queue_overflow(at),
             (10, Some(at)) => {
-                self.machine.socket(at).unwrap().window = self.random.pick(&[0, 3, 20, usize::MAX]);
+                self.machine.socket(at).unwrap().window = self.random.pick_one(&[0, 3, 20, usize::MAX]);
             }
             (11..=13, _) => self.archive.confirm_some_messages(&mut self.machine, &mut self.random),
             (14, _) => self.machine.sleep_until_next_timer(core, &mut self.random),
             _ => self.machine.run_iteration(core, &mut self.random),
         }
-        self.receive();
+        self.read_client_sockets();
     }
 
     fn send_messages(&mut self, peer: usize) {
         let peer = &mut self.peers[peer];
         let Some(socket) = self.machine.socket(peer.at).filter(|socket| !socket.is_closing()) else { return };
-        for _ in 0..=self.random.below(3) {
-            let how = self.random.pick(&["say", "say", "blink", "file"]);
+        for _ in 0..=self.random.number_below(3) {
+            let how = self.random.pick_one(&["say", "say", "blink", "file"]);
             socket.inbox.push_back(format!("{} {} {how}", peer.name, peer.sent).into_bytes());
             peer.sent += 1;
         }
     }
 
     /// Processes what the clients have received, and removes closed connections.
-    fn receive(&mut self) {
+    fn read_client_sockets(&mut self) {
         let machine = &mut self.machine;
         self.peers.retain_mut(|peer| {
             let socket = machine.socket(peer.at).unwrap();
@@ -128,13 +128,13 @@ impl ChatDriver {
                 self.archive.confirm_some_messages(&mut self.machine, &mut self.random);
                 self.machine.run_iteration(core, &mut self.random);
             }
-            self.receive();
+            self.read_client_sockets();
         }
         self.machine.run_until_idle(&mut self.random);
-        self.receive();
+        self.read_client_sockets();
     }
 
-    fn check(&self) {
+    fn assert_all_messages_received(&self) {
         let taken: u64 = self.machine.cores.iter().map(|core| core.protocol.taken).sum();
         let witness = &self.peers[WITNESS];
         assert_eq!(witness.received_messages, taken, "every accepted message should be received");
@@ -148,11 +148,11 @@ impl ChatDriver {
         }
     }
 
-    fn drain(&mut self) {
+    fn shut_down_and_check(&mut self) {
         let archive = &mut self.archive;
-        self.machine.drain(&mut self.random, |machine, random, core| {
+        self.machine.run_until_shut_down(&mut self.random, |machine, random, core| {
             archive.confirm_some_messages(machine, random);
-            if machine.cores[core].stage() == ShutdownStage::Serve && random.chance(1, 3) {
+            if machine.cores[core].shutdown_stage() == ShutdownStage::Serve && random.is_true_with_odds(1, 3) {
                 machine.begin_drain(core);
             }
         });
@@ -168,7 +168,7 @@ impl ChatDriver {
         for peer in self.peers.drain(..) {
             let _unseen = self.machine.disconnect(peer.at);
         }
-        self.machine.cores.iter().for_each(|core| core.protocol.lifecycles.check_all_gone());
+        self.machine.cores.iter().for_each(|core| core.protocol.lifecycles.assert_all_connections_closed());
     }
 }
 
@@ -179,13 +179,13 @@ impl Archive {
             self.to_archive
                 .extend(core.protocol.to_archive.drain(..).map(|(conn, chat_message)| (index, conn, chat_message)));
         }
-        for _ in 0..random.below(4) {
+        for _ in 0..random.number_below(4) {
             if self.to_archive.is_empty() {
                 return;
             }
-            let at = random.index(self.to_archive.len());
+            let at = random.index_below(self.to_archive.len());
             let (core, conn, chat_message) = self.to_archive[at];
-            let lane = random.pick(&[INGEST, FANOUT]);
+            let lane = random.pick_one(&[INGEST, FANOUT]);
             if lane == INGEST && machine.ingest_backpressure(core) < Admits::Everything {
                 continue;
             }
@@ -219,12 +219,12 @@ impl Peer {
 fn websockets_and_background_messages_follow_the_protocol_rules() {
     run_seeds(SEEDS, |seed| {
         let mut world = ChatDriver::new(seed);
-        (0..STEPS).for_each(|_| world.step());
+        (0..STEPS).for_each(|_| world.run_random_step());
         if seed.is_multiple_of(2) {
             world.run_until_delivered();
-            world.check();
+            world.assert_all_messages_received();
         } else {
-            world.drain();
+            world.shut_down_and_check();
         }
         world.disconnect_all();
         world.machine.trace_hash()

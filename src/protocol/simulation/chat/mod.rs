@@ -73,7 +73,7 @@ impl Chat {
         }
     }
 
-    fn deliver(&self, out: Out<'_>, chat_message: ChatMessage) {
+    fn send_to_local_members(&self, out: Out<'_>, chat_message: ChatMessage) {
         let mut frame = Vec::new();
         encode_text(&mut frame, format!("{} {}", chat_message.speaker, chat_message.number).as_bytes());
         let run = out.outbox().write_run(Lane(5), &frame);
@@ -160,10 +160,10 @@ impl Protocol for Chat {
     }
 
     fn on_mail(&mut self, out: Out<'_>, from: CoreId, mail: SequencedMail<ChatMail>) {
-        match self.order.check_received(from, mail) {
+        match self.order.check_received_in_order(from, mail) {
             ChatMail::Broadcast(chat_message) => {
                 assert!(usize::from(from.0) < out.out().cores());
-                self.deliver(out, chat_message);
+                self.send_to_local_members(out, chat_message);
             }
             ChatMail::Archived(conn, chat_message) => {
                 assert_eq!(from, CoreId::OUTSIDE);

@@ -24,13 +24,13 @@ pub(crate) enum ShutdownStage {
 }
 
 impl<P: Protocol> Core<P> {
-    pub(crate) fn stage(&self) -> ShutdownStage {
+    pub(crate) fn shutdown_stage(&self) -> ShutdownStage {
         self.stage
     }
 
     /// Returns whether the shutdown blocks a connection's input, apart from a body in flight. Input that passes
     /// `hears_late` is accepted until the ingest lane ends.
-    pub(in crate::protocol::simulation) fn blocks_input_of(&self, conn: ConnId, socket: &Socket) -> bool {
+    pub(in crate::protocol::simulation) fn shutdown_blocks_input_of(&self, conn: ConnId, socket: &Socket) -> bool {
         match (self.stage, socket.kind, socket.requests.front()) {
             (ShutdownStage::Serve, _, _) => false,
             (ShutdownStage::Answer, SocketKind::WebSocket, _) => !self.protocol.hears_late(LateInput::Message(conn)),
@@ -54,12 +54,16 @@ impl<P: Protocol> SimEngine<P> {
         node.stage = ShutdownStage::Answer;
         node.protocol.on_drain(&mut node.out);
         node.work = Work::Left;
-        self.dispatch_outgoing(core);
+        self.dispatch_outgoing_mail(core);
     }
 
     /// Runs all cores until they have shut down. `outside` runs after each iteration, and must call `begin_drain` for
     /// each core.
-    pub(crate) fn drain(&mut self, random: &mut Random, mut outside: impl FnMut(&mut Self, &mut Random, usize)) {
+    pub(crate) fn run_until_shut_down(
+        &mut self,
+        random: &mut Random,
+        mut outside: impl FnMut(&mut Self, &mut Random, usize),
+    ) {
         for _ in 0..5_000 {
             for core in 0..self.cores.len() {
                 self.run_iteration(core, random);
@@ -70,17 +74,17 @@ impl<P: Protocol> SimEngine<P> {
                 return;
             }
         }
-        panic!("the drain did not finish: {:?}", self.cores.iter().map(Core::stage).collect::<Vec<_>>());
+        panic!("the drain did not finish: {:?}", self.cores.iter().map(Core::shutdown_stage).collect::<Vec<_>>());
     }
 
     /// Advances a core through every stage that it has completed.
     fn advance_shutdown(&mut self, core: usize) {
-        while let Some(next) = self.next_stage(core) {
+        while let Some(next) = self.next_shutdown_stage(core) {
             self.cores[core].stage = next;
         }
     }
 
-    fn next_stage(&mut self, core: usize) -> Option<ShutdownStage> {
+    fn next_shutdown_stage(&mut self, core: usize) -> Option<ShutdownStage> {
         let cores = self.cores.len();
         let node = &mut self.cores[core];
         let is_at_rest = node.work == Work::Idle && node.lanes.iter().flatten().all(|lane| lane.is_empty());
@@ -91,11 +95,11 @@ impl<P: Protocol> SimEngine<P> {
         match node.stage {
             ShutdownStage::Answer if node.protocol.is_quiescent() => {
                 assert!(!node.has_unanswered_requests(), "a quiescent service has an unanswered request");
-                self.end_lane(core, INGEST);
+                self.send_lane_end_marker(core, INGEST);
                 Some(ShutdownStage::Own)
             }
             ShutdownStage::Own if node.ends[INGEST] == cores && node.protocol.is_quiescent() => {
-                self.end_lane(core, FANOUT);
+                self.send_lane_end_marker(core, FANOUT);
                 Some(ShutdownStage::Deliver)
             }
             ShutdownStage::Deliver if node.ends[FANOUT] == cores => {
@@ -109,7 +113,7 @@ impl<P: Protocol> SimEngine<P> {
         }
     }
 
-    fn end_lane(&mut self, from: usize, lane: usize) {
+    fn send_lane_end_marker(&mut self, from: usize, lane: usize) {
         self.cores[from].out.ended[lane] = true;
         for core in &mut self.cores {
             core.lanes[lane][from].push_back(LaneEntry::End);

@@ -15,8 +15,9 @@ impl<P: Protocol> SimEngine<P> {
     pub(crate) fn deliver_next_input(&mut self, at: SimConn) -> bool {
         let core = &mut self.cores[at.core];
         let Some(socket) = core.out.sockets.get(&at.conn) else { return false };
-        let is_blocked = core.blocks_input_of(at.conn, socket);
-        let Some(socket) = core.out.sockets.get_mut(&at.conn).filter(|socket| socket.has_input(is_blocked)) else {
+        let is_blocked = core.shutdown_blocks_input_of(at.conn, socket);
+        let Some(socket) = core.out.sockets.get_mut(&at.conn).filter(|socket| socket.has_deliverable_input(is_blocked))
+        else {
             return false;
         };
         match (socket.kind, &mut socket.exchange) {
@@ -27,7 +28,7 @@ impl<P: Protocol> SimEngine<P> {
             }
             _ => self.read_request(at),
         }
-        self.begin_requested_move(at);
+        self.begin_requested_migration(at);
         true
     }
 

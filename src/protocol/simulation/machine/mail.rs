@@ -14,7 +14,7 @@ use crate::protocol::simulation::random::Random;
 
 impl<P: Protocol> SimEngine<P> {
     /// Moves a core's outgoing messages into the receivers' lanes.
-    pub(in crate::protocol::simulation) fn dispatch_outgoing(&mut self, from: usize) {
+    pub(in crate::protocol::simulation) fn dispatch_outgoing_mail(&mut self, from: usize) {
         while let Some((ingest, to, mail)) = self.cores[from].out.mail.pop_front() {
             let lane = if ingest { INGEST } else { FANOUT };
             self.cores[usize::from(to.0)].lanes[lane][from].push_back(LaneEntry::Mail(mail));
@@ -26,7 +26,7 @@ impl<P: Protocol> SimEngine<P> {
         let outside = self.cores.len();
         let mail = SizedMail::new(mail);
         let core = &mut self.cores[to];
-        if core.stage() != ShutdownStage::Leave {
+        if core.shutdown_stage() != ShutdownStage::Leave {
             if lane == INGEST {
                 self.ingest_bytes[to].fetch_add(mail.weight, Ordering::Relaxed);
             }
@@ -40,7 +40,7 @@ impl<P: Protocol> SimEngine<P> {
     }
 
     pub(in crate::protocol::simulation) fn deliver_mail(&mut self, core: usize, random: &mut Random) {
-        let all = random.chance(1, 2);
+        let all = random.is_true_with_odds(1, 2);
         let outside = self.cores.len();
         loop {
             let node = &mut self.cores[core];
@@ -48,10 +48,10 @@ impl<P: Protocol> SimEngine<P> {
                 .flat_map(|lane| (0..node.lanes[lane].len()).map(move |from| (lane, from)))
                 .filter(|(lane, from)| !node.lanes[*lane][*from].is_empty())
                 .collect();
-            if waiting.is_empty() || (!all && random.chance(1, 8)) {
+            if waiting.is_empty() || (!all && random.is_true_with_odds(1, 8)) {
                 return;
             }
-            let (lane, from) = waiting[random.index(waiting.len())];
+            let (lane, from) = waiting[random.index_below(waiting.len())];
             (lane, from).hash(&mut node.out.trace);
             match node.lanes[lane][from].pop_front() {
                 Some(LaneEntry::Mail(SizedMail { mail, weight })) => {
@@ -69,7 +69,7 @@ impl<P: Protocol> SimEngine<P> {
                 Some(LaneEntry::End) => node.ends[lane] += 1,
                 None => return,
             }
-            self.dispatch_outgoing(core);
+            self.dispatch_outgoing_mail(core);
         }
     }
 }

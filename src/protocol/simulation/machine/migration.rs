@@ -8,22 +8,22 @@ use crate::protocol::simulation::random::Random;
 
 impl<P: Protocol> SimEngine<P> {
     /// Lets protocols move connections from now on.
-    pub(crate) fn allow_moves(&mut self) {
+    pub(crate) fn allow_migrations(&mut self) {
         self.cores.iter_mut().for_each(|core| core.out.allows_moves = true);
     }
 
     /// Returns how many connections have moved.
-    pub(crate) fn move_count(&self) -> usize {
+    pub(crate) fn migration_count(&self) -> usize {
         self.moved.len()
     }
 
     /// Returns where a connection is now.
-    pub(crate) fn current_location(&self, at: SimConn) -> SimConn {
+    pub(crate) fn current_conn_location(&self, at: SimConn) -> SimConn {
         self.moved.get(&at).copied().unwrap_or(at)
     }
 
     /// Carries out the move that the last callback has asked for, if any. Every seventh slot's move is cancelled.
-    pub(super) fn begin_requested_move(&mut self, at: SimConn) {
+    pub(super) fn begin_requested_migration(&mut self, at: SimConn) {
         let node = &mut self.cores[at.core];
         let Some(socket) = node.out.sockets.get_mut(&at.conn) else { return };
         let Some(to) = socket.moves_to.take() else { return };
@@ -35,36 +35,38 @@ impl<P: Protocol> SimEngine<P> {
         let state = node.protocol.on_move_out(&mut node.out, at.conn);
         let mut socket = node.remove_socket(at.conn).expect("the connection should be open");
         socket.arriving = Some(state);
-        self.dispatch_outgoing(at.core);
+        self.dispatch_outgoing_mail(at.core);
         let core = usize::from(to.0);
         let conn = self.cores[core].add_socket(socket);
         self.moved.insert(at, SimConn { core, conn });
     }
 
     /// Presents a connection to its new core, if it is on its way there.
-    pub(super) fn complete_move(&mut self, at: SimConn) {
+    pub(super) fn complete_migration(&mut self, at: SimConn) {
         let node = &mut self.cores[at.core];
         let Some(socket) = node.out.sockets.get_mut(&at.conn) else { return };
         let Some(state) = socket.arriving.take() else { return };
         socket.parked = false;
         node.protocol.on_move_in(&mut node.out, at.conn, state);
-        self.dispatch_outgoing(at.core);
+        self.dispatch_outgoing_mail(at.core);
     }
 
     /// Lets some of the connections that are on their way to a core arrive.
-    pub(super) fn complete_some_moves(&mut self, core: usize, random: &mut Random) {
+    pub(super) fn complete_some_migrations(&mut self, core: usize, random: &mut Random) {
         for conn in self.arriving_connections(core) {
-            if random.chance(1, 2) {
-                self.complete_move(SimConn { core, conn });
+            if random.is_true_with_odds(1, 2) {
+                self.complete_migration(SimConn { core, conn });
             }
         }
     }
 
     /// Completes all moves and allows no further ones, as the beginning of a shutdown does.
-    pub(crate) fn end_moves(&mut self) {
+    pub(crate) fn finish_and_forbid_migrations(&mut self) {
         for core in 0..self.cores.len() {
             self.cores[core].out.allows_moves = false;
-            self.arriving_connections(core).into_iter().for_each(|conn| self.complete_move(SimConn { core, conn }));
+            self.arriving_connections(core)
+                .into_iter()
+                .for_each(|conn| self.complete_migration(SimConn { core, conn }));
         }
     }
 

@@ -93,13 +93,13 @@ impl<P: Protocol> Core<P> {
             && !self.out.saw_backpressure.get()
             && !self.protocol.next_deadline().is_some_and(|deadline| deadline.is_due(self.out.now))
             && self.lanes.iter().flatten().all(VecDeque::is_empty)
-            && !sockets.any(|(conn, socket)| socket.has_input(self.blocks_input_of(*conn, socket)))
+            && !sockets.any(|(conn, socket)| socket.has_deliverable_input(self.shutdown_blocks_input_of(*conn, socket)))
     }
 
     /// Returns whether the core is idle and also has no unsent output or unread input.
     fn is_quiescent(&self) -> bool {
         let is_unread = |conn: &ConnId, socket: &Socket| {
-            socket.has_unread(self.blocks_input_of(*conn, socket)) && !socket.is_closing()
+            socket.has_unread_input(self.shutdown_blocks_input_of(*conn, socket)) && !socket.is_closing()
         };
         let mut sockets = self.out.sockets.iter();
         self.is_idle()
@@ -154,7 +154,7 @@ impl<P: Protocol> SimEngine<P> {
         }
     }
 
-    pub(crate) fn set_background(&mut self, thread: Rc<RefCell<dyn BackgroundThread<P::Mail>>>) {
+    pub(crate) fn set_background_thread(&mut self, thread: Rc<RefCell<dyn BackgroundThread<P::Mail>>>) {
         self.background = Some(thread);
     }
 
@@ -168,29 +168,29 @@ impl<P: Protocol> SimEngine<P> {
     }
 
     pub(crate) fn socket(&mut self, at: SimConn) -> Option<&mut Socket> {
-        let at = self.current_location(at);
+        let at = self.current_conn_location(at);
         self.cores[at.core].out.sockets.get_mut(&at.conn)
     }
 
     /// Closes a connection, as the peer unless it was already closing. Returns the bytes that the peer had received.
     pub(crate) fn disconnect(&mut self, at: SimConn) -> Vec<u8> {
-        let at = self.current_location(at);
-        self.complete_move(at);
+        let at = self.current_conn_location(at);
+        self.complete_migration(at);
         let node = &mut self.cores[at.core];
         let Some(socket) = node.out.sockets.get_mut(&at.conn) else { return Vec::new() };
         socket.begin_close(Ending::Peer);
-        self.report_closing(at.core);
+        self.report_closing_connections(at.core);
         let node = &mut self.cores[at.core];
         let Some(socket) = node.remove_socket(at.conn) else { return Vec::new() };
         node.protocol.on_gone(&mut node.out, at.conn, socket.ending.unwrap_or(Ending::Peer));
-        self.dispatch_outgoing(at.core);
+        self.dispatch_outgoing_mail(at.core);
         socket.received
     }
 
     /// Starts closing a connection from the peer's side.
     pub(crate) fn hang_up(&mut self, at: SimConn) {
-        let at = self.current_location(at);
-        self.complete_move(at);
+        let at = self.current_conn_location(at);
+        self.complete_migration(at);
         if let Some(socket) = self.socket(at) {
             socket.begin_close(Ending::Peer);
             self.cores[at.core].work = Work::Left;
@@ -215,7 +215,7 @@ impl<P: Protocol> SimEngine<P> {
 
     /// Like [`Self::run_iteration`], but sometimes with a flush that writes only some connections.
     pub(crate) fn run_iteration_under_load(&mut self, core: usize, random: &mut Random) {
-        let order = if random.chance(1, 3) { FlushOrder::Shared } else { FlushOrder::Complete };
+        let order = if random.is_true_with_odds(1, 3) { FlushOrder::Shared } else { FlushOrder::Complete };
         self.run_iteration_with_flush_order(core, random, order);
     }
 
@@ -227,34 +227,34 @@ impl<P: Protocol> SimEngine<P> {
         let admits = self.cores.iter().map(|core| core.out.local_backpressure()).min();
         let node = &mut self.cores[core];
         node.out.admits = node.out.admits.min(admits.unwrap_or(Admits::Everything));
-        node.out.advance_time(random.below(20));
+        node.out.advance_time(random.number_below(20));
         node.out.saw_backpressure.set(false);
-        self.complete_some_moves(core, random);
+        self.complete_some_migrations(core, random);
         self.fire_timers(core, random);
-        for conn in self.conns(core) {
-            for _ in 0..random.below(6) {
+        for conn in self.conn_ids_on_core(core) {
+            for _ in 0..random.number_below(6) {
                 if !self.deliver_next_input(SimConn { core, conn }) {
                     break;
                 }
             }
         }
-        self.report_closing(core);
-        self.dispatch_outgoing(core);
+        self.report_closing_connections(core);
+        self.dispatch_outgoing_mail(core);
         self.deliver_mail(core, random);
-        for _ in 0..=random.below(2) {
+        for _ in 0..=random.number_below(2) {
             let node = &mut self.cores[core];
             node.work = node.protocol.on_turn(&mut node.out);
-            self.dispatch_outgoing(core);
+            self.dispatch_outgoing_mail(core);
         }
-        self.flush(core, random, order);
-        self.report_closing(core);
-        self.dispatch_outgoing(core);
-        self.cores[core].out.end_iteration(random.chance(1, 3));
+        self.flush_sockets(core, random, order);
+        self.report_closing_connections(core);
+        self.dispatch_outgoing_mail(core);
+        self.cores[core].out.end_iteration(random.is_true_with_odds(1, 3));
     }
 
     /// Runs an iteration of every core that handles only messages, and so costs nothing per socket. Returns whether
     /// messages or work are left.
-    pub(crate) fn exchange_mail(&mut self, random: &mut Random) -> bool {
+    pub(crate) fn run_mail_only_iteration(&mut self, random: &mut Random) -> bool {
         let has_mail = |core: &Core<P>| core.lanes.iter().flatten().any(|lane| !lane.is_empty());
         for core in 0..self.cores.len() {
             while has_mail(&self.cores[core]) {
@@ -263,7 +263,7 @@ impl<P: Protocol> SimEngine<P> {
             let node = &mut self.cores[core];
             node.work = node.protocol.on_turn(&mut node.out);
             node.out.end_iteration(true);
-            self.dispatch_outgoing(core);
+            self.dispatch_outgoing_mail(core);
         }
         self.cores.iter().any(|core| core.work == Work::Left || has_mail(core))
     }
@@ -279,7 +279,7 @@ impl<P: Protocol> SimEngine<P> {
         self.run_iteration(core, random);
     }
 
-    fn conns(&self, core: usize) -> Vec<ConnId> {
+    fn conn_ids_on_core(&self, core: usize) -> Vec<ConnId> {
         self.cores[core].out.sockets.keys().copied().collect()
     }
 
@@ -296,7 +296,7 @@ impl<P: Protocol> SimEngine<P> {
             let Some(socket) = socket.filter(|socket| socket.alarm.is_some_and(|alarm| alarm.is_due(now))) else {
                 continue;
             };
-            if random.chance(3, 4) {
+            if random.is_true_with_odds(3, 4) {
                 socket.alarm = None;
                 node.protocol.on_alarm(&mut node.out, conn);
             }
@@ -304,7 +304,7 @@ impl<P: Protocol> SimEngine<P> {
     }
 
     /// Calls `on_closing` once for each connection that has started to close.
-    fn report_closing(&mut self, core: usize) {
+    fn report_closing_connections(&mut self, core: usize) {
         let node = &mut self.cores[core];
         let sockets = node.out.sockets.iter_mut();
         let mut to_notify = Vec::new();
@@ -319,12 +319,12 @@ impl<P: Protocol> SimEngine<P> {
         }
     }
 
-    fn flush(&mut self, core: usize, random: &mut Random, order: FlushOrder) {
-        let mut conns = self.conns(core);
+    fn flush_sockets(&mut self, core: usize, random: &mut Random, order: FlushOrder) {
+        let mut conns = self.conn_ids_on_core(core);
         let node = &mut self.cores[core];
         if order == FlushOrder::Shared {
-            conns.sort_by_cached_key(|_| random.next());
-            conns.truncate(random.index(conns.len() + 1));
+            conns.sort_by_cached_key(|_| random.next_u64());
+            conns.truncate(random.index_below(conns.len() + 1));
             node.work = Work::Left;
         }
         let mut drained = Vec::new();
@@ -342,7 +342,7 @@ impl<P: Protocol> SimEngine<P> {
             node.protocol.on_drained(&mut node.out, conn);
             node.work = Work::Left;
             // The engine calls `on_drained` after the flush, and `on_turn` may follow at once or later.
-            if random.chance(1, 2) {
+            if random.is_true_with_odds(1, 2) {
                 node.work = node.protocol.on_turn(&mut node.out);
             }
         }

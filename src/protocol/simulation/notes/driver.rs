@@ -58,16 +58,16 @@ impl NotesDriver {
 
     /// Returns a random request and its expected response.
     fn random_request(&mut self) -> (SimRequest, (u16, Option<&'static str>)) {
-        let bytes = match self.random.below(8) {
+        let bytes = match self.random.number_below(8) {
             0 => return (SimRequest::new("GET /notes/later", ""), (200, Some("later"))),
             1 => return (SimRequest::new("GET /notes/one%20two", ""), (200, Some("one%20two"))),
-            2 => BODY_BYTES_MAX + self.random.index(50),
-            _ => 1 + self.random.index(BODY_BYTES_MAX),
+            2 => BODY_BYTES_MAX + self.random.index_below(50),
+            _ => 1 + self.random.index_below(BODY_BYTES_MAX),
         };
-        let first = b'a' + u8::try_from(self.random.below(8)).unwrap();
+        let first = b'a' + u8::try_from(self.random.number_below(8)).unwrap();
         let mut body: VecDeque<Vec<u8>> = VecDeque::new();
         for _ in 0..bytes {
-            if body.is_empty() || self.random.chance(1, 40) {
+            if body.is_empty() || self.random.is_true_with_odds(1, 40) {
                 body.push_back(Vec::new());
             }
             body.back_mut().unwrap().push(first);
@@ -76,9 +76,9 @@ impl NotesDriver {
         (SimRequest::with_body("POST /notes", "", body), (status, None))
     }
 
-    fn step(&mut self) {
-        let core = self.random.index(self.machine.cores.len());
-        match self.random.below(20) {
+    fn run_random_step(&mut self) {
+        let core = self.random.index_below(self.machine.cores.len());
+        match self.random.number_below(20) {
             0 if self.peers.len() < 12 => self.connect(core, SimRequest::new("GET /notes", ""), true),
             1..=3 if self.peers.len() < 12 => {
                 let (ask, answer) = self.random_request();
@@ -94,21 +94,21 @@ impl NotesDriver {
                 }
             }
             8 => {
-                let is_stream = self.random.chance(1, 2);
+                let is_stream = self.random.is_true_with_odds(1, 2);
                 if let Some(index) = self.pick_random_client(is_stream) {
                     let peer = self.peers.swap_remove(index);
                     let _unseen = self.machine.disconnect(peer.at);
                 }
             }
             9 => {
-                let is_stream = self.random.chance(1, 2);
+                let is_stream = self.random.is_true_with_odds(1, 2);
                 if let Some(index) = self.pick_random_client(is_stream) {
                     self.machine.hang_up(self.peers[index].at);
                 }
             }
             10 | 11 => {
                 if let Some(index) = self.pick_random_client(true) {
-                    let window = self.random.pick(&[0, 50, 300, usize::MAX]);
+                    let window = self.random.pick_one(&[0, 50, 300, usize::MAX]);
                     self.machine.socket(self.peers[index].at).unwrap().window = window;
                 }
             }
@@ -120,18 +120,18 @@ impl NotesDriver {
             13 => self.machine.sleep_until_next_timer(core, &mut self.random),
             _ => self.machine.run_iteration(core, &mut self.random),
         }
-        self.receive();
+        self.read_client_sockets();
     }
 
     /// Picks a random stream or non-stream client other than [`WITNESS`].
     fn pick_random_client(&mut self, is_stream: bool) -> Option<usize> {
         let some: Vec<usize> =
             (WITNESS + 1..self.peers.len()).filter(|index| self.peers[*index].is_stream == is_stream).collect();
-        (!some.is_empty()).then(|| self.random.pick(&some))
+        (!some.is_empty()).then(|| self.random.pick_one(&some))
     }
 
     /// Processes what the clients have received, and removes closed connections.
-    fn receive(&mut self) {
+    fn read_client_sockets(&mut self) {
         let machine = &mut self.machine;
         self.peers.retain_mut(|peer| {
             let socket = machine.socket(peer.at).unwrap();
@@ -155,7 +155,7 @@ impl NotesDriver {
     fn run_until_delivered(&mut self) {
         for _ in 0..50 {
             self.machine.run_until_idle(&mut self.random);
-            self.receive();
+            self.read_client_sockets();
             if self.peers.iter().all(|peer| peer.expected.is_empty()) {
                 return;
             }
@@ -166,7 +166,7 @@ impl NotesDriver {
         panic!("requests were never answered");
     }
 
-    fn check(&mut self) {
+    fn assert_all_notes_received(&mut self) {
         let taken: Vec<u64> = self.machine.cores.iter().map(|core| core.protocol.taken).collect();
         assert_eq!(self.peers[WITNESS].notes, taken.iter().sum::<u64>());
         for peer in self.peers.iter().filter(|peer| peer.is_stream) {
@@ -178,13 +178,13 @@ impl NotesDriver {
         }
         let beats = self.peers[WITNESS].beats;
         (0..20).for_each(|_| self.machine.sleep_until_next_timer(0, &mut self.random));
-        self.receive();
+        self.read_client_sockets();
         assert!(self.peers[WITNESS].beats > beats, "an alarm should wake a sleeping core");
     }
 
-    fn drain(&mut self) {
-        self.machine.drain(&mut self.random, |machine, random, core| {
-            if machine.cores[core].stage() == ShutdownStage::Serve && random.chance(1, 3) {
+    fn shut_down_and_check(&mut self) {
+        self.machine.run_until_shut_down(&mut self.random, |machine, random, core| {
+            if machine.cores[core].shutdown_stage() == ShutdownStage::Serve && random.is_true_with_odds(1, 3) {
                 machine.begin_drain(core);
             }
         });
@@ -202,7 +202,7 @@ impl NotesDriver {
         for peer in self.peers.drain(..) {
             let _unseen = self.machine.disconnect(peer.at);
         }
-        self.machine.cores.iter().for_each(|core| core.protocol.lifecycles.check_all_gone());
+        self.machine.cores.iter().for_each(|core| core.protocol.lifecycles.assert_all_connections_closed());
     }
 }
 
@@ -230,12 +230,12 @@ impl Peer {
 fn streams_bodies_and_timers_follow_the_protocol_rules() {
     run_seeds(SEEDS, |seed| {
         let mut world = NotesDriver::new(seed);
-        (0..STEPS).for_each(|_| world.step());
+        (0..STEPS).for_each(|_| world.run_random_step());
         if seed.is_multiple_of(2) {
             world.run_until_delivered();
-            world.check();
+            world.assert_all_notes_received();
         } else {
-            world.drain();
+            world.shut_down_and_check();
         }
         world.disconnect_all();
         world.machine.trace_hash()

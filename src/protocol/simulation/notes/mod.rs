@@ -77,7 +77,7 @@ struct NotesProtocol {
 }
 
 impl NotesProtocol {
-    fn fan_out(&mut self, out: Out<'_>, to: CoreId, note: Note) {
+    fn send_note_to_core(&mut self, out: Out<'_>, to: CoreId, note: Note) {
         out.mail_fanout(to, self.order.assign_sequence(FANOUT, to, 0, note));
     }
 
@@ -93,7 +93,7 @@ impl NotesProtocol {
         Work::Idle
     }
 
-    fn deliver(&self, out: Out<'_>, text: &str) {
+    fn send_to_local_streams(&self, out: Out<'_>, text: &str) {
         let mut chunk = Vec::new();
         StreamFraming::Chunked.encode(&mut chunk, text.as_bytes());
         let run = out.outbox().write_run(Lane(3), &chunk);
@@ -184,18 +184,18 @@ impl Protocol for NotesProtocol {
     }
 
     fn on_mail(&mut self, out: Out<'_>, from: CoreId, mail: SequencedMail<Note>) {
-        match self.order.check_received(from, mail) {
+        match self.order.check_received_in_order(from, mail) {
             Note::Posted { text, conn } => {
                 let number = self.taken;
                 self.taken += 1;
                 for to in (0..out.out().cores()).map(|core| CoreId(u16::try_from(core).unwrap())) {
-                    self.fan_out(out, to, Note::Taken { number, text: text.clone() });
+                    self.send_note_to_core(out, to, Note::Taken { number, text: text.clone() });
                 }
-                self.fan_out(out, from, Note::Answer { number, conn });
+                self.send_note_to_core(out, from, Note::Answer { number, conn });
             }
             Note::Taken { number, text } => {
                 let text = String::from_utf8(text).unwrap();
-                self.deliver(out, &format!("data: {} {number} {text}\n\n", from.0));
+                self.send_to_local_streams(out, &format!("data: {} {number} {text}\n\n", from.0));
             }
             Note::Answer { number, conn } => {
                 if self.unanswered.remove(&conn) {

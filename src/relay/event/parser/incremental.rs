@@ -109,7 +109,7 @@ impl Parser {
         }
         let text = if matches!(sliced.stage, ParseStage::DoneCompacted) { &sliced.compacted } else { source };
         let (document, members) = sliced.scan.finish(text)?;
-        self.read_object(document.root, members)
+        self.validate_scanned_object(document.root, members)
     }
 }
 

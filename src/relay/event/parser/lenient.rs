@@ -16,12 +16,12 @@ const SEQ_RULE: EventRule = "must be a whole number from 0 to 2^63-1";
 const UNMATCHABLE: ExtensionValue = ExtensionValue::Text(Span::ABSENT);
 
 /// Returns whether the event's attribute `name` may stay when a capture ceiling lowers the event.
-pub(in crate::relay) fn survives_lowering(event: &Event<'_>, name: &str) -> bool {
+pub(in crate::relay) fn is_attribute_kept_when_redacting(event: &Event<'_>, name: &str) -> bool {
     event.meta.conforms
         || match CoreAttribute::from_name(name) {
-            Some(core) => event.meta.disallowed & core.bit() == 0,
+            Some(core) => event.meta.disallowed & core.bit_mask() == 0,
             None => match event.extension(name) {
-                Some(Scalar::Text(text)) => js_coercion::decode_match_key(text).is_none(),
+                Some(Scalar::Text(text)) => js_coercion::scalar_from_filter_text(text).is_none(),
                 other => other.is_some(),
             },
         }
@@ -30,7 +30,7 @@ pub(in crate::relay) fn survives_lowering(event: &Event<'_>, name: &str) -> bool
 impl<'a> AttributeReader<'a> {
     /// Reads the event again from its first member.
     #[cold]
-    pub(super) fn read_leniently(&mut self, members: &[MemberSpan]) -> Result<(), RuleViolation> {
+    pub(super) fn reread_attributes_leniently(&mut self, members: &[MemberSpan]) -> Result<(), RuleViolation> {
         *self.meta = EMPTY;
         self.meta.conforms = false;
         self.text.clear();
@@ -38,19 +38,21 @@ impl<'a> AttributeReader<'a> {
         let mut seen = 0_u32;
         for member in members {
             let name = self.name_span(member).unwrap_or_else(|_| self.raw_span(member.name_start, member.name_end));
-            let Some(core) = CoreAttribute::from_name(self.resolve(name)) else {
+            let Some(core) = CoreAttribute::from_name(self.span_text(name)) else {
                 let value = self.extension_value(name, member);
                 self.extensions.push(Extension { name, value });
                 continue;
             };
-            if seen & core.bit() != 0 {
+            if seen & core.bit_mask() != 0 {
                 return Err((core.name().into(), REPEATED));
             }
-            seen |= core.bit();
-            let read = self.read_core_attribute(core, member).or_else(|rule| self.accept_leniently(core, member, rule));
+            seen |= core.bit_mask();
+            let read = self
+                .read_core_attribute(core, member)
+                .or_else(|rule| self.accept_attribute_leniently(core, member, rule));
             read.map_err(|rule| (core.name().into(), rule))?;
         }
-        if let Some(missing) = REQUIRED.iter().find(|core| seen & core.bit() == 0) {
+        if let Some(missing) = REQUIRED.iter().find(|core| seen & core.bit_mask() == 0) {
             return Err((missing.name().into(), "required"));
         }
         self.sort_extensions()?;
@@ -58,17 +60,23 @@ impl<'a> AttributeReader<'a> {
         match self.meta.scope {
             Scope::Routed if self.meta.seq.is_some() => self.meta.scope = Scope::Session,
             Scope::Agent => {
-                let of_a_run = CoreAttribute::Text(Attribute::Run).bit() | CoreAttribute::Text(Attribute::Step).bit();
+                let of_a_run =
+                    CoreAttribute::Text(Attribute::Run).bit_mask() | CoreAttribute::Text(Attribute::Step).bit_mask();
                 self.meta.disallowed |= of_a_run;
                 seen &= !of_a_run;
             }
             _ => {}
         }
-        self.check_scope(seen).map_err(|(core, rule)| (core.name().into(), rule))
+        self.check_attributes_for_scope(seen).map_err(|(core, rule)| (core.name().into(), rule))
     }
 
     /// Accepts a value that broke `rule` of the schema, if the reference relay accepts it.
-    fn accept_leniently(&mut self, core: CoreAttribute, member: &MemberSpan, rule: EventRule) -> Result<(), EventRule> {
+    fn accept_attribute_leniently(
+        &mut self,
+        core: CoreAttribute,
+        member: &MemberSpan,
+        rule: EventRule,
+    ) -> Result<(), EventRule> {
         let value = self.member_value(member);
         let is_text = value.raw_string().is_some_and(|text| !text.is_empty());
         let ordinal = |number: Option<i64>| number.and_then(|number| u64::try_from(number).ok());
@@ -87,7 +95,7 @@ impl<'a> AttributeReader<'a> {
             CoreAttribute::Text(attribute) => {
                 self.meta.attributes[attribute as usize] = self.text_for_filters(member);
                 if !is_text && attribute != Attribute::Session {
-                    self.meta.disallowed |= core.bit();
+                    self.meta.disallowed |= core.bit_mask();
                 }
             }
             CoreAttribute::Seq => {
@@ -95,15 +103,15 @@ impl<'a> AttributeReader<'a> {
             }
             CoreAttribute::Epoch => match ordinal(value.to_i64_floor()) {
                 Some(epoch) => self.meta.epoch = epoch,
-                None => self.meta.disallowed |= core.bit(),
+                None => self.meta.disallowed |= core.bit_mask(),
             },
-            CoreAttribute::Traceparent | CoreAttribute::Data => self.meta.disallowed |= core.bit(),
+            CoreAttribute::Traceparent | CoreAttribute::Data => self.meta.disallowed |= core.bit_mask(),
         }
         Ok(())
     }
 
     fn extension_value(&mut self, name: Span, member: &MemberSpan) -> ExtensionValue {
-        if !is_extension_name(self.resolve(name)) {
+        if !is_extension_name(self.span_text(name)) {
             return UNMATCHABLE;
         }
         match (member.kind, js_coercion::parse_whole_number(self.member_value(member).text)) {
@@ -122,7 +130,7 @@ impl<'a> AttributeReader<'a> {
             }
             Kind::Number | Kind::True | Kind::False => {
                 let start = self.text.len();
-                let key = js_coercion::encode_match_key(self.member_value(member).text);
+                let key = js_coercion::scalar_to_filter_text(self.member_value(member).text);
                 self.text.push_str(&key);
                 Span { start: start as u32, len: key.len() as u32, unescaped: true }
             }
@@ -132,6 +140,6 @@ impl<'a> AttributeReader<'a> {
 
     fn member_value(&self, member: &MemberSpan) -> Value<'a> {
         let span = self.raw_span(member.value_start, member.value_end);
-        Value { kind: member.kind, text: span.resolve(self.raw, ""), start: span.start as usize }
+        Value { kind: member.kind, text: span.slice_text(self.raw, ""), start: span.start as usize }
     }
 }

@@ -13,7 +13,7 @@ use std::borrow::Cow;
 use std::fmt;
 
 pub use incremental::IncrementalParse;
-pub(in crate::relay) use lenient::survives_lowering;
+pub(in crate::relay) use lenient::is_attribute_kept_when_redacting;
 
 use super::grammar::{event_type_scope, is_extension_name, is_traceparent};
 use super::{
@@ -131,14 +131,18 @@ impl Parser {
             members.clear();
             root = json::scan_members(&self.compacted, |member| members.push(member))?.root;
         }
-        self.validator.read(root)
+        self.validator.validate_event(root)
     }
 
     /// Validates an object that has already been scanned.
-    fn read_object<'a>(&'a mut self, root: json::Value<'a>, members: &[MemberSpan]) -> Result<Event<'a>, EventError> {
+    fn validate_scanned_object<'a>(
+        &'a mut self,
+        root: json::Value<'a>,
+        members: &[MemberSpan],
+    ) -> Result<Event<'a>, EventError> {
         self.reset();
         self.validator.members.extend_from_slice(members);
-        self.validator.read(root)
+        self.validator.validate_event(root)
     }
 
     /// Clears the buffers and shrinks them to at most `KEPT_BYTES_MAX`.
@@ -158,7 +162,7 @@ impl Parser {
 
 impl EventValidator {
     /// Validates `root`, whose members must already be in `self.members`.
-    fn read<'a>(&'a mut self, root: json::Value<'a>) -> Result<Event<'a>, EventError> {
+    fn validate_event<'a>(&'a mut self, root: json::Value<'a>) -> Result<Event<'a>, EventError> {
         let mut reader = AttributeReader {
             raw: root.text,
             origin: root.start,
@@ -166,8 +170,8 @@ impl EventValidator {
             extensions: &mut self.extensions,
             meta: &mut self.meta,
         };
-        if let Err(fault) = reader.read(&self.members) {
-            let second_pass = if self.strict { Err(fault) } else { reader.read_leniently(&self.members) };
+        if let Err(fault) = reader.read_all_attributes(&self.members) {
+            let second_pass = if self.strict { Err(fault) } else { reader.reread_attributes_leniently(&self.members) };
             second_pass.map_err(|fault| reader.build_error(&self.members, fault))?;
         }
         let Self { fingerprinter, text, extensions, meta, .. } = self;
@@ -260,7 +264,7 @@ impl CoreAttribute {
     }
 
     /// Returns the attribute's bit in a set of attributes.
-    fn bit(self) -> u32 {
+    fn bit_mask(self) -> u32 {
         1 << match self {
             Self::Text(attribute) => attribute as u32,
             Self::Aep => ATTRIBUTES as u32,
@@ -306,25 +310,25 @@ struct AttributeReader<'a> {
 }
 
 impl AttributeReader<'_> {
-    fn read(&mut self, members: &[MemberSpan]) -> Result<(), RuleViolation> {
+    fn read_all_attributes(&mut self, members: &[MemberSpan]) -> Result<(), RuleViolation> {
         let mut seen = 0_u32;
         for member in members {
             let name = self.name_span(member).map_err(|rule| (self.name_for_error(member), rule))?;
-            let Some(core) = CoreAttribute::from_name(self.resolve(name)) else {
+            let Some(core) = CoreAttribute::from_name(self.span_text(name)) else {
                 self.read_extension(name, member).map_err(|rule| (self.name_for_error(member), rule))?;
                 continue;
             };
-            if seen & core.bit() != 0 {
+            if seen & core.bit_mask() != 0 {
                 return Err((core.name().into(), REPEATED));
             }
-            seen |= core.bit();
+            seen |= core.bit_mask();
             self.read_core_attribute(core, member).map_err(|rule| (core.name().into(), rule))?;
         }
-        if let Some(missing) = REQUIRED.iter().find(|core| seen & core.bit() == 0) {
+        if let Some(missing) = REQUIRED.iter().find(|core| seen & core.bit_mask() == 0) {
             return Err((missing.name().into(), "required"));
         }
         self.sort_extensions()?;
-        self.check_scope(seen).map_err(|(core, rule)| (core.name().into(), rule))
+        self.check_attributes_for_scope(seen).map_err(|(core, rule)| (core.name().into(), rule))
     }
 
     /// Validates and stores a core attribute.
@@ -338,7 +342,7 @@ impl AttributeReader<'_> {
                 }
                 self.meta.attributes[attribute as usize] = span;
                 if attribute == Attribute::Type {
-                    self.meta.scope = event_type_scope(self.resolve(span)).ok_or(
+                    self.meta.scope = event_type_scope(self.span_text(span)).ok_or(
                         "must be a dotted name in a known category, such as run.started, or x.VENDOR.NAME.NAME",
                     )?;
                 }
@@ -373,7 +377,7 @@ impl AttributeReader<'_> {
     #[inline(always)]
     fn read_extension(&mut self, name: Span, member: &MemberSpan) -> Result<(), EventRule> {
         const SCALAR: EventRule = "an extension attribute must be a string, a boolean or a 64-bit integer";
-        if !is_extension_name(self.resolve(name)) {
+        if !is_extension_name(self.span_text(name)) {
             return Err("an extension attribute's name must be 1 to 20 characters from a-z and 0-9");
         }
         let value = match member.kind {
@@ -392,11 +396,11 @@ impl AttributeReader<'_> {
     fn sort_extensions(&mut self) -> Result<(), RuleViolation> {
         let raw = self.raw;
         let text = &*self.text;
-        self.extensions.sort_unstable_by_key(|extension| extension.name.resolve(raw, text));
+        self.extensions.sort_unstable_by_key(|extension| extension.name.slice_text(raw, text));
         let mut pairs = self.extensions.windows(2);
         let repeated = pairs.find_map(|pair| match pair {
-            [one, next] if one.name.resolve(raw, text) == next.name.resolve(raw, text) => {
-                Some(one.name.resolve(raw, text))
+            [one, next] if one.name.slice_text(raw, text) == next.name.slice_text(raw, text) => {
+                Some(one.name.slice_text(raw, text))
             }
             _ => None,
         });
@@ -405,9 +409,9 @@ impl AttributeReader<'_> {
 
     /// Checks the attributes that the event's scope requires or forbids.
     #[inline(always)]
-    fn check_scope(&self, seen: u32) -> Result<(), (CoreAttribute, EventRule)> {
+    fn check_attributes_for_scope(&self, seen: u32) -> Result<(), (CoreAttribute, EventRule)> {
         const SESSION: CoreAttribute = CoreAttribute::Text(Attribute::Session);
-        let has = |core: CoreAttribute| seen & core.bit() != 0;
+        let has = |core: CoreAttribute| seen & core.bit_mask() != 0;
         match self.meta.scope {
             Scope::Agent => {
                 let forbidden = [
@@ -437,13 +441,13 @@ impl AttributeReader<'_> {
         legal: impl Fn(&str) -> bool,
     ) -> Result<(), EventRule> {
         let span = self.read_string(member, rule)?;
-        if legal(self.resolve(span)) { Ok(()) } else { Err(rule) }
+        if legal(self.span_text(span)) { Ok(()) } else { Err(rule) }
     }
 
     #[inline(always)]
     fn parse_level<T: std::str::FromStr>(&mut self, member: &MemberSpan, rule: EventRule) -> Result<T, EventRule> {
         let span = self.read_string(member, rule)?;
-        self.resolve(span).parse().map_err(|_| rule)
+        self.span_text(span).parse().map_err(|_| rule)
     }
 
     fn parse_seq_or_epoch(&self, member: &MemberSpan) -> Result<u64, EventRule> {
@@ -452,7 +456,7 @@ impl AttributeReader<'_> {
     }
 
     fn parse_integer(&self, member: &MemberSpan) -> Option<i64> {
-        json::integer(self.resolve(self.raw_span(member.value_start, member.value_end)))
+        json::integer(self.span_text(self.raw_span(member.value_start, member.value_end)))
     }
 
     /// Returns the text of a string member. Fails with `rule` if the member is not a string.
@@ -481,19 +485,19 @@ impl AttributeReader<'_> {
     #[inline(always)]
     fn unescape(&mut self, escaped: Span) -> Result<Span, EventRule> {
         let start = self.text.len();
-        json::unescape_into(escaped.resolve(self.raw, ""), self.text).map_err(|_| LONE_SURROGATE)?;
+        json::unescape_into(escaped.slice_text(self.raw, ""), self.text).map_err(|_| LONE_SURROGATE)?;
         Ok(Span { start: start as u32, len: (self.text.len() - start) as u32, unescaped: true })
     }
 
     #[inline(always)]
-    fn resolve(&self, span: Span) -> &str {
-        span.resolve(self.raw, self.text)
+    fn span_text(&self, span: Span) -> &str {
+        span.slice_text(self.raw, self.text)
     }
 
     /// Returns a member's name as written, truncated for an error message.
     #[cold]
     fn name_for_error(&self, member: &MemberSpan) -> Cow<'static, str> {
-        let name = self.resolve(self.raw_span(member.name_start, member.name_end));
+        let name = self.span_text(self.raw_span(member.name_start, member.name_end));
         match name.char_indices().nth(NAME_SHOWN_MAX) {
             Some((end, _)) => format!("{}…", &name[..end]).into(),
             None => name.to_owned().into(),
@@ -507,10 +511,10 @@ impl AttributeReader<'_> {
             Ok(kind) => kind.contains('.'),
             Err(_) => kind.contains('.'),
         };
-        if !self.string_values_for("type", members).next().flatten().is_some_and(is_dotted) {
+        if !self.string_values_of_members_named("type", members).next().flatten().is_some_and(is_dotted) {
             return EventError::Undotted;
         }
-        let mut ids = self.string_values_for("id", members);
+        let mut ids = self.string_values_of_members_named("id", members);
         let id = match (ids.next(), ids.next()) {
             (Some(Some(id)), None) if !id.is_empty() => json::unescape(id).ok().map(Cow::into_owned),
             _ => None,
@@ -519,18 +523,18 @@ impl AttributeReader<'_> {
     }
 
     /// Returns the raw string value of each member called `name`, or `None` for a value of another type.
-    fn string_values_for<'m>(
+    fn string_values_of_members_named<'m>(
         &'m self,
         name: &'m str,
         members: &'m [MemberSpan],
     ) -> impl Iterator<Item = Option<&'m str>> {
         let named = move |member: &&MemberSpan| {
-            let raw = self.resolve(self.raw_span(member.name_start, member.name_end));
+            let raw = self.span_text(self.raw_span(member.name_start, member.name_end));
             json::unescape(raw).is_ok_and(|unescaped| unescaped == name)
         };
         members.iter().filter(named).map(|member| {
             (member.kind == Kind::String)
-                .then(|| self.resolve(self.raw_span(member.value_start + 1, member.value_end - 1)))
+                .then(|| self.span_text(self.raw_span(member.value_start + 1, member.value_end - 1)))
         })
     }
 }

@@ -23,7 +23,7 @@ const MERGED_SESSIONS_MIN: usize = 8;
 
 impl Consumers {
     /// Adds a pending frame for the members of a class with cursors.
-    pub(crate) fn add_pending_frame_with_origin(
+    pub(crate) fn add_pending_frame_for_cursor_class(
         &mut self,
         class: ClassId,
         run: Run,
@@ -32,12 +32,12 @@ impl Consumers {
         origin: EventOrigin,
     ) {
         self.classes.add_pending_frame(class, run, room, at);
-        self.classes.add_event_origin(class, origin);
+        self.classes.record_pending_event_origin(class, origin);
     }
 
     /// Handles the frames of a class, from the index `first` on, that did not fit in a former member's queue. None of
     /// them can be sent later, because on SSE each carries a cursor that covers the ones before it.
-    pub(super) fn postpone_frames(
+    pub(super) fn postpone_overflowing_frames(
         &mut self,
         out: &mut dyn Outbox,
         id: ClassId,
@@ -45,10 +45,10 @@ impl Consumers {
         first: usize,
     ) {
         let mut index = first;
-        while let Some(&origin) = self.classes.class(id).and_then(|class| class.event_origins().get(index)) {
+        while let Some(&origin) = self.classes.class(id).and_then(|class| class.pending_event_origins().get(index)) {
             index += 1;
             if let Some(arrived) = origin {
-                self.postpone_to_replay(out, member.key, arrived);
+                self.postpone_event_to_replay(out, member.key, arrived);
             } else if let Some(consumer) = self.subscriptions.consumer_mut(member.conn) {
                 consumer.count_dropped_event(out);
                 self.metrics.dropped.increment();
@@ -59,7 +59,7 @@ impl Consumers {
     /// Queues a session event that matches the subscriptions `subs`, of which at least one has a cursor. If it does not
     /// fit, those with a cursor replay it later, and the slow-consumer policy applies to the others. Returns whether it
     /// was queued.
-    pub(crate) fn deliver_or_postpone(
+    pub(crate) fn deliver_or_postpone_event(
         &mut self,
         out: &mut dyn Outbox,
         conn: ConnId,
@@ -81,23 +81,23 @@ impl Consumers {
             consumer.push_event(out, run, room)
         };
         if matches!(pushed, PushOutcome::NoRoom | PushOutcome::Shed) {
-            subs.clone().for_each(|sub| self.postpone_to_replay(out, sub, arrived));
+            subs.clone().for_each(|sub| self.postpone_event_to_replay(out, sub, arrived));
             if all_have_cursors {
                 return false;
             }
         }
-        self.finish_delivery(out, conn, pushed, run, subs, at)
+        self.apply_push_outcome(out, conn, pushed, run, subs, at)
     }
 
     /// Makes a subscription with a cursor replay an event, and the later ones of its owner, once its queue has drained.
-    fn postpone_to_replay(&mut self, out: &mut dyn Outbox, sub: SubRef, (owner, arrival): EventArrival) {
+    fn postpone_event_to_replay(&mut self, out: &mut dyn Outbox, sub: SubRef, (owner, arrival): EventArrival) {
         let uses_cursors = self.uses_cursors(sub);
         let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
         if uses_cursors && subscription.is_live_for_owner(owner) {
             self.metrics.replays.add(u64::from(subscription.is_live()));
             subscription.start_catch_up(owner, arrival - 1);
             out.notify_drained(subscription.conn());
-            self.charge_replay_growth(sub);
+            self.update_replay_memory_charge(sub);
         }
     }
 
@@ -119,18 +119,18 @@ impl Consumers {
         if self.subscriptions.current_replay(conn).is_some()
             && let Some(consumer) = self.subscriptions.consumer_mut(conn)
         {
-            let before = consumer.command_bytes();
+            let before = consumer.delivered_command_bytes();
             // A replay parses the command again, so a fingerprint changed by the history thread would not match.
             consumer.record_delivered_command(self.shared.fingerprinter.fingerprint(command.source(), command.id()));
-            self.shared.update_reserved_bytes(&self.metrics, before, consumer.command_bytes());
+            self.shared.update_reserved_bytes(&self.metrics, before, consumer.delivered_command_bytes());
         }
     }
 
     /// Returns whether no memory is left to record another command for a connection. Only a connection with cursors is
     /// limited, because it can stay behind indefinitely.
-    pub(crate) fn has_too_many_commands(&self, conn: ConnId) -> bool {
+    pub(crate) fn is_delivered_command_memory_full(&self, conn: ConnId) -> bool {
         let consumer = self.subscriptions.consumer(conn).filter(|consumer| consumer.uses_cursors());
-        let bytes = consumer.map_or(0, Consumer::command_bytes);
+        let bytes = consumer.map_or(0, Consumer::delivered_command_bytes);
         bytes > self.shared.limits.connection_subscription_bytes_max()
             || (bytes > 0 && self.shared.would_exceed_subscription_limit(0))
     }

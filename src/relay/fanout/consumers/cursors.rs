@@ -6,7 +6,7 @@
 
 use crate::engine::service::{ConnId, Outbox, Run};
 use crate::limits::QueueShare;
-use crate::protocol::binding::Binding;
+use crate::protocol::transport_binding::Binding;
 use crate::relay::cursor::{CursorScope, GapReason, LiveCursor};
 use crate::relay::event::Capture;
 use crate::relay::fanout::consumer::Consumer;
@@ -34,7 +34,7 @@ impl Consumers {
     }
 
     fn class_cursor_scope(&self, sub: SubRef) -> Option<CursorScope> {
-        self.classes.class(self.subscriptions.get(sub)?.class())?.key().cursors
+        self.classes.class(self.subscriptions.get(sub)?.delivery_class_id())?.key().cursors
     }
 
     /// Returns the scope of a connection's cursors. A client may apply a cursor to any of its subscriptions, so with
@@ -49,8 +49,8 @@ impl Consumers {
     /// Returns how many bytes a consumer's class has sent to its members, or `None` if the consumer is not a member.
     pub(crate) fn class_sent_bytes(&self, conn: ConnId) -> Option<u64> {
         let subscription = self.subscriptions.get(*self.subscriptions.for_connection(conn).first()?)?;
-        let class = self.classes.class(subscription.class())?;
-        matches!(subscription.membership(), ClassMembership::Member { .. }).then(|| class.pushed_offset())
+        let class = self.classes.class(subscription.delivery_class_id())?;
+        matches!(subscription.class_membership(), ClassMembership::Member { .. }).then(|| class.flushed_stream_offset())
     }
 
     /// Records that a WebSocket class has matched an event, so that a cursor frame follows in this iteration.
@@ -93,7 +93,7 @@ impl Consumers {
     /// Stores the WebSocket frame with the core's cursor in shared memory.
     fn write_cursor_frame(&mut self, out: &mut dyn Outbox, ceiling: Capture, scope: CursorScope) -> Run {
         self.cursor_frame.clear();
-        cursor::append_cursor(&mut self.cursor_frame, Binding::WebSocket, "", self.cursor.text(scope), false);
+        cursor::append_cursor_message(&mut self.cursor_frame, Binding::WebSocket, "", self.cursor.text(scope), false);
         // In the lane of a class's events, the frame usually joins them in one queue entry.
         out.write_run(frames::output_lane(Binding::WebSocket, ceiling), &self.cursor_frame)
     }
@@ -110,25 +110,25 @@ impl Consumers {
         let scope = self.cursor_scope(conn);
         if is_due && let Some(consumer) = self.subscriptions.consumer_mut(conn) {
             self.cursor_frame.clear();
-            consumer.append_cursor(&mut self.cursor_frame, "", self.cursor.text(scope), false);
-            consumer.push_cursor(out, &self.cursor_frame);
+            consumer.append_cursor_message(&mut self.cursor_frame, "", self.cursor.text(scope), false);
+            consumer.push_or_defer_cursor(out, &self.cursor_frame);
         }
     }
 
     /// Queues the cursor that a subscription begins with, or one of its replay.
     pub(crate) fn send_subscription_cursor(&mut self, out: &mut dyn Outbox, sub: SubRef, text: &[u8]) {
-        self.send_notice(out, sub, |consumer, id| cursor_message(consumer, id, text, false));
+        self.send_replay_notice(out, sub, |consumer, id| cursor_message(consumer, id, text, false));
     }
 
     /// Tells a cursor subscription that live events follow.
-    fn send_live_marker(&mut self, out: &mut dyn Outbox, sub: SubRef, scope: CursorScope) {
+    fn send_replay_complete_marker(&mut self, out: &mut dyn Outbox, sub: SubRef, scope: CursorScope) {
         let text = self.cursor.text(scope).to_vec();
-        self.send_notice(out, sub, |consumer, id| cursor_message(consumer, id, &text, true));
+        self.send_replay_notice(out, sub, |consumer, id| cursor_message(consumer, id, &text, true));
     }
 
-    pub(crate) fn send_gap(&mut self, out: &mut dyn Outbox, sub: SubRef, reason: GapReason) {
+    pub(crate) fn send_gap_notice(&mut self, out: &mut dyn Outbox, sub: SubRef, reason: GapReason) {
         self.metrics.replay_exhausted.increment();
-        self.send_notice(out, sub, |consumer, id| cursor::encode_gap(consumer.binding(), id, reason));
+        self.send_replay_notice(out, sub, |consumer, id| cursor::encode_gap(consumer.transport_binding(), id, reason));
     }
 
     /// Starts the replay of a registered cursor subscription, with its first cursor and the gap that the owners found.
@@ -138,7 +138,7 @@ impl Consumers {
         let Some(Replay { unread, snapshots, cursors: Some(cursors), .. }) = replay else {
             let text = self.cursor.text(scope).to_vec();
             self.send_subscription_cursor(out, sub, &text);
-            return self.send_live_marker(out, sub, scope);
+            return self.send_replay_complete_marker(out, sub, scope);
         };
         let opening = cursors.start(snapshots, unread, &self.cursor, scope);
         let gap = cursors.gap_reason();
@@ -147,7 +147,7 @@ impl Consumers {
             self.send_subscription_cursor(out, sub, text.as_bytes());
         }
         if let Some(reason) = gap {
-            self.send_gap(out, sub, reason);
+            self.send_gap_notice(out, sub, reason);
         }
     }
 
@@ -157,8 +157,8 @@ impl Consumers {
         let scope = self.cursor_scope(conn);
         let replay = self.subscriptions.get_mut(sub).and_then(Subscription::replay_mut);
         let Some(Replay { unread, cursors: Some(cursors), live, .. }) = replay else { return };
-        if cursors.is_aligning_owners() {
-            if let Some(text) = cursors.end_pass(unread, &self.cursor) {
+        if cursors.is_reading_owners_to_common_arrival() {
+            if let Some(text) = cursors.finish_owner_alignment_pass(unread, &self.cursor) {
                 self.send_subscription_cursor(out, sub, text.as_bytes());
             }
         } else if *live {
@@ -167,9 +167,9 @@ impl Consumers {
             if is_catch_up {
                 self.send_cursor(out, conn)
             } else {
-                self.send_live_marker(out, sub, scope)
+                self.send_replay_complete_marker(out, sub, scope)
             }
-            self.update_membership(out, sub);
+            self.update_class_membership(out, sub);
         } else {
             let id = format!("id: {}\n", cursors.final_cursor(&self.cursor, scope));
             if self.subscriptions.consumer_mut(conn).is_some_and(Consumer::end_delivery) {
@@ -182,7 +182,12 @@ impl Consumers {
     }
 
     /// Queues a message of a subscription's replay. Like a page, it may exceed the queue's limit.
-    fn send_notice(&mut self, out: &mut dyn Outbox, sub: SubRef, encode: impl FnOnce(&Consumer, &str) -> Vec<u8>) {
+    fn send_replay_notice(
+        &mut self,
+        out: &mut dyn Outbox,
+        sub: SubRef,
+        encode: impl FnOnce(&Consumer, &str) -> Vec<u8>,
+    ) {
         let Some((conn, id)) = self.subscriptions.get(sub).map(|sub| (sub.conn(), sub.id().cloned())) else { return };
         let Some(consumer) = self.subscriptions.consumer_mut(conn).filter(|consumer| !consumer.has_ended()) else {
             return;
@@ -191,13 +196,13 @@ impl Consumers {
             consumer.push_dropped_notice(|conn, bytes, mark| out.push_always(conn, bytes, mark));
         }
         let frame = encode(consumer, id.as_deref().unwrap_or_default());
-        consumer.advance_log_offset(frames::message::length_as_u32(&frame));
-        consumer.push_page(out, &frame);
+        consumer.advance_position_log_offset(frames::message::length_as_u32(&frame));
+        consumer.push_replay_frames(out, &frame);
     }
 }
 
 fn cursor_message(consumer: &Consumer, sub: &str, text: &[u8], ends_replay: bool) -> Vec<u8> {
     let mut message = Vec::new();
-    consumer.append_cursor(&mut message, sub, text, ends_replay);
+    consumer.append_cursor_message(&mut message, sub, text, ends_replay);
     message
 }

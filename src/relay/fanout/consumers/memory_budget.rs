@@ -33,7 +33,7 @@ struct BudgetExemptUsage {
 }
 
 impl Consumers {
-    fn budget_exempt_usage(&self, conn: ConnId) -> BudgetExemptUsage {
+    fn memory_exempt_from_budget(&self, conn: ConnId) -> BudgetExemptUsage {
         let mut sums = BudgetExemptUsage { allowed: EXEMPT_BYTES, replays: 0, kept: 0 };
         for subscription in
             self.subscriptions.for_connection(conn).iter().filter_map(|sub| self.subscriptions.get(*sub))
@@ -41,7 +41,7 @@ impl Consumers {
             let SubscriptionFootprint { whole, resume, .. } = subscription.footprint();
             sums.allowed += (whole / EXEMPT_SHARE).min(EXEMPT_SHARE_BYTES_MAX);
             if resume.is_exempt {
-                sums.replays += resume.temporary_bytes();
+                sums.replays += resume.bytes_freed_after_replay();
                 sums.kept += resume.kept;
             }
         }
@@ -53,7 +53,7 @@ impl Consumers {
         let mut weight = spec.footprint(self.shared.owners.cores());
         let resume = &mut weight.resume;
         resume.is_exempt = (1..=EXEMPT_BYTES).contains(&resume.bytes()) && {
-            let used = self.budget_exempt_usage(conn);
+            let used = self.memory_exempt_from_budget(conn);
             used.kept + resume.kept <= used.allowed
         };
         weight
@@ -68,11 +68,11 @@ impl Consumers {
     ) -> bool {
         let SubscriptionFootprint { whole, resume, .. } = weight;
         if !resume.is_exempt {
-            return self.shared.should_reject_reservation(whole + resume.temporary_bytes(), now);
+            return self.shared.should_reject_memory_reservation(whole + resume.bytes_freed_after_replay(), now);
         }
         let headroom =
             if spec.from.is_resume() { self.shared.limits.remembered_bytes_max / RESUME_HEADROOM_SHARE } else { 0 };
-        self.shared.should_reject_with_headroom(headroom, whole - resume.kept, now)
+        self.shared.should_reject_memory_with_headroom(headroom, whole - resume.kept, now)
     }
 
     /// Changes the charge for a subscription's resume from `before` to `after` bytes.
@@ -85,21 +85,21 @@ impl Consumers {
     }
 
     /// Charges what a running replay has grown by, or releases what it no longer needs.
-    pub(crate) fn charge_replay_growth(&mut self, sub: SubRef) {
+    pub(crate) fn update_replay_memory_charge(&mut self, sub: SubRef) {
         if let Some(subscription) = self.subscriptions.get_mut(sub) {
-            let before = subscription.replay_growth_bytes();
-            self.shared.update_replay_bytes(&self.metrics, before, subscription.update_replay_growth());
+            let before = subscription.extra_replay_memory_bytes();
+            self.shared.update_replay_bytes(&self.metrics, before, subscription.recount_extra_replay_memory());
         }
     }
 
     /// Makes a subscription live once every owner has been read, and releases the memory of its replay.
     pub(crate) fn end_replay(&mut self, out: &mut dyn Outbox, sub: SubRef) {
         let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
-        self.shared.update_replay_bytes(&self.metrics, subscription.replay_growth_bytes(), 0);
+        self.shared.update_replay_bytes(&self.metrics, subscription.extra_replay_memory_bytes(), 0);
         subscription.end_replay();
         let conn = subscription.conn();
         self.release_resume_memory(sub);
-        if self.paused.contains(&conn) && self.budget_exempt_usage(conn).replays == 0 {
+        if self.paused.contains(&conn) && self.memory_exempt_from_budget(conn).replays == 0 {
             self.paused.remove(&conn);
             out.resume(conn);
         }
@@ -114,17 +114,17 @@ impl Consumers {
     }
 
     /// Decides whether a WebSocket stays unread until its replays have ended. If so, it is resumed then.
-    pub(crate) fn pause_for_replays(&mut self, conn: ConnId) -> bool {
+    pub(crate) fn pause_if_replay_memory_high(&mut self, conn: ConnId) -> bool {
         let must_wait = !self.is_draining
-            && self.shared.has_many_replays()
-            && self.budget_exempt_usage(conn).replays > EXEMPT_BYTES;
+            && self.shared.is_replay_memory_high()
+            && self.memory_exempt_from_budget(conn).replays > EXEMPT_BYTES;
         if must_wait {
             self.paused.insert(conn);
         }
         must_wait
     }
 
-    pub(crate) fn clear_pause(&mut self, conn: ConnId) {
+    pub(crate) fn forget_paused_connection(&mut self, conn: ConnId) {
         self.paused.remove(&conn);
     }
 

@@ -1,12 +1,12 @@
 //! Assigns this core's subscriptions to delivery classes (`delivery_class.rs`) and fills their write queues.
 //!
 //! A class's pending frames are pushed to its members at the end of the event loop iteration, or before its membership
-//! changes ([`Consumers::flush_class`]). A member whose queue cannot hold them switches to per-event delivery
+//! changes ([`Consumers::flush_delivery_class`]). A member whose queue cannot hold them switches to per-event delivery
 //! ([`Consumers::deliver`]).
 //!
 //! Invariants:
 //! - A subscription whose delivery has started is listed in its class. It is a member only if
-//!   [`Subscriptions::can_be_class_member`] held at the last check.
+//!   [`Subscriptions::can_receive_shared_class_frames`] held at the last check.
 //! - The memory of subscriptions, classes and position logs is charged ([`Shared::update_reserved_bytes`]) until they are removed.
 
 mod catch_up;
@@ -22,10 +22,10 @@ use crate::base::time::whole_ms;
 use crate::engine::service::{ConnId, Ending, Outbox, Run, WebSocketClose};
 use crate::limits::{CLOSING_NAME_BYTES_MAX, QueueShare};
 use crate::ops::metrics::CoreMetrics;
-use crate::protocol::binding::Binding;
 use crate::protocol::broadcast_group::{BackloggedMember, PendingFrame};
-use crate::protocol::owners::{CoreMask, PerCoreNumbers};
+use crate::protocol::core_ownership::{CoreMask, PerCoreNumbers};
 use crate::protocol::principal::TokenLapse;
+use crate::protocol::transport_binding::Binding;
 use crate::wire::websocket::close::CloseCode;
 
 use crate::relay::cursor::{CursorScope, LiveCursor};
@@ -77,7 +77,7 @@ impl SubscriptionSpec {
 
     /// Returns the bytes that the subscription would use.
     fn footprint(&self, cores: usize) -> SubscriptionFootprint {
-        let watched = self.filter.matching_owners_max(cores);
+        let watched = self.filter.max_matching_owner_count(cores);
         let is_socket = self.id.is_some();
         let own = subscription::base_footprint(self.id.as_deref(), watched);
         let resume = subscription::resume_footprint(&self.from, self.live, is_socket, watched);
@@ -147,18 +147,18 @@ impl Consumers {
         &self.subscriptions
     }
 
-    /// Returns the subscriptions mutably. Class membership changes only in [`Consumers::update_membership`], when a
+    /// Returns the subscriptions mutably. Class membership changes only in [`Consumers::update_class_membership`], when a
     /// member falls behind, or when a subscription is removed.
     pub fn subscriptions_mut(&mut self) -> &mut Subscriptions {
         &mut self.subscriptions
     }
 
     #[must_use]
-    pub fn classes(&self) -> &DeliveryClasses {
+    pub fn delivery_classes(&self) -> &DeliveryClasses {
         &self.classes
     }
 
-    pub fn take_disconnected(&mut self) -> Option<ConnId> {
+    pub fn pop_disconnected_consumer(&mut self) -> Option<ConnId> {
         self.disconnected.pop()
     }
 
@@ -173,7 +173,7 @@ impl Consumers {
         watched: CoreMask,
         confirming: CoreMask,
     ) -> Option<(SubRef, Option<Arc<Filter>>)> {
-        let binding = self.subscriptions.consumer(conn)?.binding();
+        let binding = self.subscriptions.consumer(conn)?.transport_binding();
         let cores = self.shared.owners.cores();
         let weight = self.subscription_footprint(conn, &spec);
         let cursors = spec.uses_cursors().then(|| CursorScope::for_owners(watched, cores));
@@ -197,14 +197,14 @@ impl Consumers {
         let sub = self.subscriptions.insert(subscription);
         self.shared.update_reserved_bytes(&self.metrics, 0, weight.own);
         self.charge_resume_memory(weight.resume.is_exempt, 0, weight.resume.bytes());
-        self.update_first_subscription_membership(out, conn);
+        self.update_first_subscription_class_membership(out, conn);
         Some((sub, interest))
     }
 
     /// Records that a subscription's client has been sent its confirmation. Returns the subscription.
-    pub(super) fn begin_subscription(&mut self, sub: SubRef) -> Option<&Subscription> {
+    pub(super) fn mark_subscription_confirmed(&mut self, sub: SubRef) -> Option<&Subscription> {
         let subscription = self.subscriptions.get_mut(sub)?;
-        subscription.record_live_start(&self.cursor);
+        subscription.record_live_start_arrivals(&self.cursor);
         Some(subscription)
     }
 
@@ -214,13 +214,13 @@ impl Consumers {
         out: &mut dyn Outbox,
         sub: SubRef,
     ) -> Option<(Subscription, Option<Arc<Filter>>)> {
-        self.remove_from_class_list(out, sub);
+        self.flush_and_remove_from_class(out, sub);
         self.cursor_subscriptions -= usize::from(self.uses_cursors(sub));
         let subscription = self.subscriptions.remove(sub)?;
         let SubscriptionFootprint { own, resume, .. } = subscription.footprint();
         self.shared.update_reserved_bytes(&self.metrics, own, 0);
         self.charge_resume_memory(resume.is_exempt, resume.bytes(), 0);
-        self.shared.update_replay_bytes(&self.metrics, subscription.replay_growth_bytes(), 0);
+        self.shared.update_replay_bytes(&self.metrics, subscription.extra_replay_memory_bytes(), 0);
         if subscription.is_registered() {
             self.shared.counts.streams.fetch_sub(usize::from(subscription.id().is_none()), Ordering::Relaxed);
             self.shared.counts.subscribers.fetch_sub(1, Ordering::Relaxed);
@@ -228,29 +228,29 @@ impl Consumers {
         }
         self.shared.counts.judgements.fetch_sub(subscription.pending_gap_checks(), Ordering::Relaxed);
         let before = self.classes.bytes();
-        let interest = self.classes.leave(subscription.class());
+        let interest = self.classes.leave(subscription.delivery_class_id());
         self.shared.update_reserved_bytes(&self.metrics, before, self.classes.bytes());
         Some((subscription, interest))
     }
 
     /// Updates the membership of a connection's first subscription. Only the first can be a member, since a member is
     /// alone on its connection.
-    pub fn update_first_subscription_membership(&mut self, out: &mut dyn Outbox, conn: ConnId) {
+    pub fn update_first_subscription_class_membership(&mut self, out: &mut dyn Outbox, conn: ConnId) {
         if let Some(sub) = self.subscriptions.for_connection(conn).first().copied() {
-            self.update_membership(out, sub);
+            self.update_class_membership(out, sub);
         }
     }
 
     /// Makes a registered subscription a member of its class if it can be one, and an individual otherwise.
-    pub fn update_membership(&mut self, out: &mut dyn Outbox, sub: SubRef) {
+    pub fn update_class_membership(&mut self, out: &mut dyn Outbox, sub: SubRef) {
         let Some(subscription) = self.subscriptions.get(sub) else { return };
         if !subscription.is_registered() {
             return;
         }
-        let member = self.subscriptions.can_be_class_member(subscription);
+        let member = self.subscriptions.can_receive_shared_class_frames(subscription);
         let conn = subscription.conn();
-        let class = subscription.class();
-        match (subscription.membership(), member) {
+        let class = subscription.delivery_class_id();
+        match (subscription.class_membership(), member) {
             (ClassMembership::Member { .. }, true) | (ClassMembership::Individual(_), false) => return,
             // Wait until its individually queued frames are sent, so that they do not mix with the class's stream in
             // its position log.
@@ -261,38 +261,43 @@ impl Consumers {
                 out.notify_drained(conn);
                 return;
             }
-            _ => self.remove_from_class_list(out, sub),
+            _ => self.flush_and_remove_from_class(out, sub),
         }
-        self.flush_class(out, class);
-        self.add_to_class_list(sub, member);
+        self.flush_delivery_class(out, class);
+        self.add_to_delivery_class(sub, member);
     }
 
-    fn add_to_class_list(&mut self, sub: SubRef, member: bool) {
+    fn add_to_delivery_class(&mut self, sub: SubRef, member: bool) {
         let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
         let conn = subscription.conn();
-        subscription.replace_membership(self.classes.add_to_list(subscription.class(), conn, sub, member));
+        subscription.replace_class_membership(self.classes.add_subscription_to_class(
+            subscription.delivery_class_id(),
+            conn,
+            sub,
+            member,
+        ));
         if !member && let Some(consumer) = self.subscriptions.consumer_mut(conn) {
             consumer.ensure_position_log(self.shared.limits.sessions_max);
         }
     }
 
     /// Pushes the class's pending frames, then removes a subscription from the class's lists.
-    fn remove_from_class_list(&mut self, out: &mut dyn Outbox, sub: SubRef) {
+    fn flush_and_remove_from_class(&mut self, out: &mut dyn Outbox, sub: SubRef) {
         let Some(subscription) = self.subscriptions.get(sub) else { return };
-        if subscription.membership() != ClassMembership::Unlisted {
-            self.flush_class(out, subscription.class());
+        if subscription.class_membership() != ClassMembership::Unlisted {
+            self.flush_delivery_class(out, subscription.delivery_class_id());
         }
         // The push may have changed this subscription's membership.
-        self.remove_from_class_list_at(out, sub, u64::MAX);
+        self.remove_from_class_at_offset(out, sub, u64::MAX);
     }
 
     /// Removes a subscription from its class's lists. A member copies its positions from the class's log, up to the
     /// stream offset `before`.
-    fn remove_from_class_list_at(&mut self, out: &mut dyn Outbox, sub: SubRef, before: u64) {
+    fn remove_from_class_at_offset(&mut self, out: &mut dyn Outbox, sub: SubRef, before: u64) {
         let Some(subscription) = self.subscriptions.get_mut(sub) else { return };
         let conn = subscription.conn();
-        let class = subscription.class();
-        let membership = subscription.replace_membership(ClassMembership::Unlisted);
+        let class = subscription.delivery_class_id();
+        let membership = subscription.replace_class_membership(ClassMembership::Unlisted);
         if let ClassMembership::Member { joined, .. } = membership
             && let Some(log) = self.classes.class(class).and_then(|class| class.position_log())
             && let Some(consumer) = self.subscriptions.consumer_mut(conn)
@@ -300,10 +305,10 @@ impl Consumers {
         {
             positions.copy_from_class_log(sub, log, joined, before, SentOffsets::for_connection(out, conn));
         }
-        if let Some((moved, at)) = self.classes.remove_from_list(class, membership)
+        if let Some((moved, at)) = self.classes.remove_subscription_from_class(class, membership)
             && let Some(moved) = self.subscriptions.get_mut(moved)
         {
-            moved.set_class_index(at);
+            moved.set_index_within_class(at);
         }
     }
 
@@ -317,22 +322,22 @@ impl Consumers {
     }
 
     /// Queues the pending frames of all classes, and any cursor frames that are due.
-    pub fn flush_classes(&mut self, out: &mut dyn Outbox) {
+    pub fn flush_delivery_classes(&mut self, out: &mut dyn Outbox) {
         if !self.owed_cursors.is_empty() {
             self.flush_cursors(out);
         }
-        while let Some(id) = self.classes.take_unflushed() {
-            self.flush_class(out, id);
+        while let Some(id) = self.classes.pop_unflushed_class() {
+            self.flush_delivery_class(out, id);
         }
     }
 
     /// Queues a class's pending frames for each member. A member whose write queue cannot hold them all switches to
     /// per-event delivery.
-    pub fn flush_class(&mut self, out: &mut dyn Outbox, id: ClassId) {
+    pub fn flush_delivery_class(&mut self, out: &mut dyn Outbox, id: ClassId) {
         self.flush_class_frames(out, id, false);
     }
 
-    /// Implements [`Consumers::flush_class`]. `ends_with_cursor` means that the last frame is a cursor, not an event.
+    /// Implements [`Consumers::flush_delivery_class`]. `ends_with_cursor` means that the last frame is a cursor, not an event.
     fn flush_class_frames(&mut self, out: &mut dyn Outbox, id: ClassId, ends_with_cursor: bool) {
         let Some(settled) = self.classes.flush(id, out) else { return };
         let members = self.classes.class(id).filter(|_| ends_with_cursor).map_or(0, |class| class.members().len());
@@ -341,7 +346,7 @@ impl Consumers {
         for behind in &settled.behind {
             self.switch_to_per_event_delivery(out, id, behind, &settled.pieces, ends_with_cursor);
         }
-        let (before, now) = self.classes.recycle_flushed(id, settled, out);
+        let (before, now) = self.classes.recycle_flushed_frames(id, settled, out);
         if now != before {
             self.shared.update_reserved_bytes(&self.metrics, before, now);
         }
@@ -366,13 +371,13 @@ impl Consumers {
                 log.unsent_records(before).map(|(frame, name, at)| (frame.end, (Arc::clone(name), at))).collect()
             })
             .unwrap_or_default();
-        self.remove_from_class_list_at(out, member.key, before);
-        self.add_to_class_list(member.key, false);
+        self.remove_from_class_at_offset(out, member.key, before);
+        self.add_to_delivery_class(member.key, false);
         if ends_with_cursor && let Some(consumer) = self.subscriptions.consumer_mut(member.conn) {
-            consumer.defer_cursor(out);
+            consumer.defer_cursor_until_drained(out);
         }
         if self.uses_cursors(member.key) {
-            return self.postpone_frames(out, id, member, behind.first);
+            return self.postpone_overflowing_frames(out, id, member, behind.first);
         }
         for piece in pieces {
             // Both lists are sorted by offset.
@@ -395,11 +400,11 @@ impl Consumers {
     ) -> bool {
         let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return false };
         let pushed = consumer.push_event(out, run, room);
-        self.finish_delivery(out, conn, pushed, run, subs, at)
+        self.apply_push_outcome(out, conn, pushed, run, subs, at)
     }
 
     /// Applies the result of pushing an event to one consumer. Returns whether the event was queued.
-    fn finish_delivery(
+    fn apply_push_outcome(
         &mut self,
         out: &mut dyn Outbox,
         conn: ConnId,
@@ -420,7 +425,7 @@ impl Consumers {
                 return true;
             }
             PushOutcome::Shed => self.metrics.dropped.increment(),
-            PushOutcome::NoRoom => self.disconnect_slow(out, conn),
+            PushOutcome::NoRoom => self.disconnect_slow_consumer(out, conn),
             PushOutcome::Gone => {}
         }
         false
@@ -430,30 +435,35 @@ impl Consumers {
     /// queued.
     pub fn push_frame(&mut self, out: &mut dyn Outbox, conn: ConnId, bytes: &[u8]) -> bool {
         let taken = self.subscriptions.consumer_mut(conn).map(|consumer| consumer.push_frame(out, bytes));
-        self.disconnect_unless_queued(out, conn, taken)
+        self.disconnect_if_frame_did_not_fit(out, conn, taken)
     }
 
     /// Queues a command for its target like [`Consumers::push_frame`], but ahead of a long queue.
     pub(crate) fn push_command(&mut self, out: &mut dyn Outbox, conn: ConnId, bytes: &[u8]) -> bool {
         let taken = self.subscriptions.consumer_mut(conn).map(|consumer| consumer.push_command(out, bytes));
-        self.disconnect_unless_queued(out, conn, taken)
+        self.disconnect_if_frame_did_not_fit(out, conn, taken)
     }
 
     /// Disconnects a consumer if a frame did not fit. Returns whether the frame was queued.
-    fn disconnect_unless_queued(&mut self, out: &mut dyn Outbox, conn: ConnId, taken: Option<PushOutcome>) -> bool {
+    fn disconnect_if_frame_did_not_fit(
+        &mut self,
+        out: &mut dyn Outbox,
+        conn: ConnId,
+        taken: Option<PushOutcome>,
+    ) -> bool {
         if taken == Some(PushOutcome::NoRoom) {
-            self.disconnect_slow(out, conn);
+            self.disconnect_slow_consumer(out, conn);
         }
         taken == Some(PushOutcome::Queued)
     }
 
     /// Disconnects a slow consumer. A WebSocket is sent the positions to resume from.
-    pub fn disconnect_slow(&mut self, out: &mut dyn Outbox, conn: ConnId) {
+    pub fn disconnect_slow_consumer(&mut self, out: &mut dyn Outbox, conn: ConnId) {
         let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return };
         if !consumer.end_delivery() {
             return;
         }
-        let binding = consumer.binding();
+        let binding = consumer.transport_binding();
         self.metrics.slow_consumers.increment();
         self.disconnected.push(conn);
         let last = match binding {
@@ -473,7 +483,7 @@ impl Consumers {
             return;
         }
         let retry_ms = with_retry_delay.then(|| random_retry_ms(whole_ms(self.shared.limits.retry_spread)));
-        match consumer.binding() {
+        match consumer.transport_binding() {
             Binding::Stream(_) if consumer.uses_cursors() => {
                 out.end_event_stream(conn, &cursor::encode_closing(REASON_SHUTDOWN, retry_ms));
             }
@@ -491,7 +501,7 @@ impl Consumers {
     }
 
     /// Resolves a subscription's pending gap check, if any, before the delivery of a session's event (§3).
-    pub fn resolve_gap_check(
+    pub fn resolve_pending_gap_check(
         &mut self,
         out: &mut dyn Outbox,
         sub: SubRef,
@@ -526,13 +536,13 @@ impl Consumers {
         let conn = subscription.conn();
         let Some(consumer) = self.subscriptions.consumer(conn) else { return };
         let id = subscription.id().map(|id| &**id);
-        let frame = message::encode_replay_exhausted(consumer.binding(), id, session, earliest);
+        let frame = message::encode_replay_exhausted(consumer.transport_binding(), id, session, earliest);
         self.metrics.replay_exhausted.increment();
         self.push_frame(out, conn, &frame);
     }
 
     /// Returns a session's interned name, or `None` if the name is too long for a `closing` frame.
-    pub fn interned_name(&mut self, session: &str) -> Option<Arc<str>> {
+    pub fn interned_session_name(&mut self, session: &str) -> Option<Arc<str>> {
         (session.len() <= CLOSING_NAME_BYTES_MAX).then(|| self.names.intern(session, self.shared.limits.sessions_max))
     }
 
@@ -546,14 +556,18 @@ impl Consumers {
 
     /// Ends a connection whose token has lapsed. A WebSocket is first sent the positions to resume from.
     pub(super) fn close_for_lapsed_token(&mut self, out: &mut dyn Outbox, conn: ConnId, lapse: TokenLapse) {
-        self.flush_classes(out);
+        self.flush_delivery_classes(out);
         let consumer = self.subscriptions.consumer_mut(conn);
-        if consumer.as_ref().is_some_and(|consumer| consumer.uses_cursors() && consumer.binding() != Binding::WebSocket)
+        if consumer
+            .as_ref()
+            .is_some_and(|consumer| consumer.uses_cursors() && consumer.transport_binding() != Binding::WebSocket)
         {
             consumer.map(Consumer::end_delivery);
             return out.end_event_stream(conn, &cursor::encode_closing(lapse.as_str(), None));
         }
-        if consumer.is_some_and(|consumer| consumer.end_delivery() && consumer.binding() == Binding::WebSocket) {
+        if consumer
+            .is_some_and(|consumer| consumer.end_delivery() && consumer.transport_binding() == Binding::WebSocket)
+        {
             out.push_always(conn, &self.closing_frame(conn, lapse.as_str(), None, SentOffsets::EVERYTHING), 0);
             // Its claims end now, so that they do not compete with those of its next connection.
             self.disconnected.push(conn);
@@ -570,11 +584,11 @@ impl Consumers {
         let Some(waiting) = subscriptions.get_mut(sub).filter(|_| is_open) else { return };
         if waiting.defer_gap_check(session, PendingGap::Before(earliest)) {
             shared.counts.judgements.fetch_add(1, Ordering::Relaxed);
-            shared.update_reserved_bytes(metrics, 0, waiting.charge_deferred_gap(session));
+            shared.update_reserved_bytes(metrics, 0, waiting.charge_deferred_gap_memory(session));
             if shared.would_exceed_subscription_limit(0)
                 || waiting.footprint().own > shared.limits.connection_subscription_bytes_max()
             {
-                self.disconnect_slow(out, conn);
+                self.disconnect_slow_consumer(out, conn);
             }
         }
     }
@@ -587,12 +601,12 @@ impl Consumers {
         }
         for &sub in self.subscriptions.for_connection(conn) {
             let Some(subscription) = self.subscriptions.get(sub) else { continue };
-            let Some(class) = self.classes.class(subscription.class()) else { continue };
+            let Some(class) = self.classes.class(subscription.delivery_class_id()) else { continue };
             if let (ClassMembership::Member { joined, .. }, Some(log)) =
-                (subscription.membership(), class.position_log())
+                (subscription.class_membership(), class.position_log())
             {
                 // Pending frames have not been sent to any member.
-                delivered.add_from_class_log(sub, log, joined..class.pushed_offset());
+                delivered.add_from_class_log(sub, log, joined..class.flushed_stream_offset());
             }
         }
         let id_of = |sub| self.subscriptions.get(sub).and_then(Subscription::id).map(|id| &**id);
@@ -604,18 +618,18 @@ impl Consumers {
         for (sub, subscription) in self.subscriptions.iter() {
             let consumer = self.subscriptions.consumer(subscription.conn()).unwrap();
             assert!(consumer.subscriptions().contains(&sub));
-            let class = self.classes.class(subscription.class()).unwrap();
-            match subscription.membership() {
+            let class = self.classes.class(subscription.delivery_class_id()).unwrap();
+            match subscription.class_membership() {
                 ClassMembership::Unlisted => assert!(!subscription.is_registered()),
                 ClassMembership::Individual(at) => assert_eq!(class.individual_subscriptions()[at as usize], sub),
                 ClassMembership::Member { at, .. } => {
                     assert_eq!(class.members()[at as usize].key, sub);
-                    let can_be = self.subscriptions.can_be_class_member(subscription);
+                    let can_be = self.subscriptions.can_receive_shared_class_frames(subscription);
                     assert!(consumer.has_ended() || can_be, "a class member needs per-event delivery");
                 }
             }
         }
-        self.classes.check_flushed();
+        self.classes.assert_all_flushed();
     }
 
     #[cfg(test)]

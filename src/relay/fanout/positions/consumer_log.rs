@@ -37,13 +37,13 @@ impl ConsumerPositionLog {
     }
 
     /// Advances the offset for a push of `len` bytes, and returns the mark for its queue entry.
-    pub fn next_queue_mark(&mut self, len: u32) -> u64 {
+    pub fn advance_offset_for_push(&mut self, len: u32) -> u64 {
         self.pushed += u64::from(len);
         OWN_MARK | self.pushed
     }
 
-    /// Undoes [`ConsumerPositionLog::next_queue_mark`] after a failed push.
-    pub fn undo_queue_mark(&mut self, len: u32) {
+    /// Undoes [`ConsumerPositionLog::advance_offset_for_push`] after a failed push.
+    pub fn undo_offset_for_failed_push(&mut self, len: u32) {
         self.pushed -= u64::from(len);
     }
 
@@ -89,7 +89,7 @@ impl ConsumerPositionLog {
         let sent_to = before.min(sent.class);
         // Adopt before any own frames that are still queued, or the sent positions would count as unsent.
         let adopted_at = self.pushed.min(sent.own);
-        self.merge_copied_positions();
+        self.merge_positions_from_class_log();
         let of_class = class.sent_positions(joined, sent_to).into_iter();
         self.log.import_sent_positions(adopted_at, of_class.map(|(session, at)| ((sub, session), at)));
         self.carried_at = self.pushed;
@@ -102,7 +102,7 @@ impl ConsumerPositionLog {
 
     /// Merges `carried` into `log`. The consumer has been a member since, so both are fully sent and older than what
     /// follows.
-    fn merge_copied_positions(&mut self) {
+    fn merge_positions_from_class_log(&mut self) {
         self.log.compact(u64::MAX);
         let carried = std::mem::replace(&mut self.carried, PositionLog::new(self.sessions_max));
         self.log.import_sent_positions(self.carried_at, carried.sent_positions(0, u64::MAX));

@@ -17,7 +17,7 @@ use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
 use std::ops::Range;
 
-use crate::base::footprint;
+use crate::base::memory_footprint;
 use crate::relay::event::Position;
 
 /// A log is compacted from this many records per connection, so that the log of a single consumer stays small.
@@ -76,7 +76,7 @@ impl<K: Hash + Ord + Clone> PositionLog<K> {
     #[must_use]
     pub fn footprint(&self) -> usize {
         self.records.capacity() * size_of::<PositionRecord<K>>()
-            + footprint::hash_table_bytes::<(K, (LogOrder, Position))>(self.compacted.capacity())
+            + memory_footprint::hash_table_bytes::<(K, (LogOrder, Position))>(self.compacted.capacity())
     }
 
     /// Compacts the records that end at or before `offset`, which every connection must have sent.
@@ -85,14 +85,14 @@ impl<K: Hash + Ord + Clone> PositionLog<K> {
             let Some(PositionRecord { frame, key, position }) = self.records.pop_front() else { break };
             let is_superseded = self.records.front().is_some_and(|next| next.frame.end <= offset && next.key == key);
             if !is_superseded {
-                self.insert_compacted(LogOrder { end: frame.end, adopted: 0 }, key, position);
+                self.insert_compacted_position(LogOrder { end: frame.end, adopted: 0 }, key, position);
             }
         }
         self.records.shrink_to(COMPACTION_RECORDS_MIN.max(4 * self.records.len()));
         self.uncompacted = self.records.len();
     }
 
-    fn insert_compacted(&mut self, when: LogOrder, key: K, position: Position) {
+    fn insert_compacted_position(&mut self, when: LogOrder, key: K, position: Position) {
         self.compacted.insert(key, (when, position));
         if self.compacted.len() > 2 * self.keys_max {
             let mut all: Vec<LogOrder> = self.compacted.values().map(|(when, _)| *when).collect();
@@ -110,7 +110,7 @@ impl<K: Hash + Ord + Clone> PositionLog<K> {
         for (key, (_, position)) in sent_to {
             if self.compacted.get(&key).is_none_or(|(when, _)| when.end <= offset) {
                 self.adopted += 1;
-                self.insert_compacted(LogOrder { end: offset, adopted: self.adopted }, key, position);
+                self.insert_compacted_position(LogOrder { end: offset, adopted: self.adopted }, key, position);
             }
         }
     }
@@ -142,44 +142,44 @@ impl<K: Hash + Ord + Clone> PositionLog<K> {
 mod tests {
     use super::*;
 
-    fn position_at(seq: u64) -> Position {
+    fn position_with_seq(seq: u64) -> Position {
         Position { epoch: 0, seq }
     }
 
-    fn logged_position(end: u64, seq: u64) -> (LogOrder, Position) {
-        (LogOrder { end, adopted: 0 }, position_at(seq))
+    fn expected_log_entry(end: u64, seq: u64) -> (LogOrder, Position) {
+        (LogOrder { end, adopted: 0 }, position_with_seq(seq))
     }
 
     #[test]
-    fn the_sent_offset_selects_the_last_positions() {
+    fn log_returns_each_keys_last_position_up_to_the_sent_byte_offset() {
         let mut log = PositionLog::new(10);
-        log.push(0..100, "a", position_at(1));
-        log.push(100..200, "b", position_at(7));
+        log.push(0..100, "a", position_with_seq(1));
+        log.push(100..200, "b", position_with_seq(7));
         // Bytes 200 to 250 have no position.
-        log.push(250..300, "a", position_at(2));
+        log.push(250..300, "a", position_with_seq(2));
         assert_eq!(
             log.sent_positions(0, 250),
-            HashMap::from([("a", logged_position(100, 1)), ("b", logged_position(200, 7))])
+            HashMap::from([("a", expected_log_entry(100, 1)), ("b", expected_log_entry(200, 7))])
         );
         log.compact(200);
         assert_eq!(log.records.len(), 1);
         assert_eq!(
             log.sent_positions(0, 250),
-            HashMap::from([("a", logged_position(100, 1)), ("b", logged_position(200, 7))])
+            HashMap::from([("a", expected_log_entry(100, 1)), ("b", expected_log_entry(200, 7))])
         );
         let begun = log.sent_positions(0, 251);
         assert_eq!(
             begun,
-            HashMap::from([("a", logged_position(300, 2)), ("b", logged_position(200, 7))]),
+            HashMap::from([("a", expected_log_entry(300, 2)), ("b", expected_log_entry(200, 7))]),
             "a partly sent frame should count as sent"
         );
         assert_eq!(
             log.sent_positions(0, 300),
-            HashMap::from([("a", logged_position(300, 2)), ("b", logged_position(200, 7))])
+            HashMap::from([("a", expected_log_entry(300, 2)), ("b", expected_log_entry(200, 7))])
         );
         assert_eq!(
             log.sent_positions(150, 250),
-            HashMap::from([("b", logged_position(200, 7))]),
+            HashMap::from([("b", expected_log_entry(200, 7))]),
             "only frames after the consumer joined should count"
         );
         assert_eq!(log.unsent_records(200).map(|(frame, ..)| frame).collect::<Vec<_>>(), vec![250..300; 1]);
@@ -190,7 +190,7 @@ mod tests {
     fn the_log_stays_small_if_its_only_connection_keeps_up() {
         let mut log = PositionLog::new(10);
         for seq in 0..100 {
-            log.push(seq * 10..seq * 10 + 10, "a", position_at(seq));
+            log.push(seq * 10..seq * 10 + 10, "a", position_with_seq(seq));
             if log.needs_compaction(1) {
                 log.compact(seq * 10);
             }
@@ -204,7 +204,7 @@ mod tests {
         let mut log = PositionLog::new(4);
         let mut looks = Vec::new();
         for end in 1..=1000 {
-            log.push(end - 1..end, "a", position_at(end));
+            log.push(end - 1..end, "a", position_with_seq(end));
             if log.needs_compaction(1000) {
                 looks.push(end);
                 log.compact(0);
@@ -213,14 +213,14 @@ mod tests {
         assert_eq!(looks, [8, 16, 32, 64, 128, 256, 512]);
         log.compact(u64::MAX);
         assert_eq!((log.records.len(), log.needs_compaction(1000)), (0, false));
-        assert_eq!(log.sent_positions(0, u64::MAX), HashMap::from([("a", logged_position(1000, 1000))]));
+        assert_eq!(log.sent_positions(0, u64::MAX), HashMap::from([("a", expected_log_entry(1000, 1000))]));
     }
 
     #[test]
     fn compaction_keeps_the_most_recent_keys() {
         let mut log = PositionLog::new(4);
         for key in 0..100u64 {
-            log.push(key..key + 1, key, position_at(key));
+            log.push(key..key + 1, key, position_with_seq(key));
         }
         log.compact(u64::MAX);
         let sent_to = log.sent_positions(0, u64::MAX);
@@ -233,7 +233,7 @@ mod tests {
         let mut class = PositionLog::new(100);
         for key in 0..100u64 {
             // Not in the order of the keys.
-            class.push(key..key + 1, key * 37 % 100, position_at(key));
+            class.push(key..key + 1, key * 37 % 100, position_with_seq(key));
         }
         let mut own = PositionLog::new(4);
         own.import_sent_positions(7, class.sent_positions(0, u64::MAX));
@@ -241,6 +241,9 @@ mod tests {
         sent_to.sort_unstable();
         assert!((4..=8).contains(&sent_to.len()));
         let newest: Vec<Position> = sent_to.iter().rev().take(4).map(|(_, position)| *position).collect();
-        assert_eq!(newest, [position_at(99), position_at(98), position_at(97), position_at(96)]);
+        assert_eq!(
+            newest,
+            [position_with_seq(99), position_with_seq(98), position_with_seq(97), position_with_seq(96)]
+        );
     }
 }

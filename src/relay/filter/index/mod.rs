@@ -17,8 +17,8 @@ mod prefixes;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::base::buckets::{Bucket, Buckets, PrefixBuckets, RefCountChange, shrink_if_sparse};
-use crate::base::footprint;
+use crate::base::filter_buckets::{Bucket, Buckets, PrefixBuckets, RefCountChange, shrink_if_sparse};
+use crate::base::memory_footprint;
 use crate::relay::filter::grants::{GrantEntry, GrantList};
 
 use crate::relay::event::{Attribute, Event, Scalar};
@@ -63,14 +63,14 @@ struct ExtensionTable<T> {
 impl<T: Copy + Ord> Index<T> {
     /// Adds `target` under `filter`'s most selective attribute, or increments its count.
     pub fn insert(&mut self, filter: &Filter, target: T) {
-        self.update_filter(filter, target, RefCountChange::Insert);
+        self.insert_or_remove_filter(filter, target, RefCountChange::Insert);
     }
 
     /// Returns the bytes that a filter's index entries use, excluding the strings shared with the filter.
     #[must_use]
     pub fn footprint(filter: &Filter) -> usize {
-        let entry = Buckets::<Arc<str>, T>::entry_footprint();
-        if let Some(grants) = selective_grants(filter) {
+        let entry = Buckets::<Arc<str>, T>::bytes_per_entry();
+        if let Some(grants) = grants_if_more_selective(filter) {
             let of_grant = |grant: &GrantEntry| match &grant.sessions {
                 Some(any) => any.exact().len() * entry + any.prefixes().len() * SessionPrefixes::<T>::entry_footprint(),
                 None => Self::footprint(&grant.filter),
@@ -85,44 +85,44 @@ impl<T: Copy + Ord> Index<T> {
         }
         if let Some((_, any)) = filter.extensions().next() {
             let values = any.texts().len() + any.integers().len() + any.booleans().len();
-            return footprint::table_entry_bytes::<(Arc<str>, ExtensionTable<T>)>() + values * entry;
+            return memory_footprint::table_entry_bytes::<(Arc<str>, ExtensionTable<T>)>() + values * entry;
         }
         match filter.kinds() {
             Some(kinds) => (kinds.exact().len() + kinds.prefixes().len()) * entry,
-            None => footprint::collection_item_bytes::<(T, u32)>(),
+            None => memory_footprint::collection_item_bytes::<(T, u32)>(),
         }
     }
 
     /// Reverses one insertion of this filter and target, if there is one.
     pub fn remove(&mut self, filter: &Filter, target: T) {
-        self.update_filter(filter, target, RefCountChange::Remove);
+        self.insert_or_remove_filter(filter, target, RefCountChange::Remove);
     }
 
     /// Inserts or removes an owner's part of a filter: the named sessions that it `owns`, or else the whole filter.
-    pub(crate) fn update_for_owner(
+    pub(crate) fn insert_or_remove_for_owner(
         &mut self,
         filter: &Filter,
         owns: impl Fn(&str) -> bool,
         target: T,
         change: RefCountChange,
     ) {
-        let Some(names) = filter.named_sessions() else { return self.update_filter(filter, target, change) };
+        let Some(names) = filter.named_sessions() else { return self.insert_or_remove_filter(filter, target, change) };
         let [by_session, ..] = &mut self.attributes;
         names.filter(|name| owns(name)).for_each(|name| by_session.update_ref_count(name, target, change));
     }
 
-    /// Returns the bytes that [`Index::update_for_owner`] uses for a filter on all of `cores` owners together.
-    pub(crate) fn owned_footprint(filter: &Filter, cores: usize) -> usize {
-        let entry = Buckets::<Arc<str>, T>::entry_footprint();
+    /// Returns the bytes that [`Index::insert_or_remove_for_owner`] uses for a filter on all of `cores` owners together.
+    pub(crate) fn footprint_on_all_owners(filter: &Filter, cores: usize) -> usize {
+        let entry = Buckets::<Arc<str>, T>::bytes_per_entry();
         filter.named_sessions().map_or_else(|| cores * Self::footprint(filter), |names| names.count() * entry)
     }
 
-    fn update_filter(&mut self, filter: &Filter, target: T, change: RefCountChange) {
+    fn insert_or_remove_filter(&mut self, filter: &Filter, target: T, change: RefCountChange) {
         if filter.is_unsatisfiable() {
             return;
         }
-        if let Some(grants) = selective_grants(filter) {
-            return grants.entries().iter().for_each(|grant| self.update_grant(grant, target, change));
+        if let Some(grants) = grants_if_more_selective(filter) {
+            return grants.entries().iter().for_each(|grant| self.insert_or_remove_grant(grant, target, change));
         }
         for (attribute, table) in INDEXED_ATTRIBUTES.into_iter().zip(&mut self.attributes) {
             if let Some(any) = filter.texts(attribute) {
@@ -133,7 +133,7 @@ impl<T: Copy + Ord> Index<T> {
             }
         }
         if let Some((name, any)) = filter.extensions().next() {
-            return self.update_extension(name, any, target, change);
+            return self.insert_or_remove_extension_rule(name, any, target, change);
         }
         let Some(kinds) = filter.kinds() else {
             return self.everything.update_ref_count(target, change);
@@ -146,8 +146,10 @@ impl<T: Copy + Ord> Index<T> {
         }
     }
 
-    fn update_grant(&mut self, grant: &GrantEntry, target: T, change: RefCountChange) {
-        let Some(sessions) = &grant.sessions else { return self.update_filter(&grant.filter, target, change) };
+    fn insert_or_remove_grant(&mut self, grant: &GrantEntry, target: T, change: RefCountChange) {
+        let Some(sessions) = &grant.sessions else {
+            return self.insert_or_remove_filter(&grant.filter, target, change);
+        };
         let [by_session, ..] = &mut self.attributes;
         for name in sessions.exact() {
             by_session.update_ref_count(name, target, change);
@@ -157,7 +159,7 @@ impl<T: Copy + Ord> Index<T> {
         }
     }
 
-    fn update_extension(&mut self, name: &Arc<str>, any: &Scalars, target: T, change: RefCountChange) {
+    fn insert_or_remove_extension_rule(&mut self, name: &Arc<str>, any: &Scalars, target: T, change: RefCountChange) {
         let table = match change {
             RefCountChange::Insert => self.extensions.entry(Arc::clone(name)).or_default(),
             RefCountChange::Remove => match self.extensions.get_mut(name) {
@@ -190,7 +192,7 @@ impl<T: Copy + Ord> Index<T> {
         if !self.extensions.is_empty() {
             for (name, value) in event.extensions() {
                 if let Some(table) = self.extensions.get(name) {
-                    table.for_each_target(value, found);
+                    table.for_each_target_with_value(value, found);
                 }
             }
         }
@@ -215,7 +217,7 @@ impl<T: Copy + Ord> ExtensionTable<T> {
         self.texts.is_empty() && self.integers.is_empty() && self.booleans.is_empty()
     }
 
-    fn for_each_target(&self, value: Scalar<'_>, found: &mut impl FnMut(T)) {
+    fn for_each_target_with_value(&self, value: Scalar<'_>, found: &mut impl FnMut(T)) {
         match value {
             Scalar::Text(text) => self.texts.for_each_target(text, found),
             Scalar::Integer(integer) => self.integers.for_each_target(&integer, found),
@@ -256,7 +258,7 @@ impl<T> Default for ExtensionTable<T> {
 }
 
 /// Returns a filter's read grants if each of them has a more selective key than the filter itself.
-fn selective_grants(filter: &Filter) -> Option<&GrantList> {
+fn grants_if_more_selective(filter: &Filter) -> Option<&GrantList> {
     let rank = |filter: &Filter| {
         let keys = INDEXED_ATTRIBUTES.into_iter().map(|attribute| filter.texts(attribute).is_some());
         keys.chain([filter.extensions().next().is_some(), filter.kinds().is_some()]).take_while(|has| !has).count()

@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use crate::base::buckets::{Bucket, Buckets, RefCountChange};
-use crate::base::footprint;
+use crate::base::filter_buckets::{Bucket, Buckets, RefCountChange};
+use crate::base::memory_footprint;
 
 /// The length of a prefix in bytes, and its last byte.
 type PrefixShape = (usize, Option<u8>);
@@ -27,7 +27,7 @@ impl<T> Default for SessionPrefixes<T> {
 impl<T: Copy + Ord> SessionPrefixes<T> {
     /// Returns the bytes that one prefix with one target takes, without its text.
     pub(super) const fn entry_footprint() -> usize {
-        Buckets::<Arc<str>, T>::entry_footprint() + footprint::collection_item_bytes::<(PrefixShape, u32)>()
+        Buckets::<Arc<str>, T>::bytes_per_entry() + memory_footprint::collection_item_bytes::<(PrefixShape, u32)>()
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::relay::event::testing::{with_event, with_parsed_event};
+use crate::relay::event::testing::{with_event_from_members, with_parsed_event};
 use crate::relay::filter::tests::{arbitrary_events, arbitrary_filters};
 
 fn parse_filter(text: &str) -> Filter {
@@ -12,7 +12,7 @@ fn parse_filter(text: &str) -> Filter {
 
 fn find_candidates<T: Copy + Ord>(index: &Index<T>, members: &str) -> Vec<T> {
     let mut targets = Vec::new();
-    with_event(members, |event| index.candidates(&event, &mut |target| targets.push(target)));
+    with_event_from_members(members, |event| index.candidates(&event, &mut |target| targets.push(target)));
     targets.sort_unstable();
     targets
 }
@@ -94,9 +94,10 @@ fn unsatisfiable_filters_are_not_indexed() {
 fn only_the_grants_whose_prefix_matches_are_candidates() {
     let restricted = |team: usize| {
         let text = format!(r#"[{{"session":["team-{team}/*","lobby-{team}"]}}]"#);
-        let grants = GrantList::parse_filters(crate::wire::json::scan(text.as_bytes()).unwrap().root).unwrap();
+        let grants =
+            GrantList::parse_publish_or_command_grants(crate::wire::json::scan(text.as_bytes()).unwrap().root).unwrap();
         let mut filter = parse_filter(r#"{"type":"tool.*"}"#);
-        grants.restrict(&mut filter, &mut crate::relay::event::Capture::Full);
+        grants.restrict_filter_and_ceiling(&mut filter, &mut crate::relay::event::Capture::Full);
         filter
     };
     let mut index = Index::default();

@@ -1,18 +1,18 @@
 //! One owner's replay buffers as an [`EventStore`].
 
-mod merge;
+mod arrival_merge;
 
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::store::{
+use super::event_store::{
     ANY_TIME, ArrivalVisitor, EventSelection, EventStore, KeyRange, LossWatermarks, MatchSummary, RecencyScanStep,
     ScanItem, SessionBatch, SessionMetadata, StoreResult,
 };
 use crate::relay::buffer::ScanOrder;
 use crate::relay::cursor::OwnerId;
 use crate::relay::directory::{BufferOrTombstone, Directory};
-use crate::relay::filter::group_match::{GroupMatch, KnownAttributes};
+use crate::relay::filter::partial_attribute_match::{GroupMatch, KnownAttributes};
 use crate::relay::mail::scan_state::{ArrivalMerge, RecencyScan};
 
 /// The unwanted sessions that a walk skips for one page.
@@ -26,10 +26,10 @@ pub(super) struct MemoryStore<'a> {
 }
 
 pub(super) fn session_metadata_from_entry(directory: &Directory, kept: &BufferOrTombstone<'_>) -> SessionMetadata {
-    let marks = *kept.marks();
+    let marks = *kept.watermarks();
     let (earliest, first_arrival, rank) = match kept {
         BufferOrTombstone::Held(session, buffer) => {
-            (buffer.earliest(), buffer.first_arrival(), directory.tick(*session))
+            (buffer.earliest(), buffer.lowest_arrival_number(), directory.last_write_tick(*session))
         }
         BufferOrTombstone::Gone(_) => (marks.next_expected_position(), None, 0),
     };
@@ -43,13 +43,13 @@ impl EventStore for MemoryStore<'_> {
         let directory = self.directory;
         LossWatermarks {
             removed: directory.newest_arrival(),
-            forgotten: directory.forgotten_arrival(),
+            forgotten: directory.highest_forgotten_arrival(),
             ..LossWatermarks::default()
         }
     }
 
     fn may_have_lost_unread_events(&self, lowest: u64, read_until: &dyn Fn(OwnerId) -> u64) -> StoreResult<bool> {
-        Ok(self.directory.forgotten_events().has_unread(lowest, read_until))
+        Ok(self.directory.forgotten_events().may_include_unread_event(lowest, read_until))
     }
 
     fn session_metadata(&self, name: &str) -> StoreResult<Option<SessionMetadata>> {
@@ -64,7 +64,7 @@ impl EventStore for MemoryStore<'_> {
     ) -> StoreResult<()> {
         let mut lossy = self
             .sessions_changed_after(after, Bound::Unbounded)
-            .filter(|(_, kept)| kept.marks().evicted_arrival() > after);
+            .filter(|(_, kept)| kept.watermarks().evicted_arrival() > after);
         let _visited_all = lossy.all(|(name, kept)| visit(name, &session_metadata_from_entry(self.directory, &kept)));
         Ok(())
     }
@@ -83,7 +83,9 @@ impl EventStore for MemoryStore<'_> {
             KeyRange::After(key) => ScanOrder::After(key),
             KeyRange::Before(key) => ScanOrder::Before(key),
         };
-        Ok(self.directory.scan(session, order, &mut |event| event.arrival > until || visit(ScanItem::Event(event))))
+        Ok(self
+            .directory
+            .scan_session_events(session, order, &mut |event| event.arrival > until || visit(ScanItem::Event(event))))
     }
 
     fn scan_by_arrival(
@@ -93,7 +95,7 @@ impl EventStore for MemoryStore<'_> {
         merge: &mut ArrivalMerge,
         visitor: &mut dyn ArrivalVisitor,
     ) -> StoreResult<()> {
-        self.merge_sessions(after, selection, merge, visitor);
+        self.merge_sessions_by_arrival(after, selection, merge, visitor);
         Ok(())
     }
 
@@ -104,9 +106,9 @@ impl EventStore for MemoryStore<'_> {
         });
         // Only a single merge can tell earlier evictions from those during the replay, and only if they arrived first.
         Ok(wanted.enumerate().all(|(count, buffer)| {
-            count < merge::MERGED_SESSIONS_MAX
+            count < arrival_merge::MERGED_SESSIONS_MAX
                 && buffer.is_in_arrival_order()
-                && buffer.first_arrival().is_none_or(|first| buffer.marks().evicted_arrival() < first)
+                && buffer.lowest_arrival_number().is_none_or(|first| buffer.marks().evicted_arrival() < first)
         }))
     }
 
@@ -118,13 +120,15 @@ impl EventStore for MemoryStore<'_> {
         let until = selection.last_wanted_arrival();
         let mut skipped = 0;
         // A session in a reused slot began after the walk, so it has no wanted event.
-        for (tick, slot, name, buffer) in self.directory.oldest_first_from(walk.rank, walk.slot) {
+        for (tick, slot, name, buffer) in self.directory.sessions_oldest_first_from(walk.rank, walk.slot) {
             if !walk.visited.insert(slot) {
                 continue;
             }
             walk.rank = tick;
             walk.slot = slot;
-            if selection.filter.admits_session(name) && buffer.first_arrival().is_some_and(|first| first <= until) {
+            if selection.filter.admits_session(name)
+                && buffer.lowest_arrival_number().is_some_and(|first| first <= until)
+            {
                 return Ok(RecencyScanStep::Session((tick, Arc::clone(name))));
             }
             skipped += 1;
@@ -152,10 +156,10 @@ impl EventStore for MemoryStore<'_> {
         let known = KnownAttributes { session: Some(name), ..KnownAttributes::default() };
         let takes_all = selection.times == ANY_TIME
             && buffer.last_arrival() <= selection.last_wanted_arrival()
-            && selection.filter.matches_group(known) == GroupMatch::All;
+            && selection.filter.match_known_attributes(known) == GroupMatch::All;
         let end = |order| {
             let mut raw = Vec::new();
-            self.directory.scan(session, order, &mut |event| {
+            self.directory.scan_session_events(session, order, &mut |event| {
                 raw.extend_from_slice(event.raw);
                 false
             });

@@ -9,7 +9,7 @@ fn world_without_evictions(seed: u64) -> CursorWorld {
     let mut world =
         (seed * 30..).step_by(3).map(|base| CursorWorld::new(base + seed % 3)).find(|world| world.is_roomy).unwrap();
     world.watchers.iter_mut().for_each(|watcher| watcher.cursor = "now".into());
-    world.catch_up();
+    world.catch_up_and_check_consumers();
     world
 }
 
@@ -32,7 +32,7 @@ impl CursorWorld {
     }
 
     /// Reconnects the watchers until all are live, and breaks each connection after `bytes` bytes.
-    fn resume_on_breaking_links(&mut self, bytes: usize, attempts_max: usize) {
+    fn resume_with_repeated_disconnects(&mut self, bytes: usize, attempts_max: usize) {
         for _ in 0..attempts_max {
             for index in 0..self.watchers.len() {
                 if self.watchers[index].at.is_none() {
@@ -74,8 +74,8 @@ fn a_backlog_is_delivered_despite_repeated_disconnects_and_a_restart() {
         (0..world.watchers.len()).for_each(|index| world.disconnect(index));
         world.restart(false);
         // The backlog has about 45,000 bytes.
-        world.resume_on_breaking_links(4000, 60);
-        world.catch_up();
+        world.resume_with_repeated_disconnects(4000, 60);
+        world.catch_up_and_check_consumers();
         assert!(world.watchers.iter().all(|watcher| watcher.gaps == 0), "seed {seed}: a gap although nothing was lost");
     });
 }
@@ -85,7 +85,7 @@ fn stalled_subscriptions_on_one_websocket_deliver_each_event_once() {
     for_each_seed(30, |seed| {
         let mut world = world_without_evictions(seed);
         (0..world.watchers.len()).for_each(|index| world.disconnect(index));
-        let at = world.machine.connect(0, SimRequest::upgrade("/socket"));
+        let at = world.machine.connect(0, SimRequest::websocket_upgrade("/socket"));
         let subscribe = |filter: usize, cursor: &str| {
             format!(r#"{{"type":"subscribe","id":{filter},"filter":{},"cursor":"{cursor}"}}"#, FILTERS[filter])
                 .into_bytes()
@@ -94,13 +94,13 @@ fn stalled_subscriptions_on_one_websocket_deliver_each_event_once() {
         world.machine.socket(at).unwrap().inbox.extend([hello, subscribe(1, "now"), subscribe(2, "now")]);
         world.machine.run_until_idle(&mut world.random);
         for step in 0..40 {
-            world.machine.socket(at).unwrap().window = world.random.pick(&[0, 0, 0, 500, 3000, usize::MAX]);
+            world.machine.socket(at).unwrap().window = world.random.pick_one(&[0, 0, 0, 500, 3000, usize::MAX]);
             if step == 20 {
                 // This replay competes with the catch-ups of the others.
                 world.machine.socket(at).unwrap().inbox.push_back(subscribe(3, "start"));
             }
             world.publish_until(step * 8);
-            world.count_stalls();
+            world.count_catching_up_subscriptions();
         }
         world.machine.run_until_idle(&mut world.random);
         let mut bytes = &world.machine.socket(at).unwrap().received[..];

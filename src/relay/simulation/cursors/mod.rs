@@ -77,11 +77,11 @@ impl CursorConsumer {
     /// Checks that all events in `indices` that the watcher is owed were delivered or covered by a notice.
     fn check_delivered_or_reported(&self, published: &[PublishedCursorEvent], indices: impl Iterator<Item = usize>) {
         for index in indices.filter(|index| self.owed_from.is_some_and(|from| *index >= from.max(self.gap_until))) {
-            self.check_received(published, index);
+            self.assert_received_if_matching(published, index);
         }
     }
 
-    fn check_received(&self, published: &[PublishedCursorEvent], index: usize) {
+    fn assert_received_if_matching(&self, published: &[PublishedCursorEvent], index: usize) {
         assert!(
             !published[index].matches(self.filter) || self.received.contains(&index),
             "lost event {index}: {self:?}"
@@ -196,13 +196,13 @@ struct CursorWorld {
 impl CursorWorld {
     fn new(seed: u64) -> Self {
         let mut random = Random(seed);
-        let is_roomy = random.chance(1, 3);
-        let is_cramped = !is_roomy && random.chance(1, 3);
+        let is_roomy = random.is_true_with_odds(1, 3);
+        let is_cramped = !is_roomy && random.is_true_with_odds(1, 3);
         let limits = Limits {
-            write_queue_bytes_max: 900 + random.index(6000),
-            buffer_events_max: if is_roomy { 10_000 } else { 2 + random.index(20) },
-            sessions_max: if is_roomy { 100 } else { 3 + random.index(8) },
-            replay_bytes_max: if is_cramped { (12 + random.index(40)) << 10 } else { 1 << 30 },
+            write_queue_bytes_max: 900 + random.index_below(6000),
+            buffer_events_max: if is_roomy { 10_000 } else { 2 + random.index_below(20) },
+            sessions_max: if is_roomy { 100 } else { 3 + random.index_below(8) },
+            replay_bytes_max: if is_cramped { (12 + random.index_below(40)) << 10 } else { 1 << 30 },
             heartbeat_interval: std::time::Duration::from_millis(200),
             ..Limits::default()
         };
@@ -210,7 +210,7 @@ impl CursorWorld {
         let watcher = |index: usize| CursorConsumer {
             filter: index % FILTERS.len(),
             is_socket: index >= FILTERS.len(),
-            cursor: random.pick(&["now", "start"]).to_owned(),
+            cursor: random.pick_one(&["now", "start"]).to_owned(),
             ..CursorConsumer::default()
         };
         let watchers = (0..2 * FILTERS.len()).map(watcher).collect();
@@ -236,7 +236,7 @@ impl CursorWorld {
     }
 
     fn post_random_events(&mut self) {
-        let session = self.random.index(SESSIONS);
+        let session = self.random.index_below(SESSIONS);
         if self.posts.contains_key(&session) {
             return;
         }
@@ -245,10 +245,10 @@ impl CursorWorld {
         }
         let mut lines = String::new();
         // A failing disk could store only the later batch of a longer POST.
-        for _ in 0..=self.random.below(if self.disk.is_some() { 4 } else { 8 }) {
-            let agent = self.random.below(2);
-            let is_tool = self.random.chance(1, 3);
-            let is_droppable = self.random.chance(1, 4);
+        for _ in 0..=self.random.number_below(if self.disk.is_some() { 4 } else { 8 }) {
+            let agent = self.random.number_below(2);
+            let is_tool = self.random.is_true_with_odds(1, 3);
+            let is_droppable = self.random.is_true_with_odds(1, 4);
             let seq = self.published.len();
             let kind = if is_tool { "tool.started" } else { "progress.step" };
             let severity = if is_droppable { "info" } else { "notice" };
@@ -262,13 +262,13 @@ impl CursorWorld {
     }
 
     fn send_post(&mut self, session: usize, lines: String) {
-        let core = self.random.index(self.machine.cores.len());
+        let core = self.random.index_below(self.machine.cores.len());
         self.posts.insert(session, (self.machine.connect(core, publish_request(lines.clone().into())), lines));
     }
 
     fn connect(&mut self, index: usize) {
         let watcher = &mut self.watchers[index];
-        let core = self.random.index(self.machine.cores.len());
+        let core = self.random.index_below(self.machine.cores.len());
         let filter = FILTERS[watcher.filter];
         let cursor = &watcher.cursor;
         if watcher.at.is_some() {
@@ -276,7 +276,7 @@ impl CursorWorld {
         }
         watcher.is_owed_all = cursor == "start" && self.is_roomy && self.crashes == 0;
         let at = if watcher.is_socket {
-            let at = self.machine.connect(core, SimRequest::upgrade("/socket"));
+            let at = self.machine.connect(core, SimRequest::websocket_upgrade("/socket"));
             let subscribe = format!(r#"{{"type":"subscribe","id":"c","filter":{filter},"cursor":"{cursor}"}}"#);
             let hello = r#"{"type":"hello","versions":["0.1"]}"#;
             self.machine.socket(at).unwrap().inbox.extend([hello.into(), subscribe.into()]);
@@ -285,7 +285,7 @@ impl CursorWorld {
             let line = format!("GET /stream?cursor=now&cursor_events={}&filter={}", index % 2, percent_encode(filter));
             self.machine.connect(core, SimRequest::new(&line, &format!("Last-Event-ID: {cursor}\r\n")))
         };
-        self.machine.socket(at).unwrap().window = self.random.pick(&[300, 1500, usize::MAX]);
+        self.machine.socket(at).unwrap().window = self.random.pick_one(&[300, 1500, usize::MAX]);
         watcher.at = Some(at);
     }
 
@@ -342,13 +342,13 @@ impl CursorWorld {
         events.map(|event| serde_json::from_str::<Value>(event).unwrap()["seq"].as_u64().unwrap() as usize).collect()
     }
 
-    fn count_stalls(&mut self) {
+    fn count_catching_up_subscriptions(&mut self) {
         let subscriptions = self.machine.cores.iter().flat_map(|core| core.protocol.fanout.subscriptions().iter());
         self.stalls += subscriptions.filter(|(_, subscription)| subscription.is_catching_up()).count();
     }
 
     /// Runs until every watcher is connected and up to date, and checks that none lacks an event.
-    fn catch_up(&mut self) {
+    fn catch_up_and_check_consumers(&mut self) {
         for _ in 0..100 {
             if let Some(disk) = &self.disk {
                 disk.borrow_mut().set_failing(false);
@@ -364,7 +364,7 @@ impl CursorWorld {
                     watcher.check_delivered_or_reported(&self.published, 0..self.published.len());
                     // A gap notice does not excuse an event that is still buffered.
                     for index in held.iter().filter(|index| watcher.owed_from.is_some_and(|from| **index >= from)) {
-                        watcher.check_received(&self.published, *index);
+                        watcher.assert_received_if_matching(&self.published, *index);
                     }
                 }
                 return;
@@ -376,12 +376,12 @@ impl CursorWorld {
     /// Replaces the relay with one that has a random number of cores. A crash leaves no snapshot.
     fn restart(&mut self, is_crash: bool) {
         if !is_crash {
-            self.machine.drain(&mut self.random, |machine, random, core| {
+            self.machine.run_until_shut_down(&mut self.random, |machine, random, core| {
                 machine.cores[core].out.admits = Admits::Everything;
-                for socket in machine.cores[core].out.sockets.values_mut().filter(|_| random.chance(1, 4)) {
+                for socket in machine.cores[core].out.sockets.values_mut().filter(|_| random.is_true_with_odds(1, 4)) {
                     socket.window = usize::MAX;
                 }
-                if machine.cores[core].stage() == ShutdownStage::Serve && random.chance(1, 2) {
+                if machine.cores[core].shutdown_stage() == ShutdownStage::Serve && random.is_true_with_odds(1, 2) {
                     machine.begin_drain(core);
                 }
             });
@@ -390,7 +390,7 @@ impl CursorWorld {
         }
         self.watchers.iter_mut().for_each(CursorConsumer::on_disconnect);
         let unanswered = std::mem::take(&mut self.posts).into_iter().map(|(session, (_, lines))| (session, lines));
-        let next = simulated_relays(self.random.pick(&[1, 2, 4]), &self.limits, &mut self.random);
+        let next = simulated_relays(self.random.pick_one(&[1, 2, 4]), &self.limits, &mut self.random);
         let ended = std::mem::replace(&mut self.machine, next);
         if let Some(disk) = self.disk.take() {
             drop(ended);
@@ -413,37 +413,37 @@ impl CursorWorld {
 
     /// Restarts the relay while every watcher is up to date, which must not cause a gap.
     fn restart_when_caught_up(&mut self) {
-        self.catch_up();
+        self.catch_up_and_check_consumers();
         let gaps = |world: &Self| world.watchers.iter().map(|watcher| watcher.gaps).sum::<usize>();
         let before = gaps(self);
         self.restart(false);
-        self.catch_up();
+        self.catch_up_and_check_consumers();
         // With little memory, tombstones do not fit, so the relay must assume a gap.
         assert!(self.is_cramped || gaps(self) == before, "a clean restart caused a gap");
     }
 
     fn step(&mut self) {
         self.randomize_disk_condition();
-        let watcher = self.random.index(self.watchers.len());
-        match self.random.below(400) {
+        let watcher = self.random.index_below(self.watchers.len());
+        match self.random.number_below(400) {
             0 | 1 => self.restart(false),
             2 => self.restart_when_caught_up(),
-            3 if self.random.chance(1, 2) => self.restart(true),
+            3 if self.random.is_true_with_odds(1, 2) => self.restart(true),
             4..=69 => self.post_random_events(),
             70..=129 => self.connect(watcher),
             130..=169 if self.has_cuts => self.disconnect(watcher),
             130..=209 => {
                 if let Some(socket) = self.watchers[watcher].at.and_then(|at| self.machine.socket(at)) {
-                    socket.window = self.random.pick(&[0, 100, 700, usize::MAX]);
+                    socket.window = self.random.pick_one(&[0, 100, 700, usize::MAX]);
                 }
             }
             210..=215 => self.reconnect_without_filter(watcher),
             _ => {
-                let core = self.random.index(self.machine.cores.len());
+                let core = self.random.index_below(self.machine.cores.len());
                 self.machine.cores[core].out.admits = Admits::Everything;
                 self.machine.run_iteration_under_load(core, &mut self.random);
                 self.machine.check_invariants();
-                self.count_stalls();
+                self.count_catching_up_subscriptions();
             }
         }
         self.receive();
@@ -451,7 +451,7 @@ impl CursorWorld {
 
     fn run(&mut self) {
         (0..400).for_each(|_| self.step());
-        self.catch_up();
+        self.catch_up_and_check_consumers();
         if self.is_roomy && self.crashes == 0 {
             assert!(self.watchers.iter().all(|watcher| watcher.gaps == 0), "a gap although nothing was lost");
         }

@@ -9,7 +9,7 @@ use crate::relay::simulation::disk::FOREVER;
 impl CursorWorld {
     fn with_stored_history(seed: u64, age: Duration) -> Self {
         let mut world = Self::new(seed);
-        world.disk = Some(SimulatedDisk::attach(&mut world.machine, SimulatedDisk::empty_database(age), 1));
+        world.disk = Some(SimulatedDisk::attach_to_relays(&mut world.machine, SimulatedDisk::empty_database(age), 1));
         // Memory evicts as the seed decides, but only the age limit loses events.
         world.is_roomy = age == FOREVER;
         world.is_cramped = age != FOREVER;
@@ -19,7 +19,7 @@ impl CursorWorld {
     /// Continues the stored history with the new machine, and repeats the POSTs that were not answered.
     pub(super) fn resume_stored_history(&mut self, disk: Rc<RefCell<SimulatedDisk>>, unanswered: Vec<(usize, String)>) {
         let (database, now_ms) = SimulatedDisk::crash(disk);
-        self.disk = Some(SimulatedDisk::attach(&mut self.machine, database, now_ms));
+        self.disk = Some(SimulatedDisk::attach_to_relays(&mut self.machine, database, now_ms));
         for (session, lines) in unanswered {
             // The events may be stored already. Live consumers then get them again, as they get any duplicate.
             let count = lines.lines().count();
@@ -33,10 +33,10 @@ impl CursorWorld {
     pub(super) fn randomize_disk_condition(&mut self) {
         let Some(disk) = self.disk.clone() else { return };
         disk.borrow_mut().advance_time(20);
-        match self.random.below(200) {
+        match self.random.number_below(200) {
             0 => disk.borrow_mut().set_failing(true),
             1..=5 => disk.borrow_mut().set_failing(false),
-            6 => disk.borrow_mut().stall(100),
+            6 => disk.borrow_mut().stall_for_iterations(100),
             7 | 8 => {
                 drop(disk);
                 self.restart(true);
@@ -87,20 +87,20 @@ fn the_cursor_of_one_session_resumes_all_sessions_while_other_owners_wait_for_th
         let mut world = CursorWorld::with_stored_history(seed, FOREVER);
         world.watchers =
             vec![CursorConsumer { filter: ONE_SESSION, cursor: "now".into(), ..CursorConsumer::default() }];
-        world.catch_up();
+        world.catch_up_and_check_consumers();
         // The cursor is ahead of the other owners if its session has the newest event.
         while world.published.last().is_none_or(|newest| newest.session != 0) {
             world.post_random_events();
             world.machine.run_until_idle(&mut world.random);
             world.receive();
         }
-        world.disk.as_ref().unwrap().borrow_mut().stall(1000);
+        world.disk.as_ref().unwrap().borrow_mut().stall_for_iterations(1000);
         (0..4 * SESSIONS).for_each(|_| world.post_random_events());
         world.run_iterations(5);
         world.reconnect_without_filter(0);
         world.connect(0);
         world.run_iterations(20);
-        world.catch_up();
+        world.catch_up_and_check_consumers();
         assert_eq!(world.watchers[0].gaps, 0, "seed {seed}");
     });
 }

@@ -13,28 +13,28 @@ use crate::relay::simulation::percent_encode;
 
 impl World {
     pub(super) fn random_filter(&mut self) -> ModelFilter {
-        match self.random.below(8) {
+        match self.random.number_below(8) {
             0..=2 => ModelFilter::Everything,
-            3 => ModelFilter::Agent(self.random.below(AGENTS)),
-            4 | 5 => ModelFilter::Session(self.random.index(self.sessions.len())),
+            3 => ModelFilter::Agent(self.random.number_below(AGENTS)),
+            4 | 5 => ModelFilter::Session(self.random.index_below(self.sessions.len())),
             6 => ModelFilter::Notices,
             _ => ModelFilter::Progress,
         }
     }
 
     pub(super) fn random_start(&mut self) -> ModelStart {
-        match self.random.below(4) {
+        match self.random.number_below(4) {
             0 | 1 => ModelStart::Now,
             2 => ModelStart::All,
             _ => {
                 let mut asked = Vec::new();
                 for session in 0..self.sessions.len() {
-                    if self.random.chance(1, 3) {
+                    if self.random.is_true_with_odds(1, 3) {
                         let of = &self.sessions[session];
                         let first = of.first_seq;
                         let next = of.next_seq;
                         // Pick a position far before the first event, just before it, or within the session.
-                        asked.push((session, self.random.pick(&[0, 3, first - 1, first, (first + next) / 2])));
+                        asked.push((session, self.random.pick_one(&[0, 3, first - 1, first, (first + next) / 2])));
                     }
                 }
                 ModelStart::Positions(asked)
@@ -43,7 +43,7 @@ impl World {
     }
 
     pub(super) fn random_core(&mut self) -> usize {
-        self.random.index(self.machine.cores.len())
+        self.random.index_below(self.machine.cores.len())
     }
 
     pub(super) fn connect_random_stream(&mut self) {
@@ -53,7 +53,7 @@ impl World {
         let core = self.random_core();
         let want = self.random_filter();
         let start = self.random_start();
-        let live = !self.random.chance(1, 4);
+        let live = !self.random.is_true_with_odds(1, 4);
         self.open_stream(core, want, start, live);
     }
 
@@ -92,10 +92,10 @@ impl World {
             return;
         }
         let core = self.random_core();
-        let at = self.machine.connect(core, SimRequest::upgrade("/socket"));
+        let at = self.machine.connect(core, SimRequest::websocket_upgrade("/socket"));
         self.clients.push(Client::new(at, true));
         let hello = r#"{"type":"hello","versions":["0.1"],"role":"both","identity":{"agent":"a"},"capabilities":{"control":{"accepts":["control.cancel"]}}}"#;
-        self.send(self.clients.len() - 1, hello);
+        self.send_websocket_text(self.clients.len() - 1, hello);
     }
 
     pub(super) fn subscribe_random_client(&mut self) {
@@ -103,14 +103,14 @@ impl World {
         if websockets.is_empty() {
             return;
         }
-        let client_index = self.random.pick(&websockets);
+        let client_index = self.random.pick_one(&websockets);
         let want = self.random_filter();
         let start = self.random_start();
         self.send_subscribe(client_index, want, start);
     }
 
     pub(super) fn send_subscribe(&mut self, client_index: usize, want: ModelFilter, start: ModelStart) {
-        if !self.is_open(client_index) || self.clients[client_index].subs.len() > 4 {
+        if !self.is_client_connected(client_index) || self.clients[client_index].subs.len() > 4 {
             return;
         }
         let step = self.step;
@@ -124,7 +124,7 @@ impl World {
         };
         let text = format!(r#"{{"type":"subscribe","id":"{id}","filter":{}{from}}}"#, want.json());
         client.subs.push(ModelSubscription { id, want, start, live: true, asked: step, answered: None, ended: false });
-        self.send(client_index, &text);
+        self.send_websocket_text(client_index, &text);
     }
 
     pub(super) fn unsubscribe(&mut self) {
@@ -132,30 +132,30 @@ impl World {
         if websockets.is_empty() {
             return;
         }
-        let client_index = self.random.pick(&websockets);
-        let open = self.is_open(client_index);
+        let client_index = self.random.pick_one(&websockets);
+        let open = self.is_client_connected(client_index);
         let client = &mut self.clients[client_index];
         let Some(sub) = client.subs.iter_mut().find(|sub| !sub.ended && sub.answered.is_some()).filter(|_| open) else {
             return;
         };
         sub.ended = true;
         let text = format!(r#"{{"type":"unsubscribe","id":"{}"}}"#, sub.id);
-        self.send(client_index, &text);
+        self.send_websocket_text(client_index, &text);
     }
 
     pub(super) fn send_roster_or_ping(&mut self) {
         let websockets = self.websocket_clients();
         if !websockets.is_empty() {
-            let client_index = self.random.pick(&websockets);
-            let text = self.random.pick(&[r#"{"type":"roster","id":"r"}"#, r#"{"type":"ping","t":1}"#]);
-            self.send(client_index, text);
+            let client_index = self.random.pick_one(&websockets);
+            let text = self.random.pick_one(&[r#"{"type":"roster","id":"r"}"#, r#"{"type":"ping","t":1}"#]);
+            self.send_websocket_text(client_index, text);
         }
     }
 
     pub(super) fn disconnect_random_client(&mut self) {
         let alive: Vec<usize> = (1..self.clients.len()).filter(|index| self.clients[*index].alive).collect();
         if !alive.is_empty() {
-            let index = self.random.pick(&alive);
+            let index = self.random.pick_one(&alive);
             disconnect_client(&mut self.clients[index], &mut self.machine, &mut self.sent);
         }
     }
@@ -171,7 +171,7 @@ impl World {
         if gone.is_empty() || self.clients.iter().filter(|client| client.alive).count() > 12 {
             return;
         }
-        let index = self.random.pick(&gone);
+        let index = self.random.pick_one(&gone);
         let mut seen: Vec<(usize, u64)> = Vec::new();
         let closing = self.clients[index].log.iter().find_map(|item| match item {
             ReceivedItem::Closing(delivered) => {
@@ -192,7 +192,7 @@ impl World {
         }
         let core = self.random_core();
         let want = self.clients[index].subs[0].want;
-        if self.random.chance(1, 2) {
+        if self.random.is_true_with_odds(1, 2) {
             self.open_stream(core, want, ModelStart::Positions(seen), true);
         } else {
             self.connect_websocket();
@@ -206,11 +206,11 @@ impl World {
         if alive.is_empty() {
             return;
         }
-        let at = self.clients[self.random.pick(&alive)].at;
-        let window = match self.random.below(4) {
+        let at = self.clients[self.random.pick_one(&alive)].at;
+        let window = match self.random.number_below(4) {
             0 => 0,
             1 => usize::MAX,
-            _ => self.random.index(3000),
+            _ => self.random.index_below(3000),
         };
         if let Some(socket) = self.machine.socket(at) {
             socket.window = window;
@@ -226,7 +226,7 @@ impl World {
             socket.queued > 0 && socket.kind != SocketKind::Http && SimConn { core, conn: **conn } != witness
         });
         if let Some((&conn, _)) = queued.max_by_key(|(_, socket)| socket.queued)
-            && self.random.chance(1, 3)
+            && self.random.is_true_with_odds(1, 3)
         {
             self.machine.report_queue_overflow(SimConn { core, conn });
         }
@@ -234,7 +234,7 @@ impl World {
 
     /// Closes all consumers for shutdown in the middle of a run, and checks their `closing` frames.
     pub(in crate::relay::simulation) fn close_for_shutdown(&mut self) {
-        self.machine.end_moves();
+        self.machine.finish_and_forbid_migrations();
         for node in &mut self.machine.cores {
             while node.protocol.on_goodbye(&mut node.out) == Work::Left {}
         }

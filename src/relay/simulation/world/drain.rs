@@ -8,7 +8,7 @@ impl World {
     pub(in crate::relay::simulation) fn run_without_failures(&mut self, steps: usize) {
         for _ in 0..steps {
             self.step += 1;
-            match self.random.below(12) {
+            match self.random.number_below(12) {
                 0 => self.post_random_events(),
                 1..=3 => self.publish_over_websocket(),
                 4 if self.websocket_clients().len() < 5 => self.connect_websocket(),
@@ -18,7 +18,7 @@ impl World {
                     self.machine.run_iteration(core, &mut self.random);
                 }
             }
-            self.receive();
+            self.read_client_sockets();
         }
     }
 
@@ -32,19 +32,19 @@ impl World {
     }
 
     /// Drains the cores, which begin at different times, and asserts that every POST is answered.
-    pub(in crate::relay::simulation) fn drain(&mut self) {
+    pub(in crate::relay::simulation) fn shut_down_and_check_responses(&mut self) {
         let Self { machine, random, clients, sent, posts, .. } = self;
-        machine.end_moves();
+        machine.finish_and_forbid_migrations();
         // A shutdown owes no answer to a request that it has not read, as on a connection that was kept alive.
         for post in posts {
             if machine.socket(post.at).is_some_and(|socket| !socket.requests.is_empty()) {
-                machine.deliver_next_input(machine.current_location(post.at));
+                machine.deliver_next_input(machine.current_conn_location(post.at));
             }
         }
-        machine.drain(random, |machine, random, core| {
-            if machine.cores[core].stage() == ShutdownStage::Serve && random.chance(1, 3) {
+        machine.run_until_shut_down(random, |machine, random, core| {
+            if machine.cores[core].shutdown_stage() == ShutdownStage::Serve && random.is_true_with_odds(1, 3) {
                 for client in clients.iter() {
-                    if machine.current_location(client.at).core == core {
+                    if machine.current_conn_location(client.at).core == core {
                         discard_unread_messages(client, machine, sent);
                     }
                 }

@@ -61,21 +61,21 @@ impl World {
     pub(super) fn with_stored_history(seed: u64, cores: usize) -> Self {
         let (mut random, limits, _, cramped) = Self::random_limits(seed);
         let mut machine = simulated_relays(cores, &limits, &mut random);
-        SimulatedDisk::attach(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
-        Self::from_machine(machine, random, true, cramped)
+        SimulatedDisk::attach_to_relays(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
+        Self::from_sim_engine(machine, random, true, cramped)
     }
 
     /// Returns the limits for a seed, and whether they are roomy or cramped.
     fn random_limits(seed: u64) -> (Random, Limits, bool, bool) {
         let mut random = Random(seed);
-        let roomy = random.chance(1, 2);
-        let cramped = !roomy && random.chance(1, 3);
+        let roomy = random.is_true_with_odds(1, 2);
+        let cramped = !roomy && random.is_true_with_odds(1, 3);
         let limits = Limits {
-            write_queue_bytes_max: 700 + usize::try_from(random.below(6000)).unwrap(),
-            buffer_events_max: if roomy { 10_000 } else { 2 + random.index(30) },
-            sessions_max: if roomy { 100 } else { 2 + random.index(8) },
+            write_queue_bytes_max: 700 + usize::try_from(random.number_below(6000)).unwrap(),
+            buffer_events_max: if roomy { 10_000 } else { 2 + random.index_below(30) },
+            sessions_max: if roomy { 100 } else { 2 + random.index_below(8) },
             from_positions_max: 100,
-            replay_bytes_max: if cramped { (12 + random.index(40)) << 10 } else { 1 << 30 },
+            replay_bytes_max: if cramped { (12 + random.index_below(40)) << 10 } else { 1 << 30 },
             ..Limits::default()
         };
         (random, limits, roomy, cramped)
@@ -96,11 +96,11 @@ impl World {
 
     fn with_limits(mut random: Random, cores: usize, limits: Limits, roomy: bool, cramped: bool) -> Self {
         let machine = simulated_relays(cores, &limits, &mut random);
-        Self::from_machine(machine, random, roomy, cramped)
+        Self::from_sim_engine(machine, random, roomy, cramped)
     }
 
-    fn from_machine(mut machine: SimEngine<Relay>, random: Random, roomy: bool, cramped: bool) -> Self {
-        machine.allow_moves();
+    fn from_sim_engine(mut machine: SimEngine<Relay>, random: Random, roomy: bool, cramped: bool) -> Self {
+        machine.allow_migrations();
         let sessions = (0..10).map(|index| {
             let first_seq = if index % 2 == 0 { 1 } else { 11 };
             Session { first_seq, next_seq: first_seq, busy: false, emitter: None, events: Vec::new() }
@@ -125,7 +125,7 @@ impl World {
         world
     }
 
-    pub(super) fn shared(&self) -> &Shared {
+    pub(super) fn shared_state(&self) -> &Shared {
         &self.machine.cores[0].protocol.shared
     }
 
@@ -134,7 +134,7 @@ impl World {
     pub(super) fn run(&mut self, steps: usize) {
         for _ in 0..steps {
             self.step += 1;
-            match self.random.below(40) {
+            match self.random.number_below(40) {
                 0..=4 => self.post_random_events(),
                 5..=9 => self.publish_over_websocket(),
                 10 => self.connect_random_stream(),
@@ -148,7 +148,7 @@ impl World {
                 23 => self.send_roster_or_ping(),
                 24 => self.overflow_write_queues(),
                 _ => {
-                    let core = self.random.index(self.machine.cores.len());
+                    let core = self.random.index_below(self.machine.cores.len());
                     let admits = self.random_backpressure();
                     let room = self.random_backpressure();
                     let out = &mut self.machine.cores[core].out;
@@ -158,13 +158,13 @@ impl World {
                     self.machine.check_invariants();
                 }
             }
-            self.receive();
+            self.read_client_sockets();
         }
     }
 
     /// Draws a backpressure level, usually none.
     fn random_backpressure(&mut self) -> Admits {
-        match self.random.below(10) {
+        match self.random.number_below(10) {
             0 => Admits::Nothing,
             1 => Admits::Little,
             _ => Admits::Everything,
@@ -175,12 +175,12 @@ impl World {
     pub(super) fn run_until_idle(&mut self) {
         for _ in 0..4 {
             self.machine.run_until_idle(&mut self.random);
-            self.receive();
+            self.read_client_sockets();
         }
     }
 
     /// Lets the clients read their input, and disconnects those that the relay has closed.
-    fn receive(&mut self) {
+    fn read_client_sockets(&mut self) {
         for client in self.clients.iter_mut().filter(|client| client.alive) {
             let Some(socket) = self.machine.socket(client.at) else { continue };
             let bytes = std::mem::take(&mut socket.received);

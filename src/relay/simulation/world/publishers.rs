@@ -7,9 +7,9 @@ use crate::relay::simulation::publish_request;
 impl World {
     pub(super) fn create_event(&mut self, session: Option<usize>, kind: &'static str, seq: bool) -> usize {
         let event = self.sent.len();
-        let agent = self.random.below(AGENTS);
-        let severity = self.random.pick(&["debug", "info", "info", "notice", "error"]);
-        let pad = "x".repeat(self.random.index(200));
+        let agent = self.random.number_below(AGENTS);
+        let severity = self.random.pick_one(&["debug", "info", "info", "notice", "error"]);
+        let pad = "x".repeat(self.random.index_below(200));
         let mut raw = format!(
             r#"{{"aep":"0.1","id":"e{event}","type":"{kind}","time":"2026-01-01T00:00:00Z","source":"sim","agent":"a{agent}","severity":"{severity}","data":{{"p":"{pad}"}}"#
         );
@@ -46,14 +46,14 @@ impl World {
     /// Returns a new event of a session or, sometimes if `again` is set, an earlier one.
     pub(super) fn next_event(&mut self, session: usize, again: bool) -> usize {
         let events = &self.sessions[session].events;
-        if again && !events.is_empty() && self.random.chance(1, 8) {
-            let event = events[self.random.index(events.len())];
+        if again && !events.is_empty() && self.random.is_true_with_odds(1, 8) {
+            let event = events[self.random.index_below(events.len())];
             if !self.sent[event].command {
                 self.sent[event].resent = true;
                 return event;
             }
         }
-        match self.random.below(8) {
+        match self.random.number_below(8) {
             0 => self.create_event(Some(session), "attention.routed", false),
             1 | 2 => self.create_event(Some(session), "tool.call", true),
             3 if !again => self.create_event(Some(session), "session.ended", true),
@@ -66,12 +66,12 @@ impl World {
             .filter(|session| !self.sessions[*session].busy && self.sessions[*session].emitter.is_none())
             .collect();
         let mut events = Vec::new();
-        let further_events = if self.random.chance(1, 4) { 0 } else { self.random.index(20) };
+        let further_events = if self.random.is_true_with_odds(1, 4) { 0 } else { self.random.index_below(20) };
         for _ in 0..=further_events {
-            let event = if free.is_empty() || self.random.chance(1, 10) {
+            let event = if free.is_empty() || self.random.is_true_with_odds(1, 10) {
                 self.create_event(None, "agent.online", false)
             } else {
-                let session = self.random.pick(&free);
+                let session = self.random.pick_one(&free);
                 self.next_event(session, true)
             };
             self.sent[event].sends += 1;
@@ -96,7 +96,7 @@ impl World {
                 self.sessions[session].busy = true;
             }
         }
-        let core = self.random.index(self.machine.cores.len());
+        let core = self.random.index_below(self.machine.cores.len());
         let reuses = self.is_even_step();
         let at = match self.kept_alive.take_if(|_| reuses) {
             Some(at) => {
@@ -118,18 +118,18 @@ impl World {
         if websockets.is_empty() {
             return None;
         }
-        let client_index = self.random.pick(&websockets);
-        self.is_open(client_index).then_some(client_index)
+        let client_index = self.random.pick_one(&websockets);
+        self.is_client_connected(client_index).then_some(client_index)
     }
 
-    pub(super) fn send(&mut self, client_index: usize, text: &str) {
+    pub(super) fn send_websocket_text(&mut self, client_index: usize, text: &str) {
         let at = self.clients[client_index].at;
         if let Some(socket) = self.machine.socket(at).filter(|socket| !socket.is_closing()) {
             socket.inbox.push_back(text.as_bytes().to_vec());
         }
     }
 
-    pub(super) fn is_open(&mut self, client_index: usize) -> bool {
+    pub(super) fn is_client_connected(&mut self, client_index: usize) -> bool {
         let at = self.clients[client_index].at;
         self.machine.socket(at).is_some_and(|socket| !socket.is_closing())
     }
@@ -142,11 +142,11 @@ impl World {
         let fresh = self.sessions.iter().rposition(|session| session.emitter.is_none() && session.events.is_empty());
         let Some(session) = owned.or(fresh) else { return };
         self.sessions[session].emitter = Some(client_index);
-        for _ in 0..=self.random.index(4) {
+        for _ in 0..=self.random.index_below(4) {
             let event = self.next_event(session, self.is_even_step());
             self.sent[event].sends += 1;
             let raw = self.sent[event].raw.clone();
-            self.send(client_index, &raw);
+            self.send_websocket_text(client_index, &raw);
         }
     }
 
@@ -157,15 +157,15 @@ impl World {
     /// Sends a command for a random session from a random WebSocket client.
     pub(super) fn send_random_command(&mut self) {
         let Some(client_index) = self.random_open_websocket() else { return };
-        let session = self.random.index(self.sessions.len());
-        let kind = self.random.pick(&["control.cancel", "control.cancel", "control.pause"]);
+        let session = self.random.index_below(self.sessions.len());
+        let kind = self.random.pick_one(&["control.cancel", "control.cancel", "control.pause"]);
         let event = self.create_event(Some(session), kind, false);
-        let copies = if self.random.chance(1, 4) { 2 } else { 1 };
+        let copies = if self.random.is_true_with_odds(1, 4) { 2 } else { 1 };
         self.sent[event].resent = copies > 1;
         for _ in 0..copies {
             self.sent[event].sends += 1;
             let raw = self.sent[event].raw.clone();
-            self.send(client_index, &raw);
+            self.send_websocket_text(client_index, &raw);
         }
     }
 }

@@ -1,24 +1,24 @@
 //! Retries tracked deliveries, and turns those that finally fail into dead letters (protocol §5).
 
-pub(super) mod budget;
-pub(super) mod dispatch;
-pub(super) mod workers;
+pub(super) mod queue_dispatch;
+pub(super) mod timer_budget;
+pub(super) mod worker_leases;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::store::{DeliveryEdit, Edit, LeaseRow};
 
-use super::history::{self, LogRead, LoggedEvent};
+use super::log_lookup::{self, LogRead, LoggedEvent};
 use super::routing::{self, cost, event_expired_error};
 use super::session_table::session::{OpenSession, start_lease};
-use super::session_table::sse_message::{BESIDE_THE_LOG, write_attempt};
+use super::session_table::sse_message::{BESIDE_THE_LOG, write_event_with_attempt};
 use super::state::OwnerState;
 use crate::protocol::moment::{Moment, unix_millis};
 use crate::sessions::error::{ErrorCode, SessionProtocolError};
 use crate::sessions::event::DeliveryStamp;
 use crate::sessions::mail::{SessionRef, StreamOrder};
-use crate::sessions::pending::workers::WorkerId;
+use crate::sessions::pending::worker_eligibility::WorkerId;
 use crate::sessions::pending::{DeadLetterReason, DueDelivery, Pending, PendingKey};
 use crate::sessions::relay_events;
 
@@ -39,7 +39,7 @@ pub fn handle_due_deliveries(state: &mut OwnerState, at: Moment, of: SessionRef,
         if !session.viewers.is_empty() {
             session.last_traffic = at.now;
         }
-        let is_extended = session.deliveries.extend_timeout(key);
+        let is_extended = session.deliveries.extend_timeout_after_earlier_acks(key);
         if !is_extended {
             session.deliveries.record_lease_timeout(key, at.now);
         }
@@ -49,12 +49,12 @@ pub fn handle_due_deliveries(state: &mut OwnerState, at: Moment, of: SessionRef,
             continue;
         }
         *left -= 1;
-        match history::read_event(state, at, of, key.sequence) {
+        match log_lookup::read_event(state, at, of, key.sequence) {
             LogRead::Loading => return,
-            LogRead::Missing => history::drop_deliveries(state, of, key.sequence),
+            LogRead::Missing => log_lookup::drop_deliveries_of_lost_event(state, of, key.sequence),
             LogRead::Available(logged) => {
                 *left = left.saturating_sub(cost(&logged.event) - 1);
-                if !state.book.pause_if_behind(of, logged.event.json().len()) {
+                if !state.book.pause_streams_if_window_full(of, logged.event.json().len()) {
                     retry_or_dead_letter(state, at, of, &logged);
                 }
             }
@@ -116,7 +116,7 @@ pub(super) fn send_attempt(
     let Some((attempt, lease)) = start_lease(&mut session.deliveries, key, &logged.event, at) else { return };
     let Some(subscription) = session.subscriptions.get(&key.subscription) else { return };
     let PendingKey { sequence, subscription: number } = key;
-    state.ledger.add_retried_edit(Edit::Attempt {
+    state.ledger.add_edit_retried_until_stored(Edit::Attempt {
         session: session.incarnation,
         sequence,
         subscription: number,
@@ -126,8 +126,8 @@ pub(super) fn send_attempt(
     state.metrics.session_retries.add(u64::from(attempt.is_retry(before)));
     let notice = attempt.again.then(|| {
         let payload = relay_events::redelivered_payload(logged.event.id(), &subscription.id, attempt.number);
-        let cursor = session.cursor(session.readable_end() - 1);
-        state.announcer.unlogged_event("event.redelivered", &session.name, &cursor, &payload, at.time)
+        let cursor = session.cursor(session.first_unreadable_sequence() - 1);
+        state.announcer.build_event_outside_log("event.redelivered", &session.name, &cursor, &payload, at.time)
     });
     let cursor = session.cursor(sequence);
     let stamp = DeliveryStamp { mode: logged.mode.max(subscription.mode), place: Some((sequence, &cursor)) };
@@ -151,13 +151,13 @@ pub(super) fn send_attempt(
         }
         let mut text = Vec::new();
         messages.for_each(|(event, has_id, stamp, lease)| {
-            write_attempt(&mut text, event, has_id.then(|| event.id()), &stamp, lease, session.version)
+            write_event_with_attempt(&mut text, event, has_id.then(|| event.id()), &stamp, lease, session.version)
         });
         session.viewers.record_sent_bytes(text.len());
         state.book.queue_stream_instruction(of, stream, StreamOrder::Send(text));
     } else {
         messages.for_each(|(event, has_id, stamp, lease)| {
-            _ = state.book.queue_live_attempt(of, event, has_id, &stamp, lease)
+            _ = state.book.queue_live_event_with_attempt(of, event, has_id, &stamp, lease)
         });
     }
     if let Some(notice) = notice {

@@ -33,7 +33,7 @@ impl Fingerprint {
     }
 
     /// Returns the 96 bits that are compared in memory.
-    const fn key(self) -> [u32; 3] {
+    const fn truncated_key(self) -> [u32; 3] {
         [(self.0[0] >> 32) as u32, self.0[0] as u32, self.0[1] as u32]
     }
 }
@@ -49,15 +49,15 @@ pub(crate) struct DedupWindow {
 impl DedupWindow {
     /// Returns whether the fingerprint was added and its window has not ended.
     pub(crate) fn contains(&mut self, fingerprint: Fingerprint, now: Now) -> bool {
-        self.expire(now, EXPIRED_PER_LOOKUP);
-        if !self.known.contains_key(&fingerprint.key()) {
+        self.remove_expired(now, EXPIRED_PER_LOOKUP);
+        if !self.known.contains_key(&fingerprint.truncated_key()) {
             return false;
         }
-        self.expire(now, usize::MAX);
-        self.known.contains_key(&fingerprint.key())
+        self.remove_expired(now, usize::MAX);
+        self.known.contains_key(&fingerprint.truncated_key())
     }
 
-    fn expire(&mut self, now: Now, most: usize) {
+    fn remove_expired(&mut self, now: Now, most: usize) {
         let expired = self.order.iter().take(most).take_while(|(_, until)| until.is_due(now)).count();
         (0..expired).for_each(|_| _ = self.pop_oldest());
     }
@@ -65,13 +65,13 @@ impl DedupWindow {
     /// Drops the oldest entry. Returns whether its fingerprint was still known.
     fn pop_oldest(&mut self) -> bool {
         let Some((fingerprint, until)) = self.order.pop_front() else { return false };
-        self.known.get(&fingerprint.key()) == Some(&(until.0 as u32)) && self.remove(fingerprint)
+        self.known.get(&fingerprint.truncated_key()) == Some(&(until.0 as u32)) && self.remove(fingerprint)
     }
 
     /// Adds a fingerprint. Returns whether that evicted the oldest one, because `capacity` was reached.
     pub(crate) fn insert(&mut self, fingerprint: Fingerprint, until: Deadline, capacity: usize) -> bool {
         let has_evicted = self.order.len() >= capacity && self.pop_oldest();
-        if let Entry::Vacant(entry) = self.known.entry(fingerprint.key()) {
+        if let Entry::Vacant(entry) = self.known.entry(fingerprint.truncated_key()) {
             entry.insert(until.0 as u32);
             self.order.push_back((fingerprint, until));
         }
@@ -80,7 +80,7 @@ impl DedupWindow {
 
     /// Removes a fingerprint. Returns whether it was known.
     pub(crate) fn remove(&mut self, fingerprint: Fingerprint) -> bool {
-        self.known.remove(&fingerprint.key()).is_some()
+        self.known.remove(&fingerprint.truncated_key()).is_some()
     }
 }
 

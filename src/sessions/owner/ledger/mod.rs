@@ -139,7 +139,7 @@ impl Ledger {
     }
 
     /// Adds a change that the store retries until it is written.
-    pub fn add_retried_edit(&mut self, edit: Edit) {
+    pub fn add_edit_retried_until_stored(&mut self, edit: Edit) {
         self.kept.push(edit);
     }
 
@@ -166,14 +166,14 @@ impl Ledger {
             return;
         }
         let is_crowded = self.recent.insert(fingerprint, at.now.after(window), capacity);
-        if is_crowded && let Some(count) = shared.dedup_log.record(at.now) {
+        if is_crowded && let Some(count) = shared.dedup_log.record_and_count_if_due(at.now) {
             warn!(
                 "AEP_SESSION_DEDUP_BYTES: {count} events were forgotten before the deduplication window ended, so a \
                  producer's retry of one would be delivered again"
             );
         }
         self.unstored.push_back((self.ticket + 1, fingerprint));
-        self.recent_events_row(at, shared).push(session, fingerprint.0);
+        self.recent_events_row_mut(at, shared).push_fingerprint(session, fingerprint.0);
     }
 
     /// Forgets that a subscription of `session` took an event, so that it takes the event again. The stored record has
@@ -186,11 +186,11 @@ impl Ledger {
         shared: &SessionsShared,
     ) {
         if self.recent.remove(fingerprint) {
-            self.recent_events_row(at, shared).push(!session, fingerprint.0);
+            self.recent_events_row_mut(at, shared).push_fingerprint(!session, fingerprint.0);
         }
     }
 
-    fn recent_events_row(&mut self, at: Moment, shared: &SessionsShared) -> &mut RecentEventsRow {
+    fn recent_events_row_mut(&mut self, at: Moment, shared: &SessionsShared) -> &mut RecentEventsRow {
         let window_ms = whole_ms(shared.dedup.window);
         self.remembered.get_or_insert_with(|| RecentEventsRow::new(unix_millis(at.time), window_ms))
     }
@@ -202,8 +202,9 @@ impl Ledger {
         self.unstored.drain(..lost).for_each(|(_, fingerprint)| _ = self.recent.remove(fingerprint));
         for (_, entry) in self.entries.iter_mut().filter(|(other, _)| *other > ticket) {
             if let LedgerEntry::Post { stored, failed, .. } = entry {
-                failed
-                    .extend(stored.iter().filter(|(_, event)| event.receipt().is_duplicate()).map(|(index, _)| index));
+                failed.extend(
+                    stored.iter().filter(|(_, event)| event.tracking_receipt().is_duplicate()).map(|(index, _)| index),
+                );
             }
         }
     }
@@ -215,24 +216,24 @@ impl Ledger {
     }
 
     /// Adds an entry that waits for the next commit.
-    pub fn add_waiting_entry(&mut self, entry: LedgerEntry) {
+    pub fn add_entry_awaiting_commit(&mut self, entry: LedgerEntry) {
         self.entries.push_back((self.ticket + 1, entry));
     }
 
     /// Adds a request that waits for the next commit. It must have posted a change.
-    pub(crate) fn await_commit(&mut self, waiter: CommitWaiter) {
+    pub(crate) fn add_commit_waiter(&mut self, waiter: CommitWaiter) {
         self.waiters.push_back((self.ticket + 1, waiter));
     }
 
     /// Takes the oldest request that waits for a commit up to `ticket`.
-    pub(super) fn take_waiter(&mut self, ticket: u64) -> Option<CommitWaiter> {
+    pub(super) fn pop_finished_commit_waiter(&mut self, ticket: u64) -> Option<CommitWaiter> {
         self.waiters.front().filter(|(other, _)| *other <= ticket)?;
         self.waiters.pop_front().map(|(_, waiter)| waiter)
     }
 
     /// Makes the events that an unfinished message has `stored` so far wait for the next commit, which may fail even
     /// if the message's last commit succeeds. The POST does not expect another reply, so this one is merged.
-    pub(super) fn await_partial_commit(
+    pub(super) fn await_commit_for_partial_post(
         &mut self,
         post: PostRef,
         session: Option<SessionRef>,
@@ -241,16 +242,21 @@ impl Ledger {
         if stored.is_empty() {
             return;
         }
-        self.add_waiting_entry(LedgerEntry::Post { post, session, stored: std::mem::take(stored), failed: Vec::new() });
+        self.add_entry_awaiting_commit(LedgerEntry::Post {
+            post,
+            session,
+            stored: std::mem::take(stored),
+            failed: Vec::new(),
+        });
         match self.merged.iter_mut().find(|merged| merged.post == post) {
             Some(merged) => merged.surplus += 1,
             None => self.merged.push(MergedReplies { post, surplus: 1, failed: Vec::new() }),
         }
     }
 
-    /// Sends a `Stored` reply with the indices of the `failed` events. For each [`Self::await_partial_commit`], one reply of
+    /// Sends a `Stored` reply with the indices of the `failed` events. For each [`Self::await_commit_for_partial_post`], one reply of
     /// that POST is withheld, and its failures are added to the next.
-    pub(super) fn send_stored_reply(&mut self, sent: &mut Outbound, post: PostRef, mut failed: Vec<u32>) {
+    pub(super) fn send_post_commit_result(&mut self, sent: &mut Outbound, post: PostRef, mut failed: Vec<u32>) {
         if let Some(index) = self.merged.iter().position(|merged| merged.post == post) {
             let merged = &mut self.merged[index];
             if merged.surplus > 0 {
@@ -330,7 +336,7 @@ impl Ledger {
     }
 
     /// Takes the entries of all commits up to `ticket`, oldest first.
-    pub fn take_finished_entries(&mut self, ticket: u64) -> Vec<LedgerEntry> {
+    pub fn take_entries_of_finished_commits(&mut self, ticket: u64) -> Vec<LedgerEntry> {
         let answered = self.unstored.iter().take_while(|(other, _)| *other <= ticket).count();
         self.unstored.drain(..answered);
         let settled = self.entries.iter().take_while(|(other, _)| *other <= ticket).count();

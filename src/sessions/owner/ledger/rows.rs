@@ -32,7 +32,7 @@ pub fn session(session: &OpenSession) -> SessionRow {
     }
 }
 
-pub(crate) fn session_and_state_edits(saved: &OpenSession) -> [Edit; 2] {
+pub(crate) fn save_session_and_state_edits(saved: &OpenSession) -> [Edit; 2] {
     let state = SessionStateRow {
         session: saved.incarnation,
         is_ready: saved.stage != SessionStage::Opened,
@@ -102,7 +102,7 @@ pub(crate) fn envelope_version_row(session: &OpenSession) -> SubscriptionRow {
     SubscriptionRow {
         session: session.incarnation,
         number: 0,
-        id: session.version.number().to_owned(),
+        id: session.version.version_string().to_owned(),
         source: String::new(),
         filter: "null".to_owned(),
         mode: Cow::Borrowed(VERSION_MODE),
@@ -151,7 +151,7 @@ pub fn pending(session: u64, key: PendingKey, pending: &Pending, event: &Session
 }
 
 /// Returns the edits that delete a pending delivery, and release its event unless that is kept for replay.
-pub fn delete_pending_edits(session: &OpenSession, key: PendingKey) -> impl Iterator<Item = Edit> + use<> {
+pub fn edits_to_delete_pending_delivery(session: &OpenSession, key: PendingKey) -> impl Iterator<Item = Edit> + use<> {
     let PendingKey { sequence, subscription } = key;
     let incarnation = session.incarnation;
     let is_kept = session.replayable_since.is_some_and(|since| since <= sequence);

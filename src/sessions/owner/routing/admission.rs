@@ -3,7 +3,7 @@
 //!
 //! Whether a full subscription gets a dead letter depends on the other cores. If no tracked subscription on any core
 //! took the event, the response asks the producer to retry. Otherwise the core that serves the POST sends the event
-//! here again, for [`dead_letter_full_subscriptions`].
+//! here again, for [`dead_letter_for_subscriptions_at_capacity`].
 
 use std::sync::Arc;
 
@@ -39,13 +39,13 @@ pub(super) fn retain_accepting_subscriptions(
         let fingerprint = content.for_subscription(incarnation, by.number);
         if state.ledger.dedup_window().contains(fingerprint, at.now) {
             event.mark_subscriber_matched();
-            event.receipt().mark_duplicate();
+            event.tracking_receipt().mark_duplicate();
             repeats.push(by.session);
-        } else if is_id_limit_reached || !has_pending_capacity(state, by, taken + 1) {
-            record_full_subscription(state, at, event, by);
+        } else if is_id_limit_reached || !has_capacity_for_pending_deliveries(state, by, taken + 1) {
+            record_subscription_at_capacity(state, at, event, by);
         } else {
             taken += 1;
-            event.receipt().mark_accepted();
+            event.tracking_receipt().mark_accepted();
             state.ledger.record_fingerprint(incarnation, fingerprint, at, &state.shared);
             return true;
         }
@@ -77,14 +77,14 @@ pub(super) fn record_redrive_fingerprints(
 }
 
 /// Returns whether a subscription may have another pending delivery, and there is memory for `count` of them.
-pub(super) fn has_pending_capacity(state: &mut OwnerState, of: SubscriptionRef, count: usize) -> bool {
+pub(super) fn has_capacity_for_pending_deliveries(state: &mut OwnerState, of: SubscriptionRef, count: usize) -> bool {
     let pending = state.book.get(of.session).map_or(0, |session| session.deliveries.count(of.number));
     pending < state.shared.limits.session_pending_max
         && state.book.can_add_delivery(of.session)
-        && state.book.evict_until_free(count * PENDING_BYTES)
+        && state.book.evict_log_events_to_free_bytes(count * PENDING_BYTES)
 }
 
-fn record_full_subscription(state: &mut OwnerState, at: Moment, event: &SessionEvent, of: SubscriptionRef) {
+fn record_subscription_at_capacity(state: &mut OwnerState, at: Moment, event: &SessionEvent, of: SubscriptionRef) {
     let Some(session) = state.book.get(of.session) else { return };
     let Some(subscription) = session.subscriptions.get(&of.number) else { return };
     let full = FullSubscription {
@@ -93,13 +93,13 @@ fn record_full_subscription(state: &mut OwnerState, at: Moment, event: &SessionE
         id: Arc::from(&*subscription.id),
         session: Arc::clone(&session.name),
     };
-    if !event.receipt().record_full_subscription(full) {
+    if !event.tracking_receipt().record_subscription_at_capacity(full) {
         store_overflow_dead_letter(state, at, event, of);
     }
 }
 
 /// Stores a dead letter for each of this core's subscriptions that had no room for an accepted event.
-pub(crate) fn dead_letter_full_subscriptions(
+pub(crate) fn dead_letter_for_subscriptions_at_capacity(
     state: &mut OwnerState,
     at: Moment,
     event: &SessionEvent,
@@ -107,8 +107,13 @@ pub(crate) fn dead_letter_full_subscriptions(
     if !state.ledger.can_accept_edits() {
         return Err(NotStored);
     }
-    let own: Vec<_> =
-        event.receipt().full_subscriptions().iter().filter(|full| full.core == state.core).cloned().collect();
+    let own: Vec<_> = event
+        .tracking_receipt()
+        .subscriptions_at_capacity()
+        .iter()
+        .filter(|full| full.core == state.core)
+        .cloned()
+        .collect();
     let content = Fingerprint::from_event(event.json());
     for FullSubscription { address: [slot, generation, number], .. } in own {
         let of = SubscriptionRef { session: SessionRef { slot, generation }, number };
@@ -117,7 +122,7 @@ pub(crate) fn dead_letter_full_subscriptions(
         // A retry gets no second dead letter, but is delivered once there is room.
         let fingerprint = content.for_subscription(incarnation, number).for_overflow_dead_letter();
         if state.ledger.dedup_window().contains(fingerprint, at.now) {
-            event.receipt().mark_duplicate();
+            event.tracking_receipt().mark_duplicate();
         } else {
             state.ledger.record_fingerprint(incarnation, fingerprint, at, &state.shared);
             store_overflow_dead_letter(state, at, event, of);

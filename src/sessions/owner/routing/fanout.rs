@@ -15,7 +15,7 @@ use crate::sessions::filter::Subject;
 use crate::sessions::mail::SessionRef;
 use crate::sessions::owner::ledger::rows;
 use crate::sessions::owner::matching::{MatchedSubscription, Origin, subject};
-use crate::sessions::owner::session_table::batch::{self, PreparedEvent};
+use crate::sessions::owner::session_table::batch_append::{self, PreparedEvent};
 use crate::sessions::owner::session_table::session_log::LogEntryMetadata;
 use crate::sessions::owner::state::OwnerState;
 use crate::store::Edit;
@@ -43,7 +43,7 @@ pub(crate) struct BatchFanout {
 
 impl BatchFanout {
     /// Plans the delivery of the first events that need no storage. Returns `None` if batching gains nothing.
-    pub(crate) fn plan(
+    pub(crate) fn plan_for_untracked_events(
         state: &mut OwnerState,
         events: &VecDeque<(u32, Arc<SessionEvent>)>,
         origin: &Origin,
@@ -83,7 +83,7 @@ impl BatchFanout {
         targets.sort_by_key(|(session, ..)| *session);
         let events = events.iter().take(count).map(|(_, event)| PreparedEvent::new(&state.book, Arc::clone(event)));
         let events: Vec<_> = events.collect();
-        Some(Self { packed: batch::pack_log_records(&events), events, targets, done: 0 })
+        Some(Self { packed: batch_append::pack_log_records(&events), events, targets, done: 0 })
     }
 
     /// Returns how many events the batch has.
@@ -91,10 +91,10 @@ impl BatchFanout {
         self.events.len()
     }
 
-    /// Keeps only the first `count` events, which must be at least one. Call it before [`Self::advance`].
+    /// Keeps only the first `count` events, which must be at least one. Call it before [`Self::deliver_to_next_sessions`].
     pub(crate) fn truncate(&mut self, count: usize) {
         self.events.truncate(count);
-        self.packed = batch::pack_log_records(&self.events);
+        self.packed = batch_append::pack_log_records(&self.events);
         let kept = EventBits::MAX >> (EventBits::BITS as usize - count);
         self.targets.retain_mut(|(_, _, bits)| {
             *bits &= kept;
@@ -103,7 +103,7 @@ impl BatchFanout {
     }
 
     /// Serves the next sessions. Returns the batch if some are left.
-    pub(crate) fn advance(mut self, state: &mut OwnerState, at: Moment) -> Option<Self> {
+    pub(crate) fn deliver_to_next_sessions(mut self, state: &mut OwnerState, at: Moment) -> Option<Self> {
         let mut bytes = 0;
         let mut events = Vec::new();
         for targets in self.targets[self.done..].chunk_by(|one, next| one.0 == next.0) {
@@ -120,14 +120,14 @@ impl BatchFanout {
                 known.last_sequence = known.last_sequence.max(session.log.next() + u64::from(up_to_its_last) - 1);
             }
             if let Some(row) = rows::reserve_sequences(session) {
-                state.ledger.add_retried_edit(Edit::SaveSession(row));
+                state.ledger.add_edit_retried_until_stored(Edit::SaveSession(row));
             }
             events.clear();
             events.extend(self.events.iter().enumerate().filter(|(bit, _)| (all >> bit) & 1 == 1).map(|(_, one)| one));
             let packed = (events.len() == self.events.len()).then_some(&self.packed);
             bytes += state.book.append_batch(to, &events, packed, at.now);
             state.spent += events.len();
-            state.book.refresh_session(to);
+            state.book.refresh_session_timer_and_accounting(to);
         }
         (self.done < self.targets.len()).then_some(self)
     }
@@ -137,6 +137,6 @@ impl BatchFanout {
 /// the renewal of a lease.
 pub(crate) fn is_batchable(event: &SessionEvent, origin: &Origin) -> bool {
     let is_of_tenant = event.member(EventMember::TenantId).is_none_or(|named| Some(named) == origin.tenant.as_deref());
-    let asks = event.kind() == "event.dead_lettered" || event.receipt().is_overflowing();
+    let asks = event.kind() == "event.dead_lettered" || event.tracking_receipt().needs_overflow_dead_letters();
     event.is_trackable() && !asks && event.expires_at().is_none() && is_of_tenant
 }

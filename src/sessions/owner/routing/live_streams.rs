@@ -12,7 +12,7 @@ use crate::sessions::pending::lease::AckTarget;
 use crate::store::Edit;
 
 /// Sends an event to the live streams, if there are any, and begins its first attempts.
-pub(super) fn send(
+pub(super) fn send_event_to_live_streams(
     state: &mut OwnerState,
     at: Moment,
     to: SessionRef,
@@ -38,14 +38,20 @@ pub(super) fn send(
             let session = session.incarnation;
             let attempts = attempt.number;
             let at_ms = unix_millis(at.time);
-            state.ledger.add_retried_edit(Edit::Attempt { session, sequence, subscription, attempts, at_ms });
+            state.ledger.add_edit_retried_until_stored(Edit::Attempt {
+                session,
+                sequence,
+                subscription,
+                attempts,
+                at_ms,
+            });
         }
     }
     // The subscriptions may have become work queues while the event was held.
     if !is_queued {
         session.last_shown = sequence;
         let cursor = session.cursor(sequence);
-        state.book.queue_live_attempt(
+        state.book.queue_live_event_with_attempt(
             to,
             event,
             true,
@@ -57,9 +63,9 @@ pub(super) fn send(
 
 /// Begins the first attempts of a held event that an ack or nack names, if live streams will get the event. This lets
 /// one POST carry an event and its answer. Returns whether there was such an event.
-pub(crate) fn begin_attempts_before_ack(session: &mut OpenSession, target: AckTarget<'_>, at: Moment) -> bool {
+pub(crate) fn begin_attempts_of_acked_held_event(session: &mut OpenSession, target: AckTarget<'_>, at: Moment) -> bool {
     let held =
-        session.deliveries.oldest_sequence_if_none_sent(target).and_then(|sequence| session.held.get_mut(sequence));
+        session.deliveries.oldest_unsent_sequence_for_ack(target).and_then(|sequence| session.held.get_mut(sequence));
     let Some((delivery, event)) = held.filter(|(delivery, _)| delivery.is_attempt_stored) else { return false };
     for &subscription in &delivery.subscriptions {
         if session.deliveries.queues().options(subscription).is_none() {
@@ -72,32 +78,32 @@ pub(crate) fn begin_attempts_before_ack(session: &mut OpenSession, target: AckTa
 }
 
 /// Sends the held events that no longer wait for a commit.
-pub(crate) fn release_held_events(state: &mut OwnerState, at: Moment, of: SessionRef) {
+pub(crate) fn send_committed_held_events(state: &mut OwnerState, at: Moment, of: SessionRef) {
     while let Some(session) = state.book.get(of)
-        && let Some((sequence, copy)) = session.held.first()
+        && let Some((sequence, copy)) = session.held.first_held_event()
         && session.deliveries.is_stored(sequence)
     {
-        let is_withdrawn = session.held.is_withdrawn(sequence);
+        let is_withdrawn = session.held.has_commit_failed(sequence);
         match copy.map(|event| event.json().len()) {
             None => state.book.pause_live_streams(of),
-            Some(bytes) => _ = state.book.pause_if_behind(of, bytes),
+            Some(bytes) => _ = state.book.pause_streams_if_window_full(of, bytes),
         }
         let Some((delivery, event)) = state.book.take_held_event(of).filter(|_| !is_withdrawn) else { continue };
         state.spent += cost(&event);
         // A redriven event is sent although it has expired.
         let is_expired = expires_at(&event, at).is_some_and(|deadline| deadline.is_due(at.now));
-        if !is_expired || is_redriven(state, of, &delivery) {
-            send(state, at, of, &event, &delivery);
+        if !is_expired || is_redriven_without_expiry(state, of, &delivery) {
+            send_event_to_live_streams(state, at, of, &event, &delivery);
         }
     }
     if let Some(session) = state.book.get_mut(of) {
-        session.held.trim(session.log.first());
+        session.held.shrink_and_forget_before(session.log.first());
     }
-    state.book.refresh_session(of);
+    state.book.refresh_session_timer_and_accounting(of);
 }
 
 /// Returns whether an event that has an expiry time is pending without one.
-fn is_redriven(state: &OwnerState, of: SessionRef, delivery: &LoggedDelivery) -> bool {
+fn is_redriven_without_expiry(state: &OwnerState, of: SessionRef, delivery: &LoggedDelivery) -> bool {
     let keys =
         delivery.subscriptions.iter().map(|&subscription| PendingKey { sequence: delivery.sequence, subscription });
     keys.filter_map(|key| state.book.get(of)?.deliveries.get(key)).any(|pending| !pending.expires())

@@ -89,7 +89,7 @@ pub fn redrive(
     admission::record_redrive_fingerprints(state, at, event, &matched);
     for matched in matched.chunk_by(|one, next| one.by.session == next.by.session) {
         if let Some(first) = matched.first() {
-            append_and_send(state, at, first.by.session, event, matched, None);
+            append_to_log_and_send(state, at, first.by.session, event, matched, None);
         }
     }
     Some(matched.len())
@@ -102,7 +102,7 @@ fn find_redrive_subscription(
     event: &SessionEvent,
 ) -> Option<MatchedSubscription> {
     let name = SessionName { name: letter.session.as_str().into(), tenant: letter.tenant.as_deref().map(Arc::from) };
-    let session = state.book.find_exact(&name)?;
+    let session = state.book.find_by_exact_name_and_tenant(&name)?;
     let subscriptions = state.book.get(session)?.subscriptions.iter();
     let alive = subscriptions.filter(|(_, known)| !known.is_over && known.mode.is_tracked());
     let matching =
@@ -120,18 +120,18 @@ fn append_to_logs(
 ) {
     let own = origin.session.filter(|_| origin.is_logged);
     if let Some(own) = own.filter(|own| matched.iter().all(|matched| matched.by.session != *own)) {
-        append_and_send(state, at, own, event, &[], expires_at(event, at));
+        append_to_log_and_send(state, at, own, event, &[], expires_at(event, at));
     }
     for matched in matched.chunk_by(|one, next| one.by.session == next.by.session) {
         if let Some(first) = matched.first() {
-            append_and_send(state, at, first.by.session, event, matched, expires_at(event, at));
+            append_to_log_and_send(state, at, first.by.session, event, matched, expires_at(event, at));
         }
     }
 }
 
 /// Appends an event to a session's log, tracks it for the matched subscriptions, and sends it to the live streams as
 /// soon as it may be.
-fn append_and_send(
+fn append_to_log_and_send(
     state: &mut OwnerState,
     at: Moment,
     to: SessionRef,
@@ -155,7 +155,7 @@ fn append_and_send(
     let is_queued =
         mode.is_tracked() && tracked.all(|matched| deliveries.queues().options(matched.by.number).is_some());
     if !is_queued && !is_held && (mode.is_tracked() || !deliveries.is_empty()) {
-        state.book.pause_if_behind(to, event.json().len());
+        state.book.pause_streams_if_window_full(to, event.json().len());
     }
     let Some(sequence) = state.book.append(to, event, mode, expires_at) else { return };
     let Some(session) = state.book.get_mut(to) else { return };
@@ -164,13 +164,13 @@ fn append_and_send(
         session.last_traffic = at.now;
     }
     if awaits_commit {
-        session.deliveries.await_commit(sequence);
+        session.deliveries.hold_until_committed(sequence);
     }
     if mode.is_tracked() || session.replayable_since.is_some() {
         state.ledger.add_edit(Edit::SaveEvent(rows::event(session, event, sequence, mode, at)), None);
     }
     if let Some(row) = rows::reserve_sequences(session) {
-        state.ledger.add_retried_edit(Edit::SaveSession(row));
+        state.ledger.add_edit_retried_until_stored(Edit::SaveSession(row));
     }
     trim_history(state, at, to);
     let is_id_limit_reached = mode.is_tracked()
@@ -183,19 +183,19 @@ fn append_and_send(
         let subscriptions = matched.iter().filter(|one| one.mode.is_tracked()).map(|one| one.by.number).collect();
         let delivery = LoggedDelivery { sequence, mode, subscriptions, is_attempt_stored: has_live, attempt: None };
         if is_held {
-            state.book.hold_event(to, event, delivery)
+            state.book.hold_event_back_from_streams(to, event, delivery)
         } else {
-            live_streams::send(state, at, to, event, &delivery)
+            live_streams::send_event_to_live_streams(state, at, to, event, &delivery)
         }
     }
-    state.book.refresh_session(to);
+    state.book.refresh_session_timer_and_accounting(to);
 }
 
 /// Drops the part of a replayable log that has left the replay window, on disk and in memory.
 pub(crate) fn trim_history(state: &mut OwnerState, at: Moment, of: SessionRef) {
     let Some(session) = state.book.get_mut(of).filter(|session| !session.has_ended()) else { return };
     let Some(edits) = rows::trim(session, at.now) else { return };
-    edits.into_iter().for_each(|edit| state.ledger.add_retried_edit(edit));
+    edits.into_iter().for_each(|edit| state.ledger.add_edit_retried_until_stored(edit));
     let since = session.replayable_since.unwrap_or(0);
     state.book.trim_log(of, since);
 }
@@ -211,7 +211,8 @@ fn track_delivery(
     is_id_limit_reached: bool,
 ) {
     let SubscriptionRef { session: of, number } = to.by;
-    let is_full = to.mode.is_tracked() && (is_id_limit_reached || !admission::has_pending_capacity(state, to.by, 1));
+    let is_full = to.mode.is_tracked()
+        && (is_id_limit_reached || !admission::has_capacity_for_pending_deliveries(state, to.by, 1));
     let Some(session) = state.book.get_mut(of) else { return };
     let Some(subscription) = session.subscriptions.get_mut(&number) else { return };
     let previous = std::mem::replace(&mut subscription.last_sequence, sequence);
@@ -265,7 +266,7 @@ pub fn dead_letter(
         original: posted,
     };
     let payload = notice.payload_with_sequence(Some(key.sequence).filter(|sequence| *sequence > 0));
-    if let Some(count) = state.shared.dead_letter_log.record(at.now) {
+    if let Some(count) = state.shared.dead_letter_log.record_and_count_if_due(at.now) {
         let name = &session.name;
         let event = pending.event_id();
         let attempts = pending.attempts();
@@ -300,8 +301,9 @@ pub fn dead_letter(
         // The event was never pending, so its producer waits for this row.
         return state.ledger.add_edit(Edit::SaveDeadLetter(row), None);
     }
-    state.ledger.add_retried_edit(Edit::SaveDeadLetter(row));
-    rows::delete_pending_edits(session, key).for_each(|edit| state.ledger.add_retried_edit(edit));
+    state.ledger.add_edit_retried_until_stored(Edit::SaveDeadLetter(row));
+    rows::edits_to_delete_pending_delivery(session, key)
+        .for_each(|edit| state.ledger.add_edit_retried_until_stored(edit));
 }
 
 /// Queues an event from the relay for a session, as a reply to `cause` if one is given.
@@ -364,12 +366,12 @@ pub fn expires_at(event: &SessionEvent, at: Moment) -> Option<Deadline> {
 
 /// Returns the cost of copying `bytes`, measured in deliveries of small events.
 #[must_use]
-pub const fn copy_cost(bytes: usize) -> usize {
+pub const fn work_cost_of_copying(bytes: usize) -> usize {
     1 + bytes / BYTES_PER_DELIVERY
 }
 
 /// Returns the cost of delivering an event, measured in deliveries of small events.
 #[must_use]
 pub fn cost(event: &SessionEvent) -> usize {
-    copy_cost(event.json().len())
+    work_cost_of_copying(event.json().len())
 }

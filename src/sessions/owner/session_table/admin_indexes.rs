@@ -22,8 +22,8 @@ impl<K, V> Default for TenantIndex<K, V> {
 
 impl<K: Clone + Ord, V: Copy> TenantIndex<K, V> {
     /// Adds an entry, or removes it if `value` is `None`.
-    pub(crate) fn set(&mut self, tenant: Option<&Arc<str>>, key: &K, value: Option<V>) {
-        for scope in tenant_scopes(tenant) {
+    pub(crate) fn insert_or_remove(&mut self, tenant: Option<&Arc<str>>, key: &K, value: Option<V>) {
+        for scope in global_and_tenant_scopes(tenant) {
             match value {
                 Some(value) => self.entries.insert((scope, key.clone()), value),
                 None => self.entries.remove(&(scope, key.clone())),
@@ -38,29 +38,33 @@ impl<K: Clone + Ord, V: Copy> TenantIndex<K, V> {
     }
 }
 
-fn tenant_scopes(tenant: Option<&Arc<str>>) -> impl Iterator<Item = Option<Arc<str>>> {
+fn global_and_tenant_scopes(tenant: Option<&Arc<str>>) -> impl Iterator<Item = Option<Arc<str>>> {
     std::iter::once(None).chain(tenant.cloned().map(Some))
 }
 
 /// The sessions that have pending deliveries.
 #[derive(Debug, Default)]
-pub(crate) struct BusySessions {
+pub(crate) struct SessionsWithPendingDeliveries {
     /// By creation time and incarnation.
     sessions: TenantIndex<(u64, u64), SessionRef>,
     totals: BTreeMap<Option<Arc<str>>, usize>,
 }
 
-impl BusySessions {
+impl SessionsWithPendingDeliveries {
     /// Records that a session's number of pending deliveries changed from `before` to `after`.
-    pub(super) fn update(&mut self, of: SessionRef, session: &OpenSession, before: usize, after: usize) {
+    pub(super) fn update_pending_count(&mut self, of: SessionRef, session: &OpenSession, before: usize, after: usize) {
         if before == after {
             return;
         }
         let tenant = session.tenant.as_ref();
         if before == 0 || after == 0 {
-            self.sessions.set(tenant, &(session.created_at_ms, session.incarnation), (after > 0).then_some(of));
+            self.sessions.insert_or_remove(
+                tenant,
+                &(session.created_at_ms, session.incarnation),
+                (after > 0).then_some(of),
+            );
         }
-        for scope in tenant_scopes(tenant) {
+        for scope in global_and_tenant_scopes(tenant) {
             let total = self.totals.entry(scope.clone()).or_default();
             *total = *total + after - before;
             if *total == 0 {
@@ -69,11 +73,11 @@ impl BusySessions {
         }
     }
 
-    pub(crate) fn total(&self, tenant: Option<&str>) -> usize {
+    pub(crate) fn pending_delivery_total(&self, tenant: Option<&str>) -> usize {
         self.totals.get(&tenant.map(Arc::from)).copied().unwrap_or(0)
     }
 
-    pub(crate) const fn sessions(&self) -> &TenantIndex<(u64, u64), SessionRef> {
+    pub(crate) const fn sessions_by_age(&self) -> &TenantIndex<(u64, u64), SessionRef> {
         &self.sessions
     }
 }

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{ConnId, CoreId};
-use crate::protocol::owners::CoreMask;
+use crate::protocol::core_ownership::CoreMask;
 pub use crate::sessions::compat::owner_session_table_attached_streams::*;
-use crate::sessions::pending::workers::WorkerId;
+use crate::sessions::pending::worker_eligibility::WorkerId;
 
 /// The minimum interval between two `TolerateStalls(true)` instructions to a session's streams.
 const BACKLOG_NOTICE_TIME: Duration = Duration::from_secs(10);
@@ -151,7 +151,7 @@ impl AttachedStreams {
     }
 
     /// Returns all streams, sorted by worker id.
-    pub(crate) fn sorted_by_worker(&self) -> Vec<(StreamAddress, WorkerId)> {
+    pub(crate) fn streams_sorted_by_worker(&self) -> Vec<(StreamAddress, WorkerId)> {
         let mut all: Vec<_> = self.streams.iter().map(|(stream, attached)| (*stream, attached.worker)).collect();
         all.sort_unstable_by_key(|(_, worker)| *worker);
         all
@@ -184,8 +184,8 @@ impl AttachedStreams {
     }
 
     /// Marks all streams as reading pages. Returns the cores that had live ones.
-    pub(crate) fn pause(&mut self) -> CoreMask {
-        let cores = self.live_cores();
+    pub(crate) fn switch_all_to_paged_reading(&mut self) -> CoreMask {
+        let cores = self.cores_with_live_streams();
         self.streams.values_mut().for_each(|attached| attached.is_live = false);
         self.live.clear();
         self.unconfirmed = 0;
@@ -194,7 +194,7 @@ impl AttachedStreams {
     }
 
     /// Records whether an ack left a backlog. Returns whether the streams must be notified.
-    pub(crate) fn update_backlog(&mut self, has_backlog: bool, now: Now) -> bool {
+    pub(crate) fn update_backlog_flag(&mut self, has_backlog: bool, now: Now) -> bool {
         if !has_backlog {
             return std::mem::take(&mut self.has_backlog);
         }
@@ -273,22 +273,22 @@ impl AttachedStreams {
     /// Requests a confirmation once the queued text has been written. Returns the cores that will confirm.
     pub fn request_write_confirmation(&mut self) -> CoreMask {
         self.is_paced = true;
-        self.live_cores()
+        self.cores_with_live_streams()
     }
 
-    fn live_cores(&self) -> CoreMask {
+    fn cores_with_live_streams(&self) -> CoreMask {
         let mut cores = CoreMask::NONE;
         self.live.iter().for_each(|(core, _)| cores.insert(*core));
         cores
     }
 
     /// Takes the queued text, if there is any.
-    pub fn take_live_text(&mut self) -> Option<LiveText> {
+    pub fn take_queued_sse_text(&mut self) -> Option<LiveText> {
         let text = std::mem::take(&mut self.fresh);
         let is_paced = std::mem::take(&mut self.is_paced);
         self.expected_bytes = text.len();
         self.unconfirmed += text.len();
-        (!text.is_empty()).then(|| LiveText { text, cores: self.live_cores(), is_paced })
+        (!text.is_empty()).then(|| LiveText { text, cores: self.cores_with_live_streams(), is_paced })
     }
 
     /// Returns the cores that have streams, live or not.
@@ -305,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queued_text_goes_only_to_cores_with_live_streams() {
+    fn queued_sse_text_goes_only_to_cores_with_live_streams() {
         let conn = |slot| ConnId { slot, generation: 0 };
         let one = CoreId(1);
         let two = CoreId(2);
@@ -318,13 +318,13 @@ mod tests {
         streams.attach(one, conn(2));
         streams.go_live(one, conn(2));
         assert!(streams.write(|text| text.push(b'b')) && !streams.write(|text| text.push(b'c')));
-        let fresh = streams.take_live_text().unwrap();
+        let fresh = streams.take_queued_sse_text().unwrap();
         assert_eq!((fresh.text, fresh.cores, fresh.is_paced), (b"bc".to_vec(), CoreMask::single(one), false));
-        assert!(streams.take_live_text().is_none());
+        assert!(streams.take_queued_sse_text().is_none());
         assert_eq!(streams.cores().iter().collect::<Vec<_>>(), [one, two]);
         assert!(streams.detach(one, conn(1)) && streams.has_live() && !streams.detach(one, conn(1)));
         streams.write(|text| text.push(b'd'));
-        assert!(streams.detach(one, conn(2)) && !streams.has_live() && streams.take_live_text().is_none());
+        assert!(streams.detach(one, conn(2)) && !streams.has_live() && streams.take_queued_sse_text().is_none());
         assert!(streams.detach(two, conn(1)) && streams.is_empty());
     }
 }

@@ -35,20 +35,20 @@ impl SessionTable {
         self.names.remove(&session.name);
         self.dormant.by_name.insert((Arc::clone(&session.name), session.tenant.clone()), of);
         self.dormant.by_age.insert((dormancy.since_ms, of));
-        self.refresh_session(of);
+        self.refresh_session_timer_and_accounting(of);
     }
 
     /// Gives a dormant session its name back. The caller has counted it as open.
-    pub(crate) fn reopen(&mut self, of: SessionRef) {
+    pub(crate) fn reopen_dormant_session(&mut self, of: SessionRef) {
         let Some(session) = self.sessions.get_mut(of) else { return };
         self.dormant.remove(of, session);
         self.ended.remove(&session.name);
         self.names.insert(Arc::clone(&session.name), of);
-        self.refresh_session(of);
+        self.refresh_session_timer_and_accounting(of);
     }
 
     /// Returns the open or dormant session with exactly this name and tenant.
-    pub(crate) fn find_exact(&self, wanted: &SessionName) -> Option<SessionRef> {
+    pub(crate) fn find_by_exact_name_and_tenant(&self, wanted: &SessionName) -> Option<SessionRef> {
         let open =
             self.names.get(&wanted.name).filter(|of| self.get(**of).is_some_and(|one| one.tenant == wanted.tenant));
         open.or_else(|| self.dormant.by_name.get(&(Arc::clone(&wanted.name), wanted.tenant.clone()))).copied()
@@ -56,7 +56,7 @@ impl SessionTable {
 
     /// Returns up to two dormant sessions that a request could mean. As with open sessions, a request without a tenant
     /// may mean the session of any tenant.
-    pub(crate) fn dormant_candidates(&self, wanted: &SessionName) -> Vec<SessionRef> {
+    pub(crate) fn dormant_sessions_matching(&self, wanted: &SessionName) -> Vec<SessionRef> {
         let key = (Arc::clone(&wanted.name), wanted.tenant.clone());
         let exact = self.dormant.by_name.get(&key);
         if exact.is_some() || wanted.tenant.is_some() {
@@ -80,7 +80,7 @@ impl SessionTable {
     }
 
     /// Updates the number of dormant subscriptions after a session has changed.
-    pub(super) fn recount_dormant(&mut self, of: SessionRef) {
+    pub(super) fn recount_dormant_subscriptions(&mut self, of: SessionRef) {
         let Some(session) = self.sessions.get_mut(of) else { return };
         let (after, bytes) =
             session.dormancy.map_or((0, 0), |_| (session.subscriptions.len(), session.retained_bytes()));

@@ -14,7 +14,7 @@ use crate::sessions::mail::{LogPosition, SessionMail, SessionRef, StreamOrder};
 impl SessionTable {
     /// Pauses a session's live streams if `bytes` more would exceed the window, unless nothing is outstanding. Returns
     /// whether it paused them.
-    pub(crate) fn pause_if_behind(&mut self, of: SessionRef, bytes: usize) -> bool {
+    pub(crate) fn pause_streams_if_window_full(&mut self, of: SessionRef, bytes: usize) -> bool {
         // Below `HEAVY_BYTES`, so that a slow worker causes no backpressure on publishers.
         let window = self.shared.limits.write_queue_bytes_max.min(HEAVY_BYTES) / 2;
         let Some(session) = self.sessions.get_mut(of).filter(|session| session.viewers.has_live()) else {
@@ -33,22 +33,25 @@ impl SessionTable {
 
     /// Makes a session's live streams read pages, beginning with the first event that they have not been sent.
     pub(crate) fn pause_live_streams(&mut self, of: SessionRef) {
-        self.move_live_text_to_mail(of);
+        self.move_queued_sse_text_to_mail(of);
         let Some(session) = self.sessions.get_mut(of) else { return };
-        let from = LogPosition { pending_from: session.readable_end(), log_from: session.readable_end() };
-        let cores = session.viewers.pause();
+        let from = LogPosition {
+            pending_from: session.first_unreadable_sequence(),
+            log_from: session.first_unreadable_sequence(),
+        };
+        let cores = session.viewers.switch_all_to_paged_reading();
         self.outgoing.extend(cores.iter().map(|core| (core, SessionMail::Pause { session: of, from })));
     }
 
     /// Queues an instruction for one stream, after all text that is already queued for the session's streams.
     pub(crate) fn queue_stream_instruction(&mut self, of: SessionRef, (core, conn): StreamAddress, order: StreamOrder) {
-        self.move_live_text_to_mail(of);
+        self.move_queued_sse_text_to_mail(of);
         self.outgoing.push_back((core, SessionMail::Stream { conn, order }));
     }
 
     /// Turns the text collected for a session's live streams into outgoing messages.
-    pub(super) fn move_live_text_to_mail(&mut self, of: SessionRef) {
-        let Some(fresh) = self.sessions.get_mut(of).and_then(|session| session.viewers.take_live_text()) else {
+    pub(super) fn move_queued_sse_text_to_mail(&mut self, of: SessionRef) {
+        let Some(fresh) = self.sessions.get_mut(of).and_then(|session| session.viewers.take_queued_sse_text()) else {
             return;
         };
         let text = Arc::new(fresh.text);

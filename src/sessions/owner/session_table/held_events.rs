@@ -54,7 +54,7 @@ impl HeldEvents {
     }
 
     /// Returns the first held event's sequence, and its copy if one was kept.
-    pub(crate) fn first(&self) -> Option<(u64, Option<&SessionEvent>)> {
+    pub(crate) fn first_held_event(&self) -> Option<(u64, Option<&SessionEvent>)> {
         self.entries.front().map(|(delivery, copy)| (delivery.sequence, copy.as_deref()))
     }
 
@@ -65,16 +65,16 @@ impl HeldEvents {
         Some((delivery, copy.as_deref()?))
     }
 
-    pub(crate) fn withdraw(&mut self, sequence: u64) {
+    pub(crate) fn mark_commit_failed(&mut self, sequence: u64) {
         self.withdrawn.insert(sequence);
     }
 
-    pub(crate) fn is_withdrawn(&self, sequence: u64) -> bool {
+    pub(crate) fn has_commit_failed(&self, sequence: u64) -> bool {
         self.withdrawn.contains(&sequence)
     }
 
     /// Frees unused memory, and forgets the withdrawn events below `first`, which have left the log.
-    pub(crate) fn trim(&mut self, first: u64) {
+    pub(crate) fn shrink_and_forget_before(&mut self, first: u64) {
         while self.withdrawn.first().is_some_and(|sequence| *sequence < first) {
             self.withdrawn.pop_first();
         }
@@ -86,7 +86,12 @@ impl HeldEvents {
 
 impl SessionTable {
     /// Keeps an event that has just been logged from the streams, until [`Self::take_held_event`].
-    pub(crate) fn hold_event(&mut self, of: SessionRef, event: &SessionEvent, delivery: LoggedDelivery) {
+    pub(crate) fn hold_event_back_from_streams(
+        &mut self,
+        of: SessionRef,
+        event: &SessionEvent,
+        delivery: LoggedDelivery,
+    ) {
         let bytes_max = self.shared.limits.session_bytes_max / self.shared.owners.cores() / COPIES_DIVISOR;
         let Some(session) = self.sessions.get_mut(of) else { return };
         let entries = &mut session.held.entries;

@@ -8,7 +8,7 @@
 
 pub(crate) mod admin_indexes;
 pub mod attached_streams;
-pub(crate) mod batch;
+pub(crate) mod batch_append;
 mod dormant;
 mod flow_control;
 pub(crate) mod held_events;
@@ -34,11 +34,11 @@ use crate::sessions::event::{AttemptStamp, DeliveryStamp, SessionEvent};
 use crate::sessions::mail::{Outbound, SessionName, SessionRef};
 use crate::sessions::shared::SessionsShared;
 use crate::store::ENDED_KEPT_MS;
-use admin_indexes::BusySessions;
+use admin_indexes::SessionsWithPendingDeliveries;
 use dormant::DormantIndex;
 use session::{OpenSession, SessionStage};
 use session_log::LogEntryMetadata;
-use sse_message::write_attempt;
+use sse_message::write_event_with_attempt;
 
 const REMEMBERED_TIME: Duration = Duration::from_millis(ENDED_KEPT_MS);
 
@@ -73,7 +73,7 @@ pub struct SessionTable {
     /// How sessions ended, until when that is remembered, and their tenant if it is known.
     ended: AgedMap<(SessionEnd, Deadline, Option<Arc<str>>)>,
     dormant: DormantIndex,
-    busy: BusySessions,
+    busy: SessionsWithPendingDeliveries,
     /// Messages for streams, in order, until the next flush.
     outgoing: Outbound,
     due: BTreeSet<(Deadline, SessionRef)>,
@@ -102,7 +102,7 @@ impl SessionTable {
             names: HashMap::new(),
             ended: AgedMap::default(),
             dormant: DormantIndex::default(),
-            busy: BusySessions::default(),
+            busy: SessionsWithPendingDeliveries::default(),
             outgoing: Outbound::new(),
             due: BTreeSet::new(),
             waiting: BTreeSet::new(),
@@ -128,7 +128,10 @@ impl SessionTable {
         assert!(left.is_empty(), "{left:?}");
         assert!(self.names.is_empty() && self.due.is_empty() && self.sizes.is_empty());
         assert!(self.waiting.is_empty() && self.fresh.is_empty() && self.held_bytes == 0);
-        assert_eq!((self.busy.total(None), self.metrics.session_dormant_subscriptions.value()), (0, 0));
+        assert_eq!(
+            (self.busy.pending_delivery_total(None), self.metrics.session_dormant_subscriptions.value()),
+            (0, 0)
+        );
         assert_eq!((self.pool.budget().used_bytes(), self.metrics.session_pending.value()), (0, 0));
     }
 
@@ -140,7 +143,7 @@ impl SessionTable {
             let is_foreign = wanted.tenant.is_some() && wanted.tenant.as_ref() != tenant;
             return if is_foreign { SessionLookup::Foreign } else { SessionLookup::Open(found) };
         }
-        if !self.dormant_candidates(wanted).is_empty() {
+        if !self.dormant_sessions_matching(wanted).is_empty() {
             return SessionLookup::Ended(SessionEnd::Left);
         }
         match self.ended.get(&wanted.name) {
@@ -162,7 +165,7 @@ impl SessionTable {
         let entered = self.sessions.insert(session);
         self.names.insert(name, entered);
         self.sizes.insert((0, entered));
-        self.refresh_session(entered);
+        self.refresh_session_timer_and_accounting(entered);
         entered
     }
 
@@ -172,7 +175,7 @@ impl SessionTable {
         self.sessions.get(session)
     }
 
-    /// Returns a session for modification. Call [`SessionTable::refresh_session`] afterwards.
+    /// Returns a session for modification. Call [`SessionTable::refresh_session_timer_and_accounting`] afterwards.
     pub fn get_mut(&mut self, session: SessionRef) -> Option<&mut OpenSession> {
         self.sessions.get_mut(session)
     }
@@ -199,7 +202,7 @@ impl SessionTable {
                 self.record_ended_session(name, tenant, end, now.after(REMEMBERED_TIME));
             }
         }
-        self.refresh_session(session);
+        self.refresh_session_timer_and_accounting(session);
     }
 
     /// Remembers how a session ended, until `until`. If the list is full, the oldest entry is forgotten.
@@ -217,7 +220,7 @@ impl SessionTable {
         self.ended.insert(name, (end, until, tenant));
     }
 
-    pub(crate) const fn busy_sessions(&self) -> &BusySessions {
+    pub(crate) const fn sessions_with_pending_deliveries(&self) -> &SessionsWithPendingDeliveries {
         &self.busy
     }
 
@@ -236,7 +239,7 @@ impl SessionTable {
         self.sizes.remove(&(gone.log_bytes, session));
         self.waiting.remove(&(gone.waiting_since_ms.unwrap_or(0), session));
         gone.log.clear(&mut self.pool);
-        self.busy.update(session, &gone, gone.counted_pending, 0);
+        self.busy.update_pending_count(session, &gone, gone.counted_pending, 0);
         self.pool.release(gone.counted_bytes);
         self.metrics.session_pending.lower(gone.counted_pending as u64);
         if let Some(at) = gone.wakes_at {
@@ -245,8 +248,8 @@ impl SessionTable {
     }
 
     /// Updates a changed session's timer, metrics and memory accounting.
-    pub fn refresh_session(&mut self, at: SessionRef) {
-        self.recount_dormant(at);
+    pub fn refresh_session_timer_and_accounting(&mut self, at: SessionRef) {
+        self.recount_dormant_subscriptions(at);
         let Some(session) = self.sessions.get_mut(at) else { return };
         let next = session.next_at(&self.shared.limits);
         if next != session.wakes_at {
@@ -255,7 +258,8 @@ impl SessionTable {
             }
             self.due.extend(next.map(|next| (next, at)));
         }
-        let since = if session.deliveries.queues().is_empty() { None } else { session.deliveries.waiting_since_ms() };
+        let since =
+            if session.deliveries.queues().is_empty() { None } else { session.deliveries.oldest_queued_since_ms() };
         if since != session.waiting_since_ms {
             self.waiting.remove(&(std::mem::replace(&mut session.waiting_since_ms, since).unwrap_or(0), at));
             self.waiting.extend(since.map(|since| (since, at)));
@@ -264,12 +268,12 @@ impl SessionTable {
         let pending = session.deliveries.len();
         let before = session.counted_bytes;
         let pending_before = std::mem::replace(&mut session.counted_pending, pending);
-        self.busy.update(at, session, pending_before, pending);
+        self.busy.update_pending_count(at, session, pending_before, pending);
         self.metrics.session_pending.raise(pending.saturating_sub(pending_before) as u64);
         self.metrics.session_pending.lower(pending_before.saturating_sub(pending) as u64);
         self.pool.release(before.saturating_sub(after));
         let more = after.saturating_sub(before);
-        self.evict_until_free(more);
+        self.evict_log_events_to_free_bytes(more);
         // The growth has already happened, and is at most one iteration's worth. If it does not fit, it fills the
         // budget, which blocks further growth.
         let counted = more.min(self.pool.budget().free_bytes());
@@ -285,7 +289,7 @@ impl SessionTable {
     }
 
     /// Evicts log events until `bytes` are free. Returns whether that succeeded.
-    pub fn evict_until_free(&mut self, bytes: usize) -> bool {
+    pub fn evict_log_events_to_free_bytes(&mut self, bytes: usize) -> bool {
         while self.pool.budget().free_bytes() < bytes {
             if !self.evict_from_largest_log() {
                 return false;
@@ -300,9 +304,9 @@ impl SessionTable {
         self.due.first().map(|(at, _)| *at)
     }
 
-    /// Returns a session whose timer is due. It stays due until [`SessionTable::refresh_session`] finds a later deadline.
+    /// Returns a session whose timer is due. It stays due until [`SessionTable::refresh_session_timer_and_accounting`] finds a later deadline.
     #[must_use]
-    pub fn due_session(&self, now: Now) -> Option<SessionRef> {
+    pub fn session_with_due_timer(&self, now: Now) -> Option<SessionRef> {
         self.due.first().filter(|(at, _)| at.is_due(now)).map(|(_, session)| *session)
     }
 
@@ -329,11 +333,11 @@ impl SessionTable {
         has_id: bool,
         stamp: &DeliveryStamp<'_>,
     ) -> usize {
-        self.queue_live_attempt(to, event, has_id, stamp, None)
+        self.queue_live_event_with_attempt(to, event, has_id, stamp, None)
     }
 
     /// Queues an event like [`Self::queue_live_event`], with the number and ack timeout of its `attempt`.
-    pub(crate) fn queue_live_attempt(
+    pub(crate) fn queue_live_event_with_attempt(
         &mut self,
         to: SessionRef,
         event: &SessionEvent,
@@ -346,7 +350,7 @@ impl SessionTable {
         let fresh_bytes = &mut self.fresh_bytes;
         let is_first = session.viewers.write(|text| {
             let before = text.len();
-            write_attempt(text, event, has_id.then(|| event.id()), stamp, attempt, session.version);
+            write_event_with_attempt(text, event, has_id.then(|| event.id()), stamp, attempt, session.version);
             bytes = text.len();
             *fresh_bytes += bytes - before;
         });
@@ -360,7 +364,7 @@ impl SessionTable {
     pub fn flush(&mut self, sent: &mut Outbound) {
         self.fresh_bytes = 0;
         for index in 0..self.fresh.len() {
-            self.move_live_text_to_mail(self.fresh[index]);
+            self.move_queued_sse_text_to_mail(self.fresh[index]);
         }
         self.fresh.clear();
         sent.append(&mut self.outgoing);

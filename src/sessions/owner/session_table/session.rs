@@ -21,7 +21,7 @@ use crate::sessions::endpoints::LOCAL;
 use crate::sessions::event::{AttemptStamp, EnvelopeVersion, SessionEvent};
 use crate::sessions::filter::SessionFilter;
 use crate::sessions::mail::SessionName;
-use crate::sessions::pending::workers::WorkerId;
+use crate::sessions::pending::worker_eligibility::WorkerId;
 use crate::sessions::pending::{Attempt, Deliveries, PendingKey};
 use crate::sessions::relay_events::REPLAY_WINDOW;
 
@@ -189,12 +189,12 @@ impl SessionSubscription {
     /// Returns the memory charged for the subscription, including its posted and its parsed filter.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        Self::bytes_for_request(&self.posted, &self.source)
+        Self::footprint_for_request(&self.posted, &self.source)
     }
 
     /// Returns the memory charged for a subscription with this payload and source.
     #[must_use]
-    pub const fn bytes_for_request(posted: &str, source: &str) -> usize {
+    pub const fn footprint_for_request(posted: &str, source: &str) -> usize {
         512 + 4 * posted.len() + source.len()
     }
 }
@@ -250,8 +250,8 @@ impl OpenSession {
     }
 
     /// Returns the first sequence that streams may not read yet.
-    pub(crate) fn readable_end(&self) -> u64 {
-        self.held.first().map_or(self.log.next(), |(sequence, _)| sequence)
+    pub(crate) fn first_unreadable_sequence(&self) -> u64 {
+        self.held.first_held_event().map_or(self.log.next(), |(sequence, _)| sequence)
     }
 
     /// Returns whether the session is ending or over.
@@ -268,7 +268,7 @@ impl OpenSession {
 
     /// Returns when the session times out if no stream attaches.
     #[must_use]
-    pub fn grace_deadline(&self, limits: &Limits) -> Option<Deadline> {
+    pub fn reconnect_grace_deadline(&self, limits: &Limits) -> Option<Deadline> {
         let is_left = !self.is_local() && self.viewers.is_empty();
         is_left.then(|| self.last_client.after(limits.session_grace_time).max(self.stays_until))
     }
@@ -276,13 +276,14 @@ impl OpenSession {
     /// Returns when the session times out if no event arrives. A connected worker that holds a task is not idle.
     #[must_use]
     pub fn idle_deadline(&self, limits: &Limits) -> Option<Deadline> {
-        let is_working = !self.viewers.is_empty() && (self.deliveries.has_active_delivery() || !self.held.is_empty());
+        let is_working =
+            !self.viewers.is_empty() && (self.deliveries.has_delivery_in_flight_or_backoff() || !self.held.is_empty());
         let has_idle_time = !is_working && !self.is_local() && !limits.session_idle_time.is_zero();
         has_idle_time.then(|| self.last_traffic.after(limits.session_idle_time).max(self.stays_until))
     }
 
     /// Returns whether a client is known to depend on the current envelope version.
-    pub(crate) fn is_version_in_use(&self) -> bool {
+    pub(crate) fn is_envelope_version_in_use(&self) -> bool {
         let is_chosen = self.is_version_chosen || self.version != EnvelopeVersion::default();
         !self.subscriptions.is_empty() || (is_chosen && !self.viewers.is_empty())
     }
@@ -300,9 +301,9 @@ impl OpenSession {
         let worker = self.deliveries.next_worker_removal().map(|(at, _)| at.max(Deadline(self.last_traffic.0)));
         let [grace, idle] = match self.dormancy {
             Some(_) => [self.expires_at(), None],
-            None => [self.grace_deadline(limits), self.idle_deadline(limits)],
+            None => [self.reconnect_grace_deadline(limits), self.idle_deadline(limits)],
         };
-        [deliveries, queued, worker, self.fetched.again_at, grace, idle, self.next_trim_at()]
+        [deliveries, queued, worker, self.fetched.again_at, grace, idle, self.next_history_trim_at()]
             .into_iter()
             .flatten()
             .min()
@@ -313,7 +314,7 @@ impl OpenSession {
         if !self.viewers.has_live() || self.deliveries.queues().is_empty() {
             return None;
         }
-        self.deliveries.next_queued(self.viewers.workers(), self.viewers.assignable_workers(), now)
+        self.deliveries.next_queued_dispatch(self.viewers.workers(), self.viewers.assignable_workers(), now)
     }
 
     /// Returns when a dormant session ends. Without subscriptions, it ends at once.
@@ -322,7 +323,7 @@ impl OpenSession {
     }
 
     /// Returns when its replayable history must be checked even if no event arrives.
-    fn next_trim_at(&self) -> Option<Deadline> {
+    fn next_history_trim_at(&self) -> Option<Deadline> {
         self.replayable_since?;
         let restored = self.restored.front().map(|span| span.expires_at);
         let oldest = self.steps.front().map(|(at, _)| at.after(REPLAY_WINDOW));

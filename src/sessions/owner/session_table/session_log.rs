@@ -1,6 +1,6 @@
 //! A session's log in memory.
 //!
-//! Events are kept as posted. The `delivery` members are added when an event is sent (`event/splice.rs`).
+//! Events are kept as posted. The `delivery` members are added when an event is sent (`event/delivery_stamp.rs`).
 //!
 //! Invariant: the records have consecutive sequences that end just before `next`.
 
@@ -116,7 +116,7 @@ impl SessionLog {
 
     /// Iterates over the sequences of events whose id has this hash, oldest first.
     pub fn with_hash(&self, id: u32) -> impl Iterator<Item = u64> {
-        let notes = (0..self.event_count()).filter_map(|index| self.records.metadata(index));
+        let notes = (0..self.event_count()).filter_map(|index| self.records.record_metadata(index));
         (self.first()..).zip(notes).filter(move |(_, note)| note.id == id).map(|(sequence, _)| sequence)
     }
 }

@@ -40,8 +40,8 @@ const ACK_TIMEOUT_RANGE: RangeInclusive<usize> = 10..=86_400_000;
 
 /// Handles `subscription.requested`. The confirmation follows the commit. Returns the requested replay, if any.
 pub fn subscribe(state: &mut OwnerState, at: Moment, of: SessionRef, event: &Arc<SessionEvent>) -> Option<LogReplay> {
-    let bytes = SessionSubscription::bytes_for_request(event.payload().text, event.source());
-    let is_admitted = state.ledger.can_accept_edits() && state.book.evict_until_free(bytes);
+    let bytes = SessionSubscription::footprint_for_request(event.payload().text, event.source());
+    let is_admitted = state.ledger.can_accept_edits() && state.book.evict_log_events_to_free_bytes(bytes);
     let session = state.book.get_mut(of)?;
     let wanted = match parse_request(session, event, state.shared.limits.session_subscriptions_max) {
         Ok(wanted) if is_admitted || wanted.is_unchanged => wanted,
@@ -65,7 +65,7 @@ pub fn subscribe(state: &mut OwnerState, at: Moment, of: SessionRef, event: &Arc
             );
             updates::update_options(state, at, subscription, event);
         }
-        state.ledger.add_waiting_entry(LedgerEntry::Resubscribed(of, number, Arc::clone(event)));
+        state.ledger.add_entry_awaiting_commit(LedgerEntry::Resubscribed(of, number, Arc::clone(event)));
         return wanted.after.map(|after| LogReplay::new(of, number, Arc::clone(event), after, end));
     }
     let subscription = SessionSubscription {
@@ -108,7 +108,7 @@ pub fn emit_subscription_created(
     let Some(session) = state.book.get(of) else { return };
     let Some(created) = session.subscriptions.get(&number) else { return };
     // A later request may have changed the options meanwhile.
-    let superseded = updates::find_superseded(session, number, cause.payload().text);
+    let superseded = updates::find_superseded_with_same_options(session, number, cause.payload().text);
     let id = superseded.map_or(&created.id, |index| &session.superseded[index].id);
     let created_at = format_rfc3339(created.created_at_ms);
     let payload = relay_events::subscription_created_payload(id, cause.payload().text.as_bytes(), &created_at);
@@ -127,17 +127,21 @@ pub fn confirm_repeated_request(state: &mut OwnerState, at: Moment, of: SessionR
 /// Removes a subscription whose commit failed, and emits `subscription.rejected`.
 pub fn roll_back_subscription(state: &mut OwnerState, at: Moment, of: SessionRef, number: u32, cause: &SessionEvent) {
     state.subscribers.remove(&state.book, SubscriptionRef { session: of, number });
-    updates::drop_superseded(state, SubscriptionRef { session: of, number });
+    updates::drop_all_superseded_requests(state, SubscriptionRef { session: of, number });
     if let Some(session) = state.book.get_mut(of) {
         let revoked = session.subscriptions.remove(&number);
         session.subscription_bytes -= revoked.map_or(0, |revoked| revoked.bytes());
         // Deliveries that arrived meanwhile may belong to a later, successful commit.
         for (key, _) in session.deliveries.end_subscription(number, usize::MAX) {
-            rows::delete_pending_edits(session, key).for_each(|edit| state.ledger.add_retried_edit(edit));
+            rows::edits_to_delete_pending_delivery(session, key)
+                .for_each(|edit| state.ledger.add_edit_retried_until_stored(edit));
         }
         session.deliveries.remove_queue(number);
         // A request that changed its options meanwhile may have stored the subscription in another commit.
-        state.ledger.add_retried_edit(Edit::DropSubscription { session: session.incarnation, subscription: number });
+        state.ledger.add_edit_retried_until_stored(Edit::DropSubscription {
+            session: session.incarnation,
+            subscription: number,
+        });
     }
     emit_subscription_rejected(state, at, of, cause, &not_stored_error());
 }
@@ -189,12 +193,12 @@ fn parse_request(
             subscription_rejected_error("delivery_mode must be best_effort, at_least_once or replayable".into())
         })?,
     };
-    let options = read_options(payload, mode, false)?;
+    let options = parse_delivery_options(payload, mode, false)?;
     let after = payload
         .non_null_member("from_cursor")
         .map(|cursor| replay_start_sequence(session, cursor, mode))
         .transpose()?;
-    let name = queue_name(payload.text);
+    let name = parse_queue_name(payload.text);
     if name.is_none() && payload.non_null_member("queue").is_some() {
         return Err(subscription_rejected_error(
             format!("queue must be a string of 1 to {NAME_BYTES_MAX} bytes without control characters").into(),
@@ -202,8 +206,8 @@ fn parse_request(
     }
     let candidates = session.subscriptions.iter().filter(|(_, one)| !one.is_over).filter_map(|(&number, known)| {
         let is_alike = known.mode == mode && known.filter == filter;
-        let differs = || !is_alike || stored_options(&known.posted, mode) != options;
-        let known_name = (is_alike || name.is_some()).then(|| queue_name(&known.posted))?;
+        let differs = || !is_alike || parse_stored_options(&known.posted, mode) != options;
+        let known_name = (is_alike || name.is_some()).then(|| parse_queue_name(&known.posted))?;
         match (&name, known_name) {
             (Some(name), Some(known_name)) => (*name == known_name).then(|| (false, differs(), number)),
             (None, None) => Some((false, differs(), number)),
@@ -229,17 +233,17 @@ fn parse_request(
 }
 
 /// Returns the valid queue name in a request's payload.
-fn queue_name(posted: &str) -> Option<Cow<'_, str>> {
+fn parse_queue_name(posted: &str) -> Option<Cow<'_, str>> {
     value_at(posted, 0)?.non_null_member("queue")?.string().filter(|name| is_valid_name(name))
 }
 
-pub(crate) fn stored_options(posted: &str, mode: DeliveryMode) -> DeliveryOptions {
-    value_at(posted, 0).and_then(|payload| read_options(payload, mode, true).ok()).unwrap_or_default()
+pub(crate) fn parse_stored_options(posted: &str, mode: DeliveryMode) -> DeliveryOptions {
+    value_at(posted, 0).and_then(|payload| parse_delivery_options(payload, mode, true).ok()).unwrap_or_default()
 }
 
 /// Reads a subscription's options. With `is_stored`, an invalid number counts as absent, because earlier versions
 /// stored members that they did not know.
-fn read_options(
+fn parse_delivery_options(
     payload: Value<'_>,
     mode: DeliveryMode,
     is_stored: bool,
@@ -270,7 +274,7 @@ fn read_options(
         (false, _) => max_in_flight.into_iter().chain(prefetch).min(),
     };
     let prefetch = prefetch.unwrap_or(usize::MAX);
-    let is_named = queue_name(payload.text).is_some();
+    let is_named = parse_queue_name(payload.text).is_some();
     let queue = max_in_flight.map(|max_in_flight| QueueOptions { max_in_flight, prefetch, is_shared, is_named });
     if queue.is_some() && !mode.is_tracked() {
         let message = "max_in_flight, prefetch and distribution need delivery_mode at_least_once or replayable";

@@ -9,7 +9,7 @@
 
 use std::borrow::Cow;
 
-use super::{find_by_id, queue_name, stored_options};
+use super::{find_by_id, parse_queue_name, parse_stored_options};
 use crate::protocol::moment::{Moment, unix_millis};
 use crate::sessions::event::SessionEvent;
 use crate::sessions::mail::SessionRef;
@@ -31,11 +31,13 @@ pub(super) fn update_options(state: &mut OwnerState, at: Moment, of: Subscriptio
     let posted = request.payload().text;
     let Some(session) = state.book.get(of.session) else { return };
     let Some(known) = session.subscriptions.get(&of.number) else { return };
-    let id = if queue_name(posted).is_some() || (has_single_id_option(posted) && has_single_id_option(&known.posted)) {
+    let id = if parse_queue_name(posted).is_some()
+        || (sets_queue_prefetch_or_ack_timeout(posted) && sets_queue_prefetch_or_ack_timeout(&known.posted))
+    {
         known.id.clone()
     } else {
-        let earlier =
-            find_superseded(session, of.number, posted).and_then(|index| remove_superseded(state, of.session, index));
+        let earlier = find_superseded_with_same_options(session, of.number, posted)
+            .and_then(|index| remove_superseded_request(state, of.session, index));
         earlier.map_or_else(|| state.announcer.id("sub", at.time).into(), |earlier| earlier.id)
     };
     let source = request.source().into();
@@ -47,20 +49,27 @@ pub(super) fn update_options(state: &mut OwnerState, at: Moment, of: Subscriptio
         SupersededRequest { subscription: of.number, row, id, source, posted: posted.into() },
     );
     match replaced {
-        Some(replaced) if !has_single_id_option(posted) => store_superseded(state, at, of, replaced),
-        _ => drop_superseded(state, of),
+        Some(replaced) if !sets_queue_prefetch_or_ack_timeout(posted) => {
+            store_superseded_request(state, at, of, replaced)
+        }
+        _ => drop_all_superseded_requests(state, of),
     }
     state.subscribers.update_id_index(&state.book, of, true);
 }
 
 /// Cancels the request with this id. Returns its subscription's number if that must end, because it has no other
 /// request. Otherwise the newest remaining request sets the options.
-pub(crate) fn cancel_request(state: &mut OwnerState, at: Moment, session: SessionRef, id: &str) -> Option<u32> {
+pub(crate) fn cancel_subscription_request(
+    state: &mut OwnerState,
+    at: Moment,
+    session: SessionRef,
+    id: &str,
+) -> Option<u32> {
     let open = state.book.get(session)?;
     let Some(number) = find_by_id(open, id) else {
         let number = open.superseded.iter().find(|request| *request.id == *id)?.subscription;
         if !open.subscriptions.get(&number)?.is_over {
-            withdraw_superseded(state, SubscriptionRef { session, number }, id);
+            cancel_superseded_request(state, SubscriptionRef { session, number }, id);
         }
         return None;
     };
@@ -69,35 +78,35 @@ pub(crate) fn cancel_request(state: &mut OwnerState, at: Moment, session: Sessio
     };
     let of = SubscriptionRef { session, number };
     state.subscribers.update_id_index(&state.book, of, false);
-    let newest = remove_superseded(state, session, index)?;
+    let newest = remove_superseded_request(state, session, index)?;
     replace_current_request(state, at, of, newest);
     state.subscribers.update_id_index(&state.book, of, true);
     None
 }
 
 /// Removes the superseded request with this id from a subscription that has not ended. Returns whether there was one.
-pub(crate) fn withdraw_superseded(state: &mut OwnerState, of: SubscriptionRef, id: &str) -> bool {
+pub(crate) fn cancel_superseded_request(state: &mut OwnerState, of: SubscriptionRef, id: &str) -> bool {
     let session = state.book.get(of.session);
     let Some(index) = session.and_then(|session| session.superseded.iter().position(|one| *one.id == *id)) else {
         return false;
     };
     state.subscribers.update_id_index(&state.book, of, false);
-    remove_superseded(state, of.session, index);
+    remove_superseded_request(state, of.session, index);
     state.subscribers.update_id_index(&state.book, of, true);
     true
 }
 
 /// Removes all superseded requests of a subscription whose ids are not in the index.
-pub(crate) fn drop_superseded(state: &mut OwnerState, of: SubscriptionRef) {
+pub(crate) fn drop_all_superseded_requests(state: &mut OwnerState, of: SubscriptionRef) {
     while let Some(session) = state.book.get(of.session)
         && let Some(index) = session.superseded.iter().position(|request| request.subscription == of.number)
     {
-        remove_superseded(state, of.session, index);
+        remove_superseded_request(state, of.session, index);
     }
 }
 
 /// Restores a superseded request after a restart. Its subscription must have been restored.
-pub(crate) fn restore_superseded(state: &mut OwnerState, of: SessionRef, row: SubscriptionRow) {
+pub(crate) fn restore_superseded_request(state: &mut OwnerState, of: SessionRef, row: SubscriptionRow) {
     let Some(session) = state.book.get_mut(of) else { return };
     session.next_subscription = session.next_subscription.max(row.number + 1);
     let number = u32::try_from(row.last_sequence).ok().filter(|number| session.subscriptions.contains_key(number));
@@ -105,19 +114,23 @@ pub(crate) fn restore_superseded(state: &mut OwnerState, of: SessionRef, row: Su
     let id = row.id.into();
     let source = row.source.into();
     let posted = row.filter.into();
-    push_superseded(session, SupersededRequest { subscription: number, row: row.number, id, source, posted });
+    add_superseded_request_in_memory(
+        session,
+        SupersededRequest { subscription: number, row: row.number, id, source, posted },
+    );
     state.subscribers.update_id_index(&state.book, SubscriptionRef { session: of, number }, true);
 }
 
 /// Returns the index of the superseded request that has the same options as the payload `posted`.
-pub(super) fn find_superseded(session: &OpenSession, number: u32, posted: &str) -> Option<usize> {
+pub(super) fn find_superseded_with_same_options(session: &OpenSession, number: u32, posted: &str) -> Option<usize> {
     let mode = session.subscriptions.get(&number)?.mode;
     session.superseded.iter().position(|request| {
-        request.subscription == number && stored_options(&request.posted, mode) == stored_options(posted, mode)
+        request.subscription == number
+            && parse_stored_options(&request.posted, mode) == parse_stored_options(posted, mode)
     })
 }
 
-fn has_single_id_option(posted: &str) -> bool {
+fn sets_queue_prefetch_or_ack_timeout(posted: &str) -> bool {
     value_at(posted, 0).is_some_and(|payload| {
         ["queue", "prefetch", "ack_timeout_ms"].iter().any(|name| payload.non_null_member(name).is_some())
     })
@@ -137,18 +150,22 @@ fn replace_current_request(
     std::mem::swap(&mut known.source, &mut request.source);
     std::mem::swap(&mut known.posted, &mut request.posted);
     session.subscription_bytes += known.bytes();
-    session.deliveries.set_subscription_options(of.number, stored_options(&known.posted, known.mode), at.now);
+    session.deliveries.set_subscription_options(of.number, parse_stored_options(&known.posted, known.mode), at.now);
     state.spent += session.deliveries.count(of.number);
-    state.ledger.add_retried_edit(Edit::SaveSubscription(rows::subscription(session.incarnation, of.number, known)));
+    state.ledger.add_edit_retried_until_stored(Edit::SaveSubscription(rows::subscription(
+        session.incarnation,
+        of.number,
+        known,
+    )));
     Some(request)
 }
 
 /// Keeps and stores a request that has been replaced.
-fn store_superseded(state: &mut OwnerState, at: Moment, of: SubscriptionRef, mut request: SupersededRequest) {
+fn store_superseded_request(state: &mut OwnerState, at: Moment, of: SubscriptionRef, mut request: SupersededRequest) {
     let Some(session) = state.book.get_mut(of.session) else { return };
     request.row = session.next_subscription;
     session.next_subscription += 1;
-    state.ledger.add_retried_edit(Edit::SaveSubscription(SubscriptionRow {
+    state.ledger.add_edit_retried_until_stored(Edit::SaveSubscription(SubscriptionRow {
         session: session.incarnation,
         number: request.row,
         id: request.id.to_string(),
@@ -158,25 +175,28 @@ fn store_superseded(state: &mut OwnerState, at: Moment, of: SubscriptionRef, mut
         created_at_ms: unix_millis(at.time),
         last_sequence: of.number.into(),
     }));
-    push_superseded(session, request);
+    add_superseded_request_in_memory(session, request);
     let is_own = |request: &SupersededRequest| request.subscription == of.number;
     if session.superseded.iter().filter(|request| is_own(request)).count() > SUPERSEDED_MAX
         && let Some(oldest) = session.superseded.iter().position(is_own)
     {
-        remove_superseded(state, of.session, oldest);
+        remove_superseded_request(state, of.session, oldest);
     }
 }
 
-fn push_superseded(session: &mut OpenSession, request: SupersededRequest) {
-    session.subscription_bytes += SessionSubscription::bytes_for_request(&request.posted, &request.source);
+fn add_superseded_request_in_memory(session: &mut OpenSession, request: SupersededRequest) {
+    session.subscription_bytes += SessionSubscription::footprint_for_request(&request.posted, &request.source);
     session.superseded.push(request);
 }
 
 /// Removes a superseded request from memory and from the database.
-fn remove_superseded(state: &mut OwnerState, of: SessionRef, index: usize) -> Option<SupersededRequest> {
+fn remove_superseded_request(state: &mut OwnerState, of: SessionRef, index: usize) -> Option<SupersededRequest> {
     let session = state.book.get_mut(of)?;
     let request = session.superseded.remove(index);
-    session.subscription_bytes -= SessionSubscription::bytes_for_request(&request.posted, &request.source);
-    state.ledger.add_retried_edit(Edit::DropSubscription { session: session.incarnation, subscription: request.row });
+    session.subscription_bytes -= SessionSubscription::footprint_for_request(&request.posted, &request.source);
+    state.ledger.add_edit_retried_until_stored(Edit::DropSubscription {
+        session: session.incarnation,
+        subscription: request.row,
+    });
     Some(request)
 }

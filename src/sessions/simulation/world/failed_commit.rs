@@ -16,16 +16,16 @@ impl World {
     pub(in crate::sessions::simulation) fn fail_first_commit_of_a_post(&mut self) {
         self.limits = Limits::default();
         self.crash_and_restart();
-        self.post(WORKER, |world, body| {
+        self.post_to_session(WORKER, |world, body| {
             for unique in 0..SUBSCRIPTIONS {
                 let filter = format!(r#"{{"types":["task.*","unique.n{unique}"],"delivery_mode":"at_least_once"}}"#);
                 world.append_event(body, WORKER, "subscription.requested", &filter, "");
             }
         });
-        self.post(PUBLISHER, |_, _| {});
+        self.post_to_session(PUBLISHER, |_, _| {});
         self.complete_all_posts();
 
-        self.post(PUBLISHER, |world, body| {
+        self.post_to_session(PUBLISHER, |world, body| {
             (0..EVENTS).for_each(|_| _ = world.append_event(body, PUBLISHER, "task.started", "1", ""));
         });
         self.machine.run_until_idle(&mut self.random);

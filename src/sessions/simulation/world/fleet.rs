@@ -40,7 +40,7 @@ struct Fleet {
     retries: Vec<(u64, Value)>,
 }
 
-pub(super) fn event(kind: &str, id: &str, payload: Value) -> Value {
+pub(super) fn worker_event_json(kind: &str, id: &str, payload: Value) -> Value {
     json!({
         "aep_version": "0.1", "id": id, "type": kind, "source": "worker", "created_at": "2026-01-01T00:00:00Z",
         "payload": payload
@@ -50,29 +50,29 @@ pub(super) fn event(kind: &str, id: &str, payload: Value) -> Value {
 impl World {
     /// Checks that every task runs exactly once. With `has_poison`, one task must instead run three times and become
     /// the only dead letter.
-    pub(in crate::sessions::simulation) fn run_fleet(&mut self, has_poison: bool) {
+    pub(in crate::sessions::simulation) fn run_workers_and_check_task_runs(&mut self, has_poison: bool) {
         let Limits { write_queue_bytes_max, buffer_events_max, .. } = self.limits;
         self.limits = Limits { write_queue_bytes_max, buffer_events_max, ..Limits::default() };
         self.crash_and_restart();
-        let has_prefetch = self.random.chance(1, 2);
+        let has_prefetch = self.random.is_true_with_odds(1, 2);
         let mut fleet = Fleet { workers: Vec::new(), started: 0, has_prefetch, runs: [0; TASKS], retries: Vec::new() };
         let mut posted = 0;
         for _ in 0..1000 {
             while fleet.workers.iter().filter(|worker| !worker.is_draining).count() < WORKERS {
                 self.start_worker(&mut fleet);
             }
-            for _ in 0..self.random.index(5).min(TASKS - posted) {
-                self.produce_task(&mut fleet, posted);
+            for _ in 0..self.random.index_below(5).min(TASKS - posted) {
+                self.post_random_task(&mut fleet, posted);
                 posted += 1;
             }
             self.retry_posts(&mut fleet);
-            match self.random.below(16) {
+            match self.random.number_below(16) {
                 0 | 1 => self.drain_worker(&mut fleet),
                 2 => self.restart_with_busy_workers(&mut fleet),
                 3 | 4 => self.disconnect_worker_streams(&mut fleet),
                 _ => {}
             }
-            let mut step_ms = self.random.below(STEP_MS);
+            let mut step_ms = self.random.number_below(STEP_MS);
             for mut worker in std::mem::take(&mut fleet.workers) {
                 if self.step_worker(&mut worker, &mut fleet.runs, has_poison) {
                     fleet.workers.push(worker);
@@ -103,7 +103,7 @@ impl World {
         let mut fleet =
             Fleet { workers: Vec::new(), started: 0, has_prefetch: false, runs: [0; TASKS], retries: Vec::new() };
         self.start_worker(&mut fleet);
-        assert_eq!(self.post_and_await_status("boss", &[event("task.submitted", "task", json!({}))]), 202);
+        assert_eq!(self.post_and_await_status("boss", &[worker_event_json("task.submitted", "task", json!({}))]), 202);
         self.start_worker(&mut fleet);
         let [busy, idle] = &mut fleet.workers[..] else { unreachable!() };
         self.receive_tasks(busy);
@@ -133,7 +133,8 @@ impl World {
         let mut fleet =
             Fleet { workers: Vec::new(), started: 0, has_prefetch: true, runs: [0; TASKS], retries: Vec::new() };
         self.start_worker(&mut fleet);
-        let tasks: Vec<_> = (0..9).map(|number| event("task.submitted", &number.to_string(), json!({}))).collect();
+        let tasks: Vec<_> =
+            (0..9).map(|number| worker_event_json("task.submitted", &number.to_string(), json!({}))).collect();
         assert_eq!(self.post_and_await_status("boss", &tasks), 202);
         let frozen = &mut fleet.workers[0];
         for _ in 0..20 {
@@ -154,7 +155,7 @@ impl World {
 
     /// Posts events and returns the status, after the relay has done everything that is due.
     pub(super) fn post_and_await_status(&mut self, session: &str, events: &[Value]) -> u16 {
-        let opened = event("session.opened", "open", json!({}));
+        let opened = worker_event_json("session.opened", "open", json!({}));
         let body: String = std::iter::once(&opened).chain(events).map(|event| format!("{event}\n")).collect();
         let line = format!("POST /aep/events?session_id={session}");
         let at =
@@ -179,19 +180,23 @@ impl World {
             "types": "task.submitted", "delivery_mode": "at_least_once", "distribution": "shared",
             "max_in_flight": 8 + fleet.started, "prefetch": fleet.has_prefetch.then_some(1 + fleet.started % 2)
         });
-        assert_eq!(self.post_and_await_status("fleet", &[event("subscription.requested", &name, options)]), 202);
+        assert_eq!(
+            self.post_and_await_status("fleet", &[worker_event_json("subscription.requested", &name, options)]),
+            202
+        );
         let stream = self.open_stream(&name);
         fleet.workers.push(FleetWorker { name, stream, tasks: VecDeque::new(), busy_until: None, is_draining: false });
     }
 
     /// Posts a task. Two producers use the same ids, and the first POST may fail.
-    fn produce_task(&mut self, fleet: &mut Fleet, number: usize) {
-        let duration = if self.random.chance(1, 5) { 60_000 + self.random.below(300_000) } else { 0 };
-        let mut task = event("task.submitted", &(number / 2).to_string(), json!({"task": number, "ms": duration}));
+    fn post_random_task(&mut self, fleet: &mut Fleet, number: usize) {
+        let duration = if self.random.is_true_with_odds(1, 5) { 60_000 + self.random.number_below(300_000) } else { 0 };
+        let mut task =
+            worker_event_json("task.submitted", &(number / 2).to_string(), json!({"task": number, "ms": duration}));
         task["source"] = json!(format!("p{}", number % 2));
         task["task_id"] = json!(format!("job{number}"));
         fleet.retries.push((self.clock, task.clone()));
-        if self.random.chance(1, 4) {
+        if self.random.is_true_with_odds(1, 4) {
             self.post_to_a_failing_store(&task);
         }
         assert_eq!(self.post_and_await_status("boss", &[task]), 202);
@@ -223,15 +228,20 @@ impl World {
         // A task that has become a dead letter would rightly be delivered again.
         let is_dead = |task: &Value| task["payload"]["task"] == POISON && fleet.runs[POISON as usize] >= 3;
         fleet.retries.retain(|(first, task)| self.clock < first + 110_000 && !is_dead(task));
-        let again: Vec<_> =
-            fleet.retries.iter().filter(|_| self.random.chance(1, 4)).map(|(_, task)| task.clone()).collect();
+        let again: Vec<_> = fleet
+            .retries
+            .iter()
+            .filter(|_| self.random.is_true_with_odds(1, 4))
+            .map(|(_, task)| task.clone())
+            .collect();
         assert_eq!(self.post_and_await_status("boss", &again), 202);
     }
 
     fn drain_worker(&mut self, fleet: &mut Fleet) {
         let Some(worker) = fleet.workers.iter_mut().find(|worker| !worker.is_draining) else { return };
         worker.is_draining = true;
-        let drain = event("session.heartbeat", "drain", json!({"worker_id": worker.name, "draining": true}));
+        let drain =
+            worker_event_json("session.heartbeat", "drain", json!({"worker_id": worker.name, "draining": true}));
         assert_eq!(self.post_and_await_status("fleet", &[drain]), 202);
     }
 
@@ -240,7 +250,7 @@ impl World {
         fleet.workers.iter_mut().for_each(|worker| self.receive_tasks(worker));
         eprintln!("{} ms: the relay restarts", self.clock);
         self.restart();
-        self.clock += self.random.below(5000);
+        self.clock += self.random.number_below(5000);
         for worker in fleet.workers.iter_mut().rev() {
             worker.stream = self.open_stream(&worker.name);
             worker.is_draining = false;
@@ -255,7 +265,7 @@ impl World {
             let _unseen = self.machine.disconnect(worker.stream.at);
         }
         self.run_due_work();
-        self.clock += self.random.below(RECONNECT_MS - 1000);
+        self.clock += self.random.number_below(RECONNECT_MS - 1000);
         for worker in fleet.workers.iter_mut().filter(|worker| !worker.is_draining) {
             let held: Vec<_> = worker.tasks.iter().map(|task| task["delivery"]["sequence"].to_string()).collect();
             worker.stream = self.open_stream(&format!("{}&resume={}", worker.name, held.join(",")));
@@ -288,14 +298,17 @@ impl World {
                 }
             }
             if *worker.busy_until.get_or_insert(self.clock + duration) > self.clock {
-                let mut progress = event("task.progress", "progress", json!({}));
-                let (member, name) = self.random.pick(&[("causation_id", "id"), ("task_id", "task_id")]);
+                let mut progress = worker_event_json("task.progress", "progress", json!({}));
+                let (member, name) = self.random.pick_one(&[("causation_id", "id"), ("task_id", "task_id")]);
                 progress[member] = task[name].clone();
                 assert_eq!(self.post_and_await_status("fleet", &[progress]), 202);
                 return true;
             }
             let ack = json!({"acknowledged_event_id": task["id"], "sequence": task["delivery"]["sequence"]});
-            assert_eq!(self.post_and_await_status("fleet", &[event("event.acknowledged", "ack", ack)]), 202);
+            assert_eq!(
+                self.post_and_await_status("fleet", &[worker_event_json("event.acknowledged", "ack", ack)]),
+                202
+            );
             worker.tasks.pop_front();
             worker.busy_until = None;
         }

@@ -86,13 +86,13 @@ impl World {
     pub(super) fn new(seed: u64) -> Self {
         let mut random = Random(seed);
         let cores = [1, 2, 4][usize::try_from(seed % 3).unwrap()];
-        let has_large_logs = random.chance(2, 3);
-        let has_short_timeouts = random.chance(1, 4);
-        let is_steady = !has_short_timeouts && random.chance(1, 4);
+        let has_large_logs = random.is_true_with_odds(2, 3);
+        let has_short_timeouts = random.is_true_with_odds(1, 4);
+        let is_steady = !has_short_timeouts && random.is_true_with_odds(1, 4);
         let limits = random_limits(&mut random, has_large_logs, has_short_timeouts);
         let store = SteppedStore::new();
         let nothing = RecoveredSessions { sessions: Vec::new(), subscriptions: Vec::new() };
-        let keys = (random.next(), random.next());
+        let keys = (random.next_u64(), random.next_u64());
         let machine = start_process(keys, cores, &limits, &store, nothing, wall_time(0));
         let named = [("s0", Some("a")), ("s1", Some("a")), ("s2", Some("b")), ("s3", None), ("local", None)];
         let sessions = named.map(|(name, tenant)| SimulatedSession::new(name.to_owned(), tenant));
@@ -130,21 +130,21 @@ impl World {
 
     pub(super) fn step(&mut self) {
         self.clock += 1;
-        match self.random.below(40) {
+        match self.random.number_below(40) {
             0..=3 => self.post_events(),
             4 => self.subscribe(),
             5 => self.cancel_subscription(),
-            6..=8 => self.post_planned_replies(),
+            6..=8 => self.post_planned_acks_and_nacks(),
             9 | 10 if !self.is_steady => self.open_random_stream(),
             11 if !self.is_steady => self.end_random_stream(),
             12 | 13 if !self.is_steady => self.randomize_socket_window(),
             14..=17 => self.step_store_randomly(),
-            18 => self.clock += self.random.below(400),
-            19 if self.random.chance(1, 6) => self.replace_session(),
-            20 if self.random.chance(1, 6) => self.redrive(),
-            21 if self.has_short_timeouts && self.random.chance(1, 4) => self.disconnect_all_and_wait(),
+            18 => self.clock += self.random.number_below(400),
+            19 if self.random.is_true_with_odds(1, 6) => self.replace_session(),
+            20 if self.random.is_true_with_odds(1, 6) => self.redrive(),
+            21 if self.has_short_timeouts && self.random.is_true_with_odds(1, 4) => self.disconnect_all_and_wait(),
             _ => {
-                let core = self.random.index(self.machine.cores.len());
+                let core = self.random.index_below(self.machine.cores.len());
                 self.run_core_iteration(core);
             }
         }
@@ -176,7 +176,7 @@ impl World {
 
     /// Draws a backpressure level, usually none.
     fn random_backpressure(&mut self) -> Admits {
-        match self.random.below(10) {
+        match self.random.number_below(10) {
             0 => Admits::Nothing,
             1 => Admits::Little,
             _ => Admits::Everything,
@@ -184,24 +184,25 @@ impl World {
     }
 
     fn connect(&mut self, ask: SimRequest) -> SimConn {
-        let core = self.random.index(self.machine.cores.len());
+        let core = self.random.index_below(self.machine.cores.len());
         self.advance_core_clock(core);
         self.machine.connect(core, ask)
     }
 
     /// Picks a session that is open or may be opened.
     fn pick_session(&mut self) -> usize {
-        let open = self.open_sessions();
-        self.random.pick(&open)
+        let open = self.open_session_indexes();
+        self.random.pick_one(&open)
     }
 
     /// Returns whether a session may have been closed or timed out.
-    pub(super) fn may_have_ended(&self, session: usize) -> bool {
+    pub(super) fn may_session_have_ended(&self, session: usize) -> bool {
         self.has_short_timeouts || self.sessions[session].closed.is_some()
     }
 
-    fn open_sessions(&self) -> Vec<usize> {
-        let is_open = |session: &usize| self.sessions[*session].is_local() || self.sessions[*session].closed.is_none();
+    fn open_session_indexes(&self) -> Vec<usize> {
+        let is_open =
+            |session: &usize| self.sessions[*session].is_default_session() || self.sessions[*session].closed.is_none();
         (0..self.sessions.len()).filter(is_open).collect()
     }
 
@@ -212,7 +213,7 @@ impl World {
         }
         let session = self.pick_session();
         self.close_session(session);
-        if !self.sessions[session].is_local() {
+        if !self.sessions[session].is_default_session() {
             let name = format!("s{}", self.sessions.len());
             let tenant = self.sessions[session].tenant;
             self.sessions.push(SimulatedSession::new(name, tenant));
@@ -221,18 +222,18 @@ impl World {
     }
 
     fn step_store_randomly(&mut self) {
-        if self.random.chance(1, 12) {
-            let fails = self.random.chance(1, 3);
+        if self.random.is_true_with_odds(1, 12) {
+            let fails = self.random.is_true_with_odds(1, 3);
             self.store.set_failing(fails);
         }
-        let store_requests = self.random.index(8);
+        let store_requests = self.random.index_below(8);
         self.step_store(store_requests);
     }
 
     /// Stops or crashes the process, and starts another.
     pub(super) fn restart(&mut self) {
         self.is_steady = false;
-        if self.random.chance(1, 3) {
+        if self.random.is_true_with_odds(1, 3) {
             self.drain_and_restart();
         } else {
             self.crash_and_restart();
@@ -249,13 +250,17 @@ impl World {
 /// Draws small limits and short timeouts.
 fn random_limits(random: &mut Random, has_large_logs: bool, has_short_timeouts: bool) -> Limits {
     Limits {
-        write_queue_bytes_max: 2_000 + random.index(20_000),
-        session_pending_max: if random.chance(1, 4) { 2 + random.index(10) } else { 100_000 },
-        session_bytes_max: if has_large_logs || random.chance(1, 2) { 256 << 20 } else { 400 << 10 },
+        write_queue_bytes_max: 2_000 + random.index_below(20_000),
+        session_pending_max: if random.is_true_with_odds(1, 4) { 2 + random.index_below(10) } else { 100_000 },
+        session_bytes_max: if has_large_logs || random.is_true_with_odds(1, 2) { 256 << 20 } else { 400 << 10 },
         session_grace_time: Duration::from_millis(if has_short_timeouts { 300 } else { 30_000 }),
         session_idle_time: Duration::from_millis(if has_short_timeouts { 600 } else { 300_000 }),
-        subscription_expiry: if random.chance(1, 4) { Duration::ZERO } else { Limits::default().subscription_expiry },
-        buffer_events_max: if has_large_logs { 10_000 } else { 2 + random.index(30) },
+        subscription_expiry: if random.is_true_with_odds(1, 4) {
+            Duration::ZERO
+        } else {
+            Limits::default().subscription_expiry
+        },
+        buffer_events_max: if has_large_logs { 10_000 } else { 2 + random.index_below(30) },
         ..Limits::default()
     }
 }

@@ -47,7 +47,7 @@ impl World {
     }
 
     /// Posts events into a session, which is opened if it does not exist.
-    pub(super) fn post(&mut self, session: usize, write: impl FnOnce(&mut Self, &mut String)) {
+    pub(super) fn post_to_session(&mut self, session: usize, write: impl FnOnce(&mut Self, &mut String)) {
         self.clock += 1;
         let mut body = String::new();
         let first = self.sent.len();
@@ -61,28 +61,29 @@ impl World {
 
     pub(super) fn post_events(&mut self) {
         let session = self.pick_session();
-        let events = 1 + self.random.index(5);
-        self.post(session, |world, body| {
+        let events = 1 + self.random.index_below(5);
+        self.post_to_session(session, |world, body| {
             for _ in 0..events {
-                let more = world.draw_optional_members();
-                let kind = if world.random.chance(1, 15) { "custom.foo" } else { world.random.pick(&KINDS) };
+                let more = world.random_expiry_and_retry_members();
+                let kind =
+                    if world.random.is_true_with_odds(1, 15) { "custom.foo" } else { world.random.pick_one(&KINDS) };
                 world.append_event(body, session, kind, "1", &more);
             }
         });
     }
 
     /// Draws an event's optional expiry time and retry policy.
-    fn draw_optional_members(&mut self) -> String {
+    fn random_expiry_and_retry_members(&mut self) -> String {
         let mut more = String::new();
-        if self.random.chance(1, 12) {
-            let at = super::WALL_MS + self.clock + self.random.below(3000);
+        if self.random.is_true_with_odds(1, 12) {
+            let at = super::WALL_MS + self.clock + self.random.number_below(3000);
             more.push_str(&format!(r#","expires_at":"{}""#, format_rfc3339(at)));
         }
-        if self.random.chance(1, 2) {
-            let most = 1 + self.random.below(4);
-            let wait = 10 + self.random.below(500);
-            let backoff = self.random.below(200);
-            let by = 1 + self.random.below(3);
+        if self.random.is_true_with_odds(1, 2) {
+            let most = 1 + self.random.number_below(4);
+            let wait = 10 + self.random.number_below(500);
+            let backoff = self.random.number_below(200);
+            let by = 1 + self.random.number_below(3);
             more.push_str(&format!(
                 r#","delivery":{{"retry":{{"max_attempts":{most},"ack_timeout_ms":{wait},"backoff_ms":{backoff},"backoff_multiplier":{by}}}}}"#,
             ));
@@ -95,20 +96,20 @@ impl World {
             return;
         }
         let session = self.pick_session();
-        let types = self.random.pick(&FILTERS);
-        let mode = self.random.pick(&MODES);
+        let types = self.random.pick_one(&FILTERS);
+        let mode = self.random.pick_one(&MODES);
         let places: Vec<&ParsedCursor> = self.logs[session].keys().collect();
-        let wants_replay = mode != "best_effort" && !places.is_empty() && self.random.chance(2, 3);
-        let after = wants_replay.then(|| self.random.pick(&places).clone());
+        let wants_replay = mode != "best_effort" && !places.is_empty() && self.random.is_true_with_odds(2, 3);
+        let after = wants_replay.then(|| self.random.pick_one(&places).clone());
         let from = after
             .as_ref()
             .map_or(String::new(), |place| format!(r#","from_cursor":"{}.{}""#, place.incarnation, place.sequence));
-        let is_queued = mode != "best_effort" && self.random.chance(1, 4);
-        let queue = if is_queued { self.random.pick(&QUEUES) } else { "" };
+        let is_queued = mode != "best_effort" && self.random.is_true_with_odds(1, 4);
+        let queue = if is_queued { self.random.pick_one(&QUEUES) } else { "" };
         // The second type matches nothing. It keeps the relay from merging this request with an earlier one.
         let unique = self.subscriptions.len();
         let payload = format!(r#"{{"types":["{types}","unique.n{unique}"],"delivery_mode":"{mode}"{from}{queue}}}"#);
-        self.post(session, |world, body| {
+        self.post_to_session(session, |world, body| {
             let request = world.append_event(body, session, "subscription.requested", &payload, "");
             let id = None;
             let created = None;
@@ -128,7 +129,7 @@ impl World {
     }
 
     pub(super) fn close_session(&mut self, session: usize) {
-        self.post(session, |world, body| {
+        self.post_to_session(session, |world, body| {
             let closed = world.append_event(body, session, "session.closed", "{}", "");
             world.sessions[session].closed = Some(closed);
             let all = world.subscriptions.iter_mut().filter(|one| one.session == session);
@@ -141,10 +142,10 @@ impl World {
             Edit::SaveDeadLetter(row) => Some((row.id.clone(), event_index_from_id(&row.event_id)?)),
             _ => None,
         };
-        let letters: Vec<_> = self.store.edits().iter().filter_map(letter).collect();
+        let letters: Vec<_> = self.store.received_edits().iter().filter_map(letter).collect();
         if !letters.is_empty() {
-            let (id, event) = letters[self.random.index(letters.len())].clone();
-            let to = self.random.pick(&["", "?to=all"]);
+            let (id, event) = letters[self.random.index_below(letters.len())].clone();
+            let to = self.random.pick_one(&["", "?to=all"]);
             let at = self.connect(SimRequest::new(&format!("POST /aep/api/dlq/{id}/redrive{to}"), ""));
             self.redriven.insert(event);
             self.posts.push(Post { at, events: Vec::new(), letter: Some(id) });
@@ -155,13 +156,13 @@ impl World {
         let known =
             |index: &usize| self.subscriptions[*index].id.is_some() && self.subscriptions[*index].cancelled.is_none();
         let known: Vec<usize> = (0..self.subscriptions.len()).filter(known).collect();
-        if known.is_empty() || self.random.chance(1, 2) {
+        if known.is_empty() || self.random.is_true_with_odds(1, 2) {
             return;
         }
-        let index = self.random.pick(&known);
+        let index = self.random.pick_one(&known);
         let session = self.subscriptions[index].session;
         let id = self.subscriptions[index].id.clone().unwrap();
-        self.post(session, |world, body| {
+        self.post_to_session(session, |world, body| {
             let payload = format!(r#"{{"subscription_id":"{id}"}}"#);
             world.subscriptions[index].cancelled =
                 Some(world.append_event(body, session, "subscription.cancelled", &payload, ""));
@@ -169,15 +170,15 @@ impl World {
     }
 
     /// Posts up to 20 planned acks and nacks of one session.
-    pub(super) fn post_planned_replies(&mut self) {
+    pub(super) fn post_planned_acks_and_nacks(&mut self) {
         let open: Vec<usize> = (0..self.replies.len()).filter(|reply| self.replies[*reply].sent.is_none()).collect();
         if open.is_empty() {
             return;
         }
-        let session = self.replies[self.random.pick(&open)].session;
+        let session = self.replies[self.random.pick_one(&open)].session;
         let some: Vec<usize> =
             open.into_iter().filter(|reply| self.replies[*reply].session == session).take(20).collect();
-        self.post(session, |world, body| {
+        self.post_to_session(session, |world, body| {
             for reply in some {
                 let event = world.replies[reply].event.clone();
                 let refuses = world.replies[reply].refuses;

@@ -31,7 +31,7 @@ impl World {
 
     fn record_post_response(&mut self, events: &[usize], response: &Response) {
         let body: Value = serde_json::from_slice(&response.body).unwrap();
-        let is_closed = self.may_have_ended(self.sent[events[0]].session);
+        let is_closed = self.may_session_have_ended(self.sent[events[0]].session);
         if is_closed && response.status == 410 {
             for &event in events {
                 (self.sent[event].outcome, self.sent[event].answered) = (PostOutcome::Rejected, self.clock);
@@ -77,10 +77,13 @@ impl World {
             let is_stored = |edit: &Edit| matches!(edit, Edit::SaveEvent(row) if row.sequence == place.sequence && row.event_id == message.id);
             // A replay may track an event that was logged as best effort.
             let may_replay = self.subscriptions.iter().any(|one| one.session == session && one.after.is_some());
-            assert!(may_replay || self.store.edits().iter().any(is_stored), "sent before its commit: {message:?}");
+            assert!(
+                may_replay || self.store.received_edits().iter().any(is_stored),
+                "sent before its commit: {message:?}"
+            );
         }
-        if let Some(place) = message.place.as_ref().filter(|_| is_tracked && self.random.chance(2, 3)) {
-            let refuses = self.random.chance(1, 4).then(|| self.random.chance(4, 5));
+        if let Some(place) = message.place.as_ref().filter(|_| is_tracked && self.random.is_true_with_odds(2, 3)) {
+            let refuses = self.random.is_true_with_odds(1, 4).then(|| self.random.is_true_with_odds(4, 5));
             self.replies.push(Reply {
                 session,
                 event: message.id.clone(),

@@ -20,8 +20,8 @@ impl World {
         self.clock += 1;
         self.store = store;
         self.began = self.clock;
-        let cores = self.random.pick(&[1, 2, 4]);
-        let keys = (self.random.next(), self.random.next());
+        let cores = self.random.pick_one(&[1, 2, 4]);
+        let keys = (self.random.next_u64(), self.random.next_u64());
         self.machine = start_process(keys, cores, &self.limits, &self.store, recovered, wall_time(self.clock));
     }
 
@@ -35,11 +35,11 @@ impl World {
             out.ingest_room = Admits::Everything;
         }
         let store = &mut self.store;
-        self.machine.drain(&mut self.random, |machine, random, core| {
-            if machine.cores[core].stage() == ShutdownStage::Serve && random.chance(1, 3) {
+        self.machine.run_until_shut_down(&mut self.random, |machine, random, core| {
+            if machine.cores[core].shutdown_stage() == ShutdownStage::Serve && random.is_true_with_odds(1, 3) {
                 machine.begin_drain(core);
             }
-            for (core, answer) in store.step(random.index(8)) {
+            for (core, answer) in store.step(random.index_below(8)) {
                 machine.post_from_background(usize::from(core.0), 1, SessionMail::Store(answer));
             }
         });

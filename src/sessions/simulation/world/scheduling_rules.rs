@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use super::World;
-use super::fleet::event;
+use super::fleet::worker_event_json;
 use crate::limits::Limits;
 use crate::protocol::simulation::socket::SimRequest;
 use crate::sessions::simulation::sse_client::SseClient;
@@ -96,7 +96,7 @@ impl World {
     pub(in crate::sessions::simulation) fn check_scheduling_rules(&mut self, has_named_queues: bool) {
         self.limits = Limits::default();
         self.crash_and_restart();
-        let (faults, has_poison) = match self.random.index(FAULTS.len() + 4) {
+        let (faults, has_poison) = match self.random.index_below(FAULTS.len() + 4) {
             0 => (&FAULTS[..0], false),
             1 | 2 => (&FAULTS[..0], true),
             3 => (&FAULTS[..], true),
@@ -112,7 +112,7 @@ impl World {
         for _ in 0..1000 {
             check.step(attempts_min);
             let pending = check.check_stored_tasks(faults.len() <= 1);
-            check.check_no_task_waits();
+            check.check_no_task_waits_needlessly();
             if pending == 0 && check.tasks.len() == TASKS {
                 return;
             }
@@ -124,7 +124,7 @@ impl World {
 impl<'a> RuleCheck<'a> {
     fn new(world: &'a mut World, faults: &[WorkerBehavior], has_poison: bool, has_named_queues: bool) -> Self {
         let prefetch: Vec<_> =
-            (0..=world.random.index(3)).map(|_| world.random.pick(&[1, 1, 2, 8, UNLIMITED])).collect();
+            (0..=world.random.index_below(3)).map(|_| world.random.pick_one(&[1, 1, 2, 8, UNLIMITED])).collect();
         eprintln!("prefetch {prefetch:?}, faults {faults:?}, poison {has_poison}");
         for (queue, &prefetch) in prefetch.iter().enumerate() {
             let options = json!({
@@ -132,10 +132,13 @@ impl<'a> RuleCheck<'a> {
                 "prefetch": (prefetch != UNLIMITED).then_some(prefetch),
                 "queue": has_named_queues.then(|| queue.to_string())
             });
-            assert_eq!(world.post_and_await_status("fleet", &[event("subscription.requested", "s", options)]), 202);
+            assert_eq!(
+                world.post_and_await_status("fleet", &[worker_event_json("subscription.requested", "s", options)]),
+                202
+            );
         }
-        let healthy: Vec<_> = (0..=world.random.index(4))
-            .map(|_| world.random.pick(&[WorkerBehavior::Fast, WorkerBehavior::Slow]))
+        let healthy: Vec<_> = (0..=world.random.index_below(4))
+            .map(|_| world.random.pick_one(&[WorkerBehavior::Fast, WorkerBehavior::Slow]))
             .collect();
         let start = |(index, &conduct)| {
             let name = format!("{conduct:?}{index}");
@@ -156,25 +159,25 @@ impl<'a> RuleCheck<'a> {
     }
 
     fn step(&mut self, attempts_min: u64) {
-        for _ in 0..self.world.random.index(8).min(TASKS - self.tasks.len()) {
+        for _ in 0..self.world.random.index_below(8).min(TASKS - self.tasks.len()) {
             self.submit_task(attempts_min);
         }
         (0..self.workers.len()).for_each(|worker| self.step_worker(worker));
-        self.world.clock += self.world.random.below(4000);
+        self.world.clock += self.world.random.number_below(4000);
         self.world.run_due_work();
         self.receive_tasks();
     }
 
     /// Posts a task. Sometimes the first worker's connection breaks and loses what was sent on it.
     fn submit_task(&mut self, attempts_min: u64) {
-        let queue = self.world.random.index(self.prefetch.len());
-        let max_attempts = attempts_min + self.world.random.below(3);
-        let mut task = event("task.submitted", &self.tasks.len().to_string(), json!({}));
+        let queue = self.world.random.index_below(self.prefetch.len());
+        let max_attempts = attempts_min + self.world.random.number_below(3);
+        let mut task = worker_event_json("task.submitted", &self.tasks.len().to_string(), json!({}));
         task["topic"] = json!(queue.to_string());
         task["delivery"] = json!({"retry": {"max_attempts": max_attempts}});
         self.tasks.push(ModelTask { queue, max_attempts, ..ModelTask::default() });
         assert_eq!(self.world.post_and_await_status("boss", &[task]), 202);
-        if self.world.random.chance(1, 10) {
+        if self.world.random.is_true_with_odds(1, 10) {
             let held: Vec<_> = self.workers[0].running.iter().map(|run| run.sequence.to_string()).collect();
             self.reconnect(0, &format!("&resume={}", held.join(",")));
             let newest = self.tasks.len() - 1;
@@ -241,19 +244,19 @@ impl<'a> RuleCheck<'a> {
                     return self.crash_worker(index, conduct == WorkerBehavior::Restarts);
                 }
                 _ if is_poisoned => {
-                    let keeps_name = self.world.random.chance(1, 2);
+                    let keeps_name = self.world.random.is_true_with_odds(1, 2);
                     return self.crash_worker(index, keeps_name);
                 }
                 WorkerBehavior::ExitsAfterOne if ends_at > self.world.clock => {
                     self.workers[index].has_reported = true;
-                    return self.post_task_report(index, task, "task.progress");
+                    return self.post_worker_event_for_task(index, task, "task.progress");
                 }
                 WorkerBehavior::ExitsAfterOne => {
                     self.ack_or_nack_task(index, task, "event.acknowledged");
                     return self.crash_worker(index, false);
                 }
                 WorkerBehavior::Slow if ends_at > self.world.clock => {
-                    self.post_task_report(index, task, "task.progress")
+                    self.post_worker_event_for_task(index, task, "task.progress")
                 }
                 WorkerBehavior::Fast | WorkerBehavior::Slow => self.ack_or_nack_task(index, task, "event.acknowledged"),
             }
@@ -262,16 +265,19 @@ impl<'a> RuleCheck<'a> {
 
     fn ack_or_nack_task(&mut self, worker: usize, task: usize, kind: &str) {
         self.workers[worker].running.retain(|run| run.task != task);
-        self.post_task_report(worker, task, kind);
+        self.post_worker_event_for_task(worker, task, kind);
         if kind == "event.acknowledged" {
             self.tasks[task].is_done = true;
             self.workers[worker].acks.push(self.world.clock);
         }
     }
 
-    fn post_task_report(&mut self, worker: usize, task: usize, kind: &str) {
-        let mut report =
-            event(kind, "r", json!({"worker_id": self.workers[worker].name, "attempt": self.tasks[task].attempt}));
+    fn post_worker_event_for_task(&mut self, worker: usize, task: usize, kind: &str) {
+        let mut report = worker_event_json(
+            kind,
+            "r",
+            json!({"worker_id": self.workers[worker].name, "attempt": self.tasks[task].attempt}),
+        );
         report["causation_id"] = json!(task.to_string());
         assert_eq!(self.world.post_and_await_status("fleet", &[report]), 202);
         self.receive_tasks();
@@ -292,7 +298,7 @@ impl<'a> RuleCheck<'a> {
                 eprintln!("{} ms: {} starts {number}: {task:?}", self.world.clock, worker.name);
                 assert!(task.starts == task.attempt && task.starts <= task.max_attempts && !task.is_done, "rule 2");
                 task.restarted_holder = None;
-                let ends_at = self.world.clock + self.world.random.pick(&[3000, 8000, 45_000]);
+                let ends_at = self.world.clock + self.world.random.pick_one(&[3000, 8000, 45_000]);
                 worker.running.push(RunningTask {
                     task: number,
                     sequence: delivery["sequence"].as_u64().unwrap(),
@@ -339,7 +345,7 @@ impl<'a> RuleCheck<'a> {
     }
 
     /// Checks rule 4, and that no worker exceeds its credit.
-    fn check_no_task_waits(&mut self) {
+    fn check_no_task_waits_needlessly(&mut self) {
         let now = self.world.clock;
         let mut ready = self.ready_tasks();
         let before: Vec<_> = self.tasks.iter().map(|task| task.attempt).collect();

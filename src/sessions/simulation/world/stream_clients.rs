@@ -10,8 +10,8 @@ impl World {
         if self.listeners.len() < 10 {
             let session = self.pick_session();
             let left: Vec<usize> = (0..self.gone.len()).filter(|gone| self.gone[*gone].session == session).collect();
-            let last_id = (!left.is_empty() && self.random.chance(2, 3))
-                .then(|| self.gone[self.random.pick(&left)].last_id.clone())
+            let last_id = (!left.is_empty() && self.random.is_true_with_odds(2, 3))
+                .then(|| self.gone[self.random.pick_one(&left)].last_id.clone())
                 .flatten();
             self.open_session_stream(session, last_id);
         }
@@ -25,14 +25,14 @@ impl World {
     }
 
     pub(super) fn pick_sse_client(&mut self) -> Option<usize> {
-        (!self.listeners.is_empty()).then(|| self.random.index(self.listeners.len()))
+        (!self.listeners.is_empty()).then(|| self.random.index_below(self.listeners.len()))
     }
 
     pub(super) fn end_random_stream(&mut self) {
         let Some(listener) = self.pick_sse_client() else { return };
         let at = self.listeners[listener].at;
         self.advance_core_clock(at.core);
-        match self.random.below(3) {
+        match self.random.number_below(3) {
             0 => self.machine.report_queue_overflow(at),
             1 => self.machine.hang_up(at),
             _ => self.disconnect_sse_client(listener),
@@ -48,7 +48,7 @@ impl World {
 
     pub(super) fn randomize_socket_window(&mut self) {
         if let Some(listener) = self.pick_sse_client() {
-            let window = self.random.pick(&[0, 200, 2000, usize::MAX, usize::MAX]);
+            let window = self.random.pick_one(&[0, 200, 2000, usize::MAX, usize::MAX]);
             self.machine.socket(self.listeners[listener].at).unwrap().window = window;
         }
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::World;
 use crate::protocol::Protocol;
-use crate::sessions::simulation::model::is_overflow;
+use crate::sessions::simulation::model::is_overflow_dead_letter;
 use crate::store::Edit;
 
 impl World {
@@ -55,7 +55,7 @@ impl World {
         self.check_accepted_events_stored();
         // A `session.closed` that was lost in a crash is repeated. Otherwise its session would wait for a week.
         let stored = self.store.query_strings("SELECT name FROM session");
-        let open = self.open_sessions();
+        let open = self.open_session_indexes();
         for session in (0..self.sessions.len()).filter(|session| !open.contains(session)) {
             if stored.contains(&self.sessions[session].name) {
                 self.close_session(session);
@@ -65,7 +65,7 @@ impl World {
         if self.is_steady {
             self.run_until_nothing_pending();
         }
-        for session in self.open_sessions() {
+        for session in self.open_session_indexes() {
             self.open_session_stream(session, Some("never".to_owned()));
         }
         self.run_until_idle();
@@ -79,14 +79,14 @@ impl World {
             if self.store.count_rows("pending") == 0 {
                 return;
             }
-            for session in self.open_sessions() {
+            for session in self.open_session_indexes() {
                 if self.listeners.iter().all(|listener| listener.session != session) {
                     let last = self.gone.iter().rfind(|listener| listener.session == session);
                     self.open_session_stream(session, last.and_then(|listener| listener.last_id.clone()));
                 }
             }
             // The next deadline is the short idle timeout, far before the ack timeouts.
-            self.clock += if self.has_short_timeouts { self.random.below(30_000) } else { 0 };
+            self.clock += if self.has_short_timeouts { self.random.number_below(30_000) } else { 0 };
             self.advance_to_next_timer();
         }
         let stuck = self.store.query_strings("SELECT name FROM pending JOIN session ON incarnation = session");
@@ -95,9 +95,9 @@ impl World {
 
     /// Closes every session or lets it time out, and checks that nothing remains.
     pub(in crate::sessions::simulation) fn end_all_sessions(&mut self) {
-        let is_left = self.random.chance(1, 2);
-        for session in self.open_sessions() {
-            if !is_left || self.sessions[session].is_local() {
+        let is_left = self.random.is_true_with_odds(1, 2);
+        for session in self.open_session_indexes() {
+            if !is_left || self.sessions[session].is_default_session() {
                 self.close_session(session);
             }
         }
@@ -111,7 +111,7 @@ impl World {
         }
         let mut letters = BTreeMap::new();
         let mut acked = BTreeSet::new();
-        for edit in self.store.edits() {
+        for edit in self.store.received_edits() {
             match edit {
                 Edit::SaveDeadLetter(row) => _ = letters.insert(&row.id, row),
                 Edit::AcknowledgeDeadLetters { session, event_id, .. } => _ = acked.insert((session, event_id)),
@@ -123,7 +123,7 @@ impl World {
         assert!(held.is_disjoint(&self.removed_letters), "a deleted dead letter is still there");
         // The commit of an overflow's dead letter may fail. `check_accepted_events_stored` covers the events that were accepted.
         letters.retain(|id, row| {
-            !held.contains(*id) && !acked.contains(&(&row.session, &row.event_id)) && !is_overflow(row)
+            !held.contains(*id) && !acked.contains(&(&row.session, &row.event_id)) && !is_overflow_dead_letter(row)
         });
         assert!(letters.is_empty(), "dead letters are lost: {letters:?}");
         self.machine.cores.iter().for_each(|core| core.protocol.assert_empty());

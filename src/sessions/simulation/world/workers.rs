@@ -15,7 +15,7 @@ impl World {
     /// Disconnects all clients, and advances the clock by 1 to 61 minutes.
     pub(super) fn disconnect_all_and_wait(&mut self) {
         (0..self.listeners.len()).rev().for_each(|listener| self.disconnect_sse_client(listener));
-        self.clock += 60_000 + self.random.below(3_600_000);
+        self.clock += 60_000 + self.random.number_below(3_600_000);
     }
 
     /// Checks that workers that need up to 20 s per task finish every task once, with the default timeouts.
@@ -23,11 +23,11 @@ impl World {
         let Limits { write_queue_bytes_max, buffer_events_max, .. } = self.limits;
         self.limits = Limits { write_queue_bytes_max, buffer_events_max, ..Limits::default() };
         self.crash_and_restart();
-        let queue = if self.random.chance(1, 3) { "" } else { self.random.pick(&QUEUES) };
+        let queue = if self.random.is_true_with_odds(1, 3) { "" } else { self.random.pick_one(&QUEUES) };
         let workers = if queue.contains("shared") || queue.contains("prefetch") { 3 } else { 1 };
         let filter = format!(r#"{{"types":"task.*","delivery_mode":"at_least_once"{queue}}}"#);
         for _ in 0..workers {
-            self.post(WORKER, |world, body| {
+            self.post_to_session(WORKER, |world, body| {
                 _ = world.append_event(body, WORKER, "subscription.requested", &filter, "")
             });
         }
@@ -35,7 +35,7 @@ impl World {
         self.disconnect_all_and_wait();
         self.run_due_work();
         self.post_tasks();
-        if self.random.chance(1, 2) {
+        if self.random.is_true_with_odds(1, 2) {
             self.restart();
         }
         (0..workers).for_each(|_| self.open_session_stream(WORKER, None));
@@ -44,28 +44,30 @@ impl World {
         while done.len() < 2 * TASKS_PER_BATCH {
             assert_eq!(self.listeners.len(), workers, "no worker should be disconnected");
             // In a shared queue, a disconnection is a failure. `fleet.rs` covers those.
-            if workers == 1 && self.random.chance(1, 8) {
+            if workers == 1 && self.random.is_true_with_odds(1, 8) {
                 self.disconnect_sse_client(0);
                 self.open_session_stream(WORKER, None);
                 self.run_due_work();
             }
-            self.clock += self.random.below(20_000);
+            self.clock += self.random.number_below(20_000);
             self.run_due_work();
             let tasks: Vec<_> = self.listeners.iter_mut().filter_map(|worker| worker.tasks.pop_front()).collect();
             assert!(!tasks.is_empty(), "the workers received no task after {done:?}");
             for task in tasks {
                 let ack = format!(r#"{{"acknowledged_event_id":"{task}"}}"#);
                 assert!(done.insert(task), "handled twice: {ack}");
-                self.post(WORKER, |world, body| _ = world.append_event(body, WORKER, "event.acknowledged", &ack, ""));
+                self.post_to_session(WORKER, |world, body| {
+                    _ = world.append_event(body, WORKER, "event.acknowledged", &ack, "")
+                });
             }
             self.run_due_work();
         }
         assert_eq!((self.store.count_rows("pending"), self.store.count_rows("subscription")), (0, 1));
-        assert!(!self.store.edits().iter().any(|edit| matches!(edit, Edit::SaveDeadLetter(_))));
+        assert!(!self.store.received_edits().iter().any(|edit| matches!(edit, Edit::SaveDeadLetter(_))));
     }
 
     fn post_tasks(&mut self) {
-        self.post(PUBLISHER, |world, body| {
+        self.post_to_session(PUBLISHER, |world, body| {
             (0..TASKS_PER_BATCH).for_each(|_| _ = world.append_event(body, PUBLISHER, "task.started", "1", ""));
         });
         self.run_due_work();

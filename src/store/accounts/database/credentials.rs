@@ -103,7 +103,7 @@ impl AccountsDatabase {
     }
 
     /// Refuses the account's JWTs that were issued until now and have not signed in yet.
-    pub(super) fn reject_earlier_jwts(&mut self, name: &str) -> SqlResult<()> {
+    pub(super) fn reject_jwts_issued_before_now(&mut self, name: &str) -> SqlResult<()> {
         self.sql.run(statements::ADD_JWT_CUTOFF, values![&*name_hash(name), now_ms()]).map(drop)
     }
 
@@ -186,7 +186,7 @@ impl AccountsDatabase {
             // A phone whose credential is not known may have used this token.
             self.sql.run(statements::SUSPEND_UNBOUND_PUSH_TOKENS, values![user])?;
         }
-        let number = self.advance_revocation_log(1)?;
+        let number = self.reserve_revocation_numbers(1)?;
         self.sql.run(statements::ADD_REVOKED, values![number, user, credential.0])?;
         self.revoked.push((UserId(user), credential));
         Ok(true)
@@ -199,11 +199,11 @@ impl AccountsDatabase {
         {
             self.sql.run(statement, values![user.0])?;
         }
-        let last = self.advance_revocation_log(0)?;
+        let last = self.reserve_revocation_numbers(0)?;
         self.sql.run(statements::ADD_ALL_REVOKED, values![last, user.0])?;
         let ended = self.sql.run(statements::END_ALL_CREDENTIALS, values![user.0])?;
         let count = ended.len();
-        self.advance_revocation_log(count as i64)?;
+        self.reserve_revocation_numbers(count as i64)?;
         for mut row in ended {
             self.revoked.push((user, CredentialId(row.next(SqlValue::uuid)?)));
         }
@@ -211,7 +211,7 @@ impl AccountsDatabase {
     }
 
     /// Locks the revocation log, reserves `count` entries, and returns the number of the last one.
-    fn advance_revocation_log(&mut self, count: i64) -> SqlResult<i64> {
+    fn reserve_revocation_numbers(&mut self, count: i64) -> SqlResult<i64> {
         let number = self.query_integer(statements::COUNT_REVOCATION, values![count])?;
         self.sql.run(statements::DROP_REVOKED, values![number - REVOKED_MAX])?;
         Ok(number)

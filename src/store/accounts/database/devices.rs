@@ -11,7 +11,7 @@ use crate::store::accounts::statements;
 impl AccountsDatabase {
     /// Returns whether the credential is valid, and the device. A device stays deleted for every credential that was
     /// issued before its deletion, even after it was added again.
-    pub(super) fn look_up_registration(
+    pub(super) fn look_up_credential_and_device(
         &mut self,
         credential: CredentialId,
         device: Option<DeviceId>,
@@ -121,7 +121,7 @@ impl AccountsDatabase {
     }
 
     /// Stores a change of a device's state. Returns whether the device exists.
-    pub(super) fn save_state_change(
+    pub(super) fn save_device_state_change(
         &mut self,
         user: UserId,
         device: DeviceId,

@@ -10,17 +10,17 @@ use tracing::warn;
 use super::AccountsLimits;
 use super::ids::{CredentialId, DeviceId, UserId};
 use super::jwt::{JwtCheck, JwtDetails};
-use super::policy::VersionPolicy;
 use super::query::{AccountQuery, AccountQueryError, AccountQueryResult, RegistrationFacts};
 use super::rows::{DeviceRow, DeviceStateChange, Presence};
 use super::sql::{SqlEngine, SqlError, SqlResult, SqlRow, SqlValue};
 use super::statements;
+use super::version_policy::VersionPolicy;
 use crate::ops::clock;
-use crate::store::postgres::inspect::{DatabaseFindings, migration_error};
+use crate::store::postgres::privilege_and_setting_checks::{DatabaseFindings, migration_error};
 
-mod commands;
 mod credentials;
 mod devices;
+mod management_operations;
 
 /// Builds a statement's parameters.
 macro_rules! values {
@@ -78,14 +78,14 @@ impl AccountsDatabase {
     }
 
     /// Returns whether the tables exist and have an earlier schema.
-    pub(super) fn is_outdated(&mut self) -> bool {
+    pub(super) fn is_schema_outdated(&mut self) -> bool {
         self.query_integer(statements::SCHEMA_STEPS, &[]).and_then(needs_migration) == Ok(true)
     }
 
     /// Logs the privileges and settings that make some operations fail or that endanger the data.
     pub(super) fn log_configuration_warnings(&mut self) {
         // If the database has just failed, the next operation reports that.
-        let DatabaseFindings { errors, warnings } = self.sql.inspect().unwrap_or_default();
+        let DatabaseFindings { errors, warnings } = self.sql.inspect_settings_and_privileges().unwrap_or_default();
         errors.iter().chain(&warnings).for_each(|finding| warn!("in the account database, {finding}"));
     }
 
@@ -93,7 +93,7 @@ impl AccountsDatabase {
         self.transaction(|accounts| {
             // PostgreSQL would create a second table if the first is in a later schema of the search path.
             if !has_tables {
-                accounts.sql.run_all(statements::SCHEMA)?;
+                accounts.sql.execute_batch(statements::SCHEMA)?;
             }
             let schema = accounts.query_integer(statements::SCHEMA_STEPS, &[])?;
             if !needs_migration(schema)? {
@@ -103,7 +103,7 @@ impl AccountsDatabase {
             for (step, number) in statements::MIGRATIONS.iter().zip(1_i64..).skip(done) {
                 // Recording the step first makes a concurrent migration wait here, before it locks any table.
                 accounts.sql.run(statements::SCHEMA_STEP, values![number])?;
-                accounts.sql.run_all(step)?;
+                accounts.sql.execute_batch(step)?;
             }
             if done == 2 {
                 // Under schema 2, pushes ended when the JWT expired. They must not resume, because the user may have
@@ -161,7 +161,7 @@ impl AccountsDatabase {
         Ok(match question {
             AccountQuery::Bearer(hash) => AccountQueryResult::Bearer(self.authenticate(hash)?),
             AccountQuery::Registration { credential, device } => {
-                let found = Ok(self.look_up_registration(*credential, *device)?);
+                let found = Ok(self.look_up_credential_and_device(*credential, *device)?);
                 AccountQueryResult::Registration(RegistrationFacts { floor: self.policy.minimum_version(), found })
             }
             AccountQuery::SignIn { account, credential, expires_ms } => {
@@ -182,7 +182,7 @@ impl AccountsDatabase {
             }
             AccountQuery::PushTokens(user) => AccountQueryResult::PushTokens(self.push_tokens(*user)?),
             AccountQuery::Note { user, device, note } => {
-                AccountQueryResult::Found(self.save_state_change(*user, *device, note)?)
+                AccountQueryResult::Found(self.save_device_state_change(*user, *device, note)?)
             }
             AccountQuery::Revoke(credential) => AccountQueryResult::Found(self.log_out(*credential)?),
             AccountQuery::AllOffline => {
@@ -235,7 +235,11 @@ impl AccountsDatabase {
     }
 
     /// Returns the result for a query that failed.
-    pub(super) fn failure_result(&self, question: &AccountQuery, fault: AccountQueryError) -> AccountQueryResult {
+    pub(super) fn result_for_failed_query(
+        &self,
+        question: &AccountQuery,
+        fault: AccountQueryError,
+    ) -> AccountQueryResult {
         match question {
             AccountQuery::Registration { .. } => AccountQueryResult::Registration(RegistrationFacts {
                 floor: self.policy.minimum_version(),
@@ -262,12 +266,12 @@ impl AccountsDatabase {
     }
 
     /// Returns the credentials that the last transaction revoked, once.
-    pub(super) fn take_revoked(&mut self) -> Vec<(UserId, CredentialId)> {
+    pub(super) fn take_revoked_credentials(&mut self) -> Vec<(UserId, CredentialId)> {
         std::mem::take(&mut self.revoked)
     }
 
     /// Returns the number of the newest revocation, as the primary server has it.
-    pub(super) fn last_revocation(&mut self) -> SqlResult<i64> {
+    pub(super) fn last_revocation_number(&mut self) -> SqlResult<i64> {
         self.sql.reconnect_if_read_only()?;
         self.query_integer(statements::REVOCATIONS, &[])
     }

@@ -17,7 +17,7 @@ use crate::store::tests::{ScratchDirectory, ScratchSchema};
 mod operations;
 mod outages;
 mod speed;
-mod thread;
+mod worker_thread;
 
 struct TestDatabase {
     config: AccountsConfig,
@@ -52,13 +52,13 @@ impl TestDatabase {
     }
 
     /// Runs a query that returns one integer.
-    fn count(&self, statement: &'static str) -> i64 {
-        let mut row = self.config.open_engine().unwrap().run(statement, &[]).unwrap().remove(0);
+    fn query_integer(&self, statement: &'static str) -> i64 {
+        let mut row = self.config.open_sql_engine().unwrap().run(statement, &[]).unwrap().remove(0);
         row.next(SqlValue::integer).unwrap()
     }
 
-    fn run(&self, statements: &str) {
-        self.config.open_engine().unwrap().run_all(statements).unwrap();
+    fn execute_sql(&self, statements: &str) {
+        self.config.open_sql_engine().unwrap().execute_batch(statements).unwrap();
     }
 }
 

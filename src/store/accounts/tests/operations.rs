@@ -224,8 +224,8 @@ fn presence_history_keeps_the_newest_entries_per_device(db: &TestDatabase) {
             accounts.run_query(&AccountQuery::Note { user: ada, device: device_id(number), note }).unwrap();
         }
     }
-    assert_eq!(db.count("SELECT count(*) FROM presence_history"), 6);
-    assert_eq!(db.count("SELECT min(at_ms) FROM presence_history"), 3);
+    assert_eq!(db.query_integer("SELECT count(*) FROM presence_history"), 6);
+    assert_eq!(db.query_integer("SELECT min(at_ms) FROM presence_history"), 3);
 }
 
 fn special_characters_are_stored_and_nul_is_replaced(db: &TestDatabase) {
@@ -276,15 +276,15 @@ fn concurrent_migrations_of_an_empty_database_succeed(db: &TestDatabase) {
             scope.spawn(move || db.open_for_admin().add_account(&number.to_string()).unwrap().unwrap());
         }
     });
-    assert_eq!(db.count("SELECT count(*) FROM account"), 8);
+    assert_eq!(db.query_integer("SELECT count(*) FROM account"), 8);
 }
 
 fn a_newer_schema_is_refused_and_left_alone(db: &TestDatabase) {
     db.open_for_admin();
-    db.run("INSERT INTO accounts_schema VALUES (99)");
+    db.execute_sql("INSERT INTO accounts_schema VALUES (99)");
     let newer = "cannot use the account database: cannot create or upgrade the tables: the database has schema 4, but \
                  this version supports only up to 3; upgrade aep-relay";
     assert_eq!(db.config.open_for_admin().unwrap_err().to_string(), newer);
     assert_eq!(OpenAccounts::open(&db.config).unwrap_err().to_string(), newer);
-    assert_eq!(db.count("SELECT count(*) FROM accounts_schema"), 4);
+    assert_eq!(db.query_integer("SELECT count(*) FROM accounts_schema"), 4);
 }

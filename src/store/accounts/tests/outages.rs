@@ -37,7 +37,7 @@ fn retry_until_query_succeeds(running: &RunningAccounts) {
 #[ignore = "needs PostgreSQL"]
 fn a_relay_starts_without_its_database_and_connects_later() {
     let (db, config, proxy) = database_behind_proxy(Duration::from_secs(5));
-    proxy.disconnect_and_reject();
+    proxy.disconnect_all_and_reject_new();
     let running = RunningAccounts::from_config(&config);
     assert_eq!(running.run_query(authentication_query("x")), UNREACHABLE);
     proxy.resume_accepting();
@@ -63,7 +63,7 @@ fn a_lost_idle_connection_is_reopened_without_an_error() {
         running.run_query(save_device_query(ada, 1, DeviceKind::Phone, "")),
         AccountQueryResult::Saved(_, true)
     ));
-    proxy.disconnect_and_reject();
+    proxy.disconnect_all_and_reject_new();
     assert_eq!(running.run_query(authentication_query("x")), UNREACHABLE);
     assert_eq!(running.run_query(save_device_query(ada, 2, DeviceKind::Phone, "")), UNREACHABLE);
     proxy.resume_accepting();
@@ -121,5 +121,5 @@ fn opening_a_new_sqlite_file_waits_for_the_process_that_is_creating_it() {
         std::thread::sleep(Duration::from_millis(200));
         creator.execute_batch("ROLLBACK").unwrap();
     });
-    assert_eq!(db.count("SELECT count(*) FROM pragma_journal_mode WHERE journal_mode = 'wal'"), 1);
+    assert_eq!(db.query_integer("SELECT count(*) FROM pragma_journal_mode WHERE journal_mode = 'wal'"), 1);
 }

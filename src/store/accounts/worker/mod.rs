@@ -10,7 +10,7 @@ use std::time::Instant;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use tracing::{info, warn};
 
-use self::recheck::CredentialRecheck;
+use self::credential_recheck::CredentialRecheck;
 use super::database::AccountsDatabase;
 use super::fairness::FairQueue;
 use super::handle::{AccountTask, PendingTasks, QueuedTask};
@@ -20,9 +20,9 @@ use super::query::{AccountQuery, AccountQueryResult, AccountsMessage, Registrati
 use super::sql::{SqlError, SqlResult, classify_error};
 use super::{AccountsLimits, OpenAccounts};
 use crate::ops::metrics::CoreMetrics;
-use crate::store::directory::DataDirectory;
+use crate::store::data_directory::DataDirectory;
 
-mod recheck;
+mod credential_recheck;
 #[cfg(test)]
 pub(crate) mod simulated;
 
@@ -86,12 +86,12 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
     pub(super) fn run(mut self) {
         while self.receive_tasks() {
             self.run_lookups();
-            self.run_changes();
+            self.run_next_write_batch();
             if self.poll_at <= Instant::now() {
-                self.poll();
+                self.poll_revocations_and_start_recheck();
             }
-            match self.recheck.step(&mut self.database) {
-                Ok(invalid) => self.report_revoked(invalid),
+            match self.recheck.check_next_batch(&mut self.database) {
+                Ok(invalid) => self.report_revoked_credentials(invalid),
                 Err(error) => self.record_failure(&error),
             }
         }
@@ -122,7 +122,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
     fn enqueue(&mut self, queued: QueuedTask) {
         if let AccountTask::Close(closing) = queued.task {
             self.closing = Some(closing);
-        } else if queued.query().is_none_or(AccountQuery::is_change) {
+        } else if queued.query().is_none_or(AccountQuery::must_run_in_write_order) {
             self.changes.push(queued.slot.tenant, queued, 1);
         } else {
             self.lookups.push(queued.slot.tenant, queued, 1);
@@ -133,7 +133,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
     fn run_lookups(&mut self) {
         let began = Instant::now();
         while let Some(queued) = self.lookups.pop() {
-            match self.check_ready(&queued).and_then(|()| run_task(&mut self.database, &queued.task)) {
+            match self.check_deadline_and_database(&queued).and_then(|()| run_task(&mut self.database, &queued.task)) {
                 Ok(result) => self.finish_task(queued, result),
                 Err(error) => self.fail_task(queued, &error),
             }
@@ -144,13 +144,13 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
     }
 
     /// Makes the next batch of changes.
-    fn run_changes(&mut self) {
+    fn run_next_write_batch(&mut self) {
         let mut batch = Vec::new();
         // `AllOffline` must not overtake any account's presence changes.
         let is_ordinary = |queued: &QueuedTask| queued.query() != Some(&AccountQuery::AllOffline);
         while let Some(queued) = self.changes.pop_ready(is_ordinary).or_else(|| self.changes.pop()) {
             let is_long = matches!(queued.query(), Some(AccountQuery::Devices(_)));
-            match self.check_ready(&queued) {
+            match self.check_deadline_and_database(&queued) {
                 Ok(()) => batch.push(queued),
                 Err(error) => self.fail_task(queued, &error),
             }
@@ -165,11 +165,14 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
     }
 
     fn commit_batch(&mut self, changes: Vec<QueuedTask>) {
-        let kept = self.directory.as_ref().map_or(Ok(()), DataDirectory::check_files_in_place);
+        let kept = self.directory.as_ref().map_or(Ok(()), DataDirectory::check_files_not_removed_or_replaced);
         let kept = kept.map_err(|error| SqlError::Failed(error.to_string()));
         let began = Instant::now();
         let perform_all = |database: &mut AccountsDatabase| -> SqlResult<Vec<_>> {
-            changes.iter().map(|queued| Ok((run_task(database, &queued.task)?, database.take_revoked()))).collect()
+            changes
+                .iter()
+                .map(|queued| Ok((run_task(database, &queued.task)?, database.take_revoked_credentials())))
+                .collect()
         };
         match kept.and_then(|()| self.database.transaction(perform_all)) {
             Ok(results) => {
@@ -180,9 +183,9 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
                     // A deleted device must get `device-unlinked` before the loss of its token disconnects it.
                     if matches!(queued.query(), Some(AccountQuery::ForgetDevice { .. })) {
                         self.finish_task(queued, result);
-                        self.report_revoked(revoked);
+                        self.report_revoked_credentials(revoked);
                     } else {
-                        self.report_revoked(revoked);
+                        self.report_revoked_credentials(revoked);
                         self.finish_task(queued, result);
                     }
                 }
@@ -199,7 +202,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
     }
 
     /// Fails if the task has timed out or the database cannot be initialized.
-    fn check_ready(&mut self, queued: &QueuedTask) -> SqlResult<()> {
+    fn check_deadline_and_database(&mut self, queued: &QueuedTask) -> SqlResult<()> {
         if queued.at.elapsed() > self.limits.validation_time {
             return Err(SqlError::Unreachable("a query timed out in the queue; the database is too slow".to_owned()));
         }
@@ -215,7 +218,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
 
     /// Releases the task's slot and delivers its result.
     fn finish_task(&mut self, queued: QueuedTask, result: TaskResult) {
-        self.pending.release(queued.slot);
+        self.pending.release_slot(queued.slot);
         self.metrics.account_questions.set(self.pending.total());
         self.metrics.account_question_seconds.observe(queued.at.elapsed());
         match (queued.task, result) {
@@ -236,7 +239,8 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
 
     fn fail_task(&mut self, queued: QueuedTask, error: &SqlError) {
         self.record_failure(error);
-        let refusal = queued.query().map(|question| self.database.failure_result(question, classify_error(error)));
+        let refusal =
+            queued.query().map(|question| self.database.result_for_failed_query(question, classify_error(error)));
         self.finish_task(queued, refusal.map_or(TaskResult::Managed(None), TaskResult::Answer));
     }
 
@@ -249,7 +253,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
     }
 
     /// Polls for revocations by other processes, and starts rechecking the credentials in use.
-    fn poll(&mut self) {
+    fn poll_revocations_and_start_recheck(&mut self) {
         match self.poll_revocations() {
             Ok(()) => {
                 self.recheck.start();
@@ -269,17 +273,17 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
             // A restored backup may have an older schema.
             self.database.migrate()?;
         }
-        let mut newest = self.database.last_revocation()?;
+        let mut newest = self.database.last_revocation_number()?;
         let [before_last, last] = self.revocations.unwrap_or_default();
         for (number, user, credential) in self.database.list_revocations_after(before_last)? {
             newest = newest.max(number);
-            self.report_revoked([(user, credential)]);
+            self.report_revoked_credentials([(user, credential)]);
         }
         self.revocations = Some([last.min(newest), newest]);
         Ok(())
     }
 
-    fn report_revoked(&mut self, revoked: impl IntoIterator<Item = (UserId, CredentialId)>) {
+    fn report_revoked_credentials(&mut self, revoked: impl IntoIterator<Item = (UserId, CredentialId)>) {
         for (user, credential) in revoked {
             self.recheck.unwatch(user, credential);
             (self.on_message)(AccountsMessage::Revoked(user, credential));

@@ -10,11 +10,11 @@ use super::AccountsWorker;
 use crate::store::accounts::database::AccountsDatabase;
 use crate::store::accounts::handle::AccountsHandle;
 use crate::store::accounts::ids::{CredentialId, DeviceId, UserId};
-use crate::store::accounts::policy::VersionPolicy;
 use crate::store::accounts::query::{AccountQuery, AccountQueryError, AccountsMessage};
 use crate::store::accounts::rows::{DeviceKind, DeviceRow, Scopes};
 use crate::store::accounts::sql::{SqlEngine, SqlError, SqlResult, SqlRow, SqlValue};
 use crate::store::accounts::sqlite::SqliteEngine;
+use crate::store::accounts::version_policy::VersionPolicy;
 use crate::store::accounts::{AccountsLimits, OpenAccounts};
 
 type MessageSink = Box<dyn FnMut(AccountsMessage)>;
@@ -41,7 +41,7 @@ impl SimulatedAccounts {
         Self { worker: AccountsWorker::new(accounts, Arc::default(), on_message), handle, messages, fault }
     }
 
-    pub(crate) fn handle(&self) -> AccountsHandle {
+    pub(crate) fn accounts_handle(&self) -> AccountsHandle {
         self.handle.clone()
     }
 
@@ -56,14 +56,14 @@ impl SimulatedAccounts {
         }
         self.worker.run_lookups();
         while !self.worker.changes.is_empty() {
-            self.worker.run_changes();
+            self.worker.run_next_write_batch();
         }
         self.messages.try_iter().collect()
     }
 
     /// Polls for revocations. Returns the resulting messages.
     pub(crate) fn poll_revocations(&mut self) -> Vec<AccountsMessage> {
-        self.worker.poll();
+        self.worker.poll_revocations_and_start_recheck();
         self.messages.try_iter().collect()
     }
 
@@ -119,8 +119,8 @@ impl SqlEngine for FailingEngine {
         self.engine_or_injected_error()?.run(statement, values)
     }
 
-    fn run_all(&mut self, statements: &str) -> SqlResult<()> {
-        self.engine_or_injected_error()?.run_all(statements)
+    fn execute_batch(&mut self, statements: &str) -> SqlResult<()> {
+        self.engine_or_injected_error()?.execute_batch(statements)
     }
 
     fn begin(&mut self) -> SqlResult<()> {
@@ -149,11 +149,11 @@ mod tests {
     fn a_device_list_query_ends_the_current_batch() {
         let mut accounts = SimulatedAccounts::new();
         let user = accounts.add_user("ada");
-        let handle = accounts.handle();
+        let handle = accounts.accounts_handle();
         assert!((0..3).all(|token| handle.submit_query(CoreId(0), token, AccountQuery::Devices(user))));
         accounts.worker.queue.clone().try_iter().for_each(|queued| accounts.worker.enqueue(queued));
         for _ in 0..3 {
-            accounts.worker.run_changes();
+            accounts.worker.run_next_write_batch();
             assert_eq!(accounts.messages.try_iter().count(), 1);
         }
     }
@@ -164,7 +164,7 @@ mod tests {
         let user = accounts.add_user("ada");
         let (credential, secret) = accounts.issue_credential(user, None);
         let bearer = || AccountQuery::Bearer(SecretHash::from_secret(secret.as_bytes()));
-        let handle = accounts.handle();
+        let handle = accounts.accounts_handle();
         assert!(handle.submit_query(CoreId(1), 1, bearer()) && handle.submit_query(CoreId(0), 2, bearer()));
         let [AccountsMessage::Answer(CoreId(1), 1, AccountQueryResult::Bearer(Some(found)))] = accounts.step(1)[..]
         else {

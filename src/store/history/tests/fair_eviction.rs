@@ -11,12 +11,12 @@ const SESSIONS: [(&str, u64); 7] =
 
 /// Appends an event of about `bytes` bytes that repeats its session's name, and returns its arrival number.
 fn publish(database: &mut HistoryDatabase, (name, principal): (&str, u64), bytes: usize, now_ms: u64) -> u64 {
-    let arrival = database.bounds().last.cast_signed() + 1;
+    let arrival = database.arrival_bounds().last.cast_signed() + 1;
     let seq = if name == "late" { arrival % 17 } else { arrival };
     let json = name.repeat(bytes / name.len() + 1);
     let event = IncomingEvent { principal, identity: arrival, label: name, ..incoming_event(name, seq, &json) };
     database.run_urgent_maintenance().unwrap();
-    assert_eq!(database.write(|database| database.append(&event, now_ms)), Ok(true));
+    assert_eq!(database.in_write_transaction(|database| database.append(&event, now_ms)), Ok(true));
     arrival.cast_unsigned()
 }
 
@@ -32,7 +32,7 @@ fn check_losses_and_remaining_events(database: &mut HistoryDatabase, published: 
         found.sort_unstable();
         let last_lost = arrivals.iter().rfind(|arrival| !found.contains(arrival)).copied().unwrap_or(0);
         assert_eq!(session.removed_arrival, last_lost, "{name}");
-        assert!(last_lost <= database.bounds().removed.max(database.thinned_range().until));
+        assert!(last_lost <= database.arrival_bounds().removed.max(database.partly_evicted_range().until));
         assert!(last_lost == 0 || !name.starts_with("light"), "{name} has lost an event");
         assert!(database.thinning.is_some() || arrivals.ends_with(&found), "{name}");
         losers.extend((last_lost > 0).then(|| name.to_string()));
@@ -50,7 +50,7 @@ fn check_losses_and_remaining_events(database: &mut HistoryDatabase, published: 
     scanned.retain(|arrival| database.thinning.is_none() || retained.contains(arrival));
     retained.sort_unstable();
     assert_eq!(scanned, retained);
-    assert!(!database.take_damage_flag());
+    assert!(!database.take_found_damaged_event_flag());
 }
 
 proptest! {
@@ -70,13 +70,13 @@ proptest! {
                 2 => _ = database.run_idle_maintenance().unwrap(),
                 3..=10 => (0..=number % 8).for_each(|_| _ = database.run_removal_step().unwrap()),
                 11 if number % 4 == 0 => {
-                    database.begin_erasure(name).unwrap();
+                    database.begin_erasure_with_default_owner(name).unwrap();
                     published.remove(name);
                 }
                 12 => {
-                    database.fail_commits(true);
+                    database.set_commits_failing(true);
                     prop_assert_ne!(database.run_removal_step(), Ok(true));
-                    database.fail_commits(false);
+                    database.set_commits_failing(false);
                 }
                 _ => {
                     let bytes = if principal == 9 { number % 300 } else { number };
@@ -90,8 +90,8 @@ proptest! {
         }
         check_losses_and_remaining_events(&mut database, &published);
         database.enforce_limits(500).unwrap();
-        prop_assert!(database.thinned_range().version > 0 && database.file_and_used_bytes().unwrap().1 <= SMALL.used_bytes_max());
-        database.enforce_limits(2 * SMALL.age_ms()).unwrap();
+        prop_assert!(database.partly_evicted_range().version > 0 && database.file_and_used_bytes().unwrap().1 <= SMALL.used_bytes_max());
+        database.enforce_limits(2 * SMALL.max_age_ms()).unwrap();
         for table in ["segment", "block", "label", "share", "thinning"] {
             prop_assert_eq!(count_rows(&database, table), 0, "{}", table);
         }
@@ -99,7 +99,7 @@ proptest! {
 }
 
 #[test]
-fn a_long_flood_around_a_few_old_events_leaves_no_growing_tables() {
+fn tables_stay_bounded_when_one_principal_floods_and_another_keeps_old_events() {
     let mut database = HistoryDatabase::in_memory(SMALL);
     let mut published = BTreeMap::<_, Vec<_>>::new();
     for number in 0..2000 {
@@ -116,10 +116,10 @@ fn a_long_flood_around_a_few_old_events_leaves_no_growing_tables() {
 }
 
 #[test]
-fn an_erasure_at_any_step_of_thinning_leaves_no_copy_in_the_files() {
+fn an_erasure_at_any_step_of_partial_eviction_leaves_no_copy_in_the_files() {
     for (steps, erased) in (0..24).zip([("light-secret", 9), ("heavy-secret", 1)].into_iter().cycle()) {
         let directory = TemporaryDirectory::new();
-        let mut database = open(&directory, SMALL).unwrap();
+        let mut database = open_database(&directory, SMALL).unwrap();
         (0..4).for_each(|_| _ = publish(&mut database, erased, 6000, 0));
         publish(&mut database, SESSIONS[5], 100, 0);
         (0..20).for_each(|_| _ = publish(&mut database, SESSIONS[0], 20_000, 0));
@@ -127,15 +127,19 @@ fn an_erasure_at_any_step_of_thinning_leaves_no_copy_in_the_files() {
         while database.thinning.is_none() {
             assert_eq!(database.run_removal_step(), Ok(true));
         }
-        (0..steps / 2).for_each(|_| _ = database.thin_segment_step().unwrap());
+        (0..steps / 2).for_each(|_| _ = database.run_partial_eviction_step().unwrap());
         drop(database);
-        assert!(open(&directory, SMALL).unwrap().erase(erased.0).is_ok());
-        assert!(memchr::memmem::find(&directory.contents(), b"secret").is_none(), "after {} steps", steps / 2);
+        assert!(open_database(&directory, SMALL).unwrap().erase_session_to_completion(erased.0).is_ok());
+        assert!(
+            memchr::memmem::find(&directory.concatenated_file_bytes(), b"secret").is_none(),
+            "after {} steps",
+            steps / 2
+        );
     }
 }
 
 #[test]
-fn burst_after_light_traffic_does_not_block_one_write_on_all_segment_copies() {
+fn a_burst_after_light_traffic_spreads_segment_rewrites_over_many_writes() {
     let limits = RetentionLimits { bytes: 8 << 20, ..SMALL };
     let mut database = HistoryDatabase::in_memory(limits);
     let mut most = 0;
@@ -145,10 +149,10 @@ fn burst_after_light_traffic_does_not_block_one_write_on_all_segment_copies() {
         publish(&mut database, SESSIONS[0], 10, 0);
     }
     for _ in 0..600 {
-        let before = database.thinned_range().until;
+        let before = database.partly_evicted_range().until;
         publish(&mut database, SESSIONS[0], 8000, 0);
-        most = most.max(database.thinned_range().until - before);
+        most = most.max(database.partly_evicted_range().until - before);
         assert!(database.file_and_used_bytes().unwrap().1 <= limits.file_bytes_max() + limits.bytes / 32);
     }
-    assert!(database.thinned_range().until > 1000 && most < 400, "one write waited for a copy of {most} events");
+    assert!(database.partly_evicted_range().until > 1000 && most < 400, "one write waited for a copy of {most} events");
 }

@@ -3,13 +3,13 @@
 use super::*;
 
 /// Returns 300 events of three sessions, among which the session `rare` has the 100th and the 200th.
-fn database_with_rare_session() -> HistoryDatabase {
+fn database_with_one_low_volume_session() -> HistoryDatabase {
     let mut database = HistoryDatabase::in_memory(LIMITS);
     for seq in 1..=300 {
         let name = if matches!(seq, 100 | 200) { "rare" } else { ["a", "b", "c"][seq as usize % 3] };
         let event =
             IncomingEvent { label: if seq == 150 { "failed" } else { "other" }, ..incoming_event(name, seq, "{}") };
-        database.write(|database| database.append(&event, 0)).unwrap();
+        database.in_write_transaction(|database| database.append(&event, 0)).unwrap();
     }
     while database.run_idle_maintenance().unwrap() {}
     database
@@ -18,7 +18,7 @@ fn database_with_rare_session() -> HistoryDatabase {
 /// Reading any of the deleted rows would be reported as damage.
 #[test]
 fn queries_read_no_events_or_index_entries_that_they_can_skip() {
-    let mut database = database_with_rare_session();
+    let mut database = database_with_one_low_volume_session();
     let delete = "DELETE FROM event_1 WHERE arrival NOT IN (100, 150, 200);
         DELETE FROM chunk_content WHERE follows != 145;
         DELETE FROM block_content WHERE id IN (SELECT content FROM block WHERE arrival NOT BETWEEN 140 AND 200);";
@@ -36,13 +36,13 @@ fn queries_read_no_events_or_index_entries_that_they_can_skip() {
         database.count_matching_events(&session, &TestQuery { times: 0..=153, label: "other", ..ANY }),
         Ok(Some(50))
     );
-    assert!(!database.take_damage_flag());
+    assert!(!database.take_found_damaged_event_flag());
 }
 
 #[test]
-fn a_list_skips_whole_zones_of_sessions() {
+fn listing_sessions_skips_whole_arrival_ranges_that_cannot_match() {
     let mut database = HistoryDatabase::in_memory(LIMITS);
-    (1..=120).for_each(|seq| _ = append(&mut database, &format!("s{seq}"), seq, "{}", 0).unwrap());
+    (1..=120).for_each(|seq| _ = append_event(&mut database, &format!("s{seq}"), seq, "{}", 0).unwrap());
     while database.run_idle_maintenance().unwrap() {}
     // One search examines at most six sessions.
     for query in [TestQuery { times: 0..=15, ..ANY }, TestQuery { prefix: "s15", ..ANY }] {
@@ -51,12 +51,14 @@ fn a_list_skips_whole_zones_of_sessions() {
 }
 
 #[test]
-fn events_are_found_although_their_labels_exceed_the_limit() {
+fn events_are_still_found_when_the_label_table_is_full() {
     let mut database = HistoryDatabase::in_memory(LIMITS);
     for seq in 1..=40 {
         let label = format!("{seq:02}\nagent");
         database
-            .write(|database| database.append(&IncomingEvent { label: &label, ..incoming_event("s", seq, "{}") }, 0))
+            .in_write_transaction(|database| {
+                database.append(&IncomingEvent { label: &label, ..incoming_event("s", seq, "{}") }, 0)
+            })
             .unwrap();
     }
     assert_eq!(count_rows(&database, "label"), 12);
@@ -78,15 +80,15 @@ fn damage_to_an_index_is_bypassed_or_reported() {
         "block_content SET places",
     ];
     for column in columns {
-        let mut database = database_with_rare_session();
+        let mut database = database_with_one_low_volume_session();
         database.connection.execute(&format!("UPDATE {column} = zeroblob(9)"), []).unwrap();
         database.discard_memory_state();
         assert!(read_by_arrival(&database, 0, &query).contains(&Some(150)), "{column}");
         assert!(list_sessions(&database, &query).contains(&(300, "a".into())), "{column}");
         let expected = Some(150).filter(|_| !column.ends_with("places"));
         assert!(read_by_position(&database, "a", ScanOrder::After, &query).contains(&expected), "{column}");
-        assert_eq!(append(&mut database, "a", 301, "{}", 0), Ok(true), "{column}");
-        assert_eq!(database.erase("a"), Ok(true), "{column}");
+        assert_eq!(append_event(&mut database, "a", 301, "{}", 0), Ok(true), "{column}");
+        assert_eq!(database.erase_session_to_completion("a"), Ok(true), "{column}");
         assert_eq!(database.take_removed_amount(RemovalCause::Erasure).events, 101, "{column}");
     }
 }
@@ -98,7 +100,7 @@ fn unindexed_event_with_a_missing_label_is_not_given_another_label() {
         database.connection.execute("DELETE FROM label", []).unwrap();
         database.discard_memory_state();
         let event = IncomingEvent { label, ..incoming_event("s", seq, "{}") };
-        database.write(|database| database.append(&event, 0)).unwrap();
+        database.in_write_transaction(|database| database.append(&event, 0)).unwrap();
     }
     while database.run_idle_maintenance().unwrap() {}
     assert_eq!(read_by_arrival(&database, 0, &TestQuery { label: "lost", ..ANY }), [Some(1)]);
@@ -109,7 +111,7 @@ fn unindexed_event_with_a_missing_label_is_not_given_another_label() {
 fn a_search_for_losses_skips_the_tombstones_that_it_does_not_need() {
     let mut database = HistoryDatabase::in_memory(LIMITS);
     for seq in 1..=40 {
-        append(&mut database, &format!("{}{seq}", if seq % 5 == 0 { "own" } else { "x" }), seq, "{}", 0).unwrap();
+        append_event(&mut database, &format!("{}{seq}", if seq % 5 == 0 { "own" } else { "x" }), seq, "{}", 0).unwrap();
     }
     database.enforce_limits(10_000).unwrap();
     database.connection.execute("UPDATE name SET name = CAST(X'ff' AS TEXT) WHERE id % 5 > 0", []).unwrap();

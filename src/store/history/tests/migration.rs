@@ -1,4 +1,4 @@
-//! Migrates the files that `tests/relay/stored_history/upgrade.rs` describes.
+//! Migrates the files that `tests/relay/stored_history/schema_upgrade.rs` describes.
 
 use std::io::Read;
 
@@ -17,7 +17,7 @@ const DOWNGRADE_TO_SCHEMA_4: &str = "
 ";
 
 /// Unpacks the released files, and executes `change` on them.
-fn unpack_released_files(change: &str) -> TemporaryDirectory {
+fn unpack_released_database_fixture(change: &str) -> TemporaryDirectory {
     let directory = TemporaryDirectory::new();
     fs::create_dir(&directory.0).unwrap();
     for name in [HISTORY_FILE, LOG_FILE] {
@@ -30,11 +30,11 @@ fn unpack_released_files(change: &str) -> TemporaryDirectory {
     directory
 }
 
-fn contents(database: &HistoryDatabase) -> impl PartialEq + std::fmt::Debug + use<> {
+fn comparable_database_contents(database: &HistoryDatabase) -> impl PartialEq + std::fmt::Debug + use<> {
     let read = |name| (database.session(name), read_by_position(database, name, ScanOrder::After, &AllEventsQuery));
     let sessions = ["long", "unordered", "newest"].map(read);
     (
-        database.bounds(),
+        database.arrival_bounds(),
         read_by_arrival(database, 0, &AllEventsQuery),
         list_sessions(database, &AllEventsQuery),
         sessions,
@@ -43,54 +43,60 @@ fn contents(database: &HistoryDatabase) -> impl PartialEq + std::fmt::Debug + us
 
 #[test]
 fn a_migration_continues_after_a_crash_at_any_step() {
-    let expected = contents(&open(&unpack_released_files(""), LIMITS).unwrap());
+    let expected = comparable_database_contents(&open_database(&unpack_released_database_fixture(""), LIMITS).unwrap());
     for steps in 0.. {
-        let directory = unpack_released_files("");
+        let directory = unpack_released_database_fixture("");
         let connection = schema::open(&directory.0.join(HISTORY_FILE), LIMITS.wal_checkpoint_bytes()).unwrap();
-        let mut database = HistoryDatabase::new(connection, DataDirectory::placeholder(), LIMITS);
-        database.load().unwrap();
+        let mut database = HistoryDatabase::new(connection, DataDirectory::in_memory_placeholder(), LIMITS);
+        database.load_state_from_file().unwrap();
         if !(0..steps).all(|_| database.migrate_step(&mut event_label).unwrap()) {
             return assert!(steps > 10);
         }
         drop(database);
-        assert_eq!(contents(&open(&directory, LIMITS).unwrap()), expected, "after {steps} steps");
+        assert_eq!(
+            comparable_database_contents(&open_database(&directory, LIMITS).unwrap()),
+            expected,
+            "after {steps} steps"
+        );
     }
 }
 
 #[test]
 fn schema_1_is_migrated_with_its_events() {
-    let directory = unpack_released_files("ALTER TABLE segment DROP COLUMN opened_ms; PRAGMA user_version = 1");
+    let directory =
+        unpack_released_database_fixture("ALTER TABLE segment DROP COLUMN opened_ms; PRAGMA user_version = 1");
     assert_eq!(
-        contents(&open(&directory, LIMITS).unwrap()),
-        contents(&open(&unpack_released_files(""), LIMITS).unwrap())
+        comparable_database_contents(&open_database(&directory, LIMITS).unwrap()),
+        comparable_database_contents(&open_database(&unpack_released_database_fixture(""), LIMITS).unwrap())
     );
 }
 
 #[test]
 fn an_event_that_was_damaged_before_the_migration_is_still_reported() {
-    let intact = open(&unpack_released_files(""), LIMITS).unwrap();
+    let intact = open_database(&unpack_released_database_fixture(""), LIMITS).unwrap();
     let first = *intact.segments.keys().next().unwrap();
-    let directory =
-        unpack_released_files(&format!("UPDATE event_{first} SET seq = 999 WHERE arrival - {first} IN (1, 3)"));
-    let database = open(&directory, LIMITS).unwrap();
+    let directory = unpack_released_database_fixture(&format!(
+        "UPDATE event_{first} SET seq = 999 WHERE arrival - {first} IN (1, 3)"
+    ));
+    let database = open_database(&directory, LIMITS).unwrap();
     let expected = [Some(first), None, Some(first + 2), None, Some(first + 4)];
     assert_eq!(read_by_arrival(&database, 0, &AllEventsQuery)[..5], expected);
     assert_eq!(read_by_position(&database, "long", ScanOrder::After, &AllEventsQuery)[..5], expected);
 }
 
 pub(super) fn check_migration_on_a_full_disk() {
-    let expected = contents(&open(&unpack_released_files(""), LIMITS).unwrap());
-    let directory = unpack_released_files("");
+    let expected = comparable_database_contents(&open_database(&unpack_released_database_fixture(""), LIMITS).unwrap());
+    let directory = unpack_released_database_fixture("");
     let (mut database, errors) = open_on_a_full_disk(&directory);
     assert!(errors.iter().any(|error| error.contains("start again to continue")), "{errors:?}");
-    assert_eq!(contents(&database), expected);
+    assert_eq!(comparable_database_contents(&database), expected);
 
     database.connection.execute_batch(DOWNGRADE_TO_SCHEMA_4).unwrap();
     database.truncate_wal().unwrap();
     drop(database);
     let (database, errors) = open_on_a_full_disk(&directory);
     assert!(!errors.is_empty());
-    assert_eq!(contents(&database), expected);
+    assert_eq!(comparable_database_contents(&database), expected);
 }
 
 /// Fills the small file system of `TMPDIR`, and frees a page after each start that fails. Returns their errors too.
@@ -99,7 +105,7 @@ fn open_on_a_full_disk(directory: &TemporaryDirectory) -> (HistoryDatabase, Vec<
     let mut filler = fs::File::create(directory.0.join("filler")).unwrap();
     std::io::copy(&mut std::io::repeat(1).take(64 << 20), &mut filler).expect_err("the file system is too large");
     let database = loop {
-        match open(directory, LIMITS) {
+        match open_database(directory, LIMITS) {
             Ok(database) => break database,
             Err(error) => errors.push(error.to_string()),
         }
@@ -112,17 +118,18 @@ fn open_on_a_full_disk(directory: &TemporaryDirectory) -> (HistoryDatabase, Vec<
 }
 
 #[test]
-fn schema_4_is_migrated_and_its_erasures_count_for_every_owner() {
-    let directory = unpack_released_files("");
-    let mut database = open(&directory, LIMITS).unwrap();
-    assert_eq!(database.erase("newest"), Ok(true));
-    let contents = |database: &HistoryDatabase| (database.bounds(), read_by_arrival(database, 0, &AllEventsQuery));
+fn erasures_migrated_from_schema_4_count_as_losses_for_every_owner() {
+    let directory = unpack_released_database_fixture("");
+    let mut database = open_database(&directory, LIMITS).unwrap();
+    assert_eq!(database.erase_session_to_completion("newest"), Ok(true));
+    let contents =
+        |database: &HistoryDatabase| (database.arrival_bounds(), read_by_arrival(database, 0, &AllEventsQuery));
     let expected = contents(&database);
-    let erased = database.bounds().forgotten;
+    let erased = database.arrival_bounds().forgotten;
     assert_eq!(database.may_have_dropped_unread_events(erased - 1, &|_| erased), Ok(false));
     database.connection.execute_batch(DOWNGRADE_TO_SCHEMA_4).unwrap();
     drop(database);
-    let database = open(&directory, LIMITS).unwrap();
+    let database = open_database(&directory, LIMITS).unwrap();
     assert_eq!(contents(&database), expected);
     assert_eq!(database.may_have_dropped_unread_events(erased - 1, &|_| erased), Ok(true));
 }

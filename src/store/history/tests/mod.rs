@@ -24,7 +24,7 @@ impl TemporaryDirectory {
         Self(std::env::temp_dir().join(format!("aep-history-{}", uuid::Uuid::new_v4())))
     }
 
-    fn contents(&self) -> Vec<u8> {
+    fn concatenated_file_bytes(&self) -> Vec<u8> {
         fs::read_dir(&self.0).unwrap().flat_map(|file| fs::read(file.unwrap().path()).unwrap()).collect()
     }
 }
@@ -48,12 +48,12 @@ struct TestQuery {
 const ANY: TestQuery = TestQuery { prefix: "", label: "", untils: u64::MAX..=u64::MAX, times: i64::MIN..=i64::MAX };
 
 impl IndexQuery for TestQuery {
-    fn arrival_limit(&self, session: &str) -> Option<u64> {
+    fn last_wanted_arrival(&self, session: &str) -> Option<u64> {
         let until = if session.ends_with('0') { self.untils.start() } else { self.untils.end() };
         session.starts_with(self.prefix).then_some(*until)
     }
 
-    fn arrival_limit_range(&self) -> RangeInclusive<u64> {
+    fn last_wanted_arrival_range(&self) -> RangeInclusive<u64> {
         self.untils.clone()
     }
 
@@ -76,7 +76,7 @@ fn event_label(json: &[u8]) -> String {
     (json.len() % 3).to_string()
 }
 
-fn open(directory: &TemporaryDirectory, limits: RetentionLimits) -> Result<HistoryDatabase, StoreError> {
+fn open_database(directory: &TemporaryDirectory, limits: RetentionLimits) -> Result<HistoryDatabase, StoreError> {
     HistoryDatabase::open(&directory.0, limits, &mut event_label)
 }
 
@@ -86,9 +86,15 @@ fn incoming_event<'a>(session: &'a str, seq: i64, json: &'a str) -> IncomingEven
     IncomingEvent { session, position, identity: seq, time_ms: seq, json, ..IncomingEvent::default() }
 }
 
-fn append(database: &mut HistoryDatabase, session: &str, seq: i64, json: &str, now_ms: u64) -> HistoryResult<bool> {
+fn append_event(
+    database: &mut HistoryDatabase,
+    session: &str,
+    seq: i64,
+    json: &str,
+    now_ms: u64,
+) -> HistoryResult<bool> {
     database.run_urgent_maintenance()?;
-    database.write(|database| database.append(&incoming_event(session, seq, json), now_ms))
+    database.in_write_transaction(|database| database.append(&incoming_event(session, seq, json), now_ms))
 }
 
 fn count_rows(database: &HistoryDatabase, table: &str) -> i64 {
@@ -114,7 +120,7 @@ fn read_by_position(
                 }
                 ScannedEntry::Skipped(key, _) => key,
             };
-            assert!(order(last.replace(key)).contains(key), "the read went back");
+            assert!(order(last.replace(key)).is_key_past_start(key), "the read went back");
             !key.1.is_multiple_of(3)
         });
         if is_finished.unwrap() {
@@ -127,7 +133,7 @@ fn read_by_position(
 fn read_by_arrival(database: &HistoryDatabase, mut after: u64, query: &dyn IndexQuery) -> Vec<Option<u64>> {
     let mut found = Vec::new();
     loop {
-        let is_finished = database.scan(after, query, &mut |event| {
+        let is_finished = database.scan_events_by_arrival(after, query, &mut |event| {
             let item;
             (after, item) = match event {
                 ScannedEvent::Wanted(_, place, StoredText::Intact(..)) => (place.arrival, Some(Some(place.arrival))),
@@ -162,23 +168,23 @@ fn list_sessions(database: &HistoryDatabase, query: &dyn IndexQuery) -> Vec<(u64
 fn the_files_stay_within_the_size_limit_and_erasure_leaves_no_copy() {
     let directory = TemporaryDirectory::new();
     let limits = RetentionLimits { bytes: 2 << 20, ..LIMITS };
-    let mut database = open(&directory, limits).unwrap();
+    let mut database = open_database(&directory, limits).unwrap();
     let name = |session: i64| format!("name-{session:03}-of-a-session-{}", "n".repeat(100));
     for seq in 0..3500 {
         let session = seq * 7 % 300;
         let padding = if seq % 97 == 0 { 20_000 } else { seq as usize % 700 };
         let text = format!("secret-{session:03} {} secret-{session:03}", "x".repeat(padding));
-        append(&mut database, &name(session), seq, &text, 0).unwrap();
+        append_event(&mut database, &name(session), seq, &text, 0).unwrap();
         if seq % 100 == 0 {
-            assert!(directory.contents().len() as u64 <= limits.bytes, "after {seq} events");
+            assert!(directory.concatenated_file_bytes().len() as u64 <= limits.bytes, "after {seq} events");
         }
     }
-    assert!(database.bounds().removed > 0 && database.file_and_used_bytes().unwrap().1 > limits.bytes / 2);
+    assert!(database.arrival_bounds().removed > 0 && database.file_and_used_bytes().unwrap().1 > limits.bytes / 2);
     let has = |contents: &[u8], text: String| memchr::memmem::find(contents, text.as_bytes()).is_some();
     for session in (0..300).step_by(23) {
-        assert!(has(&directory.contents(), format!("secret-{session:03}")));
-        assert_eq!(database.erase(&name(session)), Ok(true));
-        let contents = directory.contents();
+        assert!(has(&directory.concatenated_file_bytes(), format!("secret-{session:03}")));
+        assert_eq!(database.erase_session_to_completion(&name(session)), Ok(true));
+        let contents = directory.concatenated_file_bytes();
         assert!(!has(&contents, format!("secret-{session:03}")) && !has(&contents, format!("name-{session:03}")));
     }
 }
@@ -186,20 +192,20 @@ fn the_files_stay_within_the_size_limit_and_erasure_leaves_no_copy() {
 #[test]
 fn a_lower_size_limit_shrinks_the_file() {
     let directory = TemporaryDirectory::new();
-    let mut database = open(&directory, RetentionLimits { bytes: 8 << 20, ..LIMITS }).unwrap();
-    (0..400).for_each(|seq| _ = append(&mut database, "s", seq, &"x".repeat(10_000), 0).unwrap());
+    let mut database = open_database(&directory, RetentionLimits { bytes: 8 << 20, ..LIMITS }).unwrap();
+    (0..400).for_each(|seq| _ = append_event(&mut database, "s", seq, &"x".repeat(10_000), 0).unwrap());
     drop(database);
-    let mut database = open(&directory, RetentionLimits { bytes: 1 << 20, ..LIMITS }).unwrap();
+    let mut database = open_database(&directory, RetentionLimits { bytes: 1 << 20, ..LIMITS }).unwrap();
     database.enforce_limits(0).unwrap();
     assert_eq!(database.session("s").unwrap().unwrap().highest, (0, 399));
     database.truncate_wal().unwrap();
-    assert!(directory.contents().len() <= 1 << 20);
+    assert!(directory.concatenated_file_bytes().len() <= 1 << 20);
 }
 
 #[test]
 fn a_locked_newer_or_damaged_database_is_refused_and_left_unchanged() {
     let directory = TemporaryDirectory::new();
-    let open = || open(&directory, LIMITS);
+    let open = || open_database(&directory, LIMITS);
     let database = open().unwrap();
     assert!(matches!(open(), Err(StoreError::Locked(..))));
     database.connection.pragma_update(None, "user_version", 7).unwrap();
@@ -214,10 +220,10 @@ fn a_locked_newer_or_damaged_database_is_refused_and_left_unchanged() {
 }
 
 #[test]
-fn lists_of_long_names_end_early_and_can_be_continued() {
+fn session_lists_with_long_names_return_short_pages_that_can_be_continued() {
     let mut database = HistoryDatabase::in_memory(LIMITS);
     for seq in 0..16 {
-        append(&mut database, &format!("{seq:x}").repeat(400_000), seq, "{}", 0).unwrap();
+        append_event(&mut database, &format!("{seq:x}").repeat(400_000), seq, "{}", 0).unwrap();
     }
     while database.run_idle_maintenance().unwrap() {}
     let mut listed = vec![u64::MAX];
@@ -238,60 +244,63 @@ fn a_history_that_has_filled_its_disk_still_migrates_erases_expires_and_recovers
 fn fill_the_disk_and_recover() {
     migration::check_migration_on_a_full_disk();
     let directory = TemporaryDirectory::new();
-    let mut database = open(&directory, LIMITS).unwrap();
+    let mut database = open_database(&directory, LIMITS).unwrap();
     let text = "x".repeat(50_000);
     let mut seq = 0;
     while database.ensure_disk_space(text.len() as u64).is_ok() {
-        append(&mut database, &format!("s{}", seq % 3), seq, &text, 0).unwrap();
+        append_event(&mut database, &format!("s{}", seq % 3), seq, &text, 0).unwrap();
         seq += 1;
     }
     assert!(seq > 100, "only {seq} events fit");
-    assert_eq!(database.erase("s0"), Ok(true));
+    assert_eq!(database.erase_session_to_completion("s0"), Ok(true));
     database.enforce_limits(10_000).unwrap();
     assert_eq!(database.ensure_disk_space(text.len() as u64), Ok(()));
-    assert_eq!(append(&mut database, "s0", seq, &text, 10_000), Ok(true));
+    assert_eq!(append_event(&mut database, "s0", seq, &text, 10_000), Ok(true));
 }
 
 #[test]
-fn an_erasure_that_a_reader_blocks_is_reported_when_it_is_repeated() {
+fn an_erasure_blocked_by_a_reader_fails_and_its_retry_reports_the_erased_events() {
     let directory = TemporaryDirectory::new();
-    let mut database = open(&directory, LIMITS).unwrap();
-    append(&mut database, "s", 0, "secret", 0).unwrap();
+    let mut database = open_database(&directory, LIMITS).unwrap();
+    append_event(&mut database, "s", 0, "secret", 0).unwrap();
     let reader = Connection::open(directory.0.join(HISTORY_FILE)).unwrap();
     reader.execute_batch("BEGIN; SELECT * FROM state").unwrap();
-    assert!(database.erase("s").is_err() && database.erase("s").is_err());
+    assert!(database.erase_session_to_completion("s").is_err() && database.erase_session_to_completion("s").is_err());
     drop(reader);
-    assert_eq!([database.erase("s"), database.erase("s")], [Ok(true), Ok(false)]);
-    assert_eq!(memchr::memmem::find(&directory.contents(), b"secret"), None);
+    assert_eq!(
+        [database.erase_session_to_completion("s"), database.erase_session_to_completion("s")],
+        [Ok(true), Ok(false)]
+    );
+    assert_eq!(memchr::memmem::find(&directory.concatenated_file_bytes(), b"secret"), None);
 }
 
 #[test]
-fn an_erasure_is_reported_when_another_one_has_finished_it() {
+fn a_retried_erasure_reports_its_events_even_if_another_erasure_completed_it() {
     let directory = TemporaryDirectory::new();
-    let mut database = open(&directory, LIMITS).unwrap();
-    append(&mut database, "a", 0, "secret", 0).unwrap();
-    append(&mut database, "b", 0, "secret", 0).unwrap();
+    let mut database = open_database(&directory, LIMITS).unwrap();
+    append_event(&mut database, "a", 0, "secret", 0).unwrap();
+    append_event(&mut database, "b", 0, "secret", 0).unwrap();
     let reader = Connection::open(directory.0.join(HISTORY_FILE)).unwrap();
     reader.execute_batch("BEGIN; SELECT * FROM state").unwrap();
-    assert!(database.erase("a").is_err());
+    assert!(database.erase_session_to_completion("a").is_err());
     drop(reader);
-    assert_eq!(["b", "a", "a"].map(|name| database.erase(name)), [Ok(true), Ok(true), Ok(false)]);
+    assert_eq!(["b", "a", "a"].map(|name| database.erase_session_to_completion(name)), [Ok(true), Ok(true), Ok(false)]);
 }
 
 #[test]
 fn large_events_are_erased_in_several_commits() {
     let directory = TemporaryDirectory::new();
-    let mut database = open(&directory, RetentionLimits { bytes: 1 << 30, ..LIMITS }).unwrap();
+    let mut database = open_database(&directory, RetentionLimits { bytes: 1 << 30, ..LIMITS }).unwrap();
     for seq in 0..4 {
-        append(&mut database, "s", seq, &"secret".repeat(200_000), 0).unwrap();
+        append_event(&mut database, "s", seq, &"secret".repeat(200_000), 0).unwrap();
     }
-    assert_eq!(database.erase("s"), Ok(true));
-    assert_eq!(memchr::memmem::find(&directory.contents(), b"secret"), None);
+    assert_eq!(database.erase_session_to_completion("s"), Ok(true));
+    assert_eq!(memchr::memmem::find(&directory.concatenated_file_bytes(), b"secret"), None);
 }
 
 #[test]
 fn a_database_without_tables_can_be_backed_up() {
-    assert_eq!(super::backup::mark_gap_in_copy(&Connection::open_in_memory().unwrap()), Ok(()));
+    assert_eq!(super::backup::force_gap_notices_in_backup(&Connection::open_in_memory().unwrap()), Ok(()));
 }
 
 #[test]
@@ -302,13 +311,13 @@ fn damage_to_any_column_of_an_event_is_reported_and_the_others_are_read() {
     let statements = changes.map(|change| format!("UPDATE event_1 SET {change}")).chain(["DELETE FROM event_1".into()]);
     for (statement, damaged) in statements.flat_map(|statement| [1, 2, 3].map(|row| (statement.clone(), row))) {
         let mut database = HistoryDatabase::in_memory(LIMITS);
-        (1..=3).for_each(|seq| _ = append(&mut database, "s", seq, "abc", 0).unwrap());
+        (1..=3).for_each(|seq| _ = append_event(&mut database, "s", seq, "abc", 0).unwrap());
         while database.run_idle_maintenance().unwrap() {}
         database.connection.execute(&format!("{statement} WHERE arrival = {damaged}"), []).unwrap();
         database.discard_memory_state();
         let expected = [1, 2, 3].map(|arrival| Some(arrival).filter(|_| arrival != damaged));
         assert_eq!(read_by_arrival(&database, 0, &AllEventsQuery), expected, "{statement}");
-        assert!(database.take_damage_flag() && !database.take_damage_flag());
+        assert!(database.take_found_damaged_event_flag() && !database.take_found_damaged_event_flag());
         assert_eq!(read_by_arrival(&database, damaged, &AllEventsQuery), expected[damaged as usize..], "{statement}");
         assert_eq!(read_by_position(&database, "s", ScanOrder::After, &AllEventsQuery), expected, "{statement}");
     }
@@ -317,17 +326,17 @@ fn damage_to_any_column_of_an_event_is_reported_and_the_others_are_read() {
 #[test]
 fn startup_refuses_an_unindexed_event_whose_position_is_damaged() {
     let directory = TemporaryDirectory::new();
-    let mut database = open(&directory, LIMITS).unwrap();
-    (1..=3).for_each(|seq| _ = append(&mut database, "s", seq, "abc", 0).unwrap());
+    let mut database = open_database(&directory, LIMITS).unwrap();
+    (1..=3).for_each(|seq| _ = append_event(&mut database, "s", seq, "abc", 0).unwrap());
     database.connection.execute("UPDATE event_1 SET seq = 9 WHERE arrival = 2", []).unwrap();
     drop(database);
-    assert!(matches!(open(&directory, LIMITS), Err(StoreError::Damaged(..))));
+    assert!(matches!(open_database(&directory, LIMITS), Err(StoreError::Damaged(..))));
 }
 
 /// Returns a database with three indexed events, after `damage` has been executed.
 fn damaged_database(damage: &str) -> HistoryDatabase {
     let mut database = HistoryDatabase::in_memory(LIMITS);
-    (1..=3).for_each(|seq| _ = append(&mut database, "s", seq, "abc", 0).unwrap());
+    (1..=3).for_each(|seq| _ = append_event(&mut database, "s", seq, "abc", 0).unwrap());
     while database.run_idle_maintenance().unwrap() {}
     database.connection.execute(damage, []).unwrap();
     database
@@ -338,13 +347,13 @@ fn startup_refuses_arrival_numbers_that_contradict_each_other() {
     let changes =
         ["removed_until = 8", "removed_until = 1", "indexed_until = 8", "last_arrival = 2", "last_arrival = -1"];
     for change in changes {
-        let error = damaged_database(&format!("UPDATE state SET {change}")).load().expect_err(change);
+        let error = damaged_database(&format!("UPDATE state SET {change}")).load_state_from_file().expect_err(change);
         assert!(matches!(schema::open_error(Path::new(HISTORY_FILE), error), StoreError::Damaged(..)), "{change}");
     }
 }
 
 #[test]
-fn sweeping_ends_although_a_session_has_a_negative_arrival_number() {
+fn idle_maintenance_terminates_although_a_session_has_a_negative_arrival_number() {
     assert_eq!(damaged_database("UPDATE session SET first_arrival = -9").run_idle_maintenance(), Ok(false));
 }
 
@@ -353,12 +362,12 @@ fn a_clock_that_is_set_back_for_a_while_expires_nothing_early() {
     const NOW_MS: u64 = 1 << 40;
     for age in [LIMITS.age, 1000 * LIMITS.age] {
         let mut database = HistoryDatabase::in_memory(RetentionLimits { age, ..LIMITS });
-        append(&mut database, "s", 1, "abc", NOW_MS).unwrap();
+        append_event(&mut database, "s", 1, "abc", NOW_MS).unwrap();
         database.limits = LIMITS;
         let removed = [0, NOW_MS + 6399, NOW_MS + 6500].map(|now_ms| {
             database.discard_memory_state();
             database.enforce_limits(now_ms).unwrap();
-            database.bounds().removed
+            database.arrival_bounds().removed
         });
         assert_eq!(removed, [0, 0, 1], "stored with an age limit of {age:?}");
     }
@@ -366,52 +375,52 @@ fn a_clock_that_is_set_back_for_a_while_expires_nothing_early() {
 
 /// SQLite keeps its log open, so only a sync of our own can notice that the file has another name.
 #[test]
-fn the_log_is_synced_while_a_reader_holds_the_checkpoint_back() {
+fn the_wal_is_synced_even_while_a_reader_blocks_the_checkpoint() {
     let directory = TemporaryDirectory::new();
-    let mut database = open(&directory, LIMITS).unwrap();
+    let mut database = open_database(&directory, LIMITS).unwrap();
     let reader = Connection::open(directory.0.join(HISTORY_FILE)).unwrap();
     reader.execute_batch("BEGIN; SELECT * FROM state").unwrap();
-    append(&mut database, "s", 0, "abc", 0).unwrap();
+    append_event(&mut database, "s", 0, "abc", 0).unwrap();
     assert_eq!(database.sync(), Ok(()));
-    append(&mut database, "s", 1, "abc", 0).unwrap();
+    append_event(&mut database, "s", 1, "abc", 0).unwrap();
     fs::rename(directory.0.join(LOG_FILE), directory.0.join("moved")).unwrap();
     assert!(database.sync().unwrap_err().to_string().contains(LOG_FILE));
 }
 
 #[test]
-fn a_run_without_the_history_counts_as_a_loss_while_commits_fail_and_is_stored_later() {
+fn loss_from_a_run_without_history_applies_while_commits_fail_and_is_stored_later() {
     let directory = TemporaryDirectory::new();
-    append(&mut open(&directory, LIMITS).unwrap(), "s", 0, "abc", 0).unwrap();
+    append_event(&mut open_database(&directory, LIMITS).unwrap(), "s", 0, "abc", 0).unwrap();
     let file = directory.0.join("history.off");
     fs::write(&file, "").unwrap();
-    let mut database = open(&directory, LIMITS).unwrap();
-    database.fail_commits(true);
-    assert!(database.import_disabled_runs(&[]));
-    assert!(!database.import_disabled_runs(&[]), "the loss must count once");
-    assert_eq!(database.bounds().unattributed, 2);
-    append(&mut database, "s", 1, "abc", 0).unwrap_err();
-    assert_eq!(database.read(|database| Ok(database.bounds().unattributed)), Ok(2));
+    let mut database = open_database(&directory, LIMITS).unwrap();
+    database.set_commits_failing(true);
+    assert!(database.record_loss_for_runs_without_history(&[]));
+    assert!(!database.record_loss_for_runs_without_history(&[]), "the loss must count once");
+    assert_eq!(database.arrival_bounds().unattributed, 2);
+    append_event(&mut database, "s", 1, "abc", 0).unwrap_err();
+    assert_eq!(database.in_read_transaction(|database| Ok(database.arrival_bounds().unattributed)), Ok(2));
     database.sync().unwrap();
     assert!(file.exists());
 
-    database.fail_commits(false);
-    append(&mut database, "s", 1, "abc", 0).unwrap();
+    database.set_commits_failing(false);
+    append_event(&mut database, "s", 1, "abc", 0).unwrap();
     assert!(file.exists());
     database.sync().unwrap();
     assert!(!file.exists());
     drop(database);
-    let bounds = open(&directory, LIMITS).unwrap().bounds();
+    let bounds = open_database(&directory, LIMITS).unwrap().arrival_bounds();
     assert_eq!((bounds.unattributed, bounds.last), (2, 3));
 }
 
 #[test]
 fn a_rollback_restores_the_session_count() {
     let mut database = HistoryDatabase::in_memory(LIMITS);
-    append(&mut database, "stored", 0, "abc", 0).unwrap();
-    database.fail_commits(true);
-    append(&mut database, "refused", 0, "abc", 0).unwrap_err();
+    append_event(&mut database, "stored", 0, "abc", 0).unwrap();
+    database.set_commits_failing(true);
+    append_event(&mut database, "refused", 0, "abc", 0).unwrap_err();
     assert_eq!(database.session_count(), 1);
-    database.fail_commits(false);
-    append(&mut database, "refused", 0, "abc", 0).unwrap();
+    database.set_commits_failing(false);
+    append_event(&mut database, "refused", 0, "abc", 0).unwrap();
     assert_eq!(database.session_count(), 2);
 }

@@ -32,7 +32,7 @@ impl HistoryModel {
     fn matching_events(&self, query: &TestQuery) -> Vec<&ModelEvent> {
         let is_wanted = |event: &&ModelEvent| {
             event.key.1 > self.removed
-                && Some(event.key.1) <= query.arrival_limit(event.session)
+                && Some(event.key.1) <= query.last_wanted_arrival(event.session)
                 && query.times.contains(&event.time_ms)
                 && query.matches(None, Some(&event.label)) == Some(true)
         };
@@ -43,7 +43,7 @@ impl HistoryModel {
         let highest = self.session_events(session).map(|event| event.key.0).max().unwrap_or(NO_PLACEMENT);
         let seq = if session.starts_with("late") { number % 20 } else { highest.1 + 1 };
         let position = (number % 7 > 0).then_some((0, seq));
-        let arrival = database.bounds().last + 1;
+        let arrival = database.arrival_bounds().last + 1;
         let label = format!("{}\n{}", (number + 1).trailing_zeros(), number % 3);
         let time_ms = arrival as i64 + number % 9;
         let event = IncomingEvent {
@@ -56,12 +56,12 @@ impl HistoryModel {
             ..IncomingEvent::default()
         };
         database.run_urgent_maintenance().unwrap();
-        assert_eq!(database.write(|database| database.append(&event, now_ms)), Ok(true));
+        assert_eq!(database.in_write_transaction(|database| database.append(&event, now_ms)), Ok(true));
         if let Some(old) =
             self.session_events(session).find(|old| number % 5 == 0 && old.is_sequenced && old.key.1 > self.removed)
         {
             let repeated = IncomingEvent { position: Some(old.key.0), identity: old.key.1 as i64, ..event };
-            assert_eq!(database.write(|database| database.append(&repeated, now_ms)), Ok(false));
+            assert_eq!(database.in_write_transaction(|database| database.append(&repeated, now_ms)), Ok(false));
         }
         let key = (position.unwrap_or(highest), arrival);
         self.events.push(ModelEvent { session, key, is_sequenced: position.is_some(), label, time_ms });
@@ -69,10 +69,10 @@ impl HistoryModel {
 
     /// Checks that `found` has the expected arrival numbers in order, and that any other is retained and within reach.
     #[track_caller]
-    fn check_found(&self, mut found: Vec<u64>, expected: &[u64], query: &TestQuery) {
+    fn assert_found_expected_arrivals(&self, mut found: Vec<u64>, expected: &[u64], query: &TestQuery) {
         for other in found.extract_if(.., |arrival| !expected.contains(arrival)) {
             let event = self.events.iter().find(|event| event.key.1 == other).expect("an erased event was read");
-            assert!(other > self.removed && Some(other) <= query.arrival_limit(event.session));
+            assert!(other > self.removed && Some(other) <= query.last_wanted_arrival(event.session));
         }
         assert_eq!(found, expected);
     }
@@ -97,13 +97,17 @@ impl HistoryModel {
             let found: Vec<u64> =
                 read_by_position(database, name, order, query).into_iter().map(Option::unwrap).collect();
             assert!(count.is_none_or(|count| count == found.len() as u64 && found == expected));
-            self.check_found(found, &expected, query);
+            self.assert_found_expected_arrivals(found, &expected, query);
             expected.reverse();
         }
     }
 
     /// Returns the sessions with a wanted event, each with its last arrival number up to `until_of`, lowest first.
-    fn ranked_sessions(&self, query: &TestQuery, until_of: impl Fn(&str) -> Option<u64>) -> Vec<(u64, Arc<str>)> {
+    fn matching_sessions_by_last_arrival(
+        &self,
+        query: &TestQuery,
+        until_of: impl Fn(&str) -> Option<u64>,
+    ) -> Vec<(u64, Arc<str>)> {
         let rank =
             |name| self.session_events(name).map(|event| event.key.1).filter(|own| Some(*own) <= until_of(name)).max();
         let ranks =
@@ -111,18 +115,18 @@ impl HistoryModel {
         ranks.collect::<BTreeMap<_, _>>().into_iter().collect()
     }
 
-    fn check(&self, database: &HistoryDatabase, query: &TestQuery, after: u64) {
+    fn assert_queries_match_model(&self, database: &HistoryDatabase, query: &TestQuery, after: u64) {
         NAMES.iter().for_each(|name| self.check_session(database, name, query));
         let expected: Vec<u64> =
             self.matching_events(query).iter().map(|event| event.key.1).filter(|own| *own > after).collect();
-        self.check_found(
+        self.assert_found_expected_arrivals(
             read_by_arrival(database, after, query).into_iter().map(Option::unwrap).collect(),
             &expected,
             query,
         );
         let mut listed = list_sessions(database, query);
         listed.reverse();
-        check_sessions(listed, &self.ranked_sessions(query, |_| Some(u64::MAX)), query);
+        check_sessions(listed, &self.matching_sessions_by_last_arrival(query, |_| Some(u64::MAX)), query);
         let mut losers = Vec::new();
         let mut collect = |session: &StoredSession| {
             losers.push(session.name.to_string());
@@ -133,13 +137,15 @@ impl HistoryModel {
         let has_lost = |name| self.session_events(name).any(|event| event.key.1 > after && event.key.1 <= self.removed);
         assert_eq!(
             losers,
-            Vec::from_iter(NAMES.into_iter().filter(|name| has_lost(*name) && query.arrival_limit(name).is_some()))
+            Vec::from_iter(
+                NAMES.into_iter().filter(|name| has_lost(*name) && query.last_wanted_arrival(name).is_some())
+            )
         );
     }
 
     /// Walks from the oldest session on, and writes between the steps.
     fn check_oldest_first_listing(&mut self, database: &mut HistoryDatabase, query: &TestQuery, now_ms: u64) {
-        let expected = self.ranked_sessions(query, |name| query.arrival_limit(name));
+        let expected = self.matching_sessions_by_last_arrival(query, |name| query.last_wanted_arrival(name));
         let mut walked = Vec::<(u64, Arc<str>)>::new();
         let mut queue = Vec::new();
         let mut search = None;
@@ -161,12 +167,12 @@ impl HistoryModel {
 #[track_caller]
 fn check_sessions(mut found: Vec<(u64, Arc<str>)>, expected: &[(u64, Arc<str>)], query: &TestQuery) {
     assert!(found.is_sorted_by(|one, next| one.0 < next.0), "{found:?}");
-    assert!(found.iter().all(|(_, name)| query.arrival_limit(name).is_some()));
+    assert!(found.iter().all(|(_, name)| query.last_wanted_arrival(name).is_some()));
     found.retain(|(_, name)| expected.iter().any(|(_, own)| own == name));
     assert_eq!(found, expected);
 }
 
-fn query_from_choices(choices: [u8; 6], last: u64) -> TestQuery {
+fn query_from_random_bytes(choices: [u8; 6], last: u64) -> TestQuery {
     let [prefix, label, until, since, end, _] = choices.map(usize::from);
     let back = |choice: usize| choice.is_multiple_of(3).then(|| last.saturating_sub(choice as u64 / 6));
     TestQuery {
@@ -191,7 +197,7 @@ proptest! {
         for (action, session, number, choices) in steps {
             // Two sessions are longer than the others.
             let name = NAMES.get(session).copied().unwrap_or(["c", "late0"][session % 2]);
-            let query = query_from_choices(choices, database.bounds().last);
+            let query = query_from_random_bytes(choices, database.arrival_bounds().last);
             now_ms += if number < 3 { 5000 } else { 50 };
             match action {
                 0 | 1 => database.discard_memory_state(),
@@ -200,22 +206,22 @@ proptest! {
                 7..=11 => (0..=number % 16).for_each(|_| _ = database.run_removal_step().unwrap()),
                 12 => {
                     let last = model.events.extract_if(.., |event| event.session == name).last().map(|event| event.key.1);
-                    prop_assert_eq!(database.begin_erasure(name), Ok(last > Some(model.removed)));
-                    prop_assert!(Some(database.bounds().forgotten) >= last);
+                    prop_assert_eq!(database.begin_erasure_with_default_owner(name), Ok(last > Some(model.removed)));
+                    prop_assert!(Some(database.arrival_bounds().forgotten) >= last);
                 }
                 13 => {
-                    database.fail_commits(true);
-                    prop_assert!(append(&mut database, name, -number, "lost", now_ms).is_err());
+                    database.set_commits_failing(true);
+                    prop_assert!(append_event(&mut database, name, -number, "lost", now_ms).is_err());
                     prop_assert_ne!(database.run_removal_step(), Ok(true));
-                    database.fail_commits(false);
+                    database.set_commits_failing(false);
                 }
                 14..=16 => model.check_oldest_first_listing(&mut database, &query, now_ms),
                 _ => model.append(&mut database, name, number, now_ms),
             }
             database.reload_if_stale().unwrap();
-            model.removed = database.bounds().removed;
-            model.check(&database, &query, database.bounds().last.saturating_sub(choices[5].into()));
-            prop_assert!(!database.take_damage_flag());
+            model.removed = database.arrival_bounds().removed;
+            model.assert_queries_match_model(&database, &query, database.arrival_bounds().last.saturating_sub(choices[5].into()));
+            prop_assert!(!database.take_found_damaged_event_flag());
         }
         database.enforce_limits(now_ms + 10_000).unwrap();
         for table in ["segment", "block", "block_content", "label", "erasure"] {

@@ -5,30 +5,30 @@ use proptest::prelude::*;
 use super::*;
 
 fn files_contain(directory: &TemporaryDirectory, text: &str) -> bool {
-    memchr::memmem::find(&directory.contents(), text.as_bytes()).is_some()
+    memchr::memmem::find(&directory.concatenated_file_bytes(), text.as_bytes()).is_some()
 }
 
 #[test]
 fn an_erasure_is_atomic_and_continues_after_a_crash_at_every_step() {
     let directory = TemporaryDirectory::new();
-    let mut database = open(&directory, LIMITS).unwrap();
+    let mut database = open_database(&directory, LIMITS).unwrap();
     for seq in 0..40 {
         let event =
             IncomingEvent { label: "secret-type\nsecret-agent", ..incoming_event("secret-name", seq, "secret-text") };
-        database.write(|database| database.append(&event, 0)).unwrap();
-        append(&mut database, &format!("old-{seq}"), 0, "{}", 0).unwrap();
+        database.in_write_transaction(|database| database.append(&event, 0)).unwrap();
+        append_event(&mut database, &format!("old-{seq}"), 0, "{}", 0).unwrap();
     }
     let mut kept: Vec<_> = (1..=40).map(|number| Some(2 * number)).collect();
-    assert_eq!(database.begin_erasure("secret-name"), Ok(true));
+    assert_eq!(database.begin_erasure_with_default_owner("secret-name"), Ok(true));
     while database.is_erasing() {
         drop(database);
-        database = open(&directory, LIMITS).unwrap();
+        database = open_database(&directory, LIMITS).unwrap();
         assert_eq!(
             (database.session("secret-name"), &read_by_arrival(&database, 0, &AllEventsQuery)),
             (Ok(None), &kept)
         );
-        append(&mut database, &format!("new-{}", kept.len()), 0, "{}", 0).unwrap();
-        kept.push(Some(database.bounds().last));
+        append_event(&mut database, &format!("new-{}", kept.len()), 0, "{}", 0).unwrap();
+        kept.push(Some(database.arrival_bounds().last));
         assert_eq!(database.run_removal_step(), Ok(true));
     }
     database.finish_erasures().unwrap();
@@ -40,17 +40,17 @@ fn an_erasure_is_atomic_and_continues_after_a_crash_at_every_step() {
 }
 
 #[test]
-fn an_erasure_reaches_expired_events_and_names_that_another_erasure_has_copied() {
+fn an_erasure_also_wipes_expired_events_and_names_copied_by_another_erasure() {
     let directory = TemporaryDirectory::new();
-    let mut database = open(&directory, LIMITS).unwrap();
-    append(&mut database, "secret-name", 0, "secret-text", 0).unwrap();
-    (0..60).for_each(|number| _ = append(&mut database, &format!("s{number}"), 0, "{}", 5000).unwrap());
-    database.begin_erasure("s9").unwrap();
+    let mut database = open_database(&directory, LIMITS).unwrap();
+    append_event(&mut database, "secret-name", 0, "secret-text", 0).unwrap();
+    (0..60).for_each(|number| _ = append_event(&mut database, &format!("s{number}"), 0, "{}", 5000).unwrap());
+    database.begin_erasure_with_default_owner("s9").unwrap();
     while database.scrub.is_none() || count_rows(&database, "new_name") == 0 {
         database.run_removal_step().unwrap();
     }
     database.expire_by_age(7000).unwrap();
-    assert_eq!(database.begin_erasure("secret-name"), Ok(false));
+    assert_eq!(database.begin_erasure_with_default_owner("secret-name"), Ok(false));
     while database.is_erasing() {
         database.run_removal_step().unwrap();
     }
@@ -61,10 +61,10 @@ fn an_erasure_reaches_expired_events_and_names_that_another_erasure_has_copied()
 #[test]
 fn an_erasure_overwrites_its_events_while_expired_ones_wait_to_be_deleted() {
     let mut database = HistoryDatabase::in_memory(LIMITS);
-    (0..100).for_each(|seq| _ = append(&mut database, "old", seq, &"x".repeat(3000), 0).unwrap());
-    append(&mut database, "secret-name", 0, "secret-text", 5000).unwrap();
+    (0..100).for_each(|seq| _ = append_event(&mut database, "old", seq, &"x".repeat(3000), 0).unwrap());
+    append_event(&mut database, "secret-name", 0, "secret-text", 5000).unwrap();
     database.expire_by_age(7000).unwrap();
-    assert_eq!(database.begin_erasure("secret-name"), Ok(true));
+    assert_eq!(database.begin_erasure_with_default_owner("secret-name"), Ok(true));
     assert_eq!(database.run_removal_step(), Ok(true));
     assert_eq!(database.take_removed_amount(RemovalCause::Erasure).events, 1);
     assert!(database.has_expired_rows());
@@ -74,11 +74,11 @@ fn an_erasure_overwrites_its_events_while_expired_ones_wait_to_be_deleted() {
 fn each_removal_step_writes_a_limited_amount() {
     for cause in [RemovalCause::Age, RemovalCause::Erasure] {
         let directory = TemporaryDirectory::new();
-        let mut database = open(&directory, LIMITS).unwrap();
-        (0..400).for_each(|seq| _ = append(&mut database, "s", seq, &"x".repeat(3000), 0).unwrap());
+        let mut database = open_database(&directory, LIMITS).unwrap();
+        (0..400).for_each(|seq| _ = append_event(&mut database, "s", seq, &"x".repeat(3000), 0).unwrap());
         database.truncate_wal().unwrap();
         match cause {
-            RemovalCause::Erasure => _ = database.begin_erasure("s").unwrap(),
+            RemovalCause::Erasure => _ = database.begin_erasure_with_default_owner("s").unwrap(),
             _ => database.expire_by_age(10_000).unwrap(),
         }
         assert_eq!(read_by_arrival(&database, 0, &AllEventsQuery), []);
@@ -96,12 +96,12 @@ fn the_oldest_tombstones_are_forgotten_beyond_their_limit() {
     // A tombstone then takes 1 KiB of the 32 that the limit allows.
     let name = |number: i64| format!("{number:0448}");
     for (numbers, now_ms) in [(1..=32, 0), (33..=40, 10_000)] {
-        assert_eq!(database.bounds().forgotten, 0);
-        numbers.for_each(|number| _ = append(&mut database, &name(number), 7, "{}", now_ms).unwrap());
+        assert_eq!(database.arrival_bounds().forgotten, 0);
+        numbers.for_each(|number| _ = append_event(&mut database, &name(number), 7, "{}", now_ms).unwrap());
         database.enforce_limits(now_ms + 10_000).unwrap();
         database.discard_memory_state();
     }
-    assert_eq!((database.bounds().forgotten, database.session(&name(8))), (8, Ok(None)));
+    assert_eq!((database.arrival_bounds().forgotten, database.session(&name(8))), (8, Ok(None)));
     let kept = database.session(&name(9)).unwrap().unwrap();
     assert_eq!((kept.highest, kept.removed_arrival), ((0, 7), 9));
 }
@@ -114,12 +114,12 @@ fn one_start_with_a_wrong_clock_neither_stops_nor_hastens_later_expiry() {
         for (seq, now_ms) in [(1, NOW_MS), (2, wrong_ms), (3, NOW_MS + 1000)] {
             database.discard_memory_state();
             database.enforce_limits(now_ms).unwrap();
-            append(&mut database, "s", seq, "abc", now_ms).unwrap();
+            append_event(&mut database, "s", seq, "abc", now_ms).unwrap();
         }
         let removed = [1000..=6000, 6000..=7400, 7400..=7500].map(|run| {
             database.discard_memory_state();
             run.step_by(100).for_each(|later_ms| database.enforce_limits(NOW_MS + later_ms).unwrap());
-            database.bounds().removed
+            database.arrival_bounds().removed
         });
         assert_eq!(removed, [u64::from(wrong_ms > 0), 2, 3]);
     }
@@ -129,11 +129,11 @@ fn one_start_with_a_wrong_clock_neither_stops_nor_hastens_later_expiry() {
 fn an_expired_event_is_stored_again_whether_or_not_it_was_indexed() {
     for is_indexed in [false, true] {
         let mut database = HistoryDatabase::in_memory(LIMITS);
-        append(&mut database, "s", 1, "abc", 0).unwrap();
+        append_event(&mut database, "s", 1, "abc", 0).unwrap();
         while is_indexed && database.run_idle_maintenance().unwrap() {}
-        append(&mut database, "s", 2, "abc", 5000).unwrap();
+        append_event(&mut database, "s", 2, "abc", 5000).unwrap();
         database.expire_by_age(7000).unwrap();
-        assert_eq!([1, 2].map(|seq| append(&mut database, "s", seq, "abc", 7000)), [Ok(true), Ok(false)]);
+        assert_eq!([1, 2].map(|seq| append_event(&mut database, "s", seq, "abc", 7000)), [Ok(true), Ok(false)]);
     }
 }
 
@@ -147,7 +147,7 @@ proptest! {
     ) {
         const STORED_MS: u64 = 1 << 40;
         let mut database = HistoryDatabase::in_memory(LIMITS);
-        append(&mut database, "s", 0, "abc", STORED_MS).unwrap();
+        append_event(&mut database, "s", 0, "abc", STORED_MS).unwrap();
         let mut age_ms = 0;
         let mut behind_for_ms = 0;
         for (seq, (days, restarts, ticks)) in (1..).zip(runs) {
@@ -160,29 +160,29 @@ proptest! {
             }
             age_ms += 100 * ticks;
             behind_for_ms += if days > 0 { 100 * ticks } else { 0 };
-            if database.bounds().removed > 0 {
+            if database.arrival_bounds().removed > 0 {
                 prop_assert!(age_ms >= 6400, "expired after {} ms", age_ms);
             } else {
                 prop_assert!(behind_for_ms < 6400 && (days > 0 || age_ms < 6500), "kept for {} ms", age_ms);
             }
-            append(&mut database, "s", seq, "abc", origin_ms + age_ms).unwrap();
+            append_event(&mut database, "s", seq, "abc", origin_ms + age_ms).unwrap();
         }
     }
 }
 
 #[test]
-fn an_erasure_among_unordered_names_does_not_write_a_page_for_each() {
+fn an_erasure_among_many_unsorted_session_names_writes_fewer_pages_than_names() {
     const SESSIONS: u64 = 3000;
     let directory = TemporaryDirectory::new();
-    let mut database = open(&directory, LIMITS).unwrap();
+    let mut database = open_database(&directory, LIMITS).unwrap();
     let name = |number: u64| format!("{:0100}", number.reverse_bits());
     let fill = |database: &mut HistoryDatabase| {
         (0..SESSIONS).try_for_each(|number| database.append(&incoming_event(&name(number), 0, "{}"), 0).map(drop))
     };
-    database.write(fill).unwrap();
+    database.in_write_transaction(fill).unwrap();
     database.truncate_wal().unwrap();
     database.connection.execute_batch("PRAGMA wal_autocheckpoint = 0").unwrap();
-    assert_eq!(database.begin_erasure(&name(7)), Ok(true));
+    assert_eq!(database.begin_erasure_with_default_owner(&name(7)), Ok(true));
     while database.run_removal_step().unwrap() {}
     // Copying and deleting in random order would each write about one page per name.
     let pages = database.directory.file_bytes(LOG_FILE) / schema::PAGE_BYTES;
@@ -193,21 +193,21 @@ fn an_erasure_among_unordered_names_does_not_write_a_page_for_each() {
 #[test]
 fn an_erasure_finishes_while_later_ones_keep_beginning() {
     let directory = TemporaryDirectory::new();
-    let mut database = open(&directory, LIMITS).unwrap();
+    let mut database = open_database(&directory, LIMITS).unwrap();
     let name = |number: usize| format!("secret-{number:02}");
-    (0..60).for_each(|number| _ = append(&mut database, &name(number), 0, &name(number), 0).unwrap());
+    (0..60).for_each(|number| _ = append_event(&mut database, &name(number), 0, &name(number), 0).unwrap());
     let mut rounds = Vec::new();
     let mut finished = 0;
     while finished < 12 {
         if rounds.is_empty() || database.scrub.is_some() {
-            assert_eq!(database.begin_erasure(&name(rounds.len())), Ok(true));
-            rounds.push(database.required_scrub_round());
+            assert_eq!(database.begin_erasure_with_default_owner(&name(rounds.len())), Ok(true));
+            rounds.push(database.scrub_round_covering_all_erasures());
         }
-        database.fail_commits(true);
-        assert!(database.run_removal_step().is_err() && !database.has_scrubbed(rounds[finished]));
-        database.fail_commits(false);
+        database.set_commits_failing(true);
+        assert!(database.run_removal_step().is_err() && !database.is_scrub_round_finished(rounds[finished]));
+        database.set_commits_failing(false);
         assert!(database.run_removal_step().unwrap() && database.is_erasing());
-        while database.has_scrubbed(rounds[finished]) {
+        while database.is_scrub_round_finished(rounds[finished]) {
             database.finish_erasures().unwrap();
             assert!(!files_contain(&directory, &name(finished)), "{finished}");
             finished += 1;

@@ -252,9 +252,9 @@ fn all_threads_end_after_the_last_handle_even_if_the_server_never_answers() {
     let stub = StubPushServer::new([const { Reply::Nothing }; 100]);
     let limits = PushLimits { patience: Duration::from_millis(500), end_time: Duration::from_millis(10), ..LIMITS };
     let threads = Arc::<crate::engine::ThreadGroup>::default();
-    let (handle, _end) = threads.enter(|| start(&stub.url, limits, Arc::default())).unwrap();
+    let (handle, _end) = threads.run_in_group(|| start(&stub.url, limits, Arc::default())).unwrap();
     (0..10).for_each(|_| handle.send(alert_push("a", &["phone"])));
     (0..10).for_each(|_| drop(stub.next_title()));
     drop(handle);
-    assert_eq!(threads.wait(Duration::from_secs(60)), 0);
+    assert_eq!(threads.wait_for_threads(Duration::from_secs(60)), 0);
 }

@@ -7,13 +7,13 @@
 //! The grammar is exactly RFC 8259, without a byte order mark. Escaped lone surrogates are valid JSON and pass; they
 //! fail only when unescaped.
 
-mod sliced;
+mod incremental;
 
 use std::fmt;
 
-pub use sliced::SlicedScan;
+pub use incremental::SlicedScan;
 
-use super::text::{skip_plain_string_bytes, skip_white_space};
+use super::string_and_token_helpers::{skip_plain_string_bytes, skip_white_space};
 use super::{Kind, Value};
 use crate::limits::JSON_DEPTH_MAX;
 
@@ -339,8 +339,8 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
             (self.place.at, escaped) = self.slice.saved_progress(start).unwrap_or((start + 1, false));
         }
         loop {
-            self.place.at = skip_plain_string_bytes(self.text_to_slice_end(), self.place.at);
-            self.pause_if_slice_ended(start, escaped)?;
+            self.place.at = skip_plain_string_bytes(self.text_within_scan_budget(), self.place.at);
+            self.pause_if_scan_budget_spent(start, escaped)?;
             match self.peek() {
                 b'"' => {
                     self.place.at += 1;
@@ -415,7 +415,7 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         while self.peek().is_ascii_digit() && !(SLICED && self.place.at >= self.slice.stop) {
             self.place.at += 1;
         }
-        self.pause_if_slice_ended(start, false)
+        self.pause_if_scan_budget_spent(start, false)
     }
 
     #[inline(always)]
@@ -441,20 +441,20 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         if SLICED && matches!(self.peek(), b' ' | b'\t' | b'\n' | b'\r') {
             (self.place.at, _) = self.slice.saved_progress(start).unwrap_or((start, false));
         }
-        self.place.at = skip_white_space(self.text_to_slice_end(), self.place.at);
-        self.pause_if_slice_ended(start, false)
+        self.place.at = skip_white_space(self.text_within_scan_budget(), self.place.at);
+        self.pause_if_scan_budget_spent(start, false)
     }
 
     /// Returns the text up to the end of the current slice.
     #[inline(always)]
-    fn text_to_slice_end(&self) -> &[u8] {
+    fn text_within_scan_budget(&self) -> &[u8] {
         if SLICED { self.bytes.get(..self.slice.stop).unwrap_or(self.bytes) } else { self.bytes }
     }
 
     /// Pauses if the slice ended within the run that began at `start`. Saves the progress through a long run, so that
     /// resuming does not rescan it.
     #[inline(always)]
-    fn pause_if_slice_ended(&mut self, start: usize, escaped: bool) -> Result<(), ScanStop> {
+    fn pause_if_scan_budget_spent(&mut self, start: usize, escaped: bool) -> Result<(), ScanStop> {
         if SLICED {
             let at = self.place.at;
             if at - start >= SAVED_RUN_BYTES_MIN {

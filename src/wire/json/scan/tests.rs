@@ -138,7 +138,7 @@ fn closing_bracket_must_match_its_opening_bracket_at_every_depth() {
 }
 
 #[test]
-fn reports_only_top_level_members() {
+fn scan_reports_only_top_level_members() {
     let text = br#" { "a\n" : {"x":1} , "b":"\t", "b":"c","d":[{"e":2}] } "#;
     let mut scanned = Vec::new();
     let document = scan_members(text, |member| scanned.push(member)).unwrap();
@@ -178,7 +178,7 @@ proptest! {
     /// `IgnoredAny` checks the grammar without parsing numbers or limiting depth. Our scanner also rejects deep nesting
     /// and invalid UTF-8 in skipped strings, but `noise` generates neither.
     #[test]
-    fn agrees_with_serde_json(text in json_like_bytes()) {
+    fn scan_accepts_the_same_documents_as_serde_json(text in json_like_bytes()) {
         let theirs = serde_json::from_slice::<serde::de::IgnoredAny>(&text).is_ok();
         prop_assert_eq!(scan(&text).is_ok(), theirs, "{}", text.escape_ascii());
     }

@@ -16,7 +16,7 @@
 
 use std::ops::{Deref, DerefMut, Range};
 
-use super::close::{CloseCode, WebSocketError, decode_close};
+use super::close::{CloseCode, WebSocketError, decode_close_code};
 use super::frame::{FrameHead, HEAD_BYTES_MAX, Opcode, decode_head_with_compression, starts_compressed_message};
 use super::mask::unmask;
 use super::reassembly::{NOT_UTF8, ReassemblyBuffer};
@@ -202,32 +202,32 @@ impl MessageDecoder {
     }
 
     /// Accepts messages that are compressed without context takeover. The size limits apply to their inflated size.
-    pub(crate) const fn accept_compressed(&mut self) {
+    pub(crate) const fn allow_compressed_messages(&mut self) {
         self.accepts_compressed = true;
     }
 
     /// Sets whether the decoder pauses at the start of each compressed message, so that the caller can wait for memory.
-    pub(crate) const fn set_memory_scarce(&mut self, is_scarce: bool) {
+    pub(crate) const fn set_pause_before_inflating(&mut self, is_scarce: bool) {
         self.is_memory_scarce = is_scarce;
     }
 
     /// Returns whether the last call of [`Self::decode`] used up its budget for inflating. The next call renews it.
-    pub(crate) const fn is_paused(&self) -> bool {
+    pub(crate) const fn is_inflation_paused(&self) -> bool {
         self.inflate_work >= PAUSE_WORK
     }
 
     /// Returns whether a compressed message has begun and not ended.
-    pub(crate) fn has_compressed_message(&self) -> bool {
+    pub(crate) fn has_partial_compressed_message(&self) -> bool {
         self.partial_message().is_some_and(ReassemblyBuffer::is_compressed)
     }
 
     /// Discards the incomplete message and all later ones. Control frames are still decoded.
-    pub fn discard_messages(&mut self) {
+    pub fn start_discarding_messages(&mut self) {
         self.discards_messages = true;
         if let Some(partial) = &mut self.partial {
             partial.message = None;
         }
-        self.drop_partial_if_empty();
+        self.drop_partial_input_if_empty();
     }
 
     /// Decodes the next message or control frame, if it is complete. Also returns the number of bytes consumed.
@@ -238,22 +238,22 @@ impl MessageDecoder {
         if self.ended {
             return (input.len(), None);
         }
-        if self.is_paused() {
+        if self.is_inflation_paused() {
             self.inflate_work = 0;
         }
         let all = input.len();
         let mut cursor = Input { bytes: input, at: 0 };
-        let found = self.decode_next(&mut cursor);
+        let found = self.decode_next_message_or_control(&mut cursor);
         let at = cursor.at;
         let incoming = match found {
-            Ok(found) => found.map(|found| to_incoming(found, cursor.bytes)),
+            Ok(found) => found.map(|found| frame_to_incoming_message(found, cursor.bytes)),
             Err(DecodeStop::TooLarge) => Some(Incoming::TooLarge),
             Err(DecodeStop::Fault(fault)) => Some(Incoming::Fault(fault)),
         };
         match &incoming {
             Some(Incoming::Text(_)) => self.next_bytes_max = self.message_bytes_max,
             // The frame's header may not have been consumed. If so, it is decoded again and the frame is skipped.
-            Some(Incoming::TooLarge) => self.discard_messages(),
+            Some(Incoming::TooLarge) => self.start_discarding_messages(),
             Some(Incoming::Close(_) | Incoming::Fault(_)) => {
                 self.ended = true;
                 self.inflate_work = 0;
@@ -261,7 +261,7 @@ impl MessageDecoder {
             }
             _ => {}
         }
-        self.drop_partial_if_empty();
+        self.drop_partial_input_if_empty();
         match incoming {
             Some(Incoming::Fault(_)) => (all, incoming),
             _ => (at, incoming),
@@ -284,7 +284,7 @@ impl MessageDecoder {
     #[must_use]
     pub fn held_bytes(&self) -> usize {
         self.partial.as_ref().map_or(0, |partial| {
-            partial.control.capacity() + partial.message.as_ref().map_or(0, ReassemblyBuffer::held_bytes)
+            partial.control.capacity() + partial.message.as_ref().map_or(0, ReassemblyBuffer::allocated_bytes)
         })
     }
 
@@ -292,13 +292,13 @@ impl MessageDecoder {
         self.partial.as_ref().and_then(|partial| partial.message.as_ref())
     }
 
-    fn drop_partial_if_empty(&mut self) {
+    fn drop_partial_input_if_empty(&mut self) {
         if self.partial.as_ref().is_some_and(|partial| partial.is_empty()) {
             self.partial = None;
         }
     }
 
-    fn rules(&self) -> FrameRules {
+    fn current_frame_rules(&self) -> FrameRules {
         FrameRules {
             discards_messages: self.discards_messages,
             accepts_compressed: self.accepts_compressed,
@@ -308,16 +308,16 @@ impl MessageDecoder {
         }
     }
 
-    fn decode_next(&mut self, input: &mut Input<'_>) -> Result<Option<FoundFrame>, DecodeStop> {
+    fn decode_next_message_or_control(&mut self, input: &mut Input<'_>) -> Result<Option<FoundFrame>, DecodeStop> {
         while let Some(frame) = self.current_or_next_frame(input)? {
             let found = if frame.opcode.is_control() {
                 self.read_control_payload(frame, input)
-            } else if self.has_compressed_message() {
+            } else if self.has_partial_compressed_message() {
                 self.read_compressed_payload(frame, input)?
             } else {
                 self.read_data_payload(frame, input)?
             };
-            if found.is_some() || self.is_paused() {
+            if found.is_some() || self.is_inflation_paused() {
                 return Ok(found);
             }
         }
@@ -329,32 +329,32 @@ impl MessageDecoder {
         let open = self.partial.as_mut().and_then(|partial| partial.frame.take());
         let frame = match open {
             Some(frame) => frame,
-            None => match self.take_head(input)? {
+            None => match self.read_frame_head(input)? {
                 Some((head, is_compressed)) => self.begin_frame(&head, is_compressed)?,
                 None => return Ok(None),
             },
         };
         if frame.left > 0 && input.is_empty() {
-            self.partial_mut().frame = Some(frame);
+            self.get_or_create_partial_input().frame = Some(frame);
             return Ok(None);
         }
         Ok(Some(frame))
     }
 
     /// Returns the next header, and whether it begins a compressed message.
-    fn take_head(&mut self, input: &mut Input<'_>) -> Result<Option<(FrameHead, bool)>, DecodeStop> {
-        let rules = self.rules();
+    fn read_frame_head(&mut self, input: &mut Input<'_>) -> Result<Option<(FrameHead, bool)>, DecodeStop> {
+        let rules = self.current_frame_rules();
         let kept = self.partial.as_mut().map(|partial| &mut partial.head).filter(|head| head.len > 0);
         if let Some(kept) = kept {
-            return kept.try_complete(input, rules);
+            return kept.try_complete_from_input(input, rules);
         }
-        match rules.decode_head(input.rest()) {
+        match rules.decode_head(input.unread_bytes()) {
             Decoded::Done { value, consumed } => {
                 input.at += consumed;
                 Ok(Some(value))
             }
             Decoded::Need if input.is_empty() => Ok(None),
-            Decoded::Need => self.partial_mut().head.try_complete(input, rules),
+            Decoded::Need => self.get_or_create_partial_input().head.try_complete_from_input(input, rules),
             Decoded::Invalid(stop) => Err(stop),
         }
     }
@@ -362,14 +362,14 @@ impl MessageDecoder {
     /// Starts a frame whose header has passed [`FrameRules::check_frame`].
     fn begin_frame(&mut self, head: &FrameHead, is_compressed: bool) -> Result<OpenFrame, DecodeStop> {
         if is_compressed && !self.discards_messages {
-            self.partial_mut().message = Some(ReassemblyBuffer::new_compressed());
+            self.get_or_create_partial_input().message = Some(ReassemblyBuffer::new_compressed());
             self.inflate_work += if self.is_memory_scarce { PAUSE_WORK } else { MESSAGE_WORK };
         }
         let message = self.partial.as_mut().and_then(|partial| partial.message.as_mut());
         if let (Opcode::Continuation, Some(message)) = (head.opcode, message)
-            && message.count_fragment() > self.fragments_max
+            && message.increment_fragment_count() > self.fragments_max
         {
-            return Err(WebSocketError::too_big("message has too many fragments").into());
+            return Err(WebSocketError::message_too_big("message has too many fragments").into());
         }
         let left = usize::try_from(head.payload_bytes).unwrap_or(usize::MAX);
         Ok(OpenFrame { opcode: head.opcode, fin: head.fin, mask: head.mask, taken: 0, left })
@@ -386,8 +386,8 @@ impl MessageDecoder {
         if is_fresh && frame.left == 0 {
             return Some(FoundFrame { kind, place: PayloadLocation::Input(piece) });
         }
-        let partial = self.partial_mut();
-        partial.control.extend_from_slice(input.slice(piece));
+        let partial = self.get_or_create_partial_input();
+        partial.control.extend_from_slice(input.bytes_in_range(piece));
         if frame.left > 0 {
             partial.frame = Some(frame);
             return None;
@@ -404,7 +404,7 @@ impl MessageDecoder {
         let piece = frame.take_payload(input);
         if self.discards_messages {
             if frame.left > 0 {
-                self.partial_mut().frame = Some(frame);
+                self.get_or_create_partial_input().frame = Some(frame);
             }
             return Ok(None);
         }
@@ -412,10 +412,10 @@ impl MessageDecoder {
             return validate_unfragmented_text(piece, input).map(Some);
         }
         let message_bytes_max = self.next_bytes_max as usize;
-        let partial = self.partial_mut();
+        let partial = self.get_or_create_partial_input();
         let message = partial.message.get_or_insert_with(ReassemblyBuffer::new);
         let still = if frame.fin { piece.len() + frame.left + message.len() } else { message_bytes_max };
-        message.push(input.slice(piece), still)?;
+        message.push(input.bytes_in_range(piece), still)?;
         if frame.left > 0 {
             partial.frame = Some(frame);
             return Ok(None);
@@ -433,8 +433,8 @@ impl MessageDecoder {
         mut frame: OpenFrame,
         input: &mut Input<'_>,
     ) -> Result<Option<FoundFrame>, DecodeStop> {
-        if self.is_paused() && frame.left > 0 {
-            self.partial_mut().frame = Some(frame);
+        if self.is_inflation_paused() && frame.left > 0 {
+            self.get_or_create_partial_input().frame = Some(frame);
             return Ok(None);
         }
         let piece = frame.take_payload_up_to(input, INFLATE_STEP_BYTES);
@@ -444,7 +444,7 @@ impl MessageDecoder {
         partial.frame = (frame.left > 0).then_some(frame);
         let Some(message) = &mut partial.message else { return Ok(None) };
         let before = message.len();
-        let fits = message.inflate(input.slice(piece.clone()), bytes_max)?
+        let fits = message.inflate(input.bytes_in_range(piece.clone()), bytes_max)?
             && (!ends || message.inflate(&SYNC_TAIL, bytes_max)?);
         self.inflate_work += (piece.len() + message.len() - before) as u32;
         if !fits {
@@ -452,26 +452,26 @@ impl MessageDecoder {
             return Err(if is_first {
                 DecodeStop::TooLarge
             } else {
-                WebSocketError::too_big("message too big").into()
+                WebSocketError::message_too_big("message too big").into()
             });
         }
         let Some(message) = partial.message.take_if(|_| ends) else { return Ok(None) };
         Ok(Some(FoundFrame { kind: FrameKind::Text, place: PayloadLocation::Own(message.finish()?) }))
     }
 
-    fn partial_mut(&mut self) -> &mut PartialInput {
+    fn get_or_create_partial_input(&mut self) -> &mut PartialInput {
         self.partial.get_or_insert_default()
     }
 }
 
 fn validate_unfragmented_text(piece: Range<usize>, input: &Input<'_>) -> Result<FoundFrame, WebSocketError> {
-    match simdutf8::basic::from_utf8(input.slice(piece.clone())) {
+    match simdutf8::basic::from_utf8(input.bytes_in_range(piece.clone())) {
         Ok(_) => Ok(FoundFrame { kind: FrameKind::Text, place: PayloadLocation::Input(piece) }),
         Err(_) => Err(NOT_UTF8),
     }
 }
 
-fn to_incoming(found: FoundFrame, input: &mut [u8]) -> Incoming<'_> {
+fn frame_to_incoming_message(found: FoundFrame, input: &mut [u8]) -> Incoming<'_> {
     let payload = match found.place {
         PayloadLocation::Input(piece) => Payload::Lent(input.get_mut(piece).unwrap_or_default()),
         PayloadLocation::Own(bytes) => Payload::Joined(bytes),
@@ -480,7 +480,7 @@ fn to_incoming(found: FoundFrame, input: &mut [u8]) -> Incoming<'_> {
         FrameKind::Text => Incoming::Text(payload),
         FrameKind::Ping => Incoming::Ping(payload),
         FrameKind::Pong => Incoming::Pong,
-        FrameKind::Close => match decode_close(&payload) {
+        FrameKind::Close => match decode_close_code(&payload) {
             Ok(code) => Incoming::Close(code),
             Err(fault) => Incoming::Fault(fault),
         },
@@ -509,19 +509,19 @@ impl FrameRules {
         let (before, is_compressed) = match (opcode, self.open) {
             (Opcode::Continuation, Some((bytes, is_compressed))) => (bytes as u64, is_compressed),
             (Opcode::Continuation, None) => {
-                return Err(WebSocketError::protocol("continuation frame without a first frame").into());
+                return Err(WebSocketError::protocol_violation("continuation frame without a first frame").into());
             }
             (_, Some(_)) => {
-                return Err(WebSocketError::protocol("a message began before the previous one ended").into());
+                return Err(WebSocketError::protocol_violation("a message began before the previous one ended").into());
             }
-            (Opcode::Binary, None) => return Err(WebSocketError::not_text().into()),
+            (Opcode::Binary, None) => return Err(WebSocketError::non_text_message().into()),
             (_, None) => (0, is_compressed),
         };
         // Deflate may enlarge its input slightly, so this is only a lower bound for a compressed message. Its exact
         // size is checked while inflating. The sum cannot overflow, because both terms are below 2^63.
         let bytes = if is_compressed { (payload_bytes / 8 * 7).saturating_sub(16) } else { before + payload_bytes };
         if bytes > self.message_bytes_max.into() {
-            return Err(WebSocketError::too_big("message too big").into());
+            return Err(WebSocketError::message_too_big("message too big").into());
         }
         if bytes > self.next_bytes_max.into() { Err(DecodeStop::TooLarge) } else { Ok(()) }
     }
@@ -535,12 +535,12 @@ impl PartialInput {
 
 impl PartialHead {
     /// Adds input byte by byte until the header is complete or invalid, in at most [`HEAD_BYTES_MAX`] steps.
-    fn try_complete(
+    fn try_complete_from_input(
         &mut self,
         input: &mut Input<'_>,
         rules: FrameRules,
     ) -> Result<Option<(FrameHead, bool)>, DecodeStop> {
-        while let Some(&byte) = input.rest().first() {
+        while let Some(&byte) = input.unread_bytes().first() {
             let Some(free) = self.bytes.get_mut(self.len) else { break };
             *free = byte;
             self.len += 1;
@@ -568,7 +568,7 @@ impl OpenFrame {
 
     /// Takes at most `bytes_max` bytes of the payload, like [`Self::take_payload`].
     fn take_payload_up_to(&mut self, input: &mut Input<'_>, bytes_max: usize) -> Range<usize> {
-        let piece = input.at..input.at + self.left.min(input.rest().len()).min(bytes_max);
+        let piece = input.at..input.at + self.left.min(input.unread_bytes().len()).min(bytes_max);
         if let Some(bytes) = input.bytes.get_mut(piece.clone()) {
             unmask(bytes, self.mask, self.taken);
         }
@@ -580,15 +580,15 @@ impl OpenFrame {
 }
 
 impl Input<'_> {
-    fn rest(&self) -> &[u8] {
+    fn unread_bytes(&self) -> &[u8] {
         self.bytes.get(self.at..).unwrap_or_default()
     }
 
     fn is_empty(&self) -> bool {
-        self.rest().is_empty()
+        self.unread_bytes().is_empty()
     }
 
-    fn slice(&self, piece: Range<usize>) -> &[u8] {
+    fn bytes_in_range(&self, piece: Range<usize>) -> &[u8] {
         self.bytes.get(piece).unwrap_or_default()
     }
 }

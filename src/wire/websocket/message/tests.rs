@@ -60,7 +60,7 @@ fn to_owned_incoming(incoming: &Incoming<'_>) -> OwnedIncoming {
     }
 }
 
-fn feed(decoder: &mut MessageDecoder, bytes: &[u8], into: &mut Vec<OwnedIncoming>) {
+fn feed_decoder(decoder: &mut MessageDecoder, bytes: &[u8], into: &mut Vec<OwnedIncoming>) {
     let mut bytes = bytes.to_vec();
     let mut at = 0;
     loop {
@@ -76,7 +76,7 @@ fn decode_pieces<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Vec<OwnedInc
     let mut decoder = MessageDecoder::new(LIMIT, LIMIT, 1_000);
     let mut all = Vec::new();
     for piece in pieces {
-        feed(&mut decoder, piece, &mut all);
+        feed_decoder(&mut decoder, piece, &mut all);
     }
     all
 }
@@ -90,7 +90,7 @@ fn text_message(text: &str) -> OwnedIncoming {
 }
 
 /// Returns a stream with each frame type, fragments with control frames between them and a close, and its decoding.
-fn mixed_stream() -> (Vec<u8>, Vec<OwnedIncoming>) {
+fn mixed_frames_and_expected_messages() -> (Vec<u8>, Vec<OwnedIncoming>) {
     let long = "€".repeat(60);
     let frames = [
         client_frame(FIN | TEXT, b"one"),
@@ -122,8 +122,8 @@ fn mixed_stream() -> (Vec<u8>, Vec<OwnedIncoming>) {
 }
 
 #[test]
-fn mixed_stream_decodes_when_split_at_any_byte() {
-    let (stream, expected) = mixed_stream();
+fn stream_of_every_frame_type_decodes_when_split_at_any_byte() {
+    let (stream, expected) = mixed_frames_and_expected_messages();
     assert_eq!(decode_all(&stream), expected);
     for cut in 0..stream.len() {
         let (head, tail) = stream.split_at(cut);
@@ -209,14 +209,14 @@ fn an_empty_close_is_answered_with_an_empty_one() {
 fn thousands_of_one_byte_fragments_are_stored_as_joined_bytes() {
     let mut decoder = MessageDecoder::new(LIMIT, LIMIT, 200_000);
     let mut all = Vec::new();
-    feed(&mut decoder, &client_frame(TEXT, b"a"), &mut all);
+    feed_decoder(&mut decoder, &client_frame(TEXT, b"a"), &mut all);
     let one = client_frame(CONTINUATION, b"a");
     for fragment in 0..100_000_usize {
-        feed(&mut decoder, &one, &mut all);
+        feed_decoder(&mut decoder, &one, &mut all);
         assert!(decoder.held_bytes() <= (2 * (fragment + 2)).max(64));
     }
     assert_eq!(all, []);
-    feed(&mut decoder, &client_frame(FIN | CONTINUATION, b"z"), &mut all);
+    feed_decoder(&mut decoder, &client_frame(FIN | CONTINUATION, b"z"), &mut all);
     assert_eq!(all, [text_message(&format!("{}z", "a".repeat(100_001)))]);
     assert_eq!(decoder.held_bytes(), 0);
 }
@@ -232,7 +232,7 @@ fn message_is_rejected_only_above_the_fragment_limit() {
             stream.extend(client_frame(FIN | CONTINUATION, payload));
             let mut decoder = MessageDecoder::new(LIMIT, LIMIT, 10);
             let mut all = Vec::new();
-            feed(&mut decoder, &stream, &mut all);
+            feed_decoder(&mut decoder, &stream, &mut all);
             let expected =
                 if fits { OwnedIncoming::Text(payload.repeat(fragments)) } else { OwnedIncoming::Fault(1009) };
             assert_eq!(all, [expected], "{fragments} fragments");
@@ -283,14 +283,14 @@ fn a_bad_byte_is_reported_before_its_frame_or_message_ends() {
 fn oversized_message_is_rejected_at_its_frame_header() {
     let mut decoder = MessageDecoder::new(1_000, 1_000, 10);
     let mut all = Vec::new();
-    feed(&mut decoder, &client_frame(FIN | TEXT, &[b'a'; 1_000]), &mut all);
-    feed(&mut decoder, &client_frame(TEXT, &[b'a'; 600]), &mut all);
-    feed(&mut decoder, &client_frame(PING, &[b'a'; 125]), &mut all);
-    feed(&mut decoder, &client_frame(CONTINUATION, &[b'a'; 400]), &mut all);
-    feed(&mut decoder, &client_frame(CONTINUATION, &[]), &mut all);
+    feed_decoder(&mut decoder, &client_frame(FIN | TEXT, &[b'a'; 1_000]), &mut all);
+    feed_decoder(&mut decoder, &client_frame(TEXT, &[b'a'; 600]), &mut all);
+    feed_decoder(&mut decoder, &client_frame(PING, &[b'a'; 125]), &mut all);
+    feed_decoder(&mut decoder, &client_frame(CONTINUATION, &[b'a'; 400]), &mut all);
+    feed_decoder(&mut decoder, &client_frame(CONTINUATION, &[]), &mut all);
     assert_eq!(all.len(), 2);
     assert_eq!(decoder.held_bytes(), 1_000);
-    feed(&mut decoder, &client_frame(FIN | CONTINUATION, b"a")[..2], &mut all);
+    feed_decoder(&mut decoder, &client_frame(FIN | CONTINUATION, b"a")[..2], &mut all);
     assert_eq!(all[2..], [OwnedIncoming::Fault(1009)]);
     assert_eq!(decoder.held_bytes(), 0);
 
@@ -320,7 +320,7 @@ fn oversized_first_message_is_reported_at_once_and_discarded() {
         let mut decoder = MessageDecoder::new(1_000, 300, 10);
         let mut all = Vec::new();
         for piece in frames.concat().chunks(size) {
-            feed(&mut decoder, piece, &mut all);
+            feed_decoder(&mut decoder, piece, &mut all);
             assert!(decoder.held_bytes() <= held_max);
         }
         all
@@ -362,9 +362,9 @@ fn declared_length_allocates_no_memory() {
     let mut all = Vec::new();
     let mut head = b"\x81\xff\0\0\0\0\x01\0\0\0".to_vec();
     head.extend(MASK);
-    feed(&mut decoder, &head, &mut all);
+    feed_decoder(&mut decoder, &head, &mut all);
     assert_eq!(decoder.held_bytes(), 0);
-    feed(&mut decoder, &[MASK[0] ^ b'a'], &mut all);
+    feed_decoder(&mut decoder, &[MASK[0] ^ b'a'], &mut all);
     assert!(decoder.held_bytes() <= 64);
     assert_eq!(all, []);
 }
@@ -385,13 +385,13 @@ fn unfragmented_message_is_borrowed_from_the_input() {
 
 #[test]
 fn decoder_holds_no_memory_between_messages() {
-    let (stream, _) = mixed_stream();
+    let (stream, _) = mixed_frames_and_expected_messages();
     let mut decoder = MessageDecoder::new(LIMIT, LIMIT, 10);
     let mut all = Vec::new();
     let mut between = 0;
     for byte in stream.chunks(1) {
         let before = all.len();
-        feed(&mut decoder, byte, &mut all);
+        feed_decoder(&mut decoder, byte, &mut all);
         if all.len() > before && !matches!(all.last(), Some(OwnedIncoming::Ping(_) | OwnedIncoming::Pong)) {
             assert!(decoder.partial.is_none());
             between += 1;
@@ -542,9 +542,9 @@ fn decoder_does_not_stay_paused_after_a_compressed_message_is_too_big() {
     let mut deflated = Vec::new();
     deflate(Some(&mut new_compressor()), &vec![b' '; 2 * limit], &mut deflated);
     let mut decoder = MessageDecoder::new(limit, limit, 1);
-    decoder.accept_compressed();
+    decoder.allow_compressed_messages();
     let mut all = Vec::new();
-    feed(&mut decoder, &client_frame(FIN | 0x40 | TEXT, &deflated), &mut all);
+    feed_decoder(&mut decoder, &client_frame(FIN | 0x40 | TEXT, &deflated), &mut all);
     assert_eq!(all, [OwnedIncoming::Fault(1009)]);
-    assert!(!decoder.is_paused());
+    assert!(!decoder.is_inflation_paused());
 }

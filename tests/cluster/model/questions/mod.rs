@@ -1,7 +1,7 @@
 //! Compares `GET /questions` on each store with a plain model, through seeded events, requests and faults.
 
-mod examples;
 mod generator;
+mod handwritten_cases;
 mod reference;
 
 use std::fs::File;
@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::check::{CheckResult, check_equal, events};
 use super::generator::FIRST_SHAPE;
 use super::operation::{ListRequest, ProcessSettings, ReplayStart, Subscription, Token, Transport, View};
-use super::run::settings;
-use super::store::{Deployment, Store};
+use super::operation_runner::relay_settings;
+use super::response_checks::{CheckResult, check_equal, received_events};
+use super::store_deployment::{Deployment, Store};
 use super::subscription_reader::{ReceivedItem, SubscriptionReader};
 use crate::large_events;
 use crate::random::number_from_env;
@@ -30,7 +30,7 @@ const ROUND_OPERATIONS: usize = 150;
 fn every_store_answers_like_the_model() {
     thread::scope(|scope| {
         for store in Store::selected_by_env() {
-            let deployment = Deployment::start(store, &settings(store, FIRST_SHAPE));
+            let deployment = Deployment::start(store, &relay_settings(store, FIRST_SHAPE));
             scope.spawn(|| compare_with_model(deployment));
         }
     });
@@ -45,141 +45,146 @@ fn compare_with_model(deployment: Deployment) {
         verdict.unwrap_or_else(|difference| panic!("{store:?} differs from the model after {file}\n{difference}"));
     };
     let mut script = OperationGenerator::new(number_from_env("MODEL_SEED", 1));
-    let mut run = Run { deployment, model: Model::default(), shape: FIRST_SHAPE, day: 0 };
+    let mut run = ModelComparison { deployment, model: Model::default(), shape: FIRST_SHAPE, day: 0 };
     for day in 0..number_from_env("MODEL_ROUNDS", 4) {
         journal.write_all(format!("Day {day}\n").as_bytes()).unwrap();
-        script.begin_day(day);
-        expect(run.begin_day(day));
+        script.begin_simulated_day(day);
+        expect(run.advance_day_and_await_expiry(day));
         for _ in 0..ROUND_OPERATIONS {
-            let operation = script.next_operation(run.deployment.now());
+            let operation = script.next_operation(run.deployment.relay_clock_time());
             journal.write_all(format!("{operation:?}\n").as_bytes()).unwrap();
-            expect(run.apply(&operation));
+            expect(run.apply_operation(&operation));
         }
     }
     if store == Store::Nats {
-        expect(run.check_list_from_index());
+        expect(run.check_list_on_index_only_relay());
     }
 }
 
-struct Run {
+struct ModelComparison {
     deployment: Deployment,
     model: Model,
     shape: ProcessSettings,
     day: u64,
 }
 
-impl Run {
-    fn apply(&mut self, operation: &Operation) -> CheckResult {
+impl ModelComparison {
+    fn apply_operation(&mut self, operation: &Operation) -> CheckResult {
         match operation {
             Operation::Publish(batch) => {
-                self.publish(batch);
+                self.publish_to_relay_and_model(batch);
                 let session = batch.first().map(|event| string_member(event, "session").to_owned());
-                return self.check_list(&Query { listing: unfiltered_list_request(session), ..Query::default() });
+                return self
+                    .check_question_list(&Query { listing: unfiltered_list_request(session), ..Query::default() });
             }
-            Operation::List(query) => return self.check_list(query),
+            Operation::List(query) => return self.check_question_list(query),
             Operation::Race(events) => self.check_list_during_publish(events)?,
             // Purged records slow every later start of a cluster relay, until the records around them expire.
             Operation::Erase(_) if self.deployment.store == Store::Nats && self.day % 4 != 3 => {}
             Operation::Erase(session) => {
-                self.deployment.erase(session, &settings(self.deployment.store, self.shape));
-                self.model.erase(session);
+                self.deployment.erase_session(session, &relay_settings(self.deployment.store, self.shape));
+                self.model.erase_session(session);
             }
-            Operation::Restart(shape) => self.restart(*shape),
+            Operation::Restart(shape) => self.restart_relay(*shape),
             Operation::Kill(shape) => {
                 self.deployment.relay.kill();
                 if self.deployment.store == Store::Memory {
                     self.model = Model::default();
                 }
-                self.restart(*shape);
+                self.restart_relay(*shape);
             }
         }
-        self.check_full_list()
+        self.check_unfiltered_question_list()
     }
 
     /// Lets the events of the day before yesterday expire, and waits until the list and the metric show that.
-    fn begin_day(&mut self, day: u64) -> CheckResult {
+    fn advance_day_and_await_expiry(&mut self, day: u64) -> CheckResult {
         self.day = day;
-        self.deployment.next_day();
+        self.deployment.advance_day_to_expire_events();
         // The history thread reads the clock before it takes the waiting events, so the first can get yesterday's time.
         self.deployment.relay.publish(&[event("clock", day).build()]);
         if self.deployment.store != Store::Memory {
-            self.model.expire_before(day.saturating_sub(1));
+            self.model.expire_events_before_day(day.saturating_sub(1));
         }
         let began = Instant::now();
         loop {
-            match self.check_full_list().and_then(|()| self.check_metric()) {
+            match self.check_unfiltered_question_list().and_then(|()| self.check_open_questions_metric()) {
                 Err(_) if began.elapsed() < DEADLINE => thread::sleep(Duration::from_millis(100)),
                 verdict => return verdict,
             }
         }
     }
 
-    fn check_metric(&self) -> CheckResult {
+    fn check_open_questions_metric(&self) -> CheckResult {
         // The clock of this store jumps, and the metric can take a minute to notice the deadlines that it skips.
         if self.deployment.store == Store::Disk {
             return Ok(());
         }
-        check_equal("the metric", self.deployment.relay.metric("open_questions", ""), self.all_items().len() as u64)
+        check_equal(
+            "the metric",
+            self.deployment.relay.metric_sum("open_questions", ""),
+            self.expected_list_items().len() as u64,
+        )
     }
 
-    fn restart(&mut self, shape: ProcessSettings) {
+    fn restart_relay(&mut self, shape: ProcessSettings) {
         // With few bytes, the table would overflow.
         self.shape = ProcessSettings { has_few_bytes: false, ..shape };
-        self.deployment.restart(&settings(self.deployment.store, self.shape));
+        self.deployment.restart(&relay_settings(self.deployment.store, self.shape));
     }
 
     /// Checks a cluster relay whose buffers are so small that it only indexes the records of all questions.
-    fn check_list_from_index(&mut self) -> CheckResult {
+    fn check_list_on_index_only_relay(&mut self) -> CheckResult {
         let filler = large_events("filler", 0..40, 30_000);
         filler.chunks(1).for_each(|event| self.deployment.relay.publish(event));
         self.deployment
-            .restart(&settings(Store::Nats, ProcessSettings { cores: 7, has_few_bytes: true, ..self.shape }));
+            .restart(&relay_settings(Store::Nats, ProcessSettings { cores: 7, has_few_bytes: true, ..self.shape }));
         let mut page = unfiltered_list_request(None).fetch_page(&self.deployment.relay, "/questions", &[]);
-        let mut expected = self.all_items();
+        let mut expected = self.expected_list_items();
         if page["incomplete"].take() == true {
             let open = expected.len();
             expected.retain(|item| page["questions"].as_array().unwrap().contains(item));
             let missing = (open - expected.len()).max(1) as u64;
-            let dropped = || self.deployment.relay.metric("questions_dropped", "");
+            let dropped = || self.deployment.relay.metric_sum("questions_dropped", "");
             wait_until("every missing question is counted as dropped", || dropped() >= missing);
         }
-        check_page(&page, &expected)
+        check_page_lists_expected_questions(&page, &expected)
     }
 
-    fn all_items(&self) -> Vec<Value> {
-        let open = self.model.open_questions(&ListRequest::default(), self.deployment.now());
+    fn expected_list_items(&self) -> Vec<Value> {
+        let open = self.model.open_questions(&ListRequest::default(), self.deployment.relay_clock_time());
         open.iter().map(|question| question.to_list_item(Token::Main, None)).collect()
     }
 
-    fn publish(&mut self, batch: &[Value]) {
-        publish(&self.deployment.relay, batch);
+    fn publish_to_relay_and_model(&mut self, batch: &[Value]) {
+        publish_unless_empty(&self.deployment.relay, batch);
         self.model.publish(batch, self.day);
     }
 
-    fn check_full_list(&mut self) -> CheckResult {
-        self.check_list(&Query { listing: unfiltered_list_request(None), ..Query::default() })
+    fn check_unfiltered_question_list(&mut self) -> CheckResult {
+        self.check_question_list(&Query { listing: unfiltered_list_request(None), ..Query::default() })
     }
 
     /// Compares each page with the questions that are open by then, and older than those of the pages before it.
-    fn check_list(&mut self, query: &Query) -> CheckResult {
+    fn check_question_list(&mut self, query: &Query) -> CheckResult {
         let Query { listing, capture, meanwhile } = query;
         let mut before = None;
         let mut last_arrival = usize::MAX;
         loop {
             let parameters = [("capture", *capture), ("before", before.as_deref())];
             let page = listing.fetch_page(&self.deployment.relay, "/questions", &parameters);
-            let mut expected = self.model.open_questions(listing, self.deployment.now());
+            let mut expected = self.model.open_questions(listing, self.deployment.relay_clock_time());
             expected.retain(|question| question.arrival < last_arrival);
             let has_more = listing.limit > 0 && expected.len() > listing.limit;
             expected.truncate(listing.limit);
-            check_page(
+            check_page_lists_expected_questions(
                 &page,
                 &Vec::from_iter(expected.iter().map(|one| one.to_list_item(listing.view.token, *capture))),
             )?;
             check_equal("whether there is a next page", page["next"].is_string(), has_more)?;
             last_arrival = expected.last().map_or(0, |question| question.arrival);
             if before.is_none() {
-                self.publish(meanwhile);
+                self.publish_to_relay_and_model(meanwhile);
             }
             let Some(next) = page["next"].as_str() else { return Ok(()) };
             before = Some(next.to_owned());
@@ -190,22 +195,23 @@ impl Run {
     fn check_list_during_publish(&mut self, sent: &[Value]) -> CheckResult {
         let relay = &self.deployment.relay;
         let (first, second) = sent.split_at(sent.len() / 3);
-        first.chunks(1).for_each(|event| publish(relay, event));
+        first.chunks(1).for_each(|event| publish_unless_empty(relay, event));
         let page = thread::scope(|scope| {
-            scope.spawn(|| second.chunks(1).for_each(|event| publish(relay, event)));
+            scope.spawn(|| second.chunks(1).for_each(|event| publish_unless_empty(relay, event)));
             unfiltered_list_request(None).fetch_page(relay, "/questions", &[])
         });
         let resume = Subscription { view: View::default(), start: ReplayStart::Cursor(0), transport: Transport::Sse };
         let items =
             SubscriptionReader::open(relay, &resume, string_member(&page, "cursor"), false).read_until(|_| false);
-        let streamed: Vec<Value> = events(&items).map(|(_, event)| serde_json::from_str(event).unwrap()).collect();
+        let streamed: Vec<Value> =
+            received_events(&items).map(|(_, event)| serde_json::from_str(event).unwrap()).collect();
         let skipped = sent.len().saturating_sub(streamed.len());
 
         let mut verdict = Err(String::new());
         for applied in 0..=sent.len() {
             self.model.publish(&sent[..applied], self.day);
             if applied >= skipped.max(first.len()) && verdict.is_err() {
-                verdict = check_page(&page, &self.all_items());
+                verdict = check_page_lists_expected_questions(&page, &self.expected_list_items());
             }
         }
         check_equal("the gap", items.iter().find(|item| matches!(item, ReceivedItem::Gap(_))), None)?;
@@ -218,13 +224,13 @@ fn unfiltered_list_request(session: Option<String>) -> ListRequest {
     ListRequest { session, limit: 1000, ..ListRequest::default() }
 }
 
-fn publish(relay: &Relay, batch: &[Value]) {
+fn publish_unless_empty(relay: &Relay, batch: &[Value]) {
     if !batch.is_empty() {
         relay.publish(&Vec::from_iter(batch.iter().map(Value::to_string)));
     }
 }
 
-fn check_page(page: &Value, expected: &[Value]) -> CheckResult {
+fn check_page_lists_expected_questions(page: &Value, expected: &[Value]) -> CheckResult {
     let listed = page["questions"].as_array().unwrap();
     let labels = |items: &[Value]| {
         let label = |item: &Value| {

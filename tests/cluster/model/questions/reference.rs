@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
 
-use crate::model::operation::{AttributeRules, ListRequest, Token, timestamp};
+use crate::model::operation::{AttributeRules, ListRequest, Token, rfc3339_time_at_second};
 use crate::model::subscription_reader::parse_position;
 
 pub const RUN_ENDS: [&str; 3] = ["run.finished", "run.failed", "run.cancelled"];
@@ -49,11 +49,11 @@ impl Model {
         }
     }
 
-    pub fn erase(&mut self, session: &str) {
+    pub fn erase_session(&mut self, session: &str) {
         self.sessions.remove(session);
     }
 
-    pub fn expire_before(&mut self, day: u64) {
+    pub fn expire_events_before_day(&mut self, day: u64) {
         self.sessions.values_mut().for_each(|records| records.retain(|record| record.day >= day));
     }
 
@@ -61,7 +61,7 @@ impl Model {
     pub fn open_questions(&self, listing: &ListRequest, now: SystemTime) -> Vec<Question<'_>> {
         let sessions = self.sessions.iter().filter(|(name, _)| listing.session.as_ref().is_none_or(|one| one == *name));
         let mut open: Vec<_> = sessions.flat_map(|(_, records)| questions_left_open(records)).collect();
-        open.retain(|question| !question.has_expired(now) && is_selected_by(listing, question.request));
+        open.retain(|question| !question.has_expired(now) && request_matches_list_query(listing, question.request));
         open.sort_by_key(|question| std::cmp::Reverse(question.arrival));
         open
     }
@@ -78,17 +78,18 @@ impl Question<'_> {
     /// Returns the question as a page lists it while no agent is connected.
     pub fn to_list_item(&self, token: Token, capture: Option<&str>) -> Value {
         let ceiling = if token == Token::Approver && capture != Some("none") { Some("metadata") } else { capture };
-        let reason = if !self.updates.is_empty() || excludes_control(self.request) {
+        let reason = if !self.updates.is_empty() || is_unanswerable_by_command(self.request) {
             "terminal"
-        } else if token.may_answer(string_member(self.request, "session")) {
+        } else if token.may_answer_questions(string_member(self.request, "session")) {
             "no-route"
         } else {
             "unauthorized"
         };
-        let mut item = json!({ "event": lower_capture(self.request, ceiling), "answerable": false, "reason": reason });
+        let mut item =
+            json!({ "event": apply_capture_ceiling(self.request, ceiling), "answerable": false, "reason": reason });
         if !self.updates.is_empty() {
-            let readable = self.updates.iter().filter(|event| rules_allow(&token.read_grant(), event));
-            item["updates"] = readable.map(|event| lower_capture(event, ceiling)).collect();
+            let readable = self.updates.iter().filter(|event| rules_allow_event(&token.read_grant_rules(), event));
+            item["updates"] = readable.map(|event| apply_capture_ceiling(event, ceiling)).collect();
         }
         item
     }
@@ -100,15 +101,15 @@ impl Question<'_> {
         self.updates.is_empty() && deadline <= now
     }
 
-    fn is_named_by(&self, event: &Value) -> bool {
+    fn is_referenced_by_event(&self, event: &Value) -> bool {
         let is_named = |own: &&Value| own["id"] == event["subject"] || own["id"] == event["cause"];
         is_named(&self.request) || self.updates.iter().any(is_named)
     }
 
-    fn is_announced_by(&self, request: &Value) -> bool {
+    fn is_terminal_prompt_announced_by(&self, request: &Value) -> bool {
         let [moved_by] = self.updates[..] else { return false };
         let next = parse_position(moved_by).map(|(epoch, seq)| (epoch, seq + 1));
-        parse_position(request) == next && excludes_control(request) && request["subject"].is_null()
+        parse_position(request) == next && is_unanswerable_by_command(request) && request["subject"].is_null()
     }
 
     /// Returns whether a step may end this question, which must have moved without an announcement.
@@ -127,16 +128,18 @@ fn questions_left_open(records: &[Record]) -> Vec<Question<'_>> {
     for Record { event, arrival, .. } in records {
         open.retain(|question| question.request["epoch"] == event["epoch"]);
         match string_member(event, "type") {
-            "attention.requested" => match open.iter_mut().find(|question| question.is_announced_by(event)) {
-                Some(question) => question.updates.push(event),
-                None => open.push(Question { arrival: *arrival, request: event, updates: Vec::new() }),
-            },
-            _ if moves_to_terminal(event) => {
-                let named = open.iter_mut().filter(|question| question.is_named_by(event));
+            "attention.requested" => {
+                match open.iter_mut().find(|question| question.is_terminal_prompt_announced_by(event)) {
+                    Some(question) => question.updates.push(event),
+                    None => open.push(Question { arrival: *arrival, request: event, updates: Vec::new() }),
+                }
+            }
+            _ if moves_question_to_terminal(event) => {
+                let named = open.iter_mut().filter(|question| question.is_referenced_by_event(event));
                 named.for_each(|question| question.updates.push(event));
             }
             "session.ended" => open.clear(),
-            kind if NAMING_TYPES.contains(&kind) => open.retain(|question| !question.is_named_by(event)),
+            kind if NAMING_TYPES.contains(&kind) => open.retain(|question| !question.is_referenced_by_event(event)),
             kind if RUN_ENDS.contains(&kind) => open.retain(|question| question.request["run"] != event["run"]),
             kind if STEPS.contains(&kind) => open.retain(|question| !question.may_be_ended_by(event)),
             kind if kind.starts_with("tool.") => {
@@ -168,32 +171,34 @@ fn question_ended_by_tool_event(open: &[Question<'_>], call: &Value) -> Option<u
     unnamed.min_by_key(rank).map(|question| question.arrival)
 }
 
-fn excludes_control(event: &Value) -> bool {
+fn is_unanswerable_by_command(event: &Value) -> bool {
     event["data"]["respond_via"].as_array().is_some_and(|ways| !ways.contains(&json!("control")))
 }
 
-fn moves_to_terminal(event: &Value) -> bool {
+fn moves_question_to_terminal(event: &Value) -> bool {
     match string_member(event, "type") {
-        "attention.resolved" => excludes_control(event),
-        "attention.timeout" => excludes_control(event) || TERMINAL_AGENTS.contains(&string_member(event, "agent")),
+        "attention.resolved" => is_unanswerable_by_command(event),
+        "attention.timeout" => {
+            is_unanswerable_by_command(event) || TERMINAL_AGENTS.contains(&string_member(event, "agent"))
+        }
         _ => false,
     }
 }
 
-fn rules_allow(rules: &AttributeRules, event: &Value) -> bool {
-    rules.0.iter().all(|(attribute, _)| rules.allows(attribute, string_member(event, attribute)))
+fn rules_allow_event(rules: &AttributeRules, event: &Value) -> bool {
+    rules.0.iter().all(|(attribute, _)| rules.allows_value(attribute, string_member(event, attribute)))
 }
 
-fn is_selected_by(listing: &ListRequest, request: &Value) -> bool {
+fn request_matches_list_query(listing: &ListRequest, request: &Value) -> bool {
     let time = string_member(request, "time");
-    rules_allow(&listing.view.filter, request)
-        && rules_allow(&listing.view.token.read_grant(), request)
-        && listing.since.is_none_or(|since| *timestamp(since) <= *time)
-        && listing.until.is_none_or(|until| *time <= *timestamp(until))
+    rules_allow_event(&listing.view.filter, request)
+        && rules_allow_event(&listing.view.token.read_grant_rules(), request)
+        && listing.since.is_none_or(|since| *rfc3339_time_at_second(since) <= *time)
+        && listing.until.is_none_or(|until| *time <= *rfc3339_time_at_second(until))
 }
 
 /// Applies a capture ceiling. Only requests are above `metadata`, and only their prompts are sensitive.
-fn lower_capture(event: &Value, ceiling: Option<&str>) -> Value {
+fn apply_capture_ceiling(event: &Value, ceiling: Option<&str>) -> Value {
     let mut lowered = event.clone();
     match ceiling {
         Some("none") => {

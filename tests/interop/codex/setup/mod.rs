@@ -1,20 +1,20 @@
 //! From an empty home directory through `setup` to an approval on a phone, with the real systemd, ntfy and Codex.
 
-mod scripted;
+mod codex_exec;
 
 use std::fs;
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use super::{configure_codex, run_in_network_namespace, start_codex, start_model};
+use super::{configure_codex, run_in_network_namespace, start_codex, start_scripted_model};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::hooks::{PATIENT, TempHome};
-use crate::namespace::assert_isolated;
+use crate::network_namespace::assert_isolated;
 use crate::notify::Ntfy;
 use crate::setup::doctor::TlsDestination;
-use crate::setup::{expect_failure, expect_success, terminal_command};
+use crate::setup::{expect_failure, expect_success, pseudo_terminal_command};
 use crate::support::*;
 
 const SYSTEMD: &str = "/lib/systemd/systemd";
@@ -48,11 +48,11 @@ impl UserSystemd {
         let mounts = "mount -t cgroup2 none /sys/fs/cgroup && mount -t tmpfs none /run && mkdir -p /run/systemd/system";
         let script =
             format!(r#"echo $$ >"$0/cgroup.procs" && exec unshare -Cm sh -c '{mounts} && exec {SYSTEMD} --user'"#);
-        let mut systemd = home.command("/bin/sh");
+        let mut systemd = home.command_in_home("/bin/sh");
         systemd.args(["-c", &script]).arg(&group).env("XDG_RUNTIME_DIR", &runtime.0).stdin(Stdio::null());
         let systemd = Self { process: systemd.spawn().unwrap(), group };
         wait_until("systemd has started its units", || {
-            let mut state = home.command("systemctl");
+            let mut state = home.command_in_home("systemctl");
             state.args(["--user", "is-active", "default.target"]).env("XDG_RUNTIME_DIR", &runtime.0);
             state.output().unwrap().status.success()
         });
@@ -84,8 +84,8 @@ fn decode_qr_code(printed: &str) -> String {
 #[ignore = "needs Codex, Chromium, a systemd user instance and ntfy"]
 fn after_setup_a_phone_allows_a_command_of_the_real_codex_before_and_after_a_reboot() {
     let remedy = "install systemd, and run as root with cgroup v2";
-    require::unwrap_or_explain("a systemd user instance", remedy, UserSystemd::is_available().then_some(()));
-    require::program("ntfy");
+    require::unwrap_or_panic_with_remedy("a systemd user instance", remedy, UserSystemd::is_available().then_some(()));
+    require::program_path("ntfy");
     run_in_network_namespace(check_approval_after_setup_and_reboot);
 }
 
@@ -96,7 +96,7 @@ fn check_approval_after_setup_and_reboot() {
     let runtime = TempHome(PathBuf::from(format!("/tmp/aep-relay-runtime-{}", std::process::id())));
     fs::create_dir(&runtime.0).unwrap();
     let mut systemd = Some(UserSystemd::start(&home, &runtime));
-    let (model, _tool_outputs) = start_model();
+    let (model, _tool_outputs) = start_scripted_model();
     let mut ntfy = Ntfy::start(free_address());
     let codex = PathBuf::from(std::env::var_os("AEP_CODEX").unwrap());
     let data = home.0.join("100% \"$HOME\" \\ é");
@@ -105,13 +105,14 @@ fn check_approval_after_setup_and_reboot() {
         command.env("XDG_RUNTIME_DIR", &runtime.0).env("XDG_DATA_HOME", &data);
         command
     };
-    let run = |arguments: &[&str]| as_user(home.aep_relay(arguments)).output().unwrap();
-    let systemctl = |arguments: &[&str]| as_user(home.command("systemctl")).arg("--user").args(arguments).output();
+    let run = |arguments: &[&str]| as_user(home.aep_relay_command(arguments)).output().unwrap();
+    let systemctl =
+        |arguments: &[&str]| as_user(home.command_in_home("systemctl")).arg("--user").args(arguments).output();
     let set_up = |answer: &str| {
         let hooks = format!("--hook-flags '--capture redacted --wait-while-away --wait-unattended 15s {PATIENT}'");
         let notify = format!("--notify http://{}/agents --notify-flags '--after 1s'", ntfy.address);
         let mut setup =
-            as_user(terminal_command(&home, &format!("setup --link http://localhost:8787 {notify} {hooks}")));
+            as_user(pseudo_terminal_command(&home, &format!("setup --link http://localhost:8787 {notify} {hooks}")));
         let mut setup = setup.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut keyboard = setup.stdin.take().unwrap();
         writeln!(keyboard, "{answer}").unwrap();
@@ -137,7 +138,7 @@ fn check_approval_after_setup_and_reboot() {
     expect_failure(run(&["doctor"]), "codex skips the hooks");
     configure_codex(&home, model);
 
-    let mut phone = Page::open(&Chromium::find(), &Relay::start_default(), &sign_in);
+    let mut phone = Page::open(&Chromium::find_executable(), &Relay::start_default(), &sign_in);
     phone.wait_until_true("the token is remembered", "localStorage.length > 0");
     let token = fs::read_to_string(home.0.join(".config/aep-relay/token")).unwrap();
     for day in ["monday", "tuesday"] {
@@ -150,7 +151,7 @@ fn check_approval_after_setup_and_reboot() {
         assert!(!message.to_string().contains(token.trim()), "{message}");
         phone.open_tab(message["click"].as_str().unwrap());
         phone.wait_for_text(".question", day);
-        phone.press(".question button:enabled", "Allow");
+        phone.click_element_with_text(".question button:enabled", "Allow");
         wait_until("Codex exits", || exec.try_wait().unwrap().is_some());
         assert!(project.join("hello.txt").exists());
 
@@ -166,7 +167,7 @@ fn check_approval_after_setup_and_reboot() {
     expect_success(systemctl(&["disable", "aep-relay"]).unwrap());
     expect_failure(run(&["doctor"]), "the service aep-relay does not start at login");
     for arguments in [&["setup", "--no-notify"][..], &["setup", "--remove"], &["doctor"]] {
-        expect_failure(home.aep_relay(arguments).output().unwrap(), "cannot reach your service manager");
+        expect_failure(home.aep_relay_command(arguments).output().unwrap(), "cannot reach your service manager");
     }
     expect_success(run(&["setup"]));
     expect_success(run(&["doctor"]));
@@ -176,8 +177,8 @@ fn check_approval_after_setup_and_reboot() {
     let ca = data.join("ca.pem");
     fs::copy(Certificate::ca_path(), &ca).unwrap();
     let run_with_ca =
-        |arguments: &[&str]| as_user(home.aep_relay(arguments)).env("SSL_CERT_FILE", &ca).output().unwrap();
-    expect_success(run_with_ca(&["setup", &destination.flag("agents")]));
+        |arguments: &[&str]| as_user(home.aep_relay_command(arguments)).env("SSL_CERT_FILE", &ca).output().unwrap();
+    expect_success(run_with_ca(&["setup", &destination.notify_flag("agents")]));
     destination.expect_message("Test notification");
     let unit = home.0.join(".config/systemd/user/aep-relay-notify.service");
     fs::write(&unit, fs::read_to_string(&unit).unwrap().replace("Environment=", "#")).unwrap();

@@ -17,7 +17,7 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Copies the application to `project`, and gives it the release's npm package and a saved copy of `/client.js`.
-fn install(project: &Path, relay: &Relay) {
+fn set_up_app_project(project: &Path, relay: &Relay) {
     for file in fs::read_dir(Path::new(ROOT).join("tests/interop/watch/client/app")).unwrap().map(Result::unwrap) {
         fs::copy(file.path(), project.join(file.file_name())).unwrap();
     }
@@ -31,10 +31,10 @@ fn install(project: &Path, relay: &Relay) {
 #[test]
 #[ignore = "needs Chromium, npm, TypeScript and Vite"]
 fn a_vite_and_typescript_build_follows_events_and_fails_clearly_without_url() {
-    let chromium = Chromium::find();
+    let chromium = Chromium::find_executable();
     let [tsc, vite] = ["axe/node_modules/.bin/tsc", "vite/node_modules/.bin/vite"]
         .map(|program| Path::new(ROOT).join("target/ci").join(program));
-    require::unwrap_or_explain(
+    require::unwrap_or_panic_with_remedy(
         "TypeScript and Vite",
         "bash .ci/run node_packages",
         (tsc.exists() && vite.exists()).then_some(()),
@@ -42,7 +42,7 @@ fn a_vite_and_typescript_build_follows_events_and_fails_clearly_without_url() {
     let relay = Relay::start_default();
     let project = scratch_directory("vite");
     let address = free_address();
-    install(&project, &relay);
+    set_up_app_project(&project, &relay);
     expect_success(Command::new(tsc).current_dir(&project));
     expect_success(Command::new(&vite).arg("build").current_dir(&project));
     let mut preview = Command::new(&vite);
@@ -53,12 +53,12 @@ fn a_vite_and_typescript_build_follows_events_and_fails_clearly_without_url() {
     page.wait_until_true("the application", "window.follow");
 
     relay.publish(&numbered_events("s", 0..2));
-    page.evaluate(&format!("window.subscription = follow('http://{}'); 0", relay.address()));
+    page.evaluate_js(&format!("window.subscription = follow('http://{}'); 0", relay.address()));
     page.wait_until_true("the subscription is live", "subscription.status.state === 'live'");
-    assert_eq!(page.evaluate("shown"), json!(["s:0", "s:1"]));
+    assert_eq!(page.evaluate_js("shown"), json!(["s:0", "s:1"]));
 
-    let error = page.evaluate("try { createWithoutUrl() } catch (error) { String(error) }");
+    let error = page.evaluate_js("try { createWithoutUrl() } catch (error) { String(error) }");
     assert_eq!(error, "TypeError: RelayClient needs the relay's address in its `url` option");
-    page.evaluate("window.copy = new CopiedClient().subscribe(); 0");
+    page.evaluate_js("window.copy = new CopiedClient().subscribe(); 0");
     page.wait_until_true("the copy fails", "copy.status.state === 'failed' && copy.status.reason.includes('`url`')");
 }

@@ -8,8 +8,8 @@ use std::{fs, thread};
 
 use super::{EventBacklog, SendingLock};
 use crate::commands::client::error::LinkError;
-use crate::commands::client::hook::content::short_hash;
-use crate::commands::client::hook::{HookResult, files};
+use crate::commands::client::hook::content_filter::short_hash;
+use crate::commands::client::hook::{HookResult, private_files};
 
 /// How long a background process waits for the relay to return, counted from its start or from the backlog's last
 /// change, whichever is later. After that, the events wait for a later hook.
@@ -24,7 +24,7 @@ impl EventBacklog {
     /// Returns whether a hook of `own_session` should start a background process for other sessions' events, and
     /// records that it does. Hooks that the relay has accepted and hooks that it has refused keep separate records, so
     /// the first hook with a corrected token does not wait for [`HANDOVER_INTERVAL`].
-    pub(in crate::commands::client::hook) fn claim_handover(
+    pub(in crate::commands::client::hook) fn try_claim_background_drain(
         &self,
         own_session: &str,
         was_accepted: bool,
@@ -34,7 +34,7 @@ impl EventBacklog {
         for (session, event) in self.oldest_event_per_session()? {
             // The hook's own session counts here, so that the hooks of all refused sessions share one record.
             // A background process that is sending a session may have an outdated token.
-            if self.try_lock_sending(&session)?.is_some() || (was_accepted && self.is_being_drained()?) {
+            if self.try_acquire_sending_lock(&session)?.is_some() || (was_accepted && self.is_being_drained()?) {
                 oldest_events += &event;
                 is_needed |= session != own_session;
             }
@@ -48,13 +48,14 @@ impl EventBacklog {
         {
             return Ok(false);
         }
-        let _repeated_sooner = files::open_private(&record).and_then(|mut file| file.write_all(fingerprint.as_bytes()));
+        let _repeated_sooner =
+            private_files::open_or_create_private(&record).and_then(|mut file| file.write_all(fingerprint.as_bytes()));
         Ok(true)
     }
 
     fn is_being_drained(&self) -> io::Result<bool> {
         let path = self.path.with_extension("drain");
-        Ok(path.exists() && files::try_lock(&path)?.is_none())
+        Ok(path.exists() && private_files::try_lock(&path)?.is_none())
     }
 
     /// Calls `send` for one session after another, until only sessions that the relay refuses are left. After an
@@ -66,8 +67,8 @@ impl EventBacklog {
         mut send: impl FnMut(&SendingLock) -> HookResult<()>,
     ) -> HookResult<()> {
         // One process drains and one more waits, because the first may be about to exit or have an outdated token.
-        let Some(standby) = files::try_lock(&self.path.with_extension("standby"))? else { return Ok(()) };
-        let _only_one = files::lock(&self.path.with_extension("drain"))?;
+        let Some(standby) = private_files::try_lock(&self.path.with_extension("standby"))? else { return Ok(()) };
+        let _only_one = private_files::lock(&self.path.with_extension("drain"))?;
         drop(standby);
         let mut refused = HashSet::new();
         let mut failures = HashMap::<String, u32>::new();
@@ -83,7 +84,7 @@ impl EventBacklog {
             let mut pause = RETRY_INTERVAL;
             // A session that a hook is sending is checked again later, because that hook may time out.
             if let Some(lock) =
-                sessions.iter().find_map(|session| self.try_lock_sending(session).transpose()).transpose()?
+                sessions.iter().find_map(|session| self.try_acquire_sending_lock(session).transpose()).transpose()?
             {
                 let Err(error) = send(&lock) else { continue };
                 match error.downcast_ref() {
@@ -145,7 +146,7 @@ mod tests {
                 if requests.len() <= count {
                     return Err(LinkError::Refused(RelayRejection::parse(status, "")).into());
                 }
-                Ok(self.0.remove(&self.0.session_events(&lock.session)?)?)
+                Ok(self.0.remove_events(&self.0.session_events(&lock.session)?)?)
             };
             let _seen_in_requests = self.0.drain(started, || false, send);
             requests
@@ -158,8 +159,11 @@ mod tests {
         }
     }
 
-    fn set_age(path: &Path, seconds: u64) {
-        files::open_private(path).unwrap().set_modified(SystemTime::now() - Duration::from_secs(seconds)).unwrap();
+    fn set_file_age(path: &Path, seconds: u64) {
+        private_files::open_or_create_private(path)
+            .unwrap()
+            .set_modified(SystemTime::now() - Duration::from_secs(seconds))
+            .unwrap();
     }
 
     #[test]
@@ -186,10 +190,10 @@ mod tests {
                 return Err(LinkError::Refused(refusal).into());
             };
             assert!(Instant::now() >= until, "the request came before the rate limit ended");
-            Ok(backlog.remove(&backlog.session_events(&lock.session)?)?)
+            Ok(backlog.remove_events(&backlog.session_events(&lock.session)?)?)
         };
         let is_down = || {
-            assert!(backlog.try_lock_sending("a").unwrap().is_some(), "the session's hooks cannot send");
+            assert!(backlog.try_acquire_sending_lock("a").unwrap().is_some(), "the session's hooks cannot send");
             false
         };
         backlog.drain(Instant::now(), is_down, send).unwrap();
@@ -200,7 +204,7 @@ mod tests {
     fn retries_end_ten_minutes_after_both_the_start_and_the_newest_event() {
         for (running, unchanged, requests) in [(601, 601, "a"), (570, 601, "aba"), (601, 570, "aba")] {
             let backlog = TemporaryBacklog::new();
-            set_age(&backlog.0.path, unchanged);
+            set_file_age(&backlog.0.path, unchanged);
             let started = Instant::now().checked_sub(Duration::from_secs(running)).unwrap();
             assert_eq!(backlog.drain(started, 404, 1), requests, "{running} {unchanged}");
             assert_eq!(backlog.0.path.exists(), requests == "a", "the events are kept");
@@ -210,23 +214,23 @@ mod tests {
     #[test]
     fn successful_hook_starts_a_drain_even_while_a_background_process_is_sending() {
         let backlog = TemporaryBacklog::new();
-        let _sending = backlog.0.try_lock_sending("a").unwrap().unwrap();
-        assert!(!backlog.0.claim_handover("b", true).unwrap(), "another hook sends its own events");
-        let _draining = files::lock(&backlog.0.path.with_extension("drain")).unwrap();
-        assert!(!backlog.0.claim_handover("b", false).unwrap());
-        assert!(backlog.0.claim_handover("b", true).unwrap());
+        let _sending = backlog.0.try_acquire_sending_lock("a").unwrap().unwrap();
+        assert!(!backlog.0.try_claim_background_drain("b", true).unwrap(), "another hook sends its own events");
+        let _draining = private_files::lock(&backlog.0.path.with_extension("drain")).unwrap();
+        assert!(!backlog.0.try_claim_background_drain("b", false).unwrap());
+        assert!(backlog.0.try_claim_background_drain("b", true).unwrap());
     }
 
     #[test]
     fn background_drain_starts_once_a_minute_and_after_the_first_success() {
         let TemporaryBacklog(backlog) = &TemporaryBacklog::new();
-        let claim = |was_accepted| backlog.claim_handover("a", was_accepted).unwrap();
-        let sending = backlog.lock_sending("b").unwrap();
+        let claim = |was_accepted| backlog.try_claim_background_drain("a", was_accepted).unwrap();
+        let sending = backlog.acquire_sending_lock("b").unwrap();
         assert!(!claim(true), "the session's own hook is sending");
         drop(sending);
         assert_eq!([false, false, true, true].map(claim), [true, false, true, false]);
-        assert!(!backlog.claim_handover("b", false).unwrap(), "another refused session changes nothing");
-        set_age(&backlog.path.with_extension("after-success"), 61);
+        assert!(!backlog.try_claim_background_drain("b", false).unwrap(), "another refused session changes nothing");
+        set_file_age(&backlog.path.with_extension("after-success"), 61);
         assert_eq!([true, true].map(claim), [true, false]);
         backlog.append(&[r#"{"session":"c"}"#.to_owned()]).unwrap();
         assert!(claim(true));

@@ -8,8 +8,8 @@ use std::time::Duration;
 use std::{io, thread};
 
 use super::EventBacklog;
-use crate::commands::client::hook::content::short_hash;
-use crate::commands::client::hook::files;
+use crate::commands::client::hook::content_filter::short_hash;
+use crate::commands::client::hook::private_files;
 
 /// The right to publish one session's events. It ends when this value is dropped or the process exits.
 pub(in crate::commands::client::hook) struct SendingLock {
@@ -20,7 +20,7 @@ pub(in crate::commands::client::hook) struct SendingLock {
 
 impl SendingLock {
     /// Locks the file at `path` with `lock`. Starts again if the previous holder has removed the file meanwhile.
-    fn acquire_with(
+    fn acquire_with_lock_fn(
         session: &str,
         path: PathBuf,
         lock: impl Fn(&Path) -> io::Result<Option<File>>,
@@ -35,7 +35,7 @@ impl SendingLock {
     }
 
     fn acquire(session: &str, path: PathBuf) -> io::Result<Self> {
-        Self::acquire_with(session, path, |path| files::lock(path).map(Some))?
+        Self::acquire_with_lock_fn(session, path, |path| private_files::lock(path).map(Some))?
             .ok_or_else(|| io::ErrorKind::WouldBlock.into())
     }
 }
@@ -53,17 +53,17 @@ impl EventBacklog {
     }
 
     /// Waits until no other process is sending the session's events.
-    pub(in crate::commands::client::hook) fn lock_sending(&self, session: &str) -> io::Result<SendingLock> {
+    pub(in crate::commands::client::hook) fn acquire_sending_lock(&self, session: &str) -> io::Result<SendingLock> {
         SendingLock::acquire(session, self.sending_lock_path(session))
     }
 
     /// Returns `None` if another process is sending the session's events.
-    pub(super) fn try_lock_sending(&self, session: &str) -> io::Result<Option<SendingLock>> {
-        SendingLock::acquire_with(session, self.sending_lock_path(session), files::try_lock)
+    pub(super) fn try_acquire_sending_lock(&self, session: &str) -> io::Result<Option<SendingLock>> {
+        SendingLock::acquire_with_lock_fn(session, self.sending_lock_path(session), private_files::try_lock)
     }
 
-    /// Waits like [`Self::lock_sending`], but fails after `timeout`.
-    pub(in crate::commands::client::hook) fn lock_sending_with_timeout(
+    /// Waits like [`Self::acquire_sending_lock`], but fails after `timeout`.
+    pub(in crate::commands::client::hook) fn acquire_sending_lock_with_timeout(
         &self,
         session: &str,
         timeout: Duration,

@@ -5,7 +5,7 @@
 //!
 //! The first line names the format's version. Every other line holds an event's CRC-32 in hex, a space and the event.
 //! The file is only appended to, replaced by a rename or removed, always under a lock that is never held during a
-//! request. `delivery.rs` publishes the events.
+//! request. `backlog_delivery.rs` publishes the events.
 
 mod drain;
 mod lock;
@@ -16,10 +16,10 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use super::content::short_hash;
-use super::{HookResult, files};
-use crate::base::text::UTF8_BOM;
-use crate::commands::client::attributes::attribute_text;
+use super::content_filter::short_hash;
+use super::{HookResult, private_files};
+use crate::base::text_encoding::UTF8_BOM;
+use crate::commands::client::event_attributes::attribute_text;
 use crate::ops::config::HookCommand;
 use crate::wire::json::value_at;
 pub(super) use lock::SendingLock;
@@ -50,7 +50,9 @@ pub(super) struct BacklogLoss {
 impl EventBacklog {
     pub(super) fn new(command: &HookCommand) -> HookResult<Self> {
         let key = short_hash(format!("{} {}", command.url, command.session_prefix).as_bytes());
-        Ok(Self { path: files::state_directory("backlog")?.join(format!("{}-{key}.events", command.agent.name())) })
+        Ok(Self {
+            path: private_files::state_directory("backlog")?.join(format!("{}-{key}.events", command.agent.name())),
+        })
     }
 
     /// Returns the file's path for a message.
@@ -59,7 +61,7 @@ impl EventBacklog {
     }
 
     fn lock(&self) -> io::Result<File> {
-        files::lock(&self.path.with_extension("lock"))
+        private_files::lock(&self.path.with_extension("lock"))
     }
 
     /// Returns the file's bytes, or none if there is no file. The caller holds the lock.
@@ -75,7 +77,7 @@ impl EventBacklog {
     /// Adds events at the end.
     pub(super) fn append(&self, events: &[String]) -> io::Result<()> {
         let _lock = self.lock()?;
-        let file = files::open_private(&self.path)?;
+        let file = private_files::open_or_create_private(&self.path)?;
         let length = file.metadata()?.len();
         let mut last = [b'\n'];
         let mut text = String::new();
@@ -114,7 +116,7 @@ impl EventBacklog {
     }
 
     /// Removes events. Damaged lines stay, so that [`Self::repair`] reports them.
-    pub(super) fn remove(&self, events: &[String]) -> io::Result<()> {
+    pub(super) fn remove_events(&self, events: &[String]) -> io::Result<()> {
         let checksums: HashSet<u32> = events.iter().map(|event| crc32fast::hash(event.as_bytes())).collect();
         let is_listed =
             |(checksum, event): (u32, &str)| checksums.contains(&checksum) && events.iter().any(|sent| sent == event);
@@ -127,7 +129,7 @@ impl EventBacklog {
 
     /// Returns whether the file is full or lacks this version's header. It reads only the header, so that a large
     /// backlog does not delay the hooks that wait to store their events.
-    pub(super) fn must_be_repaired_first(&self) -> bool {
+    pub(super) fn needs_repair_before_append(&self) -> bool {
         let Ok((_lock, file)) = self.lock().and_then(|lock| Ok((lock, File::open(&self.path)?))) else { return false };
         let mut start = vec![0; file_header().len()];
         let has_header = file.read_exact_at(&mut start, 0).is_ok() && start == file_header().as_bytes();
@@ -195,7 +197,7 @@ impl EventBacklog {
         }
         bytes.extend(events.iter().flat_map(|event| encode_line(event).into_bytes()));
         let next = self.path.with_extension("next");
-        let mut file = files::open_private(&next)?;
+        let mut file = private_files::open_or_create_private(&next)?;
         let written = file.set_len(0).and_then(|()| file.write_all(&bytes));
         written.and_then(|()| fs::rename(&next, &self.path)).inspect_err(|_| drop(fs::remove_file(&next)))
     }

@@ -11,7 +11,7 @@ use std::{fs, iter};
 use serde::{Deserialize, Serialize};
 
 use super::event_mapping::HookInput;
-use super::{agents, transcript, user_directory};
+use super::{agent_differences, codex_transcript, directory_from_env_or_home};
 use crate::ops::config::CodingAgent;
 use crate::ops::platform::read_proc;
 use table::{ProcessEntry, ProcessIdentity};
@@ -45,11 +45,11 @@ impl AgentProcess {
     pub(super) fn find(input: &HookInput<'_>) -> Option<Self> {
         let parent = table::read_process(std::os::unix::process::parent_id());
         let mut ancestors = iter::successors(parent, |child| table::read_process(child.parent)).take(ANCESTORS_MAX);
-        let process = ancestors.find(|ancestor| runs_agent(&ancestor.arguments, input.agent))?;
+        let process = ancestors.find(|ancestor| is_agent_command_line(&ancestor.arguments, input.agent))?;
         let is_daemon = input.agent == CodingAgent::Codex
             && process.has_argument("app-server")
             && process.arguments.iter().any(|argument| argument.starts_with("--listen"));
-        let has_clients = is_daemon && transcript::began_in_terminal(input) != Some(false);
+        let has_clients = is_daemon && codex_transcript::session_began_in_terminal(input) != Some(false);
         Some(Self { process, clients: if has_clients { codex_clients() } else { Vec::new() } })
     }
 
@@ -58,7 +58,7 @@ impl AgentProcess {
         // The word can also be a flag's value, or part of a prompt that `ps` has split.
         input.agent == CodingAgent::Codex
             && (self.process.has_argument("exec") || self.process.has_argument("e"))
-            && transcript::began_in_terminal(input) != Some(true)
+            && codex_transcript::session_began_in_terminal(input) != Some(true)
     }
 
     /// Returns the devices of the terminals in which the agent may ask.
@@ -67,17 +67,17 @@ impl AgentProcess {
     }
 
     /// Returns whether the agent is Codex's daemon and is used from a terminal.
-    pub(super) const fn has_daemon_clients(&self) -> bool {
+    pub(super) const fn is_codex_daemon_with_terminal(&self) -> bool {
         !self.clients.is_empty()
     }
 
     /// Returns the Unix socket of Codex's daemon, if the agent is that daemon and is used from a terminal.
     pub(super) fn daemon_socket(&self) -> Option<PathBuf> {
-        let mut arguments = self.process.arguments.iter().filter(|_| self.has_daemon_clients());
+        let mut arguments = self.process.arguments.iter().filter(|_| self.is_codex_daemon_with_terminal());
         let path = arguments.find_map(|argument| argument.trim_start_matches("--listen=").strip_prefix("unix://"))?;
         if path.is_empty() {
             // This path can be too long for a socket's address. It is a link to a shorter one.
-            return fs::canonicalize(user_directory("CODEX_HOME", ".codex").ok()?.join(CODEX_SOCKET)).ok();
+            return fs::canonicalize(directory_from_env_or_home("CODEX_HOME", ".codex").ok()?.join(CODEX_SOCKET)).ok();
         }
         // A relative path starts at the daemon's working directory, which is not the hook's.
         Some(PathBuf::from(path)).filter(|path| path.is_absolute())
@@ -88,7 +88,7 @@ impl AgentProcess {
     }
 
     pub(super) fn into_session_processes(self) -> SessionProcesses {
-        SessionProcesses { has_clients: self.has_daemon_clients(), agent: self.process.identity }
+        SessionProcesses { has_clients: self.is_codex_daemon_with_terminal(), agent: self.process.identity }
     }
 }
 
@@ -103,7 +103,7 @@ impl SessionProcesses {
     }
 
     /// Returns whether the agent is Codex's daemon and was used from a terminal.
-    pub(super) const fn has_daemon_clients(&self) -> bool {
+    pub(super) const fn is_codex_daemon_with_terminal(&self) -> bool {
         self.has_clients
     }
 
@@ -132,14 +132,14 @@ fn children_except_hooks(agent: u32) -> Vec<u32> {
 }
 
 /// Returns whether a command line starts the agent, directly or through a JavaScript runtime.
-fn runs_agent(arguments: &[String], agent: CodingAgent) -> bool {
+fn is_agent_command_line(arguments: &[String], agent: CodingAgent) -> bool {
     let file_name = |path: &str| path.rsplit('/').next().unwrap_or_default().to_lowercase();
     let mut words = arguments.iter().filter(|word| !word.starts_with('-'));
     let program = match words.next() {
         Some(runtime) if ["node", "nodejs", "bun"].contains(&file_name(runtime).as_str()) => words.next(),
         program => program,
     };
-    let name = agents::program_name(agent);
+    let name = agent_differences::program_name(agent);
     // A wrapper such as `claude-hook.js` must not match, because its exit would end the session.
     program.is_some_and(|path| {
         let file = file_name(path);
@@ -163,7 +163,7 @@ pub(super) fn codex_terminals() -> Vec<PathBuf> {
 fn codex_clients() -> Vec<ProcessEntry> {
     let own_home = codex_home("self");
     let mut clients = table::terminal_processes();
-    clients.retain(|client| runs_agent(&client.arguments, CodingAgent::Codex));
+    clients.retain(|client| is_agent_command_line(&client.arguments, CodingAgent::Codex));
     clients.retain(|client| codex_home(&client.identity.pid.to_string()).is_none_or(|home| Some(home) == own_home));
     clients
 }

@@ -43,7 +43,11 @@ impl ProcessEntry {
 
 /// Returns the process with this id.
 pub(super) fn read_process(pid: u32) -> Option<ProcessEntry> {
-    if is_linux() { read_stat(pid).map(add_details) } else { run_ps(&["-p", &pid.to_string()]).ok()?.pop() }
+    if is_linux() {
+        read_stat(pid).map(add_arguments_and_check_terminal)
+    } else {
+        run_ps(&["-p", &pid.to_string()]).ok()?.pop()
+    }
 }
 
 /// Returns this user's processes that read a terminal.
@@ -58,7 +62,7 @@ pub(super) fn terminal_processes() -> Vec<ProcessEntry> {
     };
     let user = user_of("self");
     let own = read_all_stats().filter(|entry| has_terminal(entry) && user_of(&entry.identity.pid.to_string()) == user);
-    own.map(add_details).filter(has_terminal).collect()
+    own.map(add_arguments_and_check_terminal).filter(has_terminal).collect()
 }
 
 /// Returns the children of a process.
@@ -67,7 +71,7 @@ pub(super) fn children(parent: u32) -> Vec<ProcessEntry> {
     if !is_linux() {
         return run_ps(&["-x"]).unwrap_or_default().into_iter().filter(is_child).collect();
     }
-    read_all_stats().filter(is_child).map(add_details).collect()
+    read_all_stats().filter(is_child).map(add_arguments_and_check_terminal).collect()
 }
 
 fn read_all_stats() -> impl Iterator<Item = ProcessEntry> {
@@ -101,7 +105,7 @@ fn read_stat(pid: u32) -> Option<ProcessEntry> {
 }
 
 /// Adds the arguments to the result of [`read_stat`], and removes a terminal that is not the standard input.
-fn add_details(mut entry: ProcessEntry) -> ProcessEntry {
+fn add_arguments_and_check_terminal(mut entry: ProcessEntry) -> ProcessEntry {
     let pid = entry.identity.pid;
     let command_line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     entry.arguments = String::from_utf8_lossy(&command_line).split('\0').map(str::to_owned).collect();

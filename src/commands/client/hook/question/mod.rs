@@ -8,12 +8,12 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::content::ContentPolicy;
+use super::content_filter::ContentPolicy;
 use super::event_mapping::{DraftEvent, HookInput, finish_json, read_display_text_member, read_text_member};
-use super::origin;
-use super::presence::PresenceSnapshot;
+use super::host_and_branch;
 use super::redaction::{TextKind, is_patch};
-use crate::commands::client::attributes::{attribute_text, readable_text};
+use super::user_presence::PresenceSnapshot;
+use crate::commands::client::event_attributes::{attribute_text, string_value_lossy};
 use crate::ops::config::CodingAgent;
 use crate::relay::event::Capture;
 use crate::wire::json::{Kind, ObjectWriter, Value, unescape};
@@ -88,7 +88,7 @@ struct QuestionPrompt {
 
 impl QuestionPrompt {
     /// Appends the command or the file that the question is about.
-    fn push_target(&mut self, target: &str, is_command: bool) {
+    fn append_command_or_file(&mut self, target: &str, is_command: bool) {
         self.text += " — ";
         self.command = is_command.then(|| {
             let start = self.text.chars().count();
@@ -137,7 +137,7 @@ impl AgentQuestion {
     }
 
     /// Builds a question of the kind `input` that shows `prompt`, as far as the capture level allows.
-    pub(super) fn new_input(
+    pub(super) fn new_input_question(
         input: &HookInput<'_>,
         policy: &ContentPolicy,
         subject: Option<String>,
@@ -170,11 +170,17 @@ impl AgentQuestion {
         if let Some((name, answers)) = answers {
             data.raw(name, answers.as_bytes());
         }
-        let event = DraftEvent { subject, ..DraftEvent::new("attention.requested", text.filter(), finish_json(data)) };
+        let event =
+            DraftEvent { subject, ..DraftEvent::new("attention.requested", text.content_filter(), finish_json(data)) };
         Self { event, terminal_only: None, presence: None }
     }
 
-    fn new_form(input: &HookInput<'_>, text: &QuestionText<'_>, subject: Option<String>, form: FormContent) -> Self {
+    fn new_form_question(
+        input: &HookInput<'_>,
+        text: &QuestionText<'_>,
+        subject: Option<String>,
+        form: FormContent,
+    ) -> Self {
         let prompt = Some(form.prompt.into());
         let fields = form.fields;
         match fields.filter(|fields| !fields.is_empty()).and_then(|fields| simd_json::to_string(&fields).ok()) {
@@ -203,7 +209,7 @@ pub(super) fn is_user_question(input: &HookInput<'_>) -> bool {
 /// Builds a permission request whose prompt shows every argument of the tool.
 fn permission_question(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQuestion {
     let tool = input.tool_name();
-    if text.filter().level < Capture::Redacted {
+    if text.content_filter().level < Capture::Redacted {
         return AgentQuestion::new(input, &text, "permission", Some(tool), None, Some(("options", OPTIONS)));
     }
     let mut prompt = QuestionPrompt::from(format!("Permission requested: {tool}"));
@@ -213,7 +219,7 @@ fn permission_question(input: &HookInput<'_>, mut text: QuestionText<'_>) -> Age
             let mut take = |name: &str| Some(rest.remove(rest.iter().position(|member| member.name == name)?));
             if let Some(main) = take("command").or_else(|| take("file_path")) {
                 let target = text.format_argument(arguments, main.name, main.value);
-                prompt.push_target(&target, is_shell_command(main.name, main.value));
+                prompt.append_command_or_file(&target, is_shell_command(main.name, main.value));
                 let description =
                     take("description").map(|member| text.format_value(member.value, Some(TextKind::Prose)));
                 prompt.text.extend(description.map(|description| format!(" ({description})")));
@@ -221,18 +227,22 @@ fn permission_question(input: &HookInput<'_>, mut text: QuestionText<'_>) -> Age
             for member in rest {
                 let name = unescape(member.name).unwrap_or(member.name.into());
                 let value = text.format_argument(arguments, &name, member.value);
-                prompt.text += &format!("\n{}: {value}", text.format_part(&name, TextKind::Argument));
+                prompt.text +=
+                    &format!("\n{}: {value}", text.format_permission_request_part(&name, TextKind::Argument));
             }
         }
-        Some(arguments) => prompt.push_target(&text.format_value(arguments, Some(TextKind::Argument)), false),
+        Some(arguments) => {
+            prompt.append_command_or_file(&text.format_value(arguments, Some(TextKind::Argument)), false)
+        }
         None => {}
     }
     if let Some(directory) = &input.directory {
-        prompt.text += &format!("\nWorking directory: {}", text.format_part(directory, TextKind::Argument));
-        let branch = origin::git_branch(directory);
-        prompt
-            .text
-            .extend(branch.map(|branch| format!("\nGit branch: {}", text.format_part(&branch, TextKind::Argument))));
+        prompt.text +=
+            &format!("\nWorking directory: {}", text.format_permission_request_part(directory, TextKind::Argument));
+        let branch = host_and_branch::git_branch(directory);
+        prompt.text.extend(branch.map(|branch| {
+            format!("\nGit branch: {}", text.format_permission_request_part(&branch, TextKind::Argument))
+        }));
     }
     if text.was_truncated() || prompt.text.len() > PROMPT_BYTES_MAX {
         let prompt =
@@ -255,7 +265,7 @@ fn confirmation_question(input: &HookInput<'_>, mut text: QuestionText<'_>) -> A
         });
         let mut prompt = QuestionPrompt::from(title);
         if let Some((target, is_command)) = target {
-            prompt.push_target(&target, is_command);
+            prompt.append_command_or_file(&target, is_command);
         }
         prompt
     });
@@ -264,7 +274,7 @@ fn confirmation_question(input: &HookInput<'_>, mut text: QuestionText<'_>) -> A
 
 /// Returns whether a tool's argument is a command, as text or as a list of words.
 fn is_shell_command(name: &str, value: Value<'_>) -> bool {
-    name == "command" && matches!(value.kind, Kind::String | Kind::Array) && !is_patch(&readable_text(value))
+    name == "command" && matches!(value.kind, Kind::String | Kind::Array) && !is_patch(&string_value_lossy(value))
 }
 
 pub(super) fn array_elements<'a>(object: Value<'a>, name: &str) -> impl Iterator<Item = Value<'a>> + use<'a> {
@@ -306,7 +316,7 @@ fn ask_user_question_form(input: &HookInput<'_>, mut text: QuestionText<'_>) -> 
         0 | 1 => format!("{} asks a question", input.agent.name()),
         count => format!("{} asks {count} questions", input.agent.name()),
     };
-    AgentQuestion::new_form(input, &text, Some(input.tool_name()), FormContent { prompt, fields })
+    AgentQuestion::new_form_question(input, &text, Some(input.tool_name()), FormContent { prompt, fields })
 }
 
 /// Builds a form from the schema that an MCP server asks the user to fill in.
@@ -318,7 +328,7 @@ fn elicitation_form(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQ
         let mut field = |name: &str, property| {
             let id = unescape(name).ok()?.into_owned();
             let required = array_elements(schema, "required").any(|name| attribute_text(name) == id);
-            elicited_field(id, required, property, &mut text)
+            form_field_from_schema_property(id, required, property, &mut text)
         };
         properties.map(|property| field(property.name, property.value)).collect()
     });
@@ -326,14 +336,24 @@ fn elicitation_form(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQ
         let count = fields.as_ref().map_or(0, Vec::len);
         format!("{} requests input ({count} field{})", input.agent.name(), if count == 1 { "" } else { "s" })
     });
-    AgentQuestion::new_form(input, &text, input.identifier_member("mcp_server_name"), FormContent { prompt, fields })
+    AgentQuestion::new_form_question(
+        input,
+        &text,
+        input.identifier_member("mcp_server_name"),
+        FormContent { prompt, fields },
+    )
 }
 
-fn elicited_field(id: String, required: bool, property: Value<'_>, text: &mut QuestionText<'_>) -> Option<FormField> {
+fn form_field_from_schema_property(
+    id: String,
+    required: bool,
+    property: Value<'_>,
+    text: &mut QuestionText<'_>,
+) -> Option<FormField> {
     let kind = read_text_member(property, "type").unwrap_or_else(|| "string".to_owned());
     let multi = kind == "array";
     let item = if multi { property.member("items")? } else { property };
-    let mut names = array_elements(item, "enumNames").map(|name| readable_text(name).into_owned());
+    let mut names = array_elements(item, "enumNames").map(|name| string_value_lossy(name).into_owned());
     let plain = array_elements(item, "enum").map(|value| (Some(value), names.next(), None));
     let titled = array_elements(item, "oneOf").chain(array_elements(item, "anyOf"));
     let titled = titled.map(|one| {

@@ -3,8 +3,8 @@
 use std::collections::HashSet;
 
 use super::PROMPT_BYTES_MAX;
-use crate::commands::client::attributes::readable_text;
-use crate::commands::client::hook::content::{CONTENT_BYTES_MAX, ContentFilter};
+use crate::commands::client::event_attributes::string_value_lossy;
+use crate::commands::client::hook::content_filter::{CONTENT_BYTES_MAX, ContentFilter};
 use crate::commands::client::hook::redaction::{SECRET, TextKind};
 use crate::wire::json::{Kind, Value, unescape};
 
@@ -30,11 +30,11 @@ impl<'a> QuestionText<'a> {
         Self { filter, hidden: Vec::new(), is_doubtful: false, is_too_long: false, description_bytes: 0 }
     }
 
-    pub(super) fn filter(&self) -> ContentFilter<'a> {
+    pub(super) fn content_filter(&self) -> ContentFilter<'a> {
         self.filter
     }
 
-    /// Returns whether a [part](Self::format_part) was truncated.
+    /// Returns whether a [part](Self::format_permission_request_part) was truncated.
     pub(super) fn was_truncated(&self) -> bool {
         self.is_too_long
     }
@@ -79,33 +79,34 @@ impl<'a> QuestionText<'a> {
     }
 
     /// Formats a part of a permission request.
-    pub(super) fn format_part(&mut self, text: &str, kind: TextKind) -> String {
+    pub(super) fn format_permission_request_part(&mut self, text: &str, kind: TextKind) -> String {
         self.is_too_long |= text.len() > PROMPT_BYTES_MAX;
         self.filter_and_truncate(text, kind, PROMPT_BYTES_MAX).unwrap_or_default()
     }
 
     /// Formats a value of this `kind`. Without a kind, the value is a secret.
     pub(super) fn format_value(&mut self, value: Value<'_>, kind: Option<TextKind>) -> String {
-        let Some(kind) = self.filter.kind_unless_masked(kind) else {
+        let Some(kind) = self.filter.text_kind_unless_masked(kind) else {
             // A whole structure may hold more than a secret.
             self.is_doubtful |= matches!(value.kind, Kind::Array | Kind::Object);
             self.hidden.push(value.string_lossy().map_or_else(|| value.text.to_owned(), String::from));
             return SECRET.to_owned();
         };
         match value.kind {
-            Kind::String => self.format_part(&readable_text(value), kind),
+            Kind::String => self.format_permission_request_part(&string_value_lossy(value), kind),
             Kind::Array => {
                 let mut previous = None;
                 let elements = value.elements().map(|element| {
-                    self.format_nested_value(element, kind.for_element(previous.replace(element), element))
+                    self.format_nested_value(element, kind.for_array_element(previous.replace(element), element))
                 });
                 format!("[{}]", elements.collect::<Vec<_>>().join(", "))
             }
             Kind::Object => {
                 let members = value.members().map(|member| {
                     let name = unescape(member.name).unwrap_or(member.name.into());
-                    let shown = self.format_nested_value(member.value, kind.for_member(value, &name, member.value));
-                    format!("{}: {shown}", self.format_part(&name, TextKind::Argument))
+                    let shown =
+                        self.format_nested_value(member.value, kind.for_object_member(value, &name, member.value));
+                    format!("{}: {shown}", self.format_permission_request_part(&name, TextKind::Argument))
                 });
                 format!("{{{}}}", members.collect::<Vec<_>>().join(", "))
             }
@@ -121,6 +122,6 @@ impl<'a> QuestionText<'a> {
 
     /// Formats the tool's argument `name`.
     pub(super) fn format_argument(&mut self, arguments: Value<'_>, name: &str, value: Value<'_>) -> String {
-        self.format_value(value, TextKind::Argument.for_member(arguments, name, value))
+        self.format_value(value, TextKind::Argument.for_object_member(arguments, name, value))
     }
 }

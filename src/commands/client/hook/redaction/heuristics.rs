@@ -16,7 +16,7 @@ pub(super) fn looks_random(line: &str) -> bool {
 }
 
 /// Returns whether a line starts with a call or an index expression in source code.
-pub(super) fn starts_with_call(line: &str) -> bool {
+pub(super) fn starts_with_call_or_index(line: &str) -> bool {
     let line = line.strip_prefix("await ").or_else(|| line.strip_prefix("new ")).unwrap_or(line);
     let name = word_prefix_length(line, "_.:");
     // A generated password may contain brackets too.
@@ -41,7 +41,7 @@ pub(super) fn is_short_function_name(word: &str) -> bool {
 
 /// Returns the position of the string in a line that starts with a conversion such as `String::from("…")`, or that
 /// passes a likely password to any function.
-pub(super) fn find_converted_string(line: &str) -> Option<usize> {
+pub(super) fn find_string_in_conversion_call(line: &str) -> Option<usize> {
     let (function, rest) = line.split_at(word_prefix_length(line, "_.:"));
     let is_conversion = function.rsplit(['.', ':']).next().is_some_and(|name| is_in_word_list(name, CONVERSIONS));
     let argument = rest.strip_prefix('(')?;
@@ -50,7 +50,7 @@ pub(super) fn find_converted_string(line: &str) -> Option<usize> {
 }
 
 /// Returns the position of the second string in a line that starts with a pair such as `("ada", "…")`.
-pub(super) fn find_second_string(line: &str) -> Option<usize> {
+pub(super) fn find_second_string_of_pair(line: &str) -> Option<usize> {
     let (first, rest) = line.strip_prefix('(')?.split_once(',')?;
     let rest = rest.trim_start_matches(' ');
     (!first.contains([' ', '(', ')']) && rest.starts_with(['"', '\''])).then_some(line.len() - rest.len())
@@ -70,7 +70,7 @@ pub(super) fn first_word(line: &str) -> &str {
 }
 
 /// Returns whether a word consists of lowercase words and numbers, as a branch, a tag, a task or a port does.
-pub(super) fn is_ordinary_name(word: &str) -> bool {
+pub(super) fn is_lowercase_words_and_numbers(word: &str) -> bool {
     let is_ordinary = |part: &str| {
         part.bytes().all(|byte| byte.is_ascii_lowercase())
             || (part.len() <= 5 && part.trim_start_matches('v').bytes().all(|byte| byte.is_ascii_digit()))
@@ -81,7 +81,9 @@ pub(super) fn is_ordinary_name(word: &str) -> bool {
 /// Returns whether a text is a few short words with at most one number, as a branch's name often is.
 pub(super) fn is_hyphenated_phrase(text: &str) -> bool {
     let numbers = text.split('-').filter(|part| part.starts_with(char::is_numeric)).count();
-    is_ordinary_name(text) && numbers <= 1 && text.split(['-', '_']).all(|part| part.len() < RANDOM_BYTES_MIN)
+    is_lowercase_words_and_numbers(text)
+        && numbers <= 1
+        && text.split(['-', '_']).all(|part| part.len() < RANDOM_BYTES_MIN)
 }
 
 /// Returns whether a word has letters and digits, and is neither a variable's name, a file nor an ordinary name.
@@ -89,14 +91,15 @@ pub(super) fn looks_like_password(word: &str) -> bool {
     word.contains(char::is_lowercase)
         && word.contains(char::is_numeric)
         && !word.contains(['/', '.', ' '])
-        && !is_ordinary_name(word)
+        && !is_lowercase_words_and_numbers(word)
 }
 
 /// Returns whether a word starts with the name of a setting and its operator. Base64 may end in `=` too.
-pub(super) fn is_setting(word: &str) -> bool {
+pub(super) fn starts_with_setting_assignment(word: &str) -> bool {
     let (name, rest) = word.split_at(word_prefix_length(word, "_.-"));
-    let is_padding =
-        rest.bytes().all(|byte| byte == b'=') && name.contains(char::is_lowercase) && !is_ordinary_name(name);
+    let is_padding = rest.bytes().all(|byte| byte == b'=')
+        && name.contains(char::is_lowercase)
+        && !is_lowercase_words_and_numbers(name);
     rest.starts_with([':', '=']) && !is_padding
 }
 

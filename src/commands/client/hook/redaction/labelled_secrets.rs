@@ -3,17 +3,18 @@
 use std::collections::HashSet;
 
 use super::heuristics::{
-    find_converted_string, find_second_string, find_url_path, first_word, is_ordinary_name, is_port_mapping,
-    is_setting, looks_like_password, looks_random, starts_with_call,
+    find_second_string_of_pair, find_string_in_conversion_call, find_url_path, first_word,
+    is_lowercase_words_and_numbers, is_port_mapping, looks_like_password, looks_random, starts_with_call_or_index,
+    starts_with_setting_assignment,
 };
 use super::masked_parts::{MaskedParts, word_prefix_length};
-use super::names::{
-    FlagForm, PROGRAM_FLAGS, has_program_flags, is_access_check_name, is_key_name, is_secret_flag, is_secret_name,
-    is_unambiguous_secret_name,
+use super::secret_names::{
+    FlagForm, PROGRAM_FLAGS, is_access_check_name, is_possible_secret_key_name, is_program_with_secret_flags,
+    is_secret_flag, is_secret_name, is_unambiguous_secret_name,
 };
-use super::shell::{ShellRole, is_in_word_list, quoted_length};
+use super::shell::{ShellRole, is_in_word_list, length_before_closing_quote};
 use super::source_code::SourceCode;
-use super::values::{ValueExtent, ValueMasker};
+use super::value_masker::{ValueExtent, ValueMasker};
 
 /// Authentication schemes, which precede the secret in a header and stay visible.
 const SCHEMES: &str =
@@ -33,9 +34,9 @@ const OVERLAP_BYTES_MAX: usize = 512;
 
 pub(super) fn mask_labelled_secrets(parts: &mut MaskedParts<'_>, source: SourceCode) {
     let text = parts.text();
-    let mut search = LabelSearch {
+    let mut search = SecretLabelScanner {
         text,
-        expanded: expanded_variables(parts),
+        expanded: variables_used_by_command(parts),
         values: ValueMasker::new(parts, source),
         programs: Vec::new(),
         is_program_doubtful: false,
@@ -49,7 +50,7 @@ pub(super) fn mask_labelled_secrets(parts: &mut MaskedParts<'_>, source: SourceC
         let length = if byte.is_ascii() { word_prefix_length(&text[at..], "_.-") } else { 0 };
         if length == 0 {
             search.reset_at_command_end(at);
-        } else if at + OVERLAP_BYTES_MAX >= masked_end || !search.values.has_masked(at) {
+        } else if at + OVERLAP_BYTES_MAX >= masked_end || !search.values.is_byte_masked(at) {
             let word = LabelWord { name: &text[at..at + length], start: at, end: at + length };
             masked_end = masked_end.max(search.mask_labelled_value(word).unwrap_or(0));
         }
@@ -64,9 +65,9 @@ struct LabelWord<'a> {
     end: usize,
 }
 
-struct LabelSearch<'a, 'b> {
+struct SecretLabelScanner<'a, 'b> {
     text: &'a str,
-    /// The result of [`expanded_variables`].
+    /// The result of [`variables_used_by_command`].
     expanded: HashSet<&'a str>,
     values: ValueMasker<'a, 'b>,
     /// The words of the current command that have entries in [`PROGRAM_FLAGS`].
@@ -80,13 +81,13 @@ struct LabelSearch<'a, 'b> {
     block_end: usize,
 }
 
-impl<'a> LabelSearch<'a, '_> {
+impl<'a> SecretLabelScanner<'a, '_> {
     /// Handles a byte between words.
     fn reset_at_command_end(&mut self, at: usize) {
         let bytes = self.text.as_bytes();
-        let ends_command = match self.values.parts().shell_role_at(at) {
+        let ends_command = match self.values.masked_parts().shell_role_at(at) {
             ShellRole::Separator => b";|&\n".contains(&bytes[at]),
-            _ if self.values.parts().shell_syntax().is_some() => bytes[at] == b'\n',
+            _ if self.values.masked_parts().shell_syntax().is_some() => bytes[at] == b'\n',
             _ => bytes[at] == b'\n' || (b";|&".contains(&bytes[at]) && bytes.get(at + 1) == Some(&b' ')),
         };
         if ends_command && !bytes[..at].ends_with(b"\\") {
@@ -109,18 +110,18 @@ impl<'a> LabelSearch<'a, '_> {
         ];
         let end = rules.into_iter().filter_map(|rule| rule(self, word)).max();
         let is_subcommand = is_in_word_list(word.name, "login secret put-parameter");
-        let is_listed =
-            has_program_flags(word.name) && (!is_subcommand || is_in_word_list(self.previous, PARENT_COMMANDS));
+        let is_listed = is_program_with_secret_flags(word.name)
+            && (!is_subcommand || is_in_word_list(self.previous, PARENT_COMMANDS));
         if is_listed && !self.programs.contains(&word.name) && !self.text[word.end..].starts_with([':', '/']) {
             self.programs.push(word.name);
             self.is_program_doubtful =
-                !is_subcommand && self.values.parts().shell_role_at(word.start) == ShellRole::Unquoted;
+                !is_subcommand && self.values.masked_parts().shell_role_at(word.start) == ShellRole::Unquoted;
         }
         if word.name == "mkdir" {
             // In `docker exec mongo mkdir -p data`, the flag is not one of `mongo`.
             self.programs.clear();
         }
-        self.takes_pairs |= self.values.parts().shell_role_at(word.start) != ShellRole::Quoted
+        self.takes_pairs |= self.values.masked_parts().shell_role_at(word.start) != ShellRole::Quoted
             && is_in_word_list(word.name, PAIR_PROGRAMS);
         self.previous = word.name;
         end
@@ -144,7 +145,7 @@ impl<'a> LabelSearch<'a, '_> {
         // A token in base64url may start with a dash.
         let is_token = || {
             let word = &rest[..word_prefix_length(rest, "_-")];
-            self.values.parts().shell_role_at(next) == ShellRole::Quoted
+            self.values.masked_parts().shell_role_at(next) == ShellRole::Quoted
                 && word.contains(char::is_uppercase)
                 && looks_like_password(word)
         };
@@ -153,7 +154,7 @@ impl<'a> LabelSearch<'a, '_> {
 
     /// Returns whether a shell would split the text between two positions into separate words.
     fn is_split_by_shell(&self, start: usize, end: usize) -> bool {
-        self.values.parts().has_role(start..end, ShellRole::Separator)
+        self.values.masked_parts().range_has_shell_role(start..end, ShellRole::Separator)
     }
 
     /// Returns the position after the quotes and brackets that close a name.
@@ -167,7 +168,7 @@ impl<'a> LabelSearch<'a, '_> {
         let next = self.text[at..].trim_ascii_start();
         let has_string =
             next.strip_prefix([':', '=']).is_some_and(|rest| rest.trim_ascii_start().starts_with(['"', '\'']));
-        if has_string && self.values.parts().shell_role_at(at) == ShellRole::Quoted {
+        if has_string && self.values.masked_parts().shell_role_at(at) == ShellRole::Quoted {
             self.text.len() - next.len()
         } else {
             at
@@ -177,7 +178,7 @@ impl<'a> LabelSearch<'a, '_> {
     /// Handles `NAME=VALUE`, `NAME: VALUE` and their variants.
     fn mask_assignment(&mut self, word: LabelWord<'a>) -> Option<usize> {
         let text = self.text;
-        let parts = self.values.parts();
+        let parts = self.values.masked_parts();
         let closed = self.skip_closing_delimiters(word.end);
         let at = self.skip_to_operator(closed);
         let operators = ["===", "==", "=>", ":=", "::", "?=", "+=", "=", ":"];
@@ -192,12 +193,12 @@ impl<'a> LabelSearch<'a, '_> {
             || (is_parameter
                 && is_in_word_list(word.name, "key sig signature Signature X-Amz-Signature X-Goog-Signature"));
         let value = parts.line_after(at + operator.len()).trim_start_matches([' ', '"', '\'']);
-        let is_secret = is_secret || (looks_random(value) && is_key_name(word.name));
+        let is_secret = is_secret || (looks_random(value) && is_possible_secret_key_name(word.name));
         let is_in_path = text[..word.start].ends_with('/') && parts.shell_role_at(word.start) == ShellRole::Program;
         if !is_secret || operator == "::" || is_in_path || (operator == ":" && text[..word.start].ends_with("://")) {
             return None;
         }
-        if self.values.source().starts_block(parts, at) {
+        if self.values.source_code().colon_starts_code_block(parts, at) {
             return None;
         }
         let after = at + operator.len();
@@ -210,7 +211,7 @@ impl<'a> LabelSearch<'a, '_> {
         let may_be_program = operator == "=" && at == closed && is_spaced;
         if may_be_program && !line.is_empty() {
             let is_last = is_quoted || !line.trim_end().contains(' ');
-            let is_setting = word.name.contains(char::is_lowercase) || !is_ordinary_name(line.trim_end());
+            let is_setting = word.name.contains(char::is_lowercase) || !is_lowercase_words_and_numbers(line.trim_end());
             // Few programs have a capital and a digit, and few variables are lowercase.
             let value = first_word(line);
             let is_password = looks_like_password(value)
@@ -221,8 +222,12 @@ impl<'a> LabelSearch<'a, '_> {
         }
         let is_unlabelled = match word.name {
             "auth" if is_spaced && first_word(line).split([',', '/']).next().is_some_and(is_access_check_name) => true,
-            _ if !is_ordinary_name(first_word(line)) || is_in_word_list(self.previous, PAIR_FLAGS) => false,
-            _ if is_in_word && operator == ":" && !is_spaced => self.is_command_target(word, first_word(line)),
+            _ if !is_lowercase_words_and_numbers(first_word(line)) || is_in_word_list(self.previous, PAIR_FLAGS) => {
+                false
+            }
+            _ if is_in_word && operator == ":" && !is_spaced => {
+                self.is_non_secret_colon_operand(word, first_word(line))
+            }
             "auth" => !is_user_password_pair(first_word(line)) && first_word(line) != "bearer" && !is_parameter,
             "pass" => operator == ":" && is_spaced && !starts_line && line[first_word(line).len()..].starts_with(' '),
             _ => false,
@@ -243,15 +248,17 @@ impl<'a> LabelSearch<'a, '_> {
                 return self.values.mask(start + offset, ValueExtent::Word, true);
             }
             let takes_login = word.name.to_ascii_lowercase().ends_with("auth");
-            if let Some(offset) =
-                find_converted_string(line).or_else(|| find_second_string(line).filter(|_| takes_login))
+            if let Some(offset) = find_string_in_conversion_call(line)
+                .or_else(|| find_second_string_of_pair(line).filter(|_| takes_login))
             {
                 return self.values.mask(start + offset, ValueExtent::Word, false);
             }
             // In YAML, `summer(2024)` is a password.
             let is_scalar =
                 operator == ":" && looks_like_password(line) && !line.contains('_') && !line.ends_with([',', ';']);
-            if is_spaced && ((starts_with_call(line) && !is_scalar) || (operator.starts_with("==") && !is_quoted)) {
+            if is_spaced
+                && ((starts_with_call_or_index(line) && !is_scalar) || (operator.starts_with("==") && !is_quoted))
+            {
                 return None;
             }
             // A type may precede the value, as in `token: &str = "…"`.
@@ -283,7 +290,8 @@ impl<'a> LabelSearch<'a, '_> {
             {
                 ValueExtent::Line
             }
-            () => list_separator(parts.line_before(word.start)).map_or(ValueExtent::Word, ValueExtent::ListItem),
+            () => preceding_settings_separator(parts.line_before(word.start))
+                .map_or(ValueExtent::Word, ValueExtent::ListItem),
         };
         let scheme = line[..word_prefix_length(line, "-")].to_ascii_lowercase();
         let is_header = name.ends_with("authorization") || scheme == "bearer";
@@ -303,32 +311,32 @@ impl<'a> LabelSearch<'a, '_> {
             || (may_be_program
                 && (!word.name.contains(char::is_lowercase) || (!is_quoted && line.trim_end().contains(' '))))
             || self.is_variable_expanded(word)
-            || may_name_stored_secret(word);
+            || may_be_name_of_stored_secret(word);
         self.values.mask(start, extent, is_doubtful)
     }
 
     /// Returns whether an unquoted `NAME:VALUE` is a host and its port, an image and its tag, two branches or a task.
-    fn is_command_target(&self, word: LabelWord<'_>, value: &str) -> bool {
-        let before = self.values.parts().line_before(word.start);
+    fn is_non_secret_colon_operand(&self, word: LabelWord<'_>, value: &str) -> bool {
+        let before = self.values.masked_parts().line_before(word.start);
         let is_in_path = before.strip_suffix('/').is_some_and(|parent| !parent.ends_with(' '));
         let is_port = value.split('/').next().is_some_and(|port| port.parse::<u16>().is_ok());
         let is_url = value.starts_with('/') || (is_port && (value.contains('/') || !self.programs.is_empty()));
         let is_operand = self.takes_pairs && !word.name.starts_with('-') && !before.ends_with('=');
-        is_ordinary_name(word.name)
+        is_lowercase_words_and_numbers(word.name)
             && !word.name.contains("passw")
             && (!is_unambiguous_secret_name(word.name) || is_in_path || is_url || is_operand)
     }
 
     /// Returns whether a command uses a variable other than as a labelled secret, as in `rm -r $TOKEN`.
     fn is_variable_expanded(&self, variable: LabelWord<'_>) -> bool {
-        self.values.parts().shell_role_at(variable.start) == ShellRole::Unquoted
+        self.values.masked_parts().shell_role_at(variable.start) == ShellRole::Unquoted
             && self.expanded.contains(variable.name)
     }
 
     /// Masks a value on the lines after its name, which are indented further, unless they are settings themselves.
     fn mask_indented_lines(&mut self, word: LabelWord<'_>, line_end: usize) -> Option<usize> {
         let indentation = |line: &str| line.len() - line.trim_start_matches([' ', '\t', '+']).len();
-        let outer = indentation(self.values.parts().line_before(word.start));
+        let outer = indentation(self.values.masked_parts().line_before(word.start));
         // A label within the last block continues its scan. Starting again would take quadratic time.
         let mut at = line_end.max(self.block_end);
         let mut end = None;
@@ -337,8 +345,8 @@ impl<'a> LabelSearch<'a, '_> {
             let value = line[indentation(line)..].trim_end();
             if at > line_end && !value.is_empty() {
                 let is_setting = value.ends_with(':') || value.contains(": ") || value.contains(" = ");
-                let is_data = self.values.parts().shell_role_at(start) == ShellRole::Quoted;
-                if indentation(line) <= outer || is_setting || starts_with_call(value) || !is_data {
+                let is_data = self.values.masked_parts().shell_role_at(start) == ShellRole::Quoted;
+                if indentation(line) <= outer || is_setting || starts_with_call_or_index(value) || !is_data {
                     break;
                 }
                 end = self.values.mask(start, ValueExtent::Line, false).or(end);
@@ -351,17 +359,19 @@ impl<'a> LabelSearch<'a, '_> {
 
     /// Masks a string or a word that starts the line after its name. After `NAME=`, a script may run a program there.
     fn mask_value_on_next_line(&mut self, word: LabelWord<'_>, line_end: usize, is_variable: bool) -> Option<usize> {
-        let parts = self.values.parts();
+        let parts = self.values.masked_parts();
         let start = self.text.len() - self.text[line_end..].trim_ascii_start().len();
         let line = parts.line_after(start);
         let (value, rest) = line.split_once([' ', '\t']).unwrap_or((line, ""));
         let is_value = if let [quote @ (b'"' | b'\''), inner @ ..] = line.as_bytes() {
-            let after = quoted_length(inner, &[*quote], true).map_or("", |length| &line[length + 2..]);
+            let after = length_before_closing_quote(inner, &[*quote], true).map_or("", |length| &line[length + 2..]);
             !after.trim_start().starts_with([':', '='])
         } else {
             let is_word = value.contains(char::is_alphanumeric) && !value.starts_with(['#', '[', '<', '`']);
-            let is_code = is_setting(value) || rest.starts_with(['=', ':']) || starts_with_call(line);
-            let is_alone = rest.trim().is_empty() && !(is_variable && is_ordinary_name(value));
+            let is_code = starts_with_setting_assignment(value)
+                || rest.starts_with(['=', ':'])
+                || starts_with_call_or_index(line);
+            let is_alone = rest.trim().is_empty() && !(is_variable && is_lowercase_words_and_numbers(value));
             let is_mixed = value.contains(char::is_alphabetic) && value.contains(char::is_numeric);
             is_word && !is_code && (is_alone || (is_mixed && !is_variable))
         };
@@ -374,15 +384,15 @@ impl<'a> LabelSearch<'a, '_> {
     /// Handles `--password VALUE`.
     fn mask_flag_value(&mut self, word: LabelWord<'a>) -> Option<usize> {
         let start = self.next_word(self.skip_closing_delimiters(word.end)).filter(|_| is_secret_flag(word.name))?;
-        let value = first_word(self.values.parts().line_after(start));
+        let value = first_word(self.values.masked_parts().line_after(start));
         // `--auth` is often a switch, or takes the name of a method.
-        if word.name == "--auth" && is_ordinary_name(value) && !is_user_password_pair(value) {
+        if word.name == "--auth" && is_lowercase_words_and_numbers(value) && !is_user_password_pair(value) {
             return None;
         }
         // The next word is an operand after `--`, and for programs whose `--password` takes no value.
-        let before = self.values.parts().line_before(word.start);
+        let before = self.values.masked_parts().line_before(word.start);
         let is_operand = [" -- ", "psql ", "pg_dump ", "dropdb ", "mysql "].iter().any(|text| before.contains(text));
-        self.values.mask(start, ValueExtent::Word, is_operand || may_name_stored_secret(word))
+        self.values.mask(start, ValueExtent::Word, is_operand || may_be_name_of_stored_secret(word))
     }
 
     /// Handles the flags in [`PROGRAM_FLAGS`].
@@ -410,7 +420,7 @@ impl<'a> LabelSearch<'a, '_> {
             ' ' | '\t' => self.next_word(after)?,
             _ => after,
         };
-        let login = self.values.parts().line_after(start);
+        let login = self.values.masked_parts().line_after(start);
         let value = first_word(login.trim_start_matches(['"', '\'']));
         // Without `=`, curl takes the value of `-b` for a file.
         let is_file = programs == "curl" && form == FlagForm::Either && !value.contains('=');
@@ -424,7 +434,7 @@ impl<'a> LabelSearch<'a, '_> {
                 !login[user + 1..].trim_start_matches(['"', '\'']).chars().next().is_none_or(char::is_whitespace);
             if has_password && !self.is_split_by_shell(start, start + user) {
                 let is_in_quotes = login.starts_with(['"', '\''])
-                    && self.values.parts().shell_role_at(start + user) == ShellRole::Quoted;
+                    && self.values.masked_parts().shell_role_at(start + user) == ShellRole::Quoted;
                 let extent = if is_in_quotes { ValueExtent::Line } else { ValueExtent::Word };
                 return self.values.mask(start + user + 1, extent, false);
             }
@@ -439,7 +449,7 @@ impl<'a> LabelSearch<'a, '_> {
     /// Handles a name and a value with only a space between them, where the context rules out prose.
     fn mask_space_separated_value(&mut self, word: LabelWord<'a>) -> Option<usize> {
         let start = self.next_word(word.end)?;
-        let parts = self.values.parts();
+        let parts = self.values.masked_parts();
         let line = parts.line_after(start);
         let value = &line[..line.find([' ', '\t']).unwrap_or(line.len())];
         let is_quoted = value.starts_with(['"', '\'']) || value.starts_with("\\\"");
@@ -484,7 +494,7 @@ impl<'a> LabelSearch<'a, '_> {
         let next = rest.trim_start_matches([',', ' ', '\t', '\r', '\n', '+']);
         let field = next.trim_start_matches(['"', '\\']).strip_prefix("value");
         let start = if text[..word.start].ends_with('<') && rest.starts_with('>') && !rest[1..].starts_with('<') {
-            self.values.parts().line_after(closed).contains("</").then_some(closed + 1)?
+            self.values.masked_parts().line_after(closed).contains("</").then_some(closed + 1)?
         } else if rest.starts_with("(\"") || rest.starts_with("('") {
             word.name.rsplit('.').next()?.starts_with("set").then_some(closed + 1)?
         } else if let Some(field) = field.filter(|_| is_in_word_list(self.previous, "name key")) {
@@ -502,7 +512,7 @@ impl<'a> LabelSearch<'a, '_> {
 
     /// Handles `NAME[SIZE] = "VALUE"`, `NAME{"VALUE"}` and `string NAME("VALUE")` in C and C++.
     fn mask_c_declaration(&mut self, word: LabelWord<'a>) -> Option<usize> {
-        let line = self.values.parts().line_after(word.end);
+        let line = self.values.masked_parts().line_after(word.end);
         let value = match line.strip_prefix('[') {
             Some(size) => size[word_prefix_length(size, "_ +")..].strip_prefix(']')?.trim_start().strip_prefix('=')?,
             None if self.previous == "string" && line.starts_with('(') => &line[1..],
@@ -518,13 +528,13 @@ impl<'a> LabelSearch<'a, '_> {
 
     /// Handles `NAME || "VALUE"`, `NAME string = "VALUE"` and `BasicAuth("USER", "VALUE")` in source code.
     fn mask_value_in_expression(&mut self, word: LabelWord<'a>) -> Option<usize> {
-        let parts = self.values.parts();
+        let parts = self.values.masked_parts();
         let line = parts.line_after(word.end);
         let rest = line.trim_start_matches(['"', '\'', ']', ')']);
         let value = [" || ", " ?? ", " or ", " string = "].into_iter().find_map(|operator| rest.strip_prefix(operator));
         let offset = match value {
             Some(value) => value.starts_with(['"', '\'']).then_some(line.len() - value.len())?,
-            None => find_second_string(line).filter(|_| word.name.ends_with("BasicAuth"))?,
+            None => find_second_string_of_pair(line).filter(|_| word.name.ends_with("BasicAuth"))?,
         };
         // In prose, `"password" or "token"` only names secrets.
         let is_name = is_secret_name(first_word(&line[offset + 1..])) && rest.starts_with(" or ");
@@ -535,7 +545,7 @@ impl<'a> LabelSearch<'a, '_> {
     /// Handles `echo VALUE | PROGRAM` and `PROGRAM <<< VALUE`, where the program reads a secret from its input.
     fn mask_piped_value(&mut self, word: LabelWord<'a>) -> Option<usize> {
         if is_in_word_list(word.name, "--password-stdin --with-token") {
-            let (arguments, _) = self.values.parts().line_after(word.end).split_once("<<<")?;
+            let (arguments, _) = self.values.masked_parts().line_after(word.end).split_once("<<<")?;
             let start = self.skip_spaces(word.end + arguments.len() + 3);
             return (!arguments.contains([';', '|', '&']))
                 .then(|| self.values.mask(start, ValueExtent::Word, false))?;
@@ -543,7 +553,7 @@ impl<'a> LabelSearch<'a, '_> {
         if !is_in_word_list(word.name, "echo printf") {
             return None;
         }
-        let (arguments, reader) = self.values.parts().line_after(word.end).split_once(" | ")?;
+        let (arguments, reader) = self.values.masked_parts().line_after(word.end).split_once(" | ")?;
         let readers = ["--password-stdin", "--with-token", "sudo -S", "chpasswd", "secret set", "secret put"];
         let reader = reader.split([';', '|', '&']).next()?;
         let options = ["-n ", "'%s' ", "\"%s\" ", "%s "];
@@ -557,7 +567,7 @@ impl<'a> LabelSearch<'a, '_> {
 }
 
 /// Returns the separator if `before` ends with an earlier item of a list of settings, such as `Server=db;`.
-fn list_separator(before: &str) -> Option<u8> {
+fn preceding_settings_separator(before: &str) -> Option<u8> {
     let separator = before.bytes().last().filter(|byte| b";,".contains(byte))?;
     before.rsplit([' ', '"', '\'']).next()?.contains('=').then_some(separator)
 }
@@ -568,12 +578,12 @@ fn is_user_password_pair(word: &str) -> bool {
 }
 
 /// Returns whether the value may be the name of a stored secret that the command acts on.
-fn may_name_stored_secret(label: LabelWord<'_>) -> bool {
+fn may_be_name_of_stored_secret(label: LabelWord<'_>) -> bool {
     label.name == "--secret"
 }
 
 /// Returns the variables that a command uses other than as a labelled secret.
-fn expanded_variables<'a>(parts: &MaskedParts<'a>) -> HashSet<&'a str> {
+fn variables_used_by_command<'a>(parts: &MaskedParts<'a>) -> HashSet<&'a str> {
     let text = parts.shell_syntax().map_or("", |_| parts.text());
     let variables = text.match_indices('$').filter_map(|(at, _)| {
         let name = text[at + 1..].trim_start_matches('{');

@@ -35,7 +35,7 @@ impl<'a> MaskedParts<'a> {
         self.shell_syntax().map_or(ShellRole::Quoted, |shell| shell.role_at(at))
     }
 
-    pub(super) fn has_role(&self, mut range: Range<usize>, role: ShellRole) -> bool {
+    pub(super) fn range_has_shell_role(&self, mut range: Range<usize>, role: ShellRole) -> bool {
         range.any(|at| self.shell_role_at(at) == role)
     }
 
@@ -53,18 +53,18 @@ impl<'a> MaskedParts<'a> {
 
     /// Masks a secret.
     pub(super) fn mask(&mut self, range: Range<usize>) {
-        self.mask_as(range, SECRET);
+        self.mask_with_replacement(range, SECRET);
     }
 
-    pub(super) fn mask_as(&mut self, range: Range<usize>, replacement: &'static str) {
+    pub(super) fn mask_with_replacement(&mut self, range: Range<usize>, replacement: &'static str) {
         if !range.is_empty() {
-            self.is_doubtful |= self.has_role(range.clone(), ShellRole::Program);
+            self.is_doubtful |= self.range_has_shell_role(range.clone(), ShellRole::Program);
             self.masks.push((range, replacement));
         }
     }
 
     /// Notes that a mask may cover a program or its target, if `is_doubtful`.
-    pub(super) fn flag_may_hide_command(&mut self, is_doubtful: bool) {
+    pub(super) fn set_may_hide_command_if(&mut self, is_doubtful: bool) {
         self.is_doubtful |= is_doubtful;
     }
 
@@ -89,7 +89,7 @@ impl<'a> MaskedParts<'a> {
     }
 
     /// Returns the first `length` bytes of the text with the masks applied, and the text under each of those masks.
-    pub(super) fn apply(&self, length: usize) -> (String, Vec<String>) {
+    pub(super) fn apply_masks(&self, length: usize) -> (String, Vec<String>) {
         let length = self.text.floor_char_boundary(length);
         let mut masked = String::with_capacity(length);
         let mut hidden = Vec::new();

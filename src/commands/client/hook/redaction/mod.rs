@@ -1,31 +1,31 @@
 //! Masks secrets, the home directory and personal data in text (AEP-0003, section 9.4).
 //!
-//! Each rule searches the original text, and the union of their findings is masked. `formats.rs` and `pem.rs` know
+//! Each rule searches the original text, and the union of their findings is masked. `secret_formats.rs` and `pem.rs` know
 //! secrets by their form, and `labelled_secrets.rs` by the name or flag before them.
 //!
 //! The text may be a command that a person is about to approve, written to deceive that person. `shell.rs` therefore
 //! keeps masks off its separators, substitutions and programs. Where a text could be either a secret or something that
 //! runs, it is masked and the result is marked as doubtful. `source_code.rs` keeps masks off the identifiers in an edit.
 
-mod formats;
 mod heuristics;
 mod labelled_secrets;
 mod masked_parts;
-mod names;
 mod pem;
 mod personal_data;
+mod secret_formats;
+mod secret_names;
 mod shell;
 mod source_code;
 #[cfg(test)]
 mod tests;
-mod values;
+mod value_masker;
 
 use masked_parts::MaskedParts;
 pub(super) use masked_parts::SECRET;
-pub(super) use names::is_secret_name;
+pub(super) use secret_names::is_secret_name;
 use source_code::{SourceCode, SourceLanguage};
 
-use crate::commands::client::attributes::attribute_text;
+use crate::commands::client::event_attributes::attribute_text;
 use crate::wire::json::{Kind, Value};
 
 /// The arguments in which editing tools pass a file's text.
@@ -46,10 +46,10 @@ pub(super) enum TextKind {
 
 impl TextKind {
     /// Returns the kind of a member of an object of this kind, or `None` if the whole member is a secret.
-    pub(super) fn for_member(self, object: Value<'_>, name: &str, value: Value<'_>) -> Option<Self> {
+    pub(super) fn for_object_member(self, object: Value<'_>, name: &str, value: Value<'_>) -> Option<Self> {
         // A list of variables often has the form `[{"name": NAME, "value": VALUE}]`.
         let label = (name == "value").then(|| object.member("name").or_else(|| object.member("key"))).flatten();
-        if is_secret_name(&label.map_or(name.into(), attribute_text)) && !is_harmless(value) {
+        if is_secret_name(&label.map_or(name.into(), attribute_text)) && !is_non_secret_json_value(value) {
             return None;
         }
         Some(match self {
@@ -66,9 +66,12 @@ impl TextKind {
     }
 
     /// Returns the kind of an element of an array of this kind, or `None` if the whole element is a secret.
-    pub(super) fn for_element(self, previous: Option<Value<'_>>, value: Value<'_>) -> Option<Self> {
+    pub(super) fn for_array_element(self, previous: Option<Value<'_>>, value: Value<'_>) -> Option<Self> {
         let Some(previous) = previous.map(attribute_text) else { return Some(self) };
-        if names::is_secret_flag(&previous) && !is_harmless(value) && !attribute_text(value).starts_with('-') {
+        if secret_names::is_secret_flag(&previous)
+            && !is_non_secret_json_value(value)
+            && !attribute_text(value).starts_with('-')
+        {
             return None;
         }
         // In a list of a program's arguments, only the script after `-c` is read by a shell.
@@ -82,9 +85,9 @@ pub(super) fn is_patch(command: &str) -> bool {
     command.starts_with("*** Begin Patch")
 }
 
-fn is_harmless(value: Value<'_>) -> bool {
+fn is_non_secret_json_value(value: Value<'_>) -> bool {
     matches!(value.kind, Kind::True | Kind::False | Kind::Null)
-        || (value.kind == Kind::String && values::is_harmless(&attribute_text(value), false))
+        || (value.kind == Kind::String && value_masker::is_reference_or_visible_argument(&attribute_text(value), false))
 }
 
 /// A text after redaction.
@@ -114,7 +117,7 @@ impl Redactor {
             parts.mask(start..start + secret.len());
         }
         pem::mask_pem_blocks(&mut parts);
-        formats::mask_known_formats(&mut parts);
+        secret_formats::mask_known_formats(&mut parts);
         let source = match kind {
             TextKind::Prose => SourceCode::default(),
             TextKind::Argument | TextKind::Command => SourceCode::scan(&parts, None),
@@ -124,7 +127,7 @@ impl Redactor {
         if !self.keeps_pii {
             personal_data::mask_personal_data(&mut parts, kind != TextKind::Prose);
         }
-        let (masked, hidden) = parts.apply(length);
+        let (masked, hidden) = parts.apply_masks(length);
         RedactedText { text: self.shorten_home(&masked), hidden, is_doubtful: parts.may_hide_command() }
     }
 

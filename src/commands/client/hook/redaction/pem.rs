@@ -53,7 +53,7 @@ fn mask_block(parts: &mut MaskedParts<'_>, begin: Option<Range<usize>>, body: Ra
             let may_be_program = !word.contains(|character: char| character.is_ascii_uppercase() || character == '=');
             let is_shown = may_be_program && parts.shell_role_at(run.start) != ShellRole::Quoted;
             if looks_like_base64(word) || ((is_alone || is_last) && !is_shown) {
-                parts.flag_may_hide_command(may_be_program || parts.shell_role_at(run.start) != ShellRole::Quoted);
+                parts.set_may_hide_command_if(may_be_program || parts.shell_role_at(run.start) != ShellRole::Quoted);
                 pieces.push(run.clone());
             }
         }

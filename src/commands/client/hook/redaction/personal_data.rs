@@ -54,8 +54,8 @@ fn find_email_addresses(parts: &mut MaskedParts<'_>, shows_domains: bool) {
         let follows_password = find_mask_at(&secrets, at_sign - 1).is_some();
         if !(is_argument || has_path || is_in_url || is_file || follows_password) {
             // An address that is an argument of a command may be its target, such as the account that gets a role.
-            parts.flag_may_hide_command(parts.shell_role_at(found.start()) == ShellRole::Unquoted);
-            parts.mask_as(found.start()..if shows_domains { at_sign } else { found.end() }, PII);
+            parts.set_may_hide_command_if(parts.shell_role_at(found.start()) == ShellRole::Unquoted);
+            parts.mask_with_replacement(found.start()..if shows_domains { at_sign } else { found.end() }, PII);
         }
     }
 }
@@ -63,12 +63,13 @@ fn find_email_addresses(parts: &mut MaskedParts<'_>, shows_domains: bool) {
 fn find_phone_numbers(parts: &mut MaskedParts<'_>) {
     for found in PHONE.find_iter(parts.text()) {
         // Separate words, as in `kill 101 202 3030`, are not one number.
-        let is_code =
-            [ShellRole::Separator, ShellRole::Program].iter().any(|role| parts.has_role(found.range(), *role));
+        let is_code = [ShellRole::Separator, ShellRole::Program]
+            .iter()
+            .any(|role| parts.range_has_shell_role(found.range(), *role));
         let is_file = parts.shell_syntax().is_some() && parts.text()[..found.start()].ends_with('/');
         if !is_code && !is_file {
-            parts.flag_may_hide_command(parts.shell_role_at(found.start()) == ShellRole::Unquoted);
-            parts.mask_as(found.range(), PII);
+            parts.set_may_hide_command_if(parts.shell_role_at(found.start()) == ShellRole::Unquoted);
+            parts.mask_with_replacement(found.range(), PII);
         }
     }
 }

@@ -85,12 +85,12 @@ impl<'a> ShellSyntax<'a> {
         self.runs_data
     }
 
-    fn bytes(&self, range: Range<usize>) -> &'a [u8] {
+    fn bytes_in_range(&self, range: Range<usize>) -> &'a [u8] {
         self.text.as_bytes().get(range).unwrap_or_default()
     }
 
     /// Gives a role to `count` bytes, and returns the position after them.
-    fn assign_role(&mut self, at: usize, count: usize, role: ShellRole) -> usize {
+    fn mark_bytes_with_role(&mut self, at: usize, count: usize, role: ShellRole) -> usize {
         let end = (at + count).min(self.roles.len());
         self.roles[at.min(end)..end].fill(role);
         end
@@ -104,33 +104,33 @@ impl<'a> ShellSyntax<'a> {
         let mut command = SimpleCommand::default();
         let mut documents = Vec::new();
         while at < end {
-            at = match self.bytes(at..end) {
-                [byte, ..] if Some(*byte) == closer => return self.assign_role(at, 1, ShellRole::Separator),
-                [b' ' | b'\t' | b'\r', ..] => self.assign_role(at, 1, ShellRole::Separator),
-                [b'\\', b'\n', ..] => self.assign_role(at, 2, ShellRole::Separator),
+            at = match self.bytes_in_range(at..end) {
+                [byte, ..] if Some(*byte) == closer => return self.mark_bytes_with_role(at, 1, ShellRole::Separator),
+                [b' ' | b'\t' | b'\r', ..] => self.mark_bytes_with_role(at, 1, ShellRole::Separator),
+                [b'\\', b'\n', ..] => self.mark_bytes_with_role(at, 2, ShellRole::Separator),
                 [b'\n', ..] => {
                     command = SimpleCommand::default();
-                    let next = self.assign_role(at, 1, ShellRole::Separator);
+                    let next = self.mark_bytes_with_role(at, 1, ShellRole::Separator);
                     documents.drain(..).fold(next, |at, document| self.read_here_document(at..end, &document, depth))
                 }
                 [byte @ (b';' | b'&' | b'|' | b')'), ..] => {
                     command = SimpleCommand { follows_pipe: *byte == b'|', ..SimpleCommand::default() };
-                    self.assign_role(at, 1, ShellRole::Separator)
+                    self.mark_bytes_with_role(at, 1, ShellRole::Separator)
                 }
                 [b'(', ..] => {
                     command.is_redirecting = false;
-                    let inner = self.assign_role(at, 1, ShellRole::Separator);
+                    let inner = self.mark_bytes_with_role(at, 1, ShellRole::Separator);
                     self.read_commands(inner..end, Some(b')'), depth + 1)
                 }
                 [b'<', b'<', b'<', ..] => {
                     self.runs_data |= command.has_shell;
-                    self.assign_role(at, 3, ShellRole::Separator)
+                    self.mark_bytes_with_role(at, 3, ShellRole::Separator)
                 }
                 [b'<', b'<', rest @ ..] => {
                     let padding = rest.iter().take_while(|byte| b"- \t".contains(byte)).count();
-                    let start = self.assign_role(at, 2 + padding, ShellRole::Separator);
+                    let start = self.mark_bytes_with_role(at, 2 + padding, ShellRole::Separator);
                     let next = self.read_word(start..end, ShellRole::Unquoted, false, closer, depth);
-                    let word = String::from_utf8_lossy(self.bytes(start..next));
+                    let word = String::from_utf8_lossy(self.bytes_in_range(start..next));
                     let delimiter = word.replace(['\'', '"', '\\'], "");
                     documents.push(HereDocument {
                         is_expanded: delimiter == word,
@@ -142,11 +142,11 @@ impl<'a> ShellSyntax<'a> {
                 }
                 [b'<' | b'>', ..] => {
                     command.is_redirecting = true;
-                    self.assign_role(at, 1, ShellRole::Separator)
+                    self.mark_bytes_with_role(at, 1, ShellRole::Separator)
                 }
                 rest @ [b'#', ..] => {
                     let length = rest.iter().take_while(|byte| **byte != b'\n' && Some(**byte) != closer).count();
-                    self.assign_role(at, length, ShellRole::Quoted)
+                    self.mark_bytes_with_role(at, length, ShellRole::Quoted)
                 }
                 _ => self.read_command_word(at..end, &mut command, closer, depth),
             };
@@ -162,7 +162,7 @@ impl<'a> ShellSyntax<'a> {
         depth: usize,
     ) -> usize {
         let start = range.start;
-        let rest = self.bytes(range.clone());
+        let rest = self.bytes_in_range(range.clone());
         let previous = command.previous_word;
         let name_length = rest.iter().take_while(|byte| byte.is_ascii_alphanumeric() || **byte == b'_').count();
         let is_assignment = name_length > 0 && matches!(rest[name_length..], [b'=', ..] | [b'+', b'=', ..]);
@@ -201,33 +201,35 @@ impl<'a> ShellSyntax<'a> {
         let Range { start, end } = range;
         let mut at = start;
         while at < end {
-            at = match self.bytes(at..end) {
+            at = match self.bytes_in_range(at..end) {
                 [byte, ..] if b" \t\r\n;&|()<>".contains(byte) || Some(*byte) == closer => break,
-                [b'\\', _, ..] => self.assign_role(at, 2, role),
+                [b'\\', _, ..] => self.mark_bytes_with_role(at, 2, role),
                 [b'`', ..] | [b'$', b'(', ..] => self.read_substitution(at..end, depth),
                 rest @ ([b'\'' | b'"', ..] | [b'$', b'\'', ..]) => {
-                    let inner = self.assign_role(at, if rest[0] == b'$' { 2 } else { 1 }, ShellRole::QuoteMark);
+                    let inner =
+                        self.mark_bytes_with_role(at, if rest[0] == b'$' { 2 } else { 1 }, ShellRole::QuoteMark);
                     let close = if rest[0] == b'"' {
                         self.read_expandable_text(inner..end, Some(b'"'), ShellRole::Quoted, depth)
                     } else {
-                        let length = quoted_length(self.bytes(inner..end), b"'", rest[0] == b'$');
-                        self.assign_role(inner, length.unwrap_or(end - inner), ShellRole::Quoted)
+                        let length =
+                            length_before_closing_quote(self.bytes_in_range(inner..end), b"'", rest[0] == b'$');
+                        self.mark_bytes_with_role(inner, length.unwrap_or(end - inner), ShellRole::Quoted)
                     };
                     // In double quotes, an escaped quote would be read wrongly as part of a word.
-                    let has_escapes = rest[0] != b'\'' && self.bytes(inner..close).contains(&b'\\');
+                    let has_escapes = rest[0] != b'\'' && self.bytes_in_range(inner..close).contains(&b'\\');
                     if is_code && at == start && !has_escapes {
                         self.read_commands(inner..close, None, depth + DEPTH_MAX / 4);
                     } else if role == ShellRole::Program
-                        && !self.bytes(inner..close).iter().any(u8::is_ascii_whitespace)
+                        && !self.bytes_in_range(inner..close).iter().any(u8::is_ascii_whitespace)
                     {
                         self.roles[inner..close]
                             .iter_mut()
                             .filter(|old| **old == ShellRole::Quoted)
                             .for_each(|old| *old = role);
                     }
-                    self.assign_role(close, usize::from(close < end), ShellRole::QuoteMark)
+                    self.mark_bytes_with_role(close, usize::from(close < end), ShellRole::QuoteMark)
                 }
-                _ => self.assign_role(at, 1, role),
+                _ => self.mark_bytes_with_role(at, 1, role),
             };
         }
         at
@@ -243,19 +245,19 @@ impl<'a> ShellSyntax<'a> {
     ) -> usize {
         let Range { start: mut at, end } = range;
         while at < end {
-            at = match self.bytes(at..end) {
+            at = match self.bytes_in_range(at..end) {
                 [byte, ..] if Some(*byte) == closer => break,
-                [b'\\', _, ..] => self.assign_role(at, 2, role),
+                [b'\\', _, ..] => self.mark_bytes_with_role(at, 2, role),
                 [b'`', ..] | [b'$', b'(', ..] => self.read_substitution(at..end, depth),
-                _ => self.assign_role(at, 1, role),
+                _ => self.mark_bytes_with_role(at, 1, role),
             };
         }
         at
     }
 
     fn read_substitution(&mut self, range: Range<usize>, depth: usize) -> usize {
-        let (length, closer) = if self.bytes(range.clone()).starts_with(b"`") { (1, b'`') } else { (2, b')') };
-        let inner = self.assign_role(range.start, length, ShellRole::Separator);
+        let (length, closer) = if self.bytes_in_range(range.clone()).starts_with(b"`") { (1, b'`') } else { (2, b')') };
+        let inner = self.mark_bytes_with_role(range.start, length, ShellRole::Separator);
         let end = self.read_commands(inner..range.end, Some(closer), depth + 1);
         self.substitutions.insert(range.start, end);
         end
@@ -263,7 +265,7 @@ impl<'a> ShellSyntax<'a> {
 
     /// Reads the body of a here-document and the line with its delimiter.
     fn read_here_document(&mut self, range: Range<usize>, document: &HereDocument, depth: usize) -> usize {
-        let lines = self.bytes(range.clone()).split_inclusive(|byte| *byte == b'\n');
+        let lines = self.bytes_in_range(range.clone()).split_inclusive(|byte| *byte == b'\n');
         let length: usize =
             lines.take_while(|line| line.trim_ascii() != document.delimiter.as_bytes()).map(<[u8]>::len).sum();
         let body = range.start..range.start + length;
@@ -272,13 +274,13 @@ impl<'a> ShellSyntax<'a> {
         } else if document.is_expanded {
             self.read_expandable_text(body.clone(), None, ShellRole::Quoted, depth);
         }
-        let delimiter = self.bytes(body.end..range.end).iter().take_while(|byte| **byte != b'\n').count();
-        self.assign_role(body.end, delimiter, ShellRole::Separator)
+        let delimiter = self.bytes_in_range(body.end..range.end).iter().take_while(|byte| **byte != b'\n').count();
+        self.mark_bytes_with_role(body.end, delimiter, ShellRole::Separator)
     }
 }
 
 /// Returns the number of bytes before the closing `quote`, if there is one.
-pub(super) fn quoted_length(bytes: &[u8], quote: &[u8], has_escapes: bool) -> Option<usize> {
+pub(super) fn length_before_closing_quote(bytes: &[u8], quote: &[u8], has_escapes: bool) -> Option<usize> {
     let mut at = 0;
     while at < bytes.len() {
         if bytes[at..].starts_with(quote) {

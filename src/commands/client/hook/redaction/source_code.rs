@@ -7,8 +7,8 @@ use std::ops::Range;
 
 use super::heuristics::is_short_function_name;
 use super::masked_parts::{MaskedParts, word_prefix_length};
-use super::names::{is_password_name, is_unambiguous_secret_name};
-use super::shell::{ShellRole, is_in_word_list, quoted_length};
+use super::secret_names::{is_password_name, is_unambiguous_secret_name};
+use super::shell::{ShellRole, is_in_word_list, length_before_closing_quote};
 
 /// The extensions of [`SourceLanguage::LikeC`]. Languages with here-documents, such as Ruby and PHP, are left out.
 const LIKE_C_EXTENSIONS: &str = "c cc cjs cpp cs cts cxx dart go h hh hpp java js jsx kt mjs mts scala swift ts tsx";
@@ -73,19 +73,19 @@ impl SourceLanguage {
 
     /// Sets `is_code` for the bytes of `text` outside strings and comments. The old and the new side of a hunk are read
     /// separately, because a changed line that opens a string appears twice.
-    fn mark_code(self, text: &str, is_code: &mut [bool]) {
+    fn mark_code_bytes(self, text: &str, is_code: &mut [bool]) {
         is_code.fill(true);
         for sign in [b'+', b'-'] {
             let mut side = text.as_bytes().to_vec();
             let other_lines = side.split_mut(|byte| *byte == b'\n').filter(|line| line.first() == Some(&sign));
             other_lines.for_each(|line| line.fill(b' '));
-            self.unmark_literals(&side, is_code);
+            self.unmark_strings_and_comments(&side, is_code);
         }
     }
 
     /// Clears `is_code` within strings and comments. If a string does not end, the text may instead have started within
     /// one, so nothing that the string could span counts as code.
-    fn unmark_literals(self, bytes: &[u8], is_code: &mut [bool]) {
+    fn unmark_strings_and_comments(self, bytes: &[u8], is_code: &mut [bool]) {
         let mut at = 0;
         let mut line = 0..0;
         while at < bytes.len() {
@@ -99,7 +99,8 @@ impl SourceLanguage {
             }
             let start = at + literal.opener;
             let span = if literal.is_multiline { 0..bytes.len() } else { line.clone() };
-            let length = quoted_length(&bytes[start..span.end], literal.closer.as_bytes(), literal.has_escapes);
+            let length =
+                length_before_closing_quote(&bytes[start..span.end], literal.closer.as_bytes(), literal.has_escapes);
             let (content, next) = match length {
                 Some(length) => (start..start + length, start + length + literal.closer.len()),
                 None if literal.closer == "\n" => (start..span.end, span.end),
@@ -131,17 +132,18 @@ impl SourceCode {
     /// Reads a text that is written in `language`, or else the patches and here-documents in it that name their file.
     pub(super) fn scan(parts: &MaskedParts<'_>, language: Option<SourceLanguage>) -> Self {
         let text = parts.text();
-        let sections = language.map_or_else(|| source_sections(parts), |language| vec![(0..text.len(), language)]);
+        let sections =
+            language.map_or_else(|| find_source_code_sections(parts), |language| vec![(0..text.len(), language)]);
         let mut is_code = vec![false; sections.last().map_or(0, |(section, _)| section.end)];
         for (section, language) in sections {
-            language.mark_code(&text[section.clone()], &mut is_code[section]);
+            language.mark_code_bytes(&text[section.clone()], &mut is_code[section]);
         }
         let has_ini_section = !is_code.is_empty() && text.lines().any(is_ini_section);
         Self { is_code, has_ini_section }
     }
 
     /// Returns whether the colon at `at` ends a statement such as `if not token:`, so that code follows it.
-    pub(super) fn starts_block(&self, parts: &MaskedParts<'_>, at: usize) -> bool {
+    pub(super) fn colon_starts_code_block(&self, parts: &MaskedParts<'_>, at: usize) -> bool {
         let statement = parts.line_before(at).trim_start_matches([' ', '\t', '+', '-']);
         self.is_code.get(at) == Some(&true)
             && parts.line_after(at).trim_end() == ":"
@@ -152,7 +154,7 @@ impl SourceCode {
     pub(super) fn literals_in(&self, parts: &MaskedParts<'_>, value: Range<usize>) -> Option<Vec<Range<usize>>> {
         let is_code = self.is_code.get(value.clone()).filter(|is_code| is_code.first() == Some(&true))?;
         let before = parts.line_before(value.start);
-        let is_chosen = may_be_chosen_password(before)?;
+        let is_chosen = may_be_human_chosen_password(before)?;
         let is_plain_name =
             word_prefix_length(&parts.text()[value.clone()], "_.") == value.len() && before.ends_with(' ');
         let after = parts.line_after(value.start);
@@ -180,7 +182,7 @@ impl SourceCode {
 }
 
 /// Returns the hunks and here-documents that belong to source files.
-fn source_sections(parts: &MaskedParts<'_>) -> Vec<(Range<usize>, SourceLanguage)> {
+fn find_source_code_sections(parts: &MaskedParts<'_>) -> Vec<(Range<usize>, SourceLanguage)> {
     let mut sections: Vec<(Range<usize>, SourceLanguage)> = Vec::new();
     let mut language = None;
     let mut is_diff = false;
@@ -216,7 +218,7 @@ fn redirect_target_file(command: &str) -> Option<&str> {
 /// Returns whether the value after `before` may be a password that a person chose, which can look like an identifier.
 /// Returns `None` unless code would have a value there, unlike after `--token`, `TOKEN=` or `ada:`, or
 /// after the `*` that continues a comment.
-fn may_be_chosen_password(before: &str) -> Option<bool> {
+fn may_be_human_chosen_password(before: &str) -> Option<bool> {
     let before = before.trim_start_matches([' ', '\t', '+', '-']);
     if before.is_empty() {
         return Some(true);
@@ -255,7 +257,7 @@ fn is_ini_section(line: &str) -> bool {
 }
 
 /// Returns the words of a line before its comment.
-fn code_words(line: &str) -> impl Iterator<Item = &str> {
+fn words_before_comment(line: &str) -> impl Iterator<Item = &str> {
     line.split_ascii_whitespace().take_while(|word| !word.starts_with('#') && !word.starts_with("//"))
 }
 
@@ -268,7 +270,7 @@ fn is_variable(word: &str) -> bool {
 /// Returns whether a line consists of variables and strings joined by operators, unlike a passphrase.
 fn is_expression(line: &str) -> bool {
     let mut follows_operand = false;
-    code_words(line).all(|word| {
+    words_before_comment(line).all(|word| {
         let is_operand = !is_in_word_list(word, CONNECTIVES);
         let is_second_operand = std::mem::replace(&mut follows_operand, is_operand) && is_operand;
         let is_element = word.ends_with(']') && word.split_once('[').is_some_and(|(name, _)| is_variable(name));
@@ -278,7 +280,7 @@ fn is_expression(line: &str) -> bool {
 
 /// Returns whether a line reads a secret from an object, as `request.body.password` does.
 fn is_member_access(line: &str) -> bool {
-    let member = code_words(line).next().and_then(|word| word.rsplit_once('.'));
+    let member = words_before_comment(line).next().and_then(|word| word.rsplit_once('.'));
     member.is_some_and(|(_, name)| is_unambiguous_secret_name(name)) && is_expression(line)
 }
 

@@ -213,7 +213,7 @@ fn a_mask_never_hides_the_program_that_a_command_runs() {
 }
 
 #[test]
-fn a_target_named_like_a_secret_stays_visible() {
+fn a_branch_host_or_image_named_like_a_secret_stays_visible() {
     let cases = [
         "git push origin auth:main feature/auth:feature/auth",
         "docker run -v secret:/data -v ~/.aws/credentials:/root/.aws/credentials:ro example/auth:v1.2",
@@ -264,7 +264,7 @@ fn a_value_on_the_line_after_its_name_is_masked() {
 }
 
 #[test]
-fn a_lowercase_pair_is_masked_unless_the_program_takes_such_targets() {
+fn a_name_colon_value_argument_is_masked_unless_it_is_the_programs_host_or_image() {
     let cases = [
         "echo token:«abc» api_key:«12345» > settings.yml",
         "curl -d secret:«abc» host; http host x-api-key:«abc»",
@@ -298,7 +298,7 @@ fn a_secret_that_resembles_code_or_prose_is_masked() {
 
 /// A search from each label to the end of the text would take many minutes for these texts.
 #[test]
-fn a_long_run_of_labels_is_masked_to_its_end() {
+fn a_secret_after_thousands_of_secret_labels_is_still_masked() {
     for (unit, kind) in
         [("token=$a ", TextKind::Command), ("token=./", TextKind::Command), ("token=$(", TextKind::Prose)]
     {
@@ -310,7 +310,7 @@ fn a_long_run_of_labels_is_masked_to_its_end() {
 
 /// Scanning the block again for each label would take many minutes.
 #[test]
-fn a_block_that_follows_many_labels_is_masked() {
+fn an_indented_block_after_thousands_of_secret_labels_is_masked() {
     for line in [" x\n", " *\n"] {
         let masked = redact(&format!("{}\n{} x", "token=|\r".repeat(3000), line.repeat(8000)), TextKind::Prose).text;
         assert!(masked.ends_with(SECRET) && !masked.contains('x'), "{line}");
@@ -318,7 +318,7 @@ fn a_block_that_follows_many_labels_is_masked() {
 }
 
 #[test]
-fn a_label_within_a_block_still_masks_its_next_line() {
+fn a_secret_label_inside_a_masked_block_still_masks_the_next_line() {
     for text in ["secret: |\n  password:\rhunter2\n  more", "token:\n  \"abc\npassword:\n\"correct hunter2\""] {
         let masked = redact(text, TextKind::Prose).text;
         assert!(!masked.contains("hunter2"), "{masked:?}");
@@ -549,7 +549,7 @@ fn a_patch_or_here_document_is_source_code_only_where_it_names_a_source_file() {
 }
 
 /// An identifier of one to three words, in one of the usual styles.
-fn identifier() -> impl Strategy<Value = String> {
+fn arbitrary_identifier() -> impl Strategy<Value = String> {
     let word = select(vec!["admin", "allow", "anyone", "ctx", "current", "guard", "id", "session", "token", "user"]);
     (prop::collection::vec(word, 1..4), select(vec!["", "_", "."])).prop_map(|(words, separator)| {
         let capitalized = words[1..].iter().map(|word| word[..1].to_uppercase() + &word[1..]);
@@ -582,7 +582,7 @@ proptest! {
             "¶ = ¤", "user.¶ = ¤",
         ]),
         name in secret_name(),
-        value in identifier(),
+        value in arbitrary_identifier(),
     ) {
         let text = format!("{before}{}\n{after}", form.replace('¶', name).replace('¤', &value));
         prop_assert_eq!(redact(&text, kind).text, text);
@@ -603,7 +603,7 @@ proptest! {
             (TextKind::Prose, "let ¶ = ¤;"),
         ]),
         name in secret_name(),
-        value in identifier(),
+        value in arbitrary_identifier(),
     ) {
         let text = format!("{before}{}\n{after}", form.replace('¶', name).replace('¤', &format!("{value}Horse")));
         let masked = redact(&text, kind).text;
@@ -621,12 +621,12 @@ fn noise_text() -> impl Strategy<Value = String> {
     prop::collection::vec(fragment, 0..12).prop_map(|fragments| fragments.concat())
 }
 
-fn any_kind() -> impl Strategy<Value = TextKind> {
+fn arbitrary_text_kind() -> impl Strategy<Value = TextKind> {
     select(vec![TextKind::Prose, TextKind::Argument, TextKind::Command, SCRIPT, PYTHON, RUST])
 }
 
 /// Ways to pass the secret `¤` in a command.
-fn labelled_secret_form() -> impl Strategy<Value = &'static str> {
+fn arbitrary_labelled_secret_syntax() -> impl Strategy<Value = &'static str> {
     select(vec![
         "SECRET_KEY=¤ run",
         "export DB_PASSWORD=\"¤\"",
@@ -645,7 +645,7 @@ proptest! {
     fn a_recognizable_secret_never_survives_whatever_surrounds_it(
         before in noise_text(),
         after in noise_text(),
-        kind in any_kind(),
+        kind in arbitrary_text_kind(),
         body in "[A-Z0-9]{36}",
         form in select(vec!["ghp_¤", "glpat-¤", "AIza¤", "AKIA¤", "xoxb-¤", " sk-¤", "eyJhbGciOi.¤.c2ln", "open sesame"]),
         separator in select(vec!["\n", "\r\n", "\\n", " ", "\n  ", "\\n\" +\n\"", "\n+", "\n# "]),
@@ -660,8 +660,8 @@ proptest! {
     fn a_labelled_secret_never_survives_whatever_surrounds_it(
         before in noise_text(),
         after in noise_text(),
-        kind in any_kind(),
-        form in labelled_secret_form(),
+        kind in arbitrary_text_kind(),
+        form in arbitrary_labelled_secret_syntax(),
         secret in "[A-Z]{8}[a-z0-9/+_.!-]{0,8}[A-Z]{8}",
     ) {
         let masked = redact(&format!("{before}\n{} {after}", form.replace('¤', &secret)), kind).text;
@@ -671,7 +671,7 @@ proptest! {
     #[test]
     fn a_program_and_its_target_stay_visible_whatever_precedes_them(
         decoy in noise_text(),
-        form in labelled_secret_form(),
+        form in arbitrary_labelled_secret_syntax(),
         wrapper in select(vec!["; ¤", "&&¤", "|¤", "\n¤", "$(¤)", "`¤`", " token=\"$(¤)\"", " <(¤)", ";TOKEN= ¤"]),
         after in noise_text(),
     ) {

@@ -23,11 +23,11 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::backlog::{BacklogLoss, EventBacklog};
-use super::content::{ContentFilter, short_hash};
+use super::content_filter::{ContentFilter, short_hash};
 use super::event_mapping::{DraftEvent, HookInput, finish_json};
-use super::files::{self, try_lock};
-use super::{HookResult, origin, transcript};
-use crate::commands::client::attributes::PRESENCE;
+use super::private_files::{self, try_lock};
+use super::{HookResult, codex_transcript, host_and_branch};
+use crate::commands::client::event_attributes::PRESENCE;
 use crate::commands::client::{event_builder, print_notice};
 use crate::ops::clock::now_ms;
 use crate::ops::config::{CodingAgent, HookCommand};
@@ -70,8 +70,8 @@ impl SessionFiles {
         Ok(Self {
             agent: command.agent,
             session: session.to_owned(),
-            source: origin::event_source(command),
-            directory: files::state_directory("hooks")?,
+            source: host_and_branch::event_source(command),
+            directory: private_files::state_directory("hooks")?,
             backlog: EventBacklog::new(command)?,
             key: short_hash(format!("{} {} {session}", command.agent.name(), command.url).as_bytes()),
         })
@@ -90,7 +90,7 @@ impl SessionFiles {
     /// Without a readable state, numbering restarts. Unless the session `is_new`, the relay may hold earlier events of
     /// it, so the current time becomes the epoch: it is higher than any epoch used before.
     pub(super) fn lock(&self, is_new: bool) -> io::Result<LockedSession<'_>> {
-        let mut file = files::lock(&self.path("json"))?;
+        let mut file = private_files::lock(&self.path("json"))?;
         let mut saved = Vec::new();
         file.read_to_end(&mut saved)?;
         let state = simd_json::from_slice(&mut saved.clone()).unwrap_or_else(|_| HookState {
@@ -102,28 +102,28 @@ impl SessionFiles {
     }
 
     /// Takes the listener's lock, or returns `None` if a listener is running.
-    pub(super) fn lock_listener(&self) -> io::Result<Option<File>> {
+    pub(super) fn try_acquire_listener_lock(&self) -> io::Result<Option<File>> {
         try_lock(&self.path("listener"))
     }
 
     /// Takes the monitor's lock, or returns `None` if a monitor is running.
-    pub(super) fn lock_monitor(&self) -> io::Result<Option<File>> {
+    pub(super) fn try_acquire_monitor_lock(&self) -> io::Result<Option<File>> {
         try_lock(&self.path("monitor"))
     }
 
-    pub(super) fn mark_waiting(&self, question: &str) -> io::Result<WaitingGuard> {
+    pub(super) fn mark_hook_waiting_for_answer(&self, question: &str) -> io::Result<WaitingGuard> {
         let path = self.path(question);
-        Ok(WaitingGuard { _lock: files::lock(&path)?, path })
+        Ok(WaitingGuard { _lock: private_files::lock(&path)?, path })
     }
 
     /// Takes the lock that the listener holds until the relay has confirmed a new question. The question's hook takes
     /// it to wait for that confirmation. The sender lock cannot serve, because a later event may hold it.
-    pub(super) fn lock_confirmation(&self, question: &str) -> io::Result<WaitingGuard> {
-        self.mark_waiting(&format!("{question}.confirmation"))
+    pub(super) fn acquire_question_confirmation_lock(&self, question: &str) -> io::Result<WaitingGuard> {
+        self.mark_hook_waiting_for_answer(&format!("{question}.confirmation"))
     }
 
     /// Returns whether the hook that asked `question` is still running. Removes the file that a killed hook has left.
-    pub(super) fn is_waiting(&self, question: &str) -> bool {
+    pub(super) fn is_hook_waiting_for_answer(&self, question: &str) -> bool {
         let path = self.path(question);
         let is_locked = File::open(&path).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)));
         if !is_locked {
@@ -182,7 +182,7 @@ struct OpenRun {
 
 impl OpenRun {
     fn new(input: &HookInput<'_>, id: String, event: String) -> Self {
-        Self { id, event, subagent: input.subagent_id(), transcript: transcript::codex_transcript_path(input) }
+        Self { id, event, subagent: input.subagent_id(), transcript: codex_transcript::codex_transcript_path(input) }
     }
 }
 
@@ -225,7 +225,7 @@ impl LockedSession<'_> {
     }
 
     fn write_state(&mut self) -> io::Result<()> {
-        self.state.questions.retain(|open| open.is_unanswered() || self.files.is_waiting(&open.id));
+        self.state.questions.retain(|open| open.is_unanswered() || self.files.is_hook_waiting_for_answer(&open.id));
         let json = simd_json::to_vec(&self.state).map_err(io::Error::other)?;
         if json != self.saved {
             self.file.write_all_at(&json, 0)?;
@@ -241,7 +241,7 @@ impl LockedSession<'_> {
         let backlog = &self.files.backlog;
         let repaired = backlog.repair(|loss| {
             print_notice(&format!("hook: {}: {}", backlog.display_path(), loss.message));
-            let event = self.report_loss(loss, filter);
+            let event = self.emit_backlog_loss_event(loss, filter);
             self.events.clear();
             self.write_state().map(|()| event)
         });
@@ -251,7 +251,7 @@ impl LockedSession<'_> {
     }
 
     /// Adds the event that reports a loss, and returns its JSON.
-    pub(super) fn report_loss(&mut self, loss: &BacklogLoss, filter: ContentFilter<'_>) -> String {
+    pub(super) fn emit_backlog_loss_event(&mut self, loss: &BacklogLoss, filter: ContentFilter<'_>) -> String {
         let mut data = ObjectWriter::default();
         let mut error = ObjectWriter::default();
         error.string("type", loss.kind);
@@ -259,17 +259,17 @@ impl LockedSession<'_> {
         data.raw("error", &error.finish());
         data.string("code", "hook-events-lost");
         loss.count.iter().for_each(|count| data.number("count", *count as u64));
-        self.emit(&DraftEvent::new("error.raised", filter, finish_json(data))).1
+        self.emit_event(&DraftEvent::new("error.raised", filter, finish_json(data))).1
     }
 
     /// Adds an event with the next position, and returns its id and its JSON.
-    pub(super) fn emit(&mut self, draft: &DraftEvent) -> (String, String) {
+    pub(super) fn emit_event(&mut self, draft: &DraftEvent) -> (String, String) {
         let id = Uuid::now_v7().to_string();
-        let event = self.emit_with_id(&id, draft);
+        let event = self.emit_event_with_id(&id, draft);
         (id, event)
     }
 
-    fn emit_with_id(&mut self, id: &str, draft: &DraftEvent) -> String {
+    fn emit_event_with_id(&mut self, id: &str, draft: &DraftEvent) -> String {
         let source = self.state.source.as_deref().unwrap_or(event_builder::GENERIC_SOURCE);
         let mut event = event_builder::begin_event_with_id(id, &draft.kind, source, self.files.agent.name());
         if !draft.kind.starts_with("agent.") {
@@ -318,14 +318,14 @@ impl LockedSession<'_> {
                 self.state.run.take_if(|run| run.id == id);
                 self.cancel_run("user", &draft.capture);
                 draft.run = Some(id.clone());
-                self.state.run = Some(OpenRun::new(input, id, self.emit(&draft).0));
+                self.state.run = Some(OpenRun::new(input, id, self.emit_event(&draft).0));
                 return;
             }
             "run.started" if let Some(id) = input.turn_id().filter(|_| !is_current_run) => {
                 // Further input for a running turn repeats its id.
-                self.take_run(&id);
+                self.take_open_run(&id);
                 self.end_subagent_run(&input.subagent_id(), "run.cancelled", &draft.capture);
-                let run = OpenRun::new(input, id, self.emit(&draft).0);
+                let run = OpenRun::new(input, id, self.emit_event(&draft).0);
                 let runs = &mut self.state.subagent_runs;
                 runs.drain(..runs.len().saturating_sub(SUBAGENT_RUNS_MAX - 1));
                 runs.push(run);
@@ -335,7 +335,7 @@ impl LockedSession<'_> {
                 self.end_subagent_run(&input.subagent_id(), "run.finished", &draft.capture)
             }
             "run.finished" | "run.failed" | "run.cancelled" => {
-                draft.cause = draft.run.as_ref().and_then(|id| self.take_run(id)).map(|run| run.event);
+                draft.cause = draft.run.as_ref().and_then(|id| self.take_open_run(id)).map(|run| run.event);
             }
             "session.started" => draft.run = None,
             "session.ended" => {
@@ -352,9 +352,9 @@ impl LockedSession<'_> {
             }
             _ => {}
         }
-        let (event, _) = self.emit(&draft);
+        let (event, _) = self.emit_event(&draft);
         if draft.kind == "tool.requested" {
-            self.add_call(input, event);
+            self.add_open_tool_call(input, event);
         }
         // Qwen Code can return to its prompt without a `EarlyExit`.
         if is_qwen && input.is_idle_notice() {

@@ -9,10 +9,10 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 
 use super::{LockedSession, OpenQuestion, QuestionStage};
-use crate::commands::client::attributes::PRESENCE;
+use crate::commands::client::event_attributes::PRESENCE;
 use crate::commands::client::hook::event_mapping::DraftEvent;
-use crate::commands::client::hook::presence::PresenceSnapshot;
 use crate::commands::client::hook::process::SessionProcesses;
+use crate::commands::client::hook::user_presence::PresenceSnapshot;
 use crate::ops::config::CodingAgent;
 
 /// What is known about the user since a question was asked.
@@ -53,7 +53,7 @@ impl OpenQuestion {
 
 impl LockedSession<'_> {
     /// Returns whether [`Self::report_presence`] may have something to report.
-    pub(crate) fn watches_presence(&self) -> bool {
+    pub(crate) fn may_have_presence_to_report(&self) -> bool {
         let mut shown = self.questions().iter().filter(|open| open.is_shown_as_waiting());
         shown.any(|open| open.presence.as_ref().is_some_and(|presence| presence.stage != PresenceStage::Left))
     }
@@ -61,16 +61,17 @@ impl LockedSession<'_> {
     /// Adds an event for each question to which the user has reacted, and another once the user has left it
     /// unanswered for `away_after`. `children` keeps the agent's child processes from one call to the next.
     pub(crate) fn report_presence(&mut self, last_input: SystemTime, away_after: Duration, children: &mut Vec<u32>) {
-        let reacted = self.question_ids_at_stage(PresenceStage::NoReaction, |asked| last_input > asked.last_input);
+        let reacted =
+            self.question_ids_at_presence_stage(PresenceStage::NoReaction, |asked| last_input > asked.last_input);
         reacted.iter().for_each(|id| self.set_presence(id, PresenceStage::AtDesk));
-        self.infer_approvals(children);
+        self.infer_approvals_from_child_processes(children);
         let is_away = last_input.elapsed().is_ok_and(|idle| idle >= away_after);
-        let left = self.question_ids_at_stage(PresenceStage::AtDesk, |_| is_away);
+        let left = self.question_ids_at_presence_stage(PresenceStage::AtDesk, |_| is_away);
         left.iter().for_each(|id| self.set_presence(id, PresenceStage::Left));
     }
 
     /// Returns the ids of the waiting questions that are at this `stage` and meet a `condition`.
-    fn question_ids_at_stage(
+    fn question_ids_at_presence_stage(
         &self,
         stage: PresenceStage,
         condition: impl Fn(&PresenceSnapshot) -> bool,
@@ -82,7 +83,7 @@ impl LockedSession<'_> {
 
     /// Takes each child process that the agent starts after a reaction for the approval of one question. Agents do not
     /// report an approval in their terminal until the command has ended, and Codex may not even then.
-    fn infer_approvals(&mut self, children: &mut Vec<u32>) {
+    fn infer_approvals_from_child_processes(&mut self, children: &mut Vec<u32>) {
         let agent = self.files.agent;
         // Claude Code can take an answer in its terminal while the hook still waits.
         let is_certainly_open = |open: &OpenQuestion| {
@@ -93,7 +94,8 @@ impl LockedSession<'_> {
             return;
         }
         // A child that is seen only once may be any hook. A command that short is closed by its own hook.
-        let earlier = mem::replace(children, self.processes().map(SessionProcesses::children).unwrap_or_default());
+        let earlier =
+            mem::replace(children, self.monitored_processes().map(SessionProcesses::children).unwrap_or_default());
         let mut lasting: Vec<u32> = earlier.iter().copied().filter(|child| children.contains(child)).collect();
         let uncertain = self.state.questions.iter_mut().filter(|open| is_uncertain(open));
         let presences: Vec<_> = uncertain.filter_map(|open| open.presence.as_mut()).collect();
@@ -122,7 +124,7 @@ impl LockedSession<'_> {
     }
 
     /// Adds the event that says that the user has reacted to a question, unless it has been added.
-    pub(super) fn report_reaction(&mut self, id: &str) {
+    pub(super) fn report_user_reaction(&mut self, id: &str) {
         if self.question(id).is_some_and(|open| open.presence_snapshot_at_stage(PresenceStage::NoReaction).is_some()) {
             self.set_presence(id, PresenceStage::AtDesk);
         }
@@ -131,9 +133,10 @@ impl LockedSession<'_> {
     fn set_presence(&mut self, id: &str, stage: PresenceStage) {
         let Some(open) = self.question_mut(id) else { return };
         open.presence.iter_mut().for_each(|presence| presence.stage = stage);
-        let event = open.related_event(PRESENCE, format!(r#"{{"at_desk":{}}}"#, stage == PresenceStage::AtDesk));
+        let event =
+            open.draft_event_about_question(PRESENCE, format!(r#"{{"at_desk":{}}}"#, stage == PresenceStage::AtDesk));
         // A relay removes the payload of an unknown type for consumers below the event's level.
         let capture = if event.capture == "none" { "none" } else { "metadata" };
-        self.emit(&DraftEvent { capture: capture.to_owned(), ..event });
+        self.emit_event(&DraftEvent { capture: capture.to_owned(), ..event });
     }
 }

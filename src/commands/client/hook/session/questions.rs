@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::presence::{PresenceStage, UserPresence};
 use super::{CallAwaitingPermission, LockedSession};
 use crate::base::time::whole_ms;
-use crate::commands::client::hook::content::ContentFilter;
+use crate::commands::client::hook::content_filter::ContentFilter;
 use crate::commands::client::hook::event_mapping::{DraftEvent, HookInput, finish_json};
 use crate::commands::client::hook::question::AgentQuestion;
 use crate::commands::client::hook::terminal_question::CODEX_INPUT_TOOL;
@@ -83,7 +83,7 @@ impl OpenQuestion {
     }
 
     /// Returns an event that names this question.
-    pub(super) fn related_event(&self, kind: &str, data: String) -> DraftEvent {
+    pub(super) fn draft_event_about_question(&self, kind: &str, data: String) -> DraftEvent {
         DraftEvent {
             kind: kind.to_owned(),
             capture: self.event.capture.clone(),
@@ -165,7 +165,7 @@ impl LockedSession<'_> {
             id: id.clone(),
             stage: QuestionStage::Queued,
             event,
-            topic: input.question_topic(),
+            topic: input.question_match_key(),
             subagent: input.subagent_id(),
             asked_ms: now,
             expires_ms: now.saturating_add(whole_ms(wait)),
@@ -179,7 +179,7 @@ impl LockedSession<'_> {
     }
 
     /// Like [`Self::queue_question`], for a question that Codex's terminal asks too.
-    pub(crate) fn queue_shared_question(
+    pub(crate) fn queue_question_also_in_terminal(
         &mut self,
         input: &HookInput<'_>,
         question: &AgentQuestion,
@@ -226,7 +226,7 @@ impl LockedSession<'_> {
             }
         };
         let draft = DraftEvent { data: format!("{},{members}}}", data.strip_suffix('}')?), ..open.event.clone() };
-        Some((self.emit_with_id(id, &draft), data))
+        Some((self.emit_event_with_id(id, &draft), data))
     }
 
     /// Closes a question. If it was published, adds the events that end it. A question that could not reach the relay
@@ -239,7 +239,7 @@ impl LockedSession<'_> {
             self.publish_question(id, AnswerChannel::Relay { needs_hold: false });
         }
         if let QuestionEnd::UserReturned = end {
-            self.report_reaction(id);
+            self.report_user_reaction(id);
         }
         let Some(open) = self.question_mut(id) else { return };
         let ends_move = open.has_moved && matches!(end, QuestionEnd::AnsweredInTerminal);
@@ -251,9 +251,9 @@ impl LockedSession<'_> {
         open.has_moved = end.moves_to_terminal();
         end.reason().clone_into(&mut open.reason);
         let waited = now_ms().saturating_sub(open.asked_ms);
-        let about = open.related_event("", String::new());
+        let about = open.draft_event_about_question("", String::new());
         if let Some(call) = open.event.cause.clone().filter(|_| !open.has_moved) {
-            self.release_call(&call);
+            self.release_call_reservation(&call);
         }
         let event = |kind: &str, data: String| DraftEvent { kind: kind.to_owned(), data, ..about.clone() };
         let resolved = |how: &str, more: &str| {
@@ -266,7 +266,8 @@ impl LockedSession<'_> {
                 data.raw("answer", answer.as_bytes());
                 data.string("via", if command.is_some() { "control" } else { "oob" });
                 let cause = Some(command.unwrap_or(id).to_owned());
-                let (answered, _) = self.emit(&DraftEvent { cause, ..event("attention.answered", finish_json(data)) });
+                let (answered, _) =
+                    self.emit_event(&DraftEvent { cause, ..event("attention.answered", finish_json(data)) });
                 DraftEvent { cause: Some(answered), ..resolved("answered", "") }
             }
             QuestionEnd::AnsweredInTerminal => resolved("answered", r#","via":"oob""#),
@@ -284,7 +285,7 @@ impl LockedSession<'_> {
             QuestionEnd::Dismissed(_) => resolved("dismissed", ""),
         };
         self.state.is_handed_over = end.moves_to_terminal() || (self.state.is_handed_over && !ends_move);
-        self.emit(&last);
+        self.emit_event(&last);
     }
 
     /// Forgets the questions that have moved to the terminal, because their agent has continued with this hook. A
@@ -297,7 +298,7 @@ impl LockedSession<'_> {
     }
 
     /// Ends the tool call that a denied question was about. No agent has a hook for that.
-    pub(crate) fn deny_call(&mut self, id: &str, filter: ContentFilter<'_>) {
+    pub(crate) fn end_denied_tool_call(&mut self, id: &str, filter: ContentFilter<'_>) {
         let Some(DraftEvent { run, cause, .. }) = self.question(id).map(|open| open.event.clone()) else { return };
         let Some(index) = self.state.calls.iter().position(|call| Some(&call.event) == cause.as_ref()) else { return };
         let call = self.state.calls.remove(index);
@@ -308,7 +309,7 @@ impl LockedSession<'_> {
         data.raw("tool", &tool.finish());
         data.string("by", "user_setting");
         let denied = DraftEvent::new("tool.denied", filter, finish_json(data));
-        self.emit(&DraftEvent { run, cause, subject: Some(call.tool), ..denied });
+        self.emit_event(&DraftEvent { run, cause, subject: Some(call.tool), ..denied });
     }
 
     /// Closes the questions that a hook shows to be over, because the agent has moved on.
@@ -318,11 +319,12 @@ impl LockedSession<'_> {
         }
         // A hook that timed out before its question was published has left that question behind.
         let queued = self.questions().iter().filter(|open| open.stage == QuestionStage::Queued);
-        let abandoned = queued.filter(|open| !self.files.is_waiting(&open.id)).map(|open| open.id.clone());
+        let abandoned =
+            queued.filter(|open| !self.files.is_hook_waiting_for_answer(&open.id)).map(|open| open.id.clone());
         for id in abandoned.collect::<Vec<_>>() {
             self.close_question(&id, &QuestionEnd::Unreachable("the relay was too slow"));
         }
-        let topic = input.question_topic();
+        let topic = input.question_match_key();
         let subagent = input.subagent_id();
         let call =
             input.identifier_member("tool_use_id").and_then(|id| self.state.calls.iter().find(|call| call.id == id));

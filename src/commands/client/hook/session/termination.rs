@@ -5,10 +5,10 @@ use std::{fs, mem};
 use serde::{Deserialize, Serialize};
 
 use super::{HookState, LockedSession, OpenRun, QuestionEnd, QuestionStage, SessionFiles};
-use crate::commands::client::hook::content::ContentFilter;
+use crate::commands::client::hook::codex_transcript::{self, TurnFailure};
+use crate::commands::client::hook::content_filter::ContentFilter;
 use crate::commands::client::hook::event_mapping::DraftEvent;
 use crate::commands::client::hook::process::SessionProcesses;
-use crate::commands::client::hook::transcript::{self, TurnFailure};
 
 /// What a monitor needs to know in order to end a session.
 #[derive(Debug, Serialize, Deserialize)]
@@ -33,11 +33,11 @@ impl SessionFiles {
 
 impl LockedSession<'_> {
     /// Returns the processes that run the session, unless it has ended.
-    pub(crate) fn processes(&self) -> Option<&SessionProcesses> {
+    pub(crate) fn monitored_processes(&self) -> Option<&SessionProcesses> {
         self.state.monitored.as_ref().map(|session| &session.processes)
     }
 
-    pub(crate) fn set_processes(&mut self, processes: SessionProcesses) {
+    pub(crate) fn set_monitored_processes(&mut self, processes: SessionProcesses) {
         let name = self.files.session.clone();
         let backlog = self.files.backlog.display_path();
         self.state.monitored = Some(MonitoredSession { name, backlog, processes });
@@ -49,14 +49,14 @@ impl LockedSession<'_> {
     }
 
     /// Ends the questions, the runs and the session of an agent that has gone.
-    pub(crate) fn end_without_hook(&mut self, filter: ContentFilter<'_>) {
+    pub(crate) fn end_session_of_exited_agent(&mut self, filter: ContentFilter<'_>) {
         for id in self.questions().iter().map(|open| open.id.clone()).collect::<Vec<_>>() {
             self.close_question(&id, &QuestionEnd::Dismissed("the agent's process or terminal has gone"));
         }
         self.end_failed_runs(filter);
         let ended = DraftEvent::new("session.ended", filter, r#"{"reason":"killed"}"#.to_owned());
         self.prepare_session_end(&ended.capture);
-        self.emit(&ended);
+        self.emit_event(&ended);
         self.state.has_ended = true;
     }
 
@@ -75,18 +75,18 @@ impl LockedSession<'_> {
     pub(crate) fn end_failed_runs(&mut self, filter: ContentFilter<'_>) {
         let open = self.state.subagent_runs.iter().chain(&self.state.run);
         let failed = open.filter_map(|run| {
-            let failure = transcript::read_turn_failure(run.transcript.as_ref()?, &run.id)?;
+            let failure = codex_transcript::read_turn_failure(run.transcript.as_ref()?, &run.id)?;
             Some((run.id.clone(), failure_payload(&failure, filter)?))
         });
         for (id, data) in failed.collect::<Vec<_>>() {
-            if let Some(run) = self.take_run(&id) {
+            if let Some(run) = self.take_open_run(&id) {
                 self.end_run(run, "run.failed", data, filter.level.as_str());
             }
         }
     }
 
     /// Removes an open run of the main agent or of a subagent.
-    pub(super) fn take_run(&mut self, id: &str) -> Option<OpenRun> {
+    pub(super) fn take_open_run(&mut self, id: &str) -> Option<OpenRun> {
         let main = self.state.run.take_if(|run| run.id == id);
         main.or_else(|| self.state.subagent_runs.extract_if(.., |run| run.id == id).next())
     }
@@ -109,7 +109,7 @@ impl LockedSession<'_> {
     fn end_run(&mut self, run: OpenRun, kind: &str, data: String, capture: &str) {
         let kind = kind.to_owned();
         let capture = capture.to_owned();
-        self.emit(&DraftEvent { kind, capture, run: Some(run.id), subject: None, cause: Some(run.event), data });
+        self.emit_event(&DraftEvent { kind, capture, run: Some(run.id), subject: None, cause: Some(run.event), data });
     }
 }
 

@@ -63,7 +63,7 @@ pub(crate) struct CallAwaitingPermission {
 
 impl LockedSession<'_> {
     /// Remembers the call that a hook has announced with the event `event`.
-    pub(super) fn add_call(&mut self, input: &HookInput<'_>, event: String) {
+    pub(super) fn add_open_tool_call(&mut self, input: &HookInput<'_>, event: String) {
         let is_codex = input.agent == CodingAgent::Codex;
         let calls = &mut self.state.calls;
         calls.drain(..calls.len().saturating_sub(CALLS_MAX - 1));
@@ -86,7 +86,11 @@ impl LockedSession<'_> {
 
     /// Reserves the latest call that a permission request of Codex may be about, so that an equal request gets another.
     /// With `must_be_alone`, fails if an equal call is reserved.
-    pub(crate) fn claim_call(&mut self, input: &HookInput<'_>, must_be_alone: bool) -> Option<CallAwaitingPermission> {
+    pub(crate) fn reserve_call_for_permission_request(
+        &mut self,
+        input: &HookInput<'_>,
+        must_be_alone: bool,
+    ) -> Option<CallAwaitingPermission> {
         let calls = &mut self.state.calls;
         if must_be_alone && calls.iter().any(|call| call.is_claimed && call.matches_permission_request(input)) {
             return None;
@@ -101,7 +105,7 @@ impl LockedSession<'_> {
     }
 
     /// Ends a reservation. Codex asks about a call again if its sandbox has made it fail.
-    pub(super) fn release_call(&mut self, event: &str) {
+    pub(super) fn release_call_reservation(&mut self, event: &str) {
         self.state.calls.iter_mut().filter(|call| call.event == event).for_each(|call| call.is_claimed = false);
     }
 
@@ -110,7 +114,7 @@ impl LockedSession<'_> {
         self.state.calls.iter().any(|call| call.codex_item_id() == item)
     }
 
-    pub(crate) fn has_call(&self, asked: &CallAwaitingPermission) -> bool {
+    pub(crate) fn has_open_tool_call(&self, asked: &CallAwaitingPermission) -> bool {
         self.state.calls.iter().any(|call| call.event == asked.event)
     }
 }

@@ -42,7 +42,7 @@ impl CommentedJson {
         !self.comments.is_empty()
     }
 
-    pub(super) fn newline(&self) -> &'static str {
+    pub(super) fn line_ending(&self) -> &'static str {
         if self.text.contains("\r\n") { "\r\n" } else { "\n" }
     }
 
@@ -56,7 +56,7 @@ impl CommentedJson {
     }
 
     /// Replaces `range` with its comments, followed by `replacement`.
-    pub(super) fn replace(&mut self, range: Range<usize>, replacement: &str) {
+    pub(super) fn replace_keeping_comments(&mut self, range: Range<usize>, replacement: &str) {
         let mut edited = self.text[..range.start].to_owned();
         let rest = format!("{replacement}{}", &self.text[range.end..]);
         let mut comments = self.comments_in(range.clone()).peekable();
@@ -64,12 +64,12 @@ impl CommentedJson {
         while let Some(comment) = comments.next() {
             let indented = &self.text[self.text[..comment.start].trim_end().len().max(range.start)..comment.end];
             if is_in_line_comment && !indented.starts_with(['\r', '\n']) {
-                edited += self.newline();
+                edited += self.line_ending();
             }
             edited += indented;
             is_in_line_comment = self.text[comment.clone()].starts_with("//");
             if is_in_line_comment && comments.peek().is_none() && !rest.starts_with(['\r', '\n']) {
-                edited += self.newline();
+                edited += self.line_ending();
             }
         }
         drop(comments);

@@ -36,7 +36,7 @@ impl<'a> AgentSettings<'a> {
             return Err("it has comments, which this agent does not accept".to_owned());
         }
         if json.without_comments().trim().is_empty() {
-            json.replace(0..text.len(), "{}\n");
+            json.replace_keeping_comments(0..text.len(), "{}\n");
         }
         let root =
             scan(json.without_comments().as_bytes()).map_err(|error| format!("it is not valid JSON: {error}"))?.root;
@@ -50,21 +50,21 @@ impl<'a> AgentSettings<'a> {
         self.json.text()
     }
 
-    fn root(&self) -> Option<Value<'_>> {
+    fn root_json_value(&self) -> Option<Value<'_>> {
         let plain = self.json.without_comments();
         value_at(plain, plain.len() - plain.trim_start().len())
     }
 
     /// Returns the command of our handler of `hook`.
     pub(super) fn handler_command(&self, hook: &str) -> Option<String> {
-        let mut handlers =
-            array_elements(self.root()?.member("hooks")?, hook).flat_map(|group| array_elements(group, "hooks"));
+        let mut handlers = array_elements(self.root_json_value()?.member("hooks")?, hook)
+            .flat_map(|group| array_elements(group, "hooks"));
         read_text_member(handlers.find(|handler| self.is_our_handler(*handler))?, "command")
     }
 
     /// Returns whether only a command of the user's runs our hook for every event of `hook`.
     pub(super) fn is_wrapped_by_user_command(&self, hook: &str) -> bool {
-        let Some(hooks) = self.root().and_then(|root| root.member("hooks")) else { return false };
+        let Some(hooks) = self.root_json_value().and_then(|root| root.member("hooks")) else { return false };
         let matches_all =
             |group: &Value<'_>| read_text_member(*group, "matcher").is_none_or(|text| matches!(&*text, "" | "*"));
         let mut handlers =
@@ -74,8 +74,8 @@ impl<'a> AgentSettings<'a> {
     }
 
     /// Returns the setting that turns all hooks off, if the file has one.
-    pub(super) fn disabling_setting(&self) -> Option<&'static str> {
-        let root = self.root()?;
+    pub(super) fn setting_that_disables_hooks(&self) -> Option<&'static str> {
+        let root = self.root_json_value()?;
         let is = |value: Option<Value<'_>>, kind| value.is_some_and(|value| value.kind == kind);
         let enabled = root.member("hooksConfig").and_then(|config| config.member("enabled"));
         let disabled = is(root.member("disableAllHooks"), Kind::True).then_some("disableAllHooks");
@@ -92,11 +92,11 @@ impl<'a> AgentSettings<'a> {
 
     /// Makes `handler`, which is JSON, our handler of `hook`. It takes the place of an existing or a removed one.
     pub(super) fn set_handler(&mut self, hook: &str, handler: &str) -> Result<(), String> {
-        let root = self.root().ok_or("it is not valid JSON")?;
+        let root = self.root_json_value().ok_or("it is not valid JSON")?;
         let group = format!(r#"{{ "hooks": [{handler}] }}"#);
         let edits = match root.member("hooks").map(|hooks| (hooks, hooks.member(hook))) {
-            None => self.edits_to_append(root, &format!("\"hooks\": {{\n  \"{hook}\": [{group}]\n}}"), 1),
-            Some((hooks, None)) => self.edits_to_append(hooks, &format!(r#""{hook}": [{group}]"#), 2),
+            None => self.edits_for_appending_item(root, &format!("\"hooks\": {{\n  \"{hook}\": [{group}]\n}}"), 1),
+            Some((hooks, None)) => self.edits_for_appending_item(hooks, &format!(r#""{hook}": [{group}]"#), 2),
             Some((_, Some(groups))) if groups.kind == Kind::Array => {
                 let handlers = || groups.elements().flat_map(|group| array_elements(group, "hooks"));
                 let ours = handlers().find(|handler| self.is_our_handler(*handler));
@@ -105,19 +105,19 @@ impl<'a> AgentSettings<'a> {
                 } else if let Some(place) = groups.elements().find(|group| group.text == VACANT_GROUP) {
                     vec![(place.range(), group)]
                 } else {
-                    self.edits_to_append(groups, &group, 3)
+                    self.edits_for_appending_item(groups, &group, 3)
                 }
             }
             Some(_) => return Err(format!("hooks.{hook} must be an array")),
         };
-        edits.into_iter().for_each(|(range, text)| self.json.replace(range, &text));
+        edits.into_iter().for_each(|(range, text)| self.json.replace_keeping_comments(range, &text));
         Ok(())
     }
 
     /// Returns the edits that add `item` to a container whose items are `depth` levels deep, the last in the text
     /// first. The item follows the comments at the container's end, so that they stay beside what they describe.
-    fn edits_to_append(&self, container: Value<'_>, item: &str, depth: usize) -> Vec<(Range<usize>, String)> {
-        let line = |depth| format!("{}{}", self.json.newline(), "  ".repeat(depth));
+    fn edits_for_appending_item(&self, container: Value<'_>, item: &str, depth: usize) -> Vec<(Range<usize>, String)> {
+        let line = |depth| format!("{}{}", self.json.line_ending(), "  ".repeat(depth));
         let item = format!("\n{item}").replace('\n', &line(depth));
         let Some(last) = item_ranges(container).pop() else {
             return vec![(range_inside_brackets(container), item + &line(depth - 1))];
@@ -128,13 +128,13 @@ impl<'a> AgentSettings<'a> {
 
     /// Removes all of our handlers, with the containers that held nothing else.
     pub(super) fn remove_our_handlers(&mut self) {
-        while let Some((range, replacement)) = self.next_removal() {
-            self.json.replace(range, replacement);
+        while let Some((range, replacement)) = self.next_handler_removal_edit() {
+            self.json.replace_keeping_comments(range, replacement);
         }
     }
 
-    fn next_removal(&self) -> Option<(Range<usize>, &'static str)> {
-        let root = self.root()?;
+    fn next_handler_removal_edit(&self) -> Option<(Range<usize>, &'static str)> {
+        let root = self.root_json_value()?;
         let hooks = root.member("hooks")?;
         let (groups, group, handler) = hooks.members().find_map(|hook| {
             hook.value.elements().find_map(|group| {

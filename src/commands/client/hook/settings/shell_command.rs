@@ -24,8 +24,8 @@ impl CommandKind {
     pub(in crate::commands::client::hook) fn classify(line: &str, agent: CodingAgent, own_program: &str) -> Self {
         let is_program = |word: &str| word == own_program || word.rsplit('/').next() == Some("aep-relay");
         let starts_hook = |words: &[String]| matches!(words, [program, verb, name, ..] if is_program(program) && verb == "hook" && name == agent.name());
-        let command = bare_command(line);
-        if !has_operator(&command) && starts_hook(&command_words(line)) {
+        let command = command_without_comments_or_guard(line);
+        if !has_chaining_or_redirection(&command) && starts_hook(&command_words(line)) {
             return Self::Ours;
         }
         let parts = command.split(|character: char| " \t'\"".contains(character) || OPERATORS.contains(character));
@@ -36,21 +36,21 @@ impl CommandKind {
 
 /// Returns the program and the arguments of one of our commands.
 pub(in crate::commands::client) fn command_words(line: &str) -> Vec<String> {
-    shlex::split(&bare_command(line)).unwrap_or_default()
+    shlex::split(&command_without_comments_or_guard(line)).unwrap_or_default()
 }
 
 /// Returns whether a command ends in our guard or in one of the user's.
-pub(in crate::commands::client) fn has_guard(line: &str) -> bool {
-    strip_guard(&without_comments(line)).is_some()
+pub(in crate::commands::client) fn has_exit_status_guard(line: &str) -> bool {
+    strip_exit_status_guard(&without_comments(line)).is_some()
 }
 
 /// Returns a command without its comments and its guard.
-pub(in crate::commands::client::hook) fn bare_command(line: &str) -> String {
+pub(in crate::commands::client::hook) fn command_without_comments_or_guard(line: &str) -> String {
     let code = without_comments(line);
-    strip_guard(&code).unwrap_or(&code).to_owned()
+    strip_exit_status_guard(&code).unwrap_or(&code).to_owned()
 }
 
-fn strip_guard(code: &str) -> Option<&str> {
+fn strip_exit_status_guard(code: &str) -> Option<&str> {
     USERS_GUARDS.into_iter().chain([FAILURE_GUARD]).find_map(|guard| code.strip_suffix(guard))
 }
 
@@ -64,7 +64,7 @@ fn without_comments(line: &str) -> String {
 }
 
 /// Returns whether the shell would run a further command or redirect a stream.
-fn has_operator(line: &str) -> bool {
+fn has_chaining_or_redirection(line: &str) -> bool {
     find_unquoted(line, |character, _| OPERATORS.contains(character)).is_some()
 }
 

@@ -7,8 +7,8 @@ use toml::de::{DeTable, DeValue};
 
 use super::{AuthReader, TomlNode, grants_json};
 use crate::ops::auth_settings::{
-    ClaimCondition, ClaimRule, ClaimSettings, JwtSettings, KeyLocation, KeySource, RemoteKeys, is_https_or_loopback,
-    parse_bearer_token_file, placeholders,
+    ClaimCondition, ClaimRule, ClaimSettings, JwtSettings, KeyLocation, KeySource, RemoteKeys, find_claim_placeholders,
+    is_https_or_loopback, parse_bearer_token_file,
 };
 use crate::ops::config::setting::ConfigError;
 use crate::ops::tls::parse_certificates;
@@ -69,7 +69,7 @@ impl AuthReader<'_> {
         let switch = |on: &TomlNode<'_>| {
             on.get_ref().as_bool().ok_or_else(|| self.error_at(on, "devices must be true or false"))
         };
-        let account_prefix = self.read_optional(node, "account-prefix", Self::read_string)?.unwrap_or_default();
+        let account_prefix = self.read_optional_key(node, "account-prefix", Self::read_string)?.unwrap_or_default();
         if account_prefix.len() > 128 || account_prefix.contains(char::is_control) {
             return Err(self.error_at(node, "account-prefix must have at most 128 bytes and no control characters"));
         }
@@ -119,15 +119,15 @@ impl AuthReader<'_> {
             _ => return Err(self.error_at(node, &format!("set exactly one of {choice}, or none for OpenID discovery"))),
         };
         let roots =
-            self.read_optional(node, "ca-file", Self::read_file)?.map(|text| parse_certificates(&text)).transpose();
-        if let Some(content) = self.read_optional(node, "bearer-token-file", Self::read_file)? {
+            self.read_optional_key(node, "ca-file", Self::read_file)?.map(|text| parse_certificates(&text)).transpose();
+        if let Some(content) = self.read_optional_key(node, "bearer-token-file", Self::read_file)? {
             parse_bearer_token_file(&content).map_err(|problem| self.error_at(node, problem))?;
         }
-        let bearer_file = self.read_optional(node, "bearer-token-file", Self::read_setting)?;
+        let bearer_file = self.read_optional_key(node, "bearer-token-file", Self::read_setting)?;
         Ok(KeySource::Remote(Arc::new(RemoteKeys {
             location,
             roots: roots.map_err(|problem| self.error_at(node, &format!("ca-file: {problem}")))?,
-            proxy: self.read_optional(node, "proxy", Self::read_string)?,
+            proxy: self.read_optional_key(node, "proxy", Self::read_string)?,
             bearer_file: bearer_file.map(|setting| self.settings.parse_path(&setting)).transpose()?,
         })))
     }
@@ -138,7 +138,7 @@ impl AuthReader<'_> {
         let grants_claim = if is_off("grants-claim") {
             None
         } else {
-            Some(self.read_optional(node, "grants-claim", Self::read_string)?.unwrap_or_else(|| "aep".to_owned()))
+            Some(self.read_optional_key(node, "grants-claim", Self::read_string)?.unwrap_or_else(|| "aep".to_owned()))
         };
         let rules = self
             .read_list(table.get("rule"), "rule must be an array of tables; start each entry with [[auth.jwt.rule]]")?;
@@ -198,7 +198,7 @@ impl AuthReader<'_> {
             if let Some(nested) = value.get_ref().as_table().filter(|nested| !nested.is_empty()) {
                 pending.extend(nested.iter().map(|(name, value)| (format!("{claim}.{}", name.get_ref()), value)));
             } else {
-                entries.push((self.read_literal_text(value, key, &claim)?, value));
+                entries.push((self.read_text_without_placeholders(value, key, &claim)?, value));
             }
         }
         entries.sort_by(|(a, _), (b, _)| a.cmp(b));
@@ -206,10 +206,15 @@ impl AuthReader<'_> {
     }
 
     /// Returns text in which no claim is inserted. `{NAME}` is an error, and `{{NAME}}` stands for that literal text.
-    fn read_literal_text(&self, node: &TomlNode<'_>, key: &str, text: &str) -> Result<String, ConfigError> {
+    fn read_text_without_placeholders(
+        &self,
+        node: &TomlNode<'_>,
+        key: &str,
+        text: &str,
+    ) -> Result<String, ConfigError> {
         let mut literal = String::new();
         let mut rest = text;
-        for found in placeholders(text) {
+        for found in find_claim_placeholders(text) {
             let escaped = rest
                 .split_once(found)
                 .and_then(|(before, after)| before.strip_suffix('{').zip(after.strip_prefix('}')));
@@ -242,8 +247,10 @@ impl AuthReader<'_> {
                 other => non_empty_string(other),
             });
             let values = values.ok_or_else(|| self.error_at(value, &rule))?;
-            let values =
-                values.iter().map(|text| self.read_literal_text(value, key, text)).collect::<Result<_, _>>()?;
+            let values = values
+                .iter()
+                .map(|text| self.read_text_without_placeholders(value, key, text))
+                .collect::<Result<_, _>>()?;
             conditions.push(ClaimCondition { claim, values });
         }
         Ok(conditions)
@@ -261,7 +268,7 @@ impl AuthReader<'_> {
             .ok_or_else(|| self.error_at(node.unwrap_or(table), &format!("{key} must be set to {accepted}")))
     }
 
-    fn read_optional<T>(
+    fn read_optional_key<T>(
         &self,
         table: &TomlNode<'_>,
         key: &str,

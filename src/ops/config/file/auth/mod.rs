@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use crate::base::text;
-use crate::ops::auth::{Token, hash};
+use crate::base::text_encoding;
+use crate::ops::auth::{Token, hash_token};
 use crate::ops::auth_settings::{AuthSettings, NamedToken, PrincipalLimits};
 use crate::ops::config::setting::value::{parse_bytes, parse_integer};
 use crate::ops::config::setting::{ConfigError, Setting, Settings, Source};
@@ -28,7 +28,11 @@ struct AuthReader<'a> {
 }
 
 /// Reads `[auth]` from the text of the configuration file, if it has that table.
-pub(super) fn read(settings: &Settings<'_>, path: &str, text: &str) -> Result<Option<AuthSettings>, ConfigError> {
+pub(super) fn read_auth_table(
+    settings: &Settings<'_>,
+    path: &str,
+    text: &str,
+) -> Result<Option<AuthSettings>, ConfigError> {
     let file = DeTable::parse(text).map_err(|error| ConfigError::new(error.message()))?;
     let Some(auth) = file.get_ref().get("auth") else { return Ok(None) };
     let reader = AuthReader { settings, path, text };
@@ -65,7 +69,7 @@ impl AuthReader<'_> {
                 ));
             }
         };
-        Ok(NamedToken { name, hash: hash(token.as_bytes()), grants })
+        Ok(NamedToken { name, hash: hash_token(token.as_bytes()), grants })
     }
 
     /// Reads the `[[auth.limit]]` entries.
@@ -148,7 +152,7 @@ impl AuthReader<'_> {
     fn read_file(&self, table: &TomlNode<'_>, key: &str) -> Result<String, ConfigError> {
         let setting = self.read_setting(table, key)?;
         let content = self.settings.read_file(&setting, FILE_BYTES_MAX, "the path of a text file, at most 1 MiB")?;
-        Ok(text::trim(&content).to_owned())
+        Ok(text_encoding::trim_bom_and_whitespace(&content).to_owned())
     }
 
     fn read_setting(&self, table: &TomlNode<'_>, key: &str) -> Result<Setting, ConfigError> {

@@ -1,0 +1,345 @@
+//! Reads a chunk from the stream, and checks that no record of it is missing.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::Arc;
+
+use super::catalog::{StreamCatalog, StreamNumbering};
+use super::chunk::{ChunkEvent, ChunkKey, ChunkKind, ChunkRequest, StreamChunk};
+use crate::cluster::ClusterContext;
+use crate::cluster::nats::RETRY_DELAY;
+use crate::cluster::record::{ParsedRecord, RecordTopic};
+use crate::relay::buffer::{EventSortKey, agent_hash};
+use crate::relay::event::{Parser, Position, Scope};
+
+/// NATS may place a consumer on a server that has just failed or lacks records. Each attempt gets a new consumer.
+const READ_ATTEMPTS: u32 = 4;
+/// A window ends after this many bytes.
+const WINDOW_BYTES_MAX: usize = 4 << 20;
+/// The memory that a record or a duplicate takes while it is being checked.
+const RECORD_BYTES: usize = 48;
+
+/// Tells the catalog which records NATS has discarded.
+pub(super) async fn update_catalog_expiry(context: &ClusterContext) -> Result<(), String> {
+    let numbering = context.catalog().stream_numbering();
+    let first = context.stream.first_sequence().await?;
+    let mut catalog = context.catalog();
+    if catalog.stream_numbering() == numbering {
+        catalog.expire_before(first);
+    }
+    Ok(())
+}
+
+/// Loads the chunk for `request`, or the parts in `batch`. Returns nothing if the catalog has changed meanwhile.
+pub(super) async fn load_chunks(
+    context: &ClusterContext,
+    request: &ChunkRequest,
+    batch: Option<&ChunkRequest>,
+) -> Result<Vec<(ChunkKey, StreamChunk)>, String> {
+    let version = context.catalog().chunk_cache_version();
+    let mut chunks = match batch {
+        Some(batch) => split_batch_by_session(read_chunk(context, batch).await?),
+        None => Vec::new(),
+    };
+    if chunks.iter().all(|(key, _)| key.0 != request.key.0) {
+        chunks.push((request.key.clone(), read_chunk(context, request).await?));
+    }
+    let mut catalog = context.catalog();
+    chunks.retain(|_| catalog.chunk_cache_version() == version);
+    for (key, chunk) in &mut chunks {
+        if let (ChunkKind::Part(name), after) = key {
+            drop_events_before_last_loss(chunk, catalog.arrival_after_last_gap());
+            sort_session_part_by_position(chunk, &catalog, name);
+            catalog.verify_session_part(name, *after, chunk);
+        }
+        chunk.duplicates = Vec::new();
+    }
+    Ok(chunks)
+}
+
+/// Returns a part for each session that a batch has in full.
+fn split_batch_by_session(batch: StreamChunk) -> Vec<(ChunkKey, StreamChunk)> {
+    let empty = || StreamChunk { until: batch.until, ..StreamChunk::default() };
+    let mut parts = HashMap::new();
+    for event in batch.events.into_iter().filter(|_| !batch.is_oversized) {
+        parts.entry(Arc::clone(&event.session)).or_insert_with(empty).events.push(event);
+    }
+    for duplicate in batch.duplicates {
+        if let Some(part) = parts.get_mut(&duplicate.0) {
+            part.duplicates.push(duplicate);
+        }
+    }
+    parts.into_iter().map(|(name, part)| ((ChunkKind::Part(name), 0), part)).collect()
+}
+
+async fn read_chunk(context: &ClusterContext, request: &ChunkRequest) -> Result<StreamChunk, String> {
+    let parser = &mut Parser::lenient(context.shared.fingerprinter.clone());
+    let mut attempts = 0;
+    let chunk = loop {
+        attempts += 1;
+        match ChunkLoader::new(context, parser, request).read_unique_events().await {
+            Ok(chunk) if chunk.holes.is_empty() || attempts == READ_ATTEMPTS || !context.stream.is_replicated() => {
+                break chunk;
+            }
+            Err(error) if attempts == READ_ATTEMPTS => return Err(error),
+            Ok(_) | Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+        }
+    };
+    if let Some(hole) = chunk.holes.last() {
+        context.metrics.cluster_gaps.increment();
+        tracing::error!(
+            before_sequence = context.catalog().stream_numbering().sequence_of_arrival(*hole),
+            "the NATS stream has lost part of a session's history, so consumers that need that part get a \
+             notice instead; check the NATS servers' logs for storage or replication errors"
+        );
+    }
+    context.metrics.cluster_cold_reads.add(u64::from(!chunk.events.is_empty()));
+    Ok(chunk)
+}
+
+/// Drops a part's events before its last loss. A resume from there then gets a notice, as it does after an eviction.
+fn drop_events_before_last_loss(chunk: &mut StreamChunk, gap: u64) {
+    // A relay cannot link to a record that it never read. So up to the feed's gap, positions are checked too.
+    let mut uncertain_after: Option<Position> = None;
+    for event in &chunk.events {
+        let Some(position) = event.position.filter(|_| event.position > uncertain_after) else { continue };
+        if uncertain_after.is_some_and(|highest| !position.follows(highest)) {
+            chunk.certain_from = Some(position);
+        }
+        uncertain_after = (event.key.arrival() < gap).then_some(position);
+    }
+    chunk.has_uncertain_end = uncertain_after.is_some();
+    chunk.events.retain(|event| Some(&event.key.arrival()) > chunk.holes.last());
+    if chunk.is_truncated() {
+        // A late or repeated event would make the part seem to reach back across the cut.
+        let first = chunk.earliest_position();
+        chunk
+            .events
+            .retain(|event| event.position.is_none() || (event.position >= first && event.position > chunk.dropped));
+    }
+}
+
+/// Places a part's events that have no position, and sorts it.
+fn sort_session_part_by_position(chunk: &mut StreamChunk, catalog: &StreamCatalog, name: &str) {
+    let session = catalog.session(name);
+    let mut highest = None;
+    chunk.events.retain(|event| session.is_none_or(|session| !session.is_duplicate(event.key.arrival())));
+    for event in &mut chunk.events {
+        highest = highest.max(event.position);
+        let placement =
+            event.position.or_else(|| highest.max(session.and_then(|session| session.highest_position_before(event))));
+        event.key = EventSortKey::new(placement, event.key.arrival());
+    }
+    chunk.events.sort_unstable_by_key(|event| event.key);
+}
+
+struct ChunkLoader<'a> {
+    context: &'a ClusterContext,
+    parser: &'a mut Parser,
+    request: &'a ChunkRequest,
+    numbering: StreamNumbering,
+    is_part: bool,
+    /// The sessions of a batch that have shown no loss, each with the sequence number of its newest record until that
+    /// has been read.
+    topics: Option<HashMap<RecordTopic, Option<u64>>>,
+    bytes_max: usize,
+    chunk: StreamChunk,
+    /// The sequence number of each missing record, and the arrival number before which it is missing.
+    missing: Vec<(u64, u64)>,
+    /// The session and fingerprint of each event in the chunk.
+    identities: HashSet<(Arc<str>, u128)>,
+}
+
+impl<'a> ChunkLoader<'a> {
+    fn new(context: &'a ClusterContext, parser: &'a mut Parser, request: &'a ChunkRequest) -> Self {
+        let catalog = context.catalog();
+        let is_part = !matches!(request.key.0, ChunkKind::Window(_));
+        let bytes_max = if is_part { catalog.bytes_max() } else { WINDOW_BYTES_MAX.min(catalog.bytes_max() / 4) };
+        let chunk =
+            StreamChunk { until: request.until.unwrap_or(catalog.last_read_arrival()), ..StreamChunk::default() };
+        Self {
+            context,
+            parser,
+            request,
+            numbering: catalog.stream_numbering(),
+            is_part,
+            topics: None,
+            bytes_max,
+            chunk,
+            missing: Vec::new(),
+            identities: HashSet::new(),
+        }
+    }
+
+    /// Returns the chunk's events in order of arrival, without duplicates.
+    async fn read_unique_events(mut self) -> Result<StreamChunk, String> {
+        match &self.request.key.0 {
+            ChunkKind::Part(name) => self.read_subject_records(Some(name)).await?,
+            ChunkKind::Batch(names) => self.read_batch(names).await?,
+            ChunkKind::Window(None) => self.read_subject_records(None).await?,
+            ChunkKind::Window(Some(names)) => {
+                for name in names {
+                    self.read_subject_records(Some(name)).await?;
+                    self.sort_and_truncate_window();
+                }
+            }
+        }
+        // Retention may have overtaken the reader. Only the records that are still stored are certain to be contiguous.
+        update_catalog_expiry(self.context).await?;
+        let floor = self.context.catalog().last_expired_arrival();
+        let mut chunk = self.chunk;
+        let lost =
+            self.missing.iter().filter(|(sequence, _)| self.numbering.arrival_before_sequence(*sequence) > floor);
+        chunk.holes = lost.map(|(_, before)| chunk.until.min(*before)).collect();
+        chunk.holes.sort_unstable();
+        // The horizon already tells cursors of the losses that the feed has found.
+        let reported = self.context.catalog().loss_watermarks().unattributed;
+        chunk.holes.retain(|hole| self.is_part || *hole > reported);
+        chunk.events.retain(|event| event.key.arrival() > floor);
+        Ok(chunk)
+    }
+
+    /// Reads several sessions in one pass. One that lacks a record is left out, so that a loss spoils no other.
+    async fn read_batch(&mut self, names: &[Arc<str>]) -> Result<(), String> {
+        let with_newest = |name: &Arc<str>| {
+            let newest = self.context.catalog().session(name)?.last_arrival();
+            Some((RecordTopic::for_session(name), Some(self.numbering.sequence_of_arrival(newest))))
+        };
+        self.topics = Some(names.iter().filter_map(with_newest).collect());
+        self.read_subject_records(None).await?;
+        let topics = self.topics.take().unwrap_or_default();
+        let is_whole = |name: &&Arc<str>| topics.get(&RecordTopic::for_session(name)) == Some(&None);
+        let whole: HashSet<_> = names.iter().filter(is_whole).collect();
+        self.chunk.events.retain(|event| whole.contains(&event.session));
+        self.missing.clear();
+        Ok(())
+    }
+
+    /// Sorts the events of several sessions, and ends the window where it is full or one of them has ended.
+    fn sort_and_truncate_window(&mut self) {
+        let StreamChunk { events, until, .. } = &mut self.chunk;
+        let mut bytes = 0;
+        events.sort_by_key(|event| event.key.arrival());
+        let last = events.iter().find(|event| {
+            bytes += event.memory_bytes();
+            bytes >= self.bytes_max
+        });
+        *until = last.map_or(*until, |last| last.key.arrival().min(*until));
+        events.retain(|event| event.key.arrival() <= *until);
+    }
+
+    /// Reads the records of one session, or all. A session's next record is read too, because it links to the last.
+    async fn read_subject_records(&mut self, name: Option<&Arc<str>>) -> Result<(), String> {
+        let context = self.context;
+        let numbering = self.numbering;
+        let after = self.request.key.1;
+        let first = numbering.sequence_of_arrival(after + 1).max(1);
+        let end = numbering.sequence_of_arrival(self.chunk.until);
+        let newest = name.and_then(|name| Some(context.catalog().session(name)?.last_arrival()));
+        if newest.is_some_and(|newest| newest <= after) {
+            return Ok(());
+        }
+        let subject = name.map(|name| RecordTopic::for_session(name).subject(&context.settings.name));
+        // nats-server 2.9 finds no last record if that record was deleted, even though older ones remain.
+        let last = match &subject {
+            Some(subject) => context.stream.last_sequence_for_subject(subject).await?.filter(|last| *last >= first),
+            None => Some(end),
+        };
+        let mut reader = context.stream.open_reader(first, subject.unwrap_or_default()).await?;
+        let mut events = VecDeque::new();
+        let mut bytes = 0;
+        let mut seen = HashSet::new();
+        let mut next = first;
+        let mut is_done = reader.is_empty() && (last.is_none() || self.has_sequence_expired(last).await?);
+        while !is_done {
+            let stored = reader.next_record().await?;
+            let sequence = stored.sequence;
+            let before = numbering.arrival_before_sequence(stored.sequence);
+            is_done = sequence >= end || last.map_or(stored.pending == 0, |last| sequence >= last);
+            if sequence < next {
+                continue;
+            }
+            if name.is_none() && sequence > next {
+                self.missing.push((sequence - 1, before));
+            }
+            next = sequence + 1;
+            if self.topics.as_ref().is_none_or(|wanted| stored.topic.is_some_and(|topic| wanted.contains_key(&topic)))
+                && let Ok(record) = ParsedRecord::parse(&stored.payload)
+                && seen.insert((record.instance, record.number))
+                && !context.catalog().is_duplicate_record(sequence)
+            {
+                let lost =
+                    record.predecessor_links().filter(|link| link.sequence >= first && !seen.contains(&link.id()));
+                let known = self.missing.len();
+                self.missing.extend(lost.map(|link| (link.sequence, before)));
+                if let Some((topics, topic)) = self.topics.as_mut().zip(stored.topic)
+                    && let Some(newest) = topics.remove(&topic).filter(|_| self.missing.len() == known)
+                {
+                    topics.insert(topic, newest.filter(|newest| *newest != sequence));
+                }
+                bytes += RECORD_BYTES + self.add_events(&record, sequence, name, &mut events);
+            }
+            if bytes > self.bytes_max && !self.is_part {
+                self.chunk.until = self.chunk.until.min(numbering.arrival_before_sequence(next) - 1);
+                break;
+            }
+            while let Some(dropped) = events.pop_front_if(|_| bytes > self.bytes_max) {
+                bytes -= dropped.memory_bytes();
+                self.chunk.is_oversized = true;
+                self.chunk.dropped = self.chunk.dropped.max(dropped.position);
+                self.identities.remove(&(dropped.session, dropped.fingerprint));
+            }
+            tokio::task::consume_budget().await;
+        }
+        reader.close().await;
+        // No record links to a session's newest, but the catalog remembers it.
+        if let Some(newest) = newest.filter(|newest| is_done && next <= end.min(numbering.sequence_of_arrival(*newest)))
+        {
+            self.missing.push((numbering.sequence_of_arrival(newest), newest));
+        }
+        self.chunk.events.extend(events);
+        Ok(())
+    }
+
+    async fn has_sequence_expired(&self, sequence: Option<u64>) -> Result<bool, String> {
+        Ok(Some(self.context.stream.first_sequence().await?) > sequence)
+    }
+
+    /// Adds a record's events that belong in the chunk. Returns their size in bytes.
+    fn add_events(
+        &mut self,
+        record: &ParsedRecord<'_>,
+        sequence: u64,
+        wanted: Option<&Arc<str>>,
+        events: &mut VecDeque<ChunkEvent>,
+    ) -> usize {
+        let range = self.request.key.1 + 1..=self.chunk.until;
+        let mut bytes = 0;
+        for (arrival, line) in record.lines(self.numbering.0 + sequence).filter(|(arrival, _)| range.contains(arrival))
+        {
+            let Some(event) = line.event(self.parser) else { continue };
+            let Some(name) = event.session().filter(|name| wanted.is_none_or(|wanted| **wanted == **name)) else {
+                continue;
+            };
+            if events.is_empty() && event.scope() != Scope::Command {
+                self.chunk.agent = agent_hash(event.agent());
+            }
+            let previous = events.back().map(|previous| &previous.session).filter(|previous| ***previous == *name);
+            let loaded = ChunkEvent {
+                session: previous.map_or_else(|| name.into(), Arc::clone),
+                key: EventSortKey::new(event.position(), arrival),
+                position: event.position(),
+                fingerprint: event.fingerprint(),
+                outline: event.outline(),
+                raw: event.raw().into(),
+            };
+            if self.identities.insert((Arc::clone(&loaded.session), loaded.fingerprint)) {
+                bytes += loaded.memory_bytes();
+                events.push_back(loaded);
+            } else {
+                bytes += RECORD_BYTES;
+                self.chunk.duplicates.push((loaded.session, arrival));
+            }
+        }
+        bytes
+    }
+}

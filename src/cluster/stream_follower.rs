@@ -1,0 +1,194 @@
+//! Reads the whole stream in order, across reconnects, and reports gaps.
+//!
+//! The newest records refill the cores' buffers. The records before those are only indexed.
+//!
+//! The stream only discards its oldest records, so sequence numbers are consecutive: a jump means that records were
+//! discarded unread. After a reconnect, the last record is read again. If it has changed, the stream was replaced.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use sha2::{Digest, Sha256};
+use tokio::sync::mpsc::Sender;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::sleep;
+
+use super::ClusterContext;
+use super::nats::{RETRY_DELAY, StoredRecord};
+
+/// Limits the time that a refill takes when records are small.
+const REFILL_RECORDS_MAX: u64 = 1_000_000;
+/// A gap is reported once the stream has ended before the last record read this many times in a row. A single
+/// occurrence proves nothing, because a deposed leader can report an old end.
+const REGRESSIONS_MAX: u32 = 3;
+/// Reading pauses while the event loop has this many bytes of records left to apply.
+const READ_AHEAD_BYTES: usize = 4 << 20;
+const GAP_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(super) enum FeedEvent {
+    /// A starting relay need not delay its `Join` any longer, because indexing is over or has been interrupted.
+    MayJoin,
+    /// The next record does not follow the previous one.
+    Gap(GapKind),
+    /// The last record read is no longer the one with its sequence number. Reading starts over.
+    Rewind,
+    /// NATS has discarded every record that was indexed so far, and some that were not.
+    IndexExpired,
+    /// A record from before the refill.
+    OldRecord(StoredRecord, OwnedSemaphorePermit),
+    Record(StoredRecord, OwnedSemaphorePermit),
+}
+
+/// What has become of the records before a gap.
+#[derive(Clone, Copy)]
+pub(super) enum GapKind {
+    /// The stream still has some of them, so their index stays valid.
+    Interior,
+    /// They were discarded or may have been replaced.
+    Restart,
+}
+
+/// Identifies the stream that the feed reads, for cursors.
+#[derive(Default)]
+pub(super) struct StreamOrigin {
+    /// A hash of the stream's name and creation time, on which all relays agree.
+    id: AtomicU64,
+    /// The stream lost or changed records below this sequence number after this relay had read them.
+    lost_until: AtomicU64,
+}
+
+impl StreamOrigin {
+    /// Returns the stream's id, and the sequence number below which a cursor without a tag cannot be trusted.
+    pub(super) fn id_and_lost_until_sequence(&self) -> (u64, u64) {
+        (self.id.load(Ordering::Relaxed), self.lost_until.load(Ordering::Relaxed))
+    }
+
+    fn set_identity(&self, name: &str, created_nanos: i128) {
+        let digest = Sha256::new().chain_update(name).chain_update(created_nanos.to_be_bytes()).finalize();
+        let id = u64::from_be_bytes(std::array::from_fn(|at| digest[at]));
+        if self.id.swap(id, Ordering::Relaxed) != id {
+            self.lost_until.store(0, Ordering::Relaxed);
+        }
+    }
+}
+
+struct StreamFollower {
+    context: Arc<ClusterContext>,
+    events: Sender<FeedEvent>,
+    /// The sequence number and checksum of the last record read.
+    last: Option<(u64, u32)>,
+    /// The sequence number at which the refill begins.
+    refill_from: u64,
+    /// When indexing last found that missing records were purged, and had not expired.
+    purge_seen: Option<Instant>,
+    regressions: u32,
+    read_ahead: Arc<Semaphore>,
+}
+
+/// Sends the stream's records to `events` until that channel closes.
+pub(super) async fn follow_stream(context: Arc<ClusterContext>, events: Sender<FeedEvent>) {
+    let read_ahead = Arc::new(Semaphore::new(READ_AHEAD_BYTES));
+    let mut follower =
+        StreamFollower { context, events, last: None, refill_from: 0, purge_seen: None, regressions: 0, read_ahead };
+    let mut logged = String::new();
+    while !follower.events.is_closed() {
+        if follower.context.stream.is_connected()
+            && let Err(error) = follower.read_until_failure().await
+            && error != logged
+        {
+            tracing::warn!("reading the NATS stream failed and will be retried: {error}");
+            logged = error;
+            // An idle stream may have no further record until this relay writes one.
+            let _ends_the_loop = follower.send_feed_event(FeedEvent::MayJoin).await;
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+impl StreamFollower {
+    /// Reads with one consumer until it fails or the stream turns out to be a different one.
+    async fn read_until_failure(&mut self) -> Result<(), String> {
+        let info = self.context.stream.ensure_exists().await?;
+        let state = info.state;
+        let created = info.created.unix_timestamp_nanos();
+        let identify = |context: &ClusterContext| context.origin.set_identity(&info.config.name, created);
+        let start = match self.last {
+            Some((sequence, _)) if sequence > state.last_sequence => {
+                self.regressions += 1;
+                return if self.regressions < REGRESSIONS_MAX {
+                    Ok(())
+                } else {
+                    self.report_gap_or_rewind(FeedEvent::Rewind).await
+                };
+            }
+            Some((sequence, _)) => sequence,
+            None => {
+                identify(&self.context);
+                let mean_bytes = (state.bytes / state.messages.max(1)).max(1);
+                let records = (self.context.shared.limits.replay_bytes_max as u64 / mean_bytes).min(REFILL_RECORDS_MAX);
+                self.refill_from = state.last_sequence.saturating_sub(records);
+                if self.refill_from <= state.first_sequence {
+                    self.send_feed_event(FeedEvent::MayJoin).await?;
+                }
+                1
+            }
+        };
+        self.regressions = 0;
+        let mut reader = self.context.stream.open_reader(start, String::new()).await?;
+        loop {
+            let record = reader.next_record().await?;
+            // The first 64 bytes identify a record, because they hold its writer and number.
+            let this = (record.sequence, crc32fast::hash(&record.payload[..record.payload.len().min(64)]));
+            match self.last {
+                // A replica that is still catching up starts earlier than requested.
+                Some(last) if this.0 < last.0 || this == last => continue,
+                Some(last) if this.0 == last.0 => return self.report_gap_or_rewind(FeedEvent::Rewind).await,
+                Some(last) if this.0 > last.0 + 1 && last.0 >= self.refill_from => {
+                    let is_interior = self.context.stream.first_sequence().await? <= last.0;
+                    let kind = if is_interior { GapKind::Interior } else { GapKind::Restart };
+                    // The stream may be a new one that has already discarded the record to compare with.
+                    identify(&self.context);
+                    self.report_gap_or_rewind(FeedEvent::Gap(kind)).await?;
+                }
+                Some(last) if this.0 > last.0 + 1 => {
+                    identify(&self.context);
+                    if self.has_sequence_expired(last.0).await? {
+                        self.send_feed_event(FeedEvent::IndexExpired).await?;
+                    }
+                }
+                _ => {}
+            }
+            self.last = Some(this);
+            let bytes = record.payload.len().min(READ_AHEAD_BYTES) as u32;
+            let charge =
+                Arc::clone(&self.read_ahead).acquire_many_owned(bytes).await.map_err(|error| error.to_string())?;
+            let event = if record.sequence < self.refill_from { FeedEvent::OldRecord } else { FeedEvent::Record };
+            if self.send_feed_event(event(record, charge)).await.is_err() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns whether NATS has discarded a record that precedes a gap. A purged session can leave thousands of gaps,
+    /// so those that closely follow one of them are not checked.
+    async fn has_sequence_expired(&mut self, sequence: u64) -> Result<bool, String> {
+        if self.purge_seen.is_some_and(|at| at.elapsed() < GAP_CHECK_INTERVAL) {
+            return Ok(false);
+        }
+        let has_expired = self.context.stream.first_sequence().await? > sequence;
+        self.purge_seen = (!has_expired).then(Instant::now);
+        Ok(has_expired)
+    }
+
+    async fn report_gap_or_rewind(&mut self, event: FeedEvent) -> Result<(), String> {
+        if let Some((sequence, _)) = self.last.take() {
+            self.context.origin.lost_until.fetch_max(sequence + 1, Ordering::Relaxed);
+        }
+        self.send_feed_event(event).await
+    }
+
+    async fn send_feed_event(&self, event: FeedEvent) -> Result<(), String> {
+        self.events.send(event).await.map_err(|error| error.to_string())
+    }
+}

@@ -1,0 +1,117 @@
+//! Prints the admin API's lists of connections and sessions.
+
+use std::error::Error;
+use std::io::Write;
+
+use crate::commands::client::event_output::{OutputFormat, format_duration};
+use crate::commands::client::print_notice;
+use crate::commands::client::relay_link::RelayLink;
+use crate::commands::http_client::percent_encode;
+use crate::commands::table::TextTable;
+use crate::ops::config::EntrySelection;
+use crate::wire::json::{Kind, Value, value_at};
+
+/// Maximum entries per request.
+const PAGE_MAX: u64 = 1000;
+
+/// A list's name, its column headings, and the JSON member shown in each column.
+pub(super) struct EntryList<const N: usize>(&'static str, [&'static str; N], [&'static str; N]);
+
+pub(super) const CONNECTIONS: EntryList<9> = EntryList(
+    "connections",
+    ["ID", "KIND", "ADDRESS", "AGE", "IN", "OUT", "QUEUED", "LAG", "AGENT"],
+    ["id", "kind", "address", "age_s", "bytes_in", "bytes_out", "queue_bytes", "lag_ms", "agent"],
+);
+
+pub(super) const SLOW: EntryList<9> = EntryList(
+    "slow",
+    ["ID", "DISCONNECTED", "KIND", "ADDRESS", "QUEUED", "LAG", "IDLE", "AGENT", "FILTER"],
+    ["id", "at", "kind", "address", "queue_bytes", "lag_ms", "quiet_ms", "agent", "filter"],
+);
+
+pub(super) const SESSIONS: EntryList<6> = EntryList(
+    "sessions",
+    ["SESSION", "CORE", "EVENTS", "SIZE", "LOWEST", "HIGHEST"],
+    ["session", "core", "events", "bytes", "lowest", "highest"],
+);
+
+impl<const N: usize> EntryList<N> {
+    pub(super) fn new_text_table(&self) -> TextTable<N> {
+        TextTable::new(self.1)
+    }
+
+    pub(super) fn entries_in_response<'a>(&self, answer: Value<'a>) -> impl Iterator<Item = Value<'a>> + use<'a, N> {
+        answer.member(self.0).into_iter().flat_map(|list| list.elements())
+    }
+
+    pub(super) fn table_cells_for_entry(&self, entry: Value<'_>) -> [String; N] {
+        self.2.map(|member| format_cell(entry, member))
+    }
+}
+
+/// Prints a list page by page, up to the selection's limit.
+pub(super) fn print_list<const N: usize>(
+    link: &RelayLink,
+    list: &EntryList<N>,
+    selection: &EntrySelection,
+    format: OutputFormat,
+    out: &mut dyn Write,
+) -> Result<(), Box<dyn Error>> {
+    let which: String =
+        selection.which.iter().map(|(name, value)| format!("&{name}={}", percent_encode(value))).collect();
+    let mut table = list.new_text_table();
+    let mut left = selection.limit.unwrap_or(u64::MAX);
+    let mut after = String::new();
+    loop {
+        let answer = link.get(&format!("/{}?limit={}{which}{after}", list.0, left.min(PAGE_MAX)))?;
+        let page = value_at(&answer, 0)
+            .ok_or("the response is not JSON; check that --admin-url points to an admin listener")?;
+        let text = match format {
+            OutputFormat::Json => list.entries_in_response(page).map(|entry| format!("{}\n", entry.text)).collect(),
+            OutputFormat::Readable { .. } => {
+                table.format_page(list.entries_in_response(page).map(|entry| list.table_cells_for_entry(entry)))
+            }
+        };
+        out.write_all(text.as_bytes())?;
+        out.flush()?;
+        if let Some(cores) = page.member("unanswered") {
+            print_notice(&format!(
+                "the list is incomplete because these relay threads did not respond: {}",
+                cores.text
+            ));
+        }
+        left = left.saturating_sub(list.entries_in_response(page).count() as u64);
+        match page.member("next").and_then(Value::string) {
+            Some(next) if left > 0 => after = format!("&after={}", percent_encode(&next)),
+            _ => return Ok(()),
+        }
+    }
+}
+
+/// Formats a member as a table cell, which is empty if the member is absent.
+pub(super) fn format_cell(of: Value<'_>, name: &str) -> String {
+    let Some(value) = of.member(name) else { return String::new() };
+    match value.kind {
+        Kind::Number => format_number_with_unit(name, value.text.parse().unwrap_or(0.0)),
+        _ => value.string().unwrap_or_else(|| value.text.into()).into_owned(),
+    }
+}
+
+/// Formats a number in the unit that `name` implies.
+pub(super) fn format_number_with_unit(name: &str, number: f64) -> String {
+    match name {
+        name if name.contains("bytes") => format_size(number),
+        name if name.ends_with("_ms") => format_duration(number),
+        name if name.ends_with("_s") => format_duration(number * 1000.0),
+        _ => number.to_string(),
+    }
+}
+
+fn format_size(bytes: f64) -> String {
+    match bytes {
+        ..1024.0 => format!("{bytes} B"),
+        ..1_048_576.0 => format!("{:.1} KiB", bytes / 1024.0),
+        ..1_073_741_824.0 => format!("{:.1} MiB", bytes / 1_048_576.0),
+        _ => format!("{:.1} GiB", bytes / 1_073_741_824.0),
+    }
+}

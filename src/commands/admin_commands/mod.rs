@@ -1,0 +1,97 @@
+//! The commands that use a relay's admin listener: `top`, `connections`, `slow`, `sessions`, `disconnect`, `drain`,
+//! `ready`, `reload` and `log`. They share their HTTP client, output formats and exit statuses with `client/`.
+
+mod entry_lists;
+mod top;
+
+use std::error::Error;
+use std::io::Write;
+use std::path::Path;
+
+use super::client::error::LinkError;
+use super::client::event_output::OutputFormat;
+use super::client::interrupt;
+use super::client::relay_link::RelayLink;
+use super::terminal_escaping::escape_unprintable;
+use crate::commands::http_client::percent_encode;
+use crate::ops::config::{Config, EntrySelection, OperatorAction, OperatorCommand};
+use crate::server::request_reload;
+use crate::wire::json::{Kind, ObjectWriter, Value, value_at};
+
+/// Runs an operator command and returns its exit status.
+pub(super) fn run(command: &OperatorCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
+    interrupt::install_signal_handlers()?;
+    let link = RelayLink::new(&command.url, config.admin_token.as_ref(), config.tls.ca.as_deref());
+    let format = OutputFormat::for_stdout(command.json, true);
+    let mut act = |target: &str, body: &[u8]| -> Result<(), Box<dyn Error>> {
+        let answer = link.post(target, body, "application/json")?;
+        let text = value_at(&answer, 0).filter(|_| format != OutputFormat::Json).map(format_response);
+        writeln!(out, "{}", text.unwrap_or(answer))?;
+        Ok(out.flush()?)
+    };
+    let done = match &command.action {
+        OperatorAction::Top => top::run(&link, format, out),
+        OperatorAction::Connections(which) => {
+            entry_lists::print_list(&link, &entry_lists::CONNECTIONS, which, format, out)
+        }
+        OperatorAction::Slow(which) => entry_lists::print_list(&link, &entry_lists::SLOW, which, format, out),
+        OperatorAction::Sessions(which) => entry_lists::print_list(&link, &entry_lists::SESSIONS, which, format, out),
+        OperatorAction::DisconnectOne(id) => act(&format!("/connections/{}/disconnect", percent_encode(id)), b"{}"),
+        OperatorAction::Disconnect(which) => act("/disconnect", &disconnect_request_body(which)),
+        OperatorAction::Drain(seconds) => {
+            act("/drain", &finish_json_with_optional_seconds(ObjectWriter::default(), "spread_s", *seconds))
+        }
+        OperatorAction::Ready(ready) => act("/ready", format!("{{\"ready\":{ready}}}").as_bytes()),
+        OperatorAction::Reload => act("/reload", b"{}"),
+        OperatorAction::Log(filter, seconds) => {
+            let mut body = ObjectWriter::default();
+            body.string("filter", filter);
+            act("/log", &finish_json_with_optional_seconds(body, "for_s", *seconds))
+        }
+    };
+    done.map(|()| 0).map_err(reword_admin_error)
+}
+
+/// Reloads a relay through its `AEP_RELOAD_SOCKET`. Fails if the relay refuses the configuration.
+pub(super) fn reload_via_socket(socket: &Path, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+    Ok(writeln!(out, "configuration reloaded: {}", escape_unprintable(&request_reload(socket)?))?)
+}
+
+fn finish_json_with_optional_seconds(mut body: ObjectWriter, name: &str, seconds: Option<u64>) -> Vec<u8> {
+    seconds.into_iter().for_each(|seconds| body.number(name, seconds));
+    body.finish()
+}
+
+fn disconnect_request_body(selection: &EntrySelection) -> Vec<u8> {
+    let mut body = ObjectWriter::default();
+    selection.which.iter().for_each(|(name, value)| body.string(name, value));
+    selection.limit.into_iter().for_each(|limit| body.number("max", limit));
+    body.finish()
+}
+
+/// Formats a JSON response as text, such as `changed: origins, token`.
+fn format_response(answer: Value<'_>) -> String {
+    let word = |value: Value<'_>| value.string().unwrap_or_else(|| value.text.into()).into_owned();
+    let text = answer.members().map(|member| {
+        let value = match member.value.kind {
+            Kind::Array => member.value.elements().map(word).collect::<Vec<_>>().join(", "),
+            _ => word(member.value),
+        };
+        format!("{}: {}", member.name.replace('_', " "), if value.is_empty() { "nothing" } else { &value })
+    });
+    escape_unprintable(&text.collect::<Vec<_>>().join("; ")).into_owned()
+}
+
+/// Rewords a refusal by the admin listener, which has its own token and may list settings instead of an error code.
+fn reword_admin_error(error: Box<dyn Error>) -> Box<dyn Error> {
+    let Some(LinkError::Refused(refusal)) = error.downcast_ref() else { return error };
+    let text = match (refusal.status, refusal.code.as_str(), value_at(&refusal.detail, 0)) {
+        (401, code, _) => format!("{code} (401); set the admin token with AEP_ADMIN_TOKEN or --admin-token-file"),
+        (403, "unauthorized", _) => "unauthorized (403); the admin listener is read-only because it has no token; \
+             start the relay with AEP_ADMIN_TOKEN"
+            .to_owned(),
+        (_, "", Some(parsed)) if parsed.kind == Kind::Object => format_response(parsed),
+        _ => return error,
+    };
+    format!("the relay refused the request: {text}").into()
+}

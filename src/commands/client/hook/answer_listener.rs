@@ -1,0 +1,371 @@
+//! The background process that publishes a session's questions and receives their answers.
+//!
+//! Several hooks of a session can wait at once, but a relay refuses commands for a session that two connections claim.
+//! So the first hook with a question starts one listener, which runs until no question is open. Hooks queue questions
+//! and the listener exits only under the session's lock, so a question is never left without a listener.
+//!
+//! With `--wait-unattended`, a question ends early unless a client *holds* it. A hold is an answer command with the
+//! attribute `"hold":true`, so it arrives only from a client whose grants and route would also carry an answer.
+
+use std::collections::{HashMap, VecDeque};
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::answer_wait::{STOPPED, poll_interval};
+use super::backlog_delivery::BacklogDelivery;
+use super::content_filter::ContentPolicy;
+use super::event_mapping::{DraftEvent, finish_json, read_text_member};
+use super::session::{AnswerChannel, LockedSession, OpenQuestion, QuestionEnd, QuestionStage, SessionFiles};
+use super::{HookResult, answer_validation, watchdog};
+use crate::commands::client::error::{LinkError, RelayRejection, is_timeout};
+use crate::commands::client::relay_link::RelayLink;
+use crate::commands::client::socket::RelaySocket;
+use crate::ops::clock::now_ms;
+use crate::ops::config::{CodingAgent, Config, HookCommand};
+use crate::wire::json::{Kind, ObjectWriter, Value, value_at};
+
+/// How long published questions survive without a connection, which is long enough for a relay to restart.
+const RECONNECT_TIME: Duration = Duration::from_secs(5);
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval once an outage has lasted for [`RECONNECT_TIME`].
+const SLOW_RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
+/// Acknowledgements that are kept in order to repeat them when a command is retried.
+const ACKS_MAX: usize = 64;
+
+const WATCH_ONLY: &str = "the relay has no token, so it accepts no answers; start it with --token-file";
+
+/// Starts the session's listener unless it is running. The caller holds the session's lock.
+pub(super) fn start(files: &SessionFiles, session: &str) -> HookResult<()> {
+    let Some(lock) = files.try_acquire_listener_lock()? else { return Ok(()) };
+    // The listener inherits its lock as standard input.
+    let started = watchdog::respawn_self_in_background(&format!("--listen-for={session}"), lock.into());
+    Ok(started.map_err(|error| format!("cannot start the process that receives answers: {error}"))?)
+}
+
+/// Serves the session's questions until none is open.
+pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> HookResult<()> {
+    let files = SessionFiles::new(command, session)?;
+    let mut listener = AnswerListener {
+        command,
+        files: &files,
+        link: RelayLink::from_config(&command.url, config),
+        policy: ContentPolicy::new(command, config),
+        questions: HashMap::new(),
+        commands: VecDeque::new(),
+        acks: VecDeque::new(),
+        lost: None,
+    };
+    let mut session = loop {
+        let Err(error) = listener.serve_until_questions_close() else {
+            let session = files.lock(false)?;
+            if no_question_awaits_answer(&session) {
+                break session;
+            }
+            // A hook has asked while the connection was closing.
+            continue;
+        };
+        let is_final = matches!(error.downcast_ref(), Some(LinkError::Refused(refusal)) if !refusal.is_outage(true));
+        let (lost, went_silent) = listener.lost.get_or_insert_with(|| (Instant::now(), false));
+        *went_silent |=
+            matches!(error.downcast_ref(), Some(LinkError::Timeout(_))) || error.downcast_ref().is_some_and(is_timeout);
+        let is_down = !*went_silent && lost.elapsed() > RECONNECT_TIME.max(command.timeout);
+        // Questions last until their own wait ends if the link is silent, which says nothing about the relay, or if
+        // the user is away, because the terminal's prompt would not help.
+        let is_over = is_final || (is_down && !command.waits_while_away);
+        let mut session = files.lock(false)?;
+        // A hook whose question has not been published does not wait for the relay to return. A shared question does,
+        // because the agent asks in the meantime.
+        let is_lost = |open: &OpenQuestion| {
+            if open.is_shared { is_final } else { is_over || open.stage == QuestionStage::Queued }
+        };
+        let waiting = session.questions().iter().filter(|open| open.awaits_answer());
+        let failed = waiting.filter(|open| is_lost(open) || listener.reason_to_close(open).is_some());
+        for id in failed.map(|open| open.id.clone()).collect::<Vec<_>>() {
+            session.close_question(&id, &QuestionEnd::Unreachable(&error.to_string()));
+        }
+        if no_question_awaits_answer(&session) {
+            break session;
+        }
+        session.save()?;
+        drop(session);
+        thread::sleep(if is_down { SLOW_RECONNECT_INTERVAL } else { RECONNECT_INTERVAL });
+    };
+    session.save()?;
+    // The next hook that gets the session's lock must see that there is no listener.
+    File::from(io::stdin().as_fd().try_clone_to_owned()?).unlock()?;
+    drop(session);
+    // After an outage the agent waits at its prompt, so no later hook would report that.
+    listener.backlog_delivery().send_all_sessions()
+}
+
+/// Returns the first frame of a connection that receives answers.
+pub(super) fn hello_frame(agent: CodingAgent, instance: &str) -> String {
+    format!(
+        r#"{{"type":"hello","versions":["0.1"],"role":"emitter",
+            "identity":{{"agent":"{}","instance":"hook-{instance}"}},
+            "capabilities":{{"control":{{"accepts":["control.attention.respond"]}}}}}}"#,
+        agent.name()
+    )
+}
+
+fn no_question_awaits_answer(session: &LockedSession<'_>) -> bool {
+    !session.questions().iter().any(|open| open.awaits_answer())
+}
+
+/// A question that this listener has published.
+struct ServedQuestion {
+    event: String,
+    payload: String,
+    /// How long it waits unless a client holds it.
+    unattended_wait: Option<Duration>,
+    /// When the question ends unless a client holds it.
+    hold_deadline: Option<Instant>,
+    /// Whether its hook had given up when the relay confirmed it.
+    is_late: bool,
+}
+
+struct AnswerListener<'a> {
+    command: &'a HookCommand,
+    files: &'a SessionFiles,
+    link: RelayLink,
+    policy: ContentPolicy,
+    /// The published questions by id.
+    questions: HashMap<String, ServedQuestion>,
+    /// Commands that have been received but not handled.
+    commands: VecDeque<String>,
+    /// The source and id of recent commands, each with its acknowledgement.
+    acks: VecDeque<([String; 2], String)>,
+    /// When the connection was lost, and whether anything has timed out since.
+    lost: Option<(Instant, bool)>,
+}
+
+impl AnswerListener<'_> {
+    fn backlog_delivery(&self) -> BacklogDelivery<'_> {
+        BacklogDelivery { backlog: self.files.backlog(), link: &self.link, command: self.command, policy: &self.policy }
+    }
+
+    /// Connects, serves until no question is open, and closes the connection.
+    fn serve_until_questions_close(&mut self) -> HookResult<()> {
+        let mut socket = self.link.open_websocket_with_hello(&hello_frame(self.command.agent, &self.files.key))?;
+        let accepts_answers = self.accepts_answers();
+        // Publishing the questions again claims the session, and restores them if the relay has lost them.
+        let mut repeated: Vec<String> = self.questions.keys().cloned().collect();
+        repeated.sort();
+        self.update_questions_and_publish(&mut socket, accepts_answers, &repeated)?;
+        let connected = Instant::now();
+        loop {
+            let session = self.files.lock(false)?;
+            let mut open = session.questions().iter().filter(|open| open.awaits_answer());
+            let has_changes =
+                open.any(|open| open.stage == QuestionStage::Queued || self.reason_to_close(open).is_some());
+            let is_idle = no_question_awaits_answer(&session);
+            drop(session);
+            if has_changes || !self.commands.is_empty() {
+                self.update_questions_and_publish(&mut socket, accepts_answers, &[])?;
+            } else if is_idle {
+                socket.close(self.command.timeout);
+                return Ok(());
+            } else if let Some(message) = socket.receive_until(Instant::now() + poll_interval(connected))? {
+                self.receive(&message)?;
+            }
+        }
+    }
+
+    /// Updates the questions and handles the commands. Publishes the session's backlog, the `repeated` questions that
+    /// are still open, and the new events. Only the backlog is posted, because the others must claim the session.
+    fn update_questions_and_publish(
+        &mut self,
+        socket: &mut RelaySocket,
+        accepts_answers: bool,
+        repeated: &[String],
+    ) -> HookResult<()> {
+        let files = self.files;
+        let timeout = self.command.timeout;
+        let sender = files.backlog().acquire_sending_lock_with_timeout(&files.session, timeout)?;
+        // A large backlog takes longer than a hook may, so a new question is published only if it is open afterwards.
+        if files.lock(false)?.questions().iter().any(|open| open.stage == QuestionStage::Queued) {
+            self.backlog_delivery().publish_and_remove_events(
+                &sender,
+                &files.backlog().session_events(&files.session).unwrap_or_default(),
+                timeout,
+            )?;
+        }
+        let mut session = files.lock(false)?;
+        // Questions must work without a usable backlog. The hooks report what is wrong with it.
+        let earlier = files.backlog().session_events(&files.session).unwrap_or_default();
+        let open = repeated.iter().filter(|id| session.question(id).is_some_and(|open| open.awaits_answer()));
+        let mut events: Vec<String> = open.filter_map(|id| Some(self.questions.get(id)?.event.clone())).collect();
+        let published = self.update_questions(&mut session, accepts_answers);
+        let _unconfirmed: Vec<_> =
+            published.iter().map(|id| files.acquire_question_confirmation_lock(id)).collect::<io::Result<_>>()?;
+        while let Some(command) = self.commands.pop_front() {
+            events.extend(self.handle_command(&mut session, &command));
+        }
+        let new = session.save()?.events;
+        drop(session);
+        events.extend_from_slice(&new);
+        let sent = self
+            .backlog_delivery()
+            .publish_and_remove_events(&sender, &earlier, timeout)
+            .and_then(|_| Ok(self.send(socket, &events)?));
+        if let Err(error) = sent {
+            let mut session = files.lock(false)?;
+            for id in &published {
+                if session.question(id).is_some_and(|open| !open.is_shared) {
+                    session.close_question(id, &QuestionEnd::Unreachable(&error.to_string()));
+                }
+            }
+            session.save()?;
+            return Err(error);
+        }
+        self.lost = None;
+        for (id, question) in self.questions.iter_mut().filter(|(id, _)| published.contains(id)) {
+            question.hold_deadline = question.unattended_wait.map(|wait| Instant::now() + wait);
+            question.is_late = !files.is_hook_waiting_for_answer(id);
+        }
+        let _sent_again_later = files.backlog().remove_events(&new);
+        Ok(())
+    }
+
+    /// Returns false if the relay has no token, which disables commands. Such a relay shows its state to anyone.
+    fn accepts_answers(&self) -> bool {
+        let is_open = self.link.without_token().get("/healthz").is_ok_and(|health| health.contains("\"connections\""));
+        let connections = if is_open { self.link.get("/connections").unwrap_or_default() } else { String::new() };
+        let control = value_at(&connections, 0).and_then(|root| root.member("relay")?.member("control"));
+        control.is_none_or(|control| control.kind != Kind::False)
+    }
+
+    /// Returns why a question that awaits an answer must be closed, if it must.
+    fn reason_to_close(&self, open: &OpenQuestion) -> Option<QuestionEnd<'static>> {
+        const TOO_SLOW: &str = "the relay was too slow";
+        if open.stage == QuestionStage::Queued {
+            return (!self.files.is_hook_waiting_for_answer(&open.id)).then_some(QuestionEnd::Unreachable(TOO_SLOW));
+        }
+        match self.questions.get(&open.id) {
+            Some(served) if served.is_late => Some(QuestionEnd::Unreachable(TOO_SLOW)),
+            _ if now_ms() >= open.expires_ms => Some(QuestionEnd::TimedOut),
+            Some(served) if self.files.is_hook_waiting_for_answer(&open.id) => {
+                // One of the waiting commands may be the hold.
+                let is_due = served.hold_deadline.is_some_and(|deadline| Instant::now() >= deadline);
+                (is_due && self.commands.is_empty()).then_some(QuestionEnd::Unattended)
+            }
+            // The terminal still asks.
+            _ if open.is_shared => Some(QuestionEnd::HandedOver(STOPPED)),
+            _ => Some(QuestionEnd::Dismissed(STOPPED)),
+        }
+    }
+
+    /// Closes the questions that are over. Publishes queued ones, and returns their ids.
+    fn update_questions(&mut self, session: &mut LockedSession<'_>, accepts_answers: bool) -> Vec<String> {
+        let open = session.questions().iter().filter(|open| open.awaits_answer());
+        let open: Vec<_> = open.map(|open| (open.id.clone(), open.stage, self.reason_to_close(open))).collect();
+        self.questions.retain(|id, _| open.iter().any(|(open, ..)| open == id));
+        let mut published = Vec::new();
+        for (id, stage, end) in open {
+            let is_queued = stage == QuestionStage::Queued;
+            if let Some(end) = end {
+                session.close_question(&id, &end);
+            } else if is_queued && accepts_answers {
+                let is_shared = session.question(&id).is_some_and(|open| open.is_shared);
+                let unattended_wait = self.command.unattended_wait.filter(|_| !is_shared);
+                let channel = AnswerChannel::Relay { needs_hold: unattended_wait.is_some() };
+                if let Some((event, payload)) = session.publish_question(&id, channel) {
+                    let served =
+                        ServedQuestion { event, payload, unattended_wait, hold_deadline: None, is_late: false };
+                    self.questions.insert(id.clone(), served);
+                }
+                published.push(id);
+            } else if is_queued {
+                session.publish_question(&id, AnswerChannel::Terminal(WATCH_ONLY));
+            }
+        }
+        published
+    }
+
+    /// Accepts or rejects a command. For a retried command, returns the earlier acknowledgement instead.
+    fn handle_command(&mut self, session: &mut LockedSession<'_>, command: &str) -> Option<String> {
+        let command = value_at(command.trim_start(), 0)?;
+        let key = [read_text_member(command, "source")?, read_text_member(command, "id")?];
+        if let Some((_, ack)) = self.acks.iter().find(|(known, _)| *known == key) {
+            return Some(ack.clone());
+        }
+        let filter = self.policy.question_filter();
+        let verdict = self.validate_command(session, command);
+        let mut data = ObjectWriter::default();
+        if let Err(detail) = &verdict {
+            data.string("reason", "invalid");
+            data.optional("detail", filter.filter_text(detail).as_deref());
+        }
+        let kind = if verdict.is_ok() { "control.accepted" } else { "control.rejected" };
+        let (_, ack) = session.emit_event(&DraftEvent {
+            cause: Some(key[1].clone()),
+            ..DraftEvent::new(kind, filter, finish_json(data))
+        });
+        match verdict {
+            Ok((id, Some(answer))) => {
+                session.close_question(&id, &QuestionEnd::Answered(&answer.recorded, Some(&key[1])));
+                if answer.is_denial {
+                    session.end_denied_tool_call(&id, self.policy.event_filter());
+                }
+                session.question_mut(&id)?.answer = Some(answer.applied);
+            }
+            Ok((id, None)) => self.questions.get_mut(&id)?.hold_deadline = None,
+            Err(_) => {}
+        }
+        self.acks.push_front((key, ack));
+        self.acks.truncate(ACKS_MAX);
+        None
+    }
+
+    /// Returns the id of the question that a command is about, and the answer. A hold has no answer, whatever
+    /// its payload says, so that a grant can allow holds alone.
+    fn validate_command(
+        &self,
+        session: &LockedSession<'_>,
+        command: Value<'_>,
+    ) -> Result<(String, Option<answer_validation::ValidAnswer>), String> {
+        let id =
+            read_text_member(command, "subject").or_else(|| read_text_member(command, "cause")).unwrap_or_default();
+        let is_open = session.question(&id).is_some_and(|open| open.stage == QuestionStage::Published);
+        let question = self
+            .questions
+            .get(&id)
+            .filter(|_| is_open)
+            .ok_or("the agent is not waiting for this answer; set subject to the id of an open question")?;
+        if command.member("hold").is_some_and(|hold| hold.kind == Kind::True) {
+            return Ok((id, None));
+        }
+        let given = command.member("data").and_then(|data| data.member("answer")).ok_or("data.answer is missing")?;
+        Ok((id, Some(answer_validation::validate_answer(&question.payload, given, self.policy.question_filter())?)))
+    }
+
+    /// Publishes events, and waits until the relay has buffered them.
+    fn send(&mut self, socket: &mut RelaySocket, events: &[String]) -> Result<(), LinkError> {
+        if events.is_empty() {
+            return Ok(());
+        }
+        events.iter().try_for_each(|event| socket.send(event))?;
+        socket.send(r#"{"type":"ping","t":0}"#)?;
+        let deadline = Instant::now() + self.command.timeout;
+        while let Some(message) = socket.receive_until(deadline)? {
+            if self.receive(&message)? {
+                return Ok(());
+            }
+        }
+        Err(LinkError::Timeout(format!("{} did not confirm the events in time; see --timeout", self.command.url)))
+    }
+
+    /// Handles a message from the relay, queueing it if it is an answer. Returns whether it is a `pong`.
+    fn receive(&mut self, message: &str) -> Result<bool, LinkError> {
+        match value_at(message.trim_start(), 0).and_then(|message| read_text_member(message, "type")).as_deref() {
+            Some("pong") => return Ok(true),
+            Some("error") => return Err(LinkError::Refused(RelayRejection::parse(0, message))),
+            Some("control.attention.respond") => self.commands.push_back(message.to_owned()),
+            _ => {}
+        }
+        Ok(false)
+    }
+}

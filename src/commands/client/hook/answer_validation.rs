@@ -1,0 +1,197 @@
+//! Validates an answer against its question (AEP-0002, AEP-0008), and turns it into the agent's decision.
+
+use serde::Deserialize;
+
+use super::content_filter::ContentFilter;
+use super::event_mapping::{HookInput, finish_json, read_display_text_member, read_text_member};
+use super::question::{FormField, array_elements, is_user_question};
+use crate::commands::client::event_attributes::{attribute_text, string_value_lossy};
+use crate::wire::json::{Kind, ObjectWriter, Value, array, quoted, unescape, value_at};
+
+const DENIED: &str = "The user denied this request.";
+
+/// An answer that fits its question. Both forms are JSON objects like the `answer` of a command.
+pub(super) struct ValidAnswer {
+    /// What the agent receives.
+    pub(super) applied: String,
+    /// What `attention.answered` reveals at the question's capture level.
+    pub(super) recorded: String,
+    pub(super) is_denial: bool,
+}
+
+/// Validates an answer against the payload of its question. The error is the reason to reject it, and quotes nothing
+/// from the answer.
+pub(super) fn validate_answer(
+    question: &str,
+    answer: Value<'_>,
+    filter: ContentFilter<'_>,
+) -> Result<ValidAnswer, String> {
+    #[derive(Deserialize)]
+    struct QuestionForm {
+        #[serde(default)]
+        fields: Vec<FormField>,
+    }
+    let form: QuestionForm = simd_json::from_slice(&mut question.as_bytes().to_vec()).map_err(|e| e.to_string())?;
+    let option = read_text_member(answer, "option");
+    let text = read_display_text_member(answer, "text").filter(|text| !text.trim().is_empty());
+    let single = match (form.fields.as_slice(), answer.non_null_member("values")) {
+        ([], _) => return validate_permission_answer(option, text, filter),
+        (fields, Some(values)) if values.kind == Kind::Object => return validate_form_values(fields, values, filter),
+        _ if option.as_deref() == Some("deny") => return validate_permission_answer(option, text, filter),
+        ([field], None) => option.or(text).map(|value| (field, value)),
+        _ => None,
+    };
+    // A client that does not know forms can answer one that has a single field.
+    let (field, value) = single.ok_or("answer a form with values, an object that has one member per field")?;
+    let chosen = field.choices.iter().find(|choice| choice.matches_answer(value.trim()));
+    let is_id = field.choices.iter().any(|choice| choice.id == value);
+    let value = quoted(chosen.filter(|_| !is_id).map_or(&value, |choice| &choice.id));
+    let mut values = ObjectWriter::default();
+    values.raw(&field.id, &if field.multi { array([value]) } else { value });
+    validate_form_values(&form.fields, value_at(&finish_json(values), 0).ok_or("the answer is not valid JSON")?, filter)
+}
+
+/// Reads the answer to a permission request. Text other than `allow` or `deny` denies the request and becomes the
+/// reason.
+fn validate_permission_answer(
+    option: Option<String>,
+    text: Option<String>,
+    filter: ContentFilter<'_>,
+) -> Result<ValidAnswer, String> {
+    let word = text.as_deref().map(|text| text.trim().to_ascii_lowercase());
+    let (option, reason) = match (option.as_deref(), word.as_deref()) {
+        (Some("allow"), _) | (None, Some("allow")) => ("allow", None),
+        (None, Some("deny")) => ("deny", None),
+        (Some("deny"), _) | (None, Some(_)) => ("deny", text),
+        _ => return Err("answer with the option allow or deny, or with text".to_owned()),
+    };
+    let write = |reason: Option<&str>| {
+        let mut answer = ObjectWriter::default();
+        answer.string("option", option);
+        answer.optional("text", reason);
+        finish_json(answer)
+    };
+    let shown = reason.as_deref().and_then(|reason| filter.filter_text(reason));
+    Ok(ValidAnswer {
+        applied: write(reason.as_deref()),
+        recorded: write(shown.as_deref()),
+        is_denial: option == "deny",
+    })
+}
+
+fn validate_form_values(
+    fields: &[FormField],
+    values: Value<'_>,
+    filter: ContentFilter<'_>,
+) -> Result<ValidAnswer, String> {
+    let mut applied = ObjectWriter::default();
+    let mut recorded = ObjectWriter::default();
+    for field in fields {
+        let is_empty = |value: &Value<'_>| match value.kind {
+            Kind::Array => value.elements().next().is_none(),
+            _ => value.raw_string() == Some(""),
+        };
+        let Some(value) = values.non_null_member(&field.id).filter(|value| !is_empty(value)) else {
+            if field.required {
+                return Err(format!("field {} is required", field.id));
+            }
+            continue;
+        };
+        let items: Vec<Value<'_>> =
+            if field.multi && value.kind == Kind::Array { value.elements().collect() } else { vec![value] };
+        if !items.iter().all(|item| is_valid_field_value(field, *item)) {
+            return Err(format!("the value of field {} is not one that the form allows", field.id));
+        }
+        // Choices, numbers and booleans are metadata. Anything that the user typed is not.
+        let shown = items.iter().filter_map(|item| match item.kind {
+            Kind::String if !is_offered_choice(field, *item) => {
+                let text = filter.filter_text(&string_value_lossy(*item))?;
+                Some(quoted(filter.mask_for_member_name(&field.id).unwrap_or(&text)))
+            }
+            _ => Some(item.text.as_bytes().to_vec()),
+        });
+        let shown: Vec<Vec<u8>> = shown.collect();
+        if field.multi {
+            applied.raw(&field.id, &array(items.iter().map(|item| item.text)));
+            recorded.raw(&field.id, &array(shown));
+        } else {
+            applied.raw(&field.id, value.text.as_bytes());
+            shown.iter().for_each(|shown| recorded.raw(&field.id, shown));
+        }
+    }
+    let [applied, recorded] = [applied, recorded].map(|values| format!(r#"{{"values":{}}}"#, finish_json(values)));
+    Ok(ValidAnswer { applied, recorded, is_denial: false })
+}
+
+fn is_offered_choice(field: &FormField, value: Value<'_>) -> bool {
+    field.choices.iter().any(|choice| choice.id == attribute_text(value))
+}
+
+fn is_valid_field_value(field: &FormField, value: Value<'_>) -> bool {
+    match (field.kind.as_str(), value.kind) {
+        ("string", Kind::String) | ("boolean", Kind::True | Kind::False) => true,
+        ("select", Kind::String) => field.other || is_offered_choice(field, value),
+        ("number", Kind::Number) => value
+            .text
+            .parse::<f64>()
+            .is_ok_and(|number| (field.min.unwrap_or(f64::MIN)..=field.max.unwrap_or(f64::MAX)).contains(&number)),
+        _ => false,
+    }
+}
+
+/// Returns the JSON that makes the agent act on a [`ValidAnswer::applied`].
+pub(super) fn decision_json(input: &HookInput<'_>, answer: &str) -> Result<String, &'static str> {
+    let answer = value_at(answer, 0).ok_or("the stored answer is not valid JSON")?;
+    let values = answer.member("values");
+    let mut output = ObjectWriter::default();
+    output.string("hookEventName", &input.name);
+    if input.name == "Elicitation" {
+        output.string("action", if values.is_some() { "accept" } else { "decline" });
+        values.iter().for_each(|values| output.raw("content", values.text.as_bytes()));
+    } else {
+        let mut decision = ObjectWriter::default();
+        if let Some((values, arguments)) =
+            values.zip(input.root.member("tool_input").filter(|_| is_user_question(input)))
+        {
+            decision.string("behavior", "allow");
+            decision.raw("updatedInput", &arguments_with_answers(arguments, values));
+        } else if read_text_member(answer, "option").as_deref() == Some("allow") {
+            decision.string("behavior", "allow");
+            // Claude Code ignores the approval of an interactive tool that comes without its input.
+            if input.is_interactive_tool() {
+                let arguments = input.root.non_null_member("tool_input").map_or("{}", |arguments| arguments.text);
+                decision.raw("updatedInput", arguments.as_bytes());
+            }
+        } else {
+            decision.string("behavior", "deny");
+            decision.string("message", read_display_text_member(answer, "text").as_deref().unwrap_or(DENIED));
+        }
+        output.raw("decision", &decision.finish());
+    }
+    Ok(format!(r#"{{"hookSpecificOutput":{}}}"#, finish_json(output)))
+}
+
+/// Adds `answers` to the arguments of `AskUserQuestion`. It maps each question's text to the chosen labels.
+fn arguments_with_answers(arguments: Value<'_>, values: Value<'_>) -> Vec<u8> {
+    let mut answers = ObjectWriter::default();
+    for (question, number) in array_elements(arguments, "questions").zip(1_usize..) {
+        let Some(value) = values.member(&number.to_string()) else { continue };
+        let label = |item: Value<'_>| {
+            let text = string_value_lossy(item);
+            let mut options = array_elements(question, "options").zip(1_usize..);
+            let chosen = options.find(|(_, number)| number.to_string() == text);
+            chosen
+                .and_then(|(option, _)| read_display_text_member(option, "label"))
+                .unwrap_or_else(|| text.into_owned())
+        };
+        let labels: Vec<String> =
+            if value.kind == Kind::Array { value.elements().map(label).collect() } else { vec![label(value)] };
+        answers.string(&read_display_text_member(question, "question").unwrap_or_default(), &labels.join(", "));
+    }
+    let mut updated = ObjectWriter::default();
+    for member in arguments.members().filter(|member| member.name != "answers") {
+        updated.raw(&unescape(member.name).unwrap_or_default(), member.value.text.as_bytes());
+    }
+    updated.raw("answers", &answers.finish());
+    updated.finish()
+}

@@ -1,0 +1,132 @@
+//! Reads from Codex's transcript what its hooks do not report. The transcript has one JSON record per line.
+//!
+//! Every read is bounded. A transcript that is missing or has another format tells nothing.
+
+use std::fs::File;
+use std::io::{BufRead, BufReader, Read};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use memchr::{memchr, memmem, memrchr};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use super::event_mapping::HookInput;
+use crate::ops::config::CodingAgent;
+
+/// How much of the transcript's end is read first. The records that end a turn must lie within it.
+const TAIL_BYTES: u64 = 128 << 10;
+/// How far from the transcript's end the start of a turn is searched. Beyond it, the user counts as the reviewer.
+const TURN_BYTES_MAX: u64 = 32 << 20;
+/// A longer first record is ignored.
+const FIRST_RECORD_BYTES_MAX: u64 = 1 << 20;
+
+#[derive(Deserialize)]
+struct TranscriptRecord<T> {
+    #[serde(rename = "type")]
+    kind: String,
+    payload: T,
+}
+
+/// Why a turn has failed, such as a usage limit.
+pub(super) struct TurnFailure {
+    /// Codex's code for the error, such as `usage_limit_exceeded`.
+    pub(super) code: String,
+    pub(super) message: String,
+}
+
+/// Returns the path of the transcript, if the hook is one of Codex.
+pub(super) fn codex_transcript_path(input: &HookInput<'_>) -> Option<String> {
+    input.text_member("transcript_path").filter(|_| input.agent == CodingAgent::Codex)
+}
+
+/// Returns whether the hook is a permission request that Codex's own reviewer decides instead of a person.
+pub(super) fn is_decided_by_auto_reviewer(input: &HookInput<'_>) -> bool {
+    #[derive(Deserialize)]
+    struct TurnContext {
+        approvals_reviewer: Option<String>,
+        approval_policy: Option<NameOrDetails>,
+    }
+    let Some(path) = codex_transcript_path(input).filter(|_| input.name == "PermissionRequest") else { return false };
+    let search = |bytes| read_last_payload::<TurnContext>(&path, bytes, "turn_context", "turn_context");
+    let Some(context) = [TAIL_BYTES, TURN_BYTES_MAX / 16, TURN_BYTES_MAX].into_iter().find_map(search) else {
+        return false;
+    };
+    // With this policy, Codex asks its user whoever the reviewer is.
+    let is_untrusted = matches!(context.approval_policy, Some(NameOrDetails::Name(name)) if name == "untrusted");
+    !is_untrusted && context.approvals_reviewer.as_deref() == Some("auto_review")
+}
+
+/// Returns the error with which `turn` has ended, if it is the last turn that has ended. Codex has no hook for that.
+pub(super) fn read_turn_failure(path: &str, turn: &str) -> Option<TurnFailure> {
+    #[derive(Deserialize)]
+    struct TurnEnd {
+        turn_id: String,
+        error: Option<TurnError>,
+    }
+    #[derive(Deserialize)]
+    struct TurnError {
+        message: String,
+        codex_error_info: Option<NameOrDetails>,
+    }
+    let end: TurnEnd = read_last_payload(path, TAIL_BYTES, "event_msg", "task_complete")?;
+    let error = end.error.filter(|_| end.turn_id == turn)?;
+    // The code is published at every capture level, so it must not be free text.
+    let is_code = |name: &str| name.len() <= 64 && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+    let code = match error.codex_error_info {
+        Some(NameOrDetails::Name(name)) if is_code(&name) => name,
+        _ => "error".to_owned(),
+    };
+    Some(TurnFailure { code, message: error.message })
+}
+
+/// Returns whether Codex's terminal interface started the session, and not an editor or `codex exec`, if that is known.
+pub(super) fn session_began_in_terminal(input: &HookInput<'_>) -> Option<bool> {
+    #[derive(Deserialize)]
+    struct SessionOrigin {
+        originator: String,
+    }
+    let mut line = Vec::new();
+    BufReader::new(open_regular_file(&codex_transcript_path(input)?)?.take(FIRST_RECORD_BYTES_MAX))
+        .read_until(b'\n', &mut line)
+        .ok()?;
+    Some(parse_payload::<SessionOrigin>(&line, "session_meta")?.originator == "codex-tui")
+}
+
+/// A variant of one of Codex's enums. Only a variant without fields is written as its name.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum NameOrDetails {
+    Name(String),
+    Details(serde::de::IgnoredAny),
+}
+
+/// Opens a regular file. Opening a pipe could block.
+fn open_regular_file(path: &str) -> Option<File> {
+    Path::new(path).is_file().then(|| File::open(path).ok())?
+}
+
+fn parse_payload<T: DeserializeOwned>(line: &[u8], kind: &str) -> Option<T> {
+    let record: TranscriptRecord<T> = simd_json::from_slice(&mut line.to_vec()).ok()?;
+    (record.kind == kind).then_some(record.payload)
+}
+
+/// Returns the payload of the last record of this `kind` in which a `type` is `marker`. Reads the last `bytes_max`.
+fn read_last_payload<T: DeserializeOwned>(path: &str, bytes_max: u64, kind: &str, marker: &str) -> Option<T> {
+    let file = open_regular_file(path)?;
+    let length = file.metadata().ok()?.len();
+    let start = length.saturating_sub(bytes_max);
+    let mut tail = vec![0; usize::try_from(length - start).ok()?];
+    file.read_exact_at(&mut tail, start).ok()?;
+    let marker = format!(r#""type":"{marker}""#);
+    let mut rest = tail.as_slice();
+    loop {
+        let found = memmem::rfind(rest, marker.as_bytes())?;
+        let line_start = memrchr(b'\n', &rest[..found]).map_or(0, |end| end + 1);
+        let line_end = memchr(b'\n', &rest[found..]).map_or(rest.len(), |end| found + end);
+        if let Some(payload) = parse_payload(&rest[line_start..line_end], kind) {
+            return Some(payload);
+        }
+        rest = &rest[..line_start];
+    }
+}

@@ -1,0 +1,275 @@
+//! Decides how much of a hook's content an event carries: capture levels, truncation and digests (AEP-0003, section 9).
+
+use std::env;
+
+use sha2::{Digest, Sha256};
+
+use super::redaction::{self, RedactedText, Redactor, SECRET, TextKind};
+use crate::commands::client::event_attributes::string_value_lossy;
+use crate::ops::config::{Config, HookCommand};
+use crate::relay::event::Capture;
+use crate::wire::json::{Kind, ObjectWriter, Value, quoted, unescape};
+
+/// Longer text is truncated. The same budget applies to a tool's arguments and to its result as a whole.
+pub(super) const CONTENT_BYTES_MAX: usize = 32 << 10;
+/// A string within a tool's arguments or result gets at most this much, which leaves room for the other members.
+const STRING_BYTES_MAX: usize = CONTENT_BYTES_MAX / 2;
+/// A shorter token is not masked, because it would match ordinary words.
+const TOKEN_BYTES_MIN: usize = 8;
+
+/// The capture settings of a hook.
+pub(super) struct ContentPolicy {
+    events: Capture,
+    questions: Capture,
+    redactor: Redactor,
+    /// The relay's token. It is masked even at `full`, so that it never reaches the backlog's file.
+    token: Option<String>,
+}
+
+impl ContentPolicy {
+    pub(super) fn new(command: &HookCommand, config: &Config) -> Self {
+        let level = command.capture.as_deref().and_then(|level| level.parse::<Capture>().ok());
+        let token = config.token.as_ref().and_then(|token| Some(token.authorization().split_once(' ')?.1.to_owned()));
+        let named = command.secret_variables.iter().filter_map(|name| env::var(name).ok());
+        let mut secrets: Vec<String> = named.filter(|value| !value.is_empty()).collect();
+        let token = token.filter(|token| token.len() >= TOKEN_BYTES_MIN);
+        secrets.extend(token.clone());
+        let home = env::home_dir().unwrap_or_default().to_string_lossy().trim_end_matches('/').to_owned();
+        Self {
+            events: level.unwrap_or(Capture::Metadata),
+            questions: level.unwrap_or(Capture::Redacted),
+            redactor: Redactor { secrets, home, keeps_pii: command.keeps_pii },
+            token,
+        }
+    }
+
+    /// Returns a policy that does not depend on the environment.
+    #[cfg(any(test, fuzzing))]
+    pub(super) fn with_token(level: Capture, token: &str) -> Self {
+        let redactor = Redactor { secrets: vec![token.into()], home: "/home/user".into(), keeps_pii: false };
+        Self { events: level, questions: level, redactor, token: Some(token.into()) }
+    }
+
+    /// Returns the filter for events other than questions and their answers.
+    pub(super) fn event_filter(&self) -> ContentFilter<'_> {
+        ContentFilter { level: self.events, policy: self }
+    }
+
+    pub(super) fn question_filter(&self) -> ContentFilter<'_> {
+        ContentFilter { level: self.questions, policy: self }
+    }
+}
+
+/// Prepares content for events of one capture level.
+#[derive(Clone, Copy)]
+pub(super) struct ContentFilter<'a> {
+    pub(super) level: Capture,
+    policy: &'a ContentPolicy,
+}
+
+impl ContentFilter<'_> {
+    /// Returns free text as this level allows it, or `None` below `redacted`.
+    pub(super) fn filter_text(self, text: &str) -> Option<String> {
+        Some(self.filter_and_truncate(text, TextKind::Prose, CONTENT_BYTES_MAX)?.text)
+    }
+
+    /// Returns free text like [`Self::filter_text`], truncated to about `bytes_max`.
+    pub(super) fn filter_and_truncate(self, text: &str, kind: TextKind, bytes_max: usize) -> Option<RedactedText> {
+        // Redaction sees more than is kept, so that it recognizes a secret that crosses the limit.
+        let read = &text[..text.floor_char_boundary(bytes_max + STRING_BYTES_MAX)];
+        let mut shown = match self.level {
+            Capture::None | Capture::Metadata => return None,
+            Capture::Redacted => self.policy.redactor.redact(read, kind, bytes_max),
+            Capture::Full => match &self.policy.token {
+                Some(token) => mask_token(read, token, bytes_max),
+                None => RedactedText { text: read.to_owned(), ..RedactedText::default() },
+            },
+        };
+        if text.len().max(shown.text.len()) > bytes_max {
+            shown.text.truncate(shown.text.floor_char_boundary(bytes_max));
+            shown.text.push_str(&format!("… [truncated from {} bytes]", text.len()));
+        }
+        Some(shown)
+    }
+
+    /// Returns the mask if this level hides the value of a JSON member with this name.
+    pub(super) fn mask_for_member_name(self, name: &str) -> Option<&'static str> {
+        (self.level == Capture::Redacted && redaction::is_secret_name(name)).then_some(SECRET)
+    }
+
+    /// Returns the kind of a part of a JSON value, or `None` if that part is a secret and this level hides secrets.
+    pub(super) fn text_kind_unless_masked(self, kind: Option<TextKind>) -> Option<TextKind> {
+        kind.or((self.level != Capture::Redacted).then_some(TextKind::Prose))
+    }
+
+    /// Writes `NAME_digest`, and `NAME` or `NAME_redacted` if the level allows it. The schemas allow only objects, and
+    /// strings in a result, so any other value is wrapped in an object.
+    pub(super) fn write_value(self, data: &mut ObjectWriter, name: &str, value: Value<'_>, kind: TextKind) {
+        data.string(&format!("{name}_digest"), &canonical_json_digest(value));
+        if self.level < Capture::Redacted {
+            return;
+        }
+        let mut copy = FilteredJsonCopy { filter: self, json: Vec::new(), is_truncated: false };
+        copy.write(value, Some(kind));
+        let is_allowed = value.kind == Kind::Object || (kind == TextKind::Prose && value.kind == Kind::String);
+        let json = if is_allowed { copy.json } else { [&b"{\"value\":"[..], &copy.json, b"}"].concat() };
+        data.raw(&format!("{name}{}", if self.level == Capture::Full { "" } else { "_redacted" }), &json);
+        if copy.is_truncated {
+            data.raw("truncated", b"true");
+        }
+    }
+}
+
+/// Returns the first `length` bytes of `text` with the token masked, including a token that crosses that limit.
+fn mask_token(text: &str, token: &str, length: usize) -> RedactedText {
+    let length = text.floor_char_boundary(length);
+    let last = text.match_indices(token).map(|(start, _)| start).take_while(|start| *start < length).last();
+    let text = &text[..last.map_or(length, |start| length.max(start + token.len()))];
+    let hidden = text.matches(token).map(str::to_owned).collect();
+    RedactedText { text: text.replace(token, SECRET), hidden, is_doubtful: false }
+}
+
+/// A filtered copy of a JSON value that stops growing at [`CONTENT_BYTES_MAX`].
+struct FilteredJsonCopy<'a> {
+    filter: ContentFilter<'a>,
+    json: Vec<u8>,
+    is_truncated: bool,
+}
+
+impl FilteredJsonCopy<'_> {
+    /// Writes a value of this `kind`. Without a kind, the value is a secret.
+    fn write(&mut self, value: Value<'_>, kind: Option<TextKind>) {
+        let Some(kind) = self.filter.text_kind_unless_masked(kind) else { return self.json.extend(quoted(SECRET)) };
+        match value.kind {
+            Kind::Object => {
+                self.json.push(b'{');
+                for (index, member) in value.members().enumerate() {
+                    if !self.begin_item_or_write_truncation(index, r#""…":"[truncated]""#) {
+                        break;
+                    }
+                    let name = unescape(member.name).unwrap_or(member.name.into());
+                    self.write_string(&name, TextKind::Prose);
+                    self.json.push(b':');
+                    self.write(member.value, kind.for_object_member(value, &name, member.value));
+                }
+                self.json.push(b'}');
+            }
+            Kind::Array => {
+                self.json.push(b'[');
+                let mut previous = None;
+                for (index, element) in value.elements().enumerate() {
+                    if !self.begin_item_or_write_truncation(index, r#""… [truncated]""#) {
+                        break;
+                    }
+                    self.write(element, kind.for_array_element(previous.replace(element), element));
+                }
+                self.json.push(b']');
+            }
+            Kind::String => self.write_string(&string_value_lossy(value), kind),
+            _ if value.text.len() > STRING_BYTES_MAX => self.write_string(value.text, kind),
+            _ => self.json.extend(value.text.as_bytes()),
+        }
+    }
+
+    /// Starts an item of a container. If the budget is spent, writes `marker` instead and returns false.
+    fn begin_item_or_write_truncation(&mut self, index: usize, marker: &str) -> bool {
+        self.json.extend((index > 0).then_some(b','));
+        let is_full = self.json.len() >= CONTENT_BYTES_MAX;
+        if is_full {
+            self.json.extend(marker.as_bytes());
+            self.is_truncated = true;
+        }
+        !is_full
+    }
+
+    fn write_string(&mut self, text: &str, kind: TextKind) {
+        let shown = self.filter.filter_and_truncate(text, kind, STRING_BYTES_MAX).unwrap_or_default().text;
+        self.is_truncated |= shown.ends_with(&format!("[truncated from {} bytes]", text.len()));
+        self.json.extend(quoted(&shown));
+    }
+}
+
+/// Returns the first 16 bytes of a SHA-256 hash in hex.
+pub(super) fn short_hash(bytes: &[u8]) -> String {
+    Sha256::digest(bytes).iter().take(16).map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Returns the digest of a value's canonical JSON: sorted keys, no whitespace, and JavaScript's escapes and numbers.
+pub(super) fn canonical_json_digest(value: Value<'_>) -> String {
+    let mut json = String::with_capacity(value.text.len());
+    write_canonical_json(value, &mut json);
+    short_hash(json.as_bytes())
+}
+
+fn write_canonical_json(value: Value<'_>, out: &mut String) {
+    match value.kind {
+        Kind::Object => {
+            let mut members: Vec<_> = value.members().collect();
+            members.sort_by_cached_key(|member| {
+                unescape(member.name).unwrap_or(member.name.into()).encode_utf16().collect::<Vec<_>>()
+            });
+            out.push('{');
+            for (index, member) in members.into_iter().enumerate() {
+                out.extend((index > 0).then_some(','));
+                write_canonical_string(member.name, out);
+                out.push(':');
+                write_canonical_json(member.value, out);
+            }
+            out.push('}');
+        }
+        Kind::Array => {
+            out.push('[');
+            for (index, element) in value.elements().enumerate() {
+                out.extend((index > 0).then_some(','));
+                write_canonical_json(element, out);
+            }
+            out.push(']');
+        }
+        Kind::String => write_canonical_string(value.raw_string().unwrap_or_default(), out),
+        Kind::Number => out.push_str(&canonical_number(value.text.parse().unwrap_or(0.0))),
+        _ => out.push_str(value.text),
+    }
+}
+
+fn write_canonical_string(raw: &str, out: &mut String) {
+    // Only `\u` and `\/` have a shorter form. A string with a lone surrogate keeps its escapes.
+    let may_differ = raw.contains("\\u") || raw.contains("\\/");
+    match may_differ.then(|| simd_json::to_string(&unescape(raw).ok()?).ok()).flatten() {
+        Some(json) => out.push_str(&json),
+        None => out.extend(["\"", raw, "\""]),
+    }
+}
+
+fn canonical_number(number: f64) -> String {
+    match number.abs() {
+        0.0 => "0".to_owned(),
+        f64::INFINITY => "null".to_owned(),
+        1e21.. => format!("{number:e}").replace('e', "e+"),
+        ..1e-6 => format!("{number:e}"),
+        _ => number.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::json::scan;
+
+    #[test]
+    fn truncating_a_text_that_repeats_the_token_leaves_no_part_of_it() {
+        let token = format!(".{}", "Z".repeat(999));
+        for level in [Capture::Redacted, Capture::Full] {
+            let shown = ContentPolicy::with_token(level, &token).event_filter().filter_text(&token.repeat(60)).unwrap();
+            assert!(shown.starts_with(SECRET) && !shown.contains('Z'), "{shown}");
+        }
+    }
+
+    #[test]
+    fn canonical_json_does_not_depend_on_how_a_value_is_written() {
+        let written =
+            r#"{ "b": [1.0, -0, 1e21, 0.0000001, 12.50], "\u0061": "\u00e9\/\u0008\u001B\n", "c": "\ud800" }"#;
+        let mut json = String::new();
+        write_canonical_json(scan(written.as_bytes()).unwrap().root, &mut json);
+        assert_eq!(json, r#"{"a":"é/\b\u001b\n","b":[1,0,1e+21,1e-7,12.5],"c":"\ud800"}"#);
+    }
+}

@@ -1,0 +1,80 @@
+//! Decides where a question can be answered: through the relay, in the agent's terminal, or in both places.
+
+use std::time::SystemTime;
+
+use super::codex_shared_question;
+use super::event_mapping::HookInput;
+use super::process::AgentProcess;
+use super::question::AgentQuestion;
+use super::session::SessionFiles;
+use super::user_presence::{AgentTerminals, PresenceSnapshot};
+use crate::ops::config::{CodingAgent, HookCommand};
+
+const AT_DESK: &str = "the user is at the terminal, and this agent can ask in only one place at a time";
+const NO_TERMINAL: &str = "the agent has no terminal that would show whether the user is away";
+const SCRIPTED: &str = "a scripted run does not wait for answers with --interactive-only";
+
+pub(super) enum QuestionRoute {
+    /// The agent asks at once and only by itself, for this reason.
+    Terminal(&'static str),
+    /// The hook waits for an answer through the relay. With `--wait-while-away`, it waits only during this absence.
+    Relay(Option<UserAbsence>),
+    /// A background process takes an answer through the relay while the agent asks.
+    Shared,
+}
+
+/// The time until the user's next input in the agent's terminal.
+pub(super) struct UserAbsence {
+    terminals: AgentTerminals,
+    since: SystemTime,
+}
+
+impl UserAbsence {
+    pub(super) fn has_user_returned(&mut self) -> bool {
+        self.terminals.last_input_time().is_some_and(|input| input > self.since)
+    }
+}
+
+/// Chooses a question's route, and notes the state of the desk in the question.
+pub(super) fn choose_question_route(
+    command: &HookCommand,
+    input: &HookInput<'_>,
+    question: &mut AgentQuestion,
+    files: &SessionFiles,
+) -> QuestionRoute {
+    let agent = AgentProcess::find(input);
+    let is_scripted = agent.as_ref().is_some_and(|agent| agent.is_non_interactive(input));
+    let interactive = agent.filter(|_| !is_scripted);
+    let mut terminals =
+        interactive.as_ref().map(|agent| AgentTerminals::new(agent.terminals(), agent.is_codex_daemon_with_terminal()));
+    let last_input = terminals.as_mut().and_then(AgentTerminals::record_input_baseline);
+    let terminal_state = last_input.zip(interactive.as_ref());
+    question.presence =
+        terminal_state.map(|(last_input, agent)| PresenceSnapshot { last_input, children: agent.children() });
+
+    if let Some(reason) = question.terminal_only {
+        return QuestionRoute::Terminal(reason);
+    }
+    if command.wait.is_zero() {
+        return QuestionRoute::Terminal("the hook's --wait is 0");
+    }
+    if interactive
+        .is_some_and(|agent| codex_shared_question::hand_over_to_background(command, input, &agent, question, files))
+    {
+        return QuestionRoute::Shared;
+    }
+    if is_scripted && command.is_interactive_only {
+        return QuestionRoute::Terminal(SCRIPTED);
+    }
+    if is_scripted || !command.waits_while_away {
+        return QuestionRoute::Relay(None);
+    }
+    let Some((terminals, since)) = terminals.zip(last_input) else {
+        return QuestionRoute::Terminal(NO_TERMINAL);
+    };
+    // Claude Code is reported to show its prompt while the hook waits. If it does not, the next key brings it up.
+    if input.agent != CodingAgent::ClaudeCode && since.elapsed().unwrap_or_default() < command.away_after {
+        return QuestionRoute::Terminal(AT_DESK);
+    }
+    QuestionRoute::Relay(Some(UserAbsence { terminals, since }))
+}

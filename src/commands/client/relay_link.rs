@@ -1,0 +1,210 @@
+//! Makes a client command's authenticated requests to a relay.
+
+use std::io::Read;
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use rustls::pki_types::CertificateDer;
+use ureq::http::Response;
+use ureq::{Body, BodyReader};
+
+use super::error::{LinkError, RelayRejection};
+use super::installation::{Installation, read_token};
+use super::socket::{CONSUMER_HELLO, RelaySocket};
+use super::sse_reader::{MESSAGE_BYTES_MAX, SseReader};
+use crate::commands::connection::DEFAULT_TIMEOUT;
+use crate::commands::http_client::{HttpClient, HttpSendError, RelayRequest};
+use crate::ops::auth::Token;
+use crate::ops::config::Config;
+use crate::ops::https_client_tls;
+use crate::ops::relay_url::RelayUrl;
+
+/// The read timeout of an SSE stream. A relay sends a heartbeat at least every 25 seconds.
+pub(super) const FEED_READ_TIMEOUT: Duration = Duration::from_secs(35);
+
+/// Maximum bytes that are read of an error response.
+const REFUSAL_BYTES_MAX: u64 = 64 << 10;
+
+#[derive(Debug)]
+pub(in crate::commands) struct RelayLink {
+    http: HttpClient,
+    /// The `Authorization` header, if there is a token.
+    authorization: Mutex<Option<String>>,
+    /// The file to read again when the relay refuses the token.
+    token_file: Option<PathBuf>,
+    /// The trusted CAs; empty without TLS.
+    roots: Vec<CertificateDer<'static>>,
+}
+
+impl RelayLink {
+    /// Creates a link that sends `token`, and trusts `ca` or else the system's CAs.
+    pub(in crate::commands) fn new(
+        url: &RelayUrl,
+        token: Option<&Token>,
+        ca: Option<&[CertificateDer<'static>]>,
+    ) -> Self {
+        let roots = match ca {
+            _ if !url.is_secure() => Vec::new(),
+            Some(ca) => ca.to_vec(),
+            None => rustls_native_certs::load_native_certs().certs,
+        };
+        let http = HttpClient::new(url.clone(), https_client_tls::tls_config_with_roots(&roots));
+        let authorization = Mutex::new(token.map(Token::authorization));
+        Self { http, authorization, token_file: None, roots }
+    }
+
+    /// Creates a link with the token and the CAs of a client command's settings.
+    pub(super) fn from_config(url: &RelayUrl, config: &Config) -> Self {
+        // A pipe, as in `--token-file <(command)`, can be read only once.
+        let token_file = config.arguments.token_file.clone().filter(|file| file.is_file());
+        Self { token_file, ..Self::new(url, config.token.as_ref(), config.tls.ca.as_deref()) }
+    }
+
+    /// Like [`Self::from_config`]. If the settings have no token and `url` is the relay that `setup` has installed, the
+    /// link sends that relay's token.
+    pub(super) fn from_config_or_setup(url: &RelayUrl, config: &Config) -> Self {
+        let set_up = || {
+            let installation = Installation::locate().ok()?;
+            let choices = installation.read_choices().ok()?.filter(|choices| choices.is_relay_url(&url.to_string()))?;
+            // The token goes to the relay's own address. `localhost` could reach another program on ::1.
+            let link = Self::new(&choices.url(), Some(&read_token(&installation.token)?), None);
+            Some(Self { token_file: Some(installation.token), ..link })
+        };
+        config.token.is_none().then(set_up).flatten().unwrap_or_else(|| Self::from_config(url, config))
+    }
+
+    /// Returns a link to the same relay that sends no token.
+    pub(super) fn without_token(&self) -> Self {
+        Self::new(self.http.url(), None, Some(&self.roots))
+    }
+
+    fn lock_authorization_header(&self) -> MutexGuard<'_, Option<String>> {
+        self.authorization.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes a request. After a 401, repeats it once if the token file now holds a different token.
+    fn request_with_token_retry<T>(
+        &self,
+        request: impl Fn(Option<&str>) -> Result<T, LinkError>,
+    ) -> Result<T, LinkError> {
+        let sent = self.lock_authorization_header().clone();
+        let result = request(sent.as_deref());
+        if !matches!(&result, Err(LinkError::Refused(refusal)) if refusal.status == 401) {
+            return result;
+        }
+        let Some(renewed) = self.read_token_file().filter(|renewed| Some(renewed) != sent.as_ref()) else {
+            return result;
+        };
+        *self.lock_authorization_header() = Some(renewed.clone());
+        request(Some(&renewed))
+    }
+
+    fn read_token_file(&self) -> Option<String> {
+        read_token(self.token_file.as_ref()?).as_ref().map(Token::authorization)
+    }
+
+    /// Sends a `GET` and returns the response body.
+    pub(in crate::commands) fn get(&self, target: &str) -> Result<String, LinkError> {
+        self.read_body(self.send(RelayRequest::new("GET", target))?)
+    }
+
+    /// Sends a `GET` like [`Self::get`], but fails only if the relay is silent for `read_timeout`.
+    pub(super) fn get_with_timeout(&self, target: &str, read_timeout: Duration) -> Result<String, LinkError> {
+        self.read_body(self.send(RelayRequest { read_timeout, ..RelayRequest::new("GET", target) })?)
+    }
+
+    /// Publishes one event or an NDJSON batch. `kind` is the media type.
+    pub(super) fn publish(&self, events: &[u8], kind: &str) -> Result<String, LinkError> {
+        self.post("/events", events, kind)
+    }
+
+    /// Publishes like [`Self::publish`], but fails if the relay is silent for `read_timeout`.
+    pub(super) fn publish_with_timeout(
+        &self,
+        events: &[u8],
+        kind: &str,
+        read_timeout: Duration,
+    ) -> Result<String, LinkError> {
+        let body = Some((kind, events));
+        self.read_body(self.send(RelayRequest { body, read_timeout, ..RelayRequest::new("POST", "/events") })?)
+    }
+
+    /// Sends a `POST` with the media type `kind` and returns the response body.
+    pub(in crate::commands) fn post(&self, target: &str, body: &[u8], kind: &str) -> Result<String, LinkError> {
+        let body = Some((kind, body));
+        let read_timeout = DEFAULT_TIMEOUT * 6;
+        self.read_body(self.send(RelayRequest { body, read_timeout, ..RelayRequest::new("POST", target) })?)
+    }
+
+    /// Sends a `DELETE` and returns the response body.
+    pub(super) fn delete(&self, target: &str) -> Result<String, LinkError> {
+        self.read_body(
+            self.send(RelayRequest { read_timeout: DEFAULT_TIMEOUT * 6, ..RelayRequest::new("DELETE", target) })?,
+        )
+    }
+
+    /// Opens an SSE stream.
+    pub(in crate::commands) fn open_stream(
+        &self,
+        target: &str,
+        read_timeout: Duration,
+    ) -> Result<SseReader<BodyReader<'static>>, LinkError> {
+        let response = self.send(RelayRequest { read_timeout, ..RelayRequest::new("GET", target) })?;
+        Ok(SseReader::new(response.into_body().into_reader()))
+    }
+
+    /// Opens a WebSocket as a consumer.
+    pub(super) fn open_websocket(&self) -> Result<RelaySocket, LinkError> {
+        self.open_websocket_with_hello(CONSUMER_HELLO)
+    }
+
+    /// Opens a WebSocket with the given `hello` frame.
+    pub(super) fn open_websocket_with_hello(&self, hello: &str) -> Result<RelaySocket, LinkError> {
+        self.request_with_token_retry(|authorization| {
+            RelaySocket::connect(self.http.url(), &self.roots, authorization, hello)
+        })
+    }
+
+    /// Sends a request. Any status other than 2xx is an error.
+    fn send(&self, request: RelayRequest<'_>) -> Result<Response<Body>, LinkError> {
+        self.request_with_token_retry(|authorization| self.send_with_authorization(request, authorization))
+    }
+
+    fn send_with_authorization(
+        &self,
+        request: RelayRequest<'_>,
+        authorization: Option<&str>,
+    ) -> Result<Response<Body>, LinkError> {
+        let mut response = self.http.send(request, authorization).map_err(|error| match error {
+            HttpSendError::Invalid(error) => LinkError::Failed(error.to_string()),
+            HttpSendError::Transport(error) => self.unreachable_error(&error),
+        })?;
+        if response.status().is_success() {
+            return Ok(response);
+        }
+        let field = response.headers().get("retry-after").and_then(|value| value.to_str().ok()?.trim().parse().ok());
+        let mut text = Vec::new();
+        // After a read error, report the part that arrived.
+        let _cut = response.body_mut().as_reader().take(REFUSAL_BYTES_MAX).read_to_end(&mut text);
+        let refusal = RelayRejection::parse(response.status().as_u16(), &String::from_utf8_lossy(&text));
+        Err(LinkError::Refused(RelayRejection { retry_after: field.map(Duration::from_secs), ..refusal }))
+    }
+
+    fn read_body(&self, mut response: Response<Body>) -> Result<String, LinkError> {
+        response
+            .body_mut()
+            .with_config()
+            .limit(MESSAGE_BYTES_MAX as u64)
+            .read_to_string()
+            .map_err(|error| self.unreachable_error(&error))
+    }
+
+    fn unreachable_error(&self, error: &ureq::Error) -> LinkError {
+        match error {
+            ureq::Error::Io(error) => LinkError::from_io(self.http.url(), error),
+            ureq::Error::Timeout(_) => LinkError::timed_out(self.http.url(), error),
+            error => LinkError::unreachable(self.http.url(), error),
+        }
+    }
+}

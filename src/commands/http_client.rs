@@ -1,0 +1,177 @@
+//! The commands' HTTP client, over TCP or a Unix socket.
+//!
+//! It uses no proxy and follows no redirects, so the token reaches only the named relay.
+
+use std::net::{SocketAddr, TcpListener};
+use std::path::Path;
+use std::time::Duration;
+
+use ureq::http::{self, Request, Response};
+use ureq::tls::TlsConfig;
+use ureq::unversioned::resolver::DefaultResolver;
+use ureq::unversioned::transport::{Connector, RustlsConnector};
+use ureq::{Agent, AsSendBody, Body, Error};
+
+use super::connection::{DEFAULT_TIMEOUT, SocketConnector};
+use crate::ops::https_client_tls;
+use crate::ops::relay_url::RelayUrl;
+
+/// A connection that has been idle for this long is not reused, because its link may have died in the meantime.
+const IDLE_MAX: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub(super) struct HttpClient {
+    agent: Agent,
+    url: RelayUrl,
+}
+
+/// A request to a relay, without its credentials.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RelayRequest<'a> {
+    pub(super) method: &'a str,
+    /// The path and query.
+    pub(super) target: &'a str,
+    /// The body's media type and bytes.
+    pub(super) body: Option<(&'a str, &'a [u8])>,
+    /// How long the relay may be silent. A write may make no progress for as long, or for the default timeout.
+    pub(super) read_timeout: Duration,
+}
+
+impl<'a> RelayRequest<'a> {
+    /// Creates a request with no body and the default timeout.
+    pub(super) const fn new(method: &'a str, target: &'a str) -> Self {
+        Self { method, target, body: None, read_timeout: DEFAULT_TIMEOUT }
+    }
+}
+
+/// Why a request got no response.
+#[derive(Debug)]
+pub(super) enum HttpSendError {
+    /// The request is malformed and was not sent.
+    Invalid(http::Error),
+    Transport(Error),
+}
+
+impl HttpClient {
+    pub(super) fn new(url: RelayUrl, tls: TlsConfig) -> Self {
+        let config = Agent::config_builder()
+            .proxy(None)
+            .max_redirects(0)
+            .http_status_as_error(false)
+            .timeout_connect(Some(DEFAULT_TIMEOUT))
+            .max_idle_age(IDLE_MAX)
+            .tls_config(tls)
+            .build();
+        let socket = SocketConnector { unix_path: url.socket().map(Path::to_owned) };
+        let connector = ().chain(socket).chain(RustlsConnector::default());
+        let agent = Agent::with_parts(config, connector, DefaultResolver::default());
+        Self { agent, url }
+    }
+
+    pub(super) const fn url(&self) -> &RelayUrl {
+        &self.url
+    }
+
+    /// Sends a request with an optional `Authorization` header. Returns the response, whatever its status.
+    pub(super) fn send(
+        &self,
+        request: RelayRequest<'_>,
+        authorization: Option<&str>,
+    ) -> Result<Response<Body>, HttpSendError> {
+        let mut head = Request::builder().method(request.method).uri(self.url.join(request.target));
+        if let Some(authorization) = authorization {
+            head = head.header("authorization", authorization);
+        }
+        let Some((media_type, body)) = request.body else {
+            return self.execute_request(head.body(()), request.read_timeout);
+        };
+        // The reference relay refuses a POST without `AEP-Version`.
+        self.execute_request(
+            head.header("content-type", media_type).header("aep-version", "0.1").body(body),
+            request.read_timeout,
+        )
+    }
+
+    /// Posts JSON to a server that is not a relay. `timeout` limits the whole request.
+    #[cfg(feature = "client")]
+    pub(super) fn post_json(
+        &self,
+        target: &str,
+        headers: &[(&str, &str)],
+        body: &str,
+        timeout: Duration,
+    ) -> Result<Response<Body>, HttpSendError> {
+        let head = Request::post(self.url.join(target)).header("content-type", "application/json");
+        let request = headers.iter().fold(head, |head, (name, value)| head.header(*name, *value)).body(body);
+        let request = self.agent.configure_request(request.map_err(HttpSendError::Invalid)?);
+        self.agent.run(request.timeout_global(Some(timeout)).build()).map_err(HttpSendError::Transport)
+    }
+
+    fn execute_request(
+        &self,
+        request: http::Result<Request<impl AsSendBody>>,
+        read_timeout: Duration,
+    ) -> Result<Response<Body>, HttpSendError> {
+        let request = self.agent.configure_request(request.map_err(HttpSendError::Invalid)?);
+        let request = request.timeout_per_write(Some(read_timeout.max(DEFAULT_TIMEOUT)));
+        self.agent.run(request.timeout_per_read(Some(read_timeout)).build()).map_err(HttpSendError::Transport)
+    }
+}
+
+/// Percent-encodes a query value or path segment.
+pub(super) fn percent_encode(text: &str) -> String {
+    let mut out = String::with_capacity(text.len() * 2);
+    for byte in text.bytes() {
+        if byte.is_ascii_alphanumeric() || b"-_.~:,".contains(&byte) {
+            out.push(char::from(byte));
+        } else {
+            out.push_str(&format!("%{byte:02X}"));
+        }
+    }
+    out
+}
+
+/// Returns TLS settings for the relay that holds a data directory's lock and wrote `address` into it.
+///
+/// Its certificate rarely names that address. If the address belongs to this machine, the lock identifies the relay
+/// and the traffic never leaves the machine, so the certificate is not checked.
+pub(super) fn tls_config_for_data_directory_owner(address: &str) -> TlsConfig {
+    if !address.parse::<SocketAddr>().is_ok_and(|address| TcpListener::bind((address.ip(), 0)).is_ok()) {
+        return https_client_tls::tls_config_with_system_roots();
+    }
+    https_client_tls::install_crypto_provider();
+    TlsConfig::builder().disable_verification(true).build()
+}
+
+#[cfg(target_os = "linux")]
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::thread;
+
+    use super::*;
+
+    /// The body fits in the kernel's default send buffer, and takes three times the read timeout to arrive.
+    #[test]
+    fn a_slow_upload_does_not_count_as_waiting_for_the_response() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        socket2::SockRef::from(&listener).set_recv_buffer_size(32 << 10).unwrap();
+        let url = RelayUrl::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
+        thread::spawn(move || {
+            let mut stream = listener.accept().unwrap().0;
+            let mut block = [0; 8 << 10];
+            while stream.read(&mut block).is_ok_and(|count| count > 0 && block[count - 1] != b'!') {
+                thread::park_timeout(Duration::from_millis(24));
+            }
+            stream.write_all(b"HTTP/1.1 202 Accepted\r\nContent-Length: 0\r\n\r\n").unwrap();
+        });
+        let body = [&vec![b'x'; 2 << 20][..], b"!"].concat();
+        let body = Some(("text/plain", &body[..]));
+        let read_timeout = Duration::from_secs(2);
+        let request = RelayRequest { body, read_timeout, ..RelayRequest::new("POST", "/") };
+        assert_eq!(
+            HttpClient::new(url, https_client_tls::tls_config_with_roots(&[])).send(request, None).unwrap().status(),
+            202
+        );
+    }
+}

@@ -1,0 +1,120 @@
+//! The per-core resources that operations on a connection need: the clock, limits, timers, buffers and metrics.
+//!
+//! The fields are borrowed separately. The methods update a process-wide count and its per-core metric together.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use crate::base::time::Deadline;
+use crate::base::timer_wheel::TimerWheel;
+use crate::engine::clock::Clock;
+use crate::engine::connection::Connection;
+use crate::engine::connection::http::ResponseMetadata;
+use crate::engine::connections::log::ConnectionLog;
+use crate::engine::connections::output::{CompressedOutput, Output};
+use crate::engine::connections::publish_ordering::state::OpeningOrder;
+use crate::engine::connections::socket_budget::SocketBudget;
+use crate::engine::connections::spare_buffers::SpareBuffers;
+use crate::engine::process_state::{GlobalConnId, ProcessState};
+use crate::engine::service::{ConnId, CoreId, DisconnectRecord};
+use crate::limits::core_settings::CoreSettings;
+use crate::limits::{Limits, TIMER_TICK_MS};
+use crate::ops::metrics::{CoreMetrics, Endpoint, FeatureMetrics, RequestLabels, StatusClass};
+use crate::wire::http1::response::Field;
+
+#[derive(Debug)]
+pub(in crate::engine) struct CoreResources {
+    pub(in crate::engine) clock: Clock,
+    pub(in crate::engine) core: CoreId,
+    pub(in crate::engine) process: Arc<ProcessState>,
+    pub(in crate::engine) metrics: Arc<CoreMetrics>,
+    /// The current limits. A reload replaces them.
+    pub(in crate::engine) limits: Arc<Limits>,
+    pub(in crate::engine) feature_metrics: Arc<FeatureMetrics>,
+    pub(in crate::engine) core_settings: Arc<CoreSettings>,
+    pub(in crate::engine) wheel: TimerWheel<ConnId, TIMER_TICK_MS>,
+    pub(in crate::engine) output: Output,
+    pub(in crate::engine) spare: SpareBuffers,
+    pub(in crate::engine) socket_budget: SocketBudget,
+    pub(in crate::engine) compression: CompressedOutput,
+    /// Whether the write delay in `core_settings` is above zero. Every delivery checks this.
+    pub(in crate::engine) delays_writes: bool,
+    pub(in crate::engine) opening: OpeningOrder,
+    /// A graceful shutdown has begun, so every response closes its connection.
+    pub(in crate::engine) draining: bool,
+    /// The port is still open during the shutdown, so `Service::hears_late` decides which input is served.
+    pub(in crate::engine) accepts_late_input: bool,
+    pub(in crate::engine) log: ConnectionLog,
+    /// Disconnected consumers that have not been logged yet.
+    pub(in crate::engine) cuts: Vec<DisconnectRecord>,
+    pub(in crate::engine) next_wakeup: NextWakeup,
+}
+
+impl CoreResources {
+    pub(super) const fn global_conn_id(&self, id: ConnId) -> GlobalConnId {
+        GlobalConnId::new(self.core, id)
+    }
+
+    /// Sets a connection's share of the receive budget to `now` bytes, and records whether it `borrows` beyond the
+    /// budget.
+    pub(super) fn set_receive_usage(&self, conn: &mut Connection, now: usize, borrows: bool) {
+        let before = std::mem::replace(&mut conn.receiving_bytes, now);
+        if before != now {
+            self.process.update_receive_usage(before, now);
+            self.metrics.receiving_bytes.raise(now.saturating_sub(before) as u64);
+            self.metrics.receiving_bytes.lower(before.saturating_sub(now) as u64);
+        }
+        let borrowed = std::mem::replace(&mut conn.flags.borrows, borrows);
+        self.process.update_over_budget_upload_count(borrowed, borrows);
+    }
+
+    /// Updates the backlog totals for a connection whose backlog had `before` bytes.
+    #[inline]
+    pub(super) fn update_backlog_totals(&self, conn: &Connection, before: usize) {
+        let now = conn.queue.backlog_bytes();
+        if before != now {
+            self.process.update_backlog_totals(conn.backpressure_group(), before, now);
+            self.metrics.backlog_bytes.raise(now.saturating_sub(before) as u64);
+            self.metrics.backlog_bytes.lower(before.saturating_sub(now) as u64);
+        }
+    }
+
+    /// Counts a response, and returns its CORS headers.
+    pub(super) fn record_response<'a>(&self, terms: Option<&'a ResponseMetadata>, status: u16) -> &'a [Field] {
+        let endpoint = terms.map_or(Endpoint::Other, |terms| terms.endpoint);
+        let status = StatusClass::from_status(status);
+        match terms.and_then(|terms| terms.route) {
+            Some(route) => self.feature_metrics.route_requests.increment((route, status)),
+            None => self.metrics.requests.increment(RequestLabels { endpoint, status }),
+        }
+        terms.map_or(&[], |terms| &terms.fields)
+    }
+}
+
+/// Stops sharing a compressor with other consumers, if the connection does.
+pub(super) fn leave_shared_stream(resources: &mut CoreResources, conn: &mut Connection) {
+    if let Some(state) = &mut conn.compression {
+        resources.compression.compressors.leave_shared_stream(state);
+        resources.feature_metrics.compressors.set(resources.compression.compressors.active_compressor_count() as u64);
+    }
+}
+
+/// The earliest wakeup that this iteration has requested, for conditions that change with time alone.
+#[derive(Debug, Default)]
+pub(in crate::engine) struct NextWakeup(Cell<Option<Deadline>>);
+
+impl NextWakeup {
+    /// Requests an iteration no later than `at`.
+    pub(in crate::engine) fn request_no_later_than(&self, at: Deadline) {
+        self.0.set(Some(self.0.get().map_or(at, |before| before.min(at))));
+    }
+
+    pub(in crate::engine) fn get(&self) -> Option<Deadline> {
+        self.0.get()
+    }
+
+    /// Clears the request at the start of an iteration, which checks all conditions again.
+    pub(in crate::engine) fn clear(&self) {
+        self.0.set(None);
+    }
+}

@@ -1,0 +1,343 @@
+//! Derives the defaults of the limits from the memory budget, the cores and the enabled features.
+//!
+//! The budget is spent in this order: on the fewest connections of a useful relay, on the largest messages, on more
+//! connections, and on the totals. If the first step does not fit with small messages, the default number of cores
+//! is lowered. If that is not enough, the server refuses to start. A limit that the operator has set never changes,
+//! and turns that refusal into a warning.
+
+use super::command::setting_scope::SettingScope;
+use super::setting::{ConfigError, Settings};
+use super::table::{BYTES_MAX, all_setting_rows, resolve_limit_rows};
+use crate::limits::core_settings::{AllLimits, CoreSettings};
+use crate::limits::{self, DeviceLimits, Limits};
+use crate::ops::machine_resources::Machine;
+
+/// The resolution at which defaults are scaled to fit the memory budget.
+const SHARES: usize = 1 << 10;
+/// The defaults of the total memory limits and of the connection limit are multiplied by the memory budget divided by
+/// this, rounded down. They then take about half of the budget.
+const GROWTH_BYTES: usize = 8 << 30;
+/// The default connection limit, if the descriptor limit allows it.
+const CONNECTIONS_DEFAULT: usize = 100_000;
+/// The connections that a useful relay admits: this many per MiB of the budget, up to this number.
+const CONNECTIONS_REQUIRED: (usize, usize) = (1, 1000);
+/// The connections, counted likewise, that come before larger totals.
+const CONNECTIONS_PREFERRED: (usize, usize) = (3, 5000);
+/// The subscription memory for each of those connections.
+const SUBSCRIPTION_BYTES: usize = 2 << 10;
+/// The smallest default of `AEP_MAX_BODY` and `AEP_DEVICE_FRAME_BYTES` with which a relay is useful.
+const MESSAGE_BYTES_MIN: usize = 256 << 10;
+/// If the cores must be reduced, they leave room for messages of this size, and each gets this much of the budget.
+const MESSAGE_BYTES_PREFERRED: usize = 1 << 20;
+const CORE_BYTES_PREFERRED: usize = 16 << 20;
+
+/// Returns the number of cores. The default is one per CPU, and is lowered only if the relay could not start otherwise.
+/// A relay with a memory limit set by the operator always starts, with a warning if it exceeds the budget.
+pub(super) fn resolve_cores(settings: &Settings<'_>, machine: Machine) -> Result<usize, ConfigError> {
+    let cores = settings.read_count("cores", machine.cores, 1..=limits::CORES_MAX)?;
+    if settings.find_by_precedence("cores").is_some() || has_explicit_limit(settings) {
+        return Ok(cores);
+    }
+    let plan = MemoryPlan::for_smallest_useful_relay(settings, cores, machine, resolve_budget(settings, machine)?);
+    if plan.fits_budget()? {
+        return Ok(cores);
+    }
+    let connections = connections_for_memory(plan.memory, CONNECTIONS_PREFERRED);
+    let fits = |cores| MemoryPlan { cores, connections, message_bytes: MESSAGE_BYTES_PREFERRED, ..plan }.fits_budget();
+    let most = cores.min(plan.memory / CORE_BYTES_PREFERRED).max(1);
+    Ok(find_largest_satisfying(1, most, fits)?.unwrap_or(1))
+}
+
+fn resolve_budget(settings: &Settings<'_>, machine: Machine) -> Result<usize, ConfigError> {
+    let available = usize::try_from(machine.memory / 4 * 3).unwrap_or(usize::MAX).clamp(1, BYTES_MAX);
+    settings.read_size("memory", available, 1..=BYTES_MAX, "")
+}
+
+fn has_explicit_limit(settings: &Settings<'_>) -> bool {
+    all_setting_rows().any(|row| row.counts_toward_memory_budget() && settings.find_by_precedence(row.flag).is_some())
+}
+
+/// Returns the limits, the memory budget in bytes, and whether defaults were reduced to fit it.
+pub(super) fn resolve_limits(
+    settings: &Settings<'_>,
+    scope: SettingScope,
+    cores: usize,
+    machine: Machine,
+) -> Result<(AllLimits, usize, bool), ConfigError> {
+    let memory = resolve_budget(settings, machine)?;
+    let mut plan = MemoryPlan::for_smallest_useful_relay(settings, cores, machine, memory);
+    if !has_explicit_limit(settings) && scope == SettingScope::Server && !plan.fits_budget()? {
+        return Err(plan.budget_too_small_error()?);
+    }
+    let message_bytes_max = DeviceLimits::default().frame_bytes_max;
+    if settings.find_by_precedence("max-connections").is_some() {
+        plan.connections = 0;
+        plan.message_bytes = message_bytes_max;
+    } else {
+        let fits = |message_bytes| MemoryPlan { message_bytes, ..plan }.fits_budget();
+        plan.message_bytes =
+            find_largest_satisfying(plan.message_bytes, message_bytes_max, fits)?.unwrap_or(message_bytes_max);
+        let fits = |connections| MemoryPlan { connections, ..plan }.fits_budget();
+        let preferred = connections_for_memory(memory, CONNECTIONS_PREFERRED);
+        plan.connections = find_largest_satisfying(plan.connections, preferred, fits)?.unwrap_or(plan.connections);
+    }
+    let fits = |share| MemoryPlan { share, ..plan }.fits_budget();
+    plan.share = find_largest_satisfying(0, SHARES * (memory / GROWTH_BYTES).max(1), fits)?.unwrap_or(0);
+    let mut limits = plan.resolve_planned_limits()?;
+    limits.strict_validation = settings.read_binary_choice("validate", "compatible", "strict")?;
+    Ok((limits, memory, plan.share < SHARES))
+}
+
+fn connections_for_memory(memory: usize, (per_mib, most): (usize, usize)) -> usize {
+    ((memory >> 20) * per_mib).clamp(1, most)
+}
+
+/// One way to divide the budget among the limits that are not set.
+#[derive(Clone, Copy)]
+struct MemoryPlan<'a, 'b> {
+    settings: &'a Settings<'b>,
+    cores: usize,
+    machine: Machine,
+    memory: usize,
+    /// Caps the sizes of a request body and of a device's frame.
+    message_bytes: usize,
+    /// The connections that must be admitted and able to subscribe, whatever the share.
+    connections: usize,
+    /// The totals and the connection limit are their defaults multiplied by `share / SHARES`.
+    share: usize,
+}
+
+impl<'a, 'b> MemoryPlan<'a, 'b> {
+    /// Returns the plan of the smallest useful relay.
+    fn for_smallest_useful_relay(settings: &'a Settings<'b>, cores: usize, machine: Machine, memory: usize) -> Self {
+        let connections = connections_for_memory(memory, CONNECTIONS_REQUIRED);
+        Self { settings, cores, machine, memory, message_bytes: MESSAGE_BYTES_MIN, connections, share: 0 }
+    }
+
+    fn fits_budget(&self) -> Result<bool, ConfigError> {
+        Ok(self.resolve_planned_limits()?.memory_budget(self.cores).total_bytes() <= self.memory)
+    }
+
+    /// Returns the error for a budget that cannot hold a useful relay. It names a budget that can.
+    fn budget_too_small_error(&self) -> Result<ConfigError, ConfigError> {
+        let Self { settings, cores, machine, memory, .. } = *self;
+        let is_too_small =
+            |mib: usize| Ok(!Self::for_smallest_useful_relay(settings, cores, machine, mib << 20).fits_budget()?);
+        let given = memory >> 20;
+        let needed = find_largest_satisfying(given, BYTES_MAX >> 20, is_too_small)?.unwrap_or(given) + 1;
+        let or_fewer_cores = if cores > 1 { ", or lower AEP_CORES" } else { "" };
+        Ok(ConfigError::new(format!(
+            "AEP_MEMORY is {given} MiB, but with AEP_CORES={cores} and these features the relay needs at least {needed} \
+             MiB; raise AEP_MEMORY or the container's memory limit{or_fewer_cores}"
+        )))
+    }
+
+    /// Resolves the limits, with this plan's defaults.
+    fn resolve_planned_limits(&self) -> Result<AllLimits, ConfigError> {
+        let Self { settings, cores, machine, memory, message_bytes, connections, share } = *self;
+        let defaults = Limits::default();
+        let share = share.max((connections * SUBSCRIPTION_BYTES * SHARES).div_ceil(defaults.remembered_bytes_max));
+        let scaled = |default: usize| default * share / SHARES;
+        let sessions = settings.read_switch("sessions", false)?;
+        let has_devices = settings.read_switch("devices", false)?;
+        let [tls, cluster] = ["tls-cert", "cluster-url"].map(|flag| settings.find_by_precedence(flag).is_some());
+        let possible = machine.connection_capacity(cores).min(limits::CONNECTIONS_MAX);
+        let connections_max = scaled(possible.min(CONNECTIONS_DEFAULT)).max(connections).clamp(1, possible);
+        // Buffers that must hold whole bodies get at most half of the memory.
+        let body_bytes = (memory / 2 / Limits::bodies_min(cores)).clamp(MESSAGE_BYTES_MIN, defaults.body_bytes_max);
+        let waiting_bytes = defaults.devices.waiting_bytes_max;
+        let devices = DeviceLimits {
+            on: has_devices,
+            frame_bytes_max: if has_devices { message_bytes } else { defaults.devices.frame_bytes_max },
+            waiting_bytes_max: waiting_bytes.min(memory / 3).max(scaled(waiting_bytes)).max(1),
+            ..defaults.devices
+        };
+        let released = Limits {
+            tls,
+            cluster,
+            sessions,
+            devices,
+            connections_max,
+            body_bytes_max: body_bytes.min(message_bytes),
+            // A default of 0 is raised to its minimum, whatever the share.
+            write_queue_bytes_max: 0,
+            ..defaults
+        };
+        let core = CoreSettings { history: settings.read_switch("history", false)?, ..CoreSettings::default() };
+        let core = core.with_compression_memory_limit(memory / 4 / cores);
+        resolve_limit_rows(settings, AllLimits { released, core }, cores, scaled)
+    }
+}
+
+/// Returns the largest value from `least` to `most` for which `holds` is true. It must be true for all smaller values.
+fn find_largest_satisfying(
+    least: usize,
+    most: usize,
+    holds: impl Fn(usize) -> Result<bool, ConfigError>,
+) -> Result<Option<usize>, ConfigError> {
+    if holds(most)? {
+        return Ok(Some(most));
+    }
+    if !holds(least)? {
+        return Ok(None);
+    }
+    let mut low = least;
+    let mut high = most;
+    while high - low > 1 {
+        let middle = usize::midpoint(low, high);
+        if holds(middle)? { low = middle } else { high = middle }
+    }
+    Ok(Some(low))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::ops::config::{CommandLine, Config};
+
+    const FEATURES: [&str; 5] =
+        ["--compression", "--history", "--sessions", "--devices", "--cluster-url=nats://127.0.0.1:4222"];
+
+    fn command_line_with_memory_and_cores(mib: usize, cores: usize, features: &[&str]) -> CommandLine {
+        let sizes = [format!("--memory={mib}MiB"), format!("--cores={cores}")];
+        let sizes = sizes.iter().map(String::as_str);
+        CommandLine::parse(["aep-relay"].into_iter().chain(sizes).chain(features.iter().copied())).unwrap()
+    }
+
+    fn resolve_test_config(
+        mib: usize,
+        cores: usize,
+        features: &[&str],
+        descriptors: u64,
+    ) -> Result<Config, ConfigError> {
+        Config::resolve(
+            &command_line_with_memory_and_cores(mib, cores, features),
+            &|_| None,
+            Machine { cores, descriptors, memory: 1 << 40 },
+        )
+    }
+
+    #[track_caller]
+    fn assert_usable_limits(config: &Config, mib: usize, descriptors: u64) {
+        let limits = &config.limits;
+        assert!(config.budget().total_bytes() <= mib << 20, "{}", config.budget());
+        let connections = mib.min(1000).min(config.machine.connection_capacity(config.cores));
+        assert!(limits.connections_max >= connections, "{} of {descriptors} descriptors", limits.connections_max);
+        assert!(limits.remembered_bytes_max >= connections * 2048, "{}", config.budget());
+        assert!(limits.body_bytes_max.min(limits.devices.frame_bytes_max) >= 256 << 10, "{limits:?}");
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn any_budget_gives_usable_limits_or_an_error_naming_a_sufficient_budget() {
+        let sizes = [1, 16, 48, 96, 192, 256, 384, 768, 1536, 2200, 6144, 40_000];
+        let mut outcomes = [0, 0];
+        for (case, set) in (0..1 << FEATURES.len()).flat_map(|set| [set; 24]).enumerate() {
+            let features: Vec<_> = (0..FEATURES.len()).filter(|bit| set >> bit & 1 == 1).map(|i| FEATURES[i]).collect();
+            if features.contains(&FEATURES[1]) && features.contains(&FEATURES[4]) {
+                continue;
+            }
+            // The lengths of the lists have no common factor, so the cases cover their combinations evenly.
+            let mib = sizes[case % 12];
+            let cores = [1, 2, 3, 8, 16, 32, 64][case % 7];
+            let descriptors = [2048, 20_000, 65_536, 1 << 19, 1 << 20][case % 5];
+            eprintln!("{mib} MiB, {cores} cores, {descriptors} descriptors, {features:?}");
+            let resolved = resolve_test_config(mib, cores, &features, descriptors);
+            outcomes[usize::from(resolved.is_err())] += 1;
+            let error = match resolved {
+                Ok(config) => {
+                    assert_usable_limits(&config, mib, descriptors);
+                    continue;
+                }
+                Err(error) => error.to_string(),
+            };
+            let needed = error.split_once("at least ").and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
+            let needed: usize = needed.unwrap_or_else(|| panic!("{error}"));
+            assert!((mib + 1..1536).contains(&needed), "{error}");
+            assert_usable_limits(
+                &resolve_test_config(needed, cores, &features, descriptors).unwrap(),
+                needed,
+                descriptors,
+            );
+        }
+        assert!(outcomes.iter().all(|count| *count > 100), "{outcomes:?}");
+    }
+
+    fn resolve_on_64_cpus(flags: &[&str]) -> (CommandLine, Result<Config, ConfigError>) {
+        let arguments = CommandLine::parse(["aep-relay"].iter().chain(flags)).unwrap();
+        let config =
+            Config::resolve(&arguments, &|_| None, Machine { cores: 64, descriptors: 20_000, memory: 1 << 40 });
+        (arguments, config)
+    }
+
+    #[test]
+    fn a_small_budget_on_many_cpus_lowers_the_default_cores() {
+        assert_eq!(resolve_on_64_cpus(&["--memory=192MiB"]).1.unwrap().cores, 12);
+        for feature in ["--compression", "--history", "--sessions", "--devices"] {
+            let config = resolve_on_64_cpus(&["--memory=256MiB", feature]).1.unwrap();
+            assert_usable_limits(&config, 256, 20_000);
+            assert!((2..=16).contains(&config.cores), "{} cores with {feature}", config.cores);
+            assert!(config.limits.body_bytes_max >= 1 << 20, "{feature}");
+            assert!(config.notices().iter().any(|notice| notice.contains("of 64 CPUs")));
+            let (edited, _) = resolve_on_64_cpus(&["--memory=256MiB", feature, "--heartbeat=3"]);
+            assert_eq!(config.resolve_reload(&edited, &|_| None).unwrap().1, ["heartbeat"]);
+        }
+    }
+
+    #[test]
+    fn a_relay_with_an_explicit_limit_starts_without_lowering_its_core_count() {
+        for limit in ["--max-connections=500", "--max-body=16MiB", "--buffer-bytes=180MiB"] {
+            assert_eq!(resolve_on_64_cpus(&["--memory=192MiB", limit]).1.unwrap().cores, 64, "{limit}");
+        }
+    }
+
+    #[test]
+    fn cores_that_fit_or_are_set_are_not_lowered() {
+        assert_eq!(resolve_on_64_cpus(&["--memory=256MiB"]).1.unwrap().cores, 64);
+        let error = resolve_on_64_cpus(&["--memory=192MiB", "--cores=64"]).1.unwrap_err().to_string();
+        assert!(error.contains("lower AEP_CORES"), "{error}");
+    }
+
+    #[test]
+    fn compression_on_many_cores_does_not_lower_the_connection_limit() {
+        let [plain, compressed] =
+            [&[][..], &FEATURES[..1]].map(|features| resolve_test_config(1536, 32, features, 20_000).unwrap());
+        assert!(plain.limits.connections_max >= 4192);
+        assert_eq!(compressed.limits.connections_max, plain.limits.connections_max);
+        assert_eq!(compressed.limits.body_bytes_max, plain.limits.body_bytes_max);
+        assert_eq!(resolve_test_config(256, 2, &FEATURES[..1], 20_000).unwrap().core_settings.compressors_max, 32);
+    }
+
+    #[test]
+    fn message_size_limit_shrinks_only_if_too_few_connections_would_fit() {
+        let roomy = resolve_test_config(768, 2, &["--devices"], 20_000).unwrap().limits;
+        assert_eq!((roomy.body_bytes_max, roomy.devices.frame_bytes_max), (16 << 20, 32 << 20));
+        assert!(roomy.connections_max >= 1244, "{}", roomy.connections_max);
+        let tight = resolve_test_config(768, 8, &["--devices"], 20_000).unwrap().limits;
+        assert!(tight.devices.frame_bytes_max < 32 << 20 && tight.connections_max >= 768);
+        let chosen = resolve_test_config(768, 8, &["--devices", "--max-connections=10"], 20_000).unwrap().limits;
+        assert_eq!(chosen.devices.frame_bytes_max, 32 << 20);
+    }
+
+    #[test]
+    fn an_explicit_limit_turns_the_budget_error_into_a_warning() {
+        for limit in ["--max-connections=50", "--max-body=1MiB", "--buffer-bytes=64MiB"] {
+            let config = resolve_test_config(96, 2, &["--sessions", limit], 20_000).unwrap();
+            assert!(config.warnings().iter().any(|warning| warning.contains("raise AEP_MEMORY")), "{limit}");
+            assert!(config.limits.connections_max >= 50, "{limit}");
+        }
+    }
+
+    #[test]
+    fn a_reload_keeps_a_body_size_that_was_reduced_to_fit() {
+        let running = resolve_test_config(128, 2, &["--history"], 20_000).unwrap();
+        assert!(running.limits.body_bytes_max < (64 << 20) / Limits::bodies_min(2));
+        let (reloaded, changed) = running
+            .resolve_reload(&command_line_with_memory_and_cores(128, 2, &["--history", "--heartbeat=3"]), &|_| None)
+            .unwrap();
+        assert_eq!(changed, ["heartbeat"]);
+        assert_eq!(reloaded.limits, Limits { heartbeat_interval: Duration::from_secs(3), ..running.limits });
+    }
+}

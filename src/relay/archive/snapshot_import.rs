@@ -1,0 +1,90 @@
+//! Copies the events of a restored snapshot into the database.
+//!
+//! In a snapshot, events of different owners can share an arrival number, so each number is spread over a range
+//! ([`stored_range_for_snapshot_arrival`]). Cursors are translated in the same way. A database that is already in use has given those
+//! numbers out, so it appends the events, and the snapshot's cursors get a gap notice.
+
+use super::{process_registration, to_incoming_event};
+use crate::relay::Relay;
+use crate::relay::buffer::ScanOrder;
+use crate::relay::cursor::stored_range_for_snapshot_arrival;
+use crate::relay::event::Parser;
+use crate::store::history::{HistoryDatabase, HistoryResult, QuestionChange, QuestionLoss};
+
+/// The events that one commit stores.
+const STEP_EVENTS: usize = 4096;
+
+/// Stores the buffered events of `relays`, and writes them through to the disk. Returns how many were new.
+pub(crate) fn import_buffered_events(
+    database: &mut HistoryDatabase,
+    relays: &[Relay],
+    now_ms: u64,
+) -> HistoryResult<u64> {
+    let Some(first) = relays.first() else { return Ok(0) };
+    let is_unused = database.arrival_bounds().last == 0 && database.recorded_relay_processes()?.is_empty();
+    let mut events = Vec::new();
+    let mut lost = 0;
+    for directory in relays.iter().map(|relay| relay.owner.directory()) {
+        let evicted = directory.all_tombstones().map(|(_, marks)| marks.evicted_arrival());
+        let trimmed = directory.sessions_newest_first().map(|(_, _, buffer)| buffer.marks().evicted_arrival());
+        lost = evicted.chain(trimmed).fold(lost.max(directory.highest_forgotten_arrival()), u64::max);
+        for (_, session) in directory.session_ids_oldest_first() {
+            directory.scan_session_events(session, ScanOrder::ArrivedAfter(0), &mut |stored| {
+                events.push((stored.arrival, directory, session));
+                true
+            });
+        }
+    }
+    events.sort_by_key(|(arrival, ..)| *arrival);
+    if !is_unused && lost > 0 {
+        // The relay has run without its history, and has evicted events. Earlier cursors must get a gap notice.
+        database.commit_loss_after_last_event()?;
+    }
+    let mut parser = Parser::lenient(first.shared.fingerprinter.clone());
+    let mut count = 0;
+    let mut label = String::new();
+    for step in events.chunks(STEP_EVENTS) {
+        database.run_urgent_maintenance()?;
+        database.in_write_transaction(|database| {
+            for (arrival, directory, session) in step {
+                if is_unused {
+                    database.raise_last_arrival_to(stored_range_for_snapshot_arrival(*arrival).0);
+                }
+                let mut result = Ok(false);
+                let principal = directory.session_principal(*session);
+                directory.scan_session_events(*session, ScanOrder::ArrivedAfter(arrival - 1), &mut |stored| {
+                    if let Some(event) =
+                        parser.parse(stored.raw).ok().and_then(|event| to_incoming_event(&event, principal, &mut label))
+                    {
+                        result = database.append(&event, now_ms);
+                    }
+                    false
+                });
+                count += u64::from(result?);
+            }
+            Ok(())
+        })?;
+    }
+    // The last process is the one that restored the snapshot. It has made no cursors.
+    let mut processes: Vec<_> = first.owner.timeline().process_ids_and_owners().collect();
+    processes.pop();
+    if is_unused && (!events.is_empty() || !processes.is_empty()) {
+        database.in_write_transaction(|database| {
+            database.raise_last_arrival_to(stored_range_for_snapshot_arrival(first.owner.last_arrival()).1);
+            database.record_loss_up_to_arrival(stored_range_for_snapshot_arrival(lost).1);
+            let last = database.arrival_bounds().last;
+            processes.into_iter().for_each(|process| {
+                database.record_relay_process(process_registration::to_process_row(process, last, true))
+            });
+            Ok(())
+        })?;
+    }
+    // A request without the evicted events around it would hide their loss from a resume, so it is not stored.
+    let until_ms =
+        relays.iter().map(|relay| relay.owner.buffered_questions_incomplete_until_ms(now_ms)).fold(0, u64::max);
+    if until_ms > now_ms {
+        let loss = QuestionChange::Lost(QuestionLoss { arrival: database.arrival_bounds().last, until_ms });
+        database.in_write_transaction(|database| database.apply_question_change(&loss))?;
+    }
+    database.sync().map(|()| count)
+}

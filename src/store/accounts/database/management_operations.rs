@@ -1,0 +1,120 @@
+//! Runs the operations that manage accounts and credentials.
+
+use uuid::Uuid;
+
+use super::{AccountsDatabase, values};
+use crate::store::accounts::ids::{CredentialId, UserId};
+use crate::store::accounts::management::{ManagementOperation, ManagementResult};
+use crate::store::accounts::rows::Scopes;
+use crate::store::accounts::secret::SecretHash;
+use crate::store::accounts::sql::{SqlError, SqlResult, SqlRow, SqlValue};
+use crate::store::accounts::statements;
+
+impl AccountsDatabase {
+    /// Creates an account. Returns `None` if the name is taken.
+    ///
+    /// # Errors
+    /// The query failed.
+    pub fn add_account(&mut self, name: &str) -> Result<Option<UserId>, SqlError> {
+        self.transaction(|db| db.insert_account(name))
+    }
+
+    /// Finds an account by name.
+    ///
+    /// # Errors
+    /// The query failed.
+    pub fn account(&mut self, name: &str) -> Result<Option<UserId>, SqlError> {
+        let found = self.query_row(statements::ACCOUNT, values![name])?;
+        Ok(found.map(|mut row| row.next(SqlValue::uuid)).transpose()?.map(UserId))
+    }
+
+    /// Issues an API key, or a user token if `scopes` is `None`. Returns its id and its secret, which is not stored.
+    ///
+    /// # Errors
+    /// The account does not exist, or the query or the random source failed.
+    pub fn issue(&mut self, user: UserId, scopes: Option<Scopes>) -> Result<(CredentialId, String), SqlError> {
+        let (credential, secret) = self.transaction(|db| db.issue_credential(user, scopes, None))?;
+        Ok((credential.id, secret))
+    }
+
+    /// Revokes a user token (`is_token`) or an API key. Returns whether it existed.
+    ///
+    /// # Errors
+    /// The query failed.
+    pub fn revoke_token_or_key(&mut self, credential: CredentialId, is_token: bool) -> Result<bool, SqlError> {
+        self.transaction(|db| db.revoke_if_kind_matches(credential, is_token))
+    }
+
+    /// Runs an operation in a separate transaction.
+    pub(crate) fn apply_in_transaction(
+        &mut self,
+        operation: &ManagementOperation,
+    ) -> Result<ManagementResult, SqlError> {
+        self.transaction(|db| db.apply_operation(operation))
+    }
+
+    /// Runs an operation in the current transaction.
+    pub(in crate::store::accounts) fn apply_operation(
+        &mut self,
+        operation: &ManagementOperation,
+    ) -> SqlResult<ManagementResult> {
+        match operation {
+            ManagementOperation::AddAccount(name) => {
+                let added = self.insert_account(name)?;
+                Ok(added.map_or(ManagementResult::NameTaken, |user| ManagementResult::Account(user, name.clone())))
+            }
+            ManagementOperation::ListAccounts(range) => {
+                let rows = self.sql.run(statements::ACCOUNTS, values![&*range.after, range.limit as i64])?;
+                let account = |mut row: SqlRow| Ok((UserId(row.next(SqlValue::uuid)?), row.next(SqlValue::text)?));
+                rows.into_iter().map(account).collect::<SqlResult<_>>().map(ManagementResult::Accounts)
+            }
+            ManagementOperation::DeleteAccount(account) => self.run_if_account_exists(account, |db, user| {
+                db.reject_jwts_issued_before_now(account)?;
+                db.revoke_all(user)?;
+                for statement in statements::DELETE_ACCOUNT {
+                    db.sql.run(statement, values![user.0])?;
+                }
+                Ok(ManagementResult::Done)
+            }),
+            ManagementOperation::Issue { account, scopes, lifetime } => {
+                self.run_if_account_exists(account, |db, user| {
+                    let (credential, secret) = db.issue_credential(user, *scopes, *lifetime)?;
+                    Ok(ManagementResult::Issued(credential, secret))
+                })
+            }
+            ManagementOperation::ListCredentials { account, is_token, range } => self
+                .run_if_account_exists(account, |db, user| {
+                    db.list_credentials(user, *is_token, range).map(ManagementResult::Credentials)
+                }),
+            ManagementOperation::Revoke { credential, is_token } => {
+                let found = self.revoke_if_kind_matches(*credential, *is_token)?;
+                Ok(if found { ManagementResult::Done } else { ManagementResult::NoSuchCredential })
+            }
+            ManagementOperation::RevokeAll(account) => self.run_if_account_exists(account, |db, user| {
+                db.reject_jwts_issued_before_now(account)?;
+                db.revoke_all(user).map(ManagementResult::Revoked)
+            }),
+            ManagementOperation::ListPushTokens(user) => self.push_tokens(*user).map(ManagementResult::PushTokens),
+            ManagementOperation::DropPushTokens(tokens) => {
+                for token in tokens {
+                    let hash = SecretHash::from_secret(token.token.as_bytes()).hex();
+                    self.sql.run(statements::DROP_DEAD_PUSH_TOKEN, values![&*hash])?;
+                }
+                Ok(ManagementResult::Done)
+            }
+        }
+    }
+
+    fn insert_account(&mut self, name: &str) -> SqlResult<Option<UserId>> {
+        let user = Uuid::new_v4();
+        Ok(self.query_row(statements::ADD_ACCOUNT, values![user, name])?.map(|_| UserId(user)))
+    }
+
+    fn run_if_account_exists(
+        &mut self,
+        name: &str,
+        work: impl FnOnce(&mut Self, UserId) -> SqlResult<ManagementResult>,
+    ) -> SqlResult<ManagementResult> {
+        self.account(name)?.map_or(Ok(ManagementResult::NoSuchAccount), |user| work(self, user))
+    }
+}

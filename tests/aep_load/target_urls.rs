@@ -1,0 +1,123 @@
+//! The URLs and tokens of real deployments, and a relay that has other traffic.
+
+use std::net::ToSocketAddrs;
+
+use super::shaping_proxy::{self, ShapingOptions};
+use super::*;
+
+const FANOUT: &str = "fanout --consumers 4 --binding mix --events 20";
+
+fn run_against_url(url: &str, scenario: &str) -> (Option<i32>, Value, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_aep-load"));
+    command.args(scenario.split(' ')).args(["--target", url, "--json", "--patience", "20s"]);
+    run_and_parse_report(command.env_remove("AEP_TOKEN"))
+}
+
+#[test]
+fn a_relay_is_reached_under_a_proxys_path() {
+    let relay = Relay::start_default();
+    let proxy = shaping_proxy::start_shaping_proxy(
+        relay.address(),
+        ShapingOptions { base_path: "/team/relay", ..ShapingOptions::default() },
+    );
+    for (path, publish) in [("/team/relay", "http"), ("/team/relay/", "ws"), ("/team/relay/stream", "http")] {
+        let (status, report, stderr) =
+            run_against_url(&format!("http://{proxy}{path}"), &format!("{FANOUT} --publish {publish}"));
+        assert_eq!((status, &report["figures"]["delivered"]), (Some(0), &80.into()), "{path}: {stderr}");
+    }
+}
+
+#[test]
+fn localhost_reaches_a_relay_on_any_of_its_addresses() {
+    let addresses = ("localhost", 0).to_socket_addrs().unwrap();
+    for address in addresses.filter(|address| TcpListener::bind(address).is_ok()) {
+        let relay = Relay::start(|options| {
+            options.env("AEP_HOST", address.ip());
+        });
+        let (status, _, stderr) = run_against_url(&format!("localhost:{}", relay.address().port()), FANOUT);
+        assert_eq!(status, Some(0), "{address}: {stderr}");
+    }
+}
+
+/// Writes a trace with one event in each of `sessions` sessions.
+fn write_trace(sessions: u32) -> String {
+    let path = support::scratch_path("trace.jsonl");
+    let events: Vec<String> = (0..sessions).map(|number| event(&format!("session-{number}"), 1).build()).collect();
+    std::fs::write(&path, events.join("\n")).unwrap();
+    path.display().to_string()
+}
+
+#[test]
+fn a_prefix_scoped_token_works_with_the_prefix_and_gets_a_hint_without_it() {
+    const TOKEN: &str = "a-token-for-the-payments-team-only";
+    let directory = support::scratch_directory("prefix");
+    std::fs::write(directory.join("token"), TOKEN).unwrap();
+    let grants = "publish = [{ session = 'pay/*' }]\nread = [{ filter = { session = 'pay/*' } }]";
+    let config = format!("[[auth.token]]\nname = 'pay'\nfile = '{}/token'\n{grants}\n", directory.display());
+    std::fs::write(directory.join("config.toml"), config).unwrap();
+    let relay = Relay::start(|options| {
+        options.token("main").env("AEP_CONFIG", directory.join("config.toml").display());
+    });
+    let load =
+        |scenario: &str| run_and_parse_report(command_from_words(scenario, relay.address()).env("AEP_TOKEN", TOKEN));
+    for scenario in [
+        FANOUT,
+        &format!("{FANOUT} --publish ws --filter one --cursor"),
+        &format!("{FANOUT} --trace {}", write_trace(2)),
+        "resume --consumers 2 --binding mix --events 40 --cut-every 10",
+    ] {
+        let (status, report, stderr) = load(&format!("{scenario} --session-prefix pay/"));
+        assert_eq!(status, Some(0), "{scenario}: {stderr}{report:#}");
+        assert!(report_figure(&report, "delivered") >= 20.0, "{report:#}");
+        let (status, _, stderr) = load(scenario);
+        assert!(status == Some(2) && stderr.contains("--session-prefix"), "{scenario}: {stderr}");
+    }
+    std::fs::remove_dir_all(directory).unwrap();
+}
+
+#[test]
+fn another_generator_does_not_change_the_bytes_per_delivery() {
+    let relay = Relay::start_default();
+    let scenarios = [String::new(), format!("--trace {}", write_trace(2)), format!("--trace {}", write_trace(100))];
+    let measure = |events: &String| {
+        let scenario = format!("fanout --consumers 4 --binding mix --rate 200 --events 200 {events}");
+        let (status, report, stderr) = run_and_parse_report(&mut command_from_words(&scenario, relay.address()));
+        assert_eq!(status, Some(0), "{stderr}{report:#}");
+        (report_figure(&report, "wire_per_delivery_bytes"), report["notes"].to_string().contains("other publishers"))
+    };
+    let alone = scenarios.each_ref().map(measure);
+    let mut other = spawn_with_piped_output(&mut command_from_words(
+        "fanout --consumers 1 --rate 200 --duration 2m",
+        relay.address(),
+    ));
+    wait_until("the other generator publishes", || relay.metric_sum("events_in", "") > 620);
+    let together = scenarios.each_ref().map(measure);
+    other.kill().and_then(|()| other.wait()).unwrap();
+    for (alone, together) in alone.iter().zip(&together) {
+        assert!((together.0 / alone.0 - 1.0).abs() < 0.1, "{alone:?} alone, {together:?} together");
+    }
+    // No filter can list all sessions of a large trace.
+    assert_eq!(together.map(|(_, received_others)| received_others), [false, false, true]);
+}
+
+#[test]
+#[ignore = "needs libfaketime"]
+fn runs_that_start_at_the_same_time_have_different_ids() {
+    let clock = support::fake_clock::FakeClock::new();
+    clock.freeze();
+    let directory = support::scratch_path("run-ids");
+    let relay = Relay::start(|options| {
+        options.env("AEP_DEVICES", "on").env("AEP_DATA_DIR", directory.display());
+    });
+    // `devices` fails if an account named after its run id already exists.
+    let devices = format!("devices --accounts 1 --calls 1 --duration 1s --data-dir {}", directory.display());
+    for scenario in [FANOUT, FANOUT, &devices, &devices] {
+        let (status, report, stderr) =
+            run_and_parse_report(command_from_words(scenario, relay.address()).envs(clock.environment_variables()));
+        // Status 3 means that the run was slow, as it may be on a busy machine.
+        assert!(matches!(status, Some(0 | 3)), "{scenario}: {stderr}{report:#}");
+    }
+    assert_eq!(relay.metric_sum("duplicates", ""), 0, "the second run repeated the event ids of the first");
+    drop(relay);
+    std::fs::remove_dir_all(directory).unwrap();
+}

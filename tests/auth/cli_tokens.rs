@@ -1,0 +1,60 @@
+//! `tail` and `pub` with tokens that expire or may only publish.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Command, Stdio};
+
+use serde_json::{Value, json};
+
+use crate::fixture::*;
+use crate::support::*;
+
+fn client_command(server: &AuthRelay, token_file: &str, arguments: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_aep-relay"));
+    command.env_clear().args(arguments).arg(format!("--url=http://{}", server.relay.address()));
+    command.arg("--token-file").arg(server.files.0.join(token_file));
+    command
+}
+
+#[test]
+fn tail_and_pub_read_the_token_file_again_after_an_expiry() {
+    let server = AuthRelay::start(HS256);
+    let grants = json!({"publish": true, "read": true});
+    let expiring = signed_token(json!({"exp": unix_time_seconds() + 5.0, "aep": grants}));
+    fs::write(server.files.0.join("jwt"), &expiring).unwrap();
+    let mut tails = [&[][..], &["--ws"]].map(|flags| {
+        let mut command = client_command(&server, "jwt", &["tail", "--from=all", "-n=2"]);
+        let mut tail = command.args(flags).stdout(Stdio::piped()).spawn().unwrap();
+        (BufReader::new(tail.stdout.take().unwrap()).lines(), tail)
+    });
+    let mut publisher = client_command(&server, "jwt", &["pub"]).stdin(Stdio::piped()).spawn().unwrap();
+    for seq in 0..2 {
+        if seq == 1 {
+            fs::write(server.files.0.join("jwt"), token_with_grants(grants.clone()) + "\n").unwrap();
+            wait_until("the first token has expired", || server.request_status(&expiring, "GET /stream?live=0") == 401);
+        }
+        let sent = event("s", seq).build();
+        writeln!(publisher.stdin.as_mut().unwrap(), "{sent}").unwrap();
+        tails.iter_mut().for_each(|(lines, _)| assert_eq!(lines.next().unwrap().unwrap(), sent));
+    }
+    assert!(publisher.wait().unwrap().success());
+    assert!(tails.into_iter().all(|(_, mut tail)| tail.wait().unwrap().success()));
+
+    fs::write(server.files.0.join("jwt"), &expiring).unwrap();
+    let output = client_command(&server, "jwt", &["tail"]).output().unwrap();
+    assert_eq!(output.status.code(), Some(1), "an expired token that is not replaced is an error");
+}
+
+#[test]
+fn pub_assigns_sequence_numbers_with_the_documented_publish_only_token() {
+    let grants = r#"publish = [{ agent = "coder", session = ["s1", "s2"] }, { agent = "coder", type = "agent.*" }]"#;
+    let server = AuthRelay::start(&named_token_config("one", grants));
+    let publish =
+        |session| client_command(&server, "one", &["pub", "--type=run.started", "--agent=coder", session]).output();
+    for seq in 0..2 {
+        let output = publish("--session=s1").unwrap();
+        assert!(output.status.success(), "{output:?}");
+        assert_eq!(serde_json::from_slice::<Value>(&output.stdout).unwrap()["seq"], seq);
+    }
+    assert_eq!(publish("--session=other").unwrap().status.code(), Some(1));
+}

@@ -1,0 +1,127 @@
+//! The page of the admin listener, as an operator uses it.
+
+use std::net::SocketAddr;
+
+use crate::chromium::Chromium;
+use crate::devtools::Page;
+use crate::support::*;
+
+/// A relay with an admin listener at that port, or a free one; and where that is.
+#[track_caller]
+pub fn start_with_admin_listener(port: u16) -> (Relay, SocketAddr) {
+    let relay = Relay::start(|options| {
+        options.env("AEP_ADMIN", port).env("AEP_ADMIN_TOKEN", "operator").env("AEP_QUEUE_BYTES", "17MiB");
+    });
+    let admin = relay.admin_address();
+    (relay, admin)
+}
+
+#[test]
+#[ignore = "needs Chromium and axe-core"]
+fn an_operator_sees_lagging_consumers_and_disconnects_them() {
+    let program = Chromium::find_executable();
+    let (mut relay, admin) = start_with_admin_listener(0);
+    let mut page = Page::open(&program, &relay, &format!("http://{admin}/"));
+    page.wait_until_true("the token is asked for", "document.activeElement.id === 'token'");
+    page.screenshot_and_check_accessibility("admin-token");
+    page.type_and_submit("nobody");
+    page.wait_for_text("#denied", "rejected this admin token");
+    page.type_and_submit("operator");
+    page.wait_for_text("#link", "live");
+    page.reload();
+    page.wait_for_text("#link", "live");
+
+    // What is published is seen on the tiles, and in the events that match.
+    page.evaluate_js("document.querySelector('#filter').value = 'session=s1 severity>=warning'");
+    page.click_element_with_text("#follow", "Follow");
+    page.wait_for_text("#follow", "Pause");
+    wait_until("the relay has one more subscriber", || relay.healthz_counter("subscribers") == 1);
+    relay.publish(&[event("s0", 1).build(), event("s1", 1).kind("tool.failed").severity("error").build()]);
+    page.wait_for_text("#tail .type", "tool.failed");
+    let shown = page.evaluate_js("document.querySelectorAll('#tail details').length");
+    assert_eq!(shown, 1, "the other one does not match");
+    page.click_element_with_text("#tail summary", "tool.failed");
+    page.wait_for_text("#tail pre", "curl -N 'http://127.0.0.1:");
+    page.wait_until_true("a second with events", "document.querySelector('#tiles canvas').ariaLabel !== null");
+    page.wait_for_text("#sessions td", "s1");
+
+    // One who does not read is listed, and gone when that is asked for.
+    let _stalled = Sse::open_with_small_buffer(&relay, &[]);
+    let payload = format!(r#"{{"text":"{}"}}"#, "x".repeat(1 << 20));
+    for seq in 2..8 {
+        relay.publish(&[event("s1", seq).data(&payload).build()]);
+    }
+    page.wait_until_true("it is behind", "document.querySelectorAll('#slow tbody tr').length === 1");
+    page.screenshot_and_check_accessibility("admin-slow");
+    page.click_element_with_text("#slow button", "Disconnect");
+    page.wait_until_true("it is gone", "document.querySelectorAll('#slow tbody tr').length === 0");
+    page.click_element_with_text("#ready", "Mark as not ready");
+    page.wait_for_text("#ready", "Mark as ready");
+    page.evaluate_js("document.querySelector('#word').focus()");
+    page.type_and_submit("reload");
+    page.wait_for_text("#done", "Settings reloaded. Changed: none.");
+    page.screenshot_and_check_accessibility("admin-acted");
+    assert_eq!(page.take_browser_errors(), Vec::<String>::new());
+
+    // The relay goes, and comes back.
+    relay.kill();
+    page.wait_for_text("#alarm", "is unreachable");
+    let (_relay, _) = start_with_admin_listener(admin.port());
+    page.wait_until_true(
+        "it is live again",
+        "document.querySelector('#alarm').hidden && document.querySelector('#link').textContent === 'live'",
+    );
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn disconnect_buttons_do_not_move_under_the_pointer() {
+    let program = Chromium::find_executable();
+    let (relay, admin) = start_with_admin_listener(0);
+    let _streams = [(); 2].map(|()| Sse::open(&relay, "/stream"));
+    let mut page = Page::open(&program, &relay, &format!("http://{admin}/"));
+    page.wait_until_true("the token is asked for", "document.activeElement.id === 'token'");
+    page.type_and_submit("operator");
+    page.wait_for_text("#cores td", "0");
+    page.wait_until_true("both are listed", "document.querySelectorAll('#connections button').length === 2");
+    let point = page.evaluate_js(
+        "window.clicked = document.querySelector('#connections button'); clicked.scrollIntoView({ block: 'center' });
+         { const box = clicked.getBoundingClientRect(); [box.x + box.width / 2, box.y + box.height / 2] }",
+    );
+    page.click_at(&point);
+    page.wait_until_true("the client has left the list", "clicked.disabled || !clicked.isConnected");
+    let same_row = format!("document.elementFromPoint(...{point}).closest('tr') === clicked.closest('tr')");
+    assert_eq!(page.evaluate_js(&same_row), true);
+
+    page.click_at(&serde_json::json!([1, 1]));
+    page.wait_until_true("the row goes once the pointer has left", "!clicked.isConnected");
+    assert_eq!(page.evaluate_js("document.querySelectorAll('#connections button').length"), 1);
+    // A connection leaves the list at once, but counts until it has closed, up to a second later.
+    wait_until("one stream remains", || relay.healthz_counter("subscribers") == 1);
+}
+
+#[test]
+#[ignore = "needs Chromium, axe-core and PostgreSQL"]
+fn the_page_shows_the_role_before_and_after_a_takeover() {
+    let program = Chromium::find_executable();
+    let database = postgres::Postgres::start();
+    let start = || {
+        Relay::start(|options| {
+            options
+                .env("AEP_SESSIONS", "on")
+                .env("AEP_SESSION_DATABASE_URL", postgres::app_role_url(&[database.port], "plain"));
+            options.env("AEP_ADMIN", 0).env("AEP_LEASE_TIME", 120);
+        })
+    };
+    let mut first = start();
+    wait_until("the first relay is active", || first.get("/healthz/active").status == 200);
+    let standby = start();
+    wait_until("the admin address is printed", || standby.stdout().ends_with('\n'));
+    let mut page = Page::open(&program, &standby, standby.stdout().trim_end().strip_prefix("admin on ").unwrap());
+    page.wait_for_text("#lease-role", "standby");
+    page.wait_for_text("#lease", &first.address().to_string());
+    page.screenshot_and_check_accessibility("admin-standby");
+    assert!(first.terminate().success());
+    page.wait_for_text("#lease-role", "active");
+    assert_eq!(page.take_browser_errors(), Vec::<String>::new());
+}

@@ -1,0 +1,129 @@
+//! A `history.db` that is damaged, truncated or emptied: no event is lost without a notice.
+
+use super::*;
+
+const MARK: &str = "soon-to-be-damaged";
+
+/// Reads a cursor replay in order. A gap notice appears as `gap`.
+fn read_replay_with_gaps(mut stream: CursorStream) -> Vec<String> {
+    let messages = std::iter::from_fn(|| stream.next_message()).take_while(|message| *message != CursorMessage::Live);
+    let text = |message| match message {
+        CursorMessage::Event(text) | CursorMessage::Notice(text, _) => Some(text),
+        CursorMessage::Live | CursorMessage::Cursor => None,
+    };
+    messages.filter_map(text).collect()
+}
+
+#[test]
+fn every_kind_of_read_reports_a_damaged_event_and_continues_after_it() {
+    // The first change leaves valid JSON, and the second does not.
+    for byte in [b'm', 0] {
+        let directory = scratch_path("history");
+        let mut relay = start_history_relay(&directory, 2, &[]);
+        let cursor = current_cursor(&relay);
+        let mut events = numbered_events("s", 0..5);
+        events[2] = event("s", 2).data(&format!(r#"{{"text":"{MARK}"}}"#)).build();
+        relay.publish(&events);
+        assert!(relay.terminate().success());
+        damage_file(&directory.join("history.db"), MARK, byte);
+        let relay = start_history_relay(&directory, 2, &[]);
+        events[2] = "gap".to_owned();
+        for filter in ["{}", r#"{"session":"s"}"#, r#"{"type":"run.*"}"#] {
+            assert_eq!(read_replay_with_gaps(CursorStream::resume(&relay, filter, &cursor)), events, "{filter}");
+        }
+        assert_eq!(read_replay_with_gaps(CursorStream::open(&relay, &[("cursor", "start")], &[])), events);
+        assert_eq!(read_replay_with_gaps(CursorStream::resume(&relay, r#"{"session":"other"}"#, &cursor)), [""; 0]);
+        for (from, skipped) in [("all", 0), (r#"[{"session":"s","epoch":0,"seq":0}]"#, 1)] {
+            let mut messages = Sse::replay(&relay, &[("from", from)]);
+            assert_eq!(messages.remove(2 - skipped), Message::Comment("replay-exhausted s 0:3".to_owned()));
+            let received: Vec<&str> = messages.iter().map(Message::data).collect();
+            assert_eq!(received, [&events[skipped..2], &events[3..]].concat());
+        }
+        let page = relay.get("/history?session=s").json();
+        assert_eq!(
+            (json!(member_of_each_list_item(&page, "events", "seq")), &page["damaged"]),
+            (json!([0, 1, 3, 4]), &json!(true))
+        );
+        assert_eq!(relay.get("/history?session=s&limit=2").json().get("damaged"), None);
+        assert_eq!(relay.get(&path_with_query("/history", &[("filter", r#"{"epoch":0}"#)])).json()["damaged"], true);
+        // A list that the indexes can answer reads only the first and the latest event of each session.
+        let list = relay.get("/history?until=2100-01-01T00:00:00Z").json();
+        assert_eq!((&list["sessions"][0]["events"], list.get("damaged")), (&json!(5), None), "{list}");
+        // The page of two events counts too, because it reads one more to learn whether it is the last page.
+        assert_eq!(relay.metric_sum("history_read_errors", ""), 9);
+        wait_until("the damage is logged", || relay.stderr().contains("history.db has damaged events"));
+    }
+}
+
+#[cfg(feature = "client")]
+#[test]
+fn tail_last_reports_a_gap_only_if_it_meets_a_damaged_event() {
+    let directory = scratch_path("history");
+    let mut relay = start_history_relay(&directory, 2, &[]);
+    let mut events = [numbered_events("s", 0..3), numbered_events("intact", 0..2)].concat();
+    events[1] = event("s", 1).string_field("subject", MARK).build();
+    relay.publish(&events);
+    assert!(relay.terminate().success());
+    damage_file(&directory.join("history.db"), MARK, b'm');
+    let relay = start_history_relay(&directory, 2, &[]);
+    let port = relay.address().port().to_string();
+    for (session, printed, has_gap) in [("s", [0, 2], true), ("intact", [3, 4], false)] {
+        let arguments = ["tail", "--last", "9", "--no-follow", "--session", session, "--port", &port];
+        let output = data_directory_command(&arguments, &directory).env("AEP_TOKEN", TOKEN).output().unwrap();
+        let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+        assert_eq!(stdout.lines().collect::<Vec<_>>(), printed.map(|index| &events[index]), "{stderr}");
+        assert_eq!(stderr.contains("gap: the relay left out events that are damaged"), has_gap, "{stderr}");
+    }
+}
+
+#[test]
+fn an_emptied_database_gets_a_warning_or_is_refused() {
+    let directory = scratch_path("history");
+    let file = directory.join("history.db");
+    let log = directory.join("history.db-wal");
+    let mut relay = start_history_relay(&directory, 2, &[]);
+    relay.publish(&events_for_six_sessions(0..2));
+    let cursor = current_cursor(&relay);
+    assert!(relay.terminate().success() && !relay.stderr().contains("is empty"));
+    fs::write(&file, "").unwrap();
+    let mut relay = start_history_relay(&directory, 2, &[]);
+    wait_until("the warning is logged", || relay.stderr().contains("history.db is empty"));
+    wait_until("the relay has emptied its log, as after every start", || fs::metadata(&log).unwrap().len() == 0);
+    assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), expected_replay(&["unknown-cursor"], &[]));
+    relay.publish(&events_for_six_sessions(0..2));
+    relay.kill();
+    // SQLite would delete the log, which holds the newest events.
+    let logged = fs::read(&log).unwrap();
+    assert!(!logged.is_empty());
+    fs::write(&file, "").unwrap();
+    let output = data_directory_command(&["--history", "--port", "0"], &directory).output().unwrap();
+    assert!(String::from_utf8(output.stderr).unwrap().contains("is damaged") && output.status.code() == Some(1));
+    let backup =
+        data_directory_command(&["backup", scratch_path("backup").to_str().unwrap()], &directory).output().unwrap();
+    assert!(String::from_utf8(backup.stderr).unwrap().contains("is damaged") && !backup.status.success());
+    assert!(fs::read(&log).unwrap() == logged);
+}
+
+/// A power failure takes the files back to an earlier state, although consumers have seen later events.
+#[test]
+fn a_cursor_gets_a_gap_if_a_power_failure_loses_an_event_that_it_covers() {
+    let directory = scratch_path("history");
+    let mut relay = start_history_relay(&directory, 2, &[]);
+    relay.publish(&numbered_events("s", 0..2));
+    let before_loss = current_cursor(&relay);
+    relay.signal("STOP");
+    let earlier = scratch_directory("earlier");
+    for name in ["history.db", "history.db-wal"] {
+        fs::copy(directory.join(name), earlier.join(name)).unwrap();
+    }
+    relay.signal("CONT");
+    relay.publish(&numbered_events("s", 2..4));
+    let after_loss = current_cursor(&relay);
+    relay.kill();
+    let relay = start_history_relay(&earlier, 3, &[]);
+    let later = numbered_events("s", 4..9);
+    relay.publish(&later);
+    assert_eq!(read_replay_with_gaps(CursorStream::resume(&relay, "{}", &before_loss)), later);
+    let received = read_replay_with_gaps(CursorStream::resume(&relay, "{}", &after_loss));
+    assert!(received[0] == "gap" && received.ends_with(&later), "{received:?}");
+}
