@@ -24,7 +24,7 @@ pub(super) fn unitless_duration_warnings(settings: &Settings<'_>) -> Vec<String>
             "BYTES" => size_problem(value, parse_bytes(default).unwrap_or_default()),
             _ => None,
         };
-        Some(format!("{name} is {value}, {}", problem?))
+        Some(format!("{name} is {}, {}", value.escape_debug(), problem?))
     });
     warnings.collect()
 }
@@ -32,8 +32,8 @@ pub(super) fn unitless_duration_warnings(settings: &Settings<'_>) -> Vec<String>
 /// Checks a duration in which `M` means minutes. `default` is zero if there is none.
 pub(super) fn duration_problem(value: &str, default: Duration) -> Option<String> {
     // Nobody means months in `1H30M`.
-    let has_hours = units(value).any(|unit| unit.starts_with(['h', 'H']));
-    if has_capital_m(value) && !has_hours {
+    let follows_hours = units(value).take_while(|unit| *unit != "M").any(|unit| unit.starts_with(['h', 'H']));
+    if has_capital_m(value) && !follows_hours {
         return Some("in which M means minutes, not months; write m for minutes, or months".to_owned());
     }
     plain_seconds_problem(value, default)

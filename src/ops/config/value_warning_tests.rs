@@ -27,7 +27,8 @@ fn check(command: &str, cause: &str, suspect: &[&str], healthy: &[&str]) {
 #[test]
 fn a_capital_m_in_a_duration_gets_a_warning_that_names_its_meaning() {
     let healthy = ["1m", "1MIN", "1H30M", "5000MS", "1month", "6months"];
-    check("--history-age", "M means minutes", &["1M", "6 M", "1y 6M"], &healthy);
+    check("--history-age", "M means minutes", &["1M", "6 M", "1y 6M", "1M 12h"], &healthy);
+    check("--history-age", r"is 1M\r1s,", &["1M\r1s"], &[]);
     for setting in ["--cluster-age", "--subscription-expiry", "--device-resume-time", "--idle-time"] {
         check(setting, "M means minutes", &["1M"], &["1m"]);
     }
@@ -99,6 +100,11 @@ fn a_selection_that_cannot_match_as_intended_gets_a_warning() {
 #[cfg(feature = "client")]
 #[test]
 fn a_secret_in_place_of_a_variable_name_gets_a_warning_that_omits_it() {
-    check("hook install codex --secret-env", "not a variable's name", &["$KEY", "A B"], &["MY_KEY2", "A,B"]);
+    check(
+        "hook install codex --secret-env",
+        "not a variable's name",
+        &["$KEY", "A B", "A,$B"],
+        &["MY_KEY2", "A,B", "A, B", "A,", "A,,B"],
+    );
     assert!(!warnings("hook install codex --secret-env", "sk-hunter2").concat().contains("hunter2"));
 }

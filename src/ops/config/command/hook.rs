@@ -127,7 +127,8 @@ impl HookCommand {
             _ if optional_value(given, "share-question") == Some(true) => (HookAction::ShareQuestion, verb.to_owned()),
             _ => (HookAction::Publish, verb.to_owned()),
         };
-        let secret_variables = given.try_get_many::<String>("secret-env").ok().flatten();
+        let secret_lists = given.try_get_many::<String>("secret-env").ok().flatten().into_iter().flatten();
+        let secret_variables = secret_lists.flat_map(|list| list.split(',')).map(str::trim);
         let agent = CodingAgent::from_name(&agent)?;
         let waits_while_away = optional_value(given, "wait-while-away") == Some(true);
         let wait = optional_value(given, "wait").unwrap_or_default();
@@ -150,7 +151,7 @@ impl HookCommand {
             waits_while_away,
             away_after: optional_value(given, "away-after").unwrap_or_default(),
             timeout: optional_value(given, "timeout").unwrap_or_default(),
-            secret_variables: secret_variables.into_iter().flatten().cloned().collect(),
+            secret_variables: secret_variables.map(str::to_owned).collect(),
             keeps_pii: optional_value(given, "keep-pii").unwrap_or(false),
             session_prefix: optional_value(given, "session-prefix").unwrap_or_default(),
             machine: optional_value(given, "machine"),
@@ -249,7 +250,6 @@ fn hook_arguments() -> [Arg; 11] {
             .value_parser(duration),
         value_argument("secret-env", "NAME", "Mask the value of this environment variable when redacting (repeatable)")
             .action(ArgAction::Append)
-            .value_delimiter(',')
             .value_parser(NonEmptyStringValueParser::new()),
         switch_argument("keep-pii", "Do not mask email addresses and phone numbers when redacting"),
     ]

@@ -109,8 +109,9 @@ fn filter_warning(filter: &str) -> Option<String> {
 }
 
 /// Does not show the value, which is probably the secret itself.
-fn variable_name_warning(name: &str) -> Option<String> {
-    let is_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+fn variable_name_warning(list: &str) -> Option<String> {
+    let is_name = |name: &str| name.trim().bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    let has_only_names = list.split(',').all(is_name);
     let warning = "--secret-env is not a variable's name, so it may mask nothing; write API_KEY, not $API_KEY";
-    (!is_name).then(|| warning.to_owned())
+    (!has_only_names).then(|| warning.to_owned())
 }

@@ -100,6 +100,7 @@ impl AuthReader<'_> {
             if let Some(rate) = table.get("byte-rate").map(text_of)
                 && let Some(problem) = byte_rate_problem(&rate)
             {
+                let rate = rate.escape_debug();
                 warnings.push(format!("the byte-rate of auth.limit {principal:?} is {rate}, {problem}"));
             }
             if limits.insert(principal, PrincipalLimits { events, bytes, connections }).is_some() {
