@@ -513,14 +513,19 @@ impl<'a> SecretLabelScanner<'a, '_> {
     /// Handles `NAME[SIZE] = "VALUE"`, `NAME{"VALUE"}` and `string NAME("VALUE")` in C and C++.
     fn mask_c_declaration(&mut self, word: LabelWord<'a>) -> Option<usize> {
         let line = self.values.masked_parts().line_after(word.end);
-        let value = match line.strip_prefix('[') {
+        let rest = line.trim_start_matches(' ');
+        let value = match rest.strip_prefix('[') {
             Some(size) => size[word_prefix_length(size, "_ +")..].strip_prefix(']')?.trim_start().strip_prefix('=')?,
-            None if self.previous == "string" && line.starts_with('(') => &line[1..],
-            None => line.strip_prefix('{')?,
+            None if self.previous == "string" && rest.starts_with('(') => &rest[1..],
+            None => rest.strip_prefix('{')?,
         };
         let value = value.trim_start_matches([' ', '{']);
+        let value =
+            ["u8", "u", "U", "L"].into_iter().find_map(|encoding| value.strip_prefix(encoding)).unwrap_or(value);
         let start = word.end + line.len() - value.len();
-        if !value.starts_with('"') || !is_secret_name(word.name) || self.is_split_by_shell(word.end, start) {
+        // In `auth {"user": "ada"}`, the string is a key.
+        let is_key = value.split('"').nth(2).is_some_and(|after| after.trim_start().starts_with(':'));
+        if !value.starts_with('"') || is_key || !is_secret_name(word.name) || self.is_split_by_shell(word.end, start) {
             return None;
         }
         self.values.mask(start, ValueExtent::Word, false)

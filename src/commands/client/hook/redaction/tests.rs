@@ -139,6 +139,7 @@ fn only_secrets_are_masked_in_settings_and_source_code() {
         "connect(process.env.API_KEY || '«x»')\nvar token string = \"«y»\"\n#define API_KEY \"«z»\"",
         "char password[] = \"«x»\";\nconst char api_key[32] = \"«y»\";\nchar secret[SIZE + 1]={\"«z»\"};",
         "std::string password{\"«x»\"};\nstd::string token(\"«y»\");",
+        "std::string password {\"«x»\"};\nstring token (\"«y»\");\nwchar_t secret[] = L\"«z»\";",
     ];
     for kind in [TextKind::Prose, TextKind::Argument] {
         assert_masks(kind, None, &cases);
@@ -149,6 +150,7 @@ fn only_secrets_are_masked_in_settings_and_source_code() {
 fn ordinary_text_is_unchanged() {
     let cases = [
         "a bearer of bad tidings",
+        "invalid token {\"kind\": \"word\"}",
         "char password[32];\ntoken[0] = 0;\nchar name[] = \"ada\";\nask_password(\"Your password\");",
         "Bearer tokens expire. The token is secret, and the password must change.",
         "rm -rf build 2026-12-25 127.0.0.1 größe task-runner-with-a-long-name",
