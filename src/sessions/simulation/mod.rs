@@ -122,6 +122,11 @@ fn a_post_spanning_several_commits_reports_the_events_of_its_failed_first_commit
 }
 
 #[test]
+fn no_stream_gets_the_uncommitted_task_of_a_cancelled_queue() {
+    run_seeds(SEEDS / 16, World::cancel_a_queue_before_its_task_is_stored);
+}
+
+#[test]
 fn worker_disconnected_by_the_relay_keeps_its_lease_and_uses_no_attempt() {
     run_seeds(SEEDS / 16, |world| world.disconnect_a_busy_worker(None));
 }

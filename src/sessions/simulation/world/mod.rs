@@ -1,6 +1,7 @@
 //! The state and random steps of a run: a few sessions of two tenants and of none, their clients, and a store that runs
 //! at random times.
 
+mod cancelled_queue;
 mod failed_commit;
 mod fleet;
 mod requests;
