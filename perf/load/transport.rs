@@ -61,7 +61,7 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String
 pub(crate) struct Transport<S = TcpStream> {
     socket: S,
     tls: Option<Box<ClientConnection>>,
-    /// Bytes read from the socket since the last call of [`take_received`](Self::take_received_bytes).
+    /// Bytes read from the socket since the last call of [`take_received_bytes`](Self::take_received_bytes).
     received: u64,
 }
 

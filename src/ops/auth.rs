@@ -139,7 +139,7 @@ impl Access {
 
     /// Checks a request's `Authorization` header or its decoded `access_token` query parameter.
     ///
-    /// A `Caller` header takes precedence, even if it is wrong. Other schemes are ignored, because proxies use them for
+    /// A `Bearer` header takes precedence, even if it is wrong. Other schemes are ignored, because proxies use them for
     /// their own credentials.
     #[must_use]
     pub fn permits(&self, authorization: Option<&[u8]>, access_token: Option<&str>) -> bool {
@@ -148,7 +148,7 @@ impl Access {
     }
 }
 
-/// Returns the token in a `Caller` header, or else `access_token`.
+/// Returns the token in a `Bearer` header, or else `access_token`.
 #[must_use]
 pub fn presented_token<'a>(authorization: Option<&'a [u8]>, access_token: Option<&'a str>) -> Option<&'a [u8]> {
     authorization.and_then(parse_bearer).or(access_token.map(str::as_bytes))
@@ -156,7 +156,7 @@ pub fn presented_token<'a>(authorization: Option<&'a [u8]>, access_token: Option
 
 const SCHEME: &[u8] = b"bearer";
 
-/// Returns the credentials of an `Authorization` header whose scheme is `Caller`, in any letter case. RFC 9110 §11.4
+/// Returns the credentials of an `Authorization` header whose scheme is `Bearer`, in any letter case. RFC 9110 §11.4
 /// allows only spaces after the scheme. Other whitespace stays in the result, which then matches no token.
 fn parse_bearer(field: &[u8]) -> Option<&[u8]> {
     let (scheme, rest) = field.split_at_checked(SCHEME.len())?;

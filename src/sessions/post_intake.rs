@@ -305,7 +305,7 @@ impl PostIntake {
         None
     }
 
-    /// Takes the events that must go back to the cores of full subscriptions. Each core replies with `StoredEvent`.
+    /// Takes the events that must go back to the cores of full subscriptions. Each core replies with `Stored`.
     pub(super) fn take_overflow_events(&mut self) -> Vec<Overflow> {
         std::mem::take(&mut self.overflows)
     }

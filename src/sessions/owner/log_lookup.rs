@@ -1,6 +1,6 @@
 //! Reads a session's logged events from memory, or else from the database.
 //!
-//! A caller that needs the database gets `QueryInFlight`, and tries again when the store has replied. The result is cached
+//! A caller that needs the database gets `Loading`, and tries again when the store has replied. The result is cached
 //! until the session's next query, so adjacent events need no further one.
 //!
 //! Invariant: a session has at most one query in flight.

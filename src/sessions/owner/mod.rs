@@ -87,7 +87,7 @@ pub struct SessionOwner {
     posting: Option<(SessionRef, Option<Arc<str>>)>,
     /// When `endings` is tried again, while dead letters cannot be written.
     held_until: Option<Deadline>,
-    /// The number of `StoredEvent` replies that other owners owe for the relay's own events.
+    /// The number of `Stored` replies that other owners owe for the relay's own events.
     awaited_replies: usize,
     /// For each finished deletion of a dead letter, whether it was stored.
     deletion_results: Vec<bool>,

@@ -128,7 +128,7 @@ impl SessionOwner {
         self.state.book.refresh_session_timer_and_accounting(of);
     }
 
-    /// Routes a finished part's events to the other owners, and counts the `StoredEvent` replies that the POST must await.
+    /// Routes a finished part's events to the other owners, and counts the `Stored` replies that the POST must await.
     fn finish_post_part(&mut self, sent: &mut Outbound, post: PostRef, part: &mut PostPart) {
         let Some((of, tenant)) = self.posting.take() else { return };
         let mut stores = part.endings + routing::route(&self.state, sent, post, &tenant, &part.taken);

@@ -46,7 +46,10 @@ fn decode_in_pieces(input: &[u8], lengths: &[usize]) -> Vec<DecodedItem> {
                 Decoded::Done { value: head, consumed } => {
                     assert!(consumed <= piece.len() && consumed <= HEAD_LIMITS.head_bytes_max);
                     let target = Target::parse(head.target);
-                    seen.push(DecodedItem::Head(format!("{head:?} {target:?} {:?}", target.pairs().collect::<Vec<_>>())));
+                    seen.push(DecodedItem::Head(format!(
+                        "{head:?} {target:?} {:?}",
+                        target.pairs().collect::<Vec<_>>()
+                    )));
                     reading = ReadState::Body(BodyDecoder::new(head.framing), Vec::new());
                     start += consumed;
                     false

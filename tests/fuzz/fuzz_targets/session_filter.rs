@@ -37,7 +37,8 @@ fn filter_matches_event(payload: Value<'_>, event: &Subject<'_>) -> bool {
         ("conversation_id", event.conversation_id),
         ("task_id", event.task_id),
     ];
-    (types.is_empty() || types.iter().any(|pattern| pattern_matches_type(&pattern.split('.').collect::<Vec<_>>(), &kind)))
+    (types.is_empty()
+        || types.iter().any(|pattern| pattern_matches_type(&pattern.split('.').collect::<Vec<_>>(), &kind)))
         && exact.into_iter().all(|(name, value)| {
             let any = member_values(payload, name);
             any.is_empty() || any.iter().any(|wanted| Some(wanted.as_str()) == value)

@@ -1,6 +1,6 @@
 //! The background process that reports the ends for which an agent runs no hook.
 //!
-//! A closed terminal kills an agent without a `SessionEnd`, and a failed turn of Codex has no `EarlyExit`. So each session
+//! A closed terminal kills an agent without a `SessionEnd`, and a failed turn of Codex has no `Stop`. So each session
 //! has a monitor from its first prompt to its end. A reboot kills monitors too, so a new monitor first ends the
 //! sessions that have lost both their agent and their monitor.
 //!

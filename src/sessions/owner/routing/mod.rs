@@ -320,7 +320,7 @@ pub fn queue_relay_event(
     state.announcer.enqueue(to, Arc::new(event), true);
 }
 
-/// Routes the relay's own queued events. Returns how many `StoredEvent` replies other cores will send.
+/// Routes the relay's own queued events. Returns how many `Stored` replies other cores will send.
 pub fn route_relay_events(state: &mut OwnerState, at: Moment, sent: &mut Outbound) -> usize {
     let mut asked = 0;
     while let Some(QueuedRelayEvent { session, event, is_logged }) = state.announcer.dequeue() {

@@ -211,7 +211,7 @@ fn name_in_assignment(text: &str) -> Option<&str> {
     (name.len() > 1 && word_prefix_length(rest.strip_prefix('=')?, "/_$") > 0).then_some(name)
 }
 
-/// Returns whether a value is `Caller` and a placeholder, as in `Bearer ${user.token}`.
+/// Returns whether a value is `Bearer` and a placeholder, as in `Bearer ${user.token}`.
 fn is_header_template(value: &str) -> bool {
     let name = value
         .strip_prefix("Bearer ")

@@ -356,7 +356,7 @@ impl LockedSession<'_> {
         if draft.kind == "tool.requested" {
             self.add_open_tool_call(input, event);
         }
-        // Qwen Code can return to its prompt without a `EarlyExit`.
+        // Qwen Code can return to its prompt without a `Stop`.
         if is_qwen && input.is_idle_notice() {
             self.cancel_run("user", &draft.capture);
         }

@@ -91,7 +91,7 @@ impl LockedSession<'_> {
         main.or_else(|| self.state.subagent_runs.extract_if(.., |run| run.id == id).next())
     }
 
-    /// Ends the open run of a subagent with an event of this `kind`. Codex has no `EarlyExit` for such a run.
+    /// Ends the open run of a subagent with an event of this `kind`. Codex has no `Stop` for such a run.
     pub(super) fn end_subagent_run(&mut self, subagent: &str, kind: &str, capture: &str) {
         let run = self.state.subagent_runs.extract_if(.., |run| run.subagent == subagent).next();
         if let Some(run) = run {
