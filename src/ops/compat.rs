@@ -22,9 +22,13 @@ pub mod auth {
 
 pub mod config {
     pub use crate::ops::config::EarlyExit as Stop;
+    #[cfg(feature = "client")]
     pub use crate::ops::config::GeneratedFilesKind as KitKind;
+    #[cfg(feature = "client")]
     pub use crate::ops::config::PublishArgs as Publication;
+    #[cfg(feature = "client")]
     pub use crate::ops::config::SendArgs as Steering;
+    #[cfg(feature = "client")]
     pub use crate::ops::config::TailArgs as TailWish;
 }
 
