@@ -524,7 +524,8 @@ impl<'a> SecretLabelScanner<'a, '_> {
             ["u8", "u", "U", "L"].into_iter().find_map(|encoding| value.strip_prefix(encoding)).unwrap_or(value);
         let start = word.end + line.len() - value.len();
         // In `auth {"user": "ada"}`, the string is a key.
-        let is_key = value.split('"').nth(2).is_some_and(|after| after.trim_start().starts_with(':'));
+        let is_key =
+            rest.starts_with('{') && value.split('"').nth(2).is_some_and(|after| after.trim_start().starts_with(':'));
         if !value.starts_with('"') || is_key || !is_secret_name(word.name) || self.is_split_by_shell(word.end, start) {
             return None;
         }

@@ -140,6 +140,7 @@ fn only_secrets_are_masked_in_settings_and_source_code() {
         "char password[] = \"«x»\";\nconst char api_key[32] = \"«y»\";\nchar secret[SIZE + 1]={\"«z»\"};",
         "std::string password{\"«x»\"};\nstd::string token(\"«y»\");",
         "std::string password {\"«x»\"};\nstring token (\"«y»\");\nwchar_t secret[] = L\"«z»\";",
+        r#"char password[] = "«ab\":cd»";"#,
     ];
     for kind in [TextKind::Prose, TextKind::Argument] {
         assert_masks(kind, None, &cases);
