@@ -3,7 +3,7 @@
 //!
 //! The tests count iterations, and one measurement checks their length:
 //! `cargo test --release --test relay iteration_length_benchmark -- --ignored`.
-//! The size of each slice is asserted in the unit tests of `relay::run_tail_for_lines`,
+//! The size of each slice is asserted in the unit tests of `wire::ndjson`,
 //! `wire::json::scan`, `relay::event::incremental`, `relay::capture`, `protocol::inbound_queue` and `relay::owner`.
 
 use std::thread;

@@ -2,7 +2,7 @@
 // The admin page. The files shared with the watch page precede this one. Requests carry the token in `Authorization`.
 // The page redraws once a second while it is visible.
 const SECONDS = 300, ROWS = 500;
-let token = savedToken(), seconds = [], next = null, after = "", updates = 0;
+let token = savedToken(), seconds = [], next = null, after = "", told = 0;
 /** What the relay says of itself, and when it began by this page's clock. */
 let about = null, began = 0;
 
@@ -342,7 +342,7 @@ async function open() {
         if (kind === "history") seconds = JSON.parse(data);
         if (kind === "second") seconds = [...seconds, JSON.parse(data)].slice(-SECONDS);
         draw();
-        if (updates++ % 2) lists().catch(quiet);
+        if (told++ % 2) lists().catch(quiet);
         else if (about.cluster || about.lease) settings().catch(quiet);
       });
     } catch (error) { if (error.message === "token") return; }

@@ -5,7 +5,7 @@
 
 mod kernel_state;
 pub(super) mod proxy_protocol;
-#[cfg_attr(not(target_os = "linux"), path = "socket/no_ring.rs")]
+#[cfg_attr(not(target_os = "linux"), path = "no_ring.rs")]
 pub(super) mod ring;
 pub(super) mod tls;
 
