@@ -12,6 +12,11 @@ impl World {
     pub(in crate::sessions::simulation) fn cancel_a_queue_before_its_task_is_stored(&mut self) {
         self.limits = Limits::default();
         self.crash_and_restart();
+        self.post_to_session(WORKER, |_, _| {});
+        self.complete_all_posts();
+        // The session may be older than this scenario, and a stream then starts at the end of its log.
+        self.open_session_stream(WORKER, None);
+        self.run_until_idle();
         self.post_to_session(WORKER, |world, body| {
             let payload = r#"{"types":["task.*"],"delivery_mode":"at_least_once","prefetch":2}"#;
             let request = world.append_event(body, WORKER, "subscription.requested", payload, "");
@@ -29,8 +34,6 @@ impl World {
         });
         self.post_to_session(PUBLISHER, |_, _| {});
         self.complete_all_posts();
-        self.open_session_stream(WORKER, None);
-        self.run_until_idle();
         let last_id = self.listeners[0].last_id.clone();
         self.disconnect_sse_client(0);
 
