@@ -523,10 +523,11 @@ impl<'a> SecretLabelScanner<'a, '_> {
         let value =
             ["u8", "u", "U", "L"].into_iter().find_map(|encoding| value.strip_prefix(encoding)).unwrap_or(value);
         let start = word.end + line.len() - value.len();
+        let content = value.strip_prefix('"')?;
+        let length = length_before_closing_quote(content.as_bytes(), b"\"", true);
         // In `auth {"user": "ada"}`, the string is a key.
-        let is_key =
-            rest.starts_with('{') && value.split('"').nth(2).is_some_and(|after| after.trim_start().starts_with(':'));
-        if !value.starts_with('"') || is_key || !is_secret_name(word.name) || self.is_split_by_shell(word.end, start) {
+        let is_key = length.is_some_and(|length| content[length + 1..].trim_start().starts_with(':'));
+        if is_key || !is_secret_name(word.name) || self.is_split_by_shell(word.end, start) {
             return None;
         }
         self.values.mask(start, ValueExtent::Word, false)

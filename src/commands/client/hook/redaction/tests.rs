@@ -141,6 +141,9 @@ fn only_secrets_are_masked_in_settings_and_source_code() {
         "std::string password{\"«x»\"};\nstd::string token(\"«y»\");",
         "std::string password {\"«x»\"};\nstring token (\"«y»\");\nwchar_t secret[] = L\"«z»\";",
         r#"char password[] = "«ab\":cd»";"#,
+        r#"std::string password{"«ab\":cd»"};"#,
+        r#"char secret[8] = {"«ab\":cd»"};"#,
+        r#"std::string token("«ab\" : cd»");"#,
     ];
     for kind in [TextKind::Prose, TextKind::Argument] {
         assert_masks(kind, None, &cases);
@@ -152,6 +155,8 @@ fn ordinary_text_is_unchanged() {
     let cases = [
         "a bearer of bad tidings",
         "invalid token {\"kind\": \"word\"}",
+        r#"auth[0] = {"user": "ada"}"#,
+        r#"token[i] = {"a\"b" : 1}"#,
         "char password[32];\ntoken[0] = 0;\nchar name[] = \"ada\";\nask_password(\"Your password\");",
         "Bearer tokens expire. The token is secret, and the password must change.",
         "rm -rf build 2026-12-25 127.0.0.1 größe task-runner-with-a-long-name",
