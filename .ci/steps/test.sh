@@ -160,7 +160,7 @@ new_postgres() {
         trap 'rm -rf "$prefix"' EXIT
         chmod 755 "$prefix"
         micromamba create --quiet --yes --prefix "$prefix/env" --channel conda-forge "$newest_postgres"
-        AEP_TEST_POSTGRES_BIN=$prefix/env/bin run_suite sessions failover::settings failover::commits
+        AEP_TEST_POSTGRES_BIN=$prefix/env/bin run_suite sessions failover::database_settings failover::uncertain_commits
     )
 }
 
