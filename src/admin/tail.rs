@@ -18,6 +18,7 @@ use std::time::Duration;
 use crate::base::listen_address::ListenAddress;
 use crate::engine::service::{ConnId, Outbox, Pushed};
 use crate::engine::{EngineHandle, spawn};
+use crate::ops::platform;
 use crate::protocol::Request;
 use crate::wire::http1::StreamFraming;
 
@@ -109,7 +110,7 @@ impl Drop for TailStream {
 
 /// Connects to this relay's client listener.
 fn connect_to_client_listener(engine: &EngineHandle, address: &ListenAddress) -> io::Result<TcpStream> {
-    match address.clone().for_connecting() {
+    match platform::local_address_of(address.clone()) {
         // Bypass TLS, because the certificate may be invalid for a local address.
         _ if engine.uses_tls() => Ok(OwnedFd::from(engine.connect_in_process()?).into()),
         ListenAddress::Inet(address) => TcpStream::connect_timeout(&address, IO_TIMEOUT),

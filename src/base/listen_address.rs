@@ -1,7 +1,7 @@
 //! The address of a listener.
 
 use std::fmt;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 /// A TCP address or the path of a Unix socket. It is displayed in the syntax of the settings.
@@ -30,11 +30,7 @@ impl ListenAddress {
     pub fn for_connecting(mut self) -> Self {
         match &mut self {
             Self::Inet(SocketAddr::V4(address)) if address.ip().is_unspecified() => address.set_ip(Ipv4Addr::LOCALHOST),
-            Self::Inet(address) if address.ip().is_unspecified() => {
-                // `::` also accepts IPv4, which is the only way in if the loopback interface has no IPv6 address.
-                let has_ipv6 = UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).is_ok();
-                address.set_ip(if has_ipv6 { Ipv6Addr::LOCALHOST.into() } else { Ipv4Addr::LOCALHOST.into() });
-            }
+            Self::Inet(SocketAddr::V6(address)) if address.ip().is_unspecified() => address.set_ip(Ipv6Addr::LOCALHOST),
             _ => {}
         }
         self

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use aep_relay::base::listen_address::ListenAddress;
 use serde_json::{Value, json};
 
 use crate::support::program::{expect_success, send_signal};
@@ -139,6 +138,13 @@ impl Pod {
         assert_eq!(self.send_request(&"http".into(), "GET /history", &[TOKEN], "").read_response().status, 200);
     }
 
+    /// Returns `aep-relay check` as it is run inside the pod, where the relay listens on `::`.
+    fn local_check_command(&self) -> Command {
+        let mut check = Command::new(Relay::binary_path());
+        check.env_clear().args(["check", "--host", "::", "--token-file", &self.host_path("/secrets/token")]);
+        check
+    }
+
     /// Starts the pod, stops it as Kubernetes would, and checks that its successor has its events.
     fn check_rolling_restart(&self) {
         let events = numbered_events("s", 0..2);
@@ -189,24 +195,26 @@ fn check_generated_pods_restart() {
     wait_until("NATS listens", || TcpStream::connect("127.0.0.1:4222").is_ok());
     pod.check_rolling_restart();
 
-    let check_addresses = |ips: &[&str]| {
+    let check_addresses = |ips: &[&str], local_url: &str| {
         for objects in [&single, &cluster] {
             let mut pod = Pod::new(objects, ips[0]);
-            let _relay = pod.start();
+            let relay = pod.start();
             for ip in ips {
                 pod.ip = ip.parse().unwrap();
                 pod.check_reachable();
             }
+            expect_success(&mut pod.local_check_command());
+            // Only a failure shows which address the command uses.
+            drop(relay);
+            let failure = pod.local_check_command().output().unwrap();
+            let report = String::from_utf8([failure.stdout, failure.stderr].concat()).unwrap();
+            assert!(report.contains(local_url), "{report}");
         }
     };
-    // The admin page's event tail and the commands that run in a pod connect to this address.
-    let local_address = || ListenAddress::Inet("[::]:8787".parse().unwrap()).for_connecting().to_string();
-    check_addresses(&[POD_IPV4, POD_IPV6]);
-    assert_eq!(local_address(), "[::1]:8787");
+    check_addresses(&[POD_IPV4, POD_IPV6], "http://[::1]:8787");
     // Container runtimes set this in the pods of IPv4-only networks.
     fs::write("/proc/sys/net/ipv6/conf/all/disable_ipv6", "1").unwrap();
-    check_addresses(&[POD_IPV4]);
-    assert_eq!(local_address(), "127.0.0.1:8787");
+    check_addresses(&[POD_IPV4], "http://127.0.0.1:8787");
     fs::remove_dir_all(&pod.root).unwrap();
 }
 

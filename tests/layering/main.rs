@@ -176,6 +176,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "ops/config/admin_listener.rs",
             "ops/allowed_hosts.rs",
             "ops/origins.rs",
+            "ops/platform.rs",
             "ops/trusted_proxies.rs",
             "auth/client_usage.rs",
             "server",

@@ -8,6 +8,7 @@ use super::setting_scope::SettingScope;
 use crate::base::listen_address::ListenAddress;
 use crate::ops::config::setting::{ConfigError, Settings, Source};
 use crate::ops::config::{PORT_DEFAULT, admin_listener, listen_address};
+use crate::ops::platform;
 use crate::ops::relay_url::RelayUrl;
 
 /// Replaces the command's URL if `settings` name an address with a higher precedence than `url_source`.
@@ -60,7 +61,7 @@ pub(in crate::ops::config) fn resolve_url(
         } else {
             settings.find_by_precedence("tls-cert").is_some()
         };
-        *url = RelayUrl::from_listen_address(&address.for_connecting().to_string()).with_tls(tls);
+        *url = RelayUrl::from_listen_address(&platform::local_address_of(address).to_string()).with_tls(tls);
     }
     Ok(())
 }
