@@ -17,8 +17,7 @@ use super::endpoints::ActionKind;
 use super::list_collector::{ListCollector, bad_request, parse_connection_kind};
 use super::relay_handles::RelayHandles;
 
-/// The default duration of a temporary log filter, in seconds.
-const LOG_SECONDS: u64 = 600;
+/// The longest duration of a temporary log filter, in seconds.
 const LOG_SECONDS_MAX: u64 = 3600;
 
 /// An action that is waiting for its request body.
@@ -135,7 +134,7 @@ fn parse_seconds(members: Value<'_>, name: &str, range: RangeInclusive<u64>) -> 
 fn set_temporary_log_filter(members: Value<'_>, watched: &RelayHandles) -> Result<ActionStep, Response> {
     let filter = members.member("filter").and_then(Value::string).filter(|filter| log::is_filter(filter));
     let filter = filter.ok_or_else(|| bad_request(format!("filter: must be {}", log::FILTER_ACCEPTED)))?;
-    let seconds = parse_seconds(members, "for_s", 1..=LOG_SECONDS_MAX)?.unwrap_or(LOG_SECONDS);
+    let seconds = parse_seconds(members, "for_s", 1..=LOG_SECONDS_MAX)?.unwrap_or(log::TEMPORARY_FILTER_TIME.as_secs());
     watched.record_action(AdminAction::Log, &filter, AdminOutcome::Done);
     watched.steering.log_through(Some(&filter));
     let mut body = ObjectWriter::default();

@@ -15,6 +15,7 @@ use std::fmt::Display;
 use std::io::{self, IsTerminal as _};
 use std::panic;
 use std::sync::OnceLock;
+use std::time::Duration;
 
 pub use format::LogFormat;
 pub use queue::LogQueue;
@@ -28,6 +29,9 @@ use tracing_subscriber::fmt::MakeWriter;
 /// Describes a valid filter, for error messages.
 pub const FILTER_ACCEPTED: &str =
     "error, warn, info, debug, trace, off, or filter directives such as info,aep_relay::engine=debug";
+
+/// How long an operator's temporary filter lasts by default.
+pub(crate) const TEMPORARY_FILTER_TIME: Duration = Duration::from_secs(600);
 
 /// Returns whether `text` is a valid log filter.
 #[must_use]

@@ -1,7 +1,5 @@
 //! Warns of a subcommand's argument that is valid, but probably does not mean what the user intended.
 
-use std::time::Duration;
-
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use simd_json::prelude::*;
@@ -9,9 +7,7 @@ use simd_json::prelude::*;
 use crate::ops::config::CommandLine;
 use crate::ops::config::setting::value::parse_duration;
 use crate::ops::config::unit_warnings::{DAY, duration_problem, lifetime_problem, threshold_problem};
-
-/// The admin listener's default for `log --for`.
-const LOG_DURATION: Duration = Duration::from_secs(600);
+use crate::ops::log::TEMPORARY_FILTER_TIME;
 
 /// Checks the arguments of `command`, or of its subcommand if it has one.
 pub(in crate::ops::config) fn warnings(command: &Command, given: &ArgMatches) -> Vec<String> {
@@ -52,7 +48,7 @@ fn value_warning(command: &Command, argument: &Arg, value: &str) -> Option<Strin
     let selects_dead_letters = matches!(command.get_name(), "list" | "redrive" | "drop");
     let problem = match (flag, placeholder) {
         ("expires-in", _) => lifetime_problem(value, default().unwrap_or(DAY)),
-        ("for", _) => duration_problem(value, LOG_DURATION),
+        ("for", _) => duration_problem(value, TEMPORARY_FILTER_TIME),
         (_, "DURATION") => duration_problem(value, default().unwrap_or_default()),
         (_, "MS") => threshold_problem(value),
         ("type", _) if is_repeatable => type_problem(value.trim()),
