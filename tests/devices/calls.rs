@@ -170,13 +170,13 @@ fn a_final_reply_to_a_disconnected_phone_is_dropped_and_ends_the_call() {
     let first = phone_register_frame(&phone.id, &desktop.id);
     phone.close();
     desktop.expect_interest_update("s", false);
-    desktop.send_reply(&request, "to nobody");
+    desktop.send_reply(&request, "after disconnect");
     expect_no_pending_frames(&mut witness, &mut desktop);
     let mut phone = ann.register("mobile", &first);
     phone.send_call(1);
     let request = desktop.expect_call();
-    desktop.send_reply(&request, "anew");
-    assert_eq!(phone.expect_reply(1), "anew");
+    desktop.send_reply(&request, "after reconnect");
+    assert_eq!(phone.expect_reply(1), "after reconnect");
 }
 
 #[test]

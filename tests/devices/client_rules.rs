@@ -242,7 +242,7 @@ fn queued_snapshots_are_discarded_when_the_lease_ends() {
     assert_eq!(queue_snapshot(&mut desktop, now, "s", 1, &json!(1)), QueueOutcome::Waits);
 }
 
-/// Queues a snapshot whose frame has so many bytes.
+/// Queues a snapshot whose frame is `bytes` long.
 fn push_sized_snapshot(
     queue: &mut EventQueue,
     thread: usize,

@@ -71,11 +71,11 @@ fn another_accounts_device_is_treated_as_not_found() {
     let phone = ann.add_device("mobile");
     let path = format!("/api/devices/{phone}");
     let push = json!({"deviceId": phone, "platform": "ios", "token": "t"});
-    for who in [&phone, &new_device_id()] {
-        let path = format!("/api/devices/{who}");
+    for device_id in [&phone, &new_device_id()] {
+        let path = format!("/api/devices/{device_id}");
         bob.request("PATCH", &path, &json!({"name": "mine"})).expect_error(404, "not-found");
         bob.request("DELETE", &path, &Value::Null).expect_error(404, "not-found");
-        bob.request("PUT", "/api/devices/push-token", &with_json_member(push.clone(), "deviceId", &**who))
+        bob.request("PUT", "/api/devices/push-token", &with_json_member(push.clone(), "deviceId", &**device_id))
             .expect_error(404, "not-found");
     }
     assert_eq!(ann.fetch_device(&phone)["name"], "d");

@@ -1,10 +1,10 @@
-//! No peer holds a core: what is large is dealt with some at a time, and `turn_seconds` of `/metrics` tells (contract
-//! §1).
+//! No peer can stall a core: large inputs are processed in slices, and the `turn_seconds` metric shows how long each
+//! event-loop iteration takes (contract §1).
 //!
 //! The tests count iterations, and one measurement checks their length:
 //! `cargo test --release --test relay iteration_length_benchmark -- --ignored`.
-//! The size of each slice is asserted in the unit tests of `wire::ndjson`,
-//! `wire::json::scan`, `relay::event::incremental`, `relay::capture`, `protocol::inbound_queue` and `relay::owner`.
+//! The size of each slice is asserted in the unit tests of `wire::ndjson`, `wire::json::scan`,
+//! `relay::event::parser::incremental`, `relay::capture`, `protocol::inbound_queue` and `relay::owner`.
 
 use std::thread;
 
