@@ -8,25 +8,28 @@
 //! Invariant: a subscription is a class member only while it is live, is alone on its connection, and has no gap check
 //! or `dropped` notice pending.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+mod covered_events;
+mod footprint;
+mod replay_state;
+
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::base::memory_footprint;
 use crate::engine::service::{ConnId, CoreId};
-use crate::limits::CORES_MAX;
-use crate::protocol::broadcast_group::GroupMember;
-use crate::protocol::core_ownership::{CoreMask, Owners, PerCoreNumbers};
-use crate::protocol::paging::Paging;
+use crate::protocol::core_ownership::CoreMask;
 
-use crate::relay::cursor::{CursorStart, CursorTimeline, GapReason, LiveCursor, ResumePoint};
-use crate::relay::event::{Attribute, Position};
+use crate::relay::cursor::{CursorStart, GapReason, LiveCursor};
+use crate::relay::event::Position;
 use crate::relay::fanout::cursor_replay::CursorReplay;
 use crate::relay::fanout::delivery_class::{ClassId, ClassMembership};
-use crate::relay::filter::Filter;
-use crate::relay::mail::SubRef;
-use crate::relay::mail::read_progress::{
-    ArrivalRound, GapNoticeMode, MultiOwnerRange, PageSource, ReadProgress, ReplayPhase, ResumePosition,
-};
+use crate::relay::mail::read_progress::ResumePosition;
+pub use covered_events::{CoveredEvents, ReplayedEvents};
+use footprint::ResumeFootprint;
+pub use footprint::SubscriptionFootprint;
+pub(super) use footprint::{base_footprint, resume_footprint};
+pub use replay_state::Replay;
+pub(crate) use replay_state::ReplayPriority;
 
 /// Where a subscription begins (`from`, §4, §6.3).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,243 +54,6 @@ impl SubscriptionStart {
     pub(super) fn is_resume(&self) -> bool {
         matches!(self, Self::Positions(_) | Self::Cursor(CursorStart::After(_)))
     }
-}
-
-#[derive(Debug)]
-pub struct Replay {
-    /// The progress of the owners that have requested positions, or whose reading has begun.
-    pub paging: Paging<ReadProgress>,
-    /// The other owners that are left. Each is queued or skipped when its turn comes.
-    pub(super) unread: CoreMask,
-    /// Each owner's arrival number at registration. A stream with `live=0` ends there. Empty for a catch-up.
-    pub(super) snapshots: PerCoreNumbers,
-    /// The notices of a replay without a cursor.
-    notices: GapNoticeMode,
-    /// The store from which all sessions must be read, until that joint read begins.
-    all_sessions: Option<PageSource>,
-    /// Whether the current read covers all owners, up to `snapshots`.
-    pub(super) is_joint: bool,
-    /// The value of [`ReadProgress::extra_heap_bytes`] for the current read.
-    pub(super) progress_bytes: usize,
-    /// The bytes that are charged in addition to the subscription's weight.
-    growth: usize,
-    /// Whether live delivery follows.
-    pub live: bool,
-    /// The last gap reported in each session, to avoid repeating it.
-    pub announced: HashMap<Box<str>, Position>,
-    pub(crate) cursors: Option<Box<CursorReplay>>,
-    pub(crate) turn: ReplayPriority,
-}
-
-/// A replay's place among those of its connection, which run one at a time. The lowest is next.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ReplayPriority {
-    /// It has requested a page, and the others wait for it.
-    Running,
-    New,
-    /// It has let the others go first. A higher number did so later.
-    Yielded(u64),
-}
-
-impl Replay {
-    /// Creates the replay of the `watched` owners for `from`. Returns `None` if no replay is needed.
-    pub(super) fn new(
-        from: &SubscriptionStart,
-        live: bool,
-        filter: &Filter,
-        watched: CoreMask,
-        owners: &Owners,
-        timeline: &CursorTimeline,
-    ) -> Option<Box<Self>> {
-        if live && from.starts_at_next_event() {
-            return None;
-        }
-        let mut replay = Self::empty(live);
-        let mut read = watched;
-        match from {
-            SubscriptionStart::Cursor(start) => {
-                replay.cursors = Some(Box::new(CursorReplay::new(start, timeline, filter, watched, owners)));
-            }
-            SubscriptionStart::Now | SubscriptionStart::All => {
-                replay.notices = GapNoticeMode::None;
-                match filter.texts(Attribute::Session) {
-                    // A single session needs no list, so memory can serve it.
-                    Some([session]) => {
-                        let asked = VecDeque::from([ResumePosition { session: Arc::clone(session), position: None }]);
-                        let request = replay.new_read_progress(0, ReplayPhase::Positions { asked, at: None });
-                        replay.paging = Paging::new([(owners.owner_of(&**session), request)]);
-                    }
-                    // Dashboards send this at every load, which must not read a cluster's whole stream.
-                    None if live && timeline.is_shared() => {
-                        replay.unread = watched;
-                        replay.all_sessions = Some(PageSource::Memory);
-                    }
-                    _ => {
-                        replay.unread = watched;
-                        replay.all_sessions = Some(PageSource::Any);
-                    }
-                }
-            }
-            SubscriptionStart::Positions(asked) => {
-                let mut by_owner: BTreeMap<CoreId, VecDeque<ResumePosition>> = BTreeMap::new();
-                for asked in asked {
-                    by_owner.entry(owners.owner_of(&*asked.session)).or_default().push_back(asked.clone());
-                }
-                // A position outside the filter still gets its gap notice, so its owner is read too.
-                let with_positions: CoreMask = by_owner.keys().copied().collect();
-                replay.unread = watched.without(with_positions);
-                read = watched.union(with_positions);
-                let first =
-                    |(owner, asked)| (owner, replay.new_read_progress(0, ReplayPhase::Positions { asked, at: None }));
-                replay.paging = Paging::new(by_owner.into_iter().map(first));
-            }
-        }
-        replay.snapshots = PerCoreNumbers::new(read, 0);
-        Some(replay)
-    }
-
-    fn empty(live: bool) -> Box<Self> {
-        Box::new(Self {
-            paging: Paging::new([]),
-            unread: CoreMask::NONE,
-            snapshots: PerCoreNumbers::default(),
-            notices: GapNoticeMode::BySession,
-            all_sessions: None,
-            is_joint: false,
-            progress_bytes: 0,
-            growth: 0,
-            live,
-            announced: HashMap::new(),
-            cursors: None,
-            turn: ReplayPriority::New,
-        })
-    }
-
-    /// Returns the owners that a subscription's first replay reads.
-    pub(super) fn owners_to_read(&self) -> CoreMask {
-        self.snapshots.cores()
-    }
-
-    fn new_read_progress(&self, snapshot: u64, phase: ReplayPhase) -> ReadProgress {
-        ReadProgress::new(phase, snapshot, self.notices, self.live)
-    }
-
-    /// Returns the first page request of a joint read, if one is due.
-    fn multi_owner_page_request(&self) -> Option<ReadProgress> {
-        if let Some(cursors) = &self.cursors {
-            return cursors.multi_owner_archive_request(&self.snapshots);
-        }
-        let source = self.all_sessions?;
-        let range = MultiOwnerRange { until: self.snapshots.clone(), ..MultiOwnerRange::default() };
-        Some(ReadProgress {
-            source,
-            ..ReadProgress::for_multiple_owners(ReplayPhase::Sessions(Box::default()), range, self.notices)
-        })
-    }
-
-    /// Returns the first page request for an unread owner, or `None` if it has nothing to replay. `newest_live` is the
-    /// arrival number of its last event that this core has received.
-    fn first_page_request(&self, owner: CoreId, newest_live: u64) -> Option<ReadProgress> {
-        let snapshot = self.snapshots.get(owner)?;
-        // The owner sends this core every matching event that follows the registration.
-        let has_skipped_live = self.live && newest_live > snapshot;
-        match &self.cursors {
-            Some(cursors) => cursors.first_page_request(owner, snapshot, self.live, has_skipped_live),
-            None => has_skipped_live
-                .then(|| self.new_read_progress(snapshot, ReplayPhase::Positions { asked: VecDeque::new(), at: None })),
-        }
-    }
-
-    /// Returns how far a cursor subscription has been sent the events of an owner that is not live. Returns `None`
-    /// until that includes all events from before the registration.
-    fn last_replayed_arrival(&self, owner: CoreId) -> Option<u64> {
-        let registered_at = self.snapshots.get(owner).unwrap_or(0);
-        self.cursors.as_ref()?.owner_progress(owner).filter(|progress| *progress >= registered_at)
-    }
-
-    /// Returns whether the connection's other replays may run first, because they can tell what this one has delivered.
-    pub(super) fn can_yield_to_other_replays(&self) -> bool {
-        self.cursors.is_some() && self.owners_to_read().iter().all(|owner| self.last_replayed_arrival(owner).is_some())
-    }
-
-    /// Returns the heap size in bytes of a replay from `owners` owners that reads one at a time.
-    fn footprint(owners: usize) -> usize {
-        memory_footprint::allocation_bytes(size_of::<Self>())
-            + PerCoreNumbers::memory_bytes(owners)
-            + Paging::<ReadProgress>::footprint(1)
-    }
-
-    /// Returns the bytes in use that the subscription's weight does not include.
-    fn extra_heap_bytes(&self) -> usize {
-        self.progress_bytes
-            + self.cursors.as_ref().map_or(0, |cursors| {
-                let per_walk = Paging::<ReadProgress>::footprint(1)
-                    + memory_footprint::allocation_bytes(size_of::<ArrivalRound>());
-                let state = Self::footprint(0) + CursorReplay::footprint(cursors.owners_to_read().len());
-                let further_walks = self.paging.core_capacity().saturating_sub(1) * per_walk;
-                further_walks + if cursors.is_catch_up() { state } else { 0 }
-            })
-    }
-}
-
-/// The events that a subscription delivers, which other subscriptions on its connection must not repeat.
-#[derive(Debug)]
-pub struct CoveredEvents {
-    /// For each watched owner, the arrival number after which all matching events are delivered, by catch-up or live.
-    /// Valid once the subscription is live on that owner.
-    pub(super) since: PerCoreNumbers,
-    /// The earlier events that its replay reads.
-    pub past: ReplayedEvents,
-}
-
-/// Which of the events buffered at registration a subscription's replay reads.
-#[derive(Debug)]
-pub enum ReplayedEvents {
-    Nothing,
-    Everything,
-    /// The events after these positions, which are sorted by session, one for each.
-    After(Box<[ResumePosition]>),
-    /// The events that arrived after a cursor.
-    Cursor(Arc<ResumePoint>),
-}
-
-impl ReplayedEvents {
-    /// Returns the events that the replay of a subscription that begins at `from` reads.
-    pub(super) fn from_start(from: SubscriptionStart, replay: Option<&Replay>) -> Self {
-        match from {
-            SubscriptionStart::Now | SubscriptionStart::Cursor(CursorStart::Now) => Self::Nothing,
-            SubscriptionStart::All => Self::Everything,
-            SubscriptionStart::Positions(mut asked) => {
-                asked.sort_unstable_by(|one, other| one.session.cmp(&other.session));
-                Self::After(asked.into())
-            }
-            SubscriptionStart::Cursor(_) => {
-                let point = replay.and_then(|replay| replay.cursors.as_ref()?.resume_point());
-                point.map_or(Self::Everything, |point| Self::Cursor(Arc::clone(point)))
-            }
-        }
-    }
-
-    /// Returns the shared copy of a session's name, if a position in it was requested.
-    #[must_use]
-    pub fn shared_session_name(&self, session: &str) -> Option<&Arc<str>> {
-        match self {
-            Self::Nothing | Self::Everything | Self::Cursor(_) => None,
-            Self::After(asked) => find_resume_position(asked, session).map(|asked| &asked.session),
-        }
-    }
-
-    #[must_use]
-    pub fn resume_position(&self, session: &str) -> Option<&ResumePosition> {
-        match self {
-            Self::Nothing | Self::Everything | Self::Cursor(_) => None,
-            Self::After(asked) => find_resume_position(asked, session),
-        }
-    }
-}
-
-fn find_resume_position<'a>(asked: &'a [ResumePosition], session: &str) -> Option<&'a ResumePosition> {
-    asked.binary_search_by(|asked| (*asked.session).cmp(session)).ok().and_then(|at| asked.get(at))
 }
 
 #[derive(Debug)]
@@ -330,40 +96,6 @@ pub struct Subscription {
     /// Set on WebSockets, where a connection may have several subscriptions.
     covered: Option<Box<CoveredEvents>>,
     ignores_last_event_id: bool,
-}
-
-/// The memory that a subscription uses, in bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SubscriptionFootprint {
-    /// After its replay, including its class and [`ResumeFootprint::kept`].
-    pub whole: usize,
-    /// Excluding its class and its resume.
-    pub own: usize,
-    pub(crate) resume: ResumeFootprint,
-}
-
-/// The memory that a subscription uses because it does not begin with the next event, in bytes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct ResumeFootprint {
-    /// Held for the client's cursor, until the stream has opened and is levelled.
-    cursor: usize,
-    /// Held until the replay ends.
-    replay: usize,
-    /// Held after that: by pending gap checks, and on a WebSocket by [`CoveredEvents`].
-    pub(super) kept: usize,
-    /// Whether these bytes do not keep other subscriptions out (`consumers/memory_budget.rs`).
-    pub(super) is_exempt: bool,
-}
-
-impl ResumeFootprint {
-    /// Returns the bytes that the end of the replay releases.
-    pub(super) fn bytes_freed_after_replay(self) -> usize {
-        self.cursor + self.replay
-    }
-
-    pub(super) fn bytes(self) -> usize {
-        self.bytes_freed_after_replay() + self.kept
-    }
 }
 
 impl Subscription {
@@ -707,64 +439,4 @@ fn record_delivery_start_for_dedup(covered: &mut Option<Box<CoveredEvents>>, own
     if let Some(covered) = covered {
         covered.since.set(owner, arrival);
     }
-}
-
-/// Returns the bytes that a live subscription to `watched` owners uses, excluding its class and its resume.
-pub(super) fn base_footprint(id: Option<&str>, watched: usize) -> usize {
-    const FIXED: usize = size_of::<Subscription>()
-        + 2 * size_of::<usize>()
-        + memory_footprint::collection_item_bytes::<SubRef>()
-        + memory_footprint::collection_item_bytes::<GroupMember<SubRef>>();
-    let named = id.map_or(0, |id| {
-        let covered =
-            memory_footprint::allocation_bytes(size_of::<CoveredEvents>()) + PerCoreNumbers::memory_bytes(watched);
-        let indexed = memory_footprint::table_entry_bytes::<(Arc<str>, Vec<SubRef>)>()
-            + memory_footprint::allocation_bytes(4 * size_of::<SubRef>());
-        memory_footprint::arc_str_bytes(id.len()) + indexed + covered
-    });
-    FIXED + named
-}
-
-/// Returns the bytes that a subscription to `watched` owners uses in order to begin at `from`.
-pub(super) fn resume_footprint(
-    from: &SubscriptionStart,
-    live: bool,
-    is_socket: bool,
-    watched: usize,
-) -> ResumeFootprint {
-    let mut cursor = 0;
-    let (replay, kept) = match from {
-        _ if live && from.starts_at_next_event() => (0, 0),
-        SubscriptionStart::Now | SubscriptionStart::All => (Replay::footprint(watched), 0),
-        SubscriptionStart::Positions(asked) => {
-            let names: usize = asked.iter().map(|asked| memory_footprint::arc_str_bytes(asked.session.len())).sum();
-            let owners = asked.len().min(CORES_MAX);
-            let lists = owners * memory_footprint::allocation_bytes(4 * size_of::<ResumePosition>())
-                + asked.len() * memory_footprint::collection_item_bytes::<ResumePosition>();
-            let replay = Replay::footprint(watched + owners) + Paging::<ReadProgress>::footprint(owners) + lists;
-            let gap_checks = asked.len() * memory_footprint::table_entry_bytes::<(Arc<str>, PendingGap)>();
-            // A WebSocket's positions share their names. On SSE, a pending gap check copies its name.
-            if is_socket {
-                (replay, names + gap_checks + size_of_val(&asked[..]))
-            } else {
-                (replay + names, names + gap_checks)
-            }
-        }
-        SubscriptionStart::Cursor(start) => {
-            let entries = if let CursorStart::After(cursor) = start {
-                memory_footprint::allocation_bytes(cursor.footprint())
-            } else {
-                0
-            };
-            let point = if entries > 0 {
-                memory_footprint::allocation_bytes(2 * size_of::<usize>() + size_of::<ResumePoint>()) + entries
-            } else {
-                0
-            };
-            let kept = if is_socket { point } else { 0 };
-            cursor = entries + point - kept;
-            (Replay::footprint(watched) + CursorReplay::footprint(watched), kept)
-        }
-    };
-    ResumeFootprint { cursor, replay, kept, is_exempt: false }
 }
