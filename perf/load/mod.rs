@@ -6,6 +6,7 @@
 
 mod arguments;
 mod client_settings;
+mod config_file;
 mod consumers;
 mod decode;
 mod delivery_check;

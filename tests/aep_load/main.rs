@@ -154,6 +154,14 @@ fn https_and_wss_deliver_everything_once_the_ca_is_trusted() {
         );
         let (status, report, stderr) = run_and_parse_report(command.env("AEP_TLS_CA", Certificate::ca_path()));
         assert_eq!((status, &report["figures"]["delivered"]), (Some(0), &2400.into()), "{stderr}");
+
+        let directory = scratch_directory("load-ca");
+        std::fs::copy(Certificate::ca_path(), directory.join("ca.pem")).unwrap();
+        std::fs::write(directory.join("relay.toml"), "tls-ca = '~/ca.pem'").unwrap();
+        command.env_remove("AEP_TLS_CA").env("HOME", &directory).env("AEP_CONFIG", directory.join("relay.toml"));
+        let (status, _, stderr) = run_and_parse_report(&mut command);
+        assert_eq!(status, Some(0), "{stderr}");
+        std::fs::remove_dir_all(directory).unwrap();
     }
 }
 

@@ -38,3 +38,35 @@ fn a_token_file_is_used_only_for_the_relay_that_it_is_meant_for() {
     }
     std::fs::remove_dir_all(directory).unwrap();
 }
+
+#[test]
+fn the_token_in_a_configuration_file_is_used_only_for_the_relay_that_the_file_describes() {
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let other = Relay::start_default();
+    let directory = support::scratch_directory("load-config");
+    let token = directory.join("token");
+    let config = directory.join("relay.toml");
+    std::fs::write(&token, "sesame\n").unwrap();
+    let own_url = format!("http://{}", relay.address());
+    let other_url = format!("http://{}", other.address());
+    for (described, url, ignored_because) in [
+        (&relay, None, None),
+        (&other, Some(&own_url), None),
+        (&other, None, Some("AEP_CONFIG names")),
+        (&relay, Some(&other_url), Some("AEP_URL names")),
+    ] {
+        let port = described.address().port();
+        std::fs::write(&config, format!("host = '0.0.0.0'\nport = {port}\ntoken-file = {token:?}\n")).unwrap();
+        let mut load = command_from_words("ingest --events 1", relay.address());
+        load.env("AEP_CONFIG", &config).envs(url.map(|url| ("AEP_URL", url)));
+        let (status, _, stderr) = run_and_parse_report(&mut load);
+        match ignored_because {
+            None => assert_eq!((status, stderr.contains("warning")), (Some(0), false), "{stderr}"),
+            Some(cause) => {
+                assert_eq!(status, Some(2), "{stderr}");
+                assert!(stderr.contains(&format!("the token in AEP_CONFIG is ignored, because {cause}")), "{stderr}");
+            }
+        }
+    }
+    std::fs::remove_dir_all(directory).unwrap();
+}
