@@ -526,7 +526,8 @@ impl<'a> SecretLabelScanner<'a, '_> {
         let content = value.strip_prefix('"')?;
         let length = length_before_closing_quote(content.as_bytes(), b"\"", true);
         // In `auth {"user": "ada"}`, the string is a key.
-        let is_key = length.is_some_and(|length| content[length + 1..].trim_start().starts_with(':'));
+        let is_in_braces = self.text[word.end..start].contains('{');
+        let is_key = is_in_braces && length.is_some_and(|length| content[length + 1..].trim_start().starts_with(':'));
         if is_key || !is_secret_name(word.name) || self.is_split_by_shell(word.end, start) {
             return None;
         }

@@ -144,6 +144,9 @@ fn only_secrets_are_masked_in_settings_and_source_code() {
         r#"std::string password{"«ab\":cd»"};"#,
         r#"char secret[8] = {"«ab\":cd»"};"#,
         r#"std::string token("«ab\" : cd»");"#,
+        r#"error: char password[4] = "«hunter2»": initializer-string too long"#,
+        r#"x = c ? password[0] = "«hunter2»" : 0;"#,
+        r#"string password("«hunter2»": x)"#,
     ];
     for kind in [TextKind::Prose, TextKind::Argument] {
         assert_masks(kind, None, &cases);
