@@ -27,7 +27,7 @@ Example:
   aep-load capacity --consumers 1000 --p99 50ms --target http://127.0.0.1:8787
 
 TIME is a duration such as 500ms, 2s or 1m30s.
-If the server requires a token, set AEP_TOKEN or AEP_TOKEN_FILE.
+If the server requires a token, set AEP_TOKEN, AEP_TOKEN_FILE or AEP_CONFIG.
 
 Exit status:
   0  Every event arrived once, intact and in order.
@@ -54,7 +54,7 @@ pub(crate) struct Arguments {
 pub(crate) struct CommonArgs {
     /// Server to test: an http or https URL, or unix:/PATH.
     /// For a cluster, separate the URLs with commas; connections are spread over them, and a consumer moves to the
-    /// next URL each time it reconnects (default: http://127.0.0.1:8787, even if AEP_URL is set)
+    /// next URL each time it reconnects (default: http://127.0.0.1:8787, even if AEP_URL or AEP_CONFIG is set)
     #[arg(long = "target", alias = "url", global = true, value_name = "URL")]
     pub(crate) given_target: Option<String>,
     /// Send the token in this file (or set AEP_TOKEN or AEP_TOKEN_FILE)

@@ -18,7 +18,7 @@ use crate::base::text_encoding;
 const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// Looks up an environment variable.
-pub(crate) type Environment<'a> = &'a dyn Fn(&str) -> Option<OsString>;
+type Environment<'a> = &'a dyn Fn(&str) -> Option<OsString>;
 
 /// The target of a run, as it is shown to the user.
 #[derive(Debug)]
@@ -34,47 +34,51 @@ pub(crate) fn apply(common: &mut CommonArgs, environment: Environment<'_>) -> Re
     let targets = targets.map_err(|error| Failure::Usage(format!("--target: {error}")))?;
     let urls = targets.join(",");
     let mut warnings = Vec::new();
-    let config = variable("AEP_CONFIG").map(|_| ConfigFile::read(environment)).transpose().unwrap_or_else(|error| {
-        warnings.push(format!("AEP_CONFIG is ignored: {error}"));
-        None
-    });
+    let home = variable("HOME").map(PathBuf::from);
+    let config = variable("AEP_CONFIG").map(|path| ConfigFile::read(Path::new(&path), home.as_deref())).transpose();
+    if let Err(error) = &config {
+        warnings.push(format!("AEP_CONFIG is unusable: {error}"));
+    }
     let other_relay = match (variable("AEP_URL"), &config) {
         (Some(url), _) => relay_outside(&targets, &url.to_string_lossy()).map(|url| format!("AEP_URL names {url}")),
-        (None, Some(config)) => relay_outside(&targets, &config.url).map(|url| format!("AEP_CONFIG names {url}")),
-        (None, None) => None,
+        (None, Ok(Some(ConfigFile { url: Some(url), .. }))) => {
+            relay_outside(&targets, url).map(|url| format!("AEP_CONFIG names {url}"))
+        }
+        (None, Ok(_)) => None,
+        (None, Err(_)) => Some("AEP_CONFIG may name another relay".into()),
     };
     if let Some(other) = other_relay.as_ref().filter(|_| common.given_target.is_none()) {
-        warnings
-            .push(format!("{other}, but the load goes to the default target {urls}; choose the relay with --target"));
+        let remedy = "choose the relay with --target";
+        warnings.push(format!("{other}, but the load goes to the default target {urls}; {remedy}"));
     }
+    let config = config.ok().flatten().unwrap_or_default();
+    let configured_ca = config.tls_ca.filter(|_| other_relay.is_none());
+    common.tls_ca = common.tls_ca.take().or_else(|| variable("AEP_TLS_CA").map(PathBuf::from)).or(configured_ca);
+
     let is_relay = matches!(common.kind, ServerKind::Aep | ServerKind::Reference);
     let token = variable("AEP_TOKEN")
         .and_then(|token| Some(text_encoding::trim_bom_and_whitespace(token.to_str()?).to_owned()));
-    let token_file = variable("AEP_TOKEN_FILE").filter(|_| is_relay);
-    let configured_token = config.as_ref().and_then(|config| config.token.clone()).filter(|_| is_relay);
+    let token_file = match variable("AEP_TOKEN_FILE") {
+        _ if !is_relay => None,
+        Some(path) => Some(("AEP_TOKEN_FILE", PathBuf::from(path))),
+        None => config.token_file.map(|path| ("the token-file in AEP_CONFIG", path)),
+    };
     if let Some(path) = &common.token_file {
         common.token = Some(read_token(path).map_err(|error| Failure::Usage(format!("--token-file: {error}")))?);
     } else if let Some(token) = token.filter(|token| !token.is_empty()) {
         common.token = Some(token);
-        if token_file.is_some() {
+        if is_relay && variable("AEP_TOKEN_FILE").is_some() {
             warnings.push("AEP_TOKEN_FILE is ignored, because AEP_TOKEN is set".into());
         }
-    } else if let Some(other) = other_relay {
-        if token_file.is_some() {
-            warnings.push(format!("AEP_TOKEN_FILE is ignored, because {other}; use --token-file"));
-        } else if configured_token.is_some() {
-            warnings.push(format!("the token in AEP_CONFIG is ignored, because {other}; use --token-file"));
+    } else if let Some((source, path)) = token_file {
+        match other_relay {
+            Some(other) => warnings.push(format!("{source} is ignored, because {other}; use --token-file")),
+            None => match read_token(&path) {
+                Ok(token) => common.token = Some(token),
+                Err(error) => warnings.push(format!("no token is sent, because {source} is unusable: {error}")),
+            },
         }
-    } else if let Some(path) = token_file {
-        match read_token(Path::new(&path)) {
-            Ok(token) => common.token = Some(token),
-            Err(error) => warnings.push(format!("no token is sent, because AEP_TOKEN_FILE is unusable: {error}")),
-        }
-    } else if configured_token.is_some() {
-        common.token = configured_token;
     }
-    let tls_ca = variable("AEP_TLS_CA").map(PathBuf::from).or_else(|| config?.tls_ca);
-    common.tls_ca = common.tls_ca.take().or(tls_ca);
     Ok(TargetSummary { urls, warnings })
 }
 
@@ -83,7 +87,8 @@ fn relay_outside(targets: &[String], url: &str) -> Option<String> {
     let Ok(url) = canonical_url(text_encoding::trim_bom_and_whitespace(url)) else {
         return Some("an invalid URL".into());
     };
-    let numeric = |url: &str| url.replacen("://localhost:", "://127.0.0.1:", 1);
+    let numeric =
+        |url: &str| url.replacen("://localhost:", "://127.0.0.1:", 1).replacen("://[::1]:", "://127.0.0.1:", 1);
     targets.iter().all(|target| numeric(target) != numeric(&url)).then_some(url)
 }
 
@@ -106,11 +111,16 @@ mod tests {
     use super::*;
     use crate::load::arguments::Arguments;
 
-    /// Returns the target, the token and the warnings, without connecting.
-    fn outcome(flags: &[&str], variables: &[(&str, &str)]) -> (String, Option<String>, String) {
+    fn applied(flags: &[&str], variables: &[(&str, &str)]) -> (CommonArgs, TargetSummary) {
         let mut common = Arguments::parse_from([&["aep-load", "ingest"], flags].concat()).common;
         let environment = |name: &str| variables.iter().find(|(key, _)| *key == name).map(|(_, value)| value.into());
         let summary = apply(&mut common, &environment).unwrap();
+        (common, summary)
+    }
+
+    /// Returns the target, the token and the warnings, without connecting.
+    fn outcome(flags: &[&str], variables: &[(&str, &str)]) -> (String, Option<String>, String) {
+        let (common, summary) = applied(flags, variables);
         (summary.urls, common.token, summary.warnings.concat())
     }
 
@@ -123,25 +133,90 @@ mod tests {
         }
     }
 
-    #[cfg(feature = "client")]
+    /// A home directory with the files `relay.toml` and `token`. It is removed when dropped.
+    struct Home(String);
+
+    impl Home {
+        fn new(name: &str) -> Self {
+            let path = std::env::temp_dir().join(format!("aep-load-{name}-{}", std::process::id()));
+            std::fs::create_dir_all(&path).unwrap();
+            std::fs::write(path.join("token"), "sesame").unwrap();
+            Self(path.display().to_string())
+        }
+
+        /// Applies the settings with `config` as the file in `AEP_CONFIG`. Also returns the warnings.
+        fn apply(&self, config: &str, flags: &[&str], variables: &[(&str, &str)]) -> (CommonArgs, String) {
+            let path = format!("{}/relay.toml", self.0);
+            std::fs::write(&path, config).unwrap();
+            let (common, summary) = applied(flags, &[variables, &[("AEP_CONFIG", &path), ("HOME", &self.0)]].concat());
+            (common, summary.warnings.concat())
+        }
+    }
+
+    impl Drop for Home {
+        fn drop(&mut self) {
+            std::fs::remove_dir_all(&self.0).unwrap();
+        }
+    }
+
     #[test]
     fn another_relay_in_the_configuration_file_causes_a_warning_and_does_not_change_the_target() {
-        let path = std::env::temp_dir().join(format!("aep-load-{}.toml", std::process::id()));
-        for (content, other) in [
-            ("port = 9000", Some("http://127.0.0.1:9000")),
-            ("listen = 'unix:/run/relay'", Some("unix:/run/relay")),
+        let home = Home::new("target");
+        for (config, other) in [
+            ("port = 9_000", Some("http://127.0.0.1:9000")),
+            ("host = 'fd00::1'\nport = '9000'", Some("http://[fd00::1]:9000")),
+            ("tls-cert = '/missing'", Some("https://127.0.0.1:8787")),
+            ("listen = 'unix:/run/relay'\nport = 8787", Some("unix:/run/relay")),
             ("host = '0.0.0.0'\nport = 8787", None),
-            ("cores = 1", None),
+            ("host = '::'", None),
+            ("host = 'localhost'", None),
+            ("\u{feff}cores = 1\r\n[auth]\r\nport = 1\r\n", None),
         ] {
-            std::fs::write(&path, content).unwrap();
-            let (target, _, warning) = outcome(&[], &[("AEP_CONFIG", path.to_str().unwrap())]);
-            assert_eq!(target, RelayUrl::DEFAULT);
+            let (common, warning) = home.apply(config, &[], &[]);
+            assert_eq!(common.target(), RelayUrl::DEFAULT);
             match other {
                 Some(other) => assert!(warning.starts_with(&format!("AEP_CONFIG names {other}, but")), "{warning}"),
-                None => assert_eq!(warning, ""),
+                None => assert_eq!(warning, "", "{config}"),
             }
         }
-        std::fs::remove_file(path).unwrap();
+    }
+
+    #[test]
+    fn the_token_file_variable_is_withheld_only_if_the_configuration_file_may_name_another_relay() {
+        let home = Home::new("withheld");
+        let token = format!("{}/token", home.0);
+        for (config, is_sent) in [
+            ("port = 2\ntoken-file = '/missing'", false),
+            ("token-file = hunter2", false),
+            ("port = 1\ntoken-file = '/missing'\ntls-ca = '/missing'", true),
+            ("host = '::'\nport = 1", true),
+            ("# port = 2", true),
+        ] {
+            let (common, warning) = home.apply(config, &["--target", "localhost:1"], &[("AEP_TOKEN_FILE", &token)]);
+            assert_eq!(common.token.is_some(), is_sent, "{config}");
+            assert_eq!(warning.is_empty(), is_sent, "{config}: {warning}");
+            assert!(!warning.contains("hunter2"), "{warning}");
+        }
+    }
+
+    #[test]
+    fn the_configured_token_and_ca_apply_separately_and_only_to_the_relay_that_is_meant() {
+        let home = Home::new("separate");
+        let config = "token-file = '~/token'\ntls-ca = '~/ca'";
+        let ca = format!("{}/ca", home.0);
+        for (flags, variable, token, tls_ca) in [
+            ("", None, Some("sesame"), Some(ca.as_str())),
+            ("", Some(("AEP_TOKEN", "t")), Some("t"), Some(&ca)),
+            ("--tls-ca own", None, Some("sesame"), Some("own")),
+            ("", Some(("AEP_TLS_CA", "own")), Some("sesame"), Some("own")),
+            ("--target h:1", Some(("AEP_URL", "h:1")), Some("sesame"), Some(&ca)),
+            ("--target h:1", None, None, None),
+        ] {
+            let flags: Vec<&str> = flags.split_whitespace().collect();
+            let (common, _) = home.apply(config, &flags, variable.as_slice());
+            assert_eq!(common.token.as_deref(), token, "{flags:?} {variable:?}");
+            assert_eq!(common.tls_ca.as_deref(), tls_ca.map(Path::new), "{flags:?} {variable:?}");
+        }
     }
 
     #[test]

@@ -1,43 +1,70 @@
-//! Reads the relay's configuration file as its client commands do.
+//! Reads the client settings from the relay's configuration file.
+//!
+//! The relay's own resolver does not suit here, because it fails if a file that the configuration names is unreadable.
+//! `aep-load` must still know which relay is meant, and may not need that file.
 
-use std::path::PathBuf;
+use std::fs::File;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 
-use super::client_settings::Environment;
+use toml::de::{DeTable, DeValue};
+
+use crate::base::text_encoding;
+
+const FILE_BYTES_MAX: u64 = 1 << 20;
+const PORT_DEFAULT: &str = "8787";
+/// A file without any of these settings says nothing about a relay to connect to.
+const CONNECTION_SETTINGS: [&str; 6] = ["listen", "host", "port", "tls-cert", "tls-ca", "token-file"];
 
 /// The settings that a client command takes from the file in `AEP_CONFIG`.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ConfigFile {
     /// The relay that the file describes.
-    pub(crate) url: String,
-    pub(crate) token: Option<String>,
+    pub(crate) url: Option<String>,
+    pub(crate) token_file: Option<PathBuf>,
     pub(crate) tls_ca: Option<PathBuf>,
 }
 
 impl ConfigFile {
-    /// Resolves the settings of `aep-relay check`. Other variables are left out, so the result is the file's alone.
-    #[cfg(feature = "client")]
-    pub(crate) fn read(environment: Environment<'_>) -> Result<Self, String> {
-        use aep_relay::ops::config::{CliCommand, CommandLine, Config, Source};
-
-        let line = CommandLine::parse(["aep-relay", "check"]).map_err(|_| "AEP_URL is invalid")?;
-        let variable = |name: &str| environment(name).filter(|_| matches!(name, "AEP_CONFIG" | "HOME"));
-        let config = Config::resolve(&line, &variable, Default::default());
-        let config = config.map_err(|error| error.to_string())?;
-        let Some(CliCommand::Client(command)) = &config.command else {
-            return Err("it names no relay".into());
+    /// Reads the file at `path`, and expands a leading `~` in its paths to `home`. Errors omit the file's values.
+    pub(crate) fn read(path: &Path, home: Option<&Path>) -> Result<Self, String> {
+        let text = File::open(path).and_then(|file| text_encoding::read_and_decode(file, FILE_BYTES_MAX));
+        let text = text.map_err(|error| error.to_string())?;
+        let table = DeTable::parse(&text).map_err(|error| format!("invalid TOML: {}", error.message()))?.into_inner();
+        let path_setting = |name: &str| {
+            let path = PathBuf::from(setting(&table, name)?);
+            let expanded = home.zip(path.strip_prefix("~").ok()).map(|(home, rest)| home.join(rest));
+            Some(expanded.unwrap_or(path))
         };
-        let tls_ca =
-            config.settings().iter().find(|setting| setting.name == "tls-ca" && setting.source == Source::File);
-        let tls_ca = tls_ca.map(|setting| match (setting.value.strip_prefix("~/"), environment("HOME")) {
-            (Some(path), Some(home)) => PathBuf::from(home).join(path),
-            _ => PathBuf::from(&setting.value),
-        });
-        let token = config.token.as_ref().map(|token| token.authorization().replacen("Bearer ", "", 1));
-        Ok(Self { url: command.url.to_string(), token, tls_ca })
+        let describes_relay = CONNECTION_SETTINGS.iter().any(|name| table.contains_key(*name));
+        Ok(Self {
+            url: describes_relay.then(|| relay_url(&table)),
+            token_file: path_setting("token-file"),
+            tls_ca: path_setting("tls-ca"),
+        })
     }
+}
 
-    #[cfg(not(feature = "client"))]
-    pub(crate) fn read(_environment: Environment<'_>) -> Result<Self, String> {
-        Err("this build lacks the feature `client`".into())
+fn setting(table: &DeTable<'_>, name: &str) -> Option<String> {
+    match table.get(name)?.get_ref() {
+        DeValue::String(text) => Some(text.to_string()),
+        DeValue::Integer(number) => Some(number.to_string()),
+        _ => None,
     }
+}
+
+/// Returns the URL at which a client on this machine reaches the relay that `table` configures.
+fn relay_url(table: &DeTable<'_>) -> String {
+    if let Some(socket) = setting(table, "listen") {
+        return socket;
+    }
+    let scheme = if table.contains_key("tls-cert") { "https" } else { "http" };
+    let host = setting(table, "host").unwrap_or_else(|| "127.0.0.1".into());
+    let host = match host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(address) if address.is_unspecified() => "127.0.0.1".into(),
+        Ok(IpAddr::V6(address)) => format!("[{address}]"),
+        _ => host,
+    };
+    let port = setting(table, "port").unwrap_or_else(|| PORT_DEFAULT.into());
+    format!("{scheme}://{host}:{port}")
 }

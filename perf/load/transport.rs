@@ -25,7 +25,7 @@ impl TlsClient {
     pub(crate) fn new(host: &str, ca_file: Option<&Path>) -> Result<Self, String> {
         let certificates = match ca_file {
             Some(path) => read_certificates(path)
-                .map_err(|error| format!("cannot use the CA file (--tls-ca or AEP_TLS_CA): {error}"))?,
+                .map_err(|error| format!("cannot use the CA file (--tls-ca, AEP_TLS_CA or AEP_CONFIG): {error}"))?,
             None => rustls_native_certs::load_native_certs().certs,
         };
         let mut roots = RootCertStore::empty();

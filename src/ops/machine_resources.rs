@@ -30,13 +30,6 @@ pub struct Machine {
     pub memory: u64,
 }
 
-/// This machine. `aep-load` cannot name the type, so this is how it calls `Config::resolve`.
-impl Default for Machine {
-    fn default() -> Self {
-        Self::detect()
-    }
-}
-
 impl Machine {
     /// Raises the soft descriptor limit, often only 1,024, to the hard one, and detects the resources. If the system
     /// does not report them, assumes one core and 1,024 descriptors.

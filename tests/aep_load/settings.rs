@@ -64,7 +64,10 @@ fn the_token_in_a_configuration_file_is_used_only_for_the_relay_that_the_file_de
             None => assert_eq!((status, stderr.contains("warning")), (Some(0), false), "{stderr}"),
             Some(cause) => {
                 assert_eq!(status, Some(2), "{stderr}");
-                assert!(stderr.contains(&format!("the token in AEP_CONFIG is ignored, because {cause}")), "{stderr}");
+                assert!(
+                    stderr.contains(&format!("the token-file in AEP_CONFIG is ignored, because {cause}")),
+                    "{stderr}"
+                );
             }
         }
     }
