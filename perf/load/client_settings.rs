@@ -52,7 +52,8 @@ pub(crate) fn apply(common: &mut CommonArgs, environment: Environment<'_>) -> Re
         warnings.push(format!("{other}, but the load goes to the default target {urls}; {remedy}"));
     }
     let config = config.ok().flatten().unwrap_or_default();
-    let configured_ca = config.tls_ca.filter(|_| other_relay.is_none());
+    // Only the relay's user may be able to read this file, and the system's CAs may be enough.
+    let configured_ca = config.tls_ca.filter(|path| other_relay.is_none() && File::open(path).is_ok());
     common.tls_ca = common.tls_ca.take().or_else(|| variable("AEP_TLS_CA").map(PathBuf::from)).or(configured_ca);
 
     let is_relay = matches!(common.kind, ServerKind::Aep | ServerKind::Reference);
@@ -87,8 +88,7 @@ fn relay_outside(targets: &[String], url: &str) -> Option<String> {
     let Ok(url) = canonical_url(text_encoding::trim_bom_and_whitespace(url)) else {
         return Some("an invalid URL".into());
     };
-    let numeric =
-        |url: &str| url.replacen("://localhost:", "://127.0.0.1:", 1).replacen("://[::1]:", "://127.0.0.1:", 1);
+    let numeric = |url: &str| url.replacen("://localhost:", "://127.0.0.1:", 1);
     targets.iter().all(|target| numeric(target) != numeric(&url)).then_some(url)
 }
 
@@ -188,6 +188,9 @@ mod tests {
         for (config, is_sent) in [
             ("port = 2\ntoken-file = '/missing'", false),
             ("token-file = hunter2", false),
+            ("prot = 2", false),
+            ("[relay]\nport = 2", false),
+            ("host = '::1'\nport = 1", false),
             ("port = 1\ntoken-file = '/missing'\ntls-ca = '/missing'", true),
             ("host = '::'\nport = 1", true),
             ("# port = 2", true),
@@ -204,6 +207,9 @@ mod tests {
         let home = Home::new("separate");
         let config = "token-file = '~/token'\ntls-ca = '~/ca'";
         let ca = format!("{}/ca", home.0);
+        let (common, _) = home.apply(config, &[], &[]);
+        assert_eq!((common.token.as_deref(), common.tls_ca), (Some("sesame"), None), "the CA file is missing");
+        std::fs::write(&ca, "").unwrap();
         for (flags, variable, token, tls_ca) in [
             ("", None, Some("sesame"), Some(ca.as_str())),
             ("", Some(("AEP_TOKEN", "t")), Some("t"), Some(&ca)),

@@ -13,13 +13,11 @@ use crate::base::text_encoding;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 const PORT_DEFAULT: &str = "8787";
-/// A file without any of these settings says nothing about a relay to connect to.
-const CONNECTION_SETTINGS: [&str; 6] = ["listen", "host", "port", "tls-cert", "tls-ca", "token-file"];
 
 /// The settings that a client command takes from the file in `AEP_CONFIG`.
 #[derive(Debug, Default)]
 pub(crate) struct ConfigFile {
-    /// The relay that the file describes.
+    /// The relay that the file describes, unless it has no settings.
     pub(crate) url: Option<String>,
     pub(crate) token_file: Option<PathBuf>,
     pub(crate) tls_ca: Option<PathBuf>,
@@ -36,9 +34,8 @@ impl ConfigFile {
             let expanded = home.zip(path.strip_prefix("~").ok()).map(|(home, rest)| home.join(rest));
             Some(expanded.unwrap_or(path))
         };
-        let describes_relay = CONNECTION_SETTINGS.iter().any(|name| table.contains_key(*name));
         Ok(Self {
-            url: describes_relay.then(|| relay_url(&table)),
+            url: (!table.is_empty()).then(|| relay_url(&table)),
             token_file: path_setting("token-file"),
             tls_ca: path_setting("tls-ca"),
         })

@@ -157,7 +157,8 @@ fn https_and_wss_deliver_everything_once_the_ca_is_trusted() {
 
         let directory = scratch_directory("load-ca");
         std::fs::copy(Certificate::ca_path(), directory.join("ca.pem")).unwrap();
-        std::fs::write(directory.join("relay.toml"), "tls-ca = '~/ca.pem'").unwrap();
+        let config = format!("port = {}\ntls-cert = 'relay.pem'\ntls-ca = '~/ca.pem'", relay.address().port());
+        std::fs::write(directory.join("relay.toml"), config).unwrap();
         command.env_remove("AEP_TLS_CA").env("HOME", &directory).env("AEP_CONFIG", directory.join("relay.toml"));
         let (status, _, stderr) = run_and_parse_report(&mut command);
         assert_eq!(status, Some(0), "{stderr}");
