@@ -12,6 +12,7 @@ use aep_relay::ops::auth::Token;
 use super::arguments::{CommonArgs, ServerKind};
 use super::config_file::ConfigFile;
 use super::failure::Failure;
+use super::transport::read_certificates;
 use super::url::{canonical_url, split_list};
 use crate::base::text_encoding;
 
@@ -52,9 +53,16 @@ pub(crate) fn apply(common: &mut CommonArgs, environment: Environment<'_>) -> Re
         warnings.push(format!("{other}, but the load goes to the default target {urls}; {remedy}"));
     }
     let config = config.ok().flatten().unwrap_or_default();
-    // Only the relay's user may be able to read this file, and the system's CAs may be enough.
-    let configured_ca = config.tls_ca.filter(|path| other_relay.is_none() && File::open(path).is_ok());
-    common.tls_ca = common.tls_ca.take().or_else(|| variable("AEP_TLS_CA").map(PathBuf::from)).or(configured_ca);
+    common.tls_ca = common.tls_ca.take().or_else(|| variable("AEP_TLS_CA").map(PathBuf::from));
+    let needs_ca = common.tls_ca.is_none() && targets.iter().any(|target| target.starts_with("https:"));
+    if let Some(path) = config.tls_ca.filter(|_| needs_ca) {
+        // The system's CAs may be enough, so an unusable file does not stop the run.
+        match (&other_relay, read_certificates(&path)) {
+            (Some(other), _) => warnings.push(format!("the tls-ca in AEP_CONFIG is ignored, because {other}")),
+            (None, Err(error)) => warnings.push(format!("the tls-ca in AEP_CONFIG is unusable: {error}")),
+            (None, Ok(_)) => common.tls_ca = Some(path),
+        }
+    }
 
     let is_relay = matches!(common.kind, ServerKind::Aep | ServerKind::Reference);
     let token = variable("AEP_TOKEN")
@@ -205,23 +213,33 @@ mod tests {
     #[test]
     fn the_configured_token_and_ca_apply_separately_and_only_to_the_relay_that_is_meant() {
         let home = Home::new("separate");
-        let config = "token-file = '~/token'\ntls-ca = '~/ca'";
+        let config = "port = 1\ntls-cert = 'cert'\ntoken-file = '~/token'\ntls-ca = '~/ca'";
         let ca = format!("{}/ca", home.0);
-        let (common, _) = home.apply(config, &[], &[]);
-        assert_eq!((common.token.as_deref(), common.tls_ca), (Some("sesame"), None), "the CA file is missing");
-        std::fs::write(&ca, "").unwrap();
+        std::fs::write(&ca, "-----BEGIN CERTIFICATE-----\nAA==\n-----END CERTIFICATE-----\n").unwrap();
         for (flags, variable, token, tls_ca) in [
-            ("", None, Some("sesame"), Some(ca.as_str())),
-            ("", Some(("AEP_TOKEN", "t")), Some("t"), Some(&ca)),
-            ("--tls-ca own", None, Some("sesame"), Some("own")),
-            ("", Some(("AEP_TLS_CA", "own")), Some("sesame"), Some("own")),
-            ("--target h:1", Some(("AEP_URL", "h:1")), Some("sesame"), Some(&ca)),
-            ("--target h:1", None, None, None),
+            ("https://127.0.0.1:1", None, Some("sesame"), Some(ca.as_str())),
+            ("https://127.0.0.1:1", Some(("AEP_TOKEN", "t")), Some("t"), Some(&ca)),
+            ("https://127.0.0.1:1 --tls-ca own", None, Some("sesame"), Some("own")),
+            ("https://127.0.0.1:1", Some(("AEP_TLS_CA", "own")), Some("sesame"), Some("own")),
+            ("https://h:1", Some(("AEP_URL", "https://h:1")), Some("sesame"), Some(&ca)),
+            ("https://h:1", None, None, None),
         ] {
-            let flags: Vec<&str> = flags.split_whitespace().collect();
-            let (common, _) = home.apply(config, &flags, variable.as_slice());
+            let flags: Vec<&str> = ["--target"].into_iter().chain(flags.split(' ')).collect();
+            let (common, warning) = home.apply(config, &flags, variable.as_slice());
             assert_eq!(common.token.as_deref(), token, "{flags:?} {variable:?}");
             assert_eq!(common.tls_ca.as_deref(), tls_ca.map(Path::new), "{flags:?} {variable:?}");
+            assert_eq!(warning.contains("the tls-ca in AEP_CONFIG is ignored"), tls_ca.is_none(), "{warning}");
+        }
+    }
+
+    #[test]
+    fn an_unusable_configured_ca_causes_a_warning_and_leaves_the_token_and_the_system_cas() {
+        let home = Home::new("unusable-ca");
+        for ca in ["/missing", "~", "/dev/null", "~/token"] {
+            let config = format!("port = 1\ntls-cert = 'cert'\ntoken-file = '~/token'\ntls-ca = '{ca}'");
+            let (common, warning) = home.apply(&config, &["--target", "https://127.0.0.1:1"], &[]);
+            assert_eq!((common.token.as_deref(), common.tls_ca), (Some("sesame"), None), "{ca}");
+            assert!(warning.starts_with("the tls-ca in AEP_CONFIG is unusable"), "{ca}: {warning}");
         }
     }
 

@@ -25,7 +25,7 @@ impl TlsClient {
     pub(crate) fn new(host: &str, ca_file: Option<&Path>) -> Result<Self, String> {
         let certificates = match ca_file {
             Some(path) => read_certificates(path)
-                .map_err(|error| format!("cannot use the CA file (--tls-ca, AEP_TLS_CA or AEP_CONFIG): {error}"))?,
+                .map_err(|error| format!("cannot use the CA file (--tls-ca or AEP_TLS_CA): {error}"))?,
             None => rustls_native_certs::load_native_certs().certs,
         };
         let mut roots = RootCertStore::empty();
@@ -46,7 +46,7 @@ impl TlsClient {
     }
 }
 
-fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+pub(crate) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let file = std::fs::read(path).map_err(|error| error.to_string())?;
     parse_certificates(&file).or_else(|problem| {
         // Unlike the relay, aep-load accepts a bundle in which only some sections are usable.
