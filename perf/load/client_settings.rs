@@ -12,7 +12,7 @@ use aep_relay::ops::auth::Token;
 use super::arguments::{CommonArgs, ServerKind};
 use super::config_file::ConfigFile;
 use super::failure::Failure;
-use super::transport::read_certificates;
+use super::transport::check_ca_file;
 use super::url::{canonical_url, split_list};
 use crate::base::text_encoding;
 
@@ -57,10 +57,12 @@ pub(crate) fn apply(common: &mut CommonArgs, environment: Environment<'_>) -> Re
     let needs_ca = common.tls_ca.is_none() && targets.iter().any(|target| target.starts_with("https:"));
     if let Some(path) = config.tls_ca.filter(|_| needs_ca) {
         // The system's CAs may be enough, so an unusable file does not stop the run.
-        match (&other_relay, read_certificates(&path)) {
-            (Some(other), _) => warnings.push(format!("the tls-ca in AEP_CONFIG is ignored, because {other}")),
-            (None, Err(error)) => warnings.push(format!("the tls-ca in AEP_CONFIG is unusable: {error}")),
-            (None, Ok(_)) => common.tls_ca = Some(path),
+        if let Some(other) = &other_relay {
+            warnings.push(format!("the tls-ca in AEP_CONFIG is ignored, because {other}"));
+        } else if let Err(error) = check_ca_file(&path) {
+            warnings.push(format!("the tls-ca in AEP_CONFIG is unusable: {error}"));
+        } else {
+            common.tls_ca = Some(path);
         }
     }
 
@@ -118,6 +120,18 @@ mod tests {
 
     use super::*;
     use crate::load::arguments::Arguments;
+
+    const CA_CERTIFICATE: &str = "\
+-----BEGIN CERTIFICATE-----
+MIIBMDCB46ADAgECAhRmzaE6N6nioOyuVy84SXXUWIQbtDAFBgMrZXAwDTELMAkG
+A1UEAwwCY2EwIBcNMjYxMjMxMDgxMzQ0WhgPMjEyNjEyMDcwODEzNDRaMA0xCzAJ
+BgNVBAMMAmNhMCowBQYDK2VwAyEAaR6+1glPYYewnbZIWm7oOsp4225HD4MBeeSQ
++Vht8d6jUzBRMB0GA1UdDgQWBBQOoFvpIL3w8HPn5mEQYpiaf/IVADAfBgNVHSME
+GDAWgBQOoFvpIL3w8HPn5mEQYpiaf/IVADAPBgNVHRMBAf8EBTADAQH/MAUGAytl
+cANBAOj+BI5HDE2v5fm6AN40K71VknsnGuNd0cIHveVNd0TWE7+LpahJ9yiaguWz
+yGDNNUhDaw10iMXj02HgjZLV9QM=
+-----END CERTIFICATE-----
+";
 
     fn applied(flags: &[&str], variables: &[(&str, &str)]) -> (CommonArgs, TargetSummary) {
         let mut common = Arguments::parse_from([&["aep-load", "ingest"], flags].concat()).common;
@@ -215,7 +229,7 @@ mod tests {
         let home = Home::new("separate");
         let config = "port = 1\ntls-cert = 'cert'\ntoken-file = '~/token'\ntls-ca = '~/ca'";
         let ca = format!("{}/ca", home.0);
-        std::fs::write(&ca, "-----BEGIN CERTIFICATE-----\nAA==\n-----END CERTIFICATE-----\n").unwrap();
+        std::fs::write(&ca, CA_CERTIFICATE).unwrap();
         for (flags, variable, token, tls_ca) in [
             ("https://127.0.0.1:1", None, Some("sesame"), Some(ca.as_str())),
             ("https://127.0.0.1:1", Some(("AEP_TOKEN", "t")), Some("t"), Some(&ca)),
@@ -235,7 +249,9 @@ mod tests {
     #[test]
     fn an_unusable_configured_ca_causes_a_warning_and_leaves_the_token_and_the_system_cas() {
         let home = Home::new("unusable-ca");
-        for ca in ["/missing", "~", "/dev/null", "~/token"] {
+        let damaged = "-----BEGIN CERTIFICATE-----\nAA==\n-----END CERTIFICATE-----\n";
+        std::fs::write(format!("{}/damaged", home.0), damaged).unwrap();
+        for ca in ["/missing", "~", "/dev/null", "~/token", "~/damaged"] {
             let config = format!("port = 1\ntls-cert = 'cert'\ntoken-file = '~/token'\ntls-ca = '{ca}'");
             let (common, warning) = home.apply(&config, &["--target", "https://127.0.0.1:1"], &[]);
             assert_eq!((common.token.as_deref(), common.tls_ca), (Some("sesame"), None), "{ca}");

@@ -46,7 +46,16 @@ impl TlsClient {
     }
 }
 
-pub(crate) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+/// Checks that a file holds a CA certificate, and can be read again when the connections open.
+pub(crate) fn check_ca_file(path: &Path) -> Result<(), String> {
+    if !path.metadata().map_err(|error| error.to_string())?.is_file() {
+        return Err("it is not a regular file".into());
+    }
+    let (valid, _) = RootCertStore::empty().add_parsable_certificates(read_certificates(path)?);
+    if valid == 0 { Err("the file contains no valid certificate".into()) } else { Ok(()) }
+}
+
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let file = std::fs::read(path).map_err(|error| error.to_string())?;
     parse_certificates(&file).or_else(|problem| {
         // Unlike the relay, aep-load accepts a bundle in which only some sections are usable.
