@@ -251,11 +251,21 @@ yGDNNUhDaw10iMXj02HgjZLV9QM=
         let home = Home::new("unusable-ca");
         let damaged = "-----BEGIN CERTIFICATE-----\nAA==\n-----END CERTIFICATE-----\n";
         std::fs::write(format!("{}/damaged", home.0), damaged).unwrap();
-        for ca in ["/missing", "~", "/dev/null", "~/token", "~/damaged"] {
+        for (ca, cause) in [
+            ("/missing", "No such file"),
+            ("~", "not a regular file"),
+            ("/dev/null", "not a regular file"),
+            ("~/token", "no certificate"),
+            ("~/damaged", "no valid certificate"),
+        ] {
             let config = format!("port = 1\ntls-cert = 'cert'\ntoken-file = '~/token'\ntls-ca = '{ca}'");
             let (common, warning) = home.apply(&config, &["--target", "https://127.0.0.1:1"], &[]);
             assert_eq!((common.token.as_deref(), common.tls_ca), (Some("sesame"), None), "{ca}");
             assert!(warning.starts_with("the tls-ca in AEP_CONFIG is unusable"), "{ca}: {warning}");
+            assert!(warning.contains(cause), "{ca}: {warning}");
+
+            let (_, warning) = home.apply(&config, &["--target", "https://h:1"], &[]);
+            assert!(warning.contains("is ignored") && !warning.contains(cause), "{ca}: {warning}");
         }
     }
 
