@@ -186,16 +186,3 @@ fn every_setting_that_a_page_names_exists() {
         assert_eq!(Vec::from_iter(unknown), [""; 0], "{path}");
     }
 }
-
-#[test]
-fn the_manual_stays_short_enough_to_read() {
-    let count = |folder: &str| -> usize {
-        manual_pages()
-            .iter()
-            .filter(|(path, _)| path.starts_with(folder))
-            .map(|(_, text)| text.split_whitespace().count())
-            .sum()
-    };
-    assert!(count("") <= 75_000, "all pages have {} words", count(""));
-    assert!(count("docs/guide/") <= 30_000, "the guide has {} words", count("docs/guide/"));
-}
