@@ -14,6 +14,7 @@ use rusqlite::{Connection, OpenFlags};
 
 use super::data_directory::{self, DataDirectory};
 use super::history::{self, HISTORY_FILE};
+use super::temporary_files::ensure_temporary_directory;
 use super::{LOCK, StoreError, accounts, schema};
 
 /// The session transport's database in a data directory.
@@ -155,6 +156,7 @@ fn vacuum_into(database: &Path, copy: &Path, create: CreateFile) -> Result<(), B
     // SQLite would read a relative path that starts with `file:` as a URI.
     let database = path::absolute(database)?;
     let copy = path::absolute(copy)?;
+    ensure_temporary_directory(&copy);
     let connection = open_source_database(&database)?;
     // SQLite accepts an empty file and keeps its mode.
     let file = create(&copy)?;

@@ -26,6 +26,7 @@ mod row_reader;
 mod rows;
 mod schema;
 mod sqlite_backend;
+mod temporary_files;
 mod worker;
 
 use std::path::Path;

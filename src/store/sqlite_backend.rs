@@ -7,6 +7,7 @@ use super::delivery_edit::DeliveryEdit;
 use super::query::StoreQuery;
 use super::recovered_state::RecoveredState;
 use super::rows::{Edit, PendingRow, QueryResult};
+use super::temporary_files::ensure_temporary_directory;
 use super::{RecoveredSessions, StoreError, schema};
 
 #[derive(Debug)]
@@ -27,6 +28,7 @@ impl SqliteBackend {
         directory.release_reserved_disk_space();
         let path = directory.database_path();
         data_directory::create_private_file_if_missing(&path)?;
+        ensure_temporary_directory(&path);
         let connection = schema::open(&path)?;
         directory.watch_database_files(&path);
         let database = Database::new(connection, dead_letters_max).map_err(|error| StoreError::File(path, error))?;

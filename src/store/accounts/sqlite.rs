@@ -7,6 +7,7 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode, Result, ToSql, params_from_iter};
 
 use super::sql::{SqlEngine, SqlError, SqlResult, SqlRow, SqlValue};
+use crate::store::temporary_files::ensure_temporary_directory;
 
 /// How long a writer waits for another.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -17,6 +18,8 @@ pub(super) struct SqliteEngine(Connection);
 impl SqliteEngine {
     /// Opens or creates the file.
     pub(super) fn open(path: &Path) -> SqlResult<Self> {
+        ensure_temporary_directory(path);
+
         let open = || {
             let connection = Connection::open(path)?;
             connection.busy_timeout(BUSY_TIMEOUT)?;
