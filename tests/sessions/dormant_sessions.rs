@@ -40,14 +40,15 @@ fn a_worker_gets_the_tasks_posted_while_it_was_away_even_across_a_crash() {
 
 #[test]
 fn an_idle_worker_keeps_its_subscription() {
-    let server = start_with_short_timeouts(&[("AEP_SESSION_IDLE_TIME", "0.5")]);
+    let server = start_with_short_timeouts(&[("AEP_SESSION_IDLE_TIME", "0.5"), ("AEP_SESSION_GRACE_TIME", "600")]);
     server.open_session_and_subscribe("worker", at_least_once_subscription());
     let mut stream = Stream::open(&server, "worker");
-    let error = stream.skip_to_event_type("session.error");
-    stream.expect_end();
+    let created = stream.skip_to_event_type("subscription.created");
+    drop(stream);
+    server.await_dormant_subscription_count(1);
     let sent = [new_task_event()];
     server.post_from_publisher_session(&sent);
-    let mut stream = Stream::resume(&server, "worker", error["id"].as_str().unwrap());
+    let mut stream = Stream::resume(&server, "worker", created["id"].as_str().unwrap());
     stream.expect_events(&sent);
     stream.expect_event("session.ready");
 }

@@ -26,6 +26,7 @@ mod envelope;
 mod example_worker;
 mod failover;
 mod harness;
+mod idle_sessions;
 mod interoperability;
 mod producers;
 mod protocol_fixtures;

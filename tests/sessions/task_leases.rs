@@ -173,7 +173,6 @@ fn a_worker_that_holds_a_task_is_not_idle() {
     Stream::open_for_new_session(&server, "idle").skip_to_event_type("session.error");
     expect_no_task(&server, &mut stream);
     server.post_expecting_accepted("s", &[ack_event(&held)]);
-    stream.skip_to_event_type("session.error");
 }
 
 #[test]

@@ -159,11 +159,6 @@ impl Deliveries {
         has_lapsed
     }
 
-    /// Returns whether any delivery awaits an ack or waits out a backoff.
-    pub(crate) const fn has_delivery_in_flight_or_backoff(&self) -> bool {
-        self.active > 0
-    }
-
     /// Restarts the ack timeouts of the deliveries that a progress event names, and of those that wait behind them on
     /// the same stream. If a worker names an attempt that is not the current one, all its deliveries wait behind that.
     pub(crate) fn renew_leases(&mut self, report: ProgressReport<'_>, now: Now) -> LeaseRenewal {

@@ -198,8 +198,6 @@ pub struct Deliveries {
     ids: DenseMap<HashedKey, ()>,
     /// Like `ids`, for the `task_id` of the deliveries that were sent.
     tasks: DenseMap<HashedKey, ()>,
-    /// How many deliveries await an ack or wait out a backoff.
-    active: usize,
     /// Keyed, so that no client can choose ids that collide.
     hasher: RandomState,
     progress: AckProgress,
@@ -390,7 +388,6 @@ impl Deliveries {
         if entry.next_timer_at() != NEVER {
             self.times.insert((entry.next_timer_at(), key), ());
         }
-        self.active += usize::from(entry.fails_at != NEVER);
         self.subscriptions.entry(key.subscription).or_default().insert(key.sequence, entry);
     }
 
@@ -503,7 +500,6 @@ impl Deliveries {
         if entry.task != 0 {
             self.tasks.remove(HashedKey::new(entry.task, key));
         }
-        self.active -= usize::from(entry.fails_at != NEVER);
         self.queues.unindex_delivery(&mut self.fleet, key, &entry);
         Some(entry)
     }
@@ -627,9 +623,7 @@ impl Deliveries {
         let Some(entry) = entries.and_then(|entries| entries.get_mut(key.sequence)) else { return };
         let before = entry.next_timer_at();
         self.queues.unindex_delivery(&mut self.fleet, key, entry);
-        self.active -= usize::from(entry.fails_at != NEVER);
         change(entry);
-        self.active += usize::from(entry.fails_at != NEVER);
         self.queues.index_delivery(&mut self.fleet, key, entry);
         let after = entry.next_timer_at();
         if after == before {

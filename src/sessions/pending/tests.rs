@@ -46,7 +46,7 @@ fn take_due_action(deliveries: &mut Deliveries, now: u64) -> Option<(PendingKey,
 
 fn assert_empty(deliveries: &Deliveries) {
     assert!(deliveries.is_empty() && deliveries.subscriptions.is_empty() && deliveries.times.is_empty());
-    assert!(deliveries.tasks.is_empty() && !deliveries.has_delivery_in_flight_or_backoff());
+    assert!(deliveries.tasks.is_empty());
 }
 
 #[test]

@@ -125,6 +125,12 @@ impl Client {
     pub fn open_task_stream(&self, parameters: &str) -> Option<impl Iterator<Item = Value> + use<>> {
         let response = self.get(&format!("/aep/events?{parameters}")).filter(|response| response.status() == 200)?;
         let lines = BufReader::new(response.into_body().into_reader()).lines().map_while(Result::ok);
+        // A quiet stream ends after a few heartbeats, so that a missing task fails the test instead of hanging it.
+        let mut heartbeats = 0;
+        let lines = lines.take_while(move |line| {
+            heartbeats += usize::from(line == ": heartbeat");
+            heartbeats < 4
+        });
         let events = lines.filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok());
         Some(events.filter(|event| event["delivery"]["attempt"].is_u64()))
     }
@@ -133,10 +139,8 @@ impl Client {
 fn expect_balancer_routes_to_active_relay(program: &str) {
     require::program_path(program);
     let postgres = Postgres::start();
-    // A quiet stream ends soon, so that a missing task fails the test instead of hanging it.
-    let configure = |options: &mut Options| _ = options.env("AEP_SESSION_IDLE_TIME", DEADLINE.as_secs());
-    let mut first = start_active_relay(&database_url(postgres.port), configure);
-    let second = start_relay(&database_url(postgres.port), configure);
+    let mut first = start_active_relay(&database_url(postgres.port), |_| {});
+    let second = start_relay(&database_url(postgres.port), |_| {});
     // The standby is listed first, so it gets the activity events.
     let balancer = Balancer::start(program, [second.address(), first.address()], &[]);
     let client = Client::new(balancer.address, DEADLINE);

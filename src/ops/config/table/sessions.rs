@@ -106,7 +106,7 @@ pub(super) const SESSION_ROWS: &[SettingRow] = &[
     SettingRow {
         flag: "session-idle-time",
         heading: SESSIONS,
-        help: "Time out a session after this long without an event, unless a connected worker holds a task; 0 \
+        help: "Time out a session after this long without an event, unless it has a stream and a subscription; 0 \
                disables this. Tracked subscriptions are kept",
         default: None,
         reloadable: false,

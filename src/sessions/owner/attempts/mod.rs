@@ -35,7 +35,7 @@ pub fn handle_due_deliveries(state: &mut OwnerState, at: Moment, of: SessionRef,
         && let Some(session) = state.book.get_mut(of).filter(|session| session.held_until.is_due(at.now))
         && let Some(key) = session.deliveries.due(at.now)
     {
-        // A connected worker was not idle while it held this delivery, so the idle timeout starts now.
+        // The end of a connected worker's attempt counts as traffic.
         if !session.viewers.is_empty() {
             session.last_traffic = at.now;
         }

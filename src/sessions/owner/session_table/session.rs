@@ -273,13 +273,18 @@ impl OpenSession {
         is_left.then(|| self.last_client.after(limits.session_grace_time).max(self.stays_until))
     }
 
-    /// Returns when the session times out if no event arrives. A connected worker that holds a task is not idle.
+    /// Returns when the session times out if no event arrives. A session with a stream and a subscription is not idle.
     #[must_use]
     pub fn idle_deadline(&self, limits: &Limits) -> Option<Deadline> {
-        let is_working =
-            !self.viewers.is_empty() && (self.deliveries.has_delivery_in_flight_or_backoff() || !self.held.is_empty());
-        let has_idle_time = !is_working && !self.is_local() && !limits.session_idle_time.is_zero();
-        has_idle_time.then(|| self.last_traffic.after(limits.session_idle_time).max(self.stays_until))
+        let is_subscribed = !self.subscriptions.is_empty();
+        let is_listening = !self.viewers.is_empty() && (is_subscribed || !self.held.is_empty());
+        if is_listening || self.is_local() || limits.session_idle_time.is_zero() {
+            return None;
+        }
+
+        // A subscriber's idle time begins when its stream ends, so that it can reconnect.
+        let idle_since = if is_subscribed { self.last_traffic.max(self.last_client) } else { self.last_traffic };
+        Some(idle_since.after(limits.session_idle_time).max(self.stays_until))
     }
 
     /// Returns whether a client is known to depend on the current envelope version.
