@@ -7,7 +7,7 @@ use std::ops::{Deref, DerefMut};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use super::{Limits, MemoryBudget};
+use super::{Limits, MemoryBudget, STORE_ITEM};
 
 /// The memory of one shared compressor, with the log of its recent output.
 const COMPRESSOR_BYTES: usize = 704 << 10;
@@ -20,6 +20,9 @@ pub(crate) const LONG_FRAMES_BYTES_MAX: usize = 8 << 20;
 const COMPRESSED_CONNECTION_BYTES: usize = 128;
 /// The memory of the history thread: SQLite's cache, the index entries that wait to be written, and cached names.
 const HISTORY_BYTES: usize = 64 << 20;
+/// The smallest default of [`CoreSettings::session_dedup_bytes_max`], which holds 1,024 deliveries on each of 64 cores.
+/// It is part of [`super::STORE_BYTES`], so that a small budget pays for it with no other limit.
+pub(crate) const DEDUP_BYTES_INCLUDED: usize = 8 << 20;
 
 /// The values of the settings that were added after [`Limits`] was released.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,6 +108,9 @@ impl AllLimits {
             budget.items.push(("history", HISTORY_BYTES));
         }
         if self.sessions && !self.core.session_dedup_window.is_zero() {
+            if let Some((_, bytes)) = budget.items.iter_mut().find(|(item, _)| *item == STORE_ITEM) {
+                *bytes -= self.core.session_dedup_bytes_max.min(DEDUP_BYTES_INCLUDED);
+            }
             budget.items.push(("deduplication of tracked events", self.core.session_dedup_bytes_max));
         }
         budget

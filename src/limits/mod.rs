@@ -224,8 +224,10 @@ pub const TOKEN_BYTES_MAX: usize = 1024;
 pub const STAGES: usize = 2;
 /// Budgeted memory per open session, excluding its log.
 pub const SESSION_BYTES: usize = 1 << 10;
-/// Budgeted memory for database writes: twice the store's queue limit.
+/// Budgeted memory for database writes and the smallest default of deduplication: twice the store's queue limit.
 pub const STORE_BYTES: usize = 128 << 20;
+/// Names [`STORE_BYTES`] in the budget.
+const STORE_ITEM: &str = "queued database writes";
 /// The largest `connections_max`.
 pub const CONNECTIONS_MAX: usize = 1_000_000;
 /// Budgeted memory per connection: slab entry, subscription and class membership.
@@ -444,7 +446,7 @@ impl Limits {
             let open = SESSION_BYTES.saturating_mul(self.open_sessions_max);
             budget.items.push(("session logs and pending deliveries", self.session_bytes_max));
             budget.items.push(("open sessions", open));
-            budget.items.push(("queued database writes", STORE_BYTES));
+            budget.items.push((STORE_ITEM, STORE_BYTES));
         }
         if self.tls {
             budget

@@ -142,7 +142,9 @@ impl<'a, 'b> MemoryPlan<'a, 'b> {
         let has_devices = settings.read_switch("devices", false)?;
         let [tls, cluster] = ["tls-cert", "cluster-url"].map(|flag| settings.find_by_precedence(flag).is_some());
         let possible = machine.connection_capacity(cores).min(limits::CONNECTIONS_MAX);
-        let connections_max = scaled(possible.min(CONNECTIONS_DEFAULT)).max(connections).clamp(1, possible);
+        // A plan without a share sizes the messages, which come before further connections.
+        let unscaled = if self.share == 0 { possible.min(CONNECTIONS_DEFAULT) } else { CONNECTIONS_DEFAULT };
+        let connections_max = scaled(unscaled).max(connections).clamp(1, possible);
         // Buffers that must hold whole bodies get at most half of the memory.
         let body_bytes = (memory / 2 / Limits::bodies_min(cores)).clamp(MESSAGE_BYTES_MIN, defaults.body_bytes_max);
         let waiting_bytes = defaults.devices.waiting_bytes_max;
@@ -301,11 +303,10 @@ mod tests {
     }
 
     #[test]
-    fn compression_on_many_cores_does_not_lower_the_connection_limit() {
+    fn compression_on_many_cores_keeps_the_preferred_connections_and_the_body_size() {
         let [plain, compressed] =
             [&[][..], &FEATURES[..1]].map(|features| resolve_test_config(1536, 32, features, 20_000).unwrap());
-        assert!(plain.limits.connections_max >= 4192);
-        assert_eq!(compressed.limits.connections_max, plain.limits.connections_max);
+        assert!(plain.limits.connections_max.min(compressed.limits.connections_max) >= 3 * 1536);
         assert_eq!(compressed.limits.body_bytes_max, plain.limits.body_bytes_max);
         assert_eq!(resolve_test_config(256, 2, &FEATURES[..1], 20_000).unwrap().core_settings.compressors_max, 32);
     }
@@ -319,6 +320,41 @@ mod tests {
         assert!(tight.devices.frame_bytes_max < 32 << 20 && tight.connections_max >= 768);
         let chosen = resolve_test_config(768, 8, &["--devices", "--max-connections=10"], 20_000).unwrap().limits;
         assert_eq!(chosen.devices.frame_bytes_max, 32 << 20);
+    }
+
+    #[test]
+    fn descriptors_only_cap_the_connection_limit() {
+        for mib in [512, 768, 1024, 3072, 20_000] {
+            for features in [&[][..], &FEATURES[..3]] {
+                let unlimited = resolve_test_config(mib, 2, features, 1 << 30).unwrap();
+
+                for descriptors in [1024, 4096, 20_000, 65_536] {
+                    let config = resolve_test_config(mib, 2, features, descriptors).unwrap();
+                    let expected = unlimited.limits.connections_max.min(config.machine.connection_capacity(2));
+
+                    assert_usable_limits(&config, mib, descriptors);
+                    assert_eq!(config.limits.connections_max, expected, "{mib} MiB, {descriptors} descriptors");
+                    assert!(config.limits.replay_bytes_max >= unlimited.limits.replay_bytes_max);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn deduplication_costs_a_small_budget_no_other_limit() {
+        for (mib, cores, features) in [
+            (200, 1, &FEATURES[2..3]),
+            (384, 2, &FEATURES[1..3]),
+            (768, 2, &FEATURES[1..4]),
+            (768, 64, &FEATURES[2..3]),
+        ] {
+            let config = resolve_test_config(mib, cores, features, 20_000).unwrap();
+            assert_usable_limits(&config, mib, 20_000);
+            assert!(config.core_settings.session_dedup_bytes_max / cores >= 1000 * 128);
+
+            let disabled = [features, &["--session-dedup-window=0"]].concat();
+            assert_eq!(config.limits, resolve_test_config(mib, cores, &disabled, 20_000).unwrap().limits);
+        }
     }
 
     #[test]

@@ -356,11 +356,9 @@ fn unset_limits_shrink_to_fit_the_memory_budget() {
         assert!(total <= memory << 20 && total > (memory << 20) / 100 * 98, "{memory}: {}", config.budget());
         assert!(config.warnings().is_empty(), "{:?}", config.warnings());
         assert!(config.notices().iter().any(|line| line.contains("AEP_MEMORY")));
-        // All defaults shrink by the same factor, unless the body size sets a higher minimum.
-        let part = |limits: &Limits| (limits.backlog_bytes_max >> 16, limits.connections_max);
-        let (backlog, connections) = part(&config.limits);
-        let (all, most) = part(&whole.limits);
-        assert!((backlog * most).abs_diff(connections * all) < most.max(all) || memory < 300, "{memory}");
+        // All defaults shrink by the same factor, unless the body size sets a minimum or descriptors set a maximum.
+        let scaled = 100_000 * config.limits.backlog_bytes_max / whole.limits.backlog_bytes_max;
+        assert!(config.limits.connections_max == scaled.min(whole.limits.connections_max) || memory < 300, "{memory}");
     }
     assert!(!whole.notices().iter().any(|line| line.contains("AEP_MEMORY")));
     assert_eq!(config_with_memory("3000MiB", &[]).limits.body_bytes_max, 16 << 20);

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use super::setting::{ConfigError, Settings, flag_to_variable};
 use crate::base::listen_address::UNIX;
-use crate::limits::core_settings::AllLimits;
+use crate::limits::core_settings::{AllLimits, DEDUP_BYTES_INCLUDED};
 use crate::limits::{self, FRAMING_BYTES, Limits};
 use devices::DEVICE_ROWS;
 #[cfg(feature = "client")]
@@ -659,8 +659,11 @@ pub(super) fn resolve_limit_rows(
             SettingKind::Memory { field, min, why } => {
                 let min = min(&limits, cores);
                 let field = field(&mut limits);
-                let default =
-                    if FIXED_QUEUES.contains(&row.flag) { scaled(*field).min(*field) } else { scaled(*field) };
+                let default = match row.flag {
+                    "session-dedup-bytes" => scaled(*field).max(DEDUP_BYTES_INCLUDED),
+                    flag if FIXED_QUEUES.contains(&flag) => scaled(*field).min(*field),
+                    _ => scaled(*field),
+                };
                 *field = settings.read_size(row.flag, default.max(min), min..=BYTES_MAX, why)?;
             }
         }
