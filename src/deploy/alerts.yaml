@@ -97,6 +97,21 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} rejected a configuration reload and kept its previous settings. The log gives the reason."
+      - alert: AepRelayDiskLow
+        expr: aep_relay_disk_free_bytes < 0.2 * aep_relay_disk_size_bytes
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The data directory of {{ $labels.instance }} has under 20% free space. Drop dead letters with aep-relay dlq, or enlarge the volume."
+      # The history refuses events while up to 56 MiB are still free.
+      - alert: AepRelayDiskFilling
+        expr: |
+          predict_linear(aep_relay_disk_free_bytes[15m], 3600) < 64 * 2^20
+            and aep_relay_disk_free_bytes < 0.4 * aep_relay_disk_size_bytes
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "The data directory of {{ $labels.instance }} will be full within an hour, and publishers will be refused. Drop dead letters with aep-relay dlq, or enlarge the volume."
       - alert: AepRelayStoreFails
         expr: increase(aep_relay_store_failures_total[5m]) > 0
         labels: { severity: critical }
@@ -122,6 +137,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} rejected tasks because their queue was full. The log names the session. Add workers, or raise AEP_SESSION_MAX_PENDING."
+      - alert: AepRelayDeduplicationFull
+        expr: increase(aep_relay_session_fingerprints_dropped_total[10m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} forgets tasks before the deduplication window ends, so a retried POST can repeat them. Raise AEP_SESSION_DEDUP_BYTES."
       # The counter keeps rising during an outage. A brief failover does not fire this alert.
       - alert: AepRelayAccountDatabaseFails
         expr: increase(aep_relay_account_failures_total[2m]) > 0

@@ -348,3 +348,35 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: aep-relay, instance: r }
             exp_annotations: { summary: "r lost its lease and disconnected its workers. Check its connection to PostgreSQL." }
+  - interval: 1m
+    input_series:
+      # Full after 200 minutes.
+      - { series: 'aep_relay_disk_free_bytes{job="aep-relay", instance="r"}', values: 4000000000-20000000x200 }
+      - { series: 'aep_relay_disk_size_bytes{job="aep-relay", instance="r"}', values: 4000000000x200 }
+      - { series: 'aep_relay_disk_free_bytes{job="aep-relay", instance="steady"}', values: 1000000000x200 }
+      - { series: 'aep_relay_disk_size_bytes{job="aep-relay", instance="steady"}', values: 4000000000x200 }
+      - { series: 'aep_relay_disk_free_bytes{job="aep-relay", instance="no-disk"}', values: 0x200 }
+      - { series: 'aep_relay_disk_size_bytes{job="aep-relay", instance="no-disk"}', values: 0x200 }
+    alert_rule_test:
+      - { alertname: AepRelayDiskFilling, eval_time: 130m }
+      - alertname: AepRelayDiskFilling
+        eval_time: 145m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: aep-relay, instance: r }
+            exp_annotations: { summary: "The data directory of r will be full within an hour, and publishers will be refused. Drop dead letters with aep-relay dlq, or enlarge the volume." }
+      - { alertname: AepRelayDiskLow, eval_time: 155m }
+      - alertname: AepRelayDiskLow
+        eval_time: 165m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: aep-relay, instance: r }
+            exp_annotations: { summary: "The data directory of r has under 20% free space. Drop dead letters with aep-relay dlq, or enlarge the volume." }
+  - interval: 1m
+    input_series:
+      - { series: 'aep_relay_session_fingerprints_dropped_total{job="aep-relay", instance="r"}', values: 7x10 8x20 }
+    alert_rule_test:
+      - { alertname: AepRelayDeduplicationFull, eval_time: 10m }
+      - alertname: AepRelayDeduplicationFull
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: aep-relay, instance: r }
+            exp_annotations: { summary: "r forgets tasks before the deduplication window ends, so a retried POST can repeat them. Raise AEP_SESSION_DEDUP_BYTES." }

@@ -8,6 +8,7 @@ mod admin;
 mod auth;
 mod cluster;
 mod devices;
+mod disk_monitor;
 mod embedded;
 mod failover;
 mod file_watcher;
@@ -101,6 +102,8 @@ struct StartedRelay {
     watchdog: Option<Sender<()>>,
     /// Dropping this ends the thread that watches files.
     _renewal: Option<Sender<()>>,
+    /// Dropping this ends the thread that measures free disk space.
+    _disk_monitor: Option<Sender<()>>,
 }
 
 /// Starts every thread of a relay. After an error, those that were already started end by themselves.
@@ -141,6 +144,7 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
         Arc::new(ConfigReloader::new(config.clone(), Arc::clone(&live), bound.handle(), metrics.clone(), tls, manager));
     auth::apply_initial_auth_config(&reloader.auth, &config, &shutdown.vitals, &metrics, RELOAD)?;
     let _renewal = file_watcher::start(&reloader)?;
+    let _disk_monitor = disk_monitor::is_needed(&config).then(|| disk_monitor::start(&config, &metrics)).transpose()?;
     let admin = admin.as_ref().map(|admin| {
         let accounts = devices.as_ref().map(PreparedDeviceRelay::accounts);
         let controls =
@@ -219,6 +223,7 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
         snapshot,
         watchdog,
         _renewal,
+        _disk_monitor,
     })
 }
 
@@ -270,6 +275,7 @@ fn create_metrics(config: &Config) -> Metrics {
         (config.cluster.is_some(), CLUSTER),
         (config.history.is_some(), HISTORY),
         (config.uses_failover_lease(), LEASE),
+        (disk_monitor::is_needed(config), disk_monitor::DISK),
         (true, RELOAD),
     ];
     let threads: Vec<&str> = threads.into_iter().filter(|(runs, _)| *runs).map(|(_, thread)| thread).collect();

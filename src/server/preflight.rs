@@ -46,7 +46,7 @@ pub(super) fn check_sockets(config: &Config) -> Result<(), String> {
 }
 
 /// Returns the databases that the relay will open in the data directory.
-fn database_files(config: &Config) -> impl Iterator<Item = &'static str> {
+pub(super) fn database_files(config: &Config) -> impl Iterator<Item = &'static str> {
     let has_accounts = config.limits.devices.on && config.database_url.is_none();
     let has_sessions = config.limits.sessions && config.session_database().is_none();
     let files =

@@ -80,6 +80,24 @@ fn device_and_inode(path: &Path) -> Option<(u64, u64)> {
     fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
 }
 
+/// The size of a file system, and the part that the relay may still write.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct DiskSpace {
+    pub(crate) size_bytes: u64,
+    pub(crate) free_bytes: u64,
+}
+
+impl DiskSpace {
+    /// Measures the file system that holds `path`. Returns `None` if it reports no size.
+    pub(crate) fn measure(path: &Path) -> Option<Self> {
+        let space = rustix::fs::statvfs(path).ok().filter(|space| space.f_blocks > 0)?;
+        Some(Self {
+            size_bytes: space.f_blocks.saturating_mul(space.f_frsize),
+            free_bytes: space.f_bavail.saturating_mul(space.f_frsize),
+        })
+    }
+}
+
 /// A locked data directory. The lock is released on drop, or when the process exits.
 #[derive(Debug)]
 pub(super) struct DataDirectory {
@@ -169,12 +187,11 @@ impl DataDirectory {
 
     /// Returns the bytes that the relay may still write, or `None` if the file system does not say.
     pub(super) fn free_bytes(&self) -> Option<u64> {
-        let space = rustix::fs::statvfs(&self.path).ok().filter(|space| space.f_blocks > 0)?;
         #[cfg(any(test, fuzzing))]
         if self.path == Path::new(PLACEHOLDER) {
             return None;
         }
-        Some(space.f_bavail.saturating_mul(space.f_frsize))
+        DiskSpace::measure(&self.path).map(|space| space.free_bytes)
     }
 
     /// Returns the size of a file in the directory, or 0 if it is missing.

@@ -43,6 +43,7 @@ use crate::engine::service::CoreId;
 use crate::engine::spawn;
 use crate::ops::metrics::CoreMetrics;
 
+pub(crate) use data_directory::DiskSpace;
 pub(crate) use delivery_edit::{DeliveryEdit, LeaseRow, ReleaseRow};
 pub use error::StoreError;
 pub use handle::{QUEUE_BYTES_MAX, StoreHandle};

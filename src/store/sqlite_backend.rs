@@ -60,9 +60,13 @@ impl SqliteBackend {
         self.database.load_state(recent_max).map_err(|error| self.error_with_database_path(error))
     }
 
-    /// Commits one change.
+    /// Commits one change, and gives the space that it frees to the file system.
     pub(super) fn commit_edit(&mut self, edit: &Edit) -> Result<(), StoreError> {
-        self.database.apply_edits(std::iter::once(edit)).map_err(|error| self.error_with_database_path(error))
+        self.database.apply_edits(std::iter::once(edit)).map_err(|error| self.error_with_database_path(error))?;
+
+        // The change is stored even if the file cannot shrink.
+        while self.database.run_shrink_step(|| self.directory.free_bytes()) == Ok(true) {}
+        Ok(())
     }
 
     /// Adds the database's path to an error.
@@ -94,7 +98,7 @@ impl StoreBackend for SqliteBackend {
     }
 
     fn run_cleanup_step(&mut self) -> BackendResult<bool> {
-        Ok(self.database.run_cleanup_step()?)
+        Ok(self.database.run_cleanup_step(|| self.directory.free_bytes())?)
     }
 
     fn dead_letter_count(&self) -> DeadLetterCount {

@@ -65,8 +65,15 @@ table! {
     /// How far back every principal's stored history reaches. It stays below AEP_HISTORY_AGE if the size limit is hit.
     history_span_seconds: Gauge,
 
+    /// Size of the data directory's file system, or 0 if no database is stored there.
+    disk_size_bytes: Gauge,
+    /// Available space on the data directory's file system.
+    disk_free_bytes: Gauge,
+
     /// Events rejected because every matching tracked subscription was full. Producers must post them again.
     session_queue_full: Counter,
+    /// Fingerprints dropped early because AEP_SESSION_DEDUP_BYTES was full. A retry of such an event is delivered again.
+    session_fingerprints_dropped: Counter,
     /// Age of the oldest task waiting in any work queue, or 0. A retry's age counts from its previous attempt.
     session_oldest_waiting_seconds: AgeGauge,
 

@@ -3,6 +3,7 @@
 //! Invariant: a failed transaction changes neither the file nor the dead letter counters.
 
 mod dead_letters;
+mod disk_space;
 mod restart_state;
 
 use std::collections::BTreeMap;
@@ -27,6 +28,8 @@ pub(super) struct Database {
     dead_letters_max: u64,
     /// The name of the session that last lost a dead letter to the limit.
     last_evicted: String,
+    /// Whether dead letters have been dropped since the file last had few free pages.
+    has_dropped_dead_letters: bool,
     /// Ended sessions that may still have events.
     ended: Vec<i64>,
     /// The highest sequence that the current transaction has settled, by session and subscription.
@@ -35,8 +38,6 @@ pub(super) struct Database {
 
 /// The most events of an ended session that one cleanup step deletes. A session may have a million.
 const SWEPT_EVENTS: i64 = 1000;
-/// Cleanup shrinks the file when its free pages exceed both this number and half of all pages.
-const FREE_PAGES: i64 = 4096;
 /// Events of these sizes would leave up to half of each 4 KiB page empty, so they are stored in two parts.
 const SPLIT_BYTES: Range<usize> = 1200..2800;
 /// The size of the first part. Four such rows fill a page.
@@ -63,6 +64,7 @@ impl Database {
             dead_letters,
             dead_letters_max,
             last_evicted: String::new(),
+            has_dropped_dead_letters: false,
             ended,
             settled: BTreeMap::new(),
         })
@@ -197,6 +199,7 @@ impl Database {
             }
             Edit::SaveDeadLetter(row) => self.save_dead_letter(row),
             Edit::DropDeadLetter(id) => {
+                self.has_dropped_dead_letters = true;
                 self.dead_letters.held -=
                     self.execute_counting_rows("DELETE FROM dead_letter WHERE id = ?1", &[id])? as u64;
                 Ok(())
@@ -335,28 +338,9 @@ impl Database {
         Ok(())
     }
 
-    /// Checks for free space by writing and deleting 1 MiB. Then returns free pages and the write-ahead log's space to
-    /// the file system, which may be nearly full.
-    pub(super) fn check_free_disk_space(&self) -> Result<()> {
-        self.connection.execute_batch(
-            "CREATE TABLE IF NOT EXISTS room AS SELECT zeroblob(1048576) AS bytes;
-             DROP TABLE room;",
-        )?;
-        self.run_vacuum("PRAGMA incremental_vacuum(4096)")?;
-        self.connection.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")
-    }
-
-    fn run_vacuum(&self, pages: &str) -> Result<()> {
-        // Each step frees one page, and the last one commits.
-        let mut statement = self.connection.prepare_cached(pages)?;
-        let mut steps = statement.query([])?;
-        while steps.next()?.is_some() {}
-        Ok(())
-    }
-
     /// Does one step of cleanup: deletes events of an ended session, or shrinks the file. Returns whether more may
     /// remain.
-    pub(super) fn run_cleanup_step(&mut self) -> Result<bool> {
+    pub(super) fn run_cleanup_step(&mut self, free_disk_bytes: impl FnOnce() -> Option<u64>) -> Result<bool> {
         if let Some(session) = self.ended.last() {
             // The session still exists if its end was rolled back, and then keeps its events.
             let tails = "DELETE FROM event_tail WHERE ?1 NOT IN (SELECT incarnation FROM session) AND
@@ -369,13 +353,7 @@ impl Database {
             }
             return Ok(true);
         }
-        let count = |query| self.connection.prepare_cached(query)?.query_row([], |row| row.get::<_, i64>(0));
-        let free = count("PRAGMA freelist_count")?;
-        let more = free > FREE_PAGES && free > count("PRAGMA page_count")? / 2;
-        if more {
-            self.run_vacuum("PRAGMA incremental_vacuum(256)")?;
-        }
-        Ok(more)
+        self.run_shrink_step(free_disk_bytes)
     }
 
     pub(super) fn query(&self, query: &StoreQuery) -> Result<QueryResult> {

@@ -361,10 +361,11 @@ fn cleanup_deletes_an_ended_session_and_shrinks_the_file() {
     };
     let edits: Vec<_> = of(1, 10).chain(of(u64::MAX, 2500)).chain(of(3, 10)).collect();
     database.apply_edits(edits.iter()).unwrap();
-    while database.run_cleanup_step().unwrap() {}
+    while database.run_cleanup_step(|| None).unwrap() {}
     assert_eq!(scratch.count_rows("event"), 2520);
     database.apply_edits([Edit::EndSession(u64::MAX)].iter()).unwrap();
-    let slices = iter::repeat_with(|| database.run_cleanup_step().unwrap()).take_while(|has_more| *has_more).count();
+    let slices =
+        iter::repeat_with(|| database.run_cleanup_step(|| None).unwrap()).take_while(|has_more| *has_more).count();
     assert!((3..50).contains(&slices), "{slices}");
     for (table, rows) in [("session", 2), ("subscription", 2), ("pending", 20), ("event", 20), ("event_tail", 2)] {
         assert_eq!(scratch.count_rows(table), rows, "{table}");

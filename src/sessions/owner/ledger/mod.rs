@@ -166,6 +166,9 @@ impl Ledger {
             return;
         }
         let is_crowded = self.recent.insert(fingerprint, at.now.after(window), capacity);
+        if is_crowded {
+            shared.metrics.core_feature_metrics(self.core.0.into()).session_fingerprints_dropped.increment();
+        }
         if is_crowded && let Some(count) = shared.dedup_log.record_and_count_if_due(at.now) {
             warn!(
                 "AEP_SESSION_DEDUP_BYTES: {count} events were forgotten before the deduplication window ended, so a \
