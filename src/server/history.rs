@@ -4,9 +4,11 @@ use std::error::Error;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::Instant;
 
 use super::{AllMail, snapshot};
 use crate::base::listen_address::ListenAddress;
+use crate::base::time::whole_ms;
 use crate::engine::service::CoreId;
 use crate::engine::{Poster, spawn};
 use crate::gateway::OneOf;
@@ -14,6 +16,7 @@ use crate::limits::Limits;
 use crate::ops::clock::now_ms;
 use crate::ops::config::Config;
 use crate::ops::metrics::Metrics;
+use crate::relay::archive::expiry_clock::ClockReading;
 use crate::relay::archive::{ArchiveWorker, event_label, snapshot_import};
 use crate::relay::{Relay, Shared};
 use crate::store::StoreError;
@@ -78,7 +81,9 @@ pub(super) fn start_history_thread(
     let cannot_start = |error| format!("cannot start the history thread: {error}");
     let writeback = spawn("history-sync", worker.create_wal_writeback_task()).map_err(cannot_start)?;
     let run = move || {
-        worker.run(now_ms, &mut |core, mail| poster.send_fanout(core, OneOf::First(mail)));
+        let started = Instant::now();
+        let read_clocks = || ClockReading { wall_ms: now_ms(), monotonic_ms: whole_ms(started.elapsed()) };
+        worker.run(read_clocks, &mut |core, mail| poster.send_fanout(core, OneOf::First(mail)));
         let _ended = writeback.join();
     };
     Ok(spawn(HISTORY, run).map_err(cannot_start)?)

@@ -99,6 +99,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "ops/log/",
             "ops/shutdown.rs",
             "commands/client/",
+            "server/history.rs",
             "store/worker/mod.rs",
             "store/accounts/handle.rs",
             "store/leased/backend.rs",

@@ -296,7 +296,10 @@ fn a_waiting_agent_that_reconnects_after_a_restart_can_be_answered() {
 fn an_agent_regains_its_claim_after_hours_but_its_question_expires_with_the_history_age() {
     let site = RelayLauncher::new(RestartStorage::History);
     let clock = FakeClock::new();
-    let relay = site.start(2, |options| _ = clock.apply_to_relay_options(options).env("AEP_HISTORY_AGE", "1d"));
+    let configure = |options: &mut Options| {
+        clock.apply_to_relay_options(options).env("AEP_HISTORY_AGE", "1d").override_timeout_ms("CLOCK_CONFIRMATION", 0);
+    };
+    let relay = site.start(2, configure);
     drop(connect_agent_with_question(&relay, "s"));
     wait_until("the agent is gone", || unanswerable_reason(&relay, "s") == "no-route");
     clock.set_offset_seconds(5 * 3600);
@@ -306,7 +309,7 @@ fn an_agent_regains_its_claim_after_hours_but_its_question_expires_with_the_hist
     clock.set_offset_seconds(26 * 3600);
     wait_until("the older question has expired", || question_ids(&relay, &[]) == ["later"]);
     site.stop(relay);
-    let relay = site.start(2, |options| _ = clock.apply_to_relay_options(options).env("AEP_HISTORY_AGE", "1d"));
+    let relay = site.start(2, configure);
     assert_eq!(question_ids(&relay, &[]), ["later"]);
 }
 

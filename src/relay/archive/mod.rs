@@ -6,6 +6,7 @@
 
 mod disk_store;
 pub(crate) mod event_label;
+pub(crate) mod expiry_clock;
 mod process_registration;
 mod question_recovery;
 mod removal;
@@ -38,6 +39,7 @@ use crate::relay::replay::{ReadOutcome, read_page_from_archive};
 use crate::relay::{Relay, Shared};
 use crate::store::history::{HistoryDatabase, HistoryResult, IncomingEvent};
 use disk_store::DiskStore;
+use expiry_clock::{ClockReading, ExpiryClock};
 use removal::{RemovalStep, UnloggedRemoval};
 use wal_writeback::LogWriteback;
 
@@ -85,6 +87,10 @@ pub(crate) struct ArchiveWorker {
     reads: VecDeque<QueuedRead>,
     /// The arrival number up to which the owners have been told to drop events.
     expired: u64,
+    /// Set from the first tick.
+    expiry_clock: Option<ExpiryClock>,
+    /// Whether events are kept only because a jump of the clock is unconfirmed.
+    is_expiry_delayed: bool,
     removal: RemovalStep,
     unlogged: [UnloggedRemoval; 3],
     erasures: Vec<WaitingErasure>,
@@ -137,6 +143,8 @@ impl ArchiveWorker {
             first: None,
             reads: VecDeque::new(),
             expired: bounds.removed,
+            expiry_clock: None,
+            is_expiry_delayed: false,
             removal: RemovalStep::Remove,
             unlogged: Default::default(),
             erasures: Vec::new(),
@@ -160,11 +168,11 @@ impl ArchiveWorker {
         run
     }
 
-    /// Serves the owners until all have ended. `now_ms` returns the time of day.
-    pub(crate) fn run(mut self, now_ms: impl Fn() -> u64, post: &mut ArchivePost<'_>) {
+    /// Serves the owners until all have ended.
+    pub(crate) fn run(mut self, read_clocks: impl Fn() -> ClockReading, post: &mut ArchivePost<'_>) {
         loop {
-            let has_work = self.step(now_ms(), post);
-            let until_tick = TICK_MS.saturating_sub(now_ms().abs_diff(self.ticked_ms));
+            let has_work = self.step(read_clocks(), post);
+            let until_tick = TICK_MS.saturating_sub(read_clocks().wall_ms.abs_diff(self.ticked_ms));
             match self.requests.recv_timeout(Duration::from_millis(if has_work { 0 } else { until_tick })) {
                 Ok(request) => self.first = Some(request),
                 Err(RecvTimeoutError::Timeout) => {}
@@ -180,9 +188,10 @@ impl ArchiveWorker {
     }
 
     /// Commits the waiting batches, takes a step of removal and reads a few pages. Returns whether work is left.
-    pub(crate) fn step(&mut self, now_ms: u64, post: &mut ArchivePost<'_>) -> bool {
+    pub(crate) fn step(&mut self, now: ClockReading, post: &mut ArchivePost<'_>) -> bool {
+        let now_ms = now.wall_ms;
         if now_ms.abs_diff(self.ticked_ms) >= TICK_MS {
-            self.run_periodic_maintenance(now_ms);
+            self.run_periodic_maintenance(now);
         }
         let mut batches = Vec::new();
         let mut changes = Vec::new();
@@ -231,10 +240,11 @@ impl ArchiveWorker {
     }
 
     /// Enforces the age limit, and writes commits through to the disk.
-    fn run_periodic_maintenance(&mut self, now_ms: u64) {
+    fn run_periodic_maintenance(&mut self, now: ClockReading) {
+        let now_ms = now.wall_ms;
         self.ticked_ms = now_ms;
         self.recent_bytes /= 2;
-        let result = self.database.expire_by_age(now_ms);
+        let result = self.expire_by_age(now);
         let synced = self.database.sync();
         self.resume_removal();
         if let Err(error) = result.and(synced) {

@@ -3,8 +3,9 @@
 //! An erasure is answered twice. The owner gets its answer at once and in order, and drops the session from memory. It
 //! then asks for the client to be answered, which happens when the files no longer hold the session.
 
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
+use super::expiry_clock::{ClockReading, ExpiryClock, confirmation_ms};
 use super::{ArchivePost, ArchiveWorker, WaitingErasure, should_log_error};
 use crate::engine::service::CoreId;
 use crate::ops::metrics::RemovalReason;
@@ -49,6 +50,27 @@ impl ArchiveWorker {
         self.is_untidy = true;
         self.resume_removal();
         post(owner, RelayNotice::Archive(ArchiveResponse::Erased(erasure)).into());
+    }
+
+    /// Expires the events that are too old. Warns if others only seem so because the clock has jumped.
+    pub(super) fn expire_by_age(&mut self, now: ClockReading) -> HistoryResult<()> {
+        let clock = self.expiry_clock.get_or_insert_with(|| {
+            let wall_ms = self.database.time_confirmed_by_events(now.wall_ms, confirmation_ms());
+            ExpiryClock::new(ClockReading { wall_ms, ..now })
+        });
+        let confirmed_ms = clock.confirmed_ms(now);
+        self.database.expire_by_confirmed_age(now.wall_ms, confirmed_ms)?;
+
+        let is_delayed = self.database.has_events_over_age_limit(now.wall_ms);
+        let was_delayed = std::mem::replace(&mut self.is_expiry_delayed, is_delayed);
+        if is_delayed && !was_delayed {
+            warn!(
+                seconds = (now.wall_ms - confirmed_ms) / 1000,
+                "the system clock has jumped ahead, or the relay was stopped or suspended; events that are now older \
+                 than AEP_HISTORY_AGE will be deleted within an hour, so correct the clock if it is wrong"
+            );
+        }
+        Ok(())
     }
 
     pub(super) fn resume_removal(&mut self) {

@@ -12,6 +12,7 @@ use crate::protocol::simulation::machine::{BackgroundThread, SimEngine};
 use crate::protocol::simulation::random::Random;
 use crate::protocol::simulation::socket::SimRequest;
 use crate::relay::archive::ArchiveWorker;
+use crate::relay::archive::expiry_clock::ClockReading;
 use crate::relay::{Relay, RelayMail};
 use crate::store::history::{HistoryDatabase, RetentionLimits};
 
@@ -72,7 +73,8 @@ impl BackgroundThread<RelayMail> for SimulatedDisk {
         if self.pause > 0 {
             self.pause -= 1;
         } else {
-            self.worker.step(self.now_ms, &mut |core, mail| answers.push((core, mail)));
+            let now = ClockReading { wall_ms: self.now_ms, monotonic_ms: self.now_ms };
+            self.worker.step(now, &mut |core, mail| answers.push((core, mail)));
             self.pause = if random.is_true_with_odds(1, 20) { random.number_below(30) } else { random.number_below(2) };
         }
         answers

@@ -22,13 +22,24 @@ impl HistoryDatabase {
             .map_or(0, |(_, oldest)| oldest.age_ms(now_ms))
     }
 
-    /// Expires the segments that are too old.
+    pub(crate) fn has_events_over_age_limit(&self, now_ms: u64) -> bool {
+        self.retained_segments().next().is_some_and(|(_, oldest)| oldest.age_ms(now_ms) >= self.limits.max_age_ms())
+    }
+
+    /// Expires the segments that are too old by a clock that is known to be right.
+    #[cfg(any(test, fuzzing))]
     pub(crate) fn expire_by_age(&mut self, now_ms: u64) -> HistoryResult<()> {
+        self.expire_by_confirmed_age(now_ms, now_ms)
+    }
+
+    /// Expires the segments that are too old at `confirmed_ms`, which is before `now_ms` after a jump of the clock.
+    pub(crate) fn expire_by_confirmed_age(&mut self, now_ms: u64, confirmed_ms: u64) -> HistoryResult<()> {
         self.reload_if_stale()?;
         self.adjust_segment_times_to_clock_and_limit(now_ms)?;
+
         let limits = self.limits;
-        let is_old = |segment: &SegmentTable| segment.age_ms(now_ms) >= limits.max_age_ms();
-        if self.retained_segments().next().is_some_and(|(_, oldest)| is_old(oldest)) {
+        let is_old = |segment: &SegmentTable| segment.age_ms(confirmed_ms) >= limits.max_age_ms();
+        if self.has_events_over_age_limit(confirmed_ms) {
             while self.run_partial_eviction_step()? {}
         }
         match self.retained_segments().take_while(|(_, segment)| is_old(segment)).last() {

@@ -105,6 +105,13 @@ impl HistoryDatabase {
         Ok(())
     }
 
+    /// Returns the latest time up to `now_ms` that a starting relay can trust: `margin_ms` after the newest segment.
+    /// Segments younger than `margin_ms` do not count, because the same wrong clock may have opened them.
+    pub(crate) fn time_confirmed_by_events(&self, now_ms: u64, margin_ms: u64) -> u64 {
+        let newest = self.segments.values().rfind(|segment| now_ms.saturating_sub(segment.opened_ms) >= margin_ms);
+        newest.map_or(now_ms, |segment| segment.closes_ms.saturating_add(margin_ms).min(now_ms))
+    }
+
     /// Begins a segment at `arrival`, unless the newest one can take another event.
     pub(super) fn rotate_segment(&mut self, arrival: u64, now_ms: u64) -> rusqlite::Result<()> {
         let newest = self.segments.values().next_back();

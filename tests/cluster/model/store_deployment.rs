@@ -133,7 +133,10 @@ fn spawn_relay(backend: &Backend, directory: &Path, settings: &Settings) -> Rela
             Backend::Memory => _ = options.env("AEP_SNAPSHOT", directory.join("snapshot").display()),
             Backend::Disk { clock, .. } => {
                 clock.apply_to_relay_options(options).env("AEP_DATA_DIR", directory.join("data").display());
-                options.env("AEP_HISTORY", "on").env("AEP_HISTORY_AGE", "36h");
+                options
+                    .env("AEP_HISTORY", "on")
+                    .env("AEP_HISTORY_AGE", "36h")
+                    .override_timeout_ms("CLOCK_CONFIRMATION", 0);
             }
             Backend::Nats { server, .. } => nats::set_cluster_options(options, &server.url(), &[]),
         }

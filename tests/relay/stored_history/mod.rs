@@ -1,5 +1,6 @@
 //! `--history`: events on disk, through crashes, eviction, retention, a full disk and a restored backup.
 
+mod clock_jumps;
 mod damaged_database;
 mod erasure;
 mod kills_under_load;
