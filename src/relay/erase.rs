@@ -3,10 +3,11 @@
 
 use std::borrow::Cow;
 
+use crossbeam_channel::Sender;
 use tracing::info;
 
 use crate::base::excerpt::excerpt;
-use crate::engine::service::{ConnId, ConnName, Outbox, Response, Verdict};
+use crate::engine::service::{ConnId, ConnName, CoreId, Outbox, Response, Verdict};
 use crate::ops::auth::AUDIT_TARGET;
 use crate::protocol::AccessRefusal;
 use crate::protocol::principal::Principal;
@@ -30,6 +31,12 @@ const NO_SESSION: &str = "session: name exactly one session to erase; it is eras
 const IN_CLUSTER: &str = "a cluster keeps its events in NATS, and a relay cannot erase them there; purge the session's \
                           subject as the manual's cluster page describes";
 const UNFINISHED: &str = "the session could not be erased from the disk completely; see the relay's log, and retry";
+const HISTORY_OFF: &str = "the session is gone from memory but remains in history.db, because the history is off; \
+                           delete that file with its -wal and -shm files, or start the relay with --history and erase \
+                           the session again";
+
+/// Sends an erasure and its client's core to the thread that looks the session up in an unused history.
+pub(crate) type UnusedHistoryLink = Sender<(CoreId, Box<EraseRequest>)>;
 
 /// The error code for a request that the relay's configuration does not support.
 #[derive(Debug, Clone, Copy)]
@@ -42,6 +49,11 @@ impl WireCode for UnsupportedRequest {
 }
 
 impl Relay {
+    /// Makes an erasure succeed only if the unused history does not have the session.
+    pub(crate) fn attach_unused_history(&mut self, link: UnusedHistoryLink) {
+        self.unused_history = Some(link);
+    }
+
     /// Begins an erasure, or refuses it. Without a principal, the client has the main token or needs none.
     pub(super) fn begin_erasure(&mut self, conn: ConnId, target: Target<'_>, principal: Option<&Principal>) -> Verdict {
         let session = match self.session_to_erase(target, principal) {
@@ -52,7 +64,8 @@ impl Relay {
         let principal = principal.map_or("AEP_TOKEN", |by| &by.name);
         info!(target: AUDIT_TARGET, conn = %name, principal, session = excerpt(&session), "erasing a session");
         let owner = self.shared.owners.owner_of(&*session);
-        let erasure = Box::new(EraseRequest { conn, session, was_found: false, has_failed: false });
+        let erasure =
+            Box::new(EraseRequest { conn, session, was_found: false, has_failed: false, is_in_unused_history: None });
         self.erasures += 1;
         self.sent.push_back((owner, RelayMail::Owner(OwnerInput::Erase(erasure))));
         Verdict::Later
@@ -80,12 +93,22 @@ impl Relay {
     }
 
     /// Responds once the owner has erased the session.
-    pub(super) fn on_erased(&mut self, out: &mut dyn Outbox, erasure: &EraseRequest) {
+    pub(super) fn on_erased(&mut self, out: &mut dyn Outbox, mut erasure: Box<EraseRequest>) {
+        if let Some(link) = self.unused_history.as_ref().filter(|_| erasure.is_in_unused_history.is_none()) {
+            let Err(unsent) = link.try_send((self.core, erasure)) else { return };
+            (_, erasure) = unsent.into_inner();
+            erasure.has_failed = true;
+        }
+
         self.erasures -= 1;
         if erasure.has_failed {
             let refusal = Refusal::new(HttpCode::Busy, UNFINISHED);
             return out.respond(erasure.conn, refusal.response(refusal::retry_after_header()));
         }
+        if erasure.is_in_unused_history == Some(true) {
+            return out.respond(erasure.conn, Refusal::new(UnsupportedRequest, HISTORY_OFF).response(Vec::new()));
+        }
+
         out.extra_metrics().sessions_erased.add(erasure.was_found.into());
         let mut body = ObjectWriter::default();
         body.string("session", &erasure.session);

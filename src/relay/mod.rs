@@ -125,6 +125,7 @@ pub struct Relay {
     histories: HistoryRequests,
     /// The `DELETE /history` requests that wait for their owners.
     erasures: usize,
+    unused_history: Option<erase::UnusedHistoryLink>,
     sent: RelayMailQueue,
     /// Commands read in this iteration. They are sent only after the core has handled the messages that had already
     /// arrived, so that the owners know of every claim that the senders can have seen.
@@ -168,6 +169,7 @@ impl Relay {
             lists: ConnectionLists::new(Arc::clone(&shared)),
             histories: HistoryRequests::default(),
             erasures: 0,
+            unused_history: None,
             sent: RelayMailQueue::new(),
             commands: RelayMailQueue::new(),
             deferred: VecDeque::new(),

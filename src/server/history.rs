@@ -20,7 +20,7 @@ use crate::relay::archive::expiry_clock::ClockReading;
 use crate::relay::archive::{ArchiveWorker, event_label, snapshot_import};
 use crate::relay::{Relay, Shared};
 use crate::store::StoreError;
-use crate::store::history::{HISTORY_FILE, HistoryDatabase, RetentionLimits, RunWithoutHistory};
+use crate::store::history::{HISTORY_FILE, HistoryDatabase, RetentionLimits};
 
 /// Names the history thread and its metrics.
 pub(super) const HISTORY: &str = "history";
@@ -31,23 +31,6 @@ pub(super) fn open_history_database(config: &Config) -> Result<Option<HistoryDat
     limits
         .map(|limits| HistoryDatabase::open(&config.data_dir, limits, &mut event_label::label_extractor()))
         .transpose()
-}
-
-/// Notes beside an unused history that it will lack this process's events.
-pub(super) fn record_run_without_history(config: &Config, relays: &mut [Relay]) -> Option<RunWithoutHistory> {
-    // A demo's events are not meant for the history.
-    #[cfg(feature = "client")]
-    if matches!(config.command, Some(crate::ops::config::CliCommand::Demo)) {
-        return None;
-    }
-    if config.history.is_some() {
-        return None;
-    }
-    let process = relays.first_mut()?.owner_mut().timeline().id();
-    RunWithoutHistory::record_in_off_file(&config.data_dir, process).unwrap_or_else(|error| {
-        tracing::warn!(%error, "cannot record that the history is off; delete history.db before you turn it on again");
-        None
-    })
 }
 
 /// Makes up for the runs without the history. A snapshot has supplied the events of the processes in `imported`.

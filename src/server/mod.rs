@@ -23,6 +23,7 @@ mod snapshot;
 mod standalone;
 mod systemd;
 mod tls;
+mod unused_history;
 mod watchdog;
 
 use std::error::Error;
@@ -88,7 +89,7 @@ struct StartedRelay {
     reloader: Arc<ConfigReloader>,
     /// The store thread. It ends after the cores, once it has written all queued changes.
     store: Option<JoinHandle<()>>,
-    /// The history thread and the thread that deletes old snapshots. They end after the cores.
+    /// The threads that use `history.db`, and the one that deletes old snapshots. They end after the cores.
     history: Vec<JoinHandle<()>>,
     /// Set if the history is off, with the metrics that show whether it has missed events.
     absence: Option<(RunWithoutHistory, Vec<Arc<CoreMetrics>>)>,
@@ -167,7 +168,7 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
     });
     // The port is bound first, so that a second relay with the same configuration fails before it loads the snapshot.
     let (mut relays, shared, snapshot) = create_relays(&config, &metrics);
-    let absence = history::record_run_without_history(&config, &mut relays);
+    let absence = unused_history::record_run_without_history(&config, &mut relays);
     let absence = absence.map(|absence| (absence, (0..config.cores).map(|core| metrics.core(core)).collect()));
     let history = history.map(|database| {
         history::start_history_thread(
@@ -179,6 +180,7 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
         )
     });
     let mut history: Vec<_> = history.transpose()?.into_iter().collect();
+    history.extend(unused_history::start_erasure_checks(&config, &mut relays, bound.poster())?);
     history.extend(
         config
             .snapshot

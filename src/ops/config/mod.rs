@@ -97,6 +97,8 @@ use watched_files::{FileReader, LoadedFiles};
 pub(crate) const PORT_DEFAULT: u16 = 8787;
 /// The relay warns if the descriptor limit allows fewer connections.
 const FEW_CONNECTIONS: usize = 1000;
+const UNUSED_HISTORY: &str = "--data-dir has a history.db, which this relay does not serve, expire or erase without \
+                              --history; keep --data-dir, so that the history can report the events that it misses";
 
 /// Looks up an environment variable.
 type EnvLookup<'a> = &'a dyn Fn(&str) -> Option<OsString>;
@@ -505,6 +507,9 @@ impl Config {
         let condition = match row.flag {
             "host" | "port" if self.socket.is_some() => "with --listen",
             "data-dir" if !sessions && !devices && self.history.is_none() => {
+                if self.data_dir.join("history.db").exists() {
+                    return Some(UNUSED_HISTORY.to_owned());
+                }
                 "without --history, --sessions or --devices"
             }
             "data-dir" | "history" | "sessions" | "devices" => return None,

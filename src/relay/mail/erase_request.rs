@@ -12,4 +12,6 @@ pub struct EraseRequest {
     pub(crate) was_found: bool,
     /// Whether the session may still be on disk.
     pub(crate) has_failed: bool,
+    /// Whether a history that is turned off has the session, or `None` if that has not been checked.
+    pub(crate) is_in_unused_history: Option<bool>,
 }

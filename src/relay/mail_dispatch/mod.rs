@@ -167,7 +167,7 @@ impl Relay {
             RelayNotice::PageFailed(requester) => self.on_page_failure(out, requester),
             RelayNotice::Expired(arrival) => self.owner.push(from, OwnerInput::Expire(arrival)),
             RelayNotice::Unstored(receipt) => self.on_batch_not_stored(out, from, receipt),
-            RelayNotice::Erased(erasure) => self.on_erased(out, &erasure),
+            RelayNotice::Erased(erasure) => self.on_erased(out, erasure),
             RelayNotice::ClaimsLapsed(offer) => self.on_claim_offer(out, offer),
             RelayNotice::Probe(conn) => self.probe_claimant_liveness(out, conn),
             RelayNotice::Contest(conn) => self.probe_claimant_after_rival_publish(out, conn),

@@ -45,6 +45,7 @@ mod sessions;
 mod sessions_by_recency;
 #[cfg(test)]
 mod tests;
+mod unused_file;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap};
@@ -83,6 +84,7 @@ pub(super) use schema::NEWEST_SCHEMA;
 pub(crate) use schema::PAGE_BYTES;
 use segments::SegmentTable;
 pub(crate) use sessions_by_recency::OldestSessionsSearch;
+pub(crate) use unused_file::{has_unused_history, unused_history_has_session};
 
 /// The database's name in the data directory.
 pub(crate) const HISTORY_FILE: &str = "history.db";

@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use super::{HISTORY_FILE, HistoryDatabase, HistoryResult, LOCK};
+use super::{HistoryDatabase, HistoryResult, has_unused_history};
 use crate::store::{StoreError, data_directory};
 
 const ABSENCE_FILE: &str = "history.off";
@@ -26,7 +26,7 @@ pub(crate) struct RunWithoutHistory {
 impl RunWithoutHistory {
     /// Adds a process to the file, if `data_dir` has a history that no other relay is using.
     pub(crate) fn record_in_off_file(data_dir: &Path, process: u64) -> Result<Option<Self>, StoreError> {
-        if !data_dir.join(HISTORY_FILE).exists() || data_directory::is_locked(&data_dir.join(LOCK)) {
+        if !has_unused_history(data_dir) {
             return Ok(None);
         }
         let path = data_dir.join(ABSENCE_FILE);

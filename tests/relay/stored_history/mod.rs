@@ -5,6 +5,7 @@ mod damaged_database;
 mod erasure;
 mod kills_under_load;
 mod schema_upgrade;
+mod turned_off;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
