@@ -34,6 +34,7 @@ pub(crate) mod lapsed_claims;
 pub(crate) mod mail;
 pub(crate) mod mail_dispatch;
 pub(crate) mod owner;
+mod query_warnings;
 pub(crate) mod questions;
 pub(crate) mod replay;
 mod session_affinity;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use crate::engine::service::Response;
 use crate::limits::Limits;
+use crate::relay::query_warnings::{QueryWarnings, ReadRoute};
 use crate::wire::json::{self, Kind, Value};
 use crate::wire::url::Target;
 
@@ -77,7 +78,8 @@ pub fn parse_subscription(
         asked.push(ResumePosition { session: Arc::clone(session), position: None });
     }
     let cursor_events = parameter("cursor_events").is_some_and(|value| value != "0");
-    Ok(SubscriptionSpec { filter, ceiling, from, live, id: None, ignores_last_event_id, cursor_events })
+    let warnings = QueryWarnings::for_query(target, ReadRoute::Stream);
+    Ok(SubscriptionSpec { filter, ceiling, from, live, id: None, ignores_last_event_id, cursor_events, warnings })
 }
 
 pub(crate) fn has_cursor(target: Target<'_>) -> bool {

@@ -51,6 +51,7 @@ mod openapi;
 mod opening;
 mod paused_process;
 mod pipelined_publishing;
+mod query_warnings;
 mod questions;
 mod readme;
 mod released_api;

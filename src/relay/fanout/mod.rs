@@ -30,6 +30,7 @@ use crate::ops::metrics::CoreMetrics;
 use crate::protocol::inbound_queue::IterationBudget;
 use crate::protocol::principal::TokenLapse;
 use crate::protocol::transport_binding::Binding;
+use crate::relay::query_warnings::ReadRoute;
 use crate::wire::{sse, websocket};
 
 use crate::relay::event::{Event, Parser};
@@ -160,14 +161,7 @@ impl Fanout {
         let Some(subscription) = self.consumers.mark_subscription_confirmed(sub) else { return };
         let conn = subscription.conn();
         let has_replay = subscription.replay_priority().is_some();
-        if subscription.ignores_last_event_id()
-            && let Some(Binding::Stream(framing)) =
-                self.subscriptions().consumer(conn).map(|consumer| consumer.transport_binding())
-        {
-            let mut comment = Vec::new();
-            sse::encode_comment(&mut comment, framing, b"last-event-id-ignored expected SESSION:EPOCH:SEQ");
-            self.consumers.push_frame(out, conn, &comment);
-        }
+        self.send_opening_comments(out, sub);
         if self.consumers.uses_cursors(sub) {
             self.consumers.start_cursor_replay(out, sub);
         }
@@ -175,6 +169,26 @@ impl Fanout {
         // Finding the next replay visits all subscriptions of the connection, which may have thousands.
         if has_replay {
             self.continue_replay(out, sent, conn);
+        }
+    }
+
+    /// Tells an SSE client which parts of its request were ignored.
+    fn send_opening_comments(&mut self, out: &mut dyn Outbox, sub: SubRef) {
+        let Some(subscription) = self.subscriptions().get(sub) else { return };
+        let conn = subscription.conn();
+        let binding = self.subscriptions().consumer(conn).map(|consumer| consumer.transport_binding());
+        let Some(Binding::Stream(framing)) = binding else { return };
+
+        let mut comments = Vec::new();
+        if subscription.ignores_last_event_id() {
+            sse::encode_comment(&mut comments, framing, b"last-event-id-ignored expected SESSION:EPOCH:SEQ");
+        }
+        for text in subscription.warnings().texts(ReadRoute::Stream) {
+            sse::encode_comment(&mut comments, framing, format!("warning {text}").as_bytes());
+        }
+
+        if !comments.is_empty() {
+            self.consumers.push_frame(out, conn, &comments);
         }
     }
 

@@ -6,6 +6,7 @@
 use std::fmt::Write as _;
 
 use crate::protocol::transport_binding::Binding;
+use crate::relay::query_warnings::{QueryWarnings, ReadRoute};
 use crate::wire::http1::chunk::StreamFraming;
 use crate::wire::json::{self, ObjectWriter, Value};
 use crate::wire::{sse, websocket};
@@ -97,9 +98,10 @@ pub fn encode_hello(json: &str) -> Vec<u8> {
 
 /// Encodes `subscribed`.
 #[must_use]
-pub fn encode_subscribed(id: &str) -> Vec<u8> {
+pub(crate) fn encode_subscribed(id: &str, warnings: QueryWarnings) -> Vec<u8> {
     let mut frame = begin_typed_object("subscribed");
     write_id_unless_empty(&mut frame, "id", id);
+    warnings.write_json_member(&mut frame, ReadRoute::Stream);
     encode_text_frame(&frame.finish())
 }
 

@@ -29,6 +29,7 @@ use crate::relay::mail::history::{
 use crate::relay::mail::read_progress::{GapNoticeMode, MultiOwnerRange, ReadProgress, ReplayPhase};
 use crate::relay::mail::replay_page::{PageBuffers, PageRequest, PageRequester};
 use crate::relay::mail::{OwnerInput, RelayMail, RelayMailQueue};
+use crate::relay::query_warnings::{QueryWarnings, ReadRoute};
 use crate::relay::stream_params::{self, SubscriptionLimits};
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::{self, ObjectWriter};
@@ -61,6 +62,7 @@ pub(super) struct HistoryRequest {
     publish: Option<GrantList>,
     subject: HistorySubject,
     times: RangeInclusive<i64>,
+    warnings: QueryWarnings,
 }
 
 #[derive(Debug)]
@@ -146,7 +148,8 @@ impl HistoryRequest {
             grants.read.restrict_filter_and_ceiling(&mut filter, &mut ceiling);
         }
         let publish = grants.map(|grants| grants.publish.clone());
-        Ok(Self { filter: Arc::new(filter), ceiling, limit: limit.min(LIMIT_MAX), publish, subject, times })
+        let warnings = QueryWarnings::for_query(target, ReadRoute::List);
+        Ok(Self { filter: Arc::new(filter), ceiling, limit: limit.min(LIMIT_MAX), publish, subject, times, warnings })
     }
 
     /// Returns the number of the request's queue. Lists can take long, so publishers do not wait behind them.
@@ -402,6 +405,7 @@ fn build_response(running: RunningRequest) -> Response {
     if parts.iter().any(|part| part.found.is_incomplete) {
         body.raw("incomplete", b"true");
     }
+    request.warnings.write_json_member(&mut body, ReadRoute::List);
     let arrivals = || parts.iter().map(|part| part.until.unwrap_or(0));
     body.string("cursor", &timeline.cursor_after_arrivals(arrivals()).text());
     // NATS has no index by type, so a cluster offers what it can replay from memory.

@@ -282,7 +282,7 @@ impl Relay {
             let conn = subscription.conn();
             match subscription.id() {
                 Some(id) => {
-                    let subscribed = message::encode_subscribed(id);
+                    let subscribed = message::encode_subscribed(id, subscription.warnings());
                     self.fanout.push_frame(out, conn, &subscribed);
                 }
                 None => {

@@ -2,6 +2,7 @@
 
 use crate::base::time::Now;
 use crate::engine::service::ConnId;
+use crate::relay::query_warnings::QueryWarnings;
 use crate::wire::json::{self, Kind, Value};
 
 use crate::protocol::refusal::Refusal;
@@ -112,8 +113,8 @@ impl RequestContext<'_> {
             Some(positions) => stream_params::parse_positions(positions, bounds).map_err(with_invalid_filter_code)?,
         };
         let level = object.member("capture").filter(|level| js_coercion::is_truthy(*level));
-        let ceiling = level
-            .map_or(Capture::Full, |level| stream_params::parse_capture_ceiling(&level.string().unwrap_or_default()));
+        let level = level.map(|level| level.string().unwrap_or_default());
+        let ceiling = level.as_deref().map_or(Capture::Full, stream_params::parse_capture_ceiling);
         let mut spec = SubscriptionSpec {
             filter,
             ceiling,
@@ -122,6 +123,7 @@ impl RequestContext<'_> {
             id: Some(id.into()),
             ignores_last_event_id: false,
             cursor_events: false,
+            warnings: level.as_deref().map(QueryWarnings::for_capture_level).unwrap_or_default(),
         };
         if let Some(grants) = self.grants {
             grants.restrict_filter_and_ceiling(&mut spec.filter, &mut spec.ceiling);

@@ -26,6 +26,7 @@ use crate::protocol::broadcast_group::{BackloggedMember, PendingFrame};
 use crate::protocol::core_ownership::{CoreMask, PerCoreNumbers};
 use crate::protocol::principal::TokenLapse;
 use crate::protocol::transport_binding::Binding;
+use crate::relay::query_warnings::QueryWarnings;
 use crate::wire::websocket::close::CloseCode;
 
 use crate::relay::cursor::{CursorScope, LiveCursor};
@@ -62,6 +63,7 @@ pub struct SubscriptionSpec {
     pub ignores_last_event_id: bool,
     /// Whether an SSE stream asked for `cursor` events instead of messages with only an id.
     pub cursor_events: bool,
+    pub(crate) warnings: QueryWarnings,
 }
 
 /// Returns a reconnect delay in milliseconds: `RETRY_MS_MIN` plus a random part below `spread_ms`, so that clients do
@@ -181,7 +183,7 @@ impl Consumers {
             self.subscriptions.consumer_mut(conn)?.enable_cursors(spec.cursor_events);
             self.cursor_subscriptions += 1;
         }
-        let SubscriptionSpec { filter, ceiling, from, id, ignores_last_event_id, .. } = spec;
+        let SubscriptionSpec { filter, ceiling, from, id, ignores_last_event_id, warnings, .. } = spec;
         let key = ClassKey { filter: Arc::new(filter), ceiling, binding, cursors };
         let before = self.classes.bytes();
         let (class, interest) = self.classes.join(key, self.shared.limits.sessions_max, cores);
@@ -191,6 +193,7 @@ impl Consumers {
             Box::new(CoveredEvents { since, past: ReplayedEvents::from_start(from, replay.as_deref()) })
         });
         let mut subscription = Subscription::new(conn, class, id, weight, (watched, confirming), replay, covered);
+        subscription.set_warnings(warnings);
         if ignores_last_event_id {
             subscription.ignore_last_event_id();
         }

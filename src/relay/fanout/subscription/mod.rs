@@ -18,6 +18,7 @@ use std::sync::Arc;
 use crate::base::memory_footprint;
 use crate::engine::service::{ConnId, CoreId};
 use crate::protocol::core_ownership::CoreMask;
+use crate::relay::query_warnings::QueryWarnings;
 
 use crate::relay::cursor::{CursorStart, GapReason, LiveCursor};
 use crate::relay::event::Position;
@@ -96,6 +97,8 @@ pub struct Subscription {
     /// Set on WebSockets, where a connection may have several subscriptions.
     covered: Option<Box<CoveredEvents>>,
     ignores_last_event_id: bool,
+    /// Sent to the client with the confirmation.
+    warnings: QueryWarnings,
 }
 
 impl Subscription {
@@ -122,6 +125,7 @@ impl Subscription {
             gap_checks: None,
             covered,
             ignores_last_event_id: false,
+            warnings: QueryWarnings::default(),
         }
     }
 
@@ -132,6 +136,14 @@ impl Subscription {
 
     pub(super) fn ignores_last_event_id(&self) -> bool {
         self.ignores_last_event_id
+    }
+
+    pub(super) fn set_warnings(&mut self, warnings: QueryWarnings) {
+        self.warnings = warnings;
+    }
+
+    pub(crate) fn warnings(&self) -> QueryWarnings {
+        self.warnings
     }
 
     /// Records a gap that an owner found while it registered this cursor subscription.
