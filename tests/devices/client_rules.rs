@@ -80,19 +80,23 @@ fn sent_revisions(wishes: &[(u64, SocketAction)]) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn a_link_is_dropped_if_no_byte_follows_a_heartbeat_within_10_s() {
-    let mut desktop = registered_desktop();
-    let heartbeat = || SocketAction::Send(json!({"type": "heartbeat"}).to_string());
-    let wishes = run_device_until_ms(&mut desktop, &mut duration_from_ms(0), 25_000);
-    assert_eq!(wishes, [(15_000, heartbeat()), (25_000, SocketAction::Drop)]);
-    // Any input counts, also a ping or part of a frame.
-    let mut desktop = self::registered_desktop();
-    run_device_until_ms(&mut desktop, &mut duration_from_ms(0), 24_999);
-    desktop.on_frame(duration_from_ms(24_999), &Value::Null);
-    assert_eq!(
-        run_device_until_ms(&mut desktop, &mut duration_from_ms(24_999), 40_000),
-        [(30_000, heartbeat()), (40_000, SocketAction::Drop)]
-    );
+fn a_link_is_dropped_at_the_first_heartbeat_after_45_s_of_silence() {
+    let heartbeat = |at| (at, SocketAction::Send(json!({"type": "heartbeat"}).to_string()));
+    let actions = run_device_until_ms(&mut registered_desktop(), &mut duration_from_ms(0), 60_000);
+    assert_eq!(actions, [heartbeat(15_000), heartbeat(30_000), heartbeat(45_000), (60_000, SocketAction::Drop)]);
+}
+
+#[test]
+fn a_phone_keeps_its_link_while_each_reply_takes_45_s() {
+    let mut phone = Phone::new("p", "d", || 1.0);
+    let mut now = Duration::ZERO;
+    connect_and_register(&mut phone, now, &registered_frame());
+
+    for until in [45_000, 90_000, 135_000] {
+        run_device_until_ms(&mut phone, &mut now, until);
+        assert!(phone.relay_link_mut().is_registered(), "at {until} ms");
+        phone.on_frame(now, &json!({"type": "rpc.response"}));
+    }
 }
 
 #[test]

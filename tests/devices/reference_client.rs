@@ -93,13 +93,10 @@ fn part_of_a_frame_counts_as_the_answer_to_a_heartbeat() {
     let mut phone = Runner::new(&url, "secret", "mobile", Phone::new("p", "d", random_fraction)).unwrap();
     wait_until("the phone registers", || phone.next_frame(Duration::ZERO).unwrap().is_some());
     let mut socket = relay.join().unwrap();
-    // Skip ahead to the first heartbeat.
-    let link = phone.device.relay_link_mut();
-    assert!(link.next_action(link.next_deadline()).is_some());
-    let dead_at = link.next_deadline();
+    let registered_at = phone.device.relay_link_mut().last_input_at();
     socket.get_mut().write_all(b"\x81\x64{").unwrap();
-    wait_until("the link is no longer in doubt", || {
+    wait_until("the link records the input", || {
         assert_eq!(phone.next_frame(Duration::ZERO).unwrap(), None);
-        phone.device.relay_link_mut().next_deadline() > dead_at
+        phone.device.relay_link_mut().last_input_at() > registered_at
     });
 }

@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-/// To connect may take so long, and so may the answer to a registration or a heartbeat.
+/// To connect may take so long, and so may the answer to a registration.
 pub const ANSWER_TIME: Duration = Duration::from_secs(10);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
+/// A link that has been silent for longer is dropped when its next heartbeat is due.
+const SILENCE_MAX: Duration = Duration::from_secs(45);
 /// A link that was ready for so long makes up for the failures before it.
 const STEADY_TIME: Duration = Duration::from_secs(30);
 
@@ -58,8 +60,8 @@ pub struct Link {
     state: State,
     /// When the state is over, or the next heartbeat is sent.
     due: Duration,
-    /// When the link counts as dead, unless a byte arrives. Set by each heartbeat.
-    dead_at: Option<Duration>,
+    /// When the last byte arrived.
+    last_input_at: Duration,
     failures: u32,
 }
 
@@ -70,7 +72,14 @@ impl Link {
         if let Some(desktop) = desktop {
             register["targetDesktopDeviceId"] = desktop.into();
         }
-        Self { register, chance, state: State::Waiting, due: Duration::ZERO, dead_at: None, failures: 0 }
+        Self {
+            register,
+            chance,
+            state: State::Waiting,
+            due: Duration::ZERO,
+            last_input_at: Duration::ZERO,
+            failures: 0,
+        }
     }
 
     /// Whether the relay has registered the device on this connection.
@@ -78,9 +87,15 @@ impl Link {
         matches!(self.state, State::Ready { .. })
     }
 
+    /// Returns when the last byte arrived.
+    #[cfg(test)]
+    pub fn last_input_at(&self) -> Duration {
+        self.last_input_at
+    }
+
     /// See [`Device::next_deadline`].
     pub fn next_deadline(&self) -> Duration {
-        self.dead_at.map_or(self.due, |dead_at| dead_at.min(self.due))
+        self.due
     }
 
     /// See [`Device::next_action`].
@@ -97,9 +112,8 @@ impl Link {
                 self.enter_state(State::Registering, now + ANSWER_TIME);
                 Some(SocketAction::Send(self.register.to_string()))
             }
-            State::Ready { .. } if self.dead_at.is_none() => {
+            State::Ready { .. } if now <= self.last_input_at + SILENCE_MAX => {
                 self.due = now + HEARTBEAT_INTERVAL;
-                self.dead_at = Some(now + ANSWER_TIME);
                 Some(SocketAction::Send(json!({"type": "heartbeat"}).to_string()))
             }
             State::Connecting | State::Registering | State::Ready { .. } => Some(SocketAction::Drop),
@@ -109,7 +123,6 @@ impl Link {
     fn enter_state(&mut self, state: State, due: Duration) {
         self.state = state;
         self.due = due;
-        self.dead_at = None;
     }
 
     /// The socket is connected.
@@ -131,7 +144,7 @@ impl Link {
 
     /// See [`Device::on_frame`]. The token of a registration resumes the next ones, until the relay does not know it.
     pub fn on_frame(&mut self, now: Duration, frame: &Value) {
-        self.dead_at = None;
+        self.last_input_at = now;
         if self.state != State::Registering {
             return;
         }
