@@ -59,3 +59,34 @@ fn a_damaged_duplicated_or_lost_reply_is_detected() {
     drop(relay);
     std::fs::remove_dir_all(directory).unwrap();
 }
+
+#[test]
+fn a_missing_or_wrong_data_directory_is_named_and_nothing_is_left_in_it() {
+    let [right, wrong, empty] = ["right", "wrong", "empty"].map(crate::support::scratch_directory);
+    let relay = start_device_relay(&right);
+    drop(start_device_relay(&wrong));
+
+    for (arguments, cause) in [
+        (&["devices"][..], "accounts.db does not exist"),
+        (&["devices", "--data-dir", "misspelled"], "accounts.db does not exist"),
+        (&["devices", "--accounts", "2", "--data-dir", wrong.to_str().unwrap()], "does not know the new accounts"),
+    ] {
+        let output = aep_load_command(arguments, relay.address(), "aep").current_dir(&empty).output().unwrap();
+        let error = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(2), "{error}");
+        assert!(error.contains(cause) && error.contains("--data-dir") && !error.contains("AEP_TOKEN"), "{error}");
+    }
+
+    assert_eq!(std::fs::read_dir(&empty).unwrap().count(), 0);
+    let database = rusqlite::Connection::open(wrong.join("accounts.db")).unwrap();
+    assert_eq!(database.query_row("SELECT count(*) FROM account", [], |row| row.get(0)), Ok(0));
+
+    let mut command = aep_load_command(&["devices", "--accounts", "1", "--duration", "1s"], relay.address(), "aep");
+    let (status, _, error) = run_and_parse_report(command.env("AEP_DATA_DIR", &right));
+    assert_eq!(status, Some(0), "the variable works in place of the flag: {error}");
+
+    drop(relay);
+    for directory in [right, wrong, empty] {
+        std::fs::remove_dir_all(directory).unwrap();
+    }
+}

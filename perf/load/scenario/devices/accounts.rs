@@ -16,6 +16,9 @@ use crate::load::target_server::Target;
 /// The interval for polling a device list.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+const DATABASE_ADVICE: &str = "this scenario creates accounts in the relay's database, so start the relay with \
+                               --devices, and pass its --data-dir or set its AEP_DATABASE_URL";
+
 #[derive(Debug)]
 pub(super) struct Account {
     /// The server, with the account's token.
@@ -27,12 +30,16 @@ pub(super) struct Account {
 /// Creates the accounts and their devices. For `aep-forward`, only generates the ids.
 pub(super) fn create_accounts(common: &CommonArgs, arguments: &DeviceArgs, run: u32) -> Result<Vec<Account>, Failure> {
     let is_relay = common.kind == ServerKind::Aep;
+    if is_relay {
+        check_database_exists(arguments)?;
+    }
+
     let each = u64::from(arguments.desktops + arguments.phones);
     let account = |number: u32| {
         let first = u64::from(number) * each;
         let mut target = Target::new(common.target(), common, first as usize)?;
         if is_relay {
-            let name = format!("load-{run:08x}-{number}");
+            let name = account_name(run, number);
             run_relay_cli(arguments, &["account", "add", &name])?;
             target = target.with_token(run_relay_cli(arguments, &["token", "issue", &name])?);
         }
@@ -40,15 +47,41 @@ pub(super) fn create_accounts(common: &CommonArgs, arguments: &DeviceArgs, run: 
         Ok(Account { target, devices })
     };
     let accounts: Vec<Account> = (0..arguments.accounts).map(account).collect::<Result<_, Failure>>()?;
+
     if is_relay {
-        for_each_in_parallel(&accounts, |account| {
-            account.devices.iter().zip(0..).try_for_each(|(id, index)| {
-                let kind = if index < arguments.desktops { "desktop" } else { "mobile" };
-                account.target.add_device(id, kind)
-            })
-        })?;
+        add_devices(&accounts, arguments, run)?;
     }
     Ok(accounts)
+}
+
+fn account_name(run: u32, number: u32) -> String {
+    format!("load-{run:08x}-{number}")
+}
+
+/// Fails if there is no account database, in which case `account add` would create one that no relay uses.
+fn check_database_exists(arguments: &DeviceArgs) -> Result<(), Failure> {
+    match run_relay_cli(arguments, &["account", "list"]) {
+        Err(Failure::Usage(why)) => Err(Failure::Usage(format!("cannot open the relay's account database: {why}"))),
+        listed => listed.map(drop),
+    }
+}
+
+/// Adds the devices. If the relay does not know the accounts, deletes them, because they are in the wrong database.
+fn add_devices(accounts: &[Account], arguments: &DeviceArgs, run: u32) -> Result<(), Failure> {
+    let added = for_each_in_parallel(accounts, |account| {
+        account.devices.iter().zip(0..).try_for_each(|(id, index)| {
+            let kind = if index < arguments.desktops { "desktop" } else { "mobile" };
+            account.target.add_device(id, kind)
+        })
+    });
+    if !matches!(added, Err(Failure::Unauthorized { .. })) {
+        return added;
+    }
+
+    for number in 0..arguments.accounts {
+        run_relay_cli(arguments, &["account", "delete", &account_name(run, number)])?;
+    }
+    Err(Failure::Usage(format!("the relay does not know the new accounts (401); {DATABASE_ADVICE}")))
 }
 
 /// Runs an `aep-relay` command and returns its last line of output.
