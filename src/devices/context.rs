@@ -6,8 +6,9 @@ use crate::base::time::Now;
 use crate::engine::service::CoreId;
 use crate::limits::DeviceLimits;
 use crate::protocol::moment::{Moment, unix_millis};
-use crate::store::accounts::ids::UserId;
+use crate::store::accounts::ids::{DeviceId, UserId};
 use crate::store::accounts::query::AccountQuery;
+use crate::store::push::PushContent;
 
 use super::mail::{Address, DeviceMail, OutgoingMail, SocketCommand};
 use super::pending_queries::{PendingQueries, PendingQuery};
@@ -76,6 +77,13 @@ impl<'a> OwnerContext<'a> {
     /// Sends a message to a core.
     pub fn send(&mut self, to: CoreId, mail: DeviceMail) {
         self.outgoing.push_back((to, mail));
+    }
+
+    /// Starts a push from a desktop to the account's phones, if push is enabled.
+    pub(super) fn request_push(&mut self, user: UserId, desktop: DeviceId, content: PushContent) {
+        if self.shared.push.is_some() {
+            self.questions.submit_push(self.at.now, user, desktop, content);
+        }
     }
 
     /// Queues a database query.

@@ -52,7 +52,7 @@ use crate::protocol::shares::DEVICES;
 use crate::protocol::transport_binding::accept_websocket;
 use crate::protocol::{AccessRefusal, Protocol, Refused, Request};
 use crate::store::accounts::handle::AccountsHandle;
-use crate::store::accounts::ids::{CredentialId, UserId};
+use crate::store::accounts::ids::{CredentialId, DeviceId, UserId};
 use crate::store::accounts::jwt::JwtDetails;
 use crate::store::accounts::query::{AccountQuery, AccountQueryResult, AccountsMessage};
 use crate::store::accounts::rows::Caller;
@@ -217,11 +217,7 @@ impl Devices {
                 owner.start_http_request_query(&mut context, *request);
             }
             DeviceMail::Accounts(message) => match *message {
-                AccountsMessage::Answer(_, token, answer) => {
-                    if let Some(pending) = self.questions.take_pending(token) {
-                        self.on_query_result(out, pending, answer);
-                    }
-                }
+                AccountsMessage::Answer(_, token, answer) => self.on_answer(out, token, answer),
                 AccountsMessage::Revoked(user, credential) => {
                     let (owner, mut context) = self.owner_and_context(out);
                     owner.revoke(&mut context, user, credential);
@@ -271,6 +267,16 @@ impl Devices {
         }
     }
 
+    /// Matches an answer of the accounts thread with its query.
+    fn on_answer(&mut self, out: &mut dyn Outbox, token: u64, answer: AccountQueryResult) {
+        let desktop = self.questions.push_desktop(token);
+        match self.questions.take_pending(token) {
+            Some(PendingQuery::PushFor(user, content)) => self.queue_push_notification(user, desktop, content, answer),
+            Some(pending) => self.on_query_result(out, pending, answer),
+            None => {}
+        }
+    }
+
     fn on_query_result(&mut self, out: &mut dyn Outbox, pending: PendingQuery, answer: AccountQueryResult) {
         match pending {
             PendingQuery::Upgrade(conn) => match answer {
@@ -308,17 +314,23 @@ impl Devices {
                 let (owner, mut context) = self.owner_and_context(out);
                 owner.on_save_result(&mut context, user, &ticket, &answer);
             }
-            PendingQuery::Push(content) => self.queue_push_notification(UserId::NIL, content, answer),
-            PendingQuery::PushFor(user, content) => self.queue_push_notification(user, content, answer),
+            PendingQuery::Push(content) => self.queue_push_notification(UserId::NIL, None, content, answer),
+            PendingQuery::PushFor(user, content) => self.queue_push_notification(user, None, content, answer),
             PendingQuery::AllOffline => {}
         }
     }
 
     /// Queues a push for the tokens that the database has returned.
-    fn queue_push_notification(&self, user: UserId, content: PushContent, answer: AccountQueryResult) {
+    fn queue_push_notification(
+        &self,
+        user: UserId,
+        desktop: Option<DeviceId>,
+        content: PushContent,
+        answer: AccountQueryResult,
+    ) {
         match (answer, &self.shared.push) {
             (AccountQueryResult::PushTokens(to), Some(push)) if !to.is_empty() => {
-                push.send_for_account(user, &Push { to, content })
+                push.send_for_account(user, desktop, &Push { to, content })
             }
             // The number of phones is unknown, so the failed lookup counts as one dropped push.
             (AccountQueryResult::Failed(_), _) => self.metrics().pushes.add(PushOutcome::Dropped, 1),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{ConnId, CoreId};
 use crate::store::accounts::handle::AccountsHandle;
-use crate::store::accounts::ids::UserId;
+use crate::store::accounts::ids::{DeviceId, UserId};
 use crate::store::accounts::jwt::JwtDetails;
 use crate::store::accounts::query::{AccountQuery, AccountQueryError, AccountQueryResult};
 use crate::store::push::PushContent;
@@ -48,6 +48,8 @@ pub struct PendingQueries {
     time: Duration,
     /// Queries and their deadlines, by ascending token.
     in_flight: BTreeMap<u64, (Option<Deadline>, PendingQuery)>,
+    /// The desktop behind each [`PendingQuery::PushFor`] in flight, for which that released variant has no field.
+    push_desktops: BTreeMap<u64, DeviceId>,
     next: u64,
     /// Queries that were refused or abandoned.
     failed: VecDeque<PendingQuery>,
@@ -57,7 +59,15 @@ impl PendingQueries {
     /// Creates an empty set. Queries time out after `time`.
     #[must_use]
     pub fn new(core: CoreId, handle: AccountsHandle, time: Duration) -> Self {
-        Self { core, handle, time, in_flight: BTreeMap::new(), next: 0, failed: VecDeque::new() }
+        Self {
+            core,
+            handle,
+            time,
+            in_flight: BTreeMap::new(),
+            push_desktops: BTreeMap::new(),
+            next: 0,
+            failed: VecDeque::new(),
+        }
     }
 
     pub(super) const fn set_next_query_token(&mut self, token: u64) {
@@ -79,8 +89,22 @@ impl PendingQueries {
         }
     }
 
+    /// Sends the query that finds the phones for a desktop's push.
+    pub(super) fn submit_push(&mut self, now: Now, user: UserId, desktop: DeviceId, content: PushContent) {
+        self.submit(now, PendingQuery::PushFor(user, content), AccountQuery::PushTokens(user));
+        if self.in_flight.contains_key(&self.next) {
+            self.push_desktops.insert(self.next, desktop);
+        }
+    }
+
+    /// Returns the desktop whose push waits for this query, if any.
+    pub(super) fn push_desktop(&self, token: u64) -> Option<DeviceId> {
+        self.push_desktops.get(&token).copied()
+    }
+
     /// Removes a pending query and returns its purpose.
     pub fn take_pending(&mut self, token: u64) -> Option<PendingQuery> {
+        self.push_desktops.remove(&token);
         self.in_flight.remove(&token).map(|(_, pending)| pending)
     }
 
@@ -126,6 +150,7 @@ impl PendingQueries {
 
     /// Fails all pending queries.
     pub fn fail_all(&mut self) {
+        self.push_desktops.clear();
         let in_flight = std::mem::take(&mut self.in_flight);
         self.failed.extend(in_flight.into_values().map(|(_, pending)| pending));
     }

@@ -351,3 +351,25 @@ fn an_https_push_server_must_have_a_trusted_certificate() {
         }
     }
 }
+
+#[test]
+fn each_push_names_the_desktop_that_caused_it() {
+    let pushes = PushServer::start(&[]);
+    let server = server_with_push_url(&pushes.url);
+    for platform in ["ios", "android"] {
+        let account = server.create_account(platform);
+        add_phone_with_push_token(&account, platform, platform);
+
+        let mut desktops = [(); 2].map(|()| {
+            let desktop = account.connect_new_desktop();
+            assert_eq!(pushes.next_notification()["data"]["desktopDeviceId"], desktop.id);
+            desktop
+        });
+
+        for desktop in &mut desktops {
+            request_notification(desktop, "t", "b");
+            let data = json!({"type": "agent-notification-requested", "sessionId": "s", "desktopDeviceId": desktop.id});
+            assert_eq!(pushes.next_notification()["data"], data);
+        }
+    }
+}

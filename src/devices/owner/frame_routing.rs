@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use crate::store::accounts::ids::DeviceId;
-use crate::store::accounts::query::AccountQuery;
 use crate::store::accounts::rows::Presence;
 use crate::store::push::PushContent;
 
@@ -13,7 +12,6 @@ use super::super::frame::event::AlertText;
 use super::super::frame::{CallId, Content, RouteTag, insert_device_id};
 use super::super::mail::{Address, SocketCommand};
 use super::super::message;
-use super::super::pending_queries::PendingQuery;
 use super::account::{Account, KnownDevice};
 use super::{leases, presence};
 
@@ -42,7 +40,8 @@ pub fn handle_frame(
         }
         Content::Event => broadcast_to_other_devices(context, account, from, text),
         Content::Alert(alert) => {
-            request_alert_push_notification(context, account, *alert);
+            let AlertText { session, title, body } = *alert;
+            context.request_push(account.user, device, PushContent::Alert { session_id: session, title, body });
             broadcast_to_other_devices(context, account, from, text);
         }
         Content::Note(of, note) => {
@@ -59,14 +58,6 @@ pub fn handle_frame(
 
 fn broadcast_to_other_devices(context: &mut OwnerContext<'_>, account: &Account, from: Address, text: Vec<u8>) {
     context.broadcast(account.user, account.cores.iter(), Some(from), &Arc::new(text));
-}
-
-fn request_alert_push_notification(context: &mut OwnerContext<'_>, account: &Account, alert: AlertText) {
-    if context.shared().push.is_some() {
-        let AlertText { session, title, body } = alert;
-        let content = PushContent::Alert { session_id: session, title, body };
-        context.submit_query(PendingQuery::PushFor(account.user, content), AccountQuery::PushTokens(account.user));
-    }
 }
 
 fn forward_call(

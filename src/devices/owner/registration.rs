@@ -2,7 +2,7 @@
 
 use crate::base::time::Deadline;
 use crate::store::accounts::ids::DeviceId;
-use crate::store::accounts::query::{AccountQuery, AccountQueryError, AccountQueryResult};
+use crate::store::accounts::query::{AccountQueryError, AccountQueryResult};
 use crate::store::accounts::rows::{Caller, DeviceKind, Presence};
 use crate::store::accounts::secret::SecretHash;
 use crate::store::accounts::version::ProtocolVersion;
@@ -12,7 +12,6 @@ use super::super::context::OwnerContext;
 use super::super::error::{DeviceClose, RegistrationError};
 use super::super::mail::{Address, Registration, SocketCommand};
 use super::super::message::Registered;
-use super::super::pending_queries::PendingQuery;
 use super::account::{Account, DeviceRoute, KnownDevice, ResumeSession};
 use super::{leases, presence};
 
@@ -116,9 +115,9 @@ fn register(context: &mut OwnerContext<'_>, account: &mut Account, registration:
     }
     context.send_command(at, SocketCommand::Registered(texts));
     presence::set_presence(context, account, device, Presence::Connected, Some(at));
-    if registration.kind == DeviceKind::Desktop && context.shared().push.is_some() {
+    if registration.kind == DeviceKind::Desktop {
         let content = PushContent::DesktopOnline { relay_instance_id: context.shared().instance, generation };
-        context.submit_query(PendingQuery::PushFor(account.user, content), AccountQuery::PushTokens(account.user));
+        context.request_push(account.user, device, content);
     }
 }
 

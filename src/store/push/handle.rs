@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::{Push, PushBatch};
 use crate::store::accounts::fairness::FairQueue;
-use crate::store::accounts::ids::UserId;
+use crate::store::accounts::ids::{DeviceId, UserId};
 use crate::store::accounts::rows::Platform;
 
 /// Maximum tokens per notification. Gorush accepts more for Android, and then drops them all.
@@ -42,18 +42,18 @@ impl PushHandle {
 
     /// Queues a push that belongs to no account. All such pushes count as one account's.
     pub fn send(&self, push: Push) {
-        self.send_for_account(UserId::NIL, &push);
+        self.send_for_account(UserId::NIL, None, &push);
     }
 
-    /// Queues a push to phones of `user`.
-    pub(crate) fn send_for_account(&self, user: UserId, push: &Push) {
+    /// Queues a push from `desktop` to phones of `user`.
+    pub(crate) fn send_for_account(&self, user: UserId, desktop: Option<DeviceId>, push: &Push) {
         let id = Uuid::new_v4();
         for platform in [Platform::Ios, Platform::Android] {
             let mut tokens = push.to.iter().filter(|to| to.platform == platform).peekable();
             while tokens.peek().is_some() {
                 let to: Vec<_> = tokens.by_ref().take(TOKENS_MAX).cloned().collect();
                 let phones = to.len();
-                let batch = PushBatch { id, user, platform, to, content: push.content.clone() };
+                let batch = PushBatch { id, user, desktop, platform, to, content: push.content.clone() };
                 let mut inbox = self.inbox.lock().unwrap_or_else(PoisonError::into_inner);
                 inbox.batches.push(user.0, batch, phones);
                 while let Some(evicted) = inbox.batches.evict_if_over_limit(self.phones_max) {

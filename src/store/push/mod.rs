@@ -23,7 +23,7 @@ use self::worker::PushWorker;
 use crate::engine::spawn;
 use crate::ops::metrics::CoreMetrics;
 use crate::store::accounts::handle::AccountsHandle;
-use crate::store::accounts::ids::UserId;
+use crate::store::accounts::ids::{DeviceId, UserId};
 use crate::store::accounts::rows::{Platform, PushToken};
 use crate::store::error::StoreError;
 
@@ -69,6 +69,8 @@ struct PushBatch {
     /// Identifies the push across retries.
     id: Uuid,
     user: UserId,
+    /// The desktop that caused the push.
+    desktop: Option<DeviceId>,
     platform: Platform,
     to: Vec<PushToken>,
     content: PushContent,

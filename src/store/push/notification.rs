@@ -59,8 +59,17 @@ enum PushDisplay<'a> {
 
 /// What the app receives. FCM allows only strings here.
 #[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct PushData<'a> {
+    #[serde(flatten)]
+    event: PushEvent<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    desktop_device_id: Option<String>,
+}
+
+#[derive(Serialize)]
 #[serde(tag = "type", rename_all_fields = "camelCase")]
-enum PushData<'a> {
+enum PushEvent<'a> {
     #[serde(rename = "desktop_online")]
     DesktopOnline { relay_instance_id: String, generation: String },
     #[serde(rename = "agent-notification-requested")]
@@ -70,12 +79,12 @@ enum PushData<'a> {
 /// Serializes a batch. `topic` is the iOS app's bundle id.
 pub(super) fn encode(batch: &PushBatch, topic: Option<&str>) -> simd_json::Result<Vec<u8>> {
     let id = batch.id.to_string();
-    let (collapse_id, android, display, data) = match &batch.content {
+    let (collapse_id, android, display, event) = match &batch.content {
         PushContent::DesktopOnline { relay_instance_id, generation } => (
             "desktop_online",
             AndroidOptions::CollapseKey("desktop_online"),
             PushDisplay::Silent { content_available: true, push_type: "background", priority: "normal" },
-            PushData::DesktopOnline {
+            PushEvent::DesktopOnline {
                 relay_instance_id: relay_instance_id.to_string(),
                 generation: generation.to_string(),
             },
@@ -85,13 +94,14 @@ pub(super) fn encode(batch: &PushBatch, topic: Option<&str>) -> simd_json::Resul
             let (title, title_bytes) = truncate_to_escaped_size(title, TITLE_BYTES_MAX);
             let (message, _) = truncate_to_escaped_size(body, TEXT_BYTES_MAX - session_bytes - title_bytes);
             let android = AndroidOptions::Notification { tag: &id, sound: "default" };
-            (&*id, android, PushDisplay::Alert { title, message, sound: "default" }, PushData::Alert { session_id })
+            (&*id, android, PushDisplay::Alert { title, message, sound: "default" }, PushEvent::Alert { session_id })
         }
     };
     let (platform, topic, android) = match batch.platform {
         Platform::Ios => (1, topic, None),
         Platform::Android => (2, None, Some(android)),
     };
+    let data = PushData { event, desktop_device_id: batch.desktop.map(|id| id.to_string()) };
     let tokens = batch.to.iter().map(|to| &*to.token).collect();
     let notification = GorushNotification { tokens, platform, topic, collapse_id, android, display, data };
     simd_json::to_vec(&GorushRequest { notifications: [notification] })

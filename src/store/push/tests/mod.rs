@@ -211,11 +211,11 @@ fn requests_are_concurrent_and_neither_silent_pushes_nor_one_account_take_all_se
     let (handle, _thread) = start(&stub.url, LIMITS, Arc::default()).unwrap();
     let account = |number| UserId(Uuid::from_u128(number));
     let expect = |count: usize, title: &str| (0..count).for_each(|_| assert_eq!(stub.next_title(), title));
-    (10..70).for_each(|number| handle.send_for_account(account(number), &silent_push()));
+    (10..70).for_each(|number| handle.send_for_account(account(number), None, &silent_push()));
     expect(8, "silent");
-    (0..60).for_each(|_| handle.send_for_account(account(1), &alert_push("flood", &["phone"])));
+    (0..60).for_each(|_| handle.send_for_account(account(1), None, &alert_push("flood", &["phone"])));
     expect(20, "flood");
-    handle.send_for_account(account(2), &alert_push("single", &["phone"]));
+    handle.send_for_account(account(2), None, &alert_push("single", &["phone"]));
     expect(1, "single");
 }
 
