@@ -20,6 +20,7 @@ pub mod mail;
 pub mod message;
 pub mod owner;
 pub mod pending_queries;
+mod refusal_log;
 pub mod secrets;
 pub mod shared;
 #[cfg(test)]
@@ -281,6 +282,7 @@ impl Devices {
         match pending {
             PendingQuery::Upgrade(conn) => match answer {
                 AccountQueryResult::Bearer(None) => {
+                    self.shared.refusals.record_invalid_credential(out, conn);
                     self.sockets.refuse_upgrade(conn);
                     self.respond_if_request_pending(out, conn, api::unauthorized());
                 }

@@ -12,6 +12,7 @@ use crate::store::accounts::ids::{DeviceId, UserId};
 use crate::store::push::PushHandle;
 
 use super::frame::RouteTag;
+use super::refusal_log::RefusalLog;
 use super::secrets::Secrets;
 use super::update_queue::QueuedByteCounter;
 
@@ -32,6 +33,7 @@ pub struct DevicesShared {
     pub secrets: Secrets,
     /// The total size of the updates queued for phones.
     pub waiting_bytes: QueuedByteCounter,
+    pub(super) refusals: RefusalLog,
     /// Hash keys for route tags.
     tag_keys: (u64, u64),
 }
@@ -51,7 +53,17 @@ impl DevicesShared {
         let tag_keys = (key(), key());
         let instance = secrets.uuid();
         let waiting_bytes = QueuedByteCounter::default();
-        Self { limits, metrics, owners, instance, push, secrets, waiting_bytes, tag_keys }
+        Self {
+            limits,
+            metrics,
+            owners,
+            instance,
+            push,
+            secrets,
+            waiting_bytes,
+            refusals: RefusalLog::default(),
+            tag_keys,
+        }
     }
 
     /// Returns whether a phone's queue may grow to `bytes`. Above `event_bytes` it may grow only while total usage is

@@ -148,8 +148,16 @@ impl Sockets {
         self.stages.iter().any(|(_, stage)| matches!(stage, DeviceStage::Registering(..)))
     }
 
-    /// Sends a registration error and closes the connection.
+    /// Logs and sends a registration error, and closes the connection.
     pub fn reject_registration(&self, out: &mut dyn Outbox, conn: ConnId, fault: RegistrationError) {
+        let (account, device) = match self.stages.get(conn) {
+            // A listen-only connection has a private id, which would mean nothing to an operator.
+            Some(DeviceStage::Registering(sender)) => (Some(sender.user), sender.may_send.then_some(sender.device)),
+            Some(DeviceStage::Open(_, caller)) => (Some(caller.user), None),
+            _ => (None, None),
+        };
+        self.shared.refusals.record_registration(out, conn, account, device, fault);
+
         out.push_text(conn, &message::registration_error(fault), 0);
         out.close_websocket(conn, WebSocketClose { code: fault.close_code(), reason: fault.code_and_message().0 });
     }

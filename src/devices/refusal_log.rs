@@ -1,0 +1,52 @@
+//! Logs refused registrations, with a rate limit that all cores share. A line contains no text from the client.
+
+use tracing::field::display;
+use tracing::warn;
+
+use super::error::RegistrationError;
+use crate::base::log_throttle::LogThrottle;
+use crate::engine::service::{ConnId, Outbox};
+use crate::store::accounts::ids::{DeviceId, UserId};
+
+/// Separate throttles, so that routine refusals cannot hide a deleted device's attempts.
+#[derive(Debug, Default)]
+pub(super) struct RefusalLog {
+    invalid_credential: LogThrottle,
+    deleted_device: LogThrottle,
+    other: LogThrottle,
+}
+
+impl RefusalLog {
+    pub(super) fn record_invalid_credential(&self, out: &dyn Outbox, conn: ConnId) {
+        if let Some(times) = self.invalid_credential.record_and_count_if_due(out.now()) {
+            let peer = out.peer(conn).map(display);
+            warn!(peer, times, "refused a device's connection: its token or key is unknown, revoked or expired");
+        }
+    }
+
+    pub(super) fn record_registration(
+        &self,
+        out: &dyn Outbox,
+        conn: ConnId,
+        account: Option<UserId>,
+        device: Option<DeviceId>,
+        error: RegistrationError,
+    ) {
+        let throttle = match error {
+            // Every restart causes these, and clients recover by themselves.
+            RegistrationError::Draining | RegistrationError::Resume => return,
+            RegistrationError::Forgotten => &self.deleted_device,
+            _ => &self.other,
+        };
+        let Some(times) = throttle.record_and_count_if_due(out.now()) else { return };
+
+        let (code, _) = error.code_and_message();
+        warn!(
+            account = account.map(display),
+            device = device.map(display),
+            peer = out.peer(conn).map(display),
+            times,
+            "refused a device's registration: {code}"
+        );
+    }
+}
