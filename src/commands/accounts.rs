@@ -7,18 +7,22 @@ use std::io::{self, Write};
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::table::TextTable;
+use super::terminal_escaping::escape_unprintable;
 use crate::ops::config::{AccountCommand, Config, DatabaseUrl, Source};
-use crate::store::accounts::ids::CredentialId;
+use crate::store::accounts::ids::{CredentialId, DeviceId};
 use crate::store::accounts::management::{
     CredentialRow, LIFETIME_SECONDS, ListRange, ManagementOperation, ManagementResult, check_name,
 };
 use crate::store::accounts::rows::{DeviceRow, Scopes};
-use crate::store::accounts::{AccountsConfig, AccountsDatabase, AccountsLimits};
+use crate::store::accounts::{AccountsConfig, AccountsDatabase, AccountsLimits, SqlError};
 
 const DEVICE_HEAD: [&str; 6] = ["ID", "TYPE", "STATUS", "LAST SEEN", "RELAY", "NAME"];
 const NO_ACCOUNT: &str = "no such account; see `aep-relay account list`";
+const NO_DEVICE: &str = "the account has no such device; use an id from `aep-relay device list NAME`";
 /// Rows per query. Short transactions do not hold up a running relay.
 const PAGE_ROWS: usize = 1000;
+/// Maximum devices named for one token. Further devices are only counted.
+const TOKEN_DEVICES_MAX: usize = 20;
 
 /// Runs a command and prints its result.
 pub(super) fn run(command: &AccountCommand, config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
@@ -52,6 +56,38 @@ pub(super) fn run(command: &AccountCommand, config: &Config, out: &mut dyn Write
         }
     };
     run_operation(&mut open_database(config, matches!(command, AccountCommand::Add(_)))?, operation, out)?;
+    Ok(out.flush()?)
+}
+
+/// Deletes a device. Prints the revoked tokens, and each valid credential that the device may still hold.
+pub(super) fn delete_device(
+    account: &str,
+    id: &str,
+    config: &Config,
+    out: &mut dyn Write,
+) -> Result<(), Box<dyn Error>> {
+    let mut accounts = open_database(config, false)?;
+    let user = accounts.account(account)?.ok_or(NO_ACCOUNT)?;
+    let device = DeviceId::parse(id.trim()).ok_or(NO_DEVICE)?;
+    let outcome = accounts.delete_device_as_operator(account, device)?.ok_or(NO_DEVICE)?;
+
+    writeln!(out, "deleted device {device}")?;
+    for token in outcome.revoked {
+        writeln!(out, "revoked token {token}")?;
+    }
+
+    for token in outcome.shared {
+        let devices = describe_devices(&accounts.devices_of_token(token)?);
+        writeln!(out, "token {token} stays valid, because another device uses it: {}", escape_unprintable(&devices))?;
+    }
+    for token in accounts.unattributed_credentials(user, true)? {
+        writeln!(out, "token {token} stays valid: no device is known to use it")?;
+    }
+    for key in accounts.unattributed_credentials(user, false)? {
+        writeln!(out, "key {key} stays valid: the relay does not record which devices use a key")?;
+    }
+
+    writeln!(out, "if the device is lost, revoke any other token or key that it holds, and end its sign-in session")?;
     Ok(out.flush()?)
 }
 
@@ -104,7 +140,9 @@ fn run_operation(
     out: &mut dyn Write,
 ) -> Result<(), Box<dyn Error>> {
     let mut account_table = TextTable::new(["ID", "NAME"]);
-    let mut credential_table = TextTable::new(["ID", "SCOPES", "ISSUED", "EXPIRES"]);
+    let mut key_table = TextTable::new(["ID", "SCOPES", "ISSUED", "EXPIRES"]);
+    let mut token_table = TextTable::new(["ID", "SCOPES", "ISSUED", "EXPIRES", "DEVICES"]);
+    let lists_tokens = matches!(operation, ManagementOperation::ListCredentials { is_token: true, .. });
     loop {
         let (last, text) = match accounts.apply_in_transaction(&operation)? {
             ManagementResult::NoSuchAccount => return Err(NO_ACCOUNT.into()),
@@ -131,7 +169,12 @@ fn run_operation(
             ),
             ManagementResult::Credentials(rows) => (
                 rows.get(PAGE_ROWS - 1).map(|row| row.id.to_string()),
-                credential_table.format_page(rows.iter().map(credential_table_cells)),
+                if lists_tokens {
+                    let cells: Result<Vec<_>, _> = rows.iter().map(|row| token_table_cells(accounts, row)).collect();
+                    token_table.format_page(cells?.into_iter())
+                } else {
+                    key_table.format_page(rows.iter().map(credential_table_cells))
+                },
             ),
             ManagementResult::Done | ManagementResult::Account(..) | ManagementResult::PushTokens(_) => return Ok(()),
         };
@@ -156,6 +199,21 @@ fn credential_table_cells(row: &CredentialRow) -> [String; 4] {
         time(row.issued_at_ms, "unknown"),
         time(row.expires_at_ms, "never"),
     ]
+}
+
+fn token_table_cells(accounts: &mut AccountsDatabase, row: &CredentialRow) -> Result<[String; 5], SqlError> {
+    let [id, scopes, issued, expires] = credential_table_cells(row);
+    Ok([id, scopes, issued, expires, describe_devices(&accounts.devices_of_token(row.id)?)])
+}
+
+fn describe_devices(devices: &[DeviceRow]) -> String {
+    let describe = |device: &DeviceRow| format!("{} ({})", device.id, device.name);
+    let named = devices.iter().take(TOKEN_DEVICES_MAX).map(describe).collect::<Vec<_>>().join(", ");
+    match devices.len() {
+        0 => "none".to_owned(),
+        1..=TOKEN_DEVICES_MAX => named,
+        count => format!("{named} and {} more", count - TOKEN_DEVICES_MAX),
+    }
 }
 
 fn format_timestamp(at_ms: u64) -> String {

@@ -87,6 +87,9 @@ fn run_subcommand(command: &Subcommand, config: &Config) -> Result<u8, Box<dyn E
         #[cfg(feature = "client")]
         Subcommand::Kubernetes(ref command) => generate::generate_kubernetes(command, &mut io::stdout()).map(|()| 0),
         Subcommand::CopySessions => copy_sessions::run(config, &mut io::stdout()).map(|()| 0),
+        Subcommand::DeleteDevice { ref account, ref id } => {
+            accounts::delete_device(account, id, config, &mut io::stdout()).map(|()| 0)
+        }
         Subcommand::Restore(ref source) => backup::restore(source, config, &mut io::stdout()).map(|()| 0),
         Subcommand::Migrate => migrate::run(config, &mut io::stdout()).map(|()| 0),
     }

@@ -52,6 +52,7 @@ use crate::protocol::routes::Path;
 use crate::protocol::shares::DEVICES;
 use crate::protocol::transport_binding::accept_websocket;
 use crate::protocol::{AccessRefusal, Protocol, Refused, Request};
+use crate::store::accounts::deletion::DeletedDevice;
 use crate::store::accounts::handle::AccountsHandle;
 use crate::store::accounts::ids::{CredentialId, DeviceId, UserId};
 use crate::store::accounts::jwt::JwtDetails;
@@ -268,8 +269,13 @@ impl Devices {
         }
     }
 
-    /// Matches an answer of the accounts thread with its query.
+    /// Handles a query's result, or the report that a command has deleted a device.
     fn on_answer(&mut self, out: &mut dyn Outbox, token: u64, answer: AccountQueryResult) {
+        if let Some(DeletedDevice { user, device }) = DeletedDevice::from_answer(token, &answer) {
+            let (owner, mut context) = self.owner_and_context(out);
+            return owner.unlink_device(&mut context, user, device);
+        }
+
         let desktop = self.questions.push_desktop(token);
         match self.questions.take_pending(token) {
             Some(PendingQuery::PushFor(user, content)) => self.queue_push_notification(user, desktop, content, answer),

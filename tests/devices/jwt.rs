@@ -9,7 +9,9 @@ use ring::hmac;
 use serde_json::{Value, json};
 
 use crate::access_revocation::{add_phone, send_alert_and_list_recipients};
-use crate::harness::{Account, Server, expect_error_and_close, new_device_id, read_close_frame, register_frame};
+use crate::harness::{
+    Account, Server, expect_error_and_close, expect_no_pending_frames, new_device_id, read_close_frame, register_frame,
+};
 use crate::mock_push_server::PushServer;
 use crate::push::add_phone_with_push_token;
 use crate::support::scratch_directory;
@@ -152,6 +154,45 @@ pub fn check_older_jwts_cannot_undo_deletion_or_revocation(relay: &JwtRelay) {
     assert!(!relay.server.run_command(&["account", "list"]).contains("gone"));
 }
 
+pub fn check_device_delete_refuses_refreshed_jwts(relay: &JwtRelay) {
+    let [laptop, used, seen, unseen] =
+        ["laptop", "used", "seen", "unseen"].map(|id| relay.account_with_custom_jwt("robbed", id, 60, 600));
+    let mut desktop = laptop.connect_new_desktop();
+    let mut phone = used.connect_new_phone(&desktop.id);
+    seen.list_devices();
+
+    relay.server.run_command(&["device", "delete", "robbed", &phone.id]);
+    phone.expect_event("device-unlinked");
+    phone.expect_close(4003);
+    assert_eq!([&used, &seen, &unseen].map(|jwt| request_status(jwt, "GET", "/api/devices")), [401; 3]);
+
+    desktop.expect_event("device-unlinked");
+    let mut replacement = relay.account_with_jwt("robbed").connect_new_phone(&desktop.id);
+    expect_no_pending_frames(&mut replacement, &mut desktop);
+    assert_eq!(laptop.list_devices().len(), 2);
+    relay.account_with_custom_jwt("stranger", "unseen", 60, 600).add_device("mobile");
+}
+
+pub fn check_refreshed_jwts_add_no_device_after_a_delete_request(relay: &JwtRelay) {
+    let [caller, sibling, used, seen, unseen] =
+        ["caller", "sibling", "used", "seen", "unseen"].map(|id| relay.account_with_custom_jwt("tidy", id, 60, 600));
+    let remaining = sibling.add_device("mobile");
+    let lost = used.add_device("mobile");
+    seen.list_devices();
+
+    assert_eq!(request_status(&caller, "DELETE", &format!("/api/devices/{lost}")), 204);
+    for refreshed in [&seen, &unseen] {
+        assert_eq!(add_phone(refreshed, &remaining), 200, "the remaining phone may be the one that refreshed");
+        refreshed.register("mobile", &register_frame(&remaining));
+        assert_eq!(add_phone(refreshed, &new_device_id()), 409);
+    }
+
+    for allowed in [&caller, &sibling, &relay.account_with_jwt("tidy")] {
+        allowed.add_device("mobile");
+    }
+    assert_eq!(relay.server.run_command(&["token", "list", "tidy"]).matches("read,rpc,write").count(), 5);
+}
+
 pub fn check_revocation_stops_pushes(relay: &JwtRelay) {
     let mut desktop = relay.account_with_stored_token_and_phone("revoked").connect_new_desktop();
     for id in ["one", "two"] {
@@ -224,4 +265,24 @@ fn a_second_issuer_neither_shares_nor_takes_over_existing_accounts() {
 #[test]
 fn a_schema_2_database_is_migrated_without_data_loss() {
     check_migrated_data_is_intact(&JwtRelay::start("", SCHEMA_2));
+}
+
+#[test]
+fn after_device_delete_a_refreshed_jwt_is_refused_and_other_devices_stay_connected() {
+    check_device_delete_refuses_refreshed_jwts(&JwtRelay::start("", ""));
+}
+
+#[test]
+fn after_a_delete_request_a_refreshed_jwt_cannot_add_a_device() {
+    check_refreshed_jwts_add_no_device_after_a_delete_request(&JwtRelay::start("", ""));
+}
+
+#[test]
+fn a_device_of_a_schema_2_database_is_listed_with_its_token_and_can_be_deleted() {
+    let relay = JwtRelay::start("", SCHEMA_2);
+    let id = "00000000-0000-4000-8000-000000000002";
+    assert!(relay.server.run_command(&["token", "list", "ann"]).contains(&format!("{id} (valid)")));
+
+    let printed = relay.server.run_command(&["device", "delete", "ann", id]);
+    assert!(printed.contains("revoked token 4b1d868c-e121-319e-b7a6-5bd0445810f3"), "{printed}");
 }

@@ -27,6 +27,7 @@ mod frames;
 mod harness;
 mod http_api;
 mod jwt;
+mod lost_phone;
 mod mock_push_server;
 mod postgres;
 mod presence;

@@ -199,6 +199,13 @@ impl AccountOwner {
         }
     }
 
+    /// Announces and disconnects a device that a command has deleted, if this core holds its account.
+    pub(super) fn unlink_device(&mut self, context: &mut OwnerContext<'_>, user: UserId, device: DeviceId) {
+        if let Some(account) = self.accounts.get_mut(&user).filter(|_| !self.is_draining) {
+            presence::handle_device_deletion(context, account, device);
+        }
+    }
+
     /// Sweeps and fires due timers, up to the limits per iteration. Returns whether more timers may be due.
     pub fn run_due_timers(&mut self, context: &mut OwnerContext<'_>) -> bool {
         self.sweep_expired_calls_and_sessions(context);

@@ -119,7 +119,8 @@ pub(super) fn define_account_commands() -> [Command; 4] {
                 "token issue ann --expires-in 30d",
             )
             .args([name(), expires_in_argument()]),
-            define_command_with_example("list", "List an account's valid tokens", "token list ann").arg(name()),
+            define_command_with_example("list", "List an account's valid tokens and their devices", "token list ann")
+                .arg(name()),
             define_command_with_example("revoke", "Revoke a token and disconnect its devices", "token revoke \"$id\"")
                 .arg(id()),
         ]),
@@ -134,10 +135,16 @@ pub(super) fn define_account_commands() -> [Command; 4] {
             define_command_with_example("revoke", "Revoke a key and disconnect its devices", "key revoke \"$id\"")
                 .arg(id()),
         ]),
-        noun("device", "List an account's devices", "device list ann").subcommand(
+        noun("device", "List and delete an account's devices", "device list ann").subcommands([
             define_command_with_example("list", "List an account's devices and their status", "device list ann")
                 .arg(name()),
-        ),
+            define_command_with_example(
+                "delete",
+                "Delete a device and revoke the tokens that only it uses",
+                "device delete ann \"$id\"",
+            )
+            .args([name(), id().help("The id shown by `device list`")]),
+        ]),
     ]
 }
 

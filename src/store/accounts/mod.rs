@@ -6,6 +6,7 @@
 //! - `sqlite.rs` and `postgres.rs` implement the interface in `sql.rs`.
 
 mod database;
+pub(crate) mod deletion;
 pub(crate) mod fairness;
 pub mod handle;
 pub mod ids;

@@ -217,6 +217,22 @@ statements! {
         SELECT $1, id FROM credential WHERE id = $2 AND signed_in = 1 ON CONFLICT DO NOTHING";
     EXCLUSIVE_TOKENS = "SELECT credential FROM token_use u WHERE device = $1
         AND NOT EXISTS (SELECT 1 FROM token_use o WHERE o.credential = u.credential AND o.device <> u.device)";
+    DEVICE_TOKENS = "SELECT id FROM token_use u JOIN credential c ON c.id = u.credential
+        WHERE u.device = $1 AND coalesce(expires_at_ms > $2, TRUE) ORDER BY id";
+    TOKEN_DEVICES = device!("SELECT", "FROM token_use u JOIN device d ON d.id = u.device
+        WHERE u.credential = $1 ORDER BY id");
+    UNATTRIBUTED_JWTS = "SELECT id FROM credential c WHERE account = $1 AND hash = '' AND expires_at_ms > $2
+        AND NOT EXISTS (SELECT 1 FROM token_use u WHERE u.credential = c.id)";
+    UNATTRIBUTED_CREDENTIALS = "SELECT id FROM credential c
+        WHERE account = $1 AND signed_in = $2 AND coalesce(expires_at_ms > $3, TRUE)
+        AND NOT EXISTS (SELECT 1 FROM token_use u WHERE u.credential = c.id) ORDER BY id";
+    // A JWT has all scopes. Its `scope_write` instead records whether it may add devices.
+    RESTRICT_UNATTRIBUTED_JWTS = "UPDATE credential SET scope_write = 0
+        WHERE account = $1 AND hash = '' AND scope_write = 1 AND coalesce(id <> $2, TRUE)
+        AND NOT EXISTS (SELECT 1 FROM token_use u WHERE u.credential = credential.id)";
+    // Has a row if `$1` is a restricted JWT, and its account does not have the device `$2`.
+    RESTRICTED_ADDITION = "SELECT id FROM credential c WHERE id = $1 AND hash = '' AND scope_write = 0
+        AND NOT EXISTS (SELECT 1 FROM device d WHERE d.id = $2 AND d.account = c.account AND d.forgotten = 0)";
     DROP_DEVICE_USES = "DELETE FROM token_use WHERE device = $1";
     DROP_TOKEN_USES = "DELETE FROM token_use WHERE credential = $1";
     DROP_ACCOUNT_USES = "DELETE FROM token_use WHERE credential IN (SELECT id FROM credential WHERE account = $1)";
@@ -225,7 +241,11 @@ statements! {
     COUNT_REVOCATION = "UPDATE revocations SET number = number + $1 RETURNING number";
     ADD_REVOKED = "INSERT INTO revoked (number, account, credential) VALUES ($1, $2, $3)";
     DROP_REVOKED = "DELETE FROM revoked WHERE number <= $1";
-    REVOKED = "SELECT number, account, credential FROM revoked WHERE number > $1 ORDER BY number";
+    // An entry in URN form is a device that a command deleted. An older relay reads it as an unknown credential.
+    REVOKED = "SELECT number, account, credential FROM revoked
+        WHERE number > $1 AND credential NOT LIKE 'urn:%' ORDER BY number";
+    DELETED_DEVICES = "SELECT number, account, credential FROM revoked
+        WHERE number > $1 AND credential LIKE 'urn:%' ORDER BY number";
     REVOCATIONS = "SELECT number FROM revocations";
     ADD_ALL_REVOKED = "INSERT INTO revoked (number, account, credential)
         SELECT $1 + row_number() OVER (), account, id FROM credential WHERE account = $2";

@@ -46,6 +46,10 @@ pub(crate) enum Subcommand {
     #[cfg(feature = "client")]
     ReloadThrough(PathBuf),
     CopySessions,
+    DeleteDevice {
+        account: String,
+        id: String,
+    },
     Migrate,
     /// Restores the backup in this directory.
     Restore(PathBuf),
@@ -65,6 +69,7 @@ impl Subcommand {
             | Self::Kubernetes(_)
             | Self::ReloadThrough(_)
             | Self::CopySessions
+            | Self::DeleteDevice { .. }
             | Self::Migrate
             | Self::Restore(_) => None,
         }
@@ -188,6 +193,13 @@ impl CommandArguments {
                 Self { listed_session: list.and_then(|list| list.get_one("session").cloned()), relay_url, ..none }
             }
             Some(("copy-sessions", _)) => Self { command: Some(Subcommand::CopySessions), ..none },
+            Some(("device", given)) => {
+                let command = given.subcommand_matches("delete").and_then(|delete| {
+                    let account = delete.get_one("name").cloned()?;
+                    Some(Subcommand::DeleteDevice { account, id: delete.get_one("id").cloned()? })
+                });
+                Self { command, ..none }
+            }
             Some(("migrate", _)) => Self { command: Some(Subcommand::Migrate), ..none },
             Some(("restore", given)) => {
                 Self { command: given.get_one("directory").cloned().map(Subcommand::Restore), ..none }

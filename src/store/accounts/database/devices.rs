@@ -67,30 +67,6 @@ impl AccountsDatabase {
         Ok(AccountQueryResult::Saved(read_device_row(&mut saved)?, known.is_none()))
     }
 
-    /// Deletes a device and revokes the user tokens that only this device has used. The caller's own token stays valid,
-    /// because the caller still holds it. Returns whether the device existed.
-    pub(super) fn delete_device(
-        &mut self,
-        user: UserId,
-        device: DeviceId,
-        caller: Option<CredentialId>,
-    ) -> SqlResult<bool> {
-        if self.query_row(statements::FORGET_DEVICE, values![device.0, user.0])?.is_none() {
-            return Ok(false);
-        }
-        let epoch = self.query_integer(statements::NEXT_EPOCH, values![user.0])?;
-        self.sql.run(statements::ADD_DELETION, values![user.0, device.0, epoch, now_ms()])?;
-        self.sql.run(statements::DROP_PUSH_TOKEN, values![device.0])?;
-        for mut row in self.sql.run(statements::EXCLUSIVE_TOKENS, values![device.0])? {
-            let token = CredentialId(row.next(SqlValue::uuid)?);
-            if Some(token) != caller {
-                self.revoke(token)?;
-            }
-        }
-        self.sql.run(statements::DROP_DEVICE_USES, values![device.0])?;
-        Ok(true)
-    }
-
     /// Stores a phone's push token, taking it from any other phone. Returns whether the phone exists.
     pub(super) fn save_push_token(&mut self, user: UserId, device: DeviceId, token: &PushToken) -> SqlResult<bool> {
         if self.query_row(statements::PHONE, values![device.0, user.0])?.is_none() {

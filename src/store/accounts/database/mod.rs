@@ -8,6 +8,7 @@ use std::fmt;
 use tracing::warn;
 
 use super::AccountsLimits;
+use super::deletion::DeletionOutcome;
 use super::ids::{CredentialId, DeviceId, UserId};
 use super::jwt::{JwtCheck, JwtDetails};
 use super::query::{AccountQuery, AccountQueryError, AccountQueryResult, RegistrationFacts};
@@ -19,6 +20,7 @@ use crate::ops::clock;
 use crate::store::postgres::privilege_and_setting_checks::{DatabaseFindings, migration_error};
 
 mod credentials;
+mod device_deletion;
 mod devices;
 mod management_operations;
 
@@ -35,6 +37,8 @@ pub struct AccountsDatabase {
     limits: AccountsLimits,
     /// The credentials that the last transaction revoked.
     revoked: Vec<(UserId, CredentialId)>,
+    /// The outcome of the last query, if it deleted a device.
+    deletion: Option<DeletionOutcome>,
     jwt_check: JwtCheck,
     /// Whether another process may be routing the devices, so that startup must not mark them offline.
     is_standby: bool,
@@ -48,7 +52,15 @@ impl fmt::Debug for AccountsDatabase {
 
 impl AccountsDatabase {
     pub(super) fn new(sql: Box<dyn SqlEngine>, policy: VersionPolicy, limits: AccountsLimits) -> Self {
-        Self { sql, policy, limits, revoked: Vec::new(), jwt_check: Box::new(|_, _| true), is_standby: false }
+        Self {
+            sql,
+            policy,
+            limits,
+            revoked: Vec::new(),
+            deletion: None,
+            jwt_check: Box::new(|_, _| true),
+            is_standby: false,
+        }
     }
 
     pub(super) fn for_standby(self) -> Self {
@@ -208,14 +220,20 @@ impl AccountsDatabase {
             AccountQuery::SaveDevice { device, .. } | AccountQuery::SavePushToken { device, .. } => {
                 let found = self.query_row(statements::PREDATES_DELETION, values![device.0, credential.0, now_ms()])?;
                 let Some(mut found) = found else { return Ok(AccountQueryResult::Bearer(None)) };
+                let is_save = matches!(question, AccountQuery::SaveDevice { .. });
                 if found.next(SqlValue::boolean)? {
                     let why = "this device was deleted; use a token or key that was issued after the deletion";
-                    let is_save = matches!(question, AccountQuery::SaveDevice { .. });
                     return Ok(if is_save {
                         AccountQueryResult::Conflict(why)
                     } else {
                         AccountQueryResult::Found(false)
                     });
+                }
+                if is_save
+                    && self.query_row(statements::RESTRICTED_ADDITION, values![credential.0, device.0])?.is_some()
+                {
+                    let why = "this JWT was issued before a device was deleted; use a new JWT to add a device";
+                    return Ok(AccountQueryResult::Conflict(why));
                 }
                 device
             }

@@ -4,6 +4,7 @@
 //! Invariants: each task gets one result; a task that has waited longer than the validation time is refused without
 //! reaching the database; every revocation is reported, whichever process made it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -11,6 +12,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use tracing::{info, warn};
 
 use self::credential_recheck::CredentialRecheck;
+use self::deletion_log::DeletionLog;
 use super::database::AccountsDatabase;
 use super::fairness::FairQueue;
 use super::handle::{AccountTask, PendingTasks, QueuedTask};
@@ -19,10 +21,13 @@ use super::management::ManagementResult;
 use super::query::{AccountQuery, AccountQueryResult, AccountsMessage, RegistrationFacts};
 use super::sql::{SqlError, SqlResult, classify_error};
 use super::{AccountsLimits, OpenAccounts};
+use crate::base::time::{Now, whole_ms};
+use crate::engine::service::CoreId;
 use crate::ops::metrics::CoreMetrics;
 use crate::store::data_directory::DataDirectory;
 
 mod credential_recheck;
+mod deletion_log;
 #[cfg(test)]
 pub(crate) mod simulated;
 
@@ -45,6 +50,12 @@ pub(super) struct AccountsWorker<T> {
     changes_max: usize,
     /// The newest revocation at each of the last two polls. `None` until the database has been reached.
     revocations: Option<[i64; 2]>,
+    /// The entry of the revocation log up to which deleted devices have been reported.
+    deletions_reported: i64,
+    /// The cores that have validated a registration, and so may hold a deleted device.
+    owner_cores: BTreeSet<CoreId>,
+    deletion_log: DeletionLog,
+    started: Instant,
     recheck: CredentialRecheck,
     /// When to poll for revocations next.
     poll_at: Instant,
@@ -75,6 +86,10 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
             changes: FairQueue::default(),
             changes_max: CHANGES_MAX,
             revocations: revocations.map(|number| [number; 2]),
+            deletions_reported: revocations.unwrap_or_default(),
+            owner_cores: BTreeSet::new(),
+            deletion_log: DeletionLog::default(),
+            started: Instant::now(),
             recheck: CredentialRecheck::default(),
             poll_at: Instant::now() + limits.look_interval,
             is_failing: revocations.is_none(),
@@ -91,7 +106,11 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
                 self.poll_revocations_and_start_recheck();
             }
             match self.recheck.check_next_batch(&mut self.database) {
-                Ok(invalid) => self.report_revoked_credentials(invalid),
+                Ok(invalid) if invalid.is_empty() => {}
+                Ok(invalid) => {
+                    self.report_deleted_devices();
+                    self.report_revoked_credentials(invalid);
+                }
                 Err(error) => self.record_failure(&error),
             }
         }
@@ -171,7 +190,10 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
         let perform_all = |database: &mut AccountsDatabase| -> SqlResult<Vec<_>> {
             changes
                 .iter()
-                .map(|queued| Ok((run_task(database, &queued.task)?, database.take_revoked_credentials())))
+                .map(|queued| {
+                    let result = run_task(database, &queued.task)?;
+                    Ok((result, database.take_revoked_credentials(), database.take_deletion()))
+                })
                 .collect()
         };
         match kept.and_then(|()| self.database.transaction(perform_all)) {
@@ -179,9 +201,16 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
                 // Lookups wait while a transaction runs.
                 let is_slow = began.elapsed() > self.limits.validation_time / 10;
                 self.changes_max = if is_slow { changes.len() / 2 } else { self.changes_max + 1 }.clamp(1, CHANGES_MAX);
-                for (queued, (result, revoked)) in changes.into_iter().zip(results) {
+
+                // A deletion that was reported after the device's return would disconnect the restored device.
+                if changes.iter().any(|queued| matches!(queued.query(), Some(AccountQuery::SaveDevice { .. }))) {
+                    self.report_deleted_devices();
+                }
+
+                for (queued, (result, revoked, deletion)) in changes.into_iter().zip(results) {
                     // A deleted device must get `device-unlinked` before the loss of its token disconnects it.
-                    if matches!(queued.query(), Some(AccountQuery::ForgetDevice { .. })) {
+                    if let Some(deletion) = deletion {
+                        self.deletion_log.record_request(self.now(), &deletion);
                         self.finish_task(queued, result);
                         self.report_revoked_credentials(revoked);
                     } else {
@@ -211,7 +240,9 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
 
     fn ensure_initialized(&mut self) -> SqlResult<()> {
         if self.revocations.is_none() {
-            self.revocations = Some([self.database.initialize()?; 2]);
+            let newest = self.database.initialize()?;
+            self.revocations = Some([newest; 2]);
+            self.deletions_reported = newest;
         }
         Ok(())
     }
@@ -229,6 +260,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
                     }) = &answer
                 {
                     self.recheck.watch(device.user, credential);
+                    self.owner_cores.insert(core);
                 }
                 (self.on_message)(AccountsMessage::Answer(core, token, answer));
             }
@@ -275,12 +307,43 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
         }
         let mut newest = self.database.last_revocation_number()?;
         let [before_last, last] = self.revocations.unwrap_or_default();
-        for (number, user, credential) in self.database.list_revocations_after(before_last)? {
+        let revocations = self.database.list_revocations_after(before_last)?;
+
+        // Restoring a backup rewinds the log.
+        self.deletions_reported = self.deletions_reported.min(newest);
+        self.try_report_deleted_devices()?;
+        self.deletions_reported = self.deletions_reported.max(newest);
+
+        for (number, user, credential) in revocations {
             newest = newest.max(number);
             self.report_revoked_credentials([(user, credential)]);
         }
         self.revocations = Some([last.min(newest), newest]);
         Ok(())
+    }
+
+    /// Reports deleted devices between polls. After a failure, the next poll reports them.
+    fn report_deleted_devices(&mut self) {
+        if let Err(error) = self.try_report_deleted_devices() {
+            self.record_failure(&error);
+        }
+    }
+
+    /// Reports each device that a command has deleted, once. This must precede the report of its revoked tokens, so
+    /// that the device gets `device-unlinked`.
+    fn try_report_deleted_devices(&mut self) -> SqlResult<()> {
+        for (number, deleted) in self.database.list_deletions_after(self.deletions_reported)? {
+            self.deletions_reported = number;
+            self.deletion_log.record_command(self.now(), deleted);
+            for core in &self.owner_cores {
+                (self.on_message)(deleted.to_message(*core));
+            }
+        }
+        Ok(())
+    }
+
+    fn now(&self) -> Now {
+        Now(whole_ms(self.started.elapsed()))
     }
 
     fn report_revoked_credentials(&mut self, revoked: impl IntoIterator<Item = (UserId, CredentialId)>) {

@@ -1,0 +1,110 @@
+//! Deletes devices, and ends the access of the tokens that they may hold.
+//!
+//! A credential is *unattributed* if no device is known to have used it. An app refreshes its JWT without notifying
+//! the relay, so an unattributed JWT from before a deletion may be the deleted device's, or any other's. Every deletion
+//! *restricts* such JWTs, so that they cannot add a device. An operator's deletion also revokes them.
+
+use super::devices::read_device_row;
+use super::{AccountsDatabase, now_ms, values};
+use crate::store::accounts::deletion::{DeletedDevice, DeletionOutcome};
+use crate::store::accounts::ids::{CredentialId, DeviceId, UserId};
+use crate::store::accounts::rows::DeviceRow;
+use crate::store::accounts::sql::{SqlResult, SqlRow, SqlValue};
+use crate::store::accounts::statements;
+
+impl AccountsDatabase {
+    /// Deletes a device for a client. The caller's own token stays valid, because the caller still holds it. Returns
+    /// whether the device existed.
+    pub(super) fn delete_device(
+        &mut self,
+        user: UserId,
+        device: DeviceId,
+        caller: Option<CredentialId>,
+    ) -> SqlResult<bool> {
+        self.deletion = self.delete_device_and_its_tokens(user, device, caller)?;
+        Ok(self.deletion.is_some())
+    }
+
+    /// Returns the outcome of a client's deletion in the last query, once.
+    pub(in crate::store::accounts) fn take_deletion(&mut self) -> Option<DeletionOutcome> {
+        self.deletion.take()
+    }
+
+    /// Deletes a device in a separate transaction, and records that for running relays. Returns `None` if the named
+    /// account has no such device.
+    pub(crate) fn delete_device_as_operator(
+        &mut self,
+        account: &str,
+        device: DeviceId,
+    ) -> SqlResult<Option<DeletionOutcome>> {
+        self.transaction(|db| {
+            let Some(user) = db.account(account)? else { return Ok(None) };
+            let Some(mut outcome) = db.delete_device_and_its_tokens(user, device, None)? else { return Ok(None) };
+
+            db.reject_jwts_issued_before_now(account)?;
+            for jwt in db.query_credentials(statements::UNATTRIBUTED_JWTS, values![user.0, now_ms()])? {
+                db.revoke(jwt)?;
+                outcome.revoked.push(jwt);
+            }
+
+            let number = db.reserve_revocation_numbers(1)?;
+            db.sql.run(statements::ADD_REVOKED, values![number, user.0, &*device.0.urn().to_string()])?;
+            Ok(Some(outcome))
+        })
+    }
+
+    /// Deletes a device, and revokes the user tokens that only this device has used, except the caller's.
+    fn delete_device_and_its_tokens(
+        &mut self,
+        user: UserId,
+        device: DeviceId,
+        caller: Option<CredentialId>,
+    ) -> SqlResult<Option<DeletionOutcome>> {
+        if self.query_row(statements::FORGET_DEVICE, values![device.0, user.0])?.is_none() {
+            return Ok(None);
+        }
+
+        let epoch = self.query_integer(statements::NEXT_EPOCH, values![user.0])?;
+        self.sql.run(statements::ADD_DELETION, values![user.0, device.0, epoch, now_ms()])?;
+        self.sql.run(statements::DROP_PUSH_TOKEN, values![device.0])?;
+        self.sql.run(statements::RESTRICT_UNATTRIBUTED_JWTS, values![user.0, caller.map(|caller| caller.0)])?;
+
+        let mut revoked = self.query_credentials(statements::EXCLUSIVE_TOKENS, values![device.0])?;
+        revoked.retain(|token| Some(*token) != caller);
+        for token in &revoked {
+            self.revoke(*token)?;
+        }
+
+        let shared = self.query_credentials(statements::DEVICE_TOKENS, values![device.0, now_ms()])?;
+        self.sql.run(statements::DROP_DEVICE_USES, values![device.0])?;
+        Ok(Some(DeletionOutcome { deleted: DeletedDevice { user, device }, revoked, shared }))
+    }
+
+    /// Lists the operators' deletions after entry `number` of the revocation log, with their numbers.
+    pub(in crate::store::accounts) fn list_deletions_after(
+        &mut self,
+        number: i64,
+    ) -> SqlResult<Vec<(i64, DeletedDevice)>> {
+        let entry = |mut row: SqlRow| {
+            let number = row.next(SqlValue::integer)?;
+            let user = UserId(row.next(SqlValue::uuid)?);
+            let device = DeviceId(row.next(SqlValue::uuid)?);
+            Ok((number, DeletedDevice { user, device }))
+        };
+        self.sql.run(statements::DELETED_DEVICES, values![number])?.into_iter().map(entry).collect()
+    }
+
+    /// Lists the devices that a user token has added, connected or given a push token.
+    pub(crate) fn devices_of_token(&mut self, token: CredentialId) -> SqlResult<Vec<DeviceRow>> {
+        self.sql.run(statements::TOKEN_DEVICES, values![token.0])?.iter_mut().map(read_device_row).collect()
+    }
+
+    /// Lists an account's valid unattributed tokens, or its valid keys, whose use is never recorded.
+    pub(crate) fn unattributed_credentials(&mut self, user: UserId, is_token: bool) -> SqlResult<Vec<CredentialId>> {
+        self.query_credentials(statements::UNATTRIBUTED_CREDENTIALS, values![user.0, is_token, now_ms()])
+    }
+
+    fn query_credentials(&mut self, statement: &'static str, values: &[SqlValue]) -> SqlResult<Vec<CredentialId>> {
+        self.sql.run(statement, values)?.iter_mut().map(|row| row.next(SqlValue::uuid).map(CredentialId)).collect()
+    }
+}
