@@ -76,14 +76,16 @@ pub(super) fn delete_device(
         writeln!(out, "revoked token {token}")?;
     }
 
-    for token in outcome.shared {
+    for token in accounts.unexpired_credentials(user, true)? {
         let devices = describe_devices(&accounts.devices_of_token(token)?);
-        writeln!(out, "token {token} stays valid, because another device uses it: {}", escape_unprintable(&devices))?;
+        let reason = if outcome.shared.contains(&token) {
+            " although the device has used it, because another device uses it"
+        } else {
+            "; its devices"
+        };
+        writeln!(out, "token {token} stays valid{reason}: {}", escape_unprintable(&devices))?;
     }
-    for token in accounts.unattributed_credentials(user, true)? {
-        writeln!(out, "token {token} stays valid: no device is known to use it")?;
-    }
-    for key in accounts.unattributed_credentials(user, false)? {
+    for key in accounts.unexpired_credentials(user, false)? {
         writeln!(out, "key {key} stays valid: the relay does not record which devices use a key")?;
     }
 

@@ -307,7 +307,10 @@ impl Devices {
                     }
                     Err(refusal) => self.respond_if_request_pending(out, conn, refusal),
                 },
-                AccountQueryResult::Bearer(None) => self.respond_if_request_pending(out, conn, api::unauthorized()),
+                AccountQueryResult::Bearer(None) => {
+                    self.shared.refusals.record_invalid_credential(out, conn);
+                    self.respond_if_request_pending(out, conn, api::unauthorized());
+                }
                 _ => self.respond_if_request_pending(out, conn, api::unavailable_response()),
             },
             PendingQuery::Registration(at) => {
@@ -315,6 +318,9 @@ impl Devices {
                 owner.validate(&mut context, at, answer);
             }
             PendingQuery::Request(user, to, kind) => {
+                if let AccountQueryResult::Conflict(reason) = answer {
+                    self.shared.refusals.record_conflict(out, user, reason);
+                }
                 let (owner, mut context) = self.owner_and_context(out);
                 owner.respond_to_request(&mut context, user, to, kind, &answer);
             }

@@ -8,11 +8,12 @@ use crate::base::log_throttle::LogThrottle;
 use crate::engine::service::{ConnId, Outbox};
 use crate::store::accounts::ids::{DeviceId, UserId};
 
-/// Separate throttles, so that routine refusals cannot hide a deleted device's attempts.
+/// Separate throttles, so that one kind of refusal cannot hide another.
 #[derive(Debug, Default)]
 pub(super) struct RefusalLog {
     invalid_credential: LogThrottle,
     deleted_device: LogThrottle,
+    conflict: LogThrottle,
     other: LogThrottle,
 }
 
@@ -20,7 +21,14 @@ impl RefusalLog {
     pub(super) fn record_invalid_credential(&self, out: &dyn Outbox, conn: ConnId) {
         if let Some(times) = self.invalid_credential.record_and_count_if_due(out.now()) {
             let peer = out.peer(conn).map(display);
-            warn!(peer, times, "refused a device's connection: its token or key is unknown, revoked or expired");
+            warn!(peer, times, "refused a device's request: its token or key is unknown, revoked or expired");
+        }
+    }
+
+    /// Logs a 409 of `POST /api/devices`, which apps send before they connect.
+    pub(super) fn record_conflict(&self, out: &dyn Outbox, account: UserId, reason: &'static str) {
+        if let Some(times) = self.conflict.record_and_count_if_due(out.now()) {
+            warn!(%account, times, "refused to add a device: {reason}");
         }
     }
 

@@ -173,24 +173,18 @@ pub fn check_device_delete_refuses_refreshed_jwts(relay: &JwtRelay) {
     relay.account_with_custom_jwt("stranger", "unseen", 60, 600).add_device("mobile");
 }
 
-pub fn check_refreshed_jwts_add_no_device_after_a_delete_request(relay: &JwtRelay) {
-    let [caller, sibling, used, seen, unseen] =
-        ["caller", "sibling", "used", "seen", "unseen"].map(|id| relay.account_with_custom_jwt("tidy", id, 60, 600));
-    let remaining = sibling.add_device("mobile");
+pub fn check_device_delete_completes_a_delete_request(relay: &JwtRelay) {
+    let [caller, replacement, used, seen, unseen] = ["caller", "replacement", "used", "seen", "unseen"]
+        .map(|id| relay.account_with_custom_jwt("tidy", id, 60, 600));
     let lost = used.add_device("mobile");
     seen.list_devices();
 
     assert_eq!(request_status(&caller, "DELETE", &format!("/api/devices/{lost}")), 204);
-    for refreshed in [&seen, &unseen] {
-        assert_eq!(add_phone(refreshed, &remaining), 200, "the remaining phone may be the one that refreshed");
-        refreshed.register("mobile", &register_frame(&remaining));
-        assert_eq!(add_phone(refreshed, &new_device_id()), 409);
-    }
+    let added = replacement.add_device("mobile");
 
-    for allowed in [&caller, &sibling, &relay.account_with_jwt("tidy")] {
-        allowed.add_device("mobile");
-    }
-    assert_eq!(relay.server.run_command(&["token", "list", "tidy"]).matches("read,rpc,write").count(), 5);
+    let printed = relay.server.run_command(&["device", "delete", "tidy", &lost]);
+    assert!(printed.contains(&format!("stays valid; its devices: {added}")), "{printed}");
+    assert_eq!([&seen, &unseen, &replacement].map(|jwt| request_status(jwt, "GET", "/api/devices")), [401, 401, 200]);
 }
 
 pub fn check_revocation_stops_pushes(relay: &JwtRelay) {
@@ -273,8 +267,8 @@ fn after_device_delete_a_refreshed_jwt_is_refused_and_other_devices_stay_connect
 }
 
 #[test]
-fn after_a_delete_request_a_refreshed_jwt_cannot_add_a_device() {
-    check_refreshed_jwts_add_no_device_after_a_delete_request(&JwtRelay::start("", ""));
+fn a_delete_request_admits_a_replacement_phone_and_device_delete_can_follow_it() {
+    check_device_delete_completes_a_delete_request(&JwtRelay::start("", ""));
 }
 
 #[test]

@@ -43,6 +43,10 @@ fn check_deletion_with_each_kind_of_credential(server: &Server) {
         wait_until("the deletion is logged", || server.stderr().contains(&id));
     }
     assert_eq!(unused.list_devices().len(), 2);
+
+    for refusal in ["refused a device's request", "refused to add a device: this device was deleted"] {
+        wait_until("the refusal is logged", || server.stderr().contains(refusal));
+    }
 }
 
 #[test]

@@ -215,5 +215,5 @@ fn schema_2_is_migrated_and_jwts_have_the_same_guarantees_as_on_sqlite() {
     jwt::check_older_jwts_cannot_undo_deletion_or_revocation(&relay);
     jwt::check_revocation_stops_pushes(&relay);
     jwt::check_device_delete_refuses_refreshed_jwts(&relay);
-    jwt::check_refreshed_jwts_add_no_device_after_a_delete_request(&relay);
+    jwt::check_device_delete_completes_a_delete_request(&relay);
 }

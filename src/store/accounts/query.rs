@@ -184,7 +184,7 @@ pub enum PolicyError {
 /// A message from the accounts thread.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AccountsMessage {
-    /// A query's core, token and result.
+    /// A query's core, token and result. The token `u64::MAX` instead reports that `device delete` has deleted a device.
     Answer(CoreId, u64, AccountQueryResult),
     /// A credential was revoked by any process, or one other than a JWT has expired. May be sent more than once.
     Revoked(UserId, CredentialId),

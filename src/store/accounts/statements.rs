@@ -223,16 +223,8 @@ statements! {
         WHERE u.credential = $1 ORDER BY id");
     UNATTRIBUTED_JWTS = "SELECT id FROM credential c WHERE account = $1 AND hash = '' AND expires_at_ms > $2
         AND NOT EXISTS (SELECT 1 FROM token_use u WHERE u.credential = c.id)";
-    UNATTRIBUTED_CREDENTIALS = "SELECT id FROM credential c
-        WHERE account = $1 AND signed_in = $2 AND coalesce(expires_at_ms > $3, TRUE)
-        AND NOT EXISTS (SELECT 1 FROM token_use u WHERE u.credential = c.id) ORDER BY id";
-    // A JWT has all scopes. Its `scope_write` instead records whether it may add devices.
-    RESTRICT_UNATTRIBUTED_JWTS = "UPDATE credential SET scope_write = 0
-        WHERE account = $1 AND hash = '' AND scope_write = 1 AND coalesce(id <> $2, TRUE)
-        AND NOT EXISTS (SELECT 1 FROM token_use u WHERE u.credential = credential.id)";
-    // Has a row if `$1` is a restricted JWT, and its account does not have the device `$2`.
-    RESTRICTED_ADDITION = "SELECT id FROM credential c WHERE id = $1 AND hash = '' AND scope_write = 0
-        AND NOT EXISTS (SELECT 1 FROM device d WHERE d.id = $2 AND d.account = c.account AND d.forgotten = 0)";
+    UNEXPIRED_CREDENTIALS = "SELECT id FROM credential
+        WHERE account = $1 AND signed_in = $2 AND coalesce(expires_at_ms > $3, TRUE) ORDER BY id";
     DROP_DEVICE_USES = "DELETE FROM token_use WHERE device = $1";
     DROP_TOKEN_USES = "DELETE FROM token_use WHERE credential = $1";
     DROP_ACCOUNT_USES = "DELETE FROM token_use WHERE credential IN (SELECT id FROM credential WHERE account = $1)";

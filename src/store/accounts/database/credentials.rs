@@ -91,11 +91,10 @@ impl AccountsDatabase {
             Some(mut deletion) => deletion.next(SqlValue::integer)? - 1,
             None => current_epoch,
         };
-        let may_add_devices = epoch == current_epoch;
         // No secret has an empty hash, so the credential cannot be used without verifying the JWT.
         self.sql.run(
             statements::ADD_CREDENTIAL,
-            values![credential.0, user.0, "", "", true, true, true, may_add_devices, epoch, now, expiry],
+            values![credential.0, user.0, "", "", true, true, true, true, epoch, now, expiry],
         )?;
         if let Some(id) = jwt.id.as_deref().filter(|id| is_storable_text(id, JWT_ID_BYTES_MAX)) {
             self.sql.run(statements::SET_JWT_ID, values![id, credential.0])?;
@@ -142,11 +141,9 @@ impl AccountsDatabase {
     ) -> SqlResult<Vec<CredentialRow>> {
         let values = values![user.0, is_token, now_ms(), &*range.after, range.limit as i64];
         let credential = |mut row: SqlRow| {
-            let id = CredentialId(row.next(SqlValue::uuid)?);
-            let stored_scopes = read_scopes(&mut row)?;
             Ok(CredentialRow {
-                id,
-                scopes: if is_token { Scopes::ALL } else { stored_scopes },
+                id: CredentialId(row.next(SqlValue::uuid)?),
+                scopes: read_scopes(&mut row)?,
                 issued_at_ms: row.next(|value| Some(value.integer()))?,
                 expires_at_ms: row.next(|value| Some(value.integer()))?,
             })

@@ -1,8 +1,8 @@
 //! Deletes devices, and ends the access of the tokens that they may hold.
 //!
 //! A credential is *unattributed* if no device is known to have used it. An app refreshes its JWT without notifying
-//! the relay, so an unattributed JWT from before a deletion may be the deleted device's, or any other's. Every deletion
-//! *restricts* such JWTs, so that they cannot add a device. An operator's deletion also revokes them.
+//! the relay, so an unattributed JWT from before a deletion may be the deleted device's, or any other's.
+//! An operator's deletion revokes such JWTs. A client's does not, because apps also delete devices that are not lost.
 
 use super::devices::read_device_row;
 use super::{AccountsDatabase, now_ms, values};
@@ -39,7 +39,14 @@ impl AccountsDatabase {
     ) -> SqlResult<Option<DeletionOutcome>> {
         self.transaction(|db| {
             let Some(user) = db.account(account)? else { return Ok(None) };
-            let Some(mut outcome) = db.delete_device_and_its_tokens(user, device, None)? else { return Ok(None) };
+            if db.find_device(device)?.is_none_or(|row| row.user != user) {
+                return Ok(None);
+            }
+
+            // A client may have deleted the device already, which leaves its refreshed JWTs valid.
+            let unchanged =
+                DeletionOutcome { deleted: DeletedDevice { user, device }, revoked: Vec::new(), shared: Vec::new() };
+            let mut outcome = db.delete_device_and_its_tokens(user, device, None)?.unwrap_or(unchanged);
 
             db.reject_jwts_issued_before_now(account)?;
             for jwt in db.query_credentials(statements::UNATTRIBUTED_JWTS, values![user.0, now_ms()])? {
@@ -67,7 +74,6 @@ impl AccountsDatabase {
         let epoch = self.query_integer(statements::NEXT_EPOCH, values![user.0])?;
         self.sql.run(statements::ADD_DELETION, values![user.0, device.0, epoch, now_ms()])?;
         self.sql.run(statements::DROP_PUSH_TOKEN, values![device.0])?;
-        self.sql.run(statements::RESTRICT_UNATTRIBUTED_JWTS, values![user.0, caller.map(|caller| caller.0)])?;
 
         let mut revoked = self.query_credentials(statements::EXCLUSIVE_TOKENS, values![device.0])?;
         revoked.retain(|token| Some(*token) != caller);
@@ -99,9 +105,9 @@ impl AccountsDatabase {
         self.sql.run(statements::TOKEN_DEVICES, values![token.0])?.iter_mut().map(read_device_row).collect()
     }
 
-    /// Lists an account's valid unattributed tokens, or its valid keys, whose use is never recorded.
-    pub(crate) fn unattributed_credentials(&mut self, user: UserId, is_token: bool) -> SqlResult<Vec<CredentialId>> {
-        self.query_credentials(statements::UNATTRIBUTED_CREDENTIALS, values![user.0, is_token, now_ms()])
+    /// Lists an account's unexpired tokens or keys.
+    pub(crate) fn unexpired_credentials(&mut self, user: UserId, is_token: bool) -> SqlResult<Vec<CredentialId>> {
+        self.query_credentials(statements::UNEXPIRED_CREDENTIALS, values![user.0, is_token, now_ms()])
     }
 
     fn query_credentials(&mut self, statement: &'static str, values: &[SqlValue]) -> SqlResult<Vec<CredentialId>> {

@@ -220,20 +220,14 @@ impl AccountsDatabase {
             AccountQuery::SaveDevice { device, .. } | AccountQuery::SavePushToken { device, .. } => {
                 let found = self.query_row(statements::PREDATES_DELETION, values![device.0, credential.0, now_ms()])?;
                 let Some(mut found) = found else { return Ok(AccountQueryResult::Bearer(None)) };
-                let is_save = matches!(question, AccountQuery::SaveDevice { .. });
                 if found.next(SqlValue::boolean)? {
                     let why = "this device was deleted; use a token or key that was issued after the deletion";
+                    let is_save = matches!(question, AccountQuery::SaveDevice { .. });
                     return Ok(if is_save {
                         AccountQueryResult::Conflict(why)
                     } else {
                         AccountQueryResult::Found(false)
                     });
-                }
-                if is_save
-                    && self.query_row(statements::RESTRICTED_ADDITION, values![credential.0, device.0])?.is_some()
-                {
-                    let why = "this JWT was issued before a device was deleted; use a new JWT to add a device";
-                    return Ok(AccountQueryResult::Conflict(why));
                 }
                 device
             }

@@ -55,6 +55,8 @@ pub(super) struct AccountsWorker<T> {
     /// The cores that have validated a registration, and so may hold a deleted device.
     owner_cores: BTreeSet<CoreId>,
     deletion_log: DeletionLog,
+    /// Has a separate rate limit, so that clients cannot hide an operator's deletion.
+    operator_deletion_log: DeletionLog,
     started: Instant,
     recheck: CredentialRecheck,
     /// When to poll for revocations next.
@@ -89,6 +91,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
             deletions_reported: revocations.unwrap_or_default(),
             owner_cores: BTreeSet::new(),
             deletion_log: DeletionLog::default(),
+            operator_deletion_log: DeletionLog::default(),
             started: Instant::now(),
             recheck: CredentialRecheck::default(),
             poll_at: Instant::now() + limits.look_interval,
@@ -334,7 +337,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
     fn try_report_deleted_devices(&mut self) -> SqlResult<()> {
         for (number, deleted) in self.database.list_deletions_after(self.deletions_reported)? {
             self.deletions_reported = number;
-            self.deletion_log.record_command(self.now(), deleted);
+            self.operator_deletion_log.record_command(self.now(), deleted);
             for core in &self.owner_cores {
                 (self.on_message)(deleted.to_message(*core));
             }
