@@ -7,6 +7,7 @@
 //!
 //! Invariants: the token is sent only in `Authorization`, and text from a relay cannot control the terminal.
 
+mod atomic_file;
 mod backoff;
 mod demo;
 pub(super) mod erase;

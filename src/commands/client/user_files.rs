@@ -1,11 +1,11 @@
-//! Finds, reads and replaces files in the user's home directory.
+//! Finds and reads files in the user's home directory.
 
+use std::env;
 use std::error::Error;
-use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
-use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::fs::{DirBuilder, File};
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{self, Path, PathBuf};
-use std::{env, process};
 
 use crate::base::text_encoding;
 
@@ -38,24 +38,6 @@ pub(super) fn read_text(path: &Path) -> io::Result<Option<String>> {
 /// Creates a directory and its missing parents, which only the user can read.
 pub(super) fn create_directory(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
-}
-
-/// Replaces a file atomically, following a symbolic link. Without a `mode`, the file keeps its permissions, and a new
-/// one is private.
-pub(super) fn replace_atomically(path: &Path, text: &str, mode: Option<u32>) -> io::Result<()> {
-    let path = fs::canonicalize(path).or_else(|_| path::absolute(path))?;
-    path.parent().map_or(Ok(()), create_directory)?;
-    let next = path.with_added_extension(format!("{}.next", process::id()));
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&next)?;
-    let written = file.write_all(text.as_bytes()).and_then(|()| {
-        let old = || fs::metadata(&path).ok().map(|old| old.permissions());
-        if let Some(permissions) = mode.map(Permissions::from_mode).or_else(old) {
-            file.set_permissions(permissions)?;
-        }
-        file.sync_all()?;
-        fs::rename(&next, &path)
-    });
-    written.inspect_err(|_| drop(fs::remove_file(&next)))
 }
 
 /// Returns a path as absolute text, for a command line or a service file.

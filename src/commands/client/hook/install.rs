@@ -6,9 +6,10 @@ use std::path::PathBuf;
 use super::settings_file::{HookSettingsFile, describe_where_to_answer};
 use super::token_probe::{self, TokenVerdict};
 use super::{HookResult, agent_differences, answer_listener};
+use crate::commands::client::atomic_file::{FileKind, replace_atomically};
 use crate::commands::client::installation::{Installation, new_token, read_token, stable_program_path};
 use crate::commands::client::print_notice;
-use crate::commands::client::user_files::{replace_atomically, shell_quote_path};
+use crate::commands::client::user_files::shell_quote_path;
 use crate::commands::terminal_escaping::escape_unprintable;
 use crate::ops::auth::Token;
 use crate::ops::config::{CodingAgent, Config, HookCommand};
@@ -122,7 +123,7 @@ impl TokenFile {
 
     fn write(&self) -> Result<(), String> {
         let Some(token) = &self.content else { return Ok(()) };
-        replace_atomically(&self.path, &format!("{token}\n"), None)
+        replace_atomically(&self.path, format!("{token}\n"), FileKind::Settings { mode: None })
             .map_err(|error| format!("cannot write the token to {}: {error}", self.path.display()))
     }
 }

@@ -6,10 +6,9 @@ use std::time::Duration;
 use super::settings::AgentSettings;
 use super::settings::shell_command::{FAILURE_GUARD, command_without_comments_or_guard};
 use super::{HookResult, agent_differences};
+use crate::commands::client::atomic_file::{FileKind, replace_atomically};
 use crate::commands::client::installation::stable_program_path;
-use crate::commands::client::user_files::{
-    absolute_path_string, read_text, replace_atomically, shell_quote, shell_quote_path,
-};
+use crate::commands::client::user_files::{absolute_path_string, read_text, shell_quote, shell_quote_path};
 use crate::ops::config::{CodingAgent, HookAction, HookCommand};
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::quoted;
@@ -123,7 +122,8 @@ impl HookSettingsFile {
 
     /// Writes `text`, and returns whether there was any.
     pub(super) fn write(&self, text: Option<&str>) -> Result<bool, String> {
-        let written = text.map(|text| replace_atomically(&self.path, text, None)).transpose();
+        let written =
+            text.map(|text| replace_atomically(&self.path, text, FileKind::Settings { mode: None })).transpose();
         written.map(|written| written.is_some()).map_err(|error| self.error_message(&error.to_string()))
     }
 }

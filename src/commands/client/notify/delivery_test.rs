@@ -12,9 +12,10 @@ use sha2::{Digest, Sha256};
 
 use super::destination::{Destination, PostOutcome, read_secret};
 use super::message::NotificationMessage;
+use crate::commands::client::atomic_file::{FileKind, replace_atomically};
 use crate::commands::client::event_attributes::EventAttributes;
 use crate::commands::client::print_notice;
-use crate::commands::client::user_files::{read_text, replace_atomically};
+use crate::commands::client::user_files::read_text;
 use crate::ops::config::{NotifyCommand, SecretSource};
 
 /// An agent's name completes the test session's name, which the watch page then hides. The first word keeps it apart
@@ -68,7 +69,8 @@ impl DeliveryTestFile {
 
     pub(in crate::commands::client) fn write(&self, stage: DeliveryStage) -> io::Result<()> {
         let record = DeliveryTestRecord { stage, addresses: self.addresses.clone() };
-        replace_atomically(&self.path, &simd_json::to_string(&record).map_err(io::Error::other)?, None)
+        let json = simd_json::to_string(&record).map_err(io::Error::other)?;
+        replace_atomically(&self.path, json, FileKind::Settings { mode: None })
     }
 
     pub(in crate::commands::client) fn delete(&self) {

@@ -3,9 +3,8 @@
 //! The file is replaced atomically, so a killed process leaves either the old or the new version.
 
 use std::borrow::Cow;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::File;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -13,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::alert::Alert;
 use crate::base::text_encoding;
+use crate::commands::client::atomic_file::{FileKind, progress_error, replace_atomically};
 use crate::commands::client::print_notice;
 
 const VERSION: u32 = 1;
@@ -117,15 +117,7 @@ impl StateFile {
             needs_list: self.needs_list,
         };
         let json = simd_json::to_vec(&saved).map_err(io::Error::other)?;
-        let mut next = path.as_os_str().to_owned();
-        next.push(".next");
-        // A file that is left over would keep its permissions.
-        let _usually_missing = fs::remove_file(&next);
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&next);
-        file.and_then(|mut file| file.write_all(&json)).and_then(|()| fs::rename(&next, path)).map_err(|error| {
-            let path = path.display();
-            io::Error::other(format!("cannot save progress to {path}: {error}; its directory must be writable"))
-        })?;
+        replace_atomically(path, json, FileKind::PrivateProgress).map_err(|error| progress_error(path, &error))?;
         self.saved_at = Some(Instant::now());
         Ok(())
     }

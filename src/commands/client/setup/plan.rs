@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Access, access};
 
 use super::SetupResult;
-use crate::commands::client::user_files::{read_text, replace_atomically};
+use crate::commands::client::atomic_file::{FileKind, replace_atomically};
+use crate::commands::client::user_files::read_text;
 
 #[derive(Default)]
 pub(super) struct SetupPlan {
@@ -94,8 +95,10 @@ impl SetupPlan {
             FileChange::Write { path, before, .. } if read_existing_text(path)? != *before => {
                 Err(format!("{} has changed in the meantime; run the command again", path.display()))
             }
-            FileChange::Write { path, text, mode, .. } => replace_atomically(path, text, *mode)
-                .map_err(|error| format!("cannot write {}: {error}", path.display())),
+            FileChange::Write { path, text, mode, .. } => {
+                replace_atomically(path, text, FileKind::Settings { mode: *mode })
+                    .map_err(|error| format!("cannot write {}: {error}", path.display()))
+            }
             // Disabling a service may have deleted its file.
             FileChange::Delete(path) if path.symlink_metadata().is_err() => Ok(()),
             FileChange::Delete(path) => {

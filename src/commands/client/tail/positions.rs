@@ -8,7 +8,7 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip128::SipHasher;
 
 use crate::base::text_encoding;
+use crate::commands::client::atomic_file::{FileKind, progress_error, replace_atomically};
 use crate::commands::client::event_attributes::{EventPosition, SUBSTITUTE};
 
 /// Maximum number of remembered sessions. At the limit, the least recently active half is forgotten.
@@ -189,11 +190,7 @@ fn path_with_suffix(file: &Path, suffix: &str) -> PathBuf {
 }
 
 fn replace_file(file: &Path, json: String) -> io::Result<()> {
-    let next = path_with_suffix(file, ".next");
-    fs::write(&next, json + "\n").and_then(|()| fs::rename(&next, file)).map_err(|error| {
-        let file = file.display();
-        io::Error::other(format!("cannot save progress to {file}: {error}; its directory must be writable"))
-    })
+    replace_atomically(file, json + "\n", FileKind::Progress).map_err(|error| progress_error(file, &error))
 }
 
 fn load_positions(file: &Path) -> io::Result<Option<Vec<SavedPosition>>> {

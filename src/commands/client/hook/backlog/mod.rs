@@ -12,13 +12,14 @@ mod lock;
 
 use std::collections::HashSet;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use super::content_filter::short_hash;
 use super::{HookResult, private_files};
 use crate::base::text_encoding::UTF8_BOM;
+use crate::commands::client::atomic_file::{FileKind, replace_atomically};
 use crate::commands::client::event_attributes::attribute_text;
 use crate::ops::config::HookCommand;
 use crate::wire::json::value_at;
@@ -196,10 +197,8 @@ impl EventBacklog {
             bytes.push(b'\n');
         }
         bytes.extend(events.iter().flat_map(|event| encode_line(event).into_bytes()));
-        let next = self.path.with_extension("next");
-        let mut file = private_files::open_or_create_private(&next)?;
-        let written = file.set_len(0).and_then(|()| file.write_all(&bytes));
-        written.and_then(|()| fs::rename(&next, &self.path)).inspect_err(|_| drop(fs::remove_file(&next)))
+        replace_atomically(&self.path, bytes, FileKind::PrivateProgress)
+            .map_err(|error| io::Error::other(format!("cannot write {}: {error}", self.display_path())))
     }
 }
 
