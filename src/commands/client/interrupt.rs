@@ -18,11 +18,41 @@ use signal_hook::iterator::Signals;
 
 use crate::ops::platform::is_linux;
 
-static EXIT_LOCK: Mutex<()> = Mutex::new(());
+/// Work that is still to be done before the exit.
+type PendingCleanup = Option<Box<dyn FnOnce() + Send>>;
+
+static EXIT_LOCK: Mutex<PendingCleanup> = Mutex::new(None);
 
 /// Delays the exit for a first signal or closed output until the guard is dropped.
-pub(in crate::commands) fn defer_exit() -> MutexGuard<'static, ()> {
+pub(in crate::commands) fn defer_exit() -> MutexGuard<'static, PendingCleanup> {
     EXIT_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Runs the command's cleanup when it is dropped.
+pub(super) struct CleanupGuard;
+
+impl Drop for CleanupGuard {
+    fn drop(&mut self) {
+        run_cleanup(&mut defer_exit());
+    }
+}
+
+/// Sets the command's cleanup. It runs once: at a first signal, when the output closes or when the guard is dropped.
+pub(super) fn clean_up_at_exit(cleanup: impl FnOnce() + Send + 'static) -> CleanupGuard {
+    *defer_exit() = Some(Box::new(cleanup));
+    CleanupGuard
+}
+
+fn run_cleanup(pending: &mut PendingCleanup) {
+    if let Some(cleanup) = pending.take() {
+        cleanup();
+    }
+}
+
+fn clean_up_and_exit(status: i32) -> ! {
+    let mut deferred = defer_exit();
+    run_cleanup(&mut deferred);
+    process::exit(status)
 }
 
 /// Exits as soon as the reader of standard output is gone. A command that waits for events would otherwise notice
@@ -39,8 +69,7 @@ pub(in crate::commands) fn exit_when_output_closes() -> io::Result<()> {
         let mut watched = [PollFd::new(&stdout, PollFlags::HUP)];
         let polled = retry_on_intr(|| poll(&mut watched, None));
         if polled.is_ok() && watched[0].revents().intersects(PollFlags::ERR | PollFlags::HUP) {
-            let _deferred = defer_exit();
-            process::exit(0);
+            clean_up_and_exit(0);
         }
     })?;
     Ok(())
@@ -56,8 +85,7 @@ pub(in crate::commands) fn install_signal_handlers() -> io::Result<()> {
     let mut signals = Signals::new([SIGINT, SIGTERM])?;
     thread::Builder::new().name("signals".to_owned()).spawn(move || {
         if let Some(signal) = signals.forever().next() {
-            let _deferred = defer_exit();
-            process::exit(128 + signal);
+            clean_up_and_exit(128 + signal);
         }
     })?;
     Ok(())

@@ -5,6 +5,7 @@ mod publish;
 mod questions;
 mod tail;
 mod tail_positions_file;
+mod tail_positions_journal;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

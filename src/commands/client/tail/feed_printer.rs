@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::dedup::RecentEvents;
 use super::positions::FollowedSessions;
+use super::positions_file::PositionsFile;
 use crate::commands::client::error::LinkError;
 use crate::commands::client::event_attributes::{EventAttributes, EventPosition};
 use crate::commands::client::event_output::OutputFormat;
@@ -49,6 +50,7 @@ pub(super) struct FeedPrinter<'a> {
     /// How many more events to print before exiting (`--count`).
     left: u64,
     sessions: FollowedSessions,
+    file: Option<PositionsFile>,
     recent: RecentEvents,
     /// The reconnect delay that the relay asked for.
     retry: Option<Duration>,
@@ -65,6 +67,7 @@ impl<'a> FeedPrinter<'a> {
         is_raw: bool,
         count: Option<u64>,
         sessions: FollowedSessions,
+        file: Option<PositionsFile>,
     ) -> Self {
         let out = BufWriter::with_capacity(64 << 10, out);
         let left = count.unwrap_or(u64::MAX);
@@ -75,8 +78,9 @@ impl<'a> FeedPrinter<'a> {
             is_raw,
             is_terminal,
             left,
-            cursor: sessions.saved_cursor().map(str::to_owned),
+            cursor: file.as_ref().and_then(PositionsFile::cursor).map(str::to_owned),
             sessions,
+            file,
             recent: RecentEvents::default(),
             retry: None,
             phase: CursorPhase::Unused,
@@ -139,7 +143,8 @@ impl<'a> FeedPrinter<'a> {
     /// Flushes the output, then saves the positions.
     pub(super) fn flush_and_save_positions(&mut self) -> io::Result<()> {
         self.out.flush()?;
-        self.sessions.save(self.cursor.as_deref().filter(|_| self.is_cursor_exact))
+        let Some(file) = &mut self.file else { return Ok(()) };
+        file.save(&mut self.sessions, self.cursor.as_deref().filter(|_| self.is_cursor_exact))
     }
 
     /// Halves the number of positions sent in `from`. Returns false if none was being sent.
@@ -175,10 +180,7 @@ impl<'a> FeedPrinter<'a> {
                 }
             }
             if !replay.wait_for_input()? {
-                skipped
-                    .all_positions()
-                    .iter()
-                    .for_each(|last| self.sessions.advance_position(&last.session, last.position()));
+                self.sessions.advance_all(&skipped.all_positions());
                 return Ok(cursor);
             }
         }

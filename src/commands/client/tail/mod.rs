@@ -12,11 +12,14 @@ mod feed_printer;
 mod history;
 mod latest_events;
 pub(super) mod positions;
+mod positions_file;
+mod positions_journal;
 mod sessions_from_replay;
 pub(super) mod subscription;
 
 use std::error::Error;
 use std::io::Write;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use super::backoff::Backoff;
@@ -33,7 +36,8 @@ use catch_up::CatchUp;
 use feed_printer::{FeedEnd, FeedPrinter};
 use history::HistoryClient;
 use latest_events::LatestEvents;
-use positions::{FollowedSessions, SavedPosition};
+use positions::SavedPosition;
+use positions_file::PositionsFile;
 use subscription::{FROM_BYTES_MAX, TailSubscription};
 
 /// A feed that lasted this long, or brought an event, resets the delay between reconnects.
@@ -52,12 +56,19 @@ pub(super) fn run(
 ) -> Result<u8, Box<dyn Error>> {
     interrupt::exit_when_output_closes()?;
     let subscription = TailSubscription::new(link, args)?;
-    let mut sessions = FollowedSessions::load(args.positions.clone(), &subscription.filter)?;
+
+    let mut file = args.positions.as_ref().map(|path| PositionsFile::new(path, &subscription.filter));
+    let saved = file.as_mut().map(PositionsFile::load).transpose()?.flatten();
+    let _merge = args.positions.clone().map(merge_journal_at_exit);
+
+    let is_first_run = saved.is_none();
+    let mut sessions = saved.unwrap_or_default();
     if let (0, TailFrom::Positions(positions)) = (sessions.count(), &args.from) {
         positions.iter().for_each(|(session, epoch, seq)| {
             sessions.advance_position(session, EventPosition { epoch: *epoch, seq: *seq })
         });
     }
+
     let from_all = args.from == TailFrom::All || (arguments.no_follow && args.from == TailFrom::Latest);
     let mut tail = TailRun {
         subscription,
@@ -65,14 +76,23 @@ pub(super) fn run(
         follows: !arguments.no_follow,
         last: arguments.last,
         wants_everything: from_all || args.positions.is_some() || arguments.last.is_some(),
-        skips_history: args.positions.is_some() && !from_all && !sessions.was_loaded_from_file(),
-        follower: FeedPrinter::new(out, format, args.raw, args.count, sessions),
+        skips_history: args.positions.is_some() && !from_all && is_first_run,
+        follower: FeedPrinter::new(out, format, args.raw, args.count, sessions, file),
         lost: None,
         connected: None,
         was_connected: false,
     };
     tail.follow_with_reconnects()?;
     Ok(0)
+}
+
+fn merge_journal_at_exit(path: PathBuf) -> interrupt::CleanupGuard {
+    interrupt::clean_up_at_exit(move || {
+        // After a failure, the next run still finds the progress in the journal.
+        if let Err(error) = positions_file::merge_journal(&path) {
+            print_notice(&error.to_string());
+        }
+    })
 }
 
 /// The state of one run of `tail`.
@@ -151,6 +171,7 @@ impl TailRun<'_, '_> {
             self.skip_history(has_cursors)?;
             self.skips_history = false;
             // Subscribing can take long, and the starting point must survive an interrupt during that time.
+            let _deferred = interrupt::defer_exit();
             self.follower.flush_and_save_positions()?;
         }
         match (has_cursors, self.follows, self.follower.followed_sessions().count()) {

@@ -1,0 +1,187 @@
+//! `tail --positions` with many old sessions: the cost of a save, and the files that an exit or a kill leaves.
+
+use std::path::PathBuf;
+
+use super::*;
+
+/// A relay, and a positions file of sessions that the relay has forgotten.
+struct AgedPositions {
+    relay: Relay,
+    path: PathBuf,
+    journal: PathBuf,
+}
+
+impl AgedPositions {
+    fn new(sessions: usize) -> Self {
+        let path = scratch_directory("aged").join("tail.json");
+        let old = (0..sessions).map(|number| format!(r#"{{"session":"old-{number}","epoch":0,"seq":1}}"#));
+        fs::write(&path, format!("[{}]\n", old.collect::<Vec<_>>().join(","))).unwrap();
+
+        let aged = Self { relay: Relay::start_default(), journal: path.with_added_extension("journal"), path };
+        // This run saves a cursor.
+        assert_eq!(aged.export(&[]), [""; 0]);
+        aged
+    }
+
+    fn tail_command(&self, flags: &[&str]) -> Command {
+        let mut command = client_command(self.relay.address(), None, &["tail", "--positions"]);
+        command.arg(&self.path).args(flags);
+        command
+    }
+
+    fn export(&self, flags: &[&str]) -> Vec<String> {
+        let output = self.tail_command(flags).arg("--no-follow").output().unwrap();
+        expect_stdout(&output, 0).lines().map(str::to_owned).collect()
+    }
+
+    /// Starts `tail`, and makes it print `events`.
+    fn follow(&self, flags: &[&str], events: &[String]) -> RunningCommand {
+        let tail = RunningCommand::start(self.tail_command(flags));
+        self.publish_one_by_one(&tail, events);
+        tail
+    }
+
+    fn publish_one_by_one(&self, tail: &RunningCommand, events: &[String]) {
+        for (event, lines) in events.iter().zip(tail.stdout_lines().len() + 1..) {
+            self.relay.publish(&[event]);
+            tail.wait_for_lines(lines);
+        }
+    }
+
+    /// Kills a `tail` whose journal ends with the third event of the session `s`. Returns those events.
+    fn kill_after_three_events(&self, flags: &[&str]) -> Vec<String> {
+        let events = numbered_events("s", 0..3);
+        let _killed_on_drop = self.follow(flags, &events);
+        let is_saved = || fs::read_to_string(&self.journal).is_ok_and(|text| text.contains(r#""seq":2"#));
+        wait_until("the last event is in the journal", is_saved);
+        events
+    }
+
+    fn read_file(&self) -> String {
+        fs::read_to_string(&self.path).unwrap()
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn the_bytes_written_per_event_do_not_grow_with_old_sessions() {
+    for sessions in [150, 9000] {
+        let aged = AgedPositions::new(sessions);
+        let events = numbered_events("s", 0..102);
+        let tail = aged.follow(&[], &events[..2]);
+        let bytes_written = || -> usize {
+            let counters = fs::read_to_string(format!("/proc/{}/io", tail.child.id())).unwrap();
+            counters.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse().unwrap()
+        };
+
+        let before = bytes_written();
+        aged.publish_one_by_one(&tail, &events[2..]);
+        let per_event = (bytes_written() - before) / 100;
+        assert!((1..1500).contains(&per_event), "{per_event} bytes with {sessions} sessions");
+
+        let journal = fs::read(&aged.journal).unwrap_or_default();
+        assert!(journal.len() < aged.read_file().len() + 100, "the journal has {} bytes", journal.len());
+    }
+}
+
+#[test]
+fn every_clean_exit_leaves_all_positions_in_the_file_and_no_journal() {
+    for (ending, status) in [("INT", 130), ("TERM", 143), ("count", 0), ("closed output", 0)] {
+        let aged = AgedPositions::new(200);
+        let expected = aged.read_file().replace(']', r#",{"session":"s","epoch":0,"seq":2}]"#);
+        let count = if ending == "count" { "-n=3" } else { "-n=4" };
+        let mut tail = aged.tail_command(&[count]).stdout(Stdio::piped()).spawn().unwrap();
+        let mut output = BufReader::new(tail.stdout.take().unwrap()).lines();
+        for event in numbered_events("s", 0..3) {
+            aged.relay.publish(&[&event]);
+            assert_eq!(output.next().unwrap().unwrap(), event);
+        }
+
+        match ending {
+            "count" => {}
+            "closed output" => drop(output),
+            signal => program::send_signal(tail.id(), signal),
+        }
+
+        assert_eq!(tail.wait().unwrap().code(), Some(status));
+        assert_eq!(aged.read_file(), expected, "{ending}");
+        assert!(!aged.journal.exists(), "{ending}");
+    }
+}
+
+#[test]
+fn a_cursor_from_the_journal_is_used_by_the_next_run() {
+    let aged = AgedPositions::new(200);
+    // A resume from positions would repeat the event without `seq`.
+    let sent = [event("s", 0).build(), event_without_seq("attention.routed", "s").build()];
+    aged.relay.publish(&sent);
+
+    assert_eq!(aged.export(&[]), sent);
+    assert_eq!(aged.export(&[]), [""; 0]);
+}
+
+#[test]
+fn a_run_after_a_kill_prints_exactly_the_missed_events() {
+    let aged = AgedPositions::new(200);
+    aged.kill_after_three_events(&[]);
+    let mut missed = [numbered_events("s", 3..5), numbered_events("new", 0..2)].concat();
+    aged.relay.publish(&missed);
+
+    let mut printed = aged.export(&[]);
+    printed.sort();
+    missed.sort();
+    assert_eq!(printed, missed);
+}
+
+#[test]
+fn a_journal_that_is_cut_short_repeats_the_event_of_the_lost_entry() {
+    let aged = AgedPositions::new(200);
+    let events = aged.kill_after_three_events(&[]);
+    let journal = fs::read_to_string(&aged.journal).unwrap();
+    fs::write(&aged.journal, &journal[..journal.find(r#""seq":2"#).unwrap()]).unwrap();
+
+    assert_eq!(aged.export(&[]), events[2..]);
+}
+
+#[test]
+fn a_file_that_is_edited_or_emptied_after_a_kill_overrides_the_journal() {
+    for (content, first) in [(r#"[{"session":"s","seq":0}]"#, 1), ("", 0)] {
+        let aged = AgedPositions::new(200);
+        let events = aged.kill_after_three_events(&[]);
+        fs::write(&aged.path, content).unwrap();
+
+        assert_eq!(aged.export(&[]), events[first..]);
+    }
+}
+
+#[test]
+fn another_filter_after_a_kill_keeps_the_positions_but_not_the_cursor() {
+    let aged = AgedPositions::new(200);
+    let filtered_out = numbered_events("other", 0..1);
+    aged.relay.publish(&filtered_out);
+    aged.kill_after_three_events(&["--session=s"]);
+
+    assert_eq!(aged.export(&[]), filtered_out);
+}
+
+#[test]
+fn a_file_that_is_deleted_during_a_run_is_written_again() {
+    let aged = AgedPositions::new(200);
+    let events = numbered_events("s", 0..3);
+    let tail = aged.follow(&[], &events[..2]);
+
+    fs::remove_file(&aged.path).unwrap();
+    aged.publish_one_by_one(&tail, &events[2..]);
+    wait_until("the file exists again", || aged.path.exists());
+}
+
+#[test]
+fn the_file_drops_the_older_half_above_ten_thousand_sessions() {
+    let aged = AgedPositions::new(9999);
+    let events = ["old-0", "a", "b", "c"].map(|session| event(session, 2).build());
+    assert_eq!(aged.follow(&["-n=4"], &events).wait_for_exit_code(), Some(0));
+
+    let file = aged.read_file();
+    assert_eq!(file.matches("session").count(), 5002);
+    assert!(file.contains(r#""old-0""#) && !file.contains(r#""old-1""#));
+}
