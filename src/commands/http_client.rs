@@ -131,16 +131,16 @@ pub(super) fn percent_encode(text: &str) -> String {
     out
 }
 
-/// Returns TLS settings for the relay that holds a data directory's lock and wrote `address` into it.
+/// Returns TLS settings for the relay that wrote `address` into a lock or a lease, if it runs on this machine.
 ///
-/// Its certificate rarely names that address. If the address belongs to this machine, the lock identifies the relay
-/// and the traffic never leaves the machine, so the certificate is not checked.
-pub(super) fn tls_config_for_data_directory_owner(address: &str) -> TlsConfig {
-    if !address.parse::<SocketAddr>().is_ok_and(|address| TcpListener::bind((address.ip(), 0)).is_ok()) {
-        return https_client_tls::tls_config_with_system_roots();
-    }
+/// Its certificate rarely names that address. The lock identifies the relay and the traffic never leaves the machine,
+/// so the certificate is not checked.
+pub(super) fn tls_config_for_local_store_owner(address: &str) -> Option<TlsConfig> {
+    let ip = address.parse::<SocketAddr>().ok()?.ip();
+    let _is_local = TcpListener::bind((ip, 0)).ok()?;
+
     https_client_tls::install_crypto_provider();
-    TlsConfig::builder().disable_verification(true).build()
+    Some(TlsConfig::builder().disable_verification(true).build())
 }
 
 #[cfg(target_os = "linux")]

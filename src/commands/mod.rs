@@ -19,6 +19,7 @@ mod generate;
 mod http_client;
 mod jwt;
 mod migrate;
+mod relay_access;
 mod table;
 mod terminal_escaping;
 

@@ -12,7 +12,12 @@ pub(crate) fn tls_config_with_roots(roots: &[CertificateDer<'_>]) -> TlsConfig {
 
 /// Returns TLS settings that trust the operating system's CAs.
 pub(crate) fn tls_config_with_system_roots() -> TlsConfig {
-    tls_config_with_roots(&rustls_native_certs::load_native_certs().certs)
+    tls_config_with_roots(&system_roots())
+}
+
+/// Loads the operating system's CAs.
+pub(crate) fn system_roots() -> Vec<CertificateDer<'static>> {
+    rustls_native_certs::load_native_certs().certs
 }
 
 /// Makes ring the process's cryptography provider, unless one is installed already.

@@ -14,6 +14,7 @@ use super::client::interrupt;
 use super::client::relay_link::RelayLink;
 use super::terminal_escaping::escape_unprintable;
 use crate::commands::http_client::percent_encode;
+use crate::commands::relay_access::RelayAccess;
 use crate::ops::config::{Config, EntrySelection, OperatorAction, OperatorCommand};
 use crate::server::request_reload;
 use crate::wire::json::{Kind, ObjectWriter, Value, value_at};
@@ -21,7 +22,7 @@ use crate::wire::json::{Kind, ObjectWriter, Value, value_at};
 /// Runs an operator command and returns its exit status.
 pub(super) fn run(command: &OperatorCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
     interrupt::install_signal_handlers()?;
-    let link = RelayLink::new(&command.url, config.admin_token.as_ref(), config.tls.ca.as_deref());
+    let link = RelayLink::new(RelayAccess::with_token(&command.url, config.admin_token.as_ref(), config));
     let format = OutputFormat::for_stdout(command.json, true);
     let mut act = |target: &str, body: &[u8]| -> Result<(), Box<dyn Error>> {
         let answer = link.post(target, body, "application/json")?;

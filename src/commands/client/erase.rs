@@ -4,6 +4,7 @@ use std::error::Error;
 use std::io::Write;
 
 use super::relay_link::RelayLink;
+use crate::commands::relay_access::RelayAccess;
 use crate::commands::terminal_escaping::escape_unprintable;
 use crate::ops::config::{Config, EraseCommand};
 use crate::wire::json::{Kind, value_at};
@@ -14,7 +15,8 @@ pub(in crate::commands) fn run(
     out: &mut dyn Write,
 ) -> Result<u8, Box<dyn Error>> {
     let query: String = form_urlencoded::byte_serialize(command.session.as_bytes()).collect();
-    let answer = RelayLink::from_config_or_setup(&command.url, config).delete(&format!("/history?session={query}"))?;
+    let link = RelayLink::new(RelayAccess::find_with_localhost_alias(&command.url, config));
+    let answer = link.delete(&format!("/history?session={query}"))?;
     let erased = value_at(&answer, 0).and_then(|answer| answer.member("erased"));
     let session = escape_unprintable(&command.session);
     if erased.ok_or("the relay's answer does not say whether it erased the session")?.kind != Kind::True {

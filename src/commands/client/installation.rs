@@ -19,7 +19,7 @@ const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// The contents of `setup.json`. It holds no secret.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct SetupChoices {
+pub(in crate::commands) struct SetupChoices {
     version: u32,
     pub(super) port: u16,
     /// The names of the agents to connect. An empty list stands for all that are installed.
@@ -51,20 +51,20 @@ impl SetupChoices {
         }
     }
 
-    pub(super) fn url(&self) -> RelayUrl {
+    pub(in crate::commands) fn url(&self) -> RelayUrl {
         RelayUrl::from_listen_address(&format!("127.0.0.1:{}", self.port))
     }
 
     /// Returns whether `url` names the relay of these choices.
-    pub(super) fn is_relay_url(&self, url: &str) -> bool {
+    pub(in crate::commands) fn is_relay_url(&self, url: &str) -> bool {
         url.trim_end_matches('/').replacen("://localhost:", "://127.0.0.1:", 1) == self.url().to_string()
     }
 }
 
 /// The paths of the files.
-pub(super) struct Installation {
+pub(in crate::commands) struct Installation {
     pub(super) choices: PathBuf,
-    pub(super) token: PathBuf,
+    pub(in crate::commands) token: PathBuf,
     /// The relay's configuration file, which belongs to the user once it exists.
     pub(super) relay_config: PathBuf,
     pub(super) data: PathBuf,
@@ -78,7 +78,7 @@ pub(super) struct Installation {
 }
 
 impl Installation {
-    pub(super) fn locate() -> Result<Self, Box<dyn Error>> {
+    pub(in crate::commands) fn locate() -> Result<Self, Box<dyn Error>> {
         let directory = |variable, default| -> Result<PathBuf, Box<dyn Error>> {
             Ok(path::absolute(directory_from_env_or_home(variable, default)?.join("aep-relay"))?)
         };
@@ -96,7 +96,7 @@ impl Installation {
     }
 
     /// Returns the saved choices, or `None` if `setup` has not run.
-    pub(super) fn read_choices(&self) -> Result<Option<SetupChoices>, String> {
+    pub(in crate::commands) fn read_choices(&self) -> Result<Option<SetupChoices>, String> {
         #[derive(Deserialize)]
         struct FormatVersion {
             version: u32,
@@ -122,7 +122,7 @@ pub(in crate::commands) fn new_token() -> String {
 }
 
 /// Returns the token in a file, unless the file is missing or invalid.
-pub(super) fn read_token(path: &Path) -> Option<Token> {
+pub(in crate::commands) fn read_token(path: &Path) -> Option<Token> {
     let content = text_encoding::read_and_decode(fs::File::open(path).ok()?, TOKEN_FILE_BYTES_MAX).ok()?;
     Token::parse_for_client_command(text_encoding::trim_bom_and_whitespace(&content))
 }

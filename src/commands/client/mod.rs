@@ -17,7 +17,7 @@ mod event_builder;
 pub(super) mod event_output;
 mod feed;
 pub(super) mod hook;
-mod installation;
+pub(super) mod installation;
 pub(super) mod interrupt;
 pub(super) mod notify;
 mod publish;
@@ -37,6 +37,7 @@ use std::error::Error;
 use std::io::{self, Write};
 
 use super::terminal_escaping::escape_unprintable;
+use crate::commands::relay_access::RelayAccess;
 use crate::ops::auth::Token;
 use crate::ops::config::{ClientAction, ClientCommand, Config};
 use crate::ops::relay_url::RelayUrl;
@@ -47,7 +48,7 @@ use relay_link::RelayLink;
 /// Runs a client command and returns its exit status.
 pub(super) fn run(command: &ClientCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
     interrupt::install_signal_handlers()?;
-    let link = RelayLink::from_config_or_setup(&command.url, config);
+    let link = RelayLink::new(RelayAccess::find_with_localhost_alias(&command.url, config));
     let format = OutputFormat::for_stdout(command.json, command.colorless);
     match &command.action {
         ClientAction::Tail(args) => tail::run(&link, args, &config.arguments, format, out),
@@ -62,7 +63,7 @@ pub(super) fn run(command: &ClientCommand, config: &Config, out: &mut dyn Write)
 
 /// Connects the simulated agents to a running relay. They run in the background until the relay stops.
 pub(super) fn start_demo_agents(url: &RelayUrl, token: &Token) -> Result<(), Box<dyn Error>> {
-    demo::start(&RelayLink::new(url, Some(token), None))
+    demo::start(&RelayLink::new(RelayAccess::new(url, Some(token))))
 }
 
 /// Prints a line on standard error.

@@ -10,6 +10,7 @@ use super::question_pages::{ListedQuestion, NO_ROUTE, QuestionPage};
 use super::relay_link::RelayLink;
 use super::tail::subscription::TailSubscription;
 use super::{interrupt, print_notice};
+use crate::commands::relay_access::RelayAccess;
 use crate::commands::table::TextTable;
 use crate::ops::clock::now_ms;
 use crate::ops::config::{Config, QuestionsCommand};
@@ -25,7 +26,7 @@ pub(in crate::commands) fn run(
     out: &mut dyn Write,
 ) -> Result<u8, Box<dyn Error>> {
     interrupt::install_signal_handlers()?;
-    let link = RelayLink::from_config_or_setup(&command.url, config);
+    let link = RelayLink::new(RelayAccess::find_with_localhost_alias(&command.url, config));
     let subscription = TailSubscription::new(&link, &command.selection)?;
     let format = OutputFormat::for_stdout(command.json, true);
     let mut table = TextTable::new(HEAD);

@@ -10,15 +10,14 @@ use ureq::http::Response;
 use ureq::{Body, BodyReader};
 
 use super::error::{LinkError, RelayRejection};
-use super::installation::{Installation, read_token};
+use super::installation::read_token;
 use super::socket::{CONSUMER_HELLO, RelaySocket};
 use super::sse_reader::{MESSAGE_BYTES_MAX, SseReader};
 use crate::commands::connection::DEFAULT_TIMEOUT;
 use crate::commands::http_client::{HttpClient, HttpSendError, RelayRequest};
+use crate::commands::relay_access::RelayAccess;
 use crate::ops::auth::Token;
-use crate::ops::config::Config;
 use crate::ops::https_client_tls;
-use crate::ops::relay_url::RelayUrl;
 
 /// The read timeout of an SSE stream. A relay sends a heartbeat at least every 25 seconds.
 pub(super) const FEED_READ_TIMEOUT: Duration = Duration::from_secs(35);
@@ -38,45 +37,16 @@ pub(in crate::commands) struct RelayLink {
 }
 
 impl RelayLink {
-    /// Creates a link that sends `token`, and trusts `ca` or else the system's CAs.
-    pub(in crate::commands) fn new(
-        url: &RelayUrl,
-        token: Option<&Token>,
-        ca: Option<&[CertificateDer<'static>]>,
-    ) -> Self {
-        let roots = match ca {
-            _ if !url.is_secure() => Vec::new(),
-            Some(ca) => ca.to_vec(),
-            None => rustls_native_certs::load_native_certs().certs,
-        };
-        let http = HttpClient::new(url.clone(), https_client_tls::tls_config_with_roots(&roots));
-        let authorization = Mutex::new(token.map(Token::authorization));
-        Self { http, authorization, token_file: None, roots }
-    }
-
-    /// Creates a link with the token and the CAs of a client command's settings.
-    pub(super) fn from_config(url: &RelayUrl, config: &Config) -> Self {
-        // A pipe, as in `--token-file <(command)`, can be read only once.
-        let token_file = config.arguments.token_file.clone().filter(|file| file.is_file());
-        Self { token_file, ..Self::new(url, config.token.as_ref(), config.tls.ca.as_deref()) }
-    }
-
-    /// Like [`Self::from_config`]. If the settings have no token and `url` is the relay that `setup` has installed, the
-    /// link sends that relay's token.
-    pub(super) fn from_config_or_setup(url: &RelayUrl, config: &Config) -> Self {
-        let set_up = || {
-            let installation = Installation::locate().ok()?;
-            let choices = installation.read_choices().ok()?.filter(|choices| choices.is_relay_url(&url.to_string()))?;
-            // The token goes to the relay's own address. `localhost` could reach another program on ::1.
-            let link = Self::new(&choices.url(), Some(&read_token(&installation.token)?), None);
-            Some(Self { token_file: Some(installation.token), ..link })
-        };
-        config.token.is_none().then(set_up).flatten().unwrap_or_else(|| Self::from_config(url, config))
+    pub(in crate::commands) fn new(access: RelayAccess) -> Self {
+        let roots = access.load_roots();
+        let http = HttpClient::new(access.url, https_client_tls::tls_config_with_roots(&roots));
+        let authorization = Mutex::new(access.token.as_ref().map(Token::authorization));
+        Self { http, authorization, token_file: access.token_file, roots }
     }
 
     /// Returns a link to the same relay that sends no token.
     pub(super) fn without_token(&self) -> Self {
-        Self::new(self.http.url(), None, Some(&self.roots))
+        Self::new(RelayAccess { ca: Some(self.roots.clone()), ..RelayAccess::new(self.http.url(), None) })
     }
 
     fn lock_authorization_header(&self) -> MutexGuard<'_, Option<String>> {

@@ -4,9 +4,11 @@ use std::error::Error;
 
 use super::{DeadLetterError, DeadLetterFilter, DeadLetterSource};
 use crate::commands::http_client::{
-    HttpClient, HttpSendError, RelayRequest, percent_encode, tls_config_for_data_directory_owner,
+    HttpClient, HttpSendError, RelayRequest, percent_encode, tls_config_for_local_store_owner,
 };
+use crate::commands::relay_access::RelayAccess;
 use crate::ops::auth::Token;
+use crate::ops::config::Config;
 use crate::ops::https_client_tls;
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::value_at;
@@ -19,16 +21,21 @@ pub(super) struct DeadLetterClient {
 
 impl DeadLetterClient {
     /// Creates a client for the `address` in the data directory's lock file or in a store's lease.
-    pub(super) fn new(address: &str, token: Option<&Token>) -> Self {
+    pub(super) fn new(address: &str, config: &Config) -> Self {
         let secure = address.strip_prefix("https://");
         let url = RelayUrl::from_listen_address(secure.unwrap_or(address)).with_tls(secure.is_some());
-        let tls = secure.map(tls_config_for_data_directory_owner).unwrap_or_default();
-        Self { http: HttpClient::new(url, tls), authorization: token.map(Token::authorization) }
+        let client = Self::from_url(&url, config);
+
+        match secure.and_then(tls_config_for_local_store_owner) {
+            Some(tls) => Self { http: HttpClient::new(url, tls), ..client },
+            None => client,
+        }
     }
 
-    pub(super) fn from_url(url: RelayUrl, token: Option<&Token>) -> Self {
-        let tls = url.is_secure().then(https_client_tls::tls_config_with_system_roots).unwrap_or_default();
-        Self { http: HttpClient::new(url, tls), authorization: token.map(Token::authorization) }
+    pub(super) fn from_url(url: &RelayUrl, config: &Config) -> Self {
+        let access = RelayAccess::find(url, config);
+        let tls = https_client_tls::tls_config_with_roots(&access.load_roots());
+        Self { http: HttpClient::new(access.url, tls), authorization: access.token.as_ref().map(Token::authorization) }
     }
 
     /// Sends a request for `target` below `/aep/api/dlq`, and returns the response body.

@@ -81,19 +81,18 @@ pub(super) fn run(command: &DeadLetterCommand, config: &Config, out: &mut dyn Wr
 
 /// Chooses where the dead letters come from: `--url`, the store in PostgreSQL, or the data directory.
 fn open_source(config: &Config) -> Result<Box<dyn DeadLetterSource>, Box<dyn Error>> {
-    let token = config.token.as_ref();
     if let Some(url) = &config.arguments.relay_url {
-        return Ok(Box::new(DeadLetterClient::from_url(url.clone(), token)));
+        return Ok(Box::new(DeadLetterClient::from_url(url, config)));
     }
     if let Some(location) = session_store_location(config) {
         let mut store = OfflineStore::open_existing(&location)?;
-        let active = store.lease_holder_address()?.map(|address| DeadLetterClient::new(&address, token));
+        let active = store.lease_holder_address()?.map(|address| DeadLetterClient::new(&address, config));
         return Ok(Box::new(PostgresDeadLetters { store: store.into(), active }));
     }
     match OpenStore::existing(&config.data_dir) {
         Ok(store) => Ok(Box::new(SqliteDeadLetters(store))),
         Err(StoreError::Locked(_, address)) if !address.is_empty() => {
-            Ok(Box::new(DeadLetterClient::new(&address, token)))
+            Ok(Box::new(DeadLetterClient::new(&address, config)))
         }
         Err(error) => Err(error.into()),
     }

@@ -4,6 +4,7 @@
 mod broken_installation;
 pub mod doctor;
 mod launchd;
+mod token_default;
 
 use std::collections::BTreeMap;
 use std::fs;

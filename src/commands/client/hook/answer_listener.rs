@@ -23,6 +23,7 @@ use super::{HookResult, answer_validation, watchdog};
 use crate::commands::client::error::{LinkError, RelayRejection, is_timeout};
 use crate::commands::client::relay_link::RelayLink;
 use crate::commands::client::socket::RelaySocket;
+use crate::commands::relay_access::RelayAccess;
 use crate::ops::clock::now_ms;
 use crate::ops::config::{CodingAgent, Config, HookCommand};
 use crate::wire::json::{Kind, ObjectWriter, Value, value_at};
@@ -51,7 +52,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
     let mut listener = AnswerListener {
         command,
         files: &files,
-        link: RelayLink::from_config(&command.url, config),
+        link: RelayLink::new(RelayAccess::find(&command.url, config)),
         policy: ContentPolicy::new(command, config),
         questions: HashMap::new(),
         commands: VecDeque::new(),

@@ -22,6 +22,7 @@ use super::session::{CallAwaitingPermission, LockedSession, OpenQuestion, Questi
 use super::user_presence::PresenceSnapshot;
 use super::{HookResult, answer_listener, read_input, send_backlog_and_own_events, watchdog};
 use crate::commands::client::relay_link::RelayLink;
+use crate::commands::relay_access::RelayAccess;
 use crate::ops::config::{CodingAgent, Config, HookCommand};
 use crate::wire::json::{scan, value_at};
 
@@ -127,7 +128,7 @@ pub(super) fn run(command: &HookCommand, config: &Config) -> HookResult<()> {
     let mut question = AgentQuestion::from_hook(&input, &policy).ok_or("the input is not a question")?;
     question.presence = presence;
     let files = SessionFiles::new(command, &input.session)?;
-    let link = RelayLink::from_config(&command.url, config);
+    let link = RelayLink::new(RelayAccess::find(&command.url, config));
     let shared = CodexSharedQuestion { command, link, policy, files, input, call, question };
 
     let thread = read_text_member(root, "session_id").unwrap_or_default();

@@ -6,6 +6,7 @@ use sha2::{Digest, Sha256};
 
 use super::redaction::{self, RedactedText, Redactor, SECRET, TextKind};
 use crate::commands::client::event_attributes::string_value_lossy;
+use crate::commands::relay_access::RelayAccess;
 use crate::ops::config::{Config, HookCommand};
 use crate::relay::event::Capture;
 use crate::wire::json::{Kind, ObjectWriter, Value, quoted, unescape};
@@ -29,7 +30,8 @@ pub(super) struct ContentPolicy {
 impl ContentPolicy {
     pub(super) fn new(command: &HookCommand, config: &Config) -> Self {
         let level = command.capture.as_deref().and_then(|level| level.parse::<Capture>().ok());
-        let token = config.token.as_ref().and_then(|token| Some(token.authorization().split_once(' ')?.1.to_owned()));
+        let token = RelayAccess::find(&command.url, config).token;
+        let token = token.and_then(|token| Some(token.authorization().split_once(' ')?.1.to_owned()));
         let named = command.secret_variables.iter().filter_map(|name| env::var(name).ok());
         let mut secrets: Vec<String> = named.filter(|value| !value.is_empty()).collect();
         let token = token.filter(|token| token.len() >= TOKEN_BYTES_MIN);

@@ -51,6 +51,7 @@ use super::print_notice;
 use super::relay_link::RelayLink;
 use super::user_files::directory_from_env_or_home;
 use crate::base::text_encoding;
+use crate::commands::relay_access::RelayAccess;
 use crate::ops::config::{Config, HookAction, HookCommand, is_agent_hook};
 use crate::wire::json::scan;
 use answer_wait::{question_left_to_terminal_error, wait_for_answer};
@@ -81,7 +82,7 @@ pub(in crate::commands) fn run(command: &HookCommand, config: &Config) -> HookRe
         HookAction::Monitor(session) => session_monitor::run(command, config, session)?,
         HookAction::ShareQuestion => codex_shared_question::run(command, config)?,
         HookAction::SendBacklog => {
-            let link = RelayLink::from_config(&command.url, config);
+            let link = RelayLink::new(RelayAccess::find(&command.url, config));
             let backlog = EventBacklog::new(command)?;
             let policy = ContentPolicy::new(command, config);
             BacklogDelivery { backlog: &backlog, link: &link, command, policy: &policy }.send_all_sessions()?;
@@ -122,7 +123,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
         (question_routing::choose_question_route(command, &input, &mut question, &files), question)
     });
     let processes = session_monitor::processes_to_monitor(&input);
-    let link = RelayLink::from_config(&command.url, config);
+    let link = RelayLink::new(RelayAccess::find(&command.url, config));
     if input.name == "SessionStart" {
         files.remove_old_sessions();
     }

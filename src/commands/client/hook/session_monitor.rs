@@ -19,6 +19,7 @@ use super::session::{LockedSession, SessionFiles};
 use super::user_presence::AgentTerminals;
 use super::{HookResult, watchdog};
 use crate::commands::client::relay_link::RelayLink;
+use crate::commands::relay_access::RelayAccess;
 use crate::ops::config::{Config, HookCommand};
 use crate::ops::platform::is_linux;
 
@@ -40,7 +41,7 @@ pub(super) fn start(files: &SessionFiles) -> io::Result<()> {
 /// Monitors a session until it has ended.
 pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> HookResult<()> {
     let files = SessionFiles::new(command, session)?;
-    let link = RelayLink::from_config(&command.url, config);
+    let link = RelayLink::new(RelayAccess::find(&command.url, config));
     let policy = ContentPolicy::new(command, config);
     let delivery = BacklogDelivery { backlog: files.backlog(), link: &link, command, policy: &policy };
     // Other systems start `ps` for each check.

@@ -15,6 +15,7 @@ use super::{host_and_branch, session};
 use crate::commands::client::error::LinkError;
 use crate::commands::client::event_builder;
 use crate::commands::client::relay_link::RelayLink;
+use crate::commands::relay_access::RelayAccess;
 use crate::ops::auth::Token;
 use crate::ops::config::{Config, HookCommand};
 
@@ -42,7 +43,7 @@ pub(super) fn check_token(
     token: Option<&Token>,
     hello: String,
 ) -> io::Result<TokenVerdict> {
-    let link = RelayLink::new(&command.url, token, config.tls.ca.as_deref());
+    let link = RelayLink::new(RelayAccess::with_token(&command.url, token, config));
     let owned = command.clone();
     let policy = ContentPolicy::new(command, config);
     let (sender, verdict) = mpsc::channel();

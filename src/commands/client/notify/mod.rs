@@ -39,6 +39,7 @@ use super::relay_link::RelayLink;
 use super::tail::dedup::RecentEvents;
 use super::tail::subscription::TailSubscription;
 use super::{interrupt, print_notice};
+use crate::commands::relay_access::RelayAccess;
 use crate::ops::clock::now_ms;
 use crate::ops::config::{Config, NotifyCommand, NotifyFormat, TailArgs};
 use alert::Alert;
@@ -67,7 +68,7 @@ const IDLE_WAIT: Duration = Duration::from_secs(5);
 /// Runs until it is interrupted, or until the relay or the destination refuses for good.
 pub(in crate::commands) fn run(command: &NotifyCommand, config: &Config) -> Result<u8, Box<dyn Error>> {
     interrupt::install_signal_handlers()?;
-    let link = Arc::new(RelayLink::from_config_or_setup(&command.url, config));
+    let link = Arc::new(RelayLink::new(RelayAccess::find_with_localhost_alias(&command.url, config)));
     let wish = subscription_args(command);
     let checked = reject_ignored_flags(command).and_then(|()| {
         Ok((Destination::new(command)?, TailSubscription::new(&link, &wish).map_err(|error| error.to_string())?))

@@ -10,6 +10,7 @@ use crate::commands::client::notify::delivery_test::{
     DeliveryStage, DeliveryTestFile, TEST_SESSION_PREFIX, send_test_message,
 };
 use crate::commands::client::relay_link::RelayLink;
+use crate::commands::relay_access::RelayAccess;
 use crate::ops::auth::Token;
 use crate::ops::clock::now_ms;
 use crate::ops::config::NotifyCommand;
@@ -57,7 +58,7 @@ fn wait_for_outcome(
     command: &NotifyCommand,
     token: &Token,
 ) -> SetupResult<Option<DeliveryStage>> {
-    let link = RelayLink::new(&command.url, Some(token), None);
+    let link = RelayLink::new(RelayAccess::new(&command.url, Some(token)));
     let deadline = Instant::now() + RECEIVE_TIMEOUT;
     while file.read_stage() == Some(DeliveryStage::Requested) && Instant::now() < deadline {
         link.publish(build_test_event(command)?.as_bytes(), "application/json")?;

@@ -8,6 +8,7 @@ use serde::Deserialize;
 use crate::commands::client::installation::{Installation, SetupChoices};
 use crate::commands::client::relay_link::RelayLink;
 use crate::commands::connection::{DEFAULT_TIMEOUT, connect_tcp};
+use crate::commands::relay_access::RelayAccess;
 use crate::ops::auth::Token;
 use crate::ops::relay_url::RelayUrl;
 
@@ -40,7 +41,7 @@ pub(super) fn check_relay(url: &RelayUrl, token: &Token) -> Result<(), String> {
         let health = simd_json::from_slice::<HealthResponse>(&mut body).ok().filter(|health| health.ok);
         health.map(|health| health.uptime_s.is_some()).ok_or_else(|| format!("{url} does not respond like a relay"))
     };
-    let link = RelayLink::new(url, Some(token), None);
+    let link = RelayLink::new(RelayAccess::new(url, Some(token)));
     if is_authorized(&link.without_token())? {
         return Err(format!("{url} is another relay, which requires no token"));
     }
