@@ -11,6 +11,8 @@ use crate::ops::auth::Token;
 use crate::ops::config::Config;
 use crate::ops::https_client_tls;
 use crate::ops::relay_url::RelayUrl;
+#[cfg(feature = "client")]
+use crate::ops::tls::advice::explain_certificate_error;
 use crate::wire::json::value_at;
 
 /// A client of the dead letter API.
@@ -42,7 +44,7 @@ impl DeadLetterClient {
     fn send(&self, method: &str, target: &str) -> Result<Vec<u8>, Box<dyn Error>> {
         let url = self.http.url();
         let target = format!("/aep/api/dlq{target}");
-        let unreachable = |error| format!("cannot reach the relay at {url}: {error}");
+        let unreachable = |error| describe_transport_error(url, &error);
         let sent = self.http.send(RelayRequest::new(method, &target), self.authorization.as_deref());
         let mut response = sent.map_err(|error| match error {
             HttpSendError::Invalid(error) => error.to_string(),
@@ -60,6 +62,14 @@ impl DeadLetterClient {
         let message = format!("the relay at {url} returned status {status}: {why}");
         Err(if matches!(status.as_u16(), 404 | 409) { DeadLetterError(message).into() } else { message.into() })
     }
+}
+
+fn describe_transport_error(url: &RelayUrl, error: &impl Error) -> String {
+    #[cfg(feature = "client")]
+    if let Some(advice) = explain_certificate_error(&url.to_string(), &error.to_string()) {
+        return advice;
+    }
+    format!("cannot reach the relay at {url}: {error}")
 }
 
 impl DeadLetterSource for DeadLetterClient {

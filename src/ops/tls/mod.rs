@@ -24,7 +24,6 @@ pub(crate) struct TlsSettings {
     /// Whether the admin listener uses TLS too.
     pub(crate) admin: bool,
     /// The CAs that commands trust in place of the system's.
-    #[cfg_attr(not(feature = "client"), expect(dead_code, reason = "only client commands connect"))]
     pub(crate) ca: Option<Vec<CertificateDer<'static>>>,
 }
 

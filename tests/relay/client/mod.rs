@@ -1,6 +1,7 @@
 //! The commands that speak with a relay, run as people run them: what they print, how they end, and that `tail` comes
 //! back without losing or repeating anything.
 
+mod private_ca;
 mod publish;
 mod questions;
 mod tail;

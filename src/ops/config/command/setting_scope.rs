@@ -36,6 +36,7 @@ impl SettingScope {
                 "data-dir",
                 "token",
                 "token-file",
+                "tls-ca",
                 "session-database-url",
                 "session-database-url-file",
                 "store-name",

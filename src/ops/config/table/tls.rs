@@ -1,7 +1,11 @@
 //! The TLS settings, and the reading of the files that they name.
 
+use rustls::pki_types::CertificateDer;
+
 use super::{SettingKind, SettingRow};
-use crate::ops::config::setting::{ConfigError, Setting, Settings};
+use crate::ops::config::command::setting_scope::SettingScope;
+use crate::ops::config::setting::{ConfigError, Setting, Settings, Source};
+use crate::ops::https_client_tls::system_roots;
 use crate::ops::tls::{TlsIdentity, TlsSettings, parse_certificates, parse_key};
 
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -62,10 +66,19 @@ pub(in crate::ops::config) fn resolve_tls_settings(settings: &Settings<'_>) -> R
         (None, None) if admin => return Err(needs("AEP_ADMIN_TLS", "AEP_TLS_CERT and AEP_TLS_KEY")),
         (None, None) => None,
     };
-    let ca = settings
-        .find_by_precedence("tls-ca")
-        .map(|ca| read_and_parse_file(settings, &ca, "a PEM file of certificates", |file| parse_certificates(file)));
-    Ok(TlsSettings { identity, admin, ca: ca.transpose()? })
+    Ok(TlsSettings { identity, admin, ca: resolve_trusted_cas(settings)? })
+}
+
+/// Reads the CAs that commands trust. `None` stands for the system's.
+fn resolve_trusted_cas(settings: &Settings<'_>) -> Result<Option<Vec<CertificateDer<'static>>>, ConfigError> {
+    let Some(setting) = settings.find_by_precedence("tls-ca") else { return Ok(None) };
+    let cas = read_and_parse_file(settings, &setting, "a PEM file of certificates", |file| parse_certificates(file));
+
+    // `dlq` ignores `AEP_URL` and the file's address, so a CA from those sources may be meant for another relay.
+    if settings.scope() == SettingScope::DeadLetters && setting.source != Source::Flag {
+        return Ok(cas.ok().map(|cas| [cas, system_roots()].concat()));
+    }
+    cas.map(Some)
 }
 
 fn read_and_parse_file<T>(
