@@ -102,7 +102,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "The data directory of {{ $labels.instance }} has under 20% free space. Drop dead letters with aep-relay dlq, or enlarge the volume."
+          summary: "The data directory of {{ $labels.instance }} has under 20% free space. Drop dead letters with aep-relay dlq, lower AEP_HISTORY_BYTES, or enlarge the volume."
       # The history refuses events while up to 56 MiB are still free.
       - alert: AepRelayDiskFilling
         expr: |
@@ -111,7 +111,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "The data directory of {{ $labels.instance }} will be full within an hour, and publishers will be refused. Drop dead letters with aep-relay dlq, or enlarge the volume."
+          summary: "The data directory of {{ $labels.instance }} will be full within an hour, and publishers will be refused. Drop dead letters with aep-relay dlq, lower AEP_HISTORY_BYTES, or enlarge the volume."
       - alert: AepRelayStoreFails
         expr: increase(aep_relay_store_failures_total[5m]) > 0
         labels: { severity: critical }

@@ -363,13 +363,13 @@ tests:
         eval_time: 145m
         exp_alerts:
           - exp_labels: { severity: critical, job: aep-relay, instance: r }
-            exp_annotations: { summary: "The data directory of r will be full within an hour, and publishers will be refused. Drop dead letters with aep-relay dlq, or enlarge the volume." }
+            exp_annotations: { summary: "The data directory of r will be full within an hour, and publishers will be refused. Drop dead letters with aep-relay dlq, lower AEP_HISTORY_BYTES, or enlarge the volume." }
       - { alertname: AepRelayDiskLow, eval_time: 155m }
       - alertname: AepRelayDiskLow
         eval_time: 165m
         exp_alerts:
           - exp_labels: { severity: warning, job: aep-relay, instance: r }
-            exp_annotations: { summary: "The data directory of r has under 20% free space. Drop dead letters with aep-relay dlq, or enlarge the volume." }
+            exp_annotations: { summary: "The data directory of r has under 20% free space. Drop dead letters with aep-relay dlq, lower AEP_HISTORY_BYTES, or enlarge the volume." }
   - interval: 1m
     input_series:
       - { series: 'aep_relay_session_fingerprints_dropped_total{job="aep-relay", instance="r"}', values: 7x10 8x20 }

@@ -104,13 +104,14 @@ impl QueryWarnings {
     }
 }
 
-/// Returns whether `name` is `known`, apart from its case, a suffix such as `_id`, or one typing error.
+/// Returns whether `name` is `known`, apart from its case, a common prefix or suffix, or one typing error.
 fn resembles(name: &str, known: &str) -> bool {
+    let name = ["filter[", "filter.", "event_"].iter().find_map(|prefix| name.strip_prefix(prefix)).unwrap_or(name);
     if name.len().abs_diff(known.len()) > "_id".len() {
         return false;
     }
 
     let name = name.to_ascii_lowercase();
-    let has_known_stem = matches!(name.strip_prefix(known), Some("" | "s" | "id" | "_id" | "[]"));
+    let has_known_stem = matches!(name.strip_prefix(known), Some("" | "s" | "id" | "_id" | "[]" | "]"));
     has_known_stem || (known.len() >= 4 && strsim::osa_distance(&name, known) == 1)
 }

@@ -33,6 +33,9 @@ fn a_list_names_the_right_spelling_and_keeps_its_result() {
         for (query, same_as, advice) in [
             ("type=tool.failed", "", r#"filter={"type":"VALUE"}"#),
             ("types=a&type=b", "", r#"filter={"type":"VALUE"}"#),
+            ("filter%5Btype%5D=a", "", r#"filter={"type":"VALUE"}"#),
+            ("filter.type=a", "", r#"filter={"type":"VALUE"}"#),
+            ("event_type=a", "", r#"filter={"type":"VALUE"}"#),
             ("Agent=a", "", r#"filter={"agent":"VALUE"}"#),
             ("epoch=1", "", r#"filter={"epoch":NUMBER}"#),
             ("session_id=x", "", "write session=VALUE"),

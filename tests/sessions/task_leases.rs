@@ -163,7 +163,7 @@ fn a_subscription_sets_the_ack_timeout_unless_the_event_has_its_own() {
 }
 
 #[test]
-fn a_worker_that_holds_a_task_is_not_idle() {
+fn a_worker_keeps_its_task_beyond_the_idle_time() {
     let server = Server::start(|options| _ = options.env("AEP_SESSION_IDLE_TIME", "1"));
     let held = task_with_retry_policy(json!({"ack_timeout_ms": 900_000}));
     server.open_session_and_subscribe("s", prefetch_subscription(1));

@@ -67,7 +67,8 @@ impl ArchiveWorker {
             warn!(
                 seconds = (now.wall_ms - confirmed_ms) / 1000,
                 "the system clock has jumped ahead, or the relay was stopped or suspended; events that are now older \
-                 than AEP_HISTORY_AGE will be deleted within an hour, so correct the clock if it is wrong"
+                 than AEP_HISTORY_AGE will be deleted once the relay has run for an hour, so correct the clock if it \
+                 is wrong"
             );
         }
         Ok(())

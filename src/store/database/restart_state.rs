@@ -1,12 +1,14 @@
 //! Saves and loads the state that keeps a restart invisible: session status, leases, nacks, recent events and the
 //! age of replayable history.
 
+use std::collections::BTreeMap;
+
 use rusqlite::{Result, params};
 
-use super::{Database, to_signed};
+use super::{Database, to_signed, to_unsigned};
 use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::recent_events::RecentEventsRow;
-use crate::store::recovered_state::RecoveredState;
+use crate::store::recovered_state::{HistorySpanRow, RecoveredState};
 use crate::store::row_reader::FromRow;
 use crate::store::rows::{ENDED_KEPT_MS, EndedSessionRow, RejectionRow, SessionStateRow};
 
@@ -14,13 +16,11 @@ impl Database {
     /// Loads the state, with about `recent_max` recent events.
     pub(in crate::store) fn load_state(&self, recent_max: usize) -> Result<RecoveredState> {
         // The index has all these columns, so the events themselves are not read.
-        let spans = "SELECT session, max(sequence) AS newest, max(arrived_at_ms) AS arrived, count(*) AS events
-                     FROM event INDEXED BY event_by_id WHERE replayable
-                     GROUP BY session, sequence / 16384, arrived_at_ms / 900000 ORDER BY newest";
+        let replayable = "SELECT session, sequence, arrived_at_ms FROM event INDEXED BY event_by_id WHERE replayable";
         let leases = "SELECT * FROM pending WHERE leased_attempt = attempts ORDER BY last_attempt_at_ms, sequence";
-        let arrivals = "SELECT session, max(sequence) AS newest, max(arrived_at_ms) AS arrived, count(*) AS events
-                        FROM pending CROSS JOIN event USING (session, sequence) WHERE attempts = 0
-                        GROUP BY session, arrived_at_ms / 1000";
+        let waiting = "SELECT session, sequence, arrived_at_ms
+                       FROM pending CROSS JOIN event USING (session, sequence) WHERE attempts = 0";
+
         Ok(RecoveredState {
             sessions: self.query_all("SELECT * FROM session")?,
             ended: self.query_all("SELECT * FROM ended_session ORDER BY ended_at_ms")?,
@@ -28,9 +28,31 @@ impl Database {
             leases: self.query_all(leases)?,
             suspects: self.query_all("SELECT * FROM pending WHERE worker_failures > 0")?,
             recent: self.load_recent_events(recent_max)?,
-            arrivals: self.query_all(arrivals)?,
-            history: self.query_all(spans)?,
+            arrivals: self.load_spans(waiting, u64::MAX, 1000)?,
+            history: self.load_spans(replayable, 16_384, 900_000)?,
         })
+    }
+
+    /// Groups a query's events by session, by blocks of `span_sequences` and by periods of `span_ms`. Returns the groups
+    /// in order of sequence. `GROUP BY` would sort all events in a temporary file, for which a full disk has no space.
+    fn load_spans(&self, query: &str, span_sequences: u64, span_ms: u64) -> Result<Vec<HistorySpanRow>> {
+        let mut statement = self.connection.prepare(query)?;
+        let mut rows = statement.query([])?;
+
+        let mut spans = BTreeMap::new();
+        while let Some(row) = rows.next()? {
+            let [session, sequence, arrived_ms] = [row.get(0)?, row.get(1)?, row.get(2)?].map(to_unsigned);
+            let empty = HistorySpanRow { session, last_sequence: 0, last_arrived_at_ms: 0, events: 0 };
+            let span = spans.entry((session, sequence / span_sequences, arrived_ms / span_ms)).or_insert(empty);
+
+            span.last_sequence = span.last_sequence.max(sequence);
+            span.last_arrived_at_ms = span.last_arrived_at_ms.max(arrived_ms);
+            span.events += 1;
+        }
+
+        let mut spans: Vec<_> = spans.into_values().collect();
+        spans.sort_unstable_by_key(|span| span.last_sequence);
+        Ok(spans)
     }
 
     /// Loads the newest rows of recent events, until they hold at least `most` events.

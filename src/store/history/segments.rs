@@ -106,9 +106,13 @@ impl HistoryDatabase {
     }
 
     /// Returns the latest time up to `now_ms` that a starting relay can trust: `margin_ms` after the newest segment.
-    /// Segments younger than `margin_ms` do not count, because the same wrong clock may have opened them.
+    /// A segment does not count if the same wrong clock may have opened it: if it is younger than `margin_ms`, or has
+    /// been in the future.
     pub(crate) fn time_confirmed_by_events(&self, now_ms: u64, margin_ms: u64) -> u64 {
-        let newest = self.segments.values().rfind(|segment| now_ms.saturating_sub(segment.opened_ms) >= margin_ms);
+        let counts =
+            |segment: &&SegmentTable| segment.doubted_ms == 0 && now_ms.saturating_sub(segment.opened_ms) >= margin_ms;
+        let newest = self.segments.values().rfind(counts).or_else(|| self.segments.values().next());
+
         newest.map_or(now_ms, |segment| segment.closes_ms.saturating_add(margin_ms).min(now_ms))
     }
 
@@ -185,8 +189,10 @@ impl HistoryDatabase {
         for (first, segment) in
             self.segments.iter_mut().filter(|(_, own)| own.has_future_open_time(now_ms, self.limits))
         {
-            segment.doubted_ms += step_ms;
-            if segment.doubted_ms % interval_ms < step_ms {
+            // The first doubt is saved at once, so that the next start does not trust the segment's time.
+            let is_first_doubt = segment.doubted_ms == 0;
+            segment.doubted_ms = (segment.doubted_ms + step_ms).max(1);
+            if is_first_doubt || segment.doubted_ms % interval_ms < step_ms {
                 changed.push([*first, segment.doubted_ms]);
             }
         }

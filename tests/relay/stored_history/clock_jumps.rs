@@ -18,20 +18,28 @@ fn wait_for_warning(relay: &Relay) {
 fn a_clock_that_is_briefly_a_year_ahead_deletes_nothing_even_across_a_restart() {
     let directory = scratch_path("history");
     let clock = FakeClock::new();
-    let events = [0, 1, 2].map(|seq| event("s", seq).build());
+    let events = [0, 1].map(|seq| event("s", seq).build());
     let mut relay = start_with_clock(&directory, &clock, &[]);
     relay.publish(&events[..1]);
 
     clock.set_offset_seconds(YEAR_SECONDS);
     wait_for_warning(&relay);
-    relay.publish(&events[1..2]);
+    relay.publish(&events[1..]);
 
     relay.kill();
     let relay = start_with_clock(&directory, &clock, &[]);
     wait_for_warning(&relay);
+    wait_until("the events seem old", || relay.metric_sum("history_span_seconds", "") > 0);
 
     clock.set_offset_seconds(0);
-    relay.publish(&events[2..]);
+    wait_until("the correction is noticed", || relay.metric_sum("history_span_seconds", "") == 0);
+    assert_eq!(replay_events(&relay, &[]), events);
+
+    // The same error returns at a later start. The event from the first jump does not confirm it.
+    drop(relay);
+    clock.set_offset_seconds(YEAR_SECONDS + 86_400);
+    let relay = start_with_clock(&directory, &clock, &[]);
+    wait_for_warning(&relay);
     assert_eq!(replay_events(&relay, &[]), events);
 }
 

@@ -21,13 +21,26 @@ fn expected_ids(session: &str, seqs: std::ops::Range<u64>) -> Vec<String> {
     seqs.map(|seq| format!("{session}-{seq}")).collect()
 }
 
-#[test]
-fn a_schema_2_history_keeps_its_events_cursors_and_gap_notices_after_the_upgrade() {
+fn unpack_schema_2_history() -> PathBuf {
     let directory = scratch_directory("history");
     let database: &[u8] = include_bytes!("5752bb7/history.db.gz");
     for (name, packed) in [("history.db", database), ("history.db-wal", include_bytes!("5752bb7/history.db-wal.gz"))] {
         std::io::copy(&mut GzDecoder::new(packed), &mut fs::File::create(directory.join(name)).unwrap()).unwrap();
     }
+    directory
+}
+
+#[test]
+fn erasure_finds_a_session_in_an_unused_schema_2_history() {
+    let relay = start_history_relay(&unpack_schema_2_history(), 2, &[("AEP_HISTORY", "off")]);
+    let erase = |session| relay.request("DELETE", &format!("/history?session={session}"), &[], b"").status;
+
+    assert_eq!(["long", "newest", "erased"].map(erase), [501, 501, 200]);
+}
+
+#[test]
+fn a_schema_2_history_keeps_its_events_cursors_and_gap_notices_after_the_upgrade() {
+    let directory = unpack_schema_2_history();
     let start = || start_history_relay(&directory, 3, &[("AEP_HISTORY_AGE", "36500d")]);
     for _restart in 0..2 {
         let mut relay = start();
