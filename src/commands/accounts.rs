@@ -23,6 +23,8 @@ const NO_DEVICE: &str = "the account has no such device; use an id from `aep-rel
 const PAGE_ROWS: usize = 1000;
 /// Maximum devices named for one token. Further devices are only counted.
 const TOKEN_DEVICES_MAX: usize = 20;
+/// A relay locks rows in the order of its requests, so PostgreSQL may abort a deletion to end a deadlock.
+const DELETE_ATTEMPTS: usize = 4;
 
 /// Runs a command and prints its result.
 pub(super) fn run(command: &AccountCommand, config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
@@ -69,7 +71,10 @@ pub(super) fn delete_device(
     let mut accounts = open_database(config, false)?;
     let user = accounts.account(account)?.ok_or(NO_ACCOUNT)?;
     let device = DeviceId::parse(id.trim()).ok_or(NO_DEVICE)?;
-    let outcome = accounts.delete_device_as_operator(account, device)?.ok_or(NO_DEVICE)?;
+
+    let mut delete = || accounts.delete_device_as_operator(account, device);
+    let outcome = (1..DELETE_ATTEMPTS).fold(delete(), |result, _| result.or_else(|_| delete()));
+    let outcome = outcome?.ok_or(NO_DEVICE)?;
 
     writeln!(out, "deleted device {device}")?;
     for token in outcome.revoked {
