@@ -138,6 +138,10 @@ fn every_command_connects_with_flags_variables_or_a_configuration_file() {
         for line in CLIENT_LINES {
             expect_quiet_success(&mut private.client(line));
         }
+        for verb in ["show", "redrive", "drop"] {
+            let output = private.client(&format!("dlq {verb} dl_{:030}", 1)).output().unwrap();
+            assert!(String::from_utf8_lossy(&output.stderr).contains("no such dead letter"), "{output:?}");
+        }
         private.ask_and_answer_question();
 
         RunningCommand::start(private.operator("top")).wait_for_lines(1);
