@@ -24,6 +24,11 @@ use crate::ops::platform::read_proc;
 /// then the whole process group.
 const REPEAT_WINDOW: Duration = Duration::from_millis(250);
 
+/// Returns whether the process ignores SIGHUP, as under `nohup`, or `None` if the system does not say.
+pub(crate) fn is_sighup_ignored() -> Option<bool> {
+    read_proc("self/status").map(|status| is_signal_ignored(&status, SIGHUP))
+}
+
 /// Installs the signal handlers. `drain` runs once and `reload` after SIGHUP, each on a dedicated thread.
 ///
 /// Call this early: until then, a signal kills the process.
@@ -34,7 +39,7 @@ pub fn install_signal_handlers(
     drain: impl Fn() + Send + 'static,
     reload: impl Fn() + Send + 'static,
 ) -> io::Result<()> {
-    let is_ignored = read_proc("self/status").is_some_and(|status| is_signal_ignored(&status, SIGHUP));
+    let is_ignored = is_sighup_ignored() == Some(true);
     let mut signals = Signals::new([SIGHUP, SIGTERM, SIGINT].iter().skip(usize::from(is_ignored)))?;
     let drain = spawn_worker_run_per_trigger("drain", drain)?;
     let reload = spawn_worker_run_per_trigger("reload", reload)?;

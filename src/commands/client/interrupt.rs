@@ -8,15 +8,21 @@ use std::process;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
+use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{FileType, fstat};
 use rustix::io::retry_on_intr;
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::flag;
 use signal_hook::iterator::Signals;
+use signal_hook::low_level::emulate_default_handler;
 
 use crate::ops::platform::is_linux;
+use crate::ops::shutdown::is_sighup_ignored;
+
+/// How long SIGHUP waits for the cleanup, which blocked output can delay for ever.
+const HANGUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Work that is still to be done before the exit.
 type PendingCleanup = Option<Box<dyn FnOnce() + Send>>;
@@ -38,9 +44,31 @@ impl Drop for CleanupGuard {
 }
 
 /// Sets the command's cleanup. It runs once: at a first signal, when the output closes or when the guard is dropped.
-pub(super) fn clean_up_at_exit(cleanup: impl FnOnce() + Send + 'static) -> CleanupGuard {
+pub(super) fn clean_up_at_exit(cleanup: impl FnOnce() + Send + 'static) -> io::Result<CleanupGuard> {
     *defer_exit() = Some(Box::new(cleanup));
-    CleanupGuard
+    if is_sighup_ignored() == Some(false) {
+        clean_up_at_hangup()?;
+    }
+    Ok(CleanupGuard)
+}
+
+/// Runs the cleanup before SIGHUP ends the process, as when its terminal is closed.
+fn clean_up_at_hangup() -> io::Result<()> {
+    let mut signals = Signals::new([SIGHUP])?;
+    let end_process = || drop(emulate_default_handler(SIGHUP));
+
+    thread::Builder::new().name("hangup".to_owned()).spawn(move || {
+        signals.forever().next();
+        thread::spawn(move || {
+            let mut deferred = defer_exit();
+            run_cleanup(&mut deferred);
+            end_process();
+        });
+
+        thread::sleep(HANGUP_TIMEOUT);
+        end_process();
+    })?;
+    Ok(())
 }
 
 fn run_cleanup(pending: &mut PendingCleanup) {

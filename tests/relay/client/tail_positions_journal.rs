@@ -17,7 +17,7 @@ impl AgedPositions {
         let old = (0..sessions).map(|number| format!(r#"{{"session":"old-{number}","epoch":0,"seq":1}}"#));
         fs::write(&path, format!("[{}]\n", old.collect::<Vec<_>>().join(","))).unwrap();
 
-        let aged = Self { relay: Relay::start_default(), journal: path.with_added_extension("journal"), path };
+        let aged = Self { relay: Relay::start_default(), journal: path.with_added_extension("aep-journal"), path };
         // This run saves a cursor.
         assert_eq!(aged.export(&[]), [""; 0]);
         aged
@@ -80,13 +80,15 @@ fn the_bytes_written_per_event_do_not_grow_with_old_sessions() {
         assert!((1..1500).contains(&per_event), "{per_event} bytes with {sessions} sessions");
 
         let journal = fs::read(&aged.journal).unwrap_or_default();
-        assert!(journal.len() < aged.read_file().len() + 100, "the journal has {} bytes", journal.len());
+        assert!(journal.len() < aged.read_file().len() + 200, "the journal has {} bytes", journal.len());
     }
 }
 
 #[test]
 fn every_clean_exit_leaves_all_positions_in_the_file_and_no_journal() {
-    for (ending, status) in [("INT", 130), ("TERM", 143), ("count", 0), ("closed output", 0)] {
+    for (ending, status) in
+        [("INT", Some(130)), ("TERM", Some(143)), ("HUP", None), ("count", Some(0)), ("closed output", Some(0))]
+    {
         let aged = AgedPositions::new(200);
         let expected = aged.read_file().replace(']', r#",{"session":"s","epoch":0,"seq":2}]"#);
         let count = if ending == "count" { "-n=3" } else { "-n=4" };
@@ -103,7 +105,7 @@ fn every_clean_exit_leaves_all_positions_in_the_file_and_no_journal() {
             signal => program::send_signal(tail.id(), signal),
         }
 
-        assert_eq!(tail.wait().unwrap().code(), Some(status));
+        assert_eq!(tail.wait().unwrap().code(), status);
         assert_eq!(aged.read_file(), expected, "{ending}");
         assert!(!aged.journal.exists(), "{ending}");
     }
@@ -184,4 +186,18 @@ fn the_file_drops_the_older_half_above_ten_thousand_sessions() {
     let file = aged.read_file();
     assert_eq!(file.matches("session").count(), 5002);
     assert!(file.contains(r#""old-0""#) && !file.contains(r#""old-1""#));
+}
+
+#[test]
+fn a_file_that_is_restored_after_a_kill_rewinds() {
+    let aged = AgedPositions::new(200);
+    let backup = aged.read_file();
+    let events = aged.kill_after_three_events(&[]);
+
+    // File times can be coarser than this test.
+    let modified = || fs::metadata(&aged.path).unwrap().modified().unwrap();
+    let before = modified();
+    wait_until("the file is restored", || fs::write(&aged.path, &backup).is_ok() && modified() != before);
+
+    assert_eq!(aged.export(&[]), events);
 }

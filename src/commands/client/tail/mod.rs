@@ -18,7 +18,7 @@ mod sessions_from_replay;
 pub(super) mod subscription;
 
 use std::error::Error;
-use std::io::Write;
+use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -59,7 +59,7 @@ pub(super) fn run(
 
     let mut file = args.positions.as_ref().map(|path| PositionsFile::new(path, &subscription.filter));
     let saved = file.as_mut().map(PositionsFile::load).transpose()?.flatten();
-    let _merge = args.positions.clone().map(merge_journal_at_exit);
+    let _merge = args.positions.clone().map(merge_journal_at_exit).transpose()?;
 
     let is_first_run = saved.is_none();
     let mut sessions = saved.unwrap_or_default();
@@ -86,7 +86,7 @@ pub(super) fn run(
     Ok(0)
 }
 
-fn merge_journal_at_exit(path: PathBuf) -> interrupt::CleanupGuard {
+fn merge_journal_at_exit(path: PathBuf) -> io::Result<interrupt::CleanupGuard> {
     interrupt::clean_up_at_exit(move || {
         // After a failure, the next run still finds the progress in the journal.
         if let Err(error) = positions_file::merge_journal(&path) {

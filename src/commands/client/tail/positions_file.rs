@@ -9,6 +9,7 @@
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -39,11 +40,13 @@ pub(super) struct PositionsFile {
     cursor: Option<String>,
     /// `None` if the next save must rewrite the file.
     journal: Option<JournalWriter>,
+    /// The [`change_time`] of the last rewrite.
+    changed_at: Option<(i64, i64)>,
 }
 
 impl PositionsFile {
     pub(super) fn new(path: &Path, filter: &str) -> Self {
-        Self { path: path.to_owned(), filter: filter.to_owned(), cursor: None, journal: None }
+        Self { path: path.to_owned(), filter: filter.to_owned(), cursor: None, journal: None, changed_at: None }
     }
 
     /// Reads the saved progress. Returns `None` if the file is missing or empty, which marks the first run.
@@ -57,6 +60,7 @@ impl PositionsFile {
 
         if let Some((header, entries)) = positions_journal::read(&self.path)
             && header.extends == hash(&json)
+            && header.changed_at == change_time(&self.path)
         {
             for entry in entries {
                 sessions.advance_all(&entry.positions);
@@ -87,8 +91,8 @@ impl PositionsFile {
     }
 
     fn append_to_journal(&mut self, positions: Vec<SavedPosition>) -> Option<JournalWriter> {
-        // A journal is of no use once the file has been deleted.
-        let journal = self.journal.take().filter(|_| self.path.exists())?;
+        // A journal is of no use once the file has been changed or deleted.
+        let journal = self.journal.take().filter(|_| self.changed_at == change_time(&self.path))?;
         journal.append(&JournalEntry { positions, cursor: self.cursor.clone() })
     }
 
@@ -102,8 +106,10 @@ impl PositionsFile {
         replace_file(&self.path, &json)?;
         positions_journal::delete(&self.path);
 
+        self.changed_at = change_time(&self.path);
         self.journal = (json.len() >= JOURNALED_BYTES_MIN).then(|| {
-            let header = JournalHeader { extends: hash(&json), filter: self.filter.clone() };
+            let header =
+                JournalHeader { extends: hash(&json), changed_at: self.changed_at, filter: self.filter.clone() };
             JournalWriter::new(&self.path, header, json.len())
         });
         Ok(())
@@ -132,6 +138,11 @@ pub(super) fn merge_journal(path: &Path) -> io::Result<()> {
     let Some((header, _)) = positions_journal::read(path) else { return Ok(()) };
     let mut file = PositionsFile::new(path, &header.filter);
     file.load()?.map_or(Ok(()), |sessions| file.rewrite(&sessions))
+}
+
+/// Returns a file's ctime, which also shows that a backup with the same content and mtime has been restored.
+fn change_time(path: &Path) -> Option<(i64, i64)> {
+    path.metadata().ok().map(|file| (file.ctime(), file.ctime_nsec()))
 }
 
 fn hash(text: &str) -> String {

@@ -1,4 +1,4 @@
-//! `FILE.journal`: the progress that `tail` has made since it last wrote the positions file.
+//! `FILE.aep-journal`: the progress that `tail` has made since it last wrote the positions file.
 //!
 //! Each line is a JSON object: a [`JournalHeader`], and then one [`JournalEntry`] for each save. Reading stops at the
 //! first damaged line, so a write that was cut short can repeat events but never skip one.
@@ -19,6 +19,8 @@ const READ_BYTES_MAX: u64 = 256 << 20;
 pub(super) struct JournalHeader {
     /// A hash of the positions that the entries extend. The journal does not apply to other positions.
     pub(super) extends: String,
+    /// The positions file's ctime, in seconds and nanoseconds. Restoring the file must discard later progress.
+    pub(super) changed_at: Option<(i64, i64)>,
     /// The filter that the entries' cursors belong to.
     pub(super) filter: String,
 }
@@ -75,7 +77,7 @@ pub(super) fn delete(positions_file: &Path) {
 }
 
 fn journal_path(positions_file: &Path) -> PathBuf {
-    positions_file.with_added_extension("journal")
+    positions_file.with_added_extension("aep-journal")
 }
 
 fn json_line(value: &impl Serialize) -> io::Result<String> {
