@@ -52,9 +52,17 @@ impl AgedPositions {
     fn kill_after_three_events(&self, flags: &[&str]) -> Vec<String> {
         let events = numbered_events("s", 0..3);
         let _killed_on_drop = self.follow(flags, &events);
-        let is_saved = || fs::read_to_string(&self.journal).is_ok_and(|text| text.contains(r#""seq":2"#));
+        let is_saved = || {
+            let stamp = serde_json::to_string(&self.modified()).unwrap();
+            let journal = fs::read_to_string(&self.journal).unwrap_or_default();
+            journal.split_once(r#""seq":2"#).is_some_and(|(_, rest)| rest.contains(&stamp))
+        };
         wait_until("the last event is in the journal", is_saved);
         events
+    }
+
+    fn modified(&self) -> std::time::SystemTime {
+        fs::metadata(&self.path).unwrap().modified().unwrap()
     }
 
     fn read_file(&self) -> String {
@@ -80,7 +88,7 @@ fn the_bytes_written_per_event_do_not_grow_with_old_sessions() {
         assert!((1..1500).contains(&per_event), "{per_event} bytes with {sessions} sessions");
 
         let journal = fs::read(&aged.journal).unwrap_or_default();
-        assert!(journal.len() < aged.read_file().len() + 200, "the journal has {} bytes", journal.len());
+        assert!(journal.len() < aged.read_file().len() + 100, "the journal has {} bytes", journal.len());
     }
 }
 
@@ -136,11 +144,16 @@ fn a_run_after_a_kill_prints_exactly_the_missed_events() {
 }
 
 #[test]
-fn a_journal_that_is_cut_short_repeats_the_event_of_the_lost_entry() {
+fn a_journal_that_is_cut_short_by_a_kill_repeats_the_event_of_the_lost_entry() {
     let aged = AgedPositions::new(200);
     let events = aged.kill_after_three_events(&[]);
     let journal = fs::read_to_string(&aged.journal).unwrap();
-    fs::write(&aged.journal, &journal[..journal.find(r#""seq":2"#).unwrap()]).unwrap();
+    let cut = &journal[..journal.find(r#""seq":2"#).unwrap()];
+    fs::write(&aged.journal, cut).unwrap();
+
+    // Until the entry is complete, the file has the time of the previous one.
+    let mut previous: Value = serde_json::from_str(cut.lines().nth_back(1).unwrap()).unwrap();
+    File::open(&aged.path).unwrap().set_modified(serde_json::from_value(previous["saved_at"].take()).unwrap()).unwrap();
 
     assert_eq!(aged.export(&[]), events[2..]);
 }
@@ -189,15 +202,19 @@ fn the_file_drops_the_older_half_above_ten_thousand_sessions() {
 }
 
 #[test]
-fn a_file_that_is_restored_after_a_kill_rewinds() {
-    let aged = AgedPositions::new(200);
-    let backup = aged.read_file();
-    let events = aged.kill_after_three_events(&[]);
+fn a_file_that_is_restored_after_a_kill_rewinds_but_new_permissions_change_nothing() {
+    for (script, first) in [("cp $0.copy $0", 0), ("cp -p $0.copy $0", 0), ("chmod 600 $0", 3)] {
+        let aged = AgedPositions::new(200);
+        let run = |script| {
+            program::expect_success(
+                Command::new("sh").args(["-c", script]).arg("tail.json").current_dir(aged.path.parent().unwrap()),
+            )
+        };
+        run("cp -p $0 $0.copy");
+        let events = aged.kill_after_three_events(&[]);
 
-    // File times can be coarser than this test.
-    let modified = || fs::metadata(&aged.path).unwrap().modified().unwrap();
-    let before = modified();
-    wait_until("the file is restored", || fs::write(&aged.path, &backup).is_ok() && modified() != before);
+        run(script);
 
-    assert_eq!(aged.export(&[]), events);
+        assert_eq!(aged.export(&[]), events[first..], "{script}");
+    }
 }

@@ -6,11 +6,12 @@
 //!
 //! Changes to a large `FILE` are appended to a journal (`positions_journal.rs`). `FILE` is rewritten once the journal
 //! is as large as `FILE`, so a save costs twice its journal entry on average, whatever the number of sessions.
+//! The modification time of `FILE` names the last entry that applies, so restoring a backup discards later progress.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 use siphasher::sip128::SipHasher;
@@ -40,13 +41,13 @@ pub(super) struct PositionsFile {
     cursor: Option<String>,
     /// `None` if the next save must rewrite the file.
     journal: Option<JournalWriter>,
-    /// The [`change_time`] of the last rewrite.
-    changed_at: Option<(i64, i64)>,
+    /// The file's modification time after the last save.
+    modified: Option<SystemTime>,
 }
 
 impl PositionsFile {
     pub(super) fn new(path: &Path, filter: &str) -> Self {
-        Self { path: path.to_owned(), filter: filter.to_owned(), cursor: None, journal: None, changed_at: None }
+        Self { path: path.to_owned(), filter: filter.to_owned(), cursor: None, journal: None, modified: None }
     }
 
     /// Reads the saved progress. Returns `None` if the file is missing or empty, which marks the first run.
@@ -60,9 +61,12 @@ impl PositionsFile {
 
         if let Some((header, entries)) = positions_journal::read(&self.path)
             && header.extends == hash(&json)
-            && header.changed_at == change_time(&self.path)
         {
-            for entry in entries {
+            let entries: Vec<_> = entries.collect();
+            let modified = modification_time(&self.path);
+            let count = entries.iter().position(|entry| Some(entry.saved_at) == modified).map_or(0, |last| last + 1);
+
+            for entry in entries.into_iter().take(count) {
                 sessions.advance_all(&entry.positions);
                 self.cursor = entry.cursor.filter(|_| header.filter == self.filter);
             }
@@ -92,8 +96,15 @@ impl PositionsFile {
 
     fn append_to_journal(&mut self, positions: Vec<SavedPosition>) -> Option<JournalWriter> {
         // A journal is of no use once the file has been changed or deleted.
-        let journal = self.journal.take().filter(|_| self.changed_at == change_time(&self.path))?;
-        journal.append(&JournalEntry { positions, cursor: self.cursor.clone() })
+        let journal = self.journal.take().filter(|_| self.modified == modification_time(&self.path))?;
+
+        let saved_at = UNIX_EPOCH + Duration::from_micros(UNIX_EPOCH.elapsed().ok()?.as_micros() as u64);
+        let journal = journal.append(&JournalEntry { positions, cursor: self.cursor.clone(), saved_at })?;
+
+        // A file system that does not keep microseconds gets a rewrite instead.
+        File::open(&self.path).ok()?.set_modified(saved_at).ok()?;
+        self.modified = modification_time(&self.path);
+        (self.modified == Some(saved_at)).then_some(journal)
     }
 
     /// Writes all positions. The journal is deleted last, so that a kill between the steps loses no progress.
@@ -106,10 +117,9 @@ impl PositionsFile {
         replace_file(&self.path, &json)?;
         positions_journal::delete(&self.path);
 
-        self.changed_at = change_time(&self.path);
+        self.modified = modification_time(&self.path);
         self.journal = (json.len() >= JOURNALED_BYTES_MIN).then(|| {
-            let header =
-                JournalHeader { extends: hash(&json), changed_at: self.changed_at, filter: self.filter.clone() };
+            let header = JournalHeader { extends: hash(&json), filter: self.filter.clone() };
             JournalWriter::new(&self.path, header, json.len())
         });
         Ok(())
@@ -140,9 +150,8 @@ pub(super) fn merge_journal(path: &Path) -> io::Result<()> {
     file.load()?.map_or(Ok(()), |sessions| file.rewrite(&sessions))
 }
 
-/// Returns a file's ctime, which also shows that a backup with the same content and mtime has been restored.
-fn change_time(path: &Path) -> Option<(i64, i64)> {
-    path.metadata().ok().map(|file| (file.ctime(), file.ctime_nsec()))
+fn modification_time(path: &Path) -> Option<SystemTime> {
+    path.metadata().ok()?.modified().ok()
 }
 
 fn hash(text: &str) -> String {

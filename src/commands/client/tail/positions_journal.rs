@@ -6,6 +6,7 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
@@ -19,8 +20,6 @@ const READ_BYTES_MAX: u64 = 256 << 20;
 pub(super) struct JournalHeader {
     /// A hash of the positions that the entries extend. The journal does not apply to other positions.
     pub(super) extends: String,
-    /// The positions file's ctime, in seconds and nanoseconds. Restoring the file must discard later progress.
-    pub(super) changed_at: Option<(i64, i64)>,
     /// The filter that the entries' cursors belong to.
     pub(super) filter: String,
 }
@@ -30,6 +29,8 @@ pub(super) struct JournalEntry {
     /// The positions that have changed.
     pub(super) positions: Vec<SavedPosition>,
     pub(super) cursor: Option<String>,
+    /// The modification time that this save gives the positions file.
+    pub(super) saved_at: SystemTime,
 }
 
 /// Writes one journal, whose file is created with the first entry.
