@@ -16,7 +16,8 @@ use crate::limits::Limits;
 use crate::ops::clock::now_ms;
 use crate::ops::config::Config;
 use crate::ops::metrics::Metrics;
-use crate::relay::archive::expiry_clock::ClockReading;
+use crate::ops::test_timeouts::test_override_or_default;
+use crate::relay::archive::expiry_clock::{CONFIRMATION_TIME, ClockReading};
 use crate::relay::archive::{ArchiveWorker, event_label, snapshot_import};
 use crate::relay::{Relay, Shared};
 use crate::store::StoreError;
@@ -61,6 +62,7 @@ pub(super) fn start_history_thread(
     let mut worker =
         ArchiveWorker::attach_to_relays(database, relays, Arc::clone(shared), metrics.thread_feature_metrics(HISTORY))
             .map_err(|error| format!("cannot read {}: {error}; restore a backup", file.display()))?;
+    worker.set_clock_confirmation_time(test_override_or_default("CLOCK_CONFIRMATION", CONFIRMATION_TIME));
     let cannot_start = |error| format!("cannot start the history thread: {error}");
     let writeback = spawn("history-sync", worker.create_wal_writeback_task()).map_err(cannot_start)?;
     let run = move || {

@@ -6,17 +6,10 @@
 
 use std::time::Duration;
 
-use crate::base::time::whole_ms;
-use crate::ops::test_timeouts::test_override_or_default;
-
 /// How long a new time must last.
-const CONFIRMATION_TIME: Duration = Duration::from_secs(3600);
+pub(crate) const CONFIRMATION_TIME: Duration = Duration::from_secs(3600);
 /// A wall clock that gains more than this between two readings has jumped.
 const DRIFT_MS_MAX: u64 = 5000;
-
-pub(super) fn confirmation_ms() -> u64 {
-    whole_ms(test_override_or_default("CLOCK_CONFIRMATION", CONFIRMATION_TIME))
-}
 
 /// The values of both clocks at one moment.
 #[derive(Debug, Clone, Copy)]
@@ -34,14 +27,15 @@ impl ClockReading {
 
 #[derive(Debug)]
 pub(super) struct ExpiryClock {
+    confirmation_ms: u64,
     previous: ClockReading,
-    /// The time from which the clock jumped, for each jump within [`CONFIRMATION_TIME`].
+    /// The time from which the clock jumped, for each jump within `confirmation_ms`.
     before_jumps: Vec<ClockReading>,
 }
 
 impl ExpiryClock {
-    pub(super) const fn new(confirmed: ClockReading) -> Self {
-        Self { previous: confirmed, before_jumps: Vec::new() }
+    pub(super) const fn new(confirmed: ClockReading, confirmation_ms: u64) -> Self {
+        Self { confirmation_ms, previous: confirmed, before_jumps: Vec::new() }
     }
 
     /// Records a reading, and returns its time of day without the unconfirmed jumps.
@@ -51,7 +45,7 @@ impl ExpiryClock {
             self.before_jumps.push(ClockReading { wall_ms: expected_ms, ..now });
         }
 
-        self.before_jumps.retain(|before| now.monotonic_ms - before.monotonic_ms < confirmation_ms());
+        self.before_jumps.retain(|before| now.monotonic_ms - before.monotonic_ms < self.confirmation_ms);
         self.before_jumps.iter().map(|before| before.wall_ms_at(now)).fold(now.wall_ms, u64::min)
     }
 }
@@ -59,13 +53,14 @@ impl ExpiryClock {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::time::whole_ms;
 
     const YEAR: u64 = 365 * 24 * 60;
 
     /// Checks rows of the monotonic time, the wall clock and the expected result, all in minutes.
     #[track_caller]
     fn assert_confirmed_times(rows: &[[u64; 3]]) {
-        let mut clock = ExpiryClock::new(ClockReading { wall_ms: 0, monotonic_ms: 0 });
+        let mut clock = ExpiryClock::new(ClockReading { wall_ms: 0, monotonic_ms: 0 }, whole_ms(CONFIRMATION_TIME));
 
         for row in rows {
             let [monotonic_ms, wall_ms, expected_ms] = row.map(|minutes| minutes * 60_000);

@@ -23,6 +23,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, unbounded};
 use siphasher::sip::SipHasher13;
 use tracing::{error, info, warn};
 
+use crate::base::time::whole_ms;
 use crate::engine::service::CoreId;
 use crate::ops::metrics::FeatureMetrics;
 use crate::ops::principals::PrincipalUsage;
@@ -39,7 +40,7 @@ use crate::relay::replay::{ReadOutcome, read_page_from_archive};
 use crate::relay::{Relay, Shared};
 use crate::store::history::{HistoryDatabase, HistoryResult, IncomingEvent};
 use disk_store::DiskStore;
-use expiry_clock::{ClockReading, ExpiryClock};
+use expiry_clock::{CONFIRMATION_TIME, ClockReading, ExpiryClock};
 use removal::{RemovalStep, UnloggedRemoval};
 use wal_writeback::LogWriteback;
 
@@ -87,6 +88,7 @@ pub(crate) struct ArchiveWorker {
     reads: VecDeque<QueuedRead>,
     /// The arrival number up to which the owners have been told to drop events.
     expired: u64,
+    clock_confirmation_ms: u64,
     /// Set from the first tick.
     expiry_clock: Option<ExpiryClock>,
     /// Whether events are kept only because a jump of the clock is unconfirmed.
@@ -143,6 +145,7 @@ impl ArchiveWorker {
             first: None,
             reads: VecDeque::new(),
             expired: bounds.removed,
+            clock_confirmation_ms: whole_ms(CONFIRMATION_TIME),
             expiry_clock: None,
             is_expiry_delayed: false,
             removal: RemovalStep::Remove,
@@ -166,6 +169,11 @@ impl ArchiveWorker {
         let (writeback, run) = LogWriteback::new(self.database.wal_sync_callback());
         self.writeback = Some(writeback);
         run
+    }
+
+    /// Sets how long a jump of the clock must last before it expires events.
+    pub(crate) fn set_clock_confirmation_time(&mut self, time: Duration) {
+        self.clock_confirmation_ms = whole_ms(time);
     }
 
     /// Serves the owners until all have ended.

@@ -5,7 +5,7 @@
 
 use tracing::{error, info, warn};
 
-use super::expiry_clock::{ClockReading, ExpiryClock, confirmation_ms};
+use super::expiry_clock::{ClockReading, ExpiryClock};
 use super::{ArchivePost, ArchiveWorker, WaitingErasure, should_log_error};
 use crate::engine::service::CoreId;
 use crate::ops::metrics::RemovalReason;
@@ -55,8 +55,8 @@ impl ArchiveWorker {
     /// Expires the events that are too old. Warns if others only seem so because the clock has jumped.
     pub(super) fn expire_by_age(&mut self, now: ClockReading) -> HistoryResult<()> {
         let clock = self.expiry_clock.get_or_insert_with(|| {
-            let wall_ms = self.database.time_confirmed_by_events(now.wall_ms, confirmation_ms());
-            ExpiryClock::new(ClockReading { wall_ms, ..now })
+            let wall_ms = self.database.time_confirmed_by_events(now.wall_ms, self.clock_confirmation_ms);
+            ExpiryClock::new(ClockReading { wall_ms, ..now }, self.clock_confirmation_ms)
         });
         let confirmed_ms = clock.confirmed_ms(now);
         self.database.expire_by_confirmed_age(now.wall_ms, confirmed_ms)?;
