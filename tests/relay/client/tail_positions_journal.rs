@@ -218,3 +218,23 @@ fn a_file_that_is_restored_after_a_kill_rewinds_but_new_permissions_change_nothi
         assert_eq!(aged.export(&[]), events[first..], "{script}");
     }
 }
+
+#[test]
+fn a_backup_of_hard_links_keeps_the_progress_of_its_moment() {
+    let aged = AgedPositions::new(200);
+    let events = numbered_events("s", 0..5);
+    let mut tail = aged.follow(&["-n=5"], &events[..3]);
+    // The journal comes first, because a save deletes it once the file has a second link.
+    let files = [&aged.journal, &aged.path];
+    for file in files {
+        fs::hard_link(file, file.with_added_extension("link")).unwrap();
+    }
+
+    aged.publish_one_by_one(&tail, &events[3..]);
+    assert_eq!(tail.wait_for_exit_code(), Some(0));
+    for file in files {
+        fs::rename(file.with_added_extension("link"), file).unwrap();
+    }
+
+    assert!(aged.export(&[]).ends_with(&events[3..]));
+}

@@ -10,6 +10,7 @@
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -97,6 +98,11 @@ impl PositionsFile {
     fn append_to_journal(&mut self, positions: Vec<SavedPosition>) -> Option<JournalWriter> {
         // A journal is of no use once the file has been changed or deleted.
         let journal = self.journal.take().filter(|_| self.modified == modification_time(&self.path))?;
+
+        // A backup that is made of hard links must not advance.
+        if self.path.metadata().ok()?.nlink() > 1 {
+            return None;
+        }
 
         let saved_at = UNIX_EPOCH + Duration::from_micros(UNIX_EPOCH.elapsed().ok()?.as_micros() as u64);
         let journal = journal.append(&JournalEntry { positions, cursor: self.cursor.clone(), saved_at })?;
