@@ -64,6 +64,8 @@ impl QueryWarnings {
         let parameters = form_urlencoded::parse(target.query.as_bytes()).take(PARAMETERS_MAX);
         let bits = parameters.map(|(name, value)| match (&*name, &*value) {
             (_, "") => 0,
+            // Only the first of repeated parameters counts.
+            ("capture" | "live", _) if target.first_query_value_lossy(&name).as_ref() != Some(&value) => 0,
             ("capture", level) => Self::for_capture_level(level).0,
             ("live", value) if route == ReadRoute::Stream && !matches!(value, "0" | "1" | "true") => UNKNOWN_LIVE,
             (name, _) if NAMES.iter().any(|(known, routes, _)| *known == name && routes.contains(&route)) => 0,

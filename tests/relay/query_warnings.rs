@@ -61,7 +61,6 @@ fn a_stream_names_the_right_spelling_and_keeps_its_events() {
         ("session=x", "", r#"filter={"session":"VALUE"}"#),
         ("severity=error&cursor=start", "cursor=start", r#"filter={"severity":"VALUE"}"#),
         ("since=2030-01-01T00:00:00Z", "", "only /history"),
-        ("live=false", "", "live=0"),
         ("capture=FULL", "capture=none", "or full, in lower case"),
     ] {
         let (warnings, events) = replay(&relay, query);

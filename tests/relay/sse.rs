@@ -204,6 +204,9 @@ fn only_live_0_ends_the_stream_after_the_replay() {
     for target in ["/stream?live=1", "/stream?live=", "/stream?live=false", "/stream?live=00", "/stream?live=1&live=0"]
     {
         let mut stream = Sse::open(&relay, target);
+        if matches!(target, "/stream?live=false" | "/stream?live=00") {
+            assert!(stream.next_comment().starts_with("warning live:"));
+        }
         let later = event("s", 2).build();
         relay.publish(&[&later]);
         stream.expect_events(&[&later]);
