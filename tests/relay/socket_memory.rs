@@ -53,11 +53,17 @@ fn a_thousand_vanished_consumers_fit_in_a_budget_of_256_mib() {
     let relay = Relay::start(|options| {
         options.env("AEP_CORES", 2).env("AEP_MEMORY", "256MiB");
     });
+
+    // The sockets' part of the budget depends on the connection limit. Each socket may also always hold 8 KiB.
+    let limit = |name| relay.metric_sum("limit", name) as usize;
+    let allowed = limit("backlog-bytes") + (limit("max-connections") << 14) + (1001 << 13);
+    assert!(allowed < 100 * MIB);
+
     let vanished: Vec<_> = (0..1000).map(|_| Sse::subscribe(&relay, &[])).collect();
     vanished.iter().for_each(|stream| stream.start_dropping_packets());
     let events: Vec<_> = (1..=16).map(|seq| incompressible_event("s", seq, 40_000)).collect();
     let most = deliver_and_measure_peak_kernel_bytes(&relay, &events);
-    assert!(most < 64 * MIB, "the sockets hold {} MiB", most / MIB);
+    assert!(most < allowed, "the sockets hold {} MiB", most / MIB);
 
     wait_until("the metric reports the kernel memory", || {
         let reported = relay.metric_sum("socket_bytes", "") as usize;
@@ -66,7 +72,7 @@ fn a_thousand_vanished_consumers_fit_in_a_budget_of_256_mib() {
         held > 16 * MIB && (held..2 * held).contains(&reported)
     });
     let large = [incompressible_event("s", 17, 3 * MIB)];
-    assert!(deliver_and_measure_peak_kernel_bytes(&relay, &large) < 64 * MIB);
+    assert!(deliver_and_measure_peak_kernel_bytes(&relay, &large) < allowed);
 }
 
 #[test]

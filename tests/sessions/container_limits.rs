@@ -102,8 +102,9 @@ fn dropping_some_dead_letters_from_a_full_volume_admits_publishers_again() {
         let server = Server::start(|options| {
             options.token("sesame").env("AEP_HISTORY", "on").env("AEP_DATA_DIR", volume.display());
         });
+        // The history needs three times the size of this event, which is more than a fifth of the volume.
         let publish = || {
-            let text = json!({"text": "x".repeat(6 << 20)}).to_string();
+            let text = json!({"text": "x".repeat(9 << 20)}).to_string();
             server.post_event(event("agent", 0).data(&text).build()).status
         };
 
@@ -113,10 +114,10 @@ fn dropping_some_dead_letters_from_a_full_volume_admits_publishers_again() {
         wait_until("the alert's condition holds", || server.metric_sum("disk_free_bytes", "") < 128 * MIB / 5);
         assert_eq!(publish(), 503);
 
-        (0..40).for_each(|number| run_command(&volume, &["dlq", "drop", "--session", &format!("s{number}")]));
+        (0..45).for_each(|number| run_command(&volume, &["dlq", "drop", "--session", &format!("s{number}")]));
         wait_until("tasks are accepted", || server.stderr().contains("is writable again"));
         wait_until("activity events are accepted", || publish() == 202);
-        assert!(server.fetch_stats_counter("deadLettered") >= (sessions as u64 - 40) * 16);
+        assert!(server.fetch_stats_counter("deadLettered") >= (sessions as u64 - 45) * 16);
     });
 }
 

@@ -220,7 +220,7 @@ fn a_file_that_is_restored_after_a_kill_rewinds_but_new_permissions_change_nothi
 }
 
 #[test]
-fn a_backup_of_hard_links_keeps_the_progress_of_its_moment() {
+fn restoring_a_backup_of_hard_links_skips_no_event() {
     let aged = AgedPositions::new(200);
     let events = numbered_events("s", 0..5);
     let mut tail = aged.follow(&["-n=5"], &events[..3]);
