@@ -30,10 +30,7 @@ impl Database {
         }
 
         let is_mostly_empty = free > FREE_PAGES && free > self.count_pages("PRAGMA page_count")? / 2;
-        if is_mostly_empty {
-            self.vacuum()?;
-        }
-        Ok(is_mostly_empty)
+        Ok(is_mostly_empty && self.vacuum()?)
     }
 
     /// Checks for free space by writing and deleting 1 MiB. Then returns free pages and the write-ahead log's space to
@@ -57,18 +54,19 @@ impl Database {
             return Ok(false);
         }
 
-        self.vacuum()?;
-        self.checkpoint()
+        Ok(self.vacuum()? && self.checkpoint()?)
     }
 
     /// Removes one step's free pages from the database. The file shrinks at the next complete checkpoint.
-    fn vacuum(&self) -> Result<()> {
+    /// Returns whether it removed any. It cannot in a file that was rebuilt from an SQL dump, which lacks `auto_vacuum`.
+    fn vacuum(&self) -> Result<bool> {
+        let pages_before = self.count_pages("PRAGMA page_count")?;
         let mut statement = self.connection.prepare_cached(&format!("PRAGMA incremental_vacuum({STEP_PAGES})"))?;
 
         // Each row frees one page, and the last one commits.
         let mut rows = statement.query([])?;
         while rows.next()?.is_some() {}
-        Ok(())
+        Ok(self.count_pages("PRAGMA page_count")? < pages_before)
     }
 
     /// Copies the write-ahead log into the file without waiting for readers. Returns whether it copied all of it.

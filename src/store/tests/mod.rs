@@ -528,3 +528,17 @@ fn evicting_dead_letters_logs_one_warning_that_names_the_session() {
     assert_eq!((log.lines().count(), metrics.dead_letters_pushed_out.value()), (1, 4), "{log}");
     assert!(log.contains("the dead letter queue is full at 1 entries") && log.contains(r#"from session "s""#), "{log}");
 }
+
+#[test]
+fn cleanup_ends_if_the_file_cannot_shrink() {
+    let scratch = ScratchDirectory::new();
+    drop(scratch.open());
+    let connection = Connection::open(scratch.database_path()).unwrap();
+    connection.execute_batch("PRAGMA auto_vacuum = NONE; VACUUM").unwrap();
+    connection.execute_batch("CREATE TABLE filler AS SELECT zeroblob(20000000); DROP TABLE filler").unwrap();
+
+    let mut database = Database::new(connection, 10).unwrap();
+    for free_disk_bytes in [None, Some(0)] {
+        assert!(!database.run_cleanup_step(|| free_disk_bytes).unwrap(), "{free_disk_bytes:?}");
+    }
+}
