@@ -29,19 +29,29 @@ def is_stored(session):
         return bool(json.load(response)["events"])
 
 
+def wait_if_session_starts(message):
+    while message.get("type") == "session.started" and not is_stored(message["session"]):
+        time.sleep(0.001)
+
+
 def await_session_starts():
     """Makes a WebSocket wait until a new session is stored. A command to another relay could otherwise overtake it."""
     sys.path.insert(0, os.path.dirname(os.path.dirname(sys.argv[1])))
-    from aep_sdk.control import Duplex
+    from aep_sdk import aio, control
 
-    send_json = Duplex.send_json
+    send_json = control.Duplex.send_json
+    send_json_async = aio.Duplex.send_json
 
     def send_and_wait(socket, message):
         send_json(socket, message)
-        while message.get("type") == "session.started" and not is_stored(message["session"]):
-            time.sleep(0.001)
+        wait_if_session_starts(message)
 
-    Duplex.send_json = send_and_wait
+    async def send_and_wait_async(socket, message):
+        await send_json_async(socket, message)
+        await asyncio.to_thread(wait_if_session_starts, message)
+
+    control.Duplex.send_json = send_and_wait
+    aio.Duplex.send_json = send_and_wait_async
 
 
 await_session_starts()
