@@ -18,6 +18,8 @@ use crate::load::target_server::Target;
 use crate::load::transport::Transport;
 
 const BUFFER_BYTES: usize = 16 << 10;
+/// A write takes no further batch once it has this many bytes.
+const SHARED_WRITE_BYTES: usize = 16 << 10;
 
 #[derive(Debug)]
 pub(crate) struct PublisherConnection {
@@ -150,9 +152,24 @@ impl PublisherConnection {
         registry: &Registry,
         write: impl FnOnce(&Target, &mut Vec<u8>) -> usize,
     ) -> Result<(), ConnectionError> {
+        self.queue_batch(batch, write);
+        self.send_queued(registry)
+    }
+
+    /// Queues a batch for [`Self::send_queued`]. `write` is as for [`Self::send`].
+    pub(super) fn queue_batch(&mut self, batch: Batch, write: impl FnOnce(&Target, &mut Vec<u8>) -> usize) {
         let before = self.out.len();
         let responses = write(self.target.server_at_index(self.token.0), &mut self.out);
         self.in_flight.push_back(InFlightBatch { batch: Some(batch), bytes: self.out.len() - before, responses });
+    }
+
+    /// Returns whether another batch may share a write with those that are queued. HTTP requests never do.
+    pub(super) fn can_extend_write(&self) -> bool {
+        matches!(self.decoder, ResponseDecoder::Stream(_)) && self.out.len() - self.written < SHARED_WRITE_BYTES
+    }
+
+    /// Sends the queued batches, on a new connection if the server has closed this one.
+    pub(super) fn send_queued(&mut self, registry: &Registry) -> Result<(), ConnectionError> {
         if self.stream.is_none() {
             return self.reconnect(registry);
         }

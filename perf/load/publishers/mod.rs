@@ -204,13 +204,8 @@ impl Publishers {
     /// Queues a publisher's next batch, if it has one and its connection can take it. Returns whether it did.
     fn enqueue_next_batch(&mut self, index: usize, phase: &Phase, now: u64) -> bool {
         let publisher = &mut self.publishers[index];
-        let has_room =
-            publisher.connection.in_flight_batch_count() < phase.in_flight_max && publisher.connection.is_flushed();
-        let recorded = publisher.timetable.as_ref().map(|timetable| timetable.peek_next().0);
-        let due = recorded.or(phase.next_due_time(index, publisher.batches)).unwrap_or(now);
-        if publisher.is_queued || !has_room || publisher.share == 0 || due >= phase.end {
-            return false;
-        }
+        let is_free = !publisher.is_queued && publisher.connection.is_flushed();
+        let Some(due) = publisher.next_due_time(index, phase, now).filter(|_| is_free) else { return false };
         publisher.is_queued = true;
         self.queue.push(Reverse((due, index)));
         true
@@ -234,7 +229,7 @@ impl Publishers {
                 return Ok(WaitFor::Gate);
             }
             self.queue.pop();
-            self.send_next_batch(index, phase, due, now)?;
+            self.send_batches_of_publisher(index, phase, due, now)?;
             self.enqueue_next_batch(index, phase, now);
         }
         Ok(WaitFor::At(0))
@@ -255,8 +250,32 @@ impl Publishers {
         overdue.fold(0, u64::saturating_add)
     }
 
-    /// Sends a publisher's next batch.
-    fn send_next_batch(&mut self, index: usize, phase: &mut Phase, due: u64, now: u64) -> Result<(), Failure> {
+    /// Sends a publisher's next batch, and in the same write those that are already due. With one system call for each,
+    /// a generator that has fallen behind would stay behind, and its own delay would hide the server's.
+    fn send_batches_of_publisher(
+        &mut self,
+        index: usize,
+        phase: &mut Phase,
+        due: u64,
+        now: u64,
+    ) -> Result<(), Failure> {
+        self.write_next_batch(index, phase, due, now);
+
+        let has_window = phase.ahead != u64::MAX;
+        while !has_window
+            && phase.left > 0
+            && self.publishers[index].connection.can_extend_write()
+            && let Some(due) = self.publishers[index].next_due_time(index, phase, now).filter(|due| *due <= now)
+        {
+            self.write_next_batch(index, phase, due, now);
+        }
+
+        let sent = self.publishers[index].connection.send_queued(self.poll.registry());
+        sent.map_err(|error| error.into_failure(&self.target, "publishing"))
+    }
+
+    /// Adds a publisher's next batch to its connection's output.
+    fn write_next_batch(&mut self, index: usize, phase: &mut Phase, due: u64, now: u64) {
         let publisher = &mut self.publishers[index];
         let batch =
             Batch { events: phase.take_batch(publisher.share), due: if phase.is_scheduled { due } else { now } };
@@ -275,10 +294,9 @@ impl Publishers {
             self.source.write_event(&mut written.text, session, seq, batch.due);
             self.stats.bytes += written.text.len() as u64;
         }
-        let sent = publisher.connection.send(batch, self.poll.registry(), |server, out| {
+        publisher.connection.queue_batch(batch, |server, out| {
             server.push_batch_requests(out, self.publishing, self.shared.run, &self.written)
         });
-        sent.map_err(|error| error.into_failure(&self.target, "publishing"))
     }
 
     /// Polls for responses, returning no later than `until`. Queues the publishers that can continue the `phase`.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::connection::PublisherConnection;
+use super::phase::Phase;
 use super::trace_schedule::TraceSchedule;
 use crate::load::event::trace_replay::TraceReplay;
 
@@ -61,6 +62,15 @@ impl Publisher {
         let sessions = u64::from(sessions);
         let more = self.sessions.iter().filter(|&&session| u64::from(session) < events % sessions).count();
         events / sessions * self.sessions.len() as u64 + more as u64
+    }
+
+    /// Returns when the next batch of this publisher, number `index`, is due. Returns `None` if it has no further batch
+    /// in the phase, or must wait for a response.
+    pub(super) fn next_due_time(&self, index: usize, phase: &Phase, now: u64) -> Option<u64> {
+        let recorded = self.timetable.as_ref().map(|timetable| timetable.peek_next().0);
+        let due = recorded.or(phase.next_due_time(index, self.batches)).unwrap_or(now);
+        let may_send = self.share > 0 && self.connection.in_flight_batch_count() < phase.in_flight_max;
+        (may_send && due < phase.end).then_some(due)
     }
 
     /// Returns the session of the next event, and the number that `next_seq` assigns to that event.
