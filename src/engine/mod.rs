@@ -52,6 +52,7 @@ mod connection;
 mod connection_handover;
 mod connections;
 mod core;
+mod core_signal;
 mod delivery_blocks;
 mod group_backpressure;
 mod limit_warnings;

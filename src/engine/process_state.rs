@@ -16,6 +16,7 @@ use rustls::ServerConfig;
 
 use crate::base::time::{Deadline, Now};
 use crate::engine::connection_handover::{Handover, MovedConnectionCounts};
+use crate::engine::core_signal::CoreSignal;
 use crate::engine::group_backpressure::GroupBackpressure;
 use crate::engine::limit_warnings::LimitWarnings;
 use crate::engine::mailbox::Inbox;
@@ -69,6 +70,10 @@ pub(super) struct ProcessState {
     pub(super) moves: MovedConnectionCounts,
     /// Indexed by core.
     pub(super) opening: Vec<OpeningStatus>,
+    /// A core has written an HTTP response (`connections/flush/crowd_pace.rs`).
+    pub(super) responded: CoreSignal,
+    /// A core waits for another thread to store events (`connections/flush/cpu_yield.rs`).
+    pub(super) commit_pending: CoreSignal,
 }
 
 /// What other cores can see of one core's new connections; see `connections/publish_ordering/mod.rs`.
@@ -148,6 +153,8 @@ impl ProcessState {
             limits,
             loads: inboxes.iter().map(|_| CoreLoad::default()).collect(),
             opening: inboxes.iter().map(|_| OpeningStatus::default()).collect(),
+            responded: CoreSignal::default(),
+            commit_pending: CoreSignal::default(),
             moves: MovedConnectionCounts::new(inboxes.len()),
             inboxes,
             connections: AtomicUsize::new(0),

@@ -390,6 +390,10 @@ impl Relay {
         self.inflow.begin_iteration();
         self.report_backlog(out.outbox());
         self.resume_parked_websockets(out);
+
+        if self.owner.awaits_commit() || (self.cluster.is_some() && !self.ingest.is_idle()) {
+            out.outbox().report_pending_commit();
+        }
     }
 
     /// Returns whether another iteration can make progress without new input.

@@ -32,6 +32,8 @@ use crate::base::time::{Deadline, Now};
 use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::{Connection, MoveState, ProtocolState};
 use crate::engine::connections::core_resources::{CoreResources, leave_shared_stream};
+use crate::engine::connections::flush::cpu_yield::YieldBudget;
+use crate::engine::connections::flush::crowd_pace::CrowdPace;
 use crate::engine::connections::flush_latency::FlushLatency;
 use crate::engine::connections::socket_memory_scan::SocketScan;
 use crate::engine::connections::work_lists::WorkLists;
@@ -49,6 +51,8 @@ pub(in crate::engine) struct Connections {
     /// The audience of the pushes that the service is making.
     audience: AudienceSize,
     latency: [FlushLatency; AudienceSize::ALL.len()],
+    crowd_pace: CrowdPace,
+    yield_budget: YieldBudget,
     scan: SocketScan,
     /// When to update the metric of lagging consumers. `None` while there are none.
     lagging_at: Option<Deadline>,
@@ -65,8 +69,18 @@ pub(in crate::engine) struct ConnectionMut<'a> {
 
 impl Connections {
     pub(in crate::engine) fn new() -> Self {
-        let (lists, held, audience, latency) = Default::default();
-        Self { all: Slab::new(), lists, held, audience, latency, scan: SocketScan::default(), lagging_at: None }
+        let (lists, held, audience, latency, crowd_pace, yield_budget) = Default::default();
+        Self {
+            all: Slab::new(),
+            lists,
+            held,
+            audience,
+            latency,
+            crowd_pace,
+            yield_budget,
+            scan: SocketScan::default(),
+            lagging_at: None,
+        }
     }
 
     pub(in crate::engine) fn insert(&mut self, conn: Connection, resources: &mut CoreResources) -> ConnId {

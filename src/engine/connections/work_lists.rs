@@ -142,6 +142,12 @@ impl WorkLists {
         (self.answers.len(), self.consumers.each_ref().map(VecDeque::len))
     }
 
+    /// Returns whether consumers of a medium or large audience wait for a flush.
+    pub(super) fn has_crowd_to_flush(&self) -> bool {
+        let [_, medium, large] = &self.consumers;
+        !medium.is_empty() || !large.is_empty()
+    }
+
     /// Pops the next connection to write. The caller clears its membership.
     pub(super) fn pop_connection_to_flush(&mut self, list: FlushList) -> Option<ConnId> {
         match list {

@@ -8,7 +8,7 @@ pub(crate) enum AudienceSize {
     /// Also replies, commands and replays.
     #[default]
     Small,
-    /// Small enough for one flush.
+    /// Small enough for one full flush.
     Medium,
     Large,
 }

@@ -688,6 +688,10 @@ pub trait Outbox {
     /// Says how many of this core's consumers get the events that are pushed from now on. The engine shares its writes
     /// between small and large audiences. Set it back to 1 afterwards.
     fn set_audience(&mut self, _consumers: usize) {}
+    /// Reports that publishers wait for another thread to store their events, so that busy cores offer it their CPU.
+    /// Call this in every iteration while they wait.
+    #[doc(hidden)]
+    fn report_pending_commit(&mut self) {}
     /// Exempts a run from the write delay. A push that includes the run is written at once, with the bytes before it.
     fn mark_urgent(&mut self, _run: Run) {}
     /// Lets consumers that are pushed the same runs share a compressor. The marks of those pushes must be offsets in

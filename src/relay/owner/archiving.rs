@@ -84,6 +84,11 @@ impl Owner {
         self.archive.is_some()
     }
 
+    /// Returns whether the history thread has yet to answer a write.
+    pub(in crate::relay) fn awaits_commit(&self) -> bool {
+        self.archive.as_ref().is_some_and(|archive| !archive.is_idle())
+    }
+
     /// Sends an input to the history thread, holds it back, or queues it.
     #[inline(never)]
     pub(super) fn push_to_archive(&mut self, from: CoreId, input: OwnerInput) {

@@ -1,7 +1,7 @@
-//! The budget of one flush, and how the audiences share it.
+//! The budget of one flush, and how the flush lists share it.
 //!
-//! Every audience with waiting consumers may use an equal share, plus what the others do not need. A quiet session is
-//! therefore written in the next flush, however large a crowd waits, and many small sessions cannot starve the crowd.
+//! Every list with waiting connections may use an equal share, plus what the others do not need. A quiet session is
+//! therefore written in the next flush, however many responses or however large a crowd waits, and no list starves.
 
 use super::FlushBudget;
 
@@ -15,9 +15,9 @@ impl FlushBudget {
         self.calls > 0 && self.bytes > 0
     }
 
-    /// Lets `write` spend one audience's share. `later` counts the waiting consumers of each audience after it.
+    /// Lets `write` spend one list's share. `later` counts the waiting consumers of each audience after it.
     #[inline]
-    pub(super) fn spend_one_audience_share<R>(&mut self, later: &[usize], write: impl FnOnce(&mut Self) -> R) -> R {
+    pub(super) fn spend_one_share<R>(&mut self, later: &[usize], write: impl FnOnce(&mut Self) -> R) -> R {
         let rivals = later.iter().filter(|waiting| **waiting > 0).count();
         let reserve =
             if rivals == 0 { Self { calls: 0, bytes: 0 } } else { self.budget_for_later_audiences(later, rivals) };
@@ -46,7 +46,7 @@ mod tests {
         let mut budget = FlushBudget { calls: CALLS_MAX, bytes: BYTES_MAX };
         let mut written = [0; 3];
         for index in 0..3 {
-            budget.spend_one_audience_share(&waiting[index + 1..], |budget| {
+            budget.spend_one_share(&waiting[index + 1..], |budget| {
                 while written[index] < waiting[index] && budget.has_calls_and_bytes_left() {
                     budget.calls -= 1;
                     budget.bytes = budget.bytes.saturating_sub(bytes);

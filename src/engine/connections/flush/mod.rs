@@ -1,8 +1,9 @@
-//! Schedules socket writes: responses first, then consumers from the smallest [`AudienceSize`] to the largest, which share
-//! a budget (`flush/budget.rs`). Each list is FIFO. `output/mod.rs` makes the calls.
+//! Schedules socket writes: responses, then consumers from the smallest [`AudienceSize`] to the largest. These lists share
+//! a budget (`flush/budget.rs`), of which crowds take less while HTTP clients are active (`flush/crowd_pace.rs`). Each
+//! list is FIFO. `output/mod.rs` makes the calls.
 //!
-//! - That order decides who gets the budget. With io_uring, small writes are submitted together, so a large write to
-//!   a small audience can reach its socket before a small response of the same flush.
+//! - With io_uring, small writes are submitted together, so a large write to a small audience can reach its socket
+//!   before a small response of the same flush.
 //! - A visit writes everything that is queued for a consumer, within the budget, so a busy core batches by itself.
 //! - The budget counts calls and bytes, to avoid reading the clock. When it runs out, the other connections stay on
 //!   their lists, and the next iteration starts without sleeping.
@@ -11,6 +12,8 @@
 pub(in crate::engine) mod batch;
 mod budget;
 mod compressed;
+pub(super) mod cpu_yield;
+pub(super) mod crowd_pace;
 mod memory_limited;
 
 use std::io;
@@ -20,6 +23,7 @@ use tracing::debug;
 
 use self::batch::SendBatch;
 use self::budget::{BYTES_MAX, CALLS_MAX};
+use self::crowd_pace::OtherWork;
 use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::list_membership::WorkList;
 use crate::engine::connection::{Connection, MoveState, ProtocolState};
@@ -60,9 +64,18 @@ impl Connections {
                 flush.write_compressed(&mut conn, None);
             }
         }
+
         if answers > 0 {
-            self.flush_connections_on_list(FlushList::Responses, answers, resources, &mut flush, batch.as_deref_mut());
+            resources.process.responded.raise();
         }
+        let wanted = self.limit_crowds(answers, consumers, resources);
+
+        if answers > 0 {
+            flush.spend_one_share(&wanted, |flush| {
+                self.flush_connections_on_list(FlushList::Responses, answers, resources, flush, batch.as_deref_mut())
+            });
+        }
+
         for (index, audience) in AudienceSize::ALL.into_iter().enumerate() {
             let waiting = consumers[index];
             if waiting == 0 {
@@ -73,10 +86,10 @@ impl Connections {
                 batch.submit(self, resources);
             }
             self.latency[index].begin_flush(resources.clock.precise_now(), waiting);
-            let written = flush.spend_one_audience_share(&consumers[index + 1..], |flush| {
+            let written = flush.spend_one_share(&wanted[index + 1..], |flush| {
                 self.flush_connections_on_list(
                     FlushList::Consumers(audience),
-                    waiting,
+                    wanted[index],
                     resources,
                     flush,
                     batch.as_deref_mut(),
@@ -84,8 +97,36 @@ impl Connections {
             });
             self.latency[index].end_flush(written);
         }
+
         if let Some(batch) = batch {
             batch.submit(self, resources);
+        }
+
+        if self.lists.has_crowd_to_flush() {
+            self.yield_to_pending_commit(resources);
+        } else {
+            self.crowd_pace.on_crowd_written();
+        }
+    }
+
+    /// Returns how many of each audience's waiting `consumers` this flush should write, if its budget allows.
+    fn limit_crowds(&mut self, responses: usize, consumers: [usize; 3], resources: &CoreResources) -> [usize; 3] {
+        let [small, medium, large] = consumers;
+        if medium + large == 0 {
+            return consumers;
+        }
+
+        let has_responded = resources.process.responded.take(resources.core);
+        let time = resources.clock.elapsed_since(resources.clock.precise_now());
+        let limit = self.crowd_pace.next_limit(has_responded, OtherWork { writes: responses + small, time });
+
+        [small, medium.min(limit), large.min(limit)]
+    }
+
+    /// Yields the CPU if an HTTP publisher may be waiting for a commit. Other publishers gain more from larger commits.
+    fn yield_to_pending_commit(&mut self, resources: &CoreResources) {
+        if self.crowd_pace.is_shortened() && resources.process.commit_pending.take(resources.core) {
+            self.yield_budget.yield_cpu(resources.clock.now());
         }
     }
 

@@ -271,6 +271,10 @@ impl<M: Mail> Outbox for Context<M> {
         self.connections.audience = AudienceSize::for_consumer_count(consumers);
     }
 
+    fn report_pending_commit(&mut self) {
+        self.resources.process.commit_pending.raise();
+    }
+
     fn mark_urgent(&mut self, run: Run) {
         if self.resources.delays_writes {
             self.connections.exempt_from_write_delay(run);
