@@ -55,6 +55,7 @@ packages() {
     has openssl || missing+=(openssl)
     has nginx || missing+=(nginx-light)
     has haproxy || missing+=(haproxy)
+    has ss || missing+=(iproute2)
     has pgbouncer || missing+=(pgbouncer)
     [ -x /usr/sbin/nats-server ] || missing+=(nats-server)
     has lintian || missing+=(lintian)

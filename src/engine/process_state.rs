@@ -266,6 +266,14 @@ impl ProcessState {
         }
     }
 
+    /// Wakes the cores that wait for events. It may miss a core that is about to wait.
+    #[cold]
+    pub(super) fn wake_sleeping_cores(&self) {
+        for inbox in &*self.inboxes {
+            inbox.wake_if_sleeping();
+        }
+    }
+
     /// Registers a core for a wakeup when more may be received. The core must then check once more.
     pub(super) fn wait_for_receive_budget(&self, core: CoreId) {
         if let Some(inbox) = self.inboxes.get(usize::from(core.0)) {

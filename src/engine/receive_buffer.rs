@@ -4,17 +4,30 @@
 //! because of a rate limit or backpressure, the peer fills that buffer, and nothing can free it. The growth is therefore
 //! limited in advance: all sockets share a budget, and a buffer is frozen while it has taken as much as is still free.
 //!
-//! A buffer is never made smaller. The kernel would drop data that it has invited the peer to send, and the peer's
-//! retransmissions would stall it for seconds.
+//! A distant peer needs a large buffer, because it can send only one buffer per round trip. If it uploads while over
+//! half of the budget is used, the cores shrink idle buffers (`connections/receive_buffer_scan.rs`). Merely not counting
+//! those would let them all fill at once. A shrunk buffer is restored when its peer uploads again.
+//!
+//! Buffers shrink at no other time, because the kernel then drops data that it has invited the peer to send. That costs
+//! an idle peer a retransmission if its next burst outruns the relay, but would stall a busy one for seconds.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
 
+use crate::base::time::Now;
 use crate::engine::socket::Socket;
+use crate::ops::test_timeouts::test_override_or_default;
 
 /// The size that any buffer may have, which is Linux's default.
 const INITIAL_BYTES: usize = 128 << 10;
 /// The unit of [`ReceiveBuffer::growth`].
 const UNIT_BYTES: usize = 32 << 10;
+/// The round trip from which a peer is distant. A nearer one can send over 30 MB/s through the initial buffer.
+const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(2);
+/// The length of a tick. Shrinking is requested at most once per tick.
+const TICK_MS: u64 = 250;
+/// A buffer is idle if it has not been measured for this many ticks. Its peer may still send small events.
+const IDLE_TICKS: u8 = 4;
 
 /// The bytes by which all receive buffers have grown, and may grow. Every read loads it, so it has its own cache line.
 #[derive(Debug)]
@@ -22,11 +35,35 @@ const UNIT_BYTES: usize = 32 << 10;
 pub(super) struct GrowthBudget {
     used: AtomicUsize,
     limit: usize,
+    /// The tick of the last request to shrink idle buffers.
+    shrink_request: AtomicU64,
 }
 
 impl GrowthBudget {
     pub(super) const fn new(limit: usize) -> Self {
-        Self { used: AtomicUsize::new(0), limit }
+        Self { used: AtomicUsize::new(0), limit, shrink_request: AtomicU64::new(0) }
+    }
+
+    /// Requests that idle buffers shrink, if the peer that uploads through `socket` needs that. Returns whether the
+    /// request is new, in which case the caller must wake the cores.
+    pub(super) fn request_shrinking_for(&self, socket: &Socket, now: Now) -> bool {
+        let tick = now.0 / TICK_MS;
+        if !self.is_over_half_used() || self.last_shrink_request() >= tick {
+            return false;
+        }
+
+        let threshold = test_override_or_default("DISTANT_ROUND_TRIP", DISTANT_ROUND_TRIP);
+        let is_distant = socket.shortest_round_trip().is_some_and(|round_trip| round_trip >= threshold);
+        is_distant && self.shrink_request.fetch_max(tick, Ordering::Relaxed) < tick
+    }
+
+    #[inline]
+    pub(super) fn last_shrink_request(&self) -> u64 {
+        self.shrink_request.load(Ordering::Relaxed)
+    }
+
+    fn is_over_half_used(&self) -> bool {
+        self.used.load(Ordering::Relaxed) > self.limit / 2
     }
 }
 
@@ -37,6 +74,10 @@ pub(super) struct ReceiveBuffer {
     growth: u16,
     /// The bytes read since the last measurement. A buffer grows only when it is read.
     unchecked: u16,
+    /// The growth that a shrunk buffer has lost, up to 8 MiB. The buffer stays frozen until that is restored.
+    growth_to_restore: u8,
+    /// The tick of the last measurement.
+    measured_at: u8,
     is_frozen: bool,
 }
 
@@ -44,25 +85,30 @@ impl ReceiveBuffer {
     /// Freezes or thaws the buffer, because the read that follows may make it grow.
     #[inline]
     pub(super) fn before_read(&mut self, socket: &Socket, budget: &GrowthBudget) {
-        let must_freeze = self.growth_bytes() + budget.used.load(Ordering::Relaxed) >= budget.limit;
+        let has_its_share = self.growth_bytes() + budget.used.load(Ordering::Relaxed) >= budget.limit;
+        let must_freeze = has_its_share || self.growth_to_restore > 0;
         if must_freeze != self.is_frozen {
             self.is_frozen = must_freeze;
             socket.freeze_receive_buffer(must_freeze);
         }
     }
 
-    /// Counts bytes that were read, and measures the buffer after 64 KiB, or if input has piled up.
+    /// Counts bytes that were read. Returns whether the buffer must be measured: after 64 KiB, or if input has piled up.
     #[inline]
-    pub(super) fn after_read(&mut self, bytes: usize, piles_up: bool, socket: &Socket, budget: &GrowthBudget) {
-        match u16::try_from(usize::from(self.unchecked) + bytes) {
-            Ok(unchecked) if !piles_up => self.unchecked = unchecked,
-            _ => self.measure_and_charge_growth(socket, budget),
-        }
+    pub(super) fn count_read(&mut self, bytes: usize, piles_up: bool) -> bool {
+        let unchecked = u16::try_from(usize::from(self.unchecked) + bytes).ok().filter(|_| !piles_up);
+        self.unchecked = unchecked.unwrap_or(0);
+        unchecked.is_none()
     }
 
+    /// Charges the buffer's growth to the budget, after restoring it if it was shrunk.
     #[inline(never)]
-    fn measure_and_charge_growth(&mut self, socket: &Socket, budget: &GrowthBudget) {
-        self.unchecked = 0;
+    pub(super) fn measure_and_charge_growth(&mut self, socket: &Socket, budget: &GrowthBudget, now: Now) {
+        self.measured_at = wrapping_tick(now);
+        if self.growth_to_restore > 0 {
+            self.restore(socket, budget);
+        }
+
         let units = socket.receive_buffer_bytes().saturating_sub(INITIAL_BYTES).div_ceil(UNIT_BYTES);
         let growth = u16::try_from(units).unwrap_or(u16::MAX);
         if growth > self.growth {
@@ -71,7 +117,37 @@ impl ReceiveBuffer {
         }
     }
 
-    /// Returns a closed socket's part to the budget.
+    /// Grows a shrunk buffer as far as its share allows. Linux would not: it grows a buffer only when the peer exceeds
+    /// its highest rate so far, which a smaller buffer prevents.
+    fn restore(&mut self, socket: &Socket, budget: &GrowthBudget) {
+        let wanted = usize::from(self.growth_to_restore) * UNIT_BYTES;
+        let free = budget.limit.saturating_sub(budget.used.load(Ordering::Relaxed));
+        let allowed = wanted.min(free.midpoint(self.growth_bytes()));
+
+        if allowed > self.growth_bytes() {
+            socket.grow_frozen_receive_buffer(INITIAL_BYTES + allowed);
+        }
+        if allowed == wanted {
+            self.growth_to_restore = 0;
+        }
+    }
+
+    /// Gives an idle and empty buffer its initial size, if over half of the budget is used.
+    pub(super) fn shrink_if_idle(&mut self, socket: &Socket, budget: &GrowthBudget, now: Now) {
+        let is_idle = wrapping_tick(now).wrapping_sub(self.measured_at) >= IDLE_TICKS;
+        if self.growth == 0 || !is_idle || !budget.is_over_half_used() || socket.has_input() {
+            return;
+        }
+
+        if socket.shrink_and_freeze_receive_buffer(INITIAL_BYTES) {
+            self.return_growth_to_budget(budget);
+            self.growth_to_restore = self.growth_to_restore.max(u8::try_from(self.growth).unwrap_or(u8::MAX));
+            self.growth = 0;
+            self.is_frozen = true;
+        }
+    }
+
+    /// Returns the socket's part to the budget.
     pub(super) fn return_growth_to_budget(&self, budget: &GrowthBudget) {
         if self.growth > 0 {
             budget.used.fetch_sub(self.growth_bytes(), Ordering::Relaxed);
@@ -83,26 +159,76 @@ impl ReceiveBuffer {
     }
 }
 
+/// Returns the current tick's lowest byte. An idle buffer therefore seems busy for one second in 64.
+const fn wrapping_tick(now: Now) -> u8 {
+    (now.0 / TICK_MS) as u8
+}
+
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
-    use std::net::TcpListener;
+    use std::io::Write;
+    use std::net::{TcpListener, TcpStream};
 
     use super::*;
 
+    const IDLE_AT: Now = Now(1000);
+
+    /// Returns a socket whose buffer has grown by 256 KiB, and its peer.
+    fn grown_socket(budget: &GrowthBudget) -> (Socket, ReceiveBuffer, TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let stream = mio::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        // Linux doubles this size.
+        socket2::SockRef::from(&stream).set_recv_buffer_size(192 << 10).unwrap();
+
+        let socket = Socket::new(stream);
+        let mut buffer = ReceiveBuffer::default();
+        buffer.measure_and_charge_growth(&socket, budget, Now(0));
+        buffer.before_read(&socket, budget);
+        (socket, buffer, listener.accept().unwrap().0)
+    }
+
+    #[test]
+    #[ignore = "needs Linux 5.15"]
+    fn only_idle_and_empty_buffers_shrink_until_half_of_the_budget_is_free() {
+        let budget = GrowthBudget::new(1 << 20);
+        let mut sockets = [(); 3].map(|()| grown_socket(&budget));
+        let (throttled, _, peer) = &mut sockets[0];
+        peer.write_all(b"unread").unwrap();
+        while !throttled.has_input() {
+            std::thread::yield_now();
+        }
+
+        for (now, expected_kib) in [(Now(999), [384, 384, 384]), (IDLE_AT, [384, 128, 384])] {
+            let sizes_kib = sockets.each_mut().map(|(socket, buffer, _)| {
+                buffer.shrink_if_idle(socket, &budget, now);
+                socket.receive_buffer_bytes() >> 10
+            });
+            assert_eq!(sizes_kib, expected_kib);
+        }
+        assert_eq!(budget.used.into_inner(), 512 << 10);
+    }
+
+    #[test]
+    #[ignore = "needs Linux 5.15"]
+    fn a_shrunk_buffer_is_restored_only_when_the_budget_allows_it() {
+        let budget = GrowthBudget::new(512 << 10);
+        let (socket, mut buffer, _peer) = grown_socket(&budget);
+        let others = [(); 2].map(|()| grown_socket(&budget));
+        buffer.shrink_if_idle(&socket, &budget, IDLE_AT);
+
+        buffer.measure_and_charge_growth(&socket, &budget, IDLE_AT);
+        assert_eq!(socket.receive_buffer_bytes(), INITIAL_BYTES);
+
+        others.iter().for_each(|(_, other, _)| other.return_growth_to_budget(&budget));
+        buffer.measure_and_charge_growth(&socket, &budget, IDLE_AT);
+        assert!(socket.receive_buffer_bytes() > INITIAL_BYTES);
+        assert!(socket.receive_buffer_bytes() <= INITIAL_BYTES + budget.used.into_inner());
+    }
+
     #[test]
     fn receive_buffer_size_is_frozen_only_while_the_growth_budget_is_low() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let budget = GrowthBudget::new(640 << 10);
-        let [(_, first), (socket, mut second)] = [(); 2].map(|()| {
-            let stream = mio::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-            // Linux doubles this size.
-            socket2::SockRef::from(&stream).set_recv_buffer_size(192 << 10).unwrap();
-            let socket = Socket::new(stream);
-            let mut buffer = ReceiveBuffer::default();
-            buffer.after_read(64 << 10, false, &socket, &budget);
-            buffer.before_read(&socket, &budget);
-            (socket, buffer)
-        });
+        let [(_, first, _), (socket, mut second, _peer)] = [(); 2].map(|()| grown_socket(&budget));
         assert_eq!([first.is_frozen, second.is_frozen], [false, true]);
         assert_eq!(socket.receive_buffer_bytes(), 384 << 10);
 

@@ -54,6 +54,7 @@ mod pipelined_publishing;
 mod query_warnings;
 mod questions;
 mod readme;
+mod receive_buffers;
 mod released_api;
 mod reload;
 mod restart;

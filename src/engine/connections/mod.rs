@@ -18,6 +18,7 @@ pub(super) mod outbox;
 pub(super) mod output;
 pub(super) mod publish_ordering;
 mod receive_budget;
+mod receive_buffer_scan;
 pub(super) mod responses;
 pub(super) mod socket_budget;
 mod socket_memory_scan;
@@ -35,6 +36,7 @@ use crate::engine::connections::core_resources::{CoreResources, leave_shared_str
 use crate::engine::connections::flush::cpu_yield::YieldBudget;
 use crate::engine::connections::flush::crowd_pace::CrowdPace;
 use crate::engine::connections::flush_latency::FlushLatency;
+use crate::engine::connections::receive_buffer_scan::ReceiveBufferScan;
 use crate::engine::connections::socket_memory_scan::SocketScan;
 use crate::engine::connections::work_lists::WorkLists;
 use crate::engine::connections::write_delay::HeldWrites;
@@ -54,6 +56,7 @@ pub(in crate::engine) struct Connections {
     crowd_pace: CrowdPace,
     yield_budget: YieldBudget,
     scan: SocketScan,
+    receive_scan: ReceiveBufferScan,
     /// When to update the metric of lagging consumers. `None` while there are none.
     lagging_at: Option<Deadline>,
 }
@@ -69,16 +72,16 @@ pub(in crate::engine) struct ConnectionMut<'a> {
 
 impl Connections {
     pub(in crate::engine) fn new() -> Self {
-        let (lists, held, audience, latency, crowd_pace, yield_budget) = Default::default();
         Self {
             all: Slab::new(),
-            lists,
-            held,
-            audience,
-            latency,
-            crowd_pace,
-            yield_budget,
+            lists: WorkLists::default(),
+            held: HeldWrites::default(),
+            audience: AudienceSize::default(),
+            latency: Default::default(),
+            crowd_pace: CrowdPace::default(),
+            yield_budget: YieldBudget::default(),
             scan: SocketScan::default(),
+            receive_scan: ReceiveBufferScan::default(),
             lagging_at: None,
         }
     }

@@ -59,8 +59,14 @@ impl ConnectionMut<'_> {
         let budget = &self.resources.process.receive_buffers;
         conn.receive_buffer.before_read(&conn.socket, budget);
         let received = conn.socket.read(into)?;
-        if let Received::Bytes(bytes) = received {
-            conn.receive_buffer.after_read(bytes, bytes == into.len(), &conn.socket, budget);
+        if let Received::Bytes(bytes) = received
+            && conn.receive_buffer.count_read(bytes, bytes == into.len())
+        {
+            let now = self.resources.clock.now();
+            conn.receive_buffer.measure_and_charge_growth(&conn.socket, budget, now);
+            if budget.request_shrinking_for(&conn.socket, now) {
+                self.resources.process.wake_sleeping_cores();
+            }
         }
         Ok(received)
     }

@@ -48,6 +48,8 @@ impl Connections {
     /// no longer counted, and will be reset when they are closed.
     #[inline]
     pub(in crate::engine) fn scan_sockets(&mut self, resources: &mut CoreResources) -> Vec<ConnId> {
+        self.shrink_idle_receive_buffers(resources);
+
         let growth = resources.socket_budget.used_bytes().saturating_sub(self.scan.used_before);
         let is_large = growth > resources.socket_budget.limit() / 4;
         if self.scan.next_at.is_none() && growth < SOCKET_BYTES_FREE && !is_large {

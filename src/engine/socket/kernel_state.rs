@@ -1,5 +1,5 @@
-//! Asks Linux how much memory a socket's output holds, and whether its peer still answers, and locks the size of its
-//! receive buffer. Other systems do none of this.
+//! Asks Linux how much memory a socket's output holds, and whether its peer still answers, and controls the size of
+//! its receive buffer. Other systems do none of this.
 //!
 //! No safe wrapper offers `SO_MEMINFO`, `TCP_INFO` or `SO_BUF_LOCK`. Without the first two, the relay cannot tell an
 //! empty socket from one that holds 256 KiB, nor a peer that reads slowly from one that has vanished. `SO_RCVBUF` cannot
@@ -21,11 +21,19 @@ const WMEM_ALLOC: usize = 2;
 const WMEM_QUEUED: usize = 5;
 /// The position of `tcpi_last_ack_recv` in `struct tcp_info`, in 32-bit words.
 const LAST_ACK_RECEIVED: usize = 14;
+/// The position of `tcpi_min_rtt`, which counts microseconds.
+const MIN_RTT: usize = 37;
 
 #[derive(Debug, Clone, Copy)]
 enum SocketOption {
     MemoryInfo,
     TcpInfo,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum WritableOption {
+    BufferLocks,
+    ReceiveLowWaterMark,
 }
 
 /// Returns the bytes of kernel memory that are charged to the socket's unsent and unacknowledged output.
@@ -42,6 +50,12 @@ pub(super) fn unacknowledged_time(socket: BorrowedFd<'_>) -> Option<Duration> {
     // The latest of either may still be on its way.
     let has_missed_one = retransmissions > 1 || window_probes > 1;
     Some(Duration::from_millis(if has_missed_one { info[LAST_ACK_RECEIVED].into() } else { 0 }))
+}
+
+/// Returns the shortest recent round trip to a TCP peer.
+pub(super) fn shortest_round_trip(socket: BorrowedFd<'_>) -> Option<Duration> {
+    let info: [u32; MIN_RTT + 1] = read_option(socket, SocketOption::TcpInfo)?;
+    Some(Duration::from_micros(info[MIN_RTT].into()))
 }
 
 #[cfg(target_os = "linux")]
@@ -67,22 +81,42 @@ fn read_option<const WORDS: usize>(_: BorrowedFd<'_>, _: SocketOption) -> Option
     None
 }
 
-/// Turns the automatic sizing of the receive buffer off or on. This has no effect before Linux 5.15.
+/// Turns the automatic sizing of the receive buffer off or on. Returns false before Linux 5.15, which cannot do that.
+pub(super) fn lock_receive_buffer(socket: BorrowedFd<'_>, is_locked: bool) -> bool {
+    const SOCK_RCVBUF_LOCK: i32 = 2;
+
+    write_option(socket, WritableOption::BufferLocks, if is_locked { SOCK_RCVBUF_LOCK } else { 0 })
+}
+
+/// Grows an unlocked receive buffer until it holds `input_bytes`.
+///
+/// Linux makes the buffer fit `SO_RCVLOWAT`, regardless of `net.core.rmem_max` (`tcp_set_rcvlowat`). Resetting that
+/// option keeps the size, and reports any input that has arrived meanwhile.
+pub(super) fn fit_receive_buffer_to(socket: BorrowedFd<'_>, input_bytes: usize) {
+    write_option(socket, WritableOption::ReceiveLowWaterMark, i32::try_from(input_bytes).unwrap_or(i32::MAX));
+    write_option(socket, WritableOption::ReceiveLowWaterMark, 1);
+}
+
+/// Sets an option, and returns whether that succeeded.
 #[cfg(target_os = "linux")]
-pub(super) fn lock_receive_buffer(socket: BorrowedFd<'_>, is_locked: bool) {
+fn write_option(socket: BorrowedFd<'_>, option: WritableOption, value: i32) -> bool {
     use std::os::fd::AsRawFd;
 
-    const SOCK_RCVBUF_LOCK: libc::c_int = 2;
-
     if !crate::ops::platform::is_linux() {
-        return;
+        return false;
     }
-    let locks = if is_locked { SOCK_RCVBUF_LOCK } else { 0 };
-    let value = (&raw const locks).cast();
-    let len = size_of_val(&locks) as libc::socklen_t;
+    let name = match option {
+        WritableOption::BufferLocks => libc::SO_BUF_LOCK,
+        WritableOption::ReceiveLowWaterMark => libc::SO_RCVLOWAT,
+    };
+    let len = size_of_val(&value) as libc::socklen_t;
     // SAFETY: see the module's safety argument.
-    let _unsupported = unsafe { libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_BUF_LOCK, value, len) };
+    let status =
+        unsafe { libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, name, (&raw const value).cast(), len) };
+    status == 0
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(super) fn lock_receive_buffer(_: BorrowedFd<'_>, _: bool) {}
+fn write_option(_: BorrowedFd<'_>, _: WritableOption, _: i32) -> bool {
+    false
+}

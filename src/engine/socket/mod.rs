@@ -113,6 +113,26 @@ impl Socket {
         kernel_state::lock_receive_buffer(self.stream.as_fd(), is_frozen);
     }
 
+    /// Reduces the receive buffer to `bytes` and freezes it. Returns false if the system could not undo that.
+    pub(super) fn shrink_and_freeze_receive_buffer(&self, bytes: usize) -> bool {
+        // Linux doubles the size.
+        kernel_state::lock_receive_buffer(self.stream.as_fd(), true)
+            && SockRef::from(&self.stream).set_recv_buffer_size(bytes / 2).is_ok()
+    }
+
+    /// Grows a frozen receive buffer to about `bytes`, and leaves it frozen.
+    pub(super) fn grow_frozen_receive_buffer(&self, bytes: usize) {
+        self.freeze_receive_buffer(false);
+        // Linux adds its overhead, which is usually at most as much again.
+        kernel_state::fit_receive_buffer_to(self.stream.as_fd(), bytes / 2);
+        self.freeze_receive_buffer(true);
+    }
+
+    /// Returns the shortest recent round trip to the peer, or `None` for a Unix socket.
+    pub(super) fn shortest_round_trip(&self) -> Option<Duration> {
+        kernel_state::shortest_round_trip(self.stream.as_fd())
+    }
+
     /// Returns for how long the peer's TCP stack has left the kernel's attempts to send unanswered. A peer that merely
     /// does not read still answers. Returns `None` for a Unix socket.
     pub(super) fn unacknowledged_time(&self) -> Option<Duration> {
