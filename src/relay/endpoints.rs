@@ -15,7 +15,7 @@ use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::protocol::routes::{Auth, Path};
 use crate::protocol::shares::ACTIVITY;
 use crate::protocol::transport_binding::accept_websocket;
-use crate::protocol::{AccessRefusal, Request};
+use crate::protocol::{AccessRefusal, Refused, Request};
 use crate::relay::filter::grants::{ActivityGrants, NO_READ};
 use crate::wire::http1::RequestHead;
 use crate::wire::http1::response_value::json_response;
@@ -173,4 +173,16 @@ pub(super) fn upgrade_to_websocket(
 
 fn is_known_version(version: &[u8]) -> bool {
     version.strip_prefix(b"0.").is_some_and(|minor| !minor.is_empty() && minor.iter().all(u8::is_ascii_digit))
+}
+
+/// Builds the response for a request that the gateway or the engine has refused.
+pub(super) fn rejection_response(refused: Refused) -> Response {
+    // Only `POST /events` has a body that can time out.
+    if matches!(refused, Refused::Fault(HttpError::Timeout)) {
+        let detail = "AEP_BODY_TIME: timed out while receiving the request, so none of its events was published; \
+                      a POST must end, so pipe a continuous stream into `aep-relay pub` instead";
+        return Refusal::new(HttpCode::Timeout, detail).response(Vec::new());
+    }
+
+    refusal::rejection_response(refused)
 }

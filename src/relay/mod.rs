@@ -60,7 +60,6 @@ use crate::protocol::body::BodyKind;
 use crate::protocol::conn_map::ConnMap;
 use crate::protocol::inbound_queue::{InboundQueue, IterationLimits};
 use crate::protocol::principal::{Principal, TokenLapse};
-use crate::protocol::refusal;
 use crate::protocol::routes::Path;
 use crate::protocol::shares::ACTIVITY;
 use crate::protocol::transport_binding::Binding;
@@ -446,7 +445,7 @@ impl Protocol for Relay {
     }
 
     fn refusal(&self, refused: Refused) -> Response {
-        refusal::rejection_response(refused)
+        endpoints::rejection_response(refused)
     }
 
     fn health(&self, members: &mut ObjectWriter) {

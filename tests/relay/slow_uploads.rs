@@ -76,6 +76,19 @@ fn start_partial_message(relay: &Relay, message: &str, bytes: usize) -> Ws {
 
 // ── what stands still ──
 
+#[test]
+fn the_408_for_a_body_that_never_ends_names_the_pub_command() {
+    let relay = start_with_small_receive_budget(1);
+    let line = event("s", 1).build() + "\n";
+    let head = "POST /events HTTP/1.1\r\nHost: r\r\nContent-Type: application/x-ndjson\r\nTransfer-Encoding: chunked";
+
+    let (_, response) = Http::send_on_new_connection(&relay, format!("{head}\r\n\r\n{:x}\r\n{line}\r\n", line.len()));
+
+    response.expect_error(408, "timeout");
+    assert!(response.text().contains("aep-relay pub"), "{response:?}");
+    assert_eq!(relay.metric_sum("events_in", ""), 0);
+}
+
 /// Harm prevented: one upload that stands still stops every WebSocket and every batch.
 #[test]
 fn small_requests_and_messages_never_wait_for_receive_memory() {
