@@ -34,6 +34,7 @@ use crate::relay::mail::archive::{ArchiveLink, ArchiveRequest, ArchiveResponse, 
 use crate::relay::mail::erase_request::EraseRequest;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::replay_page::PageRequest;
+use crate::relay::mail::write_chain::WriteChain;
 use crate::relay::mail::{OwnerBatch, RelayMail};
 use crate::relay::questions::closing_rules::REQUEST;
 use crate::relay::replay::{ReadOutcome, read_page_from_archive};
@@ -131,7 +132,10 @@ impl ArchiveWorker {
         let mut relays: Vec<_> = relays.into_iter().collect();
         let first = relays.first().expect("a relay has at least one core");
         let timeline = Arc::new(process_registration::register_process(&mut database, first.owner.timeline())?);
-        relays.iter_mut().for_each(|relay| relay.owner.attach_archive(link.clone(), Arc::clone(&timeline)));
+        for relay in &mut relays {
+            relay.owner.attach_archive(link.clone(), Arc::clone(&timeline));
+            relay.ingest.start_websocket_chain();
+        }
         let mut tables: Vec<_> = relays.iter_mut().map(|relay| relay.owner.questions_mut()).collect();
         question_recovery::restore_question_tables(&mut database, &mut tables, &shared);
         Ok(Self {
@@ -267,44 +271,70 @@ impl ArchiveWorker {
         self.metrics.history_span_seconds.set(self.database.complete_history_age_ms(now_ms) / 1000);
     }
 
+    /// Commits the batches whose chains are unbroken, and answers all batches.
     fn write_batches(&mut self, mut batches: Vec<(CoreId, Box<OwnerBatch>)>, now_ms: u64, post: &mut ArchivePost<'_>) {
-        if batches.is_empty() {
-            return;
+        let mut writable: Vec<_> =
+            batches.iter_mut().map(|(_, batch)| &mut **batch).filter(|batch| !batch.has_broken_chain()).collect();
+        let may_attempt = self.failed_ms.is_none_or(|failed| now_ms.abs_diff(failed) >= RETRY_MS);
+
+        let mut is_committed = false;
+        if may_attempt && !writable.is_empty() {
+            let result = self.commit_batches(&mut writable, now_ms);
+            is_committed = result.is_ok();
+            self.report_write_result(result, now_ms);
         }
-        let mut is_written = false;
-        if self.failed_ms.is_none_or(|failed| now_ms.abs_diff(failed) >= RETRY_MS) {
-            let bytes = batches.iter().map(|(_, owned)| owned.batch.bytes_len() as u64).sum();
-            let result =
-                self.database.ensure_disk_space(bytes).and_then(|()| self.database.run_urgent_maintenance()).and_then(
-                    |()| {
-                        self.database.in_write_transaction(|database| {
-                            batches
-                                .iter_mut()
-                                .map(|(_, batch)| append_batch(database, batch, now_ms))
-                                .sum::<HistoryResult<u64>>()
-                        })
-                    },
-                );
-            if let Ok(stored) = result {
-                let bounds = self.database.arrival_bounds();
-                self.status.set_committed_arrivals(bounds.last, bounds.disordered);
-                self.shared.set_stored_sessions(self.database.session_count());
-                self.metrics.history_events.add(stored);
-                self.recent_bytes += bytes;
-                if let Some(writeback) = &mut self.writeback {
-                    writeback.on_commit(bytes);
-                }
-                is_written = true;
-                self.is_untidy = true;
-            }
-            self.report_write_result(result.map(drop), now_ms);
+        if !is_committed {
+            writable.iter().filter_map(|batch| batch.chain.as_ref()).for_each(WriteChain::mark_broken);
         }
-        if !is_written {
-            self.metrics.history_events_refused.add(batches.iter().map(|(_, owned)| owned.batch.len() as u64).sum());
-        }
+
         while let Some(&(owner, _)) = batches.first() {
-            let own = batches.extract_if(.., |(other, _)| *other == owner).map(|(_, batch)| batch).collect();
-            let answer = if is_written { ArchiveResponse::Written(own) } else { ArchiveResponse::NotWritten(own) };
+            let own = batches.extract_if(.., |(other, _)| *other == owner).map(|(_, batch)| batch);
+            self.answer_batches(owner, own, is_committed, post);
+        }
+    }
+
+    /// Stores the batches in one transaction.
+    fn commit_batches(&mut self, batches: &mut [&mut OwnerBatch], now_ms: u64) -> HistoryResult<()> {
+        let bytes = batches.iter().map(|owned| owned.batch.bytes_len() as u64).sum();
+        self.database.ensure_disk_space(bytes)?;
+        self.database.run_urgent_maintenance()?;
+
+        let stored = self.database.in_write_transaction(|database| {
+            batches.iter_mut().map(|batch| append_batch(database, batch, now_ms)).sum::<HistoryResult<u64>>()
+        })?;
+
+        let bounds = self.database.arrival_bounds();
+        self.status.set_committed_arrivals(bounds.last, bounds.disordered);
+        self.shared.set_stored_sessions(self.database.session_count());
+        self.metrics.history_events.add(stored);
+        self.recent_bytes += bytes;
+        if let Some(writeback) = &mut self.writeback {
+            writeback.on_commit(bytes);
+        }
+        self.is_untidy = true;
+        Ok(())
+    }
+
+    /// Returns an owner's batches in order. Consecutive batches with the same outcome share a message.
+    fn answer_batches(
+        &self,
+        owner: CoreId,
+        batches: impl Iterator<Item = Box<OwnerBatch>>,
+        is_committed: bool,
+        post: &mut ArchivePost<'_>,
+    ) {
+        let is_written = |batch: &OwnerBatch| is_committed && !batch.has_broken_chain();
+        let mut batches = batches.peekable();
+
+        while let Some(is_run_written) = batches.peek().map(|batch| is_written(batch)) {
+            let run: Vec<_> =
+                std::iter::from_fn(|| batches.next_if(|batch| is_written(batch) == is_run_written)).collect();
+            let answer = if is_run_written {
+                ArchiveResponse::Written(run)
+            } else {
+                self.metrics.history_events_refused.add(run.iter().map(|owned| owned.batch.len() as u64).sum());
+                ArchiveResponse::NotWritten(run)
+            };
             post(owner, RelayNotice::Archive(answer).into());
         }
     }

@@ -12,6 +12,7 @@ use crate::protocol::core_ownership::CoreMask;
 use crate::protocol::principal::Principal;
 use crate::relay::event::Event;
 use crate::relay::mail::claim::ClaimChange;
+use crate::relay::mail::write_chain::WriteChain;
 use crate::relay::mail::{BatchReceipt, OwnerBatch};
 use crate::relay::shared::Shared;
 
@@ -115,6 +116,15 @@ impl BatchesByOwner {
             }
         }
         sealed
+    }
+
+    /// Makes all batches part of `chain`.
+    pub(super) fn add_to_chain(&mut self, chain: &WriteChain) {
+        for owner in self.owners.iter() {
+            for batch in &mut self.by_owner[usize::from(owner.0)] {
+                batch.chain = Some(chain.clone());
+            }
+        }
     }
 
     /// Offers each owner's next batch, and keeps those that `offer` returns. Returns whether any was accepted.

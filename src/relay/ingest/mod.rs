@@ -44,6 +44,7 @@ use crate::relay::ingest::merged_posts::MergedPosts;
 use crate::relay::ingest::publisher_affinity::PublisherAffinity;
 use crate::relay::ingest::session_cap::{DeferredReply, PendingEvictions, PublisherConns};
 use crate::relay::mail::claim::ClaimChange;
+use crate::relay::mail::write_chain::WriteChain;
 use crate::relay::mail::{BatchReceipt, OwnerBatch, OwnerInput};
 use crate::relay::shared::Shared;
 
@@ -129,6 +130,8 @@ pub struct Ingest {
     spent_bodies: Vec<Vec<u8>>,
     /// WebSocket events that have not been sent yet.
     websocket_events: BatchesByOwner,
+    /// Links the batches of WebSocket events. `None` without the stored history.
+    websocket_chain: Option<WriteChain>,
     /// Frames that wait for `websocket_events`. They join the barrier when those are sent.
     replies: Vec<(ConnId, Vec<u8>)>,
     /// Tracks the unacknowledged batches of WebSocket events.
@@ -150,6 +153,7 @@ impl Ingest {
             spare_tables: BatchTablePool::new(core),
             spent_bodies: Vec::new(),
             websocket_events: BatchesByOwner::new(core),
+            websocket_chain: None,
             replies: Vec::new(),
             barrier: AckBarrier::new(cores),
             event_bytes_max: usize::MAX,
@@ -188,6 +192,15 @@ impl Ingest {
 
     pub(in crate::relay) fn set_event_bytes_max(&mut self, bytes_max: usize) {
         self.event_bytes_max = bytes_max;
+    }
+
+    /// Starts a new chain for the WebSocket events that are sent to their owners from now on.
+    pub(in crate::relay) fn start_websocket_chain(&mut self) {
+        self.websocket_chain = Some(WriteChain::default());
+    }
+
+    pub(in crate::relay) fn is_websocket_chain_broken(&self) -> bool {
+        self.websocket_chain.as_ref().is_some_and(WriteChain::is_broken)
     }
 
     /// Abandons one unanswered POST and returns its connection. Batches already sent may still be buffered.
@@ -289,6 +302,11 @@ impl Ingest {
     fn queue_post(&mut self, shared: &Shared, number: u64, conn: ConnId, mut batches: BatchesByOwner) {
         self.queue_merged_posts(shared);
         let missing = batches.assign_ticks_and_receipt(shared, BatchReceipt::Post(number));
+        let has_stored_history = self.websocket_chain.is_some();
+        if has_stored_history && missing > 1 {
+            batches.add_to_chain(&WriteChain::default());
+        }
+
         // Do this before sending any batch: the first owner may acknowledge before the last batch is sent.
         self.waiting.insert(
             number,
@@ -419,6 +437,10 @@ impl Ingest {
             return;
         }
         self.websocket_events.assign_ticks_and_receipt(shared, BatchReceipt::Live);
+        if let Some(chain) = &self.websocket_chain {
+            self.websocket_events.add_to_chain(chain);
+        }
+
         self.websocket_events.drain(|owner, batch| {
             self.barrier.record_sent(usize::from(owner.0));
             take(owner, OwnerInput::Events(batch));
@@ -514,10 +536,11 @@ pub(in crate::relay) fn event_too_large_refusal(bytes_max: usize) -> Refusal<Err
     Refusal::new(ErrorCode::EventTooLarge, detail)
 }
 
+/// Returns the 503 for a failed write. It closes the connection, so that no pipelined POST overtakes the failed one.
 #[cold]
 pub(in crate::relay) fn store_failed_response() -> Response {
     let detail = "the relay cannot write its history, perhaps because the disk is full; retry with the same event ids";
-    Refusal::new(HttpCode::Busy, detail).response(refusal::retry_after_header())
+    Response { close: true, ..Refusal::new(HttpCode::Busy, detail).response(refusal::retry_after_header()) }
 }
 
 pub(in crate::relay) fn accepted_response(count: u32) -> Response {

@@ -22,6 +22,7 @@ pub(crate) mod notice;
 pub(crate) mod read_progress;
 pub mod replay_page;
 pub(crate) mod scan_state;
+pub(crate) mod write_chain;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -42,6 +43,7 @@ use connection_list::{ListPart, ListPartRequest};
 use erase_request::EraseRequest;
 use notice::RelayNotice;
 use replay_page::{Page, PageRequest, SessionGapState};
+use write_chain::WriteChain;
 
 /// Identifies a subscription on its core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -211,9 +213,16 @@ pub struct OwnerBatch {
     pub(crate) publishers: Vec<(usize, Option<Arc<PrincipalUsage>>)>,
     /// In a cluster, the key of the principal that asked the question which begins the batch. Otherwise 0.
     pub(crate) asker: u64,
+    /// With the stored history, links this batch to the other batches of its publishers.
+    pub(crate) chain: Option<WriteChain>,
 }
 
 impl OwnerBatch {
+    /// Returns whether the history thread has failed to write a batch of this batch's chain.
+    pub(crate) fn has_broken_chain(&self) -> bool {
+        self.chain.as_ref().is_some_and(WriteChain::is_broken)
+    }
+
     /// Returns the scoped principal that published the event at `index`.
     #[inline]
     pub(crate) fn publisher(&self, index: usize) -> Option<&Arc<PrincipalUsage>> {

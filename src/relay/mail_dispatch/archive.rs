@@ -1,5 +1,7 @@
 //! Handles the history thread's answers, and tells publishers about events that could not be stored.
 
+use std::collections::BTreeSet;
+
 use crate::engine::service::{ConnId, CoreId, Outbox};
 use crate::relay::Relay;
 use crate::relay::ingest::store_failed_response;
@@ -29,12 +31,26 @@ impl Relay {
             }
             return;
         }
-        // A batch does not record its WebSockets, so every client with unconfirmed events must reconnect.
+
+        // If the current chain is intact, the batch's publishers were disconnected when its own chain was replaced.
+        if self.ingest.is_websocket_chain_broken() {
+            self.disconnect_unconfirmed_publishers(out);
+
+            // The events that were read before the disconnect belong to the broken chain.
+            self.queue_websocket_events(out);
+            self.ingest.start_websocket_chain();
+        }
+    }
+
+    /// Makes every client with unconfirmed events reconnect, because a batch does not record its WebSockets.
+    fn disconnect_unconfirmed_publishers(&mut self, out: &mut dyn Outbox) {
         let clients = self.clients.all().iter();
         let unconfirmed = clients
             .filter(|(conn, client)| client.published || client.awaiting || self.windows.has_pending_replies(*conn));
-        let conns: Vec<ConnId> = unconfirmed.map(|(conn, _)| conn).collect();
+        let conns: BTreeSet<ConnId> = unconfirmed.map(|(conn, _)| conn).collect();
+
         self.fanout.flush_delivery_classes(out);
-        conns.into_iter().for_each(|conn| self.fanout.close_gracefully(out, conn));
+        conns.iter().for_each(|conn| self.fanout.close_gracefully(out, *conn));
+        self.drop_deferred_messages(out, &conns);
     }
 }

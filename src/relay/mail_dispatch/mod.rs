@@ -50,6 +50,13 @@ impl Relay {
 
     /// Sends the events that WebSocket clients have published to their owners.
     pub(super) fn flush_websocket_events(&mut self, out: &mut dyn Post<RelayMail>) {
+        self.queue_websocket_events(out.outbox());
+        self.send_outgoing_mail(out);
+    }
+
+    /// Adds the events that WebSocket clients have published to the outgoing messages.
+    #[inline]
+    fn queue_websocket_events(&mut self, out: &mut dyn Outbox) {
         let sent = &mut self.sent;
         let mut bytes = 0;
         self.ingest.flush_websocket_events(&self.shared, &mut |to, input| {
@@ -58,9 +65,8 @@ impl Relay {
         });
         // In a cluster, events count when they come back from the stream.
         if bytes > 0 && self.cluster.is_none() {
-            out.outbox().admitted(ACTIVITY.group, bytes);
+            out.admitted(ACTIVITY.group, bytes);
         }
-        self.send_outgoing_mail(out);
     }
 
     /// Receives a message from any core. A message for the fan-out is queued after earlier ones.

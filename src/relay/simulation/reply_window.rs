@@ -210,3 +210,46 @@ fn a_failed_write_confirms_nothing_and_disconnects_only_publishers_with_unconfir
     assert!(!setup.machine.socket(confirmed).unwrap().is_closing());
     setup.disconnect_and_assert_empty(&[confirmed, unconfirmed]);
 }
+
+#[test]
+fn no_event_overtakes_a_failed_write_of_its_session() {
+    const SESSIONS: usize = 3;
+    let mut disconnects = 0;
+
+    for_each_seed(SEEDS, |seed| {
+        let cores = 1 + seed as usize % 3;
+        let mut setup = ReplyWindowFixture::new(seed, cores, 8 << 20);
+        let disk = setup.add_disk();
+        let [consumer, publisher] = [setup.connect(), setup.connect()];
+        setup.send(consumer, &json!({"type": "subscribe", "id": "all"}));
+        setup.run_until_idle();
+        assert_eq!(setup.receive(consumer)[0]["type"], "subscribed");
+
+        for id in 0..60 {
+            let mut event = event_json(id, id % SESSIONS);
+            if setup.random.is_true_with_odds(1, 3) {
+                // Large enough to be parsed in a later iteration.
+                event["data"] = json!({"text": "x".repeat(3000)});
+            }
+            setup.send(publisher, &event);
+        }
+
+        for _ in 0..200 {
+            disk.borrow_mut().set_failing(setup.random.is_true_with_odds(1, 4));
+            disk.borrow_mut().advance_time(200);
+            setup.machine.run_iteration(setup.random.index_below(cores), &mut setup.random);
+        }
+        disk.borrow_mut().set_failing(false);
+        setup.run_until_idle();
+
+        let mut expected: [usize; SESSIONS] = std::array::from_fn(|session| session);
+        for event in setup.receive(consumer) {
+            let seq = event["seq"].as_u64().unwrap() as usize;
+            assert_eq!(seq, expected[seq % SESSIONS]);
+            expected[seq % SESSIONS] += SESSIONS;
+        }
+        disconnects += usize::from(setup.machine.socket(publisher).is_none_or(|socket| socket.is_closing()));
+        setup.disconnect_and_assert_empty(&[consumer, publisher]);
+    });
+    assert!(disconnects > 0, "no write has failed");
+}

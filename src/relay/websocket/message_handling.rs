@@ -3,8 +3,9 @@
 //! A message whose reply depends on other cores (`subscribe`, `roster` or a command) pauses reading until the reply is
 //! queued, so that replies keep the order of the messages. A `ping` after events does not (`reply_window.rs`). A large
 //! message pauses reading while it is parsed over several event loop iterations. It is handled even if its connection
-//! closes meanwhile.
+//! closes meanwhile, unless a write to the history has failed.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tracing::{debug, info, warn};
@@ -102,6 +103,19 @@ impl Relay {
         self.inflow.record_processed_bytes(text.len());
         if self.handle_text(out, conn, &text, Some(parse), principal.as_deref(), is_charged) == Flow::Continue {
             out.outbox().resume(conn);
+        }
+    }
+
+    /// Drops the deferred and throttled messages of the `closing` connections, and of those that have already closed.
+    pub(in crate::relay) fn drop_deferred_messages(&mut self, out: &mut dyn Outbox, closing: &BTreeSet<ConnId>) {
+        self.deferred.extend(closing.iter().filter_map(|conn| self.throttled.remove(conn)));
+
+        for message in std::mem::take(&mut self.deferred) {
+            if closing.contains(&message.conn) || self.clients.get(message.conn).is_none() {
+                out.resume(message.conn);
+            } else {
+                self.deferred.push_back(message);
+            }
         }
     }
 

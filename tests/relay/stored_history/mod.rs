@@ -3,6 +3,7 @@
 mod clock_jumps;
 mod damaged_database;
 mod erasure;
+mod failed_writes;
 mod kills_under_load;
 mod schema_upgrade;
 mod turned_off;
