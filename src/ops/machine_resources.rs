@@ -16,6 +16,8 @@ const DESCRIPTORS_PER_CORE: u64 = 16;
 /// The part of [`DESCRIPTORS_PROCESS`] that publishers may use when the connection limit takes all others.
 const PUBLISHER_DESCRIPTORS: usize = 16;
 const PUBLISHER_RESERVE_MIN: usize = 32;
+/// The reserve is the connection limit divided by this.
+const PUBLISHER_RESERVE_SHARE: usize = 8;
 
 const CONTROL_GROUPS: &str = "/sys/fs/cgroup";
 
@@ -53,9 +55,16 @@ impl Machine {
         usize::try_from(self.descriptors.saturating_sub(own)).unwrap_or(usize::MAX).max(1)
     }
 
+    /// Returns the highest connection limit that leaves descriptors for the whole reserve.
+    pub(crate) fn connection_capacity_with_reserve(&self, cores: usize) -> usize {
+        let total = self.connection_capacity(cores).saturating_add(PUBLISHER_DESCRIPTORS);
+        let reserve = total.div_ceil(PUBLISHER_RESERVE_SHARE + 1).max(PUBLISHER_RESERVE_MIN);
+        total.saturating_sub(reserve)
+    }
+
     /// Returns how many publishers may connect beyond `connections_max`.
     pub(crate) fn reserved_publisher_connections(&self, cores: usize, connections_max: usize) -> usize {
-        let wanted = (connections_max / 8).max(PUBLISHER_RESERVE_MIN);
+        let wanted = (connections_max / PUBLISHER_RESERVE_SHARE).max(PUBLISHER_RESERVE_MIN);
         let possible = self.connection_capacity(cores).saturating_add(PUBLISHER_DESCRIPTORS);
         wanted.min(possible.saturating_sub(connections_max))
     }

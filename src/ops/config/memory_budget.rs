@@ -142,9 +142,12 @@ impl<'a, 'b> MemoryPlan<'a, 'b> {
         let has_devices = settings.read_switch("devices", false)?;
         let [tls, cluster] = ["tls-cert", "cluster-url"].map(|flag| settings.find_by_precedence(flag).is_some());
         let possible = machine.connection_capacity(cores).min(limits::CONNECTIONS_MAX);
+        let proportional = scaled(possible.min(CONNECTIONS_DEFAULT));
         // A plan without a share sizes the messages, which come before further connections.
-        let unscaled = if self.share == 0 { possible.min(CONNECTIONS_DEFAULT) } else { CONNECTIONS_DEFAULT };
-        let connections_max = scaled(unscaled).max(connections).clamp(1, possible);
+        let affordable = if self.share == 0 { 0 } else { scaled(CONNECTIONS_DEFAULT) };
+        // Connections beyond the plan's proportion of the descriptors must not take those of the reserve.
+        let with_reserve = affordable.min(machine.connection_capacity_with_reserve(cores));
+        let connections_max = proportional.max(with_reserve).max(connections).clamp(1, possible);
         // Buffers that must hold whole bodies get at most half of the memory.
         let body_bytes = (memory / 2 / Limits::bodies_min(cores)).clamp(MESSAGE_BYTES_MIN, defaults.body_bytes_max);
         let waiting_bytes = defaults.devices.waiting_bytes_max;
@@ -330,13 +333,28 @@ mod tests {
 
                 for descriptors in [1024, 4096, 20_000, 65_536] {
                     let config = resolve_test_config(mib, 2, features, descriptors).unwrap();
-                    let expected = unlimited.limits.connections_max.min(config.machine.connection_capacity(2));
+                    let least =
+                        unlimited.limits.connections_max.min(config.machine.connection_capacity_with_reserve(2));
+                    let most = unlimited.limits.connections_max.min(config.machine.connection_capacity(2));
 
                     assert_usable_limits(&config, mib, descriptors);
-                    assert_eq!(config.limits.connections_max, expected, "{mib} MiB, {descriptors} descriptors");
+                    assert!(
+                        (least..=most).contains(&config.limits.connections_max),
+                        "{mib} MiB, {descriptors} descriptors"
+                    );
                     assert!(config.limits.replay_bytes_max >= unlimited.limits.replay_bytes_max);
                 }
             }
+        }
+    }
+
+    #[test]
+    fn a_small_budget_leaves_descriptors_for_the_whole_reserve() {
+        for (mib, descriptors) in [(768, 4096), (768, 20_000), (1024, 8192), (1024, 20_000), (2048, 20_000)] {
+            let config = resolve_test_config(mib, 2, &[], descriptors).unwrap();
+            let whole = config.limits.connections_max / 8;
+
+            assert_eq!(config.reserved_publisher_connections(), whole, "{mib} MiB, {descriptors} descriptors");
         }
     }
 

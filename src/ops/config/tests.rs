@@ -358,7 +358,9 @@ fn unset_limits_shrink_to_fit_the_memory_budget() {
         assert!(config.notices().iter().any(|line| line.contains("AEP_MEMORY")));
         // All defaults shrink by the same factor, unless the body size sets a minimum or descriptors set a maximum.
         let scaled = 100_000 * config.limits.backlog_bytes_max / whole.limits.backlog_bytes_max;
-        assert!(config.limits.connections_max == scaled.min(whole.limits.connections_max) || memory < 300, "{memory}");
+        let expected =
+            scaled.min(MACHINE.connection_capacity_with_reserve(2))..=scaled.min(whole.limits.connections_max);
+        assert!(expected.contains(&config.limits.connections_max) || memory < 300, "{memory}");
     }
     assert!(!whole.notices().iter().any(|line| line.contains("AEP_MEMORY")));
     assert_eq!(config_with_memory("3000MiB", &[]).limits.body_bytes_max, 16 << 20);
