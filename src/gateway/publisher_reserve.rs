@@ -1,7 +1,7 @@
-//! Admits publishers beyond the connection limit, so that consumers who fill the relay do not lock agents out.
+//! Admits publishers and operators beyond the connection limit, so that consumers who fill the relay lock neither out.
 //!
-//! A publisher is a client whose token may publish, which includes the session transport's workers. The activity relay
-//! closes such a WebSocket if its hello has the role `consumer`.
+//! A publisher is a client whose token may publish, which includes the session transport's workers. An operator is a
+//! client whose token may send commands. `relay/websocket/reserve.rs` keeps an operator's WebSocket from watching.
 
 use super::{Gateway, routes};
 use crate::engine::service::{ConnId, HttpError, Outbox, Response};
@@ -13,34 +13,46 @@ use crate::wire::http1::RequestHead;
 use crate::wire::url::Target;
 
 impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
-    /// Returns whether publishers need this route, and the relay has tokens by which to recognize them.
+    /// Returns whether publishers or operators need this route, and the relay has tokens by which to recognize them.
     pub(super) fn route_may_use_publisher_reserve(&self, head: &RequestHead<'_>) -> bool {
         let is_needed = match self.metric_label(head) {
             Some(Endpoint::Events | Endpoint::Socket | Endpoint::Discovery | Endpoint::SessionEvents) => true,
-            // A publisher reads a session's last position from `/history`.
-            Some(_) => routes::route_label(Target::parse(head.target).path) == Some(RouteLabel::History),
+            Some(_) => matches!(route_label(head), Some(RouteLabel::History | RouteLabel::Questions)),
             None => false,
         };
         is_needed && self.config.access.control_enabled()
     }
 
-    /// Admits a request from the reserve if its client is a publisher. Returns whether it did.
-    pub(super) fn admit_publisher(
+    /// Admits a request from the reserve if its client needs the route as a publisher or an operator.
+    /// Returns whether it did.
+    pub(super) fn admit_from_reserve(
         &self,
         out: &mut dyn Outbox,
         conn: ConnId,
         head: &RequestHead<'_>,
         principal: Option<&Principal>,
     ) -> bool {
-        let is_publisher = match (principal, self.metric_label(head)) {
+        let is_entitled = match (principal, self.metric_label(head)) {
             (None, _) => self.is_authorized(head, Target::parse(head.target)),
             (Some(principal), Some(Endpoint::SessionEvents)) => principal.tenants != TenantGrant::NONE,
-            (Some(principal), _) => !ActivityGrants::for_principal(principal).publish.is_empty(),
+            (Some(principal), _) => {
+                let grants = ActivityGrants::for_principal(principal);
+                match route_label(head) {
+                    // A publisher reads a session's last position from `/history`.
+                    Some(RouteLabel::History) => !grants.publish.is_empty(),
+                    Some(RouteLabel::Questions) => !grants.command.is_empty(),
+                    _ => !grants.publish.is_empty() || !grants.command.is_empty(),
+                }
+            }
         };
         // A token that leaks streams or WebSockets must leave room for other tokens.
         let held = principal.map_or(0, |principal| principal.usage.reserved_connections_in_use());
-        is_publisher && out.admit_above_limit(conn, held as usize)
+        is_entitled && out.admit_above_limit(conn, held as usize)
     }
+}
+
+fn route_label(head: &RequestHead<'_>) -> Option<RouteLabel> {
+    routes::route_label(Target::parse(head.target).path)
 }
 
 /// Counts a refused connection, and returns its response.

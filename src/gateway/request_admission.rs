@@ -55,7 +55,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         let mut admitted = self.run_admission_checks(out, conn, head, target, stripped.is_some());
         if out.out().is_above_limit(conn) && self.route_may_use_publisher_reserve(head) {
             let may_continue = match &admitted {
-                Ok(request) => self.admit_publisher(out.outbox(), conn, head, request.principal.as_deref()),
+                Ok(request) => self.admit_from_reserve(out.outbox(), conn, head, request.principal.as_deref()),
                 // A browser asks for permission before it publishes.
                 Err(verdict) => matches!(verdict, Verdict::Defer) || head.method == "OPTIONS",
             };

@@ -134,6 +134,8 @@ pub struct Relay {
     deferred: VecDeque<DeferredMessage>,
     /// Events that wait for their principal's rate limit, at most one per WebSocket.
     throttled: BTreeMap<ConnId, DeferredMessage>,
+    /// The operators' WebSockets above the connection limit, with the times at which they are closed.
+    operator_deadlines: BTreeMap<ConnId, Deadline>,
     /// WebSockets that are not being read because of backpressure.
     parked: Vec<ConnId>,
     /// `None` outside a cluster.
@@ -174,6 +176,7 @@ impl Relay {
             commands: RelayMailQueue::new(),
             deferred: VecDeque::new(),
             throttled: BTreeMap::new(),
+            operator_deadlines: BTreeMap::new(),
             parked: Vec::new(),
             principals: ConnMap::default(),
             cluster: None,
@@ -521,6 +524,7 @@ impl Protocol for Relay {
         } else {
             self.deferred.extend(self.throttled.remove(&conn));
             self.check_client_silence(out, conn);
+            self.check_operator_timeout(out.outbox(), conn);
         }
     }
 
@@ -540,6 +544,7 @@ impl Protocol for Relay {
         self.announce_disconnect(conn);
         self.clients.on_closed(conn);
         self.windows.remove(conn);
+        self.operator_deadlines.remove(&conn);
         if self.throttled.remove(&conn).is_some() {
             self.report_dropped_throttled_event(conn);
         }

@@ -134,6 +134,8 @@ fn publishers_can_connect_when_consumers_use_every_allowed_connection() {
     assert_eq!(server.request_status("main", "GET /stream"), 503);
     let mut consumer = Ws::from_pending_upgrade(server.send_request("main", "GET /socket", &[], ""));
     consumer.send_text(r#"{"type":"hello","versions":["0.1"],"role":"consumer"}"#);
+    assert_eq!(consumer.read_json()["type"], "hello");
+    consumer.send_text(r#"{"type":"subscribe"}"#);
     consumer.expect_close(1013);
     drop(consumer);
     let url = format!("http://{}", server.relay.address());

@@ -20,6 +20,7 @@ mod mock_issuer;
 #[path = "../cluster/nats.rs"]
 mod nats;
 mod oidc;
+mod operator_reserve;
 mod origins;
 mod provider_recipes;
 mod pyjwt_tokens;

@@ -207,18 +207,16 @@ impl Relay {
             {
                 return Flow::Park;
             }
-            Ok(hello) => self.accept_hello(out, conn, hello),
+            Ok(hello) => self.accept_hello(out, conn, hello, principal),
             Err(fault) => reject_hello(out, conn, fault),
         }
         Flow::Continue
     }
 
-    fn accept_hello(&mut self, out: &mut dyn Outbox, conn: ConnId, hello: Hello) {
-        if !hello.role.is_emitter() && out.is_above_limit(conn) {
-            // The reserve is for publishers (`gateway/publisher_reserve.rs`).
-            self.metrics.refused.increment();
-            return out
-                .close_websocket(conn, WebSocketClose { code: CloseCode::TRY_AGAIN_LATER.value(), reason: "busy" });
+    fn accept_hello(&mut self, out: &mut dyn Outbox, conn: ConnId, hello: Hello, principal: Option<&Principal>) {
+        out.disarm(conn);
+        if out.is_above_limit(conn) && !self.admit_hello_to_reserve(out, conn, &hello, principal) {
+            return self.close_as_busy(out, conn);
         }
         let bytes = hello.footprint();
         // The client cannot shorten its entry in the sibling table, so that does not make its hello a large one.
@@ -226,7 +224,6 @@ impl Relay {
         if bytes - sibling_bytes > CONNECTION_BYTES && self.shared.should_reject_memory_reservation(bytes, out.now()) {
             return reject_hello(out, conn, HelloError { code: ErrorCode::LimitExceeded, detail: REMEMBERS_TOO_MUCH });
         }
-        out.disarm(conn);
         out.tolerate_silence(conn, hello.role.is_emitter());
         self.clients.set_hello(conn, hello);
         self.fanout.add_consumer(conn, Binding::WebSocket);
@@ -254,6 +251,7 @@ impl Relay {
             let _continues = self.reject_message(out, conn, ErrorCode::Unauthorized, error);
             return;
         }
+        self.extend_operator_timeout(out, conn);
         let owner = self.shared.owners.owner_of(event.session().unwrap_or_default());
         let tick = self.shared.take_ticks(1);
         self.clients.set_awaiting_reply(conn);
@@ -303,6 +301,7 @@ impl Relay {
             FrameRequest::Refused(code, error) => return self.reject_message(out.outbox(), conn, code, error),
             FrameRequest::Pong(pong) => return self.reply_in_order(out.outbox(), conn, pong),
             _ if self.windows.has_pending_replies(conn) => return self.hold_message_until_replies_sent(conn, text),
+            request if self.is_watching_from_reserve(conn, &request) => self.close_as_busy(out.outbox(), conn),
             FrameRequest::Subscribe(spec) => {
                 if self.clients.pin_to_core(conn)
                     && self.affinity.move_to_owner_core(

@@ -150,8 +150,8 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "max-connections",
         heading: "Listening",
-        help: "Maximum open connections. Further clients get 503, except on /healthz and /metrics. Publishers with \
-               a token have an additional reserve",
+        help: "Maximum open connections. Further clients get 503, except on /healthz and /metrics. Tokens that may \
+               publish or send commands have an additional reserve",
         default: Some("default: 100000, scaled with --memory, or fewer if the open-file limit requires it"),
         reloadable: false,
         kind: SettingKind::Count { field: |limits| &mut limits.connections_max, max: limits::CONNECTIONS_MAX },
