@@ -492,6 +492,7 @@ impl Protocol for Relay {
             |one: Option<Deadline>, other| one.zip(other).map(|(one, other)| one.min(other)).or(one).or(other);
         let own = earlier(self.allowances.retry_deadline(), self.fanout.next_deadline());
         let own = earlier(own, self.owner.question_maintenance_deadline());
+        let own = earlier(own, self.owner.abandoned_sweep_deadline());
         self.cluster.as_ref().map_or(own, |cluster| earlier(own, cluster.next_deadline()))
     }
 

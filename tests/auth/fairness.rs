@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use crate::cursors::client::{CursorMessage, CursorStream};
 use crate::fixture::*;
+use crate::support::fake_clock::FakeClock;
 use crate::support::*;
 
 const HEAVY: &str = "secret-one";
@@ -173,6 +174,67 @@ fn the_heaviest_token_evicts_other_tokens_sessions_only_if_they_have_lower_prior
             .chunks(newer.len())
             .for_each(|session| publish_with_token(&server, HEAVY, session));
         assert_eq!(count_retained_sessions(&server, "agent"), expected, "{newer:?} after {older:?}");
+    }
+}
+
+/// Fills 500 sessions with those of 25 users, whose last events have the given `time`.
+fn leave_sessions_without_an_end(server: &AuthRelay, time: &str) {
+    for user in (0..25).map(|user| format!("user{user}")) {
+        let kinds = ASKING.iter().cycle().take(20).enumerate();
+        let events =
+            kinds.map(|(n, kind)| event(&format!("{user}-{n}"), 1).kind(kind).string_field("time", time).build());
+        publish_with_token(server, &user_token(&user), &events.collect::<Vec<_>>());
+    }
+}
+
+/// Starts 40 sessions of one user, and returns how many of them are retained.
+fn run_forty_agents(server: &AuthRelay, prefix: &str) -> usize {
+    // A replay makes every core read its clock.
+    server.replay(LIGHT, "all");
+
+    for session in events_for_numbered_sessions(prefix, 40, &["run.started"; 10]).chunks(10) {
+        publish_with_token(server, &user_token(prefix), session);
+    }
+    count_retained_sessions(server, prefix)
+}
+
+#[test]
+#[ignore = "needs libfaketime"]
+fn sessions_that_are_silent_for_a_day_without_an_agent_are_evicted_as_if_ended() {
+    for cores in [1, 4] {
+        let clock = FakeClock::new();
+        // The clock ends at the real time, at which the tokens are still valid.
+        clock.set_offset_seconds(-25 * 3600);
+        let server = AuthRelay::start_with(AuthFiles::new(), &config_with_two_tokens(""), |options| {
+            clock.apply_to_relay_options(options).env("AEP_CORES", cores);
+        });
+
+        let question = |session| event(session, 1).kind("attention.requested").build();
+        let mut agent = server.open_websocket(LIGHT, "a");
+        agent.send_text(question("connected"));
+        agent.sync_with_ping();
+        publish_with_token(&server, LIGHT, &["resumed", "silent"].map(question));
+        leave_sessions_without_an_end(&server, "2020-01-01T00:00:00Z");
+
+        clock.set_offset_seconds(-2 * 3600);
+        assert!(run_forty_agents(&server, "early") <= 20);
+
+        clock.set_offset_seconds(0);
+        publish_with_token(&server, LIGHT, &[event("resumed", 2).build()]);
+        assert_eq!(run_forty_agents(&server, "late"), 40);
+        assert_eq!(["connected", "resumed", "silent"].map(|name| count_retained_sessions(&server, name)), [1, 1, 0]);
+    }
+}
+
+#[test]
+fn silence_before_a_restart_counts_from_the_last_events_time() {
+    for (time, is_abandoned) in [("2020-01-01T00:00:00Z", true), ("2999-01-01T00:00:00Z", false), ("soon", false)] {
+        let settings = "snapshot = 'DIR/snapshot'";
+        let server = start_relay(settings, 1);
+        leave_sessions_without_an_end(&server, time);
+
+        let server = restart_relay(server, settings);
+        assert_eq!(run_forty_agents(&server, "agent") == 40, is_abandoned, "{time}");
     }
 }
 

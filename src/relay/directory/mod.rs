@@ -20,7 +20,7 @@ mod session_stages;
 mod tombstones;
 
 use std::collections::{BTreeMap, HashMap};
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use crate::base::segment_pool::{PoolFull, SegmentPool};
@@ -275,6 +275,34 @@ impl Directory {
             let oldest_first: Vec<_> = self.session_ids_oldest_first().collect();
             oldest_first.into_iter().for_each(|(_, id)| self.update_principal_usage(id, None, None));
         }
+    }
+
+    pub(crate) fn tracks_principals(&self) -> bool {
+        self.holdings.is_some()
+    }
+
+    /// Sets the time that later writes and [`Directory::check_abandoned`] use. Zero means unknown.
+    pub(crate) fn set_clock(&mut self, unix_ms: u64) {
+        if let Some(holdings) = &mut self.holdings {
+            holdings.set_clock(u32::try_from(unix_ms / 1000).unwrap_or(u32::MAX));
+        }
+    }
+
+    /// Marks each session in `slots` as abandoned or not. `is_abandoned` gets its name and the seconds since its last
+    /// event. Returns whether more slots follow.
+    pub(crate) fn check_abandoned(&mut self, slots: Range<u32>, is_abandoned: impl Fn(&str, u32) -> bool) -> bool {
+        let Some(holdings) = &mut self.holdings else { return false };
+
+        for slot in slots {
+            match self.slots.get(slot as usize) {
+                Some(Some(session)) => {
+                    holdings.check_abandoned(slot, &self.recency, |seconds| is_abandoned(&session.name, seconds))
+                }
+                Some(None) => {}
+                None => return false,
+            }
+        }
+        true
     }
 
     /// Returns the principal of a session that is held, if principals are recorded.

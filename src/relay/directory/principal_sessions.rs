@@ -114,6 +114,20 @@ impl PrincipalSessions {
         self.release_session(slot, recency);
     }
 
+    pub(super) fn set_clock(&mut self, unix_seconds: u32) {
+        self.stages.set_clock(unix_seconds);
+    }
+
+    /// Calls [`StageLists::check_abandoned`], and publishes the change.
+    pub(super) fn check_abandoned(&mut self, slot: u32, recency: &RecencyList, is_abandoned: impl FnOnce(u32) -> bool) {
+        if self.stages.check_abandoned(slot, is_abandoned)
+            && let Some(principal) = self.principal(slot).cloned()
+        {
+            self.publish_oldest_tick_per_stage();
+            self.publish_oldest_tick(&principal, recency);
+        }
+    }
+
     /// Publishes the oldest session of each stage that can yield to another.
     fn publish_oldest_tick_per_stage(&self) {
         for stage in [SessionStage::Ended, SessionStage::Open] {

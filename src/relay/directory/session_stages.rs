@@ -1,4 +1,9 @@
 //! Follows the stage of each of a directory's sessions, and lists each stage's sessions by recency.
+//!
+//! An *abandoned* session counts as ended until its next event (`relay/owner/abandoned_sessions.rs`).
+
+use std::collections::BTreeSet;
+use std::num::NonZeroU32;
 
 use super::recency::RecencyList;
 use crate::ops::principals::SessionStage;
@@ -8,13 +13,17 @@ use crate::relay::event::{Event, Scope};
 struct SessionProgress {
     has_ended: bool,
     open_questions: u16,
+    is_abandoned: bool,
+    tick: u64,
+    /// The Unix time of the last event, in seconds. `None` if the clock was not set then.
+    written_at: Option<NonZeroU32>,
 }
 
 impl SessionProgress {
     fn after_event(self, event: &Event<'_>) -> Self {
-        let open = |open_questions| Self { has_ended: false, open_questions };
+        let open = |open_questions| Self { has_ended: false, open_questions, ..self };
         match event.kind() {
-            "session.ended" => Self { has_ended: true, open_questions: 0 },
+            "session.ended" => Self { has_ended: true, open_questions: 0, ..self },
             "attention.requested" => open(self.open_questions.saturating_add(1)),
             // `attention.answered` precedes `attention.resolved`, so it would count a question twice.
             "attention.resolved" | "attention.timeout" => {
@@ -27,7 +36,7 @@ impl SessionProgress {
 
     const fn stage(self) -> SessionStage {
         match self {
-            Self { has_ended: true, .. } => SessionStage::Ended,
+            Self { has_ended: true, .. } | Self { is_abandoned: true, .. } => SessionStage::Ended,
             Self { open_questions: 0, .. } => SessionStage::Open,
             _ => SessionStage::Asking,
         }
@@ -40,6 +49,11 @@ pub(super) struct StageLists {
     sessions: Vec<Option<SessionProgress>>,
     /// Indexed by [`SessionStage`].
     lists: [RecencyList; 3],
+    /// The ticks and slots of the abandoned sessions. They are in no list, because inserting an old tick into a
+    /// list takes linear time.
+    abandoned: BTreeSet<(u64, u32)>,
+    /// The Unix time that new events get, in seconds.
+    clock: Option<NonZeroU32>,
 }
 
 impl StageLists {
@@ -54,15 +68,53 @@ impl StageLists {
             (None, None) => SessionProgress::default(),
             (before, Some(event)) => before.unwrap_or_default().after_event(event),
         };
+        let progress = SessionProgress { is_abandoned: false, tick, written_at: self.clock, ..progress };
+        self.replace(slot, progress);
+    }
+
+    #[inline]
+    fn replace(&mut self, slot: u32, progress: SessionProgress) {
         self.remove(slot);
-        self.lists[progress.stage() as usize].insert(slot, tick);
-        self.sessions[index] = Some(progress);
+        if progress.is_abandoned {
+            self.abandoned.insert((progress.tick, slot));
+        } else {
+            self.lists[progress.stage() as usize].insert(slot, progress.tick);
+        }
+        self.sessions[slot as usize] = Some(progress);
     }
 
     pub(super) fn remove(&mut self, slot: u32) {
-        if let Some(progress) = self.sessions.get_mut(slot as usize).and_then(Option::take) {
+        let Some(progress) = self.sessions.get_mut(slot as usize).and_then(Option::take) else { return };
+        if progress.is_abandoned {
+            self.abandoned.remove(&(progress.tick, slot));
+        } else {
             self.lists[progress.stage() as usize].remove(slot);
         }
+    }
+
+    pub(super) fn set_clock(&mut self, unix_seconds: u32) {
+        self.clock = NonZeroU32::new(unix_seconds);
+    }
+
+    /// Marks a session as abandoned or not. `is_abandoned` gets the seconds since the session's last event. Returns
+    /// whether the stage has changed.
+    pub(super) fn check_abandoned(&mut self, slot: u32, is_abandoned: impl FnOnce(u32) -> bool) -> bool {
+        let (Some(Some(progress)), Some(now)) = (self.sessions.get_mut(slot as usize), self.clock) else {
+            return false;
+        };
+
+        // An unknown or future time counts from now.
+        let written_at = progress.written_at.map_or(now, |at| at.min(now));
+        progress.written_at = Some(written_at);
+
+        let is_abandoned = !progress.has_ended && is_abandoned(now.get() - written_at.get());
+        if is_abandoned == progress.is_abandoned {
+            return false;
+        }
+
+        let progress = SessionProgress { is_abandoned, ..*progress };
+        self.replace(slot, progress);
+        true
     }
 
     pub(super) fn stage_of_session(&self, slot: u32) -> SessionStage {
@@ -71,6 +123,11 @@ impl StageLists {
 
     /// Returns the tick and slot of a stage's least recently written session.
     pub(super) fn oldest_session_in_stage(&self, stage: SessionStage) -> Option<(u64, u32)> {
-        self.lists[stage as usize].slots_oldest_first().next()
+        let listed = self.lists[stage as usize].slots_oldest_first().next();
+        if stage != SessionStage::Ended || self.abandoned.is_empty() {
+            return listed;
+        }
+
+        listed.into_iter().chain(self.abandoned.first().copied()).min()
     }
 }

@@ -12,6 +12,7 @@
 //! Invariant: the published oldest tick is that of the directory's oldest session. It is stored before the session
 //! count changes, so a core that sees the new count also sees the new tick.
 
+mod abandoned_sessions;
 mod active_evictions;
 mod admin_json;
 mod archive_cache;
@@ -55,6 +56,7 @@ use crate::relay::mail::erase_request::EraseRequest;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::replay_page::SessionGapState;
 use crate::relay::mail::{CommandRoute, FanoutBatch, OwnerBatch, OwnerInput, RelayMail, RelayMailQueue, SubRef};
+use crate::relay::owner::abandoned_sessions::AbandonedSweep;
 use crate::relay::owner::active_evictions::SessionActivity;
 use crate::relay::owner::archiving::OwnerArchive;
 use crate::relay::owner::commands::OwnerCommands;
@@ -125,6 +127,7 @@ pub struct Owner {
     shared: Arc<Shared>,
     directory: Directory,
     activity: SessionActivity,
+    abandoned_sweep: AbandonedSweep,
     /// The principal that has last lost events to a limit, until that is logged.
     last_evicted: Option<(Arc<PrincipalUsage>, EvictionCause)>,
     commands: OwnerCommands,
@@ -172,6 +175,7 @@ impl Owner {
             shared,
             commands: OwnerCommands::new(Arc::clone(&metrics)),
             activity: SessionActivity::default(),
+            abandoned_sweep: AbandonedSweep::default(),
             interest: Index::default(),
             inputs: VecDeque::new(),
             waiting_bytes: 0,
@@ -539,6 +543,9 @@ impl Owner {
     #[inline]
     pub(crate) fn set_time(&mut self, now: Now, time_of_day: SystemTime) {
         self.time_of_day = Some(time_of_day);
+        if self.directory.tracks_principals() {
+            self.sweep_abandoned_sessions_if_due(now, time_of_day);
+        }
         self.activity.sample_newest_tick_if_due(now, || {
             self.directory.sessions_newest_first().next().map_or(0, |(tick, ..)| tick)
         });

@@ -296,6 +296,10 @@ fn restore_event(
     arrival: u64,
 ) -> Result<(), (CoreId, u64)> {
     owner.arrival = arrival - 1;
+    if owner.directory.tracks_principals() {
+        // A snapshot does not record when an event arrived.
+        owner.directory.set_clock(u64::try_from(event.time_ms()).unwrap_or(0));
+    }
     // The caller enforces the session limit.
     let mut owed = 0;
     owner

@@ -1,0 +1,60 @@
+//! Finds *abandoned* sessions: those that have been silent for a day, and that no agent claims.
+//!
+//! Eviction treats them as ended (`ops/principals/eviction_order.rs`), because an agent that crashes sends no
+//! `session.ended`. A periodic sweep marks them, and sets the time that later writes copy, so a write reads no clock.
+//!
+//! Silence is measured by the wall clock, so that it includes a restart or a suspend. A clock that jumps changes only
+//! which session is evicted next.
+
+use std::time::{Duration, SystemTime};
+
+use super::Owner;
+use crate::base::time::{Deadline, Now, whole_ms};
+use crate::protocol::moment::unix_millis;
+
+const SILENCE_SECONDS: u32 = 24 * 60 * 60;
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+const SLOTS_PER_ITERATION: u32 = 1024;
+
+/// The progress of the search for abandoned sessions.
+#[derive(Debug)]
+pub(super) struct AbandonedSweep {
+    due: Deadline,
+    /// The Unix time of the last step.
+    stepped_at_ms: u64,
+    next_slot: u32,
+}
+
+impl Default for AbandonedSweep {
+    fn default() -> Self {
+        Self { due: Deadline(0), stepped_at_ms: 0, next_slot: 0 }
+    }
+}
+
+impl Owner {
+    /// Returns when the sweep must continue. An idle core sweeps too, because other cores evict its sessions.
+    pub(in crate::relay) fn abandoned_sweep_deadline(&self) -> Option<Deadline> {
+        (self.directory.tracks_principals() && self.directory.sessions() > 0).then_some(self.abandoned_sweep.due)
+    }
+
+    /// Checks the next sessions, if the sweep is due or the wall clock has jumped.
+    #[inline(never)]
+    pub(super) fn sweep_abandoned_sessions_if_due(&mut self, now: Now, time_of_day: SystemTime) {
+        let sweep = &mut self.abandoned_sweep;
+        let now_ms = unix_millis(time_of_day);
+        if !sweep.due.is_due(now) && now_ms.abs_diff(sweep.stepped_at_ms) < whole_ms(SWEEP_INTERVAL) {
+            return;
+        }
+
+        sweep.stepped_at_ms = now_ms;
+        self.directory.set_clock(now_ms);
+
+        let end = sweep.next_slot + SLOTS_PER_ITERATION;
+        let has_more = self.directory.check_abandoned(sweep.next_slot..end, |session, silent_seconds| {
+            silent_seconds >= SILENCE_SECONDS && self.commands.claimants(session).is_empty()
+        });
+
+        sweep.next_slot = if has_more { end } else { 0 };
+        sweep.due = if has_more { Deadline(0) } else { now.after(SWEEP_INTERVAL) };
+    }
+}
