@@ -21,7 +21,6 @@ use crate::engine::service::CoreId;
 use crate::ops::metrics::CommandOutcome;
 use crate::relay::error::ErrorCode;
 use crate::relay::event::{Batch, Event};
-use crate::relay::frames::message;
 use crate::relay::mail::Command;
 use crate::relay::mail::claim::PROBED_CLAIMANTS_MAX;
 use crate::relay::mail::cluster::{ClusterMail, CommandDeliveryResult, CommandId};
@@ -214,7 +213,7 @@ impl CommandRouter {
         }
     }
 
-    pub(super) fn reply_to_sender(&mut self, number: u64, result: Result<(), (ErrorCode, &str)>) {
+    pub(super) fn reply_to_sender(&mut self, number: u64, result: Result<(), (ErrorCode, &'static str)>) {
         let Some(OutgoingCommand { core, command, .. }) = self.outgoing.remove(&number) else { return };
         self.context.metrics.commands.increment(match result {
             Ok(()) => CommandOutcome::Routed,
@@ -222,10 +221,8 @@ impl CommandRouter {
             Err((ErrorCode::Unsupported, _)) => CommandOutcome::Unsupported,
             Err(_) => CommandOutcome::NoRoute,
         });
-        let error = result
-            .err()
-            .map(|(code, detail)| message::encode_event_error(Some(command.batch.event(0).id()), code, detail));
-        self.context.send_notice_to_core(core, ClusterMail::Answer(command.sender, error));
+        let error = result.err().map(|(code, detail)| (command.batch.event(0).id().into(), code, detail));
+        self.context.send_notice_to_core(core, ClusterMail::CommandAnswer(command.sender, error));
     }
 }
 

@@ -27,6 +27,15 @@ pub(super) fn has_proxy_added_cross_origin_token(
     origins: &Origins,
     opens_session: impl Fn() -> bool,
 ) -> bool {
+    has_token_from_unlisted_origin(head, origins, opens_session) && !may_have_set_auth_header(head, origins)
+}
+
+/// Returns whether a WebSocket request with the same headers could not use their bearer token.
+pub(super) fn is_token_refused_on_websocket(head: &RequestHead<'_>, origins: &Origins) -> bool {
+    has_token_from_unlisted_origin(head, origins, || false) && !is_non_browser_websocket(head)
+}
+
+fn has_token_from_unlisted_origin(head: &RequestHead<'_>, origins: &Origins, opens_session: impl Fn() -> bool) -> bool {
     if presented_token(head.field("authorization"), None).is_none() {
         return false;
     }
@@ -43,7 +52,7 @@ pub(super) fn has_proxy_added_cross_origin_token(
         (None, None) => may_be_browser_subresource(head) && opens_session() && !has_same_origin_referrer(head),
     };
     let is_listed = || matches!(origins, Origins::Listed(_)) && origin.is_some_and(|origin| origins.allows(origin));
-    is_foreign && !is_listed() && !may_have_set_auth_header(head, origins) && !has_same_origin_proof(head)
+    is_foreign && !is_listed() && !has_same_origin_proof(head)
 }
 
 /// Returns whether the request loads a URL in a tab, as a link does. The linking page cannot read the response.

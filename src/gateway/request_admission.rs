@@ -65,7 +65,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         }
         let mut verdict = match admitted {
             Ok(AdmittedRequest { handler: Handler::Protocol(endpoint), segment, principal }) => {
-                let request = Request { head, target, segment, is_foreign: !self.cors.allows_write_or_upgrade(head) };
+                let request = Request { head, target, segment, is_foreign: self.is_foreign(out.out(), head) };
                 let verdict = self.protocols.on_request(out, conn, endpoint, &request, principal.as_ref());
                 if let (Some(guard), Verdict::Defer) = (&mut self.guard, &verdict) {
                     guard.keep_token_for_repeated_request(conn);
@@ -92,6 +92,13 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             }
         }
         verdict
+    }
+
+    /// Returns whether the request's origin could not open a WebSocket with the same credentials.
+    fn is_foreign(&self, out: &dyn Outbox, head: &RequestHead<'_>) -> bool {
+        let may_carry_commands = out.extra_limits().post_commands && head.method == "POST";
+        !self.cors.allows_write_or_upgrade(head)
+            || (may_carry_commands && cross_origin::is_token_refused_on_websocket(head, &self.config.origins))
     }
 
     /// Returns whether the request's bearer header must not count, because a proxy added it for another origin's page.

@@ -32,6 +32,8 @@ pub struct CoreSettings {
     pub(crate) history: bool,
     /// Whether a connection that uses one session moves to the core that owns that session.
     pub(crate) session_affinity: bool,
+    /// Whether `POST /events` may carry commands.
+    pub(crate) post_commands: bool,
     /// Whether SSE streams and WebSockets are compressed for clients that offer it.
     pub(crate) compression: bool,
     /// Shared compressors per core. Further groups of consumers get events compressed without history.
@@ -56,6 +58,7 @@ impl Default for CoreSettings {
         Self {
             history: false,
             session_affinity: true,
+            post_commands: false,
             compression: false,
             compressors_max: 32,
             long_frames_bytes_max: LONG_FRAMES_BYTES_MAX,

@@ -516,7 +516,7 @@ pub struct Request<'a> {
     pub target: Target<'a>,
     /// The path parameter, still percent-encoded.
     pub segment: Option<&'a str>,
-    /// Whether the request's `Origin` is forbidden to open a WebSocket.
+    /// Whether the request's `Origin` is forbidden to open a WebSocket or to send commands.
     pub is_foreign: bool,
 }
 

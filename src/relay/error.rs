@@ -12,7 +12,7 @@ pub enum ErrorCode {
     Unauthorized,
     /// An event that the scoped token may not publish.
     NotGranted,
-    /// A command was sent by POST.
+    /// A command was sent by POST without `AEP_POST_COMMANDS`.
     ControlRequiresDuplex,
     /// A batch has more events than `AEP_MAX_BATCH`.
     TooManyEvents,

@@ -18,6 +18,7 @@
 pub(crate) mod archive;
 pub mod buffer;
 pub mod capture;
+mod command_access;
 mod compat;
 pub(crate) mod cursor;
 pub(crate) mod directory;
@@ -79,6 +80,7 @@ use crate::relay::ingest::{Ingest, PARSE_BYTES_PER_TURN, PostParseOutcome, backp
 pub use crate::relay::mail::RelayMail;
 use crate::relay::mail::RelayMailQueue;
 use crate::relay::mail_dispatch::cluster::{self, CoreCluster};
+use crate::relay::mail_dispatch::commands::PostedCommands;
 use crate::relay::owner::Owner;
 use crate::relay::session_affinity::Affinity;
 // Exported for `benches/buffer.rs`.
@@ -130,6 +132,7 @@ pub struct Relay {
     /// Commands read in this iteration. They are sent only after the core has handled the messages that had already
     /// arrived, so that the owners know of every claim that the senders can have seen.
     commands: RelayMailQueue,
+    posted_commands: PostedCommands,
     /// Large WebSocket messages, and others whose wait is over, in the order in which they will be parsed.
     deferred: VecDeque<DeferredMessage>,
     /// Events that wait for their principal's rate limit, at most one per WebSocket.
@@ -174,6 +177,7 @@ impl Relay {
             unused_history: None,
             sent: RelayMailQueue::new(),
             commands: RelayMailQueue::new(),
+            posted_commands: PostedCommands::default(),
             deferred: VecDeque::new(),
             throttled: BTreeMap::new(),
             operator_deadlines: BTreeMap::new(),
@@ -248,6 +252,7 @@ impl Relay {
                 if self.affinity.move_to_owner_core(out.outbox(), conn, home, None) {
                     return Verdict::Defer;
                 }
+                self.posted_commands.on_request(out.out(), conn, request.is_foreign);
                 endpoints::check_publish_request(self.shared.limits.body_bytes_max, request.head)
             }
             // The response begins once the owners have registered the subscription.
@@ -334,6 +339,9 @@ impl Relay {
         self.send_outgoing_mail(out);
         self.send_post_batches(out);
         self.flush_websocket_events(out);
+        while let Some((conn, post)) = self.ingest.pop_command_post() {
+            self.continue_command_post(out.outbox(), conn, post);
+        }
         // Commands follow the events, because an event may make the claim that routes a command.
         self.sent.append(&mut self.commands);
         let subscriptions =
@@ -402,7 +410,8 @@ impl Relay {
     fn has_runnable_work(&self, out: &dyn Post<RelayMail>) -> bool {
         let has_input = !self.inflow.is_empty() || !self.deferred.is_empty() || self.ingest.has_posts_to_parse();
         let has_work = self.owner.has_work() || self.session_cap.has_work() || self.histories.can_start_request();
-        if has_input || has_work || self.lists.has_work() || !self.clients.is_idle() {
+        let has_commands = !self.commands.is_empty() || self.ingest.has_command_posts();
+        if has_input || has_work || has_commands || self.lists.has_work() || !self.clients.is_idle() {
             return true;
         }
         // Blocked publishers are woken only when capacity grows, so continue now if there already is capacity.
@@ -512,7 +521,8 @@ impl Protocol for Relay {
     // ── Called by the engine ──
 
     fn on_body(&mut self, _out: &mut dyn Post<RelayMail>, conn: ConnId, tag: u32, body: Vec<u8>) {
-        self.ingest.begin_post(conn, BodyKind::from_body_callback_tag(tag), body, self.principals.get(conn).cloned());
+        let kind = BodyKind::from_body_callback_tag(tag);
+        self.ingest.begin_post(conn, kind, body, self.principals.get(conn).cloned(), self.posted_commands.policy(conn));
     }
 
     fn on_message(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, message: Message<'_>) -> Flow {
@@ -545,6 +555,7 @@ impl Protocol for Relay {
         self.announce_disconnect(conn);
         self.clients.on_closed(conn);
         self.windows.remove(conn);
+        self.posted_commands.remove_connection(conn);
         self.operator_deadlines.remove(&conn);
         if self.throttled.remove(&conn).is_some() {
             self.report_dropped_throttled_event(conn);
@@ -619,6 +630,7 @@ impl Protocol for Relay {
             && self.throttled.is_empty()
             && self.sent.is_empty()
             && self.commands.is_empty()
+            && self.posted_commands.is_idle()
             && self.cluster.as_ref().is_none_or(|cluster| cluster.is_idle())
     }
 

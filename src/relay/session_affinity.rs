@@ -75,6 +75,7 @@ impl Relay {
     /// Forgets a connection that leaves this core, and returns its state.
     pub(super) fn detach_connection(&mut self, out: &mut dyn Outbox, conn: ConnId) -> MovedState {
         let principal = self.principals.remove(conn);
+        self.posted_commands.remove_connection(conn);
         // An HTTP request is checked again on the other core, so it takes nothing along.
         let Some(client) = self.clients.remove_for_migration(conn) else { return Box::new(()) };
         self.fanout.remove_consumer(out, &mut self.sent, conn);

@@ -22,6 +22,7 @@ mod nats;
 mod oidc;
 mod operator_reserve;
 mod origins;
+mod posted_commands;
 mod provider_recipes;
 mod pyjwt_tokens;
 mod questions;

@@ -336,9 +336,9 @@ impl ClusterNode {
                 let rivals = self.commands.offer_to_claimant_or_refuse(number, &view.claims, &mut self.writer);
                 self.request_claimant_probes(rivals, None);
             }
-            Some(ClaimQuery::Roster(core, query)) => self
-                .context
-                .send_notice_to_core(core, ClusterMail::Answer(query.conn, Some(view.claims.roster(&query)))),
+            Some(ClaimQuery::Roster(core, query)) => {
+                self.context.send_notice_to_core(core, ClusterMail::Roster(query.conn, view.claims.roster(&query)))
+            }
             Some(ClaimQuery::Routes(owner, read)) => self.add_question_routes(owner, *read),
             None => {}
         }

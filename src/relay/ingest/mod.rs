@@ -8,7 +8,8 @@
 //! 3. The 202 is sent when every batch has been acknowledged and the resulting evictions are done (`session_cap.rs`).
 //!    Each POST counts its own batches, because no session is evicted for it before the last one is buffered.
 //!
-//! POSTs of a single event share their batches (`merged_posts.rs`).
+//! POSTs of a single event share their batches (`merged_posts.rs`). A POST with commands is answered after those
+//! have been sent (`relay/mail_dispatch/commands.rs`).
 //!
 //! WebSocket events are collected and sent once per event loop iteration, or earlier if a message must not overtake
 //! them. A client that waits for them waits for all batches sent so far ([`AckBarrier`]).
@@ -19,6 +20,7 @@
 pub mod allowance;
 pub mod backpressure;
 mod batches;
+pub(super) mod command_post;
 mod merged_posts;
 mod publisher_affinity;
 pub mod session_cap;
@@ -40,10 +42,12 @@ use super::error::ErrorCode;
 use super::event::{Event, EventError, IncrementalParse, Parser, Scope};
 use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::relay::ingest::batches::{BatchTablePool, BatchesByOwner};
+use crate::relay::ingest::command_post::{CommandPolicy, CommandPost};
 use crate::relay::ingest::merged_posts::MergedPosts;
 use crate::relay::ingest::publisher_affinity::PublisherAffinity;
 use crate::relay::ingest::session_cap::{DeferredReply, PendingEvictions, PublisherConns};
 use crate::relay::mail::claim::ClaimChange;
+use crate::relay::mail::cluster::SharedByteCount;
 use crate::relay::mail::write_chain::WriteChain;
 use crate::relay::mail::{BatchReceipt, OwnerBatch, OwnerInput};
 use crate::relay::shared::Shared;
@@ -74,6 +78,8 @@ struct ParsingPost {
     /// The parser state for the current line, if that line is large.
     large: Option<IncrementalParse>,
     batches: BatchesByOwner,
+    command_policy: CommandPolicy,
+    commands: Option<Box<CommandPost>>,
 }
 
 /// A validated POST with batches left to send.
@@ -104,6 +110,7 @@ struct UnacknowledgedPost {
     owed: usize,
     /// Whether one of its batches could not be stored.
     has_failed: bool,
+    commands: Option<Box<CommandPost>>,
 }
 
 #[derive(Debug)]
@@ -123,6 +130,10 @@ pub struct Ingest {
     next_job: u64,
     /// The unacknowledged POSTs, by job number.
     waiting: HashMap<u64, UnacknowledgedPost>,
+    /// The POSTs of which only the commands are left to send.
+    command_posts: VecDeque<(ConnId, Box<CommandPost>)>,
+    /// The memory of the commands of all validated POSTs that have no response yet.
+    command_bytes: SharedByteCount,
     merged: MergedPosts,
     homes: PublisherAffinity,
     spare_tables: BatchTablePool,
@@ -148,6 +159,8 @@ impl Ingest {
             ready: VecDeque::new(),
             next_job: 0,
             waiting: HashMap::new(),
+            command_posts: VecDeque::new(),
+            command_bytes: SharedByteCount::default(),
             merged: MergedPosts::new(core, cores),
             homes: PublisherAffinity::default(),
             spare_tables: BatchTablePool::new(core),
@@ -166,6 +179,7 @@ impl Ingest {
         self.jobs.is_empty()
             && self.ready.is_empty()
             && self.waiting.is_empty()
+            && self.command_posts.is_empty()
             && self.merged.is_idle()
             && self.websocket_events.is_empty()
             && self.barrier.is_idle()
@@ -217,7 +231,23 @@ impl Ingest {
         self.jobs.drain(..).map(|job| job.conn).chain(waiting.map(|post| post.conn))
     }
 
-    pub fn begin_post(&mut self, conn: ConnId, kind: BodyKind, body: Vec<u8>, principal: Option<Arc<Principal>>) {
+    pub(in crate::relay) fn has_command_posts(&self) -> bool {
+        !self.command_posts.is_empty()
+    }
+
+    /// Returns a POST of which only the commands are left to send.
+    pub(in crate::relay) fn pop_command_post(&mut self) -> Option<(ConnId, Box<CommandPost>)> {
+        self.command_posts.pop_front()
+    }
+
+    pub(in crate::relay) fn begin_post(
+        &mut self,
+        conn: ConnId,
+        kind: BodyKind,
+        body: Vec<u8>,
+        principal: Option<Arc<Principal>>,
+        command_policy: CommandPolicy,
+    ) {
         let number = self.next_job;
         self.next_job += 1;
         self.jobs.push_back(ParsingPost {
@@ -230,6 +260,8 @@ impl Ingest {
             event_bytes_max: self.event_bytes_max,
             large: None,
             batches: self.spare_tables.take(),
+            command_policy,
+            commands: None,
         });
     }
 
@@ -266,14 +298,23 @@ impl Ingest {
                 self.jobs.push_back(job);
                 continue;
             }
-            let ParsingPost { number, conn, lines, excess_count, batches, .. } = job;
+            let ParsingPost { number, conn, lines, excess_count, batches, mut commands, .. } = job;
             self.spent_bodies.push(lines.into_body());
+            if let (Ok(_), Some(commands)) = (&parsed, &mut commands)
+                && let Err(busy) = commands.try_charge(&self.command_bytes, shared.limits.stage_bytes())
+            {
+                refused.push((conn, ErrorCode::TooManyEvents, busy));
+                continue;
+            }
             match parsed {
                 Ok(ParseProgress::Complete) if batches.event_count() > 0 => {
-                    self.queue_post(shared, number, conn, batches);
+                    self.queue_post(shared, number, conn, batches, commands);
                     continue;
                 }
-                Ok(ParseProgress::Complete) => empty.push(conn),
+                Ok(ParseProgress::Complete) => match commands {
+                    Some(commands) => self.command_posts.push_back((conn, commands)),
+                    None => empty.push(conn),
+                },
                 Ok(_) if self.merged.is_full() => self.queue_merged_posts(shared),
                 Ok(_) => {}
                 Err(refusal) => {
@@ -299,7 +340,14 @@ impl Ingest {
     }
 
     /// Seals a validated POST and queues it for sending, after the merged POSTs that were parsed before it.
-    fn queue_post(&mut self, shared: &Shared, number: u64, conn: ConnId, mut batches: BatchesByOwner) {
+    fn queue_post(
+        &mut self,
+        shared: &Shared,
+        number: u64,
+        conn: ConnId,
+        mut batches: BatchesByOwner,
+        commands: Option<Box<CommandPost>>,
+    ) {
         self.queue_merged_posts(shared);
         let missing = batches.assign_ticks_and_receipt(shared, BatchReceipt::Post(number));
         let has_stored_history = self.websocket_chain.is_some();
@@ -310,7 +358,7 @@ impl Ingest {
         // Do this before sending any batch: the first owner may acknowledge before the last batch is sent.
         self.waiting.insert(
             number,
-            UnacknowledgedPost { conn, missing, accepted: batches.event_count(), owed: 0, has_failed: false },
+            UnacknowledgedPost { conn, missing, accepted: batches.event_count(), owed: 0, has_failed: false, commands },
         );
         self.ready.push_back(ValidatedPost { conn: Some(conn), batches });
     }
@@ -364,7 +412,13 @@ impl Ingest {
         if waiting.missing > 0 {
             return None;
         }
-        let UnacknowledgedPost { conn, accepted, owed, has_failed, .. } = self.waiting.remove(&job)?;
+        let UnacknowledgedPost { conn, accepted, owed, has_failed, commands, .. } = self.waiting.remove(&job)?;
+        // The client retries a failed POST, which would repeat its commands.
+        if let Some(mut commands) = commands.filter(|_| !has_failed) {
+            commands.add_accepted_events(accepted);
+            self.command_posts.push_back((conn, commands));
+            return Some(PendingEvictions { owed, answer: None });
+        }
         let response = if has_failed { store_failed_response() } else { accepted_response(accepted) };
         Some(PendingEvictions { owed, answer: Some(DeferredReply::Response(conn, response)) })
     }
@@ -495,13 +549,13 @@ impl ParsingPost {
             };
             on_line(line.len() + 1);
             match parsed {
-                Ok(event) if event.scope() == Scope::Command => {
-                    let detail = "commands cannot be sent by POST; send them over the WebSocket at /socket";
-                    let refusal = Refusal::new(ErrorCode::ControlRequiresDuplex, detail);
-                    return Err(Refusal { line: Some(number), ..refusal });
-                }
                 Ok(event) if event.raw().len() > self.event_bytes_max => {
                     return Err(Refusal { line: Some(number), ..event_too_large_refusal(self.event_bytes_max) });
+                }
+                Ok(event) if event.scope() == Scope::Command => {
+                    let checked = self.command_policy.check(shared, &event, self.principal.as_deref());
+                    checked.map_err(|refusal| Refusal { line: Some(number), ..refusal })?;
+                    self.commands.get_or_insert_default().push(number, event);
                 }
                 Ok(event)
                     if self
@@ -513,7 +567,7 @@ impl ParsingPost {
                 }
                 Ok(event) => {
                     let publisher = self.principal.as_deref();
-                    let is_only = self.batches.event_count() == 0 && self.lines.is_last();
+                    let is_only = self.batches.event_count() == 0 && self.lines.is_last() && self.commands.is_none();
                     if is_only && line.len() < shared.budgets.large_bytes && merge(self.conn, event, publisher) {
                         return Ok(ParseProgress::Merged);
                     }
@@ -568,6 +622,7 @@ fn invalid_event_rejection(fault: &EventError, lines: &BodyLines, line: u64) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::service::ConnName;
     use crate::limits::Limits;
     use crate::relay::event::testing::with_event_from_members;
 
@@ -592,7 +647,7 @@ mod tests {
         may_merge: bool,
     ) -> Vec<OfferedBatch> {
         for (slot, body) in bodies.iter().enumerate() {
-            ingest.begin_post(conn_id(slot), BodyKind::Lines, body.clone().into_bytes(), None);
+            ingest.begin_post(conn_id(slot), BodyKind::Lines, body.clone().into_bytes(), None, CommandPolicy::Disabled);
         }
         ingest.parse_posts(shared, &mut Parser::new(shared.fingerprinter.clone()), &|_| may_merge);
         let mut offered = Vec::new();
@@ -665,6 +720,30 @@ mod tests {
         answered.sort_unstable();
         assert_eq!(answered, (0..200).map(conn_id).collect::<Vec<_>>());
         assert!(ingest.is_idle());
+    }
+
+    #[test]
+    fn large_posts_of_commands_are_refused_while_another_waits() {
+        let shared = Shared::new(Limits::default(), 1, true);
+        let command =
+            with_event_from_members(r#""type":"control.cancel","session":"a""#, |event| [event.raw(), b"\n"].concat());
+        let refusal_status = |ingest: &mut Ingest, count| {
+            let policy = CommandPolicy::Enabled(ConnName(CoreId(0), conn_id(0)));
+            ingest.begin_post(conn_id(0), BodyKind::Lines, command.repeat(count), None, policy);
+
+            let mut parser = Parser::new(shared.fingerprinter.clone());
+            let mut refused = Vec::new();
+            while ingest.has_posts_to_parse() {
+                refused = ingest.parse_posts(&shared, &mut parser, &|_| true).refused;
+            }
+            refused.first().map(|(.., response)| response.status)
+        };
+
+        let mut ingest = Ingest::new(CoreId(0), 1);
+        assert_eq!([5000, 500, 1].map(|count| refusal_status(&mut ingest, count)), [None, Some(503), None]);
+
+        ingest.pop_command_post();
+        assert_eq!(refusal_status(&mut ingest, 500), None);
     }
 
     #[test]

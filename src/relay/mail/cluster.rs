@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use crate::engine::service::{ConnId, CoreId};
 use crate::relay::cursor::CursorTimeline;
+use crate::relay::error::ErrorCode;
 use crate::relay::event::Batch;
 use crate::relay::lapsed_claims::ClientTag;
 use crate::relay::mail::claim::ClusterClaimUpdate;
@@ -196,8 +197,10 @@ pub enum ClusterMail {
     Synced(ReadFence),
     /// Deliver a command to its claimant, and report the result.
     Handover(CommandId, ConnId, Batch),
-    /// A command or roster request is finished. Send the client this frame, if any.
-    Answer(ConnId, Option<Vec<u8>>),
+    /// A roster request is finished. Send the client this frame.
+    Roster(ConnId, Vec<u8>),
+    /// A command is finished. If it was refused, this has its id and its error.
+    CommandAnswer(ConnId, Option<(Box<str>, ErrorCode, &'static str)>),
     /// To the owner: continue this request from memory, for a client on the given core.
     Returned(CoreId, Box<PageRequest>),
     /// The cluster has become unavailable, or cannot store one of this core's POSTs.

@@ -276,11 +276,13 @@ impl Relay {
                 };
                 (link.send)(self.core, ClusterRequest::HandedOver(id, result));
             }
-            ClusterMail::Answer(conn, frame) => {
+            ClusterMail::CommandAnswer(conn, refused) => {
                 cluster.unanswered -= 1;
-                if let Some(frame) = frame {
-                    self.fanout.push_frame(out, conn, &frame);
-                }
+                self.on_command_outcome(out, conn, refused);
+            }
+            ClusterMail::Roster(conn, frame) => {
+                cluster.unanswered -= 1;
+                self.fanout.push_frame(out, conn, &frame);
                 self.resume_reading_after_reply(out, conn);
             }
             ClusterMail::Returned(consumer_core, request) => {

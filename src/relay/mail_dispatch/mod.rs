@@ -7,6 +7,7 @@
 
 mod archive;
 pub(crate) mod cluster;
+pub(super) mod commands;
 
 use tracing::warn;
 
@@ -140,10 +141,7 @@ impl Relay {
             }
             RelayMail::CommandAnswer { conn, refused, owed } => {
                 self.ingest.on_command_admitted(owed);
-                if let Some((id, code, detail)) = refused {
-                    self.fanout.push_frame(out.outbox(), conn, &message::encode_event_error(Some(&id), code, detail));
-                }
-                self.resume_reading_after_reply(out.outbox(), conn);
+                self.on_command_outcome(out.outbox(), conn, refused);
             }
             RelayMail::Evict { tick, cause } => {
                 let done = self.owner.evict_session_if_still_oldest(tick, cause);

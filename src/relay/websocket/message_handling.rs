@@ -8,13 +8,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tracing::{debug, info, warn};
+use tracing::{debug, warn};
 
-use crate::base::excerpt::excerpt;
 use crate::base::time::Deadline;
 use crate::engine::service::{ConnId, ConnName, Flow, Message, Outbox, Post, WebSocketClose};
 use crate::limits::CONNECTION_BYTES;
-use crate::ops::auth::AUDIT_TARGET;
 use crate::ops::metrics::{CommandOutcome, RejectionCode};
 use crate::protocol::body::BatchFormatError;
 use crate::protocol::moment::unix_millis;
@@ -25,13 +23,14 @@ use crate::wire::json;
 use crate::wire::websocket::close::CloseCode;
 
 use crate::relay::Relay;
+use crate::relay::command_access::{NOT_GRANTED, WATCH_ONLY, check_grant_and_log};
 use crate::relay::error::ErrorCode;
 use crate::relay::event::Batch;
-use crate::relay::event::{Event, EventError, IncrementalParse, Scope};
+use crate::relay::event::{EventError, IncrementalParse, Scope};
 use crate::relay::filter::grants::{ActivityGrants, NO_PUBLISH};
 use crate::relay::frames::{discovery, message};
 use crate::relay::ingest::event_too_large_refusal;
-use crate::relay::mail::{Command, OwnerInput, RelayMail};
+use crate::relay::mail::{OwnerInput, RelayMail};
 use crate::relay::shared::REMEMBERS_TOO_MUCH;
 use crate::relay::sibling_connections::SiblingTable;
 use crate::relay::websocket::hello::{Hello, HelloError};
@@ -234,29 +233,18 @@ impl Relay {
 
     fn handle_command(&mut self, out: &mut dyn Outbox, conn: ConnId, batch: Batch, principal: Option<&Principal>) {
         let event = batch.event(0);
-        let allowed =
-            principal.is_none_or(|principal| ActivityGrants::for_principal(principal).command.allows_event(&event));
-        if self.shared.limits.logs_commands {
-            log_command(ConnName(out.core(), conn), &event, principal, allowed);
-        }
+        let allowed = check_grant_and_log(&self.shared, ConnName(out.core(), conn), &event, principal);
         if !self.shared.control || !allowed {
             self.metrics.commands.increment(CommandOutcome::Unauthorized);
-            let detail = if allowed {
-                "this relay is watch-only; set AEP_TOKEN on the relay to enable commands"
-            } else {
-                "the token does not have permission to send this command"
-            };
+            let detail = if allowed { WATCH_ONLY } else { NOT_GRANTED };
             let error = message::encode_event_error(Some(event.id()), ErrorCode::Unauthorized, detail);
             // No reply is pending before a command, so this one cannot fill the window.
             let _continues = self.reject_message(out, conn, ErrorCode::Unauthorized, error);
             return;
         }
         self.extend_operator_timeout(out, conn);
-        let owner = self.shared.owners.owner_of(event.session().unwrap_or_default());
-        let tick = self.shared.take_ticks(1);
         self.clients.set_awaiting_reply(conn);
-        let command = Box::new(Command { batch, tick, sender: conn });
-        self.commands.push_back((owner, RelayMail::Owner(OwnerInput::Command(command))));
+        self.send_command(conn, batch);
     }
 
     /// Ends the claims above a limit. The withdrawals follow the events that displaced the claims, and precede any
@@ -381,19 +369,6 @@ impl Relay {
             "event not published: the publisher disconnected while being rate-limited by \
              AEP_PRINCIPAL_RATE or AEP_PRINCIPAL_BYTE_RATE"
         );
-    }
-}
-
-/// Logs who sent a command. Allowed commands have their own log rate limit, which other lines cannot use up.
-fn log_command(conn: ConnName, event: &Event<'_>, principal: Option<&Principal>, allowed: bool) {
-    let principal = principal.map_or("AEP_TOKEN", |principal| &principal.name);
-    let command = excerpt(event.kind());
-    let session = event.session().map(excerpt);
-    let id = excerpt(event.id());
-    if allowed {
-        info!(target: AUDIT_TARGET, %conn, principal, command, session, id, allowed, "command received");
-    } else {
-        info!(%conn, principal, command, session, id, allowed, "command received");
     }
 }
 

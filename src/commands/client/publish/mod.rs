@@ -13,6 +13,8 @@ use std::io::{self, Read, Write};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use serde::Deserialize;
+
 use super::backoff::Backoff;
 use super::error::LinkError;
 use super::event_attributes::EventAttributes;
@@ -27,6 +29,27 @@ use input::InputEvent;
 const RETRY_TIME: Duration = Duration::from_secs(60);
 
 const LINES: &str = "application/x-ndjson";
+
+/// The response of a relay with `AEP_POST_COMMANDS` that could not deliver every command.
+#[derive(Deserialize)]
+struct PartialSuccess {
+    accepted: usize,
+    undelivered: Vec<UndeliveredCommand>,
+}
+
+#[derive(Deserialize)]
+struct UndeliveredCommand {
+    id: String,
+    detail: String,
+}
+
+/// Fails if a 202 lists an undelivered command. The error has the number of accepted events and a message.
+fn check_commands_delivered(response: String) -> Result<(), (usize, String)> {
+    let Ok(partial) = simd_json::from_slice::<PartialSuccess>(&mut response.into_bytes()) else { return Ok(()) };
+    let Some(UndeliveredCommand { id, detail }) = partial.undelivered.first() else { return Ok(()) };
+
+    Err((partial.accepted, format!("the command {id:?} failed: {detail}")))
+}
 
 /// Publishes the events. `capture` labels an event that is built from flags.
 pub(super) fn run(
@@ -51,7 +74,8 @@ pub(super) fn run(
             let lock = session.map(|(_, session)| next_seq::lock_session(session)).transpose()?;
             let position = session.map(|(_, session)| next_seq::next_position(link, session)).transpose()?;
             let event = event_builder::finish_event(event, attributes, position, data.as_deref())?;
-            publish_with_retries(link, event.as_bytes(), "application/json")?;
+            let response = publish_with_retries(link, event.as_bytes(), "application/json")?;
+            check_commands_delivered(response).map_err(|(_, message)| message)?;
             drop(lock);
             format.print_event(out, &event, &EventAttributes::read(&event))?;
             out.flush()?;
@@ -86,7 +110,13 @@ fn publish_batch(link: &RelayLink, batch: &[InputEvent], published: &mut usize) 
     let lines: Vec<&[u8]> = batch.iter().map(|event| event.json.as_slice()).collect();
     let result = publish_with_retries(link, &lines.join(&b'\n'), LINES);
     match result {
-        Ok(()) => *published += batch.len(),
+        Ok(response) => {
+            if let Err((accepted, message)) = check_commands_delivered(response) {
+                *published += accepted;
+                return Err(message);
+            }
+            *published += batch.len();
+        }
         Err(LinkError::Refused(refusal)) if matches!(refusal.status, 400 | 403 | 413) => {
             if let [event] = batch {
                 return Err(format!("line {}: {refusal}", event.line));
@@ -99,7 +129,7 @@ fn publish_batch(link: &RelayLink, batch: &[InputEvent], published: &mut usize) 
 }
 
 /// Publishes `events`, retrying connection failures and temporary refusals.
-fn publish_with_retries(link: &RelayLink, events: &[u8], kind: &str) -> Result<(), LinkError> {
+fn publish_with_retries(link: &RelayLink, events: &[u8], kind: &str) -> Result<String, LinkError> {
     retry_request(RETRY_TIME, || link.publish(events, kind))
 }
 
@@ -107,12 +137,12 @@ fn publish_with_retries(link: &RelayLink, events: &[u8], kind: &str) -> Result<(
 fn retry_request(
     retry_time: Duration,
     mut request: impl FnMut() -> Result<String, LinkError>,
-) -> Result<(), LinkError> {
+) -> Result<String, LinkError> {
     let mut first_failure = None;
     let mut backoff = Backoff::default();
     loop {
         let error = match request() {
-            Ok(_) => return Ok(()),
+            Ok(response) => return Ok(response),
             Err(LinkError::Refused(refusal)) if !refusal.is_temporary() => return Err(LinkError::Refused(refusal)),
             Err(error) => error,
         };

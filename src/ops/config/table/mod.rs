@@ -165,6 +165,14 @@ const TABLE: &[SettingRow] = &[
         kind: SettingKind::Custom("PATH"),
     },
     SettingRow {
+        flag: "post-commands",
+        heading: "Access",
+        help: "Accept control commands in POST /events. Publishing a copied history then repeats its commands",
+        default: None,
+        reloadable: true,
+        kind: SettingKind::Switch { field: |limits| &mut limits.core.post_commands },
+    },
+    SettingRow {
         flag: "origins",
         heading: "Access",
         help: "Browser origins allowed to use the relay: *, or a comma-separated list such as \

@@ -1,0 +1,109 @@
+//! Sends clients' commands to the owners of their sessions, and reports the outcomes (protocol §7).
+//!
+//! Invariant: a connection has at most one command in flight, whether it is a WebSocket or has sent a POST.
+
+use std::collections::BTreeMap;
+
+use tracing::warn;
+
+use crate::engine::service::{ConnId, ConnName, Outbox};
+use crate::ops::metrics::CommandOutcome;
+use crate::protocol::conn_map::ConnMap;
+use crate::relay::Relay;
+use crate::relay::command_access::WATCH_ONLY;
+use crate::relay::error::ErrorCode;
+use crate::relay::event::Batch;
+use crate::relay::frames::message;
+use crate::relay::ingest::command_post::{CommandPolicy, CommandPost};
+use crate::relay::mail::{Command, OwnerInput, RelayMail};
+
+/// One core's state for `AEP_POST_COMMANDS`.
+#[derive(Debug, Default)]
+pub(in crate::relay) struct PostedCommands {
+    /// The policy for each open connection's latest POST, unless the setting was off.
+    policies: ConnMap<CommandPolicy>,
+    /// The POSTs that wait for a command's outcome.
+    in_flight: BTreeMap<ConnId, Box<CommandPost>>,
+}
+
+impl PostedCommands {
+    /// Decides whether the body that follows may carry commands.
+    pub(in crate::relay) fn on_request(&mut self, out: &dyn Outbox, conn: ConnId, is_foreign: bool) {
+        if !out.extra_limits().post_commands {
+            self.policies.remove(conn);
+        } else if is_foreign {
+            self.policies.insert(conn, CommandPolicy::ForeignOrigin);
+        } else {
+            self.policies.insert(conn, CommandPolicy::Enabled(ConnName(out.core(), conn)));
+        }
+    }
+
+    pub(in crate::relay) fn policy(&self, conn: ConnId) -> CommandPolicy {
+        self.policies.get(conn).copied().unwrap_or_default()
+    }
+
+    pub(in crate::relay) fn remove_connection(&mut self, conn: ConnId) {
+        self.policies.remove(conn);
+    }
+
+    pub(in crate::relay) fn is_idle(&self) -> bool {
+        self.in_flight.is_empty()
+    }
+}
+
+impl Relay {
+    /// Queues a permitted command, which is the only event of `batch`, for the owner of its session.
+    pub(in crate::relay) fn send_command(&mut self, sender: ConnId, batch: Batch) {
+        let owner = self.shared.owners.owner_of(batch.event(0).session().unwrap_or_default());
+        let command = Box::new(Command { batch, tick: self.shared.take_ticks(1), sender });
+        self.commands.push_back((owner, RelayMail::Owner(OwnerInput::Command(command))));
+    }
+
+    /// Sends a POST's next command, or responds if none is left.
+    #[cold]
+    pub(in crate::relay) fn continue_command_post(
+        &mut self,
+        out: &mut dyn Outbox,
+        conn: ConnId,
+        mut post: Box<CommandPost>,
+    ) {
+        while !self.shared.control && post.next_command().is_some() {
+            self.metrics.commands.increment(CommandOutcome::Unauthorized);
+            post.record_outcome(Some((ErrorCode::Unauthorized, WATCH_ONLY)));
+        }
+
+        let Some(command) = post.next_command() else { return out.respond(conn, post.response()) };
+        let mut batch = Batch::default();
+        batch.push(command);
+
+        self.send_command(conn, batch);
+        self.posted_commands.in_flight.insert(conn, post);
+    }
+
+    /// Reports a command's outcome to its sender. `refused` has the command's id and its error.
+    #[inline(never)]
+    pub(super) fn on_command_outcome(
+        &mut self,
+        out: &mut dyn Outbox,
+        conn: ConnId,
+        refused: Option<(Box<str>, ErrorCode, &'static str)>,
+    ) {
+        let Some(mut post) = self.posted_commands.in_flight.remove(&conn) else {
+            if let Some((id, code, detail)) = refused {
+                self.fanout.push_frame(out, conn, &message::encode_event_error(Some(&id), code, detail));
+            }
+            return self.resume_reading_after_reply(out, conn);
+        };
+
+        post.record_outcome(refused.map(|(_, code, detail)| (code, detail)));
+
+        // Continuing for a closed connection would let one client have any number of commands in flight.
+        let is_closed = self.posted_commands.policies.get(conn).is_none();
+        if is_closed && post.next_command().is_some() {
+            warn!(conn = %ConnName(self.core, conn), "the remaining commands of a POST were not sent: the client disconnected");
+            return out.respond(conn, post.response());
+        }
+
+        self.continue_command_post(out, conn, post);
+    }
+}
