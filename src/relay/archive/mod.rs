@@ -34,7 +34,6 @@ use crate::relay::mail::archive::{ArchiveLink, ArchiveRequest, ArchiveResponse, 
 use crate::relay::mail::erase_request::EraseRequest;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::replay_page::PageRequest;
-use crate::relay::mail::write_chain::WriteChain;
 use crate::relay::mail::{OwnerBatch, RelayMail};
 use crate::relay::questions::closing_rules::REQUEST;
 use crate::relay::replay::{ReadOutcome, read_page_from_archive};
@@ -271,12 +270,18 @@ impl ArchiveWorker {
         self.metrics.history_span_seconds.set(self.database.complete_history_age_ms(now_ms) / 1000);
     }
 
-    /// Commits the batches whose chains are unbroken, and answers all batches.
+    /// Commits the batches that would overtake no failed one, and answers all batches.
     fn write_batches(&mut self, mut batches: Vec<(CoreId, Box<OwnerBatch>)>, now_ms: u64, post: &mut ArchivePost<'_>) {
-        let mut writable: Vec<_> =
-            batches.iter_mut().map(|(_, batch)| &mut **batch).filter(|batch| !batch.has_broken_chain()).collect();
-        let may_attempt = self.failed_ms.is_none_or(|failed| now_ms.abs_diff(failed) >= RETRY_MS);
+        let mut writable = Vec::new();
+        for (_, batch) in &mut batches {
+            if batch.follows_failed_batch() {
+                batch.mark_failed();
+            } else {
+                writable.push(&mut **batch);
+            }
+        }
 
+        let may_attempt = self.failed_ms.is_none_or(|failed| now_ms.abs_diff(failed) >= RETRY_MS);
         let mut is_committed = false;
         if may_attempt && !writable.is_empty() {
             let result = self.commit_batches(&mut writable, now_ms);
@@ -284,12 +289,12 @@ impl ArchiveWorker {
             self.report_write_result(result, now_ms);
         }
         if !is_committed {
-            writable.iter().filter_map(|batch| batch.chain.as_ref()).for_each(WriteChain::mark_broken);
+            writable.into_iter().for_each(OwnerBatch::mark_failed);
         }
 
         while let Some(&(owner, _)) = batches.first() {
             let own = batches.extract_if(.., |(other, _)| *other == owner).map(|(_, batch)| batch);
-            self.answer_batches(owner, own, is_committed, post);
+            self.answer_batches(owner, own, post);
         }
     }
 
@@ -320,20 +325,17 @@ impl ArchiveWorker {
         &self,
         owner: CoreId,
         batches: impl Iterator<Item = Box<OwnerBatch>>,
-        is_committed: bool,
         post: &mut ArchivePost<'_>,
     ) {
-        let is_written = |batch: &OwnerBatch| is_committed && !batch.has_broken_chain();
         let mut batches = batches.peekable();
 
-        while let Some(is_run_written) = batches.peek().map(|batch| is_written(batch)) {
-            let run: Vec<_> =
-                std::iter::from_fn(|| batches.next_if(|batch| is_written(batch) == is_run_written)).collect();
-            let answer = if is_run_written {
-                ArchiveResponse::Written(run)
-            } else {
+        while let Some(has_failed) = batches.peek().map(|batch| batch.has_failed) {
+            let run: Vec<_> = std::iter::from_fn(|| batches.next_if(|batch| batch.has_failed == has_failed)).collect();
+            let answer = if has_failed {
                 self.metrics.history_events_refused.add(run.iter().map(|owned| owned.batch.len() as u64).sum());
                 ArchiveResponse::NotWritten(run)
+            } else {
+                ArchiveResponse::Written(run)
             };
             post(owner, RelayNotice::Archive(answer).into());
         }

@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::engine::service::CoreId;
+use crate::engine::service::{ConnId, CoreId};
 use crate::protocol::core_ownership::CoreMask;
 use crate::protocol::principal::Principal;
 use crate::relay::event::Event;
@@ -118,11 +118,21 @@ impl BatchesByOwner {
         sealed
     }
 
-    /// Makes all batches part of `chain`.
-    pub(super) fn add_to_chain(&mut self, chain: &WriteChain) {
+    /// Records who sent the event that was last added for `owner`.
+    pub(super) fn record_sender(&mut self, owner: CoreId, sender: ConnId) {
+        if let Some(batch) = self.by_owner[usize::from(owner.0)].back_mut()
+            && batch.senders.last() != Some(&sender)
+        {
+            batch.senders.push(sender);
+        }
+    }
+
+    /// Makes all batches part of `chain`, and records their `common_sender` if they have one.
+    pub(super) fn add_to_chain(&mut self, chain: &WriteChain, common_sender: Option<ConnId>) {
         for owner in self.owners.iter() {
             for batch in &mut self.by_owner[usize::from(owner.0)] {
                 batch.chain = Some(chain.clone());
+                batch.senders.extend(common_sender);
             }
         }
     }

@@ -352,7 +352,7 @@ impl Ingest {
         let missing = batches.assign_ticks_and_receipt(shared, BatchReceipt::Post(number));
         let has_stored_history = self.websocket_chain.is_some();
         if has_stored_history && missing > 1 {
-            batches.add_to_chain(&WriteChain::default());
+            batches.add_to_chain(&WriteChain::default(), Some(conn));
         }
 
         // Do this before sending any batch: the first owner may acknowledge before the last batch is sent.
@@ -478,11 +478,17 @@ impl Ingest {
     pub fn push_websocket_event(
         &mut self,
         shared: &Shared,
+        sender: ConnId,
         event: Event<'_>,
         claim: Option<ClaimChange>,
         publisher: Option<&Principal>,
     ) {
-        self.websocket_events.push(shared, event, claim, publisher);
+        let owner = BatchesByOwner::owner_core(shared, &event);
+        self.websocket_events.push_to_owner(shared, owner, event, claim, publisher);
+
+        if self.websocket_chain.is_some() {
+            self.websocket_events.record_sender(owner, sender);
+        }
     }
 
     /// Passes the batches of WebSocket events to `take`.
@@ -492,7 +498,7 @@ impl Ingest {
         }
         self.websocket_events.assign_ticks_and_receipt(shared, BatchReceipt::Live);
         if let Some(chain) = &self.websocket_chain {
-            self.websocket_events.add_to_chain(chain);
+            self.websocket_events.add_to_chain(chain, None);
         }
 
         self.websocket_events.drain(|owner, batch| {
@@ -752,7 +758,7 @@ mod tests {
         let mut ingest = Ingest::new(CoreId(0), 1);
         for slot in 0..2 {
             with_event_from_members(r#""type":"run.started","session":"a","seq":1"#, |event| {
-                ingest.push_websocket_event(&shared, event, None, None);
+                ingest.push_websocket_event(&shared, conn_id(0), event, None, None);
             });
             ingest.reply_after_websocket_events(conn_id(slot), Vec::new());
         }

@@ -215,12 +215,24 @@ pub struct OwnerBatch {
     pub(crate) asker: u64,
     /// With the stored history, links this batch to the other batches of its publishers.
     pub(crate) chain: Option<WriteChain>,
+    /// The connections that sent the events, if the batch has a chain.
+    pub(crate) senders: Vec<ConnId>,
+    /// Whether the history thread has refused the batch, or has failed to write it.
+    pub(crate) has_failed: bool,
 }
 
 impl OwnerBatch {
-    /// Returns whether the history thread has failed to write a batch of this batch's chain.
-    pub(crate) fn has_broken_chain(&self) -> bool {
-        self.chain.as_ref().is_some_and(WriteChain::is_broken)
+    /// Returns whether an earlier batch from one of this batch's senders has failed.
+    pub(crate) fn follows_failed_batch(&self) -> bool {
+        self.chain.as_ref().is_some_and(|chain| chain.has_failed_for_any(&self.senders))
+    }
+
+    /// Fails this batch, and with it the later batches of its senders.
+    pub(crate) fn mark_failed(&mut self) {
+        self.has_failed = true;
+        if let Some(chain) = &self.chain {
+            chain.record_failure(&self.senders);
+        }
     }
 
     /// Returns the scoped principal that published the event at `index`.

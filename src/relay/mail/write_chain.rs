@@ -2,20 +2,34 @@
 //!
 //! A consumer that resumes by position would otherwise skip the failed events when the publisher resends them.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Links the batches of one POST, or of one core's WebSockets. Once a batch has failed, the chain is *broken*, and the
-/// history thread refuses the chain's remaining batches, whichever owner sends them.
+use crate::engine::service::ConnId;
+
+/// Links the batches of one POST, or of one core's WebSockets, and lists the senders of those that have failed. The
+/// history thread refuses the chain's later batches from these senders, whichever owner passes them on.
+///
+/// A core takes the lock only after a failure.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct WriteChain(Arc<AtomicBool>);
+pub(crate) struct WriteChain(Arc<Mutex<BTreeSet<ConnId>>>);
 
 impl WriteChain {
-    pub(crate) fn mark_broken(&self) {
-        self.0.store(true, Ordering::Release);
+    pub(crate) fn record_failure(&self, senders: &[ConnId]) {
+        self.failed_senders().extend(senders);
     }
 
+    pub(crate) fn has_failed_for_any(&self, senders: &[ConnId]) -> bool {
+        let failed = self.failed_senders();
+        senders.iter().any(|sender| failed.contains(sender))
+    }
+
+    /// Returns whether any batch has failed.
     pub(crate) fn is_broken(&self) -> bool {
-        self.0.load(Ordering::Acquire)
+        !self.failed_senders().is_empty()
+    }
+
+    fn failed_senders(&self) -> MutexGuard<'_, BTreeSet<ConnId>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

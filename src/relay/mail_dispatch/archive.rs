@@ -42,7 +42,7 @@ impl Relay {
         }
     }
 
-    /// Makes every client with unconfirmed events reconnect, because a batch does not record its WebSockets.
+    /// Makes every client with unconfirmed events reconnect, because more batches of the broken chain may fail.
     fn disconnect_unconfirmed_publishers(&mut self, out: &mut dyn Outbox) {
         let clients = self.clients.all().iter();
         let unconfirmed = clients

@@ -24,6 +24,8 @@ pub(super) struct SimulatedDisk {
     now_ms: u64,
     /// The iterations of any core that pass before the thread runs again.
     pause: u64,
+    /// The answers that the cores get after the pause.
+    answers: Vec<(CoreId, RelayMail)>,
 }
 
 impl SimulatedDisk {
@@ -40,7 +42,7 @@ impl SimulatedDisk {
         let shared = Arc::clone(&machine.cores[0].protocol.shared);
         let relays = machine.cores.iter_mut().map(|core| &mut core.protocol);
         let worker = ArchiveWorker::attach_to_relays(database, relays, shared, Arc::default()).unwrap();
-        let disk = Rc::new(RefCell::new(Self { worker, now_ms, pause: 0 }));
+        let disk = Rc::new(RefCell::new(Self { worker, now_ms, pause: 0, answers: Vec::new() }));
         machine.set_background_thread(disk.clone());
         disk
     }
@@ -62,6 +64,12 @@ impl SimulatedDisk {
         self.worker.database().set_commits_failing(fails);
     }
 
+    /// Handles the waiting requests, even during a stall.
+    pub(super) fn handle_requests(&mut self) {
+        let now = ClockReading { wall_ms: self.now_ms, monotonic_ms: self.now_ms };
+        self.worker.step(now, &mut |core, mail| self.answers.push((core, mail)));
+    }
+
     pub(super) fn stall_for_iterations(&mut self, iterations: u64) {
         self.pause = iterations;
     }
@@ -69,19 +77,18 @@ impl SimulatedDisk {
 
 impl BackgroundThread<RelayMail> for SimulatedDisk {
     fn step(&mut self, random: &mut Random) -> Vec<(CoreId, RelayMail)> {
-        let mut answers = Vec::new();
         if self.pause > 0 {
             self.pause -= 1;
-        } else {
-            let now = ClockReading { wall_ms: self.now_ms, monotonic_ms: self.now_ms };
-            self.worker.step(now, &mut |core, mail| answers.push((core, mail)));
-            self.pause = if random.is_true_with_odds(1, 20) { random.number_below(30) } else { random.number_below(2) };
+            return Vec::new();
         }
-        answers
+
+        self.handle_requests();
+        self.pause = if random.is_true_with_odds(1, 20) { random.number_below(30) } else { random.number_below(2) };
+        std::mem::take(&mut self.answers)
     }
 
     fn has_work(&self) -> bool {
-        self.worker.waiting_request_count() > 0
+        self.worker.waiting_request_count() > 0 || !self.answers.is_empty()
     }
 }
 

@@ -212,6 +212,33 @@ fn a_failed_write_confirms_nothing_and_disconnects_only_publishers_with_unconfir
 }
 
 #[test]
+fn a_failed_write_refuses_no_batch_of_another_connection() {
+    let mut setup = ReplyWindowFixture::new(1, 1, 8 << 20);
+    let disk = setup.add_disk();
+    let [consumer, failed, other] = [setup.connect(), setup.connect(), setup.connect()];
+    setup.send(consumer, &json!({"type": "subscribe", "id": "all"}));
+    setup.run_until_idle();
+    assert_eq!(setup.receive(consumer)[0]["type"], "subscribed");
+
+    // The core learns of the first event's failure only after it has sent all three.
+    disk.borrow_mut().stall_for_iterations(u64::MAX);
+    for (id, sender) in [failed, failed, other].into_iter().enumerate() {
+        setup.send(sender, &event_json(id, id));
+        setup.run(20);
+
+        let mut disk = disk.borrow_mut();
+        disk.set_failing(id == 0);
+        disk.advance_time(200);
+        disk.handle_requests();
+    }
+    disk.borrow_mut().stall_for_iterations(0);
+    setup.run_until_idle();
+
+    assert_eq!(setup.receive(consumer), [event_json(2, 2)]);
+    setup.disconnect_and_assert_empty(&[consumer, failed, other]);
+}
+
+#[test]
 fn no_event_overtakes_a_failed_write_of_its_session() {
     const SESSIONS: usize = 3;
     let mut disconnects = 0;

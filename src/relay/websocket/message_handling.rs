@@ -111,6 +111,7 @@ impl Relay {
 
         for message in std::mem::take(&mut self.deferred) {
             if closing.contains(&message.conn) || self.clients.get(message.conn).is_none() {
+                out.extra_metrics().history_events_refused.increment();
                 out.resume(message.conn);
             } else {
                 self.deferred.push_back(message);
@@ -170,7 +171,7 @@ impl Relay {
                 }
                 let claim = self.clients.record_published_event(conn, &event);
                 let bytes = event.raw().len();
-                self.ingest.push_websocket_event(&self.shared, event, claim, principal);
+                self.ingest.push_websocket_event(&self.shared, conn, event, claim, principal);
                 // Check the backpressure before `end_claims_over_limit` can send the event.
                 self.report_backlog(out.outbox());
                 let room = self.websocket_admission_level(out);
