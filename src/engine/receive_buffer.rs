@@ -4,12 +4,12 @@
 //! because of a rate limit or backpressure, the peer fills that buffer, and nothing can free it. The growth is therefore
 //! limited in advance: all sockets share a budget, and a buffer is frozen while it has taken as much as is still free.
 //!
-//! A distant peer needs a large buffer, because it can send only one buffer per round trip. If it uploads while over
-//! half of the budget is used, the cores shrink idle buffers (`connections/receive_buffer_scan.rs`). Merely not counting
-//! those would let them all fill at once. A shrunk buffer is restored when its peer uploads again.
+//! A distant peer needs a large buffer, because it can send only one buffer per round trip. If the budget denies it one,
+//! the cores shrink idle buffers (`connections/receive_buffer_scan.rs`). Merely not counting those would let them all
+//! fill at once. A shrunk buffer is restored when its peer uploads again.
 //!
-//! Buffers shrink at no other time, because the kernel then drops data that it has invited the peer to send. That costs
-//! an idle peer a retransmission if its next burst outruns the relay, but would stall a busy one for seconds.
+//! Buffers shrink at no other time, because the kernel then drops data that it has invited the peer to send. An idle
+//! peer must retransmit its next burst if that outruns the relay, and a busy one would stall for seconds.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -24,6 +24,8 @@ const INITIAL_BYTES: usize = 128 << 10;
 const UNIT_BYTES: usize = 32 << 10;
 /// The round trip from which a peer is distant. A nearer one can send over 30 MB/s through the initial buffer.
 const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(2);
+/// The growth from which a buffer is too large to make others shrink.
+const SUFFICIENT_GROWTH_BYTES: usize = 2 << 20;
 /// The length of a tick. Shrinking is requested at most once per tick.
 const TICK_MS: u64 = 250;
 /// A buffer is idle if it has not been measured for this many ticks. Its peer may still send small events.
@@ -44,7 +46,7 @@ impl GrowthBudget {
         Self { used: AtomicUsize::new(0), limit, shrink_request: AtomicU64::new(0) }
     }
 
-    /// Requests that idle buffers shrink, if the peer that uploads through `socket` needs that. Returns whether the
+    /// Requests that idle buffers shrink, if the peer that uploads through `socket` is distant. Returns whether the
     /// request is new, in which case the caller must wake the cores.
     pub(super) fn request_shrinking_for(&self, socket: &Socket, now: Now) -> bool {
         let tick = now.0 / TICK_MS;
@@ -85,12 +87,21 @@ impl ReceiveBuffer {
     /// Freezes or thaws the buffer, because the read that follows may make it grow.
     #[inline]
     pub(super) fn before_read(&mut self, socket: &Socket, budget: &GrowthBudget) {
-        let has_its_share = self.growth_bytes() + budget.used.load(Ordering::Relaxed) >= budget.limit;
-        let must_freeze = has_its_share || self.growth_to_restore > 0;
+        let must_freeze = self.must_freeze(budget);
         if must_freeze != self.is_frozen {
             self.is_frozen = must_freeze;
             socket.freeze_receive_buffer(must_freeze);
         }
+    }
+
+    fn must_freeze(&self, budget: &GrowthBudget) -> bool {
+        let has_its_share = self.growth_bytes() + budget.used.load(Ordering::Relaxed) >= budget.limit;
+        has_its_share || self.growth_to_restore > 0
+    }
+
+    /// Returns whether the budget keeps a buffer small that has just been measured.
+    pub(super) fn is_starved(&self, budget: &GrowthBudget) -> bool {
+        self.growth_bytes() < SUFFICIENT_GROWTH_BYTES && self.must_freeze(budget)
     }
 
     /// Counts bytes that were read. Returns whether the buffer must be measured: after 64 KiB, or if input has piled up.
@@ -173,6 +184,14 @@ mod tests {
 
     const IDLE_AT: Now = Now(1000);
 
+    fn wait_for_input(socket: &Socket) {
+        let sent_at = std::time::Instant::now();
+        while !socket.has_input() {
+            assert!(sent_at.elapsed() < Duration::from_secs(60), "the input has not arrived");
+            std::thread::yield_now();
+        }
+    }
+
     /// Returns a socket whose buffer has grown by 256 KiB, and its peer.
     fn grown_socket(budget: &GrowthBudget) -> (Socket, ReceiveBuffer, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -194,9 +213,7 @@ mod tests {
         let mut sockets = [(); 3].map(|()| grown_socket(&budget));
         let (throttled, _, peer) = &mut sockets[0];
         peer.write_all(b"unread").unwrap();
-        while !throttled.has_input() {
-            std::thread::yield_now();
-        }
+        wait_for_input(throttled);
 
         for (now, expected_kib) in [(Now(999), [384, 384, 384]), (IDLE_AT, [384, 128, 384])] {
             let sizes_kib = sockets.each_mut().map(|(socket, buffer, _)| {
@@ -223,6 +240,38 @@ mod tests {
         buffer.measure_and_charge_growth(&socket, &budget, IDLE_AT);
         assert!(socket.receive_buffer_bytes() > INITIAL_BYTES);
         assert!(socket.receive_buffer_bytes() <= INITIAL_BYTES + budget.used.into_inner());
+    }
+
+    #[test]
+    #[ignore = "needs Linux 5.15"]
+    fn a_buffer_keeps_its_size_through_repeated_shrinking() {
+        let budget = GrowthBudget::new(1 << 20);
+        let (mut socket, mut buffer, mut peer) = grown_socket(&budget);
+        let _others = [(); 2].map(|()| grown_socket(&budget));
+
+        // Linux derives its overhead from the packets that arrive.
+        let mut bytes = [0; 16 << 10];
+        peer.write_all(&bytes).unwrap();
+        wait_for_input(&socket);
+        socket.read(&mut bytes).unwrap();
+
+        for _ in 0..3 {
+            buffer.shrink_if_idle(&socket, &budget, IDLE_AT);
+            assert_eq!(socket.receive_buffer_bytes(), INITIAL_BYTES);
+
+            buffer.measure_and_charge_growth(&socket, &budget, Now(0));
+            assert_eq!(buffer.growth_bytes(), 256 << 10);
+        }
+    }
+
+    #[test]
+    fn a_buffer_is_starved_only_when_the_budget_stops_its_growth() {
+        let budget = GrowthBudget::new(900 << 10);
+        let [(_, buffer, _), _] = [(); 2].map(|()| grown_socket(&budget));
+        assert!(budget.is_over_half_used() && !buffer.is_starved(&budget));
+
+        grown_socket(&budget);
+        assert!(buffer.is_starved(&budget));
     }
 
     #[test]

@@ -64,7 +64,7 @@ impl ConnectionMut<'_> {
         {
             let now = self.resources.clock.now();
             conn.receive_buffer.measure_and_charge_growth(&conn.socket, budget, now);
-            if budget.request_shrinking_for(&conn.socket, now) {
+            if conn.receive_buffer.is_starved(budget) && budget.request_shrinking_for(&conn.socket, now) {
                 self.resources.process.wake_sleeping_cores();
             }
         }

@@ -3,7 +3,7 @@
 //!
 //! No safe wrapper offers `SO_MEMINFO`, `TCP_INFO` or `SO_BUF_LOCK`. Without the first two, the relay cannot tell an
 //! empty socket from one that holds 256 KiB, nor a peer that reads slowly from one that has vanished. `SO_RCVBUF` cannot
-//! replace the third, because it shrinks a buffer to `net.core.rmem_max`, and cannot be undone.
+//! replace the third, because it shrinks a buffer to `net.core.rmem_max`, and cannot unlock it again.
 //!
 //! # Safety argument
 //!

@@ -123,8 +123,13 @@ impl Socket {
     /// Grows a frozen receive buffer to about `bytes`, and leaves it frozen.
     pub(super) fn grow_frozen_receive_buffer(&self, bytes: usize) {
         self.freeze_receive_buffer(false);
-        // Linux adds its overhead, which is usually at most as much again.
-        kernel_state::fit_receive_buffer_to(self.stream.as_fd(), bytes / 2);
+
+        // Linux adds its overhead, which is usually at most as much again. The first result shows the factor.
+        let input_bytes = bytes / 2;
+        kernel_state::fit_receive_buffer_to(self.stream.as_fd(), input_bytes);
+        let corrected = input_bytes.saturating_mul(bytes) / (self.receive_buffer_bytes() + 1);
+        kernel_state::fit_receive_buffer_to(self.stream.as_fd(), corrected.min(bytes));
+
         self.freeze_receive_buffer(true);
     }
 
