@@ -8,7 +8,7 @@ import json
 import sys
 import time
 
-from aep_sdk import Emitter, http_sink
+from aep_sdk.emit import Emitter, http_sink
 
 from harness.quiet import EVENT_TYPE, MARGIN, seconds, wait_for_load
 

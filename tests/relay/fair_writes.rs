@@ -1,4 +1,4 @@
-//! A crowd of consumers does not delay other connections.
+//! A crowd of consumers or publishers does not delay other connections.
 //!
 //! epoll reports sockets in the order in which they became readable, which shows the order of the relay's writes.
 
@@ -8,6 +8,7 @@ use std::time::Duration;
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
 
+use crate::support::program::{pause_process, send_signal};
 use crate::support::*;
 
 const CROWD: &str = r#"{"session":"crowd"}"#;
@@ -25,7 +26,12 @@ fn socket_descriptors(clients: &[Ws]) -> Vec<RawFd> {
 /// Runs `act`, which makes the relay write to everyone. Returns how many `others` precede the last of `clients`.
 #[track_caller]
 fn count_other_sockets_written_first(clients: &[Ws], others: &[Ws], act: impl FnOnce()) -> usize {
-    let sockets = [socket_descriptors(clients), socket_descriptors(others)].concat();
+    count_descriptors_written_first(&socket_descriptors(clients), &socket_descriptors(others), act)
+}
+
+#[track_caller]
+fn count_descriptors_written_first(clients: &[RawFd], others: &[RawFd], act: impl FnOnce()) -> usize {
+    let sockets = [clients, others].concat();
     let mut poll = Poll::new().unwrap();
     for (index, socket) in sockets.iter().enumerate() {
         poll.registry().register(&mut SourceFd(socket), Token(index), Interest::READABLE).unwrap();
@@ -114,4 +120,49 @@ fn a_large_fanout_is_not_starved_by_many_small_ones() {
     events.insert(0, event("crowd", 1).build());
     let writes = count_other_sockets_written_first(&crowd, &watchers, || relay.publish(&events));
     assert!(writes < 256, "the crowd waited for {writes} writes, which is more than one flush");
+}
+
+/// Lets the relay read the message of `send` together with 500 POSTs, and checks that `receivers` are written before
+/// the responses have filled a flush.
+fn assert_written_amid_responses(relay: &Relay, receivers: &[Ws], send: impl FnOnce()) {
+    let mut publishers: Vec<_> = (0..500).map(|_| Http::connect(relay)).collect();
+    publishers.iter_mut().for_each(Http::expect_still_serves_requests);
+    let responses: Vec<_> = publishers.iter().map(|publisher| publisher.stream().as_raw_fd()).collect();
+    let headers = [("Authorization", "Bearer sesame"), ("Content-Type", "application/json")];
+
+    let writes = count_descriptors_written_first(&socket_descriptors(receivers), &responses, || {
+        pause_process(relay.pid());
+        send();
+        for (seq, publisher) in (1..).zip(&mut publishers) {
+            publisher.send(request_bytes("POST", "/events", &headers, event("busy", seq).build().as_bytes()));
+        }
+        send_signal(relay.pid(), "CONT");
+    });
+
+    assert!(writes < 256, "a client waited for {writes} responses");
+    publishers.iter_mut().for_each(|publisher| assert_eq!(publisher.read_response().status, 202));
+}
+
+#[test]
+#[ignore = "slow"]
+fn events_are_not_starved_by_responses() {
+    for watchers in [1, 50] {
+        let relay = start_with_one_core();
+        let watchers: Vec<_> = (0..watchers).map(|_| Ws::connect_consumer(&relay, QUIET)).collect();
+        let mut agent = Ws::connect_with_role(&relay, "emitter", "agent");
+        assert_written_amid_responses(&relay, &watchers, || agent.send_text(event("quiet", 1).build()));
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_command_is_not_starved_by_responses() {
+    let relay = start_with_one_core();
+    let mut operator = Ws::connect_consumer(&relay, CROWD);
+    let mut agent = Ws::connect_with_role(&relay, "emitter", "agent");
+    agent.send_text(event("quiet", 1).build());
+    agent.sync_with_ping();
+    assert_written_amid_responses(&relay, &[agent], || {
+        operator.send_text(command_event("control.cancel", "quiet").build())
+    });
 }
