@@ -349,6 +349,22 @@ mod tests {
     }
 
     #[test]
+    fn the_default_connection_limit_follows_the_memory_and_the_descriptors() {
+        for (mib, descriptors, expected) in [
+            (256, 1024, 839),
+            (768, 1024, 928),
+            (768, 4096, 3569),
+            (768, 20_000, 14_843),
+            (2048, 20_000, 17_706),
+            (4096, 20_000, 19_904),
+        ] {
+            let config = resolve_test_config(mib, 2, &[], descriptors).unwrap();
+
+            assert_eq!(config.limits.connections_max, expected, "{mib} MiB, {descriptors} descriptors");
+        }
+    }
+
+    #[test]
     fn a_small_budget_leaves_descriptors_for_the_whole_reserve() {
         for (mib, descriptors) in [(768, 4096), (768, 20_000), (1024, 8192), (1024, 20_000), (2048, 20_000)] {
             let config = resolve_test_config(mib, 2, &[], descriptors).unwrap();

@@ -362,6 +362,9 @@ fn unset_limits_shrink_to_fit_the_memory_budget() {
             scaled.min(MACHINE.connection_capacity_with_reserve(2))..=scaled.min(whole.limits.connections_max);
         assert!(expected.contains(&config.limits.connections_max) || memory < 300, "{memory}");
     }
+    for (memory, connections) in [("256MiB", 4296), ("768MiB", 14_843), ("2048MiB", 17_706), ("4096MiB", 19_904)] {
+        assert_eq!(config_with_memory(memory, &[]).limits.connections_max, connections, "{memory}");
+    }
     assert!(!whole.notices().iter().any(|line| line.contains("AEP_MEMORY")));
     assert_eq!(config_with_memory("3000MiB", &[]).limits.body_bytes_max, 16 << 20);
     assert!(config_with_memory("225MiB", &[]).limits.body_bytes_max > 4 << 20);
