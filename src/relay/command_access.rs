@@ -13,23 +13,23 @@ use crate::relay::shared::Shared;
 pub(super) const WATCH_ONLY: &str = "this relay is watch-only; set AEP_TOKEN on the relay to enable commands";
 pub(super) const NOT_GRANTED: &str = "the token does not have permission to send this command";
 
-/// Returns whether the sender's grants allow a command, and writes the audit log.
-pub(super) fn check_grant_and_log(
+/// Returns whether the sender's grants allow a command.
+pub(super) fn is_command_granted(event: &Event<'_>, principal: Option<&Principal>) -> bool {
+    principal.is_none_or(|principal| ActivityGrants::for_principal(principal).command.allows_event(event))
+}
+
+/// Logs who sent a command. Allowed commands have their own log rate limit, which other lines cannot use up.
+pub(super) fn log_command(
     shared: &Shared,
     conn: ConnName,
     event: &Event<'_>,
     principal: Option<&Principal>,
-) -> bool {
-    let allowed =
-        principal.is_none_or(|principal| ActivityGrants::for_principal(principal).command.allows_event(event));
-    if shared.limits.logs_commands {
-        log_command(conn, event, principal, allowed);
+    allowed: bool,
+) {
+    if !shared.limits.logs_commands {
+        return;
     }
-    allowed
-}
 
-/// Logs who sent a command. Allowed commands have their own log rate limit, which other lines cannot use up.
-fn log_command(conn: ConnName, event: &Event<'_>, principal: Option<&Principal>, allowed: bool) {
     let principal = principal.map_or("AEP_TOKEN", |principal| &principal.name);
     let command = excerpt(event.kind());
     let session = event.session().map(excerpt);

@@ -83,6 +83,7 @@ use crate::relay::mail_dispatch::cluster::{self, CoreCluster};
 use crate::relay::mail_dispatch::commands::PostedCommands;
 use crate::relay::owner::Owner;
 use crate::relay::session_affinity::Affinity;
+use crate::relay::websocket::reserve::OperatorTimeouts;
 // Exported for `benches/buffer.rs`.
 #[doc(hidden)]
 pub use crate::relay::directory::Directory;
@@ -139,6 +140,7 @@ pub struct Relay {
     throttled: BTreeMap<ConnId, DeferredMessage>,
     /// The operators' WebSockets above the connection limit, with the times at which they are closed.
     operator_deadlines: BTreeMap<ConnId, Deadline>,
+    operator_timeouts: OperatorTimeouts,
     /// WebSockets that are not being read because of backpressure.
     parked: Vec<ConnId>,
     /// `None` outside a cluster.
@@ -181,6 +183,7 @@ impl Relay {
             deferred: VecDeque::new(),
             throttled: BTreeMap::new(),
             operator_deadlines: BTreeMap::new(),
+            operator_timeouts: OperatorTimeouts::default(),
             parked: Vec::new(),
             principals: ConnMap::default(),
             cluster: None,
@@ -218,7 +221,9 @@ impl Relay {
             out.respond(conn, ingest::accepted_response(0));
         }
         for (conn, code, response) in refused {
-            self.metrics.rejected.increment(code.into());
+            if let Some(code) = code {
+                self.metrics.rejected.increment(code.into());
+            }
             out.respond(conn, response);
         }
     }
@@ -556,7 +561,7 @@ impl Protocol for Relay {
         self.clients.on_closed(conn);
         self.windows.remove(conn);
         self.posted_commands.remove_connection(conn);
-        self.operator_deadlines.remove(&conn);
+        self.release_operator_slot(conn);
         if self.throttled.remove(&conn).is_some() {
             self.report_dropped_throttled_event(conn);
         }
@@ -576,6 +581,7 @@ impl Protocol for Relay {
 
     fn on_drain(&mut self, out: &mut dyn Post<RelayMail>) {
         self.deferred.extend(std::mem::take(&mut self.throttled).into_values());
+        self.posted_commands.on_drain();
         self.fanout.on_drain(out.outbox(), &mut self.sent);
         if let Some(cluster) = &mut self.cluster {
             cluster.on_drain();

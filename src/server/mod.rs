@@ -53,6 +53,7 @@ use crate::ops::auth::Access;
 use crate::ops::config::Config;
 use crate::ops::health::LifePhase;
 use crate::ops::metrics::{CoreMetrics, Metrics};
+use crate::ops::test_timeouts::test_override_or_default;
 use crate::protocol::leased_protocol::{LeaseTermMail, LeasedProtocol};
 use crate::relay::{Directory, Relay, RelayMail, Shared};
 use crate::sessions::mail::SessionMail;
@@ -308,9 +309,12 @@ fn create_relays(config: &Config, metrics: &Metrics) -> (Vec<Relay>, Arc<Shared>
     let control = config.full_access_token().is_some();
     let principals = Arc::clone(metrics.principal_table());
     let shared = Arc::new(Shared::with_principals(config.limits.clone(), config.cores, control, principals));
+    shared.counts.operator_slots.set_reserve(config.reserved_publisher_connections());
     let (sender, directories) = unbounded();
     let relay = |core: u16| {
         let mut relay = Relay::new(CoreId(core), Arc::clone(&shared), metrics.core(usize::from(core)));
+        relay.override_operator_timeouts(test_override_or_default);
+        relay.owner_mut().override_abandoned_grace(test_override_or_default);
         if buffers_path.is_some() {
             relay.owner_mut().set_snapshot_sender(sender.clone());
         }

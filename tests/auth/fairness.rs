@@ -206,7 +206,7 @@ fn sessions_that_are_silent_for_a_day_without_an_agent_are_evicted_as_if_ended()
         // The clock ends at the real time, at which the tokens are still valid.
         clock.set_offset_seconds(-25 * 3600);
         let server = AuthRelay::start_with(AuthFiles::new(), &config_with_two_tokens(""), |options| {
-            clock.apply_to_relay_options(options).env("AEP_CORES", cores);
+            clock.apply_to_relay_options(options).env("AEP_CORES", cores).override_timeout_ms("ABANDONED_GRACE", 0);
         });
 
         let question = |session| event(session, 1).kind("attention.requested").build();
@@ -226,16 +226,54 @@ fn sessions_that_are_silent_for_a_day_without_an_agent_are_evicted_as_if_ended()
     }
 }
 
+const SNAPSHOT: &str = "snapshot = 'DIR/snapshot'";
+const LONG_AGO: &str = "2020-01-01T00:00:00Z";
+
+/// Restarts from the snapshot. No session counts as abandoned for the first `grace_ms`.
+fn restart_with_grace(mut server: AuthRelay, cores: usize, grace_ms: u64) -> AuthRelay {
+    assert!(server.relay.terminate().success());
+    AuthRelay::start_with(server.files, &config_with_two_tokens(SNAPSHOT), |options| {
+        options.env("AEP_CORES", cores).override_timeout_ms("ABANDONED_GRACE", grace_ms);
+    })
+}
+
 #[test]
-fn silence_before_a_restart_counts_from_the_last_events_time() {
-    for (time, is_abandoned) in [("2020-01-01T00:00:00Z", true), ("2999-01-01T00:00:00Z", false), ("soon", false)] {
-        let settings = "snapshot = 'DIR/snapshot'";
-        let server = start_relay(settings, 1);
+fn silence_before_a_restart_counts_from_the_last_events_time_after_a_grace_period() {
+    for (time, grace_ms, is_abandoned) in
+        [(LONG_AGO, 0, true), (LONG_AGO, 600_000, false), ("2999-01-01T00:00:00Z", 0, false), ("soon", 0, false)]
+    {
+        let server = start_relay(SNAPSHOT, 1);
         leave_sessions_without_an_end(&server, time);
 
-        let server = restart_relay(server, settings);
-        assert_eq!(run_forty_agents(&server, "agent") == 40, is_abandoned, "{time}");
+        let server = restart_with_grace(server, 3, grace_ms);
+        assert_eq!(run_forty_agents(&server, "agent") == 40, is_abandoned, "{time}, {grace_ms} ms");
     }
+}
+
+#[test]
+fn a_restored_claim_protects_an_abandoned_session_at_once() {
+    let connect = |server: &AuthRelay| {
+        let mut agent = Ws::from_pending_upgrade(server.send_request(LIGHT, "GET /socket", &[], ""));
+        agent.send_text(r#"{"type":"hello","versions":["0.1"],"identity":{"agent":"a","instance":"i"}}"#);
+        assert_eq!(agent.read_json()["type"], "hello");
+        agent
+    };
+    let question = |session| event(session, 1).kind("attention.requested").string_field("time", LONG_AGO).build();
+
+    let server = start_relay(SNAPSHOT, 1);
+    let mut agent = connect(&server);
+    agent.send_text(question("claimed"));
+    agent.sync_with_ping();
+    drop(agent);
+    publish_with_token(&server, LIGHT, &[question("silent")]);
+    leave_sessions_without_an_end(&server, LONG_AGO);
+
+    let server = restart_with_grace(server, 1, 0);
+    assert_eq!(count_retained_sessions(&server, "silent"), 1);
+    let _agent = connect(&server);
+
+    run_forty_agents(&server, "agent");
+    assert_eq!(["claimed", "silent"].map(|name| count_retained_sessions(&server, name)), [1, 0]);
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! The limits per principal and per address.
 
+use std::io::{BufRead, BufReader};
+
 use serde_json::json;
 
 use crate::fixture::*;
@@ -139,8 +141,13 @@ fn publishers_can_connect_when_consumers_use_every_allowed_connection() {
     consumer.expect_close(1013);
     drop(consumer);
     let url = format!("http://{}", server.relay.address());
-    let roster = Options::default().token("main").build_command().args(["roster", "--url", &url]).output().unwrap();
-    assert!(String::from_utf8_lossy(&roster.stderr).contains("AEP_MAX_CONNECTIONS"), "{roster:?}");
+    let mut tail = Options::default().token("main").build_command();
+    tail.args(["tail", "--ws", "--session", "s", "--url", &url]).stderr(std::process::Stdio::piped());
+    let mut tail = tail.spawn().unwrap();
+    let notice = BufReader::new(tail.stderr.take().unwrap()).lines().next();
+    tail.kill().and_then(|()| tail.wait()).unwrap();
+    let notice = notice.unwrap().unwrap();
+    assert!(notice.contains("AEP_MAX_CONNECTIONS") && !notice.contains("disconnected"), "{notice}");
     assert_eq!(server.request_status("", "OPTIONS /events"), 204);
 
     let events = numbered_events("s", 0..3);

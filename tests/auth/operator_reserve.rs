@@ -8,12 +8,16 @@ use crate::support::*;
 const OPERATOR: &str = "secret-one";
 const PUBLISHER: &str = "secret-two";
 
-fn start_full_relay(hello_seconds: u64) -> (AuthRelay, Vec<Sse>) {
+/// Starts a relay with a reserve of 32. `short_timeout` names a timeout to shorten.
+fn start_full_relay(short_timeout: Option<&str>) -> (AuthRelay, Vec<Sse>) {
     let operator = named_token_config("one", "read = true\ncommand = true");
     let publisher = named_token_config("two", "read = true\npublish = true");
     let config = format!("max-connections = 8\n{operator}{publisher}{HS256}");
     let server = AuthRelay::start_with(AuthFiles::new(), &config, |options| {
-        options.token("main").env("AEP_CORES", 4).env("AEP_HELLO_TIME", hello_seconds);
+        options.token("main").env("AEP_CORES", 4).env("AEP_HELLO_TIME", 600);
+        if let Some(name) = short_timeout {
+            options.override_timeout_ms(name, 500);
+        }
     });
 
     let viewers = (0..8).map(|_| server.open_stream(OPERATOR, &[])).collect();
@@ -31,10 +35,14 @@ fn connect_and_send(server: &AuthRelay, token: &str, role: &str, messages: &[&st
     ws
 }
 
+fn wait_for_websocket_count(server: &AuthRelay, count: u64) {
+    wait_until("the other WebSockets are closed", || server.relay.metric_sum("connections", "websocket") == count);
+}
+
 #[test]
 #[cfg(feature = "client")]
 fn questions_and_send_work_on_a_full_relay() {
-    let (server, _viewers) = start_full_relay(600);
+    let (server, _viewers) = start_full_relay(None);
     let url = format!("http://{}", server.relay.address());
     let mut agent = server.open_websocket(PUBLISHER, "a");
     agent.send_text(event("s", 1).kind("attention.requested").id("may-i").build());
@@ -61,7 +69,7 @@ fn questions_and_send_work_on_a_full_relay() {
 
 #[test]
 fn the_reserve_refuses_viewers_whatever_their_token() {
-    let (server, _viewers) = start_full_relay(600);
+    let (server, _viewers) = start_full_relay(None);
     let reader = token_with_grants(json!({"read": true}));
 
     for (token, path) in
@@ -72,7 +80,10 @@ fn the_reserve_refuses_viewers_whatever_their_token() {
     connect_and_send(&server, PUBLISHER, "consumer", &[]).expect_close(1013);
 
     for request in [
-        r#"{"type":"roster"}"#,
+        r#"{"type":"subscribe","id":"viewer","filter":{"session":"s"}}"#,
+        r#"{"type":"subscribe","id":"s","filter":{"session":["s","t"]}}"#,
+        r#"{"type":"subscribe","id":"s","filter":{"session":"s"},"cursor":"now"}"#,
+        r#"{"type":"subscribe","id":"s","filter":{"session":"s"},"from":"all"}"#,
         r#"{"type":"subscribe","filter":{"session":"s"}}"#,
         r#"{"type":"subscribe","filter":{"type":"control.*"}}"#,
         r#"{"type":"subscribe","filter":{"type":["control.accepted","run.started"]}}"#,
@@ -83,12 +94,13 @@ fn the_reserve_refuses_viewers_whatever_their_token() {
             assert_eq!(viewer.read_json()["type"], "hello");
             viewer.expect_close(1013);
         }
+        wait_for_websocket_count(&server, 0);
     }
 }
 
 #[test]
 fn an_operator_keeps_its_place_in_the_reserve_only_after_a_command() {
-    let (server, _viewers) = start_full_relay(2);
+    let (server, _viewers) = start_full_relay(Some("OPERATOR_IDLE"));
     let mut sender = connect_and_send(&server, OPERATOR, "consumer", &[&command_event("control.cancel", "s").build()]);
     assert_eq!(sender.read_json()["type"], "hello");
     sender.expect_error("no-route");
@@ -100,4 +112,73 @@ fn an_operator_keeps_its_place_in_the_reserve_only_after_a_command() {
     }
 
     sender.sync_with_ping();
+}
+
+#[test]
+fn an_operator_is_closed_when_its_wait_for_an_acknowledgement_times_out() {
+    let (server, _viewers) = start_full_relay(Some("OPERATOR_ACK"));
+    let mut agent = server.open_websocket(PUBLISHER, "a");
+    agent.send_text(event("s", 1).build());
+    agent.sync_with_ping();
+
+    let command = command_event("control.cancel", "s").build();
+    let mut sender = connect_and_send(&server, OPERATOR, "consumer", &[&command]);
+    assert_eq!(sender.read_json()["type"], "hello");
+
+    agent.expect_messages(&[command]);
+    sender.expect_close(1013);
+}
+
+#[test]
+fn an_operator_may_subscribe_to_acknowledgements_from_the_cursor_now() {
+    let (server, _viewers) = start_full_relay(None);
+    let request = r#"{"type":"subscribe","id":"a","filter":{"type":"control.accepted"},"cursor":"now"}"#;
+    let mut operator = connect_and_send(&server, OPERATOR, "consumer", &[request]);
+
+    assert_eq!(operator.read_json()["type"], "hello");
+    assert_eq!(operator.read_json()["type"], "subscribed");
+}
+
+#[test]
+fn all_operators_together_hold_at_most_a_quarter_of_the_reserve() {
+    let (server, _viewers) = start_full_relay(None);
+    let admit = |token| {
+        let mut operator = connect_and_send(&server, token, "consumer", &[]);
+        assert_eq!(operator.read_json()["type"], "hello");
+        operator
+    };
+    let mut operators: Vec<Ws> = ["main", OPERATOR].repeat(4).into_iter().map(admit).collect();
+
+    for token in ["main", OPERATOR].repeat(4) {
+        connect_and_send(&server, token, "consumer", &[]).expect_close(1013);
+    }
+    assert!(server.may_publish(PUBLISHER, "s"));
+
+    operators.truncate(1);
+    wait_for_websocket_count(&server, 1);
+    admit("main");
+}
+
+#[test]
+#[ignore = "needs Python"]
+fn the_sdks_control_clients_work_on_a_full_relay() {
+    let (server, _viewers) = start_full_relay(None);
+    // The SDK escapes this name in its JSON.
+    let session = "café";
+    let mut agent = server.open_websocket(PUBLISHER, "a");
+    agent.send_text(event(session, 1).build());
+    agent.sync_with_ping();
+
+    let mut python = std::process::Command::new(require::python_with_modules(&["aep_sdk"]));
+    python.args(["-c", include_str!("sdk_operator.py"), &format!("http://{}", server.relay.address()), OPERATOR]);
+
+    std::thread::scope(|scope| {
+        let operator = scope.spawn(|| python.status().unwrap());
+        for seq in [2, 3] {
+            let id = agent.read_json()["id"].to_string();
+            agent.send_text(event(session, seq).kind("control.accepted").json_field("cause", &id).build());
+        }
+
+        assert!(operator.join().unwrap().success());
+    });
 }

@@ -56,6 +56,55 @@ fn check_routing(server: &AuthRelay, agents_server: &AuthRelay) {
     agent.sync_with_ping();
 }
 
+/// Sends SIGTERM after the first of many commands for the session `s`. Calls `on_drain` when the drain begins.
+fn check_shutdown_during_post(server: &mut AuthRelay, agent: &mut Ws, on_drain: impl FnOnce()) {
+    let commands: Vec<String> = (0..9000).map(|_| cancel("s")).collect();
+    let mut post = server.send_request("main", "POST /events", &[], &commands.join("\n"));
+    agent.expect_messages(&commands[..1]);
+
+    server.relay.signal("TERM");
+    wait_until("the drain begins", || server.relay.stderr().contains("draining connections"));
+    on_drain();
+
+    let response = post.read_response();
+    let accepted = usize::try_from(response.json()["accepted"].as_u64().unwrap()).unwrap();
+    let remaining: Value = (accepted + 1..=commands.len()).map(|line| json!([line, "no-route"])).collect();
+    assert_eq!(undelivered(&response), remaining);
+    agent.expect_messages(&commands[1..accepted]);
+
+    drop(post);
+    assert!(server.relay.wait_for_exit().success());
+}
+
+/// Makes writes to the history fail until the result is dropped.
+fn lock_history(server: &AuthRelay) -> rusqlite::Connection {
+    let lock = rusqlite::Connection::open(server.files.0.join("data/history.db")).unwrap();
+    lock.execute_batch("BEGIN IMMEDIATE").unwrap();
+    lock
+}
+
+#[test]
+fn a_shutdown_reports_the_remaining_commands_as_undelivered() {
+    let mut server = start_relay("post-commands = true\nhistory = true", 4);
+    let mut agent = connect_agent(&server, "agent", &["s"]);
+
+    let lock = lock_history(&server);
+    check_shutdown_during_post(&mut server, &mut agent, || drop(lock));
+}
+
+#[test]
+fn a_post_whose_events_cannot_be_stored_sends_no_command() {
+    let server = start_relay("post-commands = true\nhistory = true", 4);
+    let mut agent = connect_agent(&server, "agent", &["s"]);
+    let _lock = lock_history(&server);
+
+    server.relay.post_ndjson([cancel("s"), event("s", 2).build()].join("\n")).expect_error(503, "busy");
+
+    let alone = cancel("s");
+    server.relay.post_event(&alone).expect_status_and_body(202, r#"{"accepted":1}"#);
+    agent.expect_messages(&[alone]);
+}
+
 #[test]
 fn posted_commands_arrive_in_order_and_the_response_lists_the_undelivered() {
     for (history, cores) in [(false, 1), (false, 8), (true, 1), (true, 4)] {
@@ -71,10 +120,13 @@ fn posted_commands_arrive_in_order_and_the_response_lists_the_undelivered() {
 fn posted_commands_reach_agents_on_another_relay() {
     let nats = crate::nats::Nats::start();
     let settings = format!("post-commands = true\nadmin = '127.0.0.1:0'\ncluster-url = '{}'", nats.url());
-    let servers = [2, 3].map(|cores| start_relay(&settings, cores));
+    let mut servers = [2, 3].map(|cores| start_relay(&settings, cores));
     wait_until("the relays are ready", || servers.iter().all(AuthRelay::is_ready));
 
     check_routing(&servers[0], &servers[1]);
+
+    let mut agent = connect_agent(&servers[1], "last", &["s"]);
+    check_shutdown_during_post(&mut servers[0], &mut agent, || ());
 }
 
 #[test]
@@ -103,12 +155,16 @@ fn a_posted_command_needs_a_matching_command_grant_and_is_logged() {
         assert_eq!(response.expect_error(403, "unauthorized")["line"], 2);
     }
 
+    let invalid = format!("{}\n{{", cancel("own"));
+    assert_eq!(server.request_and_read_response(&operator, "POST /events", &invalid).status, 400);
+
     let command = command_event("control.cancel", "own").id("granted-id").build();
     assert_eq!(server.request_and_read_response(&operator, "POST /events", &command).status, 202);
     agent.expect_messages(&[command]);
     wait_until("the senders are logged", || {
         ["granted-id", "allowed=false"].iter().all(|text| server.relay.stderr().contains(text))
     });
+    assert_eq!(server.relay.stderr().matches("allowed=true").count(), 1);
 }
 
 #[test]

@@ -305,6 +305,13 @@ impl Directory {
         true
     }
 
+    /// Stops treating a session as abandoned, because an agent claims it again.
+    pub(crate) fn clear_abandoned(&mut self, name: &str) {
+        if let (Some(id), Some(holdings)) = (self.session(name), &mut self.holdings) {
+            holdings.check_abandoned(id.slot, &self.recency, |_| false);
+        }
+    }
+
     /// Returns the principal of a session that is held, if principals are recorded.
     pub(crate) fn session_principal(&self, id: SessionId) -> Option<&Arc<PrincipalUsage>> {
         self.holdings.as_ref()?.principal(id.slot)

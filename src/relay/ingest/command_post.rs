@@ -1,12 +1,14 @@
 //! Collects the commands of one `POST /events`, and builds the response from their outcomes (protocol §7).
 
+use std::sync::Arc;
+
 use serde::Serialize;
 
 use crate::engine::service::{ConnName, Response};
 use crate::limits::RECEIVE_BYTES_FREE;
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
-use crate::relay::command_access::{NOT_GRANTED, check_grant_and_log};
+use crate::relay::command_access::{NOT_GRANTED, is_command_granted, log_command};
 use crate::relay::error::ErrorCode;
 use crate::relay::event::{Batch, Event};
 use crate::relay::mail::cluster::{ByteCharge, SharedByteCount};
@@ -28,7 +30,7 @@ pub(crate) enum CommandPolicy {
 }
 
 impl CommandPolicy {
-    /// Fails if the POST may not carry this command.
+    /// Fails if the POST may not carry this command. An allowed command is logged later, when it is sent.
     #[cold]
     pub(super) fn check(
         self,
@@ -39,8 +41,11 @@ impl CommandPolicy {
         match self {
             Self::Disabled => Err(Refusal::new(ErrorCode::ControlRequiresDuplex, DISABLED)),
             Self::ForeignOrigin => Err(Refusal::new(ErrorCode::NotGranted, FOREIGN)),
-            Self::Enabled(conn) if check_grant_and_log(shared, conn, command, principal) => Ok(()),
-            Self::Enabled(_) => Err(Refusal::new(ErrorCode::NotGranted, NOT_GRANTED)),
+            Self::Enabled(_) if is_command_granted(command, principal) => Ok(()),
+            Self::Enabled(conn) => {
+                log_command(shared, conn, command, principal, false);
+                Err(Refusal::new(ErrorCode::NotGranted, NOT_GRANTED))
+            }
         }
     }
 }
@@ -63,6 +68,7 @@ struct UndeliveredCommand {
 /// The commands of one POST, with their outcomes so far.
 #[derive(Debug, Default)]
 pub(crate) struct CommandPost {
+    sender: Option<Arc<Principal>>,
     commands: Batch,
     /// Each command's line in the body.
     lines: Vec<u64>,
@@ -73,6 +79,14 @@ pub(crate) struct CommandPost {
 }
 
 impl CommandPost {
+    pub(super) fn new(sender: Option<Arc<Principal>>) -> Self {
+        Self { sender, ..Self::default() }
+    }
+
+    pub(in crate::relay) fn sender(&self) -> Option<&Principal> {
+        self.sender.as_deref()
+    }
+
     pub(super) fn push(&mut self, line: u64, command: Event<'_>) {
         self.commands.push(command);
         self.lines.push(line);

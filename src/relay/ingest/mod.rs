@@ -115,7 +115,8 @@ struct UnacknowledgedPost {
 
 #[derive(Debug)]
 pub struct PostParseOutcome {
-    pub refused: Vec<(ConnId, ErrorCode, Response)>,
+    /// The code is `None` for a valid POST that the relay is too busy for.
+    pub refused: Vec<(ConnId, Option<ErrorCode>, Response)>,
     /// Connections whose NDJSON body contained no event.
     pub empty: Vec<ConnId>,
     /// The size of the largest line in bytes.
@@ -303,7 +304,7 @@ impl Ingest {
             if let (Ok(_), Some(commands)) = (&parsed, &mut commands)
                 && let Err(busy) = commands.try_charge(&self.command_bytes, shared.limits.stage_bytes())
             {
-                refused.push((conn, ErrorCode::TooManyEvents, busy));
+                refused.push((conn, None, busy));
                 continue;
             }
             match parsed {
@@ -320,7 +321,7 @@ impl Ingest {
                 Err(refusal) => {
                     let figures = excess_count.map(|count| [("max", shared.limits.batch_events_max), ("count", count)]);
                     let response = refusal.response_with_numeric_members(Vec::new(), figures.as_slice().as_flattened());
-                    refused.push((conn, refusal.code, response));
+                    refused.push((conn, Some(refusal.code), response));
                 }
             }
             self.spare_tables.put(batches);
@@ -554,14 +555,19 @@ impl ParsingPost {
                 }
             };
             on_line(line.len() + 1);
+            if let Ok(event) = &parsed
+                && event.scope() == Scope::Command
+            {
+                let checked = self.command_policy.check(shared, event, self.principal.as_deref());
+                checked.map_err(|refusal| Refusal { line: Some(number), ..refusal })?;
+            }
             match parsed {
                 Ok(event) if event.raw().len() > self.event_bytes_max => {
                     return Err(Refusal { line: Some(number), ..event_too_large_refusal(self.event_bytes_max) });
                 }
                 Ok(event) if event.scope() == Scope::Command => {
-                    let checked = self.command_policy.check(shared, &event, self.principal.as_deref());
-                    checked.map_err(|refusal| Refusal { line: Some(number), ..refusal })?;
-                    self.commands.get_or_insert_default().push(number, event);
+                    let post = self.commands.get_or_insert_with(|| Box::new(CommandPost::new(self.principal.clone())));
+                    post.push(number, event);
                 }
                 Ok(event)
                     if self
@@ -729,6 +735,22 @@ mod tests {
     }
 
     #[test]
+    fn an_oversized_command_gets_413_only_if_commands_are_enabled() {
+        let shared = Shared::new(Limits::default(), 1, true);
+        let command = with_event_from_members(r#""type":"control.cancel","session":"a""#, |event| event.raw().to_vec());
+        let enabled = CommandPolicy::Enabled(ConnName(CoreId(0), conn_id(0)));
+
+        for (policy, status) in [(CommandPolicy::Disabled, 403), (enabled, 413)] {
+            let mut ingest = Ingest::new(CoreId(0), 1);
+            ingest.event_bytes_max = 10;
+            ingest.begin_post(conn_id(0), BodyKind::Lines, command.clone(), None, policy);
+
+            let outcome = ingest.parse_posts(&shared, &mut Parser::new(shared.fingerprinter.clone()), &|_| true);
+            assert_eq!(outcome.refused[0].2.status, status);
+        }
+    }
+
+    #[test]
     fn large_posts_of_commands_are_refused_while_another_waits() {
         let shared = Shared::new(Limits::default(), 1, true);
         let command =
@@ -742,6 +764,7 @@ mod tests {
             while ingest.has_posts_to_parse() {
                 refused = ingest.parse_posts(&shared, &mut parser, &|_| true).refused;
             }
+            assert!(refused.iter().all(|(_, code, _)| code.is_none()), "a valid POST is counted as rejected");
             refused.first().map(|(.., response)| response.status)
         };
 

@@ -10,12 +10,14 @@ use crate::engine::service::{ConnId, ConnName, Outbox};
 use crate::ops::metrics::CommandOutcome;
 use crate::protocol::conn_map::ConnMap;
 use crate::relay::Relay;
-use crate::relay::command_access::WATCH_ONLY;
+use crate::relay::command_access::{WATCH_ONLY, log_command};
 use crate::relay::error::ErrorCode;
 use crate::relay::event::Batch;
 use crate::relay::frames::message;
 use crate::relay::ingest::command_post::{CommandPolicy, CommandPost};
 use crate::relay::mail::{Command, OwnerInput, RelayMail};
+
+const SHUTTING_DOWN: &str = "the relay is shutting down; the command was not delivered";
 
 /// One core's state for `AEP_POST_COMMANDS`.
 #[derive(Debug, Default)]
@@ -24,6 +26,7 @@ pub(in crate::relay) struct PostedCommands {
     policies: ConnMap<CommandPolicy>,
     /// The POSTs that wait for a command's outcome.
     in_flight: BTreeMap<ConnId, Box<CommandPost>>,
+    is_draining: bool,
 }
 
 impl PostedCommands {
@@ -44,6 +47,11 @@ impl PostedCommands {
 
     pub(in crate::relay) fn remove_connection(&mut self, conn: ConnId) {
         self.policies.remove(conn);
+    }
+
+    /// Stops sending commands, because a long POST would outlast the drain timeout and get no response.
+    pub(in crate::relay) fn on_drain(&mut self) {
+        self.is_draining = true;
     }
 
     pub(in crate::relay) fn is_idle(&self) -> bool {
@@ -72,7 +80,14 @@ impl Relay {
             post.record_outcome(Some((ErrorCode::Unauthorized, WATCH_ONLY)));
         }
 
+        while self.posted_commands.is_draining && post.next_command().is_some() {
+            self.metrics.commands.increment(CommandOutcome::NoRoute);
+            post.record_outcome(Some((ErrorCode::NoRoute, SHUTTING_DOWN)));
+        }
+
         let Some(command) = post.next_command() else { return out.respond(conn, post.response()) };
+        log_command(&self.shared, ConnName(self.core, conn), &command, post.sender(), true);
+
         let mut batch = Batch::default();
         batch.push(command);
 
@@ -97,7 +112,8 @@ impl Relay {
 
         post.record_outcome(refused.map(|(_, code, detail)| (code, detail)));
 
-        // Continuing for a closed connection would let one client have any number of commands in flight.
+        // The engine does not read a connection that awaits its response, but closes it if writing an earlier response
+        // fails. Continuing then would let one client have any number of commands in flight.
         let is_closed = self.posted_commands.policies.get(conn).is_none();
         if is_closed && post.next_command().is_some() {
             warn!(conn = %ConnName(self.core, conn), "the remaining commands of a POST were not sent: the client disconnected");

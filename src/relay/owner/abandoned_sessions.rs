@@ -23,15 +23,23 @@ pub(super) struct AbandonedSweep {
     /// The Unix time of the last step.
     stepped_at_ms: u64,
     next_slot: u32,
+    grace: Duration,
+    /// No session is marked before this time, so that agents can reconnect after a restart. The first step sets it.
+    grace_ends: Option<Deadline>,
 }
 
 impl Default for AbandonedSweep {
     fn default() -> Self {
-        Self { due: Deadline(0), stepped_at_ms: 0, next_slot: 0 }
+        Self { due: Deadline(0), stepped_at_ms: 0, next_slot: 0, grace: SWEEP_INTERVAL, grace_ends: None }
     }
 }
 
 impl Owner {
+    /// Replaces the grace period after a start with the result of `lookup` for its name and its default.
+    pub(crate) fn override_abandoned_grace(&mut self, lookup: fn(&str, Duration) -> Duration) {
+        self.abandoned_sweep.grace = lookup("ABANDONED_GRACE", self.abandoned_sweep.grace);
+    }
+
     /// Returns when the sweep must continue. An idle core sweeps too, because other cores evict its sessions.
     pub(in crate::relay) fn abandoned_sweep_deadline(&self) -> Option<Deadline> {
         (self.directory.tracks_principals() && self.directory.sessions() > 0).then_some(self.abandoned_sweep.due)
@@ -49,9 +57,11 @@ impl Owner {
         sweep.stepped_at_ms = now_ms;
         self.directory.set_clock(now_ms);
 
+        let may_mark = sweep.grace_ends.get_or_insert(now.after(sweep.grace)).is_due(now);
+
         let end = sweep.next_slot + SLOTS_PER_ITERATION;
         let has_more = self.directory.check_abandoned(sweep.next_slot..end, |session, silent_seconds| {
-            silent_seconds >= SILENCE_SECONDS && self.commands.claimants(session).is_empty()
+            may_mark && silent_seconds >= SILENCE_SECONDS && self.commands.claimants(session).is_empty()
         });
 
         sweep.next_slot = if has_more { end } else { 0 };

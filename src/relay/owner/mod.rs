@@ -315,11 +315,13 @@ impl Owner {
                 OwnerInput::RestoreClaims(claimant, sessions) => {
                     spent.events += sessions.len();
                     self.commands.restore_claims(sent, &claimant, &sessions);
+                    sessions.iter().for_each(|session| self.directory.clear_abandoned(session));
                     sessions.iter().for_each(|session| self.update_question_table_claimant(session));
                 }
                 OwnerInput::ResumeClaims(claimant, sessions) => {
                     spent.events += sessions.len();
                     sessions.iter().for_each(|session| self.commands.add_claim(sent, session, (*claimant).clone()));
+                    sessions.iter().for_each(|session| self.directory.clear_abandoned(session));
                     sessions.iter().for_each(|session| self.update_question_table_claimant(session));
                 }
                 OwnerInput::ClusterClaim(news) => {

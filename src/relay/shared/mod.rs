@@ -4,6 +4,7 @@
 //! session limit exactly, without a lock or a scan (`ingest/session_cap.rs`).
 
 pub mod budgets;
+mod operator_slots;
 pub(crate) mod owner_status;
 
 use std::hash::{BuildHasher, RandomState};
@@ -29,6 +30,7 @@ use crate::relay::questions::QuestionTable;
 use crate::relay::questions::unclaimed_sessions::UnclaimedSessions;
 use crate::relay::sibling_connections::SiblingTable;
 use budgets::Budgets;
+use operator_slots::OperatorSlots;
 use owner_status::{CacheAligned, OwnerStatus};
 
 /// Replays are plentiful once they use `AEP_SUBSCRIPTION_BYTES` divided by this.
@@ -90,6 +92,7 @@ pub struct Counts {
     pub(crate) lapsed_claims: LapsedClaims,
     pub(crate) unclaimed: UnclaimedSessions,
     pub(crate) siblings: SiblingTable,
+    pub(crate) operator_slots: OperatorSlots,
 }
 
 /// The error detail for a request that [`Shared::should_reject_memory_reservation`] rejects.
@@ -136,6 +139,7 @@ impl Shared {
                 lapsed_claims: LapsedClaims::default(),
                 unclaimed: UnclaimedSessions::default(),
                 siblings: SiblingTable::default(),
+                operator_slots: OperatorSlots::default(),
             }),
             limits,
         }

@@ -23,7 +23,7 @@ use crate::wire::json;
 use crate::wire::websocket::close::CloseCode;
 
 use crate::relay::Relay;
-use crate::relay::command_access::{NOT_GRANTED, WATCH_ONLY, check_grant_and_log};
+use crate::relay::command_access::{NOT_GRANTED, WATCH_ONLY, is_command_granted, log_command};
 use crate::relay::error::ErrorCode;
 use crate::relay::event::Batch;
 use crate::relay::event::{EventError, IncrementalParse, Scope};
@@ -234,7 +234,8 @@ impl Relay {
 
     fn handle_command(&mut self, out: &mut dyn Outbox, conn: ConnId, batch: Batch, principal: Option<&Principal>) {
         let event = batch.event(0);
-        let allowed = check_grant_and_log(&self.shared, ConnName(out.core(), conn), &event, principal);
+        let allowed = is_command_granted(&event, principal);
+        log_command(&self.shared, ConnName(out.core(), conn), &event, principal, allowed);
         if !self.shared.control || !allowed {
             self.metrics.commands.increment(CommandOutcome::Unauthorized);
             let detail = if allowed { WATCH_ONLY } else { NOT_GRANTED };

@@ -8,6 +8,6 @@ pub mod message_handling;
 pub(super) mod reconnect;
 pub(super) mod reply_window;
 pub mod request;
-mod reserve;
+pub(super) mod reserve;
 pub mod roster;
 mod silent_clients;

@@ -1,4 +1,4 @@
-//! Limits an operator's WebSocket above the connection limit to commands and their acknowledgements.
+//! Limits an operator's WebSocket above the connection limit to the roster, commands and their acknowledgements.
 //!
 //! The gateway admits a connection to the reserve by its token (`gateway/publisher_reserve.rs`), but viewers often have
 //! the same token as operators. A connection that watches or idles is therefore closed, so that its place is free again.
@@ -8,19 +8,43 @@ use std::time::Duration;
 use crate::engine::service::{ConnId, Outbox, WebSocketClose};
 use crate::protocol::principal::Principal;
 use crate::relay::Relay;
+use crate::relay::event::Attribute;
+use crate::relay::fanout::consumers::SubscriptionSpec;
 use crate::relay::fanout::subscription::SubscriptionStart;
 use crate::relay::filter::NamePatterns;
 use crate::relay::filter::grants::ActivityGrants;
 use crate::relay::websocket::hello::Hello;
 use crate::relay::websocket::request::FrameRequest;
+use crate::wire::json::{self, Value};
 use crate::wire::websocket::close::CloseCode;
 
 /// How long an operator may wait for an acknowledgement after its latest command.
-const ACK_TIMEOUT: Duration = Duration::from_secs(600);
+const ACK_TIMEOUT: Duration = Duration::from_secs(60);
 
 const ACK_TYPES: [&str; 2] = ["control.accepted", "control.rejected"];
 
+/// The timeouts of operators in the reserve. Only tests change them.
+#[derive(Debug)]
+pub(in crate::relay) struct OperatorTimeouts {
+    /// Shortens the wait for the first command, but not the wait for the hello.
+    idle_max: Duration,
+    ack: Duration,
+}
+
+impl Default for OperatorTimeouts {
+    fn default() -> Self {
+        Self { idle_max: Duration::MAX, ack: ACK_TIMEOUT }
+    }
+}
+
 impl Relay {
+    /// Replaces each operator timeout with the result of `lookup` for its name and its default.
+    pub(crate) fn override_operator_timeouts(&mut self, lookup: fn(&str, Duration) -> Duration) {
+        let timeouts = &mut self.operator_timeouts;
+        timeouts.idle_max = lookup("OPERATOR_IDLE", timeouts.idle_max);
+        timeouts.ack = lookup("OPERATOR_ACK", timeouts.ack);
+    }
+
     /// Returns whether a client above the connection limit may stay after its hello. An operator then has
     /// `AEP_HELLO_TIME` to send its first command.
     #[cold]
@@ -38,18 +62,27 @@ impl Relay {
         }
 
         let is_operator = grants.is_none_or(|grants| !grants.command.is_empty());
-        if is_operator {
-            // The deadline would not follow the connection to another core.
-            self.clients.pin_to_core(conn);
-            self.set_operator_timeout(out, conn, self.shared.limits.hello_time);
+        if !is_operator || !self.shared.counts.operator_slots.try_take() {
+            return false;
         }
-        is_operator
+
+        // The deadline would not follow the connection to another core.
+        self.clients.pin_to_core(conn);
+        self.set_operator_timeout(out, conn, self.shared.limits.hello_time.min(self.operator_timeouts.idle_max));
+        true
+    }
+
+    /// Frees the slot of a closed connection, if it was an operator's in the reserve.
+    pub(in crate::relay) fn release_operator_slot(&mut self, conn: ConnId) {
+        if self.operator_deadlines.remove(&conn).is_some() {
+            self.shared.counts.operator_slots.release();
+        }
     }
 
     /// Gives an operator in the reserve time to receive the acknowledgement of the command that it has just sent.
     pub(super) fn extend_operator_timeout(&mut self, out: &mut dyn Outbox, conn: ConnId) {
         if self.operator_deadlines.contains_key(&conn) {
-            self.set_operator_timeout(out, conn, ACK_TIMEOUT);
+            self.set_operator_timeout(out, conn, self.operator_timeouts.ack);
         }
     }
 
@@ -69,22 +102,32 @@ impl Relay {
         }
     }
 
-    /// Returns whether an operator in the reserve asks for more than live acknowledgements.
+    /// Returns whether an operator in the reserve subscribes to more than its commands need.
     pub(super) fn is_watching_from_reserve(&self, conn: ConnId, request: &FrameRequest) -> bool {
-        let is_watching = match request {
-            FrameRequest::Subscribe(spec) => {
-                spec.from != SubscriptionStart::Now || !spec.filter.kinds().is_some_and(matches_only_acks)
-            }
-            FrameRequest::Roster(_) => true,
-            _ => false,
-        };
-        is_watching && self.operator_deadlines.contains_key(&conn)
+        let FrameRequest::Subscribe(spec) = request else { return false };
+
+        self.operator_deadlines.contains_key(&conn) && !is_ack_subscription(spec) && !is_sdk_control_subscription(spec)
     }
 
     pub(super) fn close_as_busy(&self, out: &mut dyn Outbox, conn: ConnId) {
         self.metrics.refused.increment();
         out.close_websocket(conn, WebSocketClose { code: CloseCode::TRY_AGAIN_LATER.value(), reason: "busy" });
     }
+}
+
+fn is_ack_subscription(spec: &SubscriptionSpec) -> bool {
+    spec.from.starts_at_next_event() && spec.filter.kinds().is_some_and(matches_only_acks)
+}
+
+/// Recognizes the SDK's `ControlClient`, which subscribes to its whole target session, with that name as the `id`.
+///
+/// The `id` distinguishes it from viewers of one session. They would take the operators' slots, and miss events between
+/// each timeout and their reconnect.
+fn is_sdk_control_subscription(spec: &SubscriptionSpec) -> bool {
+    let Some([session]) = spec.filter.texts(Attribute::Session) else { return false };
+    let id = spec.id.as_deref().and_then(|id| json::value_at(id, 0)).and_then(Value::string);
+
+    spec.from == SubscriptionStart::Now && id.as_deref() == Some(&**session)
 }
 
 fn matches_only_acks(types: &NamePatterns) -> bool {

@@ -47,7 +47,7 @@ pub enum SubscriptionStart {
 
 impl SubscriptionStart {
     /// Returns whether a live subscription that begins here needs no replay.
-    fn starts_at_next_event(&self) -> bool {
+    pub(in crate::relay) fn starts_at_next_event(&self) -> bool {
         matches!(self, Self::Now | Self::Cursor(CursorStart::Now))
     }
 
