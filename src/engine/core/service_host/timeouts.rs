@@ -2,11 +2,12 @@
 //!
 //! A stall of the core does not count as a peer's idle time (`Clock::last_stall_end`).
 
-use crate::engine::connection::ProtocolState;
+use crate::base::time::Now;
 use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::http::WaitingFor;
 use crate::engine::connection::list_membership::WorkList;
 use crate::engine::connection::websocket::LivenessResult;
+use crate::engine::connection::{Connection, ProtocolState};
 use crate::engine::core::service_host::ServiceHost;
 use crate::engine::service::{ConnId, Ending, HttpError, Service};
 use crate::limits::{CLOSE_TIME, PEER_SILENCE_MAX, PROBE_ACK_TIME};
@@ -100,7 +101,7 @@ impl<S: Service> ServiceHost<S> {
             }
             // The close handshake's timeout counts from the last write progress.
             None => {
-                let until = conn.progress_at.after(CLOSE_TIME);
+                let until = peer_progress_at(&conn, now).after(CLOSE_TIME);
                 // A consumer that causes no backpressure does not delay a shutdown either.
                 let is_strict = conn.flags.strict || (draining && !conn.causes_backpressure());
                 if is_strict || until.is_due(now) {
@@ -139,7 +140,7 @@ impl<S: Service> ServiceHost<S> {
         let draining = resources.draining;
         let Some(mut conn) = self.find_connection(id) else { return };
         let (ClosePhase::Finishing(linger) | ClosePhase::Lingering(linger)) = conn.close_state.phase() else { return };
-        let until = linger.deadline(conn.progress_at);
+        let until = linger.deadline(peer_progress_at(&conn, now));
         // After the peer's EOF, a connection lingers only while the kernel holds its response.
         let has_output = !conn.queue.is_empty() || conn.flags.peer_ended;
         let awaits_reader = linger.timeout_starts_after_response() && !draining && has_output;
@@ -151,4 +152,9 @@ impl<S: Service> ServiceHost<S> {
             conn.close_on_linger_timeout(Ending::Complete);
         }
     }
+}
+
+/// Returns since when a closing connection has waited for its peer. One on a flush list waits for the core instead.
+fn peer_progress_at(conn: &Connection, now: Now) -> Now {
+    if conn.membership.contains(WorkList::Flush) { now } else { conn.progress_at }
 }
