@@ -148,6 +148,12 @@ impl WorkLists {
         !medium.is_empty() || !large.is_empty()
     }
 
+    /// Returns the next consumer of the medium audiences, and that of the large ones.
+    pub(super) fn next_in_each_crowd(&self) -> impl Iterator<Item = ConnId> {
+        let [_, crowds @ ..] = &self.consumers;
+        crowds.iter().filter_map(|list| list.front().copied())
+    }
+
     /// Pops the next connection to write. The caller clears its membership.
     pub(super) fn pop_connection_to_flush(&mut self, list: FlushList) -> Option<ConnId> {
         match list {

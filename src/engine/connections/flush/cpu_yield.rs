@@ -4,10 +4,11 @@
 //! `sched_yield` ends that wait, and returns at once if no other thread is runnable. But it may also give a whole time
 //! slice to an unrelated program, so long yields have a budget, which keeps the core's share of a contended CPU.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::base::time::Now;
 use crate::base::token_bucket::{TokenBucket, TokenRate};
+use crate::engine::clock::Clock;
 
 /// The whole milliseconds that yields may take. A commit of a few events takes less than one, and is free.
 const YIELD_MILLISECONDS: TokenRate = TokenRate { per_second: 50, burst: 20 };
@@ -18,11 +19,11 @@ pub(in crate::engine::connections) struct YieldBudget(TokenBucket);
 
 impl YieldBudget {
     /// Lets other threads run, unless the budget is used up.
-    pub(super) fn yield_cpu(&mut self, now: Now) {
-        self.spend(now, || {
-            let began = Instant::now();
+    pub(super) fn yield_cpu(&mut self, clock: &Clock) {
+        self.spend(clock.now(), || {
+            let began = clock.elapsed_since(Duration::ZERO);
             std::thread::yield_now();
-            began.elapsed()
+            clock.elapsed_since(began)
         });
     }
 

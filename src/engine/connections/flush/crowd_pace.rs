@@ -27,7 +27,7 @@ pub(super) struct OtherWork {
 /// The length of one core's flushes to its crowds.
 #[derive(Debug, Default)]
 pub(in crate::engine::connections) struct CrowdPace {
-    /// The previous flush's limit, without the additions for other work. `None` while no crowd waits.
+    /// The previous flush's limit, before it was raised for other work. `None` while no crowd waits.
     calls: Option<usize>,
 }
 
@@ -53,6 +53,11 @@ impl CrowdPace {
         self.calls.is_some_and(|calls| calls < CALLS_MAX)
     }
 
+    /// Stops shortening flushes until the next response.
+    pub(super) const fn use_full_flushes(&mut self) {
+        self.calls = Some(CALLS_MAX);
+    }
+
     pub(super) const fn on_crowd_written(&mut self) {
         self.calls = None;
     }
@@ -63,7 +68,9 @@ mod tests {
     use super::*;
 
     fn pace_during_fanout() -> CrowdPace {
-        CrowdPace { calls: Some(CALLS_MAX) }
+        let mut pace = CrowdPace::default();
+        pace.use_full_flushes();
+        pace
     }
 
     #[test]

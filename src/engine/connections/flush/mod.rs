@@ -116,6 +116,13 @@ impl Connections {
             return consumers;
         }
 
+        // A faster publisher would only put the crowd further behind, until backpressure holds up other publishers too.
+        let is_behind = |conn: &Connection| conn.queue.bytes() > resources.limits.large_queue_threshold_bytes() / 8;
+        if self.lists.next_in_each_crowd().filter_map(|id| self.all.get(id)).any(is_behind) {
+            self.crowd_pace.use_full_flushes();
+            return consumers;
+        }
+
         let has_responded = resources.process.responded.take(resources.core);
         let time = resources.clock.elapsed_since(resources.clock.precise_now());
         let limit = self.crowd_pace.next_limit(has_responded, OtherWork { writes: responses + small, time });
@@ -126,7 +133,7 @@ impl Connections {
     /// Yields the CPU if an HTTP publisher may be waiting for a commit. Other publishers gain more from larger commits.
     fn yield_to_pending_commit(&mut self, resources: &CoreResources) {
         if self.crowd_pace.is_shortened() && resources.process.commit_pending.take(resources.core) {
-            self.yield_budget.yield_cpu(resources.clock.now());
+            self.yield_budget.yield_cpu(&resources.clock);
         }
     }
 
