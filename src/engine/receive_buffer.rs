@@ -181,13 +181,14 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     use super::*;
+    use crate::engine::clock::Clock;
 
     const IDLE_AT: Now = Now(1000);
 
     fn wait_for_input(socket: &Socket) {
-        let sent_at = std::time::Instant::now();
+        let clock = Clock::start();
         while !socket.has_input() {
-            assert!(sent_at.elapsed() < Duration::from_secs(60), "the input has not arrived");
+            assert!(clock.elapsed_since(Duration::ZERO) < Duration::from_secs(60), "the input has not arrived");
             std::thread::yield_now();
         }
     }

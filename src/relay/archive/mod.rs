@@ -275,7 +275,7 @@ impl ArchiveWorker {
         let mut writable = Vec::new();
         for (_, batch) in &mut batches {
             if batch.follows_failed_batch() {
-                batch.mark_failed();
+                fail_batch(batch);
             } else {
                 writable.push(&mut **batch);
             }
@@ -289,7 +289,7 @@ impl ArchiveWorker {
             self.report_write_result(result, now_ms);
         }
         if !is_committed {
-            writable.into_iter().for_each(OwnerBatch::mark_failed);
+            writable.into_iter().for_each(fail_batch);
         }
 
         while let Some(&(owner, _)) = batches.first() {
@@ -425,6 +425,14 @@ fn should_log_error(logged_ms: &mut Option<u64>, now_ms: u64) -> bool {
         *logged_ms = Some(now_ms);
     }
     is_due
+}
+
+/// Fails a batch, and with it the later batches of its senders.
+fn fail_batch(batch: &mut OwnerBatch) {
+    batch.has_failed = true;
+    if let Some(chain) = &batch.chain {
+        chain.record_failure(&batch.senders);
+    }
 }
 
 /// Numbers a batch's events and stores those that are new and have a session. Returns how many it stored.

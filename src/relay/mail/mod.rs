@@ -227,14 +227,6 @@ impl OwnerBatch {
         self.chain.as_ref().is_some_and(|chain| chain.has_failed_for_any(&self.senders))
     }
 
-    /// Fails this batch, and with it the later batches of its senders.
-    pub(crate) fn mark_failed(&mut self) {
-        self.has_failed = true;
-        if let Some(chain) = &self.chain {
-            chain.record_failure(&self.senders);
-        }
-    }
-
     /// Returns the scoped principal that published the event at `index`.
     #[inline]
     pub(crate) fn publisher(&self, index: usize) -> Option<&Arc<PrincipalUsage>> {
