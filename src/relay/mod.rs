@@ -83,7 +83,7 @@ use crate::relay::mail_dispatch::cluster::{self, CoreCluster};
 use crate::relay::mail_dispatch::commands::PostedCommands;
 use crate::relay::owner::Owner;
 use crate::relay::session_affinity::Affinity;
-use crate::relay::websocket::reserve::OperatorTimeouts;
+use crate::relay::websocket::reserve::{Operator, OperatorTimeouts};
 // Exported for `benches/buffer.rs`.
 #[doc(hidden)]
 pub use crate::relay::directory::Directory;
@@ -138,8 +138,8 @@ pub struct Relay {
     deferred: VecDeque<DeferredMessage>,
     /// Events that wait for their principal's rate limit, at most one per WebSocket.
     throttled: BTreeMap<ConnId, DeferredMessage>,
-    /// The operators' WebSockets above the connection limit, with the times at which they are closed.
-    operator_deadlines: BTreeMap<ConnId, Deadline>,
+    /// The operators' WebSockets above the connection limit.
+    operators: BTreeMap<ConnId, Operator>,
     operator_timeouts: OperatorTimeouts,
     /// WebSockets that are not being read because of backpressure.
     parked: Vec<ConnId>,
@@ -182,7 +182,7 @@ impl Relay {
             posted_commands: PostedCommands::default(),
             deferred: VecDeque::new(),
             throttled: BTreeMap::new(),
-            operator_deadlines: BTreeMap::new(),
+            operators: BTreeMap::new(),
             operator_timeouts: OperatorTimeouts::default(),
             parked: Vec::new(),
             principals: ConnMap::default(),

@@ -99,27 +99,37 @@ fn the_reserve_refuses_viewers_whatever_their_token() {
 }
 
 #[test]
-fn an_operator_keeps_its_place_in_the_reserve_only_after_a_command() {
+fn an_operator_times_out_if_it_subscribes_but_sends_no_command() {
     let (server, _viewers) = start_full_relay(Some("OPERATOR_IDLE"));
-    let mut sender = connect_and_send(&server, OPERATOR, "consumer", &[&command_event("control.cancel", "s").build()]);
+    let subscribe = r#"{"type":"subscribe","id":"s","filter":{"session":"s"}}"#;
+    let command = command_event("control.cancel", "s").build();
+    let mut sender = connect_and_send(&server, OPERATOR, "consumer", &[&command, subscribe]);
     assert_eq!(sender.read_json()["type"], "hello");
     sender.expect_error("no-route");
+    assert_eq!(sender.read_json()["type"], "subscribed");
+
+    let mut idle = connect_and_send(&server, OPERATOR, "consumer", &[]);
+    assert_eq!(idle.read_json()["type"], "hello");
 
     for role in ["consumer", "both"] {
-        let mut idle = connect_and_send(&server, OPERATOR, role, &[]);
-        assert_eq!(idle.read_json()["type"], "hello");
-        idle.expect_close(1013);
+        let mut viewer = connect_and_send(&server, OPERATOR, role, &[subscribe]);
+        let close = std::iter::repeat_with(|| viewer.expect_frame()).find(|frame| frame.opcode == opcode::CLOSE);
+        assert_eq!(close.unwrap().payload[..2], 1013_u16.to_be_bytes());
     }
 
+    idle.sync_with_ping();
     sender.sync_with_ping();
 }
 
 #[test]
-fn an_operator_is_closed_when_its_wait_for_an_acknowledgement_times_out() {
+fn an_operator_in_the_last_slot_is_closed_when_its_wait_for_an_acknowledgement_times_out() {
     let (server, _viewers) = start_full_relay(Some("OPERATOR_ACK"));
     let mut agent = server.open_websocket(PUBLISHER, "a");
     agent.send_text(event("s", 1).build());
     agent.sync_with_ping();
+
+    let mut others: Vec<Ws> = (0..7).map(|_| connect_and_send(&server, "main", "consumer", &[])).collect();
+    others.iter_mut().for_each(|other| assert_eq!(other.read_json()["type"], "hello"));
 
     let command = command_event("control.cancel", "s").build();
     let mut sender = connect_and_send(&server, OPERATOR, "consumer", &[&command]);

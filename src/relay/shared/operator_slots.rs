@@ -19,6 +19,10 @@ impl OperatorSlots {
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |free| free.checked_sub(1)).is_ok()
     }
 
+    pub(in crate::relay) fn has_free_slot(&self) -> bool {
+        self.0.load(Ordering::Relaxed) > 0
+    }
+
     pub(in crate::relay) fn release(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }

@@ -1,10 +1,12 @@
 //! Limits an operator's WebSocket above the connection limit to the roster, commands and their acknowledgements.
 //!
 //! The gateway admits a connection to the reserve by its token (`gateway/publisher_reserve.rs`), but viewers often have
-//! the same token as operators. A connection that watches or idles is therefore closed, so that its place is free again.
+//! the same token as operators. A connection that watches is therefore closed. An idle one is closed only to free a
+//! slot, because the SDK's `ControlClient` neither reconnects nor reliably notices that it was closed.
 
 use std::time::Duration;
 
+use crate::base::time::Deadline;
 use crate::engine::service::{ConnId, Outbox, WebSocketClose};
 use crate::protocol::principal::Principal;
 use crate::relay::Relay;
@@ -22,6 +24,14 @@ use crate::wire::websocket::close::CloseCode;
 const ACK_TIMEOUT: Duration = Duration::from_secs(60);
 
 const ACK_TYPES: [&str; 2] = ["control.accepted", "control.rejected"];
+
+/// An operator's WebSocket in the reserve.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::relay) struct Operator {
+    /// The time from which the connection counts as idle.
+    idle_at: Deadline,
+    has_sent_command: bool,
+}
 
 /// The timeouts of operators in the reserve. Only tests change them.
 #[derive(Debug)]
@@ -68,37 +78,48 @@ impl Relay {
 
         // The deadline would not follow the connection to another core.
         self.clients.pin_to_core(conn);
-        self.set_operator_timeout(out, conn, self.shared.limits.hello_time.min(self.operator_timeouts.idle_max));
+        let idle_at = self.next_operator_check(out);
+        self.track_operator(out, conn, Operator { idle_at, has_sent_command: false });
         true
     }
 
     /// Frees the slot of a closed connection, if it was an operator's in the reserve.
     pub(in crate::relay) fn release_operator_slot(&mut self, conn: ConnId) {
-        if self.operator_deadlines.remove(&conn).is_some() {
+        if self.operators.remove(&conn).is_some() {
             self.shared.counts.operator_slots.release();
         }
     }
 
     /// Gives an operator in the reserve time to receive the acknowledgement of the command that it has just sent.
     pub(super) fn extend_operator_timeout(&mut self, out: &mut dyn Outbox, conn: ConnId) {
-        if self.operator_deadlines.contains_key(&conn) {
-            self.set_operator_timeout(out, conn, self.operator_timeouts.ack);
+        if self.operators.contains_key(&conn) {
+            let idle_at = out.now().after(self.operator_timeouts.ack);
+            self.track_operator(out, conn, Operator { idle_at, has_sent_command: true });
         }
     }
 
-    fn set_operator_timeout(&mut self, out: &mut dyn Outbox, conn: ConnId, timeout: Duration) {
-        let deadline = out.now().after(timeout);
-        self.operator_deadlines.insert(conn, deadline);
-        out.arm(conn, deadline);
+    fn track_operator(&mut self, out: &mut dyn Outbox, conn: ConnId, operator: Operator) {
+        self.operators.insert(conn, operator);
+        out.arm(conn, operator.idle_at);
     }
 
-    /// Closes the connection of an operator in the reserve if it has timed out.
+    fn next_operator_check(&self, out: &dyn Outbox) -> Deadline {
+        out.now().after(self.shared.limits.hello_time.min(self.operator_timeouts.idle_max))
+    }
+
+    /// Closes the connection of an idle operator in the reserve if it only watches, or if no slot is free.
     pub(in crate::relay) fn check_operator_timeout(&self, out: &mut dyn Outbox, conn: ConnId) {
-        match self.operator_deadlines.get(&conn) {
-            Some(deadline) if deadline.is_due(out.now()) => self.close_as_busy(out, conn),
+        let Some(operator) = self.operators.get(&conn) else { return };
+        if !operator.idle_at.is_due(out.now()) {
             // The connection's only timer has fired for another reason.
-            Some(deadline) => out.arm(conn, *deadline),
-            None => {}
+            return out.arm(conn, operator.idle_at);
+        }
+
+        let only_watches = !operator.has_sent_command && !self.fanout.subscriptions().for_connection(conn).is_empty();
+        if only_watches || !self.shared.counts.operator_slots.has_free_slot() {
+            self.close_as_busy(out, conn);
+        } else {
+            out.arm(conn, self.next_operator_check(out));
         }
     }
 
@@ -106,7 +127,7 @@ impl Relay {
     pub(super) fn is_watching_from_reserve(&self, conn: ConnId, request: &FrameRequest) -> bool {
         let FrameRequest::Subscribe(spec) = request else { return false };
 
-        self.operator_deadlines.contains_key(&conn) && !is_ack_subscription(spec) && !is_sdk_control_subscription(spec)
+        self.operators.contains_key(&conn) && !is_ack_subscription(spec) && !is_sdk_control_subscription(spec)
     }
 
     pub(super) fn close_as_busy(&self, out: &mut dyn Outbox, conn: ConnId) {
