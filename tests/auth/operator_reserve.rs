@@ -39,6 +39,12 @@ fn wait_for_websocket_count(server: &AuthRelay, count: u64) {
     wait_until("the other WebSockets are closed", || server.relay.metric_sum("connections", "websocket") == count);
 }
 
+fn wait_for_free_slot(server: &AuthRelay) {
+    wait_until("an operator is admitted", || {
+        connect_and_send(server, "main", "consumer", &[]).expect_frame().opcode == opcode::TEXT
+    });
+}
+
 #[test]
 #[cfg(feature = "client")]
 fn questions_and_send_work_on_a_full_relay() {
@@ -122,20 +128,34 @@ fn an_operator_times_out_if_it_subscribes_but_sends_no_command() {
 }
 
 #[test]
-fn an_operator_in_the_last_slot_is_closed_when_its_wait_for_an_acknowledgement_times_out() {
+fn one_idle_operator_is_closed_after_another_was_refused() {
+    let (server, _viewers) = start_full_relay(Some("OPERATOR_IDLE"));
+    let admit = |messages: &[&str]| {
+        let mut operator = connect_and_send(&server, "main", "consumer", messages);
+        assert_eq!(operator.read_json()["type"], "hello");
+        operator
+    };
+    let mut sender = admit(&[&command_event("control.cancel", "s").build()]);
+    sender.expect_error("no-route");
+    let _idle: Vec<Ws> = (0..7).map(|_| admit(&[])).collect();
+
+    connect_and_send(&server, OPERATOR, "consumer", &[]).expect_close(1013);
+    wait_for_websocket_count(&server, 7);
+
+    wait_for_free_slot(&server);
+    sender.sync_with_ping();
+}
+
+#[test]
+fn a_sender_becomes_idle_when_its_wait_for_an_acknowledgement_times_out() {
     let (server, _viewers) = start_full_relay(Some("OPERATOR_ACK"));
-    let mut agent = server.open_websocket(PUBLISHER, "a");
-    agent.send_text(event("s", 1).build());
-    agent.sync_with_ping();
+    let mut operators: Vec<Ws> = (0..8).map(|_| connect_and_send(&server, "main", "consumer", &[])).collect();
+    operators.iter_mut().for_each(|operator| assert_eq!(operator.read_json()["type"], "hello"));
+    connect_and_send(&server, OPERATOR, "consumer", &[]).expect_close(1013);
 
-    let mut others: Vec<Ws> = (0..7).map(|_| connect_and_send(&server, "main", "consumer", &[])).collect();
-    others.iter_mut().for_each(|other| assert_eq!(other.read_json()["type"], "hello"));
-
-    let command = command_event("control.cancel", "s").build();
-    let mut sender = connect_and_send(&server, OPERATOR, "consumer", &[&command]);
-    assert_eq!(sender.read_json()["type"], "hello");
-
-    agent.expect_messages(&[command]);
+    let sender = &mut operators[0];
+    sender.send_text(command_event("control.cancel", "s").build());
+    sender.expect_error("no-route");
     sender.expect_close(1013);
 }
 
@@ -165,8 +185,7 @@ fn all_operators_together_hold_at_most_a_quarter_of_the_reserve() {
     assert!(server.may_publish(PUBLISHER, "s"));
 
     operators.truncate(1);
-    wait_for_websocket_count(&server, 1);
-    admit("main");
+    wait_for_free_slot(&server);
 }
 
 #[test]

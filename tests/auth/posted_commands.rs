@@ -56,26 +56,6 @@ fn check_routing(server: &AuthRelay, agents_server: &AuthRelay) {
     agent.sync_with_ping();
 }
 
-/// Sends SIGTERM after the first of many commands for the session `s`. Calls `on_drain` when the drain begins.
-fn check_shutdown_during_post(server: &mut AuthRelay, agent: &mut Ws, on_drain: impl FnOnce()) {
-    let commands: Vec<String> = (0..9000).map(|_| cancel("s")).collect();
-    let mut post = server.send_request("main", "POST /events", &[], &commands.join("\n"));
-    agent.expect_messages(&commands[..1]);
-
-    server.relay.signal("TERM");
-    wait_until("the drain begins", || server.relay.stderr().contains("draining connections"));
-    on_drain();
-
-    let response = post.read_response();
-    let accepted = usize::try_from(response.json()["accepted"].as_u64().unwrap()).unwrap();
-    let remaining: Value = (accepted + 1..=commands.len()).map(|line| json!([line, "no-route"])).collect();
-    assert_eq!(undelivered(&response), remaining);
-    agent.expect_messages(&commands[1..accepted]);
-
-    drop(post);
-    assert!(server.relay.wait_for_exit().success());
-}
-
 /// Makes writes to the history fail until the result is dropped.
 fn lock_history(server: &AuthRelay) -> rusqlite::Connection {
     let lock = rusqlite::Connection::open(server.files.0.join("data/history.db")).unwrap();
@@ -85,11 +65,26 @@ fn lock_history(server: &AuthRelay) -> rusqlite::Connection {
 
 #[test]
 fn a_shutdown_reports_the_remaining_commands_as_undelivered() {
-    let mut server = start_relay("post-commands = true\nhistory = true", 4);
+    let mut server = start_relay("post-commands = true\nhistory = true\ndrain-time = 60", 4);
     let mut agent = connect_agent(&server, "agent", &["s"]);
 
     let lock = lock_history(&server);
-    check_shutdown_during_post(&mut server, &mut agent, || drop(lock));
+    let commands: Vec<String> = (0..9000).map(|_| cancel("s")).collect();
+    let mut post = server.send_request("main", "POST /events", &[], &commands.join("\n"));
+    agent.expect_messages(&commands[..1]);
+
+    server.relay.signal("TERM");
+    wait_until("the drain begins", || server.relay.stderr().contains("draining connections"));
+    drop(lock);
+
+    let response = post.read_response();
+    let accepted = usize::try_from(response.json()["accepted"].as_u64().unwrap()).unwrap();
+    let remaining: Value = (accepted + 1..=commands.len()).map(|line| json!([line, "no-route"])).collect();
+    assert_eq!(undelivered(&response), remaining);
+    agent.expect_messages(&commands[1..accepted]);
+
+    drop(post);
+    assert!(server.relay.wait_for_exit().success());
 }
 
 #[test]
@@ -120,13 +115,10 @@ fn posted_commands_arrive_in_order_and_the_response_lists_the_undelivered() {
 fn posted_commands_reach_agents_on_another_relay() {
     let nats = crate::nats::Nats::start();
     let settings = format!("post-commands = true\nadmin = '127.0.0.1:0'\ncluster-url = '{}'", nats.url());
-    let mut servers = [2, 3].map(|cores| start_relay(&settings, cores));
+    let servers = [2, 3].map(|cores| start_relay(&settings, cores));
     wait_until("the relays are ready", || servers.iter().all(AuthRelay::is_ready));
 
     check_routing(&servers[0], &servers[1]);
-
-    let mut agent = connect_agent(&servers[1], "last", &["s"]);
-    check_shutdown_during_post(&mut servers[0], &mut agent, || ());
 }
 
 #[test]

@@ -20,7 +20,7 @@ use crate::relay::websocket::request::FrameRequest;
 use crate::wire::json::{self, Value};
 use crate::wire::websocket::close::CloseCode;
 
-/// How long an operator may wait for an acknowledgement after its latest command.
+/// How long after its latest command an operator keeps its slot, even if another needs it.
 const ACK_TIMEOUT: Duration = Duration::from_secs(60);
 
 const ACK_TYPES: [&str; 2] = ["control.accepted", "control.rejected"];
@@ -31,6 +31,8 @@ pub(in crate::relay) struct Operator {
     /// The time from which the connection counts as idle.
     idle_at: Deadline,
     has_sent_command: bool,
+    /// Whether it had a subscription, but had sent no command, at the last check.
+    was_watching: bool,
 }
 
 /// The timeouts of operators in the reserve. Only tests change them.
@@ -55,8 +57,7 @@ impl Relay {
         timeouts.ack = lookup("OPERATOR_ACK", timeouts.ack);
     }
 
-    /// Returns whether a client above the connection limit may stay after its hello. An operator then has
-    /// `AEP_HELLO_TIME` to send its first command.
+    /// Returns whether a client above the connection limit may stay after its hello.
     #[cold]
     pub(super) fn admit_hello_to_reserve(
         &mut self,
@@ -79,7 +80,7 @@ impl Relay {
         // The deadline would not follow the connection to another core.
         self.clients.pin_to_core(conn);
         let idle_at = self.next_operator_check(out);
-        self.track_operator(out, conn, Operator { idle_at, has_sent_command: false });
+        self.track_operator(out, conn, Operator { idle_at, has_sent_command: false, was_watching: false });
         true
     }
 
@@ -94,7 +95,7 @@ impl Relay {
     pub(super) fn extend_operator_timeout(&mut self, out: &mut dyn Outbox, conn: ConnId) {
         if self.operators.contains_key(&conn) {
             let idle_at = out.now().after(self.operator_timeouts.ack);
-            self.track_operator(out, conn, Operator { idle_at, has_sent_command: true });
+            self.track_operator(out, conn, Operator { idle_at, has_sent_command: true, was_watching: false });
         }
     }
 
@@ -107,16 +108,19 @@ impl Relay {
         out.now().after(self.shared.limits.hello_time.min(self.operator_timeouts.idle_max))
     }
 
-    /// Closes the connection of an idle operator in the reserve if it only watches, or if no slot is free.
-    pub(in crate::relay) fn check_operator_timeout(&self, out: &mut dyn Outbox, conn: ConnId) {
-        let Some(operator) = self.operators.get(&conn) else { return };
+    /// Closes the connection of an idle operator in the reserve if it only watches, or if another needs its slot.
+    pub(in crate::relay) fn check_operator_timeout(&mut self, out: &mut dyn Outbox, conn: ConnId) {
+        let Some(operator) = self.operators.get_mut(&conn) else { return };
         if !operator.idle_at.is_due(out.now()) {
             // The connection's only timer has fired for another reason.
             return out.arm(conn, operator.idle_at);
         }
 
-        let only_watches = !operator.has_sent_command && !self.fanout.subscriptions().for_connection(conn).is_empty();
-        if only_watches || !self.shared.counts.operator_slots.has_free_slot() {
+        // A sender subscribes just before its first command, so it must be seen watching twice.
+        let is_watching = !operator.has_sent_command && !self.fanout.subscriptions().for_connection(conn).is_empty();
+        let was_watching = std::mem::replace(&mut operator.was_watching, is_watching);
+
+        if (was_watching && is_watching) || self.shared.counts.operator_slots.take_request_for_slot() {
             self.close_as_busy(out, conn);
         } else {
             out.arm(conn, self.next_operator_check(out));
