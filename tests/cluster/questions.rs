@@ -223,7 +223,9 @@ fn a_question_flood_evicts_only_the_flooding_principals_questions_on_every_relay
         assert_eq!(quiet, Vec::from_iter((0..10).map(|number| format!("quiet-{number}"))));
         assert!((1..64).contains(&noisy.len()), "{} questions do not fit half of the table", noisy.len());
         assert_eq!(page["incomplete"], true);
-        assert_eq!(relay.metric_sum("questions_dropped", ""), 1500 - noisy.len() as u64);
+
+        // The metric is updated by a periodic sweep.
+        wait_until("the loss is counted", || relay.metric_sum("questions_dropped", "") == 1500 - noisy.len() as u64);
     }
 }
 
