@@ -230,7 +230,7 @@ impl Relay {
         let count = self.owner.take_evicted_active_session_count(out.now());
         self.owner.log_principal_that_lost_events(now);
         // With a stored history, an eviction loses nothing.
-        if count == 0 || self.owner.has_archive() {
+        if count == 0 || self.owner.has_archive() || self.cluster.is_some() {
             return;
         }
         out.extra_metrics().active_sessions_evicted.add(count);
