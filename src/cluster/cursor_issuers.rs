@@ -10,14 +10,17 @@
 //! - A relay that was cut off during all the lost records notices nothing and writes no `Join`. The restore still
 //!   leaves a pause in the stream's heartbeats, so the first record after a pause counts as a `Join`.
 //!
+//! A cursor also has a stream id, which is a hash of the stream's creation time. NATS can report different times for one
+//! stream (nats-io/nats-server issues 8449 and 8470), so each relay states its id too, and all of those ids are accepted.
+//!
 //! The result depends only on the records read, so relays that start later reach it too.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 
 use super::nats::StoredRecord;
 use super::record::{ClusterNote, first_arrival_of_record};
-use crate::relay::cursor::TAG_MIN;
+use crate::relay::cursor::{StreamAlias, TAG_MIN};
 
 /// Above this many relays, the longest silent one is forgotten. Its cursors then get a gap notice.
 const ISSUERS_MAX: usize = 4096;
@@ -37,6 +40,9 @@ pub(super) fn new_random_cursor_tag(previous: u16) -> u16 {
 /// A relay process, and the tag that its cursors have now.
 struct CursorIssuer {
     tag: u16,
+    /// The sequence number of the first record with this tag.
+    first_sequence: u64,
+    alias: Option<StreamAlias>,
     /// When NATS stored the first record with this tag and the relay's last record, in Unix milliseconds.
     first_ms: u64,
     last_ms: u64,
@@ -78,8 +84,18 @@ impl CursorIssuerTable {
             lost_until_ms.iter().for_each(|until_ms| self.revoke(*until_ms));
             self.on_join(instance, sequence);
         }
-        if let ClusterNote::Join { tag, .. } | ClusterNote::Beat { tag, .. } = note {
-            self.set_relay_tag(instance, *tag, time_ms);
+        if let ClusterNote::Join { tag, stream, .. } | ClusterNote::Beat { tag, stream, .. } = note {
+            self.set_relay_tag(instance, *tag, (sequence, time_ms));
+            self.set_stream_alias(instance, *stream, sequence);
+        }
+    }
+
+    /// Notes how a relay's cursors name this stream. Its first record does not count, because that may have been meant
+    /// for a stream that was deleted. A relay writes its second only after it has read the first from this stream.
+    fn set_stream_alias(&mut self, instance: u64, stream: Option<u64>, sequence: u64) {
+        if let Some(issuer) = self.issuers.get_mut(&instance).filter(|issuer| issuer.first_sequence < sequence) {
+            let alias = stream.map_or(StreamAlias::AnyIdWithTag(issuer.tag), StreamAlias::Id);
+            self.has_changed |= issuer.alias.replace(alias) != Some(alias);
         }
     }
 
@@ -92,7 +108,7 @@ impl CursorIssuerTable {
     }
 
     /// Notes a relay's tag, which replaces its earlier one. Relays of earlier versions have none.
-    fn set_relay_tag(&mut self, instance: u64, tag: Option<u16>, time_ms: u64) {
+    fn set_relay_tag(&mut self, instance: u64, tag: Option<u16>, (first_sequence, time_ms): (u64, u64)) {
         let is_new = |tag: &u16| self.issuers.get(&instance).is_none_or(|known| known.tag != *tag);
         let Some(tag) = tag.filter(is_new) else { return };
         if self.issuers.len() >= ISSUERS_MAX
@@ -100,7 +116,15 @@ impl CursorIssuerTable {
         {
             self.issuers.remove(&oldest);
         }
-        let issuer = CursorIssuer { tag, first_ms: time_ms, last_ms: time_ms, end: None, is_revoked: false };
+        let issuer = CursorIssuer {
+            tag,
+            first_sequence,
+            alias: None,
+            first_ms: time_ms,
+            last_ms: time_ms,
+            end: None,
+            is_revoked: false,
+        };
         self.issuers.insert(instance, issuer);
         self.has_changed = true;
     }
@@ -115,9 +139,13 @@ impl CursorIssuerTable {
         self.issuers.get(&instance).is_some_and(|issuer| issuer.tag == tag && issuer.is_revoked)
     }
 
-    /// Returns whether [`CursorIssuerTable::valid_tags`] may have changed since the last call.
+    /// Returns whether the valid tags or the stream's aliases may have changed since the last call.
     pub(super) fn take_changed_flag(&mut self) -> bool {
         std::mem::take(&mut self.has_changed)
+    }
+
+    pub(super) fn stream_aliases(&self) -> BTreeSet<StreamAlias> {
+        self.issuers.values().filter(|issuer| !issuer.is_revoked).filter_map(|issuer| issuer.alias).collect()
     }
 
     /// Returns each valid tag, with the lowest cursor entry that its relay cannot have reached.
@@ -138,7 +166,7 @@ mod tests {
         if is_join {
             table.on_join(instance.into(), sequence);
         }
-        table.set_relay_tag(instance.into(), Some(instance), time_ms);
+        table.set_relay_tag(instance.into(), Some(instance), (sequence, time_ms));
     }
 
     #[test]

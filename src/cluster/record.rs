@@ -83,6 +83,9 @@ pub(super) enum ClusterNote {
         /// The tag of the writer's cursors.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         tag: Option<u16>,
+        /// The stream id in the writer's cursors, or 0 if it has none yet. Relays before 0.6.0 omit this member.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        stream: Option<u64>,
         /// Set if the stream has lost records that the writer had read. The last one was stored at this time.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         lost_until_ms: Option<u64>,
@@ -93,6 +96,8 @@ pub(super) enum ClusterNote {
         lag_ms: u64,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         tag: Option<u16>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        stream: Option<u64>,
         /// Connections, each with its relay, that must be checked for life. Older relays ignore this member, whereas
         /// they would count a note of a new kind as invalid.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -31,6 +31,8 @@ pub(super) enum FeedEvent {
     MayJoin,
     /// The next record does not follow the previous one.
     Gap(GapKind),
+    /// The refill has met a purge or a loss from before this relay began to read.
+    OldGap,
     /// The last record read is no longer the one with its sequence number. Reading starts over.
     Rewind,
     /// NATS has discarded every record that was indexed so far, and some that were not.
@@ -52,7 +54,7 @@ pub(super) enum GapKind {
 /// Identifies the stream that the feed reads, for cursors.
 #[derive(Default)]
 pub(super) struct StreamOrigin {
-    /// A hash of the stream's name and creation time, on which all relays agree.
+    /// A hash of the stream's name and creation time. Relays can differ in it (`cursor_issuers.rs`).
     id: AtomicU64,
     /// The stream lost or changed records below this sequence number after this relay had read them.
     lost_until: AtomicU64,
@@ -80,7 +82,9 @@ struct StreamFollower {
     last: Option<(u64, u32)>,
     /// The sequence number at which the refill begins.
     refill_from: u64,
-    /// When indexing last found that missing records were purged, and had not expired.
+    /// The sequence number of the stream's newest record when reading began.
+    initial_end: u64,
+    /// When a start last found that missing records were purged, and had not expired.
     purge_seen: Option<Instant>,
     regressions: u32,
     read_ahead: Arc<Semaphore>,
@@ -89,8 +93,16 @@ struct StreamFollower {
 /// Sends the stream's records to `events` until that channel closes.
 pub(super) async fn follow_stream(context: Arc<ClusterContext>, events: Sender<FeedEvent>) {
     let read_ahead = Arc::new(Semaphore::new(READ_AHEAD_BYTES));
-    let mut follower =
-        StreamFollower { context, events, last: None, refill_from: 0, purge_seen: None, regressions: 0, read_ahead };
+    let mut follower = StreamFollower {
+        context,
+        events,
+        last: None,
+        refill_from: 0,
+        initial_end: 0,
+        purge_seen: None,
+        regressions: 0,
+        read_ahead,
+    };
     let mut logged = String::new();
     while !follower.events.is_closed() {
         if follower.context.stream.is_connected()
@@ -128,6 +140,7 @@ impl StreamFollower {
                 let mean_bytes = (state.bytes / state.messages.max(1)).max(1);
                 let records = (self.context.shared.limits.replay_bytes_max as u64 / mean_bytes).min(REFILL_RECORDS_MAX);
                 self.refill_from = state.last_sequence.saturating_sub(records);
+                self.initial_end = state.last_sequence;
                 if self.refill_from <= state.first_sequence {
                     self.send_feed_event(FeedEvent::MayJoin).await?;
                 }
@@ -144,18 +157,14 @@ impl StreamFollower {
                 // A replica that is still catching up starts earlier than requested.
                 Some(last) if this.0 < last.0 || this == last => continue,
                 Some(last) if this.0 == last.0 => return self.report_gap_or_rewind(FeedEvent::Rewind).await,
-                Some(last) if this.0 > last.0 + 1 && last.0 >= self.refill_from => {
-                    let is_interior = self.context.stream.first_sequence().await? <= last.0;
-                    let kind = if is_interior { GapKind::Interior } else { GapKind::Restart };
-                    // The stream may be a new one that has already discarded the record to compare with.
-                    identify(&self.context);
-                    self.report_gap_or_rewind(FeedEvent::Gap(kind)).await?;
-                }
-                Some(last) if this.0 > last.0 + 1 => {
-                    identify(&self.context);
-                    if self.has_sequence_expired(last.0).await? {
-                        self.send_feed_event(FeedEvent::IndexExpired).await?;
+                Some((last, _)) if this.0 > last + 1 => {
+                    let is_old = this.0 <= self.initial_end + 1;
+                    let has_expired = self.has_sequence_expired(last, is_old).await?;
+                    if has_expired {
+                        // The stream may be a new one that has already discarded the record to compare with.
+                        identify(&self.context);
                     }
+                    self.report_missing_records(last, has_expired, is_old).await?;
                 }
                 _ => {}
             }
@@ -170,10 +179,23 @@ impl StreamFollower {
         }
     }
 
-    /// Returns whether NATS has discarded a record that precedes a gap. A purged session can leave thousands of gaps,
-    /// so those that closely follow one of them are not checked.
-    async fn has_sequence_expired(&mut self, sequence: u64) -> Result<bool, String> {
-        if self.purge_seen.is_some_and(|at| at.elapsed() < GAP_CHECK_INTERVAL) {
+    /// Reports that records are missing after the sequence number `last`.
+    async fn report_missing_records(&mut self, last: u64, has_expired: bool, is_old: bool) -> Result<(), String> {
+        let is_indexing = last < self.refill_from;
+        match (is_indexing, has_expired) {
+            (true, true) => self.send_feed_event(FeedEvent::IndexExpired).await,
+            // The index notes the skipped numbers by itself.
+            (true, false) => Ok(()),
+            (false, true) => self.report_gap_or_rewind(FeedEvent::Gap(GapKind::Restart)).await,
+            (false, false) if is_old => self.report_gap_or_rewind(FeedEvent::OldGap).await,
+            (false, false) => self.report_gap_or_rewind(FeedEvent::Gap(GapKind::Interior)).await,
+        }
+    }
+
+    /// Returns whether NATS has discarded a record that precedes a gap. A purged session can leave thousands of old
+    /// gaps, so those that closely follow one of them are not checked.
+    async fn has_sequence_expired(&mut self, sequence: u64, is_old: bool) -> Result<bool, String> {
+        if is_old && self.purge_seen.is_some_and(|at| at.elapsed() < GAP_CHECK_INTERVAL) {
             return Ok(false);
         }
         let has_expired = self.context.stream.first_sequence().await? > sequence;

@@ -239,22 +239,30 @@ impl<'a> ChunkLoader<'a> {
             return Ok(());
         }
         let subject = name.map(|name| RecordTopic::for_session(name).subject(&context.settings.name));
-        // nats-server 2.9 finds no last record if that record was deleted, even though older ones remain.
-        let last = match &subject {
-            Some(subject) => context.stream.last_sequence_for_subject(subject).await?.filter(|last| *last >= first),
-            None => Some(end),
-        };
+        let last = newest.map(|newest| numbering.sequence_of_arrival(newest));
+        let is_retained = || newest > Some(context.catalog().last_expired_arrival());
+        // After a loss, a record beyond the last known event may link to an event that the catalog lacks.
+        let is_last_certain = newest > Some(context.catalog().loss_watermarks().unattributed);
+
         let mut reader = context.stream.open_reader(first, subject.unwrap_or_default()).await?;
         let mut events = VecDeque::new();
         let mut bytes = 0;
         let mut seen = HashSet::new();
         let mut next = first;
-        let mut is_done = reader.is_empty() && (last.is_none() || self.has_sequence_expired(last).await?);
+        let mut is_done = false;
         while !is_done {
-            let stored = reader.next_record().await?;
+            let stored = match name {
+                Some(_) => reader.next_stored_record(Some(next) <= last && is_retained()).await?,
+                // A heartbeat soon follows any record.
+                None => Some(reader.next_record().await?),
+            };
+            let Some(stored) = stored else {
+                is_done = true;
+                break;
+            };
             let sequence = stored.sequence;
             let before = numbering.arrival_before_sequence(stored.sequence);
-            is_done = sequence >= end || last.map_or(stored.pending == 0, |last| sequence >= last);
+            is_done = sequence >= end || (is_last_certain && Some(sequence) >= last);
             if sequence < next {
                 continue;
             }
@@ -298,10 +306,6 @@ impl<'a> ChunkLoader<'a> {
         }
         self.chunk.events.extend(events);
         Ok(())
-    }
-
-    async fn has_sequence_expired(&self, sequence: Option<u64>) -> Result<bool, String> {
-        Ok(Some(self.context.stream.first_sequence().await?) > sequence)
     }
 
     /// Adds a record's events that belong in the chunk. Returns their size in bytes.

@@ -2,35 +2,33 @@
 
 mod login;
 mod payload_limit;
+mod reader;
 mod stream_config;
 
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, pull};
 use async_nats::jetstream::context::{CreateStreamErrorKind, GetStreamErrorKind};
 use async_nats::jetstream::{self, ErrorCode, stream};
 use async_nats::{AuthError, Client, ConnectErrorKind, ConnectOptions};
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt};
-use tokio::time::{sleep, timeout};
+use tokio::sync::watch;
+use tokio::time::sleep;
 
 pub(super) use self::login::NatsLogin;
 use self::payload_limit::{PayloadLimits, RECORDS_PER_STREAM_MIN};
+pub(super) use self::reader::StoredRecord;
 use self::stream_config::AccountInfo;
-use super::record::{HEAD_BYTES_MAX, RecordTopic};
+use super::record::HEAD_BYTES_MAX;
 use crate::ops::config::ClusterSettings;
 
 /// How long one request to NATS may take before it is retried.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a reader waits for a record. Heartbeats arrive every second, so a longer silence means a broken consumer.
-const READ_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The part of `max_payload` reserved for a record's first line and a note.
 const OVERHEAD_BYTES: usize = 1024;
-/// Records per pull if the server limits their number. Such pulls have no byte limit, so this limits the memory.
-const COUNTED_PULL_RECORDS_MAX: usize = 16;
 
 /// Why an attempt to open the stream failed.
 pub(super) enum OpenFailure {
@@ -52,6 +50,8 @@ pub(super) struct NatsStream {
     config: stream::Config,
     domain: Option<String>,
     limits: Arc<PayloadLimits>,
+    /// Changes with each connection to NATS.
+    connections: watch::Sender<()>,
 }
 
 impl NatsStream {
@@ -72,7 +72,8 @@ impl NatsStream {
 
     async fn try_open(settings: &ClusterSettings, login: &Arc<NatsLogin>) -> Result<Self, OpenFailure> {
         let limits = Arc::new(PayloadLimits::probe_from_server(settings, login).await);
-        let client = connect(settings, Arc::clone(login), Arc::clone(&limits)).await?;
+        let connections = watch::Sender::new(());
+        let client = connect(settings, Arc::clone(login), Arc::clone(&limits), connections.clone()).await?;
         let mut jetstream = match &settings.domain {
             Some(domain) => jetstream::with_domain(client.clone(), domain),
             None => jetstream::new(client.clone()),
@@ -84,7 +85,7 @@ impl NatsStream {
         let replicas = if server.cluster.is_some() || is_remote { 3 } else { 1 };
         let config =
             stream_config::config_from_settings(settings, &stream_config::default_config(&settings.name, replicas));
-        let mut this = Self { client, jetstream, config, domain: settings.domain.clone(), limits };
+        let mut this = Self { client, jetstream, config, domain: settings.domain.clone(), limits, connections };
         let least = RECORDS_PER_STREAM_MIN * this.payload_bytes_max();
         if settings.stream_bytes.is_some_and(|bytes| bytes < least) {
             return Err(OpenFailure::Permanent(format!(
@@ -184,6 +185,14 @@ impl NatsStream {
             }
         });
         Ok(())
+    }
+
+    /// Returns the subject of a JetStream operation on the stream.
+    fn api_subject(&self, operation: &str) -> String {
+        match &self.domain {
+            Some(domain) => format!("$JS.{domain}.API.{operation}.{}", self.config.name),
+            None => format!("$JS.API.{operation}.{}", self.config.name),
+        }
     }
 
     pub(super) fn is_replicated(&self) -> bool {
@@ -300,120 +309,13 @@ impl NatsStream {
     pub(super) async fn first_sequence(&self) -> Result<u64, String> {
         Ok(self.fetch_info_if_exists().await?.ok_or("the stream has been deleted")?.state.first_sequence)
     }
-
-    /// Returns the sequence number of a subject's newest record.
-    pub(super) async fn last_sequence_for_subject(&self, subject: &str) -> Result<Option<u64>, String> {
-        let stream = self.jetstream.get_stream_no_info(&self.config.name).await.map_err(error_text)?;
-        match stream.get_last_raw_message_by_subject(subject).await {
-            Ok(message) => Ok(Some(message.sequence)),
-            Err(error) if error.kind() == stream::LastRawMessageErrorKind::NoMessageFound => Ok(None),
-            Err(error) => Err(error_text(error)),
-        }
-    }
-
-    /// Starts reading at `start_sequence`. An empty `filter_subject` reads every record.
-    pub(super) async fn open_reader(
-        &self,
-        start_sequence: u64,
-        filter_subject: String,
-    ) -> Result<StreamReader, String> {
-        let config = pull::Config {
-            deliver_policy: DeliverPolicy::ByStartSequence { start_sequence },
-            ack_policy: AckPolicy::None,
-            filter_subject,
-            inactive_threshold: Duration::from_secs(30),
-            num_replicas: 1,
-            memory_storage: true,
-            ..pull::Config::default()
-        };
-        let consumer = self.jetstream.create_consumer_on_stream(config, &self.config.name).await.map_err(error_text)?;
-        // Only bytes limit a pull. The client's accounting drifts when the message count can end one too.
-        let window = (3 * self.client.max_payload()).max(3 << 20);
-        let pulls = match usize::try_from(consumer.cached_info().config.max_batch) {
-            // The server has a `max_request_batch`, and refuses larger pulls.
-            Ok(count @ 1..) => consumer.stream().max_messages_per_batch(count.min(COUNTED_PULL_RECORDS_MAX)),
-            _ => consumer.stream().max_messages_per_batch(1 << 24).max_bytes_per_batch(window),
-        };
-        Ok(StreamReader {
-            messages: pulls.messages().await.map_err(error_text)?,
-            is_empty: consumer.cached_info().num_pending == 0,
-            delivered: 0,
-            consumer: Some((self.jetstream.clone(), self.config.name.clone(), consumer.cached_info().name.clone())),
-        })
-    }
-}
-
-/// A message in the stream.
-pub(super) struct StoredRecord {
-    pub sequence: u64,
-    pub topic: Option<RecordTopic>,
-    /// When NATS stored it, in Unix milliseconds.
-    pub time_ms: u64,
-    /// How many records follow it.
-    pub pending: u64,
-    pub payload: Bytes,
-}
-
-/// A temporary JetStream consumer. Unlike the client's ordered consumer, it never recreates itself, so that the caller
-/// can check what happened to the stream in between.
-pub(super) struct StreamReader {
-    messages: pull::Stream,
-    is_empty: bool,
-    delivered: u64,
-    /// The context, stream name and consumer name, until its deletion begins.
-    consumer: Option<(jetstream::Context, String, String)>,
-}
-
-impl StreamReader {
-    /// Returns whether there was no record to read when the reader was created.
-    pub(super) fn is_empty(&self) -> bool {
-        self.is_empty
-    }
-
-    /// Returns the next record. After an error, the reader must be replaced.
-    pub(super) async fn next_record(&mut self) -> Result<StoredRecord, String> {
-        let next = timeout(READ_TIMEOUT, self.messages.next()).await.ok().flatten();
-        let message = next.ok_or("timed out waiting for the next record from NATS")?.map_err(error_text)?;
-        let info = message.info().map_err(error_text)?;
-        self.delivered += 1;
-        if info.consumer_sequence != self.delivered {
-            return Err("a record was lost on the connection from NATS".to_owned());
-        }
-        let time_ms = u64::try_from(info.published.unix_timestamp_nanos() / 1_000_000).unwrap_or(0);
-        Ok(StoredRecord {
-            sequence: info.stream_sequence,
-            topic: RecordTopic::from_subject(&message.subject),
-            time_ms,
-            pending: info.pending,
-            payload: message.payload.clone(),
-        })
-    }
-
-    /// Deletes the consumer and waits for that, so that the next reader does not exceed the account's `max_consumers`.
-    pub(super) async fn close(mut self) {
-        if let Some(consumer) = self.consumer.take() {
-            delete_consumer(consumer).await;
-        }
-    }
-}
-
-impl Drop for StreamReader {
-    fn drop(&mut self) {
-        if let (Some(consumer), Ok(runtime)) = (self.consumer.take(), tokio::runtime::Handle::try_current()) {
-            runtime.spawn(delete_consumer(consumer));
-        }
-    }
-}
-
-/// Tries to delete a consumer. If this fails, NATS deletes the consumer when it has been inactive.
-async fn delete_consumer((jetstream, stream, name): (jetstream::Context, String, String)) {
-    drop(timeout(REQUEST_TIMEOUT, jetstream.delete_consumer_from_stream(name, stream)).await);
 }
 
 async fn connect(
     settings: &ClusterSettings,
     login: Arc<NatsLogin>,
     limits: Arc<PayloadLimits>,
+    connections: watch::Sender<()>,
 ) -> Result<Client, OpenFailure> {
     let log_in = move |nonce: Vec<u8>| std::future::ready(login.auth_for_nonce(&nonce).map_err(AuthError::new));
     // Frequent pings detect a frozen server in time to move to another before publishers time out.
@@ -424,10 +326,17 @@ async fn connect(
         .request_timeout(Some(REQUEST_TIMEOUT))
         .reconnect_delay_callback(|attempts| if attempts <= 1 { Duration::ZERO } else { RETRY_DELAY })
         .require_tls(settings.requires_tls())
-        .event_callback(connection_event_callback(limits));
+        .event_callback(connection_event_callback(limits, connections));
     if let Some(file) = &settings.ca {
         options = options.add_root_certificates(file.path().to_owned());
     }
+    if let Some((cert, key)) = &settings.client_certificate {
+        options = options.add_client_certificate(cert.path().to_owned(), key.path().to_owned());
+    }
+    if settings.is_handshake_first {
+        options = options.tls_first();
+    }
+
     options.connect(&settings.urls).await.map_err(|error| {
         let failed = format!("cannot connect to NATS at {}: {error}", settings.urls.join(","));
         match error.kind() {
@@ -439,21 +348,32 @@ async fn connect(
             _ if failed.contains("CaUsedAsEndEntity") => {
                 OpenFailure::Permanent(format!("{failed}; {}", crate::ops::tls::CA_AS_SERVER_ADVICE))
             }
-            kind if kind == ConnectErrorKind::Tls || failed.contains("certificate") => {
-                OpenFailure::Permanent(format!("{failed}; check AEP_CLUSTER_CA"))
+            kind if kind == ConnectErrorKind::Tls || failed.to_lowercase().contains("certificate") => {
+                OpenFailure::Permanent(format!(
+                    "{failed}; check AEP_CLUSTER_CA, and AEP_CLUSTER_CERT and AEP_CLUSTER_KEY if NATS verifies clients"
+                ))
             }
+            _ if settings.requires_tls() => OpenFailure::Transient(format!(
+                "{failed}; check AEP_CLUSTER_URL and that nats-server is running, and that AEP_CLUSTER_CERT and \
+                 AEP_CLUSTER_HANDSHAKE_FIRST match its TLS settings"
+            )),
             _ => OpenFailure::Transient(format!("{failed}; check AEP_CLUSTER_URL and that nats-server is running")),
         }
     })
 }
 
-/// Returns a callback that passes every event to `limits`, and logs connection errors without repeats.
+/// Returns a callback that passes every event to `limits`, reports connections, and logs errors without repeats.
 fn connection_event_callback(
     limits: Arc<PayloadLimits>,
+    connections: watch::Sender<()>,
 ) -> impl Fn(async_nats::Event) -> std::future::Ready<()> + Send + Sync + 'static {
     let last = std::sync::Mutex::new(String::new());
     move |event| {
         limits.on_connection_event(&event);
+        if event == async_nats::Event::Connected {
+            connections.send_replace(());
+        }
+
         let message = event.to_string();
         let is_new = last.lock().is_ok_and(|mut last| std::mem::replace(&mut *last, message.clone()) != message);
         if is_new && !matches!(event, async_nats::Event::Connected | async_nats::Event::Closed) {

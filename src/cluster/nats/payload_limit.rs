@@ -12,7 +12,8 @@ use async_nats::jetstream::stream;
 use async_nats::{Event, ServerAddr};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use rustls::pki_types::ServerName;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
@@ -158,14 +159,19 @@ async fn probe_any_server(settings: &ClusterSettings, login: &NatsLogin) -> Opti
 async fn probe_server(url: &str, settings: &ClusterSettings, login: &NatsLogin) -> ProbeResult<usize> {
     let address: ServerAddr = url.parse()?;
     let mut socket = BufReader::new(TcpStream::connect((address.host(), address.port())).await?);
-    let greeting = parse_info(&read_line(&mut socket).await?)?;
-    if !greeting.tls_required && !settings.requires_tls() {
-        return log_in(socket, &greeting, login).await;
+    let greeting = if settings.is_handshake_first { None } else { Some(parse_info(&read_line(&mut socket).await?)?) };
+    if let Some(greeting) = greeting.as_ref().filter(|greeting| !greeting.tls_required && !settings.requires_tls()) {
+        return log_in(socket, greeting, login).await;
     }
+
     let name = ServerName::try_from(address.host().to_owned())?;
     let connector = tls_connector(settings)?;
-    let socket = connector.connect(name, socket.into_inner()).await?;
-    log_in(BufReader::new(socket), &greeting, login).await
+    let mut socket = BufReader::new(connector.connect(name, socket.into_inner()).await?);
+    let greeting = match greeting {
+        Some(greeting) => greeting,
+        None => parse_info(&read_line(&mut socket).await?)?,
+    };
+    log_in(socket, &greeting, login).await
 }
 
 fn tls_connector(settings: &ClusterSettings) -> ProbeResult<TlsConnector> {
@@ -177,7 +183,16 @@ fn tls_connector(settings: &ClusterSettings) -> ProbeResult<TlsConnector> {
     #[expect(deprecated, reason = "selects ring, the only provider that is built")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()).into())
+    let builder = builder.with_root_certificates(roots);
+
+    let config = match &settings.client_certificate {
+        Some((cert, key)) => {
+            let key = PrivateKeyDer::from_pem_slice(key.read()?.as_bytes())?;
+            builder.with_client_auth_cert(tls::parse_certificates(cert.read()?)?, key)?
+        }
+        None => builder.with_no_client_auth(),
+    };
+    Ok(Arc::new(config).into())
 }
 
 async fn log_in<S: AsyncRead + AsyncWrite + Unpin>(

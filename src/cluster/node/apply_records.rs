@@ -122,7 +122,7 @@ impl ClusterNode {
         let local = self.context.instance;
         view.issuers.on_note(from, &note, (view.sequence, view.time_ms));
         match note {
-            ClusterNote::Join { id, tag, lost_until_ms } => {
+            ClusterNote::Join { id, tag, lost_until_ms, .. } => {
                 if lost_until_ms.is_some() {
                     self.lost_until_ms.take_if(|_| from == local && tag == Some(self.tag));
                 }

@@ -18,7 +18,7 @@ impl ClusterNode {
         let entry = |sequence| first_arrival_of_record(sequence) - 1;
         // Until this relay's report of a loss has come back, the table lacks its revocations.
         let valid = view.issuers.valid_tags().filter(|_| self.lost_until_ms.is_none()).collect();
-        let tags = CursorTags { own: self.tag, valid, unseen: entry(unseen) };
+        let tags = CursorTags { own: self.tag, valid, aliases: view.issuers.stream_aliases(), unseen: entry(unseen) };
         let owners = self.context.shared.owners;
         let timeline = CursorTimeline::for_stream(id, owners, entry(view.base), entry(lost_until.max(unseen)));
         let timeline = Arc::new(timeline.with_tags(tags));

@@ -5,6 +5,7 @@ mod apply_records;
 mod claim_sync;
 mod core_dispatch;
 mod cursor_timeline;
+mod gaps;
 mod health;
 mod old_record_indexing;
 mod questions;
@@ -24,9 +25,9 @@ use super::claims::ClaimTable;
 use super::commands::{CommandRouter, OUT_OF_SYNC};
 use super::cursor_issuers::{self, CursorIssuerTable};
 use super::members::MemberTable;
-use super::record::{ClusterNote, ConnKey, RecordTopic, first_arrival_of_record};
+use super::record::{ClusterNote, ConnKey, RecordTopic};
 use super::record_continuity::ContinuityCheck;
-use super::stream_follower::{self, FeedEvent, GapKind};
+use super::stream_follower::{self, FeedEvent};
 use super::stream_writer::StreamWriter;
 use crate::base::time::whole_ms;
 use crate::engine::service::{ConnId, CoreId};
@@ -182,6 +183,7 @@ impl ClusterNode {
                     FeedEvent::IndexExpired => node.restart_catalog_indexing(),
                     FeedEvent::MayJoin => node.may_write = true,
                     FeedEvent::Gap(kind) => node.on_stream_gap(kind).await,
+                    FeedEvent::OldGap => node.on_old_gap().await,
                     FeedEvent::Rewind => node.on_stream_rewind().await,
                 }
             }
@@ -217,7 +219,9 @@ impl ClusterNode {
     }
 
     fn join(&mut self) {
-        let join = ClusterNote::Join { id: self.id.clone(), tag: Some(self.tag), lost_until_ms: self.lost_until_ms };
+        let stream = Some(self.view.origin.0);
+        let join =
+            ClusterNote::Join { id: self.id.clone(), tag: Some(self.tag), stream, lost_until_ms: self.lost_until_ms };
         self.writer.queue_note(RecordTopic::Members, &join, None);
         self.writer.schedule_after_write(AfterWrite::Joined);
     }
@@ -241,7 +245,8 @@ impl ClusterNode {
     ) {
         let id = self.id.clone();
         let lag_ms = whole_ms(self.round_trip);
-        let beat = ClusterNote::Beat { id, lag_ms, tag: Some(self.tag), probe, connected, disconnected };
+        let stream = Some(self.view.origin.0);
+        let beat = ClusterNote::Beat { id, lag_ms, tag: Some(self.tag), stream, probe, connected, disconnected };
         self.writer.queue_note(RecordTopic::Members, &beat, None);
     }
 
@@ -440,38 +445,5 @@ impl ClusterNode {
             );
             self.cores.wait_until_cores_applied_all().await;
         }
-    }
-
-    /// Starts over like a new relay. The sessions that lost events are unknown, so every consumer must resume, and is
-    /// then notified of its own gaps.
-    async fn on_stream_gap(&mut self, kind: GapKind) {
-        tracing::error!(
-            after_sequence = self.view.sequence,
-            "unread records are missing from the NATS stream, so consumers must reconnect; raise \
-             AEP_CLUSTER_BYTES or AEP_CLUSTER_AGE if they expired, or check the NATS servers' logs for data loss"
-        );
-        // A starting relay cannot tell a loss from a purged session. After other gaps, it builds the tables again.
-        if self.view.has_joined && matches!(kind, GapKind::Interior) {
-            let arrival = first_arrival_of_record(self.view.base + self.view.sequence + 1);
-            self.cores.queue_for_all_cores(|| FeedItem::QuestionsLost(arrival));
-        }
-        self.view.has_joined = false;
-        self.health.check(&self.writer, &self.view, &self.cores);
-        self.context.metrics.cluster_gaps.increment();
-        self.context.link.is_available.store(false, Ordering::Relaxed);
-        self.cores.disconnect_all_clients();
-        self.cores.wait_until_cores_applied_all().await;
-        self.cores.queue_for_all_cores(|| FeedItem::Clear);
-        self.cores.wait_until_cores_applied_all().await;
-        let StreamView { base, sequence, issuers, .. } = std::mem::take(&mut self.view);
-        let empty = StreamView { follows_gap: true, ..StreamView::default() };
-        self.view = match kind {
-            GapKind::Interior => StreamView { base, sequence, issuers, ..empty },
-            GapKind::Restart => StreamView { base: base + sequence, ..empty },
-        };
-        self.commands.on_stream_gap();
-        self.writer.resend_lost_records(u64::MAX);
-        self.join();
-        self.health.check(&self.writer, &self.view, &self.cores);
     }
 }

@@ -174,7 +174,7 @@ mod tests {
             tag in prop::option::of(TAG_MIN..),
             steps in prop::collection::vec((any::<u16>(), 0..50_u32, any::<u16>()), 1..60),
         ) {
-            let tags = tag.map(|own| CursorTags { own, valid: vec![(own, u64::MAX)], unseen: 0 });
+            let tags = tag.map(|own| CursorTags { own, valid: vec![(own, u64::MAX)], aliases: Default::default(), unseen: 0 });
             let timeline = tags.into_iter().fold(test_timeline(9, cores), CursorTimeline::with_tags);
             let mut live = LiveCursor::new(cores);
             live.set_timeline(&timeline);
@@ -213,7 +213,7 @@ mod tests {
             own in TAG_MIN..,
             steps in prop::collection::vec((0..2_u16, 0..36_u32), 1..60),
         ) {
-            let timeline = test_timeline(9, 2).with_tags(CursorTags { own, valid: Vec::new(), unseen: 0 });
+            let timeline = test_timeline(9, 2).with_tags(CursorTags { own, valid: Vec::new(), aliases: Default::default(), unseen: 0 });
             let mut live = LiveCursor::new(2);
             let mut arrivals = [1_u64 << 16; 2];
             live.set_timeline(&timeline);

@@ -23,6 +23,7 @@
 pub(super) mod fuzzing;
 mod live;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::engine::service::CoreId;
@@ -165,6 +166,15 @@ fn encode_cursor(
     (base, width)
 }
 
+/// Identifies the cursors that a relay of the cluster has made from the same NATS stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the cluster thread reads a stream"))]
+pub(crate) enum StreamAlias {
+    Id(u64),
+    /// For a relay that does not state its timeline id.
+    AnyIdWithTag(u16),
+}
+
 /// Shows which cursors of a NATS stream were made from the records that it holds now (`cluster/cursor_issuers.rs`).
 #[derive(Debug, Clone)]
 #[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the cluster thread reads a stream"))]
@@ -173,6 +183,7 @@ pub(crate) struct CursorTags {
     pub own: u16,
     /// Each valid tag, with the lowest entry that its cursors cannot have.
     pub valid: Vec<(u16, u64)>,
+    pub aliases: BTreeSet<StreamAlias>,
     /// This relay has not seen the records up to this cursor entry.
     pub unseen: u64,
 }
@@ -274,10 +285,24 @@ impl CursorTimeline {
         Self { archived, has_archive: true, ..self.clone() }
     }
 
-    /// Returns `start`, with a cursor from an imported snapshot replaced by its equivalent in the stored history.
+    /// Returns whether a timeline id, with its cursor's tag or 0, stands for this timeline.
+    pub(crate) fn is_named_by(&self, id: u64, tag: u16) -> bool {
+        let matches = |alias: &StreamAlias| match *alias {
+            StreamAlias::Id(alias) => alias != 0 && split_timeline_id_and_tag(alias).0 == id,
+            StreamAlias::AnyIdWithTag(alias) => alias == tag,
+        };
+        id == self.id() || self.tags.iter().flat_map(|tags| &tags.aliases).any(matches)
+    }
+
+    /// Returns `start`, with a cursor from an imported snapshot or with a [`StreamAlias`] replaced by its equivalent.
     pub(crate) fn translate_imported_cursor(&self, start: &CursorStart) -> CursorStart {
         let CursorStart::After(cursor) = start else { return start.clone() };
-        let (id, _) = split_timeline_id_and_tag(cursor.timeline);
+        let (id, tag) = split_timeline_id_and_tag(cursor.timeline);
+        if self.is_named_by(id, tag) {
+            let timeline = self.id() | (u64::from(tag) << TAG_SHIFT);
+            return CursorStart::After(StreamCursor { timeline, arrivals: cursor.arrivals.clone() });
+        }
+
         let Some(process) = self.archived.iter().find(|process| process.is_imported && process.id == id) else {
             return start.clone();
         };

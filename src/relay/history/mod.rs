@@ -322,7 +322,7 @@ impl HistoryRequests {
                     *before
                 }
             };
-            if before.is_some_and(|(id, _)| id != timeline.id()) {
+            if before.is_some_and(|(id, _)| !timeline.is_named_by(id, 0)) {
                 out.respond(conn, bad_request(BEFORE_EXPIRED));
                 continue;
             }

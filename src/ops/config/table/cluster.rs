@@ -78,6 +78,19 @@ pub(super) const CLUSTER_ROWS: &[SettingRow] = &[
         "PEM file with the CAs to trust for NATS. Setting it makes TLS mandatory",
     ),
     setting_row(
+        "cluster-cert",
+        "PATH",
+        "default: none",
+        "PEM file with the TLS client certificate for NATS. Setting it makes TLS mandatory",
+    ),
+    setting_row("cluster-key", "PATH", "default: none", "PEM file with the private key of --cluster-cert"),
+    setting_row(
+        "cluster-handshake-first",
+        "ON|OFF",
+        "default off",
+        "Begin TLS before the greeting of NATS, for a server with handshake_first",
+    ),
+    setting_row(
         "cluster-replicas",
         "COUNT",
         "default: 3 if NATS is clustered, otherwise 1",
@@ -151,6 +164,9 @@ pub(crate) struct ClusterSettings {
     pub password_file: Option<RenewableFile>,
     pub creds: Option<RenewableFile>,
     pub ca: Option<RenewableFile>,
+    /// The certificate chain and its private key.
+    pub client_certificate: Option<(RenewableFile, RenewableFile)>,
+    pub is_handshake_first: bool,
     /// `None` keeps an existing stream's value, as it does for `in_memory`, `stream_bytes` and `age`.
     pub replicas: Option<usize>,
     pub in_memory: Option<bool>,
@@ -163,7 +179,10 @@ pub(crate) struct ClusterSettings {
 impl ClusterSettings {
     #[cfg(feature = "cluster")]
     pub(crate) fn requires_tls(&self) -> bool {
-        self.ca.is_some() || self.urls.iter().any(|url| url.starts_with("tls:"))
+        self.ca.is_some()
+            || self.client_certificate.is_some()
+            || self.is_handshake_first
+            || self.urls.iter().any(|url| url.starts_with("tls:"))
     }
 
     /// Returns the settings without a password that came from a file, because the relay rereads that file on reconnect.
@@ -194,6 +213,8 @@ pub(in crate::ops::config) fn resolve_cluster_settings(
         password_file: token::secret_file(settings, "AEP_CLUSTER_PASSWORD", "cluster-password-file")?,
         creds: settings.read_path("cluster-creds")?.map(RenewableFile::new),
         ca: settings.read_path("cluster-ca")?.map(RenewableFile::new),
+        client_certificate: resolve_client_certificate(settings)?,
+        is_handshake_first: settings.read_switch("cluster-handshake-first", false)?,
         domain: name("cluster-domain")?,
         waits: settings.read_switch("cluster-wait", false)?,
         replicas: Some(settings.read_count("cluster-replicas", 0, 1..=5)?).filter(|count| *count > 0),
@@ -213,6 +234,16 @@ pub(in crate::ops::config) fn resolve_cluster_settings(
         isolation_time: settings.read_duration("cluster-isolation-time", 15 * SECOND, DURATION_OR_ZERO_RANGE)?,
     };
     Ok(Some(resolved).filter(|resolved| !resolved.urls.is_empty()))
+}
+
+fn resolve_client_certificate(settings: &Settings<'_>) -> Result<Option<(RenewableFile, RenewableFile)>, ConfigError> {
+    match (settings.read_path("cluster-cert")?, settings.read_path("cluster-key")?) {
+        (Some(cert), Some(key)) => Ok(Some((RenewableFile::new(cert), RenewableFile::new(key)))),
+        (None, None) => Ok(None),
+        _ => Err(ConfigError::new(
+            "a client certificate for NATS needs both AEP_CLUSTER_CERT and AEP_CLUSTER_KEY".to_owned(),
+        )),
+    }
 }
 
 fn resolve_urls(settings: &Settings<'_>) -> Result<Vec<String>, ConfigError> {
