@@ -10,16 +10,19 @@
 //! through `relay/mail_dispatch/cluster.rs`.
 //!
 //! - `record` defines the record format, and `nats` connects to NATS and manages the stream.
-//! - `writer` appends records, `feed` reads them, and `continuity` finds missing and repeated ones.
+//! - `stream_writer` appends records, `stream_follower` reads them (the *feed*), and `record_continuity` finds missing
+//!   and repeated ones.
 //! - `node` is the cluster thread's main loop, which tracks the other relays (`members`), their agents (`claims`) and
 //!   commands in flight (`commands`).
-//! - `issuers` decides which cursors are still valid after NATS has reused sequence numbers.
+//! - `cursor_issuers` decides which cursors are still valid after NATS has reused sequence numbers.
 //! - `archive` loads old events from NATS when they are no longer in the relay's memory.
+//! - `erasure` removes a session from every relay and from NATS.
 
 mod archive;
 mod claims;
 mod commands;
 mod cursor_issuers;
+mod erasure;
 mod members;
 mod nats;
 mod node;
@@ -46,6 +49,7 @@ use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail_dispatch::cluster::attach_to_cluster;
 use crate::relay::{Relay, Shared};
 use archive::catalog::StreamCatalog;
+use erasure::log::ErasureLog;
 use nats::{NatsLogin, NatsStream, OpenFailure};
 use node::ClusterNode;
 
@@ -68,8 +72,9 @@ struct ClusterContext {
     settings: ClusterSettings,
     stream: NatsStream,
     origin: stream_follower::StreamOrigin,
-    /// Only this thread locks it, and never across an `await`.
+    /// Only this thread locks these two, and never across an `await`.
     catalog: Mutex<StreamCatalog>,
+    erasures: Mutex<ErasureLog>,
     shared: Arc<Shared>,
     link: Arc<ClusterLink>,
     post: PostToCore,
@@ -80,6 +85,10 @@ struct ClusterContext {
 impl ClusterContext {
     fn catalog(&self) -> MutexGuard<'_, StreamCatalog> {
         self.catalog.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn erasures(&self) -> MutexGuard<'_, ErasureLog> {
+        self.erasures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn send_notice_to_core(&self, core: CoreId, notice: impl Into<RelayNotice>) {
@@ -145,6 +154,7 @@ impl ClusterThread {
                 stream,
                 origin: stream_follower::StreamOrigin::default(),
                 catalog: Mutex::new(StreamCatalog::new(shared.limits.cluster_cold_bytes_max / 3)),
+                erasures: Mutex::default(),
                 shared,
                 link,
                 post,

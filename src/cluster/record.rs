@@ -9,6 +9,7 @@ use std::ops::Not;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -208,6 +209,11 @@ impl<'a> ParsedRecord<'a> {
         }
     }
 
+    /// Returns everything after the first line.
+    pub(super) fn body(&self) -> &'a [u8] {
+        self.body
+    }
+
     pub(super) fn predecessor_links(&self) -> impl Iterator<Item = &RecordLink> {
         self.links.iter().flatten()
     }
@@ -220,16 +226,17 @@ impl<'a> ParsedRecord<'a> {
             (line, rest) = split_at_byte(Some(rest).filter(|rest| !rest.is_empty())?, b'\n');
             let Some(note) = line.strip_prefix(b"!") else { return Some(RecordLine::Event(line)) };
             let (note, attachment) = split_at_byte(note, b'\t');
-            Some(decode_note(note).map_or(RecordLine::Invalid, |note| RecordLine::Note(note, attachment)))
+            Some(decode_json(note).map_or(RecordLine::Invalid, |note| RecordLine::Note(note, attachment)))
         });
         (first_arrival_of_record(index)..(index + 1) << LINE_BITS).zip(lines)
     }
 }
 
-fn decode_note(note: &[u8]) -> Option<ClusterNote> {
+/// Parses JSON that has come from NATS.
+pub(super) fn decode_json<T: DeserializeOwned>(text: &[u8]) -> Option<T> {
     // Serde skips unknown members recursively. The relay's own scanner limits the depth first.
-    crate::wire::json::scan(note).ok()?;
-    simd_json::from_slice(&mut note.to_vec()).ok()
+    crate::wire::json::scan(text).ok()?;
+    simd_json::from_slice(&mut text.to_vec()).ok()
 }
 
 /// Returns the arrival number of the first line in the record with this feed index.
@@ -260,6 +267,8 @@ pub(super) enum RecordTopic {
     Members,
     /// Events without a session.
     Agents,
+    /// The notes of `erasure/log.rs`.
+    Erasures,
     /// A hash of the session's name. The name itself may contain characters that subjects cannot.
     Session([u8; 16]),
 }
@@ -275,6 +284,7 @@ impl RecordTopic {
         match subject.splitn(4, '.').last()? {
             "c" => Some(Self::Members),
             "a" => Some(Self::Agents),
+            "e" => Some(Self::Erasures),
             other => URL_SAFE_NO_PAD.decode(other.strip_prefix("s.")?).ok()?.try_into().ok().map(Self::Session),
         }
     }
@@ -283,6 +293,7 @@ impl RecordTopic {
         match self {
             Self::Members => format!("aep.{cluster}.log.c"),
             Self::Agents => format!("aep.{cluster}.log.a"),
+            Self::Erasures => format!("aep.{cluster}.log.e"),
             Self::Session(hash) => format!("aep.{cluster}.log.s.{}", URL_SAFE_NO_PAD.encode(hash)),
         }
     }

@@ -54,12 +54,20 @@ pub(super) struct ContinuityCheck {
     /// Each topic's records that no later record links to yet. When `recent` is full, it replaces `older`.
     recent: HashMap<RecordTopic, Vec<RecordLink>>,
     older: HashMap<RecordTopic, Vec<RecordLink>>,
+    /// The sequence number of the last erased record that was not read.
+    skipped: u64,
 }
 
 impl ContinuityCheck {
     /// Returns the records that the next record of `topic` must link to.
     pub(super) fn expected_predecessor_links(&self, topic: RecordTopic) -> &[RecordLink] {
         self.recent.get(&topic).or_else(|| self.older.get(&topic)).map_or(&[], Vec::as_slice)
+    }
+
+    /// Excuses the erased records up to `sequence`, whose writers and numbers are unknown. Repeats are still found.
+    pub(super) fn skip_erased_records(&mut self, sequence: u64) {
+        self.skipped = sequence;
+        self.writers.values_mut().for_each(|seen| seen.expected_from = None);
     }
 
     /// Checks and remembers the record stored at `sequence`.
@@ -116,7 +124,7 @@ impl ContinuityCheck {
         let mut is_later = false;
         for link in record.predecessor_links() {
             if let Some(at) = newest.iter().position(|known| known.id() == link.id()) {
-                is_later |= newest.remove(at).sequence <= link.sequence;
+                is_later |= newest.remove(at).sequence <= link.sequence && link.sequence > self.skipped;
             }
         }
         if newest.len() == LINKS_MAX {

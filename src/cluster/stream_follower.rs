@@ -3,7 +3,8 @@
 //! The newest records refill the cores' buffers. The records before those are only indexed.
 //!
 //! The stream only discards its oldest records, so sequence numbers are consecutive: a jump means that records were
-//! discarded unread. After a reconnect, the last record is read again. If it has changed, the stream was replaced.
+//! discarded unread, unless an erasure accounts for them. After a reconnect, the last record is read again. If it has
+//! changed, the stream was replaced.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,8 +15,10 @@ use tokio::sync::mpsc::Sender;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 
-use super::ClusterContext;
+use super::erasure::log::ErasureLog;
 use super::nats::{RETRY_DELAY, StoredRecord};
+use super::record::RecordTopic;
+use super::{ClusterContext, erasure};
 
 /// Limits the time that a refill takes when records are small.
 const REFILL_RECORDS_MAX: u64 = 1_000_000;
@@ -31,6 +34,8 @@ pub(super) enum FeedEvent {
     MayJoin,
     /// The next record does not follow the previous one.
     Gap(GapKind),
+    /// The records up to this sequence number were erased before this relay could read them.
+    Erased(u64),
     /// The refill has met a purge or a loss from before this relay began to read.
     OldGap,
     /// The last record read is no longer the one with its sequence number. Reading starts over.
@@ -86,6 +91,10 @@ struct StreamFollower {
     initial_end: u64,
     /// When a start last found that missing records were purged, and had not expired.
     purge_seen: Option<Instant>,
+    /// The sequence number before the last gap that was read a second time.
+    rechecked_gap: u64,
+    /// Whether a gap up to `initial_end` was no erasure. Further ones there are then reported without a second read.
+    has_old_gap: bool,
     regressions: u32,
     read_ahead: Arc<Semaphore>,
 }
@@ -100,6 +109,8 @@ pub(super) async fn follow_stream(context: Arc<ClusterContext>, events: Sender<F
         refill_from: 0,
         initial_end: 0,
         purge_seen: None,
+        rechecked_gap: 0,
+        has_old_gap: false,
         regressions: 0,
         read_ahead,
     };
@@ -137,6 +148,7 @@ impl StreamFollower {
             Some((sequence, _)) => sequence,
             None => {
                 identify(&self.context);
+                *self.context.erasures() = ErasureLog::default();
                 let mean_bytes = (state.bytes / state.messages.max(1)).max(1);
                 let records = (self.context.shared.limits.replay_bytes_max as u64 / mean_bytes).min(REFILL_RECORDS_MAX);
                 self.refill_from = state.last_sequence.saturating_sub(records);
@@ -157,18 +169,34 @@ impl StreamFollower {
                 // A replica that is still catching up starts earlier than requested.
                 Some(last) if this.0 < last.0 || this == last => continue,
                 Some(last) if this.0 == last.0 => return self.report_gap_or_rewind(FeedEvent::Rewind).await,
+                Some((last, _)) if this.0 > last + 1 && self.context.erasures().covers(last + 1..this.0) => {
+                    self.send_feed_event(FeedEvent::Erased(this.0 - 1)).await?;
+                }
                 Some((last, _)) if this.0 > last + 1 => {
                     let is_old = this.0 <= self.initial_end + 1;
                     let has_expired = self.has_sequence_expired(last, is_old).await?;
                     if has_expired {
                         // The stream may be a new one that has already discarded the record to compare with.
                         identify(&self.context);
+                    } else if !(is_old && self.has_old_gap) && std::mem::replace(&mut self.rechecked_gap, last) != last
+                    {
+                        // A purge can make a consumer of nats-server 2.9 skip other records too, so it is replaced.
+                        reader.close().await;
+                        erasure::read_ahead(&self.context).await.inspect_err(|_| self.rechecked_gap = 0)?;
+                        reader = self.context.stream.open_reader(last, String::new()).await?;
+                        continue;
                     }
+                    self.has_old_gap |= is_old && !has_expired;
                     self.report_missing_records(last, has_expired, is_old).await?;
                 }
                 _ => {}
             }
+
             self.last = Some(this);
+            if record.topic == Some(RecordTopic::Erasures) {
+                self.context.erasures().on_record(&record);
+            }
+
             let bytes = record.payload.len().min(READ_AHEAD_BYTES) as u32;
             let charge =
                 Arc::clone(&self.read_ahead).acquire_many_owned(bytes).await.map_err(|error| error.to_string())?;

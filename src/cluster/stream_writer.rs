@@ -123,6 +123,14 @@ struct RecordInFlight {
     append: Option<AppendTask>,
 }
 
+impl RecordInFlight {
+    /// Empties the record, which must still be sent because readers expect every number. Returns the bytes freed.
+    fn keep_only_first_line(&mut self) -> usize {
+        let head_bytes = memchr::memchr(b'\n', &self.payload).map_or(0, |at| at + 1);
+        self.payload.split_off(head_bytes).len()
+    }
+}
+
 /// Sends a record until NATS acknowledges it, or until this value is dropped.
 struct AppendTask {
     outcome: Arc<OnceLock<AppendOutcome>>,
@@ -321,6 +329,13 @@ impl<T> StreamWriter<T> {
         let mut acknowledged = 0;
         for record in self.in_flight.values_mut() {
             match record.append.as_ref().map(|append| append.outcome.get()) {
+                // The record was erased before it came back, so its lines must not be stored again.
+                Some(Some(&AppendOutcome::Stored(at)))
+                    if at <= sequence && self.context.erasures().covers(at..at + 1) =>
+                {
+                    record.lines.iter_mut().for_each(|lines| lines.content = LineContent::End);
+                    self.in_flight_bytes -= record.keep_only_first_line();
+                }
                 Some(Some(AppendOutcome::Stored(at))) if (*at).max(1) <= sequence => acknowledged += 1,
                 // After a gap, the sequence number may belong to a stream that no longer exists.
                 Some(Some(AppendOutcome::TooLarge(_))) if sequence == u64::MAX => {}
@@ -349,10 +364,7 @@ impl<T> StreamWriter<T> {
                     dropped.push(ordinal);
                 }
             }
-            // Readers expect every record number, so the record is still sent, with only its first line.
-            let head_bytes = memchr::memchr(b'\n', &record.payload).map_or(0, |at| at + 1);
-            self.in_flight_bytes -= record.payload.len() - head_bytes;
-            record.payload.truncate(head_bytes);
+            self.in_flight_bytes -= record.keep_only_first_line();
             record.append = Some(AppendTask::spawn(&self.context, record, &self.last_error));
         }
         let ticket = |ordinal| self.tickets.get(self.tickets.partition_point(|(until, ..)| *until <= ordinal));

@@ -14,22 +14,20 @@ use crate::protocol::principal::Principal;
 use crate::protocol::refusal::{self, HttpCode, Refusal, WireCode};
 use crate::relay::Relay;
 use crate::relay::filter::grants::ActivityGrants;
-use crate::relay::mail::erase_request::EraseRequest;
+use crate::relay::mail::erase_request::{ClusterRefusal, EraseRequest};
 use crate::relay::mail::{OwnerInput, RelayMail};
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 use crate::wire::url::Target;
 
-/// The erasures of one core that may wait for the history thread. They outlive their connections.
+/// The erasures of one core that may wait for the history thread or for NATS. They outlive their connections.
 /// Further requests get 503.
 const ERASURES_MAX: usize = 8;
 
-const TOO_MANY: &str = "too many erasures are waiting for the disk; retry";
+const TOO_MANY: &str = "too many erasures are waiting; retry";
 const NO_TOKEN: &str = "this relay has no token, so it erases nothing; set AEP_TOKEN on the relay and send that token";
 const NO_GRANT: &str = "the token does not have permission to erase this session";
 const NO_SESSION: &str = "session: name exactly one session to erase; it is erased whole, so omit all other parameters";
-const IN_CLUSTER: &str = "a cluster keeps its events in NATS, and a relay cannot erase them there; purge the session's \
-                          subject as the manual's cluster page describes";
 const UNFINISHED: &str = "the session could not be erased from the disk completely; see the relay's log, and retry";
 const HISTORY_OFF: &str = "the session is gone from memory but remains in history.db, because the history is off; \
                            delete that file with its -wal and -shm files, or start the relay with --history and erase \
@@ -64,8 +62,14 @@ impl Relay {
         let principal = principal.map_or("AEP_TOKEN", |by| &by.name);
         info!(target: AUDIT_TARGET, conn = %name, principal, session = excerpt(&session), "erasing a session");
         let owner = self.shared.owners.owner_of(&*session);
-        let erasure =
-            Box::new(EraseRequest { conn, session, was_found: false, has_failed: false, is_in_unused_history: None });
+        let erasure = Box::new(EraseRequest {
+            conn,
+            session,
+            was_found: false,
+            has_failed: false,
+            is_in_unused_history: None,
+            cluster_refusal: None,
+        });
         self.erasures += 1;
         self.sent.push_back((owner, RelayMail::Owner(OwnerInput::Erase(erasure))));
         Verdict::Later
@@ -73,9 +77,6 @@ impl Relay {
 
     fn session_to_erase(&self, target: Target<'_>, principal: Option<&Principal>) -> Result<Box<str>, Response> {
         let forbidden = |detail| refusal::access_denied_response(AccessRefusal::NotGranted(detail));
-        if self.cluster.is_some() {
-            return Err(Refusal::new(UnsupportedRequest, IN_CLUSTER).response(Vec::new()));
-        }
         if !self.shared.control {
             return Err(forbidden(NO_TOKEN));
         }
@@ -86,7 +87,7 @@ impl Relay {
         {
             return Err(forbidden(NO_GRANT));
         }
-        if self.erasures >= ERASURES_MAX && self.owner.has_archive() {
+        if self.erasures >= ERASURES_MAX && (self.owner.has_archive() || self.cluster.is_some()) {
             return Err(Refusal::new(HttpCode::Busy, TOO_MANY).response(refusal::retry_after_header()));
         }
         Ok(session.into())
@@ -101,6 +102,15 @@ impl Relay {
         }
 
         self.erasures -= 1;
+        if let Some(refusal) = erasure.cluster_refusal {
+            let response = match refusal {
+                ClusterRefusal::Unsupported(detail) => Refusal::new(UnsupportedRequest, detail).response(Vec::new()),
+                ClusterRefusal::Unfinished(detail) => {
+                    Refusal::new(HttpCode::Busy, detail).response(refusal::retry_after_header())
+                }
+            };
+            return out.respond(erasure.conn, response);
+        }
         if erasure.has_failed {
             let refusal = Refusal::new(HttpCode::Busy, UNFINISHED);
             return out.respond(erasure.conn, refusal.response(refusal::retry_after_header()));

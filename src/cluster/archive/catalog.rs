@@ -135,6 +135,20 @@ impl StreamCatalog {
         self.trim_to_memory_limit();
     }
 
+    /// Forgets a session, and makes the loaded chunks outdated.
+    pub(in crate::cluster) fn erase_session(&mut self, name: &str) {
+        if let Some(&slot) = self.by_name.get(name) {
+            self.remove_session(slot);
+        }
+        self.version += 1;
+    }
+
+    /// Returns the sequence number of a session's last event, unless that has expired.
+    pub(in crate::cluster) fn last_retained_sequence(&self, name: &str) -> Option<u64> {
+        let last = self.session(name)?.last_arrival();
+        (last > self.floor).then(|| self.numbering.sequence_of_arrival(last))
+    }
+
     fn insert_session(&mut self, session: Box<CatalogSession>) {
         let slot = self.vacant.pop().unwrap_or_else(|| {
             self.slots.push(None);

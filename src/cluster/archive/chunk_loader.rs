@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use super::catalog::{StreamCatalog, StreamNumbering};
 use super::chunk::{ChunkEvent, ChunkKey, ChunkKind, ChunkRequest, StreamChunk};
-use crate::cluster::ClusterContext;
 use crate::cluster::nats::RETRY_DELAY;
 use crate::cluster::record::{ParsedRecord, RecordTopic};
+use crate::cluster::{ClusterContext, erasure};
 use crate::relay::buffer::{EventSortKey, agent_hash};
 use crate::relay::event::{Parser, Position, Scope};
 
@@ -25,6 +25,7 @@ pub(super) async fn update_catalog_expiry(context: &ClusterContext) -> Result<()
     let mut catalog = context.catalog();
     if catalog.stream_numbering() == numbering {
         catalog.expire_before(first);
+        context.erasures().expire_before(first);
     }
     Ok(())
 }
@@ -77,9 +78,10 @@ async fn read_chunk(context: &ClusterContext, request: &ChunkRequest) -> Result<
     let chunk = loop {
         attempts += 1;
         match ChunkLoader::new(context, parser, request).read_unique_events().await {
-            Ok(chunk) if chunk.holes.is_empty() || attempts == READ_ATTEMPTS || !context.stream.is_replicated() => {
-                break chunk;
-            }
+            Ok(chunk) if chunk.holes.is_empty() || attempts == READ_ATTEMPTS => break chunk,
+            // An erasure may have overtaken the reader.
+            Ok(_) if attempts == 1 => drop(erasure::read_ahead(context).await),
+            Ok(chunk) if !context.stream.is_replicated() => break chunk,
             Err(error) if attempts == READ_ATTEMPTS => return Err(error),
             Ok(_) | Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }
@@ -238,7 +240,10 @@ impl<'a> ChunkLoader<'a> {
         if newest.is_some_and(|newest| newest <= after) {
             return Ok(());
         }
-        let subject = name.map(|name| RecordTopic::for_session(name).subject(&context.settings.name));
+
+        let topic = name.map(|name| RecordTopic::for_session(name));
+        let subject = topic.map(|topic| topic.subject(&context.settings.name));
+        let is_erased = |topic, sequence| context.erasures().is_forgotten(topic, sequence);
         let last = newest.map(|newest| numbering.sequence_of_arrival(newest));
         let is_retained = || newest > Some(context.catalog().last_expired_arrival());
         // After a loss, a record beyond the last known event may link to an event that the catalog lacks.
@@ -266,17 +271,19 @@ impl<'a> ChunkLoader<'a> {
             if sequence < next {
                 continue;
             }
-            if name.is_none() && sequence > next {
+            if name.is_none() && sequence > next && !context.erasures().covers(next..sequence) {
                 self.missing.push((sequence - 1, before));
             }
             next = sequence + 1;
             if self.topics.as_ref().is_none_or(|wanted| stored.topic.is_some_and(|topic| wanted.contains_key(&topic)))
+                && !is_erased(stored.topic, sequence)
                 && let Ok(record) = ParsedRecord::parse(&stored.payload)
                 && seen.insert((record.instance, record.number))
                 && !context.catalog().is_duplicate_record(sequence)
             {
                 let lost =
                     record.predecessor_links().filter(|link| link.sequence >= first && !seen.contains(&link.id()));
+                let lost = lost.filter(|link| !is_erased(stored.topic, link.sequence));
                 let known = self.missing.len();
                 self.missing.extend(lost.map(|link| (link.sequence, before)));
                 if let Some((topics, topic)) = self.topics.as_mut().zip(stored.topic)
@@ -301,6 +308,7 @@ impl<'a> ChunkLoader<'a> {
         reader.close().await;
         // No record links to a session's newest, but the catalog remembers it.
         if let Some(newest) = newest.filter(|newest| is_done && next <= end.min(numbering.sequence_of_arrival(*newest)))
+            && !is_erased(topic, numbering.sequence_of_arrival(newest))
         {
             self.missing.push((numbering.sequence_of_arrival(newest), newest));
         }

@@ -88,7 +88,7 @@ impl FilterSearch {
         let mut last_missing = 0;
         while next <= last {
             let stored = reader.next_record().await?;
-            if stored.sequence > next {
+            if stored.sequence > next && !context.erasures().covers(next..stored.sequence) {
                 last_missing = numbering.arrival_before_sequence(stored.sequence - 1);
             }
             next = next.max(stored.sequence + 1);

@@ -2,6 +2,7 @@
 
 mod login;
 mod payload_limit;
+mod purge;
 mod reader;
 mod stream_config;
 

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::ClusterNode;
+use crate::cluster::erasure::log::ErasureNote;
 use crate::cluster::nats::StoredRecord;
 use crate::cluster::record::{
     ClusterNote, ParsedRecord, RESTORED, RecordError, RecordLine, RecordTopic, VERSION, first_arrival_of_record,
@@ -49,6 +50,9 @@ impl ClusterNode {
         if stored.payload.trim_ascii_end() == RESTORED {
             self.view.origin.1 = self.view.origin.1.max(stored.sequence);
             return self.view.issuers.revoke(u64::MAX);
+        }
+        if let Some(ErasureNote::Forget { session }) = ErasureNote::from_record(stored) {
+            return self.forget_session(&session);
         }
         let Ok(record) = parsed else { return self.context.metrics.cluster_rejected.increment() };
         if !is_repeat {
@@ -122,21 +126,21 @@ impl ClusterNode {
         let local = self.context.instance;
         view.issuers.on_note(from, &note, (view.sequence, view.time_ms));
         match note {
-            ClusterNote::Join { id, tag, lost_until_ms, .. } => {
+            ClusterNote::Join { id, tag, stream, lost_until_ms } => {
                 if lost_until_ms.is_some() {
                     self.lost_until_ms.take_if(|_| from == local && tag == Some(self.tag));
                 }
-                view.members.on_heartbeat(from, &id, 0);
+                view.members.on_heartbeat(from, &id, 0, stream.is_none());
                 view.announce_after = Some(view.sequence);
             }
-            ClusterNote::Beat { id, lag_ms, probe, connected, disconnected, .. } => {
+            ClusterNote::Beat { id, lag_ms, stream, probe, connected, disconnected, .. } => {
                 if let Some(client) = disconnected {
                     self.context.shared.counts.siblings.record_remote_disconnect(&client);
                 }
                 if let Some(client) = connected.filter(|_| from != local) {
                     self.context.shared.counts.siblings.record_remote_connect(&client);
                 }
-                view.members.on_heartbeat(from, &id, lag_ms);
+                view.members.on_heartbeat(from, &id, lag_ms, stream.is_none());
                 self.probe_local_claimants(probe.into_iter(), None);
             }
             ClusterNote::Announced { after, .. } if after >= view.first => view.members.on_claims_announced(from),

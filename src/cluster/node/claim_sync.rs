@@ -48,9 +48,10 @@ impl ClusterNode {
         write_claim(&self.context, &mut self.writer, conn, session, change);
     }
 
-    /// Writes all claims of this relay again, for a relay that does not know them.
-    pub(super) fn republish_own_claims(&mut self) {
-        for ListedClaim { conn, session, details, restored } in self.own_claims.all_claims() {
+    /// Writes this relay's claims on one session, or on all, again for a relay that does not know them.
+    pub(super) fn republish_own_claims(&mut self, only: Option<&str>) {
+        let claims = self.own_claims.all_claims().filter(|claim| only.is_none_or(|session| claim.session == session));
+        for ListedClaim { conn, session, details, restored } in claims {
             write_claim(&self.context, &mut self.writer, conn, session, ClaimChange::Begin { details, restored });
         }
     }

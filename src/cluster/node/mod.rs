@@ -5,6 +5,7 @@ mod apply_records;
 mod claim_sync;
 mod core_dispatch;
 mod cursor_timeline;
+mod erasure;
 mod gaps;
 mod health;
 mod old_record_indexing;
@@ -17,6 +18,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
+use tokio::sync::oneshot;
 use tokio::time::MissedTickBehavior;
 
 use super::ClusterContext;
@@ -24,6 +26,7 @@ use super::archive::{self, PageJob};
 use super::claims::ClaimTable;
 use super::commands::{CommandRouter, OUT_OF_SYNC};
 use super::cursor_issuers::{self, CursorIssuerTable};
+use super::erasure::{ErasureJob, serve_erasure_jobs};
 use super::members::MemberTable;
 use super::record::{ClusterNote, ConnKey, RecordTopic};
 use super::record_continuity::ContinuityCheck;
@@ -67,12 +70,13 @@ enum AfterWrite {
     Exit,
 }
 
-/// A request that needs the cluster's claims.
+/// A request that needs the cluster's members or claims.
 enum ClaimQuery {
     Route(u64),
     Roster(CoreId, RosterQuery),
     /// An owner's page of questions.
     Routes(CoreId, Box<StreamPageRequest>),
+    OlderMember(oneshot::Sender<Option<String>>),
 }
 
 /// What this relay has learned from the stream. A gap discards most of it.
@@ -94,6 +98,8 @@ struct StreamView {
     /// The arrival number up to which the cores have been told to drop events.
     expired: u64,
     claims: ClaimTable,
+    /// The erasures up to this sequence number may have purged claim notes before this relay read them.
+    may_lack_claims_until: u64,
     questions: StreamQuestions,
     /// Whether this relay's `Join` has come back, and whether the cores have also applied everything before it.
     has_read_join: bool,
@@ -120,6 +126,7 @@ pub(super) struct ClusterNode {
     commands: CommandRouter,
     health: HealthMonitor,
     archive: UnboundedSender<PageJob>,
+    erasures: UnboundedSender<ErasureJob>,
     view: StreamView,
     /// The claims of this relay's connections, including those that are not in the stream yet.
     own_claims: ClaimTable,
@@ -147,7 +154,10 @@ impl ClusterNode {
         tokio::spawn(stream_follower::follow_stream(Arc::clone(&context), records));
         tokio::spawn(archive::track_expired_records(Arc::clone(&context)));
         tokio::spawn(archive::serve_page_jobs(Arc::clone(&context), jobs));
-        let mut node = Self::new(context, pages, refilling);
+        let (erasures, jobs) = mpsc::unbounded_channel();
+        tokio::spawn(serve_erasure_jobs(Arc::clone(&context), jobs));
+
+        let mut node = Self::new(context, pages, erasures, refilling);
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut asked = Vec::new();
@@ -183,6 +193,7 @@ impl ClusterNode {
                     FeedEvent::IndexExpired => node.restart_catalog_indexing(),
                     FeedEvent::MayJoin => node.may_write = true,
                     FeedEvent::Gap(kind) => node.on_stream_gap(kind).await,
+                    FeedEvent::Erased(sequence) => node.skip_erased_records(sequence),
                     FeedEvent::OldGap => node.on_old_gap().await,
                     FeedEvent::Rewind => node.on_stream_rewind().await,
                 }
@@ -193,6 +204,7 @@ impl ClusterNode {
     fn new(
         context: Arc<ClusterContext>,
         archive: UnboundedSender<PageJob>,
+        erasures: UnboundedSender<ErasureJob>,
         refilling: std::sync::mpsc::Sender<()>,
     ) -> Self {
         Self {
@@ -205,6 +217,7 @@ impl ClusterNode {
             commands: CommandRouter::new(Arc::clone(&context)),
             health: HealthMonitor::new(Arc::clone(&context), refilling),
             archive,
+            erasures,
             view: StreamView::default(),
             own_claims: ClaimTable::default(),
             queries: VecDeque::new(),
@@ -287,6 +300,7 @@ impl ClusterNode {
             ClusterRequest::Sync(fence) => self.schedule_after_stream_catch_up(AfterWrite::Fence(fence)),
             ClusterRequest::Read(read) => drop(self.archive.send((core, *read))),
             ClusterRequest::Routes(read) => self.queries.push_back(ClaimQuery::Routes(core, read)),
+            ClusterRequest::Erase(request) => self.begin_erasure(core, request),
             ClusterRequest::Leave => {
                 self.is_leaving = true;
                 self.writer.schedule_after_write(AfterWrite::Leave);
@@ -345,6 +359,7 @@ impl ClusterNode {
                 self.context.send_notice_to_core(core, ClusterMail::Roster(query.conn, view.claims.roster(&query)))
             }
             Some(ClaimQuery::Routes(owner, read)) => self.add_question_routes(owner, *read),
+            Some(ClaimQuery::OlderMember(reply)) => drop(reply.send(view.members.find_older_member())),
             None => {}
         }
         if self.may_write {
@@ -358,7 +373,7 @@ impl ClusterNode {
     fn announce_claims(&mut self) {
         let Some(after) = self.view.announce_after.take_if(|_| !self.is_announcing && !self.is_leaving) else { return };
         self.is_announcing = true;
-        self.republish_own_claims();
+        self.republish_own_claims(None);
         self.writer.schedule_after_write(AfterWrite::Announced(after));
     }
 

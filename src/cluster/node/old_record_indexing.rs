@@ -3,6 +3,7 @@
 
 use super::ClusterNode;
 use crate::cluster::archive::catalog::StreamNumbering;
+use crate::cluster::erasure::log::ErasureNote;
 use crate::cluster::nats::StoredRecord;
 use crate::cluster::record::{ParsedRecord, RESTORED, RecordLine};
 use crate::cluster::record_continuity::{ContinuityCheck, RecordOrder};
@@ -15,6 +16,10 @@ impl ClusterNode {
         self.context.metrics.cluster_lag_records.set(stored.pending);
         if stored.payload.trim_ascii_end() == RESTORED {
             return self.view.issuers.revoke(u64::MAX);
+        }
+        if let Some(ErasureNote::Forget { session }) = ErasureNote::from_record(stored) {
+            self.context.catalog().erase_session(&session);
+            return self.view.questions.erase_session(&session);
         }
         let Ok(record) = ParsedRecord::parse(&stored.payload) else { return };
         let is_repeat = loop {

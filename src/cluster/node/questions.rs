@@ -45,6 +45,10 @@ impl StreamQuestions {
         }
     }
 
+    pub(super) fn erase_session(&mut self, session: &str) {
+        self.tables.iter_mut().for_each(|table| _ = table.erase_session(session));
+    }
+
     /// Returns whether a note has named the asker of a question that is still to come.
     pub(super) fn has_announced_question_pending(&self) -> bool {
         !self.askers.is_empty()

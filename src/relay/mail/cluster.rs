@@ -13,8 +13,9 @@ use crate::relay::error::ErrorCode;
 use crate::relay::event::Batch;
 use crate::relay::lapsed_claims::ClientTag;
 use crate::relay::mail::claim::ClusterClaimUpdate;
+use crate::relay::mail::erase_request::EraseRequest;
 use crate::relay::mail::replay_page::{CachedSession, PageRequest};
-use crate::relay::mail::{BatchReceipt, Command, OwnerBatch};
+use crate::relay::mail::{BatchReceipt, Command, OwnerBatch, OwnerInput};
 use crate::relay::questions::QuestionTable;
 
 /// State that the cores share with the cluster thread.
@@ -145,6 +146,7 @@ pub(crate) enum ClusterRequest {
     Read(Box<StreamPageRequest>),
     /// Add to a page of questions whether each can be answered.
     Routes(Box<StreamPageRequest>),
+    Erase(Box<EraseRequest>),
     /// The cores have ended.
     Leave,
 }
@@ -184,6 +186,8 @@ pub enum FeedItem {
     QuestionsLost(u64),
     /// A claim on a session of this core has begun or ended.
     Claim(Box<ClusterClaimUpdate>),
+    /// Any other input for the owner.
+    Owner(OwnerInput),
     /// The stream has a gap: forget all buffered history.
     Clear,
 }

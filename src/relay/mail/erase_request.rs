@@ -14,4 +14,14 @@ pub struct EraseRequest {
     pub(crate) has_failed: bool,
     /// Whether a history that is turned off has the session, or `None` if that has not been checked.
     pub(crate) is_in_unused_history: Option<bool>,
+    pub(crate) cluster_refusal: Option<ClusterRefusal>,
+}
+
+/// Why a cluster has not erased a session, with the text for the client.
+#[derive(Debug)]
+#[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the cluster thread refuses"))]
+pub(crate) enum ClusterRefusal {
+    /// Nothing has changed, and a retry would fail too.
+    Unsupported(String),
+    Unfinished(String),
 }

@@ -134,6 +134,8 @@ pub enum OwnerInput {
     Unstored(Box<OwnerBatch>),
     /// A session to erase; answered by [`RelayNotice::Erased`].
     Erase(Box<EraseRequest>),
+    /// A relay of the cluster has erased this session.
+    Forget(Box<str>),
     /// A command to be routed (§7).
     Command(Box<Command>),
     /// The reply to [`RelayMail::Handover`].

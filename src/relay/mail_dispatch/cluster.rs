@@ -169,6 +169,9 @@ impl Relay {
                 cluster.unanswered += 1;
                 (cluster.link.send)(self.core, ClusterRequest::Command(command));
             }
+            RelayMail::Owner(OwnerInput::Erase(erasure)) => {
+                (cluster.link.send)(self.core, ClusterRequest::Erase(erasure))
+            }
             // Events from the stream have no publishing core, so their owner enforces the session limit.
             RelayMail::Admitted { owed, .. } | RelayMail::CommandAnswer { owed, .. } if to == CoreId::OUTSIDE => {
                 if owed > 0 {
@@ -413,6 +416,7 @@ impl Relay {
                     .questions_mut()
                     .add_loss_for_unknown_sessions(QuestionLoss::with_unknown_deadline(arrival)),
                 FeedItem::Claim(news) => self.owner.push(CoreId::OUTSIDE, OwnerInput::ClusterClaim(news)),
+                FeedItem::Owner(input) => self.owner.push(CoreId::OUTSIDE, input),
                 FeedItem::Timeline(timeline) => self.owner.set_timeline(timeline),
                 FeedItem::Events(batch) => {
                     out.outbox().admitted(ACTIVITY.group, batch.batch.weight());

@@ -290,6 +290,7 @@ impl Owner {
                 OwnerInput::Events(batch) => self.begin_batch(from, batch),
                 OwnerInput::Unstored(batch) => self.drop_unstored_batch(sent, from, &batch),
                 OwnerInput::Erase(erasure) => self.erase_session(sent, from, erasure),
+                OwnerInput::Forget(session) => _ = self.forget_session(&session),
                 OwnerInput::Command(command) => self.commands.route_command(sent, from, *command),
                 OwnerInput::HandedOver { token, taken } => {
                     if let Some((from, command)) = self.commands.on_delivery_result(sent, token, taken) {
@@ -514,15 +515,23 @@ impl Owner {
         Ok(written)
     }
 
-    /// Erases a session from memory, and reports the result.
+    /// Drops a session's events and questions. Returns whether it had any.
     #[cold]
-    fn erase_session(&mut self, sent: &mut RelayMailQueue, from: CoreId, mut erasure: Box<EraseRequest>) {
-        erasure.was_found |= self.questions.erase_session(&erasure.session);
-        if self.directory.erase_session(&erasure.session, &self.timeline) {
-            erasure.was_found = true;
+    fn forget_session(&mut self, session: &str) -> bool {
+        let had_questions = self.questions.erase_session(session);
+        let had_events = self.directory.erase_session(session, &self.timeline);
+        if had_events {
             self.publish_metrics_and_oldest_tick();
             self.shared.session_evicted();
         }
+
+        had_questions || had_events
+    }
+
+    /// Erases a session from memory, and reports the result.
+    #[cold]
+    fn erase_session(&mut self, sent: &mut RelayMailQueue, from: CoreId, mut erasure: Box<EraseRequest>) {
+        erasure.was_found |= self.forget_session(&erasure.session);
         if let Some(sender) = &self.erasure_sender {
             let _already_notified = sender.try_send(());
         }

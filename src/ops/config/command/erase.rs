@@ -22,7 +22,7 @@ impl EraseCommand {
 pub(super) fn define_erase_command() -> Command {
     let session = Arg::new("session").value_name("SESSION").required(true).help("Name of the session");
     Command::new("erase")
-        .about("Erase a session from a relay's memory and disk")
+        .about("Erase a session from a relay's memory and disk, or from its whole cluster")
         .arg(session.value_parser(NonEmptyStringValueParser::new()))
         .arg(url_argument().long("url"))
         .after_help(

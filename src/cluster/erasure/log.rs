@@ -1,0 +1,106 @@
+//! The notes that an erasure leaves in the stream, by which relays tell erased records from lost ones.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::nats::StoredRecord;
+use crate::cluster::record::{self, ParsedRecord, RecordTopic};
+
+/// With this many blocks, a note fits in 4 KiB.
+const BLOCKS_PER_NOTE: usize = 80;
+
+/// The only line of a record of [`RecordTopic::Erasures`].
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(in crate::cluster) enum ErasureNote {
+    /// Every relay forgets the session's earlier records here.
+    Forget { session: String },
+    /// These entries of a [`SequenceSet`] are about to be purged.
+    Purge { blocks: Vec<(u64, u64)> },
+}
+
+impl ErasureNote {
+    /// Returns the whole record. Its number is 0, so that relays before 0.6.0 skip it as a repeat.
+    pub(super) fn encode_record(&self, instance: u64) -> Vec<u8> {
+        let mut payload = Vec::new();
+        record::write_record_header(&mut payload, instance, 0, 1, &[]);
+        payload.push(b'!');
+        simd_json::to_writer(&mut payload, self).expect("a note has only strings and integers");
+        payload
+    }
+
+    pub(in crate::cluster) fn from_record(stored: &StoredRecord) -> Option<Self> {
+        if stored.topic != Some(RecordTopic::Erasures) {
+            return None;
+        }
+        record::decode_json(ParsedRecord::parse(&stored.payload).ok()?.body().strip_prefix(b"!")?)
+    }
+}
+
+/// A set of sequence numbers. The number `n` is bit `n % 64` of the block `n / 64`.
+#[derive(Default)]
+pub(super) struct SequenceSet(BTreeMap<u64, u64>);
+
+impl SequenceSet {
+    pub(super) fn insert(&mut self, sequence: u64) {
+        *self.0.entry(sequence / 64).or_default() |= 1 << (sequence % 64);
+    }
+
+    fn contains(&self, sequence: u64) -> bool {
+        self.0.get(&(sequence / 64)).is_some_and(|bits| bits >> (sequence % 64) & 1 == 1)
+    }
+
+    pub(super) fn into_notes(self) -> Vec<ErasureNote> {
+        let blocks = Vec::from_iter(self.0);
+        blocks.chunks(BLOCKS_PER_NOTE).map(|blocks| ErasureNote::Purge { blocks: blocks.to_vec() }).collect()
+    }
+}
+
+/// The erasures that this relay knows of. It can be ahead of the feed.
+#[derive(Default)]
+pub(in crate::cluster) struct ErasureLog {
+    purged: SequenceSet,
+    /// The sequence number of each session's latest [`ErasureNote::Forget`].
+    forgotten: HashMap<RecordTopic, u64>,
+    /// The sequence number of the latest note.
+    last: u64,
+}
+
+impl ErasureLog {
+    /// Applies a record if it is a new note. Notes must come in stream order.
+    pub(in crate::cluster) fn on_record(&mut self, stored: &StoredRecord) {
+        let Some(note) = ErasureNote::from_record(stored).filter(|_| stored.sequence > self.last) else { return };
+        self.last = stored.sequence;
+
+        match note {
+            ErasureNote::Forget { session } => _ = self.forgotten.insert(RecordTopic::for_session(&session), self.last),
+            ErasureNote::Purge { blocks } => {
+                for (block, bits) in blocks.into_iter().filter(|(block, _)| *block <= stored.sequence / 64) {
+                    *self.purged.0.entry(block).or_default() |= bits;
+                }
+            }
+        }
+    }
+
+    pub(in crate::cluster) fn last_note_sequence(&self) -> u64 {
+        self.last
+    }
+
+    /// Returns whether erasures account for all of these records.
+    pub(in crate::cluster) fn covers(&self, mut sequences: Range<u64>) -> bool {
+        sequences.all(|sequence| self.purged.contains(sequence))
+    }
+
+    /// Returns whether a topic's record has been erased, even if NATS still has it.
+    pub(in crate::cluster) fn is_forgotten(&self, topic: Option<RecordTopic>, sequence: u64) -> bool {
+        topic.and_then(|topic| self.forgotten.get(&topic)).is_some_and(|until| sequence < *until)
+    }
+
+    /// Frees what concerns only the records before the sequence number `first`.
+    pub(in crate::cluster) fn expire_before(&mut self, first: u64) {
+        self.purged.0 = self.purged.0.split_off(&(first / 64));
+        self.forgotten.retain(|_, until| *until >= first);
+    }
+}

@@ -1,0 +1,113 @@
+//! Erases a session from every relay and from the stream.
+//!
+//! 1. A note makes every relay forget the session, at the same place in the stream.
+//! 2. Further notes list the session's earlier records, so that no reader takes them for lost.
+//! 3. NATS purges those records.
+//!
+//! If an erasure is interrupted, no relay serves the remaining records, and repeating the erasure purges them.
+
+pub(super) mod log;
+
+use std::sync::Arc;
+
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::ClusterContext;
+use super::record::{ParsedRecord, RecordLine, RecordTopic};
+use crate::engine::service::CoreId;
+use crate::relay::mail::erase_request::{ClusterRefusal, EraseRequest};
+use crate::relay::mail::notice::RelayNotice;
+use log::{ErasureNote, SequenceSet};
+
+pub(super) struct ErasureJob {
+    /// The client's core.
+    pub core: CoreId,
+    pub request: Box<EraseRequest>,
+    /// Gets the id of a member that cannot erase, or `None`, once this relay is up to date.
+    pub older_member: oneshot::Receiver<Option<String>>,
+}
+
+/// Runs one job at a time until the channel closes. The cores limit the number of jobs.
+pub(super) async fn serve_erasure_jobs(context: Arc<ClusterContext>, mut jobs: UnboundedReceiver<ErasureJob>) {
+    while let Some(ErasureJob { core, mut request, older_member }) = jobs.recv().await {
+        let result = match timeout(context.settings.publish_time, older_member).await {
+            Ok(Ok(None)) => erase_if_permitted(&context, &request.session).await,
+            Ok(Ok(Some(id))) => Err(ClusterRefusal::Unsupported(format!(
+                "nothing was erased, because the relay {id} has an older version that would keep the session; \
+                 upgrade or stop that relay"
+            ))),
+            _ => Err(unfinished("this relay is not up to date with NATS".to_owned())),
+        };
+
+        request.was_found = matches!(result, Ok(true));
+        request.cluster_refusal = result.err();
+        context.send_notice_to_core(core, RelayNotice::Erased(request));
+    }
+}
+
+fn unfinished(cause: String) -> ClusterRefusal {
+    ClusterRefusal::Unfinished(format!("the session may still be in NATS: {cause}; retry"))
+}
+
+async fn erase_if_permitted(context: &ClusterContext, session: &str) -> Result<bool, ClusterRefusal> {
+    match context.stream.find_purge_obstacle().await.map_err(unfinished)? {
+        Some(obstacle) => Err(ClusterRefusal::Unsupported(format!("nothing was erased, because {obstacle}"))),
+        None => erase(context, session).await.map_err(unfinished),
+    }
+}
+
+/// Erases a session. Returns whether the stream had events of it.
+async fn erase(context: &ClusterContext, session: &str) -> Result<bool, String> {
+    let subject = RecordTopic::for_session(session).subject(&context.settings.name);
+    let newest = context.catalog().last_retained_sequence(session);
+    let end = append_note(context, &ErasureNote::Forget { session: session.to_owned() }).await?;
+
+    let mut reader = context.stream.open_reader(1, subject.clone()).await?;
+    let mut sequences = SequenceSet::default();
+    let mut had_events = newest.is_some();
+    let mut last = None;
+    while let Some(stored) = reader.next_stored_record(last < newest).await?.filter(|stored| stored.sequence < end) {
+        sequences.insert(stored.sequence);
+        last = Some(stored.sequence);
+        had_events = had_events || has_events(&stored.payload);
+        tokio::task::consume_budget().await;
+    }
+    reader.close().await;
+
+    for note in sequences.into_notes() {
+        append_note(context, &note).await?;
+    }
+
+    context.stream.purge_before(subject, end).await?;
+    Ok(had_events)
+}
+
+fn has_events(payload: &[u8]) -> bool {
+    ParsedRecord::parse(payload)
+        .is_ok_and(|record| record.lines(0).any(|(_, line)| matches!(line, RecordLine::Event(_))))
+}
+
+/// Stores a note and returns its sequence number.
+async fn append_note(context: &ClusterContext, note: &ErasureNote) -> Result<u64, String> {
+    let payload = note.encode_record(context.instance);
+    if payload.len() > context.stream.payload_bytes_max() {
+        return Err("the session's name exceeds the max_payload of NATS".to_owned());
+    }
+
+    context.stream.append(RecordTopic::Erasures.subject(&context.settings.name), payload.into()).await
+}
+
+/// Reads the notes that the feed has not reached yet, because they may explain missing records.
+pub(super) async fn read_ahead(context: &ClusterContext) -> Result<(), String> {
+    let start = context.erasures().last_note_sequence() + 1;
+    let mut reader = context.stream.open_reader(start, RecordTopic::Erasures.subject(&context.settings.name)).await?;
+
+    while let Some(stored) = reader.next_stored_record(false).await? {
+        context.erasures().on_record(&stored);
+    }
+
+    reader.close().await;
+    Ok(())
+}
