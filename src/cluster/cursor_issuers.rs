@@ -18,6 +18,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 
+use serde::{Deserialize, Serialize};
+
 use super::nats::StoredRecord;
 use super::record::{ClusterNote, first_arrival_of_record};
 use crate::relay::cursor::{StreamAlias, TAG_MIN};
@@ -38,6 +40,7 @@ pub(super) fn new_random_cursor_tag(previous: u16) -> u16 {
 }
 
 /// A relay process, and the tag that its cursors have now.
+#[derive(Serialize, Deserialize)]
 struct CursorIssuer {
     tag: u16,
     /// The sequence number of the first record with this tag.
@@ -51,7 +54,7 @@ struct CursorIssuer {
     is_revoked: bool,
 }
 
-#[derive(Default)]
+#[derive(Default, Serialize, Deserialize)]
 pub(super) struct CursorIssuerTable {
     /// By instance id.
     issuers: BTreeMap<u64, CursorIssuer>,

@@ -16,6 +16,7 @@
 //!   commands in flight (`commands`).
 //! - `cursor_issuers` decides which cursors are still valid after NATS has reused sequence numbers.
 //! - `archive` loads old events from NATS when they are no longer in the relay's memory.
+//! - `index_copy` spares a starting relay from reading the whole stream.
 //! - `erasure` removes a session from every relay and from NATS.
 
 mod archive;
@@ -23,6 +24,7 @@ mod claims;
 mod commands;
 mod cursor_issuers;
 mod erasure;
+mod index_copy;
 mod members;
 mod nats;
 mod node;

@@ -1,6 +1,7 @@
 //! Reads the whole stream in order, across reconnects, and reports gaps.
 //!
-//! The newest records refill the cores' buffers. The records before those are only indexed.
+//! The newest records refill the cores' buffers. The records before those are only indexed, unless another relay
+//! provides its index.
 //!
 //! The stream only discards its oldest records, so sequence numbers are consecutive: a jump means that records were
 //! discarded unread, unless an erasure accounts for them. After a reconnect, the last record is read again. If it has
@@ -10,12 +11,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use async_nats::jetstream::stream;
 use sha2::{Digest, Sha256};
 use tokio::sync::mpsc::Sender;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 
 use super::erasure::log::ErasureLog;
+use super::index_copy::IndexCopy;
+use super::index_copy::receiver::copy_index;
 use super::nats::{RETRY_DELAY, StoredRecord};
 use super::record::RecordTopic;
 use super::{ClusterContext, erasure};
@@ -32,6 +36,8 @@ const GAP_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) enum FeedEvent {
     /// A starting relay need not delay its `Join` any longer, because indexing is over or has been interrupted.
     MayJoin,
+    /// Another relay's index. It precedes the first record, and no record is only indexed.
+    Copy(Box<IndexCopy>),
     /// The next record does not follow the previous one.
     Gap(GapKind),
     /// The records up to this sequence number were erased before this relay could read them.
@@ -95,6 +101,8 @@ struct StreamFollower {
     rechecked_gap: u64,
     /// Whether a gap up to `initial_end` was no erasure. Further ones there are then reported without a second read.
     has_old_gap: bool,
+    /// False once this relay may have written a record, because its requests must not complete before a copy's end.
+    may_copy: bool,
     regressions: u32,
     read_ahead: Arc<Semaphore>,
 }
@@ -111,6 +119,7 @@ pub(super) async fn follow_stream(context: Arc<ClusterContext>, events: Sender<F
         purge_seen: None,
         rechecked_gap: 0,
         has_old_gap: false,
+        may_copy: true,
         regressions: 0,
         read_ahead,
     };
@@ -132,6 +141,8 @@ pub(super) async fn follow_stream(context: Arc<ClusterContext>, events: Sender<F
 impl StreamFollower {
     /// Reads with one consumer until it fails or the stream turns out to be a different one.
     async fn read_until_failure(&mut self) -> Result<(), String> {
+        let may_copy = std::mem::take(&mut self.may_copy);
+        let mut copy = None;
         let info = self.context.stream.ensure_exists().await?;
         let state = info.state;
         let created = info.created.unix_timestamp_nanos();
@@ -148,21 +159,21 @@ impl StreamFollower {
             Some((sequence, _)) => sequence,
             None => {
                 identify(&self.context);
-                *self.context.erasures() = ErasureLog::default();
-                let mean_bytes = (state.bytes / state.messages.max(1)).max(1);
-                let records = (self.context.shared.limits.replay_bytes_max as u64 / mean_bytes).min(REFILL_RECORDS_MAX);
-                self.refill_from = state.last_sequence.saturating_sub(records);
-                self.initial_end = state.last_sequence;
-                if self.refill_from <= state.first_sequence {
-                    self.send_feed_event(FeedEvent::MayJoin).await?;
-                }
-                1
+                copy = self.plan_start(&state, may_copy).await?;
+                if copy.is_some() { self.refill_from } else { 1 }
             }
         };
         self.regressions = 0;
         let mut reader = self.context.stream.open_reader(start, String::new()).await?;
         loop {
             let record = reader.next_record().await?;
+            if let Some(copy) = copy.take() {
+                if record.sequence > copy.sequence {
+                    return Err("NATS has discarded the last record of the copied index".to_owned());
+                }
+                self.send_feed_event(FeedEvent::Copy(Box::new(copy))).await?;
+            }
+
             // The first 64 bytes identify a record, because they hold its writer and number.
             let this = (record.sequence, crc32fast::hash(&record.payload[..record.payload.len().min(64)]));
             match self.last {
@@ -205,6 +216,28 @@ impl StreamFollower {
                 return Ok(());
             }
         }
+    }
+
+    /// Decides where the refill begins. If that is not the first record ever stored, tries to copy the index.
+    async fn plan_start(&mut self, state: &stream::State, may_copy: bool) -> Result<Option<IndexCopy>, String> {
+        let mean_bytes = (state.bytes / state.messages.max(1)).max(1);
+        let records = (self.context.shared.limits.replay_bytes_max as u64 / mean_bytes).min(REFILL_RECORDS_MAX);
+        self.refill_from = state.last_sequence.saturating_sub(records).max(state.first_sequence);
+        self.initial_end = state.last_sequence;
+        *self.context.erasures() = ErasureLog::default();
+
+        if may_copy
+            && self.refill_from > 1
+            && let Some(copy) = copy_index(&self.context, state).await
+        {
+            self.refill_from = self.refill_from.min(copy.sequence);
+            return Ok(Some(copy));
+        }
+
+        if self.refill_from == state.first_sequence {
+            self.send_feed_event(FeedEvent::MayJoin).await?;
+        }
+        Ok(None)
     }
 
     /// Reports that records are missing after the sequence number `last`.

@@ -13,6 +13,15 @@ use crate::base::memory_footprint;
 use crate::engine::service::CoreId;
 use crate::limits::CORES_MAX;
 
+/// The keys that all relays of a cluster use, so that each can tell which entry of another relay's cursor belongs to a
+/// session. Changing them would make existing cursors skip events.
+pub(crate) const CLUSTER_KEYS: (u64, u64) = (u64::from_be_bytes(*b"aep-rela"), u64::from_be_bytes(*b"y-owners"));
+
+/// Returns the hash whose remainder by the number of cores is a session's owner in a cluster.
+pub(crate) fn cluster_session_hash(session: &str) -> u64 {
+    SipHasher13::new_with_keys(CLUSTER_KEYS.0, CLUSTER_KEYS.1).hash(session.as_bytes())
+}
+
 /// Maps names to cores by a keyed hash. All cores must use the same value.
 #[derive(Debug, Clone, Copy)]
 pub struct Owners {

@@ -2,6 +2,8 @@
 
 use std::ops::RangeInclusive;
 
+use serde::{Deserialize, Serialize};
+
 use crate::base::memory_footprint;
 use crate::relay::event::{Capture, Event, Severity};
 use crate::relay::filter::Filter;
@@ -13,7 +15,7 @@ const SEVERITIES: usize = Severity::Critical as usize + 1;
 /// The latest time of a severity that no event has.
 const NEVER: i64 = i64::MIN;
 
-#[derive(Debug)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct AttributeSummary {
     /// A Bloom filter of the types and of their first segments.
     kinds: [u8; 32],

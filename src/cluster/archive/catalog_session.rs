@@ -9,6 +9,8 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use super::attribute_summary::AttributeSummary;
 use super::chunk::{CHUNK_BYTES, ChunkEvent, StreamChunk};
 use crate::base::memory_footprint;
@@ -29,7 +31,7 @@ const END_BYTES_MAX: usize = 4 << 10;
 /// notice.
 const NOTED_JUMPS_MAX: usize = 64;
 
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct SessionPart {
     /// The arrival number after which the part begins, and its lowest possible position: 0 and `None` at first.
     pub after: u64,
@@ -49,7 +51,7 @@ impl SessionPart {
 }
 
 /// An event whose position does not show the session's highest before it. Only the first of similar ones is noted.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct IrregularEvent {
     arrival: u64,
     highest_before: Option<Position>,
@@ -57,7 +59,7 @@ struct IrregularEvent {
 }
 
 /// Recognizes the copies of a session's latest events.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone, Serialize, Deserialize)]
 struct RecentFingerprints {
     fingerprints: [u64; RECENT_EVENTS],
     count: usize,
@@ -76,8 +78,9 @@ impl RecentFingerprints {
     }
 }
 
-#[derive(Debug, Default)]
-pub(super) struct CatalogSession {
+#[derive(Debug, Default, Clone, Serialize, Deserialize)]
+pub(in crate::cluster) struct CatalogSession {
+    #[serde(skip)]
     name: Arc<str>,
     /// Whether the stream can have no events of the session before `known_since`.
     is_whole: bool,
@@ -104,6 +107,7 @@ pub(super) struct CatalogSession {
     duplicates: Vec<u64>,
     irregular: Vec<IrregularEvent>,
     /// The first and the latest event by position. One that is not kept is empty.
+    #[serde(skip)]
     ends: [Vec<u8>; 2],
 }
 
@@ -133,8 +137,26 @@ impl CatalogSession {
         Self { name, is_whole, known_since: arrival, agent, ..Self::default() }
     }
 
+    /// Returns the form in which another relay receives the entry.
+    pub(in crate::cluster) fn to_copy(&self) -> impl Serialize {
+        (&*self.name, self.ends.each_ref().map(|end| String::from_utf8_lossy(end)), self)
+    }
+
+    /// Reverses [`CatalogSession::to_copy`]. Returns `None` if the parts are invalid.
+    pub(in crate::cluster) fn from_copy((name, ends, entry): (String, [String; 2], Self)) -> Option<Self> {
+        let is_valid = entry.parts.first()?.after == 0 && entry.parts.is_sorted_by_key(|part| part.after);
+        is_valid.then(|| Self { name: name.into(), ends: ends.map(String::into_bytes), ..entry })
+    }
+
     /// Adds an event. Returns whether it is new and in order. The events up to the arrival number `floor` have expired.
-    pub(super) fn add_event(&mut self, event: &Event<'_>, arrival: u64, floor: u64, part_bytes: usize) -> bool {
+    pub(super) fn add_event(
+        &mut self,
+        event: &Event<'_>,
+        fingerprint: u64,
+        arrival: u64,
+        floor: u64,
+        part_bytes: usize,
+    ) -> bool {
         let is_first = std::mem::replace(&mut self.last, arrival) <= floor;
         if is_first {
             self.expired_rank = self.last_expired_arrival(floor);
@@ -151,7 +173,6 @@ impl CatalogSession {
         trim_oldest_entries(&mut self.duplicates, part_bytes / size_of::<u64>());
         trim_oldest_entries(&mut self.irregular, NOTED_EVENTS_MAX);
         let position = event.position();
-        let fingerprint = event.fingerprint() as u64;
         let is_copy = self.recent.fingerprints.contains(&fingerprint);
         if is_copy && self.revived > floor {
             self.duplicates.push(arrival);

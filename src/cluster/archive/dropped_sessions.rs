@@ -1,7 +1,9 @@
 //! A summary, in fixed memory, of the sessions that the catalog has dropped. It shows which answers they cannot affect.
 
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::ops::RangeInclusive;
+
+use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
 
 use super::attribute_summary::AttributeSummary;
 use super::catalog_session::CatalogSession;
@@ -9,7 +11,7 @@ use crate::relay::filter::Filter;
 use crate::relay::filter::partial_attribute_match::GroupMatch;
 
 /// The sessions that were dropped during one period.
-#[derive(Default)]
+#[derive(Default, Serialize, Deserialize)]
 struct DroppedGroup {
     /// The arrival number of their last event, or 0.
     last: u64,
@@ -20,7 +22,7 @@ struct DroppedGroup {
 
 /// Two groups take turns, so that expired sessions are forgotten. In the methods, the events up to the arrival number
 /// `floor` have expired.
-#[derive(Default)]
+#[derive(Default, Serialize, Deserialize)]
 pub(super) struct DroppedSessions {
     older: DroppedGroup,
     newer: DroppedGroup,
@@ -28,14 +30,14 @@ pub(super) struct DroppedSessions {
 
 /// Returns the byte and the mask of each of a name's bits in a Bloom filter of `bytes` bytes.
 fn bloom_bits(name: &str, bytes: usize) -> [(usize, u8); 3] {
-    [0_u8, 1, 2].map(|seed| {
-        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one((seed, name)) as usize;
-        (hash / 8 % bytes, 1 << (hash % 8))
+    [0, 1, 2].map(|seed| {
+        let hash = SipHasher13::new_with_keys(seed, 0).hash(name.as_bytes());
+        ((hash / 8 % bytes as u64) as usize, 1 << (hash % 8))
     })
 }
 
 impl DroppedSessions {
-    /// Adds a session. `bytes_max` must be the same in every call.
+    /// Adds a session. A group that another relay began keeps its size.
     pub(super) fn add(&mut self, session: &CatalogSession, floor: u64, bytes_max: usize) {
         if session.last_arrival() <= floor {
             return;
@@ -46,7 +48,9 @@ impl DroppedSessions {
         let group = &mut self.newer;
         group.last = group.last.max(session.last_arrival());
         group.attributes.merge(session.attributes());
-        group.names.resize((bytes_max / 2).max(1), 0);
+        if group.names.is_empty() {
+            group.names = vec![0; (bytes_max / 2).max(1)];
+        }
         for (byte, mask) in bloom_bits(session.name(), group.names.len()) {
             group.names[byte] |= mask;
         }
@@ -58,7 +62,9 @@ impl DroppedSessions {
 
     pub(super) fn may_include_name(&self, name: &str, floor: u64) -> bool {
         let mut filters = self.unexpired_groups(floor).map(|group| &group.names);
-        filters.any(|names| bloom_bits(name, names.len()).iter().all(|(byte, mask)| names[*byte] & mask != 0))
+        filters.any(|names| {
+            names.is_empty() || bloom_bits(name, names.len()).iter().all(|(byte, mask)| names[*byte] & mask != 0)
+        })
     }
 
     pub(super) fn may_match_filter(&self, filter: &Filter, times: &RangeInclusive<i64>, floor: u64) -> bool {

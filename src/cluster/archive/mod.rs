@@ -11,7 +11,7 @@ mod attribute_summary;
 mod batch_plan;
 mod cache;
 pub(super) mod catalog;
-mod catalog_session;
+pub(super) mod catalog_session;
 mod chunk;
 mod chunk_loader;
 mod dropped_sessions;

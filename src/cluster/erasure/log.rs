@@ -93,6 +93,12 @@ impl ErasureLog {
         sequences.all(|sequence| self.purged.contains(sequence))
     }
 
+    /// Returns how many records from the sequence number `first` on were erased.
+    pub(in crate::cluster) fn count_purged_from(&self, first: u64) -> u64 {
+        let count = |(block, bits): (&u64, &u64)| u64::from((bits >> first.saturating_sub(block * 64)).count_ones());
+        self.purged.0.range(first / 64..).map(count).sum()
+    }
+
     /// Returns whether a topic's record has been erased, even if NATS still has it.
     pub(in crate::cluster) fn is_forgotten(&self, topic: Option<RecordTopic>, sequence: u64) -> bool {
         topic.and_then(|topic| self.forgotten.get(&topic)).is_some_and(|until| sequence < *until)

@@ -196,6 +196,11 @@ impl NatsStream {
         }
     }
 
+    /// Returns the connection, for messages between relays that NATS does not store.
+    pub(super) fn client(&self) -> &Client {
+        &self.client
+    }
+
     pub(super) fn is_replicated(&self) -> bool {
         self.config.num_replicas > 1
     }

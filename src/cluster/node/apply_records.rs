@@ -41,6 +41,10 @@ impl ClusterNode {
         if self.view.first == 0 {
             self.begin_buffer_refill(stored.sequence);
         }
+        if let Some(copy) = self.view.copy.take_if(|copy| copy.sequence < stored.sequence) {
+            self.install_copy(*copy);
+        }
+
         self.view.sequence = stored.sequence;
         self.view.time_ms = stored.time_ms;
         self.context.catalog().on_record(stored, is_repeat);

@@ -1,5 +1,5 @@
 //! The cluster thread's event loop. It turns the cores' requests into records and acts when they have come back.
-//! `index` and `apply` handle the records that it reads, and `health` reports how far behind it is.
+//! `old_record_indexing` and `apply_records` handle the records that it reads, and `health` reports its lag.
 
 mod apply_records;
 mod claim_sync;
@@ -8,6 +8,7 @@ mod cursor_timeline;
 mod erasure;
 mod gaps;
 mod health;
+mod index_copy;
 mod old_record_indexing;
 mod questions;
 
@@ -27,6 +28,8 @@ use super::claims::ClaimTable;
 use super::commands::{CommandRouter, OUT_OF_SYNC};
 use super::cursor_issuers::{self, CursorIssuerTable};
 use super::erasure::{ErasureJob, serve_erasure_jobs};
+use super::index_copy::IndexCopy;
+use super::index_copy::sender::serve_copies;
 use super::members::MemberTable;
 use super::record::{ClusterNote, ConnKey, RecordTopic};
 use super::record_continuity::ContinuityCheck;
@@ -91,6 +94,8 @@ struct StreamView {
     origin: (u64, u64),
     /// Added to a sequence number, this gives the feed index, which keeps rising even if the stream is replaced.
     base: u64,
+    /// Another relay's index, until the refill has passed its last record.
+    copy: Option<Box<IndexCopy>>,
     members: MemberTable,
     issuers: CursorIssuerTable,
     continuity: ContinuityCheck,
@@ -156,6 +161,8 @@ impl ClusterNode {
         tokio::spawn(archive::serve_page_jobs(Arc::clone(&context), jobs));
         let (erasures, jobs) = mpsc::unbounded_channel();
         tokio::spawn(serve_erasure_jobs(Arc::clone(&context), jobs));
+        let (snapshots, mut snapshot_requests) = mpsc::channel(1);
+        let mut copy_server = Some(serve_copies(Arc::clone(&context), snapshots));
 
         let mut node = Self::new(context, pages, erasures, refilling);
         let mut ticks = tokio::time::interval(TICK);
@@ -167,6 +174,9 @@ impl ClusterNode {
             if node.view.has_read_join && !node.view.has_joined {
                 node.cores.wait_until_cores_applied_all().await;
                 node.view.has_joined = true;
+                if let Some(server) = copy_server.take() {
+                    tokio::spawn(server);
+                }
                 node.health.check(&node.writer, &node.view, &node.cores);
                 continue;
             }
@@ -177,6 +187,7 @@ impl ClusterNode {
                 1.. = feed.recv_many(&mut read, READ_AHEAD), if has_room && !node.is_halted => {}
                 () = core_dispatch::wait_for_cores(), if !has_room => {}
                 () = tokio::task::yield_now(), if has_queries => {}
+                Some(request) = snapshot_requests.recv() => node.send_snapshot(request),
                 _ = ticks.tick() => {
                     node.on_tick();
                     node.reject_oversized_requests().await;
@@ -191,6 +202,7 @@ impl ClusterNode {
                     FeedEvent::Record(record, _charge) => node.apply_record(&record).await,
                     FeedEvent::OldRecord(record, _charge) => node.index_record(&record),
                     FeedEvent::IndexExpired => node.restart_catalog_indexing(),
+                    FeedEvent::Copy(copy) => node.hold_copy(copy),
                     FeedEvent::MayJoin => node.may_write = true,
                     FeedEvent::Gap(kind) => node.on_stream_gap(kind).await,
                     FeedEvent::Erased(sequence) => node.skip_erased_records(sequence),
@@ -437,7 +449,7 @@ impl ClusterNode {
             );
         }
         let floor = self.context.catalog().last_expired_arrival();
-        if self.view.first > 0 && std::mem::replace(&mut self.view.expired, floor) < floor {
+        if self.view.first > 0 && self.view.copy.is_none() && std::mem::replace(&mut self.view.expired, floor) < floor {
             self.cores.queue_for_all_cores(|| FeedItem::Expire(floor));
         }
         self.commands.expire_commands_and_offers();

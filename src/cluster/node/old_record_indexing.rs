@@ -60,7 +60,7 @@ impl ClusterNode {
         self.may_write = true;
         // The writer resends a record that was only indexed, and that copy must not count as a repeat.
         self.view.continuity = ContinuityCheck::default();
-        if first > 1 && !self.view.follows_gap {
+        if first > 1 && !self.view.follows_gap && self.view.copy.is_none() {
             tracing::info!("indexed the sessions in the NATS stream");
         }
     }

@@ -167,7 +167,7 @@ fn encode_cursor(
 }
 
 /// Identifies the cursors that a relay of the cluster has made from the same NATS stream.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 #[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the cluster thread reads a stream"))]
 pub(crate) enum StreamAlias {
     Id(u64),

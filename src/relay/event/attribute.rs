@@ -114,7 +114,7 @@ pub enum Scope {
 }
 
 /// A position inside one session; ordered lexicographically.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Position {
     /// Epoch, 0 … 2^63−1.
     pub epoch: u64,

@@ -20,7 +20,11 @@ impl Fingerprinter {
     #[expect(clippy::new_without_default, reason = "two defaults would not agree")]
     pub fn new() -> Self {
         let random = RandomState::new();
-        Self { keys: (random.hash_one(0_u8), random.hash_one(1_u8)) }
+        Self::with_keys((random.hash_one(0_u8), random.hash_one(1_u8)))
+    }
+
+    pub(crate) const fn with_keys(keys: (u64, u64)) -> Self {
+        Self { keys }
     }
 
     /// Returns the fingerprint of an event. A length prefix separates `source` from `id`.

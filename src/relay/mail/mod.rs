@@ -37,6 +37,7 @@ use crate::relay::cursor::ResumePoint;
 use crate::relay::error::ErrorCode;
 use crate::relay::event::Batch;
 use crate::relay::filter::Filter;
+use crate::relay::questions::peer_copy::TableCopy;
 
 use claim::{ClaimChange, Claimant, ClusterClaimUpdate};
 use connection_list::{ListPart, ListPartRequest};
@@ -136,6 +137,10 @@ pub enum OwnerInput {
     Erase(Box<EraseRequest>),
     /// A relay of the cluster has erased this session.
     Forget(Box<str>),
+    /// A starting relay of the cluster wants this owner's questions.
+    CopyQuestions(crossbeam_channel::Sender<TableCopy>),
+    /// The questions of another relay's owners, as of this place in the stream.
+    ReplaceQuestions(Arc<[TableCopy]>),
     /// A command to be routed (§7).
     Command(Box<Command>),
     /// The reply to [`RelayMail::Handover`].

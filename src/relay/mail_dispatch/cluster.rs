@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use crate::base::time::Deadline;
 use crate::engine::service::{Admits, ConnId, CoreId, Outbox, Post, Response, Work};
-use crate::protocol::core_ownership::Owners;
+use crate::protocol::core_ownership::{CLUSTER_KEYS, Owners};
 use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::protocol::shares::ACTIVITY;
 use crate::protocol::transport_binding::Binding;
@@ -39,10 +39,6 @@ use crate::store::history::QuestionLoss;
 
 /// How often a core with waiting publishers checks whether the cluster's queue has capacity again.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(10);
-
-/// The keys of the hash that assigns sessions to cores. All relays use the same, so that each can tell which entry of
-/// another relay's cursor belongs to a session. Changing them would make existing cursors skip events.
-const OWNER_KEYS: (u64, u64) = (u64::from_be_bytes(*b"aep-rela"), u64::from_be_bytes(*b"y-owners"));
 
 /// A request that must see every event that any relay has accepted.
 #[derive(Debug)]
@@ -122,7 +118,7 @@ impl CoreCluster {
 pub(crate) fn attach_to_cluster(relays: &mut [Relay], link: &Arc<ClusterLink>) -> Option<Arc<Shared>> {
     let shared = &relays.first()?.shared;
     let shared =
-        Arc::new(Shared { owners: Owners::with_keys(shared.owners.cores(), OWNER_KEYS), ..Shared::clone(shared) });
+        Arc::new(Shared { owners: Owners::with_keys(shared.owners.cores(), CLUSTER_KEYS), ..Shared::clone(shared) });
     for relay in relays {
         relay.replace_shared_state(Arc::clone(&shared));
         relay.affinity = Affinity::new(relay.core, false);
@@ -416,6 +412,8 @@ impl Relay {
                     .questions_mut()
                     .add_loss_for_unknown_sessions(QuestionLoss::with_unknown_deadline(arrival)),
                 FeedItem::Claim(news) => self.owner.push(CoreId::OUTSIDE, OwnerInput::ClusterClaim(news)),
+                // A draining owner's table lacks the events that it has skipped.
+                FeedItem::Owner(OwnerInput::CopyQuestions(_)) if cluster.is_draining => {}
                 FeedItem::Owner(input) => self.owner.push(CoreId::OUTSIDE, input),
                 FeedItem::Timeline(timeline) => self.owner.set_timeline(timeline),
                 FeedItem::Events(batch) => {

@@ -290,6 +290,11 @@ impl Owner {
                 OwnerInput::Events(batch) => self.begin_batch(from, batch),
                 OwnerInput::Unstored(batch) => self.drop_unstored_batch(sent, from, &batch),
                 OwnerInput::Erase(erasure) => self.erase_session(sent, from, erasure),
+                OwnerInput::CopyQuestions(reply) => drop(reply.send(self.questions.to_copy())),
+                OwnerInput::ReplaceQuestions(copies) => {
+                    self.questions = self.shared.new_question_table();
+                    self.questions.fill_from_copies(&copies, self.shared.owners, self.core, parser);
+                }
                 OwnerInput::Forget(session) => _ = self.forget_session(&session),
                 OwnerInput::Command(command) => self.commands.route_command(sent, from, *command),
                 OwnerInput::HandedOver { token, taken } => {

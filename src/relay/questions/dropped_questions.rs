@@ -52,6 +52,11 @@ impl QuestionLosses {
         }
     }
 
+    /// Returns each loss with its principal, if that is known, and the prefix of its sessions.
+    pub(super) fn to_list(&self) -> Vec<(Option<u64>, String, QuestionLoss)> {
+        self.0.iter().map(|(publisher, known)| (*publisher, known.prefix.clone(), known.loss)).collect()
+    }
+
     /// Returns the losses in the sessions that these grants may cover, or in all sessions.
     pub(super) fn loss_visible_to_grants(&self, grants: Option<&GrantList>) -> QuestionLoss {
         let readable =

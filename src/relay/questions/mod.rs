@@ -10,6 +10,7 @@
 pub(crate) mod closing_rules;
 mod dropped_questions;
 mod entries;
+pub(crate) mod peer_copy;
 mod recent_endings;
 pub(crate) mod snapshot;
 #[cfg(test)]

@@ -1,9 +1,12 @@
 //! Remembers the latest events that end questions, so that a late or repeated request does not open one.
 
 use std::collections::VecDeque;
-use std::hash::{BuildHasher, RandomState};
+
+use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
 
 use super::closing_rules::{EventRole, event_run_id, non_empty_attribute, referenced_question_ids};
+use crate::protocol::core_ownership::cluster_session_hash;
 use crate::relay::buffer::agent_hash;
 use crate::relay::event::{Attribute, Event, Position};
 
@@ -11,7 +14,7 @@ use crate::relay::event::{Attribute, Event, Position};
 const ENDINGS_MAX: usize = 1024;
 
 /// What has ended within a session.
-#[derive(Clone, Copy, Hash)]
+#[derive(Clone, Copy)]
 enum EndedItem<'a> {
     Question(&'a str),
     Run(&'a str),
@@ -20,7 +23,20 @@ enum EndedItem<'a> {
     Wait(u64),
 }
 
-#[derive(Debug)]
+impl EndedItem<'_> {
+    /// Returns a hash that is the same in every process.
+    fn hash(self) -> u64 {
+        let (kind, number, text) = match self {
+            Self::Question(id) => (0, 0, id),
+            Self::Run(id) => (1, 0, id),
+            Self::Session => (2, 0, ""),
+            Self::Wait(call) => (3, call, ""),
+        };
+        SipHasher13::new_with_keys(kind, number).hash(text.as_bytes())
+    }
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
 struct EndingRecord {
     /// The hash of the session's name.
     session: u64,
@@ -34,9 +50,8 @@ pub(super) fn hash_tool_call_id(id: &str) -> u64 {
     agent_hash(id)
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone, Serialize, Deserialize)]
 pub(super) struct RecentEndings {
-    hasher: RandomState,
     entries: VecDeque<EndingRecord>,
 }
 
@@ -75,8 +90,17 @@ impl RecentEndings {
         self.push_ending_at_position(Some(session), None, EndedItem::Wait(key));
     }
 
+    /// Collects the latest endings of several owners, for the sessions whose hash passes `is_wanted`.
+    pub(super) fn merged<'a>(all: impl Iterator<Item = &'a Self>, is_wanted: impl Fn(u64) -> bool) -> Self {
+        let with_age = all.flat_map(|endings| endings.entries.iter().rev().enumerate());
+        let mut wanted: Vec<_> = with_age.filter(|(_, ending)| is_wanted(ending.session)).collect();
+        wanted.sort_by_key(|(age, _)| *age);
+
+        Self { entries: wanted.into_iter().take(ENDINGS_MAX).rev().map(|(_, ending)| ending.clone()).collect() }
+    }
+
     pub(super) fn remove_session(&mut self, session: &str) {
-        let session = self.hasher.hash_one(Some(session));
+        let session = cluster_session_hash(session);
         self.entries.retain(|ending| ending.session != session);
     }
 
@@ -88,8 +112,8 @@ impl RecentEndings {
         if self.entries.len() == ENDINGS_MAX {
             self.entries.pop_front();
         }
-        let session = self.hasher.hash_one(session);
-        self.entries.push_back(EndingRecord { session, what: self.hasher.hash_one(what), at });
+        let session = session.map_or(0, cluster_session_hash);
+        self.entries.push_back(EndingRecord { session, what: what.hash(), at });
     }
 
     fn find_matching_endings<const N: usize>(
@@ -97,8 +121,8 @@ impl RecentEndings {
         event: &Event<'_>,
         wanted: [EndedItem<'_>; N],
     ) -> impl Iterator<Item = &EndingRecord> {
-        let session = self.hasher.hash_one(event.session());
-        let wanted = wanted.map(|what| self.hasher.hash_one(what));
+        let session = event.session().map_or(0, cluster_session_hash);
+        let wanted = wanted.map(EndedItem::hash);
         self.entries.iter().filter(move |ending| ending.session == session && wanted.contains(&ending.what))
     }
 }

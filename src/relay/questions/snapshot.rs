@@ -10,20 +10,20 @@ use crate::store::history::QuestionLoss;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct SavedQuestions {
-    open: Vec<SavedQuestion>,
+    pub(super) open: Vec<SavedQuestion>,
     /// The fields of a [`QuestionLoss`].
     lost_arrival: u64,
     lost_until_ms: u64,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct SavedQuestion {
-    arrival: u64,
+pub(super) struct SavedQuestion {
+    pub(super) arrival: u64,
     /// The JSON text of the request and of its updates.
     events: Vec<String>,
     stage: QuestionStage,
     publisher: u64,
-    client: Option<String>,
+    pub(super) client: Option<String>,
     deadline_ms: Option<u64>,
     is_truncated: bool,
 }
@@ -63,7 +63,7 @@ impl SavedQuestions {
 }
 
 impl SavedQuestion {
-    fn parse(&self, parser: &mut Parser) -> Option<Question> {
+    pub(super) fn parse(&self, parser: &mut Parser) -> Option<Question> {
         let mut events = Batch::default();
         for text in &self.events {
             events.push(parser.parse(text.as_bytes()).ok().filter(|event| event.position().is_some())?);

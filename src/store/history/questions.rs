@@ -17,7 +17,7 @@ use super::scan_by_arrival::ScannedEvent;
 const SPENT_CALLS_MAX: i64 = 1024;
 
 /// Summarizes the open questions that a table has dropped. The default stands for none.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct QuestionLoss {
     /// The highest of their arrival numbers.
     pub(crate) arrival: u64,

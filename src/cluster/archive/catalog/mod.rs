@@ -3,16 +3,21 @@
 //! Above its memory limit, the catalog drops the least recently written sessions. Their events can still be read by
 //! name and in order of arrival, and a list that may lack one of them says so.
 
+mod copy;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::{BuildHasher, RandomState};
 use std::ops::RangeBounds;
 use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
 
 use super::catalog_session::CatalogSession;
 use super::chunk::StreamChunk;
 use super::dropped_sessions::DroppedSessions;
 use crate::cluster::nats::StoredRecord;
 use crate::cluster::record::{feed_index_of_arrival, first_arrival_of_record};
-use crate::relay::event::Event;
+use crate::relay::event::{Event, Fingerprinter};
 use crate::relay::replay::event_store::LossWatermarks;
 
 /// A session begins a new part after this many bytes of events.
@@ -23,7 +28,7 @@ const INDEX_BYTES: usize = 96;
 const REPEATS_MAX: usize = 16 << 10;
 
 /// Converts between the stream's sequence numbers and arrival numbers, given the feed's base.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::cluster) struct StreamNumbering(pub u64);
 
 impl StreamNumbering {
@@ -42,11 +47,14 @@ impl StreamNumbering {
     }
 }
 
-#[derive(Default)]
+/// The index. Its serialized form lacks the sessions, and everything that is derived from them.
+#[derive(Default, Serialize, Deserialize)]
 pub(in crate::cluster) struct StreamCatalog {
     numbering: StreamNumbering,
     /// Changes whenever loaded chunks become outdated.
     version: u64,
+    /// The keys of the sessions' fingerprints. Those of the events themselves differ between relays.
+    fingerprint_keys: (u64, u64),
     // The following seven are arrival numbers, or 0.
     /// How far the stream has been read.
     until: u64,
@@ -65,26 +73,35 @@ pub(in crate::cluster) struct StreamCatalog {
     /// The number of records read, and their bytes.
     records: u64,
     record_bytes: u64,
-    slots: Vec<Option<Box<CatalogSession>>>,
+    #[serde(skip)]
+    slots: Vec<Option<Arc<CatalogSession>>>,
+    #[serde(skip)]
     vacant: Vec<u32>,
+    #[serde(skip)]
     by_name: HashMap<Arc<str>, u32>,
+    #[serde(skip)]
     by_rank: BTreeMap<u64, u32>,
     /// At least the sessions that have unverified events.
+    #[serde(skip)]
     unverified: BTreeSet<u32>,
     /// The sequence numbers of the records that a relay's retry has stored again.
     repeats: BTreeSet<u64>,
     unlisted: DroppedSessions,
     /// The sums of [`CatalogSession::entry_and_boundary_event_bytes`], and their common limit.
+    #[serde(skip)]
     entry_bytes: usize,
+    #[serde(skip)]
     end_bytes: usize,
     bytes_max: usize,
     /// The sessions below this rank have dropped their first and latest event.
+    #[serde(skip)]
     stripped: u64,
 }
 
 impl StreamCatalog {
     pub(in crate::cluster) fn new(bytes_max: usize) -> Self {
-        Self { bytes_max, ..Self::default() }
+        let random = RandomState::new();
+        Self { fingerprint_keys: (random.hash_one(0), random.hash_one(1)), bytes_max, ..Self::default() }
     }
 
     /// Empties the catalog for a stream whose oldest record has the sequence number `first`.
@@ -120,12 +137,14 @@ impl StreamCatalog {
     pub(in crate::cluster) fn add_event(&mut self, event: &Event<'_>, arrival: u64) {
         let Some(name) = event.session() else { return };
         let floor = self.floor;
-        let part_bytes = PART_BYTES_MAX.min(self.bytes_max / 8);
-        let add = |session: &mut CatalogSession| session.add_event(event, arrival, floor, part_bytes);
+        let part_bytes = self.part_bytes();
+        let fingerprint =
+            Fingerprinter::with_keys(self.fingerprint_keys).fingerprint(event.source(), event.id()) as u64;
+        let add = |session: &mut CatalogSession| session.add_event(event, fingerprint, arrival, floor, part_bytes);
         let Some(&slot) = self.by_name.get(name) else {
             let mut session = CatalogSession::new(name.into(), event, arrival, !self.may_have_dropped_session(name));
             add(&mut session);
-            self.insert_session(Box::new(session));
+            self.insert_session(Arc::new(session));
             return self.trim_to_memory_limit();
         };
         if self.update_session(slot, add) == Some(false) {
@@ -133,6 +152,10 @@ impl StreamCatalog {
             self.disordered = arrival;
         }
         self.trim_to_memory_limit();
+    }
+
+    fn part_bytes(&self) -> usize {
+        PART_BYTES_MAX.min(self.bytes_max / 8)
     }
 
     /// Forgets a session, and makes the loaded chunks outdated.
@@ -149,7 +172,8 @@ impl StreamCatalog {
         (last > self.floor).then(|| self.numbering.sequence_of_arrival(last))
     }
 
-    fn insert_session(&mut self, session: Box<CatalogSession>) {
+    /// Stores a new session, and returns its slot.
+    fn insert_session(&mut self, session: Arc<CatalogSession>) -> u32 {
         let slot = self.vacant.pop().unwrap_or_else(|| {
             self.slots.push(None);
             (self.slots.len() - 1) as u32
@@ -160,9 +184,10 @@ impl StreamCatalog {
         self.by_name.insert(Arc::clone(session.name()), slot);
         self.by_rank.insert(session.last_unique_arrival(), slot);
         self.slots[slot as usize] = Some(session);
+        slot
     }
 
-    fn remove_session(&mut self, slot: u32) -> Option<Box<CatalogSession>> {
+    fn remove_session(&mut self, slot: u32) -> Option<Arc<CatalogSession>> {
         let session = self.slots[slot as usize].take()?;
         let (own, ends) = session.entry_and_boundary_event_bytes();
         self.entry_bytes -= INDEX_BYTES + own;
@@ -175,10 +200,10 @@ impl StreamCatalog {
     }
 
     fn update_session<T>(&mut self, slot: u32, change: impl FnOnce(&mut CatalogSession) -> T) -> Option<T> {
-        let session = self.slots[slot as usize].as_deref_mut()?;
+        let session = self.slots[slot as usize].as_mut()?;
         let rank = session.last_unique_arrival();
         let before = session.entry_and_boundary_event_bytes();
-        let result = change(session);
+        let result = change(Arc::make_mut(session));
         let after = session.entry_and_boundary_event_bytes();
         self.entry_bytes = self.entry_bytes + after.0 - before.0;
         self.end_bytes = self.end_bytes + after.1 - before.1;
@@ -304,7 +329,7 @@ impl StreamCatalog {
         &self.unlisted
     }
 
-    pub(super) fn stream_numbering(&self) -> StreamNumbering {
+    pub(in crate::cluster) fn stream_numbering(&self) -> StreamNumbering {
         self.numbering
     }
 
