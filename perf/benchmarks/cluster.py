@@ -1,4 +1,4 @@
-"""Compare a cluster with a lone relay and with bare JetStream, and calculate a sizing table.
+"""Compare a cluster with a lone relay and with bare JetStream, and measure a sizing table.
 
 Needs nats-server and `cargo build --release --features load`. Each pair is measured back to back on fresh
 processes, and the medians are printed as Markdown. The defaults take about five minutes.
@@ -8,7 +8,6 @@ With --split, compare one cluster of four relays with two clusters of two and fo
 
 import argparse
 import json
-import math
 import os
 import signal
 import subprocess
@@ -27,6 +26,8 @@ BATCH = 50
 PUBLISHERS = 32
 PUBLISH_MIB = 32
 RECEIVE_MIB = 8
+SIZING_RELAYS = (1, 3, 10)
+SIZING_PUBLISHERS = 256
 SPLIT_RELAYS = 4
 SPLIT_GROUPS = (1, 2, 4)
 
@@ -90,13 +91,14 @@ class Bench:
         return {f"bare_rate_{servers}": bare, f"rate_{servers}": ours}
 
     def record_costs(self, relays: int) -> Figures:
-        """Measure the CPU time per single event, in NATS and in the last of `relays` relays."""
+        """Measure the CPU time per single event at saturation, in NATS and in the last of `relays` relays."""
         with nats_server() as nats, ExitStack() as stack:
             fleet = [stack.enter_context(self.relay(nats)) for _ in range(relays)]
             watched = {f"nats_{relays}": nats, f"reader_{relays}": fleet[-1]}
             before = {name: server.cpu_seconds() for name, server in watched.items()}
-            events = self.load("ingest", fleet[:1], f"--publishers={PUBLISHERS}")["published"]
-            return {name: 1e6 * (server.cpu_seconds() - before[name]) / events for name, server in watched.items()}
+            events = self.load("ingest", fleet, f"--publishers={SIZING_PUBLISHERS}")["published"]
+            costs = {name: 1e6 * (server.cpu_seconds() - before[name]) / events for name, server in watched.items()}
+            return costs | {f"events_{relays}": events / self.seconds}
 
     def split_costs(self, groups: int, rate: int | None) -> Figures:
         """Spread a load over four relays in `groups` clusters. Return the CPU µs per event of the whole load."""
@@ -146,31 +148,17 @@ def print_targets(figures: Figures, consumers: int, growth: float) -> None:
         print(f"| {name} | {values} | {ratio:.2f} | {relation} {target} | {'yes' if is_met else 'no'} |")
 
 
-def print_sizing(figures: Figures) -> None:
-    delivery, reading = figures["remote_1"], figures["reader_3"]
-    per_relay = max(0.0, (figures["nats_3"] - figures["nats_1"]) / 2)
-    storing = max(0.0, figures["nats_1"] - per_relay)
-    print(
-        f"\nCalculated, not measured. Inputs, for single {EVENT_BYTES}-byte events: {delivery:.1f} µs per delivery, "
-        f"{reading:.1f} µs for a relay to read\nan event, and in NATS {storing:.1f} µs per event plus "
-        f"{per_relay:.1f} µs per relay. Each relay has 8 cores at half load, 5 Gbit/s to\nspare and at most "
-        "100,000 connections. The publishing ceiling allows one core for NATS and one for a relay's reading.\n"
-        "It subtracts the heartbeat that each relay writes every second.\n"
-    )
-    print("| Consumers | Events/s each | Relays | First limit on a relay | Publishing ceiling, events/s | Set by |")
-    print("|---|---|---|---|---|---|")
-    for consumers in (10_000, 100_000, 1_000_000):
-        for rate in (1, 10, 100):
-            needed, limit = max(
-                (consumers / 100_000, "`AEP_MAX_CONNECTIONS`"),
-                (consumers * rate * delivery / 4e6, "delivery CPU"),
-                (consumers * rate * EVENT_BYTES * 8 / 5e9, "network"),
-            )
-            relays = math.ceil(needed)
-            cost, bottleneck = max((storing + relays * per_relay, "NATS"), (reading, "relay"))
-            ceiling = 1e6 / cost - relays
-            ceiling = round(ceiling, -2 if ceiling >= 1000 else -1)
-            print(f"| {consumers:,} | {rate} | {relays} | {limit} | {ceiling:,.0f} | {bottleneck} |")
+def print_sizing(bench: Bench, rounds: int) -> None:
+    figures = medians(rounds, lambda: dict(item for count in SIZING_RELAYS for item in bench.record_costs(count).items()))
+
+    print(f"\n| Relays | {' | '.join(map(str, SIZING_RELAYS))} |\n|---|" + "---:|" * len(SIZING_RELAYS))
+    for key, name in [
+        ("nats", "NATS, CPU µs per event"),
+        ("reader", "Each relay, CPU µs per event"),
+        ("events", "Single events per second"),
+    ]:
+        cells = [format(figures[f"{key}_{count}"], ",.0f") for count in SIZING_RELAYS]
+        print(f"| {name} | {' | '.join(cells)} |")
 
 
 def print_split(bench: Bench, rounds: int, rate: int | None) -> None:
@@ -194,7 +182,7 @@ def measure_round(bench: Bench) -> Figures:
     figures = bench.fanout(1) | bench.fanout(BATCH)
     for servers in (1, 3):
         figures |= bench.latency(servers) | bench.ingest(servers)
-    return figures | bench.record_costs(1) | bench.record_costs(3)
+    return figures
 
 
 def main() -> None:
@@ -204,12 +192,14 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=4, help="how often each measurement is repeated")
     parser.add_argument("--consumers", type=int, default=1000, help="consumers in the fan-out scenarios")
     parser.add_argument("--split", action="store_true", help="compare one cluster with one for each group of teams")
+    parser.add_argument("--sizing", action="store_true", help="measure only the sizing table")
     parser.add_argument("--rate", type=int, help="with --split, the events per second in total (default: unlimited)")
     arguments = parser.parse_args()
     bench = Bench(arguments.binaries.resolve(), arguments.seconds, arguments.consumers)
     if arguments.split:
         print_split(bench, arguments.rounds, arguments.rate)
         return
-    figures = medians(arguments.rounds, lambda: measure_round(bench))
-    print_targets(figures, bench.consumers, bench.stall())
-    print_sizing(figures)
+    if not arguments.sizing:
+        figures = medians(arguments.rounds, lambda: measure_round(bench))
+        print_targets(figures, bench.consumers, bench.stall())
+    print_sizing(bench, arguments.rounds)
