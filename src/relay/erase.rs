@@ -16,6 +16,7 @@ use crate::relay::Relay;
 use crate::relay::filter::grants::ActivityGrants;
 use crate::relay::mail::erase_request::{ClusterRefusal, EraseRequest};
 use crate::relay::mail::{OwnerInput, RelayMail};
+use crate::relay::mail_dispatch::cluster::cluster_unavailable_response;
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 use crate::wire::url::Target;
@@ -89,6 +90,9 @@ impl Relay {
         }
         if self.erasures >= ERASURES_MAX && (self.owner.has_archive() || self.cluster.is_some()) {
             return Err(Refusal::new(HttpCode::Busy, TOO_MANY).response(refusal::retry_after_header()));
+        }
+        if self.cluster.as_ref().is_some_and(|cluster| !cluster.is_available()) {
+            return Err(cluster_unavailable_response());
         }
         Ok(session.into())
     }

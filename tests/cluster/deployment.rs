@@ -50,18 +50,72 @@ fn documented_three_commands_start_a_cluster() {
     Sse::from_pending_response(consumer).0.expect_events(&sent);
 }
 
-#[test]
-#[ignore = "needs nats-server and openssl"]
-fn tls_and_credentials_are_verified() {
+/// Writes a self-signed `cert.pem` and its `key.pem`, and returns their paths.
+fn create_certificate(site: &ServerSandbox) -> [String; 2] {
     let openssl = require::program_path("openssl");
-    let site = ServerSandbox::new();
     let arguments = format!(
         "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem -out cert.pem -subj /CN=nats \
          -addext subjectAltName=IP:{} -addext basicConstraints=CA:FALSE",
         site.ip
     );
     expect_success(Command::new(openssl).args(arguments.split(' ')).current_dir(&site.directory));
-    let ca = site.directory.join("cert.pem").display().to_string();
+    ["cert.pem", "key.pem"].map(|name| site.directory.join(name).display().to_string())
+}
+
+/// Connects with a client certificate. The account's limit shows that the relay's second connection works too.
+fn check_client_certificate(tls_option: &str, handshake_first: &str) {
+    let site = ServerSandbox::new();
+    let [cert, key] = create_certificate(&site);
+    let tls = format!("tls {{ cert_file: cert.pem, key_file: key.pem, ca_file: cert.pem, verify: true {tls_option} }}");
+    let account = crate::nats_restrictions::nats_account_config("enabled", "max_payload: 65536");
+    let nats = Nats::start_with(site, &format!("{JETSTREAM}\n{tls}\n{account}"));
+    let settings = [
+        ("AEP_CLUSTER_PUBLISH_TIME", "1"),
+        ("AEP_CLUSTER_HANDSHAKE_FIRST", handshake_first),
+        ("AEP_CLUSTER_CA", &cert),
+        ("AEP_CLUSTER_CERT", &cert),
+        ("AEP_CLUSTER_KEY", &key),
+    ];
+
+    expect_startup_failure(&nats.url(), &settings[..3], 1, "AEP_CLUSTER_CERT");
+    expect_startup_failure(&nats.url(), &settings[..4], 2, "needs both");
+
+    let relay = nats.start_ready_relay(&settings[1..]);
+    relay.publish(&events("s", 0..1));
+    let refusal = relay.post_event(&crate::large_events("s", 1..2, 70_000)[0]).expect_error(413, "payload-too-large");
+    assert!(refusal.to_string().contains("64512 bytes") && !relay.stderr().contains("disconnected"), "{refusal}");
+}
+
+#[test]
+#[ignore = "needs nats-server and openssl"]
+fn a_relay_presents_its_client_certificate() {
+    check_client_certificate("", "off");
+}
+
+#[test]
+#[ignore = "needs nats-server 2.12 and openssl"]
+fn a_relay_connects_to_a_server_with_handshake_first() {
+    check_client_certificate(", handshake_first: true", "on");
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn evicting_active_sessions_raises_no_alert_because_nats_has_them() {
+    let nats = Nats::start();
+    let mut relay = nats.start_ready_relay(&[("AEP_MAX_SESSIONS", "2")]);
+    let sent: Vec<_> = (0..10).flat_map(|name| events(&name.to_string(), 0..1)).collect();
+    sent.chunks(1).for_each(|event| relay.publish(event));
+
+    assert_eq!(replay_events_and_notices(&relay, "all"), sent);
+    assert_eq!(relay.metric_sum("active_sessions_evicted", ""), 0);
+    assert!(relay.terminate().success() && !relay.stderr().contains("will miss events"));
+}
+
+#[test]
+#[ignore = "needs nats-server and openssl"]
+fn tls_and_credentials_are_verified() {
+    let site = ServerSandbox::new();
+    let [ca, _] = create_certificate(&site);
     let config = "tls { cert_file: cert.pem, key_file: key.pem }\nauthorization { user: relay, password: hunter2 }";
     let nats = Nats::start_with(site, &format!("{JETSTREAM}\n{config}"));
     let url = format!("tls://{}", nats.address());
@@ -199,13 +253,4 @@ fn load_generator_verifies_consumers_that_move_between_relays() {
         "resume --consumers 2 --rate 300 --events 300 --duration 2m --cut-every 40 --patience 20s --target".split(' ');
     expect_success(Command::new(env!("CARGO_BIN_EXE_aep-load")).args(arguments).arg(targets).env("AEP_TOKEN", TOKEN));
     assert!(relays.iter().all(|relay| relay.metric_sum("replays", "") > 0), "consumers resumed on every relay");
-}
-
-#[test]
-#[ignore = "needs nats-server"]
-fn a_cluster_refuses_to_erase_a_session() {
-    let nats = Nats::start();
-    let relay = nats.start_relay();
-    let refusal = relay.request("DELETE", "/history?session=s", &[], b"").expect_error(501, "unsupported");
-    assert!(refusal.to_string().contains("NATS"), "{refusal}");
 }

@@ -10,7 +10,7 @@ use crate::support::{Relay, Sse, Ws, wait_until};
 use crate::{events, is_ready, large_events, replay_events_and_notices, resume_after_param};
 
 /// Starts NATS with a stream that, unlike one created by a relay, allows deleting records.
-fn start_nats_allowing_deletes() -> Nats {
+pub(crate) fn start_nats_allowing_deletes() -> Nats {
     let nats = Nats::start();
     let day_ns = 86_400_000_000_000_u64;
     let config = json!({ "name": "AEP_aep", "subjects": ["aep.aep.log.>"], "max_bytes": 256 << 20, "max_age": day_ns });
@@ -19,13 +19,13 @@ fn start_nats_allowing_deletes() -> Nats {
 }
 
 /// Publishes events of the session `s`, and returns the NATS message that holds them.
-fn publish_record(nats: &Nats, relay: &Relay, events: &[String]) -> Value {
+pub(crate) fn publish_record(nats: &Nats, relay: &Relay, events: &[String]) -> Value {
     relay.publish(events);
     nats.request_json("$JS.API.STREAM.MSG.GET.AEP_aep", &json!({ "last_by_subj": session_subject("s") }).to_string())["message"]
         .take()
 }
 
-fn delete_record(nats: &Nats, message: &Value) {
+pub(crate) fn delete_record(nats: &Nats, message: &Value) {
     nats.request_json(
         "$JS.API.STREAM.MSG.DELETE.AEP_aep",
         &json!({ "seq": message["seq"], "no_erase": true }).to_string(),
@@ -192,4 +192,25 @@ fn a_lost_record_is_counted_once_and_costs_other_sessions_no_extra_read() {
         assert_eq!(relay.metric_sum("cluster_gaps", ""), 1);
         assert!(relay.metric_sum("cluster_cold_reads", "") <= 2);
     }
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_start_passes_records_purged_with_the_nats_tools_without_an_alert() {
+    let nats = Nats::start();
+    let first = nats.start_relay();
+    let cursor = CursorStream::open_at_now(&first, "{}").cursor;
+    let kept = events("kept", 0..100);
+    for (purged, kept) in events("s", 0..100).iter().zip(&kept) {
+        first.publish(&[purged]);
+        first.publish(&[kept]);
+    }
+    drop(first);
+    nats.request_json("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "filter": session_subject("s") }).to_string());
+
+    let relay = nats.start_ready_relay(&[]);
+    assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), expected_replay(&["evicted"], &kept));
+    assert_eq!(replay_events_and_notices(&relay, &resume_after_param(&["kept"], 0)), kept[1..]);
+    assert_eq!(relay.metric_sum("cluster_gaps", ""), 0);
+    assert_eq!(relay.stderr().matches("purged or lost").count(), 1);
 }

@@ -6,11 +6,14 @@ mod commands;
 mod credentials;
 mod cursors;
 mod deployment;
+mod erasure;
 mod events;
 mod failures;
 mod faults;
 #[cfg(feature = "client")]
 mod history_lists;
+mod index_copy;
+mod large_records;
 mod lost_records;
 mod model;
 mod nats;
@@ -19,6 +22,7 @@ mod nginx;
 mod questions;
 mod random;
 mod restarts;
+mod stream_identity;
 mod stream_rollback;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "this suite uses a part of it")]
 #[path = "../support/mod.rs"]

@@ -113,6 +113,22 @@ impl Nats {
         start_clustered_relay(&self.url(), &[])
     }
 
+    /// Starts a relay, and waits until it is ready.
+    #[track_caller]
+    pub fn start_ready_relay(&self, settings: &[(&str, &str)]) -> Relay {
+        let relay = start_clustered_relay(&self.url(), settings);
+        wait_until("the relay is ready", || crate::is_ready(&relay));
+        relay
+    }
+
+    /// Kills the server, and starts it with another configuration.
+    pub fn restart_with(&mut self, config: &str) {
+        self.kill();
+        self.site.write_nats_config(config);
+        self.restart();
+        wait_until("NATS listens", || TcpStream::connect(self.address()).is_ok());
+    }
+
     /// Returns the server's major and minor version.
     pub fn version(&self) -> (u32, u32) {
         let mut line = String::new();

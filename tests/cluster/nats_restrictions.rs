@@ -8,6 +8,7 @@ use serde_json::json;
 use crate::deployment::manual_code_block;
 use crate::failures::expect_startup_failure;
 use crate::nats::{JETSTREAM, Nats, NatsProxy, ServerSandbox, TOKEN, set_cluster_options, start_clustered_relay};
+use crate::restarts::{SMALL_BUFFERS, publish_session_and_evict_it};
 use crate::support::program::expect_success;
 use crate::support::{Options, Relay, Sse, Ws, command_event, event, opcode, require, wait_until};
 use crate::{events, is_ready, large_events, replay_events_and_notices, resume_after_param};
@@ -20,7 +21,7 @@ pub(crate) fn nats_account_config(jetstream: &str, limits: &str) -> String {
     )
 }
 
-fn set_stream_config_value(nats: &Nats, member: &str, value: u64) {
+pub(crate) fn set_stream_config_value(nats: &Nats, member: &str, value: u64) {
     let mut config = nats.request_json("$JS.API.STREAM.INFO.AEP_aep", "")["config"].take();
     config[member] = json!(value);
     nats.request_json("$JS.API.STREAM.UPDATE.AEP_aep", &config.to_string());
@@ -186,12 +187,19 @@ fn relay_works_with_only_the_documented_nats_permissions() {
         format!("authorization {{ users: [{{ user: relay, password: hunter2, {} }}] }}", manual_code_block("conf"));
     let nats = Nats::start_with(ServerSandbox::new(), &format!("{JETSTREAM}\n{users}"));
     let login = [("AEP_CLUSTER_USER", "relay"), ("AEP_CLUSTER_PASSWORD", "hunter2"), ("AEP_RELAY_ID", "a")];
-    let relay = start_clustered_relay(&nats.url(), &[&login[..], &[("AEP_BUFFER", "1")]].concat());
+    let link = NatsProxy::start(nats.address());
+    let relay = start_clustered_relay(&link.url(), &[&login[..], &[("AEP_BUFFER", "1")]].concat());
     let sent = events("s", 0..5);
+    link.disconnect_all();
     relay.publish(&sent);
     assert_eq!(replay_events_and_notices(&relay, &resume_after_param(&["s"], 0)), sent[1..]);
     expect_startup_failure(&nats.url(), &login, 1, "already has the id");
-    assert!(!relay.stderr().contains("Violation"));
+
+    publish_session_and_evict_it(&relay);
+    let second = nats.start_ready_relay(&[&login[..2], &SMALL_BUFFERS, &[("AEP_LOG", "info")]].concat());
+    wait_until("the index is copied", || second.stderr().contains("copied the index"));
+    assert_eq!(second.request("DELETE", "/history?session=s", &[], b"").status, 200);
+    assert!(!(relay.stderr() + &second.stderr()).contains("Violation"));
 }
 
 #[test]
@@ -207,10 +215,12 @@ fn relay_on_a_leaf_node_uses_the_hubs_domain() {
     let wrong = [("AEP_CLUSTER_DOMAIN", "other"), ("AEP_CLUSTER_PUBLISH_TIME", "1")];
     expect_startup_failure(&leaf.url(), &wrong, 1, "check AEP_CLUSTER_DOMAIN");
     let remote = start_clustered_relay(&leaf.url(), &[("AEP_CLUSTER_DOMAIN", "hub"), ("AEP_BUFFER", "1")]);
-    let sent = events("s", 0..5);
+    // In base64, the newest event would exceed the `max_payload` of the link to the hub.
+    let sent = [events("s", 0..4), large_events("s", 4..5, 800_000)].concat();
     remote.publish(&sent);
     assert_eq!(replay_events_and_notices(&hub.start_relay(), "all"), sent);
-    assert_eq!(replay_events_and_notices(&remote, &resume_after_param(&["s"], 0)), sent[1..]);
+    assert!(replay_events_and_notices(&remote, &resume_after_param(&["s"], 0)) == sent[1..]);
+    assert_eq!(remote.request("DELETE", "/history?session=s", &[], b"").json()["erased"], true);
 }
 
 #[test]

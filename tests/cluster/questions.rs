@@ -214,8 +214,7 @@ fn a_question_flood_evicts_only_the_flooding_principals_questions_on_every_relay
     (0..30).for_each(|batch| ask(&relays[batch as usize % 2], "noisy", batch * 50..(batch + 1) * 50));
     ask(&relays[1], "quiet", 5..10);
 
-    // The third relay reads the first questions from records that it only indexes.
-    for relay in relays.iter().chain([&start_ready_relay(&nats, &settings)]) {
+    let count_missing = |relay: &Relay| {
         let page = fetch_questions(relay);
         let (mut quiet, noisy): (Vec<_>, Vec<_>) =
             question_ids(&page).into_iter().partition(|id| id.starts_with("quiet"));
@@ -223,10 +222,18 @@ fn a_question_flood_evicts_only_the_flooding_principals_questions_on_every_relay
         assert_eq!(quiet, Vec::from_iter((0..10).map(|number| format!("quiet-{number}"))));
         assert!((1..64).contains(&noisy.len()), "{} questions do not fit half of the table", noisy.len());
         assert_eq!(page["incomplete"], true);
-
+        1500 - noisy.len() as u64
+    };
+    let expect_counted_loss = |relay: Relay| {
+        let missing = count_missing(&relay);
         // The metric is updated by a periodic sweep.
-        wait_until("the loss is counted", || relay.metric_sum("questions_dropped", "") == 1500 - noisy.len() as u64);
-    }
+        wait_until("the loss is counted", || relay.metric_sum("questions_dropped", "") == missing);
+    };
+
+    // The third relay copies the questions. The fourth is alone, and reads them from records that it only indexes.
+    assert_eq!(count_missing(&start_ready_relay(&nats, &settings)), count_missing(&relays[0]));
+    relays.into_iter().for_each(expect_counted_loss);
+    expect_counted_loss(start_ready_relay(&nats, &settings));
 }
 
 #[test]

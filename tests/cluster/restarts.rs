@@ -49,7 +49,10 @@ fn a_killed_relay_lists_and_resumes_old_sessions_within_a_limit_of_three_nats_co
 fn a_relay_passes_startup_probes_while_indexing_and_joins_the_cluster_afterwards() {
     let nats = Nats::start();
     let other = nats.start_relay();
+    other.publish(&events("s", 0..1));
     publish_session_and_evict_it(&other);
+    // After this purge, a starting relay cannot use the other's index.
+    nats.request_json("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "filter": session_subject("s") }).to_string());
     let path = nats.site.directory.join("notify");
     let systemd = UnixDatagram::bind(&path).unwrap();
     systemd.set_read_timeout(Some(DEADLINE)).unwrap();
@@ -105,6 +108,7 @@ fn events_that_expire_during_indexing_are_reported() {
     let end = nats_stream_state_value(&nats, "last_seq");
     large_events("later", 0..60, 60_000).chunks(1).for_each(|event| first.publish(event));
     first.publish(&events("cut", 5..6));
+    drop(first);
     let link = NatsProxy::start(nats.address());
     link.set_delay_ms(200);
     let starting = start_clustered_relay(&link.url(), &SMALL_BUFFERS);

@@ -1,7 +1,5 @@
 //! The event loop's part in erasing a session (`cluster/erasure/mod.rs`).
 
-use std::sync::atomic::Ordering;
-
 use tokio::sync::oneshot;
 
 use super::{AfterWrite, ClaimQuery, ClusterNode};
@@ -14,9 +12,7 @@ use crate::relay::mail::erase_request::EraseRequest;
 impl ClusterNode {
     pub(super) fn begin_erasure(&mut self, core: CoreId, request: Box<EraseRequest>) {
         let (reply, older_member) = oneshot::channel();
-        if self.context.link.is_available.load(Ordering::Relaxed) {
-            self.schedule_after_stream_catch_up(AfterWrite::Query(ClaimQuery::OlderMember(reply)));
-        }
+        self.schedule_after_stream_catch_up(AfterWrite::Query(ClaimQuery::OlderMember(reply)));
 
         let _task_outlives_the_node = self.erasures.send(ErasureJob { core, request, older_member });
     }

@@ -96,7 +96,7 @@ impl ModelComparison {
     }
 
     fn restart_relay(&mut self, shape: ProcessSettings) -> CheckResult {
-        self.deployment.restart(&relay_settings(self.deployment.store, shape));
+        self.deployment.restart_rolling(&relay_settings(self.deployment.store, shape));
         self.model.record_restart();
         Ok(())
     }

@@ -74,19 +74,19 @@ impl Deployment {
         self.relay = spawn_relay(&self.backend, &self.directory, settings);
     }
 
-    /// Erases a session as the manual describes. A cluster needs a restart for that, which uses `settings`.
-    pub fn erase_session(&mut self, session: &str, settings: &Settings) {
-        let Backend::Nats { server, .. } = &self.backend else {
-            let response =
-                self.relay.request("DELETE", &path_with_query("/history", &[("session", session)]), &[], b"");
-            return assert_eq!(response.status, 200, "{}", response.text());
-        };
-        assert!(self.relay.terminate().success());
-        server.request_json(
-            "$JS.API.STREAM.PURGE.AEP_aep",
-            &json!({ "filter": nats::session_subject(session) }).to_string(),
-        );
-        self.restart(settings);
+    /// Restarts the relay. In a cluster, the new relay starts first, so that it can copy the index of a running one.
+    pub fn restart_rolling(&mut self, settings: &Settings) {
+        if self.store != Store::Nats || !self.relay.is_running() {
+            return self.restart(settings);
+        }
+
+        let mut old = std::mem::replace(&mut self.relay, spawn_relay(&self.backend, &self.directory, settings));
+        assert!(old.terminate().success());
+    }
+
+    pub fn erase_session(&self, session: &str) {
+        let response = self.relay.request("DELETE", &path_with_query("/history", &[("session", session)]), &[], b"");
+        assert_eq!(response.status, 200, "{}", response.text());
     }
 
     /// Returns the time on the relay's clock.

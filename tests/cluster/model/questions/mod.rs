@@ -79,10 +79,8 @@ impl ModelComparison {
             }
             Operation::List(query) => return self.check_question_list(query),
             Operation::Race(events) => self.check_list_during_publish(events)?,
-            // Purged records slow every later start of a cluster relay, until the records around them expire.
-            Operation::Erase(_) if self.deployment.store == Store::Nats && self.day % 4 != 3 => {}
             Operation::Erase(session) => {
-                self.deployment.erase_session(session, &relay_settings(self.deployment.store, self.shape));
+                self.deployment.erase_session(session);
                 self.model.erase_session(session);
             }
             Operation::Restart(shape) => self.restart_relay(*shape),
@@ -130,7 +128,7 @@ impl ModelComparison {
     fn restart_relay(&mut self, shape: ProcessSettings) {
         // With few bytes, the table would overflow.
         self.shape = ProcessSettings { has_few_bytes: false, ..shape };
-        self.deployment.restart(&relay_settings(self.deployment.store, self.shape));
+        self.deployment.restart_rolling(&relay_settings(self.deployment.store, self.shape));
     }
 
     /// Checks a cluster relay whose buffers are so small that it only indexes the records of all questions.

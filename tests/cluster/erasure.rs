@@ -1,0 +1,233 @@
+//! `DELETE /history` in a running cluster.
+
+use std::ops::Range;
+
+use serde_json::json;
+
+use crate::cursors::client::{CursorStream, expected_replay};
+use crate::deployment::manual_code_block;
+use crate::lost_records::{delete_record, publish_record, start_nats_allowing_deletes};
+use crate::nats::{JETSTREAM, Nats, NatsProxy, ServerSandbox, session_subject, start_clustered_relay};
+use crate::restarts::{SMALL_BUFFERS, publish_session_and_evict_it};
+use crate::support::{Relay, Response, Sse, Ws, command_event, event, wait_until};
+use crate::{events, is_ready, replay_events_and_notices, resume_after_param};
+
+/// Keeps a relay's clients connected however long a test cuts it off.
+const LONG_TIMEOUTS: [(&str, &str); 2] = [("AEP_CLUSTER_PUBLISH_TIME", "120"), ("AEP_CLUSTER_ISOLATION_TIME", "0")];
+
+fn request_erasure(relay: &Relay) -> Response {
+    relay.request("DELETE", "/history?session=secret", &[], b"")
+}
+
+#[track_caller]
+fn erase(relay: &Relay) {
+    request_erasure(relay).expect_status_and_body(200, r#"{"session":"secret","erased":true}"#);
+}
+
+/// Publishes questions of `secret` between events of `kept`, each in its own record. Returns the events of `kept`.
+fn publish_interleaved(relay: &Relay, seqs: Range<u64>) -> Vec<String> {
+    let kept = events("kept", seqs.clone());
+    for (seq, other) in seqs.zip(&kept) {
+        relay.publish(&[other]);
+        relay.publish(&[event("secret", seq).kind("attention.requested").data(r#"{"prompt":"hunter2"}"#).build()]);
+    }
+    kept
+}
+
+fn count_secret_records(nats: &Nats) -> u64 {
+    let subject = session_subject("secret");
+    let info = nats.request_json("$JS.API.STREAM.INFO.AEP_aep", &json!({ "subjects_filter": subject }).to_string());
+    info["state"]["subjects"][&subject].as_u64().unwrap_or(0)
+}
+
+/// Checks that a relay has nothing of `secret`, has all of `kept` after `cursor`, and has reported no loss.
+#[track_caller]
+fn expect_only_kept(relay: &Relay, cursor: &str, kept: &[String]) {
+    for path in ["/history", "/history?session=secret", "/questions"] {
+        let response = relay.get(path);
+        assert_eq!(response.status, 200);
+        assert!(!response.text().contains("hunter2") && !response.text().contains("incomplete"), "{path}");
+    }
+
+    for filter in ["{}", r#"{"session":["kept","secret"]}"#] {
+        let mut replay = CursorStream::resume(relay, filter, cursor).read_replay();
+        replay.events.retain(|event| !event.contains("\"filler\"") && !event.contains("\"old\""));
+        assert_eq!(replay, expected_replay(&[], kept), "{filter}");
+    }
+
+    assert_eq!(replay_events_and_notices(relay, &resume_after_param(&["kept"], 0)), kept[1..]);
+    assert_eq!(relay.metric_sum("cluster_gaps", "") + relay.metric_sum("cluster_rejected", ""), 0);
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn every_relay_forgets_an_erased_session_and_other_consumers_notice_nothing() {
+    let nats = Nats::start();
+    let link = NatsProxy::start(nats.address());
+    let relays = [
+        nats.start_ready_relay(&[("AEP_CORES", "5")]),
+        nats.start_ready_relay(&[("AEP_BUFFER", "1")]),
+        start_clustered_relay(&link.url(), &LONG_TIMEOUTS),
+    ];
+    let cursor = CursorStream::open_at_now(&relays[0], "{}").cursor;
+    let mut consumers = relays.each_ref().map(|relay| Sse::subscribe(relay, &[("filter", r#"{"session":"kept"}"#)]));
+    let mut kept = publish_interleaved(&relays[0], 0..5);
+    for relay in &relays {
+        assert!(relay.get("/history?session=secret").text().contains("hunter2"));
+        assert!(relay.get("/questions").text().contains("hunter2"));
+    }
+
+    link.simulate_outage(|| {
+        kept.extend(publish_interleaved(&relays[0], 5..75));
+        erase(&relays[1]);
+    });
+    assert_eq!(count_secret_records(&nats), 0);
+
+    kept.extend(events("kept", 75..76));
+    relays[0].publish(&kept[75..]);
+    consumers.iter_mut().for_each(|consumer| consumer.expect_events(&kept));
+    relays.iter().for_each(|relay| expect_only_kept(relay, &cursor, &kept));
+    assert_eq!(request_erasure(&relays[2]).json()["erased"], false);
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_relay_that_refills_copies_or_indexes_after_an_erasure_reports_no_loss() {
+    let nats = Nats::start();
+    let first = nats.start_ready_relay(&[]);
+    let cursor = CursorStream::open_at_now(&first, "{}").cursor;
+    let mut kept = publish_interleaved(&first, 0..5);
+    publish_session_and_evict_it(&first);
+    kept.extend(publish_interleaved(&first, 5..10));
+    erase(&first);
+
+    expect_only_kept(&nats.start_ready_relay(&[]), &cursor, &kept);
+    expect_only_kept(&crate::index_copy::start_from_copy(&nats, &[]), &cursor, &kept);
+    drop(first);
+    expect_only_kept(&nats.start_ready_relay(&SMALL_BUFFERS), &cursor, &kept);
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn an_agent_keeps_its_claim_and_begins_its_erased_session_again() {
+    let nats = Nats::start();
+    let link = NatsProxy::start(nats.address());
+    let home = nats.start_ready_relay(&[("AEP_BUFFER", "1")]);
+    let cut_off = start_clustered_relay(&link.url(), &LONG_TIMEOUTS);
+    let mut gone = Ws::connect_with_role(&home, "both", "gone");
+    gone.send_text(event("secret", 0).build());
+    gone.sync_with_ping();
+    assert_eq!(replay_events_and_notices(&cut_off, "all").len(), 1);
+
+    let mut agent = Ws::connect_with_role(&home, "both", "coder");
+    let later = events("secret", 3..6);
+    link.simulate_outage(|| {
+        gone.send_text(event("secret", 1).kind("session.ended").build());
+        gone.sync_with_ping();
+        agent.send_text(event("secret", 2).build());
+        agent.sync_with_ping();
+        erase(&home);
+    });
+    later.chunks(1).for_each(|event| home.publish(event));
+
+    for relay in [&home, &cut_off] {
+        assert_eq!(replay_events_and_notices(relay, "all"), later);
+        assert_eq!(relay.metric_sum("cluster_gaps", ""), 0);
+    }
+    let command = command_event("control.cancel", "secret").build();
+    let mut user = Ws::connect_with_role(&cut_off, "consumer", "user");
+    user.send_text(&command);
+    agent.expect_messages(&[&command]);
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_record_that_is_lost_among_erased_ones_is_still_reported() {
+    let nats = start_nats_allowing_deletes();
+    let link = NatsProxy::start(nats.address());
+    let first = nats.start_ready_relay(&[]);
+    let cut_off = start_clustered_relay(&link.url(), &LONG_TIMEOUTS);
+    let cursor = CursorStream::open_at_now(&cut_off, "{}").cursor;
+
+    link.simulate_outage(|| {
+        first.publish(&events("secret", 0..1));
+        let lost = publish_record(&nats, &first, &events("s", 0..1));
+        first.publish(&events("secret", 1..2));
+        erase(&first);
+        delete_record(&nats, &lost);
+    });
+
+    wait_until("the loss is counted", || cut_off.metric_sum("cluster_gaps", "") > 0 && is_ready(&cut_off));
+    for relay in [&cut_off, &nats.start_ready_relay(&[])] {
+        assert_eq!(CursorStream::resume(relay, "{}", &cursor).read_replay().gaps, ["evicted"]);
+    }
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn an_interrupted_erasure_hides_the_session_until_a_second_one_purges_it() {
+    let nats = Nats::start();
+    let relay = nats.start_ready_relay(&[("AEP_BUFFER", "1")]);
+    let cursor = CursorStream::open_at_now(&relay, "{}").cursor;
+    let kept = publish_interleaved(&relay, 0..3);
+
+    nats.request_json("aep.aep.log.e", "aep-cluster 1 ff 0 1\n!{\"forget\":{\"session\":\"secret\"}}");
+    expect_only_kept(&relay, &cursor, &kept);
+    expect_only_kept(&nats.start_ready_relay(&[]), &cursor, &kept);
+
+    erase(&relay);
+    assert_eq!(count_secret_records(&nats), 0);
+}
+
+#[track_caller]
+fn expect_refusal(relay: &Relay, cause: &str) {
+    let refusal = request_erasure(relay).expect_error(501, "unsupported").to_string();
+    assert!(refusal.contains(cause), "{refusal}");
+    assert_eq!(relay.get("/history?session=secret").json()["events"].as_array().unwrap().len(), 3);
+    assert!(relay.get("/questions").text().contains("hunter2"));
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn an_erasure_changes_nothing_if_the_user_or_the_stream_may_not_purge() {
+    let permissions = manual_code_block("conf").replace("STREAM.PURGE", "STREAM.MSG.GET");
+    let users = format!("authorization {{ users: [{{ user: u, password: p, {permissions} }}] }}\nno_auth_user: u");
+    let restricted = Nats::start_with(ServerSandbox::new(), &format!("{JETSTREAM}\n{users}"));
+
+    let denying = Nats::start();
+    let config =
+        json!({ "name": "AEP_aep", "subjects": ["aep.aep.log.>"], "max_bytes": 256 << 20, "deny_purge": true });
+    denying.request_json("$JS.API.STREAM.CREATE.AEP_aep", &config.to_string());
+
+    for (nats, cause) in [(restricted, "$JS.API.STREAM.PURGE.AEP_aep"), (denying, "deny_purge")] {
+        let relay = nats.start_ready_relay(&[("AEP_BUFFER", "1")]);
+        publish_interleaved(&relay, 0..3);
+        expect_refusal(&relay, cause);
+    }
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn an_erasure_changes_nothing_while_an_older_relay_is_a_member() {
+    let nats = Nats::start();
+    let relay = nats.start_ready_relay(&[("AEP_BUFFER", "1")]);
+    publish_interleaved(&relay, 0..3);
+
+    nats.request_json("aep.aep.log.c", "aep-cluster 1 ff 1 1\n!{\"beat\":{\"id\":\"veteran\",\"lag_ms\":0}}\n");
+    expect_refusal(&relay, "the relay veteran has an older version");
+
+    nats.request_json("aep.aep.log.c", "aep-cluster 1 ff 2 2\n!{\"gone\":{\"instance\":255}}\n");
+    erase(&relay);
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn an_erasure_during_an_outage_gets_503() {
+    let mut nats = Nats::start();
+    let relay = nats.start_ready_relay(&[("AEP_CLUSTER_PUBLISH_TIME", "2")]);
+    nats.kill();
+    request_erasure(&relay).expect_error(503, "busy");
+
+    let never_connected = start_clustered_relay(&nats.url(), &[("AEP_CLUSTER_WAIT", "on")]);
+    request_erasure(&never_connected).expect_error(503, "busy");
+}
