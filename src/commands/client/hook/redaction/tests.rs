@@ -45,6 +45,24 @@ fn a_secret_in_a_visible_part_of_a_long_masked_value_is_masked() {
 }
 
 #[test]
+fn versions_and_setting_words_stay_visible_but_similar_secrets_do_not() {
+    let settings = [
+        r#"{"jsonwebtoken": "8.5.1", "cookie": "^0.7", "next-auth": "5.0.0-beta.25", "js-cookie": "3.x"}"#,
+        r#"{"jsonwebtoken": ">=8.5.1 <9", "cookie": "^1 || ~2"}"#,
+        "permissions:\n  id-token: write\n  contents: read",
+        r#"authorization = "NONE""#,
+        r#"credentials: "include""#,
+        "PyJWT==2.8.0",
+        "password: «123»\ntoken: «482913.771204»\ntoken: «1.2.3.4.5»\ntoken: «8.5.1-Zq7Xv»\ntoken: «1.0-rcZq7Xv»",
+        "password: «write me a poem»\npassword: «1.5 red apples»\ntoken: «write7»\notp: \"«123 456»\"",
+        "Authorization: «None Zq7Xv»",
+    ];
+    assert_masks(TextKind::Argument, None, &settings);
+    assert_masks(TextKind::Prose, None, &settings);
+    assert_masks(TextKind::Command, Some(false), &["pip install PyJWT==2.8.0", "tool --authorization NONE"]);
+}
+
+#[test]
 fn only_secrets_are_masked_in_everyday_commands() {
     let cases = [
         "SECRET_KEY=«x» PGPASSWORD=«y» STRIPE_KEY=«z» DB_PASSWORD_2=«w» ./deploy.sh",

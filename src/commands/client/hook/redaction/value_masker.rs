@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use super::heuristics::is_lowercase_words_and_numbers;
+use super::heuristics::{is_lowercase_words_and_numbers, is_version};
 use super::masked_parts::{MaskedParts, find_mask_at, has_shell_syntax, word_prefix_length};
 use super::secret_names::{is_secret_name, is_setting_name};
 use super::shell::{ShellRole, is_in_word_list, length_before_closing_quote};
@@ -15,6 +15,8 @@ use super::source_code::SourceCode;
 const VISIBLE_BYTES_MAX: usize = 1024;
 /// Extensions of the files that hold secrets.
 const EXTENSIONS: &str = "crt env json key p12 pem pfx txt yaml yml";
+/// Values that set a permission or a mode, as in `id-token: write`. Their case does not matter.
+const SETTING_WORDS: &str = "disabled enabled false include none null omit optional read required true write";
 
 /// Where an unquoted value ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -246,5 +248,7 @@ pub(super) fn is_reference_or_visible_argument(value: &str, is_detached: bool) -
         || is_path
         || is_file
         || is_url
-        || is_in_word_list(value, "true false null None { [ ${{ {{ * . .. ~")
+        || is_version(value)
+        || SETTING_WORDS.split(' ').any(|word| value.eq_ignore_ascii_case(word))
+        || is_in_word_list(value, "{ [ ${{ {{ * . .. ~")
 }
