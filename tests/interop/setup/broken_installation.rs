@@ -105,6 +105,22 @@ fn with_a_damaged_program_the_hooks_of_setup_only_warn_and_its_services_fail() {
 }
 
 #[test]
+fn the_launcher_starts_the_program_once_and_passes_a_hooks_input_and_output() {
+    let machine = Machine::new();
+    let program = install_program(&machine.home.0.join("programs"));
+    machine.set_up_all_agents(&program);
+    fs::remove_file(&program).unwrap();
+    write_script(&program, "echo started >&2; /bin/cat");
+
+    for line in machine.session_start_hook_commands() {
+        let mut shell = machine.home.command_in_home("/bin/sh");
+        let output = shell.args(["-c", &format!("echo payload | {line}")]).output().unwrap();
+        assert_eq!(String::from_utf8_lossy(&output.stderr), "started\n");
+        assert_eq!(expect_success(output), "payload\n");
+    }
+}
+
+#[test]
 fn setup_adds_exit_guards_to_hooks_of_an_earlier_release_except_those_codex_trusts() {
     let machine = Machine::new();
     let program = Path::new(env!("CARGO_BIN_EXE_aep-relay"));

@@ -186,8 +186,7 @@ impl SetupChecks {
     /// Warns of commands that work now, but could block their agent once the program is gone.
     fn warn_of_hooks_without_exit_guard(&self, file: &HookSettingsFile) -> SetupResult<()> {
         // `setup` leaves the commands that Codex trusts unguarded, and relies on the launcher instead.
-        let relies_on_launcher =
-            file.agent == CodingAgent::Codex && launcher::is_launcher_script_current(&self.installation)?;
+        let relies_on_launcher = file.agent == CodingAgent::Codex && launcher::has_failure_guard(&self.installation);
         if relies_on_launcher
             || file
                 .installed_commands()?

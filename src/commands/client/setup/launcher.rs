@@ -33,7 +33,8 @@ if [ ! -x "$program" ]; then
     program=$found
 fi
 if [ "$1" = hook ]; then
-    "$program" hook --help </dev/null >/dev/null || exit 1
+    "$program" "$@" || exit 1
+    exit 0
 fi
 exec "$program" "$@"
 "#;
@@ -50,10 +51,9 @@ fn launcher_script(link: &Path) -> SetupResult<String> {
     Ok(SCRIPT.replacen("LINK", &shell_quote_path(link)?, 1))
 }
 
-/// Returns whether the installed script is the one that this release writes.
-pub(super) fn is_launcher_script_current(installation: &Installation) -> SetupResult<bool> {
-    let script = launcher_script(&installation.program_link)?;
-    Ok(fs::read_to_string(&installation.launcher).is_ok_and(|installed| installed == script))
+/// Returns whether the installed script turns a hook's failure into status 1. The script of 0.4.0 does not.
+pub(super) fn has_failure_guard(installation: &Installation) -> bool {
+    fs::read_to_string(&installation.launcher).is_ok_and(|script| script.contains(" || exit 1\n"))
 }
 
 pub(super) fn plan_removal(installation: &Installation, plan: &mut SetupPlan) -> Result<(), String> {
