@@ -134,13 +134,6 @@ fn check_first_answer_wins() {
     for name in delays.map(|delay| format!("both{delay}")).iter().map(String::as_str).chain(["page", "terminal"]) {
         assert_eq!(fs::read_to_string(codex.project.join(name)).unwrap(), format!("{name}\n"));
     }
-
-    model.queue_reply(append_to_file_reply("closed"));
-    next_question_in_relay_and_terminal(&mut codex, "echo closed");
-    codex.close_terminal();
-    assert_eq!(codex.next_event_of_type("attention.resolved")["data"]["resolution"], "dismissed");
-    assert_eq!(codex.next_event_of_type("session.ended")["data"]["reason"], "killed");
-    assert!(!codex.project.join("closed").exists());
 }
 
 fn check_answers_reach_their_requests() {
@@ -253,11 +246,13 @@ fn assert_no_question_if_another_hook_decides() {
 }
 
 /// Starts Codex and its daemon, with `more_config` and after `configure`.
-fn start_codex_with_daemon(
+pub(super) fn start_codex_with_daemon(
     more_config: &str,
     configure: fn(&TempHome),
 ) -> (TerminalAgent, ScriptedModel, RunningDaemon) {
-    let config = CONFIG.replace("daemon_auto_start = false", "") + more_config;
+    let config = CONFIG.replace("daemon_auto_start = false", "default_mode_request_user_input = true");
+    // By default, the daemon ends an idle session a minute after its last client has gone.
+    let config = format!("thread_unload_delay_secs = 3\n{config}{more_config}");
     let (codex, model) = start_codex_in_terminal_with(&config, "go", configure);
     let daemon = RunningDaemon(codex.home.0.join(".codex/app-server-daemon"));
     assert!(daemon.0.join("daemon.pid").exists());
@@ -265,7 +260,7 @@ fn start_codex_with_daemon(
 }
 
 /// Returns the next question, once the terminal asks too. Both must show `text`.
-fn next_question_in_relay_and_terminal(codex: &mut TerminalAgent, text: &str) -> Value {
+pub(super) fn next_question_in_relay_and_terminal(codex: &mut TerminalAgent, text: &str) -> Value {
     let question = codex.next_event_of_type("attention.requested");
     assert!(question_prompt(&question).contains(text), "{question}");
     assert_eq!(question["data"]["respond_via"], json!(["control", "oob"]), "{question}");
@@ -274,7 +269,7 @@ fn next_question_in_relay_and_terminal(codex: &mut TerminalAgent, text: &str) ->
     question
 }
 
-fn question_prompt(question: &Value) -> &str {
+pub(super) fn question_prompt(question: &Value) -> &str {
     question["data"]["prompt"].as_str().unwrap()
 }
 
@@ -285,23 +280,23 @@ fn submit_prompt(codex: &mut TerminalAgent, text: &str) {
     assert!(codex.next_event_of_type("run.started")["data"].to_string().contains(text));
 }
 
-fn escalated_command_arguments(command: &str) -> Value {
+pub(super) fn escalated_command_arguments(command: &str) -> Value {
     json!({"cmd": command, "justification": "Run it?", "sandbox_permissions": "require_escalated"})
 }
 
 /// Returns a reply that needs permission to append `name` to the file `name`.
-fn append_to_file_reply(name: &str) -> ModelReply {
+pub(super) fn append_to_file_reply(name: &str) -> ModelReply {
     tool_call_reply("exec_command", name, &escalated_command_arguments(&format!("echo {name} >> {name}")))
 }
 
-fn final_model_reply() -> ModelReply {
+pub(super) fn final_model_reply() -> ModelReply {
     reply_with_items(&[
         json!({"type": "message", "role": "assistant", "content": [{"type": "output_text", "text": "done"}]}),
     ])
 }
 
 /// The directory of the daemon that a test's Codex has started. Dropping it kills the daemon and its updater.
-struct RunningDaemon(PathBuf);
+pub(super) struct RunningDaemon(PathBuf);
 
 impl Drop for RunningDaemon {
     fn drop(&mut self) {

@@ -3,6 +3,7 @@
 //! Codex runs only in a network namespace that has nothing but loopback, with an empty environment and a temporary
 //! home directory. `AEP_CODEX` names the program.
 
+mod closed_terminal;
 mod daemon;
 mod notify;
 mod setup;
@@ -27,8 +28,8 @@ use crate::network_namespace::{self, assert_isolated, read_json_request_body};
 use crate::schemas::assert_events_valid;
 use crate::support::*;
 
+/// Names no model, because Codex chooses its tools by the model's name and users get the default one.
 const CONFIG: &str = r#"
-model = "mock-model"
 model_provider = "mock"
 approval_policy = "on-request"
 sandbox_mode = "read-only"

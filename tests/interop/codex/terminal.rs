@@ -6,11 +6,15 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
+use super::daemon::final_model_reply;
 use super::{CONFIG, hook_trust_settings, run_in_network_namespace};
 use crate::agents::{AWAY, ModelReply, PRESENCE, ScriptedModel, TerminalAgent};
 use crate::hooks::{ONLY_IN_TERMINAL, TempHome};
 use crate::notify::{NotifyProcess, Ntfy};
 use crate::support::free_address;
+
+/// The id of a call that starts a subagent.
+pub(super) const SPAWN_CALL: &str = "spawn";
 
 #[test]
 #[ignore = "needs Codex and network namespaces"]
@@ -116,13 +120,15 @@ fn check_exec_waits_for_answer() {
     model.queue_reply(create_file_reply("hello.txt"));
     let question = codex.send_hold_for_next_question();
     codex.choose_option(&question, "allow");
+    // No user can answer this, so it is not a question.
+    model.queue_reply(tool_call_reply("request_user_input_async", "ask", &json!({"questions": [{"title": "Why?"}]})));
     // `codex exec` exits at once after a failure, which must not look like a cancelled run.
     model.queue_reply(usage_limit_reply());
     codex.next_event_of_type("session.ended");
     assert!(codex.project.join("hello.txt").exists());
     codex.expect_event_types(
         "session.started run.started tool.requested attention.requested control.accepted control.accepted \
-         attention.answered attention.resolved tool.completed run.failed session.ended",
+         attention.answered attention.resolved tool.completed tool.requested tool.completed run.failed session.ended",
     );
 }
 
@@ -137,11 +143,17 @@ pub(super) fn start_codex_in_terminal_with(
     arguments: &str,
     configure: fn(&TempHome),
 ) -> (TerminalAgent, ScriptedModel) {
-    // A request without tools asks for the session's title.
     let model = ScriptedModel::start(|request| {
+        // The main agent ends its turn after it has started a subagent, which then gets the queued replies.
+        let items = request["input"].as_array()?;
+        if items.last()?["call_id"] == SPAWN_CALL {
+            return Some(final_model_reply());
+        }
+
         let title = json!([{"type": "output_text", "text": r#"{"title":"Test"}"#}]);
-        let has_tools = request["tools"].as_array().is_some_and(|tools| !tools.is_empty());
-        (!has_tools).then(|| reply_with_item(&json!({"type": "message", "role": "assistant", "content": title})))
+        request["text"]["format"]["schema"]["properties"]["title"]
+            .is_object()
+            .then(|| reply_with_item(&json!({"type": "message", "role": "assistant", "content": title})))
     });
     let program = std::env::var("AEP_CODEX").unwrap();
     let codex = TerminalAgent::start("codex", AWAY, &format!("'{program}' {arguments}"), |home| {

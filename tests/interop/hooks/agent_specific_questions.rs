@@ -76,3 +76,33 @@ fn a_codex_question_stays_open_when_a_parallel_call_ends_and_has_no_content_at_m
     assert_eq!(setup.event_types().join(" "), expected);
     assert!(!json!(setup.published_events()).to_string().contains("PRIVATE"));
 }
+
+#[test]
+fn an_async_codex_question_stays_open_until_its_reply_a_prompt_or_the_end_of_its_turn() {
+    let setup = HookFixture::new("codex");
+    let run = |name: &str, members: Value| setup.run_hook(&hook_input(name, members), &[]);
+    let call = |tool: &str, id: &str| {
+        let arguments = json!({"questions": [{"title": "Which?", "options": ["A", "B"]}, {"title": "Why?"}]});
+        for name in ["PreToolUse", "PostToolUse"] {
+            run(name, json!({"tool_name": tool, "tool_use_id": id, "tool_input": arguments}));
+        }
+    };
+    let values = |kind: &str, path: &str| -> Vec<Value> {
+        let events = setup.published_events().into_iter().filter(|event| event["type"] == kind);
+        events.map(|event| event.pointer(path).unwrap().clone()).collect()
+    };
+
+    call("request_user_input_async", "q1");
+    call("request_user_input_async", "q10");
+    call("Bash", "work");
+    assert_eq!(values("attention.requested", "/data/prompt"), ["Which?\n• A\n• B\nWhy?"; 2]);
+
+    let reply = json!([{"answer": "A", "questionItemId": r#"["request_user_input_async","q10",0]"#}]);
+    run("UserPromptSubmit", json!({"prompt": format!("<send_user_message_question_reply>\n{reply}")}));
+    assert_eq!(values("attention.resolved", "/subject"), values("attention.requested", "/id")[1..]);
+
+    run("UserPromptSubmit", json!({"prompt": "Take B"}));
+    call("request_user_input_async", "late");
+    run("Stop", json!({}));
+    assert_eq!(values("attention.resolved", "/data/resolution"), ["answered", "answered", "dismissed"]);
+}

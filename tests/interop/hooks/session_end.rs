@@ -59,23 +59,30 @@ fn closing_the_terminal_ends_a_waiting_question_all_runs_and_the_session() {
 
 #[test]
 #[ignore = "needs bash, script, setsid and ps"]
-fn a_codex_daemon_session_ends_only_if_it_has_a_question_and_no_terminal_is_left() {
+fn a_codex_daemon_session_outlives_its_terminal_and_ends_with_the_daemon() {
     let setup = HookFixture::new("codex");
-    let first = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
+    let mut terminal = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
     let mut daemon = SimulatedAgent::start(&setup, "codex", &AgentInput::Clients, "");
-    daemon.run_hook(&json!({"hook_event_name": "SessionStart", "session_id": "idle"}));
     daemon.run_hook(&prompt_input("s"));
+    terminal.set_terminal_idle_seconds(5);
     daemon.start_hook(&permission_request_input("ls"), "--wait=0s").wait_for_output();
-    // `codex resume` runs no hook. Opening its terminal counts as a reaction to the question.
-    let resumed = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
-    drop(first);
+    terminal.press_key();
+    wait_until("the user has reacted", || setup.published_events().len() == 3);
+
+    // A user who closes the last terminal has left, so the phone must ring.
+    drop(terminal);
+    wait_until("the user has left", || setup.published_events().len() > 3);
+    assert_eq!(setup.published_events()[3]["data"], json!({"at_desk": false}));
+
+    // This daemon has no socket, so the hook itself waits.
+    let waiting = daemon.start_hook(&permission_request_input("pwd"), "--wait-while-away --wait-unattended=1h");
+    wait_until("the question is published", || setup.published_events().len() == 5);
     thread::sleep(MONITOR_TIME);
-    let without_presence = session_event_types(&setup, "s").replace(" x.aep-relay.attention.presence", "");
-    assert_eq!(without_presence, "run.started attention.requested");
-    drop(resumed);
-    wait_until("the session has ended", || session_event_types(&setup, "s").ends_with("session.ended"));
-    assert_eq!(session_event_types(&setup, "idle"), "session.started");
+    setup.answer_expecting_accepted(&setup.published_events()[4], &json!({"option": "allow"}));
+    assert!(waiting.wait_for_output().contains(r#""behavior":"allow""#));
+
     drop(daemon);
+    wait_until("the session has ended", || session_event_types(&setup, "s").ends_with("session.ended"));
     wait_until_no_monitor_runs(&setup);
 }
 

@@ -4,11 +4,11 @@ use serde::Deserialize;
 
 use super::content_filter::ContentFilter;
 use super::event_mapping::{HookInput, finish_json, read_display_text_member, read_text_member};
-use super::question::{FormField, array_elements, is_user_question};
+use super::question::{FormField, array_elements, is_user_question, option_label};
 use crate::commands::client::event_attributes::{attribute_text, string_value_lossy};
 use crate::wire::json::{Kind, ObjectWriter, Value, array, quoted, unescape, value_at};
 
-const DENIED: &str = "The user denied this request.";
+pub(super) const DENIED: &str = "The user denied this request.";
 
 /// An answer that fits its question. Both forms are JSON objects like the `answer` of a command.
 pub(super) struct ValidAnswer {
@@ -176,17 +176,10 @@ fn arguments_with_answers(arguments: Value<'_>, values: Value<'_>) -> Vec<u8> {
     let mut answers = ObjectWriter::default();
     for (question, number) in array_elements(arguments, "questions").zip(1_usize..) {
         let Some(value) = values.member(&number.to_string()) else { continue };
-        let label = |item: Value<'_>| {
-            let text = string_value_lossy(item);
-            let mut options = array_elements(question, "options").zip(1_usize..);
-            let chosen = options.find(|(_, number)| number.to_string() == text);
-            chosen
-                .and_then(|(option, _)| read_display_text_member(option, "label"))
-                .unwrap_or_else(|| text.into_owned())
-        };
-        let labels: Vec<String> =
-            if value.kind == Kind::Array { value.elements().map(label).collect() } else { vec![label(value)] };
-        answers.string(&read_display_text_member(question, "question").unwrap_or_default(), &labels.join(", "));
+        answers.string(
+            &read_display_text_member(question, "question").unwrap_or_default(),
+            &chosen_labels(question, value),
+        );
     }
     let mut updated = ObjectWriter::default();
     for member in arguments.members().filter(|member| member.name != "answers") {
@@ -194,4 +187,17 @@ fn arguments_with_answers(arguments: Value<'_>, values: Value<'_>) -> Vec<u8> {
     }
     updated.raw("answers", &answers.finish());
     updated.finish()
+}
+
+/// Returns the labels of the options that a field's `value` chooses, or the text that the user has typed.
+pub(super) fn chosen_labels(question: Value<'_>, value: Value<'_>) -> String {
+    let label = |item: Value<'_>| {
+        let text = string_value_lossy(item);
+        let mut options = array_elements(question, "options").zip(1_usize..);
+        let chosen = options.find(|(_, number)| number.to_string() == text);
+        chosen.and_then(|(option, _)| option_label(option)).unwrap_or_else(|| text.into_owned())
+    };
+    let labels: Vec<String> =
+        if value.kind == Kind::Array { value.elements().map(label).collect() } else { vec![label(value)] };
+    labels.join(", ")
 }

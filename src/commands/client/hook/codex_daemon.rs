@@ -10,16 +10,16 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use simd_json::prelude::*;
 use simd_json::{OwnedValue, json};
 use tungstenite::{Error, Message, WebSocket};
 
 use super::HookResult;
+use super::event_mapping::{HookInput, read_text_member};
 use crate::commands::connection::connect_unix;
 
 /// The longest time that one [`CodexDaemon::read_available_messages`] reads, if messages keep arriving.
 const POLL_TIME_MAX: Duration = Duration::from_millis(100);
-/// How long a denial waits for the daemon to take its reason. The terminal can still approve in that time.
-const STEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The notifications that stream a turn's output.
 const UNWANTED_NOTIFICATIONS: [&str; 5] = [
     "item/agentMessage/delta",
@@ -35,7 +35,7 @@ struct DaemonMessage {
     method: Option<String>,
     #[serde(default)]
     params: MessageParameters,
-    error: Option<IgnoredAny>,
+    result: Option<OwnedValue>,
 }
 
 #[derive(Default, Deserialize)]
@@ -43,6 +43,7 @@ struct DaemonMessage {
 pub(super) struct MessageParameters {
     thread_id: Option<String>,
     request_id: Option<OwnedValue>,
+    kind: Option<String>,
     pub(super) turn_id: Option<String>,
     /// The id of the tool call.
     pub(super) item_id: Option<String>,
@@ -50,7 +51,7 @@ pub(super) struct MessageParameters {
     pub(super) command: Option<String>,
     pub(super) cwd: Option<String>,
     /// Present if the request is about only a part of the command, or about input for it.
-    pub(super) approval_id: Option<IgnoredAny>,
+    pub(super) approval_id: Option<String>,
     /// Present if the request is about access to a host.
     pub(super) network_approval_context: Option<IgnoredAny>,
     /// Present if the request is about all later changes in a directory.
@@ -70,8 +71,12 @@ pub(super) struct McpCall {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ApprovalKind {
     Command,
+    /// Input for a running command.
+    Stdin,
     FileChange,
     McpTool,
+    /// Multiple-choice questions.
+    UserInput,
     Other,
 }
 
@@ -85,6 +90,9 @@ pub(super) struct ApprovalRequest {
 /// A connection that follows one thread.
 pub(super) struct CodexDaemon {
     socket: WebSocket<TcpStream>,
+    /// The main agent's thread.
+    session: String,
+    /// The thread that asks, which may be a subagent's.
     thread: String,
     timeout: Duration,
     pending: Vec<ApprovalRequest>,
@@ -92,22 +100,37 @@ pub(super) struct CodexDaemon {
 }
 
 impl CodexDaemon {
-    /// Connects and subscribes to a running thread, within `timeout`. The daemon then repeats its pending requests.
-    pub(super) fn connect_and_subscribe_to_thread(path: &Path, thread: &str, timeout: Duration) -> HookResult<Self> {
+    /// Connects and subscribes to a hook's thread, within `timeout`. The daemon then repeats its pending requests.
+    pub(super) fn connect_and_subscribe_to_thread(
+        path: &Path,
+        input: &HookInput<'_>,
+        timeout: Duration,
+    ) -> HookResult<Self> {
+        let session = read_text_member(input.root, "session_id").unwrap_or_default();
+        let thread = read_text_member(input.root, "agent_id").unwrap_or_else(|| session.clone());
+
         let deadline = Instant::now() + timeout;
         let stream = connect_unix(path)?;
         stream.set_read_timeout(Some(timeout))?;
         stream.set_write_timeout(Some(timeout))?;
         let (socket, _) = tungstenite::client("ws://localhost/", stream)?;
-        let mut daemon =
-            Self { socket, thread: thread.to_owned(), timeout, pending: Vec::new(), has_turn_ended: false };
+        let mut daemon = Self { socket, session, thread, timeout, pending: Vec::new(), has_turn_ended: false };
         let client = json!({
             "clientInfo": {"name": "aep-relay", "version": env!("CARGO_PKG_VERSION")},
             "capabilities": {"optOutNotificationMethods": UNWANTED_NOTIFICATIONS},
         });
         daemon.send_request_and_wait("initialize", &client, deadline)?;
         daemon.send(&json!({"method": "initialized"}))?;
-        daemon.send_request_and_wait("thread/resume", &json!({"threadId": thread, "excludeTurns": true}), deadline)?;
+
+        // The daemon ends an idle session that has no client, even if its subagent waits.
+        let resume = |thread: &str| json!({"threadId": thread, "excludeTurns": true});
+        if daemon.thread != daemon.session {
+            daemon.send_request_and_wait("thread/resume", &resume(&daemon.session), deadline)?;
+        }
+
+        let resumed = daemon.send_request_and_wait("thread/resume", &resume(&daemon.thread), deadline)?;
+        let status = resumed.get("thread").and_then(|thread| thread.get("status")?.get_str("type"));
+        daemon.has_turn_ended |= status.is_some_and(|status| status != "active");
         Ok(daemon)
     }
 
@@ -131,25 +154,12 @@ impl CodexDaemon {
     }
 
     /// Answers a request unless another client has answered it, and waits until the daemon has taken an answer.
-    ///
-    /// A denial cannot carry a `reason`, so that is sent before it, as a message of the user.
-    pub(super) fn answer_request(&mut self, id: &OwnedValue, is_allowed: bool, reason: Option<&str>) -> HookResult<()> {
+    pub(super) fn answer_request(&mut self, id: &OwnedValue, result: &OwnedValue) -> HookResult<()> {
         self.read_available_messages()?;
-        let Some(request) = self.pending.iter().find(|request| request.id == *id) else { return Ok(()) };
-        let word = if is_allowed { "accept" } else { "decline" };
-        let result = match request.kind {
-            ApprovalKind::McpTool => json!({"action": word, "content": {}}),
-            _ => json!({"decision": word}),
-        };
-        if let Some(reason) = reason {
-            let message = json!({
-                "threadId": self.thread,
-                "expectedTurnId": request.parameters.turn_id,
-                "input": [{"type": "text", "text": reason}],
-            });
-            let _denied_without_reason =
-                self.send_request_and_wait("turn/steer", &message, Instant::now() + STEER_TIMEOUT);
+        if !self.is_request_pending(id) {
+            return Ok(());
         }
+
         self.send(&json!({"id": id, "result": result}))?;
         let deadline = Instant::now() + self.timeout;
         while self.is_request_pending(id) {
@@ -158,12 +168,24 @@ impl CodexDaemon {
         Ok(())
     }
 
-    /// Sends a request whose id is its method, and waits for the response.
-    fn send_request_and_wait(&mut self, method: &str, parameters: &OwnedValue, deadline: Instant) -> HookResult<()> {
+    /// Adds a message of the user to this `turn` of the main agent. The daemon refuses messages for subagents.
+    pub(super) fn send_user_message(&mut self, turn: Option<&str>, text: &str, timeout: Duration) -> HookResult<()> {
+        let message =
+            json!({"threadId": self.session, "expectedTurnId": turn, "input": [{"type": "text", "text": text}]});
+        self.send_request_and_wait("turn/steer", &message, Instant::now() + timeout).map(drop)
+    }
+
+    /// Sends a request whose id is its method, and returns its result.
+    fn send_request_and_wait(
+        &mut self,
+        method: &str,
+        parameters: &OwnedValue,
+        deadline: Instant,
+    ) -> HookResult<OwnedValue> {
         self.send(&json!({"id": method, "method": method, "params": parameters}))?;
         loop {
             match self.read_with_deadline(deadline)? {
-                DaemonInput::Response { id, has_failed: false } if id == method => return Ok(()),
+                DaemonInput::Response { id, result: Some(result) } if id == method => return Ok(result),
                 DaemonInput::Response { id, .. } if id == method => {
                     return Err(format!("Codex's daemon refused {method}").into());
                 }
@@ -200,7 +222,7 @@ impl CodexDaemon {
     fn apply_daemon_message(&mut self, message: DaemonMessage) -> DaemonInput {
         let parameters = message.params;
         match (message.id, message.method.as_deref()) {
-            (Some(id), None) => return DaemonInput::Response { id, has_failed: message.error.is_some() },
+            (Some(id), None) => return DaemonInput::Response { id, result: message.result },
             // The daemon also sends the messages of a thread's subagents.
             _ if parameters.thread_id.as_ref() != Some(&self.thread) => {}
             (Some(id), Some(method)) => {
@@ -223,14 +245,18 @@ impl CodexDaemon {
 
 /// What a message means to a caller that waits for a response.
 enum DaemonInput {
-    Response { id: OwnedValue, has_failed: bool },
+    Response { id: OwnedValue, result: Option<OwnedValue> },
     Other,
 }
 
-/// Returns what a request of the daemon asks to approve, or `None` if it asks for something else.
+/// Returns what a request of the daemon asks of the user, or `None` if it asks for something else.
 fn approval_kind(method: &str, parameters: &MessageParameters) -> Option<ApprovalKind> {
     let mcp_kind = parameters.mcp_call.as_ref().and_then(|call| call.codex_approval_kind.as_deref());
     match method {
+        "item/tool/requestUserInput" => Some(ApprovalKind::UserInput),
+        "item/commandExecution/requestApproval" if parameters.kind.as_deref() == Some("writeStdin") => {
+            Some(ApprovalKind::Stdin)
+        }
         "item/commandExecution/requestApproval" => Some(ApprovalKind::Command),
         "item/fileChange/requestApproval" => Some(ApprovalKind::FileChange),
         "mcpServer/elicitation/request" if mcp_kind == Some("mcp_tool_call") => Some(ApprovalKind::McpTool),

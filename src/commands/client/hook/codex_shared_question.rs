@@ -1,4 +1,4 @@
-//! Lets a permission request of Codex be answered through the relay while Codex's terminal asks too.
+//! Lets a question of Codex be answered through the relay while Codex's daemon offers it to its terminals, if any.
 //!
 //! Codex shows its prompt only after the hook has ended. So the hook hands the request to a background process and
 //! exits without a decision. That process publishes the question once Codex's daemon asks the same, and then does what
@@ -20,14 +20,16 @@ use super::process::AgentProcess;
 use super::question::AgentQuestion;
 use super::session::{CallAwaitingPermission, LockedSession, OpenQuestion, QuestionEnd, SavedEvents, SessionFiles};
 use super::user_presence::PresenceSnapshot;
-use super::{HookResult, answer_listener, read_input, send_backlog_and_own_events, watchdog};
+use super::{HookResult, answer_listener, codex_input, read_input, send_backlog_and_own_events, watchdog};
 use crate::commands::client::relay_link::RelayLink;
 use crate::commands::relay_access::RelayAccess;
 use crate::ops::config::{CodingAgent, Config, HookCommand};
-use crate::wire::json::{scan, value_at};
+use crate::wire::json::{Value, scan, value_at};
 
 /// How long the background process waits for a response of the daemon.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a denial waits for the daemon to take its reason. The terminal can still approve in that time.
+const REASON_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the daemon may ask something that fits no question, before the question is published without buttons.
 const UNMATCHED_TIME: Duration = Duration::from_secs(2);
 
@@ -38,7 +40,8 @@ const UNMATCHED: &str = "Codex's prompt asks something other than its hook repor
 #[derive(Serialize, Deserialize)]
 struct QuestionHandover {
     socket: PathBuf,
-    call: CallAwaitingPermission,
+    /// Missing if the hook has a [`reported_request_id`].
+    call: Option<CallAwaitingPermission>,
     presence: Option<PresenceSnapshot>,
 }
 
@@ -54,16 +57,15 @@ pub(super) fn hand_over_to_background(
         let kind = expected_approval_kind(input)?;
         let socket = agent.daemon_socket()?;
         // The rest of the hook's time is needed to ask in the usual way if the daemon does not respond.
-        CodexDaemon::connect_and_subscribe_to_thread(
-            &socket,
-            &read_text_member(input.root, "session_id")?,
-            command.timeout / 2,
-        )
-        .ok()?;
-        let mut session = files.lock(false).ok()?;
-        let call = session.reserve_call_for_permission_request(input, kind == ApprovalKind::McpTool)?;
-        session.save().ok()?;
-        drop(session);
+        CodexDaemon::connect_and_subscribe_to_thread(&socket, input, command.timeout / 2).ok()?;
+
+        let mut call = None;
+        if reported_request_id(input).is_none() {
+            let mut session = files.lock(false).ok()?;
+            call = Some(session.reserve_call_for_permission_request(input, kind == ApprovalKind::McpTool)?);
+            session.save().ok()?;
+        }
+
         let handover =
             simd_json::to_string(&QuestionHandover { socket, call, presence: question.presence.clone() }).ok()?;
         let (reader, mut writer) = io::pipe().ok()?;
@@ -75,33 +77,49 @@ pub(super) fn hand_over_to_background(
 
 /// Returns the kind of request that the daemon will send for a hook, if that request can be shared.
 fn expected_approval_kind(input: &HookInput<'_>) -> Option<ApprovalKind> {
-    // The terminal keeps a subagent's prompt open after another client has answered it.
-    if input.agent != CodingAgent::Codex || input.name != "PermissionRequest" || !input.subagent_id().is_empty() {
+    if codex_input::is_question(input) {
+        return Some(ApprovalKind::UserInput);
+    }
+    if input.agent != CodingAgent::Codex || input.name != "PermissionRequest" {
         return None;
     }
     let description = read_text_member(input.root.member("tool_input")?, "description").unwrap_or_default();
     match input.tool_name().as_str() {
         "Bash" if description.starts_with("network-access") => None,
         "Bash" => Some(ApprovalKind::Command),
+        "write_stdin" => Some(ApprovalKind::Stdin),
         "apply_patch" => Some(ApprovalKind::FileChange),
         tool => tool.starts_with("mcp__").then_some(ApprovalKind::McpTool),
     }
 }
 
+/// Returns the id by which the daemon names a hook's request. Most permission requests have none.
+fn reported_request_id(input: &HookInput<'_>) -> Option<String> {
+    match expected_approval_kind(input)? {
+        ApprovalKind::Stdin => read_text_member(input.root.member("tool_input")?, "approval_id"),
+        ApprovalKind::UserInput => read_text_member(input.root, "tool_use_id"),
+        _ => None,
+    }
+}
+
 /// Returns whether the daemon's request is exactly the one that the hook has reported.
-fn is_same_request(request: &ApprovalRequest, input: &HookInput<'_>, call: &CallAwaitingPermission) -> bool {
+fn is_same_request(request: &ApprovalRequest, input: &HookInput<'_>, id: &str) -> bool {
     let asked = &request.parameters;
     let Some(arguments) = input.root.member("tool_input") else { return false };
-    let is_same_call = asked.item_id.as_ref() == Some(&call.item);
+    let is_same_call = asked.item_id.as_deref() == Some(id);
+    let last_word = || asked.command.as_deref().and_then(shlex::split).and_then(|mut words| words.pop());
     let is_same = match request.kind {
         ApprovalKind::Command => {
-            let script = asked.command.as_deref().and_then(shlex::split).and_then(|mut words| words.pop());
             let is_whole_command = asked.approval_id.is_none() && asked.network_approval_context.is_none();
             is_same_call
                 && is_whole_command
-                && script == read_text_member(arguments, "command")
+                && last_word() == read_text_member(arguments, "command")
                 && asked.cwd == input.directory
         }
+        ApprovalKind::Stdin => {
+            asked.approval_id.as_deref() == Some(id) && last_word() == read_text_member(arguments, "chars")
+        }
+        ApprovalKind::UserInput => is_same_call,
         ApprovalKind::FileChange => is_same_call && asked.grant_root.is_none(),
         // This request has no call id. A hook's name for a tool has underscores instead of other punctuation.
         ApprovalKind::McpTool => asked.mcp_call.as_ref().is_some_and(|mcp| {
@@ -123,20 +141,26 @@ pub(super) fn run(command: &HookCommand, config: &Config) -> HookResult<()> {
     let QuestionHandover { socket, call, presence } = simd_json::from_slice(&mut handover.as_bytes().to_vec())?;
     let root = scan(payload.as_bytes()).map_err(|error| error.to_string())?.root;
     let mut input = HookInput::new(command, root)?;
-    input.directory = call.directory.clone().or(input.directory);
+    input.directory = call.as_ref().and_then(|call| call.directory.clone()).or(input.directory);
     let policy = ContentPolicy::new(command, config);
-    let mut question = AgentQuestion::from_hook(&input, &policy).ok_or("the input is not a question")?;
+    let mut question = if codex_input::is_question(&input) {
+        AgentQuestion::from_user_questions(&input, &policy)
+    } else {
+        AgentQuestion::from_hook(&input, &policy).ok_or("the input is not a question")?
+    };
     question.presence = presence;
     let files = SessionFiles::new(command, &input.session)?;
     let link = RelayLink::new(RelayAccess::find(&command.url, config));
     let shared = CodexSharedQuestion { command, link, policy, files, input, call, question };
 
-    let thread = read_text_member(root, "session_id").unwrap_or_default();
-    let Ok(mut daemon) = CodexDaemon::connect_and_subscribe_to_thread(&socket, &thread, DAEMON_TIMEOUT) else {
+    if let Some(reason) = shared.question.terminal_only {
+        return shared.publish_as_terminal_only(reason);
+    }
+    let Ok(mut daemon) = CodexDaemon::connect_and_subscribe_to_thread(&socket, &shared.input, DAEMON_TIMEOUT) else {
         return shared.publish_as_terminal_only(NO_DAEMON);
     };
     match shared.await_matching_daemon_request(&mut daemon)? {
-        RequestSearch::Found(request) => shared.publish_and_forward_answer(&mut daemon, &request),
+        RequestSearch::Found(request) => shared.publish_and_forward_answer(&mut daemon, request.as_ref()),
         RequestSearch::Failed(reason) => shared.publish_as_terminal_only(reason),
         RequestSearch::Over => Ok(()),
     }
@@ -144,8 +168,8 @@ pub(super) fn run(command: &HookCommand, config: &Config) -> HookResult<()> {
 
 /// The result of waiting for the daemon to ask what the hook has reported.
 enum RequestSearch {
-    /// The daemon asks it, in the request with this id.
-    Found(OwnedValue),
+    /// The daemon asks it, in the request with this id. An asynchronous question has no request.
+    Found(Option<OwnedValue>),
     /// The terminal probably asks, but an answer cannot be given to the daemon, for this reason.
     Failed(&'static str),
     /// Another hook or a fast user has decided.
@@ -158,12 +182,24 @@ struct CodexSharedQuestion<'a> {
     policy: ContentPolicy,
     files: SessionFiles,
     input: HookInput<'a>,
-    call: CallAwaitingPermission,
+    call: Option<CallAwaitingPermission>,
     question: AgentQuestion,
 }
 
 impl CodexSharedQuestion<'_> {
+    /// Returns false if a hook has reported the end of the question's call or session.
+    fn may_be_open(&self, session: &LockedSession<'_>) -> bool {
+        self.call.as_ref().map_or(!session.has_ended(), |call| session.has_open_tool_call(call))
+    }
+
     fn await_matching_daemon_request(&self, daemon: &mut CodexDaemon) -> HookResult<RequestSearch> {
+        if codex_input::async_call_id(&self.input).is_some() && !daemon.has_turn_ended() {
+            return Ok(RequestSearch::Found(None));
+        }
+
+        let item = self.call.as_ref().map(|call| call.item.clone());
+        let id = item.or_else(|| reported_request_id(&self.input)).unwrap_or_default();
+        let subagent = self.input.subagent_id();
         let started = Instant::now();
         let mut all_matched = started;
         loop {
@@ -171,18 +207,20 @@ impl CodexSharedQuestion<'_> {
                 return Ok(RequestSearch::Failed(NO_DAEMON));
             }
             let mut pending = daemon.pending_requests().iter();
-            if let Some(request) = pending.find(|request| is_same_request(request, &self.input, &self.call)) {
-                return Ok(RequestSearch::Found(request.id.clone()));
+            if let Some(request) = pending.find(|request| is_same_request(request, &self.input, &id)) {
+                return Ok(RequestSearch::Found(Some(request.id.clone())));
             }
             let session = self.files.lock(false)?;
-            if daemon.has_turn_ended() || !session.has_open_tool_call(&self.call) {
+            if daemon.has_turn_ended() || !self.may_be_open(&session) {
                 return Ok(RequestSearch::Over);
             }
             // The counts differ for a moment while another question begins or ends.
-            let questions = session.questions().iter().filter(|open| open.is_unanswered()).count();
-            let mut items = daemon.pending_requests().iter().map(|request| request.parameters.item_id.as_deref());
-            let may_be_ours =
-                items.any(|item| item.is_none_or(|item| item == self.call.item || !session.has_codex_item(item)));
+            let questions = session.questions().iter().filter(|open| open.blocks_subagent(&subagent)).count();
+            let may_be_ours = daemon.pending_requests().iter().map(|request| &request.parameters).any(|asked| {
+                let may_be_call =
+                    asked.item_id.as_ref().is_none_or(|item| *item == id || !session.has_codex_item(item));
+                if self.call.is_some() { may_be_call } else { asked.approval_id.as_ref() == Some(&id) }
+            });
             if !may_be_ours || daemon.pending_requests().len() <= questions {
                 all_matched = Instant::now();
             } else if all_matched.elapsed() > UNMATCHED_TIME {
@@ -196,27 +234,31 @@ impl CodexSharedQuestion<'_> {
     /// Publishes the question as one that only the terminal can answer. The agent's next hooks close it.
     fn publish_as_terminal_only(&self, reason: &str) -> HookResult<()> {
         let mut session = self.files.lock(false)?;
-        if session.has_open_tool_call(&self.call) {
+        if self.may_be_open(&session) {
             session.ask_in_terminal(&self.input, &self.question, reason);
         }
         self.save_session_and_publish(session)
     }
 
     /// Publishes the question, and passes its answer to the daemon. Closes it if the terminal answers first.
-    fn publish_and_forward_answer(&self, daemon: &mut CodexDaemon, request: &OwnedValue) -> HookResult<()> {
+    fn publish_and_forward_answer(&self, daemon: &mut CodexDaemon, request: Option<&OwnedValue>) -> HookResult<()> {
         let mut session = self.files.lock(false)?;
-        if !session.has_open_tool_call(&self.call) {
+        if !self.may_be_open(&session) {
             return Ok(());
         }
-        let id =
-            session.queue_question_also_in_terminal(&self.input, &self.question, &self.call, self.command.shared_wait);
+        let id = session.queue_question_also_in_terminal(
+            &self.input,
+            &self.question,
+            self.call.as_ref(),
+            self.command.shared_wait,
+        );
         let _mark = self.files.mark_hook_waiting_for_answer(&id)?;
         answer_listener::start(&self.files, &self.input.session)?;
         let mut saved = session.save()?;
         drop(session);
 
         let mut end_elsewhere = |_is_published| match daemon.read_available_messages() {
-            Ok(()) => (!daemon.is_request_pending(request)).then_some(QuestionEnd::AnsweredInTerminal),
+            Ok(()) => end_in_daemon(daemon, request),
             Err(_) => Some(QuestionEnd::HandedOver(NO_DAEMON)),
         };
         let Ok(answer) = wait_for_answer(&self.files, &id, &mut end_elsewhere, &mut saved, || {}) else {
@@ -227,16 +269,52 @@ impl CodexSharedQuestion<'_> {
             return self.await_answer_in_terminal(daemon, request, &id);
         };
         let answer = value_at(&answer, 0).ok_or("the stored answer is not valid JSON")?;
-        let is_allowed = read_text_member(answer, "option").as_deref() == Some("allow");
-        daemon
-            .answer_request(request, is_allowed, read_display_text_member(answer, "text").as_deref())
-            .or_else(|_| self.publish_as_terminal_only(NO_DAEMON))
+        self.forward_answer(daemon, request, answer).or_else(|_| self.publish_as_terminal_only(NO_DAEMON))
+    }
+
+    /// Gives an answer to the daemon, in the form that its request needs.
+    fn forward_answer(
+        &self,
+        daemon: &mut CodexDaemon,
+        request: Option<&OwnedValue>,
+        answer: Value<'_>,
+    ) -> HookResult<()> {
+        let Some(request) = request else {
+            let message = codex_input::answer_as_message(&self.input, answer)?;
+            return daemon.send_user_message(self.input.turn_id().as_deref(), &message, DAEMON_TIMEOUT);
+        };
+
+        let word = if read_text_member(answer, "option").as_deref() == Some("allow") { "accept" } else { "decline" };
+        let result = match expected_approval_kind(&self.input) {
+            Some(ApprovalKind::UserInput) => {
+                return daemon.answer_request(request, &codex_input::answer_as_result(&self.input, answer));
+            }
+            Some(ApprovalKind::McpTool) => json!({"action": word, "content": {}}),
+            _ => json!({"decision": word}),
+        };
+
+        // A denial cannot carry a reason, so that is sent before it.
+        if let Some(reason) = read_display_text_member(answer, "text").filter(|_| daemon.is_request_pending(request)) {
+            let (turn, message) = if self.input.subagent_id().is_empty() {
+                (self.input.turn_id(), reason)
+            } else {
+                (self.files.lock(false)?.main_run(), format!("I denied a request of your subagent: {reason}"))
+            };
+            let _denied_without_reason = daemon.send_user_message(turn.as_deref(), &message, REASON_TIMEOUT);
+        }
+
+        daemon.answer_request(request, &result)
     }
 
     /// Closes a question that has moved to the terminal, once it is answered there.
-    fn await_answer_in_terminal(&self, daemon: &mut CodexDaemon, request: &OwnedValue, id: &str) -> HookResult<()> {
+    fn await_answer_in_terminal(
+        &self,
+        daemon: &mut CodexDaemon,
+        request: Option<&OwnedValue>,
+        id: &str,
+    ) -> HookResult<()> {
         let started = Instant::now();
-        while daemon.is_request_pending(request) {
+        while end_in_daemon(daemon, request).is_none() {
             if !self.files.lock(false)?.question(id).is_some_and(OpenQuestion::is_unanswered) {
                 return Ok(());
             }
@@ -266,5 +344,13 @@ impl CodexSharedQuestion<'_> {
         {
             watchdog::send_backlog_in_background();
         }
+    }
+}
+
+/// Returns how a question has ended, if the daemon no longer asks it. Without a `request`, it lasts for its turn.
+fn end_in_daemon(daemon: &CodexDaemon, request: Option<&OwnedValue>) -> Option<QuestionEnd<'static>> {
+    match request {
+        Some(request) => (!daemon.is_request_pending(request)).then_some(QuestionEnd::AnsweredInTerminal),
+        None => daemon.has_turn_ended().then_some(QuestionEnd::Dismissed("the turn has ended")),
     }
 }

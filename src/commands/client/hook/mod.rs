@@ -19,6 +19,7 @@ mod answer_wait;
 mod backlog;
 mod backlog_delivery;
 mod codex_daemon;
+mod codex_input;
 mod codex_shared_question;
 mod codex_transcript;
 mod content_filter;
@@ -114,7 +115,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
     let needs_person = !codex_transcript::is_decided_by_auto_reviewer(&input);
     let question = needs_person.then(|| terminal_question::question_from_hook(&input, &policy)).flatten();
     // A tool that asks a question is a tool call too.
-    let event = if question.is_none() || input.name == "PreToolUse" {
+    let event = if question.is_none() || matches!(input.name.as_str(), "PreToolUse" | "PostToolUse") {
         event_mapping::map_hook_to_event(&input, &policy)
     } else {
         None
@@ -160,7 +161,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
             waiting = Some((files.mark_hook_waiting_for_answer(&id)?, id, absence));
             answer_listener::start(&files, &input.session)?;
         }
-        Some((QuestionRoute::Shared, _)) | None => {}
+        Some((QuestionRoute::Shared | QuestionRoute::Unasked, _)) | None => {}
     }
     let mut saved = session.save()?;
     drop(session);

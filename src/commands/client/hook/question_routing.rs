@@ -2,12 +2,12 @@
 
 use std::time::SystemTime;
 
-use super::codex_shared_question;
 use super::event_mapping::HookInput;
 use super::process::AgentProcess;
 use super::question::AgentQuestion;
 use super::session::SessionFiles;
 use super::user_presence::{AgentTerminals, PresenceSnapshot};
+use super::{codex_input, codex_shared_question};
 use crate::ops::config::{CodingAgent, HookCommand};
 
 const AT_DESK: &str = "the user is at the terminal, and this agent can ask in only one place at a time";
@@ -21,6 +21,8 @@ pub(super) enum QuestionRoute {
     Relay(Option<UserAbsence>),
     /// A background process takes an answer through the relay while the agent asks.
     Shared,
+    /// The agent neither waits nor shows the question, so it is not published.
+    Unasked,
 }
 
 /// The time until the user's next input in the agent's terminal.
@@ -52,16 +54,23 @@ pub(super) fn choose_question_route(
     question.presence =
         terminal_state.map(|(last_input, agent)| PresenceSnapshot { last_input, children: agent.children() });
 
+    if is_scripted && codex_input::async_call_id(input).is_some() {
+        return QuestionRoute::Unasked;
+    }
+
+    // Codex's daemon takes answers to multiple-choice questions, although its hooks do not.
+    let is_answerable = question.terminal_only.is_none() || codex_input::is_question(input);
+    if let Some(agent) = interactive.filter(|_| is_answerable && !command.wait.is_zero())
+        && codex_shared_question::hand_over_to_background(command, input, &agent, question, files)
+    {
+        return QuestionRoute::Shared;
+    }
+
     if let Some(reason) = question.terminal_only {
         return QuestionRoute::Terminal(reason);
     }
     if command.wait.is_zero() {
         return QuestionRoute::Terminal("the hook's --wait is 0");
-    }
-    if interactive
-        .is_some_and(|agent| codex_shared_question::hand_over_to_background(command, input, &agent, question, files))
-    {
-        return QuestionRoute::Shared;
     }
     if is_scripted && command.is_interactive_only {
         return QuestionRoute::Terminal(SCRIPTED);

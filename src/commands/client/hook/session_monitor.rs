@@ -14,7 +14,7 @@ use std::{io, thread};
 use super::backlog_delivery::BacklogDelivery;
 use super::content_filter::ContentPolicy;
 use super::event_mapping::HookInput;
-use super::process::{AgentProcess, KnownClient, SessionProcesses};
+use super::process::{AgentProcess, SessionProcesses};
 use super::session::{LockedSession, SessionFiles};
 use super::user_presence::AgentTerminals;
 use super::{HookResult, watchdog};
@@ -53,7 +53,6 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
             send();
         }
         let mut was_gone = false;
-        let mut client = KnownClient::default();
         let mut presence_watch = None;
         loop {
             thread::sleep(interval);
@@ -61,7 +60,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
             session.end_failed_runs(policy.event_filter());
             report_presence(&mut session, &mut presence_watch, command);
             // An agent that exits normally gets one more interval, in which its `SessionEnd` hook may still run.
-            let is_gone = is_session_abandoned(&session, &mut client);
+            let is_gone = is_session_abandoned(&session);
             if is_gone && was_gone {
                 session.end_session_of_exited_agent(policy.event_filter());
             }
@@ -104,12 +103,10 @@ fn save_session_if_changed(session: &mut LockedSession<'_>) -> io::Result<bool> 
     Ok(session.needs_saving() && !session.save()?.events.is_empty())
 }
 
-/// Returns whether a session has lost its agent, or waits for an answer that no terminal can give. Codex's daemon
-/// continues a turn without a terminal, and runs `SessionEnd` itself once a session without one is idle.
-fn is_session_abandoned(session: &LockedSession<'_>, client: &mut KnownClient) -> bool {
-    session.monitored_processes().is_some_and(|processes| {
-        processes.has_agent_exited() || (session.awaits_answer() && processes.have_clients_exited(client))
-    })
+/// Returns whether a session has lost its agent. Codex's daemon continues a turn without a terminal, and runs
+/// `SessionEnd` itself once a session without one is idle.
+fn is_session_abandoned(session: &LockedSession<'_>) -> bool {
+    session.monitored_processes().is_some_and(SessionProcesses::has_agent_exited)
 }
 
 /// Ends this installation's sessions that are gone and have no monitor. Returns whether there were any. A session that
@@ -118,7 +115,7 @@ fn end_lost_sessions(command: &HookCommand, own: &SessionFiles, policy: &Content
     let end = |name: &String| -> HookResult<bool> {
         let files = SessionFiles::new(command, name)?;
         let mut session = files.lock(false)?;
-        if files.try_acquire_monitor_lock()?.is_some() && is_session_abandoned(&session, &mut KnownClient::default()) {
+        if files.try_acquire_monitor_lock()?.is_some() && is_session_abandoned(&session) {
             session.end_session_of_exited_agent(policy.event_filter());
         }
         Ok(save_session_if_changed(&mut session)?)

@@ -42,12 +42,13 @@ impl AgentTerminals {
         Self::new(processes.terminals(), processes.is_codex_daemon_with_terminal())
     }
 
-    /// Returns the time of the latest input, or `None` if there is no terminal.
+    /// Returns the time of the latest input, or `None` if there is no terminal. Codex's daemon outlives its terminals,
+    /// so without one its user counts as long gone.
     pub(super) fn last_input_time(&mut self) -> Option<SystemTime> {
         if self.searched.is_some_and(|searched| searched.elapsed() > SEARCH_INTERVAL) {
             *self = Self::new(codex_terminals(), true);
         }
-        self.devices.iter().filter_map(|device| access_time(device)).max()
+        self.devices.iter().filter_map(|device| access_time(device)).max().or(self.searched.map(|_| UNIX_EPOCH))
     }
 
     /// Returns a time that [`Self::last_input_time`] exceeds as soon as there is more input.

@@ -16,16 +16,16 @@ use crate::ops::config::CodingAgent;
 use crate::ops::platform::read_proc;
 use table::{ProcessEntry, ProcessIdentity};
 
-/// How many of the hook's ancestors may be the agent. A shell and two wrappers can lie between the two.
-const ANCESTORS_MAX: usize = 4;
+/// How many of the hook's ancestors may be the agent. A shell, the launcher and two wrappers can lie between the two.
+const ANCESTORS_MAX: usize = 5;
 /// The default socket of Codex's daemon, within Codex's home.
 const CODEX_SOCKET: &str = "app-server-control/app-server-control.sock";
 
 /// The process that runs a session.
 pub(super) struct AgentProcess {
     process: ProcessEntry,
-    /// If the process is Codex's daemon: the Codex processes in terminals. Each can show the session.
-    clients: Vec<ProcessEntry>,
+    /// Whether the process is Codex's daemon, and any Codex terminal can show the session.
+    has_clients: bool,
 }
 
 /// What a session needs in order to continue.
@@ -35,10 +35,6 @@ pub(super) struct SessionProcesses {
     /// Whether the agent is Codex's daemon and was used from a terminal.
     has_clients: bool,
 }
-
-/// The last known client of Codex's daemon. All processes are searched only after it has exited.
-#[derive(Default)]
-pub(super) struct KnownClient(Option<ProcessIdentity>);
 
 impl AgentProcess {
     /// Returns the agent that has started this hook, if it is recognized.
@@ -50,7 +46,7 @@ impl AgentProcess {
             && process.has_argument("app-server")
             && process.arguments.iter().any(|argument| argument.starts_with("--listen"));
         let has_clients = is_daemon && codex_transcript::session_began_in_terminal(input) != Some(false);
-        Some(Self { process, clients: if has_clients { codex_clients() } else { Vec::new() } })
+        Some(Self { process, has_clients })
     }
 
     /// Returns whether the agent is `codex exec`, which refuses a command instead of asking its user.
@@ -63,17 +59,17 @@ impl AgentProcess {
 
     /// Returns the devices of the terminals in which the agent may ask.
     pub(super) fn terminals(&self) -> Vec<PathBuf> {
-        iter::once(&self.process).chain(&self.clients).filter_map(|process| process.terminal.clone()).collect()
+        if self.has_clients { codex_terminals() } else { Vec::from_iter(self.process.terminal.clone()) }
     }
 
-    /// Returns whether the agent is Codex's daemon and is used from a terminal.
+    /// Returns whether the agent is Codex's daemon and was used from a terminal.
     pub(super) const fn is_codex_daemon_with_terminal(&self) -> bool {
-        !self.clients.is_empty()
+        self.has_clients
     }
 
-    /// Returns the Unix socket of Codex's daemon, if the agent is that daemon and is used from a terminal.
+    /// Returns the Unix socket of Codex's daemon, if the agent is that daemon.
     pub(super) fn daemon_socket(&self) -> Option<PathBuf> {
-        let mut arguments = self.process.arguments.iter().filter(|_| self.is_codex_daemon_with_terminal());
+        let mut arguments = self.process.arguments.iter().filter(|_| self.process.has_argument("app-server"));
         let path = arguments.find_map(|argument| argument.trim_start_matches("--listen=").strip_prefix("unix://"))?;
         if path.is_empty() {
             // This path can be too long for a socket's address. It is a link to a shorter one.
@@ -88,7 +84,7 @@ impl AgentProcess {
     }
 
     pub(super) fn into_session_processes(self) -> SessionProcesses {
-        SessionProcesses { has_clients: self.is_codex_daemon_with_terminal(), agent: self.process.identity }
+        SessionProcesses { has_clients: self.has_clients, agent: self.process.identity }
     }
 }
 
@@ -113,14 +109,6 @@ impl SessionProcesses {
 
     pub(super) fn has_agent_exited(&self) -> bool {
         self.agent.has_exited()
-    }
-
-    /// Returns whether the session runs in a daemon that has no terminal left. Any terminal can show any session.
-    pub(super) fn have_clients_exited(&self, known: &mut KnownClient) -> bool {
-        if self.has_clients && known.0.as_ref().is_none_or(ProcessIdentity::has_exited) {
-            known.0 = codex_clients().pop().map(|client| client.identity);
-        }
-        self.has_clients && known.0.is_none()
     }
 }
 
@@ -156,16 +144,11 @@ fn is_agent_command_line(arguments: &[String], agent: CodingAgent) -> bool {
 
 /// Returns the terminals of the clients of this hook's Codex daemon.
 pub(super) fn codex_terminals() -> Vec<PathBuf> {
-    codex_clients().into_iter().filter_map(|client| client.terminal).collect()
-}
-
-/// Returns the user's Codex processes that read a terminal and share this hook's daemon.
-fn codex_clients() -> Vec<ProcessEntry> {
     let own_home = codex_home("self");
     let mut clients = table::terminal_processes();
     clients.retain(|client| is_agent_command_line(&client.arguments, CodingAgent::Codex));
     clients.retain(|client| codex_home(&client.identity.pid.to_string()).is_none_or(|home| Some(home) == own_home));
-    clients
+    clients.into_iter().filter_map(|client| client.terminal).collect()
 }
 
 /// Returns the `CODEX_HOME` of a process below `/proc`, if its environment is readable. Each home has its own daemon.

@@ -136,6 +136,11 @@ impl AgentQuestion {
         }
     }
 
+    /// Builds the form for a tool's multiple-choice questions.
+    pub(super) fn from_user_questions(input: &HookInput<'_>, policy: &ContentPolicy) -> Self {
+        ask_user_question_form(input, QuestionText::new(policy.question_filter()))
+    }
+
     /// Builds a question of the kind `input` that shows `prompt`, as far as the capture level allows.
     pub(super) fn new_input_question(
         input: &HookInput<'_>,
@@ -281,20 +286,33 @@ pub(super) fn array_elements<'a>(object: Value<'a>, name: &str) -> impl Iterator
     object.member(name).into_iter().flat_map(|list| list.elements())
 }
 
-/// Builds one form for all questions of an `AskUserQuestion` call. Fields and choices are numbered from 1.
+/// Returns the multiple-choice questions in a tool's arguments.
+pub(super) fn user_questions<'a>(input: &HookInput<'a>) -> impl Iterator<Item = Value<'a>> + use<'a> {
+    input.root.member("tool_input").into_iter().flat_map(|arguments| array_elements(arguments, "questions"))
+}
+
+/// Returns the text of one of the [`user_questions`].
+pub(super) fn question_wording(question: Value<'_>) -> Option<String> {
+    read_display_text_member(question, "question").or_else(|| read_display_text_member(question, "title"))
+}
+
+/// Returns the name of an option, which is an object or a string.
+pub(super) fn option_label(option: Value<'_>) -> Option<String> {
+    option.string_lossy().map(String::from).or_else(|| read_display_text_member(option, "label"))
+}
+
+/// Builds one form for all [`user_questions`] of a call. Fields and choices are numbered from 1.
 fn ask_user_question_form(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQuestion {
-    let questions =
-        input.root.member("tool_input").into_iter().flat_map(|arguments| array_elements(arguments, "questions"));
     let field = |(question, number): (Value<'_>, usize)| {
         let id = number.to_string();
-        let asked = read_display_text_member(question, "question")?;
+        let asked = question_wording(question)?;
         let asked = read_display_text_member(question, "header")
             .map_or_else(|| asked.clone(), |header| format!("{header}: {asked}"));
         let choices = array_elements(question, "options").zip(1_usize..).map(|(option, number)| {
             FormChoice::new(
                 &mut text,
                 number.to_string(),
-                read_display_text_member(option, "label"),
+                option_label(option),
                 read_display_text_member(option, "description"),
             )
         });
@@ -311,7 +329,7 @@ fn ask_user_question_form(input: &HookInput<'_>, mut text: QuestionText<'_>) -> 
             ..FormField::default()
         })
     };
-    let fields: Option<Vec<FormField>> = questions.zip(1_usize..).map(field).collect();
+    let fields: Option<Vec<FormField>> = user_questions(input).zip(1_usize..).map(field).collect();
     let prompt = match fields.as_ref().map_or(0, Vec::len) {
         0 | 1 => format!("{} asks a question", input.agent.name()),
         count => format!("{} asks {count} questions", input.agent.name()),

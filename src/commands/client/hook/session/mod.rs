@@ -161,9 +161,6 @@ struct HookState {
     /// Whether the latest hook or the monitor ended the session.
     #[serde(default)]
     has_ended: bool,
-    /// Whether a question has moved to the agent's terminal since the latest hook.
-    #[serde(default)]
-    is_handed_over: bool,
     monitored: Option<MonitoredSession>,
 }
 
@@ -294,7 +291,12 @@ impl LockedSession<'_> {
     }
 
     fn current_run(&self, input: &HookInput<'_>) -> Option<String> {
-        input.turn_id().or_else(|| self.state.run.as_ref().map(|run| run.id.clone()))
+        input.turn_id().or_else(|| self.main_run())
+    }
+
+    /// Returns the id of the main agent's open run.
+    pub(super) fn main_run(&self) -> Option<String> {
+        self.state.run.as_ref().map(|run| run.id.clone())
     }
 
     /// Adds a hook's event, linked to its run and to the event that it completes.
@@ -303,7 +305,6 @@ impl LockedSession<'_> {
         let call = input.identifier_member("tool_use_id");
         draft.run = self.current_run(input);
         let had_ended = mem::replace(&mut self.state.has_ended, draft.kind == "session.ended");
-        self.state.is_handed_over = false;
         self.remove_questions_moved_to_terminal(input);
         let is_qwen = input.agent == CodingAgent::QwenCode;
         let is_current_run = self.state.run.as_ref().is_some_and(|run| Some(&run.id) == draft.run.as_ref());

@@ -87,7 +87,9 @@ impl LockedSession<'_> {
         let agent = self.files.agent;
         // Claude Code can take an answer in its terminal while the hook still waits.
         let is_certainly_open = |open: &OpenQuestion| {
-            open.is_shared || (agent != CodingAgent::ClaudeCode && open.stage == QuestionStage::Published)
+            open.is_shared
+                || open.is_async()
+                || (agent != CodingAgent::ClaudeCode && open.stage == QuestionStage::Published)
         };
         let is_uncertain = |open: &OpenQuestion| open.is_shown_as_waiting() && !is_certainly_open(open);
         if !self.questions().iter().any(is_uncertain) {

@@ -9,10 +9,10 @@ use uuid::Uuid;
 use super::presence::{PresenceStage, UserPresence};
 use super::{CallAwaitingPermission, LockedSession};
 use crate::base::time::whole_ms;
+use crate::commands::client::hook::codex_input::{self, ASYNC_INPUT_TOOL, INPUT_TOOL};
 use crate::commands::client::hook::content_filter::ContentFilter;
 use crate::commands::client::hook::event_mapping::{DraftEvent, HookInput, finish_json};
 use crate::commands::client::hook::question::AgentQuestion;
-use crate::commands::client::hook::terminal_question::CODEX_INPUT_TOOL;
 use crate::ops::clock::now_ms;
 use crate::ops::config::CodingAgent;
 use crate::wire::json::{ObjectWriter, quoted};
@@ -80,6 +80,16 @@ impl OpenQuestion {
     /// Returns whether the agent may still be waiting for the answer, here or in its terminal.
     pub(crate) fn is_unanswered(&self) -> bool {
         self.stage != QuestionStage::Closed || self.has_moved
+    }
+
+    /// Returns whether Codex keeps working while the question is open.
+    pub(super) fn is_async(&self) -> bool {
+        self.event.subject.as_deref() == Some(ASYNC_INPUT_TOOL)
+    }
+
+    /// Returns whether this subagent waits for the answer. The main agent's id is empty.
+    pub(crate) fn blocks_subagent(&self, subagent: &str) -> bool {
+        self.is_unanswered() && !self.is_async() && self.subagent == subagent
     }
 
     /// Returns an event that names this question.
@@ -165,7 +175,7 @@ impl LockedSession<'_> {
             id: id.clone(),
             stage: QuestionStage::Queued,
             event,
-            topic: input.question_match_key(),
+            topic: codex_input::async_call_id(input).unwrap_or_else(|| input.question_match_key()),
             subagent: input.subagent_id(),
             asked_ms: now,
             expires_ms: now.saturating_add(whole_ms(wait)),
@@ -183,13 +193,13 @@ impl LockedSession<'_> {
         &mut self,
         input: &HookInput<'_>,
         question: &AgentQuestion,
-        call: &CallAwaitingPermission,
+        call: Option<&CallAwaitingPermission>,
         wait: Duration,
     ) -> String {
         let id = self.queue_question(input, question, wait);
         if let Some(open) = self.question_mut(&id) {
             open.is_shared = true;
-            open.event.cause = Some(call.event.clone());
+            open.event.cause = call.map(|call| call.event.clone()).or(open.event.cause.take());
         }
         id
     }
@@ -284,7 +294,6 @@ impl LockedSession<'_> {
             }
             QuestionEnd::Dismissed(_) => resolved("dismissed", ""),
         };
-        self.state.is_handed_over = end.moves_to_terminal() || (self.state.is_handed_over && !ends_move);
         self.emit_event(&last);
     }
 
@@ -334,17 +343,18 @@ impl LockedSession<'_> {
             match input.name.as_str() {
                 "SessionEnd" => true,
                 "Stop" | "StopFailure" | "Interrupt" | "SubagentStop" => is_own,
+                _ if open.is_async() => is_own && codex_input::settles_async_question(input, &open.topic),
                 "UserPromptSubmit" | "SessionStart" => is_in_terminal,
                 "ElicitationResult" => is_own && (open.topic == topic || is_in_terminal),
                 // Codex runs calls in parallel, so one can finish while the user is asked about another.
                 "PostToolUse" if input.agent == CodingAgent::Codex => {
                     let is_other_call = call.zip(open.event.cause.as_ref()).is_some_and(|(call, id)| call.event != *id);
-                    let is_own_call = call.is_some() && !is_other_call;
+                    let is_own_call = call.is_some() && open.event.cause.is_some() && !is_other_call;
                     is_own && ((is_in_terminal && !is_other_call) || (open.is_shared && is_own_call))
                 }
                 // A request for input that Codex refuses has no result.
                 "PreToolUse" if input.agent == CodingAgent::Codex => {
-                    is_own && is_in_terminal && open.event.subject.as_deref() == Some(CODEX_INPUT_TOOL)
+                    is_own && is_in_terminal && open.event.subject.as_deref() == Some(INPUT_TOOL)
                 }
                 // Claude Code can show its own dialog while the hook waits. Other agents cannot, so there a finished
                 // call with the same arguments is a different call.
@@ -376,7 +386,13 @@ impl LockedSession<'_> {
         };
         for id in &settled {
             // The daemon reports such an answer too, but this hook may come first.
-            let is_answered = self.question(id).is_some_and(|open| open.is_shared) && input.name != "SessionEnd";
+            let is_answered = self.question(id).is_some_and(|open| {
+                if open.is_async() {
+                    input.name == "UserPromptSubmit"
+                } else {
+                    open.is_shared && input.name != "SessionEnd"
+                }
+            });
             self.close_question(id, if is_answered { &QuestionEnd::AnsweredInTerminal } else { &end });
         }
     }

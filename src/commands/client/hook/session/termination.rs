@@ -4,7 +4,7 @@ use std::{fs, mem};
 
 use serde::{Deserialize, Serialize};
 
-use super::{HookState, LockedSession, OpenRun, QuestionEnd, QuestionStage, SessionFiles};
+use super::{HookState, LockedSession, OpenRun, QuestionEnd, SessionFiles};
 use crate::commands::client::hook::codex_transcript::{self, TurnFailure};
 use crate::commands::client::hook::content_filter::ContentFilter;
 use crate::commands::client::hook::event_mapping::DraftEvent;
@@ -43,15 +43,14 @@ impl LockedSession<'_> {
         self.state.monitored = Some(MonitoredSession { name, backlog, processes });
     }
 
-    /// Returns whether the agent waits for an answer, through the relay or in its terminal.
-    pub(crate) fn awaits_answer(&self) -> bool {
-        self.state.is_handed_over || self.questions().iter().any(|open| open.stage != QuestionStage::Closed)
+    pub(crate) const fn has_ended(&self) -> bool {
+        self.state.has_ended
     }
 
     /// Ends the questions, the runs and the session of an agent that has gone.
     pub(crate) fn end_session_of_exited_agent(&mut self, filter: ContentFilter<'_>) {
         for id in self.questions().iter().map(|open| open.id.clone()).collect::<Vec<_>>() {
-            self.close_question(&id, &QuestionEnd::Dismissed("the agent's process or terminal has gone"));
+            self.close_question(&id, &QuestionEnd::Dismissed("the agent's process has exited"));
         }
         self.end_failed_runs(filter);
         let ended = DraftEvent::new("session.ended", filter, r#"{"reason":"killed"}"#.to_owned());
