@@ -76,7 +76,8 @@ class Connection:
 
     def close(self) -> None:
         """Wait until the relay has every event, and disconnect."""
-        while self.unconfirmed:
+        last = next(reversed(self.unconfirmed), None)  # Its pong also confirms the earlier ones.
+        while last in self.unconfirmed:
             self.receive()
         self.duplex.close()
 
@@ -102,18 +103,19 @@ def main(name: str, tool: str) -> None:
 
     target = ControlTarget(session, ACCEPTS)  # Acknowledges each command that it accepts.
     accepted: list[Message] = []
-    while not accepted:
-        command = connection.receive()
-        if command["type"] == "control.attention.respond" and not chosen_option(command, question):
-            session.emit("control.rejected", {"reason": "invalid"}, cause=command["id"])
-        elif command["type"] in ACCEPTS:
-            target.handle(command, accepted.append)
+    with suppress(KeyboardInterrupt):  # Ctrl-C cancels the run, which closes the question.
+        while not accepted:
+            command = connection.receive()
+            if command["type"] == "control.attention.respond" and not chosen_option(command, question):
+                session.emit("control.rejected", {"reason": "invalid"}, cause=command["id"])
+            elif command["type"] in ACCEPTS:
+                target.handle(command, accepted.append)
     connection.question = None
 
-    if accepted[0]["type"] == "control.cancel":
+    if not accepted or accepted[0]["type"] == "control.cancel":
         outcome = "cancelled"
         session.emit("attention.resolved", {"resolution": "dismissed"}, **about_question)
-        session.emit("run.cancelled", {"by": "control"}, run="r1")
+        session.emit("run.cancelled", {"by": "control" if accepted else "user"}, run="r1")
     else:
         outcome = accepted[0]["data"]["answer"]["option"]
         session.emit("attention.answered", {"answer": {"option": outcome}, "via": "control"}, **about_question)

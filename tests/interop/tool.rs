@@ -105,6 +105,11 @@ impl Program {
         crate::support::program::send_signal(self.child.id(), "TERM");
     }
 
+    /// Sends the signal of Ctrl-C.
+    pub fn interrupt(&self) {
+        crate::support::program::send_signal(self.child.id(), "INT");
+    }
+
     /// Ends it without a chance to tidy up.
     pub fn kill(&mut self) {
         let _ = self.child.kill();

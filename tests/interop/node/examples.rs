@@ -169,3 +169,17 @@ fn the_approval_bot_keeps_approving_tools_after_it_or_the_relay_restarts() {
     assert_eq!(Program::start(&mut agent_command(&relay, "after-crash", "test")).read_remaining_lines(), ["allow"]);
     await_answerable_question(&relay, "risky");
 }
+
+#[test]
+#[ignore = "needs the Python SDK"]
+fn ctrl_c_makes_the_agent_close_its_question() {
+    crate::support::program::restore_signals_for_children();
+    let relay = relay_with_history(free_port(), &scratch_directory("ask"));
+    let agent = start_asking_agent(&relay, "s", "deploy");
+    // The rejection shows that the agent has begun to wait.
+    assert_eq!(send_command(&relay, &command_event("control.attention.respond", "s")), "control.rejected");
+
+    agent.interrupt();
+    assert_eq!(agent.read_remaining_lines(), ["cancelled"]);
+    assert_eq!(relay.get("/questions").json()["questions"], json!([]));
+}
