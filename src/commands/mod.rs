@@ -78,6 +78,10 @@ fn run_subcommand(command: &Subcommand, config: &Config) -> Result<u8, Box<dyn E
         #[cfg(feature = "client")]
         Subcommand::Notify(ref command) => client::notify::run(command, config),
         #[cfg(feature = "client")]
+        Subcommand::Dismiss(ref command) => {
+            client::dismiss::run(command, config, &mut terminal_escaping::TerminalOutput::new(&mut io::stdout()))
+        }
+        #[cfg(feature = "client")]
         Subcommand::Questions(ref command) => {
             client::questions::run(command, config, &mut terminal_escaping::TerminalOutput::new(&mut io::stdout()))
         }

@@ -111,3 +111,58 @@ fn question_table_overflow_is_reported_only_to_tokens_that_may_read_an_affected_
         assert_eq!(page["incomplete"] == true, is_reported, "{filter}");
     }
 }
+
+#[test]
+fn a_dismissal_needs_the_grant_for_the_answer_and_that_grant_publishes_nothing_else() {
+    let server = AuthRelay::start(HS256);
+    server.publish(&[question_event("a/1").build(), question_event("a/2").build()]);
+    let post = |token: &str, event: EventBuilder| {
+        server.request_and_read_response(token, "POST /events", &event.build()).status
+    };
+    let open =
+        || question_values_at_pointer(&list_questions(&server, &token_with_grants(json!({"read": true}))), "/event/id");
+
+    for grants in [
+        json!({"publish": true, "read": true}),
+        json!({"command": [{"session": "b/*"}]}),
+        json!({"command": [{"type": ["control.cancel", "attention.routed"]}]}),
+        json!({"command": [{"subject": "other"}]}),
+    ] {
+        let token = token_with_grants(grants.clone());
+        assert_eq!(post(&token, dismissal_event("a/1", "a/1")), 403, "{grants}");
+        let mut socket = server.open_websocket(&token, "user");
+        socket.send_text(dismissal_event("a/1", "a/1").build());
+        assert_eq!(socket.read_json()["code"], "unauthorized", "{grants}");
+    }
+
+    let publisher = token_with_grants(json!({"publish": true}));
+    let approver = token_with_grants(json!({"command": [{"session": "a/*", "type": "control.attention.respond"}]}));
+    for lookalike in [
+        dismissal_event("a/1", "a/1").json_field("seq", "2"),
+        dismissal_event("a/1", "a/1").string_field("relaydismiss", "true"),
+        dismissal_event("a/1", "a/1").without_field("relaydismiss"),
+    ] {
+        assert_eq!((post(&approver, lookalike.clone()), post(&publisher, lookalike)), (403, 202));
+    }
+    assert_eq!(open().len(), 2);
+
+    assert_eq!(post(&approver, dismissal_event("a/1", "a/1")), 202);
+    let mut socket = server.open_websocket(&approver, "user");
+    socket.send_text(dismissal_event("a/2", "a/2").build());
+    socket.sync_with_ping();
+    assert!(open().is_empty());
+}
+
+#[test]
+fn neither_the_digest_nor_the_last_position_reveals_an_unreadable_question() {
+    let server = AuthRelay::start(HS256);
+    server.publish(&[question_event("a/1").build()]);
+
+    for (sessions, is_revealed) in [("a/*", true), ("b/*", false)] {
+        let token =
+            token_with_grants(json!({"read": [{"filter": {"session": sessions}}], "publish": [{"session": sessions}]}));
+        let get = |request| server.request_and_read_response(&token, request, "").json();
+        assert_eq!(get("GET /questions?digest=all")["digest"] != 0, is_revealed);
+        assert_eq!(get("GET /history?session=a/1&limit=0")["last"].is_object(), is_revealed);
+    }
+}

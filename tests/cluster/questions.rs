@@ -7,8 +7,10 @@ use serde_json::{Value, json};
 use crate::nats::{Nats, start_clustered_relay};
 use crate::restarts::{SMALL_BUFFERS, publish_session_and_evict_it};
 use crate::support::command_routing::expect_routed;
-use crate::support::{EventBuilder, Http, Relay, Ws, command_event, event, request_bytes, wait_until};
-use crate::{is_ready, replay_events_and_notices};
+use crate::support::{
+    EventBuilder, Http, Relay, Ws, agent_event, command_event, dismissal_event, event, request_bytes, wait_until,
+};
+use crate::{is_ready, large_events, replay_events_and_notices};
 
 fn question_event(session: &str, seq: u64, id: &str) -> EventBuilder {
     event(session, seq).kind("attention.requested").id(id).data(r#"{"kind":"permission","prompt":"Deploy?"}"#)
@@ -261,4 +263,53 @@ fn a_question_is_unlisted_when_the_age_limit_removes_its_request() {
         assert_eq!(fetch_questions(relay)["incomplete"], Value::Null);
         wait_until("the metric follows", || relay.metric_sum("open_questions", "") == 0);
     }
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_connected_agents_question_outlives_a_full_table_and_a_full_stream_on_every_relay() {
+    let nats = Nats::start();
+    let settings = [&SMALL_BUFFERS[..], &[("AEP_CLUSTER_BYTES", "4MiB")]].concat();
+    let relays = [start_ready_relay(&nats, &settings), start_ready_relay(&nats, &settings)];
+    let mut agent = Ws::connect_with_role(&relays[0], "both", "coder");
+    agent.send_text(question_event("s", 0, "q").build());
+    agent.sync_with_ping();
+    let is_listed = |relay: &Relay, id: &str| question_ids(&fetch_questions(relay)).contains(&id);
+
+    relays[1].publish(&Vec::from_iter(
+        (0..100).map(|number| question_event("crashed", number, &format!("c{number}")).build()),
+    ));
+    for (index, filler) in large_events("filler", 0..100, 60_000).chunks(1).enumerate() {
+        relays[index % 2].publish(filler);
+    }
+    for relay in &relays {
+        wait_until("the relay knows that the request is gone", || {
+            relay.get("/history?session=s").json()["events"] == json!([])
+        });
+        wait_until("one question is answerable", || relay.metric_sum("answerable_questions", "") == 1);
+        assert_eq!(["q", "c0", "c99"].map(|id| is_listed(relay, id)), [true, false, true]);
+    }
+
+    // After the first purge, the stream is no longer full, so the second one ends the questions that it removes.
+    let purge = || {
+        let last = nats.request_json("$JS.API.STREAM.INFO.AEP_aep", "")["state"]["last_seq"].as_u64().unwrap();
+        // Both relays must have read the purged records.
+        relays.iter().for_each(|relay| relay.publish(&[agent_event("agent.heartbeat").build()]));
+        nats.request_json("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "seq": last + 1 }).to_string());
+        relays.iter().for_each(|relay| wait_until("the buffers are empty", || relay.metric_sum("sessions", "") == 0));
+    };
+    purge();
+    relays[0].publish(&[question_event("purged", 0, "purged").build(), dismissal_event("crashed", "c99").build()]);
+    assert!(is_listed(&relays[1], "purged"));
+    purge();
+    for relay in &relays {
+        assert_eq!(["q", "c99", "purged"].map(|id| is_listed(relay, id)), [true, false, false]);
+    }
+    expect_routed(&mut Ws::connect_with_role(&relays[1], "consumer", "user"), "s", &mut agent);
+
+    let mut config = nats.request_json("$JS.API.STREAM.INFO.AEP_aep", "")["config"].take();
+    config["max_age"] = json!(2_000_000_000);
+    config["duplicate_window"] = json!(1_000_000_000);
+    nats.request_json("$JS.API.STREAM.UPDATE.AEP_aep", &config.to_string());
+    relays.iter().for_each(|relay| wait_until("the age limit ends the question", || !is_listed(relay, "q")));
 }

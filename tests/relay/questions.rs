@@ -483,14 +483,180 @@ fn a_history_that_imports_a_snapshot_reports_the_questions_that_its_table_had_dr
 }
 
 #[test]
-fn a_history_that_imports_a_snapshot_reports_the_questions_whose_events_were_evicted() {
-    for (sessions, incomplete) in [(&["b", "c"][..], Value::Null), (&["a", "b", "c"], json!(true))] {
+fn a_history_that_imports_a_snapshot_keeps_the_questions_whose_events_were_evicted() {
+    for is_history_in_use in [false, true] {
         let site = RelayLauncher::new(RestartStorage::Snapshot);
-        let relay = site.start(2, |_| {});
-        sessions.iter().for_each(|session| publish_one_by_one(&relay, &[question_event(session)]));
+        let with_history = |options: &mut Options| _ = options.env("AEP_HISTORY", "on");
+        if is_history_in_use {
+            let relay = site.start(2, with_history);
+            publish_one_by_one(&relay, &[event("earlier", 0)]);
+            site.stop(relay);
+        }
+
+        let relay = site.start(2, |options| _ = options.env("AEP_BUFFER", 2));
+        let moved = |session| question_outcome_event("attention.timeout", session).data(TERMINAL);
+        publish_one_by_one(&relay, &["evicted", "moved", "dismissed"].map(question_event));
+        publish_one_by_one(&relay, &[moved("moved"), dismissal_event("dismissed", "dismissed")]);
+        publish_one_by_one(&relay, &[question_event("half"), moved("half"), event("half", 3).kind("progress.step")]);
+        publish_one_by_one(&relay, &[question_event("trimmed")]);
+        relay.publish(&numbered_events("trimmed", 2..9));
+        assert_eq!(question_ids(&relay, &[]), ["trimmed", "half", "moved", "evicted"]);
+        let before = fetch_all_questions(&relay, &[]);
         site.stop(relay);
-        let relay = site.start(2, |options| _ = options.env("AEP_HISTORY", "on"));
-        assert_eq!(question_ids(&relay, &[]), ["c", "b"]);
-        assert_eq!(fetch_page(&relay, &[])["incomplete"], incomplete);
+
+        for cores in [3, 1] {
+            let relay = site.start(cores, with_history);
+            assert_eq!(fetch_all_questions(&relay, &[]), before);
+            assert_eq!(fetch_page(&relay, &[]).get("incomplete"), None);
+            let resumed = Sse::replay(&relay, &[("from", r#"[{"session":"trimmed","epoch":0,"seq":1}]"#)]);
+            assert!(format!("{resumed:?}").contains("replay-exhausted"), "{resumed:?}");
+            assert_eq!(relay.get("/history?session=evicted").json()["last"]["seq"], 1);
+            site.stop(relay);
+        }
     }
+}
+
+fn large_question_event(session: &str) -> EventBuilder {
+    question_event(session).data(&json!({"prompt": "x".repeat(8000)}).to_string())
+}
+
+#[test]
+fn a_full_table_drops_the_questions_of_crashed_agents_before_that_of_a_connected_one() {
+    let relay = Relay::start(|options| _ = options.token("sesame").env("AEP_CORES", 1).env("AEP_MEMORY", "768MiB"));
+    let agent = connect_agent_with_question(&relay, "waiting");
+    for number in 0..500 {
+        let session = format!("crashed-{number}");
+        let mut crashed = Ws::connect_with_role(&relay, "emitter", &session);
+        crashed.send_text(large_question_event(&session).build());
+        crashed.sync_with_ping();
+    }
+    assert_eq!(question_ids(&relay, &[("session", "crashed-0")]), [""; 0]);
+    assert_eq!(unanswerable_reason(&relay, "waiting"), "");
+
+    // An agent that has only just disconnected may return, so its question is not the next to be dropped.
+    drop(agent);
+    wait_until("the agent is gone", || unanswerable_reason(&relay, "waiting") == "no-route");
+    let posted = Vec::from_iter((0..500).map(|number| large_question_event(&format!("posted-{number}"))));
+    publish_one_by_one(&relay, &posted[..10]);
+    assert_eq!(question_ids(&relay, &[("session", "waiting")]), ["waiting"]);
+    publish_one_by_one(&relay, &posted[10..]);
+    assert_eq!(question_ids(&relay, &[("session", "waiting")]), [""; 0]);
+}
+
+/// Publishes to another session until the history's size limit has removed the events of `session`.
+fn fill_history_until_removed(relay: &Relay, session: &str) {
+    let data = json!({"text": "x".repeat(100_000)}).to_string();
+    let mut seqs = 0..;
+    wait_until("the session's events are removed", || {
+        publish_one_by_one(relay, &[event("filler", seqs.next().unwrap()).data(&data)]);
+        relay.get(&format!("/history?session={session}")).json()["events"] == json!([])
+    });
+}
+
+#[test]
+fn a_question_outlives_the_history_size_limit_and_a_restart_reports_its_loss() {
+    for (restart, is_closed) in
+        [(RestartStorage::History, false), (RestartStorage::Crash, false), (RestartStorage::History, true)]
+    {
+        let site = RelayLauncher::new(restart);
+        let small = |options: &mut Options| _ = options.env("AEP_HISTORY_BYTES", "1MiB");
+        let mut relay = site.start(2, small);
+        publish_one_by_one(&relay, &[question_event("posted")]);
+        let mut agent = connect_agent_with_question(&relay, "waiting");
+        fill_history_until_removed(&relay, "waiting");
+        assert_eq!(question_ids(&relay, &[]), ["waiting", "posted"]);
+        assert_eq!(fetch_page(&relay, &[]).get("incomplete"), None);
+        expect_routed(&mut Ws::connect_with_role(&relay, "consumer", "page"), "waiting", &mut agent);
+
+        if is_closed {
+            publish_one_by_one(&relay, &[dismissal_event("posted", "posted")]);
+            assert_eq!(relay.request("DELETE", "/history?session=waiting", &[], b"").status, 200);
+            assert_eq!(question_ids(&relay, &[]), [""; 0]);
+        }
+        drop(agent);
+
+        for marker in ["first", "second"] {
+            site.stop(relay);
+            relay = site.start(2, small);
+            publish_one_by_one(&relay, &[event(marker, 0)]);
+            fill_history_until_removed(&relay, marker);
+            assert_eq!(fetch_page(&relay, &[])["incomplete"] == true, !is_closed, "{restart:?}, {marker} restart");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs libfaketime"]
+fn the_age_limit_ends_a_question_whose_request_the_size_limit_has_removed() {
+    let clock = FakeClock::new();
+    let relay = RelayLauncher::new(RestartStorage::History).start(1, |options| {
+        clock.apply_to_relay_options(options).env("AEP_HISTORY_AGE", "1d").env("AEP_HISTORY_BYTES", "1MiB");
+        options.override_timeout_ms("CLOCK_CONFIRMATION", 0);
+    });
+    publish_one_by_one(&relay, &[question_event("old")]);
+    fill_history_until_removed(&relay, "old");
+
+    // From here on, the history has no event that the age limit could remove.
+    clock.set_offset_seconds(20 * 3600);
+    publish_one_by_one(&relay, &[event("clock", 0), question_event("young")]);
+    fill_history_until_removed(&relay, "young");
+    assert_eq!(question_ids(&relay, &[]), ["young", "old"]);
+
+    clock.set_offset_seconds(26 * 3600);
+    publish_one_by_one(&relay, &[question_event("new")]);
+    wait_until("the oldest question has ended", || question_ids(&relay, &[]) == ["new", "young"]);
+    assert_eq!(fetch_page(&relay, &[]).get("incomplete"), None);
+}
+
+#[test]
+fn a_dismissal_survives_restarts_and_neither_reaches_the_agent_nor_takes_a_position() {
+    for restart in RESTARTS {
+        let site = RelayLauncher::new(restart);
+        let relay = site.start(2, |options| _ = options.env("AEP_VALIDATE", "strict"));
+        if restart == RestartStorage::Crash {
+            // The next start must find the dismissal among the events.
+            let refusal = "CREATE TRIGGER refusal BEFORE DELETE ON question BEGIN SELECT RAISE(ABORT, 'refused'); END";
+            site.open_history_database().execute_batch(refusal).unwrap();
+        }
+        publish_one_by_one(&relay, &[event("late", 5), dismissal_event("late", "late"), question_event("late")]);
+        let mut agent = connect_agent_with_question(&relay, "s");
+        let plain = dismissal_event("s", "s").without_field("relaydismiss");
+        publish_one_by_one(&relay, &[plain, dismissal_event("s", "other").epoch(9), dismissal_event("late", "s")]);
+        assert_eq!(question_ids(&relay, &[]), ["s", "late"]);
+
+        publish_one_by_one(&relay, &[dismissal_event("s", "s")]);
+        assert_eq!(question_ids(&relay, &[]), ["late"]);
+        assert_eq!(relay.get("/history?session=s").json()["last"], json!({"epoch": 0, "seq": 1}));
+        // The agent's next message is this command.
+        expect_routed(&mut Ws::connect_with_role(&relay, "consumer", "page"), "s", &mut agent);
+        drop(agent);
+
+        site.stop(relay);
+        let relay = site.start(3, |_| {});
+        publish_one_by_one(&relay, &[question_event("s")]);
+        assert_eq!(question_ids(&relay, &[]), ["late"], "{restart:?}");
+    }
+}
+
+#[test]
+fn the_answerable_gauges_count_only_the_questions_that_a_connected_agent_takes_answers_for() {
+    let relay = start_relay_with_cores(1);
+    let gauges = || {
+        let hours = relay.metric_sum("oldest_answerable_question_seconds", "") / 3600;
+        (relay.metric_sum("open_questions", ""), relay.metric_sum("answerable_questions", ""), hours)
+    };
+    let asked_hours_ago = |session, hours: u64| {
+        let time = humantime::format_rfc3339_millis(SystemTime::now() - Duration::from_secs(hours * 3600));
+        question_event(session).string_field("time", &time.to_string())
+    };
+    publish_one_by_one(&relay, &[asked_hours_ago("abandoned", 9)]);
+    let mut agent = Ws::connect_with_role(&relay, "emitter", "coder");
+    agent.send_text(asked_hours_ago("terminal", 5).data(TERMINAL).build());
+    agent.send_text(asked_hours_ago("waiting", 2).build());
+    wait_until("one question is answerable", || gauges() == (3, 1, 2));
+
+    drop(agent);
+    wait_until("none is answerable", || gauges() == (3, 0, 0));
+    let _returned = Ws::connect_with_role(&relay, "emitter", "coder");
+    wait_until("it is answerable again", || gauges() == (3, 1, 2));
 }

@@ -25,6 +25,11 @@ pub fn event_without_seq(kind: &str, session: &str) -> EventBuilder {
     agent_event(kind).json_field("session", &to_json_string(session))
 }
 
+/// A dismissal of the question with this id.
+pub fn dismissal_event(session: &str, id: &str) -> EventBuilder {
+    event_without_seq("attention.routed", session).string_field("subject", id).json_field("relaydismiss", "true")
+}
+
 /// A command to a session.
 pub fn command_event(kind: &str, session: &str) -> EventBuilder {
     event_without_seq(kind, session).source("urn:test:controller")

@@ -37,7 +37,9 @@ mod websocket;
 
 pub use certificate::Certificate;
 pub use consumer_pool::{ChunkOrFrame, ConsumerPool};
-pub use event_builder::{EventBuilder, agent_event, command_event, event, event_without_seq, numbered_events};
+pub use event_builder::{
+    EventBuilder, agent_event, command_event, dismissal_event, event, event_without_seq, numbered_events,
+};
 pub use http::{Http, Response, path_with_query, request_bytes};
 pub use port::free_address;
 pub use relay::{Options, Relay};

@@ -7,7 +7,8 @@ mod reader;
 mod stream_config;
 
 use std::fmt::Display;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream::context::{CreateStreamErrorKind, GetStreamErrorKind};
@@ -23,7 +24,10 @@ use self::payload_limit::{PayloadLimits, RECORDS_PER_STREAM_MIN};
 pub(super) use self::reader::StoredRecord;
 use self::stream_config::AccountInfo;
 use super::record::HEAD_BYTES_MAX;
+use crate::base::mutex::lock;
+use crate::base::time::whole_ms;
 use crate::ops::config::ClusterSettings;
+use crate::relay::questions::StoreRemoval;
 
 /// How long one request to NATS may take before it is retried.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,6 +57,9 @@ pub(super) struct NatsStream {
     limits: Arc<PayloadLimits>,
     /// Changes with each connection to NATS.
     connections: watch::Sender<()>,
+    removal: Mutex<StoreRemoval>,
+    /// Whether the stream has been full since [`NatsStream::take_removal`].
+    was_full: AtomicBool,
 }
 
 impl NatsStream {
@@ -86,7 +93,16 @@ impl NatsStream {
         let replicas = if server.cluster.is_some() || is_remote { 3 } else { 1 };
         let config =
             stream_config::config_from_settings(settings, &stream_config::default_config(&settings.name, replicas));
-        let mut this = Self { client, jetstream, config, domain: settings.domain.clone(), limits, connections };
+        let mut this = Self {
+            client,
+            jetstream,
+            config,
+            domain: settings.domain.clone(),
+            limits,
+            connections,
+            removal: Mutex::default(),
+            was_full: AtomicBool::new(false),
+        };
         let least = RECORDS_PER_STREAM_MIN * this.payload_bytes_max();
         if settings.stream_bytes.is_some_and(|bytes| bytes < least) {
             return Err(OpenFailure::Permanent(format!(
@@ -236,7 +252,28 @@ impl NatsStream {
 
     fn store_limits_and_return_info(&self, stream: &stream::Stream) -> stream::Info {
         self.limits.apply_stream_config(&stream.cached_info().config);
+        let removal = self.infer_removal(stream.cached_info());
+        self.was_full.fetch_or(removal.is_for_size, Ordering::Relaxed);
+        *lock(&self.removal) = removal;
         stream.cached_info().clone()
+    }
+
+    /// Infers why a stream lacks its oldest records, which NATS does not report. It is full if a record may not fit.
+    fn infer_removal(&self, stream::Info { config, state, .. }: &stream::Info) -> StoreRemoval {
+        let exceeds = |amount: u64, limit: i64| limit > 0 && amount > limit.unsigned_abs();
+        let record_bytes = (self.payload_bytes_max() + OVERHEAD_BYTES) as u64;
+        let is_for_size =
+            exceeds(state.bytes + record_bytes, config.max_bytes) || exceeds(state.messages + 1, config.max_messages);
+
+        let first_ms = u64::try_from(state.first_timestamp.unix_timestamp()).unwrap_or(0) * 1000;
+        let age_ms = if config.max_age.is_zero() { u64::MAX } else { whole_ms(config.max_age) };
+        StoreRemoval { is_for_size, aged_out_ms: first_ms.saturating_add(age_ms) }
+    }
+
+    /// Returns why NATS has removed records since the last call. A purge does not hide that the stream was full before.
+    pub(super) fn take_removal(&self) -> StoreRemoval {
+        let latest = *lock(&self.removal);
+        StoreRemoval { is_for_size: self.was_full.swap(latest.is_for_size, Ordering::Relaxed), ..latest }
     }
 
     fn describe_open_error(&self, error: &dyn Display, code: Option<ErrorCode>) -> OpenFailure {

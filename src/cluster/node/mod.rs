@@ -450,7 +450,8 @@ impl ClusterNode {
         }
         let floor = self.context.catalog().last_expired_arrival();
         if self.view.first > 0 && self.view.copy.is_none() && std::mem::replace(&mut self.view.expired, floor) < floor {
-            self.cores.queue_for_all_cores(|| FeedItem::Expire(floor));
+            let removal = self.context.stream.take_removal();
+            self.cores.queue_for_all_cores(|| FeedItem::Expire(floor, removal));
         }
         self.commands.expire_commands_and_offers();
         self.health.check(&self.writer, &self.view, &self.cores);

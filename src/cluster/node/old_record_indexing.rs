@@ -70,6 +70,9 @@ impl ClusterNode {
         if self.view.sequence == 0 {
             self.context.catalog().reset_for_stream(StreamNumbering(self.view.base), sequence);
             self.view.questions.reset_question_tables(&self.context.shared);
+            if sequence > 1 {
+                self.view.questions.record_unread_removal(self.context.stream.take_removal());
+            }
         } else if sequence > self.view.sequence + 1 {
             self.on_missing_record(sequence);
         }

@@ -16,9 +16,9 @@ use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::read_progress::ReplayPhase;
 use crate::relay::mail::replay_page::{Page, PageRequest};
 use crate::relay::mail::{OwnerBatch, history};
-use crate::relay::questions::QuestionTable;
 use crate::relay::questions::closing_rules::{REQUEST, RESPONSE};
 use crate::relay::questions::unclaimed_sessions::SessionClaim;
+use crate::relay::questions::{QuestionTable, StoreRemoval};
 
 /// What this relay has learned about questions from the stream, and not yet passed to the owners.
 #[derive(Default)]
@@ -33,6 +33,11 @@ impl StreamQuestions {
     /// Begins empty tables, which will replace those of the owners.
     pub(super) fn reset_question_tables(&mut self, shared: &Shared) {
         self.tables = shared.owners.all_cores().map(|_| shared.new_question_table()).collect();
+    }
+
+    /// Marks the new tables as incomplete if the size limit has removed records, which may have held open questions.
+    pub(super) fn record_unread_removal(&mut self, removal: StoreRemoval) {
+        self.tables.iter_mut().for_each(|table| table.record_unread_removal(removal));
     }
 
     pub(super) fn track_asker_from_note(&mut self, from: u64, stored: &StoredRecord, note: &ClusterNote) {

@@ -1,5 +1,5 @@
-//! The client commands (`tail`, `pub`, `send`, `questions`, `roster`, `check`, `erase`, `hook`, `notify`, `setup` and
-//! `doctor`) and the simulated agents of `demo`.
+//! The client commands (`tail`, `pub`, `send`, `questions`, `dismiss`, `roster`, `check`, `erase`, `hook`, `notify`,
+//! `setup` and `doctor`) and the simulated agents of `demo`.
 //!
 //! They use only the wire protocol in `docs/reference/protocol-activity.md`, so they work with any AEP relay. `relay_link.rs`
 //! and `socket.rs` connect over HTTP and WebSocket. `sse_reader.rs`, `feed/` and `event_attributes.rs` parse what arrives, and
@@ -10,6 +10,7 @@
 mod atomic_file;
 mod backoff;
 mod demo;
+pub(super) mod dismiss;
 pub(super) mod erase;
 pub(super) mod error;
 mod event_attributes;

@@ -47,7 +47,9 @@ pub(in crate::commands) fn run(
         }
     }
     if is_incomplete {
-        print_notice("the list may be incomplete, because the relay had more open questions than it can keep");
+        print_notice(
+            "the list may be incomplete, because the relay had more open questions or events than it can keep",
+        );
     }
     Ok(0)
 }

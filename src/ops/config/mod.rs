@@ -47,6 +47,8 @@ pub use admin_listener::AdminSettings;
 pub use client_command_args::{ClientAction, ClientCommand, PublishArgs, SendArgs, TailArgs, TailFrom};
 pub use command::CliCommand;
 #[cfg(feature = "client")]
+pub(crate) use command::dismiss::DismissCommand;
+#[cfg(feature = "client")]
 pub(crate) use command::erase::EraseCommand;
 #[cfg(feature = "client")]
 pub(crate) use command::hook::{CodingAgent, HookAction, HookCommand};

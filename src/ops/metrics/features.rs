@@ -43,6 +43,10 @@ table! {
     open_questions: Gauge,
     /// Age of the oldest open question by its event's time, or 0.
     oldest_question_seconds: AgeGauge,
+    /// Open questions whose session a connected agent claims, except those that wait in a terminal.
+    answerable_questions: Gauge,
+    /// Age of the oldest answerable question by its event's time, or 0.
+    oldest_answerable_question_seconds: AgeGauge,
     /// Open questions that were dropped from a full table.
     questions_dropped: Counter,
 

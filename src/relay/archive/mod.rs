@@ -347,7 +347,8 @@ impl ArchiveWorker {
             self.expired = bounds.removed;
             self.is_untidy = true;
             self.resume_removal();
-            self.shared.owners.all_cores().for_each(|owner| post(owner, RelayNotice::Expired(bounds.removed).into()));
+            let notice = || RelayNotice::Expired(bounds.removed, self.database.last_removal());
+            self.shared.owners.all_cores().for_each(|owner| post(owner, notice().into()));
         }
     }
 

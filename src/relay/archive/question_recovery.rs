@@ -101,8 +101,8 @@ impl<'a> QuestionReader<'a> {
             let Some(table) = tables.get_mut(usize::from(owner.0)) else { continue };
             let is_read = session
                 .is_none_or(|session| self.restore_session_questions(&store, &session, &mut rows, table).is_ok());
-            // Retention or an erasure has removed the remaining requests.
-            rows.into_keys().filter(|_| is_read).for_each(|arrival| table.close_question(arrival));
+            // The size limit has removed the remaining requests. The age limit and an erasure also delete the rows.
+            rows.into_keys().filter(|_| is_read).for_each(|arrival| table.record_unrecovered_question(arrival));
         }
         store.into_recorded_error()
     }

@@ -8,13 +8,24 @@ use super::{process_registration, to_incoming_event};
 use crate::relay::Relay;
 use crate::relay::buffer::ScanOrder;
 use crate::relay::cursor::stored_range_for_snapshot_arrival;
-use crate::relay::event::Parser;
-use crate::store::history::{HistoryDatabase, HistoryResult, QuestionChange, QuestionLoss};
+use crate::relay::directory::SessionId;
+use crate::relay::event::{Event, Parser};
+use crate::relay::owner::Owner;
+use crate::relay::questions::closing_rules::Question;
+use crate::store::history::{HistoryDatabase, HistoryResult, IncomingEvent, QuestionChange, QuestionLoss};
 
 /// The events that one commit stores.
 const STEP_EVENTS: usize = 4096;
 
-/// Stores the buffered events of `relays`, and writes them through to the disk. Returns how many were new.
+/// What a snapshot holds at one arrival number.
+enum ImportedItem<'a> {
+    Event(SessionId),
+    /// An open question, whose events the buffers may have evicted.
+    Question(&'a Question),
+}
+
+/// Stores the buffered events and open questions of `relays`, and writes them through to the disk.
+/// Returns how many events were new.
 pub(crate) fn import_buffered_events(
     database: &mut HistoryDatabase,
     relays: &[Relay],
@@ -24,16 +35,20 @@ pub(crate) fn import_buffered_events(
     let is_unused = database.arrival_bounds().last == 0 && database.recorded_relay_processes()?.is_empty();
     let mut events = Vec::new();
     let mut lost = 0;
-    for directory in relays.iter().map(|relay| relay.owner.directory()) {
+    for Relay { owner, .. } in relays {
+        let directory = owner.directory();
         let evicted = directory.all_tombstones().map(|(_, marks)| marks.evicted_arrival());
         let trimmed = directory.sessions_newest_first().map(|(_, _, buffer)| buffer.marks().evicted_arrival());
         lost = evicted.chain(trimmed).fold(lost.max(directory.highest_forgotten_arrival()), u64::max);
         for (_, session) in directory.session_ids_oldest_first() {
             directory.scan_session_events(session, ScanOrder::ArrivedAfter(0), &mut |stored| {
-                events.push((stored.arrival, directory, session));
+                events.push((stored.arrival, owner, ImportedItem::Event(session)));
                 true
             });
         }
+
+        let questions = owner.questions().questions_before_arrival(u64::MAX);
+        events.extend(questions.map(|(arrival, question)| (arrival, owner, ImportedItem::Question(question))));
     }
     events.sort_by_key(|(arrival, ..)| *arrival);
     if !is_unused && lost > 0 {
@@ -46,10 +61,19 @@ pub(crate) fn import_buffered_events(
     for step in events.chunks(STEP_EVENTS) {
         database.run_urgent_maintenance()?;
         database.in_write_transaction(|database| {
-            for (arrival, directory, session) in step {
+            for (arrival, owner, item) in step {
                 if is_unused {
                     database.raise_last_arrival_to(stored_range_for_snapshot_arrival(*arrival).0);
                 }
+                let session = match item {
+                    ImportedItem::Event(session) => session,
+                    ImportedItem::Question(question) => {
+                        count += import_question(database, owner, question, &mut parser, now_ms)?;
+                        continue;
+                    }
+                };
+
+                let directory = owner.directory();
                 let mut result = Ok(false);
                 let principal = directory.session_principal(*session);
                 directory.scan_session_events(*session, ScanOrder::ArrivedAfter(arrival - 1), &mut |stored| {
@@ -79,12 +103,45 @@ pub(crate) fn import_buffered_events(
             Ok(())
         })?;
     }
-    // A request without the evicted events around it would hide their loss from a resume, so it is not stored.
     let until_ms =
-        relays.iter().map(|relay| relay.owner.buffered_questions_incomplete_until_ms(now_ms)).fold(0, u64::max);
+        relays.iter().map(|relay| relay.owner.questions().may_lack_questions_until_ms(None)).fold(0, u64::max);
     if until_ms > now_ms {
         let loss = QuestionChange::Lost(QuestionLoss { arrival: database.arrival_bounds().last, until_ms });
         database.in_write_transaction(|database| database.apply_question_change(&loss))?;
     }
     database.sync().map(|()| count)
+}
+
+/// Stores those of a question's events that the buffers have evicted. Returns how many were new.
+fn import_question(
+    database: &mut HistoryDatabase,
+    owner: &Owner,
+    question: &Question,
+    parser: &mut Parser,
+    now_ms: u64,
+) -> HistoryResult<u64> {
+    let mut count = 0;
+    let mut label = String::new();
+    for event in question.all_events() {
+        if !is_buffered(owner, &event, parser)
+            && let Some(incoming) = to_incoming_event(&event, None, &mut label)
+        {
+            // With its position, the event would hide the loss of the events around it from a resume.
+            let incoming = IncomingEvent { position: None, principal: question.publisher_key(), ..incoming };
+            count += u64::from(database.append(&incoming, now_ms)?);
+        }
+    }
+    Ok(count)
+}
+
+fn is_buffered(owner: &Owner, event: &Event<'_>, parser: &mut Parser) -> bool {
+    let Some(session) = owner.directory().session(event.session().unwrap_or_default()) else { return false };
+
+    let mut is_found = false;
+    owner.directory().scan_session_events(session, ScanOrder::ArrivedAfter(0), &mut |stored| {
+        is_found =
+            stored.position == event.position() && parser.parse(stored.raw).is_ok_and(|kept| kept.id() == event.id());
+        !is_found
+    });
+    is_found
 }

@@ -26,7 +26,7 @@ impl SessionProgress {
             "session.ended" => Self { has_ended: true, open_questions: 0, ..self },
             "attention.requested" => open(self.open_questions.saturating_add(1)),
             // `attention.answered` precedes `attention.resolved`, so it would count a question twice.
-            "attention.resolved" | "attention.timeout" => {
+            kind if matches!(kind, "attention.resolved" | "attention.timeout") || event.is_dismissal() => {
                 Self { open_questions: self.open_questions.saturating_sub(1), ..self }
             }
             _ if event.scope() == Scope::Command => self,

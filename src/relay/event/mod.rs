@@ -133,6 +133,9 @@ pub struct Event<'a> {
     extensions: &'a [Extension],
 }
 
+/// The attribute that makes an `attention.routed` event a dismissal. Unlike a payload, it passes every capture ceiling.
+pub(crate) const DISMISSAL_EXTENSION: &str = "relaydismiss";
+
 impl<'a> Event<'a> {
     /// Returns the bytes to deliver: one JSON object on one line, without surrounding whitespace.
     #[must_use]
@@ -266,6 +269,12 @@ impl<'a> Event<'a> {
         self.extensions
             .iter()
             .map(move |extension| (event.span_text(extension.name), event.extension_value_to_scalar(extension.value)))
+    }
+
+    /// Returns whether the event dismisses the question in its `subject` (protocol §12).
+    #[inline]
+    pub(crate) fn is_dismissal(&self) -> bool {
+        self.scope() == Scope::Routed && self.extension(DISMISSAL_EXTENSION) == Some(Scalar::Boolean(true))
     }
 
     fn span_text(&self, span: Span) -> &'a str {

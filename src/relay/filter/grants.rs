@@ -11,7 +11,15 @@ use crate::relay::event::{Attribute, Capture, Event, Severity};
 use crate::wire::json::{Kind, Value};
 
 pub(crate) const NO_READ: &str = "the token has no read permission";
-pub(crate) const NO_PUBLISH: &str = "the token does not have permission to publish this event";
+
+/// Explains why [`ActivityGrants::may_publish`] has refused an event.
+#[cold]
+pub(crate) fn publish_refusal_detail(event: &Event<'_>) -> &'static str {
+    match event.is_dismissal() {
+        true => "the token does not have permission to answer this question, which a dismissal needs",
+        false => "the token does not have permission to publish this event",
+    }
+}
 
 /// Maximum entries in one list. An event may be checked against each of them.
 const ENTRIES_MAX: usize = 256;
@@ -35,11 +43,24 @@ impl ActivityGrants {
     }
 
     pub(crate) fn may_publish(&self, event: &Event<'_>) -> bool {
+        if event.is_dismissal() {
+            return self.may_dismiss(event);
+        }
+
         // An agent could treat any other `control.*` type as a command, whatever scope validation gives it.
         let kind = event.kind();
         let category = kind.split('.').nth(if kind.starts_with("x.") { 2 } else { 0 });
         let is_control = category == Some("control") && !matches!(kind, "control.accepted" | "control.rejected");
         self.publish.allows_event(event) && (!is_control || self.command.allows_event(event))
+    }
+
+    /// Returns whether the token may send an answer that has a dismissal's attributes.
+    #[cold]
+    fn may_dismiss(&self, event: &Event<'_>) -> bool {
+        self.command.0.iter().any(|entry| {
+            entry.matches_session_and_epoch(event)
+                && entry.filter.matches_as_type(event, || "control.attention.respond")
+        })
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -235,8 +256,13 @@ impl GrantEntry {
     }
 
     fn matches(&self, event: &Event<'_>) -> bool {
+        self.matches_session_and_epoch(event) && self.filter.matches(event)
+    }
+
+    /// Checks the rules that `filter` lacks.
+    #[inline]
+    fn matches_session_and_epoch(&self, event: &Event<'_>) -> bool {
         self.sessions.as_ref().is_none_or(|any| event.session().is_some_and(|session| any.contains(session)))
-            && self.filter.matches(event)
             // Lenient validation reads an invalid epoch as a number, which must not satisfy a grant.
             && (self.filter.epochs.is_none() || event.is_strictly_valid())
     }

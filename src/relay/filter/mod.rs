@@ -141,10 +141,16 @@ impl Filter {
     /// Returns whether `event` satisfies every rule.
     #[must_use]
     pub fn matches(&self, event: &Event<'_>) -> bool {
+        self.matches_as_type(event, || event.kind())
+    }
+
+    /// Returns whether `event` would satisfy every rule if it had the type that `kind` returns.
+    #[inline]
+    fn matches_as_type<'a>(&self, event: &Event<'_>, kind: impl FnOnce() -> &'a str) -> bool {
         self.severities & 1 << event.severity() as u8 != 0
             && self.captures & 1 << event.capture() as u8 != 0
             && self.epochs.as_ref().is_none_or(|any| any.binary_search(&event.epoch()).is_ok())
-            && self.kinds.as_ref().is_none_or(|any| any.contains(event.kind()))
+            && self.kinds.as_ref().is_none_or(|any| any.contains(kind()))
             && self
                 .texts
                 .iter()

@@ -24,7 +24,8 @@ use crate::relay::event::{Capture, NO_TIME_MS};
 use crate::relay::filter::Filter;
 use crate::relay::filter::grants::{ActivityGrants, GrantList, NO_READ};
 use crate::relay::mail::history::{
-    EventListing, HistoryItems, HistoryQuery, HistoryTarget, QuestionListing, SessionListing,
+    DIGEST_MODULUS, EventListing, HistoryItems, HistoryQuery, HistoryTarget, QuestionListing, SessionListing,
+    add_item_to_digest,
 };
 use crate::relay::mail::read_progress::{GapNoticeMode, MultiOwnerRange, ReadProgress, ReplayPhase};
 use crate::relay::mail::replay_page::{PageBuffers, PageRequest, PageRequester};
@@ -105,8 +106,9 @@ impl HistoryRequest {
                 .restrict_filter_and_ceiling(&mut commands, &mut Capture::None);
         }
         let commands = has_commands.then(|| Arc::new(commands));
+        let digest = target.first_query_value_lossy("digest").filter(|value| value == "all").map(|_| 0);
         Self::parse_common_parameters(target, bounds, principal, |session, before| {
-            let listing = QuestionListing { session, commands, ..QuestionListing::default() };
+            let listing = QuestionListing { session, commands, digest, ..QuestionListing::default() };
             Ok(HistorySubject::Questions(listing, before.map(parse_before_token).transpose()?))
         })
     }
@@ -184,11 +186,19 @@ impl HistoryRequest {
         let mut query = match (&self.subject, self.session_list_target(timeline)) {
             (_, Some(list)) if !timeline.has_archive() => self.build_query(list, share_bytes),
             (HistorySubject::Questions(listing, before), _)
-                if self.limit > 0 && listing.session.as_deref().is_none_or(|name| owners.owner_of(name) == owner) =>
+                if (self.limit > 0 || listing.digest.is_some())
+                    && listing.session.as_deref().is_none_or(|name| owners.owner_of(name) == owner) =>
             {
                 let before = before.map_or(u64::MAX, |(_, arrival)| arrival.saturating_add(timeline.arrival_offset()));
                 let bytes_max = if listing.session.is_some() { PAGE_BYTES } else { share_bytes };
-                self.build_query(HistoryTarget::Questions(QuestionListing { before, ..listing.clone() }), bytes_max)
+                let target = HistoryTarget::Questions(QuestionListing { before, ..listing.clone() });
+                let mut query = self.build_query(target, bytes_max);
+                if listing.digest.is_some() {
+                    // Each step discards its items, so they need no limit.
+                    query.limit = usize::MAX;
+                    query.bytes_max = usize::MAX;
+                }
+                query
             }
             (HistorySubject::Events(session, before), _) if owners.owner_of(&**session) == owner => {
                 let listing = EventListing {
@@ -393,8 +403,18 @@ fn build_response(running: RunningRequest) -> Response {
     let parts: Vec<Box<HistoryQuery>> = parts.into_iter().flatten().collect();
     let mut body = ObjectWriter::default();
     match request.subject {
-        HistorySubject::Sessions(_) => merge_and_write_list(&mut body, "sessions", &parts, request.limit, &timeline),
-        HistorySubject::Questions(..) => merge_and_write_list(&mut body, "questions", &parts, request.limit, &timeline),
+        HistorySubject::Sessions(_) => {
+            _ = merge_and_write_list(&mut body, "sessions", &parts, request.limit, &timeline)
+        }
+        HistorySubject::Questions(..) => {
+            let items = merge_and_write_list(&mut body, "questions", &parts, request.limit, &timeline);
+            let discarded = parts.iter().filter_map(|part| match &part.target {
+                HistoryTarget::Questions(listing) => listing.digest,
+                _ => None,
+            });
+            let discarded = discarded.sum::<u64>() % DIGEST_MODULUS;
+            body.number("digest", items.into_iter().fold(discarded, add_item_to_digest));
+        }
         HistorySubject::Events(..) => {
             parts.iter().for_each(|part| write_events(&mut body, part, timeline.arrival_offset()))
         }
@@ -422,14 +442,14 @@ fn build_response(running: RunningRequest) -> Response {
     json_response(200, fields, body.finish())
 }
 
-/// Merges the owners' items by rank, and writes them as the member `name`.
-fn merge_and_write_list(
+/// Merges the owners' items by rank, and writes them as the member `name`. Returns those that fit the page.
+fn merge_and_write_list<'a>(
     body: &mut ObjectWriter,
     name: &str,
-    parts: &[Box<HistoryQuery>],
+    parts: &'a [Box<HistoryQuery>],
     limit: usize,
     timeline: &CursorTimeline,
-) {
+) -> Vec<&'a (u64, Vec<u8>)> {
     // The merged list is complete only down to the last item of an owner that has more.
     let unfinished = parts.iter().filter(|part| part.found.has_more);
     let complete_from = unfinished.filter_map(|part| part.found.items.last()).map(|(rank, _)| *rank).max();
@@ -448,6 +468,7 @@ fn merge_and_write_list(
     let next = next.map(|(rank, _)| format!("{:x}-{}", timeline.id(), rank.saturating_sub(timeline.arrival_offset())));
     body.raw(name, &json::array(items.iter().map(|(_, item)| item)));
     body.nullable("next", next.as_deref());
+    items
 }
 
 fn write_events(body: &mut ObjectWriter, part: &HistoryQuery, offset: u64) {

@@ -33,7 +33,7 @@ use crate::protocol::ack_barrier::AckBarrier;
 use crate::protocol::body::{BodyKind, BodyLines};
 use crate::protocol::core_ownership::SessionHome;
 use crate::protocol::principal::Principal;
-use crate::relay::filter::grants::{ActivityGrants, NO_PUBLISH};
+use crate::relay::filter::grants::{ActivityGrants, publish_refusal_detail};
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::{JsonError, JsonErrorKind};
 use crate::wire::ndjson::{LINE_COST, is_blank};
@@ -575,7 +575,10 @@ impl ParsingPost {
                         .as_ref()
                         .is_some_and(|by| !ActivityGrants::for_principal(by).may_publish(&event)) =>
                 {
-                    return Err(Refusal { line: Some(number), ..Refusal::new(ErrorCode::NotGranted, NO_PUBLISH) });
+                    return Err(Refusal {
+                        line: Some(number),
+                        ..Refusal::new(ErrorCode::NotGranted, publish_refusal_detail(&event))
+                    });
                 }
                 Ok(event) => {
                     let publisher = self.principal.as_deref();

@@ -17,6 +17,7 @@ use crate::relay::mail::erase_request::EraseRequest;
 use crate::relay::mail::replay_page::{CachedSession, PageRequest};
 use crate::relay::mail::{BatchReceipt, Command, OwnerBatch, OwnerInput};
 use crate::relay::questions::QuestionTable;
+use crate::store::history::StoreRemoval;
 
 /// State that the cores share with the cluster thread.
 pub(crate) struct ClusterLink {
@@ -179,7 +180,7 @@ pub enum FeedItem {
     /// The stream has no further event for this core up to this arrival number.
     Progress(u64),
     /// The stream has discarded the events up to this arrival number.
-    Expire(u64),
+    Expire(u64, StoreRemoval),
     /// The questions that were open before the first event that this core gets. They replace its own.
     Questions(Box<QuestionTable>),
     /// The stream lacks records up to this arrival number, which may have held questions.

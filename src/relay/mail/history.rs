@@ -7,6 +7,8 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use siphasher::sip::SipHasher13;
+
 use crate::relay::buffer::EventSortKey;
 use crate::relay::capture::{self, Lowered};
 use crate::relay::error::ErrorCode;
@@ -97,6 +99,16 @@ pub struct QuestionListing {
     pub(crate) before: u64,
     /// The index and the session of each item that [`mark_questions_answerable_or_not`] must complete.
     pub(crate) unrouted: Vec<(usize, Arc<str>)>,
+    /// With `digest=all`, the digest of the items so far, which are then discarded.
+    pub(crate) digest: Option<u64>,
+}
+
+/// A digest is a sum modulo this number, so that JavaScript can add two of them exactly.
+pub(crate) const DIGEST_MODULUS: u64 = 1 << 48;
+
+/// Adds a question's item to a digest. The result does not depend on the order of the items, or on the process.
+pub(crate) fn add_item_to_digest(digest: u64, (_, item): &(u64, Vec<u8>)) -> u64 {
+    digest.wrapping_add(SipHasher13::new().hash(item)) % DIGEST_MODULUS
 }
 
 impl HistoryQuery {
@@ -113,6 +125,10 @@ pub(crate) fn mark_questions_answerable_or_not(
     let HistoryTarget::Questions(listing) = &mut query.target else { return };
     for (index, session) in listing.unrouted.drain(..) {
         write_answerable_member(&mut query.found.items[index].1, refusal_of(&session).map(ErrorCode::as_str));
+    }
+
+    if let Some(digest) = &mut listing.digest {
+        *digest = std::mem::take(&mut query.found.items).iter().fold(*digest, add_item_to_digest);
     }
 }
 

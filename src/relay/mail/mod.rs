@@ -38,6 +38,7 @@ use crate::relay::error::ErrorCode;
 use crate::relay::event::Batch;
 use crate::relay::filter::Filter;
 use crate::relay::questions::peer_copy::TableCopy;
+use crate::store::history::StoreRemoval;
 
 use claim::{ClaimChange, Claimant, ClusterClaimUpdate};
 use connection_list::{ListPart, ListPartRequest};
@@ -164,7 +165,7 @@ pub enum OwnerInput {
     /// In a cluster, the stream has no further event for this owner up to this arrival number.
     Progress(u64),
     /// The archive has removed the events up to this arrival number.
-    Expire(u64),
+    Expire(u64, StoreRemoval),
     /// The sender's last subscription with this filter has ended.
     Withdraw {
         /// The filter.

@@ -7,6 +7,7 @@ use super::replay_page::{Page, PageRequester};
 use super::{BatchReceipt, RelayMail};
 use crate::engine::service::{ConnId, CoreId};
 use crate::relay::lapsed_claims::ClaimOffer;
+use crate::store::history::StoreRemoval;
 
 /// A message to a core's connections or to its cluster state. It travels in the fan-out lane, even during a shutdown.
 #[derive(Debug)]
@@ -28,7 +29,7 @@ pub enum RelayNotice {
     /// To the client's core: a page could not be read, so the client must retry.
     PageFailed(PageRequester),
     /// To every owner: the archive has removed the events up to this arrival number.
-    Expired(u64),
+    Expired(u64, StoreRemoval),
     /// Owner → core: the next acknowledgement is for a batch whose events could not be stored, and were dropped.
     Unstored(BatchReceipt),
     /// Owner → core: the result of `OwnerInput::Erase`.
@@ -47,7 +48,7 @@ impl RelayNotice {
             | Self::Archive(_)
             | Self::ArchivePage(..)
             | Self::PageFailed(_)
-            | Self::Expired(_)
+            | Self::Expired(..)
             | Self::Erased(_) => false,
         }
     }

@@ -403,9 +403,11 @@ impl Relay {
             let Some((item, _charge)) = cluster.feed.pop_front() else { break };
             match item {
                 // Cursors must not move past the events that a draining relay skips.
-                FeedItem::Events(_) | FeedItem::Progress(_) | FeedItem::Expire(_) if cluster.is_draining => {}
+                FeedItem::Events(_) | FeedItem::Progress(_) | FeedItem::Expire(..) if cluster.is_draining => {}
                 FeedItem::Progress(arrival) => self.owner.push(CoreId::OUTSIDE, OwnerInput::Progress(arrival)),
-                FeedItem::Expire(arrival) => self.owner.push(CoreId::OUTSIDE, OwnerInput::Expire(arrival)),
+                FeedItem::Expire(arrival, removal) => {
+                    self.owner.push(CoreId::OUTSIDE, OwnerInput::Expire(arrival, removal))
+                }
                 FeedItem::Questions(table) => *self.owner.questions_mut() = *table,
                 FeedItem::QuestionsLost(arrival) => self
                     .owner

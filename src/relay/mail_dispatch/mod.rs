@@ -169,7 +169,7 @@ impl Relay {
                 owner::send_page(&self.shared, &mut self.sent, consumer_core, page)
             }
             RelayNotice::PageFailed(requester) => self.on_page_failure(out, requester),
-            RelayNotice::Expired(arrival) => self.owner.push(from, OwnerInput::Expire(arrival)),
+            RelayNotice::Expired(arrival, removal) => self.owner.push(from, OwnerInput::Expire(arrival, removal)),
             RelayNotice::Unstored(receipt) => self.on_batch_not_stored(out, from, receipt),
             RelayNotice::Erased(erasure) => self.on_erased(out, erasure),
             RelayNotice::ClaimsLapsed(offer) => self.on_claim_offer(out, offer),

@@ -11,6 +11,7 @@ use crate::relay::cursor::CursorTimeline;
 use crate::relay::directory::Directory;
 use crate::relay::mail::cluster::ClusterLink;
 use crate::relay::shared::Shared;
+use crate::store::history::StoreRemoval;
 
 impl Owner {
     pub(in crate::relay) fn attach_cluster(&mut self, link: Arc<ClusterLink>) {
@@ -36,8 +37,8 @@ impl Owner {
 
     /// Drops the events up to `arrival`, which the archive has removed.
     #[cold]
-    pub(super) fn expire_events_up_to(&mut self, arrival: u64) {
-        self.questions.close_up_to_arrival(arrival);
+    pub(super) fn expire_events_up_to(&mut self, arrival: u64, removal: StoreRemoval) {
+        self.questions.apply_store_removal(arrival, removal);
         let sessions = self.directory.evict_up_to_arrival(arrival);
         self.publish_metrics_and_oldest_tick();
         (0..sessions).for_each(|_| self.shared.session_evicted());

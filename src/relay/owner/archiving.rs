@@ -112,7 +112,7 @@ impl Owner {
                 (!matches!(batch.acknowledge, Some(BatchReceipt::Post(_))), ArchiveRequest::Write(batch))
             }
             OwnerInput::Erase(erasure) => (false, ArchiveRequest::Erase(erasure)),
-            OwnerInput::ReadPage(_) | OwnerInput::ReportArrival | OwnerInput::Expire(_) => {
+            OwnerInput::ReadPage(_) | OwnerInput::ReportArrival | OwnerInput::Expire(..) => {
                 return self.inputs.push_back((from, input));
             }
             _ if archive.ordered == 0 => return self.inputs.push_back((from, input)),

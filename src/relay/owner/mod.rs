@@ -309,7 +309,7 @@ impl Owner {
                     self.register_subscription(sent, from, sub, interest.as_deref());
                 }
                 OwnerInput::Progress(arrival) => self.progress = arrival,
-                OwnerInput::Expire(arrival) => self.expire_events_up_to(arrival),
+                OwnerInput::Expire(arrival, removal) => self.expire_events_up_to(arrival, removal),
                 OwnerInput::ReportArrival => {
                     self.raise_arrival_to_latest();
                     sent.push_back((from, RelayNotice::Arrival(self.arrival).into()));

@@ -66,6 +66,9 @@ impl Owner {
                 query.until = Some(self.arrival);
                 request.progress.until = self.arrival;
                 query.cached_after = query.cached_after.map(|_| self.directory.highest_evicted_arrival());
+                if let HistoryTarget::Events(listing) = &mut query.target {
+                    listing.last = self.last_question_position(listing, &request.filter);
+                }
             }
             if matches!(query.target, HistoryTarget::Questions(_)) {
                 return self.list_questions(sent, consumer_core, request, spent);

@@ -9,10 +9,11 @@ use crate::base::log_throttle::LogThrottle;
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::Outbox;
 use crate::protocol::moment::unix_millis;
-use crate::relay::event::Event;
+use crate::relay::event::{Event, Position};
+use crate::relay::filter::Filter;
 use crate::relay::mail::archive::ArchiveRequest;
+use crate::relay::mail::history::EventListing;
 use crate::relay::questions::QuestionTable;
-use crate::relay::questions::closing_rules::Question;
 use crate::relay::questions::unclaimed_sessions::SessionClaim;
 
 /// The shortest time between two sweeps, each of which visits all questions.
@@ -29,6 +30,10 @@ pub(super) struct SweepSchedule {
 }
 
 impl Owner {
+    pub(in crate::relay) fn questions(&self) -> &QuestionTable {
+        &self.questions
+    }
+
     pub(in crate::relay) fn questions_mut(&mut self) -> &mut QuestionTable {
         &mut self.questions
     }
@@ -58,16 +63,16 @@ impl Owner {
         }
     }
 
-    /// Returns until when the list would be incomplete if only the buffered events were left.
-    pub(in crate::relay) fn buffered_questions_incomplete_until_ms(&self, now_ms: u64) -> u64 {
-        let is_evicted = |(arrival, question): &(u64, &Question)| {
-            let session = self.directory.session(question.request_event().session().unwrap_or_default());
-            let first = session.and_then(|id| self.directory.buffer(id)?.lowest_arrival_number());
-            first.is_none_or(|first| first > *arrival)
+    /// Returns the highest position that a client may see among a session's questions. The store may have forgotten the
+    /// session, and an event at a lower position would not close them.
+    pub(super) fn last_question_position(&self, listing: &EventListing, filter: &Filter) -> Option<Position> {
+        let is_visible = |event: &Event<'_>| {
+            filter.grants().is_none_or(|read| read.allows_event(event))
+                || listing.publish.as_ref().is_some_and(|publish| publish.allows_event(event))
         };
-        let evicted = self.questions.questions_before_arrival(u64::MAX).filter(is_evicted);
-        let ends = evicted.map(|(_, question)| question.loss_warning_deadline_ms(Some(now_ms)));
-        ends.fold(self.questions.may_lack_questions_until_ms(None), u64::max)
+
+        let last = self.questions.session_events(&listing.session).max_by_key(Event::position);
+        last.filter(is_visible)?.position()
     }
 
     /// Returns when [`Owner::maintain_questions`] is next due.
@@ -99,8 +104,10 @@ impl Owner {
         self.sweeps.due = wait.map(|wait| now.after(wait.clamp(SWEEP_INTERVAL, WAIT_MAX)));
         self.sweeps.earliest = Some(now.after(SWEEP_INTERVAL));
         let metrics = out.extra_metrics();
-        metrics.open_questions.set(summary.open);
-        metrics.oldest_question_seconds.set_start_time(summary.oldest_ms);
+        metrics.open_questions.set(summary.open.count);
+        metrics.oldest_question_seconds.set_start_time(summary.open.oldest_ms);
+        metrics.answerable_questions.set(summary.answerable.count);
+        metrics.oldest_answerable_question_seconds.set_start_time(summary.answerable.oldest_ms);
         let dropped = self.questions.take_dropped_count();
         metrics.questions_dropped.add(dropped);
         self.log_dropped_questions(dropped, now);
@@ -110,8 +117,8 @@ impl Owner {
         if dropped > 0 && self.sweeps.overflow_log.record_and_count_if_due(now).is_some() {
             warn!(
                 dropped,
-                "a principal or a session has too many open questions, so /questions omits its oldest; to prevent \
-                 that, give questions an expires_at or raise AEP_BUFFER_BYTES"
+                "a principal or a session has too many open questions, so /questions omits some; to prevent \
+                 that, dismiss abandoned questions, give questions an expires_at or raise AEP_BUFFER_BYTES"
             );
         }
     }

@@ -37,6 +37,8 @@ pub(crate) enum EventRole {
     Request,
     /// Ends the question that it names.
     Outcome,
+    /// Ends the question in its `subject` on behalf of a user. It has no position.
+    Dismissal,
     RunEnd,
     SessionEnd,
     Other,
@@ -51,6 +53,7 @@ impl EventRole {
             b"attention.answered" | b"attention.resolved" | b"attention.timeout" => Self::Outcome,
             b"run.finished" | b"run.failed" | b"run.cancelled" => Self::RunEnd,
             b"session.ended" => Self::SessionEnd,
+            b"attention.routed" if event.is_dismissal() => Self::Dismissal,
             _ => Self::Other,
         }
     }
@@ -92,6 +95,8 @@ pub(crate) struct Question {
     pub(super) deadline_ms: Option<u64>,
     /// When the table first found the deadline passed.
     pub(super) expired_ms: Option<u64>,
+    /// When the store's age limit ends the question. Set once the store's size limit has removed the request.
+    pub(super) aged_out_ms: Option<u64>,
     /// The start of the prompt and a line break, once the question has moved.
     pub(super) prompt_start: Box<str>,
     /// Whether the request's payload was left out because of its size.
@@ -111,6 +116,7 @@ impl Question {
                 .and_then(|text| timestamp::parse_deadline_unix_ms(&text))
                 .map(|ms| ms.max(0).unsigned_abs()),
             expired_ms: None,
+            aged_out_ms: None,
             prompt_start: Box::default(),
             is_truncated: false,
         }
@@ -120,9 +126,18 @@ impl Question {
         self.events.event(0)
     }
 
+    /// Returns the request and then its updates.
+    pub(crate) fn all_events(&self) -> impl Iterator<Item = Event<'_>> {
+        self.events.events()
+    }
+
     /// Returns the events that have moved the question to the terminal and announced it there.
     pub(crate) fn update_events(&self) -> impl Iterator<Item = Event<'_>> {
         self.events.events().skip(1)
+    }
+
+    pub(crate) fn publisher_key(&self) -> u64 {
+        self.publisher
     }
 
     pub(crate) fn asked_at_ms(&self) -> i64 {
@@ -142,7 +157,7 @@ impl Question {
     }
 
     /// Returns until when a list is incomplete if it loses the question at `now_ms`.
-    pub(crate) fn loss_warning_deadline_ms(&self, now_ms: Option<u64>) -> u64 {
+    pub(super) fn loss_warning_deadline_ms(&self, now_ms: Option<u64>) -> u64 {
         self.deadline_ms.into_iter().chain(now_ms.map(|now_ms| now_ms + LOSS_MS)).min().unwrap_or(u64::MAX)
     }
 
@@ -201,6 +216,11 @@ impl QuestionView<'_> {
     /// Returns what an event of the question's session does to it. `is_for_terminal` is the result of that function.
     #[inline]
     pub(crate) fn effect_of_event(&self, event: &Event<'_>, role: EventRole, is_for_terminal: bool) -> EventEffect {
+        if role == EventRole::Dismissal {
+            let is_named = non_empty_attribute(event, Attribute::Subject).is_some_and(|id| self.ids.contains(&id));
+            return if is_named { EventEffect::Closes } else { EventEffect::None };
+        }
+
         if event.epoch() > self.asked_at.epoch {
             return EventEffect::Closes;
         }

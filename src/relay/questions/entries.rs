@@ -14,6 +14,8 @@ use crate::base::memory_footprint;
 const ENTRY_BYTES: usize = 1 << 10;
 /// The number of counters in [`QuestionEntries::buckets`] is 2 to this power.
 const BUCKET_BITS: u32 = 12;
+/// The value of [`WaitingSession::claimed_until`] while a connection claims the session.
+const CLAIMED: u64 = u64::MAX;
 
 #[derive(Debug, Default)]
 struct WaitingSession {
@@ -22,11 +24,21 @@ struct WaitingSession {
     /// The key of the client that claimed it last.
     client: Option<Arc<str>>,
     unclaimed: Option<UnclaimedEntry>,
+    /// [`CLAIMED`], or the arrival number of the table's newest question when the last claim ended, or 0.
+    claimed_until: u64,
+}
+
+impl WaitingSession {
+    /// Returns a question's entry in [`PrincipalShare::drop_order`].
+    fn drop_key(&self, arrival: u64) -> (u64, u64) {
+        (arrival.max(self.claimed_until), arrival)
+    }
 }
 
 #[derive(Debug, Default)]
 struct PrincipalShare {
-    arrivals: BTreeSet<u64>,
+    /// The questions, by how long they have been unclaimed. An agent that is only reconnecting is therefore not first.
+    drop_order: BTreeSet<(u64, u64)>,
     /// The deadline and the arrival number of each question that expires.
     deadlines: BTreeSet<(u64, u64)>,
     bytes: usize,
@@ -68,11 +80,50 @@ impl QuestionEntries {
         self.shares.get(&publisher).map_or(0, |share| share.bytes)
     }
 
-    /// Returns the question that a principal loses first: one that has expired, or else its oldest.
-    pub(super) fn first_question_to_drop(&self, publisher: u64, now_ms: u64) -> Option<u64> {
+    /// Returns the question that a principal loses first: one that has expired, or else the first in its drop order.
+    /// The question `newest` is spared, because the table learns of its session's claim only later.
+    pub(super) fn first_question_to_drop(&self, publisher: u64, now_ms: u64, newest: u64) -> Option<u64> {
         let share = self.shares.get(&publisher)?;
         let expired = share.deadlines.first().filter(|(deadline, _)| *deadline <= now_ms);
-        expired.map(|(_, arrival)| arrival).or(share.arrivals.first()).copied()
+        let next = share.drop_order.iter().find(|(_, arrival)| *arrival != newest);
+        expired.or(next).map(|(_, arrival)| *arrival)
+    }
+
+    /// Returns whether a session has questions and a connection claims it.
+    pub(super) fn is_claimed(&self, session: &str) -> bool {
+        self.sessions.get(session).is_some_and(|waiting| waiting.claimed_until == CLAIMED)
+    }
+
+    /// Moves a session's questions in the drop order if a claim has begun or ended. Returns whether it did.
+    pub(super) fn set_claimed(&mut self, session: &str, is_claimed: bool) -> bool {
+        let Some(waiting) = self.sessions.get_mut(session) else { return false };
+        if is_claimed == (waiting.claimed_until == CLAIMED) {
+            return false;
+        }
+
+        let old_keys: Vec<_> = waiting.arrivals.iter().map(|arrival| waiting.drop_key(*arrival)).collect();
+        let newest = self.by_arrival.last_key_value().map_or(0, |(arrival, _)| *arrival);
+        waiting.claimed_until = if is_claimed { CLAIMED } else { newest };
+
+        for old_key @ (_, arrival) in old_keys {
+            if let Some(share) = self.shares.get_mut(&self.by_arrival[&arrival].publisher) {
+                share.drop_order.remove(&old_key);
+                share.drop_order.insert(waiting.drop_key(arrival));
+            }
+        }
+        true
+    }
+
+    /// Lowers [`Question::aged_out_ms`] of the questions up to an arrival number. Returns whether any has changed.
+    pub(super) fn limit_age_up_to_arrival(&mut self, arrival: u64, aged_out_ms: u64) -> bool {
+        let mut is_changed = false;
+        for (_, question) in self.by_arrival.range_mut(..=arrival) {
+            if question.aged_out_ms.is_none_or(|known| known > aged_out_ms) {
+                question.aged_out_ms = Some(aged_out_ms);
+                is_changed = true;
+            }
+        }
+        is_changed
     }
 
     /// Returns the key of the client that last claimed a session with questions.
@@ -110,12 +161,12 @@ impl QuestionEntries {
             self.buckets.resize(1 << BUCKET_BITS, 0);
             self.buckets[session_name_bucket(session)] += 1;
         }
-        let arrivals = &mut self.sessions.entry(session.into()).or_default().arrivals;
-        if let Err(index) = arrivals.binary_search(&arrival) {
-            arrivals.insert(index, arrival);
+        let waiting = self.sessions.entry(session.into()).or_default();
+        if let Err(index) = waiting.arrivals.binary_search(&arrival) {
+            waiting.arrivals.insert(index, arrival);
         }
         let share = self.shares.entry(question.publisher).or_default();
-        share.arrivals.insert(arrival);
+        share.drop_order.insert(waiting.drop_key(arrival));
         let deadline = question.deadline_ms;
         let added = question_bytes(&question);
         let earlier = self.by_arrival.insert(arrival, question);
@@ -132,16 +183,16 @@ impl QuestionEntries {
         let question = self.by_arrival.remove(&arrival)?;
         let bytes = question_bytes(&question);
         self.bytes -= bytes;
+        let session = question.request_event().session().unwrap_or_default();
+        let waiting = self.sessions.get_mut(session)?;
         let share = self.shares.get_mut(&question.publisher)?;
         share.bytes -= bytes;
-        share.arrivals.remove(&arrival);
+        share.drop_order.remove(&waiting.drop_key(arrival));
         share.deadlines.remove(&(question.deadline_ms.unwrap_or(0), arrival));
-        if share.arrivals.is_empty() {
+        if share.drop_order.is_empty() {
             self.shares.remove(&question.publisher);
             shrink_if_sparse(&mut self.shares);
         }
-        let session = question.request_event().session().unwrap_or_default();
-        let waiting = self.sessions.get_mut(session)?;
         waiting.arrivals.retain(|other| *other != arrival);
         if waiting.arrivals.is_empty() {
             self.sessions.remove(session);

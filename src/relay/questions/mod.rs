@@ -5,7 +5,7 @@
 //! (`relay/archive/question_recovery.rs`) or from the NATS stream (`cluster/node/questions.rs`).
 //!
 //! A principal may fill half of the bytes that the others leave. Beyond that, a new question replaces the principal's own
-//! oldest ones, and never those of another.
+//! questions, first those of unclaimed sessions, and never those of another.
 
 pub(crate) mod closing_rules;
 mod dropped_questions;
@@ -13,9 +13,12 @@ mod entries;
 pub(crate) mod peer_copy;
 mod recent_endings;
 pub(crate) mod snapshot;
+mod store_removals;
 #[cfg(test)]
 mod tests;
 pub(crate) mod unclaimed_sessions;
+
+pub(crate) use crate::store::history::StoreRemoval;
 
 use std::sync::Arc;
 
@@ -43,12 +46,26 @@ const CHECKS_PER_EVENT: usize = 8;
 /// How long an expired question is kept out of sight, because its timeout may still move it to the terminal.
 const EXPIRED_MS: u64 = 60 * 60 * 1000;
 
+/// A number of questions, and the earliest readable `time` among them.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct QuestionCount {
+    pub(crate) count: u64,
+    pub(crate) oldest_ms: Option<u64>,
+}
+
+impl QuestionCount {
+    fn including(self, question: &Question) -> Self {
+        let oldest_ms = self.oldest_ms.into_iter().chain(u64::try_from(question.asked_ms).ok()).min();
+        Self { count: self.count + 1, oldest_ms }
+    }
+}
+
 /// The result of [`QuestionTable::remove_expired_and_summarize`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct QuestionSummary {
-    pub(crate) open: u64,
-    /// The earliest readable `time` of an open question.
-    pub(crate) oldest_ms: Option<u64>,
+    pub(crate) open: QuestionCount,
+    /// The open questions of claimed sessions that do not wait in a terminal.
+    pub(crate) answerable: QuestionCount,
     /// When a question next expires or can be removed.
     pub(crate) next_ms: Option<u64>,
 }
@@ -155,6 +172,10 @@ impl QuestionTable {
         event_arrival: u64,
         is_new: bool,
     ) -> bool {
+        if event.is_dismissal() {
+            self.dismiss_question(event, event_arrival);
+        }
+
         let Some(session) = event.session().filter(|_| event.position().is_some()) else { return false };
         let role = EventRole::from_event(event);
         let is_for_terminal = closing_rules::moves_question_to_terminal(event);
@@ -186,6 +207,21 @@ impl QuestionTable {
             }
         }
         is_update
+    }
+
+    /// Closes the question that a dismissal names, unless the request arrived after it.
+    fn dismiss_question(&mut self, dismissal: &Event<'_>, dismissal_arrival: u64) {
+        let mut named = Vec::new();
+        for (arrival, open) in self.entries.for_session(dismissal.session().unwrap_or_default()) {
+            self.checks += 1;
+            let effect = open.effect_of_event(dismissal, EventRole::Dismissal, false);
+            if effect == EventEffect::Closes && arrival < dismissal_arrival {
+                open.all_events().for_each(|event| self.endings.record_dismissed_request(&event));
+                named.push(arrival);
+            }
+        }
+
+        self.close_questions(named);
     }
 
     /// Remembers a [`QuestionChange::CallSpent`] from before a restart.
@@ -245,7 +281,7 @@ impl QuestionTable {
         (arrival..u64::MAX).find(|number| !self.entries.questions_by_arrival().contains_key(number)).unwrap_or(arrival)
     }
 
-    /// Stores a question, and then drops its principal's expired and oldest questions until that is within its limit.
+    /// Stores a question, and then drops other questions of its principal until that is within its limit.
     fn insert_question_within_quota(&mut self, arrival: u64, question: Question) {
         let publisher = question.publisher;
         let limit = self.publisher_bytes_max(publisher);
@@ -258,7 +294,7 @@ impl QuestionTable {
             self.evict_question(arrival);
         }
         while self.entries.bytes_used_by_publisher(publisher) > limit
-            && let Some(next) = self.entries.first_question_to_drop(publisher, now_ms)
+            && let Some(next) = self.entries.first_question_to_drop(publisher, now_ms, arrival)
         {
             self.evict_question(next);
         }
@@ -282,7 +318,7 @@ impl QuestionTable {
     }
 
     /// Removes the question with this arrival number, if there is one, and its row in `history.db`.
-    pub(crate) fn close_question(&mut self, arrival: u64) {
+    fn close_question(&mut self, arrival: u64) {
         self.entries.remove(arrival);
         self.record_change(QuestionChange::Closed(arrival));
     }
@@ -297,12 +333,10 @@ impl QuestionTable {
         self.close_questions(earlier.map(|(arrival, _)| arrival).collect());
     }
 
-    /// Closes the questions up to an arrival number, which the store has removed.
-    pub(crate) fn close_up_to_arrival(&mut self, arrival: u64) {
-        self.close_questions(
-            self.entries.questions_by_arrival().range(..=arrival).map(|(arrival, _)| *arrival).collect(),
-        );
-        self.losses.retain(|loss| loss.arrival > arrival);
+    /// Removes all questions and losses.
+    fn clear(&mut self) {
+        self.close_questions(self.entries.questions_by_arrival().keys().copied().collect());
+        self.losses = QuestionLosses::default();
     }
 
     /// Forgets a session. Returns whether it had questions.
@@ -317,6 +351,8 @@ impl QuestionTable {
 
     /// Updates the claim on a session, if that has questions.
     pub(crate) fn set_claim(&mut self, session: &str, claim: SessionClaim<'_>) {
+        self.is_changed |= self.entries.set_claimed(session, claim.is_held);
+
         let Some(client) = self.entries.set_claim(session, claim, &self.unclaimed) else { return };
         let arrivals: Vec<u64> = self.entries.for_session(session).map(|(arrival, _)| arrival).collect();
         for arrival in arrivals {
@@ -327,6 +363,11 @@ impl QuestionTable {
     /// Returns the questions below an arrival number, newest first. They may have expired.
     pub(crate) fn questions_before_arrival(&self, arrival: u64) -> impl Iterator<Item = (u64, &Question)> {
         self.entries.questions_by_arrival().range(..arrival).rev().map(|(arrival, question)| (*arrival, question))
+    }
+
+    /// Returns the requests and updates of a session's questions.
+    pub(crate) fn session_events(&self, session: &str) -> impl Iterator<Item = Event<'_>> {
+        self.entries.for_session(session).flat_map(|(_, open)| open.all_events())
     }
 
     /// Returns whether the agent's next step can end one of a session's questions.
@@ -351,19 +392,34 @@ impl QuestionTable {
             loss.until_ms = loss.until_ms.min(now_ms + LOSS_MS);
             loss.until_ms > now_ms
         });
+        // A restore has no clock, so the losses that it has found have no end yet.
+        for change in self.journal.iter_mut().flatten() {
+            if let QuestionChange::Lost(loss) = change {
+                loss.until_ms = loss.until_ms.min(now_ms + LOSS_MS);
+            }
+        }
+
         self.entries.mark_expired(now_ms);
         let mut summary = QuestionSummary::default();
         let mut over = Vec::new();
         for (arrival, question) in self.entries.questions_by_arrival() {
+            if question.aged_out_ms.is_some_and(|end| end <= now_ms) {
+                over.push(*arrival);
+                continue;
+            }
+
             let mut next_ms = question.deadline_ms;
             if question.has_expired(now_ms) {
                 next_ms = question.expired_ms.map(|since| since + EXPIRED_MS).filter(|end| *end > now_ms);
                 over.extend(next_ms.is_none().then_some(*arrival));
             } else {
-                summary.open += 1;
-                summary.oldest_ms = summary.oldest_ms.into_iter().chain(u64::try_from(question.asked_ms).ok()).min();
+                summary.open = summary.open.including(question);
+                let session = question.request_event().session().unwrap_or_default();
+                if !question.has_moved_to_terminal() && self.entries.is_claimed(session) {
+                    summary.answerable = summary.answerable.including(question);
+                }
             }
-            summary.next_ms = summary.next_ms.into_iter().chain(next_ms).min();
+            summary.next_ms = summary.next_ms.into_iter().chain(next_ms).chain(question.aged_out_ms).min();
         }
         self.close_questions(over);
         summary

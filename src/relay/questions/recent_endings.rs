@@ -64,8 +64,13 @@ impl RecentEndings {
             }
             EventRole::RunEnd => self.push_ending_for_event(event, EndedItem::Run(event_run_id(event))),
             EventRole::SessionEnd => self.push_ending_for_event(event, EndedItem::Session),
-            EventRole::Request | EventRole::Other => {}
+            EventRole::Request | EventRole::Dismissal | EventRole::Other => {}
         }
+    }
+
+    /// Remembers that a request was dismissed. A request with the same id at a later position is a new question.
+    pub(super) fn record_dismissed_request(&mut self, request: &Event<'_>) {
+        self.push_ending_for_event(request, EndedItem::Question(request.id()));
     }
 
     /// Returns whether an event at a later position has already ended a request's question.

@@ -26,6 +26,8 @@ pub(super) struct SavedQuestion {
     pub(super) client: Option<String>,
     deadline_ms: Option<u64>,
     is_truncated: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    aged_out_ms: Option<u64>,
 }
 
 impl SavedQuestions {
@@ -44,7 +46,7 @@ impl SavedQuestions {
         owner_of: impl Fn(&str) -> usize,
     ) {
         for table in tables.iter_mut() {
-            table.close_up_to_arrival(u64::MAX);
+            table.clear();
             table.add_loss_for_unknown_sessions(QuestionLoss {
                 arrival: self.lost_arrival,
                 until_ms: self.lost_until_ms,
@@ -70,7 +72,7 @@ impl SavedQuestion {
         }
         let request = events.events().next()?;
         let prompt_start = if events.len() > 1 { prompt_prefix(&request) } else { Box::default() };
-        let Self { stage, publisher, deadline_ms, is_truncated, .. } = *self;
+        let Self { stage, publisher, deadline_ms, is_truncated, aged_out_ms, .. } = *self;
         // A clone has no spare capacity.
         let events = events.clone();
         Some(Question {
@@ -79,6 +81,7 @@ impl SavedQuestion {
             deadline_ms,
             prompt_start,
             is_truncated,
+            aged_out_ms,
             ..Question::from_request(&request, publisher)
         })
     }
@@ -87,11 +90,20 @@ impl SavedQuestion {
 impl QuestionTable {
     pub(crate) fn save(&self) -> SavedQuestions {
         let open = self.entries.questions_by_arrival().iter().map(|(arrival, question)| {
-            let Question { stage, publisher, deadline_ms, is_truncated, .. } = *question;
+            let Question { stage, publisher, deadline_ms, is_truncated, aged_out_ms, .. } = *question;
             let session = question.request_event().session().unwrap_or_default();
             let client = self.entries.last_claimant(session).map(|client| client.to_string());
             let events = question.events.events().map(|event| event.raw_text().to_owned()).collect();
-            SavedQuestion { arrival: *arrival, events, stage, publisher, client, deadline_ms, is_truncated }
+            SavedQuestion {
+                arrival: *arrival,
+                events,
+                stage,
+                publisher,
+                client,
+                deadline_ms,
+                is_truncated,
+                aged_out_ms,
+            }
         });
         // The sessions' names are left out, so that none outlasts an erasure in a file.
         let loss = self.losses.loss_visible_to_grants(None);

@@ -188,9 +188,13 @@ fn an_expired_question_can_move_to_the_terminal_until_it_is_removed() {
         let mut fixture = Fixture::with_events(&[&expiring]);
         assert_eq!(
             fixture.table.remove_expired_and_summarize(NOW - 1),
-            QuestionSummary { open: 1, oldest_ms: Some(NOW), next_ms: Some(NOW) }
+            QuestionSummary {
+                open: QuestionCount { count: 1, oldest_ms: Some(NOW) },
+                next_ms: Some(NOW),
+                ..QuestionSummary::default()
+            }
         );
-        let hidden = QuestionSummary { open: 0, oldest_ms: None, next_ms: Some(NOW + EXPIRED_MS) };
+        let hidden = QuestionSummary { next_ms: Some(NOW + EXPIRED_MS), ..QuestionSummary::default() };
         assert_eq!(fixture.table.remove_expired_and_summarize(NOW), hidden);
         fixture.table.remove_expired_and_summarize(NOW + waited_ms);
         fixture.apply_event("s", 0, MOVE);
@@ -215,7 +219,7 @@ fn a_principal_that_asks_too_many_questions_evicts_only_its_own() {
     );
     let kept: usize = (1..40).map(|publisher| fixture.publisher_question_count(publisher)).sum();
     assert_eq!(fixture.table.take_dropped_count() as usize, 30 + 38 * 200 - kept);
-    fixture.table.close_up_to_arrival(u64::MAX);
+    fixture.table.apply_store_removal(u64::MAX, StoreRemoval::default());
     assert_eq!((fixture.table.entries.bytes(), fixture.is_list_incomplete(NOW)), (0, false));
 }
 

@@ -175,7 +175,7 @@ impl HistoryReader<'_, '_> {
             }
         }
         if !self.found.items.is_empty() || self.may_reveal_session(listing, &marks)? {
-            listing.last = marks.highest_admitted();
+            listing.last = listing.last.max(marks.highest_admitted());
             listing.evicted = self.limit > 0 && !self.found.has_more && marks.has_evicted_any_event();
         } else {
             // The notice would confirm that the session exists.

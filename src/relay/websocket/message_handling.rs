@@ -27,7 +27,7 @@ use crate::relay::command_access::{NOT_GRANTED, WATCH_ONLY, is_command_granted, 
 use crate::relay::error::ErrorCode;
 use crate::relay::event::Batch;
 use crate::relay::event::{EventError, IncrementalParse, Scope};
-use crate::relay::filter::grants::{ActivityGrants, NO_PUBLISH};
+use crate::relay::filter::grants::{ActivityGrants, publish_refusal_detail};
 use crate::relay::frames::{discovery, message};
 use crate::relay::ingest::event_too_large_refusal;
 use crate::relay::mail::{OwnerInput, RelayMail};
@@ -152,7 +152,11 @@ impl Relay {
             Ok(event)
                 if principal.is_some_and(|principal| !ActivityGrants::for_principal(principal).may_publish(&event)) =>
             {
-                let error = message::encode_event_error(Some(event.id()), ErrorCode::NotGranted, NO_PUBLISH);
+                let error = message::encode_event_error(
+                    Some(event.id()),
+                    ErrorCode::NotGranted,
+                    publish_refusal_detail(&event),
+                );
                 self.metrics.rejected.increment(ErrorCode::NotGranted.into());
                 return self.reject_message(out.outbox(), conn, ErrorCode::NotGranted, error);
             }

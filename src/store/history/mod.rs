@@ -70,7 +70,7 @@ pub(crate) use limits::RetentionLimits;
 use migrate::EventLabeller;
 use name_scrubbing::ScrubStage;
 pub(crate) use query::{IndexQuery, NamePattern};
-pub(crate) use questions::{QuestionChange, QuestionLoss, QuestionRow};
+pub(crate) use questions::{QuestionChange, QuestionLoss, QuestionRow, StoreRemoval};
 use read::RowCache;
 pub(crate) use rows::{
     ArrivalBounds, HistoryError, HistoryResult, IncomingEvent, IndexEntry, IndexKey, NO_PLACEMENT, ProcessRow,
@@ -147,6 +147,7 @@ pub(crate) struct HistoryDatabase {
     /// Whether the table `share` has changed since [`HistoryDatabase::take_principal_usage`].
     has_new_shares: bool,
     last_heaviest: Option<u64>,
+    last_removal: StoreRemoval,
     cache: RefCell<RowCache>,
     /// A cache of session names by id. `None` stands for an erased session.
     names: RefCell<HashMap<u64, Option<Arc<str>>>>,
@@ -246,6 +247,7 @@ impl HistoryDatabase {
             thinned: ThinnedRange::default(),
             has_new_shares: true,
             last_heaviest: None,
+            last_removal: StoreRemoval::default(),
             cache: RefCell::default(),
             has_remains_in_log: true,
             needs_scrub: false,

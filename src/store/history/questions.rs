@@ -16,10 +16,18 @@ use super::scan_by_arrival::ScannedEvent;
 /// The rows that `spent_call` keeps. The oldest are deleted first.
 const SPENT_CALLS_MAX: i64 = 1024;
 
+/// Describes why a store has removed its oldest events. The default stands for the age limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct StoreRemoval {
+    pub(crate) is_for_size: bool,
+    /// By when the age limit would have removed all of them, in milliseconds since 1970.
+    pub(crate) aged_out_ms: u64,
+}
+
 /// Summarizes the open questions that a table has dropped. The default stands for none.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct QuestionLoss {
-    /// The highest of their arrival numbers.
+    /// The highest of their arrival numbers, or 0 once the store's size limit has removed their requests.
     pub(crate) arrival: u64,
     /// When all of them will have expired, in milliseconds since 1970.
     pub(crate) until_ms: u64,
@@ -29,6 +37,11 @@ impl QuestionLoss {
     /// Returns the loss of questions up to an arrival number, whose deadlines are unknown.
     pub(crate) fn with_unknown_deadline(arrival: u64) -> Self {
         Self { arrival, until_ms: u64::MAX }
+    }
+
+    /// Returns the loss of questions whose requests the store's size limit has removed.
+    pub(crate) fn removed_for_size(until_ms: u64) -> Self {
+        Self { arrival: 0, until_ms }
     }
 
     pub(crate) fn merged(self, other: Self) -> Self {
@@ -125,12 +138,25 @@ impl HistoryDatabase {
         Ok(rows.filter_map(Result::transpose).collect::<rusqlite::Result<_>>()?)
     }
 
-    /// Returns the recorded loss, unless its requests have expired.
     pub(crate) fn recorded_question_loss(&self) -> HistoryResult<QuestionLoss> {
         let loss = self.connection.query_row("SELECT lost_arrival, lost_until_ms FROM question_state", [], |row| {
             Ok(QuestionLoss { arrival: read_u64_column(row, 0)?, until_ms: read_u64_column(row, 1)? })
         })?;
-        Ok(if loss.arrival > self.bounds.removed { loss } else { QuestionLoss::default() })
+        Ok(loss)
+    }
+
+    /// Returns why events up to [`ArrivalBounds::removed`](super::rows::ArrivalBounds::removed) were last removed.
+    pub(crate) fn last_removal(&self) -> StoreRemoval {
+        self.last_removal
+    }
+
+    /// Notes a removal. If it covers the recorded loss, that loss ends when its requests would have aged out.
+    pub(super) fn record_removal(&mut self, removal: StoreRemoval) -> HistoryResult<()> {
+        self.last_removal = removal;
+
+        let update = "UPDATE question_state SET lost_until_ms = ?2 WHERE lost_arrival <= ?1 AND lost_until_ms > ?2";
+        self.connection.execute(update, [self.bounds.removed, removal.aged_out_ms].map(clamp_to_i64))?;
+        Ok(())
     }
 
     /// Applies a change. This must run inside [`HistoryDatabase::in_write_transaction`].

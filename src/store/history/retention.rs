@@ -6,6 +6,7 @@
 use rusqlite::params;
 
 use super::HistoryDatabase;
+use super::questions::StoreRemoval;
 use super::rows::{HistoryResult, RemovalCause, RemovedAmount, read_u64_column};
 use super::segments::SegmentTable;
 use super::sessions_by_recency::ZONE_ARRIVALS;
@@ -84,7 +85,11 @@ impl HistoryDatabase {
             let select = format!("SELECT coalesce(max(arrival), {last} - 1) FROM event_{last}");
             let arrival = database.connection.query_row(&select, [], |row| read_u64_column(row, 0))?;
             database.bounds.removed = database.bounds.removed.max(arrival.min(database.segment_last_arrival(last)));
-            Ok(())
+
+            let is_for_size = cause == RemovalCause::Size;
+            let too_young = database.segments.get(&last).filter(|_| is_for_size);
+            let aged_out_ms = too_young.map_or(0, |segment| segment.aged_out_ms(database.limits.max_age_ms()));
+            database.record_removal(StoreRemoval { is_for_size, aged_out_ms })
         })
     }
 

@@ -73,6 +73,11 @@ impl SegmentTable {
     pub(super) fn age_ms(&self, now_ms: u64) -> u64 {
         now_ms.saturating_sub(self.closes_ms).max(self.doubted_ms)
     }
+
+    /// Returns the time of day at which the segment reaches the age `max_age_ms`.
+    pub(super) fn aged_out_ms(&self, max_age_ms: u64) -> u64 {
+        self.closes_ms.saturating_add(max_age_ms)
+    }
 }
 
 /// Returns what to select for the columns that a segment of schema 2 lacks.

@@ -314,3 +314,17 @@ fn a_session_is_named_through_a_proxy_that_forwards_only_the_stream() {
     scene.relay.publish(&[run_failed_event("s", 1)]);
     assert_eq!(respond_to_next_post(&scene.posts, "200 OK").json()["message"], "coder in api failed");
 }
+
+#[test]
+fn a_dismissed_question_is_not_reported() {
+    for (marker, expected) in [("true", &[][..]), ("false", &["s-0"])] {
+        let mut scene = NotifyFixture::new();
+        scene.save_unsent_question("s");
+        // Only the event can show the dismissal.
+        scene.override_proxy_response("/questions", ("404 Not Found", ""));
+        scene.relay.publish(&[dismissal_event("s", "s-0").capture("full").json_field("relaydismiss", marker).build()]);
+
+        let _notify = scene.start_webhook_notify();
+        assert_eq!(scene.collect_notified_event_ids(), expected);
+    }
+}

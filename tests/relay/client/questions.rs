@@ -170,3 +170,32 @@ t\n      q-t\n   a\u009b  -    no: it waits in the agent's terminal
     let table = on_terminal("--session=old");
     assert!(table.contains("  1.0 h  "), "{table}");
 }
+
+#[test]
+fn dismiss_closes_one_question_or_all_of_a_session() {
+    let relay = Relay::start(|options| _ = options.token(TOKEN).env("AEP_VALIDATE", "strict"));
+    for (seq, (session, id)) in [("s", "a"), ("s", "b"), ("s", "c"), ("other", "a")].into_iter().enumerate() {
+        relay.publish(&[question_event(session, &json!({"id": id, "seq": seq, "time": "2026-01-01T12:00:00Z"}))]);
+    }
+
+    let printed: Value = expect_stdout(&run_client_command(&relay, &["dismiss", "s", "a"]), 0).parse().unwrap();
+    assert_eq!((&printed["subject"], &printed["agent"]), (&json!("a"), &json!("coder")));
+    assert_eq!(session_names_of_questions(&list_questions(&relay, &[])), ["other", "s", "s"]);
+    assert_eq!(expect_stdout(&run_client_command(&relay, &["dismiss", "s", "a"]), 1), "");
+
+    assert_eq!(expect_stdout(&run_client_command(&relay, &["dismiss", "s"]), 0).lines().count(), 2);
+    assert_eq!(session_names_of_questions(&list_questions(&relay, &[])), ["other"]);
+}
+
+#[test]
+fn pub_ends_the_session_of_a_question_after_the_relay_has_forgotten_its_events() {
+    let relay = Relay::start(|options| _ = options.token(TOKEN).env("AEP_CORES", 2));
+    relay.publish(&[question_event("s", &json!({"epoch": 1_767_225_600_000_u64, "seq": 1}))]);
+    for batch in 0..12 {
+        relay.publish(&Vec::from_iter((0..500).map(|number| event(&format!("{batch}-{number}"), 0).build())));
+    }
+    assert_eq!(list_questions(&relay, &[]).len(), 1);
+
+    expect_stdout(&run_client_command(&relay, &["pub", "--type=session.ended", "--session=s"]), 0);
+    assert!(list_questions(&relay, &[]).is_empty());
+}

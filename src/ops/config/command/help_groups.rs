@@ -5,7 +5,7 @@ use clap::Command;
 /// Each group's heading and subcommands, in the order of the help.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Get started", &["demo", "setup", "doctor", "serve"]),
-    ("Work with agents", &["tail", "pub", "send", "questions", "roster", "notify", "hook"]),
+    ("Work with agents", &["tail", "pub", "send", "questions", "dismiss", "roster", "notify", "hook"]),
     (
         "Operate a relay",
         &["check", "top", "connections", "slow", "sessions", "disconnect", "ready", "drain", "reload", "log"],

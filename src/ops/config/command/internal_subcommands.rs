@@ -8,6 +8,8 @@ use std::path::PathBuf;
 use clap::{Arg, ArgMatches, Command, value_parser};
 
 #[cfg(feature = "client")]
+use super::dismiss::{self, DismissCommand};
+#[cfg(feature = "client")]
 use super::erase::{self, EraseCommand};
 #[cfg(feature = "client")]
 use super::hook::{self, HookCommand};
@@ -41,6 +43,8 @@ pub(crate) enum Subcommand {
     #[cfg(feature = "client")]
     Questions(QuestionsCommand),
     #[cfg(feature = "client")]
+    Dismiss(DismissCommand),
+    #[cfg(feature = "client")]
     Kubernetes(KubernetesCommand),
     /// `reload --socket`.
     #[cfg(feature = "client")]
@@ -64,6 +68,7 @@ impl Subcommand {
             Self::Erase(command) => Some(&mut command.url),
             Self::Notify(command) => Some(&mut command.url),
             Self::Questions(command) => Some(&mut command.url),
+            Self::Dismiss(command) => Some(&mut command.url),
             Self::Setup(_)
             | Self::Doctor
             | Self::Kubernetes(_)
@@ -111,6 +116,8 @@ pub(super) fn define_internal_subcommands() -> Vec<(Command, SettingScope)> {
         (notify::define_notify_command(), SettingScope::Client),
         #[cfg(feature = "client")]
         (questions::define_questions_command(), SettingScope::Client),
+        #[cfg(feature = "client")]
+        (dismiss::define_dismiss_command(), SettingScope::Client),
         #[cfg(feature = "client")]
         (erase::define_erase_command(), SettingScope::Client),
         (copy_sessions_command(), SettingScope::CopySessions),
@@ -168,6 +175,10 @@ impl CommandArguments {
             #[cfg(feature = "client")]
             Some(("notify", given)) => {
                 Self { command: NotifyCommand::from_matches(given).map(Subcommand::Notify), ..none }
+            }
+            #[cfg(feature = "client")]
+            Some(("dismiss", given)) => {
+                Self { command: DismissCommand::from_matches(given).map(Subcommand::Dismiss), ..none }
             }
             #[cfg(feature = "client")]
             Some(("questions", given)) => {

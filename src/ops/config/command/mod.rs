@@ -1,6 +1,8 @@
 //! Defines and parses the subcommands.
 
 #[cfg(feature = "client")]
+pub(super) mod dismiss;
+#[cfg(feature = "client")]
 pub(super) mod erase;
 pub(super) mod help_groups;
 #[cfg(feature = "client")]

@@ -35,7 +35,8 @@ pub(super) fn define_questions_command() -> Command {
   aep-relay questions
   aep-relay questions --agent claude-code --json
 
-To answer one: aep-relay send SESSION respond --subject ID --option OPTION";
+To answer one: aep-relay send SESSION respond --subject ID --option OPTION
+To close one without an answer: aep-relay dismiss SESSION ID";
     let arguments = selection_arguments().into_iter().filter(|argument| argument.get_id() != "type");
     define_client_command("questions", "List the questions that wait for an answer", examples).args(arguments)
 }

@@ -175,6 +175,7 @@ impl OperationGenerator {
                 vec![self.event_at_next_position(kind)]
             }
             78..90 => vec![self.tool_call_event()],
+            90..96 => vec![self.dismissal_event()],
             _ => vec![self.event_mentioning_question()],
         }
     }
@@ -311,6 +312,14 @@ impl OperationGenerator {
             event.as_object_mut().unwrap().remove("seq");
             event["epoch"] = json!(1000);
         }
+        event
+    }
+
+    fn dismissal_event(&mut self) -> Value {
+        let mut event = self.event_at_next_position("attention.routed");
+        event.as_object_mut().unwrap().remove("seq");
+        event["subject"] = self.pick_recent_event(|emitter| &emitter.names).unwrap_or(json!("unknown"));
+        event["relaydismiss"] = json!(true);
         event
     }
 

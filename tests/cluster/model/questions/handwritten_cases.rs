@@ -3,7 +3,7 @@
 use super::reference::string_member;
 use super::unfiltered_list_request;
 use crate::model::store_deployment::{Deployment, Settings, Store};
-use crate::support::{EventBuilder, event};
+use crate::support::{EventBuilder, dismissal_event, event};
 
 /// A session's name, its events in order of arrival, and the ids of the questions that they leave open.
 type Case = (&'static str, Vec<EventBuilder>, &'static [&'static str]);
@@ -22,6 +22,18 @@ fn event_sequence_cases() -> Vec<Case> {
         ("a request repeated after its run", vec![ask(0), at(1, "run.finished"), ask(0)], &[]),
         ("a request repeated after a step", vec![ask(0), time_out(1, "e0"), at(2, "run.started"), ask(0)], &[]),
         ("a request repeated after a new epoch", vec![ask(1), at(0, "progress.step").epoch(1), ask(1)], &[]),
+        ("a request repeated after its dismissal", vec![ask(0), dismissal_event("", "e0"), ask(0)], &[]),
+        ("a timeout after a dismissal", vec![ask(0), dismissal_event("", "e0"), time_out(1, "e0")], &[]),
+        (
+            "an announcement repeated after a dismissal",
+            vec![ask(0), time_out(1, "e0"), announce(2), dismissal_event("", "e0"), announce(2)],
+            &[],
+        ),
+        (
+            "a request after a dismissal of its id",
+            vec![at(1, "progress.step"), dismissal_event("", "e0"), ask(0)],
+            &["e0"],
+        ),
         ("a repeated announcement", vec![ask(0), time_out(1, "e0"), announce(2), announce(2)], &["e0"]),
         (
             "a request repeated after the outcome of its announcement",

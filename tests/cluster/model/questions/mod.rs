@@ -15,7 +15,7 @@ use super::generator::FIRST_SHAPE;
 use super::operation::{ListRequest, ProcessSettings, ReplayStart, Subscription, Token, Transport, View};
 use super::operation_runner::relay_settings;
 use super::response_checks::{CheckResult, check_equal, received_events};
-use super::store_deployment::{Deployment, Store};
+use super::store_deployment::{Deployment, Settings, Store};
 use super::subscription_reader::{ReceivedItem, SubscriptionReader};
 use crate::large_events;
 use crate::random::number_from_env;
@@ -59,6 +59,55 @@ fn compare_with_model(deployment: Deployment) {
     if store == Store::Nats {
         expect(run.check_list_on_index_only_relay());
     }
+}
+
+#[test]
+#[ignore = "needs nats-server and libfaketime"]
+fn a_full_store_answers_like_the_model() {
+    thread::scope(|scope| {
+        for store in Store::selected_by_env() {
+            let mut settings = relay_settings(store, FIRST_SHAPE);
+            match store {
+                Store::Memory => continue,
+                Store::Disk => settings.push(("AEP_HISTORY_BYTES", 1 << 20)),
+                Store::Nats => settings.push(("AEP_CLUSTER_BYTES", 4 << 20)),
+            }
+            let deployment = Deployment::start(store, &settings);
+            scope.spawn(move || {
+                compare_full_store_with_model(deployment, &settings)
+                    .unwrap_or_else(|difference| panic!("{store:?} differs from the model\n{difference}"));
+            });
+        }
+    });
+}
+
+/// Lets the size limit remove all events after each round, which the model ignores. Then restarts the relay.
+fn compare_full_store_with_model(deployment: Deployment, settings: &Settings) -> CheckResult {
+    let mut script = OperationGenerator::new(number_from_env("MODEL_SEED", 1));
+    let mut run = ModelComparison { deployment, model: Model::default(), shape: FIRST_SHAPE, day: 0 };
+    for round in 0..number_from_env("MODEL_ROUNDS", 3) {
+        script.begin_simulated_day(round);
+        for _ in 0..ROUND_OPERATIONS {
+            match script.next_operation(run.deployment.relay_clock_time()) {
+                Operation::Restart(_) | Operation::Kill(_) => {}
+                operation => run.apply_operation(&operation)?,
+            }
+        }
+
+        let relay = &run.deployment.relay;
+        relay.publish(&[event("marker", round).build()]);
+        large_events("filler", round * 150..(round + 1) * 150, 30_000).chunks(1).for_each(|one| relay.publish(one));
+        wait_until("the round's events are removed", || {
+            relay.get("/history?session=marker").json()["events"][0].is_null()
+        });
+        run.check_unfiltered_question_list()?;
+    }
+
+    assert!(!run.expected_list_items().is_empty());
+    run.deployment.restart(settings);
+    let mut page = unfiltered_list_request(None).fetch_page(&run.deployment.relay, "/questions", &[]);
+    check_equal("incomplete after the restart", page["incomplete"].take(), Value::Bool(true))?;
+    check_page_lists_expected_questions(&page, &[])
 }
 
 struct ModelComparison {
@@ -181,6 +230,15 @@ impl ModelComparison {
             )?;
             check_equal("whether there is a next page", page["next"].is_string(), has_more)?;
             last_arrival = expected.last().map_or(0, |question| question.arrival);
+            if before.is_none() && listing.limit > 0 {
+                let whole =
+                    listing.fetch_page(&self.deployment.relay, "/questions", &[parameters[0], ("digest", Some("all"))]);
+                check_equal(
+                    "whether the page has the digest of the list",
+                    page["digest"] == whole["digest"],
+                    !has_more,
+                )?;
+            }
             if before.is_none() {
                 self.publish_to_relay_and_model(meanwhile);
             }

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
 
-use crate::model::operation::{AttributeRules, ListRequest, Token, rfc3339_time_at_second};
+use crate::model::operation::{AttributeRules, ListRequest, Position, Token, rfc3339_time_at_second};
 use crate::model::subscription_reader::parse_position;
 
 pub const RUN_ENDS: [&str; 3] = ["run.finished", "run.failed", "run.cancelled"];
@@ -25,6 +25,8 @@ pub fn string_member<'a>(object: &'a Value, member: &str) -> &'a str {
 #[derive(Clone)]
 struct Record {
     event: Value,
+    /// The event's position. A dismissal has the highest one that its session had before it.
+    place: Option<Position>,
     arrival: usize,
     day: u64,
 }
@@ -37,14 +39,13 @@ pub struct Model {
 
 impl Model {
     pub fn publish(&mut self, batch: &[Value], day: u64) {
-        for event in batch.iter().filter(|event| event["seq"].is_u64()) {
+        for event in batch.iter().filter(|event| event["seq"].is_u64() || event["relaydismiss"] == true) {
             let records = self.sessions.entry(string_member(event, "session").to_owned()).or_default();
             if records.iter().all(|record| record.event["id"] != event["id"]) {
                 self.arrivals += 1;
-                records.push(Record { event: event.clone(), arrival: self.arrivals, day });
-                records.sort_by_key(|record| {
-                    (parse_position(&record.event), record.event["type"] != "attention.requested")
-                });
+                let place = parse_position(event).or(records.last().and_then(|last| last.place));
+                records.push(Record { event: event.clone(), place, arrival: self.arrivals, day });
+                records.sort_by_key(|record| (record.place, record.event["type"] != "attention.requested"));
             }
         }
     }
@@ -126,6 +127,11 @@ fn questions_left_open(records: &[Record]) -> Vec<Question<'_>> {
     let mut open: Vec<Question<'_>> = Vec::new();
     let mut spent_calls = Vec::new();
     for Record { event, arrival, .. } in records {
+        if event["seq"].is_null() {
+            open.retain(|question| question.arrival > *arrival || !question.is_referenced_by_event(event));
+            continue;
+        }
+
         open.retain(|question| question.request["epoch"] == event["epoch"]);
         match string_member(event, "type") {
             "attention.requested" => {

@@ -1,0 +1,56 @@
+//! `aep-relay dismiss`: closes a session's open questions for all users, without answering them.
+
+use std::error::Error;
+use std::io::Write;
+
+use super::event_attributes::EventAttributes;
+use super::event_builder;
+use super::event_output::OutputFormat;
+use super::question_pages::{NO_ROUTE, QuestionPage};
+use super::relay_link::RelayLink;
+use super::tail::subscription::TailSubscription;
+use crate::commands::relay_access::RelayAccess;
+use crate::ops::config::{Config, DismissCommand, TailArgs};
+use crate::relay::event::DISMISSAL_EXTENSION;
+
+pub(in crate::commands) fn run(
+    command: &DismissCommand,
+    config: &Config,
+    out: &mut dyn Write,
+) -> Result<u8, Box<dyn Error>> {
+    let link = RelayLink::new(RelayAccess::find_with_localhost_alias(&command.url, config));
+    let mut having = vec![("session", vec![command.session.clone()])];
+    having.extend(command.id.clone().map(|id| ("id", vec![id])));
+    // Without payloads, one page holds all questions of a session.
+    let selection = TailArgs::from_event_selection(having, None, Some("none".to_owned()));
+    let subscription = TailSubscription::new(&link, &selection)?;
+
+    let open = QuestionPage::fetch(&subscription, None)?.ok_or(NO_ROUTE)?.questions;
+    if open.is_empty() {
+        return Err("no such question is open; `aep-relay questions` lists the sessions and ids".into());
+    }
+
+    let format = OutputFormat::for_stdout(command.json, true);
+    for question in &open {
+        let event = build_dismissal(&EventAttributes::read(&question.request))?;
+        link.publish(event.as_bytes(), "application/json")?;
+        format.print_event(out, &event, &EventAttributes::read(&event))?;
+    }
+    out.flush()?;
+
+    // An older relay accepts the event, but ignores its meaning.
+    let left = QuestionPage::fetch(&subscription, None)?.ok_or(NO_ROUTE)?.questions;
+    if left.iter().any(|question| open.iter().any(|dismissed| dismissed.request == question.request)) {
+        return Err("the relay still lists the question; it must be an aep-relay after version 0.5.0".into());
+    }
+    Ok(0)
+}
+
+/// Builds a dismissal. It has the request's `agent`, so that consumers that select that agent receive it.
+fn build_dismissal(request: &EventAttributes<'_>) -> Result<String, Box<dyn Error>> {
+    let (_, mut event) = event_builder::begin_event("attention.routed", &request.agent);
+    event.string("session", &request.session);
+    event.string("subject", &request.id);
+    event.raw(DISMISSAL_EXTENSION, b"true");
+    event_builder::finish_event(event, &[], None, Some(r#"{"via":"dismissal"}"#))
+}
