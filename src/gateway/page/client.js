@@ -53,8 +53,8 @@
  * @typedef {Selection & {limit?: number, before?: string | null, since?: string, until?: string, signal?: AbortSignal}} PageQuery
  * @typedef {{next: string | null, cursor: string, recent_cursor?: string, damaged?: true, incomplete?: true}} Page
  * @typedef {{session: string, events: number, first: RelayEvent, latest: RelayEvent}} SessionEntry
- * @typedef {PageQuery & {session?: string}} QuestionQuery
- * @typedef {{questions: OpenQuestion[], next: string | null, cursor: string, incomplete?: true}} QuestionPage
+ * @typedef {PageQuery & {session?: string, digest?: "all"}} QuestionQuery
+ * @typedef {{questions: OpenQuestion[], next: string | null, cursor: string, digest?: number, incomplete?: true}} QuestionPage
  * @typedef {{session: string, agent: string, control?: {accepts?: unknown, ack_window_ms?: unknown}}} Claim
  * @typedef {{type: string, session: string, id?: string} & Record<string, unknown>} Command
  *
@@ -68,7 +68,7 @@
  * @typedef {object} QuestionWatchOptions
  * @property {(questions: OpenQuestion[], list: {incomplete: boolean}) => void} [onChange] Receives the whole list, newest first.
  * @property {(status: QuestionStatus) => void} [onStatus]
- * @property {number} [refreshMs] How often the list is reloaded while questions are open. Default: 5000.
+ * @property {number} [refreshMs] How often the list is checked for changes while questions are open. Default: 5000.
  *
  * @typedef {Status & {error?: unknown}} QuestionStatus The list is current while `state` is "live". `error` is from a failed request.
  * @typedef {{readonly questions: OpenQuestion[], readonly incomplete: boolean, readonly status: QuestionStatus, close: () => void}} QuestionWatch
@@ -111,6 +111,8 @@ const WATCH_IDLE_FACTOR = 12;
 /** Maximum changed sessions remembered, and characters of their names in a request. Above either, the whole list is read. */
 const WATCH_SESSIONS_MAX = 1000;
 const WATCH_FILTER_CHARS = 1000;
+/** The digest of a list is the sum of its pages' digests, modulo this number. */
+const DIGEST_MODULUS = 2 ** 48;
 /** The types of event after which a session's questions are read again. The relay decides what they mean. */
 const WATCHED_TYPES = ["attention.*", "run.finished", "run.failed", "run.cancelled", "session.ended"];
 
@@ -210,6 +212,8 @@ class QuestionWatcher {
   #listed = new Set();
   /** The sessions to read again, each with whether it may have a new question. @type {Map<string, boolean>} */
   #changed = new Map();
+  /** The digest of `questions`, or `NaN` if it is unknown. */
+  #digest = NaN;
   #needsReload = true;
   #isReading = false;
   #isLoaded = false;
@@ -265,7 +269,7 @@ class QuestionWatcher {
     this.#timerDue = Infinity;
     this.#isReading = true;
     try {
-      if (!(await this.#readChangedSessions())) await this.#reload();
+      if (!(await this.#readChangedSessions()) && !(await this.#confirmUnchanged())) await this.#reload();
       this.#failure = undefined;
     } catch (error) {
       if (this.#stop.signal.aborted) return;
@@ -294,16 +298,27 @@ class QuestionWatcher {
     const current = new Map(read.questions.map((question) => [keyOf(question), question]));
     const kept = this.questions.flatMap((old) => (sessions.has(old.event.session) ? (current.get(keyOf(old)) ?? []) : old));
     for (const question of kept) current.delete(keyOf(question));
+    this.#digest = NaN;
     this.#setList([...current.values(), ...kept], this.incomplete || read.incomplete);
     return true;
+  }
+
+  /** Returns whether the relay's list is certainly the one that was last read, without downloading it. */
+  async #confirmUnchanged() {
+    if (this.#needsReload || this.#changed.size > 0 || Number.isNaN(this.#digest)) return false;
+    const { filter, capture } = this.#options;
+    const { digest, incomplete = false } = await this.#client.questions({ filter, capture, digest: "all", signal: this.#stop.signal });
+    this.#reloadedAt = performance.now();
+    return digest === this.#digest && incomplete === this.incomplete;
   }
 
   async #reload() {
     this.#needsReload = false;
     this.#changed.clear();
-    const { questions, incomplete, cursor } = await this.#readPages(this.#options.filter);
+    const { questions, incomplete, cursor, digest } = await this.#readPages(this.#options.filter);
     this.#stop.signal.throwIfAborted();
     this.#reloadedAt = performance.now();
+    this.#digest = digest;
     this.#isStale &&= this.#needsReload;
     this.#setList(questions, incomplete);
     if (!this.#isLoaded) this.#follow(cursor);
@@ -316,7 +331,8 @@ class QuestionWatcher {
     const first = await this.#client.questions(query);
     const pages = [first];
     for (let page = first; page.next; pages.push(page)) page = await this.#client.questions({ ...query, before: page.next });
-    return { questions: pages.flatMap((page) => page.questions), incomplete: pages.some((page) => page.incomplete), cursor: first.cursor };
+    const digest = pages.reduce((sum, page) => (sum + (page.digest ?? NaN)) % DIGEST_MODULUS, 0);
+    return { questions: pages.flatMap((page) => page.questions), incomplete: pages.some((page) => page.incomplete), cursor: first.cursor, digest };
   }
 
   /** @param {string} cursor */
@@ -514,6 +530,18 @@ export class RelayClient {
   }
 
   /**
+   * Closes a question for all users without answering it. Throws a `RelayError` if the token may not answer it.
+   * @param {{session: string, id: string, agent?: string}} request The question's `attention.requested` event.
+   */
+  async dismiss({ session, id, agent = this.#agent }) {
+    // With the request's `agent`, the event reaches the consumers that select that agent.
+    const attributes = { type: "attention.routed", agent, session, subject: id, relaydismiss: true, data: { via: "dismissal" } };
+    const body = JSON.stringify({ ...this.#envelope(), id: randomId(), ...attributes });
+    const headers = { ...authorization(await this.#token()), "content-type": "application/json" };
+    await acceptedBodyOf(await fetch(this.#address("events", {}), { method: "POST", headers, body, signal: AbortSignal.timeout(REPLY_TIMEOUT_MS) }));
+  }
+
+  /**
    * Returns a session's latest events, oldest first. `json` holds the same events as they were published.
    * @param {string} session
    * @param {PageQuery} [query]
@@ -553,15 +581,18 @@ export class RelayClient {
       if (subscribes) await this.#request(acks, (reply) => reply.id === acks.id, deadline);
       if (!(await this.#connected(deadline)))
         return { id, state: "undelivered", reason: "not-connected", detail: "not connected to the relay" };
-      const agent = this.#agent;
-      const source = `aep://${encodeURIComponent(agent)}`;
-      const event = { aep: "0.1", time: new Date().toISOString(), source, agent, data: {}, ...command, id };
+      const event = { ...this.#envelope(), ...command, id };
       const isReply = (/** @type {Message} */ { type, cause, session }) =>
         cause === id && (type === "error" || (ACK_TYPES.includes(type) && session === command.session));
       return outcomeOf(id, await this.#request(event, isReply, deadline));
     } finally {
       if (subscribes) this.#socket?.send(JSON.stringify({ type: "unsubscribe", id: acks.id }));
     }
+  }
+
+  /** Returns the default attributes of the events that this client sends. */
+  #envelope() {
+    return { aep: "0.1", time: new Date().toISOString(), source: `aep://${encodeURIComponent(this.#agent)}`, agent: this.#agent, data: {} };
   }
 
   /** Returns the WebSocket class, or throws if there is none. */
@@ -611,12 +642,10 @@ export class RelayClient {
     else if (this.#unverifiedModule && !this.#isStopped) this.#fail(URL_REQUIRED);
   }
 
-  /** @param {string} path @param {PageQuery} query @param {string} [session] */
-  async #get(path, { filter, capture, limit, before, since, until, signal }, session) {
-    const url = this.#address(path, { session, filter: filter && JSON.stringify(filter), capture, limit, before, since, until });
-    const response = await fetchWhole(url, { signal, headers: authorization(await this.#token()) });
-    if (!response.ok) throw new RelayError(response.status, (await response.json().catch(() => null)) ?? {});
-    return response.text();
+  /** @param {string} path @param {QuestionQuery} query @param {string} [session] */
+  async #get(path, { filter, capture, limit, before, since, until, digest, signal }, session) {
+    const url = this.#address(path, { session, filter: filter && JSON.stringify(filter), capture, limit, before, since, until, digest });
+    return acceptedBodyOf(await fetchWhole(url, { signal, headers: authorization(await this.#token()) }));
   }
 
   /** @param {string} path @param {Record<string, unknown>} parameters */
@@ -886,6 +915,12 @@ function delayUntil(time) {
 /** Returns whether the relay lacks the route or refuses the filter. @param {unknown} error */
 function isPermanent(error) {
   return error instanceof RelayError && (error.status === 404 || ["invalid-filter", "limit-exceeded"].includes(error.code ?? ""));
+}
+
+/** Returns a response's body, or throws if the request was refused. @param {Response} response */
+async function acceptedBodyOf(response) {
+  if (!response.ok) throw new RelayError(response.status, (await response.json().catch(() => null)) ?? {});
+  return response.text();
 }
 
 /** @param {RelayEvent} event */

@@ -1,7 +1,7 @@
 // Makes one call of the npm client, and prints what its handlers receive as lines of JSON. It closes the client on
 // SIGTERM, after which nothing may keep the process alive.
 //
-//     node driver.mjs builtin|ws-option|ws-global|none subscribe|watchQuestions|withoutWebSocket OPTIONS
+//     node driver.mjs builtin|ws-option|ws-global|none subscribe|watchQuestions|dismiss|withoutWebSocket OPTIONS
 import { RelayClient, RelayError } from "aep-relay-client";
 import { WebSocket } from "ws";
 
@@ -34,6 +34,8 @@ if (call === "subscribe") {
       print({ questions, incomplete, prompt: list[0]?.event.data?.prompt });
     },
   });
+} else if (call === "dismiss") {
+  await client.dismiss(JSON.parse(json)).then(() => print("dismissed"), (error) => print(error.status));
 } else {
   for (const start of [() => client.connect(), () => client.subscribe(), () => client.watchQuestions()]) {
     try {

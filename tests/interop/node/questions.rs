@@ -1,13 +1,17 @@
 //! The client's live list of open questions, `watchQuestions`.
 
 use std::fs;
+use std::io::Write;
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
 
 use serde_json::{Value, json};
 
 use super::{await_connection_state, driver_script_command, next_line_with_member};
 use crate::support::port::free_port;
-use crate::support::proxy::Proxy;
+use crate::support::proxy::{Pipe, Proxy};
 use crate::support::*;
 use crate::tool::Program;
 
@@ -214,4 +218,60 @@ fn a_refused_filter_or_a_missing_route_ends_the_watch_and_an_overflow_is_reporte
         await_question_list(&mut start_question_watcher(&relay, full_relay.address, "{}"), &[])["incomplete"],
         true
     );
+}
+
+#[test]
+#[ignore = "needs Node.js 22 and ws"]
+fn one_clients_dismissal_leaves_another_clients_list() {
+    let relay = start_relay();
+    relay.publish(&[question_event("s").build()]);
+    let mut watcher = start_question_watcher(&relay, relay.address(), WITHOUT_REFRESH);
+    await_question_list(&mut watcher, &["s no-route"]);
+
+    for (token, result) in [("wrong", "401"), ("sesame", r#""dismissed""#)] {
+        let mut command =
+            driver_script_command(&relay, relay.address(), ["none", "dismiss", r#"{"session":"s","id":"s"}"#]);
+        assert_eq!(Program::start(command.env("RELAY_TOKEN", token)).read_remaining_lines(), [result]);
+    }
+    await_question_list(&mut watcher, &[]);
+}
+
+#[test]
+#[ignore = "needs Node.js 22 and ws"]
+fn a_minutes_checks_of_an_unchanged_list_of_two_pages_transfer_under_10_kb() {
+    let relay = start_relay();
+    let mut agent = Ws::connect_with_role(&relay, "emitter", "agent");
+    agent.send_text(question_event("oldest").build());
+    agent.sync_with_ping();
+    relay.publish(&Vec::from_iter((0..1000).map(|number| question_event(&format!("s{number}")).build())));
+
+    let transferred = Arc::new(AtomicU64::new(0));
+    let counter = Arc::clone(&transferred);
+    let forward_and_count = move |pipe: Pipe| {
+        pipe.forward_through_handler(|writer, bytes| {
+            counter.fetch_add(bytes.len() as u64, Ordering::SeqCst);
+            writer.write_all(bytes)
+        })
+    };
+    let address = relay.address();
+    let wire = Proxy::with_handler(move |client| {
+        let (to_server, to_client) = client.connect_pipes_to_server(address)?;
+        let forward_requests = forward_and_count.clone();
+        thread::spawn(move || forward_requests(to_server));
+        forward_and_count(to_client)
+    });
+    let mut program = start_question_watcher(&relay, wire.address, r#"{"refreshMs":100}"#);
+    await_connection_state(&mut program, "live");
+
+    let first = questions_request_count(&relay);
+    transferred.store(0, Ordering::SeqCst);
+    for count in 1..=12 {
+        wait_until("the list is checked", || questions_request_count(&relay) >= first + count);
+    }
+    // By default, a minute has 12 checks, and 20 pings that take 1 KB with their pongs.
+    let bytes_per_check = transferred.load(Ordering::SeqCst) / (questions_request_count(&relay) - first);
+    assert!(12 * bytes_per_check + 1000 < 10_000, "{bytes_per_check}");
+
+    agent.close();
+    assert_eq!(next_line_with_member(&mut program, "questions")["questions"][1000], "oldest no-route");
 }

@@ -259,3 +259,89 @@ fn sessions_beyond_the_first_page_get_their_state_and_their_name_in_a_notificati
     page.wait_until_true("a notification", "raised.length");
     assert_eq!(page.evaluate_js("raised"), json!(["coder asks: Nightly audit"]));
 }
+
+/// Starts a relay with the main token `sesame` and the read-only token `viewer`. Returns the latter's file too.
+fn start_relay_with_viewer() -> (Relay, std::path::PathBuf) {
+    let directory = scratch_directory("viewer");
+    let [file, config] = ["token", "relay.toml"].map(|name| directory.join(name));
+    fs::write(&file, "viewer").unwrap();
+    fs::write(&config, format!("[[auth.token]]\nname = 'viewer'\nfile = {file:?}\nread = true\n")).unwrap();
+    (Relay::start(|options| _ = options.token("sesame").env("AEP_CONFIG", config.display())), file)
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn dismiss_closes_a_question_on_every_page_unless_the_token_may_not_answer() {
+    let (relay, _) = start_relay_with_viewer();
+    let open =
+        |link: &str| Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/#{link}", relay.address()));
+    let dismiss = |page: &mut Page| {
+        wait_for_element_count(page, "#questions .question:not(.moving) .dismiss:not([hidden])", 1);
+        page.click_element_with_text("#questions .dismiss", "Dismiss");
+    };
+    let mut approver = open("token=sesame&session=s");
+    let mut viewer = open("token=viewer&filter=type%3Derror.*");
+    expect_cards(&mut approver, &[]);
+    expect_cards(&mut viewer, &[]);
+
+    relay.publish(&[
+        question_event("s", 0, "first").build(),
+        dismissal_event("s", "first").without_field("relaydismiss").build(),
+    ]);
+    expect_cards(&mut viewer, &["first"]);
+    dismiss(&mut approver);
+    viewer.wait_for_text("#answered .status", "Dismissed.");
+    wait_for_element_count(&mut approver, "#spans .closed", 1);
+    assert_eq!(relay.get("/questions").json()["questions"], json!([]));
+
+    relay.publish(&[question_event("s", 1, "second").build()]);
+    dismiss(&mut viewer);
+    viewer.wait_for_text("#answered .status", "Dismissed only in this browser.");
+    approver.navigate_to(&format!("http://{}/?again#session=s&question=first", relay.address()));
+    approver.wait_for_text("#missing", "The linked question has closed. Dismissed.");
+    expect_cards(&mut approver, &["second"]);
+}
+
+#[test]
+#[ignore = "needs Chromium and axe-core"]
+fn a_card_shows_how_long_it_has_waited_until_its_deadline_is_near() {
+    let relay = Relay::start_default();
+    let mut page = Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/", relay.address()));
+    let mut in_minutes =
+        |minutes: i32| page.evaluate_js(&format!("new Date(Date.now() + {minutes} * 60_000).toISOString()"));
+    for (name, minutes) in [("near", 10), ("far", 23 * 60)] {
+        let mut data = permission_data(name);
+        data["expires_at"] = in_minutes(minutes);
+        let asked = question_event(name, 0, name).json_field("time", &in_minutes(-70).to_string());
+        relay.publish(&[asked.data(&data.to_string()).build()]);
+    }
+
+    page.wait_for_text("#questions .question:first-child .left:not(.dim)", "min left");
+    page.wait_for_text("#questions .question:last-child .left.dim", "waiting 1 h");
+    page.screenshot_and_check_accessibility("watch-waited");
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_page_whose_token_is_no_longer_accepted_changes_its_title_and_notifies_once() {
+    let (relay, token_file) = start_relay_with_viewer();
+    relay.publish(&[question_event("s", 0, "q").build()]);
+    let mut page =
+        Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/#token=viewer", relay.address()));
+    page.call_browser_devtools_method("Browser.grantPermissions", json!({"permissions": ["notifications"]}));
+    expect_cards(&mut page, &["q"]);
+    page.click_element_with_text("#notify", "Notify me");
+    page.wait_for_text("#notify[aria-pressed=true]", "Notify me");
+    page.evaluate_js(
+        "window.raised = []; window.Notification = class { constructor(title) { raised.push(title); } }; 0",
+    );
+
+    fs::write(token_file, "renewed").unwrap();
+    relay.reload();
+    page.wait_until_true("the title changes", "document.title === 'Signed out · aep-relay'");
+    page.type_and_submit("wrong");
+    page.wait_for_text("#denied", "rejected this token");
+    page.type_and_submit("renewed");
+    page.wait_until_true("the title counts again", "document.title === '(1) aep-relay'");
+    assert_eq!(page.evaluate_js("raised"), json!(["Signed out · aep-relay"]));
+}

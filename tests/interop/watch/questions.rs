@@ -300,7 +300,6 @@ fn the_card_shows_every_part_of_the_question_and_its_tool_call() {
     page.click_element_with_text("#sessions button", "1 question waiting");
     for part in [
         "May I write?",
-        "d left",
         "/srv/app",
         "networktrue",
         "and never ask again",
@@ -314,7 +313,7 @@ fn the_card_shows_every_part_of_the_question_and_its_tool_call() {
     ] {
         page.wait_for_text(".question", part);
     }
-    page.wait_for_text(".question .left[title*='expires 2099-06-1']", "left");
+    page.wait_for_text(".question .left[title*='expires 2099-06-1']", "waiting");
     // The accessibility check is slow on hundreds of rows.
     page.fill_input("#search", "write?");
     page.wait_for_text("#loaded", "1 of 500");

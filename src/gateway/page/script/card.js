@@ -3,8 +3,9 @@
 //
 // The buttons of a card stay in place while its answer is in flight. When the question closes, the card collapses to a
 // line.
-/* global asText, cell, deadlineOf, el, firstLine, isObject, itemsOf, localTime, member, oneLine, placeOf, redraw,
-   relayNow, renderField, renderLabel, renderPrompt, renderText, revealed, selectSession, setText, span, state */
+/* global RelayError, asText, cell, deadlineOf, el, firstLine, isObject, itemsOf, localTime, member, messageOf,
+   oneLine, placeOf, redraw, relayNow, renderField, renderLabel, renderPrompt, renderText, revealed, selectSession,
+   setText, span, state */
 /* exported QuestionCard */
 
 const RESPOND = "control.attention.respond";
@@ -14,6 +15,8 @@ const QUESTION_CHARS = 1_000_000;
 /** Maximum characters of a directory or a branch in a card's heading. A longer one stays in the request. */
 const PLACE_CHARS = 200;
 
+/** A card shows the time left below this number of milliseconds, and otherwise how long it has waited. */
+const DEADLINE_NEAR_MS = 15 * 60_000;
 /** The time left is highlighted below this number of milliseconds. */
 const URGENT_MS = 15_000;
 
@@ -104,6 +107,8 @@ class QuestionCard {
   place;
   /** What the status line says while it has nothing else to say. */
   hint = "";
+  /** Why the last dismissal has failed, or "". */
+  dismissalError = "";
   /** @type {HTMLElement} */
   sessionLink = el("a");
   /** @type {HTMLElement} */
@@ -117,7 +122,7 @@ class QuestionCard {
   /** @type {HTMLElement} */
   status = el("div", { className: "status", role: "status", tabIndex: -1 });
   /** @type {HTMLElement} */
-  dismiss = el("button", { type: "button", className: "dismiss", title: "Stop showing this question in this browser" }, "Dismiss");
+  dismiss = el("button", { type: "button", className: "dismiss", title: "Close this question for everybody, without an answer" }, "Dismiss");
   /** @type {HTMLElement} */
   footer = el("div", { className: "answer" }, this.controls, this.status, this.dismiss);
 
@@ -131,10 +136,7 @@ class QuestionCard {
       if (state.view?.name !== question.session) selectSession(question.session);
       document.getElementById("line")?.scrollIntoView({ block: "nearest" });
     };
-    this.dismiss.onclick = () => {
-      this.session?.questions.dismiss(question);
-      redraw();
-    };
+    this.dismiss.onclick = () => this.sendDismissal().then(redraw);
     const heading = el("h3", {}, this.sessionLink, this.about, this.time);
     /** @type {HTMLFormElement} */
     this.element = el("form", { className: "question", tabIndex: -1 }, heading, this.request, this.footer);
@@ -223,6 +225,18 @@ class QuestionCard {
     this.updateStatus();
   }
 
+  /** Dismisses the question for everybody, or only in this browser if the user may not answer it. */
+  async sendDismissal() {
+    const { session, ids: [id], event } = this.question;
+    try {
+      await this.channel.roster.client.dismiss({ session, id, agent: event?.agent });
+      this.session?.questions.dismiss(id);
+    } catch (error) {
+      if (error instanceof RelayError && error.status === 403) this.session?.questions.hide(this.question);
+      else this.dismissalError = `✕ Not dismissed: ${messageOf(error)}.`;
+    }
+  }
+
   /** Names the session of an open question, without repeating the agent, the directory or the branch. */
   showName() {
     const { session, place, question } = this;
@@ -248,7 +262,9 @@ class QuestionCard {
     const title = this.session?.title ?? this.question.session;
     this.element.ariaLabel = oneLine(`${title}: ${gist}`);
     const left = deadline - relayNow();
-    setText(this.time, deadline ? `${span(Math.max(0, left), true)} left` : `for ${span(Math.max(0, relayNow() - ms), true)}`);
+    const isNear = left < DEADLINE_NEAR_MS;
+    this.time.classList.toggle("dim", !isNear);
+    setText(this.time, isNear ? `${span(Math.max(0, left), true)} left` : `waiting ${span(Math.max(0, relayNow() - ms), true)}`);
     this.time.classList.toggle("urgent", left < URGENT_MS);
     if (!closed) return this.showName();
     setText(this.sessionLink, title);
@@ -277,7 +293,7 @@ class QuestionCard {
     const end = this.request.getBoundingClientRect().bottom + hiddenPixels - this.request.scrollTop;
     const isCovered = !isDisabled && end > this.footer.getBoundingClientRect().top + 1;
     this.footer.classList.toggle("covering", isCovered);
-    const status = [closed, own, obstacle, isCovered && "The request continues. Scroll to read all of it."].filter(Boolean).join(" ");
+    const status = [closed || this.dismissalError, own, obstacle, isCovered && "The request continues. Scroll to read all of it."].filter(Boolean).join(" ");
     this.status.classList.toggle("dim", !status);
     setText(this.status, status || this.hint);
   }

@@ -181,6 +181,7 @@ async function enter(candidate) {
   $("logout").hidden = !state.token;
   if (accepted === null) {
     showLink("connecting", "token required");
+    follower.notifier.reportSignOut();
     if (candidate) setText($("denied"), "The relay rejected this token. Check it and try again.");
     $("token").focus();
     return;

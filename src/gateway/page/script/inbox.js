@@ -124,7 +124,7 @@ class Inbox {
 
   /** Says why the cards may not be all open questions. @param {number} total */
   extentNotice(total) {
-    const overflow = this.follower.reader?.isIncomplete ? "Open questions may be missing, because the relay's table of questions has overflowed. " : "";
+    const overflow = this.follower.reader?.isIncomplete ? "Open questions may be missing, because the relay's table of questions or its store has overflowed. " : "";
     return overflow + (total > OPEN_CARDS ? `${count(total - OPEN_CARDS)} more will appear as these close.` : "");
   }
 

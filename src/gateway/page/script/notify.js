@@ -6,6 +6,7 @@
 const NOTIFY_KEY = `aep-relay notify ${location.pathname}`;
 /** Maximum notifications shown at once. Further questions appear only on the page. */
 const NOTIFICATIONS = 20;
+const SIGNED_OUT_TITLE = "Signed out · aep-relay";
 
 class Notifier {
   isEnabled = false;
@@ -39,6 +40,19 @@ class Notifier {
 
   draw() {
     $("notify").ariaPressed = String(this.isEnabled);
+  }
+
+  /** Reports once that the relay no longer accepts the token with which the page was watching. */
+  reportSignOut() {
+    if (!this.known || document.title === SIGNED_OUT_TITLE) return;
+    document.title = SIGNED_OUT_TITLE;
+    if (!this.isEnabled) return;
+    try {
+      const body = "The token has expired or was revoked. Sign in again to be notified of questions.";
+      new Notification(SIGNED_OUT_TITLE, { body, tag: SIGNED_OUT_TITLE }).onclick = () => window.focus();
+    } catch {
+      // Browsers on phones show notifications only for installed applications.
+    }
   }
 
   /** Treats questions as known, because they were asked before the page loaded. @param {Question[]} questions */

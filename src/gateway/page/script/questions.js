@@ -2,7 +2,7 @@
 // Tracks which questions (`attention.requested`) of a session still wait for an answer. Live events close them by the
 // rules of `GET /questions`. The rules that need a session's past are left to the relay, which `QuestionReader` asks.
 /* global asText, comparePositions, firstLine, itemsOf, member, parseTime, relayNow, says */
-/* exported Questions, movesToTerminal */
+/* exported Questions, isDismissal, movesToTerminal */
 
 /** Maximum number of questions remembered per session. Closed ones are forgotten first, then the oldest. */
 const QUESTIONS = 200;
@@ -10,18 +10,20 @@ const QUESTIONS = 200;
 /** The agents whose older hooks leave a question to the terminal after a timeout, without saying so. */
 const TERMINAL_AGENTS = ["claude-code", "codex"];
 const DISMISSED_KEY = `aep-relay dismissed ${location.pathname}`;
-const DISMISSED = "Dismissed on this page.";
+const DISMISSED = "Dismissed.";
+const HIDDEN = "Dismissed only in this browser.";
 /** Maximum dismissed questions that the browser remembers. The oldest of them appears again after a reload. */
 const DISMISSALS = 500;
 
 /** Reports whether the user is at the desk. It neither closes nor moves a question. */
 const PRESENCE = "x.aep-relay.attention.presence";
 
-/** The event types that close a question, and what the page then shows. */
+/** The event types that close a question, and what the page then shows. `attention.routed` must be a dismissal. */
 const CLOSED_BY = new Map([
   ["attention.answered", "Answered."],
   ["attention.resolved", "The agent no longer waits for an answer."],
   ["attention.timeout", "This question timed out."],
+  ["attention.routed", DISMISSED],
   ["run.finished", "The run has finished."],
   ["run.failed", "The run has failed."],
   ["run.cancelled", "The run was cancelled."],
@@ -73,6 +75,9 @@ function expiryOf(request, epoch) {
 /** Returns whether an event reports that a request was denied. @param {AepEvent} event */
 const isDenial = ({ type, data }) => type === "attention.answered" && member(data, "answer.option") === "deny";
 
+/** Returns whether an event dismisses the question in its `subject`. @param {AepEvent} event */
+const isDismissal = ({ type, seq, attributes }) => type === "attention.routed" && seq === undefined && attributes.relaydismiss === true;
+
 /** Returns whether an event says that an answer cannot be given through the relay. @param {AepEvent} event */
 const excludesRelay = ({ data }) => Array.isArray(data.respond_via) && !data.respond_via.includes("control");
 
@@ -95,7 +100,7 @@ function questionOf(request) {
   return { id, ids: [id], session, run, epoch, seq, ms, deadline: deadlineOf(request), gist, isInTerminal, event: request };
 }
 
-/** The questions that the user has dismissed in this browser, oldest first. */
+/** The questions that a user who may not answer them has dismissed in this browser, oldest first. */
 const dismissals = {
   /** @type {string[]} */
   keys: [],
@@ -140,7 +145,8 @@ class Questions {
   /** Applies an event. Returns whether its type can affect questions. @param {AepEvent} event */
   apply(event) {
     const closed = CLOSED_BY.get(event.type);
-    if (closed) this.close(event, closed);
+    if (isDismissal(event)) this.dismiss(event.subject);
+    else if (closed && closed !== DISMISSED) this.close(event, closed);
     else if (event.type === "attention.requested") this.request(event);
     else if (event.type === PRESENCE) this.skip(event);
     else return false;
@@ -215,7 +221,7 @@ class Questions {
       this.byId.delete(last.id);
       question = Object.assign(last, { id: question.id, ids: [...last.ids, question.id], isInferred: false });
     }
-    if (dismissals.keys.includes(dismissals.keyOf(question))) question.closed = DISMISSED;
+    if (dismissals.keys.includes(dismissals.keyOf(question))) question.closed = HIDDEN;
     this.byId.set(question.id, question);
     // The relay lists the newest questions first.
     if (last !== all.at(-1)) this.byId = new Map([...this.byId].sort(([, a], [, b]) => comparePositions(a, b)));
@@ -266,10 +272,18 @@ class Questions {
     Object.assign(announcement, continued);
   }
 
-  /** Stops showing a question in this browser. The agent is not told. @param {Question} question */
-  dismiss(question) {
+  /** Closes a question that a user has dismissed for everybody. @param {string | undefined} id */
+  dismiss(id) {
+    const question = this.find(id);
+    if (!question || (question.closed && !question.isExpired && !question.isUnlisted)) return;
+    Object.assign(question, { closed: DISMISSED, event: undefined, isExpired: false, isUnlisted: false });
+    this.refresh();
+  }
+
+  /** Stops showing a question in this browser. @param {Question} question */
+  hide(question) {
     dismissals.add(question);
-    question.closed ??= DISMISSED;
+    question.closed ??= HIDDEN;
     this.open = this.open.filter((other) => other !== question);
   }
 

@@ -1,7 +1,7 @@
 // @ts-check
 // The timeline of one session: its runs, steps, tool calls and questions as bars that open to show their events.
-/* global $, STALE_MS, arrange, asText, cell, clock, el, expiryOf, isDenial, mainArgument, member, oneLine, pretty, relayNow,
-   says, shortId, sign, span, state */
+/* global $, STALE_MS, arrange, asText, cell, clock, el, expiryOf, isDenial, isDismissal, mainArgument, member, oneLine,
+   pretty, relayNow, says, shortId, sign, span, state */
 /* exported Timeline */
 
 /** Maximum spans that wait for their end. Beyond that, the oldest is shown without an end. */
@@ -97,7 +97,7 @@ function spansOf(events, epoch, isSilent) {
       spans.push({ kind, key, first: event, start: ms, state: "open", isDelegated });
       if (open.push(spans[spans.length - 1]) > OPEN_SPANS) abandon((one) => one === open[0]);
     }
-    const outcome = ENDS.get(word);
+    const outcome = isDismissal(event) ? "closed" : ENDS.get(word);
     if (!outcome) continue;
     const ending = { end: ms, last: event, state: outcomeAfter(event, outcome) };
     const isNamed = (/** @type {Span} */ { first }) => first.id === cause || first.id === subject;
