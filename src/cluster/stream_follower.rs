@@ -7,6 +7,7 @@
 //! discarded unread, unless an erasure accounts for them. After a reconnect, the last record is read again. If it has
 //! changed, the stream was replaced.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -20,7 +21,7 @@ use tokio::time::sleep;
 use super::erasure::log::ErasureLog;
 use super::index_copy::IndexCopy;
 use super::index_copy::receiver::copy_index;
-use super::nats::{RETRY_DELAY, StoredRecord};
+use super::nats::{RETRY_DELAY, StoredRecord, StreamReader};
 use super::record::RecordTopic;
 use super::{ClusterContext, erasure};
 
@@ -97,8 +98,8 @@ struct StreamFollower {
     initial_end: u64,
     /// When a start last found that missing records were purged, and had not expired.
     purge_seen: Option<Instant>,
-    /// The sequence number before the last gap that was read a second time.
-    rechecked_gap: u64,
+    /// The last gap that was read a second time.
+    rechecked_gap: Range<u64>,
     /// Whether a gap up to `initial_end` was no erasure. Further ones there are then reported without a second read.
     has_old_gap: bool,
     /// False once this relay may have written a record, because its requests must not complete before a copy's end.
@@ -117,7 +118,7 @@ pub(super) async fn follow_stream(context: Arc<ClusterContext>, events: Sender<F
         refill_from: 0,
         initial_end: 0,
         purge_seen: None,
-        rechecked_gap: 0,
+        rechecked_gap: 0..0,
         has_old_gap: false,
         may_copy: true,
         regressions: 0,
@@ -167,6 +168,14 @@ impl StreamFollower {
         let mut reader = self.context.stream.open_reader(start, String::new()).await?;
         loop {
             let record = reader.next_record().await?;
+            let gap = self.last.map_or(start.max(state.first_sequence), |(last, _)| last + 1)..record.sequence;
+            if !gap.is_empty() && self.needs_recheck(&gap).await? {
+                reader = self.recheck_gap(reader, &gap).await?;
+                if !self.context.erasures().covers(gap) {
+                    continue;
+                }
+            }
+
             if let Some(copy) = copy.take() {
                 if record.sequence > copy.sequence {
                     return Err("NATS has discarded the last record of the copied index".to_owned());
@@ -189,13 +198,6 @@ impl StreamFollower {
                     if has_expired {
                         // The stream may be a new one that has already discarded the record to compare with.
                         identify(&self.context);
-                    } else if !(is_old && self.has_old_gap) && std::mem::replace(&mut self.rechecked_gap, last) != last
-                    {
-                        // A purge can make a consumer of nats-server 2.9 skip other records too, so it is replaced.
-                        reader.close().await;
-                        erasure::read_ahead(&self.context).await.inspect_err(|_| self.rechecked_gap = 0)?;
-                        reader = self.context.stream.open_reader(last, String::new()).await?;
-                        continue;
                     }
                     self.has_old_gap |= is_old && !has_expired;
                     self.report_missing_records(last, has_expired, is_old).await?;
@@ -228,7 +230,7 @@ impl StreamFollower {
 
         if may_copy
             && self.refill_from > 1
-            && let Some(copy) = copy_index(&self.context, state).await
+            && let Some(copy) = copy_index(&self.context, state, self.refill_from).await
         {
             self.refill_from = self.refill_from.min(copy.sequence);
             return Ok(Some(copy));
@@ -238,6 +240,24 @@ impl StreamFollower {
             self.send_feed_event(FeedEvent::MayJoin).await?;
         }
         Ok(None)
+    }
+
+    /// Returns whether a gap may be the work of an erasure that this relay does not know of yet.
+    async fn needs_recheck(&self, gap: &Range<u64>) -> Result<bool, String> {
+        let is_settled = *gap == self.rechecked_gap
+            || (self.has_old_gap && gap.end <= self.initial_end + 1)
+            || self.context.erasures().covers(gap.clone());
+        Ok(!is_settled && self.context.stream.first_sequence().await? < gap.end)
+    }
+
+    /// Reads the latest erasures, and returns a new reader that begins at the gap. In nats-server 2.9, a purge makes
+    /// a consumer skip other records too, so only a gap that appears twice is a loss.
+    async fn recheck_gap(&mut self, reader: StreamReader, gap: &Range<u64>) -> Result<StreamReader, String> {
+        reader.close().await;
+        erasure::read_ahead(&self.context).await?;
+
+        self.rechecked_gap = gap.clone();
+        self.context.stream.open_reader(gap.start, String::new()).await
     }
 
     /// Reports that records are missing after the sequence number `last`.

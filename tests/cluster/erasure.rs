@@ -1,6 +1,7 @@
 //! `DELETE /history` in a running cluster.
 
 use std::ops::Range;
+use std::thread;
 
 use serde_json::json;
 
@@ -230,4 +231,45 @@ fn an_erasure_during_an_outage_gets_503() {
 
     let never_connected = start_clustered_relay(&nats.url(), &[("AEP_CLUSTER_WAIT", "on")]);
     request_erasure(&never_connected).expect_error(503, "busy");
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn consecutive_erasures_cause_no_gap_on_a_distant_relay_that_starts_and_replays() {
+    let nats = Nats::start();
+    let first = nats.start_ready_relay(&[]);
+    let cursor = CursorStream::open_at_now(&first, "{}").cursor;
+    let kept = events("kept", 0..6);
+    first.publish(&kept[..3]);
+    (0..25).for_each(|name| first.publish(&events(&name.to_string(), 0..1)));
+    first.publish(&kept[3..]);
+
+    let link = NatsProxy::start(nats.address());
+    link.set_delay_ms(10);
+    let distant = thread::scope(|scope| {
+        let start = scope.spawn(|| start_clustered_relay(&link.url(), &[LONG_TIMEOUTS[0], ("AEP_BUFFER", "1")]));
+        for name in 0..25 {
+            assert_eq!(first.request("DELETE", &format!("/history?session={name}"), &[], b"").status, 200);
+            // This spreads the erasures over the steps of the start.
+            thread::sleep(std::time::Duration::from_millis(20));
+        }
+        start.join().unwrap()
+    });
+
+    expect_only_kept(&distant, &cursor, &kept);
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn an_erasure_keeps_the_other_sessions_that_were_loaded_from_nats() {
+    let nats = Nats::start();
+    let relay = nats.start_ready_relay(&[("AEP_BUFFER", "1")]);
+    let cursor = CursorStream::open_at_now(&relay, "{}").cursor;
+    let kept = publish_interleaved(&relay, 0..5);
+    assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay().events.len(), 10);
+    let reads = relay.metric_sum("cluster_cold_reads", "");
+
+    erase(&relay);
+    assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), expected_replay(&[], &kept));
+    assert_eq!(relay.metric_sum("cluster_cold_reads", ""), reads);
 }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::cursors::client::{CursorStream, expected_replay};
 use crate::nats::{Nats, NatsProxy, session_subject, start_clustered_relay};
 use crate::restarts::{SMALL_BUFFERS, publish_session_and_evict_it};
-use crate::support::{Relay, event, wait_until};
+use crate::support::{Relay, Ws, event, wait_until};
 use crate::{events, is_ready, replay_events_and_notices};
 
 const COPIED: &str = "copied the index";
@@ -153,4 +153,21 @@ fn a_session_purged_with_the_nats_tools_does_not_survive_a_rolling_restart() {
 
     let relay = start_and_expect_log(&nats, &[], INDEXED);
     assert!(!fetch_lists(&relay).to_string().contains("secret"));
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_connected_agents_question_survives_a_full_stream_and_a_copy_into_a_smaller_table() {
+    let nats = Nats::start();
+    let stream = [("AEP_CLUSTER_BYTES", "4MiB")];
+    let peer = nats.start_ready_relay(&stream);
+    let mut agent = Ws::connect_with_role(&peer, "both", "coder");
+    agent.send_text(question("waiting"));
+    agent.sync_with_ping();
+    peer.publish(&Vec::from_iter((0..200).map(|name| question(&format!("crashed{name}")))));
+    publish_session_and_evict_it(&peer);
+
+    let lists = fetch_lists(&start_from_copy(&nats, &stream));
+    let oldest = lists[2].as_array().unwrap().last().unwrap();
+    assert_eq!(json!([oldest["event"]["id"], oldest["answerable"], lists[3]]), json!(["waiting", true, true]));
 }

@@ -10,7 +10,7 @@ use crate::support::command_routing::expect_routed;
 use crate::support::{
     EventBuilder, Http, Relay, Ws, agent_event, command_event, dismissal_event, event, request_bytes, wait_until,
 };
-use crate::{is_ready, large_events, replay_events_and_notices};
+use crate::{large_events, replay_events_and_notices};
 
 fn question_event(session: &str, seq: u64, id: &str) -> EventBuilder {
     event(session, seq).kind("attention.requested").id(id).data(r#"{"kind":"permission","prompt":"Deploy?"}"#)
@@ -33,13 +33,6 @@ fn fetch_questions(relay: &Relay) -> Value {
 
 fn question_ids(page: &Value) -> Vec<&str> {
     page["questions"].as_array().unwrap().iter().map(|item| item["event"]["id"].as_str().unwrap()).collect()
-}
-
-#[track_caller]
-fn start_ready_relay(nats: &Nats, settings: &[(&str, &str)]) -> Relay {
-    let relay = start_clustered_relay(&nats.url(), settings);
-    wait_until("the relay is ready", || is_ready(&relay));
-    relay
 }
 
 /// Waits until every relay lists only `request`, with this reason why it cannot be answered, or as answerable.
@@ -140,7 +133,7 @@ fn a_restarted_relay_lists_the_open_questions_among_the_records_that_it_only_ind
     assert_eq!(question_ids(&before), ["recent", "moved", "open"]);
     first.kill();
 
-    let restarted = start_ready_relay(&nats, &SMALL_BUFFERS);
+    let restarted = nats.start_ready_relay(&SMALL_BUFFERS);
     assert!(restarted.metric_sum("events_in", "") < 100, "old events should only be indexed");
     assert_eq!(fetch_questions(&restarted)["questions"], before["questions"]);
     restarted.publish(&[closing_event("attention.resolved", "open", 2, "open").build()]);
@@ -159,7 +152,7 @@ fn an_agent_gets_its_claim_back_from_a_relay_that_has_only_indexed_it() {
     publish_session_and_evict_it(&first);
     first.kill();
 
-    let restarted = [start_ready_relay(&nats, &SMALL_BUFFERS)];
+    let restarted = [nats.start_ready_relay(&SMALL_BUFFERS)];
     wait_for_unanswerable_reason(&restarted, &asked, Some("no-route"));
     let _returned = Ws::connect_with_role(&restarted[0], "both", "coder");
     wait_for_unanswerable_reason(&restarted, &asked, None);
@@ -199,7 +192,7 @@ fn a_question_flood_evicts_only_the_flooding_principals_questions_on_every_relay
     fs::write(&config, entries.concat()).unwrap();
     // Each relay has one table of 128 KiB.
     let settings = [&SMALL_BUFFERS[..], &[("AEP_CONFIG", config.to_str().unwrap())]].concat();
-    let relays = [start_ready_relay(&nats, &settings), start_ready_relay(&nats, &settings)];
+    let relays = [nats.start_ready_relay(&settings), nats.start_ready_relay(&settings)];
     let data = json!({ "kind": "permission", "prompt": "x".repeat(1000) }).to_string();
     let ask = |relay: &Relay, principal: &str, numbers: std::ops::Range<u64>| {
         let names = numbers.map(|number| format!("{principal}-{number}"));
@@ -233,9 +226,9 @@ fn a_question_flood_evicts_only_the_flooding_principals_questions_on_every_relay
     };
 
     // The third relay copies the questions. The fourth is alone, and reads them from records that it only indexes.
-    assert_eq!(count_missing(&start_ready_relay(&nats, &settings)), count_missing(&relays[0]));
+    assert_eq!(count_missing(&nats.start_ready_relay(&settings)), count_missing(&relays[0]));
     relays.into_iter().for_each(expect_counted_loss);
-    expect_counted_loss(start_ready_relay(&nats, &settings));
+    expect_counted_loss(nats.start_ready_relay(&settings));
 }
 
 #[test]
@@ -270,7 +263,7 @@ fn a_question_is_unlisted_when_the_age_limit_removes_its_request() {
 fn a_connected_agents_question_outlives_a_full_table_and_a_full_stream_on_every_relay() {
     let nats = Nats::start();
     let settings = [&SMALL_BUFFERS[..], &[("AEP_CLUSTER_BYTES", "4MiB")]].concat();
-    let relays = [start_ready_relay(&nats, &settings), start_ready_relay(&nats, &settings)];
+    let relays = [nats.start_ready_relay(&settings), nats.start_ready_relay(&settings)];
     let mut agent = Ws::connect_with_role(&relays[0], "both", "coder");
     agent.send_text(question_event("s", 0, "q").build());
     agent.sync_with_ping();
@@ -312,4 +305,27 @@ fn a_connected_agents_question_outlives_a_full_table_and_a_full_stream_on_every_
     config["duplicate_window"] = json!(1_000_000_000);
     nats.request_json("$JS.API.STREAM.UPDATE.AEP_aep", &config.to_string());
     relays.iter().for_each(|relay| wait_until("the age limit ends the question", || !is_listed(relay, "q")));
+}
+
+#[test]
+#[ignore = "needs nats-server, curl and jq"]
+#[cfg(feature = "client")]
+fn the_documented_move_from_a_single_relay_keeps_evicted_and_buffered_questions() {
+    let single = Relay::start(|options| _ = options.token(crate::nats::TOKEN).env("AEP_BUFFER", 2));
+    single.publish(&[question_event("a", 0, "evicted").build()]);
+    single.publish(&crate::events("a", 1..5));
+    single.publish(&[question_event("b", 0, "buffered").build()]);
+    let nats = Nats::start();
+    let relay = nats.start_relay();
+
+    let (_, section) = include_str!("../../docs/guide/cluster.md").split_once("## Moving from").unwrap();
+    let script = crate::deployment::first_code_block(section, "sh")
+        .replace("old-relay:8787", &single.address().to_string())
+        .replace("relay1:8787", &relay.address().to_string())
+        .replace("aep-relay ", "\"$0\" ");
+    let mut shell = std::process::Command::new("sh");
+    shell.args(["-ec", &script]).arg(Relay::binary_path()).env("AEP_TOKEN", crate::nats::TOKEN);
+    crate::support::program::expect_success(shell.current_dir(&nats.site.directory));
+
+    assert_eq!(question_ids(&fetch_questions(&relay)), ["buffered", "evicted"]);
 }

@@ -27,14 +27,15 @@ pub(super) struct ChunkCache {
     bytes_max: usize,
     /// When unused chunks were last dropped.
     swept: Instant,
-    /// The catalog's version and floor, as of which the chunks are valid.
+    /// The catalog's version, floor and number of erasures, as of which the chunks are valid.
     version: u64,
     floor: u64,
+    erasures: usize,
 }
 
 impl ChunkCache {
     pub(super) fn new(bytes_max: usize) -> Self {
-        Self { chunks: BTreeMap::new(), bytes: 0, bytes_max, swept: Instant::now(), version: 0, floor: 0 }
+        Self { chunks: BTreeMap::new(), bytes: 0, bytes_max, swept: Instant::now(), version: 0, floor: 0, erasures: 0 }
     }
 
     /// Drops what the stream no longer has.
@@ -43,6 +44,13 @@ impl ChunkCache {
             self.chunks.clear();
             self.bytes = 0;
         }
+
+        let applied = std::mem::replace(&mut self.erasures, catalog.erased_sessions().len());
+        if let Some(erased @ [_, ..]) = catalog.erased_sessions().get(applied..) {
+            let dropped = self.chunks.extract_if(.., |(kind, _), cached| !cached.chunk.drop_erased(kind, erased));
+            self.bytes -= dropped.map(|(_, cached)| cached.bytes).sum::<usize>();
+        }
+
         if std::mem::replace(&mut self.floor, catalog.last_expired_arrival()) != self.floor {
             for (_, cached) in self.chunks.iter_mut().filter(|((_, after), _)| *after < self.floor) {
                 cached.chunk.events.retain(|event| event.key.arrival() > self.floor);

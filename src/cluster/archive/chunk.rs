@@ -22,6 +22,9 @@ pub(super) enum ChunkKind {
 /// A chunk's kind, and the arrival number after which it begins.
 pub(super) type ChunkKey = (ChunkKind, u64);
 
+/// A session's name, and the arrival number up to which it was erased.
+pub(super) type ErasedSession = (Arc<str>, u64);
+
 #[derive(Debug)]
 pub(super) struct ChunkRequest {
     pub key: ChunkKey,
@@ -73,6 +76,18 @@ pub(super) struct StreamChunk {
 }
 
 impl StreamChunk {
+    /// Drops the erased events of a window. Returns false for a part of an erased session, which must be dropped whole.
+    pub(super) fn drop_erased(&mut self, kind: &ChunkKind, erased: &[ErasedSession]) -> bool {
+        if let ChunkKind::Part(own) = kind {
+            return erased.iter().all(|(name, _)| name != own);
+        }
+
+        for (name, until) in erased {
+            self.events.retain(|event| event.session != *name || event.key.arrival() > *until);
+        }
+        true
+    }
+
     /// Returns whether a part lacks events that have not expired.
     pub(super) fn is_truncated(&self) -> bool {
         self.is_oversized || !self.holes.is_empty()

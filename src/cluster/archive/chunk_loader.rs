@@ -13,6 +13,8 @@ use crate::relay::event::{Parser, Position, Scope};
 
 /// NATS may place a consumer on a server that has just failed or lacks records. Each attempt gets a new consumer.
 const READ_ATTEMPTS: u32 = 4;
+/// A read fails after this many losses that erasures may have caused.
+const OVERTAKEN_READS_MAX: u32 = 32;
 /// A window ends after this many bytes.
 const WINDOW_BYTES_MAX: usize = 4 << 20;
 /// The memory that a record or a duplicate takes while it is being checked.
@@ -37,6 +39,7 @@ pub(super) async fn load_chunks(
     batch: Option<&ChunkRequest>,
 ) -> Result<Vec<(ChunkKey, StreamChunk)>, String> {
     let version = context.catalog().chunk_cache_version();
+    let erasures = context.catalog().erased_sessions().len();
     let mut chunks = match batch {
         Some(batch) => split_batch_by_session(read_chunk(context, batch).await?),
         None => Vec::new(),
@@ -46,6 +49,7 @@ pub(super) async fn load_chunks(
     }
     let mut catalog = context.catalog();
     chunks.retain(|_| catalog.chunk_cache_version() == version);
+    chunks.retain_mut(|((kind, _), chunk)| chunk.drop_erased(kind, &catalog.erased_sessions()[erasures..]));
     for (key, chunk) in &mut chunks {
         if let (ChunkKind::Part(name), after) = key {
             drop_events_before_last_loss(chunk, catalog.arrival_after_last_gap());
@@ -75,17 +79,36 @@ fn split_batch_by_session(batch: StreamChunk) -> Vec<(ChunkKey, StreamChunk)> {
 async fn read_chunk(context: &ClusterContext, request: &ChunkRequest) -> Result<StreamChunk, String> {
     let parser = &mut Parser::lenient(context.shared.fingerprinter.clone());
     let mut attempts = 0;
+    let mut overtaken = 0;
+    // The latest erasure note before the previous read that found a loss.
+    let mut quiet_since = None;
     let chunk = loop {
+        let last_note = context.erasures().last_note_sequence();
+        let result = ChunkLoader::new(context, parser, request).read_unique_events().await;
+
+        if result.as_ref().is_ok_and(|chunk| !chunk.holes.is_empty()) {
+            let _loss_is_reported_instead = erasure::read_ahead(context).await;
+            // A purge follows its notes, so it can overtake one read although no note is new.
+            let latest = Some(context.erasures().last_note_sequence());
+            if quiet_since.replace(last_note) != latest {
+                overtaken += 1;
+                if overtaken == OVERTAKEN_READS_MAX {
+                    return Err("erasures keep interrupting the read".to_owned());
+                }
+                continue;
+            }
+        }
+
         attempts += 1;
-        match ChunkLoader::new(context, parser, request).read_unique_events().await {
-            Ok(chunk) if chunk.holes.is_empty() || attempts == READ_ATTEMPTS => break chunk,
-            // An erasure may have overtaken the reader.
-            Ok(_) if attempts == 1 => drop(erasure::read_ahead(context).await),
-            Ok(chunk) if !context.stream.is_replicated() => break chunk,
+        match result {
+            Ok(chunk) if chunk.holes.is_empty() || attempts == READ_ATTEMPTS || !context.stream.is_replicated() => {
+                break chunk;
+            }
             Err(error) if attempts == READ_ATTEMPTS => return Err(error),
             Ok(_) | Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }
     };
+
     if let Some(hole) = chunk.holes.last() {
         context.metrics.cluster_gaps.increment();
         tracing::error!(

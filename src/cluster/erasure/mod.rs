@@ -75,6 +75,9 @@ async fn erase(context: &ClusterContext, session: &str) -> Result<bool, String> 
         tokio::task::consume_budget().await;
     }
     reader.close().await;
+    if last.or(newest).is_none() {
+        return Ok(false);
+    }
 
     for note in sequences.into_notes() {
         append_note(context, &note).await?;

@@ -19,8 +19,10 @@ use crate::cluster::{ClusterContext, erasure};
 use crate::relay::questions::peer_copy::TableCopy;
 
 const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
-/// NATS picks a relay at random for each request, so a second attempt may reach a healthy one.
-const ATTEMPTS_MAX: u32 = 2;
+/// NATS picks a relay at random for each request, so another attempt may reach a healthy one.
+const ATTEMPTS_MAX: u32 = 3;
+/// Indexing fewer records than this takes less time than a failed attempt.
+const RETRY_RECORDS_MIN: u64 = 250_000;
 /// How long a relay keeps asking while the running relays are busy with other copies.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The lines before the sessions, or one session, may take this many bytes more than a quarter of `AEP_BUFFER_BYTES`.
@@ -39,11 +41,16 @@ impl<T: Display> From<T> for CopyError {
 }
 
 /// Copies the index from a running relay. Returns `None` if this relay must read the whole stream.
-pub(in crate::cluster) async fn copy_index(context: &ClusterContext, state: &stream::State) -> Option<IndexCopy> {
+pub(in crate::cluster) async fn copy_index(
+    context: &ClusterContext,
+    state: &stream::State,
+    refill_from: u64,
+) -> Option<IndexCopy> {
+    let attempts = if refill_from - state.first_sequence < RETRY_RECORDS_MIN { 1 } else { ATTEMPTS_MAX };
     let started = Instant::now();
     let mut failures = 0;
 
-    while failures < ATTEMPTS_MAX && started.elapsed() < BUSY_TIMEOUT {
+    while failures < attempts && started.elapsed() < BUSY_TIMEOUT {
         match try_copy(context, state).await {
             Ok(copy) => {
                 tracing::info!(sequence = copy.sequence, "copied the index of the NATS stream from a running relay");

@@ -21,7 +21,7 @@ use tokio::time::sleep;
 
 pub(super) use self::login::NatsLogin;
 use self::payload_limit::{PayloadLimits, RECORDS_PER_STREAM_MIN};
-pub(super) use self::reader::StoredRecord;
+pub(super) use self::reader::{StoredRecord, StreamReader};
 use self::stream_config::AccountInfo;
 use super::record::HEAD_BYTES_MAX;
 use crate::base::mutex::lock;

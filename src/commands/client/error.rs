@@ -70,6 +70,7 @@ impl fmt::Display for RelayRejection {
         f.write_str(match (self.status, self.code.as_str()) {
             (401, _) => "; set the relay's token with AEP_TOKEN or --token-file",
             (_, "control-requires-duplex") => "; use `aep-relay send` for commands",
+            (501, _) => "",
             (_, "no-route" | "ambiguous" | "unsupported") => "; run `aep-relay roster` to list the connected agents",
             _ => "",
         })

@@ -1,5 +1,7 @@
 //! The form in which a relay of a cluster gives its question tables to a starting relay, whose cores may differ.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::QuestionTable;
@@ -15,6 +17,8 @@ use crate::store::history::QuestionLoss;
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TableCopy {
     open: Vec<SavedQuestion>,
+    /// The sessions with questions that a connection claims.
+    claimed: BTreeSet<String>,
     endings: RecentEndings,
     losses: Vec<(Option<u64>, String, QuestionLoss)>,
 }
@@ -29,7 +33,9 @@ impl TableCopy {
 
 impl QuestionTable {
     pub(crate) fn to_copy(&self) -> TableCopy {
-        TableCopy { open: self.save().open, endings: self.endings.clone(), losses: self.losses.to_list() }
+        let sessions = self.entries.questions_by_arrival().values().filter_map(|open| open.request_event().session());
+        let claimed = sessions.filter(|session| self.entries.is_claimed(session)).map(str::to_owned).collect();
+        TableCopy { open: self.save().open, claimed, endings: self.endings.clone(), losses: self.losses.to_list() }
     }
 
     /// Fills an empty table with the part of another relay's tables that belongs to the owner `core`.
@@ -51,8 +57,14 @@ impl QuestionTable {
             let session = question.request_event().session().unwrap_or_default().to_owned();
             if owners.owner_of(&session) == core {
                 self.insert_question_within_quota(self.next_unused_arrival(saved.arrival), question);
-                self.set_claim(&session, SessionClaim { client: saved.client.as_deref(), is_held: false });
+                let is_held = copies.iter().any(|copy| copy.claimed.contains(&session));
+                self.set_claim(&session, SessionClaim { client: saved.client.as_deref(), is_held });
             }
+        }
+
+        // The claims have decided which questions fit. The stream shows which of them still hold.
+        for session in copies.iter().flat_map(|copy| &copy.claimed) {
+            self.set_claim(session, SessionClaim { client: None, is_held: false });
         }
     }
 }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::catalog_session::CatalogSession;
-use super::chunk::StreamChunk;
+use super::chunk::{ErasedSession, StreamChunk};
 use super::dropped_sessions::DroppedSessions;
 use crate::cluster::nats::StoredRecord;
 use crate::cluster::record::{feed_index_of_arrival, first_arrival_of_record};
@@ -26,6 +26,8 @@ const PART_BYTES_MAX: usize = 1 << 20;
 const INDEX_BYTES: usize = 96;
 /// How many repeated records are remembered. Others are recognized only if they are loaded with their first copy.
 const REPEATS_MAX: usize = 16 << 10;
+/// After this many erasures, all loaded chunks are dropped, so that the list of erasures can be emptied.
+const ERASED_MAX: usize = 256;
 
 /// Converts between the stream's sequence numbers and arrival numbers, given the feed's base.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +55,8 @@ pub(in crate::cluster) struct StreamCatalog {
     numbering: StreamNumbering,
     /// Changes whenever loaded chunks become outdated.
     version: u64,
+    #[serde(skip)]
+    erased: Vec<ErasedSession>,
     /// The keys of the sessions' fingerprints. Those of the events themselves differ between relays.
     fingerprint_keys: (u64, u64),
     // The following seven are arrival numbers, or 0.
@@ -158,12 +162,22 @@ impl StreamCatalog {
         PART_BYTES_MAX.min(self.bytes_max / 8)
     }
 
-    /// Forgets a session, and makes the loaded chunks outdated.
+    /// Forgets a session, and notes that loaded chunks must drop its events.
     pub(in crate::cluster) fn erase_session(&mut self, name: &str) {
         if let Some(&slot) = self.by_name.get(name) {
             self.remove_session(slot);
         }
-        self.version += 1;
+
+        self.erased.push((name.into(), self.until));
+        if self.erased.len() > ERASED_MAX {
+            self.erased.clear();
+            self.version += 1;
+        }
+    }
+
+    /// Returns the latest erasures. The list only grows until [`StreamCatalog::chunk_cache_version`] changes.
+    pub(super) fn erased_sessions(&self) -> &[ErasedSession] {
+        &self.erased
     }
 
     /// Returns the sequence number of a session's last event, unless that has expired.
