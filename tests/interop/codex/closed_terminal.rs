@@ -108,23 +108,27 @@ fn multiple_choice_questions_of_the_real_codex_notify_and_are_answerable_without
     run_in_network_namespace(|| {
         let (mut codex, model, _daemon) = start_codex_with_daemon("", |_| {});
         let mut ntfy = Ntfy::start(free_address());
-        let flags = ["--format=ntfy", "--after=1s"];
+        let flags = ["--format=ntfy", "--after=1s", "--capture=redacted"];
         let _notify = NotifyProcess::start(&codex.relay, &format!("http://{}/agents", ntfy.address), &flags);
         quit_terminal(&mut codex);
 
-        let questions =
-            json!({"questions": [{"title": "Database?", "options": ["None", "SQLite"]}, {"title": "Name?"}]});
+        let questions = json!({"questions": [
+            {"title": "Database?", "options": ["None", "SQLite"]},
+            {"title": "Name?"},
+            {"title": "Workers?", "options": ["Four", "Eight"]},
+        ]});
         model.queue_reply(tool_call_reply("request_user_input_async", "ask", &questions));
         let asynchronous = next_shared_question(&mut codex);
         assert_eq!(asynchronous["data"]["fields"][0]["choices"][1]["label"], "SQLite");
-        assert!(ntfy.next_message()["message"].to_string().contains("is waiting for an answer"));
+        let message = ntfy.next_message()["message"].to_string();
+        assert!(message.contains("is waiting for an answer") && message.contains("Database?"), "{message}");
 
         // The first question stays open during another call.
         let options = json!([{"label": "Red", "description": "Warm"}, {"label": "Blue", "description": "Cold"}]);
         let question = json!({"id": "colour", "header": "Theme", "question": "Colour?", "options": options});
         model.queue_reply(tool_call_reply("request_user_input", "block", &json!({"questions": [question]})));
         let blocking = next_shared_question(&mut codex);
-        codex.send_answer(&blocking, &json!({"values": {"1": "2"}}));
+        codex.send_answer(&blocking, &json!({"values": {"1": "option-2"}}));
         let result = codex.next_event_of_type("tool.completed")["data"].to_string();
         assert!(result.contains("colour") && result.contains("Blue"), "{result}");
 
@@ -134,9 +138,10 @@ fn multiple_choice_questions_of_the_real_codex_notify_and_are_answerable_without
         sleep["namespace"] = "clock".into();
         model.queue_reply(reply_with_items(&[sleep]));
         codex.next_event_of_type("tool.requested");
-        codex.send_answer(&asynchronous, &json!({"values": {"1": "2", "2": "shop"}}));
+        codex.send_answer(&asynchronous, &json!({"values": {"1": "option-2", "2": "shop", "3": "2"}}));
         let message = codex.next_event_of_type("run.started")["data"].to_string();
         assert!(message.contains("SQLite") && message.contains("shop"), "{message}");
+        assert!(!message.contains("Eight"), "a typed number has chosen an option: {message}");
 
         model.queue_reply(final_model_reply());
         let resolved = codex.next_event_of_type("attention.resolved");

@@ -4,8 +4,9 @@ use serde::Deserialize;
 
 use super::content_filter::ContentFilter;
 use super::event_mapping::{HookInput, finish_json, read_display_text_member, read_text_member};
-use super::question::{FormField, array_elements, is_user_question, option_label};
+use super::question::{FormField, array_elements, is_user_question, option_id, option_label};
 use crate::commands::client::event_attributes::{attribute_text, string_value_lossy};
+use crate::ops::config::CodingAgent;
 use crate::wire::json::{Kind, ObjectWriter, Value, array, quoted, unescape, value_at};
 
 pub(super) const DENIED: &str = "The user denied this request.";
@@ -178,7 +179,7 @@ fn arguments_with_answers(arguments: Value<'_>, values: Value<'_>) -> Vec<u8> {
         let Some(value) = values.member(&number.to_string()) else { continue };
         answers.string(
             &read_display_text_member(question, "question").unwrap_or_default(),
-            &chosen_labels(question, value),
+            &chosen_labels(CodingAgent::ClaudeCode, question, value),
         );
     }
     let mut updated = ObjectWriter::default();
@@ -190,11 +191,11 @@ fn arguments_with_answers(arguments: Value<'_>, values: Value<'_>) -> Vec<u8> {
 }
 
 /// Returns the labels of the options that a field's `value` chooses, or the text that the user has typed.
-pub(super) fn chosen_labels(question: Value<'_>, value: Value<'_>) -> String {
+pub(super) fn chosen_labels(agent: CodingAgent, question: Value<'_>, value: Value<'_>) -> String {
     let label = |item: Value<'_>| {
         let text = string_value_lossy(item);
         let mut options = array_elements(question, "options").zip(1_usize..);
-        let chosen = options.find(|(_, number)| number.to_string() == text);
+        let chosen = options.find(|(_, number)| option_id(agent, *number) == text);
         chosen.and_then(|(option, _)| option_label(option)).unwrap_or_else(|| text.into_owned())
     };
     let labels: Vec<String> =

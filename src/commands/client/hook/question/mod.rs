@@ -301,6 +301,12 @@ pub(super) fn option_label(option: Value<'_>) -> Option<String> {
     option.string_lossy().map(String::from).or_else(|| read_display_text_member(option, "label"))
 }
 
+/// Returns the id of an option. An answer carries ids and typed text alike, so Codex's ids differ from a typed number.
+/// Claude Code's ids are a released interface.
+pub(super) fn option_id(agent: CodingAgent, number: usize) -> String {
+    if agent == CodingAgent::Codex { format!("option-{number}") } else { number.to_string() }
+}
+
 /// Builds one form for all [`user_questions`] of a call. Fields and choices are numbered from 1.
 fn ask_user_question_form(input: &HookInput<'_>, mut text: QuestionText<'_>) -> AgentQuestion {
     let field = |(question, number): (Value<'_>, usize)| {
@@ -311,7 +317,7 @@ fn ask_user_question_form(input: &HookInput<'_>, mut text: QuestionText<'_>) -> 
         let choices = array_elements(question, "options").zip(1_usize..).map(|(option, number)| {
             FormChoice::new(
                 &mut text,
-                number.to_string(),
+                option_id(input.agent, number),
                 option_label(option),
                 read_display_text_member(option, "description"),
             )
@@ -334,6 +340,12 @@ fn ask_user_question_form(input: &HookInput<'_>, mut text: QuestionText<'_>) -> 
         0 | 1 => format!("{} asks a question", input.agent.name()),
         count => format!("{} asks {count} questions", input.agent.name()),
     };
+
+    // A notification shows only the prompt.
+    let wordings: Vec<String> = user_questions(input).filter_map(question_wording).collect();
+    let shows_wordings = input.agent == CodingAgent::Codex && !wordings.is_empty();
+    let prompt = shows_wordings.then(|| text.filter_prose(&wordings.join("\n"))).flatten().unwrap_or(prompt);
+
     AgentQuestion::new_form_question(input, &text, Some(input.tool_name()), FormContent { prompt, fields })
 }
 
