@@ -7,7 +7,7 @@ mod broken_installation;
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, Sender};
@@ -228,13 +228,21 @@ impl ScriptedModel {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let (replies, queued) = mpsc::channel();
+        let respond = |(mut connection, ModelReply { status, body }): (TcpStream, ModelReply)| {
+            let head = format!("HTTP/1.1 {status}\r\nContent-Type: text/event-stream\r\nConnection: close");
+            // The agent may have abandoned the request.
+            let _ = write!(connection, "{head}\r\n\r\n{body}");
+        };
+
+        // A subagent's request that waits must not delay the scripted reply to its main agent.
+        let (unscripted, waiting) = mpsc::channel();
+        thread::spawn(move || waiting.into_iter().zip(queued).for_each(respond));
         thread::spawn(move || {
-            for mut connection in listener.incoming().map(Result::unwrap) {
-                let reply = script(&read_json_request_body(&connection)).or_else(|| queued.recv().ok());
-                let Some(ModelReply { status, body }) = reply else { return };
-                let head = format!("HTTP/1.1 {status}\r\nContent-Type: text/event-stream\r\nConnection: close");
-                // The agent may have abandoned the request.
-                let _ = write!(connection, "{head}\r\n\r\n{body}");
+            for connection in listener.incoming().map(Result::unwrap) {
+                match script(&read_json_request_body(&connection)) {
+                    Some(reply) => respond((connection, reply)),
+                    None => drop(unscripted.send(connection)),
+                }
             }
         });
         Self { address, replies }

@@ -1,5 +1,6 @@
 //! Codex's daemon continues a task after its terminal has closed, and the relay still answers its questions.
 
+use std::process::Command;
 use std::time::Duration;
 use std::{fs, thread};
 
@@ -11,7 +12,7 @@ use super::daemon::{
 };
 use super::run_in_network_namespace;
 use super::terminal::{SPAWN_CALL, function_call_item, reply_with_items, tool_call_reply};
-use crate::agents::TerminalAgent;
+use crate::agents::{ModelReply, TerminalAgent};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::hooks::TOKEN;
@@ -87,17 +88,31 @@ fn after_quit_input_for_a_command_of_the_real_codex_is_answerable_until_the_daem
 fn a_subagent_of_the_real_codex_is_answerable_without_a_terminal_while_its_parent_is_idle() {
     run_in_network_namespace(|| {
         let (mut codex, model, _daemon) = start_codex_with_daemon("", |_| {});
-        let mut spawn = function_call_item("spawn_agent", SPAWN_CALL, &json!({"task_name": "helper", "message": "go"}));
-        spawn["namespace"] = "collaboration".into();
-        model.queue_reply(reply_with_items(&[spawn]));
+        model.queue_reply(spawn_subagent_reply());
+
+        // A key ends the hook's wait, and a shared question replaces the first one.
+        codex.simulate_absent_user();
         model.queue_reply(append_to_file_reply("delegated"));
+        let moved = codex.send_hold_for_next_question();
+        codex.press_keys("\x1b[C");
+        assert_eq!(codex.next_event_of_type("attention.resolved")["subject"], moved["id"]);
         let question = next_shared_question(&mut codex);
         codex.close_terminal();
         thread::sleep(ABANDON_TIME);
 
+        model.queue_reply(append_to_file_reply("denied"));
         codex.choose_option(&question, "allow");
         assert_eq!(codex.next_event_of_type("attention.resolved")["data"]["resolution"], "answered");
         wait_until("the command has run", || codex.project.join("delegated").exists());
+
+        let question = codex.send_hold_for_next_question();
+        thread::sleep(ABANDON_TIME);
+        codex.send_answer(&question, &json!({"text": "Ask the gardener"}));
+        wait_until("the subagent's transcript has the reason", || {
+            let mut search = Command::new("grep");
+            search.args(["-rq", "Rejected.*Ask the gardener"]).arg(codex.home.0.join(".codex/sessions"));
+            search.status().unwrap().success()
+        });
     });
 }
 
@@ -110,7 +125,14 @@ fn multiple_choice_questions_of_the_real_codex_notify_and_are_answerable_without
         let mut ntfy = Ntfy::start(free_address());
         let flags = ["--format=ntfy", "--after=1s", "--capture=redacted"];
         let _notify = NotifyProcess::start(&codex.relay, &format!("http://{}/agents", ntfy.address), &flags);
-        quit_terminal(&mut codex);
+
+        codex.next_event_of_type("run.started");
+        codex.wait_for_terminal_text("interrupt");
+        codex.press_keys("\x03");
+        codex.wait_for_terminal_text("Run in background");
+        codex.press_keys("2");
+        codex.wait_for_terminal_text("Any running work continues");
+        codex.close_terminal();
 
         let questions = json!({"questions": [
             {"title": "Database?", "options": ["None", "SQLite"]},
@@ -148,6 +170,29 @@ fn multiple_choice_questions_of_the_real_codex_notify_and_are_answerable_without
         assert_eq!((&resolved["subject"], &resolved["data"]["resolution"]), (&ignored["id"], &"dismissed".into()));
         expect_end_of_session_and_processes(&mut codex, "normal");
     });
+}
+
+#[test]
+#[ignore = "needs Codex and network namespaces"]
+fn the_question_of_a_real_codex_subagent_that_outlives_its_session_ends_with_the_daemon() {
+    run_in_network_namespace(|| {
+        let (mut codex, model, daemon) = start_codex_with_daemon("", |_| {});
+        model.queue_reply(spawn_subagent_reply());
+        codex.next_event_of_type("run.finished");
+        codex.close_terminal();
+        codex.next_event_of_type("session.ended");
+
+        model.queue_reply(append_to_file_reply("late"));
+        codex.next_event_of_type("attention.requested");
+        drop(daemon);
+        expect_end_of_session_and_processes(&mut codex, "killed");
+    });
+}
+
+fn spawn_subagent_reply() -> ModelReply {
+    let mut spawn = function_call_item("spawn_agent", SPAWN_CALL, &json!({"task_name": "helper", "message": "go"}));
+    spawn["namespace"] = "collaboration".into();
+    reply_with_items(&[spawn])
 }
 
 /// Leaves Codex's terminal during the first turn.

@@ -21,6 +21,7 @@ mod backlog_delivery;
 mod codex_daemon;
 mod codex_input;
 mod codex_shared_question;
+mod codex_subagent;
 mod codex_transcript;
 mod content_filter;
 mod event_mapping;
@@ -58,6 +59,7 @@ use crate::wire::json::scan;
 use answer_wait::{question_left_to_terminal_error, wait_for_answer};
 use backlog::{EventBacklog, event_session};
 use backlog_delivery::BacklogDelivery;
+use codex_subagent::SubagentWait;
 use content_filter::ContentPolicy;
 use event_mapping::HookInput;
 use question_routing::QuestionRoute;
@@ -123,7 +125,9 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
     let question = question.map(|mut question| {
         (question_routing::choose_question_route(command, &input, &mut question, &files), question)
     });
-    let processes = session_monitor::processes_to_monitor(&input);
+    let will_wait = matches!(question, Some((QuestionRoute::Relay(_), _)));
+    let mut subagent = will_wait.then(|| SubagentWait::start(command, &input)).flatten();
+    let processes = session_monitor::processes_to_monitor(&input, question.is_some());
     let link = RelayLink::new(RelayAccess::find(&command.url, config));
     if input.name == "SessionStart" {
         files.remove_old_sessions();
@@ -158,7 +162,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
         }
         Some((QuestionRoute::Relay(absence), question)) => {
             let id = session.queue_question(&input, &question, command.wait);
-            waiting = Some((files.mark_hook_waiting_for_answer(&id)?, id, absence));
+            waiting = Some((files.mark_hook_waiting_for_answer(&id)?, id, absence, question));
             answer_listener::start(&files, &input.session)?;
         }
         Some((QuestionRoute::Shared | QuestionRoute::Unasked, _)) | None => {}
@@ -167,7 +171,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
     drop(session);
     watchdog.hand_over_backlog_on_timeout();
     let send_events = |saved: &SavedEvents| send_backlog_and_own_events(command, &link, &files, saved, &policy);
-    let Some((_mark, id, mut absence)) = waiting else {
+    let Some((_mark, id, mut absence, question)) = waiting else {
         let sent = send_events(&saved);
         // No later hook comes while the agent waits at its prompt.
         if sent.is_err() && is_question {
@@ -178,6 +182,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
 
     let mut was_published = false;
     let end_on_return = |is_published| {
+        subagent.iter_mut().for_each(SubagentWait::drain_daemon);
         let has_returned = is_published && absence.as_mut().is_some_and(|absence| absence.has_user_returned());
         has_returned.then_some(QuestionEnd::UserReturned)
     };
@@ -193,6 +198,9 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
             print_notice(&format!("hook: {error}"));
             if was_published {
                 watchdog.reset_timeout(command.timeout, slow);
+            }
+            if let Some(subagent) = &subagent {
+                subagent.share_moved_question(command, &input, &question, &files, &id);
             }
             return send_events(&saved);
         }

@@ -7,7 +7,7 @@ use super::process::AgentProcess;
 use super::question::AgentQuestion;
 use super::session::SessionFiles;
 use super::user_presence::{AgentTerminals, PresenceSnapshot};
-use super::{codex_input, codex_shared_question};
+use super::{codex_input, codex_shared_question, codex_subagent};
 use crate::ops::config::{CodingAgent, HookCommand};
 
 const AT_DESK: &str = "the user is at the terminal, and this agent can ask in only one place at a time";
@@ -60,12 +60,25 @@ pub(super) fn choose_question_route(
 
     // Codex's daemon takes answers to multiple-choice questions, although its hooks do not.
     let is_answerable = question.terminal_only.is_none() || codex_input::is_question(input);
-    if let Some(agent) = interactive.filter(|_| is_answerable && !command.wait.is_zero())
+    let route = route_without_daemon(command, input, question, is_scripted, terminals.zip(last_input));
+    let waits_first = matches!(route, QuestionRoute::Relay(_)) && codex_subagent::is_subagent_hook(input);
+    if let Some(agent) = interactive.filter(|_| is_answerable && !command.wait.is_zero() && !waits_first)
         && codex_shared_question::hand_over_to_background(command, input, &agent, question, files)
     {
         return QuestionRoute::Shared;
     }
 
+    route
+}
+
+/// Chooses between the terminal and a hook that waits. `desk` holds the agent's terminals and their last input.
+fn route_without_daemon(
+    command: &HookCommand,
+    input: &HookInput<'_>,
+    question: &AgentQuestion,
+    is_scripted: bool,
+    desk: Option<(AgentTerminals, SystemTime)>,
+) -> QuestionRoute {
     if let Some(reason) = question.terminal_only {
         return QuestionRoute::Terminal(reason);
     }
@@ -78,7 +91,7 @@ pub(super) fn choose_question_route(
     if is_scripted || !command.waits_while_away {
         return QuestionRoute::Relay(None);
     }
-    let Some((terminals, since)) = terminals.zip(last_input) else {
+    let Some((terminals, since)) = desk else {
         return QuestionRoute::Terminal(NO_TERMINAL);
     };
     // Claude Code is reported to show its prompt while the hook waits. If it does not, the next key brings it up.

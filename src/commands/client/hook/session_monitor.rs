@@ -17,18 +17,20 @@ use super::event_mapping::HookInput;
 use super::process::{AgentProcess, SessionProcesses};
 use super::session::{LockedSession, SessionFiles};
 use super::user_presence::AgentTerminals;
-use super::{HookResult, watchdog};
+use super::{HookResult, codex_subagent, watchdog};
 use crate::commands::client::relay_link::RelayLink;
 use crate::commands::relay_access::RelayAccess;
 use crate::ops::config::{Config, HookCommand};
 use crate::ops::platform::is_linux;
 
 /// Returns the processes to monitor, if the hook begins a session or a turn. A resumed session has new processes.
-pub(super) fn processes_to_monitor(input: &HookInput<'_>) -> Option<SessionProcesses> {
-    if !matches!(input.name.as_str(), "SessionStart" | "UserPromptSubmit") || !input.subagent_id().is_empty() {
-        return None;
-    }
-    AgentProcess::find(input).map(AgentProcess::into_session_processes)
+/// A question of Codex's subagent counts too, because the subagent can outlive its session's end and monitor.
+pub(super) fn processes_to_monitor(input: &HookInput<'_>, is_question: bool) -> Option<SessionProcesses> {
+    let begins_turn =
+        matches!(input.name.as_str(), "SessionStart" | "UserPromptSubmit") && input.subagent_id().is_empty();
+    let needs_monitor = begins_turn || (is_question && codex_subagent::is_subagent_hook(input));
+
+    needs_monitor.then(|| AgentProcess::find(input))?.map(AgentProcess::into_session_processes)
 }
 
 /// Starts the session's monitor unless it is running. The caller holds the session's lock.

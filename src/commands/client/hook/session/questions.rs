@@ -66,7 +66,7 @@ pub(crate) struct OpenQuestion {
     pub(crate) is_shared: bool,
     /// Whether it has moved to the terminal, and the agent has not continued since.
     #[serde(default)]
-    pub(super) has_moved: bool,
+    pub(crate) has_moved: bool,
     /// Missing if the agent has no terminal.
     pub(super) presence: Option<UserPresence>,
 }
@@ -196,12 +196,27 @@ impl LockedSession<'_> {
         call: Option<&CallAwaitingPermission>,
         wait: Duration,
     ) -> String {
+        self.dismiss_moved_question(input);
+
         let id = self.queue_question(input, question, wait);
         if let Some(open) = self.question_mut(&id) {
             open.is_shared = true;
             open.event.cause = call.map(|call| call.event.clone()).or(open.event.cause.take());
         }
         id
+    }
+
+    /// Ends the question that this hook has left to the terminal, if there is one, because a shared one replaces it.
+    fn dismiss_moved_question(&mut self, input: &HookInput<'_>) {
+        let (topic, subagent) = (input.question_match_key(), input.subagent_id());
+        let mut moved = self.state.questions.iter_mut().filter(|open| open.has_moved && !open.is_shared);
+        let Some(open) = moved.find(|open| open.topic == topic && open.subagent == subagent) else { return };
+        open.has_moved = false;
+
+        let waited = now_ms().saturating_sub(open.asked_ms);
+        let data = format!(r#"{{"resolution":"dismissed","latency_ms":{waited}}}"#);
+        let event = open.draft_event_about_question("attention.resolved", data);
+        self.emit_event(&event);
     }
 
     /// Adds the event of a question that only the agent's terminal can answer, for this `reason`.
