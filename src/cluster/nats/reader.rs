@@ -78,6 +78,8 @@ pub(in crate::cluster) struct StreamReader {
     pulls: u64,
     regular_pull: PullRequest,
     outstanding: PullRequest,
+    /// Whether the last record exceeded [`PULL_BYTES`], so that the next one may too.
+    is_last_oversized: bool,
     delivered: u64,
     /// How many further records NATS last reported.
     pending: u64,
@@ -121,6 +123,7 @@ impl NatsStream {
             pulls: 0,
             regular_pull,
             outstanding: PullRequest::for_records(0),
+            is_last_oversized: false,
             delivered: 0,
             pending: info.num_pending,
         })
@@ -164,7 +167,8 @@ impl StreamReader {
 
     /// Returns the next message that is a record, and keeps one pull outstanding meanwhile.
     async fn next_message(&mut self) -> Result<Message, String> {
-        let mut next_pull = self.outstanding.is_fulfilled().then_some(self.regular_pull);
+        let request = if self.is_last_oversized { PullRequest::for_records(1) } else { self.regular_pull };
+        let mut next_pull = self.outstanding.is_fulfilled().then_some(request);
         loop {
             if let Some(request) = next_pull {
                 self.pull(request).await?;
@@ -182,6 +186,7 @@ impl StreamReader {
 
             let Some(status) = message.status else {
                 self.outstanding.subtract(&message);
+                self.is_last_oversized = self.regular_pull.max_bytes.is_some_and(|bytes| message.length > bytes);
                 return Ok(message);
             };
             next_pull = self.pull_after_status(status, &message)?;
