@@ -6,7 +6,7 @@ use std::ops::Bound;
 use std::time::{Duration, Instant};
 
 use super::catalog::StreamCatalog;
-use super::chunk::{CHUNK_BYTES, ChunkEvent, ChunkKey, ChunkKind, StreamChunk};
+use super::chunk::{CHUNK_BYTES, ChunkEvent, ChunkKey, ChunkKind, StreamChunk, drop_erased_events};
 
 /// How long an unused chunk stays cached.
 pub(super) const CACHE_TIME: Duration = Duration::from_secs(30);
@@ -47,7 +47,8 @@ impl ChunkCache {
 
         let applied = std::mem::replace(&mut self.erasures, catalog.erased_sessions().len());
         if let Some(erased @ [_, ..]) = catalog.erased_sessions().get(applied..) {
-            let dropped = self.chunks.extract_if(.., |(kind, _), cached| !cached.chunk.drop_erased(kind, erased));
+            let dropped =
+                self.chunks.extract_if(.., |(kind, _), cached| !drop_erased_events(&mut cached.chunk, kind, erased));
             self.bytes -= dropped.map(|(_, cached)| cached.bytes).sum::<usize>();
         }
 

@@ -76,18 +76,6 @@ pub(super) struct StreamChunk {
 }
 
 impl StreamChunk {
-    /// Drops the erased events of a window. Returns false for a part of an erased session, which must be dropped whole.
-    pub(super) fn drop_erased(&mut self, kind: &ChunkKind, erased: &[ErasedSession]) -> bool {
-        if let ChunkKind::Part(own) = kind {
-            return erased.iter().all(|(name, _)| name != own);
-        }
-
-        for (name, until) in erased {
-            self.events.retain(|event| event.session != *name || event.key.arrival() > *until);
-        }
-        true
-    }
-
     /// Returns whether a part lacks events that have not expired.
     pub(super) fn is_truncated(&self) -> bool {
         self.is_oversized || !self.holes.is_empty()
@@ -96,4 +84,16 @@ impl StreamChunk {
     pub(super) fn earliest_position(&self) -> Option<Position> {
         self.events.iter().find_map(|event| event.position)
     }
+}
+
+/// Drops the erased events of a window. Returns false for a part of an erased session, which must be dropped whole.
+pub(super) fn drop_erased_events(chunk: &mut StreamChunk, kind: &ChunkKind, erased: &[ErasedSession]) -> bool {
+    if let ChunkKind::Part(own) = kind {
+        return erased.iter().all(|(name, _)| name != own);
+    }
+
+    for (name, until) in erased {
+        chunk.events.retain(|event| event.session != *name || event.key.arrival() > *until);
+    }
+    true
 }

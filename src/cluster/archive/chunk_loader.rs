@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use super::catalog::{StreamCatalog, StreamNumbering};
-use super::chunk::{ChunkEvent, ChunkKey, ChunkKind, ChunkRequest, StreamChunk};
+use super::chunk::{ChunkEvent, ChunkKey, ChunkKind, ChunkRequest, StreamChunk, drop_erased_events};
 use crate::cluster::nats::RETRY_DELAY;
 use crate::cluster::record::{ParsedRecord, RecordTopic};
 use crate::cluster::{ClusterContext, erasure};
@@ -49,7 +49,7 @@ pub(super) async fn load_chunks(
     }
     let mut catalog = context.catalog();
     chunks.retain(|_| catalog.chunk_cache_version() == version);
-    chunks.retain_mut(|((kind, _), chunk)| chunk.drop_erased(kind, &catalog.erased_sessions()[erasures..]));
+    chunks.retain_mut(|((kind, _), chunk)| drop_erased_events(chunk, kind, &catalog.erased_sessions()[erasures..]));
     for (key, chunk) in &mut chunks {
         if let (ChunkKind::Part(name), after) = key {
             drop_events_before_last_loss(chunk, catalog.arrival_after_last_gap());

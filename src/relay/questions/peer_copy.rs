@@ -35,7 +35,12 @@ impl QuestionTable {
     pub(crate) fn to_copy(&self) -> TableCopy {
         let sessions = self.entries.questions_by_arrival().values().filter_map(|open| open.request_event().session());
         let claimed = sessions.filter(|session| self.entries.is_claimed(session)).map(str::to_owned).collect();
-        TableCopy { open: self.save().open, claimed, endings: self.endings.clone(), losses: self.losses.to_list() }
+        TableCopy {
+            open: self.save().into_open(),
+            claimed,
+            endings: self.endings.clone(),
+            losses: self.losses.to_list(),
+        }
     }
 
     /// Fills an empty table with the part of another relay's tables that belongs to the owner `core`.

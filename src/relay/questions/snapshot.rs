@@ -10,7 +10,7 @@ use crate::store::history::QuestionLoss;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct SavedQuestions {
-    pub(super) open: Vec<SavedQuestion>,
+    open: Vec<SavedQuestion>,
     /// The fields of a [`QuestionLoss`].
     lost_arrival: u64,
     lost_until_ms: u64,
@@ -31,6 +31,10 @@ pub(super) struct SavedQuestion {
 }
 
 impl SavedQuestions {
+    pub(super) fn into_open(self) -> Vec<SavedQuestion> {
+        self.open
+    }
+
     /// Adds the questions of another owner.
     pub(crate) fn merge(&mut self, other: &Self) {
         self.open.extend_from_slice(&other.open);
