@@ -68,3 +68,13 @@ fn is_ready(relay: &Relay) -> bool {
     assert!(status == 200 || status == 503, "{status}");
     status == 200
 }
+
+impl nats::Nats {
+    /// Starts a relay, and waits until it is ready.
+    #[track_caller]
+    fn start_ready_relay(&self, settings: &[(&str, &str)]) -> Relay {
+        let relay = nats::start_clustered_relay(&self.url(), settings);
+        support::wait_until("the relay is ready", || is_ready(&relay));
+        relay
+    }
+}

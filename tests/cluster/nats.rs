@@ -113,14 +113,6 @@ impl Nats {
         start_clustered_relay(&self.url(), &[])
     }
 
-    /// Starts a relay, and waits until it is ready.
-    #[track_caller]
-    pub fn start_ready_relay(&self, settings: &[(&str, &str)]) -> Relay {
-        let relay = start_clustered_relay(&self.url(), settings);
-        wait_until("the relay is ready", || crate::is_ready(&relay));
-        relay
-    }
-
     /// Kills the server, and starts it with another configuration.
     pub fn restart_with(&mut self, config: &str) {
         self.kill();

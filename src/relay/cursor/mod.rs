@@ -504,7 +504,12 @@ mod tests {
 
     #[test]
     fn an_invalid_tag_rejects_a_cursor_with_a_zero_entry_but_not_the_initial_cursor() {
-        let timeline = test_timeline(9, 2).with_tags(CursorTags { own: 50_000, valid: Vec::new(), unseen: 0 });
+        let timeline = test_timeline(9, 2).with_tags(CursorTags {
+            own: 50_000,
+            valid: Vec::new(),
+            aliases: BTreeSet::new(),
+            unseen: 0,
+        });
         let resolve = |cursor: StreamCursor| {
             timeline.resolve_to_resume_point(&StreamCursor::parse(cursor.text().as_bytes()).unwrap())
         };
