@@ -166,3 +166,13 @@ fn neither_the_digest_nor_the_last_position_reveals_an_unreadable_question() {
         assert_eq!(get("GET /history?session=a/1&limit=0")["last"].is_object(), is_revealed);
     }
 }
+
+#[test]
+fn a_token_that_may_only_hold_a_question_cannot_dismiss_it() {
+    let server = AuthRelay::start(HS256);
+    let holder = token_with_grants(json!({"command": [{"type": "control.attention.respond", "hold": true}]}));
+
+    for dismissal in [dismissal_event("s", "q"), dismissal_event("s", "q").json_field("hold", "true")] {
+        assert_eq!(server.request_and_read_response(&holder, "POST /events", &dismissal.build()).status, 403);
+    }
+}

@@ -7,7 +7,7 @@ use std::sync::{Arc, LazyLock};
 
 use super::{Filter, NamePatterns, Scalars, contains_text, parse};
 use crate::protocol::principal::Principal;
-use crate::relay::event::{Attribute, Capture, Event, Severity};
+use crate::relay::event::{Attribute, Capture, DISMISSAL_EXTENSION, Event, Severity};
 use crate::wire::json::{Kind, Value};
 
 pub(crate) const NO_READ: &str = "the token has no read permission";
@@ -16,7 +16,7 @@ pub(crate) const NO_READ: &str = "the token has no read permission";
 #[cold]
 pub(crate) fn publish_refusal_detail(event: &Event<'_>) -> &'static str {
     match event.is_dismissal() {
-        true => "the token does not have permission to answer this question, which a dismissal needs",
+        true => "a dismissal needs permission to answer the question, and may have no other extension attribute",
         false => "the token does not have permission to publish this event",
     }
 }
@@ -57,6 +57,11 @@ impl ActivityGrants {
     /// Returns whether the token may send an answer that has a dismissal's attributes.
     #[cold]
     fn may_dismiss(&self, event: &Event<'_>) -> bool {
+        // A grant can require an attribute that limits an answer's effect, such as `hold`. It would not limit a dismissal.
+        if event.extensions().any(|(name, _)| name != DISMISSAL_EXTENSION) {
+            return false;
+        }
+
         self.command.0.iter().any(|entry| {
             entry.matches_session_and_epoch(event)
                 && entry.filter.matches_as_type(event, || "control.attention.respond")
