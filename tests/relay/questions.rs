@@ -516,6 +516,21 @@ fn a_history_that_imports_a_snapshot_keeps_the_questions_whose_events_were_evict
     }
 }
 
+#[test]
+fn importing_a_snapshot_does_not_reopen_an_expired_question_that_lacks_its_payload() {
+    let site = RelayLauncher::new(RestartStorage::Snapshot);
+    let relay = site.start(1, |options| _ = options.env("AEP_BUFFER", 2).env("AEP_BUFFER_BYTES", "64MiB"));
+    for (session, year) in [("expired", 2020), ("open", 2099)] {
+        let data = json!({"prompt": "x".repeat(300_000), "expires_at": format!("{year}-01-01T00:00:00Z")});
+        publish_one_by_one(&relay, &[question_event(session).data(&data.to_string())]);
+        relay.publish(&numbered_events(session, 2..9));
+    }
+    site.stop(relay);
+
+    let relay = site.start(1, |options| _ = options.env("AEP_HISTORY", "on"));
+    assert_eq!(question_ids(&relay, &[]), ["open"]);
+}
+
 fn large_question_event(session: &str) -> EventBuilder {
     question_event(session).data(&json!({"prompt": "x".repeat(8000)}).to_string())
 }
@@ -583,6 +598,23 @@ fn a_question_outlives_the_history_size_limit_and_a_restart_reports_its_loss() {
             assert_eq!(fetch_page(&relay, &[])["incomplete"] == true, !is_closed, "{restart:?}, {marker} restart");
         }
     }
+}
+
+#[test]
+fn a_request_that_is_repeated_after_the_size_limit_has_removed_it_survives_a_restart() {
+    let site = RelayLauncher::new(RestartStorage::History);
+    let small = |options: &mut Options| _ = options.env("AEP_HISTORY_BYTES", "1MiB");
+    let relay = site.start(2, small);
+    publish_one_by_one(&relay, &[question_event("s")]);
+    fill_history_until_removed(&relay, "s");
+
+    publish_one_by_one(&relay, &[question_event("s")]);
+    assert_eq!(question_ids(&relay, &[]), ["s"]);
+
+    site.stop(relay);
+    let relay = site.start(2, small);
+    assert_eq!(question_ids(&relay, &[]), ["s"]);
+    assert_eq!(fetch_page(&relay, &[]).get("incomplete"), None);
 }
 
 #[test]

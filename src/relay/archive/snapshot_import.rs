@@ -120,6 +120,11 @@ fn import_question(
     parser: &mut Parser,
     now_ms: u64,
 ) -> HistoryResult<u64> {
+    // The deadline is in the payload, so a request without it would open the question again.
+    if question.is_truncated() && question.has_expired(now_ms) {
+        return Ok(0);
+    }
+
     let mut count = 0;
     let mut label = String::new();
     for event in question.all_events() {

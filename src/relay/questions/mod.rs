@@ -145,6 +145,8 @@ impl QuestionTable {
             return;
         }
         let session = event.session().unwrap_or_default();
+        self.close_question_stored_again(session, event);
+
         let is_repeated = self.entries.for_session(session).any(|(_, open)| open.has_event_with_id(event.id()));
         if is_update || is_repeated || event.position().is_none() || self.endings.has_question_already_ended(event) {
             return self.record_change(QuestionChange::Closed(arrival));

@@ -2,6 +2,7 @@
 //! the store, so the question stays until the relay restarts or the age limit would have removed it.
 
 use super::{QuestionTable, StoreRemoval};
+use crate::relay::event::Event;
 use crate::store::history::{QuestionChange, QuestionLoss};
 
 impl QuestionTable {
@@ -30,6 +31,21 @@ impl QuestionTable {
         if removal.is_for_size {
             self.add_loss_for_unknown_sessions(QuestionLoss::removed_for_size(removal.aged_out_ms));
         }
+    }
+
+    /// Closes the question of a request that `history.db` has stored again, so that the new copy opens it.
+    ///
+    /// The history passes a repeated request on only if it has lost the first copy. A restart can find only the new one.
+    pub(super) fn close_question_stored_again(&mut self, session: &str, request: &Event<'_>) {
+        if self.journal.is_none() {
+            return;
+        }
+
+        let is_copy = |event: Event<'_>| {
+            event.id() == request.id() && event.source() == request.source() && event.position() == request.position()
+        };
+        let replaced = self.entries.for_session(session).filter(|(_, open)| open.all_events().all(is_copy));
+        self.close_questions(replaced.map(|(arrival, _)| arrival).collect());
     }
 
     /// Records that `history.db` lists a question, but no longer has its request.
