@@ -6,7 +6,7 @@ use std::io::Write;
 use super::event_attributes::EventAttributes;
 use super::event_builder;
 use super::event_output::OutputFormat;
-use super::question_pages::{NO_ROUTE, QuestionPage};
+use super::question_pages::{ListedQuestion, NO_ROUTE, QuestionPage};
 use super::relay_link::RelayLink;
 use super::tail::subscription::TailSubscription;
 use crate::commands::relay_access::RelayAccess;
@@ -21,11 +21,10 @@ pub(in crate::commands) fn run(
     let link = RelayLink::new(RelayAccess::find_with_localhost_alias(&command.url, config));
     let mut having = vec![("session", vec![command.session.clone()])];
     having.extend(command.id.clone().map(|id| ("id", vec![id])));
-    // Without payloads, one page holds all questions of a session.
     let selection = TailArgs::from_event_selection(having, None, Some("none".to_owned()));
     let subscription = TailSubscription::new(&link, &selection)?;
 
-    let open = QuestionPage::fetch(&subscription, None)?.ok_or(NO_ROUTE)?.questions;
+    let open = fetch_all_questions(&subscription)?;
     if open.is_empty() {
         return Err("no such question is open; `aep-relay questions` lists the sessions and ids".into());
     }
@@ -39,11 +38,25 @@ pub(in crate::commands) fn run(
     out.flush()?;
 
     // An older relay accepts the event, but ignores its meaning.
-    let left = QuestionPage::fetch(&subscription, None)?.ok_or(NO_ROUTE)?.questions;
+    let left = fetch_all_questions(&subscription)?;
     if left.iter().any(|question| open.iter().any(|dismissed| dismissed.request == question.request)) {
         return Err("the relay still lists the question; it must be an aep-relay after version 0.5.0".into());
     }
     Ok(0)
+}
+
+fn fetch_all_questions(subscription: &TailSubscription<'_>) -> Result<Vec<ListedQuestion>, Box<dyn Error>> {
+    let mut questions = Vec::new();
+    let mut before = None;
+    loop {
+        let page = QuestionPage::fetch(subscription, before.as_deref())?.ok_or(NO_ROUTE)?;
+        questions.extend(page.questions);
+
+        before = page.next;
+        if before.is_none() {
+            return Ok(questions);
+        }
+    }
 }
 
 /// Builds a dismissal. It has the request's `agent`, so that consumers that select that agent receive it.

@@ -199,3 +199,16 @@ fn pub_ends_the_session_of_a_question_after_the_relay_has_forgotten_its_events()
     expect_stdout(&run_client_command(&relay, &["pub", "--type=session.ended", "--session=s"]), 0);
     assert!(list_questions(&relay, &[]).is_empty());
 }
+
+#[test]
+fn dismiss_closes_the_questions_of_all_pages() {
+    let relay = Relay::start(|options| _ = options.token(TOKEN).env("AEP_CORES", 4).env("AEP_BUFFER_BYTES", "1GiB"));
+    for seq in 0..20 {
+        relay
+            .publish(&[question_event("s", &json!({"id": format!("q{seq}"), "seq": seq, "note": "x".repeat(60_000)}))]);
+    }
+    assert!(relay.get("/questions?capture=none").json()["next"].is_string());
+
+    assert_eq!(expect_stdout(&run_client_command(&relay, &["dismiss", "s"]), 0).lines().count(), 20);
+    assert!(list_questions(&relay, &[]).is_empty());
+}
