@@ -300,6 +300,19 @@ fn dismiss_closes_a_question_on_every_page_unless_the_token_may_not_answer() {
     approver.navigate_to(&format!("http://{}/?again#session=s&question=first", relay.address()));
     approver.wait_for_text("#missing", "The linked question has closed. Dismissed.");
     expect_cards(&mut approver, &["second"]);
+
+    // A proxy may fail for a moment, or refuse every POST.
+    for (status, element, text) in
+        [(502, "#questions .status", "Not dismissed"), (405, "#answered", "Dismissed only in this browser.")]
+    {
+        approver.evaluate_js(&format!(
+            "window.direct ??= fetch;
+             window.fetch = async (url, init) =>
+               init?.method === 'POST' ? new Response('', {{ status: {status} }}) : direct(url, init); 0"
+        ));
+        dismiss(&mut approver);
+        approver.wait_for_text(element, text);
+    }
 }
 
 #[test]

@@ -15,6 +15,9 @@ const QUESTION_CHARS = 1_000_000;
 /** Maximum characters of a directory or a branch in a card's heading. A longer one stays in the request. */
 const PLACE_CHARS = 200;
 
+/** The statuses with which the relay, or a proxy that forwards only reads, refuses every dismissal of this user. */
+const REFUSED_STATUSES = [403, 404, 405];
+
 /** A card shows the time left below this number of milliseconds, and otherwise how long it has waited. */
 const DEADLINE_NEAR_MS = 15 * 60_000;
 /** The time left is highlighted below this number of milliseconds. */
@@ -225,14 +228,14 @@ class QuestionCard {
     this.updateStatus();
   }
 
-  /** Dismisses the question for everybody, or only in this browser if the user may not answer it. */
+  /** Dismisses the question for everybody, or only in this browser if the user may not do that. */
   async sendDismissal() {
     const { session, ids: [id], event } = this.question;
     try {
       await this.channel.roster.client.dismiss({ session, id, agent: event?.agent });
       this.session?.questions.dismiss(id);
     } catch (error) {
-      if (error instanceof RelayError && error.status === 403) this.session?.questions.hide(this.question);
+      if (error instanceof RelayError && REFUSED_STATUSES.includes(error.status)) this.session?.questions.hide(this.question);
       else this.dismissalError = `✕ Not dismissed: ${messageOf(error)}.`;
     }
   }
