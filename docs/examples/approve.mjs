@@ -43,7 +43,7 @@ async function approve(request) {
 client.watchQuestions({
   filter: { subject: tools },
   onChange(questions, { incomplete }) {
-    if (incomplete) console.error("the relay has too many open questions, so some may be missing");
+    if (incomplete) console.error("the relay's table or store has overflowed, so questions may be missing");
     handled = new Set(questions.map(({ event }) => keyOf(event)).filter((key) => handled.has(key)));
     for (const { event, answerable, reason } of questions) {
       if (reason === "unauthorized") console.error(`this token may not answer ${keyOf(event)}`);

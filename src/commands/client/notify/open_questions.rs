@@ -51,7 +51,9 @@ impl<'a> QuestionLister<'a> {
             Ok(Some(mut list)) => {
                 self.failed_at = None;
                 if list.is_incomplete {
-                    print_notice("too many questions are open to list them all, so some may not be reported");
+                    print_notice(
+                        "the relay had too many questions or events to list all open questions, so some may not be reported",
+                    );
                 }
                 let mut presence = Vec::new();
                 if let Err(error) = self.fetch_payloads_and_presence(&mut list, &mut presence) {
