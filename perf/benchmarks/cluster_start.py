@@ -23,6 +23,8 @@ from harness.servers import Server, await_ready, free_port, nats_server, relay_s
 from benchmarks.cluster import EVENT_BYTES, Bench
 
 SESSIONS = 5000
+# The consumers connect this long before the new relay starts.
+LEAD_SECONDS = 0.5
 ROWS = {
     "seconds": "Seconds until ready",
     "relay": "CPU seconds of the new relay",
@@ -93,7 +95,7 @@ def measure_start(binaries: Path, nats: Server, peer: Server) -> Figures:
         }
 
     def p99_ms() -> float:
-        load = Bench(binaries, round(seconds, 1), 0).load("fanout", [peer], "--consumers=20", "--rate=200")
+        load = Bench(binaries, round(seconds + LEAD_SECONDS, 1), 0).load("fanout", [peer], "--consumers=20", "--rate=200")
         return load["latency_p99_us"] / 1000
 
     def start_at_idle_priority() -> None:
@@ -105,6 +107,7 @@ def measure_start(binaries: Path, nats: Server, peer: Server) -> Figures:
     figures["usual_ms"] = p99_ms()
     with ThreadPoolExecutor(2) as pool:
         latency = pool.submit(p99_ms)
+        time.sleep(LEAD_SECONDS)
         pool.submit(start_at_idle_priority).result()
         figures["starting_ms"] = latency.result()
     return figures

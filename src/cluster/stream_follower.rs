@@ -22,7 +22,6 @@ use super::erasure::log::ErasureLog;
 use super::index_copy::IndexCopy;
 use super::index_copy::receiver::copy_index;
 use super::nats::{RETRY_DELAY, StoredRecord, StreamReader};
-use super::record::RecordTopic;
 use super::{ClusterContext, erasure};
 
 /// Limits the time that a refill takes when records are small.
@@ -100,8 +99,8 @@ struct StreamFollower {
     purge_seen: Option<Instant>,
     /// The last gap that was read a second time.
     rechecked_gap: Range<u64>,
-    /// Whether a gap up to `initial_end` was no erasure. Further ones there are then reported without a second read.
-    has_old_gap: bool,
+    /// After a loss, further gaps up to this sequence number are reported without a second read.
+    lossy_until: u64,
     /// False once this relay may have written a record, because its requests must not complete before a copy's end.
     may_copy: bool,
     regressions: u32,
@@ -119,7 +118,7 @@ pub(super) async fn follow_stream(context: Arc<ClusterContext>, events: Sender<F
         initial_end: 0,
         purge_seen: None,
         rechecked_gap: 0..0,
-        has_old_gap: false,
+        lossy_until: 0,
         may_copy: true,
         regressions: 0,
         read_ahead,
@@ -198,17 +197,16 @@ impl StreamFollower {
                     if has_expired {
                         // The stream may be a new one that has already discarded the record to compare with.
                         identify(&self.context);
+                    } else {
+                        self.lossy_until = state.last_sequence + 1;
                     }
-                    self.has_old_gap |= is_old && !has_expired;
                     self.report_missing_records(last, has_expired, is_old).await?;
                 }
                 _ => {}
             }
 
             self.last = Some(this);
-            if record.topic == Some(RecordTopic::Erasures) {
-                self.context.erasures().on_record(&record);
-            }
+            erasure::log_if_new_note(&self.context, &record);
 
             let bytes = record.payload.len().min(READ_AHEAD_BYTES) as u32;
             let charge =
@@ -226,6 +224,7 @@ impl StreamFollower {
         let records = (self.context.shared.limits.replay_bytes_max as u64 / mean_bytes).min(REFILL_RECORDS_MAX);
         self.refill_from = state.last_sequence.saturating_sub(records).max(state.first_sequence);
         self.initial_end = state.last_sequence;
+        self.lossy_until = 0;
         *self.context.erasures() = ErasureLog::default();
 
         if may_copy
@@ -244,9 +243,8 @@ impl StreamFollower {
 
     /// Returns whether a gap may be the work of an erasure that this relay does not know of yet.
     async fn needs_recheck(&self, gap: &Range<u64>) -> Result<bool, String> {
-        let is_settled = *gap == self.rechecked_gap
-            || (self.has_old_gap && gap.end <= self.initial_end + 1)
-            || self.context.erasures().covers(gap.clone());
+        let is_settled =
+            *gap == self.rechecked_gap || gap.end <= self.lossy_until || self.context.erasures().covers(gap.clone());
         Ok(!is_settled && self.context.stream.first_sequence().await? < gap.end)
     }
 

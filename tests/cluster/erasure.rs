@@ -273,3 +273,28 @@ fn an_erasure_keeps_the_other_sessions_that_were_loaded_from_nats() {
     assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), expected_replay(&[], &kept));
     assert_eq!(relay.metric_sum("cluster_cold_reads", ""), reads);
 }
+
+#[test]
+#[ignore = "needs nats-server"]
+fn an_erasure_that_frees_a_full_stream_ends_no_other_question() {
+    let nats = Nats::start();
+    let stream = [("AEP_CLUSTER_BYTES", "4MiB")];
+    let relays = [(); 2].map(|()| nats.start_ready_relay(&stream));
+    relays[0].publish(&["kept", "secret"].map(|session| event(session, 0).kind("attention.requested").build()));
+    // Alternating keeps both relays up to date, so that the size limit overtakes neither.
+    for (event, relay) in crate::large_events("filler", 0..12, 400_000).iter().zip(relays.iter().cycle()) {
+        relay.publish(&[event]);
+    }
+
+    assert_eq!(relays[0].request("DELETE", "/history?session=filler", &[], b"").status, 200);
+    for relay in &relays {
+        wait_until("the requests leave memory", || relay.get("/history").json()["sessions"] == json!([]));
+    }
+    erase(&relays[1]);
+
+    for relay in relays {
+        let questions = relay.get("/questions").json()["questions"].take();
+        assert_eq!(json!([questions[0]["event"]["session"], questions[1]]), json!(["kept", null]));
+    }
+    assert_eq!(nats.start_ready_relay(&stream).get("/questions").json()["incomplete"], true);
+}

@@ -83,13 +83,13 @@ async fn read_chunk(context: &ClusterContext, request: &ChunkRequest) -> Result<
     // The latest erasure note before the previous read that found a loss.
     let mut quiet_since = None;
     let chunk = loop {
-        let last_note = context.erasures().last_note_sequence();
+        let last_note = context.erasures().last_purge_sequence();
         let result = ChunkLoader::new(context, parser, request).read_unique_events().await;
 
         if result.as_ref().is_ok_and(|chunk| !chunk.holes.is_empty()) {
             let _loss_is_reported_instead = erasure::read_ahead(context).await;
             // A purge follows its notes, so it can overtake one read although no note is new.
-            let latest = Some(context.erasures().last_note_sequence());
+            let latest = Some(context.erasures().last_purge_sequence());
             if quiet_since.replace(last_note) != latest {
                 overtaken += 1;
                 if overtaken == OVERTAKEN_READS_MAX {

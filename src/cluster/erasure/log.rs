@@ -16,7 +16,12 @@ const BLOCKS_PER_NOTE: usize = 80;
 #[serde(rename_all = "snake_case")]
 pub(in crate::cluster) enum ErasureNote {
     /// Every relay forgets the session's earlier records here.
-    Forget { session: String },
+    Forget {
+        session: String,
+        /// Whether the stream was at its size limit, which the purge hides.
+        #[serde(default)]
+        was_full: bool,
+    },
     /// These entries of a [`SequenceSet`] are about to be purged.
     Purge { blocks: Vec<(u64, u64)> },
 }
@@ -64,20 +69,23 @@ pub(in crate::cluster) struct ErasureLog {
     purged: SequenceSet,
     /// The sequence number of each session's latest [`ErasureNote::Forget`].
     forgotten: HashMap<RecordTopic, u64>,
-    /// The sequence number of the latest note.
+    /// The sequence numbers of the latest note, and of the latest [`ErasureNote::Purge`].
     last: u64,
+    last_purge: u64,
 }
 
 impl ErasureLog {
-    /// Applies a record if it is a new note. Notes must come in stream order.
-    pub(in crate::cluster) fn on_record(&mut self, stored: &StoredRecord) {
-        let Some(note) = ErasureNote::from_record(stored).filter(|_| stored.sequence > self.last) else { return };
-        self.last = stored.sequence;
+    /// Applies a note. Notes must come in stream order.
+    pub(super) fn add_note(&mut self, note: ErasureNote, sequence: u64) {
+        self.last = sequence;
 
         match note {
-            ErasureNote::Forget { session } => _ = self.forgotten.insert(RecordTopic::for_session(&session), self.last),
+            ErasureNote::Forget { session, .. } => {
+                _ = self.forgotten.insert(RecordTopic::for_session(&session), self.last)
+            }
             ErasureNote::Purge { blocks } => {
-                for (block, bits) in blocks.into_iter().filter(|(block, _)| *block <= stored.sequence / 64) {
+                self.last_purge = sequence;
+                for (block, bits) in blocks.into_iter().filter(|(block, _)| *block <= sequence / 64) {
                     *self.purged.0.entry(block).or_default() |= bits;
                 }
             }
@@ -86,6 +94,10 @@ impl ErasureLog {
 
     pub(in crate::cluster) fn last_note_sequence(&self) -> u64 {
         self.last
+    }
+
+    pub(in crate::cluster) fn last_purge_sequence(&self) -> u64 {
+        self.last_purge
     }
 
     /// Returns whether erasures account for all of these records.

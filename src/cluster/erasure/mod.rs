@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::ClusterContext;
+use super::nats::StoredRecord;
 use super::record::{ParsedRecord, RecordLine, RecordTopic};
 use crate::engine::service::CoreId;
 use crate::relay::mail::erase_request::{ClusterRefusal, EraseRequest};
@@ -41,7 +42,7 @@ pub(super) async fn serve_erasure_jobs(context: Arc<ClusterContext>, mut jobs: U
             _ => Err(unfinished("this relay is not up to date with NATS".to_owned())),
         };
 
-        request.was_found = matches!(result, Ok(true));
+        request.was_found |= matches!(result, Ok(true));
         request.cluster_refusal = result.err();
         context.send_notice_to_core(core, RelayNotice::Erased(request));
     }
@@ -62,7 +63,8 @@ async fn erase_if_permitted(context: &ClusterContext, session: &str) -> Result<b
 async fn erase(context: &ClusterContext, session: &str) -> Result<bool, String> {
     let subject = RecordTopic::for_session(session).subject(&context.settings.name);
     let newest = context.catalog().last_retained_sequence(session);
-    let end = append_note(context, &ErasureNote::Forget { session: session.to_owned() }).await?;
+    let forget = ErasureNote::Forget { session: session.to_owned(), was_full: context.stream.is_full() };
+    let end = append_note(context, &forget).await?;
 
     let mut reader = context.stream.open_reader(1, subject.clone()).await?;
     let mut sequences = SequenceSet::default();
@@ -75,8 +77,8 @@ async fn erase(context: &ClusterContext, session: &str) -> Result<bool, String> 
         tokio::task::consume_budget().await;
     }
     reader.close().await;
-    if last.or(newest).is_none() {
-        return Ok(false);
+    if last.is_none() && !context.stream.has_records(&subject).await? {
+        return Ok(had_events);
     }
 
     for note in sequences.into_notes() {
@@ -102,13 +104,24 @@ async fn append_note(context: &ClusterContext, note: &ErasureNote) -> Result<u64
     context.stream.append(RecordTopic::Erasures.subject(&context.settings.name), payload.into()).await
 }
 
+/// Adds a record to the log of erasures if it is a note that the log lacks.
+pub(super) fn log_if_new_note(context: &ClusterContext, stored: &StoredRecord) {
+    let is_new = || stored.sequence > context.erasures().last_note_sequence();
+    let Some(note) = ErasureNote::from_record(stored).filter(|_| is_new()) else { return };
+
+    if matches!(note, ErasureNote::Forget { was_full: true, .. }) {
+        context.stream.mark_as_having_been_full();
+    }
+    context.erasures().add_note(note, stored.sequence);
+}
+
 /// Reads the notes that the feed has not reached yet, because they may explain missing records.
 pub(super) async fn read_ahead(context: &ClusterContext) -> Result<(), String> {
     let start = context.erasures().last_note_sequence() + 1;
     let mut reader = context.stream.open_reader(start, RecordTopic::Erasures.subject(&context.settings.name)).await?;
 
     while let Some(stored) = reader.next_stored_record(false).await? {
-        context.erasures().on_record(&stored);
+        log_if_new_note(context, &stored);
     }
 
     reader.close().await;

@@ -46,7 +46,8 @@ pub(in crate::cluster) async fn copy_index(
     state: &stream::State,
     refill_from: u64,
 ) -> Option<IndexCopy> {
-    let attempts = if refill_from - state.first_sequence < RETRY_RECORDS_MIN { 1 } else { ATTEMPTS_MAX };
+    // Only a copy has the questions whose requests the stream has discarded.
+    let attempts = if state.first_sequence <= 1 && refill_from < RETRY_RECORDS_MIN { 1 } else { ATTEMPTS_MAX };
     let started = Instant::now();
     let mut failures = 0;
 

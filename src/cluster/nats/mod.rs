@@ -270,6 +270,16 @@ impl NatsStream {
         StoreRemoval { is_for_size, aged_out_ms: first_ms.saturating_add(age_ms) }
     }
 
+    /// Returns whether the stream was full when NATS last described it.
+    pub(super) fn is_full(&self) -> bool {
+        lock(&self.removal).is_for_size
+    }
+
+    /// Records that another relay has found the stream full.
+    pub(super) fn mark_as_having_been_full(&self) {
+        self.was_full.store(true, Ordering::Relaxed);
+    }
+
     /// Returns why NATS has removed records since the last call. A purge does not hide that the stream was full before.
     pub(super) fn take_removal(&self) -> StoreRemoval {
         let latest = *lock(&self.removal);

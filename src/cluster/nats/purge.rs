@@ -5,6 +5,7 @@ use std::time::Duration;
 use async_nats::jetstream::response::Response;
 use async_nats::jetstream::stream::{PurgeRequest, PurgeResponse};
 use async_nats::{Request, RequestErrorKind};
+use futures_util::TryStreamExt;
 
 use super::{NatsStream, error_text};
 use crate::cluster::record::decode_json;
@@ -32,6 +33,13 @@ impl NatsStream {
             }
             Err(error) => Err(error_text(error)),
         }
+    }
+
+    /// Asks the stream's leader whether a subject has records. A reader may be on a replica that lags.
+    pub(in crate::cluster) async fn has_records(&self, subject: &str) -> Result<bool, String> {
+        let stream = self.jetstream.get_stream_no_info(&self.config.name).await.map_err(error_text)?;
+        let mut subjects = stream.info_with_subjects(subject).await.map_err(error_text)?;
+        Ok(subjects.try_next().await.map_err(error_text)?.is_some())
     }
 
     /// Purges a subject's records below the sequence number `end`.

@@ -21,7 +21,7 @@ use crate::cluster::record::RecordTopic;
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a reader waits for an expected record that its NATS server does not have, because a replica can lag.
 const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
-/// The bytes that one pull asks for. A larger record gets a pull to itself.
+/// The bytes that one pull asks for. A larger record gets a pull to itself, and enlarges that reader's later ones.
 const PULL_BYTES: usize = 3 << 20;
 /// Records per pull if the server limits their number. Such pulls have no byte limit, so this limits the memory.
 const COUNTED_PULL_RECORDS_MAX: usize = 16;
@@ -78,8 +78,6 @@ pub(in crate::cluster) struct StreamReader {
     pulls: u64,
     regular_pull: PullRequest,
     outstanding: PullRequest,
-    /// Whether the last record exceeded [`PULL_BYTES`], so that the next one may too.
-    is_last_oversized: bool,
     delivered: u64,
     /// How many further records NATS last reported.
     pending: u64,
@@ -123,7 +121,6 @@ impl NatsStream {
             pulls: 0,
             regular_pull,
             outstanding: PullRequest::for_records(0),
-            is_last_oversized: false,
             delivered: 0,
             pending: info.num_pending,
         })
@@ -167,8 +164,7 @@ impl StreamReader {
 
     /// Returns the next message that is a record, and keeps one pull outstanding meanwhile.
     async fn next_message(&mut self) -> Result<Message, String> {
-        let request = if self.is_last_oversized { PullRequest::for_records(1) } else { self.regular_pull };
-        let mut next_pull = self.outstanding.is_fulfilled().then_some(request);
+        let mut next_pull = self.outstanding.is_fulfilled().then_some(self.regular_pull);
         loop {
             if let Some(request) = next_pull {
                 self.pull(request).await?;
@@ -186,7 +182,9 @@ impl StreamReader {
 
             let Some(status) = message.status else {
                 self.outstanding.subtract(&message);
-                self.is_last_oversized = self.regular_pull.max_bytes.is_some_and(|bytes| message.length > bytes);
+                if let Some(bytes) = self.regular_pull.max_bytes.as_mut().filter(|bytes| message.length > **bytes) {
+                    *bytes = message.length + PULL_BYTES;
+                }
                 return Ok(message);
             };
             next_pull = self.pull_after_status(status, &message)?;

@@ -55,7 +55,7 @@ impl ClusterNode {
             self.view.origin.1 = self.view.origin.1.max(stored.sequence);
             return self.view.issuers.revoke(u64::MAX);
         }
-        if let Some(ErasureNote::Forget { session }) = ErasureNote::from_record(stored) {
+        if let Some(ErasureNote::Forget { session, .. }) = ErasureNote::from_record(stored) {
             return self.forget_session(&session);
         }
         let Ok(record) = parsed else { return self.context.metrics.cluster_rejected.increment() };

@@ -17,7 +17,7 @@ impl ClusterNode {
         if stored.payload.trim_ascii_end() == RESTORED {
             return self.view.issuers.revoke(u64::MAX);
         }
-        if let Some(ErasureNote::Forget { session }) = ErasureNote::from_record(stored) {
+        if let Some(ErasureNote::Forget { session, .. }) = ErasureNote::from_record(stored) {
             self.context.catalog().erase_session(&session);
             return self.view.questions.erase_session(&session);
         }

@@ -165,9 +165,6 @@ impl Relay {
                 cluster.unanswered += 1;
                 (cluster.link.send)(self.core, ClusterRequest::Command(command));
             }
-            RelayMail::Owner(OwnerInput::Erase(erasure)) => {
-                (cluster.link.send)(self.core, ClusterRequest::Erase(erasure))
-            }
             // Events from the stream have no publishing core, so their owner enforces the session limit.
             RelayMail::Admitted { owed, .. } | RelayMail::CommandAnswer { owed, .. } if to == CoreId::OUTSIDE => {
                 if owed > 0 {

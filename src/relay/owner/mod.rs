@@ -51,7 +51,7 @@ use crate::relay::filter::Filter;
 use crate::relay::filter::index::Index;
 use crate::relay::mail::archive::ArchiveRequest;
 use crate::relay::mail::batch_pool::FanoutBatchPool;
-use crate::relay::mail::cluster::ClusterLink;
+use crate::relay::mail::cluster::{ClusterLink, ClusterRequest};
 use crate::relay::mail::erase_request::EraseRequest;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::replay_page::SessionGapState;
@@ -533,9 +533,15 @@ impl Owner {
         had_questions || had_events
     }
 
-    /// Erases a session from memory, and reports the result.
+    /// Erases a session from memory, and reports the result. In a cluster, the cluster thread does both.
     #[cold]
     fn erase_session(&mut self, sent: &mut RelayMailQueue, from: CoreId, mut erasure: Box<EraseRequest>) {
+        if let Some(link) = &self.cluster {
+            // A question can outlive all records of its session.
+            erasure.was_found = self.questions.session_events(&erasure.session).next().is_some();
+            return (link.send)(from, ClusterRequest::Erase(erasure));
+        }
+
         erasure.was_found |= self.forget_session(&erasure.session);
         if let Some(sender) = &self.erasure_sender {
             let _already_notified = sender.try_send(());
