@@ -49,19 +49,18 @@ fn a_killed_relay_lists_and_resumes_old_sessions_within_a_limit_of_three_nats_co
 fn a_relay_passes_startup_probes_while_indexing_and_joins_the_cluster_afterwards() {
     let nats = Nats::start();
     let other = nats.start_relay();
-    other.publish(&events("s", 0..1));
     publish_session_and_evict_it(&other);
-    // After this purge, a starting relay cannot use the other's index.
-    nats.request_json("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "filter": session_subject("s") }).to_string());
     let path = nats.site.directory.join("notify");
     let systemd = UnixDatagram::bind(&path).unwrap();
     systemd.set_read_timeout(Some(DEADLINE)).unwrap();
     // The link passes at most 64 KiB in 200 ms, so indexing would take more than half a minute.
     let link = NatsProxy::start(nats.address());
     link.set_delay_ms(200);
+    // With so little memory for old events, the relay cannot use a copy of the other's index.
     let starting = start_clustered_relay(
         &link.url(),
-        &[&SMALL_BUFFERS[..], &[("NOTIFY_SOCKET", path.to_str().unwrap())]].concat(),
+        &[&SMALL_BUFFERS[..], &[("AEP_CLUSTER_COLD_BYTES", "3MiB"), ("NOTIFY_SOCKET", path.to_str().unwrap())]]
+            .concat(),
     );
     wait_until("systemd is notified", || {
         let mut message = [0; 512];
