@@ -197,8 +197,8 @@ impl StreamFollower {
                     if has_expired {
                         // The stream may be a new one that has already discarded the record to compare with.
                         identify(&self.context);
-                    } else {
-                        self.lossy_until = state.last_sequence + 1;
+                    } else if this.0 > self.lossy_until {
+                        self.lossy_until = self.context.stream.ensure_exists().await?.state.last_sequence + 1;
                     }
                     self.report_missing_records(last, has_expired, is_old).await?;
                 }

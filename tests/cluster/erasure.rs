@@ -256,6 +256,7 @@ fn consecutive_erasures_cause_no_gap_on_a_distant_relay_that_starts_and_replays(
         start.join().unwrap()
     });
 
+    wait_until("the relay is ready", || is_ready(&distant));
     expect_only_kept(&distant, &cursor, &kept);
 }
 

@@ -7,9 +7,10 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
 use crate::cursors::client::{CursorStream, expected_replay};
-use crate::events;
 use crate::nats::{JETSTREAM, Nats};
 use crate::nats_restrictions::set_stream_config_value;
+use crate::support::wait_until;
+use crate::{events, is_ready};
 
 /// Changes the creation time on any NATS version, by storing the same records in a new stream.
 fn rebuild_stream(nats: &Nats, rewrite: impl Fn(String) -> String) {
@@ -63,6 +64,7 @@ fn relays_that_start_together_or_after_an_edit_and_a_restart_accept_each_others_
     set_stream_config_value(&nats, "max_msgs", 1_000_000);
     nats.restart_with(JETSTREAM);
     relays.push(nats.start_ready_relay(&[]));
+    wait_until("the relays have reconnected", || relays.iter().all(is_ready));
 
     let cursors: Vec<_> = relays.iter().map(|relay| CursorStream::open_at_now(relay, "{}").cursor).collect();
     let missed = events("s", 0..3);

@@ -66,7 +66,8 @@ enum AfterWrite {
     Fence(ReadFence),
     Query(ClaimQuery),
     Joined,
-    Beat(Instant),
+    /// A regular heartbeat, with its time and the last arrival number that NATS had discarded by then.
+    Beat(Instant, u64),
     /// This relay has repeated its claims since the given sequence number.
     Announced(u64),
     Leave,
@@ -402,7 +403,8 @@ impl ClusterNode {
             }
             AfterWrite::Query(query) => self.queries.push_back(query),
             AfterWrite::Joined => self.view.has_read_join = true,
-            AfterWrite::Beat(sent) => {
+            AfterWrite::Beat(sent, floor) => {
+                self.expire_events_up_to(floor);
                 self.idle_ticks = Some(0);
                 self.round_trip = sent.elapsed();
                 self.view.beats += 1;
@@ -436,10 +438,22 @@ impl ClusterNode {
         ControlFlow::Continue(())
     }
 
+    /// Tells the cores what NATS has discarded. A heartbeat must precede this, because an unread erasure note may be the
+    /// only sign that the size limit was the cause.
+    fn expire_events_up_to(&mut self, floor: u64) {
+        if self.view.expired < floor {
+            self.view.expired = floor;
+            let removal = self.context.stream.take_removal();
+            self.cores.queue_for_all_cores(|| FeedItem::Expire(floor, removal));
+        }
+    }
+
     fn on_tick(&mut self) {
         self.idle_ticks = self.idle_ticks.map(|ticks| ticks + 1);
         if self.idle_ticks.take_if(|ticks| *ticks >= TICKS_PER_BEAT).is_some() && !self.is_leaving {
-            self.schedule_after_stream_catch_up(AfterWrite::Beat(Instant::now()));
+            let has_index = self.view.first > 0 && self.view.copy.is_none();
+            let floor = if has_index { self.context.catalog().last_expired_arrival() } else { 0 };
+            self.schedule_after_stream_catch_up(AfterWrite::Beat(Instant::now(), floor));
         }
         if let records @ 1.. = self.writer.resend_lost_records(self.view.sequence) {
             tracing::warn!(
@@ -447,11 +461,6 @@ impl ClusterNode {
                 "NATS acknowledged records that are not in the stream, so this relay is sending those records again; \
                  check the NATS servers' logs for storage or replication errors"
             );
-        }
-        let floor = self.context.catalog().last_expired_arrival();
-        if self.view.first > 0 && self.view.copy.is_none() && std::mem::replace(&mut self.view.expired, floor) < floor {
-            let removal = self.context.stream.take_removal();
-            self.cores.queue_for_all_cores(|| FeedItem::Expire(floor, removal));
         }
         self.commands.expire_commands_and_offers();
         self.health.check(&self.writer, &self.view, &self.cores);

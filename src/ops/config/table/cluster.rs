@@ -240,6 +240,7 @@ fn resolve_client_certificate(settings: &Settings<'_>) -> Result<Option<(Renewab
     match (settings.read_path("cluster-cert")?, settings.read_path("cluster-key")?) {
         (Some(cert), Some(key)) => Ok(Some((RenewableFile::new(cert), RenewableFile::new(key)))),
         (None, None) => Ok(None),
+        _ if settings.find_by_precedence("cluster-url").is_none() => Ok(None),
         _ => Err(ConfigError::new(
             "a client certificate for NATS needs both AEP_CLUSTER_CERT and AEP_CLUSTER_KEY".to_owned(),
         )),
