@@ -16,6 +16,7 @@ mod support;
 
 mod admin;
 mod backup;
+mod bad_deployments;
 mod container_limits;
 mod crashes;
 mod data_directory_cli;

@@ -127,6 +127,22 @@ fn a_worker_that_restarts_with_the_same_name_gets_tasks_at_once() {
 }
 
 #[test]
+fn a_worker_that_restarts_on_an_unnamed_queue_gets_its_task_only_after_the_ack_timeout() {
+    let server = Server::start_default();
+    server.open_session_and_subscribe("s", prefetch_subscription(2));
+    let [long, short] = [600_000, 2000].map(|timeout| task_with_retry_policy(json!({"ack_timeout_ms": timeout})));
+    let tasks = [long, short.clone()];
+    let mut crashed = open_worker_stream(&server, "pod");
+    server.post_from_publisher_session(&tasks);
+    crashed.expect_tasks(&tasks);
+
+    let mut restarted = open_worker_stream(&server, "pod");
+
+    assert_eq!(restarted.skip_to_event_type("task.submitted")["id"], short["id"]);
+    assert_eq!(member_of_each_pending_record(&server, "attempts")[0], 1);
+}
+
+#[test]
 fn two_reconnects_without_resume_and_a_crash_use_one_attempt_on_an_unnamed_queue() {
     let server = Server::start(|options| _ = options.env("AEP_SESSION_RECONNECT_TIME", "0.1"));
     server.open_session_and_subscribe("s", with_task_submitted_type(prefetch_subscription(1)));
