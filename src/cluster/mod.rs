@@ -34,12 +34,13 @@ mod stream_follower;
 mod stream_writer;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
+use crate::base::mutex::lock;
 use crate::engine::service::CoreId;
 use crate::engine::spawn;
 use crate::ops::config::ClusterSettings;
@@ -86,11 +87,11 @@ struct ClusterContext {
 
 impl ClusterContext {
     fn catalog(&self) -> MutexGuard<'_, StreamCatalog> {
-        self.catalog.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.catalog)
     }
 
     fn erasures(&self) -> MutexGuard<'_, ErasureLog> {
-        self.erasures.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.erasures)
     }
 
     fn send_notice_to_core(&self, core: CoreId, notice: impl Into<RelayNotice>) {

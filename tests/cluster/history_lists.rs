@@ -8,7 +8,7 @@ use crate::support::{EventBuilder, Http, Relay, event, wait_until};
 use crate::tail_and_pub::client_command;
 
 /// Room for about 900 sessions in the index.
-const SMALL_INDEX: (&str, &str) = ("AEP_CLUSTER_COLD_BYTES", "3MiB");
+pub const SMALL_INDEX: (&str, &str) = ("AEP_CLUSTER_COLD_BYTES", "3MiB");
 const SESSIONS: u64 = 600;
 const TEAM_TOKEN: &str = "the-token-of-the-nightly-team-0123456789";
 
@@ -153,7 +153,7 @@ fn a_list_includes_a_session_that_is_written_while_it_waits_for_nats() {
 }
 
 /// Publishes a session of the agent `nightly`, and then more sessions than the index holds. Returns the events of both.
-fn overfill_index(relay: &Relay) -> (Vec<String>, Vec<String>) {
+pub fn overfill_index(relay: &Relay) -> (Vec<String>, Vec<String>) {
     let nightly = Vec::from_iter((0..8).map(|seq| event_at_second("night", seq, seq).agent("nightly").build()));
     relay.publish(&nightly);
     let others = Vec::from_iter((10..2000).map(|number| event_at_second(&format!("s{number}"), 0, number).build()));

@@ -265,14 +265,19 @@ impl<'a> ChunkLoader<'a> {
         }
 
         let topic = name.map(|name| RecordTopic::for_session(name));
-        let subject = topic.map(|topic| topic.subject(&context.settings.name));
+        let subject = topic.map(|topic| topic.subject(&context.settings.name)).unwrap_or_default();
         let is_erased = |topic, sequence| context.erasures().is_forgotten(topic, sequence);
         let last = newest.map(|newest| numbering.sequence_of_arrival(newest));
         let is_retained = || newest > Some(context.catalog().last_expired_arrival());
         // After a loss, a record beyond the last known event may link to an event that the catalog lacks.
         let is_last_certain = newest > Some(context.catalog().loss_watermarks().unattributed);
+        // Without the catalog, only the leader's count of all its records shows where a session ends.
+        let needs_count = newest.is_none()
+            && context.stream.is_replicated()
+            && name.is_some_and(|name| context.catalog().may_have_dropped_session(name));
 
-        let mut reader = context.stream.open_reader(first, subject.unwrap_or_default()).await?;
+        let mut start = first;
+        let mut reader = context.stream.open_reader(start, subject.clone()).await?;
         let mut events = VecDeque::new();
         let mut bytes = 0;
         let mut seen = HashSet::new();
@@ -280,10 +285,20 @@ impl<'a> ChunkLoader<'a> {
         let mut is_done = false;
         while !is_done {
             let stored = match name {
+                Some(_) if needs_count && start == 1 => {
+                    context.stream.next_record_of_whole_subject(&mut reader, &subject).await?
+                }
                 Some(_) => reader.next_stored_record(Some(next) <= last && is_retained()).await?,
                 // A heartbeat soon follows any record.
                 None => Some(reader.next_record().await?),
             };
+            if stored.is_none() && needs_count && start > 1 {
+                reader.close().await;
+                start = 1;
+                reader = context.stream.open_reader(start, subject.clone()).await?;
+                continue;
+            }
+
             let Some(stored) = stored else {
                 is_done = true;
                 break;

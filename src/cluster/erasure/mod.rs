@@ -62,22 +62,23 @@ async fn erase_if_permitted(context: &ClusterContext, session: &str) -> Result<b
 /// Erases a session. Returns whether the stream had events of it.
 async fn erase(context: &ClusterContext, session: &str) -> Result<bool, String> {
     let subject = RecordTopic::for_session(session).subject(&context.settings.name);
-    let newest = context.catalog().last_retained_sequence(session);
+    let mut had_events = context.catalog().has_retained_event(session);
     let forget = ErasureNote::Forget { session: session.to_owned(), was_full: context.stream.is_full() };
     let end = append_note(context, &forget).await?;
 
     let mut reader = context.stream.open_reader(1, subject.clone()).await?;
     let mut sequences = SequenceSet::default();
-    let mut had_events = newest.is_some();
-    let mut last = None;
-    while let Some(stored) = reader.next_stored_record(last < newest).await?.filter(|stored| stored.sequence < end) {
+    let mut had_records = false;
+    while let Some(stored) = context.stream.next_record_of_whole_subject(&mut reader, &subject).await?
+        && stored.sequence < end
+    {
         sequences.insert(stored.sequence);
-        last = Some(stored.sequence);
+        had_records = true;
         had_events = had_events || has_events(&stored.payload);
         tokio::task::consume_budget().await;
     }
     reader.close().await;
-    if last.is_none() && !context.stream.has_records(&subject).await? {
+    if !had_records {
         return Ok(had_events);
     }
 

@@ -5,7 +5,6 @@ use std::time::Duration;
 use async_nats::jetstream::response::Response;
 use async_nats::jetstream::stream::{PurgeRequest, PurgeResponse};
 use async_nats::{Request, RequestErrorKind};
-use futures_util::TryStreamExt;
 
 use super::{NatsStream, error_text};
 use crate::cluster::record::decode_json;
@@ -19,11 +18,17 @@ impl NatsStream {
     /// Returns why this relay cannot purge, if it cannot. Changes nothing.
     pub(in crate::cluster) async fn find_purge_obstacle(&self) -> Result<Option<String>, String> {
         let subject = self.api_subject("STREAM.PURGE");
-        let reply = self.client.request(subject.clone(), INVALID_PURGE.into()).await;
+        let probe = || self.client.request(subject.clone(), INVALID_PURGE.into());
+        let mut reply = probe().await;
 
         // NATS does not reply to a forbidden request. This second request tells that from an outage.
         if self.ensure_exists().await?.config.deny_purge {
             return Ok(Some(format!("the NATS stream {} has deny_purge set", self.config.name)));
+        }
+
+        // An outage may have ended between those two requests.
+        if reply.is_err() {
+            reply = probe().await;
         }
 
         match reply {
@@ -33,13 +38,6 @@ impl NatsStream {
             }
             Err(error) => Err(error_text(error)),
         }
-    }
-
-    /// Asks the stream's leader whether a subject has records. A reader may be on a replica that lags.
-    pub(in crate::cluster) async fn has_records(&self, subject: &str) -> Result<bool, String> {
-        let stream = self.jetstream.get_stream_no_info(&self.config.name).await.map_err(error_text)?;
-        let mut subjects = stream.info_with_subjects(subject).await.map_err(error_text)?;
-        Ok(subjects.try_next().await.map_err(error_text)?.is_some())
     }
 
     /// Purges a subject's records below the sequence number `end`.

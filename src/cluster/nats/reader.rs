@@ -9,7 +9,7 @@ use async_nats::jetstream;
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, pull};
 use async_nats::{Client, Message, StatusCode, Subscriber};
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::{StreamExt, TryStreamExt};
 use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -124,6 +124,27 @@ impl NatsStream {
             delivered: 0,
             pending: info.num_pending,
         })
+    }
+
+    /// Returns the next record for a reader that began at the first record of `subject`.
+    ///
+    /// The reader may be on a replica that lags, so it ends only when it has read as many records as the leader has.
+    pub(in crate::cluster) async fn next_record_of_whole_subject(
+        &self,
+        reader: &mut StreamReader,
+        subject: &str,
+    ) -> Result<Option<StoredRecord>, String> {
+        if reader.pending == 0 && self.count_records_on_leader(subject).await? <= reader.delivered {
+            return Ok(None);
+        }
+
+        reader.next_record().await.map(Some)
+    }
+
+    async fn count_records_on_leader(&self, subject: &str) -> Result<u64, String> {
+        let stream = self.jetstream.get_stream_no_info(&self.config.name).await.map_err(error_text)?;
+        let mut subjects = stream.info_with_subjects(subject).await.map_err(error_text)?;
+        Ok(subjects.try_next().await.map_err(error_text)?.map_or(0, |(_, count)| count as u64))
     }
 }
 

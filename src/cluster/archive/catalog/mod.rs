@@ -180,10 +180,9 @@ impl StreamCatalog {
         &self.erased
     }
 
-    /// Returns the sequence number of a session's last event, unless that has expired.
-    pub(in crate::cluster) fn last_retained_sequence(&self, name: &str) -> Option<u64> {
-        let last = self.session(name)?.last_arrival();
-        (last > self.floor).then(|| self.numbering.sequence_of_arrival(last))
+    /// Returns whether the catalog knows of an event of this session that has not expired.
+    pub(in crate::cluster) fn has_retained_event(&self, name: &str) -> bool {
+        self.session(name).is_some_and(|session| session.last_arrival() > self.floor)
     }
 
     /// Stores a new session, and returns its slot.

@@ -1,0 +1,95 @@
+//! Reads and erasures through a NATS server that lags or misses a request. A proxy imitates that server.
+
+use std::io::Write;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use memchr::memmem;
+
+use crate::cursors::client::{CursorStream, expected_replay};
+use crate::history_lists::{SMALL_INDEX, overfill_index};
+use crate::nats::{Nats, start_clustered_relay};
+use crate::support::proxy::{Pipe, Proxy};
+use crate::support::{Relay, wait_until};
+use crate::{events, is_ready, replay_events_and_notices, resume_after_param};
+
+/// Starts a relay whose traffic to and from NATS passes through `edit`.
+fn start_relay_behind(nats: &Nats, edit: fn(&mut [u8])) -> (Relay, Proxy) {
+    let forward = move |pipe: Pipe| {
+        pipe.forward_through_handler(|writer, bytes| {
+            let mut bytes = bytes.to_vec();
+            edit(&mut bytes);
+            writer.write_all(&bytes)
+        })
+    };
+    let server = nats.address();
+    let proxy = Proxy::with_handler(move |client| {
+        let (to_server, to_client) = client.connect_pipes_to_server(server)?;
+        thread::spawn(move || forward(to_server));
+        forward(to_client)
+    });
+
+    let relay = start_clustered_relay(&format!("nats://{}", proxy.address), &[SMALL_INDEX, ("AEP_CLUSTER_WAIT", "on")]);
+    wait_until("the relay is ready", || is_ready(&relay));
+    (relay, proxy)
+}
+
+/// Makes a new consumer seem to have no records, as on a replica that has yet to receive them.
+fn hide_pending_records(bytes: &mut [u8]) {
+    const MEMBER: &[u8] = b"\"num_pending\":";
+    let Some(at) = memmem::find(bytes, MEMBER) else { return };
+
+    for (index, digit) in bytes[at + MEMBER.len()..].iter_mut().take_while(|byte| byte.is_ascii_digit()).enumerate() {
+        *digit = if index == 0 { b'0' } else { b' ' };
+    }
+}
+
+#[test]
+#[ignore = "needs nats-server 2.12"]
+fn a_lagging_replica_does_not_shorten_the_replay_of_a_session_that_the_index_has_dropped() {
+    let (servers, _routes) = Nats::start_cluster();
+    let (relay, _proxy) = start_relay_behind(&servers[0], hide_pending_records);
+    relay.publish(&events("earlier", 0..1));
+    let cursor = CursorStream::open_at_now(&relay, "{}").cursor;
+    let (night, _) = overfill_index(&relay);
+
+    let replay = CursorStream::resume(&relay, r#"{"session":"night"}"#, &cursor).read_replay();
+
+    assert_eq!(replay, expected_replay(&[], &night));
+    assert_eq!(replay_events_and_notices(&relay, &resume_after_param(&["night"], 0)), night[1..]);
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn an_erasure_through_a_lagging_replica_causes_no_gap() {
+    let nats = Nats::start();
+    let (relay, _proxy) = start_relay_behind(&nats, hide_pending_records);
+    let cursor = CursorStream::open_at_now(&relay, "{}").cursor;
+    overfill_index(&relay);
+
+    assert_eq!(relay.request("DELETE", "/history?session=night", &[], b"").json()["erased"], true);
+
+    let replay = CursorStream::resume(&nats.start_ready_relay(&[]), "{}", &cursor).read_replay();
+    assert!(replay.gaps.is_empty(), "{:?}", replay.gaps);
+    assert!(replay.events.iter().all(|event| !event.contains("night")));
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn one_unanswered_purge_request_is_not_reported_as_a_missing_permission() {
+    static WAS_MISDIRECTED: AtomicBool = AtomicBool::new(false);
+    let nats = Nats::start();
+    let (relay, _proxy) = start_relay_behind(&nats, |bytes| {
+        if let Some(at) = memmem::find(bytes, b"$JS.API.STREAM.PURGE")
+            && !WAS_MISDIRECTED.swap(true, Ordering::SeqCst)
+        {
+            bytes[at] = b'X';
+        }
+    });
+    relay.publish(&events("s", 0..1));
+
+    let response = relay.request("DELETE", "/history?session=s", &[], b"");
+
+    response.expect_status_and_body(200, r#"{"session":"s","erased":true}"#);
+    assert!(WAS_MISDIRECTED.load(Ordering::SeqCst));
+}
