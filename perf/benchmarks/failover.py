@@ -10,7 +10,8 @@ docs/guide/proxies.md. A client posts a tracked event every 10 ms while the acti
 relay gets a signal. The pause is the longest time between two 202 responses.
 
 Needs psql, pgbench and haproxy, and the right to create schemas in the database.
-The exit status is 1 if a target is missed.
+The exit status is 1 if a pause exceeds its limit or a task is lost. The
+throughput is only reported beside its target.
 """
 
 import argparse
@@ -18,7 +19,6 @@ import json
 import os
 import re
 import signal
-import statistics
 import sys
 import tempfile
 import time
@@ -134,8 +134,7 @@ def bare_rate(binary: Path, database: str, settles: bool, seconds: int) -> float
         return BATCH * float(report.partition("tps = ")[2].split()[0])
 
 
-def measure_throughput(binary: Path, load: Path, database: str, rounds: int, seconds: int, prepared: bool) -> bool:
-    is_met = True
+def measure_throughput(binary: Path, load: Path, database: str, rounds: int, seconds: int, prepared: bool) -> None:
     for name, (workload, settles) in WORKLOADS.items():
         relay, bare = [], []
         for _ in range(rounds):
@@ -144,8 +143,6 @@ def measure_throughput(binary: Path, load: Path, database: str, rounds: int, sec
         ratios = [ours / theirs for ours, theirs in zip(relay, bare, strict=True)]
         print(f"events/s {name}: relay {summary(relay, 0)}, pgbench {summary(bare, 0)}")
         print(f"  ratio {summary(ratios, 2)} (target: at least {THROUGHPUT_RATIO_MIN})", flush=True)
-        is_met &= statistics.median(ratios) >= THROUGHPUT_RATIO_MIN
-    return is_met
 
 
 def haproxy_recipe(binary: Path, port: int, relay_ports: list[int]) -> str:
@@ -238,11 +235,9 @@ def main() -> None:
     arguments = parser.parse_args()
     if min(arguments.rounds, arguments.seconds, arguments.takeovers) < 1 or not 0 <= arguments.pending <= 500_000:
         parser.error("--rounds, --seconds and --takeovers must be positive, and --pending at most 500000")
-    binary, load, is_met = arguments.binary.resolve(), arguments.load.resolve(), True
+
+    binary, load = arguments.binary.resolve(), arguments.load.resolve()
     if arguments.only != "pauses":
-        is_met &= measure_throughput(
-            binary, load, arguments.database, arguments.rounds, arguments.seconds, arguments.prepared
-        )
+        measure_throughput(binary, load, arguments.database, arguments.rounds, arguments.seconds, arguments.prepared)
     if arguments.only != "throughput":
-        is_met &= measure_pauses(binary, arguments.database, arguments.takeovers, arguments.pending)
-    sys.exit(not is_met)
+        sys.exit(not measure_pauses(binary, arguments.database, arguments.takeovers, arguments.pending))

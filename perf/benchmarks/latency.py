@@ -1,8 +1,8 @@
 """Measure p99 latency against load for aep-relay and other servers. Writes latency.json and latency.svg.
 
-Each server is started and pinned as in perf/compare, and gets rising rates until its p99 exceeds 1 s or a run
-fails. A round measures every server, in an order that rotates between rounds. A point is the median over the
-rounds.
+Each server is started and pinned as in perf/compare, and gets rising rates until its p99 exceeds 1 s, a run
+fails or the load generator cannot keep up. A round measures every server, in an order that rotates between rounds.
+A point is the median over the rounds.
 """
 
 import argparse
@@ -22,6 +22,8 @@ COMPARE = runpy.run_path(str(PERF / "benchmarks/compare"))
 SERVERS = ["relay", "reference", "nats", "bun"]
 # A server's line ends at the first rate with a higher p99.
 P99_MAX_US = 1_000_000
+# From this share of its CPU, aep-load warns that its latencies may be its own.
+GENERATOR_SHARE_MAX = 0.9
 
 
 @dataclass(frozen=True)
@@ -59,36 +61,43 @@ def measure(server: str, url: str, workload: Workload, rate: int, options: argpa
         reason = done.stderr.strip() or f"exit status {done.returncode}"
         print(f"{server} does not carry {rate} events/s: {reason}", file=sys.stderr)
         return Result()
+
     report = json.loads(done.stdout)
-    return Result(report["figures"]["latency_p99_us"], report["bottleneck"] == "generator")
+    figures = report["figures"]
+    is_busy = max(figures["generator_share"], figures["generator_busiest_thread_share"]) >= GENERATOR_SHARE_MAX
+    return Result(figures["latency_p99_us"], is_busy or report["bottleneck"] == "generator")
 
 
 def climb(server: str, workload: Workload, options: argparse.Namespace) -> dict[int, Result]:
-    """Measure a new server at each of the workload's rates, until its latency is too high."""
+    """Measure a new server at each of the workload's rates, until it or the generator falls behind."""
     scenario = COMPARE["Scenario"]("latency", workload.title, [], settings={"AEP_MAX_SESSIONS": "5000"})
     results = {}
     with COMPARE["server"](server, scenario, options) as (url, _, _):
         for rate in workload.rates:
             results[rate] = measure(server, url, workload, rate, options)
             print(f"{workload.title}, {server}, {rate} events/s: p99 {results[rate].p99_us / 1000:.1f} ms", flush=True)
-            if results[rate].p99_us > P99_MAX_US:
+            if results[rate].p99_us > P99_MAX_US or results[rate].generator_limited:
                 break
     return results
 
 
 def points(server: str, workload: Workload, rounds: list[dict[int, Result]]) -> list[dict[str, object]]:
-    """Return a server's points, up to the highest rate that has a result in most rounds."""
+    """Return a server's points, while most rounds have a result, up to the first that the generator limited."""
     found: list[dict[str, object]] = []
     for rate in workload.rates:
         results = [results.get(rate, Result()) for results in rounds]
         median = statistics.median(result.p99_us for result in results)
         if math.isinf(median):
             break
+
+        is_limited = any(result.generator_limited for result in results)
         found.append({
             "server": server, "rate": rate, "p99_us": round(median),
-            "generator_limited": 2 * sum(result.generator_limited for result in results) > len(results),
+            "generator_limited": is_limited,
             "rounds_p99_us": [None if math.isinf(result.p99_us) else round(result.p99_us) for result in results],
         })
+        if is_limited:
+            break
     return found
 
 

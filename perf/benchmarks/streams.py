@@ -2,8 +2,8 @@
 
 For each filter, thousands of SSE streams open in bursts. They then miss some events while the relay restarts with a
 snapshot, and resume in the same way. The first streams only warm the cores up, so the figures are those of a further
-stream. The script exits with status 1 if a cost on 64 cores exceeds twice that on 2, or if a stream cannot come back.
-Linux only.
+stream. The script exits with status 1 if the memory on 64 cores exceeds twice that on 2, or if a stream cannot come
+back. CPU times are only reported, because they depend on how many CPUs the 64 threads share. Linux only.
 
     perf/compare streams target/release/aep-relay
 """
@@ -195,8 +195,9 @@ def main() -> None:
         for index, (start, cost) in enumerate(labels):
             few, many = (statistics.median(run[index] for run in runs) for runs in zip(*rounds, strict=True))
             print(f"| {name}, {start} | {cost} | {few:,.0f} | {many:,.0f} | {many / few:.2f} |", flush=True)
-            worst = max(worst, many / few)
+            if cost.endswith("bytes"):
+                worst = max(worst, many / few)
     back = [come_back(args.binary, cores, 1200) for cores in CORES]
     print(f"\nOf 1,200 streams with --subscription-bytes 16MiB, {back[0]} come back on 2 cores and {back[1]} on 64.")
-    print(f"Worst ratio: {worst:.2f} (target: at most {TARGET})")
+    print(f"Worst memory ratio: {worst:.2f} (target: at most {TARGET})")
     sys.exit(worst > TARGET or min(back) < 1200)
