@@ -88,10 +88,12 @@ impl ClaimTable {
             held.details.members = document.root.text.into();
             held.agent = document.root.member("agent").and_then(Value::string).map(Into::into);
         }
+
         if let (Some(client), None) = (client, &held.details.client) {
             self.by_client.entry(client.key().into()).or_default().insert(holder);
             held.details.client = Some(client);
         }
+
         let session: Arc<str> = session.into();
         let is_new = self.by_session.entry(Arc::clone(&session)).or_default().insert(holder);
         let is_changed = is_new || (!restored && held.sessions.get(&session) == Some(&true));
@@ -209,6 +211,7 @@ impl ClaimTable {
             sizes.add(listed.map(|name| fixed + json::quoted(name).len()).sum());
         }
         let share = sizes.per_connection_limit(query.bytes_max);
+
         let mut entries = Vec::new();
         let mut truncated = false;
         for held in self.by_holder.values() {
@@ -219,6 +222,7 @@ impl ClaimTable {
                     truncated = true;
                     continue;
                 }
+
                 let start = entries.len();
                 entries.extend_from_slice(ENTRY_START);
                 json::write_string(&mut entries, name);
@@ -230,6 +234,7 @@ impl ClaimTable {
                 }
             }
         }
+
         message::encode_roster(&query.id, entries.get(1..).unwrap_or_default(), truncated)
     }
 }

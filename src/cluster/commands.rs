@@ -103,6 +103,7 @@ impl CommandRouter {
         let Some(outgoing) = self.outgoing.get_mut(&number) else { return Vec::new() };
         let event = outgoing.command.batch.event(0);
         let holders: Vec<_> = claims.holders(event.session().unwrap_or_default()).take(PROBED_CLAIMANTS_MAX).collect();
+
         match holders[..] {
             [] => self.reply_to_sender(number, Err((ErrorCode::NoRoute, NO_CLAIMANT))),
             [(to, conn)] => {

@@ -123,11 +123,14 @@ impl ClusterThread {
         stop_requested: &AtomicBool,
     ) -> Result<Self, String> {
         vitals.set_cluster_status(ClusterStatus::default());
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| format!("cannot start the cluster thread's event loop: {error}"))?;
         let instance = getrandom::u64().map_err(|error| format!("cannot generate a random instance id: {error}"))?;
+
         let login = Arc::new(NatsLogin::new(&settings)?);
         let stream = runtime.block_on(open_at_startup(&settings, &login, stop_requested))?;
+
         // The cores limit this channel: events by `queued`, other requests to one per connection.
         let (sender, requests) = tokio::sync::mpsc::unbounded_channel();
         let link = Arc::new(ClusterLink {
@@ -141,16 +144,19 @@ impl ClusterThread {
             disordered: AtomicU64::new(0),
         });
         let shared = attach_to_cluster(relays, &link).ok_or("the relay has no event-loop threads")?;
+
         let (refilling, refilled) = mpsc::channel();
         let (alive, ended) = mpsc::channel();
         let refilled = stream.is_some().then_some(refilled);
         let own_link = Arc::clone(&link);
+
         let serve = async move {
             let stream = match stream {
                 Some(stream) => stream,
                 None => open_stream_with_retries(&settings, &login).await,
             };
             warn_if_nats_limit_below_max_body(stream.event_bytes_max(), &shared);
+
             let context = Arc::new(ClusterContext {
                 instance,
                 settings,
@@ -164,10 +170,12 @@ impl ClusterThread {
                 metrics,
                 vitals,
             });
+
             let limits = Arc::clone(&context);
             tokio::spawn(async move { limits.stream.track_payload_limit(&limits.settings, &login).await });
             ClusterNode::run(context, requests, refilling).await;
         };
+
         let (stop, stopped) = oneshot::channel();
         let work = move || {
             // Tokio polls for I/O before each run of the main future. A spawned task saves that system call.
@@ -180,6 +188,7 @@ impl ClusterThread {
             });
             drop(alive);
         };
+
         spawn("cluster", work).map_err(|error| format!("cannot start the cluster thread: {error}"))?;
         Ok(Self { link: own_link, refilled, ended, _stop: stop })
     }

@@ -123,6 +123,7 @@ pub(super) async fn follow_stream(context: Arc<ClusterContext>, events: Sender<F
         regressions: 0,
         read_ahead,
     };
+
     let mut logged = String::new();
     while !follower.events.is_closed() {
         if follower.context.stream.is_connected()

@@ -90,6 +90,7 @@ impl QueuedLines {
             queue.push_back(self);
             return false;
         }
+
         let Self { ordinal, completes, content, .. } = self;
         let mut push = |bytes, content| queue.push_back(Self { ordinal, completes: false, bytes, content });
         let mut has_dropped = false;
@@ -109,6 +110,7 @@ impl QueuedLines {
             LineContent::Note(text, _) if text.len() < bytes_max => push(text.len() + 1, LineContent::Note(text, None)),
             LineContent::Note(..) | LineContent::End => {}
         }
+
         queue.push_back(Self { ordinal, completes, bytes: 0, content: LineContent::End });
         has_dropped
     }
@@ -152,6 +154,7 @@ impl AppendTask {
         let payload = record.payload.clone();
         let result = Arc::clone(&outcome);
         let last_error = Arc::clone(last_error);
+
         let task = tokio::spawn(async move {
             loop {
                 let stream = &context.stream;
@@ -162,6 +165,7 @@ impl AppendTask {
                     let sequence = stream.append(topic.subject(&context.settings.name), payload.clone()).await;
                     sequence.map(AppendOutcome::Stored)
                 };
+
                 match attempt {
                     Ok(outcome) => return drop(result.set(outcome)),
                     Err(error) => drop(last_error.lock().map(|mut last| *last = Some(error))),
@@ -169,6 +173,7 @@ impl AppendTask {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         });
+
         Self { outcome, task }
     }
 }
@@ -277,6 +282,7 @@ impl<T> StreamWriter<T> {
             let (count, bytes) = count_fitting_in_record(&self.context, queue.iter().map(|lines| lines.bytes));
             let lines: Vec<_> = queue.drain(..count).collect();
             let ClusterContext { instance, settings, stream, .. } = &*self.context;
+
             self.number += 1;
             let floor = self.in_flight.keys().next().copied().unwrap_or(self.number);
             let mut payload = Vec::with_capacity(record::HEAD_BYTES_MAX + bytes);
@@ -288,6 +294,7 @@ impl<T> StreamWriter<T> {
                 read.expected_predecessor_links(topic),
             );
             lines.iter().for_each(|lines| lines.append_to_payload(&mut payload));
+
             self.in_flight_bytes += payload.len();
             let mut record =
                 RecordInFlight { topic, lines, payload: payload.into(), sent: Instant::now(), append: None };

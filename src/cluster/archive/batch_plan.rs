@@ -33,6 +33,7 @@ pub(super) fn plan_batch_load(
 ) -> Option<ChunkRequest> {
     let ChunkKind::Part(name) = &single.key.0 else { return None };
     let first = catalog.fully_indexed_session(name)?;
+
     let is_loaded = |session: &CatalogSession| {
         cache.find_session_part(&(ChunkKind::Part(Arc::clone(session.name())), 0), session.last_arrival()).is_some()
     };
@@ -40,6 +41,7 @@ pub(super) fn plan_batch_load(
         sessions_to_be_read_next(catalog, search, page, first)?.into_iter().filter(|session| session.name() != name);
     let later = later.filter(|session| catalog.fully_indexed_session(session.name()).is_some() && !is_loaded(session));
     let later = later.filter_map(|session| Some((session, session.loaded_bytes_if_single_part()?)));
+
     let mut names = Vec::new();
     let mut best = None;
     let mut after = u64::MAX;
@@ -53,11 +55,13 @@ pub(super) fn plan_batch_load(
         if bytes > catalog.bytes_max() / 4 || pass_bytes > PASS_BYTES_MAX {
             break;
         }
+
         names.push(Arc::clone(session.name()));
         if names.len() > 1 && pass_bytes <= bytes as u64 + SUBJECT_COST_BYTES * names.len() as u64 {
             best = Some((names.len(), after, until));
         }
     }
+
     let (count, after, until) = best?;
     names.truncate(count);
     Some(ChunkRequest { key: (ChunkKind::Batch(names), after), until: Some(until) })
@@ -81,6 +85,7 @@ fn sessions_to_be_read_next<'a>(
         ReplayPhase::History(query) => {
             let HistoryTarget::Sessions(listing) = &query.target else { return None };
             let queued = listing.queue.iter().rev().filter_map(|(_, name)| catalog.session(name));
+
             let lacks_summary = |session: &&CatalogSession| {
                 session.match_against_filter(filter, &query.times) == GroupMatch::Unknown
                     || session.has_expired_events(catalog.last_expired_arrival())
@@ -89,6 +94,7 @@ fn sessions_to_be_read_next<'a>(
             let may_match = |session: &&CatalogSession| {
                 search.is_none_or(|search| !search.excludes_session(catalog, session, &query.times, progress.until))
             };
+
             let ahead = queued.take(SESSIONS_MAX).filter(may_match).take(query.limit.max(LISTED_SESSIONS_MIN));
             Some(ahead.filter(lacks_summary).collect())
         }

@@ -169,15 +169,18 @@ impl CatalogSession {
             self.drop_expired(floor);
             store_boundary_event(&mut self.ends[0], event.raw());
         }
+
         // A cursor can get an older duplicate again.
         trim_oldest_entries(&mut self.duplicates, part_bytes / size_of::<u64>());
         trim_oldest_entries(&mut self.irregular, NOTED_EVENTS_MAX);
+
         let position = event.position();
         let is_copy = self.recent.fingerprints.contains(&fingerprint);
         if is_copy && self.revived > floor {
             self.duplicates.push(arrival);
             return false;
         }
+
         let is_late = position.is_some() && position <= self.highest;
         // A copy counts as new if the original has expired.
         let is_unverified = is_copy || (is_late && position <= self.recent.overwritten);
@@ -191,6 +194,7 @@ impl CatalogSession {
             self.last_part_bytes = 0;
             self.drop_expired(floor);
         }
+
         let unverified = is_unverified.then_some((arrival, arrival));
         self.extend_last_part(SessionPart { events: 1, unverified, ..SessionPart::default() });
         self.last_part_bytes = self.last_part_bytes.saturating_add(event.raw().len());
@@ -199,6 +203,7 @@ impl CatalogSession {
             self.is_disordered |= is_late;
             self.update_first_and_latest_events(event, is_late && !is_first);
         }
+
         self.lowest = self.lowest.into_iter().chain(position).min();
         self.highest = self.highest.max(position);
         self.recent.add(fingerprint, self.highest);

@@ -40,6 +40,7 @@ pub(super) async fn load_chunks(
 ) -> Result<Vec<(ChunkKey, StreamChunk)>, String> {
     let version = context.catalog().chunk_cache_version();
     let erasures = context.catalog().erased_sessions().len();
+
     let mut chunks = match batch {
         Some(batch) => split_batch_by_session(read_chunk(context, batch).await?),
         None => Vec::new(),
@@ -47,9 +48,11 @@ pub(super) async fn load_chunks(
     if chunks.iter().all(|(key, _)| key.0 != request.key.0) {
         chunks.push((request.key.clone(), read_chunk(context, request).await?));
     }
+
     let mut catalog = context.catalog();
     chunks.retain(|_| catalog.chunk_cache_version() == version);
     chunks.retain_mut(|((kind, _), chunk)| drop_erased_events(chunk, kind, &catalog.erased_sessions()[erasures..]));
+
     for (key, chunk) in &mut chunks {
         if let (ChunkKind::Part(name), after) = key {
             drop_events_before_last_loss(chunk, catalog.arrival_after_last_gap());
@@ -58,6 +61,7 @@ pub(super) async fn load_chunks(
         }
         chunk.duplicates = Vec::new();
     }
+
     Ok(chunks)
 }
 
@@ -208,9 +212,11 @@ impl<'a> ChunkLoader<'a> {
                 }
             }
         }
+
         // Retention may have overtaken the reader. Only the records that are still stored are certain to be contiguous.
         update_catalog_expiry(self.context).await?;
         let floor = self.context.catalog().last_expired_arrival();
+
         let mut chunk = self.chunk;
         let lost =
             self.missing.iter().filter(|(sequence, _)| self.numbering.arrival_before_sequence(*sequence) > floor);
@@ -219,6 +225,7 @@ impl<'a> ChunkLoader<'a> {
         // The horizon already tells cursors of the losses that the feed has found.
         let reported = self.context.catalog().loss_watermarks().unattributed;
         chunk.holes.retain(|hole| self.is_part || *hole > reported);
+
         chunk.events.retain(|event| event.key.arrival() > floor);
         Ok(chunk)
     }
@@ -364,6 +371,7 @@ impl<'a> ChunkLoader<'a> {
     ) -> usize {
         let range = self.request.key.1 + 1..=self.chunk.until;
         let mut bytes = 0;
+
         for (arrival, line) in record.lines(self.numbering.0 + sequence).filter(|(arrival, _)| range.contains(arrival))
         {
             let Some(event) = line.event(self.parser) else { continue };
@@ -373,6 +381,7 @@ impl<'a> ChunkLoader<'a> {
             if events.is_empty() && event.scope() != Scope::Command {
                 self.chunk.agent = agent_hash(event.agent());
             }
+
             let previous = events.back().map(|previous| &previous.session).filter(|previous| ***previous == *name);
             let loaded = ChunkEvent {
                 session: previous.map_or_else(|| name.into(), Arc::clone),
@@ -382,6 +391,7 @@ impl<'a> ChunkLoader<'a> {
                 outline: event.outline(),
                 raw: event.raw().into(),
             };
+
             if self.identities.insert((Arc::clone(&loaded.session), loaded.fingerprint)) {
                 bytes += loaded.memory_bytes();
                 events.push_back(loaded);
@@ -390,6 +400,7 @@ impl<'a> ChunkLoader<'a> {
                 self.chunk.duplicates.push((loaded.session, arrival));
             }
         }
+
         bytes
     }
 }

@@ -83,6 +83,7 @@ impl FilterSearch {
         let (first, last) = slice.into_inner();
         let numbering = context.catalog().stream_numbering();
         let mut parser = Parser::lenient(context.shared.fingerprinter.clone());
+
         let mut reader = context.stream.open_reader(first, String::new()).await?;
         let mut next = first;
         let mut last_missing = 0;
@@ -92,15 +93,18 @@ impl FilterSearch {
                 last_missing = numbering.arrival_before_sequence(stored.sequence - 1);
             }
             next = next.max(stored.sequence + 1);
+
             if let Ok(record) = ParsedRecord::parse(&stored.payload) {
                 self.add_matches(&record, stored.sequence, &mut parser);
             }
             tokio::task::consume_budget().await;
         }
         reader.close().await;
+
         update_catalog_expiry(context).await?;
         let horizon = context.catalog().loss_watermarks();
         self.has_loss |= last_missing > horizon.removed.max(horizon.unattributed);
+
         self.after = self.after.min(first - 1);
         self.until = self.until.max(last);
         context.metrics.cluster_cold_reads.increment();

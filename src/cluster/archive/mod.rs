@@ -66,6 +66,7 @@ pub(super) async fn serve_page_jobs(context: Arc<ClusterContext>, jobs: Unbounde
     let cache = ChunkCache::new(bytes_max - search_bytes);
     let searches = SearchTable::new(search_bytes);
     let mut archive = StreamArchive { context, parser, cache, searches, jobs, waiting: VecDeque::new() };
+
     loop {
         if archive.cache.evict_to_limit(false)
             && let Some(job) = archive.waiting.pop_front()
@@ -87,6 +88,7 @@ pub(super) async fn serve_page_jobs(context: Arc<ClusterContext>, jobs: Unbounde
                 Err(_) => {}
             }
         }
+
         for _ in 0..archive.jobs.len() {
             archive.jobs.try_recv().into_iter().for_each(|job| archive.accept_job(job));
             tokio::task::yield_now().await;
@@ -186,10 +188,12 @@ impl StreamArchive {
         let context = &self.context;
         let consumer_core = read.consumer_core;
         let cached = read.cached;
+
         let catalog = context.catalog();
         self.cache.drop_stale(&catalog);
         let search = self.searches.get(&catalog, &read.request.filter);
         let store = StreamStore::new(&catalog, &self.cache, search, &read);
+
         let outcome = if catalog.stream_numbering().is_outdated(read.request.progress.until) {
             ReadOutcome::Reconnect(read.request.requester)
         } else if store.rejects_cursor() {
@@ -199,6 +203,7 @@ impl StreamArchive {
         } else {
             read_page_from_archive(&store, &context.shared, owner, &mut self.parser, read.request)
         };
+
         match (outcome, store.into_miss_reason()) {
             (ReadOutcome::Page(page), _) => {
                 context.send_notice_to_core(owner, RelayNotice::ArchivePage(consumer_core, page))

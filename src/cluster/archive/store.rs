@@ -219,6 +219,7 @@ fn visit_part_events(
             (cut.filter(is_before), &part.events[..part.events.partition_point(|event| is_before(&event.key))])
         }
     };
+
     let events = events
         .iter()
         .filter(|event| event.key.arrival() <= until)
@@ -252,6 +253,7 @@ impl EventStore for StreamStore<'_> {
         if let Some(cached) = self.cached.filter(|cached| self.do_buffered_events_suffice(name, cached, need)) {
             return self.fail_with_miss_reason(MissReason::Memory(PageSource::Confirmed(cached.last_arrival)));
         }
+
         match (need, self.catalog.session(name)) {
             (SessionRequirement::Rank, session) => {
                 session.map_or(Ok(()), |session| {
@@ -307,6 +309,7 @@ impl EventStore for StreamStore<'_> {
         else {
             return Ok(true);
         };
+
         let last = later.partition_point(|part| part.after < until);
         let start = |part: &SessionPart| EventSortKey::new(part.position, 0);
         let indexes: &mut dyn Iterator<Item = usize> = match range {
@@ -315,6 +318,7 @@ impl EventStore for StreamStore<'_> {
                 &mut (0..=later[..last].partition_point(|part| key.is_none_or(|key| start(part) < key))).rev()
             }
         };
+
         for index in indexes {
             let CachedChunk { chunk, is_half_read, .. } = self.cached_part_or_miss(name, parts, index)?;
             // A resume and `/history` learn from the facts that an undivided session's beginning is cut off.
@@ -325,11 +329,13 @@ impl EventStore for StreamStore<'_> {
                     let key = EventSortKey::new(next.map_or_else(highest, preceding_position), chunk.until);
                     chunk.events.first().map_or(key, |first| key.min(first.key.with_arrival(first.key.arrival() - 1)))
                 });
+
             let certain = chunk.certain_from.filter(|_| self.is_resume).map(|first| EventSortKey::new(Some(first), 0));
             let range = if let KeyRange::After(key) = range { KeyRange::After(key.max(certain)) } else { range };
             // The chunk may have been loaded before the session was divided here.
             let until = later.get(index).map_or(until, |next| next.after.min(until));
             is_half_read.set(!visit_part_events(chunk, cut, (range, until), visit));
+
             // Passing the boundary lets the read continue without this part.
             let boundary = match range {
                 KeyRange::After(_) => later[..last].get(index),
@@ -354,18 +360,21 @@ impl EventStore for StreamStore<'_> {
             visitor.mark_visited_up_to(selection.last_wanted_arrival(), 0);
             return Ok(());
         }
+
         let names = selection.named_sessions(SUBJECTS_MAX).map(|names| names.into_iter().cloned().collect());
         let key = (ChunkKind::Window(names), after);
         let CachedChunk { chunk, is_half_read, .. } = match self.cache.find_window_at_arrival(&key) {
             Ok(window) => window,
             Err(until) => return self.fail_with_miss_reason(MissReason::Chunk(ChunkRequest { key, until })),
         };
+
         // The horizon already accounts for the losses that were found earlier.
         if let Some(hole) =
             chunk.holes.last().filter(|hole| **hole > after.max(self.catalog.loss_watermarks().unattributed))
         {
             visitor.on_loss(None, *hole);
         }
+
         is_half_read.set(true);
         let ahead = &chunk.events[chunk.events.partition_point(|event| event.key.arrival() <= after)..];
         for event in ahead.iter().take_while(|event| event.key.arrival() <= self.until) {
@@ -383,6 +392,7 @@ impl EventStore for StreamStore<'_> {
                 return Ok(());
             }
         }
+
         is_half_read.set(false);
         visitor.mark_visited_up_to(chunk.until, 0);
         Ok(())
@@ -466,6 +476,7 @@ impl EventStore for StreamStore<'_> {
         {
             return Ok(Some(MatchSummary::default()));
         }
+
         let session = self
             .catalog
             .fully_indexed_session(name)
@@ -475,17 +486,20 @@ impl EventStore for StreamStore<'_> {
         else {
             return Ok(None);
         };
+
         let last = later.partition_point(|part| part.after < until);
         let [first, latest] = session.first_and_latest_events().clone();
         let is_trimmed = session.has_expired_events(self.catalog.last_expired_arrival());
         let needs_first = is_trimmed || first.is_empty();
         let needs_last = session.last_arrival() > until || latest.is_empty();
+
         let mut summary = MatchSummary { count: 0, first, latest };
         for (index, part) in all[..=last].iter().enumerate() {
             if !(index == 0 && needs_first || index == last && needs_last) {
                 summary.count += part.events;
                 continue;
             }
+
             let until = later.get(index).map_or(until, |next| next.after.min(until));
             let events = self
                 .cached_part_or_miss(name, all, index)?
@@ -494,6 +508,7 @@ impl EventStore for StreamStore<'_> {
                 .iter()
                 .filter(|event| event.key.arrival() <= until);
             let Some((first, latest)) = events.clone().next().zip(events.clone().next_back()) else { return Ok(None) };
+
             summary.count += events.count() as u64;
             if index == 0 {
                 summary.first = first.raw.to_vec();
@@ -502,6 +517,7 @@ impl EventStore for StreamStore<'_> {
                 summary.latest = latest.raw.to_vec();
             }
         }
+
         Ok(Some(summary))
     }
 }

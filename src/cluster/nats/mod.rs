@@ -82,17 +82,20 @@ impl NatsStream {
         let limits = Arc::new(PayloadLimits::probe_from_server(settings, login).await);
         let connections = watch::Sender::new(());
         let client = connect(settings, Arc::clone(login), Arc::clone(&limits), connections.clone()).await?;
+
         let mut jetstream = match &settings.domain {
             Some(domain) => jetstream::with_domain(client.clone(), domain),
             None => jetstream::new(client.clone()),
         };
         jetstream.set_timeout(REQUEST_TIMEOUT);
+
         let server = client.server_info();
         // A leaf node does not report whether the JetStream of another domain is clustered.
         let is_remote = settings.domain.is_some() && settings.domain != server.domain;
         let replicas = if server.cluster.is_some() || is_remote { 3 } else { 1 };
         let config =
             stream_config::config_from_settings(settings, &stream_config::default_config(&settings.name, replicas));
+
         let mut this = Self {
             client,
             jetstream,
@@ -103,12 +106,14 @@ impl NatsStream {
             removal: Mutex::default(),
             was_full: AtomicBool::new(false),
         };
+
         let least = RECORDS_PER_STREAM_MIN * this.payload_bytes_max();
         if settings.stream_bytes.is_some_and(|bytes| bytes < least) {
             return Err(OpenFailure::Permanent(format!(
                 "AEP_CLUSTER_BYTES must be at least {least} bytes, which is four times the max_payload of NATS"
             )));
         }
+
         let found = this.find_or_create(settings).await?;
         let is_clustered = found.cluster.is_some_and(|cluster| cluster.name.is_some()) && replicas > 1;
         if is_clustered && !this.is_replicated() && settings.replicas.is_none() {
@@ -118,9 +123,11 @@ impl NatsStream {
                 this.config.name
             );
         }
+
         if let Some(id) = &settings.relay_id {
             this.reserve_relay_id(&settings.name, id).await?;
         }
+
         // The releases up to 2.12 fixed several causes (nats-io/nats-server pull requests 4365, 5939, 6459 and 6944).
         if this.is_replicated() && !this.client.is_server_compatible(2, 12, 0) {
             tracing::warn!(
@@ -129,6 +136,7 @@ impl NatsStream {
                 this.client.server_info().version
             );
         }
+
         Ok(this)
     }
 
@@ -139,11 +147,13 @@ impl NatsStream {
         let account = account.inspect_err(|error| {
             tracing::warn!(%error, "cannot check the NATS account's limits; allow publishing to $JS.API.INFO");
         });
+
         loop {
             if let Some(found) = &existing {
                 self.config = stream_config::config_from_settings(settings, &found.config);
                 stream_config::check_config_matches(&found.config, &self.config).map_err(OpenFailure::Permanent)?;
             }
+
             if let Ok(account) = &account {
                 let checked = account.check_stream_fits(
                     &self.config,
@@ -152,6 +162,7 @@ impl NatsStream {
                 );
                 checked.map_err(OpenFailure::Permanent)?;
             }
+
             if let Some(found) = existing {
                 return Ok(found);
             }
@@ -298,6 +309,7 @@ impl NatsStream {
             )
         };
         let replicas = || failed(&format!("; check that NATS allows {num_replicas} replicas (AEP_CLUSTER_REPLICAS)"));
+
         match code {
             Some(ErrorCode::JETSTREAM_NOT_ENABLED | ErrorCode::JETSTREAM_NOT_ENABLED_FOR_ACCOUNT) => disabled(),
             None if self.domain.is_some() => Transient(failed("; check AEP_CLUSTER_DOMAIN and the user's permissions")),

@@ -212,9 +212,11 @@ async fn log_in<S: AsyncRead + AsyncWrite + Unpin>(
         nkey: auth.nkey,
         sig: auth.signature.map(|signature| URL_SAFE_NO_PAD.encode(signature)),
     })?;
+
     // The server sends the second INFO between its two PONGs.
     socket.write_all(format!("CONNECT {request}\r\nPING\r\nPING\r\n").as_bytes()).await?;
     socket.flush().await?;
+
     let mut bytes_max = greeting.max_payload;
     let mut pongs = 0;
     while pongs < 2 {
@@ -226,6 +228,7 @@ async fn log_in<S: AsyncRead + AsyncWrite + Unpin>(
             _ => {}
         }
     }
+
     // Wait for the server to close, so that this connection no longer counts towards the account's limit.
     socket.shutdown().await?;
     while read_line(&mut socket).await.is_ok() {}

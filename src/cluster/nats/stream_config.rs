@@ -53,6 +53,7 @@ pub(super) fn check_config_matches(found: &Config, wanted: &Config) -> Result<()
             ("max_msgs_per_subject", config.max_messages_per_subject.max(0).to_string()),
         ]
     };
+
     match describe(found).into_iter().zip(describe(wanted)).find(|(found, wanted)| found != wanted) {
         None => Ok(()),
         Some(((setting, actual), (_, expected))) => Err(format!(
@@ -101,6 +102,7 @@ impl AccountInfo {
                  allow at least three consumers for each relay"
             );
         }
+
         let limit = if stream.storage == StorageType::Memory { limits.max_memory } else { limits.max_storage };
         let copies = if tier.is_some() && has_limit_per_replica { 1 } else { stream.num_replicas.max(1) };
         // The second record's size leaves space for the stream's overhead per message.
@@ -108,6 +110,7 @@ impl AccountInfo {
         if limit <= 0 || (1..=fitting).contains(&stream.max_bytes) {
             return Ok(());
         }
+
         Err(format!(
             "NATS has too little storage for the stream {} (max_bytes {}, replicas {}): the account's limit is {limit} \
              bytes, and NATS refuses all writes once the stream reaches it; raise the limit, or lower \

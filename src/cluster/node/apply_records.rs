@@ -102,6 +102,7 @@ impl ClusterNode {
             }
             return;
         }
+
         for (arrival, line) in record.lines(index) {
             let applied = match line {
                 RecordLine::Event(_) => line.event(&mut self.parser).map(|event| {
@@ -129,6 +130,7 @@ impl ClusterNode {
         let view = &mut self.view;
         let local = self.context.instance;
         view.issuers.on_note(from, &note, (view.sequence, view.time_ms));
+
         match note {
             ClusterNote::Join { id, tag, stream, lost_until_ms } => {
                 if lost_until_ms.is_some() {

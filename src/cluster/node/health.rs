@@ -85,14 +85,17 @@ impl HealthMonitor {
         } else {
             HealthLevel::Ready
         };
+
         let members = view.members.status(*instance, whole_ms(lag));
         metrics.cluster_members.set(members.len() as u64);
         metrics.cluster_queue_bytes.set(link.queued.get() as u64);
+
         link.event_bytes_max.store(stream.event_bytes_max(), Ordering::Relaxed);
         // A core that sees these flags must also see the size limit, and the events that were sent to the cores.
         link.is_ready.store(level == HealthLevel::Ready, Ordering::Release);
         link.is_available.store(level < HealthLevel::Unavailable, Ordering::Release);
         vitals.set_cluster_status(ClusterStatus { ready: level == HealthLevel::Ready, members });
+
         match level {
             HealthLevel::Ready => (self.refilling, self.progress) = (None, None),
             HealthLevel::NotReady => {}
@@ -102,6 +105,7 @@ impl HealthMonitor {
                 .for_each(|core| self.context.send_notice_to_core(core, ClusterMail::Unavailable)),
             HealthLevel::Isolated => cores.disconnect_all_clients(),
         }
+
         if !view.has_joined {
             self.progress.get_or_insert_with(RefillProgress::new);
         }
@@ -110,6 +114,7 @@ impl HealthMonitor {
         let is_refilling = self.progress.as_mut().is_some_and(|progress| progress.update(view, records_left));
         let is_starting = is_refilling && self.refilling.is_some();
         metrics.cluster_lag_seconds.set(if is_starting { 0 } else { lag.as_secs() });
+
         if is_refilling && !view.has_joined && self.level == HealthLevel::Ready {
             self.level = HealthLevel::NotReady;
         }

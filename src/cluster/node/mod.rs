@@ -353,15 +353,18 @@ impl ClusterNode {
         if self.is_leaving && !self.may_write {
             return ControlFlow::Break(());
         }
+
         loop {
             self.announce_claims();
             let Some(action) = self.writer.take_completed_write_action() else { break };
             self.run_after_write_action(action)?;
         }
+
         let view = &mut self.view;
         // A relay that did not read the stream from its start needs a heartbeat interval to discover every member.
         let knows_members = view.has_joined && (view.first == 1 || view.beats >= 2);
         view.has_all_claims = view.has_all_claims || (knows_members && view.members.have_all_announced_claims());
+
         // One query in a step, because a large roster takes time.
         match self.queries.pop_front_if(|_| view.has_all_claims) {
             Some(ClaimQuery::Route(number)) => {
@@ -375,6 +378,7 @@ impl ClusterNode {
             Some(ClaimQuery::OlderMember(reply)) => drop(reply.send(view.members.find_older_member())),
             None => {}
         }
+
         if self.may_write {
             self.writer.flush(&self.view.continuity);
         }
@@ -408,6 +412,7 @@ impl ClusterNode {
                 self.idle_ticks = Some(0);
                 self.round_trip = sent.elapsed();
                 self.view.beats += 1;
+
                 for (instance, id) in self.view.members.count_missed_heartbeats() {
                     tracing::warn!(
                         relay = id,

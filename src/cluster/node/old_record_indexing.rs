@@ -14,6 +14,7 @@ impl ClusterNode {
         self.view.sequence = stored.sequence;
         self.view.time_ms = stored.time_ms;
         self.context.metrics.cluster_lag_records.set(stored.pending);
+
         if stored.payload.trim_ascii_end() == RESTORED {
             return self.view.issuers.revoke(u64::MAX);
         }
@@ -21,6 +22,7 @@ impl ClusterNode {
             self.context.catalog().erase_session(&session);
             return self.view.questions.erase_session(&session);
         }
+
         let Ok(record) = ParsedRecord::parse(&stored.payload) else { return };
         let is_repeat = loop {
             match self.view.continuity.check_record_order(&record, stored.topic, stored.sequence) {
@@ -29,11 +31,13 @@ impl ClusterNode {
                 order => break matches!(order, RecordOrder::Repeat),
             }
         };
+
         let mut catalog = self.context.catalog();
         catalog.on_record(stored, is_repeat);
         if is_repeat {
             return;
         }
+
         self.view.issuers.on_record(record.instance, stored);
         for (arrival, line) in record.lines(self.view.base + stored.sequence) {
             if let RecordLine::Note(note, _) = &line {
