@@ -213,6 +213,7 @@ fn result_response(route: AccountRoute, limit: usize, result: ManagementResult) 
             }
         }
     };
+
     simd_json::to_vec(&json).map_or_else(|_| busy_response(), |body| json_response(status, Vec::new(), body))
 }
 

@@ -261,6 +261,7 @@ impl ListCollector {
                 }
             }
         }
+
         if !self.unanswered.is_empty() {
             body.raw("unanswered", &array(self.unanswered.iter().map(u16::to_string)));
         }

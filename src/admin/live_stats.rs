@@ -65,11 +65,13 @@ impl StatsHistory {
         let passed = at.saturating_sub(std::mem::replace(&mut self.at, at)).max(1);
         let mut second = ObjectWriter::with_capacity(768);
         second.number("t", at);
+
         for ((name, count), before) in COUNTED.iter().zip(&mut self.counted) {
             let now: u64 = self.cores.iter().map(|core| count(core)).sum();
             // Round up, so that any activity is visible.
             second.number(name, (now.saturating_sub(std::mem::replace(before, now)) * 1000).div_ceil(passed));
         }
+
         let mut delivered = vec![0; self.delivered.len()];
         for core in &self.cores {
             delivered.iter_mut().zip(core.delivery_seconds.counts()).for_each(|(sum, count)| *sum += count);
@@ -77,14 +79,17 @@ impl StatsHistory {
         let counts = delivered.iter().zip(&self.delivered).map(|(now, before)| now.saturating_sub(*before).to_string());
         second.raw("delivery_counts", &array(counts));
         self.delivered = delivered;
+
         let lagging =
             |core: &Arc<CoreMetrics>| LaggingOver::members().next().map_or(0, |least| core.lagging.value(least));
         second.number("lagging", self.cores.iter().map(lagging).sum());
+
         let mut kinds = ObjectWriter::default();
         for kind in ConnectionKind::members() {
             kinds.number(kind.word(), self.cores.iter().map(|core| core.connections.value(kind)).sum());
         }
         second.raw("connections", &kinds.finish());
+
         let busy = self.busy.iter_mut().zip(&mut self.busy_percent);
         let cores = self.cores.iter().zip(busy).map(|(core, (before, percent))| {
             let now = core.turn_seconds.total_us();
@@ -92,10 +97,12 @@ impl StatsHistory {
             state_endpoint::begin_core_json(core, *percent).finish()
         });
         second.raw("cores", &array(cores));
+
         second.raw("budget", &state_endpoint::limit_usage_json(watched));
         second.raw("ready", if watched.vitals.is_ready() { b"true" } else { b"false" });
         second.string("phase", watched.vitals.phase().as_str());
         second.raw("hanging", &array(watched.vitals.stuck_cores().map(|core| core.to_string())));
+
         if self.seconds.len() == SECONDS {
             self.seconds.pop_front();
         }

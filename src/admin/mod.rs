@@ -228,6 +228,7 @@ impl AdminListener {
             self.watched.steering.log_through(None);
         }
         self.watched.own_metrics.not_ready.set(u64::from(!self.watched.vitals.is_ready()));
+
         let second = self.history.record_sample(&self.watched, out.time_of_day());
         let mut message = b"event: second\ndata: ".to_vec();
         message.extend_from_slice(second);
@@ -238,6 +239,7 @@ impl AdminListener {
             // A client whose queue is full misses this sample.
             let _missed = out.push(*conn, &framed, 0);
         }
+
         let is_quiet = |conn: &ConnId| {
             let facts = out.survey().and_then(|survey| survey.facts(*conn));
             facts.is_some_and(|facts| facts.queued_bytes > 0 && facts.quiet > STALL_TIMEOUT)
@@ -280,6 +282,7 @@ impl Protocol for AdminListener {
             let body: &[u8] = if is_healthy { b"{\"ok\":true}" } else { b"{\"ok\":false}" };
             Verdict::Respond(json_response(if is_healthy { 200 } else { 503 }, Vec::new(), body.to_vec()))
         };
+
         let listing = match endpoint {
             AdminEndpoint::Page(file) => return Verdict::Respond(page::file_response(file, request.head)),
             AdminEndpoint::Livez => return probe(watched.vitals.is_live()),
@@ -321,6 +324,7 @@ impl Protocol for AdminListener {
             AdminEndpoint::Session => ListCollector::for_session(request.segment.unwrap_or_default(), watched.cores),
             AdminEndpoint::Slow => ListCollector::for_slow_consumers(request.target, watched.cores),
         };
+
         match listing {
             Ok(listing) => {
                 self.start_list_request(out.outbox(), conn, listing);

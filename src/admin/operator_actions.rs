@@ -79,6 +79,7 @@ impl Action {
         if members.kind != Kind::Object {
             return Err(bad_request("body: must be a JSON object"));
         }
+
         match self.kind {
             ActionKind::DisconnectOne => {
                 Ok(ActionStep::Disconnect(ListCollector::for_disconnect_by_id(&self.id, watched.cores)?))
@@ -92,6 +93,7 @@ impl Action {
                 }
                 let max = members.member("max").map_or(Some(usize::MAX), |max| max.text.parse().ok());
                 let max = max.filter(|max| *max > 0).ok_or_else(|| bad_request("max: must be a positive integer"))?;
+
                 let which = ConnectionFilter { kind, text, ..ConnectionFilter::default() };
                 Ok(ActionStep::Disconnect(ListCollector::for_disconnect(which, max, watched.cores)))
             }
@@ -113,6 +115,7 @@ impl Action {
                     watched.record_action(AdminAction::Ready, "true, during shutdown", AdminOutcome::Refused);
                     return Err(json_response(409, Vec::new(), &b"{\"error\":\"draining\"}"[..]));
                 }
+
                 watched.vitals.set_operator_ready(ready);
                 watched.record_action(AdminAction::Ready, if ready { "true" } else { "false" }, AdminOutcome::Done);
                 let body = format!("{{\"ready\":{}}}", watched.vitals.is_ready());

@@ -16,6 +16,7 @@ pub(super) fn state_json(watched: &RelayHandles, uptime_s: u64, busy_percent: &[
     members.raw("tls", if watched.engine.uses_tls() { b"true" } else { b"false" });
     members.string("started", &format_rfc3339(unix_millis(watched.started)));
     members.number("uptime_s", uptime_s);
+
     members.string("phase", vitals.phase().as_str());
     members.raw("ready", if vitals.is_ready() { b"true" } else { b"false" });
     if let Some(cluster) = vitals.cluster_status().and_then(|cluster| simd_json::to_vec(&cluster).ok()) {
@@ -24,6 +25,7 @@ pub(super) fn state_json(watched: &RelayHandles, uptime_s: u64, busy_percent: &[
     if let Some(lease) = vitals.lease_status().and_then(|lease| simd_json::to_vec(&lease).ok()) {
         members.raw("lease", &lease);
     }
+
     members.raw("hanging", &array(vitals.stuck_cores().map(|core| core.to_string())));
     let cores = busy_percent.iter().enumerate().map(|(index, busy)| {
         let metrics = watched.metrics.core(index);
@@ -34,6 +36,7 @@ pub(super) fn state_json(watched: &RelayHandles, uptime_s: u64, busy_percent: &[
         members.finish()
     });
     members.raw("cores", &array(cores));
+
     members.raw("budget", &limit_usage_json(watched));
     members.raw("delivery_ends_us", &array(Histogram::ENDS_US.iter().map(u64::to_string)));
     members.raw("settings", &array(watched.steering.settings()));

@@ -60,6 +60,7 @@ impl TailStream {
         let ceiling = level(watched.capture).unwrap_or(0);
         let asked = parameter("capture").and_then(|word| level(&word)).unwrap_or(ceiling);
         let sample = parameter("sample").and_then(|sample| sample.parse().ok()).unwrap_or(1).max(1);
+
         // Forward the filter undecoded, for the relay to parse.
         let filter = request.target.query.split('&').find(|pair| pair.starts_with("filter="));
         let mut head = format!("GET /stream?capture={}", LEVELS[asked.min(ceiling)]);
@@ -69,6 +70,7 @@ impl TailStream {
             head.extend(["Authorization: ", &authorization, "\r\n"]);
         }
         head.push_str("\r\n");
+
         let state = Arc::<TailState>::default();
         let send = watched.admin_message_sender();
         let address = watched.address.clone();
@@ -84,6 +86,7 @@ impl TailStream {
                 .and_then(|stream| forward_events(stream, &head, sample, &shared, forward));
             send(AdminMail::Tail(conn, None));
         })?;
+
         Ok(Self { framing: StreamFraming::for_version(request.head.version), state })
     }
 
@@ -128,6 +131,7 @@ fn forward_events(
 ) -> io::Result<()> {
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     stream.write_all(head.as_bytes())?;
+
     let mut messages = SseSplitter::default();
     let mut buffer = vec![0; 64 << 10];
     let mut events = 0;
@@ -140,16 +144,19 @@ fn forward_events(
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,
             Err(error) => return Err(error),
         };
+
         for message in messages.feed(buffer.get(..read).unwrap_or_default()) {
             let Some(message) = message else {
                 state.dropped.fetch_add(1, Ordering::Relaxed);
                 continue;
             };
+
             let is_event = !message.starts_with(b":");
             events += u64::from(is_event);
             if is_event && (events - 1) % sample != 0 {
                 continue;
             }
+
             if state.waiting.load(Ordering::Relaxed) > WAITING_BYTES_MAX {
                 state.dropped.fetch_add(u64::from(is_event), Ordering::Relaxed);
             } else {

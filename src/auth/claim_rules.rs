@@ -48,6 +48,7 @@ pub(super) fn grants_for_claims(
         trace(format_args!("require: not met: {}", describe_unmet_condition(unmet, claims)));
         return Err(UNMET_REQUIREMENT);
     }
+
     let mut parts = vec![own_or_default_grants(settings, claims.claims, trace)?];
     for (number, rule) in (1_usize..).zip(&settings.rules) {
         if let Some(unmet) = claims.first_unmet_condition(&rule.when) {
@@ -59,6 +60,7 @@ pub(super) fn grants_for_claims(
         trace(format_args!("rule {number}: matches: {text}"));
         parts.push(expanded.map_err(|_| UNUSABLE_GRANTS)?);
     }
+
     let union = grants::merge_grants(&parts);
     let parsed = TokenGrants::parse(&union);
     trace(format_args!("grants: {}", parsed.as_ref().err().unwrap_or(&union)));

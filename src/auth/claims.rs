@@ -128,6 +128,7 @@ mod tests {
             "roles":{"r":{"1":"org"},"s":true,"no":false,"none":null,"id":"7"},"csv":"a b, c,,","csvs":["a,b","c"]}"#;
         let separators = ["csv", "csvs"].map(|claim| (claim.to_owned(), ",".to_owned())).into();
         let claims = ClaimLists { claims: JwtClaims::parse(payload).unwrap(), separators: &separators };
+
         for (name, expected) in [
             ("name", &["a b"][..]),
             ("scope", &["a", "b"]),
@@ -143,6 +144,7 @@ mod tests {
         ] {
             assert_eq!(claims.values_of_claim(name), expected, "{name}");
         }
+
         for name in ["none", "empty", "absent", "nam", "name.x", "kubernetes.io.pod", "twice", "a.b"] {
             assert!(claims.values_of_claim(name).is_empty(), "{name}");
         }

@@ -147,6 +147,7 @@ fn fill_placeholders(mut template: &str, claims: &ClaimValues<'_>) -> Result<Vec
                 (vec![Cow::Borrowed(literal)], rest)
             }
         };
+
         if texts.len() * values.len() > ALTERNATIVES_MAX {
             return Err(format!("the inserted claims give more than {ALTERNATIVES_MAX} values"));
         }

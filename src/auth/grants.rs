@@ -25,6 +25,7 @@ impl TokenGrants {
         if object.kind != Kind::Object {
             return Err("the grants must be an object that maps grant names, such as read, to values".to_owned());
         }
+
         let mut activity = ActivityGrants::default();
         let mut inspect = false;
         let mut tenants = TenantGrant::NONE;
@@ -45,6 +46,7 @@ impl TokenGrants {
             };
             parsed.map_err(|problem| format!("{}: {problem}", excerpt(member.name)))?;
         }
+
         Ok(Self { activity: Arc::new(activity), inspect, tenants, bytes: text.len() })
     }
 

@@ -138,6 +138,7 @@ impl<'a> UnverifiedJwt<'a> {
         let claims = self.claims()?;
         let present = |name| claims.find_non_null(name).map_err(|_| MALFORMED);
         let text = |name| present(name)?.map(|claim| claim.string().map(String::from).ok_or(MALFORMED)).transpose();
+
         if self.media_type.to_ascii_lowercase().ends_with("logout+jwt")
             || present("events")?.is_some_and(|events| events.member(LOGOUT_EVENT).is_some())
         {
@@ -147,17 +148,20 @@ impl<'a> UnverifiedJwt<'a> {
             let reason = "the JWT is bound to a key (cnf), which the relay cannot check; send a bearer token";
             return invalid(TokenRefusal::Kind, reason);
         }
+
         let Some(expires_ms) = self.time_claim_ms("exp")? else {
             return invalid(TokenRefusal::Malformed, "the JWT must have an exp claim");
         };
         if self.time_claim_ms("nbf")?.is_some_and(|start_ms| start_ms > now_ms + NBF_LEEWAY_MS) {
             return invalid(TokenRefusal::NotYetValid, "the JWT is not valid yet: its nbf claim is in the future");
         }
+
         let subject = text("sub")?;
         if subject.as_deref().is_some_and(|subject| !is_valid_name(subject)) {
             let reason = "the JWT's sub claim must be 1 to 256 bytes long, without control characters";
             return invalid(TokenRefusal::Malformed, reason);
         }
+
         Ok(VerifiedJwt { expires_ms, subject, id: text("jti")?, payload: self.payload.clone(), key })
     }
 

@@ -160,6 +160,7 @@ impl KeyRefresher {
         self.authority.report_key_status(|report| report.metrics.jwks_fetches.increment());
         let fetched = jwks::fetch(&self.remote);
         self.fetched_at = fetched.is_ok().then_some(began);
+
         let issuer = &self.issuer;
         let interval = match fetched {
             Ok(keys) => {
@@ -169,6 +170,7 @@ impl KeyRefresher {
                 } else if keys != previous {
                     info!(%issuer, keys = keys.len(), "loaded new JWT verification keys");
                 }
+
                 let ids = previous.into_iter().filter_map(|key| key.id);
                 self.withdrawn.extend(ids.filter(|id| !keys.iter().any(|key| key.id.as_ref() == Some(id))));
                 self.withdrawn.drain(..self.withdrawn.len().saturating_sub(WITHDRAWN_MAX));
@@ -186,6 +188,7 @@ impl KeyRefresher {
                 }
             }
         };
+
         self.refresh_at = Instant::now() + interval;
     }
 }

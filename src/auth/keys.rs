@@ -179,6 +179,7 @@ fn from_jwk(entry: Value<'_>) -> Option<JwtKey> {
         simd_json::from_slice(&mut Vec::from(entry.text)).ok()?;
     let given = |member: Option<String>| member.filter(|text| !text.is_empty());
     let [n, e, x, y] = [n, e, x, y].map(|member| decode_base64(&given(member)?));
+
     let ecdsa = |algorithm, width| {
         JwtKey::from_curve_point(
             algorithm,
@@ -197,6 +198,7 @@ fn from_jwk(entry: Value<'_>) -> Option<JwtKey> {
         ("OKP", Some("Ed25519")) => JwtKey::from_curve_point(Algorithm::EdDSA, x.as_ref()?),
         _ => None,
     }?;
+
     let algorithm = match given(alg) {
         Some(name) => Some(parse_algorithm(&name).filter(|algorithm| key.allows_algorithm(*algorithm))?),
         None => key.algorithm,
@@ -205,6 +207,7 @@ fn from_jwk(entry: Value<'_>) -> Option<JwtKey> {
         Some(OwnedValue::String(id)) => given(Some(id)),
         _ => None,
     };
+
     // A SPIFFE bundle marks its keys for JWTs with `jwt-svid`, and those of its CAs with `x509-svid`.
     let verifies = given(r#use).is_none_or(|purpose| matches!(&*purpose, "sig" | "jwt-svid"))
         && key_ops.is_none_or(|uses| uses.is_empty() || uses.iter().any(|operation| operation == "verify"));

@@ -164,6 +164,7 @@ impl AccessPolicy {
         let (issuer, iss) = self.find_issuer(claims).ok_or(UNKNOWN_ISSUER)?;
         let jwt = unverified.verify(&issuer.keys, now_ms)?;
         let grants = claim_rules::grants_for_claims(&issuer.settings.claims, claims, trace)?;
+
         let expires_ms = jwt.expires_ms;
         let account = self.account_name(issuer, &jwt).map(|name| {
             trace(format_args!("device account: {name}"));
@@ -172,6 +173,7 @@ impl AccessPolicy {
             let jwt_id = jwt.id.clone();
             AccountGrant { name, token_id: std::array::from_fn(|index| signed[index]), expires_ms, issued_ms, jwt_id }
         });
+
         let subject = jwt.subject.as_deref().unwrap_or_default();
         let name = format!("{}{subject}", issuer.settings.principal_prefix);
         let principal =
