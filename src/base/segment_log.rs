@@ -347,6 +347,7 @@ mod tests {
     fn segments_grow_with_the_log_and_waste_little() {
         let mut pool = SegmentPool::new(PoolBudget::new(64 << 20));
         let mut log = SegmentLog::default();
+
         let mut live = 0;
         while live < 4 << 20 {
             log.push(&mut pool, (), &[&[0; 300]]).unwrap();
@@ -359,6 +360,7 @@ mod tests {
             );
         }
         assert!(log.pieces.items.len() < 110, "{}", log.pieces.items.len());
+
         // With one pop per push, the log does not grow.
         let held = log.bytes();
         for _ in 0..50_000 {
@@ -366,6 +368,7 @@ mod tests {
             log.pop(&mut pool).unwrap();
         }
         assert!(log.bytes() <= held + 2 * CHUNK_BYTES);
+
         while log.len() > 1 {
             log.pop(&mut pool).unwrap();
         }
@@ -380,6 +383,7 @@ mod tests {
             let mut pool = SegmentPool::new(budget.clone());
             let mut log = SegmentLog::default();
             let mut expected = VecDeque::new();
+
             for (number, step) in steps.into_iter().enumerate() {
                 match step {
                     Step::Push(lens) => {
@@ -414,11 +418,13 @@ mod tests {
                         expected.clear();
                     }
                 }
+
                 pool.check_invariants();
                 prop_assert!(log.bytes() <= pool.held_bytes());
                 prop_assert!(log.len() > 0 || (log.bytes(), pool.held_bytes()) == (0, 0));
                 assert_matches_model(&log, &pool, &expected);
             }
+
             log.clear(&mut pool);
             prop_assert_eq!(budget.used_bytes(), 0);
         }

@@ -439,6 +439,7 @@ mod tests {
             let mut pool = SegmentPool::new(budget.clone());
             let mut allocated: Vec<(Segment, u8)> = Vec::new();
             let mut charged = 0;
+
             for (number, (step, pick)) in steps.into_iter().enumerate() {
                 match SegmentClass::ALL.get(step) {
                     Some(&class) => if let Ok(segment) = pool.take(class) {
@@ -453,10 +454,12 @@ mod tests {
                     }
                     None => if pool.charge(1000).is_ok() { charged += 1000; },
                 }
+
                 pool.check_invariants();
                 let sum: usize = allocated.iter().map(|(segment, _)| segment.bytes()).sum();
                 prop_assert!(sum + charged <= pool.held_bytes());
             }
+
             for (segment, fill) in allocated.drain(..) {
                 prop_assert!(pool.bytes(&segment).iter().all(|&byte| byte == fill));
                 pool.put(segment);

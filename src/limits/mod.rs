@@ -442,6 +442,7 @@ impl Limits {
                 ("the process itself", CORE_BYTES.saturating_mul(cores).saturating_add(PROCESS_BYTES)),
             ],
         };
+
         if self.sessions {
             let open = SESSION_BYTES.saturating_mul(self.open_sessions_max);
             budget.items.push(("session logs and pending deliveries", self.session_bytes_max));
@@ -461,6 +462,7 @@ impl Limits {
             budget.items.push(("history read from NATS", self.cluster_cold_bytes_max));
             budget.items.push(("records in transit to and from NATS", CLUSTER_BYTES));
         }
+
         budget
     }
 }
