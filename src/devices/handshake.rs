@@ -47,11 +47,13 @@ impl ClientHeaders {
         if frame.string("type").as_deref() != Some("register") {
             return Err(RegistrationError::Required);
         }
+
         let kind = self.kind.or_else(|| DeviceKind::from_name(&frame.string("clientType")?));
         let kind = kind.ok_or(RegistrationError::ClientType)?;
         if !bearer.scopes.read {
             return Err(RegistrationError::Forbidden);
         }
+
         let text = |name| {
             let value = frame.non_null_member(name)?;
             Some(value.string().unwrap_or_default().into_owned())

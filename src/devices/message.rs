@@ -171,6 +171,7 @@ mod tests {
         let registered =
             Registered { session: instance, resume_token: Some("t"), expires_at_ms: 5, instance, generation: 1 };
         let nil = "00000000-0000-0000-0000-000000000000";
+
         assert_eq!(
             as_text(&registered.encode()),
             format!(
@@ -181,6 +182,7 @@ mod tests {
             as_text(&Registered { resume_token: None, ..registered }.encode())
                 .starts_with(r#"{"type":"resumed","sessionId""#)
         );
+
         assert_eq!(
             as_text(&device_status(device, Presence::Offline, instance)),
             format!(
@@ -190,6 +192,7 @@ mod tests {
         assert!(
             as_text(&device_status(device, Presence::Connected, instance)).contains(r#""status":"connected","relay"#)
         );
+
         assert_eq!(
             as_text(&registration_error(RegistrationError::Draining)),
             r#"{"type":"error","code":"relayDraining","message":"the relay is shutting down: connect again"}"#

@@ -563,11 +563,13 @@ impl Leasable for Devices {
         if route == ApiRoute::Socket {
             return self.begin_upgrade(out.outbox(), conn, login, request).unwrap_or_else(Verdict::Respond);
         }
+
         let unchecked = UncheckedRequest::for_route(route, request);
         if !route.has_body() {
             self.submit_login_query(out.out(), conn, login, PendingQuery::RequestBearer(conn, unchecked));
             return Verdict::Later;
         }
+
         let bytes_max = DEVICE_BODY_BYTES_MAX;
         match BodyKind::from_headers(request.head, bytes_max) {
             Ok(BodyKind::Single) => {

@@ -144,6 +144,7 @@ impl Timeline {
         if self.lease.as_ref().is_none_or(|(session, _)| *session != update.session) {
             return Ok(0);
         }
+
         let is_large = |update: &Arc<TimelineUpdate>| update.text.len() > limits.event_bytes;
         let index = self.waiting.iter().position(|waiting| waiting.is_same_thread(&update));
         if let Some(waiting) = index.and_then(|index| self.waiting.get_mut(index)) {
@@ -158,12 +159,14 @@ impl Timeline {
         } else {
             self.waiting.push(Arc::clone(&update));
         }
+
         let queued = self.waiting.len();
         if is_large(&update) {
             // Only the newest large update is kept.
             self.waiting.retain(|waiting| !is_large(waiting) || Arc::ptr_eq(waiting, &update));
         }
         self.evict_oldest_over_limits(limits);
+
         let pause_until = self.pause_until.filter(|until| !until.is_due(now));
         self.due.get_or_insert(pause_until.unwrap_or(now.after(limits.flush_interval)));
         Ok(queued - self.waiting.len())

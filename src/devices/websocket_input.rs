@@ -39,10 +39,12 @@ impl Devices {
                 }
             };
         }
+
         let Message::Text(text) = message else { return Flow::Continue };
         let Some(sender) = self.sockets.apply_rate_limit(out.outbox(), conn, &text, &mut self.members) else {
             return Flow::Continue;
         };
+
         if text.len() > LARGE_BYTES {
             self.large_frames.push_back(LargeFrame::new(conn, text.into_vec()));
             return Flow::Park;

@@ -148,6 +148,7 @@ impl UncheckedRequest {
                 "this API key does not permit this request; use a user token, or a key with the required scope";
             return Err(Refusal::new(AccountErrorCode::Forbidden, detail).response(Vec::new()));
         }
+
         let user = bearer.user;
         let device = || self.device.ok_or_else(device_not_found_response);
         match self.route {
@@ -351,11 +352,13 @@ mod tests {
             assert_eq!(refused, 400);
         }
         assert_eq!(save(DEVICE, "mobile", "\\u0000"), 400);
+
         let token = |length: usize| {
             let body = format!(r#"{{"deviceId":"{DEVICE}","platform":"ios","token":"{}"}}"#, "t".repeat(length));
             http_status_after_validation(DeviceEndpoint::PushToken, &USER, &body)
         };
         assert_eq!([0, 1, 4096, 4097].map(token), [400, 200, 200, 400]);
+
         for (body, expected) in [
             ("{}", 200),
             (r#"{"name":1}"#, 400),

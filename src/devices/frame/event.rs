@@ -154,6 +154,7 @@ fn parse_timeline_update(payload: &FlatObject<'_>, start: usize) -> Result<(Cont
         let read = |value: Value<'_>| Some(value).filter(|value| value.kind == Kind::Number)?.text.parse().ok();
         required_field(payload, name, "must be an integer from 0 to 2^64 - 1", read)
     };
+
     let session = parse_session_id(payload)?;
     let thread = required_identifier(payload, "threadId", "must be null or a string of at most 256 KiB", |value| {
         match value.kind {
@@ -166,6 +167,7 @@ fn parse_timeline_update(payload: &FlatObject<'_>, start: usize) -> Result<(Cont
     let (authorization, removed) = required_identifier(payload, "authorizationGeneration", STRING_RULE, |value| {
         Some((decode_string(value)?.into(), payload.member_removal_range("authorizationGeneration")?))
     })?;
+
     let shift = if removed.start < snapshot.start { removed.len() } else { 0 };
     let head = UpdateMetadata {
         session,

@@ -66,6 +66,7 @@ impl LargeFrame {
             if !is_complete {
                 return Ok(None);
             }
+
             let (document, members) = self.scan.finish(text).map_err(|_| self.malformed_json_error())?;
             let object = FlatObject::from_members(document, members);
             match &self.payload {

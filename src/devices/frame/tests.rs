@@ -108,12 +108,14 @@ fn an_update_is_forwarded_without_its_authorization() {
         "chat:timeline-updated",
         r#"{"appSessionId":" s:skills-agent","threadId":null,"authorizationGeneration":"g","settlementEpoch":2,"revision":3,"snapshot":{"x":1}}"#,
     );
+
     let (content, text) = parse_content_and_forwarded_text(&text, &DESKTOP).unwrap();
     let Content::Update(head) = content else { panic!("{content:?}") };
     assert_eq!((&*head.session, &head.thread, &*head.authorization, head.order), ("s", &None, "g", (2, 3)));
     assert_eq!(&text[head.snapshot], r#"{"x":1}"#);
     assert!(!text.contains("authorization") && text.contains(r#"" s:skills-agent""#), "{text}");
     serde_json::from_str::<serde_json::Value>(&text).unwrap();
+
     for wrong in [
         r#"{"appSessionId":"s","threadId":null,"settlementEpoch":2,"revision":3,"snapshot":1}"#,
         r#"{"appSessionId":"s","threadId":1,"authorizationGeneration":"g","settlementEpoch":2,"revision":3,"snapshot":1}"#,
@@ -164,10 +166,12 @@ fn events_are_classified_by_type_and_sender() {
         Err(FrameErrorCode::Forbidden),
         "the permission should be checked before the payload"
     );
+
     assert_eq!(fate("anything", &PHONE), Ok(Content::Event));
     assert_eq!(fate("agent-notification-requested", &PHONE), Ok(Content::Event));
     assert_eq!(fate("agent-notification-requested", &DESKTOP), Err(FrameErrorCode::Payload));
     assert_eq!(fate("anything", &Sender { may_send: false, ..PHONE }), Err(FrameErrorCode::Forbidden));
+
     let alert = format!(r#"{{"sessionId":"s","title":"{}","body":""}}"#, "é".repeat(200));
     let Ok((Content::Alert(alert), _)) =
         parse_content_and_forwarded_text(&event_frame("agent-notification-requested", &alert), &DESKTOP)
@@ -175,6 +179,7 @@ fn events_are_classified_by_type_and_sender() {
         panic!("expected an alert")
     };
     assert_eq!(alert.title, "é".repeat(128), "the title should be truncated at a character boundary");
+
     for text in [r#"{"type":"event"}"#, r#"{"type":"event","eventType":1}"#, r#"{"type":"register"}"#] {
         assert_eq!(parse_content_and_forwarded_text(text, &PHONE), Err(FrameErrorCode::Frame), "{text}");
     }

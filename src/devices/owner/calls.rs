@@ -53,11 +53,13 @@ impl Calls {
         if self.by_key.get(&key).is_some_and(|call| !call.until.is_due(now)) {
             return false;
         }
+
         self.remove_call(&key);
         self.next += 1;
         let call = OpenCall { phone, number: self.next, desktop: at, until: now.after(limits.call_time) };
         self.by_phone.insert((phone, self.next), key.clone());
         self.by_key.insert(key, call);
+
         let is_crowded = self.by_key.len() > limits.calls_max.saturating_mul(ACCOUNT_CALLS_FACTOR);
         let own_max = if is_crowded { 1 } else { limits.calls_max };
         let mut own = self.by_phone.range((phone, 0)..=(phone, u64::MAX));

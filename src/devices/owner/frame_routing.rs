@@ -28,10 +28,12 @@ pub fn handle_frame(
     let Some(known) = known.filter(|known| known.route.as_ref().is_some_and(|route| route.at == from)) else {
         return !matches!(content, Content::Reply { .. });
     };
+
     let keeps_session = matches!(content, Content::Heartbeat | Content::Call(_) | Content::Reply { .. });
     if let Some(session) = known.resume.as_mut().filter(|_| keeps_session) {
         session.until = until;
     }
+
     match content {
         Content::Nothing | Content::Heartbeat => {}
         Content::Call(id) => forward_call(context, account, (device, from), id, text),
@@ -75,6 +77,7 @@ fn forward_call(
         Some(route) => route.closing != Some(DeviceClose::Forgotten),
         None => known.presence == Presence::Reconnecting,
     };
+
     let fault = match (target, at) {
         (Some(desktop), Some(at)) => {
             if account.calls.begin((phone, id.clone()), (desktop, at), context.now(), context.limits()) {

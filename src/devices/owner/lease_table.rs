@@ -151,9 +151,11 @@ mod tests {
             });
             (state.authorization.parse::<u64>().unwrap(), state.until.unwrap().epoch_ms)
         };
+
         assert_eq!(grant(&mut table, 1, 0), (1, 60));
         assert_eq!(grant(&mut table, 2, 30), (1, 90));
         assert_eq!(grant(&mut table, 1, 31), (1, 91));
+
         let left = table.end(DESKTOP, "s", phone_id(1), Now(40)).unwrap();
         assert_eq!(left, LeaseState { authorization: "1".into(), until: Some(lease_ending_at(90)) });
         let shows = |table: &LeaseTable, authorization: &str, at| {
@@ -161,6 +163,7 @@ mod tests {
         };
         assert_eq!((shows(&table, "1", 89), shows(&table, "2", 89)), (vec![phone_id(2)], vec![]));
         assert_eq!((shows(&table, "1", 90), table.leased_sessions(DESKTOP, Now(90)).count()), (vec![], 0));
+
         assert_eq!(grant(&mut table, 2, 90), (2, 150), "a grant after the expiry should start a new lease");
         assert_eq!(table.end(DESKTOP, "s", phone_id(2), Now(150)), None, "the lease has already expired");
         assert!(table.is_empty());

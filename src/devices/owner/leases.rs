@@ -31,6 +31,7 @@ pub fn grant_or_end_lease(
     if !is_active {
         return;
     }
+
     let now = context.now();
     let at = now.after(context.limits().lease_time);
     let until = LeaseEnd { at, epoch_ms: context.epoch_ms() + (at.0 - now.0) };
@@ -38,6 +39,7 @@ pub fn grant_or_end_lease(
     let Some(desktop) = route.target else { return };
     route.shows = Some(session.into());
     let address = route.at;
+
     let authorization = || context.shared().secrets.uuid().to_string().into();
     let lease_state = account.leases.grant(desktop, session, (phone, until), now, authorization);
     context.send_command(address, SocketCommand::Lease(Some((session.into(), until.at))));
@@ -103,6 +105,7 @@ pub fn forward_update(
 ) {
     let phones = account.leases.subscribed_phones(desktop, &head.session, &head.authorization, context.now());
     let routes: Vec<_> = phones.filter_map(|phone| account.route(phone)).map(|route| route.at).collect();
+
     let all_bytes = &context.shared().waiting_bytes;
     let own_bytes = account.leases.queued_update_bytes();
     let free = context.limits().waiting_bytes_max.saturating_sub(all_bytes.get());
@@ -115,6 +118,7 @@ pub fn forward_update(
         let core = usize::from(context.shared().owners.owner_of(account.user.0.as_bytes()).0);
         return context.shared().metrics.core(core).device_updates_dropped.add(routes.len() as u64);
     }
+
     let update = Arc::new(TimelineUpdate::new(head, text, all_bytes.clone()).with_account_counter(own_bytes));
     for at in routes {
         context.send_command(at, SocketCommand::Update(Arc::clone(&update)));

@@ -163,6 +163,7 @@ impl AccountOwner {
                 _ => {}
             }
         }
+
         if let Some(at) = to {
             context.send(at.core, DeviceMail::Respond(at.conn, Box::new(api::respond(kind, answer))));
         }

@@ -25,6 +25,7 @@ pub fn validate(registration: &Registration, answer: AccountQueryResult) -> Resu
         AccountQueryResult::Registration(facts) => (facts.floor, facts.found),
         _ => (Ok(ProtocolVersion::FLOOR), unreachable.clone()),
     };
+
     let floor = floor.map_err(RegistrationError::Policy)?;
     let version = registration.version.as_deref().ok_or(RegistrationError::UpdateRequired)?;
     if ProtocolVersion::parse(version).ok_or(RegistrationError::Version)? < floor {
@@ -33,11 +34,13 @@ pub fn validate(registration: &Registration, answer: AccountQueryResult) -> Resu
     if registration.device.0.is_nil() {
         return Err(RegistrationError::DeviceId);
     }
+
     // The upgrade was accepted without identifying the caller, so ownership cannot be checked, even if the database has
     // recovered.
     let found = if registration.bearer == Caller::UNKNOWN { found.and(unreachable) } else { found };
     let (is_valid, device) = found.map_err(RegistrationError::Database)?;
     let device = device.ok_or(RegistrationError::NotFound)?;
+
     if device.user != registration.bearer.user {
         Err(RegistrationError::Ownership)
     } else if device.forgotten {
@@ -70,10 +73,12 @@ pub fn admit(
         resume: None,
         waiting: None,
     });
+
     if !is_resumable(known, &registration, context) {
         context.send_command(registration.at, SocketCommand::Refused(RegistrationError::Resume));
         return None;
     }
+
     if let Some(older) = known.waiting.take() {
         context.send_command(older.at, SocketCommand::Close(DeviceClose::Replaced));
     }
@@ -82,6 +87,7 @@ pub fn admit(
         known.waiting = Some(registration);
         return Some(next_at);
     }
+
     register(context, account, &registration);
     None
 }
@@ -101,6 +107,7 @@ fn register(context: &mut OwnerContext<'_>, account: &mut Account, registration:
         context.send_command(old, SocketCommand::Close(DeviceClose::Replaced));
         presence::clean_up_connection(context, account, device);
     }
+
     let Some(known) = account.devices.get_mut(&device) else { return };
     known.generation += 1;
     known.registered_at = context.now();
@@ -109,11 +116,13 @@ fn register(context: &mut OwnerContext<'_>, account: &mut Account, registration:
     let credential = registration.bearer.credential;
     known.route = Some(DeviceRoute { at, credential, target: registration.target, shows: None, closing: None });
     account.cores.add(at.core);
+
     let mut texts = vec![welcome];
     if registration.kind == DeviceKind::Desktop {
         texts.extend(leases::encode_all_lease_states(context, account, device));
     }
     context.send_command(at, SocketCommand::Registered(texts));
+
     presence::set_presence(context, account, device, Presence::Connected, Some(at));
     if registration.kind == DeviceKind::Desktop {
         let content = PushContent::DesktopOnline { relay_instance_id: context.shared().instance, generation };
@@ -143,6 +152,7 @@ fn resume_or_start_session(
             (id, Some(token))
         }
     };
+
     let answer = Registered {
         session,
         resume_token: token.as_deref(),

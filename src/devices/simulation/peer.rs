@@ -94,8 +94,10 @@ impl Peer {
     fn check_frame(&mut self, link: usize, frame: &Value) {
         let own = find_account_number(frame).is_none_or(|account| account == self.account as u64);
         assert!(own, "a frame reached another account: {frame}");
+
         let kind = frame.get("eventType").or(frame.get("code")).unwrap_or(&frame["type"]);
         *self.frame_counts.entry(kind.as_str().unwrap().to_owned()).or_default() += 1;
+
         match frame["type"].as_str().unwrap() {
             kind @ ("registered" | "resumed") => {
                 assert!(
@@ -137,6 +139,7 @@ impl Peer {
     fn check_event(&mut self, link: usize, kind: &str, payload: &Value) {
         let link = &mut self.links[link];
         assert!(link.is_registered, "an unregistered connection received an event: {kind} {payload}");
+
         match kind {
             "chat:timeline-updated" => {
                 let session = payload["appSessionId"].as_str().unwrap();
@@ -144,6 +147,7 @@ impl Peer {
                     link.leased.contains(session),
                     "a phone received an update for a session that it has not leased"
                 );
+
                 assert!(payload.get("authorizationGeneration").is_none());
                 let revision = payload["revision"].as_u64().unwrap();
                 let before = link.revisions.insert(session.to_owned(), revision);
@@ -154,6 +158,7 @@ impl Peer {
                 let revision = payload["revision"].as_u64().unwrap();
                 assert!(revision > link.interest_revision, "{payload}");
                 link.interest_revision = revision;
+
                 let session = payload["appSessionId"].as_str().unwrap().to_owned();
                 let authorization = payload["authorizationGeneration"].as_str().unwrap().to_owned();
                 link.interests.insert(session, (payload["active"] == true).then_some(authorization));

@@ -115,6 +115,7 @@ impl World {
             20 if self.random.is_true_with_odds(1, 4) => self.replace_token(self.peers[peer].account),
             _ => self.machine.run_iteration_under_load(core, &mut self.random),
         }
+
         self.pass_received_bytes_to_peers();
     }
 
@@ -195,6 +196,7 @@ impl World {
         let device = &mut self.peers[peer];
         let account = device.account;
         let Some(link) = device.links.last_mut().filter(|link| link.is_registered) else { return };
+
         let session = format!("session-{}", random.number_below(SESSIONS));
         let event = |kind: &str, payload| json!({"type": "event", "eventType": kind, "payload": payload});
         let frame = match (device.kind, random.number_below(6)) {
@@ -238,6 +240,7 @@ impl World {
                 event("chat:timeline-updated", payload)
             }
         };
+
         if let Some(socket) = self.machine.socket(link.at).filter(|socket| !socket.is_closing()) {
             socket.inbox.push_back(frame.to_string().into_bytes());
         }
@@ -269,6 +272,7 @@ impl World {
                 let socket = self.machine.socket(at).unwrap();
                 let is_refused = socket.answers.iter().any(|answer| answer.status == 401);
                 assert!(socket.answers.is_empty() || is_refused, "{:?}", socket.answers);
+
                 let received = std::mem::take(&mut socket.received);
                 let is_over = is_refused || (socket.is_closing() && socket.queued == 0);
                 peer.receive(link, &received);
@@ -281,6 +285,7 @@ impl World {
                 }
             }
         }
+
         self.requests.retain(|at| {
             let is_answered = !self.machine.socket(*at).unwrap().answers.is_empty();
             if is_answered {

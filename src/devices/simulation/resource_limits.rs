@@ -142,10 +142,12 @@ fn an_update_waits_if_its_header_would_overflow_the_queue() {
     let authorization = scenario.receive(desktop).pop().unwrap()["payload"]["authorizationGeneration"].clone();
     scenario.receive(phone);
     scenario.machine.socket(phone).unwrap().window = 0;
+
     let payload = json!({"appSessionId": "s", "threadId": null, "authorizationGeneration": authorization,
                          "settlementEpoch": 0, "revision": 1, "snapshot": "x".repeat(90_000)});
     let update = event_frame("chat:timeline-updated", payload);
     let left = update.to_string().len() - authorization.to_string().len() - r#""authorizationGeneration":,"#.len();
+
     // Leave space for the update's text, but not for its WebSocket header.
     let room = FRAME + (64 << 10) - left;
     let filler = |bytes: usize| {
@@ -153,10 +155,12 @@ fn an_update_waits_if_its_header_would_overflow_the_queue() {
     };
     scenario.send(desktop, &filler(room));
     assert_eq!(scenario.machine.socket(phone).unwrap().queued, room);
+
     scenario.send(desktop, &update);
     scenario.advance_to(scenario.now() + 2_000);
     let socket = scenario.machine.socket(phone).unwrap();
     assert!(!socket.is_closing());
+
     socket.window = usize::MAX;
     (0..2).for_each(|_| scenario.advance_to(scenario.now() + 1_000));
     assert_eq!(scenario.count_frames(phone), 2);
@@ -182,6 +186,7 @@ fn a_newer_update_replaces_the_queued_one_when_memory_is_short() {
     phones.iter().for_each(|phone| scenario.request_session_lease(*phone));
     let received = scenario.receive(desktop).pop().unwrap();
     phones.iter().for_each(|phone| drop(scenario.receive(*phone)));
+
     // Together these updates exceed `waiting_bytes_max`.
     for revision in 1..=3 {
         let payload = json!({"appSessionId": "s", "threadId": null, "settlementEpoch": 0, "revision": revision,
@@ -195,6 +200,7 @@ fn a_newer_update_replaces_the_queued_one_when_memory_is_short() {
     }
     scenario.run_until_idle();
     scenario.advance_to(scenario.now() + 1_000);
+
     for phone in phones {
         assert_eq!(scenario.receive(phone).pop().unwrap()["payload"]["revision"], 3);
     }

@@ -218,18 +218,22 @@ fn a_lease_expires_silently_60_seconds_after_its_last_renewal() {
     let mut scenario = DeviceScenario::new();
     let (desktop, _) = scenario.connect(DESKTOP, None);
     let (phone, _) = scenario.connect(PHONE, None);
+
     scenario.request_session_lease(phone);
     scenario.advance_to(20_000);
     scenario.request_session_lease(phone);
     let renewed_at = scenario.now();
+
     let frame = scenario.receive(desktop).pop().unwrap();
     let authorization = frame["payload"]["authorizationGeneration"].clone();
     let expires_at = frame["payload"]["expiresAt"].as_u64().unwrap();
     assert!((79_000..=81_000).contains(&expires_at), "{expires_at}");
+
     scenario.advance_to(expires_at - 1_000);
     scenario.send_update(desktop, &authorization, 1);
     scenario.advance_to(expires_at - 500);
     assert_eq!(scenario.receive(phone).pop().unwrap()["payload"]["revision"], 1);
+
     // Revision 3 arrives after the lease has expired, so it must not be sent.
     scenario.send_update(desktop, &authorization, 2);
     scenario.advance_to(expires_at + 1_000);
@@ -238,6 +242,7 @@ fn a_lease_expires_silently_60_seconds_after_its_last_renewal() {
     let late = scenario.receive(phone);
     assert!(late.iter().all(|frame| frame["payload"]["revision"] != 3), "{late:?}");
     assert_eq!((scenario.receive(desktop), renewed_at < expires_at), (vec![], true));
+
     scenario.request_session_lease(phone);
     assert_ne!(scenario.receive(desktop)[0]["payload"]["authorizationGeneration"], authorization);
 }
