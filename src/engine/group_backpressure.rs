@@ -133,16 +133,19 @@ mod tests {
         let pace = GroupBackpressure::new(&limits);
         let set = |core, admits, slow| pace.set_backpressure(CoreId(core), CoreBackpressure { admits, slow });
         assert_eq!(pace.combined_level(&limits, now), Admits::Everything);
+
         assert!(!set(1, Admits::Little, false));
         assert_eq!(pace.combined_level(&limits, now), Admits::Little);
         assert!(!set(0, Admits::Nothing, false));
         assert_eq!(pace.combined_level(&limits, now), Admits::Nothing, "the strictest core should decide");
         assert!(set(0, Admits::Everything, true) && set(1, Admits::Everything, false));
         assert_eq!(pace.combined_level(&limits, now), Admits::Everything);
+
         pace.charge_rate_limit(limits.stage_bytes(), now);
         assert_eq!(pace.combined_level(&limits, now), Admits::Little, "the allowance should be used up");
         pace.charge_rate_limit(overdraft + 1, now);
         assert_eq!(pace.combined_level(&limits, now), Admits::Nothing);
+
         let eases_at = pace.rate_limit_eases_at(&limits).unwrap();
         assert_eq!(
             pace.combined_level(&limits, Now(eases_at.0)),
@@ -153,6 +156,7 @@ mod tests {
         assert_eq!(pace.combined_level(&limits, Now(eases_at.0 - 1)), Admits::Little);
         assert_eq!(pace.combined_level(&limits, Now(eases_at.0)), Admits::Everything);
         assert_eq!(pace.rate_limit_eases_at(&limits), None);
+
         pace.charge_rate_limit(limits.stage_bytes(), Now(eases_at.0));
         assert!(set(0, Admits::Everything, false), "waiting publishers should be woken");
         assert_eq!(

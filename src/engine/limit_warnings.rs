@@ -30,6 +30,7 @@ impl LimitWarnings {
         let Some(times) = self.0.get(limit as usize).and_then(|throttle| throttle.record_and_count_if_due(now)) else {
             return;
         };
+
         match limit {
             ProcessLimit::Connections => warn!(
                 target: LOG_TARGET,

@@ -315,6 +315,7 @@ impl<M: Mail> BoundEngine<M> {
         let cores = core_io.len();
         let (to, incoming): (Vec<_>, Vec<_>) = (0..cores).map(|_| unbounded()).unzip();
         process.handover_senders.get_or_init(|| to);
+
         let clock = Clock::start();
         let mut ready = Vec::with_capacity(cores);
         for (core, (core_io, handovers)) in (0..).map(CoreId).zip(core_io.into_iter().zip(incoming)) {
@@ -336,6 +337,7 @@ impl<M: Mail> BoundEngine<M> {
             };
             ready.push(Core::new(parts, service(core)).map_err(StartError::Core)?);
         }
+
         let spawn = |(index, core)| {
             let ring = rings.pop();
             thread::spawn(format!("core-{index}"), move || run_core(core, ring))
@@ -366,16 +368,19 @@ impl Engine {
             }
             Port::Given(listener) => listener::adopt_listener(listener, cores).map_err(StartError::Core)?,
         };
+
         let polls = (0..cores).map(|_| Poll::new()).collect::<Result<Vec<_>, Error>>().map_err(StartError::Core)?;
         let inboxes = polls.iter().map(|poll| Ok(Inbox::new(Waker::new(poll.registry(), poll_token::WAKER)?)));
         let inboxes: Arc<[Inbox]> = inboxes.collect::<Result<Vec<_>, Error>>().map_err(StartError::Core)?.into();
         let is_port_inherited = matches!(config.port, Port::Given(_));
         let process = Arc::new(ProcessState::new(config.limits, inboxes.clone(), is_port_inherited));
+
         let limits = &process.limits;
         let bounds = UnprocessedBytes { ingest: limits.stage_bytes(), fanout: limits.fanout_bytes_max() };
         let depths = Arc::new(MailDepths::new(cores, bounds));
         let (mailboxes, [ingest, fanout]) = mailbox::create_mailboxes(&inboxes, &depths);
         let poster = Poster::new(inboxes, ingest, fanout, depths);
+
         let core_io = polls.into_iter().zip(listeners).zip(mailboxes);
         let core_io =
             core_io.map(|((poll, listener), mailbox)| CoreIo { poll, listeners: vec![listener], mailbox }).collect();

@@ -115,6 +115,7 @@ impl LongFrames {
         if len > self.bytes_max / 2 {
             return None;
         }
+
         let mut excess = (self.bytes_toward_memory_limit() + len).saturating_sub(self.bytes_max);
         self.frames.retain(|frame| {
             let is_kept = excess == 0 || Arc::strong_count(&frame.ticket.0) > 1;
@@ -127,6 +128,7 @@ impl LongFrames {
         if excess > 0 {
             return None;
         }
+
         let ticket = FrameTicket::default();
         let stage = FrameStage::Compressing(0);
         let bytes = Vec::with_capacity(len);

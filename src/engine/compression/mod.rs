@@ -243,6 +243,7 @@ impl Compressors {
             out.extend_from_slice(&bytes[..len]);
             return Some(len);
         }
+
         if job.state.stage == BodyStage::Ending
             && let Coding::Gzip { output, .. } = job.state.coding
         {
@@ -253,6 +254,7 @@ impl Compressors {
                 return Some(END_MARKER.len());
             }
         }
+
         if job.state.message_left > 0 && matches!(job.state.coding, Coding::WebSocket { .. }) {
             let left = job.state.message_left as usize;
             return Some(self.append_long_message_part(job.state, bytes, left, out));
@@ -267,6 +269,7 @@ impl Compressors {
                 message.is_none_or(|message| self.compress_long_message(job.state, message, origin, is_shared, work));
             return is_ready.then(|| self.append_long_message_part(job.state, bytes, len, out));
         }
+
         let step = match (job.state.stream, job.queue.front_position_in_block(blocks)) {
             (Some(key), Some(origin)) => {
                 let front = QueueFront { bytes, origin, heartbeat: job.heartbeat, now: job.now };
@@ -353,6 +356,7 @@ impl Compressors {
                 SharedStep::Private
             };
         };
+
         if let Some((serial, piece)) = stream.piece_after(state.last_piece)
             && (piece.is_heartbeat() || piece.matches_queue_front(origin, bytes.len()))
         {
@@ -361,6 +365,7 @@ impl Compressors {
             stream.record_delivered_bytes(used, now);
             return SharedStep::Encoded(used);
         }
+
         if stream.is_offset_not_yet_compressed(offset) {
             let len = state.coding.next_compression_piece_len(bytes, state.message_left, PIECE_BYTES_MAX);
             let input = PieceInput { coding: state.coding, bytes: &bytes[..len], message_left: state.message_left };
@@ -369,6 +374,7 @@ impl Compressors {
                 *work += len + PIECE_WORK_BYTES;
             }
         }
+
         let Some(stream) = self.streams.get_mut(key) else { return SharedStep::Private };
         match stream.piece_at_offset(offset) {
             Some((serial, piece))
@@ -400,6 +406,7 @@ impl Compressors {
     ) -> Option<usize> {
         let len = state.coding.next_compression_piece_len(bytes, state.message_left, wanted);
         let input = PieceInput { coding: state.coding, bytes: &bytes[..len], message_left: state.message_left };
+
         let work = if may_wait { &mut self.replay_work } else { &mut self.live_work };
         let summary = if len < STANDALONE_BYTES_MIN {
             self.encoder.encode(input, None, 0, out)
@@ -413,6 +420,7 @@ impl Compressors {
         } else {
             self.encoder.encode(input, None, 0, out)
         };
+
         state.record_encoded_piece(0, summary);
         Some(len)
     }

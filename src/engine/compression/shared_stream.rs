@@ -185,10 +185,12 @@ impl DeflateLog {
             self.reset_at = start;
             self.waiting_bytes = 0;
         }
+
         let mut encoded = Vec::new();
         let summary = encoder.encode(input, Some(&mut self.compressor), self.crc, &mut encoded);
         let crc_before = std::mem::replace(&mut self.crc, summary.crc);
         let piece = SharedCompressedPiece { start, len, place, is_reset, crc_before, summary, encoded: encoded.into() };
+
         self.head = piece.end_offset();
         self.bytes += piece.memory_bytes();
         while self.bytes > LOG_BYTES_MAX
@@ -262,6 +264,7 @@ impl SharedStreams {
             self.all.get(key).is_some_and(|stream| stream.log.is_none()) && self.try_acquire_compressor(key, len, now);
         let Some(stream) = self.all.get_mut(key) else { return false };
         let Some(log) = &mut stream.log else { return false };
+
         let is_next = offset == log.head;
         let own_bytes = if is_next && last == stream.last_serial { 0 } else { len as u64 };
         let waiting_bytes = log.waiting_bytes + own_bytes;
@@ -272,6 +275,7 @@ impl SharedStreams {
             log.waiting_bytes = waiting_bytes;
             return false;
         }
+
         log.compress_and_append(encoder, input, (offset, len as u32), (origin.block_age, origin.start), is_reset);
         stream.last_serial += 1;
         true
@@ -284,6 +288,7 @@ impl SharedStreams {
         let before = stream.decayed_delivered_bytes(now);
         stream.record_delivered_bytes(len, now);
         let usage = stream.usage;
+
         let compressor = if self.holders.len() < self.holders_max {
             self.spare.pop().unwrap_or_else(new_compressor)
         } else {
@@ -298,9 +303,11 @@ impl SharedStreams {
             if least >= usage / 2 {
                 return false;
             }
+
             let loser = self.holders.swap_remove(index);
             self.all.get_mut(loser).and_then(|loser| loser.log.take()).map_or_else(new_compressor, |log| log.compressor)
         };
+
         let pieces = VecDeque::new();
         let log = DeflateLog { compressor, pieces, bytes: 0, head: 0, reset_at: 0, waiting_bytes: 0, crc: 0 };
         if let Some(stream) = self.all.get_mut(key) {

@@ -293,6 +293,7 @@ proptest! {
         let mut has_lone_heartbeats = false;
         core.add_consumer(0);
         core.add_consumer(0);
+
         for step in steps {
             let is_open = |index: usize| core.consumers.get(index).is_some_and(|consumer| consumer.is_open);
             match step {
@@ -326,6 +327,7 @@ proptest! {
                 _ => {}
             }
         }
+
         let early_heartbeats = core.finish_and_verify();
         prop_assert!(has_lone_heartbeats || early_heartbeats == 0);
     }

@@ -244,6 +244,7 @@ impl Http {
         {
             return Err(HttpError::BodyTooLarge(bytes_max));
         }
+
         let HttpState::Answer(mut exchange) = std::mem::take(&mut self.state) else { return Ok(false) };
         exchange.unread = Framing::None;
         let ask = exchange.expect_continue && unread != Framing::None;
@@ -372,6 +373,7 @@ impl Http {
         } else {
             body.decoder.decode(input, body.bytes_max, &mut body.bytes)
         };
+
         match decoded {
             Ok(progress) if !progress.done => (progress.consumed, HttpStep::Need),
             Ok(progress) => {
@@ -473,6 +475,7 @@ mod tests {
         let limits = HeadLimits::from(&Limits::default());
         let mut log = Vec::new();
         let mut kept: Vec<u8> = Vec::new();
+
         for piece in [&input[..cut], &input[cut..]] {
             kept.extend_from_slice(piece);
             loop {
@@ -484,6 +487,7 @@ mod tests {
                     log.push(format!("{what} {keep_alive}"));
                     keep_alive
                 };
+
                 let goes_on = match step {
                     HttpStep::Need => {
                         kept = bytes[used..].to_vec();
@@ -513,6 +517,7 @@ mod tests {
                         false
                     }
                 };
+
                 if !goes_on {
                     return log;
                 }

@@ -338,6 +338,7 @@ impl WebSocket {
             self.active_at = now;
             self.is_probed = false;
         }
+
         let active_at = self.active_at.max(awake_since);
         let is_ping_due = self.next_ping_at().is_due(now);
         let is_idle = match self.rules.liveness {
@@ -347,9 +348,11 @@ impl WebSocket {
         if is_idle && !self.tolerates_silence {
             return LivenessResult::TooLong;
         }
+
         let has_missed_probe = self.probe_deadline(awake_since).is_some_and(|due| due.is_due(now));
         self.is_probed &= !has_missed_probe;
         self.is_silent |= is_idle || has_missed_probe;
+
         if is_ping_due {
             encode_ping(out, b"");
             let due = Now(self.next_ping_at().0);
@@ -359,6 +362,7 @@ impl WebSocket {
                 Liveness::Ticks { every, .. } => (latest_tick_at_or_before(due, every, now), true),
             };
         }
+
         let next = self.next_liveness_check(awake_since);
         if is_ping_due { LivenessResult::Ping(next) } else { LivenessResult::Until(next) }
     }
@@ -697,6 +701,7 @@ mod tests {
                 let mut ws = new();
                 let mut out = Vec::new();
                 ws.set_ping_jitter(Jitter::for_slot(slot));
+
                 let due = ws.next_liveness_check(Now(0)).0;
                 assert!((15_000..=30_000).contains(&due));
                 assert_eq!(
@@ -705,10 +710,12 @@ mod tests {
                 );
                 ws.on_activity(Now(due + 5));
                 assert_eq!(ws.next_liveness_check(Now(0)).0, due + if has_ticks { 30_000 } else { 30_005 });
+
                 ws.on_activity(Now(40_000));
                 first.push(due / 1000);
                 after_speaking.push(ws.next_liveness_check(Now(0)).0 / 1000);
             }
+
             for seconds in [first, after_speaking] {
                 let busiest = seconds.iter().map(|second| seconds.iter().filter(|other| *other == second).count());
                 assert!(busiest.max().unwrap() <= 15, "an even spread has 10 pings in each second");

@@ -48,6 +48,7 @@ impl Connections {
             }
             is_heavy
         });
+
         let mut is_congested = false;
         for (group, mut backpressure) in Group::all().zip(by_group) {
             let pace = resources.process.group_backpressure(group);
@@ -59,6 +60,7 @@ impl Connections {
             }
             is_congested |= backpressure.slow || backpressure.admits != Admits::Everything;
         }
+
         if is_congested {
             resources.metrics.congested_turns.increment();
         }

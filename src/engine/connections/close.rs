@@ -132,12 +132,14 @@ impl ConnectionMut<'_> {
             ending,
             &self.resources.clock,
         ));
+
         let backlog = conn.queue.backlog_bytes();
         let message_len = conn.message_length_parser();
         conn.queue.truncate_at_message_boundary(self.resources.output.delivery_blocks(), message_len);
         self.resources.update_backlog_totals(conn, backlog);
         // The mark of a truncated piece no longer gives its offset in the stream.
         leave_shared_stream(self.resources, conn);
+
         match &conn.protocol {
             ProtocolState::WebSocket(_) => {
                 self.queue_ignoring_limit_and_close(|_, out| out.extend_from_slice(last));

@@ -30,6 +30,7 @@ impl Connections {
         if would_exceed_queue_limit(conn, run.len as usize, room, &resources.limits) {
             return Pushed::Full;
         }
+
         let now = resources.clock.now();
         if conn.queue.is_empty() {
             conn.progress_at = now;
@@ -39,6 +40,7 @@ impl Connections {
         if !conn.queue.push(resources.output.delivery_blocks(), run, mark) {
             return Pushed::Stale;
         }
+
         if let ProtocolState::EventStream(protocol) = &mut conn.protocol {
             protocol.on_message_queued(now);
         }

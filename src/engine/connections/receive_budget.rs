@@ -78,11 +78,13 @@ impl ConnectionMut<'_> {
         let now = self.resources.clock.now();
         let process = &self.resources.process;
         let borrows = self.conn.flags.borrows;
+
         let mut grant = process.grant_receive_budget(received, borrows, global_id, now);
         if grant == ReceiveGrant::Nothing {
             process.wait_for_receive_budget(self.resources.core);
             grant = process.grant_receive_budget(received, borrows, global_id, now);
         }
+
         match grant {
             ReceiveGrant::All => CONNECTION_BYTES_MAX,
             ReceiveGrant::Exempt(bytes) => bytes,

@@ -46,12 +46,14 @@ impl ConnectionMut<'_> {
         if response.status >= 400 {
             self.resources.log.log_error_response(self.resources.core, self.id, response);
         }
+
         let read_at =
             if let ProtocolState::Http(protocol) = &self.conn.protocol { protocol.body_completed_at() } else { None };
         let compresses = response.body.len() >= COMPRESSED_BODY_BYTES_MIN
             && response.status == 200
             && compression_offer(self.conn).gzip
             && response.fields.contains(&VARY);
+
         let Some((mut to, terms)) = complete_request(self.conn, close) else { return };
         let fields = [self.resources.record_response(terms.as_ref(), response.status), &response.fields];
         if compresses && !to.head {
@@ -65,12 +67,14 @@ impl ConnectionMut<'_> {
                 encode_response(out, to, date, response.status, fields, &response.body)
             });
         }
+
         if let Some(terms) = terms {
             self.resources.spare.recycle_headers(terms.fields);
         }
         if let Some(read_at) = read_at.filter(|_| response.status == ACCEPTED) {
             self.resources.metrics.publish_seconds.observe(self.resources.clock.elapsed_since(read_at));
         }
+
         if to.keep_alive {
             self.start_next_request_timeout();
         } else {
@@ -95,16 +99,19 @@ impl ConnectionMut<'_> {
             let refusal = Response { status: 400, fields: Vec::new(), body: (&b""[..]).into(), close: true };
             return self.respond(&refusal, Ending::ProtocolError);
         }
+
         let offer = compression_offer(self.conn);
         let Some((_, terms)) = complete_request(self.conn, true) else { return };
         // The device relay's frames carry secrets, so they are neither compressed nor delayed.
         let is_activity = terms.as_ref().is_some_and(|terms| terms.endpoint == Endpoint::Socket);
         let deflate = offer.deflate.filter(|_| is_activity);
+
         let mut fields = Cow::Borrowed(self.resources.record_response(terms.as_ref(), 101));
         if let Some(deflate) = deflate {
             fields.to_mut().push(("sec-websocket-extensions", deflate.response_header_value().into()));
         }
         self.queue_http_head(|out| encode_switch_to_websocket(out, &upgrade.accept, date, &fields));
+
         let mut protocol = WebSocket::new(upgrade, now);
         protocol.set_ping_jitter(Jitter::for_slot(self.id.slot));
         if let Some(deflate) = deflate {
@@ -112,6 +119,7 @@ impl ConnectionMut<'_> {
             let coding = Coding::WebSocket { takeover: deflate.takeover };
             self.conn.compression = Some(CompressionState::new(coding, GzipChecksum::default()));
         }
+
         self.conn.flags.delays = is_activity;
         let check_at = protocol.next_liveness_check(now);
         self.switch_protocol(ProtocolState::WebSocket(protocol));
@@ -125,6 +133,7 @@ impl ConnectionMut<'_> {
         let date = self.resources.clock.http_date();
         let offer = compression_offer(self.conn);
         let Some((to, terms)) = complete_request(self.conn, true) else { return };
+
         let endpoint = terms.as_ref().map(|terms| terms.endpoint);
         let may_compress = self.resources.core_settings.compression
             && matches!(endpoint, Some(Endpoint::Stream | Endpoint::SessionEvents));
@@ -132,6 +141,7 @@ impl ConnectionMut<'_> {
         if may_compress {
             own_fields.to_mut().push(VARY);
         }
+
         let fields = [self.resources.record_response(terms.as_ref(), 200), &own_fields];
         let framing = StreamFraming::for_version(to.version);
         if may_compress && offer.gzip {
@@ -142,6 +152,7 @@ impl ConnectionMut<'_> {
                 framing.encode(out, open.first);
             });
         }
+
         self.conn.flags.delays = endpoint == Some(Endpoint::Stream);
         let protocol = EventStream::new(open, framing, now, self.id.slot);
         let deadline = protocol.deadline();

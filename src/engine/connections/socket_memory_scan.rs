@@ -82,6 +82,7 @@ impl Connections {
         if !budget.measure_socket(&conn.socket, &mut conn.socket_use, now) {
             return budget.release_socket(&mut conn.socket_use);
         }
+
         let is_given_up = match conn.close_state.reason() {
             Some(Ending::SlowConsumer | Ending::Silent | Ending::Timeout) => true,
             // An HTTP client that has only shut down its sending side still reads its response.
@@ -93,6 +94,7 @@ impl Connections {
             conn.socket.reset_on_close();
             return budget.release_socket(&mut conn.socket_use);
         }
+
         if conn.flags.may_stall {
             conn.socket.set_stall_timeout(Some(PEER_SILENCE_MAX));
         }
@@ -110,6 +112,7 @@ impl Connections {
             self.scan.expire_closed_sockets(&mut resources.socket_budget, now);
             ScanProgress { next_slot: 0, held_bytes: self.scan.closed_bytes }
         });
+
         let mut stalled = Vec::new();
         for _ in 0..SOCKETS_PER_TURN {
             if progress.next_slot < self.slot_count() {
@@ -126,6 +129,7 @@ impl Connections {
                 return stalled;
             }
         }
+
         self.scan.progress = Some(progress);
         self.scan.schedule(now.after(SCAN_INTERVAL));
         stalled
@@ -149,10 +153,12 @@ impl Connections {
             stalled.push(id);
             return 0;
         }
+
         let held_bytes = if holds_memory { conn.socket_use.bytes() } else { 0 };
         if !conn.flags.awaits_socket_budget {
             return held_bytes;
         }
+
         if conn.socket_use.had_progress_at_last_measurement()
             && budget.writable_bytes_for_socket(conn.socket_use, now) > 0
         {

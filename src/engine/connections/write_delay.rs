@@ -63,6 +63,7 @@ impl Connections {
         else {
             return self.queue_shared_bytes(resources, id, run, Some(room), mark);
         };
+
         let bytes = conn.queue.bytes() + run.len as usize;
         let is_quiet = conn.next_event_write.is_due(now) && !conn.membership.contains(WorkList::Held);
         if is_quiet
@@ -75,12 +76,14 @@ impl Connections {
         if !conn.flags.writable || conn.membership.contains(WorkList::Flush) {
             return self.queue_shared_bytes(resources, id, run, Some(room), mark);
         }
+
         if would_exceed_queue_limit(conn, run.len as usize, Some(room), &resources.limits) {
             return Pushed::Full;
         }
         if !conn.queue.push(resources.output.delivery_blocks(), run, mark) {
             return Pushed::Stale;
         }
+
         conn.delayed_bytes = bytes as u32;
         conn.audience = self.audience;
         conn.progress_at = now;
@@ -106,11 +109,13 @@ impl Connections {
         let HeldWrites { wheel, urgent, due } = &mut self.held;
         urgent.clear();
         let Some(timers) = wheel else { return };
+
         let now = resources.clock.now();
         let delay = resources.core_settings.write_delay;
         let releases_all =
             delay.is_zero() || resources.output.delivery_blocks().bytes_in_use() > resources.limits.delivery_bytes_max;
         timers.advance(if releases_all { Now(u64::MAX) } else { now }, due);
+
         for id in due.drain(..) {
             let Some(conn) = self.all.get_mut(id) else { continue };
             if !releases_all && !conn.next_event_write.is_due(now) {
@@ -123,6 +128,7 @@ impl Connections {
                 self.lists.schedule_flush(id, conn);
             }
         }
+
         if releases_all {
             *wheel = None;
         }

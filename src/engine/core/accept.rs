@@ -122,6 +122,7 @@ impl AcceptState {
         let now = host.now();
         let process = &host.context().resources.process;
         let core = host.context().resources.core;
+
         match self.acceptor.accept(now) {
             Accepted::Nothing => return false,
             Accepted::OnReservedDescriptor(stream) => {

@@ -200,6 +200,7 @@ impl Drain {
             apply_action_to_all_connections(host, DrainAction::CloseIdle);
         }
         self.reject_stalled_requests(host);
+
         let context = host.context();
         let cores = context.resources.process.cores();
         let connections = context.connections.len();
@@ -210,6 +211,7 @@ impl Drain {
             debug!(core = context.resources.core.0, connections, "graceful shutdown timed out on this thread");
             return DrainStep::Done(Outcome::TimedOut);
         }
+
         let work_left = has_work_left(host);
         match self.stage {
             DrainStage::Sweep(until)
@@ -315,6 +317,7 @@ fn apply_action_to_connection<S: Service>(host: &mut ServiceHost<S>, action: Dra
             return conn.close_websocket(WebSocketClose { code: 1001, reason: "" }, Ending::Service);
         }
     };
+
     match (action, waiting) {
         (_, WaitingFor::Request) if conn.queue.is_empty() => conn.close_immediately(Ending::Drain),
         (_, WaitingFor::Request | WaitingFor::Discard) => conn.close_gracefully(Ending::Drain),

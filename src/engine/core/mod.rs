@@ -98,8 +98,10 @@ impl<S: Service> Core<S> {
             clock,
             is_watched,
         } = parts;
+
         let acceptor = Acceptor::new(listeners, poll.registry(), process.is_port_inherited)?;
         process.opening[usize::from(core.0)].listeners.get_or_init(|| acceptor.listeners());
+
         let wheel = TimerWheel::new();
         let output = Output::default();
         let core_settings = service.extra_limits();
@@ -124,6 +126,7 @@ impl<S: Service> Core<S> {
             cuts: Vec::new(),
             next_wakeup: NextWakeup::default(),
         };
+
         Ok(Self {
             host: ServiceHost::new(service, Context::new(resources, mailbox)),
             poll,
@@ -163,34 +166,41 @@ impl<S: Service> Core<S> {
         resources.metrics.turns.increment();
         resources.next_wakeup.clear();
         mailbox.inbox().clear_notification();
+
         events.iter().for_each(|event| self.record_readiness(event));
         self.apply_reloads();
         self.accept_state.accept_batch(&mut self.host, &mut self.reader, self.poll.registry());
         self.begin_drain();
         self.expiry.handle_expired_timers(&mut self.host);
+
         self.reader.read_ready_connections(&mut self.host);
         migration::perform_requested_moves(&mut self.host, &mut self.reader, self.poll.registry());
         self.host.remove_ended_connections();
         self.host.exchange_mail();
         self.host.remove_ended_connections();
+
         let Context { connections, resources, .. } = self.host.context_mut();
         connections.flush(resources, self.batch.as_mut());
         self.expiry.fire_postponed_timers(&mut self.host);
         self.host.notify_of_emptied_queues();
+
         self.host.enforce_backlog_limit();
         self.host.reset_stalled_sockets();
         self.host.enforce_delivery_block_limit();
         let Context { connections, resources, .. } = self.host.context_mut();
         connections.update_lagging_metric(resources);
         connections.update_backpressure(resources);
+
         self.host.remove_ended_connections();
         self.host.close_sockets();
+
         let context = self.host.context_mut();
         for publisher in
             publish_ordering::report_progress_and_release_publishes(&context.connections, &mut context.resources)
         {
             context.resume(publisher);
         }
+
         let expects_more = self.accept_state.has_sockets_from_other_cores();
         let outcome = self.drain.as_mut().and_then(|drain| drain.advance(&mut self.host, expects_more));
         outbox::end_iteration(self.host.context_mut());
@@ -250,6 +260,7 @@ impl<S: Service> Core<S> {
             resources.metrics.turn_seconds.observe(turn_ended.saturating_sub(began));
             connections.record_latency(turn_ended, resources);
         }
+
         let begins_round = publish_ordering::begin_requested_sync_rounds(&mut self.host.context_mut().resources);
         let mut timeout = if begins_round { Some(Duration::ZERO) } else { self.poll_timeout() };
         let sleeps = timeout != Some(Duration::ZERO);
@@ -259,10 +270,12 @@ impl<S: Service> Core<S> {
                 timeout = Some(Duration::ZERO);
             }
         }
+
         let result = self.poll.poll(events, timeout);
         if sleeps {
             self.host.context().mailbox.inbox().after_sleep();
         }
+
         // An unlimited sleep has no deadline to miss, so it is never treated as a stall.
         self.turn_began = Some(self.read_clock(timeout));
         self.host.context_mut().resources.clock.refresh_time_of_day();
@@ -291,6 +304,7 @@ impl<S: Service> Core<S> {
         if busy {
             return Some(Duration::ZERO);
         }
+
         let now = self.host.now();
         let timers = [
             context.resources.wheel.next_deadline(),

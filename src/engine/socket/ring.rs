@@ -46,6 +46,7 @@ impl SendRing {
     pub(crate) fn send_all(&mut self, sends: &[(RawFd, &[u8])], results: &mut Vec<i32>) {
         results.clear();
         results.resize(sends.len(), 0);
+
         for (sends, results) in sends.chunks(SENDS_MAX).zip(results.chunks_mut(SENDS_MAX)) {
             let mut queue = self.0.submission();
             let mut pending = 0;
@@ -56,6 +57,7 @@ impl SendRing {
                 pending += usize::from(unsafe { queue.push(&send.user_data(index as u64)) }.is_ok());
             }
             drop(queue);
+
             while pending > 0 {
                 if let Err(error) = self.0.submit_and_wait(pending)
                     && !matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::WouldBlock)

@@ -116,6 +116,7 @@ impl TlsSession {
             }
             input = input.get_mut(discard..).unwrap_or_default();
         }
+
         // Input after `close_notify` is ignored (RFC 8446, section 6.1).
         let rest = if self.peer_closed { &[] } else { &*input };
         if rest.len() > RECORD_BYTES_MAX {

@@ -97,11 +97,13 @@ impl WriteQueue {
             blocks.release_slice(slice);
             return true;
         }
+
         self.bytes += slice.len as usize;
         if self.first.len == 0 {
             self.first = slice;
             return true;
         }
+
         let last = self.more.back_mut().unwrap_or(&mut self.first);
         let adjacent = last.block == slice.block && last.start + last.len == slice.start;
         // Marks that are offsets in one stream grow by the pushed length. Different streams must not be merged, or
@@ -305,6 +307,7 @@ impl WriteQueue {
                 self.backlog = None;
             }
         }
+
         let mut shorten = |len: &mut u32| {
             *len = (*len).min(u32::try_from(left).unwrap_or(u32::MAX));
             left -= *len as usize;
@@ -320,6 +323,7 @@ impl WriteQueue {
             }
             kept
         });
+
         self.bytes = keep + self.encrypted_or_compressed_bytes();
         // The front piece may end exactly where the socket stopped.
         self.discard_sent_bytes(blocks, 0);
@@ -479,19 +483,23 @@ mod tests {
                 assert!(other.push(&mut blocks, run, 2));
             }
             push(&mut queue, &mut blocks, 0, b"behind", 3);
+
             let place = |queue: &WriteQueue, blocks: &DeliveryBlocks| {
                 let part = queue.unsent_byte_slices(blocks).find(|part| part.len() >= large.len()).map(<[u8]>::as_ptr);
                 part.expect("the large message should be in one part")
             };
             let before = place(&queue, &blocks);
             let all = queued_bytes(&queue, &blocks);
+
             let age = blocks.seal_oldest_blocks_over_limit(0);
             assert_eq!(queue.move_to_backlog(&mut blocks, age), all.len());
             assert_eq!(place(&queue, &blocks) == before, !shared);
             assert_eq!(unsent_pieces(&queue), [(1, 5), (2, large.len()), (3, 6)]);
+
             blocks.end_iteration();
             assert_eq!(queued_bytes(&queue, &blocks), all);
             assert_eq!(blocks.bytes_in_use(), if shared { large.len() } else { 0 });
+
             queue.discard_sent_bytes(&mut blocks, 5 + large.len());
             assert_eq!(queue.backlog_bytes(), 6);
         }
@@ -533,6 +541,7 @@ mod tests {
             let mut mark = 0;
             // Where the last inserted message ends in the model.
             let mut inserted_end = 0_usize;
+
             for step in steps {
                 match step {
                     Step::Push { lane, len } => {
@@ -577,12 +586,14 @@ mod tests {
                     }
                     Step::EndTurn => blocks.end_iteration(),
                 }
+
                 prop_assert_eq!(queue.bytes(), model.len());
                 prop_assert_eq!(&queued_bytes(&queue, &blocks), &model);
                 let mut sum = 0;
                 queue.for_each_unsent(&mut |piece| sum += piece.bytes);
                 prop_assert_eq!(sum, model.len());
             }
+
             queue.clear(&mut blocks);
             blocks.end_iteration();
             // Each of the three lanes keeps its open block, and so do private messages.

@@ -62,6 +62,7 @@ impl SendBatch {
             // A stale entry. Its connection may be in the batch already.
             return true;
         }
+
         let len = conn.queue.bytes();
         let is_ready = conn.flags.writable
             && conn.close_state.phase() != ClosePhase::Over
@@ -69,6 +70,7 @@ impl SendBatch {
         if !is_ready || !(1..=PLAINTEXT_BYTES_MAX).contains(&len) {
             return false;
         }
+
         let start = self.staged_bytes;
         let free = &mut self.staged[self.staged_bytes..];
         if let Some(tls) = conn.socket.tls_mut() {
@@ -86,6 +88,7 @@ impl SendBatch {
             free[..len].copy_from_slice(conn.queue.contiguous_prefix(blocks, len, &mut self.joined));
             self.staged_bytes += len;
         }
+
         let staged = (self.staged_bytes > start).then_some(start..self.staged_bytes);
         self.sends.push(StagedSend { id: of.id, socket: conn.socket.descriptor(), staged });
         true

@@ -37,6 +37,7 @@ impl FlushBudget {
         if of.conn.queue.is_empty() || !of.conn.flags.writable {
             return of.resume_work_waiting_for_write(0);
         }
+
         let conn = &mut *of.conn;
         let resources = &mut *of.resources;
         let backlog_before = conn.queue.backlog_bytes();
@@ -55,12 +56,14 @@ impl FlushBudget {
                     of.lists.wait_for_compressor(of.id, conn)
                 };
             }
+
             match batch.map(|batch| batch.add_compressed_bytes(of.id, conn, encoded)) {
                 Some(Ok(())) => return resources.update_backlog_totals(conn, backlog_before),
                 Some(Err(error)) => Err(error),
                 None => write_compressed_output(conn, &mut resources.compression),
             }
         };
+
         resources.update_backlog_totals(conn, backlog_before);
         match result {
             Ok(taken) => of.count_write_and_resume_waiting_work(taken),

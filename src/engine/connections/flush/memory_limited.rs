@@ -35,12 +35,14 @@ impl Connections {
         if !is_due || !conn.flags.writable || conn.queue.is_empty() {
             return false;
         }
+
         resources.socket_budget.measure_socket(&conn.socket, &mut conn.socket_use, now);
         let capacity = resources.socket_budget.writable_bytes_for_socket(conn.socket_use, now);
         // A compressed connection gets one small write per visit anyway.
         if capacity >= conn.queue.bytes() || (capacity > 0 && conn.compression.is_some()) {
             return false;
         }
+
         conn.membership.leave(WorkList::Flush);
         flush.calls = flush.calls.saturating_sub(1);
         if capacity == 0 {
@@ -50,6 +52,7 @@ impl Connections {
             self.request_scan(now);
             return true;
         }
+
         let backlog_before = conn.queue.backlog_bytes();
         let result = resources.output.write_at_most(&mut conn.socket, &mut conn.queue, capacity);
         resources.update_backlog_totals(conn, backlog_before);

@@ -151,6 +151,7 @@ impl Connections {
         while visited < waiting && flush.has_calls_and_bytes_left() {
             let next = self.lists.pop_connection_to_flush(list);
             let next = next.filter(|&id| !self.write_if_memory_limited(id, resources, flush));
+
             if let Some(mut conn) = next.and_then(|id| self.get_mut_with_resources(id, resources)) {
                 if conn.compression.is_some() {
                     flush.write_compressed(&mut conn, batch.as_deref_mut().filter(|_| list != FlushList::Responses));
@@ -248,6 +249,7 @@ impl FlushBudget {
         if conn.close_state.phase() == ClosePhase::Over {
             return;
         }
+
         let backlog_before = conn.queue.backlog_bytes();
         let calls_before = self.calls;
         let mut sent = 0;
@@ -267,10 +269,12 @@ impl FlushBudget {
                 }
             }
         }
+
         resources.update_backlog_totals(conn, backlog_before);
         resources.metrics.writes.add((calls_before - self.calls) as u64);
         resources.metrics.bytes_out.add(sent as u64);
         resources.log.record_bytes_written(of.id, sent);
+
         match result {
             Ok(()) => of.resume_work_waiting_for_write(sent),
             Err(error) => of.on_write_error(&error),
@@ -318,6 +322,7 @@ impl ConnectionMut<'_> {
             tls.close();
             self.schedule_pending_ciphertext();
         }
+
         let conn = &mut *self.conn;
         conn.delayed_bytes = 0;
         if sent > 0 {
@@ -327,6 +332,7 @@ impl ConnectionMut<'_> {
                 protocol.on_bytes_sent(sent);
             }
         }
+
         if conn.queue.is_empty() {
             if std::mem::take(&mut conn.flags.notify_drained) {
                 self.lists.add_drained_connection(self.id);
@@ -342,6 +348,7 @@ impl ConnectionMut<'_> {
         } else {
             self.lists.add_lagging_consumer(self.id, conn);
         }
+
         // Input may have been paused until the queue shrank.
         self.lists.schedule_input(self.id, self.conn);
     }

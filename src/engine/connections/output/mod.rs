@@ -145,6 +145,7 @@ fn with_io_slices<'a, R>(
     let mut pieces = [IoPart::Copied { start: 0, end: 0 }; PARTS_MAX];
     let mut count = 0;
     let mut offered = 0;
+
     for part in parts {
         if offered >= GATHER_BYTES_MAX {
             break;
@@ -168,6 +169,7 @@ fn with_io_slices<'a, R>(
         }
         offered += part.len();
     }
+
     let mut slices = [IoSlice::new(&[]); PARTS_MAX];
     for (slice, piece) in slices.iter_mut().zip(pieces).take(count) {
         *slice = IoSlice::new(match piece {

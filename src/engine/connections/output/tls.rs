@@ -35,10 +35,12 @@ impl TlsWriter {
             queue.set_encrypted_or_compressed_bytes(unsent - taken);
             return Ok((taken, unsent));
         }
+
         self.ciphertext.resize(PLAINTEXT_BYTES_MAX + OVERHEAD_BYTES_MAX, 0);
         let plaintext = queue.contiguous_prefix(blocks, bytes_max.min(PLAINTEXT_BYTES_MAX), &mut self.plaintext);
         let len = socket.tls_mut().ok_or(io::ErrorKind::NotConnected)?.encrypt(plaintext, &mut self.ciphertext)?;
         let encrypted = plaintext.len();
+
         let taken = socket.write(&self.ciphertext[..len])?;
         queue.discard_sent_bytes(blocks, encrypted);
         if let Some(tls) = socket.tls_mut().filter(|_| taken < len) {

@@ -74,6 +74,7 @@ impl SocketReader {
         let Some(mut conn) = host.find_connection(id) else { return 0 };
         conn.membership.leave(WorkList::Input);
         conn.flags.unread = false;
+
         let mut read = 0;
         let mut inflating_cost = 0;
         loop {
@@ -90,6 +91,7 @@ impl SocketReader {
                 conn.wait_for_receive_budget();
                 break;
             }
+
             if conn.protocol.is_inflating() {
                 inflating_cost = CONNECTION_BYTES_MAX;
             }
@@ -98,6 +100,7 @@ impl SocketReader {
                 record_upload_progress(host, id, 0);
                 continue;
             }
+
             let bytes = if conn.socket.awaits_proxy_header() {
                 proxy_header::read_header(host, id, &mut self.buffer)
             } else if conn.socket.tls().is_some() {
@@ -110,6 +113,7 @@ impl SocketReader {
                 None => break,
             }
         }
+
         let resources = &mut host.context_mut().resources;
         resources.metrics.bytes_in.add(read as u64);
         resources.log.record_bytes_read(id, read);
@@ -205,6 +209,7 @@ fn on_eof<S: Service>(host: &mut ServiceHost<S>, id: ConnId) {
     {
         return;
     }
+
     match (&conn.protocol, conn.close_state.phase()) {
         (_, ClosePhase::Lingering(_)) => conn.close_after_delivery(Ending::Complete),
         (_, ClosePhase::Finishing(_) | ClosePhase::Over) => {}

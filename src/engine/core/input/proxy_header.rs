@@ -20,6 +20,7 @@ pub(super) fn read_header<S: Service>(host: &mut ServiceHost<S>, id: ConnId, buf
         Ok(bytes) => (ProxyHeader::parse(&buffer[..bytes]), bytes == 0 || conn.flags.peer_ended),
         Err(error) => (ProxyHeader::Partial, error.kind() != ErrorKind::WouldBlock),
     };
+
     match header {
         ProxyHeader::Partial if has_ended => on_eof(host, id),
         ProxyHeader::Partial => {
@@ -40,6 +41,7 @@ pub(super) fn read_header<S: Service>(host: &mut ServiceHost<S>, id: ConnId, buf
                 conn.close_immediately(Ending::SocketError);
                 return None;
             }
+
             conn.socket.set_proxied_client(client);
             // Restarting the record gives the log and the admin API the client's address.
             let context = host.context_mut();

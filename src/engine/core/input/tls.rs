@@ -34,17 +34,20 @@ impl TlsReader {
             on_eof(host, id);
             return None;
         }
+
         let held = tls.incomplete_record_bytes().len();
         let was_handshaking = tls.is_handshaking();
         if self.ciphertext.is_empty() {
             self.ciphertext = vec![0; RECORD_BYTES_MAX + CONNECTION_BYTES_MAX];
         }
         self.ciphertext[..held].copy_from_slice(tls.incomplete_record_bytes());
+
         let room = room.clamp(READ_BYTES_MIN, CONNECTION_BYTES_MAX);
         let read = read_from_socket(host, id, &mut self.ciphertext[held..held + room])?;
         if read == 0 {
             return Some(0);
         }
+
         let input = &mut self.ciphertext[..held + read];
         let mut conn = host.find_connection(id)?;
         let tls = conn.socket.tls_mut()?;
@@ -55,6 +58,7 @@ impl TlsReader {
             host.reject_request(id, HttpError::Malformed("this port requires TLS; use https:// or wss://"));
             return Some(read);
         }
+
         self.plaintext.clear();
         if let Err(error) = tls.decrypt(input, &mut self.plaintext) {
             debug!(peer = conn.socket.client_address().map(display), %error, "closing a connection after a TLS error");
@@ -65,6 +69,7 @@ impl TlsReader {
             host.context().resources.metrics.tls_handshake_failures.add(u64::from(was_handshaking));
             return None;
         }
+
         let is_established = was_handshaking && !tls.is_handshaking();
         let is_resumed = tls.is_resumed();
         if tls.has_peer_closed() {
@@ -75,6 +80,7 @@ impl TlsReader {
         if is_established {
             on_established(host, id, is_resumed);
         }
+
         if !self.plaintext.is_empty() {
             process_received_bytes(host, id, &mut self.plaintext);
         }

@@ -50,6 +50,7 @@ impl<S: Service> ServiceHost<S> {
             if used > 0 && conn.protocol.is_inflating() {
                 return FeedProgress { used, partial: false };
             }
+
             let (bytes, needs_more) = match &mut conn.protocol {
                 ProtocolState::Http(_) => self.run_http_decode_step(id, rest),
                 ProtocolState::WebSocket(_) => self.run_websocket_decode_step(id, rest),
@@ -60,6 +61,7 @@ impl<S: Service> ServiceHost<S> {
                     (rest.len(), true)
                 }
             };
+
             used += bytes;
             if needs_more {
                 return FeedProgress { used, partial: true };
@@ -75,6 +77,7 @@ impl<S: Service> ServiceHost<S> {
         let turn_began = self.context().resources.clock.precise_now();
         let Some(mut conn) = self.find_connection(id) else { return (input.len(), false) };
         let ProtocolState::Http(protocol) = &mut conn.protocol else { return (0, false) };
+
         let had_begun = protocol.has_partial_head();
         let (used, step) = protocol.decode_next(input, &head_limits);
         match step {
@@ -118,6 +121,7 @@ impl<S: Service> ServiceHost<S> {
         let route = if terms.endpoint == Endpoint::Other { self.service().route_label(head) } else { None };
         let is_passed_on = self.should_pass_to_service(LateInput::Request(head));
         let compresses = self.context().resources.core_settings.compression;
+
         let mut conn = self.find_connection(id)?;
         let is_guest = !conn.flags.counted;
         let ProtocolState::Http(protocol) = &mut conn.protocol else { return None };
@@ -126,6 +130,7 @@ impl<S: Service> ServiceHost<S> {
         }
         let endpoint = terms.endpoint;
         protocol.set_response_metadata(terms, route);
+
         if head.expect_other {
             self.reject_request(id, HttpError::Expectation);
             return None;
@@ -141,12 +146,14 @@ impl<S: Service> ServiceHost<S> {
             self.reject_with_response(id, HttpError::Busy, response);
             return None;
         }
+
         let mut conn = self.find_connection(id)?;
         let is_first = !std::mem::replace(&mut conn.flags.known, true);
         if let ProtocolState::Http(protocol) = &mut conn.protocol {
             protocol.mark_request_dispatched();
         }
         conn.set_deadline(NEVER);
+
         if is_first {
             let resources = &mut self.context_mut().resources;
             resources.opening.unread -= 1;
@@ -159,6 +166,7 @@ impl<S: Service> ServiceHost<S> {
                 return Some(Verdict::Defer);
             }
         }
+
         Some(self.call_service(|service, context| service.on_request(context, id, head)))
     }
 
@@ -205,6 +213,7 @@ impl<S: Service> ServiceHost<S> {
         let is_memory_scarce = resources.core_settings.compression && !resources.process.has_receive_capacity();
         let input_bytes = input.len();
         let Some(mut conn) = self.find_connection(id) else { return (input_bytes, false) };
+
         let queued = conn.queue.bytes();
         let decoded = conn.queue_ignoring_limit_and_close(|conn, out| match &mut conn.protocol {
             ProtocolState::WebSocket(protocol) => {
@@ -214,12 +223,14 @@ impl<S: Service> ServiceHost<S> {
             ProtocolState::Http(_) | ProtocolState::EventStream(_) => None,
         });
         let Some((used, step)) = decoded else { return (0, false) };
+
         let replied = conn.queue.bytes();
         if replied > queued
             && let ProtocolState::WebSocket(protocol) = &mut conn.protocol
         {
             protocol.on_replies_queued(replied);
         }
+
         conn.flags.resumed = false;
         let message = match step {
             WebSocketStep::Need => return (used, used == input_bytes),
@@ -231,6 +242,7 @@ impl<S: Service> ServiceHost<S> {
                 return (used, false);
             }
         };
+
         let message_bytes = if let Message::Text(text) = &message { text.len() } else { 0 };
         conn.flags.has_sent_message = true;
         let flow = self.call_service(|service, context| service.on_message(context, id, message));

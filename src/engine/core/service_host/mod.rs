@@ -162,6 +162,7 @@ impl<S: Service> ServiceHost<S> {
                 (HttpError::NoRoom, WebSocketClose { code: 1013, reason }, Ending::Refused)
             }
         };
+
         debug!(
             target: LOG_TARGET,
             slot = id.slot,
@@ -184,21 +185,25 @@ impl<S: Service> ServiceHost<S> {
             let cut = DisconnectRecord { who: self.service.who(cut.conn), ..cut };
             self.context.resources.log.log_disconnect(self.context.resources.core, cut);
         }
+
         // A callback may close further connections.
         loop {
             while let Some(id) = self.context.connections.work_lists_mut().pop_closing_connection() {
                 self.call_service(|service, context| service.on_closing(context, id));
             }
+
             let Some(id) = self.context.connections.work_lists_mut().pop_ended_connection() else { break };
             let resources = &mut self.context.resources;
             let who = if resources.log.will_log_close(id) { self.service.who(id) } else { ClientIdentity::default() };
             let Some(conn) = self.context.connections.remove(id, resources) else { continue };
+
             let ending = conn.close_state.reason().unwrap_or(Ending::Peer);
             if conn.flags.counted {
                 resources.metrics.connections.lower(conn.kind());
             }
             resources.metrics.endings.increment(ending);
             resources.log.log_closed(resources.core, id, &conn, ending, &who);
+
             if conn.flags.counted {
                 self.closing.push(conn.socket, resources);
             } else {

@@ -45,6 +45,7 @@ impl<S: Service> ServiceHost<S> {
         let keep_alive_time = self.context().resources.limits.keep_alive_time;
         let Some(mut conn) = self.find_connection(id) else { return };
         let ProtocolState::Http(protocol) = &conn.protocol else { return };
+
         let read_until = conn.progress_at.after(keep_alive_time);
         match protocol.awaited_stage() {
             WaitingFor::Answer => {}
@@ -71,11 +72,13 @@ impl<S: Service> ServiceHost<S> {
         if self.enforce_upload_timeouts(id) {
             return;
         }
+
         let now = self.now();
         let resources = &self.context().resources;
         let awake_since = resources.clock.last_stall_end();
         let draining = resources.draining;
         let Some(mut conn) = self.find_connection(id) else { return };
+
         let is_read = conn.accepts_input() && !conn.membership.contains(WorkList::Starved);
         let was_probed = matches!(&conn.protocol, ProtocolState::WebSocket(protocol) if protocol.has_pending_probe());
         let silence = conn.queue_ignoring_limit_and_close(|conn, out| match &mut conn.protocol {
@@ -84,11 +87,13 @@ impl<S: Service> ServiceHost<S> {
             }
             _ => None,
         });
+
         match silence {
             Some(LivenessResult::TooLong) => conn.close_immediately(Ending::Silent),
             Some(LivenessResult::Ping(next) | LivenessResult::Until(next)) => {
                 conn.set_deadline(next);
                 conn.schedule_upload_check();
+
                 let ProtocolState::WebSocket(protocol) = &conn.protocol else { return };
                 let is_silent = is_read && protocol.is_peer_silent();
                 let has_missed_probe = is_silent && was_probed && !protocol.has_pending_probe();
