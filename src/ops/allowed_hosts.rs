@@ -101,6 +101,7 @@ mod tests {
         ] {
             assert!(hosts.allows(own.as_bytes()), "{own}");
         }
+
         for foreign in [
             "",
             "evil.test",

@@ -43,6 +43,7 @@ pub fn install_signal_handlers(
     let mut signals = Signals::new([SIGHUP, SIGTERM, SIGINT].iter().skip(usize::from(is_ignored)))?;
     let drain = spawn_worker_run_per_trigger("drain", drain)?;
     let reload = spawn_worker_run_per_trigger("reload", reload)?;
+
     thread::Builder::new().name("signals".to_owned()).spawn(move || {
         let mut first_at: Option<Instant> = None;
         for signal in signals.forever() {

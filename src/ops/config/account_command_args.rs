@@ -94,6 +94,7 @@ pub(super) fn define_account_commands() -> [Command; 4] {
              and changes devices. Making calls or sending events needs 'read,rpc,write'",
         );
     let new_name = name().help("A unique name of 1 to 256 bytes, without control characters");
+
     [
         noun("account", "Add, list and delete device relay accounts", "account add ann").subcommands([
             define_command_with_example("add", "Create an account", "account add ann --data-dir /var/lib/aep-relay")

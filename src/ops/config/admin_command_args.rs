@@ -99,6 +99,7 @@ pub(super) fn define_admin_commands() -> [Command; 9] {
     let switch = |text: &str| parse_switch(text).ok_or("expected on or off");
     let ready = Arg::new("ready").value_name("on|off").required(true).value_parser(switch);
     let filter = Arg::new("filter").value_name("FILTER").required(true);
+
     [
         define_admin_command(
             "top",

@@ -41,6 +41,7 @@ pub(super) fn resolve_admin_settings(
         CAPTURES.into_iter().find(|capture| capture.eq_ignore_ascii_case(text))
     })?;
     let connections_max = settings.read_count("admin-connections", CONNECTIONS_DEFAULT, 1..=CONNECTIONS_MAX)?;
+
     let Some(address) = address else { return Ok((None, token, source)) };
     if let ListenAddress::Inet(address) = &address
         && address.port() != 0
@@ -60,6 +61,7 @@ pub(super) fn resolve_admin_settings(
             "AEP_ADMIN_TOKEN is the same as AEP_TOKEN, which every client has; choose a different admin token",
         ));
     }
+
     let ip = match &address {
         ListenAddress::Inet(address) => address.ip(),
         ListenAddress::Unix(_) => Ipv4Addr::LOCALHOST.into(),

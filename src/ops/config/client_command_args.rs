@@ -207,12 +207,14 @@ fn tail_args(args: &mut ArgMatches) -> TailArgs {
         Some((name, values))
     });
     let having = having.collect();
+
     let from: Vec<TailFrom> = args.remove_many("from").into_iter().flatten().collect();
     let positions = from.iter().filter_map(|from| match from {
         TailFrom::Positions(positions) => Some(positions.clone()),
         TailFrom::Latest | TailFrom::All => None,
     });
     let positions: Vec<_> = positions.flatten().collect();
+
     TailArgs {
         having,
         severity: args.remove_one("severity"),
@@ -433,6 +435,7 @@ fn add_send_arguments(command: Command) -> Command {
         let wait = parse_duration(text).filter(|wait| !wait.is_zero() && *wait <= Duration::from_secs(86_400));
         wait.ok_or("expected a duration above 0 and up to 24h, such as 30, 30s or 5m")
     };
+
     command.args([
         attribute_argument("session", "SESSION", "Session whose agent receives the command").long(None).required(true),
         Arg::new("type")

@@ -79,6 +79,7 @@ pub(super) fn define_dlq_command() -> Command {
         verb.args([id(), session, tenant().conflicts_with("id")])
             .group(ArgGroup::new("selection").args(["id", "session"]).required(true))
     };
+
     let list = verb("list", "List dead letters, oldest first", "list --limit 20").args([
         tenant(),
         flag("session", "Select only this session's dead letters").value_name("NAME").alias("session-id"),
@@ -92,6 +93,7 @@ pub(super) fn define_dlq_command() -> Command {
     let url = flag("url", "Send the request to the relay or load balancer at this URL");
     let url = url.value_name("URL").value_parser(RelayUrl::parse);
     let redrive = verb("redrive", "Deliver dead letters again (needs a running relay)", "redrive --session worker");
+
     verb(
         "dlq",
         "List, show, resend or drop dead letters (events whose delivery failed)",

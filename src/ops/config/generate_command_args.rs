@@ -80,6 +80,7 @@ pub(super) fn define_generate_command() -> Command {
         Command::new(name).about(about).after_help(help_footer_with_example(&format!("{name} {example}"))).arg(output)
     };
     let shell = Arg::new("shell").value_name("SHELL").required(true).value_parser(value_parser!(Shell));
+
     Command::new("generate")
         .about("Generate deployment files, man pages or shell completions")
         .after_help(help_footer_with_example("systemd --output /etc/systemd/system"))

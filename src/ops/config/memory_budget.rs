@@ -69,6 +69,7 @@ pub(super) fn resolve_limits(
     if !has_explicit_limit(settings) && scope == SettingScope::Server && !plan.fits_budget()? {
         return Err(plan.budget_too_small_error()?);
     }
+
     let message_bytes_max = DeviceLimits::default().frame_bytes_max;
     if settings.find_by_precedence("max-connections").is_some() {
         plan.connections = 0;
@@ -81,8 +82,10 @@ pub(super) fn resolve_limits(
         let preferred = connections_for_memory(memory, CONNECTIONS_PREFERRED);
         plan.connections = find_largest_satisfying(plan.connections, preferred, fits)?.unwrap_or(plan.connections);
     }
+
     let fits = |share| MemoryPlan { share, ..plan }.fits_budget();
     plan.share = find_largest_satisfying(0, SHARES * (memory / GROWTH_BYTES).max(1), fits)?.unwrap_or(0);
+
     let mut limits = plan.resolve_planned_limits()?;
     limits.strict_validation = settings.read_binary_choice("validate", "compatible", "strict")?;
     Ok((limits, memory, plan.share < SHARES))
@@ -138,9 +141,11 @@ impl<'a, 'b> MemoryPlan<'a, 'b> {
         let defaults = Limits::default();
         let share = share.max((connections * SUBSCRIPTION_BYTES * SHARES).div_ceil(defaults.remembered_bytes_max));
         let scaled = |default: usize| default * share / SHARES;
+
         let sessions = settings.read_switch("sessions", false)?;
         let has_devices = settings.read_switch("devices", false)?;
         let [tls, cluster] = ["tls-cert", "cluster-url"].map(|flag| settings.find_by_precedence(flag).is_some());
+
         let possible = machine.connection_capacity(cores).min(limits::CONNECTIONS_MAX);
         let proportional = scaled(possible.min(CONNECTIONS_DEFAULT));
         // A plan without a share sizes the messages, which come before further connections.
@@ -148,6 +153,7 @@ impl<'a, 'b> MemoryPlan<'a, 'b> {
         // Connections beyond the plan's proportion of the descriptors must not take those of the reserve.
         let with_reserve = affordable.min(machine.connection_capacity_with_reserve(cores));
         let connections_max = proportional.max(with_reserve).max(connections).clamp(1, possible);
+
         // Buffers that must hold whole bodies get at most half of the memory.
         let body_bytes = (memory / 2 / Limits::bodies_min(cores)).clamp(MESSAGE_BYTES_MIN, defaults.body_bytes_max);
         let waiting_bytes = defaults.devices.waiting_bytes_max;
@@ -157,6 +163,7 @@ impl<'a, 'b> MemoryPlan<'a, 'b> {
             waiting_bytes_max: waiting_bytes.min(memory / 3).max(scaled(waiting_bytes)).max(1),
             ..defaults.devices
         };
+
         let released = Limits {
             tls,
             cluster,
@@ -168,6 +175,7 @@ impl<'a, 'b> MemoryPlan<'a, 'b> {
             write_queue_bytes_max: 0,
             ..defaults
         };
+
         let core = CoreSettings { history: settings.read_switch("history", false)?, ..CoreSettings::default() };
         let core = core.with_compression_memory_limit(memory / 4 / cores);
         resolve_limit_rows(settings, AllLimits { released, core }, cores, scaled)
@@ -244,11 +252,13 @@ mod tests {
             if features.contains(&FEATURES[1]) && features.contains(&FEATURES[4]) {
                 continue;
             }
+
             // The lengths of the lists have no common factor, so the cases cover their combinations evenly.
             let mib = sizes[case % 12];
             let cores = [1, 2, 3, 8, 16, 32, 64][case % 7];
             let descriptors = [2048, 20_000, 65_536, 1 << 19, 1 << 20][case % 5];
             eprintln!("{mib} MiB, {cores} cores, {descriptors} descriptors, {features:?}");
+
             let resolved = resolve_test_config(mib, cores, &features, descriptors);
             outcomes[usize::from(resolved.is_err())] += 1;
             let error = match resolved {
@@ -258,6 +268,7 @@ mod tests {
                 }
                 Err(error) => error.to_string(),
             };
+
             let needed = error.split_once("at least ").and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
             let needed: usize = needed.unwrap_or_else(|| panic!("{error}"));
             assert!((mib + 1..1536).contains(&needed), "{error}");
@@ -267,6 +278,7 @@ mod tests {
                 descriptors,
             );
         }
+
         assert!(outcomes.iter().all(|count| *count > 100), "{outcomes:?}");
     }
 

@@ -327,6 +327,7 @@ impl Config {
             Settings::new(&flag, variable).with_scope(args.scope).with_files(FileReader::for_reload(earlier_files));
         let (file, auth) = file::read_config_file(&settings)?;
         let settings = settings.with_fallback_values(running.into_iter().chain(file).collect());
+
         let cores = memory_budget::resolve_cores(&settings, machine)?;
         let (socket, host) = listen_address(&settings)?;
         let (token, token_source) = token::resolve_token_setting(&settings, "AEP_TOKEN", "token-file")?;
@@ -337,6 +338,7 @@ impl Config {
         token::reject_named_token_equal_to_unrestricted(auth.as_ref(), [&token, &admin_token])?;
         let database_url = database_url::resolve_database_url(&settings, "database-url")?;
         let failover = FailoverSettings::resolve(&settings, &limits.released, database_url.as_ref())?;
+
         let admin_secret = ("admin-token", admin_token.is_some(), admin_source);
         let secrets = [
             ("token", token.is_some(), token_source),
@@ -344,6 +346,7 @@ impl Config {
             database_url::settings_listing_entry("database-url", database_url.as_ref()),
             database_url::settings_listing_entry(SESSION_DATABASE, failover.session_database_url.as_ref()),
         ];
+
         Ok(Self {
             listed: settings_listing::list_settings(
                 &settings,
@@ -445,6 +448,7 @@ impl Config {
                 self.data_dir.display()
             ));
         }
+
         if !self.address().is_local() && self.full_access_token().is_none() {
             warnings.push(format!(
                 "listening on {} without AEP_TOKEN: anyone who can reach this port can publish and read all events{}",
@@ -457,6 +461,7 @@ impl Config {
         if self.limits.tls && self.socket.is_some() && !self.tls.admin {
             warnings.push("AEP_TLS_CERT has no effect on AEP_LISTEN: a Unix socket never uses TLS".to_owned());
         }
+
         let connections = self.machine.connection_capacity(self.cores);
         if self.limits.connections_max > connections {
             warnings.push(format!(
@@ -472,6 +477,7 @@ impl Config {
                 if connections == 1 { "1 connection".to_owned() } else { format!("{connections} connections") }
             ));
         }
+
         let budget = self.budget();
         if budget.total_bytes() > self.memory {
             warnings.push(format!(

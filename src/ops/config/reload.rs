@@ -55,6 +55,7 @@ impl Config {
             let value = self.cores.to_string();
             running.insert("cores", Setting { name: "cores".to_owned(), source: Source::Default, value });
         }
+
         let resolve = |running| Self::resolve_with_running_values(args, variable, self.machine, running, &self.files);
         let new = resolve(running).map_err(|error| {
             // An edit that needs a restart can also make a running default invalid. Report the edit, not the default.
@@ -62,6 +63,7 @@ impl Config {
             edited.ok().filter(|names| !names.is_empty()).map_or(ReloadError::Wrong(error), ReloadError::NeedsRestart)
         })?;
         check_auth_stays_on(self, &new)?;
+
         let is_changed = |(old, new): &(&ListedSetting, &ListedSetting)| old.value != new.value;
         let other: Vec<&ListedSetting> =
             self.listed.iter().zip(&new.listed).filter(is_changed).map(|(_, new)| new).collect();
@@ -70,6 +72,7 @@ impl Config {
         if new.admin_token.is_some() != self.admin_token.is_some() {
             needs_restart.push("admin-token");
         }
+
         // The list shows only whether a secret is set, so compare the secrets themselves.
         for (name, old, new) in [
             ("database-url", &self.database_url, &new.database_url),
@@ -88,9 +91,11 @@ impl Config {
         if new.limits.tls != self.limits.tls {
             needs_restart.push("the use of TLS");
         }
+
         if !needs_restart.is_empty() {
             return Err(ReloadError::NeedsRestart(needs_restart));
         }
+
         let mut changed: Vec<_> = other.iter().map(|setting| setting.name).collect();
         if new.token != self.token && !changed.contains(&"token") {
             changed.push("token");

@@ -37,6 +37,7 @@ pub(super) fn list_settings(
         };
         ListedSetting { name: row.flag, value, source, reloadable: row.reloadable }
     });
+
     let secrets = secrets.into_iter().map(|(name, is_set, source)| {
         let value = if is_set { "set" } else { "unset" }.to_owned();
         ListedSetting { name, value, source, reloadable: matches!(name, "token" | "admin-token") }

@@ -32,6 +32,7 @@ impl UnknownVariables {
             "AEP_NOTIFY_SECRET",
         ];
         settings.extend(others.into_iter().chain(["AEP_BUILD", "AEP_COMMIT"]).map(str::to_owned));
+
         let mut unknown = Self::default();
         let mut names: Vec<String> = names.into_iter().filter(|name| name.starts_with("AEP_")).collect();
         names.sort_unstable();

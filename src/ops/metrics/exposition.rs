@@ -127,6 +127,7 @@ impl Collector for RelayCollector {
                 }
             }
         }
+
         for row in FEATURE_ROWS.iter().filter(|row| row.name != CONTINUED.1) {
             encode_metric_family(
                 &mut encoder,
@@ -138,9 +139,11 @@ impl Collector for RelayCollector {
                 &[],
             )?;
         }
+
         encode_busy_seconds(&mut encoder, metrics)?;
         encode_limits(&mut encoder, metrics)?;
         encode_principals(&mut encoder, metrics)?;
+
         let labels = [("version", env!("CARGO_PKG_VERSION")), ("commit", COMMIT)];
         encoder
             .encode_descriptor(
@@ -151,6 +154,7 @@ impl Collector for RelayCollector {
             )?
             .encode_family(&labels)?
             .encode_gauge(&1u64)?;
+
         // This count is global, because any thread may log.
         encoder
             .encode_descriptor(
@@ -248,6 +252,7 @@ fn encode_metric_family<S>(
         MetricKind::Histogram => MetricType::Histogram,
     };
     let mut metric = encoder.encode_descriptor(name, help, None, metric_type)?;
+
     if kind == MetricKind::Histogram {
         let mut values: Vec<u64> = combine_samples(row, sets).iter().map(|sample| sample.value).collect();
         let seconds = values.pop().unwrap_or(0) as f64 / 1e6;
@@ -255,6 +260,7 @@ fn encode_metric_family<S>(
         let buckets: Vec<(f64, u64)> = ends.zip(values.iter().copied()).collect();
         return metric.encode_histogram::<NoLabelSet>(seconds, values.iter().sum(), &buckets, None);
     }
+
     let mut line = |labels: &[(&str, String)], value: u64| {
         let labels = labels.iter().map(|(name, member)| (*name, member.as_str())).collect::<Vec<_>>();
         let mut metric = metric.encode_family(&labels)?;
@@ -263,6 +269,7 @@ fn encode_metric_family<S>(
             MetricKind::Gauge | MetricKind::Histogram => metric.encode_gauge(&value),
         }
     };
+
     if row.name == BY_CORE {
         for (core, set) in sets.iter().take(cores).enumerate() {
             for sample in (row.value)(set).samples() {
@@ -273,6 +280,7 @@ fn encode_metric_family<S>(
         }
         return Ok(());
     }
+
     for sample in combine_samples(row, sets).iter().chain(more) {
         line(&owned_labels(sample), sample.value)?;
     }

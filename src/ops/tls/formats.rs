@@ -41,6 +41,7 @@ pub(crate) fn parse_certificates(file: impl AsRef<[u8]>) -> Result<Vec<Certifica
             }
         };
     };
+
     // The PEM parser would skip these sections, and part of the chain with them.
     if text.contains("BEGIN PKCS7") || text.contains("BEGIN PKCS #7") {
         return Err(PKCS7_PEM);
@@ -49,6 +50,7 @@ pub(crate) fn parse_certificates(file: impl AsRef<[u8]>) -> Result<Vec<Certifica
         return Err("the file has a TRUSTED CERTIFICATE in OpenSSL's own format; convert each with `openssl x509 -in \
                     FILE -out cert.pem`");
     }
+
     let text = text.replace(" X509 CERTIFICATE-----", " CERTIFICATE-----");
     match CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
@@ -79,6 +81,7 @@ pub(crate) fn parse_key(file: &[u8]) -> Result<Arc<dyn SigningKey>, &'static str
                 .map_err(|_| "the file contains no private key in PEM or DER form")?,
         },
     };
+
     rustls::crypto::ring::sign::any_supported_type(&key).map_err(|_| {
         let has = |oid| contains_subslice(key.secret_der(), oid);
         if has(OID_EXPLICIT_CURVE) {

@@ -56,6 +56,7 @@ impl TlsIdentity {
             }
             periods.push([parsed.validity.not_before, parsed.validity.not_after].map(|time| time.to_unix_duration()));
         }
+
         let has_key = |certificate: &CertificateDer<'static>| {
             CertifiedKey::new(vec![certificate.clone()], Arc::clone(&key)).keys_match().is_ok()
         };
@@ -69,6 +70,7 @@ impl TlsIdentity {
             }
             error => format!("the first certificate in the file cannot be used ({error})"),
         })?;
+
         let expiry = periods.iter().map(|[_, end]| *end).min().unwrap_or_default();
         Ok(Self { key: Arc::new(identity), expiry, periods })
     }

@@ -127,15 +127,18 @@ impl HookCommand {
             _ if optional_value(given, "share-question") == Some(true) => (HookAction::ShareQuestion, verb.to_owned()),
             _ => (HookAction::Publish, verb.to_owned()),
         };
+
         let secret_lists = given.try_get_many::<String>("secret-env").ok().flatten().into_iter().flatten();
         let secret_variables = secret_lists.flat_map(|list| list.split(',')).map(str::trim);
         let agent = CodingAgent::from_name(&agent)?;
+
         let waits_while_away = optional_value(given, "wait-while-away") == Some(true);
         let wait = optional_value(given, "wait").unwrap_or_default();
         let is_default_wait = given.try_contains_id("wait").is_ok_and(|is_defined| is_defined)
             && given.value_source("wait") == Some(ValueSource::DefaultValue);
         let shared_wait = if is_default_wait { DURATION_MAX } else { wait };
         let wait = if waits_while_away { shared_wait } else { wait };
+
         Some(Self {
             action,
             agent,
@@ -193,6 +196,7 @@ fn hook_arguments() -> [Arg; 11] {
     let idle_time = move |text: &str| {
         duration(text).ok().filter(|time| *time >= AWAY_AFTER_MIN).ok_or("expected a duration from 10s to 24h")
     };
+
     let name = |text: &str| {
         let is_valid = (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control);
         let expected = format!("expected 1 to {NAME_BYTES_MAX} bytes without control characters");
@@ -201,6 +205,7 @@ fn hook_arguments() -> [Arg; 11] {
     let prefix = move |text: &str| {
         if text.ends_with('*') { Err("expected the prefix without the grant's final *".to_owned()) } else { name(text) }
     };
+
     [
         value_argument(
             "session-prefix",
@@ -270,6 +275,7 @@ pub(super) fn define_hook_command() -> Command {
             .args([listen, monitor, send, share])
             .after_help(help)
     };
+
     let edit = |name: &'static str, about: &'static str| {
         let agent = Arg::new("agent").value_name("AGENT").required(true).help("The coding agent");
         Command::new(name).about(about).args([
@@ -278,6 +284,7 @@ pub(super) fn define_hook_command() -> Command {
                 .value_parser(value_parser!(PathBuf)),
         ])
     };
+
     Command::new("hook")
         .about("Connect Claude Code, Codex, Qwen Code or Gemini CLI to the relay")
         .subcommand_required(true)

@@ -41,6 +41,7 @@ pub(super) fn add_subcommands(group: Command) -> Command {
     if group.get_name() != "token" {
         return group;
     }
+
     let option = |name, value, help| Arg::new(name).long(name).value_name(value).help(help);
     let sign = Command::new("sign")
         .about("Print a JWT signed with the secret-file from the configuration's [auth.jwt] table")
@@ -59,6 +60,7 @@ pub(super) fn add_subcommands(group: Command) -> Command {
                 .value_parser(parse_lifetime),
         )
         .after_help("Example:\n  aep-relay token sign --config relay.toml --sub ann --grants '{\"read\":true}'");
+
     let inspect = Command::new("inspect")
         .about("Show a JWT's claims, its matching rules and grants, or why the relay would refuse it")
         .arg(Arg::new("jwt").value_name("JWT").help("The token [default: read from standard input]"))
@@ -66,5 +68,6 @@ pub(super) fn add_subcommands(group: Command) -> Command {
             "The token is verified if the configuration has [auth.jwt]. The exit status is 1 if it is invalid.\n\n\
              Example:\n  aep-relay token inspect --config relay.toml < ann.jwt",
         );
+
     group.about("Sign and inspect JWTs, and manage device relay tokens").subcommands([sign, inspect])
 }

@@ -74,6 +74,7 @@ impl CliCommand {
         if noun == CHECK_CONFIG {
             return Some(Self::CheckConfig(matches.remove_one("file")));
         }
+
         #[cfg(feature = "client")]
         if let Some(command) = ClientCommand::from_matches(&noun, &mut matches) {
             return Some(Self::Client(Box::new(command)));
@@ -82,6 +83,7 @@ impl CliCommand {
         if let Some(command) = OperatorCommand::from_matches(&noun, &mut matches) {
             return Some(Self::Operator(command));
         }
+
         let (verb, mut args) = matches.remove_subcommand()?;
         if noun == "token"
             && let Some(command) = jwt::JwtCommand::from_matches(&verb, &mut args)

@@ -60,6 +60,7 @@ impl NotifyCommand {
             given.get_one(file).cloned().map(SecretSource::File).or_else(|| value.cloned().map(SecretSource::Value))
         };
         let values = |name: &'static str| Some((name, given.get_many(name)?.cloned().collect()));
+
         Some(Self {
             url: given.get_one("url").cloned()?,
             to: secret("to", "to-file"),
@@ -95,6 +96,7 @@ pub(super) fn define_notify_command() -> Command {
         })
     };
     let file = |name, help| value_argument(name, "FILE", help).value_parser(value_parser!(PathBuf));
+
     Command::new("notify")
         .about("Send a notification when an agent waits or fails")
         .args([

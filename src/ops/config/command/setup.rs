@@ -53,6 +53,7 @@ pub(super) fn define_setup_command() -> Command {
         value_argument(name, "FLAGS", help).allow_hyphen_values(true).value_parser(split)
     };
     let notify = ["notify", "notify-file", "notify-flags"];
+
     Command::new("setup")
         .about("Connect your coding agents, and run the relay as a user service")
         .args([

@@ -45,6 +45,7 @@ pub(in crate::ops::config) fn resolve_url(
         ([], _) if url_source.is_some() || given.is_empty() => return Ok(()),
         _ => {}
     }
+
     let address = if scope == SettingScope::Operator {
         admin_listener::resolve_address(settings)?
     } else {
@@ -55,6 +56,7 @@ pub(in crate::ops::config) fn resolve_url(
             None => Some(ListenAddress::Inet((host.ip(), settings.read_port("port", PORT_DEFAULT)?).into())),
         }
     };
+
     if let Some(address) = address {
         let tls = if scope == SettingScope::Operator {
             settings.read_switch("admin-tls", false)?

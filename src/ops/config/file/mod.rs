@@ -41,6 +41,7 @@ fn line_number_at(text: &str, offset: usize) -> usize {
 fn parse_top_level_keys(path: &str, text: &str) -> Result<HashMap<&'static str, Setting>, ConfigError> {
     let line_at = |at: usize| line_number_at(text, at);
     let refusal = |at, problem: &str| ConfigError::at_line(path, line_at(at), problem);
+
     let table = DeTable::parse(text)
         .map_err(|error| {
             refusal(
@@ -51,6 +52,7 @@ fn parse_top_level_keys(path: &str, text: &str) -> Result<HashMap<&'static str, 
         .into_inner();
     let mut entries: Vec<_> = table.into_iter().filter(|(key, _)| key.get_ref() != "auth").collect();
     entries.sort_unstable_by_key(|(key, _)| key.span().start);
+
     let setting = |(key, value): (Spanned<DeString<'_>>, Spanned<DeValue<'_>>)| {
         let at = key.span().start;
         let key = key.into_inner();

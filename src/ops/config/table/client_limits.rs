@@ -72,6 +72,7 @@ pub(in crate::ops::config) fn resolve_client_limits(settings: &Settings<'_>) -> 
     let limit = |flag| {
         settings.find_by_precedence(flag).map(|_| settings.read_count(flag, LIMIT_MAX, 1..=LIMIT_MAX)).transpose()
     };
+
     let mut proxies = settings
         .parse_setting_with("trusted-proxies", TrustedProxies::ACCEPTED, TrustedProxies::parse)?
         .unwrap_or_default();
@@ -81,6 +82,7 @@ pub(in crate::ops::config) fn resolve_client_limits(settings: &Settings<'_>) -> 
             "AEP_PROXY_PROTOCOL also needs AEP_TRUSTED_PROXIES: the load balancer's addresses",
         ));
     }
+
     let flag = "principal-byte-rate";
     let byte_rate =
         settings.find_by_precedence(flag).map(|_| settings.read_size(flag, 1, 1..=PrincipalLimits::BYTES_MAX, ""));

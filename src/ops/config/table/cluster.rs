@@ -204,6 +204,7 @@ pub(in crate::ops::config) fn resolve_cluster_settings(
     let (password, _) =
         token::read_secret(settings, "AEP_CLUSTER_PASSWORD", "cluster-password-file", "a password", text)?;
     let is_set = |flag| settings.find_by_precedence(flag).is_some();
+
     let resolved = ClusterSettings {
         urls: resolve_urls(settings)?,
         name: name("cluster-name")?.unwrap_or_else(|| "aep".to_owned()),

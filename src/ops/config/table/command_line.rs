@@ -88,6 +88,7 @@ impl CommandLine {
             .map_err(|error| reparse_with_all_settings(error, arguments))?;
         #[cfg(feature = "client")]
         crate::ops::config::client_command_args::reject_ignored_arguments(&matches)?;
+
         let mut flags: HashMap<_, _> =
             named.iter().filter_map(|row| Some((row.flag, matches.remove_one(row.flag)?))).collect();
         let name = matches.subcommand_name().unwrap_or_default();
@@ -96,11 +97,13 @@ impl CommandLine {
         if let (Some((command, _)), Some((_, given))) = (&definition, matches.subcommand()) {
             warnings.extend(value_warnings::warnings(command, given));
         }
+
         let applies = |flag| scope.includes(flag) || scope.relay_address_setting_names().contains(&flag);
         if let Some(row) = all_setting_rows().find(|row| flags.contains_key(row.flag) && !applies(row.flag)) {
             let message = format!("--{} does not apply to 'aep-relay {name}'; remove it", row.flag);
             return Err(clap::Error::raw(ErrorKind::ArgumentConflict, message));
         }
+
         #[cfg(feature = "client")]
         let url_source = matches.subcommand().and_then(|(_, matches)| source_of_url_argument(matches));
         let command_arguments = CommandArguments::from_matches(&matches);
@@ -113,12 +116,14 @@ impl CommandLine {
         } else {
             scope
         };
+
         if let Some(CliCommand::CheckConfig(Some(file))) = &command
             && flags.insert("config", file.clone()).is_some_and(|other| other != *file)
         {
             let message = "--config and the FILE argument name different files; remove one of them";
             return Err(clap::Error::raw(ErrorKind::ArgumentConflict, message));
         }
+
         Ok(Self {
             flags,
             command,

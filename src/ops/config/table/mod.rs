@@ -653,6 +653,7 @@ pub(super) fn resolve_limit_rows(
             }
         }
     }
+
     for row in all_setting_rows() {
         match row.kind {
             SettingKind::Custom(_)

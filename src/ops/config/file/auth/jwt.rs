@@ -118,12 +118,14 @@ impl AuthReader<'_> {
             }
             _ => return Err(self.error_at(node, &format!("set exactly one of {choice}, or none for OpenID discovery"))),
         };
+
         let roots =
             self.read_optional_key(node, "ca-file", Self::read_file)?.map(|text| parse_certificates(&text)).transpose();
         if let Some(content) = self.read_optional_key(node, "bearer-token-file", Self::read_file)? {
             parse_bearer_token_file(&content).map_err(|problem| self.error_at(node, problem))?;
         }
         let bearer_file = self.read_optional_key(node, "bearer-token-file", Self::read_setting)?;
+
         Ok(KeySource::Remote(Arc::new(RemoteKeys {
             location,
             roots: roots.map_err(|problem| self.error_at(node, &format!("ca-file: {problem}")))?,

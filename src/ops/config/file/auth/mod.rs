@@ -80,6 +80,7 @@ impl AuthReader<'_> {
     ) -> Result<BTreeMap<String, PrincipalLimits>, ConfigError> {
         let text_of =
             |node: &TomlNode<'_>| node.get_ref().as_str().map_or_else(|| to_json(node.get_ref()), str::to_owned);
+
         let mut limits = BTreeMap::new();
         for entry in
             self.read_list(node, "auth.limit must be an array of tables; start each entry with [[auth.limit]]")?
@@ -92,17 +93,20 @@ impl AuthReader<'_> {
                 };
                 table.get(key).map(read).transpose()
             };
+
             let events = limit("rate", "events per second", parse_integer, PrincipalLimits::EVENTS_MAX)?;
             let bytes = limit("byte-rate", "bytes per second", parse_bytes, PrincipalLimits::BYTES_MAX)?;
             let connections =
                 limit("connections", "streams and WebSockets", parse_integer, PrincipalLimits::EVENTS_MAX)?;
             let principal = self.read_string(entry, "principal")?;
+
             if let Some(rate) = table.get("byte-rate").map(text_of)
                 && let Some(problem) = byte_rate_problem(&rate)
             {
                 let rate = rate.escape_debug();
                 warnings.push(format!("the byte-rate of auth.limit {principal:?} is {rate}, {problem}"));
             }
+
             if limits.insert(principal, PrincipalLimits { events, bytes, connections }).is_some() {
                 return Err(self.error_at(entry, "another [[auth.limit]] entry has the same principal; merge the two"));
             }
