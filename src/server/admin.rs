@@ -99,6 +99,7 @@ pub(super) fn start_admin_listener(
     let accounts = steering.accounts.clone();
     let reloader = Arc::clone(&steering.reloader);
     let bound = bound.with_tls(steering.reloader.tls_config().filter(|_| config.tls.admin));
+
     let watched = Arc::new(RelayHandles {
         pid: std::process::id(),
         cores: config.cores,
@@ -113,6 +114,7 @@ pub(super) fn start_admin_listener(
         steering: Arc::new(steering),
         poster: bound.poster(),
     });
+
     let hosts = admin.hosts.clone();
     let metrics = metrics.clone();
     let gateway = move |token: Option<Token>| GatewayConfig {
@@ -124,6 +126,7 @@ pub(super) fn start_admin_listener(
         page: false,
     };
     let live = Arc::new(LiveSettings::new(gateway(config.admin_token.clone()), listener_limits(admin)));
+
     let renewed = Arc::clone(&live);
     let own_limits = listener_limits(admin);
     let core = bound.handle();
@@ -131,6 +134,7 @@ pub(super) fn start_admin_listener(
         renewed.replace(gateway(Some(token)), own_limits.clone());
         core.reload();
     });
+
     let address = bound.address().clone();
     let uses_tls = bound.handle().uses_tls();
     let engine = bound.start(|_| {

@@ -59,10 +59,12 @@ pub(super) fn start_history_thread(
             .map_err(|error| format!("cannot import {} into {}: {error}", path.display(), file.display()))?;
     }
     account_for_runs_without_history(&mut database, &[]);
+
     let mut worker =
         ArchiveWorker::attach_to_relays(database, relays, Arc::clone(shared), metrics.thread_feature_metrics(HISTORY))
             .map_err(|error| format!("cannot read {}: {error}; restore a backup", file.display()))?;
     worker.set_clock_confirmation_time(test_override_or_default("CLOCK_CONFIRMATION", CONFIRMATION_TIME));
+
     let cannot_start = |error| format!("cannot start the history thread: {error}");
     let writeback = spawn("history-sync", worker.create_wal_writeback_task()).map_err(cannot_start)?;
     let run = move || {
@@ -91,6 +93,7 @@ fn import_snapshot(
     // The history takes over the sessions' principals too.
     buffers.principals().enable();
     let mut relays = [Relay::new(CoreId(0), buffers, Arc::default())];
+
     if snapshot::restore_into_relays(path, &mut relays, &shared.counts.lapsed_claims, false) {
         let processes: Vec<u64> = relays[0].owner_mut().timeline().process_ids_and_owners().map(|(id, _)| id).collect();
         let events = snapshot_import::import_buffered_events(database, &relays, now_ms())?;

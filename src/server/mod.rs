@@ -121,11 +121,13 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
     if let Some(warning) = preflight::check_storage(&config)? {
         tracing::warn!("{warning}");
     }
+
     let metrics = create_metrics(&config);
     let sessions = SessionCores::open(&config, &metrics)?;
     let devices = PreparedDeviceRelay::open(&config, &metrics)?;
     let history = history::open_history_database(&config)?;
     let mut failover = Failover::open(&config)?;
+
     let manager = systemd::ServiceManager::from_config(&config);
     let [passed, admin_sockets] = manager.take_activated_sockets()?;
     let admin = systemd::admin_settings_for_sockets(&config, &admin_sockets)?;
@@ -135,6 +137,7 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
     let bound = bind_or_adopt_sockets(&config, passed, &metrics)?.with_tls(tls.as_ref().map(ServerTls::config));
     let bound =
         bound.with_proxies(&config.clients.proxies).with_connection_reserve(config.reserved_publisher_connections());
+
     let (shutdown, admin_queries) = ShutdownControl::new(
         bound.handle(),
         &config,
@@ -147,6 +150,7 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
     auth::apply_initial_auth_config(&reloader.auth, &config, &shutdown.vitals, &metrics, RELOAD)?;
     let _renewal = file_watcher::start(&reloader)?;
     let _disk_monitor = disk_monitor::is_needed(&config).then(|| disk_monitor::start(&config, &metrics)).transpose()?;
+
     let admin = admin.as_ref().map(|admin| {
         let accounts = devices.as_ref().map(PreparedDeviceRelay::accounts);
         let controls =
@@ -154,11 +158,13 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
         admin::start_admin_listener(admin, admin_sockets, &config, bound.address(), &metrics, controls)
     });
     let admin = admin.transpose()?;
+
     let sessions =
         sessions.map(|sessions| sessions.start_store_thread(bound.address(), bound.poster(), metrics.thread(STORE)));
     let (sessions, store) = sessions.transpose()?.unzip();
     let sessions = sessions
         .or_else(|| Some(failover.as_mut().filter(|_| config.limits.sessions)?.put_sessions_under_lease(config.cores)));
+
     let devices = devices.map(|devices| {
         devices.start(bound.address(), bound.poster(), metrics.thread(ACCOUNTS), Arc::clone(&reloader.auth.authority))
     });
@@ -167,10 +173,12 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
         Some(failover) => failover.put_devices_under_lease(builder, config.cores),
         None => builder.build().map(LeasedProtocol::Always).collect(),
     });
+
     // The port is bound first, so that a second relay with the same configuration fails before it loads the snapshot.
     let (mut relays, shared, snapshot) = create_relays(&config, &metrics);
     let absence = unused_history::record_run_without_history(&config, &mut relays);
     let absence = absence.map(|absence| (absence, (0..config.cores).map(|core| metrics.core(core)).collect()));
+
     let history = history.map(|database| {
         history::start_history_thread(
             database,
@@ -189,8 +197,10 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
             .map(|path| snapshot::spawn_cleanup_on_session_erasure(path, &mut relays))
             .transpose()?,
     );
+
     let cluster =
         cluster::join(&config, &mut relays, bound.poster(), metrics.thread(CLUSTER), &shutdown.vitals, stop_requested)?;
+
     let mut relays = relays.into_iter();
     let mut admin_queries = admin_queries.into_iter();
     let mut sessions = sessions.into_iter().flatten();
@@ -203,12 +213,14 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
         let gateway = Gateway::new(Arc::clone(&live), Protocols::new(relay, sessions, devices));
         gateway.with_admin_queries(admin_queries.next()).with_auth(&reloader.auth).with_openapi(DescribedListener::Main)
     })?;
+
     let lease = failover.map(|failover| failover.start(&config, &engine, poster, &metrics, &shutdown));
     let lease = lease.transpose().inspect_err(|_| engine.handle().stop())?;
     let watchdog = (admin.is_some() || shutdown.manager.has_watchdog()).then(|| {
         watchdog::start(engine.handle(), metrics, config.cores, Arc::clone(&shutdown.vitals), shutdown.manager)
     });
     let watchdog = watchdog.transpose().inspect_err(|_| engine.handle().stop())?;
+
     cluster.wait_for_buffer_refill();
     shutdown.vitals.enter_phase(LifePhase::Serving);
     log_started(&config, engine.address(), admin.as_ref().map(AdminEngine::address));
@@ -242,6 +254,7 @@ fn bind_or_adopt_sockets(
             "listening on {address} without AEP_TOKEN: anyone who can reach it can publish and read all events"
         );
     }
+
     let mut passed = passed.into_iter();
     let port = passed.next().map_or(Port::At(config.address()), Port::Given);
     let limits = config.limits.clone();
@@ -249,6 +262,7 @@ fn bind_or_adopt_sockets(
     let bound = Engine::bind(EngineConfig { port, cores: config.cores, limits, is_watched }, metrics)?;
     let mut bound = bound.with_listeners(passed)?;
     io_uring::apply_io_uring_setting(&mut bound, config.io_uring);
+
     if let Some(warning) = config.default_host_in_container_warning().filter(|_| !is_passed) {
         tracing::warn!("{warning}");
     }
@@ -345,6 +359,7 @@ fn log_started(config: &Config, address: &ListenAddress, admin: Option<&ListenAd
         ("push", limits.devices.on && config.push_url.is_some()),
     ];
     let features: Vec<&str> = features.into_iter().filter(|(_, on)| *on).map(|(name, _)| name).collect();
+
     tracing::info!(
         %address,
         admin = admin.map(display),
@@ -377,6 +392,7 @@ impl StartedRelay {
         cluster.leave();
         // A panic of these threads has already been reported.
         history.into_iter().for_each(|thread| drop(thread.join()));
+
         let snapshot = snapshot.map_or(Ok(()), |SnapshotTarget { path, directories, shared }| {
             snapshot::save_and_log(&path, directories.try_iter().collect(), &shared.counts.lapsed_claims)
         });
@@ -386,6 +402,7 @@ impl StartedRelay {
             // A failure only causes a needless gap notice.
             let _still_listed = absence.remove_from_off_file();
         }
+
         drop(admin);
         // A panic of the store has already been reported.
         store.map(JoinHandle::join);

@@ -179,11 +179,13 @@ impl ConfigReloader {
         if self.cores.is_draining() {
             return Err(ReloadError::Draining);
         }
+
         let Some((config, changed)) = read(&self.config())? else { return Ok(Vec::new()) };
         if changed.contains(&"auth") {
             let applied = auth::apply_token_config(&self.auth, &config);
             applied.map_err(|problem| ReloadError::Wrong(ConfigError::new(problem)))?;
         }
+
         if !changed.is_empty() {
             auth::apply_principal_limits(&self.auth, &config);
             self.live.replace(gateway_config(&config, &self.metrics), config.limits.clone());
@@ -195,6 +197,7 @@ impl ConfigReloader {
             if let (Some(set), Some(token)) = (self.admin_token.get(), &config.admin_token) {
                 set.0(token.clone());
             }
+
             self.metrics.set_limits(&config.limits);
             // Reapplying an unchanged filter would cancel a temporary one from `aep-relay log`.
             if changed.contains(&"log") {
@@ -202,6 +205,7 @@ impl ConfigReloader {
             }
             config.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
         }
+
         *self.config.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);
         Ok(changed)
     }

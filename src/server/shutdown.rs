@@ -147,6 +147,7 @@ impl ShutdownControl {
         let which = ConnectionFilter { kind: Some(kind), ..ConnectionFilter::default() };
         let slots = self.metrics.core(usize::from(core.0)).accepted.value().max(1);
         let mut from = u32::try_from(RandomState::new().hash_one(core) % slots).unwrap_or(0);
+
         // The second pass wraps around to the first slot.
         for _ in 0..2 {
             while left > 0 {
@@ -155,6 +156,7 @@ impl ShutdownControl {
                 let reply = Box::new(move |answer| drop(sender.send(answer)));
                 let _gone = admin_queries.send(AdminQuery { about, reply });
                 self.engine.wake_core(core);
+
                 let Ok(answer) = answer.recv_timeout(RESPONSE_TIMEOUT) else { return };
                 left = left.saturating_sub(answer.rows.len());
                 match answer.next {

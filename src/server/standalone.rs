@@ -53,6 +53,7 @@ fn serve_until_shutdown(config: Config, on_ready: impl FnOnce(&ListenAddress) ->
         log::write_unfiltered(format_args!("aep-relay: {error}"));
         return ExitCode::from(2);
     }
+
     let started = Arc::new(SignalTargets::new());
     let ended = Arc::clone(&started);
     let reloaded = Arc::clone(&started);
@@ -62,12 +63,14 @@ fn serve_until_shutdown(config: Config, on_ready: impl FnOnce(&ListenAddress) ->
         let (shutdown, reloader) = reloaded.wait();
         if reloads { drop(reloader.reload()) } else { shutdown.begin_shutdown(None) }
     };
+
     let stop_requested = Arc::new(AtomicBool::new(false));
     let requested = Arc::clone(&stop_requested);
     let on_stop = move || {
         requested.store(true, Ordering::Relaxed);
         ended.wait().0.begin_shutdown(None);
     };
+
     let running = shutdown::install_signal_handlers(on_stop, on_hangup)
         .map_err(|error| format!("cannot install signal handlers: {error}").into())
         .and_then(|()| start_with_reload_socket(config, &stop_requested));
@@ -101,6 +104,7 @@ fn print_startup_message_and_serve(running: StartedRelay, started: &SignalTarget
             return ExitCode::FAILURE;
         }
     };
+
     let startup = startup_message(&running.reloader.config(), running.engine.address());
     stdout.push(format!("{startup}\n").as_bytes());
     if let Some(admin) = &running.admin {
@@ -110,11 +114,13 @@ fn print_startup_message_and_serve(running: StartedRelay, started: &SignalTarget
     if !message.is_empty() {
         stdout.push(message.as_bytes());
     }
+
     running.shutdown.manager.notify_ready(&startup);
     let _only_once = started.set((Arc::clone(&running.shutdown), Arc::clone(&running.reloader)));
     let engine = running.shutdown.engine.clone();
     let ShutdownReport { outcome, snapshot } = running.wait_for_shutdown();
     stdout.flush();
+
     match outcome {
         Outcome::Drained => {
             match engine.drain_disconnect_count() {

@@ -25,6 +25,7 @@ pub(super) fn start(
     let mut watchdog = Watchdog::new(cores);
     let mut checks = 0u32;
     let (running, stopped) = bounded(0);
+
     spawn("watchdog", move || {
         while stopped.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
             let read_turns = |core| {
@@ -37,11 +38,13 @@ pub(super) fn start(
                     "an event-loop thread is stuck; restart the relay if the thread does not recover"
                 );
             }
+
             let hanging: Vec<usize> = vitals.stuck_cores().collect();
             (0..cores).for_each(|core| metrics.core(core).hanging_cores.set(hanging.contains(&core).into()));
             if hanging.is_empty() {
                 manager.ping_watchdog();
             }
+
             checks += 1;
             if checks.is_multiple_of(STATUS_EVERY) && vitals.phase() == LifePhase::Serving {
                 let connections = metrics.sum(CoreMetrics::open_connections);

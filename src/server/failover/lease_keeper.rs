@@ -92,6 +92,7 @@ impl LeaseKeeper {
         self.terms += 1;
         self.report_lease_held(grant, true);
         let term = Arc::new(LeaseTerm::new(self.terms, expires_at));
+
         let (in_use, users) = unbounded();
         let runner = Arc::clone(&self.runner);
         let own_grant = grant.clone();
@@ -99,17 +100,20 @@ impl LeaseKeeper {
         if let Err(error) = spawn("store", move || runner.run(&own_grant, &own_term, &in_use)) {
             tracing::error!("cannot start the store thread: {error}");
         }
+
         self.renew_until_lost_or_stopped(grant, &term, &users);
         term.expire_now();
         self.runner.wake_cores();
         if !self.is_stopping {
             self.reporter.record_lease_lost();
         }
+
         match self.lease.release(grant) {
             Ok(()) if self.is_stopping => self.reporter.record_lease_released(),
             Ok(()) => {}
             Err(error) => self.reporter.record_error(&error),
         }
+
         self.starting = None;
         while !self.is_stopping {
             select! {
@@ -117,6 +121,7 @@ impl LeaseKeeper {
                 recv(users) -> message => if message.is_err() { break },
             }
         }
+
         self.runner.clear_gauges();
         if !term.is_core_state_loaded() {
             // Another relay may be able to load the store, so let it try first.
@@ -129,11 +134,13 @@ impl LeaseKeeper {
         let clock = self.runner.clock;
         let mut renew_at = clock.now().after(self.lease_duration() / RENEWALS);
         let mut stop_at = None;
+
         while term.is_held_or_expire(clock.now()) && stop_at.is_none_or(|at: Deadline| !at.is_due(clock.now())) {
             if renew_at.is_due(clock.now()) {
                 renew_at = self.renew(grant, term);
                 continue;
             }
+
             let wake_at = stop_at.into_iter().chain([term.expires_at()]).fold(renew_at, Deadline::min);
             let stop = if self.is_stopping { never() } else { self.stop.clone() };
             select! {

@@ -150,6 +150,7 @@ impl Failover {
             Arc::clone(&shutdown.vitals),
         );
         let address = advertised_address(engine.address(), config.limits.tls);
+
         let config = config.clone();
         let metrics = metrics.clone();
         let runner = LeaseTermRunner {
@@ -161,6 +162,7 @@ impl Failover {
             sessions,
             devices,
         };
+
         let (starting, started) = bounded::<()>(0);
         let (running, ended) = bounded::<()>(0);
         let keeper = LeaseKeeper::new(lease, address, Arc::new(runner), reporter, stop, starting);
@@ -169,6 +171,7 @@ impl Failover {
             drop(running);
         })
         .map_err(|error| format!("cannot start the lease thread: {error}"))?;
+
         let _disconnected = started.recv_timeout(WAIT_TIME);
         Ok(LeaseThread { stopper, ended })
     }

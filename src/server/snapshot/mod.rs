@@ -117,6 +117,7 @@ fn discard_superseded_cursors(started: &Path, owners: &mut [&mut Owner], will_se
         let timeline = Arc::new(timeline.with_predecessors(Vec::new()));
         owners.iter_mut().for_each(|owner| owner.set_timeline(Arc::clone(&timeline)));
     }
+
     if !will_serve {
         return;
     }
@@ -226,6 +227,7 @@ fn verify_and_read_snapshot(
         .filter(|_| ends)
         .ok_or_else(|| invalid_data_error("the snapshot file is truncated"))?;
     let content = len - 1 - last.len() as u64;
+
     file.seek(SeekFrom::Start(0))?;
     let mut sum = ChecksumWriter { inner: io::sink(), sum: Hasher::new() };
     let mut reader = BufReader::with_capacity(BUFFER_BYTES, file);
@@ -234,12 +236,14 @@ fn verify_and_read_snapshot(
     if first != FIRST_LINE && first != FIRST_LINE_1 {
         return Err(invalid_data_error("the file is not a snapshot in a known format"));
     }
+
     sum.write_all(&first)?;
     io::copy(&mut reader.by_ref().take(content.saturating_sub(first.len() as u64)), &mut sum)?;
     let crc32 = format!("\"crc32\":\"{:08x}\"}}", sum.sum.finalize());
     if !last.ends_with(crc32.as_bytes()) {
         return Err(invalid_data_error("the snapshot's checksum does not match its content"));
     }
+
     reader.seek(SeekFrom::Start(first.len() as u64))?;
     let mut rest = reader.take(content - first.len() as u64);
     if first == FIRST_LINE {
@@ -250,6 +254,7 @@ fn verify_and_read_snapshot(
         let saved = is_json.then(|| simd_json::from_slice::<Vec<SavedClaims>>(&mut line).ok()).flatten();
         claims.load(&saved.ok_or_else(|| invalid_data_error("the snapshot's claims are invalid"))?);
     }
+
     snapshot::read(&mut rest, owners, first == FIRST_LINE)
 }
 
