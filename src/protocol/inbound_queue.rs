@@ -189,11 +189,13 @@ mod tests {
             inflow.record_processed_bytes(mail.weight());
             Some(mail.weight() >= PACE.large_bytes)
         };
+
         assert_eq!(
             (taken(&mut inflow), taken(&mut inflow)),
             (Some(false), None),
             "a large message must be the first of its iteration"
         );
+
         inflow.begin_iteration();
         assert_eq!(
             (taken(&mut inflow), taken(&mut inflow)),
@@ -201,6 +203,7 @@ mod tests {
             "a large message must be the last of its iteration"
         );
         assert!(inflow.has_processed_large_item());
+
         inflow.begin_iteration();
         assert_eq!((taken(&mut inflow), inflow.has_processed_large_item()), (Some(false), false));
     }

@@ -167,6 +167,7 @@ pub fn http_error_response(fault: HttpError) -> Response {
         }
         HttpError::Draining => Refusal::new(HttpCode::Draining, "the relay is shutting down; retry later"),
     };
+
     if let HttpError::BodyTooLarge(max) = fault {
         return refusal.response_with_numeric_members(Vec::new(), &[("max_bytes", max)]);
     }

@@ -184,6 +184,7 @@ mod tests {
                 other => panic!("{other:?}"),
             }
         };
+
         assert_eq!(gatherings.start_next_gather(1), Some(1));
         gatherings.cancel_queued_gather(test_conn_id(2));
         assert_eq!(
@@ -192,6 +193,7 @@ mod tests {
             "a query in flight should finish after its client disconnects"
         );
         assert!(gatherings.has_work() && !gatherings.is_empty());
+
         assert_eq!(gatherings.start_next_gather(1), Some(1));
         gatherings.cancel_queued_gather(test_conn_id(3));
         assert_eq!(answered(&mut gatherings), test_conn_id(3));

@@ -28,6 +28,7 @@ impl LineCount {
             if *budget == 0 {
                 return None;
             }
+
             let end = self.at.saturating_add(budget.saturating_mul(BYTES_PER_COST)).min(body.len());
             let rest = body.get(self.at..end).unwrap_or_default();
             let line_end = memchr(b'\n', rest);
@@ -36,6 +37,7 @@ impl LineCount {
                 self.has_text = true;
                 self.lines += 1;
             }
+
             let taken = match line_end {
                 Some(end) => {
                     self.has_text = false;

@@ -119,6 +119,7 @@ mod tests {
         ] {
             assert!(is_date_time(good), "{good}");
         }
+
         for bad in [
             "",
             "2026-07-03",

@@ -74,6 +74,7 @@ pub fn form_decode(text: &str) -> Result<Cow<'_, str>, QueryError> {
     let Some(first) = memchr2(b'+', b'%', text.as_bytes()) else {
         return Ok(Cow::Borrowed(text));
     };
+
     let (plain, mut rest) = text.as_bytes().split_at(first);
     let mut decoded = Vec::with_capacity(text.len());
     decoded.extend_from_slice(plain);
@@ -93,6 +94,7 @@ pub fn form_decode(text: &str) -> Result<Cow<'_, str>, QueryError> {
             _ => decoded.push(b),
         }
     }
+
     String::from_utf8(decoded).map(Cow::Owned).map_err(|_| QueryError::Utf8)
 }
 
@@ -144,6 +146,7 @@ mod tests {
         ] {
             assert_eq!(Target::parse(target), Target { path, query }, "{target}");
         }
+
         for (target, host) in [
             ("/http://a/", None),
             ("*", None),

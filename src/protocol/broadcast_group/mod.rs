@@ -154,11 +154,13 @@ impl<K: Copy> BroadcastGroup<K> {
         let pieces = std::mem::take(&mut self.pieces);
         let joined = merge_adjacent_frames(&pieces);
         let joined = joined.as_slice();
+
         if out.extra_limits().compression {
             let mut joiners = self.members.iter().skip(self.reported as usize).map(|member| member.conn);
             out.share_compression(&mut self.compression, self.bytes, &mut joiners);
             self.reported = u32::try_from(self.members.len()).unwrap_or(u32::MAX);
         }
+
         // Count the frames not queued, so that a member that takes everything costs no bookkeeping.
         let mut missed = 0;
         let mut behind = Vec::new();
@@ -180,6 +182,7 @@ impl<K: Copy> BroadcastGroup<K> {
                 }
             }
         });
+
         behind.retain_mut(|BackloggedMember { member, first }| {
             while let Some(piece) = pieces.get(*first) {
                 match out.push_run(member.conn, piece.run, piece.room, piece.end) {
@@ -194,6 +197,7 @@ impl<K: Copy> BroadcastGroup<K> {
             missed += pieces.len() - *first;
             *first < pieces.len()
         });
+
         let queued = pieces.len() * self.members.len() - missed;
         GroupFlushResult { pieces, queued, behind }
     }

@@ -218,7 +218,9 @@ fn full_members_are_reported_and_others_get_every_frame() {
         let run = out.write(0, frame);
         group.add_frame(run, QueueShare::Unreserved);
     }
+
     let settled = group.flush(&mut out);
+
     let behind = [(7, 'b', 1), (9, 'd', 0)];
     assert_eq!(
         settled.behind,

@@ -184,6 +184,7 @@ impl PieceEncoder {
                 let message_left = input.for_each_message(|part| content.extend_from_slice(part.content));
                 deflate(compressor, content, deflated);
                 output.encode(out, deflated);
+
                 let mut hasher = crc32fast::Hasher::new_with_initial(crc);
                 hasher.update(content);
                 let content_bytes = content.len() as u32;
@@ -197,6 +198,7 @@ impl PieceEncoder {
                     let Some(compressor) = compressor.as_deref_mut().filter(|_| is_eligible) else {
                         return out.extend_from_slice(part.framed);
                     };
+
                     if enters_window && !takeover {
                         compressor.reset();
                     }

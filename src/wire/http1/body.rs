@@ -133,6 +133,7 @@ impl BodyDecoder {
         let mut next = *self;
         let mut rest = input;
         next.check_content_length(bytes_max)?;
+
         loop {
             if let BodyState::Length(left) | BodyState::Content(left) = next.state {
                 let (content, after) = rest.split_at(usize::try_from(left).unwrap_or(usize::MAX).min(rest.len()));
@@ -143,10 +144,12 @@ impl BodyDecoder {
             if next.is_done() {
                 break;
             }
+
             let Some((&b, after)) = rest.split_first() else { break };
             next.state = next.decode_framing_byte(b, bytes_max)?;
             rest = after;
         }
+
         *self = next;
         Ok(BodyProgress { consumed: input.len() - rest.len(), done: self.is_done() })
     }

@@ -112,6 +112,7 @@ impl<'a> RequestHead<'a> {
             Ok(httparse::Status::Partial) => return Err(HeadError::Malformed("incomplete request headers")),
             Err(error) => return Err(syntax_error(error, lines)),
         }
+
         let (Some(method), Some(target), Some(minor)) = (request.method, request.path, request.version) else {
             return Err(HeadError::Malformed("incomplete request line"));
         };
@@ -119,6 +120,7 @@ impl<'a> RequestHead<'a> {
             return Err(HeadError::Malformed("the request target must be a path or an absolute URL"));
         }
         let version = if minor == 0 { Version::Http10 } else { Version::Http11 };
+
         let mut facts = FramingHeaders::default();
         let mut fields = SmallVec::new();
         for header in request.headers.iter() {
@@ -127,6 +129,7 @@ impl<'a> RequestHead<'a> {
             fields.push([subslice_range(lines, header.name.as_bytes()), subslice_range(lines, value)]);
         }
         facts.require_host(version)?;
+
         // RFC 9110 §10.1.1: ignore an HTTP/1.0 client's expectations.
         let http11 = version == Version::Http11;
         Ok(Self {
@@ -186,6 +189,7 @@ impl HeadSearch {
         if bytes.first().is_some_and(|&b| !is_tchar(b) && b != b'\r' && b != b'\n') {
             return Decoded::Invalid(HeadError::Malformed("invalid HTTP method; this port expects plain HTTP"));
         }
+
         let window = bytes.get(..limits.head_bytes_max).unwrap_or(bytes);
         let fault = match self.find_head_end(window) {
             HeadLines::Complete => {
@@ -202,6 +206,7 @@ impl HeadSearch {
             HeadLines::Incomplete if self.lines == 0 => Some(HeadError::UriTooLong),
             HeadLines::Incomplete => Some(HeadError::HeadTooLarge),
         };
+
         // Report the earliest error in the input, whether `check` or `search` found it.
         match self.validate_new_lines(window).err().or(fault) {
             Some(fault) => Decoded::Invalid(fault),
@@ -228,6 +233,7 @@ impl HeadSearch {
                 Some(b'\n') => {}
                 Some(_) => return HeadLines::Fault(HeadError::Malformed("the headers contain a CR without LF")),
             }
+
             let next_line = self.scanned + 2;
             if self.line_start < self.scanned {
                 let first = window.get(self.line_start);
@@ -250,6 +256,7 @@ impl HeadSearch {
             self.line_start = next_line;
             self.scanned = next_line;
         }
+
         self.scanned = window.len();
         HeadLines::Incomplete
     }
@@ -484,6 +491,7 @@ mod tests {
         ] {
             assert!(is_malformed(format!("{line}\r\nHost: a\r\n\r\n")), "{line:?}");
         }
+
         assert!(is_malformed(b"GET /\xff HTTP/1.1\r\nHost: a\r\n\r\n"), "the target is not UTF-8");
     }
 
@@ -545,6 +553,7 @@ mod tests {
         ] {
             assert!(is_malformed(format!("GET / HTTP/1.1\r\nHost: a\r\n{line}\r\n\r\n")), "{line:?}");
         }
+
         assert!(
             is_malformed("GET / HTTP/1.1\r\n Content-Length: 5\r\nHost: a\r\n\r\n"),
             "the header starts with white space"

@@ -135,6 +135,7 @@ impl ValueWalk {
                 b',' | b':' | b' ' | b'\t' | b'\n' | b'\r' => self.at += 1,
                 _ => self.at = find_number_or_literal_end(text, self.at),
             }
+
             if self.depth == 0 {
                 return true;
             }
@@ -198,6 +199,7 @@ fn unescape_until_lone_surrogate<'a>(raw: &'a str, out: &mut String) -> Option<&
     let mut rest = raw;
     while let Some((plain, escape)) = rest.split_once('\\') {
         out.push_str(plain);
+
         let mut characters = escape.chars();
         let character = match characters.next() {
             Some('b') => '\u{8}',
@@ -221,6 +223,7 @@ fn unescape_until_lone_surrogate<'a>(raw: &'a str, out: &mut String) -> Option<&
         out.push(character);
         rest = characters.as_str();
     }
+
     out.push_str(rest);
     None
 }
@@ -271,6 +274,7 @@ pub fn write_string(out: &mut Vec<u8>, text: &str) {
     loop {
         let (plain, special) = rest.split_at(skip_plain_string_bytes(rest, 0));
         out.extend_from_slice(plain);
+
         let Some((&byte, after)) = special.split_first() else {
             break;
         };

@@ -99,6 +99,7 @@ pub(super) fn decode_head_with_compression<E: From<WebSocketError>>(
     admit: impl Fn(Opcode, u64) -> Result<(), E>,
 ) -> Decoded<FrameHead, E> {
     let broken = |rule| Decoded::Invalid(WebSocketError::protocol_violation(rule).into());
+
     let Some((&first, rest)) = bytes.split_first() else { return Decoded::Need };
     if first & RESERVED != if is_compressed { COMPRESSED } else { 0 } {
         return broken("reserved bit set");
@@ -111,6 +112,7 @@ pub(super) fn decode_head_with_compression<E: From<WebSocketError>>(
     if let Err(refused) = admit(opcode, 0) {
         return Decoded::Invalid(refused);
     }
+
     let Some((&second, rest)) = rest.split_first() else { return Decoded::Need };
     if second & MASKED == 0 {
         return broken("client frame without mask");
@@ -118,6 +120,7 @@ pub(super) fn decode_head_with_compression<E: From<WebSocketError>>(
     if opcode.is_control() && usize::from(second & LENGTH) > CONTROL_BYTES_MAX {
         return broken("control frame over 125 bytes");
     }
+
     let (payload_bytes, length_bytes) = match decode_payload_length(second & LENGTH, rest) {
         Decoded::Done { value, consumed } => (value, consumed),
         Decoded::Need => return Decoded::Need,
@@ -126,6 +129,7 @@ pub(super) fn decode_head_with_compression<E: From<WebSocketError>>(
     if let Err(refused) = admit(opcode, payload_bytes) {
         return Decoded::Invalid(refused);
     }
+
     match rest.get(length_bytes..).and_then(|rest| rest.first_chunk()) {
         Some(&mask) => {
             let consumed = 2 + length_bytes + mask.len();
@@ -277,6 +281,7 @@ mod tests {
             ("5.2 127 for 65535", b"\x81\xff\0\0\0\0\0\0\xff\xff", "frame length is not minimally encoded"),
             ("5.2 most significant bit", b"\x81\xff\x80\0\0\0\0\0\0\0", "frame length exceeds 63 bits"),
         ];
+
         for (section, bytes, reason) in cases {
             assert_eq!(
                 decode_head_without_limits(bytes),

@@ -62,6 +62,7 @@ fn decode_frames_in_chunks(
     let mut decoder = MessageDecoder::new(bytes_max, first_max, usize::MAX);
     decoder.allow_compressed_messages();
     decoder.set_pause_before_inflating(is_scarce);
+
     let mut outputs = Vec::new();
     for mut rest in frames.to_vec().chunks_mut(read) {
         loop {
@@ -69,6 +70,7 @@ fn decode_frames_in_chunks(
             let is_done = incoming.is_none() && !decoder.is_inflation_paused();
             outputs.extend(incoming.map(|incoming| to_decoder_output(incoming, bytes_max)));
             rest = &mut rest[consumed..];
+
             assert!(decoder.held_bytes() <= bytes_max + OVERHEAD_BYTES);
             if is_done {
                 assert!(rest.is_empty(), "the decoder left input without pausing");

@@ -60,12 +60,14 @@ impl ReassemblyBuffer {
                 // More blocks may follow one that is marked as the last (RFC 7692 §7.2.3.4).
                 inflater.reset(false);
             }
+
             // The earliest error in the message counts, however much of it was inflated at once.
             let fitting = written.min(bytes_max.saturating_sub(self.bytes.len()));
             self.push(&buffer[..fitting], bytes_max)?;
             if fitting < written {
                 return Ok(false);
             }
+
             let status = status?;
             piece = &piece[read..];
             if piece.is_empty() && written < buffer.len() {

@@ -123,11 +123,13 @@ impl Protocol for Chat {
         let Message::Text(text) = message else { panic!("no chat message should be too large") };
         let words: Vec<&str> = std::str::from_utf8(&text).unwrap().split(' ').collect();
         let chat_message = ChatMessage { speaker: words[0].parse().unwrap(), number: words[1].parse().unwrap() };
+
         let member = self.members.get_mut(&conn).unwrap();
         assert!(!member.parked, "a parked connection was read");
         assert_eq!(member.received, chat_message.number, "messages must arrive in order, each once");
         member.received += 1;
         self.taken += 1;
+
         match words[2] {
             "file" => {
                 member.parked = true;

@@ -92,6 +92,7 @@ impl<P: Protocol> SimEngine<P> {
         if !is_at_rest || in_body {
             return None;
         }
+
         match node.stage {
             ShutdownStage::Answer if node.protocol.is_quiescent() => {
                 assert!(!node.has_unanswered_requests(), "a quiescent service has an unanswered request");

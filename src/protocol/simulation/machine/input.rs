@@ -51,17 +51,20 @@ impl<P: Protocol> SimEngine<P> {
         let Some(SimRequest { head: text, mut body, principal }) = socket.requests.pop_front() else { return };
         socket.exchange = RequestState::Answer;
         (at.conn, &text).hash(&mut core.out.trace);
+
         let head = RequestHead::decode_whole(text.as_bytes()).expect("the request head should be valid");
         let target = Target::parse(head.target);
         let found = routes::find(core.protocol.paths(), target.path, head.method);
         let Some(Match { segment, route: Route::To(_, endpoint) }) = found else {
             panic!("no protocol handles {} {}", head.method, head.target)
         };
+
         let request = Request { head: &head, target, segment, is_foreign: false };
         let verdict = match &principal {
             Some(principal) => core.protocol.on_scoped_request(&mut core.out, at.conn, endpoint, &request, principal),
             None => core.protocol.on_request(&mut core.out, at.conn, endpoint, &request),
         };
+
         match verdict {
             Verdict::Defer => {
                 let socket = core.out.sockets.get_mut(&at.conn).filter(|socket| socket.moves_to.is_some());

@@ -51,6 +51,7 @@ impl<P: Protocol> SimEngine<P> {
             if waiting.is_empty() || (!all && random.is_true_with_odds(1, 8)) {
                 return;
             }
+
             let (lane, from) = waiting[random.index_below(waiting.len())];
             (lane, from).hash(&mut node.out.trace);
             match node.lanes[lane][from].pop_front() {

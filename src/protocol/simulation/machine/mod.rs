@@ -143,6 +143,7 @@ impl<P: Protocol> SimEngine<P> {
                 work: Work::Idle,
             }
         };
+
         let cores = (0..cores).map(core).collect();
         Self {
             cores,
@@ -224,11 +225,13 @@ impl<P: Protocol> SimEngine<P> {
         for (to, mail) in answers.into_iter().flatten() {
             self.post_from_background(usize::from(to.0), FANOUT, mail);
         }
+
         let admits = self.cores.iter().map(|core| core.out.local_backpressure()).min();
         let node = &mut self.cores[core];
         node.out.admits = node.out.admits.min(admits.unwrap_or(Admits::Everything));
         node.out.advance_time(random.number_below(20));
         node.out.saw_backpressure.set(false);
+
         self.complete_some_migrations(core, random);
         self.fire_timers(core, random);
         for conn in self.conn_ids_on_core(core) {
@@ -240,12 +243,14 @@ impl<P: Protocol> SimEngine<P> {
         }
         self.report_closing_connections(core);
         self.dispatch_outgoing_mail(core);
+
         self.deliver_mail(core, random);
         for _ in 0..=random.number_below(2) {
             let node = &mut self.cores[core];
             node.work = node.protocol.on_turn(&mut node.out);
             self.dispatch_outgoing_mail(core);
         }
+
         self.flush_sockets(core, random, order);
         self.report_closing_connections(core);
         self.dispatch_outgoing_mail(core);
@@ -327,6 +332,7 @@ impl<P: Protocol> SimEngine<P> {
             conns.truncate(random.index_below(conns.len() + 1));
             node.work = Work::Left;
         }
+
         let mut drained = Vec::new();
         for conn in conns {
             let Some(socket) = node.out.sockets.get_mut(&conn) else { continue };
@@ -338,6 +344,7 @@ impl<P: Protocol> SimEngine<P> {
                 (conn, &socket.received[unseen..]).hash(&mut node.out.trace);
             }
         }
+
         for conn in drained {
             node.protocol.on_drained(&mut node.out, conn);
             node.work = Work::Left;

@@ -120,6 +120,7 @@ impl NotesDriver {
             13 => self.machine.sleep_until_next_timer(core, &mut self.random),
             _ => self.machine.run_iteration(core, &mut self.random),
         }
+
         self.read_client_sockets();
     }
 

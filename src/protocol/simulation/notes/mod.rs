@@ -121,6 +121,7 @@ impl Protocol for NotesProtocol {
     fn on_request(&mut self, out: Out<'_>, conn: ConnId, endpoint: Endpoint, request: &Request<'_>) -> Verdict {
         assert!(!self.is_draining, "a request arrived during the drain");
         self.lifecycles.on_request(conn);
+
         let now = out.out().now();
         match endpoint {
             Endpoint::Stream => {

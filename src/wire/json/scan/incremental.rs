@@ -84,6 +84,7 @@ impl SlicedScan {
         let slice = std::mem::take(&mut self.slice);
         let mut scanner =
             Scanner::<_, true> { bytes: text, place: self.place, on_member: |member| members.push(member), slice };
+
         let result = loop {
             self.place = scanner.place;
             if self.next == NextPart::Nothing {
@@ -92,6 +93,7 @@ impl SlicedScan {
             if scanner.place.at >= scanner.slice.stop && scanner.place.at < text.len() {
                 break Ok(false);
             }
+
             let step = match self.next {
                 NextPart::Utf8(_) | NextPart::Beginning => scanner.skip_to_root_value().map(|(kind, start)| {
                     self.kind = kind;
@@ -114,6 +116,7 @@ impl SlicedScan {
                 }
                 NextPart::End | NextPart::Nothing => scanner.expect_end_of_input().map(|()| NextPart::Nothing),
             };
+
             match step {
                 Ok(next) => {
                     self.next = next;
@@ -123,6 +126,7 @@ impl SlicedScan {
                 Err(ScanStop::Fault(fault)) => break Err(fault),
             }
         };
+
         self.slice = scanner.slice;
         result
     }

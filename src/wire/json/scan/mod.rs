@@ -389,10 +389,12 @@ impl<F: FnMut(MemberSpan), const SLICED: bool> Scanner<'_, F, SLICED> {
         } else {
             self.scan_digits()?;
         }
+
         if self.peek() == b'.' {
             self.place.at += 1;
             self.scan_digits()?;
         }
+
         if matches!(self.peek(), b'e' | b'E') {
             self.place.at += 1;
             if matches!(self.peek(), b'+' | b'-') {

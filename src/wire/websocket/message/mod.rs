@@ -241,6 +241,7 @@ impl MessageDecoder {
         if self.is_inflation_paused() {
             self.inflate_work = 0;
         }
+
         let all = input.len();
         let mut cursor = Input { bytes: input, at: 0 };
         let found = self.decode_next_message_or_control(&mut cursor);
@@ -250,6 +251,7 @@ impl MessageDecoder {
             Err(DecodeStop::TooLarge) => Some(Incoming::TooLarge),
             Err(DecodeStop::Fault(fault)) => Some(Incoming::Fault(fault)),
         };
+
         match &incoming {
             Some(Incoming::Text(_)) => self.next_bytes_max = self.message_bytes_max,
             // The frame's header may not have been consumed. If so, it is decoded again and the frame is skipped.
@@ -262,6 +264,7 @@ impl MessageDecoder {
             _ => {}
         }
         self.drop_partial_input_if_empty();
+
         match incoming {
             Some(Incoming::Fault(_)) => (all, incoming),
             _ => (at, incoming),
@@ -411,11 +414,13 @@ impl MessageDecoder {
         if is_fresh && frame.left == 0 && frame.fin {
             return validate_unfragmented_text(piece, input).map(Some);
         }
+
         let message_bytes_max = self.next_bytes_max as usize;
         let partial = self.get_or_create_partial_input();
         let message = partial.message.get_or_insert_with(ReassemblyBuffer::new);
         let still = if frame.fin { piece.len() + frame.left + message.len() } else { message_bytes_max };
         message.push(input.bytes_in_range(piece), still)?;
+
         if frame.left > 0 {
             partial.frame = Some(frame);
             return Ok(None);
@@ -437,12 +442,14 @@ impl MessageDecoder {
             self.get_or_create_partial_input().frame = Some(frame);
             return Ok(None);
         }
+
         let piece = frame.take_payload_up_to(input, INFLATE_STEP_BYTES);
         let bytes_max = self.next_bytes_max as usize;
         let ends = frame.fin && frame.left == 0;
         let partial = self.partial.get_or_insert_default();
         partial.frame = (frame.left > 0).then_some(frame);
         let Some(message) = &mut partial.message else { return Ok(None) };
+
         let before = message.len();
         let fits = message.inflate(input.bytes_in_range(piece.clone()), bytes_max)?
             && (!ends || message.inflate(&SYNC_TAIL, bytes_max)?);
@@ -455,6 +462,7 @@ impl MessageDecoder {
                 WebSocketError::message_too_big("message too big").into()
             });
         }
+
         let Some(message) = partial.message.take_if(|_| ends) else { return Ok(None) };
         Ok(Some(FoundFrame { kind: FrameKind::Text, place: PayloadLocation::Own(message.finish()?) }))
     }

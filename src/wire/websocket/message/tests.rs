@@ -107,6 +107,7 @@ fn mixed_frames_and_expected_messages() -> (Vec<u8>, Vec<OwnedIncoming>) {
         client_frame(CLOSE, b"\x03\xe8done"),
         client_frame(FIN | TEXT, b"behind the close"),
     ];
+
     let expected = vec![
         text_message("one"),
         text_message(""),
@@ -175,11 +176,13 @@ fn invalid_frames_get_the_rfc_close_code() {
         ("7.4.1 binary in fragments", vec![client_frame(BINARY, b"a")], 1003),
         ("10.4 too big", vec![client_frame(FIN | TEXT, &vec![b'a'; LIMIT + 1])], 1009),
     ];
+
     for (section, frames, code) in cases {
         // Input after an error is discarded, and no part of the message is delivered.
         let stream = [frames.concat(), client_frame(FIN | TEXT, b"behind")].concat();
         let came: Vec<_> = decode_all(&stream).into_iter().filter(|owned| *owned != text_message("")).collect();
         assert_eq!(came, [OwnedIncoming::Fault(code)], "{section}");
+
         let came: Vec<_> =
             decode_pieces(stream.chunks(3)).into_iter().filter(|owned| *owned != text_message("")).collect();
         assert_eq!(came, [OwnedIncoming::Fault(code)], "{section} in pieces");
@@ -326,10 +329,12 @@ fn oversized_first_message_is_reported_at_once_and_discarded() {
         all
     };
     let long = |len| "a".repeat(len);
+
     for size in [1, 7, 5_000] {
         // A first message at its limit passes, and the general limit applies to the next.
         let fits = [client_frame(FIN | TEXT, long(300).as_bytes()), client_frame(FIN | TEXT, long(1_000).as_bytes())];
         assert_eq!(first(&fits, size, 1_000), [text_message(&long(300)), text_message(&long(1_000))]);
+
         let too_large = [
             client_frame(TEXT, long(200).as_bytes()),
             client_frame(PING, b""),
@@ -346,12 +351,15 @@ fn oversized_first_message_is_reported_at_once_and_discarded() {
             OwnedIncoming::Close(Some(1008)),
         ];
         assert_eq!(first(&too_large, size, 300), expected, "pieces of {size}");
+
         let expected = [OwnedIncoming::TooLarge, OwnedIncoming::Close(None)];
         let announced = [client_frame(FIN | TEXT, long(301).as_bytes()), client_frame(CLOSE, b"")];
         assert_eq!(first(&announced, size, 0), expected, "pieces of {size}");
+
         // Exceeding the general limit is a protocol error.
         assert_eq!(first(&[client_frame(FIN | TEXT, long(1_001).as_bytes())], size, 0), [OwnedIncoming::Fault(1009)]);
     }
+
     // The declared length is enough, even before the mask has arrived.
     assert_eq!(first(&[b"\x81\xfe\x01\x2d".to_vec()], 4, 0), [OwnedIncoming::TooLarge]);
 }
