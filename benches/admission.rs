@@ -37,6 +37,7 @@ fn tool_event_lines(bytes: usize) -> Vec<Vec<u8>> {
                 seq % 1000,
                 seq * 37,
             );
+
             for item in 0.. {
                 if line.len() + 2 >= bytes {
                     break;
@@ -48,6 +49,7 @@ fn tool_event_lines(bytes: usize) -> Vec<Vec<u8>> {
                     item * 13,
                 );
             }
+
             line += "}}";
             line.into_bytes()
         })
@@ -72,6 +74,7 @@ fn collect_member_spans(tape: &[Node<'_>], base: usize, found: &mut Vec<(usize, 
             Node::Object { count, .. } | Node::Array { count, .. } => (count + 1, (0, 0)),
             Node::Static(_) => (1, (0, 0)),
         };
+
         let name = (name.as_ptr() as usize - base, name.len());
         if found.iter().step_by(2).any(|seen| *seen == name) {
             return None;
@@ -80,6 +83,7 @@ fn collect_member_spans(tape: &[Node<'_>], base: usize, found: &mut Vec<(usize, 
         found.push(span);
         at += 1 + count;
     }
+
     let mut ends = [0_usize; 128];
     let mut depth = 0;
     let mut deepest = 0;

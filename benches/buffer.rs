@@ -33,6 +33,7 @@ fn numbered_event(number: u64, scatter: u64) -> NewEvent<'static> {
 fn bench_admit(c: &mut Criterion) {
     let mut group = c.benchmark_group("admit");
     group.throughput(Throughput::Elements(1));
+
     for (name, scatter) in [("in_order", 0), ("out_of_order", 5000)] {
         group.bench_function(name, |b| {
             let mut pool = new_segment_pool();
@@ -44,6 +45,7 @@ fn bench_admit(c: &mut Criterion) {
             });
         });
     }
+
     group.bench_function("duplicate", |b| {
         let mut pool = new_segment_pool();
         let mut buffer = SessionBuffer::default();
@@ -54,6 +56,7 @@ fn bench_admit(c: &mut Criterion) {
             black_box(buffer.admit(&mut pool, &copy, EVENTS_MAX))
         });
     });
+
     group.bench_function("directory_500_sessions", |b| {
         let names: Vec<String> = (0..500).map(|number| format!("session-{number}")).collect();
         let mut directory = Directory::new(new_segment_pool(), 1000, 1);
@@ -64,6 +67,7 @@ fn bench_admit(c: &mut Criterion) {
             black_box(directory.write(name, &numbered_event(number, 0), number))
         });
     });
+
     group.finish();
 }
 
@@ -73,6 +77,7 @@ fn bench_replay(c: &mut Criterion) {
     for number in 1..=EVENTS_MAX as u64 {
         buffer.admit(&mut pool, &numbered_event(number, 5000), EVENTS_MAX).expect("room for the bench");
     }
+
     let mut group = c.benchmark_group("replay");
     group.throughput(Throughput::Elements(EVENTS_MAX as u64));
     group.bench_function("pages_of_64_kib", |b| {

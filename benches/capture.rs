@@ -23,6 +23,7 @@ fn bench_capture_lowering(bencher: &mut Criterion) {
     let form = format!(
         r#"{{"kind":"form","prompt":"Which?","fields":[{{"id":"1","label":"Database","choices":[{choice}]}}]}}"#
     );
+
     let mut group = bencher.benchmark_group("lower to metadata");
     for (name, text) in [
         (
@@ -35,6 +36,7 @@ fn bench_capture_lowering(bencher: &mut Criterion) {
         let mut parser = Parser::new(Fingerprinter::new());
         let event = parser.parse(text.as_bytes()).expect("a valid event");
         let mut out = Vec::new();
+
         group.throughput(Throughput::Bytes(text.len() as u64));
         group.bench_function(name, |b| {
             b.iter(|| {

@@ -47,12 +47,14 @@ fn bench_candidate_lookup(bencher: &mut Criterion, event: &Event<'_>) {
             _ => format!(r#"{{"region":"region-{n}"}}"#),
         }),
     ];
+
     for (name, shape) in shapes {
         for count in [10, 10_000] {
             let mut index = Index::default();
             for target in 0..count {
                 index.insert(&parse_filter(&shape(target)), target);
             }
+
             bencher.bench_function(&format!("candidates/{name}/{count}"), |b| {
                 b.iter(|| {
                     let mut met = 0;

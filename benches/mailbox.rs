@@ -206,9 +206,11 @@ fn bench_mailbox_hop(criterion: &mut Criterion) {
         .unwrap()
         .start(|_| PingPongService { mode: Mode::Asleep, running: None })
         .unwrap();
+
     let ListenAddress::Inet(address) = engine.address() else { unreachable!("it has a port") };
     let mut client = TcpStream::connect(address).unwrap();
     client.set_nodelay(true).unwrap();
+
     let mut group = criterion.benchmark_group("mailbox hop");
     for (name, letters, mode) in [
         ("asleep", 1, Mode::Asleep),
@@ -228,6 +230,7 @@ fn bench_mailbox_hop(criterion: &mut Criterion) {
         });
     }
     group.finish();
+
     engine.handle().stop();
     let _drained = engine.join();
 }

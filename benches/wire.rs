@@ -25,10 +25,12 @@ const SIZES: [usize; 3] = [64, 300, 16 << 10];
 fn bench_framing(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("framing");
     let id = Some(EventId { text: "s_8f2c", numbers: &[0, 123_456] });
+
     for bytes in SIZES {
         let data = vec![b'x'; bytes];
         let mut out = Vec::with_capacity(bytes + 128);
         group.throughput(Throughput::Bytes(bytes as u64));
+
         group.bench_function(BenchmarkId::new("copy", bytes), |b| {
             b.iter(|| {
                 out.clear();
@@ -36,6 +38,7 @@ fn bench_framing(criterion: &mut Criterion) {
                 black_box(out.last());
             });
         });
+
         group.bench_function(BenchmarkId::new("sse", bytes), |b| {
             b.iter(|| {
                 out.clear();
@@ -43,6 +46,7 @@ fn bench_framing(criterion: &mut Criterion) {
                 black_box(out.last());
             });
         });
+
         group.bench_function(BenchmarkId::new("websocket", bytes), |b| {
             b.iter(|| {
                 out.clear();

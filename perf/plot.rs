@@ -44,6 +44,7 @@ pub(crate) fn draw_latency_by_load(
     };
     let (left, right) = range(points().map(|point| point.load).collect());
     let (low, high) = range(points().map(|point| point.micros).chain(limit).collect());
+
     let (bold_loads, light_loads) = log_grid_lines(left, right);
     let (bold_times, light_times) = log_grid_lines(low, high);
     let mut chart = chart_builder(area).build_cartesian_2d(
@@ -53,12 +54,14 @@ pub(crate) fn draw_latency_by_load(
     draw_grid(&mut chart, load_name, "", &|load| format_with_suffix(*load, ["", "k", "M"]), &|micros| {
         format_time_label(*micros)
     })?;
+
     if let Some(limit) = limit {
         let style = FONT.into_font().color(&TEXT).pos(Pos::new(HPos::Left, VPos::Bottom));
         chart.draw_series([PathElement::new([(left, limit), (right, limit)], TEXT.stroke_width(1))])?;
         let label = Text::new(format!("limit: {}", format_time_label(limit)), (6, -4), style);
         chart.draw_series([EmptyElement::at((left, limit)) + label])?;
     }
+
     for (colour, points) in lines {
         let at = |point: &Point| (point.load, point.micros.max(low));
         chart.draw_series(LineSeries::new(points.iter().map(at), colour.stroke_width(2)))?;

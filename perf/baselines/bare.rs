@@ -126,9 +126,11 @@ fn serve(arguments: Arguments) -> io::Result<std::convert::Infallible> {
     let mut listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], arguments.port)))?;
     let poll = Poll::new()?;
     poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
+
     let mut stdout = io::stdout();
     writeln!(stdout, "aep-bare on http://{}", listener.local_addr()?)?;
     stdout.flush()?;
+
     let mut bare = BareServer {
         ring: arguments.ring.then(|| SendRing::new()?.enable()).transpose()?,
         arguments,
@@ -141,6 +143,7 @@ fn serve(arguments: Arguments) -> io::Result<std::convert::Infallible> {
         coalesced: Frames::default(),
         stored: Vec::new(),
     };
+
     let mut events = Events::with_capacity(1024);
     let mut buffer = vec![0; READ_BYTES];
     loop {
@@ -148,6 +151,7 @@ fn serve(arguments: Arguments) -> io::Result<std::convert::Infallible> {
             Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
             _ => {}
         }
+
         for event in &events {
             if event.token() == LISTENER {
                 bare.accept(&listener)?;
@@ -155,6 +159,7 @@ fn serve(arguments: Arguments) -> io::Result<std::convert::Infallible> {
                 bare.on_ready(event, &mut buffer);
             }
         }
+
         if !bare.coalesced.event_stream.is_empty() {
             let mut coalesced = std::mem::take(&mut bare.coalesced);
             bare.write_to_all(&coalesced);
@@ -186,6 +191,7 @@ impl BareServer {
     fn on_ready(&mut self, event: &Event, buffer: &mut [u8]) {
         let index = event.token().0;
         let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { return };
+
         let mut alive = connection.flush(&self.stored).is_ok();
         while alive && event.is_readable() {
             let Some(connection) = self.connections.get_mut(index).and_then(Option::as_mut) else { return };
@@ -204,6 +210,7 @@ impl BareServer {
                 }
             }
         }
+
         if !alive && self.connections[index].take().is_some_and(|connection| connection.is_consumer()) {
             for consumers in std::iter::once(&mut self.consumers).chain(self.watchers.values_mut()) {
                 consumers.retain(|&consumer| consumer != index);
@@ -312,6 +319,7 @@ impl BareServer {
             b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nConnection: close\r\nContent-Length: 11\r\n\r\n{\"ok\":true}"
                 .to_vec()
         };
+
         if connection.is_consumer() {
             match watched_sessions(head) {
                 Some(sessions) => {
@@ -320,6 +328,7 @@ impl BareServer {
                 None => self.consumers.push(index),
             }
         }
+
         connection.socket.write(&answer);
         if connection.replayed.is_some() {
             // An error recurs on the socket's next readiness event.
@@ -358,6 +367,7 @@ impl BareServer {
     /// Writes to all consumers through io_uring.
     fn submit_to_all(&mut self, frames: &Frames) {
         let Some(ring) = &mut self.ring else { return };
+
         let mut indices = Vec::new();
         let mut sends = Vec::new();
         let mut results = Vec::new();
@@ -371,6 +381,7 @@ impl BareServer {
                 connection.socket.write(bytes);
             }
         }
+
         ring.send_all(&sends, &mut results);
         for ((index, (_, bytes)), taken) in indices.into_iter().zip(sends).zip(results) {
             let rest = &bytes[usize::try_from(taken).unwrap_or(0)..];

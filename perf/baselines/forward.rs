@@ -127,6 +127,7 @@ impl Forwarder {
         if !readable {
             return true;
         }
+
         loop {
             let Some(device) = self.devices.get_mut(index).and_then(Option::as_mut) else { return true };
             let count = match device.socket.stream.read(buffer) {
@@ -134,6 +135,7 @@ impl Forwarder {
                 Ok(count) => count,
                 Err(error) => return error.kind() == io::ErrorKind::WouldBlock,
             };
+
             if device.input.is_empty() {
                 let used = self.forward_frames(index, &mut buffer[..count]);
                 self.buffer_input(index, &buffer[used..count]);
@@ -144,6 +146,7 @@ impl Forwarder {
                 input.drain(..used);
                 self.buffer_input(index, &input);
             }
+
             // A short read has emptied the socket.
             if count < buffer.len() {
                 return true;
@@ -173,6 +176,7 @@ impl Forwarder {
             device.stage = Stage::Registering;
             used = end + 4;
         }
+
         self.frames.clear();
         while let Some((first_byte, payload, length)) = take_frame(&mut input[used..]) {
             used += length;
@@ -180,19 +184,23 @@ impl Forwarder {
             if first_byte & 0x08 != 0 {
                 continue;
             }
+
             if device.stage == Stage::Registering {
                 device.stage = Stage::Open;
                 push_text(&mut self.frames, br#"{"type":"registered"}"#);
                 device.socket.write(&self.frames);
                 self.frames.clear();
+
                 let ids = [&b"\"deviceId\":\""[..], b"\"targetDesktopDeviceId\":\""]
                     .map(|name| quoted_value_after(payload, name));
                 self.register(index, ids);
                 // A device waits for this reply before it sends more.
                 return used;
             }
+
             push_text(&mut self.frames, payload);
         }
+
         let peers = if self.frames.is_empty() { Vec::new() } else { std::mem::take(&mut device.peers) };
         for &peer in &peers {
             if let Some(peer) = self.devices.get_mut(peer).and_then(Option::as_mut) {

@@ -37,6 +37,7 @@ struct Arguments {
 async fn main() -> Result<(), async_nats::Error> {
     let Arguments { url, publishers, bytes, replicas, duration, read_back } = Arguments::parse();
     let context = jetstream::new(async_nats::connect(url).await?);
+
     let name = format!("bare{}", std::process::id());
     let config = stream::Config {
         name: name.clone(),
@@ -45,6 +46,7 @@ async fn main() -> Result<(), async_nats::Error> {
         ..Default::default()
     };
     let stream = context.create_stream(config).await?;
+
     let mut reader = None;
     if read_back {
         let mut messages = stream.create_consumer(OrderedConfig::default()).await?.messages().await?;
@@ -54,6 +56,7 @@ async fn main() -> Result<(), async_nats::Error> {
             Ok::<_, async_nats::Error>(())
         }));
     }
+
     let started = Instant::now();
     let spawn = |index| tokio::spawn(publish(context.clone(), format!("{name}.{index}"), bytes, started + duration));
     let mut records = 0;
@@ -65,6 +68,7 @@ async fn main() -> Result<(), async_nats::Error> {
         reader.await??;
     }
     let rate = f64::from(records) / started.elapsed().as_secs_f64();
+
     context.delete_stream(name).await?;
     println!("{}", serde_json::json!({ "records": records, "records_per_second": rate }));
     Ok(())

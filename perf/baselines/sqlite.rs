@@ -58,6 +58,7 @@ fn measure(arguments: &Arguments) -> Result<Value, Box<dyn Error>> {
     let mut settle =
         connection.prepare("DELETE FROM pending WHERE session = 1 AND sequence = ?1 AND subscription = 1")?;
     let mut drop = connection.prepare("DELETE FROM event WHERE session = 1 AND sequence = ?1")?;
+
     let posted = "x".repeat(arguments.size);
     let mut commits = Histogram::<u64>::new(3)?;
     let began = Instant::now();
@@ -76,9 +77,11 @@ fn measure(arguments: &Arguments) -> Result<Value, Box<dyn Error>> {
             }
         }
         connection.execute_batch("COMMIT")?;
+
         last += arguments.group;
         commits.record(u64::try_from(commit.elapsed().as_nanos())?)?;
     }
+
     let micros = |percentile| commits.value_at_percentile(percentile) as f64 / 1e3;
     let figures = json!({
         "published": last,

@@ -214,16 +214,19 @@ impl Chart {
     fn draw(&self, area: &Area<'_>, top: i32) -> DrawResult {
         let title = ("sans-serif", BOLD).into_font().style(FontStyle::Bold).color(&TEXT);
         area.draw(&Text::new(self.title.clone(), (MARGIN, top + 4), title))?;
+
         let greatest = self.bars.iter().map(|bar| bar.greatest.max(bar.ratio)).fold(1.0, f64::max);
         let place = |ratio: f64| LEFT + (ratio / greatest * f64::from(RIGHT - LEFT)).round() as i32;
         let first = top + HEADING;
         let last = top + HEADING + self.bars.len() as i32 * ROW;
+
         let step = tick_spacing(greatest);
         for tick in (0..).map(|count| f64::from(count) * step).take_while(|tick| *tick <= greatest) {
             let x = place(tick);
             area.draw(&PathElement::new([(x, first), (x, last + 3)], GRID.stroke_width(1)))?;
             draw_text(area, &format!("{tick} ×"), (x, last + 11), HPos::Center, &FAINT)?;
         }
+
         for (bar, y) in self.bars.iter().zip((first + ROW / 2..).step_by(ROW as usize)) {
             let fill = if bar.ours { MAIN } else { OTHER };
             draw_text(area, bar.server, (LEFT - 8, y), HPos::Right, &TEXT)?;
@@ -284,6 +287,7 @@ mod tests {
                 "ingest": {"relay": {}},
             },
         });
+
         let charts = build_charts(&document);
         let drawn: Vec<(&str, usize)> = charts.iter().map(|chart| (chart.title.as_str(), chart.bars.len())).collect();
         let expected = [
@@ -292,6 +296,7 @@ mod tests {
             ("SSE, 5000 consumers, one event at a time", 2),
         ];
         assert_eq!(drawn, expected);
+
         let svg = render_svg(&charts, &describe_run(&document)).unwrap();
         for text in [TITLE, "Some CPU, 2 processors, Linux 6.1.2\n", "median of 3 rounds", "1.05 ×", "5.80 µs"] {
             assert!(svg.contains(text), "{text}: {svg}");

@@ -408,6 +408,7 @@ impl DeviceArgs {
         if ![self.updates, self.drops].iter().all(|rate| (0.0..1e6).contains(rate)) {
             return usage("--updates, --drops: must be at least 0 and below 1000000 per second");
         }
+
         let [calls, events] = [self.calls, self.events].map(|frequency| frequency != Frequency::Never);
         if !is_relay && (events || self.drops > 0.0) {
             return usage(
@@ -424,6 +425,7 @@ impl DeviceArgs {
                  miss the events",
             );
         }
+
         let most = |size: usize, least: usize| (least..=EVENT_BYTES_MAX * 2).contains(&size);
         if !most(self.size, 200) || !most(self.reply_size, 120) || !most(self.update_size, 240) {
             return usage(
@@ -640,6 +642,7 @@ impl LoadArgs {
         if sessions < self.pace.publishers {
             return usage("--sessions: must be at least --publishers, because publishers do not share sessions");
         }
+
         if let Some(ConsumerArgs { filter, consumers, .. }) = consumers {
             let followed = match *filter {
                 Filter::All => sessions,
@@ -652,6 +655,7 @@ impl LoadArgs {
                 );
             }
         }
+
         if !self.event_type.contains('.') {
             return usage("--type: an event type must contain a dot, as in tool.output");
         }

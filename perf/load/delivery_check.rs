@@ -259,6 +259,7 @@ impl SessionProgress {
             self.next = seq + 1;
             return true;
         }
+
         let Some(place) = self.gaps.iter().position(|gap| gap.contains(&seq)) else {
             if self.repeatable.contains(&seq) {
                 self.repeatable.start = seq + 1;
@@ -268,6 +269,7 @@ impl SessionProgress {
             }
             return false;
         };
+
         let gap = self.gaps.remove(place);
         let parts = [gap.start..seq, seq + 1..gap.end].into_iter().filter(|part| !part.is_empty());
         self.gaps.splice(place..place, parts);

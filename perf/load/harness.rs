@@ -156,10 +156,12 @@ impl<'a> Harness<'a> {
         if plans.iter().any(|plan| plan.uses_cursor) {
             self.target.servers().try_for_each(Target::require_cursors)?;
         }
+
         let resumes = plans.iter().any(|plan| plan.cut_every.is_some());
         let before = self.snapshot_counters();
         let fleet = ConsumerThreads::start(&self.target, &self.shared, plans, self.consumer_thread_count(), ramp)?;
         let mut timeline = self.new_timeline_sampler(&before);
+
         let opened = || {
             let [open, delivered, due] = [&self.shared.open, &self.shared.delivered, &self.shared.due]
                 .map(|count| count.load(Ordering::Relaxed) as f64);
@@ -174,6 +176,7 @@ impl<'a> Harness<'a> {
                         || self.shared.is_delivery_complete()
                         || (!resumes && self.detect_all_disconnected().is_some()))
             });
+
         let open = self.shared.open.load(Ordering::SeqCst);
         let ended = match watched {
             Err(failure) => Some(failure),
@@ -269,6 +272,7 @@ impl<'a> Harness<'a> {
             let sent = self.shared.sent.load(Ordering::Relaxed) - before.sent;
             (sent as f64 / pace.events as f64).max(before.elapsed_fraction(pace.duration))
         };
+
         // A phase limited only by its event count has no planned duration.
         self.common.progress.start_next_phase(if pace.duration == Duration::MAX {
             Duration::ZERO
@@ -276,12 +280,14 @@ impl<'a> Harness<'a> {
             pace.duration
         });
         self.shared.longest_read_pass.store(0, Ordering::Relaxed);
+
         let failed = AtomicBool::new(false);
         let done = AtomicBool::new(false);
         let target = &*self.target;
         let shared = &*self.shared;
         let is_done = &done;
         let round_trip = network.unwrap_or_default().round_trip;
+
         let (published, publisher_time, congestion) = std::thread::scope(|scope| {
             let watcher = network.map(|idle| {
                 scope.spawn(move || Congestion::probe_while_behind_schedule(target, idle, shared, is_done))
@@ -296,12 +302,14 @@ impl<'a> Harness<'a> {
                 failed.store(published.is_err(), Ordering::SeqCst);
                 (published, process_stats::current_thread_time())
             });
+
             let watched = self.monitor_until_done(&mut timeline, &PhaseProgress(doing, &published), GRACE, || {
                 publishing.is_finished() && (self.shared.is_delivery_complete() || failed.load(Ordering::SeqCst))
             });
             if let Err(failure) = watched {
                 self.shared.abort_with_failure(failure);
             }
+
             let (published, time) = publishing.join().unwrap_or_else(|_| {
                 let died = std::io::Error::other("the thread panicked");
                 (Err(Failure::Local("the publishing thread", died)), ThreadTime::default())
@@ -313,6 +321,7 @@ impl<'a> Harness<'a> {
             });
             (published, time, congestion)
         });
+
         // A consumer's failure also stops publishing, so it takes precedence.
         let ended = self.shared.take_failure().or(published.err());
         let ended = ended.or_else(|| self.shared.is_publishing_stopped().then_some(Failure::Interrupted));
@@ -320,6 +329,7 @@ impl<'a> Harness<'a> {
         if ended.is_some() {
             self.shared.stop_publishing();
         }
+
         let mut span = self.phase_stats_since(&before, Some(publisher_time), timeline);
         let is_publishing_saturated =
             (publisher_time.running + publisher_time.waiting).as_secs_f64() >= BUSY * span.seconds;
@@ -351,11 +361,13 @@ impl<'a> Harness<'a> {
         let before = self.snapshot_counters();
         let mut timeline = self.new_timeline_sampler(&before);
         self.common.progress.start_next_phase(time);
+
         let ended = loop {
             let left = time.saturating_sub(before.at.elapsed());
             if left.is_zero() {
                 break None;
             }
+
             if let Err(failure) = self.sleep_and_sample_progress(
                 &mut timeline,
                 &PhaseProgress("holding", &|| before.elapsed_fraction(time)),
@@ -370,6 +382,7 @@ impl<'a> Harness<'a> {
                 break Some(failure);
             }
         };
+
         self.defer_failure_if_measured(true, ended)?;
         Ok(self.phase_stats_since(&before, None, timeline))
     }
@@ -457,6 +470,7 @@ impl<'a> Harness<'a> {
                     return Err(Failure::Interrupted);
                 }
             }
+
             let movement = self.progress_counters();
             if movement != last.0 {
                 last = (movement, Instant::now());
@@ -537,6 +551,7 @@ impl<'a> Harness<'a> {
             .chain(publisher)
             .collect();
         let share = |time: Option<Duration>| time.unwrap_or_default().as_secs_f64() / seconds;
+
         PhaseStats {
             began: Some(before.date),
             seconds,

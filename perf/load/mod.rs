@@ -80,26 +80,32 @@ fn run_and_report(Arguments { command, mut common }: Arguments) -> Result<Verdic
     if matches!(command, Command::Man) {
         return print_manual().map(|()| Verdict::Sound).map_err(|error| Failure::Local("printing the manual", error));
     }
+
     interrupt::install_signal_handlers(&common.interrupted, INCOMPLETE)
         .map_err(|error| Failure::Local("installing signal handlers", error))?;
+
     let has_target = !matches!(command, Command::Merge { .. });
     let target = has_target.then(|| client_settings::apply(&mut common, &|name| std::env::var_os(name))).transpose()?;
     if let Some(target) = &target {
         print_message(&format!("the target is {}", target.urls));
         target.warnings.iter().for_each(|warning| print_message(&format!("warning: {warning}")));
     }
+
     let page = common.report.as_deref().map(OutputFile::open).transpose()?;
     let log = common.histograms.as_deref().map(OutputFile::open).transpose()?;
     // Raise the limit to the hard limit. `scenario::run` checks that it is enough.
     let descriptors = rlimit::increase_nofile_limit(u64::MAX).unwrap_or(0);
+
     common.progress.start(scenario::planned_duration(&command));
     let report = scenario::run(&command, &common, descriptors);
     common.progress.remove_bar();
+
     let mut report = report?;
     if let Some(target) = target {
         report.target = Some(target.urls);
         report.notes.extend(target.warnings);
     }
+
     report.print(common.json)?;
     let page = page.map_or(Ok(()), |page| page.write(Ok(report.to_html().into_bytes())));
     let log = log.map_or(Ok(()), |log| log.write(report.histogram_log()));

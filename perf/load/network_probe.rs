@@ -72,6 +72,7 @@ impl Congestion {
                 std::thread::park_timeout(PROBE_PAUSE);
             }
         }
+
         // On this machine, segments are reordered between CPUs or belong to other programs.
         let is_remote = matches!(target.address, ListenAddress::Inet(address) if !address.ip().is_loopback());
         probes.sort_unstable();

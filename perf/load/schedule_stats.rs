@@ -83,10 +83,12 @@ impl ScheduleStats {
         if !lacks_events && p99 <= acceptable {
             return None;
         }
+
         // Events that never arrived have no latency, but were at least this late.
         let delay = if lacks_events { p99.max(OVERDUE_GRACE) } else { p99 };
         let Self { send_delay, runnable, round_trip, congestion: Congestion { queueing, loss }, .. } = *self;
         let own_limit = self.generator_limit.as_ref().filter(|(explained, _)| *explained >= p99 / 2);
+
         Some(if let Some((_, reason)) = own_limit {
             (Bottleneck::Generator, reason.clone())
         } else if runnable >= BUSY && self.read_pass.is_none_or(|pass| pass * READ_PASSES_MAX >= delay) {
@@ -146,6 +148,7 @@ mod tests {
             || ScheduleStats { send_delay: ms(3), round_trip: ms(20), runnable: 0.5, ..ScheduleStats::default() };
         let congested = |queueing, loss| ScheduleStats { congestion: Congestion { queueing, loss }, ..calm() };
         let answering = |time, server_runnable| ScheduleStats { response_time: ms(time), server_runnable, ..calm() };
+
         for (schedule, p99, expected) in [
             (calm(), 25, None),
             (ScheduleStats { runnable: 1.0, ..calm() }, 25, None),

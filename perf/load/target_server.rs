@@ -123,6 +123,7 @@ impl Target {
                 (url.resolve(sources).map_err(usage)?.into(), tls, url.authority, url.base_path)
             }
         };
+
         Ok(Self {
             kind: common.kind,
             sources: SourceAddresses::new(sources, &address, first_source)?,
@@ -394,6 +395,7 @@ impl Target {
         if self.kind == ServerKind::Nats {
             return (self.nats_subscribe_commands(subscription), Decoder::Nats(NatsDecoder::default()));
         }
+
         if subscription.websocket {
             let (greeting, awaited) = if self.is_relay() { subscription.handshake_messages() } else { (Vec::new(), 0) };
             let path = match self.kind {
@@ -407,6 +409,7 @@ impl Target {
                 Decoder::WebSocket(WebSocketDecoder::new(WEBSOCKET_KEY, greeting, awaited)),
             );
         }
+
         let path = match self.kind {
             ServerKind::Nchan => "/sub/load".to_owned(),
             ServerKind::Sessions => session_path(subscription.session.unwrap_or_default()),
@@ -415,10 +418,12 @@ impl Target {
             ServerKind::Reference => subscription.sse_request_path(Some(MARKER_SESSION)),
             _ => subscription.sse_request_path(None),
         };
+
         let offer = if subscription.compress { "Accept-Encoding: gzip\r\n" } else { "" };
         let latest = subscription.cursor.as_ref().and_then(|cursor| cursor.latest.as_ref());
         let resume = latest.map_or(String::new(), |cursor| format!("Last-Event-ID: {cursor}\r\n"));
         let request = self.build_request("GET", &path, &format!("Accept: text/event-stream\r\n{offer}{resume}"));
+
         let dialect = match self.kind {
             ServerKind::Nchan => SseDialect::Any,
             ServerKind::Sessions => SseDialect::Sessions,

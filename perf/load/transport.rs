@@ -106,6 +106,7 @@ impl<S: Read + Write> Read for Transport<S> {
         let Some(tls) = &mut self.tls else {
             return self.socket.read(into).inspect(|count| self.received += *count as u64);
         };
+
         let mut filled = 0;
         while filled < into.len() {
             match tls.reader().read(&mut into[filled..]) {

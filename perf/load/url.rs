@@ -56,6 +56,7 @@ impl ServerUrl {
             Err(_) => format!("http://{url}"),
         };
         let uri: Uri = with_scheme.parse().map_err(|_| invalid())?;
+
         let (is_secure, default_port) = match uri.scheme_str() {
             Some("http" | "ws") => (false, 80),
             Some("https" | "wss") => (true, 443),
@@ -66,6 +67,7 @@ impl ServerUrl {
         if authority.as_str().contains('@') || uri.query().is_some() {
             return Err("the URL must have no user name, password or query; to send a token, set AEP_TOKEN".into());
         }
+
         let has_port = authority.as_str() != authority.host();
         let path = uri.path().trim_end_matches('/');
         Ok(Self {

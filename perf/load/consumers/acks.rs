@@ -76,12 +76,14 @@ impl Acknowledger {
                     registry,
                     token,
                 )?;
+
                 let workload = watched.workload;
                 let session = watched.session;
                 Ok(AckConnection { http, workload, session, waiting: Vec::new(), posted: Vec::new() })
             };
             connections.push(watched.acknowledges.then(connect).transpose()?);
         }
+
         Ok(Self { target: Arc::clone(target), shared: Arc::clone(shared), checks, connections, due: VecDeque::new() })
     }
 
@@ -147,16 +149,19 @@ impl Acknowledger {
         else {
             return Ok(());
         };
+
         let on_answer = &mut |batch: Batch| record_nanoseconds(response_times, now.saturating_sub(batch.due));
         connection
             .http
             .on_ready(closed, registry, on_answer)
             .map_err(|error| error.into_failure(&self.target, "acknowledging"))?;
+
         if connection.http.in_flight_batch_count() == 0 {
             let before = check.unsettled_delivery_count();
             connection.posted.drain(..).for_each(|name| check.on_acknowledged(name, now));
             update_unsettled_delivery_total(&self.shared, before, check.unsettled_delivery_count());
         }
+
         self.post_acks(consumer, now, registry)
     }
 

@@ -70,12 +70,14 @@ impl CatchUp<'_> {
         let Some(timeout) = consumers.iter().find_map(|consumer| consumer.plan.catch_up_timeout) else {
             return Ok(total);
         };
+
         let mut readers: Vec<CatchUpConsumer<'_>> = (consumers.iter_mut().enumerate())
             .filter(|(_, consumer)| consumer.plan.catch_up_timeout.is_some() && consumer.was_open)
             .map(|(index, consumer)| CatchUpConsumer { token: Token(index), consumer, stats: CatchUpStats::default() })
             .collect();
         let published = self.shared.published_counts();
         let evicted = self.evicted_counts_per_session(&published)?;
+
         let mut events = Events::with_capacity(1024);
         let mut progress_at = Instant::now();
         while progress_at.elapsed() < timeout {
@@ -89,6 +91,7 @@ impl CatchUp<'_> {
             if is_complete {
                 break;
             }
+
             match self.poll.poll(&mut events, Some(POLL_TIMEOUT)) {
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => {
                     return Err(Failure::Local("polling", error));
@@ -96,6 +99,7 @@ impl CatchUp<'_> {
                 _ => {}
             }
         }
+
         // Other publishers may have caused more evictions in the meantime.
         let evicted = self.evicted_counts_per_session(&published)?;
         for reader in &readers {
@@ -139,6 +143,7 @@ impl CatchUp<'_> {
             ServerMessage::Refused(status, answer) => refusal = Some((status, answer)),
             ServerMessage::Open | ServerMessage::Exhausted | ServerMessage::Closing(_) => {}
         });
+
         if let Some((status, answer)) = refusal {
             return Err(self.target.failure_from_response("a subscription", status, answer));
         }
@@ -151,6 +156,7 @@ impl CatchUp<'_> {
                 self.shared.record_problem(format!("a stalled consumer's stream was malformed: {why}"));
             }
         }
+
         match consumer.connect(self.target, self.shared, self.shared.elapsed_ns(), self.poll.registry(), *token) {
             ConnectionStatus::Failed(failure) => Err(failure),
             _ => Ok(has_new_event),

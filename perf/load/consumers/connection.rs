@@ -65,6 +65,7 @@ impl BufferedConnection {
         on: MessageHandler<'_>,
     ) -> io::Result<ConnectionStatus> {
         self.flush()?;
+
         loop {
             match self.stream.read(buffer) {
                 Ok(0) => return Ok(ConnectionStatus::Ended("end of stream".into())),
@@ -74,6 +75,7 @@ impl BufferedConnection {
                         return Ok(ConnectionStatus::Broken(fault.0));
                     }
                     self.flush()?;
+
                     // A short read has emptied the socket, and new data will trigger a new readiness event. An EOF that
                     // is already pending will not, so keep reading if `closed` is set.
                     if count < buffer.len() && !closed {

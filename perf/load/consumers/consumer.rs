@@ -52,6 +52,7 @@ impl Consumer {
         let target = target.server_at_index(self.server);
         let positions = self.check.highest_seq_per_session().map(|(session, seq)| (shared.session_name(session), seq));
         let from = (cursor.is_none() && (self.was_open || self.plan.from_beginning)).then(|| positions.collect());
+
         let (out, decoder) = target.consumer_handshake(&Subscription {
             websocket: self.plan.websocket,
             filters: &self.plan.filters,
@@ -63,6 +64,7 @@ impl Consumer {
             run: shared.run,
             session: self.plan.session_stream.as_ref().map(|watched| &*watched.session),
         });
+
         self.began = now;
         match BufferedConnection::connect(target, (out, decoder), self.plan.stalls, registry, token) {
             Ok(link) => {
@@ -159,6 +161,7 @@ impl Consumer {
                 Err(error) => error.kind() == io::ErrorKind::Interrupted,
                 Ok(_) => false,
             };
+
             if !is_alive {
                 self.link = None;
             }

@@ -241,6 +241,7 @@ impl ConsumerThreads {
                 share.push(plan);
             }
         }
+
         let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
         let mut workers = Vec::new();
         for share in shares {
@@ -250,6 +251,7 @@ impl ConsumerThreads {
             workers
                 .push(thread.spawn(move || worker.run()).map_err(|error| Failure::Local("a consumer thread", error))?);
         }
+
         Ok(Self { shared: Arc::clone(shared), workers, stop })
     }
 

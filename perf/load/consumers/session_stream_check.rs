@@ -101,6 +101,7 @@ impl StreamChecker {
         let labels = if is_copy { &without_id } else { labels };
         let delivered =
             DeliveredEvent::parse(event, labels).ok_or("a received event is not in the session transport's format")?;
+
         let is_logged = !labels.id.is_empty();
         if is_logged {
             let sequence = delivered.sequence.ok_or("the event has no sequence number")?;
@@ -110,6 +111,7 @@ impl StreamChecker {
                 return Err("earlier events of the session are missing");
             }
         }
+
         match labels.name {
             b"event.redelivered" => self.on_redelivered(&delivered)?,
             b"event.dead_lettered" => self.on_dead_lettered(&delivered)?,
@@ -120,6 +122,7 @@ impl StreamChecker {
                 if !self.workload.has_valid_delivery_member(name.strand, &delivered) {
                     return Err("a received event has different delivery options than aep-load requested");
                 }
+
                 if is_logged {
                     self.on_first_delivery(name);
                     return Ok(received);
@@ -159,6 +162,7 @@ impl StreamChecker {
         if !self.acknowledges {
             return Ok(());
         }
+
         let attempt =
             delivered.number_member("attempt").ok_or("the relay sent a redelivery notice without an attempt number")?;
         let tracked = self
@@ -169,6 +173,7 @@ impl StreamChecker {
         if tracked.attempts != attempt || attempt > ATTEMPTS {
             return Err("the relay sent a redelivery notice with the wrong attempt number");
         }
+
         self.outcomes.redelivered += 1;
         if !tracked.is_settled {
             self.queue_or_skip_ack(name, attempt);
@@ -310,6 +315,7 @@ mod tests {
             stream.deliver_event(1, true),
             VerificationResult::Damaged("the event was repeated without a redelivery notice")
         );
+
         assert_eq!(
             (stream.deliver_redelivery_notice(1, 2), stream.deliver_event(1, true)),
             (VerificationResult::Foreign, VerificationResult::Foreign)
@@ -318,6 +324,7 @@ mod tests {
             stream.deliver_dead_letter_notice(1, 2),
             VerificationResult::Damaged("the relay dead-lettered an event before its last delivery attempt")
         );
+
         assert_eq!(
             (stream.deliver_redelivery_notice(1, 3), stream.deliver_event(1, true)),
             (VerificationResult::Foreign, VerificationResult::Foreign)
@@ -326,6 +333,7 @@ mod tests {
             (stream.check.unsettled_delivery_count(), stream.deliver_dead_letter_notice(1, 3)),
             (1, VerificationResult::Foreign)
         );
+
         assert_eq!((stream.check.unsettled_delivery_count(), stream.check.to_ack.len()), (0, 0));
         let outcomes =
             DeliveryOutcomes { acks_lost: 3, redelivered: 2, dead_lettered: 1, ..DeliveryOutcomes::default() };

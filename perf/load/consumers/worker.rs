@@ -76,6 +76,7 @@ impl ConsumerWorker {
             .with_session_prefix(&shared.session_prefix)
             .with_trace_replay(shared.replay.clone());
         let poll = Poll::new().map_err(|error| Failure::Local("creating an event loop", error))?;
+
         Ok(Self {
             acknowledger: Acknowledger::open_connections(&target, &shared, &plans, poll.registry())?,
             target,
@@ -159,12 +160,14 @@ impl ConsumerWorker {
             }
             return;
         };
+
         let now = shared.elapsed_ns();
         let measured_from = shared.measured_from.load(Ordering::Relaxed);
         let mut summary = ReadSummary::default();
         let uses_cursor = consumer.plan.uses_cursor;
         let from_beginning = consumer.plan.from_beginning;
         let mut is_joining = !consumer.was_open && !consumer.plan.stalls;
+
         let status = consumer.on_ready(target, closed, buffer, &mut |check, message| match message {
             ServerMessage::Event(event, labels) => {
                 let received = acknowledger.verify_event(index, reader, event, labels.as_ref());
@@ -173,6 +176,7 @@ impl ConsumerWorker {
                 if received == VerificationResult::Foreign && target.kind != ServerKind::Sessions {
                     shared.foreign_bytes.fetch_add(event.len() as u64, Ordering::Relaxed);
                 }
+
                 match check.on_event(received) {
                     Ok(Some(mark)) => {
                         summary.delivered += 1;
@@ -208,8 +212,10 @@ impl ConsumerWorker {
             ServerMessage::Closing(reason) => summary.close_reason = Some(reason.to_owned()),
             ServerMessage::Refused(status, answer) => summary.refused = Some((status, answer)),
         });
+
         shared.wire_bytes.fetch_add(consumer.take_received_bytes(), Ordering::Relaxed);
         shared.event_bytes.fetch_add(summary.event_bytes, Ordering::Relaxed);
+
         if summary.opened && !consumer.is_open() {
             self.on_consumer_opened(index, now);
         }
@@ -220,11 +226,13 @@ impl ConsumerWorker {
         if summary.delivered > 0 {
             self.shared.on_delivered(summary.delivered);
         }
+
         let status = match (status, summary.close_reason) {
             (ConnectionStatus::Ended(_), Some(reason)) => ConnectionStatus::Ended(reason),
             (status, _) => status,
         };
         self.on_connection_status(index, status);
+
         // A resume repeats the events after the last cursor, so counting those could prevent all progress.
         self.disconnect_if_due(index, if uses_cursor { summary.delivered } else { summary.events });
     }
@@ -245,6 +253,7 @@ impl ConsumerWorker {
         if matches!(status, ConnectionStatus::Broken(_)) {
             consumer.check.on_corrupt_event();
         }
+
         match status {
             ConnectionStatus::Open => {}
             ConnectionStatus::Failed(failure) => self.shared.abort_with_failure(failure),
@@ -252,6 +261,7 @@ impl ConsumerWorker {
                 let is_open = consumer.is_open();
                 let was_open = consumer.was_open;
                 consumer.disconnect();
+
                 if !is_open {
                     self.shared.abort_with_failure(if was_open {
                         Failure::Stuck(format!("a consumer could not resume: {why}"))
@@ -262,6 +272,7 @@ impl ConsumerWorker {
                     });
                     return;
                 }
+
                 if !consumer.plan.stalls {
                     self.shared.ended.fetch_add(1, Ordering::SeqCst);
                     self.shared.record_problem(format!("the server ended a consumer's connection: {why}"));
@@ -296,9 +307,11 @@ impl ConsumerWorker {
                 Err(failure) => shared.abort_with_failure(failure),
             }
         }
+
         self.consumers.retain(|consumer| consumer.plan.catch_up_timeout.is_none());
         self.drain_stalled_consumers(buffer);
         self.acknowledger.close(&mut self.seen);
+
         let published = self.shared.published_counts();
         for consumer in &mut self.consumers {
             if consumer.plan.stalls {

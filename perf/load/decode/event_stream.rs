@@ -52,6 +52,7 @@ impl SseDecoder {
             rest = after;
             self.state = self.on_response_head(&head, on)?;
         }
+
         match &mut self.state {
             State::Head(_) => {}
             State::Body(body) => {
@@ -138,6 +139,7 @@ impl MessageSplitter {
             let Some(end) = self.pending.get(boundary..).and_then(|tail| memmem::find(tail, b"\n\n")) else {
                 return self.check_message_size_limit();
             };
+
             let message_bytes = boundary + end + 2;
             let mut pending = std::mem::take(&mut self.pending);
             self.on_message(pending.get(..message_bytes).unwrap_or_default(), on)?;
@@ -146,11 +148,13 @@ impl MessageSplitter {
             pending.clear();
             self.pending = pending;
         }
+
         while let Some(end) = memmem::find(rest, b"\n\n") {
             let (message, after) = rest.split_at(end + 2);
             self.on_message(message, on)?;
             rest = after;
         }
+
         self.pending.extend_from_slice(rest);
         self.check_message_size_limit()
     }
@@ -170,6 +174,7 @@ impl MessageSplitter {
         let mut has_retry = false;
         let is_relay = self.dialect != SseDialect::Any;
         self.joined.clear();
+
         let mut rest = message.get(..message.len() - 1).unwrap_or_default();
         while let Some(end) = memchr(b'\n', rest) {
             let (line, after) = rest.split_at(end);
@@ -180,6 +185,7 @@ impl MessageSplitter {
                 None if is_relay => return Err(unrecognized()),
                 None => value,
             };
+
             let first = match field {
                 b"data:" => fields.data.replace(value),
                 b"id:" => fields.id.replace(value),
@@ -199,6 +205,7 @@ impl MessageSplitter {
                 _ if is_relay => return Err(unrecognized()),
                 _ => None,
             };
+
             if let Some(first) = first {
                 if is_relay {
                     return Err(unrecognized());
@@ -212,6 +219,7 @@ impl MessageSplitter {
                 }
             }
         }
+
         if !is_relay {
             match fields.data {
                 Some(line) if self.joined.is_empty() => on(ServerMessage::Event(line, None)),
@@ -220,12 +228,14 @@ impl MessageSplitter {
             }
             return Ok(());
         }
+
         if has_retry && matches!(fields, Fields { data: None, id: None, name: None }) {
             return Ok(());
         }
         if self.dialect == SseDialect::Cursors {
             return on_cursor_message(&fields, is_comment, on).ok_or_else(unrecognized);
         }
+
         match (fields.data, fields.id, fields.name) {
             (Some(data), Some(id), Some(name)) if !is_comment => {
                 on(ServerMessage::Event(data, Some(SseLabels { id, name })))

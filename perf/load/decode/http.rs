@@ -149,6 +149,7 @@ impl ChunkedDecoder {
                     if !is_chunk_terminator(end, self.left - content as u64) {
                         return Err(ProtocolError::new("an HTTP chunk's size differs from its declared length"));
                     }
+
                     self.left -= taken.len() as u64;
                     if self.left == 0 {
                         self.place = ChunkPart::Size;
@@ -167,6 +168,7 @@ impl ChunkedDecoder {
                         }
                         return Ok(&[]);
                     };
+
                     let (line, rest) = input.split_at(end + 1);
                     *input = rest;
                     if self.line.is_empty() {

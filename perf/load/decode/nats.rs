@@ -32,6 +32,7 @@ fn decode_operations(input: &[u8], reply: &mut Vec<u8>, on: MessageHandler<'_>) 
         let Some(end) = memchr(b'\n', rest) else { return Ok(used) };
         let line = rest.get(..end).unwrap_or_default().trim_ascii_end();
         let after = end + 1;
+
         if let Some(arguments) = line.strip_prefix(b"MSG ") {
             let bytes = arguments
                 .rsplit(|&byte| byte == b' ')
@@ -39,16 +40,19 @@ fn decode_operations(input: &[u8], reply: &mut Vec<u8>, on: MessageHandler<'_>) 
                 .and_then(|digits| std::str::from_utf8(digits).ok()?.parse::<usize>().ok())
                 .filter(|&bytes| bytes <= MESSAGE_BYTES_MAX)
                 .ok_or_else(|| ProtocolError::new("a NATS MSG line has no length"))?;
+
             // Payload and its CRLF.
             let Some(payload) = rest.get(after..after + bytes) else { return Ok(used) };
             let Some(end) = rest.get(after + bytes..after + bytes + 2) else { return Ok(used) };
             if end != b"\r\n" {
                 return Err(ProtocolError::new("a NATS message's size differs from its declared length"));
             }
+
             on(ServerMessage::Event(payload, None));
             used += after + bytes + 2;
             continue;
         }
+
         match line {
             b"PING" => reply.extend_from_slice(b"PONG\r\n"),
             // Our requests end with a PING, so the PONG confirms everything before it.

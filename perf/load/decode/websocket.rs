@@ -73,10 +73,12 @@ impl WebSocketDecoder {
             if head.header("sec-websocket-accept") != Some(accept) {
                 return Err(ProtocolError::new("the response has a wrong Sec-WebSocket-Accept header"));
             }
+
             self.accept = None;
             self.inflater =
                 head.header("sec-websocket-extensions").and_then(MessageInflater::from_extensions_header).map(Box::new);
             rest = after;
+
             for text in self.greeting.drain(..) {
                 push_masked_text_frame(reply, text.as_bytes());
             }
@@ -84,6 +86,7 @@ impl WebSocketDecoder {
                 on(ServerMessage::Open);
             }
         }
+
         let awaited = &mut self.awaited;
         self.pending.feed(rest, |bytes| decode_frames(bytes, self.inflater.as_deref_mut(), awaited, reply, on))
     }
@@ -113,6 +116,7 @@ fn decode_frames(
             .ok_or_else(|| ProtocolError::new("a WebSocket frame is too large"))?;
         let start = usize::try_from(cursor.position()).unwrap_or(usize::MAX);
         let Some(payload) = rest.get(start..start.saturating_add(bytes)) else { return Ok(used) };
+
         if header.mask.is_some() || !header.is_final {
             return Err(ProtocolError::new("received a masked or fragmented WebSocket frame"));
         }
@@ -124,6 +128,7 @@ fn decode_frames(
         if matches!(header.opcode, OpCode::Control(_)) && bytes > CONTROL_BYTES_MAX {
             return Err(ProtocolError::new("a WebSocket control frame is too large"));
         }
+
         match header.opcode {
             OpCode::Data(Data::Text) => match awaited {
                 Some(awaited) => on_text_message(payload, awaited, on)?,
@@ -157,12 +162,14 @@ fn on_text_message(text: &[u8], awaited: &mut usize, on: MessageHandler<'_>) -> 
         on(ServerMessage::Event(text, None));
         return Ok(());
     }
+
     // This frame follows every burst of events, so it is worth recognizing without a JSON parser.
     let cursor = text.strip_prefix(br#"{"type":"cursor","cursor":""#).and_then(|rest| rest.strip_suffix(b"\"}"));
     if let Some(cursor) = cursor.filter(|cursor| !cursor.contains(&b'"')) {
         on(ServerMessage::Cursor(cursor));
         return Ok(());
     }
+
     let unrecognized = || ProtocolError::new(format!("received an unrecognized WebSocket message: {}", excerpt(text)));
     let frame: serde_json::Value = serde_json::from_slice(text).map_err(|_| unrecognized())?;
     match frame["type"].as_str().unwrap_or_default() {

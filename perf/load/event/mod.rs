@@ -123,14 +123,17 @@ impl EventGenerator {
         let start = out.len();
         let mut digits = [0; 20];
         let digits = format_decimal(&mut digits, seq);
+
         out.extend_from_slice(before_id);
         out.extend_from_slice(digits);
         out.extend_from_slice(after_id);
         out.extend_from_slice(digits);
         out.extend_from_slice(before_mark);
+
         let behind = MARK_BYTES + BEFORE_PAD.len() + BEFORE_SUM.len() + SUM_BYTES + END.len() + end.len();
         let bare = out.len() - start + behind;
         let fill = self.size.saturating_sub(bare);
+
         let fields = [u64::from(self.run), u64::from(session), seq, at];
         for (index, (value, width)) in fields.into_iter().zip(WIDTHS).enumerate() {
             if index > 0 {
@@ -138,9 +141,11 @@ impl EventGenerator {
             }
             push_hex(out, value, width);
         }
+
         out.extend_from_slice(BEFORE_PAD);
         out.extend_from_slice(self.filler.get(..fill).unwrap_or_default());
         out.extend_from_slice(BEFORE_SUM);
+
         let sum = crc32fast::hash(out.get(start..).unwrap_or_default());
         push_hex(out, sum.into(), SUM_BYTES);
         out.extend_from_slice(END);

@@ -84,6 +84,7 @@ impl Trace {
             return Err("the file is UTF-16; convert it to UTF-8".into());
         }
         let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
+
         let mut sessions = Vec::<RecordedSession>::new();
         let mut numbers = HashMap::new();
         let mut skipped = 0;
@@ -99,9 +100,11 @@ impl Trace {
             }
             sessions[index].events.push(event);
         }
+
         if sessions.is_empty() {
             return Err("the file has no event with both `session` and `seq`".into());
         }
+
         plan_replay_edits_for_sessions(&mut sessions);
         let untimed = sessions.iter().flat_map(|session| &session.events).filter(|event| event.time.is_none()).count();
         Ok(Self { typical_gap: typical_pause(&sessions), sessions, skipped, untimed })
@@ -176,6 +179,7 @@ fn find_json_scalars(text: &[u8]) -> Vec<Scalar<'_>> {
     let mut attribute = &text[..0];
     let mut depth = 0_usize;
     let mut at = 0;
+
     while let Some(&byte) = text.get(at) {
         let start = at;
         at += 1;

@@ -151,11 +151,13 @@ impl TraceReplay {
         let (Template { text, edits, .. }, lap) = self.template_and_lap_for_seq(session, seq);
         let is_repetition = lap > 0 || session >= self.trace.session_count();
         let variation = is_repetition.then(|| Variation::new(lap << 24 | u64::from(session)));
+
         let mut copied = 0;
         for (range, edit) in edits {
             out.extend_from_slice(&text[copied..range.start]);
             copied = range.end;
             let recorded = &text[range.clone()];
+
             // Writing to a vector cannot fail.
             match (edit, &variation) {
                 (Edit::Session, _) => out.extend_from_slice(self.session_name(session).as_bytes()),

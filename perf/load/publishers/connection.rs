@@ -97,6 +97,7 @@ impl PublisherConnection {
                 (opening, ResponseDecoder::Stream(decoder), Some(InFlightBatch { batch: None, bytes: 0, responses: 1 }))
             }
         };
+
         let mut connection = Self {
             target: Arc::clone(target),
             token,
@@ -203,6 +204,7 @@ impl PublisherConnection {
         on_answer: &mut dyn FnMut(Batch),
     ) -> Result<(), ConnectionError> {
         self.flush();
+
         let mut buffer = [0; BUFFER_BYTES];
         while let Some(stream) = &mut self.stream {
             let count = match stream.read(&mut buffer) {
@@ -212,6 +214,7 @@ impl PublisherConnection {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => return self.on_closed(error.to_string(), registry),
             };
+
             let answers = self.decode_responses(&buffer[..count]).map_err(|error| ConnectionError::Ended(error.0))?;
             self.on_success_responses(answers.accepted, on_answer);
             if let Some((status, text)) = answers.refused {
@@ -220,11 +223,13 @@ impl PublisherConnection {
             if answers.is_closing {
                 return self.on_closed("it closes the connection without accepting a request".into(), registry);
             }
+
             self.flush();
             if count < buffer.len() && !closed {
                 break;
             }
         }
+
         let has_tls_session = self.stream.as_ref().is_some_and(|stream| !stream.is_handshaking());
         self.is_established |= has_tls_session && self.in_flight.is_empty();
         Ok(())

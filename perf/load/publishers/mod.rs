@@ -88,6 +88,7 @@ impl Publishers {
         let poll = Poll::new().map_err(|error| Failure::Local("creating an event loop", error))?;
         let gate = Waker::new(poll.registry(), GATE).map_err(|error| Failure::Local("creating a waker", error))?;
         shared.set_publisher_waker(gate);
+
         let mut publishers = Self {
             target: Arc::clone(target),
             shared: Arc::clone(shared),
@@ -102,6 +103,7 @@ impl Publishers {
             patience,
             stats: PublisherStats::new(),
         };
+
         while publishers.publishers.len() < count as usize {
             publishers.connect_more(count as usize)?;
         }
@@ -158,11 +160,13 @@ impl Publishers {
             if self.shared.is_publishing_stopped() {
                 phase.end_early(now);
             }
+
             let next = self.send_due_batches(phase)?;
             let is_answered = self.shared.answered.load(Ordering::SeqCst) == self.shared.sent.load(Ordering::SeqCst);
             if is_answered && next == WaitFor::Response && (now >= phase.end || phase.left == 0) {
                 return Ok(());
             }
+
             let is_idle = is_answered && next != WaitFor::Gate;
             self.shared.scheduled_waits.fetch_add(u64::from(is_idle), Ordering::Relaxed);
             if is_idle || self.progress_counters() != moved.0 {
@@ -175,6 +179,7 @@ impl Publishers {
                 self.shared.record_problem("the server stopped delivering the published events");
                 return Ok(());
             }
+
             let wake = match next {
                 WaitFor::At(due) => due,
                 _ => [phase.end, phase.deadline].into_iter().find(|time| *time > now).unwrap_or(u64::MAX),
@@ -311,10 +316,12 @@ impl Publishers {
             // This delays reading responses, but no delivery latency depends on those.
             std::thread::sleep(Duration::from_nanos(left.min(POLL_RESOLUTION_NS / 4)));
         }
+
         match self.poll.poll(&mut self.events, Some(timeout)) {
             Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(Failure::Local("polling", error)),
             _ => {}
         }
+
         let ready = self.events.iter().filter(|event| event.token() != GATE);
         let ready: Vec<(usize, bool)> = ready.map(|event| (event.token().0, event.is_read_closed())).collect();
         let now = self.shared.elapsed_ns();
@@ -329,6 +336,7 @@ impl Publishers {
                 }
             });
             answered.map_err(|error| error.into_failure(&self.target, "publishing"))?;
+
             busy_since.take_if(|_| connection.in_flight_batch_count() == 0);
             if phase.is_some_and(|phase| self.enqueue_next_batch(index, phase, now)) {
                 self.publishers[index].unblocked_at = now;

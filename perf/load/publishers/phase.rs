@@ -84,6 +84,7 @@ impl Phase {
         let batch = u64::from(pace.batch);
         let ahead =
             |window: u64| (window.saturating_sub(batch) as f64 * shared.mean_consumers_per_session()).round() as u64;
+
         let interval = pace.rate.map(|rate| batch as f64 / rate * 1e9);
         let allowance = (RESPONSE_ALLOWANCE + 2 * round_trip).as_nanos() as f64;
         let in_flight_max = match interval {
@@ -91,6 +92,7 @@ impl Phase {
             None if pace.is_scheduled() => IN_FLIGHT_RECORDED,
             None => 1,
         };
+
         Self {
             start,
             end,

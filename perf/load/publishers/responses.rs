@@ -47,6 +47,7 @@ impl HttpResponseDecoder {
                     text: Vec::new(),
                 });
             }
+
             let Some(PartialResponse { status, is_last, body, text }) = &mut self.response else { break };
             let is_accepted = (200..300).contains(status);
             while !input.is_empty() && !body.is_done() {
@@ -55,6 +56,7 @@ impl HttpResponseDecoder {
                     text.extend_from_slice(piece);
                 }
             }
+
             // A proxy's error page may have no length, and then ends with the connection.
             if body.is_done() || matches!(body, BodyDecoder::UntilClose) {
                 answers.is_closing = *is_last || *status == REQUEST_TIMEOUT;

@@ -59,12 +59,14 @@ pub(super) fn plot_percentiles(title: &str, runs: &[NamedRun<Histogram<u64>>]) -
             Some((series_colour(place, runs.len()), max_percentile_nines_for_samples(run.1.len())?, run))
         })
         .collect();
+
     let end = lines.iter().map(|(_, reach, _)| *reach).reduce(f64::max)?;
     let least = lines.iter().map(|(_, _, (_, times))| value(times, 0.0)).fold(f64::MAX, f64::min);
     let greatest = lines.iter().map(|(_, reach, (_, times))| value(times, *reach)).fold(0.0, f64::max);
     let (low, high) = padded_range(least, greatest);
     let marked =
         |reach: f64| MARKED.into_iter().filter(move |percentile| percentile_to_nines(*percentile) <= reach + 1e-9);
+
     let svg = render_svg(title, |area| {
         let (bold, light) = percentile_grid_lines(end);
         let (bold_times, light_times) = log_grid_lines(low, high);
@@ -73,6 +75,7 @@ pub(super) fn plot_percentiles(title: &str, runs: &[NamedRun<Histogram<u64>>]) -
             (low..high).log_scale().with_key_points(bold_times).with_light_points(light_times),
         )?;
         draw_grid(&mut chart, "percentile", "", &|rarity| percentile_label(*rarity), &|micros| format_micros(*micros))?;
+
         let mark = |times: &Histogram<u64>, percentile| {
             (10_f64.powf(percentile_to_nines(percentile)), value(times, percentile_to_nines(percentile)))
         };
@@ -81,6 +84,7 @@ pub(super) fn plot_percentiles(title: &str, runs: &[NamedRun<Histogram<u64>>]) -
             let stems = marked(*reach).map(|percentile| mark(times, percentile));
             chart.draw_series(stems.map(|at| PathElement::new([(at.0, low), at], FAINT.stroke_width(1))))?;
         }
+
         for (colour, reach, (_, times)) in &lines {
             let steps = (0..=200).map(|step| reach * f64::from(step) / 200.0);
             let points = steps.map(|nines| (10_f64.powf(nines), value(times, nines)));
@@ -100,6 +104,7 @@ pub(super) fn plot_percentiles(title: &str, runs: &[NamedRun<Histogram<u64>>]) -
         }
         Ok(())
     })?;
+
     let legend = |(colour, reach, (name, times)): &(RGBColor, f64, &NamedRun<Histogram<u64>>)| {
         let marks = marked(*reach).map(|percentile| {
             format!("p{percentile} {}", format_micros(value(times, percentile_to_nines(percentile))))
@@ -120,9 +125,11 @@ pub(super) fn plot_throughput(title: &str, runs: &[NamedRun<Vec<IntervalStats>>]
     } else {
         (IntervalStats::events_per_s, "events/s")
     };
+
     let greatest = all().map(rate).fold(1.0, f64::max) * 1.1;
     let scales = [(1e6, "million "), (1e3, "thousand ")];
     let (scale, unit) = scales.into_iter().find(|(scale, _)| greatest >= 2.0 * scale).unwrap_or((1.0, ""));
+
     let svg = render_svg(title, |area| {
         let mut chart = chart_builder(&area).build_cartesian_2d(0.0..end, 0.0..greatest / scale)?;
         draw_grid(&mut chart, "seconds", &format!("{unit}{what}"), &format_axis_label, &format_axis_label)?;
@@ -132,6 +139,7 @@ pub(super) fn plot_throughput(title: &str, runs: &[NamedRun<Vec<IntervalStats>>]
         }
         Ok(())
     })?;
+
     let legend = runs.iter().enumerate().map(|(place, (name, _))| (series_colour(place, runs.len()), (*name).into()));
     let legend = if runs.len() > 1 { legend.collect() } else { Vec::new() };
     Some(Chart { svg, legend })

@@ -24,6 +24,7 @@ impl Report {
     pub(crate) fn to_html(&self) -> String {
         let (word, why) = self.verdict_text();
         let class = word.split(' ').next().unwrap_or_default().to_lowercase();
+
         let capacity = self.figures.iter().filter(|figure| figure.name.starts_with("capacity"));
         let tiles = capacity.map(|figure| (figure.name.as_str(), "Capacity")).chain(TILES).take(TILES.len());
         let tiles: String = tiles.map(|(name, title)| self.render_tile(name, title)).collect();
@@ -32,6 +33,7 @@ impl Report {
         let ratios: String = ratios.map(render_ratio).collect();
         let notes: String =
             self.notes_and_bottleneck().map(|note| format!("<p class=\"note\">{}</p>\n", escape_html(&note))).collect();
+
         let unit = self.steps.as_ref().map_or("", |search| search.unit);
         let steps = self.steps.iter().flat_map(|search| &search.steps).map(SearchStep::table_cells);
         let steps = render_table("Steps of the search", [unit, "p50", "p99", "Result"], steps);
@@ -42,6 +44,7 @@ impl Report {
         );
         let target: String = self.target.iter().map(|urls| format!("Target: {}<br>", escape_html(urls))).collect();
         let rows: String = self.figures.iter().map(render_row).collect();
+
         format!(
             "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\
              <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\

@@ -216,6 +216,7 @@ impl Report {
         let whole = span.totals();
         self.began = span.began.unwrap_or(self.began);
         self.counts_by_second = span.counts_by_second();
+
         if let Some(schedule) = &span.schedule {
             self.add_figure("due", span.sent.saturating_add(schedule.not_sent) as f64);
             self.add_figure("not_sent", schedule.not_sent as f64);
@@ -228,6 +229,7 @@ impl Report {
             }
         }
         self.schedule.clone_from(&span.schedule);
+
         self.add_figure("measured_s", span.seconds);
         self.add_figure_with_range(
             "events_per_s",
@@ -241,6 +243,7 @@ impl Report {
                 span.value_range_over_subsamples(IntervalStats::deliveries_per_s),
             );
         }
+
         if span.event_bytes > 0 {
             let received = span.delivered.saturating_sub(span.excused).max(1);
             let [wire, events, deliveries] = [span.wire_bytes, span.event_bytes, received].map(|sum| sum as f64);
@@ -257,6 +260,7 @@ impl Report {
                 span.foreign_bytes
             ));
         }
+
         if let Some(cpu) = span.server_cpu {
             self.add_figure("server_cpu_share", cpu.as_secs_f64() / span.seconds);
             for (name, of, figure) in [
@@ -268,6 +272,7 @@ impl Report {
                 }
             }
         }
+
         self.add_figure("generator_busiest_thread_share", span.busiest_thread);
         self.add_figure("generator_share", span.generator);
         if span.busiest_thread >= BUSY || span.generator >= BUSY {
@@ -277,6 +282,7 @@ impl Report {
                     .into(),
             );
         }
+
         self.add_timeline(span.timeline);
     }
 
@@ -497,10 +503,12 @@ mod tests {
             timeline: vec![slice(0.5, 4), slice(1.0, 6)],
             ..PhaseStats::default()
         });
+
         assert!(!report.sound);
         assert!(report.to_text().ends_with("FAILED: 1 lost\n"));
         let json = report.to_json();
         assert_eq!((&json["sound"], &json["figures"]["lost"]), (&json!(false), &json!(1)));
+
         let page = report.to_html();
         assert!(page.starts_with("<!doctype html>"));
         assert_eq!(page.matches("<svg").count(), 2);
@@ -508,6 +516,7 @@ mod tests {
         assert!(page.contains("<td>lost</td><td>1</td><td></td>"), "{page}");
         assert!(page.contains("<td>latency p99</td><td>50.0</td><td>µs</td>"), "{page}");
         assert!(page.contains("<td>events</td><td>10</td><td>/s</td><td>8–12</td>"), "{page}");
+
         assert_eq!(json["figures"]["events_per_s_least"], 8);
         for about in [VERSION, &report.date[..10], report.machine.as_str()] {
             assert!(!about.is_empty() && page.contains(about) && json.to_string().contains(about), "{about}");

@@ -17,6 +17,7 @@ pub(super) fn run(
 ) -> Result<Report, Failure> {
     let rig = Harness::from_load_args(common, load, Some(consumers))?;
     let mut report = Report::new("fanout");
+
     let memory = rig.server_memory_bytes();
     let fleet = rig.start_consumers(
         [plan_consumers(consumers, &rig.shared), plan_quiet_consumers(consumers, &rig.shared, background.quiet)]
@@ -27,27 +28,32 @@ pub(super) fn run(
         rig.server_memory_bytes(),
         (consumers.consumers + background.quiet).into(),
     );
+
     let mut publishers = rig.connect_publishers(load)?;
     let pace = Pace::from_load_args(load);
     rig.warm_up(&mut publishers, pace, load.pace.warmup)?;
+
     let joining =
         consumers.consumers..consumers.consumers.saturating_add(background.joining_consumer_count(&load.pace));
     let late = background
         .joins
         .map(|rate| rig.start_consumers_gradually(plan_numbered_consumers(consumers, &rig.shared, joining), rate));
     let late = late.transpose()?;
+
     let span = rig.measure_publishing(&mut publishers, &pace, "publishing")?;
     // A server may allocate a connection's compressor only when it first sends to it.
     if let (Some(before), Some(after)) = (memory, rig.server_memory_bytes()) {
         let connections = rig.shared.open.load(Ordering::SeqCst) as f64;
         report.add_figure("final_memory_per_connection_bytes", after.saturating_sub(before) as f64 / connections);
     }
+
     let late = late.map(ConsumerThreads::finish);
     let mut seen = fleet.finish();
     if let Some(late) = late {
         report.add_figure("joined", late.opening.merged_histogram().len() as f64);
         seen.add(&late);
     }
+
     rig.mark_report_if_incomplete(&mut report);
     report.add_figure("published", rig.shared.published_counts().iter().sum::<u64>() as f64);
     report.add_consumer_stats(&seen, rig.expected_deliveries(&seen));

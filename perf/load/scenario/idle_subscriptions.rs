@@ -19,10 +19,12 @@ pub(super) fn run(
     if !rig.target.is_relay() {
         return Err(Failure::Usage("the idle-match scenario uses filters, so it requires an AEP relay".into()));
     }
+
     let mut report = Report::new("idle-match");
     let mut publishers = rig.connect_publishers(load)?;
     let pace = Pace::from_load_args(load);
     rig.warm_up(&mut publishers, pace, load.pace.warmup)?;
+
     let without = rig.measure_publishing(&mut publishers, &pace, "without subscriptions")?;
     report.run = "without subscriptions";
     report.add_percentile_curve("Response time", &publishers.stats.response_times.merged_histogram());
@@ -32,6 +34,7 @@ pub(super) fn run(
         report.add_baseline_phase(without);
         return Ok(report);
     }
+
     let memory = rig.server_memory_bytes();
     let fleet = rig.start_consumers(plan_idle_consumers(subscriptions, per_connection, shape))?;
     let after = rig.server_memory_bytes();
@@ -40,8 +43,10 @@ pub(super) fn run(
         let bytes = after.saturating_sub(before) as f64;
         report.add_figure("memory_per_subscription_bytes", bytes / f64::from(subscriptions));
     }
+
     let with = rig.measure_publishing(&mut publishers, &pace, "with subscriptions")?;
     let seen = fleet.finish();
+
     rig.mark_report_if_incomplete(&mut report);
     report.add_consumer_stats(&seen, 0);
     report.add_idle_subscription_comparison(&without, &with);

@@ -47,6 +47,7 @@ pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> R
     if !common.session_prefix.is_empty() && matches!(command, Command::Sessions { .. } | Command::Devices { .. }) {
         return Err(Failure::Usage("--session-prefix applies only to the activity relay's scenarios".into()));
     }
+
     let mut report = match command {
         // The search runs and judges each of its steps as a scenario.
         Command::Capacity { consumers, load, time_limit } => {
@@ -67,6 +68,7 @@ pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> R
         Command::Merge { files } => Report::from_histogram_logs(files),
         Command::Man => Err(Failure::Usage("`man` is not a scenario".into())),
     }?;
+
     report.evaluate_schedule_and_latency(common.p99);
     Ok(report)
 }

@@ -28,6 +28,7 @@ pub(super) fn run(
                 .into(),
         );
     }
+
     let rig = Harness::from_load_args(common, load, Some(consumers))?;
     let replays = rig.target.kind == ServerKind::Bare && cut_every == 0;
     if !rig.target.is_relay() && !replays {
@@ -37,6 +38,7 @@ pub(super) fn run(
                 .into(),
         );
     }
+
     let kept = rig.target.replay_events_max()?.unwrap_or(u64::MAX);
     if preload.div_ceil(rig.sessions.into()) > kept {
         let most = kept.saturating_mul(rig.sessions.into());
@@ -46,6 +48,7 @@ pub(super) fn run(
             rig.sessions
         ));
     }
+
     let mut report = Report::new("resume");
     let mut publishers = rig.connect_publishers(load)?;
     let pace = Pace::from_load_args(load);
@@ -61,17 +64,20 @@ pub(super) fn run(
         };
         rig.publish_unmeasured(&mut publishers, &all, "preloading")?;
     }
+
     let mut plans = plan_consumers(consumers, &rig.shared);
     for plan in &mut plans {
         plan.from_beginning = preload > 0;
         plan.cut_every = (cut_every > 0).then_some(cut_every);
     }
+
     let memory = rig.server_memory_bytes();
     let (fleet, replay) = if preload > 0 {
         rig.measure_consumer_startup(plans, None, true)?
     } else {
         (rig.start_consumers(plans)?, PhaseStats::default())
     };
+
     report.add_memory_per_connection(memory, rig.server_memory_bytes(), consumers.consumers.into());
     if preload > 0 {
         report.add_figure("replayed", replay.delivered as f64);
@@ -80,12 +86,14 @@ pub(super) fn run(
             report.add_figure("server_cpu_us_per_replayed", cpu.as_secs_f64() * 1e6 / replay.delivered as f64);
         }
     }
+
     let live = cut_every > 0 && !rig.has_ended_early();
     let mut span = replay;
     if live {
         rig.warm_up(&mut publishers, pace, load.pace.warmup)?;
         span = rig.measure_publishing(&mut publishers, &pace, "publishing")?;
     }
+
     let seen = fleet.finish();
     rig.mark_report_if_incomplete(&mut report);
     report.add_figure("published", rig.shared.published_counts().iter().sum::<u64>() as f64);

@@ -23,27 +23,33 @@ pub(super) fn run(common: &CommonArgs, arguments: &SessionArgs, load: &PaceArgs)
     let workload = |run| Arc::new(SessionWorkload::new(run, load.publishers, arguments.tracking_options()));
     let rig = Harness::new(&common, workload(0).event_sequence_count())?;
     let workload = workload(rig.shared.run);
+
     let mut report = Report::new("sessions");
     let pending = rig.target.pending_delivery_count()?;
     let memory = rig.server_memory_bytes();
+
     open_sessions(&rig, &workload, arguments.subscribers)?;
     let fleet = rig.start_consumers(plan_stream_consumers(&rig, &workload, arguments))?;
     let generator =
         EventGenerator::from_fixed_text(rig.shared.run, load.size, workload.constant_event_texts(&now_rfc3339()));
     let mut publishers =
         rig.connect_publishers_with_source(EventSource::Generated(generator), load.publishers, PublishTransport::Http)?;
+
     let pace = Pace::new(load);
     rig.warm_up(&mut publishers, pace, load.warmup)?;
+
     let mut without = None;
     if arguments.unmatched > 0 {
         without = Some(rig.measure_publishing(&mut publishers, &pace, "without non-matching subscriptions")?);
         open_unmatched_sessions(&rig, arguments.unmatched)?;
     }
+
     let span = rig.measure_publishing(&mut publishers, &pace, "publishing")?;
     if let (Some(before), Some(after)) = (memory, rig.server_memory_bytes()) {
         let sessions = f64::from(arguments.subscribers.max(1));
         report.add_figure("memory_per_session_bytes", after.saturating_sub(before) as f64 / sessions);
     }
+
     let seen = fleet.finish();
     rig.mark_report_if_incomplete(&mut report);
     let published = rig.shared.published_counts();
@@ -55,6 +61,7 @@ pub(super) fn run(common: &CommonArgs, arguments: &SessionArgs, load: &PaceArgs)
         let kept = if arguments.streams == 0 { tracked.sum() } else { 0 } * u64::from(arguments.subscribers.max(1));
         report.add_delivery_outcomes(&seen, rig.target.pending_delivery_count()?.abs_diff(pending + kept));
     }
+
     if let Some(without) = without {
         report.add_idle_subscription_comparison(&without, &span);
         report.run = "without non-matching subscriptions";

@@ -25,12 +25,14 @@ pub(super) fn run(
         return Err(Failure::Usage("--stalled: must leave at least one consumer stalled and one reading".into()));
     }
     let stalled = stalled as u32;
+
     let mut report = Report::new("slow");
     let without = run_load_once(common, consumers, load, 0, &mut report)?.latency;
     report.add_percentiles("latency_without_stalled", &without.merged_histogram());
     if report.incomplete.is_some() {
         return Ok(report);
     }
+
     let with = run_load_once(common, consumers, load, stalled, &mut report)?;
     report.add_figure("stalled", f64::from(stalled));
     if consumers.cursor {
@@ -38,6 +40,7 @@ pub(super) fn run(
     } else {
         report_drops(&with, &mut report);
     }
+
     let p99 = |times: &Histogram<u64>| times.value_at_percentile(99.0).max(1) as f64;
     let parts = with.latency.interleaved_histograms().iter().zip(without.interleaved_histograms());
     let parts = parts.filter(|(with, without)| !with.is_empty() && !without.is_empty());
@@ -86,19 +89,23 @@ fn run_load_once(
         plan.stalls = true;
         plan.catch_up_timeout = plan.uses_cursor.then_some(common.patience);
     }
+
     let memory = rig.server_memory_bytes();
     let fleet = rig.start_consumers(plans)?;
     if stalled == 0 {
         report.add_memory_per_connection(memory, rig.server_memory_bytes(), consumers.consumers.into());
     }
+
     // A catch-up is invisible to its consumer, so only the relay can show that there was one.
     let replays_before = (stalled > 0 && consumers.cursor).then(|| rig.target.fetch_started_replay_count());
     let mut publishers = rig.connect_publishers(load)?;
     let pace = Pace::from_load_args(load);
     rig.warm_up(&mut publishers, pace, load.pace.warmup)?;
+
     report.run = if stalled > 0 { "some stalled" } else { "none stalled" };
     let span = rig.measure_publishing(&mut publishers, &pace, report.run)?;
     let seen = fleet.finish();
+
     rig.mark_report_if_incomplete(report);
     if let Some(before) = replays_before.filter(|_| seen.caught_up.cuts + seen.caught_up.shed == 0) {
         match before.zip(rig.target.fetch_started_replay_count()) {
@@ -107,6 +114,7 @@ fn run_load_once(
             None => report.notes.push(NO_METRICS.into()),
         }
     }
+
     if stalled == 0 {
         report.update_verdict(&seen.tally);
         report.add_baseline_phase(span);

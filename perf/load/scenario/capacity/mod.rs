@@ -51,6 +51,7 @@ pub(super) fn run(
         let needed = humantime::format_duration(needed);
         return Err(Failure::Usage(format!("--time-limit: one step and its confirmation take {needed}; allow more")));
     }
+
     let p99 = common.p99.unwrap_or(DEFAULT_P99);
     let common = CommonArgs { p99: Some(p99), deadline: Instant::now().checked_add(time_limit), ..common.clone() };
     let (unit, search) = match load.pace.rate {
@@ -72,6 +73,7 @@ pub(super) fn run(
         best: None,
         limit: None,
     };
+
     let ending = capacity.run_trials()?;
     Ok(capacity.into_report(ending))
 }
@@ -129,17 +131,20 @@ impl CapacitySearch<'_> {
     fn run_trial(&mut self, trial: Trial) -> Result<Option<(SearchStep, Report)>, Failure> {
         let publishers = self.nearest_publisher_count(trial, self.publishers);
         let Some((step, first)) = self.run_step_with_retry(trial, publishers)? else { return Ok(None) };
+
         // Proxies, and the relay itself, handle a connection's requests one at a time.
         let factor = first.publisher_multiplier_to_keep_up().filter(|_| !self.is_saturated);
         let wanted = factor.map_or(publishers, |factor| (f64::from(publishers) * factor * PUBLISHERS_HEADROOM) as u32);
         // One pause of either machine can spoil the p99 of a short run. An overload would delay most events.
         let is_median_fast = step.p50_us.is_some_and(|p50| p50 <= self.steps.p99.as_secs_f64() * 1e6 / 2.0);
         let may_be_noise = first.verdict() == Verdict::TooSlow && is_median_fast && !trial.confirms;
+
         loop {
             let more = self.nearest_publisher_count(trial, wanted);
             if self.is_server_gone || (more == publishers && !may_be_noise) {
                 return Ok(Some((step, first)));
             }
+
             let Some((repeated, second)) = self.run_step_with_retry(trial, more)? else { return Ok(None) };
             if more > publishers {
                 let rate = |report: &Report| report.figure_value("events_per_s").unwrap_or(0.0);
@@ -262,11 +267,13 @@ impl CapacitySearch<'_> {
         let (best, mut report) = best.map_or((None, Report::new("")), |(trial, report)| (Some(trial), report));
         report.bottleneck =
             self.limit.take().map(|(load, part, why)| (part, format!("at {}, {why}", self.format_load(load))));
+
         let passed = self.steps.steps.iter().filter(|step| step.miss.is_none() && step.load < failed);
         let unconfirmed = match passed.map(|step| step.load).max() {
             Some(load) => format!("the highest load that passed was {}", self.format_load(load)),
             None => "no load has passed".into(),
         };
+
         match (ending, best.filter(|trial| trial.confirms)) {
             (SearchOutcome::Corrupt(load, corrupt), _) => {
                 report = *corrupt;
@@ -293,6 +300,7 @@ impl CapacitySearch<'_> {
                 ));
             }
         }
+
         report.scenario = "capacity";
         report.steps = Some(self.steps);
         report

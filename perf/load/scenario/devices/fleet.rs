@@ -132,6 +132,7 @@ impl<'a> DeviceFleet<'a> {
             Device::new(account, desktop)
         };
         let devices: Vec<Device> = (0..accounts.len() * each).map(device).collect();
+
         Ok(Self {
             common,
             arguments,
@@ -183,6 +184,7 @@ impl<'a> DeviceFleet<'a> {
         let now = Instant::now();
         let arguments = self.arguments;
         let all = self.devices.len() as f64;
+
         for index in 0..self.devices.len() {
             let share = index as f64 / all;
             let after = |period: f64| now + Duration::from_secs_f64(period * share);
@@ -196,6 +198,7 @@ impl<'a> DeviceFleet<'a> {
                 self.schedule_call(index, after(self.call_period().as_secs_f64()));
             }
         }
+
         if arguments.events != Frequency::Never {
             (0..self.accounts.len()).for_each(|account| self.schedule_task(now, Task::Broadcast(account)));
         }
@@ -262,6 +265,7 @@ impl<'a> DeviceFleet<'a> {
             if now >= until {
                 break;
             }
+
             self.show_progress((now - began).as_secs_f64() / (until - began).as_secs_f64());
             self.open_more_connections()?;
             while let Some(Reverse((at, task))) = self.scheduled.peek().copied().filter(|Reverse((at, _))| *at <= now) {
@@ -271,6 +275,7 @@ impl<'a> DeviceFleet<'a> {
             if let Some(timeline) = &mut self.timeline {
                 timeline.sample(self.seen.sent, self.seen.tally.delivered);
             }
+
             let next = self.scheduled.peek().map_or(until, |Reverse((at, _))| until.min(*at));
             let sleep = next.saturating_duration_since(Instant::now()).saturating_sub(POLL_TIMEOUT_MARGIN).min(SLICE);
             match self.poll.poll(&mut events, Some(sleep)) {
@@ -279,6 +284,7 @@ impl<'a> DeviceFleet<'a> {
                 }
                 _ => {}
             }
+
             events.iter().for_each(|event| self.on_ready(event.token().0, event.is_read_closed()));
             if let Some(failure) = self.failure.take() {
                 return Err(failure);
@@ -494,6 +500,7 @@ impl<'a> DeviceFleet<'a> {
         let status = link.on_ready(closed, &mut buffer, &mut |message| self.on_message(index, message, &mut replies));
         self.buffer = buffer;
         link.out.append(&mut replies);
+
         let why = match (status, link.flush()) {
             (Ok(ConnectionStatus::Open), Ok(())) => {
                 let device = &mut self.devices[index];
@@ -510,6 +517,7 @@ impl<'a> DeviceFleet<'a> {
             (Ok(ConnectionStatus::Failed(failure)), _) => failure.to_string(),
             (Err(error), _) | (_, Err(error)) => error.to_string(),
         };
+
         self.record_problem(format!("the server ended a device's connection: {why}"));
         if self.devices[index].registered_at.take().is_none() {
             self.failure.get_or_insert(Failure::Stuck(format!("a device was not registered: {}", self.problems[0])));

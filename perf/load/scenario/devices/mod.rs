@@ -29,25 +29,30 @@ pub(super) fn run(common: &CommonArgs, arguments: &DeviceArgs) -> Result<Report,
     if let Some(pid) = process_stats::first_missing_pid(&common.pid) {
         return Err(Failure::Usage(format!("--pid: there is no process {pid}")));
     }
+
     let accounts = accounts::create_accounts(common, arguments, new_run_id()?)?;
     let mut report = Report::new("devices");
     let memory = || (!common.pid.is_empty()).then(|| process_stats::memory_bytes(&common.pid));
     let before = memory();
+
     let mut fleet = DeviceFleet::new(common, arguments, &accounts)?;
     let registering = measure_phase(common, &mut fleet, DeviceFleet::connect_and_register_all)?;
     report.add_figure("registered", fleet.registered as f64);
     report.add_figure("registered_per_s", fleet.registered as f64 / registering.seconds);
     report.add_percentiles("registering", &fleet.seen.registering);
+
     fleet.schedule_first_actions();
     fleet.run_for(arguments.warmup)?;
     // Errors during the warm-up still count.
     let early = std::mem::replace(&mut fleet.seen, device::DeviceStats::new()).tally;
     fleet.devices.iter_mut().for_each(|device| device.updates_seen = 0);
+
     let mut span = measure_phase(common, &mut fleet, |fleet| fleet.run_for(arguments.duration))?;
     report.add_memory_per_connection(before, memory(), arguments.connection_count());
     let slowest = fleet.fewest_updates_received() as f64 / span.seconds;
     fleet.send_overdue_and_await_in_flight()?;
     span.schedule = schedule_stats(&fleet, &span);
+
     let mut wrong = 0;
     if fleet.is_interrupted() {
         report.incomplete = Some("interrupted".into());
@@ -55,6 +60,7 @@ pub(super) fn run(common: &CommonArgs, arguments: &DeviceArgs) -> Result<Report,
         wrong = accounts::count_wrong_device_lists(&accounts, common.patience)?;
         report.add_figure("accounts_wrong", wrong as f64);
     }
+
     report.notes.append(&mut fleet.problems);
     let mut seen = fleet.seen;
     seen.tally.damaged += early.damaged + wrong;
@@ -65,6 +71,7 @@ pub(super) fn run(common: &CommonArgs, arguments: &DeviceArgs) -> Result<Report,
         report.add_figure("connections_dropped", seen.drops as f64);
         report.add_figure("calls_refused", seen.refused as f64);
     }
+
     report.add_phase_stats(span);
     if arguments.updates > 0.0 {
         report.add_figure("slowest_phone_updates_per_s", slowest);
@@ -116,7 +123,9 @@ fn measure_phase<'a>(
     let sent = fleet.seen.sent;
     let delivered = fleet.seen.tally.delivered;
     fleet.timeline = Some(TimelineSampler::new(&common.pid, began, sent, delivered, server.unwrap_or_default()));
+
     act(fleet)?;
+
     let seconds = began.elapsed().as_secs_f64();
     let (server_now, own_now) = cpu();
     let own = own_now.since(own);
