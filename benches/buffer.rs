@@ -1,5 +1,5 @@
 //! What does it cost to keep an event? A session at its capacity (every admission evicts), admissions in and out of
-//! order, a replay page, and the arena's churn beneath.
+//! order, a replay page, and the segment pool's churn beneath.
 
 use std::hint::black_box;
 

@@ -2,12 +2,12 @@
 //!
 //! Two cores of the real engine play ball: a letter goes back as soon as its receiver's turn has taken it.
 //!
-//! - `asleep`: nobody has anything else to do, so each hop finds its receiver in the poll: a bag into the channel, the
-//!   bell, the kernel waking the other thread, and a turn.
-//! - `awake`: both cores have work left and never sleep: a bag into the channel, nobody is woken, and what the
+//! - `asleep`: nobody has anything else to do, so each hop finds its receiver in the poll: a batch into the channel, the
+//!   wakeup, the kernel waking the other thread, and a turn.
+//! - `awake`: both cores have work left and never sleep: a batch into the channel, nobody is woken, and what the
 //!   receiver's turn costs.
-//! - `awake, 64 letters`: the same with 64 letters in a bag; `thrpt` says letters a second.
-//! - `own`: a core's mail to itself, taken within the same turn: bag and channel alone, the floor beneath the others.
+//! - `awake, 64 letters`: the same with 64 letters in a batch; `thrpt` says letters a second.
+//! - `own`: a core's mail to itself, taken within the same turn: batch and channel alone, the floor beneath the others.
 //! - `ingest`: as `asleep`, through the other lane.
 //!
 //! Run with `cargo bench --bench mailbox`, on a machine with two idle processors: cores that are awake spin, and where

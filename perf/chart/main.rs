@@ -1,4 +1,4 @@
-//! `aep-chart`: draws `results/compare.json` as an SVG of server CPU per delivery, relative to the baseline server.
+//! `aep-chart`: draws `compare.json` as an SVG of server CPU per delivery, relative to the baseline server.
 //!
 //! Each fan-out scenario gets a chart with its own linear axis from zero to its slowest server. A bar shows the median
 //! ratio over the rounds, and its whisker the minimum and maximum. The results of `perf/compare latency` are drawn by

@@ -1,7 +1,7 @@
 //! The load generator: parses the arguments, runs a [`scenario`] and prints its [`report`].
 //!
 //! A scenario uses a [`harness`] to run [`publishers`] and [`consumers`] against a [`target_server`], and to measure each phase as
-//! a [`phase_stats`]. [`event`] generates and verifies events, [`decode`] parses the server's output, and [`delivery_check`] detects
+//! [`phase_stats`]. [`event`] generates and verifies events, [`decode`] parses the server's output, and [`delivery_check`] detects
 //! lost, duplicated and reordered events.
 
 mod arguments;

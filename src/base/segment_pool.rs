@@ -8,7 +8,7 @@
 //! the caller decides what to evict.
 //!
 //! Invariants:
-//! - `used ≤ capacity`, and `used` is the sum of all pools' `held_bytes`.
+//! - `used_bytes ≤ capacity_bytes`, and `used_bytes` is the sum of all pools' `held_bytes`.
 //! - `held_bytes = chunks in use × 64 KiB + charged`.
 //! - A chunk is in `partial[c]` exactly when `c` is the largest class that still fits. An entirely free chunk is not in
 //!   use.

@@ -3,7 +3,7 @@
 //! Desktops run agents, and phones watch and control them. The relay registers devices, routes calls and replies,
 //! reports presence, and sends each phone the updates of the session that it displays.
 //!
-//! Every core runs two components. [`sockets`] holds the core's connections. [`owner_and_context`] holds the state of the accounts
+//! Every core runs two components. [`sockets`] holds the core's connections. [`owner`] holds the state of the accounts
 //! whose ids hash to the core. The two components exchange the messages defined in [`mail`]. A message between
 //! components on the same core is handled immediately, without queueing. HTTP requests ([`api`]) and registrations
 //! query the account database ([`pending_queries`]) without blocking.

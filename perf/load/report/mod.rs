@@ -1,6 +1,6 @@
-//! A run's results, rendered as text, JSON or an HTML [`html`].
+//! A run's results, rendered as text, JSON or an HTML page ([`html`]).
 //!
-//! A [`add_figure`]'s name includes its unit, at the end or before `per`. An incomplete run reports missing events as
+//! A [`Figure`]'s name includes its unit, at the end or before `per`. An incomplete run reports missing events as
 //! `undelivered` rather than `lost`, because they may still have been in flight.
 
 mod capacity_steps;
@@ -68,7 +68,7 @@ pub(crate) struct Report {
     has_corruption: bool,
     /// The label for the next curves and timelines, if a scenario compares several runs.
     pub(crate) run: &'static str,
-    /// Why the run ended early, if it did. Set it before calling `tally` or `update_verdict`.
+    /// Why the run ended early, if it did. Set it before calling `add_delivery_counts` or `update_verdict`.
     pub(crate) incomplete: Option<String>,
     /// When the run began, UTC.
     date: String,

@@ -169,7 +169,7 @@ pub fn handle_device_deletion(context: &mut OwnerContext<'_>, account: &mut Acco
     close_device_connections(context, account, device, DeviceClose::Forgotten);
     let Some(known) = account.devices.get_mut(&device) else { return };
     known.resume = None;
-    // Without a connection, no later `leave` will remove the device.
+    // Without a connection, no later `handle_disconnect` will remove the device.
     if known.route.is_none() {
         remove_deleted_device(context, account, device);
     }

@@ -3,12 +3,12 @@
 //! `core/service_host/input_dispatch.rs` drives it, calls the service and sets the timeouts.
 //!
 //! ```text
-//! Head ──request──▶ Answer ──read_body──▶ Body ──complete──▶ Answer ──answer──▶ Head
+//! Head ──request──▶ Answer ──read body──▶ Body ──complete──▶ Answer ──answer──▶ Head
 //!                     └──────answer, content unread──────▶ Discard ──complete──┘
 //! ```
 //! - No input is read in `Answer`. Responses are therefore in order, and buffered pipelined input is limited to one
 //!   read.
-//! - `answer` succeeds once per request, and only in `Answer`.
+//! - `complete_request` succeeds once per request, and only in `Answer`.
 //! - An unwanted body is discarded up to [`DISCARD_BYTES_MAX`]. A longer one closes the connection after the response.
 
 use std::time::Duration;

@@ -107,7 +107,7 @@ impl WriteQueue {
         let last = self.more.back_mut().unwrap_or(&mut self.first);
         let adjacent = last.block == slice.block && last.start + last.len == slice.start;
         // Marks that are offsets in one stream grow by the pushed length. Different streams must not be merged, or
-        // `unsent` could not report their positions.
+        // `for_each_unsent` could not report their positions.
         let one_stream = slice.mark == last.mark || slice.mark == last.mark.wrapping_add(u64::from(slice.len));
         if adjacent && one_stream && self.head_left == 0 {
             last.len += slice.len;

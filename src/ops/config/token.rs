@@ -13,7 +13,7 @@ use crate::ops::renewable_credential_file::RenewableFile;
 
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// Reads a bearer token as a [`read_secret`].
+/// Reads a bearer token with [`read_secret`].
 pub(super) fn resolve_token_setting(
     settings: &Settings<'_>,
     name: &str,

@@ -223,7 +223,7 @@ impl BodyDecoder {
             (BodyState::SizeLf { .. } | BodyState::TrailerLf | BodyState::LastLf, _) => {
                 return malformed("the chunk framing contains a CR without LF");
             }
-            // Unreachable: `run` consumes content itself, and stops when the body is done.
+            // Unreachable: `decode_with_sink` consumes content itself, and stops when the body is done.
             (BodyState::Length(_) | BodyState::Content(_) | BodyState::Done, _) => self.state,
         })
     }

@@ -207,7 +207,7 @@ impl HeadSearch {
             HeadLines::Incomplete => Some(HeadError::HeadTooLarge),
         };
 
-        // Report the earliest error in the input, whether `check` or `search` found it.
+        // Report the earliest error in the input, whether `validate_new_lines` or `find_head_end` found it.
         match self.validate_new_lines(window).err().or(fault) {
             Some(fault) => Decoded::Invalid(fault),
             None => Decoded::Need,

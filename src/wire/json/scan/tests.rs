@@ -176,7 +176,7 @@ fn json_like_bytes() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     /// `IgnoredAny` checks the grammar without parsing numbers or limiting depth. Our scanner also rejects deep nesting
-    /// and invalid UTF-8 in skipped strings, but `noise` generates neither.
+    /// and invalid UTF-8 in skipped strings, but `json_like_bytes` generates neither.
     #[test]
     fn scan_accepts_the_same_documents_as_serde_json(text in json_like_bytes()) {
         let theirs = serde_json::from_slice::<serde::de::IgnoredAny>(&text).is_ok();
