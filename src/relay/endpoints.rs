@@ -140,15 +140,18 @@ pub(super) fn build_subscription(
         SubscriptionLimits::from_limits(&shared.limits),
     )
     .map_err(|refusal| refusal.response(Vec::new()))?;
+
     if let Some(principal) = principal {
         ActivityGrants::for_principal(principal).read.restrict_filter_and_ceiling(&mut spec.filter, &mut spec.ceiling);
     }
+
     if consumers.exceeds_memory_budget(&spec, consumers.subscription_footprint(conn, &spec), now) {
         if spec.uses_cursors() {
             return Err(stream_params::retry_later_response(false));
         }
         return Err(Refusal::new(HttpCode::Busy, REMEMBERS_TOO_MUCH).response(refusal::retry_after_header()));
     }
+
     Ok(spec)
 }
 

@@ -229,6 +229,7 @@ impl LapsedClaims {
             bytes <= CLIENT_BYTES_MAX
         });
         let sessions = sessions[sessions.len() - kept.count()..].iter().copied();
+
         let mut memory = self.lock();
         while memory.remove_oldest_client_if(|claims| claims.until_ms <= now_ms) {}
         match memory.connected.get(&client.key) {

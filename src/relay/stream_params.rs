@@ -50,6 +50,7 @@ pub fn parse_subscription(
     let filter = filter_text.as_ref().map_or(Ok(Filter::everything()), |text| parse_filter(text.as_bytes(), bounds))?;
     let ceiling = parameter("capture").map_or(Capture::Full, |level| parse_capture_ceiling(&level));
     let live = parameter("live").is_none_or(|live| live != "0");
+
     let last_event_id = last_event_id.filter(|id| !id.is_empty());
     let mut from = match (parameter("cursor"), parameter("from")) {
         (Some(_), Some(_)) => return Err(Refusal::new(ErrorCode::InvalidFrom, CURSOR_WITH_FROM)),
@@ -62,6 +63,7 @@ pub fn parse_subscription(
         (None, Some(text)) => parse_from_parameter(&text, bounds)?,
         (None, None) => SubscriptionStart::Now,
     };
+
     let mut ignores_last_event_id = false;
     if from == SubscriptionStart::Now || from == SubscriptionStart::Positions(Vec::new()) {
         match last_event_id.map(parse_last_event_id) {
@@ -69,6 +71,7 @@ pub fn parse_subscription(
             unusable => ignores_last_event_id = unusable.is_some(),
         }
     }
+
     // A replay-only stream includes the history of the one session that its filter names.
     if let (false, SubscriptionStart::Positions(asked), Some([session])) =
         (live, &mut from, filter.texts(Attribute::Session))
@@ -77,6 +80,7 @@ pub fn parse_subscription(
     {
         asked.push(ResumePosition { session: Arc::clone(session), position: None });
     }
+
     let cursor_events = parameter("cursor_events").is_some_and(|value| value != "0");
     let warnings = QueryWarnings::for_query(target, ReadRoute::Stream);
     Ok(SubscriptionSpec { filter, ceiling, from, live, id: None, ignores_last_event_id, cursor_events, warnings })
@@ -155,6 +159,7 @@ pub fn parse_positions(value: Value<'_>, bounds: SubscriptionLimits) -> Result<S
             format!("AEP_MAX_FROM: the `from` parameter lists more than {max} sessions to resume"),
         ));
     }
+
     let mut asked: Vec<ResumePosition> = Vec::new();
     let mut places: HashMap<Arc<str>, usize> = HashMap::new();
     for element in value.elements() {
@@ -162,6 +167,7 @@ pub fn parse_positions(value: Value<'_>, bounds: SubscriptionLimits) -> Result<S
             return Err(invalid("from: each entry must be an object with session and seq"));
         }
         let Some(session) = element.member("session").and_then(js_coercion::unescaped_string) else { continue };
+
         let seq =
             element.non_null_member("seq").map_or(Some(-1), Value::to_i64_floor).ok_or_else(|| invalid(SEQ_RULE))?;
         let epoch =
@@ -171,6 +177,7 @@ pub fn parse_positions(value: Value<'_>, bounds: SubscriptionLimits) -> Result<S
             (Ok(epoch), Err(_)) => ResumePosition::position_before_epoch(epoch),
             (Err(_), _) => None,
         };
+
         match places.get(&*session).and_then(|at| asked.get_mut(*at)) {
             Some(earlier) => earlier.position = earlier.position.min(position),
             None => {
@@ -180,6 +187,7 @@ pub fn parse_positions(value: Value<'_>, bounds: SubscriptionLimits) -> Result<S
             }
         }
     }
+
     Ok(SubscriptionStart::Positions(asked))
 }
 

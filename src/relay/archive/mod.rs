@@ -127,6 +127,7 @@ impl ArchiveWorker {
         let bounds = database.arrival_bounds();
         status.set_committed_arrivals(bounds.last, bounds.disordered);
         shared.set_stored_sessions(database.session_count());
+
         let link = ArchiveLink { requests: sender, status: Arc::clone(&status) };
         let mut relays: Vec<_> = relays.into_iter().collect();
         let first = relays.first().expect("a relay has at least one core");
@@ -135,8 +136,10 @@ impl ArchiveWorker {
             relay.owner.attach_archive(link.clone(), Arc::clone(&timeline));
             relay.ingest.start_websocket_chain();
         }
+
         let mut tables: Vec<_> = relays.iter_mut().map(|relay| relay.owner.questions_mut()).collect();
         question_recovery::restore_question_tables(&mut database, &mut tables, &shared);
+
         Ok(Self {
             timeline,
             database,
@@ -204,11 +207,13 @@ impl ArchiveWorker {
         if now_ms.abs_diff(self.ticked_ms) >= TICK_MS {
             self.run_periodic_maintenance(now);
         }
+
         let mut batches = Vec::new();
         let mut changes = Vec::new();
         let waiting: Vec<_> = self.first.take().into_iter().chain(self.requests.try_iter()).collect();
         let busy_ms = self.busy_ms.filter(|_| waiting.is_empty()).unwrap_or(now_ms);
         self.busy_ms = Some(busy_ms);
+
         for (owner, request) in waiting {
             match request {
                 ArchiveRequest::Write(batch) => batches.push((owner, batch)),
@@ -227,6 +232,7 @@ impl ArchiveWorker {
                 }
             }
         }
+
         self.write_batches(batches, now_ms, post);
         if !changes.is_empty() {
             // A failure leaves the rows of closed questions, which the next start removes.
@@ -234,19 +240,23 @@ impl ArchiveWorker {
                 changes.iter().try_for_each(|change| database.apply_question_change(change))
             });
         }
+
         self.run_removal_step(now_ms, post);
         self.notify_owners_of_removal(post);
         self.shared.set_stored_sessions(self.database.session_count());
+
         for _ in 0..PAGES_PER_STEP {
             let Some(QueuedRead { owner, consumer_core, request }) = self.reads.pop_front() else { break };
             self.read_page(owner, consumer_core, *request, now_ms, post);
         }
+
         let is_quiet = self.failed_ms.is_none() && now_ms.abs_diff(busy_ms) >= TICK_MS;
         if self.is_untidy && is_quiet && self.removal == RemovalStep::Idle {
             // A failure here loses nothing, and the next write reports its cause.
             self.is_untidy = self.database.run_idle_maintenance() == Ok(true);
             self.removal = RemovalStep::Sync;
         }
+
         !self.reads.is_empty() || self.removal != RemovalStep::Idle || (self.is_untidy && is_quiet)
     }
 
@@ -383,6 +393,7 @@ impl ArchiveWorker {
             let outcome = read_page_from_archive(&store, &self.shared, owner, &mut self.parser, request);
             store.into_recorded_error().map(|()| outcome)
         });
+
         self.metrics.history_pages.increment();
         if self.database.take_found_damaged_event_flag() {
             self.metrics.history_read_errors.increment();
@@ -390,6 +401,7 @@ impl ArchiveWorker {
                 error!("history.db has damaged events, so clients get a notice instead of them; check the disk");
             }
         }
+
         match page {
             Ok(ReadOutcome::Page(page)) => return post(owner, RelayNotice::ArchivePage(consumer_core, page).into()),
             Ok(ReadOutcome::Missed(_) | ReadOutcome::Reconnect(_)) => {}
@@ -400,6 +412,7 @@ impl ArchiveWorker {
                 }
             }
         }
+
         post(consumer_core, RelayNotice::PageFailed(requester).into());
     }
 
@@ -465,6 +478,7 @@ fn to_incoming_event<'a>(
     identity.write(&(event.source().len() as u64).to_le_bytes());
     identity.write(event.source().as_bytes());
     identity.write(event.id().as_bytes());
+
     event_label::write_label(event, label);
     Some(IncomingEvent {
         session: event.session()?,

@@ -86,15 +86,18 @@ impl<'a> QuestionReader<'a> {
     ) -> HistoryResult<()> {
         let loss = database.recorded_question_loss()?;
         tables.iter_mut().for_each(|table| table.add_loss_for_unknown_sessions(loss));
+
         for (session, key) in database.tool_calls_that_closed_questions()? {
             if let Some(table) = tables.get_mut(usize::from(self.filters.shared.owners.owner_of(&*session).0)) {
                 table.restore_wait_ending_tool_call(&session, key);
             }
         }
+
         let mut sessions: BTreeMap<Option<Arc<str>>, SessionRows> = BTreeMap::new();
         for row in database.question_rows()? {
             sessions.entry(row.session.clone()).or_default().insert(row.arrival, row);
         }
+
         let store = DiskStore::new(database);
         for (session, mut rows) in sessions {
             let owner = self.filters.shared.owners.owner_of(session.as_deref().unwrap_or_default());
@@ -104,6 +107,7 @@ impl<'a> QuestionReader<'a> {
             // The size limit has removed the remaining requests. The age limit and an erasure also delete the rows.
             rows.into_keys().filter(|_| is_read).for_each(|arrival| table.record_unrecovered_question(arrival));
         }
+
         store.into_recorded_error()
     }
 
@@ -119,6 +123,7 @@ impl<'a> QuestionReader<'a> {
         let applied_call = rows.values().map(|row| row.applied_call).max().unwrap_or(0);
         let key_before =
             |row: &QuestionRow| EventSortKey::new(from_database_position(row.placement), row.arrival.saturating_sub(1));
+
         let mut after = rows.values().map(key_before).min();
         let mut is_finished = false;
         while !is_finished {
@@ -132,6 +137,7 @@ impl<'a> QuestionReader<'a> {
                 table.is_waiting_for_agent_step(session) == needs_steps
             })?;
         }
+
         if let Some(highest) = store.session_metadata(session)?.and_then(|facts| facts.marks.highest_admitted()) {
             table.close_before_epoch(session, highest.epoch);
         }

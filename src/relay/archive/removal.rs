@@ -91,6 +91,7 @@ impl ArchiveWorker {
                 false => RemovalStep::Idle,
             }),
         };
+
         // After a failure, the next tick tries again.
         self.removal = *next.as_ref().unwrap_or(&RemovalStep::Idle);
         self.count_and_log_removals(Some(now_ms));
@@ -98,6 +99,7 @@ impl ArchiveWorker {
             self.reply_to_erasures(self.erasures.len(), &Err(error.clone()), post);
             return self.report_write_result(Err(error), now_ms);
         }
+
         let scrubbed = self
             .erasures
             .iter()

@@ -141,10 +141,12 @@ mod tests {
             table.rehash(64);
             let mut model: HashMap<u128, u32> = HashMap::new();
             let mut fingerprints = Vec::new();
+
             for (low, high) in steps {
                 let fingerprint = (high << 64) | (low.wrapping_mul(7) & 63);
                 let found = table.find(fingerprint, |id| fingerprints[id as usize] == fingerprint);
                 prop_assert_eq!(found, model.get(&fingerprint).copied());
+
                 if let Some(id) = found {
                     table.remove(fingerprint, id);
                     model.remove(&fingerprint);
@@ -154,11 +156,13 @@ mod tests {
                     table.insert(fingerprint, id);
                     model.insert(fingerprint, id);
                 }
+
                 prop_assert_eq!(table.len(), model.len());
                 if model.len() == 40 {
                     table.rehash(128);
                 }
             }
+
             for (fingerprint, id) in model {
                 prop_assert_eq!(table.find(fingerprint, |id| fingerprints[id as usize] == fingerprint), Some(id));
             }

@@ -166,12 +166,14 @@ impl SessionBuffer {
             self.last_arrival = event.arrival;
             return Ok(Admission::Duplicate);
         }
+
         let len = u32::try_from(event.raw.len()).map_err(|_| PoolFull)?;
         let placement = self.sort_position_for_event(event);
         let below_all = self.table.lowest_entry().is_some_and(|lowest| placement < lowest.placement);
         if below_all && self.table.len() >= events_max {
             return Ok(self.record_as_evicted(event));
         }
+
         self.table.reserve_entry(pool, events_max.saturating_add(1))?;
         let id = self.table.next_entry_id();
         let body = self.log.append(pool, self.table.entries_mut(), id, event.raw)?;
@@ -187,6 +189,7 @@ impl SessionBuffer {
         });
         self.marks.on_admitted(event.position);
         self.last_arrival = event.arrival;
+
         let mut evicted = 0;
         while self.table.len() > events_max && evicted < EVICTIONS_MAX && self.evict_lowest_event(pool) {
             evicted += 1;

@@ -98,6 +98,7 @@ impl BufferModel {
                 let event = self.make_event(position.map(to_position), fingerprint, 3);
                 let admission =
                     self.buffer.record_as_evicted_unless_duplicate(&new_event(&event, position.map(to_position)));
+
                 if self.held.iter().any(|held| held.fingerprint == event.fingerprint) {
                     assert_eq!(admission, Admission::Duplicate);
                 } else {
@@ -121,6 +122,7 @@ impl BufferModel {
             Step::Read(from) => self.subscribe(from.map(to_position)),
             Step::Page(bytes_max) => self.read_page(bytes_max),
         }
+
         self.assert_buffer_matches_model();
     }
 
@@ -183,10 +185,12 @@ impl BufferModel {
         let Some(mut reader) = self.reader.take() else {
             return;
         };
+
         let mut served = Vec::new();
         let mut scratch = Vec::new();
         let by_arrival = self.is_replay_done(&reader);
         let mut visit = |stored: StoredEvent<'_>| served.push((stored.arrival, stored.position, stored.raw.to_vec()));
+
         let finished = if let Some(cursor) = reader.replay {
             reader.gap_reported |= self.buffer.replay_position_if_gap(&cursor).is_some();
             let until = reader.arrived_until;
@@ -201,6 +205,7 @@ impl BufferModel {
             assert!(!end.finished || end.next.arrival() == self.arrival);
             end.finished
         };
+
         assert!(finished || !served.is_empty(), "a page that serves nothing must be the last");
         let bytes: usize = served.iter().map(|(_, _, raw)| raw.len()).sum();
         assert!(bytes <= bytes_max || served.len() == 1);
@@ -211,6 +216,7 @@ impl BufferModel {
             assert_eq!((event.position(), &event.raw), (position, &raw));
             if by_arrival { &mut reader.caught_up } else { &mut reader.given }.push(number);
         }
+
         if finished {
             self.assert_reader_missed_nothing(&reader, by_arrival);
         }

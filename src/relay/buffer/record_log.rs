@@ -73,6 +73,7 @@ impl RecordLog {
         if raw.len() > WHOLE_BYTES_MAX {
             return self.append_multi_segment_record(pool, raw).map(BodyLocation::Spread);
         }
+
         let need = HEADER_BYTES + raw.len();
         let index = match self.tail {
             Some(tail) if self.tail_free_bytes() >= need => tail,
@@ -81,12 +82,14 @@ impl RecordLog {
         let Some(tail) = self.segments[index as usize].as_mut() else {
             return Err(PoolFull);
         };
+
         let at = tail.used as usize;
         let record = &mut pool.bytes_mut(&tail.segment)[at..at + need];
         record[..4].copy_from_slice(&id.to_le_bytes());
         // This length, and every length and offset cast below, is at most `CHUNK_BYTES`.
         record[4..HEADER_BYTES].copy_from_slice(&(raw.len() as u32).to_le_bytes());
         record[HEADER_BYTES..].copy_from_slice(raw);
+
         tail.used += need as u32;
         tail.live += need as u32;
         self.live += need;
@@ -186,12 +189,14 @@ impl RecordLog {
             }
             class = wanted.smaller();
         }
+
         let victim = self.closed_segments().max_by_key(|(_, segment)| segment.dead_bytes());
         // Compacting a whole segment every few records would cost too much, so require 16 KiB of dead bytes.
         let worth = |segment: &LogSegment| segment.dead_bytes() >= need.max(CHUNK_BYTES / 4);
         let Some((victim, _)) = victim.filter(|(_, segment)| worth(segment)) else {
             return Err(PoolFull);
         };
+
         self.compact_in_place(pool, entries, victim);
         self.set_tail_segment(pool, victim);
         Ok(victim)

@@ -125,6 +125,7 @@ impl Lowering {
         let text = event.raw_text();
         let Some(level) = self.stack.last_mut() else { return };
         let Some(part) = level.container.next_member_or_element(text) else { return self.close_container(event, out) };
+
         match Self::action_for_member_or_element(event, self.level, self.fields, level, &part) {
             PartAction::Walk(action) => {
                 match action {
@@ -167,6 +168,7 @@ impl Lowering {
         let keep = PartAction::Walk(ValueAction::Keep(part.span.from));
         let skip = PartAction::Walk(ValueAction::Skip);
         let is_value = matches!(part.kind, Kind::Number | Kind::True | Kind::False);
+
         match &mut level.rule {
             FieldRule::Envelope => match (&*unescape_name(part.name), fields) {
                 (name, _) if !is_attribute_kept_when_redacting(event, name) => skip,
@@ -252,6 +254,7 @@ impl Lowering {
     ) {
         let text = event.raw_text();
         let Some(level) = self.stack.last_mut() else { return };
+
         let value = found.and_then(|start| json::value_at(text, start));
         let mut written = Vec::new();
         if wanted == FieldRewrite::Prompt {
@@ -261,6 +264,7 @@ impl Lowering {
             written.extend_from_slice(id.as_bytes());
             written.push(b'"');
         }
+
         let action = if written.is_empty() {
             ValueAction::Skip
         } else {

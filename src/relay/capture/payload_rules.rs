@@ -35,6 +35,7 @@ pub(super) fn verdict_for_member(fields: &[AnnotatedField], level: Capture, at: 
         if name.bytes().next() != rest.bytes().next() {
             continue;
         }
+
         if let Some(inside) = rest.strip_prefix(name) {
             if inside.is_empty() {
                 return verdict_for_sensitive_field(field.below, rest);
@@ -53,6 +54,7 @@ pub(super) fn verdict_for_member(fields: &[AnnotatedField], level: Capture, at: 
             }
         }
     }
+
     FieldVerdict::Keep
 }
 

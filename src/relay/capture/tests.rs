@@ -193,6 +193,7 @@ fn lowering_replaces_an_options_label_with_the_options_id() {
         let list = |items: &str| format!("{{\"fields\":[{{\"choices\":{items},\"id\":\"f\"}}]}}");
         assert_eq!(lower_data_to_metadata("attention.requested", &list(before)), list(after), "{before}");
     }
+
     for (before, after) in [
         (r#"{"options":"m","fields":{"label":"m"}}"#, "{}"),
         (r#"{"fields":[{"id":"f","choices":"m"}]}"#, r#"{"fields":[{"id":"f"}]}"#),
@@ -249,6 +250,7 @@ fn arbitrary_payloads(depth: u32) -> impl Strategy<Value = serde_json::Value> {
         any::<bool>().prop_map(|boolean| json!(boolean)),
         (0..9).prop_map(|number| json!(number)),
     ];
+
     let names = || {
         prop::sample::select(vec![
             "answer",
@@ -278,6 +280,7 @@ fn arbitrary_payloads(depth: u32) -> impl Strategy<Value = serde_json::Value> {
             "kind",
         ])
     };
+
     leaf.prop_recursive(depth, 40, 5, move |inner| {
         prop_oneof![
             2 => prop::collection::btree_map(names(), inner.clone(), 0..5)
@@ -346,6 +349,7 @@ fn incremental_lowering_equals_single_pass() {
         ),
         event_json("x.acme.a.b", r#""capture":"full","data":{"a":1},"zz":"last""#),
     ];
+
     for text in &texts {
         for ceiling in [Capture::None, Capture::Metadata] {
             let (_, whole) = apply_ceiling_to_json(text, ceiling);

@@ -152,9 +152,11 @@ fn encode_cursor(
         // An entry below the tag is raised to it. That skips nothing: a stream's first event is above every tag.
         lowest.saturating_sub((lowest as u16).wrapping_sub(tag).into()).max(tag.into())
     };
+
     let spread = highest - base;
     // The spare bit lets entries grow for a while before the cursor must be encoded again.
     let width = ((u64::BITS - spread.leading_zeros()) as usize / 6 + 1).clamp(2, WIDTH_MAX);
+
     text.clear();
     text.extend([FORMAT, DIGITS[arrivals.len().saturating_sub(1) % 64], DIGITS[width]]);
     text.resize(HEAD_DIGITS + arrivals.len() * width, 0);
@@ -374,6 +376,7 @@ impl CursorTimeline {
         if !self.is_shared && ![1, owners.cores()].contains(&cores) {
             return None;
         }
+
         let lowest = *cursor.arrivals.iter().min()?;
         let highest = *cursor.arrivals.iter().max()?;
         let tags = self.tags.as_ref().filter(|_| tag != 0);
@@ -381,6 +384,7 @@ impl CursorTimeline {
         if unchecked.is_some_and(|tags| highest >= tags.unseen) {
             return None;
         }
+
         let local = |entry: u64| entry.min(end).saturating_add(self.offset);
         Some(Arc::new(ResumePoint {
             owners: Owners::with_keys(cores, owners.hash_keys()),

@@ -78,11 +78,13 @@ impl PrincipalSessions {
     ) {
         self.stages.apply_session_event(slot, recency.tick_of_slot(slot), event);
         self.publish_oldest_tick_per_stage();
+
         if publisher.is_some_and(|publisher| publisher.name_hash() != 0)
             && self.principal(slot).is_some_and(|holder| holder.name_hash() == 0)
         {
             self.release_session(slot, recency);
         }
+
         let Some(Some(held)) = self.sessions.get_mut(slot as usize) else {
             return self.insert(slot, bytes, Arc::clone(publisher.unwrap_or(self.table.main())), recency);
         };
@@ -90,6 +92,7 @@ impl PrincipalSessions {
             self.table.adjust_buffer_usage(&held.principal, 0, bytes as i64 - held.bytes as i64);
             held.bytes = bytes;
         }
+
         if self.heads.contains_key(&(held.filed, held.principal.name_hash())) {
             let principal = Arc::clone(&held.principal);
             self.publish_oldest_tick(&principal, recency);

@@ -156,6 +156,7 @@ mod tests {
             let mut recency = RecencyList::default();
             let mut model: Vec<(u64, u32)> = Vec::new();
             let mut latest = 0;
+
             for (slot, lag, remove) in steps {
                 latest += 1;
                 let tick = 10 + latest - lag.min(latest);
@@ -179,6 +180,7 @@ mod tests {
                         recency.insert(slot, tick);
                     }
                 }
+
                 recency.check_invariants();
                 prop_assert!(recency.slots_oldest_first().eq(model.iter().copied()));
             }

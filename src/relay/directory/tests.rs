@@ -157,6 +157,7 @@ fn iteration_visits_each_session_once_despite_evictions() {
     for name in &names {
         directory.write(name, &emitter.next_event(b"{}"), 1).unwrap();
     }
+
     let mut held = Vec::new();
     let mut gone = Vec::new();
     let mut at = None::<Arc<str>>;
@@ -169,6 +170,7 @@ fn iteration_visits_each_session_once_despite_evictions() {
         let Some((name, session)) = ahead.next() else { break };
         let next = ahead.find_map(|(_, id)| id);
         drop(ahead);
+
         match session {
             Some(id) => {
                 // Evict the visited session and recreate every second one. Every third time, also evict a session
@@ -190,6 +192,7 @@ fn iteration_visits_each_session_once_despite_evictions() {
         }
         at = Some(name);
     }
+
     let met: Vec<&String> = held.iter().chain(&gone).collect();
     assert_eq!(met.iter().collect::<HashSet<_>>().len(), met.len());
     assert!(names.iter().all(|name| met.contains(&name)) && !gone.is_empty());
@@ -205,6 +208,7 @@ proptest! {
         let mut model: HashMap<&str, (u64, usize, usize)> = HashMap::new();
         let mut evicted: HashSet<&str> = HashSet::new();
         let raw = vec![b'x'; 20_000];
+
         for (step, (name, lag, what)) in steps.into_iter().enumerate() {
             let name = NAMES[name];
             match what {
@@ -237,6 +241,7 @@ proptest! {
                     }
                 }
             }
+
             directory.check_invariants();
             let oldest = model.iter().min_by_key(|(_, entry)| (entry.0, entry.1)).map(|(name, entry)| (entry.0, *name));
             let found = directory.oldest().map(|(tick, id)| (tick, directory.session_name(id).unwrap().to_string()));

@@ -63,6 +63,7 @@ fn every_attribute_is_read() {
     let text = r#"{"aep":"0.1","id":"i","type":"tool.completed","time":"2026-07-03T10:00:00Z","source":"so","agent":"ag","session":"se","run":"ru","step":"st","subject":"su","cause":"ca","seq":9223372036854775807,"epoch":3,"traceparent":"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01","severity":"warning","capture":"full","data":{"seq":1},"zone":"eu","cost":-9223372036854775808,"ok":true,"bad":false,"empty":""}"#;
     let batch = parse_into_batch(text);
     let event = batch.event(0);
+
     assert_eq!(event.raw(), text.as_bytes());
     assert_eq!((event.id(), event.kind(), event.source(), event.agent()), ("i", "tool.completed", "so", "ag"));
     assert_eq!(event.session(), Some("se"));
@@ -70,6 +71,7 @@ fn every_attribute_is_read() {
     assert_eq!(rest.map(|attribute| event.attribute(attribute)), [Some("ru"), Some("st"), Some("su"), Some("ca")]);
     assert_eq!(event.position(), Some(Position { epoch: 3, seq: i64::MAX as u64 }));
     assert_eq!((event.severity(), event.capture(), event.scope()), (Severity::Warning, Capture::Full, Scope::Session));
+
     let extensions: Vec<_> = event.extensions().collect();
     let expected = [
         ("bad", Scalar::Boolean(false)),
@@ -123,6 +125,7 @@ fn each_rule_accepts_valid_values_and_names_invalid_attributes() {
             assert_eq!(rejected_attribute(&event_json_with_member(name, wrong)), name, "{name}={wrong}");
         }
     }
+
     for name in ["", "Zone", "acme_ext", "a.b", "é", "abcdefghij0123456789x", "Seq", "a\\ud800"] {
         assert_eq!(
             rejected_attribute(&event_json_with_member(name, "1")),
@@ -157,6 +160,7 @@ fn each_scope_enforces_its_required_and_forbidden_attributes() {
     };
     let session = ("session", r#""s""#);
     let seq = ("seq", "1");
+
     for (kind, scope) in [
         ("control.attention.respond", Scope::Command),
         ("control.cancel", Scope::Command),
@@ -169,11 +173,13 @@ fn each_scope_enforces_its_required_and_forbidden_attributes() {
         assert_eq!(rejected_attribute(&event(kind, &[])), "session");
         assert_eq!(rejected_attribute(&event(kind, &[session, seq])), "seq");
     }
+
     for kind in ["control.accepted", "control.rejected", "attention.requested", "x.acme.tool.used", "run.started"] {
         assert_eq!(parse_into_batch(&event(kind, &[session, seq])).event(0).scope(), Scope::Session);
         assert_eq!(rejected_attribute(&event(kind, &[seq])), "session");
         assert_eq!(rejected_attribute(&event(kind, &[session])), "seq");
     }
+
     let batch = parse_into_batch(&event("agent.presence", &[("epoch", "1"), ("subject", r#""s""#)]));
     assert_eq!((batch.event(0).scope(), batch.event(0).session()), (Scope::Agent, None));
     for forbidden in [session, seq, ("run", r#""r""#), ("step", r#""s""#)] {
@@ -220,6 +226,7 @@ fn event_bytes_are_kept_except_for_outer_whitespace_and_multiline_compaction() {
         text.as_bytes(),
         "surrounding white space should be removed"
     );
+
     // Whitespace between tokens is removed only if the event contains a line break.
     for line_break in ["\n", "\r", "\r\n"] {
         let broken = text.replace("[ 1", &format!("[{line_break} 1"));
@@ -232,6 +239,7 @@ fn event_bytes_are_kept_except_for_outer_whitespace_and_multiline_compaction() {
             "attribute positions should match the rewritten bytes"
         );
     }
+
     // Unicode line separators and escaped newlines are not line breaks.
     let odd = event_json_with_member("data", "{\"a\":\"\u{2028}\u{85}data: x\\n\"}");
     assert_eq!(parser.parse(odd.as_bytes()).unwrap().raw(), odd.as_bytes());
@@ -352,14 +360,17 @@ fn batched_events_keep_their_own_text_and_attributes() {
         event_json_with_member("zone", r#""\u0075s""#),
         event_json_without_member("nothing"),
     ];
+
     let mut parser = new_parser();
     let mut batch = Batch::default();
     assert!(batch.is_empty());
     for text in &texts {
         batch.push(parser.parse(text.as_bytes()).unwrap());
     }
+
     let mut copy = Batch::default();
     batch.events().for_each(|event| copy.push(event));
+
     for batch in [&batch, &copy] {
         assert_eq!(batch.len(), 4);
         assert!(batch.events().zip(&texts).all(|(event, text)| event.raw() == text.as_bytes()));
@@ -370,6 +381,7 @@ fn batched_events_keep_their_own_text_and_attributes() {
     }
     assert_eq!(batch.bytes_len(), texts.iter().map(String::len).sum::<usize>());
     assert!(batch.weight() >= batch.bytes_len());
+
     batch.clear();
     assert!(batch.is_empty() && batch.bytes_len() == 0);
 }
@@ -406,6 +418,7 @@ fn mutated_event() -> impl Strategy<Value = String> {
         "aep", "id", "type", "time", "source", "agent", "session", "run", "seq", "epoch", "severity", "capture",
         "data", "zone", "\\u0069d", "\\ud800", "Bad", "",
     ]);
+
     let values = prop::sample::select(vec![
         "\"0.1\"",
         "\"i\"",
@@ -433,6 +446,7 @@ fn mutated_event() -> impl Strategy<Value = String> {
         "{\"a\":1e}",
         "\"\u{1}\"",
     ]);
+
     prop::collection::vec((names, values), 0..4).prop_map(|changes| {
         let mut changes = changes.into_iter();
         let Some((name, value)) = changes.next() else { return event_json_with_member("seq", "1") };

@@ -93,6 +93,7 @@ impl CursorReplay {
                 None => (None, Some(GapReason::UnknownCursor)),
             },
         };
+
         let mut replay = Self::for_catch_up(watched);
         let mut uneven = (CoreMask::NONE, 0);
         if let Some(point) = &point {
@@ -102,6 +103,7 @@ impl CursorReplay {
                 uneven = (uneven.0.union(CoreMask::single(owner)), uneven.1.max(highest.get(owner).unwrap_or(0)));
             }
         }
+
         // With a resume point, the owners report whether memory is enough. A single owner can just try.
         let needs_archive = timeline.has_archive() && point.is_none() && watched.len() > 1;
         let unchecked = point.as_ref().and_then(|point| point.unchecked_tag());
@@ -203,6 +205,7 @@ impl CursorReplay {
                 cursor.text()
             }
         };
+
         self.begin_pass_over_owners(unread);
         Some(text)
     }

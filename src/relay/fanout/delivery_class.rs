@@ -170,6 +170,7 @@ impl DeliveryClasses {
             }
             return (id, None);
         }
+
         let log = (key.binding == Binding::WebSocket).then(|| Box::new(PositionLog::new(sessions_max)));
         let footprint = Self::footprint(&key.filter, cores);
         self.bytes += footprint;
@@ -185,6 +186,7 @@ impl DeliveryClasses {
             footprint,
             log_footprint: 0,
         });
+
         self.index.insert(&key.filter, id);
         let count = self.interests.entry(Arc::clone(&key.filter)).or_insert(0);
         *count += 1;

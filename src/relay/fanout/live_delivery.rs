@@ -71,6 +71,7 @@ impl LiveDelivery {
         let except = fanout.except.and_then(|(core, conn)| (core == self.core).then_some(conn));
         let events = fanout.batch.len();
         let mut candidates = std::mem::take(&mut self.candidates);
+
         while let Some(index) = slice.next_item_index(events) {
             let event = fanout.batch.event(index);
             candidates.clear();
@@ -79,23 +80,27 @@ impl LiveDelivery {
             if candidates.is_empty() {
                 continue;
             }
+
             frames.reset_for_new_event(Some((fanout.owner, fanout.arrival)));
             // The events of a batch have consecutive arrival numbers.
             let arrived = (fanout.owner, fanout.arrival - (events - 1 - index) as u64);
             if consumers.has_cursor_subscriptions() {
                 consumers.cursor_mut().advance_owner_to(arrived.0, arrived.1);
             }
+
             self.hits.clear();
             self.members = 0;
             let unflushed = consumers.delivery_classes().unflushed_class_count();
             for &id in &candidates {
                 slice.spend(self.queue_event_if_class_matches(out, consumers, frames, id, &event, arrived, except));
             }
+
             // A crowd may consist of many small classes, because its filters or tokens differ.
             let audience = self.members + self.hits.len();
             if AudienceSize::for_consumer_count(audience) != AudienceSize::Small {
                 consumers.set_consumer_count(unflushed, audience);
             }
+
             if !self.hits.is_empty() {
                 let note = fanout.notes.get(index).copied().unwrap_or_default();
                 push_with_audience_size(out, audience, |out| {
@@ -109,15 +114,18 @@ impl LiveDelivery {
                     );
                 });
             }
+
             if let Some(target) = except {
                 // The target may have fallen behind since it was sent the command.
                 consumers.record_delivered_command(target, &event);
             }
         }
         self.candidates = candidates;
+
         if !slice.are_all_items_processed(events) {
             return FanoutProgress::Partial;
         }
+
         consumers.cursor_mut().advance_owner_to(fanout.owner, fanout.arrival);
         FanoutProgress::Complete
     }
@@ -140,6 +148,7 @@ impl LiveDelivery {
         if !filter.matches(event) {
             return 0;
         }
+
         let ceiling = filter.granted_capture_ceiling(event, ceiling);
         for &sub in class.individual_subscriptions() {
             let Some(subscription) = consumers.subscriptions().get(sub) else { continue };
@@ -159,15 +168,18 @@ impl LiveDelivery {
                 });
             }
         }
+
         if cursors.is_some() && binding == Binding::WebSocket {
             consumers.schedule_cursor_frame(id);
         }
+
         let Some(class) = consumers.delivery_classes().class(id) else { return 0 };
         let individuals = class.individual_subscriptions().len();
         let members = class.members();
         if members.is_empty() {
             return individuals;
         }
+
         self.members += members.len();
         if let Some(except) = except {
             let looked_at = individuals + members.len();
@@ -184,6 +196,7 @@ impl LiveDelivery {
                 return looked_at;
             }
         }
+
         let at = if class.position_log().is_some() { position_for_closing_frame(consumers, event) } else { None };
         let run = match (binding, cursors) {
             (Binding::Stream(framing), Some(scope)) => frames.shared_cursor_frame(
@@ -196,6 +209,7 @@ impl LiveDelivery {
             ),
             _ => frames.get_or_write_shared_frame(out, event, binding, ceiling),
         };
+
         if cursors.is_some() {
             let origin = arrival_if_session_event(event, arrived);
             // Events that can be replayed leave the queue's reserve to replies and commands.
@@ -209,6 +223,7 @@ impl LiveDelivery {
         } else {
             consumers.add_pending_frame(id, run, queue_limit_for(event), at);
         }
+
         individuals
     }
 
@@ -224,6 +239,7 @@ impl LiveDelivery {
     ) {
         // Group by connection, with the highest ceiling first.
         self.hits.sort_unstable_by_key(|hit| (hit.conn, std::cmp::Reverse(hit.ceiling)));
+
         // Looked up once, and only for WebSockets.
         let mut at = None;
         let mut rest: &[IndividualMatch] = &self.hits;
@@ -231,14 +247,17 @@ impl LiveDelivery {
             let same = rest.iter().take_while(|hit| hit.conn == first.conn).count();
             let (mine, others) = rest.split_at(same);
             rest = others;
+
             let Some(binding) =
                 consumers.subscriptions().consumer(first.conn).map(|consumer| consumer.transport_binding())
             else {
                 continue;
             };
+
             for hit in mine.iter().filter(|hit| hit.has_gap_checks) {
                 consumers.resolve_pending_gap_check(out, hit.sub, event.session(), event.position(), note);
             }
+
             let run = match (binding, first.cursors) {
                 (Binding::Stream(framing), Some((scope, is_live))) => {
                     let cursor = is_live.then(|| consumers.cursor_mut().text(scope));
@@ -250,6 +269,7 @@ impl LiveDelivery {
                 Binding::WebSocket => at.get_or_insert_with(|| position_for_closing_frame(consumers, event)).as_ref(),
                 Binding::Stream(_) => None,
             };
+
             let subs = mine.iter().map(|hit| hit.sub);
             if let Some(arrived) = origin
                 && mine.iter().any(|hit| hit.cursors.is_some())
@@ -312,9 +332,11 @@ fn deliver_command_to_non_targets(
     let Some(class) = consumers.delivery_classes().class(id) else { return };
     let &ClassKey { ref filter, ceiling, binding, cursors } = class.key();
     let ceiling = filter.granted_capture_ceiling(event, ceiling);
+
     // The flush may turn members into individuals, which must get the command too.
     let members: Vec<_> = class.members().iter().copied().filter(|member| member.conn != except).collect();
     consumers.flush_delivery_class(out, id);
+
     let run = frames.get_or_write_shared_frame(out, event, binding, ceiling);
     push_with_audience_size(out, members.len(), |out| {
         for GroupMember { conn, key } in members {

@@ -86,15 +86,18 @@ impl<'a> PageDelivery<'a> {
     ) -> Option<Self> {
         let joint = consumers.subscriptions_mut().get_mut(sub)?.replay_mut().filter(|replay| replay.is_joint);
         let scope = joint.map_or_else(|| smallvec![(owner, u64::MAX)], |replay| replay.snapshots.iter().collect());
+
         let subscription = consumers.subscriptions().get(sub)?;
         let conn = subscription.conn();
         let class = subscription.delivery_class_id();
         let (cursor, uncovered_bytes) = subscription.replay_cursor(consumers.cursor());
+
         let key = consumers.delivery_classes().class(class)?.key();
         let ceiling = key.ceiling;
         let cursors = key.cursors.is_some();
         let grants = key.filter.grants().cloned();
         let cursor_scope = consumers.cursor_scope(conn);
+
         let consumer = consumers.subscriptions_mut().consumer_mut(conn)?;
         let binding = consumer.transport_binding();
         let alone = consumer.subscriptions().len() == 1;
@@ -102,11 +105,13 @@ impl<'a> PageDelivery<'a> {
             // Live events of other subscriptions were dropped since the page was requested.
             consumer.push_dropped_notice(|conn, bytes, mark| out.push_always(conn, bytes, mark));
         }
+
         let plain = alone && consumer.delivered_commands().is_none() && grants.is_none();
         let coverage = (!alone).then(BTreeMap::new);
         let session = "";
         let note = SessionGapState::default();
         let interned_name = None;
+
         Some(Self {
             out,
             consumers,
@@ -143,6 +148,7 @@ impl<'a> PageDelivery<'a> {
         let page = self.page;
         let mut gap_checks = 0;
         let mut gap = None;
+
         for (index, item) in page.items.iter().enumerate() {
             match *item {
                 PageItem::Session { name, note } => self.switch_to_session(session_name(page, name), note),
@@ -174,6 +180,7 @@ impl<'a> PageDelivery<'a> {
             }
         }
         self.push_pending_frames();
+
         if let Some(subscription) = self.consumers.subscriptions_mut().get_mut(self.sub)
             && let Some(replay) = subscription.replay_mut()
             && let Some(cursors) = &mut replay.cursors
@@ -189,6 +196,7 @@ impl<'a> PageDelivery<'a> {
                 }
             }
         }
+
         gap_checks
     }
 
@@ -226,12 +234,14 @@ impl<'a> PageDelivery<'a> {
             self.push_pending_frames();
             self.consumers.resolve_pending_gap_check(self.out, self.sub, Some(self.session), position, self.note);
         }
+
         let begun = self.pending.len();
         let cursor_framing = match self.binding {
             Binding::Stream(framing) if self.cursors => Some(framing),
             _ => None,
         };
         let id = Some(stored.arrival).filter(|_| is_covered && cursor_framing.is_some() && self.cursor.is_some());
+
         match (outline.kind(raw).filter(|_| self.plain && outline.capture <= self.ceiling), cursor_framing) {
             (Some(_), Some(framing)) => self.append_cursor_event(framing, id, raw),
             (Some(kind), None) => {
@@ -245,6 +255,7 @@ impl<'a> PageDelivery<'a> {
                 {
                     return false;
                 }
+
                 let granted = self.grants.as_ref().map_or(Some(Capture::Full), |grants| grants.capture_ceiling(&event));
                 let Some(granted) = granted else { return false };
                 frames.reset_for_new_event(None);
@@ -255,6 +266,7 @@ impl<'a> PageDelivery<'a> {
                 }
             }
         }
+
         let len = message::length_as_u32(self.pending.get(begun..).unwrap_or_default());
         self.uncovered_bytes = if id.is_some() { 0 } else { self.uncovered_bytes + len as usize };
         if let Some(consumer) = self.consumers.subscriptions_mut().consumer_mut(self.conn) {
@@ -263,6 +275,7 @@ impl<'a> PageDelivery<'a> {
                 consumer.record_position(std::iter::once(self.sub), len, name, position);
             }
         }
+
         if self.pending.len() >= RUN_BYTES {
             self.push_pending_frames();
         }

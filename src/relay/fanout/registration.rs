@@ -50,6 +50,7 @@ impl Fanout {
         let replays = replay.is_some();
         let read = replay.as_ref().map_or(watched, |replay| replay.owners_to_read());
         let point = replay.as_ref().and_then(|replay| replay.cursors.as_ref()?.resume_point().cloned());
+
         if uses_cursors {
             self.consumers.cursor_mut().set_timeline(timeline);
             // From now on, the heartbeats keep all entries of this core's cursor recent.
@@ -61,11 +62,13 @@ impl Fanout {
                 required = RequiredOwners::Watched;
             }
         }
+
         let all = CoreMask::all(owners.cores());
         let confirming = if required == RequiredOwners::All { all } else { read.union(CoreMask::single(self.core)) };
         let added = self.consumers.add_subscription(out, conn, spec, replay, watched, confirming);
         let Some((sub, interest)) = added else { return };
         self.metrics.replays.add(u64::from(replays));
+
         let class = self
             .subscriptions()
             .get(sub)
@@ -74,12 +77,14 @@ impl Fanout {
         else {
             return;
         };
+
         // A cursor has an entry for every owner, also for those that the subscription does not watch.
         for owner in if uses_cursors { all } else { confirming }.iter() {
             let progress = self.advance_cursor_from_owner_status(owner, required);
             if !confirming.contains(owner) {
                 continue;
             }
+
             let has_missed_nothing = |progress: &OwnerProgress| {
                 point.as_ref().is_none_or(|point| {
                     let (lowest, highest) = point.last_read_arrival_range(owner);
@@ -93,6 +98,7 @@ impl Fanout {
                 subscription.on_registered(owner, progress.arrival);
                 continue;
             }
+
             let interest = interest.clone().filter(|_| watched.contains(owner));
             let point = point.clone().filter(|_| watched.contains(owner));
             let cursor = uses_cursors.then(|| Box::new(CursorRegistration { filter: Arc::clone(&filter), point }));

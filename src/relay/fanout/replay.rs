@@ -77,11 +77,13 @@ impl ReplayDelivery {
             if consumers.subscriptions().consumer(conn).is_none_or(Consumer::has_ended) {
                 return;
             }
+
             let Some(subscription) = consumers.subscriptions_mut().get_mut(sub) else { return };
             let class = subscription.delivery_class_id();
             if subscription.replay_mut().is_some_and(|replay| replay.paging.is_finished()) {
                 subscription.queue_next_owner(&self.newest_live);
             }
+
             let Some(replay) = subscription.replay_mut() else { return };
             let uses_cursors = replay.cursors.is_some();
             // An owner's first page does not wait for a drain, and owners can fall behind again and again.
@@ -89,11 +91,13 @@ impl ReplayDelivery {
             {
                 return out.notify_drained(conn);
             }
+
             // In a cluster, a page for positions may have to wait for NATS, which must not hold up other replays.
             let takes_turns = uses_cursors || !self.shared.limits.cluster;
             if takes_turns && replay.paging.can_request_page() && !self.turns.acquire_or_queue(conn, sub) {
                 return;
             }
+
             match replay.paging.next_step() {
                 PageStep::Ask(owner, progress) => {
                     replay.turn = ReplayPriority::Running;
@@ -120,6 +124,7 @@ impl ReplayDelivery {
                 }
             }
         }
+
         if let Some(consumer) = consumers.subscriptions_mut().consumer_mut(conn)
             && consumer.delivered_commands().is_some()
         {
@@ -143,6 +148,7 @@ impl ReplayDelivery {
     ) {
         let mut next = page.next.take();
         let subscription = consumers.subscriptions().get(sub);
+
         // A page that moves from owner to owner is filled first, so that short sessions do not cost a write each.
         if let Some(class) =
             subscription.and_then(|subscription| consumers.delivery_classes().class(subscription.delivery_class_id()))
@@ -155,6 +161,7 @@ impl ReplayDelivery {
             let memory = PageBuffers { items: page.items, bytes: page.bytes };
             return request_page(sent, owner, (sub, &class.key().filter), progress, memory);
         }
+
         self.turns.release(sub);
         // The owner has already counted the page's deferred gap checks. Those that are not stored are subtracted again.
         let mut unstored = page.items.iter().filter(|item| matches!(item, PageItem::Unknown { .. })).count();
@@ -169,9 +176,11 @@ impl ReplayDelivery {
         if unstored > 0 {
             self.shared.counts.judgements.fetch_sub(unstored, Ordering::Relaxed);
         }
+
         if self.memory.len() < PAGE_MEMORY_KEPT {
             self.memory.push(page.into_buffers(self.shared.limits.page_bytes()));
         }
+
         while let Some(conn) = self.turns.admit_next_waiting_connection() {
             self.continue_replay(out, consumers, sent, conn);
         }
@@ -204,9 +213,11 @@ impl ReplayDelivery {
         let Some(subscription) = consumers.subscriptions_mut().get_mut(sub) else { return };
         let conn = subscription.conn();
         let Some(replay) = subscription.replay_mut() else { return };
+
         let has_ended_round = next.as_ref().is_some_and(ReadProgress::is_between_replay_rounds);
         let uses_cursors = replay.cursors.is_some();
         let has_more = replay.paging.on_page(next);
+
         // An owner that gets events faster than the consumer reads must not keep the others waiting.
         if has_ended_round {
             replay.paging.move_current_core_to_back();
@@ -215,6 +226,7 @@ impl ReplayDelivery {
                 replay.turn = ReplayPriority::Yielded(self.yields);
             }
         }
+
         // After a joint read, each owner still has to catch up.
         if !has_more && !std::mem::take(&mut replay.is_joint) {
             subscription.on_owner_replayed(owner);
@@ -222,6 +234,7 @@ impl ReplayDelivery {
         if has_ended_round || (uses_cursors && !has_more) {
             subscription.queue_next_owner(&self.newest_live);
         }
+
         consumers.update_replay_memory_charge(sub);
         if has_more {
             out.notify_drained(conn);

@@ -78,6 +78,7 @@ impl ReplayDedup {
             .map(|own| own.key().ceiling);
         let is_reliable =
             |key: &ClassKey| (key.cursors.is_some() || !needs_cursors) && Some(key.ceiling) >= ceiling_min;
+
         let mut groups: HashMap<ClassId, SmallVec<[FilterGroup; 1]>> = HashMap::new();
         for &sub in subscriptions.for_connection(conn).iter().filter(|sub| **sub != except) {
             let Some(other) = subscriptions.get(sub) else { continue };
@@ -87,6 +88,7 @@ impl ReplayDedup {
             };
             let class = consumers.delivery_classes().class(other.delivery_class_id());
             let Some(class) = class.filter(|class| is_reliable(class.key())) else { continue };
+
             let of_class = groups.entry(other.delivery_class_id()).or_default();
             let at = of_class.iter().position(|group| group.until == until).unwrap_or(of_class.len());
             if at == of_class.len() {
@@ -94,6 +96,7 @@ impl ReplayDedup {
             }
             of_class[at].add_subscription(sub, covered, owner);
         }
+
         Self { groups, session: 0, candidates: Vec::new() }
     }
 
@@ -163,6 +166,7 @@ impl FilterGroup {
         if self.resumed.is_empty() {
             return false;
         }
+
         if self.lowest.0 != session {
             let name = event.session().unwrap_or_default();
             let asked = self
@@ -171,6 +175,7 @@ impl FilterGroup {
                 .filter_map(|sub| all.get(*sub)?.covered_events_for_dedup()?.past.resume_position(name));
             self.lowest = (session, asked.map(|asked| asked.position).min());
         }
+
         match (self.lowest.1, event.position()) {
             (None, _) => false,
             (Some(asked), Some(own)) => Some(own) > asked,

@@ -18,6 +18,7 @@ impl fmt::Display for Filter {
             let prefixes = kinds.prefixes.iter().map(|prefix| quoted(&format!("{prefix}*")));
             object.raw("type", &any_of_json(kinds.exact.iter().map(|kind| quoted(kind)).chain(prefixes)));
         }
+
         if self.severities != SEVERITIES_ALL {
             let allowed = SEVERITIES.iter().filter(|level| self.severities & 1 << **level as u8 != 0);
             object.raw("severity", &any_of_json(allowed.map(|level| quoted(level.as_str()))));
@@ -26,6 +27,7 @@ impl fmt::Display for Filter {
             let allowed = CAPTURES.iter().filter(|level| self.captures & 1 << **level as u8 != 0);
             object.raw("capture", &any_of_json(allowed.map(|level| quoted(level.as_str()))));
         }
+
         if let Some(epochs) = &self.epochs {
             object.raw("epoch", &any_of_json(epochs.iter().map(|epoch| epoch.to_string().into_bytes())));
         }
@@ -35,6 +37,7 @@ impl fmt::Display for Filter {
         for (name, any) in &self.extensions {
             object.raw(name, &any.to_json());
         }
+
         f.write_str(&String::from_utf8_lossy(&object.finish()))
     }
 }

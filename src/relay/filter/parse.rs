@@ -135,6 +135,7 @@ impl FilterBuilder {
     fn add(&mut self, name: &str, value: Value<'_>, budget: &mut ScalarBudget) -> Result<(), FilterError> {
         let key = FilterKey::from_name(name)
             .ok_or_else(|| invalid_key_error(name, "events cannot be filtered by this attribute"))?;
+
         let repeated = match key {
             FilterKey::Type => self.kinds.replace(parse_type_rule(name, value, budget)?).is_some(),
             FilterKey::Text(Attribute::Session) if budget.is_grant => {
@@ -165,6 +166,7 @@ impl FilterBuilder {
                 self.extensions.insert(name.into(), parse_extension_rule(name, value, budget)?).is_some()
             }
         };
+
         if repeated { Err(invalid_key_error(name, "repeated key")) } else { Ok(()) }
     }
 
@@ -351,6 +353,7 @@ fn parse_severity_range(name: &str, value: Value<'_>, budget: &mut ScalarBudget)
             "lte" => &mut lte,
             _ => return Err(invalid_key_error(name, "unknown operator; use \"gte\" or \"lte\"")),
         };
+
         if member.value.kind != Kind::String {
             return Err(invalid_key_error(
                 name,
@@ -364,10 +367,12 @@ fn parse_severity_range(name: &str, value: Value<'_>, budget: &mut ScalarBudget)
                 "the value of gte or lte must be debug, info, notice, warning, error or critical",
             ));
         }
+
         if bound.replace(bit).is_some() {
             return Err(invalid_key_error(name, "repeated operator"));
         }
     }
+
     let at_least = gte.map_or(SEVERITIES_ALL, |bit: u8| SEVERITIES_ALL & !(bit - 1));
     let at_most = lte.map_or(SEVERITIES_ALL, |bit: u8| (bit - 1) | bit);
     Ok(at_least & at_most)

@@ -40,8 +40,10 @@ impl Filter {
             None if self.severities != SEVERITIES_ALL || self.captures != CAPTURES_ALL => GroupMatch::Unknown,
             _ => GroupMatch::All,
         };
+
         let has_other_rules = self.epochs.is_some() || !self.extensions.is_empty();
         let others = if has_other_rules { GroupMatch::Unknown } else { GroupMatch::All };
+
         let kind =
             self.kinds.as_ref().map(|any| GroupMatch::for_optional_attribute(known.kind, |kind| any.contains(kind)));
         let texts = self.texts.iter().map(|(attribute, any)| {
@@ -52,6 +54,7 @@ impl Filter {
             };
             GroupMatch::for_optional_attribute(value, |value| contains_text(any, value))
         });
+
         let granted = self.grants.as_ref().map(|grants| {
             grants
                 .entries()
@@ -60,6 +63,7 @@ impl Filter {
                 .max()
                 .unwrap_or(GroupMatch::None)
         });
+
         texts.chain(kind).chain(granted).fold(others.min(levels), GroupMatch::min)
     }
 

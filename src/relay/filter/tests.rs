@@ -81,6 +81,7 @@ fn absent_attributes_match_only_through_their_defaults() {
 fn scalars_compare_without_coercion() {
     let event = r#""type":"tool.completed","session":"1","seq":1,"n":1,"b":true,"t":"1","big":9007199254740993,
         "low":-9223372036854775808"#;
+
     for filter in [
         r#"{"n":1}"#,
         r#"{"b":true}"#,
@@ -93,6 +94,7 @@ fn scalars_compare_without_coercion() {
     ] {
         assert!(matches(filter, event), "{filter}");
     }
+
     for filter in [
         r#"{"n":"1"}"#,
         r#"{"n":true}"#,
@@ -122,6 +124,7 @@ fn scalars_compare_without_coercion() {
 fn type_prefix_matches_subtypes_but_not_the_prefix_itself() {
     let tool = r#""type":"tool.completed","session":"n","seq":1"#;
     let vendor = r#""type":"x.acme-inc.foo.bar","session":"n","seq":1"#;
+
     for (filter, event) in [
         (r#"{"type":"tool.*"}"#, tool),
         (r#"{"type":["run.*","tool.*"]}"#, tool),
@@ -132,6 +135,7 @@ fn type_prefix_matches_subtypes_but_not_the_prefix_itself() {
     ] {
         assert!(matches(filter, event), "{filter}");
     }
+
     for (filter, event) in [
         (r#"{"type":"tool.completed.*"}"#, tool),
         (r#"{"type":"tool.complete.*"}"#, tool),
@@ -272,6 +276,7 @@ fn equivalent_filters_are_equal() {
         assert_eq!(a, b);
         assert_eq!(hasher.hash_one(&a), hasher.hash_one(&b));
     }
+
     let distinct = [
         "{}",
         r#"{"agent":"a"}"#,
@@ -325,6 +330,7 @@ pub(crate) fn arbitrary_filters() -> impl Strategy<Value = serde_json::Value> {
         ],
         1..4,
     );
+
     (
         prop::option::weighted(0.3, texts()),
         prop::option::weighted(0.3, texts()),
@@ -360,6 +366,7 @@ pub(crate) fn arbitrary_events() -> impl Strategy<Value = serde_json::Value> {
         any::<bool>().prop_map(Into::into),
         "[ab]".prop_map(Into::into)
     ];
+
     (
         (text(), text(), prop::sample::select(kinds)),
         prop::option::of(text()),

@@ -153,15 +153,18 @@ impl FrameEncoder {
             CursorScope::Owner(_) => ONE_OWNER_ROW,
         };
         let lane = ACTIVITY.lane(row * CEILINGS + ceiling as usize);
+
         let key = (lane, framing, cursor.is_some());
         if let Some((_, run)) = self.cursor_runs.iter().find(|(known, _)| *known == key) {
             return *run;
         }
+
         let mut frame = std::mem::take(&mut self.frame);
         frame.clear();
         cursor::append_sse_event(&mut frame, framing, cursor, self.event_json(event, ceiling));
         let run = write_event(out, lane, event, &frame);
         self.frame = frame;
+
         self.cursor_runs.push((key, run));
         run
     }

@@ -126,11 +126,13 @@ impl HistoryRequest {
             .map_err(|refusal| refusal.response(Vec::new()))?;
         let mut ceiling =
             parameter("capture").map_or(Capture::Full, |level| stream_params::parse_capture_ceiling(&level));
+
         let limit = match parameter("limit") {
             None => LIMIT_DEFAULT,
             Some(text) if text.bytes().all(|byte| byte.is_ascii_digit()) => text.parse().unwrap_or(LIMIT_MAX),
             Some(_) => return Err(bad_request("limit: must be a whole number, 0 or more")),
         };
+
         let time = |name, rule| {
             parameter(name).map(|text| rfc3339::parse_unix_ms(&text).ok_or_else(|| bad_request(rule))).transpose()
         };
@@ -139,8 +141,10 @@ impl HistoryRequest {
             // An event without a readable time matches neither parameter.
             (since, until) => since.unwrap_or(NO_TIME_MS + 1)..=until.unwrap_or(i64::MAX),
         };
+
         let subject =
             subject_of(target.first_query_value_lossy("session").map(Arc::from), parameter("before").as_deref())?;
+
         let grants = principal.map(ActivityGrants::for_principal);
         if let Some(grants) = grants {
             let asks_position = limit == 0 && matches!(subject, HistorySubject::Events(..));
@@ -149,6 +153,7 @@ impl HistoryRequest {
             }
             grants.read.restrict_filter_and_ceiling(&mut filter, &mut ceiling);
         }
+
         let publish = grants.map(|grants| grants.publish.clone());
         let warnings = QueryWarnings::for_query(target, ReadRoute::List);
         Ok(Self { filter: Arc::new(filter), ceiling, limit: limit.min(LIMIT_MAX), publish, subject, times, warnings })
@@ -213,6 +218,7 @@ impl HistoryRequest {
             }
             _ => self.build_query(HistoryTarget::Nothing, 0),
         };
+
         query.cached_after = (timeline.is_shared() && matches!(self.subject, HistorySubject::Sessions(_))).then_some(0);
         ReadProgress::new(ReplayPhase::History(query), 0, GapNoticeMode::None, false)
     }
@@ -336,6 +342,7 @@ impl HistoryRequests {
                 out.respond(conn, bad_request(BEFORE_EXPIRED));
                 continue;
             }
+
             self.next_number = self.next_number.wrapping_add(1);
             for owner in owners.all_cores() {
                 send_query(
@@ -346,6 +353,7 @@ impl HistoryRequests {
                     request.first_query_for_owner(owner, owners, timeline),
                 );
             }
+
             let parts = owners.all_cores().map(|_| None).collect();
             let timeline = Arc::clone(timeline);
             let running =
@@ -375,11 +383,13 @@ impl HistoryRequests {
                 return send_query(sent, owner, number, &running.request, progress);
             }
         }
+
         if running.in_flight == 1
             && let Some(listing) = running.archive_listing_query(owner)
         {
             return send_query(sent, owner, number, &running.request, listing);
         }
+
         running.in_flight -= 1;
         if running.in_flight == 0
             && let Some(running) = self.running.remove(&number)
@@ -401,6 +411,7 @@ fn send_query(sent: &mut RelayMailQueue, owner: CoreId, number: u32, request: &H
 fn build_response(running: RunningRequest) -> Response {
     let RunningRequest { request, timeline, parts, .. } = running;
     let parts: Vec<Box<HistoryQuery>> = parts.into_iter().flatten().collect();
+
     let mut body = ObjectWriter::default();
     match request.subject {
         HistorySubject::Sessions(_) => {
@@ -419,6 +430,7 @@ fn build_response(running: RunningRequest) -> Response {
             parts.iter().for_each(|part| write_events(&mut body, part, timeline.arrival_offset()))
         }
     }
+
     if parts.iter().any(|part| part.found.has_damage) {
         body.raw("damaged", b"true");
     }
@@ -426,6 +438,7 @@ fn build_response(running: RunningRequest) -> Response {
         body.raw("incomplete", b"true");
     }
     request.warnings.write_json_member(&mut body, ReadRoute::List);
+
     let arrivals = || parts.iter().map(|part| part.until.unwrap_or(0));
     body.string("cursor", &timeline.cursor_after_arrivals(arrivals()).text());
     // NATS has no index by type, so a cluster offers what it can replay from memory.
@@ -438,6 +451,7 @@ fn build_response(running: RunningRequest) -> Response {
     {
         body.string("recent_cursor", &timeline.cursor_after_arrivals(recent.into_iter()).text());
     }
+
     let fields = vec![("cache-control", Cow::Borrowed("no-store")), ("vary", Cow::Borrowed("accept-encoding"))];
     json_response(200, fields, body.finish())
 }
@@ -453,8 +467,10 @@ fn merge_and_write_list<'a>(
     // The merged list is complete only down to the last item of an owner that has more.
     let unfinished = parts.iter().filter(|part| part.found.has_more);
     let complete_from = unfinished.filter_map(|part| part.found.items.last()).map(|(rank, _)| *rank).max();
+
     let mut items: Vec<&(u64, Vec<u8>)> = parts.iter().flat_map(|part| &part.found.items).collect();
     items.sort_unstable_by_key(|(rank, _)| std::cmp::Reverse(*rank));
+
     let all = items.len();
     let mut bytes = 0;
     let fitting = items.iter().take(limit).take_while(|(rank, item)| {
@@ -464,6 +480,7 @@ fn merge_and_write_list<'a>(
     });
     let count = fitting.count();
     items.truncate(count);
+
     let next = items.last().filter(|_| count < all || complete_from.is_some());
     let next = next.map(|(rank, _)| format!("{:x}-{}", timeline.id(), rank.saturating_sub(timeline.arrival_offset())));
     body.raw(name, &json::array(items.iter().map(|(_, item)| item)));

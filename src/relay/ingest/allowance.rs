@@ -123,12 +123,14 @@ mod tests {
             assert!(!allowances.try_admit(Admits::Nothing, conn_id(1), 1, NOW));
         }
         assert!(allowances.buckets.is_empty());
+
         assert!(
             !allowances.try_admit(Admits::Little, conn_id(1), BYTES + 1, NOW),
             "the request exceeds the full allowance"
         );
         assert!(allowances.try_admit(Admits::Little, conn_id(1), BYTES, NOW));
         assert!(!allowances.try_admit(Admits::Little, conn_id(1), 1, NOW));
+
         assert!(
             allowances.try_admit(Admits::Little, conn_id(2), 1, NOW),
             "each connection should have its own allowance"

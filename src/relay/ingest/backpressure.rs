@@ -29,6 +29,7 @@ impl Relay {
         if !self.ingest.has_batches_to_send() {
             return;
         }
+
         let Self { core, ingest, allowances, owner, inflow, cluster, .. } = self;
         let now = out.out().now();
         let websocket_events = ingest.unsent_websocket_bytes();
@@ -43,10 +44,12 @@ impl Relay {
                     return Some(batch);
                 }
             }
+
             if let Some(cluster) = cluster {
                 cluster.publish(*core, to, batch, Default::default());
                 return None;
             }
+
             out.outbox().admitted(ACTIVITY.group, bytes);
             let input = OwnerInput::Events(batch);
             if to == *core {

@@ -83,6 +83,7 @@ impl BatchesByOwner {
         if owner >= self.by_owner.len() {
             self.by_owner.resize_with(owner + 1, VecDeque::new);
         }
+
         let bytes = event.raw().len();
         let batch = batch_with_capacity(shared, self.core, &mut self.by_owner[owner], bytes);
         if let Some(claim) = claim {
@@ -91,6 +92,7 @@ impl BatchesByOwner {
         if publisher.is_some() || !batch.publishers.is_empty() {
             set_publisher_of_next_event(batch, publisher);
         }
+
         batch.batch.push(event);
         batch.ordinals.push(self.events);
         self.events += 1;

@@ -279,6 +279,7 @@ impl Ingest {
         let mut refused = Vec::new();
         let mut empty = Vec::new();
         let mut largest = 0;
+
         while budget > 0
             && let Some(mut job) = self.jobs.pop_front()
         {
@@ -293,12 +294,14 @@ impl Ingest {
                 taken += bytes;
                 largest = largest.max(bytes);
             });
+
             // The last line may exceed the remaining budget.
             budget = budget.saturating_sub((given - left).max(taken));
             if matches!(parsed, Ok(ParseProgress::Partial)) {
                 self.jobs.push_back(job);
                 continue;
             }
+
             let ParsingPost { number, conn, lines, excess_count, batches, mut commands, .. } = job;
             self.spent_bodies.push(lines.into_body());
             if let (Ok(_), Some(commands)) = (&parsed, &mut commands)
@@ -307,6 +310,7 @@ impl Ingest {
                 refused.push((conn, None, busy));
                 continue;
             }
+
             match parsed {
                 Ok(ParseProgress::Complete) if batches.event_count() > 0 => {
                     self.queue_post(shared, number, conn, batches, commands);
@@ -326,6 +330,7 @@ impl Ingest {
             }
             self.spare_tables.put(batches);
         }
+
         self.queue_merged_posts(shared);
         PostParseOutcome { refused, empty, largest }
     }
@@ -404,15 +409,18 @@ impl Ingest {
             self.schedule_evictions(owed);
             return None;
         };
+
         if let Some(publishers) = self.merged.take_acknowledged_publishers(job, owner) {
             return Some(PendingEvictions { owed, answer: Some(DeferredReply::Accepted(publishers)) });
         }
+
         let waiting = self.waiting.get_mut(&job)?;
         waiting.owed += owed;
         waiting.missing -= 1;
         if waiting.missing > 0 {
             return None;
         }
+
         let UnacknowledgedPost { conn, accepted, owed, has_failed, commands, .. } = self.waiting.remove(&job)?;
         // The client retries a failed POST, which would repeat its commands.
         if let Some(mut commands) = commands.filter(|_| !has_failed) {
@@ -420,6 +428,7 @@ impl Ingest {
             self.command_posts.push_back((conn, commands));
             return Some(PendingEvictions { owed, answer: None });
         }
+
         let response = if has_failed { store_failed_response() } else { accepted_response(accepted) };
         Some(PendingEvictions { owed, answer: Some(DeferredReply::Response(conn, response)) })
     }
@@ -540,6 +549,7 @@ impl ParsingPost {
         if !self.count_events(shared.limits.batch_events_max, budget)? {
             return Ok(ParseProgress::Partial);
         }
+
         while *budget > 0
             && let Some((number, line)) = self.lines.current_line()
         {
@@ -555,12 +565,14 @@ impl ParsingPost {
                 }
             };
             on_line(line.len() + 1);
+
             if let Ok(event) = &parsed
                 && event.scope() == Scope::Command
             {
                 let checked = self.command_policy.check(shared, event, self.principal.as_deref());
                 checked.map_err(|refusal| Refusal { line: Some(number), ..refusal })?;
             }
+
             match parsed {
                 Ok(event) if event.raw().len() > self.event_bytes_max => {
                     return Err(Refusal { line: Some(number), ..event_too_large_refusal(self.event_bytes_max) });
@@ -592,9 +604,11 @@ impl ParsingPost {
                 Err(_) if self.kind == BodyKind::Lines && is_unicode_blank(line) => {}
                 Err(fault) => return Err(invalid_event_rejection(&fault, &self.lines, number)),
             }
+
             self.large = None;
             self.lines.advance_to_next_line();
         }
+
         Ok(if self.lines.current_line().is_none() { ParseProgress::Complete } else { ParseProgress::Partial })
     }
 }

@@ -148,20 +148,25 @@ mod tests {
         assert_eq!(over, [false, false, true, true, true]);
         shared.publish_oldest(CoreId(0), Some(7));
         shared.publish_oldest(CoreId(1), Some(5));
+
         let mut cap = SessionCap::default();
         cap.push(pending_evictions(2, 1));
         cap.push(pending_evictions(1, 2));
         cap.push(pending_evictions(0, 3));
+
         assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Evict(CoreId(1), 5)));
         assert_eq!(cap.next_action(&shared), None, "only one eviction may run at a time");
         assert!(!cap.has_work());
+
         shared.publish_oldest(CoreId(1), Some(9));
         cap.on_eviction_result(&shared, true);
         assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Evict(CoreId(0), 7)));
+
         shared.publish_oldest(CoreId(0), None);
         cap.on_eviction_result(&shared, true);
         assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Answer(test_deferred_reply(1))));
         assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Evict(CoreId(1), 9)));
+
         cap.on_eviction_result(&shared, true);
         assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Answer(test_deferred_reply(2))));
         assert_eq!(cap.next_action(&shared), Some(SessionCapAction::Answer(test_deferred_reply(3))));
@@ -211,6 +216,7 @@ mod tests {
         const ROUNDS: u64 = 2000;
         let shared = shared_state(MAX, usize::from(CORES));
         let held: Vec<Mutex<BTreeSet<u64>>> = (0..CORES).map(|_| Mutex::default()).collect();
+
         // Like an owner, change the sessions and publish the oldest tick before counting.
         let evict = |core: CoreId, tick: u64| {
             let mut held = held[usize::from(core.0)].lock().unwrap();
@@ -218,6 +224,7 @@ mod tests {
             shared.publish_oldest(core, held.first().copied());
             done
         };
+
         let run = |core: CoreId| {
             let mut cap = SessionCap::default();
             for round in 0..ROUNDS {
@@ -230,12 +237,14 @@ mod tests {
                     owed += usize::from(shared.session_created());
                 }
                 cap.push(PendingEvictions { owed, answer: None });
+
                 if round % 50 == 0
                     && let Some((core, tick)) = shared.oldest()
                     && evict(core, tick)
                 {
                     shared.session_evicted();
                 }
+
                 while !cap.is_idle() {
                     if let Some(SessionCapAction::Evict(core, tick)) = cap.next_action(&shared) {
                         let done = evict(core, tick);
@@ -244,11 +253,13 @@ mod tests {
                 }
             }
         };
+
         thread::scope(|scope| {
             for core in (0..CORES).map(CoreId) {
                 scope.spawn(move || run(core));
             }
         });
+
         let left: usize = held.iter().map(|held| held.lock().unwrap().len()).sum();
         assert_eq!(left, shared.sessions());
         // The last core to evict for memory creates more than enough sessions afterwards.

@@ -341,6 +341,7 @@ impl Relay {
     pub(in crate::relay) fn poll_cluster(&mut self, out: &mut dyn Post<RelayMail>) -> Work {
         let Some(mut cluster) = self.cluster.take() else { return Work::Idle };
         self.ingest.set_event_bytes_max(cluster.link.event_bytes_max.load(Ordering::Relaxed));
+
         let is_available = cluster.is_available();
         if !is_available {
             for conn in self.ingest.abandon_posts() {
@@ -352,9 +353,11 @@ impl Relay {
                 self.reject_request_awaiting_catch_up(out.outbox(), conn, &request, cluster.is_draining);
             }
         }
+
         cluster.dismissing.take_if(|_| self.disconnect_some_clients(out.outbox()) == Work::Idle);
         let work = self.pass_stream_items_to_owner(&mut cluster, out);
         let work = if cluster.dismissing.is_some() { Work::Left } else { work };
+
         let may_wait = self.ingest.has_posts_to_parse()
             || self.ingest.has_batches_to_send()
             || !self.parked.is_empty()
@@ -397,6 +400,7 @@ impl Relay {
                 FeedItem::Clear if !self.owner.is_idle() => return Work::Left,
                 _ => {}
             }
+
             let Some((item, _charge)) = cluster.feed.pop_front() else { break };
             match item {
                 // Cursors must not move past the events that a draining relay skips.
@@ -433,6 +437,7 @@ impl Relay {
                 FeedItem::Clear => self.owner.drop_all_sessions_and_tombstones(),
             }
         }
+
         Work::Idle
     }
 }

@@ -105,6 +105,7 @@ impl Relay {
                     self.dispatch_mail(out, from, mail);
                 }
             }
+
             self.inflow.record_processed_bytes(bytes);
         }
     }

@@ -35,8 +35,10 @@ pub(super) fn describe_session(
     if marks.is_none() && claimants.is_empty() {
         return None;
     }
+
     let mut members = session_json_fields(core, name, buffer);
     members.number("evicted", marks.map_or(0, Marks::eviction_count));
+
     let claimants = claimants.iter().take(CLAIMANTS_SHOWN).map(|claimant| {
         let (core, conn) = claimant.at;
         let mut members = ObjectWriter::with_capacity(64);
@@ -47,6 +49,7 @@ pub(super) fn describe_session(
         members.finish()
     });
     members.raw("claimants", &array(claimants));
+
     Some(members.finish())
 }
 

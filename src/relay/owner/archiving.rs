@@ -104,8 +104,10 @@ impl Owner {
             }
             input => (from, input),
         };
+
         let bytes = input.event_bytes();
         self.waiting_bytes += bytes;
+
         let (keeps_order, request) = match input {
             OwnerInput::Events(batch) => {
                 archive.unbuffered += 1;
@@ -121,6 +123,7 @@ impl Owner {
                 return archive.held.push_back(HeldInput::Waiting(from, input));
             }
         };
+
         archive.ordered += usize::from(keeps_order);
         archive.held.push_back(HeldInput::Sent { from, bytes, keeps_order });
         archive.send_to_history_thread(self.core, request);

@@ -37,6 +37,7 @@ impl Owner {
         let payer = writer.and_then(|id| self.directory.session_principal(id)).or(publisher).unwrap_or(table.main());
         let capacity = self.shared.replay_budget.capacity_bytes();
         let heaviest = table.principal_to_evict_from(BufferLimit::Bytes, capacity, Some((payer, needed)));
+
         if let Some(heaviest) = &heaviest
             && let Some((core, tick)) = table.older_session_to_evict_first(heaviest, BufferLimit::Bytes, capacity)
         {
@@ -50,12 +51,14 @@ impl Owner {
                 return Ok(true);
             }
         }
+
         let here = match (&heaviest, writer) {
             (Some(heaviest), _) => self.directory.oldest_session_of_principal(heaviest, writer),
             (None, Some(writer)) => self.directory.oldest_except(writer),
             (None, None) => self.directory.oldest(),
         };
         let elsewhere = self.shared.oldest_session_of_principal(heaviest.as_deref(), Some(self.core));
+
         match (here, elsewhere) {
             (Some((tick, session)), _) if elsewhere.is_none_or(|(_, other)| tick < other) => {
                 self.evict_session(session, EvictionCause::Bytes);

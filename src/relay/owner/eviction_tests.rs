@@ -67,6 +67,7 @@ proptest! {
         shared.principals().enable();
         let mut owners: Vec<_> =
             shared.owners.all_cores().map(|core| Owner::new(core, Arc::clone(&shared), Arc::default())).collect();
+
         for (tick, (principal, session, bytes)) in (1..).zip(writes) {
             // Later principals have fewer sessions.
             let name = format!("{principal}-{}", session >> principal);
@@ -75,6 +76,7 @@ proptest! {
             let own = usize::from(shared.owners.owner_of(&name).0);
             let data = "x".repeat(bytes);
             let members = format!(r#""type":"run.started","session":"{name}","seq":{tick},"x":"{data}""#);
+
             let before = list_sessions(&owners);
             let needed = with_event_from_members(&members, |event| {
                 while let Err(RemoteEviction(core, oldest)) =
@@ -86,6 +88,7 @@ proptest! {
             });
             let written = list_sessions(&owners);
             check_evicted(before, &written, EvictionCause::Bytes, (&name, principal, needed));
+
             while shared.claim_eviction() {
                 let (core, oldest) = shared.next_session_to_evict().unwrap();
                 prop_assert!(owners[usize::from(core.0)].evict_session_if_still_oldest(oldest, EvictionCause::Sessions));
@@ -93,6 +96,7 @@ proptest! {
             let after = list_sessions(&owners);
             prop_assert_eq!(after.len(), written.len().min(SESSIONS_MAX));
             check_evicted(written, &after, EvictionCause::Sessions, ("", "", 0));
+
             for report in shared.principals().usage_reports() {
                 let expected = [EvictionCause::Sessions, EvictionCause::Bytes]
                     .map(|cause| principal_usage(&after, &report.principal, cause));

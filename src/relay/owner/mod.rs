@@ -191,6 +191,7 @@ impl Owner {
             archive: None,
             last_evicted: None,
         };
+
         owner.track_principals();
         owner
     }
@@ -284,6 +285,7 @@ impl Owner {
                 self.continue_batch(sent, current, &mut spent);
                 continue;
             }
+
             let Some((from, input)) = self.inputs.pop_front() else { break };
             self.waiting_bytes -= input.event_bytes();
             match input {
@@ -342,6 +344,7 @@ impl Owner {
                 }
             }
         }
+
         spent.largest
     }
 
@@ -420,6 +423,7 @@ impl Owner {
         let has_gap_checks = self.shared.counts.judgements.load(Ordering::Relaxed) > 0;
         let is_multi_core = self.shared.owners.cores() > 1;
         let BatchInProgress { from, batch: owned, next, owed, notes, interested } = current;
+
         while *next < owned.batch.len() {
             let index = *next;
             cpu_prefetch::prefetch_next_events_if_due(
@@ -428,10 +432,12 @@ impl Owner {
                 index,
                 self.shared.limits.buffer_events_max,
             );
+
             let event = owned.batch.event(index);
             if is_multi_core {
                 self.interest.candidates(&event, &mut |core: CoreId| interested.insert(core));
             }
+
             let ordinal = owned.ordinals.get(index).map_or(index as u64, |ordinal| u64::from(*ordinal));
             let mut written = None;
             let session = event.session();
@@ -453,15 +459,18 @@ impl Owner {
                 }
                 None => self.arrival += 1,
             }
+
             self.metrics.events_in.increment();
             if !event.is_strictly_valid() {
                 self.metrics.events_nonconforming.increment();
             }
+
             if has_gap_checks {
                 // Earlier events have no note if the first gap check began in the middle of this batch.
                 notes.resize(index, SessionGapState::default());
                 notes.push(session_gap_state(&self.directory, written.and_then(|written| written.session)));
             }
+
             self.commands.apply_claim_changes(sent, *from, &owned.claims, index, &event);
             if let Some(session) = session.filter(|session| self.questions.may_be_affected_by(session, &event)) {
                 if written.is_some_and(|written| written.admission != Admission::Duplicate) {
@@ -469,8 +478,10 @@ impl Owner {
                 }
                 self.update_question_table_claimant(session);
             }
+
             *next += 1;
         }
+
         BatchOutcome::Done
     }
 
@@ -490,6 +501,7 @@ impl Owner {
             arrival: self.arrival + 1,
             outline: event.outline(),
         };
+
         let written = loop {
             match self.directory.write(session, &new, tick) {
                 Ok(written) => break written,
@@ -498,10 +510,12 @@ impl Owner {
                 Err(_) => break self.directory.record_event_as_evicted(session, &new, tick),
             }
         };
+
         self.arrival += 1;
         if written.admission == Admission::Duplicate {
             self.metrics.duplicates.increment();
         }
+
         if let Some(session) = written.session {
             self.directory.update_principal_usage(
                 session,
@@ -510,6 +524,7 @@ impl Owner {
             );
         }
         self.publish_metrics_and_oldest_tick();
+
         if written.created {
             *owed += usize::from(self.shared.session_created());
             // A command's `agent` names its sender, not the session's agent.
@@ -517,6 +532,7 @@ impl Owner {
                 self.directory.set_agent(session, event.agent());
             }
         }
+
         Ok(written)
     }
 
@@ -586,6 +602,7 @@ impl Owner {
         if self.shared.owners.cores() > 1 {
             self.shared.owner_status(self.core).publish_batch_end_arrival(self.arrival, interested);
         }
+
         let batch = std::mem::take(&mut owned.batch);
         let (fanout, spent) = self.lent.share_batch_and_take_spare(FanoutBatch {
             owner: self.core,
@@ -599,6 +616,7 @@ impl Owner {
         if from != CoreId::OUTSIDE {
             self.shared.spare_batch_pool(from).put(owned);
         }
+
         sent.extend(interested.iter().map(|core| (core, RelayMail::Fanout(Arc::clone(&fanout)))));
         if let Some(CommandRoute { sender: (core, conn), .. }) = routed {
             sent.push_back((core, RelayMail::CommandAnswer { conn, refused: None, owed }));

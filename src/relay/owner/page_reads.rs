@@ -74,6 +74,7 @@ impl Owner {
                 return self.list_questions(sent, consumer_core, request, spent);
             }
         }
+
         match self.page_router().read_page_from_memory(parser, request) {
             (ReadOutcome::Page(page), _) => {
                 spent.add_lookup_cost(listed, page.scanned);

@@ -56,6 +56,7 @@ impl Owner {
 fn read_next_questions(table: &QuestionTable, filter: &Filter, query: &mut HistoryQuery) -> usize {
     let HistoryQuery { target: HistoryTarget::Questions(listing), found, .. } = query else { return 0 };
     found.is_incomplete = table.may_lack_questions_until_ms(filter.grants()) > listing.now_ms;
+
     let mut work = 0;
     // Later questions are left to the stream.
     let end = listing.before.min(query.until.map_or(u64::MAX, |until| until.saturating_add(1)));
@@ -65,6 +66,7 @@ fn read_next_questions(table: &QuestionTable, filter: &Filter, query: &mut Histo
         }
         work += QUESTION_COST;
         listing.before = arrival;
+
         let request = question.request_event();
         let session = request.session().unwrap_or_default();
         let is_wanted = listing.session.as_deref().is_none_or(|wanted| wanted == session)
@@ -74,15 +76,18 @@ fn read_next_questions(table: &QuestionTable, filter: &Filter, query: &mut Histo
         if !is_wanted {
             continue;
         }
+
         found.has_more = found.items.len() >= query.limit;
         if found.has_more {
             break;
         }
+
         work += request.raw().len();
         let index = found.items.len();
         if !add_item_if_fits(found, arrival, render_question_json(question, filter, query.ceiling), query.bytes_max) {
             break;
         }
+
         let (_, item) = &mut found.items[index];
         if question.has_moved_to_terminal() {
             write_answerable_member(item, Some("terminal"));
@@ -92,6 +97,7 @@ fn read_next_questions(table: &QuestionTable, filter: &Filter, query: &mut Histo
             listing.unrouted.push((index, Arc::from(session)));
         }
     }
+
     found.is_finished = true;
     work
 }

@@ -150,31 +150,37 @@ pub struct SnapshotCounts {
 pub fn write(directories: &[Directory], out: &mut dyn Write) -> io::Result<SnapshotCounts> {
     out.write_all(&simd_json::to_vec(&SavedTimeline::from_directories(directories)).map_err(io::Error::other)?)?;
     out.write_all(b"\n")?;
+
     for directory in directories {
         for (name, marks) in directory.all_tombstones() {
             write_session_header(out, name, None, marks, &[])?;
             out.write_all(b"\n")?;
         }
     }
+
     let mut sessions: Vec<_> = directories
         .iter()
         .enumerate()
         .flat_map(|(core, directory)| directory.session_ids_oldest_first().map(move |(tick, id)| (tick, core, id)))
         .collect();
     sessions.sort_unstable_by_key(|(tick, ..)| *tick);
+
     let mut counts = SnapshotCounts { sessions: sessions.len(), events: 0 };
     for (_, core, id) in sessions {
         let Some(directory) = directories.get(core) else { continue };
         let Some((name, buffer)) = directory.name_and_buffer(id) else { continue };
+
         let mut steps = Vec::with_capacity(buffer.len());
         let mut previous = 0;
         directory.scan_session_events(id, ScanOrder::ArrivedAfter(0), &mut |stored| {
             steps.push(stored.arrival - std::mem::replace(&mut previous, stored.arrival));
             true
         });
+
         let principal = directory.session_principal(id).filter(|principal| principal.name_hash() != 0);
         write_session_header(out, name, principal.map(|principal| principal.name()), buffer.marks(), &steps)?;
         counts.events += steps.len();
+
         let mut result = Ok(());
         directory.scan_session_events(id, ScanOrder::ArrivedAfter(0), &mut |stored| {
             result = out.write_all(stored.raw).and_then(|()| out.write_all(b"\n"));
@@ -183,6 +189,7 @@ pub fn write(directories: &[Directory], out: &mut dyn Write) -> io::Result<Snaps
         result?;
         out.write_all(b"\n")?;
     }
+
     Ok(counts)
 }
 
@@ -233,6 +240,7 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
     let mut parser = Parser::lenient(shared.fingerprinter.clone());
     let mut counts = SnapshotCounts::default();
     let mut line = Vec::new();
+
     while next_line(source, &mut line)? {
         let head = scan(&line).map_err(|_| invalid_data("a session header in the snapshot is not valid JSON"))?.root;
         let session = head
@@ -240,22 +248,26 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
             .and_then(Value::string)
             .ok_or_else(|| invalid_data("a session header in the snapshot has no session name"))?;
         let session = session.into_owned();
+
         let owner = usize::from(shared.owners.owner_of(session.as_bytes()).0);
         // A second list of events could have lower arrival numbers, which a buffer cannot take.
         if owners.get(owner).is_some_and(|owner| owner.directory.session(&session).is_some()) {
             return Err(invalid_data("the snapshot lists a session twice"));
         }
+
         if let (Some(owner), Some(marks)) = (owners.get_mut(owner), head.member("marks").map(Marks::from_json)) {
             if marks.evicted_arrival() > ARRIVAL_MAX {
                 return Err(invalid_data(INVALID_ARRIVALS));
             }
             owner.directory.add_tombstone(&session, marks);
         }
+
         let principal =
             head.member("principal").and_then(Value::string).map(|name| shared.principals().usage_for_principal(&name));
         let steps = head.member("arrivals").into_iter().flat_map(|steps| steps.elements());
         let steps: Option<Vec<u64>> = steps.map(|step| step.text.parse().ok().filter(|step| *step > 0)).collect();
         let steps = steps.ok_or_else(|| invalid_data(INVALID_ARRIVALS))?;
+
         let mut events = 0;
         let mut arrival = 0_u64;
         while next_line(source, &mut line)? && !line.is_empty() {
@@ -266,6 +278,7 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
                 return Err(invalid_data(INVALID_ARRIVALS));
             }
             *newest = arrival.max(*newest);
+
             while let Some(owner) = owners.get_mut(owner)
                 && let Err((core, oldest)) = restore_event(owner, &session, &event, principal.as_ref(), tick, arrival)
             {
@@ -273,8 +286,10 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
             }
             events += 1;
         }
+
         counts.events += events;
         counts.sessions += usize::from(events > 0);
+
         while shared.claim_eviction() {
             match shared.next_session_to_evict() {
                 Some((core, oldest)) => evict_oldest_on_core(owners, core, oldest, EvictionCause::Sessions),
@@ -282,6 +297,7 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
             }
         }
     }
+
     Ok(counts)
 }
 

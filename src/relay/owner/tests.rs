@@ -55,6 +55,7 @@ fn replays_that_match_nothing_share_the_scan_budget() {
             ReadProgress::new(ReplayPhase::Sessions(Box::default()), owner.arrival, GapNoticeMode::None, false);
         request_page(&mut owner, &filter, SubRef { slot, generation: 0 }, progress);
     }
+
     let mut served = vec![0_usize; REPLAYS as usize];
     let mut open = REPLAYS;
     while owner.has_work() {
@@ -65,6 +66,7 @@ fn replays_that_match_nothing_share_the_scan_budget() {
             scanned < BUDGETS.scan_bytes + BUDGETS.page_scan_bytes + 500,
             "{scanned} bytes were scanned in one step"
         );
+
         for page in pages {
             assert!(page.items.iter().all(|item| matches!(item, PageItem::Session { .. })));
             let PageRequester::Subscription(sub) = page.requester else { panic!("only replays asked for pages") };
@@ -74,10 +76,12 @@ fn replays_that_match_nothing_share_the_scan_budget() {
                 None => open -= 1,
             }
         }
+
         let least = served.iter().min().unwrap();
         let most = served.iter().max().unwrap();
         assert!(most - least <= 2 * BUDGETS.page_scan_bytes, "replays should be served in turn: {served:?}");
     }
+
     assert_eq!(open, 0);
     assert!(served.iter().all(|bytes| *bytes > EVENTS * 100), "{served:?}");
 }

@@ -38,16 +38,19 @@ impl PageReader<'_> {
         if after >= until {
             return Ok(PhaseStep::Finished);
         }
+
         round.has_begun = true;
         let point = round.point.clone();
         let mut merge = std::mem::take(&mut round.merge);
         let by_owner = joint.map(|range| &range.after);
         let floor = ReadWatermarks { owners: selection.owners, lowest: after, by_owner, point: point.as_deref() };
         let mut visitor = RoundVisitor { reader: self, writer, round, floor, until, uncovered: None, end: None };
+
         visitor.report_losses_that_scans_miss(selection)?;
         if visitor.end.is_none() {
             self.store.scan_by_arrival(after, selection, &mut merge, &mut visitor)?;
         }
+
         let RoundVisitor { end, uncovered, .. } = visitor;
         if let Some(end) = end {
             return end;
@@ -55,6 +58,7 @@ impl PageReader<'_> {
         if round.after >= until {
             return Ok(PhaseStep::Finished);
         }
+
         round.merge = merge;
         if writer.gap_notice_mode() == GapNoticeMode::ForCursor && round.after > after && uncovered.is_none() {
             writer.push_item(PageItem::Covered(round.after));
@@ -82,18 +86,22 @@ impl RoundVisitor<'_, '_> {
         let check = LossCheck { store, selection, floor: self.floor };
         let horizon = store.loss_watermarks();
         let notices = self.writer.gap_notice_mode();
+
         if role == StoreRole::Cache {
             return check.highest_loss_in_unknown_session()?.map_or(Ok(()), |_| Err(StoreUnavailable));
         }
+
         if self.round.is_start || notices == GapNoticeMode::None {
             self.round.excused = horizon.forgotten.max(horizon.unattributed);
             self.round.checked = horizon.change_counter();
             return Ok(());
         }
+
         if let Some(arrival) = check.highest_loss_in_unknown_session()?.filter(|arrival| *arrival > self.round.excused)
         {
             self.report_gap(None, arrival);
         }
+
         if role == StoreRole::Archive
             && horizon.change_counter() > self.round.checked
             && horizon.highest_known_loss() > self.round.after
@@ -115,6 +123,7 @@ impl RoundVisitor<'_, '_> {
             }
             self.round.checked = horizon.change_counter();
         }
+
         Ok(())
     }
 

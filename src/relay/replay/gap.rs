@@ -29,10 +29,12 @@ pub(super) fn has_gap_after_position(
     if marks.may_have_gap_after(seen) {
         return Ok(true);
     }
+
     let is_known = [marks.highest_admitted(), marks.highest_evicted()].contains(&Some(seen));
     if is_known || horizon.forgotten.max(horizon.unattributed) == 0 {
         return Ok(false);
     }
+
     // If the store has neither that position nor the next, it may have forgotten the session and begun it again.
     let all = EventSelection { filter: &Filter::everything(), ..selection.clone() };
     let mut next = None;
@@ -40,6 +42,7 @@ pub(super) fn has_gap_after_position(
         next = item.key().sort_position();
         matches!(item, ScanItem::Skipped(..))
     })?;
+
     // The session may have begun after the subscription.
     Ok(next.or(marks.lowest_admitted()).is_none_or(|next| next != seen && !next.follows(seen)))
 }

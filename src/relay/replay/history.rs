@@ -87,6 +87,7 @@ impl HistoryReader<'_, '_> {
                 self.store.newest_sessions(before, count, self.selection)?;
             listing.queue.reverse();
         }
+
         while let Some((rank, name)) = listing.queue.last() {
             if self.found.items.len() >= self.limit {
                 self.found.has_more = true;
@@ -95,6 +96,7 @@ impl HistoryReader<'_, '_> {
             if self.work.is_full() || !self.summarize_session(name, &mut listing.summary)? {
                 return Ok(false);
             }
+
             let summary = std::mem::take(&mut listing.summary);
             listing.misses += usize::from(summary.after.is_some());
             if summary.count > 0 {
@@ -110,6 +112,7 @@ impl HistoryReader<'_, '_> {
             }
             listing.queue.pop();
         }
+
         let is_at_end = listing.before.is_none();
         self.found.is_incomplete = is_at_end && self.store.may_omit_sessions(self.selection);
         Ok(is_at_end)
@@ -120,6 +123,7 @@ impl HistoryReader<'_, '_> {
         let store = self.store;
         let selection = self.selection;
         self.work.count_skipped_events(SESSION_COST);
+
         let known = match summary.after {
             None => store.summarize_session(name, selection)?,
             // The session may have been erased since the last page.
@@ -129,6 +133,7 @@ impl HistoryReader<'_, '_> {
             *summary = SessionSummary { after: None, count, first, latest };
             return Ok(true);
         }
+
         store.scan_by_position(name, KeyRange::After(summary.after), selection, &mut |item| {
             if let Some(raw) = self.event_text_if_matching(item) {
                 if summary.count == 0 {
@@ -147,12 +152,14 @@ impl HistoryReader<'_, '_> {
         let store = self.store;
         let selection = self.selection;
         let name = Arc::clone(&listing.session);
+
         // Only a store that has the whole session knows which agent began it, and so who else may know of it.
         let needs_only_position = self.limit == 0
             && (store.session_metadata(&name)?.is_none() || self.is_named_by_grants(listing, &Marks::default()));
         let need =
             if needs_only_position { SessionRequirement::HighestPosition } else { SessionRequirement::Events(None) };
         let Some(marks) = guard.open_session(store, &name, need)?.map(|facts| facts.marks) else { return Ok(true) };
+
         if self.limit > 0 {
             let is_at_start =
                 store.scan_by_position(&name, KeyRange::Before(listing.before), selection, &mut |item| {
@@ -160,6 +167,7 @@ impl HistoryReader<'_, '_> {
                     if self.found.has_more || self.work.is_full() {
                         return false;
                     }
+
                     if let Some(raw) = self.event_text_if_matching(item) {
                         let rendered = self.render_redacted(raw);
                         if !add_item_if_fits(self.found, 0, rendered, self.bytes_max) {
@@ -174,6 +182,7 @@ impl HistoryReader<'_, '_> {
                 return Ok(false);
             }
         }
+
         if !self.found.items.is_empty() || self.may_reveal_session(listing, &marks)? {
             listing.last = listing.last.max(marks.highest_admitted());
             listing.evicted = self.limit > 0 && !self.found.has_more && marks.has_evicted_any_event();

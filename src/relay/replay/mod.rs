@@ -114,6 +114,7 @@ impl PageReader<'_> {
     ) -> StoreResult<PhaseStep> {
         // After a round of several pages, the fan-out gives the other owners a turn.
         let yields = progress.notices == GapNoticeMode::ForCursor && !progress.is_between_replay_rounds();
+
         loop {
             let mut step = self.advance_current_phase(writer, guard, progress)?;
             if step == PhaseStep::Finished {
@@ -126,6 +127,7 @@ impl PageReader<'_> {
                     step = if yields || is_archive { PhaseStep::EndPage } else { PhaseStep::Continue };
                 }
             }
+
             if step != PhaseStep::Continue || writer.is_full() {
                 return Ok(step);
             }
@@ -141,6 +143,7 @@ impl PageReader<'_> {
         let ReadProgress { phase, until, joint, source, .. } = progress;
         let scope = joint.as_ref().map_or(ReadScope::Owner(self.owner, *until), |range| ReadScope::Joint(&range.until));
         let selection = EventSelection { filter: writer.filter(), owners: &self.shared.owners, scope, times: ANY_TIME };
+
         match phase {
             ReplayPhase::Positions { asked, at } => {
                 self.read_requested_session(writer, guard, &selection, asked, at, source)

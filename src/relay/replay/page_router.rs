@@ -90,12 +90,14 @@ impl PageRouter<'_> {
             _ if is_joint || source == PageSource::Archive => return (ReadOutcome::Missed(request), None),
             _ => StoreRole::Cache,
         };
+
         let mut guard = CacheGuard { cache: (role == StoreRole::Cache).then_some(self), source, refused: None };
         let replaces_live = progress.notices != GapNoticeMode::ForCursor;
         let store = MemoryStore { directory: self.directory, replaces_live };
         let Self { shared, owner, newest, .. } = self;
         let mut outcome =
             PageReader { store: &store, role, shared, owner, newest }.read_page(parser, &mut guard, request);
+
         if let ReadOutcome::Missed(request) = &mut outcome {
             request.progress.source = PageSource::Archive;
         }
@@ -149,6 +151,7 @@ impl PageRouter<'_> {
         let directory = self.directory;
         let owners = &self.shared.owners;
         let (lowest, highest) = point.last_read_arrival_range(self.owner);
+
         // A cursor's only entry can be another owner's, and ahead of a batch that this owner is still storing.
         if highest > self.newest
             && owners.all_cores().all(|owner| highest > self.shared.owner_status(owner).published_arrival())
@@ -158,6 +161,7 @@ impl PageRouter<'_> {
         if directory.newest_arrival() <= lowest {
             return Some(PageItem::Covered(self.newest));
         }
+
         let store = MemoryStore { directory, replaces_live: false };
         let selection =
             EventSelection { filter, owners, scope: ReadScope::Owner(self.owner, self.newest), times: ANY_TIME };
@@ -166,6 +170,7 @@ impl PageRouter<'_> {
             let has_archive = self.archive_disorder.is_some();
             return Some(if has_archive { PageItem::Uncached } else { PageItem::Gap(GapReason::Evicted) });
         }
+
         let has_newer = |name: &str| matches!(directory.find_buffer_or_tombstone(name), Some(BufferOrTombstone::Held(_, buffer)) if buffer.last_arrival() > floor.for_session(name));
         let is_up_to_date =
             selection.named_sessions(usize::MAX).is_some_and(|names| !names.iter().any(|name| has_newer(name)));

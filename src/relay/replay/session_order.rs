@@ -58,6 +58,7 @@ impl PageReader<'_> {
             others = untils.cores().without(CoreMask::single(self.owner));
             selection.scope = ReadScope::Owner(self.owner, untils.get(self.owner).unwrap_or(0));
         }
+
         if owners.is_empty() {
             let begin = |owner| OwnerScan { owner, walk: RecencyScan::default(), next: None };
             owners.extend(others.iter().chain([self.owner]).map(begin));
@@ -65,6 +66,7 @@ impl PageReader<'_> {
         let Some(own) = owners.last_mut().filter(|next| next.owner == self.owner) else {
             return Ok(PhaseStep::EndPage);
         };
+
         if let Some((_, name)) = &own.next {
             if !self.read_session(
                 writer,
@@ -78,6 +80,7 @@ impl PageReader<'_> {
             own.next = None;
             *at = None;
         }
+
         match self.next_session(guard, &mut own.walk, &selection)? {
             RecencyScanStep::Paused => return Ok(PhaseStep::EndPage),
             RecencyScanStep::End => drop(owners.pop()),
@@ -88,6 +91,7 @@ impl PageReader<'_> {
                 owners[place..].rotate_right(1);
             }
         }
+
         Ok(if owners.is_empty() { PhaseStep::Finished } else { PhaseStep::Continue })
     }
 
@@ -132,6 +136,7 @@ impl PageReader<'_> {
         let last = at.and_then(|at| at.last);
         let reached = last.and_then(EventSortKey::sort_position).or(from);
         let facts = guard.open_session(self.store, name, SessionRequirement::Events(reached))?;
+
         let seen = asked.last_seen_position().filter(|_| at.is_none());
         let has_gap = match seen {
             Some(seen) => gap::has_gap_after_position(self.store, selection, (name, facts.as_ref()), seen)?,
@@ -140,6 +145,7 @@ impl PageReader<'_> {
         if has_gap && self.role == StoreRole::Cache {
             return Err(StoreUnavailable);
         }
+
         writer.count_skipped_events(if self.role == StoreRole::Archive { OPEN_COST } else { 1 });
         writer.begin_session(name, facts.as_ref());
         let highest = facts.and_then(|facts| facts.marks.highest_admitted());
@@ -150,6 +156,7 @@ impl PageReader<'_> {
             // If the session is unknown, the notice names the position that the consumer expects next.
             writer.add_gap_notice(facts.and_then(|facts| facts.earliest).or(reached.map(next_position)));
         }
+
         let Some(facts) = facts else { return Ok(true) };
         let at = at.insert(SessionProgress { last, loss_stamp: gap::loss_change_counter(&facts) });
         let is_finished = self.write_events(writer, selection, asked, &mut at.last)?;
@@ -173,11 +180,13 @@ impl PageReader<'_> {
         // Events without a position of their own can be placed at `from`, and are then replayed.
         let start = last.or(from.map(|from| EventSortKey::new(Some(from), 0)));
         let mut is_first = true;
+
         self.store.scan_by_position(session, KeyRange::After(start), selection, &mut |item| {
             let bytes = if let ScanItem::Event(event) = &item { event.raw.len() } else { 1 };
             if !std::mem::take(&mut is_first) && !writer.has_capacity(bytes) {
                 return false;
             }
+
             match &item {
                 ScanItem::Event(event) if event.position.is_none() || event.position > *from => {
                     _ = writer.add_event_if_matching(event)
@@ -186,6 +195,7 @@ impl PageReader<'_> {
                 ScanItem::Skipped(_, events) => writer.count_skipped_events(*events),
                 ScanItem::Damaged(key) => writer.add_gap_for_damaged_event(*key),
             }
+
             *last = Some(item.key());
             true
         })

@@ -54,6 +54,7 @@ impl CatchUpFixture {
         let filter = Arc::new(Filter::everything());
         let progress = self.progress.take().unwrap();
         let request = PageRequest { requester, filter, progress, memory: PageBuffers::default() };
+
         let mut parser = Parser::new(Fingerprinter::new());
         let shared = &Shared::new(Limits::default(), 1, false);
         let directory = &self.directory;
@@ -62,6 +63,7 @@ impl CatchUpFixture {
             panic!("no page was read")
         };
         self.progress = page.next.take();
+
         let mut name = "";
         let mut summaries = Vec::new();
         for item in &page.items {

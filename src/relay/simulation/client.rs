@@ -184,6 +184,7 @@ fn parse_frame(frame: &[u8], sent: &[PublishedEvent]) -> ReceivedItem {
     if text.starts_with(r#"{"aep""#) {
         return parse_event(text, sent);
     }
+
     let value: serde_json::Value = serde_json::from_str(text).unwrap();
     let string = |name: &str| value[name].as_str().unwrap_or_default().to_owned();
     match string("type").as_str() {

@@ -99,21 +99,25 @@ fn a_stalled_disk_holds_publishers_back_and_lets_consumers_subscribe() {
     let mut machine = simulated_relays(2, &limits, &mut random);
     let disk = SimulatedDisk::attach_to_relays(&mut machine, SimulatedDisk::empty_database(FOREVER), 1);
     disk.borrow_mut().stall_for_iterations(u64::MAX);
+
     let mut run =
         |machine: &mut SimEngine<Relay>| (0..100).for_each(|turn| machine.run_iteration(turn % 2, &mut random));
     let event = |seq: usize| {
         let envelope = r#""aep":"0.1","type":"run.started","time":"2026-01-01T00:00:00Z","source":"x","agent":"a""#;
         format!(r#"{{{envelope},"id":"e{seq}","session":"s{}","seq":{seq}}}"#, seq % 7)
     };
+
     let posts: Vec<_> = (0..200).map(|seq| machine.connect(seq % 2, publish_request(event(seq).into()))).collect();
     run(&mut machine);
     let stream = machine.connect(0, SimRequest::new("GET /stream?cursor=now", ""));
     run(&mut machine);
+
     let received = |machine: &mut SimEngine<Relay>| String::from_utf8(machine.socket(stream).unwrap().received.clone());
     let opening = received(&mut machine).unwrap();
     assert!(opening.contains(": live") && !opening.contains("data:"), "{opening}");
     assert!(posts.iter().all(|post| machine.socket(*post).unwrap().answers.is_empty()));
     assert!(machine.cores.iter().all(|core| core.protocol.ingest.has_batches_to_send()), "there is no backpressure");
+
     disk.borrow_mut().stall_for_iterations(0);
     machine.run_until_idle(&mut random);
     assert!(posts.iter().all(|post| machine.socket(*post).unwrap().answers[0].status == 202));
@@ -200,17 +204,21 @@ fn a_session_takes_new_events_while_its_old_ones_are_being_erased() {
     };
     (0..400).for_each(|seq| _ = machine.connect(0, publish_request(event(seq).into())));
     machine.run_until_idle(&mut random);
+
     let eraser = machine.connect(1, SimRequest::new("DELETE /history?session=s", ""));
     while !disk.borrow_mut().worker.database().is_erasing() {
         (0..2).for_each(|core| machine.run_iteration(core, &mut random));
     }
+
     let publisher = machine.connect(0, publish_request(event(0).into()));
     while machine.socket(publisher).unwrap().answers.is_empty() {
         (0..2).for_each(|core| machine.run_iteration(core, &mut random));
     }
     assert!(machine.socket(eraser).unwrap().answers.is_empty(), "the publisher waited for the erasure");
+
     machine.run_until_idle(&mut random);
     assert_eq!([publisher, eraser].map(|client| machine.socket(client).unwrap().answers[0].status), [202, 200]);
+
     let stream = machine.connect(0, SimRequest::new("GET /stream?from=all", ""));
     machine.run_until_idle(&mut random);
     assert_eq!(String::from_utf8_lossy(&machine.socket(stream).unwrap().received).matches("data:").count(), 1);

@@ -56,10 +56,12 @@ fn run_seed(seed: u64) -> Vec<(&'static str, String)> {
     let cores = random.pick_one(&[1, 2, 4]);
     let limits = Limits { buffer_events_max: 3, sessions_max: 4 + random.index_below(3), ..Limits::default() };
     let mut machine = simulated_relays(cores, &limits, &mut random);
+
     let positions = NAMES.map(|name| format!(r#"{{"session":"{name}0","seq":0}},{{"session":"{name}1","seq":0}}"#));
     let positions = format!("[{}]", positions.join(","));
     let mut clients = Vec::new();
     let mut sockets = [None; 3];
+
     for step in 0..300 {
         let own = random.index_below(3);
         let core = random.index_below(cores);
@@ -67,17 +69,20 @@ fn run_seed(seed: u64) -> Vec<(&'static str, String)> {
         let by = principal(NAMES[own], FILTERS[own]);
         let target = if random.is_true_with_odds(1, 3) { random.pick_one(&NAMES) } else { name };
         let filter = random.pick_one(&["{}", r#"{"agent":"@"}"#, r#"{"session":"@0"}"#]).replace('@', target);
+
         let socket = *sockets[own].get_or_insert_with(|| {
             let at = machine.connect(core, SimRequest::websocket_upgrade("/socket").with_principal(&by));
             send_text(&mut machine, at, format!(r#"{{"type":"hello","versions":["0.1"],"identity":{{"agent":"{name}"}},"capabilities":{{"control":{{"accepts":["control.cancel"]}}}}}}"#));
             clients.push((name, at));
             at
         });
+
         let from = random.pick_one(&["[]", "\"all\"", &positions]);
         let stream = SimRequest::new(
             &format!("GET /stream?filter={}&from={}", percent_encode(&filter), percent_encode(from.trim_matches('"'))),
             "",
         );
+
         match random.number_below(24) {
             0..=2 => clients.push((
                 name,
@@ -102,6 +107,7 @@ fn run_seed(seed: u64) -> Vec<(&'static str, String)> {
             _ => machine.run_iteration(core, &mut random),
         }
     }
+
     disconnect_and_collect_received(machine, random, clients)
 }
 

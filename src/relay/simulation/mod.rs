@@ -68,13 +68,16 @@ fn run_seed(seed: u64) -> u64 {
 fn run_seed_in_world(create: fn(u64, usize) -> World, seed: u64) -> u64 {
     let cores = [1, 2, 4][usize::try_from(seed % 3).unwrap()];
     let mut world = create(seed, cores);
+
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         world.run(STEPS);
         if seed.is_multiple_of(7) {
             return world.close_for_shutdown();
         }
+
         world.run_until_idle();
         world.check_all();
+
         world.disconnect_all();
         world.machine.cores.iter().for_each(|core| core.protocol.check_empty());
         let shared = world.shared_state();
@@ -94,6 +97,7 @@ fn run_seed_in_world(create: fn(u64, usize) -> World, seed: u64) -> u64 {
             "connections are still counted after all clients left"
         );
     }));
+
     if let Err(panic) = outcome {
         let step = world.step;
         eprintln!("{cores} cores, step {step}, roomy {}", world.roomy);
@@ -185,6 +189,7 @@ fn a_claim_ended_and_renewed_in_one_iteration_stays_active() {
         let mut machine = simulated_relays(cores, &limits, &mut random);
         let [emitter, sender] =
             [0, cores - 1].map(|core| machine.connect(core, SimRequest::websocket_upgrade("/socket")));
+
         let hello = r#"{"type":"hello","versions":["0.1"],"role":"both","identity":{"agent":"a"},"capabilities":{"control":{"accepts":["control.cancel"]}}}"#;
         let event = |id: &str, kind: &str, session: &str, seq: &str| {
             format!(
@@ -196,12 +201,14 @@ fn a_claim_ended_and_renewed_in_one_iteration_stays_active() {
             inbox.extend(texts.iter().map(|text| text.clone().into_bytes()));
             machine.run_until_idle(&mut random);
         };
+
         let claims = [("1", "s1"), ("2", "s2"), ("3", "s1")]
             .map(|(seq, session)| event(&format!("e{seq}"), "progress.step", session, &format!(r#","seq":{seq}"#)));
         send(&mut machine, emitter, &[hello.into()]);
         send(&mut machine, emitter, &claims);
         let commands = [event("c1", "control.cancel", "s1", ""), event("c2", "control.cancel", "s2", "")];
         send(&mut machine, sender, &[vec![hello.into()], commands.to_vec()].concat());
+
         let received = |machine: &mut SimEngine<Relay>, at| {
             String::from_utf8_lossy(&machine.socket(at).unwrap().received).into_owned()
         };

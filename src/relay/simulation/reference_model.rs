@@ -59,6 +59,7 @@ impl World {
                 assert!(before.is_none_or(|(before, _)| before < seq), "the witness saw s{session} out of order");
             }
         }
+
         for event in 0..self.sent.len() {
             let came = arrivals.counts.get(&event).copied().unwrap_or(0);
             let sender_knows =
@@ -72,6 +73,7 @@ impl World {
                 );
             }
         }
+
         arrivals
     }
 
@@ -79,6 +81,7 @@ impl World {
     fn check_duplicates(&self, index: usize, client: &Client, arrivals: &ArrivalOrder) {
         let mut copies: HashMap<usize, usize> = HashMap::new();
         client.received_events().for_each(|event| *copies.entry(event).or_default() += 1);
+
         for (event, count) in &copies {
             let sends = arrivals.counts.get(event).copied().unwrap_or(0);
             let sent = &self.sent[*event];
@@ -93,6 +96,7 @@ impl World {
             let most = sends * (1 + ended) + history;
             assert!(*count <= most, "client {index} got e{event} {count} times, sent {sends}: {}", sent.raw);
         }
+
         if client.alive {
             for (event, sends) in arrivals.counts.iter().filter(|(event, _)| self.sent[**event].command) {
                 let session = self.sent[*event].session.unwrap();
@@ -152,6 +156,7 @@ impl World {
         }) else {
             return;
         };
+
         let mut last: HashMap<usize, u64> = HashMap::new();
         for item in &client.log[..place] {
             if let ReceivedItem::Event(event) = item
@@ -168,12 +173,14 @@ impl World {
                 }
             }
         }
+
         for (sub, session, at) in delivered {
             assert!(
                 last.contains_key(session),
                 "client {index}: closing of {sub} names s{session}:{at}, but no event was received"
             );
         }
+
         let never_ended = client.subs.iter().all(|sub| !sub.ended);
         if never_ended && last.len() <= self.shared_state().limits.sessions_max {
             for (session, seq) in last {
@@ -191,12 +198,14 @@ impl World {
         let got: HashSet<usize> = client.received_events().collect();
         let announced = client.reported_drop_count();
         let complete = client.alive || client.log.last() == Some(&ReceivedItem::Complete);
+
         let mut missing = HashSet::new();
         for sub in client.subs.iter().filter(|sub| complete && !sub.ended) {
             let Some((answered, _)) = sub.answered else {
                 assert!(!client.alive, "client {index}: {} was never answered", sub.id);
                 continue;
             };
+
             for event in (0..self.sent.len()).filter(|event| arrivals.counts.contains_key(event)) {
                 let sent = &self.sent[event];
                 let promised =
@@ -208,10 +217,12 @@ impl World {
                 }
             }
         }
+
         assert!(
             missing.len() <= announced,
             "client {index} did not receive {missing:?}, but {announced} drops were reported"
         );
+
         // A replay may repeat events that an ended subscription delivered.
         if complete && announced > 0 && client.subs.iter().all(|sub| !sub.ended) {
             let wanted = |event: &usize| client.subs.iter().any(|sub| sub.want.matches(&self.sent[*event]));
@@ -238,6 +249,7 @@ impl World {
             .log
             .iter()
             .any(|item| matches!(item, ReceivedItem::Exhausted { sub: of, session } if *of == sub.id && sent.session == Some(*session)));
+
         match &sub.start {
             ModelStart::Now if sub.live => after,
             // A replay of everything gets no notice of events evicted in the meantime.
@@ -266,6 +278,7 @@ impl World {
         if asked.is_some_and(|seq| seq + 1 < self.sessions[session].first_seq) {
             return true;
         }
+
         let came =
             |items: &[ReceivedItem], event| items.iter().filter(|item| **item == ReceivedItem::Event(event)).count();
         let of_session = || arrivals.places.iter().filter(|(event, _)| self.sent[**event].session == Some(session));
@@ -273,6 +286,7 @@ impl World {
         // An event without a position is delivered on arrival, even if earlier events are missing.
         let stands = |event: usize| self.sent[event].seq.is_some() && came(before, event) > 0;
         let last = of_session().filter(|(event, _)| stands(**event)).map(|(_, arrived)| arrived).max();
+
         of_session().any(|(event, arrived)| {
             let sent = &self.sent[*event];
             let copies = came(&client.log, *event);
@@ -294,6 +308,7 @@ impl World {
             assert!(!has_gap_notice, "client {index} got a gap notice without resuming from a position");
             return;
         };
+
         for (place, item) in client.log.iter().enumerate() {
             if let ReceivedItem::Exhausted { session, .. } = item {
                 let asked = asked.iter().filter(|(named, _)| named == session).map(|(_, seq)| *seq).min();
@@ -305,6 +320,7 @@ impl World {
                 );
             }
         }
+
         if !self.roomy {
             return;
         }
@@ -317,6 +333,7 @@ impl World {
             let begun = client.log.iter().position(|item| {
                 matches!(item, ReceivedItem::Event(event) if self.sent[*event].session == Some(session) && self.sent[*event].seq.is_some())
             });
+
             assert!(
                 gap_notices.len() <= usize::from(gap),
                 "client {index} got too many gap notices for s{session}: {gap_notices:?} {sub:?}"

@@ -120,18 +120,22 @@ fn replies_keep_their_order_and_a_pong_follows_the_buffering_of_all_earlier_even
         let mut setup = ReplyWindowFixture::new(seed, cores, if seed % 2 == 0 { 8 << 20 } else { 64 << 10 });
         let _disk = (seed % 5 == 1).then(|| setup.add_disk());
         let client = setup.connect();
+
         let script: Vec<_> = (0..120).map(|id| random_message(&mut setup.random, id)).collect();
         script.iter().for_each(|(message, _)| setup.send(client, message));
+
         let mut expected = script.iter().enumerate().filter_map(|(id, (_, reply))| Some((id, (*reply)?))).peekable();
         for _ in 0..100_000 {
             if expected.peek().is_none() {
                 break;
             }
+
             let core = setup.random.index_below(cores);
             let admits =
                 setup.random.pick_one(&[Admits::Nothing, Admits::Little, Admits::Everything, Admits::Everything]);
             setup.machine.cores[core].out.admits = admits;
             setup.machine.run_iteration_under_load(core, &mut setup.random);
+
             for reply in setup.receive(client) {
                 let (id, kind) = expected.next().expect("there are more replies than requests");
                 let named = ["t", "cause", "id"].iter().find_map(|name| reply.get(name)).unwrap().to_string();
@@ -143,6 +147,7 @@ fn replies_keep_their_order_and_a_pong_follows_the_buffering_of_all_earlier_even
                 }
             }
         }
+
         assert_eq!(expected.next(), None, "a request got no reply");
         setup.disconnect_and_assert_empty(&[client]);
     });

@@ -24,9 +24,11 @@ fn is_confirmed_without_the_other_core(prelude: PriorAction) -> bool {
     let session_of = |core| (0..).map(|n| format!("s{n}")).find(|name| owners.owner_of(&**name) == core).unwrap();
     let local = session_of(CoreId(0));
     let remote = session_of(CoreId(1));
+
     let client = machine.connect(0, SimRequest::websocket_upgrade("/socket"));
     machine.socket(client).unwrap().inbox.push_back(HELLO.into());
     machine.run_until_idle(&mut random);
+
     match prelude {
         PriorAction::Nothing => {}
         PriorAction::PublishesToTheOtherCore => {
@@ -40,11 +42,13 @@ fn is_confirmed_without_the_other_core(prelude: PriorAction) -> bool {
             machine.run_until_idle(&mut random);
         }
     }
+
     let subscribe = format!(r#"{{"type":"subscribe","id":"local","filter":{{"session":"{local}"}}}}"#);
     machine.socket(client).unwrap().inbox.push_back(subscribe.into());
     let is_confirmed = |received: &[u8]| String::from_utf8_lossy(received).contains(CONFIRMATION);
     (0..100).for_each(|_| machine.run_iteration(0, &mut random));
     let was_confirmed = is_confirmed(&machine.socket(client).unwrap().received);
+
     machine.run_until_idle(&mut random);
     assert!(is_confirmed(&machine.socket(client).unwrap().received));
     was_confirmed

@@ -87,15 +87,18 @@ impl Hello {
         if object.member("type").and_then(Value::string).as_deref() != Some("hello") {
             return Err(REQUIRED);
         }
+
         let versions = object.member("versions").into_iter().flat_map(|versions| versions.elements());
         if !versions.into_iter().any(|version| version.string().as_deref() == Some("0.1")) {
             return Err(hello_error(ErrorCode::VersionUnsupported, "versions: must be an array that contains \"0.1\""));
         }
+
         let role = match object.member("role").and_then(Value::string).as_deref() {
             Some("emitter") => Role::Emitter,
             Some("consumer") => Role::Consumer,
             _ => Role::Both,
         };
+
         let capabilities = object.non_null_member("capabilities");
         let control = capabilities.and_then(|capabilities| capabilities.non_null_member("control"));
         let emits = capabilities.and_then(|capabilities| capabilities.non_null_member("emits"));
@@ -182,6 +185,7 @@ impl WebSocketClient {
                 if self.claims.is_empty() {
                     return None;
                 }
+
                 let mut suffix = Vec::new();
                 hello.write_agent_and_instance(&mut suffix);
                 write_json_member(&mut suffix, "control", hello.control.as_str());
@@ -196,6 +200,7 @@ impl WebSocketClient {
                 write_json_member(&mut head, "identity", hello.identity.as_deref().or(Some("null")));
                 write_json_member(&mut head, "accepts", accepts.or(Some("null")));
                 head.extend_from_slice(b",\"sessions\":[");
+
                 let since = humantime::format_rfc3339_seconds(self.since);
                 let tail = format!("],\"subscriptions\":{},\"since\":\"{since}\"}}", subscriptions());
                 Some(ListEntryTemplate { head, item: "", suffix: Vec::new(), tail: tail.into_bytes() })
@@ -336,6 +341,7 @@ mod tests {
             is_settled: false,
         };
         client.claims.claim("s\"1");
+
         let entry_for = |list| {
             let ListEntryTemplate { head, item, suffix, tail } =
                 client.connection_list_entry_template(list, || 3).unwrap();
@@ -344,6 +350,7 @@ mod tests {
             entry.extend([suffix, tail].concat());
             String::from_utf8(entry).unwrap()
         };
+
         assert_eq!(entry_for(ListKind::Roster), r#"{"session":"s\"1","agent":"\u0061","control":{"accepts":[ "x" ]}}"#);
         assert_eq!(
             entry_for(ListKind::Connections),

@@ -107,6 +107,7 @@ impl ListPartBuilder {
                 return Self { grants: Some(inner.1), ..Self::new(from, inner.0, bytes_max) };
             }
         };
+
         let written = Vec::new();
         let scratch = Vec::new();
         Self {
@@ -148,6 +149,7 @@ impl ListPartBuilder {
             if self.slot >= clients.slot_count() {
                 return true;
             }
+
             budget.spend(0);
             let found = clients.get_by_slot(self.slot);
             self.slot += 1;
@@ -155,10 +157,12 @@ impl ListPartBuilder {
             let Some(template) = client.connection_list_entry_template(self.list, || subscriptions(conn)) else {
                 continue;
             };
+
             // Building the template scans the whole hello, however little of it is listed.
             budget.spend(template.bytes().max(client.hello.as_ref().map_or(0, |hello| hello.footprint())));
             self.current = self.begin_connection_entries(conn, template);
         }
+
         false
     }
 
@@ -200,22 +204,26 @@ impl ListPartBuilder {
             self.written.truncate(current.start);
             return None;
         };
+
         let agent = self.grants.as_ref().and_then(|_| client.hello.as_ref()?.agent_name());
         for (number, session) in client.claims.iter_from_serial(current.next_claim) {
             if budget.0 == 0 {
                 return Some(current);
             }
+
             current.next_claim = number + 1;
             if self.grants.as_ref().is_some_and(|grants| !grants.may_reveal_session(session, agent.as_deref())) {
                 budget.spend(0);
                 continue;
             }
+
             let is_listed = session.len() <= LISTED_NAME_BYTES_MAX;
             self.scratch.clear();
             if is_listed {
                 json::write_string(&mut self.scratch, session);
             }
             budget.spend(self.scratch.len());
+
             let ListEntryTemplate { item, suffix, .. } = &current.template;
             let more = if is_listed { 1 + item.len() + self.scratch.len() + suffix.len() } else { 0 };
             let fits = self.connection_entry_fits(current.start, current.bytes + more);
@@ -226,6 +234,7 @@ impl ListPartBuilder {
                 }
                 continue;
             }
+
             self.truncated |= !fits || !is_listed;
             if !fits {
                 break;
@@ -241,6 +250,7 @@ impl ListPartBuilder {
                 current.is_first = false;
             }
         }
+
         match &mut self.sizes {
             Some(sizes) => sizes.add(current.bytes),
             None => self.written.extend_from_slice(&current.template.tail),

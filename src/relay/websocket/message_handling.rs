@@ -67,6 +67,7 @@ impl Relay {
         if !client.suspended.is_empty() {
             self.resume_claims(conn);
         }
+
         let principal = self.principals.get(conn).cloned();
         match message {
             Message::Text(text) if awaits_hello => {
@@ -133,6 +134,7 @@ impl Relay {
             Some(sliced) => self.parser.finish(text, sliced),
             None => self.parser.parse(text),
         };
+
         match parsed {
             Ok(event) if event.raw().len() > self.ingest.event_bytes_max() => {
                 let Refusal { code, detail, .. } = event_too_large_refusal(self.ingest.event_bytes_max());
@@ -144,6 +146,7 @@ impl Relay {
                 if self.windows.has_pending_replies(conn) {
                     return self.hold_message_until_replies_sent(conn, text);
                 }
+
                 self.clients.pin_to_core(conn);
                 let mut batch = Batch::default();
                 batch.push(event);
@@ -167,15 +170,18 @@ impl Relay {
                         return Flow::Park;
                     }
                 }
+
                 if let Some(principal) = principal
                     && !is_charged
                     && let Some(at) = principal.usage.force_charge_one_event(text.len(), out.out().now())
                 {
                     return self.throttle_event(out.outbox(), conn, text, at);
                 }
+
                 let claim = self.clients.record_published_event(conn, &event);
                 let bytes = event.raw().len();
                 self.ingest.push_websocket_event(&self.shared, conn, event, claim, principal);
+
                 // Check the backpressure before `end_claims_over_limit` can send the event.
                 self.report_backlog(out.outbox());
                 let room = self.websocket_admission_level(out);
@@ -196,6 +202,7 @@ impl Relay {
                 return self.reject_message(out.outbox(), conn, code, error);
             }
         }
+
         match self.clients.get(conn) {
             Some(client) if client.awaiting => Flow::Park,
             _ => Flow::Continue,
@@ -284,6 +291,7 @@ impl Relay {
             principal.is_none_or(|principal| !ActivityGrants::for_principal(principal).command.is_empty());
         let roster_grants =
             || principal.map(|principal| ActivityGrants::for_principal(principal).grants_for_roster_visibility());
+
         match (RequestContext { shared: &self.shared, consumers, client, conn, now, grants, may_command })
             .parse_request(text)
         {
@@ -307,6 +315,7 @@ impl Relay {
                 {
                     return Flow::Park;
                 }
+
                 self.flush_websocket_events(out);
                 self.clients.set_awaiting_reply(conn);
                 self.subscribe(out.outbox(), conn, spec);

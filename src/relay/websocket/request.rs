@@ -89,11 +89,13 @@ impl RequestContext<'_> {
             let detail = format!("AEP_MAX_SUBSCRIPTIONS: more than {max} subscriptions on one connection");
             return Err(Refusal::new(ErrorCode::LimitExceeded, detail));
         }
+
         let bounds = SubscriptionLimits::from_limits(&self.shared.limits);
         let filter = match object.non_null_member("filter") {
             Some(filter) => stream_params::parse_filter(filter.text.as_bytes(), bounds)?,
             None => Filter::everything(),
         };
+
         let cursor = object.non_null_member("cursor");
         let from = match object.non_null_member("from") {
             Some(_) if cursor.is_some() => {
@@ -112,9 +114,11 @@ impl RequestContext<'_> {
             // On a WebSocket, every error in a `subscribe` except an exceeded limit is `invalid-filter` (§6.3).
             Some(positions) => stream_params::parse_positions(positions, bounds).map_err(with_invalid_filter_code)?,
         };
+
         let level = object.member("capture").filter(|level| js_coercion::is_truthy(*level));
         let level = level.map(|level| level.string().unwrap_or_default());
         let ceiling = level.as_deref().map_or(Capture::Full, stream_params::parse_capture_ceiling);
+
         let mut spec = SubscriptionSpec {
             filter,
             ceiling,
@@ -125,6 +129,7 @@ impl RequestContext<'_> {
             cursor_events: false,
             warnings: level.as_deref().map(QueryWarnings::for_capture_level).unwrap_or_default(),
         };
+
         if let Some(grants) = self.grants {
             grants.restrict_filter_and_ceiling(&mut spec.filter, &mut spec.ceiling);
         }

@@ -41,9 +41,11 @@ impl Relay {
         if let Some(tag) = client.hello.as_ref().and_then(|hello| hello.client_tag()) {
             self.shared.counts.siblings.set_connection_silent(tag, client.serial, is_silent);
         }
+
         if !is_silent {
             return self.resume_claims(conn);
         }
+
         if client.claims.is_empty() {
             // A subscriber without a claim is taken for a consumer, which the idle timeout disconnects.
             if client.suspended.is_empty() && !self.fanout.subscriptions().for_connection(conn).is_empty() {

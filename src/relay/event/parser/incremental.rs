@@ -138,6 +138,7 @@ mod tests {
             "              [1,2]".to_owned(),
             "               ".to_owned(),
         ];
+
         let fingerprinter = Fingerprinter::new();
         let mut parser = Parser::new(fingerprinter.clone());
         let mut whole = Parser::new(fingerprinter);
@@ -163,6 +164,7 @@ mod tests {
                 );
             }
         };
+
         for text in &texts {
             check(text.as_bytes());
         }

@@ -35,6 +35,7 @@ impl<'a> AttributeReader<'a> {
         self.meta.conforms = false;
         self.text.clear();
         self.extensions.clear();
+
         let mut seen = 0_u32;
         for member in members {
             let name = self.name_span(member).unwrap_or_else(|_| self.raw_span(member.name_start, member.name_end));
@@ -43,20 +44,25 @@ impl<'a> AttributeReader<'a> {
                 self.extensions.push(Extension { name, value });
                 continue;
             };
+
             if seen & core.bit_mask() != 0 {
                 return Err((core.name().into(), REPEATED));
             }
             seen |= core.bit_mask();
+
             let read = self
                 .read_core_attribute(core, member)
                 .or_else(|rule| self.accept_attribute_leniently(core, member, rule));
             read.map_err(|rule| (core.name().into(), rule))?;
         }
+
         if let Some(missing) = REQUIRED.iter().find(|core| seen & core.bit_mask() == 0) {
             return Err((missing.name().into(), "required"));
         }
+
         self.sort_extensions()?;
         self.extensions.retain(|extension| extension.value != UNMATCHABLE);
+
         match self.meta.scope {
             Scope::Routed if self.meta.seq.is_some() => self.meta.scope = Scope::Session,
             Scope::Agent => {
@@ -80,6 +86,7 @@ impl<'a> AttributeReader<'a> {
         let value = self.member_value(member);
         let is_text = value.raw_string().is_some_and(|text| !text.is_empty());
         let ordinal = |number: Option<i64>| number.and_then(|number| u64::try_from(number).ok());
+
         match core {
             CoreAttribute::Aep | CoreAttribute::Severity | CoreAttribute::Capture => return Err(rule),
             // The schema check has stored the type, and an unknown category has the default scope.
@@ -107,6 +114,7 @@ impl<'a> AttributeReader<'a> {
             },
             CoreAttribute::Traceparent | CoreAttribute::Data => self.meta.disallowed |= core.bit_mask(),
         }
+
         Ok(())
     }
 

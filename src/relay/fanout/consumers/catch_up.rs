@@ -72,6 +72,7 @@ impl Consumers {
         if !subs.clone().any(is_due) {
             return false;
         }
+
         let all_have_cursors = subs.clone().all(|sub| self.uses_cursors(sub));
         let Some(consumer) = self.subscriptions.consumer_mut(conn) else { return false };
         let pushed = if all_have_cursors {
@@ -80,12 +81,14 @@ impl Consumers {
         } else {
             consumer.push_event(out, run, room)
         };
+
         if matches!(pushed, PushOutcome::NoRoom | PushOutcome::Shed) {
             subs.clone().for_each(|sub| self.postpone_event_to_replay(out, sub, arrived));
             if all_have_cursors {
                 return false;
             }
         }
+
         self.apply_push_outcome(out, conn, pushed, run, subs, at)
     }
 

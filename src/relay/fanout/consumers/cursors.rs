@@ -65,12 +65,14 @@ impl Consumers {
         let mut owed = std::mem::take(&mut self.owed_cursors);
         owed.sort_unstable();
         owed.dedup();
+
         let mut connections = std::mem::take(&mut self.owed_connections);
         let mut runs_for_all_owners = [None; frames::CEILINGS];
         for id in owed.drain(..) {
             let Some(class) = self.classes.class(id) else { continue };
             let individuals = class.individual_subscriptions().iter().filter_map(|sub| self.subscriptions.get(*sub));
             connections.extend(individuals.map(Subscription::conn));
+
             if let ClassKey { ceiling, cursors: Some(scope), .. } = *class.key()
                 && !class.members().is_empty()
             {
@@ -83,9 +85,11 @@ impl Consumers {
                 self.flush_class_frames(out, id, true);
             }
         }
+
         connections.sort_unstable();
         connections.dedup();
         connections.drain(..).for_each(|conn| self.send_cursor(out, conn));
+
         self.owed_cursors = owed;
         self.owed_connections = connections;
     }
@@ -157,6 +161,7 @@ impl Consumers {
         let scope = self.cursor_scope(conn);
         let replay = self.subscriptions.get_mut(sub).and_then(Subscription::replay_mut);
         let Some(Replay { unread, cursors: Some(cursors), live, .. }) = replay else { return };
+
         if cursors.is_reading_owners_to_common_arrival() {
             if let Some(text) = cursors.finish_owner_alignment_pass(unread, &self.cursor) {
                 self.send_subscription_cursor(out, sub, text.as_bytes());

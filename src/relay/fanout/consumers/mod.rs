@@ -178,16 +178,19 @@ impl Consumers {
         let binding = self.subscriptions.consumer(conn)?.transport_binding();
         let cores = self.shared.owners.cores();
         let weight = self.subscription_footprint(conn, &spec);
+
         let cursors = spec.uses_cursors().then(|| CursorScope::for_owners(watched, cores));
         if cursors.is_some() {
             self.subscriptions.consumer_mut(conn)?.enable_cursors(spec.cursor_events);
             self.cursor_subscriptions += 1;
         }
+
         let SubscriptionSpec { filter, ceiling, from, id, ignores_last_event_id, warnings, .. } = spec;
         let key = ClassKey { filter: Arc::new(filter), ceiling, binding, cursors };
         let before = self.classes.bytes();
         let (class, interest) = self.classes.join(key, self.shared.limits.sessions_max, cores);
         self.shared.update_reserved_bytes(&self.metrics, before, self.classes.bytes());
+
         let covered = (binding == Binding::WebSocket).then(|| {
             let since = PerCoreNumbers::new(watched, 0);
             Box::new(CoveredEvents { since, past: ReplayedEvents::from_start(from, replay.as_deref()) })
@@ -197,6 +200,7 @@ impl Consumers {
         if ignores_last_event_id {
             subscription.ignore_last_event_id();
         }
+
         let sub = self.subscriptions.insert(subscription);
         self.shared.update_reserved_bytes(&self.metrics, 0, weight.own);
         self.charge_resume_memory(weight.resume.is_exempt, 0, weight.resume.bytes());
@@ -366,6 +370,7 @@ impl Consumers {
     ) {
         let member = behind.member;
         let pieces = pieces.get(behind.first..).unwrap_or_default();
+
         // These frames were not queued, so the member's part of the class's stream ends before them.
         let before = pieces.first().map_or(0, PendingFrame::start);
         let log = self.classes.class(id).and_then(|class| class.position_log());
@@ -374,11 +379,13 @@ impl Consumers {
                 log.unsent_records(before).map(|(frame, name, at)| (frame.end, (Arc::clone(name), at))).collect()
             })
             .unwrap_or_default();
+
         self.remove_from_class_at_offset(out, member.key, before);
         self.add_to_delivery_class(member.key, false);
         if ends_with_cursor && let Some(consumer) = self.subscriptions.consumer_mut(member.conn) {
             consumer.defer_cursor_until_drained(out);
         }
+
         if self.uses_cursors(member.key) {
             return self.postpone_overflowing_frames(out, id, member, behind.first);
         }
@@ -521,6 +528,7 @@ impl Consumers {
                 (first > asked && !first.follows(asked)).then_some(note.earliest.unwrap_or(position))
             }
         };
+
         subscription.take_gap_check(session);
         if subscription.pending_gap_checks() == 0 {
             // The subscription can become a member again at the next drain.
@@ -528,6 +536,7 @@ impl Consumers {
             self.release_resume_memory(sub);
         }
         self.shared.counts.judgements.fetch_sub(1, Ordering::Relaxed);
+
         if let Some(earliest) = earliest {
             self.send_replay_exhausted(out, sub, session, earliest);
         }

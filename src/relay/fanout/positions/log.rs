@@ -161,12 +161,14 @@ mod tests {
             log.sent_positions(0, 250),
             HashMap::from([("a", expected_log_entry(100, 1)), ("b", expected_log_entry(200, 7))])
         );
+
         log.compact(200);
         assert_eq!(log.records.len(), 1);
         assert_eq!(
             log.sent_positions(0, 250),
             HashMap::from([("a", expected_log_entry(100, 1)), ("b", expected_log_entry(200, 7))])
         );
+
         let begun = log.sent_positions(0, 251);
         assert_eq!(
             begun,
@@ -177,11 +179,13 @@ mod tests {
             log.sent_positions(0, 300),
             HashMap::from([("a", expected_log_entry(300, 2)), ("b", expected_log_entry(200, 7))])
         );
+
         assert_eq!(
             log.sent_positions(150, 250),
             HashMap::from([("b", expected_log_entry(200, 7))]),
             "only frames after the consumer joined should count"
         );
+
         assert_eq!(log.unsent_records(200).map(|(frame, ..)| frame).collect::<Vec<_>>(), vec![250..300; 1]);
         assert_eq!(log.unsent_records(251).count(), 0, "a partly sent frame should not count as unsent");
     }

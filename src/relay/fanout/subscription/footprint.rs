@@ -82,6 +82,7 @@ pub(in crate::relay::fanout) fn resume_footprint(
                 + asked.len() * memory_footprint::collection_item_bytes::<ResumePosition>();
             let replay = Replay::footprint(watched + owners) + Paging::<ReadProgress>::footprint(owners) + lists;
             let gap_checks = asked.len() * memory_footprint::table_entry_bytes::<(Arc<str>, PendingGap)>();
+
             // A WebSocket's positions share their names. On SSE, a pending gap check copies its name.
             if is_socket {
                 (replay, names + gap_checks + size_of_val(&asked[..]))
@@ -100,10 +101,12 @@ pub(in crate::relay::fanout) fn resume_footprint(
             } else {
                 0
             };
+
             let kept = if is_socket { point } else { 0 };
             cursor = entries + point - kept;
             (Replay::footprint(watched) + CursorReplay::footprint(watched), kept)
         }
     };
+
     ResumeFootprint { cursor, replay, kept, is_exempt: false }
 }

@@ -67,6 +67,7 @@ impl Replay {
         if live && from.starts_at_next_event() {
             return None;
         }
+
         let mut replay = Self::empty(live);
         let mut read = watched;
         match from {
@@ -98,6 +99,7 @@ impl Replay {
                 for asked in asked {
                     by_owner.entry(owners.owner_of(&*asked.session)).or_default().push_back(asked.clone());
                 }
+
                 // A position outside the filter still gets its gap notice, so its owner is read too.
                 let with_positions: CoreMask = by_owner.keys().copied().collect();
                 replay.unread = watched.without(with_positions);
@@ -107,6 +109,7 @@ impl Replay {
                 replay.paging = Paging::new(by_owner.into_iter().map(first));
             }
         }
+
         replay.snapshots = PerCoreNumbers::new(read, 0);
         Some(replay)
     }

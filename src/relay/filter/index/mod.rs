@@ -121,9 +121,11 @@ impl<T: Copy + Ord> Index<T> {
         if filter.is_unsatisfiable() {
             return;
         }
+
         if let Some(grants) = grants_if_more_selective(filter) {
             return grants.entries().iter().for_each(|grant| self.insert_or_remove_grant(grant, target, change));
         }
+
         for (attribute, table) in INDEXED_ATTRIBUTES.into_iter().zip(&mut self.attributes) {
             if let Some(any) = filter.texts(attribute) {
                 for value in any {
@@ -132,9 +134,11 @@ impl<T: Copy + Ord> Index<T> {
                 return;
             }
         }
+
         if let Some((name, any)) = filter.extensions().next() {
             return self.insert_or_remove_extension_rule(name, any, target, change);
         }
+
         let Some(kinds) = filter.kinds() else {
             return self.everything.update_ref_count(target, change);
         };

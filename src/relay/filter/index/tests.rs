@@ -165,6 +165,7 @@ proptest! {
         for (target, filter) in filters.iter().enumerate().filter(|(target, _)| gone[*target]) {
             index.remove(filter, target);
         }
+
         with_parsed_event(event.to_string().as_bytes(), |event| {
             let mut targets = Vec::new();
             index.candidates(&event, &mut |target: usize| targets.push(target));
@@ -176,6 +177,7 @@ proptest! {
             }
             Ok(())
         })?;
+
         for (target, filter) in filters.iter().enumerate().filter(|(target, _)| !gone[*target]) {
             index.remove(filter, target);
         }

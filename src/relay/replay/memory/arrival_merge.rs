@@ -84,6 +84,7 @@ impl MemoryStore<'_> {
             MergeStage::Listing(done) => Bound::Excluded(&**done),
             MergeStage::Merging => return true,
         };
+
         for (name, kept) in self.candidate_sessions(selection, after, from) {
             let mut cost = 1;
             if selection.filter.admits_session(name) {
@@ -95,6 +96,7 @@ impl MemoryStore<'_> {
                     self.queue_next_event(session, buffer, (after, selection.last_wanted_arrival()), pending);
                 }
             }
+
             if pending.len() > MERGED_SESSIONS_MAX {
                 pending.limit_sessions(MERGED_SESSIONS_MAX / 2);
             }
@@ -103,6 +105,7 @@ impl MemoryStore<'_> {
                 return false;
             }
         }
+
         true
     }
 
@@ -147,12 +150,14 @@ impl MemoryStore<'_> {
                 continue;
             };
             self.report_evictions(name, &BufferOrTombstone::Held(session, buffer), first - 1, visitor);
+
             let other = pending.next_arrival().unwrap_or(u64::MAX);
             let order = ScanOrder::ArrivedBetween {
                 after: first - 1,
                 until: other.min(pending.merge_end_arrival(until)),
                 with_duplicates: self.replaces_live,
             };
+
             let mut last = first;
             let mut cost = LOOKUP_COST;
             let has_room = self.directory.scan_session_events(session, order, &mut |event| {
@@ -161,11 +166,13 @@ impl MemoryStore<'_> {
                 // Restored sessions that had different owners can share an arrival number, which then covers them all.
                 visitor.mark_visited_up_to(last.min(other - 1), std::mem::take(&mut cost))
             });
+
             self.queue_next_event(session, buffer, (last, until), pending);
             if !has_room && pending.next_arrival().is_some() {
                 return None;
             }
         }
+
         Some(pending.merge_end_arrival(until))
     }
 }

@@ -124,6 +124,7 @@ impl EventStore for MemoryStore<'_> {
             if !walk.visited.insert(slot) {
                 continue;
             }
+
             walk.rank = tick;
             walk.slot = slot;
             if selection.filter.admits_session(name)
@@ -131,11 +132,13 @@ impl EventStore for MemoryStore<'_> {
             {
                 return Ok(RecencyScanStep::Session((tick, Arc::clone(name))));
             }
+
             skipped += 1;
             if skipped == SKIPPED_SESSIONS_MAX {
                 return Ok(RecencyScanStep::Paused);
             }
         }
+
         Ok(RecencyScanStep::End)
     }
 

@@ -62,10 +62,12 @@ fn a_backlog_is_delivered_despite_repeated_disconnects_and_a_restart() {
             world.watchers[index] =
                 CursorConsumer { is_socket: index == 4, cursor: cursor.into(), ..CursorConsumer::default() };
         }
+
         (0..world.watchers.len()).for_each(|index| world.disconnect(index));
         world.publish_until(300);
         world.machine.run_until_idle(&mut world.random);
         world.receive();
+
         for index in 0..world.watchers.len() {
             world.connect(index);
             world.machine.socket(world.watchers[index].at.unwrap()).unwrap().window = 9000;
@@ -73,9 +75,11 @@ fn a_backlog_is_delivered_despite_repeated_disconnects_and_a_restart() {
         world.run_iterations(150);
         (0..world.watchers.len()).for_each(|index| world.disconnect(index));
         world.restart(false);
+
         // The backlog has about 45,000 bytes.
         world.resume_with_repeated_disconnects(4000, 60);
         world.catch_up_and_check_consumers();
+
         assert!(world.watchers.iter().all(|watcher| watcher.gaps == 0), "seed {seed}: a gap although nothing was lost");
     });
 }
@@ -85,6 +89,7 @@ fn stalled_subscriptions_on_one_websocket_deliver_each_event_once() {
     for_each_seed(30, |seed| {
         let mut world = world_without_evictions(seed);
         (0..world.watchers.len()).for_each(|index| world.disconnect(index));
+
         let at = world.machine.connect(0, SimRequest::websocket_upgrade("/socket"));
         let subscribe = |filter: usize, cursor: &str| {
             format!(r#"{{"type":"subscribe","id":{filter},"filter":{},"cursor":"{cursor}"}}"#, FILTERS[filter])
@@ -93,6 +98,7 @@ fn stalled_subscriptions_on_one_websocket_deliver_each_event_once() {
         let hello = r#"{"type":"hello","versions":["0.1"]}"#.into();
         world.machine.socket(at).unwrap().inbox.extend([hello, subscribe(1, "now"), subscribe(2, "now")]);
         world.machine.run_until_idle(&mut world.random);
+
         for step in 0..40 {
             world.machine.socket(at).unwrap().window = world.random.pick_one(&[0, 0, 0, 500, 3000, usize::MAX]);
             if step == 20 {
@@ -103,6 +109,7 @@ fn stalled_subscriptions_on_one_websocket_deliver_each_event_once() {
             world.count_catching_up_subscriptions();
         }
         world.machine.run_until_idle(&mut world.random);
+
         let mut bytes = &world.machine.socket(at).unwrap().received[..];
         let mut received = Vec::new();
         while let Some(len) = frame_len(bytes) {
@@ -111,6 +118,7 @@ fn stalled_subscriptions_on_one_websocket_deliver_each_event_once() {
             received.extend(frame["seq"].as_u64().map(|seq| seq as usize));
             bytes = &bytes[len..];
         }
+
         received.sort_unstable();
         let is_wanted = |index: &usize| (1..=3).any(|filter| world.published[*index].matches(filter));
         assert_eq!(received, (0..world.published.len()).filter(is_wanted).collect::<Vec<_>>(), "seed {seed}");

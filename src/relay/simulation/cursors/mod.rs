@@ -207,6 +207,7 @@ impl CursorWorld {
             ..Limits::default()
         };
         let machine = simulated_relays([1, 2, 4][(seed % 3) as usize], &limits, &mut random);
+
         let watcher = |index: usize| CursorConsumer {
             filter: index % FILTERS.len(),
             is_socket: index >= FILTERS.len(),
@@ -214,6 +215,7 @@ impl CursorWorld {
             ..CursorConsumer::default()
         };
         let watchers = (0..2 * FILTERS.len()).map(watcher).collect();
+
         let published = Vec::new();
         let posts = BTreeMap::new();
         Self {
@@ -243,6 +245,7 @@ impl CursorWorld {
         if let Some(lines) = self.refused.remove(&session) {
             return self.send_post(session, lines);
         }
+
         let mut lines = String::new();
         // A failing disk could store only the later batch of a longer POST.
         for _ in 0..=self.random.number_below(if self.disk.is_some() { 4 } else { 8 }) {
@@ -258,6 +261,7 @@ impl CursorWorld {
             lines.push('\n');
             self.published.push(PublishedCursorEvent { session, agent, is_tool, is_resent: false });
         }
+
         self.send_post(session, lines);
     }
 
@@ -388,10 +392,12 @@ impl CursorWorld {
             (0..self.machine.cores.len()).for_each(|core| self.machine.run_iteration(core, &mut self.random));
             self.receive();
         }
+
         self.watchers.iter_mut().for_each(CursorConsumer::on_disconnect);
         let unanswered = std::mem::take(&mut self.posts).into_iter().map(|(session, (_, lines))| (session, lines));
         let next = simulated_relays(self.random.pick_one(&[1, 2, 4]), &self.limits, &mut self.random);
         let ended = std::mem::replace(&mut self.machine, next);
+
         if let Some(disk) = self.disk.take() {
             drop(ended);
             return self.resume_stored_history(disk, unanswered.collect());
@@ -400,6 +406,7 @@ impl CursorWorld {
             self.crashes += 1;
             return;
         }
+
         let (heir, left) = crossbeam_channel::unbounded();
         let mut saved = Vec::new();
         for mut core in ended.cores {
@@ -407,6 +414,7 @@ impl CursorWorld {
             core.protocol.on_end();
         }
         snapshot::write(&left.try_iter().collect::<Vec<_>>(), &mut saved).unwrap();
+
         let mut owners: Vec<&mut Owner> = self.machine.cores.iter_mut().map(|core| core.protocol.owner_mut()).collect();
         snapshot::read(&mut &saved[..], &mut owners, true).unwrap();
     }
@@ -424,6 +432,7 @@ impl CursorWorld {
 
     fn step(&mut self) {
         self.randomize_disk_condition();
+
         let watcher = self.random.index_below(self.watchers.len());
         match self.random.number_below(400) {
             0 | 1 => self.restart(false),
@@ -446,6 +455,7 @@ impl CursorWorld {
                 self.count_catching_up_subscriptions();
             }
         }
+
         self.receive();
     }
 

@@ -73,6 +73,7 @@ impl World {
         let live_is = u8::from(live);
         let line = format!("GET /stream?filter={filter}&from={from}&live={live_is}");
         let at = self.machine.connect(core, SimRequest::new(&line, ""));
+
         let mut client = Client::new(at, false);
         client.subs.push(ModelSubscription {
             id: String::new(),
@@ -171,6 +172,7 @@ impl World {
         if gone.is_empty() || self.clients.iter().filter(|client| client.alive).count() > 12 {
             return;
         }
+
         let index = self.random.pick_one(&gone);
         let mut seen: Vec<(usize, u64)> = Vec::new();
         let closing = self.clients[index].log.iter().find_map(|item| match item {
@@ -190,6 +192,7 @@ impl World {
                 }
             }
         }
+
         let core = self.random_core();
         let want = self.clients[index].subs[0].want;
         if self.random.is_true_with_odds(1, 2) {

@@ -41,6 +41,7 @@ impl World {
                 machine.deliver_next_input(machine.current_conn_location(post.at));
             }
         }
+
         machine.run_until_shut_down(random, |machine, random, core| {
             if machine.cores[core].shutdown_stage() == ShutdownStage::Serve && random.is_true_with_odds(1, 3) {
                 for client in clients.iter() {
@@ -51,6 +52,7 @@ impl World {
                 machine.begin_drain(core);
             }
         });
+
         for client in &mut self.clients {
             if let Some(socket) = self.machine.socket(client.at) {
                 while !socket.flush() {}
@@ -58,6 +60,7 @@ impl World {
                 client.receive(&bytes, self.step, &self.sent);
             }
         }
+
         self.receive_responses();
         assert!(self.posts.is_empty(), "a POST was not answered");
     }

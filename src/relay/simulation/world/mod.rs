@@ -118,6 +118,7 @@ impl World {
             roomy,
             cramped,
         };
+
         let witness = world.open_stream(0, ModelFilter::Everything, ModelStart::Now, true);
         assert_eq!(witness, WITNESS);
         world.machine.socket(world.clients[WITNESS].at).unwrap().unbounded = true;
@@ -158,6 +159,7 @@ impl World {
                     self.machine.check_invariants();
                 }
             }
+
             self.read_client_sockets();
         }
     }

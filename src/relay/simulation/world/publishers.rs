@@ -13,6 +13,7 @@ impl World {
         let mut raw = format!(
             r#"{{"aep":"0.1","id":"e{event}","type":"{kind}","time":"2026-01-01T00:00:00Z","source":"sim","agent":"a{agent}","severity":"{severity}","data":{{"p":"{pad}"}}"#
         );
+
         let mut position = None;
         if let Some(session) = session {
             raw.push_str(&format!(r#","session":"s{session}""#));
@@ -25,6 +26,7 @@ impl World {
             of.events.push(event);
         }
         raw.push('}');
+
         let droppable = matches!(severity, "debug" | "info");
         let command = kind.starts_with("control.");
         self.sent.push(PublishedEvent {
