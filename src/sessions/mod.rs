@@ -385,10 +385,12 @@ impl Protocol for Sessions {
         self.owner.state_mut().metrics.session_unmatched.add(self.intake.take_unmatched_tracked_event_count());
         self.report_full_subscription_rejections(out.outbox(), at);
         self.streams.flush_sse_text_of_all_sessions(out.outbox());
+
         for (conn, response) in self.intake.parse_bodies(&mut self.reader, self.shared.limits.batch_events_max) {
             out.outbox().respond(conn, response);
         }
         let waits = self.queue_post_parts(out);
+
         self.owner.set_reconnect_time(out.out().extra_limits().session_reconnect_time);
         self.process_owner_mail(at);
         self.advance_dead_letter_deletions(out.outbox());
@@ -397,11 +399,14 @@ impl Protocol for Sessions {
             .extra_metrics()
             .session_oldest_waiting_seconds
             .set_start_time(self.owner.state_mut().book.oldest_task_waiting_since_ms());
+
         self.admin.start_next_query(&mut self.sent);
         self.send_outgoing_mail(out);
+
         self.for_owner.begin_iteration();
         self.for_clients.begin_iteration();
         self.report_backlog(out.outbox());
+
         let has_more_work = self.admin.has_work()
             || self.intake.has_work()
             || !self.for_owner.is_empty()
@@ -472,6 +477,7 @@ impl Leasable for Sessions {
                 Ok(tenant) => tenant,
                 Err(refused) => return Verdict::Respond(error::access_denied_response(refused)),
             };
+
         let verdict = match route {
             SessionRoute::Publish => self.handle_publish_request(conn, request, tenant),
             SessionRoute::Stream => self.handle_stream_request(out, conn, request, tenant),
@@ -490,6 +496,7 @@ impl Leasable for Sessions {
                     self.admin.list_session_dead_letters(conn, &session, ask);
                     return Ok(Verdict::Later);
                 }
+
                 match (of, tenant) {
                     (AdminList::DeadLetters, Some(tenant)) => {
                         self.admin.count_tenant_dead_letters(conn, tenant, Some(ask))
@@ -511,6 +518,7 @@ impl Leasable for Sessions {
                 .drop_tenant_dead_letter(conn, request.segment.unwrap_or_default(), tenant)
                 .map(|()| Verdict::Later),
         };
+
         verdict.unwrap_or_else(Verdict::Respond)
     }
 

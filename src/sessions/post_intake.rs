@@ -192,6 +192,7 @@ impl PostIntake {
             rejected,
             stores: 0,
         };
+
         self.posts.insert(self.next_post, posting);
         self.ready.push_back(self.next_post);
         self.next_post += 1;
@@ -276,15 +277,18 @@ impl PostIntake {
     fn finish_post_if_complete(&mut self, number: u64) -> Option<(ConnId, Response)> {
         let posting = self.posts.get_mut(&number).filter(|posting| !posting.is_in_flight && posting.stores == 0)?;
         posting.rejected.sort_by_key(|(index, _)| *index);
+
         let mut to_check = std::mem::take(&mut posting.to_check);
         for (index, event) in &to_check {
             posting.duplicates.extend(event.tracking_receipt().is_duplicate().then_some(index));
             posting.lost_leases.extend(event.tracking_receipt().has_lost_lease().then_some(index));
         }
+
         to_check.retain(|(index, event)| {
             (event.lacks_tracked_subscriber() || event.tracking_receipt().has_subscription_at_capacity())
                 && posting.rejected.binary_search_by_key(index, |(other, _)| *other).is_err()
         });
+
         let mut overflows: BTreeMap<CoreId, VecDeque<IndexedEvent>> = BTreeMap::new();
         for (index, event) in to_check {
             if event.tracking_receipt().has_subscription_at_capacity() {
@@ -297,6 +301,7 @@ impl PostIntake {
                 posting.unmatched.push(index);
             }
         }
+
         if overflows.is_empty() {
             return self.posts.remove(&number).map(PendingPost::into_response);
         }
@@ -355,6 +360,7 @@ impl BodyParser {
             }
             _ => {}
         }
+
         while *budget > 0
             && let Some((number, line)) = self.lines.current_line()
         {
@@ -374,6 +380,7 @@ impl BodyParser {
                     Err(fault) => Err(fault.into()),
                 }
             };
+
             match read {
                 Ok(event) => {
                     if event.kind() != "capabilities.requested" {
@@ -390,10 +397,12 @@ impl BodyParser {
                     return ParseStep::Malformed(error::error_response(400, format!("line {number}: {reason}")));
                 }
             }
+
             self.scan = None;
             self.index += 1;
             self.lines.advance_to_next_line();
         }
+
         if self.lines.current_line().is_none() { ParseStep::Complete } else { ParseStep::Unfinished }
     }
 }
@@ -408,6 +417,7 @@ impl PendingPost {
         if room < PART_BYTES && first > room.saturating_sub(1) {
             return None;
         }
+
         let mut events = VecDeque::new();
         let mut sum = 0;
         while let Some(event) = self.events.front().filter(|_| events.len() < PART_EVENTS) {
@@ -417,6 +427,7 @@ impl PendingPost {
             }
             events.extend(self.events.pop_front());
         }
+
         self.is_in_flight = true;
         self.is_ready = false;
         let session = self.session.clone();
@@ -449,6 +460,7 @@ impl PendingPost {
             name.string("session_id", &one.session);
             name.finish()
         }));
+
         if !event.tracking_receipt().is_accepted() {
             let detail = Some(("full_subscriptions", String::from_utf8(names).unwrap_or_default()));
             self.rejected.push((
@@ -458,6 +470,7 @@ impl PendingPost {
             self.accepted -= 1;
             return;
         }
+
         event.tracking_receipt().mark_for_overflow_dead_letters();
         for one in full.iter() {
             let events = overflows.entry(one.core).or_default();
@@ -465,6 +478,7 @@ impl PendingPost {
                 events.push_back((index, Arc::clone(event)));
             }
         }
+
         let mut record = ObjectWriter::default();
         record.number("event_index", u64::from(index));
         record.raw("full_subscriptions", &names);
@@ -477,6 +491,7 @@ impl PendingPost {
         if let Some(refusal) = refusal {
             return (conn, refusal);
         }
+
         let has_internal_error = rejected.iter().any(|(_, fault)| fault.code == ErrorCode::InternalError);
         let errors = array(rejected.iter().map(|(index, fault)| {
             let mut error = ObjectWriter::default();
@@ -484,6 +499,7 @@ impl PendingPost {
             error.raw("error", &fault.to_json());
             error.finish()
         }));
+
         let mut body = ObjectWriter::with_capacity(64 + errors.len());
         body.number("accepted", u64::try_from(accepted).unwrap_or(0));
         body.number("rejected", rejected.len() as u64);
@@ -491,6 +507,7 @@ impl PendingPost {
         if !overflowed.is_empty() {
             body.raw("overflowed", &array(&overflowed));
         }
+
         for (name, mut indices) in [("duplicates", duplicates), ("lost_leases", lost_leases), ("unmatched", unmatched)]
         {
             indices.retain(|index| rejected.binary_search_by_key(index, |(other, _)| *other).is_err());
@@ -498,6 +515,7 @@ impl PendingPost {
                 body.raw(name, &array(indices.into_iter().map(event_index_json)));
             }
         }
+
         (conn, json_response(if has_internal_error { 500 } else { 202 }, Vec::new(), body.finish()))
     }
 }

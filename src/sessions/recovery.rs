@@ -56,6 +56,7 @@ pub(crate) fn recover_with_state<E>(
 ) -> Result<(), E> {
     let Some(shared) = cores.first().map(|core| Arc::clone(&core.shared)) else { return Ok(()) };
     let core_of = |name: &str| usize::from(shared.owners.owner_of(name.as_bytes()).0);
+
     for row in state.ended {
         let end = if row.is_closed { SessionEnd::Closed } else { SessionEnd::Left };
         let table = &mut cores[core_of(&row.name)].owner.state_mut().book;
@@ -66,12 +67,14 @@ pub(crate) fn recover_with_state<E>(
             deadline_from_unix_ms(row.ended_at_ms + ENDED_KEPT_MS, at),
         );
     }
+
     let states: HashMap<_, _> = state.sessions.into_iter().map(|row| (row.session, row)).collect();
     let mut subscriptions: HashMap<_, Vec<_>> = HashMap::new();
     found.subscriptions.into_iter().for_each(|row| subscriptions.entry(row.session).or_default().push(row));
     // Dormant sessions come first, because each frees its name again.
     let is_open = |row: &SessionRow| states.get(&row.incarnation).is_none_or(|state| state.dormant_since_ms.is_none());
     found.sessions.sort_by_key(|row| (is_open(row), row.created_at_ms));
+
     let mut owners = HashMap::with_capacity(found.sessions.len());
     for row in found.sessions {
         let core = core_of(&row.name);
@@ -81,12 +84,14 @@ pub(crate) fn recover_with_state<E>(
         let version =
             rows.extract_if(.., |row| row.mode == rows::VERSION_MODE).find_map(|row| EnvelopeVersion::parse(&row.id));
         let of = restore_session(owner, row, states.get(&incarnation), version.unwrap_or_default(), at);
+
         let (mut superseded, current): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| row.mode == SUPERSEDED);
         current.into_iter().for_each(|row| restore_subscription(owner.state_mut(), of, row, at));
         superseded.sort_by_key(|row| row.number);
         superseded.into_iter().for_each(|row| updates::restore_superseded_request(owner.state_mut(), of, row));
         owners.insert(incarnation, (core, of));
     }
+
     let arrivals: BTreeMap<_, _> =
         state.arrivals.iter().map(|row| ((row.session, row.last_sequence), row.last_arrived_at_ms)).collect();
     each_pending(&mut |row| {
@@ -96,17 +101,20 @@ pub(crate) fn recover_with_state<E>(
             restore_delivery(cores[core].owner.state_mut(), of, row, arrived_ms, at);
         }
     })?;
+
     for row in state.leases {
         if let Some(&(core, of)) = owners.get(&row.session) {
             restore_lease(cores[core].owner.state_mut(), of, &row, at);
         }
     }
+
     for row in state.suspects {
         let Some(&(core, of)) = owners.get(&row.session) else { continue };
         let Some(session) = cores[core].owner.state_mut().book.get_mut(of) else { continue };
         let key = PendingKey { sequence: row.sequence, subscription: row.subscription };
         session.deliveries.restore_crash_suspect_flag(key);
     }
+
     for row in state.recent {
         // The wall clock may have been set back since the row was written.
         let window = shared.dedup.window;
@@ -121,11 +129,13 @@ pub(crate) fn recover_with_state<E>(
             }
         }
     }
+
     for row in state.rejections {
         if let Some(&(core, of)) = owners.get(&row.session) {
             restore_nack(cores[core].owner.state_mut(), of, row, at);
         }
     }
+
     for row in state.history.into_iter().rev() {
         let Some(&(core, of)) = owners.get(&row.session) else { continue };
         let Some(session) = cores[core].owner.state_mut().book.get_mut(of) else { continue };
@@ -133,10 +143,12 @@ pub(crate) fn recover_with_state<E>(
         let expires_at = deadline_from_unix_ms(row.last_arrived_at_ms + whole_ms(REPLAY_WINDOW), at);
         session.restored.push_front(HistorySpan { end: row.last_sequence + 1, expires_at, events_from_here });
     }
+
     for (core, of) in owners.into_values() {
         routing::trim_history(cores[core].owner.state_mut(), at, of);
         cores[core].owner.state_mut().book.refresh_session_timer_and_accounting(of);
     }
+
     Ok(())
 }
 
@@ -177,10 +189,12 @@ fn restore_session(
     if let Some(earlier) = owner.state_mut().book.find_by_exact_name_and_tenant(&wanted) {
         owner.expire_session(at, earlier, "the session was already closing or timing out before the relay restarted");
     }
+
     let owner_state = owner.state_mut();
     if let SessionLookup::Open(other) = owner_state.book.find(&SessionName { tenant: None, ..wanted.clone() }, at.now) {
         restore_dormant_session(owner_state, other, unix_millis(at.time), at);
     }
+
     let mut session = OpenSession::new(wanted, Duration::from_millis(row.heartbeat_ms), row.sequence_reserved, at);
     session.incarnation = row.incarnation;
     session.version = version;
@@ -189,6 +203,7 @@ fn restore_session(
     session.reserved = row.sequence_reserved + SEQUENCES_RESERVED;
     session.replayable_since = row.replayable_since;
     session.stays_until = at.now.after(owner_state.shared.limits.session_recovery_time);
+
     owner_state.shared.recover_session();
     let recovered = owner_state.book.insert(session);
     match state.and_then(|state| state.dormant_since_ms) {

@@ -145,6 +145,7 @@ impl Announcer {
             event.optional("correlation_id", cause.member(EventMember::CorrelationId));
         }
         event.raw("payload", payload);
+
         let event = self.parse_without_json_validation(&event.finish());
         debug_assert!(event.is_some(), "an event that the relay generates must be valid");
         event.unwrap_or_default()
@@ -192,6 +193,7 @@ pub(crate) fn versioned_capabilities_payload(
     delivery.number("replay_window_ms", REPLAY_WINDOW.as_secs() * 1000);
     delivery.number("max_retention_events", RETENTION_EVENTS_MAX);
     delivery.raw("dead_letter_support", b"true");
+
     let mut capabilities = ObjectWriter::default();
     capabilities.string("protocol", "aep");
     capabilities.string(version.version_member_name(), version.version_string());
@@ -201,6 +203,7 @@ pub(crate) fn versioned_capabilities_payload(
     capabilities.number("heartbeat_interval_ms", whole_ms(heartbeat));
     capabilities.raw("delivery_modes", modes.as_bytes());
     capabilities.raw("delivery", &delivery.finish());
+
     let mut payload = ObjectWriter::with_capacity(512);
     payload.string("session_id", session);
     payload.raw("capabilities", &capabilities.finish());

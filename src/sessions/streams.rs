@@ -103,12 +103,14 @@ impl Streams {
         let Some(stream) = self.streams.get_mut(conn) else { return };
         let StreamStage::Reading(address, _) = stream.stage else { return };
         let framing = stream.framing;
+
         if !page.text.is_empty() {
             let mut framed = Vec::with_capacity(page.text.len() + 16);
             framing.encode(&mut framed, &page.text);
             // This may exceed the queue's limit, but only by one page.
             out.push_always(conn, &framed, 0);
         }
+
         if page.next.is_some() {
             stream.stage = StreamStage::Reading(address, page.next);
             out.notify_drained(conn);
@@ -118,6 +120,7 @@ impl Streams {
             out.end_event_stream(conn, b"");
             return;
         }
+
         self.flush_session_sse_text(out, address);
         let Some(local) = self.by_session.get_mut(&address) else { return };
         let place = local.groups[group_index_for_framing(framing)].join(conn, conn);
@@ -185,11 +188,13 @@ impl Streams {
     ) -> usize {
         let address = SessionAddress { owner, session };
         let Some(local) = self.by_session.get_mut(&address) else { return 0 };
+
         let mut listeners = 0;
         for (framing, group) in FRAMINGS.into_iter().zip(&mut local.groups) {
             if group.members().is_empty() {
                 continue;
             }
+
             let mut framed = Vec::with_capacity(text.len() + 16);
             framing.encode(&mut framed, text);
             let run = out.write_run(SESSIONS.lane(group_index_for_framing(framing)), &framed);
@@ -199,6 +204,7 @@ impl Streams {
             group.add_frame(run, QueueShare::Whole);
             listeners += group.members().len();
         }
+
         listeners
     }
 

@@ -287,6 +287,7 @@ impl Admin {
             _ => return Some((conn, error::error_response(500, "cannot read the dead letters; see the relay's log"))),
         };
         rows.retain(|row| tenant.is_none() || row.tenant == tenant);
+
         match asked {
             DeadLetterQueryPurpose::Ownership(redrive) => {
                 let begun = match (rows.first(), redrive) {

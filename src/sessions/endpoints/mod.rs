@@ -131,6 +131,7 @@ pub(super) fn tenant_required_by_token<'a>(
     if needs_inspect && !principal.inspect {
         return Err(AccessRefusal::NO_INSPECT);
     }
+
     let TenantGrant::Listed(tenants) = &principal.tenants else { return Ok(None) };
     let tenant = match target.first("tenant_id") {
         Some(named) => named

@@ -74,6 +74,7 @@ impl DeliveryStampRanges {
         if replaced.start == replaced.end {
             out.extend_from_slice(b",\"delivery\":");
         }
+
         out.extend_from_slice(b"{\"mode\":\"");
         out.extend_from_slice(stamp.mode.wire_name().as_bytes());
         out.push(b'"');
@@ -89,6 +90,7 @@ impl DeliveryStampRanges {
             out.extend_from_slice(b",\"ack_timeout_ms\":");
             json::write_number(out, ack_timeout_ms);
         }
+
         out.extend_from_slice(kept.slice(text).as_bytes());
         out.push(b'}');
         out.extend_from_slice(TextRange { start: replaced.end, end: json_bytes }.slice(text).as_bytes());

@@ -186,16 +186,19 @@ fn parse_event(root: Value<'_>, members: &[MemberSpan], types: TypeRule) -> Resu
     if root.kind != Kind::Object {
         return Err(invalid_envelope_error("an event must be a JSON object"));
     }
+
     let mut envelope = Envelope::new(root.text);
     envelope.locate_members(members)?;
     envelope.check_required_and_string_members()?;
     let expires_at = envelope.expires_at()?;
     let (splice, retry) = envelope.parse_delivery_member(members)?;
     envelope.check_credential_version_and_type(types)?;
+
     let Envelope { json, more, texts, payload, wants_tracking, sets_ack_timeout, version, .. } = envelope;
     let mut text = String::with_capacity(json.len() + more.len());
     text.push_str(json);
     text.push_str(&more);
+
     Ok(SessionEvent {
         text: text.into(),
         json_bytes: json.len() as u32,
@@ -248,6 +251,7 @@ impl<'a> Envelope<'a> {
         let repeated = |name: &str| {
             Err(invalid_envelope_error(format!("repeated member: {}", escape_and_truncate_for_error(name))))
         };
+
         let mut seen = 0_u32;
         let mut spec_version = None;
         let mut others = HashSet::new();
@@ -261,11 +265,13 @@ impl<'a> Envelope<'a> {
                 }
                 continue;
             };
+
             let bit = 1 << known.index();
             if seen & bit != 0 {
                 return repeated(written);
             }
             seen |= bit;
+
             match known {
                 KnownMember::Text(text) => self.texts[text as usize] = self.read_string_member(member, written)?,
                 KnownMember::Payload => self.payload = TextRange::from_member_value(member),
@@ -274,6 +280,7 @@ impl<'a> Envelope<'a> {
                 KnownMember::SpecVersion => spec_version = Some(member),
             }
         }
+
         // Beside `aep_version`, `spec_version` is passed through like any unknown member.
         if let Some(member) = spec_version.filter(|_| self.texts[EventMember::Version as usize].start == 0) {
             self.version = EnvelopeVersion::V02;
@@ -355,6 +362,7 @@ impl<'a> Envelope<'a> {
             }
             _ => return Ok((splice, None)),
         };
+
         let text = TextRange::from_member_value(posted).slice(self.json);
         let start = self.end_offset();
         let mut retry = None;
@@ -381,6 +389,7 @@ impl<'a> Envelope<'a> {
                 }
             }
         }
+
         Ok((splice.with_retained_text(TextRange { start, end: self.end_offset() }), retry.map(Box::new)))
     }
 

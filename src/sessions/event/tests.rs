@@ -100,6 +100,7 @@ fn an_envelope_that_breaks_a_rule_is_rejected() {
     valid_event(&deep(128));
     valid_event(&event_json_with_member("id", &long(256)));
     valid_event(&event_json_with_member("tenant_id", &long(256)));
+
     let mut cases = vec![
         ("[1]".to_owned(), "an event must be a JSON object"),
         ("{}".to_owned(), "missing required field: aep_version"),
@@ -124,6 +125,7 @@ fn an_envelope_that_breaks_a_rule_is_rejected() {
             "delivery.mode must be best_effort, at_least_once or replayable",
         ),
     ];
+
     for escape in ["\\r", "\\n", "\\u0000", "\\u0085", "\u{85}", "\u{7f}"] {
         cases.push((event_json_with_member("id", &format!("\"a{escape}\"")), "id must not hold control characters"));
         cases.push((
@@ -132,6 +134,7 @@ fn an_envelope_that_breaks_a_rule_is_rejected() {
         ));
     }
     cases.push((event_json_with_member("id", r#""\ud800""#), "id must not hold invalid Unicode (a lone surrogate)"));
+
     for (line, message) in cases {
         assert_eq!(parse_error(&line), (ErrorCode::InvalidEnvelope, message.to_owned()), "{line}");
     }
@@ -247,6 +250,7 @@ fn delivery_members_are_inserted_or_replaced() {
         let whole = |text: &str| text.replacen("\"a\":1", required.strip_suffix('}').unwrap(), 1);
         let event = valid_event(&whole(posted));
         let expected = whole(expected);
+
         assert_eq!(delivered_json(&event, Some((7, "c\"7"))), expected.replace("NEW", stamped), "{posted}");
         assert_eq!(delivered_json(&event, None), expected.replace("NEW", r#""mode":"at_least_once""#), "{posted}");
         assert_eq!(event.json(), whole(posted));

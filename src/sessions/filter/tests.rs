@@ -136,6 +136,7 @@ proptest! {
         let [target, topic, session_id, conversation_id, task_id] = values.each_ref().map(Option::as_deref);
         let event = Subject { kind: &kind, source: &source, target, topic, session_id, conversation_id, task_id };
         let filters: Vec<_> = payloads.iter().filter_map(|payload| parse_filter(&payload.to_string()).ok()).collect();
+
         let mut index = FilterIndex::default();
         for (key, filter) in filters.iter().enumerate() {
             index.insert(filter, key);
@@ -143,13 +144,16 @@ proptest! {
         for (key, filter) in filters.iter().enumerate().filter(|(key, _)| gone[*key]) {
             index.remove(filter, key);
         }
+
         let mut found = Vec::new();
         index.candidates(&event, &mut found);
         prop_assert!(found.is_sorted_by(|one, next| one < next), "{found:?}");
+
         found.retain(|key| filters[*key].matches(&event));
         let matching = |(key, filter): &(usize, &SessionFilter)| !gone[*key] && filter.matches(&event);
         let expected: Vec<usize> = filters.iter().enumerate().filter(matching).map(|(key, _)| key).collect();
         prop_assert_eq!(found, expected);
+
         for (key, filter) in filters.iter().enumerate().filter(|(key, _)| !gone[*key]) {
             index.remove(filter, key);
         }

@@ -69,6 +69,7 @@ impl SessionMail {
         if let Some(notice) = self.take_notice() {
             return Owner(MailForOwner::Notice(notice));
         }
+
         match self {
             Self::Store(StoreResponse::Answered { token, found }) if token >= FIRST_TOKEN => {
                 Clients(MailForClients::Found { token, found })

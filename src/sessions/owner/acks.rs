@@ -25,6 +25,7 @@ pub(super) fn acknowledge(state: &mut OwnerState, at: Moment, of: SessionRef, ta
         settled = session.deliveries.apply_ack(target);
     }
     session.deliveries.record_late_response_as_activity(target, settled.is_empty(), at.now);
+
     if settled.is_empty() {
         // An earlier ack's commit may fail while this one succeeds, so its edits are repeated.
         state.spent += state.ledger.waiting() / ENTRIES_PER_DELIVERY;
@@ -33,6 +34,7 @@ pub(super) fn acknowledge(state: &mut OwnerState, at: Moment, of: SessionRef, ta
             state.ledger.add_entry_awaiting_commit(LedgerEntry::SettledAgain(of, key));
         }
     }
+
     // The counter covers dead letters that are not written yet.
     if settled.is_empty() && (state.ledger.has_dead_letters() || state.metrics.session_dead_letters.value() > 0) {
         let name = session.name.clone();
@@ -58,6 +60,7 @@ pub(super) fn acknowledge(state: &mut OwnerState, at: Moment, of: SessionRef, ta
             }
         }
     }
+
     state.spent += settled.len();
     for (key, before) in settled {
         session.deliveries.record_ack_or_nack(&before, at.now);
@@ -66,6 +69,7 @@ pub(super) fn acknowledge(state: &mut OwnerState, at: Moment, of: SessionRef, ta
         state.ledger.add_entry_awaiting_commit(LedgerEntry::Settled(of, key, before));
         state.metrics.session_acknowledged.increment();
     }
+
     update_stall_timeout(state, at, of);
 }
 
@@ -76,11 +80,13 @@ pub(super) fn renew_lease(state: &mut OwnerState, at: Moment, of: SessionRef, pr
     if causation_id.or(task_id).is_none() {
         return;
     }
+
     let worker = control_events::worker_name(progress).map(|name| session.viewers.worker_id_by_name(&name));
     let report =
         ProgressReport { causation_id, task_id, attempt: control_events::parse_attempt_number(progress), worker };
     let renewal = session.deliveries.renew_leases(report, at.now);
     state.spent += renewal.examined;
+
     if let Some(worker) = worker.flatten() {
         session.deliveries.record_worker_activity(worker, at.now);
     } else if worker.is_none() && !renewal.is_held {
@@ -92,11 +98,13 @@ pub(super) fn renew_lease(state: &mut OwnerState, at: Moment, of: SessionRef, pr
             );
         }
     }
+
     // In a session that takes no tasks, progress is an ordinary event.
     if !renewal.is_held && (report.attempt.is_some() || session.subscriptions.values().any(|one| one.mode.is_tracked()))
     {
         progress.tracking_receipt().mark_lost_lease();
     }
+
     if renewal.examined > 0 {
         update_stall_timeout(state, at, of);
     }
@@ -119,9 +127,11 @@ pub(super) fn handle_nack(state: &mut OwnerState, at: Moment, of: SessionRef, ta
     live_streams::begin_attempts_of_acked_held_event(session, target, at);
     let refused = session.deliveries.apply_nack(target, nack, at.now);
     session.deliveries.record_late_response_as_activity(target, refused.is_empty(), at.now);
+
     for (key, before) in refused {
         session.deliveries.record_ack_or_nack(&before, at.now);
         session.deliveries.record_attempt_outcome(&before, nack.retryable, at.now);
+
         let session = session.incarnation;
         let sequence = key.sequence;
         let subscription = key.subscription;
@@ -129,6 +139,7 @@ pub(super) fn handle_nack(state: &mut OwnerState, at: Moment, of: SessionRef, ta
         let at_ms = before.last_attempt_ms().unwrap_or(unix_millis(at.time));
         let edit = Edit::Attempt { session, sequence, subscription, attempts, at_ms };
         state.ledger.add_edit(edit, Some(LedgerEntry::Refused(of, key, before)));
+
         let at_ms = unix_millis(at.time);
         let error = nack.error.to_string();
         let row = RejectionRow {

@@ -56,6 +56,7 @@ pub fn handle_admin_query(
             }
         }
     };
+
     sent.push_back((from, SessionMail::Part(part)));
     None
 }
@@ -127,6 +128,7 @@ fn list_session_pending_deliveries(
             after = PendingKey { sequence: number(0..16).unwrap_or(0), subscription: subscription.unwrap_or(0) };
         }
     }
+
     loop {
         let keys = session.deliveries.page(after, u64::MAX, PENDING_AT_A_TIME);
         let Some(last) = keys.last() else { return true };

@@ -56,17 +56,20 @@ pub(super) fn open_with_envelope_version(
             message: "tenant_id: not allowed for the default session \"local\"".into(),
         });
     }
+
     let dormant = state.book.dormant_sessions_matching(wanted);
     if dormant.len() > 1 {
         let message = "tenant_id: required, because several tenants have a timed-out session of this name".into();
         return Err(PostRejection { status: 400, message });
     }
+
     if !state.shared.open_session() {
         return Err(PostRejection {
             status: 503,
             message: "AEP_SESSION_MAX_OPEN: too many open sessions; retry later".into(),
         });
     }
+
     let opened = if let Some(&of) = dormant.first() {
         if let Some(session) = state.book.get_mut(of) {
             session.last_client = at.now;
@@ -80,6 +83,7 @@ pub(super) fn open_with_envelope_version(
         let heartbeat = heartbeat.unwrap_or(state.shared.limits.session_heartbeat);
         state.book.insert(OpenSession::new(wanted.clone(), heartbeat, 1, at))
     };
+
     save_session(state, opened);
     if !version.is_some_and(|version| set_envelope_version(state, at, opened, version)) {
         emit_session_ready(state, at, opened);
@@ -263,10 +267,12 @@ impl SessionEnding {
                 drop_subscription(state, of, number);
                 continue;
             };
+
             if *left == 0 {
                 return false;
             }
             *left -= 1;
+
             let posted = match log_lookup::read_event(state, at, of, key.sequence) {
                 LogRead::Loading => return false,
                 LogRead::Available(logged) => {
@@ -275,11 +281,13 @@ impl SessionEnding {
                 }
                 LogRead::Missing => "null".to_owned(),
             };
+
             let session = state.book.get_mut(of);
             if let Some(pending) = session.and_then(|session| session.deliveries.remove(key)) {
                 routing::dead_letter(state, at, of, key, &pending, &self.fault, &posted);
             }
         }
+
         state.book.refresh_session_timer_and_accounting(of);
         !self.must_wait_for_uncommitted_events(state)
     }

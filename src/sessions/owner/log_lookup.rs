@@ -163,6 +163,7 @@ pub fn on_query_result(
 ) -> Option<SessionRef> {
     let (of, asked) = state.ledger.take_query_context(token)?;
     let session = state.book.get_mut(of)?;
+
     match found {
         Some(QueryResult::Sequence(found)) => {
             let sought = session.fetched.sought.take().map(|(id, _)| (id, found));
@@ -180,6 +181,7 @@ pub fn on_query_result(
             return None;
         }
     }
+
     Some(of)
 }
 

@@ -112,6 +112,7 @@ impl LogReader {
         let Some(open) = state.book.get(self.session) else { return };
         let first = open.oldest();
         let next = open.first_unreadable_sequence();
+
         if open.stage == SessionStage::Opened {
             let is_trimmed = first > open.begins;
             self.place = LogPosition::beginning(first);
@@ -121,6 +122,7 @@ impl LogReader {
             }
             return;
         }
+
         let newest = match (next > first).then(|| log_lookup::read_event(state, at, self.session, next - 1)) {
             Some(LogRead::Available(newest)) => Some(newest),
             Some(LogRead::Loading | LogRead::Missing) | None => None,
@@ -130,6 +132,7 @@ impl LogReader {
             let id = EventId { text: newest.event.id(), numbers: &[] };
             sse::encode_id(&mut self.text, StreamFraming::UntilClose, id);
         }
+
         self.place = LogPosition::beginning(next);
         self.write_session_ready(state, at, newest.as_ref().map(|newest| newest.event.id()));
     }
@@ -246,11 +249,13 @@ impl LogReader {
                 self.write_replay_exhausted(state, at);
             }
         }
+
         let Some(open) = state.book.get(self.session) else { return PageProgress::Over };
         // A stream that skips evicted events must not skip held ones, which it gets when it is live.
         let end = open.first_unreadable_sequence();
         self.place =
             LogPosition { pending_from: self.place.pending_from.min(end), log_from: self.place.log_from.min(end) };
+
         let LogPosition { pending_from, log_from } = self.place;
         if pending_from < log_from {
             let first = open.deliveries.next_broadcast_sequence(pending_from);
@@ -260,6 +265,7 @@ impl LogReader {
             };
             return self.write_pending_event(state, at, first);
         }
+
         if log_from < end {
             return self.write_logged_event(state, at, log_from);
         }
@@ -297,6 +303,7 @@ impl LogReader {
             self.place.log_from = first;
             return PageProgress::On;
         }
+
         match log_lookup::read_event(state, at, self.session, sequence) {
             LogRead::Loading => return PageProgress::Loading,
             LogRead::Available(logged) => {
@@ -319,6 +326,7 @@ impl LogReader {
             }
             LogRead::Missing => {}
         }
+
         let next = log_lookup::next_possible_sequence(state, self.session, sequence);
         self.place = LogPosition { pending_from: next, log_from: next };
         PageProgress::On
@@ -340,12 +348,14 @@ impl LogReader {
             if !session.deliveries.queues().is_delivered_to_every_stream(key) {
                 continue;
             }
+
             let before = session.deliveries.get(key).map_or(0, |pending| pending.attempts());
             let at_ms = unix_millis(at.time);
             let Some((attempt, lease)) = start_lease(&mut session.deliveries, key, event, at) else { continue };
             highest = highest.max(Some(lease));
             session.last_traffic = at.now;
             state.metrics.session_retries.add(u64::from(attempt.is_retry(before)));
+
             let delivery = session.deliveries.get(key).zip(session.subscriptions.get(&key.subscription));
             let Some((pending, subscription)) = delivery else { continue };
             if attempt.again {
@@ -360,6 +370,7 @@ impl LogReader {
                 );
                 write_event_with_attempt(&mut self.text, &notice, None, &BESIDE_THE_LOG, None, session.version);
             }
+
             state.ledger.add_edit_retried_until_stored(Edit::Attempt {
                 session: session.incarnation,
                 sequence,
@@ -368,6 +379,7 @@ impl LogReader {
                 at_ms,
             });
         }
+
         state.book.refresh_session_timer_and_accounting(self.session);
         highest
     }

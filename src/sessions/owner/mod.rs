@@ -153,6 +153,7 @@ impl SessionOwner {
         if self.fanout.is_some() {
             return Some(mail);
         }
+
         let mut rest = None;
         match mail {
             MailForOwner::Post(part) => rest = self.handle_post_part(at, sent, from, part).map(MailForOwner::Post),
@@ -181,6 +182,7 @@ impl SessionOwner {
                 self.record_relay_initiated_disconnect(from, conn, session)
             }
         }
+
         self.route_queued_relay_events(at, sent);
         self.is_mid_message = rest.is_some() && self.fanout.is_none();
         rest
@@ -222,6 +224,7 @@ impl SessionOwner {
         if !is_held {
             self.advance_ending_sessions_and_subscriptions(at, sent, &mut left);
         }
+
         let mut work = Work::Idle;
         if !self.is_draining {
             self.run_timers(at, sent, left);
@@ -230,12 +233,14 @@ impl SessionOwner {
         if !is_held && !self.endings.iter().all(|ending| ending.is_waiting(&self.state)) {
             work = Work::Left;
         }
+
         self.route_queued_relay_events(at, sent);
         let fresh_max =
             self.state.shared.limits.session_bytes_max / self.state.shared.owners.cores() / UNFLUSHED_DIVISOR;
         if !self.is_mid_message || self.state.book.unflushed_bytes() > fresh_max {
             self.state.book.flush(sent);
         }
+
         self.timers.end_iteration(!self.is_draining && self.state.book.session_with_due_timer(at.now).is_some());
         self.state.ledger.commit();
         work
@@ -249,6 +254,7 @@ impl SessionOwner {
     fn attach_stream(&mut self, at: Moment, sent: &mut Outbound, core: CoreId, wanted: AttachRequest) {
         let AttachRequest { conn, session: name, heartbeat, last_event_id } = wanted;
         let options = self.stream_options.remove(&(core, conn)).unwrap_or_default();
+
         let refusal = |status, message: &'static str| Err(PostRejection { status, message: message.into() });
         let found = match self.state.book.find(&name, at.now) {
             SessionLookup::Open(session) => Ok(session),
@@ -262,6 +268,7 @@ impl SessionOwner {
             Ok(session) => session,
             Err(refusal) => return sent.push_back((core, SessionMail::Attached { conn, attached: Err(refusal) })),
         };
+
         if let Some(version) = options.version {
             lifecycle::set_envelope_version(&mut self.state, at, session, version);
         }
@@ -269,17 +276,20 @@ impl SessionOwner {
             lifecycle::set_heartbeat(&mut self.state, at, sent, session, interval);
         }
         self.route_queued_relay_events(at, sent);
+
         worker_leases::attach_stream(&mut self.state, at, session, (core, conn), options);
         let Some(open) = self.state.book.get_mut(session) else { return };
         // In a new session, `Last-Event-ID` comes from an earlier one, whose version is unknown.
         open.is_version_chosen |= last_event_id.is_some() && open.stage == SessionStage::Ready;
         let attached = Ok(AttachReply { session, heartbeat: open.heartbeat });
         sent.push_back((core, SessionMail::Attached { conn, attached }));
+
         let reader = LogReader::for_new_stream(&mut self.state, at, session, (core, conn), last_event_id);
         if let Some(open) = self.state.book.get_mut(session).filter(|open| open.stage == SessionStage::Opened) {
             open.stage = SessionStage::Ready;
             lifecycle::save_session(&mut self.state, session);
         }
+
         self.state.book.refresh_session_timer_and_accounting(session);
         self.send_next_page(at, sent, reader);
     }
@@ -396,6 +406,7 @@ impl SessionOwner {
                 let is_repeat = |entry: &LedgerEntry| matches!(entry, LedgerEntry::Resubscribed(..));
                 let (repeats, failed): (Vec<_>, Vec<_>) =
                     self.state.ledger.take_entries_of_finished_commits(ticket).into_iter().partition(is_repeat);
+
                 let sessions = mark_event_commits_finished(&mut self.state, &failed, false);
                 failed.into_iter().rev().for_each(|entry| roll_back_ledger_entry(&mut self.state, at, sent, entry));
                 repeats.into_iter().for_each(|entry| self.complete_ledger_entry(at, sent, entry));

@@ -49,6 +49,7 @@ impl SessionOwner {
         let post = PostRef { core: from, post: Some(part.post) };
         let found = find_or_open_session(&mut self.state, at, &part);
         self.route_queued_relay_events(at, sent);
+
         match found {
             Ok(Some(session)) => {
                 self.posting = self.state.book.get(session).map(|open| (session, open.tenant.clone()));
@@ -67,6 +68,7 @@ impl SessionOwner {
                 return None;
             }
         }
+
         // Even if the session has ended since the last iteration, the events accepted until then must be routed.
         self.finish_post_part(sent, post, &mut part);
         sent.push_back((from, SessionMail::Posted { post: part.post, outcome: Ok(part.outcome) }));
@@ -87,6 +89,7 @@ impl SessionOwner {
             session.last_client = at.now;
             session.last_traffic = at.now;
         }
+
         let tenant = session.tenant.clone();
         let origin = Origin { session: Some(of), tenant: tenant.clone(), is_logged: true };
         let mut may_batch = true;
@@ -96,6 +99,7 @@ impl SessionOwner {
                 part.taken.extend(part.events.drain(..count));
                 continue;
             }
+
             let Some((index, event)) = part.events.pop_front() else { break };
             let before = self.state.ledger.edit_count();
             let ending = self.endings.len();
@@ -113,6 +117,7 @@ impl SessionOwner {
                         begun.set_waiting_post(post, index, Arc::clone(&event));
                         part.endings += 1;
                     }
+
                     // A subscription request's failure is reported by an event, not in the response.
                     if waits && event.kind() != "subscription.requested" {
                         part.stored.push((index, Arc::clone(&event)));
@@ -123,8 +128,10 @@ impl SessionOwner {
                     }
                 }
             }
+
             self.route_queued_relay_events(at, sent);
         }
+
         self.state.book.refresh_session_timer_and_accounting(of);
     }
 
@@ -157,6 +164,7 @@ impl SessionOwner {
         if state.book.get(of).is_none_or(OpenSession::has_ended) {
             return Err(session_closed_error());
         }
+
         let named = event.member(EventMember::TenantId);
         if named.is_some() && named != tenant.as_deref() {
             return Err(SessionProtocolError::new(
@@ -164,17 +172,20 @@ impl SessionOwner {
                 "tenant_id: the event names a different tenant from the one that its session belongs to",
             ));
         }
+
         let action = ControlAction::from_event(event)?;
         if matches!(action, ControlAction::Close) {
             self.endings.push_back(SessionEnding::of_session(state, at, of, SessionEnd::Closed, Arc::clone(event)));
             return Ok(());
         }
+
         let origin =
             Origin { session: Some(of), tenant: tenant.clone(), is_logged: action.is_appended_to_session_log(event) };
         if routing::deliver(state, at, event, &origin) == Err(NotStored) {
             emit_event_rejected(state, at, of, event);
             return Err(not_stored_error());
         }
+
         self.apply_control_action(at, sent, of, event, action);
         Ok(())
     }
@@ -196,6 +207,7 @@ impl SessionOwner {
                 lifecycle::set_envelope_version(state, at, of, event.version());
             }
         }
+
         match action {
             ControlAction::Nothing
             | ControlAction::Heartbeat(None)
@@ -248,6 +260,7 @@ impl SessionOwner {
                 routed.events.drain(..count);
                 continue;
             }
+
             let Some((index, event)) = routed.events.pop_front() else { break };
             let before = self.state.ledger.edit_count();
             let outcome = if event.tracking_receipt().needs_overflow_dead_letters() {
@@ -261,10 +274,12 @@ impl SessionOwner {
                 routed.stored.push((index, event));
             }
         }
+
         if !routed.events.is_empty() || self.fanout.is_some() {
             self.state.ledger.await_commit_for_partial_post(routed.post, None, &mut routed.stored);
             return Some(routed);
         }
+
         let RoutedEvents { post, stored, failed, .. } = *routed;
         if stored.is_empty() {
             self.state.ledger.send_post_commit_result(sent, post, failed);
@@ -328,6 +343,7 @@ fn find_or_open_session(
 ) -> Result<Option<SessionRef>, PostRejection> {
     let refusal = |status, message: &'static str| Err(PostRejection { status, message: message.into() });
     let version = part.events.front().filter(|_| part.opens).map(|(_, event)| event.version());
+
     match state.book.find(&part.session, at.now) {
         SessionLookup::Open(session) => Ok(Some(session)),
         // The session ended after the first part, so the remaining events are rejected one by one.

@@ -108,6 +108,7 @@ impl LogReplay {
         if !is_wanted {
             return ReplayProgress::Over;
         }
+
         if !session.viewers.has_live() {
             self.undrained = CoreMask::NONE;
             return ReplayProgress::Waits;
@@ -116,6 +117,7 @@ impl LogReplay {
         if !self.is_confirmed || !self.undrained.is_empty() || !has_room {
             return ReplayProgress::Waits;
         }
+
         // Below the start of the log, the database may still have events that are pending.
         let sequence = self.next;
         let oldest = session.oldest();
@@ -126,15 +128,18 @@ impl LogReplay {
             self.gap = is_skipped.then(|| log_lookup::next_possible_sequence(state, self.session, self.after) - 1);
             self.is_start_checked = true;
         }
+
         if sequence >= self.end {
             self.emit_replayed_event(state, at);
             return ReplayProgress::Over;
         }
+
         // If an ack could not be stored, its delivery returns and would collide with the replayed one.
         let key = PendingKey { sequence, subscription: self.subscription };
         if state.ledger.is_delivery_ack_unstored(self.session, key) {
             return ReplayProgress::Waits;
         }
+
         let posted = log_lookup::read_event(state, at, self.session, sequence);
         let next = log_lookup::next_possible_sequence(state, self.session, sequence);
         let missing_from = match posted {
@@ -150,6 +155,7 @@ impl LogReplay {
                 sequence + 1
             }
         };
+
         if missing_from < next.min(oldest).min(self.end) {
             self.gap = Some(next.min(oldest).min(self.end) - 1);
         }
@@ -164,17 +170,20 @@ impl LogReplay {
         let Some(session) = state.book.get_mut(self.session) else { return };
         let subscription = session.subscriptions.get_mut(&self.subscription);
         let Some(subscription) = subscription.filter(|known| known.filter.matches(&subject(event))) else { return };
+
         subscription.last_sequence = subscription.last_sequence.max(sequence);
         let mode = if event.is_trackable() { subscription.mode } else { DeliveryMode::BestEffort };
         let is_queued = mode.is_tracked() && session.deliveries.queues().options(self.subscription).is_some();
         let previous = std::mem::replace(&mut self.last, sequence);
         self.replayed += 1;
+
         if session.deliveries.get(key).is_some() {
             if !is_queued {
                 attempts::send_attempt(state, at, self.session, key, logged, None);
             }
             return state.book.refresh_session_timer_and_accounting(self.session);
         }
+
         let mut attempt = None;
         if mode.is_tracked() {
             let pending = Pending::new(event.id(), event.retry().unwrap_or_default(), expires_at(event, at), previous);
@@ -188,6 +197,7 @@ impl LogReplay {
                 state.ledger.add_edit(track, Some(LedgerEntry::Tracked(self.session, key)));
             }
         }
+
         let cursor = session.cursor(sequence);
         let stamp = DeliveryStamp { mode, place: Some((sequence, &cursor)) };
         if !is_queued

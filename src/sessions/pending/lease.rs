@@ -173,6 +173,7 @@ impl Deliveries {
                 .take(SAME_ID_MAX);
             keys.extend(named.map(|(task, ())| task.key()));
         }
+
         let mut examined = keys.len();
         let mut is_held = false;
         let is_unambiguous = keys.iter().all(|key| key.sequence == keys[0].sequence);
@@ -197,6 +198,7 @@ impl Deliveries {
                 }
             }
         }
+
         if let Some(worker) = report.worker.flatten().filter(|_| !is_held && report.attempt.is_some()) {
             earliest.insert(Some(worker), 0);
         }
@@ -210,6 +212,7 @@ impl Deliveries {
                 self.restart_timeout(key, now);
             }
         }
+
         LeaseRenewal { examined, is_held }
     }
 

@@ -431,10 +431,12 @@ impl Deliveries {
         self.extend_timeout_after_earlier_acks(key);
         let entry = self.get(key).filter(|entry| !entry.is_expired_or_exhausted(now))?;
         let again = entry.attempts > 0;
+
         if !entry.is_in_flight(now) {
             if entry.next_retry_at().is_some_and(|at| !at.is_due(now)) {
                 return None;
             }
+
             let order = self.progress.allocate_send_number();
             let is_queued = self.queues.options(key.subscription).is_some();
             self.modify_delivery_and_reindex(key, |entry| {
@@ -453,6 +455,7 @@ impl Deliveries {
                 }
             });
         }
+
         self.get(key).map(|entry| Attempt { number: entry.attempts(), again })
     }
 

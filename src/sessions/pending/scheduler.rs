@@ -129,11 +129,13 @@ where
         if !self.has_prefetch_credit(worker, head) {
             return None;
         }
+
         let LaneHead { risk, options, holder, .. } = head;
         let healthy_from = self.yield_to_healthier_worker_until(worker, risk)?;
         let is_prefetch_doubted = self.deliveries.fleet.is_prefetch_doubted;
         let safe_from =
             worker.earliest_safe_attempt_time(risk, options.prefetch, holder.is_none(), is_prefetch_doubted)?;
+
         let prefers_health = risk.is_retry || risk.is_last;
         let packs_suspects = risk.is_suspect && options.prefetch < usize::MAX;
         Some(WorkerOffer {
@@ -207,12 +209,14 @@ impl Deliveries {
             is_outage: OnceCell::new(),
             new_worker: QueueWorker::default(),
         };
+
         // Only the oldest suspect gets a reservation.
         let reservation = self
             .queues
             .first_delivery_of_each_lane()
             .filter_map(|head| scheduler.reserve_worker_for_crash_suspect(head))
             .min();
+
         let next = self
             .queues
             .first_delivery_of_each_lane()

@@ -182,12 +182,14 @@ impl Deliveries {
         let leases = self.leases_held_by(id);
         // Each crash in a loop needs a new task, so a lease that was kept before is no sign of one.
         let was_busy = leases.iter().any(|(_, key)| !self.is_lease_kept_after_reconnect(*key));
+
         let Some(worker) = self.fleet.workers.get_mut(&id) else {
             if let (crashes @ 1.., None) = (self.fleet.crashes, resumed) {
                 self.fleet.workers.insert(id, QueueWorker { crashes, failed_at: Some(now), ..QueueWorker::default() });
             }
             return Vec::new();
         };
+
         worker.missed = None;
         worker.has_missed_several = false;
         if resumed.is_none() {
@@ -196,6 +198,7 @@ impl Deliveries {
             worker.probation_ends = None;
             worker.first_reported = None;
         }
+
         let mut lost = Vec::new();
         for (_, key) in leases {
             let expects_resume = self.queues.options(key.subscription).is_some_and(|queue| queue.is_named);

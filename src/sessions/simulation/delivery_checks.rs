@@ -83,12 +83,14 @@ impl World {
                 letters.entry((&row.subscription_id, &row.event_id)).or_default().push(row);
             }
         }
+
         for subscription in self.subscriptions.iter().filter(|one| one.is_tracked()) {
             let Some(id) = &subscription.id else { continue };
             for (event, sent) in self.sent.iter().enumerate().filter(|(_, sent)| sent.is_trackable()) {
                 let event_id = format!("e{event}");
                 let letters = letters.get(&(&**id, &*event_id)).map_or(&[][..], |letters| letters);
                 assert!(letters.len() <= 1 || self.redriven.contains(&event), "{letters:?}");
+
                 let made = letters.first().map(|letter| letter.created_at_ms - WALL_MS);
                 let may_return = self.may_be_redelivered(subscription);
                 if sent.outcome == PostOutcome::Failed && self.has_one_core() && !may_return && !sent.has_overflowed {
@@ -97,6 +99,7 @@ impl World {
                         "a dead letter was created after the POST failed: {event} {sent:?} {letters:?}"
                     );
                 }
+
                 let acked = self.first_ack_time(subscription, event);
                 // The ack of an overflowing event is about another subscription of the session.
                 let is_unrelated = may_return
@@ -111,6 +114,7 @@ impl World {
                         self.acks_and_nacks_for_event(event)
                     );
                 }
+
                 let must = sent.outcome == PostOutcome::Accepted
                     && self.subscriptions_outlast_timeouts()
                     && self.must_receive_event(subscription, sent)
@@ -212,6 +216,7 @@ impl World {
             .filter(|reply| reply.refuses.is_some())
             .map(|reply| event_index_from_id(&reply.event).unwrap_or(NOTICE))
             .collect();
+
         let mut all: BTreeMap<DeliveryKey, Attempts> = BTreeMap::new();
         let mut subscriptions = BTreeMap::new();
         let mut shared = BTreeSet::new();
@@ -233,6 +238,7 @@ impl World {
                 _ => {}
             }
         }
+
         for (key, attempts) in &all {
             let Attempts { event, policy, begun, last } = attempts;
             if let Some(subscription) = subscriptions
@@ -246,6 +252,7 @@ impl World {
                     self.acks_and_nacks_for_event(*event)
                 );
             }
+
             assert!(begun.len() <= policy.max_attempts as usize, "{key:?} of {event} had too many attempts: {begun:?}");
             // When a worker of a shared queue fails, the next attempt begins at once.
             if shared.contains(&(key.0, key.2)) && !self.is_steady {

@@ -40,6 +40,7 @@ impl World {
                 assert!(may, "a stream of {session} did not receive {place:?}: {missed:?}");
             }
         };
+
         let mut before: Option<ParsedCursor> = None;
         for mark in marks {
             match mark {
@@ -62,6 +63,7 @@ impl World {
                 }
             }
         }
+
         if let Some(before) = before.filter(|_| is_connected) {
             may_miss(&before, None);
         }
@@ -76,11 +78,13 @@ impl World {
                 None => self.check_relay_event(session, logged),
             }
         }
+
         for (event, (sent, times)) in self.sent.iter().zip(times).enumerate() {
             let subscriptions = || self.subscriptions.iter().filter(|one| one.session == session);
             let is_own = sent.session == session && sent.is_logged();
             let must = is_own || subscriptions().any(|one| self.must_receive_event(one, sent));
             let may = is_own || subscriptions().any(|one| self.may_receive_event(one, sent));
+
             let is_kept = self.has_large_logs
                 || subscriptions().any(|one| one.mode == "replayable" && self.was_subscribed_before_post(one, sent));
             let is_there = is_kept
@@ -88,6 +92,7 @@ impl World {
                 && !sent.expires
                 && sent.begun > self.began
                 && !self.may_session_have_ended(session);
+
             let least =
                 usize::from(must && is_there && !sent.has_overflowed && !self.may_use_work_queue(session, sent.kind));
             let most = usize::from(may && sent.outcome != PostOutcome::Rejected);

@@ -68,16 +68,19 @@ impl SseClient {
             }
             return None;
         }
+
         let field = |name: &str| message.lines().find_map(|line| line.strip_prefix(name));
         // The id of an unlogged `session.ready` does not move the position.
         let id = field("id: ").filter(|_| field("event: ") != Some("session.ready") || message.contains("\"cursor\":"));
         if let Some(id) = id {
             self.last_id = Some(id.to_owned());
         }
+
         let Some(data) = field("data: ") else {
             self.marks.extend(id.map(|id| StreamProgress::Seen(id.to_owned())));
             return None;
         };
+
         let place = text_after_last(data, "\"cursor\":\"").and_then(|cursor| {
             let (incarnation, sequence) = cursor.split_once('.')?;
             Some(ParsedCursor { incarnation: incarnation.to_owned(), sequence: sequence.parse().ok()? })
@@ -86,6 +89,7 @@ impl SseClient {
             self.marks.push(StreamProgress::Got(place.clone()));
         }
         assert!(id.is_none() || place.is_some(), "a message with an id must have a position: {message}");
+
         let named = text_after_first(data, "\"id\":\"").unwrap();
         assert!(id.is_none_or(|id| id == named), "{message}");
         let kind = field("event: ").unwrap().to_owned();

@@ -39,6 +39,7 @@ pub fn handle_due_deliveries(state: &mut OwnerState, at: Moment, of: SessionRef,
         if !session.viewers.is_empty() {
             session.last_traffic = at.now;
         }
+
         let is_extended = session.deliveries.extend_timeout_after_earlier_acks(key);
         if !is_extended {
             session.deliveries.record_lease_timeout(key, at.now);
@@ -48,6 +49,7 @@ pub fn handle_due_deliveries(state: &mut OwnerState, at: Moment, of: SessionRef,
             *left -= usize::from(timers % TIMERS_PER_DELIVERY == 0);
             continue;
         }
+
         *left -= 1;
         match log_lookup::read_event(state, at, of, key.sequence) {
             LogRead::Loading => return,
@@ -115,6 +117,7 @@ pub(super) fn send_attempt(
     let before = session.deliveries.get(key).map_or(0, Pending::attempts);
     let Some((attempt, lease)) = start_lease(&mut session.deliveries, key, &logged.event, at) else { return };
     let Some(subscription) = session.subscriptions.get(&key.subscription) else { return };
+
     let PendingKey { sequence, subscription: number } = key;
     state.ledger.add_edit_retried_until_stored(Edit::Attempt {
         session: session.incarnation,
@@ -124,11 +127,13 @@ pub(super) fn send_attempt(
         at_ms,
     });
     state.metrics.session_retries.add(u64::from(attempt.is_retry(before)));
+
     let notice = attempt.again.then(|| {
         let payload = relay_events::redelivered_payload(logged.event.id(), &subscription.id, attempt.number);
         let cursor = session.cursor(session.first_unreadable_sequence() - 1);
         state.announcer.build_event_outside_log("event.redelivered", &session.name, &cursor, &payload, at.time)
     });
+
     let cursor = session.cursor(sequence);
     let stamp = DeliveryStamp { mode: logged.mode.max(subscription.mode), place: Some((sequence, &cursor)) };
     // A client's position in the log must never move back.
@@ -136,6 +141,7 @@ pub(super) fn send_attempt(
     session.last_shown = session.last_shown.max(sequence);
     let messages = notice.iter().map(|notice| (notice, false, BESIDE_THE_LOG, None));
     let messages = messages.chain([(&logged.event, has_id, stamp, Some(lease))]);
+
     if let Some((worker, (stream, is_named))) = to.zip(to.and_then(|worker| session.viewers.worker_stream(worker))) {
         session.deliveries.assign_worker(key, worker, is_named);
         if let Some(worker) = session.viewers.get_mut(stream).and_then(|attached| attached.name.clone()) {
@@ -149,6 +155,7 @@ pub(super) fn send_attempt(
                 timeout_ms: lease.ack_timeout_ms,
             }));
         }
+
         let mut text = Vec::new();
         messages.for_each(|(event, has_id, stamp, lease)| {
             write_event_with_attempt(&mut text, event, has_id.then(|| event.id()), &stamp, lease, session.version)
@@ -160,6 +167,7 @@ pub(super) fn send_attempt(
             _ = state.book.queue_live_event_with_attempt(of, event, has_id, &stamp, lease)
         });
     }
+
     if let Some(notice) = notice {
         state.announcer.enqueue(of, Arc::new(notice), false);
     }

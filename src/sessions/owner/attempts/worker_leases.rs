@@ -53,12 +53,14 @@ pub(crate) fn detach_stream(
     let Some(session) = state.book.get_mut(of) else { return };
     let Some(attached) = session.viewers.get_mut(stream) else { return };
     session.last_client = at.now;
+
     let why = match why {
         _ if attached.is_dismissed => Departure::Orderly,
         Departure::Failure if attached.is_draining => Departure::Declared,
         _ => why,
     };
     session.deliveries.record_worker_departure(attached.worker, why, at.now);
+
     let may_return = attached.name.is_some() && !attached.is_draining && (attached.is_dismissed || !grace.is_zero());
     if may_return && session.deliveries.has_worker_record(attached.worker) {
         session.deliveries.keep_leases_for_reconnect(
@@ -69,6 +71,7 @@ pub(crate) fn detach_stream(
         session.last_traffic = at.now;
         return session.viewers.detach_keeping_worker_id(stream);
     }
+
     let held = session.deliveries.remove_worker(attached.worker);
     session.viewers.detach(stream.0, stream.1);
     session.is_version_chosen &= !session.viewers.is_empty();
@@ -106,6 +109,7 @@ fn revoke_leases(state: &mut OwnerState, at: Moment, of: SessionRef, keys: Vec<P
     for key in keys {
         session.last_traffic = at.now;
         session.deliveries.revoke_lease(key, why, at.now);
+
         let Some(pending) = session.deliveries.get(key) else { continue };
         let session = session.incarnation;
         let PendingKey { sequence, subscription } = key;
@@ -116,6 +120,7 @@ fn revoke_leases(state: &mut OwnerState, at: Moment, of: SessionRef, keys: Vec<P
             worker_failures: pending.is_suspected_of_crashing_workers().into(),
         };
         state.ledger.add_delivery_edit(DeliveryEdit::ReleaseLease(row));
+
         // Without this row, a restart would give back the attempt that the failure used.
         if let Some(nack) = pending.nack().filter(|_| state.ledger.can_accept_edits()) {
             let attempt = pending.attempts();

@@ -165,6 +165,7 @@ impl Ledger {
         if window.is_zero() {
             return;
         }
+
         let is_crowded = self.recent.insert(fingerprint, at.now.after(window), capacity);
         if is_crowded {
             shared.metrics.core_feature_metrics(self.core.0.into()).session_fingerprints_dropped.increment();
@@ -175,6 +176,7 @@ impl Ledger {
                  producer's retry of one would be delivered again"
             );
         }
+
         self.unstored.push_back((self.ticket + 1, fingerprint));
         self.recent_events_row_mut(at, shared).push_fingerprint(session, fingerprint.0);
     }

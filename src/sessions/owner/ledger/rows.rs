@@ -60,6 +60,7 @@ pub fn trim(replayable: &mut OpenSession, now: Now) -> Option<[Edit; 2]> {
     if covered < next && replayable.steps.back().is_none_or(is_step) {
         replayable.steps.push_back((now, next));
     }
+
     let mut keeps_from = None;
     while let Some(span) = replayable.restored.front()
         && (span.expires_at.is_due(now) || span.events_from_here + (next - replayable.begins) > RETENTION_EVENTS_MAX)
@@ -73,6 +74,7 @@ pub fn trim(replayable: &mut OpenSession, now: Now) -> Option<[Edit; 2]> {
         keeps_from = Some(*sequence);
         replayable.steps.pop_front();
     }
+
     let keeps_from = keeps_from.filter(|from| *from > since)?;
     replayable.replayable_since = Some(keeps_from);
     let drop = Edit::DropEvents { session: replayable.incarnation, sequences: since..keeps_from };

@@ -32,11 +32,13 @@ pub(super) fn retain_accepting_subscriptions(
     let mut taken = 0;
     let mut skips_own = false;
     let mut repeats = Vec::new();
+
     matched.retain(|&MatchedSubscription { by, mode }| {
         let Some(session) = state.book.get(by.session).filter(|_| mode.is_tracked()) else { return true };
         let incarnation = session.incarnation;
         let is_id_limit_reached = session.deliveries.is_event_id_at_limit(event.id());
         let fingerprint = content.for_subscription(incarnation, by.number);
+
         if state.ledger.dedup_window().contains(fingerprint, at.now) {
             event.mark_subscriber_matched();
             event.tracking_receipt().mark_duplicate();
@@ -49,10 +51,12 @@ pub(super) fn retain_accepting_subscriptions(
             state.ledger.record_fingerprint(incarnation, fingerprint, at, &state.shared);
             return true;
         }
+
         state.spent += 1;
         skips_own |= own == Some(by.session);
         false
     });
+
     // A session that already has the event does not get it again through a best-effort subscription. `repeats` is
     // sorted, because `matched` is.
     matched.retain(|one| one.mode.is_tracked() || repeats.binary_search(&one.by.session).is_err());
@@ -107,6 +111,7 @@ pub(crate) fn dead_letter_for_subscriptions_at_capacity(
     if !state.ledger.can_accept_edits() {
         return Err(NotStored);
     }
+
     let own: Vec<_> = event
         .tracking_receipt()
         .subscriptions_at_capacity()
@@ -114,11 +119,13 @@ pub(crate) fn dead_letter_for_subscriptions_at_capacity(
         .filter(|full| full.core == state.core)
         .cloned()
         .collect();
+
     let content = Fingerprint::from_event(event.json());
     for FullSubscription { address: [slot, generation, number], .. } in own {
         let of = SubscriptionRef { session: SessionRef { slot, generation }, number };
         let session = state.book.get(of.session).filter(|session| session.subscriptions.contains_key(&number));
         let Some(incarnation) = session.map(|session| session.incarnation) else { continue };
+
         // A retry gets no second dead letter, but is delivered once there is room.
         let fingerprint = content.for_subscription(incarnation, number).for_overflow_dead_letter();
         if state.ledger.dedup_window().contains(fingerprint, at.now) {
@@ -128,6 +135,7 @@ pub(crate) fn dead_letter_for_subscriptions_at_capacity(
             store_overflow_dead_letter(state, at, event, of);
         }
     }
+
     Ok(())
 }
 

@@ -52,6 +52,7 @@ impl BatchFanout {
         if events.len() < 2 || origin.session.is_some_and(is_stored) {
             return None;
         }
+
         let mut groups: Vec<(Subject<'_>, Vec<MatchedSubscription>, EventBits)> = Vec::new();
         let mut count = 0;
         let mut matches = 0;
@@ -72,15 +73,18 @@ impl BatchFanout {
             }
             count += 1;
         }
+
         if count < 2 {
             return None;
         }
+
         let mut targets = Vec::with_capacity(matches + groups.len());
         for (_, matched, bits) in groups {
             targets.extend(origin.session.map(|own| (own, None, bits)));
             targets.extend(matched.iter().map(|one| (one.by.session, Some(one.by.number), bits)));
         }
         targets.sort_by_key(|(session, ..)| *session);
+
         let events = events.iter().take(count).map(|(_, event)| PreparedEvent::new(&state.book, Arc::clone(event)));
         let events: Vec<_> = events.collect();
         Some(Self { packed: batch_append::pack_log_records(&events), events, targets, done: 0 })
@@ -110,9 +114,11 @@ impl BatchFanout {
             if bytes >= BYTES_PER_TURN {
                 break;
             }
+
             self.done += targets.len();
             let to = targets[0].0;
             let Some(session) = state.book.get_mut(to).filter(|session| !session.has_ended()) else { continue };
+
             let all = targets.iter().fold(0, |all, (_, _, bits)| all | bits);
             for (_, number, bits) in targets {
                 let Some(known) = number.and_then(|number| session.subscriptions.get_mut(&number)) else { continue };
@@ -122,6 +128,7 @@ impl BatchFanout {
             if let Some(row) = rows::reserve_sequences(session) {
                 state.ledger.add_edit_retried_until_stored(Edit::SaveSession(row));
             }
+
             events.clear();
             events.extend(self.events.iter().enumerate().filter(|(bit, _)| (all >> bit) & 1 == 1).map(|(_, one)| one));
             let packed = (events.len() == self.events.len()).then_some(&self.packed);
@@ -129,6 +136,7 @@ impl BatchFanout {
             state.spent += events.len();
             state.book.refresh_session_timer_and_accounting(to);
         }
+
         (self.done < self.targets.len()).then_some(self)
     }
 }

@@ -21,6 +21,7 @@ pub(super) fn send_event_to_live_streams(
 ) {
     let Some(session) = state.book.get_mut(to).filter(|session| session.viewers.has_live()) else { return };
     let LoggedDelivery { sequence, mode, .. } = *delivery;
+
     let mut highest = delivery.attempt;
     let mut is_queued = mode.is_tracked();
     for &subscription in &delivery.subscriptions {
@@ -31,6 +32,7 @@ pub(super) fn send_event_to_live_streams(
         if delivery.attempt.is_some() {
             break;
         }
+
         let key = PendingKey { sequence, subscription };
         let Some((attempt, stamp)) = start_lease(&mut session.deliveries, key, event, at) else { continue };
         highest = highest.max(Some(stamp));
@@ -47,6 +49,7 @@ pub(super) fn send_event_to_live_streams(
             });
         }
     }
+
     // The subscriptions may have become work queues while the event was held.
     if !is_queued {
         session.last_shown = sequence;

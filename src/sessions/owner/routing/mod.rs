@@ -75,6 +75,7 @@ pub fn redrive(
     if !state.ledger.can_accept_edits() {
         return None;
     }
+
     let matched: Vec<MatchedSubscription> = if is_afresh {
         let origin = Origin { session: None, tenant: letter.tenant.as_deref().map(Arc::from), is_logged: true };
         state
@@ -86,6 +87,7 @@ pub fn redrive(
     } else {
         find_redrive_subscription(state, letter, event).into_iter().collect()
     };
+
     admission::record_redrive_fingerprints(state, at, event, &matched);
     for matched in matched.chunk_by(|one, next| one.by.session == next.by.session) {
         if let Some(first) = matched.first() {
@@ -144,6 +146,7 @@ fn append_to_log_and_send(
     if is_expired && !matched.iter().any(|matched| matched.mode.is_tracked()) {
         return;
     }
+
     let mode = matched.iter().map(|matched| matched.mode).max().unwrap_or_default();
     let Some(session) = state.book.get(to) else { return };
     // No producer retries the relay's own notices, so they cannot arrive twice if their commit fails.
@@ -154,10 +157,12 @@ fn append_to_log_and_send(
     let mut tracked = matched.iter().filter(|matched| matched.mode.is_tracked());
     let is_queued =
         mode.is_tracked() && tracked.all(|matched| deliveries.queues().options(matched.by.number).is_some());
+
     if !is_queued && !is_held && (mode.is_tracked() || !deliveries.is_empty()) {
         state.book.pause_streams_if_window_full(to, event.json().len());
     }
     let Some(sequence) = state.book.append(to, event, mode, expires_at) else { return };
+
     let Some(session) = state.book.get_mut(to) else { return };
     let has_live = session.viewers.has_live();
     if has_live {
@@ -166,6 +171,7 @@ fn append_to_log_and_send(
     if awaits_commit {
         session.deliveries.hold_until_committed(sequence);
     }
+
     if mode.is_tracked() || session.replayable_since.is_some() {
         state.ledger.add_edit(Edit::SaveEvent(rows::event(session, event, sequence, mode, at)), None);
     }
@@ -173,11 +179,13 @@ fn append_to_log_and_send(
         state.ledger.add_edit_retried_until_stored(Edit::SaveSession(row));
     }
     trim_history(state, at, to);
+
     let is_id_limit_reached = mode.is_tracked()
         && state.book.get(to).is_some_and(|session| session.deliveries.is_event_id_at_limit(event.id()));
     for matched in matched {
         track_delivery(state, at, matched, event, sequence, expires_at, is_id_limit_reached);
     }
+
     // An expired event is logged only so that it can become a dead letter.
     if !is_expired && !is_queued {
         let subscriptions = matched.iter().filter(|one| one.mode.is_tracked()).map(|one| one.by.number).collect();
@@ -188,6 +196,7 @@ fn append_to_log_and_send(
             live_streams::send_event_to_live_streams(state, at, to, event, &delivery)
         }
     }
+
     state.book.refresh_session_timer_and_accounting(to);
 }
 
@@ -213,12 +222,14 @@ fn track_delivery(
     let SubscriptionRef { session: of, number } = to.by;
     let is_full = to.mode.is_tracked()
         && (is_id_limit_reached || !admission::has_capacity_for_pending_deliveries(state, to.by, 1));
+
     let Some(session) = state.book.get_mut(of) else { return };
     let Some(subscription) = session.subscriptions.get_mut(&number) else { return };
     let previous = std::mem::replace(&mut subscription.last_sequence, sequence);
     if !to.mode.is_tracked() {
         return;
     }
+
     event.mark_subscriber_matched();
     let key = PendingKey { sequence, subscription: number };
     let now_ms = unix_millis(at.time);
@@ -230,6 +241,7 @@ fn track_delivery(
         let error = String::from_utf8(admission::too_many_pending_error().to_json()).unwrap_or_default().into();
         pending = pending.with_failure(Nack { error, retryable: false }, at.now);
     }
+
     let mut row = rows::pending(session.incarnation, key, &pending, event);
     // The first attempt will begin right after the commit. Recording it now saves a second write.
     if session.viewers.has_live()
@@ -239,6 +251,7 @@ fn track_delivery(
         row.attempts = 1;
         row.last_attempt_at_ms = Some(now_ms);
     }
+
     session.deliveries.track(key, pending);
     state.ledger.add_edit(Edit::Track(row), Some(LedgerEntry::Tracked(of, key)));
 }
@@ -266,6 +279,7 @@ pub fn dead_letter(
         original: posted,
     };
     let payload = notice.payload_with_sequence(Some(key.sequence).filter(|sequence| *sequence > 0));
+
     if let Some(count) = state.shared.dead_letter_log.record_and_count_if_due(at.now) {
         let name = &session.name;
         let event = pending.event_id();
@@ -277,12 +291,14 @@ pub fn dead_letter(
             error.unwrap_or_default()
         );
     }
+
     // Announcing the dead letter of an `event.dead_lettered` could loop forever.
     let kind = value_at(posted, 0).and_then(|event| event.member("type")?.string());
     if kind.as_deref() != Some("event.dead_lettered") {
         let event = state.announcer.event("event.dead_lettered", &session.name, None, &payload, at.time);
         state.announcer.enqueue(of, Arc::new(event), true);
     }
+
     let row = DeadLetterRow {
         id: state.announcer.id("dl", at.time),
         session: session.name.to_string(),
@@ -294,9 +310,11 @@ pub fn dead_letter(
         payload: payload.into(),
     };
     state.metrics.session_dead_letters.increment();
+
     // Posting the event again is a way to retry it, so that must not count as a duplicate.
     let fingerprint = Fingerprint::from_event(posted).for_subscription(session.incarnation, key.subscription);
     state.ledger.remove_fingerprint(session.incarnation, fingerprint, at, &state.shared);
+
     if key.sequence == 0 {
         // The event was never pending, so its producer waits for this row.
         return state.ledger.add_edit(Edit::SaveDeadLetter(row), None);

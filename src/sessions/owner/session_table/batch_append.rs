@@ -73,6 +73,7 @@ impl SessionTable {
         if self.get(to).is_some_and(|session| !session.deliveries.is_empty()) {
             self.pause_streams_if_window_full(to, bytes);
         }
+
         if packed.and_then(|packed| self.extend_log(to, packed)).is_none() {
             for one in events {
                 self.push_to_log(to, one.note, &one.event);
@@ -80,17 +81,20 @@ impl SessionTable {
         }
         self.metrics.session_entries.add(events.len() as u64);
         self.update_log_size(to);
+
         if let Some(session) = self.get(to).filter(|session| !session.held.is_empty()) {
             for (sequence, one) in (session.log.next() - events.len() as u64..).zip(events) {
                 self.hold_event_back_from_streams(to, &one.event, LoggedDelivery::untracked(sequence));
             }
             return bytes;
         }
+
         let Some(session) = self.sessions.get_mut(to).filter(|session| session.viewers.has_live()) else {
             return bytes;
         };
         session.last_shown = session.log.next() - 1;
         session.last_traffic = now;
+
         let first = session.log.next() - events.len() as u64;
         // A cursor is a prefix followed by the sequence.
         let mut middle = [BEFORE_CURSOR, &session.cursor(0)].concat();
@@ -103,6 +107,7 @@ impl SessionTable {
                     write_event_with_attempt(text, &one.event, Some(one.event.id()), &stamp, None, session.version);
                     continue;
                 }
+
                 text.extend_from_slice(&one.head);
                 let start = text.len();
                 write_number(text, sequence);
@@ -112,6 +117,7 @@ impl SessionTable {
                 text.extend_from_slice(&one.tail);
             }
         });
+
         self.fresh_bytes += bytes;
         self.fresh.extend(is_first.then_some(to));
         bytes

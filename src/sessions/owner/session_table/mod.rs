@@ -251,6 +251,7 @@ impl SessionTable {
     pub fn refresh_session_timer_and_accounting(&mut self, at: SessionRef) {
         self.recount_dormant_subscriptions(at);
         let Some(session) = self.sessions.get_mut(at) else { return };
+
         let next = session.next_at(&self.shared.limits);
         if next != session.wakes_at {
             if let Some(before) = std::mem::replace(&mut session.wakes_at, next) {
@@ -258,12 +259,14 @@ impl SessionTable {
             }
             self.due.extend(next.map(|next| (next, at)));
         }
+
         let since =
             if session.deliveries.queues().is_empty() { None } else { session.deliveries.oldest_queued_since_ms() };
         if since != session.waiting_since_ms {
             self.waiting.remove(&(std::mem::replace(&mut session.waiting_since_ms, since).unwrap_or(0), at));
             self.waiting.extend(since.map(|since| (since, at)));
         }
+
         let after = session.retained_bytes();
         let pending = session.deliveries.len();
         let before = session.counted_bytes;
@@ -271,6 +274,7 @@ impl SessionTable {
         self.busy.update_pending_count(at, session, pending_before, pending);
         self.metrics.session_pending.raise(pending.saturating_sub(pending_before) as u64);
         self.metrics.session_pending.lower(pending_before.saturating_sub(pending) as u64);
+
         self.pool.release(before.saturating_sub(after));
         let more = after.saturating_sub(before);
         self.evict_log_events_to_free_bytes(more);

@@ -54,6 +54,7 @@ pub fn subscribe(state: &mut OwnerState, at: Moment, of: SessionRef, event: &Arc
             return None;
         }
     };
+
     if let Some(number) = wanted.existing {
         let end = session.log.next();
         if !wanted.is_unchanged {
@@ -68,6 +69,7 @@ pub fn subscribe(state: &mut OwnerState, at: Moment, of: SessionRef, event: &Arc
         state.ledger.add_entry_awaiting_commit(LedgerEntry::Resubscribed(of, number, Arc::clone(event)));
         return wanted.after.map(|after| LogReplay::new(of, number, Arc::clone(event), after, end));
     }
+
     let subscription = SessionSubscription {
         id: state.announcer.id("sub", at.time).into(),
         source: event.source().into(),
@@ -78,9 +80,11 @@ pub fn subscribe(state: &mut OwnerState, at: Moment, of: SessionRef, event: &Arc
         last_sequence: 0,
         is_over: false,
     };
+
     let number = session.next_subscription;
     session.next_subscription += 1;
     session.deliveries.set_subscription_options(number, wanted.options, at.now);
+
     let next = session.log.next();
     if session.reserved == 0 {
         session.reserved = next + SEQUENCES_RESERVED;
@@ -89,11 +93,13 @@ pub fn subscribe(state: &mut OwnerState, at: Moment, of: SessionRef, event: &Arc
         session.replayable_since.get_or_insert(next);
     }
     state.ledger.add_edit(Edit::SaveSession(rows::session(session)), None);
+
     let row = rows::subscription(session.incarnation, number, &subscription);
     session.subscription_bytes += subscription.bytes();
     session.subscriptions.insert(number, subscription);
     state.ledger.add_edit(Edit::SaveSubscription(row), Some(LedgerEntry::Subscribed(of, number, Arc::clone(event))));
     state.subscribers.insert(&state.book, SubscriptionRef { session: of, number });
+
     wanted.after.map(|after| LogReplay::new(of, number, Arc::clone(event), after, next))
 }
 
@@ -186,6 +192,7 @@ fn parse_request(
     if payload.text.len() > FILTER_BYTES_MAX {
         return Err(subscription_rejected_error(format!("the filter is larger than {FILTER_BYTES_MAX} bytes").into()));
     }
+
     let filter = SessionFilter::read(payload).map_err(subscription_rejected_error)?;
     let mode = match payload.non_null_member("delivery_mode") {
         None => DeliveryMode::BestEffort,
@@ -198,12 +205,14 @@ fn parse_request(
         .non_null_member("from_cursor")
         .map(|cursor| replay_start_sequence(session, cursor, mode))
         .transpose()?;
+
     let name = parse_queue_name(payload.text);
     if name.is_none() && payload.non_null_member("queue").is_some() {
         return Err(subscription_rejected_error(
             format!("queue must be a string of 1 to {NAME_BYTES_MAX} bytes without control characters").into(),
         ));
     }
+
     let candidates = session.subscriptions.iter().filter(|(_, one)| !one.is_over).filter_map(|(&number, known)| {
         let is_alike = known.mode == mode && known.filter == filter;
         let differs = || !is_alike || parse_stored_options(&known.posted, mode) != options;
@@ -215,10 +224,12 @@ fn parse_request(
             (Some(_), None) | (None, Some(_)) => is_alike.then_some((true, name.is_some(), number)),
         }
     });
+
     // Earlier versions created a second subscription for other options, so there may be several.
     let best = candidates.min();
     let existing = best.map(|(.., number)| number);
     let is_unchanged = best.is_some_and(|(_, differs, _)| !differs);
+
     if existing.and_then(|number| session.subscriptions.get(&number)).is_some_and(|known| known.mode != mode) {
         return Err(subscription_rejected_error(
             "queue: this queue has another delivery_mode; use that mode or another name".into(),
@@ -229,6 +240,7 @@ fn parse_request(
             format!("the session has reached its limit of {most} subscriptions; cancel one").into(),
         ));
     }
+
     Ok(SessionSubscriptionSpec { filter, mode, after, options, existing, is_unchanged })
 }
 
@@ -257,9 +269,11 @@ fn parse_delivery_options(
             number => Ok(number),
         }
     };
+
     let max_in_flight = number("max_in_flight", IN_FLIGHT_RANGE)?;
     let prefetch = number("prefetch", IN_FLIGHT_RANGE)?;
     let ack_timeout_ms = number("ack_timeout_ms", ACK_TIMEOUT_RANGE)?.map(|timeout| timeout as u64);
+
     let is_shared =
         match payload.non_null_member("distribution").map(|value| value.string().unwrap_or_default()).as_deref() {
             None => prefetch.is_some(),
@@ -267,12 +281,14 @@ fn parse_delivery_options(
             Some("shared") => true,
             Some(_) => return Err(subscription_rejected_error("distribution must be broadcast or shared".into())),
         };
+
     let max_in_flight = match (is_shared, prefetch) {
         (true, None) => max_in_flight.or(Some(SHARED_IN_FLIGHT)),
         (true, Some(_)) => max_in_flight.or(Some(usize::MAX)),
         // Every stream holds every delivery, so both options limit the same number.
         (false, _) => max_in_flight.into_iter().chain(prefetch).min(),
     };
+
     let prefetch = prefetch.unwrap_or(usize::MAX);
     let is_named = parse_queue_name(payload.text).is_some();
     let queue = max_in_flight.map(|max_in_flight| QueueOptions { max_in_flight, prefetch, is_shared, is_named });

@@ -28,6 +28,7 @@ const SUPERSEDED_MAX: usize = 8;
 /// Gives a subscription the options of `request`, which differ from its current ones.
 pub(super) fn update_options(state: &mut OwnerState, at: Moment, of: SubscriptionRef, request: &SessionEvent) {
     state.subscribers.update_id_index(&state.book, of, false);
+
     let posted = request.payload().text;
     let Some(session) = state.book.get(of.session) else { return };
     let Some(known) = session.subscriptions.get(&of.number) else { return };
@@ -40,6 +41,7 @@ pub(super) fn update_options(state: &mut OwnerState, at: Moment, of: Subscriptio
             .and_then(|index| remove_superseded_request(state, of.session, index));
         earlier.map_or_else(|| state.announcer.id("sub", at.time).into(), |earlier| earlier.id)
     };
+
     let source = request.source().into();
     let row = 0;
     let replaced = replace_current_request(
@@ -54,6 +56,7 @@ pub(super) fn update_options(state: &mut OwnerState, at: Moment, of: Subscriptio
         }
         _ => drop_all_superseded_requests(state, of),
     }
+
     state.subscribers.update_id_index(&state.book, of, true);
 }
 

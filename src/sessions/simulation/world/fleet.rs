@@ -54,6 +54,7 @@ impl World {
         let Limits { write_queue_bytes_max, buffer_events_max, .. } = self.limits;
         self.limits = Limits { write_queue_bytes_max, buffer_events_max, ..Limits::default() };
         self.crash_and_restart();
+
         let has_prefetch = self.random.is_true_with_odds(1, 2);
         let mut fleet = Fleet { workers: Vec::new(), started: 0, has_prefetch, runs: [0; TASKS], retries: Vec::new() };
         let mut posted = 0;
@@ -61,17 +62,20 @@ impl World {
             while fleet.workers.iter().filter(|worker| !worker.is_draining).count() < WORKERS {
                 self.start_worker(&mut fleet);
             }
+
             for _ in 0..self.random.index_below(5).min(TASKS - posted) {
                 self.post_random_task(&mut fleet, posted);
                 posted += 1;
             }
             self.retry_posts(&mut fleet);
+
             match self.random.number_below(16) {
                 0 | 1 => self.drain_worker(&mut fleet),
                 2 => self.restart_with_busy_workers(&mut fleet),
                 3 | 4 => self.disconnect_worker_streams(&mut fleet),
                 _ => {}
             }
+
             let mut step_ms = self.random.number_below(STEP_MS);
             for mut worker in std::mem::take(&mut fleet.workers) {
                 if self.step_worker(&mut worker, &mut fleet.runs, has_poison) {
@@ -83,12 +87,14 @@ impl World {
                     step_ms = step_ms.max(RECONNECT_MS);
                 }
             }
+
             if posted == TASKS && self.store.count_rows("pending") == 0 {
                 break;
             }
             self.clock += step_ms;
             self.run_due_work();
         }
+
         let expected = std::array::from_fn(|task| if has_poison && task as u64 == POISON { 3 } else { 1 });
         let subscriptions = self.store.query_strings("SELECT id FROM subscription WHERE mode != 'superseded'").len();
         assert_eq!((fleet.runs, self.store.count_rows("pending"), subscriptions), (expected, 0, 1));
@@ -288,6 +294,7 @@ impl World {
             if worker.is_draining && worker.busy_until.is_none() {
                 return false;
             }
+
             let Some(task) = worker.tasks.front() else { return true };
             let [number, duration] = ["task", "ms"].map(|name| task["payload"][name].as_u64().unwrap());
             if worker.busy_until.is_none() {
@@ -297,6 +304,7 @@ impl World {
                     return false;
                 }
             }
+
             if *worker.busy_until.get_or_insert(self.clock + duration) > self.clock {
                 let mut progress = worker_event_json("task.progress", "progress", json!({}));
                 let (member, name) = self.random.pick_one(&[("causation_id", "id"), ("task_id", "task_id")]);
@@ -304,6 +312,7 @@ impl World {
                 assert_eq!(self.post_and_await_status("fleet", &[progress]), 202);
                 return true;
             }
+
             let ack = json!({"acknowledged_event_id": task["id"], "sequence": task["delivery"]["sequence"]});
             assert_eq!(
                 self.post_and_await_status("fleet", &[worker_event_json("event.acknowledged", "ack", ack)]),

@@ -91,10 +91,12 @@ impl World {
         let has_short_timeouts = random.is_true_with_odds(1, 4);
         let is_steady = !has_short_timeouts && random.is_true_with_odds(1, 4);
         let limits = random_limits(&mut random, has_large_logs, has_short_timeouts);
+
         let store = SteppedStore::new();
         let nothing = RecoveredSessions { sessions: Vec::new(), subscriptions: Vec::new() };
         let keys = (random.next_u64(), random.next_u64());
         let machine = start_process(keys, cores, &limits, &store, nothing, wall_time(0));
+
         let named = [("s0", Some("a")), ("s1", Some("a")), ("s2", Some("b")), ("s3", None), ("local", None)];
         let sessions = named.map(|(name, tenant)| SimulatedSession::new(name.to_owned(), tenant));
         let mut world = Self {
@@ -118,6 +120,7 @@ impl World {
             gone: Vec::new(),
             replies: Vec::new(),
         };
+
         if is_steady {
             for session in 0..world.sessions.len() {
                 world.open_session_stream(session, None);

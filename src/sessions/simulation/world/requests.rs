@@ -33,6 +33,7 @@ impl World {
             r#"{{"aep_version":"0.1","id":"e{index}","type":"{kind}","source":"p{source}","created_at":"2026-01-01T00:00:00Z","payload":{payload}{more}}}"#,
         ));
         body.push('\n');
+
         let expires = more.contains("expires_at");
         self.sent.push(PostedEvent {
             session,
@@ -95,20 +96,24 @@ impl World {
         if self.subscriptions.len() >= 12 {
             return;
         }
+
         let session = self.pick_session();
         let types = self.random.pick_one(&FILTERS);
         let mode = self.random.pick_one(&MODES);
+
         let places: Vec<&ParsedCursor> = self.logs[session].keys().collect();
         let wants_replay = mode != "best_effort" && !places.is_empty() && self.random.is_true_with_odds(2, 3);
         let after = wants_replay.then(|| self.random.pick_one(&places).clone());
         let from = after
             .as_ref()
             .map_or(String::new(), |place| format!(r#","from_cursor":"{}.{}""#, place.incarnation, place.sequence));
+
         let is_queued = mode != "best_effort" && self.random.is_true_with_odds(1, 4);
         let queue = if is_queued { self.random.pick_one(&QUEUES) } else { "" };
         // The second type matches nothing. It keeps the relay from merging this request with an earlier one.
         let unique = self.subscriptions.len();
         let payload = format!(r#"{{"types":["{types}","unique.n{unique}"],"delivery_mode":"{mode}"{from}{queue}}}"#);
+
         self.post_to_session(session, |world, body| {
             let request = world.append_event(body, session, "subscription.requested", &payload, "");
             let id = None;
@@ -175,9 +180,11 @@ impl World {
         if open.is_empty() {
             return;
         }
+
         let session = self.replies[self.random.pick_one(&open)].session;
         let some: Vec<usize> =
             open.into_iter().filter(|reply| self.replies[*reply].session == session).take(20).collect();
+
         self.post_to_session(session, |world, body| {
             for reply in some {
                 let event = world.replies[reply].event.clone();
@@ -186,6 +193,7 @@ impl World {
                     None => ("event.acknowledged", String::new()),
                     Some(retryable) => ("event.rejected", format!(r#","error":{{"retryable":{retryable}}}"#)),
                 };
+
                 // A crash may lose the record that an event was sent. Then only its sequence identifies it.
                 let is_exact = world.replies[reply].process != world.began || reply % 2 == 0;
                 world.replies[reply].is_exact = is_exact;

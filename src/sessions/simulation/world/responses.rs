@@ -38,6 +38,7 @@ impl World {
             }
             return;
         }
+
         assert!(matches!(response.status, 202 | 500), "{response:?}");
         let errors = body["errors"].as_array().unwrap();
         for (index, &event) in events.iter().enumerate() {
@@ -55,6 +56,7 @@ impl World {
                 Some(_) => panic!("{error:?} for {sent:?}"),
             };
         }
+
         let taken = events.iter().filter(|event| self.sent[**event].outcome == PostOutcome::Accepted).count();
         assert_eq!((&body["accepted"], &body["rejected"]), (&taken.into(), &errors.len().into()));
         let failed = events.iter().any(|event| self.sent[*event].outcome == PostOutcome::Failed);
@@ -71,6 +73,7 @@ impl World {
                 created.created = message.place.clone();
             }
         }
+
         let is_tracked = !message.data.contains(r#""mode":"best_effort""#);
         if let Some(place) = message.place.as_ref().filter(|_| is_tracked && event_index_from_id(&message.id).is_some())
         {
@@ -82,6 +85,7 @@ impl World {
                 "sent before its commit: {message:?}"
             );
         }
+
         if let Some(place) = message.place.as_ref().filter(|_| is_tracked && self.random.is_true_with_odds(2, 3)) {
             let refuses = self.random.is_true_with_odds(1, 4).then(|| self.random.is_true_with_odds(4, 5));
             self.replies.push(Reply {

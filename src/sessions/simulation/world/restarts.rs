@@ -34,6 +34,7 @@ impl World {
             out.admits = Admits::Everything;
             out.ingest_room = Admits::Everything;
         }
+
         let store = &mut self.store;
         self.machine.run_until_shut_down(&mut self.random, |machine, random, core| {
             if machine.cores[core].shutdown_stage() == ShutdownStage::Serve && random.is_true_with_odds(1, 3) {
@@ -44,6 +45,7 @@ impl World {
             }
         });
         self.sync_clock();
+
         for core in &mut self.machine.cores {
             core.out.sockets.values_mut().for_each(|socket| {
                 socket.window = usize::MAX;
@@ -53,6 +55,7 @@ impl World {
         self.receive_all();
         assert!(self.posts.is_empty(), "every accepted POST should have a response");
         assert!(self.listeners.is_empty(), "every stream should have ended");
+
         while !self.store.is_idle() {
             let _nobody = self.store.step(usize::MAX);
         }

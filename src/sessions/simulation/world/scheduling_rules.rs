@@ -96,6 +96,7 @@ impl World {
     pub(in crate::sessions::simulation) fn check_scheduling_rules(&mut self, has_named_queues: bool) {
         self.limits = Limits::default();
         self.crash_and_restart();
+
         let (faults, has_poison) = match self.random.index_below(FAULTS.len() + 4) {
             0 => (&FAULTS[..0], false),
             1 | 2 => (&FAULTS[..0], true),
@@ -108,6 +109,7 @@ impl World {
             [WorkerBehavior::Restarts | WorkerBehavior::IsReplaced] => 3,
             _ => 1,
         };
+
         let mut check = RuleCheck::new(self, faults, has_poison, has_named_queues);
         for _ in 0..1000 {
             check.step(attempts_min);
@@ -117,6 +119,7 @@ impl World {
                 return;
             }
         }
+
         panic!("rule 4: some tasks never ended: {:?}", check.tasks);
     }
 }
@@ -126,6 +129,7 @@ impl<'a> RuleCheck<'a> {
         let prefetch: Vec<_> =
             (0..=world.random.index_below(3)).map(|_| world.random.pick_one(&[1, 1, 2, 8, UNLIMITED])).collect();
         eprintln!("prefetch {prefetch:?}, faults {faults:?}, poison {has_poison}");
+
         for (queue, &prefetch) in prefetch.iter().enumerate() {
             let options = json!({
                 "topic": queue.to_string(), "delivery_mode": "at_least_once", "distribution": "shared",
@@ -137,6 +141,7 @@ impl<'a> RuleCheck<'a> {
                 202
             );
         }
+
         let healthy: Vec<_> = (0..=world.random.index_below(4))
             .map(|_| world.random.pick_one(&[WorkerBehavior::Fast, WorkerBehavior::Slow]))
             .collect();
@@ -155,6 +160,7 @@ impl<'a> RuleCheck<'a> {
             }
         };
         let workers = healthy.iter().chain(faults).enumerate().map(start).collect();
+
         Self { world, prefetch, workers, tasks: Vec::new(), has_poison, has_named_queues }
     }
 
@@ -212,6 +218,7 @@ impl<'a> RuleCheck<'a> {
                 worker.conduct == WorkerBehavior::ExitsAfterOne && has_several_slots && !was_suspect;
             task.restarted_holder = (gets_tasks_again && task.attempt < task.max_attempts).then_some(index);
         }
+
         worker.acks.clear();
         worker.is_parallel = false;
         worker.has_reported = false;
@@ -222,6 +229,7 @@ impl<'a> RuleCheck<'a> {
                 task.restarted_holder.take_if(|holder| *holder == index);
             }
         }
+
         let has_attempts = |task: &usize| self.tasks[*task].attempt + 1 < self.tasks[*task].max_attempts;
         let expects_resend = gets_tasks_again && worker.restarts == 1 && held.iter().all(has_attempts);
         self.reconnect(index, "");
@@ -236,6 +244,7 @@ impl<'a> RuleCheck<'a> {
         let unfinished = runs.iter().filter(|(_, ends_at)| *ends_at > self.world.clock).count();
         self.workers[index].is_parallel |= conduct == WorkerBehavior::Slow && unfinished > 1;
         self.workers[index].has_reported |= conduct == WorkerBehavior::Slow && unfinished > 0;
+
         for (task, ends_at) in runs {
             match conduct {
                 WorkerBehavior::Frozen => self.tasks[task].was_abandoned = true,
@@ -297,6 +306,7 @@ impl<'a> RuleCheck<'a> {
                 task.attempt = delivery["attempt"].as_u64().unwrap();
                 eprintln!("{} ms: {} starts {number}: {task:?}", self.world.clock, worker.name);
                 assert!(task.starts == task.attempt && task.starts <= task.max_attempts && !task.is_done, "rule 2");
+
                 task.restarted_holder = None;
                 let ends_at = self.world.clock + self.world.random.pick_one(&[3000, 8000, 45_000]);
                 worker.running.push(RunningTask {
@@ -307,6 +317,7 @@ impl<'a> RuleCheck<'a> {
                 first_attempts.extend((task.attempt == 1).then_some((index, number)));
             }
         }
+
         for (worker, number) in first_attempts {
             let mut older = self.tasks[..number].iter().filter(|task| task.attempt == 0 && task.max_attempts > 1);
             let overtaken = older
@@ -351,6 +362,7 @@ impl<'a> RuleCheck<'a> {
         let before: Vec<_> = self.tasks.iter().map(|task| task.attempt).collect();
         self.receive_tasks();
         ready.retain(|number| self.tasks[*number].attempt == before[*number]);
+
         let total = *self.prefetch.iter().max().unwrap();
         let mut reserved = None;
         for (index, worker) in self.workers.iter().enumerate().filter(|(_, one)| !FAULTS.contains(&one.conduct)) {
@@ -360,6 +372,7 @@ impl<'a> RuleCheck<'a> {
             assert!(
                 self.prefetch.iter().enumerate().all(|(queue, limit)| self.running_task_count(worker, queue) <= *limit)
             );
+
             let fits = |task: &ModelTask| self.running_task_count(worker, task.queue) < self.prefetch[task.queue];
             let suspects = ready.iter().filter(|number| self.tasks[**number].was_abandoned);
             let has_place = |number: &&usize| {
@@ -368,6 +381,7 @@ impl<'a> RuleCheck<'a> {
                 worker.running.iter().filter(is_older).count() < self.prefetch[queue]
             };
             let oldest_suspect = suspects.filter(has_place).min();
+
             for &number in &ready {
                 let task = &self.tasks[number];
                 let has_room = worker.running.len() < total && fits(task);

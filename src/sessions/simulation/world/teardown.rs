@@ -103,12 +103,14 @@ impl World {
         }
         self.complete_all_posts();
         assert!(is_left || self.listeners.is_empty(), "streams should end with their session");
+
         (0..self.listeners.len()).rev().for_each(|listener| self.disconnect_sse_client(listener));
         self.run_until_idle();
         while self.advance_to_next_timer() {}
         for table in ["session", "subscription", "pending", "event"] {
             assert_eq!(self.store.count_rows(table), 0, "rows remain in {table}");
         }
+
         let mut letters = BTreeMap::new();
         let mut acked = BTreeSet::new();
         for edit in self.store.received_edits() {
@@ -119,6 +121,7 @@ impl World {
                 _ => {}
             }
         }
+
         let held = self.store.query_strings("SELECT id FROM dead_letter");
         assert!(held.is_disjoint(&self.removed_letters), "a deleted dead letter is still there");
         // The commit of an overflow's dead letter may fail. `check_accepted_events_stored` covers the events that were accepted.
@@ -126,6 +129,7 @@ impl World {
             !held.contains(*id) && !acked.contains(&(&row.session, &row.event_id)) && !is_overflow_dead_letter(row)
         });
         assert!(letters.is_empty(), "dead letters are lost: {letters:?}");
+
         self.machine.cores.iter().for_each(|core| core.protocol.assert_empty());
     }
 }

@@ -23,6 +23,7 @@ impl World {
         let Limits { write_queue_bytes_max, buffer_events_max, .. } = self.limits;
         self.limits = Limits { write_queue_bytes_max, buffer_events_max, ..Limits::default() };
         self.crash_and_restart();
+
         let queue = if self.random.is_true_with_odds(1, 3) { "" } else { self.random.pick_one(&QUEUES) };
         let workers = if queue.contains("shared") || queue.contains("prefetch") { 3 } else { 1 };
         let filter = format!(r#"{{"types":"task.*","delivery_mode":"at_least_once"{queue}}}"#);
@@ -32,14 +33,17 @@ impl World {
             });
         }
         self.complete_all_posts();
+
         self.disconnect_all_and_wait();
         self.run_due_work();
         self.post_tasks();
         if self.random.is_true_with_odds(1, 2) {
             self.restart();
         }
+
         (0..workers).for_each(|_| self.open_session_stream(WORKER, None));
         self.post_tasks();
+
         let mut done = BTreeSet::new();
         while done.len() < 2 * TASKS_PER_BATCH {
             assert_eq!(self.listeners.len(), workers, "no worker should be disconnected");
@@ -49,10 +53,12 @@ impl World {
                 self.open_session_stream(WORKER, None);
                 self.run_due_work();
             }
+
             self.clock += self.random.number_below(20_000);
             self.run_due_work();
             let tasks: Vec<_> = self.listeners.iter_mut().filter_map(|worker| worker.tasks.pop_front()).collect();
             assert!(!tasks.is_empty(), "the workers received no task after {done:?}");
+
             for task in tasks {
                 let ack = format!(r#"{{"acknowledged_event_id":"{task}"}}"#);
                 assert!(done.insert(task), "handled twice: {ack}");
@@ -62,6 +68,7 @@ impl World {
             }
             self.run_due_work();
         }
+
         assert_eq!((self.store.count_rows("pending"), self.store.count_rows("subscription")), (0, 1));
         assert!(!self.store.received_edits().iter().any(|edit| matches!(edit, Edit::SaveDeadLetter(_))));
     }
