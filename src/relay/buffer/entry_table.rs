@@ -148,7 +148,7 @@ impl EntryTable {
     }
 
     pub(super) fn next_entry_id(&self) -> u32 {
-        // `reserve` keeps ids below u32::MAX.
+        // `reserve_entry` keeps ids below u32::MAX.
         self.vacant.last().copied().unwrap_or(self.entries.len() as u32)
     }
 
@@ -157,7 +157,7 @@ impl EntryTable {
         &mut self.entries
     }
 
-    /// Adds an entry, which must be the latest arrival. Call `reserve` first.
+    /// Adds an entry, which must be the latest arrival. Call `reserve_entry` first.
     pub(super) fn insert(&mut self, entry: Entry) {
         let id = self.next_entry_id();
         let key = entry.sort_key();

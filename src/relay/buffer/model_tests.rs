@@ -147,7 +147,7 @@ impl BufferModel {
         let before = (*self.buffer.marks(), self.buffer.last_arrival());
         let admission = self.buffer.admit(&mut self.pool, &new_event(&event, position), EVENTS_MAX);
         let Ok(admission) = admission else {
-            // A failure changes nothing. `check` compares the buffered events.
+            // A failure changes nothing. `assert_buffer_matches_model` compares the buffered events.
             assert_eq!(before, (*self.buffer.marks(), self.buffer.last_arrival()));
             return;
         };

@@ -356,7 +356,7 @@ pub(crate) fn arbitrary_filters() -> impl Strategy<Value = serde_json::Value> {
         })
 }
 
-/// Generates events from the vocabulary of `filters`.
+/// Generates events from the vocabulary of `arbitrary_filters`.
 pub(crate) fn arbitrary_events() -> impl Strategy<Value = serde_json::Value> {
     let text = || prop::sample::select(vec!["a", "b", "c"]);
     let kinds =

@@ -65,7 +65,7 @@ pub struct FrameEncoder {
     to_none: LoweredForm,
     to_metadata: LoweredForm,
     frame: Vec<u8>,
-    /// The event that `prepare` is lowering.
+    /// The event that `continue_capture_lowering` is lowering.
     prepared: Option<EventArrival>,
     runs: [[Option<Run>; CEILINGS]; BINDINGS],
     /// The event's frames for SSE cursor subscriptions, by lane, by framing and by whether they carry a cursor.
@@ -73,7 +73,8 @@ pub struct FrameEncoder {
 }
 
 impl FrameEncoder {
-    /// Clears the cache for a new event. Lowered forms are kept if `prepare` built them for `arrived`.
+    /// Clears the cache for a new event. Lowered forms are kept if `continue_capture_lowering` built them for
+    /// `arrived`.
     pub fn reset_for_new_event(&mut self, arrived: Option<EventArrival>) {
         if self.prepared.take().is_none_or(|prepared| Some(prepared) != arrived) {
             self.to_none.clear();

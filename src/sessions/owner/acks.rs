@@ -51,8 +51,8 @@ pub(super) fn acknowledge(state: &mut OwnerState, at: Moment, of: SessionRef, ta
             let session = name.to_string();
             let tenant = tenant.as_deref().map(str::to_owned);
             let edit = Edit::AcknowledgeDeadLetters { session, tenant, event_id };
-            // Only `keep` guarantees that the edit is written after the dead letter, but its edits pile up while the
-            // store fails.
+            // Only `add_edit_retried_until_stored` guarantees that the edit is written after the dead letter, but its
+            // edits pile up while the store fails.
             if state.ledger.can_accept_edits() {
                 state.ledger.add_edit_retried_until_stored(edit)
             } else {
