@@ -1,4 +1,4 @@
-//! The `publish`, `read`, `command` and `erase` grants of a scoped token (`docs/guide/security.md`).
+//! The `publish`, `read`, `command` and `erase` grants of a scoped token (`docs/reference/access-control.md`).
 //!
 //! Read grants become part of a subscription's [`Filter`]. Live delivery and replay therefore enforce them wherever
 //! they match events, and consumers with equal filters and grants share a delivery class.
@@ -78,10 +78,12 @@ impl ActivityGrants {
         let commanded = self.command.0.iter().map(|entry| {
             // Rules on a command's type or levels do not limit which sessions it can target. If the entry has a session
             // rule, all its other rules are ignored too.
+            let Filter { texts, extensions, severities: _, captures: _, epochs: _, kinds: _, grants: _ } =
+                &entry.filter;
             let mut filter = Filter::everything();
             if entry.sessions.is_none() {
-                filter.texts = entry.filter.texts.clone();
-                filter.extensions = entry.filter.extensions.clone();
+                filter.texts = texts.clone();
+                filter.extensions = extensions.clone();
             }
             GrantEntry { filter, ..entry.clone() }
         });
@@ -292,16 +294,22 @@ fn is_filter_superset(wide: &Filter, narrow: &Filter) -> bool {
 }
 
 fn is_superset_ignoring_text_rules(wide: &Filter, narrow: &Filter) -> bool {
+    // This pattern has no `..`, because an ignored member would widen a grant. A grant's own filter has no `grants`.
+    let Filter { severities, captures, epochs, kinds, extensions, texts: _, grants: _ } = wide;
+
     let scalars = |any: &Scalars, some: &Scalars| {
         contains_all(&any.texts, &some.texts)
             && contains_all(&any.integers, &some.integers)
             && contains_all(&any.booleans, &some.booleans)
     };
-    narrow.severities & !wide.severities == 0
-        && narrow.captures & !wide.captures == 0
-        && wide.epochs.as_ref().is_none_or(|any| narrow.epochs.as_ref().is_some_and(|some| contains_all(any, some)))
-        && wide.kinds().is_none_or(|any| narrow.kinds().is_some_and(|some| any.is_superset_of(some)))
-        && wide.extensions().all(|(name, any)| narrow.extensions().any(|(own, some)| own == name && scalars(any, some)))
+
+    narrow.severities & !severities == 0
+        && narrow.captures & !captures == 0
+        && epochs.as_ref().is_none_or(|any| narrow.epochs.as_ref().is_some_and(|some| contains_all(any, some)))
+        && kinds.as_ref().is_none_or(|any| narrow.kinds().is_some_and(|some| any.is_superset_of(some)))
+        && extensions
+            .iter()
+            .all(|(name, any)| narrow.extensions.iter().any(|(own, some)| own == name && scalars(any, some)))
 }
 
 fn contains_all<T: Ord>(ascending: &[T], values: &[T]) -> bool {

@@ -33,20 +33,20 @@ impl GroupMatch {
 impl Filter {
     /// Returns which events with these attributes satisfy the filter and its grants.
     pub(crate) fn match_known_attributes(&self, known: KnownAttributes<'_>) -> GroupMatch {
+        // This pattern has no `..`, because an index would return events that an ignored member excludes.
+        let Self { severities, captures, epochs, kinds, texts, extensions, grants } = self;
+
         let levels = match known.levels {
-            Some((severity, capture)) if self.severities >> severity & self.captures >> capture & 1 == 0 => {
-                GroupMatch::None
-            }
-            None if self.severities != SEVERITIES_ALL || self.captures != CAPTURES_ALL => GroupMatch::Unknown,
+            Some((severity, capture)) if severities >> severity & captures >> capture & 1 == 0 => GroupMatch::None,
+            None if *severities != SEVERITIES_ALL || *captures != CAPTURES_ALL => GroupMatch::Unknown,
             _ => GroupMatch::All,
         };
 
-        let has_other_rules = self.epochs.is_some() || !self.extensions.is_empty();
+        let has_other_rules = epochs.is_some() || !extensions.is_empty();
         let others = if has_other_rules { GroupMatch::Unknown } else { GroupMatch::All };
 
-        let kind =
-            self.kinds.as_ref().map(|any| GroupMatch::for_optional_attribute(known.kind, |kind| any.contains(kind)));
-        let texts = self.texts.iter().map(|(attribute, any)| {
+        let kind = kinds.as_ref().map(|any| GroupMatch::for_optional_attribute(known.kind, |kind| any.contains(kind)));
+        let texts = texts.iter().map(|(attribute, any)| {
             let value = match attribute {
                 Attribute::Session => known.session,
                 Attribute::Agent => known.agent,
@@ -55,7 +55,7 @@ impl Filter {
             GroupMatch::for_optional_attribute(value, |value| contains_text(any, value))
         });
 
-        let granted = self.grants.as_ref().map(|grants| {
+        let granted = grants.as_ref().map(|grants| {
             grants
                 .entries()
                 .iter()
