@@ -1,4 +1,4 @@
-//! The table of principals, which tells who uses most of the relay (`docs/guide/security.md`, "Shared capacity").
+//! The table of principals, which tells who uses most of the relay (`docs/reference/access-control.md`).
 //!
 //! Authentication adds the principals, the owners of sessions and the history thread record what each one holds, and
 //! the admin API and the metrics read the result. A relay without scoped tokens records nothing.

@@ -1,4 +1,4 @@
-//! The history thread, which keeps the activity relay's events in `history.db` (`docs/guide/durability.md`).
+//! The history thread, which keeps the activity relay's events in `history.db` (`docs/reference/history.md`).
 //!
 //! The owners send it batches to store and pages to read (`owner/archiving.rs`). It commits all waiting batches
 //! together and numbers their events, so that arrival numbers are unique across cores and restarts. The caller supplies
