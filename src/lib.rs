@@ -46,8 +46,11 @@ pub mod admin;
 mod auth;
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod base;
+mod client;
 #[cfg(feature = "cluster")]
 mod cluster;
+#[cfg(feature = "client")]
+mod coding_agents;
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod commands;
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]

@@ -25,7 +25,7 @@ from harness.servers import relay_server
 
 TARGET_MS = 15.0
 LAUNCHER_RATIO_MAX = 1.3
-LAUNCHER_SOURCE = Path(__file__).resolve().parents[2] / "src/commands/client/setup/launcher.rs"
+LAUNCHER_SOURCE = Path(__file__).resolve().parents[2] / "src/coding_agents/setup/launcher.rs"
 TIMEOUT = 30
 OUTPUT = "test parser::reads_a_long_line ... ok\n" * 100
 SENSITIVE = "API_KEY=made-up ada@example.org +49 30 1234567 postgres://ada:made-up@db\n" * 10

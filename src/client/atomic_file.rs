@@ -10,7 +10,7 @@ use super::user_files::create_directory;
 
 /// What a file holds, which decides how it is replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum FileKind {
+pub(crate) enum FileKind {
     /// Settings or a token, which several processes may write at once. A symbolic link is followed, missing directories
     /// are created, and the content is synced to disk. Without a `mode`, the file keeps its permissions, and a new one
     /// is private.
@@ -23,7 +23,7 @@ pub(super) enum FileKind {
 }
 
 /// Replaces or creates the file at `path`.
-pub(super) fn replace_atomically(path: &Path, content: impl AsRef<[u8]>, kind: FileKind) -> io::Result<()> {
+pub(crate) fn replace_atomically(path: &Path, content: impl AsRef<[u8]>, kind: FileKind) -> io::Result<()> {
     let (path, temporary) = prepare_paths(path, kind)?;
 
     // A file that a killed process has left would keep its permissions.
@@ -35,7 +35,7 @@ pub(super) fn replace_atomically(path: &Path, content: impl AsRef<[u8]>, kind: F
 }
 
 /// Describes a failure to write a progress file that the user has named.
-pub(super) fn progress_error(path: &Path, error: &io::Error) -> io::Error {
+pub(crate) fn progress_error(path: &Path, error: &io::Error) -> io::Error {
     io::Error::other(format!("cannot save progress to {}: {error}; its directory must be writable", path.display()))
 }
 

@@ -7,17 +7,17 @@ const FIRST: Duration = Duration::from_millis(50);
 const LONGEST: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
-pub(super) struct Backoff {
+pub(crate) struct Backoff {
     tries: u32,
 }
 
 impl Backoff {
-    pub(super) fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         self.tries = 0;
     }
 
     /// Sleeps for the next delay, plus any delay that the relay `asked` for.
-    pub(super) fn sleep(&mut self, asked: Option<Duration>) {
+    pub(crate) fn sleep(&mut self, asked: Option<Duration>) {
         let whole = LONGEST.min(FIRST * (1 << self.tries.min(16)));
         self.tries += 1;
         // Wait 50 to 100 % of the delay, or 50 % if randomness is unavailable.

@@ -16,7 +16,7 @@ use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, LazyBu
 use crate::limits::RECEIVE_BYTES_FREE;
 
 /// The default timeout for connecting, and for each read and write.
-pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The kernel probes a connection that has been silent for this long, and repeats the probe at this interval.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
@@ -36,7 +36,7 @@ pub(super) fn ignore_peer_closed_error(result: io::Result<()>) -> io::Result<()>
 }
 
 /// Connects to a Unix socket. `TcpStream`'s reads, writes and timeouts work on any stream socket.
-pub(super) fn connect_unix(path: &Path) -> io::Result<TcpStream> {
+pub(crate) fn connect_unix(path: &Path) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     // The write timeout also limits `connect` when the relay's accept queue is full.
     socket.set_write_timeout(Some(DEFAULT_TIMEOUT))?;
@@ -51,7 +51,7 @@ pub(super) fn connect_unix(path: &Path) -> io::Result<TcpStream> {
 ///
 /// The kernel fails the connection when its peer has vanished. That needs no help from the relay, and never mistakes a
 /// relay that takes long to respond for a dead link.
-pub(super) fn connect_tcp(addresses: &[SocketAddr], timeout: Duration) -> io::Result<TcpStream> {
+pub(crate) fn connect_tcp(addresses: &[SocketAddr], timeout: Duration) -> io::Result<TcpStream> {
     let share = timeout.div_f64(addresses.len().max(1) as f64).max(Duration::from_millis(1));
     let mut connected = Err(io::Error::other("the host name does not resolve"));
     for address in addresses {
@@ -82,12 +82,12 @@ fn try_set_tcp_user_timeout(stream: &TcpStream, timeout: Duration) {
 
 /// Connects an HTTP client to the request's host, or to a Unix socket whatever the host.
 #[derive(Debug)]
-pub(super) struct SocketConnector {
+pub(crate) struct SocketConnector {
     pub(super) unix_path: Option<PathBuf>,
 }
 
 #[derive(Debug)]
-pub(super) struct SocketTransport {
+pub(crate) struct SocketTransport {
     stream: TcpStream,
     buffers: LazyBuffers,
     /// The bytes of the current request that have been written.

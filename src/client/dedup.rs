@@ -8,7 +8,7 @@ const EVENTS_MAX: usize = 1 << 18;
 
 /// The last [`EVENTS_MAX`] events, as randomly keyed hashes of source and id.
 #[derive(Debug, Default)]
-pub(in crate::commands::client) struct RecentEvents {
+pub(crate) struct RecentEvents {
     hasher: RandomState,
     seen: HashSet<u64>,
     order: VecDeque<u64>,
@@ -16,7 +16,7 @@ pub(in crate::commands::client) struct RecentEvents {
 
 impl RecentEvents {
     /// Records an event, and returns whether it was unknown.
-    pub(in crate::commands::client) fn insert(&mut self, source: &str, id: &str) -> bool {
+    pub(crate) fn insert(&mut self, source: &str, id: &str) -> bool {
         let hash = self.hasher.hash_one((source, id));
         if !self.seen.insert(hash) {
             return false;
@@ -29,7 +29,7 @@ impl RecentEvents {
     }
 
     /// Makes an event unknown again.
-    pub(in crate::commands::client) fn remove(&mut self, source: &str, id: &str) {
+    pub(crate) fn remove(&mut self, source: &str, id: &str) {
         self.seen.remove(&self.hasher.hash_one((source, id)));
     }
 }

@@ -9,7 +9,7 @@ use crate::wire::json::value_at;
 
 /// Why a request failed.
 #[derive(Debug)]
-pub(in crate::commands) enum LinkError {
+pub(crate) enum LinkError {
     /// The relay is unreachable, the connection failed or the response is unusable.
     Failed(String),
     /// The link has been silent for too long, which says nothing about the relay.
@@ -19,28 +19,28 @@ pub(in crate::commands) enum LinkError {
 
 /// An error response or error frame.
 #[derive(Debug, Default)]
-pub(in crate::commands) struct RelayRejection {
+pub(crate) struct RelayRejection {
     /// The HTTP status, or 0 for a WebSocket frame.
-    pub(in crate::commands) status: u16,
-    pub(in crate::commands) code: String,
-    pub(in crate::commands) detail: String,
-    pub(super) retry_after: Option<Duration>,
+    pub(crate) status: u16,
+    pub(crate) code: String,
+    pub(crate) detail: String,
+    pub(crate) retry_after: Option<Duration>,
 }
 
 impl RelayRejection {
     /// Returns whether repeating the same request may succeed.
-    pub(super) fn is_temporary(&self) -> bool {
+    pub(crate) fn is_temporary(&self) -> bool {
         matches!(self.status, 408 | 429 | 500 | 502..=504)
     }
 
     /// Returns whether a client that waits for its relay should try again. Some proxies answer 404 while the relay is
     /// down. A wrong URL gets the same answer, so a 404 counts only if the caller `trusts_url`.
-    pub(super) fn is_outage(&self, trusts_url: bool) -> bool {
+    pub(crate) fn is_outage(&self, trusts_url: bool) -> bool {
         self.is_temporary() || (trusts_url && self.status == 404)
     }
 
     /// Parses a response body or an error frame.
-    pub(super) fn parse(status: u16, text: &str) -> Self {
+    pub(crate) fn parse(status: u16, text: &str) -> Self {
         let object = value_at(text.trim_start(), 0);
         let member = |name| object.and_then(|object| object.member(name));
         let word = |name| member(name).and_then(|value| value.string()).map(|word| word.into_owned());
@@ -79,7 +79,7 @@ impl fmt::Display for RelayRejection {
 
 impl LinkError {
     /// Describes a failure to connect to `url` or to read its response.
-    pub(super) fn unreachable(url: &RelayUrl, reason: &dyn fmt::Display) -> Self {
+    pub(crate) fn unreachable(url: &RelayUrl, reason: &dyn fmt::Display) -> Self {
         if let Some(message) = explain_certificate_error(&url.to_string(), &reason.to_string()) {
             return Self::Failed(message);
         }
@@ -98,7 +98,7 @@ impl LinkError {
 }
 
 /// Returns whether an error is a timeout. A socket's own timeout is reported as `WouldBlock`.
-pub(super) fn is_timeout(error: &io::Error) -> bool {
+pub(crate) fn is_timeout(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
 }
 

@@ -3,17 +3,19 @@
 use std::borrow::Cow;
 use std::fmt;
 
+use siphasher::sip128::SipHasher;
+
 use crate::wire::json::{Value, unescape, value_at};
 use crate::wire::timestamp;
 
 /// The type of the event by which a hook reports whether the user has reacted to a question at the desk.
-pub(super) const PRESENCE: &str = "x.aep-relay.attention.presence";
+pub(crate) const PRESENCE: &str = "x.aep-relay.attention.presence";
 
 /// An event's position within its session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct EventPosition {
-    pub(super) epoch: u64,
-    pub(super) seq: u64,
+pub(crate) struct EventPosition {
+    pub(crate) epoch: u64,
+    pub(crate) seq: u64,
 }
 
 impl fmt::Display for EventPosition {
@@ -27,25 +29,25 @@ impl fmt::Display for EventPosition {
 
 /// An event's attributes. Absent strings are empty.
 #[derive(Debug, Default)]
-pub(super) struct EventAttributes<'a> {
-    pub(super) id: Cow<'a, str>,
-    pub(super) source: Cow<'a, str>,
-    pub(super) kind: Cow<'a, str>,
-    pub(super) time: Cow<'a, str>,
-    pub(super) agent: Cow<'a, str>,
-    pub(super) session: Cow<'a, str>,
-    pub(super) severity: Cow<'a, str>,
-    pub(super) cause: Cow<'a, str>,
+pub(crate) struct EventAttributes<'a> {
+    pub(crate) id: Cow<'a, str>,
+    pub(crate) source: Cow<'a, str>,
+    pub(crate) kind: Cow<'a, str>,
+    pub(crate) time: Cow<'a, str>,
+    pub(crate) agent: Cow<'a, str>,
+    pub(crate) session: Cow<'a, str>,
+    pub(crate) severity: Cow<'a, str>,
+    pub(crate) cause: Cow<'a, str>,
     /// `subject`, or else `run`.
-    pub(super) about: Cow<'a, str>,
+    pub(crate) about: Cow<'a, str>,
     /// `None` if the event has no `seq`.
-    pub(super) position: Option<EventPosition>,
-    pub(super) data: Option<Value<'a>>,
+    pub(crate) position: Option<EventPosition>,
+    pub(crate) data: Option<Value<'a>>,
 }
 
 impl<'a> EventAttributes<'a> {
     /// Reads an event. An attribute of the wrong type counts as absent.
-    pub(super) fn read(text: &'a str) -> Self {
+    pub(crate) fn read(text: &'a str) -> Self {
         let mut attrs = Self::default();
         let mut epoch = 0;
         let mut seq = None;
@@ -74,31 +76,42 @@ impl<'a> EventAttributes<'a> {
     }
 
     /// Returns `time` in milliseconds since 1970, as the relay reads it, or `None` if it is not a timestamp.
-    pub(super) fn time_ms(&self) -> Option<i64> {
+    pub(crate) fn time_ms(&self) -> Option<i64> {
         timestamp::parse_unix_ms(&self.time)
     }
 }
 
 impl EventPosition {
     /// Reads an object with `seq` and, optionally, `epoch`.
-    pub(super) fn read(object: Value<'_>) -> Option<Self> {
+    pub(crate) fn read(object: Value<'_>) -> Option<Self> {
         let number = |name| object.member(name).and_then(parse_position_number);
         Some(Self { epoch: number("epoch").unwrap_or(0), seq: number("seq")? })
     }
 }
 
 /// Marks text that stands in for a string which Rust cannot represent.
-pub(super) const SUBSTITUTE: char = char::REPLACEMENT_CHARACTER;
+pub(crate) const SUBSTITUTE: char = char::REPLACEMENT_CHARACTER;
+
+/// A longer session name is remembered by its hash, which bounds memory and the size of `from`.
+const NAME_BYTES_MAX: usize = 256;
+
+/// Returns the name under which a session is remembered.
+pub(crate) fn session_key(session: &str) -> Cow<'_, str> {
+    if session.len() <= NAME_BYTES_MAX {
+        return session.into();
+    }
+    format!("{SUBSTITUTE}{:032x}", SipHasher::new().hash(session.as_bytes()).as_u128()).into()
+}
 
 /// Returns the text of a string, or "" for any other value. A string with a lone surrogate keeps its escapes and is
 /// prefixed with [`SUBSTITUTE`], so that different ids and session names stay different.
-pub(super) fn attribute_text(value: Value<'_>) -> Cow<'_, str> {
+pub(crate) fn attribute_text(value: Value<'_>) -> Cow<'_, str> {
     let raw = value.raw_string().unwrap_or_default();
     unescape(raw).unwrap_or_else(|_| format!("{SUBSTITUTE}{raw}").into())
 }
 
 /// Returns the text of a string for people to read, or "" for any other value. A lone surrogate becomes U+FFFD.
-pub(super) fn string_value_lossy(value: Value<'_>) -> Cow<'_, str> {
+pub(crate) fn string_value_lossy(value: Value<'_>) -> Cow<'_, str> {
     value.string_lossy().unwrap_or_default()
 }
 

@@ -10,17 +10,17 @@ use crate::base::text_encoding;
 use crate::wire::json::{Kind, ObjectWriter, Value, scan};
 
 /// The `source` of an event that does not name its machine.
-pub(super) const GENERIC_SOURCE: &str = "aep://localhost/aep-relay";
+pub(crate) const GENERIC_SOURCE: &str = "aep://localhost/aep-relay";
 
 /// Starts an event with a new id, and returns both.
-pub(super) fn begin_event(kind: &str, agent: &str) -> (String, ObjectWriter) {
+pub(crate) fn begin_event(kind: &str, agent: &str) -> (String, ObjectWriter) {
     let id = Uuid::now_v7().to_string();
     let event = begin_event_with_id(&id, kind, GENERIC_SOURCE, agent);
     (id, event)
 }
 
 /// Starts an event with the attributes that every event has.
-pub(super) fn begin_event_with_id(id: &str, kind: &str, source: &str, agent: &str) -> ObjectWriter {
+pub(crate) fn begin_event_with_id(id: &str, kind: &str, source: &str, agent: &str) -> ObjectWriter {
     let mut event = ObjectWriter::with_capacity(256);
     event.string("aep", "0.1");
     event.string("id", id);
@@ -32,7 +32,7 @@ pub(super) fn begin_event_with_id(id: &str, kind: &str, source: &str, agent: &st
 }
 
 /// Parses the value of a flag that takes a JSON object.
-pub(super) fn parse_object_argument<'a>(flag: &str, json: &'a str) -> Result<Value<'a>, String> {
+pub(crate) fn parse_object_argument<'a>(flag: &str, json: &'a str) -> Result<Value<'a>, String> {
     let hint = r#"pass an object in single quotes, such as '{"name":"value"}'"#;
     match scan(text_encoding::trim_bom_and_whitespace(json).as_bytes()) {
         Ok(document) if document.root.kind == Kind::Object => Ok(document.root),
@@ -42,7 +42,7 @@ pub(super) fn parse_object_argument<'a>(flag: &str, json: &'a str) -> Result<Val
 }
 
 /// Completes an event with its attributes, position and payload. Fails if the payload is not a JSON object.
-pub(super) fn finish_event(
+pub(crate) fn finish_event(
     mut event: ObjectWriter,
     attributes: &[(&str, String)],
     position: Option<EventPosition>,

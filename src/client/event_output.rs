@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};
 
 use super::event_attributes::{EventAttributes, attribute_text};
-use crate::commands::terminal_escaping::escape_unprintable;
+use super::terminal_escaping::escape_unprintable;
 use crate::wire::json::{Kind, Value, compact, has_line_break, unescape};
 use crate::wire::rfc3339;
 
@@ -53,7 +53,7 @@ const QUESTION_INDENT: usize = 9;
 
 /// How events are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::commands) enum OutputFormat {
+pub(crate) enum OutputFormat {
     /// One line of JSON per event.
     Json,
     /// A text summary.
@@ -62,11 +62,11 @@ pub(in crate::commands) enum OutputFormat {
 
 impl OutputFormat {
     /// Chooses text if standard output is a terminal, unless `json` is set.
-    pub(in crate::commands) fn for_stdout(json: bool, colorless: bool) -> Self {
+    pub(crate) fn for_stdout(json: bool, colorless: bool) -> Self {
         if json || !io::stdout().is_terminal() { Self::Json } else { Self::Readable { is_colored: !colorless } }
     }
 
-    pub(super) fn print_event(self, out: &mut dyn Write, text: &str, attrs: &EventAttributes<'_>) -> io::Result<()> {
+    pub(crate) fn print_event(self, out: &mut dyn Write, text: &str, attrs: &EventAttributes<'_>) -> io::Result<()> {
         let Self::Readable { is_colored } = self else { return print_json_line(out, text) };
         let severity = SEVERITIES.iter().find(|(name, ..)| *name == attrs.severity).unwrap_or(&SEVERITIES[1]);
         let (_, sign, color) = severity;
@@ -87,7 +87,7 @@ impl OutputFormat {
 }
 
 /// Prints a JSON value on one line.
-pub(super) fn print_json_line(out: &mut dyn Write, text: &str) -> io::Result<()> {
+pub(crate) fn print_json_line(out: &mut dyn Write, text: &str) -> io::Result<()> {
     if !has_line_break(text.as_bytes()) {
         return out.write_all(text.as_bytes()).and_then(|()| out.write_all(b"\n"));
     }
@@ -98,7 +98,7 @@ pub(super) fn print_json_line(out: &mut dyn Write, text: &str) -> io::Result<()>
 }
 
 /// Prints what is needed to answer a question with `send`: its context, and its options or form fields.
-pub(super) fn print_question_details(
+pub(crate) fn print_question_details(
     out: &mut dyn Write,
     attrs: &EventAttributes<'_>,
     indent: usize,
@@ -144,7 +144,7 @@ fn format_time_of_day(attrs: &EventAttributes<'_>) -> String {
 }
 
 /// Summarizes an event's payload. A question is never shortened, because the reader may approve what it says.
-pub(super) fn summarize_payload(attrs: &EventAttributes<'_>) -> String {
+pub(crate) fn summarize_payload(attrs: &EventAttributes<'_>) -> String {
     let data =
         attrs.data.filter(|data| data.text != "null" && (data.kind != Kind::Object || data.members().next().is_some()));
     let mut parts: Vec<String> = Vec::new();
@@ -191,7 +191,7 @@ fn member_at_path<'a>(of: Value<'a>, path: &str) -> Option<Value<'a>> {
 }
 
 /// Formats milliseconds in a suitable unit.
-pub(in crate::commands) fn format_duration(ms: f64) -> String {
+pub(crate) fn format_duration(ms: f64) -> String {
     let seconds = ms / 1000.0;
     match seconds {
         ..1.0 => format!("{ms:.0} ms"),

@@ -20,40 +20,40 @@ use crate::ops::relay_url::RelayUrl;
 const IDLE_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
-pub(super) struct HttpClient {
+pub(crate) struct HttpClient {
     agent: Agent,
     url: RelayUrl,
 }
 
 /// A request to a relay, without its credentials.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct RelayRequest<'a> {
-    pub(super) method: &'a str,
+pub(crate) struct RelayRequest<'a> {
+    pub(crate) method: &'a str,
     /// The path and query.
-    pub(super) target: &'a str,
+    pub(crate) target: &'a str,
     /// The body's media type and bytes.
-    pub(super) body: Option<(&'a str, &'a [u8])>,
+    pub(crate) body: Option<(&'a str, &'a [u8])>,
     /// How long the relay may be silent. A write may make no progress for as long, or for the default timeout.
-    pub(super) read_timeout: Duration,
+    pub(crate) read_timeout: Duration,
 }
 
 impl<'a> RelayRequest<'a> {
     /// Creates a request with no body and the default timeout.
-    pub(super) const fn new(method: &'a str, target: &'a str) -> Self {
+    pub(crate) const fn new(method: &'a str, target: &'a str) -> Self {
         Self { method, target, body: None, read_timeout: DEFAULT_TIMEOUT }
     }
 }
 
 /// Why a request got no response.
 #[derive(Debug)]
-pub(super) enum HttpSendError {
+pub(crate) enum HttpSendError {
     /// The request is malformed and was not sent.
     Invalid(http::Error),
     Transport(Error),
 }
 
 impl HttpClient {
-    pub(super) fn new(url: RelayUrl, tls: TlsConfig) -> Self {
+    pub(crate) fn new(url: RelayUrl, tls: TlsConfig) -> Self {
         let config = Agent::config_builder()
             .proxy(None)
             .max_redirects(0)
@@ -68,12 +68,12 @@ impl HttpClient {
         Self { agent, url }
     }
 
-    pub(super) const fn url(&self) -> &RelayUrl {
+    pub(crate) const fn url(&self) -> &RelayUrl {
         &self.url
     }
 
     /// Sends a request with an optional `Authorization` header. Returns the response, whatever its status.
-    pub(super) fn send(
+    pub(crate) fn send(
         &self,
         request: RelayRequest<'_>,
         authorization: Option<&str>,
@@ -94,7 +94,7 @@ impl HttpClient {
 
     /// Posts JSON to a server that is not a relay. `timeout` limits the whole request.
     #[cfg(feature = "client")]
-    pub(super) fn post_json(
+    pub(crate) fn post_json(
         &self,
         target: &str,
         headers: &[(&str, &str)],
@@ -119,7 +119,7 @@ impl HttpClient {
 }
 
 /// Percent-encodes a query value or path segment.
-pub(super) fn percent_encode(text: &str) -> String {
+pub(crate) fn percent_encode(text: &str) -> String {
     let mut out = String::with_capacity(text.len() * 2);
     for byte in text.bytes() {
         if byte.is_ascii_alphanumeric() || b"-_.~:,".contains(&byte) {
@@ -135,7 +135,7 @@ pub(super) fn percent_encode(text: &str) -> String {
 ///
 /// Its certificate rarely names that address. The lock identifies the relay and the traffic never leaves the machine,
 /// so the certificate is not checked.
-pub(super) fn tls_config_for_local_store_owner(address: &str) -> Option<TlsConfig> {
+pub(crate) fn tls_config_for_local_store_owner(address: &str) -> Option<TlsConfig> {
     let ip = address.parse::<SocketAddr>().ok()?.ip();
     let _is_local = TcpListener::bind((ip, 0)).ok()?;
 

@@ -19,26 +19,26 @@ const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// The contents of `setup.json`. It holds no secret.
 #[derive(Clone, Serialize, Deserialize)]
-pub(in crate::commands) struct SetupChoices {
+pub(crate) struct SetupChoices {
     version: u32,
-    pub(super) port: u16,
+    pub(crate) port: u16,
     /// The names of the agents to connect. An empty list stands for all that are installed.
-    pub(super) agents: Vec<String>,
+    pub(crate) agents: Vec<String>,
     /// Each connected agent's name and settings file. A variable such as `CODEX_HOME` may differ in a later run.
-    pub(super) settings_files: Vec<(String, PathBuf)>,
+    pub(crate) settings_files: Vec<(String, PathBuf)>,
     /// The flags of hooks that are added from now on. `None` stands for the default.
-    pub(super) hook_flags: Option<Vec<String>>,
+    pub(crate) hook_flags: Option<Vec<String>>,
     /// The address at which a phone reaches the relay.
-    pub(super) link: Option<String>,
+    pub(crate) link: Option<String>,
     /// The user's flags for `notify`. `None` if notifications are off.
-    pub(super) notify_flags: Option<Vec<String>>,
+    pub(crate) notify_flags: Option<Vec<String>>,
     /// The names and values of the variables that `notify` gets.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) notify_environment: Vec<(String, String)>,
+    pub(crate) notify_environment: Vec<(String, String)>,
 }
 
 impl SetupChoices {
-    pub(super) const fn new(port: u16) -> Self {
+    pub(crate) const fn new(port: u16) -> Self {
         Self {
             version: VERSION,
             port,
@@ -51,34 +51,34 @@ impl SetupChoices {
         }
     }
 
-    pub(in crate::commands) fn url(&self) -> RelayUrl {
+    pub(crate) fn url(&self) -> RelayUrl {
         RelayUrl::from_listen_address(&format!("127.0.0.1:{}", self.port))
     }
 
     /// Returns whether `url` names the relay of these choices.
-    pub(in crate::commands) fn is_relay_url(&self, url: &str) -> bool {
+    pub(crate) fn is_relay_url(&self, url: &str) -> bool {
         url.trim_end_matches('/').replacen("://localhost:", "://127.0.0.1:", 1) == self.url().to_string()
     }
 }
 
 /// The paths of the files.
-pub(in crate::commands) struct Installation {
-    pub(super) choices: PathBuf,
-    pub(in crate::commands) token: PathBuf,
+pub(crate) struct Installation {
+    pub(crate) choices: PathBuf,
+    pub(crate) token: PathBuf,
     /// The relay's configuration file, which belongs to the user once it exists.
-    pub(super) relay_config: PathBuf,
-    pub(super) data: PathBuf,
+    pub(crate) relay_config: PathBuf,
+    pub(crate) data: PathBuf,
     /// The file with the URL that notifications are posted to.
-    pub(super) notify_url: PathBuf,
-    pub(super) notify_state: PathBuf,
+    pub(crate) notify_url: PathBuf,
+    pub(crate) notify_state: PathBuf,
     /// The script that hooks and services run in place of the program.
-    pub(super) launcher: PathBuf,
+    pub(crate) launcher: PathBuf,
     /// The symbolic link through which the launcher reaches the program.
-    pub(super) program_link: PathBuf,
+    pub(crate) program_link: PathBuf,
 }
 
 impl Installation {
-    pub(in crate::commands) fn locate() -> Result<Self, Box<dyn Error>> {
+    pub(crate) fn locate() -> Result<Self, Box<dyn Error>> {
         let directory = |variable, default| -> Result<PathBuf, Box<dyn Error>> {
             Ok(path::absolute(directory_from_env_or_home(variable, default)?.join("aep-relay"))?)
         };
@@ -96,7 +96,7 @@ impl Installation {
     }
 
     /// Returns the saved choices, or `None` if `setup` has not run.
-    pub(in crate::commands) fn read_choices(&self) -> Result<Option<SetupChoices>, String> {
+    pub(crate) fn read_choices(&self) -> Result<Option<SetupChoices>, String> {
         #[derive(Deserialize)]
         struct FormatVersion {
             version: u32,
@@ -117,18 +117,18 @@ impl Installation {
 }
 
 /// Returns 122 random bits from the operating system, in characters that need no escaping in a URL.
-pub(in crate::commands) fn new_token() -> String {
+pub(crate) fn new_token() -> String {
     Uuid::new_v4().simple().to_string()
 }
 
 /// Returns the token in a file, unless the file is missing or invalid.
-pub(in crate::commands) fn read_token(path: &Path) -> Option<Token> {
+pub(crate) fn read_token(path: &Path) -> Option<Token> {
     let content = text_encoding::read_and_decode(fs::File::open(path).ok()?, TOKEN_FILE_BYTES_MAX).ok()?;
     Token::parse_for_client_command(text_encoding::trim_bom_and_whitespace(&content))
 }
 
 /// Returns the files named `name` in the directories of `PATH`. Relative directories are left out.
-pub(super) fn find_programs_in_path(name: &str) -> Vec<PathBuf> {
+pub(crate) fn find_programs_in_path(name: &str) -> Vec<PathBuf> {
     let directories = env::var_os("PATH").unwrap_or_default();
     let paths = env::split_paths(&directories).map(|directory| directory.join(name));
     paths.filter(|path| path.is_absolute() && path.is_file()).collect()
@@ -138,7 +138,7 @@ pub(super) fn find_programs_in_path(name: &str) -> Vec<PathBuf> {
 ///
 /// Package managers such as Homebrew and Nix keep each version in its own directory, and link to it from `PATH`. The
 /// path that the system reports for a process has those links resolved.
-pub(super) fn stable_program_path() -> io::Result<PathBuf> {
+pub(crate) fn stable_program_path() -> io::Result<PathBuf> {
     let program = fs::canonicalize(env::current_exe()?)?;
     // The launcher's link must not come to point to itself.
     let own_link = Installation::locate().ok().map(|installation| installation.program_link);

@@ -30,12 +30,12 @@ type PendingCleanup = Option<Box<dyn FnOnce() + Send>>;
 static EXIT_LOCK: Mutex<PendingCleanup> = Mutex::new(None);
 
 /// Delays the exit for a first signal or closed output until the guard is dropped.
-pub(in crate::commands) fn defer_exit() -> MutexGuard<'static, PendingCleanup> {
+pub(crate) fn defer_exit() -> MutexGuard<'static, PendingCleanup> {
     EXIT_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs the command's cleanup when it is dropped.
-pub(super) struct CleanupGuard;
+pub(crate) struct CleanupGuard;
 
 impl Drop for CleanupGuard {
     fn drop(&mut self) {
@@ -44,7 +44,7 @@ impl Drop for CleanupGuard {
 }
 
 /// Sets the command's cleanup. It runs once: at a first signal, when the output closes or when the guard is dropped.
-pub(super) fn clean_up_at_exit(cleanup: impl FnOnce() + Send + 'static) -> io::Result<CleanupGuard> {
+pub(crate) fn clean_up_at_exit(cleanup: impl FnOnce() + Send + 'static) -> io::Result<CleanupGuard> {
     *defer_exit() = Some(Box::new(cleanup));
     if is_sighup_ignored() == Some(false) {
         clean_up_at_hangup()?;
@@ -85,7 +85,7 @@ fn clean_up_and_exit(status: i32) -> ! {
 
 /// Exits as soon as the reader of standard output is gone. A command that waits for events would otherwise notice
 /// only at its next write, and `tail | head -1` would hang until then.
-pub(in crate::commands) fn exit_when_output_closes() -> io::Result<()> {
+pub(crate) fn exit_when_output_closes() -> io::Result<()> {
     // macOS also reports a hangup for a socket whose peer has stopped sending but still reads.
     if !is_linux() && FileType::from_raw_mode(fstat(io::stdout())?.st_mode) == FileType::Socket {
         return Ok(());
@@ -104,7 +104,7 @@ pub(in crate::commands) fn exit_when_output_closes() -> io::Result<()> {
 }
 
 /// Installs the SIGINT and SIGTERM handlers.
-pub(in crate::commands) fn install_signal_handlers() -> io::Result<()> {
+pub(crate) fn install_signal_handlers() -> io::Result<()> {
     let again = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM] {
         flag::register_conditional_shutdown(signal, 128 + signal, Arc::clone(&again))?;

@@ -1,42 +1,42 @@
 //! Reads the pages of `/questions` (`docs/reference/protocol-activity.md` §12).
 
 use super::error::LinkError;
-use super::tail::subscription::TailSubscription;
-use crate::commands::http_client::percent_encode;
+use super::http_client::percent_encode;
+use super::subscription::TailSubscription;
 use crate::wire::json::{Kind, Value, value_at};
 
 /// Maximum questions per page.
 const PAGE_ITEMS_MAX: usize = 1000;
 
 /// Explains a list that [`QuestionPage::fetch`] did not find.
-pub(super) const NO_ROUTE: &str = "the relay does not list open questions; it must be an aep-relay after version \
+pub(crate) const NO_ROUTE: &str = "the relay does not list open questions; it must be an aep-relay after version \
                                    0.4.0, and a proxy in front of it must forward /questions";
 
 /// One item of the list.
-pub(super) struct ListedQuestion {
+pub(crate) struct ListedQuestion {
     /// The whole item, as JSON.
-    pub(super) json: String,
-    pub(super) request: String,
+    pub(crate) json: String,
+    pub(crate) request: String,
     /// The events that moved the question to the terminal.
-    pub(super) updates: Vec<String>,
+    pub(crate) updates: Vec<String>,
     /// Why the question cannot be answered through the relay, or `None` if it can.
-    pub(super) reason: Option<String>,
+    pub(crate) reason: Option<String>,
     /// Whether the request lacks its payload, which was too large for the list.
-    pub(super) is_truncated: bool,
+    pub(crate) is_truncated: bool,
 }
 
-pub(super) struct QuestionPage {
+pub(crate) struct QuestionPage {
     /// The newest first.
-    pub(super) questions: Vec<ListedQuestion>,
-    pub(super) next: Option<String>,
-    pub(super) cursor: String,
+    pub(crate) questions: Vec<ListedQuestion>,
+    pub(crate) next: Option<String>,
+    pub(crate) cursor: String,
     /// Whether the relay may have dropped an open question.
-    pub(super) is_incomplete: bool,
+    pub(crate) is_incomplete: bool,
 }
 
 impl QuestionPage {
     /// Requests the first page, or the one at `before`. Returns `None` if the relay or its proxy lacks the route.
-    pub(super) fn fetch(subscription: &TailSubscription<'_>, before: Option<&str>) -> Result<Option<Self>, LinkError> {
+    pub(crate) fn fetch(subscription: &TailSubscription<'_>, before: Option<&str>) -> Result<Option<Self>, LinkError> {
         let before = before.map(|before| format!("&before={}", percent_encode(before))).unwrap_or_default();
         match subscription
             .link
@@ -68,7 +68,7 @@ impl QuestionPage {
 
 impl ListedQuestion {
     /// Returns the request and its updates.
-    pub(super) fn events(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn events(&self) -> impl Iterator<Item = &str> {
         std::iter::once(&self.request).chain(&self.updates).map(String::as_str)
     }
 

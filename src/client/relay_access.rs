@@ -8,26 +8,26 @@ use std::path::PathBuf;
 use rustls::pki_types::CertificateDer;
 
 #[cfg(feature = "client")]
-use super::client::installation::{Installation, read_token};
+use super::installation::{Installation, read_token};
 use crate::ops::auth::Token;
 use crate::ops::config::Config;
 use crate::ops::https_client_tls;
 use crate::ops::relay_url::RelayUrl;
 
 /// A relay's address, with the token to send and the CAs to trust.
-pub(super) struct RelayAccess {
-    pub(super) url: RelayUrl,
-    pub(super) token: Option<Token>,
+pub(crate) struct RelayAccess {
+    pub(crate) url: RelayUrl,
+    pub(crate) token: Option<Token>,
     /// The file to read again when the relay refuses the token.
     #[cfg(feature = "client")]
-    pub(super) token_file: Option<PathBuf>,
+    pub(crate) token_file: Option<PathBuf>,
     /// `None` stands for the system's CAs.
-    pub(super) ca: Option<Vec<CertificateDer<'static>>>,
+    pub(crate) ca: Option<Vec<CertificateDer<'static>>>,
 }
 
 impl RelayAccess {
     /// Uses `token` and the system's CAs, whatever the settings are.
-    pub(super) fn new(url: &RelayUrl, token: Option<&Token>) -> Self {
+    pub(crate) fn new(url: &RelayUrl, token: Option<&Token>) -> Self {
         Self {
             url: url.clone(),
             token: token.cloned(),
@@ -38,13 +38,13 @@ impl RelayAccess {
     }
 
     /// Uses `token` and the configured CAs.
-    pub(super) fn with_token(url: &RelayUrl, token: Option<&Token>, config: &Config) -> Self {
+    pub(crate) fn with_token(url: &RelayUrl, token: Option<&Token>, config: &Config) -> Self {
         Self { ca: config.tls.ca.clone(), ..Self::new(url, token) }
     }
 
     /// Uses the configured token and CAs. If no token is configured and `url` is the address of the relay that `setup`
     /// has installed, uses that relay's token.
-    pub(super) fn find(url: &RelayUrl, config: &Config) -> Self {
+    pub(crate) fn find(url: &RelayUrl, config: &Config) -> Self {
         #[cfg(feature = "client")]
         if let Some(installed) = Self::from_setup(url, config).filter(|installed| installed.url == *url) {
             return installed;
@@ -61,7 +61,7 @@ impl RelayAccess {
     /// Works like [`Self::find`], but also takes `localhost` for the relay of `setup`. The token then goes to
     /// 127.0.0.1, because `localhost` could reach another program on `::1`.
     #[cfg(feature = "client")]
-    pub(super) fn find_with_localhost_alias(url: &RelayUrl, config: &Config) -> Self {
+    pub(crate) fn find_with_localhost_alias(url: &RelayUrl, config: &Config) -> Self {
         Self::from_setup(url, config).unwrap_or_else(|| Self::find(url, config))
     }
 
@@ -78,7 +78,7 @@ impl RelayAccess {
     }
 
     /// Loads the CAs to trust. There are none without TLS.
-    pub(super) fn load_roots(&self) -> Vec<CertificateDer<'static>> {
+    pub(crate) fn load_roots(&self) -> Vec<CertificateDer<'static>> {
         if !self.url.is_secure() {
             return Vec::new();
         }

@@ -9,24 +9,24 @@ use rustls::pki_types::CertificateDer;
 use ureq::http::Response;
 use ureq::{Body, BodyReader};
 
+use super::connection::DEFAULT_TIMEOUT;
 use super::error::{LinkError, RelayRejection};
+use super::http_client::{HttpClient, HttpSendError, RelayRequest};
 use super::installation::read_token;
+use super::relay_access::RelayAccess;
 use super::socket::{CONSUMER_HELLO, RelaySocket};
 use super::sse_reader::{MESSAGE_BYTES_MAX, SseReader};
-use crate::commands::connection::DEFAULT_TIMEOUT;
-use crate::commands::http_client::{HttpClient, HttpSendError, RelayRequest};
-use crate::commands::relay_access::RelayAccess;
 use crate::ops::auth::Token;
 use crate::ops::https_client_tls;
 
 /// The read timeout of an SSE stream. A relay sends a heartbeat at least every 25 seconds.
-pub(super) const FEED_READ_TIMEOUT: Duration = Duration::from_secs(35);
+pub(crate) const FEED_READ_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// Maximum bytes that are read of an error response.
 const REFUSAL_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Debug)]
-pub(in crate::commands) struct RelayLink {
+pub(crate) struct RelayLink {
     http: HttpClient,
     /// The `Authorization` header, if there is a token.
     authorization: Mutex<Option<String>>,
@@ -37,7 +37,7 @@ pub(in crate::commands) struct RelayLink {
 }
 
 impl RelayLink {
-    pub(in crate::commands) fn new(access: RelayAccess) -> Self {
+    pub(crate) fn new(access: RelayAccess) -> Self {
         let roots = access.load_roots();
         let http = HttpClient::new(access.url, https_client_tls::tls_config_with_roots(&roots));
         let authorization = Mutex::new(access.token.as_ref().map(Token::authorization));
@@ -45,7 +45,7 @@ impl RelayLink {
     }
 
     /// Returns a link to the same relay that sends no token.
-    pub(super) fn without_token(&self) -> Self {
+    pub(crate) fn without_token(&self) -> Self {
         Self::new(RelayAccess { ca: Some(self.roots.clone()), ..RelayAccess::new(self.http.url(), None) })
     }
 
@@ -75,22 +75,22 @@ impl RelayLink {
     }
 
     /// Sends a `GET` and returns the response body.
-    pub(in crate::commands) fn get(&self, target: &str) -> Result<String, LinkError> {
+    pub(crate) fn get(&self, target: &str) -> Result<String, LinkError> {
         self.read_body(self.send(RelayRequest::new("GET", target))?)
     }
 
     /// Sends a `GET` like [`Self::get`], but fails only if the relay is silent for `read_timeout`.
-    pub(super) fn get_with_timeout(&self, target: &str, read_timeout: Duration) -> Result<String, LinkError> {
+    pub(crate) fn get_with_timeout(&self, target: &str, read_timeout: Duration) -> Result<String, LinkError> {
         self.read_body(self.send(RelayRequest { read_timeout, ..RelayRequest::new("GET", target) })?)
     }
 
     /// Publishes one event or an NDJSON batch. `kind` is the media type.
-    pub(super) fn publish(&self, events: &[u8], kind: &str) -> Result<String, LinkError> {
+    pub(crate) fn publish(&self, events: &[u8], kind: &str) -> Result<String, LinkError> {
         self.post("/events", events, kind)
     }
 
     /// Publishes like [`Self::publish`], but fails if the relay is silent for `read_timeout`.
-    pub(super) fn publish_with_timeout(
+    pub(crate) fn publish_with_timeout(
         &self,
         events: &[u8],
         kind: &str,
@@ -101,21 +101,21 @@ impl RelayLink {
     }
 
     /// Sends a `POST` with the media type `kind` and returns the response body.
-    pub(in crate::commands) fn post(&self, target: &str, body: &[u8], kind: &str) -> Result<String, LinkError> {
+    pub(crate) fn post(&self, target: &str, body: &[u8], kind: &str) -> Result<String, LinkError> {
         let body = Some((kind, body));
         let read_timeout = DEFAULT_TIMEOUT * 6;
         self.read_body(self.send(RelayRequest { body, read_timeout, ..RelayRequest::new("POST", target) })?)
     }
 
     /// Sends a `DELETE` and returns the response body.
-    pub(super) fn delete(&self, target: &str) -> Result<String, LinkError> {
+    pub(crate) fn delete(&self, target: &str) -> Result<String, LinkError> {
         self.read_body(
             self.send(RelayRequest { read_timeout: DEFAULT_TIMEOUT * 6, ..RelayRequest::new("DELETE", target) })?,
         )
     }
 
     /// Opens an SSE stream.
-    pub(in crate::commands) fn open_stream(
+    pub(crate) fn open_stream(
         &self,
         target: &str,
         read_timeout: Duration,
@@ -125,12 +125,12 @@ impl RelayLink {
     }
 
     /// Opens a WebSocket as a consumer.
-    pub(super) fn open_websocket(&self) -> Result<RelaySocket, LinkError> {
+    pub(crate) fn open_websocket(&self) -> Result<RelaySocket, LinkError> {
         self.open_websocket_with_hello(CONSUMER_HELLO)
     }
 
     /// Opens a WebSocket with the given `hello` frame.
-    pub(super) fn open_websocket_with_hello(&self, hello: &str) -> Result<RelaySocket, LinkError> {
+    pub(crate) fn open_websocket_with_hello(&self, hello: &str) -> Result<RelaySocket, LinkError> {
         self.request_with_token_retry(|authorization| {
             RelaySocket::connect(self.http.url(), &self.roots, authorization, hello)
         })

@@ -20,9 +20,9 @@ use tungstenite::protocol::WebSocketConfig;
 use tungstenite::stream::MaybeTlsStream;
 use tungstenite::{Bytes, Connector, Message, Utf8Bytes, WebSocket, client_tls_with_config};
 
+use super::connection::{DEFAULT_TIMEOUT, connect_tcp, connect_unix, ignore_peer_closed_error};
 use super::error::{LinkError, RelayRejection, is_timeout};
 use super::sse_reader::MESSAGE_BYTES_MAX;
-use crate::commands::connection::{DEFAULT_TIMEOUT, connect_tcp, connect_unix, ignore_peer_closed_error};
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::{ObjectWriter, value_at};
 
@@ -35,7 +35,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// A WebSocket that has exchanged `hello` with the relay.
 #[derive(Debug)]
-pub(super) struct RelaySocket {
+pub(crate) struct RelaySocket {
     socket: WebSocket<MaybeTlsStream<ReportingStream>>,
     /// A second handle to the socket, for setting timeouts and blocking mode.
     connection: TcpStream,
@@ -81,7 +81,7 @@ enum SocketInput {
 }
 
 impl RelaySocket {
-    pub(super) fn connect(
+    pub(crate) fn connect(
         url: &RelayUrl,
         roots: &[CertificateDer<'_>],
         authorization: Option<&str>,
@@ -133,12 +133,12 @@ impl RelaySocket {
         Ok(this)
     }
 
-    pub(super) fn send(&mut self, text: &str) -> Result<(), LinkError> {
+    pub(crate) fn send(&mut self, text: &str) -> Result<(), LinkError> {
         self.socket.send(Message::text(text)).map_err(|error| connection_error(&error))
     }
 
     /// Subscribes and waits for the confirmation. `members` holds names with JSON values.
-    pub(super) fn subscribe(&mut self, members: &[(&str, &str)]) -> Result<(), LinkError> {
+    pub(crate) fn subscribe(&mut self, members: &[(&str, &str)]) -> Result<(), LinkError> {
         let mut frame = ObjectWriter::default();
         frame.string("type", "subscribe");
         frame.string("id", "aep-relay");
@@ -150,7 +150,7 @@ impl RelaySocket {
     }
 
     /// Waits for a frame of type `kind`, skipping others. Fails on an `error` frame.
-    pub(super) fn expect_frame(&mut self, kind: &str) -> Result<Utf8Bytes, LinkError> {
+    pub(crate) fn expect_frame(&mut self, kind: &str) -> Result<Utf8Bytes, LinkError> {
         loop {
             let text = self
                 .receive(DEFAULT_TIMEOUT)?
@@ -190,7 +190,7 @@ impl RelaySocket {
     }
 
     /// Returns the next message, or `None` at the deadline. Fails if the connection is closed or the link is dead.
-    pub(super) fn receive_until(&mut self, deadline: Instant) -> Result<Option<Utf8Bytes>, LinkError> {
+    pub(crate) fn receive_until(&mut self, deadline: Instant) -> Result<Option<Utf8Bytes>, LinkError> {
         while let Some(left) = deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
             if let SocketInput::Message(text) =
                 self.read_with_liveness_check(left).map_err(|error| connection_error(&error))?
@@ -249,7 +249,7 @@ impl RelaySocket {
     }
 
     /// Closes the connection, and waits until the relay has confirmed it or `timeout` has passed without a message.
-    pub(super) fn close(mut self, timeout: Duration) {
+    pub(crate) fn close(mut self, timeout: Duration) {
         if self.socket.close(None).is_ok() {
             while matches!(self.receive(timeout), Ok(Some(_))) {}
         }

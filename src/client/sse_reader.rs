@@ -5,13 +5,13 @@ use std::io::{self, ErrorKind, Read};
 use memchr::memchr;
 
 /// The largest message that commands accept, far above a relay's default limit.
-pub(super) const MESSAGE_BYTES_MAX: usize = 256 << 20;
+pub(crate) const MESSAGE_BYTES_MAX: usize = 256 << 20;
 
 const READ_BYTES: usize = 256 << 10;
 
 /// A buffered reader of SSE messages.
 #[derive(Debug)]
-pub(in crate::commands) struct SseReader<R> {
+pub(crate) struct SseReader<R> {
     body: R,
     bytes: Vec<u8>,
     /// Where the next message begins.
@@ -21,12 +21,12 @@ pub(in crate::commands) struct SseReader<R> {
 }
 
 impl<R: Read> SseReader<R> {
-    pub(super) fn new(body: R) -> Self {
+    pub(crate) fn new(body: R) -> Self {
         Self { body, bytes: Vec::new(), begin: 0, scanned: 0 }
     }
 
     /// Returns the next complete message in the buffer, including its final blank line.
-    pub(in crate::commands) fn next_message(&mut self) -> Option<&[u8]> {
+    pub(crate) fn next_message(&mut self) -> Option<&[u8]> {
         loop {
             let end = self.scanned + memchr(b'\n', &self.bytes[self.scanned..])? + 1;
             let rest = &self.bytes[end..];
@@ -48,7 +48,7 @@ impl<R: Read> SseReader<R> {
     }
 
     /// Blocks until more input arrives. Returns false at the end of the stream.
-    pub(in crate::commands) fn fill_buffer(&mut self) -> io::Result<bool> {
+    pub(crate) fn fill_buffer(&mut self) -> io::Result<bool> {
         self.bytes.drain(..self.begin);
         self.scanned -= self.begin;
         self.begin = 0;

@@ -1,53 +1,53 @@
-//! Opens the feeds that `tail` reads, with its filter and capture ceiling.
+//! Opens the feeds that a command reads, with its filter and capture ceiling.
 
 use std::error::Error;
 
-use crate::commands::client::error::{LinkError, RelayRejection};
-use crate::commands::client::event_builder;
-use crate::commands::client::feed::Feed;
-use crate::commands::client::feed::message::{ReceivedCursor, ServerMessage, parse_retry_delay};
-use crate::commands::client::relay_link::{FEED_READ_TIMEOUT, RelayLink};
-use crate::commands::http_client::percent_encode;
+use super::error::{LinkError, RelayRejection};
+use super::event_builder;
+use super::feed::Feed;
+use super::feed::message::{ReceivedCursor, ServerMessage, parse_retry_delay};
+use super::http_client::percent_encode;
+use super::relay_link::{FEED_READ_TIMEOUT, RelayLink};
 use crate::ops::config::TailArgs;
 use crate::wire::json::{Kind, ObjectWriter, array, quoted, unescape, value_at};
 
 /// Maximum bytes of positions to send in a URL. Proxies accept about 8 KiB of headers.
-pub(super) const FROM_BYTES_MAX: usize = 6 << 10;
+pub(crate) const FROM_BYTES_MAX: usize = 6 << 10;
 
-/// The events that `tail` asks a relay for.
-pub(in crate::commands::client) struct TailSubscription<'a> {
-    pub(in crate::commands::client) link: &'a RelayLink,
+/// The events that a command such as `tail` or `notify` asks a relay for.
+pub(crate) struct TailSubscription<'a> {
+    pub(crate) link: &'a RelayLink,
     /// A JSON object.
-    pub(in crate::commands::client) filter: String,
+    pub(crate) filter: String,
     capture: Option<&'a str>,
-    pub(super) ws: bool,
+    pub(crate) ws: bool,
 }
 
 impl<'a> TailSubscription<'a> {
-    pub(in crate::commands::client) fn new(link: &'a RelayLink, args: &'a TailArgs) -> Result<Self, Box<dyn Error>> {
+    pub(crate) fn new(link: &'a RelayLink, args: &'a TailArgs) -> Result<Self, Box<dyn Error>> {
         Ok(Self { link, filter: build_filter(args)?, capture: args.capture.as_deref(), ws: args.ws })
     }
 
     /// Returns the filter and the ceiling as a query string.
-    pub(in crate::commands::client) fn query_string(&self) -> String {
+    pub(crate) fn query_string(&self) -> String {
         let capture = self.capture.map(|level| format!("&capture={level}")).unwrap_or_default();
         format!("filter={}{capture}", percent_encode(&self.filter))
     }
 
     /// Returns the sessions that the filter names, or `None` if it allows any.
-    pub(super) fn sessions_named_in_filter(&self) -> Option<Vec<String>> {
+    pub(crate) fn sessions_named_in_filter(&self) -> Option<Vec<String>> {
         let named = value_at(&self.filter, 0)?.member("session")?;
         let names = if named.kind == Kind::Array { named.elements().collect() } else { vec![named] };
         names.into_iter().map(|name| Some(name.string()?.into_owned())).collect()
     }
 
     /// Returns whether the relay advertises cursors, which come with `/history`.
-    pub(in crate::commands::client) fn relay_offers_cursors(&self) -> Result<bool, LinkError> {
+    pub(crate) fn relay_offers_cursors(&self) -> Result<bool, LinkError> {
         self.advertises_capability(["cursor", "version"], "1")
     }
 
     /// Returns whether the relay can list its sessions without reading their events.
-    pub(super) fn has_session_index(&self) -> Result<bool, LinkError> {
+    pub(crate) fn has_session_index(&self) -> Result<bool, LinkError> {
         self.advertises_capability(["history", "indexed"], "true")
     }
 
@@ -65,7 +65,7 @@ impl<'a> TailSubscription<'a> {
     }
 
     /// Opens an event stream. `parameters` is appended to its query.
-    pub(super) fn open_stream(&self, parameters: &str) -> Result<Feed, LinkError> {
+    pub(crate) fn open_stream(&self, parameters: &str) -> Result<Feed, LinkError> {
         let mut feed = Feed::Stream(
             self.link.open_stream(&format!("/stream?{}{parameters}", self.query_string()), FEED_READ_TIMEOUT)?,
         );
@@ -75,12 +75,12 @@ impl<'a> TailSubscription<'a> {
     }
 
     /// Opens a stream of all retained events that match. It ends after the last one.
-    pub(super) fn open_replay(&self) -> Result<Feed, LinkError> {
+    pub(crate) fn open_replay(&self) -> Result<Feed, LinkError> {
         self.open_stream("&live=0&from=all")
     }
 
     /// Subscribes over a WebSocket. `start` is the member that says where to start, with its JSON.
-    pub(super) fn open_websocket(&self, start: Option<(&str, &str)>) -> Result<Feed, LinkError> {
+    pub(crate) fn open_websocket(&self, start: Option<(&str, &str)>) -> Result<Feed, LinkError> {
         let mut socket = self.link.open_websocket()?;
         let capture = self.capture.map(|level| format!("\"{level}\""));
         let mut members = vec![("filter", self.filter.as_str())];
@@ -91,11 +91,7 @@ impl<'a> TailSubscription<'a> {
     }
 
     /// Opens a feed at `now`, `start` or a cursor, and returns it with the cursor at which it opened.
-    pub(in crate::commands::client) fn open_at_cursor(
-        &self,
-        cursor: &str,
-        is_live: bool,
-    ) -> Result<(Feed, String), LinkError> {
+    pub(crate) fn open_at_cursor(&self, cursor: &str, is_live: bool) -> Result<(Feed, String), LinkError> {
         let mut feed = if self.ws && is_live {
             self.open_websocket(Some(("cursor", &String::from_utf8_lossy(&quoted(cursor)))))?
         } else {

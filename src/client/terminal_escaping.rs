@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};
 
 /// Returns `text` on one line, with control, bidirectional and invisible characters written as JSON escapes.
-pub(super) fn escape_unprintable(text: &str) -> Cow<'_, str> {
+pub(crate) fn escape_unprintable(text: &str) -> Cow<'_, str> {
     escape_matching_characters(text, needs_escape)
 }
 
@@ -35,14 +35,14 @@ fn escape_matching_characters(text: &str, is_escaped: fn(char) -> bool) -> Cow<'
 /// The output of a command. On a terminal, it escapes the unsafe characters that JSON strings may contain literally,
 /// so printed JSON is safe and keeps its value. C0 controls pass, because commands use them for colour and layout.
 /// Output to a pipe or a file is unchanged.
-pub(super) struct TerminalOutput<'a> {
+pub(crate) struct TerminalOutput<'a> {
     out: &'a mut dyn Write,
     is_terminal: bool,
 }
 
 impl<'a> TerminalOutput<'a> {
     /// Wraps standard output. Each write must consist of whole UTF-8 characters.
-    pub(super) fn new(out: &'a mut dyn Write) -> Self {
+    pub(crate) fn new(out: &'a mut dyn Write) -> Self {
         Self { out, is_terminal: io::stdout().is_terminal() }
     }
 }

@@ -13,7 +13,7 @@ use crate::base::text_encoding;
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// Returns the directory in `variable`, or else `default` in the home directory.
-pub(super) fn directory_from_env_or_home(variable: &str, default: &str) -> Result<PathBuf, Box<dyn Error>> {
+pub(crate) fn directory_from_env_or_home(variable: &str, default: &str) -> Result<PathBuf, Box<dyn Error>> {
     let named = env::var_os(variable).filter(|path| !path.is_empty()).map(PathBuf::from);
     let directory = named.or_else(|| env::home_dir().map(|home| home.join(default)));
     Ok(directory.ok_or_else(|| format!("cannot find the home directory; set HOME or {variable}"))?)
@@ -21,7 +21,7 @@ pub(super) fn directory_from_env_or_home(variable: &str, default: &str) -> Resul
 
 /// Reads a text file, or returns `None` if it is missing. UTF-8 keeps its line endings and whitespace, and loses only
 /// a byte order mark.
-pub(super) fn read_text(path: &Path) -> io::Result<Option<String>> {
+pub(crate) fn read_text(path: &Path) -> io::Result<Option<String>> {
     let mut bytes = Vec::new();
     match File::open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -36,28 +36,28 @@ pub(super) fn read_text(path: &Path) -> io::Result<Option<String>> {
 }
 
 /// Creates a directory and its missing parents, which only the user can read.
-pub(super) fn create_directory(path: &Path) -> io::Result<()> {
+pub(crate) fn create_directory(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
 /// Returns a path as absolute text, for a command line or a service file.
-pub(super) fn absolute_path_string(path: &Path) -> io::Result<String> {
+pub(crate) fn absolute_path_string(path: &Path) -> io::Result<String> {
     let text = path::absolute(path)?.into_os_string().into_string();
     text.map_err(|path| io::Error::other(format!("the path {} is not UTF-8", path.display())))
 }
 
 /// Returns an absolute path as one word of a shell command.
-pub(super) fn shell_quote_path(path: &Path) -> io::Result<String> {
+pub(crate) fn shell_quote_path(path: &Path) -> io::Result<String> {
     absolute_path_string(path).map(|text| shell_quote(&text))
 }
 
-pub(super) fn shell_quote(word: &str) -> String {
+pub(crate) fn shell_quote(word: &str) -> String {
     if !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-:".contains(&byte)) {
         return word.to_owned();
     }
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
-pub(super) fn shell_join(words: &[String]) -> String {
+pub(crate) fn shell_join(words: &[String]) -> String {
     words.iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" ")
 }

@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::table::TextTable;
-use super::terminal_escaping::escape_unprintable;
+use crate::client::terminal_escaping::escape_unprintable;
 use crate::ops::config::{AccountCommand, Config, DatabaseUrl, Source};
 use crate::store::accounts::ids::{CredentialId, DeviceId};
 use crate::store::accounts::management::{

@@ -3,8 +3,8 @@
 use std::error::Error;
 use std::io::{self, Write};
 
+use crate::client::terminal_escaping::escape_unprintable;
 use crate::commands::table::TextTable;
-use crate::commands::terminal_escaping::escape_unprintable;
 use crate::ops::config::{Config, ListedSetting};
 use crate::server;
 

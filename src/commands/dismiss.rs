@@ -3,21 +3,17 @@
 use std::error::Error;
 use std::io::Write;
 
-use super::event_attributes::EventAttributes;
-use super::event_builder;
-use super::event_output::OutputFormat;
-use super::question_pages::{ListedQuestion, NO_ROUTE, QuestionPage};
-use super::relay_link::RelayLink;
-use super::tail::subscription::TailSubscription;
-use crate::commands::relay_access::RelayAccess;
+use crate::client::event_attributes::EventAttributes;
+use crate::client::event_builder;
+use crate::client::event_output::OutputFormat;
+use crate::client::question_pages::{ListedQuestion, NO_ROUTE, QuestionPage};
+use crate::client::relay_access::RelayAccess;
+use crate::client::relay_link::RelayLink;
+use crate::client::subscription::TailSubscription;
 use crate::ops::config::{Config, DismissCommand, TailArgs};
 use crate::relay::event::DISMISSAL_EXTENSION;
 
-pub(in crate::commands) fn run(
-    command: &DismissCommand,
-    config: &Config,
-    out: &mut dyn Write,
-) -> Result<u8, Box<dyn Error>> {
+pub(super) fn run(command: &DismissCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
     let link = RelayLink::new(RelayAccess::find_with_localhost_alias(&command.url, config));
     let mut having = vec![("session", vec![command.session.clone()])];
     having.extend(command.id.clone().map(|id| ("id", vec![id])));

@@ -3,17 +3,13 @@
 use std::error::Error;
 use std::io::Write;
 
-use super::relay_link::RelayLink;
-use crate::commands::relay_access::RelayAccess;
-use crate::commands::terminal_escaping::escape_unprintable;
+use crate::client::relay_access::RelayAccess;
+use crate::client::relay_link::RelayLink;
+use crate::client::terminal_escaping::escape_unprintable;
 use crate::ops::config::{Config, EraseCommand};
 use crate::wire::json::{Kind, value_at};
 
-pub(in crate::commands) fn run(
-    command: &EraseCommand,
-    config: &Config,
-    out: &mut dyn Write,
-) -> Result<u8, Box<dyn Error>> {
+pub(super) fn run(command: &EraseCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
     let query: String = form_urlencoded::byte_serialize(command.session.as_bytes()).collect();
     let link = RelayLink::new(RelayAccess::find_with_localhost_alias(&command.url, config));
     let answer = link.delete(&format!("/history?session={query}"))?;

@@ -8,7 +8,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde::Serialize;
 use simd_json::OwnedValue;
 
-use super::terminal_escaping::escape_unprintable;
 use crate::auth::claim_rules::{self, Trace};
 use crate::auth::client_usage::ClientUsage;
 use crate::auth::grants::TokenGrants;
@@ -16,6 +15,7 @@ use crate::auth::policy::AccessPolicy;
 use crate::auth::{jwks, jwt};
 use crate::base::text_encoding;
 use crate::base::time::whole_ms;
+use crate::client::terminal_escaping::escape_unprintable;
 use crate::ops::auth::JWT_BYTES_MAX;
 use crate::ops::auth_settings::KeySource;
 use crate::ops::config::{Config, JwtCommand};

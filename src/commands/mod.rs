@@ -1,36 +1,55 @@
 //! The subcommands of `aep-relay`, such as `tail`, `dlq` and `backup`.
 //!
-//! [`crate::ops::config`] parses the command line, and [`dispatch`] executes the chosen subcommand.
+//! [`crate::ops::config`] parses the command line, and [`dispatch`] executes the chosen subcommand. Each
+//! subcommand has a module here, except `hook`, `notify`, `setup` and `doctor`, which are in `coding_agents/`.
 
 mod accounts;
 #[cfg(feature = "client")]
 mod admin_commands;
 mod backup;
 mod check_config;
-#[cfg(feature = "client")]
-mod client;
-mod connection;
 mod copy_sessions;
 mod dead_letters;
 #[cfg(feature = "client")]
 mod demo;
 #[cfg(feature = "client")]
+mod dismiss;
+#[cfg(feature = "client")]
+mod erase;
+#[cfg(feature = "client")]
 mod generate;
-mod http_client;
 mod jwt;
 mod migrate;
-mod relay_access;
+#[cfg(feature = "client")]
+mod publish;
+#[cfg(feature = "client")]
+mod questions;
+#[cfg(feature = "client")]
+mod relay_check;
+#[cfg(feature = "client")]
+mod roster;
+#[cfg(feature = "client")]
+mod send_command;
 mod table;
-mod terminal_escaping;
+#[cfg(feature = "client")]
+mod tail;
 
 use std::error::Error;
 use std::io::{self, ErrorKind, Write};
 use std::process::ExitCode;
 
+use crate::client::print_notice;
+use crate::client::terminal_escaping::TerminalOutput;
+#[cfg(feature = "client")]
+use crate::client::{event_output::OutputFormat, interrupt, relay_access::RelayAccess, relay_link::RelayLink};
+#[cfg(feature = "client")]
+use crate::coding_agents::{hook, notify, setup};
 use crate::ops::config::{CliCommand, Config, EarlyExit, Subcommand};
+#[cfg(feature = "client")]
+use crate::ops::config::{ClientAction, ClientCommand};
 
 #[cfg(all(fuzzing, feature = "client"))]
-pub use client::hook::fuzzing::fuzz_hook_input;
+pub use hook::fuzzing::fuzz_hook_input;
 
 /// Runs the subcommand that `config` names, with output on standard output. Returns `None` if there is none.
 #[must_use]
@@ -48,7 +67,7 @@ fn print_value_warnings(config: &Config) {
         return;
     }
     for warning in &config.value_warnings {
-        let _unread = writeln!(io::stderr(), "aep-relay: warning: {}", terminal_escaping::escape_unprintable(warning));
+        print_notice(&format!("warning: {warning}"));
     }
 }
 
@@ -59,7 +78,7 @@ fn print_value_warnings(config: &Config) {
 pub fn report(stop: EarlyExit) -> ExitCode {
     let status = stop.report();
     #[cfg(feature = "client")]
-    if client::hook::is_invoked_as_hook() {
+    if hook::is_invoked_as_hook() {
         return ExitCode::SUCCESS;
     }
     status
@@ -68,22 +87,20 @@ pub fn report(stop: EarlyExit) -> ExitCode {
 fn run_subcommand(command: &Subcommand, config: &Config) -> Result<u8, Box<dyn Error>> {
     match *command {
         #[cfg(feature = "client")]
-        Subcommand::Setup(ref command) => client::setup::run(command, config),
+        Subcommand::Setup(ref command) => setup::run(command, config),
         #[cfg(feature = "client")]
-        Subcommand::Doctor => client::setup::doctor::run(),
+        Subcommand::Doctor => setup::doctor::run(),
         #[cfg(feature = "client")]
-        Subcommand::Hook(ref command) => client::hook::run(command, config),
+        Subcommand::Hook(ref command) => hook::run(command, config),
         #[cfg(feature = "client")]
-        Subcommand::Erase(ref command) => client::erase::run(command, config, &mut io::stdout()),
+        Subcommand::Erase(ref command) => erase::run(command, config, &mut io::stdout()),
         #[cfg(feature = "client")]
-        Subcommand::Notify(ref command) => client::notify::run(command, config),
+        Subcommand::Notify(ref command) => notify::run(command, config),
         #[cfg(feature = "client")]
-        Subcommand::Dismiss(ref command) => {
-            client::dismiss::run(command, config, &mut terminal_escaping::TerminalOutput::new(&mut io::stdout()))
-        }
+        Subcommand::Dismiss(ref command) => dismiss::run(command, config, &mut TerminalOutput::new(&mut io::stdout())),
         #[cfg(feature = "client")]
         Subcommand::Questions(ref command) => {
-            client::questions::run(command, config, &mut terminal_escaping::TerminalOutput::new(&mut io::stdout()))
+            questions::run(command, config, &mut TerminalOutput::new(&mut io::stdout()))
         }
         #[cfg(feature = "client")]
         Subcommand::ReloadThrough(ref socket) => {
@@ -103,7 +120,7 @@ fn run_subcommand(command: &Subcommand, config: &Config) -> Result<u8, Box<dyn E
 /// Runs a subcommand and writes its output to `out`. An error is printed on standard error and gives exit status 1.
 /// A closed output pipe is not an error.
 pub fn run(command: &CliCommand, config: &Config, out: &mut dyn Write) -> ExitCode {
-    let out = &mut terminal_escaping::TerminalOutput::new(out);
+    let out = &mut TerminalOutput::new(out);
     let done = match command {
         CliCommand::DeadLetters(command) => dead_letters::run(command, config, out).map(|()| 0),
         CliCommand::Accounts(command) => accounts::run(command, config, out).map(|()| 0),
@@ -113,7 +130,7 @@ pub fn run(command: &CliCommand, config: &Config, out: &mut dyn Write) -> ExitCo
         #[cfg(feature = "client")]
         CliCommand::Demo => return demo::run(config.clone()),
         #[cfg(feature = "client")]
-        CliCommand::Client(command) => client::run(command, config, out),
+        CliCommand::Client(command) => run_client_command(command, config, out),
         #[cfg(feature = "client")]
         CliCommand::Operator(command) => admin_commands::run(command, config, out),
         #[cfg(feature = "client")]
@@ -122,14 +139,30 @@ pub fn run(command: &CliCommand, config: &Config, out: &mut dyn Write) -> ExitCo
     exit_status(done)
 }
 
+/// Runs a client command and returns its exit status.
+#[cfg(feature = "client")]
+fn run_client_command(command: &ClientCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
+    interrupt::install_signal_handlers()?;
+    let link = RelayLink::new(RelayAccess::find_with_localhost_alias(&command.url, config));
+    let format = OutputFormat::for_stdout(command.json, command.colorless);
+    match &command.action {
+        ClientAction::Tail(args) => tail::run(&link, args, &config.arguments, format, out),
+        ClientAction::Publish(publication) => {
+            publish::run(&link, publication, config.arguments.capture.as_deref(), format, out)
+        }
+        ClientAction::Send(steering) => send_command::run(&link, steering, format, out),
+        ClientAction::Roster => roster::run(&link, format, out),
+        ClientAction::Check { warn, critical } => relay_check::run(&link, [*warn, *critical], command.json, out),
+    }
+}
+
 fn exit_status(done: Result<u8, Box<dyn Error>>) -> ExitCode {
     let is_closed = |error: &io::Error| error.kind() == ErrorKind::BrokenPipe;
     match done {
         Ok(status) => ExitCode::from(status),
         Err(error) if error.downcast_ref().is_some_and(is_closed) => ExitCode::SUCCESS,
         Err(error) => {
-            let _unread =
-                writeln!(io::stderr(), "aep-relay: {}", terminal_escaping::escape_unprintable(&error.to_string()));
+            print_notice(&error.to_string());
             ExitCode::FAILURE
         }
     }

@@ -4,13 +4,13 @@ use std::error::Error;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use super::event_attributes::EventAttributes;
-use super::event_output::{self, OutputFormat, format_duration};
-use super::question_pages::{ListedQuestion, NO_ROUTE, QuestionPage};
-use super::relay_link::RelayLink;
-use super::tail::subscription::TailSubscription;
-use super::{interrupt, print_notice};
-use crate::commands::relay_access::RelayAccess;
+use crate::client::event_attributes::EventAttributes;
+use crate::client::event_output::{self, OutputFormat, format_duration};
+use crate::client::question_pages::{ListedQuestion, NO_ROUTE, QuestionPage};
+use crate::client::relay_access::RelayAccess;
+use crate::client::relay_link::RelayLink;
+use crate::client::subscription::TailSubscription;
+use crate::client::{interrupt, print_notice};
 use crate::commands::table::TextTable;
 use crate::ops::clock::now_ms;
 use crate::ops::config::{Config, QuestionsCommand};
@@ -20,11 +20,7 @@ const HEAD: [&str; 5] = ["SESSION", "ID", "AGENT", "AGE", "ANSWERABLE"];
 /// The indentation of the lines below a question's row.
 const INDENT: usize = 2;
 
-pub(in crate::commands) fn run(
-    command: &QuestionsCommand,
-    config: &Config,
-    out: &mut dyn Write,
-) -> Result<u8, Box<dyn Error>> {
+pub(super) fn run(command: &QuestionsCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
     interrupt::install_signal_handlers()?;
     let link = RelayLink::new(RelayAccess::find_with_localhost_alias(&command.url, config));
     let subscription = TailSubscription::new(&link, &command.selection)?;

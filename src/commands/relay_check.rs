@@ -9,15 +9,15 @@
 use std::io::{self, Write};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use super::error::LinkError;
-use super::event_attributes::EventAttributes;
-use super::event_builder;
-use super::feed::Feed;
-use super::feed::message::ServerMessage;
-use super::relay_link::RelayLink;
-use crate::commands::connection::DEFAULT_TIMEOUT;
-use crate::commands::http_client::percent_encode;
-use crate::commands::terminal_escaping::escape_unprintable;
+use crate::client::connection::DEFAULT_TIMEOUT;
+use crate::client::error::LinkError;
+use crate::client::event_attributes::EventAttributes;
+use crate::client::event_builder;
+use crate::client::feed::Feed;
+use crate::client::feed::message::ServerMessage;
+use crate::client::http_client::percent_encode;
+use crate::client::relay_link::RelayLink;
+use crate::client::terminal_escaping::escape_unprintable;
 use crate::wire::json::{ObjectWriter, value_at};
 
 const SESSION: &str = "aep-relay-check";

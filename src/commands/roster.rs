@@ -3,9 +3,9 @@
 use std::error::Error;
 use std::io::Write;
 
-use super::event_output::OutputFormat;
-use super::print_notice;
-use super::relay_link::RelayLink;
+use crate::client::event_output::OutputFormat;
+use crate::client::print_notice;
+use crate::client::relay_link::RelayLink;
 use crate::commands::table::TextTable;
 use crate::wire::json::{Value, value_at};
 

@@ -4,11 +4,11 @@ use std::error::Error;
 use std::io::Write;
 use std::time::Instant;
 
-use super::error::{LinkError, RelayRejection};
-use super::event_attributes::EventAttributes;
-use super::event_builder;
-use super::event_output::{OutputFormat, format_duration};
-use super::relay_link::RelayLink;
+use crate::client::error::{LinkError, RelayRejection};
+use crate::client::event_attributes::EventAttributes;
+use crate::client::event_builder;
+use crate::client::event_output::{OutputFormat, format_duration};
+use crate::client::relay_link::RelayLink;
 use crate::ops::config::SendArgs;
 use crate::wire::json::{Kind, ObjectWriter, Value};
 

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use super::terminal_escaping::escape_unprintable;
+use crate::client::terminal_escaping::escape_unprintable;
 
 /// A table whose columns grow to fit the widest cell so far.
 pub(super) struct TextTable<const N: usize> {

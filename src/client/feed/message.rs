@@ -4,14 +4,14 @@ use std::borrow::Cow;
 use std::fmt;
 use std::time::Duration;
 
-use crate::commands::client::event_attributes::EventPosition;
+use crate::client::event_attributes::EventPosition;
 use crate::wire::json::{Value, integer, value_at};
 
 const TOKEN_LAPSED: &str = "the token has expired, was revoked or lost some of its permissions";
 
 /// A message from the relay to a subscriber.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::commands::client) enum ServerMessage<'a> {
+pub(crate) enum ServerMessage<'a> {
     /// An event's JSON.
     Event(Cow<'a, str>),
     /// The session's events before `earliest` were evicted.
@@ -28,7 +28,7 @@ pub(in crate::commands::client) enum ServerMessage<'a> {
 
 /// Why events after a cursor are or may be missing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::commands::client) enum GapReason {
+pub(crate) enum GapReason {
     Evicted,
     /// The relay has lost all earlier events. A reason that this version does not know counts as this one.
     UnknownCursor,
@@ -45,7 +45,7 @@ impl fmt::Display for GapReason {
 
 impl<'a> ServerMessage<'a> {
     /// Parses an SSE message.
-    pub(in crate::commands::client) fn from_sse(message: &'a [u8]) -> Self {
+    pub(crate) fn from_sse(message: &'a [u8]) -> Self {
         let Ok(text) = std::str::from_utf8(message) else { return Self::Other };
         let mut data: Option<Cow<'a, str>> = None;
         let mut name = "";
@@ -106,7 +106,7 @@ impl<'a> ServerMessage<'a> {
     }
 
     /// Parses a WebSocket message.
-    pub(in crate::commands::client) fn from_websocket(text: &'a str) -> Self {
+    pub(in crate::client) fn from_websocket(text: &'a str) -> Self {
         let Some(message) = value_at(text, 0) else { return Self::Other };
         let kind = message.member("type").and_then(Value::string).unwrap_or_default();
         if kind.contains('.') {
@@ -121,21 +121,21 @@ impl<'a> ServerMessage<'a> {
 }
 
 /// Returns the reconnect delay in an SSE message that starts with `retry:`.
-pub(in crate::commands::client) fn parse_retry_delay(message: &[u8]) -> Option<Duration> {
+pub(crate) fn parse_retry_delay(message: &[u8]) -> Option<Duration> {
     let line = std::str::from_utf8(message.strip_prefix(b"retry:")?).ok()?.lines().next()?;
     line.trim().parse().ok().map(Duration::from_millis)
 }
 
 /// A cursor that the relay has sent.
-pub(in crate::commands::client) struct ReceivedCursor<'a> {
-    pub(in crate::commands::client) cursor: Cow<'a, str>,
+pub(crate) struct ReceivedCursor<'a> {
+    pub(crate) cursor: Cow<'a, str>,
     /// Whether it marks the end of the replay.
-    pub(in crate::commands::client) ends_replay: bool,
+    pub(crate) ends_replay: bool,
 }
 
 impl<'a> ReceivedCursor<'a> {
     /// Finds the cursor in a message of either binding. The subscription must be one with cursors.
-    pub(in crate::commands::client) fn from_message(message: &'a [u8], parsed: &ServerMessage<'_>) -> Option<Self> {
+    pub(crate) fn from_message(message: &'a [u8], parsed: &ServerMessage<'_>) -> Option<Self> {
         let is_event = matches!(parsed, ServerMessage::Event(_));
         if let Some(rest) = message.strip_prefix(b"id: ") {
             let (cursor, rest) = rest.split_at(memchr::memchr(b'\n', rest)?);

@@ -1,6 +1,6 @@
 //! Reads a subscription's messages from SSE or a WebSocket.
 
-pub(super) mod message;
+pub(crate) mod message;
 
 use tungstenite::Utf8Bytes;
 use ureq::BodyReader;
@@ -11,7 +11,7 @@ use super::sse_reader::SseReader;
 use message::ServerMessage;
 
 /// An open subscription.
-pub(super) enum Feed {
+pub(crate) enum Feed {
     Stream(SseReader<BodyReader<'static>>),
     Socket {
         socket: Box<RelaySocket>,
@@ -24,12 +24,12 @@ pub(super) enum Feed {
 
 impl Feed {
     /// Wraps a socket that has already subscribed.
-    pub(super) fn from_socket(socket: RelaySocket) -> Self {
+    pub(crate) fn from_socket(socket: RelaySocket) -> Self {
         Self::Socket { socket: Box::new(socket), waiting: None, current: Utf8Bytes::default() }
     }
 
     /// Returns the next message, raw and parsed, without blocking.
-    pub(super) fn try_next_message(&mut self) -> Option<(&[u8], ServerMessage<'_>)> {
+    pub(crate) fn try_next_message(&mut self) -> Option<(&[u8], ServerMessage<'_>)> {
         match self {
             Self::Stream(stream) => stream.next_message().map(|message| (message, ServerMessage::from_sse(message))),
             Self::Socket { socket, waiting, current } => {
@@ -40,7 +40,7 @@ impl Feed {
     }
 
     /// Blocks until more input arrives. Returns false if the relay has ended the feed.
-    pub(super) fn wait_for_input(&mut self) -> Result<bool, LinkError> {
+    pub(crate) fn wait_for_input(&mut self) -> Result<bool, LinkError> {
         match self {
             Self::Stream(stream) => {
                 stream.fill_buffer().map_err(|error| LinkError::Failed(format!("the connection failed: {error}")))

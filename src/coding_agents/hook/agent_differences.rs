@@ -55,7 +55,7 @@ pub(super) fn hooks_to_install(agent: CodingAgent) -> Vec<&'static str> {
 }
 
 /// Returns the name of the command that starts the agent.
-pub(in crate::commands::client) const fn program_name(agent: CodingAgent) -> &'static str {
+pub(in crate::coding_agents) const fn program_name(agent: CodingAgent) -> &'static str {
     match agent {
         CodingAgent::ClaudeCode => "claude",
         CodingAgent::Codex => "codex",
@@ -65,7 +65,7 @@ pub(in crate::commands::client) const fn program_name(agent: CodingAgent) -> &'s
 }
 
 /// Returns the file in which the agent looks for the user's hooks.
-pub(in crate::commands::client) fn settings_path(agent: CodingAgent) -> HookResult<PathBuf> {
+pub(in crate::coding_agents) fn settings_path(agent: CodingAgent) -> HookResult<PathBuf> {
     Ok(match agent {
         CodingAgent::ClaudeCode => directory_from_env_or_home("CLAUDE_CONFIG_DIR", ".claude")?.join("settings.json"),
         CodingAgent::Codex => directory_from_env_or_home("CODEX_HOME", ".codex")?.join("hooks.json"),
@@ -84,7 +84,7 @@ pub(super) fn timeout_in_agent_units(agent: CodingAgent, time: Duration) -> u64 
 }
 
 /// Returns the last step of an installation.
-pub(in crate::commands::client) const fn post_install_advice(agent: CodingAgent) -> &'static str {
+pub(in crate::coding_agents) const fn post_install_advice(agent: CodingAgent) -> &'static str {
     match agent {
         CodingAgent::ClaudeCode => "Start a new claude session. Its /hooks command lists the hooks.",
         CodingAgent::Codex => "Start codex, and trust the hooks when it asks. Until then, `codex exec` skips them.",

@@ -5,7 +5,7 @@ use serde::Deserialize;
 use super::content_filter::ContentFilter;
 use super::event_mapping::{HookInput, finish_json, read_display_text_member, read_text_member};
 use super::question::{FormField, array_elements, is_user_question, option_id, option_label};
-use crate::commands::client::event_attributes::{attribute_text, string_value_lossy};
+use crate::client::event_attributes::{attribute_text, string_value_lossy};
 use crate::ops::config::CodingAgent;
 use crate::wire::json::{Kind, ObjectWriter, Value, array, quoted, unescape, value_at};
 

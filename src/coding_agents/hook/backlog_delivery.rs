@@ -13,10 +13,10 @@ use super::content_filter::ContentPolicy;
 use super::event_mapping::{finish_json, read_text_member};
 use super::session::SessionFiles;
 use super::token_probe::{PostEvents, TokenProbe};
-use crate::commands::client::error::{LinkError, RelayRejection};
-use crate::commands::client::print_notice;
-use crate::commands::client::relay_link::RelayLink;
-use crate::commands::connection::DEFAULT_TIMEOUT;
+use crate::client::connection::DEFAULT_TIMEOUT;
+use crate::client::error::{LinkError, RelayRejection};
+use crate::client::print_notice;
+use crate::client::relay_link::RelayLink;
 use crate::ops::config::HookCommand;
 use crate::wire::json::{ObjectWriter, value_at};
 

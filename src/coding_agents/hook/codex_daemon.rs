@@ -16,7 +16,7 @@ use tungstenite::{Error, Message, WebSocket};
 
 use super::HookResult;
 use super::event_mapping::{HookInput, read_text_member};
-use crate::commands::connection::connect_unix;
+use crate::client::connection::connect_unix;
 
 /// The longest time that one [`CodexDaemon::read_available_messages`] reads, if messages keep arriving.
 const POLL_TIME_MAX: Duration = Duration::from_millis(100);

@@ -21,8 +21,8 @@ use super::question::AgentQuestion;
 use super::session::{CallAwaitingPermission, LockedSession, OpenQuestion, QuestionEnd, SavedEvents, SessionFiles};
 use super::user_presence::PresenceSnapshot;
 use super::{HookResult, answer_listener, codex_input, read_input, send_backlog_and_own_events, watchdog};
-use crate::commands::client::relay_link::RelayLink;
-use crate::commands::relay_access::RelayAccess;
+use crate::client::relay_access::RelayAccess;
+use crate::client::relay_link::RelayLink;
 use crate::ops::config::{CodingAgent, Config, HookCommand};
 use crate::wire::json::{Value, scan, value_at};
 

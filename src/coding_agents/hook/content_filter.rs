@@ -5,8 +5,8 @@ use std::env;
 use sha2::{Digest, Sha256};
 
 use super::redaction::{self, RedactedText, Redactor, SECRET, TextKind};
-use crate::commands::client::event_attributes::string_value_lossy;
-use crate::commands::relay_access::RelayAccess;
+use crate::client::event_attributes::string_value_lossy;
+use crate::client::relay_access::RelayAccess;
 use crate::ops::config::{Config, HookCommand};
 use crate::relay::event::Capture;
 use crate::wire::json::{Kind, ObjectWriter, Value, quoted, unescape};

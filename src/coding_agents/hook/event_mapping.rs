@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::content_filter::{ContentFilter, ContentPolicy, canonical_json_digest};
 use super::redaction::TextKind;
 use super::{agent_differences, host_and_branch};
-use crate::commands::client::event_attributes::{attribute_text, string_value_lossy};
+use crate::client::event_attributes::{attribute_text, string_value_lossy};
 use crate::ops::config::{CodingAgent, HookCommand};
 use crate::relay::event::Capture;
 use crate::wire::json::{Kind, ObjectWriter, Value, integer};

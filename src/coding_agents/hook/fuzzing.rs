@@ -8,7 +8,7 @@ use super::event_mapping::{self, DraftEvent, HookInput};
 use super::redaction::TextKind;
 use super::terminal_question::question_from_hook;
 use crate::base::text_encoding;
-use crate::commands::client::event_builder;
+use crate::client::event_builder;
 use crate::ops::config::{CodingAgent, HookAction, HookCommand};
 use crate::ops::relay_url::RelayUrl;
 use crate::relay::event::{Capture, Fingerprinter, Parser};

@@ -5,8 +5,8 @@ use std::fs::File;
 use std::path::Path;
 
 use crate::base::text_encoding;
-use crate::commands::client::event_builder::GENERIC_SOURCE;
-use crate::commands::http_client::percent_encode;
+use crate::client::event_builder::GENERIC_SOURCE;
+use crate::client::http_client::percent_encode;
 use crate::ops::config::HookCommand;
 
 /// A larger `.git` or `HEAD` file is ignored.

@@ -26,7 +26,7 @@ mod codex_transcript;
 mod content_filter;
 mod event_mapping;
 #[cfg(fuzzing)]
-pub(in crate::commands) mod fuzzing;
+pub(crate) mod fuzzing;
 mod host_and_branch;
 mod install;
 mod private_files;
@@ -47,13 +47,13 @@ use std::error::Error;
 use std::io::{self, Read, Write};
 use std::{env, panic};
 
-use super::error::{LinkError, RelayRejection};
-use super::event_output::format_duration;
-use super::print_notice;
-use super::relay_link::RelayLink;
-use super::user_files::directory_from_env_or_home;
 use crate::base::text_encoding;
-use crate::commands::relay_access::RelayAccess;
+use crate::client::error::{LinkError, RelayRejection};
+use crate::client::event_output::format_duration;
+use crate::client::print_notice;
+use crate::client::relay_access::RelayAccess;
+use crate::client::relay_link::RelayLink;
+use crate::client::user_files::directory_from_env_or_home;
 use crate::ops::config::{Config, HookAction, HookCommand, is_agent_hook};
 use crate::wire::json::scan;
 use answer_wait::{question_left_to_terminal_error, wait_for_answer};
@@ -72,12 +72,12 @@ const INPUT_BYTES_MAX: u64 = 128 << 20;
 type HookResult<T> = Result<T, Box<dyn Error>>;
 
 /// Returns whether an agent may have started this process as its hook.
-pub(in crate::commands) fn is_invoked_as_hook() -> bool {
+pub(crate) fn is_invoked_as_hook() -> bool {
     is_agent_hook(env::args_os())
 }
 
 /// Runs `aep-relay hook`. Only `install` and `uninstall` return errors.
-pub(in crate::commands) fn run(command: &HookCommand, config: &Config) -> HookResult<u8> {
+pub(crate) fn run(command: &HookCommand, config: &Config) -> HookResult<u8> {
     match &command.action {
         HookAction::Install(_) => install::install(command, config)?,
         HookAction::Uninstall => install::uninstall(command)?,

@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use super::{HookResult, directory_from_env_or_home};
-use crate::commands::client::user_files::create_directory;
+use crate::client::user_files::create_directory;
 
 /// Returns the directory `name` among the user's state files, and creates it if it is missing.
 pub(super) fn state_directory(name: &str) -> HookResult<PathBuf> {

@@ -18,8 +18,8 @@ use super::process::{AgentProcess, SessionProcesses};
 use super::session::{LockedSession, SessionFiles};
 use super::user_presence::AgentTerminals;
 use super::{HookResult, codex_subagent, watchdog};
-use crate::commands::client::relay_link::RelayLink;
-use crate::commands::relay_access::RelayAccess;
+use crate::client::relay_access::RelayAccess;
+use crate::client::relay_link::RelayLink;
 use crate::ops::config::{Config, HookCommand};
 use crate::ops::platform::is_linux;
 

@@ -6,29 +6,29 @@ use std::time::Duration;
 use super::settings::AgentSettings;
 use super::settings::shell_command::{FAILURE_GUARD, command_without_comments_or_guard};
 use super::{HookResult, agent_differences};
-use crate::commands::client::atomic_file::{FileKind, replace_atomically};
-use crate::commands::client::installation::stable_program_path;
-use crate::commands::client::user_files::{absolute_path_string, read_text, shell_quote, shell_quote_path};
+use crate::client::atomic_file::{FileKind, replace_atomically};
+use crate::client::installation::stable_program_path;
+use crate::client::user_files::{absolute_path_string, read_text, shell_quote, shell_quote_path};
 use crate::ops::config::{CodingAgent, HookAction, HookCommand};
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::quoted;
 
-pub(in crate::commands::client) use super::settings::shell_command::{command_words, has_exit_status_guard};
+pub(in crate::coding_agents) use super::settings::shell_command::{command_words, has_exit_status_guard};
 
 /// What the agent allows a question's hook beyond the hook's own limits, before it kills the hook.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 
 /// An agent's settings file, as it was when it was read.
-pub(in crate::commands::client) struct HookSettingsFile {
-    pub(in crate::commands::client) agent: CodingAgent,
-    pub(in crate::commands::client) path: PathBuf,
+pub(in crate::coding_agents) struct HookSettingsFile {
+    pub(in crate::coding_agents) agent: CodingAgent,
+    pub(in crate::coding_agents) path: PathBuf,
     /// `None` if the file is missing.
-    pub(in crate::commands::client) text: Option<String>,
+    pub(in crate::coding_agents) text: Option<String>,
 }
 
 impl HookSettingsFile {
     /// Reads the file at `path`, or else in the agent's usual place.
-    pub(in crate::commands::client) fn read(agent: CodingAgent, path: Option<PathBuf>) -> HookResult<Self> {
+    pub(in crate::coding_agents) fn read(agent: CodingAgent, path: Option<PathBuf>) -> HookResult<Self> {
         let path = path.map_or_else(|| agent_differences::settings_path(agent), Ok)?;
         let missing = Self { agent, path, text: None };
         Ok(Self {
@@ -62,7 +62,7 @@ impl HookSettingsFile {
 
     /// Returns the text with hooks that run `program`, or `None` if the file has them already. `command_of` returns the
     /// `hook install` command whose flags a hook gets.
-    pub(in crate::commands::client) fn text_with_hooks(
+    pub(in crate::coding_agents) fn text_with_hooks(
         &self,
         program: &Path,
         token: &Path,
@@ -84,7 +84,7 @@ impl HookSettingsFile {
     }
 
     /// Returns the text without our hooks, or `None` if the file has none.
-    pub(in crate::commands::client) fn text_without_hooks(&self) -> HookResult<Option<String>> {
+    pub(in crate::coding_agents) fn text_without_hooks(&self) -> HookResult<Option<String>> {
         self.edited_text_if_changed(|settings| {
             settings.remove_our_handlers();
             Ok(())
@@ -93,7 +93,7 @@ impl HookSettingsFile {
 
     /// Returns each hook that `hook install` adds, with its installed shell command. A hook that the user's own command
     /// runs is left out, because a second handler would ask each question twice.
-    pub(in crate::commands::client) fn installed_commands(&self) -> HookResult<Vec<(&'static str, Option<String>)>> {
+    pub(in crate::coding_agents) fn installed_commands(&self) -> HookResult<Vec<(&'static str, Option<String>)>> {
         let hooks = agent_differences::hooks_to_install(self.agent).into_iter();
         self.with_parsed_settings(|settings| {
             Ok(hooks
@@ -104,7 +104,7 @@ impl HookSettingsFile {
     }
 
     /// Returns a sentence that names the hooks which the user's own commands run, if there are any.
-    pub(in crate::commands::client) fn note_on_user_wrapped_hooks(&self) -> HookResult<Option<String>> {
+    pub(in crate::coding_agents) fn note_on_user_wrapped_hooks(&self) -> HookResult<Option<String>> {
         let hooks = agent_differences::hooks_to_install(self.agent).into_iter();
         let wrapped: Vec<_> = self.with_parsed_settings(|settings| {
             Ok(hooks.filter(|hook| settings.is_wrapped_by_user_command(hook)).collect())
@@ -116,7 +116,7 @@ impl HookSettingsFile {
     }
 
     /// Returns the setting that turns all hooks off, if the file has one.
-    pub(in crate::commands::client) fn setting_that_disables_hooks(&self) -> HookResult<Option<&'static str>> {
+    pub(in crate::coding_agents) fn setting_that_disables_hooks(&self) -> HookResult<Option<&'static str>> {
         self.with_parsed_settings(|settings| Ok(settings.setting_that_disables_hooks()))
     }
 

@@ -12,10 +12,10 @@ use uuid::Uuid;
 use super::content_filter::ContentPolicy;
 use super::event_mapping::finish_json;
 use super::{host_and_branch, session};
-use crate::commands::client::error::LinkError;
-use crate::commands::client::event_builder;
-use crate::commands::client::relay_link::RelayLink;
-use crate::commands::relay_access::RelayAccess;
+use crate::client::error::LinkError;
+use crate::client::event_builder;
+use crate::client::relay_access::RelayAccess;
+use crate::client::relay_link::RelayLink;
 use crate::ops::auth::Token;
 use crate::ops::config::{Config, HookCommand};
 

@@ -8,7 +8,7 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::time::Duration;
 use std::{env, io, thread};
 
-use crate::commands::client::print_notice;
+use crate::client::print_notice;
 
 /// Explains a failure and exits with the status that lets the agent continue.
 pub(super) fn log_and_exit(reason: &str) -> ! {

@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::base::time::whole_ms;
-use crate::commands::client::event_attributes::{EventAttributes, string_value_lossy};
-use crate::commands::terminal_escaping::escape_unprintable;
+use crate::client::event_attributes::{EventAttributes, string_value_lossy};
+use crate::client::terminal_escaping::escape_unprintable;
 use crate::ops::config::{NotifyCommand, NotifyFormat};
 use crate::relay::event::{Attribute, Event, Position};
 use crate::relay::questions::closing_rules::{self, QuestionStage, QuestionView};

@@ -4,11 +4,11 @@ use std::error::Error;
 use std::time::{Duration, Instant};
 
 use super::alert_tracker::FeedPhase;
-use crate::commands::client::backoff::Backoff;
-use crate::commands::client::error::LinkError;
-use crate::commands::client::feed::message::{GapReason, ReceivedCursor, ServerMessage, parse_retry_delay};
-use crate::commands::client::print_notice;
-use crate::commands::client::tail::subscription::TailSubscription;
+use crate::client::backoff::Backoff;
+use crate::client::error::LinkError;
+use crate::client::feed::message::{GapReason, ReceivedCursor, ServerMessage, parse_retry_delay};
+use crate::client::print_notice;
+use crate::client::subscription::TailSubscription;
 
 /// A feed that lasted this long resets the delay between reconnects.
 const STABLE_TIME: Duration = Duration::from_secs(1);

@@ -12,18 +12,18 @@ use sha2::{Digest, Sha256};
 
 use super::destination::{Destination, PostOutcome, read_secret};
 use super::message::NotificationMessage;
-use crate::commands::client::atomic_file::{FileKind, replace_atomically};
-use crate::commands::client::event_attributes::EventAttributes;
-use crate::commands::client::print_notice;
-use crate::commands::client::user_files::read_text;
+use crate::client::atomic_file::{FileKind, replace_atomically};
+use crate::client::event_attributes::EventAttributes;
+use crate::client::print_notice;
+use crate::client::user_files::read_text;
 use crate::ops::config::{NotifyCommand, SecretSource};
 
 /// An agent's name completes the test session's name, which the watch page then hides. The first word keeps it apart
 /// from the session in which `doctor` runs that agent's hooks.
-pub(in crate::commands::client) const TEST_SESSION_PREFIX: &str = "notify-aep-relay-doctor-";
+pub(in crate::coding_agents) const TEST_SESSION_PREFIX: &str = "notify-aep-relay-doctor-";
 
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::commands::client) enum DeliveryStage {
+pub(in crate::coding_agents) enum DeliveryStage {
     Requested,
     /// The event has arrived, and the message waits for the sender.
     Received,
@@ -42,7 +42,7 @@ struct DeliveryTestRecord {
 
 /// The file through which `doctor` and a notifier conduct a test.
 #[derive(Clone)]
-pub(in crate::commands::client) struct DeliveryTestFile {
+pub(in crate::coding_agents) struct DeliveryTestFile {
     path: PathBuf,
     /// A digest of the destination and the link, as they were when this value was created.
     addresses: Vec<u8>,
@@ -50,7 +50,7 @@ pub(in crate::commands::client) struct DeliveryTestFile {
 
 impl DeliveryTestFile {
     /// Returns `None` unless the command has a state file and reads its destination from a regular file.
-    pub(in crate::commands::client) fn for_command(command: &NotifyCommand) -> Option<Self> {
+    pub(in crate::coding_agents) fn for_command(command: &NotifyCommand) -> Option<Self> {
         let path = command.state.as_ref()?.with_added_extension("test");
         // A pipe can be read only once.
         let source = command.to.as_ref().filter(|to| matches!(to, SecretSource::File(file) if file.is_file()))?;
@@ -63,17 +63,17 @@ impl DeliveryTestFile {
         simd_json::from_slice(&mut read_text(&self.path).ok()??.into_bytes()).ok()
     }
 
-    pub(in crate::commands::client) fn read_stage(&self) -> Option<DeliveryStage> {
+    pub(in crate::coding_agents) fn read_stage(&self) -> Option<DeliveryStage> {
         self.read().map(|record| record.stage)
     }
 
-    pub(in crate::commands::client) fn write(&self, stage: DeliveryStage) -> io::Result<()> {
+    pub(in crate::coding_agents) fn write(&self, stage: DeliveryStage) -> io::Result<()> {
         let record = DeliveryTestRecord { stage, addresses: self.addresses.clone() };
         let json = simd_json::to_string(&record).map_err(io::Error::other)?;
         replace_atomically(&self.path, json, FileKind::Settings { mode: None })
     }
 
-    pub(in crate::commands::client) fn delete(&self) {
+    pub(in crate::coding_agents) fn delete(&self) {
         let _already_gone = fs::remove_file(&self.path);
     }
 
@@ -107,7 +107,7 @@ impl DeliveryTestFile {
 }
 
 /// Sends one test message from this process to the command's ntfy topic or Slack webhook.
-pub(in crate::commands::client) fn send_test_message(command: &NotifyCommand) -> Result<(), String> {
+pub(in crate::coding_agents) fn send_test_message(command: &NotifyCommand) -> Result<(), String> {
     post_test_message_to_destination(command, &Destination::new(command)?)
 }
 

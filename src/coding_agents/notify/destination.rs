@@ -12,9 +12,9 @@ use ureq::http::Uri;
 
 use super::message::NotificationMessage;
 use crate::base::text_encoding;
-use crate::commands::client::backoff::Backoff;
-use crate::commands::client::print_notice;
-use crate::commands::http_client::{HttpClient, HttpSendError, RelayRequest};
+use crate::client::backoff::Backoff;
+use crate::client::http_client::{HttpClient, HttpSendError, RelayRequest};
+use crate::client::print_notice;
 use crate::ops::clock::now_ms;
 use crate::ops::config::{NotifyCommand, NotifyFormat, SecretSource};
 use crate::ops::https_client_tls;
@@ -205,7 +205,7 @@ fn describe_send_error(error: &HttpSendError) -> String {
     format!("cannot reach the destination: {why}")
 }
 
-pub(in crate::commands::client) fn read_secret(source: &SecretSource, flag: &str) -> Result<String, String> {
+pub(in crate::coding_agents) fn read_secret(source: &SecretSource, flag: &str) -> Result<String, String> {
     let content = match source {
         SecretSource::Value(value) => value.clone(),
         // The path is not shown, in case the secret itself was passed by mistake.

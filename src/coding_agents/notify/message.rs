@@ -6,7 +6,7 @@
 use serde::Serialize;
 
 use super::alert::{Alert, AlertKind};
-use crate::commands::http_client::percent_encode;
+use crate::client::http_client::percent_encode;
 use crate::ops::relay_url::RelayUrl;
 
 /// Maximum alerts that a summary lists. It counts the others. The body then fits ntfy's limit of 4,096 bytes.

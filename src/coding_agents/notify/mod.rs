@@ -32,14 +32,13 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::event_attributes::EventAttributes;
-use super::event_attributes::PRESENCE;
-use super::feed::message::GapReason;
-use super::relay_link::RelayLink;
-use super::tail::dedup::RecentEvents;
-use super::tail::subscription::TailSubscription;
-use super::{interrupt, print_notice};
-use crate::commands::relay_access::RelayAccess;
+use crate::client::dedup::RecentEvents;
+use crate::client::event_attributes::{EventAttributes, PRESENCE};
+use crate::client::feed::message::GapReason;
+use crate::client::relay_access::RelayAccess;
+use crate::client::relay_link::RelayLink;
+use crate::client::subscription::TailSubscription;
+use crate::client::{interrupt, print_notice};
 use crate::ops::clock::now_ms;
 use crate::ops::config::{Config, NotifyCommand, NotifyFormat, TailArgs};
 use alert::Alert;
@@ -66,7 +65,7 @@ const MESSAGE_INTERVAL: Duration = Duration::from_secs(5);
 const IDLE_WAIT: Duration = Duration::from_secs(5);
 
 /// Runs until it is interrupted, or until the relay or the destination refuses for good.
-pub(in crate::commands) fn run(command: &NotifyCommand, config: &Config) -> Result<u8, Box<dyn Error>> {
+pub(crate) fn run(command: &NotifyCommand, config: &Config) -> Result<u8, Box<dyn Error>> {
     interrupt::install_signal_handlers()?;
     let link = Arc::new(RelayLink::new(RelayAccess::find_with_localhost_alias(&command.url, config)));
     let wish = subscription_args(command);

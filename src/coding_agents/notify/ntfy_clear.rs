@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::destination::Destination;
 use super::{IDLE_WAIT, MESSAGE_INTERVAL, Notifier};
-use crate::commands::client::print_notice;
+use crate::client::print_notice;
 use crate::ops::clock::now_ms;
 
 /// The delay after a failure doubles up to this.

@@ -9,13 +9,12 @@ use std::time::{Duration, Instant};
 use super::alert::hash_event_source_and_id;
 use super::alert_tracker::{ALERT_BYTES_MAX, ALERTS_MAX};
 use super::presence_event::Presence;
-use crate::commands::client::error::LinkError;
-use crate::commands::client::event_attributes::EventAttributes;
-use crate::commands::client::event_attributes::PRESENCE;
-use crate::commands::client::print_notice;
-use crate::commands::client::question_pages::{NO_ROUTE, QuestionPage};
-use crate::commands::client::tail::subscription::TailSubscription;
-use crate::commands::http_client::percent_encode;
+use crate::client::error::LinkError;
+use crate::client::event_attributes::{EventAttributes, PRESENCE};
+use crate::client::http_client::percent_encode;
+use crate::client::print_notice;
+use crate::client::question_pages::{NO_ROUTE, QuestionPage};
+use crate::client::subscription::TailSubscription;
 use crate::wire::json::{quoted, value_at};
 
 /// The shortest time between a failed request and the next one.

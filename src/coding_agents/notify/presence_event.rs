@@ -1,7 +1,7 @@
 //! The event by which a hook reports whether the user has reacted to a question at the desk.
 
 use super::alert::{parse_zoned_time_ms, string_attribute};
-use crate::commands::client::event_attributes::{EventAttributes, EventPosition};
+use crate::client::event_attributes::{EventAttributes, EventPosition};
 use crate::wire::json::Kind;
 
 pub(super) struct Presence {

@@ -9,11 +9,11 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::commands::client::error::{LinkError, RelayRejection};
-use crate::commands::client::event_attributes::EventAttributes;
-use crate::commands::client::relay_link::RelayLink;
-use crate::commands::client::socket::RelaySocket;
-use crate::commands::client::{event_builder, print_notice};
+use crate::client::error::{LinkError, RelayRejection};
+use crate::client::event_attributes::EventAttributes;
+use crate::client::relay_link::RelayLink;
+use crate::client::socket::RelaySocket;
+use crate::client::{event_builder, print_notice};
 
 /// How often the socket is read, which answers the relay's pings and detects a closed connection.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -8,14 +8,13 @@ use std::error::Error;
 use std::time::Duration;
 
 use super::alert::{Alert, session_name};
-use crate::commands::client::error::LinkError;
-use crate::commands::client::event_attributes::EventAttributes;
-use crate::commands::client::feed::Feed;
-use crate::commands::client::feed::message::ServerMessage;
-use crate::commands::client::print_notice;
-use crate::commands::client::relay_link::{FEED_READ_TIMEOUT, RelayLink};
-use crate::commands::client::tail::positions::session_key;
-use crate::commands::http_client::percent_encode;
+use crate::client::error::LinkError;
+use crate::client::event_attributes::{EventAttributes, session_key};
+use crate::client::feed::Feed;
+use crate::client::feed::message::ServerMessage;
+use crate::client::http_client::percent_encode;
+use crate::client::print_notice;
+use crate::client::relay_link::{FEED_READ_TIMEOUT, RelayLink};
 use crate::wire::json::value_at;
 
 /// The number of sessions whose names are read at the start.

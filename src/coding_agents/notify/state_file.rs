@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::alert::Alert;
 use crate::base::text_encoding;
-use crate::commands::client::atomic_file::{FileKind, progress_error, replace_atomically};
-use crate::commands::client::print_notice;
+use crate::client::atomic_file::{FileKind, progress_error, replace_atomically};
+use crate::client::print_notice;
 
 const VERSION: u32 = 1;
 /// A larger file is refused.

@@ -14,10 +14,10 @@ use super::hooks::{self, InstalledHook};
 use super::service_manager::{UserServiceManager, run_for_output};
 use super::services::UserService;
 use super::{SetupResult, codex_hook_trust, launcher, notification_check, notifier, print_lines, reachability};
-use crate::commands::client::hook::agent_differences::program_name;
-use crate::commands::client::hook::settings_file::{HookSettingsFile, has_exit_status_guard};
-use crate::commands::client::installation::{Installation, SetupChoices, find_programs_in_path, read_token};
-use crate::commands::client::user_files::absolute_path_string;
+use crate::client::installation::{Installation, SetupChoices, find_programs_in_path, read_token};
+use crate::client::user_files::absolute_path_string;
+use crate::coding_agents::hook::agent_differences::program_name;
+use crate::coding_agents::hook::settings_file::{HookSettingsFile, has_exit_status_guard};
 use crate::ops::auth::Token;
 use crate::ops::config::{CodingAgent, NotifyCommand, VERSION};
 
@@ -25,7 +25,7 @@ const RUN_SETUP: &str = "Run `aep-relay setup`";
 /// A longer `--after` is pointed out, because a user who tries a question would give up before its notification.
 const LONG_DELAY: Duration = Duration::from_secs(30);
 
-pub(in crate::commands) fn run() -> SetupResult<u8> {
+pub(crate) fn run() -> SetupResult<u8> {
     match check_everything() {
         Ok(verdict) => print_lines(&format!("\n{verdict}")).map(|()| 0),
         Err(problem) => print_lines(&format!("FAILED   {problem}")).map(|()| 1),

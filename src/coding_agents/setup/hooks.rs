@@ -5,10 +5,10 @@ use std::path::{self, Path, PathBuf};
 use super::SetupResult;
 use super::arguments::parse_command;
 use super::plan::SetupPlan;
-use crate::commands::client::hook::agent_differences::{post_install_advice, program_name, settings_path};
-use crate::commands::client::hook::settings_file::{HookSettingsFile, command_words};
-use crate::commands::client::installation::{Installation, SetupChoices, find_programs_in_path};
-use crate::commands::client::user_files::shell_join;
+use crate::client::installation::{Installation, SetupChoices, find_programs_in_path};
+use crate::client::user_files::shell_join;
+use crate::coding_agents::hook::agent_differences::{post_install_advice, program_name, settings_path};
+use crate::coding_agents::hook::settings_file::{HookSettingsFile, command_words};
 use crate::ops::config::{CodingAgent, HookCommand, SetupCommand, Subcommand};
 use crate::ops::relay_url::RelayUrl;
 

@@ -14,8 +14,8 @@ use std::{fs, io};
 
 use super::SetupResult;
 use super::plan::SetupPlan;
-use crate::commands::client::installation::{Installation, stable_program_path};
-use crate::commands::client::user_files::{create_directory, shell_quote_path};
+use crate::client::installation::{Installation, stable_program_path};
+use crate::client::user_files::{create_directory, shell_quote_path};
 
 const SCRIPT: &str = r#"#!/bin/sh
 # Written by `aep-relay setup`. Runs aep-relay, and finds it again if an upgrade has moved it.

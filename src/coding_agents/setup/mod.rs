@@ -10,7 +10,7 @@
 
 mod arguments;
 mod codex_hook_trust;
-pub(in crate::commands) mod doctor;
+pub(crate) mod doctor;
 mod hooks;
 mod launcher;
 mod notification_check;
@@ -25,10 +25,10 @@ mod sign_in;
 use std::error::Error;
 use std::io::{self, IsTerminal, Write};
 
-use super::installation::{Installation, SetupChoices, new_token, read_token};
 use super::notify::delivery_test::send_test_message;
-use super::user_files::create_directory;
-use crate::commands::terminal_escaping::escape_unprintable;
+use crate::client::installation::{Installation, SetupChoices, new_token, read_token};
+use crate::client::terminal_escaping::escape_unprintable;
+use crate::client::user_files::create_directory;
 use crate::ops::auth::Token;
 use crate::ops::config::{Config, PORT_DEFAULT, SetupCommand, Source};
 use launcher::ProgramLauncher;
@@ -38,7 +38,7 @@ use services::UserService;
 
 type SetupResult<T> = Result<T, Box<dyn Error>>;
 
-pub(in crate::commands) fn run(command: &SetupCommand, config: &Config) -> SetupResult<u8> {
+pub(crate) fn run(command: &SetupCommand, config: &Config) -> SetupResult<u8> {
     let installation = Installation::locate()?;
     let earlier = installation.read_choices();
     let manager = UserServiceManager::detect()?;

@@ -4,13 +4,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::SetupResult;
-use crate::commands::client::event_attributes::EventPosition;
-use crate::commands::client::event_builder;
-use crate::commands::client::notify::delivery_test::{
+use crate::client::event_attributes::EventPosition;
+use crate::client::event_builder;
+use crate::client::relay_access::RelayAccess;
+use crate::client::relay_link::RelayLink;
+use crate::coding_agents::notify::delivery_test::{
     DeliveryStage, DeliveryTestFile, TEST_SESSION_PREFIX, send_test_message,
 };
-use crate::commands::client::relay_link::RelayLink;
-use crate::commands::relay_access::RelayAccess;
 use crate::ops::auth::Token;
 use crate::ops::clock::now_ms;
 use crate::ops::config::NotifyCommand;

@@ -5,9 +5,9 @@ use std::{env, io};
 use super::arguments::parse_command;
 use super::plan::SetupPlan;
 use super::{SetupResult, notification_check};
-use crate::commands::client::installation::{Installation, SetupChoices};
-use crate::commands::client::notify;
-use crate::commands::client::user_files::absolute_path_string;
+use crate::client::installation::{Installation, SetupChoices};
+use crate::client::user_files::absolute_path_string;
+use crate::coding_agents::notify;
 use crate::ops::config::{NotifyCommand, SecretSource, SetupCommand, Subcommand};
 
 /// The variables that name the CAs which `notify` trusts. A service does not inherit them from the user's shell.

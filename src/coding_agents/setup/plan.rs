@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Access, access};
 
 use super::SetupResult;
-use crate::commands::client::atomic_file::{FileKind, replace_atomically};
-use crate::commands::client::user_files::read_text;
+use crate::client::atomic_file::{FileKind, replace_atomically};
+use crate::client::user_files::read_text;
 
 #[derive(Default)]
 pub(super) struct SetupPlan {

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 
-use crate::commands::client::installation::{Installation, SetupChoices};
-use crate::commands::client::relay_link::RelayLink;
-use crate::commands::connection::{DEFAULT_TIMEOUT, connect_tcp};
-use crate::commands::relay_access::RelayAccess;
+use crate::client::connection::{DEFAULT_TIMEOUT, connect_tcp};
+use crate::client::installation::{Installation, SetupChoices};
+use crate::client::relay_access::RelayAccess;
+use crate::client::relay_link::RelayLink;
 use crate::ops::auth::Token;
 use crate::ops::relay_url::RelayUrl;
 

@@ -4,8 +4,8 @@ use toml::de::DeTable;
 
 use super::SetupResult;
 use super::arguments::parse_config;
-use crate::commands::client::installation::{Installation, SetupChoices, read_token};
-use crate::commands::client::user_files::{absolute_path_string, read_text};
+use crate::client::installation::{Installation, SetupChoices, read_token};
+use crate::client::user_files::{absolute_path_string, read_text};
 use crate::ops::config::{Config, Host};
 use crate::ops::origins::Origins;
 

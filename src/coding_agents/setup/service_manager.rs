@@ -8,9 +8,7 @@ use std::time::{Duration, Instant};
 use super::SetupResult;
 use super::plan::SetupPlan;
 use super::services::{MARK, NOTIFIER, RELAY, UserService};
-use crate::commands::client::user_files::{
-    absolute_path_string, create_directory, directory_from_env_or_home, read_text,
-};
+use crate::client::user_files::{absolute_path_string, create_directory, directory_from_env_or_home, read_text};
 use crate::ops::platform::is_linux;
 
 /// launchd kills a service that has not ended 20 seconds after SIGTERM.

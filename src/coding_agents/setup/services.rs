@@ -4,8 +4,8 @@ use std::io;
 use std::path::Path;
 
 use super::{SetupResult, notifier, relay_config};
-use crate::commands::client::installation::{Installation, SetupChoices};
-use crate::commands::client::user_files::{absolute_path_string, shell_join};
+use crate::client::installation::{Installation, SetupChoices};
+use crate::client::user_files::{absolute_path_string, shell_join};
 
 pub(super) const RELAY: &str = "aep-relay";
 pub(super) const NOTIFIER: &str = "aep-relay-notify";

@@ -6,8 +6,8 @@ use qrcode::render::unicode::Dense1x2;
 use qrcode::{EcLevel, QrCode};
 
 use super::{SetupResult, print_lines, reachability};
-use crate::commands::client::installation::{Installation, SetupChoices};
-use crate::commands::http_client::percent_encode;
+use crate::client::http_client::percent_encode;
+use crate::client::installation::{Installation, SetupChoices};
 use crate::ops::auth::Token;
 
 /// Black on white. Some scanners do not read the inverted code that a dark terminal would show.

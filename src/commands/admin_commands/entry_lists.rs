@@ -3,10 +3,10 @@
 use std::error::Error;
 use std::io::Write;
 
-use crate::commands::client::event_output::{OutputFormat, format_duration};
-use crate::commands::client::print_notice;
-use crate::commands::client::relay_link::RelayLink;
-use crate::commands::http_client::percent_encode;
+use crate::client::event_output::{OutputFormat, format_duration};
+use crate::client::http_client::percent_encode;
+use crate::client::print_notice;
+use crate::client::relay_link::RelayLink;
 use crate::commands::table::TextTable;
 use crate::ops::config::EntrySelection;
 use crate::wire::json::{Kind, Value, value_at};

@@ -4,12 +4,12 @@ use std::error::Error;
 use std::io::Write;
 
 use super::entry_lists::{CONNECTIONS, format_cell, format_number_with_unit};
-use crate::commands::client::event_output::OutputFormat;
-use crate::commands::client::interrupt;
-use crate::commands::client::relay_link::RelayLink;
-use crate::commands::connection::DEFAULT_TIMEOUT;
+use crate::client::connection::DEFAULT_TIMEOUT;
+use crate::client::event_output::OutputFormat;
+use crate::client::interrupt;
+use crate::client::relay_link::RelayLink;
+use crate::client::terminal_escaping::escape_unprintable;
 use crate::commands::table::TextTable;
-use crate::commands::terminal_escaping::escape_unprintable;
 use crate::wire::json::{Value, value_at};
 
 /// The label and JSON member of each per-second rate.

@@ -3,10 +3,10 @@
 use std::error::Error;
 
 use super::{DeadLetterError, DeadLetterFilter, DeadLetterSource};
-use crate::commands::http_client::{
+use crate::client::http_client::{
     HttpClient, HttpSendError, RelayRequest, percent_encode, tls_config_for_local_store_owner,
 };
-use crate::commands::relay_access::RelayAccess;
+use crate::client::relay_access::RelayAccess;
 use crate::ops::auth::Token;
 use crate::ops::config::Config;
 use crate::ops::https_client_tls;

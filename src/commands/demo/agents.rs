@@ -1,18 +1,16 @@
 //! The simulated agents of `aep-relay demo`. Each is an ordinary WebSocket emitter that claims a session, repeats a
 //! script and handles commands. They run no tools.
 
-mod script;
-
 use std::collections::VecDeque;
 use std::error::Error;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::event_attributes::{EventAttributes, EventPosition};
-use super::event_builder;
-use super::relay_link::RelayLink;
-use super::socket::RelaySocket;
-use script::ScriptedEvent;
+use super::script::{self, ScriptedEvent};
+use crate::client::event_attributes::{EventAttributes, EventPosition};
+use crate::client::event_builder;
+use crate::client::relay_link::RelayLink;
+use crate::client::socket::RelaySocket;
 
 /// Delay between the events of a run.
 const STEP_DELAY: Duration = Duration::from_secs(1);

@@ -1,8 +1,13 @@
 //! `aep-relay demo`: runs a relay on the loopback address with a generated token and simulated agents.
 
+mod agents;
+mod script;
+
 use std::process::ExitCode;
 
-use super::client::{new_token, start_demo_agents};
+use crate::client::installation::new_token;
+use crate::client::relay_access::RelayAccess;
+use crate::client::relay_link::RelayLink;
 use crate::ops::auth::Token;
 use crate::ops::config::Config;
 use crate::ops::relay_url::RelayUrl;
@@ -15,7 +20,8 @@ pub(super) fn run(mut config: Config) -> ExitCode {
     config.token = Some(token.clone());
     server::run_with_log(config, |address| {
         let url = RelayUrl::from_listen_address(&address.to_string());
-        start_demo_agents(&url, &token).map_err(|error| format!("cannot start the simulated agents: {error}"))?;
+        let link = RelayLink::new(RelayAccess::new(&url, Some(&token)));
+        agents::start(&link).map_err(|error| format!("cannot start the simulated agents: {error}"))?;
         // Browsers do not send the fragment of a URL, so the token appears in no request log.
         Ok(format!(
             "\nSimulated agents are running. Open the watch page:\n\n  {url}/#token={secret}&session=demo-coder\n\n\

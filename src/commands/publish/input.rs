@@ -7,7 +7,7 @@ use std::io::{self, Cursor, ErrorKind, Read};
 use std::mem;
 
 use crate::base::text_encoding::{self, Encoding, UTF8_BOM};
-use crate::commands::client::sse_reader::MESSAGE_BYTES_MAX;
+use crate::client::sse_reader::MESSAGE_BYTES_MAX;
 use crate::wire::json::{compact, has_line_break, scan};
 
 /// Maximum bytes per read, and therefore the approximate maximum size of a batch.

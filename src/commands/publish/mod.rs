@@ -15,13 +15,13 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 
-use super::backoff::Backoff;
-use super::error::LinkError;
-use super::event_attributes::EventAttributes;
-use super::event_builder;
-use super::event_output::OutputFormat;
-use super::print_notice;
-use super::relay_link::RelayLink;
+use crate::client::backoff::Backoff;
+use crate::client::error::LinkError;
+use crate::client::event_attributes::EventAttributes;
+use crate::client::event_builder;
+use crate::client::event_output::OutputFormat;
+use crate::client::print_notice;
+use crate::client::relay_link::RelayLink;
 use crate::ops::config::PublishArgs;
 use input::InputEvent;
 

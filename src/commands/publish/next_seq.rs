@@ -8,12 +8,12 @@ use std::os::fd::OwnedFd;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::commands::client::error::LinkError;
-use crate::commands::client::event_attributes::{EventAttributes, EventPosition};
-use crate::commands::client::feed::message::ServerMessage;
-use crate::commands::client::relay_link::RelayLink;
-use crate::commands::connection::DEFAULT_TIMEOUT;
-use crate::commands::http_client::percent_encode;
+use crate::client::connection::DEFAULT_TIMEOUT;
+use crate::client::error::LinkError;
+use crate::client::event_attributes::{EventAttributes, EventPosition};
+use crate::client::feed::message::ServerMessage;
+use crate::client::http_client::percent_encode;
+use crate::client::relay_link::RelayLink;
 use crate::wire::json::{ObjectWriter, value_at};
 
 /// How long to wait for the lock. It exceeds the time for which the lock's holder retries an unreachable relay.

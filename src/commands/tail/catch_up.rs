@@ -5,8 +5,8 @@
 
 use std::collections::HashMap;
 
-use super::positions::{FollowedSessions, session_key};
-use crate::commands::client::event_attributes::{EventAttributes, EventPosition};
+use super::positions::FollowedSessions;
+use crate::client::event_attributes::{EventAttributes, EventPosition, session_key};
 
 /// The events of one session that were missed.
 #[derive(Debug, Clone, Copy)]

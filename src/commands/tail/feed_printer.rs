@@ -6,16 +6,16 @@
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::time::Duration;
 
-use super::dedup::RecentEvents;
 use super::positions::FollowedSessions;
 use super::positions_file::PositionsFile;
-use crate::commands::client::error::LinkError;
-use crate::commands::client::event_attributes::{EventAttributes, EventPosition};
-use crate::commands::client::event_output::OutputFormat;
-use crate::commands::client::feed::Feed;
-use crate::commands::client::feed::message::{ReceivedCursor, ServerMessage, parse_retry_delay};
-use crate::commands::client::{interrupt, print_notice};
-use crate::commands::terminal_escaping::escape_unprintable;
+use crate::client::dedup::RecentEvents;
+use crate::client::error::LinkError;
+use crate::client::event_attributes::{EventAttributes, EventPosition};
+use crate::client::event_output::OutputFormat;
+use crate::client::feed::Feed;
+use crate::client::feed::message::{ReceivedCursor, ServerMessage, parse_retry_delay};
+use crate::client::terminal_escaping::escape_unprintable;
+use crate::client::{interrupt, print_notice};
 
 /// Decides whether an event is printed.
 type EventSelector<'a> = dyn FnMut(&EventAttributes<'_>) -> bool + 'a;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use super::subscription::TailSubscription;
-use crate::commands::client::error::LinkError;
-use crate::commands::client::event_attributes::{EventAttributes, EventPosition};
-use crate::commands::http_client::percent_encode;
+use crate::client::error::LinkError;
+use crate::client::event_attributes::{EventAttributes, EventPosition};
+use crate::client::http_client::percent_encode;
+use crate::client::subscription::TailSubscription;
 use crate::wire::json::{Value, value_at};
 use crate::wire::rfc3339;
 

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::history::{HistoryClient, HistoryPageInfo, LastMatch};
 use super::sessions_from_replay::list_sessions_from_replay;
-use super::subscription::TailSubscription;
-use crate::commands::client::error::LinkError;
-use crate::commands::client::event_attributes::EventAttributes;
+use crate::client::error::LinkError;
+use crate::client::event_attributes::EventAttributes;
+use crate::client::subscription::TailSubscription;
 
 /// The latest of the events that were offered.
 pub(super) struct LatestEvents {

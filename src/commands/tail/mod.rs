@@ -4,32 +4,31 @@
 //! `from`. With those relays, sessions that began while `tail` was disconnected are read from a second stream
 //! (`catch_up.rs`), provided that an unknown session is certain to be new. That holds with `--from all` or `--last`,
 //! after a restart of the relay, and with `--positions`, whose first run records the sessions that already exist. An
-//! event that arrives twice is printed once (`dedup.rs`).
+//! event that arrives twice is printed once (`client/dedup.rs`).
 
 mod catch_up;
-pub(super) mod dedup;
 mod feed_printer;
 mod history;
 mod latest_events;
-pub(super) mod positions;
+mod positions;
 mod positions_file;
 mod positions_journal;
 mod sessions_from_replay;
-pub(super) mod subscription;
 
 use std::error::Error;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use super::backoff::Backoff;
-use super::error::LinkError;
-use super::event_attributes::EventPosition;
-use super::event_output::{OutputFormat, format_duration};
-use super::feed::Feed;
-use super::relay_link::RelayLink;
-use super::{interrupt, print_notice};
-use crate::commands::http_client::percent_encode;
+use crate::client::backoff::Backoff;
+use crate::client::error::LinkError;
+use crate::client::event_attributes::EventPosition;
+use crate::client::event_output::{OutputFormat, format_duration};
+use crate::client::feed::Feed;
+use crate::client::http_client::percent_encode;
+use crate::client::relay_link::RelayLink;
+use crate::client::subscription::{FROM_BYTES_MAX, TailSubscription};
+use crate::client::{interrupt, print_notice};
 use crate::ops::config::{CommandArguments, TailArgs, TailFrom};
 use crate::wire::json::{integer, value_at};
 use catch_up::CatchUp;
@@ -38,7 +37,6 @@ use history::HistoryClient;
 use latest_events::LatestEvents;
 use positions::SavedPosition;
 use positions_file::PositionsFile;
-use subscription::{FROM_BYTES_MAX, TailSubscription};
 
 /// A feed that lasted this long, or brought an event, resets the delay between reconnects.
 const STABLE_TIME: Duration = Duration::from_secs(1);

@@ -1,17 +1,13 @@
 //! The last position of each session that `tail` follows.
 
-use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
 
 use serde::{Deserialize, Serialize};
-use siphasher::sip128::SipHasher;
 
-use crate::commands::client::event_attributes::{EventPosition, SUBSTITUTE};
+use crate::client::event_attributes::{EventPosition, SUBSTITUTE, session_key};
 
 /// Maximum number of remembered sessions. At the limit, the least recently active half is forgotten.
 const SESSIONS_MAX: usize = 10_000;
-/// A longer session name is remembered by its hash, which bounds memory and the size of `from`.
-const NAME_BYTES_MAX: usize = 256;
 
 /// One entry of the positions file or of `from`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -26,14 +22,6 @@ impl SavedPosition {
     pub(super) fn position(&self) -> EventPosition {
         EventPosition { epoch: self.epoch, seq: self.seq }
     }
-}
-
-/// Returns the name under which a session is remembered.
-pub(in crate::commands::client) fn session_key(session: &str) -> Cow<'_, str> {
-    if session.len() <= NAME_BYTES_MAX {
-        return session.into();
-    }
-    format!("{SUBSTITUTE}{:032x}", SipHasher::new().hash(session.as_bytes()).as_u128()).into()
 }
 
 #[derive(Debug, Default)]

@@ -20,7 +20,7 @@ use siphasher::sip128::SipHasher;
 use super::positions::{FollowedSessions, SavedPosition};
 use super::positions_journal::{self, JournalEntry, JournalHeader, JournalWriter};
 use crate::base::text_encoding;
-use crate::commands::client::atomic_file::{FileKind, progress_error, replace_atomically};
+use crate::client::atomic_file::{FileKind, progress_error, replace_atomically};
 
 /// A larger positions file is refused.
 const FILE_BYTES_MAX: u64 = 256 << 20;

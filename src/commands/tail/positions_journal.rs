@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 use super::positions::SavedPosition;
-use crate::commands::client::atomic_file::{FileKind, replace_atomically};
+use crate::client::atomic_file::{FileKind, replace_atomically};
 
 /// The rest of a larger journal is ignored.
 const READ_BYTES_MAX: u64 = 256 << 20;

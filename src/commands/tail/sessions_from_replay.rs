@@ -4,11 +4,11 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 
 use super::history::LastMatch;
-use super::subscription::TailSubscription;
-use crate::commands::client::error::LinkError;
-use crate::commands::client::event_attributes::EventAttributes;
-use crate::commands::client::feed::message::ServerMessage;
-use crate::commands::client::print_notice;
+use crate::client::error::LinkError;
+use crate::client::event_attributes::EventAttributes;
+use crate::client::feed::message::ServerMessage;
+use crate::client::print_notice;
+use crate::client::subscription::TailSubscription;
 
 /// Returns every session that has a matching event, the most recently active first.
 pub(super) fn list_sessions_from_replay(subscription: &TailSubscription<'_>) -> Result<Vec<LastMatch>, LinkError> {

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::support::require;
 
-#[path = "../../../src/commands/client/demo/script.rs"]
+#[path = "../../../src/commands/demo/script.rs"]
 mod demo_script;
 
 /// Returns the payload schemas by event type.

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use super::{EventBacklog, SendingLock};
-use crate::commands::client::error::LinkError;
-use crate::commands::client::hook::content_filter::short_hash;
-use crate::commands::client::hook::{HookResult, private_files};
+use crate::client::error::LinkError;
+use crate::coding_agents::hook::content_filter::short_hash;
+use crate::coding_agents::hook::{HookResult, private_files};
 
 /// How long a background process waits for the relay to return, counted from its start or from the backlog's last
 /// change, whichever is later. After that, the events wait for a later hook.
@@ -24,7 +24,7 @@ impl EventBacklog {
     /// Returns whether a hook of `own_session` should start a background process for other sessions' events, and
     /// records that it does. Hooks that the relay has accepted and hooks that it has refused keep separate records, so
     /// the first hook with a corrected token does not wait for [`HANDOVER_INTERVAL`].
-    pub(in crate::commands::client::hook) fn try_claim_background_drain(
+    pub(in crate::coding_agents::hook) fn try_claim_background_drain(
         &self,
         own_session: &str,
         was_accepted: bool,
@@ -60,7 +60,7 @@ impl EventBacklog {
 
     /// Calls `send` for one session after another, until only sessions that the relay refuses are left. After an
     /// outage, it tries again once `is_down` returns false. `started` is when this process began to wait.
-    pub(in crate::commands::client::hook) fn drain(
+    pub(in crate::coding_agents::hook) fn drain(
         &self,
         started: Instant,
         is_down: impl Fn() -> bool,
@@ -124,7 +124,7 @@ mod tests {
     use std::time::SystemTime;
 
     use super::*;
-    use crate::commands::client::error::RelayRejection;
+    use crate::client::error::RelayRejection;
 
     /// A backlog in a temporary directory, with one event in each of the sessions `a` and `b`.
     struct TemporaryBacklog(EventBacklog);

@@ -8,12 +8,12 @@ use std::time::Duration;
 use std::{io, thread};
 
 use super::EventBacklog;
-use crate::commands::client::hook::content_filter::short_hash;
-use crate::commands::client::hook::private_files;
+use crate::coding_agents::hook::content_filter::short_hash;
+use crate::coding_agents::hook::private_files;
 
 /// The right to publish one session's events. It ends when this value is dropped or the process exits.
-pub(in crate::commands::client::hook) struct SendingLock {
-    pub(in crate::commands::client::hook) session: String,
+pub(in crate::coding_agents::hook) struct SendingLock {
+    pub(in crate::coding_agents::hook) session: String,
     path: PathBuf,
     _file: File,
 }
@@ -53,7 +53,7 @@ impl EventBacklog {
     }
 
     /// Waits until no other process is sending the session's events.
-    pub(in crate::commands::client::hook) fn acquire_sending_lock(&self, session: &str) -> io::Result<SendingLock> {
+    pub(in crate::coding_agents::hook) fn acquire_sending_lock(&self, session: &str) -> io::Result<SendingLock> {
         SendingLock::acquire(session, self.sending_lock_path(session))
     }
 
@@ -63,7 +63,7 @@ impl EventBacklog {
     }
 
     /// Waits like [`Self::acquire_sending_lock`], but fails after `timeout`.
-    pub(in crate::commands::client::hook) fn acquire_sending_lock_with_timeout(
+    pub(in crate::coding_agents::hook) fn acquire_sending_lock_with_timeout(
         &self,
         session: &str,
         timeout: Duration,

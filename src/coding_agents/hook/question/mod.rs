@@ -13,7 +13,7 @@ use super::event_mapping::{DraftEvent, HookInput, finish_json, read_display_text
 use super::host_and_branch;
 use super::redaction::{TextKind, is_patch};
 use super::user_presence::PresenceSnapshot;
-use crate::commands::client::event_attributes::{attribute_text, string_value_lossy};
+use crate::client::event_attributes::{attribute_text, string_value_lossy};
 use crate::ops::config::CodingAgent;
 use crate::relay::event::Capture;
 use crate::wire::json::{Kind, ObjectWriter, Value, unescape};

@@ -3,9 +3,9 @@
 use std::collections::HashSet;
 
 use super::PROMPT_BYTES_MAX;
-use crate::commands::client::event_attributes::string_value_lossy;
-use crate::commands::client::hook::content_filter::{CONTENT_BYTES_MAX, ContentFilter};
-use crate::commands::client::hook::redaction::{SECRET, TextKind};
+use crate::client::event_attributes::string_value_lossy;
+use crate::coding_agents::hook::content_filter::{CONTENT_BYTES_MAX, ContentFilter};
+use crate::coding_agents::hook::redaction::{SECRET, TextKind};
 use crate::wire::json::{Kind, Value, unescape};
 
 /// A choice's description is truncated to this many bytes.

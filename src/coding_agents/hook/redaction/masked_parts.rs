@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::shell::{ShellRole, ShellSyntax};
 
-pub(in crate::commands::client::hook) const SECRET: &str = "[REDACTED:secret]";
+pub(in crate::coding_agents::hook) const SECRET: &str = "[REDACTED:secret]";
 
 /// How far a rule looks around a match for context, in bytes. The limit bounds the cost of a match in a long line.
 const CONTEXT_BYTES_MAX: usize = 256;

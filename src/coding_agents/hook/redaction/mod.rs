@@ -25,7 +25,7 @@ pub(super) use masked_parts::SECRET;
 pub(super) use secret_names::is_secret_name;
 use source_code::{SourceCode, SourceLanguage};
 
-use crate::commands::client::event_attributes::attribute_text;
+use crate::client::event_attributes::attribute_text;
 use crate::wire::json::{Kind, Value};
 
 /// The arguments in which editing tools pass a file's text.

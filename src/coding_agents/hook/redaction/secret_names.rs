@@ -49,7 +49,7 @@ fn split_words(name: &str) -> Vec<String> {
     words
 }
 
-pub(in crate::commands::client::hook) fn is_secret_name(name: &str) -> bool {
+pub(in crate::coding_agents::hook) fn is_secret_name(name: &str) -> bool {
     let mut words = split_words(name);
     while words
         .last()

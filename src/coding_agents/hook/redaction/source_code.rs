@@ -25,7 +25,7 @@ const BUILT_INS: &str = "False None True undefined Optional SecretStr String boo
 
 /// How a programming language writes strings and comments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::commands::client::hook) enum SourceLanguage {
+pub(in crate::coding_agents::hook) enum SourceLanguage {
     LikeC,
     Python,
     Rust,

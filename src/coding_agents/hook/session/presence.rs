@@ -9,10 +9,10 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 
 use super::{LockedSession, OpenQuestion, QuestionStage};
-use crate::commands::client::event_attributes::PRESENCE;
-use crate::commands::client::hook::event_mapping::DraftEvent;
-use crate::commands::client::hook::process::SessionProcesses;
-use crate::commands::client::hook::user_presence::PresenceSnapshot;
+use crate::client::event_attributes::PRESENCE;
+use crate::coding_agents::hook::event_mapping::DraftEvent;
+use crate::coding_agents::hook::process::SessionProcesses;
+use crate::coding_agents::hook::user_presence::PresenceSnapshot;
 use crate::ops::config::CodingAgent;
 
 /// What is known about the user since a question was asked.

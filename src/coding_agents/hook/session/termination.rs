@@ -5,10 +5,10 @@ use std::{fs, mem};
 use serde::{Deserialize, Serialize};
 
 use super::{HookState, LockedSession, OpenRun, QuestionEnd, SessionFiles};
-use crate::commands::client::hook::codex_transcript::{self, TurnFailure};
-use crate::commands::client::hook::content_filter::ContentFilter;
-use crate::commands::client::hook::event_mapping::DraftEvent;
-use crate::commands::client::hook::process::SessionProcesses;
+use crate::coding_agents::hook::codex_transcript::{self, TurnFailure};
+use crate::coding_agents::hook::content_filter::ContentFilter;
+use crate::coding_agents::hook::event_mapping::DraftEvent;
+use crate::coding_agents::hook::process::SessionProcesses;
 
 /// What a monitor needs to know in order to end a session.
 #[derive(Debug, Serialize, Deserialize)]

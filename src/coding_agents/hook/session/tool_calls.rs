@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::LockedSession;
-use crate::commands::client::hook::event_mapping::HookInput;
+use crate::coding_agents::hook::event_mapping::HookInput;
 use crate::ops::config::CodingAgent;
 
 /// Unfinished tool calls that are remembered, to link each result to its request. The oldest is forgotten first.

@@ -4,14 +4,14 @@ use crate::ops::config::CodingAgent;
 
 /// Ends each installed command. If the program is missing or damaged, the shell's status could block the agent: 2 does
 /// so in every agent, and any status above 1 in Gemini CLI. All agents treat 1 as a warning.
-pub(in crate::commands::client::hook) const FAILURE_GUARD: &str = " || exit 1";
+pub(in crate::coding_agents::hook) const FAILURE_GUARD: &str = " || exit 1";
 /// The endings with the same purpose that a user may have added to the command of an earlier release.
 const USERS_GUARDS: [&str; 3] = [" || true", " || exit 0", " || :"];
 const OPERATORS: &str = ";&|<>()`\n";
 
 /// What a handler's command is to us.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::commands::client::hook) enum CommandKind {
+pub(in crate::coding_agents::hook) enum CommandKind {
     /// It runs our hook and nothing else.
     Ours,
     /// It is the user's own, and runs our hook as one of its parts.
@@ -21,7 +21,7 @@ pub(in crate::commands::client::hook) enum CommandKind {
 
 impl CommandKind {
     /// Classifies a command. Our program is `own_program`, or any file named `aep-relay`, because it may have moved.
-    pub(in crate::commands::client::hook) fn classify(line: &str, agent: CodingAgent, own_program: &str) -> Self {
+    pub(in crate::coding_agents::hook) fn classify(line: &str, agent: CodingAgent, own_program: &str) -> Self {
         let is_program = |word: &str| word == own_program || word.rsplit('/').next() == Some("aep-relay");
         let starts_hook = |words: &[String]| matches!(words, [program, verb, name, ..] if is_program(program) && verb == "hook" && name == agent.name());
         let command = command_without_comments_or_guard(line);
@@ -35,17 +35,17 @@ impl CommandKind {
 }
 
 /// Returns the program and the arguments of one of our commands.
-pub(in crate::commands::client) fn command_words(line: &str) -> Vec<String> {
+pub(in crate::coding_agents) fn command_words(line: &str) -> Vec<String> {
     shlex::split(&command_without_comments_or_guard(line)).unwrap_or_default()
 }
 
 /// Returns whether a command ends in our guard or in one of the user's.
-pub(in crate::commands::client) fn has_exit_status_guard(line: &str) -> bool {
+pub(in crate::coding_agents) fn has_exit_status_guard(line: &str) -> bool {
     strip_exit_status_guard(&without_comments(line)).is_some()
 }
 
 /// Returns a command without its comments and its guard.
-pub(in crate::commands::client::hook) fn command_without_comments_or_guard(line: &str) -> String {
+pub(in crate::coding_agents::hook) fn command_without_comments_or_guard(line: &str) -> String {
     let code = without_comments(line);
     strip_exit_status_guard(&code).unwrap_or(&code).to_owned()
 }
