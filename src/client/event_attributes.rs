@@ -51,6 +51,7 @@ impl<'a> EventAttributes<'a> {
         let mut attrs = Self::default();
         let mut epoch = 0;
         let mut seq = None;
+
         for member in value_at(text.trim_start(), 0).into_iter().flat_map(|event| event.members()) {
             let word = || attribute_text(member.value);
             let number = || parse_position_number(member.value);
@@ -71,6 +72,7 @@ impl<'a> EventAttributes<'a> {
                 _ => {}
             }
         }
+
         attrs.position = seq.map(|seq| EventPosition { epoch, seq });
         attrs
     }

@@ -147,6 +147,7 @@ fn format_time_of_day(attrs: &EventAttributes<'_>) -> String {
 pub(crate) fn summarize_payload(attrs: &EventAttributes<'_>) -> String {
     let data =
         attrs.data.filter(|data| data.text != "null" && (data.kind != Kind::Object || data.members().next().is_some()));
+
     let mut parts: Vec<String> = Vec::new();
     for (paths, wording) in SUMMARY_MEMBERS {
         let found = |path: &str| match path.strip_prefix("ARGS") {
@@ -161,9 +162,11 @@ pub(crate) fn summarize_payload(attrs: &EventAttributes<'_>) -> String {
         if text.is_empty() || parts.len() == SUMMARY_PARTS_MAX {
             continue;
         }
+
         let shown = if attrs.kind == QUESTION { Cow::from(&*text) } else { truncate(&text) };
         parts.push(wording.replace("{ms}", &format_duration(text.parse().unwrap_or(0.0))).replace("{}", &shown));
     }
+
     let words = match data {
         Some(data) if parts.is_empty() => truncate(data.text),
         _ if !parts.is_empty() => parts.join(" · ").into(),
@@ -244,6 +247,7 @@ mod tests {
         ] {
             assert_eq!(render_event_line(&event(rest), false), expected);
         }
+
         assert!(render_event_line(&event(r#""type":"x","severity":"warning""#), true).contains("\u{1b}[33m▲ x"));
     }
 
@@ -259,6 +263,7 @@ mod tests {
                         .is_some_and(|r| schema_defines_path(property.value, r))
             })
         }
+
         let directory = crate::require::test_data_path("aep-schemas");
         let read = |entry: io::Result<std::fs::DirEntry>| std::fs::read_to_string(entry.unwrap().path()).ok();
         let schemas: Vec<String> = std::fs::read_dir(directory).unwrap().filter_map(read).collect();
@@ -268,6 +273,7 @@ mod tests {
                 .filter_map(|text| crate::wire::json::value_at(text, 0))
                 .any(|schema| schema_defines_path(schema, path))
         };
+
         let paths =
             SUMMARY_MEMBERS.iter().flat_map(|(paths, _)| paths.split('|')).filter(|path| !path.starts_with("ARGS"));
         let missing: Vec<&str> = paths.chain(["args", "args_redacted"]).filter(|path| !is_defined(path)).collect();

@@ -93,22 +93,26 @@ impl RelaySocket {
         if let Some(token) = authorization.and_then(|field| HeaderValue::from_str(field).ok()) {
             request.headers_mut().insert("authorization", token);
         }
+
         let stream = match url.socket() {
             Some(path) => connect_unix(path),
             None => resolve_host(request.uri(), if url.is_secure() { 443 } else { 80 })
                 .and_then(|addresses| connect_tcp(&addresses, DEFAULT_TIMEOUT)),
         };
         let stream = stream.map_err(|error| LinkError::from_io(url, &error))?;
+
         let connection = stream.try_clone().map_err(|error| failed(&error))?;
         ignore_peer_closed_error(connection.set_read_timeout(Some(DEFAULT_TIMEOUT))).map_err(|error| failed(&error))?;
         ignore_peer_closed_error(connection.set_write_timeout(Some(DEFAULT_TIMEOUT)))
             .map_err(|error| failed(&error))?;
+
         let bounds = WebSocketConfig::default().max_message_size(Some(MESSAGE_BYTES_MAX)).max_frame_size(None);
         let mut trusted = RootCertStore::empty();
         trusted.add_parsable_certificates(roots.iter().cloned());
         #[expect(deprecated, reason = "selects ring, the only provider that is built")]
         let tls = ClientConfig::builder().with_root_certificates(trusted).with_no_client_auth();
         let tls = Some(Connector::Rustls(Arc::new(tls)));
+
         let has_read = Arc::new(AtomicBool::new(false));
         let stream = ReportingStream { stream, has_read: Arc::clone(&has_read) };
         let mut handshake = client_tls_with_config(request, stream, Some(bounds), tls);
@@ -118,6 +122,7 @@ impl RelaySocket {
                 finished => break finished,
             };
         };
+
         let (socket, _) = handshake.map_err(|error| match error {
             HandshakeError::Failure(Error::Http(answer)) => {
                 let text = answer.body().as_deref().map(String::from_utf8_lossy).unwrap_or_default();
@@ -127,6 +132,7 @@ impl RelaySocket {
             HandshakeError::Failure(error) => failed(&error),
             HandshakeError::Interrupted(_) => LinkError::timed_out(url, &"the WebSocket handshake timed out"),
         })?;
+
         let mut this = Self { socket, connection, has_read, next_ping: Instant::now() + PING_INTERVAL, dead_at: None };
         this.send(hello)?;
         this.expect_frame("hello")?;

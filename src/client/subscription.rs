@@ -97,6 +97,7 @@ impl<'a> TailSubscription<'a> {
         } else {
             self.open_stream(&format!("&cursor={}{}", percent_encode(cursor), if is_live { "" } else { "&live=0" }))?
         };
+
         let opening = loop {
             match feed.try_next_message() {
                 // In a stream with cursors, a temporary refusal has status 200.
@@ -125,6 +126,7 @@ impl<'a> TailSubscription<'a> {
                 }
             }
         };
+
         Ok((feed, opening))
     }
 }

@@ -30,6 +30,7 @@ const DELETE_ATTEMPTS: usize = 4;
 pub(super) fn run(command: &AccountCommand, config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
     let range = ListRange { after: String::new(), limit: PAGE_ROWS };
     let is_token = matches!(command, AccountCommand::RevokeToken(_) | AccountCommand::ListTokens(_));
+
     let operation = match command.clone() {
         AccountCommand::Add(name) => check_name(&name).map(|()| ManagementOperation::AddAccount(name))?,
         AccountCommand::List => ManagementOperation::ListAccounts(range),
@@ -57,6 +58,7 @@ pub(super) fn run(command: &AccountCommand, config: &Config, out: &mut dyn Write
             return Ok(out.flush()?);
         }
     };
+
     run_operation(&mut open_database(config, matches!(command, AccountCommand::Add(_)))?, operation, out)?;
     Ok(out.flush()?)
 }
@@ -150,6 +152,7 @@ fn run_operation(
     let mut key_table = TextTable::new(["ID", "SCOPES", "ISSUED", "EXPIRES"]);
     let mut token_table = TextTable::new(["ID", "SCOPES", "ISSUED", "EXPIRES", "DEVICES"]);
     let lists_tokens = matches!(operation, ManagementOperation::ListCredentials { is_token: true, .. });
+
     loop {
         let (last, text) = match accounts.apply_in_transaction(&operation)? {
             ManagementResult::NoSuchAccount => return Err(NO_ACCOUNT.into()),
@@ -186,6 +189,7 @@ fn run_operation(
             ManagementResult::Done | ManagementResult::Account(..) | ManagementResult::PushTokens(_) => return Ok(()),
         };
         out.write_all(text.as_bytes())?;
+
         match (&mut operation, last) {
             (
                 ManagementOperation::ListAccounts(range) | ManagementOperation::ListCredentials { range, .. },

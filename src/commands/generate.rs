@@ -37,15 +37,18 @@ fn print_or_write_files(
         }
         return Ok(out.flush()?);
     };
+
     // Check first, so that a refusal does not leave a mix of old and new files.
     if let Some(path) = files.iter().map(|(name, _)| directory.join(name)).find(|path| path.exists()) {
         let path = path.display();
         return Err(format!("{path} already exists; remove it or choose another --output directory").into());
     }
+
     let failure = |path: &Path, error: io::Error| {
         format!("cannot create {}: {error}; choose a writable --output directory", path.display())
     };
     fs::create_dir_all(directory).map_err(|error| failure(directory, error))?;
+
     for (name, content) in files {
         let path = directory.join(name);
         let written = File::create_new(&path).and_then(|mut file| file.write_all(&content));

@@ -65,6 +65,7 @@ fn sign_token(
     });
     let (settings, secret) = signer
         .ok_or("cannot sign a token without a secret; pass --config with a file that sets secret-file in [auth.jwt]")?;
+
     let mut claims = IssuedClaims {
         iss: &settings.issuer,
         aud: settings.claims.audiences.first(),
@@ -74,11 +75,13 @@ fn sign_token(
         exp: whole_ms(now.saturating_add(lifetime)).div_ceil(1000),
         grants: BTreeMap::new(),
     };
+
     if let Some(grants) = grants {
         TokenGrants::parse(grants).map_err(|problem| format!("--grants: {problem}"))?;
         let name = settings.claims.grants_claim.as_deref().ok_or("--grants: the issuer sets grants-claim = false")?;
         claims.grants.insert(name, simd_json::to_owned_value(&mut Vec::from(grants))?);
     }
+
     let token = jwt::sign(&claims, secret)?;
     verify_and_get_lifetime(policy, token.as_bytes(), now, &mut |_| {})?;
     Ok(token)
@@ -99,17 +102,20 @@ fn print_token_inspection(
                 .map_err(|problem| format!("the JWT's grants are malformed: {problem}"))?;
         }
     }
+
     if policy.issuers().is_empty() {
         return Ok(writeln!(
             out,
             "the token was not verified; to verify it, pass --config with a file that has an [auth.jwt] table"
         )?);
     }
+
     if let Some(remote) = policy.remote_keys_for_token(token).cloned() {
         let keys =
             jwks::fetch(&remote).map_err(|error| format!("cannot fetch the keys: {}", escape_unprintable(&error)))?;
         policy = policy.with_keys(&remote, &keys).unwrap_or(policy);
     }
+
     let mut steps = Vec::new();
     let lifetime = verify_and_get_lifetime(&policy, token, now, &mut |step| steps.push(step.to_string()));
     for step in steps {

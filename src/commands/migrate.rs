@@ -17,6 +17,7 @@ pub(super) fn run(config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Er
         is_configured = true;
         writeln!(out, "the {tables} tables in {place} are up to date")
     };
+
     if accounts.database_url.is_some() {
         accounts.open_for_admin()?;
         report("account", &"AEP_DATABASE_URL")?;
@@ -25,11 +26,13 @@ pub(super) fn run(config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Er
         accounts.open_for_admin()?;
         report("account", &accounts.sqlite_path().display())?;
     }
+
     for location in databases_needing_delivery_tables(config) {
         let variable = location.variable;
         OfflineStore::migrate(&location).map_err(|error| format!("cannot use the database at {variable}: {error}"))?;
         report("session and lease", &variable)?;
     }
+
     let file = config.data_dir.join(DELIVERY_FILE);
     if session_store_location(config).is_none() && file.try_exists()? {
         match OpenStore::existing(&config.data_dir) {
@@ -41,6 +44,7 @@ pub(super) fn run(config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Er
             Err(error) => return Err(error.into()),
         }
     }
+
     if !is_configured {
         return Err("found no database; set AEP_DATABASE_URL, AEP_SESSION_DATABASE_URL or --data-dir".into());
     }

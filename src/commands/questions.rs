@@ -25,6 +25,7 @@ pub(super) fn run(command: &QuestionsCommand, config: &Config, out: &mut dyn Wri
     let link = RelayLink::new(RelayAccess::find_with_localhost_alias(&command.url, config));
     let subscription = TailSubscription::new(&link, &command.selection)?;
     let format = OutputFormat::for_stdout(command.json, true);
+
     let mut table = TextTable::new(HEAD);
     let mut before = None;
     let mut is_incomplete = false;
@@ -36,12 +37,14 @@ pub(super) fn run(command: &QuestionsCommand, config: &Config, out: &mut dyn Wri
             write_rows(out, &mut table, &page.questions)?;
         }
         out.flush()?;
+
         is_incomplete |= page.is_incomplete;
         before = page.next;
         if before.is_none() {
             break;
         }
     }
+
     if is_incomplete {
         print_notice(
             "the list may be incomplete, because the relay had more open questions or events than it can keep",

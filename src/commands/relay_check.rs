@@ -66,21 +66,25 @@ impl CheckRun {
                 failed_check_error("the response is not JSON; check that the URL points to an AEP relay")
             })
         })?;
+
         // Using the time as seq places this check's events after those of earlier checks.
         let seq = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
         // The reference relay sends a stream's response headers only with its first event, so give it one to replay.
         self.run_timed_step("publish", || publish_test_event(link, seq))?;
+
         let mut stream = self.run_timed_step("stream", || open_feed(link, seq.saturating_sub(1)))?;
         let mut socket = self.run_timed_step("websocket", || {
             let mut socket = link.open_websocket()?;
             socket.subscribe(&[("filter", FILTER)])?;
             Ok(Feed::from_socket(socket))
         })?;
+
         let second = self.run_timed_step("seen_by_stream", || {
             let second = publish_test_event(link, seq + 1)?;
             wait_for_event(&mut stream, &second).map(|()| second)
         })?;
         self.run_timed_step("seen_by_websocket", || wait_for_event(&mut socket, &second))?;
+
         self.run_timed_step("resume", || wait_for_event(&mut open_feed(link, seq)?, &second))?;
         self.run_timed_step("bad_event_refused", || match link.publish(br#"{"aep":"0.1"}"#, "application/json") {
             Err(LinkError::Refused(refusal)) if refusal.status == 400 => Ok(()),

@@ -28,12 +28,14 @@ pub(super) fn run(
         command.string("capture", "full");
     }
     let command = event_builder::finish_event(command, attributes, None, data.as_deref())?;
+
     let mut filter = ObjectWriter::default();
     filter.string("session", session);
     filter.raw("type", br#"["control.accepted","control.rejected"]"#);
     let mut socket = link.open_websocket()?;
     socket.subscribe(&[("filter", &String::from_utf8(filter.finish())?)])?;
     socket.send(&command)?;
+
     let end = Instant::now() + *wait;
     let lost = |error| format!("{error}; the agent may still act on {kind}, so check with `tail`");
     while let Some(message) = socket.receive_until(end).map_err(lost)? {
@@ -48,6 +50,7 @@ pub(super) fn run(
             return Ok(u8::from(attrs.kind != "control.accepted"));
         }
     }
+
     let waited = format_duration(wait.as_secs_f64() * 1000.0);
     Err(format!("{kind} was not acknowledged within {waited}; the agent may still act on it, so check with `tail`")
         .into())
@@ -57,6 +60,7 @@ pub(super) fn run(
 fn build_payload(SendArgs { kind, attributes, data, .. }: &SendArgs) -> Result<Option<String>, String> {
     let given = event_builder::parse_object_argument("--data", data.as_deref().unwrap_or("{}"))?;
     let has = |flag: &str| attributes.iter().any(|(name, _)| *name == flag);
+
     match kind.as_str() {
         "control.cancel" => {
             check_optional_member_type(given, "reason", Kind::String)?;
@@ -76,6 +80,7 @@ fn build_payload(SendArgs { kind, attributes, data, .. }: &SendArgs) -> Result<O
             check_optional_member_type(answer, "option", Kind::String)?;
             check_optional_member_type(answer, "text", Kind::String)?;
             check_optional_member_type(answer, "values", Kind::Object)?;
+
             if !has("subject") && !has("cause") {
                 return Err(
                     "the respond command needs the id of the agent's question; pass --subject with the id that \
@@ -86,6 +91,7 @@ fn build_payload(SendArgs { kind, attributes, data, .. }: &SendArgs) -> Result<O
         }
         _ => {}
     }
+
     Ok(data.clone())
 }
 

@@ -179,6 +179,7 @@ mod tests {
             assert_eq!(ServerMessage::from_sse(format!("{stream}\n\n").as_bytes()), parsed, "{stream}");
             assert_eq!(ServerMessage::from_websocket(socket), parsed, "{socket}");
         }
+
         assert_eq!(parse_retry_delay(b"retry: 1500\n\n"), Some(Duration::from_millis(1500)));
         assert_eq!(ServerMessage::from_sse(b"data: {\r\ndata: }\r\n\r\n"), ServerMessage::Event("{\n}".into()));
     }

@@ -59,6 +59,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
         acks: VecDeque::new(),
         lost: None,
     };
+
     let mut session = loop {
         let Err(error) = listener.serve_until_questions_close() else {
             let session = files.lock(false)?;
@@ -68,6 +69,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
             // A hook has asked while the connection was closing.
             continue;
         };
+
         let is_final = matches!(error.downcast_ref(), Some(LinkError::Refused(refusal)) if !refusal.is_outage(true));
         let (lost, went_silent) = listener.lost.get_or_insert_with(|| (Instant::now(), false));
         *went_silent |=
@@ -76,6 +78,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
         // Questions last until their own wait ends if the link is silent, which says nothing about the relay, or if
         // the user is away, because the terminal's prompt would not help.
         let is_over = is_final || (is_down && !command.waits_while_away);
+
         let mut session = files.lock(false)?;
         // A hook whose question has not been published does not wait for the relay to return. A shared question does,
         // because the agent asks in the meantime.
@@ -87,6 +90,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
         for id in failed.map(|open| open.id.clone()).collect::<Vec<_>>() {
             session.close_question(&id, &QuestionEnd::Unreachable(&error.to_string()));
         }
+
         if no_question_awaits_answer(&session) {
             break session;
         }
@@ -94,10 +98,12 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
         drop(session);
         thread::sleep(if is_down { SLOW_RECONNECT_INTERVAL } else { RECONNECT_INTERVAL });
     };
+
     session.save()?;
     // The next hook that gets the session's lock must see that there is no listener.
     File::from(io::stdin().as_fd().try_clone_to_owned()?).unlock()?;
     drop(session);
+
     // After an outage the agent waits at its prompt, so no later hook would report that.
     listener.backlog_delivery().send_all_sessions()
 }
@@ -152,10 +158,12 @@ impl AnswerListener<'_> {
     fn serve_until_questions_close(&mut self) -> HookResult<()> {
         let mut socket = self.link.open_websocket_with_hello(&hello_frame(self.command.agent, &self.files.key))?;
         let accepts_answers = self.accepts_answers();
+
         // Publishing the questions again claims the session, and restores them if the relay has lost them.
         let mut repeated: Vec<String> = self.questions.keys().cloned().collect();
         repeated.sort();
         self.update_questions_and_publish(&mut socket, accepts_answers, &repeated)?;
+
         let connected = Instant::now();
         loop {
             let session = self.files.lock(false)?;
@@ -164,6 +172,7 @@ impl AnswerListener<'_> {
                 open.any(|open| open.stage == QuestionStage::Queued || self.reason_to_close(open).is_some());
             let is_idle = no_question_awaits_answer(&session);
             drop(session);
+
             if has_changes || !self.commands.is_empty() {
                 self.update_questions_and_publish(&mut socket, accepts_answers, &[])?;
             } else if is_idle {
@@ -186,6 +195,7 @@ impl AnswerListener<'_> {
         let files = self.files;
         let timeout = self.command.timeout;
         let sender = files.backlog().acquire_sending_lock_with_timeout(&files.session, timeout)?;
+
         // A large backlog takes longer than a hook may, so a new question is published only if it is open afterwards.
         if files.lock(false)?.questions().iter().any(|open| open.stage == QuestionStage::Queued) {
             self.backlog_delivery().publish_and_remove_events(
@@ -194,11 +204,13 @@ impl AnswerListener<'_> {
                 timeout,
             )?;
         }
+
         let mut session = files.lock(false)?;
         // Questions must work without a usable backlog. The hooks report what is wrong with it.
         let earlier = files.backlog().session_events(&files.session).unwrap_or_default();
         let open = repeated.iter().filter(|id| session.question(id).is_some_and(|open| open.awaits_answer()));
         let mut events: Vec<String> = open.filter_map(|id| Some(self.questions.get(id)?.event.clone())).collect();
+
         let published = self.update_questions(&mut session, accepts_answers);
         let _unconfirmed: Vec<_> =
             published.iter().map(|id| files.acquire_question_confirmation_lock(id)).collect::<io::Result<_>>()?;
@@ -207,6 +219,7 @@ impl AnswerListener<'_> {
         }
         let new = session.save()?.events;
         drop(session);
+
         events.extend_from_slice(&new);
         let sent = self
             .backlog_delivery()
@@ -222,6 +235,7 @@ impl AnswerListener<'_> {
             session.save()?;
             return Err(error);
         }
+
         self.lost = None;
         for (id, question) in self.questions.iter_mut().filter(|(id, _)| published.contains(id)) {
             question.hold_deadline = question.unattended_wait.map(|wait| Instant::now() + wait);
@@ -264,6 +278,7 @@ impl AnswerListener<'_> {
         let open = session.questions().iter().filter(|open| open.awaits_answer());
         let open: Vec<_> = open.map(|open| (open.id.clone(), open.stage, self.reason_to_close(open))).collect();
         self.questions.retain(|id, _| open.iter().any(|(open, ..)| open == id));
+
         let mut published = Vec::new();
         for (id, stage, end) in open {
             let is_queued = stage == QuestionStage::Queued;
@@ -283,6 +298,7 @@ impl AnswerListener<'_> {
                 session.publish_question(&id, AnswerChannel::Terminal(WATCH_ONLY));
             }
         }
+
         published
     }
 
@@ -293,6 +309,7 @@ impl AnswerListener<'_> {
         if let Some((_, ack)) = self.acks.iter().find(|(known, _)| *known == key) {
             return Some(ack.clone());
         }
+
         let filter = self.policy.question_filter();
         let verdict = self.validate_command(session, command);
         let mut data = ObjectWriter::default();
@@ -300,11 +317,13 @@ impl AnswerListener<'_> {
             data.string("reason", "invalid");
             data.optional("detail", filter.filter_text(detail).as_deref());
         }
+
         let kind = if verdict.is_ok() { "control.accepted" } else { "control.rejected" };
         let (_, ack) = session.emit_event(&DraftEvent {
             cause: Some(key[1].clone()),
             ..DraftEvent::new(kind, filter, finish_json(data))
         });
+
         match verdict {
             Ok((id, Some(answer))) => {
                 session.close_question(&id, &QuestionEnd::Answered(&answer.recorded, Some(&key[1])));
@@ -316,6 +335,7 @@ impl AnswerListener<'_> {
             Ok((id, None)) => self.questions.get_mut(&id)?.hold_deadline = None,
             Err(_) => {}
         }
+
         self.acks.push_front((key, ack));
         self.acks.truncate(ACKS_MAX);
         None

@@ -32,9 +32,11 @@ pub(super) fn validate_answer(
         #[serde(default)]
         fields: Vec<FormField>,
     }
+
     let form: QuestionForm = simd_json::from_slice(&mut question.as_bytes().to_vec()).map_err(|e| e.to_string())?;
     let option = read_text_member(answer, "option");
     let text = read_display_text_member(answer, "text").filter(|text| !text.trim().is_empty());
+
     let single = match (form.fields.as_slice(), answer.non_null_member("values")) {
         ([], _) => return validate_permission_answer(option, text, filter),
         (fields, Some(values)) if values.kind == Kind::Object => return validate_form_values(fields, values, filter),
@@ -42,11 +44,13 @@ pub(super) fn validate_answer(
         ([field], None) => option.or(text).map(|value| (field, value)),
         _ => None,
     };
+
     // A client that does not know forms can answer one that has a single field.
     let (field, value) = single.ok_or("answer a form with values, an object that has one member per field")?;
     let chosen = field.choices.iter().find(|choice| choice.matches_answer(value.trim()));
     let is_id = field.choices.iter().any(|choice| choice.id == value);
     let value = quoted(chosen.filter(|_| !is_id).map_or(&value, |choice| &choice.id));
+
     let mut values = ObjectWriter::default();
     values.raw(&field.id, &if field.multi { array([value]) } else { value });
     validate_form_values(&form.fields, value_at(&finish_json(values), 0).ok_or("the answer is not valid JSON")?, filter)
@@ -66,12 +70,14 @@ fn validate_permission_answer(
         (Some("deny"), _) | (None, Some(_)) => ("deny", text),
         _ => return Err("answer with the option allow or deny, or with text".to_owned()),
     };
+
     let write = |reason: Option<&str>| {
         let mut answer = ObjectWriter::default();
         answer.string("option", option);
         answer.optional("text", reason);
         finish_json(answer)
     };
+
     let shown = reason.as_deref().and_then(|reason| filter.filter_text(reason));
     Ok(ValidAnswer {
         applied: write(reason.as_deref()),
@@ -98,11 +104,13 @@ fn validate_form_values(
             }
             continue;
         };
+
         let items: Vec<Value<'_>> =
             if field.multi && value.kind == Kind::Array { value.elements().collect() } else { vec![value] };
         if !items.iter().all(|item| is_valid_field_value(field, *item)) {
             return Err(format!("the value of field {} is not one that the form allows", field.id));
         }
+
         // Choices, numbers and booleans are metadata. Anything that the user typed is not.
         let shown = items.iter().filter_map(|item| match item.kind {
             Kind::String if !is_offered_choice(field, *item) => {
@@ -112,6 +120,7 @@ fn validate_form_values(
             _ => Some(item.text.as_bytes().to_vec()),
         });
         let shown: Vec<Vec<u8>> = shown.collect();
+
         if field.multi {
             applied.raw(&field.id, &array(items.iter().map(|item| item.text)));
             recorded.raw(&field.id, &array(shown));
@@ -120,6 +129,7 @@ fn validate_form_values(
             shown.iter().for_each(|shown| recorded.raw(&field.id, shown));
         }
     }
+
     let [applied, recorded] = [applied, recorded].map(|values| format!(r#"{{"values":{}}}"#, finish_json(values)));
     Ok(ValidAnswer { applied, recorded, is_denial: false })
 }
@@ -144,6 +154,7 @@ fn is_valid_field_value(field: &FormField, value: Value<'_>) -> bool {
 pub(super) fn decision_json(input: &HookInput<'_>, answer: &str) -> Result<String, &'static str> {
     let answer = value_at(answer, 0).ok_or("the stored answer is not valid JSON")?;
     let values = answer.member("values");
+
     let mut output = ObjectWriter::default();
     output.string("hookEventName", &input.name);
     if input.name == "Elicitation" {
@@ -169,6 +180,7 @@ pub(super) fn decision_json(input: &HookInput<'_>, answer: &str) -> Result<Strin
         }
         output.raw("decision", &decision.finish());
     }
+
     Ok(format!(r#"{{"hookSpecificOutput":{}}}"#, finish_json(output)))
 }
 

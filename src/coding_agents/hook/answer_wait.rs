@@ -23,6 +23,7 @@ pub(super) fn wait_for_answer(
 ) -> HookResult<String> {
     let mut on_published = Some(on_published);
     let started = Instant::now();
+
     loop {
         thread::sleep(poll_interval(started));
         let end = end_elsewhere(on_published.is_none());
@@ -31,6 +32,7 @@ pub(super) fn wait_for_answer(
             session.close_question(id, &end);
             *saved = session.save()?;
         }
+
         match session.question(id) {
             Some(OpenQuestion { answer: Some(answer), .. }) => return Ok(answer.clone()),
             Some(OpenQuestion { stage: QuestionStage::Closed | QuestionStage::InTerminal, reason, .. }) => {

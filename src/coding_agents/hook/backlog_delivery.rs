@@ -56,6 +56,7 @@ impl BacklogDelivery<'_> {
             Err(LinkError::Failed(_) | LinkError::Timeout(_)) => true,
             Err(LinkError::Refused(refusal)) => refusal.is_temporary(),
         };
+
         let timeout = DEFAULT_TIMEOUT.max(self.command.timeout);
         // Refused events count towards a rate limit too. Starting again after each 429 would never get past one, so a
         // short delay is waited out, and a session keeps its batch size across a long one.
@@ -69,6 +70,7 @@ impl BacklogDelivery<'_> {
             }
             result => result,
         };
+
         self.backlog.drain(Instant::now(), is_down, |lock| {
             let bytes_max = batch_sizes.entry(lock.session.clone()).or_insert(FIRST_BATCH_BYTES);
             // A size that had grown may be why the last attempt timed out.
@@ -103,6 +105,7 @@ impl BacklogDelivery<'_> {
     ) -> HookResult<bool> {
         let mut is_session_allowed = false;
         let mut has_reported = false;
+
         while let Some(newest) = events.last() {
             let mut bytes = 0;
             let fitting = events.iter().take_while(|event| {
@@ -114,15 +117,18 @@ impl BacklogDelivery<'_> {
                 expire_question_if_closed(event, &events[index + 1..]).map_or(Cow::Borrowed(event.as_str()), Cow::Owned)
             });
             let body = lines.collect::<Vec<_>>().join("\n");
+
             let refusal = match post(&body) {
                 Ok(_) => None,
                 Err(LinkError::Refused(refusal)) if matches!(refusal.status, 400 | 403 | 413) => Some(refusal),
                 Err(error) => return Err(error.into()),
             };
+
             if let Some(refusal) = refusal {
                 if batch.len() > 1 {
                     *bytes_max = body.len().min(*bytes_max) / 2;
                 }
+
                 // A wrong token or a proxy's setting refuses every event, and the user can correct that. A narrow
                 // grant or a firewall's rule refuses only some.
                 if !is_refusal_caused_by_events(&refusal) && !is_session_allowed {
@@ -134,6 +140,7 @@ impl BacklogDelivery<'_> {
                     // The refusal may have ended just before the probe.
                     continue;
                 }
+
                 if batch.len() > 1 {
                     continue;
                 }
@@ -141,11 +148,13 @@ impl BacklogDelivery<'_> {
             } else {
                 *bytes_max = (*bytes_max * 2).min(BATCH_BYTES_MAX);
             }
+
             self.backlog.remove_events(batch)?;
             events = rest;
             // The grants can change during a long backlog, so each drop needs a new probe.
             is_session_allowed = false;
         }
+
         Ok(has_reported)
     }
 

@@ -108,6 +108,7 @@ fn is_same_request(request: &ApprovalRequest, input: &HookInput<'_>, id: &str) -
     let Some(arguments) = input.root.member("tool_input") else { return false };
     let is_same_call = asked.item_id.as_deref() == Some(id);
     let last_word = || asked.command.as_deref().and_then(shlex::split).and_then(|mut words| words.pop());
+
     let is_same = match request.kind {
         ApprovalKind::Command => {
             let is_whole_command = asked.approval_id.is_none() && asked.network_approval_context.is_none();
@@ -131,6 +132,7 @@ fn is_same_request(request: &ApprovalRequest, input: &HookInput<'_>, id: &str) -
         }),
         ApprovalKind::Other => false,
     };
+
     is_same && Some(request.kind) == expected_approval_kind(input) && asked.turn_id == input.turn_id()
 }
 

@@ -142,6 +142,7 @@ impl FilteredJsonCopy<'_> {
     /// Writes a value of this `kind`. Without a kind, the value is a secret.
     fn write(&mut self, value: Value<'_>, kind: Option<TextKind>) {
         let Some(kind) = self.filter.text_kind_unless_masked(kind) else { return self.json.extend(quoted(SECRET)) };
+
         match value.kind {
             Kind::Object => {
                 self.json.push(b'{');
@@ -210,6 +211,7 @@ fn write_canonical_json(value: Value<'_>, out: &mut String) {
             members.sort_by_cached_key(|member| {
                 unescape(member.name).unwrap_or(member.name.into()).encode_utf16().collect::<Vec<_>>()
             });
+
             out.push('{');
             for (index, member) in members.into_iter().enumerate() {
                 out.extend((index > 0).then_some(','));

@@ -159,6 +159,7 @@ pub(super) fn map_hook_to_event(input: &HookInput<'_>, policy: &ContentPolicy) -
     let mut data = PayloadWriter { input, filter: policy.event_filter(), data: ObjectWriter::default(), subject: None };
     let is_qwen = input.agent == CodingAgent::QwenCode;
     let is_gemini = input.agent == CodingAgent::GeminiCli;
+
     let vendor_type;
     let kind = match input.name.as_str() {
         // Compaction is reported once, when it is complete. An elicitation's result only closes its question.
@@ -279,6 +280,7 @@ pub(super) fn map_hook_to_event(input: &HookInput<'_>, policy: &ContentPolicy) -
             &vendor_type
         }
     };
+
     Some(DraftEvent { subject: data.subject, ..DraftEvent::new(kind, data.filter, finish_json(data.data)) })
 }
 

@@ -58,6 +58,7 @@ fn check_hook_payload_mapping(text: &str, root: Value<'_>, choice: usize) {
     let agent =
         [CodingAgent::ClaudeCode, CodingAgent::Codex, CodingAgent::QwenCode, CodingAgent::GeminiCli][choice % 4];
     let level = [Capture::Redacted, Capture::Full, Capture::Metadata, Capture::None][choice / 4 % 4];
+
     // Below `redacted`, ordinary content must not appear either.
     let secret = if level < Capture::Redacted { &TOKEN[..=CANARY.len()] } else { TOKEN };
     let members = root.members().map(|member| {
@@ -67,19 +68,23 @@ fn check_hook_payload_mapping(text: &str, root: Value<'_>, choice: usize) {
     let payload = format!("{{ {} }}", members.collect::<Vec<_>>().join(" , "));
     let filled = scan(payload.as_bytes()).expect("the payload is still JSON").root;
     let Ok(input) = HookInput::new(&default_hook_command(agent), filled) else { return };
+
     assert_eq!(
         canonical_json_digest(filled) == canonical_json_digest(root),
         !payload.contains(secret),
         "the digest must depend only on the content"
     );
+
     // The hook would look for a Git repository in an absolute directory.
     if input.text_member("cwd").is_some_and(|directory| directory.starts_with('/')) {
         return;
     }
+
     let policy = ContentPolicy::with_token(level, TOKEN);
     let question = question_from_hook(&input, &policy).map(|question| question.event);
     let Some(draft) = question.or_else(|| event_mapping::map_hook_to_event(&input, &policy)) else { return };
     let event = add_event_envelope(&input, &draft);
+
     assert!(!event.contains(CANARY), "a secret was published: {event}");
     assert!(!event.contains('\n'), "the backlog has one event per line");
     if let Err(error) = Parser::new(Fingerprinter::new()).parse(event.as_bytes()) {

@@ -60,6 +60,7 @@ pub(super) fn install(command: &HookCommand, config: &Config) -> HookResult<()> 
 fn check_token_may_publish(command: &HookCommand, config: &Config, file: &TokenFile) -> HookResult<bool> {
     let token = config.token.clone().or_else(|| file.token());
     let url = &command.url;
+
     match token_probe::check_token(
         command,
         config,
@@ -81,6 +82,7 @@ fn check_token_may_publish(command: &HookCommand, config: &Config, file: &TokenF
         )),
         TokenVerdict::Unknown(reason) => print_notice(&format!("the token was not checked: {reason}")),
     }
+
     Ok(false)
 }
 

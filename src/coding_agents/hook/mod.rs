@@ -237,15 +237,18 @@ fn send_backlog_and_own_events(
     let own = saved.events.last().filter(|_| saved.is_stored);
     // `agent.idle` has no session.
     let session = own.map_or_else(|| files.session.clone(), |event| event_session(event));
+
     let mut sent = delivery.send_session_events(&session, own);
     if !saved.is_stored {
         link.publish(saved.events.join("\n").as_bytes(), "application/x-ndjson")?;
     }
+
     // The file is now usually small or gone, so checking all of it is cheap.
     if sent.is_ok() && backlog.has_damaged_lines() {
         files.lock(false)?.repair_backlog(policy.event_filter());
         sent = delivery.send_session_events(&files.session, None);
     }
+
     let claim = |was_accepted| backlog.try_claim_background_drain(&session, was_accepted).unwrap_or(false);
     let hands_over = match sent.as_ref().map_err(|error| error.downcast_ref()) {
         Ok(()) => claim(true),
@@ -257,5 +260,6 @@ fn send_backlog_and_own_events(
     if hands_over {
         watchdog::send_backlog_in_background();
     }
+
     Ok(sent.map_err(|error| format!("{error}; unsent events are kept in {}", backlog.display_path()))?)
 }

@@ -88,9 +88,11 @@ fn route_without_daemon(
     if is_scripted && command.is_interactive_only {
         return QuestionRoute::Terminal(SCRIPTED);
     }
+
     if is_scripted || !command.waits_while_away {
         return QuestionRoute::Relay(None);
     }
+
     let Some((terminals, since)) = desk else {
         return QuestionRoute::Terminal(NO_TERMINAL);
     };
@@ -98,5 +100,6 @@ fn route_without_daemon(
     if input.agent != CodingAgent::ClaudeCode && since.elapsed().unwrap_or_default() < command.away_after {
         return QuestionRoute::Terminal(AT_DESK);
     }
+
     QuestionRoute::Relay(Some(UserAbsence { terminals, since }))
 }

@@ -48,12 +48,14 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
     let delivery = BacklogDelivery { backlog: files.backlog(), link: &link, command, policy: &policy };
     // Other systems start `ps` for each check.
     let interval = Duration::from_secs(if is_linux() { 1 } else { 3 });
+
     // Sending waits for a relay that is down, so it runs in threads. The process exits once they have finished.
     thread::scope(|scope| {
         let send = || drop(scope.spawn(|| drop(delivery.send_all_sessions())));
         if end_lost_sessions(command, &files, &policy) {
             send();
         }
+
         let mut was_gone = false;
         let mut presence_watch = None;
         loop {
@@ -61,12 +63,14 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
             let mut session = files.lock(false)?;
             session.end_failed_runs(policy.event_filter());
             report_presence(&mut session, &mut presence_watch, command);
+
             // An agent that exits normally gets one more interval, in which its `SessionEnd` hook may still run.
             let is_gone = is_session_abandoned(&session);
             if is_gone && was_gone {
                 session.end_session_of_exited_agent(policy.event_filter());
             }
             was_gone = is_gone;
+
             if save_session_if_changed(&mut session)? {
                 send();
             }

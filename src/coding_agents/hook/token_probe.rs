@@ -101,6 +101,7 @@ impl TokenProbe<'_> {
                 result => result?,
             }
         }
+
         if refused.len() == SAMPLE_TYPES.len() {
             return Ok(TokenVerdict::Refused(format!(
                 "does not let the token publish the events of {} in a session named {session}. If its publish grant \
@@ -108,6 +109,7 @@ impl TokenProbe<'_> {
                 self.command.agent.name()
             )));
         }
+
         let mut limitations = Vec::new();
         if !refused.is_empty() {
             let types = refused.join(", ");
@@ -117,6 +119,7 @@ impl TokenProbe<'_> {
             Ok(socket) => socket.close(self.command.timeout),
             Err(error) => limitations.push(format!("questions need a WebSocket, which failed: {error}")),
         }
+
         Ok(TokenVerdict::Accepted(limitations))
     }
 

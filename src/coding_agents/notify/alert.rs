@@ -104,6 +104,7 @@ impl Alert {
         let text = event.raw_text();
         let attrs = EventAttributes::read(text);
         let member = |name| attrs.data.and_then(|data| data.member(name));
+
         let detail = match kind {
             _ if command.capture == "metadata" => None,
             AlertKind::RunFailed => member("error").and_then(|error| error.member("message")).or(member("reason")),
@@ -113,6 +114,7 @@ impl Alert {
         let expires_ms = member("expires_at").and_then(|expiry| expiry_ms(&attrs.time, &expiry.string()?, began_ms));
         let session = name.map_or_else(|| display_name(&attrs.session), str::to_owned);
         let given = |attribute| event.attribute(attribute).unwrap_or_default().to_owned();
+
         Self {
             key: hash_event_source_and_id(text),
             kind,

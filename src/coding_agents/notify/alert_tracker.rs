@@ -113,6 +113,7 @@ impl AlertTracker {
         if self.apply_event_to_questions(&event, &attrs.session) {
             return None;
         }
+
         let kind = match &*attrs.kind {
             "attention.requested" if closing_rules::moves_question_to_terminal(&event) => AlertKind::InTerminal,
             "attention.requested" => AlertKind::Question,
@@ -130,10 +131,12 @@ impl AlertTracker {
             }
             _ => return None,
         };
+
         let key = hash_event_source_and_id(text);
         if self.alerts.iter().any(|known| known.key == key) {
             return None;
         }
+
         let stated_ms = parse_zoned_time_ms(&attrs.time);
         let began_ms = self.local_event_time_ms(stated_ms, now_ms);
         self.late += usize::from(self.phase == FeedPhase::Live && self.exceeds_max_age(began_ms, now_ms));
@@ -206,6 +209,7 @@ impl AlertTracker {
             events.iter().any(|(session, id)| *session == presence.session && *id == presence.question)
         };
         let presence = presence.iter().filter(is_own).max_by_key(|presence| presence.position);
+
         let is_known = self.alerts.iter().any(is_same);
         for text in question.events().skip(usize::from(is_known)) {
             let Some(mut alert) = self.update_or_create_alert(text, now_ms) else { continue };
@@ -218,9 +222,11 @@ impl AlertTracker {
                 self.add(alert);
             }
         }
+
         if let Some(presence) = presence {
             self.apply_presence(presence, now_ms);
         }
+
         // The payload or the update that says so may be missing from the list.
         if question.reason.as_deref() == Some("terminal")
             && let Some(alert) = self.alerts.iter_mut().find(|alert| is_same(alert))
@@ -250,6 +256,7 @@ impl AlertTracker {
         // A hook publishes its open question again after a reconnect.
         let is_repeated = |alert: &Alert| alert.matches_question(session, event.id()) && alert.epoch >= event.epoch();
         let mut is_known = role == EventRole::Request && self.alerts.iter().any(is_repeated);
+
         let mut candidates = Vec::new();
         for index in (0..self.alerts.len()).rev() {
             let alert = &mut self.alerts[index];
@@ -273,6 +280,7 @@ impl AlertTracker {
             }
             self.is_changed = true;
         }
+
         let call =
             closing_rules::non_empty_attribute(event, Attribute::Cause).filter(|_| event.kind() != "tool.requested");
         if !candidates.is_empty() && self.closing_calls.insert(session, call.unwrap_or(event.id())) {
@@ -284,6 +292,7 @@ impl AlertTracker {
                 self.alerts.remove(index);
             }
         }
+
         is_known
     }
 
@@ -543,6 +552,7 @@ mod tests {
             [presence_event(2, "true"), presence_event(3, "false"), presence_event(4, "true")];
         let announced = r#""type":"attention.requested","id":"n","data":{"respond_via":["oob"]}"#;
         let both = format!(r#"{ASK},"data":{{"respond_via":["control","oob"]}}"#);
+
         let cases: [(&[&str], &[AlertKind]); 13] = [
             (&[&both], &[Question]),
             (&[&both, &present], &[]),
@@ -558,6 +568,7 @@ mod tests {
             (&[ASK, &present, TIMEOUT, &absent], &[HandedOver]),
             (&[ASK, &present, TIMEOUT, announced, &absent], &[InTerminal]),
         ];
+
         for (events, expected) in cases {
             assert_eq!(due_alert_kinds(&tracker_with_events(FeedPhase::Live, events)), expected, "{events:?}");
         }

@@ -43,6 +43,7 @@ pub(super) fn run(
 ) -> Result<(), Box<dyn Error>> {
     let mut follower = CursorFollower { subscription, sink, cursor, is_checked: false, is_lost: false, retry: None };
     let mut backoff = Backoff::default();
+
     loop {
         let began = Instant::now();
         let (why, retry) =
@@ -55,9 +56,11 @@ pub(super) fn run(
                 Err(Ok(error)) => return Err(error.into()),
                 Err(Err(error)) => return Err(error),
             };
+
         if let Some(cursor) = &follower.cursor {
             follower.sink.on_cursor_checkpoint(cursor, FeedPhase::Disconnected)?;
         }
+
         if !follower.is_lost {
             follower.is_lost = true;
             print_notice(&format!("{why}; trying again"));
@@ -65,6 +68,7 @@ pub(super) fn run(
                 backoff.reset();
             }
         }
+
         backoff.sleep(retry);
     }
 }
@@ -92,16 +96,19 @@ impl CursorFollower<'_, '_> {
             );
         }
         self.is_checked = true;
+
         let start = match self.cursor.take().or_else(|| self.sink.initial_cursor()) {
             Some(cursor) => cursor,
             None => self.subscription.open_at_cursor("now", false)?.1,
         };
         self.cursor = Some(start.clone());
         self.sink.before_subscribe()?;
+
         let (mut feed, mut cursor) = self.subscription.open_at_cursor(&start, true)?;
         let mut phase = FeedPhase::Replaying;
         let mut why = "the relay ended the stream";
         self.sink.on_cursor_checkpoint(&cursor, phase)?;
+
         loop {
             while let Some((received, parsed)) = feed.try_next_message() {
                 match &parsed {
@@ -117,6 +124,7 @@ impl CursorFollower<'_, '_> {
                     ServerMessage::Gap { .. } | ServerMessage::Other => {}
                 }
                 self.retry = parse_retry_delay(received).or(self.retry);
+
                 let Some(mark) = ReceivedCursor::from_message(received, &parsed) else { continue };
                 let is_ending = matches!(parsed, ServerMessage::Ending(_));
                 let goes_live = mark.ends_replay && !is_ending && phase != FeedPhase::Live;
@@ -124,12 +132,14 @@ impl CursorFollower<'_, '_> {
                     phase = FeedPhase::Live;
                     self.is_lost = false;
                 }
+
                 cursor = mark.cursor.into_owned();
                 self.sink.on_cursor_checkpoint(self.cursor.insert(cursor), phase)?;
                 if goes_live {
                     print_notice("watching the relay");
                 }
             }
+
             if !feed.wait_for_input()? {
                 return Ok(why);
             }

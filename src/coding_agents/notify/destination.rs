@@ -71,6 +71,7 @@ impl Destination {
         let (credentials, host) = authority.as_str().rsplit_once('@').unwrap_or(("", authority.as_str()));
         let origin = RelayUrl::parse(&format!("{scheme}://{host}")).ok().filter(|origin| origin.socket().is_none());
         let origin = origin.ok_or(INVALID_URL)?;
+
         let mut path = url.path();
         let mut topic = None;
         if command.format == NotifyFormat::Ntfy {
@@ -83,11 +84,13 @@ impl Destination {
             path = &path[..=root.len()];
             topic = Some(name.to_owned());
         }
+
         let tls = if origin.is_secure() {
             https_client_tls::tls_config_with_system_roots()
         } else {
             https_client_tls::tls_config_with_roots(&[])
         };
+
         Ok(Self {
             http: HttpClient::new(origin, tls),
             target: url.query().map_or_else(|| path.to_owned(), |query| format!("{path}?{query}")),

@@ -39,6 +39,7 @@ impl NotificationMessage {
         ];
         let parts = counts.into_iter().filter(|(count, ..)| *count > 0);
         let parts = parts.map(|(count, one, many)| format!("{count} {}", if count == 1 { one } else { many }));
+
         let mut listed: Vec<Alert> = questions.iter().chain(&runs).take(LINES_MAX).copied().cloned().collect();
         add_names(&mut listed);
         let mut lines: Vec<String> = listed.iter().map(alert_line).collect();
@@ -47,6 +48,7 @@ impl NotificationMessage {
             _ if alerts.len() > LINES_MAX => lines.push(format!("and {} more", alerts.len() - LINES_MAX)),
             _ => {}
         }
+
         let target = match (&questions[..], &runs[..]) {
             ([question], _) => {
                 format!("/#session={}&question={}", percent_encode(&question.session), percent_encode(&question.id))
@@ -54,6 +56,7 @@ impl NotificationMessage {
             ([], [run]) => format!("/#session={}", percent_encode(&run.session)),
             _ => "/".to_owned(),
         };
+
         Self {
             title: parts.collect::<Vec<_>>().join(", "),
             body: lines.join("\n"),
@@ -109,17 +112,20 @@ impl NotificationMessage {
             unfurl_media: bool,
             blocks: Vec<SlackSection>,
         }
+
         #[derive(Serialize)]
         #[serde(tag = "type", rename = "section")]
         struct SlackSection {
             text: SlackText,
         }
+
         #[derive(Serialize)]
         #[serde(tag = "type", rename_all = "snake_case")]
         enum SlackText {
             PlainText { text: String, emoji: bool },
             Mrkdwn { text: String, verbatim: bool },
         }
+
         let heading = match &self.link {
             Some(link) => format!("*<{}|{}>*", slack_escape(link), self.title),
             None => format!("*{}*", self.title),
@@ -128,6 +134,7 @@ impl NotificationMessage {
             SlackText::Mrkdwn { text: heading, verbatim: true },
             SlackText::PlainText { text: slack_escape(&self.body), emoji: false },
         ];
+
         let blocks = texts.map(|text| SlackSection { text }).into();
         simd_json::to_string(&SlackPayload { text: &self.title, unfurl_links: false, unfurl_media: false, blocks })
     }

@@ -205,6 +205,7 @@ impl Notifier {
         let is_json = command.format == NotifyFormat::Json;
         let mut retries = PostRetries::default();
         let mut stored_names = session_names::SessionNameCache::new(link);
+
         loop {
             let alerts =
                 if is_json { self.wait_for_due_alerts(0, 1) } else { self.wait_for_due_alerts(GATHER_MS, usize::MAX) };
@@ -214,8 +215,10 @@ impl Notifier {
                 self.lock_progress().is_failing &= !is_delivered;
                 continue;
             }
+
             let add_names = |listed: &mut [Alert]| stored_names.fill_in_names(listed);
             let message = (!is_json).then(|| NotificationMessage::new(&alerts, command.link.as_ref(), add_names));
+
             let began = Instant::now();
             // An interrupt between the post and the save would repeat the message after a restart.
             let deferred = interrupt::defer_exit();
@@ -223,6 +226,7 @@ impl Notifier {
                 Some(message) => destination.post_message(message),
                 None => destination.post_event(&alerts[0].key, &alerts[0].event),
             };
+
             let mut progress = self.lock_progress();
             progress.is_failing = !matches!(outcome, PostOutcome::Delivered);
             if matches!(outcome, PostOutcome::Delivered | PostOutcome::Rejected(_)) {
@@ -237,6 +241,7 @@ impl Notifier {
                 progress.agenda.postpone_refused_alerts(&alerts, now_ms());
             }
             drop((progress, deferred));
+
             if retries.handle_outcome(outcome)? && !is_json {
                 thread::sleep(MESSAGE_INTERVAL.saturating_sub(began.elapsed()));
             }

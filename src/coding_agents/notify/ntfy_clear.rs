@@ -21,6 +21,7 @@ const RETRY_MAX: Duration = Duration::from_secs(300);
 pub(super) fn run(notifier: &Notifier, destination: &Destination) -> io::Result<()> {
     let mut pause = MESSAGE_INTERVAL;
     let mut logged = None;
+
     loop {
         let id = wait_for_clearable_message(notifier);
         let (failure, may_retry) = match destination.clear_ntfy_message(&id) {
@@ -29,16 +30,19 @@ pub(super) fn run(notifier: &Notifier, destination: &Destination) -> io::Result<
             Ok(status) => (Some(format!("ntfy answered with status {status}")), matches!(status, 408 | 429 | 500..)),
             Err(why) => (Some(why), true),
         };
+
         if let Some(why) = failure.as_ref().filter(|_| failure != logged) {
             print_notice(&format!("cannot clear the message of a closed question: {why}"));
         }
         logged = failure;
+
         if !may_retry {
             let progress = &mut *notifier.lock_progress();
             progress.state.remove_uncleared_message(&id);
             progress.state.save(progress.agenda.alerts())?;
             pause = MESSAGE_INTERVAL;
         }
+
         thread::sleep(pause);
         pause = if may_retry { RETRY_MAX.min(pause * 2) } else { pause };
     }

@@ -46,6 +46,7 @@ impl<'a> QuestionLister<'a> {
         if self.failed_at.is_some_and(|time| time.elapsed() < RETRY_INTERVAL) {
             return ListOutcome::TryLater;
         }
+
         match self.read_pages() {
             Ok(Some(mut list)) => {
                 self.failed_at = None;
@@ -54,6 +55,7 @@ impl<'a> QuestionLister<'a> {
                         "the relay had too many questions or events to list all open questions, so some may not be reported",
                     );
                 }
+
                 let mut presence = Vec::new();
                 if let Err(error) = self.fetch_payloads_and_presence(&mut list, &mut presence) {
                     print_notice(&format!("cannot read the details of the listed questions: {error}"));
@@ -100,15 +102,18 @@ impl<'a> QuestionLister<'a> {
         let began = Instant::now();
         let mut sessions = HashSet::new();
         let mut restored_bytes = 0;
+
         for question in &mut list.questions {
             if began.elapsed() >= HISTORY_TIME {
                 return Err(LinkError::Timeout("the relay is too slow to read them all".to_owned()));
             }
+
             let attrs = EventAttributes::read(&question.request);
             if sessions.insert(attrs.session.to_string()) {
                 let events = self.fetch_matching_session_events(&attrs.session, "type", PRESENCE)?;
                 presence.extend(events.iter().filter_map(|event| Presence::parse_event(event)));
             }
+
             if question.is_truncated && restored_bytes < ALERT_BYTES_MAX {
                 let key = hash_event_source_and_id(&question.request);
                 let events = self.fetch_matching_session_events(&attrs.session, "id", &attrs.id)?;
@@ -118,6 +123,7 @@ impl<'a> QuestionLister<'a> {
                 }
             }
         }
+
         Ok(())
     }
 

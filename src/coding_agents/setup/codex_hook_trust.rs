@@ -50,6 +50,7 @@ pub(super) fn codex_runs_all_our_hooks(program: &Path, codex_home: &Path) -> Opt
         .stderr(Stdio::null());
     let mut server = server.spawn().ok()?;
     let (mut input, output) = server.stdin.take().zip(server.stdout.take())?;
+
     let (sender, listed) = mpsc::channel();
     thread::spawn(move || {
         let lines = BufReader::new(output.take(OUTPUT_BYTES_MAX)).lines().map_while(Result::ok);
@@ -61,9 +62,11 @@ pub(super) fn codex_runs_all_our_hooks(program: &Path, codex_home: &Path) -> Opt
         };
         sender.send(call(1, INITIALIZE).and_then(|_| call(2, LIST_HOOKS)))
     });
+
     let listed = listed.recv_timeout(TIMEOUT);
     // The server also ends by itself when its input closes.
     let _already_ended = server.kill().and_then(|()| server.wait());
+
     let hooks = listed.ok()??.data.into_iter().flat_map(|directory| directory.hooks);
     let is_ours = |command: &str| command.contains("aep-relay") && command.contains(" hook codex ");
     let ours: Vec<CodexHook> = hooks.filter(|hook| hook.command.as_deref().is_some_and(is_ours)).collect();

@@ -55,9 +55,11 @@ fn check_everything() -> SetupResult<&'static str> {
         manager: UserServiceManager::detect()?,
         has_warned: Cell::new(false),
     };
+
     checks.check_launcher()?;
     checks.check_relay(&services[0])?;
     checks.check_agents()?;
+
     match &checks.choices.link {
         Some(link) => {
             reachability::check_phone_url(link, &checks.choices, &checks.token)?;
@@ -65,10 +67,12 @@ fn check_everything() -> SetupResult<&'static str> {
         }
         None => print_skipped("no address for a phone; add one with `aep-relay setup --link URL`")?,
     }
+
     match services.get(1) {
         Some(service) => checks.check_notifier(service)?,
         None => print_skipped("no notifications; add them with `aep-relay setup --notify URL`")?,
     }
+
     Ok(if checks.has_warned.get() { "No check failed, but see the warnings above." } else { "Found no problem." })
 }
 
@@ -146,16 +150,19 @@ impl SetupChecks {
         let file = HookSettingsFile::read(agent, Some(path))?;
         let name = agent.name();
         let path = file.path.display();
+
         if let Some(note) = file.note_on_user_wrapped_hooks()? {
             print_lines(&format!("note     {note}"))?;
         }
         if file.installed_commands()?.is_empty() {
             return print_skipped(&format!("{name} runs aep-relay only through your own commands"));
         }
+
         let hook = InstalledHook::find(&file)?.ok_or_else(|| format!("{name} has no hooks in {path}. {RUN_SETUP}"))?;
         if !hook.belongs_to_installation(&self.installation, Some(&self.choices)) {
             return print_skipped(&format!("{name} publishes to another relay, {}", hook.url));
         }
+
         if let Some((missing, _)) = file.installed_commands()?.into_iter().find(|(_, command)| command.is_none()) {
             return Err(format!("{name} lacks the hook {missing} in {path}. {RUN_SETUP}").into());
         }
@@ -163,6 +170,7 @@ impl SetupChecks {
             return Err(format!("{name} runs no hooks. Remove the setting {setting} from {path}").into());
         }
         self.warn_of_hooks_without_exit_guard(&file)?;
+
         if agent == CodingAgent::Codex {
             let program = find_programs_in_path(program_name(agent)).into_iter().next();
             match program.and_then(|program| codex_hook_trust::codex_runs_all_our_hooks(&program, file.path.parent()?))
@@ -176,6 +184,7 @@ impl SetupChecks {
                 None => print_skipped("could not ask codex whether it trusts the hooks; see /hooks in codex")?,
             }
         }
+
         for event in ["SessionStart", "SessionEnd"] {
             run_installed_hook_command(&hook.line, agent, event)
                 .map_err(|why| format!("a hook of {name} fails: {why}. {RUN_SETUP}"))?;

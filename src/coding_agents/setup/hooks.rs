@@ -95,9 +95,11 @@ pub(super) fn plan_hook_changes(
         // Hooks that the user has installed for a left-out agent are not ours to remove.
         plan_agent_removal(agent, path, installation, None, plan)?;
     }
+
     let chosen_flags = choices.hook_flags.clone().unwrap_or_else(|| DEFAULT_FLAGS.map(str::to_owned).into());
     let replace = format!("To replace them, add --hook-flags \"{}\".", shell_join(&chosen_flags));
     let mut advice = Vec::from_iter(files.is_empty().then(|| format!("setup {NO_AGENT}.")));
+
     for (agent, path) in files {
         let name = agent.name();
         let file = HookSettingsFile::read(agent, Some(path))?;
@@ -106,6 +108,7 @@ pub(super) fn plan_hook_changes(
         let is_local =
             |url: &str| choices.is_relay_url(url) || earlier.is_some_and(|earlier| earlier.is_relay_url(url));
         check_hooks_use_same_relay(&file, is_local).map_err(advise)?;
+
         // Without the earlier choices, any port on loopback may have been this relay's.
         let may_be_earlier = |hook: &InstalledHook| {
             earlier.is_none()
@@ -121,11 +124,13 @@ pub(super) fn plan_hook_changes(
             Some(hook) if command.hook_flags.is_none() => hook.flags,
             _ => chosen_flags.clone(),
         };
+
         if flags != chosen_flags {
             let own = if flags.is_empty() { "none".to_owned() } else { shell_join(&flags) };
             advice.push(format!("{name} keeps its hooks' flags ({own}). {replace}"));
         }
         advice.extend(file.note_on_user_wrapped_hooks()?);
+
         // The user may have edited single hooks.
         let installed = if command.hook_flags.is_none() { file.installed_commands()? } else { Vec::new() };
         let command_of = |hook: &str| {
@@ -141,6 +146,7 @@ pub(super) fn plan_hook_changes(
             advice.push(post_install_advice(agent).to_owned());
         }
     }
+
     Ok(advice)
 }
 

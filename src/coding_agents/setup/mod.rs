@@ -67,11 +67,13 @@ fn merge_flags_with_earlier_choices(
 ) -> SetupResult<SetupChoices> {
     arguments::reject_flags_reserved_for_setup("--hook-flags", command.hook_flags.as_deref())?;
     arguments::reject_flags_reserved_for_setup("--notify-flags", command.notify_flags.as_deref())?;
+
     let mut choices = earlier.cloned().unwrap_or_else(|| SetupChoices::new(PORT_DEFAULT));
     // `AEP_PORT` may be meant for another relay, and must not move this one.
     if config.settings().iter().any(|setting| setting.name == "port" && setting.source == Source::Flag) {
         choices.port = Some(config.port).filter(|port| *port != 0).ok_or("the hooks need a fixed port, not 0")?;
     }
+
     if let Some(agents) = &command.agents {
         choices.agents = agents.iter().map(|agent| agent.name().to_owned()).collect();
     }
@@ -79,6 +81,7 @@ fn merge_flags_with_earlier_choices(
     choices.settings_files = files.map(|(agent, path)| (agent.name().to_owned(), path)).collect();
     choices.hook_flags = command.hook_flags.clone().or(choices.hook_flags);
     choices.link = command.link.as_ref().map(ToString::to_string).or(choices.link).filter(|_| !command.forgets_link);
+
     // The destination's file may be its only copy, so it counts even if the choices were deleted.
     let has_notified = choices.notify_flags.is_some() || installation.notify_url.exists();
     let notifies = command.notify.is_some() || (has_notified && !command.stops_notifying);
@@ -86,6 +89,7 @@ fn merge_flags_with_earlier_choices(
         return Err("--notify-flags needs a destination; add --notify".into());
     }
     choices.notify_flags = notifies.then(|| command.notify_flags.clone().or(choices.notify_flags).unwrap_or_default());
+
     // A destination that is named again starts with this shell's CAs alone.
     let earlier_environment = if command.notify.is_some() { &[][..] } else { &choices.notify_environment };
     choices.notify_environment =
@@ -198,18 +202,21 @@ fn remove_installation(
     notifier::plan_removal(installation, &mut plan);
     launcher::plan_removal(installation, &mut plan)?;
     plan.plan_file_deletion(&installation.choices, "your choices");
+
     if plan.description_lines().is_empty() {
         return print_lines("There is nothing to remove.");
     }
     if !confirm_plan_with_user(command, &plan)? {
         return Ok(());
     }
+
     manager.map_or(Ok(()), |manager| manager.stop_unlisted_services(&[]))?;
     plan.apply()?;
     manager.map_or_else(
         || print_lines("\nStop the relay and `notify` if they are running."),
         |manager| manager.reload_and_restart_services(&[]),
     )?;
+
     print_lines("\nThe token, the relay's settings, the history and the idle launcher stay until you delete them:")?;
     let kept = [&installation.token, &installation.relay_config, &installation.data, &installation.launcher];
     kept.iter().filter(|path| path.exists()).try_for_each(|path| print_lines(&format!("  {}", path.display())))

@@ -62,10 +62,12 @@ pub(super) fn print_list<const N: usize>(
     let mut table = list.new_text_table();
     let mut left = selection.limit.unwrap_or(u64::MAX);
     let mut after = String::new();
+
     loop {
         let answer = link.get(&format!("/{}?limit={}{which}{after}", list.0, left.min(PAGE_MAX)))?;
         let page = value_at(&answer, 0)
             .ok_or("the response is not JSON; check that --admin-url points to an admin listener")?;
+
         let text = match format {
             OutputFormat::Json => list.entries_in_response(page).map(|entry| format!("{}\n", entry.text)).collect(),
             OutputFormat::Readable { .. } => {
@@ -74,12 +76,14 @@ pub(super) fn print_list<const N: usize>(
         };
         out.write_all(text.as_bytes())?;
         out.flush()?;
+
         if let Some(cores) = page.member("unanswered") {
             print_notice(&format!(
                 "the list is incomplete because these relay threads did not respond: {}",
                 cores.text
             ));
         }
+
         left = left.saturating_sub(list.entries_in_response(page).count() as u64);
         match page.member("next").and_then(Value::string) {
             Some(next) if left > 0 => after = format!("&after={}", percent_encode(&next)),

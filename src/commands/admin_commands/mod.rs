@@ -24,12 +24,14 @@ pub(super) fn run(command: &OperatorCommand, config: &Config, out: &mut dyn Writ
     interrupt::install_signal_handlers()?;
     let link = RelayLink::new(RelayAccess::with_token(&command.url, config.admin_token.as_ref(), config));
     let format = OutputFormat::for_stdout(command.json, true);
+
     let mut act = |target: &str, body: &[u8]| -> Result<(), Box<dyn Error>> {
         let answer = link.post(target, body, "application/json")?;
         let text = value_at(&answer, 0).filter(|_| format != OutputFormat::Json).map(format_response);
         writeln!(out, "{}", text.unwrap_or(answer))?;
         Ok(out.flush()?)
     };
+
     let done = match &command.action {
         OperatorAction::Top => top::run(&link, format, out),
         OperatorAction::Connections(which) => {
@@ -50,6 +52,7 @@ pub(super) fn run(command: &OperatorCommand, config: &Config, out: &mut dyn Writ
             act("/log", &finish_json_with_optional_seconds(body, "for_s", *seconds))
         }
     };
+
     done.map(|()| 0).map_err(reword_admin_error)
 }
 

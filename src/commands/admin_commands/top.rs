@@ -30,6 +30,7 @@ const BAR_WIDTH: usize = 10;
 pub(super) fn run(link: &RelayLink, format: OutputFormat, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
     interrupt::exit_when_output_closes()?;
     let mut seconds = link.open_stream("/live", DEFAULT_TIMEOUT)?;
+
     while seconds.fill_buffer().map_err(|error| format!("the connection failed: {error}"))? {
         let mut newest = None;
         while let Some(message) = seconds.next_message() {
@@ -43,14 +44,17 @@ pub(super) fn run(link: &RelayLink, format: OutputFormat, out: &mut dyn Write) -
                 newest = Some(second);
             }
         }
+
         let Some(second) = newest.as_ref().and_then(|second| value_at(second, 0)) else { continue };
         let screen = format!("{}\n{}", render_screen(second), largest_queues_table(link));
         let lines: String = screen.lines().map(|line| format!("{}\u{1b}[K\n", escape_unprintable(line))).collect();
+
         // Draw from the top without line wrapping, and clear the rest of the screen.
         let _deferred = interrupt::defer_exit();
         write!(out, "\u{1b}[H\u{1b}[?7l{lines}\u{1b}[J\u{1b}[?7h")?;
         out.flush()?;
     }
+
     Err("the relay has stopped".into())
 }
 

@@ -158,17 +158,20 @@ fn print_dead_letter_list(
         let page = source.read_page(filter, &after, limit.min(PAGE_RECORDS_MAX))?;
         let page = parse_page(&page)?;
         let records: Vec<Value<'_>> = page.member("records").into_iter().flat_map(|list| list.elements()).collect();
+
         let text = match &mut table {
             Some(table) => table.format_page(records.iter().copied().map(dead_letter_table_cells)),
             None => records.iter().map(|record| format!("{}\n", record.text)).collect(),
         };
         out.write_all(text.as_bytes())?;
+
         limit -= records.len() as u64;
         match page.member("next").and_then(Value::string) {
             Some(next) => after = next.into_owned(),
             None => break,
         }
     }
+
     Ok(out.flush()?)
 }
 

@@ -158,6 +158,7 @@ impl SimulatedAgent {
             _ => return self.acknowledge(command, Err("a cancel command's scope must be run or session")),
         }
         self.acknowledge(command, Ok(()))?;
+
         let cause = ("cause", &*command.id);
         if let Some(question) = self.question.take() {
             self.emit(
@@ -165,10 +166,12 @@ impl SimulatedAgent {
                 &[("subject", &question), cause],
             )?;
         }
+
         if self.run.is_some() {
             self.emit(("run.cancelled", "notice", r#"{"by":"control"}"#), &[cause])?;
             self.end_run();
         }
+
         if self.has_ended {
             self.emit(("session.ended", "info", r#"{"reason":"killed"}"#), &[cause])?;
         }

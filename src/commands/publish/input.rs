@@ -118,6 +118,7 @@ impl EventSplitter {
             (false, b'}') => self.depth -= 1,
             _ => {}
         }
+
         if self.event.len() == MESSAGE_BYTES_MAX {
             return Err(format!("line {}: the event is larger than {} MiB", self.event_line, MESSAGE_BYTES_MAX >> 20));
         }

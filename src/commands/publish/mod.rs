@@ -69,18 +69,22 @@ pub(super) fn run(
             let payload = event_builder::parse_object_argument("--data", data.as_deref().unwrap_or("{}"))?;
             let mut event = event_builder::begin_event(kind, agent).1;
             event.optional("capture", capture.or_else(|| sensitivity::is_sensitive(kind, payload).then_some("full")));
+
             let session = attributes.iter().find(|(name, _)| *name == "session");
             let session = session.filter(|_| kind != "attention.routed");
             let lock = session.map(|(_, session)| next_seq::lock_session(session)).transpose()?;
             let position = session.map(|(_, session)| next_seq::next_position(link, session)).transpose()?;
             let event = event_builder::finish_event(event, attributes, position, data.as_deref())?;
+
             let response = publish_with_retries(link, event.as_bytes(), "application/json")?;
             check_commands_delivered(response).map_err(|(_, message)| message)?;
             drop(lock);
+
             format.print_event(out, &event, &EventAttributes::read(&event))?;
             out.flush()?;
         }
     }
+
     Ok(0)
 }
 

@@ -72,6 +72,7 @@ impl<'a> FeedPrinter<'a> {
         let out = BufWriter::with_capacity(64 << 10, out);
         let left = count.unwrap_or(u64::MAX);
         let is_terminal = io::stdout().is_terminal();
+
         Self {
             out,
             format,
@@ -161,16 +162,19 @@ impl<'a> FeedPrinter<'a> {
     ) -> Result<Option<String>, LinkError> {
         let mut skipped = FollowedSessions::default();
         let mut cursor = None;
+
         loop {
             while let Some((received, parsed)) = replay.try_next_message() {
                 if let Some(mark) = ReceivedCursor::from_message(received, &parsed).filter(|mark| mark.ends_replay) {
                     cursor = Some(mark.cursor.into_owned());
                 }
+
                 let text = match parsed {
                     ServerMessage::Event(text) => text,
                     ServerMessage::Ending(reason) => return Err(LinkError::Failed(reason.to_owned())),
                     _ => continue,
                 };
+
                 let attrs = EventAttributes::read(&text);
                 observe(&text, &attrs);
                 match attrs.position {
@@ -179,6 +183,7 @@ impl<'a> FeedPrinter<'a> {
                     None => _ = self.recent.insert(&attrs.source, &attrs.id),
                 }
             }
+
             if !replay.wait_for_input()? {
                 self.sessions.advance_all(&skipped.all_positions());
                 return Ok(cursor);
@@ -206,6 +211,7 @@ impl<'a> FeedPrinter<'a> {
                 }
                 self.handle_message(received, &parsed, is_wanted)?;
                 self.retry = parse_retry_delay(received).or(self.retry);
+
                 if self.phase != CursorPhase::Unused
                     && let Some(mark) = ReceivedCursor::from_message(received, &parsed)
                 {
@@ -215,15 +221,18 @@ impl<'a> FeedPrinter<'a> {
                     let is_exact = self.phase != CursorPhase::Replay { began_exact: false };
                     self.set_cursor(Some(mark.cursor.into_owned()), is_exact);
                 }
+
                 if self.left == 0 {
                     break;
                 }
             }
+
             self.flush_and_save_positions()?;
             drop(deferred);
             if self.left == 0 {
                 return Ok(FeedEnd::Done);
             }
+
             match feed.wait_for_input() {
                 Ok(true) => {}
                 Ok(false) => return Ok(why.map_or(FeedEnd::Ended, |why| FeedEnd::Broken(why.to_owned()))),
@@ -264,6 +273,7 @@ impl<'a> FeedPrinter<'a> {
             ServerMessage::CursorGap(reason) => self.print_notice(&format!("gap: {reason}"))?,
             ServerMessage::Ending(_) | ServerMessage::Other => {}
         }
+
         if self.is_raw && self.is_terminal {
             for line in String::from_utf8_lossy(received).lines() {
                 writeln!(self.out, "{}", escape_unprintable(line))?;

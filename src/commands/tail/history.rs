@@ -114,16 +114,19 @@ impl<'a> HistoryClient<'a> {
         );
         let mut target = first.clone();
         let mut items = Vec::new();
+
         loop {
             // Without an index for the filter, the relay may have to search all of its events.
             let text = self.subscription.link.get_with_timeout(&target, SEARCH_TIMEOUT)?;
             let page =
                 value_at(&text, 0).ok_or_else(|| LinkError::Failed("the relay's history is not JSON".to_owned()))?;
+
             let word = |name| Some(page.member(name)?.string()?.into_owned());
             self.notes.cursor = self.notes.cursor.take().or_else(|| word("cursor"));
             let is_set = |name| page.member(name).is_some_and(|value| value.text == "true");
             self.notes.is_damaged |= is_set("damaged");
             self.is_incomplete |= is_set("incomplete");
+
             items.extend(items_of(page));
             match word("next") {
                 Some(next) if items.len() < count => target = format!("{first}&before={}", percent_encode(&next)),

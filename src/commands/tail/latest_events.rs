@@ -117,19 +117,23 @@ fn merge_latest_candidates(
     let mut known: HashMap<_, _> = best.iter().map(|end| (end.session.clone(), end.time_ms)).collect();
     let mut later = Vec::new();
     let mut confirmed = 0;
+
     for mut candidate in sort_latest_first(candidates) {
         let listed = candidate.time_ms;
         if listed <= cutoff || confirmed == best.len() {
             break;
         }
+
         if known.remove(&candidate.session) != Some(listed) {
             // If a session's clock was set back, `since` has hidden its last event.
             let last = history.fetch_events(&candidate.session, 1)?;
             candidate.time_ms = last.first().and_then(|text| EventAttributes::read(text).time_ms());
         }
+
         confirmed += usize::from(candidate.time_ms >= listed);
         later.push(candidate);
     }
+
     best.retain(|end| known.contains_key(&end.session));
     best.append(&mut later);
     Ok(sort_latest_first(best))

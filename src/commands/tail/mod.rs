@@ -135,14 +135,17 @@ impl TailRun<'_, '_> {
                     Err(Ok(error)) => return Err(error.into()),
                     Err(Err(error)) => return Err(error),
                 };
+
             if !self.follows {
                 return Err(format!("{why}; the output is incomplete").into());
             }
+
             if self.connected.take().is_some_and(|since| since.elapsed() >= STABLE_TIME)
                 || self.follower.remaining_event_count() < left
             {
                 backoff.reset();
             }
+
             if self.lost.is_none() {
                 self.lost = Some(Instant::now());
                 print_notice(&format!("{}{why}; trying again", if self.was_connected { "disconnected: " } else { "" }));
@@ -158,6 +161,7 @@ impl TailRun<'_, '_> {
         if !has_cursors {
             self.follower.set_cursor(None, false);
         }
+
         if let Some(count) = self.last {
             self.print_latest_events(count, has_cursors)?;
             self.last = None;
@@ -165,6 +169,7 @@ impl TailRun<'_, '_> {
                 return Ok(FeedEnd::Done);
             }
         }
+
         if self.skips_history {
             self.skip_history(has_cursors)?;
             self.skips_history = false;
@@ -172,6 +177,7 @@ impl TailRun<'_, '_> {
             let _deferred = interrupt::defer_exit();
             self.follower.flush_and_save_positions()?;
         }
+
         match (has_cursors, self.follows, self.follower.followed_sessions().count()) {
             (true, ..) => self.follow_cursor(),
             (false, true, _) => self.follow_without_cursors(),
@@ -273,12 +279,14 @@ impl TailRun<'_, '_> {
         if let Some(named) = self.subscription.sessions_named_in_filter() {
             resumed.retain(|known| named.contains(&known.session));
         }
+
         let mut rest = resumed.as_slice();
         while !rest.is_empty() {
             let mut count = rest.len();
             while count > 1 && percent_encode(&positions_json(&rest[..count])?).len() > FROM_BYTES_MAX {
                 count /= 2;
             }
+
             let mut feed = self
                 .subscription
                 .open_stream(&format!("&live=0&from={}", percent_encode(&positions_json(&rest[..count])?)))?;
@@ -287,6 +295,7 @@ impl TailRun<'_, '_> {
                 end => return Ok(end),
             }
         }
+
         let Some(mut plan) = plan else { return Ok(FeedEnd::Ended) };
         Ok(self
             .follower
@@ -305,24 +314,28 @@ impl TailRun<'_, '_> {
         };
         let parameter =
             from.as_ref().map(|from| format!("&from={}", percent_encode(from.trim_matches('"')))).unwrap_or_default();
+
         // A WebSocket has no limit on the size of `from`.
         let mut feed: Feed = if self.subscription.ws || parameter.len() > FROM_BYTES_MAX {
             self.subscription.open_websocket(from.as_deref().map(|from| ("from", from)))?
         } else {
             self.subscription.open_stream(&parameter)?
         };
+
         let is_behind = if self.wants_everything { !is_first } else { self.relay_started_while_disconnected() };
         let missed = self
             .plan_catch_up(is_behind)
             .map(|plan| self.subscription.open_replay().map(|feed| (feed, plan)))
             .transpose()?;
         self.report_reconnect(self.wants_everything || is_behind);
+
         if let Some((mut missed, mut plan)) = missed {
             match self.follower.read_and_print_feed(&mut missed, &mut |event| plan.was_event_missed(event))? {
                 FeedEnd::Ended => {}
                 end => return Ok(end),
             }
         }
+
         self.lost = None;
         Ok(self.follower.read_and_print_feed(&mut feed, &mut |_| true)?)
     }

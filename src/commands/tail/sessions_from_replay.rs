@@ -15,6 +15,7 @@ pub(super) fn list_sessions_from_replay(subscription: &TailSubscription<'_>) -> 
     let (mut replay, _) = subscription.open_at_cursor("start", false)?;
     let mut sessions = HashMap::new();
     let mut events = 0_u64;
+
     loop {
         match replay.try_next_message() {
             Some((_, ServerMessage::Event(text))) => {
@@ -38,6 +39,7 @@ pub(super) fn list_sessions_from_replay(subscription: &TailSubscription<'_>) -> 
             }
         }
     }
+
     let mut sessions = Vec::from_iter(sessions);
     sessions.sort_unstable_by_key(|(_, (rank, ..))| Reverse(*rank));
     Ok(sessions.into_iter().map(|(session, (_, position, time_ms))| LastMatch { session, time_ms, position }).collect())

@@ -42,12 +42,14 @@ impl EventBacklog {
         if !is_needed {
             return Ok(false);
         }
+
         let record = self.path.with_extension(if was_accepted { "after-success" } else { "after-refusal" });
         let fingerprint = short_hash(oldest_events.as_bytes());
         if file_age(&record).is_some_and(|age| age < HANDOVER_INTERVAL) && fs::read(&record)? == fingerprint.as_bytes()
         {
             return Ok(false);
         }
+
         let _repeated_sooner =
             private_files::open_or_create_private(&record).and_then(|mut file| file.write_all(fingerprint.as_bytes()));
         Ok(true)
@@ -70,6 +72,7 @@ impl EventBacklog {
         let Some(standby) = private_files::try_lock(&self.path.with_extension("standby"))? else { return Ok(()) };
         let _only_one = private_files::lock(&self.path.with_extension("drain"))?;
         drop(standby);
+
         let mut refused = HashSet::new();
         let mut failures = HashMap::<String, u32>::new();
         loop {
@@ -79,6 +82,7 @@ impl EventBacklog {
             if sessions.is_empty() {
                 return Ok(());
             }
+
             // A session whose requests always fail must not keep the others waiting.
             sessions.sort_by_key(|session| failures.get(session));
             let mut pause = RETRY_INTERVAL;
@@ -100,6 +104,7 @@ impl EventBacklog {
                 }
                 *failures.entry(lock.session.clone()).or_default() += 1;
             }
+
             loop {
                 if started.elapsed() > RETRY_TIME && file_age(&self.path).is_none_or(|age| age > RETRY_TIME) {
                     return Err("the relay has not returned, so the events wait for a later hook".into());

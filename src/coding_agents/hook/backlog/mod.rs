@@ -157,17 +157,20 @@ impl EventBacklog {
                 return self.rewrite(&[], &[event]);
             }
         };
+
         let mut losses = Vec::new();
         // The file is removed with its last event, so an empty one has lost its content, as after a power failure.
         if lines.is_empty() && self.path.exists() {
             let message = "the backlog was damaged; the file was empty".to_owned();
             losses.push(BacklogLoss { kind: "backlog_damaged", count: None, message });
         }
+
         let damaged = lines.extract_if(.., |line| line.event.is_none()).count();
         if damaged > 0 {
             let message = format!("the backlog was damaged; unreadable lines dropped: {damaged}");
             losses.push(BacklogLoss { kind: "backlog_damaged", count: Some(damaged), message });
         }
+
         let mut size: usize = lines.iter().map(|line| line.bytes.len() + 1).sum();
         if size >= BYTES_MAX {
             let is_excess = |line: &&BacklogLine<'_>| {
@@ -180,6 +183,7 @@ impl EventBacklog {
             let message = format!("the backlog reached {} MiB; oldest events dropped: {dropped}", BYTES_MAX >> 20);
             losses.push(BacklogLoss { kind: "backlog_full", count: Some(dropped), message });
         }
+
         let events = losses.iter().map(report).collect::<io::Result<Vec<String>>>()?;
         if events.is_empty() { Ok(()) } else { self.rewrite(&lines, &events) }
     }

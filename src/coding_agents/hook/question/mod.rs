@@ -128,6 +128,7 @@ impl AgentQuestion {
                     "elicitation_dialog" => "input",
                     _ => return None,
                 };
+
                 let prompt =
                     input.text_member("message").and_then(|message| text.filter_prose(&message)).map(Into::into);
                 Some(Self::new(input, &text, kind, None, prompt, None).into_terminal_only(NO_DECISION))
@@ -217,6 +218,7 @@ fn permission_question(input: &HookInput<'_>, mut text: QuestionText<'_>) -> Age
     if text.content_filter().level < Capture::Redacted {
         return AgentQuestion::new(input, &text, "permission", Some(tool), None, Some(("options", OPTIONS)));
     }
+
     let mut prompt = QuestionPrompt::from(format!("Permission requested: {tool}"));
     match input.root.non_null_member("tool_input") {
         Some(arguments) if arguments.kind == Kind::Object => {
@@ -229,6 +231,7 @@ fn permission_question(input: &HookInput<'_>, mut text: QuestionText<'_>) -> Age
                     take("description").map(|member| text.format_value(member.value, Some(TextKind::Prose)));
                 prompt.text.extend(description.map(|description| format!(" ({description})")));
             }
+
             for member in rest {
                 let name = unescape(member.name).unwrap_or(member.name.into());
                 let value = text.format_argument(arguments, &name, member.value);
@@ -241,6 +244,7 @@ fn permission_question(input: &HookInput<'_>, mut text: QuestionText<'_>) -> Age
         }
         None => {}
     }
+
     if let Some(directory) = &input.directory {
         prompt.text +=
             &format!("\nWorking directory: {}", text.format_permission_request_part(directory, TextKind::Argument));
@@ -249,12 +253,14 @@ fn permission_question(input: &HookInput<'_>, mut text: QuestionText<'_>) -> Age
             format!("\nGit branch: {}", text.format_permission_request_part(&branch, TextKind::Argument))
         }));
     }
+
     if text.was_truncated() || prompt.text.len() > PROMPT_BYTES_MAX {
         let prompt =
             format!("{}… [truncated]", &prompt.text[..prompt.text.floor_char_boundary(SHORT_PROMPT_BYTES_MAX)]);
         return AgentQuestion::new(input, &text, "permission", Some(tool), Some(prompt.into()), None)
             .into_terminal_only("the request is too large to show in full");
     }
+
     AgentQuestion::new(input, &text, "permission", Some(tool), Some(prompt), Some(("options", OPTIONS)))
 }
 
@@ -383,6 +389,7 @@ fn form_field_from_schema_property(
     let kind = read_text_member(property, "type").unwrap_or_else(|| "string".to_owned());
     let multi = kind == "array";
     let item = if multi { property.member("items")? } else { property };
+
     let mut names = array_elements(item, "enumNames").map(|name| string_value_lossy(name).into_owned());
     let plain = array_elements(item, "enum").map(|value| (Some(value), names.next(), None));
     let titled = array_elements(item, "oneOf").chain(array_elements(item, "anyOf"));
@@ -393,6 +400,7 @@ fn form_field_from_schema_property(
         Some(FormChoice::new(text, value?.string()?.into_owned(), title, description))
     });
     let choices: Vec<FormChoice> = choices.collect::<Option<_>>()?;
+
     let kind = match kind.as_str() {
         _ if !choices.is_empty() => "select",
         "integer" | "number" => "number",
@@ -400,6 +408,7 @@ fn form_field_from_schema_property(
         "string" => "string",
         _ => return None,
     };
+
     let limit = |name: &str| property.member(name)?.text.parse::<f64>().ok().filter(|limit| limit.is_finite());
     Some(FormField {
         label: text.filter_label(read_display_text_member(property, "title"), &id),

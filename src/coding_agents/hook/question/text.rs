@@ -92,6 +92,7 @@ impl<'a> QuestionText<'a> {
             self.hidden.push(value.string_lossy().map_or_else(|| value.text.to_owned(), String::from));
             return SECRET.to_owned();
         };
+
         match value.kind {
             Kind::String => self.format_permission_request_part(&string_value_lossy(value), kind),
             Kind::Array => {

@@ -44,6 +44,7 @@ pub(super) fn mask_labelled_secrets(parts: &mut MaskedParts<'_>, source: SourceC
         previous: "",
         block_end: 0,
     };
+
     let mut at = 0;
     let mut masked_end = 0;
     while let Some(byte) = text.as_bytes().get(at) {
@@ -109,6 +110,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
             Self::mask_piped_value,
         ];
         let end = rules.into_iter().filter_map(|rule| rule(self, word)).max();
+
         let is_subcommand = is_in_word_list(word.name, "login secret put-parameter");
         let is_listed = is_program_with_secret_flags(word.name)
             && (!is_subcommand || is_in_word_list(self.previous, PARENT_COMMANDS));
@@ -121,6 +123,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
             // In `docker exec mongo mkdir -p data`, the flag is not one of `mongo`.
             self.programs.clear();
         }
+
         self.takes_pairs |= self.values.masked_parts().shell_role_at(word.start) != ShellRole::Quoted
             && is_in_word_list(word.name, PAIR_PROGRAMS);
         self.previous = word.name;
@@ -187,6 +190,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
         if is_in_word && operator.starts_with('=') {
             operator = "=";
         }
+
         let is_parameter = text[..word.start].ends_with(['?', '&']) && operator == "=";
         let is_secret = is_secret_name(word.name)
             || (word.name == "PASS" && operator == "=")
@@ -198,15 +202,18 @@ impl<'a> SecretLabelScanner<'a, '_> {
         if !is_secret || operator == "::" || is_in_path || (operator == ":" && text[..word.start].ends_with("://")) {
             return None;
         }
+
         if self.values.source_code().colon_starts_code_block(parts, at) {
             return None;
         }
+
         let after = at + operator.len();
         let mut start = self.skip_spaces(after);
         let line = parts.line_after(start);
         let is_spaced = start > after;
         let is_quoted = line.starts_with(['"', '\'']);
         let starts_line = parts.line_before(word.start).trim_start_matches([' ', '\t', '-', '+']).is_empty();
+
         // `NAME= PROGRAM` runs a program with an empty variable.
         let may_be_program = operator == "=" && at == closed && is_spaced;
         if may_be_program && !line.is_empty() {
@@ -220,6 +227,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
                 return None;
             }
         }
+
         let is_unlabelled = match word.name {
             "auth" if is_spaced && first_word(line).split([',', '/']).next().is_some_and(is_access_check_name) => true,
             _ if !is_lowercase_words_and_numbers(first_word(line)) || is_in_word_list(self.previous, PAIR_FLAGS) => {
@@ -235,6 +243,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
         if is_unlabelled {
             return None;
         }
+
         if parts.shell_role_at(at) == ShellRole::Quoted {
             if is_in_word_list(line.trim_end(), "| |- |+ > >- >+ ( [") {
                 return self.mask_indented_lines(word, start + line.len());
@@ -244,6 +253,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
                 let indented = if is_variable { None } else { self.mask_indented_lines(word, start) };
                 return indented.or_else(|| self.mask_value_on_next_line(word, start, is_variable));
             }
+
             if let Some(offset) = find_url_path(line).filter(|_| is_spaced && is_unambiguous_secret_name(word.name)) {
                 return self.values.mask(start + offset, ValueExtent::Word, true);
             }
@@ -253,6 +263,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
             {
                 return self.values.mask(start + offset, ValueExtent::Word, false);
             }
+
             // In YAML, `summer(2024)` is a password.
             let is_scalar =
                 operator == ":" && looks_like_password(line) && !line.contains('_') && !line.ends_with([',', ';']);
@@ -261,6 +272,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
             {
                 return None;
             }
+
             // A type may precede the value, as in `token: &str = "…"`.
             let declared = line
                 .split_once(" = ")
@@ -272,12 +284,14 @@ impl<'a> SecretLabelScanner<'a, '_> {
             if let Some((kind, _)) = declared {
                 return self.values.mask(start + kind.len() + 3, ValueExtent::Word, false);
             }
+
             // In YAML, an anchor or a tag may precede the value.
             let is_marked = operator == ":" && is_spaced && (line.starts_with('&') || line.starts_with("!!"));
             if is_marked {
                 return self.values.mask(start, ValueExtent::Line, false);
             }
         }
+
         let name = word.name.to_ascii_lowercase();
         // In `export "NAME=TWO WORDS"`, the value ends with the quotes. After `echo -e` or `perl -e`, it may not.
         let is_variable = is_in_word_list(self.previous, "-e --env env export") && !line.contains([';', '\\']);
@@ -293,6 +307,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
             () => preceding_settings_separator(parts.line_before(word.start))
                 .map_or(ValueExtent::Word, ValueExtent::ListItem),
         };
+
         let scheme = line[..word_prefix_length(line, "-")].to_ascii_lowercase();
         let is_header = name.ends_with("authorization") || scheme == "bearer";
         if let Some(next) = self.next_word(start + scheme.len()).filter(|_| is_header) {
@@ -304,6 +319,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
                 extent = ValueExtent::Line;
             }
         }
+
         // An unquoted `NAME:VALUE` can also be a host and a path, or an image and its tag.
         let is_doubtful = self.is_split_by_shell(word.end, start)
             || (is_in_word && operator == ":")
@@ -400,6 +416,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
         if !word.name.starts_with('-') {
             return None;
         }
+
         let (programs, flag, form) = PROGRAM_FLAGS.iter().find_map(|(programs, flags, form)| {
             self.programs.iter().find(|program| is_in_word_list(program, programs))?;
             // Switches of curl may precede the flag, as in `-sSu`.
@@ -413,6 +430,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
         if programs == "openssl" && word.name != flag {
             return None;
         }
+
         let after = word.start + flag.len();
         let mut start = match self.text[after..].chars().next()? {
             '=' => after + 1,
@@ -420,6 +438,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
             ' ' | '\t' => self.next_word(after)?,
             _ => after,
         };
+
         let login = self.values.masked_parts().line_after(start);
         let value = first_word(login.trim_start_matches(['"', '\'']));
         // Without `=`, curl takes the value of `-b` for a file.
@@ -427,6 +446,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
         if is_file || (flag == "-p" && is_port_mapping(value)) {
             return None;
         }
+
         if let FlagForm::AfterUser(separator) = form {
             let user = login.find([separator, ' ']).filter(|length| login[*length..].starts_with(separator))?;
             // Some services take a key as the user's name, and no password.
@@ -442,6 +462,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
             // A later `-p` belongs to the command that `sshpass` runs.
             self.programs.retain(|program| *program != "sshpass");
         }
+
         start = self.skip_spaces(start);
         self.values.mask(start, ValueExtent::Word, self.is_program_doubtful && start > after)
     }
@@ -453,6 +474,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
         let line = parts.line_after(start);
         let value = &line[..line.find([' ', '\t']).unwrap_or(line.len())];
         let is_quoted = value.starts_with(['"', '\'']) || value.starts_with("\\\"");
+
         let is_secret = if word.name.eq_ignore_ascii_case("bearer") {
             let token = value[..word_prefix_length(value, "._~+/=-")].trim_end_matches('.');
             let is_word =
@@ -483,6 +505,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
                 && parts.shell_role_at(word.start) == ShellRole::Quoted;
             (is_setting || is_netrc || is_directive || is_sql) && !value.starts_with(':') && is_secret_name(word.name)
         };
+
         is_secret.then(|| self.values.mask(start, ValueExtent::Word, self.is_split_by_shell(word.end, start)))?
     }
 

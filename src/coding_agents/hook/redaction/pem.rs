@@ -42,6 +42,7 @@ fn mask_block(parts: &mut MaskedParts<'_>, begin: Option<Range<usize>>, body: Ra
     if begin.is_none() {
         lines.reverse();
     }
+
     let mut pieces: Vec<Range<usize>> = Vec::new();
     for runs in lines {
         let count = pieces.len();
@@ -57,12 +58,14 @@ fn mask_block(parts: &mut MaskedParts<'_>, begin: Option<Range<usize>>, body: Ra
                 pieces.push(run.clone());
             }
         }
+
         // With one marker missing, the block ends at the first line that is neither key material nor a header.
         let is_header = text[runs[0].end..].starts_with([':', '-']) && pieces.is_empty() && begin.is_some();
         if pieces.len() == count && !is_header && (begin.is_none() || end.is_none()) {
             break;
         }
     }
+
     pieces.sort_by_key(|piece| piece.start);
     let is_blank = |gap: Range<usize>| {
         text[gap].replace("\\n", "").replace("\\r", "").trim_matches([' ', '\t', '\r', '\n', '\\']).is_empty()
@@ -70,6 +73,7 @@ fn mask_block(parts: &mut MaskedParts<'_>, begin: Option<Range<usize>>, body: Ra
     // A marker is masked with the key material next to it.
     let begin = begin.filter(|marker| pieces.first().is_some_and(|first| is_blank(marker.end..first.start)));
     let end = end.filter(|marker| pieces.last().is_some_and(|last| is_blank(last.end..marker.start)));
+
     let mut pieces: Vec<Range<usize>> = begin.into_iter().chain(pieces).chain(end).collect();
     pieces.dedup_by(|next, kept| {
         let is_joined = is_blank(kept.end..next.start);
@@ -87,6 +91,7 @@ fn base64_runs(text: &str, Range { start: mut at, end }: Range<usize>) -> Vec<Ve
     let mut lines = Vec::new();
     let mut runs = Vec::new();
     let bytes = &text.as_bytes()[..end];
+
     while at < end {
         let start = at;
         loop {
@@ -96,6 +101,7 @@ fn base64_runs(text: &str, Range { start: mut at, end }: Range<usize>) -> Vec<Ve
                 _ => break,
             }
         }
+
         if bytes[start..at].iter().any(u8::is_ascii_alphabetic) {
             runs.push(start..at);
         }
@@ -105,6 +111,7 @@ fn base64_runs(text: &str, Range { start: mut at, end }: Range<usize>) -> Vec<Ve
         }
         at += if is_escape { 2 } else { 1 };
     }
+
     lines.extend(Some(runs).filter(|runs| !runs.is_empty()));
     lines
 }

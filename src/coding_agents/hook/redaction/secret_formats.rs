@@ -40,13 +40,16 @@ pub(super) fn mask_known_formats(parts: &mut MaskedParts<'_>) {
             .for_each(|prefix| mask_keys_with_prefix(parts, prefix, others, length_min));
     }
     find_jwts(parts);
+
     for (start, webhook) in WEBHOOKS.iter().flat_map(|webhook| text.match_indices(webhook)) {
         let start = start + webhook.len();
         parts.mask(start..start + word_prefix_length(parts.line_after(start), "/:_-"));
     }
+
     for (start, _) in text.match_indices("://") {
         find_url_credentials(parts, start + 3);
     }
+
     // Go's MySQL driver takes `USER:PASSWORD@tcp(HOST)`, without a scheme.
     for (end, _) in text.match_indices("@tcp(") {
         let login = parts.line_before(end).rsplit([' ', '\t', '"', '\'', '`']).next().unwrap_or_default();
@@ -121,6 +124,7 @@ fn find_url_credentials(parts: &mut MaskedParts<'_>, start: usize) {
     };
     let url = &rest[..rest.bytes().enumerate().find(ends_url).map_or(rest.len(), |(index, _)| index)];
     let authority = &url[..url.find(['/', '?', '#']).unwrap_or(url.len())];
+
     let colon = authority.find(':').filter(|_| !url.starts_with('['));
     let Some((colon, first_at)) = colon.and_then(|colon| Some((colon, colon + url[colon..].find('@')?))) else {
         let user = &url[..word_prefix_length(url, "_-")];
@@ -130,10 +134,12 @@ fn find_url_credentials(parts: &mut MaskedParts<'_>, start: usize) {
         }
         return;
     };
+
     // A password may contain `@`. The last one before the path ends it.
     let host_end = url[first_at..].find(['/', '?', '#', ',', '\'']).map_or(url.len(), |length| first_at + length);
     let user = &url[..colon];
     let password = &url[colon + 1..url[..host_end].rfind('@').unwrap_or(first_at)];
+
     if first_at > authority.len() {
         // In `HOST:PORT/PATH@OTHER`, a mask would make `OTHER` look like the host.
         let is_port = authority[colon + 1..].bytes().all(|byte| byte.is_ascii_digit());
@@ -148,6 +154,7 @@ fn find_url_credentials(parts: &mut MaskedParts<'_>, start: usize) {
     if password.starts_with('$') && is_reference_or_visible_argument(password, false) {
         return;
     }
+
     let range = start + colon + 1..start + colon + 1 + password.len();
     let end = (start..range.end).find(|at| parts.shell_role_at(*at) == ShellRole::Separator).unwrap_or(range.end);
     let range = range.start..end.max(range.start);

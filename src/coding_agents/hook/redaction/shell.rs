@@ -101,6 +101,7 @@ impl<'a> ShellSyntax<'a> {
         if depth > DEPTH_MAX {
             return end;
         }
+
         let mut command = SimpleCommand::default();
         let mut documents = Vec::new();
         while at < end {
@@ -151,6 +152,7 @@ impl<'a> ShellSyntax<'a> {
                 _ => self.read_command_word(at..end, &mut command, closer, depth),
             };
         }
+
         end
     }
 
@@ -164,6 +166,7 @@ impl<'a> ShellSyntax<'a> {
         let start = range.start;
         let rest = self.bytes_in_range(range.clone());
         let previous = command.previous_word;
+
         let name_length = rest.iter().take_while(|byte| byte.is_ascii_alphanumeric() || **byte == b'_').count();
         let is_assignment = name_length > 0 && matches!(rest[name_length..], [b'=', ..] | [b'+', b'=', ..]);
         let is_wrapper_flag = command.has_wrapper && rest.starts_with(b"-");
@@ -173,15 +176,18 @@ impl<'a> ShellSyntax<'a> {
             Some(flags) => command.has_shell && flags.ends_with('c') && !flags.starts_with('-'),
             None => command.has_evaluator,
         };
+
         let end = self.read_word(range, role, is_code, closer, depth);
         let word = self.text.get(start..end).unwrap_or_default();
         let name = word.rsplit('/').next().unwrap_or(word);
+
         if is_program {
             let reads_code = is_in_word_list(name, SHELLS) || is_in_word_list(name, INTERPRETERS);
             self.runs_data |= word.contains(['$', '`']) || name == "eval" || (command.follows_pipe && reads_code);
             command.has_wrapper = is_in_word_list(name, WRAPPERS);
             command.has_program = !command.has_wrapper;
         }
+
         command.has_shell |= is_in_word_list(name, SHELLS);
         command.has_evaluator |= is_in_word_list(name, EVALUATORS);
         command.is_redirecting = false;
@@ -200,6 +206,7 @@ impl<'a> ShellSyntax<'a> {
     ) -> usize {
         let Range { start, end } = range;
         let mut at = start;
+
         while at < end {
             at = match self.bytes_in_range(at..end) {
                 [byte, ..] if b" \t\r\n;&|()<>".contains(byte) || Some(*byte) == closer => break,
@@ -215,6 +222,7 @@ impl<'a> ShellSyntax<'a> {
                             length_before_closing_quote(self.bytes_in_range(inner..end), b"'", rest[0] == b'$');
                         self.mark_bytes_with_role(inner, length.unwrap_or(end - inner), ShellRole::Quoted)
                     };
+
                     // In double quotes, an escaped quote would be read wrongly as part of a word.
                     let has_escapes = rest[0] != b'\'' && self.bytes_in_range(inner..close).contains(&b'\\');
                     if is_code && at == start && !has_escapes {
@@ -227,11 +235,13 @@ impl<'a> ShellSyntax<'a> {
                             .filter(|old| **old == ShellRole::Quoted)
                             .for_each(|old| *old = role);
                     }
+
                     self.mark_bytes_with_role(close, usize::from(close < end), ShellRole::QuoteMark)
                 }
                 _ => self.mark_bytes_with_role(at, 1, role),
             };
         }
+
         at
     }
 

@@ -93,10 +93,12 @@ impl SourceLanguage {
                 at += 1;
                 continue;
             };
+
             if at >= line.end {
                 let start = memchr::memrchr(b'\n', &bytes[..at]).map_or(0, |newline| newline + 1);
                 line = start..memchr::memchr(b'\n', &bytes[at..]).map_or(bytes.len(), |length| at + length);
             }
+
             let start = at + literal.opener;
             let span = if literal.is_multiline { 0..bytes.len() } else { line.clone() };
             let length =
@@ -106,6 +108,7 @@ impl SourceLanguage {
                 None if literal.closer == "\n" => (start..span.end, span.end),
                 None => (span.clone(), span.end),
             };
+
             is_code[content].fill(false);
             at = next;
         }
@@ -155,6 +158,7 @@ impl SourceCode {
         let is_code = self.is_code.get(value.clone()).filter(|is_code| is_code.first() == Some(&true))?;
         let before = parts.line_before(value.start);
         let is_chosen = may_be_human_chosen_password(before)?;
+
         let is_plain_name =
             word_prefix_length(&parts.text()[value.clone()], "_.") == value.len() && before.ends_with(' ');
         let after = parts.line_after(value.start);
@@ -166,6 +170,7 @@ impl SourceCode {
         if may_be_setting && !is_statement && (is_chosen || !is_plain_name) {
             return None;
         }
+
         let mut literals = Vec::new();
         let mut start = value.start;
         for run in is_code.chunk_by(PartialEq::eq) {
@@ -187,9 +192,11 @@ fn find_source_code_sections(parts: &MaskedParts<'_>) -> Vec<(Range<usize>, Sour
     let mut language = None;
     let mut is_diff = false;
     let mut end = 0;
+
     for line in parts.text().split_inclusive('\n') {
         let start = end;
         end += line.len();
+
         if parts.shell_role_at(start) != ShellRole::Quoted {
             language = redirect_target_file(line).and_then(SourceLanguage::from_path);
             is_diff = false;
@@ -205,6 +212,7 @@ fn find_source_code_sections(parts: &MaskedParts<'_>) -> Vec<(Range<usize>, Sour
             }
         }
     }
+
     sections
 }
 

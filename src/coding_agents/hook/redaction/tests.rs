@@ -103,6 +103,7 @@ fn only_secrets_are_masked_in_everyday_commands() {
         "TOKEN=«abc»; curl -H \"Authorization: Bearer $TOKEN\" host",
     ];
     assert_masks(TextKind::Command, Some(false), &cases);
+
     let cases = [
         "TOKEN=«open sesame» run",
         "export \"PASSWORD=«two words»\" && run",
@@ -166,6 +167,7 @@ fn only_secrets_are_masked_in_settings_and_source_code() {
         r#"x = c ? password[0] = "«hunter2»" : 0;"#,
         r#"string password("«hunter2»": x)"#,
     ];
+
     for kind in [TextKind::Prose, TextKind::Argument] {
         assert_masks(kind, None, &cases);
     }
@@ -200,6 +202,7 @@ fn ordinary_text_is_unchanged() {
     for kind in [TextKind::Prose, TextKind::Argument, TextKind::Command] {
         assert_masks(kind, Some(false), &cases);
     }
+
     let code =
         ["let token = lexer.next(input);", "ask(\"Password: \"); run(\"x\")", "auth:\n  host: db", "Token::Word"];
     assert_masks(TextKind::Argument, Some(false), &code);
@@ -236,6 +239,7 @@ fn a_mask_never_hides_the_program_that_a_command_runs() {
         "./ada@example.org; systemctl stop getty@tty1.service",
     ];
     assert_masks(TextKind::Command, None, &cases);
+
     let key = KEY_LINES[0];
     let disguised = format!("echo «-----BEGIN X-----\n{key}»\nhalt\n-----END X-----");
     assert_masks(TextKind::Command, Some(true), &[&disguised]);
@@ -378,6 +382,7 @@ fn a_mask_that_may_hide_a_program_or_target_is_flagged() {
         "run '«-----BEGIN X-----\nreboot\n-----END X-----»'",
         "rm ‹555-010-4477›",
     ];
+
     assert_masks(TextKind::Command, Some(true), &cases);
     assert_masks(TextKind::Argument, Some(true), &["token=«x;reboot»"]);
 }
@@ -445,12 +450,14 @@ fn only_strings_comments_and_numbers_are_masked_in_a_source_file() {
         "login({ password: «123456» })\nlogin({ password: «hunter2» })",
     ];
     assert_masks(SCRIPT, None, &cases);
+
     let cases = [
         "if not token:\n    return None\nconnect(password=given, auth=basic)",
         "def login(password: str, token: str = '«abc»'):\n    self.token = token # token: «abc»",
         "SETTINGS = \"\"\"\ntoken: «abc»\n\"\"\"\ntoken = abc",
     ];
     assert_masks(PYTHON, None, &cases);
+
     let cases = [
         "let settings = r###\"\nquote = \"\ntoken: «abc»\nquote = \"\n\"###;",
         "fn login<'a>(password: &'a [u8], token: Option<&Token>) -> Self { Self { secret: given, quote: '\"' } }",
@@ -482,6 +489,7 @@ fn a_statement_without_punctuation_stays_visible_in_a_source_file_only() {
         "password: request.body.password",
         "password=form.new_password",
     ];
+
     let secrets = [
         "user.password = '«raw»'",
         "user.password = raw or \"«hunter»\"",
@@ -499,10 +507,12 @@ fn a_statement_without_punctuation_stays_visible_in_a_source_file_only() {
         "db.password=«hunter»",
         "password: «correct.horse»",
     ];
+
     for kind in [SCRIPT, PYTHON, RUST] {
         assert_masks(kind, Some(false), &statements);
         assert_masks(kind, None, &secrets);
     }
+
     assert_masks(PYTHON, None, &["user.password = raw  # as typed", "text = \'\'\'\npassword = «raw»\n\'\'\'"]);
     assert_masks(SCRIPT, Some(false), &["[Required]\nuser.Password = raw;"]);
     assert_masks(TextKind::Argument, None, &["user.password = «raw»", "password: «request.body.password»"]);

@@ -68,17 +68,20 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
             ShellRole::Program if is_detached => return None,
             _ => self.shell_value_ranges(start, extent),
         };
+
         let is_visible =
             matches!(pieces.as_slice(), [only] if is_reference_or_visible_argument(&text[only.clone()], is_detached));
         if is_visible && pieces[0].len() <= VISIBLE_BYTES_MAX {
             return None;
         }
+
         let pieces = match pieces.as_slice() {
             [unquoted] if unquoted.start == start && unquoted.len() <= VISIBLE_BYTES_MAX => {
                 self.source.literals_in(self.parts, unquoted.clone()).unwrap_or(pieces)
             }
             _ => pieces,
         };
+
         for piece in &pieces {
             let value = text[piece.clone()].trim_end().trim_end_matches("\\n");
             let first = piece.start + value.len() - value.trim_start().len();
@@ -88,9 +91,11 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
             self.parts.set_may_hide_command_if(
                 is_doubtful || is_visible || (!is_judged && (has_shell_syntax(value) || may_hide_setting)),
             );
+
             self.parts.mask(piece.clone());
             self.masked[piece.clone()].fill(true);
         }
+
         pieces.last().map(|piece| piece.end)
     }
 
@@ -99,6 +104,7 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
         let mut pieces = Vec::<Range<usize>>::new();
         let mut at = start;
         let mut is_new_piece = true;
+
         loop {
             match self.parts.shell_role_at(at) {
                 ShellRole::Separator => match self.parts.shell_syntax().and_then(|shell| shell.substitution_end(at)) {
@@ -119,6 +125,7 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
                     }
                 },
             }
+
             at += 1;
         }
     }
@@ -232,17 +239,20 @@ pub(super) fn is_reference_or_visible_argument(value: &str, is_detached: bool) -
     let is_password = |name: &str| name.contains(char::is_numeric) && !name.contains(['_', '{']);
     let is_reference =
         value.strip_prefix('$').is_some_and(|name| is_variable(name.trim_matches(['{', '}'])) && !is_password(name));
+
     // Base64 can start with a slash too, but then it has capitals.
     let is_absolute = value.strip_prefix('/').is_some_and(|path| {
         let is_lowercase = !path.contains(|character: char| character.is_ascii_uppercase());
         path.starts_with("Users/") || path.starts_with("home/") || (is_lowercase && (is_detached || path.contains('/')))
     });
     let is_path = is_absolute || ["./", "../", "~/"].iter().any(|start| value.starts_with(start));
+
     let is_file = is_lowercase_words_and_numbers(value)
         && value.rsplit_once('.').is_some_and(|(_, end)| is_in_word_list(end, EXTENSIONS));
     // `my.secret.key` is more likely the secret itself.
     let is_file = is_file && !(value.ends_with(".key") && value.matches('.').count() > 1 && !value.contains('/'));
     let is_url = is_detached && value[word_prefix_length(value, "+")..].starts_with("://");
+
     is_reference
         || is_header_template(value)
         || is_path

@@ -306,6 +306,7 @@ impl LockedSession<'_> {
         draft.run = self.current_run(input);
         let had_ended = mem::replace(&mut self.state.has_ended, draft.kind == "session.ended");
         self.remove_questions_moved_to_terminal(input);
+
         let is_qwen = input.agent == CodingAgent::QwenCode;
         let is_current_run = self.state.run.as_ref().is_some_and(|run| Some(&run.id) == draft.run.as_ref());
         match draft.kind.as_str() {
@@ -353,10 +354,12 @@ impl LockedSession<'_> {
             }
             _ => {}
         }
+
         let (event, _) = self.emit_event(&draft);
         if draft.kind == "tool.requested" {
             self.add_open_tool_call(input, event);
         }
+
         // Qwen Code can return to its prompt without a `Stop`.
         if is_qwen && input.is_idle_notice() {
             self.cancel_run("user", &draft.capture);

@@ -95,13 +95,16 @@ impl LockedSession<'_> {
         if !self.questions().iter().any(is_uncertain) {
             return;
         }
+
         // A child that is seen only once may be any hook. A command that short is closed by its own hook.
         let earlier =
             mem::replace(children, self.monitored_processes().map(SessionProcesses::children).unwrap_or_default());
         let mut lasting: Vec<u32> = earlier.iter().copied().filter(|child| children.contains(child)).collect();
+
         let uncertain = self.state.questions.iter_mut().filter(|open| is_uncertain(open));
         let presences: Vec<_> = uncertain.filter_map(|open| open.presence.as_mut()).collect();
         lasting.retain(|child| presences.iter().all(|presence| presence.stage != PresenceStage::Approved(*child)));
+
         for presence in presences {
             let new = lasting.iter().position(|child| !presence.asked.children.contains(child));
             match (presence.stage, new) {

@@ -159,18 +159,21 @@ impl LockedSession<'_> {
     pub(crate) fn queue_question(&mut self, input: &HookInput<'_>, question: &AgentQuestion, wait: Duration) -> String {
         let id = Uuid::now_v7().to_string();
         let now = now_ms();
+
         let has_question = |call: &str| {
             self.questions().iter().any(|open| open.awaits_answer() && open.event.cause.as_deref() == Some(call))
         };
         let call = self.state.calls.iter().rfind(|call| call.matches_hook(input) && !has_question(&call.event));
         // Qwen Code asks before it announces a call, so an open call is a different one.
         let call = call.filter(|_| input.agent != CodingAgent::QwenCode);
+
         let event = DraftEvent {
             run: self.current_run(input),
             subject: question.event.subject.clone().or_else(|| call.map(|call| call.tool.clone())),
             cause: call.map(|call| call.event.clone()),
             ..question.event.clone()
         };
+
         self.state.questions.push(OpenQuestion {
             id: id.clone(),
             stage: QuestionStage::Queued,
@@ -266,24 +269,29 @@ impl LockedSession<'_> {
         if let QuestionEnd::UserReturned = end {
             self.report_user_reaction(id);
         }
+
         let Some(open) = self.question_mut(id) else { return };
         let ends_move = open.has_moved && matches!(end, QuestionEnd::AnsweredInTerminal);
         if open.stage == QuestionStage::Closed && !ends_move {
             return;
         }
+
         let was_published = mem::replace(&mut open.stage, QuestionStage::Closed) != QuestionStage::Queued;
         open.event.data.clear();
         open.has_moved = end.moves_to_terminal();
         end.reason().clone_into(&mut open.reason);
+
         let waited = now_ms().saturating_sub(open.asked_ms);
         let about = open.draft_event_about_question("", String::new());
         if let Some(call) = open.event.cause.clone().filter(|_| !open.has_moved) {
             self.release_call_reservation(&call);
         }
+
         let event = |kind: &str, data: String| DraftEvent { kind: kind.to_owned(), data, ..about.clone() };
         let resolved = |how: &str, more: &str| {
             event("attention.resolved", format!(r#"{{"resolution":"{how}","latency_ms":{waited}{more}}}"#))
         };
+
         let last = match *end {
             _ if !was_published => return,
             QuestionEnd::Answered(answer, command) => {
@@ -309,6 +317,7 @@ impl LockedSession<'_> {
             }
             QuestionEnd::Dismissed(_) => resolved("dismissed", ""),
         };
+
         self.emit_event(&last);
     }
 
@@ -341,6 +350,7 @@ impl LockedSession<'_> {
         if self.state.questions.is_empty() {
             return;
         }
+
         // A hook that timed out before its question was published has left that question behind.
         let queued = self.questions().iter().filter(|open| open.stage == QuestionStage::Queued);
         let abandoned =
@@ -348,10 +358,12 @@ impl LockedSession<'_> {
         for id in abandoned.collect::<Vec<_>>() {
             self.close_question(&id, &QuestionEnd::Unreachable("the relay was too slow"));
         }
+
         let topic = input.question_match_key();
         let subagent = input.subagent_id();
         let call =
             input.identifier_member("tool_use_id").and_then(|id| self.state.calls.iter().find(|call| call.id == id));
+
         let is_settled = |open: &&OpenQuestion| {
             let is_own = open.subagent == subagent;
             let is_in_terminal = open.stage == QuestionStage::InTerminal;
@@ -390,6 +402,7 @@ impl LockedSession<'_> {
             }
         };
         let settled: Vec<String> = self.questions().iter().filter(is_settled).map(|open| open.id.clone()).collect();
+
         let action = input
             .identifier_member("action")
             .filter(|action| ["accept", "decline", "cancel"].contains(&action.as_str()));
@@ -399,6 +412,7 @@ impl LockedSession<'_> {
             Some(answer) => QuestionEnd::Answered(answer, None),
             None => QuestionEnd::Dismissed("the agent no longer waits for this answer"),
         };
+
         for id in &settled {
             // The daemon reports such an answer too, but this hook may come first.
             let is_answered = self.question(id).is_some_and(|open| {

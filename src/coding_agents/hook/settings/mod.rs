@@ -141,10 +141,12 @@ impl<'a> AgentSettings<'a> {
                 Some((hook.value, group, array_elements(group, "hooks").find(|handler| self.is_our_handler(*handler))?))
             })
         })?;
+
         let enclosing = [group.member("hooks")?, groups, hooks];
         let container = enclosing.into_iter().find(|container| item_ranges(*container).len() > 1).unwrap_or(root);
         let items = item_ranges(container);
         let index = items.iter().position(|item| item.contains(&handler.start))?;
+
         if self.agent == CodingAgent::Codex && index + 1 < items.len() {
             if container.start == groups.start {
                 return Some((group.range(), VACANT_GROUP));
@@ -153,6 +155,7 @@ impl<'a> AgentSettings<'a> {
                 return Some((handler.range(), VACANT_HANDLER));
             }
         }
+
         let range = match (index.checked_sub(1), items.get(1)) {
             (Some(previous), _) => items[previous].end..items[index].end,
             (None, Some(next)) => items[0].start..next.start,
