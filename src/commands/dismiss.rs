@@ -17,10 +17,16 @@ pub(super) fn run(command: &DismissCommand, config: &Config, out: &mut dyn Write
     let link = RelayLink::new(RelayAccess::find_with_localhost_alias(&command.url, config));
     let mut having = vec![("session", vec![command.session.clone()])];
     having.extend(command.id.clone().map(|id| ("id", vec![id])));
+    // A relay refuses `*` in a filter, so such a name is compared only below.
+    having.retain(|(_, values)| !values[0].contains('*'));
     let selection = TailArgs::from_event_selection(having, None, Some("none".to_owned()));
     let subscription = TailSubscription::new(&link, &selection)?;
 
-    let open = fetch_all_questions(&subscription)?;
+    let mut open = fetch_all_questions(&subscription)?;
+    open.retain(|question| {
+        let request = EventAttributes::read(&question.request);
+        request.session == command.session && command.id.as_ref().is_none_or(|id| request.id == *id)
+    });
     if open.is_empty() {
         return Err("no such question is open; `aep-relay questions` lists the sessions and ids".into());
     }

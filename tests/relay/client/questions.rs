@@ -188,6 +188,22 @@ fn dismiss_closes_one_question_or_all_of_a_session() {
 }
 
 #[test]
+fn dismiss_takes_an_asterisk_in_a_session_or_id_literally() {
+    let relay = Relay::start(|options| _ = options.token(TOKEN));
+    let questions = [("s1", "q1"), ("s1", "q*"), ("s*", "q1"), ("s*", "q*"), ("s*", "q2"), ("*", "q1"), ("a*b", "q1")];
+    for (seq, (session, id)) in questions.into_iter().enumerate() {
+        relay.publish(&[question_event(session, &json!({"id": id, "seq": seq}))]);
+    }
+    let dismiss = |names: &[&str]| run_client_command(&relay, &[&["dismiss"], names].concat());
+
+    for names in [&["*"][..], &["a*b"], &["s1", "q*"], &["s*", "q*"], &["s*", "q1"], &["s*"]] {
+        assert_eq!(expect_stdout(&dismiss(names), 0).lines().count(), 1, "{names:?}");
+        assert_eq!(expect_stdout(&dismiss(names), 1), "", "{names:?}");
+    }
+    assert_eq!(session_names_of_questions(&list_questions(&relay, &[])), ["s1"]);
+}
+
+#[test]
 fn pub_ends_the_session_of_a_question_after_the_relay_has_forgotten_its_events() {
     let relay = Relay::start(|options| _ = options.token(TOKEN).env("AEP_CORES", 2));
     relay.publish(&[question_event("s", &json!({"epoch": 1_767_225_600_000_u64, "seq": 1}))]);
