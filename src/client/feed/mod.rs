@@ -15,9 +15,9 @@ pub(crate) enum Feed {
     Stream(SseReader<BodyReader<'static>>),
     Socket {
         socket: Box<RelaySocket>,
-        /// A message that `wait` has received and `next` has not returned yet.
+        /// A message that [`Self::wait_for_input`] has received and [`Self::try_next_message`] has not returned yet.
         waiting: Option<Utf8Bytes>,
-        /// The message that `next` returned last.
+        /// The message that [`Self::try_next_message`] returned last.
         current: Utf8Bytes,
     },
 }

@@ -1,4 +1,5 @@
-//! A client of Codex's daemon, which offers each approval request to all clients of a thread and takes the first answer.
+//! A client of Codex's daemon, which offers each approval request to all clients of a thread and takes the first
+//! answer.
 //!
 //! The protocol is JSON-RPC over a WebSocket on a Unix socket. Codex calls it experimental, so a message that has
 //! another form is ignored.

@@ -1,12 +1,13 @@
 //! `aep-relay hook`: publishes a coding agent's hooks as events, and returns the answers to its questions.
 //!
 //! The agent starts one process per hook, so the processes of a session share a locked file (`session/mod.rs`).
-//! `event_mapping.rs` and `question/mod.rs` turn a hook into an event; `content_filter.rs` and `redaction/mod.rs` decide what it reveals.
-//! Events wait in `backlog/mod.rs` until `backlog_delivery.rs` has sent them. A relay routes a session's commands to one connection
-//! only, so one background process (`answer_listener.rs`) receives the answers for all waiting hooks. `install.rs` edits the
-//! agent's settings, after `token_probe.rs` has tried the token. `agent_differences.rs` holds what differs between agents.
-//! `question_routing.rs` decides where a question is asked, from the input that `user_presence.rs` sees. `codex_shared_question.rs` lets
-//! Codex ask in both places. `session_monitor.rs` ends the sessions of agents that were killed.
+//! `event_mapping.rs` and `question/mod.rs` turn a hook into an event; `content_filter.rs` and `redaction/mod.rs`
+//! decide what it reveals. Events wait in `backlog/mod.rs` until `backlog_delivery.rs` has sent them. A relay routes a
+//! session's commands to one connection only, so one background process (`answer_listener.rs`) receives the answers for
+//! all waiting hooks. `install.rs` edits the agent's settings, after `token_probe.rs` has tried the token.
+//! `agent_differences.rs` holds what differs between agents. `question_routing.rs` decides where a question is asked,
+//! from the input that `user_presence.rs` sees. `codex_shared_question.rs` lets Codex ask in both places.
+//! `session_monitor.rs` ends the sessions of agents that were killed.
 //!
 //! Invariants: a hook exits with status 0 and within its time limit, and prints a decision only if a person answered.
 //! Locks are taken in this order: the session's sender, the session's state, the backlog's file. Only the first is held

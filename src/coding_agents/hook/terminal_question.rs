@@ -9,7 +9,8 @@ use crate::ops::config::CodingAgent;
 /// The tools whose `requiresUserInteraction` makes Qwen Code ignore a hook's approval.
 const QWEN_CODE_INTERACTIVE_TOOLS: [&str; 3] = ["ask_user_question", "exit_plan_mode", "propose_goal"];
 
-/// Returns the question that a hook asks, if it asks one. Extends [`AgentQuestion::from_hook`] by this module's questions.
+/// Returns the question that a hook asks, if it asks one. Extends [`AgentQuestion::from_hook`] by this module's
+/// questions.
 pub(super) fn question_from_hook(input: &HookInput<'_>, policy: &ContentPolicy) -> Option<AgentQuestion> {
     let notification = input.identifier_member("notification_type");
     match (input.agent, input.name.as_str(), notification.as_deref()) {

@@ -36,7 +36,7 @@ impl AlertKind {
     }
 }
 
-/// An entry of the agenda and of the state file. Times are milliseconds since the Unix epoch, on this machine's clock.
+/// An entry of the tracker and of the state file. Times are milliseconds since the Unix epoch, on this machine's clock.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Alert {
     /// The event's [`hash_event_source_and_id`].

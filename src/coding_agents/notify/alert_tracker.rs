@@ -1,7 +1,7 @@
 //! Tracks the open questions and the ended runs that are still to be reported.
 //!
-//! A question closes by the relay's rules (`src/relay/questions/closing_rules.rs`). A reported question stays listed while it
-//! is open, so that its move to the terminal is not reported as a new question.
+//! A question closes by the relay's rules (`src/relay/questions/closing_rules.rs`). A reported question stays listed
+//! while it is open, so that its move to the terminal is not reported as a new question.
 
 use std::collections::{HashMap, HashSet};
 
@@ -29,7 +29,7 @@ const POSTPONE_MS_MAX: u64 = 300_000;
 /// is longer. A hook may hold a question for hours, and its message must still be cleared or sent afterwards.
 const REPORTED_MS: u64 = 86_400_000;
 
-/// How current the agenda is.
+/// How current the tracker is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FeedPhase {
     /// Any question may have been answered, so only ended runs are reported.
@@ -56,7 +56,7 @@ pub(super) struct AlertTracker {
     closing_calls: RecentEvents,
     /// A list adds no question from before this time, because an earlier process may have reported it.
     listed_from_ms: u64,
-    /// Whether the user has left a question open that the agenda lacks.
+    /// Whether the user has left a question open that the tracker lacks.
     needs_list: bool,
 }
 
@@ -438,14 +438,14 @@ mod tests {
             capture: "metadata".to_owned(),
             state: None,
         };
-        let mut agenda = AlertTracker::new(&command, Vec::new(), 0);
-        agenda.set_feed_phase(phase);
-        events.iter().for_each(|members| agenda.apply_event(&event_json_with_defaults(members), NOW));
-        agenda
+        let mut tracker = AlertTracker::new(&command, Vec::new(), 0);
+        tracker.set_feed_phase(phase);
+        events.iter().for_each(|members| tracker.apply_event(&event_json_with_defaults(members), NOW));
+        tracker
     }
 
-    fn due_alert_kinds(agenda: &AlertTracker) -> Vec<AlertKind> {
-        agenda.unreported_alerts(NOW + 5000).map(|alert| alert.kind).collect()
+    fn due_alert_kinds(tracker: &AlertTracker) -> Vec<AlertKind> {
+        tracker.unreported_alerts(NOW + 5000).map(|alert| alert.kind).collect()
     }
 
     #[test]
@@ -492,9 +492,9 @@ mod tests {
         for time in ["1767196800", "1767196800000", "2025-12-31 16:00+0100", "2025-12-31 16:00:00 UTC"] {
             let failure = format!(r#""type":"run.failed","id":"a","time":"{time}""#);
             for phase in [FeedPhase::Replaying, FeedPhase::Live] {
-                let mut agenda = tracker_with_events(phase, &[&failure]);
-                agenda.set_feed_phase(FeedPhase::Live);
-                assert_eq!(due_alert_kinds(&agenda), [], "{time}");
+                let mut tracker = tracker_with_events(phase, &[&failure]);
+                tracker.set_feed_phase(FeedPhase::Live);
+                assert_eq!(due_alert_kinds(&tracker), [], "{time}");
             }
         }
     }
@@ -521,24 +521,24 @@ mod tests {
             r#""seq":6,"type":"attention.requested","id":"n","data":{"respond_via":["oob"]}"#,
         ];
         for updates in [&[][..], &events[4..5], &events[4..]] {
-            let mut agenda = tracker_with_events(FeedPhase::Live, &[]);
-            agenda.add_listed_questions(&question_page(events[2], updates, None), &[], NOW);
-            agenda.mark_reported(&agenda.alerts.clone(), "message");
+            let mut tracker = tracker_with_events(FeedPhase::Live, &[]);
+            tracker.add_listed_questions(&question_page(events[2], updates, None), &[], NOW);
+            tracker.mark_reported(&tracker.alerts.clone(), "message");
             for members in events {
-                agenda.apply_event(&event_json_with_defaults(members), NOW);
-                let reported: Vec<bool> = agenda.alerts.iter().map(|alert| alert.is_reported).collect();
+                tracker.apply_event(&event_json_with_defaults(members), NOW);
+                let reported: Vec<bool> = tracker.alerts.iter().map(|alert| alert.is_reported).collect();
                 assert_eq!(reported, [true], "{members} after {updates:?}");
             }
-            agenda.apply_event(&event_json_with_defaults(r#""seq":7,"type":"run.finished","run":"r""#), NOW);
-            assert!(agenda.alerts.is_empty());
+            tracker.apply_event(&event_json_with_defaults(r#""seq":7,"type":"run.finished","run":"r""#), NOW);
+            assert!(tracker.alerts.is_empty());
         }
     }
 
     #[test]
     fn a_question_listed_as_terminal_only_is_marked_so_without_an_update_event() {
-        let mut agenda = tracker_with_events(FeedPhase::Live, &[ASK]);
-        agenda.add_listed_questions(&question_page(ASK, &[], Some("terminal")), &[], NOW);
-        assert_eq!(due_alert_kinds(&agenda), [AlertKind::HandedOver]);
+        let mut tracker = tracker_with_events(FeedPhase::Live, &[ASK]);
+        tracker.add_listed_questions(&question_page(ASK, &[], Some("terminal")), &[], NOW);
+        assert_eq!(due_alert_kinds(&tracker), [AlertKind::HandedOver]);
     }
 
     fn presence_event(seq: u64, at_desk: &str) -> String {
@@ -577,11 +577,11 @@ mod tests {
     #[test]
     fn a_question_that_is_silenced_beyond_the_age_limit_is_due_once_the_user_leaves() {
         let later = NOW + 7_200_000;
-        let mut agenda = tracker_with_events(FeedPhase::Live, &[ASK, &presence_event(2, "true")]);
-        agenda.drop_old_alerts(later);
-        agenda.apply_event(&event_json_with_defaults(&presence_event(3, "false")), later);
-        agenda.drop_old_alerts(later);
-        assert_eq!(agenda.unreported_alerts(later).map(|alert| alert.due_ms).collect::<Vec<_>>(), [NOW + 5000]);
+        let mut tracker = tracker_with_events(FeedPhase::Live, &[ASK, &presence_event(2, "true")]);
+        tracker.drop_old_alerts(later);
+        tracker.apply_event(&event_json_with_defaults(&presence_event(3, "false")), later);
+        tracker.drop_old_alerts(later);
+        assert_eq!(tracker.unreported_alerts(later).map(|alert| alert.due_ms).collect::<Vec<_>>(), [NOW + 5000]);
     }
 
     #[test]
@@ -611,10 +611,10 @@ mod tests {
     #[test]
     fn a_prompt_and_a_label_that_are_cut_inside_an_emoji_are_unescaped() {
         let started = r#""type":"session.started","data":{"label":"\u00e9\ud83d"}"#;
-        let mut agenda = tracker_with_events(FeedPhase::Live, &[started]);
-        agenda.command.capture = "redacted".to_owned();
-        agenda.apply_event(&event_json_with_defaults(&format!(r#"{ASK},"data":{{"prompt":"a\nb \ud83d"}}"#)), NOW);
-        let Alert { who, detail, .. } = &agenda.alerts[0];
+        let mut tracker = tracker_with_events(FeedPhase::Live, &[started]);
+        tracker.command.capture = "redacted".to_owned();
+        tracker.apply_event(&event_json_with_defaults(&format!(r#"{ASK},"data":{{"prompt":"a\nb \ud83d"}}"#)), NOW);
+        let Alert { who, detail, .. } = &tracker.alerts[0];
         assert_eq!((&**who, &**detail), ("a in é\u{fffd}", "a ↵ b \u{fffd}"));
     }
 
@@ -624,20 +624,20 @@ mod tests {
         let data = r#"{"expires_at":"2026-01-01T12:00:00Z","needs_hold":true}"#;
         let ask = format!(r#"{ASK},"time":"2026-01-01T00:00:00Z","data":{data}"#);
         let announced = r#""type":"attention.requested","id":"n","data":{"respond_via":["oob"]}"#;
-        let mut agenda = tracker_with_events(FeedPhase::Live, &[&ask]);
+        let mut tracker = tracker_with_events(FeedPhase::Live, &[&ask]);
         assert_eq!(
-            (agenda.take_question_hold_requests(NOW).len(), due_alert_kinds(&agenda)),
+            (tracker.take_question_hold_requests(NOW).len(), due_alert_kinds(&tracker)),
             (1, vec![AlertKind::Question])
         );
-        agenda.mark_reported(&agenda.alerts.clone(), "message");
+        tracker.mark_reported(&tracker.alerts.clone(), "message");
         for (hours, members) in [(2, ask.as_str()), (11, TIMEOUT), (11, announced)] {
-            agenda.drop_old_alerts(NOW + hours * HOUR);
-            agenda.apply_event(&event_json_with_defaults(members), NOW + hours * HOUR);
-            let listed: Vec<_> = agenda.alerts.iter().map(|alert| (alert.is_reported, &*alert.message_id)).collect();
-            assert_eq!((listed, agenda.late), (vec![(true, "message")], 0), "{members}");
+            tracker.drop_old_alerts(NOW + hours * HOUR);
+            tracker.apply_event(&event_json_with_defaults(members), NOW + hours * HOUR);
+            let listed: Vec<_> = tracker.alerts.iter().map(|alert| (alert.is_reported, &*alert.message_id)).collect();
+            assert_eq!((listed, tracker.late), (vec![(true, "message")], 0), "{members}");
         }
-        agenda.drop_old_alerts(NOW + 25 * HOUR);
-        assert!(agenda.alerts.is_empty());
+        tracker.drop_old_alerts(NOW + 25 * HOUR);
+        assert!(tracker.alerts.is_empty());
     }
 
     #[test]
@@ -671,33 +671,36 @@ mod tests {
         ] {
             let call = format!(r#""type":"tool.requested","id":"c","subject":"{tool}","data":{data}"#);
             let events: Vec<&str> = asked.iter().chain([&call]).map(String::as_str).collect();
-            let agenda = tracker_with_events(FeedPhase::Live, &events);
-            assert_eq!(agenda.alerts.iter().map(|alert| &alert.id).collect::<Vec<_>>(), waiting, "{call}");
+            let tracker = tracker_with_events(FeedPhase::Live, &events);
+            assert_eq!(tracker.alerts.iter().map(|alert| &alert.id).collect::<Vec<_>>(), waiting, "{call}");
         }
     }
 
     #[test]
     fn a_rejected_alert_backs_off_and_lets_other_alerts_go_first() {
-        let mut agenda = tracker_with_events(FeedPhase::Live, &[r#""type":"run.failed","id":"refused""#, ASK]);
-        let refused = agenda.alerts[..1].to_vec();
+        let mut tracker = tracker_with_events(FeedPhase::Live, &[r#""type":"run.failed","id":"refused""#, ASK]);
+        let refused = tracker.alerts[..1].to_vec();
         for (age, delay) in [(2000, 2000), (60_000, 60_000), (1_000_000, POSTPONE_MS_MAX)] {
-            agenda.postpone_refused_alerts(&refused, NOW + age);
-            assert_eq!((&*agenda.alerts[1].id, agenda.alerts[1].due_ms), ("refused", NOW + age + delay));
+            tracker.postpone_refused_alerts(&refused, NOW + age);
+            assert_eq!((&*tracker.alerts[1].id, tracker.alerts[1].due_ms), ("refused", NOW + age + delay));
         }
-        agenda.apply_event(&event_json_with_defaults(r#""type":"run.failed","id":"later""#), NOW + 500);
-        assert_eq!(agenda.alerts.iter().map(|alert| &alert.id).collect::<Vec<_>>(), ["q", "later", "refused"]);
-        agenda.postpone_refused_alerts(&agenda.alerts.clone(), NOW + 2000);
-        assert!(agenda.alerts.iter().all(|alert| alert.due_ms == NOW + 3500), "a summary stays together");
+        tracker.apply_event(&event_json_with_defaults(r#""type":"run.failed","id":"later""#), NOW + 500);
+        assert_eq!(tracker.alerts.iter().map(|alert| &alert.id).collect::<Vec<_>>(), ["q", "later", "refused"]);
+        tracker.postpone_refused_alerts(&tracker.alerts.clone(), NOW + 2000);
+        assert!(tracker.alerts.iter().all(|alert| alert.due_ms == NOW + 3500), "a summary stays together");
     }
 
     #[test]
     fn a_flood_of_failures_does_not_evict_a_question() {
         let failures: Vec<String> = (0..ALERTS_MAX).map(|id| format!(r#""type":"run.failed","id":"{id}""#)).collect();
         let events: Vec<&str> = [ASK].into_iter().chain(failures.iter().map(String::as_str)).collect();
-        let mut agenda = tracker_with_events(FeedPhase::Live, &events);
-        assert_eq!((agenda.alerts.len(), agenda.dropped, agenda.alerts[0].kind), (ALERTS_MAX, 1, AlertKind::Question));
-        agenda.postpone_refused_alerts(&agenda.alerts.clone(), NOW);
-        agenda.apply_event(&event_json_with_defaults(r#""type":"run.failed","id":"newest""#), NOW + 1);
-        assert_eq!((agenda.alerts.len(), &*agenda.alerts[0].id), (ALERTS_MAX, "newest"));
+        let mut tracker = tracker_with_events(FeedPhase::Live, &events);
+        assert_eq!(
+            (tracker.alerts.len(), tracker.dropped, tracker.alerts[0].kind),
+            (ALERTS_MAX, 1, AlertKind::Question)
+        );
+        tracker.postpone_refused_alerts(&tracker.alerts.clone(), NOW);
+        tracker.apply_event(&event_json_with_defaults(r#""type":"run.failed","id":"newest""#), NOW + 1);
+        assert_eq!((tracker.alerts.len(), &*tracker.alerts[0].id), (ALERTS_MAX, "newest"));
     }
 }

@@ -1,15 +1,15 @@
 //! `aep-relay notify`: follows a relay, and posts to ntfy, Slack or a webhook when an agent waits or a run ends.
 //!
-//! One thread follows the relay's cursor (`cursor_follower.rs`) and updates the agenda (`alert_tracker.rs`), which lists what is still
-//! to be reported. A second thread sends what is due. It consults the agenda again before each retry, so a question
-//! that is answered during an outage of the destination is never sent. A third thread holds questions (`question_hold.rs`).
-//! A fourth clears the ntfy messages of closed questions (`ntfy_clear.rs`).
+//! One thread follows the relay's cursor (`cursor_follower.rs`) and updates the tracker (`alert_tracker.rs`), which
+//! lists what is still to be reported. A second thread sends what is due. It consults the tracker again before each
+//! retry, so a question that is answered during an outage of the destination is never sent. A third thread holds
+//! questions (`question_hold.rs`). A fourth clears the ntfy messages of closed questions (`ntfy_clear.rs`).
 //!
-//! The relay's list of open questions corrects the agenda after a gap, and at a first start with `--state`
+//! The relay's list of open questions corrects the tracker after a gap, and at a first start with `--state`
 //! (`open_questions.rs`).
 //!
-//! With `--filter` there is no agenda. The first thread posts each event before it reads the next, so the backlog stays
-//! in the relay.
+//! With `--filter` there is no tracker. The first thread posts each event before it reads the next, so the backlog
+//! stays in the relay.
 //!
 //! Invariant: no log line or error contains the destination's URL, its response or a signing secret.
 
@@ -94,7 +94,7 @@ pub(crate) fn run(command: &NotifyCommand, config: &Config) -> Result<u8, Box<dy
     }
 
     let progress = NotifyProgress {
-        agenda: AlertTracker::new(command, alerts, now_ms()),
+        tracker: AlertTracker::new(command, alerts, now_ms()),
         state,
         is_failing: false,
         has_test: false,
@@ -182,7 +182,7 @@ struct Notifier {
 }
 
 struct NotifyProgress {
-    agenda: AlertTracker,
+    tracker: AlertTracker,
     state: StateFile,
     /// Whether the last message was not delivered.
     is_failing: bool,
@@ -230,15 +230,15 @@ impl Notifier {
             let mut progress = self.lock_progress();
             progress.is_failing = !matches!(outcome, PostOutcome::Delivered);
             if matches!(outcome, PostOutcome::Delivered | PostOutcome::Rejected(_)) {
-                let NotifyProgress { agenda, state, .. } = &mut *progress;
+                let NotifyProgress { tracker, state, .. } = &mut *progress;
                 let is_on_phone = command.format == NotifyFormat::Ntfy && matches!(outcome, PostOutcome::Delivered);
                 let id = message.as_ref().and_then(NotificationMessage::ntfy_sequence_id).filter(|_| is_on_phone);
-                agenda.mark_reported(&alerts, id.unwrap_or_default());
+                tracker.mark_reported(&alerts, id.unwrap_or_default());
                 id.inspect(|id| state.add_uncleared_message(id));
-                state.save(agenda.alerts())?;
+                state.save(tracker.alerts())?;
                 self.changed.notify_all();
             } else if matches!(outcome, PostOutcome::Failed { is_refusal: true, .. }) {
-                progress.agenda.postpone_refused_alerts(&alerts, now_ms());
+                progress.tracker.postpone_refused_alerts(&alerts, now_ms());
             }
             drop((progress, deferred));
 
@@ -257,10 +257,10 @@ impl Notifier {
                 return Vec::new();
             }
             let now = now_ms();
-            progress.agenda.drop_old_alerts(now);
-            let first = progress.agenda.unreported_alerts(now).map(|alert| alert.due_ms + gather_ms).min();
+            progress.tracker.drop_old_alerts(now);
+            let first = progress.tracker.unreported_alerts(now).map(|alert| alert.due_ms + gather_ms).min();
             if first.is_some_and(|first| first <= now) {
-                let due = progress.agenda.unreported_alerts(now).filter(|alert| alert.due_ms <= now);
+                let due = progress.tracker.unreported_alerts(now).filter(|alert| alert.due_ms <= now);
                 return due.take(count).cloned().collect();
             }
             let wait = first.map_or(IDLE_WAIT, |first| IDLE_WAIT.min(Duration::from_millis(first - now)));
@@ -269,7 +269,7 @@ impl Notifier {
     }
 }
 
-/// Applies the feed to the agenda.
+/// Applies the feed to the tracker.
 struct AlertSink<'a> {
     notifier: Arc<Notifier>,
     /// `None` if messages have no link through which to answer.
@@ -295,8 +295,8 @@ impl AlertSink<'_> {
         progress.state.set_needs_question_list(false);
         let ListOutcome::Listed(list, presence) = outcome else { return None };
         // An agent may publish a question again that the relay has lost.
-        progress.agenda.remove_unlisted_questions(&list).iter().for_each(|key| self.recent.remove(key, ""));
-        progress.agenda.add_listed_questions(&list, &presence, now_ms());
+        progress.tracker.remove_unlisted_questions(&list).iter().for_each(|key| self.recent.remove(key, ""));
+        progress.tracker.add_listed_questions(&list, &presence, now_ms());
         Some(list.cursor)
     }
 }
@@ -309,7 +309,7 @@ impl EventSink for AlertSink<'_> {
     fn before_subscribe(&mut self) -> Result<(), Box<dyn Error>> {
         if let Some(link) = self.names_from {
             session_names::read_recent_session_starts(link, |start| {
-                self.notifier.lock_progress().agenda.record_session_name(start)
+                self.notifier.lock_progress().tracker.record_session_name(start)
             })?;
             self.names_from = None;
         }
@@ -320,7 +320,7 @@ impl EventSink for AlertSink<'_> {
         let mut progress = self.notifier.lock_progress();
         progress.state.set_needs_question_list(true);
         if reason == GapReason::UnknownCursor {
-            progress.agenda.record_relay_event_loss();
+            progress.tracker.record_relay_event_loss();
         }
     }
 
@@ -329,12 +329,12 @@ impl EventSink for AlertSink<'_> {
             self.notifier.lock_progress().has_test = true;
         }
         let key = alert::hash_event_source_and_id(text);
-        let NotifyProgress { agenda, state, .. } = &mut *self.notifier.lock_progress();
-        agenda.mark_event_received(&key);
+        let NotifyProgress { tracker, state, .. } = &mut *self.notifier.lock_progress();
+        tracker.mark_event_received(&key);
         if self.recent.insert(&key, "") {
-            agenda.apply_event(text, now_ms());
+            tracker.apply_event(text, now_ms());
         }
-        if agenda.take_needs_question_list_flag() {
+        if tracker.take_needs_question_list_flag() {
             state.set_needs_question_list(true);
         }
         Ok(())
@@ -346,15 +346,15 @@ impl EventSink for AlertSink<'_> {
             self.list_questions();
         }
         let mut progress = self.notifier.lock_progress();
-        let NotifyProgress { agenda, state, is_failing, .. } = &mut *progress;
-        agenda.set_feed_phase(phase);
-        for (session, question) in agenda.take_question_hold_requests(now_ms()) {
+        let NotifyProgress { tracker, state, is_failing, .. } = &mut *progress;
+        tracker.set_feed_phase(phase);
+        for (session, question) in tracker.take_question_hold_requests(now_ms()) {
             // An agent must not wait for a message that cannot be delivered.
             if let Some(holds) = self.holds.as_ref().filter(|_| !*is_failing) {
                 holds.send(HoldRequest { session, question })?;
             }
         }
-        state.advance_cursor(cursor, agenda.take_changed_flag(), agenda.alerts())?;
+        state.advance_cursor(cursor, tracker.take_changed_flag(), tracker.alerts())?;
         self.notifier.changed.notify_all();
         Ok(())
     }

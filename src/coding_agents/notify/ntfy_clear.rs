@@ -39,7 +39,7 @@ pub(super) fn run(notifier: &Notifier, destination: &Destination) -> io::Result<
         if !may_retry {
             let progress = &mut *notifier.lock_progress();
             progress.state.remove_uncleared_message(&id);
-            progress.state.save(progress.agenda.alerts())?;
+            progress.state.save(progress.tracker.alerts())?;
             pause = MESSAGE_INTERVAL;
         }
 
@@ -53,10 +53,10 @@ fn wait_for_clearable_message(notifier: &Notifier) -> String {
     let mut progress = notifier.lock_progress();
     loop {
         let now = now_ms();
-        let agenda = &progress.agenda;
+        let tracker = &progress.tracker;
         let uncleared = progress.state.uncleared_message_ids();
-        if !uncleared.is_empty() && agenda.unreported_alerts(now).all(|alert| alert.due_ms > now) {
-            let open: HashSet<&str> = agenda.alerts().iter().map(|alert| alert.message_id.as_str()).collect();
+        if !uncleared.is_empty() && tracker.unreported_alerts(now).all(|alert| alert.due_ms > now) {
+            let open: HashSet<&str> = tracker.alerts().iter().map(|alert| alert.message_id.as_str()).collect();
             if let Some(id) = uncleared.iter().rfind(|id| !open.contains(id.as_str())) {
                 return id.clone();
             }

@@ -75,7 +75,7 @@ impl<'a> QuestionLister<'a> {
         }
     }
 
-    /// Reads pages until the list ends or would fill the agenda.
+    /// Reads pages until the list ends or would fill the tracker.
     fn read_pages(&self) -> Result<Option<QuestionPage>, LinkError> {
         let Some(mut list) = QuestionPage::fetch(self.subscription, None)? else { return Ok(None) };
         while let Some(before) = list.next.take() {

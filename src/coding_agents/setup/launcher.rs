@@ -5,8 +5,8 @@
 //! up in `PATH` and repairs the link. A service has only a short `PATH`, so the script adds the package managers'
 //! usual directories.
 //!
-//! For a hook, the script reports a missing or damaged program with status 1, which blocks no agent. Commands of earlier
-//! releases depend on that, because they do not end in a guard of their own.
+//! For a hook, the script reports a missing or damaged program with status 1, which blocks no agent. Commands of
+//! earlier releases depend on that, because they do not end in a guard of their own.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};

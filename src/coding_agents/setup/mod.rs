@@ -1,9 +1,9 @@
 //! `aep-relay setup`: connects the user's coding agents to a relay that runs as a user service.
 //!
 //! The command merges its flags into the saved choices, computes every file that follows from them (`plan.rs`), lists
-//! the differences and applies them. `hooks.rs` handles the agents' settings, `services.rs` and `service_manager.rs` the
-//! services, and `launcher.rs` the script that both run. `doctor.rs` checks the result, with the tests in `reachability.rs`
-//! and `notification_check.rs`.
+//! the differences and applies them. `hooks.rs` handles the agents' settings, `services.rs` and `service_manager.rs`
+//! the services, and `launcher.rs` the script that both run. `doctor.rs` checks the result, with the tests in
+//! `reachability.rs` and `notification_check.rs`.
 //!
 //! Invariants: nothing changes before the whole plan is known to be valid. The token is printed only to a terminal, and
 //! no service file or hook command contains it or the destination's URL.

@@ -79,7 +79,8 @@ impl UserService {
 
     /// Returns the property list of a launchd agent that appends its messages to `log`.
     ///
-    /// launchd throttles the CPU and I/O of every `ProcessType` but `Interactive`, and an agent waits for these services.
+    /// launchd throttles the CPU and I/O of every `ProcessType` but `Interactive`, and an agent waits for these
+    /// services.
     pub(super) fn launchd_plist(&self, log: &Path) -> io::Result<String> {
         let arguments: String = self.command.iter().map(|word| format!("    {}\n", xml_string(word))).collect();
         let variable = |(name, value): &(String, String)| format!("<key>{name}</key>{}", xml_string(value));

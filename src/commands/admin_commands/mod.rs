@@ -1,5 +1,5 @@
 //! The commands that use a relay's admin listener: `top`, `connections`, `slow`, `sessions`, `disconnect`, `drain`,
-//! `ready`, `reload` and `log`. They share their HTTP client, output formats and exit statuses with `client/`.
+//! `ready`, `reload` and `log`. Their HTTP client and output formats come from `client/`.
 
 mod entry_lists;
 mod top;

@@ -1,7 +1,7 @@
 //! The `aep-relay dlq` commands.
 //!
-//! They use a running relay's API (`http_client.rs`) or read the database (`database.rs`). Both return pages in the API's
-//! format.
+//! They use a running relay's API (`http_client.rs`) or read the database (`database.rs`). Both return pages in the
+//! API's format.
 
 mod database;
 mod http_client;

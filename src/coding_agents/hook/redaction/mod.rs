@@ -1,11 +1,12 @@
 //! Masks secrets, the home directory and personal data in text (AEP-0003, section 9.4).
 //!
-//! Each rule searches the original text, and the union of their findings is masked. `secret_formats.rs` and `pem.rs` know
-//! secrets by their form, and `labelled_secrets.rs` by the name or flag before them.
+//! Each rule searches the original text, and the union of their findings is masked. `secret_formats.rs` and `pem.rs`
+//! know secrets by their form, and `labelled_secrets.rs` by the name or flag before them.
 //!
 //! The text may be a command that a person is about to approve, written to deceive that person. `shell.rs` therefore
 //! keeps masks off its separators, substitutions and programs. Where a text could be either a secret or something that
-//! runs, it is masked and the result is marked as doubtful. `source_code.rs` keeps masks off the identifiers in an edit.
+//! runs, it is masked and the result is marked as doubtful. `source_code.rs` keeps masks off the identifiers in an
+//! edit.
 
 mod heuristics;
 mod labelled_secrets;

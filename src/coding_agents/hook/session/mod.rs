@@ -3,9 +3,9 @@
 //!
 //! The state is a small JSON file whose size does not grow with the session. A process locks the file, numbers its
 //! events, and adds them to the backlog before it unlocks the file. Other files are only locked, which shows that a
-//! process is alive: the session's listener, its monitor, or a hook that waits for an answer.
-//! In `session/`, `questions.rs` opens and closes the questions, `tool_calls.rs` links them to tool calls, `presence.rs`
-//! reports the user's reaction to them, and `termination.rs` ends runs and sessions.
+//! process is alive: the session's listener, its monitor, or a hook that waits for an answer. In `session/`,
+//! `questions.rs` opens and closes the questions, `tool_calls.rs` links them to tool calls, `presence.rs` reports the
+//! user's reaction to them, and `termination.rs` ends runs and sessions.
 
 mod presence;
 mod questions;
