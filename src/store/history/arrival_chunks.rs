@@ -3,14 +3,14 @@
 //! A chunk's key is the last arrival number of the chunk before it, which shows a scan that one is missing. The scan
 //! then reads the segments instead. The newest chunk is in memory, and is saved whenever a session's entries are.
 
-use rusqlite::{OptionalExtension, params};
+use rusqlite::{Connection, OptionalExtension, params};
 
-use super::HistoryDatabase;
 use super::blob_encoding::{BlobReader, BlobWriter, blob_column};
 use super::event_digest::EventDigest;
 use super::labels::{LabelId, UNLABELLED};
 use super::query::IndexMatcher;
 use super::rows::{clamp_to_i64, read_u64_column};
+use super::segments::Segments;
 
 pub(super) const CHUNK_EVENTS: usize = if cfg!(test) { 5 } else { 1024 };
 
@@ -28,7 +28,12 @@ impl ChunkEntry {
     }
 }
 
-#[derive(Debug)]
+/// Receives entries, and the arrival number up to which they are complete. Returns whether to continue.
+type ChunkVisitor<'a> = dyn FnMut(&[ChunkEntry], u64) -> rusqlite::Result<bool> + 'a;
+/// Returns whether an entry stays in the index.
+pub(super) type EntryFilter<'a> = dyn FnMut(&ChunkEntry) -> rusqlite::Result<bool> + 'a;
+
+#[derive(Debug, Default)]
 pub(super) struct ArrivalChunk {
     after: u64,
     digest: EventDigest,
@@ -51,44 +56,34 @@ impl ArrivalChunk {
             self.entries.push(entry);
         }
     }
-}
 
-/// Receives entries, and the arrival number up to which they are complete. Returns whether to continue.
-type ChunkVisitor<'a> = dyn FnMut(&[ChunkEntry], u64) -> rusqlite::Result<bool> + 'a;
-/// Returns whether an entry stays in the index.
-type EntryFilter<'a> = dyn FnMut(&HistoryDatabase, &ChunkEntry) -> rusqlite::Result<bool> + 'a;
-
-impl HistoryDatabase {
     /// Loads the newest chunk, which must reach `indexed_until`.
-    pub(super) fn load_chunk(&mut self, indexed_until: u64) -> rusqlite::Result<()> {
+    pub(super) fn load_newest(connection: &Connection, indexed_until: u64) -> rusqlite::Result<Self> {
         let select = "SELECT follows, digest FROM chunk ORDER BY follows DESC LIMIT 1";
         let newest =
-            self.connection.query_row(select, [], |row| Ok((read_u64_column(row, 0)?, blob_column(row, 1).to_vec())));
-        self.chunk = ArrivalChunk::new(indexed_until);
+            connection.query_row(select, [], |row| Ok((read_u64_column(row, 0)?, blob_column(row, 1).to_vec())));
+
         if let Some((after, digest)) = newest.optional()?
             && let Some(digest) = EventDigest::unpack(&digest, after)
             && digest.last_arrival() >= indexed_until
-            && let Some(entries) = self.chunk_entries(after)?
+            && let Some(entries) = chunk_entries(connection, after)?
         {
-            self.chunk = ArrivalChunk { after, digest, entries };
+            return Ok(Self { after, digest, entries });
         }
-        Ok(())
+        Ok(Self::new(indexed_until))
     }
 
     /// Begins a new chunk if the newest is full.
-    pub(super) fn start_new_chunk_if_full(&mut self) -> rusqlite::Result<()> {
-        if self.chunk.entries.len() >= CHUNK_EVENTS {
-            self.save_newest_chunk()?;
-            self.chunk = ArrivalChunk::new(self.chunk.last_arrival());
+    pub(super) fn start_new_chunk_if_full(&mut self, connection: &Connection) -> rusqlite::Result<()> {
+        if self.entries.len() >= CHUNK_EVENTS {
+            self.write_chunk_row(connection)?;
+            *self = ArrivalChunk::new(self.last_arrival());
         }
         Ok(())
     }
 
-    pub(super) fn save_newest_chunk(&self) -> rusqlite::Result<()> {
-        self.write_chunk_row(&self.chunk)
-    }
-
-    fn write_chunk_row(&self, ArrivalChunk { after, digest, entries }: &ArrivalChunk) -> rusqlite::Result<()> {
+    pub(super) fn write_chunk_row(&self, connection: &Connection) -> rusqlite::Result<()> {
+        let Self { after, digest, entries } = self;
         let mut writer = BlobWriter::default();
         let mut previous = ChunkEntry::for_missing_rows(*after);
         for entry in entries {
@@ -101,7 +96,7 @@ impl HistoryDatabase {
             ("REPLACE INTO chunk VALUES (?1, ?2)", digest.pack(*after)),
             ("REPLACE INTO chunk_content VALUES (?1, ?2)", writer.finish(*after)),
         ] {
-            self.connection.prepare_cached(replace)?.execute(params![after.cast_signed(), blob])?;
+            connection.prepare_cached(replace)?.execute(params![after.cast_signed(), blob])?;
         }
         Ok(())
     }
@@ -110,14 +105,15 @@ impl HistoryDatabase {
     /// chunk keeps its bounds, so that the next one still follows it.
     pub(super) fn retain_chunk_entries(
         &mut self,
+        connection: &Connection,
         first: u64,
         last: u64,
         keep: &mut EntryFilter<'_>,
     ) -> rusqlite::Result<()> {
-        let mut retained = |database: &Self, chunk: &ArrivalChunk| {
+        let mut retained = |chunk: &ArrivalChunk| {
             let mut entries = Vec::new();
             for entry in &chunk.entries {
-                if !(first..=last).contains(&entry.arrival) || keep(database, entry)? {
+                if !(first..=last).contains(&entry.arrival) || keep(entry)? {
                     entries.push(*entry);
                 }
             }
@@ -127,10 +123,9 @@ impl HistoryDatabase {
         // This begins one chunk early, which can take what remains of the next.
         let select = "SELECT follows, digest FROM chunk WHERE follows < ?2 AND follows >= coalesce((SELECT follows \
                       FROM chunk WHERE follows < ?1 ORDER BY follows DESC LIMIT 1 OFFSET 1), 0) ORDER BY follows";
-        let stored: Vec<_> = self
-            .connection
+        let stored: Vec<_> = connection
             .prepare_cached(select)?
-            .query_map([first, last.min(self.chunk.after)].map(clamp_to_i64), |row| {
+            .query_map([first, last.min(self.after)].map(clamp_to_i64), |row| {
                 let after = read_u64_column(row, 0)?;
                 Ok(EventDigest::unpack(blob_column(row, 1), after).map(|digest| (after, digest)))
             })?
@@ -138,50 +133,34 @@ impl HistoryDatabase {
         let mut previous: Option<ArrivalChunk> = None;
         // A scan reads the segments instead of a damaged chunk.
         for (after, digest) in stored.into_iter().flatten() {
-            let Some(entries) = self.chunk_entries(after)? else { continue };
-            let mut chunk = retained(self, &ArrivalChunk { after, digest, entries })?;
+            let Some(entries) = chunk_entries(connection, after)? else { continue };
+            let mut chunk = retained(&ArrivalChunk { after, digest, entries })?;
             let fits = |other: &mut ArrivalChunk| {
                 other.last_arrival() == after && other.entries.len() + chunk.entries.len() <= CHUNK_EVENTS
             };
             if let Some(mut joined) = previous.take_if(fits) {
                 for delete in ["DELETE FROM chunk WHERE follows = ?1", "DELETE FROM chunk_content WHERE follows = ?1"] {
-                    self.connection.prepare_cached(delete)?.execute([after.cast_signed()])?;
+                    connection.prepare_cached(delete)?.execute([after.cast_signed()])?;
                 }
                 joined.entries.append(&mut chunk.entries);
                 joined.digest.extend_to_cover(&chunk.digest);
                 chunk = joined;
             }
-            self.write_chunk_row(&chunk)?;
+            chunk.write_chunk_row(connection)?;
             previous = Some(chunk);
         }
-        if self.chunk.after < last {
-            self.chunk = retained(self, &self.chunk)?;
-            self.save_newest_chunk()?;
+        if self.after < last {
+            *self = retained(self)?;
+            self.write_chunk_row(connection)?;
         }
         Ok(())
-    }
-
-    /// Deletes the chunks that end at or before `arrival`, except the newest.
-    pub(super) fn delete_chunks(&self, arrival: u64) -> rusqlite::Result<()> {
-        for table in ["chunk_content", "chunk"] {
-            let kept = "SELECT max(follows) FROM chunk WHERE follows <= ?1";
-            let delete = format!("DELETE FROM {table} WHERE follows < ({kept})");
-            self.connection.prepare_cached(&delete)?.execute([clamp_to_i64(arrival)])?;
-        }
-        Ok(())
-    }
-
-    fn chunk_entries(&self, after: u64) -> rusqlite::Result<Option<Vec<ChunkEntry>>> {
-        let mut select = self.connection.prepare_cached("SELECT entries FROM chunk_content WHERE follows = ?1")?;
-        Ok(select
-            .query_row([after.cast_signed()], |row| Ok(decode_chunk_entries(blob_column(row, 0), after)))
-            .optional()?
-            .flatten())
     }
 
     /// Visits the entries above `done`. A chunk without a wanted event appears empty.
     pub(super) fn visit_chunks(
         &self,
+        connection: &Connection,
+        segments: &Segments,
         mut done: u64,
         matcher: &IndexMatcher<'_>,
         visit: &mut ChunkVisitor<'_>,
@@ -191,46 +170,72 @@ impl HistoryDatabase {
             *done = end;
             visit(&entries[first..], end)
         };
-        while done < self.chunk.after {
+        while done < self.after {
             let select = "SELECT follows, digest FROM chunk WHERE follows < ?2 \
                           AND follows >= (SELECT max(follows) FROM chunk WHERE follows <= ?1) ORDER BY follows";
-            let mut statement = self.connection.prepare_cached(select)?;
-            let mut rows = statement.query([done, self.chunk.after].map(clamp_to_i64))?;
+            let mut statement = connection.prepare_cached(select)?;
+            let mut rows = statement.query([done, self.after].map(clamp_to_i64))?;
             while let Some(row) = rows.next()? {
                 let after = read_u64_column(row, 0)?;
                 let digest = EventDigest::unpack(blob_column(row, 1), after);
                 let Some(digest) = digest.filter(|digest| after <= done && done < digest.last_arrival()) else { break };
-                let entries =
-                    if matcher.may_match_digest(&digest) { self.chunk_entries(after)? } else { Some(Vec::new()) };
+                let entries = if matcher.may_match_digest(&digest) {
+                    chunk_entries(connection, after)?
+                } else {
+                    Some(Vec::new())
+                };
                 let Some(entries) = entries else { break };
                 if !visit(&entries, &mut done, digest.last_arrival())? {
                     return Ok(());
                 }
             }
-            if done < self.chunk.after {
-                let entries = self.rebuild_entries_from_segments(done, self.chunk.after)?;
-                let end = entries.last().map_or(self.chunk.after, |last| last.arrival);
+            if done < self.after {
+                let entries = rebuild_entries_from_segments(connection, segments, done, self.after)?;
+                let end = entries.last().map_or(self.after, |last| last.arrival);
                 if !visit(&entries, &mut done, end)? {
                     return Ok(());
                 }
             }
         }
-        visit(&self.chunk.entries, &mut done, u64::MAX).map(drop)
+        visit(&self.entries, &mut done, u64::MAX).map(drop)
     }
+}
 
-    /// Returns about a chunk's worth of the first entries in `(after, until]`.
-    fn rebuild_entries_from_segments(&self, after: u64, until: u64) -> rusqlite::Result<Vec<ChunkEntry>> {
-        let mut entries = Vec::new();
-        self.scan_segments(after, until, &mut |row| {
-            entries.push(row.map_or_else(ChunkEntry::for_missing_rows, |row| ChunkEntry {
-                arrival: row.head.place.arrival,
-                session: row.head.session,
-                label: row.head.place.label,
-            }));
-            Ok(entries.len() < CHUNK_EVENTS)
-        })?;
-        Ok(entries)
+/// Deletes the chunks that end at or before `arrival`, except the newest.
+pub(super) fn delete_chunks(connection: &Connection, arrival: u64) -> rusqlite::Result<()> {
+    for table in ["chunk_content", "chunk"] {
+        let kept = "SELECT max(follows) FROM chunk WHERE follows <= ?1";
+        let delete = format!("DELETE FROM {table} WHERE follows < ({kept})");
+        connection.prepare_cached(&delete)?.execute([clamp_to_i64(arrival)])?;
     }
+    Ok(())
+}
+
+fn chunk_entries(connection: &Connection, after: u64) -> rusqlite::Result<Option<Vec<ChunkEntry>>> {
+    let mut select = connection.prepare_cached("SELECT entries FROM chunk_content WHERE follows = ?1")?;
+    Ok(select
+        .query_row([after.cast_signed()], |row| Ok(decode_chunk_entries(blob_column(row, 0), after)))
+        .optional()?
+        .flatten())
+}
+
+/// Returns about a chunk's worth of the first entries in `(after, until]`.
+fn rebuild_entries_from_segments(
+    connection: &Connection,
+    segments: &Segments,
+    after: u64,
+    until: u64,
+) -> rusqlite::Result<Vec<ChunkEntry>> {
+    let mut entries = Vec::new();
+    segments.scan_segments(connection, after, until, &mut |row| {
+        entries.push(row.map_or_else(ChunkEntry::for_missing_rows, |row| ChunkEntry {
+            arrival: row.head.place.arrival,
+            session: row.head.session,
+            label: row.head.place.label,
+        }));
+        Ok(entries.len() < CHUNK_EVENTS)
+    })?;
+    Ok(entries)
 }
 
 fn decode_chunk_entries(blob: &[u8], after: u64) -> Option<Vec<ChunkEntry>> {

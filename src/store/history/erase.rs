@@ -8,14 +8,15 @@
 //! Rows of a retained segment never move, because they are only appended, and overwritten with zeros of the same
 //! length.
 
-use rusqlite::{OptionalExtension, params};
+use rusqlite::{Connection, OptionalExtension, params};
 
-use super::HistoryDatabase;
 use super::checksum::ERASED_SUM;
+use super::index::{EventIndex, session_row};
 use super::index_blocks::IndexBlock;
-use super::maintenance::STEP_BYTES;
-use super::rows::{HistoryResult, RemovalCause, RemovedAmount, ScanOrder, clamp_to_i64, read_u64_column};
+use super::limits::STEP_BYTES;
+use super::rows::{HistoryResult, RemovedAmount, ScanOrder, StoredSession, clamp_to_i64, read_u64_column};
 use super::schema::PAGE_BYTES;
+use super::segments::next_rows_to_remove;
 
 /// How many unconfirmed erasures are remembered.
 const HALF_ERASED_MAX: usize = 16;
@@ -24,9 +25,122 @@ const HALF_ERASED_MAX: usize = 16;
 /// sessions to cores, and the core's number.
 pub(crate) type OwnerId = (u64, u16);
 
+/// What this process knows about erasures beyond the file's contents. A rollback changes none of it.
+#[derive(Debug)]
+pub(super) struct Erasure {
+    /// Whether the files may hold remains of sessions that retention has removed.
+    has_remains: bool,
+    /// Whether the write-ahead log may hold remains of erased sessions.
+    has_remains_in_log: bool,
+    /// The rounds of scrubbing that this process has committed.
+    finished_scrubs: u64,
+    /// The latest sessions whose erasure has failed, so that a repeated request reports them as erased.
+    half_erased: Vec<Box<str>>,
+}
+
+impl Erasure {
+    /// Assumes that an earlier process has left remains.
+    pub(super) fn new() -> Self {
+        Self { has_remains: true, has_remains_in_log: true, finished_scrubs: 0, half_erased: Vec::new() }
+    }
+
+    /// Notes that retention is removing events or sessions, of which the files can keep remains.
+    pub(super) fn on_retention_removal(&mut self) {
+        self.has_remains = true;
+    }
+
+    /// Returns whether the files may hold anything of a name, given its session.
+    pub(super) fn is_needed(&self, session: Option<&StoredSession>) -> bool {
+        // The name of a session that retention has removed may be left too.
+        session.is_some() || self.has_remains
+    }
+
+    /// Notes that [`hide_session`] has been committed.
+    pub(super) fn on_session_hidden(&mut self) {
+        self.has_remains = false;
+        self.has_remains_in_log = true;
+    }
+
+    pub(super) fn on_scrub_step_committed(&mut self, index: &EventIndex) {
+        self.finished_scrubs += u64::from(!index.names().is_scrubbing());
+    }
+
+    pub(super) fn finished_scrubs(&self) -> u64 {
+        self.finished_scrubs
+    }
+
+    pub(super) fn has_remains_in_log(&self) -> bool {
+        self.has_remains_in_log
+    }
+
+    /// Notes that the write-ahead log is empty. An unfinished erasure will write remains to it again.
+    pub(super) fn on_log_truncated(&mut self, is_erasing: bool) {
+        self.has_remains_in_log = is_erasing;
+    }
+
+    /// Makes the next erasure of a session report its events again, because the client was told to repeat this one.
+    pub(super) fn remember_erasure_for_retry(&mut self, name: &str) {
+        self.half_erased.insert(0, name.into());
+        self.half_erased.truncate(HALF_ERASED_MAX);
+    }
+
+    /// Returns whether a client was told to repeat the erasure of a session, and forgets that.
+    pub(super) fn take_retry(&mut self, name: &str) -> bool {
+        self.half_erased.extract_if(.., |other| **other == *name).count() > 0
+    }
+}
+
+/// Deletes a session's row, and records the rest of the work.
+pub(super) fn hide_session(
+    connection: &Connection,
+    index: &mut EventIndex,
+    name: &str,
+    owner_at: impl Fn(u64) -> OwnerId,
+) -> HistoryResult<()> {
+    index.index_session(connection, name)?;
+    if let Some(session) = session_row(connection, name)? {
+        let (key, core) = owner_at(session.last_arrival());
+        let values = [session.id, session.digest.event_count(), session.last_arrival(), key, core.into()];
+        let replace = "REPLACE INTO erasure VALUES (?1, ?2, ?1 - 1, ?3, ?4, ?5)";
+        connection.execute(replace, values.map(u64::cast_signed))?;
+        index.delete_session(connection, &session)?;
+    }
+
+    index.names_mut().request_scrub();
+    Ok(())
+}
+
+/// Returns whether an erased session may have had an event above both `lowest` and its owner's `read_until`.
+pub(super) fn may_have_erased_unread_events(
+    connection: &Connection,
+    index: &EventIndex,
+    lowest: u64,
+    read_until: &dyn Fn(OwnerId) -> u64,
+) -> HistoryResult<bool> {
+    let select = "SELECT last_arrival, owner_key, owner_core FROM erasure WHERE last_arrival > ?1";
+    let mut statement = connection.prepare_cached(select)?;
+    let mut rows = statement.query([clamp_to_i64(lowest)])?;
+    let mut newest = 0;
+    while let Some(row) = rows.next()? {
+        let arrival = read_u64_column(row, 0)?;
+        newest = arrival.max(newest);
+        let owner = read_u64_column(row, 1).ok().zip(row.get(2).ok());
+        if arrival > owner.map_or(lowest, read_until) {
+            return Ok(true);
+        }
+    }
+    Ok(index.bounds().forgotten > newest.max(lowest))
+}
+
+/// Deletes the rows of the finished erasures whose events have expired.
+pub(super) fn delete_expired_erasures(connection: &Connection, index: &EventIndex) -> rusqlite::Result<()> {
+    let delete = "DELETE FROM erasure WHERE remaining IS NULL AND last_arrival <= ?1";
+    connection.prepare_cached(delete)?.execute([index.bounds().removed.cast_signed()]).map(drop)
+}
+
 /// An unfinished row of `erasure`.
 #[derive(Debug, Clone, Copy)]
-struct PendingErasure {
+pub(super) struct PendingErasure {
     session: u64,
     /// The events that have not been found yet. If the index lacks some, the segments are searched.
     remaining: u64,
@@ -35,143 +149,42 @@ struct PendingErasure {
     last_arrival: u64,
 }
 
-impl HistoryDatabase {
-    /// Hides a session from all queries. Returns whether it had stored events. They stay in the files while
-    /// [`HistoryDatabase::is_erasing`]. `owner_at` returns the session's owner at an arrival number.
-    pub(crate) fn begin_session_erasure(
-        &mut self,
-        name: &str,
-        owner_at: impl Fn(u64) -> OwnerId,
-    ) -> HistoryResult<bool> {
-        let session = self.in_read_transaction(|database| database.session(name))?;
-        // The name of a session that retention has removed may be left too.
-        if session.is_some() || self.has_remains {
-            self.commit_removal(|database| {
-                database.index_session(name)?;
-                if let Some(session) = database.session_row(name)? {
-                    let (key, core) = owner_at(session.last_arrival());
-                    let values = [session.id, session.digest.event_count(), session.last_arrival(), key, core.into()];
-                    let replace = "REPLACE INTO erasure VALUES (?1, ?2, ?1 - 1, ?3, ?4, ?5)";
-                    database.connection.execute(replace, values.map(u64::cast_signed))?;
-                    database.delete_session(&session)?;
-                }
-                database.needs_scrub = true;
-                Ok(())
-            })?;
-            self.cache.get_mut().clear();
-            self.has_remains = false;
-            self.has_remains_in_log = true;
-        }
-        let is_repeated = self.half_erased.extract_if(.., |other| **other == *name).count() > 0;
-        Ok(is_repeated || session.is_some_and(|session| session.has_events()))
-    }
-
-    /// Returns whether [`HistoryDatabase::run_removal_step`] has work left for an erasure.
-    pub(crate) fn is_erasing(&self) -> bool {
-        self.name_scrub_rounds_left() > 0
-    }
-
-    fn name_scrub_rounds_left(&self) -> u64 {
-        // After a rollback, one round may be in progress and another needed, whatever the fields say.
-        if self.is_stale { 2 } else { u64::from(self.scrub.is_some()) + u64::from(self.needs_scrub) }
-    }
-
-    /// Returns the round of scrubbing that covers all erasures that have begun.
-    pub(crate) fn scrub_round_covering_all_erasures(&self) -> u64 {
-        self.finished_scrubs + self.name_scrub_rounds_left()
-    }
-
-    /// Returns whether the erasures that `round` covers need only [`HistoryDatabase::finish_erasures`].
-    pub(crate) fn is_scrub_round_finished(&self, round: u64) -> bool {
-        round <= self.finished_scrubs || !self.is_erasing()
-    }
-
-    /// Takes the last step of the erasures that have been scrubbed.
-    pub(crate) fn finish_erasures(&mut self) -> HistoryResult<()> {
-        if self.has_remains_in_log {
-            self.truncate_wal()?;
-            self.has_remains_in_log = self.is_erasing();
-        }
-        Ok(())
-    }
-
-    /// Makes the next erasure of a session report its events again, because the client was told to repeat this one.
-    pub(crate) fn remember_erasure_for_retry(&mut self, name: &str) {
-        self.half_erased.insert(0, name.into());
-        self.half_erased.truncate(HALF_ERASED_MAX);
-    }
-
-    /// Returns whether the session with this id was erased. Its row in `erasure` stays until its events expire.
-    pub(super) fn is_erased(&self, id: u64) -> rusqlite::Result<bool> {
-        self.connection.prepare_cached("SELECT 1 FROM erasure WHERE session = ?1")?.exists([id.cast_signed()])
-    }
-
-    /// Returns whether a forgotten session may have had an event above both `lowest` and its owner's `read_until`.
-    pub(crate) fn may_have_dropped_unread_events(
-        &self,
-        lowest: u64,
-        read_until: &dyn Fn(OwnerId) -> u64,
-    ) -> HistoryResult<bool> {
-        // Only the sessions that retention has removed are forgotten without a row in `erasure`.
-        if self.bounds.removed.max(self.thinned.until) > lowest {
-            return Ok(true);
-        }
-        let select = "SELECT last_arrival, owner_key, owner_core FROM erasure WHERE last_arrival > ?1";
-        let mut statement = self.connection.prepare_cached(select)?;
-        let mut rows = statement.query([clamp_to_i64(lowest)])?;
-        let mut newest = 0;
-        while let Some(row) = rows.next()? {
-            let arrival = read_u64_column(row, 0)?;
-            newest = arrival.max(newest);
-            let owner = read_u64_column(row, 1).ok().zip(row.get(2).ok());
-            if arrival > owner.map_or(lowest, read_until) {
-                return Ok(true);
-            }
-        }
-        Ok(self.bounds.forgotten > newest.max(lowest))
-    }
-
-    /// Deletes the rows of the finished erasures whose events have expired.
-    pub(super) fn delete_expired_erasures(&self) -> rusqlite::Result<()> {
-        let delete = "DELETE FROM erasure WHERE remaining IS NULL AND last_arrival <= ?1";
-        self.connection.prepare_cached(delete)?.execute([self.bounds.removed.cast_signed()]).map(drop)
-    }
-
-    /// Overwrites some events of an erased session. Returns whether there was work.
-    pub(super) fn overwrite_next_erased_events(&mut self) -> HistoryResult<bool> {
+impl PendingErasure {
+    pub(super) fn load_next(connection: &Connection) -> rusqlite::Result<Option<Self>> {
         let select = "SELECT session, remaining, searched, last_arrival FROM erasure WHERE remaining IS NOT NULL";
-        let pending = self.connection.prepare_cached(select)?.query_row([], |row| {
+        let pending = connection.prepare_cached(select)?.query_row([], |row| {
             let number = |column| read_u64_column(row, column);
-            Ok(PendingErasure {
-                session: number(0)?,
-                remaining: number(1)?,
-                searched: number(2)?,
-                last_arrival: number(3)?,
-            })
+            Ok(Self { session: number(0)?, remaining: number(1)?, searched: number(2)?, last_arrival: number(3)? })
         });
-        let Some(mut erasure) = pending.optional()? else { return Ok(false) };
-        let amount = self.commit_removal(|database| {
-            let amount = match database.first_index_block(erasure.session, ScanOrder::After(None))? {
-                Some(block) => Some(database.overwrite_indexed_events(&mut erasure, &block)?),
-                None if erasure.remaining == 0 || erasure.searched >= erasure.last_arrival => None,
-                None => Some(database.overwrite_unindexed_events(&mut erasure)?),
-            };
-            let values = [Some(erasure.session), amount.map(|_| erasure.remaining), Some(erasure.searched)];
-            let update = "UPDATE erasure SET remaining = ?2, searched = ?3 WHERE session = ?1";
-            database.connection.prepare_cached(update)?.execute(values.map(|value| value.map(u64::cast_signed)))?;
-            database.delete_expired_erasures()?;
-            Ok(amount.unwrap_or_default())
-        })?;
-        self.add_removed_amount(RemovalCause::Erasure, amount);
-        Ok(true)
+        pending.optional()
+    }
+
+    /// Overwrites some of the session's events, and saves the progress.
+    pub(super) fn overwrite_next_events(
+        &mut self,
+        connection: &Connection,
+        index: &mut EventIndex,
+    ) -> HistoryResult<RemovedAmount> {
+        let amount = match index.blocks(connection).first_index_block(self.session, ScanOrder::After(None))? {
+            Some(block) => Some(self.overwrite_indexed_events(connection, index, &block)?),
+            None if self.remaining == 0 || self.searched >= self.last_arrival => None,
+            None => Some(self.overwrite_unindexed_events(connection, index)?),
+        };
+
+        let values = [Some(self.session), amount.map(|_| self.remaining), Some(self.searched)];
+        let update = "UPDATE erasure SET remaining = ?2, searched = ?3 WHERE session = ?1";
+        connection.prepare_cached(update)?.execute(values.map(|value| value.map(u64::cast_signed)))?;
+        delete_expired_erasures(connection, index)?;
+        Ok(amount.unwrap_or_default())
     }
 
     fn overwrite_indexed_events(
         &mut self,
-        erasure: &mut PendingErasure,
+        connection: &Connection,
+        index: &mut EventIndex,
         block: &IndexBlock,
     ) -> rusqlite::Result<RemovedAmount> {
-        let mut places = self.delete_block_and_return_entries(erasure.session, block)?;
+        let mut places = index.blocks(connection).delete_block_and_return_entries(self.session, block)?;
         let mut amount = RemovedAmount::default();
         let mut other_bytes = 0;
         let mut previous = 0;
@@ -180,8 +193,8 @@ impl HistoryDatabase {
         {
             // An expired event goes with its segment, for which the erasure waits.
             let mut found = 1;
-            if place.arrival > self.bounds.removed {
-                let own = self.overwrite_event(erasure.session, place.arrival, Some(place.identity))?;
+            if place.arrival > index.bounds().removed {
+                let own = self.overwrite_event(connection, index, place.arrival, Some(place.identity))?;
                 amount = amount + own;
                 found = own.events;
                 // The rows of other sessions on the same page are written too.
@@ -189,60 +202,54 @@ impl HistoryDatabase {
                 other_bytes += PAGE_BYTES.min(between.saturating_mul(own.bytes));
                 previous = place.arrival;
             }
-            erasure.remaining = erasure.remaining.wrapping_sub(found);
-            self.labels.on_event_removed(place.label);
+            self.remaining = self.remaining.wrapping_sub(found);
+            index.on_entry_deleted(&place);
         }
-        self.store_entries_as_blocks(erasure.session, &places)?;
+        index.blocks(connection).store_entries_as_blocks(self.session, &places)?;
         Ok(amount)
     }
 
     /// Continues the search for the events of a session whose index is damaged.
-    fn overwrite_unindexed_events(&self, erasure: &mut PendingErasure) -> rusqlite::Result<RemovedAmount> {
-        let next = erasure.searched.max(self.bounds.removed) + 1;
+    fn overwrite_unindexed_events(
+        &mut self,
+        connection: &Connection,
+        index: &EventIndex,
+    ) -> rusqlite::Result<RemovedAmount> {
+        let next = self.searched.max(index.bounds().removed) + 1;
         let mut amount = RemovedAmount::default();
-        erasure.searched = self.segments.keys().find(|first| **first > next).map_or(u64::MAX, |first| first - 1);
-        if let Some((first, _)) = self.segments.range(..=next).next_back() {
-            for (arrival, _) in self.next_rows_to_remove(&format!("event_{first}"), next.cast_signed())? {
-                erasure.searched = arrival.cast_unsigned();
-                amount = amount + self.overwrite_event(erasure.session, erasure.searched, None)?;
+        self.searched =
+            index.segments().tables().keys().find(|first| **first > next).map_or(u64::MAX, |first| first - 1);
+        if let Some((first, _)) = index.segments().tables().range(..=next).next_back() {
+            for (arrival, _) in next_rows_to_remove(connection, &format!("event_{first}"), next.cast_signed())? {
+                self.searched = arrival.cast_unsigned();
+                amount = amount + self.overwrite_event(connection, index, self.searched, None)?;
             }
         }
         Ok(amount)
     }
 
-    fn overwrite_event(&self, session: u64, arrival: u64, identity: Option<i64>) -> rusqlite::Result<RemovedAmount> {
-        let Some((first, _)) = self.segments.range(..=arrival).next_back() else { return Ok(RemovedAmount::default()) };
+    fn overwrite_event(
+        &self,
+        connection: &Connection,
+        index: &EventIndex,
+        arrival: u64,
+        identity: Option<i64>,
+    ) -> rusqlite::Result<RemovedAmount> {
+        let Some((first, _)) = index.segments().tables().range(..=arrival).next_back() else {
+            return Ok(RemovedAmount::default());
+        };
         // A damaged index must not erase another event, and one damaged column must not save this one.
         let update = format!(
             "UPDATE event_{first} SET json = zeroblob(length(json)), text_sum = ?2 \
              WHERE arrival = ?1 AND (session = ?3 OR identity = ?4) AND json != zeroblob(length(json))"
         );
-        let values = params![arrival.cast_signed(), ERASED_SUM, session.cast_signed(), identity];
-        if self.connection.prepare_cached(&update)?.execute(values)? == 0 {
+        let values = params![arrival.cast_signed(), ERASED_SUM, self.session.cast_signed(), identity];
+        if connection.prepare_cached(&update)?.execute(values)? == 0 {
             return Ok(RemovedAmount::default());
         }
         let select = format!("SELECT length(json) FROM event_{first} WHERE arrival = ?1");
-        let bytes = self
-            .connection
-            .prepare_cached(&select)?
-            .query_row([arrival.cast_signed()], |row| read_u64_column(row, 0))?;
+        let bytes =
+            connection.prepare_cached(&select)?.query_row([arrival.cast_signed()], |row| read_u64_column(row, 0))?;
         Ok(RemovedAmount { events: 1, bytes })
-    }
-
-    #[cfg(any(test, fuzzing))]
-    pub(crate) fn begin_erasure_with_default_owner(&mut self, name: &str) -> HistoryResult<bool> {
-        self.begin_session_erasure(name, |_| OwnerId::default())
-    }
-
-    /// Takes all steps of an erasure.
-    #[cfg(any(test, fuzzing))]
-    pub(crate) fn erase_session_to_completion(&mut self, name: &str) -> HistoryResult<bool> {
-        let had_events = self.begin_erasure_with_default_owner(name)?;
-        while self.run_removal_step()? {}
-        let result = self.finish_erasures();
-        if result.is_err() && had_events {
-            self.remember_erasure_for_retry(name);
-        }
-        result.map(|()| had_events)
     }
 }

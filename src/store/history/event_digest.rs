@@ -15,6 +15,12 @@ pub(super) struct EventDigest {
     counts: Vec<(LabelId, u64)>,
 }
 
+impl Default for EventDigest {
+    fn default() -> Self {
+        Self::EMPTY
+    }
+}
+
 impl EventDigest {
     /// The first arrival number of an empty group. It is the highest number that SQLite stores.
     pub(super) const NO_ARRIVAL: u64 = i64::MAX.cast_unsigned();

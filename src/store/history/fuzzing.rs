@@ -118,12 +118,12 @@ impl FuzzedHistory {
 
     fn corrupt_cell_and_check(&mut self, [table, row, column, bit]: [usize; 4]) -> HistoryResult<()> {
         self.check_reads_match_expected()?;
-        let segments = self.database.segments.keys().map(|first| format!("event_{first}"));
+        let segments = self.database.index.segments().tables().keys().map(|first| format!("event_{first}"));
         let tables: Vec<_> = segments.chain(TABLES.map(String::from)).collect();
         let table = &tables[table % tables.len()];
         let was_damaged = std::mem::replace(&mut self.is_damaged, true);
         damage_row(&self.database.connection, table, row, column, bit)?;
-        self.database.cache.get_mut().clear();
+        self.database.index.clear_row_cache();
         // Two changes can cancel out in a short checksum.
         if table.starts_with("event_") && !was_damaged {
             let is_complete = self.scan_event_identities()? == self.expected_event_identities(|_| true);

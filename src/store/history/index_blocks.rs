@@ -3,11 +3,11 @@
 //! The table `block` has each block's highest key and its digest. The entries are in `block_content`, so that skipping
 //! a block does not read them.
 
+use std::cell::Cell;
 use std::ops::ControlFlow::{self, Break, Continue};
 
-use rusqlite::{OptionalExtension, Params, params};
+use rusqlite::{Connection, OptionalExtension, Params, params};
 
-use super::HistoryDatabase;
 use super::blob_encoding::{BlobReader, BlobWriter, blob_column};
 use super::event_digest::{EventDigest, UNKNOWN_TIME};
 use super::rows::{IndexEntry, IndexKey, ScanOrder, StoredSession, clamp_to_i64, read_u64_column};
@@ -38,7 +38,14 @@ fn index_key_sql_parameters(session: u64, ((epoch, seq), arrival): IndexKey) -> 
     [session.cast_signed(), epoch, seq, clamp_to_i64(arrival)]
 }
 
-impl HistoryDatabase {
+/// Access to the tables `block` and `block_content`.
+pub(super) struct BlockTables<'a> {
+    pub(super) connection: &'a Connection,
+    /// Set when a block's entries are damaged.
+    pub(super) has_met_damage: &'a Cell<bool>,
+}
+
+impl BlockTables<'_> {
     /// Visits the blocks that may have keys in `order`. Returns whether all were visited.
     pub(super) fn visit_index_blocks(
         &self,

@@ -10,6 +10,8 @@ const SEGMENT_BYTES_MAX: u64 = 32 << 20;
 const SMALL_FILES_BYTES: u64 = 64 << 10;
 const LOG_BYTES_MAX: u64 = 16 << 20;
 const TOMBSTONE_BYTES_MAX: u64 = 16 << 20;
+/// About how many bytes one step of maintenance rewrites.
+pub(super) const STEP_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 256 << 10 };
 
 /// `AEP_HISTORY_BYTES` and `AEP_HISTORY_AGE`.
 #[derive(Debug, Clone, Copy)]

@@ -2,14 +2,9 @@
 
 use super::HistoryDatabase;
 use super::index::INDEX_LAG;
+use super::limits::STEP_BYTES;
 use super::rows::{HistoryResult, RemovalCause, RemovedAmount, read_u64_column};
 use super::schema::PAGE_BYTES;
-
-/// About how many bytes one step rewrites.
-pub(super) const STEP_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 256 << 10 };
-/// Publishers wait while at most this many bytes are copied or measured for each byte that they have written. Neither
-/// frees space, and one removal can need them for most of the history.
-const WORK_RATIO: u64 = 64;
 
 impl HistoryDatabase {
     /// Returns the size of the database file, and the bytes of it that are in use.
@@ -24,16 +19,16 @@ impl HistoryDatabase {
     /// database that has reached its size limit from growing.
     pub(crate) fn run_urgent_maintenance(&mut self) -> HistoryResult<()> {
         self.reload_if_stale()?;
-        while self.is_indexing_due(INDEX_LAG) {
-            self.in_write_transaction(Self::index_longest_waiting_sessions)?;
+        while self.index.is_indexing_due(INDEX_LAG) {
+            self.in_write_transaction(|database| database.index.index_longest_waiting_sessions(&database.connection))?;
         }
-        if self.unchecked_bytes >= self.limits.target_segment_bytes() / 16 {
-            let allowed = self.limits.used_bytes_max().max(self.checked_size);
-            let work_max = WORK_RATIO.saturating_mul(self.unchecked_bytes);
-            self.work_bytes = 0;
-            while self.file_and_used_bytes()?.1 > allowed && self.work_bytes < work_max && self.run_retention_step()? {}
-            self.checked_size = allowed.min(self.file_and_used_bytes()?.1);
-            self.unchecked_bytes = 0;
+
+        if let Some(allowed) = self.retention.begin_size_check(self.limits) {
+            while self.file_and_used_bytes()?.1 > allowed
+                && self.retention.has_work_budget()
+                && self.run_retention_step()?
+            {}
+            self.retention.end_size_check(allowed.min(self.file_and_used_bytes()?.1));
         }
         Ok(())
     }
@@ -44,13 +39,13 @@ impl HistoryDatabase {
         if self.is_erasing() {
             // An expired segment may hold events of an erased session, and the labels must be released before a scrub.
             // Overwriting comes first, because a full history under load nearly always has an expired segment.
-            if self.scrub.is_some()
+            if self.index.names().is_scrubbing()
                 || !(self.run_partial_eviction_step()?
                     || self.overwrite_next_erased_events()?
                     || self.delete_expired()?)
             {
-                self.commit_removal(Self::run_name_scrub_step)?;
-                self.finished_scrubs += u64::from(self.scrub.is_none());
+                self.commit_removal(|database| database.index.run_name_scrub_step(&database.connection))?;
+                self.erasure.on_scrub_step_committed(&self.index);
             }
             return Ok(true);
         }
@@ -59,8 +54,8 @@ impl HistoryDatabase {
     }
 
     /// Takes one step towards the limits. Returns whether there was any work.
-    pub(super) fn run_retention_step(&mut self) -> HistoryResult<bool> {
-        let lag = INDEX_LAG.min((self.bounds.last - self.bounds.removed) / 8);
+    fn run_retention_step(&mut self) -> HistoryResult<bool> {
+        let lag = INDEX_LAG.min((self.index.bounds().last - self.index.bounds().removed) / 8);
         Ok(self.run_partial_eviction_step()?
             || self.delete_expired()?
             || self.sweep_expired_entries(lag)?
@@ -79,10 +74,11 @@ impl HistoryDatabase {
     /// Writes some waiting index entries. Returns whether there were any.
     pub(crate) fn run_indexing_step(&mut self) -> HistoryResult<bool> {
         self.reload_if_stale()?;
-        if self.unindexed.is_empty() {
+        if self.index.is_fully_written() {
             Ok(false)
         } else {
-            self.commit_removal(Self::index_longest_waiting_sessions).map(|()| true)
+            self.commit_removal(|database| database.index.index_longest_waiting_sessions(&database.connection))
+                .map(|()| true)
         }
     }
 
@@ -108,7 +104,7 @@ impl HistoryDatabase {
         changes: impl FnOnce(&mut Self) -> HistoryResult<T>,
     ) -> HistoryResult<T> {
         self.truncate_wal_if_disk_low();
-        self.has_unsaved_bounds = true;
+        self.index.save_bounds_with_next_commit();
         self.in_write_transaction(changes)
     }
 

@@ -3,7 +3,6 @@
 use std::cell::RefCell;
 use std::ops::RangeInclusive;
 
-use super::HistoryDatabase;
 use super::event_digest::{EventDigest, UNKNOWN_TIME};
 use super::labels::{LabelId, LabelTable};
 use super::rows::IndexEntry;
@@ -57,19 +56,23 @@ pub(super) struct IndexMatcher<'a> {
     verdicts: RefCell<Vec<(LabelId, Option<bool>)>>,
 }
 
-impl HistoryDatabase {
-    pub(super) fn index_matcher<'a>(&'a self, query: &'a dyn IndexQuery, session: Option<&'a str>) -> IndexMatcher<'a> {
+impl<'a> IndexMatcher<'a> {
+    /// Creates a matcher that also rejects the arrival numbers up to `removed`.
+    pub(super) fn new(
+        query: &'a dyn IndexQuery,
+        session: Option<&'a str>,
+        labels: &'a LabelTable,
+        removed: u64,
+    ) -> Self {
         let until = session.map_or_else(
             || *query.last_wanted_arrival_range().end(),
             |name| query.last_wanted_arrival(name).unwrap_or(0),
         );
-        let arrivals = self.bounds.removed + 1..=until;
+        let arrivals = removed + 1..=until;
         let times = query.time_range();
-        IndexMatcher { query, labels: &self.labels, session, arrivals, times, verdicts: RefCell::default() }
+        Self { query, labels, session, arrivals, times, verdicts: RefCell::default() }
     }
-}
 
-impl IndexMatcher<'_> {
     fn label_match_if_known(&self, label: LabelId) -> Option<bool> {
         let mut verdicts = self.verdicts.borrow_mut();
         let index = verdicts.binary_search_by_key(&label, |(label, _)| *label).unwrap_or_else(|index| {

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use rusqlite::params;
 
 use super::HistoryDatabase;
+use super::index::ScannedEvent;
 use super::query::IndexQuery;
 use super::rows::{HistoryResult, IndexEntry, SortPosition, clamp_to_i64, read_u64_column};
-use super::scan_by_arrival::ScannedEvent;
 
 /// The rows that `spent_call` keeps. The oldest are deleted first.
 const SPENT_CALLS_MAX: i64 = 1024;
@@ -119,7 +119,7 @@ impl HistoryDatabase {
         let rows = select.query_map([], |row| {
             Ok(QuestionRow {
                 arrival: read_u64_column(row, 0)?,
-                session: self.session_name(read_u64_column(row, 1)?)?,
+                session: self.index.names().session_name(&self.connection, read_u64_column(row, 1)?)?,
                 placement: (row.get(2)?, row.get(3)?),
                 principal: read_u64_column(row, 4)?,
                 client: row.get(5)?,
@@ -133,7 +133,11 @@ impl HistoryDatabase {
     pub(crate) fn tool_calls_that_closed_questions(&self) -> HistoryResult<Vec<(Arc<str>, u64)>> {
         let mut select = self.connection.prepare("SELECT session, call FROM spent_call ORDER BY number")?;
         let rows = select.query_map([], |row| {
-            Ok(self.session_name(read_u64_column(row, 0)?)?.zip(Some(read_u64_column(row, 1)?)))
+            Ok(self
+                .index
+                .names()
+                .session_name(&self.connection, read_u64_column(row, 0)?)?
+                .zip(Some(read_u64_column(row, 1)?)))
         })?;
         Ok(rows.filter_map(Result::transpose).collect::<rusqlite::Result<_>>()?)
     }
@@ -143,20 +147,6 @@ impl HistoryDatabase {
             Ok(QuestionLoss { arrival: read_u64_column(row, 0)?, until_ms: read_u64_column(row, 1)? })
         })?;
         Ok(loss)
-    }
-
-    /// Returns why events up to [`ArrivalBounds::removed`](super::rows::ArrivalBounds::removed) were last removed.
-    pub(crate) fn last_removal(&self) -> StoreRemoval {
-        self.last_removal
-    }
-
-    /// Notes a removal. If it covers the recorded loss, that loss ends when its requests would have aged out.
-    pub(super) fn record_removal(&mut self, removal: StoreRemoval) -> HistoryResult<()> {
-        self.last_removal = removal;
-
-        let update = "UPDATE question_state SET lost_until_ms = ?2 WHERE lost_arrival <= ?1 AND lost_until_ms > ?2";
-        self.connection.execute(update, [self.bounds.removed, removal.aged_out_ms].map(clamp_to_i64))?;
-        Ok(())
     }
 
     /// Applies a change. This must run inside [`HistoryDatabase::in_write_transaction`].

@@ -75,7 +75,7 @@ impl HistoryDatabase {
         let is_imported = |line: &str| u64::from_str_radix(line, 16).is_ok_and(|process| imported.contains(&process));
         let has_loss = listed.is_empty() || !listed.lines().all(is_imported);
         if has_loss {
-            self.absence = DisabledRunStage::Uncommitted(self.bounds.last + 1);
+            self.absence = DisabledRunStage::Uncommitted(self.index.bounds().last + 1);
             self.apply_uncommitted_loss_to_bounds();
             let _deferred = self.in_write_transaction(|_| Ok(())).and_then(|()| self.sync());
         } else {
@@ -109,8 +109,8 @@ impl HistoryDatabase {
     /// Commits a loss that follows every stored event, so that all earlier cursors get a gap notice.
     pub(crate) fn commit_loss_after_last_event(&mut self) -> HistoryResult<()> {
         self.in_write_transaction(|database| {
-            database.raise_last_arrival_to(database.bounds.last + 1);
-            database.record_loss_up_to_arrival(database.bounds.last);
+            database.raise_last_arrival_to(database.index.bounds().last + 1);
+            database.record_loss_up_to_arrival(database.index.bounds().last);
             Ok(())
         })
     }

@@ -34,7 +34,7 @@ fn check_losses_and_remaining_events(database: &mut HistoryDatabase, published: 
         assert_eq!(session.removed_arrival, last_lost, "{name}");
         assert!(last_lost <= database.arrival_bounds().removed.max(database.partly_evicted_range().until));
         assert!(last_lost == 0 || !name.starts_with("light"), "{name} has lost an event");
-        assert!(database.thinning.is_some() || arrivals.ends_with(&found), "{name}");
+        assert!(database.retention.thinning_stage().is_some() || arrivals.ends_with(&found), "{name}");
         losers.extend((last_lost > 0).then(|| name.to_string()));
         retained.extend(found);
     }
@@ -47,7 +47,7 @@ fn check_losses_and_remaining_events(database: &mut HistoryDatabase, published: 
     assert_eq!(reported, losers);
     let mut scanned: Vec<u64> = read_by_arrival(database, 0, &ANY).into_iter().map(Option::unwrap).collect();
     // Until its segment is replaced, a scan can still find an event whose loss has been recorded.
-    scanned.retain(|arrival| database.thinning.is_none() || retained.contains(arrival));
+    scanned.retain(|arrival| database.retention.thinning_stage().is_none() || retained.contains(arrival));
     retained.sort_unstable();
     assert_eq!(scanned, retained);
     assert!(!database.take_found_damaged_event_flag());
@@ -124,7 +124,7 @@ fn an_erasure_at_any_step_of_partial_eviction_leaves_no_copy_in_the_files() {
         publish(&mut database, SESSIONS[5], 100, 0);
         (0..20).for_each(|_| _ = publish(&mut database, SESSIONS[0], 20_000, 0));
         database.limits.bytes = 1 << 19;
-        while database.thinning.is_none() {
+        while database.retention.thinning_stage().is_none() {
             assert_eq!(database.run_removal_step(), Ok(true));
         }
         (0..steps / 2).for_each(|_| _ = database.run_partial_eviction_step().unwrap());

@@ -74,7 +74,7 @@ fn schema_1_is_migrated_with_its_events() {
 #[test]
 fn an_event_that_was_damaged_before_the_migration_is_still_reported() {
     let intact = open_database(&unpack_released_database_fixture(""), LIMITS).unwrap();
-    let first = *intact.segments.keys().next().unwrap();
+    let first = *intact.index.segments().tables().keys().next().unwrap();
     let directory = unpack_released_database_fixture(&format!(
         "UPDATE event_{first} SET seq = 999 WHERE arrival - {first} IN (1, 3)"
     ));

@@ -5,7 +5,9 @@ mod indexes;
 mod migration;
 mod model;
 mod removal;
+mod rollback;
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -411,16 +413,4 @@ fn loss_from_a_run_without_history_applies_while_commits_fail_and_is_stored_late
     drop(database);
     let bounds = open_database(&directory, LIMITS).unwrap().arrival_bounds();
     assert_eq!((bounds.unattributed, bounds.last), (2, 3));
-}
-
-#[test]
-fn a_rollback_restores_the_session_count() {
-    let mut database = HistoryDatabase::in_memory(LIMITS);
-    append_event(&mut database, "stored", 0, "abc", 0).unwrap();
-    database.set_commits_failing(true);
-    append_event(&mut database, "refused", 0, "abc", 0).unwrap_err();
-    assert_eq!(database.session_count(), 1);
-    database.set_commits_failing(false);
-    append_event(&mut database, "refused", 0, "abc", 0).unwrap();
-    assert_eq!(database.session_count(), 2);
 }

@@ -34,9 +34,8 @@ fn an_erasure_is_atomic_and_continues_after_a_crash_at_every_step() {
     database.finish_erasures().unwrap();
     assert!(kept.len() > 55 && !files_contain(&directory, "secret"));
     assert_eq!(list_sessions(&database, &AllEventsQuery).len(), kept.len());
-    assert!(
-        list_sessions(&database, &AllEventsQuery).iter().all(|(_, name)| database.session_row(name).unwrap().is_some())
-    );
+    let has_row = |name: &str| index::session_row(&database.connection, name).unwrap().is_some();
+    assert!(list_sessions(&database, &AllEventsQuery).iter().all(|(_, name)| has_row(name)));
 }
 
 #[test]
@@ -46,7 +45,7 @@ fn an_erasure_also_wipes_expired_events_and_names_copied_by_another_erasure() {
     append_event(&mut database, "secret-name", 0, "secret-text", 0).unwrap();
     (0..60).for_each(|number| _ = append_event(&mut database, &format!("s{number}"), 0, "{}", 5000).unwrap());
     database.begin_erasure_with_default_owner("s9").unwrap();
-    while database.scrub.is_none() || count_rows(&database, "new_name") == 0 {
+    while !database.index.names().is_scrubbing() || count_rows(&database, "new_name") == 0 {
         database.run_removal_step().unwrap();
     }
     database.expire_by_age(7000).unwrap();
@@ -187,7 +186,10 @@ fn an_erasure_among_many_unsorted_session_names_writes_fewer_pages_than_names() 
     // Copying and deleting in random order would each write about one page per name.
     let pages = database.directory.file_bytes(LOG_FILE) / schema::PAGE_BYTES;
     assert!(pages < SESSIONS, "{pages} pages");
-    assert!((0..SESSIONS).all(|number| database.session_row(&name(number)).unwrap().is_some() == (number != 7)));
+    assert!(
+        (0..SESSIONS)
+            .all(|number| index::session_row(&database.connection, &name(number)).unwrap().is_some() == (number != 7))
+    );
 }
 
 #[test]
@@ -199,7 +201,7 @@ fn an_erasure_finishes_while_later_ones_keep_beginning() {
     let mut rounds = Vec::new();
     let mut finished = 0;
     while finished < 12 {
-        if rounds.is_empty() || database.scrub.is_some() {
+        if rounds.is_empty() || database.index.names().is_scrubbing() {
             assert_eq!(database.begin_erasure_with_default_owner(&name(rounds.len())), Ok(true));
             rounds.push(database.scrub_round_covering_all_erasures());
         }

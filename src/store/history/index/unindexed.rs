@@ -7,15 +7,18 @@
 
 use std::sync::Arc;
 
-use super::HistoryDatabase;
-use super::arrival_chunks::ChunkEntry;
-use super::event_digest::EventDigest;
-use super::rows::{HistoryResult, IncomingEvent, IndexEntry, NO_PLACEMENT, ScanOrder, StoredSession};
-use super::schema::corruption_error;
+use rusqlite::Connection;
+
+use super::EventIndex;
+use super::sessions::{session_row, update_session_row_after_append};
 use super::sessions_by_recency::ZONE_ARRIVALS;
+use crate::store::history::arrival_chunks::ChunkEntry;
+use crate::store::history::event_digest::EventDigest;
+use crate::store::history::rows::{HistoryResult, IncomingEvent, IndexEntry, NO_PLACEMENT, ScanOrder, StoredSession};
+use crate::store::history::schema::corruption_error;
 
 /// The most events that startup must read again after a crash.
-pub(super) const INDEX_LAG: u64 = if cfg!(test) { 24 } else { 128 << 10 };
+pub(crate) const INDEX_LAG: u64 = if cfg!(test) { 24 } else { 128 << 10 };
 /// Nor does startup read more than this many full segments, however large the events are.
 const SEGMENT_LAG: usize = 4;
 /// A session is indexed at once when it has this many waiting entries, because reads search them one by one.
@@ -72,13 +75,22 @@ impl UnindexedSession {
     }
 }
 
-impl HistoryDatabase {
+impl EventIndex {
+    /// Returns whether no entries wait in memory.
+    pub(crate) fn is_fully_written(&self) -> bool {
+        self.unindexed.is_empty()
+    }
+
+    pub(crate) fn has_waiting_entries(&self, session: &StoredSession) -> bool {
+        self.unindexed.contains_key(&session.name)
+    }
+
     pub(super) fn unindexed_entries(&self, session: &StoredSession) -> &[IndexEntry] {
         self.unindexed.get(&session.name).map_or(&[], |open| &open.waiting)
     }
 
     /// Returns whether an event is among the latest of its open session, or is stored at the same position.
-    pub(super) fn is_duplicate(&self, event: &IncomingEvent<'_>) -> rusqlite::Result<bool> {
+    pub(super) fn is_duplicate(&self, connection: &Connection, event: &IncomingEvent<'_>) -> rusqlite::Result<bool> {
         let Some(open) = self.unindexed.get(event.session) else { return Ok(false) };
         let is_same = |identity: i64, arrival: u64| identity == event.identity && arrival > self.bounds.removed;
         if open.waiting.iter().rev().take(RECENT_MAX).any(|own| is_same(own.identity, own.arrival)) {
@@ -86,7 +98,7 @@ impl HistoryDatabase {
         }
         if open.recent.contains(&event.identity) {
             let may_have_expired = open.session.digest.first_arrival() <= self.bounds.removed;
-            if !may_have_expired || self.recent_event_identities(&open.session)?.contains(&event.identity) {
+            if !may_have_expired || self.recent_event_identities(connection, &open.session)?.contains(&event.identity) {
                 return Ok(true);
             }
         }
@@ -95,22 +107,29 @@ impl HistoryDatabase {
         };
         let mut is_found = open.waiting.iter().any(|own| is_same(own.identity, own.arrival));
         let mut compared = 0;
-        self.visit_index_blocks(open.session.id, ScanOrder::Before(Some((position, u64::MAX))), &mut |block| {
-            if is_found || block.last.0 < position {
-                return Ok(false);
-            }
-            for place in self.block_entries(&block)?.iter().filter(|place| place.placement == position) {
-                is_found |= is_same(place.identity, place.arrival);
-                compared += 1;
-            }
-            Ok(compared < SAME_POSITION_MAX)
-        })?;
+        self.blocks(connection).visit_index_blocks(
+            open.session.id,
+            ScanOrder::Before(Some((position, u64::MAX))),
+            &mut |block| {
+                if is_found || block.last.0 < position {
+                    return Ok(false);
+                }
+                for place in
+                    self.blocks(connection).block_entries(&block)?.iter().filter(|place| place.placement == position)
+                {
+                    is_found |= is_same(place.identity, place.arrival);
+                    compared += 1;
+                }
+                Ok(compared < SAME_POSITION_MAX)
+            },
+        )?;
         Ok(is_found)
     }
 
     /// Makes an event's session ready for new entries, and creates it if it is new.
     pub(super) fn prepare_session_for_append(
         &mut self,
+        connection: &Connection,
         event: &IncomingEvent<'_>,
         arrival: u64,
     ) -> rusqlite::Result<()> {
@@ -118,28 +137,37 @@ impl HistoryDatabase {
         while self.open_bytes > OPEN_BYTES_MAX + OPEN_BYTES_MAX / 16
             && let Some(oldest) = self.index_queue.values().next().cloned()
         {
-            self.index_session(&oldest)?;
+            self.index_session(connection, &oldest)?;
         }
-        if let Some(session) = self.session_row(event.session)? {
-            return self.enqueue_for_indexing(session, arrival);
+        if let Some(session) = session_row(connection, event.session)? {
+            return self.enqueue_for_indexing(connection, session, arrival);
         }
         let mut session = StoredSession::new(arrival, event.session.into(), event.agent);
         session.principal = event.principal;
-        self.create_session(&mut session)?;
-        self.new_sessions += 1;
-        self.enqueue_for_indexing(session, arrival)
+        self.create_session(connection, &mut session)?;
+        self.kept.new_sessions += 1;
+        self.enqueue_for_indexing(connection, session, arrival)
     }
 
     /// Returns the identities of the latest retained events in a session's blocks.
-    fn recent_event_identities(&self, session: &StoredSession) -> rusqlite::Result<Box<[i64]>> {
+    fn recent_event_identities(
+        &self,
+        connection: &Connection,
+        session: &StoredSession,
+    ) -> rusqlite::Result<Box<[i64]>> {
         let mut recent = Vec::with_capacity(RECENT_MIN);
         let removed = self.bounds.removed;
         if session.last_arrival() > removed {
-            self.visit_index_blocks(session.id, ScanOrder::Before(None), &mut |block| {
+            self.blocks(connection).visit_index_blocks(session.id, ScanOrder::Before(None), &mut |block| {
                 if block.digest.last_arrival() <= removed {
                     return Ok(session.is_disordered);
                 }
-                let retained = self.block_entries(&block)?.into_iter().rev().filter(|place| place.arrival > removed);
+                let retained = self
+                    .blocks(connection)
+                    .block_entries(&block)?
+                    .into_iter()
+                    .rev()
+                    .filter(|place| place.arrival > removed);
                 recent.extend(retained.take(RECENT_MIN - recent.len()).map(|place| place.identity));
                 Ok(recent.len() < RECENT_MIN)
             })?;
@@ -147,8 +175,13 @@ impl HistoryDatabase {
         Ok(recent[..].into())
     }
 
-    fn enqueue_for_indexing(&mut self, session: StoredSession, queued_at: u64) -> rusqlite::Result<()> {
-        let recent = self.recent_event_identities(&session)?;
+    fn enqueue_for_indexing(
+        &mut self,
+        connection: &Connection,
+        session: StoredSession,
+        queued_at: u64,
+    ) -> rusqlite::Result<()> {
+        let recent = self.recent_event_identities(connection, &session)?;
         let name = Arc::clone(&session.name);
         let bytes =
             OPEN_SESSION_BYTES + name.len() + size_of_val(session.digest.label_counts()) + size_of_val(&*recent);
@@ -164,75 +197,84 @@ impl HistoryDatabase {
     }
 
     /// Returns an arrival number up to which every event is in a block.
-    pub(super) fn last_indexed_arrival(&self) -> u64 {
+    pub(crate) fn last_indexed_arrival(&self) -> u64 {
         self.index_queue.first_key_value().map_or(self.last_indexed_or_queued_arrival(), |(queued_at, _)| queued_at - 1)
     }
 
     /// Returns whether entries have waited for more than `lag` events or [`SEGMENT_LAG`] segments, or take too much
     /// memory.
-    pub(super) fn is_indexing_due(&self, lag: u64) -> bool {
+    pub(crate) fn is_indexing_due(&self, lag: u64) -> bool {
         let indexed = self.last_indexed_arrival();
         let entered = self.last_indexed_or_queued_arrival();
-        let lagging = self.segments.range(..=entered).nth_back(SEGMENT_LAG);
+        let lagging = self.segments.tables().range(..=entered).nth_back(SEGMENT_LAG);
         lagging.is_some_and(|(first, _)| indexed + 1 < *first)
             || entered - indexed > lag
             || self.open_bytes > OPEN_BYTES_MAX
     }
 
     /// Writes the entries of some of the sessions that have waited longest.
-    pub(super) fn index_longest_waiting_sessions(&mut self) -> HistoryResult<()> {
+    pub(crate) fn index_longest_waiting_sessions(&mut self, connection: &Connection) -> HistoryResult<()> {
         let mut cost = 0;
         while cost < STEP_ENTRIES
             && let Some(name) = self.index_queue.values().next().cloned()
         {
-            cost += SESSION_COST + self.index_session(&name)?;
+            cost += SESSION_COST + self.index_session(connection, &name)?;
         }
         Ok(())
     }
 
     /// Writes a session's waiting entries, if it has any. Returns how many entries that wrote.
-    pub(super) fn index_session(&mut self, name: &str) -> rusqlite::Result<usize> {
+    pub(crate) fn index_session(&mut self, connection: &Connection, name: &str) -> rusqlite::Result<usize> {
         let Some(UnindexedSession { mut session, waiting, queued_at, bytes, .. }) = self.unindexed.remove(name) else {
             return Ok(0);
         };
         self.index_queue.remove(&queued_at);
         self.open_bytes -= bytes;
-        self.has_unsaved_bounds = true;
+        self.kept.has_unsaved_bounds = true;
         waiting.iter().for_each(|place| self.labels.on_event_indexed(place.label));
         let zone = self.unsaved_zones.entry(session.last_arrival() / ZONE_ARRIVALS);
         zone.or_insert(EventDigest::EMPTY).extend_to_cover(&session.digest);
         if waiting.len() as u64 == session.digest.event_count() {
-            self.save_session(&mut session)?;
+            self.save_session(connection, &mut session)?;
         } else {
-            self.update_session_row_after_append(&session)?;
+            update_session_row_after_append(connection, &session)?;
         }
-        self.merge_index_entries(&session, waiting)
+        self.blocks(connection).merge_index_entries(&session, waiting)
     }
 
     /// Rebuilds the waiting entries from the events after `indexed_until`.
-    pub(super) fn load_unindexed_entries(&mut self, indexed_until: u64) -> rusqlite::Result<()> {
+    pub(super) fn load_unindexed_entries(
+        &mut self,
+        connection: &Connection,
+        indexed_until: u64,
+    ) -> rusqlite::Result<()> {
         let mut newest = Vec::new();
-        self.scan_segments(indexed_until, u64::MAX, &mut |row| {
+        self.segments.scan_segments(connection, indexed_until, u64::MAX, &mut |row| {
             // Without its session and position, an event's loss could not be reported to those who resume by position.
             let row = row.map_err(|_| corruption_error("one of the newest events is missing or unreadable"))?;
             newest.push((row.head.session, row.head.place));
             Ok(true)
         })?;
-        newest.into_iter().try_for_each(|(session, place)| self.reindex_event(session, place).map(drop))
+        newest.into_iter().try_for_each(|(session, place)| self.reindex_event(connection, session, place).map(drop))
     }
 
     /// Adds a stored event to the indexes that lack it. Returns its session's name if that must now be indexed.
-    pub(super) fn reindex_event(&mut self, session: u64, place: IndexEntry) -> rusqlite::Result<Option<Arc<str>>> {
+    pub(super) fn reindex_event(
+        &mut self,
+        connection: &Connection,
+        session: u64,
+        place: IndexEntry,
+    ) -> rusqlite::Result<Option<Arc<str>>> {
         let IndexEntry { arrival, label, time_ms, .. } = place;
         self.bounds.last = self.bounds.last.max(arrival);
-        self.last_stored = self.last_stored.max(arrival);
+        self.segments.raise_last_stored_to(arrival);
         self.chunk.add_entry_if_new(ChunkEntry { arrival, session, label }, time_ms);
-        let Some(name) = self.session_name(session)? else { return Ok(None) };
+        let Some(name) = self.names.session_name(connection, session)? else { return Ok(None) };
         if !self.unindexed.contains_key(&name) {
             let select = "SELECT 1 FROM session WHERE id = ?1 AND max(last_arrival, removed_arrival) < ?2";
-            let is_new = self.connection.prepare_cached(select)?.exists([session, arrival].map(u64::cast_signed))?;
-            if is_new && let Some(row) = self.session_row(&name)? {
-                self.enqueue_for_indexing(row, arrival)?;
+            let is_new = connection.prepare_cached(select)?.exists([session, arrival].map(u64::cast_signed))?;
+            if is_new && let Some(row) = session_row(connection, &name)? {
+                self.enqueue_for_indexing(connection, row, arrival)?;
             }
         }
         let Some(open) = self.unindexed.get_mut(&name) else { return Ok(None) };

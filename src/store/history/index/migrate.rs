@@ -4,13 +4,14 @@
 //! unfinished while the table `place` exists. Schema 2 did not record whose events it removed, so those losses are
 //! unattributed.
 
-use rusqlite::{OptionalExtension, Row};
+use rusqlite::{Connection, OptionalExtension, Row};
 
-use super::HistoryDatabase;
-use super::arrival_chunks::ChunkEntry;
-use super::checksum::StoredText;
-use super::index::INDEX_LAG;
-use super::rows::{HistoryResult, IndexEntry, NO_PLACEMENT, StoredSession, read_u64_column};
+use super::EventIndex;
+use super::unindexed::INDEX_LAG;
+use crate::store::history::arrival_chunks::ChunkEntry;
+use crate::store::history::checksum::StoredText;
+use crate::store::history::rows::{HistoryResult, IndexEntry, NO_PLACEMENT, StoredSession, read_u64_column};
+use crate::store::history::transaction::execute_statement;
 
 /// The sessions or events of one commit.
 const STEP_ROWS: usize = if cfg!(test) { 7 } else { 4096 };
@@ -18,49 +19,54 @@ const STEP_ROWS: usize = if cfg!(test) { 7 } else { 4096 };
 /// Returns the label of an event, given its JSON text.
 pub(crate) type EventLabeller<'a> = dyn FnMut(&[u8]) -> String + 'a;
 
-impl HistoryDatabase {
-    /// Takes one step of the migration. Returns whether there was any work.
-    pub(super) fn migrate_step(&mut self, label_of: &mut EventLabeller<'_>) -> HistoryResult<bool> {
-        let Some(done) = self.migrated_until else { return Ok(false) };
-        self.commit_removal(|database| {
-            if database.connection.table_exists(None, "old_session")? {
-                database.migrate_sessions()?;
-            } else if database.is_indexing_due(INDEX_LAG) || !database.migrate_events(done, label_of)? {
-                if database.unindexed.is_empty() {
-                    return Ok(database.end_migration()?);
-                }
-                database.index_longest_waiting_sessions()?;
-            }
-            Ok(())
-        })?;
-        Ok(true)
+impl EventIndex {
+    /// Returns the arrival number that an unfinished migration has reached.
+    pub(crate) fn migration_progress(&self) -> Option<u64> {
+        self.migrated_until
     }
 
-    /// Moves some sessions to the new tables, as they were before their first retained event.
-    fn migrate_sessions(&mut self) -> rusqlite::Result<()> {
-        let select = "SELECT id, name, agent, lowest_epoch, lowest_seq, removed_epoch, removed_seq, \
-                      removed_unsequenced FROM old_session ORDER BY id LIMIT 1";
-        for _ in 0..STEP_ROWS {
-            let next = self
-                .connection
-                .prepare_cached(select)?
-                .query_row([], |row| self.decode_legacy_session(row))
-                .optional()?;
-            let Some(mut session) = next else { return self.connection.execute_batch("DROP TABLE old_session") };
-            self.create_session(&mut session)?;
-            let delete = "DELETE FROM old_session WHERE id = ?1";
-            self.connection.prepare_cached(delete)?.execute([session.id.cast_signed()])?;
+    /// Takes one step of a migration that has reached the arrival number `done`.
+    pub(crate) fn migrate_next_rows(
+        &mut self,
+        connection: &Connection,
+        done: u64,
+        label_of: &mut EventLabeller<'_>,
+    ) -> HistoryResult<()> {
+        if connection.table_exists(None, "old_session")? {
+            self.migrate_sessions(connection)?;
+        } else if self.is_indexing_due(INDEX_LAG) || !self.migrate_events(connection, done, label_of)? {
+            if self.unindexed.is_empty() {
+                return Ok(self.end_migration(connection)?);
+            }
+            self.index_longest_waiting_sessions(connection)?;
         }
         Ok(())
     }
 
-    fn decode_legacy_session(&self, row: &Row<'_>) -> rusqlite::Result<StoredSession> {
+    /// Moves some sessions to the new tables, as they were before their first retained event.
+    fn migrate_sessions(&mut self, connection: &Connection) -> rusqlite::Result<()> {
+        let select = "SELECT id, name, agent, lowest_epoch, lowest_seq, removed_epoch, removed_seq, \
+                      removed_unsequenced FROM old_session ORDER BY id LIMIT 1";
+        for _ in 0..STEP_ROWS {
+            let next = connection
+                .prepare_cached(select)?
+                .query_row([], |row| self.decode_legacy_session(connection, row))
+                .optional()?;
+            let Some(mut session) = next else { return connection.execute_batch("DROP TABLE old_session") };
+            self.create_session(connection, &mut session)?;
+            let delete = "DELETE FROM old_session WHERE id = ?1";
+            connection.prepare_cached(delete)?.execute([session.id.cast_signed()])?;
+        }
+        Ok(())
+    }
+
+    fn decode_legacy_session(&self, connection: &Connection, row: &Row<'_>) -> rusqlite::Result<StoredSession> {
         let mut session = StoredSession::new(read_u64_column(row, 0)?, row.get(1)?, read_u64_column(row, 2)?);
         session.lowest = (row.get(3)?, row.get(4)?);
         session.removed = row.get::<_, Option<i64>>(5)?.zip(row.get(6)?).zip(row.get(7)?);
         if session.id <= self.bounds.removed {
             let select = format!("SELECT {} FROM place WHERE session = ?1 AND arrival <= ?2", IndexEntry::COLUMNS);
-            let mut statement = self.connection.prepare_cached(&select)?;
+            let mut statement = connection.prepare_cached(&select)?;
             let values = [session.id, self.bounds.removed].map(u64::cast_signed);
             for place in statement.query_map(values, IndexEntry::from_row)? {
                 let place = place?;
@@ -73,11 +79,16 @@ impl HistoryDatabase {
     }
 
     /// Indexes some events after `done`. Returns whether there were any.
-    fn migrate_events(&mut self, mut done: u64, label_of: &mut EventLabeller<'_>) -> rusqlite::Result<bool> {
+    fn migrate_events(
+        &mut self,
+        connection: &Connection,
+        mut done: u64,
+        label_of: &mut EventLabeller<'_>,
+    ) -> rusqlite::Result<bool> {
         let mut events = Vec::new();
         let mut bytes = 0;
         let begun = done;
-        self.scan_segments(done, u64::MAX, &mut |row| {
+        self.segments.scan_segments(connection, done, u64::MAX, &mut |row| {
             match row.map(|row| (row.head, row.verified_text())) {
                 Ok((_, StoredText::Erased)) => {}
                 Ok((head, StoredText::Damaged)) => events.push((head.session, head.place, String::new())),
@@ -85,16 +96,16 @@ impl HistoryDatabase {
                     bytes += json.len();
                     events.push((head.session, head.place, label_of(json)));
                 }
-                Err(until) => events.extend(self.entries_for_damaged_rows(done, until)?),
+                Err(until) => events.extend(self.entries_for_damaged_rows(connection, done, until)?),
             }
             done = row.map_or_else(|until| until, |row| row.head.place.arrival);
             Ok(events.len() < STEP_ROWS && bytes < STEP_ROWS << 10)
         })?;
         for (session, place, label) in events {
-            self.start_new_chunk_if_full()?;
+            self.chunk.start_new_chunk_if_full(connection)?;
             let label = self.labels.intern(&label);
-            if let Some(full) = self.reindex_event(session, IndexEntry { label, ..place })? {
-                self.index_session(&full)?;
+            if let Some(full) = self.reindex_event(connection, session, IndexEntry { label, ..place })? {
+                self.index_session(connection, &full)?;
             }
         }
         self.bounds.last = self.bounds.last.max(done);
@@ -103,10 +114,15 @@ impl HistoryDatabase {
     }
 
     /// Returns entries for the damaged rows in `(after, until]`, so that reads continue to report them.
-    fn entries_for_damaged_rows(&self, after: u64, until: u64) -> rusqlite::Result<Vec<(u64, IndexEntry, String)>> {
+    fn entries_for_damaged_rows(
+        &self,
+        connection: &Connection,
+        after: u64,
+        until: u64,
+    ) -> rusqlite::Result<Vec<(u64, IndexEntry, String)>> {
         // Only a damaged file needs this index.
-        self.execute_statement("CREATE INDEX IF NOT EXISTS place_by_arrival ON place (arrival)")?;
-        let mut statement = self.connection.prepare_cached(&format!(
+        execute_statement(connection, "CREATE INDEX IF NOT EXISTS place_by_arrival ON place (arrival)")?;
+        let mut statement = connection.prepare_cached(&format!(
             "SELECT {}, session FROM place INDEXED BY place_by_arrival \
              WHERE arrival > ?1 AND arrival <= ?2 ORDER BY arrival",
             IndexEntry::COLUMNS
@@ -118,10 +134,10 @@ impl HistoryDatabase {
         listed.chain([Ok((session, IndexEntry { arrival, ..IndexEntry::default() }, String::new()))]).collect()
     }
 
-    fn end_migration(&mut self) -> rusqlite::Result<()> {
+    fn end_migration(&mut self, connection: &Connection) -> rusqlite::Result<()> {
         self.migrated_until = None;
-        self.save_newest_chunk()?;
+        self.chunk.write_chunk_row(connection)?;
         // The table holds no text, and overwriting it would pass all of its pages through the log at once.
-        self.connection.execute_batch("PRAGMA secure_delete = FAST; DROP TABLE place; PRAGMA secure_delete = ON")
+        connection.execute_batch("PRAGMA secure_delete = FAST; DROP TABLE place; PRAGMA secure_delete = ON")
     }
 }

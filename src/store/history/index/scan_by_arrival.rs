@@ -4,11 +4,11 @@ use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
 use std::collections::{BinaryHeap, HashMap};
 
-use super::HistoryDatabase;
-use super::arrival_chunks::CHUNK_EVENTS;
-use super::checksum::StoredText;
-use super::query::{IndexMatcher, IndexQuery};
-use super::rows::{HistoryResult, IndexEntry, StoredSession};
+use super::read::IndexReader;
+use crate::store::history::arrival_chunks::CHUNK_EVENTS;
+use crate::store::history::checksum::StoredText;
+use crate::store::history::query::{IndexMatcher, IndexQuery};
+use crate::store::history::rows::{HistoryResult, IndexEntry, StoredSession};
 
 /// Sessions that have less than one in this many events are read through their blocks instead of the chunks.
 const SPARSE_RATIO: u64 = if cfg!(test) { 2 } else { 64 };
@@ -26,9 +26,9 @@ pub(crate) enum ScannedEvent<'a> {
     Missing(u64),
 }
 
-type ScanVisitor<'a> = dyn FnMut(ScannedEvent<'_>) -> bool + 'a;
+pub(crate) type ScanVisitor<'a> = dyn FnMut(ScannedEvent<'_>) -> bool + 'a;
 
-impl HistoryDatabase {
+impl IndexReader<'_> {
     /// Visits the wanted events above `after`, until `visit` returns false. Returns whether all were visited.
     pub(crate) fn scan_events_by_arrival(
         &self,
@@ -36,8 +36,8 @@ impl HistoryDatabase {
         query: &dyn IndexQuery,
         visit: &mut ScanVisitor<'_>,
     ) -> HistoryResult<bool> {
-        let mut after = after.max(self.bounds.removed);
-        let mut until = self.bounds.last.min(*query.last_wanted_arrival_range().end());
+        let mut after = after.max(self.index.bounds.removed);
+        let mut until = self.index.bounds.last.min(*query.last_wanted_arrival_range().end());
         if until.saturating_sub(after) > 2 * CHUNK_EVENTS as u64
             && let Some(mut sessions) = self.sessions_named_by_query(query)?
         {
@@ -66,29 +66,37 @@ impl HistoryDatabase {
         let matcher = self.index_matcher(query, None);
         let mut untils = HashMap::new();
         let mut is_finished = false;
-        self.visit_chunks(after, &matcher, &mut |entries, end| {
-            let mut cost = if entries.is_empty() { 1 } else { DECODING_COST };
-            for entry in entries.iter().filter(|entry| entry.arrival <= until && matcher.may_match_label(entry.label)) {
-                let own_until = match untils.entry(entry.session) {
-                    Entry::Occupied(known) => *known.get(),
-                    Entry::Vacant(vacant) => {
-                        cost += 1;
-                        *vacant.insert(self.arrival_limit_for_session(entry.session, query)?)
+        self.index.chunk.visit_chunks(
+            self.connection,
+            &self.index.segments,
+            after,
+            &matcher,
+            &mut |entries, end| {
+                let mut cost = if entries.is_empty() { 1 } else { DECODING_COST };
+                for entry in
+                    entries.iter().filter(|entry| entry.arrival <= until && matcher.may_match_label(entry.label))
+                {
+                    let own_until = match untils.entry(entry.session) {
+                        Entry::Occupied(known) => *known.get(),
+                        Entry::Vacant(vacant) => {
+                            cost += 1;
+                            *vacant.insert(self.arrival_limit_for_session(entry.session, query)?)
+                        }
+                    };
+                    if Some(entry.arrival) <= own_until && !self.visit_event_row(entry.session, entry.arrival, visit)? {
+                        return Ok(false);
                     }
-                };
-                if Some(entry.arrival) <= own_until && !self.visit_event_row(entry.session, entry.arrival, visit)? {
-                    return Ok(false);
                 }
-            }
-            is_finished = end >= until;
-            Ok(!is_finished && visit(ScannedEvent::Skipped { arrival: end, cost }))
-        })?;
+                is_finished = end >= until;
+                Ok(!is_finished && visit(ScannedEvent::Skipped { arrival: end, cost }))
+            },
+        )?;
         Ok(is_finished)
     }
 
     /// Returns the last arrival number to read of the session with this id.
     fn arrival_limit_for_session(&self, id: u64, query: &dyn IndexQuery) -> rusqlite::Result<Option<u64>> {
-        Ok(match self.session_name(id)? {
+        Ok(match self.index.names.session_name(self.connection, id)? {
             Some(name) => query.last_wanted_arrival(&name),
             None if self.is_erased(id)? => None,
             None => Some(u64::MAX),
@@ -96,12 +104,12 @@ impl HistoryDatabase {
     }
 
     fn visit_event_row(&self, session: u64, arrival: u64, visit: &mut ScanVisitor<'_>) -> rusqlite::Result<bool> {
-        let name = self.session_name(session)?;
+        let name = self.index.names.session_name(self.connection, session)?;
         self.read_row(session, arrival, |row| match (row, name) {
             (Some((_, StoredText::Erased)), _) => visit(ScannedEvent::Skipped { arrival, cost: 2 }),
             (Some((place, text)), Some(name)) => visit(ScannedEvent::Wanted(&name, place, text)),
             _ => {
-                self.has_met_damage.set(true);
+                self.index.kept.has_met_damage.set(true);
                 visit(ScannedEvent::Missing(arrival))
             }
         })
@@ -154,11 +162,13 @@ impl HistoryDatabase {
         after: u64,
         matcher: &IndexMatcher<'_>,
     ) -> rusqlite::Result<(Vec<IndexEntry>, u64)> {
-        let (places, end) =
-            match self.first_block_after_arrival(session.id, after, |digest| matcher.may_match_digest(digest))? {
-                Some(block) => (self.block_entries(&block)?, block.last.1),
-                None => (self.unindexed_entries(session).to_vec(), u64::MAX),
-            };
+        let (places, end) = match self
+            .blocks()
+            .first_block_after_arrival(session.id, after, |digest| matcher.may_match_digest(digest))?
+        {
+            Some(block) => (self.blocks().block_entries(&block)?, block.last.1),
+            None => (self.index.unindexed_entries(session).to_vec(), u64::MAX),
+        };
         Ok((
             places
                 .iter()
@@ -168,5 +178,10 @@ impl HistoryDatabase {
                 .collect(),
             end,
         ))
+    }
+
+    /// Returns whether the session with this id was erased. Its row in `erasure` stays until its events expire.
+    fn is_erased(&self, id: u64) -> rusqlite::Result<bool> {
+        self.connection.prepare_cached("SELECT 1 FROM erasure WHERE session = ?1")?.exists([id.cast_signed()])
     }
 }

@@ -3,18 +3,29 @@
 //! Entries are deleted late and in bulk, for the reason that they are written in bulk. Until then, a query corrects a
 //! session's summary itself. The row of a session without events stays as its *tombstone*.
 
-use rusqlite::{OptionalExtension, Params};
+use rusqlite::Connection;
 
-use super::HistoryDatabase;
-use super::event_digest::EventDigest;
-use super::index_blocks::IndexBlock;
-use super::query::IndexQuery;
-use super::rows::{HistoryResult, IndexEntry, ScanOrder, StoredSession, clamp_to_i64, select_sessions};
+use super::EventIndex;
+use super::read::IndexReader;
+use super::sessions::query_first_session;
+use crate::store::history::event_digest::EventDigest;
+use crate::store::history::index_blocks::IndexBlock;
+use crate::store::history::query::IndexQuery;
+use crate::store::history::rows::{HistoryResult, IndexEntry, ScanOrder, StoredSession, clamp_to_i64, select_sessions};
 
 /// The sessions and blocks that one commit rewrites.
 const STEP_ROWS: usize = if cfg!(test) { 3 } else { 32 };
 /// A search for losses ignores the patterns of a query that has more than this many.
 const PATTERNS_MAX: usize = 4096;
+
+/// What a sweep deletes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Sweep {
+    /// The expired entries of the sessions whose first arrival number is at most `until`.
+    ExpiredEntries { until: u64 },
+    /// The oldest tombstones, while all of them take more than `bytes_max`.
+    Tombstones { bytes_max: u64 },
+}
 
 /// Takes an expired event out of its session's summary.
 fn subtract_expired_event(session: &mut StoredSession, place: &IndexEntry) {
@@ -23,7 +34,7 @@ fn subtract_expired_event(session: &mut StoredSession, place: &IndexEntry) {
     session.removed_arrival = session.removed_arrival.max(place.arrival);
 }
 
-impl HistoryDatabase {
+impl IndexReader<'_> {
     /// Returns up to `count` of a session's blocks with an entry up to `until`, and the others' first arrival number.
     fn blocks_with_expired_entries(
         &self,
@@ -33,7 +44,7 @@ impl HistoryDatabase {
     ) -> rusqlite::Result<(Vec<IndexBlock>, u64)> {
         let mut expired = Vec::new();
         let mut first = EventDigest::NO_ARRIVAL;
-        self.visit_index_blocks(session.id, ScanOrder::After(None), &mut |block| {
+        self.blocks().visit_index_blocks(session.id, ScanOrder::After(None), &mut |block| {
             if block.digest.first_arrival() <= until && expired.len() < count {
                 expired.push(block);
                 return Ok(true);
@@ -46,7 +57,7 @@ impl HistoryDatabase {
 
     /// Corrects a session's summary for the expired events that are still in its index.
     pub(super) fn session_without_expired_events(&self, mut session: StoredSession) -> rusqlite::Result<StoredSession> {
-        let removed = self.bounds.removed;
+        let removed = self.index.bounds.removed;
         if session.digest.first_arrival() > removed {
             return Ok(session);
         }
@@ -64,7 +75,7 @@ impl HistoryDatabase {
             // The next block has an expired entry too, so a block with a lower placement cannot hold the highest one.
             let is_highest = |next: &IndexBlock| next.digest.last_arrival() > removed || next.last.0 == block.last.0;
             if block.digest.last_arrival() > removed || blocks.get(index + 1).is_none_or(is_highest) {
-                correct(&mut session, &self.block_entries(block)?);
+                correct(&mut session, &self.blocks().block_entries(block)?);
             } else {
                 block
                     .digest
@@ -74,7 +85,7 @@ impl HistoryDatabase {
                 session.removed_arrival = session.removed_arrival.max(block.digest.last_arrival());
             }
         }
-        let waiting = self.unindexed_entries(&session);
+        let waiting = self.index.unindexed_entries(&session);
         correct(&mut session, waiting);
         session.digest.set_first_arrival(first);
         Ok(session)
@@ -87,7 +98,7 @@ impl HistoryDatabase {
         query: &dyn IndexQuery,
         visit: &mut dyn FnMut(&StoredSession) -> HistoryResult<bool>,
     ) -> HistoryResult<()> {
-        let removed = self.bounds.removed;
+        let removed = self.index.bounds.removed;
         let mut offer = |session: &StoredSession| {
             let may_have_lost = session.removed_arrival > after || session.digest.first_arrival() <= removed;
             if !may_have_lost || session.last_arrival() <= after || query.last_wanted_arrival(&session.name).is_none() {
@@ -119,88 +130,73 @@ impl HistoryDatabase {
             let mut statement = self.connection.prepare_cached(select)?;
             for session in statement.query_map([after, removed].map(clamp_to_i64), StoredSession::from_row)? {
                 let session = session?;
-                if !self.unindexed.contains_key(&session.name) && !offer(&session)? {
+                if !self.index.has_waiting_entries(&session) && !offer(&session)? {
                     return Ok(());
                 }
             }
         }
         Ok(())
     }
+}
 
-    /// Deletes the expired entries of some sessions whose oldest is at least `lag` events behind the removed ones.
-    /// Returns whether there were any.
-    pub(super) fn sweep_expired_entries(&mut self, lag: u64) -> HistoryResult<bool> {
-        // A damaged, negative number does not show that anything has expired.
-        let select = select_sessions!("first_arrival BETWEEN 0 AND ?1 ORDER BY first_arrival LIMIT 1");
-        let until = self.bounds.removed.saturating_sub(lag).cast_signed();
-        self.update_sessions_in_one_commit(
-            |database| database.query_first_session(select, [until]),
-            |database, session| database.delete_expired_session_entries(session, database.bounds.removed),
-        )
-    }
-
-    /// Deletes some of the oldest tombstones if they exceed their limit. Returns whether it did.
-    pub(super) fn drop_tombstones_over_limit(&mut self) -> HistoryResult<bool> {
-        let select = select_sessions!("last_arrival = 0 AND removed_arrival > 0 ORDER BY removed_arrival LIMIT 1");
-        let oldest = |database: &Self| {
-            let is_full = database.tombstone_bytes > database.limits.tombstone_bytes_max();
-            if is_full { database.query_first_session(select, []) } else { Ok(None) }
-        };
-        self.update_sessions_in_one_commit(oldest, |database, session| database.delete_session(&session).map(|()| 1))
-    }
-
-    pub(super) fn query_first_session(
+impl EventIndex {
+    pub(crate) fn next_session_to_sweep(
         &self,
-        select: &str,
-        values: impl Params,
+        connection: &Connection,
+        sweep: Sweep,
     ) -> rusqlite::Result<Option<StoredSession>> {
-        self.connection.prepare_cached(select)?.query_row(values, StoredSession::from_row).optional()
+        match sweep {
+            Sweep::ExpiredEntries { until } => {
+                // A damaged, negative number does not show that anything has expired.
+                let select = select_sessions!("first_arrival BETWEEN 0 AND ?1 ORDER BY first_arrival LIMIT 1");
+                query_first_session(connection, select, [until.cast_signed()])
+            }
+            Sweep::Tombstones { bytes_max } if self.tombstone_bytes > bytes_max => {
+                let select =
+                    select_sessions!("last_arrival = 0 AND removed_arrival > 0 ORDER BY removed_arrival LIMIT 1");
+                query_first_session(connection, select, [])
+            }
+            Sweep::Tombstones { .. } => Ok(None),
+        }
     }
 
-    /// Applies `change`, which returns the rows that it wrote, to the sessions from `next` in one short commit.
-    fn update_sessions_in_one_commit(
-        &mut self,
-        next: impl Fn(&Self) -> rusqlite::Result<Option<StoredSession>>,
-        change: fn(&mut Self, StoredSession) -> rusqlite::Result<usize>,
-    ) -> HistoryResult<bool> {
-        if next(self)?.is_none() {
-            return Ok(false);
+    /// Sweeps one commit's worth of sessions.
+    pub(crate) fn sweep_sessions(&mut self, connection: &Connection, sweep: Sweep) -> HistoryResult<()> {
+        let mut rows = 0;
+        while rows < STEP_ROWS
+            && let Some(session) = self.next_session_to_sweep(connection, sweep)?
+        {
+            rows += match sweep {
+                _ if self.has_waiting_entries(&session) => self.index_session(connection, &session.name).map(|_| 1)?,
+                Sweep::ExpiredEntries { .. } => {
+                    self.delete_expired_session_entries(connection, session, self.bounds.removed)?
+                }
+                Sweep::Tombstones { .. } => self.delete_session(connection, &session).map(|()| 1)?,
+            };
         }
-        self.has_remains = true;
-        self.commit_removal(|database| {
-            let mut rows = 0;
-            while rows < STEP_ROWS
-                && let Some(session) = next(database)?
-            {
-                rows += if database.unindexed.contains_key(&session.name) {
-                    database.index_session(&session.name).map(|_| 1)?
-                } else {
-                    change(database, session)?
-                };
-            }
-            Ok(true)
-        })
+        Ok(())
     }
 
     /// Deletes some of a session's entries up to `until`. Returns the rows that it wrote.
-    pub(super) fn delete_expired_session_entries(
+    pub(crate) fn delete_expired_session_entries(
         &mut self,
+        connection: &Connection,
         mut session: StoredSession,
         until: u64,
     ) -> rusqlite::Result<usize> {
-        let (blocks, mut first) = self.blocks_with_expired_entries(&session, until, STEP_ROWS)?;
+        let (blocks, mut first) = self.reader(connection).blocks_with_expired_entries(&session, until, STEP_ROWS)?;
         for block in &blocks {
-            let mut places = self.delete_block_and_return_entries(session.id, block)?;
+            let mut places = self.blocks(connection).delete_block_and_return_entries(session.id, block)?;
             for place in places.extract_if(.., |place| place.arrival <= until) {
                 subtract_expired_event(&mut session, &place);
                 self.labels.on_event_removed(place.label);
             }
             first = places.iter().map(|place| place.arrival).fold(first, u64::min);
-            self.store_entries_as_blocks(session.id, &places)?;
+            self.blocks(connection).store_entries_as_blocks(session.id, &places)?;
         }
         session.digest.set_first_arrival(first);
         session.is_disordered &= session.has_events();
-        self.save_session(&mut session)?;
+        self.save_session(connection, &mut session)?;
         Ok(1 + blocks.len())
     }
 }

@@ -6,15 +6,13 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use rusqlite::{OptionalExtension, params};
+use super::read::IndexReader;
+use crate::store::history::blob_encoding::blob_column;
+use crate::store::history::event_digest::EventDigest;
+use crate::store::history::query::IndexQuery;
+use crate::store::history::rows::{HistoryResult, StoredSession, clamp_to_i64, read_u64_column, select_sessions};
 
-use super::HistoryDatabase;
-use super::blob_encoding::blob_column;
-use super::event_digest::EventDigest;
-use super::query::IndexQuery;
-use super::rows::{HistoryResult, StoredSession, clamp_to_i64, read_u64_column, select_sessions};
-
-pub(super) const ZONE_ARRIVALS: u64 = if cfg!(test) { 8 } else { 4096 };
+pub(crate) const ZONE_ARRIVALS: u64 = if cfg!(test) { 8 } else { 4096 };
 /// The work after which a search pauses, in skipped zones.
 const SEARCH_COST_MAX: u64 = if cfg!(test) { 24 } else { 4096 };
 /// The cost of examining a session. Each [`NAME_BYTES_PER_COST`] bytes of its name add one.
@@ -25,7 +23,7 @@ const QUEUE_BYTES_MAX: usize = if cfg!(test) { 160 } else { 32 << 10 };
 const QUEUED_BYTES: usize = 48;
 
 /// Session names with their ranks, the highest first.
-type RankedNames = Vec<(u64, Arc<str>)>;
+pub(crate) type RankedNames = Vec<(u64, Arc<str>)>;
 
 /// The progress of a search for the sessions with the lowest ranks.
 #[derive(Debug, Clone, Copy)]
@@ -59,20 +57,7 @@ impl OldestSessionsSearch {
     }
 }
 
-impl HistoryDatabase {
-    /// Adds the sessions that this transaction has indexed to their zones.
-    pub(super) fn save_arrival_zone_digests(&mut self) -> rusqlite::Result<()> {
-        while let Some((zone, mut digest)) = self.unsaved_zones.pop_first() {
-            let mut select = self.connection.prepare_cached("SELECT digest FROM zone WHERE number = ?1")?;
-            let stored =
-                select.query_row([zone.cast_signed()], |row| Ok(decode_arrival_zone_digest(blob_column(row, 0), zone)));
-            digest.extend_to_cover(&stored.optional()?.unwrap_or(EventDigest::EMPTY));
-            let mut replace = self.connection.prepare_cached("REPLACE INTO zone VALUES (?1, ?2)")?;
-            replace.execute(params![zone.cast_signed(), digest.pack(zone)])?;
-        }
-        Ok(())
-    }
-
+impl IndexReader<'_> {
     /// Lists up to `count` sessions whose last arrival number is below `before`. Also returns the number below which
     /// the list continues, unless it is complete.
     pub(crate) fn latest_sessions(
@@ -86,9 +71,9 @@ impl HistoryDatabase {
         let mut reached = None;
         let selected = self.sessions_named_by_query(query)?;
         if selected.is_none() {
-            let range = (self.bounds.removed + 1, before.saturating_sub(1));
+            let range = (self.index.bounds.removed + 1, before.saturating_sub(1));
             reached = self.search_session_rows(range, true, SEARCH_COST_MAX, query, &mut |session| {
-                if !self.unindexed.contains_key(&session.name) {
+                if !self.index.has_waiting_entries(session) {
                     found.push(ranked(session));
                 }
                 Ok(found.len() < count)
@@ -123,8 +108,8 @@ impl HistoryDatabase {
         found: &mut RankedNames,
         query: &dyn IndexQuery,
     ) -> HistoryResult<Option<OldestSessionsSearch>> {
-        let after = after.max(self.bounds.removed);
-        let last = self.bounds.last;
+        let after = after.max(self.index.bounds.removed);
+        let last = self.index.bounds.last;
         let add = |found: &mut RankedNames, session: &StoredSession| {
             let rank =
                 self.highest_session_arrival_up_to(session, query.last_wanted_arrival(&session.name).unwrap_or(0))?;
@@ -135,7 +120,8 @@ impl HistoryDatabase {
         if paused.is_none() {
             // These sessions rank above their rows. Any other row only moves up, so that an ascending search finds it.
             let is_ahead = |session: &StoredSession| {
-                self.unindexed_entries(session)
+                self.index
+                    .unindexed_entries(session)
                     .first()
                     .is_some_and(|first| Some(first.arrival) <= query.last_wanted_arrival(&session.name))
             };
@@ -170,7 +156,7 @@ impl HistoryDatabase {
     ) -> Vec<&'a StoredSession> {
         match selected {
             Some(selected) => selected.iter().collect(),
-            None => self.unindexed.values().map(|open| open.session()).collect(),
+            None => self.index.unindexed.values().map(|open| open.session()).collect(),
         }
     }
 
@@ -222,6 +208,6 @@ impl HistoryDatabase {
     }
 }
 
-fn decode_arrival_zone_digest(blob: &[u8], zone: u64) -> EventDigest {
+pub(super) fn decode_arrival_zone_digest(blob: &[u8], zone: u64) -> EventDigest {
     EventDigest::unpack(blob, zone).unwrap_or_else(|| EventDigest::matching_every_query((0, u64::MAX)))
 }

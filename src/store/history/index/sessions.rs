@@ -1,23 +1,19 @@
-//! Reads and writes the rows of sessions. Names have their own tables, which an erasure must rebuild (`name_scrubbing.rs`).
+//! Reads and writes the rows of sessions. Names have their own tables (`session_names.rs`).
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-use rusqlite::{OptionalExtension, params};
+use rusqlite::{Connection, OptionalExtension, Params, params};
 
-use super::HistoryDatabase;
-use super::query::{IndexQuery, NamePattern};
-use super::rows::{HistoryResult, StoredSession, read_u64_column, select_sessions};
+use super::EventIndex;
+use super::read::IndexReader;
+use crate::store::history::query::{IndexQuery, NamePattern};
+use crate::store::history::rows::{HistoryResult, StoredSession, read_u64_column, select_sessions};
 
-/// The cache of names is emptied when it has this many.
-const CACHED_NAMES_MAX: usize = 16 << 10;
-/// Longer names are not cached.
-const CACHED_NAME_BYTES_MAX: usize = 256;
 /// If a query's patterns cover more sessions than this, or more bytes of names, the sessions are searched for instead.
 const SELECTED_MAX: usize = if cfg!(test) { 3 } else { 256 };
 const SELECTED_BYTES_MAX: usize = 1 << 20;
 
-impl HistoryDatabase {
+impl IndexReader<'_> {
     /// Returns the summary of a session, even if all of its events have expired.
     pub(crate) fn session(&self, name: &str) -> HistoryResult<Option<StoredSession>> {
         Ok(self
@@ -26,36 +22,12 @@ impl HistoryDatabase {
             .transpose()?)
     }
 
-    /// Returns the number of sessions with events. It follows expiry, and a session that begins again, after a delay.
-    pub(crate) fn session_count(&self) -> u64 {
-        self.session_count
-    }
-
-    pub(super) fn load_session_count(&mut self) {
-        let select = "SELECT (SELECT count(*) FROM session) - count(*) FROM session \
-                      WHERE last_arrival = 0 AND removed_arrival > 0";
-        // A damaged index must not keep the relay from starting. The reads that need it report the damage.
-        self.session_count = self.connection.query_row(select, [], |row| read_u64_column(row, 0)).unwrap_or(0);
-    }
-
-    /// Removes a session's row from the totals.
-    fn subtract_session_from_totals(&mut self, session: &StoredSession) {
-        self.tombstone_bytes = self.tombstone_bytes.saturating_sub(session.counted_bytes);
-        self.session_count = self.session_count.saturating_sub((session.counted_bytes == 0).into());
-    }
-
     /// Returns a summary that may still include expired events.
     fn session_including_expired(&self, name: &str) -> rusqlite::Result<Option<StoredSession>> {
-        match self.unindexed.get(name) {
+        match self.index.unindexed.get(name) {
             Some(open) => Ok(Some(open.session().clone())),
-            None => self.session_row(name),
+            None => session_row(self.connection, name),
         }
-    }
-
-    /// Returns a session's row, which does not include its waiting entries.
-    pub(super) fn session_row(&self, name: &str) -> rusqlite::Result<Option<StoredSession>> {
-        let select = select_sessions!("id = (SELECT id FROM name_order WHERE name = ?1) AND name = ?1");
-        self.connection.prepare_cached(select)?.query_row([name], StoredSession::from_row).optional()
     }
 
     /// Returns the wanted sessions, if the query names only a few. Their summaries may include expired events.
@@ -99,33 +71,46 @@ impl HistoryDatabase {
     /// Returns true only if each wanted session's events arrived in the order of their positions.
     pub(crate) fn did_events_arrive_in_position_order(&self, query: &dyn IndexQuery) -> HistoryResult<bool> {
         let are_in_order = |sessions: Vec<StoredSession>| sessions.iter().all(|session| !session.is_disordered);
-        Ok(self.bounds.disordered <= self.bounds.removed
+        Ok(self.index.bounds.disordered <= self.index.bounds.removed
             || self.sessions_named_by_query(query)?.is_some_and(are_in_order))
     }
+}
 
-    pub(super) fn session_name(&self, id: u64) -> rusqlite::Result<Option<Arc<str>>> {
-        let mut names = self.names.borrow_mut();
-        if let Some(name) = names.get(&id) {
-            return Ok(name.clone());
-        }
-        let mut statement = self.connection.prepare_cached("SELECT name FROM name WHERE id = ?1")?;
-        let name: Option<Arc<str>> = statement.query_row([id.cast_signed()], |row| row.get(0)).optional()?;
-        if names.len() >= CACHED_NAMES_MAX {
-            names.clear();
-        }
-        if name.as_ref().is_none_or(|name| name.len() <= CACHED_NAME_BYTES_MAX) {
-            names.insert(id, name.clone());
-        }
-        Ok(name)
+impl EventIndex {
+    /// Returns the number of sessions with events. It follows expiry, and a session that begins again, after a delay.
+    pub(crate) fn session_count(&self) -> u64 {
+        self.kept.committed_sessions
     }
 
-    pub(super) fn create_session(&mut self, session: &mut StoredSession) -> rusqlite::Result<()> {
-        self.insert_session_name(session.id, &session.name)?;
+    pub(crate) fn load_session_count(&mut self, connection: &Connection) {
+        let select = "SELECT (SELECT count(*) FROM session) - count(*) FROM session \
+                      WHERE last_arrival = 0 AND removed_arrival > 0";
+        // A damaged index must not keep the relay from starting. The reads that need it report the damage.
+        self.session_count = connection.query_row(select, [], |row| read_u64_column(row, 0)).unwrap_or(0);
+        self.kept.committed_sessions = self.session_count;
+    }
+
+    /// Removes a session's row from the totals.
+    fn subtract_session_from_totals(&mut self, session: &StoredSession) {
+        self.tombstone_bytes = self.tombstone_bytes.saturating_sub(session.counted_bytes);
+        self.session_count = self.session_count.saturating_sub((session.counted_bytes == 0).into());
+    }
+
+    pub(super) fn create_session(
+        &mut self,
+        connection: &Connection,
+        session: &mut StoredSession,
+    ) -> rusqlite::Result<()> {
+        self.names.insert_session_name(connection, session.id, &session.name)?;
         self.session_count += 1;
-        self.save_session(session)
+        self.save_session(connection, session)
     }
 
-    pub(super) fn save_session(&mut self, session: &mut StoredSession) -> rusqlite::Result<()> {
+    pub(super) fn save_session(
+        &mut self,
+        connection: &Connection,
+        session: &mut StoredSession,
+    ) -> rusqlite::Result<()> {
         let StoredSession { id, agent, lowest, highest, removed, removed_arrival, is_disordered, .. } = *session;
         let digest = session.digest.pack(id);
         let numbers = [id, agent, session.digest.first_arrival(), session.digest.last_arrival(), removed_arrival];
@@ -152,7 +137,7 @@ impl HistoryDatabase {
             session.principal.cast_signed()
         ];
         let replace = "REPLACE INTO session VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15)";
-        self.connection.prepare_cached(replace)?.execute(values)?;
+        connection.prepare_cached(replace)?.execute(values)?;
         self.subtract_session_from_totals(session);
         session.counted_bytes = session.tombstone_bytes();
         self.session_count += u64::from(session.counted_bytes == 0);
@@ -160,25 +145,42 @@ impl HistoryDatabase {
         Ok(())
     }
 
-    /// Saves what new events change in the row of a session that already had events. This leaves two indexes alone.
-    pub(super) fn update_session_row_after_append(&self, session: &StoredSession) -> rusqlite::Result<()> {
-        let update = "UPDATE session SET last_arrival = ?2, lowest_epoch = ?3, lowest_seq = ?4, highest_epoch = ?5, \
-                      highest_seq = ?6, is_disordered = ?7, digest = ?8 WHERE id = ?1";
-        let StoredSession { id, lowest, highest, is_disordered, .. } = *session;
-        let last = session.digest.last_arrival().cast_signed();
-        let digest = session.digest.pack(id);
-        let values = params![id.cast_signed(), last, lowest.0, lowest.1, highest.0, highest.1, is_disordered, digest];
-        self.connection.prepare_cached(update)?.execute(values).map(drop)
-    }
-
     /// Deletes the row and the name of a session that has no waiting entries.
-    pub(super) fn delete_session(&mut self, session: &StoredSession) -> rusqlite::Result<()> {
-        self.connection.prepare_cached("DELETE FROM session WHERE id = ?1")?.execute([session.id.cast_signed()])?;
-        self.delete_session_name(session.id, &session.name)?;
-        self.names.get_mut().remove(&session.id);
+    pub(crate) fn delete_session(&mut self, connection: &Connection, session: &StoredSession) -> rusqlite::Result<()> {
+        connection.prepare_cached("DELETE FROM session WHERE id = ?1")?.execute([session.id.cast_signed()])?;
+        self.names.delete_session_name(connection, session.id, &session.name)?;
+        self.names.remove_from_cache(session.id);
         self.subtract_session_from_totals(session);
         self.bounds.forgotten = self.bounds.forgotten.max(session.last_arrival());
-        self.has_unsaved_bounds = true;
+        self.kept.has_unsaved_bounds = true;
         Ok(())
     }
+}
+
+/// Returns a session's row, which does not include its waiting entries.
+pub(crate) fn session_row(connection: &Connection, name: &str) -> rusqlite::Result<Option<StoredSession>> {
+    let select = select_sessions!("id = (SELECT id FROM name_order WHERE name = ?1) AND name = ?1");
+    connection.prepare_cached(select)?.query_row([name], StoredSession::from_row).optional()
+}
+
+pub(crate) fn query_first_session(
+    connection: &Connection,
+    select: &str,
+    values: impl Params,
+) -> rusqlite::Result<Option<StoredSession>> {
+    connection.prepare_cached(select)?.query_row(values, StoredSession::from_row).optional()
+}
+
+/// Saves what new events change in the row of a session that already had events. This leaves two indexes alone.
+pub(super) fn update_session_row_after_append(
+    connection: &Connection,
+    session: &StoredSession,
+) -> rusqlite::Result<()> {
+    let update = "UPDATE session SET last_arrival = ?2, lowest_epoch = ?3, lowest_seq = ?4, highest_epoch = ?5, \
+                  highest_seq = ?6, is_disordered = ?7, digest = ?8 WHERE id = ?1";
+    let StoredSession { id, lowest, highest, is_disordered, .. } = *session;
+    let last = session.digest.last_arrival().cast_signed();
+    let digest = session.digest.pack(id);
+    let values = params![id.cast_signed(), last, lowest.0, lowest.1, highest.0, highest.1, is_disordered, digest];
+    connection.prepare_cached(update)?.execute(values).map(drop)
 }

@@ -1,10 +1,10 @@
 //! Reads and counts the wanted entries of one session, merging its blocks with the entries that wait in memory.
 
-use super::HistoryDatabase;
-use super::checksum::StoredText;
-use super::query::{AllEventsQuery, IndexQuery};
-use super::rows::{HistoryResult, IndexEntry, IndexKey, ScanOrder, SortPosition, StoredSession};
+use super::read::IndexReader;
 use super::scan_by_arrival::DECODING_COST;
+use crate::store::history::checksum::StoredText;
+use crate::store::history::query::{AllEventsQuery, IndexQuery};
+use crate::store::history::rows::{HistoryResult, IndexEntry, IndexKey, ScanOrder, SortPosition, StoredSession};
 
 /// Counting gives up after this much work, in skipped blocks.
 const COUNTING_COST_MAX: usize = 8192;
@@ -26,7 +26,7 @@ impl ScannedEntry {
     }
 }
 
-impl HistoryDatabase {
+impl IndexReader<'_> {
     /// Visits a session's wanted events until `visit` returns false, with the text of each. Returns whether all were
     /// visited. A skipped range has the text of an erased event.
     pub(crate) fn visit_session_events(
@@ -43,7 +43,7 @@ impl HistoryDatabase {
     }
 
     /// Visits a session's wanted entries, until `visit` returns false. Returns whether all were visited.
-    pub(super) fn visit_session_entries(
+    fn visit_session_entries(
         &self,
         session: &StoredSession,
         order: ScanOrder,
@@ -59,7 +59,7 @@ impl HistoryDatabase {
             places.sort_by(|one, other| order.compare(one.key(), other.key()));
             places.into_iter().map(ScannedEntry::Wanted)
         };
-        let mut waiting = wanted(self.unindexed_entries(session).to_vec()).peekable();
+        let mut waiting = wanted(self.index.unindexed_entries(session).to_vec()).peekable();
         // Visits the waiting entries that precede `next`, and then `next`.
         let mut merge = |next: Option<ScannedEntry>| {
             let precedes = |own: &ScannedEntry| next.is_none_or(|next| order.compare(own.key(), next.key()).is_lt());
@@ -70,10 +70,10 @@ impl HistoryDatabase {
             }
             next.map_or(Ok(true), &mut *visit)
         };
-        let is_finished = self.visit_index_blocks(session.id, order, &mut |block| {
+        let is_finished = self.blocks().visit_index_blocks(session.id, order, &mut |block| {
             let is_read = matcher.may_match_digest(&block.digest);
-            let places = wanted(if is_read { self.block_entries(&block)? } else { Vec::new() });
-            if places.len() == 0 && order.is_key_past_start(block.last) && block.last.1 > self.bounds.removed {
+            let places = wanted(if is_read { self.blocks().block_entries(&block)? } else { Vec::new() });
+            if places.len() == 0 && order.is_key_past_start(block.last) && block.last.1 > self.index.bounds.removed {
                 return merge(Some(ScannedEntry::Skipped(block.last, if is_read { DECODING_COST } else { 1 })));
             }
             for place in places {
@@ -114,13 +114,13 @@ impl HistoryDatabase {
         }
         let count_in =
             |places: &[IndexEntry]| places.iter().filter(|place| matcher.may_match_entry(place)).count() as u64;
-        let mut count = count_in(self.unindexed_entries(session));
+        let mut count = count_in(self.index.unindexed_entries(session));
         let mut cost = 0;
-        let is_finished = self.visit_index_blocks(session.id, ScanOrder::After(None), &mut |block| {
+        let is_finished = self.blocks().visit_index_blocks(session.id, ScanOrder::After(None), &mut |block| {
             let known = matcher.count_from_digest(&block.digest);
             cost += if known.is_some() { 1 } else { DECODING_COST };
-            count += known.map_or_else(|| self.block_entries(&block).map(|places| count_in(&places)), Ok)?;
-            Ok(cost < COUNTING_COST_MAX && !self.has_met_damage.get())
+            count += known.map_or_else(|| self.blocks().block_entries(&block).map(|places| count_in(&places)), Ok)?;
+            Ok(cost < COUNTING_COST_MAX && !self.index.kept.has_met_damage.get())
         })?;
         Ok(is_finished.then_some(count))
     }
@@ -130,15 +130,15 @@ impl HistoryDatabase {
         let last_in =
             |places: &[IndexEntry]| places.iter().map(|place| place.arrival).filter(|own| *own <= until).max();
         let indexed = Some(session.last_arrival()).filter(|last| *last <= until);
-        if let Some(last) = last_in(self.unindexed_entries(session)).or(indexed) {
+        if let Some(last) = last_in(self.index.unindexed_entries(session)).or(indexed) {
             return Ok(last);
         }
         let mut last = 0;
-        self.visit_index_blocks(session.id, ScanOrder::Before(None), &mut |block| {
+        self.blocks().visit_index_blocks(session.id, ScanOrder::Before(None), &mut |block| {
             if block.digest.last_arrival() <= until {
                 last = last.max(block.digest.last_arrival());
             } else if block.digest.first_arrival() <= until {
-                last = last.max(last_in(&self.block_entries(&block)?).unwrap_or(0));
+                last = last.max(last_in(&self.blocks().block_entries(&block)?).unwrap_or(0));
             }
             Ok(last == 0 || session.is_disordered)
         })?;

@@ -1,0 +1,161 @@
+//! Keeps `history.db` within its size and age limits.
+//!
+//! One small commit marks the oldest segments as expired, which hides their events from every query. Their rows are
+//! then deleted in steps.
+
+mod fair_eviction;
+mod principal_usage;
+
+use rusqlite::Connection;
+
+use super::arrival_chunks::delete_chunks;
+use super::erase::delete_expired_erasures;
+use super::index::{EventIndex, ZONE_ARRIVALS};
+use super::limits::RetentionLimits;
+use super::questions::StoreRemoval;
+use super::rows::{HistoryResult, RemovalCause, RemovedAmount, clamp_to_i64};
+use super::segments::{ROW_BYTES, next_rows_to_remove};
+use fair_eviction::Thinning;
+pub(crate) use fair_eviction::{Eviction, ThinnedRange, ThinningStage};
+pub(crate) use principal_usage::{has_principals, next_unmeasured_segment};
+
+/// Publishers wait while at most this many bytes are copied or measured for each byte that they have written. Neither
+/// frees space, and one removal can need them for most of the history.
+const WORK_RATIO: u64 = 64;
+/// If the clock advances by more than this between two checks of the age limit, it has jumped.
+const CLOCK_STEP_MS_MAX: u64 = 5000;
+
+/// The progress of retention. A rollback replaces `thinning`. The other fields describe this process, and stay.
+#[derive(Debug, Default)]
+pub(super) struct Retention {
+    thinning: Thinning,
+    /// The time of day at which this process last checked the age limit.
+    clock_ms: Option<u64>,
+    /// The bytes appended since the file's size was last checked.
+    unchecked_bytes: u64,
+    /// The bytes in use at that check.
+    checked_size: u64,
+    /// The bytes of events that have been copied or measured since that check began.
+    work_bytes: u64,
+    /// Whether the table `share` has changed since [`Retention::take_principal_usage`].
+    has_new_shares: bool,
+    last_heaviest: Option<u64>,
+    last_removal: StoreRemoval,
+}
+
+impl Retention {
+    pub(super) fn new() -> Self {
+        Self { has_new_shares: true, ..Self::default() }
+    }
+
+    pub(super) fn on_event_stored(&mut self, json: &[u8]) {
+        self.unchecked_bytes += ROW_BYTES + json.len() as u64;
+    }
+
+    /// Begins a check of the file's size, if enough has been appended. Returns the bytes that may be in use.
+    pub(super) fn begin_size_check(&mut self, limits: RetentionLimits) -> Option<u64> {
+        if self.unchecked_bytes < limits.target_segment_bytes() / 16 {
+            return None;
+        }
+
+        self.work_bytes = 0;
+        Some(limits.used_bytes_max().max(self.checked_size))
+    }
+
+    /// Returns whether the current check may make publishers wait for another step.
+    pub(super) fn has_work_budget(&self) -> bool {
+        self.work_bytes < WORK_RATIO.saturating_mul(self.unchecked_bytes)
+    }
+
+    pub(super) fn end_size_check(&mut self, used_bytes: u64) {
+        self.checked_size = used_bytes;
+        self.unchecked_bytes = 0;
+    }
+
+    /// Ages the segments that were opened in the future by the time since the last call. Returns the ages to save.
+    pub(super) fn advance_clock(
+        &mut self,
+        index: &mut EventIndex,
+        limits: RetentionLimits,
+        now_ms: u64,
+    ) -> Vec<[u64; 2]> {
+        if self.clock_ms.is_none() {
+            index.segments().warn_of_future_segments(limits, now_ms);
+        }
+
+        let step_ms = self.clock_ms.replace(now_ms).and_then(|previous| now_ms.checked_sub(previous));
+        let step_ms = step_ms.filter(|step_ms| *step_ms <= CLOCK_STEP_MS_MAX).unwrap_or(0);
+        index.segments_mut().age_future_segments(limits, now_ms, step_ms)
+    }
+
+    /// Expires the segments up to the one that begins at `last`, and records why.
+    pub(super) fn expire_segments_through(
+        &mut self,
+        connection: &Connection,
+        index: &mut EventIndex,
+        limits: RetentionLimits,
+        last: u64,
+        cause: RemovalCause,
+    ) -> HistoryResult<()> {
+        index.hide_segments_through(connection, last, cause)?;
+
+        let is_for_size = cause == RemovalCause::Size;
+        let too_young = index.segments().tables().get(&last).filter(|_| is_for_size);
+        let aged_out_ms = too_young.map_or(0, |segment| segment.aged_out_ms(limits.max_age_ms()));
+        self.last_removal = StoreRemoval { is_for_size, aged_out_ms };
+
+        // If this covers the recorded loss of questions, that loss ends when its requests would have aged out.
+        let update = "UPDATE question_state SET lost_until_ms = ?2 WHERE lost_arrival <= ?1 AND lost_until_ms > ?2";
+        connection.execute(update, [index.bounds().removed, aged_out_ms].map(clamp_to_i64))?;
+        Ok(())
+    }
+
+    /// Returns why events up to [`removed`](super::rows::ArrivalBounds::removed) were last removed.
+    pub(super) fn last_removal(&self) -> StoreRemoval {
+        self.last_removal
+    }
+
+    /// Deletes some rows of the expired segment `first`, whose events end at `end`, or drops it if it is empty.
+    pub(super) fn delete_expired_rows(
+        &mut self,
+        connection: &Connection,
+        index: &mut EventIndex,
+        first: u64,
+        end: u64,
+    ) -> HistoryResult<RemovedAmount> {
+        let rows = next_rows_to_remove(connection, &format!("event_{first}"), i64::MIN)?;
+        match rows.last() {
+            Some((last, _)) => {
+                let delete = format!("DELETE FROM event_{first} WHERE arrival <= ?1");
+                connection.prepare_cached(&delete)?.execute([last])?;
+            }
+            None => self.drop_segment(connection, index, first, end)?,
+        }
+        Ok(rows.iter().fold(RemovedAmount::default(), |sum, (_, amount)| sum + *amount))
+    }
+
+    /// Drops an empty segment, and the index rows that concern only events up to `end`.
+    fn drop_segment(
+        &mut self,
+        connection: &Connection,
+        index: &mut EventIndex,
+        first: u64,
+        end: u64,
+    ) -> rusqlite::Result<()> {
+        index.segments_mut().on_segment_dropped(first);
+        self.has_new_shares = true;
+        delete_chunks(connection, end)?;
+        delete_expired_erasures(connection, index)?;
+        connection.execute_batch(&format!(
+            "DROP TABLE event_{first};
+             DELETE FROM segment WHERE first_arrival = {first};
+             DELETE FROM share WHERE segment = {first};
+             DELETE FROM zone WHERE number < {end} / {ZONE_ARRIVALS};"
+        ))
+    }
+
+    #[cfg(test)]
+    pub(super) fn forget_clock(&mut self) {
+        self.clock_ms = None;
+    }
+}
