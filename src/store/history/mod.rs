@@ -252,7 +252,7 @@ impl HistoryDatabase {
         let result = changes(self).and_then(|value| self.commit().map(|()| value));
         if result.is_err() {
             self.is_stale = true;
-            // If this fails, `refresh` tries again.
+            // If this fails, `reload_if_stale` tries again.
             let _unfinished = end_read_transaction(&self.connection);
         }
         result
