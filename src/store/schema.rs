@@ -153,21 +153,25 @@ pub(super) fn open(path: &Path) -> std::result::Result<Connection, StoreError> {
         }
         _ => StoreError::File(path.to_owned(), error),
     };
+
     let connection = Connection::open(path).map_err(store_error)?;
     // Closing must not checkpoint the log into the file until the checks have passed.
     let no_checkpoint = DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE;
     connection.set_db_config(no_checkpoint, true).map_err(store_error)?;
+
     let version = schema_version(&connection).map_err(store_error)?;
     let newest = MIGRATIONS.len() as i64;
     if version > newest {
         return Err(StoreError::Newer(path.to_owned(), version, newest));
     }
+
     let problem = integrity_error(&connection).map_err(store_error)?;
     if problem != "ok" {
         // The first line only names the database.
         let problem = problem.lines().last().unwrap_or_default().to_owned();
         return Err(StoreError::Damaged(path.to_owned(), problem));
     }
+
     set_pragmas(&connection).and_then(|()| migrate(&connection, version)).map_err(store_error)?;
     connection.set_db_config(no_checkpoint, false).map_err(store_error)?;
     Ok(connection)

@@ -256,11 +256,13 @@ impl Database {
         let split = SPLIT_BYTES.contains(&row.posted.len()).then(|| std::str::from_utf8(&row.posted).ok()).flatten();
         let (head, tail) =
             row.posted.split_at(split.map_or(row.posted.len(), |text| text.floor_char_boundary(HEAD_BYTES)));
+
         let mut tail_id = None;
         if !tail.is_empty() {
             self.execute("INSERT INTO event_tail (tail) VALUES (?1)", params![ValueRef::Text(tail)])?;
             tail_id = Some(self.connection.last_insert_rowid());
         }
+
         let added = self.execute_counting_rows(
             "INSERT OR IGNORE INTO event VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)",
             params![
@@ -419,6 +421,7 @@ impl Database {
     ) -> Result<(Vec<T>, bool)> {
         let mut statement = self.connection.prepare_cached(query)?;
         let mut found = statement.query(values)?;
+
         let mut rows = Vec::new();
         let mut bytes = 0;
         while let Some(row) = found.next()? {

@@ -120,6 +120,7 @@ impl ArrivalChunk {
             let digest = chunk.digest.with_recounted_labels(entries.iter().map(|entry| entry.label));
             Ok::<_, rusqlite::Error>(ArrivalChunk { after: chunk.after, digest, entries })
         };
+
         // This begins one chunk early, which can take what remains of the next.
         let select = "SELECT follows, digest FROM chunk WHERE follows < ?2 AND follows >= coalesce((SELECT follows \
                       FROM chunk WHERE follows < ?1 ORDER BY follows DESC LIMIT 1 OFFSET 1), 0) ORDER BY follows";
@@ -130,6 +131,7 @@ impl ArrivalChunk {
                 Ok(EventDigest::unpack(blob_column(row, 1), after).map(|digest| (after, digest)))
             })?
             .collect::<Result<_, _>>()?;
+
         let mut previous: Option<ArrivalChunk> = None;
         // A scan reads the segments instead of a damaged chunk.
         for (after, digest) in stored.into_iter().flatten() {
@@ -146,9 +148,11 @@ impl ArrivalChunk {
                 joined.digest.extend_to_cover(&chunk.digest);
                 chunk = joined;
             }
+
             chunk.write_chunk_row(connection)?;
             previous = Some(chunk);
         }
+
         if self.after < last {
             *self = retained(self)?;
             self.write_chunk_row(connection)?;
@@ -170,6 +174,7 @@ impl ArrivalChunk {
             *done = end;
             visit(&entries[first..], end)
         };
+
         while done < self.after {
             let select = "SELECT follows, digest FROM chunk WHERE follows < ?2 \
                           AND follows >= (SELECT max(follows) FROM chunk WHERE follows <= ?1) ORDER BY follows";
@@ -189,6 +194,7 @@ impl ArrivalChunk {
                     return Ok(());
                 }
             }
+
             if done < self.after {
                 let entries = rebuild_entries_from_segments(connection, segments, done, self.after)?;
                 let end = entries.last().map_or(self.after, |last| last.arrival);
@@ -197,6 +203,7 @@ impl ArrivalChunk {
                 }
             }
         }
+
         visit(&self.entries, &mut done, u64::MAX).map(drop)
     }
 }

@@ -202,9 +202,11 @@ impl PendingErasure {
                 other_bytes += PAGE_BYTES.min(between.saturating_mul(own.bytes));
                 previous = place.arrival;
             }
+
             self.remaining = self.remaining.wrapping_sub(found);
             index.on_entry_deleted(&place);
         }
+
         index.blocks(connection).store_entries_as_blocks(self.session, &places)?;
         Ok(amount)
     }

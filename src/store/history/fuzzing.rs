@@ -84,6 +84,7 @@ impl FuzzedHistory {
                     is_question: false,
                     json,
                 };
+
                 self.appended.push((json.to_vec(), Some(session)));
                 self.database.run_urgent_maintenance()?;
                 self.database.in_write_transaction(|database| database.append(&event, self.now_ms))?;
@@ -163,6 +164,7 @@ impl FuzzedHistory {
             self.scan_event_identities()? == self.expected_event_identities(|_| true) || self.is_damaged,
             "the scan returns the wrong events"
         );
+
         let (listed, _) = self.database.latest_sessions(u64::MAX, SESSIONS.len(), &AllEventsQuery)?;
         for name in SESSIONS {
             let mut found = Vec::new();
@@ -181,6 +183,7 @@ impl FuzzedHistory {
                     },
                 )?;
             }
+
             if !self.is_damaged {
                 found.sort_unstable();
                 assert_eq!(found, self.expected_event_identities(|of| of == name));
@@ -188,6 +191,7 @@ impl FuzzedHistory {
                 assert_eq!(listed.iter().any(|(_, listed)| **listed == *name), count > 0);
             }
         }
+
         assert!(!self.database.take_found_damaged_event_flag() || self.is_damaged, "an intact database reports damage");
         Ok(())
     }

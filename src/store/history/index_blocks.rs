@@ -164,6 +164,7 @@ impl BlockTables<'_> {
         let is_disordered = session.is_disordered;
         let session = session.id;
         places.sort_by_key(IndexEntry::key);
+
         let mut rest = &places[..];
         let mut written = 0;
         while let Some(first) = rest.first() {
@@ -174,10 +175,12 @@ impl BlockTables<'_> {
                 .map(|block| self.delete_block_and_return_entries(session, &block))
                 .transpose()?
                 .unwrap_or_default();
+
             let count = rest.partition_point(|place| end.is_none_or(|end| place.key() <= end));
             merged.extend_from_slice(&rest[..count]);
             merged.sort_by_key(IndexEntry::key);
             self.store_entries_as_blocks(session, &merged)?;
+
             written += merged.len();
             rest = &rest[count..];
         }

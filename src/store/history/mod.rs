@@ -117,14 +117,17 @@ impl HistoryDatabase {
                 "history.db is empty, so the history begins again; if it held events, restore a backup"
             );
         }
+
         data_directory::create_private_file_if_missing(&file)?;
         let connection = schema::open(&file, limits.wal_checkpoint_bytes())?;
         directory.watch_database_files(&file);
+
         let mut database = Self::new(connection, directory, limits);
         database.load_state_from_file().map_err(|error| schema::open_error(&file, error))?;
         if database.index.migration_progress().is_some() && !database.index.segments().tables().is_empty() {
             tracing::info!(path = %file.display(), "indexing the history of an earlier version before the relay starts");
         }
+
         database.complete_migration(label_of).map_err(|error| {
             let reason =
                 format!("cannot index the history: {error}; check the free space, and start again to continue");
@@ -260,17 +263,20 @@ impl HistoryDatabase {
 
     fn commit(&mut self) -> HistoryResult<()> {
         self.index.save(&self.connection)?;
+
         for ProcessRow { id, cores, keys, began_after, is_imported } in &self.new_processes {
             let [id, key0, key1, began_after] = [*id, keys.0, keys.1, *began_after].map(u64::cast_signed);
             let insert = "INSERT INTO process VALUES (NULL, ?1, ?2, ?3, ?4, ?5, ?6)";
             self.connection.execute(insert, params![id, cores, key0, key1, began_after, is_imported])?;
             self.connection.execute("DELETE FROM process WHERE number <= last_insert_rowid() - ?1", [PROCESSES_MAX])?;
         }
+
         #[cfg(test)]
         if self.fails_commits {
             return Err(HistoryError::new("the test makes commits fail"));
         }
         execute_statement(&self.connection, "COMMIT")?;
+
         self.new_processes.clear();
         if matches!(self.absence, DisabledRunStage::Uncommitted(_)) {
             self.absence = DisabledRunStage::Unsynced;

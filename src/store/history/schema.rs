@@ -235,6 +235,7 @@ pub(super) fn configure_and_migrate(connection: &Connection, version: i64, log_b
     if version == 0 {
         connection.execute_batch(&format!("PRAGMA page_size = {PAGE_BYTES}; PRAGMA auto_vacuum = INCREMENTAL"))?;
     }
+
     // `secure_delete` overwrites freed pages, and `temp_store` keeps stored text out of temporary files.
     // Only macOS needs `fullfsync`: its plain fsync leaves data in the drive's cache.
     connection.execute_batch(&format!(
@@ -249,6 +250,7 @@ pub(super) fn configure_and_migrate(connection: &Connection, version: i64, log_b
         log_bytes / PAGE_BYTES,
         2 * log_bytes
     ))?;
+
     for (step, next) in MIGRATIONS.iter().zip(1..).skip(usize::try_from(version).unwrap_or(0)) {
         let transaction = connection.unchecked_transaction()?;
         transaction.execute_batch(step)?;

@@ -207,6 +207,7 @@ impl Segments {
                 done = arrival;
             }
         }
+
         if self.last_stored > done {
             visit(Err(until.min(self.last_stored)))?;
         }
@@ -239,10 +240,12 @@ impl Segments {
         if is_usable && self.newest_bytes < limits.target_segment_bytes() {
             return Ok(());
         }
+
         let closes_ms = now_ms + limits.segment_duration_ms();
         if open.is_some() {
             self.close_newest_segment(connection, now_ms)?;
         }
+
         connection.execute(&format!("CREATE TABLE event_{arrival} {SEGMENT_COLUMNS}"), [])?;
         let insert = "INSERT INTO segment (first_arrival, opened_ms, closes_ms) VALUES (?1, ?2, ?3)";
         connection.execute(insert, [arrival, now_ms, closes_ms].map(u64::cast_signed))?;

@@ -64,6 +64,7 @@ impl PostgresBackend {
         let mut connection = StoreConnection::new(&grant.location, grant.lease_time.max(STATEMENT_TIME_MIN))?;
         connection.find_store()?;
         end_open_transaction(&mut connection, grant.holder)?;
+
         let claim = format!(
             "UPDATE delivery_commit SET holder = $2, number = 0, previous = 0 WHERE store = $1 AND {HOLDS_LEASE}
              RETURNING number AS value"
@@ -72,11 +73,13 @@ impl PostgresBackend {
         connection
             .with_timeout(CLAIM_TIME, |connection| connection.query_value(&claim, cells![grant.holder]))?
             .ok_or_else(lease_lost_error)?;
+
         let letters =
             connection.read_with_load_timeout(|connection| DeadLetterTally::load(connection, dead_letters_max))?;
         let ended = connection.read_with_load_timeout(|connection| {
             read::deleted_sessions_with_leftover_rows(connection, "delivery_event")
         })?;
+
         Ok(Self {
             has_role_timeouts: connection.has_role_timeouts()?,
             connection,
@@ -108,10 +111,12 @@ impl PostgresBackend {
                 Ok(result) => return Ok(result),
                 Err(error) => error,
             };
+
             debug!("a transaction of the session store failed: {error}");
             let is_refused = matches!(error, SqlError::Failed(_));
             self.may_be_blocked |= !is_refused;
             failures += u32::from(was_connected);
+
             if was_connected && unconfirmed.is_none() && (is_refused || failures >= ATTEMPTS_MAX) {
                 return Err(error);
             }
@@ -119,6 +124,7 @@ impl PostgresBackend {
                 warn!("cannot commit to the session database, so this relay gives up the lease: {error}");
                 self.term.expire_now();
             }
+
             self.connection.wait_before_reconnect();
         }
         Err(lease_lost_error())
@@ -135,6 +141,7 @@ impl PostgresBackend {
             end_open_transaction(&mut self.connection, self.holder)?;
             self.may_be_blocked = false;
         }
+
         let next = self.committed + 1;
         // The row lock waits for an earlier attempt to end, so the number that this reads is final.
         let advance = format!(
@@ -145,6 +152,7 @@ impl PostgresBackend {
         );
         let previous = self.connection.begin_transaction_with_query(&advance, &[self.holder, next])?;
         *was_connected = true;
+
         match previous {
             Some(previous) if previous < next => {
                 if unconfirmed.take().is_some() {
@@ -171,6 +179,7 @@ impl PostgresBackend {
                 return Err(lease_lost_error());
             }
         }
+
         self.committed = next;
         unconfirmed.take().ok_or_else(lease_lost_error)
     }

@@ -65,9 +65,11 @@ impl DeadLetterTally {
         if excess == 0 {
             return Ok(());
         }
+
         let largest = "SELECT * FROM delivery_dead_letter_count WHERE store = $1 ORDER BY letters DESC LIMIT $2";
         let owners = connection.run_statement(largest, cells![excess])?;
         let counts: Vec<u64> = owners.iter().map(|owner| owner.number("letters")).collect::<SqlResult<_>>()?;
+
         let mut quotas = Vec::new();
         for (owner, quota) in
             owners.iter().zip(eviction_counts_per_session(&counts, excess)).filter(|(_, quota)| *quota > 0)
@@ -75,6 +77,7 @@ impl DeadLetterTally {
             quotas.push(cells![owner.bytes("session")?, owner.bytes("tenant")?, quota]);
             self.last_evicted = owner.text("session")?;
         }
+
         let oldest = "DELETE FROM delivery_dead_letter WHERE ctid = ANY (ARRAY (
                           SELECT found FROM unnest($2, $3, $4) e (session, tenant, quota), LATERAL (
                               SELECT ctid AS found FROM delivery_dead_letter t

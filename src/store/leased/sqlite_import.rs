@@ -39,12 +39,14 @@ fn copy_table(file: &Connection, source: &str, store: &mut StoreConnection, tabl
     // PostgreSQL numbers these rows itself, in the order in which they arrive.
     let is_renumbered = table == "recent_events";
     columns.retain(|(name, _)| !is_renumbered || name != "id");
+
     let names = columns.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ");
     let order = if is_renumbered { "ORDER BY id" } else { "" };
     let mut select = file.prepare(&format!("SELECT {names} FROM {source} {order}")).map_err(source_read_error)?;
     let read =
         |row: &rusqlite::Row<'_>| (0..columns.len()).map(|index| row.get(index)).collect::<Result<Vec<Value>, _>>();
     let mut rows = select.query_map([], read).map_err(source_read_error)?.peekable();
+
     let statement = insert_sql(table, &names);
     let mut chunk = Vec::new();
     let mut bytes = 0;
@@ -54,6 +56,7 @@ fn copy_table(file: &Connection, source: &str, store: &mut StoreConnection, tabl
         bytes += row.iter().map(|value| size_of::<Value>() + value_bytes(value).map_or(0, <[u8]>::len)).sum::<usize>();
         chunk.push(row);
         count += 1;
+
         if bytes >= CHUNK_BYTES || rows.peek().is_none() {
             let cells = chunk
                 .iter()

@@ -54,6 +54,7 @@ impl PostgresConnection {
         let connector = tls.connector().map_err(SqlError::Failed)?;
         // PostgreSQL offers no TLS on Unix sockets.
         let attempts = if matches!(host.get_hosts(), [Host::Unix(_)]) { &[SslMode::Disable] } else { tls.attempts };
+
         let mut errors = Vec::new();
         for mode in attempts {
             match host.ssl_mode(*mode).connect(connector.clone()).await {
@@ -108,6 +109,7 @@ impl PostgresConnection {
         for (statement, parameters) in statements {
             plans.push(self.prepare_cached(statement, parameters, prepare).await?);
         }
+
         // The driver queues a request when its future is first polled. A statement that cannot even be encoded fails at
         // that moment, and then COMMIT must not be queued.
         let mut replies = Vec::new();
@@ -118,6 +120,7 @@ impl PostgresConnection {
                 Poll::Pending => replies.push(reply),
             }
         }
+
         let mut commit = pin!(self.execute_batch("COMMIT"));
         let early = poll_fn(|context| Poll::Ready(commit.as_mut().poll(context))).await;
         for reply in replies {

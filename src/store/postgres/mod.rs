@@ -158,6 +158,7 @@ impl PostgresEngine {
     ) -> SqlResult<T> {
         let lost = || SqlError::Unreachable("the connection to PostgreSQL was lost".to_owned());
         let connection = self.connection.as_mut().ok_or_else(lost)?;
+
         let done = self.runtime.block_on(async {
             let Ok(done) = timeout_at(self.until.into(), work(connection)).await else {
                 connection.cancel().await;
@@ -172,6 +173,7 @@ impl PostgresEngine {
             }
             done.map_err(|error| sql_error(&error))
         });
+
         if matches!(done, Err(SqlError::Unreachable(_))) {
             self.disconnect();
         }

@@ -76,6 +76,7 @@ fn config_per_host(all: &Config, common: &Config) -> Result<Vec<Config>, &'stati
     let names = all.get_hosts();
     let addresses = all.get_hostaddrs();
     let ports = all.get_ports();
+
     let count = names.len().max(addresses.len());
     if count == 0 {
         return Err("the URL has no host; use postgres://USER:PASSWORD@HOST:PORT/DATABASE");
@@ -84,6 +85,7 @@ fn config_per_host(all: &Config, common: &Config) -> Result<Vec<Config>, &'stati
     if !(fits(names.len()) && fits(addresses.len()) && (fits(ports.len()) || ports.len() == 1)) {
         return Err("the number of ports or hostaddr values in the URL does not match the number of hosts");
     }
+
     let host = |index: usize| {
         let mut config = common.clone();
         match names.get(index) {

@@ -140,18 +140,21 @@ impl Gorush {
     pub(super) fn send_batch(&self, batch: &PushBatch, timeout: Duration) -> Result<(), PushError> {
         let body = notification::encode(batch, self.topic.as_deref());
         let body = body.map_err(|error| batch_rejected_error(batch, error.to_string()))?;
+
         let timeout = Some(timeout);
         // An overall timeout would need an extra thread for the DNS lookup.
         let request = self.agent.post(&self.url).config();
         let request = request.timeout_connect(timeout).timeout_send_request(timeout).timeout_send_body(timeout);
         let request = request.timeout_recv_response(timeout).timeout_recv_body(timeout).build();
         let request = request.content_type("application/json").header("content-length", body.len());
+
         let mut unsent = &body[..];
         let mut response = match request.send(SendBody::from_reader(&mut unsent)) {
             Ok(response) => response,
             Err(error) if unsent.is_empty() => return Err(PushError::Unanswered(error.to_string())),
             Err(error) => return Err(PushError::Unavailable(error.to_string())),
         };
+
         let status = response.status().as_u16();
         let reason = format!("the push server returned status {status}");
         match (status, response.body_mut().read_to_vec()) {
@@ -203,12 +206,14 @@ fn classify_failures(entries: &[&GorushLogEntry], tokens: &[PushToken]) -> Phone
         } else {
             failures.refused += 1;
         }
+
         if !explained.contains(&kind) {
             explained.push(kind);
             let action = if kind < FailureKind::Permanent { "; retrying" } else { "" };
             failures.reasons.push(format!("Gorush reports \"{:.300}\"{action}", redact_tokens(&entry.error, tokens)));
         }
     }
+
     for (token, kind) in tokens.iter().zip(kinds) {
         match kind {
             None => {}
@@ -218,6 +223,7 @@ fn classify_failures(entries: &[&GorushLogEntry], tokens: &[PushToken]) -> Phone
         failures.dead.extend((kind == Some(FailureKind::DeadToken)).then(|| token.clone()));
         failures.is_over_quota |= kind == Some(FailureKind::OverQuota);
     }
+
     failures.refused = failures.refused.min(tokens.len() - failures.retry.len());
     failures
 }

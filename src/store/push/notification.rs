@@ -97,10 +97,12 @@ pub(super) fn encode(batch: &PushBatch, topic: Option<&str>) -> simd_json::Resul
             (&*id, android, PushDisplay::Alert { title, message, sound: "default" }, PushEvent::Alert { session_id })
         }
     };
+
     let (platform, topic, android) = match batch.platform {
         Platform::Ios => (1, topic, None),
         Platform::Android => (2, None, Some(android)),
     };
+
     let data = PushData { event, desktop_device_id: batch.desktop.map(|id| id.to_string()) };
     let tokens = batch.to.iter().map(|to| &*to.token).collect();
     let notification = GorushNotification { tokens, platform, topic, collapse_id, android, display, data };

@@ -140,15 +140,18 @@ impl PushWorker {
         sources.recv(self.queue.wake_receiver());
         sources.recv(self.senders.result_receiver());
         let _ready_or_timed_out = sources.ready_deadline(wake_at);
+
         let mut inbox = self.queue.take_queued_pushes()?;
         while let Ok(result) = self.senders.result_receiver().try_recv() {
             self.finish_attempt(result);
         }
+
         let now = Instant::now();
         while let Some(batch) = inbox.batches.pop() {
             let pause = self.limits.pause_min;
             self.enqueue(batch, RetryState { since: now, at: now, pause, was_unanswered: false, is_last: false });
         }
+
         while let Some((evicted, _)) =
             self.waiting.evict_preferring_expendable_items(self.limits.phones_max, |push| !push.0.is_alert())
         {
@@ -160,6 +163,7 @@ impl PushWorker {
                 "the push notification queue is full, so the busiest account's oldest pushes were dropped".to_owned(),
             );
         }
+
         while let Some((batch, retry)) = self.pop_next(|retry| retry.at <= now) {
             if now - retry.since > self.limits.tried_for {
                 self.count_outcome(PushOutcome::GivenUp, batch.to.len());
@@ -167,6 +171,7 @@ impl PushWorker {
                 self.start_attempt(batch, retry, self.limits.patience);
             }
         }
+
         self.metrics.push_queue.set((self.waiting.total_weight() + self.in_flight.phones) as u64);
         // A push that is already due waits for a sender, whose result ends the next wait.
         let next = self.waiting.iter().map(|(_, retry)| retry.at).filter(|at| *at > now).min();
@@ -205,6 +210,7 @@ impl PushWorker {
         let AttemptResult { mut batch, signed_out, outcome, state: mut retry } = result;
         self.in_flight.remove(&batch, batch.to.len() + signed_out);
         self.count_outcome(PushOutcome::Dropped, signed_out);
+
         match outcome {
             Ok(()) => return self.count_outcome(PushOutcome::Sent, batch.to.len()),
             Err(PushError::Failed(failures)) => {
@@ -227,6 +233,7 @@ impl PushWorker {
             }
             Err(PushError::Unavailable(reason)) => self.log_failure(format!("{reason}; retrying")),
         }
+
         retry.at = Instant::now() + retry.pause;
         retry.pause = (retry.pause * 2).min(self.limits.pause_max);
         self.enqueue(batch, retry);

@@ -321,6 +321,7 @@ fn random_commit(random: &mut impl Rng) -> (Vec<Edit>, Vec<DeliveryEdit>) {
             ack_timeout_ms: 8,
         };
         let payload = format!(r#"{{"attempts":{attempt},"sequence":{sequence}}}"#);
+
         edits.extend(match below(30) {
             0..=2 => Some(Edit::SaveSession(SessionRow {
                 replayable_since: tenant.map(|_| value),
@@ -417,6 +418,7 @@ fn describe_all_rows(store: &mut impl LoadableBackend) -> Vec<String> {
     let recovered = store.load_sessions(0);
     let state = store.load_recovered_state(usize::MAX);
     let questions = [dead_letters_query(None, 99, usize::MAX), DeliveryQuery::DeadLetterCount("t".to_owned())];
+
     let mut all = [
         pending,
         debug_lines(recovered.sessions),

@@ -12,6 +12,7 @@ fn fill_and_empty_the_disk() {
     let scratch = ScratchDirectory::new();
     let running = RunningStore::start(scratch.open().0);
     assert_eq!(running.commit(0, vec![Edit::SaveSession(session_row(7))], Vec::new()), committed_response(0));
+
     let mut tickets = 1..;
     for _ in 0..5 {
         let mut stored = Vec::new();
@@ -24,6 +25,7 @@ fn fill_and_empty_the_disk() {
             stored.push(ticket);
         }
         assert!(stored.len() > 50 && !running.handle.can_accept_events(), "{}", stored.len());
+
         for (ticket, sequence) in tickets.by_ref().zip(stored) {
             let acked = vec![
                 settle_delivery_edit(7, sequence),
@@ -31,9 +33,11 @@ fn fill_and_empty_the_disk() {
             ];
             assert_eq!(running.commit(ticket, acked, Vec::new()), committed_response(ticket));
         }
+
         while !running.handle.can_accept_events() {
             std::thread::yield_now();
         }
     }
+
     running.stop();
 }

@@ -259,18 +259,22 @@ fn commits_queued_during_a_transaction_get_one_response_per_core() {
         sender.send((core, answer)).unwrap();
         wait.recv().unwrap();
     };
+
     let store = scratch.open().0;
     let handle = store.handle();
     let thread = store.start("", Arc::default(), answer).unwrap();
     let commit = |core, ticket| handle.commit(core, ticket, vec![Edit::SaveSession(session_row(ticket))], Vec::new());
+
     commit(CoreId(0), 1);
     assert_eq!(answers.recv().unwrap(), (CoreId(0), committed_response(1)));
     commit(CoreId(1), 2);
     commit(CoreId(0), 3);
     commit(CoreId(1), 4);
+
     (0..3).for_each(|_| go_on.send(()).unwrap());
     drop(handle);
     thread.join().unwrap();
+
     assert_eq!(
         answers.iter().collect::<Vec<_>>(),
         [(CoreId(0), committed_response(3)), (CoreId(1), committed_response(4))]
@@ -348,6 +352,7 @@ fn cleanup_deletes_an_ended_session_and_shrinks_the_file() {
     let scratch = ScratchDirectory::new();
     fs::create_dir(scratch.path()).unwrap();
     let mut database = Database::new(schema::open(&scratch.database_path()).unwrap(), 2).unwrap();
+
     let of = |session: u64, events: u64| {
         let rows = (1..=events).flat_map(move |n| {
             [
@@ -359,10 +364,12 @@ fn cleanup_deletes_an_ended_session_and_shrinks_the_file() {
             .into_iter()
             .chain(rows)
     };
+
     let edits: Vec<_> = of(1, 10).chain(of(u64::MAX, 2500)).chain(of(3, 10)).collect();
     database.apply_edits(edits.iter()).unwrap();
     while database.run_cleanup_step(|| None).unwrap() {}
     assert_eq!(scratch.count_rows("event"), 2520);
+
     database.apply_edits([Edit::EndSession(u64::MAX)].iter()).unwrap();
     let slices =
         iter::repeat_with(|| database.run_cleanup_step(|| None).unwrap()).take_while(|has_more| *has_more).count();
@@ -370,6 +377,7 @@ fn cleanup_deletes_an_ended_session_and_shrinks_the_file() {
     for (table, rows) in [("session", 2), ("subscription", 2), ("pending", 20), ("event", 20), ("event_tail", 2)] {
         assert_eq!(scratch.count_rows(table), rows, "{table}");
     }
+
     drop(database);
     let bytes = fs::metadata(scratch.database_path()).unwrap().len();
     assert!(bytes < 18 << 20, "{bytes}");
@@ -380,6 +388,7 @@ fn edits_are_idempotent() {
     let scratch = ScratchDirectory::new();
     fs::create_dir(scratch.path()).unwrap();
     let mut database = Database::new(schema::open(&scratch.database_path()).unwrap(), 10).unwrap();
+
     let everything = |scratch: &ScratchDirectory| {
         let connection = Connection::open(scratch.database_path()).unwrap();
         let all = |table| {
@@ -390,6 +399,7 @@ fn edits_are_idempotent() {
         };
         ["session", "subscription", "event", "pending", "dead_letter"].map(all)
     };
+
     let edits = [
         Edit::SaveSession(session_row(1)),
         Edit::SaveSession(session_row(2)),
@@ -411,6 +421,7 @@ fn edits_are_idempotent() {
         Edit::DropDeadLetter("a".to_owned()),
         Edit::EndSession(2),
     ];
+
     for (edits, rows) in [(&edits[..], [2, 2, 2, 2, 2]), (&ends[..], [1, 1, 1, 1, 1])] {
         database.apply_edits(edits.iter()).unwrap();
         let once = everything(&scratch);
@@ -509,9 +520,11 @@ fn evicting_dead_letters_logs_one_warning_that_names_the_session() {
     let backend = SqliteBackend::open(directory, 1).unwrap();
     let (requests, queue) = unbounded();
     let handle = StoreHandle::new(requests);
+
     let letter = |ticket: u64| vec![Edit::SaveDeadLetter(dead_letter_row(&ticket.to_string(), None, b"{}"))];
     handle.commit(CORE, 1, letter(1), letter(0));
     let health = handle.health();
+
     // Each answer sends the next commit, and the last one drops the handle, which ends the worker.
     let mut handle = Some(handle);
     let mut tickets = 2..5;
@@ -519,11 +532,13 @@ fn evicting_dead_letters_logs_one_warning_that_names_the_session() {
         Some(ticket) => handle.as_ref().unwrap().commit(CORE, ticket, letter(ticket), Vec::new()),
         None => handle = None,
     };
+
     let log = scratch.path().join("log");
     let metrics = Arc::<CoreMetrics>::default();
     let subscriber = tracing_subscriber::fmt().with_writer(Arc::new(fs::File::create(&log).unwrap())).finish();
     let worker = StoreWorker::new(backend, queue, health, Arc::clone(&metrics), answer);
     tracing::subscriber::with_default(subscriber, || worker.run());
+
     let log = fs::read_to_string(log).unwrap();
     assert_eq!((log.lines().count(), metrics.dead_letters_pushed_out.value()), (1, 4), "{log}");
     assert!(log.contains("the dead letter queue is full at 1 entries") && log.contains(r#"from session "s""#), "{log}");

@@ -59,6 +59,7 @@ fn measure_bare_sqlite_throughput(batch: u64, batches: u64, settled: bool) -> f6
     let scratch = ScratchDirectory::new();
     fs::create_dir(scratch.path()).unwrap();
     let connection = schema::open(&scratch.database_path()).unwrap();
+
     let prepare = |statement| connection.prepare(statement).unwrap();
     let mut save = prepare("INSERT INTO event VALUES (?1, ?2, ?3, ?4, ?5, ?6, 0, NULL, ?7)");
     let mut track = prepare(
@@ -67,6 +68,7 @@ fn measure_bare_sqlite_throughput(batch: u64, batches: u64, settled: bool) -> f6
     );
     let mut settle = prepare("DELETE FROM pending WHERE session = ?1 AND sequence = ?2 AND subscription = 1");
     let mut drop = prepare("DELETE FROM event WHERE session = ?1 AND sequence = ?2");
+
     let transaction = |work: &mut dyn FnMut(i64), ticket| {
         connection.execute_batch("BEGIN IMMEDIATE").unwrap();
         sequences_of_commit(ticket, batch).for_each(|n| work(n as i64));
@@ -81,6 +83,7 @@ fn measure_bare_sqlite_throughput(batch: u64, batches: u64, settled: bool) -> f6
         settle.execute([7, n]).unwrap();
         drop.execute([7, n]).unwrap();
     };
+
     let began = Instant::now();
     for ticket in 0..batches {
         transaction(&mut insert, ticket);

@@ -83,6 +83,7 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
             evictions_logged: None,
             reported: DeadLetterCount::default(),
         };
+
         worker.report_dead_letter_counts();
         if let Err(error) = worker.backend.reserve_disk_space() {
             worker.on_write_error(&error);
@@ -151,10 +152,12 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
         if tickets.is_empty() {
             return;
         }
+
         let earlier = if B::RETRIES_WITH_EACH_COMMIT { self.kept.len() } else { 0 };
         if self.retry_at.is_some() && !B::RETRIES_WITH_EACH_COMMIT {
             self.keep_edits_for_retry(&mut kept);
         }
+
         let began = Instant::now();
         let result = self.backend.write(self.kept[..earlier].iter().chain(&posted).chain(&kept), &delivery_edits);
         match &result {
@@ -171,9 +174,11 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
                 self.on_write_error(&**error);
             }
         }
+
         let waiting = self.health.queued_bytes.fetch_sub(bytes, Ordering::Relaxed).saturating_sub(bytes);
         self.metrics.store_queue_bytes.set(waiting as u64);
         self.report_dead_letter_counts();
+
         for (core, ticket) in tickets {
             let answer =
                 if result.is_ok() { StoreResponse::Committed { ticket } } else { StoreResponse::Failed { ticket } };

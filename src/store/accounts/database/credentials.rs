@@ -70,6 +70,7 @@ impl AccountsDatabase {
         if let Some(mut known) = self.query_row(statements::CREDENTIAL_ACCOUNT, values![credential.0])? {
             return Ok(bearer(UserId(known.next(SqlValue::uuid)?)));
         }
+
         let now = now_ms();
         let expiry = expires_ms.min(EXPIRY_MS_MAX) as i64;
         // `iat` is rounded down to seconds. A JWT from the same second as a deletion or revocation counts as issued
@@ -82,15 +83,18 @@ impl AccountsDatabase {
             return Ok(None);
         }
         self.sql.run(statements::PURGE_USED_JWTS, values![now])?;
+
         self.sql.run(statements::ADD_ACCOUNT, values![Uuid::new_v4(), name])?;
         let user = self
             .account(name)?
             .ok_or_else(|| SqlError::Failed("the account was deleted while this request was in progress".to_owned()))?;
+
         let current_epoch = self.lock_account_and_prune_credentials(user, now)?;
         let epoch = match self.query_row(statements::FIRST_DELETION_SINCE, values![user.0, issued_before])? {
             Some(mut deletion) => deletion.next(SqlValue::integer)? - 1,
             None => current_epoch,
         };
+
         // No secret has an empty hash, so the credential cannot be used without verifying the JWT.
         self.sql.run(
             statements::ADD_CREDENTIAL,

@@ -47,17 +47,20 @@ impl AccountsDatabase {
                 "this device id already exists with the other type (desktop or mobile); use a new id",
             ));
         }
+
         let is_one_more = known.as_ref().is_none_or(|known| known.forgotten);
         if is_one_more
             && self.query_integer(statements::COUNT_DEVICES, values![user.0])? >= self.limits.devices_max as i64
         {
             return Ok(AccountQueryResult::Conflict("the account has too many devices; delete one first"));
         }
+
         if foreign.is_some() {
             for statement in statements::ERASE_DEVICE {
                 self.sql.run(statement, values![device.0])?;
             }
         }
+
         let saved = match known {
             Some(_) => self.query_row(statements::SAVE_DEVICE, values![name, device.0, user.0])?,
             None => self.query_row(statements::ADD_DEVICE, values![device.0, user.0, kind.as_str(), name])?,

@@ -234,10 +234,12 @@ impl AccountsDatabase {
             AccountQuery::Note { device, note: DeviceStateChange::Presence(Presence::Connected, _), .. } => device,
             _ => return self.run_query(question),
         };
+
         let answer = self.run_query(question)?;
         if matches!(answer, AccountQueryResult::Saved(..) | AccountQueryResult::Found(true)) {
             self.sql.run(statements::ADD_USE, values![device.0, credential.0])?;
         }
+
         // Any device may rename a phone, so only a connection or a new push token shows which credential the phone
         // holds.
         if answer == AccountQueryResult::Found(true) {

@@ -29,6 +29,7 @@ fn a_secret_authenticates_until_it_is_revoked(db: &TestDatabase) {
     let read_only = Scopes { read: true, ..Scopes::default() };
     let (token, token_secret) = accounts.issue(ada, None).unwrap();
     let (key, key_secret) = accounts.issue(bob, Some(read_only)).unwrap();
+
     let of = |secret: &str| match db.open_for_admin().run_query(&authentication_query(secret)).unwrap() {
         AccountQueryResult::Bearer(bearer) => bearer.map(|b| (b.user, b.credential, b.scopes, b.is_signed_in)),
         other => panic!("{other:?}"),
@@ -36,13 +37,16 @@ fn a_secret_authenticates_until_it_is_revoked(db: &TestDatabase) {
     assert_eq!(of(&token_secret), Some((ada, token, Scopes::ALL, true)));
     assert_eq!(of(&key_secret), Some((bob, key, read_only, false)));
     assert_eq!(of("x' OR 1 = 1 --"), None);
+
     assert!(
         !accounts.revoke_token_or_key(key, true).unwrap() && !accounts.revoke_token_or_key(token, false).unwrap(),
         "a key must not be revoked as a token, nor a token as a key"
     );
+
     assert_eq!(accounts.run_query(&AccountQuery::Revoke(token)), Ok(AccountQueryResult::Found(true)));
     assert_eq!(accounts.run_query(&AccountQuery::Revoke(token)), Ok(AccountQueryResult::Found(false)));
     assert!(accounts.revoke_token_or_key(key, false).unwrap() && !accounts.revoke_token_or_key(key, false).unwrap());
+
     assert_eq!((of(&token_secret), of(&key_secret)), (None, None));
     assert_eq!(accounts.list_revocations_after(0), Ok(vec![(1, ada, token), (2, bob, key)]));
     assert_eq!(accounts.list_revocations_after(1), Ok(vec![(2, bob, key)]));
@@ -95,6 +99,7 @@ fn a_deleted_device_is_not_found_until_it_is_saved_again(db: &TestDatabase) {
     let note = |note| AccountQuery::Note { user: ada, device: id, note };
     accounts.run_query(&save_device_query(ada, 1, DeviceKind::Phone, "phone")).unwrap();
     accounts.run_query(&note(DeviceStateChange::Presence(Presence::Connected, 5))).unwrap();
+
     let of_existing = [
         AccountQuery::SavePushToken { user: ada, device: id, token },
         note(DeviceStateChange::Visible(true)),
@@ -107,16 +112,19 @@ fn a_deleted_device_is_not_found_until_it_is_saved_again(db: &TestDatabase) {
             assert_eq!(accounts.run_query(question), Ok(AccountQueryResult::Found(found)), "{question:?}");
         }
     }
+
     let change = AccountQuery::ChangeDevice { user: ada, device: id, name: None, relay_enabled: Some(false) };
     assert_eq!(accounts.run_query(&change), Ok(AccountQueryResult::Changed(None)));
     assert_eq!(accounts.run_query(&AccountQuery::PushTokens(ada)), Ok(AccountQueryResult::PushTokens(Vec::new())));
     assert_eq!(accounts.devices(ada), Ok(Vec::new()));
+
     let row = DeviceRow { last_seen_at_ms: Some(5), ..new_device_row(ada, 1, DeviceKind::Phone, "phone") };
     assert_eq!(
         accounts.find_device(id),
         Ok(Some(DeviceRow { forgotten: true, ..row.clone() })),
         "a forgotten device should keep its row"
     );
+
     assert_eq!(
         accounts.run_query(&save_device_query(ada, 1, DeviceKind::Phone, "phone")),
         Ok(AccountQueryResult::Saved(row, false))
@@ -129,6 +137,7 @@ fn a_device_update_changes_only_the_given_fields(db: &TestDatabase) {
     let ada = create_account(&mut accounts, "ada");
     let bob = create_account(&mut accounts, "bob");
     accounts.run_query(&save_device_query(ada, 1, DeviceKind::Desktop, "one")).unwrap();
+
     let mut change = |user, name: Option<&str>, relay_enabled| {
         let name = name.map(str::to_owned);
         match accounts.run_query(&AccountQuery::ChangeDevice { user, device: device_id(1), name, relay_enabled }) {
@@ -136,6 +145,7 @@ fn a_device_update_changes_only_the_given_fields(db: &TestDatabase) {
             other => panic!("{other:?}"),
         }
     };
+
     let mut row = new_device_row(ada, 1, DeviceKind::Desktop, "one");
     assert_eq!(change(ada, None, None), Some(row.clone()));
     row.relay_enabled = false;
@@ -143,6 +153,7 @@ fn a_device_update_changes_only_the_given_fields(db: &TestDatabase) {
     row.name = "two".to_owned();
     assert_eq!(change(ada, Some("two"), None), Some(row.clone()));
     assert_eq!(change(bob, Some("three"), Some(true)), None);
+
     let notes = [
         DeviceStateChange::Visible(false),
         DeviceStateChange::ProjectDirectory(Some("/home/ada".to_owned())),
@@ -154,6 +165,7 @@ fn a_device_update_changes_only_the_given_fields(db: &TestDatabase) {
             assert_eq!(accounts.run_query(&note), Ok(AccountQueryResult::Found(found)));
         }
     }
+
     let project_directory = Some("/home/ada".to_owned());
     let presence = Presence::Reconnecting;
     let last_seen_at_ms = Some(1 << 42);
@@ -198,6 +210,7 @@ fn a_push_token_belongs_to_the_last_phone_that_saved_it(db: &TestDatabase) {
     ] {
         accounts.run_query(&save_device_query(user, number, kind, "")).unwrap();
     }
+
     // Too long for an index, and incompressible.
     let long: String = (0..64).map(|n: u8| SecretHash::from_secret(&[n]).hex()).collect();
     let token = |text: &str| PushToken { platform: Platform::Android, token: text.to_owned() };
@@ -205,9 +218,11 @@ fn a_push_token_belongs_to_the_last_phone_that_saved_it(db: &TestDatabase) {
         let question = AccountQuery::SavePushToken { user, device: device_id(number), token: token(text) };
         accounts.run_query(&question).unwrap() == AccountQueryResult::Found(true)
     };
+
     assert!(give(ada, 1, "a") && give(ada, 2, "b") && give(ada, 2, &long), "a phone should accept a push token");
     assert!(!give(ada, 3, "c"), "a desktop must not have a push token");
     assert!(!give(ada, 4, "c") && give(bob, 4, "a"), "only the phone's current account may set its push token");
+
     let mut tokens = |user| accounts.run_query(&AccountQuery::PushTokens(user)).unwrap();
     assert_eq!(tokens(ada), AccountQueryResult::PushTokens(vec![token(&long)]));
     assert_eq!(tokens(bob), AccountQueryResult::PushTokens(vec![token("a")]));

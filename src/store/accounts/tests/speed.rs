@@ -31,6 +31,7 @@ fn measure_registration_rate(site: &TestDatabase) {
             (user, credential, secret)
         })
         .collect();
+
     let of = |number: u64| &users[(number / EACH) as usize];
     let all: Vec<AccountQuery> =
         (0..DEVICES).map(|number| save_device_query(of(number).0, number.into(), DeviceKind::Desktop, "")).collect();
@@ -39,11 +40,13 @@ fn measure_registration_rate(site: &TestDatabase) {
             accounts.transaction(|db| some.iter().map(|one| db.run_query(one)).collect::<SqlResult<Vec<_>>>()).unwrap(),
         )
     });
+
     let running = RunningAccounts::from_config(&site.config);
     let begun = Instant::now();
     let ask = |number: u64, question| assert!(running.handle.submit_query(CORE, number, question));
     let begin = |number| ask(number, authentication_query(&of(number).2));
     (0..400).for_each(begin);
+
     let mut next = 400;
     let mut noted = 0;
     while noted < DEVICES {
@@ -68,6 +71,7 @@ fn measure_registration_rate(site: &TestDatabase) {
             other => panic!("{other:?}"),
         }
     }
+
     println!("{:.0} registrations a second", DEVICES as f64 / begun.elapsed().as_secs_f64());
     running.stop();
 }

@@ -32,8 +32,10 @@ impl EventIndex {
             self.raise_last_arrival_to(arrival);
             return Ok(None);
         }
+
         self.segments.rotate_segment(connection, limits, arrival, now_ms)?;
         self.chunk.start_new_chunk_if_full(connection)?;
+
         let Some(open) = self.unindexed.get_mut(event.session) else {
             unreachable!("the session has just been opened")
         };
@@ -43,8 +45,10 @@ impl EventIndex {
         let IncomingEvent { identity, time_ms, .. } = *event;
         let label = self.labels.intern(event.label);
         let place = IndexEntry { placement, arrival, is_sequenced, identity, time_ms, label };
+
         let session = session.id;
         self.segments.insert_event(connection, session, place, event)?;
+
         self.chunk.add_entry_if_new(ChunkEntry { arrival, session, label }, time_ms);
         self.labels.on_event_queued(label);
         if !open.add(place) {

@@ -61,6 +61,7 @@ impl IndexReader<'_> {
         if session.digest.first_arrival() > removed {
             return Ok(session);
         }
+
         let (blocks, mut first) = self.blocks_with_expired_entries(&session, removed, usize::MAX)?;
         let mut correct = |session: &mut StoredSession, places: &[IndexEntry]| {
             for place in places {
@@ -71,6 +72,7 @@ impl IndexReader<'_> {
                 }
             }
         };
+
         for (index, block) in blocks.iter().enumerate() {
             // The next block has an expired entry too, so a block with a lower placement cannot hold the highest one.
             let is_highest = |next: &IndexBlock| next.digest.last_arrival() > removed || next.last.0 == block.last.0;
@@ -85,6 +87,7 @@ impl IndexReader<'_> {
                 session.removed_arrival = session.removed_arrival.max(block.digest.last_arrival());
             }
         }
+
         let waiting = self.index.unindexed_entries(&session);
         correct(&mut session, waiting);
         session.digest.set_first_arrival(first);
@@ -107,6 +110,7 @@ impl IndexReader<'_> {
             let session = self.session_without_expired_events(session.clone())?;
             if session.removed_arrival > after { visit(&session) } else { Ok(true) }
         };
+
         let mut selected = self.sessions_named_by_query(query)?;
         if selected.is_none() && query.session_patterns(PATTERNS_MAX).is_some() {
             // Read the wanted sessions or those with a loss, whichever are fewer. Counting reads only an index.
@@ -115,6 +119,7 @@ impl IndexReader<'_> {
                 self.connection.prepare_cached(count)?.query_row([clamp_to_i64(after)], |row| row.get(0))?;
             selected = self.sessions_named_by_query_up_to(lossy as usize, query)?;
         }
+
         for session in self.selected_sessions_or_else_unindexed(selected.as_deref()) {
             if !offer(session)? {
                 return Ok(());
@@ -123,6 +128,7 @@ impl IndexReader<'_> {
         if selected.is_some() {
             return Ok(());
         }
+
         for select in [
             select_sessions!("removed_arrival > ?1 AND removed_arrival > 0 AND +first_arrival > ?2"),
             select_sessions!("first_arrival <= ?2 AND +last_arrival > ?1"),

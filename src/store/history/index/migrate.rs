@@ -101,6 +101,7 @@ impl EventIndex {
             done = row.map_or_else(|until| until, |row| row.head.place.arrival);
             Ok(events.len() < STEP_ROWS && bytes < STEP_ROWS << 10)
         })?;
+
         for (session, place, label) in events {
             self.chunk.start_new_chunk_if_full(connection)?;
             let label = self.labels.intern(&label);
@@ -108,6 +109,7 @@ impl EventIndex {
                 self.index_session(connection, &full)?;
             }
         }
+
         self.bounds.last = self.bounds.last.max(done);
         self.migrated_until = Some(done);
         Ok(done > begun)

@@ -79,6 +79,7 @@ impl IndexReader<'_> {
         {
             return Ok(visit(Some((head.place, StoredText::Intact(json, head.outline)))));
         }
+
         let Some((_, segment)) = self.index.segments.tables().range(..=arrival).next_back() else {
             return Ok(visit(None));
         };
@@ -86,6 +87,7 @@ impl IndexReader<'_> {
         let mut rows = statement.query([arrival.cast_signed()])?;
         let row = rows.next()?.and_then(SegmentRow::from_row).filter(|row| row.head.session == session);
         let Some(row) = row else { return Ok(visit(None)) };
+
         let text = row.verified_text();
         match text {
             StoredText::Intact(json, _) => self.index.cache.borrow_mut().insert(row.head, json),

@@ -38,11 +38,13 @@ impl IndexReader<'_> {
     ) -> HistoryResult<bool> {
         let mut after = after.max(self.index.bounds.removed);
         let mut until = self.index.bounds.last.min(*query.last_wanted_arrival_range().end());
+
         if until.saturating_sub(after) > 2 * CHUNK_EVENTS as u64
             && let Some(mut sessions) = self.sessions_named_by_query(query)?
         {
             let matcher = self.index_matcher(query, None);
             sessions.retain(|session| session.last_arrival() > after && matcher.may_match_digest(&session.digest));
+
             let digests = || sessions.iter().map(|session| &session.digest);
             let first = digests().map(|digest| digest.first_arrival()).min().unwrap_or(0);
             let last = digests().map(|digest| digest.last_arrival()).max().unwrap_or(0);
@@ -51,9 +53,11 @@ impl IndexReader<'_> {
             if is_sparse && sessions.iter().all(|session| !session.is_disordered) {
                 return Ok(self.merge_sessions_by_arrival(&sessions, after, query, visit)?);
             }
+
             after = after.max(first.saturating_sub(1));
             until = until.min(last);
         }
+
         Ok(after >= until || self.scan_chunks((after, until), query, visit)?)
     }
 
@@ -66,6 +70,7 @@ impl IndexReader<'_> {
         let matcher = self.index_matcher(query, None);
         let mut untils = HashMap::new();
         let mut is_finished = false;
+
         self.index.chunk.visit_chunks(
             self.connection,
             &self.index.segments,
@@ -87,6 +92,7 @@ impl IndexReader<'_> {
                         return Ok(false);
                     }
                 }
+
                 is_finished = end >= until;
                 Ok(!is_finished && visit(ScannedEvent::Skipped { arrival: end, cost }))
             },
@@ -128,6 +134,7 @@ impl IndexReader<'_> {
         let mut queues: Vec<(Vec<IndexEntry>, u64)> = sessions.iter().map(|one| (Vec::new(), before(one))).collect();
         let mut heap: BinaryHeap<_> =
             (0..sessions.len()).map(|index| Reverse((queues[index].1, true, index))).collect();
+
         while let Some(Reverse((arrival, _, index))) = heap.pop() {
             let session = &sessions[index];
             let (places, end) = &mut queues[index];
@@ -149,6 +156,7 @@ impl IndexReader<'_> {
             if !continues {
                 return Ok(false);
             }
+
             // An event sorts before an empty queue with the same number, which would report that number as visited.
             heap.push(Reverse((places.last().map_or(*end, |place| place.arrival), places.is_empty(), index)));
         }

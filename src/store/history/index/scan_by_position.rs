@@ -54,12 +54,14 @@ impl IndexReader<'_> {
         if !matcher.may_match_digest(&session.digest) {
             return Ok(true);
         }
+
         let wanted = |mut places: Vec<IndexEntry>| {
             places.retain(|place| order.is_key_past_start(place.key()) && matcher.may_match_entry(place));
             places.sort_by(|one, other| order.compare(one.key(), other.key()));
             places.into_iter().map(ScannedEntry::Wanted)
         };
         let mut waiting = wanted(self.index.unindexed_entries(session).to_vec()).peekable();
+
         // Visits the waiting entries that precede `next`, and then `next`.
         let mut merge = |next: Option<ScannedEntry>| {
             let precedes = |own: &ScannedEntry| next.is_none_or(|next| order.compare(own.key(), next.key()).is_lt());
@@ -70,6 +72,7 @@ impl IndexReader<'_> {
             }
             next.map_or(Ok(true), &mut *visit)
         };
+
         let is_finished = self.blocks().visit_index_blocks(session.id, order, &mut |block| {
             let is_read = matcher.may_match_digest(&block.digest);
             let places = wanted(if is_read { self.blocks().block_entries(&block)? } else { Vec::new() });

@@ -45,6 +45,7 @@ impl IndexReader<'_> {
         query: &dyn IndexQuery,
     ) -> rusqlite::Result<Option<Vec<StoredSession>>> {
         let Some(patterns) = query.session_patterns(count_max) else { return Ok(None) };
+
         let mut names = BTreeSet::new();
         let mut bytes = 0;
         let mut select =
@@ -64,6 +65,7 @@ impl IndexReader<'_> {
                 }
             }
         }
+
         let wanted = names.iter().filter(|name| query.last_wanted_arrival(name).is_some());
         wanted.filter_map(|name| self.session_including_expired(name).transpose()).collect::<Result<_, _>>().map(Some)
     }
@@ -119,6 +121,7 @@ impl EventIndex {
         let (epoch, seq) = removed.unzip();
         let (low_epoch, low_seq) = lowest;
         let (high_epoch, high_seq) = highest;
+
         let values = params![
             id,
             agent,
@@ -138,6 +141,7 @@ impl EventIndex {
         ];
         let replace = "REPLACE INTO session VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15)";
         connection.prepare_cached(replace)?.execute(values)?;
+
         self.subtract_session_from_totals(session);
         session.counted_bytes = session.tombstone_bytes();
         self.session_count += u64::from(session.counted_bytes == 0);

@@ -69,6 +69,7 @@ impl IndexReader<'_> {
         let ranked = |session: &StoredSession| (session.last_arrival(), Arc::clone(&session.name));
         let mut found = Vec::new();
         let mut reached = None;
+
         let selected = self.sessions_named_by_query(query)?;
         if selected.is_none() {
             let range = (self.index.bounds.removed + 1, before.saturating_sub(1));
@@ -79,6 +80,7 @@ impl IndexReader<'_> {
                 Ok(found.len() < count)
             })?;
         }
+
         let ranks = reached.unwrap_or(0)..before;
         let matcher = self.index_matcher(query, None);
         let mut others = self.selected_sessions_or_else_unindexed(selected.as_deref());
@@ -91,6 +93,7 @@ impl IndexReader<'_> {
                 .take(count + 1)
                 .map(ranked),
         );
+
         found.sort_unstable_by_key(|(rank, _)| Reverse(*rank));
         if found.len() > count {
             found.truncate(count);
@@ -116,6 +119,7 @@ impl IndexReader<'_> {
             found.extend((rank > after).then(|| (rank, Arc::clone(&session.name))));
             rusqlite::Result::Ok(true)
         };
+
         let mut search = paused.unwrap_or(OldestSessionsSearch { reached: after, ceiling: u64::MAX, paused_at: last });
         if paused.is_none() {
             // These sessions rank above their rows. Any other row only moves up, so that an ascending search finds it.
@@ -133,15 +137,18 @@ impl IndexReader<'_> {
                     add(found, session)?;
                 }
             }
+
             search.sort_and_truncate_results(found);
             if selected.is_some() {
                 return Ok(None);
             }
         }
+
         if search.reached >= search.ceiling {
             // Only a session that has got events since the read began can rank below its row.
             search.reached = search.reached.max(last.min(*query.last_wanted_arrival_range().start()));
         }
+
         // The search must outrun the rows that publishers add.
         let budget = SEARCH_COST_MAX / 2 + SESSION_COST * last.saturating_sub(search.paused_at);
         let range = (search.reached + 1, last);
@@ -180,6 +187,7 @@ impl IndexReader<'_> {
         let mut zones = self.connection.prepare_cached(&zones)?;
         let mut rows = self.connection.prepare_cached(&rows)?;
         let mut zones = zones.query([low, high].map(|arrival| clamp_to_i64(arrival / ZONE_ARRIVALS)))?;
+
         let matcher = self.index_matcher(query, None);
         let mut cost = 0;
         while let Some(zone) = zones.next()? {
@@ -187,6 +195,7 @@ impl IndexReader<'_> {
             let start = number * ZONE_ARRIVALS;
             let first = start.max(low);
             let last = (start + (ZONE_ARRIVALS - 1)).min(high);
+
             if matcher.may_match_digest(&decode_arrival_zone_digest(blob_column(zone, 1), number)) {
                 let mut rows = rows.query([first, last].map(clamp_to_i64))?;
                 while let Some(row) = rows.next()? {
@@ -199,6 +208,7 @@ impl IndexReader<'_> {
                     }
                 }
             }
+
             cost += 1;
             if cost >= budget {
                 return Ok(Some(if is_descending { first } else { last }));

@@ -96,12 +96,14 @@ impl EventIndex {
         if open.waiting.iter().rev().take(RECENT_MAX).any(|own| is_same(own.identity, own.arrival)) {
             return Ok(true);
         }
+
         if open.recent.contains(&event.identity) {
             let may_have_expired = open.session.digest.first_arrival() <= self.bounds.removed;
             if !may_have_expired || self.recent_event_identities(connection, &open.session)?.contains(&event.identity) {
                 return Ok(true);
             }
         }
+
         let Some(position) = event.position.filter(|position| *position <= open.session.highest) else {
             return Ok(false);
         };
@@ -269,6 +271,7 @@ impl EventIndex {
         self.bounds.last = self.bounds.last.max(arrival);
         self.segments.raise_last_stored_to(arrival);
         self.chunk.add_entry_if_new(ChunkEntry { arrival, session, label }, time_ms);
+
         let Some(name) = self.names.session_name(connection, session)? else { return Ok(None) };
         if !self.unindexed.contains_key(&name) {
             let select = "SELECT 1 FROM session WHERE id = ?1 AND max(last_arrival, removed_arrival) < ?2";
@@ -277,6 +280,7 @@ impl EventIndex {
                 self.enqueue_for_indexing(connection, row, arrival)?;
             }
         }
+
         let Some(open) = self.unindexed.get_mut(&name) else { return Ok(None) };
         self.labels.on_event_queued(label);
         if !open.add(place) {

@@ -145,6 +145,7 @@ impl Retention {
              ORDER BY first_arrival LIMIT 1"
         );
         let end = index.segment_last_arrival(segment);
+
         for _ in 0..STEP_SESSIONS {
             let Some(session) = query_first_session(connection, select, [next, end].map(u64::cast_signed))? else {
                 self.thinning.stage = Some(ThinningStage::Copying { segment, next: i64::MIN });
@@ -161,6 +162,7 @@ impl Retention {
                 index.delete_expired_session_entries(connection, session, end)?;
             }
         }
+
         self.thinning.stage = Some(ThinningStage::Sweeping { segment, next });
         Ok(())
     }
@@ -176,12 +178,14 @@ impl Retention {
         let previous = index.segments().tables().range(..segment).next_back().map(|(first, _)| *first);
         let is_merged = !connection.table_exists(None, "new_event")?;
         let merged_into = previous.filter(|_| is_merged);
+
         let table = format!("event_{segment}");
         let step = next_rows_to_remove(connection, &table, next)?;
         let Some(&(last, _)) = step.last().filter(|_| next < i64::MAX) else {
             return self.replace_segment(connection, index, segment, merged_into).map(|()| RemovedAmount::default());
         };
         self.work_bytes += step.iter().map(|(_, amount)| ROW_BYTES + amount.bytes).sum::<u64>();
+
         // `replace_segment` applies the same rule to the index by arrival.
         let lost = format!(
             "arrival <= coalesce((SELECT removed_arrival FROM session WHERE id = {table}.session), {})",
@@ -190,6 +194,7 @@ impl Retention {
         let rows = format!("{table} WHERE arrival BETWEEN ?1 AND ?2");
         let target = merged_into.map_or_else(|| "new_event".to_owned(), |first| format!("event_{first}"));
         let added = index.segments().tables()[&segment].label_and_outline_sql();
+
         // A restart begins the copy again, and finds the first rows already there.
         let copy = format!(
             "INSERT OR IGNORE INTO {target} SELECT arrival, session, epoch, seq, is_sequenced, identity, time_ms, \
@@ -197,6 +202,7 @@ impl Retention {
         );
         connection.prepare_cached(&copy)?.execute([next, last])?;
         self.thinning.stage = Some(ThinningStage::Copying { segment, next: last.saturating_add(1) });
+
         let count =
             format!("SELECT count(*), coalesce(sum(length(json)), 0) FROM {rows} AND {lost} AND text_sum != ?3");
         connection.prepare_cached(&count)?.query_row(params![next, last, ERASED_SUM], |row| {
@@ -224,6 +230,7 @@ impl Retention {
             };
             Ok(entry.arrival > until)
         })?;
+
         connection.execute_batch(&format!(
             "ALTER TABLE event_{segment} RENAME TO old_event;
              DELETE FROM share WHERE segment = {segment};
@@ -231,6 +238,7 @@ impl Retention {
              AND NOT EXISTS (SELECT 1 FROM session
                  WHERE last_arrival >= number * {ZONE_ARRIVALS} AND last_arrival < (number + 1) * {ZONE_ARRIVALS});"
         ))?;
+
         let kept = merged_into.unwrap_or(segment);
         let is_empty = match merged_into {
             Some(_) => false,
@@ -247,11 +255,13 @@ impl Retention {
             index.segments_mut().on_segment_copied(segment);
             self.measure_segment_usage_by_principal(connection, kept)?;
         }
+
         // Damage can hide a row from the sweep. It must not make these principals' turn come again and again.
         connection.execute_batch(&format!(
             "DELETE FROM share WHERE segment = {kept} AND principal IN (SELECT principal FROM thinning);
              DELETE FROM thinning;"
         ))?;
+
         index.clear_row_cache();
         self.thinning.stage = Some(ThinningStage::Emptying);
         self.has_new_shares = true;

@@ -25,6 +25,7 @@ fn check_losses_and_remaining_events(database: &mut HistoryDatabase, published: 
     let mut retained = Vec::new();
     let mut losers = Vec::new();
     let mut reported = Vec::new();
+
     for (name, arrivals) in published {
         let session = database.session(name).unwrap().unwrap();
         let mut found: Vec<u64> =
@@ -38,6 +39,7 @@ fn check_losses_and_remaining_events(database: &mut HistoryDatabase, published: 
         losers.extend((last_lost > 0).then(|| name.to_string()));
         retained.extend(found);
     }
+
     let mut collect = |session: &StoredSession| {
         reported.push(session.name.to_string());
         Ok(true)
@@ -45,6 +47,7 @@ fn check_losses_and_remaining_events(database: &mut HistoryDatabase, published: 
     database.visit_sessions_with_losses(0, &ANY, &mut collect).unwrap();
     reported.sort();
     assert_eq!(reported, losers);
+
     let mut scanned: Vec<u64> = read_by_arrival(database, 0, &ANY).into_iter().map(Option::unwrap).collect();
     // Until its segment is replaced, a scan can still find an event whose loss has been recorded.
     scanned.retain(|arrival| database.retention.thinning_stage().is_none() || retained.contains(arrival));
@@ -63,6 +66,7 @@ proptest! {
     ) {
         let mut database = HistoryDatabase::in_memory(SMALL);
         let mut published = BTreeMap::<_, Vec<_>>::new();
+
         for (now_ms, (action, session, number)) in (0..).zip(steps) {
             let session @ (name, principal) = SESSIONS[session];
             match action {
@@ -83,14 +87,17 @@ proptest! {
                     published.entry(name).or_default().push(publish(&mut database, session, bytes, now_ms));
                 }
             }
+
             database.reload_if_stale().unwrap();
             if action <= 12 && number % 2 == 0 {
                 check_losses_and_remaining_events(&mut database, &published);
             }
         }
+
         check_losses_and_remaining_events(&mut database, &published);
         database.enforce_limits(500).unwrap();
         prop_assert!(database.partly_evicted_range().version > 0 && database.file_and_used_bytes().unwrap().1 <= SMALL.used_bytes_max());
+
         database.enforce_limits(2 * SMALL.max_age_ms()).unwrap();
         for table in ["segment", "block", "label", "share", "thinning"] {
             prop_assert_eq!(count_rows(&database, table), 0, "{}", table);

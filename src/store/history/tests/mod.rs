@@ -113,6 +113,7 @@ fn read_by_position(
     let session = database.session(name).unwrap().unwrap();
     let mut found = Vec::new();
     let mut last = None;
+
     loop {
         let is_finished = database.visit_session_events(&session, order(last), query, &mut |item, text| {
             let key = match item {

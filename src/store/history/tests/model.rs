@@ -46,6 +46,7 @@ impl HistoryModel {
         let arrival = database.arrival_bounds().last + 1;
         let label = format!("{}\n{}", (number + 1).trailing_zeros(), number % 3);
         let time_ms = arrival as i64 + number % 9;
+
         let event = IncomingEvent {
             session,
             position,
@@ -55,14 +56,17 @@ impl HistoryModel {
             json: b"{}",
             ..IncomingEvent::default()
         };
+
         database.run_urgent_maintenance().unwrap();
         assert_eq!(database.in_write_transaction(|database| database.append(&event, now_ms)), Ok(true));
+
         if let Some(old) =
             self.session_events(session).find(|old| number % 5 == 0 && old.is_sequenced && old.key.1 > self.removed)
         {
             let repeated = IncomingEvent { position: Some(old.key.0), identity: old.key.1 as i64, ..event };
             assert_eq!(database.in_write_transaction(|database| database.append(&repeated, now_ms)), Ok(false));
         }
+
         let key = (position.unwrap_or(highest), arrival);
         self.events.push(ModelEvent { session, key, is_sequenced: position.is_some(), label, time_ms });
     }
@@ -117,6 +121,7 @@ impl HistoryModel {
 
     fn assert_queries_match_model(&self, database: &HistoryDatabase, query: &TestQuery, after: u64) {
         NAMES.iter().for_each(|name| self.check_session(database, name, query));
+
         let expected: Vec<u64> =
             self.matching_events(query).iter().map(|event| event.key.1).filter(|own| *own > after).collect();
         self.assert_found_expected_arrivals(
@@ -124,9 +129,11 @@ impl HistoryModel {
             &expected,
             query,
         );
+
         let mut listed = list_sessions(database, query);
         listed.reverse();
         check_sessions(listed, &self.matching_sessions_by_last_arrival(query, |_| Some(u64::MAX)), query);
+
         let mut losers = Vec::new();
         let mut collect = |session: &StoredSession| {
             losers.push(session.name.to_string());
@@ -194,11 +201,13 @@ proptest! {
         let mut database = HistoryDatabase::in_memory(LIMITS);
         let mut model = HistoryModel::default();
         let mut now_ms = 0;
+
         for (action, session, number, choices) in steps {
             // Two sessions are longer than the others.
             let name = NAMES.get(session).copied().unwrap_or(["c", "late0"][session % 2]);
             let query = query_from_random_bytes(choices, database.arrival_bounds().last);
             now_ms += if number < 3 { 5000 } else { 50 };
+
             match action {
                 0 | 1 => database.discard_memory_state(),
                 2 | 3 => _ = database.run_idle_maintenance().unwrap(),
@@ -218,11 +227,13 @@ proptest! {
                 14..=16 => model.check_oldest_first_listing(&mut database, &query, now_ms),
                 _ => model.append(&mut database, name, number, now_ms),
             }
+
             database.reload_if_stale().unwrap();
             model.removed = database.arrival_bounds().removed;
             model.assert_queries_match_model(&database, &query, database.arrival_bounds().last.saturating_sub(choices[5].into()));
             prop_assert!(!database.take_found_damaged_event_flag());
         }
+
         database.enforce_limits(now_ms + 10_000).unwrap();
         for table in ["segment", "block", "block_content", "label", "erasure"] {
             prop_assert_eq!(count_rows(&database, table), 0, "{}", table);

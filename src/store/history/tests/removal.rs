@@ -19,6 +19,7 @@ fn an_erasure_is_atomic_and_continues_after_a_crash_at_every_step() {
         append_event(&mut database, &format!("old-{seq}"), 0, "{}", 0).unwrap();
     }
     let mut kept: Vec<_> = (1..=40).map(|number| Some(2 * number)).collect();
+
     assert_eq!(database.begin_erasure_with_default_owner("secret-name"), Ok(true));
     while database.is_erasing() {
         drop(database);
@@ -32,6 +33,7 @@ fn an_erasure_is_atomic_and_continues_after_a_crash_at_every_step() {
         assert_eq!(database.run_removal_step(), Ok(true));
     }
     database.finish_erasures().unwrap();
+
     assert!(kept.len() > 55 && !files_contain(&directory, "secret"));
     assert_eq!(list_sessions(&database, &AllEventsQuery).len(), kept.len());
     let has_row = |name: &str| index::session_row(&database.connection, name).unwrap().is_some();
@@ -147,6 +149,7 @@ proptest! {
         const STORED_MS: u64 = 1 << 40;
         let mut database = HistoryDatabase::in_memory(LIMITS);
         append_event(&mut database, "s", 0, "abc", STORED_MS).unwrap();
+
         let mut age_ms = 0;
         let mut behind_for_ms = 0;
         for (seq, (days, restarts, ticks)) in (1..).zip(runs) {
@@ -159,11 +162,13 @@ proptest! {
             }
             age_ms += 100 * ticks;
             behind_for_ms += if days > 0 { 100 * ticks } else { 0 };
+
             if database.arrival_bounds().removed > 0 {
                 prop_assert!(age_ms >= 6400, "expired after {} ms", age_ms);
             } else {
                 prop_assert!(behind_for_ms < 6400 && (days > 0 || age_ms < 6500), "kept for {} ms", age_ms);
             }
+
             append_event(&mut database, "s", seq, "abc", origin_ms + age_ms).unwrap();
         }
     }

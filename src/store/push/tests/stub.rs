@@ -72,6 +72,7 @@ fn serve(
         let reply = replies.lock().unwrap().next().unwrap_or(Reply::Status(200));
         // The test may be over.
         let _sent = requests.send(request);
+
         let socket = reader.get_mut();
         match reply {
             Reply::Status(status) => {
