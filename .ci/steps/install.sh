@@ -7,6 +7,7 @@ oidc_provider_version=9.16.1
 oidc_provider_types_version=9.13.1
 node_types_version=20.19.43
 eslint_version=9.39.5
+eslint_import_version=4.20.5
 typescript_version=5.9.3
 bun_types_version=1.4.5
 codex_version=0.177.3
@@ -138,7 +139,8 @@ python() {
 node_packages() {
     steps packages
     npm install --prefix target/ci/axe --silent --no-audit --no-fund "axe-core@$axe_version" \
-        "eslint@$eslint_version" "typescript@$typescript_version" "@types/bun@$bun_types_version"
+        "eslint@$eslint_version" "eslint-plugin-import-x@$eslint_import_version" \
+        "typescript@$typescript_version" "@types/bun@$bun_types_version"
     [ -f "$AEP_AXE" ] || die "npm installed no $AEP_AXE"
     # The identity provider for the single sign-on tests.
     npm install --prefix target/ci/oidc --silent --no-audit --no-fund "oidc-provider@$oidc_provider_version" \

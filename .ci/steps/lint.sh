@@ -12,7 +12,7 @@ lint_scripts() {
     "$AEP_PYTHON" -m ruff check --no-cache
     "$AEP_PYTHON" -m mypy --strict --cache-dir target/ci/mypy perf/compare perf/*/*.py docs/examples/*.py
     local modules=$PWD/target/ci/axe/node_modules
-    NODE_PATH=$modules "$modules/.bin/eslint" -c src/gateway/page/eslint.config.cjs src/gateway/page perf/peers
+    NODE_PATH=$modules "$modules/.bin/eslint" -c src/gateway/page/eslint.config.cjs src/{gateway,admin}/page perf/peers
     "$modules/.bin/tsc" -p src/gateway/page
     "$modules/.bin/tsc" --noEmit --strict --allowJs --checkJs --skipLibCheck --module preserve --target esnext \
         --typeRoots "$modules/@types" --types bun perf/peers/bun.mjs

@@ -91,14 +91,13 @@ fn time_text_strategy() -> impl Strategy<Value = Vec<(String, Option<i64>)>> {
 
 /// Applies a JavaScript function to each event as the watch page parses it, in a time zone other than UTC.
 fn evaluate_in_watch_page(events: &[String], function: &str) -> serde_json::Value {
-    let page = concat!(
-        "const location = { pathname: '/' }, localStorage = { getItem: () => null };",
-        include_str!("../../src/gateway/page/script/event.js"),
-        include_str!("../../src/gateway/page/script/questions.js"),
-    );
+    let page = "globalThis.location = new URL('http://localhost/');
+        const { parseEvent } = await import('./shared/event.js');
+        const { deadlineOf } = await import('./questions/questions.js');";
     let events_in_script = "process.argv.slice(1).map((json) => parseEvent(json))";
     let script = format!("{page}console.log(JSON.stringify({events_in_script}.map({function})));");
     let mut node = Command::new(require::program_path("node"));
+    node.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src/gateway/page/script")).arg("--input-type=module");
     let output = node.env("TZ", "Asia/Kolkata").args(["--eval", &script]).args(events).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::sync::LazyLock;
 
 use crate::engine::service::Response;
-use crate::gateway::page::without_comment_lines;
+use crate::gateway::page::bundle::{self, Module, modules};
 use crate::wire::http1::RequestHead;
 
 use super::endpoints::PageFile;
@@ -15,16 +15,16 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
                       frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 /// The style, starting with the rules that it shares with the watch page.
 const STYLE: &str = concat!(include_str!("../../gateway/page/look.css"), include_str!("page.css"));
-/// The script, starting with the files that it shares with the watch page.
-const SCRIPT_SOURCE: &str = concat!(
-    include_str!("../../gateway/page/script/text.js"),
-    include_str!("../../gateway/page/script/event.js"),
-    include_str!("../../gateway/page/script/token.js"),
-    include_str!("../../gateway/page/script/elements.js"),
-    include_str!("../../gateway/page/script/words.js"),
-    include_str!("page.js"),
-);
-static SCRIPT: LazyLock<String> = LazyLock::new(|| without_comment_lines(SCRIPT_SOURCE));
+/// The page's modules. Each follows those that it imports.
+const MODULES: &[Module] = modules![
+    "../../gateway/page/script/shared/text.js",
+    "../../gateway/page/script/shared/event.js",
+    "../../gateway/page/script/shared/token.js",
+    "../../gateway/page/script/shared/elements.js",
+    "../../gateway/page/script/shared/words.js",
+    "page.js",
+];
+static SCRIPT: LazyLock<String> = LazyLock::new(|| bundle::join(MODULES));
 const MARKUP: &str = include_str!("page.html");
 /// The ETag of all three files, which changes when any of them does.
 static TAG: LazyLock<String> = LazyLock::new(|| {
@@ -55,6 +55,11 @@ pub(super) fn file_response(file: PageFile, head: &RequestHead<'_>) -> Response 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_module_follows_its_imports() {
+        assert_eq!(bundle::unmet_import(MODULES), None);
+    }
 
     #[test]
     fn page_is_small_and_has_no_external_urls() {

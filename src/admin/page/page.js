@@ -1,6 +1,11 @@
 
-// The admin page. The files shared with the watch page precede this one. Requests carry the token in `Authorization`.
+// The admin page. Requests carry the token in `Authorization`.
 // The page redraws once a second while it is visible.
+import { $, cell, compile, el, quoted, setText, severitySign } from "../../gateway/page/script/shared/elements.js";
+import { asText, parseEvent } from "../../gateway/page/script/shared/event.js";
+import { savedToken, signIn, signOut } from "../../gateway/page/script/shared/token.js";
+import { clock, pretty, says } from "../../gateway/page/script/shared/words.js";
+
 const SECONDS = 300, ROWS = 500;
 let token = savedToken(), seconds = [], next = null, after = "", told = 0;
 /** What the relay says of itself, and when it began by this page's clock. */

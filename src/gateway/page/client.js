@@ -98,7 +98,8 @@ const STALL_MS = 10_000;
 const REPLY_TIMEOUT_MS = 10_000;
 /** Maximum events remembered since the last cursor. If more arrive and the connection is cut, the later ones repeat. */
 const REMEMBERED_MAX = 50_000;
-const ACK_TYPES = ["control.accepted", "control.rejected"];
+/** @internal Exported for the watch page. */
+export const ACK_TYPES = ["control.accepted", "control.rejected"];
 /** Maximum acknowledgements remembered. If more arrive while the stream is behind, the earliest ones repeat. */
 const ACKS_REMEMBERED_MAX = 1000;
 const SUBSCRIPTION_ID = "events";
@@ -965,9 +966,10 @@ async function fetchChunks(url, init, stallMs, onBytes) {
 /**
  * Makes a `GET` request like `fetch`, but repeats it if it stalls. The timeout doubles each time, because the relay is
  * also silent during a long search.
+ * @internal Exported for the watch page.
  * @param {URL} url @param {RequestInit} init
  */
-async function fetchWhole(url, init) {
+export async function fetchWhole(url, init) {
   for (let stallMs = STALL_MS; ; stallMs *= 2) {
     /** @type {BlobPart[]} */
     const parts = [];

@@ -1,20 +1,66 @@
-// Lints client.js and the page scripts that start with `// @ts-check`. `mod.rs` concatenates the scripts into one scope,
-// so each file declares the names it shares in `global` and `exported` comments.
+// Lints the project's JavaScript. In a page's module without `// @ts-check`, it checks only imports, exports and names.
 const { readdirSync, readFileSync } = require("node:fs");
 const js = require("@eslint/js");
+const { importX, createNodeResolver } = require("eslint-plugin-import-x");
 const globals = require("globals");
 
-const files = readdirSync(`${__dirname}/script`)
-  .filter((name) => readFileSync(`${__dirname}/script/${name}`, "utf8").startsWith("// @ts-check"))
+const checked = readdirSync(`${__dirname}/script`, { recursive: true })
+  .filter((name) => name.endsWith(".js") && readFileSync(`${__dirname}/script/${name}`, "utf8").startsWith("// @ts-check"))
   .map((name) => `**/script/${name}`);
-const rules = { ...js.configs.recommended.rules, eqeqeq: "error", "no-var": "error", "prefer-const": "error" };
+
+/** The globals whose names a page has taken. No module may use them as the browser's. */
+const SHADOWED = ["open"];
+const isGlobal = (name) => (name in globals.browser || name in globals.builtin) && !SHADOWED.includes(name);
+
+/** The file that declares each top-level name of each page. */
+const declarers = { watch: new Map(), admin: new Map() };
+
+function declarersFor(file) {
+  if (file.includes("/script/shared/")) return Object.values(declarers);
+  return [file.includes("/admin/page/") ? declarers.admin : declarers.watch];
+}
+
+/** Refuses what would break when `bundle.rs` removes the imports and puts a page's modules in one scope. */
+const joinable = {
+  create: ({ filename, sourceCode, report }) => ({
+    ImportDeclaration(node) {
+      const isPlain = /^import \{ [\w$]+(, [\w$]+)* \} from "\.[^"]+\.js";$/.test(sourceCode.lines[node.loc.start.line - 1]);
+      if (!isPlain) report({ node, message: 'Write `import { a, b } from "./file.js";` on one line, without `as`.' });
+    },
+    "ImportExpression, ExportAllDeclaration, ExportDefaultDeclaration, ExportNamedDeclaration[declaration=null]"(node) {
+      report({ node, message: "Use only static imports, and `export` before a named declaration." });
+    },
+    Program(program) {
+      for (const { name, defs: [{ type, node }] } of sourceCode.scopeManager.acquire(program, true).variables) {
+        if (type === "ImportBinding") continue;
+        for (const page of declarersFor(filename)) {
+          if (!page.has(name)) page.set(name, isGlobal(name) ? "the browser" : filename);
+          if (page.get(name) !== filename) report({ node, message: `\`${name}\` is also declared by ${page.get(name)}.` });
+        }
+      }
+    },
+  }),
+};
 
 module.exports = [
   {
-    files,
-    languageOptions: { sourceType: "script", globals: globals.browser },
-    rules,
+    files: ["src/*/page/**/*.js"],
+    languageOptions: { globals: globals.browser },
+    plugins: { "import-x": importX, page: { rules: { joinable } } },
+    settings: { "import-x/resolver-next": [createNodeResolver()] },
+    rules: {
+      "import-x/named": "error",
+      "import-x/no-cycle": "error",
+      "import-x/no-unresolved": "error",
+      "no-import-assign": "error",
+      "no-restricted-globals": ["error", ...SHADOWED],
+      "no-undef": "error",
+      "page/joinable": "error",
+    },
   },
-  { files: ["**/client.js"], languageOptions: { globals: globals.browser }, rules },
+  {
+    files: [...checked, "**/client.js"],
+    rules: { ...js.configs.recommended.rules, eqeqeq: "error", "no-var": "error", "prefer-const": "error" },
+  },
   { files: ["**/*.mjs"], languageOptions: { globals: globals.nodeBuiltin }, rules: js.configs.recommended.rules },
 ];

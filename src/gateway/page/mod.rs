@@ -3,6 +3,8 @@
 //! The page is one response with its markup, style and script. Its Content Security Policy names the hashes of exactly
 //! that style and script, so nothing else runs on the page, whatever an event contains.
 
+pub(crate) mod bundle;
+
 use std::borrow::Cow;
 use std::sync::LazyLock;
 
@@ -10,6 +12,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use sha2::{Digest as _, Sha256};
 
+use self::bundle::{Module, modules};
 use super::routes::OwnEndpoint;
 use crate::engine::service::Response;
 use crate::ops::metrics;
@@ -22,42 +25,46 @@ pub(super) const PATHS: &[Path<OwnEndpoint>] = &[public_page_route("/"), public_
 
 const CLIENT_PATH: &str = "/client.js";
 const CLIENT_SOURCE: &str = include_str!("client.js");
-/// The page's own files, which follow the client in one JavaScript module.
-const SCRIPT: &str = concat!(
-    include_str!("script/text.js"),
-    include_str!("script/event.js"),
-    include_str!("script/token.js"),
-    include_str!("script/elements.js"),
-    include_str!("script/words.js"),
-    include_str!("script/basics.js"),
-    include_str!("script/search.js"),
-    include_str!("script/questions.js"),
-    include_str!("script/activity.js"),
-    include_str!("script/sessions.js"),
-    include_str!("script/notify.js"),
-    include_str!("script/store.js"),
-    include_str!("script/list.js"),
-    include_str!("script/timeline.js"),
-    include_str!("script/channel.js"),
-    include_str!("script/request.js"),
-    include_str!("script/prompt.js"),
-    include_str!("script/fields.js"),
-    include_str!("script/card.js"),
-    include_str!("script/inbox.js"),
-    include_str!("script/commands.js"),
-    include_str!("script/view.js"),
-    include_str!("script/loader.js"),
-    include_str!("script/preview.js"),
-    include_str!("script/reader.js"),
-    include_str!("script/closed.js"),
-    include_str!("script/follow.js"),
-    include_str!("script/controls.js"),
-);
+/// The page's modules. Each follows those that it imports.
+const MODULES: &[Module] = modules![
+    "client.js",
+    "script/shared/text.js",
+    "script/shared/event.js",
+    "script/shared/token.js",
+    "script/shared/elements.js",
+    "script/shared/words.js",
+    "script/base/types.js",
+    "script/base/state.js",
+    "script/base/frames.js",
+    "script/base/history.js",
+    "script/base/channel.js",
+    "script/events/search.js",
+    "script/events/store.js",
+    "script/events/list.js",
+    "script/events/preview.js",
+    "script/questions/request.js",
+    "script/questions/prompt.js",
+    "script/questions/fields.js",
+    "script/questions/questions.js",
+    "script/questions/reader.js",
+    "script/questions/closed.js",
+    "script/questions/notify.js",
+    "script/questions/card.js",
+    "script/questions/inbox.js",
+    "script/sessions/activity.js",
+    "script/sessions/sessions.js",
+    "script/sessions/loader.js",
+    "script/sessions/timeline.js",
+    "script/sessions/commands.js",
+    "script/sessions/view.js",
+    "script/follow.js",
+    "script/main.js",
+];
 /// The page's style, starting with the rules that it shares with the admin page.
 const STYLE: &str = concat!(include_str!("look.css"), include_str!("watch.css"));
 
 static PAGE: LazyLock<BrowserFile> = LazyLock::new(|| {
-    let script = without_comment_lines(CLIENT_SOURCE) + &without_comment_lines(SCRIPT);
+    let script = bundle::join(MODULES);
     let html = include_str!("watch.html").replacen("/*style*/", STYLE, 1).replacen("/*script*/", &script, 1);
     let policy = format!(
         "default-src 'none'; script-src 'sha256-{}'; style-src 'sha256-{}'; connect-src 'self'; img-src data:; \
@@ -78,24 +85,6 @@ static CLIENT: LazyLock<BrowserFile> =
 const fn public_page_route(pattern: &'static str) -> Path<OwnEndpoint> {
     let methods = &[("GET", Auth::Open, OwnEndpoint::Page), ("HEAD", Auth::Open, OwnEndpoint::Page)];
     Path { pattern, label: metrics::Endpoint::Page, methods }
-}
-
-/// Removes the lines of JavaScript that hold only a comment, which keeps a page small.
-pub(crate) fn without_comment_lines(script: &str) -> String {
-    let mut is_in_block = false;
-    let is_code = |line: &&str| {
-        let line = line.trim();
-        let was_in_block = is_in_block;
-        is_in_block = if was_in_block { !line.ends_with("*/") } else { line == "/**" };
-        !was_in_block && !is_in_block && !is_comment(line)
-    };
-    script.split_inclusive('\n').filter(is_code).collect()
-}
-
-/// Returns whether a line of JavaScript holds only a comment.
-fn is_comment(line: &str) -> bool {
-    let after_block = line.strip_prefix("/** ").and_then(|rest| rest.split_once("*/"));
-    line.starts_with("// ") || after_block.is_some_and(|(_, code)| code.is_empty())
 }
 
 /// A fixed response that browsers cache and revalidate.
@@ -151,4 +140,14 @@ pub(super) fn file_response(head: &RequestHead<'_>) -> Response {
     let is_known = head.fields_named("if-none-match").any(|tags| tags.split(|byte| *byte == b',').any(known));
     let (status, body) = if is_known { (304, &b""[..]) } else { (200, file.body.as_bytes()) };
     Response { status, fields, body: Cow::Borrowed(body), close: false }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_module_follows_its_imports() {
+        assert_eq!(bundle::unmet_import(MODULES), None);
+    }
 }

@@ -5,12 +5,27 @@
 // then does it list one page of sessions. `SessionLoader` reads their names and states as the page shows them.
 //
 // If the connection falls behind, questions move to a new connection, where no other event can delay them.
-/* global $, ACK_TYPES, CLOSED_BY, EventStore, Notifier, PRESENCE, QuestionReader, RESPOND, RelayError, Roster, SESSIONS,
-   SESSION_ROWS, SessionList, SessionLoader, comparePositions, count, draw, enter, inbox, isNarrowed, messageOf,
-   movesToTerminal, newClient, parseEvent, readPreview, recallClosed, redraw, relayNow, setText, signIn, span, state */
-/* exported Follower */
+import { ACK_TYPES, RelayError } from "../client.js";
+import { Roster } from "./base/channel.js";
+import { redraw } from "./base/frames.js";
+import { messageOf } from "./base/history.js";
+import { SESSIONS, comparePositions, isNarrowed, newClient, relayNow, state } from "./base/state.js";
+import { RESPOND, SUBAGENT_TYPES } from "./base/types.js";
+import { readPreview } from "./events/preview.js";
+import { EventStore } from "./events/store.js";
+import { CLOSED_BY, PRESENCE, movesToTerminal } from "./questions/questions.js";
+import { QuestionReader } from "./questions/reader.js";
+import { SessionLoader } from "./sessions/loader.js";
+import { SESSION_ROWS, SessionList } from "./sessions/sessions.js";
+import { $, setText } from "./shared/elements.js";
+import { parseEvent } from "./shared/event.js";
+import { signIn } from "./shared/token.js";
+import { count, span } from "./shared/words.js";
+/** @import { Gap, PageQuery, RelayClient, Status } from "../client.js" */
+/** @import { Notifier } from "./questions/notify.js" */
+/** @import { Question } from "./questions/questions.js" */
+/** @import { AepEvent } from "./shared/event.js" */
 
-const SUBAGENT_TYPES = ["delegation.subagent.started", "delegation.subagent.stopped"];
 const LIFECYCLE = { type: ["session.started", "run.started", "attention.requested", PRESENCE, ...SUBAGENT_TYPES, ...CLOSED_BY.keys()] };
 /** The types of event that can show that an agent no longer waits in its terminal. */
 const STEPS = /^(tool\.|run\.started$|session\.started$|delegation\.subagent\.stopped$)/;
@@ -38,12 +53,12 @@ const DISCONNECTS = new Map([
 /** @typedef {{entries: ListedSession[], next?: string | null}} Listing */
 
 /** Shows the state of the connection. @param {string} kind @param {string} text */
-function showLink(kind, text) {
+export function showLink(kind, text) {
   $("link").dataset.state = kind;
   setText($("link"), text);
 }
 
-class Follower {
+export class Follower {
   /** Brings every event that affects questions, and carries commands. */
   client = newClient();
   /** Brings the events for the list while `isSplit` is true. */
@@ -51,7 +66,6 @@ class Follower {
   roster = new Roster(this.client);
   sessions = new SessionList(this.roster);
   recent = new EventStore(RECENT_EVENTS, false);
-  notifier = new Notifier();
   /** @type {QuestionReader | undefined} */
   reader;
   /** Set once the sessions are listed. @type {SessionLoader | undefined} */
@@ -82,6 +96,17 @@ class Follower {
   arrivals = 0;
   /** When the connection was lost, or 0. */
   awaySince = 0;
+
+  /**
+   * @param {Notifier} notifier
+   * @param {object} handlers
+   * @param {(reader: QuestionReader, signal: AbortSignal) => Promise<void>} handlers.showQuestions Runs before the sessions are listed.
+   * @param {() => unknown} handlers.onTokenRefused
+   */
+  constructor(notifier, handlers) {
+    this.notifier = notifier;
+    this.handlers = handlers;
+  }
 
   /** Whether questions have a connection of their own, because a filter or an overload could otherwise hide one. */
   get isSplit() {
@@ -144,7 +169,7 @@ class Follower {
     } catch (error) {
       if (signal.aborted) return;
       const { status, code } = error instanceof RelayError ? error : { status: 0, code: "" };
-      if (status === 401) return void enter(state.token);
+      if (status === 401) return void this.handlers.onTokenRefused();
       if (filter && (code === "invalid-filter" || code === "limit-exceeded" || status === 414 || status === 431)) {
         setText($("wrong"), `This filter was rejected: ${messageOf(error)}`);
         return showLink("away", "not watching");
@@ -155,7 +180,7 @@ class Follower {
     redraw();
   }
 
-  /** Shows the linked question, and then the others. Each step has a slow link to itself. @param {AbortSignal} signal */
+  /** @param {AbortSignal} signal */
   async readQuestions(signal) {
     const reader = new QuestionReader(this.client, this.sessions, signal, (added) => {
       if (!this.hasStarted) this.notifier.skip(added);
@@ -163,29 +188,10 @@ class Follower {
       redraw();
     });
     this.reader = reader;
-    const { linked } = inbox;
-    if (linked && !linked.isRead) {
-      await reader.read(linked.session);
-      if (!inbox.linkedQuestion()) await recallClosed(this, linked, signal);
-      signal.throwIfAborted();
-      linked.isRead = true;
-      const question = inbox.linkedQuestion();
-      if (question) await this.showCards(inbox.add(question));
-    }
-    await reader.read();
-    this.hasStarted = true;
-    await this.showCards();
+    await this.handlers.showQuestions(reader, signal);
   }
 
-  /** Draws the cards as soon as they are complete. On a slow device, the next frame would wait behind the load that follows. @param {Promise<void>} [adding] */
-  async showCards(adding) {
-    await Promise.all([adding, this.sessions.hasQuestions && this.roster.poll()]);
-    inbox.select();
-    await Promise.all([...inbox.open.values()].map(({ filling }) => filling));
-    if (performance.now() >= state.pressedUntil) draw();
-  }
-
-  /** Returns a page of sessions, the most recently active first. @param {import("../client.js").PageQuery} query @returns {Promise<Listing>} */
+  /** Returns a page of sessions, the most recently active first. @param {PageQuery} query @returns {Promise<Listing>} */
   async listSessions(query) {
     // Payloads are left out, since a session's latest event can be megabytes long.
     const { sessions, next, incomplete } = await this.client.sessions({ ...query, capture: "none" });
@@ -378,7 +384,7 @@ class Follower {
     this.start();
   }
 
-  /** @param {LinkStatus} status */
+  /** @param {Status} status */
   onStatus({ state: link, reason = "" }) {
     if (reason === "behind") return showLink("connecting", "catching up");
     this.isCurrent = link === "live";
@@ -395,7 +401,7 @@ class Follower {
     if (isTokenLapsed || reason === "cannot-connect") {
       // A browser does not reveal why a WebSocket was refused, so ask whether the token is still good.
       const { signal } = this.watching;
-      signIn(state.token).then((token) => token === state.token || signal.aborted || enter(state.token), () => {});
+      signIn(state.token).then((token) => token === state.token || signal.aborted || this.handlers.onTokenRefused(), () => {});
     }
     this.announce();
     redraw();

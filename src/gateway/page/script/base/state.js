@@ -1,0 +1,41 @@
+// @ts-check
+// The state and helpers that all parts of the watch page use.
+//
+// Events update the page's state as they arrive, and `draw` shows that state at most once per frame. Every collection
+// has a limit. Content from events is only ever inserted as text.
+import { RelayClient } from "../../client.js";
+/** @import { SessionView } from "../sessions/view.js" */
+
+export const base = location.href.replace(/[?#].*/, "");
+/** Milliseconds without an event after which a session counts as idle, even if its run never ended. */
+export const STALE_MS = 15 * 60_000;
+
+/** Maximum sessions in memory. The least recently active are forgotten, and those that wait for an answer last. */
+export const SESSIONS = 10_000;
+
+export const state = {
+  /** Empty if the relay needs no token, or a proxy adds it. */
+  token: "",
+  /** False if the relay refuses all commands because it has no token. */
+  hasCommands: true,
+  /** Milliseconds by which the relay's clock is ahead of the browser's. */
+  clockOffset: 0,
+  /** @type {Record<string, unknown> | undefined} */
+  filter: undefined,
+  /** The time at which the lists end, in RFC 3339. Without it they are live. @type {string | undefined} */
+  until: undefined,
+  /** The selected session. @type {SessionView | undefined} */
+  view: undefined,
+};
+
+export const newClient = () => new RelayClient({ url: base, token: () => state.token, agent: "watch-page" });
+
+export const relayNow = () => Date.now() + state.clockOffset;
+
+/** Returns whether the lists show only some of the events. */
+export const isNarrowed = () => !!(state.filter || state.until);
+
+/** @typedef {{epoch: number, seq?: number}} Position */
+
+/** Orders two positions in a session. @param {Position} a @param {Position} b */
+export const comparePositions = (a, b) => a.epoch - b.epoch || (a.seq ?? 0) - (b.seq ?? 0);

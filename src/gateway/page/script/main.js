@@ -1,0 +1,339 @@
+// @ts-check
+// Starts the watch page, connects its buttons and fields, and draws it.
+import { fetchWhole, randomId } from "../client.js";
+import { pacing, redraw } from "./base/frames.js";
+import { messageOf } from "./base/history.js";
+import { base, isNarrowed, state } from "./base/state.js";
+import { EventList, ROWS_MAX } from "./events/list.js";
+import { Search } from "./events/search.js";
+import { Follower, showLink } from "./follow.js";
+import { recallClosed, recallExpired } from "./questions/closed.js";
+import { Inbox } from "./questions/inbox.js";
+import { Notifier } from "./questions/notify.js";
+import { SessionView } from "./sessions/view.js";
+import { $, compile, el, quoted, setText } from "./shared/elements.js";
+import { rememberToken, savedToken, signIn, signOut } from "./shared/token.js";
+import { count, localTime } from "./shared/words.js";
+/** @import { QuestionReader } from "./questions/reader.js" */
+/** @import { Session } from "./sessions/sessions.js" */
+/** @import { AepEvent } from "./shared/event.js" */
+
+/** Milliseconds before an unreachable relay is asked again to check the token. */
+const SIGN_IN_RETRY = 2000;
+/** Maximum milliseconds for which a pressed pointer holds the page still. A browser does not report every release. */
+const PRESS_MS = 2000;
+
+/** The sessions of this many of the newest events get their names in the event list. */
+const NAMED_EVENTS = 50;
+
+const follower = new Follower(new Notifier(openQuestion), { showQuestions, onTokenRefused: () => enter(state.token) });
+const { roster } = follower;
+const inbox = new Inbox(follower, selectSession);
+const eventList = new EventList();
+/** The smoothed number of events per second, with the time and the count of its last update. */
+const pulse = { rate: 0, at: performance.now(), arrivals: 0 };
+/** Counts the calls of `enter`, so that only the latest has an effect. */
+let signIns = 0;
+
+const field = (/** @type {string} */ id) => /** @type {HTMLInputElement} */ ($(id));
+/** Formats a time for the field "Until". @param {string} time */
+const fieldTime = (time) => localTime(Date.parse(time)).slice(0, -4).replace(" ", "T");
+const bearer = () => (state.token ? ' -H "Authorization: Bearer $AEP_TOKEN"' : "");
+
+function draw() {
+  if ($("watch").hidden) return;
+  const { view } = state;
+  const { sessions, recent } = follower;
+  follower.showDelay();
+  follower.announce();
+  follower.listOlder();
+  const listed = sessions.draw(!!follower.older, selectSession);
+  const session = view && sessions.byName.get(view.name);
+  inbox.draw();
+  loadShown(listed);
+  $("sessions").ariaBusy = String(follower.isBusy);
+  if ((view && session?.activity !== "ended") || sessions.hasQuestions) roster.poll();
+  view?.draw(session, eventList);
+  eventList.draw(view?.store ?? recent, (name) => sessions.nameOf(name));
+  $("first").hidden = !follower.isCurrent || !follower.isListed || isNarrowed() || !!view || !!recent.entries.length || !!sessions.byName.size;
+  const isCapped = eventList.hasMore && eventList.limit >= ROWS_MAX;
+  const hint = listed.length ? "Select a session to load its earlier events." : "";
+  const damage = view?.isDamaged ? "Events that are damaged on the relay's disk are missing. " : "";
+  const unlisted = !view && follower.isIncomplete ? "Older sessions may be missing, because the relay's index is full. " : "";
+  setText($("extent"), damage + unlisted + (isCapped ? "Search to find older events." : (view?.extent ?? hint)));
+  setText($("past"), state.until ? `Showing events until ${localTime(Date.parse(state.until)).slice(0, -4)}. Questions and states are current.` : "");
+  $("now").hidden = !state.until;
+  $("older").hidden = isCapped || !(eventList.hasMore || view?.canLoad);
+  $("all").hidden = !view?.canLoad;
+  setText($("pulse"), `${pulse.rate < 10 ? pulse.rate.toFixed(1) : count(Math.round(pulse.rate))} events/s`);
+}
+
+/** Loads what the cards and the visible rows say about their sessions. @param {Session[]} listed */
+function loadShown(listed) {
+  const { loader, sessions, recent } = follower;
+  if (!loader) return;
+  const selected = state.view && sessions.byName.get(state.view.name);
+  if (selected) loader.loadRow(selected);
+  const cards = [...inbox.open.keys(), ...inbox.closed.map(({ question }) => question)];
+  const events = state.view ? [] : recent.entries.slice(-NAMED_EVENTS).flatMap(({ event }) => event ?? []);
+  for (const { session: name } of [...cards, ...events]) {
+    const session = name !== undefined && sessions.byName.get(name);
+    if (session) loader.loadName(session);
+  }
+  loader.loadVisible(listed);
+  loader.loadSilent();
+  if (sessions.search.words.length) loader.loadForSearch();
+}
+
+/** Shows the linked question, and then the others. Each step has a slow link to itself. @param {QuestionReader} reader @param {AbortSignal} signal */
+async function showQuestions(reader, signal) {
+  const { linked } = inbox;
+  if (linked && !linked.isRead) {
+    await reader.read(linked.session);
+    if (!inbox.linkedQuestion()) await recallClosed(follower, linked, signal);
+    signal.throwIfAborted();
+    linked.isRead = true;
+    const question = inbox.linkedQuestion();
+    if (question) await showCards(inbox.add(question));
+  }
+  await reader.read();
+  follower.hasStarted = true;
+  await showCards();
+}
+
+/** Draws the cards as soon as they are complete. On a slow device, the next frame would wait behind the load that follows. @param {Promise<void>} [adding] */
+async function showCards(adding) {
+  await Promise.all([adding, follower.sessions.hasQuestions && roster.poll()]);
+  inbox.select();
+  await Promise.all([...inbox.open.values()].map(({ filling }) => filling));
+  if (performance.now() >= pacing.pressedUntil) draw();
+}
+
+function tick() {
+  const seconds = (performance.now() - pulse.at) / 1000;
+  if (seconds > 0.5) {
+    pulse.rate += ((follower.arrivals - pulse.arrivals) / seconds - pulse.rate) * Math.min(1, seconds * 0.3);
+    Object.assign(pulse, { at: performance.now(), arrivals: follower.arrivals });
+  }
+  follower.announce();
+  follower.pollQuestions();
+  if (state.view?.error && state.view.before === undefined && follower.isCurrent) state.view.load();
+  redraw();
+}
+
+/** Selects a session, and shows one of its questions first. @param {string} session @param {string} id */
+function openQuestion(session, id) {
+  if (state.view?.name !== session) selectSession(session);
+  inbox.linked = { session, id, isRead: follower.isListed };
+  saveAddress();
+  draw();
+}
+
+/** @param {AepEvent[]} events A page of the selected session's events. */
+function onViewLoad(events) {
+  const session = events.map((event) => follower.sessions.apply(event)).at(-1);
+  // A view of the past lacks the later answers.
+  if (session && state.view && !state.until) recallExpired(session, state.view.store.sorted().flatMap(({ event }) => event ?? []));
+  eventList.refresh();
+}
+
+/** Selects a session. Without a name, or with that of the selected session, shows all sessions. @param {string} [name] */
+function selectSession(name) {
+  const previous = state.view;
+  previous?.close();
+  inbox.linked = undefined;
+  const isShown = name !== undefined && name !== previous?.name;
+  state.view = isShown ? new SessionView(roster, name, onViewLoad) : undefined;
+  if (follower.isListed) state.view?.reload(follower.isSplit);
+  $("watch").classList.toggle("selected", isShown);
+  $("line").hidden = !isShown;
+  $("clear").hidden = isShown;
+  for (const id of ["spans", "commands", "log"]) $(id).replaceChildren();
+  eventList.reset();
+  saveAddress();
+  draw();
+}
+
+/** Keeps what the page shows in the address, so that a reload shows the same. No request carries that part. */
+function saveAddress() {
+  const parameters = new URLSearchParams();
+  if (field("query").value.trim()) parameters.set("filter", field("query").value.trim());
+  if (state.until) parameters.set("until", state.until);
+  if (state.view) parameters.set("session", state.view.name);
+  if (inbox.linked) parameters.set("question", inbox.linked.id);
+  history.replaceState(null, "", `#${parameters}`);
+}
+
+function applyFilter() {
+  setText($("wrong"), "");
+  try {
+    const json = compile(field("query").value);
+    state.filter = json ? JSON.parse(json) : undefined;
+  } catch (error) {
+    setText($("wrong"), error instanceof SyntaxError ? `The filter is not valid JSON: ${error.message}` : messageOf(error));
+    return;
+  }
+  const { view, until } = state;
+  // The field has whole seconds, and no time zone. Unless it was changed, the time from a link stays exact.
+  const ms = Date.parse(field("until").value);
+  if (!until || ms !== Date.parse(fieldTime(until))) state.until = Number.isNaN(ms) ? undefined : new Date(ms + 999).toISOString();
+  if (view && state.until !== until) {
+    selectSession();
+    selectSession(view.name);
+  }
+  saveAddress();
+  follower.clear();
+  eventList.reset();
+  follower.start();
+}
+
+/** Reads the relay's clock, and whether it allows commands. */
+async function inspectRelay() {
+  const get = (/** @type {string} */ path) => fetchWhole(new URL(path, base), { cache: "no-store" });
+  const health = await get("healthz");
+  const offset = Date.parse(health.headers.get("date") ?? "") - Date.now();
+  // The header has whole seconds, so a small difference means nothing.
+  state.clockOffset = Math.abs(offset) > 5000 ? offset : 0;
+  // A page needs no token if the relay has none, or if a sign-on proxy adds one. Only `/connections` tells which. A
+  // client that gets no counts may not read it, but then it has a scoped token, and so the relay allows commands.
+  const mayInspect = "sessions" in (await health.json());
+  state.hasCommands = !mayInspect || (await (await get("connections")).json()).relay?.control !== false;
+}
+
+/** Starts watching with this token, or asks for another one. @param {string} candidate */
+async function enter(candidate) {
+  const mine = ++signIns;
+  follower.stop();
+  const accepted = await signIn(candidate).catch(() => undefined);
+  // If this fails, the page offers commands, and shows the relay's answer to them.
+  if (typeof accepted === "string") await inspectRelay().catch(() => (state.hasCommands = true));
+  if (mine !== signIns) return;
+  if (accepted === undefined) {
+    showLink("away", "relay unreachable");
+    return void setTimeout(() => mine === signIns && enter(candidate), SIGN_IN_RETRY);
+  }
+  state.token = accepted ?? "";
+  if (accepted !== null && field("remember").checked) rememberToken(state.token);
+  $("login").hidden = accepted !== null;
+  $("watch").hidden = $("notify").hidden = accepted === null;
+  $("logout").hidden = !state.token;
+  if (accepted === null) {
+    showLink("connecting", "token required");
+    follower.notifier.reportSignOut();
+    if (candidate) setText($("denied"), "The relay rejected this token. Check it and try again.");
+    $("token").focus();
+    return;
+  }
+  const url = base === "http://127.0.0.1:8787/" ? "" : ` --url ${quoted(base.replace(/\/$/, ""))}`;
+  $("install").textContent = `aep-relay hook install codex --capture redacted --wait-while-away${url}`;
+  $("tokenless").hidden = state.hasCommands;
+  $("tokened").hidden = !state.hasCommands;
+  $("hello").textContent = `curl ${quoted(`${base}events`)}${bearer()} \\
+  -H 'Content-Type: application/json' \\
+  -d '{"aep":"0.1","id":"${randomId().slice(0, 8)}","type":"run.started","time":"${new Date().toISOString()}",
+    "source":"aep://laptop/agent/coder","agent":"coder","session":"s1","run":"r1","seq":1,
+    "data":{"trigger":"user"}}'`;
+  applyFilter();
+}
+
+/** Copies text without `navigator.clipboard`, which needs HTTPS. @param {string} text @param {HTMLElement} button @param {string} name */
+function copy(text, button, name) {
+  const area = el("textarea", { value: text });
+  document.body.append(area);
+  area.select();
+  if (document.execCommand("copy")) button.textContent = "Copied";
+  area.remove();
+  button.focus();
+  setTimeout(() => button.replaceChildren(name), 1500);
+}
+
+/** What each button does. The page is drawn again afterwards. @type {Record<string, () => unknown>} */
+const ACTIONS = {
+  all: () => state.view?.load(true),
+  clear() {
+    follower.clear();
+    eventList.reset();
+  },
+  copy: () => copy($("hello").textContent ?? "", $("copy"), "Copy"),
+  "copy-install": () => copy($("install").textContent ?? "", $("copy-install"), "Copy"),
+  curl() {
+    const filter = state.view ? { ...state.filter, session: state.view.name } : state.filter;
+    const parameter = filter ? ` --data-urlencode ${quoted(`filter=${JSON.stringify(filter)}`)}` : "";
+    copy(`curl -NG ${quoted(`${base}stream`)}${bearer()}${parameter}`, $("curl"), "Copy as curl");
+  },
+  async download() {
+    field("download").disabled = true;
+    await state.view?.download();
+    field("download").disabled = false;
+    draw();
+  },
+  logout: signOut,
+  more: () => follower.sessions.showMore(),
+  notify: async () => setText($("wrong"), await follower.notifier.toggle()),
+  now() {
+    field("until").value = "";
+    field("until").focus();
+    applyFilter();
+  },
+  older() {
+    if (!eventList.hasMore) state.view?.load();
+    eventList.showMore();
+  },
+  pause: () => eventList.togglePause(),
+  shut: () => selectSession(),
+  tidy() {
+    inbox.hideClosed();
+    // The button is about to disappear.
+    ([...inbox.open.values()][0]?.element ?? $("find")).focus();
+  },
+};
+for (const [id, action] of Object.entries(ACTIONS)) {
+  $(id).onclick = () => {
+    action();
+    draw();
+  };
+}
+
+$("login").onsubmit = (event) => {
+  event.preventDefault();
+  enter(field("token").value.trim());
+  field("token").value = $("denied").textContent = "";
+};
+$("filter").onsubmit = (event) => {
+  event.preventDefault();
+  applyFilter();
+};
+$("search").oninput = () => {
+  eventList.search = new Search(field("search").value);
+  eventList.refresh();
+};
+$("find").oninput = () => {
+  follower.sessions.search = new Search(field("find").value);
+  redraw();
+};
+window.onpointerdown = () => {
+  pacing.pressedUntil = performance.now() + PRESS_MS;
+};
+window.onpointerup = window.onpointercancel = () => {
+  pacing.pressedUntil = 0;
+  redraw();
+};
+// A card says whether its buttons cover the rest of its request, and sessions are read as they come into view.
+window.addEventListener("scroll", () => (inbox.open.size || follower.loader) && redraw(), true);
+// Pasting a link that differs only after the # does not load the page by itself.
+window.onhashchange = () => location.reload();
+pacing.onFrame = draw;
+setInterval(tick, 1000);
+
+const linked = new URLSearchParams(location.hash.slice(1));
+field("query").value = linked.get("filter") ?? "";
+const linkedMs = Date.parse(linked.get("until") ?? "");
+if (!Number.isNaN(linkedMs)) {
+  state.until = new Date(linkedMs).toISOString();
+  field("until").value = fieldTime(state.until);
+}
+if (linked.has("token") && linked.get("remember") === "1") field("remember").checked = true;
+// Selecting rewrites the address, which removes a token from the address bar.
+selectSession(linked.get("session") ?? undefined);
+if (state.view && linked.has("question")) openQuestion(state.view.name, linked.get("question") ?? "");
+enter(linked.get("token") ?? savedToken());

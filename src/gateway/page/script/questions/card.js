@@ -1,0 +1,315 @@
+// @ts-check
+// The card that shows one question and sends its answer.
+//
+// The buttons of a card stay in place while its answer is in flight. When the question closes, the card collapses to a
+// line.
+import { RelayError } from "../../client.js";
+import { redraw } from "../base/frames.js";
+import { messageOf } from "../base/history.js";
+import { relayNow, state } from "../base/state.js";
+import { RESPOND } from "../base/types.js";
+import { cell, el, setText } from "../shared/elements.js";
+import { asText, isObject } from "../shared/event.js";
+import { oneLine, revealed } from "../shared/text.js";
+import { localTime, member, span } from "../shared/words.js";
+import { firstLine, itemsOf, renderField, renderLabel } from "./fields.js";
+import { placeOf, renderPrompt } from "./prompt.js";
+import { deadlineOf } from "./questions.js";
+import { renderText } from "./request.js";
+/** @import { Attempt, Channel } from "../base/channel.js" */
+/** @import { Session } from "../sessions/sessions.js" */
+/** @import { AepEvent } from "../shared/event.js" */
+/** @import { Question } from "./questions.js" */
+
+/** Maximum characters of a question's data. A larger question is never shown in part. */
+const QUESTION_CHARS = 1_000_000;
+
+/** Maximum characters of a directory or a branch in a card's heading. A longer one stays in the request. */
+const PLACE_CHARS = 200;
+
+/** The statuses with which the relay, or a proxy that forwards only reads, refuses every dismissal of this user. */
+const REFUSED_STATUSES = [403, 404, 405];
+
+/** A card shows the time left below this number of milliseconds, and otherwise how long it has waited. */
+const DEADLINE_NEAR_MS = 15 * 60_000;
+/** The time left is highlighted below this number of milliseconds. */
+const URGENT_MS = 15_000;
+
+/** The members of an option, a field or a choice that its control shows. */
+const ITEM_MEMBERS = ["id", "label", "type", "required", "multi", "other", "min", "max", "choices"];
+
+/** The ids of the options that grant and refuse a request. */
+const GRANTS = /^(allow|approve|accept|yes)($|[-_])/i;
+const REFUSES = /^(deny|reject|decline)($|[-_])|^no$/i;
+
+/** @typedef {[name: string, value: unknown]} Detail */
+
+/** Returns the members of an object other than the named ones. @param {object} object @param {string[]} names */
+const membersExcept = (object, names) => Object.entries(object).filter(([name]) => !names.includes(name));
+
+/**
+ * Returns what the controls for a list of options, fields or choices leave out.
+ * @param {string} name @param {unknown} list @returns {Detail[]}
+ */
+function unshownIn(name, list) {
+  if (list === undefined) return [];
+  if (!Array.isArray(list) || itemsOf(list).length < list.length) return [[name, list]];
+  return itemsOf(list).flatMap((item) => [
+    ...membersExcept(item, ITEM_MEMBERS).map(([key, value]) => /** @type {Detail} */ ([`${firstLine(item.label)}: ${key}`, value])),
+    ...unshownIn(`${firstLine(item.label)}: choices`, item.choices),
+  ]);
+}
+
+/** Returns the members of a question's data that neither its heading, its prompt nor its controls show. @param {AepEvent} request @param {boolean} isInTerminal */
+function detailsOf(request, isInTerminal) {
+  const { data } = request;
+  const shown = ["prompt", "command_range", "options", "fields", "respond_via", "needs_hold"];
+  if (asText(data.kind) !== undefined) shown.push("kind");
+  if (isInTerminal && asText(data.terminal_reason) !== undefined) shown.push("terminal_reason");
+  if (deadlineOf(request) || data.expires_at === undefined) shown.push("expires_at");
+  return [...membersExcept(data, shown), ...unshownIn("options", data.options), ...unshownIn("fields", data.fields)];
+}
+
+/** Renders named values in full. An object becomes a list of its members, so that their text needs no escapes. @param {Detail[]} details @returns {HTMLElement} */
+function renderDetails(details) {
+  const render = (/** @type {unknown} */ value, /** @type {string} */ name) =>
+    isObject(value) && Object.keys(value).length
+      ? renderDetails(Object.entries(value))
+      : renderText(asText(value) ?? JSON.stringify(value), name);
+  return el("dl", {}, ...details.flatMap(([name, value]) => [el("dt", {}, revealed(name)), el("dd", {}, render(value, name))]));
+}
+
+/** Returns whether a hook's prompt already shows all of a tool's arguments. @param {string} prompt @param {unknown} args */
+function showsArguments(prompt, args) {
+  /** Writes a value within an argument as a hook does. @param {unknown} value @returns {string} */
+  const nested = (value) => {
+    if (Array.isArray(value)) return `[${value.map(nested).join(", ")}]`;
+    return isObject(value) ? `{${Object.entries(value).map(named).join(", ")}}` : JSON.stringify(value);
+  };
+  const named = (/** @type {Detail} */ [name, value]) => `${name}: ${nested(value)}`;
+  const isShown = (/** @type {Detail} */ [name, value]) =>
+    value === null || prompt.includes(typeof value === "string" ? value : name === "command" ? nested(value) : named([name, value]));
+  return prompt.startsWith("Permission requested: ") && isObject(args) && Object.entries(args).every(isShown);
+}
+
+/** Returns whether a form already shows all of the arguments of a tool that asks questions. @param {unknown} fields @param {unknown} args */
+function showsQuestions(fields, args) {
+  const labels = itemsOf(fields).flatMap((field) => [field, ...itemsOf(field.choices)]).map(({ label }) => label).join("\n");
+  /** @param {[string, unknown]} member @returns {boolean} */
+  const isShown = ([name, value]) =>
+    value && typeof value === "object" ? Object.entries(value).every(isShown) : name === "multiSelect" || labels.includes(String(value));
+  return !!labels && isObject(args) && Object.keys(args).join() === "questions" && Object.entries(args).every(isShown);
+}
+
+/** Renders the fields of a form that only the terminal can answer. @param {Record<string, unknown>} data @returns {HTMLElement[]} */
+function renderForm(data) {
+  const fields = itemsOf(data.fields).map((spec) => renderField(spec).element);
+  return fields.length ? [el("fieldset", { disabled: true }, ...fields)] : [];
+}
+
+export class QuestionCard {
+  /** @type {Attempt | undefined} */
+  attempt;
+  /** Why this question can never be answered from the page, or "". */
+  obstacle = "";
+  /** Whether the card has its request and its controls. */
+  isFilled = false;
+  /** Resolves when it has them. @type {Promise<void> | undefined} */
+  filling;
+  /** @type {Session | undefined} */
+  session;
+  /** Where a hook's request runs, and the lines of the prompt that say so. @type {{directory: string, branch?: string, lines: HTMLElement[]} | undefined} */
+  place;
+  /** What the status line says while it has nothing else to say. */
+  hint = "";
+  /** Why the last dismissal has failed, or "". */
+  dismissalError = "";
+  /** @type {HTMLElement} */
+  sessionLink = el("a");
+  /** @type {HTMLElement} */
+  about = cell("about dim");
+  /** @type {HTMLElement} */
+  time = cell("left");
+  /** @type {HTMLElement} */
+  request = el("div", { className: "request" });
+  /** @type {HTMLFieldSetElement} */
+  controls = el("fieldset");
+  /** @type {HTMLElement} */
+  status = el("div", { className: "status", role: "status", tabIndex: -1 });
+  /** @type {HTMLElement} */
+  dismiss = el("button", { type: "button", className: "dismiss", title: "Close this question for everybody, without an answer" }, "Dismiss");
+  /** @type {HTMLElement} */
+  footer = el("div", { className: "answer" }, this.controls, this.status, this.dismiss);
+
+  /** @param {Question} question @param {Channel} channel @param {(session: string) => void} onSelect */
+  constructor(question, channel, onSelect) {
+    this.question = question;
+    this.channel = channel;
+    this.sessionLink.setAttribute("href", `#${new URLSearchParams({ session: question.session })}`);
+    this.sessionLink.onclick = (event) => {
+      event.preventDefault();
+      if (state.view?.name !== question.session) onSelect(question.session);
+      document.getElementById("line")?.scrollIntoView({ block: "nearest" });
+    };
+    this.dismiss.onclick = () => this.sendDismissal().then(redraw);
+    const heading = el("h3", {}, this.sessionLink, this.about, this.time);
+    /** @type {HTMLFormElement} */
+    this.element = el("form", { className: "question", tabIndex: -1 }, heading, this.request, this.footer);
+  }
+
+  /** Adds the request and the controls. @param {AepEvent | undefined} cause */
+  fill(cause) {
+    const { event: request, isInTerminal, deadline, closed } = this.question;
+    if (!request || closed) return;
+    this.isFilled = true;
+    const { agent, subject, data, oddData, attributes, ms } = request;
+    const facts = [`${agent} asks`, asText(data.kind), subject];
+    this.about.append(revealed(facts.filter(Boolean).join(" · ").slice(0, QUESTION_CHARS)));
+    this.time.title = `Asked ${localTime(ms).slice(0, -4)}${deadline ? `, expires ${localTime(deadline).slice(0, -4)}` : ""}`;
+    this.element.classList.toggle("terminal", isInTerminal);
+    if (isInTerminal) this.obstacle = `Waiting in the terminal. ${asText(data.terminal_reason) || "Answer in the agent's own interface."}`;
+    else if (Array.isArray(data.respond_via) && data.respond_via.includes("oob")) this.hint = "You can also answer in the terminal.";
+
+    if (this.question.isTruncated) {
+      this.obstacle = "The relay no longer has the text of this large question. Answer it in the agent or with aep-relay send.";
+      return;
+    }
+    const args = cause?.type === "tool.requested" ? (cause.data.args ?? cause.data.args_redacted) : undefined;
+    const content = JSON.stringify([subject, data, oddData, args]);
+    if (content.length > QUESTION_CHARS) {
+      this.obstacle = "This question is too large to show in full. Answer it in the agent or with aep-relay send.";
+      return;
+    }
+    const prompt = data.prompt ?? oddData ?? "";
+    const text = asText(prompt) ?? JSON.stringify(prompt);
+    const details = detailsOf(request, isInTerminal);
+    const tool = asText(member(cause?.data, "tool.name")) ?? "tool";
+    if (args !== undefined && !showsArguments(text, args) && !showsQuestions(data.fields, args))
+      details.push([tool === subject ? "arguments" : `${tool} arguments`, args]);
+    this.request.append(...renderPrompt(text, request, content));
+    const place = placeOf(text, request, content);
+    const lines = /** @type {HTMLElement[]} */ ([...this.request.querySelectorAll("pre:last-child:not(.command) > span")]).slice(place?.branch ? -2 : -1);
+    if (place && lines[0]?.textContent?.startsWith("Working directory: ")) this.place = { ...place, lines };
+    if (details.length) this.request.append(renderDetails(details));
+    if (isInTerminal) return void this.request.append(...renderForm(data));
+    if (attributes.capture === "metadata" || attributes.capture === "none")
+      this.request.append(el("p", { className: "caution" }, "This question carries only metadata, so it may not show all that you approve."));
+    this.renderControls(data);
+  }
+
+  /** @param {Record<string, unknown>} data */
+  renderControls(data) {
+    const buttons = el("div", { className: "choices" });
+    const fields = itemsOf(data.fields).map(renderField);
+    const isForm = fields.length > 0;
+    const options = itemsOf(data.options);
+    /** Text beside the options, such as the reason for a denial. @type {HTMLInputElement} */
+    const reply = el("input", { className: "reply", name: "reply", autocomplete: "off", enterKeyHint: "send" });
+    reply.ariaLabel = reply.title = "Or type a reply and press Enter";
+    reply.placeholder = "Or reply…";
+    for (const { id, label } of options) {
+      const onclick = () => this.send(firstLine(label), { option: id, text: reply.value || undefined }, !!reply.value);
+      const className = GRANTS.test(id) ? "grant" : REFUSES.test(id) ? "refuse" : "";
+      buttons.append(el("button", { type: "button", className, onclick }, ...renderLabel(label)));
+    }
+    if (!isForm && (data.kind === "input" || !options.length))
+      fields.push(renderField({ id: "text", label: "Your answer", required: !options.length }));
+    if (fields.length) buttons.prepend(el("button", { className: "main" }, "Send answer"));
+    else buttons.append(reply);
+    // Buttons stay in view while a long request scrolls. Fields could fill the screen.
+    this.footer.classList.toggle("pinned", !fields.length);
+    for (const { element } of fields) this.controls.append(element);
+    this.controls.append(buttons);
+    this.element.onsubmit = (event) => {
+      event.preventDefault();
+      const values = Object.fromEntries(fields.map((field) => [field.id, field.value()]));
+      const hasText = fields.some((field) => field.hasText());
+      if (isForm || hasText) this.send("Your answer", isForm ? { values } : values, hasText);
+      else if (reply.value.trim()) this.send("Your reply", { text: reply.value }, true);
+      else this.controls.querySelector("textarea")?.focus();
+    };
+  }
+
+  /** @param {string} name @param {object} answer */
+  send(name, answer, hasText = false) {
+    // Typed text is not redacted. Marking it `full` lets capture ceilings hide it from other subscribers.
+    const capture = hasText ? "full" : "metadata";
+    const { id } = this.question;
+    const attributes = { type: RESPOND, subject: id, cause: id, capture, data: { answer } };
+    this.attempt = this.channel.send(name, attributes, this.attempt);
+    this.updateStatus();
+  }
+
+  /** Dismisses the question for everybody, or only in this browser if the user may not do that. */
+  async sendDismissal() {
+    const { session, ids: [id], event } = this.question;
+    try {
+      await this.channel.roster.client.dismiss({ session, id, agent: event?.agent });
+      this.session?.questions.dismiss(id);
+    } catch (error) {
+      if (error instanceof RelayError && REFUSED_STATUSES.includes(error.status)) this.session?.questions.hide(this.question);
+      else this.dismissalError = `✕ Not dismissed: ${messageOf(error)}.`;
+    }
+  }
+
+  /** Names the session of an open question, without repeating the agent, the directory or the branch. */
+  showName() {
+    const { session, place, question } = this;
+    const name = session ? session.givenName || session.shortName : question.session;
+    if (!place) return setText(this.sessionLink, name);
+    const branch = place.branch ? ` (${place.branch})` : "";
+    const folder = place.directory.split("/").findLast(Boolean) ?? "/";
+    // A session that is named after its directory gets the request's whole path and its current branch instead.
+    const isFolder = name.startsWith(folder) && /^( \(.*\))?$/.test(name.slice(folder.length));
+    // Only the request shows masks, invisible characters and very long text properly.
+    const isPlain = place.lines.every((line) => !line.querySelector("mark") && Number(line.textContent?.length) < PLACE_CHARS);
+    const isMoved = isFolder && isPlain;
+    for (const line of place.lines) line.hidden = isMoved;
+    this.sessionLink.classList.toggle("place", isMoved);
+    if (isMoved) setText(this.sessionLink, place.directory + branch);
+    else setText(this.sessionLink, branch && name.endsWith(branch) ? name.slice(0, -branch.length) : name);
+  }
+
+  /** Refreshes the heading, and collapses the card if its question has closed. @param {Session | undefined} session */
+  update(session) {
+    const { closed, deadline, ms, gist, isDenied } = this.question;
+    this.session = session ?? this.session;
+    const title = this.session?.title ?? this.question.session;
+    this.element.ariaLabel = oneLine(`${title}: ${gist}`);
+    const left = deadline - relayNow();
+    const isNear = left < DEADLINE_NEAR_MS;
+    this.time.classList.toggle("dim", !isNear);
+    setText(this.time, isNear ? `${span(Math.max(0, left), true)} left` : `waiting ${span(Math.max(0, relayNow() - ms), true)}`);
+    this.time.classList.toggle("urgent", left < URGENT_MS);
+    if (!closed) return this.showName();
+    setText(this.sessionLink, title);
+    this.element.className = isDenied ? "question closed denied" : "question closed";
+    setText(this.about, gist);
+    for (const part of [this.time, this.request, this.controls, this.dismiss]) part.remove();
+    this.updateStatus();
+  }
+
+  /** Refreshes the status line, and enables the controls if an answer can be sent. */
+  updateStatus() {
+    const { closed } = this.question;
+    const isSent = this.attempt?.state === "sent" || this.attempt?.state === "accepted";
+    const silence = this.session?.isSilent && `No event for ${span(relayNow() - this.session.lastMs, true)}. The agent has probably stopped.`;
+    const obstacle = closed || isSent ? "" : silence || this.obstacle || this.channel.obstacle(RESPOND);
+    const own = closed && !["rejected", "undelivered"].includes(this.attempt?.state ?? "") ? "" : this.attempt?.status;
+    const isDisabled = isSent || !!closed || !!obstacle;
+    // A control that is disabled loses the focus.
+    if (isDisabled && this.controls.contains(document.activeElement)) this.status.focus({ preventScroll: true });
+    this.controls.disabled = isDisabled;
+    // An agent that was killed never closes its question.
+    this.dismiss.hidden = !this.obstacle && !(obstacle && this.channel.isDeserted);
+    const hiddenPixels = this.request.scrollHeight - this.request.clientHeight;
+    // The keyboard must reach a request that scrolls within its card.
+    if (hiddenPixels) this.request.tabIndex = 0;
+    const end = this.request.getBoundingClientRect().bottom + hiddenPixels - this.request.scrollTop;
+    const isCovered = !isDisabled && end > this.footer.getBoundingClientRect().top + 1;
+    this.footer.classList.toggle("covering", isCovered);
+    const status = [closed || this.dismissalError, own, obstacle, isCovered && "The request continues. Scroll to read all of it."].filter(Boolean).join(" ");
+    this.status.classList.toggle("dim", !status);
+    setText(this.status, status || this.hint);
+  }
+}

@@ -1,0 +1,193 @@
+// @ts-check
+// The inbox: the open questions of all sessions, the most urgent first, and below them the latest closed ones.
+import { Channel } from "../base/channel.js";
+import { arrange, redraw } from "../base/frames.js";
+import { eventsOf, isFilterable } from "../base/history.js";
+import { state } from "../base/state.js";
+import { $, setText } from "../shared/elements.js";
+import { count } from "../shared/words.js";
+import { QuestionCard } from "./card.js";
+/** @import { Entry } from "../events/store.js" */
+/** @import { Follower } from "../follow.js" */
+/** @import { Question } from "./questions.js" */
+
+/** Maximum cards of open questions. The others appear as these close. */
+const OPEN_CARDS = 100;
+/** Maximum lines for closed questions. */
+const CLOSED_CARDS = 3;
+/** Milliseconds for which a card waits for the tool call that its question is about. */
+const CAUSE_TIMEOUT = 5000;
+/** Milliseconds for which a card's buttons ignore the pointer after they have appeared, moved or become enabled. */
+const SETTLE_MS = 800;
+/** The elements that scroll the cards. */
+const SCROLLERS = "html, main, #questions";
+
+/** Orders questions by the numbers that `rank` gives them. @param {(question: Question) => number[]} rank */
+const byRank = (rank) => (/** @type {Question} */ a, /** @type {Question} */ b) => {
+  const other = rank(b);
+  return rank(a).map((value, index) => value - other[index]).find(Boolean) ?? 0;
+};
+
+export class Inbox {
+  /** The cards of open questions. @type {Map<Question, QuestionCard>} */
+  open = new Map();
+  /** The cards of closed questions, the latest first. @type {QuestionCard[]} */
+  closed = [];
+  /** The closed questions that have had their line. @type {WeakSet<Question>} */
+  reported = new WeakSet();
+  /** The question that a link or a notification names. @type {{session: string, id: string, isRead?: boolean, isShown?: boolean, outcome?: string} | undefined} */
+  linked;
+  /** The place and state of each card at the last drawing. @type {WeakMap<QuestionCard, {top: number, isDisabled: boolean, timer: number}>} */
+  places = new WeakMap();
+  /** The summed offsets and heights of `SCROLLERS` at the last drawing. */
+  scroll = { top: 0, height: 0 };
+
+  /** @param {Follower} follower @param {(session: string) => void} onSelect */
+  constructor(follower, onSelect) {
+    this.follower = follower;
+    this.roster = follower.roster;
+    this.onSelect = onSelect;
+  }
+
+  /** Returns whether a question is the linked one, or continues it in the terminal. @param {Question} question */
+  isLinked({ session, ids }) {
+    return session === this.linked?.session && ids.includes(this.linked.id);
+  }
+
+  hideClosed() {
+    this.closed = [];
+  }
+
+  /** Returns the event that a question names as its cause, if the relay still has it. @param {Question} question */
+  async causeOf({ session, event }) {
+    const id = event?.cause;
+    if (id === undefined) return undefined;
+    const isCause = (/** @type {Entry} */ entry) => entry.event?.id === id && entry.event.session === session;
+    const loaded = (state.view?.store.entries.findLast(isCause) ?? this.follower.recent.entries.findLast(isCause))?.event;
+    if (loaded || !isFilterable(id)) return loaded;
+    const query = { filter: { id }, limit: 1, signal: AbortSignal.timeout(CAUSE_TIMEOUT) };
+    return this.follower.client.history(session, query).then((page) => eventsOf(page)[0], () => undefined);
+  }
+
+  /** @param {Question} question */
+  newCard(question) {
+    const card = new QuestionCard(question, new Channel(this.roster, question.session), this.onSelect);
+    if (!question.closed) card.filling = this.causeOf(question).then((cause) => card.fill(cause)).then(redraw);
+    return card;
+  }
+
+  /** Shows a question although the others are not up to date. Resolves when its card is complete. @param {Question} question */
+  async add(question) {
+    const card = this.open.get(question) ?? this.newCard(question);
+    this.open.set(question, card);
+    redraw();
+    await card.filling;
+  }
+
+  /** Gives a closed question its line, once. @param {Question} question */
+  report(question) {
+    if (this.reported.has(question)) return;
+    this.reported.add(question);
+    this.closed = [this.open.get(question) ?? this.newCard(question), ...this.closed].slice(0, CLOSED_CARDS);
+  }
+
+  /** Chooses the cards to show. Returns the questions that could have one. */
+  select() {
+    const { sessions, isCurrent } = this.follower;
+    // During a replay, a question can look open although its answer follows.
+    const all = isCurrent ? sessions.shownQuestions() : [...this.open.keys()].filter(({ closed }) => !closed);
+    for (const question of this.open.keys()) if (question.closed) this.report(question);
+    if (isCurrent) {
+      // An expired question explains why the selected session's agent has stopped waiting.
+      const latest = [...(state.view && sessions.byName.get(state.view.name)?.questions.byId.values()) ?? []].at(-1);
+      if (latest?.isExpired) this.report(latest);
+      const linked = this.linkedQuestion();
+      if (linked?.closed) this.report(linked);
+    }
+    this.closed = this.closed.filter(({ question }) => !question.isContinued);
+    const isAbandoned = (/** @type {Question} */ { deadline, session }) => !deadline && !this.roster.bySession.has(session);
+    const rank = (/** @type {Question} */ question) => [
+      Number(!this.isLinked(question)),
+      question.isInTerminal ? 1 : isAbandoned(question) ? 2 : 0,
+      Number(question.session !== state.view?.name),
+      question.deadline || Number.MAX_SAFE_INTEGER,
+      // An agent that has long waited in its terminal may have been killed there.
+      question.isInTerminal ? -question.ms : question.ms,
+    ];
+    const shown = all.sort(byRank(rank)).slice(0, OPEN_CARDS);
+    this.open = new Map(shown.map((question) => [question, this.open.get(question) ?? this.newCard(question)]));
+    return all;
+  }
+
+  linkedQuestion() {
+    return this.linked && this.follower.sessions.byName.get(this.linked.session)?.questions.find(this.linked.id);
+  }
+
+  /** Says why the first card is not the linked question, so that nobody answers it by mistake. */
+  linkNotice() {
+    if (this.linked?.outcome) return `The linked question has closed. ${this.linked.outcome}`;
+    if (!this.linked || this.linked.isShown) return "";
+    const isMissing = this.linked.isRead && !this.linkedQuestion();
+    return isMissing ? "The linked question is not here. The relay no longer has it, or your token may not read it." : "Loading the linked question…";
+  }
+
+  /** Says why the cards may not be all open questions. @param {number} total */
+  extentNotice(total) {
+    const overflow = this.follower.reader?.isIncomplete ? "Open questions may be missing, because the relay's table of questions or its store has overflowed. " : "";
+    return overflow + (total > OPEN_CARDS ? `${count(total - OPEN_CARDS)} more will appear as these close.` : "");
+  }
+
+  draw() {
+    const before = [...this.open.values()];
+    const focused = before.find(({ element }) => element.contains(document.activeElement));
+    const all = this.select();
+    const waiting = all.filter(({ session }) => !this.follower.sessions.byName.get(session)?.isSilent).length;
+    const open = [...this.open.values()].filter((card) => card.isFilled);
+    for (const card of [...open, ...this.closed]) card.update(this.follower.sessions.byName.get(card.question.session));
+    const linked = [...open, ...this.closed].find(({ question }) => this.isLinked(question));
+    const isArrival = !!linked && !this.linked?.isShown;
+    if (isArrival && this.linked) Object.assign(this.linked, { isShown: true, outcome: linked.question.closed });
+    const notice = [this.linkNotice(), this.extentNotice(all.length)].join(" ").trim();
+    setText($("missing"), notice);
+    setText($("waiting"), waiting ? `${count(waiting)} waiting` : "none waiting");
+    $("inbox").hidden = !open.length && !this.closed.length && !notice;
+    $("tidy").hidden = !this.closed.length;
+    arrange($("questions"), open.map(({ element }) => element));
+    arrange($("answered"), this.closed.map(({ element }) => element));
+    // The focus goes to the next card and not to its button, so that a repeated key press answers nothing.
+    if (focused?.question.closed) {
+      const next = before.slice(before.indexOf(focused)).find((card) => open.includes(card));
+      (next ?? open.at(-1) ?? focused).element.focus();
+    }
+    if (isArrival) {
+      for (const box of document.querySelectorAll(SCROLLERS)) box.scrollTop = 0;
+      linked.element.focus({ preventScroll: true });
+    }
+    for (const card of open) card.updateStatus();
+    this.guardClicks(open, isArrival || before.some(({ question }) => !this.open.has(question)));
+  }
+
+  /**
+   * Keeps a click that was meant for something else from landing on a button that has just taken its place.
+   * @param {QuestionCard[]} open
+   * @param {boolean} isUpset Whether a card has left or the focus has moved, which can scroll any card under the pointer.
+   */
+  guardClicks(open, isUpset) {
+    const boxes = [...document.querySelectorAll(SCROLLERS)];
+    const sum = (/** @type {"scrollTop" | "scrollHeight"} */ name) => boxes.reduce((total, box) => total + box[name], 0);
+    const [scrolled, height] = [sum("scrollTop"), sum("scrollHeight")];
+    // The browser scrolls by itself when the content gets shorter. The user's own scrolling needs no guard.
+    const isShifted = isUpset || (scrolled !== this.scroll.top && height !== this.scroll.height);
+    this.scroll = { top: scrolled, height };
+    for (const card of open) {
+      const { element, request, controls } = card;
+      // The buttons follow the request, whose height depends on the other cards.
+      const place = { top: request.getBoundingClientRect().bottom + scrolled, isDisabled: controls.disabled };
+      const before = this.places.get(card);
+      if (!isShifted && before?.isDisabled === place.isDisabled && Math.abs(before.top - place.top) < 2) continue;
+      clearTimeout(before?.timer);
+      element.classList.add("moving");
+      this.places.set(card, { ...place, timer: setTimeout(() => element.classList.remove("moving"), SETTLE_MS) });
+    }
+  }
+}

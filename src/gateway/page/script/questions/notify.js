@@ -1,0 +1,111 @@
+// @ts-check
+// Tells a user who is looking elsewhere that an agent waits: in the tab's title, and by desktop notification.
+import { state } from "../base/state.js";
+import { $ } from "../shared/elements.js";
+import { oneLine } from "../shared/text.js";
+import { clipped } from "../shared/words.js";
+/** @import { Session } from "../sessions/sessions.js" */
+/** @import { Question } from "./questions.js" */
+
+const NOTIFY_KEY = `aep-relay notify ${location.pathname}`;
+/** Maximum notifications shown at once. Further questions appear only on the page. */
+const NOTIFICATIONS = 20;
+const SIGNED_OUT_TITLE = "Signed out · aep-relay";
+
+export class Notifier {
+  isEnabled = false;
+  /** The open questions that the user knows about, with their notification if they got one. @type {Map<Question, Notification | undefined> | undefined} */
+  known;
+
+  /** @param {(session: string, id: string) => void} onClick Receives the question of a clicked notification. */
+  constructor(onClick) {
+    this.onClick = onClick;
+    try {
+      this.isEnabled = localStorage.getItem(NOTIFY_KEY) !== null && Notification.permission === "granted";
+    } catch {
+      // The browser blocks storage or has no notifications.
+    }
+    this.draw();
+  }
+
+  /** Turns notifications on or off. Returns why they cannot be turned on, or "". */
+  async toggle() {
+    const isWanted = !this.isEnabled;
+    if (!isSecureContext || !("Notification" in window))
+      return "This browser shows no notifications for this page. Open the page over HTTPS or on localhost.";
+    this.isEnabled = isWanted && (await Notification.requestPermission()) === "granted";
+    try {
+      if (this.isEnabled) localStorage.setItem(NOTIFY_KEY, "on");
+      else localStorage.removeItem(NOTIFY_KEY);
+    } catch {
+      // The choice then lasts until the page is reloaded.
+    }
+    this.draw();
+    return isWanted && !this.isEnabled ? "Notifications are blocked. Allow them in the browser's site settings." : "";
+  }
+
+  draw() {
+    $("notify").ariaPressed = String(this.isEnabled);
+  }
+
+  /** Reports once that the relay no longer accepts the token with which the page was watching. */
+  reportSignOut() {
+    if (!this.known || document.title === SIGNED_OUT_TITLE) return;
+    document.title = SIGNED_OUT_TITLE;
+    if (!this.isEnabled) return;
+    try {
+      const body = "The token has expired or was revoked. Sign in again to be notified of questions.";
+      new Notification(SIGNED_OUT_TITLE, { body, tag: SIGNED_OUT_TITLE }).onclick = () => window.focus();
+    } catch {
+      // Browsers on phones show notifications only for installed applications.
+    }
+  }
+
+  /** Treats questions as known, because they were asked before the page loaded. @param {Question[]} questions */
+  skip(questions) {
+    for (const question of questions) if (!this.known?.has(question)) this.known?.set(question, undefined);
+  }
+
+  /**
+   * Announces new questions, and withdraws the notifications of closed ones.
+   * @param {Session[]} waiting
+   * @param {(session: Session) => boolean} loadName Starts to load a session's name. Returns whether that has ended.
+   */
+  update(waiting, loadName) {
+    const title = waiting.length ? `(${waiting.length}) aep-relay` : "aep-relay";
+    if (document.title !== title) document.title = title;
+    const open = new Map(waiting.flatMap((session) => session.questions.open.map((question) => [question, session])));
+    // The questions that are open when the page loads are no news.
+    const known = (this.known ??= new Map([...open.keys()].map((question) => [question, undefined])));
+    for (const [question, notification] of known) {
+      if (open.has(question)) continue;
+      notification?.close();
+      known.delete(question);
+    }
+    for (const [question, session] of open) {
+      if (known.has(question)) continue;
+      const hasRoom = this.isEnabled && [...known.values()].filter(Boolean).length < NOTIFICATIONS;
+      if (hasRoom && !loadName(session)) continue;
+      known.set(question, hasRoom ? this.show(session, question) : undefined);
+    }
+  }
+
+  /** @param {Session} session @param {Question} question */
+  show({ name, title, agent }, { id, gist, isInTerminal }) {
+    if (document.hasFocus() && state.view?.name === name) return undefined;
+    try {
+      // With a tag, several tabs show one notification.
+      const options = { body: oneLine(gist), tag: clipped(`${id} ${name}`) };
+      const heading = `${agent} ${isInTerminal ? "waits in the terminal" : "asks"}: ${title}`;
+      const notification = new Notification(oneLine(clipped(heading)), options);
+      notification.onclick = () => {
+        window.focus();
+        this.onClick(name, id);
+      };
+      return notification;
+    } catch {
+      // Browsers on phones show notifications only for installed applications.
+      return undefined;
+    }
+  }
+}

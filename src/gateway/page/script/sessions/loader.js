@@ -1,0 +1,187 @@
+// @ts-check
+// Reads the names and states of the sessions that the page shows or searches. It never opens or closes a question.
+import { redraw } from "../base/frames.js";
+import { eventsOf, isFilterable, isFinal } from "../base/history.js";
+import { RUN_END_TYPES, SUBAGENT_TYPES } from "../base/types.js";
+import { parseEvent } from "../shared/event.js";
+import { MARKS } from "./activity.js";
+/** @import { PageQuery, RelayClient } from "../../client.js" */
+/** @import { Session, SessionList } from "./sessions.js" */
+
+/** Maximum sessions per request. After eight sessions without a match, a cluster would search its whole stream. */
+const BATCH = { shown: 7, searched: 50 };
+/** Maximum characters that the names of a request take in its URL. */
+const BATCH_CHARS = 3000;
+/** Maximum requests in flight for each part. */
+const LOADS = 2;
+/** Milliseconds before a failed request is repeated. */
+const LOAD_RETRY = 2000;
+
+/** @param {Session} session */
+const urlLength = ({ name }) => String(new URLSearchParams({ "": JSON.stringify(name) })).length + 2;
+
+/** Returns whether a filter can list a session among others. @param {Session} session */
+const isBatchable = (session) => isFilterable(session.name) && urlLength(session) <= BATCH_CHARS;
+
+/** Reads one part of what the page shows about sessions, once for each session. */
+class PartLoader {
+  /** @type {WeakSet<Session>} */
+  done = new WeakSet();
+  /** The sessions to read next, those on the screen first. @type {Record<keyof BATCH, Set<Session>>} */
+  queues = { shown: new Set(), searched: new Set() };
+  /** @type {Set<Session>} */
+  reading = new Set();
+  running = 0;
+  /** Whether the latest request has failed. */
+  isFailing = false;
+
+  /** @param {(sessions: Session[]) => Promise<void>} read @param {AbortSignal} signal @param {() => void} onLoad */
+  constructor(read, signal, onLoad) {
+    this.read = read;
+    this.signal = signal;
+    this.onLoad = onLoad;
+  }
+
+  /** Treats a session as read. @param {Session} session */
+  skip(session) {
+    this.done.add(session);
+  }
+
+  /** Reads a session unless that has been done. Returns whether it has. @param {Session} session @param {keyof BATCH} [purpose] */
+  load(session, purpose = "shown") {
+    if (this.done.has(session)) return true;
+    if (this.reading.has(session) || this.queues.shown.has(session)) return false;
+    this.queues.searched.delete(session);
+    this.queues[purpose].add(session);
+    if (this.running < LOADS) this.run();
+    return false;
+  }
+
+  /** Takes the sessions for one request from a queue. */
+  nextBatch() {
+    const purpose = this.queues.shown.size ? "shown" : "searched";
+    /** @type {Session[]} */
+    const batch = [];
+    let chars = 0;
+    for (const session of this.queues[purpose]) {
+      chars += urlLength(session);
+      if (batch.length === BATCH[purpose] || (batch.length && chars > BATCH_CHARS)) break;
+      batch.push(session);
+      this.queues[purpose].delete(session);
+    }
+    return batch;
+  }
+
+  async run() {
+    this.running++;
+    // The caller is about to ask for more sessions.
+    await undefined;
+    for (let batch; !this.signal.aborted && (batch = this.nextBatch()).length; ) {
+      // After a gap, `done` is replaced, and this request may be too old.
+      const { done } = this;
+      for (const session of batch) this.reading.add(session);
+      const isDone = await this.read(batch).then(() => true, isFinal);
+      this.isFailing = !isDone;
+      if (!isDone) await new Promise((resolve) => setTimeout(resolve, LOAD_RETRY));
+      for (const session of batch) {
+        this.reading.delete(session);
+        if (isDone) done.add(session);
+      }
+      // The next frame asks again for a session that has failed, if it is still shown.
+      if (!this.signal.aborted) this.onLoad();
+      redraw();
+    }
+    this.running--;
+  }
+}
+
+export class SessionLoader {
+  /** @param {RelayClient} client @param {SessionList} sessions @param {AbortSignal} signal @param {() => void} onLoad */
+  constructor(client, sessions, signal, onLoad) {
+    this.client = client;
+    this.sessions = sessions;
+    this.signal = signal;
+    const part = (/** @type {(batch: Session[]) => Promise<void>} */ read) => new PartLoader(read, signal, onLoad);
+    /** The first and the latest event. */
+    this.bounds = part((batch) => this.readEnds(batch, {}, "none"));
+    /** The label and the directory. */
+    this.names = part((batch) => this.readEnds(batch, { type: "session.started" }));
+    /** The first prompt, and how the latest run began or ended. */
+    this.runs = part((batch) => this.readEnds(batch, { type: ["run.started", ...RUN_END_TYPES] }));
+    /** The recent runs and subagents, which can overlap. */
+    this.activities = part((batch) => this.readActivities(batch));
+    this.parts = [this.bounds, this.names, this.runs, this.activities];
+  }
+
+  get isBusy() {
+    return this.parts.some(({ running }) => running);
+  }
+
+  /** Reads nothing of a session, because the page has followed it from its first event. @param {Session} session */
+  skip(session) {
+    for (const part of this.parts) part.skip(session);
+  }
+
+  /** Reads each session again when it is next shown. */
+  forget() {
+    for (const part of this.parts) part.done = new WeakSet();
+  }
+
+  /** Reads a session's name. Returns whether there is no reason to wait for it any longer. @param {Session} session */
+  loadName(session) {
+    const isRead = !!session.label || (this.names.load(session) && (!!session.givenName || this.runs.load(session)));
+    return isRead || this.names.isFailing || this.runs.isFailing;
+  }
+
+  /** Reads all that a session's row shows. @param {Session} session */
+  loadRow(session) {
+    this.names.load(session);
+    this.runs.load(session);
+    if (this.bounds.load(session) && !session.questions.open.length) this.activities.load(session);
+  }
+
+  /** Reads the sessions whose rows are on the screen, or less than a screen below it. @param {Session[]} listed */
+  loadVisible(listed) {
+    for (const session of listed) {
+      const box = this.parts.some(({ done }) => !done.has(session)) && session.row?.getBoundingClientRect();
+      if (box && box.bottom > 0 && box.top < 2 * innerHeight) this.loadRow(session);
+    }
+  }
+
+  /** Reads the latest event of each session whose question is hidden because the session seems to be silent. */
+  loadSilent() {
+    for (const session of this.sessions.byName.values()) if (session.questions.open.length && session.isSilent) this.bounds.load(session);
+  }
+
+  /** Reads what a search examines, the most recently active sessions first. */
+  loadForSearch() {
+    const sessions = [...this.sessions.byName.values()].sort((a, b) => b.lastMs - a.lastMs);
+    for (const part of [this.names, this.runs]) for (const session of sessions) part.load(session, "searched");
+  }
+
+  /** Reads the first and the latest matching event of each session. @param {Session[]} batch @param {Record<string, unknown>} filter @param {"none"} [capture] */
+  async readEnds(batch, filter, capture) {
+    const { client, signal } = this;
+    const names = new Map(batch.filter(isBatchable).map((session) => [session.name, session]));
+    /** @type {string | null | undefined} */
+    let before;
+    while (names.size && before !== null) {
+      const page = await client.sessions({ filter: { ...filter, session: [...names.keys()] }, capture, before, signal });
+      for (const { session, first, latest } of page.sessions) for (const event of [first, latest]) names.get(session)?.apply(parseEvent("", event));
+      before = page.next;
+    }
+    for (const session of batch.filter((one) => !isBatchable(one))) await this.readRecent(session, { filter, capture });
+  }
+
+  /** @param {Session[]} batch */
+  async readActivities(batch) {
+    const filter = { type: ["session.ended", "run.started", ...RUN_END_TYPES, ...SUBAGENT_TYPES] };
+    await Promise.all(batch.map((session) => this.readRecent(session, { filter, capture: "none" })));
+  }
+
+  /** Reads a session's latest matching events. @param {Session} session @param {PageQuery} query */
+  async readRecent(session, query) {
+    const page = await this.client.history(session.name, { ...query, limit: MARKS, signal: this.signal });
+    for (const event of eventsOf(page)) session.apply(event);
+  }
+}

@@ -1,0 +1,235 @@
+// @ts-check
+// The sessions: what the page knows about each, and their list.
+import { arrange } from "../base/frames.js";
+import { SESSIONS, STALE_MS, comparePositions, isNarrowed, relayNow, state } from "../base/state.js";
+import { Search } from "../events/search.js";
+import { Questions } from "../questions/questions.js";
+import { $, cell, el } from "../shared/elements.js";
+import { asText } from "../shared/event.js";
+import { oneLine } from "../shared/text.js";
+import { count, localTime, shortId, span } from "../shared/words.js";
+import { Activity } from "./activity.js";
+/** @import { Roster } from "../base/channel.js" */
+/** @import { Position } from "../base/state.js" */
+/** @import { AepEvent } from "../shared/event.js" */
+
+/** Sessions in the list at first, and those added by each press of "Show more". */
+export const SESSION_ROWS = 200;
+
+/** Milliseconds without an event after which a session's agent is presumed to have stopped. */
+const SILENT_MS = 12 * 3_600_000;
+
+/** The activities that come first in the list. All other sessions follow, the most recently active first. */
+const LIST_ORDER = ["waiting", "working"];
+
+/** Returns the machine that a source such as `aep://HOST/agent/codex` names, or "". @param {string} source */
+function machineOf(source) {
+  const host = /^aep:\/\/([^/]+)\/agent\//.exec(source)?.[1] ?? "";
+  try {
+    return host === "localhost" ? "" : decodeURIComponent(host);
+  } catch {
+    return host;
+  }
+}
+
+/** What the page knows about a session. Apart from questions, its events may be applied in any order. */
+export class Session {
+  static created = 0;
+  /** Keeps sessions with equal times in a fixed order. */
+  number = Session.created++;
+  questions = new Questions();
+  agent = "";
+  /** The host in the `source` of its events, unless that is `localhost`. */
+  machine = "";
+  label = "";
+  directory = "";
+  /** The first prompt. @type {Position & {text: string} | undefined} */
+  prompt;
+  work = new Activity();
+  epoch = 0;
+  /** The highest position among the events that the page has seen. @type {Position | undefined} */
+  position;
+  firstMs = Infinity;
+  lastMs = -Infinity;
+  /** The time of its latest event that matches the filter and the end time, if there is one. @type {number | undefined} */
+  matchMs;
+  /** @type {HTMLElement | undefined} */
+  row;
+  rowText = "";
+
+  /** @param {string} name @param {Roster} roster */
+  constructor(name, roster) {
+    this.name = name;
+    this.roster = roster;
+  }
+
+  /** @param {AepEvent} event */
+  apply(event) {
+    const { type, data, epoch, seq, ms } = event;
+    // A command has no `seq`, and says nothing about the agent.
+    if (seq === undefined) return;
+    const text = (/** @type {unknown} */ value) => asText(value)?.slice(0, 300).trim() ?? "";
+    if (ms >= this.lastMs) [this.lastMs, this.agent, this.machine] = [ms, event.agent, machineOf(text(event.attributes.source))];
+    this.firstMs = Math.min(this.firstMs, ms);
+    this.epoch = Math.max(this.epoch, epoch);
+    if (!this.position || comparePositions(this.position, event) < 0) this.position = { epoch, seq };
+    if (type === "session.started") {
+      this.label = text(data.label) || this.label;
+      this.directory = text(data.cwd) || this.directory;
+    }
+    if (type === "run.started" && text(data.prompt) && (!this.prompt || comparePositions(event, this.prompt) < 0))
+      this.prompt = { epoch, seq, text: text(data.prompt).replace(/\s+/g, " ") };
+    this.work.apply(event);
+  }
+
+  get shortName() {
+    return shortId(this.name);
+  }
+
+  /** The name that the session's events suggest, or "". */
+  get givenName() {
+    return this.label || (this.directory.split(/[/\\]/).findLast(Boolean) ?? this.directory) || (this.prompt?.text ?? "");
+  }
+
+  get title() {
+    return this.givenName || (this.shortName === this.name ? this.name : `${this.agent} ${this.shortName}`);
+  }
+
+  /** Whether `aep-relay doctor` made this session to test an agent's hooks. A prefix may precede its name. */
+  get isDoctor() {
+    return this.name.endsWith(`aep-relay-doctor-${this.agent}`) && !this.questions.open.length;
+  }
+
+  /** Whether nothing suggests that the agent still runs: no recent event, no connection, and no deadline to come. */
+  get isSilent() {
+    const hasDeadline = this.questions.open.some(({ deadline }) => deadline > relayNow());
+    return relayNow() - this.lastMs > SILENT_MS && this.roster.lacks(this.name) && !hasDeadline;
+  }
+
+  get isWaiting() {
+    return this.questions.open.length > 0 && !this.isSilent;
+  }
+
+  /** "waiting", "silent", "working", "idle", "failed" or "ended". */
+  get activity() {
+    if (this.questions.open.length) return this.isSilent ? "silent" : "waiting";
+    const activity = this.work.state;
+    return activity === "working" && relayNow() - this.lastMs > STALE_MS ? "idle" : activity;
+  }
+
+  /** The activity as the page shows it. */
+  get status() {
+    const { open } = this.questions;
+    if (!this.isWaiting) return this.activity;
+    return open.every(({ isInTerminal }) => isInTerminal) ? "Waiting in the terminal" : `${count(open.length, "question")} waiting`;
+  }
+
+  /** Everything that identifies the session, one item per line. */
+  get description() {
+    return [this.name, this.label, this.directory, this.prompt?.text, this.agent, this.machine].filter(Boolean).join("\n");
+  }
+
+  /** Updates and returns the session's row in the list. @param {(name: string) => void} onSelect */
+  render(onSelect) {
+    const { name, title, agent, machine, activity, status, description, lastMs } = this;
+    const row = (this.row ??= /** @type {HTMLElement} */ (el("li", {}, el("button", { onclick: () => onSelect(name) }))));
+    const button = /** @type {HTMLElement} */ (row.firstChild);
+    button.ariaPressed = String(state.view?.name === name);
+    const hasTime = Number.isFinite(lastMs);
+    const age = hasTime ? span(Math.max(0, relayNow() - lastMs), true) : "";
+    const text = [description, age, status, this.firstMs].join("\n");
+    if (text === this.rowText) return row;
+    this.rowText = text;
+    row.className = activity;
+    button.dataset.session = name;
+    button.title = [...description.split("\n").map(oneLine), hasTime ? `Last event: ${localTime(lastMs)}` : ""].join("\n");
+    // Sessions in one directory have the same title, so the other lines tell them apart.
+    const since = hasTime && `since ${localTime(this.firstMs).slice(0, -7)}`;
+    const prompt = this.prompt && this.prompt.text !== title ? [cell("prompt", this.prompt.text)] : [];
+    const parts = this.givenName ? [agent, machine, !prompt.length && this.shortName] : [title === name && agent, machine, since];
+    const detail = parts.filter((part) => part && part !== title).join(" · ");
+    button.replaceChildren(cell("name", title), cell("age dim", age), ...prompt, cell("dim", detail), cell("activity", status));
+    return row;
+  }
+}
+
+export class SessionList {
+  /** The sessions by name, in the order in which the page last received one of their events. @type {Map<string, Session>} */
+  byName = new Map();
+  search = new Search();
+  rows = SESSION_ROWS;
+
+  /** @param {Roster} roster */
+  constructor(roster) {
+    this.roster = roster;
+  }
+
+  /** Whether any session has an open question. The roster then shows whether it can be answered. */
+  get hasQuestions() {
+    return [...this.byName.values()].some(({ questions }) => questions.open.length);
+  }
+
+  /** Applies an event to its session, and returns the session. @param {AepEvent} event */
+  apply(event) {
+    if (event.session === undefined) return undefined;
+    const session = this.byName.get(event.session) ?? new Session(event.session, this.roster);
+    this.byName.delete(session.name);
+    if (this.byName.size >= SESSIONS) this.forgetOne();
+    this.byName.set(session.name, session);
+    session.apply(event);
+    return session;
+  }
+
+  forgetOne() {
+    for (const { name, isWaiting } of this.byName.values()) if (!isWaiting) return void this.byName.delete(name);
+    const [oldest] = this.byName.keys();
+    this.byName.delete(oldest);
+  }
+
+  /** Returns the sessions that wait for an answer, after closing the questions that have expired. */
+  waiting() {
+    const waiting = [];
+    for (const session of this.byName.values()) {
+      if (session.questions.open.length) session.questions.expire(session.epoch);
+      if (session.isWaiting) waiting.push(session);
+    }
+    return waiting;
+  }
+
+  /** Returns the open questions of the waiting sessions, and those of the selected session even if it is silent. */
+  shownQuestions(waiting = this.waiting()) {
+    const selected = state.view && this.byName.get(state.view.name);
+    return [...new Set([...waiting, selected])].flatMap((session) => session?.questions.open ?? []);
+  }
+
+  /** Returns a short name for a session. @param {string} name */
+  nameOf(name) {
+    const session = this.byName.get(name);
+    return session?.givenName || session?.shortName || name;
+  }
+
+  showMore() {
+    this.rows += SESSION_ROWS;
+  }
+
+  /** Draws the list, and returns the sessions in it. @param {boolean} hasOlder Whether the relay has more. @param {(name: string) => void} onSelect */
+  draw(hasOlder, onSelect) {
+    const all = [...this.byName.values()].filter(({ isDoctor }) => !isDoctor);
+    const listed = all
+      .filter((session) => !isNarrowed() || session.matchMs !== undefined || session.isWaiting)
+      .filter((session) => this.search.findsText(`${session.description}\n${session.status}`))
+      .map((session) => {
+        if (state.until) return { session, rank: 0, ms: session.matchMs ?? 0 };
+        const rank = LIST_ORDER.indexOf(session.activity);
+        // Active sessions are ordered by their start, so that they do not swap places with every event.
+        return rank < 0 ? { session, rank: LIST_ORDER.length, ms: session.lastMs } : { session, rank, ms: session.firstMs };
+      });
+    listed.sort((a, b) => a.rank - b.rank || b.ms - a.ms || a.session.number - b.session.number);
+    const shown = listed.slice(0, this.rows).map(({ session }) => session);
+    arrange($("sessions"), shown.map((session) => session.render(onSelect)));
+    $("sessions").dataset.empty = isNarrowed() || all.length ? "No session matches." : "Sessions appear here when an agent connects.";
+    $("total").textContent = listed.length ? count(listed.length) + (hasOlder ? "+" : "") : "";
+    $("more").hidden = listed.length <= this.rows && !hasOlder;
+    return shown;
+  }
+}

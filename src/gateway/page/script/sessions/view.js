@@ -1,0 +1,171 @@
+// @ts-check
+// The selected session: loads its events on demand, newest first, and saves them as a file.
+import { Channel } from "../base/channel.js";
+import { redraw } from "../base/frames.js";
+import { eventsOf, isFilterable, messageOf } from "../base/history.js";
+import { newClient, state } from "../base/state.js";
+import { EventStore } from "../events/store.js";
+import { $, el } from "../shared/elements.js";
+import { parseEvent } from "../shared/event.js";
+import { oneLine } from "../shared/text.js";
+import { SessionControls } from "./commands.js";
+import { Timeline } from "./timeline.js";
+/** @import { RelayClient } from "../../client.js" */
+/** @import { Roster } from "../base/channel.js" */
+/** @import { EventList } from "../events/list.js" */
+/** @import { AepEvent } from "../shared/event.js" */
+/** @import { Session } from "./sessions.js" */
+
+/** Maximum events of the selected session in memory. */
+const SESSION_EVENTS = 50_000;
+/** Events per request: when a session is opened or scrolled back, and when all of it is read. */
+const PAGE_EVENTS = 500;
+const BULK_EVENTS = 1000;
+
+export class SessionView {
+  store = new EventStore(SESSION_EVENTS, true);
+  timeline = new Timeline();
+  /** The token of the next older page: `undefined` before the first page, and `null` after the last. @type {string | null | undefined} */
+  before;
+  /** Whether the relay has evicted the events before the oldest page. */
+  isEvicted = false;
+  isDamaged = false;
+  isLoading = false;
+  /** Why the latest request failed, or "". */
+  error = "";
+  /** Ends the requests for pages. */
+  loading = new AbortController();
+  /** The session's own connection, if the page's connection does not bring all of its events. @type {RelayClient | undefined} */
+  follower;
+  needsFollower = false;
+
+  /** @param {Roster} roster @param {string} name @param {(events: AepEvent[]) => void} onLoad Called after each page. */
+  constructor(roster, name, onLoad) {
+    this.client = roster.client;
+    this.name = name;
+    this.onLoad = onLoad;
+    this.controls = new SessionControls(new Channel(roster, name));
+  }
+
+  close() {
+    this.loading.abort();
+    this.follower?.close();
+  }
+
+  /** Loads the newest page. Events that are already loaded stay. @param {boolean} needsFollower */
+  reload(needsFollower) {
+    this.loading.abort();
+    this.loading = new AbortController();
+    this.follower?.close();
+    this.follower = this.before = undefined;
+    this.needsFollower = needsFollower;
+    this.isLoading = false;
+    this.load();
+  }
+
+  get canLoad() {
+    return this.before === undefined || (this.before !== null && !this.store.isFull);
+  }
+
+  /** Loads the next older page, or all pages. */
+  async load(isAll = false) {
+    if (this.isLoading || !this.canLoad) return;
+    const { signal } = this.loading;
+    this.isLoading = true;
+    redraw();
+    try {
+      do {
+        const limit = isAll ? BULK_EVENTS : PAGE_EVENTS;
+        const page = await this.client.history(this.name, { limit, before: this.before, until: state.until, signal });
+        if (this.needsFollower && !this.follower && !state.until) this.follow(page.cursor);
+        const events = eventsOf(page);
+        this.store.prepend(events);
+        [this.before, this.isEvicted, this.error] = [page.next, page.evicted, ""];
+        if (page.damaged) this.isDamaged = true;
+        this.onLoad(events);
+      } while (isAll && this.canLoad);
+    } catch (error) {
+      if (signal.aborted) return;
+      this.error = `Cannot load this session's events: ${messageOf(error)}.`;
+    }
+    this.isLoading = false;
+    redraw();
+  }
+
+  /** @param {string} cursor */
+  follow(cursor) {
+    this.needsFollower = true;
+    this.follower = newClient();
+    this.follower.connect({
+      cursor,
+      filter: isFilterable(this.name) ? { session: this.name } : undefined,
+      onEvent: (event, json) => this.add(parseEvent(json, event)),
+      onGap: () => this.store.note("Some events of this session may be missing here. Select it again to reload it.", true),
+    });
+  }
+
+  /** @param {AepEvent} event A live event of any session. */
+  add(event) {
+    if (event.session !== this.name) return;
+    this.store.append(event);
+    redraw();
+  }
+
+  /** Saves all events that the relay has of the session as JSON Lines, oldest first and byte for byte. */
+  async download() {
+    const pages = [];
+    /** @type {string | null | undefined} */
+    let before;
+    try {
+      while (before !== null) {
+        const page = await this.client.history(this.name, { limit: BULK_EVENTS, before });
+        pages.unshift(new Blob(page.json.map((line) => `${line}\n`)));
+        if (page.damaged) this.isDamaged = true;
+        before = page.next;
+      }
+    } catch (error) {
+      this.error = `The download failed: ${messageOf(error)}.`;
+      return;
+    }
+    const href = URL.createObjectURL(new Blob(pages, { type: "application/jsonl" }));
+    el("a", { href, download: `${this.name.replace(/[^\w-]+/g, "_").slice(0, 100) || "session"}.jsonl` }).click();
+    setTimeout(() => URL.revokeObjectURL(href), 60_000);
+  }
+
+  /** Describes what lies before the loaded events. */
+  get extent() {
+    if (this.error) return this.error;
+    if (this.isLoading || this.before === undefined) return "Loading…";
+    if (this.store.isTrimmed || (this.before && this.store.isFull)) return "The page holds no more events. To see older ones, set Until or download the session.";
+    if (this.before) return "Older events are not loaded yet.";
+    return this.isEvicted ? "The relay has evicted the older events." : "";
+  }
+
+  /** @param {Session | undefined} session @param {EventList} list */
+  draw(session, { search, limit }) {
+    const events = this.store.sorted().flatMap(({ event }) => event ?? []);
+    if (state.until) this.timeline.update(events, events.at(-1)?.epoch ?? 0, false);
+    else this.timeline.update(events, session?.epoch ?? 0, !!session?.isSilent);
+    this.timeline.draw(search, limit, this.before === undefined ? "" : "No runs, steps or tool calls yet.");
+    const { spans } = this.timeline;
+    // A view of the past does not know which run is in progress.
+    if (state.until) $("toolbar").hidden = true;
+    else this.controls.draw(spans.findLast((one) => one.kind === "run" && one.state === "open")?.first.run);
+
+    const title = session?.title ?? this.name;
+    const failed = spans.filter((one) => one.state === "failed").length;
+    const calls = events.filter(({ type }) => type === "tool.requested");
+    const facts = [
+      session?.status,
+      session?.agent,
+      session?.machine,
+      session?.directory,
+      failed && `${failed} failed`,
+      calls.length && calls.every(({ data }) => !data.args && !data.args_redacted) && "tool arguments are not captured",
+      session?.givenName && session.shortName,
+    ];
+    const text = oneLine(facts.filter(Boolean).join(" · "));
+    if ($("line-title").textContent !== oneLine(title) + text)
+      $("line-title").replaceChildren(oneLine(title), el("small", { title: `${text}\n${oneLine(this.name)}` }, text));
+  }
+}

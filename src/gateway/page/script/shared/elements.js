@@ -1,0 +1,48 @@
+// What the watch page and the admin page share.
+import { oneLine } from "./text.js";
+
+const SIGNS = { debug: "·", info: "•", notice: "◆", warning: "▲", error: "✕", critical: "‼" };
+export const $ = (id) => /** @type {HTMLElement} */ (document.getElementById(id));
+
+/** An element with properties and content. */
+export function el(tag, properties, ...content) {
+  const made = Object.assign(document.createElement(tag), properties);
+  made.append(...content);
+  return made;
+}
+
+/** Wraps a node, or text on one line, in a span of that class. */
+export const cell = (className, content = "") => el("span", { className }, content instanceof Node ? content : oneLine(content));
+
+/** Sets an element's text if it differs, so that a screen reader does not announce it again. */
+export function setText(element, text) {
+  const shown = oneLine(text);
+  if (element.textContent !== shown) element.textContent = shown;
+}
+
+/** A sign, with its meaning for who does not see it. */
+export const sign = (text, meaning) => Object.assign(cell("sign", text), { role: "img", ariaLabel: meaning, title: meaning });
+export const severitySign = (severity) => sign(SIGNS[severity] ?? "•", severity);
+
+export const quoted = (text) => `'${text.replaceAll("'", "'\\''")}'`;
+
+/** What the box says as attr-match JSON: that itself, or conditions like `type=tool.*,run.* severity>=warning`. */
+export function compile(text) {
+  text = text.trim();
+  if (!text || text.startsWith("{")) return text && JSON.stringify(JSON.parse(text));
+  const made = {};
+  for (const [condition] of text.matchAll(/(?:"[^"]*"|[^\s"])+/g)) {
+    const [, name, sign, value] = /^([a-z0-9]+)(>=|<=|=)(.+)$/.exec(condition) ?? [];
+    if (!name) throw new Error(`“${condition}” is not a valid condition. Write name=value or severity>=warning.`);
+    if (sign !== "=") {
+      made[name] = { ...made[name], [sign === ">=" ? "gte" : "lte"]: value };
+      continue;
+    }
+    const words = /^(id|type|subject|source|agent|session|run|step|cause|severity|capture)$/.test(name);
+    const values = [...value.matchAll(/"([^"]*)"|([^,]+)/g)].map(
+      ([, quoted, bare]) => quoted ?? (!words && /^(true|false|-?\d{1,15})$/.test(bare) ? JSON.parse(bare) : bare),
+    );
+    made[name] = values.length === 1 ? values[0] : values;
+  }
+  return JSON.stringify(made);
+}
