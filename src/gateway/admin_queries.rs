@@ -228,16 +228,19 @@ fn list_connections<M>(
     let mut report = QueryResult::default();
     let mut found = Vec::new();
     let Some(survey) = out.survey() else { return (report, found) };
+
     let mut budget = QUERY_BUDGET;
     for slot in from..survey.slots() {
         if budget == 0 || report.rows.len() >= limit {
             report.next = Some(slot);
             break;
         }
+
         budget -= 1;
         let Some(conn) = survey.in_slot(slot) else { continue };
         let Some(facts) = survey.facts(conn).filter(|facts| which.includes(conn, facts)) else { continue };
         budget = budget.saturating_sub(ENTRY_COST);
+
         let mut members = ObjectWriter::with_capacity(384);
         members.string("id", &ConnName(out.core(), conn).to_string());
         write_connection_details(&mut members, survey, conn, &facts);
@@ -246,12 +249,14 @@ fn list_connections<M>(
         members.optional("agent", who.agent.as_deref());
         members.optional("filter", who.filter.as_deref());
         watched.describe_connection(conn, &mut members, which.only.is_some());
+
         let json = members.finish();
         if matches_search(&json, which.text.as_ref()) {
             report.rows.push(QueryRow { rank: which.most.map_or(0, |ranking| ranking.sort_value(&facts)), json });
             found.push(conn);
         }
     }
+
     (report, found)
 }
 

@@ -49,9 +49,11 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         if let Some(guard) = &mut self.guard {
             guard.release_request(conn);
         }
+
         let target = Target::parse(head.target);
         let stripped = self.must_ignore_auth_header(head).then(|| head.without_header("authorization"));
         let head = stripped.as_ref().unwrap_or(head);
+
         let mut admitted = self.run_admission_checks(out, conn, head, target, stripped.is_some());
         if out.out().is_above_limit(conn) && self.route_may_use_publisher_reserve(head) {
             let may_continue = match &admitted {
@@ -63,6 +65,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
                 admitted = Err(Verdict::Respond(publisher_reserve::reject_connection(out.out())));
             }
         }
+
         let mut verdict = match admitted {
             Ok(AdmittedRequest { handler: Handler::Protocol(endpoint), segment, principal }) => {
                 let request = Request { head, target, segment, is_foreign: self.is_foreign(out.out(), head) };
@@ -81,6 +84,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
                 verdict
             }
         };
+
         if let (Some(guard), Verdict::Respond(response)) = (&mut self.guard, &mut verdict) {
             // An answered request no longer counts toward the connection limits.
             guard.release_request(conn);
@@ -91,6 +95,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
                 *response = retry;
             }
         }
+
         verdict
     }
 
@@ -196,6 +201,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
             self.accepts_query_token(head.method, target.path) && self.metric_label(head) != Some(Endpoint::Devices);
         let query = target.first_query_value_lossy("access_token").filter(|_| accepts_query);
         let Some(text) = presented_token(head.field("authorization"), query.as_deref()) else { return Ok(None) };
+
         if auth != Auth::Own && self.is_authorized(head, target) {
             return Ok(None);
         }
@@ -203,6 +209,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
         if auth == Auth::Own && !guard.is_sign_in_jwt(text) {
             return Ok(None);
         }
+
         match guard.authenticate(out, conn, text).ok_or(Verdict::Defer)? {
             Ok(token) => Ok(Some(token)),
             Err(_) if auth == Auth::Open => Ok(None),

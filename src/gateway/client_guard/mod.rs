@@ -180,10 +180,12 @@ impl ClientGuard {
             by_address =
                 Some(self.usage.try_acquire_permit(address, max).ok_or_else(|| Denial::over_limit(ADDRESS_FULL, 0))?);
         }
+
         let principal = token.map_or(self.usage.principals.main(), |token| &token.principal.usage);
         let by_principal = principal
             .try_acquire_permit(out.is_above_limit(conn))
             .ok_or_else(|| Denial::over_limit(PRINCIPAL_FULL, 0))?;
+
         if let Some(token) = token {
             self.earliest_expiry = self.earliest_expiry.min(token.expires_ms);
         }
@@ -201,8 +203,10 @@ impl ClientGuard {
         let Some(GuardedRequest { token: Some(token), has_events, .. }) = self.requests.get(conn) else {
             return Ok(());
         };
+
         let checked = self.tokens.policy().0.check_token_still_valid(token, unix_millis(out.time_of_day()));
         checked.map_err(|lapse| Denial::from_token_error(out, lapse.into()))?;
+
         if !has_events {
             return Ok(());
         }
@@ -210,6 +214,7 @@ impl ClientGuard {
             BodyKind::Single => 1,
             BodyKind::Lines => memchr::memchr_iter(b'\n', body).count() + usize::from(!body.ends_with(b"\n")),
         };
+
         token.principal.usage.try_charge_rate_limits(events, body.len(), out.now()).map_err(|at| {
             Denial::over_limit(
                 if token.principal.usage.is_over_byte_rate(out.now()) {
@@ -270,6 +275,7 @@ impl ClientGuard {
     /// Resumes deferred requests. Returns the streams and WebSockets to end because their tokens have lapsed.
     pub(super) fn resume_deferred_and_find_lapsed(&mut self, out: &mut dyn Outbox) -> Vec<(ConnId, TokenLapse)> {
         self.tokens.resume_verified_requests(out);
+
         let (policy, version) = self.tokens.policy();
         if self.scan.is_none() && (self.check_at.is_due(out.now()) || version != self.scanned_version) {
             self.check_at = out.now().after(CHECK_INTERVAL);
@@ -279,11 +285,13 @@ impl ClientGuard {
                 self.earliest_expiry = u64::MAX;
             }
         }
+
         let Some(first) = self.scan else { return Vec::new() };
         let end = first + CHECKS_PER_TURN;
         let now_ms = unix_millis(out.time_of_day());
         let mut lapsed = Vec::new();
         self.scan = (end < self.requests.slot_count()).then_some(end);
+
         for (conn, request) in (first..end).filter_map(|slot| self.requests.get_by_slot(slot)) {
             let Some(token) = request.token.as_ref().filter(|_| request.is_long_lived) else { continue };
             let kind = || Some(out.survey()?.facts(conn)?.kind);
@@ -294,6 +302,7 @@ impl ClientGuard {
                 Err(lapse) => lapsed.push((conn, lapse)),
             }
         }
+
         lapsed
     }
 }
