@@ -69,9 +69,16 @@
  * @property {(questions: OpenQuestion[], list: {incomplete: boolean}) => void} [onChange] Receives the whole list, newest first.
  * @property {(status: QuestionStatus) => void} [onStatus]
  * @property {number} [refreshMs] How often the list is checked for changes while questions are open. Default: 5000.
+ * @property {boolean} [follow] If false, the watch opens no WebSocket and never gives up. The caller follows the events, and calls `refresh`.
+ * @property {(ticket: number) => void} [onRead] Called after each successful read, with the latest ticket from `refresh` that the list reflects.
  *
  * @typedef {Status & {error?: unknown}} QuestionStatus The list is current while `state` is "live". `error` is from a failed request.
  * @typedef {{readonly questions: OpenQuestion[], readonly incomplete: boolean, readonly status: QuestionStatus, close: () => void}} QuestionWatch
+ *
+ * @callback Refresh Reads the questions of one session again, or all questions.
+ * @param {string} [session]
+ * @param {{ifListed?: boolean}} [options] `ifListed` skips a session that has no question in the list.
+ * @returns {number} A ticket for `onRead`. Tickets start at 0 and never decrease.
  *
  * @typedef {object} Outcome
  * @property {string} id The command's id. Send it again to repeat an unconfirmed command.
@@ -215,6 +222,8 @@ class QuestionWatcher {
   #changed = new Map();
   /** The digest of `questions`, or `NaN` if it is unknown. */
   #digest = NaN;
+  /** Counts the changes that needed a read. */
+  #ticket = 0;
   #needsReload = true;
   #isReading = false;
   #isLoaded = false;
@@ -247,11 +256,24 @@ class QuestionWatcher {
     this.#setStatus(status);
   }
 
+  /** @param {string | undefined} session @param {boolean} mayOpen */
+  refresh(session, mayOpen) {
+    if (session === undefined) this.#invalidate();
+    else this.#noteChange(session, mayOpen);
+
+    // A background tab would delay the timer.
+    if (this.#timerDue <= performance.now() && !this.#stop.signal.aborted) this.#update();
+    return this.#ticket;
+  }
+
+  get #hasWork() {
+    return this.#needsReload || this.#changed.size > 0;
+  }
+
   /** Sets the timer for the next read, unless it is already due sooner. */
   #schedule() {
     if (this.#isReading || this.#stop.signal.aborted) return;
-    const hasWork = this.#needsReload || this.#changed.size > 0;
-    const due = Math.max(this.#pausedUntil, hasWork ? 0 : this.#refreshDue);
+    const due = Math.max(this.#pausedUntil, this.#hasWork ? 0 : this.#refreshDue);
     if (due >= this.#timerDue) return;
     this.#timerDue = due;
     clearTimeout(this.#timer);
@@ -267,6 +289,8 @@ class QuestionWatcher {
 
   async #update() {
     const began = performance.now();
+    const ticket = this.#ticket;
+    clearTimeout(this.#timer);
     this.#timerDue = Infinity;
     this.#isReading = true;
     try {
@@ -274,7 +298,8 @@ class QuestionWatcher {
       this.#failure = undefined;
     } catch (error) {
       if (this.#stop.signal.aborted) return;
-      if (!this.#isLoaded && isPermanent(error)) return this.close({ state: "failed", reason: String(error), error });
+      if (!this.#isLoaded && this.#options.follow !== false && isPermanent(error))
+        return this.close({ state: "failed", reason: String(error), error });
       this.#failure = { error, count: (this.#failure?.count ?? 0) + 1 };
       this.#needsReload = true;
     }
@@ -284,6 +309,9 @@ class QuestionWatcher {
     this.#pausedUntil = now + (this.#failure ? retryDelay(this.#failure.count) : Math.max(WATCH_PAUSE_MS, now - began));
     this.#reportStatus();
     this.#schedule();
+
+    const reflected = this.#hasWork ? ticket : this.#ticket;
+    if (!this.#failure) queueMicrotask(() => this.#stop.signal.aborted || this.#options.onRead?.(reflected));
   }
 
   /** Reads only the sessions that have changed. Returns false if the whole list must be read instead. */
@@ -306,7 +334,7 @@ class QuestionWatcher {
 
   /** Returns whether the relay's list is certainly the one that was last read, without downloading it. */
   async #confirmUnchanged() {
-    if (this.#needsReload || this.#changed.size > 0 || Number.isNaN(this.#digest)) return false;
+    if (this.#hasWork || Number.isNaN(this.#digest)) return false;
     const { filter, capture } = this.#options;
     const { digest, incomplete = false } = await this.#client.questions({ filter, capture, digest: "all", signal: this.#stop.signal });
     this.#reloadedAt = performance.now();
@@ -322,7 +350,8 @@ class QuestionWatcher {
     this.#digest = digest;
     this.#isStale &&= this.#needsReload;
     this.#setList(questions, incomplete);
-    if (!this.#isLoaded) this.#follow(cursor);
+    if (this.#options.follow === false) this.#stream = { state: "live" };
+    else if (!this.#isLoaded) this.#follow(cursor);
     this.#isLoaded = true;
   }
 
@@ -343,7 +372,7 @@ class QuestionWatcher {
       // The rest of the caller's filter describes requests, and need not match the events that end them.
       filter: { type: WATCHED_TYPES, session: this.#options.filter?.session },
       capture: "none",
-      onEvent: (event) => this.#noteChange(event),
+      onEvent: ({ type, session = "" }) => this.#noteChange(session, type.startsWith("attention.")),
       onGap: () => this.#invalidate(),
       onStatus: (status) => {
         if (this.#stop.signal.aborted) return;
@@ -356,11 +385,11 @@ class QuestionWatcher {
     });
   }
 
-  /** @param {RelayEvent} event */
-  #noteChange({ type, session = "" }) {
-    const mayOpen = type.startsWith("attention.");
+  /** @param {string} session @param {boolean} mayOpen */
+  #noteChange(session, mayOpen) {
     // A read that is in flight may yet list the session.
     if (!mayOpen && !this.#listed.has(session) && !this.#isReading) return;
+    this.#ticket++;
     if (this.#changed.size >= WATCH_SESSIONS_MAX) this.#needsReload = true;
     else if (!this.#changed.get(session)) this.#changed.set(session, mayOpen);
     this.#schedule();
@@ -368,6 +397,7 @@ class QuestionWatcher {
 
   /** Reloads the list after a gap or a reconnect, without waiting for the backoff of earlier failures. */
   #invalidate() {
+    this.#ticket++;
     this.#needsReload = this.#isStale = true;
     if (this.#failure) this.#pausedUntil = Math.min(this.#pausedUntil, performance.now() + WATCH_PAUSE_MS);
     this.#reportStatus();
@@ -488,12 +518,12 @@ export class RelayClient {
   }
 
   /**
-   * Keeps a list of the open questions up to date, through reconnects and gaps. It has its own WebSocket.
+   * Keeps a list of the open questions up to date, through reconnects and gaps. By default it has its own WebSocket.
    * @param {Selection & QuestionWatchOptions} [options] `filter` applies to the `attention.requested` events.
-   * @returns {QuestionWatch}
+   * @returns {QuestionWatch & {refresh: Refresh}}
    */
   watchQuestions(options = {}) {
-    this.#requireWebSocket();
+    if (options.follow !== false) this.#requireWebSocket();
     const watcher = new QuestionWatcher(this.#newChild(), options);
     this.#children.add(watcher);
     return {
@@ -506,6 +536,7 @@ export class RelayClient {
       get status() {
         return watcher.status;
       },
+      refresh: (session, { ifListed = false } = {}) => watcher.refresh(session, !ifListed),
       close: () => void (this.#children.delete(watcher) && watcher.close()),
     };
   }
