@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use super::{permission_data, question_asked_now, wait_for_element_count};
+use super::{ANSWERS_ONLY, permission_data, question_asked_now, wait_for_element_count};
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::support::proxy::Proxy;
@@ -357,4 +357,66 @@ fn a_page_whose_token_is_no_longer_accepted_changes_its_title_and_notifies_once(
     page.type_and_submit("renewed");
     page.wait_until_true("the title counts again", "document.title === '(1) aep-relay'");
     assert_eq!(page.evaluate_js("raised"), json!(["Signed out · aep-relay"]));
+}
+
+/// Opens a page whose requests for questions return `window.list` while that is set, as another relay of a cluster may.
+fn open_page_with_replaceable_list(relay: &Relay) -> Page {
+    let mut page =
+        Page::open(&Chromium::find_executable(), relay, &format!("http://{}/#token=sesame", relay.address()));
+    expect_cards(&mut page, &[]);
+    page.evaluate_js(
+        "const direct = fetch;
+         window.fetch = async (url, options) =>
+           window.list && String(url).includes('/questions') ? Response.json(await list) : direct(url, options); 0",
+    );
+    page
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_card_keeps_its_typed_text_while_the_list_stalls_lags_or_is_incomplete() {
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let mut page = open_page_with_replaceable_list(&relay);
+    let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "coder", ANSWERS_ONLY);
+
+    // Live events enable and disable cards although no list arrives.
+    page.evaluate_js("window.list = new Promise((resolve) => (window.release = resolve)); 0");
+    agent.send_text(event("s", 0).build());
+    agent.send_text(question_event("s", 1, "stays").build());
+    agent.send_text(question_event("s", 2, "answered").build());
+    wait_for_element_count(&mut page, ".reply:enabled", 2);
+    agent.send_text(outcome_event("s", 3, "attention.answered", "answered").build());
+    wait_for_element_count(&mut page, ".reply:enabled", 1);
+    page.fill_input(".reply:enabled", "draft");
+
+    page.evaluate_js("release({ questions: [], next: null })");
+    expect_cards(&mut page, &["stays"]);
+
+    page.evaluate_js("list = null");
+    agent.send_text(question_event("s", 4, "then").build());
+    expect_cards(&mut page, &["stays", "then"]);
+
+    page.evaluate_js("list = { questions: [], next: null, incomplete: true }; 0");
+    agent.send_text(outcome_event("s", 5, "attention.timeout", "then").build());
+    page.wait_for_text("#answered", "timed out");
+    page.wait_for_text("#link", "incomplete");
+    assert_eq!(page.evaluate_js("document.querySelector('.reply:enabled').value"), "draft");
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_list_that_keeps_a_question_overrules_its_ending_but_not_its_dismissal() {
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let mut page = open_page_with_replaceable_list(&relay);
+    relay.publish(&["dismissed", "kept"].map(|name| question_event(name, 0, name).build()));
+    expect_cards(&mut page, &["dismissed", "kept"]);
+
+    page.evaluate_js(&format!("window.list = {}; 0", relay.get("/questions").text()));
+    relay.publish(&[outcome_event("kept", 1, "attention.resolved", "kept").build()]);
+    page.wait_for_text("#log .type", "attention.resolved");
+    relay.publish(&[dismissal_event("dismissed", "dismissed").build()]);
+    page.wait_for_text("#answered", "Dismissed.");
+
+    page.wait_until_true("the kept question counts again", "document.title === '(1) aep-relay'");
+    expect_cards(&mut page, &["kept"]);
 }

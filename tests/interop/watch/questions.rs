@@ -147,6 +147,7 @@ fn prompts_are_shown_whole_and_a_repeated_click_answers_no_other_question() {
          }).observe(document.querySelector('#answered'), { childList: true })",
     );
     agent.emit_event("attention.resolved", ("subject", "e"), json!({}));
+    wait_for_element_count(&mut page, "#questions .question", 4);
     wait_for_enabled_button_count(&mut page, 8);
     assert_eq!(page.evaluate_js("guarded"), 4);
     assert_eq!(page.evaluate_js("document.activeElement.matches('#questions .question:last-child')"), true);

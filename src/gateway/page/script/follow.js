@@ -9,11 +9,11 @@ import { ACK_TYPES, RelayError } from "../client.js";
 import { Roster } from "./base/channel.js";
 import { redraw } from "./base/frames.js";
 import { messageOf } from "./base/history.js";
-import { SESSIONS, comparePositions, isNarrowed, newClient, relayNow, state } from "./base/state.js";
-import { RESPOND, SUBAGENT_TYPES } from "./base/types.js";
+import { SESSIONS, comparePositions, isNarrowed, newClient, state } from "./base/state.js";
+import { PRESENCE, RESPOND, SUBAGENT_TYPES } from "./base/types.js";
 import { readPreview } from "./events/preview.js";
 import { EventStore } from "./events/store.js";
-import { CLOSED_BY, PRESENCE, movesToTerminal } from "./questions/questions.js";
+import { ENDINGS } from "./questions/questions.js";
 import { QuestionReader } from "./questions/reader.js";
 import { SessionLoader } from "./sessions/loader.js";
 import { SESSION_ROWS, SessionList } from "./sessions/sessions.js";
@@ -26,17 +26,7 @@ import { count, span } from "./shared/words.js";
 /** @import { Question } from "./questions/questions.js" */
 /** @import { AepEvent } from "./shared/event.js" */
 
-const LIFECYCLE = { type: ["session.started", "run.started", "attention.requested", PRESENCE, ...SUBAGENT_TYPES, ...CLOSED_BY.keys()] };
-/** The types of event that can show that an agent no longer waits in its terminal. */
-const STEPS = /^(tool\.|run\.started$|session\.started$|delegation\.subagent\.stopped$)/;
-/** Milliseconds between two checks of a wait in the terminal, while the page receives no tool events. */
-const RECHECK_MS = 3000;
-/** Maximum sessions that such a check reads one by one. Above this, it reads the whole list. */
-const RECHECK_SESSIONS = 5;
-/** Milliseconds between two reads of the whole list, which can change without an event that the token may read. */
-const REFRESH_MS = 30_000;
-/** An event that arrives more than `age` milliseconds late may be part of a hook's backlog, whose rest takes up to `wait`. */
-const BACKLOG = { age: 5000, wait: 1000 };
+const LIFECYCLE = { type: ["session.started", "run.started", "attention.requested", PRESENCE, ...SUBAGENT_TYPES, ...ENDINGS.keys()] };
 /** Maximum events in the list of all sessions. */
 const RECENT_EVENTS = 5000;
 /** Milliseconds before a failed request for the sessions is repeated. */
@@ -80,8 +70,6 @@ export class Follower {
   isStored = false;
   /** Whether the open questions have been read once. Those that a later read finds are news. */
   hasStarted = false;
-  /** When the waits in the terminal were last checked. */
-  polledAt = 0;
   /** Ends everything that belongs to the current filter and token. */
   watching = new AbortController();
   /** Whether the page has fallen behind, or lost events because it could not keep up. */
@@ -115,7 +103,7 @@ export class Follower {
 
   /** Whether anything that the list of sessions shows is still being read. */
   get isBusy() {
-    return !this.isCurrent || !this.isListed || this.isListing || !!this.reader?.running || !!this.loader?.isBusy;
+    return !this.isCurrent || !this.isListed || this.isListing || !!this.reader?.isBusy || !!this.loader?.isBusy;
   }
 
   stop() {
@@ -232,7 +220,7 @@ export class Follower {
   reloadAfter({ reason }) {
     // After an unknown cursor, the relay replays all that it has, which can take minutes.
     if (reason === "unknown-cursor" && this.isStored) return this.start();
-    this.reader?.schedule();
+    this.reader?.readAll();
     this.loader?.forget();
     this.showDelay();
   }
@@ -298,44 +286,17 @@ export class Follower {
 
   /** Applies a new event to its session and its questions. @param {AepEvent} event */
   applyLive(event) {
-    const { type, id, subject, cause, epoch, seq } = event;
+    const { type, epoch, seq } = event;
     const previous = this.sessions.byName.get(event.session ?? "")?.position;
     const session = this.sessions.apply(event);
     if (!session) return;
-    const { name, questions } = session;
     if (!previous && epoch === 0 && seq === 0) this.loader?.skip(session);
-    const known = questions.find(id);
-    const isApplied = questions.apply(event);
-    if (CLOSED_BY.has(type) || STEPS.test(type)) {
-      this.reader?.noteChange(name);
-      // The relay knows which wait in the terminal an event ends, and it still has a question that has just expired.
-      const movesUnknown = movesToTerminal(event) && !questions.find(subject) && !questions.find(cause);
-      if (movesUnknown || questions.unclosed.some(({ isMoved }) => isMoved)) this.reader?.schedule(name);
-    }
-    if (!isApplied) return;
+
+    if (!this.reader?.applyLive(session, event, previous ? comparePositions(event, previous) : 0)) return;
     if (type === "attention.requested") this.roster.invalidate();
-    const question = questions.find(id);
-    if (question && question !== known) {
-      // An event that is repeated or out of order may follow the end of its question.
-      const order = previous ? comparePositions(event, previous) : 0;
-      if (order < 0 || known) question.pending ??= "list";
-      if (order <= 0 || known) this.reader?.schedule(name);
-      if (this.isCurrent) this.delayIfLate(question, event);
-      questions.refresh();
-    }
     // This must not wait for a frame or a timer, because background tabs delay both.
     this.announce();
     redraw();
-  }
-
-  /** Holds back a wait in the terminal that is reported late, since it is probably over. @param {Question} question @param {AepEvent} event */
-  delayIfLate(question, { ms }) {
-    if (!question.isInTerminal || relayNow() - ms < BACKLOG.age) return;
-    question.pending = "backlog";
-    setTimeout(() => {
-      question.pending = "list";
-      this.reader?.schedule(question.session);
-    }, BACKLOG.wait);
   }
 
   announce() {
@@ -343,19 +304,6 @@ export class Follower {
     const waiting = this.sessions.waiting();
     for (const question of this.sessions.shownQuestions(waiting)) this.hold(question);
     this.notifier.update(waiting, (session) => this.loader?.loadName(session) ?? true);
-  }
-
-  /** Asks the relay for the changes to questions that the page's events do not show. */
-  pollQuestions() {
-    const { reader } = this;
-    const now = performance.now();
-    if (!this.isCurrent || !reader?.hasAll || reader.running) return;
-    if (now - reader.readAllAt >= REFRESH_MS) return reader.refresh();
-    if (!this.isSplit || now - this.polledAt < RECHECK_MS) return;
-    this.polledAt = now;
-    const moved = new Set(this.sessions.shownQuestions().flatMap(({ isMoved, session }) => (isMoved ? session : [])));
-    if (moved.size > RECHECK_SESSIONS) reader.refresh();
-    else for (const session of moved) reader.schedule(session);
   }
 
   /** Tells an agent that waits only if someone can answer that this page is open. @param {Question} question */
@@ -388,6 +336,8 @@ export class Follower {
   onStatus({ state: link, reason = "" }) {
     if (reason === "behind") return showLink("connecting", "catching up");
     this.isCurrent = link === "live";
+    // The relay is back, so the list need not wait for its next attempt.
+    if (this.isCurrent && this.reader?.isFailing) this.reader.readAll();
     this.roster.onStatus();
     if (this.roster.isConnected && this.awaySince) {
       this.note(`Reconnected after ${span(Date.now() - this.awaySince)}. Missed events appear above.`);

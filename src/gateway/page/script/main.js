@@ -89,14 +89,14 @@ function loadShown(listed) {
 async function showQuestions(reader, signal) {
   const { linked } = inbox;
   if (linked && !linked.isRead) {
-    await reader.read(linked.session);
+    await reader.readLinked(linked);
     if (!inbox.linkedQuestion()) await recallClosed(follower, linked, signal);
     signal.throwIfAborted();
     linked.isRead = true;
     const question = inbox.linkedQuestion();
     if (question) await showCards(inbox.add(question));
   }
-  await reader.read();
+  await reader.allRead();
   follower.hasStarted = true;
   await showCards();
 }
@@ -116,7 +116,7 @@ function tick() {
     Object.assign(pulse, { at: performance.now(), arrivals: follower.arrivals });
   }
   follower.announce();
-  follower.pollQuestions();
+  if (follower.isCurrent) follower.reader?.poll(follower.isSplit);
   if (state.view?.error && state.view.before === undefined && follower.isCurrent) state.view.load();
   redraw();
 }

@@ -4,3 +4,5 @@
 export const RESPOND = "control.attention.respond";
 export const RUN_END_TYPES = ["run.finished", "run.failed", "run.cancelled"];
 export const SUBAGENT_TYPES = ["delegation.subagent.started", "delegation.subagent.stopped"];
+/** Reports whether the user is at the desk. */
+export const PRESENCE = "x.aep-relay.attention.presence";

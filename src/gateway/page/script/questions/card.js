@@ -272,7 +272,7 @@ export class QuestionCard {
 
   /** Refreshes the heading, and collapses the card if its question has closed. @param {Session | undefined} session */
   update(session) {
-    const { closed, deadline, ms, gist, isDenied } = this.question;
+    const { closed, deadline, ms, gist, ending } = this.question;
     this.session = session ?? this.session;
     const title = this.session?.title ?? this.question.session;
     this.element.ariaLabel = oneLine(`${title}: ${gist}`);
@@ -283,7 +283,7 @@ export class QuestionCard {
     this.time.classList.toggle("urgent", left < URGENT_MS);
     if (!closed) return this.showName();
     setText(this.sessionLink, title);
-    this.element.className = isDenied ? "question closed denied" : "question closed";
+    this.element.className = ending?.isDenial ? "question closed denied" : "question closed";
     setText(this.about, gist);
     for (const part of [this.time, this.request, this.controls, this.dismiss]) part.remove();
     this.updateStatus();
@@ -291,10 +291,10 @@ export class QuestionCard {
 
   /** Refreshes the status line, and enables the controls if an answer can be sent. */
   updateStatus() {
-    const { closed } = this.question;
+    const { closed, ending } = this.question;
     const isSent = this.attempt?.state === "sent" || this.attempt?.state === "accepted";
     const silence = this.session?.isSilent && `No event for ${span(relayNow() - this.session.lastMs, true)}. The agent has probably stopped.`;
-    const obstacle = closed || isSent ? "" : silence || this.obstacle || this.channel.obstacle(RESPOND);
+    const obstacle = closed || isSent ? "" : silence || this.obstacle || (ending && "This question is closing…") || this.channel.obstacle(RESPOND);
     const own = closed && !["rejected", "undelivered"].includes(this.attempt?.state ?? "") ? "" : this.attempt?.status;
     const isDisabled = isSent || !!closed || !!obstacle;
     // A control that is disabled loses the focus.

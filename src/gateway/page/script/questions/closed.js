@@ -3,16 +3,14 @@
 import { eventsOf, isAddressable, isFilterable, isFinal } from "../base/history.js";
 import { comparePositions } from "../base/state.js";
 import { RUN_END_TYPES } from "../base/types.js";
-import { CLOSED_BY, Questions } from "./questions.js";
-import { readRequest } from "./reader.js";
+import { ENDINGS, Questions, questionOf } from "./questions.js";
+import { readRequest, retryPause } from "./reader.js";
 /** @import { PageQuery, RelayClient } from "../../client.js" */
 /** @import { Follower } from "../follow.js" */
 /** @import { Session } from "../sessions/sessions.js" */
 /** @import { AepEvent } from "../shared/event.js" */
 
-const ANSWER_TYPES = [...CLOSED_BY.keys()].filter((type) => type.startsWith("attention."));
-/** Milliseconds before a failed search for a linked question is repeated. */
-const RECALL_RETRY = 2000;
+const ANSWER_TYPES = [...ENDINGS.keys()].filter((type) => type.startsWith("attention."));
 
 /**
  * Returns a question, the events that can have closed it, and its session's latest event, oldest first.
@@ -43,31 +41,35 @@ export async function recallClosed({ client, sessions, reader }, link, signal) {
   while (!(events = await readOutcome(client, link, signal).catch((error) => (isFinal(error) ? [] : undefined)))) {
     signal.throwIfAborted();
     // The open questions must not wait for the history. The reader repeats a failed read by itself.
-    if (!isScheduled) reader?.schedule();
+    if (!isScheduled) reader?.readAll();
     isScheduled = true;
-    await new Promise((resolve) => setTimeout(resolve, RECALL_RETRY));
+    await retryPause();
   }
   const session = events.map((event) => sessions.apply(event)).at(-1);
   // The question may have been asked in the meantime.
   if (!session || session.questions.find(link.id)) return;
-  const { questions } = session;
-  for (const event of events) if (event === events[0] || CLOSED_BY.has(event.type)) questions.apply(event);
-  questions.expire(session.epoch);
-  const question = questions.find(link.id);
-  if (!question || question.closed) return;
-  // No event has closed it. The next list decides, and if that is incomplete, the question is shown.
-  question.pending = "list";
-  questions.refresh();
-  await reader?.read(session.name);
+
+  const question = session.questions.add(pastQuestion(events, session.epoch));
+  // If nothing explains its absence, the next list decides. If that is incomplete, the question is shown.
+  if (!question.closed) await reader?.allRead();
+}
+
+/** Returns an unlisted question. It is pending unless the events say how it ended. @param {AepEvent[]} events @param {number} epoch */
+function pastQuestion([request, ...later], epoch) {
+  const past = new Questions();
+  const question = past.add(questionOf(request));
+  for (const event of later) past.noteEnding(event);
+
+  if (question.ending && !question.closed) past.close(question);
+  past.expire(epoch);
+  return { ...question, isPending: true };
 }
 
 /** Adds a session's latest question if it has expired, which explains why its agent has stopped waiting. @param {Session} session @param {AepEvent[]} events */
 export function recallExpired({ questions, epoch }, events) {
   const start = events.findLastIndex(({ type }) => type === "attention.requested");
   if (start < 0 || questions.find(events[start].id)) return;
-  const past = new Questions();
-  for (const event of events.slice(start)) past.apply(event);
-  past.expire(epoch);
-  const question = past.find(events[start].id);
-  if (question?.isExpired) questions.add(question);
+
+  const question = pastQuestion(events.slice(start), epoch);
+  if (question.isExpired) questions.add(question);
 }

@@ -95,7 +95,12 @@ export class Inbox {
   select() {
     const { sessions, isCurrent } = this.follower;
     // During a replay, a question can look open although its answer follows.
-    const all = isCurrent ? sessions.shownQuestions() : [...this.open.keys()].filter(({ closed }) => !closed);
+    const current = isCurrent ? sessions.shownQuestions() : [];
+    // A pending question keeps its card, with any typed text, until the relay's list decides.
+    const kept = [...this.open.keys()].filter(({ closed, isPending, session }) => !closed && (!isCurrent || (isPending && sessions.byName.has(session))));
+    const wanted = new Set([...current, ...kept]);
+    // Cards of equal rank keep their order.
+    const all = [...new Set([...this.open.keys(), ...wanted])].filter((question) => wanted.has(question));
     for (const question of this.open.keys()) if (question.closed) this.report(question);
     if (isCurrent) {
       // An expired question explains why the selected session's agent has stopped waiting.

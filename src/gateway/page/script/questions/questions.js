@@ -1,29 +1,25 @@
 // @ts-check
-// Tracks which questions (`attention.requested`) of a session still wait for an answer. Live events close them by the
-// rules of `GET /questions`. The rules that need a session's past are left to the relay, which `QuestionReader` asks.
+// The questions (`attention.requested`) of a session as the page shows them, and the words for how they ended.
+// `QuestionReader` keeps them in line with the relay's list.
 import { comparePositions, relayNow } from "../base/state.js";
 import { asText, parseTime } from "../shared/event.js";
 import { member, says } from "../shared/words.js";
 import { firstLine, itemsOf } from "./fields.js";
+/** @import { OpenQuestion } from "../../client.js" */
+/** @import { Position } from "../base/state.js" */
 /** @import { AepEvent } from "../shared/event.js" */
-/** @import { ListedQuestion } from "./reader.js" */
 
 /** Maximum number of questions remembered per session. Closed ones are forgotten first, then the oldest. */
 const QUESTIONS = 200;
 
-/** The agents whose older hooks leave a question to the terminal after a timeout, without saying so. */
-const TERMINAL_AGENTS = ["claude-code", "codex"];
 const DISMISSED_KEY = `aep-relay dismissed ${location.pathname}`;
 const DISMISSED = "Dismissed.";
 const HIDDEN = "Dismissed only in this browser.";
 /** Maximum dismissed questions that the browser remembers. The oldest of them appears again after a reload. */
 const DISMISSALS = 500;
 
-/** Reports whether the user is at the desk. It neither closes nor moves a question. */
-export const PRESENCE = "x.aep-relay.attention.presence";
-
-/** The event types that close a question, and what the page then shows. `attention.routed` must be a dismissal. */
-export const CLOSED_BY = new Map([
+/** What the page says about a question that has closed after an event of each type. `attention.routed` must be a dismissal. */
+export const ENDINGS = new Map([
   ["attention.answered", "Answered."],
   ["attention.resolved", "The agent no longer waits for an answer."],
   ["attention.timeout", "This question timed out."],
@@ -46,17 +42,25 @@ export const CLOSED_BY = new Map([
  * @property {number} deadline In milliseconds, or `NaN` if it has none.
  * @property {string} gist The request in one line.
  * @property {boolean} isInTerminal Whether it can be answered only in the agent's own interface.
- * @property {AepEvent} [event] The request, until an event closes the question.
+ * @property {AepEvent} [event] The request, until the question has closed and has its ending.
  * @property {boolean} [isMoved] Whether it continues another question in the terminal.
+ * @property {Position} [follows] For a possible announcement, the event from which only presence events separate it.
  * @property {boolean} [isContinued] Whether another question continues this one.
- * @property {boolean} [isInferred] Whether it has no request of its own, so that no event will close it.
+ * @property {boolean} [isInferred] Whether it has no request of its own, so that no event will name its end.
  * @property {boolean} [isTruncated] Whether the relay no longer has the request's payload.
- * @property {"backlog" | "list"} [pending] Why it is not shown yet: its end may be about to arrive, or the relay has to confirm it.
+ * @property {boolean} [isPending] Whether it does not count as open until the relay's list confirms it.
+ * @property {number} [ticket] A list from before this ticket of `watchQuestions` says nothing about it.
+ * @property {number} [checks] How often the list is read again before it overrules the live events.
  * @property {boolean} [isHeld] Whether the page has told the agent that someone is there to answer.
- * @property {boolean} [isDenied]
+ * @property {Ending} [ending]
  * @property {string} [closed] Why the question no longer waits.
  * @property {boolean} [isExpired] Whether it closed without an event that says what became of it.
  * @property {boolean} [isUnlisted] Whether it closed only because the relay did not list it.
+ *
+ * @typedef {object} Ending What an event says about the end of a question.
+ * @property {string} text
+ * @property {boolean} isAnswer
+ * @property {boolean} isDenial
  */
 
 /** Returns a question's deadline in milliseconds, or `NaN`. One without a zone is local. @param {AepEvent} request */
@@ -85,23 +89,44 @@ export const isDismissal = ({ type, seq, attributes }) => type === "attention.ro
 /** Returns whether an event says that an answer cannot be given through the relay. @param {AepEvent} event */
 const excludesRelay = ({ data }) => Array.isArray(data.respond_via) && !data.respond_via.includes("control");
 
-/** Returns whether an event leaves the question that it names to the terminal. @param {AepEvent} event */
-export function movesToTerminal(event) {
-  if (event.type === "attention.timeout") return excludesRelay(event) || TERMINAL_AGENTS.includes(event.agent);
-  return event.type === "attention.resolved" && excludesRelay(event);
+/** Returns whether an event names a question, or ends its run or session. @param {AepEvent} event @param {Question} question */
+function isAbout(event, question) {
+  const { type, subject, cause, run } = event;
+  if (type.startsWith("attention.")) return question.ids.some((id) => id === subject || id === cause);
+  return comparePositions(question, event) <= 0 && (type === "session.ended" || question.run === run);
 }
 
-/** Returns whether a question is Claude Code's announcement of the prompt that follows a timeout. @param {Question} question @param {Question} earlier */
-const announces = ({ isInTerminal, isMoved, event, epoch, seq = 0 }, earlier) =>
-  !!earlier.isInferred && isInTerminal && !isMoved && !event?.subject && earlier.epoch === epoch && earlier.seq === seq - 1;
+/** @param {AepEvent} event @param {Question} question @returns {Ending} */
+function endingOf(event, question) {
+  const { type, data } = event;
+  // Report the option that the agent applied: another user may have answered first.
+  const applied = itemsOf(question.event?.data.options).find((option) => option.id === member(data, "answer.option"));
+  const isAnswer = type.startsWith("attention.") && (type === "attention.answered" || data.resolution === "answered" || !!applied);
+
+  const place = data.via === "oob" ? " in the terminal" : "";
+  const option = applied ? `: ${firstLine(applied.label).slice(0, 100)}` : "";
+  return { text: isAnswer ? `Answered${place}${option}.` : String(ENDINGS.get(type)), isAnswer, isDenial: isDenial(event) };
+}
 
 /** @param {AepEvent} request @returns {Question} */
-function questionOf(request) {
+export function questionOf(request) {
   const { id, session = "", run, epoch, seq, ms } = request;
   const isInTerminal = excludesRelay(request);
   // A part of a string can keep the whole string in memory, and a copy does not.
   const gist = structuredClone(says(request));
   return { id, ids: [id], session, run, epoch, seq, ms, deadline: deadlineOf(request), gist, isInTerminal, event: request };
+}
+
+/** Returns the form in which a question continues in the terminal. @param {AepEvent} request @param {AepEvent[]} updates @returns {Question} */
+function movedQuestionOf(request, updates) {
+  // The token may not be allowed to read the event that moved the question.
+  const move = updates.find(({ type }) => type !== "attention.requested") ?? { ...request, id: `${request.id} moved` };
+  const usual = move.type === "attention.timeout" && !excludesRelay(request) ? "The time to answer here has run out." : "";
+  const reason = asText(move.data.terminal_reason) || asText(request.data.terminal_reason) || usual;
+
+  const { id, epoch, seq, ms } = move;
+  const data = { ...request.data, respond_via: ["oob"], expires_at: undefined, terminal_reason: reason };
+  return { ...questionOf({ ...request, id, epoch, seq, ms, data }), ids: [request.id, id], isMoved: true, isInferred: true };
 }
 
 /** The questions that a user who may not answer them has dismissed in this browser, oldest first. */
@@ -117,6 +142,10 @@ const dismissals = {
     }
   },
   /** @param {Question} question */
+  has(question) {
+    return this.keys.includes(this.keyOf(question));
+  },
+  /** @param {Question} question */
   add(question) {
     this.load();
     this.keys = [...this.keys, this.keyOf(question)].slice(-DISMISSALS);
@@ -129,14 +158,16 @@ const dismissals = {
 };
 dismissals.load();
 
-/** The questions of one session. Applying an event a second time changes nothing. */
+/** The questions of one session. */
 export class Questions {
-  /** Oldest first. @type {Map<string, Question>} */
+  /** By the id of their first request, oldest first. @type {Map<string, Question>} */
   byId = new Map();
   /** The questions that wait for an answer, oldest first. @type {Question[]} */
   open = [];
+  /** The positions on both sides of the latest series of presence events. @type {{before: Position, after: Position} | undefined} */
+  presence;
 
-  /** The open questions, and those that are not shown yet. */
+  /** The open questions, and the pending ones. */
   get unclosed() {
     return [...this.byId.values()].filter(({ closed }) => !closed);
   }
@@ -146,55 +177,87 @@ export class Questions {
     return id === undefined ? undefined : [...this.byId.values()].findLast(({ ids }) => ids.includes(id));
   }
 
-  /** Applies an event. Returns whether its type can affect questions. @param {AepEvent} event */
-  apply(event) {
-    const closed = CLOSED_BY.get(event.type);
+  /** Notes what an event says about the end of questions. Returns those that it puts in doubt. @param {AepEvent} event */
+  noteEnding(event) {
     if (isDismissal(event)) this.dismiss(event.subject);
-    else if (closed && closed !== DISMISSED) this.close(event, closed);
-    else if (event.type === "attention.requested") this.request(event);
-    else if (event.type === PRESENCE) this.skip(event);
-    else return false;
-    this.refresh();
-    return true;
-  }
+    if (!ENDINGS.has(event.type) || event.type === "attention.routed") return [];
 
-  /** Keeps an event from separating a move to the terminal and its announcement. @param {AepEvent} event */
-  skip({ epoch, seq = 0 }) {
-    for (const question of this.unclosed) if (question.isInferred && question.epoch === epoch && question.seq === seq - 1) question.seq = seq;
-  }
+    const concerned = [...this.byId.values()].filter((question) => isAbout(event, question) && !question.ids.includes(event.id));
+    for (const question of concerned) {
+      // The agent's word replaces an expiry, since an answer can arrive at the last moment.
+      const isUnexplained = question.isExpired ? event.type.startsWith("attention.") : question.isUnlisted;
+      if (question.closed && !isUnexplained) continue;
 
-  /** Applies an item of the relay's list. Returns its question if that is new and open. @param {ListedQuestion} item */
-  applyListed({ request, updates, isInTerminal, isTruncated }) {
-    const before = this.find(request.id);
-    this.request(request);
-    const asked = this.byId.get(request.id);
-    const announcement = updates.find(({ type }) => type === "attention.requested");
-    const hasMoved = updates.length > 0 || (isInTerminal && !asked?.isInTerminal);
-    if (hasMoved && asked?.event && (!asked.closed || asked.isExpired)) {
-      // The token may not be allowed to read the event that moved the question.
-      const move = updates.find((update) => update !== announcement) ?? { ...request, id: `${request.id} moved` };
-      this.handOver(asked, asked.event, { ...move, seq: announcement?.seq ? announcement.seq - 1 : move.seq });
+      const ending = endingOf(event, question);
+      if (!question.ending || (ending.isAnswer && !question.ending.isAnswer)) question.ending = ending;
+      if (question.closed) this.close(question);
     }
-    if (announcement) this.request(announcement);
-    this.refresh();
-    const question = this.find(request.id);
-    if (!question || question === before || question.closed) return undefined;
-    if (!before || before.isUnlisted) question.isTruncated = isTruncated;
-    return question;
+    return concerned.filter(({ closed }) => !closed);
   }
 
-  /** Closes a question that the relay no longer lists. @param {Question} question */
-  closeUnlisted(question) {
-    if (question.closed) return;
-    const expiry = question.event && expiryOf(question.event, 0);
-    Object.assign(question, { closed: expiry || CLOSED_BY.get("attention.resolved"), isExpired: !!expiry, isUnlisted: true });
+  /** Returns whether an item of the relay's list needs a new card. @param {OpenQuestion} item */
+  isNew({ event, updates, reason }) {
+    const known = this.byId.get(event.id);
+    if (!known || known.isUnlisted) return true;
+    if (known.isMoved || known.closed === DISMISSED || known.closed === HIDDEN) return false;
+    return !!updates?.length || (reason === "terminal" && !known.isInTerminal);
+  }
+
+  /** Adds a question of the relay's list in place of its earlier form. @param {AepEvent} request @param {AepEvent[]} updates @param {boolean} isInTerminal */
+  addListed(request, updates, isInTerminal) {
+    const hasMoved = updates.length > 0 || (isInTerminal && !excludesRelay(request));
+    const question = hasMoved ? movedQuestionOf(request, updates) : questionOf(request);
+    this.supersede(request.id);
+    return this.add(question);
+  }
+
+  /** Gives a moved question the id of the request that announced it in the terminal. @param {string} firstId @param {string} id */
+  addAnnouncement(firstId, id) {
+    const question = this.byId.get(firstId);
+    if (!question?.isMoved || question.ids.includes(id)) return;
+
+    this.supersede(id);
+    Object.assign(question, { id, ids: [...question.ids, id], isInferred: false });
+    if (dismissals.has(question)) question.closed ??= HIDDEN;
     this.refresh();
   }
 
-  /** Shows a pending question. @param {Question} question */
-  reveal(question) {
-    question.pending = undefined;
+  /** Returns the position before the presence events that directly precede this one, if there are any. @param {Position} position */
+  beforePresence(position) {
+    return this.presence && !comparePositions(this.presence.after, position) ? this.presence.before : undefined;
+  }
+
+  /** @param {AepEvent} event */
+  notePresence({ epoch, seq = 0 }) {
+    this.presence = { before: this.beforePresence({ epoch, seq }) ?? { epoch, seq: seq - 1 }, after: { epoch, seq: seq + 1 } };
+  }
+
+  /** Returns whether a question only announces a moved one. After a presence event, the relay lists both. @param {Question} question */
+  isSecondCard({ follows }) {
+    return !!follows && [...this.byId.values()].some((other) => other.isInferred && !other.isUnlisted && !comparePositions(other, follows));
+  }
+
+  /** Removes a question that another one continues. @param {string} id */
+  supersede(id) {
+    const earlier = this.byId.get(id);
+    if (earlier) Object.assign(earlier, { closed: "Waiting in the terminal.", event: undefined, isContinued: true });
+    this.byId.delete(id);
+  }
+
+  /** Closes a question that the relay does not list. @param {Question} question */
+  close(question) {
+    const { ending, event } = question;
+    const expiry = event && expiryOf(event, 0);
+    if (ending) Object.assign(question, { closed: ending.text, event: undefined, isExpired: false, isUnlisted: false });
+    else Object.assign(question, { closed: expiry || ENDINGS.get("attention.resolved"), isExpired: !!expiry, isUnlisted: true });
     this.refresh();
+  }
+
+  /** Counts a question as open. @param {Question} question */
+  confirm(question) {
+    const { isPending } = question;
+    Object.assign(question, { isPending: false, checks: 0, ending: undefined });
+    if (isPending) this.refresh();
   }
 
   refresh() {
@@ -204,79 +267,19 @@ export class Questions {
       forgotten.closed ??= `More than ${QUESTIONS} questions are open. Answer this one with aep-relay send.`;
       this.byId.delete(key);
     }
-    this.open = this.unclosed.filter(({ pending }) => !pending);
-  }
-
-  /** Adds a request's question unless it is known. @param {AepEvent} event */
-  request(event) {
-    const known = this.find(event.id);
-    if (known && !known.isUnlisted) return;
-    // An agent may ask again after the relay has lost its question.
-    for (const id of known?.ids ?? []) this.byId.delete(id);
-    this.add(questionOf(event));
+    this.open = this.unclosed.filter((question) => !question.isPending && !this.isSecondCard(question));
   }
 
   /** @param {Question} question */
   add(question) {
-    const all = [...this.byId.values()];
-    const last = all.findLast((other) => comparePositions(other, question) <= 0);
-    if (last && announces(question, last)) {
-      // That is the same question, and an event will close it.
-      this.byId.delete(last.id);
-      question = Object.assign(last, { id: question.id, ids: [...last.ids, question.id], isInferred: false });
-    }
-    if (dismissals.keys.includes(dismissals.keyOf(question))) question.closed = HIDDEN;
-    this.byId.set(question.id, question);
-    // The relay lists the newest questions first.
-    if (last !== all.at(-1)) this.byId = new Map([...this.byId].sort(([, a], [, b]) => comparePositions(a, b)));
+    if (dismissals.has(question)) question.closed = HIDDEN;
+    this.byId.set(question.ids[0], question);
+    this.byId = new Map([...this.byId].sort(([, a], [, b]) => comparePositions(a, b)));
+    this.refresh();
+    return question;
   }
 
-  /** Closes the questions that an event ends. @param {AepEvent} event @param {string} closed */
-  close(event, closed) {
-    const { type, run, subject, cause, data } = event;
-    for (const question of [...this.byId.values()]) {
-      const request = question.event;
-      if (type.startsWith("attention.")) {
-        if (!question.ids.some((id) => id === subject || id === cause)) continue;
-        // The agent's word replaces an expiry, since an answer can arrive at the last moment.
-        if (question.closed && !question.isExpired && !question.isUnlisted) continue;
-        if (movesToTerminal(event)) {
-          if (request && !question.isMoved) this.handOver(question, request, event);
-          continue;
-        }
-        // Report the option that the agent applied: another user may have answered first.
-        const applied = itemsOf(request?.data.options).find(({ id }) => id === member(data, "answer.option"));
-        const isAnswered = type === "attention.answered" || data.resolution === "answered";
-        const answered = isAnswered && data.via === "oob" ? "Answered in the terminal" : "Answered";
-        question.closed = applied ? `${answered}: ${firstLine(applied.label).slice(0, 100)}.` : isAnswered ? `${answered}.` : closed;
-        Object.assign(question, { event: undefined, isExpired: false, isUnlisted: false, isDenied: isDenial(event) });
-      } else if (comparePositions(question, event) <= 0 && (type === "session.ended" || question.run === run)) {
-        question.closed ??= closed;
-        Object.assign(question, { event: undefined, isUnlisted: false });
-      }
-    }
-  }
-
-  /** Continues a question in the terminal. @param {Question} earlier @param {AepEvent} request @param {AepEvent} end */
-  handOver(earlier, request, end) {
-    const { id, epoch, seq, ms } = end;
-    const usual = end.type === "attention.timeout" && !earlier.isInTerminal ? "The time to answer here has run out." : "";
-    const reason = asText(end.data.terminal_reason) || asText(request.data.terminal_reason) || usual;
-    const data = { ...request.data, respond_via: ["oob"], expires_at: undefined, terminal_reason: reason };
-    const { isTruncated } = earlier;
-    const moved = { ...questionOf({ ...request, id, epoch, seq, ms, data }), ids: [earlier.id, id], isMoved: true, isInferred: true, isTruncated };
-    const announcement = [...this.byId.values()].find((other) => !other.closed && announces(other, moved));
-    const continued = { closed: "Waiting in the terminal.", event: undefined, isExpired: false, isUnlisted: false, isContinued: true };
-    Object.assign(earlier, continued);
-    this.add(moved);
-    if (!announcement) return;
-    // The announcement has overtaken the relay's list, and got a card of its own.
-    this.byId.delete(announcement.id);
-    this.add({ ...announcement });
-    Object.assign(announcement, continued);
-  }
-
-  /** Closes a question that a user has dismissed for everybody. @param {string | undefined} id */
+  /** Closes a question that a user has dismissed for everybody. A relay up to 0.5.0 keeps listing it. @param {string | undefined} id */
   dismiss(id) {
     const question = this.find(id);
     if (!question || (question.closed && !question.isExpired && !question.isUnlisted)) return;

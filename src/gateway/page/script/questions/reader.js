@@ -1,24 +1,33 @@
 // @ts-check
-// Reads the open questions from `GET /questions`: all of them at the start and after a gap, and those of one session
-// whenever the live events leave a doubt. The relay has seen every event, so its list decides.
+// Takes the open questions from `watchQuestions`. The relay has seen every event, so its list decides.
+//
+// The page's own connection tells the watch what to read again. A read takes time, and behind a load balancer it can
+// reach a relay that lags. Until the list agrees, a live request is therefore shown, and a live ending disables its card.
+import { redraw } from "../base/frames.js";
 import { eventsOf, isAddressable, isFilterable } from "../base/history.js";
-import { SESSIONS } from "../base/state.js";
+import { relayNow } from "../base/state.js";
+import { PRESENCE } from "../base/types.js";
 import { parseEvent } from "../shared/event.js";
-/** @import { RelayClient } from "../../client.js" */
-/** @import { SessionList } from "../sessions/sessions.js" */
+import { ENDINGS, questionOf } from "./questions.js";
+/** @import { OpenQuestion, RelayClient } from "../../client.js" */
+/** @import { Session, SessionList } from "../sessions/sessions.js" */
 /** @import { AepEvent } from "../shared/event.js" */
-/** @import { Question } from "./questions.js" */
+/** @import { Question, Questions } from "./questions.js" */
 
-/** Milliseconds before a failed read is repeated. */
+/** Milliseconds before a failed request for a question is repeated. */
 const READ_RETRY = 2000;
+/** Milliseconds between two checks of the questions that are in doubt. */
+const RECHECK_MS = 3000;
+/** The checks after which the list overrules a request that is certainly new, and any other event. */
+const CHECKS = { fresh: 10, other: 2 };
+/** Milliseconds between two reads of the whole list, which can change without an event that the token may read. */
+const REFRESH_MS = 30_000;
+/** An event that arrives more than `age` milliseconds late may be part of a hook's backlog, whose rest takes up to `wait`. */
+const BACKLOG = { age: 5000, wait: 1000 };
+/** The types of event that can show that an agent no longer waits in its terminal. */
+const STEPS = /^(tool\.|run\.started$|session\.started$|delegation\.subagent\.stopped$)/;
 
-/**
- * @typedef {object} ListedQuestion
- * @property {AepEvent} request
- * @property {AepEvent[]} updates The events that moved it to the terminal and announced it there.
- * @property {boolean} isInTerminal
- * @property {boolean} isTruncated Whether `request` lacks its payload.
- */
+export const retryPause = () => new Promise((resolve) => setTimeout(resolve, READ_RETRY));
 
 /** Returns a question's request if the relay still has it. @param {RelayClient} client @param {{session?: string, id: string}} question @param {AbortSignal} signal */
 export async function readRequest(client, { session = "", id }, signal) {
@@ -30,24 +39,27 @@ export async function readRequest(client, { session = "", id }, signal) {
 }
 
 export class QuestionReader {
-  /** The sessions to read next, one at a time, so that an older list never replaces a newer one. `undefined` stands for all. @type {Set<string | undefined>} */
-  queue = new Set();
-  /** The read in flight, with the sessions whose events may have overtaken it. @type {{changed: Set<string>} | undefined} */
-  current;
-  /** Resolves when the queue is empty. @type {Promise<void> | undefined} */
-  running;
-  /** Resolve the promises of `read`, by session. @type {Map<string | undefined, () => void>} */
-  waiters = new Map();
+  /** Set by the first call of `readAll`. @type {ReturnType<RelayClient["watchQuestions"]> | undefined} */
+  watch;
+  /** The watch's latest ticket, that of the latest `readAll`, and the one that its list reflects. */
+  tickets = { latest: 0, all: 0, read: -1 };
   /** Whether all questions have been read since the latest gap. */
   hasAll = false;
-  /** When the latest read of all questions ended, as a value of `performance.now()`. */
-  readAllAt = 0;
-  isFailing = false;
-  /** Whether the relay has said that it cannot list all open questions. */
-  isIncomplete = false;
+  /** Resolves the promise of `allRead`. @type {(() => void) | undefined} */
+  onAllRead;
+  /** When the whole list was last read, and the questions in doubt, as values of `performance.now()`. */
+  reloadedAt = 0;
+  checkedAt = 0;
+  /** The first ticket after each session's backlog. @type {WeakMap<Questions, number>} */
+  backlogs = new WeakMap();
+  /** The ticket of each session's latest event that names a question. @type {WeakMap<Questions, number>} */
+  endings = new WeakMap();
+  isReadingPayload = false;
+  /** The truncated items whose payload has been looked for. @type {WeakSet<OpenQuestion>} */
+  sought = new WeakSet();
 
   /**
-   * @param {RelayClient} client
+   * @param {RelayClient} client Closing it ends the watch.
    * @param {SessionList} sessions
    * @param {AbortSignal} signal
    * @param {(listed: Question[]) => void} onChange Receives the open questions that the page did not know.
@@ -57,6 +69,9 @@ export class QuestionReader {
     this.sessions = sessions;
     this.signal = signal;
     this.onChange = onChange;
+
+    // These tickets belong to an earlier watch.
+    for (const { questions } of sessions.byName.values()) for (const question of questions.unclosed) question.ticket = 0;
   }
 
   /** Whether the page may lack questions that the relay would list. */
@@ -64,109 +79,223 @@ export class QuestionReader {
     return !this.hasAll || this.isFailing;
   }
 
-  /** Schedules a read of one session's questions, or of all. @param {string} [name] */
-  schedule(name) {
-    if (name === undefined) this.hasAll = false;
-    this.queue.add(name);
-    if (this.queue.size > SESSIONS) this.queue = new Set([undefined]);
-    this.running ??= this.run();
+  get isFailing() {
+    return this.watch?.status.state === "reconnecting";
   }
 
-  /** Schedules a read of all questions, although the page has no sign that it lacks any. */
-  refresh() {
-    this.queue.add(undefined);
-    this.running ??= this.run();
+  get isBusy() {
+    return this.tickets.read < this.tickets.latest || this.isReadingPayload;
   }
 
-  /** Like `schedule`, but resolves when such a read has ended. @param {string} [name] @returns {Promise<void>} */
-  read(name) {
-    this.schedule(name);
-    return new Promise((resolve) => this.waiters.set(name, resolve));
+  /** Whether the relay has said that it cannot list all open questions. */
+  get isIncomplete() {
+    return !!this.watch?.incomplete;
   }
 
-  /** Notes a live event that can end a question which the read in flight still lists. @param {string} name */
-  noteChange(name) {
-    if (this.current && this.current.changed.size < SESSIONS) this.current.changed.add(name);
+  /** Reads the whole list, and from then on keeps it current. */
+  readAll() {
+    if (this.signal.aborted) return;
+
+    this.hasAll = false;
+    this.tickets.all = this.refresh();
+    const onRead = (/** @type {number} */ ticket) => {
+      this.tickets.read = ticket;
+      this.applyList();
+    };
+    // `poll` decides when the list is read without an event.
+    this.watch ??= this.client.watchQuestions({ follow: false, refreshMs: Infinity, onRead, onStatus: redraw });
   }
 
-  async run() {
-    while (this.queue.size && !this.signal.aborted) {
-      const [name] = this.queue.has(undefined) ? [undefined] : this.queue;
-      this.queue.delete(name);
-      this.isFailing = await this.reconcile(name).then(() => false, () => true);
-      this.current = undefined;
-      if (this.signal.aborted) break;
-      if (this.isFailing) this.queue.add(name);
-      else this.waiters.get(name)?.();
-      this.onChange([]);
-      if (this.isFailing) await new Promise((resolve) => setTimeout(resolve, READ_RETRY));
-    }
-    this.running = undefined;
+  /** Like `readAll`, but resolves when the page has the questions. @returns {Promise<void>} */
+  allRead() {
+    this.readAll();
+    return new Promise((resolve) => (this.onAllRead = resolve));
   }
 
-  /** Adds the listed questions, and closes the others. @param {string} [name] */
-  async reconcile(name) {
-    const { client, sessions, signal } = this;
-    this.current = { changed: new Set() };
-    const scope = name === undefined ? [...sessions.byName.values()] : [sessions.byName.get(name) ?? []].flat();
-    // A question that arrives from now on may be newer than the list.
-    const known = scope.flatMap(({ questions }) => questions.unclosed.map((question) => ({ questions, question, pending: question.pending })));
-    /** @type {Set<string>} */
-    const listed = new Set();
-    /** @type {ListedQuestion[]} */
-    const truncated = [];
-    let isIncomplete = false;
+  /** Reads a linked question ahead of the whole list. @param {{session: string, id: string}} link */
+  async readLinked({ session, id }) {
+    const { client, signal } = this;
+    const isLinked = (/** @type {OpenQuestion} */ { event, updates = [] }) => [event, ...updates].some((one) => one.id === id);
+    if (!isAddressable(session)) return this.allRead();
+
     /** @type {string | null | undefined} */
     let before;
     while (before !== null) {
-      const page = await client.questions({ session: name !== undefined && isAddressable(name) ? name : undefined, limit: 1000, before, signal });
+      const page = await client.questions({ session, limit: 1000, before, signal }).catch(() => undefined);
       signal.throwIfAborted();
-      const items = page.questions.toReversed().map(({ event, updates = [], reason, truncated }) => ({
-        request: parseEvent("", event),
-        updates: updates.map((update) => parseEvent("", update)),
-        isInTerminal: reason === "terminal",
-        isTruncated: !!truncated,
-      }));
-      for (const { request, updates } of items) for (const { id } of [request, ...updates]) listed.add(JSON.stringify([request.session, id]));
-      truncated.push(...items.filter((item) => this.needsPayload(item)));
-      this.add(items.filter((item) => !this.needsPayload(item)));
-      isIncomplete ||= !!page.incomplete;
+      if (!page) return this.allRead();
+
+      const item = page.questions.find(isLinked);
+      if (item) return item.truncated ? this.readPayload(item).catch(() => this.allRead()) : this.onChange(this.add(item));
       before = page.next;
     }
-    for (const { questions, question, pending } of known) {
-      const isListed = question.ids.some((id) => listed.has(JSON.stringify([question.session, id])));
-      // An incomplete list proves nothing, but no event would ever close a wait in the terminal.
-      if (!isListed && (!isIncomplete || question.isInferred)) questions.closeUnlisted(question);
-      else if (pending === "list" && question.pending === "list") questions.reveal(question);
-    }
-    for (const item of truncated) {
-      const request = await readRequest(client, item.request, signal);
-      signal.throwIfAborted();
-      this.add([request ? { ...item, request, isTruncated: false } : item]);
-    }
-    if (name !== undefined) return;
-    this.isIncomplete = isIncomplete;
-    this.hasAll = !this.queue.has(undefined);
-    this.readAllAt = performance.now();
   }
 
-  /** @param {ListedQuestion} item */
-  needsPayload({ request, isTruncated }) {
-    const question = this.sessions.byName.get(request.session ?? "")?.questions.find(request.id);
-    return isTruncated && (!question || !!question.isUnlisted);
+  /** Makes the watch read one session again, or all. Returns the ticket. @param {string} [name] */
+  refresh(name, ifListed = false) {
+    const session = name !== undefined && isFilterable(name) && isAddressable(name) ? name : undefined;
+    if (session === undefined) this.reloadedAt = performance.now();
+    return (this.tickets.latest = this.watch?.refresh(session, { ifListed }) ?? 0);
   }
 
-  /** @param {ListedQuestion[]} items */
-  add(items) {
-    const changed = this.current?.changed ?? new Set();
-    const added = items.flatMap((item) => {
-      const session = this.sessions.apply(item.request);
-      for (const update of item.updates) this.sessions.apply(update);
-      const question = session?.questions.applyListed(item);
-      // The page could not apply that event, because it did not know the question yet.
-      if (question && (changed.has(question.session) || changed.size >= SESSIONS)) this.schedule(question.session);
-      return question ?? [];
-    });
+  /** Asks for the changes that the page's events do not show. @param {boolean} lacksSteps Whether the page receives no tool events. */
+  poll(lacksSteps) {
+    const now = performance.now();
+    if (this.isBehind || now - this.checkedAt < RECHECK_MS) return;
+    this.checkedAt = now;
+    if (now - this.reloadedAt >= REFRESH_MS) this.refresh();
+
+    for (const { name, questions } of this.sessions.byName.values()) {
+      for (const question of questions.unclosed) {
+        const { checks, ticket = 0 } = question;
+        if (checks && ticket <= this.tickets.read) Object.assign(question, { checks: checks - 1, ticket: this.refresh(name) });
+      }
+    }
+
+    if (lacksSteps) for (const { isMoved, session } of this.sessions.shownQuestions()) if (isMoved) this.refresh(session);
+  }
+
+  /**
+   * Applies a live event. Returns whether its type can change what the page shows of questions.
+   * @param {Session} session @param {AepEvent} event
+   * @param {number} order Positive if the event follows the session's known events, and negative if it precedes one.
+   */
+  applyLive({ name, questions }, event, order) {
+    const isRequest = event.type === "attention.requested";
+    if (event.type === PRESENCE) questions.notePresence(event);
+    if (STEPS.test(event.type) && this.mayHaveMoved(questions)) this.refresh(name, true);
+    if (!isRequest && !ENDINGS.has(event.type)) return false;
+
+    const isAttention = event.type.startsWith("attention.");
+    if (isAttention && relayNow() - event.ms >= BACKLOG.age) this.awaitBacklog(name, questions);
+
+    const doubted = questions.noteEnding(event);
+    const ticket = this.refresh(name, !isAttention && !doubted.length);
+    for (const question of doubted) Object.assign(question, { isPending: true, checks: CHECKS.other, ticket });
+    if (isRequest) this.addLive(questions, { ...questionOf(event), ticket }, order);
+    else if (isAttention) this.endings.set(questions, ticket);
+    questions.refresh();
+    return true;
+  }
+
+  /** @param {Questions} questions @param {Question} question @param {number} order */
+  addLive(questions, question, order) {
+    const known = questions.find(question.id);
+    if (question.isInTerminal && !question.event?.subject) (known ?? question).follows ??= questions.beforePresence(question);
+    // An agent may ask again after the relay has lost its question.
+    if (known && !known.isUnlisted) return;
+
+    // A request that is repeated or out of order may follow its own end. One for the terminal may continue another.
+    const isUnclear = question.isInTerminal && (this.hasBacklog(questions) || this.mayHaveMoved(questions));
+    question.isPending = order < 0 || !!known || isUnclear;
+    question.checks = order > 0 && !question.isPending ? CHECKS.fresh : CHECKS.other;
+    questions.add(question);
+  }
+
+  /** Returns whether a question has moved to the terminal, or the next list may say so. @param {Questions} questions */
+  mayHaveMoved(questions) {
+    const isAwaited = !this.hasAll || (this.endings.get(questions) ?? -1) > this.tickets.read;
+    return isAwaited || questions.unclosed.some(({ isMoved, ending }) => isMoved || ending);
+  }
+
+  /** Holds back the waits in the terminal that are reported late, since they are probably over. @param {string} name @param {Questions} questions */
+  awaitBacklog(name, questions) {
+    if (!this.hasAll || this.hasBacklog(questions)) return;
+
+    this.backlogs.set(questions, Infinity);
+    setTimeout(() => this.backlogs.set(questions, this.refresh(name)), BACKLOG.wait);
+  }
+
+  /** @param {Questions} questions */
+  hasBacklog(questions) {
+    return (this.backlogs.get(questions) ?? -1) > this.tickets.read;
+  }
+
+  /** Adds the listed questions, and closes the others. */
+  applyList() {
+    const items = this.watch?.questions.reverse() ?? [];
+    const added = items.flatMap((item) => (this.needsPayload(item) ? [] : this.add(item)));
+    const listed = new Set(items.map(({ event }) => this.questionsOf(event)?.byId.get(event.id)));
+    for (const { questions } of this.sessions.byName.values())
+      for (const question of questions.unclosed) this.settle(questions, question, listed.has(question));
+
+    const truncated = items.find((item) => this.needsPayload(item));
+    if (truncated) this.readListedPayload(truncated);
+    else if (!this.hasAll && this.tickets.read >= this.tickets.all) {
+      this.hasAll = true;
+      this.reloadedAt = performance.now();
+      this.onAllRead?.();
+    }
     this.onChange(added);
+  }
+
+  /** Confirms or closes a question, unless the list may lag behind its events. @param {Questions} questions @param {Question} question @param {boolean} isListed */
+  settle(questions, question, isListed) {
+    const { ticket = 0, checks, ending, isInferred, isInTerminal } = question;
+    if (ticket > this.tickets.read) return;
+
+    // An incomplete list proves nothing, but no event would ever end a wait in the terminal.
+    const isOpen = isListed || (this.isIncomplete && !ending && !isInferred);
+    if (checks && isOpen === !!ending) return;
+
+    if (!isOpen) questions.close(question);
+    else if (!isInTerminal || !this.hasBacklog(questions)) questions.confirm(question);
+  }
+
+  /** @param {{session: string}} event */
+  questionsOf({ session }) {
+    return this.sessions.byName.get(session)?.questions;
+  }
+
+  /** Returns the whole request of an item if the page has it. @param {OpenQuestion} item */
+  knownRequest({ event }) {
+    const known = this.questionsOf(event)?.byId.get(event.id);
+    return known?.isTruncated || known?.isMoved ? undefined : known?.event;
+  }
+
+  /** Returns whether an item should get a card now. @param {OpenQuestion} item */
+  needsCard(item) {
+    const questions = this.questionsOf(item.event);
+    return !questions || (questions.isNew(item) && !(item.reason === "terminal" && this.hasBacklog(questions)));
+  }
+
+  /** @param {OpenQuestion} item */
+  needsPayload(item) {
+    return !!item.truncated && !this.sought.has(item) && this.needsCard(item) && !this.knownRequest(item);
+  }
+
+  /** Reads one payload at a time, and then applies the list again. @param {OpenQuestion} item */
+  async readListedPayload(item) {
+    if (this.isReadingPayload) return;
+
+    this.isReadingPayload = true;
+    await this.readPayload(item).catch(retryPause);
+    this.isReadingPayload = false;
+    if (!this.signal.aborted) this.applyList();
+  }
+
+  /** Adds a truncated item with its payload from the history. @param {OpenQuestion} item */
+  async readPayload(item) {
+    const request = await readRequest(this.client, item.event, this.signal);
+    this.signal.throwIfAborted();
+    this.sought.add(item);
+    this.onChange(this.add(item, request));
+  }
+
+  /** Applies an item of the list. Returns its question if that is new. @param {OpenQuestion} item */
+  add(item, whole = item.truncated && this.knownRequest(item)) {
+    const { event, updates = [], reason, truncated } = item;
+    let added;
+    if (this.needsCard(item)) {
+      const request = whole ?? parseEvent("", event);
+      const moves = updates.map((update) => parseEvent("", update));
+      for (const one of [request, ...moves]) this.sessions.apply(one);
+      added = this.questionsOf(event)?.addListed(request, moves, reason === "terminal");
+      if (added) added.isTruncated = truncated && !whole;
+    }
+
+    const announcement = updates.find(({ type }) => type === "attention.requested");
+    if (announcement) this.questionsOf(event)?.addAnnouncement(event.id, announcement.id);
+    return added ? [added] : [];
   }
 }
