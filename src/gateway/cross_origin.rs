@@ -2,7 +2,7 @@
 //!
 //! A sign-on proxy turns the user's cookie into a bearer token, and browsers send that cookie whichever page makes the
 //! request. The token then identifies the user, but does not show that the user trusts the page
-//! (`docs/guide/security.md`).
+//! (`docs/reference/access-control.md`).
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -1,4 +1,4 @@
-//! `history.db`: the activity relay's stored events (`docs/guide/durability.md`).
+//! `history.db`: the activity relay's stored events (`docs/reference/history.md`).
 //!
 //! Events are appended in order of arrival to *segments*, which are tables that expire whole or are replaced by a
 //! thinner copy. [`EventIndex`] stores and finds them, [`Retention`] keeps them within the limits, and [`Erasure`]
