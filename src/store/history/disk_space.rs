@@ -32,6 +32,8 @@ impl HistoryDatabase {
     /// Makes room for `bytes` of events by returning unused space to the file system. Fails if that is not enough.
     pub(crate) fn ensure_disk_space(&mut self, bytes: u64) -> HistoryResult<()> {
         while !self.has_disk_space(bytes) {
+            // The steps below would otherwise continue a removal that was rolled back.
+            self.reload_if_stale()?;
             self.truncate_wal()?;
             if !self.has_disk_space(bytes)
                 && !self.vacuum(0)?

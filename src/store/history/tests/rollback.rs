@@ -75,3 +75,24 @@ fn a_rollback_undoes_an_erasure_and_keeps_the_results_of_earlier_ones() {
     assert_eq!(database.begin_erasure_with_default_owner("erased"), Ok(true));
     assert_eq!((database.is_erasing(), database.scrub_round_covering_all_erasures()), (false, 1));
 }
+
+#[test]
+fn a_full_disk_does_not_delete_events_whose_expiry_was_rolled_back() {
+    let directory = TemporaryDirectory::new();
+    let mut database = open_database(&directory, LIMITS).unwrap();
+    append_event(&mut database, "s", 0, "abc", 0).unwrap();
+    while database.run_indexing_step().unwrap() {}
+    // This closes the segment, so that the commit that fails is that of the expiry.
+    database.expire_by_confirmed_age(10_000, 0).unwrap();
+    while database.vacuum(0).unwrap() {}
+
+    database.set_commits_failing(true);
+    database.expire_by_age(10_000).unwrap_err();
+    assert!(database.has_expired_rows());
+    database.set_commits_failing(false);
+
+    database.ensure_disk_space(u64::MAX / 8).unwrap_err();
+
+    database.reload_if_stale().unwrap();
+    assert_eq!(read_by_arrival(&database, 0, &ANY), [Some(1)]);
+}
