@@ -2,7 +2,7 @@
 //!
 //! Events are appended in order of arrival to *segments*, which are tables that expire whole or are replaced by a
 //! thinner copy. [`EventIndex`] stores and finds them, [`Retention`] keeps them within the limits, and [`Erasure`]
-//! removes sessions on request. Those parts never commit: [`HistoryDatabase`] runs their steps in its transactions.
+//! tracks erased sessions. Those parts never commit: [`HistoryDatabase`] runs their steps in its transactions.
 //!
 //! Invariant: outside a transaction, the parts agree with the file, unless `is_stale` is set. After a rollback, the
 //! state that mirrors the file is constructed again, as it is at startup.

@@ -16,7 +16,7 @@ pub(crate) struct AppendedEvent {
 }
 
 impl EventIndex {
-    /// Stores an event and queues its index entries. Returns `None` if it is a duplicate.
+    /// Stores an event and queues its index entries. Returns `None` for a duplicate, which still takes a number.
     pub(crate) fn append(
         &mut self,
         connection: &Connection,

@@ -117,6 +117,7 @@ impl EventIndex {
             chunk: ArrivalChunk::load_newest(connection, indexed_until.min(last_stored))?,
             migrated_until: connection.table_exists(None, "place")?.then_some(indexed_until),
             session_count: self.kept.committed_sessions,
+            // This must come last, because a failed load must leave it in place.
             kept: std::mem::take(&mut self.kept),
             ..Self::default()
         };
