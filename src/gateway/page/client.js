@@ -71,6 +71,7 @@
  * @property {number} [refreshMs] How often the list is checked for changes while questions are open. Default: 5000.
  * @property {boolean} [follow] If false, the watch opens no WebSocket and never gives up. The caller follows the events, and calls `refresh`.
  * @property {(ticket: number) => void} [onRead] Called after each successful read, with the latest ticket from `refresh` that the list reflects.
+ * @property {(questions: OpenQuestion[]) => void} [onPage] Receives each page of the first list while further pages are being read.
  *
  * @typedef {Status & {error?: unknown}} QuestionStatus The list is current while `state` is "live". `error` is from a failed request.
  * @typedef {{readonly questions: OpenQuestion[], readonly incomplete: boolean, readonly status: QuestionStatus, close: () => void}} QuestionWatch
@@ -116,9 +117,12 @@ const WEBSOCKET_REQUIRED = "RelayClient needs a WebSocket: use Node.js 22 or lat
 const WATCH_PAUSE_MS = 250;
 /** An empty list is reloaded this many times less often. Behind a load balancer, a read can miss a very new question. */
 const WATCH_IDLE_FACTOR = 12;
-/** Maximum changed sessions remembered, and characters of their names in a request. Above either, the whole list is read. */
+/** Maximum changed sessions remembered. Above this, the whole list is read. */
 const WATCH_SESSIONS_MAX = 1000;
+/** Maximum characters of session names in one request. */
 const WATCH_FILTER_CHARS = 1000;
+/** One more request for changed sessions is preferred to downloading this many questions again. */
+const WATCH_QUESTIONS_PER_REQUEST = 100;
 /** The digest of a list is the sum of its pages' digests, modulo this number. */
 const DIGEST_MODULUS = 2 ** 48;
 /** The types of event after which a session's questions are read again. The relay decides what they mean. */
@@ -318,17 +322,20 @@ class QuestionWatcher {
   async #readChangedSessions() {
     const sessions = new Set(this.#changed.keys());
     if (this.#needsReload || sessions.size === 0 || performance.now() >= this.#refreshDue) return false;
-    if (JSON.stringify([...sessions]).length > WATCH_FILTER_CHARS) return false;
+    const batches = sessionBatches(sessions);
+    if (!batches.every(fitsFilter) || batches.length > 1 + this.questions.length / WATCH_QUESTIONS_PER_REQUEST) return false;
+
     this.#changed.clear();
     // The relay's limit on a filter's values may refuse this request. The reload reports any other error.
-    const read = await this.#readPages({ ...this.#options.filter, session: [...sessions] }).catch(() => undefined);
-    if (!read) return false;
+    const reads = await Promise.all(batches.map((session) => this.#readPages({ ...this.#options.filter, session }))).catch(() => undefined);
+    if (!reads) return false;
+
     const keyOf = (/** @type {OpenQuestion} */ { event }) => eventKey(event);
-    const current = new Map(read.questions.map((question) => [keyOf(question), question]));
+    const current = new Map(reads.reverse().flatMap((read) => read.questions).map((question) => [keyOf(question), question]));
     const kept = this.questions.flatMap((old) => (sessions.has(old.event.session) ? (current.get(keyOf(old)) ?? []) : old));
     for (const question of kept) current.delete(keyOf(question));
     this.#digest = NaN;
-    this.#setList([...current.values(), ...kept], this.incomplete || read.incomplete);
+    this.#setList([...current.values(), ...kept], this.incomplete || reads.some((read) => read.incomplete));
     return true;
   }
 
@@ -360,7 +367,12 @@ class QuestionWatcher {
     const query = { filter, capture: this.#options.capture, limit: 1000, signal: this.#stop.signal };
     const first = await this.#client.questions(query);
     const pages = [first];
-    for (let page = first; page.next; pages.push(page)) page = await this.#client.questions({ ...query, before: page.next });
+    for (let page = first; page.next; pages.push(page)) {
+      const { questions, next } = page;
+      if (!this.#isLoaded) queueMicrotask(() => this.#stop.signal.aborted || this.#options.onPage?.([...questions]));
+      page = await this.#client.questions({ ...query, before: next });
+    }
+
     const digest = pages.reduce((sum, page) => (sum + (page.digest ?? NaN)) % DIGEST_MODULUS, 0);
     return { questions: pages.flatMap((page) => page.questions), incomplete: pages.some((page) => page.incomplete), cursor: first.cursor, digest };
   }
@@ -942,6 +954,23 @@ function retryDelay(failures) {
 /** Returns the delay until a value of `performance.now()`, within the range of `setTimeout`. @param {number} time */
 function delayUntil(time) {
   return Math.min(Math.max(time - performance.now(), 0), 2 ** 31 - 1);
+}
+
+/** @param {string[]} sessions */
+function fitsFilter(sessions) {
+  return JSON.stringify(sessions).length <= WATCH_FILTER_CHARS;
+}
+
+/** Divides session names among requests. @param {Iterable<string>} sessions */
+function sessionBatches(sessions) {
+  /** @type {string[][]} */
+  const batches = [];
+  for (const session of sessions) {
+    const last = batches.at(-1);
+    if (last && fitsFilter([...last, session])) last.push(session);
+    else batches.push([session]);
+  }
+  return batches;
 }
 
 /** Returns whether the relay lacks the route or refuses the filter. @param {unknown} error */

@@ -420,3 +420,92 @@ fn a_list_that_keeps_a_question_overrules_its_ending_but_not_its_dismissal() {
     page.wait_until_true("the kept question counts again", "document.title === '(1) aep-relay'");
     expect_cards(&mut page, &["kept"]);
 }
+
+/// Opens a page that runs `body` in place of each request for questions. There, `read()` makes the request.
+/// The page makes no periodic reads.
+fn open_page_with_intercepted_list(relay: &Relay, body: &str) -> Page {
+    let mut page = Page::open(&Chromium::find_executable(), relay, "about:blank");
+    let source = format!(
+        "const direct = fetch;
+         window.fetch = async (url, options) => {{
+           const read = () => direct(url, options);
+           if (!String(url).includes('/questions')) return read();
+           {body}
+         }};
+         window.setInterval = () => 0;"
+    );
+    page.call_devtools_method("Page.addScriptToEvaluateOnNewDocument", json!({ "source": source }));
+    page.navigate_to(&format!("http://{}/", relay.address()));
+    page
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn live_events_open_move_and_close_cards_while_the_list_fails() {
+    let relay = Relay::start_default();
+    let mut page =
+        open_page_with_intercepted_list(&relay, "return window.isBack ? read() : new Response('', { status: 403 });");
+    page.wait_for_text("#link", "loading");
+    relay.publish(&["answered", "moved"].map(|name| question_event(name, 0, name).build()));
+    wait_for_element_count(&mut page, "#questions .question", 2);
+
+    relay.publish(&[
+        outcome_event("answered", 1, "attention.answered", "answered").build(),
+        outcome_event("moved", 1, "attention.timeout", "moved").data(r#"{"respond_via":["oob"]}"#).build(),
+        question_asked_now("new", 0).data(r#"{"prompt":"new","respond_via":["oob"]}"#).build(),
+    ]);
+    page.wait_for_text("#answered .status", "Answered.");
+    wait_for_element_count(&mut page, "#questions .terminal", 2);
+
+    page.evaluate_js("window.isBack = true");
+    expect_cards(&mut page, &["moved", "new"]);
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_list_from_before_an_answer_does_not_move_its_question_to_the_terminal() {
+    let relay = Relay::start_default();
+    relay.publish(&[question_event("s", 0, "q").build()]);
+    let mut page = open_page_with_intercepted_list(
+        &relay,
+        "const text = await (await read()).text();
+         if (text.includes('attention.timeout') && !window.release) await new Promise((go) => (window.release = go));
+         return new Response(text);",
+    );
+    expect_cards(&mut page, &["q"]);
+
+    relay.publish(&[outcome_event("s", 1, "attention.timeout", "q").data(r#"{"respond_via":["oob"]}"#).build()]);
+    page.wait_until_true("a list with the move", "!!window.release");
+    relay.publish(&[outcome_event("s", 2, "attention.answered", "q").build()]);
+    page.wait_for_text("#log .type", "attention.answered");
+    page.evaluate_js("release()");
+
+    expect_cards(&mut page, &[]);
+    page.wait_for_text("#answered .status", "Answered.");
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_long_list_appears_page_by_page_and_is_not_read_again_when_many_sessions_change() {
+    let relay = Relay::start_default();
+    let name = |number: u32| format!("{number:036}");
+    for numbers in [0..550, 550..1100] {
+        relay.publish(&Vec::from_iter(numbers.map(|number| question_event(&name(number), 0, "q").build())));
+    }
+    let mut page = open_page_with_intercepted_list(
+        &relay,
+        "if (String(url).includes('before=')) await new Promise((go) => (window.release = go));
+         if (String(url).includes('filter=')) await window.held;
+         (window.urls ??= []).push(String(url));
+         return read();",
+    );
+    page.wait_for_text("#waiting", "1,000 waiting");
+    page.evaluate_js("window.held = new Promise((go) => (window.resume = go)); release()");
+    page.wait_for_text("#link", "live");
+
+    relay.publish(&Vec::from_iter((0..60).map(|n| outcome_event(&name(n), 1, "attention.answered", "q").build())));
+    page.wait_until_true("all answers", "document.title === '(1040) aep-relay'");
+    page.evaluate_js("resume()");
+
+    page.wait_until_true("a read of each session", r"new Set(urls.join().match(/%22\d{36}%22/g)).size === 60");
+}

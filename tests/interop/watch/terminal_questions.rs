@@ -100,10 +100,14 @@ fn presence_events_change_neither_a_terminal_wait_nor_the_session_state() {
         question_event("s", &json!({})),
         follow_up_event("s", 1, "attention.timeout", &json!({"respond_via": ["oob"]})),
         follow_up_event("s", 2, PRESENCE, &json!({"at_desk": true})),
-        question_asked_now("s", 3).data(r#"{"prompt":"Claude waits","respond_via":["oob"]}"#).build(),
+        question_asked_now("s", 3).id("w").data(r#"{"prompt":"Claude waits","respond_via":["oob"]}"#).build(),
     ]);
     page.wait_for_text("#log .says", "Claude waits");
     page.wait_for_text("#sessions [data-session=idle] .activity", "idle");
     page.wait_for_text("#questions .terminal", "May I?");
     assert_eq!(page.evaluate_js("document.querySelector('#waiting').textContent"), "1 waiting");
+
+    relay.publish(&[question_asked_now("s", 4).kind("attention.answered").string_field("subject", "w").build()]);
+    page.wait_for_text("#waiting", "none waiting");
+    page.wait_for_text("#answered .status", "Answered.");
 }

@@ -55,12 +55,13 @@ export const ENDINGS = new Map([
  * @property {Ending} [ending]
  * @property {string} [closed] Why the question no longer waits.
  * @property {boolean} [isExpired] Whether it closed without an event that says what became of it.
- * @property {boolean} [isUnlisted] Whether it closed only because the relay did not list it.
+ * @property {boolean} [isUnlisted] Whether only the list or only an event has closed it, so that a later list may open it again.
  *
  * @typedef {object} Ending What an event says about the end of a question.
  * @property {string} text
  * @property {boolean} isAnswer
  * @property {boolean} isDenial
+ * @property {AepEvent} [move] The event, if it says that the agent now waits in its terminal.
  */
 
 /** Returns a question's deadline in milliseconds, or `NaN`. One without a zone is local. @param {AepEvent} request */
@@ -105,7 +106,8 @@ function endingOf(event, question) {
 
   const place = data.via === "oob" ? " in the terminal" : "";
   const option = applied ? `: ${firstLine(applied.label).slice(0, 100)}` : "";
-  return { text: isAnswer ? `Answered${place}${option}.` : String(ENDINGS.get(type)), isAnswer, isDenial: isDenial(event) };
+  const move = type.startsWith("attention.") && !isAnswer && excludesRelay(event) ? event : undefined;
+  return { text: isAnswer ? `Answered${place}${option}.` : String(ENDINGS.get(type)), isAnswer, isDenial: isDenial(event), move };
 }
 
 /** @param {AepEvent} request @returns {Question} */
@@ -189,7 +191,7 @@ export class Questions {
       if (question.closed && !isUnexplained) continue;
 
       const ending = endingOf(event, question);
-      if (!question.ending || (ending.isAnswer && !question.ending.isAnswer)) question.ending = ending;
+      if (!question.ending || question.ending.move || (ending.isAnswer && !question.ending.isAnswer)) question.ending = ending;
       if (question.closed) this.close(question);
     }
     return concerned.filter(({ closed }) => !closed);
@@ -232,9 +234,9 @@ export class Questions {
     this.presence = { before: this.beforePresence({ epoch, seq }) ?? { epoch, seq: seq - 1 }, after: { epoch, seq: seq + 1 } };
   }
 
-  /** Returns whether a question only announces a moved one. After a presence event, the relay lists both. @param {Question} question */
-  isSecondCard({ follows }) {
-    return !!follows && [...this.byId.values()].some((other) => other.isInferred && !other.isUnlisted && !comparePositions(other, follows));
+  /** Returns the moved question that this one only announces. After a presence event, the relay lists both. @param {Question} question */
+  announcedBy({ follows }) {
+    return follows && [...this.byId.values()].find((other) => other.isInferred && !other.isUnlisted && !comparePositions(other, follows));
   }
 
   /** Removes a question that another one continues. @param {string} id */
@@ -250,7 +252,20 @@ export class Questions {
     const expiry = event && expiryOf(event, 0);
     if (ending) Object.assign(question, { closed: ending.text, event: undefined, isExpired: false, isUnlisted: false });
     else Object.assign(question, { closed: expiry || ENDINGS.get("attention.resolved"), isExpired: !!expiry, isUnlisted: true });
+
+    const announced = ending && this.announcedBy(question);
+    if (announced && !announced.closed) this.close(Object.assign(announced, { ending }));
     this.refresh();
+  }
+
+  /** Takes the live events' word for a pending question, until a list arrives. @param {Question} question */
+  presume(question) {
+    const { ending, event, ticket, isMoved, isTruncated } = question;
+    if (!ending || (ending.move && isMoved)) return this.confirm(question);
+    if (ending.move && event) return void Object.assign(this.addListed(event, [ending.move], true), { ticket, isTruncated });
+
+    this.close(question);
+    question.isUnlisted = true;
   }
 
   /** Counts a question as open. @param {Question} question */
@@ -267,7 +282,7 @@ export class Questions {
       forgotten.closed ??= `More than ${QUESTIONS} questions are open. Answer this one with aep-relay send.`;
       this.byId.delete(key);
     }
-    this.open = this.unclosed.filter((question) => !question.isPending && !this.isSecondCard(question));
+    this.open = this.unclosed.filter((question) => !question.isPending && !this.announcedBy(question));
   }
 
   /** @param {Question} question */

@@ -3,6 +3,7 @@
 //
 // The page's own connection tells the watch what to read again. A read takes time, and behind a load balancer it can
 // reach a relay that lags. Until the list agrees, a live request is therefore shown, and a live ending disables its card.
+// If the read fails or is slow, the page believes the events in the meantime.
 import { redraw } from "../base/frames.js";
 import { eventsOf, isAddressable, isFilterable } from "../base/history.js";
 import { relayNow } from "../base/state.js";
@@ -16,6 +17,8 @@ import { ENDINGS, questionOf } from "./questions.js";
 
 /** Milliseconds before a failed request for a question is repeated. */
 const READ_RETRY = 2000;
+/** Milliseconds for which a pending question waits for a read. */
+const PENDING_MS = 2000;
 /** Milliseconds between two checks of the questions that are in doubt. */
 const RECHECK_MS = 3000;
 /** The checks after which the list overrules a request that is certainly new, and any other event. */
@@ -71,7 +74,7 @@ export class QuestionReader {
     this.onChange = onChange;
 
     // These tickets belong to an earlier watch.
-    for (const { questions } of sessions.byName.values()) for (const question of questions.unclosed) question.ticket = 0;
+    for (const { questions } of sessions.byName.values()) for (const question of questions.byId.values()) question.ticket = 0;
   }
 
   /** Whether the page may lack questions that the relay would list. */
@@ -102,8 +105,9 @@ export class QuestionReader {
       this.tickets.read = ticket;
       this.applyList();
     };
+    const onPage = (/** @type {OpenQuestion[]} */ items) => this.onChange(this.addWhole(items.reverse()));
     // `poll` decides when the list is read without an event.
-    this.watch ??= this.client.watchQuestions({ follow: false, refreshMs: Infinity, onRead, onStatus: redraw });
+    this.watch ??= this.client.watchQuestions({ follow: false, refreshMs: Infinity, onRead, onPage, onStatus: redraw });
   }
 
   /** Like `readAll`, but resolves when the page has the questions. @returns {Promise<void>} */
@@ -171,7 +175,11 @@ export class QuestionReader {
 
     const doubted = questions.noteEnding(event);
     const ticket = this.refresh(name, !isAttention && !doubted.length);
-    for (const question of doubted) Object.assign(question, { isPending: true, checks: CHECKS.other, ticket });
+    for (const question of doubted) {
+      Object.assign(question, { isPending: true, checks: CHECKS.other, ticket });
+      this.limitWait(questions, question);
+    }
+
     if (isRequest) this.addLive(questions, { ...questionOf(event), ticket }, order);
     else if (isAttention) this.endings.set(questions, ticket);
     questions.refresh();
@@ -190,6 +198,19 @@ export class QuestionReader {
     question.isPending = order < 0 || !!known || isUnclear;
     question.checks = order > 0 && !question.isPending ? CHECKS.fresh : CHECKS.other;
     questions.add(question);
+    if (isUnclear && order >= 0 && !known) this.limitWait(questions, question);
+  }
+
+  /** Keeps a failed or slow read from hiding a question, or from filling the inbox with ended ones. @param {Questions} questions @param {Question} question */
+  limitWait(questions, question) {
+    const { ticket = 0 } = question;
+    setTimeout(() => {
+      if (this.signal.aborted || question.closed || ticket <= this.tickets.read) return;
+
+      questions.presume(question);
+      if (question.isUnlisted) redraw();
+      else this.onChange([]);
+    }, PENDING_MS);
   }
 
   /** Returns whether a question has moved to the terminal, or the next list may say so. @param {Questions} questions */
@@ -214,7 +235,7 @@ export class QuestionReader {
   /** Adds the listed questions, and closes the others. */
   applyList() {
     const items = this.watch?.questions.reverse() ?? [];
-    const added = items.flatMap((item) => (this.needsPayload(item) ? [] : this.add(item)));
+    const added = this.addWhole(items);
     const listed = new Set(items.map(({ event }) => this.questionsOf(event)?.byId.get(event.id)));
     for (const { questions } of this.sessions.byName.values())
       for (const question of questions.unclosed) this.settle(questions, question, listed.has(question));
@@ -256,6 +277,10 @@ export class QuestionReader {
   /** Returns whether an item should get a card now. @param {OpenQuestion} item */
   needsCard(item) {
     const questions = this.questionsOf(item.event);
+    const { ending, ticket = 0 } = questions?.byId.get(item.event.id) ?? {};
+    // The list may have been read before the question ended.
+    if (ending && ticket > this.tickets.read) return false;
+
     return !questions || (questions.isNew(item) && !(item.reason === "terminal" && this.hasBacklog(questions)));
   }
 
@@ -280,6 +305,11 @@ export class QuestionReader {
     this.signal.throwIfAborted();
     this.sought.add(item);
     this.onChange(this.add(item, request));
+  }
+
+  /** Applies the items that need no further request. Returns the new questions. @param {OpenQuestion[]} items */
+  addWhole(items) {
+    return items.flatMap((item) => (this.needsPayload(item) ? [] : this.add(item)));
   }
 
   /** Applies an item of the list. Returns its question if that is new. @param {OpenQuestion} item */
