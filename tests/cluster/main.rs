@@ -13,6 +13,7 @@ mod faults;
 #[cfg(feature = "client")]
 mod history_lists;
 mod index_copy;
+#[cfg(feature = "client")]
 mod lagging_replicas;
 mod large_records;
 mod lost_records;

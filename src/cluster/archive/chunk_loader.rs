@@ -281,6 +281,7 @@ impl<'a> ChunkLoader<'a> {
         // Without the catalog, only the leader's count of all its records shows where a session ends.
         let needs_count = newest.is_none()
             && context.stream.is_replicated()
+            && after < context.catalog().last_dropped_arrival()
             && name.is_some_and(|name| context.catalog().may_have_dropped_session(name));
 
         let mut start = first;

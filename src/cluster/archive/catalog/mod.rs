@@ -338,6 +338,11 @@ impl StreamCatalog {
         self.unlisted.may_include_name(name, self.floor)
     }
 
+    /// Returns the last event of any session that the catalog has dropped.
+    pub(super) fn last_dropped_arrival(&self) -> u64 {
+        self.dropped
+    }
+
     pub(super) fn dropped_sessions(&self) -> &DroppedSessions {
         &self.unlisted
     }
