@@ -10,7 +10,6 @@ import argparse
 import os
 import subprocess
 import sys
-import tempfile
 import time
 from pathlib import Path
 
@@ -20,7 +19,7 @@ from harness.servers import stop
 # The arguments of perf/compare for each measurement. `placeholders` gives the values of the capitalised words.
 MEASUREMENTS = {
     "latency": "latency --no-build --output OUTPUT",
-    "fan-out": "--only single,batch --consumers 1000 --peers bare,relay,reference,nchan,nats,bun --duration 1s",
+    "1000-consumers": "--only single,batch --consumers 1000 --peers bare,relay,reference,nchan,nats,bun --duration 1s",
     "fleet": "--only fleet-sse,fleet-ws,fleet-evicting --peers relay,bun,nats --base relay",
     "everyday": "--only everyday-ws --peers relay,relay-16,relay-16-history,bun --base bun --tail-duration 4s",
     "quiet": "--only quiet-events --peers relay,bun --tail-duration 4s",
@@ -65,16 +64,14 @@ def run_compare(arguments: list[str]) -> tuple[str, int]:
             stop(process)
 
 
-def run_comparison(arguments: list[str], directory: Path | None) -> tuple[str, int]:
-    """Compare servers, and return the tables and the exit status. The files are kept only with a `directory`."""
-    with tempfile.TemporaryDirectory() as temporary:
-        directory = directory or Path(temporary)
-        progress, status = run_compare([*arguments, "--output", str(directory)])
-        if status != 0:
-            return f"```text\n{progress}```\n", status
+def run_comparison(arguments: list[str], directory: Path) -> tuple[str, int]:
+    """Compare servers, and return the tables and the exit status. `directory` gets the figures of every round."""
+    progress, status = run_compare([*arguments, "--output", str(directory)])
+    if status != 0:
+        return f"```text\n{progress}```\n", status
 
-        _, *tables = (directory / "compare.md").read_text().split("\n## ")
-        return "\n".join(f"### {table}" for table in tables), status
+    _, *tables = (directory / "compare.md").read_text().split("\n## ")
+    return "\n".join(f"### {table}" for table in tables), status
 
 
 def measure(name: str, options: argparse.Namespace) -> tuple[str, int]:
@@ -90,7 +87,7 @@ def measure(name: str, options: argparse.Namespace) -> tuple[str, int]:
 
     arguments = [str(values.get(word, word)) for word in template.split()]
     if is_comparison:
-        text, status = run_comparison(arguments, options.output / "1000-consumers" if name == "fan-out" else None)
+        text, status = run_comparison(arguments, options.output / name)
     else:
         text, status = run_compare(arguments)
         text = f"```text\n{text.strip()}\n```\n"
