@@ -168,6 +168,8 @@ export class Questions {
   open = [];
   /** The positions on both sides of the latest series of presence events. @type {{before: Position, after: Position} | undefined} */
   presence;
+  /** The session's latest epoch. */
+  epoch = 0;
 
   /** The open questions, and the pending ones. */
   get unclosed() {
@@ -249,13 +251,21 @@ export class Questions {
   /** Closes a question that the relay does not list. @param {Question} question */
   close(question) {
     const { ending, event } = question;
-    const expiry = event && expiryOf(event, 0);
+    const expiry = event && expiryOf(event, this.epoch);
     if (ending) Object.assign(question, { closed: ending.text, event: undefined, isExpired: false, isUnlisted: false });
     else Object.assign(question, { closed: expiry || ENDINGS.get("attention.resolved"), isExpired: !!expiry, isUnlisted: true });
 
     const announced = ending && this.announcedBy(question);
     if (announced && !announced.closed) this.close(Object.assign(announced, { ending }));
     this.refresh();
+  }
+
+  /** Notes the session's epoch. A restart explains the questions that the list has already dropped. @param {number} epoch */
+  noteEpoch(epoch) {
+    if (epoch <= this.epoch) return;
+
+    this.epoch = epoch;
+    for (const question of this.byId.values()) if (question.isUnlisted && !question.ending) this.close(question);
   }
 
   /** Takes the live events' word for a pending question, until a list arrives. @param {Question} question */

@@ -72,6 +72,7 @@ export class Session {
     if (ms >= this.lastMs) [this.lastMs, this.agent, this.machine] = [ms, event.agent, machineOf(text(event.attributes.source))];
     this.firstMs = Math.min(this.firstMs, ms);
     this.epoch = Math.max(this.epoch, epoch);
+    this.questions.noteEpoch(epoch);
     if (!this.position || comparePositions(this.position, event) < 0) this.position = { epoch, seq };
     if (type === "session.started") {
       this.label = text(data.label) || this.label;
