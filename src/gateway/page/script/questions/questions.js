@@ -265,7 +265,8 @@ export class Questions {
     if (epoch <= this.epoch) return;
 
     this.epoch = epoch;
-    for (const question of this.byId.values()) if (question.isUnlisted && !question.ending) this.close(question);
+    // A wait in the terminal usually ends without an event that names it.
+    for (const question of this.byId.values()) if (question.isUnlisted && !question.ending && !question.isInTerminal) this.close(question);
   }
 
   /** Takes the live events' word for a pending question, until a list arrives. @param {Question} question */
