@@ -154,7 +154,11 @@ fn forged_duplicate_and_wrong_sender_replies_are_ignored() {
     desktop.send_reply(&request, "double");
     assert_eq!(phone.expect_reply(1), "true");
     expect_no_pending_frames(&mut phone, &mut desktop);
-    assert_eq!(server.metric_sum("device_replies_ignored_total", ""), 5);
+
+    // The stranger's account may belong to another core, and a pong does not wait for that core.
+    let ignored = || server.metric_sum("device_replies_ignored_total", "");
+    wait_until("every wrong reply is counted", || ignored() >= 5);
+    assert_eq!(ignored(), 5);
 }
 
 #[test]
