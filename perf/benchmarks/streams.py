@@ -184,7 +184,8 @@ def main() -> None:
         parser.error(f"--streams must be at most {SESSIONS - WARM_UP}, so that no two streams have the same filter")
 
     print("| Stream | Cost | 2 cores | 64 cores | Ratio |\n|---|---|---:|---:|---:|")
-    labels = [(start, cost) for start in ("new", "resumed") for cost in ("Counted bytes", "Resident bytes", "CPU µs")]
+    memory_costs = ("Counted bytes", "Resident bytes")
+    labels = [(start, cost) for start in ("new", "resumed") for cost in (*memory_costs, "CPU µs")]
     worst = 0.0
     for name, listed, step in FILTERS:
         # Alternating between the core counts spreads the machine's noise over both.
@@ -195,7 +196,7 @@ def main() -> None:
         for index, (start, cost) in enumerate(labels):
             few, many = (statistics.median(run[index] for run in runs) for runs in zip(*rounds, strict=True))
             print(f"| {name}, {start} | {cost} | {few:,.0f} | {many:,.0f} | {many / few:.2f} |", flush=True)
-            if cost.endswith("bytes"):
+            if cost in memory_costs:
                 worst = max(worst, many / few)
     back = [come_back(args.binary, cores, 1200) for cores in CORES]
     print(f"\nOf 1,200 streams with --subscription-bytes 16MiB, {back[0]} come back on 2 cores and {back[1]} on 64.")

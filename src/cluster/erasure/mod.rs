@@ -68,21 +68,21 @@ async fn erase(context: &ClusterContext, session: &str) -> Result<bool, String> 
 
     let mut reader = context.stream.open_reader(1, subject.clone()).await?;
     let mut sequences = SequenceSet::default();
-    let mut had_records = false;
     while let Some(stored) = context.stream.next_record_of_whole_subject(&mut reader, &subject).await?
         && stored.sequence < end
     {
         sequences.insert(stored.sequence);
-        had_records = true;
         had_events = had_events || has_events(&stored.payload);
         tokio::task::consume_budget().await;
     }
     reader.close().await;
-    if !had_records {
+
+    let notes = sequences.into_notes();
+    if notes.is_empty() {
         return Ok(had_events);
     }
 
-    for note in sequences.into_notes() {
+    for note in notes {
         append_note(context, &note).await?;
     }
 

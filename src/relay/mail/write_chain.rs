@@ -3,8 +3,9 @@
 //! A consumer that resumes by position would otherwise skip the failed events when the publisher resends them.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use crate::base::mutex::lock;
 use crate::engine::service::ConnId;
 
 /// Links the batches of one POST, or of one core's WebSockets, and lists the senders of those that have failed. The
@@ -30,6 +31,6 @@ impl WriteChain {
     }
 
     fn failed_senders(&self) -> MutexGuard<'_, BTreeSet<ConnId>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
