@@ -52,6 +52,7 @@ use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail_dispatch::cluster::attach_to_cluster;
 use crate::relay::{Relay, Shared};
 use archive::catalog::StreamCatalog;
+use archive::dropped_session_ends::DroppedSessionEnds;
 use erasure::log::ErasureLog;
 use nats::{NatsLogin, NatsStream, OpenFailure};
 use node::ClusterNode;
@@ -78,6 +79,7 @@ struct ClusterContext {
     /// Only this thread locks these two, and never across an `await`.
     catalog: Mutex<StreamCatalog>,
     erasures: Mutex<ErasureLog>,
+    dropped_session_ends: DroppedSessionEnds,
     shared: Arc<Shared>,
     link: Arc<ClusterLink>,
     post: PostToCore,
@@ -164,6 +166,7 @@ impl ClusterThread {
                 origin: stream_follower::StreamOrigin::default(),
                 catalog: Mutex::new(StreamCatalog::new(shared.limits.cluster_cold_bytes_max / 3)),
                 erasures: Mutex::default(),
+                dropped_session_ends: DroppedSessionEnds::default(),
                 shared,
                 link,
                 post,

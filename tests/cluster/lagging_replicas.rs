@@ -1,7 +1,7 @@
 //! Reads and erasures through a NATS server that lags or misses a request. A proxy imitates that server.
 
 use std::io::Write;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 use memchr::memmem;
@@ -10,7 +10,7 @@ use crate::cursors::client::{CursorStream, expected_replay};
 use crate::history_lists::{SMALL_INDEX, overfill_index};
 use crate::nats::{Nats, start_clustered_relay};
 use crate::support::proxy::{Pipe, Proxy};
-use crate::support::{Relay, wait_until};
+use crate::support::{Relay, event, wait_until};
 use crate::{events, is_ready, replay_events_and_notices, resume_after_param};
 
 /// Starts a relay whose traffic to and from NATS passes through `edit`.
@@ -57,6 +57,66 @@ fn a_lagging_replica_does_not_shorten_the_replay_of_a_session_that_the_index_has
 
     assert_eq!(replay, expected_replay(&[], &night));
     assert_eq!(replay_events_and_notices(&relay, &resume_after_param(&["night"], 0)), night[1..]);
+}
+
+/// Publishes enough new sessions for the index to drop all earlier ones.
+fn drop_indexed_sessions(relay: &Relay, prefix: &str) {
+    let others = Vec::from_iter((0..2000).flat_map(|number| events(&format!("{prefix}{number}"), 0..1)));
+    others.chunks(100).for_each(|batch| relay.publish(batch));
+}
+
+#[test]
+#[ignore = "needs nats-server 2.12"]
+fn a_session_that_returns_to_the_index_and_is_dropped_again_is_replayed_to_its_new_end() {
+    let (servers, _routes) = Nats::start_cluster();
+    let (relay, _proxy) = start_relay_behind(&servers[0], hide_pending_records);
+    let night = events("night", 0..3);
+    relay.publish(&night[..1]);
+    let cursor = CursorStream::open_at_now(&relay, "{}").cursor;
+
+    for seq in 1..3 {
+        relay.publish(&night[seq..=seq]);
+        drop_indexed_sessions(&relay, &format!("round{seq}-"));
+
+        let replay = CursorStream::resume(&relay, r#"{"session":"night"}"#, &cursor).read_replay();
+
+        assert_eq!(replay, expected_replay(&[], &night[1..=seq]));
+    }
+}
+
+#[test]
+#[ignore = "needs nats-server 2.12"]
+fn cursors_in_a_dropped_session_share_one_search_for_its_end_and_read_no_earlier_events() {
+    static SEARCHES: AtomicUsize = AtomicUsize::new(0);
+    static EARLIER_EVENTS: AtomicUsize = AtomicUsize::new(0);
+    let (servers, _routes) = Nats::start_cluster();
+    let (relay, _proxy) = start_relay_behind(&servers[0], |bytes| {
+        let contains = |text: &str| memmem::find(bytes, text.as_bytes()).is_some();
+        SEARCHES
+            .fetch_add((contains("CONSUMER.CREATE") && contains(r#""headers_only":true"#)).into(), Ordering::SeqCst);
+        EARLIER_EVENTS.fetch_add(contains("before the cursors").into(), Ordering::SeqCst);
+    });
+
+    let mut night = events("night", 0..4);
+    night[0] = event("night", 0).string_field("subject", "before the cursors").build();
+    relay.publish(&night[..1]);
+    relay.publish(&night[1..2]);
+    let cursors = [2, 3].map(|seq| {
+        let cursor = CursorStream::open_at_now(&relay, "{}").cursor;
+        relay.publish(&night[seq..=seq]);
+        (seq, cursor)
+    });
+    drop_indexed_sessions(&relay, "other");
+    assert_ne!(EARLIER_EVENTS.swap(0, Ordering::SeqCst), 0);
+
+    // The later cursor goes first, so that its cached window cannot serve the earlier one.
+    for (seq, cursor) in cursors.into_iter().rev() {
+        let replay = CursorStream::resume(&relay, r#"{"session":"night"}"#, &cursor).read_replay();
+        assert_eq!(replay, expected_replay(&[], &night[seq..]));
+    }
+
+    assert_eq!(EARLIER_EVENTS.load(Ordering::SeqCst), 0);
+    assert_eq!(SEARCHES.load(Ordering::SeqCst), 1);
 }
 
 #[test]

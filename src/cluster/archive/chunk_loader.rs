@@ -259,6 +259,15 @@ impl<'a> ChunkLoader<'a> {
         events.retain(|event| event.key.arrival() <= *until);
     }
 
+    /// Returns whether the chunk may need records of a dropped session that a lagging replica lacks.
+    fn is_end_known_only_to_leader(&self, name: &str) -> bool {
+        let catalog = self.context.catalog();
+        self.context.stream.is_replicated()
+            && catalog.session(name).is_none()
+            && self.request.key.1 < catalog.last_dropped_arrival()
+            && catalog.may_have_dropped_session(name)
+    }
+
     /// Reads the records of one session, or all. A session's next record is read too, because it links to the last.
     async fn read_subject_records(&mut self, name: Option<&Arc<str>>) -> Result<(), String> {
         let context = self.context;
@@ -266,26 +275,28 @@ impl<'a> ChunkLoader<'a> {
         let after = self.request.key.1;
         let first = numbering.sequence_of_arrival(after + 1).max(1);
         let end = numbering.sequence_of_arrival(self.chunk.until);
-        let newest = name.and_then(|name| Some(context.catalog().session(name)?.last_arrival()));
+        let topic = name.map(|name| RecordTopic::for_session(name));
+
+        let needs_leader = name.is_some_and(|name| self.is_end_known_only_to_leader(name));
+        let newest = match topic {
+            // A reader that begins at the first record can compare its own count with the leader's instead.
+            Some(topic) if needs_leader && first > 1 => {
+                Some(context.dropped_session_ends.find(context, topic, self.chunk.until).await?)
+            }
+            _ => name.and_then(|name| Some(context.catalog().session(name)?.last_arrival())),
+        };
         if newest.is_some_and(|newest| newest <= after) {
             return Ok(());
         }
 
-        let topic = name.map(|name| RecordTopic::for_session(name));
         let subject = topic.map(|topic| topic.subject(&context.settings.name)).unwrap_or_default();
         let is_erased = |topic, sequence| context.erasures().is_forgotten(topic, sequence);
         let last = newest.map(|newest| numbering.sequence_of_arrival(newest));
         let is_retained = || newest > Some(context.catalog().last_expired_arrival());
         // After a loss, a record beyond the last known event may link to an event that the catalog lacks.
         let is_last_certain = newest > Some(context.catalog().loss_watermarks().unattributed);
-        // Without the catalog, only the leader's count of all its records shows where a session ends.
-        let needs_count = newest.is_none()
-            && context.stream.is_replicated()
-            && after < context.catalog().last_dropped_arrival()
-            && name.is_some_and(|name| context.catalog().may_have_dropped_session(name));
 
-        let mut start = first;
-        let mut reader = context.stream.open_reader(start, subject.clone()).await?;
+        let mut reader = context.stream.open_reader(first, subject.clone()).await?;
         let mut events = VecDeque::new();
         let mut bytes = 0;
         let mut seen = HashSet::new();
@@ -293,20 +304,13 @@ impl<'a> ChunkLoader<'a> {
         let mut is_done = false;
         while !is_done {
             let stored = match name {
-                Some(_) if needs_count && start == 1 => {
+                Some(_) if needs_leader && first == 1 => {
                     context.stream.next_record_of_whole_subject(&mut reader, &subject).await?
                 }
                 Some(_) => reader.next_stored_record(Some(next) <= last && is_retained()).await?,
                 // A heartbeat soon follows any record.
                 None => Some(reader.next_record().await?),
             };
-            if stored.is_none() && needs_count && start > 1 {
-                reader.close().await;
-                start = 1;
-                reader = context.stream.open_reader(start, subject.clone()).await?;
-                continue;
-            }
-
             let Some(stored) = stored else {
                 is_done = true;
                 break;

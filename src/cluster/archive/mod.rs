@@ -14,6 +14,7 @@ pub(super) mod catalog;
 pub(super) mod catalog_session;
 mod chunk;
 mod chunk_loader;
+pub(super) mod dropped_session_ends;
 mod dropped_sessions;
 mod filter_search;
 mod store;

@@ -90,17 +90,21 @@ impl NatsStream {
         start_sequence: u64,
         filter_subject: String,
     ) -> Result<StreamReader, String> {
+        let deliver_policy = DeliverPolicy::ByStartSequence { start_sequence };
+        self.create_reader(pull::Config { deliver_policy, filter_subject, ..pull::Config::default() }).await
+    }
+
+    /// Creates a temporary consumer. `selection` says what it delivers.
+    async fn create_reader(&self, selection: pull::Config) -> Result<StreamReader, String> {
         let inbox = self.client.new_inbox();
         let messages = self.client.subscribe(format!("{inbox}.*")).await.map_err(error_text)?;
 
         let config = pull::Config {
-            deliver_policy: DeliverPolicy::ByStartSequence { start_sequence },
             ack_policy: AckPolicy::None,
-            filter_subject,
             inactive_threshold: Duration::from_secs(30),
             num_replicas: 1,
             memory_storage: true,
-            ..pull::Config::default()
+            ..selection
         };
         let consumer = self.jetstream.create_consumer_on_stream(config, &self.config.name).await.map_err(error_text)?;
         let info = consumer.cached_info();
@@ -139,6 +143,26 @@ impl NatsStream {
         }
 
         reader.next_record().await.map(Some)
+    }
+
+    /// Returns the sequence number of a subject's last record up to `end`, by reading the headers of all its records.
+    ///
+    /// `STREAM.MSG.GET` would need only one request, but its reply can exceed `max_payload` and disconnect a leaf node.
+    pub(in crate::cluster) async fn find_last_sequence(&self, subject: &str, end: u64) -> Result<Option<u64>, String> {
+        let headers =
+            pull::Config { filter_subject: subject.to_owned(), headers_only: true, ..pull::Config::default() };
+        let mut reader = self.create_reader(headers).await?;
+
+        let mut last = None;
+        while let Some(stored) = self.next_record_of_whole_subject(&mut reader, subject).await?
+            && stored.sequence <= end
+        {
+            last = Some(stored.sequence);
+            tokio::task::consume_budget().await;
+        }
+
+        reader.close().await;
+        Ok(last)
     }
 
     async fn count_records_on_leader(&self, subject: &str) -> Result<u64, String> {
