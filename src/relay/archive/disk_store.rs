@@ -45,7 +45,7 @@ impl<'a> DiskStore<'a> {
     fn find_session(&self, name: &str) -> StoreResult<Option<Rc<StoredSession>>> {
         let mut current = self.current.borrow_mut();
         if current.as_ref().is_none_or(|current| *current.name != *name) {
-            *current = self.record_error_as_unavailable(self.database.session(name))?.map(Rc::new);
+            *current = self.record_error_as_unavailable(self.database.reader().session(name))?.map(Rc::new);
         }
         Ok(current.clone())
     }
@@ -55,6 +55,7 @@ impl<'a> DiskStore<'a> {
         let earliest = match session.removed {
             Some(_) => self
                 .database
+                .reader()
                 .earliest_position(session)?
                 .and_then(from_database_position)
                 .or(marks.next_expected_position()),
@@ -73,7 +74,7 @@ impl<'a> DiskStore<'a> {
         selection: &EventSelection<'_>,
     ) -> StoreResult<Option<Vec<u8>>> {
         let mut first = None;
-        self.record_error_as_unavailable(self.database.visit_session_events(
+        self.record_error_as_unavailable(self.database.reader().visit_session_events(
             session,
             order,
             &SelectionQuery(selection),
@@ -111,7 +112,7 @@ impl EventStore for DiskStore<'_> {
         selection: &EventSelection<'_>,
         visit: &mut dyn FnMut(&str, &SessionMetadata) -> bool,
     ) -> StoreResult<()> {
-        self.record_error_as_unavailable(self.database.visit_sessions_with_losses(
+        self.record_error_as_unavailable(self.database.reader().visit_sessions_with_losses(
             after,
             &SelectionQuery(selection),
             &mut |session| Ok(visit(&session.name, &self.read_session_metadata(session)?)),
@@ -130,7 +131,7 @@ impl EventStore for DiskStore<'_> {
             KeyRange::After(key) => ScanOrder::After(key.map(to_database_key)),
             KeyRange::Before(key) => ScanOrder::Before(key.map(to_database_key)),
         };
-        self.record_error_as_unavailable(self.database.visit_session_events(
+        self.record_error_as_unavailable(self.database.reader().visit_session_events(
             &session,
             order,
             &SelectionQuery(selection),
@@ -148,8 +149,10 @@ impl EventStore for DiskStore<'_> {
         _merge: &mut ArrivalMerge,
         visitor: &mut dyn ArrivalVisitor,
     ) -> StoreResult<()> {
-        let is_finished =
-            self.database.scan_events_by_arrival(after, &SelectionQuery(selection), &mut |event| match event {
+        let is_finished = self.database.reader().scan_events_by_arrival(
+            after,
+            &SelectionQuery(selection),
+            &mut |event| match event {
                 ScannedEvent::Wanted(name, place, text) => {
                     visitor.on_item(name, to_scan_item(place, text));
                     visitor.mark_visited_up_to(place.arrival, 0)
@@ -159,7 +162,8 @@ impl EventStore for DiskStore<'_> {
                     visitor.on_loss(None, arrival);
                     visitor.mark_visited_up_to(arrival, 1)
                 }
-            });
+            },
+        );
         if self.record_error_as_unavailable(is_finished)? {
             visitor.mark_visited_up_to(selection.last_wanted_arrival(), 0);
         }
@@ -167,7 +171,9 @@ impl EventStore for DiskStore<'_> {
     }
 
     fn arrived_in_position_order(&self, selection: &EventSelection<'_>) -> StoreResult<bool> {
-        self.record_error_as_unavailable(self.database.did_events_arrive_in_position_order(&SelectionQuery(selection)))
+        self.record_error_as_unavailable(
+            self.database.reader().did_events_arrive_in_position_order(&SelectionQuery(selection)),
+        )
     }
 
     fn next_oldest_session(
@@ -176,7 +182,7 @@ impl EventStore for DiskStore<'_> {
         selection: &EventSelection<'_>,
     ) -> StoreResult<RecencyScanStep> {
         if walk.queue.is_empty() || walk.search.is_some() {
-            walk.search = self.record_error_as_unavailable(self.database.oldest_sessions(
+            walk.search = self.record_error_as_unavailable(self.database.reader().oldest_sessions(
                 walk.rank,
                 walk.search,
                 &mut walk.queue,
@@ -192,15 +198,19 @@ impl EventStore for DiskStore<'_> {
     }
 
     fn newest_sessions(&self, before: u64, count: usize, selection: &EventSelection<'_>) -> StoreResult<SessionBatch> {
-        let (sessions, next) =
-            self.record_error_as_unavailable(self.database.latest_sessions(before, count, &SelectionQuery(selection)))?;
+        let (sessions, next) = self.record_error_as_unavailable(self.database.reader().latest_sessions(
+            before,
+            count,
+            &SelectionQuery(selection),
+        ))?;
         Ok(SessionBatch { sessions, next })
     }
 
     fn summarize_session(&self, name: &str, selection: &EventSelection<'_>) -> StoreResult<Option<MatchSummary>> {
         let Some(session) = self.find_session(name)? else { return Ok(Some(MatchSummary::default())) };
-        let Some(count) = self
-            .record_error_as_unavailable(self.database.count_matching_events(&session, &SelectionQuery(selection)))?
+        let Some(count) = self.record_error_as_unavailable(
+            self.database.reader().count_matching_events(&session, &SelectionQuery(selection)),
+        )?
         else {
             return Ok(None);
         };

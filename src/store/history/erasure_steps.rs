@@ -12,7 +12,7 @@ impl HistoryDatabase {
         name: &str,
         owner_at: impl Fn(u64) -> OwnerId,
     ) -> HistoryResult<bool> {
-        let session = self.in_read_transaction(|database| database.session(name))?;
+        let session = self.in_read_transaction(|database| database.reader().session(name))?;
 
         if self.erasure.is_needed(session.as_ref()) {
             self.commit_removal(|database| hide_session(&database.connection, &mut database.index, name, owner_at))?;

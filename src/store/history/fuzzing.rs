@@ -148,7 +148,7 @@ impl FuzzedHistory {
 
     fn scan_event_identities(&self) -> HistoryResult<Vec<i64>> {
         let mut found = Vec::new();
-        self.database.scan_events_by_arrival(0, &AllEventsQuery, &mut |event| {
+        self.database.reader().scan_events_by_arrival(0, &AllEventsQuery, &mut |event| {
             if let ScannedEvent::Wanted(_, place, text) = event {
                 found.extend(self.verify_event(place.identity, text));
             }
@@ -165,13 +165,13 @@ impl FuzzedHistory {
             "the scan returns the wrong events"
         );
 
-        let (listed, _) = self.database.latest_sessions(u64::MAX, SESSIONS.len(), &AllEventsQuery)?;
+        let (listed, _) = self.database.reader().latest_sessions(u64::MAX, SESSIONS.len(), &AllEventsQuery)?;
         for name in SESSIONS {
             let mut found = Vec::new();
             let mut count = 0;
-            if let Some(session) = self.database.session(name)? {
-                count = self.database.count_matching_events(&session, &AllEventsQuery)?.unwrap_or(0);
-                self.database.visit_session_events(
+            if let Some(session) = self.database.reader().session(name)? {
+                count = self.database.reader().count_matching_events(&session, &AllEventsQuery)?.unwrap_or(0);
+                self.database.reader().visit_session_events(
                     &session,
                     ScanOrder::After(None),
                     &AllEventsQuery,

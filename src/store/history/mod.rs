@@ -24,7 +24,6 @@ mod limits;
 mod maintenance;
 mod query;
 mod questions;
-mod read;
 mod retention;
 mod retention_steps;
 mod rows;
@@ -50,7 +49,7 @@ pub(super) use backup::{force_gap_notices_in_backup, open_source_database};
 pub(crate) use checksum::StoredText;
 use erase::Erasure;
 pub(crate) use erase::OwnerId;
-use index::{AppendedEvent, EventIndex, EventLabeller};
+use index::{AppendedEvent, EventIndex, EventLabeller, IndexReader};
 pub(crate) use index::{OldestSessionsSearch, ScannedEntry, ScannedEvent};
 pub(crate) use limits::RetentionLimits;
 pub(crate) use query::{IndexQuery, NamePattern};
@@ -134,6 +133,19 @@ impl HistoryDatabase {
             StoreError::Directory(file, std::io::Error::other(reason))
         })?;
         Ok(database)
+    }
+
+    /// Returns a view for querying the stored sessions and events.
+    pub(crate) fn reader(&self) -> IndexReader<'_> {
+        self.index.reader(&self.connection)
+    }
+
+    pub(crate) fn session_count(&self) -> u64 {
+        self.index.session_count()
+    }
+
+    pub(crate) fn take_found_damaged_event_flag(&mut self) -> bool {
+        self.index.take_found_damaged_event_flag()
     }
 
     /// Completes the migration of a database that has just been opened.

@@ -98,14 +98,14 @@ impl HistoryDatabase {
         }
         self.in_write_transaction(|database| {
             let mut found = Vec::new();
-            database.scan_events_by_arrival(0, requests, &mut |event| {
+            database.reader().scan_events_by_arrival(0, requests, &mut |event| {
                 if let ScannedEvent::Wanted(name, place, _) = event {
                     found.push((Box::<str>::from(name), place));
                 }
                 true
             })?;
             for (name, place) in found {
-                if let Some(session) = database.session(&name)? {
+                if let Some(session) = database.reader().session(&name)? {
                     database.insert_question(session.id, &place, session.principal)?;
                 }
             }

@@ -39,11 +39,11 @@ pub(crate) use expired_index_sweep::Sweep;
 pub(crate) use migrate::EventLabeller;
 pub(crate) use read::IndexReader;
 use read::RowCache;
-pub(crate) use scan_by_arrival::{ScanVisitor, ScannedEvent};
+pub(crate) use scan_by_arrival::ScannedEvent;
 pub(crate) use scan_by_position::ScannedEntry;
 pub(crate) use sessions::{query_first_session, session_row};
 use sessions_by_recency::decode_arrival_zone_digest;
-pub(crate) use sessions_by_recency::{OldestSessionsSearch, RankedNames, ZONE_ARRIVALS};
+pub(crate) use sessions_by_recency::{OldestSessionsSearch, ZONE_ARRIVALS};
 pub(crate) use unindexed::INDEX_LAG;
 use unindexed::UnindexedSession;
 

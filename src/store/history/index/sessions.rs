@@ -164,7 +164,7 @@ impl EventIndex {
 /// Returns a session's row, which does not include its waiting entries.
 pub(crate) fn session_row(connection: &Connection, name: &str) -> rusqlite::Result<Option<StoredSession>> {
     let select = select_sessions!("id = (SELECT id FROM name_order WHERE name = ?1) AND name = ?1");
-    connection.prepare_cached(select)?.query_row([name], StoredSession::from_row).optional()
+    query_first_session(connection, select, [name])
 }
 
 pub(crate) fn query_first_session(

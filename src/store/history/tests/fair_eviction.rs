@@ -27,7 +27,7 @@ fn check_losses_and_remaining_events(database: &mut HistoryDatabase, published: 
     let mut reported = Vec::new();
 
     for (name, arrivals) in published {
-        let session = database.session(name).unwrap().unwrap();
+        let session = database.reader().session(name).unwrap().unwrap();
         let mut found: Vec<u64> =
             read_by_position(database, name, ScanOrder::After, &ANY).into_iter().map(Option::unwrap).collect();
         found.sort_unstable();
@@ -44,7 +44,7 @@ fn check_losses_and_remaining_events(database: &mut HistoryDatabase, published: 
         reported.push(session.name.to_string());
         Ok(true)
     };
-    database.visit_sessions_with_losses(0, &ANY, &mut collect).unwrap();
+    database.reader().visit_sessions_with_losses(0, &ANY, &mut collect).unwrap();
     reported.sort();
     assert_eq!(reported, losers);
 
@@ -115,8 +115,11 @@ fn tables_stay_bounded_when_one_principal_floods_and_another_keeps_old_events() 
     }
     database.enforce_limits(3000).unwrap();
     check_losses_and_remaining_events(&mut database, &published);
-    let flood =
-        database.count_matching_events(&database.session("a0").unwrap().unwrap(), &AllEventsQuery).unwrap().unwrap();
+    let flood = database
+        .reader()
+        .count_matching_events(&database.reader().session("a0").unwrap().unwrap(), &AllEventsQuery)
+        .unwrap()
+        .unwrap();
     assert!(flood * 8000 > SMALL.used_bytes_max() / 2, "only {flood} events of the flood are left");
     let rows = ["segment", "chunk", "zone"].map(|table| count_rows(&database, table));
     assert!(rows[0] < 30 && rows[1] < 100 && rows[2] < 40, "{rows:?}");

@@ -31,9 +31,9 @@ fn queries_read_no_events_or_index_entries_that_they_can_skip() {
     for query in [&by_label, &by_time] {
         assert_eq!(read_by_position(&database, "a", ScanOrder::Before, query), [Some(150)]);
     }
-    let session = database.session("a").unwrap().unwrap();
+    let session = database.reader().session("a").unwrap().unwrap();
     assert_eq!(
-        database.count_matching_events(&session, &TestQuery { times: 0..=153, label: "other", ..ANY }),
+        database.reader().count_matching_events(&session, &TestQuery { times: 0..=153, label: "other", ..ANY }),
         Ok(Some(50))
     );
     assert!(!database.take_found_damaged_event_flag());
@@ -46,7 +46,7 @@ fn listing_sessions_skips_whole_arrival_ranges_that_cannot_match() {
     while database.run_idle_maintenance().unwrap() {}
     // One search examines at most six sessions.
     for query in [TestQuery { times: 0..=15, ..ANY }, TestQuery { prefix: "s15", ..ANY }] {
-        assert_eq!(database.latest_sessions(u64::MAX, 1, &query).unwrap().0, [(15, "s15".into())]);
+        assert_eq!(database.reader().latest_sessions(u64::MAX, 1, &query).unwrap().0, [(15, "s15".into())]);
     }
 }
 
@@ -64,7 +64,10 @@ fn events_are_still_found_when_the_label_table_is_full() {
     assert_eq!(count_rows(&database, "label"), 12);
     let query = TestQuery { label: "11\nagent", ..ANY };
     assert_eq!(read_by_arrival(&database, 0, &query), Vec::from_iter([11].into_iter().chain(13..=40).map(Some)));
-    assert_eq!(database.count_matching_events(&database.session("s").unwrap().unwrap(), &query), Ok(None));
+    assert_eq!(
+        database.reader().count_matching_events(&database.reader().session("s").unwrap().unwrap(), &query),
+        Ok(None)
+    );
 }
 
 #[test]
@@ -117,7 +120,7 @@ fn a_search_for_losses_skips_the_tombstones_that_it_does_not_need() {
     database.connection.execute("UPDATE name SET name = CAST(X'ff' AS TEXT) WHERE id % 5 > 0", []).unwrap();
     let count = |prefix| {
         let mut count = 0;
-        let result = database.visit_sessions_with_losses(0, &TestQuery { prefix, ..ANY }, &mut |_| {
+        let result = database.reader().visit_sessions_with_losses(0, &TestQuery { prefix, ..ANY }, &mut |_| {
             count += 1;
             Ok(true)
         });

@@ -31,7 +31,8 @@ fn unpack_released_database_fixture(change: &str) -> TemporaryDirectory {
 }
 
 fn comparable_database_contents(database: &HistoryDatabase) -> impl PartialEq + std::fmt::Debug + use<> {
-    let read = |name| (database.session(name), read_by_position(database, name, ScanOrder::After, &AllEventsQuery));
+    let read =
+        |name| (database.reader().session(name), read_by_position(database, name, ScanOrder::After, &AllEventsQuery));
     let sessions = ["long", "unordered", "newest"].map(read);
     (
         database.arrival_bounds(),

@@ -110,12 +110,12 @@ fn read_by_position(
     order: fn(Option<IndexKey>) -> ScanOrder,
     query: &dyn IndexQuery,
 ) -> Vec<Option<u64>> {
-    let session = database.session(name).unwrap().unwrap();
+    let session = database.reader().session(name).unwrap().unwrap();
     let mut found = Vec::new();
     let mut last = None;
 
     loop {
-        let is_finished = database.visit_session_events(&session, order(last), query, &mut |item, text| {
+        let is_finished = database.reader().visit_session_events(&session, order(last), query, &mut |item, text| {
             let key = match item {
                 ScannedEntry::Wanted(place) => {
                     found.push(matches!(text, StoredText::Intact(..)).then_some(place.arrival));
@@ -136,7 +136,7 @@ fn read_by_position(
 fn read_by_arrival(database: &HistoryDatabase, mut after: u64, query: &dyn IndexQuery) -> Vec<Option<u64>> {
     let mut found = Vec::new();
     loop {
-        let is_finished = database.scan_events_by_arrival(after, query, &mut |event| {
+        let is_finished = database.reader().scan_events_by_arrival(after, query, &mut |event| {
             let item;
             (after, item) = match event {
                 ScannedEvent::Wanted(_, place, StoredText::Intact(..)) => (place.arrival, Some(Some(place.arrival))),
@@ -160,7 +160,7 @@ fn list_sessions(database: &HistoryDatabase, query: &dyn IndexQuery) -> Vec<(u64
     let mut next = Some(u64::MAX);
     while let Some(before) = next {
         let part;
-        (part, next) = database.latest_sessions(before, 2, query).unwrap();
+        (part, next) = database.reader().latest_sessions(before, 2, query).unwrap();
         found.extend(part);
     }
     found
@@ -200,7 +200,7 @@ fn a_lower_size_limit_shrinks_the_file() {
     drop(database);
     let mut database = open_database(&directory, RetentionLimits { bytes: 1 << 20, ..LIMITS }).unwrap();
     database.enforce_limits(0).unwrap();
-    assert_eq!(database.session("s").unwrap().unwrap().highest, (0, 399));
+    assert_eq!(database.reader().session("s").unwrap().unwrap().highest, (0, 399));
     database.truncate_wal().unwrap();
     assert!(directory.concatenated_file_bytes().len() <= 1 << 20);
 }
@@ -231,7 +231,7 @@ fn session_lists_with_long_names_return_short_pages_that_can_be_continued() {
     while database.run_idle_maintenance().unwrap() {}
     let mut listed = vec![u64::MAX];
     while listed.len() <= 16 {
-        let part = database.latest_sessions(listed[listed.len() - 1], 100, &AllEventsQuery).unwrap().0;
+        let part = database.reader().latest_sessions(listed[listed.len() - 1], 100, &AllEventsQuery).unwrap().0;
         assert!((1..=9).contains(&part.len()));
         listed.extend(part.iter().map(|(arrival, _)| arrival));
     }

@@ -82,7 +82,7 @@ impl HistoryModel {
     }
 
     fn check_session(&self, database: &HistoryDatabase, name: &str, query: &TestQuery) {
-        let Some(session) = database.session(name).unwrap() else {
+        let Some(session) = database.reader().session(name).unwrap() else {
             return assert_eq!(self.session_events(name).count(), 0);
         };
         let (lost, kept): (Vec<_>, Vec<_>) = self.session_events(name).partition(|event| event.key.1 <= self.removed);
@@ -90,13 +90,13 @@ impl HistoryModel {
         assert_eq!(session.removed, lost.iter().map(|event| (event.key.0, !event.is_sequenced)).max());
         assert_eq!(session.removed_arrival, lost.last().map_or(0, |event| event.key.1));
         let earliest = kept.iter().filter(|event| event.is_sequenced).map(|event| event.key.0).min();
-        assert_eq!(database.earliest_position(&session), Ok(earliest));
-        assert_eq!(database.count_matching_events(&session, &AllEventsQuery), Ok(Some(kept.len() as u64)));
+        assert_eq!(database.reader().earliest_position(&session), Ok(earliest));
+        assert_eq!(database.reader().count_matching_events(&session, &AllEventsQuery), Ok(Some(kept.len() as u64)));
         let mut keys: Vec<_> =
             self.matching_events(query).iter().filter(|event| event.session == name).map(|event| event.key).collect();
         keys.sort_unstable();
         let mut expected: Vec<u64> = keys.iter().map(|key| key.1).collect();
-        let count = database.count_matching_events(&session, query).unwrap();
+        let count = database.reader().count_matching_events(&session, query).unwrap();
         for order in [ScanOrder::After, ScanOrder::Before] {
             let found: Vec<u64> =
                 read_by_position(database, name, order, query).into_iter().map(Option::unwrap).collect();
@@ -139,7 +139,7 @@ impl HistoryModel {
             losers.push(session.name.to_string());
             Ok(true)
         };
-        database.visit_sessions_with_losses(after, query, &mut collect).unwrap();
+        database.reader().visit_sessions_with_losses(after, query, &mut collect).unwrap();
         losers.sort();
         let has_lost = |name| self.session_events(name).any(|event| event.key.1 > after && event.key.1 <= self.removed);
         assert_eq!(
@@ -158,7 +158,7 @@ impl HistoryModel {
         let mut search = None;
         for number in now_ms as usize.. {
             let rank = walked.last().map_or(0, |(rank, _)| *rank);
-            search = database.oldest_sessions(rank, search, &mut queue, query).unwrap();
+            search = database.reader().oldest_sessions(rank, search, &mut queue, query).unwrap();
             match search {
                 None if queue.is_empty() => break,
                 None => walked.extend(queue.drain(..).rev()),

@@ -25,7 +25,7 @@ fn an_erasure_is_atomic_and_continues_after_a_crash_at_every_step() {
         drop(database);
         database = open_database(&directory, LIMITS).unwrap();
         assert_eq!(
-            (database.session("secret-name"), &read_by_arrival(&database, 0, &AllEventsQuery)),
+            (database.reader().session("secret-name"), &read_by_arrival(&database, 0, &AllEventsQuery)),
             (Ok(None), &kept)
         );
         append_event(&mut database, &format!("new-{}", kept.len()), 0, "{}", 0).unwrap();
@@ -102,8 +102,8 @@ fn the_oldest_tombstones_are_forgotten_beyond_their_limit() {
         database.enforce_limits(now_ms + 10_000).unwrap();
         database.discard_memory_state();
     }
-    assert_eq!((database.arrival_bounds().forgotten, database.session(&name(8))), (8, Ok(None)));
-    let kept = database.session(&name(9)).unwrap().unwrap();
+    assert_eq!((database.arrival_bounds().forgotten, database.reader().session(&name(8))), (8, Ok(None)));
+    let kept = database.reader().session(&name(9)).unwrap().unwrap();
     assert_eq!((kept.highest, kept.removed_arrival), ((0, 7), 9));
 }
 

@@ -27,7 +27,7 @@ fn a_rollback_restores_the_index_and_keeps_unreported_damage() {
     let mut database = damaged_database("UPDATE event_1 SET json = X'7b7d' WHERE arrival = 2");
     append_event(&mut database, "s", 4, "abc", 0).unwrap();
     let contents = |database: &HistoryDatabase| {
-        (database.arrival_bounds(), database.session("s"), read_by_arrival(database, 0, &ANY))
+        (database.arrival_bounds(), database.reader().session("s"), read_by_arrival(database, 0, &ANY))
     };
     let before = contents(&database);
 
