@@ -347,3 +347,31 @@ fn a_question_expires_at_its_deadline_or_when_its_agent_restarts() {
         page.reload();
     }
 }
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_restart_explains_a_question_that_the_list_has_already_dropped() {
+    let (relay, mut page) = open_session_page();
+    let mut agent = Agent::connect(&relay, ACCEPTS_ALL, 0);
+    agent.emit_event("attention.requested", ("id", "first"), permission_data("before the restart"));
+    wait_for_enabled_button_count(&mut page, 2);
+    // The page trusts a live request for a while, so the question must come from the list.
+    page.reload();
+    wait_for_enabled_button_count(&mut page, 2);
+
+    // An empty list imitates one that overtakes the new epoch's event. Any outcome makes the page read it.
+    page.evaluate_js(
+        "{ const realFetch = window.fetch;
+           window.fetch = async (url, options) => {
+             const response = await realFetch(url, options);
+             if (!String(url).includes('/questions')) return response;
+             return Response.json({ ...await response.json(), questions: [] });
+           } } 0",
+    );
+    agent.emit_event("attention.resolved", ("subject", "another"), json!({}));
+    wait_for_enabled_button_count(&mut page, 0);
+
+    relay.publish(&[event("s1", 0).epoch(1).kind("progress.status").build()]);
+
+    page.wait_for_text(".question .status", "expired, because its agent restarted");
+}

@@ -57,11 +57,12 @@ export async function recallClosed({ client, sessions, reader }, link, signal) {
 /** Returns an unlisted question. It is pending unless the events say how it ended. @param {AepEvent[]} events @param {number} epoch */
 function pastQuestion([request, ...later], epoch) {
   const past = new Questions();
+  past.noteEpoch(epoch);
   const question = past.add(questionOf(request));
   for (const event of later) past.noteEnding(event);
 
   if (question.ending && !question.closed) past.close(question);
-  past.expire(epoch);
+  past.expire();
   return { ...question, isPending: true };
 }
 

@@ -320,10 +320,10 @@ export class Questions {
     this.open = this.open.filter((other) => other !== question);
   }
 
-  /** Closes the questions that have expired. @param {number} epoch */
-  expire(epoch) {
+  /** Closes the questions that have expired. */
+  expire() {
     this.open = this.open.filter((question) => {
-      const closed = question.event && expiryOf(question.event, epoch);
+      const closed = question.event && expiryOf(question.event, this.epoch);
       if (closed) Object.assign(question, { closed, isExpired: true });
       return !question.closed;
     });

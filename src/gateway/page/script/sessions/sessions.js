@@ -46,7 +46,6 @@ export class Session {
   /** The first prompt. @type {Position & {text: string} | undefined} */
   prompt;
   work = new Activity();
-  epoch = 0;
   /** The highest position among the events that the page has seen. @type {Position | undefined} */
   position;
   firstMs = Infinity;
@@ -63,6 +62,10 @@ export class Session {
     this.roster = roster;
   }
 
+  get epoch() {
+    return this.questions.epoch;
+  }
+
   /** @param {AepEvent} event */
   apply(event) {
     const { type, data, epoch, seq, ms } = event;
@@ -71,7 +74,6 @@ export class Session {
     const text = (/** @type {unknown} */ value) => asText(value)?.slice(0, 300).trim() ?? "";
     if (ms >= this.lastMs) [this.lastMs, this.agent, this.machine] = [ms, event.agent, machineOf(text(event.attributes.source))];
     this.firstMs = Math.min(this.firstMs, ms);
-    this.epoch = Math.max(this.epoch, epoch);
     this.questions.noteEpoch(epoch);
     if (!this.position || comparePositions(this.position, event) < 0) this.position = { epoch, seq };
     if (type === "session.started") {
@@ -191,7 +193,7 @@ export class SessionList {
   waiting() {
     const waiting = [];
     for (const session of this.byName.values()) {
-      if (session.questions.open.length) session.questions.expire(session.epoch);
+      if (session.questions.open.length) session.questions.expire();
       if (session.isWaiting) waiting.push(session);
     }
     return waiting;
