@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
+use std::time::Duration;
 
 use memchr::memmem;
 
@@ -59,6 +60,30 @@ fn a_lagging_replica_does_not_shorten_the_replay_of_a_session_that_the_index_has
     assert_eq!(replay_events_and_notices(&relay, &resume_after_param(&["night"], 0)), night[1..]);
 }
 
+#[test]
+#[ignore = "needs nats-server 2.12"]
+fn a_record_that_a_replica_delivers_late_is_not_reported_as_lost() {
+    static IS_LATE: AtomicBool = AtomicBool::new(false);
+    let (servers, _routes) = Nats::start_cluster();
+    let (relay, _proxy) = start_relay_behind(&servers[0], |bytes| {
+        hide_pending_records(bytes);
+        if IS_LATE.load(Ordering::SeqCst) && memmem::find(bytes, b"CONSUMER.MSG.NEXT").is_some() {
+            thread::sleep(Duration::from_millis(600));
+        }
+    });
+    relay.publish(&events("earlier", 0..1));
+    let cursor = CursorStream::open_at_now(&relay, "{}").cursor;
+    let (dropped, mut indexed) = overfill_index(&relay);
+    // The index still has this session, but the relay's memory does not.
+    indexed.retain(|event| event.contains(r#""s1500""#));
+    IS_LATE.store(true, Ordering::SeqCst);
+
+    for (filter, expected) in [(r#"{"session":"s1500"}"#, indexed), (r#"{"session":"night"}"#, dropped)] {
+        let replay = CursorStream::resume(&relay, filter, &cursor).read_replay();
+        assert_eq!(replay, expected_replay(&[], &expected), "{filter}");
+    }
+}
+
 /// Publishes enough new sessions for the index to drop all earlier ones.
 fn drop_indexed_sessions(relay: &Relay, prefix: &str) {
     let others = Vec::from_iter((0..2000).flat_map(|number| events(&format!("{prefix}{number}"), 0..1)));
@@ -82,6 +107,11 @@ fn a_session_that_returns_to_the_index_and_is_dropped_again_is_replayed_to_its_n
 
         assert_eq!(replay, expected_replay(&[], &night[1..=seq]));
     }
+
+    // An erasure moves the end too. Another filter needs a new read.
+    assert_eq!(relay.request("DELETE", "/history?session=night", &[], b"").json()["erased"], true);
+    let replay = CursorStream::resume(&relay, r#"{"session":["night","day"]}"#, &cursor).read_replay();
+    assert_eq!(replay, expected_replay(&[], &[]));
 }
 
 #[test]
@@ -92,8 +122,7 @@ fn cursors_in_a_dropped_session_share_one_search_for_its_end_and_read_no_earlier
     let (servers, _routes) = Nats::start_cluster();
     let (relay, _proxy) = start_relay_behind(&servers[0], |bytes| {
         let contains = |text: &str| memmem::find(bytes, text.as_bytes()).is_some();
-        SEARCHES
-            .fetch_add((contains("CONSUMER.CREATE") && contains(r#""headers_only":true"#)).into(), Ordering::SeqCst);
+        SEARCHES.fetch_add(contains(r#""headers_only":true"#).into(), Ordering::SeqCst);
         EARLIER_EVENTS.fetch_add(contains("before the cursors").into(), Ordering::SeqCst);
     });
 
@@ -110,13 +139,15 @@ fn cursors_in_a_dropped_session_share_one_search_for_its_end_and_read_no_earlier
     assert_ne!(EARLIER_EVENTS.swap(0, Ordering::SeqCst), 0);
 
     // The later cursor goes first, so that its cached window cannot serve the earlier one.
+    let mut has_searched = Vec::new();
     for (seq, cursor) in cursors.into_iter().rev() {
         let replay = CursorStream::resume(&relay, r#"{"session":"night"}"#, &cursor).read_replay();
         assert_eq!(replay, expected_replay(&[], &night[seq..]));
+        has_searched.push(SEARCHES.swap(0, Ordering::SeqCst) > 0);
     }
 
     assert_eq!(EARLIER_EVENTS.load(Ordering::SeqCst), 0);
-    assert_eq!(SEARCHES.load(Ordering::SeqCst), 1);
+    assert_eq!(has_searched, [true, false]);
 }
 
 #[test]

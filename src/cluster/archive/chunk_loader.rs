@@ -259,8 +259,8 @@ impl<'a> ChunkLoader<'a> {
         events.retain(|event| event.key.arrival() <= *until);
     }
 
-    /// Returns whether the chunk may need records of a dropped session that a lagging replica lacks.
-    fn is_end_known_only_to_leader(&self, name: &str) -> bool {
+    /// Returns whether the chunk may need records of a dropped session from a replicated stream, where a server can lag.
+    fn may_need_dropped_session_from_replica(&self, name: &str) -> bool {
         let catalog = self.context.catalog();
         self.context.stream.is_replicated()
             && catalog.session(name).is_none()
@@ -277,10 +277,10 @@ impl<'a> ChunkLoader<'a> {
         let end = numbering.sequence_of_arrival(self.chunk.until);
         let topic = name.map(|name| RecordTopic::for_session(name));
 
-        let needs_leader = name.is_some_and(|name| self.is_end_known_only_to_leader(name));
+        let is_dropped = name.is_some_and(|name| self.may_need_dropped_session_from_replica(name));
         let newest = match topic {
-            // A reader that begins at the first record can compare its own count with the leader's instead.
-            Some(topic) if needs_leader && first > 1 => {
+            // The leader's count of records shows the end only to a reader that begins at the first record.
+            Some(topic) if is_dropped && first > 1 => {
                 Some(context.dropped_session_ends.find(context, topic, self.chunk.until).await?)
             }
             _ => name.and_then(|name| Some(context.catalog().session(name)?.last_arrival())),
@@ -303,13 +303,14 @@ impl<'a> ChunkLoader<'a> {
         let mut next = first;
         let mut is_done = false;
         while !is_done {
-            let stored = match name {
-                Some(_) if needs_leader && first == 1 => {
-                    context.stream.next_record_of_whole_subject(&mut reader, &subject).await?
-                }
-                Some(_) => reader.next_stored_record(Some(next) <= last && is_retained()).await?,
+            let stored = match (name, last) {
                 // A heartbeat soon follows any record.
-                None => Some(reader.next_record().await?),
+                (None, _) => Some(reader.next_record().await?),
+                (_, None) if is_dropped => context.stream.next_record_of_whole_subject(&mut reader, &subject).await?,
+                (_, Some(last)) if next <= last && is_retained() => {
+                    context.stream.next_expected_record(&mut reader, &subject, next..=last).await?
+                }
+                _ => reader.next_stored_record().await?,
             };
             let Some(stored) = stored else {
                 is_done = true;

@@ -121,7 +121,7 @@ pub(super) async fn read_ahead(context: &ClusterContext) -> Result<(), String> {
     let start = context.erasures().last_note_sequence() + 1;
     let mut reader = context.stream.open_reader(start, RecordTopic::Erasures.subject(&context.settings.name)).await?;
 
-    while let Some(stored) = reader.next_stored_record(false).await? {
+    while let Some(stored) = reader.next_stored_record().await? {
         log_if_new_note(context, &stored);
     }
 

@@ -3,6 +3,7 @@
 //! This module sends the pull requests itself. The client's message stream cannot pass a record that is larger than its
 //! byte limit, and it needs the permission for `CONSUMER.INFO` after each reconnect.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use async_nats::jetstream;
@@ -19,8 +20,8 @@ use crate::cluster::record::RecordTopic;
 
 /// How long a reader waits for a record. Heartbeats arrive every second, so a longer silence means a broken consumer.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a reader waits for an expected record that its NATS server does not have, because a replica can lag.
-const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a reader waits for an expected record that its NATS server lacks, before it checks that the record exists.
+const REPLICA_TIMEOUT: Duration = Duration::from_millis(100);
 /// The bytes that one pull asks for. A larger record gets a pull to itself, and enlarges that reader's later ones.
 const PULL_BYTES: usize = 3 << 20;
 /// Records per pull if the server limits their number. Such pulls have no byte limit, so this limits the memory.
@@ -145,6 +146,36 @@ impl NatsStream {
         reader.next_record().await.map(Some)
     }
 
+    /// Returns the next record for a reader of `subject` that expects one with a sequence number in `expected`.
+    ///
+    /// Returns `None` only if the leader has no such record either. A replica that keeps lagging causes an error.
+    pub(in crate::cluster) async fn next_expected_record(
+        &self,
+        reader: &mut StreamReader,
+        subject: &str,
+        expected: RangeInclusive<u64>,
+    ) -> Result<Option<StoredRecord>, String> {
+        if let Some(stored) = reader.next_stored_record().await? {
+            return Ok(Some(stored));
+        }
+
+        // These two checks spare most reads the search below.
+        if self.count_records_on_leader(subject).await? == 0 {
+            return Ok(None);
+        }
+        if let Ok(stored) = timeout(REPLICA_TIMEOUT, reader.next_record()).await {
+            return stored.map(Some);
+        }
+
+        reader.release_consumer().await;
+        if self.find_last_sequence(subject, *expected.end()).await? < Some(*expected.start()) {
+            return Ok(None);
+        }
+
+        *reader = self.open_reader(*expected.start(), subject.to_owned()).await?;
+        reader.next_record().await.map(Some)
+    }
+
     /// Returns the sequence number of a subject's last record up to `end`, by reading the headers of all its records.
     ///
     /// `STREAM.MSG.GET` would need only one request, but its reply can exceed `max_payload` and disconnect a leaf node.
@@ -195,13 +226,9 @@ impl StreamReader {
         })
     }
 
-    /// Returns the next record, or `None` if NATS has no further one. `is_expected` means that one has been stored.
-    pub(in crate::cluster) async fn next_stored_record(
-        &mut self,
-        is_expected: bool,
-    ) -> Result<Option<StoredRecord>, String> {
+    /// Returns the next record, or `None` if the reader's NATS server has no further one.
+    pub(in crate::cluster) async fn next_stored_record(&mut self) -> Result<Option<StoredRecord>, String> {
         match self.pending {
-            0 if is_expected => timeout(REPLICA_TIMEOUT, self.next_record()).await.ok().transpose(),
             0 => Ok(None),
             _ => self.next_record().await.map(Some),
         }
@@ -268,6 +295,10 @@ impl StreamReader {
 
     /// Deletes the consumer and waits for that, so that the next reader does not exceed the account's `max_consumers`.
     pub(in crate::cluster) async fn close(mut self) {
+        self.release_consumer().await;
+    }
+
+    async fn release_consumer(&mut self) {
         if let Some(consumer) = self.consumer.take() {
             delete_consumer(self.jetstream.clone(), consumer).await;
         }
