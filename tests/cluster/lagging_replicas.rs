@@ -68,7 +68,7 @@ fn a_record_that_a_replica_delivers_late_is_not_reported_as_lost() {
     let (relay, _proxy) = start_relay_behind(&servers[0], |bytes| {
         hide_pending_records(bytes);
         if IS_LATE.load(Ordering::SeqCst) && memmem::find(bytes, b"CONSUMER.MSG.NEXT").is_some() {
-            thread::sleep(Duration::from_millis(600));
+            thread::sleep(Duration::from_millis(700));
         }
     });
     relay.publish(&events("earlier", 0..1));

@@ -86,9 +86,10 @@ async fn read_chunk(context: &ClusterContext, request: &ChunkRequest) -> Result<
     let mut overtaken = 0;
     // The latest erasure note before the previous read that found a loss.
     let mut quiet_since = None;
+    let confirmed_losses = &mut HashSet::new();
     let chunk = loop {
         let last_note = context.erasures().last_purge_sequence();
-        let result = ChunkLoader::new(context, parser, request).read_unique_events().await;
+        let result = ChunkLoader::new(context, parser, request, confirmed_losses).read_unique_events().await;
 
         if result.as_ref().is_ok_and(|chunk| !chunk.holes.is_empty()) {
             let _loss_is_reported_instead = erasure::read_ahead(context).await;
@@ -165,6 +166,8 @@ struct ChunkLoader<'a> {
     context: &'a ClusterContext,
     parser: &'a mut Parser,
     request: &'a ChunkRequest,
+    /// The first and last sequence numbers of expected records that the leader lacks. Later attempts do not ask again.
+    confirmed_losses: &'a mut HashSet<(u64, u64)>,
     numbering: StreamNumbering,
     is_part: bool,
     /// The sessions of a batch that have shown no loss, each with the sequence number of its newest record until that
@@ -179,7 +182,12 @@ struct ChunkLoader<'a> {
 }
 
 impl<'a> ChunkLoader<'a> {
-    fn new(context: &'a ClusterContext, parser: &'a mut Parser, request: &'a ChunkRequest) -> Self {
+    fn new(
+        context: &'a ClusterContext,
+        parser: &'a mut Parser,
+        request: &'a ChunkRequest,
+        confirmed_losses: &'a mut HashSet<(u64, u64)>,
+    ) -> Self {
         let catalog = context.catalog();
         let is_part = !matches!(request.key.0, ChunkKind::Window(_));
         let bytes_max = if is_part { catalog.bytes_max() } else { WINDOW_BYTES_MAX.min(catalog.bytes_max() / 4) };
@@ -189,6 +197,7 @@ impl<'a> ChunkLoader<'a> {
             context,
             parser,
             request,
+            confirmed_losses,
             numbering: catalog.stream_numbering(),
             is_part,
             topics: None,
@@ -307,8 +316,12 @@ impl<'a> ChunkLoader<'a> {
                 // A heartbeat soon follows any record.
                 (None, _) => Some(reader.next_record().await?),
                 (_, None) if is_dropped => context.stream.next_record_of_whole_subject(&mut reader, &subject).await?,
-                (_, Some(last)) if next <= last && is_retained() => {
-                    context.stream.next_expected_record(&mut reader, &subject, next..=last).await?
+                (_, Some(last)) if next <= last && is_retained() && !self.confirmed_losses.contains(&(next, last)) => {
+                    let stored = context.stream.next_expected_record(&mut reader, &subject, next..=last).await?;
+                    if stored.is_none() {
+                        self.confirmed_losses.insert((next, last));
+                    }
+                    stored
                 }
                 _ => reader.next_stored_record().await?,
             };

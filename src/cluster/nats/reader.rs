@@ -21,7 +21,7 @@ use crate::cluster::record::RecordTopic;
 /// How long a reader waits for a record. Heartbeats arrive every second, so a longer silence means a broken consumer.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a reader waits for an expected record that its NATS server lacks, before it checks that the record exists.
-const REPLICA_TIMEOUT: Duration = Duration::from_millis(100);
+const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
 /// The bytes that one pull asks for. A larger record gets a pull to itself, and enlarges that reader's later ones.
 const PULL_BYTES: usize = 3 << 20;
 /// Records per pull if the server limits their number. Such pulls have no byte limit, so this limits the memory.
@@ -148,7 +148,8 @@ impl NatsStream {
 
     /// Returns the next record for a reader of `subject` that expects one with a sequence number in `expected`.
     ///
-    /// Returns `None` only if the leader has no such record either. A replica that keeps lagging causes an error.
+    /// Returns `None` only if the leader has no such record either. The reader must then be closed. A replica that lags
+    /// for longer than [`READ_TIMEOUT`] causes an error.
     pub(in crate::cluster) async fn next_expected_record(
         &self,
         reader: &mut StreamReader,
