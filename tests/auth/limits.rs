@@ -75,6 +75,8 @@ fn a_drain_publishes_an_event_that_the_rate_limit_was_holding_back() {
     let mut stream = server.open_stream(&user_token("bob"), &[]);
     let mut ws = server.open_websocket(&user_token("ann"), "a");
     let held = event("s", 2).build();
+    // A subscriber stays on its core. Otherwise the event could move the connection, and arrive after the signal.
+    ws.subscribe("all", "");
     // Both frames arrive in one read, so the pong shows that the relay has the event.
     ws.send([r#"{"type":"ping"}"#, &held].map(|text| frame_bytes(true, opcode::TEXT, text.as_bytes())).concat());
     assert_eq!(ws.read_json()["type"], "pong");
