@@ -18,11 +18,13 @@ pub(super) enum ProcessLimit {
     Receiving,
     /// A slow consumer was disconnected to free its backlog or its socket buffer.
     Backlog,
+    /// A POST was rejected because too many earlier ones still wait, although their clients have left.
+    AbandonedRequests,
 }
 
 /// One log throttle per [`ProcessLimit`].
 #[derive(Debug, Default)]
-pub(super) struct LimitWarnings([LogThrottle; 4]);
+pub(super) struct LimitWarnings([LogThrottle; 5]);
 
 impl LimitWarnings {
     /// Counts an occurrence, and logs a warning if one is due.
@@ -49,7 +51,16 @@ impl LimitWarnings {
                 warn!(
                     target: LOG_TARGET,
                     times,
-                    "AEP_RECEIVE_BYTES is reached: rejecting large uploads; raise it to accept more at once"
+                    "AEP_RECEIVE_BYTES is reached: rejecting large uploads; check for a stalled disk, or raise it to \
+                     accept more at once"
+                )
+            }
+            ProcessLimit::AbandonedRequests => {
+                warn!(
+                    target: LOG_TARGET,
+                    times,
+                    "AEP_MAX_CONNECTIONS is reached by waiting POSTs whose clients have left: rejecting new POSTs; \
+                     check for a stalled disk or database"
                 )
             }
             ProcessLimit::Backlog => {

@@ -64,6 +64,7 @@ mod receive_buffer;
 pub mod service;
 mod socket;
 mod thread;
+mod waiting_input;
 mod write_queue;
 
 use std::fmt;

@@ -4,7 +4,8 @@
 //! `connections/backpressure.rs`).
 //!
 //! Invariants: whatever is added to a count is subtracted again, so the counts return to 0 when all connections have
-//! closed. A core may see a slightly stale count; every limit tolerates one extra connection per core.
+//! closed and their input is processed.
+//! A core may see a slightly stale count; every limit tolerates one extra connection per core.
 
 use std::panic::RefUnwindSafe;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -24,6 +25,7 @@ use crate::engine::mailbox::wakeup::{WakeCondition, adjust_total_and_check_eased
 use crate::engine::receive_buffer::GrowthBudget;
 use crate::engine::service::{Admits, ConnId, CoreId, GROUPS, Group};
 use crate::engine::socket::proxy_protocol::ProxyPolicy;
+use crate::engine::waiting_input::{InputSource, SourceCounts, WaitingBytes};
 use crate::limits::{BORROWERS_MAX, CORES_MAX, FAVOUR_BYTES_PER_SECOND_MIN, FAVOUR_TIME, Limits, RECEIVE_BYTES_FREE};
 
 /// A core hands new sockets over once it has this many more connections than the least loaded core.
@@ -44,6 +46,9 @@ pub(super) struct ProcessState {
     pub(super) connection_reserve: OnceLock<usize>,
     receiving_bytes: AtomicUsize,
     pub(super) receive_buffers: GrowthBudget,
+    pub(super) waiting_bytes: WaitingBytes,
+    /// The number of waiting POSTs whose connections have ended.
+    pub(super) abandoned_requests: SourceCounts,
     /// The connection that has receive priority, or had it last (`connections/receive_budget.rs`).
     priority_holder: AtomicU64,
     /// The time in milliseconds from which a waiting connection may take over the priority.
@@ -150,6 +155,8 @@ impl ProcessState {
         Self {
             paces: std::array::from_fn(|_| GroupBackpressure::new(&limits)),
             receive_buffers: GrowthBudget::new(limits.receiving_bytes_max),
+            waiting_bytes: WaitingBytes::new(&limits),
+            abandoned_requests: SourceCounts::default(),
             limits,
             loads: inboxes.iter().map(|_| CoreLoad::default()).collect(),
             opening: inboxes.iter().map(|_| OpeningStatus::default()).collect(),
@@ -226,6 +233,13 @@ impl ProcessState {
             load.connections.fetch_add(1, Ordering::Relaxed);
         }
         is_counted
+    }
+
+    /// Returns whether a group must refuse new bodies. The memory budget has one small body per connection, so no more
+    /// POSTs may be abandoned than there can be connections.
+    pub(super) fn has_too_many_abandoned_requests(&self, group: Group) -> bool {
+        let reserve = self.connection_reserve.get().copied().unwrap_or(0);
+        self.abandoned_requests.is_full_for(InputSource::Bodies(group), self.limits.connections_max + reserve)
     }
 
     /// Reverses [`Self::assign_core`] or [`Self::try_take_reserved_connection_slot`].

@@ -82,6 +82,7 @@ use crate::relay::mail::RelayMailQueue;
 use crate::relay::mail_dispatch::cluster::{self, CoreCluster};
 use crate::relay::mail_dispatch::commands::PostedCommands;
 use crate::relay::owner::Owner;
+use crate::relay::replay::large_pages::LARGE_PAGE_POLL_INTERVAL;
 use crate::relay::session_affinity::Affinity;
 use crate::relay::websocket::reserve::{Operator, OperatorTimeouts};
 // Exported for `benches/buffer.rs`.
@@ -143,6 +144,8 @@ pub struct Relay {
     operator_timeouts: OperatorTimeouts,
     /// WebSockets that are not being read because of backpressure.
     parked: Vec<ConnId>,
+    /// When to check whether the owner can continue its paused page reads.
+    paused_reads_check_at: Option<Deadline>,
     /// `None` outside a cluster.
     cluster: Option<Box<CoreCluster>>,
 }
@@ -186,6 +189,7 @@ impl Relay {
             operator_timeouts: OperatorTimeouts::default(),
             parked: Vec::new(),
             principals: ConnMap::default(),
+            paused_reads_check_at: None,
             cluster: None,
             metrics,
             shared,
@@ -258,6 +262,7 @@ impl Relay {
                     return Verdict::Defer;
                 }
                 self.posted_commands.on_request(out.out(), conn, request.is_foreign);
+                out.outbox().count_body_as_waiting(conn, ACTIVITY.group);
                 endpoints::check_publish_request(self.shared.limits.body_bytes_max, request.head)
             }
             // The response begins once the owners have registered the subscription.
@@ -405,6 +410,8 @@ impl Relay {
         self.inflow.begin_iteration();
         self.report_backlog(out.outbox());
         self.resume_parked_websockets(out);
+        self.paused_reads_check_at =
+            self.owner.has_paused_reads().then(|| out.out().now().after(LARGE_PAGE_POLL_INTERVAL));
 
         if self.owner.awaits_commit() || (self.cluster.is_some() && !self.ingest.is_idle()) {
             out.outbox().report_pending_commit();
@@ -507,6 +514,7 @@ impl Protocol for Relay {
         let own = earlier(self.allowances.retry_deadline(), self.fanout.next_deadline());
         let own = earlier(own, self.owner.question_maintenance_deadline());
         let own = earlier(own, self.owner.abandoned_sweep_deadline());
+        let own = earlier(own, self.paused_reads_check_at);
         self.cluster.as_ref().map_or(own, |cluster| earlier(own, cluster.next_deadline()))
     }
 

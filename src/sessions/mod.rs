@@ -479,7 +479,10 @@ impl Leasable for Sessions {
             };
 
         let verdict = match route {
-            SessionRoute::Publish => self.handle_publish_request(conn, request, tenant),
+            SessionRoute::Publish => {
+                out.outbox().count_body_as_waiting(conn, SESSIONS.group);
+                self.handle_publish_request(conn, request, tenant)
+            }
             SessionRoute::Stream => self.handle_stream_request(out, conn, request, tenant),
             SessionRoute::Stats => Ok(match tenant {
                 None => Verdict::Respond(self.stats_response()),

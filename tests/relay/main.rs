@@ -49,6 +49,7 @@ mod memory_accounting;
 mod metrics;
 mod openapi;
 mod opening;
+mod overload;
 mod paused_process;
 mod pipelined_publishing;
 mod query_warnings;

@@ -13,6 +13,8 @@ pub mod dead_connections;
 mod event_builder;
 #[allow(dead_code, reason = "only some suites set the clock")]
 pub mod fake_clock;
+#[allow(dead_code, reason = "only some suites stall a thread")]
+pub mod held_thread;
 pub mod http;
 pub mod port;
 #[allow(dead_code, reason = "only some suites use PostgreSQL")]

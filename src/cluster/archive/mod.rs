@@ -35,6 +35,7 @@ use crate::relay::mail::history::HistoryTarget;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::read_progress::{PageSource, ReplayPhase};
 use crate::relay::mail::replay_page::{Page, PageItem, PageRequest};
+use crate::relay::replay::large_pages::{LARGE_PAGE_POLL_INTERVAL, LargePages};
 use crate::relay::replay::{ReadOutcome, read_page_from_archive};
 use cache::{CACHE_TIME, ChunkCache, PIN_TIME};
 use chunk::ChunkRequest;
@@ -57,6 +58,7 @@ struct StreamArchive {
     jobs: UnboundedReceiver<PageJob>,
     /// The jobs that need a chunk to be loaded.
     waiting: VecDeque<PageJob>,
+    large_pages: LargePages,
 }
 
 /// Answers `jobs` until the channel closes. Each connection has at most one job at a time.
@@ -66,9 +68,18 @@ pub(super) async fn serve_page_jobs(context: Arc<ClusterContext>, jobs: Unbounde
     let search_bytes = bytes_max / 16;
     let cache = ChunkCache::new(bytes_max - search_bytes);
     let searches = SearchTable::new(search_bytes);
-    let mut archive = StreamArchive { context, parser, cache, searches, jobs, waiting: VecDeque::new() };
+    let mut archive = StreamArchive {
+        context,
+        parser,
+        cache,
+        searches,
+        jobs,
+        waiting: VecDeque::new(),
+        large_pages: LargePages::default(),
+    };
 
     loop {
+        archive.wait_for_large_pages().await;
         if archive.cache.evict_to_limit(false)
             && let Some(job) = archive.waiting.pop_front()
         {
@@ -91,6 +102,7 @@ pub(super) async fn serve_page_jobs(context: Arc<ClusterContext>, jobs: Unbounde
         }
 
         for _ in 0..archive.jobs.len() {
+            archive.wait_for_large_pages().await;
             archive.jobs.try_recv().into_iter().for_each(|job| archive.accept_job(job));
             tokio::task::yield_now().await;
         }
@@ -172,10 +184,19 @@ impl StreamArchive {
     async fn serve_cached_jobs_while_awaiting<T>(&mut self, reading: impl Future<Output = T>) -> T {
         let mut reading = std::pin::pin!(reading);
         loop {
+            let is_paused = self.large_pages.is_full(&self.context.shared.limits);
             tokio::select! {
                 result = &mut reading => return result,
-                Some(job) = self.jobs.recv() => self.accept_job(job),
+                Some(job) = self.jobs.recv(), if !is_paused => self.accept_job(job),
+                () = sleep(LARGE_PAGE_POLL_INTERVAL), if is_paused => {}
             }
+        }
+    }
+
+    /// Waits until the cores have delivered enough large pages for another page to be read.
+    async fn wait_for_large_pages(&mut self) {
+        while self.large_pages.is_full(&self.context.shared.limits) {
+            sleep(LARGE_PAGE_POLL_INTERVAL).await;
         }
     }
 
@@ -206,7 +227,8 @@ impl StreamArchive {
         };
 
         match (outcome, store.into_miss_reason()) {
-            (ReadOutcome::Page(page), _) => {
+            (ReadOutcome::Page(mut page), _) => {
+                self.large_pages.count(&mut page, &context.shared.limits);
                 context.send_notice_to_core(owner, RelayNotice::ArchivePage(consumer_core, page))
             }
             (ReadOutcome::Reconnect(requester), _) => {

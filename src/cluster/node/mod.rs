@@ -39,8 +39,9 @@ use crate::base::time::whole_ms;
 use crate::engine::service::{ConnId, CoreId};
 use crate::relay::error::ErrorCode;
 use crate::relay::event::Parser;
+use crate::relay::mail::byte_count::ByteCharge;
 use crate::relay::mail::cluster::{
-    ByteCharge, ClaimDetails, ClusterMail, ClusterRequest, FeedItem, ReadFence, RosterQuery, StreamPageRequest,
+    ClaimDetails, ClusterMail, ClusterRequest, FeedItem, ReadFence, RosterQuery, StreamPageRequest,
 };
 use crate::relay::mail::{BatchReceipt, OwnerBatch};
 use claim_sync::{ClaimChange, ClaimantUpdates};

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use crate::base::time::Now;
 use crate::engine::connection::upload_timer::UploadTimer;
-use crate::engine::service::{HttpError, Terms};
+use crate::engine::service::{Group, HttpError, Terms};
 use crate::limits::{DISCARD_BYTES_MAX, RECEIVE_BYTES_FREE};
 use crate::ops::metrics::{Endpoint, RouteLabel};
 use crate::wire::Decoded;
@@ -83,6 +83,10 @@ struct Exchange {
     passed_on: bool,
     /// An interim response has been sent, to find out whether the client has left.
     is_probed: bool,
+    /// The start of the status line has been sent, for the same purpose.
+    has_begun_status_line: bool,
+    /// The group whose waiting input includes the body.
+    body_group: Option<Group>,
     /// When the body was complete, for the publish latency metric.
     read_at: Option<Duration>,
 }
@@ -96,6 +100,8 @@ struct IncomingBody {
     bytes_max: usize,
     tag: u32,
     upload: UploadTimer,
+    /// The declared length is at most [`RECEIVE_BYTES_FREE`].
+    is_short: bool,
 }
 
 /// The result of one decoding step.
@@ -206,6 +212,35 @@ impl Http {
         exchange.to.version == Version::Http11 && !std::mem::replace(&mut exchange.is_probed, true)
     }
 
+    pub(in crate::engine) const fn has_begun_status_line(&self) -> bool {
+        matches!(&self.state, HttpState::Answer(Exchange { has_begun_status_line: true, .. }))
+    }
+
+    pub(in crate::engine) const fn mark_status_line_begun(&mut self) {
+        if let HttpState::Answer(exchange) = &mut self.state {
+            exchange.has_begun_status_line = true;
+        }
+    }
+
+    pub(in crate::engine) const fn set_body_group(&mut self, group: Group) {
+        if let HttpState::Answer(exchange) = &mut self.state {
+            exchange.body_group = Some(group);
+        }
+    }
+
+    /// Returns the group that the service has named for the current request's body.
+    pub(in crate::engine) const fn body_group(&self) -> Option<Group> {
+        match &self.state {
+            HttpState::Answer(exchange) | HttpState::Body(IncomingBody { exchange, .. }) => exchange.body_group,
+            _ => None,
+        }
+    }
+
+    /// Returns [`Http::body_group`] if the body is complete and has no response yet.
+    pub(in crate::engine) fn waiting_body_group(&self) -> Option<Group> {
+        self.body_completed_at().and(self.body_group())
+    }
+
     /// Records when the current request's body was complete.
     pub(in crate::engine) fn record_body_complete(&mut self, now: Duration) {
         if let HttpState::Answer(exchange) = &mut self.state {
@@ -257,6 +292,7 @@ impl Http {
             bytes_max,
             tag,
             upload: UploadTimer::new(now, time),
+            is_short: matches!(unread, Framing::Length(length) if length <= RECEIVE_BYTES_FREE as u64),
         });
         Ok(ask)
     }
@@ -341,6 +377,10 @@ impl Http {
         matches!(&self.state, HttpState::Body(body) if body.exchange.gzip)
     }
 
+    pub(in crate::engine) const fn is_receiving_short_gzip_body(&self) -> bool {
+        matches!(&self.state, HttpState::Body(body) if body.exchange.gzip && body.is_short)
+    }
+
     fn enter_awaiting_response_state(&mut self) {
         self.state = HttpState::Answer(match std::mem::take(&mut self.state) {
             HttpState::Answer(exchange) => exchange,
@@ -422,6 +462,8 @@ impl Exchange {
             terms: None,
             passed_on: false,
             is_probed: false,
+            has_begun_status_line: false,
+            body_group: None,
             read_at: None,
         }
     }
@@ -437,6 +479,8 @@ impl Exchange {
             terms: None,
             passed_on: false,
             is_probed: false,
+            has_begun_status_line: false,
+            body_group: None,
             read_at: None,
         }
     }

@@ -8,7 +8,7 @@
 pub(in crate::engine) enum WorkList {
     /// Input can be processed.
     Input = 1,
-    /// Input waits for the receive budget.
+    /// Input waits for the receive budget, or for its protocol to process earlier input.
     Starved = 2,
     /// Output is queued, and the socket may accept it.
     Flush = 4,

@@ -30,6 +30,7 @@ use crate::engine::receive_buffer::ReceiveBuffer;
 use crate::engine::service::Group;
 use crate::engine::service::audience_size::AudienceSize;
 use crate::engine::socket::Socket;
+use crate::engine::waiting_input::InputSource;
 use crate::engine::write_queue::WriteQueue;
 use crate::limits::{Limits, RECEIVE_BYTES_FREE};
 use crate::ops::metrics::ConnectionKind;
@@ -167,6 +168,15 @@ impl Connection {
         }
     }
 
+    /// Returns the source that the current body or message will count for while it waits, if it will count.
+    pub(in crate::engine) fn input_source(&self) -> Option<InputSource> {
+        match &self.protocol {
+            ProtocolState::Http(protocol) => protocol.body_group().map(InputSource::Bodies),
+            ProtocolState::WebSocket(protocol) => Some(InputSource::Messages(protocol.backpressure_group())),
+            ProtocolState::EventStream(_) => None,
+        }
+    }
+
     pub(in crate::engine) fn queue_bytes_max(&self, limits: &Limits) -> usize {
         match &self.protocol {
             ProtocolState::WebSocket(protocol) => protocol.rules().queue_bytes_max,
@@ -245,9 +255,6 @@ impl Connection {
         let leftover = self.leftover.as_ref().map_or(0, |leftover| leftover.held_bytes());
         let protocol = match &self.protocol {
             ProtocolState::Http(protocol) => protocol.body_memory_bytes(),
-            ProtocolState::WebSocket(protocol) if self.flags.parked => {
-                protocol.held_bytes() + protocol.paused_message_bytes()
-            }
             ProtocolState::WebSocket(protocol) => protocol.held_bytes(),
             ProtocolState::EventStream(_) => 0,
         };

@@ -69,6 +69,11 @@ impl UploadTimer {
         self.waits_until.get_or_insert(now.after(time));
     }
 
+    /// Lets a wait for memory last at least until `until`, if one is in progress.
+    pub(in crate::engine) fn extend_memory_wait(&mut self, until: Deadline) {
+        self.waits_until = self.waits_until.map(|current| current.max(until));
+    }
+
     /// Records that the upload is read beyond the receive budget.
     pub(in crate::engine) fn on_read_over_budget(&mut self, now: Now) {
         self.borrow_check_at.get_or_insert(now.after(FAVOUR_TIME));

@@ -31,8 +31,6 @@ pub(in crate::engine) struct WebSocket {
     decoder: MessageDecoder,
     /// The timer of the incomplete message.
     upload: Option<Box<UploadTimer>>,
-    /// The size of the message that paused this connection. The service still holds that message.
-    parked_bytes: u32,
     state: WebSocketState,
     /// The peer's last activity.
     active_at: Now,
@@ -116,7 +114,6 @@ impl WebSocket {
             decoder: MessageDecoder::new(bytes_max, first_bytes_max, rules.fragments_max as usize),
             rules,
             upload: None,
-            parked_bytes: 0,
             state: WebSocketState::Open,
             active_at: now,
             pinged_at: now,
@@ -246,14 +243,6 @@ impl WebSocket {
     /// Returns the memory held for an incomplete message.
     pub(in crate::engine) fn held_bytes(&self) -> usize {
         self.decoder.held_bytes()
-    }
-
-    pub(in crate::engine) fn set_paused_message_bytes(&mut self, message_bytes: usize) {
-        self.parked_bytes = u32::try_from(message_bytes).unwrap_or(u32::MAX);
-    }
-
-    pub(in crate::engine) const fn paused_message_bytes(&self) -> usize {
-        self.parked_bytes as usize
     }
 
     /// Returns the bytes received of the current message.

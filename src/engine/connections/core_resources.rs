@@ -10,6 +10,7 @@ use crate::base::timer_wheel::TimerWheel;
 use crate::engine::clock::Clock;
 use crate::engine::connection::Connection;
 use crate::engine::connection::http::ResponseMetadata;
+use crate::engine::connections::input_charges::InputCharges;
 use crate::engine::connections::log::ConnectionLog;
 use crate::engine::connections::output::{CompressedOutput, Output};
 use crate::engine::connections::publish_ordering::state::OpeningOrder;
@@ -35,6 +36,7 @@ pub(in crate::engine) struct CoreResources {
     pub(in crate::engine) wheel: TimerWheel<ConnId, TIMER_TICK_MS>,
     pub(in crate::engine) output: Output,
     pub(in crate::engine) spare: SpareBuffers,
+    pub(in crate::engine) input_charges: InputCharges,
     pub(in crate::engine) socket_budget: SocketBudget,
     pub(in crate::engine) compression: CompressedOutput,
     /// Whether the write delay in `core_settings` is above zero. Every delivery checks this.

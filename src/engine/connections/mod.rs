@@ -6,18 +6,21 @@
 //!
 //! Invariant: code that changes what a connection waits for or has to write also updates its lists and its timer.
 
+mod abandoned_requests;
 pub(super) mod backpressure;
 mod close;
 pub(super) mod core_resources;
 pub(super) mod flush;
 mod flush_latency;
+pub(super) mod input_charges;
 pub(super) mod log;
 mod message_queueing;
 mod migration;
 pub(super) mod outbox;
 pub(super) mod output;
+mod paused_uploads;
 pub(super) mod publish_ordering;
-mod receive_budget;
+pub(super) mod receive_budget;
 mod receive_buffer_scan;
 pub(super) mod responses;
 pub(super) mod socket_budget;
@@ -112,6 +115,16 @@ impl Connections {
         conn.receive_buffer.return_growth_to_budget(&resources.process.receive_buffers);
         self.account_for_closing_socket(&mut conn, resources);
         resources.process.release_upload_priority(resources.global_conn_id(id), resources.clock.now());
+
+        match &conn.protocol {
+            ProtocolState::Http(http) => {
+                if let Some(group) = http.waiting_body_group() {
+                    resources.input_charges.on_request_abandoned(id, group);
+                }
+            }
+            ProtocolState::WebSocket(_) => resources.input_charges.on_websocket_ended(id),
+            ProtocolState::EventStream(_) => {}
+        }
         Some(conn)
     }
 

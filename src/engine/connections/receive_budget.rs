@@ -1,7 +1,7 @@
 //! Enforces the receive budget: the process-wide limit on memory for incomplete input.
 //!
-//! The budget counts incomplete heads, bodies and messages, and the message that paused a WebSocket, which the service
-//! holds until it resumes. Below the limit, all connections are read. At the limit:
+//! The budget counts incomplete heads, bodies and messages. Complete ones have a separate limit
+//! (`paused_uploads.rs`). Below the limit, all connections are read. At the limit:
 //!
 //! - The first [`RECEIVE_BYTES_FREE`] of each head, body or message are still read, so small requests never wait.
 //! - One connection in the process has *priority* and is still read, which prevents deadlock and lets any permitted
@@ -29,10 +29,26 @@ use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::limit_warnings::ProcessLimit;
 use crate::engine::process_state::ReceiveGrant;
 use crate::engine::socket::Received;
+use crate::engine::waiting_input::InputSource;
 use crate::limits::RECEIVE_BYTES_FREE;
 
 /// The waiting connections that are retried per iteration. Many may wait, and most retries fail.
 const WOKEN_MAX: usize = 64;
+
+/// Whether a connection may be read now.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::engine) enum ReadPermit {
+    /// It may read up to this number of bytes, which is not 0.
+    Bytes(usize),
+    Wait(MemoryShortage),
+}
+
+/// The limit that keeps an upload from being read.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::engine) enum MemoryShortage {
+    ReceiveBudget,
+    WaitingInput(InputSource),
+}
 
 impl Connections {
     /// Retries the connections that have waited longest for the receive budget.
@@ -71,8 +87,24 @@ impl ConnectionMut<'_> {
         Ok(received)
     }
 
-    /// Returns how many bytes the connection may read now, or 0 if it must wait.
-    pub(in crate::engine) fn allowed_read_bytes(&mut self) -> usize {
+    /// Checks the limits on waiting and on incomplete input.
+    pub(in crate::engine) fn request_read_permit(&mut self) -> ReadPermit {
+        // This check comes first, so that a paused upload does not take the priority.
+        let waiting_limit = self.read_limit_from_waiting_input();
+        if waiting_limit == 0
+            && let Some(source) = self.conn.input_source()
+        {
+            return ReadPermit::Wait(MemoryShortage::WaitingInput(source));
+        }
+
+        match self.read_limit_from_receive_budget() {
+            0 => ReadPermit::Wait(MemoryShortage::ReceiveBudget),
+            budget_limit => ReadPermit::Bytes(budget_limit.min(waiting_limit)),
+        }
+    }
+
+    /// Returns how many bytes the receive budget lets the connection read, or 0 if it must wait.
+    fn read_limit_from_receive_budget(&mut self) -> usize {
         let Some(received) = self.conn.received_bytes() else { return CONNECTION_BYTES_MAX };
         let global_id = self.resources.global_conn_id(self.id);
         let now = self.resources.clock.now();
@@ -92,7 +124,9 @@ impl ConnectionMut<'_> {
                 if let Some(upload) = self.conn.protocol.upload_timer_mut() {
                     upload.on_read_over_budget(now);
                 }
-                CONNECTION_BYTES_MAX
+                // What is read beyond the upload's end stays in memory after the borrowing is over, for as long as the
+                // connection is paused. Keep that small in proportion to the upload, which is then waiting input.
+                (received / 4).clamp(RECEIVE_BYTES_FREE, CONNECTION_BYTES_MAX)
             }
             ReceiveGrant::Nothing => {
                 if let Some(free_at) = process.upload_priority_free_at(global_id) {
@@ -103,12 +137,16 @@ impl ConnectionMut<'_> {
         }
     }
 
-    /// Pauses input until the receive budget has capacity or the wait times out.
-    pub(in crate::engine) fn wait_for_receive_budget(&mut self) {
+    /// Pauses input until the shortage ends or the wait times out.
+    pub(in crate::engine) fn wait_for_memory(&mut self, shortage: MemoryShortage) {
         if let Some(upload) = self.conn.protocol.upload_timer_mut() {
             upload.on_memory_wait(self.resources.clock.now(), self.resources.limits.body_time);
         }
-        self.lists.add_receive_budget_waiter(self.id, self.conn);
+
+        match shortage {
+            MemoryShortage::ReceiveBudget => self.lists.add_receive_budget_waiter(self.id, self.conn),
+            MemoryShortage::WaitingInput(source) => self.pause_upload(source),
+        }
     }
 
     /// Records upload progress after decoding. `read` is the number of bytes just read from the socket.
@@ -126,8 +164,7 @@ impl ConnectionMut<'_> {
 
     /// Updates the connection's share of the receive budget, and releases its priority if it no longer needs it.
     pub(in crate::engine) fn update_receive_usage(&mut self) {
-        let keeps = self.conn.flags.parked && self.conn.flags.borrows;
-        let borrows = keeps || self.conn.upload_timer().is_some_and(UploadTimer::is_over_budget);
+        let borrows = self.conn.upload_timer().is_some_and(UploadTimer::is_over_budget);
         self.resources.set_receive_usage(self.conn, self.conn.held_bytes(), borrows);
         if self.conn.received_bytes().is_none_or(|received| received < RECEIVE_BYTES_FREE) {
             self.resources
@@ -146,12 +183,15 @@ impl ConnectionMut<'_> {
 
     /// Checks the timeouts of the current upload, if there is one.
     pub(in crate::engine) fn check_upload_timeouts(&mut self) -> Option<UploadStatus> {
+        self.extend_wait_after_progress();
+        let has_room = self.resources.process.has_receive_capacity() && self.read_limit_from_waiting_input() > 0;
+
         let now = self.resources.clock.now();
         let process = &self.resources.process;
         let upload = self.conn.protocol.upload_timer_mut()?;
         let must_give_back =
             upload.is_over_budget() && process.must_release_memory(self.resources.global_conn_id(self.id));
-        let status = upload.check_timeouts(now, process.has_receive_capacity(), must_give_back);
+        let status = upload.check_timeouts(now, has_room, must_give_back);
         if status == UploadStatus::Good {
             self.update_receive_usage();
         } else if status == UploadStatus::NoRoom {

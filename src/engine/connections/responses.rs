@@ -20,7 +20,7 @@ use crate::ops::metrics::Endpoint;
 use crate::wire::deflate::negotiation::CompressionOffer;
 use crate::wire::deflate::{Coding, GzipChecksum};
 use crate::wire::http1::response::{
-    Field, ReplyTo, encode_event_stream_head, encode_response, encode_switch_to_websocket,
+    Field, ReplyTo, STATUS_LINE_START, encode_event_stream_head, encode_response, encode_switch_to_websocket,
 };
 use crate::wire::http1::{StreamFraming, Version};
 
@@ -49,7 +49,10 @@ impl ConnectionMut<'_> {
 
         let read_at =
             if let ProtocolState::Http(protocol) = &self.conn.protocol { protocol.body_completed_at() } else { None };
+        let has_begun =
+            matches!(&self.conn.protocol, ProtocolState::Http(protocol) if protocol.has_begun_status_line());
         let compresses = response.body.len() >= COMPRESSED_BODY_BYTES_MIN
+            && !has_begun
             && response.status == 200
             && compression_offer(self.conn).gzip
             && response.fields.contains(&VARY);
@@ -64,7 +67,11 @@ impl ConnectionMut<'_> {
             self.queue_body_end(StreamFraming::for_version(to.version));
         } else {
             self.queue_ignoring_limit_and_close(|_, out| {
-                encode_response(out, to, date, response.status, fields, &response.body)
+                encode_response(out, to, date, response.status, fields, &response.body);
+                // The probe of `abandoned_requests.rs` has sent these bytes.
+                if has_begun {
+                    out.drain(..STATUS_LINE_START.len());
+                }
             });
         }
 

@@ -8,13 +8,14 @@
 //!
 //! [`ListMembership`]: crate::engine::connection::list_membership::ListMembership
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use crate::base::slab::Slab;
 use crate::engine::connection::list_membership::WorkList;
 use crate::engine::connection::{Connection, ProtocolState};
 use crate::engine::service::audience_size::AudienceSize;
 use crate::engine::service::{ConnId, CoreId};
+use crate::engine::waiting_input::InputSource;
 
 /// A move that the service has asked for in this iteration.
 #[derive(Debug)]
@@ -40,6 +41,8 @@ pub(in crate::engine) struct WorkLists {
     handshakes: VecDeque<ConnId>,
     /// Connections that wait for the receive budget, oldest first.
     starved: VecDeque<ConnId>,
+    /// Connections whose source has too much waiting input, oldest first. They count as [`WorkList::Starved`] too.
+    paused_uploads: BTreeMap<InputSource, VecDeque<ConnId>>,
     /// Connections that continue on another core.
     moves: VecDeque<RequestedMove>,
     /// HTTP connections with queued output. These are written first.
@@ -112,6 +115,15 @@ impl WorkLists {
 
     pub(super) fn pop_receive_budget_waiter(&mut self) -> Option<ConnId> {
         self.starved.pop_front()
+    }
+
+    pub(super) const fn paused_uploads_mut(&mut self) -> &mut BTreeMap<InputSource, VecDeque<ConnId>> {
+        &mut self.paused_uploads
+    }
+
+    /// Returns how many uploads wait for `source` or for the receive budget, including stale entries.
+    pub(super) fn waiting_upload_count(&self, source: InputSource) -> usize {
+        self.starved.len() + self.paused_uploads.get(&source).map_or(0, VecDeque::len)
     }
 
     pub(super) fn queue_move(&mut self, request: RequestedMove) {

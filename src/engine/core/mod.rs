@@ -29,6 +29,7 @@ use crate::engine::clock::Clock;
 use crate::engine::connection_handover::Handover;
 use crate::engine::connections::core_resources::{CoreResources, NextWakeup};
 use crate::engine::connections::flush::batch::SendBatch;
+use crate::engine::connections::input_charges::InputCharges;
 use crate::engine::connections::log::ConnectionLog;
 use crate::engine::connections::outbox::{self, Context};
 use crate::engine::connections::output::{CompressedOutput, Output};
@@ -110,6 +111,7 @@ impl<S: Service> Core<S> {
             core,
             limits: Arc::new(process.limits.clone()),
             socket_budget: SocketBudget::new(&process),
+            input_charges: InputCharges::new(Arc::clone(&process), Arc::clone(&metrics)),
             process,
             metrics,
             feature_metrics,
@@ -218,6 +220,9 @@ impl<S: Service> Core<S> {
                     conn.flags.readable = true;
                     conn.flags.peer_ended |= event.is_read_closed();
                     conn.schedule_input_processing();
+                }
+                if event.is_read_closed() || event.is_error() {
+                    conn.schedule_abandonment_check();
                 }
                 if event.is_writable() || event.is_error() {
                     conn.on_writable();

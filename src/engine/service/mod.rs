@@ -620,6 +620,11 @@ pub trait Outbox {
     fn respond_with(&mut self, conn: ConnId, response: &Response) {
         self.respond(conn, response.clone());
     }
+    /// Makes the current request's body count as waiting input of `group`. The engine then limits the memory of such
+    /// bodies, and ends the connection if its client leaves. Call this from [`Service::on_request`]. After
+    /// [`Service::on_body`], the service must respond even if the connection has closed.
+    #[doc(hidden)]
+    fn count_body_as_waiting(&mut self, _conn: ConnId, _group: Group) {}
     /// Takes back a buffer from [`Service::on_body`], so that a later request can reuse it.
     fn recycle_body(&mut self, _body: Vec<u8>) {}
     /// Checks whether a client that waits for a response has left, and ends its connection if so. The engine does not

@@ -112,7 +112,7 @@ table! {
     delivery_block_bytes: Gauge,
     /// Bytes held in the backlogs of slow consumers.
     backlog_bytes: Gauge,
-    /// Bytes of requests, bodies and messages being received.
+    /// Bytes of requests, bodies and messages being received, and of large ones that wait to be processed.
     receiving_bytes: Gauge,
     /// Bytes used to store hello messages, subscriptions and session claims.
     remembered_bytes: Gauge,

@@ -36,6 +36,7 @@ use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::replay_page::PageRequest;
 use crate::relay::mail::{OwnerBatch, RelayMail};
 use crate::relay::questions::closing_rules::REQUEST;
+use crate::relay::replay::large_pages::{LARGE_PAGE_POLL_INTERVAL, LargePages};
 use crate::relay::replay::{ReadOutcome, read_page_from_archive};
 use crate::relay::{Relay, Shared};
 use crate::store::history::{HistoryDatabase, HistoryResult, IncomingEvent};
@@ -86,6 +87,7 @@ pub(crate) struct ArchiveWorker {
     /// The request that ended the last wait.
     first: Option<(CoreId, ArchiveRequest)>,
     reads: VecDeque<QueuedRead>,
+    large_pages: LargePages,
     /// The arrival number up to which the owners have been told to drop events.
     expired: u64,
     clock_confirmation_ms: u64,
@@ -150,6 +152,7 @@ impl ArchiveWorker {
             requests,
             first: None,
             reads: VecDeque::new(),
+            large_pages: LargePages::default(),
             expired: bounds.removed,
             clock_confirmation_ms: whole_ms(CONFIRMATION_TIME),
             expiry_clock: None,
@@ -187,7 +190,15 @@ impl ArchiveWorker {
         loop {
             let has_work = self.step(read_clocks(), post);
             let until_tick = TICK_MS.saturating_sub(read_clocks().wall_ms.abs_diff(self.ticked_ms));
-            match self.requests.recv_timeout(Duration::from_millis(if has_work { 0 } else { until_tick })) {
+            let timeout = if has_work {
+                Duration::ZERO
+            } else if self.reads.is_empty() {
+                Duration::from_millis(until_tick)
+            } else {
+                LARGE_PAGE_POLL_INTERVAL
+            };
+
+            match self.requests.recv_timeout(timeout) {
                 Ok(request) => self.first = Some(request),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
@@ -246,6 +257,9 @@ impl ArchiveWorker {
         self.shared.set_stored_sessions(self.database.session_count());
 
         for _ in 0..PAGES_PER_STEP {
+            if !self.can_read() {
+                break;
+            }
             let Some(QueuedRead { owner, consumer_core, request }) = self.reads.pop_front() else { break };
             self.read_page(owner, consumer_core, *request, now_ms, post);
         }
@@ -257,7 +271,12 @@ impl ArchiveWorker {
             self.removal = RemovalStep::Sync;
         }
 
-        !self.reads.is_empty() || self.removal != RemovalStep::Idle || (self.is_untidy && is_quiet)
+        self.can_read() || self.removal != RemovalStep::Idle || (self.is_untidy && is_quiet)
+    }
+
+    /// Returns whether a page is requested, and need not wait until large pages have been delivered.
+    fn can_read(&self) -> bool {
+        !self.reads.is_empty() && !self.large_pages.is_full(&self.shared.limits)
     }
 
     /// Enforces the age limit, and writes commits through to the disk.
@@ -403,7 +422,10 @@ impl ArchiveWorker {
         }
 
         match page {
-            Ok(ReadOutcome::Page(page)) => return post(owner, RelayNotice::ArchivePage(consumer_core, page).into()),
+            Ok(ReadOutcome::Page(mut page)) => {
+                self.large_pages.count(&mut page, &self.shared.limits);
+                return post(owner, RelayNotice::ArchivePage(consumer_core, page).into());
+            }
             Ok(ReadOutcome::Missed(_) | ReadOutcome::Reconnect(_)) => {}
             Err(error) => {
                 self.metrics.history_read_errors.increment();

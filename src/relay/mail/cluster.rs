@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex};
 
 use crate::engine::service::{ConnId, CoreId};
@@ -12,6 +12,7 @@ use crate::relay::cursor::CursorTimeline;
 use crate::relay::error::ErrorCode;
 use crate::relay::event::Batch;
 use crate::relay::lapsed_claims::ClientTag;
+use crate::relay::mail::byte_count::{ByteCharge, SharedByteCount};
 use crate::relay::mail::claim::ClusterClaimUpdate;
 use crate::relay::mail::erase_request::EraseRequest;
 use crate::relay::mail::replay_page::{CachedSession, PageRequest};
@@ -42,32 +43,6 @@ pub(crate) struct ClusterLink {
 impl fmt::Debug for ClusterLink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ClusterLink").field("queued", &self.queued).finish_non_exhaustive()
-    }
-}
-
-/// The size of a queue that spans threads.
-#[derive(Debug, Default)]
-pub(crate) struct SharedByteCount(Arc<AtomicUsize>);
-
-impl SharedByteCount {
-    pub(crate) fn get(&self) -> usize {
-        self.0.load(Ordering::Acquire)
-    }
-
-    /// Counts `bytes` until the result is dropped.
-    pub(crate) fn add_until_dropped(&self, bytes: usize) -> ByteCharge {
-        self.0.fetch_add(bytes, Ordering::AcqRel);
-        ByteCharge(Arc::clone(&self.0), bytes)
-    }
-}
-
-/// Bytes that count toward a queue's size for as long as this value lives.
-#[derive(Debug)]
-pub struct ByteCharge(Arc<AtomicUsize>, usize);
-
-impl Drop for ByteCharge {
-    fn drop(&mut self) {
-        self.0.fetch_sub(self.1, Ordering::AcqRel);
     }
 }
 

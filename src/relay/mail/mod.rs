@@ -12,6 +12,7 @@
 
 pub(crate) mod archive;
 pub(crate) mod batch_pool;
+pub(crate) mod byte_count;
 pub mod claim;
 pub mod cluster;
 pub mod connection_list;

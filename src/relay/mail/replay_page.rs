@@ -7,6 +7,7 @@ use crate::relay::cursor::GapReason;
 use crate::relay::event::{Outline, Position};
 use crate::relay::filter::Filter;
 use crate::relay::mail::SubRef;
+use crate::relay::mail::byte_count::ByteCharge;
 use crate::relay::mail::read_progress::ReadProgress;
 
 /// The recipient of a page, on the core that asked for it.
@@ -111,11 +112,13 @@ pub struct Page {
     pub items: Vec<PageItem>,
     /// The bytes that items refer to.
     pub bytes: Vec<u8>,
+    /// Set for a large page (`relay/replay/large_pages.rs`).
+    pub(crate) charge: Option<ByteCharge>,
 }
 
 impl Page {
     pub(crate) fn new(requester: PageRequester, next: Option<ReadProgress>, memory: PageBuffers) -> Self {
-        Self { requester, next, arrival: 0, scanned: 0, items: memory.items, bytes: memory.bytes }
+        Self { requester, next, arrival: 0, scanned: 0, items: memory.items, bytes: memory.bytes, charge: None }
     }
 
     /// Returns the bytes at an item's offset and length.

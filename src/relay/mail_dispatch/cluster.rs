@@ -24,9 +24,10 @@ use crate::relay::history::HistoryRequest;
 use crate::relay::ingest::event_too_large_refusal;
 use crate::relay::ingest::session_cap::PendingEvictions;
 use crate::relay::lapsed_claims::ClientTag;
+use crate::relay::mail::byte_count::ByteCharge;
 use crate::relay::mail::cluster::{
-    ByteCharge, ClaimDetails, ClusterLink, ClusterMail, ClusterRequest, CommandDeliveryResult, FeedItem, ReadFence,
-    RosterFilter, RosterQuery,
+    ClaimDetails, ClusterLink, ClusterMail, ClusterRequest, CommandDeliveryResult, FeedItem, ReadFence, RosterFilter,
+    RosterQuery,
 };
 use crate::relay::mail::connection_list::ListKind;
 use crate::relay::mail::notice::RelayNotice;

@@ -4,8 +4,6 @@
 
 use std::collections::BTreeMap;
 
-use tracing::warn;
-
 use crate::engine::service::{ConnId, ConnName, Outbox};
 use crate::ops::metrics::CommandOutcome;
 use crate::protocol::conn_map::ConnMap;
@@ -112,14 +110,7 @@ impl Relay {
 
         post.record_outcome(refused.map(|(_, code, detail)| (code, detail)));
 
-        // The engine does not read a connection that awaits its response, but closes it if writing an earlier response
-        // fails. Continuing then would let one client have any number of commands in flight.
-        let is_closed = self.posted_commands.policies.get(conn).is_none();
-        if is_closed && post.next_command().is_some() {
-            warn!(conn = %ConnName(self.core, conn), "the remaining commands of a POST were not sent: the client disconnected");
-            return out.respond(conn, post.response());
-        }
-
+        // The client may have left. The engine limits such POSTs, and thereby their commands in flight.
         self.continue_command_post(out, conn, post);
     }
 }

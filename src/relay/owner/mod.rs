@@ -54,7 +54,7 @@ use crate::relay::mail::batch_pool::FanoutBatchPool;
 use crate::relay::mail::cluster::{ClusterLink, ClusterRequest};
 use crate::relay::mail::erase_request::EraseRequest;
 use crate::relay::mail::notice::RelayNotice;
-use crate::relay::mail::replay_page::SessionGapState;
+use crate::relay::mail::replay_page::{PageRequest, SessionGapState};
 use crate::relay::mail::{CommandRoute, FanoutBatch, OwnerBatch, OwnerInput, RelayMail, RelayMailQueue, SubRef};
 use crate::relay::owner::abandoned_sessions::AbandonedSweep;
 use crate::relay::owner::active_evictions::SessionActivity;
@@ -63,6 +63,7 @@ use crate::relay::owner::commands::OwnerCommands;
 use crate::relay::owner::questions::SweepSchedule;
 use crate::relay::questions::QuestionTable;
 use crate::relay::questions::unclaimed_sessions::SessionClaim;
+use crate::relay::replay::large_pages::LargePages;
 use crate::relay::shared::Shared;
 use crate::relay::shared::budgets::Budgets;
 
@@ -138,6 +139,9 @@ pub struct Owner {
     interest: Index<CoreId>,
     inputs: VecDeque<(CoreId, OwnerInput)>,
     waiting_bytes: usize,
+    large_pages: LargePages,
+    /// The replays' page requests that wait for `large_pages` to be delivered, oldest first. Other inputs overtake them.
+    paused_reads: VecDeque<(CoreId, Box<PageRequest>)>,
     current: Option<BatchInProgress>,
     lent: FanoutBatchPool,
     is_blocked: bool,
@@ -179,6 +183,8 @@ impl Owner {
             interest: Index::default(),
             inputs: VecDeque::new(),
             waiting_bytes: 0,
+            large_pages: LargePages::default(),
+            paused_reads: VecDeque::new(),
             current: None,
             lent: FanoutBatchPool::default(),
             is_blocked: false,
@@ -235,6 +241,7 @@ impl Owner {
     pub fn is_idle(&self) -> bool {
         self.inputs.is_empty()
             && self.current.is_none()
+            && self.paused_reads.is_empty()
             && self.commands.is_idle()
             && self.archive.as_ref().is_none_or(|archive| archive.is_idle())
     }
@@ -272,7 +279,7 @@ impl Owner {
     /// Returns whether [`Owner::run`] can make progress.
     #[must_use]
     pub fn has_work(&self) -> bool {
-        !self.is_blocked && (self.current.is_some() || !self.inputs.is_empty())
+        !self.is_blocked && (self.current.is_some() || !self.inputs.is_empty() || self.can_resume_reads())
     }
 
     /// Handles inputs until none is left, the iteration's budget is spent, or the queue is blocked. Returns the bytes
@@ -319,7 +326,7 @@ impl Owner {
                 OwnerInput::Withdraw { interest } => {
                     self.update_core_filter_index(from, &interest, RefCountChange::Remove)
                 }
-                OwnerInput::ReadPage(request) => self.read_page(parser, sent, from, *request, &mut spent),
+                OwnerInput::ReadPage(request) => self.read_page_or_pause(parser, sent, from, request, &mut spent),
                 OwnerInput::RestoreClaims(claimant, sessions) => {
                     spent.events += sessions.len();
                     self.commands.restore_claims(sent, &claimant, &sessions);
@@ -345,6 +352,9 @@ impl Owner {
             }
         }
 
+        if self.has_paused_reads() {
+            self.resume_reads(parser, sent, &mut spent);
+        }
         spent.largest
     }
 

@@ -49,8 +49,49 @@ impl Owner {
         }
     }
 
+    /// Reads a page, unless it is for a replay and must wait until large pages have been delivered.
+    pub(super) fn read_page_or_pause(
+        &mut self,
+        parser: &mut Parser,
+        sent: &mut RelayMailQueue,
+        consumer_core: CoreId,
+        request: Box<PageRequest>,
+        spent: &mut OwnerWork,
+    ) {
+        let is_replay = matches!(request.requester, PageRequester::Subscription(_));
+        if is_replay && (self.has_paused_reads() || self.large_pages.is_full(&self.shared.limits)) {
+            self.paused_reads.push_back((consumer_core, request));
+        } else {
+            self.read_page(parser, sent, consumer_core, *request, spent);
+        }
+    }
+
+    pub(in crate::relay) fn has_paused_reads(&self) -> bool {
+        !self.paused_reads.is_empty()
+    }
+
+    pub(super) fn can_resume_reads(&self) -> bool {
+        // A page that is read in the middle of a batch would repeat the events that the batch then delivers live.
+        let is_between_batches = self.current.is_none();
+        self.has_paused_reads() && is_between_batches && !self.large_pages.is_full(&self.shared.limits)
+    }
+
+    /// Serves paused page requests. They have a separate budget, so that publishers cannot starve them.
+    #[cold]
+    pub(super) fn resume_reads(&mut self, parser: &mut Parser, sent: &mut RelayMailQueue, spent: &mut OwnerWork) {
+        let mut reading = OwnerWork::default();
+        while self.can_resume_reads()
+            && reading.is_within_budget(&self.shared.budgets, self.shared.limits.stage_bytes())
+            && let Some((consumer_core, request)) = self.paused_reads.pop_front()
+        {
+            self.read_page(parser, sent, consumer_core, *request, &mut reading);
+        }
+
+        spent.largest = spent.largest.max(reading.largest);
+    }
+
     #[inline(never)]
-    pub(super) fn read_page(
+    fn read_page(
         &mut self,
         parser: &mut Parser,
         sent: &mut RelayMailQueue,
@@ -76,7 +117,8 @@ impl Owner {
         }
 
         match self.page_router().read_page_from_memory(parser, request) {
-            (ReadOutcome::Page(page), _) => {
+            (ReadOutcome::Page(mut page), _) => {
+                self.large_pages.count(&mut page, &self.shared.limits);
                 spent.add_lookup_cost(listed, page.scanned);
                 spent.scanned += page.scanned;
                 spent.largest = page.scanned.max(spent.largest);

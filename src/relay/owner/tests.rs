@@ -1,4 +1,4 @@
-//! Tests that all replays on a core share one scan budget per event loop iteration.
+//! Tests that all replays on a core share one scan budget per event loop iteration, and one limit on large pages.
 
 use super::*;
 use crate::limits::Limits;
@@ -84,4 +84,45 @@ fn replays_that_match_nothing_share_the_scan_budget() {
 
     assert_eq!(open, 0);
     assert!(served.iter().all(|bytes| *bytes > EVENTS * 100), "{served:?}");
+}
+
+#[test]
+fn undelivered_large_pages_pause_replays_but_not_publishers() {
+    let limits = Limits { body_bytes_max: 500_000, ..Limits::default() };
+    let mut owner = Owner::new(HERE, Arc::new(Shared::new(limits, 1, false)), Arc::default());
+    let mut parser = Parser::new(Fingerprinter::new());
+    let publish = |owner: &mut Owner, seq: u64| {
+        let padding = "a".repeat(200_000);
+        let text = format!(
+            r#"{{"aep":"0.1","id":"e{seq}","type":"run.started","time":"2026-01-01T00:00:00Z","source":"s","agent":"a","session":"s","seq":{seq},"data":{{"text":"{padding}"}}}}"#
+        );
+        let mut batch = OwnerBatch::default();
+        with_parsed_event(text.as_bytes(), |event| batch.batch.push(event));
+        owner.push(HERE, OwnerInput::Events(Box::new(batch)));
+    };
+
+    publish(&mut owner, 1);
+    let filter = Arc::new(Filter::parse(b"{}", 10).unwrap());
+    for slot in 0..9 {
+        let progress = ReadProgress::new(ReplayPhase::Sessions(Box::default()), 1, GapNoticeMode::None, false);
+        request_page(&mut owner, &filter, SubRef { slot, generation: 0 }, progress);
+    }
+    publish(&mut owner, 2);
+
+    // Each round drops its pages, as their delivery does.
+    for expected in [[0, 1, 2], [3, 4, 5], [6, 7, 8]] {
+        assert!(!owner.is_idle());
+        let mut pages = Vec::new();
+        while owner.has_work() {
+            pages.extend(run_and_collect_pages(&mut owner, &mut parser));
+        }
+
+        let slot_of = |page: &Page| match page.requester {
+            PageRequester::Subscription(sub) => sub.slot,
+            PageRequester::History(_) => panic!("only replays asked for pages"),
+        };
+        assert_eq!(pages.iter().map(slot_of).collect::<Vec<_>>(), expected);
+        assert_eq!(owner.arrival, 2);
+    }
+    assert!(owner.is_idle());
 }

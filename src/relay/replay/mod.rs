@@ -19,6 +19,7 @@ mod arrival_order;
 pub(crate) mod event_store;
 mod gap;
 mod history;
+pub(crate) mod large_pages;
 mod memory;
 pub(crate) mod page_router;
 mod page_writer;

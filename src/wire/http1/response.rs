@@ -49,6 +49,9 @@ pub fn encode_response(out: &mut Vec<u8>, to: ReplyTo, date: Date, status: u16, 
     }
 }
 
+/// The bytes with which every response begins.
+pub(crate) const STATUS_LINE_START: &[u8] = b"HTTP/1.1 ";
+
 /// Appends `100 Continue`, which needs no `Date` (RFC 9110 §6.6.1).
 pub fn encode_interim_continue(out: &mut Vec<u8>) {
     encode_status_line(out, 100);
@@ -80,7 +83,7 @@ pub fn encode_switch_to_websocket(out: &mut Vec<u8>, accept: &[u8; 28], date: Da
 }
 
 fn encode_status_line(out: &mut Vec<u8>, status: u16) {
-    out.extend_from_slice(b"HTTP/1.1 ");
+    out.extend_from_slice(STATUS_LINE_START);
     push_decimal(out, u64::from(status));
     out.push(b' ');
     out.extend_from_slice(status::reason(status).as_bytes());

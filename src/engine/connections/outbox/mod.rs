@@ -48,10 +48,25 @@ pub(in crate::engine) fn end_iteration<M: Mail>(context: &mut Context<M>) {
     let Context { resources, mailbox, asked, .. } = context;
     mailbox.send_batches();
     asked.take();
+    if resources.input_charges.has_abandoned_messages() {
+        release_abandoned_messages(resources, mailbox);
+    }
+
     let blocks = resources.output.delivery_blocks();
     blocks.end_iteration();
     resources.metrics.delivery_block_bytes.set(blocks.bytes_in_use() as u64);
     resources.metrics.mailbox_bytes.set(mailbox.unprocessed_bytes() as u64);
+}
+
+/// Stops counting the messages of ended WebSockets, unless they may still wait in a full ingest queue. The service does
+/// not report when it has finished with such a message.
+#[cold]
+fn release_abandoned_messages<M: Mail>(resources: &mut CoreResources, mailbox: &Mailbox<M>) {
+    for group in resources.input_charges.groups_with_abandoned_messages() {
+        if backpressure::strictest_ingest_backpressure_level(mailbox, group) != Admits::Nothing {
+            resources.input_charges.release_abandoned_messages(group, resources.clock.now());
+        }
+    }
 }
 
 /// Returns the connection if it accepts pushes.
@@ -125,8 +140,17 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn respond_with(&mut self, id: ConnId, response: &Response) {
+        self.resources.input_charges.on_response(id, self.resources.clock.now());
         if let Some(mut conn) = self.connections.get_mut_with_resources(id, &mut self.resources) {
             conn.respond(response, Ending::Complete);
+        }
+    }
+
+    fn count_body_as_waiting(&mut self, id: ConnId, group: Group) {
+        if let Some(mut conn) = self.connections.get_mut_with_resources(id, &mut self.resources)
+            && let ProtocolState::Http(http) = &mut conn.protocol
+        {
+            http.set_body_group(group);
         }
     }
 
@@ -341,6 +365,7 @@ impl<M: Mail> Outbox for Context<M> {
     }
 
     fn resume(&mut self, id: ConnId) {
+        self.resources.input_charges.on_websocket_resumed(id, self.resources.clock.now());
         if let Some(mut conn) = self.connections.get_mut_with_resources(id, &mut self.resources) {
             conn.flags.resumed = true;
             if std::mem::take(&mut conn.flags.parked) {

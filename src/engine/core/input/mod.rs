@@ -24,6 +24,7 @@ use crate::engine::connection::leftover_input::LeftoverInput;
 use crate::engine::connection::list_membership::WorkList;
 use crate::engine::connection::upload_timer::CONNECTION_BYTES_MAX;
 use crate::engine::connection::websocket::InputEnd;
+use crate::engine::connections::receive_budget::ReadPermit;
 use crate::engine::core::service_host::ServiceHost;
 use crate::engine::service::{ConnId, Ending, Service};
 use crate::engine::socket::{Received, Socket};
@@ -49,6 +50,8 @@ impl SocketReader {
     pub(super) fn read_ready_connections<S: Service>(&mut self, host: &mut ServiceHost<S>) {
         let context = host.context_mut();
         context.connections.retry_receive_budget_waiters(&mut context.resources);
+        context.connections.resume_paused_uploads(&mut context.resources);
+
         let mut left = TURN_BYTES_MAX;
         let (established, _) = context.connections.work_lists().input_and_handshake_counts();
         for _ in 0..established {
@@ -79,7 +82,7 @@ impl SocketReader {
         let mut inflating_cost = 0;
         loop {
             let Some(mut conn) = host.find_connection(id) else { return read };
-            let room = conn.allowed_read_bytes();
+            let permit = conn.request_read_permit();
             if !conn.has_input() || !conn.accepts_input() {
                 break;
             }
@@ -87,10 +90,13 @@ impl SocketReader {
                 conn.schedule_input_processing();
                 break;
             }
-            if room == 0 {
-                conn.wait_for_receive_budget();
-                break;
-            }
+            let room = match permit {
+                ReadPermit::Bytes(bytes) => bytes,
+                ReadPermit::Wait(shortage) => {
+                    conn.wait_for_memory(shortage);
+                    break;
+                }
+            };
 
             if conn.protocol.is_inflating() {
                 inflating_cost = CONNECTION_BYTES_MAX;

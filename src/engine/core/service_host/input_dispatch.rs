@@ -1,17 +1,17 @@
 //! Feeds input to a connection's protocol state, and passes the decoded requests and messages to the service.
 //!
 //! Decoding stops when [`Connection::accepts_input`] is false. A closing connection's input is discarded, up to a limit.
-//!
-//! [`Connection::accepts_input`]: crate::engine::connection::Connection::accepts_input
 
-use crate::engine::connection::ProtocolState;
 use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::http::{Http, HttpStep};
 use crate::engine::connection::timers::NEVER;
 use crate::engine::connection::websocket::WebSocketStep;
+use crate::engine::connection::{Connection, ProtocolState};
 use crate::engine::connections::publish_ordering;
 use crate::engine::core::service_host::ServiceHost;
+use crate::engine::limit_warnings::ProcessLimit;
 use crate::engine::service::{ConnId, Ending, Flow, HttpError, LateInput, Message, Service, Verdict};
+use crate::engine::waiting_input::InputSource;
 use crate::ops::metrics::Endpoint;
 use crate::wire::deflate::negotiation::CompressionOffer;
 use crate::wire::http1::RequestHead;
@@ -101,7 +101,15 @@ impl<S: Service> ServiceHost<S> {
             }
             HttpStep::Body { tag, body } => {
                 protocol.record_body_complete(turn_began);
+                let group = protocol.body_group();
                 conn.set_deadline(NEVER);
+                if conn.flags.peer_ended {
+                    conn.schedule_abandonment_check();
+                }
+
+                if let Some(group) = group {
+                    self.context_mut().resources.input_charges.on_body(id, group, body.len());
+                }
                 self.call_service(|service, context| service.on_body(context, id, tag, body));
             }
             HttpStep::Fault(fault) => {
@@ -191,6 +199,14 @@ impl<S: Service> ServiceHost<S> {
 
     fn read_body(&mut self, id: ConnId, tag: u32, bytes_max: usize, body_has_begun: bool) {
         let now = self.now();
+        let process = &self.context().resources.process;
+        if let Some(InputSource::Bodies(group)) = self.context().connections.get(id).and_then(Connection::input_source)
+            && process.has_too_many_abandoned_requests(group)
+        {
+            process.limit_warnings.record_limit_hit(ProcessLimit::AbandonedRequests, now);
+            return self.reject_at_connection_limit(id);
+        }
+
         let body_time = self.context().resources.limits.body_time;
         let buffer = self.context_mut().resources.spare.take_body();
         let Some(mut conn) = self.find_connection(id) else { return };
@@ -210,7 +226,8 @@ impl<S: Service> ServiceHost<S> {
     fn run_websocket_decode_step(&mut self, id: ConnId, input: &mut [u8]) -> (usize, bool) {
         let is_passed_on = self.should_pass_to_service(LateInput::Message(id));
         let resources = &self.context().resources;
-        let is_memory_scarce = resources.core_settings.compression && !resources.process.has_receive_capacity();
+        let is_memory_scarce = resources.core_settings.compression
+            && (!resources.process.has_receive_capacity() || resources.process.waiting_bytes.is_at_limit());
         let input_bytes = input.len();
         let Some(mut conn) = self.find_connection(id) else { return (input_bytes, false) };
 
@@ -251,8 +268,8 @@ impl<S: Service> ServiceHost<S> {
                 self.find_connection(id).filter(|conn| conn.accepts_outgoing_messages() && !conn.flags.resumed)
         {
             conn.flags.parked = true;
-            if let ProtocolState::WebSocket(protocol) = &mut conn.protocol {
-                protocol.set_paused_message_bytes(message_bytes);
+            if let Some(group) = conn.backpressure_group() {
+                self.context_mut().resources.input_charges.on_websocket_paused(id, group, message_bytes);
             }
         }
         (used, false)

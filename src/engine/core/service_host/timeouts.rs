@@ -48,7 +48,7 @@ impl<S: Service> ServiceHost<S> {
 
         let read_until = conn.progress_at.after(keep_alive_time);
         match protocol.awaited_stage() {
-            WaitingFor::Answer => {}
+            WaitingFor::Answer => conn.check_abandonment(),
             WaitingFor::Request | WaitingFor::Head if !conn.flags.counted => self.reject_at_connection_limit(id),
             WaitingFor::Request if conn.socket.is_handshaking() => self.reject_request(id, HttpError::Timeout),
             WaitingFor::Head => self.reject_request(id, HttpError::Timeout),

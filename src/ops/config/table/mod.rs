@@ -408,8 +408,8 @@ const TABLE: &[SettingRow] = &[
     SettingRow {
         flag: "receive-bytes",
         heading: "Memory",
-        help: "Memory for partly received requests and messages. When it is full, uploads over 16 KiB wait up to \
-               --body-time, then get 503 or close code 1013",
+        help: "Memory for partly received requests and messages. Complete ones that wait to be processed may take as \
+               much again. When either is full, uploads over 16 KiB wait for --body-time, then get 503 or close code 1013",
         default: None,
         reloadable: false,
         kind: SettingKind::Memory {
