@@ -1,0 +1,1 @@
+"""The overload benchmark: the memory budget under more input than the relay can store or deliver."""
