@@ -127,11 +127,18 @@ impl Page {
         self.bytes.get(start as usize..start as usize + len as usize).unwrap_or_default()
     }
 
-    /// Empties the buffers for reuse, and shrinks the byte buffer to at most twice `bytes_max`.
+    /// Empties the buffers for reuse, but frees a byte buffer that has held more than twice `bytes_max`.
     #[must_use]
     pub fn into_buffers(self, bytes_max: usize) -> PageBuffers {
         let Self { mut items, mut bytes, .. } = self;
         items.clear();
+
+        // Shrinking in place would leave a hole that is just too small for the next event of this size. With glibc,
+        // every waiting request would then keep a whole event's memory resident.
+        if bytes.len() > 2 * bytes_max {
+            bytes = Vec::new();
+        }
+
         bytes.clear();
         bytes.shrink_to(2 * bytes_max);
         PageBuffers { items, bytes }
