@@ -13,7 +13,7 @@ from overload.client import Client, Connection, activity_event, padded_session_e
 from overload.relay import Relay
 
 MB = 1_000_000
-# How long the disk stalls, and how long clients keep retrying. It exceeds the default AEP_BODY_TIME.
+# The shortest stall of the disk, and how long clients keep retrying. It exceeds the default AEP_BODY_TIME.
 STALL_S = 35
 
 
@@ -21,8 +21,10 @@ STALL_S = 35
 class Run:
     relay: Relay
     start: asyncio.Barrier
-    # If the disk stalls, the relay may refuse uploads, and consumers may have to reconnect.
+    # If the disk stalls, the relay may refuse uploads.
     has_stall: bool
+    # The stall does not end while a load holds this lock.
+    prolong_stall: asyncio.Lock = field(default_factory=asyncio.Lock)
     notes: list[str] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
 
@@ -85,6 +87,7 @@ async def stall_disk(run: Run) -> None:
     await run.start.wait()
     with run.relay.stalled_disk():
         await asyncio.sleep(STALL_S)
+        await run.prolong_stall.acquire()
 
 
 async def retry_each_second(run: Run, post: Callable[[int], Awaitable[bool]]) -> None:
@@ -120,15 +123,16 @@ async def session_retries(run: Run) -> None:
 async def abandoned_posts(run: Run) -> None:
     """Abandon 16,000 small POSTs, and check that the relay still has a connection for a reader."""
     await run.start.wait()
-    for seq in range(16_000):
-        with suppress(ConnectionError):
-            async with run.client.open("POST /events HTTP/1.1", body=activity_event("abandoned", seq, 100)):
-                pass
-        if seq % 100 == 0:
-            await asyncio.sleep(0.1)
+    async with run.prolong_stall:
+        for seq in range(16_000):
+            with suppress(ConnectionError):
+                async with run.client.open("POST /events HTTP/1.1", body=activity_event("abandoned", seq, 100)):
+                    pass
+            if seq % 100 == 0:
+                await asyncio.sleep(0.1)
 
-    async with run.client.get("/questions"):
-        pass
+        async with run.client.get("/questions"):
+            pass
 
 
 async def throttled_publishers(run: Run) -> None:
