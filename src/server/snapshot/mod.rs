@@ -3,7 +3,7 @@
 //! ```text
 //! {"aep-relay-snapshot":2}
 //! [{"key":"…","sessions":["s1"],…}]  the claims that agents get back when they reconnect (not in version 1)
-//! …                                 sessions with their events (`relay/owner/snapshot.rs`)
+//! …                                 sessions with their events (`relay/owner/snapshot/mod.rs`)
 //! {"sessions":2,"events":9,"crc32":"…"}
 //! ```
 //!
