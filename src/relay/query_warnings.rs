@@ -1,10 +1,12 @@
 //! Explains the parameters of a read request that probably do not do what the client meant (protocol §4).
 //!
+//! The members of a `subscribe` frame count as its parameters.
+//!
 //! Released clients get a result for such requests, so they are not refused. The texts never quote the request.
 //! Parameters that resemble none of the relay's, such as a proxy's, get no warning.
 
 use crate::relay::event::Capture;
-use crate::wire::json::ObjectWriter;
+use crate::wire::json::{self, ObjectWriter, Value};
 use crate::wire::url::Target;
 
 /// Only this many parameters of a request are checked, which limits the work.
@@ -17,19 +19,22 @@ pub(super) enum ReadRoute {
     Stream,
     /// `/history` and `/questions`
     List,
+    /// The `subscribe` frame of `/socket`
+    Subscribe,
 }
 
 const STREAM: &[ReadRoute] = &[ReadRoute::Stream];
 const LIST: &[ReadRoute] = &[ReadRoute::List];
-const BOTH: &[ReadRoute] = &[ReadRoute::Stream, ReadRoute::List];
+const SUBSCRIPTIONS: &[ReadRoute] = &[ReadRoute::Stream, ReadRoute::Subscribe];
+const ALL: &[ReadRoute] = &[ReadRoute::Stream, ReadRoute::List, ReadRoute::Subscribe];
 
 /// Each name, the routes that take it as a parameter, and whether it is a key of `filter`.
 const NAMES: [(&str, &[ReadRoute], bool); 21] = [
-    ("filter", BOTH, false),
-    ("capture", BOTH, true),
-    ("cursor", STREAM, false),
+    ("filter", ALL, false),
+    ("capture", ALL, true),
+    ("cursor", SUBSCRIPTIONS, false),
     ("cursor_events", STREAM, false),
-    ("from", STREAM, false),
+    ("from", SUBSCRIPTIONS, false),
     ("live", STREAM, false),
     ("limit", LIST, false),
     ("before", LIST, false),
@@ -68,28 +73,56 @@ impl QueryWarnings {
             ("capture" | "live", _) if target.first_query_value_lossy(&name).as_ref() != Some(&value) => 0,
             ("capture", level) => Self::for_capture_level(level).0,
             ("live", value) if route == ReadRoute::Stream && !matches!(value, "0" | "1" | "true") => UNKNOWN_LIVE,
-            (name, _) if NAMES.iter().any(|(known, routes, _)| *known == name && routes.contains(&route)) => 0,
-            (name, _) => NAMES.iter().position(|(known, ..)| resembles(name, known)).map_or(0, |index| 1 << index),
+            (name, _) => ignored_name_bit(name, route),
         });
 
         Self(bits.fold(0, |all, bit| all | bit))
     }
 
-    pub(super) fn for_capture_level(level: &str) -> Self {
+    /// Checks a `subscribe` frame. `capture_level` is the level that it asks for, if any.
+    pub(super) fn for_subscribe_frame(frame: Value<'_>, capture_level: Option<&str>) -> Self {
+        let mut bits = capture_level.map_or(0, |level| Self::for_capture_level(level).0);
+
+        for member in frame.members().take(PARAMETERS_MAX) {
+            let Ok(name) = json::unescape(member.name) else { continue };
+            bits |= match (&*name, member.value.text) {
+                ("id", _) | ("live", "true" | "1") | (_, "null" | r#""""#) => 0,
+                // A second `type` with another value was meant for the filter.
+                ("type", _) if member.value.string().as_deref() == Some("subscribe") => 0,
+                (name, _) => ignored_name_bit(name, ReadRoute::Subscribe),
+            };
+        }
+
+        Self(bits)
+    }
+
+    fn for_capture_level(level: &str) -> Self {
         Self(if level.parse::<Capture>().is_ok() { 0 } else { UNKNOWN_CAPTURE })
     }
 
     /// Returns one line of text for each warning.
     pub(super) fn texts(self, route: ReadRoute) -> Vec<String> {
         let ignored = NAMES.iter().enumerate().filter(|(index, _)| self.0 & (1 << index) != 0);
-        let ignored = ignored.map(|(_, &(name, routes, is_filter_key))| match route {
-            _ if routes.contains(&route) => format!("{name}: a misspelled parameter is ignored; write {name}=VALUE"),
-            _ if is_filter_key => {
-                let value = if name == "epoch" { "NUMBER" } else { r#""VALUE""# };
-                format!(r#"{name}: the parameter is ignored; write filter={{"{name}":{value}}}, URL-encoded"#)
+        let ignored = ignored.map(|(_, &(name, routes, is_filter_key))| {
+            let value = if name == "epoch" { "NUMBER" } else { r#""VALUE""# };
+            let is_misspelled = routes.contains(&route);
+
+            match route {
+                ReadRoute::Subscribe if is_misspelled => {
+                    format!(r#"{name}: a misspelled member is ignored; write "{name}""#)
+                }
+                ReadRoute::Subscribe if is_filter_key => {
+                    format!(r#"{name}: the member is ignored; write "filter":{{"{name}":{value}}}"#)
+                }
+                _ if is_misspelled => format!("{name}: a misspelled parameter is ignored; write {name}=VALUE"),
+                _ if is_filter_key => {
+                    format!(r#"{name}: the parameter is ignored; write filter={{"{name}":{value}}}, URL-encoded"#)
+                }
+                _ if routes == LIST => {
+                    format!("{name}: the parameter is ignored; only /history and /questions take it")
+                }
+                _ => format!("{name}: the parameter is ignored; only /stream takes it"),
             }
-            ReadRoute::Stream => format!("{name}: the parameter is ignored; only /history and /questions take it"),
-            ReadRoute::List => format!("{name}: the parameter is ignored; only /stream takes it"),
         });
 
         let values = VALUE_WARNINGS.iter().filter(|(bit, _)| self.0 & bit != 0);
@@ -106,14 +139,24 @@ impl QueryWarnings {
     }
 }
 
+/// Returns the bit of the entry of [`NAMES`] that `name` resembles, or 0 if there is none or the route takes `name`.
+fn ignored_name_bit(name: &str, route: ReadRoute) -> u32 {
+    if NAMES.iter().any(|(known, routes, _)| *known == name && routes.contains(&route)) {
+        return 0;
+    }
+    NAMES.iter().position(|(known, ..)| resembles(name, known)).map_or(0, |index| 1 << index)
+}
+
 /// Returns whether `name` is `known`, apart from its case, a common prefix or suffix, or one typing error.
 fn resembles(name: &str, known: &str) -> bool {
-    let name = ["filter[", "filter.", "event_"].iter().find_map(|prefix| name.strip_prefix(prefix)).unwrap_or(name);
-    if name.len().abs_diff(known.len()) > "_id".len() {
+    let name =
+        ["filter[", "filter.", "event_", "event"].iter().find_map(|prefix| name.strip_prefix(prefix)).unwrap_or(name);
+    if name.len().abs_diff(known.len()) > "_ids".len() {
         return false;
     }
 
     let name = name.to_ascii_lowercase();
-    let has_known_stem = matches!(name.strip_prefix(known), Some("" | "s" | "id" | "_id" | "[]" | "]"));
+    let has_known_stem =
+        matches!(name.strip_prefix(known), Some("" | "s" | "id" | "ids" | "_id" | "_ids" | "[]" | "]"));
     has_known_stem || (known.len() >= 4 && strsim::osa_distance(&name, known) == 1)
 }

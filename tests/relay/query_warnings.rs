@@ -91,3 +91,43 @@ fn a_websocket_subscription_reports_an_unknown_capture_level() {
     assert_eq!(subscribed["type"], "subscribed");
     assert!(subscribed["warnings"][0].as_str().unwrap().contains("an unknown level means none"));
 }
+
+#[test]
+fn a_websocket_subscription_names_the_right_spelling_and_keeps_its_events() {
+    let relay = start_with_one_event();
+
+    for (member, advice) in [
+        (r#""session":"x""#, r#""filter":{"session":"VALUE"}"#),
+        (r#""sessions":["x"]"#, r#""filter":{"session":"VALUE"}"#),
+        (r#""sessionId":"x""#, r#""filter":{"session":"VALUE"}"#),
+        (r#""session_ids":["x"]"#, r#""filter":{"session":"VALUE"}"#),
+        (r#""filter":{"session":"s"},"agent":"x""#, r#""filter":{"agent":"VALUE"}"#),
+        (r#""type":"tool.*""#, r#""filter":{"type":"VALUE"}"#),
+        (r#""eventTypes":["tool.*"]"#, r#""filter":{"type":"VALUE"}"#),
+        (r#""severity":{"gte":"error"}"#, r#""filter":{"severity":"VALUE"}"#),
+        (r#""epoch":3"#, r#""filter":{"epoch":NUMBER}"#),
+        (r#""filters":{"session":"x"}"#, r#"write "filter""#),
+        (r#""Cursor":"now""#, r#"write "cursor""#),
+        (r#""live":false"#, "only /stream"),
+        (r#""limit":5"#, "only /history"),
+    ] {
+        let mut client = Ws::connect_with_role(&relay, "consumer", "page");
+        client.send_text(format!(r#"{{"type":"subscribe","from":"all",{member}}}"#));
+        let warnings = client.read_json()["warnings"].take();
+
+        assert!(warnings[0].as_str().is_some_and(|text| text.contains(advice)), "{member}: {warnings}");
+        assert_eq!(warnings[1], Value::Null);
+        assert_eq!(client.read_json()["session"], "s");
+    }
+}
+
+#[test]
+fn valid_empty_and_foreign_members_of_a_subscription_get_no_warning() {
+    let relay = Relay::start_default();
+    let mut client = Ws::connect_with_role(&relay, "consumer", "page");
+    let valid = r#""id":"a","filter":{},"cursor":"now","capture":"full""#;
+
+    client.send_text(format!(r#"{{"type":"subscribe",{valid},"session":null,"agent":"","live":true,"trace":7}}"#));
+
+    assert_eq!(client.read_text(), r#"{"type":"subscribed","id":"a"}"#);
+}

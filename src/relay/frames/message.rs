@@ -101,7 +101,7 @@ pub fn encode_hello(json: &str) -> Vec<u8> {
 pub(crate) fn encode_subscribed(id: &str, warnings: QueryWarnings) -> Vec<u8> {
     let mut frame = begin_typed_object("subscribed");
     write_id_unless_empty(&mut frame, "id", id);
-    warnings.write_json_member(&mut frame, ReadRoute::Stream);
+    warnings.write_json_member(&mut frame, ReadRoute::Subscribe);
     encode_text_frame(&frame.finish())
 }
 

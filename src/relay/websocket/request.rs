@@ -127,7 +127,7 @@ impl RequestContext<'_> {
             id: Some(id.into()),
             ignores_last_event_id: false,
             cursor_events: false,
-            warnings: level.as_deref().map(QueryWarnings::for_capture_level).unwrap_or_default(),
+            warnings: QueryWarnings::for_subscribe_frame(object, level.as_deref()),
         };
 
         if let Some(grants) = self.grants {
