@@ -217,6 +217,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "coding_agents/",
             "commands/demo/",
             "commands/publish/",
+            "commands/tail/positions_file.rs",
         ],
     ),
     (
@@ -228,6 +229,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "client/",
             "coding_agents/",
             "commands/publish/",
+            "commands/tail/positions_file.rs",
         ],
     ),
     (

@@ -16,8 +16,7 @@ mod positions_journal;
 mod sessions_from_replay;
 
 use std::error::Error;
-use std::io::{self, Write};
-use std::path::PathBuf;
+use std::io::Write;
 use std::time::{Duration, Instant};
 
 use crate::client::backoff::Backoff;
@@ -57,7 +56,7 @@ pub(super) fn run(
 
     let mut file = args.positions.as_ref().map(|path| PositionsFile::new(path, &subscription.filter));
     let saved = file.as_mut().map(PositionsFile::load).transpose()?.flatten();
-    let _merge = args.positions.clone().map(merge_journal_at_exit).transpose()?;
+    let _merge = file.as_ref().map(PositionsFile::start_merging).transpose()?;
 
     let is_first_run = saved.is_none();
     let mut sessions = saved.unwrap_or_default();
@@ -82,15 +81,6 @@ pub(super) fn run(
     };
     tail.follow_with_reconnects()?;
     Ok(0)
-}
-
-fn merge_journal_at_exit(path: PathBuf) -> io::Result<interrupt::CleanupGuard> {
-    interrupt::clean_up_at_exit(move || {
-        // After a failure, the next run still finds the progress in the journal.
-        if let Err(error) = positions_file::merge_journal(&path) {
-            print_notice(&error.to_string());
-        }
-    })
 }
 
 /// The state of one run of `tail`.

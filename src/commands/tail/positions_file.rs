@@ -7,25 +7,41 @@
 //! Changes to a large `FILE` are appended to a journal (`positions_journal.rs`). `FILE` is rewritten once the journal
 //! is as large as `FILE`, so a save costs twice its journal entry on average, whatever the number of sessions.
 //! The modification time of `FILE` names the last entry that applies, so restoring a backup discards later progress.
+//! A thread also merges the journal every few seconds, because a copy of `FILE` usually loses that time.
+//!
+//! If `FILE` is a symbolic link, the cursor and the journal are stored beside its target.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use rustix::fs::{Access, access};
 use serde::{Deserialize, Serialize};
 use siphasher::sip128::SipHasher;
 
 use super::positions::{FollowedSessions, SavedPosition};
 use super::positions_journal::{self, JournalEntry, JournalHeader, JournalWriter};
+use crate::base::mutex::lock;
 use crate::base::text_encoding;
 use crate::client::atomic_file::{FileKind, progress_error, replace_atomically};
+use crate::client::{interrupt, print_notice};
+use crate::ops::test_timeouts::test_override_or_default;
 
 /// A larger positions file is refused.
 const FILE_BYTES_MAX: u64 = 256 << 20;
 /// A smaller positions file fits into one disk block, and is rewritten at every save.
 const JOURNALED_BYTES_MIN: usize = 4096;
+/// The longest chain of symbolic links that Linux follows.
+const LINKS_MAX: usize = 40;
+/// How often the journal is merged into the positions file.
+const MERGE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Keeps saves and merges apart. The exit lock would not do, because it is also held while the output is blocked.
+static WRITE_LOCK: Mutex<()> = Mutex::new(());
 
 /// The content of `FILE.cursor`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -36,6 +52,8 @@ struct SavedCursor {
 }
 
 pub(super) struct PositionsFile {
+    /// The path that the user has named, which may be a symbolic link to `path`.
+    named_path: PathBuf,
     path: PathBuf,
     filter: String,
     /// The cursor that belongs to the saved positions.
@@ -48,7 +66,14 @@ pub(super) struct PositionsFile {
 
 impl PositionsFile {
     pub(super) fn new(path: &Path, filter: &str) -> Self {
-        Self { path: path.to_owned(), filter: filter.to_owned(), cursor: None, journal: None, modified: None }
+        Self {
+            named_path: path.to_owned(),
+            path: replaceable_target(path),
+            filter: filter.to_owned(),
+            cursor: None,
+            journal: None,
+            modified: None,
+        }
     }
 
     /// Reads the saved progress. Returns `None` if the file is missing or empty, which marks the first run.
@@ -58,7 +83,8 @@ impl PositionsFile {
         sessions.advance_all(&saved);
 
         let json = to_json(&sessions.all_positions())?;
-        self.cursor = self.load_cursor(&json);
+        // A file that was moved and replaced by a link may have left its cursor behind.
+        self.cursor = [&self.path, &self.named_path].into_iter().find_map(|path| self.load_cursor(path, &json));
 
         if let Some((header, entries)) = positions_journal::read(&self.path)
             && header.extends == hash(&json)
@@ -79,6 +105,26 @@ impl PositionsFile {
         self.cursor.as_deref()
     }
 
+    /// Merges the journal every [`MERGE_INTERVAL`] from now on, and at the exit.
+    pub(super) fn start_merging(&self) -> io::Result<interrupt::CleanupGuard> {
+        let path = self.path.clone();
+        thread::Builder::new().name("positions".to_owned()).spawn(move || {
+            loop {
+                thread::sleep(test_override_or_default("POSITIONS_MERGE", MERGE_INTERVAL));
+                // The journal keeps the progress, and the merge at the exit reports an error that lasts.
+                let _retried_later = merge_journal(&path);
+            }
+        })?;
+
+        let path = self.path.clone();
+        interrupt::clean_up_at_exit(move || {
+            // After a failure, the next run still finds the progress in the journal.
+            if let Err(error) = merge_journal(&path) {
+                print_notice(&error.to_string());
+            }
+        })
+    }
+
     /// Saves what has changed. `cursor` must cover every event that was printed.
     pub(super) fn save(&mut self, sessions: &mut FollowedSessions, cursor: Option<&str>) -> io::Result<()> {
         let changes = sessions.take_changes();
@@ -87,6 +133,7 @@ impl PositionsFile {
             return Ok(());
         }
 
+        let _writing = lock(&WRITE_LOCK);
         self.cursor = cursor.map(str::to_owned);
         self.journal = changes.and_then(|positions| self.append_to_journal(positions));
         if self.journal.is_none() {
@@ -96,7 +143,7 @@ impl PositionsFile {
     }
 
     fn append_to_journal(&mut self, positions: Vec<SavedPosition>) -> Option<JournalWriter> {
-        // A journal is of no use once the file has been changed or deleted.
+        // A journal is of no use once the file has been merged, changed or deleted.
         let journal = self.journal.take().filter(|_| self.modified == modification_time(&self.path))?;
 
         // A backup that is made of hard links must not advance.
@@ -118,7 +165,7 @@ impl PositionsFile {
         let json = to_json(&sessions.all_positions())?;
         if let Some(cursor) = self.cursor.clone() {
             let saved = SavedCursor { cursor, valid_for: self.hash_with_filter(&json) };
-            replace_file(&self.cursor_path(), &to_json(&saved)?)?;
+            replace_file(&replaceable_target(&cursor_path(&self.path)), &to_json(&saved)?)?;
         }
         replace_file(&self.path, &json)?;
         positions_journal::delete(&self.path);
@@ -131,15 +178,11 @@ impl PositionsFile {
         Ok(())
     }
 
-    fn load_cursor(&self, positions: &str) -> Option<String> {
-        let file = File::open(self.cursor_path()).ok()?;
+    fn load_cursor(&self, positions_file: &Path, positions: &str) -> Option<String> {
+        let file = File::open(cursor_path(positions_file)).ok()?;
         let json = text_encoding::read_and_decode(file, FILE_BYTES_MAX).ok()?;
         let saved: SavedCursor = simd_json::from_slice(&mut json.into_bytes()).ok()?;
         (saved.valid_for == self.hash_with_filter(positions)).then_some(saved.cursor)
-    }
-
-    fn cursor_path(&self) -> PathBuf {
-        self.path.with_added_extension("cursor")
     }
 
     fn hash_with_filter(&self, positions: &str) -> String {
@@ -150,10 +193,39 @@ impl PositionsFile {
 /// Moves the journal's progress into `FILE` and `FILE.cursor`, where other programs look for it.
 ///
 /// Only the files are read, because the positions in memory may be ahead of an output that has failed.
-pub(super) fn merge_journal(path: &Path) -> io::Result<()> {
+fn merge_journal(path: &Path) -> io::Result<()> {
+    let _writing = lock(&WRITE_LOCK);
     let Some((header, _)) = positions_journal::read(path) else { return Ok(()) };
     let mut file = PositionsFile::new(path, &header.filter);
     file.load()?.map_or(Ok(()), |sessions| file.rewrite(&sessions))
+}
+
+/// Returns the file that `path` links to, which need not exist yet. Returns `path` itself if it is not a link, or if
+/// the target cannot be replaced: it is not a regular file, or its directory is not writable.
+fn replaceable_target(path: &Path) -> PathBuf {
+    if !path.is_symlink() {
+        return path.to_owned();
+    }
+
+    // `canonicalize` would fail before the first save.
+    let mut target = path.to_owned();
+    for _ in 0..LINKS_MAX {
+        let Ok(next) = fs::read_link(&target) else { break };
+        target.pop();
+        target.push(next);
+    }
+
+    let is_file_or_missing = match path.metadata() {
+        Ok(metadata) => metadata.is_file(),
+        Err(error) => error.kind() == ErrorKind::NotFound,
+    };
+    let is_directory_writable = access(target.with_file_name("."), Access::WRITE_OK).is_ok();
+
+    if is_file_or_missing && is_directory_writable { target } else { path.to_owned() }
+}
+
+fn cursor_path(positions_file: &Path) -> PathBuf {
+    positions_file.with_added_extension("cursor")
 }
 
 fn modification_time(path: &Path) -> Option<SystemTime> {

@@ -1,8 +1,11 @@
 //! `tail --positions` with many old sessions: the cost of a save, and the files that an exit or a kill leaves.
 
+use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
 use super::*;
+
+const MERGE_INTERVAL: &str = "TEST_AEP_POSITIONS_MERGE_MS";
 
 /// A relay, and a positions file of sessions that the relay has forgotten.
 struct AgedPositions {
@@ -26,6 +29,8 @@ impl AgedPositions {
     fn tail_command(&self, flags: &[&str]) -> Command {
         let mut command = client_command(self.relay.address(), None, &["tail", "--positions"]);
         command.arg(&self.path).args(flags);
+        // Most tests inspect the journal, which a merge would delete.
+        command.env(MERGE_INTERVAL, "3600000");
         command
     }
 
@@ -237,4 +242,73 @@ fn restoring_a_backup_of_hard_links_skips_no_event() {
     }
 
     assert!(aged.export(&[]).ends_with(&events[3..]));
+}
+
+#[test]
+fn a_copy_of_a_quiet_tails_files_repeats_nothing() {
+    let mut aged = AgedPositions::new(200);
+    let mut command = aged.tail_command(&[]);
+    command.env(MERGE_INTERVAL, "200");
+    let tail = RunningCommand::start(command);
+
+    for last in [9, 19] {
+        aged.publish_one_by_one(&tail, &numbered_events("s", last - 9..=last));
+        wait_until("the file has the last event", || aged.read_file().contains(&format!(r#""seq":{last}"#)));
+    }
+
+    let copy = scratch_directory("copied").join("tail.json");
+    fs::copy(&aged.path, &copy).unwrap();
+    fs::copy(aged.path.with_added_extension("cursor"), copy.with_added_extension("cursor")).unwrap();
+    aged.path = copy;
+    let missed = numbered_events("s", 20..22);
+    aged.relay.publish(&missed);
+
+    assert_eq!(aged.export(&[]), missed);
+}
+
+#[test]
+fn a_file_that_is_moved_behind_a_symbolic_link_keeps_the_link_and_its_cursor() {
+    for sessions in [1, 200] {
+        let mut aged = AgedPositions::new(sessions);
+        // A resume without the cursor would repeat this event.
+        aged.relay.publish(&[event_without_seq("attention.routed", "s").build()]);
+        assert_eq!(aged.export(&[]).len(), 1);
+
+        let target = scratch_directory("volume").join("moved.json");
+        fs::rename(&aged.path, &target).unwrap();
+        symlink(&target, &aged.path).unwrap();
+        let events = numbered_events("s", 0..3);
+        aged.relay.publish(&events);
+
+        assert_eq!(aged.export(&[]), events);
+        assert!(aged.path.is_symlink());
+
+        aged.path = target;
+        assert_eq!(aged.export(&[]), [""; 0]);
+    }
+}
+
+#[test]
+fn a_chain_of_relative_links_to_a_missing_file_is_kept() {
+    let aged = AgedPositions::new(0);
+    let middle = aged.path.with_file_name("middle");
+    fs::remove_file(&aged.path).unwrap();
+    symlink("middle", &aged.path).unwrap();
+    symlink("target", &middle).unwrap();
+    let events = numbered_events("s", 0..3);
+    aged.relay.publish(&events);
+
+    assert_eq!(aged.export(&[]), events);
+    assert!(aged.path.is_symlink() && middle.is_symlink());
+    assert!(aged.read_file().contains(r#""seq":2"#));
+}
+
+#[test]
+fn a_link_whose_target_cannot_be_written_is_replaced() {
+    let aged = AgedPositions::new(0);
+    fs::remove_file(&aged.path).unwrap();
+    symlink("missing/target", &aged.path).unwrap();
+
+    assert_eq!(aged.export(&[]), [""; 0]);
+    assert!(aged.path.is_file());
 }
