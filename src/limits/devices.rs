@@ -75,7 +75,7 @@ impl Default for DeviceLimits {
         Self {
             on: false,
             frame_bytes_max: 32 << 20,
-            fragments_max: 1024,
+            fragments_max: 32 << 20,
             frames_per_second: 150,
             frames_burst: 300,
             register_time: Duration::from_secs(10),

@@ -160,7 +160,10 @@ pub const BORROWERS_MAX: usize = 2;
 /// Maximum headers per request. A request with more gets 431.
 pub const HEADER_FIELDS_MAX: usize = 100;
 /// Maximum fragments per WebSocket message. A message with more gets close code 1009.
-pub const FRAGMENTS_MAX: u32 = 65_536;
+///
+/// Client libraries choose the size of fragments, so this allows one for each byte of the largest default message.
+/// Fragments take no memory, and the upload timeout ends a message that does not grow.
+pub const FRAGMENTS_MAX: u32 = 32 << 20;
 /// Idle time after which a WebSocket peer is pinged.
 pub const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a WebSocket peer has to answer a ping when another connection competes for its commands.

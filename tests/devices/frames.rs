@@ -4,8 +4,8 @@ use std::thread;
 
 use serde_json::json;
 
-use crate::harness::{Server, event_frame, expect_error, expect_no_pending_frames};
-use crate::support::{frame_bytes, opcode};
+use crate::harness::{Server, event_frame, expect_error, expect_no_pending_frames, reply_frame, with_json_member};
+use crate::support::{frame_bytes, opcode, wait_until};
 
 #[test]
 fn a_frame_that_is_not_one_json_object_is_rejected_without_closing_the_socket() {
@@ -50,8 +50,32 @@ fn a_binary_message_is_closed_with_1003() {
 }
 
 #[test]
-fn a_message_has_at_most_1024_fragments() {
+fn a_reply_arrives_however_it_is_fragmented() {
     let server = Server::start_default();
+    let ann = server.create_account("ann");
+    let mut desktop = ann.connect_new_desktop();
+    let mut phone = ann.connect_new_phone(&desktop.id);
+
+    // Java's client, websocket-sharp, and an encoder that streams its output.
+    for (fragment_bytes, result_bytes) in [(16 << 10, 17 << 20), (1016, 2 << 20), (1, 70_000)] {
+        phone.send_call(1);
+        let result = "x".repeat(result_bytes);
+        let reply = with_json_member(reply_frame(&desktop.expect_call(), 0), "result", result.as_str()).to_string();
+
+        desktop.send_frame(false, opcode::TEXT, b"");
+        let fragments = reply.as_bytes().chunks(fragment_bytes);
+        desktop.send(fragments.map(|part| frame_bytes(false, opcode::CONTINUATION, part)).collect::<Vec<_>>().concat());
+        desktop.send_frame(true, opcode::CONTINUATION, b"");
+
+        assert!(phone.read_json()["result"] == result, "fragments of {fragment_bytes} bytes");
+    }
+}
+
+#[test]
+fn a_message_above_a_configured_fragment_limit_is_refused_and_logged() {
+    let server = Server::start(|options| {
+        options.env("AEP_DEVICE_MAX_FRAGMENTS", 1024);
+    });
     let mut desktop = server.create_account("ann").connect_new_desktop();
     let heartbeat = br#"{"type":"heartbeat"}"#;
     let fragments = |count: usize| {
@@ -64,6 +88,7 @@ fn a_message_has_at_most_1024_fragments() {
     assert_eq!(desktop.read_json(), json!({"type": "pong"}), "one text frame, however it came");
     desktop.send_if_open(fragments(1025));
     desktop.expect_close(1009);
+    wait_until("the reason is logged", || server.stderr().contains("message has too many fragments"));
 }
 
 #[test]

@@ -258,3 +258,18 @@ fn the_default_host_in_a_container_causes_a_warning() {
         assert_eq!(relay.stderr().contains("set AEP_HOST=0.0.0.0"), is_expected);
     }
 }
+
+#[test]
+fn websockets_that_are_closed_for_their_input_are_logged_with_the_reason() {
+    let relay = Relay::start(|options| {
+        options.env("AEP_MAX_BODY", 1000);
+    });
+
+    for (opcode, code, reason) in [(opcode::TEXT, 1009, "AEP_MAX_BODY"), (opcode::BINARY, 1003, "text messages only")] {
+        let mut socket = Ws::connect_with_role(&relay, "both", "coder");
+        socket.send_frame(true, opcode, &[b' '; 1001]);
+
+        socket.expect_close(code);
+        wait_for_log_line(&relay, &["closed a WebSocket", reason]);
+    }
+}

@@ -8,9 +8,12 @@
 //!   frames do not count as upload progress, but do show that the peer is alive.
 //! - Reading stops while more than [`PONG_BYTES_MAX`] of pongs are unsent, so a ping flood fills only kernel buffers.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use tracing::warn;
+
+use crate::base::log_throttle::LogThrottle;
 use crate::base::time::{Deadline, Now, whole_ms};
 use crate::engine::connection::timers::Jitter;
 use crate::engine::connection::upload_timer::UploadTimer;
@@ -190,9 +193,39 @@ impl WebSocket {
             }
             Some(Incoming::Text(_) | Incoming::TooLarge | Incoming::Ping(_) | Incoming::Pong) => WebSocketStep::Done,
             Some(Incoming::Close(code)) => self.on_input_end(InputEnd::Close(code), out),
-            Some(Incoming::Fault(fault)) => self.on_input_end(InputEnd::Fault(fault), out),
+            Some(Incoming::Fault(fault)) => {
+                self.log_fault(fault);
+                self.on_input_end(InputEnd::Fault(fault), out)
+            }
         };
         (used, step)
+    }
+
+    /// Logs why the peer is disconnected, at most once a minute for limits and once for other errors. A peer that is
+    /// still sending often sees only a reset, and not the close frame.
+    #[cold]
+    fn log_fault(&self, fault: WebSocketError) {
+        static ABOVE_LIMIT: LazyLock<LogThrottle> = LazyLock::new(LogThrottle::default);
+        static INVALID: LazyLock<LogThrottle> = LazyLock::new(LogThrottle::default);
+
+        let is_above_limit = fault.code == CloseCode::MESSAGE_TOO_BIG;
+        let throttle = if is_above_limit { &ABOVE_LIMIT } else { &INVALID };
+        let Some(times) = throttle.record_and_count_if_due(self.active_at) else { return };
+
+        let code = fault.code.value();
+        if is_above_limit {
+            warn!(
+                times,
+                code,
+                bytes_max = self.rules.message_bytes_max,
+                fragments_max = self.rules.fragments_max,
+                "closed a WebSocket: {}; the limit is AEP_MAX_BODY, or for a device AEP_DEVICE_FRAME_BYTES and \
+                 AEP_DEVICE_MAX_FRAGMENTS",
+                fault.reason
+            );
+        } else {
+            warn!(times, code, "closed a WebSocket for invalid input: {}", fault.reason);
+        }
     }
 
     #[cold]

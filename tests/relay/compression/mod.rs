@@ -473,6 +473,25 @@ fn the_streams_of_a_session_share_a_compressor() {
 }
 
 #[test]
+fn plain_and_compressed_messages_arrive_in_fragments_of_one_byte() {
+    let relay = start_relay(|_| {});
+    let mut consumer = Sse::open(&relay, "/stream");
+    let mut socket = DeflateSocket::open_with_hello(&relay, Http::connect(&relay), OFFER);
+    let events = [half_compressible_event(1, 70_000).build(), half_compressible_event(2, 200_000).build()];
+
+    for (flags, payload) in [(0, events[0].clone().into_bytes()), (COMPRESSED, deflate_payload(events[1].as_bytes()))] {
+        assert!(payload.len() > 1 << 16, "{}", payload.len());
+        let fragments = payload.chunks(1).flat_map(|byte| frame_bytes(false, opcode::CONTINUATION, byte));
+
+        socket.http.send(frame_bytes(false, flags | opcode::TEXT, b""));
+        socket.http.send(fragments.collect::<Vec<u8>>());
+        socket.http.send(frame_bytes(true, opcode::CONTINUATION, b""));
+    }
+
+    consumer.expect_events(&events);
+}
+
+#[test]
 fn compressed_messages_are_accepted_up_to_the_limit_on_their_inflated_size() {
     const LIMIT: usize = 600_000;
     let relay = start_relay(|options| {
