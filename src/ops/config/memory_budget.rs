@@ -4,6 +4,8 @@
 //! connections, and on the totals. If the first step does not fit with small messages, the default number of cores
 //! is lowered. If that is not enough, the server refuses to start. A limit that the operator has set never changes,
 //! and turns that refusal into a warning.
+//!
+//! The device relay's fixed costs can leave few connections. It pays for more from the phones' queues.
 
 use super::command::setting_scope::SettingScope;
 use super::setting::{ConfigError, Settings};
@@ -23,6 +25,10 @@ const CONNECTIONS_DEFAULT: usize = 100_000;
 const CONNECTIONS_REQUIRED: (usize, usize) = (1, 1000);
 /// The connections, counted likewise, that come before larger totals.
 const CONNECTIONS_PREFERRED: (usize, usize) = (3, 5000);
+/// The connections, counted likewise, that come before the second half of `AEP_DEVICE_WAITING_BYTES`.
+const CONNECTIONS_WITH_DEVICES: (usize, usize) = (5, 5000);
+/// The largest frames that the phones' queues must still hold after paying for connections.
+const WAITING_FRAMES_MIN: usize = 4;
 /// The subscription memory for each of those connections.
 const SUBSCRIPTION_BYTES: usize = 2 << 10;
 /// The smallest default of `AEP_MAX_BODY` and `AEP_DEVICE_FRAME_BYTES` with which a relay is useful.
@@ -57,13 +63,24 @@ fn has_explicit_limit(settings: &Settings<'_>) -> bool {
     all_setting_rows().any(|row| row.counts_toward_memory_budget() && settings.find_by_precedence(row.flag).is_some())
 }
 
-/// Returns the limits, the memory budget in bytes, and whether defaults were reduced to fit it.
+/// The limits, and how the memory budget has shaped them.
+pub(super) struct BudgetedLimits {
+    pub(super) limits: AllLimits,
+    /// The memory budget, in bytes.
+    pub(super) memory: usize,
+    /// Whether defaults were reduced to fit the budget.
+    pub(super) is_scaled: bool,
+    /// The most replay memory that any release has had with these settings.
+    pub(super) snapshot_bytes_max: usize,
+}
+
+/// Resolves the limits, and divides the memory budget among those that are not set.
 pub(super) fn resolve_limits(
     settings: &Settings<'_>,
     scope: SettingScope,
     cores: usize,
     machine: Machine,
-) -> Result<(AllLimits, usize, bool), ConfigError> {
+) -> Result<BudgetedLimits, ConfigError> {
     let memory = resolve_budget(settings, machine)?;
     let mut plan = MemoryPlan::for_smallest_useful_relay(settings, cores, machine, memory);
     if !has_explicit_limit(settings) && scope == SettingScope::Server && !plan.fits_budget()? {
@@ -83,12 +100,12 @@ pub(super) fn resolve_limits(
         plan.connections = find_largest_satisfying(plan.connections, preferred, fits)?.unwrap_or(plan.connections);
     }
 
-    let fits = |share| MemoryPlan { share, ..plan }.fits_budget();
-    plan.share = find_largest_satisfying(0, SHARES * (memory / GROWTH_BYTES).max(1), fits)?.unwrap_or(0);
-
-    let mut limits = plan.resolve_planned_limits()?;
+    let plan = plan.with_largest_share()?;
+    let mut limits = plan.trade_phone_queues_for_connections(plan.resolve_planned_limits()?)?;
     limits.strict_validation = settings.read_binary_choice("validate", "compatible", "strict")?;
-    Ok((limits, memory, plan.share < SHARES))
+
+    let snapshot_bytes_max = plan.replay_bytes_of_earlier_releases()?.max(limits.replay_bytes_max);
+    Ok(BudgetedLimits { limits, memory, is_scaled: plan.share < SHARES, snapshot_bytes_max })
 }
 
 fn connections_for_memory(memory: usize, (per_mib, most): (usize, usize)) -> usize {
@@ -119,6 +136,61 @@ impl<'a, 'b> MemoryPlan<'a, 'b> {
 
     fn fits_budget(&self) -> Result<bool, ConfigError> {
         Ok(self.resolve_planned_limits()?.memory_budget(self.cores).total_bytes() <= self.memory)
+    }
+
+    fn with_largest_share(self) -> Result<Self, ConfigError> {
+        let fits = |share| Self { share, ..self }.fits_budget();
+        let most = SHARES * (self.memory / GROWTH_BYTES).max(1);
+        Ok(Self { share: find_largest_satisfying(0, most, fits)?.unwrap_or(0), ..self })
+    }
+
+    /// Raises a low connection limit, and lowers `AEP_DEVICE_WAITING_BYTES` by what that costs.
+    fn trade_phone_queues_for_connections(&self, limits: AllLimits) -> Result<AllLimits, ConfigError> {
+        let is_set = |flag| self.settings.find_by_precedence(flag).is_some();
+        if !limits.devices.on || is_set("max-connections") || is_set("device-waiting-bytes") {
+            return Ok(limits);
+        }
+
+        let possible = self.machine.connection_capacity_with_reserve(self.cores);
+        let wanted = connections_for_memory(self.memory, CONNECTIONS_WITH_DEVICES).min(possible);
+        if wanted <= limits.connections_max {
+            return Ok(limits);
+        }
+
+        let with_connections = |connections: usize| {
+            let mut raised = limits.clone();
+            raised.connections_max = connections;
+            if !is_set("subscription-bytes") {
+                raised.remembered_bytes_max = limits.remembered_bytes_max.max(connections * SUBSCRIPTION_BYTES);
+            }
+            raised
+        };
+        let total = |limits: &AllLimits| limits.memory_budget(self.cores).total_bytes();
+        let cost = |connections| total(&with_connections(connections)) - total(&limits);
+
+        let DeviceLimits { waiting_bytes_max, frame_bytes_max, .. } = limits.devices;
+        let spare = waiting_bytes_max.saturating_sub(WAITING_FRAMES_MIN * frame_bytes_max).min(waiting_bytes_max / 2);
+        let is_affordable = |connections| Ok(cost(connections) <= spare);
+        let Some(connections) = find_largest_satisfying(limits.connections_max, wanted, is_affordable)? else {
+            return Ok(limits);
+        };
+
+        let mut traded = with_connections(connections);
+        traded.devices.waiting_bytes_max -= cost(connections);
+        Ok(traded)
+    }
+
+    /// Returns an upper bound for the `AEP_BUFFER_BYTES` that earlier releases derived from these settings.
+    fn replay_bytes_of_earlier_releases(&self) -> Result<usize, ConfigError> {
+        // Up to 0.5.0, the default connections took less of the budget, and almost nothing with few descriptors.
+        let few_connections = Self { connections: 0, machine: Machine { descriptors: 0, ..self.machine }, ..*self };
+        // Up to 0.3.0, the largest body did not shrink for connections, and the buffers must hold several.
+        let large_bodies = Self { message_bytes: DeviceLimits::default().frame_bytes_max, ..few_connections };
+
+        let replay_bytes = |plan: Self| -> Result<usize, ConfigError> {
+            Ok(plan.with_largest_share()?.resolve_planned_limits()?.replay_bytes_max)
+        };
+        Ok(replay_bytes(few_connections)?.max(replay_bytes(large_bodies)?))
     }
 
     /// Returns the error for a budget that cannot hold a useful relay. It names a budget that can.
@@ -335,6 +407,32 @@ mod tests {
         assert!(tight.devices.frame_bytes_max < 32 << 20 && tight.connections_max >= 768);
         let chosen = resolve_test_config(768, 8, &["--devices", "--max-connections=10"], 20_000).unwrap().limits;
         assert_eq!(chosen.devices.frame_bytes_max, 32 << 20);
+    }
+
+    #[test]
+    fn only_the_phones_queues_pay_for_the_device_relays_connections() {
+        for features in [&FEATURES[3..4], &FEATURES[2..4], &FEATURES[..4], &FEATURES[2..]] {
+            for (mib, cores, descriptors) in [(768, 2, 20_000), (768, 8, 1 << 20), (768, 2, 1024), (1024, 4, 4096)] {
+                let config = resolve_test_config(mib, cores, features, descriptors).unwrap();
+                let whole_queues = [features, &["--device-waiting-bytes=256MiB"]].concat();
+                let untraded = resolve_test_config(mib, cores, &whole_queues, descriptors).unwrap();
+                let Limits { connections_max, remembered_bytes_max, .. } = config.limits;
+
+                assert_usable_limits(&config, mib, descriptors);
+                assert!(connections_max >= config.machine.connection_capacity_with_reserve(cores).min(3840));
+                assert!(remembered_bytes_max >= untraded.limits.remembered_bytes_max.max(connections_max * 2048));
+                assert!(config.reserved_publisher_connections() >= untraded.reserved_publisher_connections());
+                assert!(config.limits.devices.waiting_bytes_max >= 128 << 20);
+                assert_eq!(untraded.limits.devices.waiting_bytes_max, 256 << 20);
+
+                let mut expected = Limits { connections_max, remembered_bytes_max, ..untraded.limits };
+                expected.devices.waiting_bytes_max = config.limits.devices.waiting_bytes_max;
+                assert_eq!(config.limits, expected);
+
+                let same_flags = command_line_with_memory_and_cores(mib, cores, features);
+                assert_eq!(config.resolve_reload(&same_flags, &|_| None).unwrap().0.limits, expected);
+            }
+        }
     }
 
     #[test]

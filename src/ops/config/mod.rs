@@ -90,6 +90,7 @@ use crate::ops::origins::{Origins, is_origin};
 use crate::ops::tls::{TlsIdentity, TlsSettings};
 use command::setting_scope::SettingScope;
 use failover::{FailoverSettings, SESSION_DATABASE};
+use memory_budget::BudgetedLimits;
 use setting::{Setting, Settings};
 use table::history::{HISTORY, HistorySettings};
 use table::{DEVICES, SESSIONS, all_setting_rows};
@@ -175,6 +176,8 @@ pub struct Config {
     memory: usize,
     /// Whether defaults were reduced to fit `memory`.
     is_scaled: bool,
+    /// The most replay memory that any release has had with these settings, and so may have saved in a snapshot.
+    pub(crate) snapshot_bytes_max: usize,
     machine: Machine,
     unknown: UnknownVariables,
     /// Warnings about values that probably do not mean what the user intended.
@@ -334,7 +337,8 @@ impl Config {
         let port = settings.read_port("port", if args.scope == SettingScope::Demo { 0 } else { PORT_DEFAULT })?;
         let (admin, admin_token, admin_source) =
             admin_listener::resolve_admin_settings(&settings, token.as_ref(), socket.is_none().then_some(port))?;
-        let (limits, memory, is_scaled) = memory_budget::resolve_limits(&settings, args.scope, cores, machine)?;
+        let BudgetedLimits { limits, memory, is_scaled, snapshot_bytes_max } =
+            memory_budget::resolve_limits(&settings, args.scope, cores, machine)?;
         token::reject_named_token_equal_to_unrestricted(auth.as_ref(), [&token, &admin_token])?;
         let database_url = database_url::resolve_database_url(&settings, "database-url")?;
         let failover = FailoverSettings::resolve(&settings, &limits.released, database_url.as_ref())?;
@@ -394,6 +398,7 @@ impl Config {
             clients: table::client_limits::resolve_client_limits(&settings)?,
             memory,
             is_scaled,
+            snapshot_bytes_max,
             machine,
             // Must come after every setting that reads a file.
             files: settings.loaded_files(),
