@@ -45,6 +45,8 @@ pub(super) struct ProcessState {
     /// The connections that the service may admit beyond the limit. Set before the cores start.
     pub(super) connection_reserve: OnceLock<usize>,
     receiving_bytes: AtomicUsize,
+    /// The part of `receiving_bytes` whose source is known.
+    pub(super) receiving_by_source: SourceCounts,
     pub(super) receive_buffers: GrowthBudget,
     pub(super) waiting_bytes: WaitingBytes,
     /// The number of waiting POSTs whose connections have ended.
@@ -167,6 +169,7 @@ impl ProcessState {
             connections: AtomicUsize::new(0),
             connection_reserve: OnceLock::new(),
             receiving_bytes: AtomicUsize::new(0),
+            receiving_by_source: SourceCounts::default(),
             priority_holder: AtomicU64::new(GlobalConnId(0).unused_id_on_same_core().0),
             priority_until: AtomicU64::new(0),
             borrowers: AtomicUsize::new(0),
@@ -298,6 +301,15 @@ impl ProcessState {
     /// Returns whether the receive budget has capacity.
     pub(super) fn has_receive_capacity(&self) -> bool {
         self.receiving_bytes.load(Ordering::Relaxed) < self.limits.receiving_bytes_max
+    }
+
+    /// Returns whether a source may receive even if the receive budget is full. The paused uploads of a stalled source
+    /// can keep it full, which would otherwise make all other uploads take turns until the stall ends.
+    #[inline]
+    pub(super) fn has_guaranteed_receive_capacity(&self, source: Option<InputSource>) -> bool {
+        self.waiting_bytes.is_at_limit()
+            && source
+                .is_some_and(|source| !self.receiving_by_source.has_used_share(source, self.limits.receiving_bytes_max))
     }
 
     /// Returns how much a connection may read after `received` bytes of its upload, and gives it priority if possible.

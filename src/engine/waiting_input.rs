@@ -53,11 +53,11 @@ impl SourceCounts {
     /// Returns whether the total has reached `limit`, and `source` has used its guaranteed share.
     #[inline]
     pub(super) fn is_full_for(&self, source: InputSource, limit: usize) -> bool {
-        self.total.load(Ordering::Relaxed) >= limit && self.get(source) >= limit.div_ceil(GUARANTEED_SHARE)
+        self.total.load(Ordering::Relaxed) >= limit && self.has_used_share(source, limit)
     }
 
-    fn get(&self, source: InputSource) -> usize {
-        self.by_source[source.index()].load(Ordering::Relaxed)
+    pub(super) fn has_used_share(&self, source: InputSource, limit: usize) -> bool {
+        self.by_source[source.index()].load(Ordering::Relaxed) >= limit.div_ceil(GUARANTEED_SHARE)
     }
 }
 
@@ -104,9 +104,9 @@ impl WaitingBytes {
         self.counts.is_full_for(source, self.limit)
     }
 
-    /// Returns whether a source has grown well beyond the limit, through bodies that were small until inflated.
+    /// Returns whether a source has grown well beyond the limit, so that even short uploads must pause.
     pub(super) fn is_overfull_for(&self, source: InputSource) -> bool {
-        self.counts.get(source) >= self.overfull_bytes
+        self.counts.is_full_for(source, self.overfull_bytes)
     }
 
     pub(super) fn last_progress(&self, source: InputSource) -> Now {

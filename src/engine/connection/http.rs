@@ -100,8 +100,7 @@ struct IncomingBody {
     bytes_max: usize,
     tag: u32,
     upload: UploadTimer,
-    /// The declared length is at most [`RECEIVE_BYTES_FREE`].
-    is_short: bool,
+    framing: Framing,
 }
 
 /// The result of one decoding step.
@@ -292,7 +291,7 @@ impl Http {
             bytes_max,
             tag,
             upload: UploadTimer::new(now, time),
-            is_short: matches!(unread, Framing::Length(length) if length <= RECEIVE_BYTES_FREE as u64),
+            framing: unread,
         });
         Ok(ask)
     }
@@ -377,8 +376,10 @@ impl Http {
         matches!(&self.state, HttpState::Body(body) if body.exchange.gzip)
     }
 
-    pub(in crate::engine) const fn is_receiving_short_gzip_body(&self) -> bool {
-        matches!(&self.state, HttpState::Body(body) if body.exchange.gzip && body.is_short)
+    /// Returns whether a body is being received whose `Content-Length` is at most `bytes_max`.
+    pub(in crate::engine) const fn is_receiving_short_body(&self, bytes_max: usize) -> bool {
+        let HttpState::Body(body) = &self.state else { return false };
+        matches!(body.framing, Framing::Length(length) if length <= bytes_max as u64)
     }
 
     fn enter_awaiting_response_state(&mut self) {

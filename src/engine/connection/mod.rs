@@ -56,6 +56,8 @@ pub(in crate::engine) struct Connection {
     pub(in crate::engine) behind_since: Now,
     /// The connection's share of the receive budget.
     pub(in crate::engine) receiving_bytes: usize,
+    /// The source that `receiving_bytes` counts for.
+    pub(in crate::engine) receiving_source: Option<InputSource>,
     pub(in crate::engine) flags: Flags,
     /// `Some` if its output is compressed.
     pub(in crate::engine) compression: Option<Box<CompressionState>>,
@@ -141,6 +143,7 @@ impl Connection {
             progress_at: now,
             behind_since: now,
             receiving_bytes: 0,
+            receiving_source: None,
             flags: Flags { writable: true, ..Flags::default() },
             compression: None,
             next_event_write: Deadline(0),

@@ -278,6 +278,11 @@ impl WebSocket {
         self.decoder.held_bytes()
     }
 
+    /// Returns whether the current message ends with a frame that has begun, and has at most `bytes_max` bytes.
+    pub(in crate::engine) fn is_receiving_short_frame(&self, bytes_max: usize) -> bool {
+        self.decoder.final_frame_bytes().is_some_and(|bytes| bytes <= bytes_max)
+    }
+
     /// Returns the bytes received of the current message.
     pub(in crate::engine) fn current_message_bytes(&self) -> usize {
         self.decoder.message_bytes()

@@ -35,7 +35,8 @@ impl ConnectionMut<'_> {
         let ProtocolState::Http(http) = &mut self.conn.protocol else { return };
 
         // Ending the connection would discard the pipelined requests that have been read.
-        if http.waiting_body_group().is_none() || self.conn.leftover.is_some() {
+        let is_pipelined = self.conn.leftover.as_mut().is_some_and(|rest| !rest.unconsumed().trim_ascii().is_empty());
+        if http.waiting_body_group().is_none() || is_pipelined {
             return;
         }
 

@@ -62,6 +62,15 @@ impl CoreResources {
     pub(super) fn set_receive_usage(&self, conn: &mut Connection, now: usize, borrows: bool) {
         let before = std::mem::replace(&mut conn.receiving_bytes, now);
         if before != now {
+            // The source changes between requests, so the old bytes are subtracted where they were added.
+            let source = conn.input_source();
+            if let Some(source) = source {
+                self.process.receiving_by_source.add(source, now);
+            }
+            if let Some(earlier) = std::mem::replace(&mut conn.receiving_source, source) {
+                self.process.receiving_by_source.subtract(earlier, before);
+            }
+
             self.process.update_receive_usage(before, now);
             self.metrics.receiving_bytes.raise(now.saturating_sub(before) as u64);
             self.metrics.receiving_bytes.lower(before.saturating_sub(now) as u64);

@@ -16,7 +16,7 @@ use crate::engine::connections::core_resources::CoreResources;
 use crate::engine::connections::{ConnectionMut, Connections};
 use crate::engine::service::ConnId;
 use crate::engine::waiting_input::InputSource;
-use crate::limits::RECEIVE_BYTES_FREE;
+use crate::limits::{ALLOWANCE_BYTES, RECEIVE_BYTES_FREE};
 
 /// The paused uploads of one source that are resumed per iteration. The first few may fill the source again.
 const RESUMED_MAX: usize = 16;
@@ -88,15 +88,26 @@ impl ConnectionMut<'_> {
             return CONNECTION_BYTES_MAX;
         }
 
-        // Only inflating shows whether a short gzip body is small.
-        if let ProtocolState::Http(http) = &self.conn.protocol
-            && http.is_receiving_short_gzip_body()
+        // Backpressure lets a light publisher's short events pass, so they must not queue behind a flood here. That
+        // includes compressed ones, until inflating shows that they are large.
+        if let Some(content_bytes) = self.content_bytes_of_short_upload()
             && !waiting.is_overfull_for(source)
         {
-            return RECEIVE_BYTES_FREE.saturating_sub(http.body_bytes());
+            return ALLOWANCE_BYTES.saturating_sub(content_bytes).min(RECEIVE_BYTES_FREE);
         }
 
         RECEIVE_BYTES_FREE.saturating_sub(received)
+    }
+
+    /// Returns the decoded bytes of the current upload, if its declared length is at most [`ALLOWANCE_BYTES`].
+    fn content_bytes_of_short_upload(&self) -> Option<usize> {
+        match &self.conn.protocol {
+            ProtocolState::Http(http) if http.is_receiving_short_body(ALLOWANCE_BYTES) => Some(http.body_bytes()),
+            ProtocolState::WebSocket(websocket) if websocket.is_receiving_short_frame(ALLOWANCE_BYTES) => {
+                Some(websocket.current_message_bytes())
+            }
+            _ => None,
+        }
     }
 
     /// Stops reading until `source` has capacity or the wait times out.

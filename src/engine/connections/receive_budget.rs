@@ -111,6 +111,10 @@ impl ConnectionMut<'_> {
         let process = &self.resources.process;
         let borrows = self.conn.flags.borrows;
 
+        if process.has_guaranteed_receive_capacity(self.conn.input_source()) {
+            return CONNECTION_BYTES_MAX;
+        }
+
         let mut grant = process.grant_receive_budget(received, borrows, global_id, now);
         if grant == ReceiveGrant::Nothing {
             process.wait_for_receive_budget(self.resources.core);
@@ -184,10 +188,13 @@ impl ConnectionMut<'_> {
     /// Checks the timeouts of the current upload, if there is one.
     pub(in crate::engine) fn check_upload_timeouts(&mut self) -> Option<UploadStatus> {
         self.extend_wait_after_progress();
-        let has_room = self.resources.process.has_receive_capacity() && self.read_limit_from_waiting_input() > 0;
 
         let now = self.resources.clock.now();
         let process = &self.resources.process;
+        let has_budget =
+            process.has_receive_capacity() || process.has_guaranteed_receive_capacity(self.conn.input_source());
+        let has_room = has_budget && self.read_limit_from_waiting_input() > 0;
+
         let upload = self.conn.protocol.upload_timer_mut()?;
         let must_give_back =
             upload.is_over_budget() && process.must_release_memory(self.resources.global_conn_id(self.id));

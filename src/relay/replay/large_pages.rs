@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::limits::Limits;
 use crate::relay::mail::byte_count::SharedByteCount;
-use crate::relay::mail::replay_page::Page;
+use crate::relay::mail::replay_page::{Page, PageRequester};
 
 /// How often a paused thread checks whether it may continue. Delivering a large page takes about as long.
 pub(crate) const LARGE_PAGE_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -18,9 +18,10 @@ pub(crate) const LARGE_PAGE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 pub(crate) struct LargePages(SharedByteCount);
 
 impl LargePages {
-    /// Counts a page until it is dropped. Ordinary pages are not counted, so a mass resume never pauses.
+    /// Counts a replay's page until it is dropped. Ordinary pages are not counted, so a mass resume never pauses.
     pub(crate) fn count(&self, page: &mut Page, limits: &Limits) {
-        if page.bytes.len() > 2 * limits.page_bytes() {
+        let is_replay = matches!(page.requester, PageRequester::Subscription(_));
+        if is_replay && page.bytes.len() > 2 * limits.page_bytes() {
             page.charge = Some(self.0.add_until_dropped(page.bytes.len()));
         }
     }

@@ -32,7 +32,8 @@ fn abandoned_posts_release_their_connections_and_are_still_stored() {
         drop(resetting);
         wait_for_connections(&relay, 0);
 
-        abandon(&relay, [protocol.request(1, 0), as_http_1_0(&protocol.request(2, 0))], 0);
+        let with_trailing_line_break = [protocol.request(1, 0), b"\r\n".to_vec()].concat();
+        abandon(&relay, [with_trailing_line_break, as_http_1_0(&protocol.request(2, 0))], 0);
         assert!(input_bytes(&relay) >= 20 * KIB, "the large body no longer counts");
 
         drop(stall);

@@ -28,11 +28,9 @@ fn send_waiting_post(relay: &Relay, request: &[u8]) -> Http {
 
 /// Exceeds the limit with the events numbered 0 to 4, whose clients leave.
 fn fill_with_bodies(relay: &Relay, protocol: Protocol) {
-    thread::scope(|scope| {
-        for number in 0..5 {
-            scope.spawn(move || send_waiting_post(relay, &protocol.request(number, 250 * KIB)));
-        }
-    });
+    for number in 0..5 {
+        send_waiting_post(relay, &protocol.request(number, 250 * KIB));
+    }
 }
 
 fn expect_large_and_gzipped_posts_to_pass(relay: &Relay, protocol: Protocol) {
@@ -50,9 +48,9 @@ fn a_stall_refuses_large_bodies_after_the_timeout_and_keeps_small_ones() {
         let stall = protocol.stall_disk(&relay);
         fill_with_bodies(&relay, protocol);
 
-        let small = [protocol.request(5, 15 * KIB), gzip_request(protocol, 6, 0)].map(|request| send(&relay, &request));
+        let small = [protocol.request(5, 31 * KIB), gzip_request(protocol, 6, 0)].map(|request| send(&relay, &request));
         // The first of these could arrive in the same read as its head.
-        let large = [20 * KIB, LARGE].map(|padding| send(&relay, &protocol.request(7, padding)));
+        let large = [33 * KIB, LARGE].map(|padding| send(&relay, &protocol.request(7, padding)));
         for mut client in large {
             let refusal = client.read_response();
             assert!(refusal.status == 503 && refusal.text().contains("AEP_RECEIVE_BYTES"), "{refusal:?}");
@@ -141,7 +139,7 @@ fn messages_of_reconnecting_websockets_count_until_the_disk_responds() {
     }
 
     let mut refused = Ws::connect_with_role(&relay, "emitter", "coder");
-    refused.send_text(Protocol::Activity.event(5, 20 * KIB));
+    refused.send_text(Protocol::Activity.event(5, 33 * KIB));
     refused.expect_close(1013);
 
     drop(stall);
@@ -162,6 +160,7 @@ fn start_throttling_relay(bytes_per_second: usize, body_time: u32) -> Relay {
         options.token("throttled").env("AEP_TOKEN", "main").env("AEP_CONFIG", config.display());
         options.env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", directory.join("data").display());
         options.env("AEP_MAX_BODY", 256 * KIB).env("AEP_RECEIVE_BYTES", MIB).env("AEP_BODY_TIME", body_time);
+        options.env("AEP_COMPRESSION", "on");
     })
 }
 
@@ -192,4 +191,62 @@ fn an_upload_waits_beyond_the_timeout_while_earlier_ones_finish() {
     }
 
     wait::wait_with_timeout(3 * DEADLINE, "every event is accepted", || relay.metric_sum("events_in", "") == 65);
+}
+
+#[test]
+fn short_messages_of_another_token_pass_throttled_websockets() {
+    const COMPRESSED: u8 = 0x40;
+    let relay = start_throttling_relay(1, 600);
+
+    // The first event uses up the rate, and the others wait.
+    let mut agents: Vec<Ws> = (0..7).map(|_| Ws::connect_with_role(&relay, "emitter", "coder")).collect();
+    for (number, agent) in agents.iter_mut().enumerate() {
+        let read = relay.metric_sum("bytes_in", "") as usize;
+        agent.send_text(Protocol::Activity.event(number, LARGE));
+        wait_until("the message is read", || {
+            relay.metric_sum("bytes_in", "") as usize >= read + LARGE || input_bytes(&relay) >= MIB
+        });
+    }
+
+    let upgrade = upgrade_request(&relay, &[("Sec-WebSocket-Extensions", "permessage-deflate")]);
+    let upgrade = String::from_utf8(upgrade).unwrap().replace("throttled", "main");
+    let mut other = send(&relay, upgrade.as_bytes());
+    assert_eq!(other.read_response_head().status, 101);
+    other.send(frame_bytes(true, opcode::TEXT, br#"{"type":"hello","versions":["0.1"]}"#));
+    let before = relay.metric_sum("events_in", "");
+
+    let mut encoder = flate2::write::DeflateEncoder::new(Vec::new(), flate2::Compression::default());
+    encoder.write_all(Protocol::Activity.event(100, 0).as_bytes()).unwrap();
+    encoder.flush().unwrap();
+    other.send(frame_bytes(true, opcode::TEXT | COMPRESSED, encoder.get_ref().strip_suffix(b"\0\0\xff\xff").unwrap()));
+    other.send(frame_bytes(true, opcode::TEXT, Protocol::Activity.event(101, 31 * KIB).as_bytes()));
+
+    wait_until("both events are accepted", || relay.metric_sum("events_in", "") == before + 2);
+}
+
+#[test]
+#[ignore = "needs python3"]
+fn slow_uploads_of_another_protocol_need_not_take_turns_during_a_stall() {
+    let relay = start_relay(|options| _ = options.env("AEP_BODY_TIME", 600));
+    let _stall = Protocol::Activity.stall_disk(&relay);
+    fill_with_bodies(&relay, Protocol::Activity);
+
+    let waiting = input_bytes(&relay);
+    let _paused: Vec<Http> =
+        (0..70).map(|number| send(&relay, &Protocol::Activity.request(number, 40 * KIB))).collect();
+    wait_until("the receive budget is full", || input_bytes(&relay) >= waiting + 70 * 16 * KIB);
+
+    // Only two uploads can borrow memory, so a third that did would make the relay reject one.
+    let requests = [0, 1, 2].map(|number| Protocol::Sessions.request(number, 30 * KIB));
+    let clients = requests.each_ref().map(|request| {
+        let before = input_bytes(&relay);
+        let client = send(&relay, &request[..25 * KIB]);
+        wait_until("the first part is read", || input_bytes(&relay) >= before + 24 * KIB);
+        client
+    });
+
+    for (mut client, request) in clients.into_iter().zip(&requests) {
+        client.send(&request[25 * KIB..]);
+        assert_eq!(client.read_response().status, 202);
+    }
 }

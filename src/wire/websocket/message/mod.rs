@@ -221,6 +221,12 @@ impl MessageDecoder {
         self.partial_message().is_some_and(ReassemblyBuffer::is_compressed)
     }
 
+    /// Returns the declared payload length of the frame that is being read, if it is the last of its message.
+    pub(crate) fn final_frame_bytes(&self) -> Option<usize> {
+        let frame = self.partial.as_ref()?.frame?;
+        frame.fin.then(|| frame.taken.saturating_add(frame.left))
+    }
+
     /// Discards the incomplete message and all later ones. Control frames are still decoded.
     pub fn start_discarding_messages(&mut self) {
         self.discards_messages = true;
