@@ -8,7 +8,7 @@
 //! the caller decides what to evict.
 //!
 //! Invariants:
-//! - `used_bytes ≤ capacity_bytes`, and `used_bytes` is the sum of all pools' `held_bytes`.
+//! - `used_bytes` is the sum of all pools' `held_bytes`. No charge takes it above `capacity_bytes` plus the overdraft.
 //! - `held_bytes = chunks in use × 64 KiB + charged`.
 //! - A chunk is in `partial[c]` exactly when `c` is the largest class that still fits. An entirely free chunk is not in
 //!   use.
@@ -47,6 +47,8 @@ impl std::error::Error for PoolFull {}
 #[derive(Debug)]
 pub struct PoolBudget {
     capacity_bytes: usize,
+    /// The bytes by which the pools may exceed the capacity for now.
+    overdraft_bytes: AtomicUsize,
     /// Relaxed ordering suffices, because the count publishes no other memory.
     used_bytes: AtomicUsize,
 }
@@ -55,7 +57,7 @@ impl PoolBudget {
     /// Creates a budget with a fixed capacity.
     #[must_use]
     pub fn new(capacity_bytes: usize) -> Arc<Self> {
-        Arc::new(Self { capacity_bytes, used_bytes: AtomicUsize::new(0) })
+        Arc::new(Self { capacity_bytes, overdraft_bytes: AtomicUsize::new(0), used_bytes: AtomicUsize::new(0) })
     }
 
     /// Returns the limit in bytes.
@@ -76,8 +78,20 @@ impl PoolBudget {
         self.capacity_bytes.saturating_sub(self.used_bytes())
     }
 
+    /// Lets the pools exceed the capacity by `bytes`.
+    pub(crate) fn set_overdraft(&self, bytes: usize) {
+        self.overdraft_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Lowers the overdraft by up to `bytes`.
+    pub(crate) fn repay_overdraft(&self, bytes: usize) {
+        let lower = |overdraft: usize| (overdraft > 0).then(|| overdraft.saturating_sub(bytes));
+        let _usually_none = self.overdraft_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, lower);
+    }
+
     fn charge(&self, bytes: usize) -> Result<(), PoolFull> {
-        let within = |used: usize| used.checked_add(bytes).filter(|&sum| sum <= self.capacity_bytes);
+        let bytes_max = self.capacity_bytes.saturating_add(self.overdraft_bytes.load(Ordering::Relaxed));
+        let within = |used: usize| used.checked_add(bytes).filter(|&sum| sum <= bytes_max);
         self.used_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, within).map(drop).map_err(|_| PoolFull)
     }
 

@@ -336,7 +336,7 @@ fn create_relays(config: &Config, metrics: &Metrics) -> (Vec<Relay>, Arc<Shared>
     };
     let mut relays: Vec<Relay> = (0..).take(config.cores).map(relay).collect();
     if let Some(path) = buffers_path {
-        snapshot::load(path, &mut relays, &shared.counts.lapsed_claims);
+        snapshot::load(path, &mut relays, &shared.counts.lapsed_claims, config.snapshot_bytes_max);
     }
     (relays, Arc::clone(&shared), config.snapshot.clone().map(|path| SnapshotTarget { path, directories, shared }))
 }

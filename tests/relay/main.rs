@@ -65,6 +65,7 @@ mod session_affinity;
 mod slow_consumers;
 mod slow_uploads;
 #[cfg(target_os = "linux")]
+mod snapshot_capacity;
 mod socket_memory;
 #[cfg(feature = "client")]
 mod sockets;

@@ -17,21 +17,21 @@ use crate::cursor::client::{CursorStream, expected_replay};
 use crate::support::*;
 
 /// A file of its own, which goes with the test.
-struct SnapshotFile(PathBuf);
+pub(crate) struct SnapshotFile(PathBuf);
 
 impl SnapshotFile {
-    fn new(name: &str) -> Self {
+    pub(crate) fn new(name: &str) -> Self {
         let directory = crate::support::system_scratch_path(&format!("snapshot-{name}"));
         fs::create_dir_all(&directory).unwrap();
         Self(directory)
     }
 
-    fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         self.0.join("relay.snapshot")
     }
 
     #[track_caller]
-    fn start_relay(&self, configure: impl FnOnce(&mut Options)) -> Relay {
+    pub(crate) fn start_relay(&self, configure: impl FnOnce(&mut Options)) -> Relay {
         Relay::start(|options| {
             options.env("AEP_SNAPSHOT", self.path().display());
             configure(options);

@@ -70,7 +70,11 @@ impl Owner {
             _ => {
                 let Some(writer) = writer else { return Ok(false) };
                 self.record_eviction(writer, EvictionCause::Bytes);
-                Ok(self.directory.trim_lowest(writer, needed) > 0)
+
+                let held_before = self.directory.held_bytes();
+                let trimmed = self.directory.trim_lowest(writer, needed);
+                self.repay_snapshot_overdraft(held_before);
+                Ok(trimmed > 0)
             }
         }
     }
@@ -78,7 +82,11 @@ impl Owner {
     pub(super) fn evict_session(&mut self, session: SessionId, cause: EvictionCause) {
         self.metrics.sessions_evicted.increment(cause);
         self.record_eviction(session, cause);
+
+        let held_before = self.directory.held_bytes();
         self.directory.evict(session);
+        self.repay_snapshot_overdraft(held_before);
+
         self.publish_metrics_and_oldest_tick();
         match cause {
             EvictionCause::Bytes => self.shared.session_evicted(),

@@ -121,6 +121,11 @@ impl QuestionTable {
         }
     }
 
+    /// Raises the table's size to that of a relay whose `AEP_BUFFER_BYTES` is `replay_bytes`.
+    pub(crate) fn grow_for_buffer_bytes(&mut self, replay_bytes: usize, cores: usize) {
+        self.bytes_max = self.bytes_max.max(replay_bytes / BUFFER_SHARE / cores);
+    }
+
     /// Returns false only if [`QuestionTable::apply_event`] would ignore an event of this session.
     #[inline]
     pub(crate) fn may_be_affected_by(&self, session: &str, event: &Event<'_>) -> bool {

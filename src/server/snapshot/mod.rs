@@ -33,6 +33,7 @@ use tracing::{error, info, warn};
 use crate::engine::spawn;
 use crate::relay::lapsed_claims::{LapsedClaims, SavedClaims};
 use crate::relay::owner::Owner;
+use crate::relay::owner::snapshot::capacity::{SnapshotSize, count_buffered, restore_with_overdraft};
 use crate::relay::owner::snapshot::{self, SnapshotCounts};
 use crate::relay::{Directory, Relay};
 use crate::wire::json;
@@ -46,8 +47,13 @@ const BUFFER_BYTES: usize = 1 << 20;
 
 /// Restores the snapshot, if there is one, and leaves an unusable one in place. `preflight.rs` has checked that the
 /// path is not a pipe, which could block forever.
-pub(super) fn load(path: &Path, relays: &mut [Relay], claims: &LapsedClaims) {
-    if restore_into_relays(path, relays, claims, true)
+///
+/// `writer_bytes_max` is the most replay memory that the snapshot's writer can have had with the same settings.
+pub(super) fn load(path: &Path, relays: &mut [Relay], claims: &LapsedClaims, writer_bytes_max: usize) {
+    let mut owners: Vec<&mut Owner> = relays.iter_mut().map(Relay::owner_mut).collect();
+    let restore = |owners: &mut [&mut Owner]| restore_into_owners(path, owners, claims, true);
+
+    if restore_with_overdraft(&mut owners, writer_bytes_max, restore)
         && let Err(error) = fs::rename(path, path_with_suffix(path, "read"))
     {
         warn!(
@@ -62,10 +68,14 @@ pub(super) fn load(path: &Path, relays: &mut [Relay], claims: &LapsedClaims) {
 /// hold the events for an import.
 pub(super) fn restore_into_relays(path: &Path, relays: &mut [Relay], claims: &LapsedClaims, will_serve: bool) -> bool {
     let mut owners: Vec<&mut Owner> = relays.iter_mut().map(Relay::owner_mut).collect();
-    let loaded = File::open(path).and_then(|file| verify_and_read_snapshot(file, &mut owners, claims));
-    discard_superseded_cursors(&path_with_suffix(path, "started"), &mut owners, will_serve);
+    restore_into_owners(path, &mut owners, claims, will_serve)
+}
+
+fn restore_into_owners(path: &Path, owners: &mut [&mut Owner], claims: &LapsedClaims, will_serve: bool) -> bool {
+    let loaded = File::open(path).and_then(|file| verify_and_read_snapshot(file, owners, claims));
+    discard_superseded_cursors(&path_with_suffix(path, "started"), owners, will_serve);
     match &loaded {
-        Ok(SnapshotCounts { sessions, events }) if will_serve => info!(sessions, events, "snapshot restored"),
+        Ok(saved) if will_serve => log_restored(path, saved, owners),
         Ok(_) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => {
@@ -73,6 +83,27 @@ pub(super) fn restore_into_relays(path: &Path, relays: &mut [Relay], claims: &La
         }
     }
     loaded.is_ok()
+}
+
+/// Logs what the buffers have kept of a snapshot, and how to get the rest back.
+fn log_restored(path: &Path, saved: &SnapshotSize, owners: &[&mut Owner]) {
+    let SnapshotCounts { sessions, events } = count_buffered(owners);
+    info!(sessions, events, "snapshot restored");
+
+    let dropped_sessions = saved.counts().sessions.saturating_sub(sessions);
+    let dropped_events = saved.counts().events.saturating_sub(events);
+    if dropped_events > 0
+        && let Some(owner) = owners.first()
+    {
+        warn!(
+            dropped_sessions,
+            dropped_events,
+            "the snapshot does not fit, so its oldest events were dropped; it needs {}; until the next start, the \
+             whole snapshot is kept as {}",
+            saved.required_settings(owner),
+            path_with_suffix(path, "read").display()
+        );
+    }
 }
 
 /// Returns the snapshot's size in bytes, or 0 if there is none.
@@ -215,7 +246,7 @@ fn verify_and_read_snapshot(
     mut file: impl Read + Seek,
     owners: &mut [&mut Owner],
     claims: &LapsedClaims,
-) -> io::Result<SnapshotCounts> {
+) -> io::Result<SnapshotSize> {
     let len = file.seek(SeekFrom::End(0))?;
     file.seek(SeekFrom::Start(len.saturating_sub(LAST_LINE_BYTES_MAX)))?;
     let mut last = Vec::new();

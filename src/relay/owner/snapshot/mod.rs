@@ -15,9 +15,11 @@
 //! The header of a scoped principal's session also has that `principal`'s name.
 //!
 //! Tombstones come first, as sessions without events. Events are restored through the normal write path under the
-//! current limits, so the oldest sessions are evicted if the snapshot no longer fits.
+//! current limits, so the oldest sessions are evicted if the snapshot no longer fits (`capacity.rs`).
 //!
 //! Invariant: a resume has the same result before and after a restart, except for events that the new limits evict.
+
+pub(crate) mod capacity;
 
 use std::io::{self, BufRead, Write};
 use std::sync::Arc;
@@ -38,6 +40,7 @@ use crate::relay::owner::{Owner, RemoteEviction};
 use crate::relay::questions::snapshot::SavedQuestions;
 use crate::relay::shared::owner_status::OwnerProgress;
 use crate::wire::json::{ObjectWriter, Value, array, scan};
+use capacity::SnapshotSize;
 
 /// Arrival numbers above this are refused, so that counting on from them cannot overflow.
 const ARRIVAL_MAX: u64 = 1 << 62;
@@ -211,11 +214,16 @@ fn write_session_header(
     out.write_all(b"\n")
 }
 
-/// Restores a snapshot before any core starts. `has_timeline` is false for version 1.
+/// Restores a snapshot before any core starts. `has_timeline` is false for version 1. Returns the size of the whole
+/// snapshot, including what did not fit.
 ///
 /// # Errors
 /// Reading from `source` failed, or a line is malformed.
-pub fn read(source: &mut dyn BufRead, owners: &mut [&mut Owner], has_timeline: bool) -> io::Result<SnapshotCounts> {
+pub(crate) fn read(
+    source: &mut dyn BufRead,
+    owners: &mut [&mut Owner],
+    has_timeline: bool,
+) -> io::Result<SnapshotSize> {
     let mut line = Vec::new();
     let mut saved = SavedTimeline::default();
     if has_timeline {
@@ -235,10 +243,10 @@ pub fn read(source: &mut dyn BufRead, owners: &mut [&mut Owner], has_timeline: b
 }
 
 /// Restores all sessions. Events without a saved arrival number get the next one after `newest`.
-fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &mut u64) -> io::Result<SnapshotCounts> {
-    let Some(shared) = owners.first().map(|owner| owner.shared.clone()) else { return Ok(SnapshotCounts::default()) };
+fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &mut u64) -> io::Result<SnapshotSize> {
+    let Some(shared) = owners.first().map(|owner| owner.shared.clone()) else { return Ok(SnapshotSize::default()) };
     let mut parser = Parser::lenient(shared.fingerprinter.clone());
-    let mut counts = SnapshotCounts::default();
+    let mut size = SnapshotSize::default();
     let mut line = Vec::new();
 
     while next_line(source, &mut line)? {
@@ -269,6 +277,7 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
         let steps = steps.ok_or_else(|| invalid_data(INVALID_ARRIVALS))?;
 
         let mut events = 0;
+        let mut text_bytes = 0;
         let mut arrival = 0_u64;
         while next_line(source, &mut line)? && !line.is_empty() {
             let event = parser.parse(&line).map_err(|_| invalid_data("a line in the snapshot is not a valid event"))?;
@@ -285,10 +294,12 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
                 evict_oldest_on_core(owners, core, oldest, EvictionCause::Bytes);
             }
             events += 1;
+            text_bytes += line.len();
         }
 
-        counts.events += events;
-        counts.sessions += usize::from(events > 0);
+        if let Some(owner) = owners.get(owner) {
+            size.add_session(&owner.directory, &session, events, text_bytes);
+        }
 
         while shared.claim_eviction() {
             match shared.next_session_to_evict() {
@@ -298,7 +309,7 @@ fn read_sessions(source: &mut dyn BufRead, owners: &mut [&mut Owner], newest: &m
         }
     }
 
-    Ok(counts)
+    Ok(size)
 }
 
 /// Buffers a saved event. If another core must first evict its oldest session, returns that core and the session's
