@@ -51,7 +51,7 @@ fn a_full_snapshot_of_an_earlier_default_opens_whole_and_the_buffers_shrink_grad
         drop(fresh);
 
         // 0.5.0 derives this limit from 32 MiB and 1,024 descriptors.
-        let mut relay = start(&snapshot, "AEP_BUFFER_BYTES=8MiB");
+        let mut relay = start(&snapshot, "AEP_BUFFER_BYTES=7MiB");
         publish(&relay, 0..90, sessions);
         let saved = count_events(&relay);
 
