@@ -145,6 +145,11 @@ pub(in crate::relay) fn cluster_unavailable_response() -> Response {
     Refusal::new(HttpCode::Busy, detail).response(refusal::retry_after_header())
 }
 
+/// Refuses a POST whose events may not all be stored. Closes the connection, so that no pipelined POST overtakes them.
+fn refuse_abandoned_post(out: &mut dyn Outbox, conn: ConnId, refusal: Response) {
+    out.respond(conn, Response { close: true, ..refusal });
+}
+
 impl Relay {
     /// Takes the outgoing messages that the cluster handles. Returns any other message.
     #[inline(never)]
@@ -291,7 +296,7 @@ impl Relay {
                     let Some(conn) = self.ingest.abandon_post(post) else { continue };
                     let refusal = event_too_large_refusal(cluster.link.event_bytes_max.load(Ordering::Relaxed));
                     self.metrics.rejected.increment(refusal.code.into());
-                    out.respond(conn, refusal.response(Vec::new()));
+                    refuse_abandoned_post(out, conn, refusal.response(Vec::new()));
                 }
             }
             ClusterMail::DismissAll(charge) => cluster.dismissing = Some(charge),
@@ -345,7 +350,7 @@ impl Relay {
         let is_available = cluster.is_available();
         if !is_available {
             for conn in self.ingest.abandon_posts() {
-                out.outbox().respond(conn, cluster_unavailable_response());
+                refuse_abandoned_post(out.outbox(), conn, cluster_unavailable_response());
             }
         }
         if !is_available || cluster.is_draining {
