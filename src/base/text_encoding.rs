@@ -34,12 +34,17 @@ impl Encoding {
 
 /// Reads and [decodes](decode) a whole file. Fails if it is larger than `bytes_max`, without reading the rest.
 pub(crate) fn read_and_decode(file: impl Read, bytes_max: u64) -> io::Result<String> {
+    decode(&read_limited(file, bytes_max)?)
+}
+
+/// Reads a whole file. Fails if it is larger than `bytes_max`, without reading the rest.
+pub(crate) fn read_limited(file: impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.take(bytes_max.saturating_add(1)).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > bytes_max {
         return Err(io::Error::new(ErrorKind::InvalidData, format!("the file is larger than {bytes_max} bytes")));
     }
-    decode(&bytes)
+    Ok(bytes)
 }
 
 /// Decodes UTF-8 or UTF-16. The result has LF line endings, no BOM and no trailing whitespace. Line numbers are

@@ -22,6 +22,12 @@ impl RenewableFile {
         &self.0
     }
 
+    /// Returns the file's content, which need not be text.
+    #[cfg(feature = "cluster")]
+    pub(crate) fn read_bytes(&self) -> io::Result<Vec<u8>> {
+        text_encoding::read_limited(File::open(&self.0)?, FILE_BYTES_MAX)
+    }
+
     /// Returns the file's text without surrounding whitespace.
     pub(crate) fn read(&self) -> io::Result<String> {
         Ok(text_encoding::trim_bom_and_whitespace(&text_encoding::read_and_decode(

@@ -5,6 +5,7 @@ mod payload_limit;
 mod purge;
 mod reader;
 mod stream_config;
+mod tls;
 
 use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -392,18 +393,17 @@ async fn connect(
         .reconnect_delay_callback(|attempts| if attempts <= 1 { Duration::ZERO } else { RETRY_DELAY })
         .require_tls(settings.requires_tls())
         .event_callback(connection_event_callback(limits, connections));
-    if let Some(file) = &settings.ca {
-        options = options.add_root_certificates(file.path().to_owned());
-    }
-    if let Some((cert, key)) = &settings.client_certificate {
-        options = options.add_client_certificate(cert.path().to_owned(), key.path().to_owned());
-    }
+    options = tls::add_tls_files(options, settings);
     if settings.is_handshake_first {
         options = options.tls_first();
     }
 
     options.connect(&settings.urls).await.map_err(|error| {
         let failed = format!("cannot connect to NATS at {}: {error}", settings.urls.join(","));
+        if let Some(problem) = tls::find_file_problem(&failed) {
+            return OpenFailure::Permanent(problem.to_owned());
+        }
+
         match error.kind() {
             ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation => {
                 OpenFailure::Permanent(format!(

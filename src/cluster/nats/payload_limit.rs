@@ -12,9 +12,7 @@ use async_nats::jetstream::stream;
 use async_nats::{Event, ServerAddr};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::pki_types::ServerName;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -25,7 +23,6 @@ use tokio_rustls::TlsConnector;
 use super::REQUEST_TIMEOUT;
 use super::login::NatsLogin;
 use crate::ops::config::ClusterSettings;
-use crate::ops::tls;
 
 const LINE_BYTES_MAX: u64 = 1 << 20;
 /// Guessing never lowers the limit below this size.
@@ -165,34 +162,13 @@ async fn probe_server(url: &str, settings: &ClusterSettings, login: &NatsLogin) 
     }
 
     let name = ServerName::try_from(address.host().to_owned())?;
-    let connector = tls_connector(settings)?;
+    let connector = TlsConnector::from(Arc::new(super::tls::client_config(settings)));
     let mut socket = BufReader::new(connector.connect(name, socket.into_inner()).await?);
     let greeting = match greeting {
         Some(greeting) => greeting,
         None => parse_info(&read_line(&mut socket).await?)?,
     };
     log_in(socket, &greeting, login).await
-}
-
-fn tls_connector(settings: &ClusterSettings) -> ProbeResult<TlsConnector> {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(match &settings.ca {
-        Some(file) => tls::parse_certificates(file.read()?)?,
-        None => rustls_native_certs::load_native_certs().certs,
-    });
-    #[expect(deprecated, reason = "selects ring, the only provider that is built")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    let builder = builder.with_root_certificates(roots);
-
-    let config = match &settings.client_certificate {
-        Some((cert, key)) => {
-            let key = PrivateKeyDer::from_pem_slice(key.read()?.as_bytes())?;
-            builder.with_client_auth_cert(tls::parse_certificates(cert.read()?)?, key)?
-        }
-        None => builder.with_no_client_auth(),
-    };
-    Ok(Arc::new(config).into())
 }
 
 async fn log_in<S: AsyncRead + AsyncWrite + Unpin>(
