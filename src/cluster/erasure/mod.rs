@@ -53,7 +53,7 @@ fn unfinished(cause: String) -> ClusterRefusal {
 }
 
 async fn erase_if_permitted(context: &ClusterContext, session: &str) -> Result<bool, ClusterRefusal> {
-    match context.stream.find_purge_obstacle().await.map_err(unfinished)? {
+    match context.stream.find_purge_obstacle(&context.settings).await.map_err(unfinished)? {
         Some(obstacle) => Err(ClusterRefusal::Unsupported(format!("nothing was erased, because {obstacle}"))),
         None => erase(context, session).await.map_err(unfinished),
     }

@@ -1,8 +1,10 @@
 //! The connection to NATS and the operations on the stream. Errors are worded for the operator.
 
+mod greeting;
 mod login;
 mod payload_limit;
 mod purge;
+mod purge_safety;
 mod reader;
 mod stream_config;
 mod tls;

@@ -4,33 +4,27 @@
 //! exceeds one of the first three. It announces the limit of the account and the user in a second `INFO`, which
 //! async-nats discards, so this module reads it on a separate, short-lived connection.
 
-use std::error::Error;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 use async_nats::jetstream::stream;
 use async_nats::{Event, ServerAddr};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use rustls::pki_types::ServerName;
-use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use serde::Serialize;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
 
 use super::REQUEST_TIMEOUT;
+use super::greeting::{ProbeResult, ServerGreeting, parse_info, read_line, start_tls};
 use super::login::NatsLogin;
 use crate::ops::config::ClusterSettings;
 
-const LINE_BYTES_MAX: u64 = 1 << 20;
 /// Guessing never lowers the limit below this size.
 const GUESS_BYTES_MIN: usize = 4096;
 /// A stream must be able to hold this many of the largest records.
 pub(super) const RECORDS_PER_STREAM_MIN: usize = 4;
-
-type ProbeResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 /// The limits that the NATS client does not track.
 pub(super) struct PayloadLimits {
@@ -117,16 +111,6 @@ impl PayloadLimits {
     }
 }
 
-/// The members of `INFO` that the probe needs.
-#[derive(Deserialize)]
-struct ServerGreeting {
-    max_payload: i64,
-    #[serde(default)]
-    nonce: String,
-    #[serde(default)]
-    tls_required: bool,
-}
-
 #[derive(Serialize)]
 struct ConnectRequest {
     verbose: bool,
@@ -161,9 +145,7 @@ async fn probe_server(url: &str, settings: &ClusterSettings, login: &NatsLogin) 
         return log_in(socket, greeting, login).await;
     }
 
-    let name = ServerName::try_from(address.host().to_owned())?;
-    let connector = TlsConnector::from(Arc::new(super::tls::client_config(settings)));
-    let mut socket = BufReader::new(connector.connect(name, socket.into_inner()).await?);
+    let mut socket = start_tls(socket.into_inner(), &address, settings).await?;
     let greeting = match greeting {
         Some(greeting) => greeting,
         None => parse_info(&read_line(&mut socket).await?)?,
@@ -209,17 +191,6 @@ async fn log_in<S: AsyncRead + AsyncWrite + Unpin>(
     socket.shutdown().await?;
     while read_line(&mut socket).await.is_ok() {}
     Ok(usize::try_from(bytes_max).ok().filter(|_| bytes_max != greeting.max_payload).unwrap_or(usize::MAX))
-}
-
-async fn read_line<S: AsyncRead + Unpin>(socket: &mut BufReader<S>) -> ProbeResult<String> {
-    let mut line = String::new();
-    socket.take(LINE_BYTES_MAX).read_line(&mut line).await?;
-    if line.ends_with('\n') { Ok(line) } else { Err("NATS closed the connection".into()) }
-}
-
-fn parse_info(line: &str) -> ProbeResult<ServerGreeting> {
-    let mut json = line.strip_prefix("INFO ").ok_or("the server does not speak NATS")?.trim().as_bytes().to_vec();
-    Ok(simd_json::from_slice(&mut json)?)
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use async_nats::{Request, RequestErrorKind};
 
 use super::{NatsStream, error_text};
 use crate::cluster::record::decode_json;
+use crate::ops::config::ClusterSettings;
 
 /// NATS may have to rewrite many files for one purge.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(40);
@@ -16,7 +17,14 @@ const INVALID_PURGE: &str = r#"{"filter":"aep.none","seq":2,"keep":1}"#;
 
 impl NatsStream {
     /// Returns why this relay cannot purge, if it cannot. Changes nothing.
-    pub(in crate::cluster) async fn find_purge_obstacle(&self) -> Result<Option<String>, String> {
+    pub(in crate::cluster) async fn find_purge_obstacle(
+        &self,
+        settings: &ClusterSettings,
+    ) -> Result<Option<String>, String> {
+        if let Some(risk) = self.find_purge_risk(settings).await? {
+            return Ok(Some(risk));
+        }
+
         let subject = self.api_subject("STREAM.PURGE");
         let probe = || self.client.request(subject.clone(), INVALID_PURGE.into());
         let mut reply = probe().await;
