@@ -30,6 +30,7 @@ mod nats;
 mod node;
 mod record;
 mod record_continuity;
+mod sequence_set;
 mod stream_follower;
 mod stream_writer;
 

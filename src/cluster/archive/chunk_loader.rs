@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::catalog::{StreamCatalog, StreamNumbering};
 use super::chunk::{ChunkEvent, ChunkKey, ChunkKind, ChunkRequest, StreamChunk, drop_erased_events};
-use crate::cluster::nats::RETRY_DELAY;
+use crate::cluster::nats::{RETRY_DELAY, SubjectScan};
 use crate::cluster::record::{ParsedRecord, RecordTopic};
 use crate::cluster::{ClusterContext, erasure};
 use crate::relay::buffer::{EventSortKey, agent_hash};
@@ -89,7 +89,13 @@ async fn read_chunk(context: &ClusterContext, request: &ChunkRequest) -> Result<
     let confirmed_losses = &mut HashSet::new();
     let chunk = loop {
         let last_note = context.erasures().last_purge_sequence();
+        let was_replicated = context.stream.is_replicated();
         let result = ChunkLoader::new(context, parser, request, confirmed_losses).read_unique_events().await;
+
+        // A read ends by asking NATS about the stream. If that reveals new replicas, it may have trusted an empty one.
+        if !was_replicated && context.stream.is_replicated() {
+            continue;
+        }
 
         if result.as_ref().is_ok_and(|chunk| !chunk.holes.is_empty()) {
             let _loss_is_reported_instead = erasure::read_ahead(context).await;
@@ -306,6 +312,7 @@ impl<'a> ChunkLoader<'a> {
         let is_last_certain = newest > Some(context.catalog().loss_watermarks().unattributed);
 
         let mut reader = context.stream.open_reader(first, subject.clone()).await?;
+        let mut scan = SubjectScan::new(&context.stream, &subject, end);
         let mut events = VecDeque::new();
         let mut bytes = 0;
         let mut seen = HashSet::new();
@@ -315,7 +322,7 @@ impl<'a> ChunkLoader<'a> {
             let stored = match (name, last) {
                 // A heartbeat soon follows any record.
                 (None, _) => Some(reader.next_record().await?),
-                (_, None) if is_dropped => context.stream.next_record_of_whole_subject(&mut reader, &subject).await?,
+                (_, None) if is_dropped => scan.next_record(&mut reader).await?,
                 (_, Some(last)) if next <= last && is_retained() && !self.confirmed_losses.contains(&(next, last)) => {
                     let stored = context.stream.next_expected_record(&mut reader, &subject, next..=last).await?;
                     if stored.is_none() {

@@ -1,12 +1,13 @@
 //! The notes that an erasure leaves in the stream, by which relays tell erased records from lost ones.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::nats::StoredRecord;
 use crate::cluster::record::{self, ParsedRecord, RecordTopic};
+use crate::cluster::sequence_set::SequenceSet;
 
 /// With this many blocks, a note fits in 4 KiB.
 const BLOCKS_PER_NOTE: usize = 80;
@@ -27,6 +28,11 @@ pub(in crate::cluster) enum ErasureNote {
 }
 
 impl ErasureNote {
+    /// Returns the notes that announce the purge of these records.
+    pub(super) fn for_purge(sequences: SequenceSet) -> Vec<Self> {
+        sequences.into_blocks().chunks(BLOCKS_PER_NOTE).map(|blocks| Self::Purge { blocks: blocks.to_vec() }).collect()
+    }
+
     /// Returns the whole record. Its number is 0, so that relays before 0.6.0 skip it as a repeat.
     pub(super) fn encode_record(&self, instance: u64) -> Vec<u8> {
         let mut payload = Vec::new();
@@ -41,25 +47,6 @@ impl ErasureNote {
             return None;
         }
         record::decode_json(ParsedRecord::parse(&stored.payload).ok()?.body().strip_prefix(b"!")?)
-    }
-}
-
-/// A set of sequence numbers. The number `n` is bit `n % 64` of the block `n / 64`.
-#[derive(Default)]
-pub(super) struct SequenceSet(BTreeMap<u64, u64>);
-
-impl SequenceSet {
-    pub(super) fn insert(&mut self, sequence: u64) {
-        *self.0.entry(sequence / 64).or_default() |= 1 << (sequence % 64);
-    }
-
-    fn contains(&self, sequence: u64) -> bool {
-        self.0.get(&(sequence / 64)).is_some_and(|bits| bits >> (sequence % 64) & 1 == 1)
-    }
-
-    pub(super) fn into_notes(self) -> Vec<ErasureNote> {
-        let blocks = Vec::from_iter(self.0);
-        blocks.chunks(BLOCKS_PER_NOTE).map(|blocks| ErasureNote::Purge { blocks: blocks.to_vec() }).collect()
     }
 }
 
@@ -86,7 +73,7 @@ impl ErasureLog {
             ErasureNote::Purge { blocks } => {
                 self.last_purge = sequence;
                 for (block, bits) in blocks.into_iter().filter(|(block, _)| *block <= sequence / 64) {
-                    *self.purged.0.entry(block).or_default() |= bits;
+                    self.purged.insert_block(block, bits);
                 }
             }
         }
@@ -107,8 +94,7 @@ impl ErasureLog {
 
     /// Returns how many records from the sequence number `first` on were erased.
     pub(in crate::cluster) fn count_purged_from(&self, first: u64) -> u64 {
-        let count = |(block, bits): (&u64, &u64)| u64::from((bits >> first.saturating_sub(block * 64)).count_ones());
-        self.purged.0.range(first / 64..).map(count).sum()
+        self.purged.count_from(first)
     }
 
     /// Returns whether a topic's record has been erased, even if NATS still has it.
@@ -118,7 +104,7 @@ impl ErasureLog {
 
     /// Frees what concerns only the records before the sequence number `first`.
     pub(in crate::cluster) fn expire_before(&mut self, first: u64) {
-        self.purged.0 = self.purged.0.split_off(&(first / 64));
+        self.purged.drop_blocks_before(first);
         self.forgotten.retain(|_, until| *until >= first);
     }
 }

@@ -15,12 +15,13 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::ClusterContext;
-use super::nats::StoredRecord;
+use super::nats::{StoredRecord, SubjectScan};
 use super::record::{ParsedRecord, RecordLine, RecordTopic};
+use super::sequence_set::SequenceSet;
 use crate::engine::service::CoreId;
 use crate::relay::mail::erase_request::{ClusterRefusal, EraseRequest};
 use crate::relay::mail::notice::RelayNotice;
-use log::{ErasureNote, SequenceSet};
+use log::ErasureNote;
 
 pub(super) struct ErasureJob {
     /// The client's core.
@@ -67,8 +68,9 @@ async fn erase(context: &ClusterContext, session: &str) -> Result<bool, String> 
     let end = append_note(context, &forget).await?;
 
     let mut reader = context.stream.open_reader(1, subject.clone()).await?;
+    let mut scan = SubjectScan::new(&context.stream, &subject, end);
     let mut sequences = SequenceSet::default();
-    while let Some(stored) = context.stream.next_record_of_whole_subject(&mut reader, &subject).await?
+    while let Some(stored) = scan.next_record(&mut reader).await?
         && stored.sequence < end
     {
         sequences.insert(stored.sequence);
@@ -77,7 +79,7 @@ async fn erase(context: &ClusterContext, session: &str) -> Result<bool, String> 
     }
     reader.close().await;
 
-    let notes = sequences.into_notes();
+    let notes = ErasureNote::for_purge(sequences);
     if notes.is_empty() {
         return Ok(had_events);
     }
@@ -118,10 +120,18 @@ pub(super) fn log_if_new_note(context: &ClusterContext, stored: &StoredRecord) {
 
 /// Reads the notes that the feed has not reached yet, because they may explain missing records.
 pub(super) async fn read_ahead(context: &ClusterContext) -> Result<(), String> {
-    let start = context.erasures().last_note_sequence() + 1;
-    let mut reader = context.stream.open_reader(start, RecordTopic::Erasures.subject(&context.settings.name)).await?;
+    let subject = RecordTopic::Erasures.subject(&context.settings.name);
+    let last_note = context.erasures().last_note_sequence();
 
-    while let Some(stored) = reader.next_stored_record().await? {
+    // A replica may lack the latest notes, which only a scan of all notes shows.
+    let may_lag = context.stream.is_replicated();
+    let start = if may_lag { 1 } else { last_note + 1 };
+    let mut reader = context.stream.open_reader(start, subject.clone()).await?;
+    let mut scan = SubjectScan::new(&context.stream, &subject, last_note);
+
+    loop {
+        let next = if may_lag { scan.next_record(&mut reader).await? } else { reader.next_stored_record().await? };
+        let Some(stored) = next else { break };
         log_if_new_note(context, &stored);
     }
 

@@ -7,6 +7,7 @@ mod purge;
 mod purge_safety;
 mod reader;
 mod stream_config;
+mod subject_scan;
 mod tls;
 
 use std::fmt::Display;
@@ -26,6 +27,7 @@ pub(super) use self::login::NatsLogin;
 use self::payload_limit::{PayloadLimits, RECORDS_PER_STREAM_MIN};
 pub(super) use self::reader::{StoredRecord, StreamReader};
 use self::stream_config::AccountInfo;
+pub(super) use self::subject_scan::SubjectScan;
 use super::record::HEAD_BYTES_MAX;
 use crate::base::mutex::lock;
 use crate::base::time::whole_ms;
@@ -63,6 +65,7 @@ pub(super) struct NatsStream {
     removal: Mutex<StoreRemoval>,
     /// Whether the stream has been full since [`NatsStream::take_removal`].
     was_full: AtomicBool,
+    is_replicated: AtomicBool,
 }
 
 impl NatsStream {
@@ -108,6 +111,7 @@ impl NatsStream {
             connections,
             removal: Mutex::default(),
             was_full: AtomicBool::new(false),
+            is_replicated: AtomicBool::new(false),
         };
 
         let least = RECORDS_PER_STREAM_MIN * this.payload_bytes_max();
@@ -172,7 +176,7 @@ impl NatsStream {
             match self.create().await {
                 Ok(created) => existing = Some(created),
                 Err((Some(ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED), _))
-                    if settings.replicas.is_none() && self.is_replicated() =>
+                    if settings.replicas.is_none() && self.config.num_replicas > 1 =>
                 {
                     self.config.num_replicas = 1;
                 }
@@ -231,8 +235,9 @@ impl NatsStream {
         &self.client
     }
 
+    /// Returns whether NATS has ever reported several replicas to this relay. An operator can add them at any time.
     pub(super) fn is_replicated(&self) -> bool {
-        self.config.num_replicas > 1
+        self.is_replicated.load(Ordering::Relaxed)
     }
 
     /// Returns the stream's configuration and state. Creates the stream if it does not exist.
@@ -265,11 +270,17 @@ impl NatsStream {
     }
 
     fn store_limits_and_return_info(&self, stream: &stream::Stream) -> stream::Info {
-        self.limits.apply_stream_config(&stream.cached_info().config);
-        let removal = self.infer_removal(stream.cached_info());
+        let info = stream.cached_info();
+        self.limits.apply_stream_config(&info.config);
+
+        // A stream with one replica has a second one while it moves to another server.
+        let has_followers = info.cluster.as_ref().is_some_and(|cluster| !cluster.replicas.is_empty());
+        self.is_replicated.fetch_or(info.config.num_replicas > 1 || has_followers, Ordering::Relaxed);
+
+        let removal = self.infer_removal(info);
         self.was_full.fetch_or(removal.is_for_size, Ordering::Relaxed);
         *lock(&self.removal) = removal;
-        stream.cached_info().clone()
+        info.clone()
     }
 
     /// Infers why a stream lacks its oldest records, which NATS does not report. It is full if a record may not fit.

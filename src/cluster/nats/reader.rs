@@ -3,14 +3,13 @@
 //! This module sends the pull requests itself. The client's message stream cannot pass a record that is larger than its
 //! byte limit, and it needs the permission for `CONSUMER.INFO` after each reconnect.
 
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use async_nats::jetstream;
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, pull};
 use async_nats::{Client, Message, StatusCode, Subscriber};
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::StreamExt;
 use serde::Serialize;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -19,9 +18,7 @@ use super::{NatsStream, REQUEST_TIMEOUT, error_text};
 use crate::cluster::record::RecordTopic;
 
 /// How long a reader waits for a record. Heartbeats arrive every second, so a longer silence means a broken consumer.
-const READ_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a reader waits for an expected record that its NATS server lacks, before it checks that the record exists.
-const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// The bytes that one pull asks for. A larger record gets a pull to itself, and enlarges that reader's later ones.
 const PULL_BYTES: usize = 3 << 20;
 /// Records per pull if the server limits their number. Such pulls have no byte limit, so this limits the memory.
@@ -96,7 +93,7 @@ impl NatsStream {
     }
 
     /// Creates a temporary consumer. `selection` says what it delivers.
-    async fn create_reader(&self, selection: pull::Config) -> Result<StreamReader, String> {
+    pub(super) async fn create_reader(&self, selection: pull::Config) -> Result<StreamReader, String> {
         let inbox = self.client.new_inbox();
         let messages = self.client.subscribe(format!("{inbox}.*")).await.map_err(error_text)?;
 
@@ -129,78 +126,6 @@ impl NatsStream {
             delivered: 0,
             pending: info.num_pending,
         })
-    }
-
-    /// Returns the next record for a reader that began at the first record of `subject`.
-    ///
-    /// The reader may be on a replica that lags, so it ends only when it has read as many records as the leader has.
-    pub(in crate::cluster) async fn next_record_of_whole_subject(
-        &self,
-        reader: &mut StreamReader,
-        subject: &str,
-    ) -> Result<Option<StoredRecord>, String> {
-        if reader.pending == 0 && self.count_records_on_leader(subject).await? <= reader.delivered {
-            return Ok(None);
-        }
-
-        reader.next_record().await.map(Some)
-    }
-
-    /// Returns the next record for a reader of `subject` that expects one with a sequence number in `expected`.
-    ///
-    /// Returns `None` only if the leader has no such record either. The reader must then be closed. A replica that lags
-    /// for longer than [`READ_TIMEOUT`] causes an error.
-    pub(in crate::cluster) async fn next_expected_record(
-        &self,
-        reader: &mut StreamReader,
-        subject: &str,
-        expected: RangeInclusive<u64>,
-    ) -> Result<Option<StoredRecord>, String> {
-        if let Some(stored) = reader.next_stored_record().await? {
-            return Ok(Some(stored));
-        }
-
-        // These two checks spare most reads the search below.
-        if self.count_records_on_leader(subject).await? == 0 {
-            return Ok(None);
-        }
-        if let Ok(stored) = timeout(REPLICA_TIMEOUT, reader.next_record()).await {
-            return stored.map(Some);
-        }
-
-        reader.release_consumer().await;
-        if self.find_last_sequence(subject, *expected.end()).await? < Some(*expected.start()) {
-            return Ok(None);
-        }
-
-        *reader = self.open_reader(*expected.start(), subject.to_owned()).await?;
-        reader.next_record().await.map(Some)
-    }
-
-    /// Returns the sequence number of a subject's last record up to `end`, by reading the headers of all its records.
-    ///
-    /// `STREAM.MSG.GET` would need only one request, but its reply can exceed `max_payload` and disconnect a leaf node.
-    pub(in crate::cluster) async fn find_last_sequence(&self, subject: &str, end: u64) -> Result<Option<u64>, String> {
-        let headers =
-            pull::Config { filter_subject: subject.to_owned(), headers_only: true, ..pull::Config::default() };
-        let mut reader = self.create_reader(headers).await?;
-
-        let mut last = None;
-        while let Some(stored) = self.next_record_of_whole_subject(&mut reader, subject).await?
-            && stored.sequence <= end
-        {
-            last = Some(stored.sequence);
-            tokio::task::consume_budget().await;
-        }
-
-        reader.close().await;
-        Ok(last)
-    }
-
-    async fn count_records_on_leader(&self, subject: &str) -> Result<u64, String> {
-        let stream = self.jetstream.get_stream_no_info(&self.config.name).await.map_err(error_text)?;
-        let mut subjects = stream.info_with_subjects(subject).await.map_err(error_text)?;
-        Ok(subjects.try_next().await.map_err(error_text)?.map_or(0, |(_, count)| count as u64))
     }
 }
 
@@ -299,7 +224,7 @@ impl StreamReader {
         self.release_consumer().await;
     }
 
-    async fn release_consumer(&mut self) {
+    pub(super) async fn release_consumer(&mut self) {
         if let Some(consumer) = self.consumer.take() {
             delete_consumer(self.jetstream.clone(), consumer).await;
         }
