@@ -20,7 +20,7 @@ use tokio::time::sleep;
 
 use super::erasure::log::ErasureLog;
 use super::index_copy::IndexCopy;
-use super::index_copy::receiver::copy_index;
+use super::index_copy::receiver::{copy_index, stream_has_record};
 use super::nats::{RETRY_DELAY, StoredRecord, StreamReader};
 use super::{ClusterContext, erasure};
 
@@ -103,6 +103,8 @@ struct StreamFollower {
     lossy_until: u64,
     /// False once this relay may have written a record, because its requests must not complete before a copy's end.
     may_copy: bool,
+    /// Another relay's index, until the first record has been read.
+    copy: Option<IndexCopy>,
     regressions: u32,
     read_ahead: Arc<Semaphore>,
 }
@@ -120,6 +122,7 @@ pub(super) async fn follow_stream(context: Arc<ClusterContext>, events: Sender<F
         rechecked_gap: 0..0,
         lossy_until: 0,
         may_copy: true,
+        copy: None,
         regressions: 0,
         read_ahead,
     };
@@ -128,12 +131,16 @@ pub(super) async fn follow_stream(context: Arc<ClusterContext>, events: Sender<F
     while !follower.events.is_closed() {
         if follower.context.stream.is_connected()
             && let Err(error) = follower.read_until_failure().await
-            && error != logged
         {
-            tracing::warn!("reading the NATS stream failed and will be retried: {error}");
-            logged = error;
+            if error != logged {
+                tracing::warn!("reading the NATS stream failed and will be retried: {error}");
+                logged = error;
+            }
+
             // An idle stream may have no further record until this relay writes one.
-            let _ends_the_loop = follower.send_feed_event(FeedEvent::MayJoin).await;
+            if !follower.may_copy {
+                let _ends_the_loop = follower.send_feed_event(FeedEvent::MayJoin).await;
+            }
         }
         sleep(RETRY_DELAY).await;
     }
@@ -142,8 +149,13 @@ pub(super) async fn follow_stream(context: Arc<ClusterContext>, events: Sender<F
 impl StreamFollower {
     /// Reads with one consumer until it fails or the stream turns out to be a different one.
     async fn read_until_failure(&mut self) -> Result<(), String> {
-        let may_copy = std::mem::take(&mut self.may_copy);
-        let mut copy = None;
+        // The stream may have been replaced since the failure that interrupted the start.
+        if let Some(IndexCopy { sequence, time_ms, .. }) = self.copy
+            && !stream_has_record(&self.context, sequence, time_ms).await?
+        {
+            self.copy = None;
+        }
+
         let info = self.context.stream.ensure_exists().await?;
         let state = info.state;
         let created = info.created.unix_timestamp_nanos();
@@ -160,8 +172,10 @@ impl StreamFollower {
             Some((sequence, _)) => sequence,
             None => {
                 identify(&self.context);
-                copy = self.plan_start(&state, may_copy).await?;
-                if copy.is_some() { self.refill_from } else { 1 }
+                if self.copy.is_none() {
+                    self.copy = self.plan_start(&state).await?;
+                }
+                if self.copy.is_some() { self.refill_from } else { 1 }
             }
         };
         self.regressions = 0;
@@ -176,7 +190,7 @@ impl StreamFollower {
                 }
             }
 
-            if let Some(copy) = copy.take() {
+            if let Some(copy) = self.copy.take() {
                 if record.sequence > copy.sequence {
                     return Err("NATS has discarded the last record of the copied index".to_owned());
                 }
@@ -220,7 +234,7 @@ impl StreamFollower {
     }
 
     /// Decides where the refill begins. If that is not the first record ever stored, tries to copy the index.
-    async fn plan_start(&mut self, state: &stream::State, may_copy: bool) -> Result<Option<IndexCopy>, String> {
+    async fn plan_start(&mut self, state: &stream::State) -> Result<Option<IndexCopy>, String> {
         let mean_bytes = (state.bytes / state.messages.max(1)).max(1);
         let records = (self.context.shared.limits.replay_bytes_max as u64 / mean_bytes).min(REFILL_RECORDS_MAX);
         self.refill_from = state.last_sequence.saturating_sub(records).max(state.first_sequence);
@@ -228,7 +242,7 @@ impl StreamFollower {
         self.lossy_until = 0;
         *self.context.erasures() = ErasureLog::default();
 
-        if may_copy
+        if std::mem::take(&mut self.may_copy)
             && self.refill_from > 1
             && let Some(copy) = copy_index(&self.context, state, self.refill_from).await
         {

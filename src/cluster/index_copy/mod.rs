@@ -41,6 +41,8 @@ struct CopyHeader {
 /// What a relay had learned from the records up to `sequence`.
 pub(super) struct IndexCopy {
     pub sequence: u64,
+    /// When NATS stored that record, in Unix milliseconds.
+    pub time_ms: u64,
     pub catalog: StreamCatalog,
     pub issuers: CursorIssuerTable,
     pub questions: Vec<TableCopy>,

@@ -25,6 +25,8 @@ const ATTEMPTS_MAX: u32 = 3;
 const RETRY_RECORDS_MIN: u64 = 250_000;
 /// How long a relay keeps asking while the running relays are busy with other copies.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a relay repeats a read from NATS that a copy needs, before it gives up on copying.
+const NATS_RETRY_TIME: Duration = Duration::from_secs(30);
 /// The lines before the sessions, or one session, may take this many bytes more than a quarter of `AEP_BUFFER_BYTES`.
 const LINE_BYTES_BASE: usize = 16 << 20;
 
@@ -70,7 +72,7 @@ pub(in crate::cluster) async fn copy_index(
 
 async fn try_copy(context: &ClusterContext, state: &stream::State) -> Result<IndexCopy, CopyError> {
     // The running relays still know what was lost, or was purged with the NATS tools, after they had read it.
-    erasure::read_ahead(context).await?;
+    retry_nats_read(|| erasure::read_ahead(context)).await?;
     let erased = context.erasures().count_purged_from(state.first_sequence);
     if state.first_sequence + state.messages + erased <= state.last_sequence {
         return Err("the stream lacks records that no erasure accounts for".into());
@@ -95,20 +97,53 @@ async fn try_copy(context: &ClusterContext, state: &stream::State) -> Result<Ind
         catalog.add_copied_session(CatalogSession::from_copy(lines.next().await?).ok_or("a session is invalid")?);
     }
 
-    check_last_record(context, &header).await?;
-    Ok(IndexCopy { sequence: header.sequence, catalog, issuers, questions })
-}
-
-/// Fails if the other relay has yet to notice that the stream was replaced or restored.
-async fn check_last_record(context: &ClusterContext, header: &CopyHeader) -> Result<(), CopyError> {
-    let mut reader = context.stream.open_reader(header.sequence, String::new()).await?;
-    let record = reader.next_record().await?;
-    reader.close().await;
-
-    if (record.sequence, record.time_ms) != (header.sequence, header.time_ms) {
+    let CopyHeader { sequence, time_ms, .. } = header;
+    // The other relay may have yet to notice that the stream was replaced or restored.
+    if !retry_nats_read(|| stream_has_record(context, sequence, time_ms)).await? {
         return Err("the stream lacks the last record that the relay has read".into());
     }
-    Ok(())
+    Ok(IndexCopy { sequence, time_ms, catalog, issuers, questions })
+}
+
+/// Repeats a read that fails. Even healthy servers refuse a pull if they have yet to learn of its new consumer.
+async fn retry_nats_read<T, F: Future<Output = Result<T, String>>>(read: impl Fn() -> F) -> Result<T, String> {
+    let started = Instant::now();
+    let mut logged = String::new();
+
+    loop {
+        match read().await {
+            Err(error) if started.elapsed() < NATS_RETRY_TIME => {
+                if error != logged {
+                    tracing::warn!("reading the NATS stream failed and will be retried: {error}");
+                    logged = error;
+                }
+            }
+            result => return result,
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Returns whether the stream has the record `sequence`, and stored it at `time_ms`.
+pub(in crate::cluster) async fn stream_has_record(
+    context: &ClusterContext,
+    sequence: u64,
+    time_ms: u64,
+) -> Result<bool, String> {
+    let state = context.stream.ensure_exists().await?.state;
+    if !(state.first_sequence..=state.last_sequence).contains(&sequence) {
+        return Ok(false);
+    }
+
+    let mut reader = context.stream.open_reader(sequence, String::new()).await?;
+    let mut record = reader.next_record().await?;
+    // A replica that is still catching up starts earlier than requested.
+    while record.sequence < sequence {
+        record = reader.next_record().await?;
+    }
+    reader.close().await;
+
+    Ok((record.sequence, record.time_ms) == (sequence, time_ms))
 }
 
 /// Joins the pages of a copy, and splits them into lines.
