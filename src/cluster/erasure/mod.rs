@@ -63,6 +63,7 @@ async fn erase_if_permitted(context: &ClusterContext, session: &str) -> Result<b
 /// Erases a session. Returns whether the stream had events of it.
 async fn erase(context: &ClusterContext, session: &str) -> Result<bool, String> {
     let subject = RecordTopic::for_session(session).subject(&context.settings.name);
+    let was_replicated = context.stream.is_replicated();
     let mut had_events = context.catalog().has_retained_event(session);
     let forget = ErasureNote::Forget { session: session.to_owned(), was_full: context.stream.is_full() };
     let end = append_note(context, &forget).await?;
@@ -86,6 +87,11 @@ async fn erase(context: &ClusterContext, session: &str) -> Result<bool, String> 
 
     for note in notes {
         append_note(context, &note).await?;
+    }
+
+    // The stream may have gained replicas during a long scan.
+    if !was_replicated && let Some(risk) = context.stream.find_purge_risk(&context.settings).await? {
+        return Err(risk);
     }
 
     context.stream.purge_before(subject, end).await?;

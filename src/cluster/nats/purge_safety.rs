@@ -31,7 +31,10 @@ struct StreamPlacement {
 
 impl NatsStream {
     /// Returns why a purge is unsafe with the stream's current replicas, if it is.
-    pub(super) async fn find_purge_risk(&self, settings: &ClusterSettings) -> Result<Option<String>, String> {
+    pub(in crate::cluster) async fn find_purge_risk(
+        &self,
+        settings: &ClusterSettings,
+    ) -> Result<Option<String>, String> {
         let reply = self.jetstream.request(format!("STREAM.INFO.{}", self.config.name), &()).await;
         let StreamPlacement { config, cluster, ts } = match reply.map_err(error_text)? {
             Response::Ok(placement) => placement,
