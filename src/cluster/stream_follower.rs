@@ -137,8 +137,9 @@ pub(super) async fn follow_stream(context: Arc<ClusterContext>, events: Sender<F
                 logged = error;
             }
 
-            // An idle stream may have no further record until this relay writes one.
-            if !follower.may_copy {
+            // An idle stream may have no further record until this relay writes one. With a copy, the records
+            // to read exist already.
+            if !follower.may_copy && follower.copy.is_none() {
                 let _ends_the_loop = follower.send_feed_event(FeedEvent::MayJoin).await;
             }
         }
