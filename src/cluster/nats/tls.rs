@@ -13,7 +13,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
 use crate::ops::config::ClusterSettings;
-use crate::ops::https_client_tls::{install_crypto_provider, system_roots};
+use crate::ops::https_client_tls::system_roots;
 use crate::ops::renewable_credential_file::RenewableFile;
 use crate::ops::tls::{parse_certificates, parse_key};
 
@@ -38,8 +38,11 @@ pub(super) fn add_tls_files(mut options: ConnectOptions, settings: &ClusterSetti
 }
 
 pub(super) fn client_config(settings: &ClusterSettings) -> ClientConfig {
-    install_crypto_provider();
-    let builder = ClientConfig::builder();
+    #[expect(deprecated, reason = "selects ring, the only provider that is built")]
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let builder = builder.expect("ring supports the default TLS versions");
+
     let files = Arc::new(TlsFiles {
         ca: settings.ca.clone(),
         client_certificate: settings.client_certificate.clone(),
