@@ -51,7 +51,7 @@ fn documented_three_commands_start_a_cluster() {
 }
 
 /// Writes a self-signed `cert.pem` and its `key.pem`, and returns their paths.
-fn create_certificate(site: &ServerSandbox) -> [String; 2] {
+pub(crate) fn create_certificate(site: &ServerSandbox) -> [String; 2] {
     let openssl = require::program_path("openssl");
     let arguments = format!(
         "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem -out cert.pem -subj /CN=nats \

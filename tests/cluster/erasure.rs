@@ -21,12 +21,12 @@ fn request_erasure(relay: &Relay) -> Response {
 }
 
 #[track_caller]
-fn erase(relay: &Relay) {
+pub(crate) fn erase(relay: &Relay) {
     request_erasure(relay).expect_status_and_body(200, r#"{"session":"secret","erased":true}"#);
 }
 
 /// Publishes questions of `secret` between events of `kept`, each in its own record. Returns the events of `kept`.
-fn publish_interleaved(relay: &Relay, seqs: Range<u64>) -> Vec<String> {
+pub(crate) fn publish_interleaved(relay: &Relay, seqs: Range<u64>) -> Vec<String> {
     let kept = events("kept", seqs.clone());
     for (seq, other) in seqs.zip(&kept) {
         relay.publish(&[other]);
@@ -35,7 +35,7 @@ fn publish_interleaved(relay: &Relay, seqs: Range<u64>) -> Vec<String> {
     kept
 }
 
-fn count_secret_records(nats: &Nats) -> u64 {
+pub(crate) fn count_secret_records(nats: &Nats) -> u64 {
     let subject = session_subject("secret");
     let info = nats.request_json("$JS.API.STREAM.INFO.AEP_aep", &json!({ "subjects_filter": subject }).to_string());
     info["state"]["subjects"][&subject].as_u64().unwrap_or(0)
@@ -181,7 +181,7 @@ fn an_interrupted_erasure_hides_the_session_until_a_second_one_purges_it() {
 }
 
 #[track_caller]
-fn expect_refusal(relay: &Relay, cause: &str) {
+pub(crate) fn expect_refusal(relay: &Relay, cause: &str) {
     let refusal = request_erasure(relay).expect_error(501, "unsupported").to_string();
     assert!(refusal.contains(cause), "{refusal}");
     assert_eq!(relay.get("/history?session=secret").json()["events"].as_array().unwrap().len(), 3);

@@ -1,5 +1,8 @@
 //! A starting relay copies the index and the open questions from a running relay.
 
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 use serde_json::{Value, json};
@@ -170,4 +173,71 @@ fn a_connected_agents_question_survives_a_full_stream_and_a_copy_into_a_smaller_
     let lists = fetch_lists(&start_from_copy(&nats, &stream));
     let oldest = lists[2].as_array().unwrap().last().unwrap();
     assert_eq!(json!([oldest["event"]["id"], oldest["answerable"], lists[3]]), json!(["waiting", true, true]));
+}
+
+/// Starts a proxy that makes NATS answer 503 to the requests for `operation` whose index is in `failing`.
+fn fail_requests(nats: &Nats, operation: &str, failing: Range<usize>) -> NatsProxy {
+    let start = format!("PUB $JS.API.{operation}");
+    let requests = AtomicUsize::new(0);
+
+    NatsProxy::editing_lines(nats.address(), move |line| {
+        let fails = line.starts_with(&start) && failing.contains(&requests.fetch_add(1, Ordering::SeqCst));
+        if fails { line.replace("$JS", "unserved") } else { line.to_owned() }
+    })
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_passing_error_at_any_step_of_a_start_keeps_a_question_that_only_the_copy_has() {
+    let nats = Nats::start();
+    let stream = [("AEP_CLUSTER_BYTES", "4MiB")];
+    let peer = nats.start_ready_relay(&stream);
+    peer.publish(&[question("open")]);
+    publish_session_and_evict_it(&peer);
+
+    let faults = [
+        // The refill, and before it the check of the copy's last record and the read of the erasures.
+        ("CONSUMER.MSG.NEXT", 1..2),
+        ("CONSUMER.CREATE", 2..3),
+        ("CONSUMER.MSG.NEXT", 0..4),
+        ("CONSUMER.CREATE", 0..4),
+        // The first request after the stream was opened.
+        ("STREAM.INFO", 1..4),
+    ];
+    for (operation, failing) in faults {
+        let link = fail_requests(&nats, operation, failing.clone());
+        let mut relay = start_clustered_relay(&link.url(), &with_small_buffers(&stream));
+        wait_until("the relay is ready", || is_ready(&relay));
+
+        assert_eq!(fetch_lists(&relay)[2][0]["event"]["id"], "open", "{operation} {failing:?}");
+        assert!(relay.terminate().success());
+        assert!(relay.stderr().contains("will be retried"), "{operation} {failing:?}");
+        assert_eq!(relay.stderr().matches(COPIED).count(), 1);
+    }
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_copy_is_dropped_if_the_stream_is_replaced_during_an_error() {
+    let nats = Nats::start();
+    let mut peer = nats.start_ready_relay(&[]);
+    peer.publish(&[question("deleted")]);
+    publish_session_and_evict_it(&peer);
+
+    let is_failing = Arc::new(AtomicBool::new(true));
+    let fails = Arc::clone(&is_failing);
+    let pulls = AtomicUsize::new(0);
+    let link = NatsProxy::editing_lines(nats.address(), move |line| {
+        let follows_copy = line.contains("CONSUMER.MSG.NEXT") && pulls.fetch_add(1, Ordering::SeqCst) > 0;
+        if follows_copy && fails.load(Ordering::SeqCst) { line.replace("$JS", "unserved") } else { line.to_owned() }
+    });
+    let relay = start_clustered_relay(&link.url(), &with_small_buffers(&[]));
+    wait_until("the refill fails", || relay.stderr().contains(COPIED) && relay.stderr().contains("will be retried"));
+
+    peer.kill();
+    nats.request_json("$JS.API.STREAM.DELETE.AEP_aep", "");
+    is_failing.store(false, Ordering::SeqCst);
+
+    wait_until("the relay is ready", || is_ready(&relay));
+    assert!(!fetch_lists(&relay).to_string().contains("deleted"));
 }

@@ -1,15 +1,17 @@
 //! Reads and erasures through a NATS server that lags or misses a request. A proxy imitates that server.
 
 use std::io::Write;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use memchr::memmem;
+use serde_json::json;
 
 use crate::cursors::client::{CursorStream, expected_replay};
 use crate::history_lists::{SMALL_INDEX, overfill_index};
-use crate::nats::{Nats, start_clustered_relay};
+use crate::nats::{Nats, NatsProxy, session_subject, start_clustered_relay};
 use crate::support::proxy::{Pipe, Proxy};
 use crate::support::{Relay, event, wait_until};
 use crate::{events, is_ready, replay_events_and_notices, resume_after_param};
@@ -183,4 +185,98 @@ fn one_unanswered_purge_request_is_not_reported_as_a_missing_permission() {
 
     response.expect_status_and_body(200, r#"{"session":"s","erased":true}"#);
     assert!(WAS_MISDIRECTED.load(Ordering::SeqCst));
+}
+
+/// Returns the line that announces a record of `subject`, changed to say that no further record follows.
+fn as_last_record(line: &str, subject: &str) -> Option<String> {
+    let mut words = Vec::from_iter(line.split(' ').map(str::to_owned));
+    if !words[0].ends_with("MSG") || words.get(1)? != subject {
+        return None;
+    }
+
+    // The reply subject ends with the number of pending records.
+    words[3] = format!("{}.0", words[3].rsplit_once('.')?.0);
+    Some(words.join(" "))
+}
+
+/// Replays the events 2 to 4 of a dropped session, from a replica that has 0 to 2 while the leader discards 0 and 1.
+fn check_replay_from_replica_with_discarded_records(replay: fn(&Relay, &str) -> Vec<String>) {
+    let (servers, _routes) = Nats::start_cluster();
+    let servers = Arc::new(servers);
+    let first_kept = Arc::new(AtomicUsize::new(0));
+    let subject = session_subject("night");
+
+    let link = NatsProxy::editing_lines(servers[0].address(), {
+        let servers = Arc::downgrade(&servers);
+        let first_kept = Arc::clone(&first_kept);
+        let subject = subject.clone();
+        let delivered = AtomicUsize::new(0);
+        move |line| {
+            let Some(edited) = as_last_record(line, &subject) else { return line.to_owned() };
+            let sequence = first_kept.load(Ordering::SeqCst);
+            if sequence > 0 && delivered.fetch_add(1, Ordering::SeqCst) == 2 {
+                let purge = json!({ "seq": sequence }).to_string();
+                servers.upgrade().unwrap()[0].request_json("$JS.API.STREAM.PURGE.AEP_aep", &purge);
+            }
+            edited
+        }
+    });
+    let relay = start_clustered_relay(&link.url(), &[SMALL_INDEX, ("AEP_CLUSTER_WAIT", "on")]);
+    wait_until("the relay is ready", || is_ready(&relay));
+
+    let night = events("night", 0..5);
+    night[..2].chunks(1).for_each(|event| relay.publish(event));
+    let last =
+        servers[0].request_json("$JS.API.STREAM.MSG.GET.AEP_aep", &json!({ "last_by_subj": subject }).to_string());
+    let cursor = CursorStream::open_at_now(&relay, "{}").cursor;
+    night[2..].chunks(1).for_each(|event| relay.publish(event));
+    drop_indexed_sessions(&relay, "other");
+    first_kept.store(last["message"]["seq"].as_u64().unwrap() as usize + 1, Ordering::SeqCst);
+
+    assert_eq!(replay(&relay, &cursor), night[2..]);
+    assert_eq!(replay(&relay, &cursor), night[2..], "the cached result");
+}
+
+#[test]
+#[ignore = "needs nats-server 2.12"]
+fn discarded_records_on_a_replica_do_not_shorten_a_resume_by_position() {
+    check_replay_from_replica_with_discarded_records(|relay, _| {
+        replay_events_and_notices(relay, &resume_after_param(&["night"], 1))
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server 2.12"]
+fn discarded_records_on_a_replica_do_not_shorten_a_resume_by_cursor() {
+    check_replay_from_replica_with_discarded_records(|relay, cursor| {
+        CursorStream::resume(relay, r#"{"session":"night"}"#, cursor).read_replay().events
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server 2.12"]
+fn a_replica_that_is_added_while_the_relay_runs_does_not_shorten_a_replay() {
+    let (servers, _routes) = Nats::start_cluster();
+    let mut creator = servers[0].start_ready_relay(&[("AEP_CLUSTER_REPLICAS", "1"), ("AEP_CLUSTER_WAIT", "on")]);
+    assert!(creator.terminate().success());
+    let (relay, _proxy) = start_relay_behind(&servers[0], hide_pending_records);
+    let (night, _) = overfill_index(&relay);
+
+    servers[0].grow_to_three_replicas();
+
+    assert_eq!(replay_events_and_notices(&relay, &resume_after_param(&["night"], 0)), night[1..]);
+}
+
+#[test]
+#[ignore = "needs nats-server 2.12"]
+fn a_replica_that_lacks_the_notes_of_an_erasure_causes_no_gap_at_a_start() {
+    let (servers, _routes) = Nats::start_cluster();
+    let first = servers[0].start_ready_relay(&[("AEP_CLUSTER_WAIT", "on")]);
+    let cursor = CursorStream::open_at_now(&first, "{}").cursor;
+    let kept = crate::erasure::publish_interleaved(&first, 0..3);
+    crate::erasure::erase(&first);
+
+    let (relay, _proxy) = start_relay_behind(&servers[0], hide_pending_records);
+
+    assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), expected_replay(&[], &kept));
 }

@@ -8,6 +8,7 @@ mod cursors;
 mod deployment;
 mod erasure;
 mod events;
+mod failed_writes;
 mod failures;
 mod faults;
 #[cfg(feature = "client")]
@@ -21,6 +22,7 @@ mod model;
 mod nats;
 mod nats_restrictions;
 mod nginx;
+mod purge_safety;
 mod questions;
 mod random;
 mod restarts;
@@ -32,6 +34,7 @@ mod support;
 #[cfg(feature = "client")]
 mod tail_and_pub;
 mod team_groups;
+mod tls_files;
 #[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
 #[path = "../interop/tool.rs"]
 mod tool;

@@ -9,13 +9,14 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::thread;
+use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use sha2::{Digest, Sha256};
 
 use crate::support::program::send_signal;
-use crate::support::proxy::Proxy;
+use crate::support::proxy::{Pipe, Proxy};
 use crate::support::{DEADLINE, Options, Relay, require, wait_until};
 
 pub const TOKEN: &str = "sesame";
@@ -146,14 +147,29 @@ impl Nats {
     /// Sends a NATS request that must succeed, and returns the JSON reply.
     #[track_caller]
     pub fn request_json(&self, subject: &str, payload: &str) -> serde_json::Value {
+        let reply = self.try_request(subject, payload, DEADLINE).expect("NATS replies");
+        assert!(!reply.contains("\"error\""), "{reply}");
+        serde_json::from_str(&reply).unwrap()
+    }
+
+    /// Gives the stream three replicas, and waits until they are up to date.
+    pub fn grow_to_three_replicas(&self) {
+        crate::nats_restrictions::set_stream_config_value(self, "num_replicas", 3);
+
+        // NATS may leave a request unanswered until the replicas have a leader.
+        wait_until("the new replicas are up to date", || {
+            let reply = self.try_request("$JS.API.STREAM.INFO.AEP_aep", "", Duration::from_secs(1));
+            reply.is_some_and(|reply| reply.matches(r#""current":true"#).count() == 2)
+        });
+    }
+
+    fn try_request(&self, subject: &str, payload: &str, timeout: Duration) -> Option<String> {
         let mut stream = TcpStream::connect(self.address()).unwrap();
-        stream.set_read_timeout(Some(DEADLINE)).unwrap();
+        stream.set_read_timeout(Some(timeout)).unwrap();
         let length = payload.len();
         write!(stream, "CONNECT {{\"verbose\":false}}\r\nSUB reply 1\r\nPUB {subject} reply {length}\r\n{payload}\r\n")
             .unwrap();
-        let reply = BufReader::new(stream).lines().map(Result::unwrap).find(|line| line.starts_with('{')).unwrap();
-        assert!(!reply.contains("\"error\""), "{reply}");
-        serde_json::from_str(&reply).unwrap()
+        BufReader::new(stream).lines().map_while(Result::ok).find(|line| line.starts_with('{'))
     }
 
     /// Backs up a stream as `nats stream backup` does. Returns its configuration and state, and the archive.
@@ -257,6 +273,18 @@ impl NatsProxy {
         Self(Proxy::forward_to(server).without_half_close())
     }
 
+    /// Starts a proxy that passes each line of text through `edit`, in both directions.
+    pub fn editing_lines(server: SocketAddr, edit: impl Fn(&str) -> String + Send + Sync + 'static) -> Self {
+        let proxy = Proxy::with_handler(move |client| {
+            let (to_server, to_client) = client.connect_pipes_to_server(server)?;
+            thread::scope(|scope| {
+                scope.spawn(|| forward_edited_lines(to_server, &edit));
+                forward_edited_lines(to_client, &edit)
+            })
+        });
+        Self(proxy.without_half_close())
+    }
+
     pub fn url(&self) -> String {
         format!("nats://{}", self.address)
     }
@@ -268,4 +296,22 @@ impl Deref for NatsProxy {
     fn deref(&self) -> &Proxy {
         &self.0
     }
+}
+
+fn forward_edited_lines(pipe: Pipe, edit: impl Fn(&str) -> String) -> std::io::Result<()> {
+    let mut unsent = Vec::new();
+    pipe.forward_through_handler(|writer, bytes| {
+        unsent.extend_from_slice(bytes);
+
+        let mut edited = Vec::new();
+        let mut start = 0;
+        for end in memchr::memchr_iter(b'\n', &unsent) {
+            let line = &unsent[start..=end];
+            edited.extend(str::from_utf8(line).map_or_else(|_| line.to_vec(), |text| edit(text).into_bytes()));
+            start = end + 1;
+        }
+
+        unsent.drain(..start);
+        writer.write_all(&edited)
+    })
 }
