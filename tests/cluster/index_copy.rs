@@ -235,7 +235,8 @@ fn a_copy_is_dropped_if_the_stream_is_replaced_during_an_error() {
     wait_until("the refill fails", || relay.stderr().contains(COPIED) && relay.stderr().contains("will be retried"));
 
     peer.kill();
-    nats.request_json("$JS.API.STREAM.DELETE.AEP_aep", "");
+    // NATS 2.9 damages a stream that is created while its predecessor is being deleted.
+    link.hold_traffic_during(|| drop(nats.request_json("$JS.API.STREAM.DELETE.AEP_aep", "")));
     is_failing.store(false, Ordering::SeqCst);
 
     wait_until("the relay is ready", || is_ready(&relay));
