@@ -15,12 +15,13 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::ClusterContext;
-use super::nats::StoredRecord;
+use super::nats::{StoredRecord, SubjectScan};
 use super::record::{ParsedRecord, RecordLine, RecordTopic};
+use super::sequence_set::SequenceSet;
 use crate::engine::service::CoreId;
 use crate::relay::mail::erase_request::{ClusterRefusal, EraseRequest};
 use crate::relay::mail::notice::RelayNotice;
-use log::{ErasureNote, SequenceSet};
+use log::ErasureNote;
 
 pub(super) struct ErasureJob {
     /// The client's core.
@@ -53,7 +54,7 @@ fn unfinished(cause: String) -> ClusterRefusal {
 }
 
 async fn erase_if_permitted(context: &ClusterContext, session: &str) -> Result<bool, ClusterRefusal> {
-    match context.stream.find_purge_obstacle().await.map_err(unfinished)? {
+    match context.stream.find_purge_obstacle(&context.settings).await.map_err(unfinished)? {
         Some(obstacle) => Err(ClusterRefusal::Unsupported(format!("nothing was erased, because {obstacle}"))),
         None => erase(context, session).await.map_err(unfinished),
     }
@@ -62,13 +63,15 @@ async fn erase_if_permitted(context: &ClusterContext, session: &str) -> Result<b
 /// Erases a session. Returns whether the stream had events of it.
 async fn erase(context: &ClusterContext, session: &str) -> Result<bool, String> {
     let subject = RecordTopic::for_session(session).subject(&context.settings.name);
+    let was_replicated = context.stream.is_replicated();
     let mut had_events = context.catalog().has_retained_event(session);
     let forget = ErasureNote::Forget { session: session.to_owned(), was_full: context.stream.is_full() };
     let end = append_note(context, &forget).await?;
 
     let mut reader = context.stream.open_reader(1, subject.clone()).await?;
+    let mut scan = SubjectScan::new(&context.stream, &subject, end);
     let mut sequences = SequenceSet::default();
-    while let Some(stored) = context.stream.next_record_of_whole_subject(&mut reader, &subject).await?
+    while let Some(stored) = scan.next_record(&mut reader).await?
         && stored.sequence < end
     {
         sequences.insert(stored.sequence);
@@ -77,13 +80,18 @@ async fn erase(context: &ClusterContext, session: &str) -> Result<bool, String> 
     }
     reader.close().await;
 
-    let notes = sequences.into_notes();
+    let notes = ErasureNote::for_purge(sequences);
     if notes.is_empty() {
         return Ok(had_events);
     }
 
     for note in notes {
         append_note(context, &note).await?;
+    }
+
+    // The stream may have gained replicas during a long scan.
+    if !was_replicated && let Some(risk) = context.stream.find_purge_risk(&context.settings).await? {
+        return Err(risk);
     }
 
     context.stream.purge_before(subject, end).await?;
@@ -118,10 +126,18 @@ pub(super) fn log_if_new_note(context: &ClusterContext, stored: &StoredRecord) {
 
 /// Reads the notes that the feed has not reached yet, because they may explain missing records.
 pub(super) async fn read_ahead(context: &ClusterContext) -> Result<(), String> {
-    let start = context.erasures().last_note_sequence() + 1;
-    let mut reader = context.stream.open_reader(start, RecordTopic::Erasures.subject(&context.settings.name)).await?;
+    let subject = RecordTopic::Erasures.subject(&context.settings.name);
+    let last_note = context.erasures().last_note_sequence();
 
-    while let Some(stored) = reader.next_stored_record().await? {
+    // A replica may lack the latest notes, which only a scan of all notes shows.
+    let may_lag = context.stream.is_replicated();
+    let start = if may_lag { 1 } else { last_note + 1 };
+    let mut reader = context.stream.open_reader(start, subject.clone()).await?;
+    let mut scan = SubjectScan::new(&context.stream, &subject, last_note);
+
+    loop {
+        let next = if may_lag { scan.next_record(&mut reader).await? } else { reader.next_stored_record().await? };
+        let Some(stored) = next else { break };
         log_if_new_note(context, &stored);
     }
 
