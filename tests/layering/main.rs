@@ -173,6 +173,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
         &[
             "admin/tail.rs",
             "base/listen_address.rs",
+            "cluster/nats/greeting.rs",
             "cluster/nats/payload_limit.rs",
             "client/connection.rs",
             "client/http_client.rs",
