@@ -76,9 +76,14 @@ impl Deliveries {
         }
     }
 
-    /// Applies the recorded answers to one delivery. Returns whether its deadline moved.
+    /// Returns the new ack deadline of `entry`, if recorded answers or progress reports have extended it.
+    fn extended_deadline(&self, entry: &Pending) -> Option<Deadline> {
+        self.progress.extended_ack_deadline(entry).max(self.renewed_deadline(entry))
+    }
+
+    /// Applies the recorded answers and progress reports to one delivery. Returns whether its deadline moved.
     pub(crate) fn extend_timeout_after_earlier_acks(&mut self, key: PendingKey) -> bool {
-        let Some(later) = self.get(key).and_then(|entry| self.progress.extended_ack_deadline(entry)) else {
+        let Some(later) = self.get(key).and_then(|entry| self.extended_deadline(entry)) else {
             return false;
         };
         self.modify_delivery_and_reindex(key, |entry| entry.fails_at = later);
@@ -87,7 +92,7 @@ impl Deliveries {
 
     /// Returns [`Pending::next_retry_at`] with the recorded answers applied.
     pub(crate) fn next_retry_at(&self, entry: &Pending) -> Option<Deadline> {
-        let fails_at = self.progress.extended_ack_deadline(entry).unwrap_or(entry.fails_at);
+        let fails_at = self.extended_deadline(entry).unwrap_or(entry.fails_at);
         Pending { fails_at, ..entry.clone() }.next_retry_at()
     }
 }

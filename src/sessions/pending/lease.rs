@@ -106,6 +106,16 @@ impl Deliveries {
 
     /// Sets the properties of a delivery that affect neither its timer nor its queue.
     fn set_lease_properties(&mut self, key: PendingKey, ack_timeout_ms: u64, content: u32, task: u32) {
+        // Recorded progress must be applied with the timeout that the lease had then.
+        if let Some(entry) = self.get(key)
+            && let Some(worker) = entry.worker
+            && entry.is_leased()
+            && entry.ack_timeout_ms() != ack_timeout_ms
+        {
+            self.apply_renewals_of_worker(worker);
+            self.record_long_lease(key, ack_timeout_ms);
+        }
+
         let entries = self.subscriptions.get_mut(&key.subscription);
         let Some(entry) = entries.and_then(|entries| entries.get_mut(key.sequence)) else { return };
         entry.content = content;
@@ -207,10 +217,7 @@ impl Deliveries {
                 self.restart_timeouts_of_later_attempts(order, now);
                 continue;
             };
-            for (_, key) in self.leases_held_by(worker).into_iter().filter(|(later, _)| *later > order) {
-                examined += 1;
-                self.restart_timeout(key, now);
-            }
+            examined += self.renew_later_leases(worker, order, now);
         }
 
         LeaseRenewal { examined, is_held }
@@ -238,7 +245,7 @@ impl Deliveries {
     }
 
     /// Gives an attempt its whole ack timeout again. Returns false if it has already failed or was not sent.
-    fn restart_timeout(&mut self, key: PendingKey, now: Now) -> bool {
+    pub(super) fn restart_timeout(&mut self, key: PendingKey, now: Now) -> bool {
         self.extend_timeout_after_earlier_acks(key);
         let is_running = self.get(key).is_some_and(|entry| entry.is_in_flight(now));
         if is_running {

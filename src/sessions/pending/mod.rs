@@ -8,6 +8,7 @@
 mod ack_progress;
 mod dense_map;
 pub(crate) mod lease;
+mod lease_renewals;
 pub(crate) mod queue;
 pub mod retry;
 mod scheduler;
@@ -422,6 +423,10 @@ impl Deliveries {
         if entry.fails_at == NEVER && self.queues.options(key.subscription).is_none() {
             entry.fails_at = Deadline(now.0);
         }
+        // Progress that arrived since the answer must not extend the lease.
+        if let Some(worker) = entry.worker {
+            self.apply_renewals_of_worker(worker);
+        }
         self.track(key, entry);
     }
 
@@ -494,7 +499,7 @@ impl Deliveries {
     /// Removes a delivery.
     pub fn remove(&mut self, key: PendingKey) -> Option<Pending> {
         let entries = self.subscriptions.get_mut(&key.subscription)?;
-        let entry = entries.remove(key.sequence)?;
+        let mut entry = entries.remove(key.sequence)?;
         if entries.is_empty() {
             self.subscriptions.remove(&key.subscription);
         }
@@ -504,6 +509,7 @@ impl Deliveries {
             self.tasks.remove(HashedKey::new(entry.task, key));
         }
         self.queues.unindex_delivery(&mut self.fleet, key, &entry);
+        entry.fails_at = self.renewed_deadline(&entry).unwrap_or(entry.fails_at);
         Some(entry)
     }
 

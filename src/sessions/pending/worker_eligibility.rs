@@ -54,6 +54,8 @@ pub(crate) enum WorkerHealth {
 pub(super) struct QueueWorker {
     /// By send order.
     pub(super) leases: BTreeSet<(u64, PendingKey)>,
+    /// Its progress reports, as the send order of the task and the time. Both ascend (`lease_renewals.rs`).
+    pub(super) renewals: Vec<(u64, Now)>,
     /// The number of its confirmed leases, by queue and risk.
     pub(super) held: BTreeMap<(u32, AttemptRisk), usize>,
     /// The send order of its newest task.

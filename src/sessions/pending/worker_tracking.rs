@@ -39,6 +39,8 @@ pub(super) struct WorkerFleet {
     pub(super) replacement_due: Option<Deadline>,
     /// A process exited after one answer and abandoned other tasks, so the next may not use its `prefetch` either.
     pub(super) is_prefetch_doubted: bool,
+    /// Until then, a lease may have more than its ack timeout left.
+    pub(super) long_leases_until: Option<Deadline>,
 }
 
 impl WorkerFleet {
@@ -172,6 +174,7 @@ impl Deliveries {
                     entry.fails_at = entry.fails_at.max(now.after(grace + grace.min(entry.policy().ack_timeout())));
                 }
             });
+            self.record_long_lease(key, self.get(key).map_or(0, Pending::ack_timeout_ms));
         }
     }
 
@@ -218,6 +221,7 @@ impl Deliveries {
 
     /// Forgets a worker, and returns the deliveries that it held.
     pub(crate) fn remove_worker(&mut self, worker: WorkerId) -> Vec<PendingKey> {
+        self.apply_renewals_of_worker(worker);
         self.fleet.removals.remove(&worker);
         self.fleet.workers.remove(&worker).iter().flat_map(|worker| &worker.leases).map(|(_, key)| *key).collect()
     }
