@@ -213,22 +213,30 @@ pub(crate) fn versioned_capabilities_payload(
 /// Returns the payload of `subscription.created`.
 #[must_use]
 pub fn subscription_created_payload(subscription: &str, filter: &[u8], created_at: &str) -> Vec<u8> {
+    subscription_created_members(subscription, filter, created_at).finish()
+}
+
+pub(crate) fn subscription_created_members(subscription: &str, filter: &[u8], created_at: &str) -> ObjectWriter {
     let mut payload = ObjectWriter::with_capacity(filter.len() + 128);
     payload.string("subscription_id", subscription);
     payload.raw("filter", filter);
     payload.string("created_at", created_at);
     payload.raw("expires_at", b"null");
-    payload.finish()
+    payload
 }
 
 /// Returns the payload of `subscription.rejected`.
 #[must_use]
 pub fn subscription_rejected_payload(filter: &[u8], fault: &SessionProtocolError) -> Vec<u8> {
+    subscription_rejected_members(filter, fault).finish()
+}
+
+pub(crate) fn subscription_rejected_members(filter: &[u8], fault: &SessionProtocolError) -> ObjectWriter {
     let mut payload = ObjectWriter::with_capacity(filter.len() + 256);
     payload.raw("subscription_id", b"null");
     payload.raw("filter", filter);
     payload.raw("error", &fault.to_json());
-    payload.finish()
+    payload
 }
 
 /// Returns the payload of `event.rejected`, for an event that the relay failed to handle.

@@ -390,3 +390,60 @@ fn a_batch_reaches_many_sessions_with_each_ones_own_sequences_and_cursors() {
         Stream::resume(&server, "0", sent[0]["id"].as_str().unwrap()).expect_events(&sent[1..2]);
     });
 }
+
+/// Returns a request for tasks with a further member, at a dotted `path` from the envelope.
+fn request_with_member(path: &str, value: Value) -> Value {
+    let mut request = new_event("subscription.requested", json!({"source": "agent:tester", "types": "task.*"}));
+    *path.split('.').fold(&mut request, |object, name| &mut object[name]) = value;
+    request
+}
+
+#[test]
+fn misspelled_or_misplaced_member_is_ignored_and_named_in_the_reply() {
+    let server = Server::start_default();
+    let mut stream = Stream::open_for_new_session(&server, "s");
+    for (path, value, meant) in [
+        ("payload.mode", json!("at_least_once"), "delivery_mode"),
+        ("payload.deliveryMode", json!("replayable"), "delivery_mode"),
+        ("payload.delivery", json!("at-least-once"), "delivery_mode"),
+        ("payload.delivery.mode", json!("at_least_once"), "delivery_mode"),
+        ("delivery.mode", json!("at_least_once"), "delivery_mode"),
+        ("delivery_mode", json!("at_least_once"), "delivery_mode"),
+        ("payload.session", json!("x"), "session_id"),
+        ("payload.topics", json!(["x"]), "topic"),
+        ("payload.filter.target", json!("x"), "target"),
+        ("payload.cursor", json!("x"), "from_cursor"),
+        ("payload.options.maxInFlight", json!(1), "max_in_flight"),
+        ("payload.retry.ack_timeout_ms", json!(100), "ack_timeout_ms"),
+        ("prefetch", json!(1), "prefetch"),
+    ] {
+        server.post_and_read_result_json("s", request_with_member(path, value).to_string());
+        let warnings = json!([format!("the subscription ignores {path}; use payload.{meant}")]);
+        assert_eq!(stream.expect_event("subscription.created")["payload"]["warnings"], warnings);
+    }
+
+    assert_eq!(server.list_subscriptions().len(), 1);
+    server.post_from_publisher_session(&[new_task_event()]);
+    assert_eq!(stream.expect_event("task.submitted")["delivery"]["mode"], "best_effort");
+
+    server.post_expecting_accepted("s", &[new_event("subscription.requested", json!({"type": "task.*"}))]);
+    let warnings = json!(["the subscription ignores payload.type; use payload.types"]);
+    assert_eq!(stream.expect_event("subscription.rejected")["payload"]["warnings"], warnings);
+}
+
+#[test]
+fn member_that_is_no_mistake_gets_no_warning() {
+    let server = Server::start_default();
+    let mut stream = Stream::open_for_new_session(&server, "s");
+    for (path, value) in [
+        ("payload.delivery_mode", "at_least_once"),
+        ("payload.mode", "dark"),
+        ("payload.type", "beside types"),
+        ("payload.topic", "replayable"),
+        ("delivery.mode", "best_effort"),
+        ("session_id", "s"),
+    ] {
+        server.post_expecting_accepted("s", &[request_with_member(path, value.into())]);
+        assert_eq!(stream.expect_event("subscription.created")["payload"].get("warnings"), None, "{path}");
+    }
+}

@@ -4,6 +4,7 @@
 //! is revoked if its commit fails.
 
 pub(crate) mod updates;
+mod warnings;
 
 use std::borrow::Cow;
 use std::ops::RangeInclusive;
@@ -27,7 +28,7 @@ use crate::sessions::filter::SessionFilter;
 use crate::sessions::mail::SessionRef;
 use crate::sessions::pending::queue::{DeliveryOptions, QueueOptions};
 use crate::sessions::relay_events;
-use crate::wire::json::{Value, value_at};
+use crate::wire::json::{ObjectWriter, Value, value_at};
 
 /// The maximum size of a request's payload, which is kept verbatim and shown by the admin API.
 const FILTER_BYTES_MAX: usize = 64 << 10;
@@ -117,7 +118,8 @@ pub fn emit_subscription_created(
     let superseded = updates::find_superseded_with_same_options(session, number, cause.payload().text);
     let id = superseded.map_or(&created.id, |index| &session.superseded[index].id);
     let created_at = format_rfc3339(created.created_at_ms);
-    let payload = relay_events::subscription_created_payload(id, cause.payload().text.as_bytes(), &created_at);
+    let members = relay_events::subscription_created_members(id, cause.payload().text.as_bytes(), &created_at);
+    let payload = finish_reply(members, cause);
     routing::queue_relay_event(state, at, of, "subscription.created", Some(cause), &payload);
 }
 
@@ -159,8 +161,20 @@ fn emit_subscription_rejected(
     cause: &SessionEvent,
     fault: &SessionProtocolError,
 ) {
-    let payload = relay_events::subscription_rejected_payload(cause.payload().text.as_bytes(), fault);
+    let members = relay_events::subscription_rejected_members(cause.payload().text.as_bytes(), fault);
+    let payload = finish_reply(members, cause);
     routing::queue_relay_event(state, at, of, "subscription.rejected", Some(cause), &payload);
+}
+
+/// Ends the payload of the reply to `request`, with any warnings about its members.
+fn finish_reply(mut members: ObjectWriter, request: &SessionEvent) -> Vec<u8> {
+    let warnings = warnings::warnings_for_request(request);
+    if !warnings.is_empty()
+        && let Ok(json) = simd_json::to_vec(&warnings)
+    {
+        members.raw("warnings", &json);
+    }
+    members.finish()
 }
 
 /// Returns the number of the subscription with this id, unless it has ended.
