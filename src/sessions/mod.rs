@@ -20,6 +20,7 @@ pub mod error;
 pub mod event;
 pub mod filter;
 pub mod mail;
+mod output_window;
 pub mod owner;
 pub mod pending;
 pub mod post_intake;
@@ -34,7 +35,7 @@ use std::sync::{Arc, LazyLock};
 
 use tracing::warn;
 
-use crate::base::time::Deadline;
+use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
     Admits, ConnId, CoreId, Ending, Group, Mail, Outbox, Post, Response, UnprocessedBytes, Verdict, Work,
 };
@@ -59,7 +60,8 @@ use endpoints::{SessionEndpoint, SessionRoute};
 use event::EventReader;
 use mail::mail_decoding::{DecodedMail, MailForClients, MailForOwner, SizedMessage};
 use mail::notice::{SessionNotice, StreamOptions};
-use mail::{AttachRequest, Outbound, PostRef, RoutedEvents, SessionMail};
+use mail::{AttachRequest, Outbound, PostRef, RoutedEvents, SessionMail, StreamOrder};
+use output_window::UnwrittenTexts;
 use owner::SessionOwner;
 use owner::ledger::CommitWaiter;
 use post_intake::{Overflow, PostIntake};
@@ -80,6 +82,7 @@ pub struct Sessions {
     intake: PostIntake,
     owner: SessionOwner,
     streams: Streams,
+    unwritten: UnwrittenTexts,
     admin: Admin,
     for_owner: InboundQueue<SizedMessage<MailForOwner>>,
     /// Unprocessed messages for this core's streams, POSTs and admin requests.
@@ -97,6 +100,7 @@ impl Sessions {
             admin: Admin::new(core, &shared, store.clone()),
             owner: SessionOwner::new(core, Arc::clone(&shared), store),
             streams: Streams::default(),
+            unwritten: UnwrittenTexts::new(Arc::clone(&shared.output_window)),
             for_owner: InboundQueue::new(PACE),
             for_clients: InboundQueue::new(PACE),
             sent: Outbound::new(),
@@ -119,7 +123,9 @@ impl Sessions {
     }
 
     fn process_owner_mail(&mut self, at: Moment) {
-        while let Some((from, SizedMessage(message, weight), slice)) = self.for_owner.take() {
+        while !self.owner.is_full_of_held_events()
+            && let Some((from, SizedMessage(message, weight), slice)) = self.for_owner.take()
+        {
             let rest = self.owner.handle_decoded_mail(at, &mut self.sent, from, message);
             slice.spend(1 + self.owner.last_message_work_cost());
             if let Some(rest) = rest {
@@ -130,17 +136,22 @@ impl Sessions {
     }
 
     /// Handles messages for this core's clients, up to this iteration's work limit.
-    fn handle_client_mail(&mut self, out: &mut dyn Outbox) {
+    fn handle_client_mail(&mut self, out: &mut dyn Outbox, now: Now) {
         while let Some((from, SizedMessage(message, _), slice)) = self.for_clients.take() {
             slice.spend(1);
             match message {
                 MailForClients::Live { session, text, is_paced } => {
+                    // A session's live streams share the text, so one of them stands for all.
+                    self.unwritten.on_text_received(&text, now, || self.streams.first_live_stream(from, session));
                     slice.spend(self.streams.frame_sse_text_for_live_streams(out, from, session, &text));
                     if is_paced {
                         self.streams.confirm_when_drained(out, &mut self.sent, from, session);
                     }
                 }
-                MailForClients::Page { conn, page } => self.streams.write_page(out, conn, page),
+                MailForClients::Page { conn, page } => {
+                    self.unwritten.on_text_received(&page.text, now, || Some(conn));
+                    self.streams.write_page(out, conn, page);
+                }
                 MailForClients::Attached { conn, attached: Ok(to) } => {
                     self.streams.attach(out, &mut self.sent, from, conn, to);
                 }
@@ -156,6 +167,9 @@ impl Sessions {
                     self.streams.pause(out, &mut self.sent, from, session, place)
                 }
                 MailForClients::Stream { conn, order } => {
+                    if let StreamOrder::Send(text) = &order {
+                        self.unwritten.on_text_received(text, now, || Some(conn));
+                    }
                     self.streams.apply_owner_instruction(out, &mut self.sent, conn, order)
                 }
                 MailForClients::Over { session } => self.streams.end(out, from, session),
@@ -230,6 +244,7 @@ impl Sessions {
 
     fn send_outgoing_mail(&mut self, out: &mut dyn Post<SessionMail>) {
         for (to, mail) in self.sent.drain(..) {
+            self.shared.output_window.on_mail_sent(&mail);
             send_mail(out, to, mail);
         }
     }
@@ -279,7 +294,8 @@ impl Sessions {
     }
 
     fn report_backlog(&self, out: &mut dyn Outbox) {
-        let undone = UnprocessedBytes { ingest: self.for_owner.bytes(), fanout: self.for_clients.bytes() };
+        let fanout = self.for_clients.bytes().max(self.owner.backpressure_bytes());
+        let undone = UnprocessedBytes { ingest: self.for_owner.bytes(), fanout };
         out.tell_undone(SESSIONS.group, undone);
     }
 }
@@ -380,7 +396,8 @@ impl Protocol for Sessions {
 
     fn on_turn(&mut self, out: &mut dyn Post<SessionMail>) -> Work {
         let at = Moment { now: out.out().now(), time: out.out().time_of_day() };
-        self.handle_client_mail(out.outbox());
+        self.unwritten.check_write_queues(at.now, |conn| out.out().queued_bytes(conn));
+        self.handle_client_mail(out.outbox(), at.now);
         self.send_overflow_events_for_dead_lettering();
         self.owner.state_mut().metrics.session_unmatched.add(self.intake.take_unmatched_tracked_event_count());
         self.report_full_subscription_rejections(out.outbox(), at);
@@ -409,7 +426,7 @@ impl Protocol for Sessions {
 
         let has_more_work = self.admin.has_work()
             || self.intake.has_work()
-            || !self.for_owner.is_empty()
+            || !(self.for_owner.is_empty() || self.owner.is_full_of_held_events())
             || !self.for_clients.is_empty();
         // Run again if backpressure has already ended. Otherwise its end wakes this core.
         let has_room = waits && out.out().admits(SESSIONS.group) == Admits::Everything;
@@ -417,7 +434,7 @@ impl Protocol for Sessions {
     }
 
     fn next_deadline(&self) -> Option<Deadline> {
-        self.owner.next_at()
+        self.owner.next_at().into_iter().chain(self.unwritten.next_check_at()).min()
     }
 
     fn on_closing(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId) {
@@ -433,6 +450,7 @@ impl Protocol for Sessions {
 
     fn on_drain(&mut self, _out: &mut dyn Post<SessionMail>) {
         self.owner.drain();
+        self.unwritten.drain();
     }
 
     fn is_quiescent(&self) -> bool {

@@ -12,6 +12,7 @@ use crate::protocol::core_ownership::{Owners, SharedCoreMask};
 
 use super::admin::claims::DeadLetterClaims;
 use super::event::TypeRule;
+use super::output_window::OutputWindow;
 
 /// The most memory that one remembered delivery takes, including the unused capacity of its containers.
 pub(crate) const DEDUP_ENTRY_BYTES: usize = 128;
@@ -49,6 +50,7 @@ pub struct SessionsShared {
     /// The dead letters that are being redriven or deleted.
     pub letters: DeadLetterClaims,
     pub(crate) dedup: DedupLimits,
+    pub(super) output_window: Arc<OutputWindow>,
     /// Limits the warnings about new dead letters.
     pub(crate) dead_letter_log: Arc<LogThrottle>,
     /// Limits the warnings about events that were forgotten before their deduplication window ended.
@@ -62,6 +64,7 @@ impl SessionsShared {
     #[must_use]
     pub fn new(limits: Limits, types: TypeRule, cores: usize, metrics: Metrics) -> Self {
         Self {
+            output_window: Arc::new(OutputWindow::new(&limits)),
             limits,
             types,
             metrics,

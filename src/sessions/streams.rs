@@ -208,6 +208,11 @@ impl Streams {
         listeners
     }
 
+    pub(super) fn first_live_stream(&self, owner: CoreId, session: SessionRef) -> Option<ConnId> {
+        let local = self.by_session.get(&SessionAddress { owner, session })?;
+        local.groups.iter().find_map(|group| group.members().first()).map(|member| member.conn)
+    }
+
     /// Changes the heartbeat interval of a session's streams. Returns how many streams it examined.
     pub fn set_heartbeat(&self, out: &mut dyn Outbox, owner: CoreId, session: SessionRef, interval: Duration) -> usize {
         let mut examined = 0;

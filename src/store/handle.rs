@@ -8,9 +8,9 @@ use crossbeam_channel::Sender;
 use crate::engine::service::CoreId;
 use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::query::StoreQuery;
-use crate::store::rows::{DeliveryQuery, Edit};
+use crate::store::rows::{DeliveryQuery, Edit, shared_payload_bytes};
 
-/// The limit on the bytes of queued edits. Above it, [`StoreHandle::can_accept_events`] returns false.
+/// The limit on the memory of queued edits. Above it, [`StoreHandle::can_accept_events`] returns false.
 pub const QUEUE_BYTES_MAX: usize = 64 << 20;
 
 /// A message from a core to the store thread.
@@ -76,12 +76,13 @@ impl StoreHandle {
         kept: Vec<Edit>,
         delivery_edits: Vec<DeliveryEdit>,
     ) {
-        let bytes = posted
+        let row_bytes: usize = posted
             .iter()
             .chain(&kept)
             .map(Edit::approximate_bytes)
             .chain(delivery_edits.iter().map(DeliveryEdit::approximate_bytes))
             .sum();
+        let bytes = row_bytes - shared_payload_bytes(&posted);
         self.health.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.send_request(StoreRequest::Commit { core, ticket, posted, kept, delivery_edits, bytes });
     }

@@ -50,11 +50,11 @@ pub use handle::{QUEUE_BYTES_MAX, StoreHandle};
 pub(crate) use query::{SessionDeadLetterQuery, StoreQuery};
 pub(crate) use recent_events::RecentEventsRow;
 pub(crate) use recovered_state::RecoveredState;
-pub(crate) use rows::ENDED_KEPT_MS;
 pub use rows::{
     DeadLetterRow, DeliveryQuery, Edit, EndedSessionRow, EventRow, PendingRow, PolicyRow, QueryResult, RejectionRow,
     SessionRow, SessionStateRow, StoreResponse, SubscriptionRow,
 };
+pub(crate) use rows::{ENDED_KEPT_MS, shared_payload_bytes};
 
 /// The maximum number of dead letters. Above it, the session that has the most loses its oldest.
 pub const DEAD_LETTERS_MAX: u64 = 1_000_000;

@@ -30,6 +30,7 @@ mod failover;
 mod harness;
 mod idle_sessions;
 mod interoperability;
+mod large_fanout;
 mod producers;
 mod protocol_fixtures;
 mod races;

@@ -271,15 +271,17 @@ impl SessionEnding {
             if *left == 0 {
                 return false;
             }
-            *left -= 1;
 
             let posted = match log_lookup::read_event(state, at, of, key.sequence) {
                 LogRead::Loading => return false,
                 LogRead::Available(logged) => {
-                    *left = left.saturating_sub(routing::cost(&logged.event) - 1);
+                    *left = left.saturating_sub(routing::cost(&logged.event));
                     logged.event.json().to_owned()
                 }
-                LogRead::Missing => "null".to_owned(),
+                LogRead::Missing => {
+                    *left -= 1;
+                    "null".to_owned()
+                }
             };
 
             let session = state.book.get_mut(of);
@@ -298,10 +300,10 @@ impl SessionEnding {
         has_held && self.last.is_some() && self.subscriptions.is_empty()
     }
 
-    /// Returns whether progress depends on a database read or commit.
+    /// Returns whether progress depends on a database read, a commit or an output turn.
     #[must_use]
     pub fn is_waiting(&self, state: &OwnerState) -> bool {
-        state.book.get(self.session).is_some_and(|session| session.fetched.is_coming)
+        state.book.get(self.session).is_some_and(OpenSession::is_waiting_to_read)
             || self.must_wait_for_uncommitted_events(state)
             || self.subscriptions.last().is_some_and(|number| state.ledger.has_unstored_ack(self.session, *number))
     }

@@ -1,7 +1,8 @@
 //! Reads a session's logged events from memory, or else from the database.
 //!
 //! A caller that needs the database gets `Loading`, and tries again when the store has replied. The result is cached
-//! until the session's next query, so adjacent events need no further one.
+//! until the session's next query, so adjacent events need no further one. A caller also gets `Loading` while a large
+//! event must wait for an output turn (`session_table/output_turns.rs`).
 //!
 //! Invariant: a session has at most one query in flight.
 
@@ -18,9 +19,10 @@ use super::state::OwnerState;
 use crate::sessions::delivery_mode::DeliveryMode;
 use crate::sessions::event::SessionEvent;
 use crate::sessions::mail::SessionRef;
+use crate::sessions::output_window::LARGE_BYTES;
 use crate::sessions::pending::PendingKey;
 
-const FETCHED_BYTES: usize = 64 << 10;
+pub(super) const FETCHED_BYTES: usize = 64 << 10;
 const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -34,7 +36,7 @@ pub struct LoggedEvent {
 #[derive(Debug)]
 pub enum LogRead {
     Available(Box<LoggedEvent>),
-    /// It is being read from the database.
+    /// It is being read from the database, or waits for an output turn.
     Loading,
     /// It is no longer retained.
     Missing,
@@ -50,8 +52,36 @@ pub enum IdLookup {
     Loading,
 }
 
-/// Reads the event with this sequence.
+/// Reads the event with this sequence in order to send it, or a notice that contains it.
 pub fn read_event(state: &mut OwnerState, at: Moment, of: SessionRef, sequence: u64) -> LogRead {
+    let Some(session) = state.book.get(of) else { return LogRead::Missing };
+    let cached = || session.fetched.rows.iter().find(|row| row.sequence == sequence).map(|row| row.posted.len());
+    let bytes = session.log.event_bytes(sequence).or_else(cached);
+
+    if session.awaits_output_turn {
+        // A work queue's task must not overtake the held events.
+        let follows_held = sequence >= session.first_unreadable_sequence();
+        // Two waiting readers would keep replacing each other's query results.
+        let needs_query = bytes.is_none() && !state.book.has_output_turn(of);
+        if follows_held || needs_query {
+            return LogRead::Loading;
+        }
+    }
+
+    if let Some(bytes @ LARGE_BYTES..) = bytes
+        && !session.viewers.is_empty()
+        && !state.book.admit_output(of, bytes)
+    {
+        if state.book.get(of).is_some_and(|session| session.log.has_untracked_event(sequence)) {
+            state.book.hasten_output_turn(of);
+        }
+        return LogRead::Loading;
+    }
+    inspect_event(state, at, of, sequence)
+}
+
+/// Reads an event that will not be sent, and therefore needs no output turn.
+pub(super) fn inspect_event(state: &mut OwnerState, at: Moment, of: SessionRef, sequence: u64) -> LogRead {
     if state.book.get(of).is_some_and(|session| session.held.has_commit_failed(sequence)) {
         return LogRead::Missing;
     }
@@ -86,7 +116,7 @@ pub(super) fn is_sequence_missing_from_log(
     if !state.book.get(of).is_some_and(|session| (session.oldest()..session.begins).contains(&sequence)) {
         return Some(false);
     }
-    match read_event(state, at, of, sequence) {
+    match inspect_event(state, at, of, sequence) {
         LogRead::Available(_) => Some(false),
         // The relay itself uses the sequence just before an event as a cursor.
         LogRead::Missing => Some(next_possible_sequence(state, of, sequence) > sequence + 1),
@@ -112,9 +142,8 @@ fn fetch_stored_event(
     let sequences = sequence..session.log.first().max(sequence + 1);
     let session = session.incarnation;
     let bytes_max = FETCHED_BYTES;
-    state
-        .ledger
-        .query_store(DeliveryQuery::Events { session, sequences: sequences.clone(), bytes_max }, (of, sequences));
+    let question = DeliveryQuery::Events { session, sequences: sequences.clone(), bytes_max };
+    state.ledger.queue_read(question, (of, sequences), state.book.has_output_turn(of));
     Err(QueryInFlight)
 }
 
@@ -135,7 +164,7 @@ pub fn next_possible_sequence(state: &OwnerState, of: SessionRef, sequence: u64)
 pub fn find_event_by_id(state: &mut OwnerState, at: Moment, of: SessionRef, id: &str) -> IdLookup {
     let alike: Vec<u64> = state.book.sequences_for_event_id(of, id).collect();
     let has_this_id = |posted| matches!(posted, LogRead::Available(logged) if logged.event.id() == id);
-    let in_memory = alike.into_iter().find(|sequence| has_this_id(read_event(state, at, of, *sequence)));
+    let in_memory = alike.into_iter().find(|sequence| has_this_id(inspect_event(state, at, of, *sequence)));
     let Some(session) = state.book.get_mut(of) else { return IdLookup::NotFound };
     if session.oldest() == session.log.first() {
         return in_memory.map_or(IdLookup::NotFound, IdLookup::At);
@@ -154,6 +183,12 @@ pub fn find_event_by_id(state: &mut OwnerState, at: Moment, of: SessionRef, id: 
     }
 }
 
+/// Returns the size of the events in a query's result.
+pub(super) fn result_bytes(found: Option<&QueryResult>) -> usize {
+    let Some(QueryResult::Events { rows, .. }) = found else { return 0 };
+    rows.iter().map(|row| row.posted.len()).sum()
+}
+
 /// Caches a query's result. Returns its session, unless the query failed or the session is gone.
 pub fn on_query_result(
     state: &mut OwnerState,
@@ -163,6 +198,7 @@ pub fn on_query_result(
 ) -> Option<SessionRef> {
     let (of, asked) = state.ledger.take_query_context(token)?;
     let session = state.book.get_mut(of)?;
+    let bytes = result_bytes(found.as_ref());
 
     match found {
         Some(QueryResult::Sequence(found)) => {
@@ -173,6 +209,7 @@ pub fn on_query_result(
             // A truncated result says nothing about the sequences after its last row.
             let end = rows.last().filter(|_| more).map_or(asked.end, |last| last.sequence + 1);
             session.fetched = FetchedEvents { sequences: asked.start..end, rows, ..FetchedEvents::default() };
+            state.book.count_fetched_events(of, bytes);
         }
         // A failed read does not show that the events are gone.
         Some(QueryResult::DeadLetters { .. } | QueryResult::Count(_)) | None => {

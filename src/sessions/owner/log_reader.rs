@@ -23,6 +23,7 @@ use crate::protocol::moment::{Moment, unix_millis};
 use crate::sessions::delivery_mode::DeliveryMode;
 use crate::sessions::event::{AttemptStamp, DeliveryStamp, EventMember, SessionEvent};
 use crate::sessions::mail::{LogPage, LogPosition, SessionRef};
+use crate::sessions::output_window::LARGE_BYTES;
 use crate::sessions::pending::PendingKey;
 use crate::sessions::relay_events;
 
@@ -45,7 +46,7 @@ pub struct LogReader {
 enum PageProgress {
     /// An event was written or skipped.
     On,
-    /// The next event is being read from the database.
+    /// The next event is being read from the database, or waits for an output turn.
     Loading,
     /// The stream has caught up.
     Over,
@@ -85,25 +86,40 @@ impl LogReader {
         self.session
     }
 
-    /// Builds the next page. Returns `None` during a database read, after which it must be called again.
+    /// Builds the next page. Returns `None` while it waits for the database or an output turn.
     pub fn build_next_page(&mut self, state: &mut OwnerState, at: Moment) -> Option<LogPage> {
         if matches!(self.write_missed_retries(state, at), PageProgress::Loading) {
-            return None;
+            return self.partial_page(state);
         }
+
+        // Small events never wait for the output window, but full pages of them for many streams would overflow it.
+        let mut bytes_max = state.shared.limits.page_bytes();
+        if !state.book.has_output_room() {
+            bytes_max = bytes_max.min(LARGE_BYTES / 2);
+        }
+
         let mut examined = 0;
         let next = loop {
             examined += 1;
             state.spent += 1;
-            if self.text.len() >= state.shared.limits.page_bytes() || examined > EVENTS_PER_PAGE {
+            if self.text.len() >= bytes_max || examined > EVENTS_PER_PAGE {
                 break Some(self.place);
             }
             match self.write_next_event(state, at) {
                 PageProgress::On => {}
                 PageProgress::Over => break None,
-                PageProgress::Loading => return None,
+                PageProgress::Loading => return self.partial_page(state),
             }
         };
         Some(LogPage { text: std::mem::take(&mut self.text), next })
+    }
+
+    /// Ends the page early if the session waits for an output turn, because the page's attempts have already begun.
+    fn partial_page(&mut self, state: &OwnerState) -> Option<LogPage> {
+        if self.text.is_empty() || !state.book.get(self.session)?.awaits_output_turn {
+            return None;
+        }
+        Some(LogPage { text: std::mem::take(&mut self.text), next: Some(self.place) })
     }
 
     /// Positions a stream that has no `Last-Event-ID`. A session's first stream starts at the oldest event, others at
@@ -123,7 +139,7 @@ impl LogReader {
             return;
         }
 
-        let newest = match (next > first).then(|| log_lookup::read_event(state, at, self.session, next - 1)) {
+        let newest = match (next > first).then(|| log_lookup::inspect_event(state, at, self.session, next - 1)) {
             Some(LogRead::Available(newest)) => Some(newest),
             Some(LogRead::Loading | LogRead::Missing) | None => None,
         };
@@ -140,7 +156,7 @@ impl LogReader {
     /// Writes the `replay-exhausted` comment, with the oldest event's id if it is available.
     fn write_replay_exhausted(&mut self, state: &mut OwnerState, at: Moment) {
         let first = state.book.get(self.session).map_or(0, OpenSession::oldest);
-        let oldest = match log_lookup::read_event(state, at, self.session, first) {
+        let oldest = match log_lookup::inspect_event(state, at, self.session, first) {
             LogRead::Available(oldest) => format!("replay-exhausted {}", oldest.event.id()),
             LogRead::Loading | LogRead::Missing => "replay-exhausted".to_owned(),
         };

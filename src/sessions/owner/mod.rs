@@ -8,6 +8,7 @@
 //! | `routing/mod.rs`, `matching.rs` | routing of an event to logs and streams |
 //! | `routing/admission.rs` | duplicates and full subscriptions |
 //! | `routing/live_streams.rs` | sending events to live streams, after their commit if they are tracked |
+//! | `pacing.rs` | sessions that wait to send large events |
 //! | `subscriptions/mod.rs`, `acks.rs` | subscriptions; acks and nacks |
 //! | `log_reader.rs`, `replays.rs`, `log_lookup.rs` | streams that catch up, replays from a cursor, and reading the log |
 //! | `attempts/mod.rs`, `attempts/` | retries, dead letters, work queues and workers |
@@ -27,6 +28,7 @@ pub mod lifecycle;
 mod log_lookup;
 mod log_reader;
 pub mod matching;
+mod pacing;
 mod posted_events;
 mod replays;
 pub mod routing;
@@ -48,6 +50,7 @@ use super::admin::queries::AdminPart;
 use super::mail::mail_decoding::{DecodedMail, MailForOwner};
 use super::mail::notice::{SessionNotice, StreamOptions};
 use super::mail::{AttachReply, AttachRequest, Outbound, PostRejection, SessionMail, SessionRef};
+use super::output_window::CHECK_INTERVAL;
 use super::pending::worker_tracking::Departure;
 use super::shared::SessionsShared;
 use attempts::timer_budget::TimerBudget;
@@ -75,7 +78,7 @@ pub struct SessionOwner {
     state: OwnerState,
     /// Ended sessions and subscriptions whose pending deliveries are becoming dead letters.
     endings: VecDeque<SessionEnding>,
-    /// Streams whose next page waits for the store, by session.
+    /// Streams whose next page waits for the store or an output turn, by session.
     stalled: HashMap<SessionRef, Vec<LogReader>>,
     /// The options of each stream whose request to attach is still queued.
     stream_options: HashMap<(CoreId, ConnId), StreamOptions>,
@@ -87,6 +90,8 @@ pub struct SessionOwner {
     posting: Option<(SessionRef, Option<Arc<str>>)>,
     /// When `endings` is tried again, while dead letters cannot be written.
     held_until: Option<Deadline>,
+    /// When the output window is checked again, while sessions wait for it.
+    window_check_at: Option<Deadline>,
     /// The number of `Stored` replies that other owners owe for the relay's own events.
     awaited_replies: usize,
     /// For each finished deletion of a dead letter, whether it was stored.
@@ -113,6 +118,7 @@ impl SessionOwner {
             timers: TimerBudget::default(),
             posting: None,
             held_until: None,
+            window_check_at: None,
             awaited_replies: 0,
             deletion_results: Vec::new(),
             reconnect_time: Duration::ZERO,
@@ -218,17 +224,24 @@ impl SessionOwner {
     /// Ends an iteration: runs due timers and replays, flushes live text, and commits the ledger.
     pub fn run(&mut self, at: Moment, sent: &mut Outbound) -> Work {
         let mut left = self.timers.deliveries_allowed_this_iteration(!sent.is_empty());
+        let was_pacing = self.state.book.has_sessions_awaiting_turn();
+        let mut work = self.run_output_turns(at, sent);
+
         // Dead letters that cannot be written would pile up in memory, so none are made.
-        let is_held = !self.endings.is_empty() && !self.state.ledger.can_accept_edits() && !self.is_draining;
+        let ledger = &self.state.ledger;
+        let is_held = !self.endings.is_empty()
+            && !self.is_draining
+            && (!ledger.can_accept_edits() || ledger.has_many_unwritten_dead_letters(&self.state.shared));
         self.held_until = is_held.then(|| at.now.after(HELD_TIME));
         if !is_held {
             self.advance_ending_sessions_and_subscriptions(at, sent, &mut left);
         }
 
-        let mut work = Work::Idle;
         if !self.is_draining {
             self.run_timers(at, sent, left);
-            work = self.advance_replays(at);
+            if matches!(self.advance_replays(at), Work::Left) {
+                work = Work::Left;
+            }
         }
         if !is_held && !self.endings.iter().all(|ending| ending.is_waiting(&self.state)) {
             work = Work::Left;
@@ -237,9 +250,11 @@ impl SessionOwner {
         self.route_queued_relay_events(at, sent);
         let fresh_max =
             self.state.shared.limits.session_bytes_max / self.state.shared.owners.cores() / UNFLUSHED_DIVISOR;
-        if !self.is_mid_message || self.state.book.unflushed_bytes() > fresh_max {
+        if !self.is_mid_message || was_pacing || self.state.book.unflushed_bytes() > fresh_max {
             self.state.book.flush(sent);
+            self.state.book.end_output_turns(at.now);
         }
+        self.window_check_at = self.state.book.has_sessions_awaiting_turn().then(|| at.now.after(CHECK_INTERVAL));
 
         self.timers.end_iteration(!self.is_draining && self.state.book.session_with_due_timer(at.now).is_some());
         self.state.ledger.commit();
@@ -294,7 +309,7 @@ impl SessionOwner {
         self.send_next_page(at, sent, reader);
     }
 
-    /// Sends a stream its next page, or makes it wait until a database read completes.
+    /// Sends a stream its next page, or makes it wait for a database read or an output turn.
     fn send_next_page(&mut self, at: Moment, sent: &mut Outbound, mut reader: LogReader) {
         let session = reader.session();
         let (core, conn) = reader.conn();
@@ -366,16 +381,20 @@ impl SessionOwner {
             && let Some(session) = self.state.book.session_with_due_timer(at.now)
         {
             left -= 1;
-            if log_lookup::retry_failed_read(&mut self.state, at, session) {
-                self.resume_waiting_streams(at, sent, session);
-            }
-            attempts::handle_due_deliveries(&mut self.state, at, session, &mut left);
-            worker_leases::remove_timed_out_workers(&mut self.state, at, session);
-            queue_dispatch::send_queued_deliveries(&mut self.state, at, session);
-            routing::trim_history(&mut self.state, at, session);
-            self.check_timeouts(at, sent, session);
-            self.state.book.refresh_session_timer_and_accounting(session);
+            self.run_session_timers(at, sent, session, &mut left);
         }
+    }
+
+    fn run_session_timers(&mut self, at: Moment, sent: &mut Outbound, session: SessionRef, left: &mut usize) {
+        if log_lookup::retry_failed_read(&mut self.state, at, session) {
+            self.resume_waiting_streams(at, sent, session);
+        }
+        attempts::handle_due_deliveries(&mut self.state, at, session, left);
+        worker_leases::remove_timed_out_workers(&mut self.state, at, session);
+        queue_dispatch::send_queued_deliveries(&mut self.state, at, session);
+        routing::trim_history(&mut self.state, at, session);
+        self.check_timeouts(at, sent, session);
+        self.state.book.refresh_session_timer_and_accounting(session);
     }
 
     /// Advances the replays that are not blocked.
@@ -413,9 +432,14 @@ impl SessionOwner {
                 self.release_events_and_replies_after_commit(at, sent, ticket, &sessions, false);
             }
             StoreResponse::Answered { token, found } => {
+                let bytes = log_lookup::result_bytes(found.as_ref());
                 if let Some(session) = log_lookup::on_query_result(&mut self.state, at, token, found) {
                     self.resume_waiting_streams(at, sent, session);
+                    if bytes > log_lookup::FETCHED_BYTES || self.state.book.has_output_turn(session) {
+                        self.run_due_deliveries_at_once(at, sent, session);
+                    }
                 }
+                self.state.ledger.send_queued_reads_after_result(bytes);
             }
         }
     }
@@ -440,7 +464,7 @@ impl SessionOwner {
         }
     }
 
-    /// Resumes the streams that waited for a database read.
+    /// Resumes the streams that waited for a database read or an output turn.
     fn resume_waiting_streams(&mut self, at: Moment, sent: &mut Outbound, session: SessionRef) {
         for reader in self.stalled.remove(&session).unwrap_or_default() {
             self.send_next_page(at, sent, reader);
@@ -471,10 +495,13 @@ impl SessionOwner {
         }
     }
 
-    /// Returns whether no commit, reply or ending is outstanding.
+    /// Returns whether no commit, reply, ending or paced event is outstanding.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.awaited_replies == 0 && self.endings.is_empty() && self.state.ledger.is_idle()
+        self.awaited_replies == 0
+            && self.endings.is_empty()
+            && self.state.ledger.is_idle()
+            && self.state.book.held_bytes_awaiting_turns() == 0
     }
 
     #[cfg(test)]
@@ -494,7 +521,10 @@ impl SessionOwner {
     /// Returns the time of the next timer.
     #[must_use]
     pub fn next_at(&self) -> Option<Deadline> {
-        if self.is_draining { None } else { self.state.book.next_at().into_iter().chain(self.held_until).min() }
+        if self.is_draining {
+            return self.window_check_at;
+        }
+        self.state.book.next_at().into_iter().chain(self.held_until).chain(self.window_check_at).min()
     }
 }
 

@@ -16,7 +16,9 @@ const RECONNECT_TIME: Duration = Duration::from_millis(100);
 /// The timeout for finding out whether the database allows a second connection.
 const PROBE_TIME: Duration = Duration::from_secs(5);
 /// The most rows in one statement, so that each statement ends well within the timeout.
-pub(super) const STATEMENT_ROWS_MAX: usize = 8192;
+const STATEMENT_ROWS_MAX: usize = 8192;
+/// A statement ends with the row that reaches this many bytes, because sending it copies payloads that rows share.
+const STATEMENT_BYTES_MAX: usize = 4 << 20;
 
 /// The timeout of each statement that loads a store. It replaces the role's timeouts.
 const LOAD_TIME: Duration = Duration::from_secs(120);
@@ -100,6 +102,21 @@ type ParameterForm<'a> = for<'c> fn(&'c SqlColumn<'a>) -> SqlParameter<'c>;
 
 /// A statement, and the rows that it receives as arrays from `$2` on.
 pub(super) type RowStatement<'a> = (String, &'a [Vec<SqlCell<'a>>]);
+
+/// Returns how many of the first `rows` may be sent to the database at once.
+pub(super) fn rows_per_statement<'a>(rows: impl Iterator<Item = &'a Vec<SqlCell<'a>>>) -> usize {
+    let cell_bytes = |cell: &SqlCell<'_>| if let SqlCell::Bytes(Some(value)) = cell { value.len() } else { 0 };
+    let mut count = 0;
+    let mut bytes = 0;
+    for row in rows.take(STATEMENT_ROWS_MAX) {
+        count += 1;
+        bytes += row.iter().map(cell_bytes).sum::<usize>();
+        if bytes >= STATEMENT_BYTES_MAX {
+            break;
+        }
+    }
+    count
+}
 
 fn parameters_with_store_id<'a, 'c>(
     store: &'c i64,
@@ -222,7 +239,10 @@ impl StoreConnection {
     /// Runs a statement whose parameters from `$2` on are arrays, one for each column of `rows`.
     pub(super) fn run_with_column_arrays(&mut self, statement: &str, rows: &[Vec<SqlCell<'_>>]) -> SqlResult<Vec<Row>> {
         let mut returned = Vec::new();
-        for rows in rows.chunks(STATEMENT_ROWS_MAX) {
+        let mut rest = rows;
+        while !rest.is_empty() {
+            let (rows, later) = rest.split_at(rows_per_statement(rest.iter()));
+            rest = later;
             returned.append(&mut self.run_with_parameter_form(statement, rows, SqlColumn::array_parameter)?);
         }
         Ok(returned)

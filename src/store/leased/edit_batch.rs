@@ -8,7 +8,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 
 use super::change_statements::ChangeKind;
-use super::connection::{RowStatement, STATEMENT_ROWS_MAX, SqlCell, StoreConnection, cells};
+use super::connection::{RowStatement, SqlCell, StoreConnection, cells, rows_per_statement};
 use super::dead_letters::DeadLetterTally;
 use crate::store::delivery_edit::DeliveryEdit;
 use crate::store::error::SqlResult;
@@ -76,7 +76,8 @@ impl<'a> EditBatch<'a> {
     /// Returns the statements if they can be sent together with the commit: they are small, and no result is needed.
     pub(super) fn pipelined_statements(&self) -> Option<Vec<RowStatement<'_>>> {
         let rows: usize = self.groups.values().map(|group| group.rows.len()).sum();
-        if rows > STATEMENT_ROWS_MAX || self.last_by_scope.contains_key(&EditScope::DeadLetters) {
+        let is_large = rows > rows_per_statement(self.groups.values().flat_map(|group| &group.rows));
+        if is_large || self.last_by_scope.contains_key(&EditScope::DeadLetters) {
             return None;
         }
         let statements = self.groups.iter().flat_map(|((_, kind), group)| {
@@ -351,6 +352,16 @@ fn pending_row_cells(row: &PendingRow) -> Vec<SqlCell<'_>> {
 mod tests {
     use super::*;
     use crate::store::tests::{event_row, pending_row, session_row, settle_delivery_edit};
+
+    #[test]
+    fn rows_with_large_payloads_are_sent_in_several_statements() {
+        let payload = vec![b' '; 1 << 20];
+        let edits: Vec<_> = (1..=6).map(|session| Edit::SaveEvent(event_row(session, 1, &payload))).collect();
+        let batch = EditBatch::from_edits(edits.iter(), &[]);
+
+        assert!(batch.pipelined_statements().is_none());
+        assert_eq!(rows_per_statement(batch.groups.values().flat_map(|group| &group.rows)), 4);
+    }
 
     #[test]
     fn a_commit_of_many_edits_needs_one_statement_per_edit_kind() {

@@ -280,6 +280,20 @@ impl Edit {
     }
 }
 
+/// Returns the size of the payloads that take no memory, because they share that of the preceding event row.
+pub(crate) fn shared_payload_bytes(edits: &[Edit]) -> usize {
+    let mut previous = None;
+    let mut bytes = 0;
+    for edit in edits {
+        if let Edit::SaveEvent(row) = edit
+            && previous.replace(&row.posted).is_some_and(|other| Arc::ptr_eq(other, &row.posted))
+        {
+            bytes += row.posted.len();
+        }
+    }
+    bytes
+}
+
 impl EventRow {
     /// Returns the size that counts towards queue and page limits.
     pub(super) fn approximate_bytes(&self) -> usize {

@@ -13,6 +13,7 @@ use crate::harness::{
     Server, Stream, ack_event, at_least_once_subscription, expect_error_response, nack_event, new_event,
     new_task_event, task_with_retry_policy, to_ndjson, with_json_member,
 };
+use crate::large_fanout::{limit_memory, post_tasks_beyond_the_queue_limit, resume_and_close_sessions};
 use crate::support::postgres::{Postgres, app_role_url, run_psql};
 use crate::support::{Http, Sse, request_bytes, require, wait_until};
 use crate::task_leases::expect_task_attempt;
@@ -212,4 +213,18 @@ fn a_partitioned_relay_ends_its_streams_and_later_becomes_active_again() {
     server.post_expecting_accepted("s", &[new_event("session.opened", json!({})), tasks[1].clone()]);
     assert_eq!(stored_pending_ids(&postgres), event_ids(&tasks));
     expect_task_attempt(&mut Stream::open(&server, "s"), &tasks[0], 1);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn task_whose_rows_exceed_the_queue_limit_is_accepted_and_survives_a_takeover() {
+    let postgres = Postgres::start();
+    let url = database_url(postgres.port);
+    let mut first = start_active_relay(&url, |options| _ = options.env("AEP_CORES", 1));
+    let tasks = post_tasks_beyond_the_queue_limit(&first);
+
+    first.kill();
+    postgres.run_as_superuser("plain", EXPIRE_LEASES);
+    let second = start_active_relay(&url, limit_memory);
+    resume_and_close_sessions(&second, &tasks);
 }

@@ -14,15 +14,17 @@ use super::routing::{self, cost, event_expired_error};
 use super::session_table::session::{OpenSession, start_lease};
 use super::session_table::sse_message::{BESIDE_THE_LOG, write_event_with_attempt};
 use super::state::OwnerState;
+use crate::limits::FRAMING_BYTES;
 use crate::protocol::moment::{Moment, unix_millis};
 use crate::sessions::error::{ErrorCode, SessionProtocolError};
 use crate::sessions::event::DeliveryStamp;
 use crate::sessions::mail::{SessionRef, StreamOrder};
+use crate::sessions::output_window::LARGE_BYTES;
 use crate::sessions::pending::worker_eligibility::WorkerId;
 use crate::sessions::pending::{DeadLetterReason, DueDelivery, Pending, PendingKey};
 use crate::sessions::relay_events;
 
-/// The delay before dead letters are tried again while the store rejects writes.
+/// The delay before dead letters are tried again while the store rejects writes or is busy with others.
 pub const HELD_TIME: Duration = Duration::from_millis(100);
 
 /// Timers that need no event are cheap: this many count as one delivery.
@@ -51,17 +53,39 @@ pub fn handle_due_deliveries(state: &mut OwnerState, at: Moment, of: SessionRef,
         }
 
         *left -= 1;
+        if state.ledger.has_many_unwritten_dead_letters(&state.shared) && is_due_as_dead_letter(session, at, key) {
+            session.held_until = at.now.after(HELD_TIME);
+            return;
+        }
+
         match log_lookup::read_event(state, at, of, key.sequence) {
             LogRead::Loading => return,
             LogRead::Missing => log_lookup::drop_deliveries_of_lost_event(state, of, key.sequence),
             LogRead::Available(logged) => {
                 *left = left.saturating_sub(cost(&logged.event) - 1);
-                if !state.book.pause_streams_if_window_full(of, logged.event.json().len()) {
+                let bytes = logged.event.json().len();
+                if may_exceed_stream_window(state, at, of, key, bytes)
+                    || !state.book.pause_streams_if_window_full(of, bytes)
+                {
                     retry_or_dead_letter(state, at, of, &logged);
                 }
             }
         }
     }
+}
+
+/// Returns whether a due delivery is the session's last, and becomes a large dead letter whose notice fits in the write
+/// queues. No backlog follows that notice, and a paused stream could lose it to the notices of other sessions.
+fn may_exceed_stream_window(state: &OwnerState, at: Moment, of: SessionRef, key: PendingKey, bytes: usize) -> bool {
+    let Some(session) = state.book.get(of) else { return false };
+    bytes >= LARGE_BYTES
+        && session.deliveries.len() == 1
+        && is_due_as_dead_letter(session, at, key)
+        && session.viewers.outstanding_bytes() + bytes + FRAMING_BYTES < state.shared.limits.write_queue_bytes_max
+}
+
+fn is_due_as_dead_letter(session: &OpenSession, at: Moment, key: PendingKey) -> bool {
+    session.deliveries.get(key).is_some_and(|pending| pending.is_expired_or_exhausted(at.now))
 }
 
 /// Leaves a due attempt to its work queue, or to the next stream if none is live. Returns whether it did.

@@ -4,7 +4,7 @@
 //! while timers are backlogged, they skip those iterations. Under constant traffic they then make up for the skipped
 //! ones, which keeps their throughput unchanged.
 
-const DELIVERIES_PER_TURN: usize = 8;
+pub(crate) const DELIVERIES_PER_TURN: usize = 8;
 /// Consecutive iterations that timers may skip.
 const SKIPPED_MAX: usize = 3;
 

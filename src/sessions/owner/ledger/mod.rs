@@ -8,6 +8,7 @@
 
 pub(crate) mod dedup;
 pub mod rows;
+mod write_load;
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
@@ -18,13 +19,19 @@ use tracing::warn;
 use crate::base::time::whole_ms;
 use crate::engine::service::CoreId;
 use crate::protocol::moment::{Moment, unix_millis};
-use crate::store::{DeadLetterRow, DeliveryEdit, DeliveryQuery, Edit, RecentEventsRow, StoreHandle};
+use crate::store::{DeadLetterRow, DeliveryEdit, DeliveryQuery, Edit, QUEUE_BYTES_MAX, RecentEventsRow, StoreHandle};
 
 use crate::sessions::event::SessionEvent;
 use crate::sessions::mail::{Outbound, PostRef, SessionMail, SessionRef};
 use crate::sessions::pending::{Pending, PendingKey};
 use crate::sessions::shared::SessionsShared;
 use dedup::{DedupWindow, Fingerprint};
+use write_load::UnwrittenLoad;
+
+/// The most reads of events that a core has in flight. A result's size is unknown, and may be that of the largest event.
+const READS_MAX: usize = 8;
+/// Fewer reads are in flight if results of the recent size would exceed this many bytes.
+const READ_BYTES_MAX: usize = 2 << 20;
 
 /// An action that depends on the result of a commit.
 #[derive(Debug)]
@@ -101,6 +108,11 @@ pub struct Ledger {
     last_token: u64,
     /// The session and sequences of each running query, by token.
     queries: HashMap<u64, (SessionRef, Range<u64>)>,
+    /// The reads of events that wait for running queries, each with its session and sequences.
+    queued_reads: VecDeque<(DeliveryQuery, (SessionRef, Range<u64>))>,
+    /// The size of the largest recent result. It halves with each smaller one.
+    expected_read_bytes: usize,
+    unwritten: UnwrittenLoad,
 }
 
 impl Ledger {
@@ -123,6 +135,9 @@ impl Ledger {
             merged: Vec::new(),
             last_token: 0,
             queries: HashMap::new(),
+            queued_reads: VecDeque::new(),
+            expected_read_bytes: READ_BYTES_MAX,
+            unwritten: UnwrittenLoad::default(),
         }
     }
 
@@ -130,6 +145,16 @@ impl Ledger {
     #[must_use]
     pub fn can_accept_edits(&self) -> bool {
         self.store.can_accept_events()
+    }
+
+    /// Returns whether further dead letters must wait, so that they leave the store's queue to posted events.
+    pub(super) fn has_many_unwritten_dead_letters(&self, shared: &SessionsShared) -> bool {
+        self.unwritten.total().dead_letter_bytes > QUEUE_BYTES_MAX / 4 / shared.owners.cores()
+    }
+
+    /// Returns whether the rows that share their payloads take longer to write than a full queue does.
+    pub(super) const fn has_many_unwritten_copies(&self) -> bool {
+        self.unwritten.total().shared_bytes > QUEUE_BYTES_MAX
     }
 
     /// Adds a change that is dropped if the commit fails. `entry` describes the rollback in memory, if one is needed.
@@ -331,6 +356,7 @@ impl Ledger {
         self.settled_again.clear();
         let posted = std::mem::take(&mut self.posted);
         let kept = std::mem::take(&mut self.kept);
+        self.unwritten.on_commit_sent(self.ticket, &posted, &kept);
         self.store.commit_with_delivery_edits(
             self.core,
             self.ticket,
@@ -342,6 +368,7 @@ impl Ledger {
 
     /// Takes the entries of all commits up to `ticket`, oldest first.
     pub fn take_entries_of_finished_commits(&mut self, ticket: u64) -> Vec<LedgerEntry> {
+        self.unwritten.on_commits_finished(ticket);
         let answered = self.unstored.iter().take_while(|(other, _)| *other <= ticket).count();
         self.unstored.drain(..answered);
         let settled = self.entries.iter().take_while(|(other, _)| *other <= ticket).count();
@@ -354,6 +381,37 @@ impl Ledger {
         self.last_token += 1;
         self.queries.insert(self.last_token, about);
         self.store.send_query(self.core, self.last_token, question);
+    }
+
+    /// Queries the store like [`Self::query_store`], as soon as few enough queries are running. A session that
+    /// `has_output_turn` goes first, because room is set aside for it.
+    pub(super) fn queue_read(
+        &mut self,
+        question: DeliveryQuery,
+        about: (SessionRef, Range<u64>),
+        has_output_turn: bool,
+    ) {
+        if has_output_turn {
+            self.queued_reads.push_front((question, about));
+        } else {
+            self.queued_reads.push_back((question, about));
+        }
+        self.send_queued_reads();
+    }
+
+    /// Continues with the queued reads after a query has returned `bytes`.
+    pub(super) fn send_queued_reads_after_result(&mut self, bytes: usize) {
+        self.expected_read_bytes = bytes.max(self.expected_read_bytes / 2);
+        self.send_queued_reads();
+    }
+
+    fn send_queued_reads(&mut self) {
+        while self.queries.len() < READS_MAX
+            && self.queries.len() * self.expected_read_bytes < READ_BYTES_MAX
+            && let Some((question, about)) = self.queued_reads.pop_front()
+        {
+            self.query_store(question, about);
+        }
     }
 
     /// Takes the session and sequences that a query was about.

@@ -1,6 +1,7 @@
 //! Converts sessions, subscriptions and deliveries to database rows and edits.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use crate::base::time::{Now, whole_ms};
 use crate::store::{Edit, EventRow, PendingRow, PolicyRow, SessionRow, SessionStateRow, SubscriptionRow};
@@ -115,6 +116,18 @@ pub(crate) fn envelope_version_row(session: &OpenSession) -> SubscriptionRow {
 
 /// Returns a logged event's row.
 pub fn event(session: &OpenSession, event: &SessionEvent, sequence: u64, mode: DeliveryMode, at: Moment) -> EventRow {
+    event_with_shared_json(session, event, event.json().as_bytes().into(), sequence, mode, at)
+}
+
+/// Returns a logged event's row. `posted` is the event's JSON, which the rows of other sessions may share.
+pub(crate) fn event_with_shared_json(
+    session: &OpenSession,
+    event: &SessionEvent,
+    posted: Arc<[u8]>,
+    sequence: u64,
+    mode: DeliveryMode,
+    at: Moment,
+) -> EventRow {
     EventRow {
         session: session.incarnation,
         sequence,
@@ -123,7 +136,7 @@ pub fn event(session: &OpenSession, event: &SessionEvent, sequence: u64, mode: D
         arrived_at_ms: unix_millis(at.time),
         expires_at_ms: expires_at_ms(event),
         replayable: session.replayable_since.is_some_and(|since| since <= sequence),
-        posted: event.json().as_bytes().into(),
+        posted,
     }
 }
 

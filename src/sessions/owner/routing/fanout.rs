@@ -85,7 +85,8 @@ impl BatchFanout {
         }
         targets.sort_by_key(|(session, ..)| *session);
 
-        let events = events.iter().take(count).map(|(_, event)| PreparedEvent::new(&state.book, Arc::clone(event)));
+        let events =
+            events.iter().take(count).map(|(_, event)| PreparedEvent::new(&state.book, Arc::clone(event), matches));
         let events: Vec<_> = events.collect();
         Some(Self { packed: batch_append::pack_log_records(&events), events, targets, done: 0 })
     }

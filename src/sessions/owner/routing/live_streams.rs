@@ -80,16 +80,24 @@ pub(crate) fn begin_attempts_of_acked_held_event(session: &mut OpenSession, targ
     true
 }
 
-/// Sends the held events that no longer wait for a commit.
+/// Sends the held events that no longer wait for a commit, as far as the output window allows.
 pub(crate) fn send_committed_held_events(state: &mut OwnerState, at: Moment, of: SessionRef) {
     while let Some(session) = state.book.get(of)
-        && let Some((sequence, copy)) = session.held.first_held_event()
+        && let Some((&LoggedDelivery { sequence, is_paced, .. }, copy)) = session.held.first_held_event()
         && session.deliveries.is_stored(sequence)
     {
         let is_withdrawn = session.held.has_commit_failed(sequence);
+        let has_pending = !session.deliveries.is_empty();
         match copy.map(|event| event.json().len()) {
             None => state.book.pause_live_streams(of),
-            Some(bytes) => _ = state.book.pause_streams_if_window_full(of, bytes),
+            Some(bytes) => {
+                if is_paced && !is_withdrawn && !state.book.admit_live_output(of, bytes) {
+                    break;
+                }
+                if has_pending {
+                    state.book.pause_streams_before_new_event(of, bytes, is_paced);
+                }
+            }
         }
         let Some((delivery, event)) = state.book.take_held_event(of).filter(|_| !is_withdrawn) else { continue };
         state.spent += cost(&event);
@@ -100,7 +108,8 @@ pub(crate) fn send_committed_held_events(state: &mut OwnerState, at: Moment, of:
         }
     }
     if let Some(session) = state.book.get_mut(of) {
-        session.held.shrink_and_forget_before(session.log.first());
+        // A held copy can outlast its event in the log.
+        session.held.shrink_and_forget_before(session.log.first().min(session.first_unreadable_sequence()));
     }
     state.book.refresh_session_timer_and_accounting(of);
 }

@@ -13,7 +13,7 @@ pub(super) mod admission;
 pub(super) mod fanout;
 pub(super) mod live_streams;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tracing::warn;
@@ -26,6 +26,7 @@ use super::ledger::dedup::Fingerprint;
 use super::ledger::rows;
 use super::matching::{MatchedSubscription, Origin, SubscriptionRef, subject};
 use super::session_table::held_events::LoggedDelivery;
+use super::session_table::output_turns::needs_pacing;
 use super::state::OwnerState;
 use crate::protocol::moment::{Moment, unix_millis};
 pub use crate::sessions::compat::owner_routing::*;
@@ -42,6 +43,25 @@ const BYTES_PER_DELIVERY: usize = 4 << 10;
 /// An event must be stored, but the store rejects writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NotStored;
+
+/// An event on its way to this core's sessions, with the copies that they share. Each is made when first needed.
+struct SharedEvent<'a> {
+    event: &'a SessionEvent,
+    is_paced: bool,
+    held_copy: OnceLock<Arc<SessionEvent>>,
+    stored_json: OnceLock<Arc<[u8]>>,
+}
+
+impl<'a> SharedEvent<'a> {
+    fn new(event: &'a SessionEvent, matched: &[MatchedSubscription]) -> Self {
+        let is_paced = needs_pacing(event, matched.len());
+        Self { event, is_paced, held_copy: OnceLock::new(), stored_json: OnceLock::new() }
+    }
+
+    fn stored_json(&self) -> Arc<[u8]> {
+        Arc::clone(self.stored_json.get_or_init(|| self.event.json().as_bytes().into()))
+    }
+}
 
 /// Delivers a posted event to its own session and to this core's matching subscriptions.
 ///
@@ -89,9 +109,10 @@ pub fn redrive(
     };
 
     admission::record_redrive_fingerprints(state, at, event, &matched);
+    let shared = SharedEvent::new(event, &matched);
     for matched in matched.chunk_by(|one, next| one.by.session == next.by.session) {
         if let Some(first) = matched.first() {
-            append_to_log_and_send(state, at, first.by.session, event, matched, None);
+            append_to_log_and_send(state, at, first.by.session, &shared, matched, None);
         }
     }
     Some(matched.len())
@@ -120,13 +141,14 @@ fn append_to_logs(
     origin: &Origin,
     matched: &[MatchedSubscription],
 ) {
+    let shared = SharedEvent::new(event, matched);
     let own = origin.session.filter(|_| origin.is_logged);
     if let Some(own) = own.filter(|own| matched.iter().all(|matched| matched.by.session != *own)) {
-        append_to_log_and_send(state, at, own, event, &[], expires_at(event, at));
+        append_to_log_and_send(state, at, own, &shared, &[], expires_at(event, at));
     }
     for matched in matched.chunk_by(|one, next| one.by.session == next.by.session) {
         if let Some(first) = matched.first() {
-            append_to_log_and_send(state, at, first.by.session, event, matched, expires_at(event, at));
+            append_to_log_and_send(state, at, first.by.session, &shared, matched, expires_at(event, at));
         }
     }
 }
@@ -137,10 +159,11 @@ fn append_to_log_and_send(
     state: &mut OwnerState,
     at: Moment,
     to: SessionRef,
-    event: &SessionEvent,
+    shared: &SharedEvent<'_>,
     matched: &[MatchedSubscription],
     expires_at: Option<Deadline>,
 ) {
+    let SharedEvent { event, is_paced, .. } = *shared;
     state.spent += (1 + matched.len()) * cost(event);
     let is_expired = expires_at.is_some_and(|deadline| deadline.is_due(at.now));
     if is_expired && !matched.iter().any(|matched| matched.mode.is_tracked()) {
@@ -153,13 +176,17 @@ fn append_to_log_and_send(
     let is_notice = || event.kind() == "event.dead_lettered" && event.source() == relay_events::SOURCE;
     let awaits_commit = mode.is_tracked() && !is_notice();
     let deliveries = &session.deliveries;
-    let is_held = awaits_commit || !session.held.is_empty();
+    let mut is_held = awaits_commit || !session.held.is_empty();
     let mut tracked = matched.iter().filter(|matched| matched.mode.is_tracked());
     let is_queued =
         mode.is_tracked() && tracked.all(|matched| deliveries.queues().options(matched.by.number).is_some());
 
-    if !is_queued && !is_held && (mode.is_tracked() || !deliveries.is_empty()) {
-        state.book.pause_streams_if_window_full(to, event.json().len());
+    let has_pending = mode.is_tracked() || !deliveries.is_empty();
+    if is_paced && !is_queued && !is_held {
+        is_held = !state.book.admit_live_output(to, event.json().len());
+    }
+    if has_pending && !is_queued && !is_held {
+        state.book.pause_streams_before_new_event(to, event.json().len(), is_paced);
     }
     let Some(sequence) = state.book.append(to, event, mode, expires_at) else { return };
 
@@ -173,7 +200,8 @@ fn append_to_log_and_send(
     }
 
     if mode.is_tracked() || session.replayable_since.is_some() {
-        state.ledger.add_edit(Edit::SaveEvent(rows::event(session, event, sequence, mode, at)), None);
+        let row = rows::event_with_shared_json(session, event, shared.stored_json(), sequence, mode, at);
+        state.ledger.add_edit(Edit::SaveEvent(row), None);
     }
     if let Some(row) = rows::reserve_sequences(session) {
         state.ledger.add_edit_retried_until_stored(Edit::SaveSession(row));
@@ -189,9 +217,10 @@ fn append_to_log_and_send(
     // An expired event is logged only so that it can become a dead letter.
     if !is_expired && !is_queued {
         let subscriptions = matched.iter().filter(|one| one.mode.is_tracked()).map(|one| one.by.number).collect();
-        let delivery = LoggedDelivery { sequence, mode, subscriptions, is_attempt_stored: has_live, attempt: None };
+        let delivery =
+            LoggedDelivery { sequence, mode, subscriptions, is_attempt_stored: has_live, attempt: None, is_paced };
         if is_held {
-            state.book.hold_event_back_from_streams(to, event, delivery)
+            state.book.hold_event_back_from_streams(to, event, &shared.held_copy, delivery)
         } else {
             live_streams::send_event_to_live_streams(state, at, to, event, &delivery)
         }

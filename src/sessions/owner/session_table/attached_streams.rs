@@ -14,6 +14,7 @@ use crate::sessions::pending::worker_eligibility::WorkerId;
 
 /// The minimum interval between two `TolerateStalls(true)` instructions to a session's streams.
 const BACKLOG_NOTICE_TIME: Duration = Duration::from_secs(10);
+const LARGE_WRITE_BYTES: usize = 32 << 10;
 
 pub(crate) type StreamAddress = (CoreId, ConnId);
 
@@ -42,6 +43,8 @@ pub struct AttachedStreams {
     fresh: Vec<u8>,
     /// The last size of `fresh`, which is reserved next time to avoid reallocation.
     expected_bytes: usize,
+    /// Whether `fresh` owes its size to one large write, which says nothing about the next size.
+    has_large_write: bool,
     is_paced: bool,
     /// The counter from which worker ids are made.
     attached: u32,
@@ -168,8 +171,13 @@ impl AttachedStreams {
 
     /// Asks the cores to confirm when their streams have written what is outstanding, unless they have been asked.
     pub(crate) fn request_drain_confirmation(&mut self) {
+        self.request_drain_confirmation_including(0);
+    }
+
+    /// Asks for a confirmation that also covers `next_bytes`, which the caller is about to write.
+    pub(crate) fn request_drain_confirmation_including(&mut self, next_bytes: usize) {
         if self.probe.is_none() {
-            self.probe = Some((self.request_write_confirmation(), self.outstanding_bytes()));
+            self.probe = Some((self.request_write_confirmation(), self.outstanding_bytes() + next_bytes));
         }
     }
 
@@ -266,7 +274,9 @@ impl AttachedStreams {
         if is_first {
             self.fresh.reserve(self.expected_bytes);
         }
+        let before = self.fresh.len();
         write(&mut self.fresh);
+        self.has_large_write |= self.fresh.len() > before + LARGE_WRITE_BYTES;
         is_first && !self.fresh.is_empty()
     }
 
@@ -286,7 +296,7 @@ impl AttachedStreams {
     pub fn take_queued_sse_text(&mut self) -> Option<LiveText> {
         let text = std::mem::take(&mut self.fresh);
         let is_paced = std::mem::take(&mut self.is_paced);
-        self.expected_bytes = text.len();
+        self.expected_bytes = if std::mem::take(&mut self.has_large_write) { 0 } else { text.len() };
         self.unconfirmed += text.len();
         (!text.is_empty()).then(|| LiveText { text, cores: self.cores_with_live_streams(), is_paced })
     }

@@ -1,10 +1,11 @@
 //! Appends several best-effort events to one session in a single step.
 
 use std::hash::BuildHasher;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use super::SessionTable;
 use super::held_events::LoggedDelivery;
+use super::output_turns::needs_pacing;
 use super::session_log::LogEntryMetadata;
 use super::sse_message::{write_event_with_attempt, write_message};
 use crate::base::segment_log::PackedRecords;
@@ -16,11 +17,16 @@ use crate::wire::json::write_number;
 
 /// The text between the sequence and the cursor in a formatted message.
 const BEFORE_CURSOR: &str = ",\"cursor\":\"";
+/// About how many bytes a sequence and a cursor add to a message.
+const POSITION_BYTES: usize = 48;
 
 /// An event that is hashed and formatted once for all sessions. Only its sequence and cursor differ between them.
 #[derive(Debug)]
 pub(crate) struct PreparedEvent {
     event: Arc<SessionEvent>,
+    /// The copy for the sessions that must hold it.
+    held_copy: OnceLock<Arc<SessionEvent>>,
+    is_paced: bool,
     note: LogEntryMetadata,
     /// The message up to its sequence.
     head: Vec<u8>,
@@ -29,8 +35,8 @@ pub(crate) struct PreparedEvent {
 }
 
 impl PreparedEvent {
-    /// Prepares an event that does not expire.
-    pub(crate) fn new(table: &SessionTable, event: Arc<SessionEvent>) -> Self {
+    /// Prepares an event that does not expire, for at most `subscriptions`.
+    pub(crate) fn new(table: &SessionTable, event: Arc<SessionEvent>, subscriptions: usize) -> Self {
         let mode = DeliveryMode::BestEffort;
         // Two messages that differ only in their sequence show where it goes.
         let [mut head, other] = [0, 1].map(|sequence| {
@@ -42,7 +48,8 @@ impl PreparedEvent {
         let tail = head.split_off(split + 1 + BEFORE_CURSOR.len());
         head.truncate(split);
         let note = LogEntryMetadata { id: table.hasher.hash_one(event.id()) as u32, mode, expires_at: None };
-        Self { event, note, head, tail }
+        let is_paced = needs_pacing(&event, subscriptions);
+        Self { event, held_copy: OnceLock::new(), is_paced, note, head, tail }
     }
 }
 
@@ -70,8 +77,11 @@ impl SessionTable {
         now: Now,
     ) -> usize {
         let bytes = events.iter().map(|one| one.head.len() + one.tail.len()).sum();
-        if self.get(to).is_some_and(|session| !session.deliveries.is_empty()) {
-            self.pause_streams_if_window_full(to, bytes);
+        let is_paced = events.iter().any(|one| one.is_paced);
+        let is_held = self.get(to).is_some_and(|session| !session.held.is_empty())
+            || (is_paced && !self.admit_live_output(to, bytes));
+        if !is_held && self.get(to).is_some_and(|session| !session.deliveries.is_empty()) {
+            self.pause_streams_before_new_event(to, bytes, is_paced);
         }
 
         if packed.and_then(|packed| self.extend_log(to, packed)).is_none() {
@@ -82,9 +92,10 @@ impl SessionTable {
         self.metrics.session_entries.add(events.len() as u64);
         self.update_log_size(to);
 
-        if let Some(session) = self.get(to).filter(|session| !session.held.is_empty()) {
+        if is_held && let Some(session) = self.get(to) {
             for (sequence, one) in (session.log.next() - events.len() as u64..).zip(events) {
-                self.hold_event_back_from_streams(to, &one.event, LoggedDelivery::untracked(sequence));
+                let delivery = LoggedDelivery { is_paced: one.is_paced, ..LoggedDelivery::untracked(sequence) };
+                self.hold_event_back_from_streams(to, &one.event, &one.held_copy, delivery);
             }
             return bytes;
         }
@@ -100,6 +111,9 @@ impl SessionTable {
         let mut middle = [BEFORE_CURSOR, &session.cursor(0)].concat();
         middle.pop();
         let is_first = session.viewers.write(|text| {
+            if text.capacity() == 0 {
+                text.reserve(bytes + events.len() * POSITION_BYTES);
+            }
             for (sequence, one) in (first..).zip(events) {
                 if one.event.version() != session.version {
                     let cursor = format!("{}{sequence}", &middle[BEFORE_CURSOR.len()..]);

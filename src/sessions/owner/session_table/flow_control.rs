@@ -12,11 +12,35 @@ use crate::limits::HEAVY_BYTES;
 use crate::sessions::mail::{LogPosition, SessionMail, SessionRef, StreamOrder};
 
 impl SessionTable {
+    fn stream_window_bytes(&self) -> usize {
+        // Below `HEAVY_BYTES`, so that a slow worker causes no backpressure on publishers.
+        self.shared.limits.write_queue_bytes_max.min(HEAVY_BYTES) / 2
+    }
+
+    /// Pauses a session's live streams if a new event of `bytes` would exceed the window.
+    ///
+    /// An event that `is_paced` goes to so many sessions that their logs may not keep it for paused streams. It may
+    /// therefore exceed the window if the streams have kept up and their write queues have room.
+    pub(crate) fn pause_streams_before_new_event(&mut self, of: SessionRef, bytes: usize, is_paced: bool) {
+        let window = self.stream_window_bytes();
+        if is_paced
+            && let Some(session) = self.sessions.get_mut(of)
+            && session.viewers.has_live()
+            && session.viewers.outstanding_bytes() <= window
+            && window + bytes < self.shared.limits.write_queue_bytes_max
+        {
+            if session.viewers.outstanding_bytes() + bytes > window / 4 {
+                session.viewers.request_drain_confirmation_including(bytes);
+            }
+            return;
+        }
+        self.pause_streams_if_window_full(of, bytes);
+    }
+
     /// Pauses a session's live streams if `bytes` more would exceed the window, unless nothing is outstanding. Returns
     /// whether it paused them.
     pub(crate) fn pause_streams_if_window_full(&mut self, of: SessionRef, bytes: usize) -> bool {
-        // Below `HEAVY_BYTES`, so that a slow worker causes no backpressure on publishers.
-        let window = self.shared.limits.write_queue_bytes_max.min(HEAVY_BYTES) / 2;
+        let window = self.stream_window_bytes();
         let Some(session) = self.sessions.get_mut(of).filter(|session| session.viewers.has_live()) else {
             return false;
         };

@@ -2,9 +2,12 @@
 //!
 //! A tracked event is sent only after its commit, and the events after it wait too, to keep the log's order. Streams
 //! read the log up to the first held event, and `routing/live_streams.rs` sends the held ones when the commit has finished.
-//! The tasks of work queues do not follow the log, so they hold nothing back.
+//! The tasks of work queues do not follow the log, so they hold nothing back. A large event for many sessions is also
+//! held until its session gets an output turn (`output_turns.rs`).
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, OnceLock};
 
 use super::SessionTable;
 use crate::sessions::delivery_mode::DeliveryMode;
@@ -14,6 +17,8 @@ use crate::sessions::mail::SessionRef;
 /// The copies of held events may take a core's session memory divided by this number. Streams read any further held
 /// events from the log.
 const COPIES_DIVISOR: usize = 8;
+/// The memory that each session needs to hold a shared copy, including the unused capacity of its queue.
+const ENTRY_BYTES: usize = 128;
 
 /// How a logged event is sent to live streams.
 #[derive(Debug)]
@@ -26,6 +31,8 @@ pub(crate) struct LoggedDelivery {
     pub(crate) is_attempt_stored: bool,
     /// Its first attempt, if that began while it was held.
     pub(crate) attempt: Option<AttemptStamp>,
+    /// Whether it must wait while the output window is full.
+    pub(crate) is_paced: bool,
 }
 
 impl LoggedDelivery {
@@ -36,6 +43,7 @@ impl LoggedDelivery {
             subscriptions: Vec::new(),
             is_attempt_stored: false,
             attempt: None,
+            is_paced: false,
         }
     }
 }
@@ -43,7 +51,7 @@ impl LoggedDelivery {
 #[derive(Debug, Default)]
 pub(crate) struct HeldEvents {
     /// In log order. An entry without a copy also stands for the untracked events that directly follow it.
-    entries: VecDeque<(LoggedDelivery, Option<Box<SessionEvent>>)>,
+    entries: VecDeque<(LoggedDelivery, Option<Arc<SessionEvent>>)>,
     /// The sequences in the log whose commit failed. No stream gets them.
     withdrawn: BTreeSet<u64>,
 }
@@ -53,9 +61,9 @@ impl HeldEvents {
         self.entries.is_empty()
     }
 
-    /// Returns the first held event's sequence, and its copy if one was kept.
-    pub(crate) fn first_held_event(&self) -> Option<(u64, Option<&SessionEvent>)> {
-        self.entries.front().map(|(delivery, copy)| (delivery.sequence, copy.as_deref()))
+    /// Returns the first held event, and its copy if one was kept.
+    pub(crate) fn first_held_event(&self) -> Option<(&LoggedDelivery, Option<&SessionEvent>)> {
+        self.entries.front().map(|(delivery, copy)| (delivery, copy.as_deref()))
     }
 
     /// Returns the held event with this sequence, if a copy was kept.
@@ -84,30 +92,89 @@ impl HeldEvents {
     }
 }
 
+/// Counts the memory of one core's held events. Sessions that hold the same event share one copy.
+#[derive(Debug, Default)]
+pub(super) struct HeldCopies {
+    /// How many sessions hold the copy at each address.
+    holders: BTreeMap<usize, usize>,
+    bytes: usize,
+}
+
+impl HeldCopies {
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    fn contains(&self, copy: &Arc<SessionEvent>) -> bool {
+        self.holders.contains_key(&Arc::as_ptr(copy).addr())
+    }
+
+    fn add_holder(&mut self, copy: &Arc<SessionEvent>) {
+        let holders = self.holders.entry(Arc::as_ptr(copy).addr()).or_default();
+        *holders += 1;
+        self.bytes += ENTRY_BYTES;
+        if *holders == 1 {
+            self.bytes += copy.weight();
+        }
+    }
+
+    fn remove_holder(&mut self, copy: &Arc<SessionEvent>) {
+        let Entry::Occupied(mut holders) = self.holders.entry(Arc::as_ptr(copy).addr()) else { return };
+        *holders.get_mut() -= 1;
+        self.bytes -= ENTRY_BYTES;
+        if *holders.get() == 0 {
+            holders.remove();
+            self.bytes -= copy.weight();
+        }
+    }
+}
+
 impl SessionTable {
-    /// Keeps an event that has just been logged from the streams, until [`Self::take_held_event`].
+    fn held_bytes_max(&self) -> usize {
+        self.shared.limits.session_bytes_max / self.shared.owners.cores() / COPIES_DIVISOR
+    }
+
+    /// Returns the limit for the copies of paced events, which has room for the largest event.
+    pub(crate) fn paced_held_bytes_max(&self) -> usize {
+        self.held_bytes_max() + self.shared.limits.body_bytes_max
+    }
+
+    /// Returns the memory of the held events, or 0 if all of them wait only for a commit.
+    pub(crate) fn held_bytes_awaiting_turns(&self) -> usize {
+        if self.has_sessions_awaiting_turn() { self.held.bytes() } else { 0 }
+    }
+
+    /// Keeps an event that has just been logged from the streams, until [`Self::take_held_event`]. `copy` is the copy
+    /// that sessions share, which is made when the first one needs it.
     pub(crate) fn hold_event_back_from_streams(
         &mut self,
         of: SessionRef,
         event: &SessionEvent,
+        copy: &OnceLock<Arc<SessionEvent>>,
         delivery: LoggedDelivery,
     ) {
-        let bytes_max = self.shared.limits.session_bytes_max / self.shared.owners.cores() / COPIES_DIVISOR;
+        let bytes_max = if delivery.is_paced { self.paced_held_bytes_max() } else { self.held_bytes_max() };
+        // The log may lose the event during a wait for turns, so backpressure bounds the copies then (`owner/pacing.rs`).
+        let keeps_copy = self.held.bytes() < bytes_max
+            || self.has_sessions_awaiting_turn()
+            || copy.get().is_some_and(|copy| self.held.contains(copy));
+
         let Some(session) = self.sessions.get_mut(of) else { return };
         let entries = &mut session.held.entries;
-        if !session.viewers.is_empty() && self.held_bytes < bytes_max {
-            self.held_bytes += event.weight();
-            entries.push_back((delivery, Some(Box::new(event.clone_with_empty_receipt()))));
+        if keeps_copy && !session.viewers.is_empty() {
+            let copy = copy.get_or_init(|| Arc::new(event.clone_with_empty_receipt()));
+            self.held.add_holder(copy);
+            entries.push_back((delivery, Some(Arc::clone(copy))));
         } else if delivery.mode.is_tracked() || entries.back().is_none_or(|(_, copy)| copy.is_some()) {
             entries.push_back((delivery, None));
         }
     }
 
     /// Makes a session's first held event readable. Returns it if a copy was kept.
-    pub(crate) fn take_held_event(&mut self, of: SessionRef) -> Option<(LoggedDelivery, Box<SessionEvent>)> {
+    pub(crate) fn take_held_event(&mut self, of: SessionRef) -> Option<(LoggedDelivery, Arc<SessionEvent>)> {
         let (delivery, copy) = self.sessions.get_mut(of)?.held.entries.pop_front()?;
         let copy = copy?;
-        self.held_bytes -= copy.weight();
+        self.held.remove_holder(&copy);
         Some((delivery, copy))
     }
 }

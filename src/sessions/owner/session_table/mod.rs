@@ -10,8 +10,10 @@ pub(crate) mod admin_indexes;
 pub mod attached_streams;
 pub(crate) mod batch_append;
 mod dormant;
+mod fetched_events;
 mod flow_control;
 pub(crate) mod held_events;
+pub(crate) mod output_turns;
 pub mod session;
 pub mod session_log;
 pub mod sse_message;
@@ -36,6 +38,9 @@ use crate::sessions::shared::SessionsShared;
 use crate::store::ENDED_KEPT_MS;
 use admin_indexes::SessionsWithPendingDeliveries;
 use dormant::DormantIndex;
+use fetched_events::FetchedSizes;
+use held_events::HeldCopies;
+use output_turns::OutputTurns;
 use session::{OpenSession, SessionStage};
 use session_log::LogEntryMetadata;
 use sse_message::write_event_with_attempt;
@@ -84,8 +89,9 @@ pub struct SessionTable {
     fresh: Vec<SessionRef>,
     /// The total size of that text.
     fresh_bytes: usize,
-    /// The total size of the copies of held events.
-    held_bytes: usize,
+    held: HeldCopies,
+    turns: OutputTurns,
+    fetched: FetchedSizes,
     pool: SegmentPool,
     metrics: Arc<CoreMetrics>,
     hasher: RandomState,
@@ -109,7 +115,9 @@ impl SessionTable {
             sizes: BTreeSet::new(),
             fresh: Vec::new(),
             fresh_bytes: 0,
-            held_bytes: 0,
+            held: HeldCopies::default(),
+            turns: OutputTurns::default(),
+            fetched: FetchedSizes::default(),
             pool: SegmentPool::new(budget),
             metrics: shared.metrics.core(usize::from(core.0)),
             hasher: RandomState::new(),
@@ -127,7 +135,7 @@ impl SessionTable {
         let left: Vec<_> = self.sessions.iter().collect();
         assert!(left.is_empty(), "{left:?}");
         assert!(self.names.is_empty() && self.due.is_empty() && self.sizes.is_empty());
-        assert!(self.waiting.is_empty() && self.fresh.is_empty() && self.held_bytes == 0);
+        assert!(self.waiting.is_empty() && self.fresh.is_empty() && self.held.bytes() == 0);
         assert_eq!(
             (self.busy.pending_delivery_total(None), self.metrics.session_dormant_subscriptions.value()),
             (0, 0)
@@ -238,6 +246,7 @@ impl SessionTable {
         debug_assert!(gone.stage == SessionStage::Over, "only a session in the stage Over may be removed");
         self.sizes.remove(&(gone.log_bytes, session));
         self.waiting.remove(&(gone.waiting_since_ms.unwrap_or(0), session));
+        self.fetched.remove(session);
         gone.log.clear(&mut self.pool);
         self.busy.update_pending_count(session, &gone, gone.counted_pending, 0);
         self.pool.release(gone.counted_bytes);

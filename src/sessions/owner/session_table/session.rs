@@ -114,8 +114,10 @@ pub struct OpenSession {
     pub(crate) restored: VecDeque<HistorySpan>,
     /// The highest sequence that a live stream may have received with an `id:` line.
     pub(crate) last_shown: u64,
-    /// The end of its log that waits for a commit.
+    /// The end of its log that waits for a commit or an output turn.
     pub(crate) held: HeldEvents,
+    /// Whether it is queued to send a large event (`output_turns.rs`).
+    pub(crate) awaits_output_turn: bool,
     /// Oldest first.
     pub(crate) superseded: Vec<SupersededRequest>,
 }
@@ -239,6 +241,7 @@ impl OpenSession {
             is_version_chosen: false,
             waiting_since_ms: None,
             held: HeldEvents::default(),
+            awaits_output_turn: false,
             superseded: Vec::new(),
         }
     }
@@ -251,7 +254,7 @@ impl OpenSession {
 
     /// Returns the first sequence that streams may not read yet.
     pub(crate) fn first_unreadable_sequence(&self) -> u64 {
-        self.held.first_held_event().map_or(self.log.next(), |(sequence, _)| sequence)
+        self.held.first_held_event().map_or(self.log.next(), |(delivery, _)| delivery.sequence)
     }
 
     /// Returns whether the session is ending or over.
@@ -293,16 +296,21 @@ impl OpenSession {
         !self.subscriptions.is_empty() || (is_chosen && !self.viewers.is_empty())
     }
 
+    /// Returns whether due deliveries must wait for the database or for an output turn.
+    pub(crate) const fn is_waiting_to_read(&self) -> bool {
+        self.fetched.is_coming || self.awaits_output_turn
+    }
+
     /// Returns the session's next timer.
     #[must_use]
     pub fn next_at(&self, limits: &Limits) -> Option<Deadline> {
-        let deliveries = self.deliveries.next_at().filter(|_| !self.fetched.is_coming);
+        let deliveries = self.deliveries.next_at().filter(|_| !self.is_waiting_to_read());
         let deliveries = deliveries.map(|at| at.max(self.held_until));
         if self.has_ended() {
             return self.fetched.again_at;
         }
         let queued =
-            self.next_queued_delivery(self.last_traffic).filter(|_| !self.fetched.is_coming).map(|(at, ..)| at);
+            self.next_queued_delivery(self.last_traffic).filter(|_| !self.is_waiting_to_read()).map(|(at, ..)| at);
         let worker = self.deliveries.next_worker_removal().map(|(at, _)| at.max(Deadline(self.last_traffic.0)));
         let [grace, idle] = match self.dormancy {
             Some(_) => [self.expires_at(), None],

@@ -114,6 +114,17 @@ impl SessionLog {
         self.records.read(pool, index, out)
     }
 
+    /// Returns the size of an event, if it is in memory.
+    pub(crate) fn event_bytes(&self, sequence: u64) -> Option<usize> {
+        self.records.record_len(usize::try_from(sequence.checked_sub(self.first())?).ok()?)
+    }
+
+    /// Returns whether an event is in memory and was logged as best effort.
+    pub(crate) fn has_untracked_event(&self, sequence: u64) -> bool {
+        let index = sequence.checked_sub(self.first()).and_then(|index| usize::try_from(index).ok());
+        index.and_then(|index| self.records.record_metadata(index)).is_some_and(|note| !note.mode.is_tracked())
+    }
+
     /// Iterates over the sequences of events whose id has this hash, oldest first.
     pub fn with_hash(&self, id: u32) -> impl Iterator<Item = u64> {
         let notes = (0..self.event_count()).filter_map(|index| self.records.record_metadata(index));

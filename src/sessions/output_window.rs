@@ -1,0 +1,202 @@
+//! Counts the large texts that are on their way from the owners to the sockets (protocol §3).
+//!
+//! Each session gets its own copy of an event, because its `delivery` member differs. The copies for many sessions
+//! would overflow the write queues together, so owners make them only while the *output window* has room
+//! (`owner/session_table/output_turns.rs`).
+//!
+//! A text counts while it is mail, and then until its stream has written it. A stream that stalls stops counting, so
+//! that it cannot block the others. The engine's backlog limit then bounds its memory.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use super::mail::{SessionMail, StreamOrder};
+use crate::base::time::{Deadline, Now};
+use crate::engine::service::ConnId;
+use crate::limits::{CATCH_UP_TIME, HEAVY_BYTES, Limits, READING_TIME};
+
+/// Smaller events never wait for the window, and smaller texts are not counted.
+pub(super) const LARGE_BYTES: usize = 4 << 10;
+/// The interval at which counted write queues, and a full window, are checked.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(4);
+/// A shutdown has only a few seconds, so it gives up on a stalled stream this many times sooner.
+const SHUTDOWN_HASTE: u32 = 8;
+
+/// The unwritten bytes of all cores, and their limit.
+#[derive(Debug)]
+pub(super) struct OutputWindow {
+    bytes: AtomicUsize,
+    bytes_max: usize,
+}
+
+impl OutputWindow {
+    /// Creates a window of half the backlog limit, which leaves the rest to slow consumers and the other protocols.
+    pub(super) fn new(limits: &Limits) -> Self {
+        Self { bytes: AtomicUsize::new(0), bytes_max: (limits.backlog_bytes_max / 2).max(HEAVY_BYTES) }
+    }
+
+    pub(super) fn free_bytes(&self) -> usize {
+        self.bytes_max.saturating_sub(self.bytes.load(Ordering::Relaxed))
+    }
+
+    /// Counts the text of a message that an owner sends. Its receiver must call [`UnwrittenTexts::on_text_received`].
+    pub(super) fn on_mail_sent(&self, mail: &SessionMail) {
+        let bytes = match mail {
+            SessionMail::Live { text, .. } => text.len(),
+            SessionMail::Page { page, .. } => page.text.len(),
+            SessionMail::Stream { order: StreamOrder::Send(text), .. } => text.len(),
+            _ => 0,
+        };
+        if bytes >= LARGE_BYTES {
+            self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
+    }
+
+    fn release(&self, bytes: usize) {
+        // An embedding program may deliver mail that was never counted.
+        _ = self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |all| Some(all.saturating_sub(bytes)));
+    }
+}
+
+/// One stream's part of the window.
+#[derive(Debug)]
+struct CountedStream {
+    bytes: usize,
+    /// The size of its largest text, whose memory is freed only when all of it is written.
+    largest: usize,
+    /// The size that its write queue has if nothing was written since the last check.
+    queued: usize,
+    since: Now,
+    progress_at: Now,
+}
+
+/// The part of the window that is in one core's write queues.
+#[derive(Debug)]
+pub(super) struct UnwrittenTexts {
+    window: Arc<OutputWindow>,
+    streams: HashMap<ConnId, CountedStream>,
+    checked_at: Now,
+    /// The bytes of the streams that have stalled in short succession, and when the last of them did.
+    stalled_bytes: usize,
+    stalled_at: Now,
+    is_draining: bool,
+}
+
+impl UnwrittenTexts {
+    pub(super) fn new(window: Arc<OutputWindow>) -> Self {
+        let streams = HashMap::new();
+        Self { window, streams, checked_at: Now(0), stalled_bytes: 0, stalled_at: Now(0), is_draining: false }
+    }
+
+    /// Keeps counting a message's text until the stream that `find_stream` returns has written it.
+    pub(super) fn on_text_received(&mut self, text: &[u8], now: Now, find_stream: impl FnOnce() -> Option<ConnId>) {
+        if text.len() < LARGE_BYTES {
+            return;
+        }
+        let Some(conn) = find_stream() else { return self.window.release(text.len()) };
+
+        let new = CountedStream { bytes: 0, largest: 0, queued: 0, since: now, progress_at: now };
+        let stream = self.streams.entry(conn).or_insert(new);
+        stream.bytes += text.len();
+        stream.queued += text.len();
+        stream.largest = stream.largest.max(text.len());
+    }
+
+    /// Releases the bytes that have been written and those of stalled streams, if a check is due.
+    pub(super) fn check_write_queues(&mut self, now: Now, queued_bytes: impl Fn(ConnId) -> usize) {
+        if !self.next_check_at().is_some_and(|at| at.is_due(now)) {
+            return;
+        }
+        self.checked_at = now;
+        if self.stalled_at.after(CATCH_UP_TIME).is_due(now) {
+            self.stalled_bytes = 0;
+        }
+
+        let divisor = self.timeout_divisor();
+        let reading_time = READING_TIME / divisor;
+        let catch_up_time = CATCH_UP_TIME / divisor;
+        let mut released = 0;
+        self.streams.retain(|conn, stream| {
+            let queued = queued_bytes(*conn);
+            if queued < std::mem::replace(&mut stream.queued, queued) {
+                stream.progress_at = now;
+            }
+
+            let stalls_at = stream.progress_at.after(reading_time).min(stream.since.after(catch_up_time));
+            let counted = if queued == 0 {
+                0
+            } else if stalls_at.is_due(now) {
+                self.stalled_bytes += stream.bytes;
+                self.stalled_at = now;
+                0
+            } else {
+                stream.bytes.min(queued + stream.largest)
+            };
+            released += std::mem::replace(&mut stream.bytes, counted) - counted;
+            counted > 0
+        });
+        self.window.release(released);
+    }
+
+    /// Returns by how much the timeouts are shortened. Without that, each further window of stalled streams would delay
+    /// the reading ones by a whole timeout.
+    fn timeout_divisor(&self) -> u32 {
+        let stalled_windows = u32::from(u8::try_from(self.stalled_bytes / self.window.bytes_max).unwrap_or(u8::MAX));
+        let base = if self.is_draining { SHUTDOWN_HASTE } else { 1 };
+        base * (1 + stalled_windows)
+    }
+
+    pub(super) fn next_check_at(&self) -> Option<Deadline> {
+        (!self.streams.is_empty()).then(|| self.checked_at.after(CHECK_INTERVAL))
+    }
+
+    pub(super) const fn drain(&mut self) {
+        self.is_draining = true;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sessions::mail::LogPage;
+
+    const CONN: ConnId = ConnId { slot: 1, generation: 0 };
+
+    fn empty_window() -> UnwrittenTexts {
+        UnwrittenTexts::new(Arc::new(OutputWindow { bytes: AtomicUsize::new(0), bytes_max: LARGE_BYTES }))
+    }
+
+    fn fill_window(texts: &mut UnwrittenTexts, now: u64) {
+        let text = vec![0; LARGE_BYTES];
+        texts.window.on_mail_sent(&SessionMail::Page { conn: CONN, page: LogPage { text: text.clone(), next: None } });
+        texts.on_text_received(&text, Now(now), || Some(CONN));
+    }
+
+    fn is_full_after_check(texts: &mut UnwrittenTexts, now: u64, queued: usize) -> bool {
+        texts.check_write_queues(Now(now), |_| queued);
+        texts.window.free_bytes() == 0
+    }
+
+    #[test]
+    fn reading_stream_counts_until_its_text_is_written() {
+        let mut texts = empty_window();
+        fill_window(&mut texts, 0);
+
+        assert!(is_full_after_check(&mut texts, 1500, 2000));
+        assert!(is_full_after_check(&mut texts, 3000, 1000));
+        assert!(!is_full_after_check(&mut texts, 3010, 0));
+        assert_eq!(texts.next_check_at(), None);
+    }
+
+    #[test]
+    fn each_further_window_of_stalled_streams_is_released_sooner() {
+        let mut texts = empty_window();
+        for (filled, released) in [(0, 2000), (2000, 3000), (60_000, 62_000)] {
+            fill_window(&mut texts, filled);
+            assert!(is_full_after_check(&mut texts, released - 10, LARGE_BYTES));
+            assert!(!is_full_after_check(&mut texts, released, LARGE_BYTES));
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! Runs the turns of the sessions that wait to send large events (`session_table/output_turns.rs`), and derives the
+//! backpressure that keeps more events from piling up behind them.
+
+use super::SessionOwner;
+use super::attempts::timer_budget::DELIVERIES_PER_TURN;
+use super::routing::live_streams;
+use crate::engine::service::Work;
+use crate::protocol::moment::Moment;
+use crate::sessions::mail::{Outbound, SessionRef};
+
+/// No further turn begins in an iteration once its turns add up to this many bytes.
+const BYTES_PER_ITERATION: usize = 1 << 20;
+
+impl SessionOwner {
+    /// Gives waiting sessions their turns, while the output window has room.
+    pub(super) fn run_output_turns(&mut self, at: Moment, sent: &mut Outbound) -> Work {
+        let mut total = 0;
+        while let Some((of, bytes)) = self.state.book.take_session_for_output_turn() {
+            // New events and reads of the log get a turn each, so that neither can starve the other.
+            self.state.book.begin_output_turn(of, bytes, at.now);
+            live_streams::send_committed_held_events(&mut self.state, at, of);
+            if !self.is_draining {
+                self.state.book.begin_output_turn(of, bytes, at.now);
+                self.resume_waiting_streams(at, sent, of);
+                self.run_due_deliveries_at_once(at, sent, of);
+            }
+
+            total += bytes;
+            if total >= BYTES_PER_ITERATION {
+                break;
+            }
+        }
+        if total > 0 { Work::Left } else { Work::Idle }
+    }
+
+    /// Runs a session's timers ahead of those of other sessions, while it has its turn or its event is still cached.
+    pub(super) fn run_due_deliveries_at_once(&mut self, at: Moment, sent: &mut Outbound, of: SessionRef) {
+        let is_open = self.state.book.get(of).is_some_and(|session| !session.has_ended());
+        if is_open && !self.is_draining {
+            let mut left = DELIVERIES_PER_TURN;
+            self.run_session_timers(at, sent, of, &mut left);
+        }
+    }
+
+    /// Returns the bytes to count as unprocessed fan-out. They stop heavy publishers, but never acks or small events.
+    pub(in crate::sessions) fn backpressure_bytes(&self) -> usize {
+        let heavy_publishers_wait = self.state.shared.limits.fanout_bytes_max() / 2;
+        if self.state.ledger.has_many_unwritten_copies() {
+            return heavy_publishers_wait;
+        }
+        self.state.book.held_bytes_awaiting_turns().min(heavy_publishers_wait)
+    }
+
+    /// Returns whether so many events wait for a turn that the owner must take no messages until some are sent.
+    pub(in crate::sessions) fn is_full_of_held_events(&self) -> bool {
+        let bytes = self.state.book.held_bytes_awaiting_turns();
+        bytes > 0 && bytes >= self.state.book.paced_held_bytes_max()
+    }
+}

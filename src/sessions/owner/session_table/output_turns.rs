@@ -1,0 +1,138 @@
+//! Makes sessions take turns at sending large events while the output window (`output_window.rs`) is full.
+//!
+//! A session that finds no room joins a FIFO queue. Its new events are then held (`held_events.rs`), and its reads of the
+//! log wait as they do for the database. No attempt begins before its event is sent, and other sessions continue.
+//!
+//! Invariant: a session is in `waiting` exactly while its `awaits_output_turn` is set, unless it has been removed.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use super::SessionTable;
+use crate::base::time::{Deadline, Now};
+use crate::limits::{HEAVY_BYTES, READING_TIME};
+use crate::sessions::event::SessionEvent;
+use crate::sessions::mail::SessionRef;
+use crate::sessions::output_window::LARGE_BYTES;
+
+/// A turn ends with the event that reaches this many bytes.
+const TURN_BYTES: usize = 64 << 10;
+
+/// Returns whether the copies of an event for `subscriptions` must fit in the output window. Backpressure on publishers
+/// is enough for an event with few copies.
+pub(crate) fn needs_pacing(event: &SessionEvent, subscriptions: usize) -> bool {
+    let bytes = event.json().len();
+    bytes >= LARGE_BYTES && bytes * subscriptions.saturating_sub(1) >= HEAVY_BYTES
+}
+
+/// A session's permission to send ahead of the queue.
+#[derive(Debug)]
+struct OutputTurn {
+    /// The room that is set aside for it.
+    bytes: usize,
+    /// A stalled database must not keep that room from other sessions.
+    expires_at: Deadline,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct OutputTurns {
+    /// Each session with the size of the event that it waits to send.
+    waiting: VecDeque<(SessionRef, usize)>,
+    /// The sessions at the front of `waiting` whose event could be evicted before an ordinary turn.
+    urgent: BTreeSet<SessionRef>,
+    running: BTreeMap<SessionRef, OutputTurn>,
+    /// The bytes of `running`, and those that were admitted but not sent yet. The window counts neither.
+    reserved_bytes: usize,
+}
+
+impl SessionTable {
+    pub(crate) fn has_output_room(&self) -> bool {
+        // Every other core may be about to send as much as this one.
+        self.turns.reserved_bytes * self.shared.owners.cores() < self.shared.output_window.free_bytes()
+    }
+
+    pub(crate) fn has_sessions_awaiting_turn(&self) -> bool {
+        !self.turns.waiting.is_empty()
+    }
+
+    pub(crate) fn has_output_turn(&self, of: SessionRef) -> bool {
+        self.turns.running.contains_key(&of)
+    }
+
+    /// Returns whether a session may send `bytes` now. Otherwise it is queued for a turn.
+    pub(crate) fn admit_output(&mut self, of: SessionRef, bytes: usize) -> bool {
+        if let Some(turn) = self.turns.running.get_mut(&of) {
+            self.turns.reserved_bytes += bytes.saturating_sub(turn.bytes);
+            turn.bytes = turn.bytes.saturating_sub(bytes);
+            if turn.bytes == 0 {
+                self.turns.running.remove(&of);
+            }
+            return true;
+        }
+
+        if !self.has_sessions_awaiting_turn() && self.has_output_room() {
+            self.turns.reserved_bytes += bytes;
+            return true;
+        }
+
+        if let Some(session) = self.sessions.get_mut(of)
+            && !std::mem::replace(&mut session.awaits_output_turn, true)
+        {
+            self.turns.waiting.push_back((of, bytes));
+        }
+        false
+    }
+
+    /// Moves a waiting session ahead of those whose events cannot be lost.
+    pub(crate) fn hasten_output_turn(&mut self, of: SessionRef) {
+        let OutputTurns { waiting, urgent, .. } = &mut self.turns;
+        if !urgent.contains(&of)
+            && let Some(index) = waiting.iter().rposition(|(other, _)| *other == of)
+            && let Some(entry) = waiting.remove(index)
+        {
+            waiting.insert(urgent.len(), entry);
+            urgent.insert(of);
+        }
+    }
+
+    /// Does what [`Self::admit_output`] does, for events that go only to live streams.
+    pub(crate) fn admit_live_output(&mut self, of: SessionRef, bytes: usize) -> bool {
+        // An ended session's streams close right after its final event, which therefore cannot wait.
+        let may_wait = self.get(of).is_some_and(|session| session.viewers.has_live() && !session.has_ended());
+        !may_wait || self.admit_output(of, bytes)
+    }
+
+    /// Removes the first waiting session if the window has room. Returns it with the size of its turn.
+    pub(crate) fn take_session_for_output_turn(&mut self) -> Option<(SessionRef, usize)> {
+        if !self.has_sessions_awaiting_turn() || !self.has_output_room() {
+            return None;
+        }
+
+        let (of, bytes) = self.turns.waiting.pop_front()?;
+        self.turns.urgent.remove(&of);
+        if let Some(session) = self.sessions.get_mut(of) {
+            session.awaits_output_turn = false;
+        }
+        Some((of, bytes.max(TURN_BYTES)))
+    }
+
+    /// Lets a session send `bytes`, unless it already has a turn.
+    pub(crate) fn begin_output_turn(&mut self, of: SessionRef, bytes: usize, now: Now) {
+        if !self.has_output_turn(of) {
+            self.turns.running.insert(of, OutputTurn { bytes, expires_at: now.after(READING_TIME) });
+            self.turns.reserved_bytes += bytes;
+        }
+    }
+
+    /// Ends the turns that do not wait for the database. Call it after the iteration's text has been flushed.
+    pub(crate) fn end_output_turns(&mut self, now: Now) {
+        if self.turns.reserved_bytes == 0 {
+            return;
+        }
+
+        self.turns.running.retain(|of, turn| {
+            let is_loading = self.sessions.get(*of).is_some_and(|session| session.fetched.is_coming);
+            is_loading && !turn.expires_at.is_due(now)
+        });
+        self.turns.reserved_bytes = self.turns.running.values().map(|turn| turn.bytes).sum();
+    }
+}
