@@ -1,15 +1,29 @@
 //! The queries that the store answers.
 
-use super::rows::DeliveryQuery;
+use super::rows::{DeliveryQuery, QueryResult};
 
 /// Any query. [`DeliveryQuery`] is released and cannot gain variants, so a new query goes here.
 #[derive(Debug)]
 pub(crate) enum StoreQuery {
     Released(DeliveryQuery),
+    /// A query for events. If even the first exceeds `bytes_max`, the answer is its size as `QueryResult::Count`.
+    IfSmall(DeliveryQuery),
     /// Answered with `QueryResult::DeadLetters`.
     SessionLetters(SessionDeadLetterQuery),
     /// Answered with `QueryResult::Count`: how many dead letters all the pages have.
     SessionLetterCount(SessionDeadLetterQuery),
+}
+
+impl StoreQuery {
+    /// Replaces a result that is too large for this query with its size.
+    pub(super) fn limit_result(&self, found: QueryResult) -> QueryResult {
+        match self {
+            Self::IfSmall(DeliveryQuery::Events { bytes_max, .. }) if found.event_bytes() > *bytes_max => {
+                QueryResult::Count(found.event_bytes() as u64)
+            }
+            _ => found,
+        }
+    }
 }
 
 /// A page of one session's dead letters.

@@ -12,6 +12,7 @@ use crate::base::time::Deadline;
 use crate::protocol::moment::Moment;
 use crate::store::{DeliveryQuery, EventRow, QueryResult};
 
+use super::ledger::read_queue::EventRead;
 use super::ledger::rows;
 use super::routing::expires_at;
 use super::session_table::session::FetchedEvents;
@@ -143,7 +144,7 @@ fn fetch_stored_event(
     let session = session.incarnation;
     let bytes_max = FETCHED_BYTES;
     let question = DeliveryQuery::Events { session, sequences: sequences.clone(), bytes_max };
-    state.ledger.queue_read(question, (of, sequences), state.book.has_output_turn(of));
+    state.ledger.queue_read(EventRead { question, about: (of, sequences) }, state.book.has_output_turn(of));
     Err(QueryInFlight)
 }
 
@@ -183,22 +184,17 @@ pub fn find_event_by_id(state: &mut OwnerState, at: Moment, of: SessionRef, id: 
     }
 }
 
-/// Returns the size of the events in a query's result.
-pub(super) fn result_bytes(found: Option<&QueryResult>) -> usize {
-    let Some(QueryResult::Events { rows, .. }) = found else { return 0 };
-    rows.iter().map(|row| row.posted.len()).sum()
-}
-
-/// Caches a query's result. Returns its session, unless the query failed or the session is gone.
+/// Caches a query's result. Returns its session, unless the query failed or is repeated, or the session is gone.
 pub fn on_query_result(
     state: &mut OwnerState,
     at: Moment,
     token: u64,
     found: Option<QueryResult>,
 ) -> Option<SessionRef> {
+    state.ledger.on_query_finished(token, found.as_ref());
     let (of, asked) = state.ledger.take_query_context(token)?;
     let session = state.book.get_mut(of)?;
-    let bytes = result_bytes(found.as_ref());
+    let bytes = found.as_ref().map_or(0, QueryResult::event_bytes);
 
     match found {
         Some(QueryResult::Sequence(found)) => {

@@ -44,7 +44,7 @@ use std::time::Duration;
 use crate::base::time::Deadline;
 use crate::engine::service::{ConnId, CoreId, Work};
 use crate::protocol::moment::Moment;
-use crate::store::{StoreHandle, StoreResponse};
+use crate::store::{QueryResult, StoreHandle, StoreResponse};
 
 use super::admin::queries::AdminPart;
 use super::mail::mail_decoding::{DecodedMail, MailForOwner};
@@ -432,14 +432,13 @@ impl SessionOwner {
                 self.release_events_and_replies_after_commit(at, sent, ticket, &sessions, false);
             }
             StoreResponse::Answered { token, found } => {
-                let bytes = log_lookup::result_bytes(found.as_ref());
+                let bytes = found.as_ref().map_or(0, QueryResult::event_bytes);
                 if let Some(session) = log_lookup::on_query_result(&mut self.state, at, token, found) {
                     self.resume_waiting_streams(at, sent, session);
                     if bytes > log_lookup::FETCHED_BYTES || self.state.book.has_output_turn(session) {
                         self.run_due_deliveries_at_once(at, sent, session);
                     }
                 }
-                self.state.ledger.send_queued_reads_after_result(bytes);
             }
         }
     }

@@ -360,7 +360,7 @@ impl Database {
 
     pub(super) fn query(&self, query: &StoreQuery) -> Result<QueryResult> {
         match query {
-            StoreQuery::Released(question) => self.run_delivery_query(question),
+            StoreQuery::Released(question) | StoreQuery::IfSmall(question) => self.run_delivery_query(question),
             StoreQuery::SessionLetters(page) => self.dead_letter_page(page),
             StoreQuery::SessionLetterCount(page) => Ok(QueryResult::Count(
                 self.dead_letter_counts_by_tenant(page)?.iter().map(|(_, letters)| letters).sum(),

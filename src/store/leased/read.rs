@@ -22,7 +22,7 @@ const LETTER_WEIGHT: &str = "length(id) + length(session) + coalesce(length(tena
 
 pub(super) fn run_store_query(connection: &mut StoreConnection, query: &StoreQuery) -> SqlResult<QueryResult> {
     match query {
-        StoreQuery::Released(question) => run_delivery_query(connection, question),
+        StoreQuery::Released(question) | StoreQuery::IfSmall(question) => run_delivery_query(connection, question),
         StoreQuery::SessionLetters(SessionDeadLetterQuery { session, tenant, after, limit, bytes_max }) => {
             let candidates = "SELECT letters.* FROM delivery_dead_letter_count owner, LATERAL (
                                   SELECT * FROM delivery_dead_letter t

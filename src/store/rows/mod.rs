@@ -368,6 +368,14 @@ pub enum QueryResult {
     },
 }
 
+impl QueryResult {
+    /// Returns the size of the events that it contains.
+    pub(crate) fn event_bytes(&self) -> usize {
+        let Self::Events { rows, .. } = self else { return 0 };
+        rows.iter().map(|row| row.posted.len()).sum()
+    }
+}
+
 /// The store thread's response to a core.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StoreResponse {

@@ -248,7 +248,7 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
     /// Runs the oldest query, and further ones until a new request arrives.
     fn run_queries(&mut self) {
         while let Some((core, token, question)) = self.queries.pop_front() {
-            let found = self.backend.query(&question);
+            let found = self.backend.query(&question).map(|found| question.limit_result(found));
             let found = found.inspect_err(|error| error!("cannot read {}: {error}", B::NAME)).ok();
             (self.answer)(core, StoreResponse::Answered { token, found });
             if !self.queue.is_empty() {

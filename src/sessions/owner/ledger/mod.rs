@@ -7,6 +7,7 @@
 //! confirmed in the order in which they were added, and rolled back in reverse order.
 
 pub(crate) mod dedup;
+pub(super) mod read_queue;
 pub mod rows;
 mod write_load;
 
@@ -19,19 +20,18 @@ use tracing::warn;
 use crate::base::time::whole_ms;
 use crate::engine::service::CoreId;
 use crate::protocol::moment::{Moment, unix_millis};
-use crate::store::{DeadLetterRow, DeliveryEdit, DeliveryQuery, Edit, QUEUE_BYTES_MAX, RecentEventsRow, StoreHandle};
+use crate::store::{
+    DeadLetterRow, DeliveryEdit, DeliveryQuery, Edit, QUEUE_BYTES_MAX, QueryResult, RecentEventsRow, StoreHandle,
+    StoreQuery,
+};
 
 use crate::sessions::event::SessionEvent;
 use crate::sessions::mail::{Outbound, PostRef, SessionMail, SessionRef};
 use crate::sessions::pending::{Pending, PendingKey};
 use crate::sessions::shared::SessionsShared;
 use dedup::{DedupWindow, Fingerprint};
+use read_queue::{EventRead, ReadQueue};
 use write_load::UnwrittenLoad;
-
-/// The most reads of events that a core has in flight. A result's size is unknown, and may be that of the largest event.
-const READS_MAX: usize = 8;
-/// Fewer reads are in flight if results of the recent size would exceed this many bytes.
-const READ_BYTES_MAX: usize = 2 << 20;
 
 /// An action that depends on the result of a commit.
 #[derive(Debug)]
@@ -108,10 +108,7 @@ pub struct Ledger {
     last_token: u64,
     /// The session and sequences of each running query, by token.
     queries: HashMap<u64, (SessionRef, Range<u64>)>,
-    /// The reads of events that wait for running queries, each with its session and sequences.
-    queued_reads: VecDeque<(DeliveryQuery, (SessionRef, Range<u64>))>,
-    /// The size of the largest recent result. It halves with each smaller one.
-    expected_read_bytes: usize,
+    reads: ReadQueue,
     unwritten: UnwrittenLoad,
 }
 
@@ -135,8 +132,7 @@ impl Ledger {
             merged: Vec::new(),
             last_token: 0,
             queries: HashMap::new(),
-            queued_reads: VecDeque::new(),
-            expected_read_bytes: READ_BYTES_MAX,
+            reads: ReadQueue::default(),
             unwritten: UnwrittenLoad::default(),
         }
     }
@@ -377,40 +373,33 @@ impl Ledger {
 
     /// Queries the store for a session. Commits first, so that the query sees the latest changes.
     pub fn query_store(&mut self, question: DeliveryQuery, about: (SessionRef, Range<u64>)) {
+        self.send_query(StoreQuery::Released(question), about);
+    }
+
+    fn send_query(&mut self, query: StoreQuery, about: (SessionRef, Range<u64>)) {
         self.commit();
         self.last_token += 1;
         self.queries.insert(self.last_token, about);
-        self.store.send_query(self.core, self.last_token, question);
+        self.store.send_store_query(self.core, self.last_token, query);
     }
 
-    /// Queries the store like [`Self::query_store`], as soon as few enough queries are running. A session that
-    /// `has_output_turn` goes first, because room is set aside for it.
-    pub(super) fn queue_read(
-        &mut self,
-        question: DeliveryQuery,
-        about: (SessionRef, Range<u64>),
-        has_output_turn: bool,
-    ) {
-        if has_output_turn {
-            self.queued_reads.push_front((question, about));
-        } else {
-            self.queued_reads.push_back((question, about));
+    /// Queries the store like [`Self::query_store`], as soon as few enough reads are running.
+    pub(super) fn queue_read(&mut self, read: EventRead, has_output_turn: bool) {
+        self.reads.push(read, has_output_turn);
+        self.send_queued_reads();
+    }
+
+    /// Continues with the queued reads after a query's result. A read that must be repeated loses its context.
+    pub(super) fn on_query_finished(&mut self, token: u64, found: Option<&QueryResult>) {
+        if self.reads.finish(token, found) {
+            self.queries.remove(&token);
         }
         self.send_queued_reads();
     }
 
-    /// Continues with the queued reads after a query has returned `bytes`.
-    pub(super) fn send_queued_reads_after_result(&mut self, bytes: usize) {
-        self.expected_read_bytes = bytes.max(self.expected_read_bytes / 2);
-        self.send_queued_reads();
-    }
-
     fn send_queued_reads(&mut self) {
-        while self.queries.len() < READS_MAX
-            && self.queries.len() * self.expected_read_bytes < READ_BYTES_MAX
-            && let Some((question, about)) = self.queued_reads.pop_front()
-        {
-            self.query_store(question, about);
+        while let Some((query, about)) = self.reads.start_next(self.last_token + 1) {
+            self.send_query(query, about);
         }
     }
 
