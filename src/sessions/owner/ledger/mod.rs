@@ -7,7 +7,9 @@
 //! confirmed in the order in which they were added, and rolled back in reverse order.
 
 pub(crate) mod dedup;
+pub(super) mod read_queue;
 pub mod rows;
+mod write_load;
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
@@ -18,13 +20,18 @@ use tracing::warn;
 use crate::base::time::whole_ms;
 use crate::engine::service::CoreId;
 use crate::protocol::moment::{Moment, unix_millis};
-use crate::store::{DeadLetterRow, DeliveryEdit, DeliveryQuery, Edit, RecentEventsRow, StoreHandle};
+use crate::store::{
+    DeadLetterRow, DeliveryEdit, DeliveryQuery, Edit, QUEUE_BYTES_MAX, QueryResult, RecentEventsRow, StoreHandle,
+    StoreQuery,
+};
 
 use crate::sessions::event::SessionEvent;
 use crate::sessions::mail::{Outbound, PostRef, SessionMail, SessionRef};
 use crate::sessions::pending::{Pending, PendingKey};
 use crate::sessions::shared::SessionsShared;
 use dedup::{DedupWindow, Fingerprint};
+use read_queue::{EventRead, ReadQueue};
+use write_load::UnwrittenLoad;
 
 /// An action that depends on the result of a commit.
 #[derive(Debug)]
@@ -101,6 +108,8 @@ pub struct Ledger {
     last_token: u64,
     /// The session and sequences of each running query, by token.
     queries: HashMap<u64, (SessionRef, Range<u64>)>,
+    reads: ReadQueue,
+    unwritten: UnwrittenLoad,
 }
 
 impl Ledger {
@@ -123,6 +132,8 @@ impl Ledger {
             merged: Vec::new(),
             last_token: 0,
             queries: HashMap::new(),
+            reads: ReadQueue::default(),
+            unwritten: UnwrittenLoad::default(),
         }
     }
 
@@ -130,6 +141,16 @@ impl Ledger {
     #[must_use]
     pub fn can_accept_edits(&self) -> bool {
         self.store.can_accept_events()
+    }
+
+    /// Returns whether further dead letters must wait, so that they leave the store's queue to posted events.
+    pub(super) fn has_many_unwritten_dead_letters(&self, shared: &SessionsShared) -> bool {
+        self.unwritten.total().dead_letter_bytes > QUEUE_BYTES_MAX / 4 / shared.owners.cores()
+    }
+
+    /// Returns whether the rows that share their payloads take longer to write than a full queue does.
+    pub(super) const fn has_many_unwritten_copies(&self) -> bool {
+        self.unwritten.total().shared_bytes > QUEUE_BYTES_MAX
     }
 
     /// Adds a change that is dropped if the commit fails. `entry` describes the rollback in memory, if one is needed.
@@ -331,6 +352,7 @@ impl Ledger {
         self.settled_again.clear();
         let posted = std::mem::take(&mut self.posted);
         let kept = std::mem::take(&mut self.kept);
+        self.unwritten.on_commit_sent(self.ticket, &posted, &kept);
         self.store.commit_with_delivery_edits(
             self.core,
             self.ticket,
@@ -342,6 +364,7 @@ impl Ledger {
 
     /// Takes the entries of all commits up to `ticket`, oldest first.
     pub fn take_entries_of_finished_commits(&mut self, ticket: u64) -> Vec<LedgerEntry> {
+        self.unwritten.on_commits_finished(ticket);
         let answered = self.unstored.iter().take_while(|(other, _)| *other <= ticket).count();
         self.unstored.drain(..answered);
         let settled = self.entries.iter().take_while(|(other, _)| *other <= ticket).count();
@@ -350,10 +373,34 @@ impl Ledger {
 
     /// Queries the store for a session. Commits first, so that the query sees the latest changes.
     pub fn query_store(&mut self, question: DeliveryQuery, about: (SessionRef, Range<u64>)) {
+        self.send_query(StoreQuery::Released(question), about);
+    }
+
+    fn send_query(&mut self, query: StoreQuery, about: (SessionRef, Range<u64>)) {
         self.commit();
         self.last_token += 1;
         self.queries.insert(self.last_token, about);
-        self.store.send_query(self.core, self.last_token, question);
+        self.store.send_store_query(self.core, self.last_token, query);
+    }
+
+    /// Queries the store like [`Self::query_store`], as soon as few enough reads are running.
+    pub(super) fn queue_read(&mut self, read: EventRead, has_output_turn: bool) {
+        self.reads.push(read, has_output_turn);
+        self.send_queued_reads();
+    }
+
+    /// Continues with the queued reads after a query's result. A read that must be repeated loses its context.
+    pub(super) fn on_query_finished(&mut self, token: u64, found: Option<&QueryResult>) {
+        if self.reads.finish(token, found) {
+            self.queries.remove(&token);
+        }
+        self.send_queued_reads();
+    }
+
+    fn send_queued_reads(&mut self) {
+        while let Some((query, about)) = self.reads.start_next(self.last_token + 1) {
+            self.send_query(query, about);
+        }
     }
 
     /// Takes the session and sequences that a query was about.
