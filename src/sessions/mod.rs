@@ -552,7 +552,8 @@ impl Leasable for Sessions {
     }
 
     fn unavailable_response(message: &'static str) -> Response {
-        error::error_response(503, message)
+        // Closing keeps a pipelined POST from overtaking a refused one when the next term begins.
+        Response { close: true, ..error::error_response(503, message) }
     }
 
     fn end_connections(&mut self, out: &mut dyn Outbox) {

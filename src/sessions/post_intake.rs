@@ -516,7 +516,9 @@ impl PendingPost {
             }
         }
 
-        (conn, json_response(if has_internal_error { 500 } else { 202 }, Vec::new(), body.finish()))
+        // A failed write closes the connection, so that no pipelined POST overtakes the unstored events.
+        let status = if has_internal_error { 500 } else { 202 };
+        (conn, Response { close: has_internal_error, ..json_response(status, Vec::new(), body.finish()) })
     }
 }
 

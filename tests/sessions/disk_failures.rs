@@ -9,7 +9,7 @@ use std::thread;
 use serde_json::{Value, json};
 
 use crate::harness::{Server, Stream, at_least_once_subscription, new_event, new_task_event, with_json_member};
-use crate::support::{Options, wait_until};
+use crate::support::{Http, Options, request_bytes, wait_until};
 
 /// From now on no file of the relay takes a byte, or everything is as before.
 fn set_disk_full(server: &Server, full: bool) {
@@ -54,6 +54,23 @@ fn a_full_disk_rejects_tracked_events_but_delivers_untracked_ones() {
     let pending = server.get("/aep/api/pending").json();
     let ids: Vec<&Value> = pending["records"].as_array().unwrap().iter().map(|record| &record["event_id"]).collect();
     assert_eq!(ids, [&before["id"], &after["id"]], "nothing of what was refused");
+}
+
+#[test]
+fn no_pipelined_post_overtakes_one_whose_commit_fails() {
+    let server = Server::start(|options| _ = options.run_shell_before_start("trap '' XFSZ"));
+    let mut stream = Stream::open_for_new_session(&server, "s");
+    server.subscribe("s", &mut stream, at_least_once_subscription());
+    set_disk_full(&server, true);
+
+    let requests = [new_task_event(), new_event("tool.call.started", json!({}))].map(|event| {
+        let fields = [("Content-Type", "application/json")];
+        request_bytes("POST", "/aep/events?session_id=s", &fields, event.to_string().as_bytes())
+    });
+    let (mut http, response) = Http::send_on_new_connection(&server, requests.concat());
+
+    assert_eq!(response.status, 500);
+    http.expect_clean_close();
 }
 
 /// Blocks the relay's commits until the connection is dropped.
