@@ -47,6 +47,13 @@ impl Deliveries {
         (deadline > entry.fails_at).then_some(deadline)
     }
 
+    /// Applies the recorded reports, but no answers, to one lease. Returns whether its deadline moved.
+    pub(crate) fn apply_renewals(&mut self, key: PendingKey) -> bool {
+        let Some(deadline) = self.get(key).and_then(|entry| self.renewed_deadline(entry)) else { return false };
+        self.modify_delivery_and_reindex(key, |entry| entry.fails_at = deadline);
+        true
+    }
+
     /// Applies a worker's stack to all its leases, and empties it.
     pub(super) fn apply_renewals_of_worker(&mut self, id: WorkerId) {
         if self.fleet.workers.get(&id).is_none_or(|worker| worker.renewals.is_empty()) {
@@ -54,9 +61,7 @@ impl Deliveries {
         }
 
         for (_, key) in self.leases_held_by(id) {
-            if let Some(deadline) = self.get(key).and_then(|entry| self.renewed_deadline(entry)) {
-                self.modify_delivery_and_reindex(key, |entry| entry.fails_at = deadline);
-            }
+            self.apply_renewals(key);
         }
         self.fleet.workers.entry(id).and_modify(|worker| worker.renewals.clear());
     }
@@ -119,7 +124,8 @@ mod tests {
 
     fn run_timers(deliveries: &mut Deliveries, now: Now) {
         while let Some(key) = deliveries.due(now) {
-            if !deliveries.extend_timeout_after_earlier_acks(key) && !deliveries.end_lease(key, now) {
+            let is_extended = deliveries.apply_renewals(key) || deliveries.extend_timeout_after_earlier_acks(key);
+            if !is_extended && !deliveries.end_lease(key, now) {
                 deliveries.take_due(now);
             }
         }

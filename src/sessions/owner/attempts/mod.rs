@@ -42,7 +42,8 @@ pub fn handle_due_deliveries(state: &mut OwnerState, at: Moment, of: SessionRef,
             session.last_traffic = at.now;
         }
 
-        let is_extended = session.deliveries.extend_timeout_after_earlier_acks(key);
+        let is_extended =
+            session.deliveries.apply_renewals(key) || session.deliveries.extend_timeout_after_earlier_acks(key);
         if !is_extended {
             session.deliveries.record_lease_timeout(key, at.now);
         }
