@@ -7,9 +7,9 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::client::{ResolvesClientCert, Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::sign::CertifiedKey;
+use rustls::sign::{CertifiedKey, SigningKey};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
 use crate::ops::config::ClusterSettings;
@@ -81,7 +81,7 @@ impl TlsFiles {
     fn read_identity(&self) -> Result<Option<CertifiedKey>, String> {
         let Some((cert, key)) = &self.client_certificate else { return Ok(None) };
         let chain = read_file("AEP_CLUSTER_CERT", cert, parse_bundle)?;
-        let identity = CertifiedKey::new(chain, read_file("AEP_CLUSTER_KEY", key, parse_key)?);
+        let identity = CertifiedKey::new(chain, read_file("AEP_CLUSTER_KEY", key, parse_client_key)?);
 
         match identity.keys_match() {
             Ok(()) => Ok(Some(identity)),
@@ -106,6 +106,14 @@ fn parse_bundle(file: &[u8]) -> Result<Vec<CertificateDer<'static>>, &'static st
             _ => Err(problem),
         }
     })
+}
+
+/// Parses a file's first key. Like the NATS client, it ignores commented-out sections and whatever follows the key.
+fn parse_client_key(file: &[u8]) -> Result<Arc<dyn SigningKey>, &'static str> {
+    match PrivateKeyDer::from_pem_slice(file) {
+        Ok(key) => parse_key(key.secret_der()),
+        Err(_) => parse_key(file),
+    }
 }
 
 impl ResolvesClientCert for TlsFiles {
