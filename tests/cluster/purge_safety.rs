@@ -26,7 +26,7 @@ fn edit_greeting(line: &str, member: &str, value: Value) -> String {
 }
 
 fn pretend_old_version(nats: &Nats) -> NatsProxy {
-    NatsProxy::editing_lines(nats.address(), |line| edit_greeting(line, "version", json!("2.9.17")))
+    NatsProxy::editing_lines(nats.address(), |line| edit_greeting(line, "version", json!("2.9.20")))
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn an_erasure_on_three_servers_is_refused_or_spares_other_sessions_through_a_cra
     let relay = start_with_secret(&servers[0].url(), "3");
 
     if servers[0].version() == (2, 9) {
-        expect_refusal(&relay, "before 2.9.18");
+        expect_refusal(&relay, "before 2.9.21");
         assert_eq!(count_secret_records(&servers[0]), 3);
     } else {
         erase(&relay);
@@ -62,7 +62,7 @@ fn an_old_server_erases_until_its_stream_gains_replicas() {
 
     servers[0].grow_to_three_replicas();
 
-    expect_refusal(&relay, "n0 has version 2.9.17");
+    expect_refusal(&relay, "n0 has version 2.9.20");
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn one_old_replica_among_the_configured_servers_prevents_an_erasure() {
     let relay = start_with_secret(&[servers[0].url(), servers[1].url(), old.url()].join(","), "3");
     old.resume_accepting();
 
-    expect_refusal(&relay, "n2 has version 2.9.17");
+    expect_refusal(&relay, "n2 has version 2.9.20");
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn an_advertised_replica_prevents_erasures_until_it_is_upgraded() {
 
     expect_refusal(&relay, "n1 has version 2.9.9");
 
-    for upgraded in ["2.9.18", "2.10.0-beta.1", "3.0.0"] {
+    for upgraded in ["2.9.21", "2.10.0-beta.1", "3.0.0"] {
         *version.lock().unwrap() = upgraded;
         erase(&relay);
         publish_interleaved(&relay, 0..3);

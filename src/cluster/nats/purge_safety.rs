@@ -1,7 +1,8 @@
 //! Finds out whether purging one subject could destroy the rest of the stream.
 //!
 //! A restarting replica replays its recent operations. Before nats-server 2.9.18, it replays any purge as a purge of
-//! all subjects (nats-io/nats-server issue 4196). One such replica is enough, because it can become the leader.
+//! all subjects (nats-io/nats-server issue 4196). Before 2.9.21, some replays can still purge everything (pull request
+//! 4357). One such replica is enough, because it can become the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,8 +17,8 @@ use super::greeting::fetch_greeting;
 use super::{NatsStream, REQUEST_TIMEOUT, error_text};
 use crate::ops::config::ClusterSettings;
 
-const FIRST_SAFE_VERSION: [u32; 3] = [2, 9, 18];
-const RISK: &str = "before 2.9.18, a replica that restarts after a purge can lose the events of all sessions";
+const FIRST_SAFE_VERSION: [u32; 3] = [2, 9, 21];
+const RISK: &str = "before 2.9.21, a replica that restarts after a purge can lose the events of all sessions";
 
 /// The members of the reply to `STREAM.INFO` that describe the stream's servers.
 #[derive(Deserialize)]
