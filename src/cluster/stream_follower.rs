@@ -36,6 +36,8 @@ const GAP_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) enum FeedEvent {
     /// A starting relay need not delay its `Join` any longer, because indexing is over or has been interrupted.
     MayJoin,
+    /// The stream was replaced or emptied before any record was read, so this relay's writes may never come back.
+    WritesLost,
     /// Another relay's index. It precedes the first record, and no record is only indexed.
     Copy(Box<IndexCopy>),
     /// The next record does not follow the previous one.
@@ -105,6 +107,8 @@ struct StreamFollower {
     may_copy: bool,
     /// Another relay's index, until the first record has been read.
     copy: Option<IndexCopy>,
+    /// The stream's creation time at the last attempt to read its first record.
+    attempted_stream: Option<i128>,
     regressions: u32,
     read_ahead: Arc<Semaphore>,
 }
@@ -123,6 +127,7 @@ pub(super) async fn follow_stream(context: Arc<ClusterContext>, events: Sender<F
         lossy_until: 0,
         may_copy: true,
         copy: None,
+        attempted_stream: None,
         regressions: 0,
         read_ahead,
     };
@@ -173,6 +178,11 @@ impl StreamFollower {
             Some((sequence, _)) => sequence,
             None => {
                 identify(&self.context);
+                if self.attempted_stream.replace(created).is_some_and(|before| before != created || state.messages == 0)
+                {
+                    self.send_feed_event(FeedEvent::WritesLost).await?;
+                }
+
                 if self.copy.is_none() {
                     self.copy = self.plan_start(&state).await?;
                 }
@@ -299,6 +309,7 @@ impl StreamFollower {
     }
 
     async fn report_gap_or_rewind(&mut self, event: FeedEvent) -> Result<(), String> {
+        self.attempted_stream = None;
         if let Some((sequence, _)) = self.last.take() {
             self.context.origin.lost_until.fetch_max(sequence + 1, Ordering::Relaxed);
         }

@@ -242,3 +242,27 @@ fn a_copy_is_dropped_if_the_stream_is_replaced_during_an_error() {
     wait_until("the relay is ready", || is_ready(&relay));
     assert!(!fetch_lists(&relay).to_string().contains("deleted"));
 }
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_relay_without_a_copy_becomes_ready_if_its_first_write_is_removed_before_its_first_read() {
+    for operation in ["DELETE", "PURGE"] {
+        let nats = Nats::start();
+        let is_failing = Arc::new(AtomicBool::new(true));
+        let fails = Arc::clone(&is_failing);
+        let link = NatsProxy::editing_lines(nats.address(), move |line| {
+            let is_pull = line.contains("CONSUMER.MSG.NEXT");
+            if is_pull && fails.load(Ordering::SeqCst) { line.replace("$JS", "unserved") } else { line.to_owned() }
+        });
+        let request = |operation: &str| nats.request_json(&format!("$JS.API.STREAM.{operation}.AEP_aep"), "");
+
+        let relay = start_clustered_relay(&link.url(), &[("AEP_CLUSTER_WAIT", "on")]);
+        wait_until("the first read fails", || relay.stderr().contains("refused a pull"));
+        wait_until("the first write is stored", || request("INFO")["state"]["messages"] != 0);
+
+        link.hold_traffic_during(|| drop(request(operation)));
+        is_failing.store(false, Ordering::SeqCst);
+
+        wait_until("the relay is ready", || is_ready(&relay));
+    }
+}

@@ -205,6 +205,7 @@ impl ClusterNode {
                     FeedEvent::IndexExpired => node.restart_catalog_indexing(),
                     FeedEvent::Copy(copy) => node.hold_copy(copy),
                     FeedEvent::MayJoin => node.may_write = true,
+                    FeedEvent::WritesLost => _ = node.writer.resend_lost_records(u64::MAX),
                     FeedEvent::Gap(kind) => node.on_stream_gap(kind).await,
                     FeedEvent::Erased(sequence) => node.skip_erased_records(sequence),
                     FeedEvent::OldGap => node.on_old_gap().await,
