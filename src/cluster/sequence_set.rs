@@ -25,6 +25,14 @@ impl SequenceSet {
         self.0.range(first / 64..).map(count).sum()
     }
 
+    /// Returns whether both sets have a number that is `first` or higher.
+    pub(super) fn intersects_from(&self, other: &Self, first: u64) -> bool {
+        self.0.range(first / 64..).any(|(block, bits)| {
+            let shared = bits & other.0.get(block).unwrap_or(&0);
+            shared >> first.saturating_sub(block * 64) != 0
+        })
+    }
+
     /// Frees the blocks that hold only numbers below `first`.
     pub(super) fn drop_blocks_before(&mut self, first: u64) {
         self.0 = self.0.split_off(&(first / 64));

@@ -1,8 +1,8 @@
 //! Reads and erasures through a NATS server that lags or misses a request. A proxy imitates that server.
 
 use std::io::Write;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
 
@@ -211,14 +211,23 @@ fn check_replay_from_replica_with_discarded_records(replay: fn(&Relay, &str) -> 
         let first_kept = Arc::clone(&first_kept);
         let subject = subject.clone();
         let delivered = AtomicUsize::new(0);
+        let has_counted = AtomicBool::new(false);
         move |line| {
+            // The leader discards the records in the middle of its first reply, before it counts.
+            if line.contains(&format!(r#""{subject}":3"#)) && !has_counted.swap(true, Ordering::SeqCst) {
+                let first = first_kept.load(Ordering::SeqCst).to_string();
+                let stale = format!(r#""first_seq":{:<1$}"#, 1, first.len());
+                return line.replace(&format!(r#""first_seq":{first}"#), &stale);
+            }
+
             let Some(edited) = as_last_record(line, &subject) else { return line.to_owned() };
             let sequence = first_kept.load(Ordering::SeqCst);
             if sequence > 0 && delivered.fetch_add(1, Ordering::SeqCst) == 2 {
                 let purge = json!({ "seq": sequence }).to_string();
                 servers.upgrade().unwrap()[0].request_json("$JS.API.STREAM.PURGE.AEP_aep", &purge);
+                return edited;
             }
-            edited
+            line.to_owned()
         }
     });
     let relay = start_clustered_relay(&link.url(), &[SMALL_INDEX, ("AEP_CLUSTER_WAIT", "on")]);
@@ -279,4 +288,61 @@ fn a_replica_that_lacks_the_notes_of_an_erasure_causes_no_gap_at_a_start() {
     let (relay, _proxy) = start_relay_behind(&servers[0], hide_pending_records);
 
     assert_eq!(CursorStream::resume(&relay, "{}", &cursor).read_replay(), expected_replay(&[], &kept));
+}
+
+/// Replays a dropped session that has had as many records since its erasure as before, from a replica with the old ones.
+fn check_replay_from_replica_with_erased_records(replay: fn(&Relay, &str) -> Vec<String>) {
+    let (servers, _routes) = Nats::start_cluster();
+    let servers = Arc::new(servers);
+    let is_replaying = Arc::new(AtomicBool::new(false));
+
+    let link = NatsProxy::editing_lines(servers[0].address(), {
+        let servers = Arc::downgrade(&servers);
+        let is_replaying = Arc::clone(&is_replaying);
+        let subject = session_subject("secret");
+        let purge = OnceLock::new();
+        move |line| {
+            // The purge is postponed until the reader has received the erased record.
+            if line.contains(&format!(r#""filter":"{subject}""#)) {
+                purge.get_or_init(|| line.trim().to_owned());
+                return line.replace(&subject, &session_subject("unused"));
+            }
+
+            if let Some(edited) = as_last_record(line, &subject)
+                && is_replaying.swap(false, Ordering::SeqCst)
+            {
+                servers.upgrade().unwrap()[0].request_json("$JS.API.STREAM.PURGE.AEP_aep", purge.get().unwrap());
+                return edited;
+            }
+            line.to_owned()
+        }
+    });
+    let relay = start_clustered_relay(&link.url(), &[SMALL_INDEX, ("AEP_CLUSTER_WAIT", "on")]);
+    wait_until("the relay is ready", || is_ready(&relay));
+
+    let secret = events("secret", 0..2);
+    relay.publish(&secret[..1]);
+    crate::erasure::erase(&relay);
+    let cursor = CursorStream::open_at_now(&relay, "{}").cursor;
+    relay.publish(&secret[1..]);
+    drop_indexed_sessions(&relay, "other");
+    is_replaying.store(true, Ordering::SeqCst);
+
+    assert_eq!(replay(&relay, &cursor), secret[1..]);
+}
+
+#[test]
+#[ignore = "needs nats-server 2.12"]
+fn erased_records_on_a_replica_do_not_shorten_a_resume_by_position() {
+    check_replay_from_replica_with_erased_records(|relay, _| {
+        replay_events_and_notices(relay, &resume_after_param(&["secret"], 0))
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server 2.12"]
+fn erased_records_on_a_replica_do_not_shorten_a_resume_by_cursor() {
+    check_replay_from_replica_with_erased_records(|relay, cursor| {
+        CursorStream::resume(relay, r#"{"session":"secret"}"#, cursor).read_replay().events
+    });
 }

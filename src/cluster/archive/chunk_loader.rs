@@ -377,6 +377,8 @@ impl<'a> ChunkLoader<'a> {
             tokio::task::consume_budget().await;
         }
         reader.close().await;
+        scan.check_against_purges(context.erasures().purged())?;
+
         // No record links to a session's newest, but the catalog remembers it.
         if let Some(newest) = newest.filter(|newest| is_done && next <= end.min(numbering.sequence_of_arrival(*newest)))
             && !is_erased(topic, numbering.sequence_of_arrival(newest))

@@ -5,6 +5,7 @@ use std::sync::Mutex;
 
 use crate::base::mutex::lock;
 use crate::cluster::ClusterContext;
+use crate::cluster::nats::SubjectScan;
 use crate::cluster::record::RecordTopic;
 
 /// The cache is emptied when it has this many sessions.
@@ -47,7 +48,9 @@ impl DroppedSessionEnds {
         let end_sequence = context.catalog().stream_numbering().sequence_of_arrival(searched_until);
 
         let subject = topic.subject(&context.settings.name);
-        let last_sequence = context.stream.find_last_sequence(&subject, end_sequence).await?;
+        let mut scan = SubjectScan::new(&context.stream, &subject, end_sequence);
+        let last_sequence = scan.find_last_sequence().await?;
+        scan.check_against_purges(context.erasures().purged())?;
         let end = SessionEnd { last_sequence, searched_until, chunk_cache_version };
 
         let mut cache = lock(&self.0);

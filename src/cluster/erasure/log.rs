@@ -92,9 +92,9 @@ impl ErasureLog {
         sequences.all(|sequence| self.purged.contains(sequence))
     }
 
-    /// Returns how many records from the sequence number `first` on were erased.
-    pub(in crate::cluster) fn count_purged_from(&self, first: u64) -> u64 {
-        self.purged.count_from(first)
+    /// Returns the sequence numbers of the records whose purge was announced.
+    pub(in crate::cluster) fn purged(&self) -> &SequenceSet {
+        &self.purged
     }
 
     /// Returns whether a topic's record has been erased, even if NATS still has it.

@@ -73,7 +73,7 @@ pub(in crate::cluster) async fn copy_index(
 async fn try_copy(context: &ClusterContext, state: &stream::State) -> Result<IndexCopy, CopyError> {
     // The running relays still know what was lost, or was purged with the NATS tools, after they had read it.
     retry_nats_read(|| erasure::read_ahead(context)).await?;
-    let erased = context.erasures().count_purged_from(state.first_sequence);
+    let erased = context.erasures().purged().count_from(state.first_sequence);
     if state.first_sequence + state.messages + erased <= state.last_sequence {
         return Err("the stream lacks records that no erasure accounts for".into());
     }

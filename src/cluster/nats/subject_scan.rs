@@ -13,12 +13,17 @@ use crate::cluster::sequence_set::SequenceSet;
 
 /// How long a reader waits for an expected record that its NATS server lacks, before it checks that the record exists.
 const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
+/// This many matching replies in a row confirm the end of a subject whose records keep expiring.
+const CONFIRMATIONS_MAX: u32 = 4;
 
 /// The leader's count of a subject's records, with the bounds of its whole stream.
+#[derive(Clone, Copy)]
 struct LeaderCount {
     records: u64,
     first_sequence: u64,
     last_sequence: u64,
+    /// How many records the stream lacks between those bounds.
+    deleted: u64,
 }
 
 /// The progress of a reader that began at the first record of a subject.
@@ -28,11 +33,13 @@ pub(in crate::cluster) struct SubjectScan<'a> {
     /// A sequence number that the stream is known to have reached.
     reached: u64,
     delivered: SequenceSet,
+    /// The reply that ended the scan.
+    confirmation: Option<LeaderCount>,
 }
 
 impl<'a> SubjectScan<'a> {
     pub(in crate::cluster) fn new(stream: &'a NatsStream, subject: &'a str, reached: u64) -> Self {
-        Self { stream, subject, reached, delivered: SequenceSet::default() }
+        Self { stream, subject, reached, delivered: SequenceSet::default(), confirmation: None }
     }
 
     /// Returns the next record, or `None` once `reader` has delivered the records that the leader has. A replica that
@@ -52,11 +59,31 @@ impl<'a> SubjectScan<'a> {
         Ok(next)
     }
 
-    async fn wait_for_late_record(&self, reader: &mut StreamReader) -> Result<Option<StoredRecord>, String> {
+    /// Returns the sequence number of the subject's last record up to `reached`, by reading all its records' headers.
+    ///
+    /// `STREAM.MSG.GET` would need only one request, but its reply can exceed `max_payload` and disconnect a leaf node.
+    pub(in crate::cluster) async fn find_last_sequence(&mut self) -> Result<Option<u64>, String> {
+        let headers =
+            pull::Config { filter_subject: self.subject.to_owned(), headers_only: true, ..pull::Config::default() };
+        let mut reader = self.stream.create_reader(headers).await?;
+
+        let mut last = None;
+        while let Some(stored) = self.next_record(&mut reader).await?
+            && stored.sequence <= self.reached
+        {
+            last = Some(stored.sequence);
+            tokio::task::consume_budget().await;
+        }
+
+        reader.close().await;
+        Ok(last)
+    }
+
+    async fn wait_for_late_record(&mut self, reader: &mut StreamReader) -> Result<Option<StoredRecord>, String> {
         let started = Instant::now();
 
         // The leader is asked repeatedly, because it may discard the records that the replica lacks.
-        while !self.matches_leader().await? {
+        while !self.confirm_end().await? {
             if started.elapsed() >= READ_TIMEOUT {
                 return Err("a NATS replica does not have the same records as the stream's leader".to_owned());
             }
@@ -67,18 +94,53 @@ impl<'a> SubjectScan<'a> {
         Ok(None)
     }
 
-    async fn matches_leader(&self) -> Result<bool, String> {
-        let leader = self.stream.count_records_on_leader(self.subject).await?;
+    /// Asks the leader whether the reader has delivered all records, and remembers a reply that says so.
+    async fn confirm_end(&mut self) -> Result<bool, String> {
+        let mut confirmation: Option<LeaderCount> = None;
+
+        // NATS reads its first sequence number before it counts, so records that expire in between can hide a lag.
+        // If the next reply has the same count, none did.
+        for _ in 0..CONFIRMATIONS_MAX {
+            let leader = self.stream.count_records_on_leader(self.subject).await?;
+            if !self.matches(leader) {
+                return Ok(false);
+            }
+
+            let is_stable = confirmation.is_some_and(|previous| previous.records == leader.records);
+            confirmation = Some(leader);
+            if is_stable || leader.records == 0 || !self.stream.is_replicated() {
+                break;
+            }
+        }
+
+        self.confirmation = confirmation;
+        Ok(true)
+    }
+
+    fn matches(&self, leader: LeaderCount) -> bool {
         // Records that the leader has discarded must not make up for newer ones that the replica lacks.
         let delivered = self.delivered.count_from(leader.first_sequence);
         if !self.stream.is_replicated() {
-            return Ok(delivered >= leader.records);
+            return delivered >= leader.records;
         }
 
         // A deposed leader can answer with an old state.
         let is_current = leader.last_sequence >= self.reached;
         // A replica with more records than the leader has yet to apply a purge, and whatever followed it.
-        Ok(is_current && (leader.records == 0 || delivered == leader.records))
+        is_current && (leader.records == 0 || delivered == leader.records)
+    }
+
+    /// Fails if the scan reached the leader's count only with records that the leader has purged.
+    pub(in crate::cluster) fn check_against_purges(&self, purged: &SequenceSet) -> Result<(), String> {
+        let Some(leader) = self.confirmation.filter(|leader| leader.records > 0) else { return Ok(()) };
+
+        // After an interrupted erasure, the leader still has the records too.
+        if self.delivered.intersects_from(purged, leader.first_sequence)
+            && leader.deleted >= purged.count_from(leader.first_sequence)
+        {
+            return Err("a NATS replica has yet to apply an erasure".to_owned());
+        }
+        Ok(())
     }
 }
 
@@ -106,33 +168,12 @@ impl NatsStream {
         }
 
         reader.release_consumer().await;
-        if self.find_last_sequence(subject, *expected.end()).await? < Some(*expected.start()) {
+        if SubjectScan::new(self, subject, *expected.end()).find_last_sequence().await? < Some(*expected.start()) {
             return Ok(None);
         }
 
         *reader = self.open_reader(*expected.start(), subject.to_owned()).await?;
         reader.next_record().await.map(Some)
-    }
-
-    /// Returns the sequence number of a subject's last record up to `end`, by reading the headers of all its records.
-    ///
-    /// `STREAM.MSG.GET` would need only one request, but its reply can exceed `max_payload` and disconnect a leaf node.
-    pub(in crate::cluster) async fn find_last_sequence(&self, subject: &str, end: u64) -> Result<Option<u64>, String> {
-        let headers =
-            pull::Config { filter_subject: subject.to_owned(), headers_only: true, ..pull::Config::default() };
-        let mut reader = self.create_reader(headers).await?;
-        let mut scan = SubjectScan::new(self, subject, end);
-
-        let mut last = None;
-        while let Some(stored) = scan.next_record(&mut reader).await?
-            && stored.sequence <= end
-        {
-            last = Some(stored.sequence);
-            tokio::task::consume_budget().await;
-        }
-
-        reader.close().await;
-        Ok(last)
     }
 
     async fn count_records_on_leader(&self, subject: &str) -> Result<LeaderCount, String> {
@@ -141,6 +182,7 @@ impl NatsStream {
         let records = subjects.try_next().await.map_err(error_text)?.map_or(0, |(_, count)| count as u64);
 
         let state = &subjects.info.state;
-        Ok(LeaderCount { records, first_sequence: state.first_sequence, last_sequence: state.last_sequence })
+        let deleted = (state.last_sequence + 1).saturating_sub(state.first_sequence + state.messages);
+        Ok(LeaderCount { records, first_sequence: state.first_sequence, last_sequence: state.last_sequence, deleted })
     }
 }
