@@ -64,8 +64,8 @@ mod scale;
 mod session_affinity;
 mod slow_consumers;
 mod slow_uploads;
-#[cfg(target_os = "linux")]
 mod snapshot_capacity;
+#[cfg(target_os = "linux")]
 mod socket_memory;
 #[cfg(feature = "client")]
 mod sockets;
