@@ -83,10 +83,11 @@ impl PositionsFile {
         sessions.advance_all(&saved);
 
         let json = to_json(&sessions.all_positions())?;
-        // A file that was moved and replaced by a link may have left its cursor behind.
-        self.cursor = [&self.path, &self.named_path].into_iter().find_map(|path| self.load_cursor(path, &json));
+        // A file that was moved and replaced by a link may have left its cursor and journal behind.
+        let paths = [&self.path, &self.named_path];
+        self.cursor = paths.into_iter().find_map(|path| self.load_cursor(path, &json));
 
-        if let Some((header, entries)) = positions_journal::read(&self.path)
+        if let Some((header, entries)) = paths.into_iter().find_map(|path| positions_journal::read(path))
             && header.extends == hash(&json)
         {
             let entries: Vec<_> = entries.collect();

@@ -289,6 +289,18 @@ fn a_file_that_is_moved_behind_a_symbolic_link_keeps_the_link_and_its_cursor() {
 }
 
 #[test]
+fn a_file_that_is_moved_behind_a_symbolic_link_after_a_kill_keeps_its_journal() {
+    let aged = AgedPositions::new(200);
+    aged.kill_after_three_events(&[]);
+
+    fs::rename(&aged.path, aged.path.with_file_name("moved.json")).unwrap();
+    symlink("moved.json", &aged.path).unwrap();
+
+    assert_eq!(aged.export(&[]), [""; 0]);
+    assert!(aged.read_file().contains(r#"{"session":"s","epoch":0,"seq":2}"#));
+}
+
+#[test]
 fn a_chain_of_relative_links_to_a_missing_file_is_kept() {
     let aged = AgedPositions::new(0);
     let middle = aged.path.with_file_name("middle");
