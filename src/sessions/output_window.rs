@@ -41,6 +41,11 @@ impl OutputWindow {
         self.bytes_max.saturating_sub(self.bytes.load(Ordering::Relaxed))
     }
 
+    /// Returns the free bytes if the window were a quarter larger. That reserve is for events of moderate size.
+    pub(super) fn free_bytes_with_reserve(&self) -> usize {
+        (self.bytes_max + self.bytes_max / 4).saturating_sub(self.bytes.load(Ordering::Relaxed))
+    }
+
     /// Counts the text of a message that an owner sends. Its receiver must call [`UnwrittenTexts::on_text_received`].
     pub(super) fn on_mail_sent(&self, mail: &SessionMail) {
         let bytes = match mail {

@@ -1,6 +1,7 @@
 //! Large events for many sessions, whose copies together exceed the memory for write queues (contract §3).
 
 use std::slice::from_ref;
+use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
 
@@ -122,6 +123,51 @@ fn stalled_streams_do_not_keep_a_large_event_from_a_reading_one() {
     let event = task_of_size(EVENT_BYTES);
     server.post_from_publisher_session(from_ref(&event));
     streams[SESSIONS - 1].expect_events(from_ref(&event));
+}
+
+/// Returns a relay with streams that never read, so that a large `context.updated` fills the output window for seconds.
+fn start_with_stalled_streams() -> (Server, Vec<Stream>) {
+    let server = Server::start(|options| limit_memory(options.env("AEP_CORES", 1).env("AEP_BUFFER", 10)));
+    let stalled = subscribe_all(&server, &json!({"types": "context.*"}));
+    server.open_session("publisher");
+    (server, stalled)
+}
+
+fn large_update() -> Value {
+    new_event("context.updated", json!("x".repeat(EVENT_BYTES)))
+}
+
+#[test]
+#[ignore = "slow"]
+fn untracked_event_that_expires_while_it_waits_for_a_turn_is_still_sent() {
+    let (server, _stalled) = start_with_stalled_streams();
+    let mut stream = Stream::open_for_new_session(&server, "last");
+    server.subscribe("last", &mut stream, json!({"types": "context.*"}));
+
+    let expires_at = humantime::format_rfc3339_millis(SystemTime::now() + Duration::from_secs(4));
+    let event = with_json_member(large_update(), "expires_at", expires_at.to_string());
+    server.post_expecting_accepted("publisher", from_ref(&event));
+
+    stream.expect_events(&[event]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn worker_gets_the_events_that_left_its_log_while_it_waited_for_a_turn() {
+    let (server, _stalled) = start_with_stalled_streams();
+    let mut stream = Stream::open_for_new_session(&server, "last");
+    server.subscribe("last", &mut stream, json!({"types": ["context.*", "tool.*"]}));
+    server.subscribe("last", &mut stream, at_least_once_subscription());
+
+    let task = task_of_size(10);
+    server.post_expecting_accepted("publisher", from_ref(&task));
+    stream.expect_events(&[task]);
+
+    let mut events = vec![large_update()];
+    events.extend((0..50).map(|_| new_event("tool.call.started", json!({}))));
+    server.post_expecting_accepted("publisher", &events);
+
+    stream.expect_events(&events);
 }
 
 #[test]

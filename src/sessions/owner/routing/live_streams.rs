@@ -82,28 +82,40 @@ pub(crate) fn begin_attempts_of_acked_held_event(session: &mut OpenSession, targ
 
 /// Sends the held events that no longer wait for a commit, as far as the output window allows.
 pub(crate) fn send_committed_held_events(state: &mut OwnerState, at: Moment, of: SessionRef) {
+    let has_waited =
+        state.book.has_output_turn(of) || state.book.get(of).is_some_and(|session| session.awaits_output_turn);
+
     while let Some(session) = state.book.get(of)
-        && let Some((&LoggedDelivery { sequence, is_paced, .. }, copy)) = session.held.first_held_event()
+        && let Some((&LoggedDelivery { sequence, mode, is_paced, .. }, copy)) = session.held.first_held_event()
         && session.deliveries.is_stored(sequence)
     {
         let is_withdrawn = session.held.has_commit_failed(sequence);
         let has_pending = !session.deliveries.is_empty();
+        // A paused stream reads the log, which may have evicted the events that waited for a turn.
+        let needs_live_stream = has_waited && !is_withdrawn && (!mode.is_tracked() || sequence < session.log.first());
+
         match copy.map(|event| event.json().len()) {
             None => state.book.pause_live_streams(of),
             Some(bytes) => {
-                if is_paced && !is_withdrawn && !state.book.admit_live_output(of, bytes) {
+                if (is_paced || has_waited) && !is_withdrawn && !state.book.admit_live_output(of, bytes) {
                     break;
                 }
-                if has_pending {
+                if has_pending && needs_live_stream {
+                    state.book.pause_streams_if_write_queue_full(of, bytes);
+                } else if has_pending {
                     state.book.pause_streams_before_new_event(of, bytes, is_paced);
                 }
             }
         }
+
         let Some((delivery, event)) = state.book.take_held_event(of).filter(|_| !is_withdrawn) else { continue };
         state.spent += cost(&event);
-        // A redriven event is sent although it has expired.
+
+        // A redriven event is sent although it has expired. So is an untracked one that expired while it waited for a
+        // turn, as if it had waited in the write queue, because nothing would report its loss.
+        let is_delayed_by_relay = has_waited && !mode.is_tracked();
         let is_expired = expires_at(&event, at).is_some_and(|deadline| deadline.is_due(at.now));
-        if !is_expired || is_redriven_without_expiry(state, of, &delivery) {
+        if !is_expired || is_delayed_by_relay || is_redriven_without_expiry(state, of, &delivery) {
             send_event_to_live_streams(state, at, of, &event, &delivery);
         }
     }

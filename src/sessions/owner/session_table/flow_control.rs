@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::SessionTable;
 use super::attached_streams::StreamAddress;
-use crate::limits::HEAVY_BYTES;
+use crate::limits::{FRAMING_BYTES, HEAVY_BYTES};
 use crate::sessions::mail::{LogPosition, SessionMail, SessionRef, StreamOrder};
 
 impl SessionTable {
@@ -35,6 +35,17 @@ impl SessionTable {
             return;
         }
         self.pause_streams_if_window_full(of, bytes);
+    }
+
+    /// Lets a session's live streams exceed the window, and pauses them only if their write queues may lack `bytes`.
+    pub(crate) fn pause_streams_if_write_queue_full(&mut self, of: SessionRef, bytes: usize) {
+        let Some(session) = self.sessions.get_mut(of).filter(|session| session.viewers.has_live()) else { return };
+
+        if session.viewers.outstanding_bytes() + bytes + FRAMING_BYTES < self.shared.limits.write_queue_bytes_max {
+            session.viewers.request_drain_confirmation_including(bytes);
+        } else {
+            self.pause_streams_if_window_full(of, bytes);
+        }
     }
 
     /// Pauses a session's live streams if `bytes` more would exceed the window, unless nothing is outstanding. Returns

@@ -69,7 +69,8 @@ impl SessionTable {
             return true;
         }
 
-        if !self.has_sessions_awaiting_turn() && self.has_output_room() {
+        let has_room = !self.has_sessions_awaiting_turn() && self.has_output_room();
+        if has_room || self.fits_in_output_reserve(of, bytes) {
             self.turns.reserved_bytes += bytes;
             return true;
         }
@@ -80,6 +81,16 @@ impl SessionTable {
             self.turns.waiting.push_back((of, bytes));
         }
         false
+    }
+
+    /// Returns whether an event may pass the waiting sessions, so that slow readers of a huge event do not stall the
+    /// ordinary tasks of unrelated sessions.
+    fn fits_in_output_reserve(&self, of: SessionRef, bytes: usize) -> bool {
+        let reserved_bytes = self.turns.reserved_bytes * self.shared.owners.cores();
+
+        bytes <= TURN_BYTES
+            && self.get(of).is_some_and(|session| !session.awaits_output_turn)
+            && reserved_bytes < self.shared.output_window.free_bytes_with_reserve()
     }
 
     /// Moves a waiting session ahead of those whose events cannot be lost.
@@ -103,7 +114,13 @@ impl SessionTable {
 
     /// Removes the first waiting session if the window has room. Returns it with the size of its turn.
     pub(crate) fn take_session_for_output_turn(&mut self) -> Option<(SessionRef, usize)> {
-        if !self.has_sessions_awaiting_turn() || !self.has_output_room() {
+        if !self.has_sessions_awaiting_turn() {
+            return None;
+        }
+
+        // A full owner takes no acks or progress while its leases run out, so it must not wait for slow streams.
+        let is_full = self.held.bytes() >= self.paced_held_bytes_max();
+        if !is_full && !self.has_output_room() {
             return None;
         }
 
