@@ -25,12 +25,9 @@ impl SequenceSet {
         self.0.range(first / 64..).map(count).sum()
     }
 
-    /// Returns whether both sets have a number that is `first` or higher.
-    pub(super) fn intersects_from(&self, other: &Self, first: u64) -> bool {
-        self.0.range(first / 64..).any(|(block, bits)| {
-            let shared = bits & other.0.get(block).unwrap_or(&0);
-            shared >> first.saturating_sub(block * 64) != 0
-        })
+    /// Returns the highest number, or 0 if the set is empty.
+    pub(super) fn last(&self) -> u64 {
+        self.0.iter().rev().find_map(|(block, bits)| Some(block * 64 + u64::from(bits.checked_ilog2()?))).unwrap_or(0)
     }
 
     /// Frees the blocks that hold only numbers below `first`.

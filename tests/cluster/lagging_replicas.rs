@@ -346,3 +346,23 @@ fn erased_records_on_a_replica_do_not_shorten_a_resume_by_cursor() {
         CursorStream::resume(relay, r#"{"session":"secret"}"#, cursor).read_replay().events
     });
 }
+
+#[test]
+#[ignore = "needs nats-server 2.12"]
+fn a_dropped_session_replays_after_an_erasure_whose_purge_was_lost() {
+    let (servers, _routes) = Nats::start_cluster();
+    let [lost, other] = ["secret", "unused"].map(|session| format!(r#""filter":"{}""#, session_subject(session)));
+    let link = NatsProxy::editing_lines(servers[0].address(), move |line| line.replace(&lost, &other));
+    let relay = start_clustered_relay(&link.url(), &[SMALL_INDEX, ("AEP_CLUSTER_WAIT", "on")]);
+    wait_until("the relay is ready", || is_ready(&relay));
+
+    // The purge removes the other session, so the leader's counts look as if it had purged this one.
+    let secret = events("secret", 0..2);
+    relay.publish(&secret[..1]);
+    relay.publish(&events("unused", 0..1));
+    crate::erasure::erase(&relay);
+    relay.publish(&secret[1..]);
+    drop_indexed_sessions(&relay, "other");
+
+    assert_eq!(replay_events_and_notices(&relay, &resume_after_param(&["secret"], 0)), secret[1..]);
+}

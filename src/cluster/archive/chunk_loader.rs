@@ -377,7 +377,10 @@ impl<'a> ChunkLoader<'a> {
             tokio::task::consume_budget().await;
         }
         reader.close().await;
-        scan.check_against_purges(context.erasures().purged())?;
+        if let Some(topic) = topic {
+            let erased_at = context.erasures().erased_at(topic);
+            scan.check_against_erasure(topic, erased_at).await?;
+        }
 
         // No record links to a session's newest, but the catalog remembers it.
         if let Some(newest) = newest.filter(|newest| is_done && next <= end.min(numbering.sequence_of_arrival(*newest)))

@@ -50,7 +50,9 @@ impl DroppedSessionEnds {
         let subject = topic.subject(&context.settings.name);
         let mut scan = SubjectScan::new(&context.stream, &subject, end_sequence);
         let last_sequence = scan.find_last_sequence().await?;
-        scan.check_against_purges(context.erasures().purged())?;
+        let erased_at = context.erasures().erased_at(topic);
+        scan.check_against_erasure(topic, erased_at).await?;
+
         let end = SessionEnd { last_sequence, searched_until, chunk_cache_version };
 
         let mut cache = lock(&self.0);

@@ -97,9 +97,14 @@ impl ErasureLog {
         &self.purged
     }
 
+    /// Returns the sequence number of a topic's latest erasure, or 0.
+    pub(in crate::cluster) fn erased_at(&self, topic: RecordTopic) -> u64 {
+        self.forgotten.get(&topic).copied().unwrap_or(0)
+    }
+
     /// Returns whether a topic's record has been erased, even if NATS still has it.
     pub(in crate::cluster) fn is_forgotten(&self, topic: Option<RecordTopic>, sequence: u64) -> bool {
-        topic.and_then(|topic| self.forgotten.get(&topic)).is_some_and(|until| sequence < *until)
+        topic.is_some_and(|topic| sequence < self.erased_at(topic))
     }
 
     /// Frees what concerns only the records before the sequence number `first`.

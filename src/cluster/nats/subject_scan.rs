@@ -3,17 +3,18 @@
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
-use async_nats::jetstream::consumer::pull;
+use async_nats::jetstream::consumer::{DeliverPolicy, pull};
 use futures_util::TryStreamExt;
 use tokio::time::timeout;
 
 use super::reader::{READ_TIMEOUT, StoredRecord, StreamReader};
 use super::{NatsStream, error_text};
+use crate::cluster::record::RecordTopic;
 use crate::cluster::sequence_set::SequenceSet;
 
 /// How long a reader waits for an expected record that its NATS server lacks, before it checks that the record exists.
 const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
-/// This many matching replies in a row confirm the end of a subject whose records keep expiring.
+/// How often in a row the leader is asked while a subject's records keep expiring. The scan then waits and asks again.
 const CONFIRMATIONS_MAX: u32 = 4;
 
 /// The leader's count of a subject's records, with the bounds of its whole stream.
@@ -96,7 +97,7 @@ impl<'a> SubjectScan<'a> {
 
     /// Asks the leader whether the reader has delivered all records, and remembers a reply that says so.
     async fn confirm_end(&mut self) -> Result<bool, String> {
-        let mut confirmation: Option<LeaderCount> = None;
+        let mut previous_records = None;
 
         // NATS reads its first sequence number before it counts, so records that expire in between can hide a lag.
         // If the next reply has the same count, none did.
@@ -106,15 +107,14 @@ impl<'a> SubjectScan<'a> {
                 return Ok(false);
             }
 
-            let is_stable = confirmation.is_some_and(|previous| previous.records == leader.records);
-            confirmation = Some(leader);
+            let is_stable = previous_records.replace(leader.records) == Some(leader.records);
             if is_stable || leader.records == 0 || !self.stream.is_replicated() {
-                break;
+                self.confirmation = Some(leader);
+                return Ok(true);
             }
         }
 
-        self.confirmation = confirmation;
-        Ok(true)
+        Ok(false)
     }
 
     fn matches(&self, leader: LeaderCount) -> bool {
@@ -130,17 +130,42 @@ impl<'a> SubjectScan<'a> {
         is_current && (leader.records == 0 || delivered == leader.records)
     }
 
-    /// Fails if the scan reached the leader's count only with records that the leader has purged.
-    pub(in crate::cluster) fn check_against_purges(&self, purged: &SequenceSet) -> Result<(), String> {
-        let Some(leader) = self.confirmation.filter(|leader| leader.records > 0) else { return Ok(()) };
+    /// Fails if the scan reached the leader's count only because its replica has yet to apply an erasure. `erased_at`
+    /// is the sequence number of the latest erasure of the subject's `topic`, or 0.
+    pub(in crate::cluster) async fn check_against_erasure(
+        &self,
+        topic: RecordTopic,
+        erased_at: u64,
+    ) -> Result<(), String> {
+        let Some(leader) = self.confirmation else { return Ok(()) };
 
-        // After an interrupted erasure, the leader still has the records too.
-        if self.delivered.intersects_from(purged, leader.first_sequence)
-            && leader.deleted >= purged.count_from(leader.first_sequence)
-        {
-            return Err("a NATS replica has yet to apply an erasure".to_owned());
+        let has_counted_erased =
+            self.delivered.count_from(leader.first_sequence) > self.delivered.count_from(erased_at);
+        let may_be_purged = leader.deleted > 0 && leader.records > 0;
+        let start_sequence = self.delivered.last().max(erased_at) + 1;
+        if !(self.stream.is_replicated() && has_counted_erased && may_be_purged) || start_sequence > self.reached {
+            return Ok(());
         }
-        Ok(())
+
+        // After an interrupted erasure, the leader has those records too, so counts cannot decide. A reader of all
+        // subjects can, because it sees whether its replica has got as far as `reached`.
+        let deliver_policy = DeliverPolicy::ByStartSequence { start_sequence };
+        let headers = pull::Config { deliver_policy, headers_only: true, ..pull::Config::default() };
+        let mut reader = self.stream.create_reader(headers).await?;
+
+        let result = loop {
+            let stored = reader.next_record().await?;
+            if stored.topic == Some(topic) && (start_sequence..=self.reached).contains(&stored.sequence) {
+                break Err("a NATS replica has yet to apply an erasure".to_owned());
+            }
+            if stored.sequence >= self.reached {
+                break Ok(());
+            }
+            tokio::task::consume_budget().await;
+        };
+
+        reader.close().await;
+        result
     }
 }
 
