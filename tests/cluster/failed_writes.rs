@@ -1,7 +1,6 @@
 //! A publisher's later events do not overtake those that NATS has failed to store.
 
-use crate::nats::{Nats, NatsProxy, TOKEN, start_clustered_relay};
-use crate::nats_restrictions::set_stream_config_value;
+use crate::nats::{Nats, NatsProxy, TOKEN, set_stream_config_value, start_clustered_relay};
 use crate::support::{Http, Relay, Ws, request_bytes, wait_until};
 use crate::{events, is_ready, large_events, replay_events_and_notices};
 

@@ -154,7 +154,7 @@ impl Nats {
 
     /// Gives the stream three replicas, and waits until they are up to date.
     pub fn grow_to_three_replicas(&self) {
-        crate::nats_restrictions::set_stream_config_value(self, "num_replicas", 3);
+        set_stream_config_value(self, "num_replicas", 3);
 
         // NATS may leave a request unanswered until the replicas have a leader.
         wait_until("the new replicas are up to date", || {
@@ -314,4 +314,10 @@ fn forward_edited_lines(pipe: Pipe, edit: impl Fn(&str) -> String) -> std::io::R
         unsent.drain(..start);
         writer.write_all(&edited)
     })
+}
+
+pub fn set_stream_config_value(nats: &Nats, member: &str, value: u64) {
+    let mut config = nats.request_json("$JS.API.STREAM.INFO.AEP_aep", "")["config"].take();
+    config[member] = value.into();
+    nats.request_json("$JS.API.STREAM.UPDATE.AEP_aep", &config.to_string());
 }

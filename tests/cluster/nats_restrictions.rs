@@ -3,11 +3,12 @@
 use std::net::TcpListener;
 use std::process::Command;
 
-use serde_json::json;
-
 use crate::deployment::manual_code_block;
 use crate::failures::expect_startup_failure;
-use crate::nats::{JETSTREAM, Nats, NatsProxy, ServerSandbox, TOKEN, set_cluster_options, start_clustered_relay};
+use crate::nats::{
+    JETSTREAM, Nats, NatsProxy, ServerSandbox, TOKEN, set_cluster_options, set_stream_config_value,
+    start_clustered_relay,
+};
 use crate::restarts::{SMALL_BUFFERS, publish_session_and_evict_it};
 use crate::support::program::expect_success;
 use crate::support::{Options, Relay, Sse, Ws, command_event, event, opcode, require, wait_until};
@@ -19,12 +20,6 @@ pub(crate) fn nats_account_config(jetstream: &str, limits: &str) -> String {
         "accounts {{ A {{ jetstream: {jetstream}, limits {{ {limits} }}, users: [{{ user: u, password: p }}] }} }}\n\
          no_auth_user: u"
     )
-}
-
-pub(crate) fn set_stream_config_value(nats: &Nats, member: &str, value: u64) {
-    let mut config = nats.request_json("$JS.API.STREAM.INFO.AEP_aep", "")["config"].take();
-    config[member] = json!(value);
-    nats.request_json("$JS.API.STREAM.UPDATE.AEP_aep", &config.to_string());
 }
 
 #[test]

@@ -7,8 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
 use crate::cursors::client::{CursorStream, expected_replay};
-use crate::nats::{JETSTREAM, Nats};
-use crate::nats_restrictions::set_stream_config_value;
+use crate::nats::{JETSTREAM, Nats, set_stream_config_value};
 use crate::support::wait_until;
 use crate::{events, is_ready};
 
