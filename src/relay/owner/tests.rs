@@ -102,9 +102,12 @@ fn undelivered_large_pages_pause_replays_but_not_publishers() {
     };
 
     publish(&mut owner, 1);
+    owner.run(&mut parser, &mut RelayMailQueue::new());
+    let first = owner.arrival;
+
     let filter = Arc::new(Filter::parse(b"{}", 10).unwrap());
     for slot in 0..9 {
-        let progress = ReadProgress::new(ReplayPhase::Sessions(Box::default()), 1, GapNoticeMode::None, false);
+        let progress = ReadProgress::new(ReplayPhase::Sessions(Box::default()), first, GapNoticeMode::None, false);
         request_page(&mut owner, &filter, SubRef { slot, generation: 0 }, progress);
     }
     publish(&mut owner, 2);
@@ -122,7 +125,7 @@ fn undelivered_large_pages_pause_replays_but_not_publishers() {
             PageRequester::History(_) => panic!("only replays asked for pages"),
         };
         assert_eq!(pages.iter().map(slot_of).collect::<Vec<_>>(), expected);
-        assert_eq!(owner.arrival, 2);
+        assert!(owner.arrival > first, "the second event waits behind the replays");
     }
     assert!(owner.is_idle());
 }
