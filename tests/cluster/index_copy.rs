@@ -197,9 +197,10 @@ fn a_passing_error_at_any_step_of_a_start_keeps_a_question_that_only_the_copy_ha
 
     let faults = [
         // The refill, and before it the check of the copy's last record and the read of the erasures.
-        ("CONSUMER.MSG.NEXT", 1..2),
+        // A reader fails after five refused pulls.
+        ("CONSUMER.MSG.NEXT", 1..6),
         ("CONSUMER.CREATE", 2..3),
-        ("CONSUMER.MSG.NEXT", 0..4),
+        ("CONSUMER.MSG.NEXT", 0..20),
         ("CONSUMER.CREATE", 0..4),
         // The first request after the stream was opened.
         ("STREAM.INFO", 1..4),

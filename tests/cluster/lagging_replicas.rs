@@ -366,3 +366,19 @@ fn a_dropped_session_replays_after_an_erasure_whose_purge_was_lost() {
 
     assert_eq!(replay_events_and_notices(&relay, &resume_after_param(&["secret"], 0)), secret[1..]);
 }
+
+#[test]
+#[ignore = "needs nats-server"]
+fn an_erasure_succeeds_if_no_server_takes_the_first_pull_of_a_reader() {
+    let nats = Nats::start();
+    let link = NatsProxy::editing_lines(nats.address(), |line| {
+        // The reply subject ends with the number of the reader's pull.
+        let is_first_pull = line.contains("CONSUMER.MSG.NEXT") && line.contains(".1 ");
+        if is_first_pull { line.replace("$JS", "unserved") } else { line.to_owned() }
+    });
+    let relay = start_clustered_relay(&link.url(), &[]);
+    wait_until("the relay is ready", || is_ready(&relay));
+
+    relay.publish(&events("secret", 0..1));
+    crate::erasure::erase(&relay);
+}

@@ -105,7 +105,7 @@ async fn try_copy(context: &ClusterContext, state: &stream::State) -> Result<Ind
     Ok(IndexCopy { sequence, time_ms, catalog, issuers, questions })
 }
 
-/// Repeats a read that fails. Even healthy servers refuse a pull if they have yet to learn of its new consumer.
+/// Repeats a read that fails, because a passing error must not cost the questions that only the copy has.
 async fn retry_nats_read<T, F: Future<Output = Result<T, String>>>(read: impl Fn() -> F) -> Result<T, String> {
     let started = Instant::now();
     let mut logged = String::new();

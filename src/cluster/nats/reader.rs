@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use serde::Serialize;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{NatsStream, REQUEST_TIMEOUT, error_text};
 use crate::cluster::record::RecordTopic;
@@ -24,6 +24,9 @@ const PULL_BYTES: usize = 3 << 20;
 /// Records per pull if the server limits their number. Such pulls have no byte limit, so this limits the memory.
 const COUNTED_PULL_RECORDS_MAX: usize = 16;
 const PULL_EXPIRY_NANOS: u64 = 30_000_000_000;
+/// How often a new consumer's first pull is sent while no server takes it, and the time between those attempts.
+const FIRST_PULL_ATTEMPTS: u64 = 5;
+const FIRST_PULL_DELAY: Duration = Duration::from_millis(150);
 
 /// A message in the stream.
 pub(in crate::cluster) struct StoredRecord {
@@ -185,8 +188,25 @@ impl StreamReader {
                 }
                 return Ok(message);
             };
-            next_pull = self.pull_after_status(status, &message)?;
+
+            if self.is_pull_ahead_of_consumer(status, &message) {
+                // A caller that stops waiting now must find that no pull is outstanding.
+                self.outstanding = PullRequest::for_records(0);
+                sleep(FIRST_PULL_DELAY).await;
+                next_pull = Some(self.regular_pull);
+            } else {
+                next_pull = self.pull_after_status(status, &message)?;
+            }
         }
+    }
+
+    /// Returns whether a status may only mean that the relay's server has yet to learn where the new consumer is.
+    /// Clustered servers can confirm a consumer before that, and offer nothing else to wait for.
+    fn is_pull_ahead_of_consumer(&self, status: StatusCode, message: &Message) -> bool {
+        status == StatusCode::NO_RESPONDERS
+            && self.delivered == 0
+            && self.pulls < FIRST_PULL_ATTEMPTS
+            && *message.subject == self.status_subject()
     }
 
     /// Returns the pull that must follow one that NATS has ended, unless that one was already replaced.
