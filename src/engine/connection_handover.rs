@@ -8,8 +8,8 @@ use crate::engine::connection::Connection;
 use crate::engine::connections::log::ConnectionRecord;
 use crate::engine::service::{ConnName, MovedState};
 
-/// The most open connections that have been moved with the same key. Further ones stay on the core that accepted them,
-/// so that a popular session's clients are served by all cores.
+/// The most open connections that have been moved with the same key. Further moves are refused, so that a popular
+/// session's clients are not all served by its owner.
 const MOVED_PER_KEY_MAX: u8 = 4;
 
 /// A connection for another core. It already counts towards that core's load and the connection limit.
@@ -42,15 +42,16 @@ impl MovedConnectionCounts {
         Self((0..keys).map(|_| AtomicU8::new(0)).collect())
     }
 
-    /// Counts one more connection for `key`. Returns false if the key is at its limit.
-    pub(super) fn try_increment(&self, key: u16) -> bool {
+    /// Counts one more connection for `key`. Returns false if the key is at its limit. Moves without a key have none.
+    pub(super) fn try_increment(&self, key: Option<u16>) -> bool {
+        let Some(key) = key else { return true };
         let add = |count| (count < MOVED_PER_KEY_MAX).then_some(count + 1);
         let count = self.0.get(usize::from(key));
         count.is_some_and(|count| count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok())
     }
 
-    pub(super) fn decrement(&self, key: u16) {
-        if let Some(count) = self.0.get(usize::from(key)) {
+    pub(super) fn decrement(&self, key: Option<u16>) {
+        if let Some(count) = key.and_then(|key| self.0.get(usize::from(key))) {
             count.fetch_sub(1, Ordering::Relaxed);
         }
     }

@@ -18,6 +18,7 @@
 pub(crate) mod archive;
 pub mod buffer;
 pub mod capture;
+mod class_placement;
 mod command_access;
 mod compat;
 pub(crate) mod cursor;
@@ -70,6 +71,7 @@ use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 use crate::wire::websocket::close::CloseCode;
 
+use crate::relay::class_placement::ClassSlot;
 use crate::relay::endpoints::ActivityEndpoint;
 use crate::relay::event::Parser;
 use crate::relay::frames::discovery::{self, AdvertisedStore};
@@ -113,6 +115,8 @@ pub struct Relay {
     /// Reads buffered events. It is always lenient, because they may predate a switch to strict validation.
     replay_parser: Parser,
     affinity: Affinity,
+    /// The consumers that count towards the placement of their class.
+    class_slots: ConnMap<ClassSlot>,
     ingest: Ingest,
     /// The response to a POST of one event.
     accepted_one: Response,
@@ -167,6 +171,7 @@ impl Relay {
             parser: Parser::with_strictness(shared.fingerprinter.clone(), shared.limits.strict_validation),
             replay_parser: Parser::lenient(shared.fingerprinter.clone()),
             affinity: Affinity::new(core, shared.owners.cores() > 1),
+            class_slots: ConnMap::default(),
             ingest: Ingest::new(core, shared.owners.cores()),
             accepted_one: ingest::accepted_response(1),
             allowances: PublishAllowances::new(shared.limits.allowance_bytes()),
@@ -275,17 +280,12 @@ impl Relay {
                     request,
                     principal,
                 ) {
-                    Ok(spec)
-                        if self.affinity.move_to_owner_core(
-                            out.outbox(),
-                            conn,
-                            self.home_core_for_subscription(&spec),
-                            None,
-                        ) =>
-                    {
-                        Verdict::Defer
-                    }
                     Ok(spec) => {
+                        if self.move_subscriber(out.outbox(), conn, &spec, None) {
+                            return Verdict::Defer;
+                        }
+
+                        self.count_subscriber_on_this_core(conn);
                         self.fanout
                             .add_consumer(conn, Binding::Stream(StreamFraming::for_version(request.head.version)));
                         self.subscribe(out.outbox(), conn, spec);
@@ -568,6 +568,7 @@ impl Protocol for Relay {
         self.announce_disconnect(conn);
         self.clients.on_closed(conn);
         self.windows.remove(conn);
+        self.class_slots.remove(conn);
         self.posted_commands.remove_connection(conn);
         self.release_operator_slot(conn);
         if self.throttled.remove(&conn).is_some() {
@@ -679,6 +680,7 @@ impl Relay {
             "subscriptions or claims are still counted after all clients left"
         );
         assert!(self.clients.all().is_empty() && self.parked.is_empty(), "connections remain after all clients left");
+        assert!(self.shared.counts.class_placement.is_empty(), "class members remain after all clients left");
         self.windows.check_empty();
         self.owner.check_empty();
         self.fanout.check_empty();

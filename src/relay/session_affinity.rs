@@ -1,19 +1,22 @@
-//! Moves a connection that uses one session to the core that owns that session (`AEP_SESSION_AFFINITY`).
+//! Moves connections that handle the same events to the same core (`AEP_SESSION_AFFINITY`).
 //!
 //! An event otherwise wakes the publisher's core, the owner, the consumer's core and the publisher's core again. Unless
 //! the relay is busy enough to batch events, those wakeups cost more than all other work.
+//!
+//! A connection that uses one session moves to that session's owner, but the engine limits the moves per session. Any
+//! other consumer joins those with the same filter (`class_placement.rs`).
 //!
 //! A connection moves before its input is handled, and only while no other core knows of it:
 //!
 //! | Client | Moves before |
 //! |---|---|
-//! | An SSE stream whose filter names one session | its request |
-//! | A WebSocket | its first event, or its first subscription if that names one session |
+//! | A live SSE stream | its request |
+//! | A WebSocket | its first event, or its first subscription |
 //! | A WebSocket that gets back the claim on one session | its hello |
 //! | An HTTP publisher | the POST that follows its first POST of a single event |
 //!
-//! The engine limits the moves per session, and refuses any that is unsafe. A cluster moves nothing, because its events
-//! pass through the cluster thread anyway.
+//! The engine refuses any move that is unsafe. A cluster moves nothing, because its events pass through the cluster
+//! thread anyway.
 
 use std::sync::Arc;
 
@@ -23,10 +26,17 @@ use crate::protocol::moment::unix_millis;
 use crate::protocol::principal::Principal;
 use crate::protocol::transport_binding::Binding;
 use crate::relay::Relay;
+use crate::relay::class_placement::ClassSlot;
 use crate::relay::fanout::consumers::SubscriptionSpec;
 use crate::relay::websocket::hello::{Hello, WebSocketClient};
 
-/// The relay's state for a WebSocket that is on its way to another core.
+/// The relay's state for a connection that is on its way to another core.
+struct MovedClient {
+    class_slot: Option<ClassSlot>,
+    /// `None` for an HTTP request, which is checked again on the other core.
+    websocket: Option<MovedWebSocketClient>,
+}
+
 struct MovedWebSocketClient {
     client: WebSocketClient,
     principal: Option<Arc<Principal>>,
@@ -59,9 +69,58 @@ impl Affinity {
 }
 
 impl Relay {
-    /// Returns the home of a live subscription that can match only one session.
-    pub(super) fn home_core_for_subscription(&self, spec: &SubscriptionSpec) -> Option<SessionHome> {
-        let mut names = spec.filter.named_sessions().filter(|_| spec.live && self.affinity.is_enabled)?;
+    /// Moves a connection before its first subscription. If this returns true, the input must be left unhandled.
+    pub(super) fn move_subscriber(
+        &mut self,
+        out: &mut dyn Outbox,
+        conn: ConnId,
+        spec: &SubscriptionSpec,
+        message: Option<&[u8]>,
+    ) -> bool {
+        let is_placed = self.class_slots.get(conn).is_some();
+        if !self.affinity.is_enabled || !spec.live || is_placed {
+            return false;
+        }
+
+        let home = self.home_core_for_subscription(spec);
+        if home.is_some_and(|home| home.core == self.core) {
+            return false;
+        }
+
+        self.affinity.move_to_owner_core(out, conn, home, message) || self.move_to_class_core(out, conn, spec, message)
+    }
+
+    /// Reserves a consumer's slot in its class. Returns whether the consumer moves to that slot's core.
+    fn move_to_class_core(
+        &mut self,
+        out: &mut dyn Outbox,
+        conn: ConnId,
+        spec: &SubscriptionSpec,
+        message: Option<&[u8]>,
+    ) -> bool {
+        // Emitters stay spread over the cores, which parse their events.
+        let hello = self.clients.get(conn).and_then(|client| client.hello.as_ref());
+        if hello.is_some_and(|hello| hello.role.is_emitter()) {
+            return false;
+        }
+
+        let slot = self.shared.counts.class_placement.reserve_slot(&spec.filter, self.core);
+        let core = slot.core();
+        self.class_slots.insert(conn, slot);
+
+        core != self.core && out.move_connection_without_limit(conn, core, message)
+    }
+
+    /// Corrects the slot of a consumer that subscribes here because the engine has refused or cancelled its move.
+    pub(super) fn count_subscriber_on_this_core(&mut self, conn: ConnId) {
+        if let Some(slot) = self.class_slots.get_mut(conn) {
+            slot.set_core(self.core);
+        }
+    }
+
+    /// Returns the home of a subscription that can match only one session.
+    fn home_core_for_subscription(&self, spec: &SubscriptionSpec) -> Option<SessionHome> {
+        let mut names = spec.filter.named_sessions()?;
         let first = names.next()?;
         names.all(|name| name == first).then(|| self.shared.owners.owner_and_short_key(&**first))
     }
@@ -76,19 +135,26 @@ impl Relay {
     pub(super) fn detach_connection(&mut self, out: &mut dyn Outbox, conn: ConnId) -> MovedState {
         let principal = self.principals.remove(conn);
         self.posted_commands.remove_connection(conn);
-        // An HTTP request is checked again on the other core, so it takes nothing along.
-        let Some(client) = self.clients.remove_for_migration(conn) else { return Box::new(()) };
+        let class_slot = self.class_slots.remove(conn);
+        let Some(client) = self.clients.remove_for_migration(conn) else {
+            return Box::new(MovedClient { class_slot, websocket: None });
+        };
+
         self.fanout.remove_consumer(out, &mut self.sent, conn);
         if let Some(tag) = client.hello.as_ref().and_then(|hello| hello.client_tag()) {
             self.shared.counts.lapsed_claims.record_disconnect(tag, (self.core, conn));
         }
-        Box::new(MovedWebSocketClient { client, principal })
+        Box::new(MovedClient { class_slot, websocket: Some(MovedWebSocketClient { client, principal }) })
     }
 
     /// Takes over a connection from another core.
     pub(super) fn adopt_connection(&mut self, out: &dyn Outbox, conn: ConnId, state: MovedState) {
-        let Ok(moved) = state.downcast::<MovedWebSocketClient>() else { return };
-        let MovedWebSocketClient { client, principal } = *moved;
+        let Ok(moved) = state.downcast::<MovedClient>() else { return };
+        if let Some(slot) = moved.class_slot {
+            self.class_slots.insert(conn, slot);
+        }
+
+        let Some(MovedWebSocketClient { client, principal }) = moved.websocket else { return };
         if let Some(principal) = principal {
             self.principals.insert(conn, principal);
         }

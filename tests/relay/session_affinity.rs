@@ -1,8 +1,9 @@
-//! A connection that uses one session moves to the core that owns that session.
+//! A connection that uses one session moves to the core that owns that session, and consumers with the same filter
+//! share a core.
 //!
 //! Sessions get random owners, so each test uses enough of them that some connections must move.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
 use crate::support::command_routing::{expect_routed, fetch_roster};
@@ -26,10 +27,22 @@ fn session_filter(session: &str) -> String {
 /// Returns the core of every open connection.
 fn connection_cores(relay: &Relay) -> Vec<String> {
     let mut admin = Http::connect_to(relay.admin_address());
-    admin.send("GET /connections HTTP/1.1\r\nHost: localhost\r\n\r\n");
+    admin.send("GET /connections?limit=1000 HTTP/1.1\r\nHost: localhost\r\n\r\n");
     let list = admin.read_response().json();
     let ids = list["connections"].as_array().unwrap().iter().map(|connection| connection["id"].as_str().unwrap());
     ids.map(|id| id.split('-').next().unwrap().to_owned()).collect()
+}
+
+/// Returns the number of connections on each core that has some, in ascending order.
+fn group_sizes(relay: &Relay) -> Vec<usize> {
+    let mut by_core = BTreeMap::<_, usize>::new();
+    for core in connection_cores(relay) {
+        *by_core.entry(core).or_default() += 1;
+    }
+
+    let mut sizes: Vec<_> = by_core.into_values().collect();
+    sizes.sort_unstable();
+    sizes
 }
 
 fn moved_connection_count(relay: &Relay) -> u64 {
@@ -150,15 +163,72 @@ fn an_event_is_published_although_its_connection_is_reset_before_it_can_move() {
 fn the_consumers_of_a_popular_session_spread_over_all_cores() {
     let relay = start_four_core_relay(|_| {});
     let mut streams: Vec<_> =
-        (0..60).map(|_| Sse::subscribe(&relay, &[("filter", &session_filter("popular"))])).collect();
+        (0..160).map(|_| Sse::subscribe(&relay, &[("filter", &session_filter("popular"))])).collect();
     let placed = connection_cores(&relay);
     for core in ["0", "1", "2", "3"] {
-        assert!(placed.iter().filter(|other| *other == core).count() >= 5, "{placed:?}");
+        assert!(placed.iter().filter(|other| *other == core).count() >= 20, "{placed:?}");
     }
-    assert_eq!(moved_connection_count(&relay), 4);
+    assert!(moved_connection_count(&relay) <= 4 + 4 * 32);
     let events = numbered_events("popular", 1..=3);
     relay.publish(&events);
     streams.iter_mut().for_each(|stream| stream.expect_events(&events));
+}
+
+#[test]
+fn dashboards_fill_one_core_before_they_take_the_next() {
+    let relay = start_four_core_relay(|_| {});
+    for (filter, first_seq) in [("{}", 1), (r#"{"session":["a","b"]}"#, 4), ("{}", 7)] {
+        wait_until("the previous connections are closed", || connection_cores(&relay).is_empty());
+        let mut streams: Vec<_> = (0..25).map(|_| Sse::subscribe(&relay, &[("filter", filter)])).collect();
+        let mut sockets: Vec<_> = (0..25).map(|_| Ws::connect_consumer(&relay, filter)).collect();
+        assert_eq!(group_sizes(&relay), [18, 32], "{filter}");
+
+        let events = numbered_events("a", first_seq..=first_seq + 2);
+        relay.publish(&events);
+        streams.iter_mut().for_each(|stream| stream.expect_events(&events));
+        sockets.iter_mut().for_each(|socket| socket.expect_messages(&events));
+    }
+}
+
+#[test]
+fn dashboards_that_replay_a_history_at_the_same_time_share_cores_and_miss_nothing() {
+    let directory = scratch_path("dashboards");
+    let relay =
+        start_four_core_relay(|options| _ = options.env("AEP_HISTORY", 1).env("AEP_DATA_DIR", directory.display()));
+    let events = numbered_events("a", 1..=6);
+    relay.publish(&events[..3]);
+
+    // The watch page sends these two messages without waiting for a reply.
+    let opening = encode_frames(&[&hello_message("consumer"), r#"{"type":"subscribe","id":"s","cursor":"start"}"#]);
+    let mut dashboards: Vec<_> = (0..70).map(|_| Ws::connect(&relay)).collect();
+    dashboards.iter_mut().for_each(|dashboard| dashboard.send(&opening));
+    relay.publish(&events[3..]);
+
+    for dashboard in &mut dashboards {
+        let seqs = std::iter::repeat_with(|| dashboard.read_json()).filter_map(|message| message["seq"].as_u64());
+        assert_eq!(seqs.take(6).collect::<Vec<_>>(), [1, 2, 3, 4, 5, 6]);
+    }
+    wait_until("the publishers have left", || connection_cores(&relay).len() == 70);
+    assert_eq!(group_sizes(&relay), [6, 32, 32]);
+
+    drop(relay);
+    fs::remove_dir_all(directory).unwrap();
+}
+
+#[test]
+fn consumers_with_different_filters_and_subscribing_emitters_stay_on_their_cores() {
+    let relay = start_four_core_relay(|_| {});
+    let mut clients = Vec::new();
+    for user in 0..25 {
+        clients.push(Ws::connect_consumer(&relay, &format!(r#"{{"agent":"{user}"}}"#)));
+
+        let mut bridge = Ws::connect_with_role(&relay, "both", &format!("bridge-{user}"));
+        bridge.send_text(r#"{"type":"subscribe","id":"s"}"#);
+        assert_eq!(bridge.read_json()["type"], "subscribed");
+        clients.push(bridge);
+    }
+
+    assert_eq!(moved_connection_count(&relay), 0);
 }
 
 #[test]
@@ -213,6 +283,7 @@ fn no_connection_changes_core_until_a_reload_turns_session_affinity_on() {
     let relay = start_four_core_relay(|options| _ = options.env("AEP_CONFIG", file.display()));
     let subscribe = |session: String| Sse::subscribe(&relay, &[("filter", &session_filter(&session))]);
     let _before: Vec<_> = session_names().map(subscribe).collect();
+    let _dashboards: Vec<_> = (0..20).map(|_| Sse::subscribe(&relay, &[])).collect();
     assert_eq!(moved_connection_count(&relay), 0);
 
     fs::write(&file, "session-affinity = true").unwrap();

@@ -74,10 +74,10 @@ pub(in crate::engine) struct Connection {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::engine) enum MoveState {
     Unmoved,
-    /// The connection is about to move, and holds unhandled input. It counts towards the limit of this key.
-    Requested(u16),
+    /// The connection is about to move, and holds unhandled input. It counts towards the limit of its key, if any.
+    Requested(Option<u16>),
     /// The connection has moved, and still counts for its key.
-    Moved(u16),
+    Moved(Option<u16>),
     /// A move has failed, and is not tried again.
     Cancelled,
 }

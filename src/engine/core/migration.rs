@@ -73,7 +73,7 @@ pub(super) fn adopt_moved_connection<S: Service>(
     if is_stream_request {
         publish_ordering::on_stream_request(resources, id);
     }
-    debug!(conn = %ConnName(resources.core, id), previous = %previous_name, "connection moved to its session's core");
+    debug!(conn = %ConnName(resources.core, id), previous = %previous_name, "connection moved to another core");
     host.call_service(|service, context| service.on_move_in(context, id, state));
     host.context_mut().resume(id);
     if let Some(mut conn) = host.find_connection(id)

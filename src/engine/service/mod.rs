@@ -739,6 +739,11 @@ pub trait Outbox {
     fn move_connection(&mut self, _conn: ConnId, _to: CoreId, _key: u16, _message: Option<&[u8]>) -> bool {
         false
     }
+    /// Asks for a move like [`Outbox::move_connection`], but leaves it to the service to keep the cores balanced.
+    #[doc(hidden)]
+    fn move_connection_without_limit(&mut self, _conn: ConnId, _to: CoreId, _message: Option<&[u8]>) -> bool {
+        false
+    }
     /// Sets the connection's timer, replacing any earlier setting. Does nothing on a closing connection. If the client
     /// has sent no message yet, the engine reads its pending input before firing the timer.
     fn arm(&mut self, conn: ConnId, at: Deadline);

@@ -20,7 +20,7 @@ table! {
     compressors: Gauge,
     /// Kernel memory held by unacknowledged output, in sockets with at least 8 KiB. Measured about once a second.
     socket_bytes: Gauge,
-    /// Connections that AEP_SESSION_AFFINITY moved to their session's core.
+    /// Connections that AEP_SESSION_AFFINITY moved to another core.
     connections_moved: Counter,
 
     /// Responses on the routes that have a `RouteLabel`. They are reported as further series of `requests`.

@@ -326,6 +326,10 @@ impl<M> Outbox for SimOutbox<M> {
     }
 
     fn move_connection(&mut self, conn: ConnId, to: CoreId, _key: u16, message: Option<&[u8]>) -> bool {
+        self.move_connection_without_limit(conn, to, message)
+    }
+
+    fn move_connection_without_limit(&mut self, conn: ConnId, to: CoreId, message: Option<&[u8]>) -> bool {
         let is_movable = |socket: &&mut Socket| !socket.has_moved && socket.queued == 0 && !socket.is_closing();
         let socket = self.sockets.get_mut(&conn).filter(is_movable);
         let Some(socket) = socket.filter(|_| self.allows_moves && to != self.core) else { return false };

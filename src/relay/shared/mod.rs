@@ -23,6 +23,7 @@ use crate::ops::principals::{BufferLimit, PrincipalTable, PrincipalUsage};
 use crate::protocol::core_ownership::Owners;
 use crate::wire::json::ObjectWriter;
 
+use crate::relay::class_placement::ClassPlacement;
 use crate::relay::event::Fingerprinter;
 use crate::relay::lapsed_claims::LapsedClaims;
 use crate::relay::mail::batch_pool::BatchPool;
@@ -93,6 +94,7 @@ pub struct Counts {
     pub(crate) unclaimed: UnclaimedSessions,
     pub(crate) siblings: SiblingTable,
     pub(crate) operator_slots: OperatorSlots,
+    pub(crate) class_placement: ClassPlacement,
 }
 
 /// The error detail for a request that [`Shared::should_reject_memory_reservation`] rejects.
@@ -140,6 +142,7 @@ impl Shared {
                 unclaimed: UnclaimedSessions::default(),
                 siblings: SiblingTable::default(),
                 operator_slots: OperatorSlots::default(),
+                class_placement: ClassPlacement::new(cores),
             }),
             limits,
         }

@@ -305,17 +305,11 @@ impl Relay {
             _ if self.windows.has_pending_replies(conn) => return self.hold_message_until_replies_sent(conn, text),
             request if self.is_watching_from_reserve(conn, &request) => self.close_as_busy(out.outbox(), conn),
             FrameRequest::Subscribe(spec) => {
-                if self.clients.pin_to_core(conn)
-                    && self.affinity.move_to_owner_core(
-                        out.outbox(),
-                        conn,
-                        self.home_core_for_subscription(&spec),
-                        Some(text),
-                    )
-                {
+                if self.clients.pin_to_core(conn) && self.move_subscriber(out.outbox(), conn, &spec, Some(text)) {
                     return Flow::Park;
                 }
 
+                self.count_subscriber_on_this_core(conn);
                 self.flush_websocket_events(out);
                 self.clients.set_awaiting_reply(conn);
                 self.subscribe(out.outbox(), conn, spec);

@@ -378,7 +378,13 @@ impl<M: Mail> Outbox for Context<M> {
     fn move_connection(&mut self, id: ConnId, to: CoreId, key: u16, message: Option<&[u8]>) -> bool {
         self.connections
             .get_mut_with_resources(id, &mut self.resources)
-            .is_some_and(|mut conn| conn.request_move(to, key, message))
+            .is_some_and(|mut conn| conn.request_move(to, Some(key), message))
+    }
+
+    fn move_connection_without_limit(&mut self, id: ConnId, to: CoreId, message: Option<&[u8]>) -> bool {
+        self.connections
+            .get_mut_with_resources(id, &mut self.resources)
+            .is_some_and(|mut conn| conn.request_move(to, None, message))
     }
 
     fn arm(&mut self, id: ConnId, at: Deadline) {

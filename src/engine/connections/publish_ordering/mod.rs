@@ -28,7 +28,7 @@ use crate::engine::process_state::{OpeningStatus, ProcessState};
 use crate::engine::service::ConnId;
 
 /// A connection takes one round each to be accepted, to be taken over by another core, to be read, and to be read
-/// again on its session's core.
+/// again after a move.
 const ROUNDS: u8 = 4;
 /// Timeout for all rounds together, so that a stalled core or stream request cannot stall publishers.
 const TIMEOUT: Duration = Duration::from_millis(250);
