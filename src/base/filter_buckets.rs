@@ -10,6 +10,8 @@ use std::hash::Hash;
 use std::ops::Bound::{Included, Unbounded};
 use std::sync::Arc;
 
+use smallvec::{SmallVec, smallvec};
+
 use super::memory_footprint;
 
 /// A table shrinks when its capacity exceeds this multiple of its length.
@@ -23,9 +25,9 @@ pub enum RefCountChange {
     Remove,
 }
 
-/// Sorted targets with their reference counts.
+/// Sorted targets with their reference counts. A single target is stored inline, which saves a cache miss per lookup.
 #[derive(Debug, Clone)]
-pub struct Bucket<T>(Vec<(T, u32)>);
+pub struct Bucket<T>(SmallVec<[(T, u32); 1]>);
 
 /// Buckets by exact value.
 #[derive(Debug)]
@@ -38,7 +40,7 @@ pub struct PrefixBuckets<T>(BTreeMap<Arc<str>, Bucket<T>>);
 
 impl<T> Default for Bucket<T> {
     fn default() -> Self {
-        Self(Vec::new())
+        Self(SmallVec::new())
     }
 }
 
@@ -56,7 +58,7 @@ impl<T> Default for PrefixBuckets<T> {
 
 impl<T: Copy + Ord> Bucket<T> {
     fn with_target(target: T) -> Self {
-        Self(vec![(target, 1)])
+        Self(smallvec![(target, 1)])
     }
 
     #[must_use]
@@ -66,7 +68,7 @@ impl<T: Copy + Ord> Bucket<T> {
 
     #[cfg(test)]
     pub(crate) fn capacity(&self) -> usize {
-        self.0.capacity()
+        if self.0.spilled() { self.0.capacity() } else { 0 }
     }
 
     /// Calls `found` for each target, in ascending order.
@@ -85,7 +87,7 @@ impl<T: Copy + Ord> Bucket<T> {
                 if self.0[at].1 == 0 {
                     self.0.remove(at);
                     if self.0.capacity() > SLACK * self.0.len() {
-                        self.0.shrink_to(2 * self.0.len());
+                        self.0.shrink_to_fit();
                     }
                 }
             }
@@ -99,8 +101,7 @@ impl<K: Clone + Eq + Hash, T: Copy + Ord> Buckets<K, T> {
     /// Returns the memory for a key with one target, without the key's heap data.
     #[must_use]
     pub const fn bytes_per_entry() -> usize {
-        memory_footprint::allocation_bytes(size_of::<(T, u32)>())
-            + memory_footprint::table_entry_bytes::<(K, Bucket<T>)>()
+        memory_footprint::table_entry_bytes::<(K, Bucket<T>)>()
     }
 
     #[must_use]

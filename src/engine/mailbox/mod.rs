@@ -229,7 +229,9 @@ impl<M: Mail> Mailbox<M> {
     /// Sets the bytes that the service has received for `group` but not yet processed.
     pub(in crate::engine) fn set_unprocessed_bytes(&mut self, group: Group, undone: UnprocessedBytes) {
         let before = std::mem::replace(&mut self.undone[group.index()], undone);
-        self.update_depths(group, before, undone);
+        if before != undone {
+            self.update_depths(group, before, undone);
+        }
     }
 
     /// Subtracts the last received message from its lane's depth, now that the service has handled it.

@@ -136,8 +136,13 @@ impl EntryTable {
         if self.arrivals.len() < self.arrivals_capacity {
             return Ok(());
         }
-        let entries = &self.entries;
-        self.arrivals.retain(|&arrival| is_current_arrival(entries, arrival));
+
+        // Every entry has a current item, so only further items can be stale. The scan loads every entry.
+        if self.arrivals.len() > self.order.len() {
+            let entries = &self.entries;
+            self.arrivals.retain(|&arrival| is_current_arrival(entries, arrival));
+        }
+
         if self.arrivals.len() * 4 > self.arrivals_capacity * 3 || self.arrivals_capacity == 0 {
             let capacity = (self.arrivals_capacity * 2).max(CAPACITY_MIN);
             pool.charge((capacity - self.arrivals_capacity) * ARRIVAL_BYTES)?;

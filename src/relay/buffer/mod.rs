@@ -169,8 +169,9 @@ impl SessionBuffer {
 
         let len = u32::try_from(event.raw.len()).map_err(|_| PoolFull)?;
         let placement = self.sort_position_for_event(event);
-        let below_all = self.table.lowest_entry().is_some_and(|lowest| placement < lowest.placement);
-        if below_all && self.table.len() >= events_max {
+        // The length is checked first, because the lowest entry is rarely in the CPU cache.
+        let is_full = self.table.len() >= events_max;
+        if is_full && self.table.lowest_entry().is_some_and(|lowest| placement < lowest.placement) {
             return Ok(self.record_as_evicted(event));
         }
 

@@ -66,6 +66,9 @@ pub(crate) type EventOrigin = Option<EventArrival>;
 #[derive(Debug)]
 pub struct DeliveryClass {
     key: ClassKey,
+    /// See [`Filter::whole_session`]. In a fleet, each event has a different class, so reading the filter and looking up
+    /// the session's interned name would miss the CPU cache several times. The index has just compared this name.
+    whole_session: Option<Arc<str>>,
     /// The members and their pending frames.
     group: BroadcastGroup<SubRef>,
     /// For a class with cursors, the origin of each pending event.
@@ -73,7 +76,7 @@ pub struct DeliveryClass {
     individuals: Vec<SubRef>,
     /// The event positions in the byte stream of `group`, for the `closing` frame. Only WebSocket classes have a log.
     log: Option<Box<PositionLog<Arc<str>>>>,
-    subscriptions: usize,
+    subscriptions: u32,
     /// Whether the owners have confirmed a subscription of this class, and so know its filter.
     is_registered: bool,
     footprint: usize,
@@ -85,6 +88,20 @@ impl DeliveryClass {
     #[must_use]
     pub fn key(&self) -> &ClassKey {
         &self.key
+    }
+
+    pub(super) fn whole_session(&self) -> Option<&Arc<str>> {
+        self.whole_session.as_ref()
+    }
+
+    /// Returns the capture ceiling at which the class receives an event, or `None` if the event does not match.
+    #[inline]
+    pub(super) fn ceiling_if_matches(&self, event: &Event<'_>) -> Option<Capture> {
+        let ClassKey { filter, ceiling, .. } = &self.key;
+        match self.whole_session.as_deref() {
+            Some(session) => (event.session() == Some(session)).then_some(*ceiling),
+            None => filter.matches(event).then(|| filter.granted_capture_ceiling(event, *ceiling)),
+        }
     }
 
     pub(super) fn is_registered(&self) -> bool {
@@ -123,7 +140,13 @@ impl DeliveryClass {
         if log.needs_compaction(self.group.members().len()) {
             let most = self.group.members().iter().map(|member| out.queued_bytes(member.conn)).max().unwrap_or(0);
             // Queued bytes from other sources only make the log keep more records than needed.
-            log.compact(self.group.end_offset().saturating_sub(most as u64));
+            let sent = self.group.end_offset().saturating_sub(most as u64);
+
+            if self.whole_session.is_some() {
+                log.compact_single_key(sent);
+            } else {
+                log.compact(sent);
+            }
         }
     }
 }
@@ -177,6 +200,7 @@ impl DeliveryClasses {
         self.restricted += usize::from(key.filter.grants().is_some());
         let id = self.slab.insert(DeliveryClass {
             key: key.clone(),
+            whole_session: key.filter.whole_session().cloned(),
             group: BroadcastGroup::default(),
             origins: Vec::new(),
             individuals: Vec::new(),
@@ -382,6 +406,28 @@ mod tests {
         assert_eq!(classes.bytes(), one);
         classes.leave(first);
         assert_eq!(classes.bytes(), 0);
+    }
+
+    #[test]
+    fn only_a_filter_with_one_session_and_no_other_rule_is_matched_by_name() {
+        let whole_session = |filter: &str| class_key(filter).filter.whole_session().cloned();
+
+        for filter in [r#"{"session":"a"}"#, r#"{"session":["a","a"]}"#] {
+            assert_eq!(whole_session(filter).as_deref(), Some("a"));
+        }
+        for filter in ["{}", r#"{"agent":"a"}"#, r#"{"session":["a","b"]}"#] {
+            assert_eq!(whole_session(filter), None, "{filter}");
+        }
+        for rule in [
+            r#""type":"run.*""#,
+            r#""severity":"info""#,
+            r#""capture":"full""#,
+            r#""epoch":1"#,
+            r#""run":"r""#,
+            r#""x":1"#,
+        ] {
+            assert_eq!(whole_session(&format!(r#"{{"session":"a",{rule}}}"#)), None, "{rule}");
+        }
     }
 
     #[test]

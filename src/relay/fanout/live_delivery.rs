@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use crate::engine::service::audience_size::{AudienceSize, push_with_audience_size};
 use crate::engine::service::{ConnId, CoreId, Outbox};
-use crate::limits::QueueShare;
+use crate::limits::{CLOSING_NAME_BYTES_MAX, QueueShare};
 use crate::protocol::broadcast_group::GroupMember;
 use crate::protocol::inbound_queue::IterationBudget;
 use crate::protocol::transport_binding::Binding;
@@ -144,12 +144,9 @@ impl LiveDelivery {
         except: Option<ConnId>,
     ) -> usize {
         let Some(class) = consumers.delivery_classes().class(id) else { return 0 };
-        let &ClassKey { ref filter, ceiling, binding, cursors } = class.key();
-        if !filter.matches(event) {
-            return 0;
-        }
+        let Some(ceiling) = class.ceiling_if_matches(event) else { return 0 };
+        let &ClassKey { binding, cursors, .. } = class.key();
 
-        let ceiling = filter.granted_capture_ceiling(event, ceiling);
         for &sub in class.individual_subscriptions() {
             let Some(subscription) = consumers.subscriptions().get(sub) else { continue };
             let due = match event.session() {
@@ -197,7 +194,13 @@ impl LiveDelivery {
             }
         }
 
-        let at = if class.position_log().is_some() { position_for_closing_frame(consumers, event) } else { None };
+        let at = match class.whole_session() {
+            _ if class.position_log().is_none() => None,
+            Some(name) if name.len() <= CLOSING_NAME_BYTES_MAX => {
+                event.position().map(|position| (Arc::clone(name), position))
+            }
+            _ => position_for_closing_frame(consumers, event),
+        };
         let run = match (binding, cursors) {
             (Binding::Stream(framing), Some(scope)) => frames.shared_cursor_frame(
                 out,

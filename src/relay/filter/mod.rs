@@ -192,6 +192,27 @@ impl Filter {
         lists.clone().all(|any| any.is_some()).then_some(names)
     }
 
+    /// Returns a session's name if the filter matches all events of that session and no others.
+    pub(crate) fn whole_session(&self) -> Option<&Arc<str>> {
+        let Self {
+            severities: SEVERITIES_ALL,
+            captures: CAPTURES_ALL,
+            epochs: None,
+            kinds: None,
+            texts,
+            extensions,
+            grants: None,
+        } = self
+        else {
+            return None;
+        };
+
+        match (&**texts, &**extensions) {
+            ([(Attribute::Session, names)], []) if names.len() == 1 => names.first(),
+            _ => None,
+        }
+    }
+
     /// Returns the owners whose events can match.
     pub(crate) fn matching_owners(&self, owners: &Owners) -> CoreMask {
         let of_names = self.named_sessions().map(|names| names.map(|name| owners.owner_of(&**name)).collect());

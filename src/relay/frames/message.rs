@@ -113,16 +113,6 @@ pub fn encode_unsubscribed(id: &str) -> Vec<u8> {
     encode_text_frame(&frame.finish())
 }
 
-/// Encodes `pong`, echoing the ping's `t`.
-#[must_use]
-pub fn encode_pong(t: Option<&str>) -> Vec<u8> {
-    let mut frame = begin_typed_object("pong");
-    if let Some(t) = t {
-        frame.raw("t", t.as_bytes());
-    }
-    encode_text_frame(&frame.finish())
-}
-
 /// Encodes `roster`. `entries` are comma-separated JSON objects, and `truncated` reports that some were omitted.
 #[must_use]
 pub fn encode_roster(id: &str, entries: &[u8], truncated: bool) -> Vec<u8> {

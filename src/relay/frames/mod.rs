@@ -6,6 +6,7 @@
 pub mod cursor;
 pub mod discovery;
 pub mod message;
+pub(crate) mod ping;
 
 use crate::engine::service::{CoreId, Lane, Outbox, Run};
 use crate::protocol::shares::ACTIVITY;

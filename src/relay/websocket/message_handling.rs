@@ -28,7 +28,7 @@ use crate::relay::error::ErrorCode;
 use crate::relay::event::Batch;
 use crate::relay::event::{EventError, IncrementalParse, Scope};
 use crate::relay::filter::grants::{ActivityGrants, publish_refusal_detail};
-use crate::relay::frames::{discovery, message};
+use crate::relay::frames::{discovery, message, ping};
 use crate::relay::ingest::event_too_large_refusal;
 use crate::relay::mail::{OwnerInput, RelayMail};
 use crate::relay::shared::REMEMBERS_TOO_MUCH;
@@ -79,7 +79,12 @@ impl Relay {
                 self.clients.set_awaiting_reply(conn);
                 return Flow::Park;
             }
-            Message::Text(text) => return self.handle_text(out, conn, &text, None, principal.as_deref(), false),
+            Message::Text(text) => {
+                return match ping::compact_ping_number(&text) {
+                    Some(t) => self.send_pong(out.outbox(), conn, ping::encode_pong(Some(t))),
+                    None => self.handle_text(out, conn, &text, None, principal.as_deref(), false),
+                };
+            }
             Message::TooLarge => {
                 let detail = "AEP_HELLO_BYTES: the WebSocket's first message (hello) is too large; shorten it";
                 reject_hello(out.outbox(), conn, HelloError { code: ErrorCode::InvalidHello, detail });
@@ -296,12 +301,8 @@ impl Relay {
             .parse_request(text)
         {
             FrameRequest::Nothing => {}
-            // A pong after events confirms that they are buffered and that the resulting evictions are done.
-            FrameRequest::Pong(pong) if self.clients.take_has_published_flag(conn) => {
-                return self.reply_after_events_are_buffered(out.outbox(), conn, pong);
-            }
             FrameRequest::Refused(code, error) => return self.reject_message(out.outbox(), conn, code, error),
-            FrameRequest::Pong(pong) => return self.reply_in_order(out.outbox(), conn, pong),
+            FrameRequest::Pong(pong) => return self.send_pong(out.outbox(), conn, pong),
             _ if self.windows.has_pending_replies(conn) => return self.hold_message_until_replies_sent(conn, text),
             request if self.is_watching_from_reserve(conn, &request) => self.close_as_busy(out.outbox(), conn),
             FrameRequest::Subscribe(spec) => {
@@ -335,6 +336,15 @@ impl Relay {
             }
         }
         Flow::Continue
+    }
+
+    /// Answers a ping. A pong after events confirms that they are buffered and that the resulting evictions are done.
+    fn send_pong(&mut self, out: &mut dyn Outbox, conn: ConnId, pong: Vec<u8>) -> Flow {
+        if self.clients.take_has_published_flag(conn) {
+            self.reply_after_events_are_buffered(out, conn, pong)
+        } else {
+            self.reply_in_order(out, conn, pong)
+        }
     }
 
     fn reject_message(&mut self, out: &mut dyn Outbox, conn: ConnId, code: ErrorCode, error: Vec<u8>) -> Flow {

@@ -14,6 +14,7 @@ use crate::relay::fanout::subscription::SubscriptionStart;
 use crate::relay::filter::Filter;
 use crate::relay::filter::grants::{GrantList, NO_READ};
 use crate::relay::frames::message::{self, ClientFrame};
+use crate::relay::frames::ping::encode_pong;
 use crate::relay::mail::SubRef;
 use crate::relay::shared::{REMEMBERS_TOO_MUCH, Shared};
 use crate::relay::stream_params::{self, SubscriptionLimits};
@@ -52,7 +53,7 @@ impl RequestContext<'_> {
         // The event parser has read the same text, so this cannot fail.
         let Ok(document) = json::scan(text) else { return FrameRequest::Nothing };
         match ClientFrame::classify(document.root) {
-            ClientFrame::Ping(t) => FrameRequest::Pong(message::encode_pong(t)),
+            ClientFrame::Ping(t) => FrameRequest::Pong(encode_pong(t.map(str::as_bytes))),
             ClientFrame::Roster(object) if self.may_command => self.validate_roster_request(object),
             ClientFrame::Subscribe(object) | ClientFrame::Roster(object)
                 if self.grants.is_some_and(GrantList::is_empty) =>

@@ -7,6 +7,8 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::RawFd;
 
+use smallvec::SmallVec;
+
 use super::store_unsent_remainder;
 use crate::engine::connection::Connection;
 use crate::engine::connection::close_state::ClosePhase;
@@ -21,6 +23,8 @@ use crate::engine::socket::tls::{OVERHEAD_BYTES_MAX, PLAINTEXT_BYTES_MAX};
 const STAGED_BYTES_MAX: usize = 128 << 10;
 /// The largest plaintext queue of several parts that is copied into one send.
 const JOINED_BYTES_MAX: usize = 4 << 10;
+/// The sends that are submitted without an allocation: those of a few events with one consumer each.
+const INLINE_SENDS: usize = 8;
 
 /// A core's ring and the sends that wait for it.
 #[derive(Debug)]
@@ -119,8 +123,10 @@ impl SendBatch {
             Some(range) => &self.staged[range.clone()],
             None => connections.get(send.id).map_or(&[][..], |conn| conn.queue.first_unsent_slice(blocks)),
         };
-        let sends: Vec<_> = self.sends.iter().map(|send| (send.socket, bytes(send))).collect();
+        let sends: SmallVec<[_; INLINE_SENDS]> = self.sends.iter().map(|send| (send.socket, bytes(send))).collect();
         self.ring.send_all(&sends, &mut self.results);
+        drop(sends);
+
         for (send, &result) in self.sends.drain(..).zip(&self.results) {
             let Some(mut conn) = connections.get_mut_with_resources(send.id, resources) else { continue };
             let staged = &self.staged[send.staged.unwrap_or_default()];

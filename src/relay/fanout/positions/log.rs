@@ -88,6 +88,18 @@ impl<K: Hash + Ord + Clone> PositionLog<K> {
                 self.insert_compacted_position(LogOrder { end: frame.end, adopted: 0 }, key, position);
             }
         }
+        self.finish_compaction();
+    }
+
+    /// Compacts a log whose records all have the same key. The last sent record stays, so the log needs no map.
+    pub(crate) fn compact_single_key(&mut self, offset: u64) {
+        while self.records.get(1).is_some_and(|next| next.frame.end <= offset) {
+            self.records.pop_front();
+        }
+        self.finish_compaction();
+    }
+
+    fn finish_compaction(&mut self) {
         self.records.shrink_to(COMPACTION_RECORDS_MIN.max(4 * self.records.len()));
         self.uncompacted = self.records.len();
     }
@@ -249,5 +261,29 @@ mod tests {
             newest,
             [position_with_seq(99), position_with_seq(98), position_with_seq(97), position_with_seq(96)]
         );
+    }
+
+    #[test]
+    fn both_compactions_report_the_same_positions_for_a_single_key() {
+        for offset in 0..=55 {
+            let mut logs = [PositionLog::new(1), PositionLog::new(1)];
+            for seq in 0..5 {
+                for log in &mut logs {
+                    log.push(10 * seq..10 * seq + 8, "a", Position { epoch: 0, seq });
+                }
+            }
+
+            let [general, single] = &mut logs;
+            general.compact(offset);
+            single.compact_single_key(offset);
+
+            assert!(single.records.len() <= general.records.len() + 1);
+            for sent_to in offset..=55 {
+                assert!(single.unsent_records(sent_to).eq(general.unsent_records(sent_to)));
+                for since in [0, 8, 20, 48] {
+                    assert_eq!(single.sent_positions(since, sent_to), general.sent_positions(since, sent_to));
+                }
+            }
+        }
     }
 }
