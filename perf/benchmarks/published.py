@@ -20,8 +20,10 @@ from harness.servers import stop
 MEASUREMENTS = {
     "latency": "latency --no-build --output OUTPUT",
     "1000-consumers": "--only single,batch --consumers 1000 --peers bare,relay,reference,nchan,nats,bun --duration 1s",
-    "fleet": "--only fleet-sse,fleet-ws,fleet-evicting --peers relay,bun,nats --base relay",
+    "fleet": "--only fleet-sse,fleet-ws,fleet-busy,fleet-evicting --peers relay,bun,nats --base relay",
     "everyday": "--only everyday-ws --peers relay,relay-16,relay-16-history,bun --base bun --tail-duration 4s",
+    "dashboards": "--only dashboards-50,dashboards-200 --peers relay-16,relay-64,bun --tail-duration 4s",
+    "capacity": "--only capacity-fleet --peers relay,bun --duration 1s",
     "quiet": "--only quiet-events --peers relay,bun --tail-duration 4s",
     "http": "--only post-max --peers relay,relay-history,relay-cluster",
     "compression": "--only bandwidth-ws --peers relay,relay-compress,bun-shared,bun-dedicated "

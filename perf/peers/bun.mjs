@@ -2,12 +2,14 @@
 // For a fleet, a WebSocket at /publish sends events. Each is parsed and published to its session's topic, to which a
 // consumer subscribes with its `filter` parameter. Once a consumer has connected without a filter, the events of
 // sessions that have no subscriber are broadcast.
-// Usage: [COMPRESSOR=shared|dedicated] bun bun.mjs PORT [CERT KEY]
+// Usage: [DASHBOARDS=1] [COMPRESSOR=shared|dedicated] bun bun.mjs PORT [CERT KEY]
+// With DASHBOARDS, the consumers without a filter get the events of all sessions.
 // `shared` compresses each message without history. `dedicated` keeps a deflate stream for each connection.
 import { argv, env, file, serve } from "bun";
 
 const [port, cert, key] = argv.slice(2);
 const compressor = env.COMPRESSOR === "shared" || env.COMPRESSOR === "dedicated" ? env.COMPRESSOR : undefined;
+const hasDashboards = env.DASHBOARDS === "1";
 let broadcasts = false;
 
 const listener = serve({
@@ -44,7 +46,10 @@ const listener = serve({
     message(socket, text) {
       const message = JSON.parse(text.toString());
       if (message.type === "ping") socket.send('{"type":"pong","t":0}');
-      else if (broadcasts && listener.subscriberCount(message.session) === 0) listener.publish("load", text);
+      else if (hasDashboards) {
+        listener.publish(message.session, text);
+        listener.publish("load", text);
+      } else if (broadcasts && listener.subscriberCount(message.session) === 0) listener.publish("load", text);
       else listener.publish(message.session, text);
     },
   },

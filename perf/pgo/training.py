@@ -22,6 +22,7 @@ WEBSOCKET = "--binding ws --publish ws"
 FLEET = "fanout --consumers 400 --sessions 400 --filter one --publishers 100 --window 200"
 # With one event in flight, the relay takes the paths of a light load, but often enough to make them hot.
 EVERYDAY = "fanout --consumers 100 --sessions 100 --filter one --publishers 100 --window 1"
+DASHBOARDS = f"{EVERYDAY} --dashboards 50"
 BROADCAST = "fanout --consumers 500 --rate 1000"
 BATCHES = "fanout --consumers 50 --binding mix --batch 50 --window 100"
 ACTIVITY = [f"{load} {transport}" for load in (FLEET, EVERYDAY, BROADCAST) for transport in ("", WEBSOCKET)]
@@ -45,7 +46,7 @@ class Stage:
 
 STAGES = [
     Stage("one-core", "--cores 1", [*ACTIVITY, BATCHES, RESUME]),
-    Stage("four-cores", "--cores 4", [*ACTIVITY, f"{RESUME} --cursor"]),
+    Stage("four-cores", "--cores 4", [*ACTIVITY, DASHBOARDS, f"{DASHBOARDS} {WEBSOCKET}", f"{RESUME} --cursor"]),
     Stage("tls", "--cores 2 --compression=on", [FLEET, f"{BROADCAST} {WEBSOCKET}", f"{BATCHES} --compress"], secure=True),
     Stage("history", "--cores 2 --history", [FLEET, f"{EVERYDAY} {WEBSOCKET}", f"{BATCHES} --cursor"]),
     Stage("sessions", "--cores 2 --sessions", [UNTRACKED, TRACKED]),
