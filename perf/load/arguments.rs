@@ -12,6 +12,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use super::event::trace::Trace;
 use super::event::{Attributes, EVENT_BYTES_MAX, event_bytes_min, session_workload};
 use super::failure::Failure;
+use super::harness::cpu_count;
 use super::progress::Progress;
 use super::values::{parse_duration, parse_latency, parse_size};
 
@@ -89,7 +90,7 @@ pub(crate) struct CommonArgs {
     /// Write each second's latencies to this file, as an HdrHistogram log that `merge` reads
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) histograms: Option<PathBuf>,
-    /// Number of consumer threads (default: the number of CPUs minus one, at least 1)
+    /// Number of consumer threads, and of publisher threads (default: the number of CPUs minus one, at least 1)
     #[arg(long, global = true, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub(crate) threads: Option<u16>,
     /// Give up after this long without any progress, such as 500ms or 2s
@@ -112,6 +113,10 @@ pub(crate) struct CommonArgs {
 impl CommonArgs {
     pub(crate) fn target(&self) -> &str {
         self.given_target.as_deref().unwrap_or(RelayUrl::DEFAULT)
+    }
+
+    pub(crate) fn thread_count(&self) -> usize {
+        self.threads.map_or_else(|| cpu_count().saturating_sub(1).max(1), usize::from)
     }
 
     /// Returns whether a signal or the deadline has ended the run.
@@ -167,6 +172,9 @@ pub(crate) enum Command {
         consumers: ConsumerArgs,
         #[command(flatten)]
         load: LoadArgs,
+        /// Number of additional consumers that follow every session and have their own latency figures
+        #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=i64::from(CONSUMERS_MAX)))]
+        dashboards: u32,
         /// End the search within this time, even if its result is then less precise
         #[arg(long, default_value = "5m", value_parser = parse_duration, value_name = "TIME")]
         time_limit: Duration,
@@ -521,9 +529,34 @@ pub(crate) struct ConsumerArgs {
     pub(crate) cursor: bool,
 }
 
+impl ConsumerArgs {
+    /// Validates these options for a run with this many `sessions` and `dashboards`.
+    pub(crate) fn validate(&self, sessions: u32, dashboards: u32) -> Result<(), Failure> {
+        let followed = match self.filter {
+            Filter::All => sessions,
+            Filter::Sessions(count) => count,
+        };
+        if followed > sessions {
+            return Err(Failure::Usage("--filter: must not exceed --sessions".into()));
+        }
+
+        let pairs = u64::from(self.consumers) * u64::from(followed) + u64::from(dashboards) * u64::from(sessions);
+        if pairs > TRACKED_PAIRS_MAX {
+            let flag = if dashboards > 0 { "--dashboards" } else { "--consumers" };
+            return Err(Failure::Usage(format!(
+                "aep-load cannot track this many consumers and sessions; lower {flag} or --sessions"
+            )));
+        }
+        Ok(())
+    }
+}
+
 /// Consumers in addition to `--consumers`, with the same options.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct BackgroundConsumerArgs {
+    /// Number of additional consumers that follow every session and have their own latency figures
+    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=i64::from(CONSUMERS_MAX)))]
+    pub(crate) dashboards: u32,
     /// Number of additional consumers whose filter matches no event
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=100_000))]
     pub(crate) quiet: u32,
@@ -573,6 +606,11 @@ pub(crate) struct PaceArgs {
 }
 
 impl PaceArgs {
+    pub(crate) fn publishing_thread_count(&self, common: &CommonArgs) -> usize {
+        // Threads would race for the window, and publishers would no longer take turns.
+        if self.window.is_some() { 1 } else { common.thread_count().min(self.publishers as usize) }
+    }
+
     /// Validates these options. `least` is the minimum event size in bytes.
     fn validate(&self, least: usize) -> Result<(), Failure> {
         let usage = |what: &str| Err(Failure::Usage(what.into()));
@@ -643,17 +681,8 @@ impl LoadArgs {
             return usage("--sessions: must be at least --publishers, because publishers do not share sessions");
         }
 
-        if let Some(ConsumerArgs { filter, consumers, .. }) = consumers {
-            let followed = match *filter {
-                Filter::All => sessions,
-                Filter::Sessions(count) if count > sessions => return usage("--filter: must not exceed --sessions"),
-                Filter::Sessions(count) => count,
-            };
-            if u64::from(*consumers) * u64::from(followed) > TRACKED_PAIRS_MAX {
-                return usage(
-                    "aep-load cannot track this many consumers and sessions; lower --consumers or --sessions",
-                );
-            }
+        if let Some(consumers) = consumers {
+            consumers.validate(sessions, 0)?;
         }
 
         if !self.event_type.contains('.') {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use super::arguments::{Binding, CommonArgs, ConsumerArgs, LoadArgs, PublishTransport, ServerKind};
+use super::arguments::{Binding, CommonArgs, ConsumerArgs, LoadArgs, PaceArgs, PublishTransport, ServerKind};
 use super::consumers::{ConsumerPlan, ConsumerStats, ConsumerThreads};
 use super::event::trace::Trace;
 use super::event::trace_replay::TraceReplay;
@@ -19,7 +19,7 @@ use super::failure::Failure;
 use super::network_probe::{Congestion, IdleNetwork};
 use super::phase_stats::{PhaseStats, TimelineSampler};
 use super::process_stats::{self, ThreadTime};
-use super::publishers::{Pace, Publishers};
+use super::publishers::{Pace, PublisherPlan, Publishers, thread_panic_failure};
 use super::report::Report;
 use super::run_state::{RunState, new_run_id};
 use super::schedule_stats::{BUSY, ScheduleStats, p99};
@@ -159,7 +159,7 @@ impl<'a> Harness<'a> {
 
         let resumes = plans.iter().any(|plan| plan.cut_every.is_some());
         let before = self.snapshot_counters();
-        let fleet = ConsumerThreads::start(&self.target, &self.shared, plans, self.consumer_thread_count(), ramp)?;
+        let fleet = ConsumerThreads::start(&self.target, &self.shared, plans, self.common.thread_count(), ramp)?;
         let mut timeline = self.new_timeline_sampler(&before);
 
         let opened = || {
@@ -186,7 +186,7 @@ impl<'a> Harness<'a> {
             Ok(()) if replay && !resumes && !self.shared.is_delivery_complete() => self.detect_all_disconnected(),
             Ok(()) => None,
         };
-        Ok((fleet, self.phase_stats_since(&before, None, timeline), ended))
+        Ok((fleet, self.phase_stats_since(&before, &[], timeline), ended))
     }
 
     /// Records the failure for a partial report if anything was `measured`, and returns it as an error otherwise.
@@ -216,17 +216,20 @@ impl<'a> Harness<'a> {
                 EventSource::Generated(generator)
             }
         };
-        self.connect_publishers_with_source(source, load.pace.publishers, load.publish)
+        self.connect_publishers_with_source(source, &load.pace, load.publish)
     }
 
     /// Connects publishers of the events from `source`.
     pub(crate) fn connect_publishers_with_source(
         &self,
         source: EventSource,
-        publishers: u32,
-        publishing: PublishTransport,
+        pace: &PaceArgs,
+        transport: PublishTransport,
     ) -> Result<Publishers, Failure> {
-        Publishers::new(&self.target, &self.shared, source, publishers, publishing, self.common.patience)
+        let threads = pace.publishing_thread_count(self.common);
+        let plan =
+            PublisherPlan { count: pace.publishers as usize, threads, transport, patience: self.common.patience };
+        Publishers::new(&self.target, &self.shared, source, plan)
     }
 
     /// Publishes without measuring, and waits for delivery.
@@ -288,7 +291,7 @@ impl<'a> Harness<'a> {
         let is_done = &done;
         let round_trip = network.unwrap_or_default().round_trip;
 
-        let (published, publisher_time, congestion) = std::thread::scope(|scope| {
+        let (published, congestion) = std::thread::scope(|scope| {
             let watcher = network.map(|idle| {
                 scope.spawn(move || Congestion::probe_while_behind_schedule(target, idle, shared, is_done))
             });
@@ -300,7 +303,7 @@ impl<'a> Harness<'a> {
                 }
                 let published = publishers.publish_at_pace(pace, start, round_trip);
                 failed.store(published.is_err(), Ordering::SeqCst);
-                (published, process_stats::current_thread_time())
+                published
             });
 
             let watched = self.monitor_until_done(&mut timeline, &PhaseProgress(doing, &published), GRACE, || {
@@ -310,16 +313,13 @@ impl<'a> Harness<'a> {
                 self.shared.abort_with_failure(failure);
             }
 
-            let (published, time) = publishing.join().unwrap_or_else(|_| {
-                let died = std::io::Error::other("the thread panicked");
-                (Err(Failure::Local("the publishing thread", died)), ThreadTime::default())
-            });
+            let published = publishing.join().unwrap_or_else(|_| Err(thread_panic_failure()));
             done.store(true, Ordering::SeqCst);
             let congestion = watcher.and_then(|watcher| {
                 watcher.thread().unpark();
                 watcher.join().ok()
             });
-            (published, time, congestion)
+            (published, congestion)
         });
 
         // A consumer's failure also stops publishing, so it takes precedence.
@@ -330,9 +330,10 @@ impl<'a> Harness<'a> {
             self.shared.stop_publishing();
         }
 
-        let mut span = self.phase_stats_since(&before, Some(publisher_time), timeline);
+        let publisher_times = &publishers.stats.thread_times;
+        let mut span = self.phase_stats_since(&before, publisher_times, timeline);
         let is_publishing_saturated =
-            (publisher_time.running + publisher_time.waiting).as_secs_f64() >= BUSY * span.seconds;
+            publisher_times.iter().any(|time| (time.running + time.waiting).as_secs_f64() >= BUSY * span.seconds);
         let read_pass = Duration::from_nanos(self.shared.longest_read_pass.load(Ordering::Relaxed));
         span.schedule = congestion.map(|congestion| ScheduleStats {
             not_sent: publishers.stats.not_sent,
@@ -384,7 +385,7 @@ impl<'a> Harness<'a> {
         };
 
         self.defer_failure_if_measured(true, ended)?;
-        Ok(self.phase_stats_since(&before, None, timeline))
+        Ok(self.phase_stats_since(&before, &[], timeline))
     }
 
     /// Marks the report as incomplete if the run ended early.
@@ -512,10 +513,6 @@ impl<'a> Harness<'a> {
         [delivered, unsettled, sent, answered, open, scheduled_waits].map(|count| count.load(Ordering::Relaxed))
     }
 
-    fn consumer_thread_count(&self) -> usize {
-        self.common.threads.map_or_else(|| cpu_count().saturating_sub(1).max(1), usize::from)
-    }
-
     fn snapshot_counters(&self) -> CounterSnapshot {
         CounterSnapshot {
             at: Instant::now(),
@@ -540,7 +537,7 @@ impl<'a> Harness<'a> {
     fn phase_stats_since(
         &self,
         before: &CounterSnapshot,
-        publisher: Option<ThreadTime>,
+        publishers: &[ThreadTime],
         timeline: TimelineSampler<'_>,
     ) -> PhaseStats {
         let seconds = before.at.elapsed().as_secs_f64();
@@ -548,7 +545,7 @@ impl<'a> Harness<'a> {
         let threads: Vec<ThreadTime> = process_stats::own_thread_times()
             .into_iter()
             .map(|(thread, time)| time.since(before.threads.get(&thread).copied().unwrap_or_default()))
-            .chain(publisher)
+            .chain(publishers.iter().copied())
             .collect();
         let share = |time: Option<Duration>| time.unwrap_or_default().as_secs_f64() / seconds;
 

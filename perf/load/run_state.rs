@@ -4,8 +4,8 @@
 //! reaches it wakes them. Each side writes its own counter before it reads the other's, with `SeqCst`, so no wakeup is
 //! lost.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use parking_lot::Mutex;
@@ -63,6 +63,8 @@ pub(crate) struct RunState {
     pub(crate) answered: AtomicU64,
     /// Consumers subscribed.
     pub(crate) open: AtomicU64,
+    /// The part of `open` that are dashboards.
+    pub(crate) dashboards: AtomicU64,
     /// Connections the server ended.
     pub(crate) ended: AtomicU64,
     /// Only events stamped from this time on (nanoseconds of the run) have their latency recorded. Initially never.
@@ -72,7 +74,7 @@ pub(crate) struct RunState {
     /// Set when publishing must stop.
     publishing_stopped: AtomicBool,
     wanted: AtomicU64,
-    gate: OnceLock<mio::Waker>,
+    gates: Mutex<Vec<mio::Waker>>,
     problems: Mutex<Vec<String>>,
     failure: Mutex<Option<Failure>>,
 }
@@ -97,12 +99,13 @@ impl RunState {
             sent: AtomicU64::new(0),
             answered: AtomicU64::new(0),
             open: AtomicU64::new(0),
+            dashboards: AtomicU64::new(0),
             ended: AtomicU64::new(0),
             measured_from: AtomicU64::new(u64::MAX),
             stop: AtomicBool::new(false),
             publishing_stopped: AtomicBool::new(false),
             wanted: AtomicU64::new(NO_WAITER),
-            gate: OnceLock::new(),
+            gates: Mutex::default(),
             problems: Mutex::new(Vec::new()),
             failure: Mutex::new(None),
         }
@@ -171,14 +174,13 @@ impl RunState {
         self.delivered.fetch_sub(count, Ordering::SeqCst);
     }
 
-    /// Sets the waker of the publishing thread.
-    pub(crate) fn set_publisher_waker(&self, waker: mio::Waker) {
-        // A run has one publishing thread, so a second waker is never needed.
-        let _kept = self.gate.set(waker);
+    /// Registers the waker of a publishing thread.
+    pub(crate) fn add_publisher_waker(&self, waker: mio::Waker) {
+        self.gates.lock().push(waker);
     }
 
-    fn wake_publishers(&self) {
-        if let Some(gate) = self.gate.get() {
+    pub(crate) fn wake_publishers(&self) {
+        for gate in &*self.gates.lock() {
             // After a failed wakeup, the publisher only waits for its poll timeout.
             let _woken = gate.wake();
         }

@@ -5,9 +5,11 @@
 
 mod capacity;
 mod compression_and_cursors;
+mod dashboards;
 mod devices;
 mod faulty_proxy;
 mod histograms;
+mod publisher_threads;
 mod reference;
 mod schedule;
 mod sessions;
@@ -91,6 +93,14 @@ fn run_expecting_pass(arguments: &[&str], relay: &Relay) -> Value {
     assert_eq!(status, Some(0), "{arguments:?}: {stderr}{report:#}");
     assert_eq!(report["sound"], true);
     report["figures"].clone()
+}
+
+/// Runs the arguments in `words`, checks the exit status and returns the report.
+#[track_caller]
+fn run_expecting_status(words: &str, relay: &Relay, expected: i32) -> Value {
+    let (status, report, stderr) = run_and_parse_report(&mut command_from_words(words, relay.address()));
+    assert_eq!(status, Some(expected), "{words}: {stderr}{report:#}");
+    report
 }
 
 #[test]

@@ -46,6 +46,8 @@ pub(crate) struct ConsumerPlan {
     pub(crate) follows: FollowedSessions,
     /// The consumer's `attr-match` filters.
     pub(crate) filters: Arc<[String]>,
+    /// Records its latencies with those of the dashboards.
+    pub(crate) is_dashboard: bool,
     /// Stops reading once subscribed.
     pub(crate) stalls: bool,
     /// Set for a stalled consumer with a cursor: how long it waits for a missing event once it reads again.
@@ -67,6 +69,7 @@ impl ConsumerPlan {
             uses_cursor: false,
             follows,
             filters,
+            is_dashboard: false,
             stalls: false,
             catch_up_timeout: None,
             from_beginning: false,
@@ -125,6 +128,13 @@ pub(crate) fn plan_numbered_consumers(
     numbers.map(plan).collect()
 }
 
+/// Plans `count` consumers of every session, which all have the same filter.
+pub(crate) fn plan_dashboards(arguments: &ConsumerArgs, shared: &RunState, count: u32) -> Vec<ConsumerPlan> {
+    let mut plan = ConsumerPlan::new(FollowedSessions::all(shared.session_count()), filter_for_all_run_events(shared));
+    plan.is_dashboard = true;
+    (0..count).map(|index| plan.clone().with_connection_options(arguments, index)).collect()
+}
+
 /// Returns a filter for all events of the run, which leaves out those of other publishers if a filter can.
 fn filter_for_all_run_events(shared: &RunState) -> Arc<[String]> {
     let sessions = shared.session_count();
@@ -160,6 +170,7 @@ fn session_filter(names: impl Iterator<Item = String>) -> Arc<[String]> {
 pub(crate) struct ConsumerStats {
     pub(crate) tally: DeliveryCounts,
     pub(crate) latency: Latencies,
+    pub(crate) dashboard_latency: Latencies,
     /// Nanoseconds from connecting to being subscribed.
     pub(crate) opening: Latencies,
     /// Deliberate disconnects.
@@ -186,6 +197,7 @@ impl ConsumerStats {
         Self {
             tally: DeliveryCounts::default(),
             latency: Latencies::new(),
+            dashboard_latency: Latencies::new(),
             opening: Latencies::new(),
             cuts: 0,
             compressed: 0,
@@ -203,6 +215,7 @@ impl ConsumerStats {
     pub(crate) fn add(&mut self, other: &Self) {
         self.tally.add(&other.tally);
         self.latency.add(&other.latency);
+        self.dashboard_latency.add(&other.dashboard_latency);
         self.opening.add(&other.opening);
         self.cuts += other.cuts;
         self.gaps += other.gaps;

@@ -166,6 +166,7 @@ impl ConsumerWorker {
         let mut summary = ReadSummary::default();
         let uses_cursor = consumer.plan.uses_cursor;
         let from_beginning = consumer.plan.from_beginning;
+        let latency = if consumer.plan.is_dashboard { &mut seen.dashboard_latency } else { &mut seen.latency };
         let mut is_joining = !consumer.was_open && !consumer.plan.stalls;
 
         let status = consumer.on_ready(target, closed, buffer, &mut |check, message| match message {
@@ -182,7 +183,7 @@ impl ConsumerWorker {
                         summary.delivered += 1;
                         summary.event_bytes += event.len() as u64;
                         if let Some(since) = mark.at.checked_sub(measured_from) {
-                            seen.latency.record(since, now.saturating_sub(mark.at));
+                            latency.record(since, now.saturating_sub(mark.at));
                         }
                     }
                     Ok(None) => {}
@@ -245,6 +246,7 @@ impl ConsumerWorker {
         self.seen.opening.record(consumer.began, now.saturating_sub(consumer.began));
         self.seen.compressed += u64::from(consumer.is_compressed());
         self.seen.compression_declined += u64::from(consumer.plan.compress && !consumer.is_compressed());
+        self.shared.dashboards.fetch_add(u64::from(first && consumer.plan.is_dashboard), Ordering::SeqCst);
         self.shared.open.fetch_add(u64::from(first), Ordering::SeqCst);
     }
 

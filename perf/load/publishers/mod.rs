@@ -1,4 +1,4 @@
-//! Runs all publishers on one thread.
+//! Runs the publishers on a few threads, which follow one schedule.
 //!
 //! Without a rate, each publisher has one batch in flight. At a fixed rate, it sends without waiting for responses.
 //! Events are then stamped with their due time however late they are sent, so backpressure shows up as latency (no
@@ -11,337 +11,83 @@ mod publisher;
 mod responses;
 mod stats;
 mod trace_schedule;
+mod worker;
 
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
-
-use mio::{Events, Poll, Token, Waker};
+use std::time::Duration;
 
 use super::arguments::PublishTransport;
 use super::event::EventSource;
 use super::failure::Failure;
-use super::latencies::record_nanoseconds;
+use super::process_stats::{self, ThreadTime};
 use super::run_state::RunState;
-use super::target_server::{SerializedEvent, Target};
+use super::target_server::Target;
 
-use connection::{Batch, PublisherConnection};
 pub(crate) use phase::Pace;
 use phase::Phase;
-use publisher::Publisher;
 pub(crate) use stats::PublisherStats;
+use worker::PublisherWorker;
 
-const GATE: Token = Token(usize::MAX);
-/// The maximum poll timeout, after which a stopped run is noticed.
-const POLL_TIMEOUT: Duration = Duration::from_millis(50);
-/// `epoll` has millisecond resolution, so waits shorter than this use `thread::sleep`.
-const POLL_RESOLUTION_NS: u64 = 2_000_000;
-/// Connections that are opened at once, to stay below any server's accept backlog.
-const OPENING_MAX: usize = 64;
-/// Readiness events per poll, and batches that are sent between two polls.
-const TURN_MAX: usize = 256;
-
-/// The condition that publishing waits for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum WaitFor {
-    /// A time, in nanoseconds of the run.
-    At(u64),
-    /// Responses to batches in flight.
-    Response,
-    /// Consumers catching up with the window.
-    Gate,
+/// The configuration of a run's publishers.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PublisherPlan {
+    pub(crate) count: usize,
+    /// Publisher number `n` runs on thread `n % threads`.
+    pub(crate) threads: usize,
+    pub(crate) transport: PublishTransport,
+    pub(crate) patience: Duration,
 }
 
 #[derive(Debug)]
 pub(crate) struct Publishers {
-    target: Arc<Target>,
     shared: Arc<RunState>,
-    source: EventSource,
-    publishing: PublishTransport,
-    poll: Poll,
-    events: Events,
-    publishers: Vec<Publisher>,
-    /// The publishers that can send, by the time at which their next batch is due.
-    queue: BinaryHeap<Reverse<(u64, usize)>>,
-    /// The current batch, kept to reuse its buffers.
-    written: Vec<SerializedEvent>,
-    /// When the window last held a batch back, in nanoseconds of the run.
-    gated_until: u64,
-    patience: Duration,
+    count: usize,
+    workers: Vec<PublisherWorker>,
     /// The measurements of the latest phase.
     pub(crate) stats: PublisherStats,
 }
 
 impl Publishers {
-    /// Connects `count` publishers and divides the sessions among them.
+    /// Connects the publishers and divides the sessions among them.
     pub(crate) fn new(
         target: &Arc<Target>,
         shared: &Arc<RunState>,
         source: EventSource,
-        count: u32,
-        publishing: PublishTransport,
-        patience: Duration,
+        plan: PublisherPlan,
     ) -> Result<Self, Failure> {
-        let poll = Poll::new().map_err(|error| Failure::Local("creating an event loop", error))?;
-        let gate = Waker::new(poll.registry(), GATE).map_err(|error| Failure::Local("creating a waker", error))?;
-        shared.set_publisher_waker(gate);
-
-        let mut publishers = Self {
-            target: Arc::clone(target),
-            shared: Arc::clone(shared),
-            source,
-            publishing,
-            poll,
-            events: Events::with_capacity(TURN_MAX),
-            publishers: Vec::new(),
-            queue: BinaryHeap::new(),
-            written: Vec::new(),
-            gated_until: 0,
-            patience,
-            stats: PublisherStats::new(),
-        };
-
-        while publishers.publishers.len() < count as usize {
-            publishers.connect_more(count as usize)?;
-        }
-        Ok(publishers)
-    }
-
-    /// Connects the next of `count` publishers, and waits for their handshakes.
-    fn connect_more(&mut self, count: usize) -> Result<(), Failure> {
-        let first = self.publishers.len();
-        for index in first..count.min(first + OPENING_MAX) {
-            let server = self.target.server_at_index(index);
-            let socket = server.start_connecting(None).map_err(|error| server.connection_failure(error))?;
-            let connection =
-                PublisherConnection::new(&self.target, self.publishing, socket, self.poll.registry(), Token(index))?;
-            let sessions = (index as u32..self.shared.session_count()).step_by(count).collect();
-            self.publishers.push(Publisher::new(connection, sessions));
-        }
-        let began = Instant::now();
-        while !self.publishers[first..].iter().all(|publisher| publisher.connection.is_established()) {
-            if began.elapsed() > self.patience {
-                return Err(Failure::Stuck("the server did not accept a publisher's connection in time".into()));
-            }
-            self.poll_responses_until(u64::MAX, None)?;
-        }
-        Ok(())
+        let source = Arc::new(source);
+        let workers = (0..plan.threads).map(|thread| PublisherWorker::new(target, shared, &source, plan, thread));
+        let workers = workers.collect::<Result<_, _>>()?;
+        Ok(Self { shared: Arc::clone(shared), count: plan.count, workers, stats: PublisherStats::new() })
     }
 
     /// Publishes at `pace` from the time `start`, and returns when every batch that was sent has been answered.
     pub(crate) fn publish_at_pace(&mut self, pace: &Pace, start: u64, round_trip: Duration) -> Result<(), Failure> {
-        self.stats = PublisherStats::new();
-        self.queue.clear();
-        let mut phase = Phase::new(pace, start, &self.shared, self.publishers.len(), round_trip);
-        for index in 0..self.publishers.len() {
-            let publisher = &mut self.publishers[index];
-            let sessions = self.shared.session_count();
-            publisher.start_phase(if pace.evenly { publisher.event_quota(pace.events, sessions) } else { u64::MAX });
-            if let (EventSource::Replayed(replay), Some(speed)) = (&self.source, pace.speed) {
-                publisher.follow_recorded_timing(Arc::clone(replay), speed, phase.start);
+        let phase = Phase::new(pace, start, &self.shared, self.count, round_trip);
+        let publish = |worker: &mut PublisherWorker| {
+            let result = worker.publish(pace, phase.clone());
+            if result.is_err() {
+                self.shared.stop_publishing();
             }
-            self.enqueue_next_batch(index, &phase, phase.start);
-        }
-        let result = self.run_phase(&mut phase);
-        phase.end_early(self.shared.elapsed_ns());
-        self.stats.reconnects = self.publishers.iter().map(|publisher| publisher.connection.reconnects).sum();
-        self.stats.period = phase.batch_interval();
-        self.stats.not_sent = self.overdue_event_count(&phase).min(phase.left);
-        result
-    }
-
-    fn run_phase(&mut self, phase: &mut Phase) -> Result<(), Failure> {
-        let mut moved = (self.progress_counters(), phase.start);
-        while !self.shared.is_stopped() {
-            let now = self.shared.elapsed_ns();
-            if self.shared.is_publishing_stopped() {
-                phase.end_early(now);
-            }
-
-            let next = self.send_due_batches(phase)?;
-            let is_answered = self.shared.answered.load(Ordering::SeqCst) == self.shared.sent.load(Ordering::SeqCst);
-            if is_answered && next == WaitFor::Response && (now >= phase.end || phase.left == 0) {
-                return Ok(());
-            }
-
-            let is_idle = is_answered && next != WaitFor::Gate;
-            self.shared.scheduled_waits.fetch_add(u64::from(is_idle), Ordering::Relaxed);
-            if is_idle || self.progress_counters() != moved.0 {
-                moved = (self.progress_counters(), now);
-            } else if Duration::from_nanos(now - moved.1) > self.patience {
-                if !is_answered {
-                    self.record_unanswered_batch_ages(phase, now);
-                    return Err(Failure::Stuck("the server stopped answering publishers".into()));
-                }
-                self.shared.record_problem("the server stopped delivering the published events");
-                return Ok(());
-            }
-
-            let wake = match next {
-                WaitFor::At(due) => due,
-                _ => [phase.end, phase.deadline].into_iter().find(|time| *time > now).unwrap_or(u64::MAX),
-            };
-            self.poll_responses_until(wake, Some(phase))?;
-            if next == WaitFor::Gate {
-                self.gated_until = self.shared.elapsed_ns();
-            }
-        }
-        Ok(())
-    }
-
-    /// Records the age of every batch in flight, which is the least that its latency will be.
-    fn record_unanswered_batch_ages(&mut self, phase: &Phase, now: u64) {
-        let followers = self.shared.mean_consumers_per_session();
-        for batch in self.publishers.iter().flat_map(|publisher| publisher.connection.unanswered_batches()) {
-            let due = batch.due.saturating_sub(phase.start);
-            let age = now.saturating_sub(batch.due);
-            self.stats.response_times.record(due, age);
-            let deliveries = (batch.events as f64 * followers).round() as u64;
-            if deliveries > 0 {
-                self.stats.unanswered_deliveries.record_many(due, age, deliveries);
-            }
-        }
-    }
-
-    /// Queues a publisher's next batch, if it has one and its connection can take it. Returns whether it did.
-    fn enqueue_next_batch(&mut self, index: usize, phase: &Phase, now: u64) -> bool {
-        let publisher = &mut self.publishers[index];
-        let is_free = !publisher.is_queued && publisher.connection.is_flushed();
-        let Some(due) = publisher.next_due_time(index, phase, now).filter(|_| is_free) else { return false };
-        publisher.is_queued = true;
-        self.queue.push(Reverse((due, index)));
-        true
-    }
-
-    /// Sends batches that are due, and returns what to wait for next.
-    fn send_due_batches(&mut self, phase: &mut Phase) -> Result<WaitFor, Failure> {
-        for _ in 0..TURN_MAX {
-            let now = self.shared.elapsed_ns();
-            let Some(&Reverse((due, index))) = self.queue.peek().filter(|_| now < phase.deadline && phase.left > 0)
-            else {
-                return Ok(WaitFor::Response);
-            };
-            if due > now {
-                return Ok(WaitFor::At(due));
-            }
-            // Without its consumers, the window may never open. Only sending shows whether the server is gone.
-            let may_be_gone =
-                self.publishers[index].connection.is_closed() && self.shared.ended.load(Ordering::SeqCst) > 0;
-            if !may_be_gone && !self.shared.is_within_delivery_window(phase.ahead) {
-                return Ok(WaitFor::Gate);
-            }
-            self.queue.pop();
-            self.send_batches_of_publisher(index, phase, due, now)?;
-            self.enqueue_next_batch(index, phase, now);
-        }
-        Ok(WaitFor::At(0))
-    }
-
-    /// Returns counters that change whenever the run makes progress.
-    fn progress_counters(&self) -> [u64; 2] {
-        [&self.shared.delivered, &self.shared.answered].map(|count| count.load(Ordering::Relaxed))
-    }
-
-    /// Returns how many events were due in the phase but have not been sent.
-    fn overdue_event_count(&self, phase: &Phase) -> u64 {
-        let published = self.shared.published_counts();
-        let overdue = self.publishers.iter().enumerate().map(|(index, publisher)| match &publisher.timetable {
-            Some(timetable) => timetable.overdue_event_count(phase.end, &published),
-            None => phase.overdue_event_count(index, publisher.batches),
-        });
-        overdue.fold(0, u64::saturating_add)
-    }
-
-    /// Sends a publisher's next batch, and in the same write those that are already due. With one system call for each,
-    /// a generator that has fallen behind would stay behind, and its own delay would hide the server's.
-    fn send_batches_of_publisher(
-        &mut self,
-        index: usize,
-        phase: &mut Phase,
-        due: u64,
-        now: u64,
-    ) -> Result<(), Failure> {
-        self.write_next_batch(index, phase, due, now);
-
-        let has_window = phase.ahead != u64::MAX;
-        while !has_window
-            && phase.left > 0
-            && self.publishers[index].connection.can_extend_write()
-            && let Some(due) = self.publishers[index].next_due_time(index, phase, now).filter(|due| *due <= now)
-        {
-            self.write_next_batch(index, phase, due, now);
-        }
-
-        let sent = self.publishers[index].connection.send_queued(self.poll.registry());
-        sent.map_err(|error| error.into_failure(&self.target, "publishing"))
-    }
-
-    /// Adds a publisher's next batch to its connection's output.
-    fn write_next_batch(&mut self, index: usize, phase: &mut Phase, due: u64, now: u64) {
-        let publisher = &mut self.publishers[index];
-        let batch =
-            Batch { events: phase.take_batch(publisher.share), due: if phase.is_scheduled { due } else { now } };
-        publisher.is_queued = false;
-        publisher.batches += 1;
-        publisher.share -= batch.events;
-        if phase.is_scheduled {
-            let possible_at = due.max(publisher.unblocked_at).max(self.gated_until);
-            record_nanoseconds(&mut self.stats.send_delay, now.saturating_sub(possible_at));
-        }
-        self.written.resize_with(batch.events as usize, SerializedEvent::default);
-        for written in &mut self.written {
-            let (session, seq) = publisher.next_event(|session| self.shared.next_seq(session));
-            written.session = session;
-            written.text.clear();
-            self.source.write_event(&mut written.text, session, seq, batch.due);
-            self.stats.bytes += written.text.len() as u64;
-        }
-        publisher.connection.queue_batch(batch, |server, out| {
-            server.push_batch_requests(out, self.publishing, self.shared.run, &self.written)
-        });
-    }
-
-    /// Polls for responses, returning no later than `until`. Queues the publishers that can continue the `phase`.
-    fn poll_responses_until(&mut self, until: u64, phase: Option<&Phase>) -> Result<(), Failure> {
-        let left = until.saturating_sub(self.shared.elapsed_ns());
-        let timeout = if left > POLL_RESOLUTION_NS {
-            Duration::from_nanos(left - POLL_RESOLUTION_NS / 2).min(POLL_TIMEOUT)
-        } else {
-            Duration::ZERO
+            (result, process_stats::current_thread_time())
         };
-        if timeout.is_zero() && left > 0 {
-            // This delays reading responses, but no delivery latency depends on those.
-            std::thread::sleep(Duration::from_nanos(left.min(POLL_RESOLUTION_NS / 4)));
-        }
 
-        match self.poll.poll(&mut self.events, Some(timeout)) {
-            Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(Failure::Local("polling", error)),
-            _ => {}
-        }
+        let (results, thread_times): (Vec<_>, Vec<_>) = std::thread::scope(|scope| {
+            let threads: Vec<_> = self.workers.iter_mut().map(|worker| scope.spawn(move || publish(worker))).collect();
+            let died = |_| (Err(thread_panic_failure()), ThreadTime::default());
+            threads.into_iter().map(|thread| thread.join().unwrap_or_else(died)).unzip()
+        });
 
-        let ready = self.events.iter().filter(|event| event.token() != GATE);
-        let ready: Vec<(usize, bool)> = ready.map(|event| (event.token().0, event.is_read_closed())).collect();
-        let now = self.shared.elapsed_ns();
-        let start = phase.map_or(0, |phase| phase.start);
-        for (index, closed) in ready {
-            let Publisher { connection, busy_since, .. } = &mut self.publishers[index];
-            let answered = connection.on_ready(closed, self.poll.registry(), &mut |batch| {
-                self.shared.answered.fetch_add(batch.events, Ordering::SeqCst);
-                self.stats.response_times.record(batch.due.saturating_sub(start), now.saturating_sub(batch.due));
-                if let Some(previous) = busy_since.replace(now) {
-                    record_nanoseconds(&mut self.stats.response_gaps, now - previous);
-                }
-            });
-            answered.map_err(|error| error.into_failure(&self.target, "publishing"))?;
-
-            busy_since.take_if(|_| connection.in_flight_batch_count() == 0);
-            if phase.is_some_and(|phase| self.enqueue_next_batch(index, phase, now)) {
-                self.publishers[index].unblocked_at = now;
-            }
+        self.stats = PublisherStats { period: phase.batch_interval(), thread_times, ..PublisherStats::new() };
+        for worker in &self.workers {
+            self.stats.add(&worker.stats);
         }
-        Ok(())
+        self.stats.not_sent = self.stats.not_sent.min(phase.events_left());
+        results.into_iter().collect()
     }
+}
+
+pub(crate) fn thread_panic_failure() -> Failure {
+    Failure::Local("a publishing thread", io::Error::other("the thread panicked"))
 }

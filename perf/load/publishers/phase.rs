@@ -1,5 +1,7 @@
 //! The rate and limits of a publishing phase, and the times at which its batches are due.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::load::arguments::{LoadArgs, PaceArgs};
@@ -57,8 +59,8 @@ impl Pace {
     }
 }
 
-/// The state of a publishing phase. Times are in nanoseconds of the run.
-#[derive(Debug)]
+/// The state of a publishing phase, of which each thread has a clone. Times are in nanoseconds of the run.
+#[derive(Debug, Clone)]
 pub(super) struct Phase {
     pub(super) start: u64,
     /// No batch is due from this time on.
@@ -74,8 +76,8 @@ pub(super) struct Phase {
     pub(super) in_flight_max: usize,
     /// Maximum outstanding deliveries at which a batch may be sent.
     pub(super) ahead: u64,
-    /// Events that may still be sent.
-    pub(super) left: u64,
+    /// Events that may still be sent, by all threads together.
+    left: Arc<AtomicU64>,
 }
 
 impl Phase {
@@ -103,7 +105,7 @@ impl Phase {
             batch,
             in_flight_max,
             ahead: pace.window.map_or(u64::MAX, ahead),
-            left: pace.events,
+            left: Arc::new(AtomicU64::new(pace.events)),
         }
     }
 
@@ -137,10 +139,15 @@ impl Phase {
     }
 
     /// Reserves the next batch of a publisher that may send `share` more events, and returns its size.
-    pub(super) fn take_batch(&mut self, share: u64) -> u64 {
-        let batch = self.batch.min(self.left).min(share);
-        self.left -= batch;
-        batch
+    pub(super) fn take_batch(&self, share: u64) -> u64 {
+        let wanted = self.batch.min(share);
+        let take = |left: u64| Some(left.saturating_sub(wanted));
+        let (Ok(left) | Err(left)) = self.left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, take);
+        wanted.min(left)
+    }
+
+    pub(super) fn events_left(&self) -> u64 {
+        self.left.load(Ordering::SeqCst)
     }
 }
 
@@ -160,7 +167,7 @@ mod tests {
         shared.add_session_consumer(0, false);
         shared.add_session_consumer(0, false);
         let pace = Pace { window: Some(10), events: 6, ..fixed_rate_pace(4, 1000.0, Duration::from_secs(1)) };
-        let mut phase = Phase::new(&pace, 7, &shared, 2, Duration::ZERO);
+        let phase = Phase::new(&pace, 7, &shared, 2, Duration::ZERO);
         let due_ms = [(0, 0), (1, 0), (0, 1)]
             .map(|(of, sent)| (phase.next_due_time(of, sent).unwrap() - phase.start) / 1_000_000);
         assert_eq!(due_ms, [0, 4, 8]);

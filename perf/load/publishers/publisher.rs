@@ -9,6 +9,8 @@ use crate::load::event::trace_replay::TraceReplay;
 
 #[derive(Debug)]
 pub(super) struct Publisher {
+    /// Its number among the publishers of all threads, which decides its turn in the schedule.
+    pub(super) number: usize,
     pub(super) connection: PublisherConnection,
     /// The sessions that this publisher writes, in rotation.
     sessions: Vec<u32>,
@@ -28,8 +30,9 @@ pub(super) struct Publisher {
 }
 
 impl Publisher {
-    pub(super) fn new(connection: PublisherConnection, sessions: Vec<u32>) -> Self {
+    pub(super) fn new(number: usize, connection: PublisherConnection, sessions: Vec<u32>) -> Self {
         Self {
+            number,
             connection,
             sessions,
             rotation: 0,
@@ -64,11 +67,11 @@ impl Publisher {
         events / sessions * self.sessions.len() as u64 + more as u64
     }
 
-    /// Returns when the next batch of this publisher, number `index`, is due. Returns `None` if it has no further batch
+    /// Returns when the next batch of this publisher is due. Returns `None` if it has no further batch
     /// in the phase, or must wait for a response.
-    pub(super) fn next_due_time(&self, index: usize, phase: &Phase, now: u64) -> Option<u64> {
+    pub(super) fn next_due_time(&self, phase: &Phase, now: u64) -> Option<u64> {
         let recorded = self.timetable.as_ref().map(|timetable| timetable.peek_next().0);
-        let due = recorded.or(phase.next_due_time(index, self.batches)).unwrap_or(now);
+        let due = recorded.or(phase.next_due_time(self.number, self.batches)).unwrap_or(now);
         let may_send = self.share > 0 && self.connection.in_flight_batch_count() < phase.in_flight_max;
         (may_send && due < phase.end).then_some(due)
     }

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-use crate::load::latencies::Latencies;
+use crate::load::latencies::{Latencies, add_histogram};
 use crate::load::phase_stats::nanosecond_histogram;
+use crate::load::process_stats::ThreadTime;
 use crate::load::schedule_stats::p99;
 use crate::load::unit_format::format_duration;
 
@@ -26,6 +27,7 @@ pub(crate) struct PublisherStats {
     pub(super) response_gaps: Histogram<u64>,
     /// The ages of the deliveries that were outstanding when the server was found to be silent.
     pub(crate) unanswered_deliveries: Latencies,
+    pub(crate) unanswered_dashboard_deliveries: Latencies,
     /// The time between two batches of one publisher, at a fixed rate.
     pub(super) period: Option<Duration>,
     /// Bytes of events sent.
@@ -33,6 +35,8 @@ pub(crate) struct PublisherStats {
     /// Events that were due but never sent.
     pub(crate) not_sent: u64,
     pub(crate) reconnects: u64,
+    /// The CPU times of the publishing threads.
+    pub(crate) thread_times: Vec<ThreadTime>,
 }
 
 impl PublisherStats {
@@ -42,11 +46,25 @@ impl PublisherStats {
             response_times: Latencies::new(),
             response_gaps: nanosecond_histogram(),
             unanswered_deliveries: Latencies::new(),
+            unanswered_dashboard_deliveries: Latencies::new(),
             period: None,
             bytes: 0,
             not_sent: 0,
             reconnects: 0,
+            thread_times: Vec::new(),
         }
+    }
+
+    /// Adds the counts and latencies of one thread.
+    pub(super) fn add(&mut self, other: &Self) {
+        add_histogram(&mut self.send_delay, &other.send_delay);
+        add_histogram(&mut self.response_gaps, &other.response_gaps);
+        self.response_times.add(&other.response_times);
+        self.unanswered_deliveries.add(&other.unanswered_deliveries);
+        self.unanswered_dashboard_deliveries.add(&other.unanswered_dashboard_deliveries);
+        self.bytes += other.bytes;
+        self.not_sent = self.not_sent.saturating_add(other.not_sent);
+        self.reconnects += other.reconnects;
     }
 
     /// Returns the median time between a busy connection's responses, if that is too long for the rate.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::per_second::percentile_micros;
+use super::per_second::{Timings, percentile_micros};
 use super::{Report, Verdict};
 use crate::load::schedule_stats::Bottleneck;
 use crate::load::unit_format::{format_micros, format_number};
@@ -26,8 +26,12 @@ pub(crate) struct SearchStep {
     publishers: u32,
     /// Whether this is one of the longer runs.
     pub(crate) confirms: bool,
-    pub(crate) p50_us: Option<f64>,
-    pub(crate) p99_us: Option<f64>,
+    p50_us: Option<f64>,
+    p99_us: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dashboard_p50_us: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dashboard_p99_us: Option<f64>,
     /// Why the load was too much, if it was.
     pub(crate) miss: Option<String>,
     pub(crate) bottleneck: Option<Bottleneck>,
@@ -36,8 +40,7 @@ pub(crate) struct SearchStep {
 impl SearchStep {
     /// Summarizes a run that has been [judged](Report::evaluate_schedule_and_latency).
     pub(crate) fn from_report(load: u32, publishers: u32, confirms: bool, report: &Report) -> Self {
-        let percentile =
-            |percentile| report.times.as_ref().and_then(|times| percentile_micros(&times.whole, percentile));
+        let percentile = |times: Option<&Timings>, percentile| percentile_micros(&times?.whole, percentile);
         let miss = match report.verdict() {
             Verdict::Sound if report.dropped > 0 => Some(format!("the server dropped {} events", report.dropped)),
             Verdict::Sound => None,
@@ -45,11 +48,32 @@ impl SearchStep {
             Verdict::Faulty | Verdict::TooSlow => Some(report.verdict_text().1),
         };
         let bottleneck = miss.as_ref().map(|_| report.bottleneck.as_ref().map_or(Bottleneck::Unknown, |found| found.0));
-        Self { load, publishers, confirms, p50_us: percentile(50.0), p99_us: percentile(99.0), miss, bottleneck }
+        Self {
+            load,
+            publishers,
+            confirms,
+            p50_us: percentile(report.times.as_ref(), 50.0),
+            p99_us: percentile(report.times.as_ref(), 99.0),
+            dashboard_p50_us: percentile(report.dashboard_times.as_ref(), 50.0),
+            dashboard_p99_us: percentile(report.dashboard_times.as_ref(), 99.0),
+            miss,
+            bottleneck,
+        }
+    }
+
+    /// Returns the median latency of the consumers or of the dashboards, whichever is higher.
+    pub(crate) fn worst_p50_us(&self) -> Option<f64> {
+        self.p50_us.into_iter().chain(self.dashboard_p50_us).reduce(f64::max)
+    }
+
+    /// Returns the p99 latency of the consumers or of the dashboards, whichever is higher.
+    pub(crate) fn worst_p99_us(&self) -> Option<f64> {
+        self.p99_us.into_iter().chain(self.dashboard_p99_us).reduce(f64::max)
     }
 
     pub(super) fn table_cells(&self) -> [String; 4] {
-        let [p50, p99] = [self.p50_us, self.p99_us].map(|micros| micros.map_or("–".into(), format_micros));
+        let [p50, p99] =
+            [self.worst_p50_us(), self.worst_p99_us()].map(|micros| micros.map_or("–".into(), format_micros));
         let publishers =
             if self.publishers > 1 { format!(" with {} publishers", self.publishers) } else { String::new() };
         let run = format!("{}{publishers}", if self.confirms { " in a longer run" } else { "" });

@@ -173,7 +173,8 @@ pub(super) fn plot_latency_by_step(title: &str, search: &SearchSteps) -> Option<
             Some((colour, vec![Point { load: step.load.into(), micros: of(step)?, is_hollow: step.miss.is_some() }]))
         })
     };
-    let series: Vec<_> = points(BASELINE, |step| step.p50_us).chain(points(MAIN, |step| step.p99_us)).collect();
+    let series: Vec<_> =
+        points(BASELINE, SearchStep::worst_p50_us).chain(points(MAIN, SearchStep::worst_p99_us)).collect();
     if series.is_empty() {
         return None;
     }

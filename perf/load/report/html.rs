@@ -7,6 +7,7 @@ use super::chart::{Chart, plot_latency_by_second, plot_latency_by_step, plot_per
 use super::figure::Figure;
 use super::per_second::SecondStats;
 use super::{Report, VERSION};
+use crate::load::unit_format::format_micros;
 use crate::palette;
 
 /// The headline figures and their titles.
@@ -72,7 +73,12 @@ impl Report {
                 let (value, unit) = figure.display_value_and_unit();
                 let samples = self.figures.iter().find(|figure| figure.name == "latencies");
                 let below = match samples.filter(|_| name.starts_with("latency")) {
-                    Some(samples) => format!("of {} deliveries", samples.display_value_and_unit().0),
+                    Some(samples) => {
+                        let dashboards = self.figure_value("dashboard_latency_p99_us");
+                        let dashboards =
+                            dashboards.map_or(String::new(), |p99| format!("; dashboards: {}", format_micros(p99)));
+                        format!("of {} deliveries{dashboards}", samples.display_value_and_unit().0)
+                    }
                     None if figure.value == 0.0 => {
                         "memory did not grow: the server may have reused memory from an earlier run; restart it \
                          and measure \

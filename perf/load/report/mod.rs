@@ -81,6 +81,7 @@ pub(crate) struct Report {
     began: SystemTime,
     times: Option<Timings>,
     counts_by_second: Vec<[u64; 2]>,
+    dashboard_times: Option<Timings>,
     pub(crate) steps: Option<SearchSteps>,
 }
 
@@ -110,6 +111,7 @@ impl Report {
             began: SystemTime::now(),
             times: None,
             counts_by_second: Vec::new(),
+            dashboard_times: None,
             steps: None,
         }
     }
@@ -337,8 +339,30 @@ impl Report {
 
     /// Adds the times that `--p99`, `--histograms` and the results for each second refer to.
     pub(crate) fn add_main_latencies(&mut self, what: &str, title: &'static str, latencies: &Latencies) {
-        let seconds = (0..).zip(latencies.histograms_per_second().iter().cloned()).collect();
-        self.set_main_timings(what, Timings { title, whole: latencies.merged_histogram(), seconds });
+        self.set_main_timings(what, Timings::new(title, latencies));
+    }
+
+    /// Adds the dashboards' latencies, if there are any. Call it after adding those of the other consumers.
+    pub(crate) fn add_dashboard_latency(&mut self, delivered: &Latencies, publishers: &PublisherStats) {
+        let mut latencies = Latencies::new();
+        latencies.add(delivered);
+        latencies.add(&publishers.unanswered_dashboard_deliveries);
+        self.set_dashboard_timings(Timings::new("Latency", &latencies));
+    }
+
+    fn set_dashboard_timings(&mut self, times: Timings) {
+        if times.whole.is_empty() {
+            return;
+        }
+        self.add_figure("dashboard_latencies", times.whole.len() as f64);
+        self.add_percentiles("dashboard_latency", &times.whole);
+
+        if let Some((_, (label, _))) = self.curves.last_mut() {
+            *label = "consumers";
+        }
+        // The last curve is drawn as the main one.
+        self.curves.insert(0, (times.title, ("dashboards", times.whole.clone())));
+        self.dashboard_times = Some(times);
     }
 
     fn set_main_timings(&mut self, what: &str, times: Timings) {

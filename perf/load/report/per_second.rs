@@ -6,6 +6,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 
 use super::Report;
+use crate::load::latencies::Latencies;
 use crate::load::unit_format::{format_micros, format_number};
 
 /// The times that a scenario measures, such as delivery latency.
@@ -15,6 +16,13 @@ pub(crate) struct Timings {
     pub(super) whole: Histogram<u64>,
     /// By the second of the run in which the event was due.
     pub(super) seconds: BTreeMap<u64, Histogram<u64>>,
+}
+
+impl Timings {
+    pub(super) fn new(title: &'static str, latencies: &Latencies) -> Self {
+        let seconds = (0..).zip(latencies.histograms_per_second().iter().cloned()).collect();
+        Self { title, whole: latencies.merged_histogram(), seconds }
+    }
 }
 
 /// One second of a run.
@@ -29,6 +37,12 @@ pub(super) struct SecondStats {
     pub(super) p50_us: Option<f64>,
     pub(super) p99_us: Option<f64>,
     max_us: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dashboard_p50_us: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dashboard_p99_us: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dashboard_max_us: Option<f64>,
 }
 
 impl Report {
@@ -44,6 +58,11 @@ impl Report {
             let row = seconds.entry(second).or_insert_with(|| SecondStats { second, ..SecondStats::default() });
             row.samples = times.len();
             [row.p50_us, row.p99_us, row.max_us] =
+                [50.0, 99.0, 100.0].map(|percentile| percentile_micros(times, percentile));
+        }
+        for (&second, times) in self.dashboard_times.iter().flat_map(|times| &times.seconds) {
+            let row = seconds.entry(second).or_insert_with(|| SecondStats { second, ..SecondStats::default() });
+            [row.dashboard_p50_us, row.dashboard_p99_us, row.dashboard_max_us] =
                 [50.0, 99.0, 100.0].map(|percentile| percentile_micros(times, percentile));
         }
         seconds.into_values().collect()

@@ -25,16 +25,20 @@ pub(crate) enum Verdict {
 impl Report {
     /// Compares the run with its schedule and with the latency limit `p99_max`, and finds its bottleneck.
     pub(crate) fn evaluate_schedule_and_latency(&mut self, p99_max: Option<Duration>) {
-        let measured = self.times.as_ref().map(|times| &times.whole).filter(|whole| !whole.is_empty()).map(p99);
-        match (measured, p99_max) {
-            (Some(p99), Some(max)) if p99 > max => {
-                self.mark_too_slow(format!("p99 {} exceeds {}", format_duration(p99), format_duration(max)))
+        let [main, dashboards] = [&self.times, &self.dashboard_times]
+            .map(|times| times.as_ref().map(|times| &times.whole).filter(|whole| !whole.is_empty()).map(p99));
+        for (name, p99) in [("p99", main), ("dashboard p99", dashboards)] {
+            if let (Some(p99), Some(max)) = (p99, p99_max)
+                && p99 > max
+            {
+                self.mark_too_slow(format!("{name} {} exceeds {}", format_duration(p99), format_duration(max)));
             }
-            (None, Some(_)) if self.verdict() == Verdict::Sound => {
-                self.incomplete = Some("--p99 cannot be checked, because this run measured no latency".into());
-            }
-            _ => {}
         }
+        if main.is_none() && p99_max.is_some() && self.verdict() == Verdict::Sound {
+            self.incomplete = Some("--p99 cannot be checked, because this run measured no latency".into());
+        }
+
+        let measured = main.max(dashboards);
         self.bottleneck = self.schedule.as_ref().and_then(|schedule| {
             schedule.bottleneck(measured.unwrap_or_default(), p99_max.unwrap_or(schedule.round_trip + ACCEPTABLE_DELAY))
         });

@@ -3,7 +3,9 @@
 use std::sync::atomic::Ordering;
 
 use crate::load::arguments::{BackgroundConsumerArgs, CommonArgs, ConsumerArgs, LoadArgs};
-use crate::load::consumers::{ConsumerThreads, plan_consumers, plan_numbered_consumers, plan_quiet_consumers};
+use crate::load::consumers::{
+    ConsumerThreads, plan_consumers, plan_dashboards, plan_numbered_consumers, plan_quiet_consumers,
+};
 use crate::load::failure::Failure;
 use crate::load::harness::Harness;
 use crate::load::publishers::Pace;
@@ -16,18 +18,16 @@ pub(super) fn run(
     background: &BackgroundConsumerArgs,
 ) -> Result<Report, Failure> {
     let rig = Harness::from_load_args(common, load, Some(consumers))?;
+    consumers.validate(rig.sessions, background.dashboards)?;
     let mut report = Report::new("fanout");
 
     let memory = rig.server_memory_bytes();
-    let fleet = rig.start_consumers(
-        [plan_consumers(consumers, &rig.shared), plan_quiet_consumers(consumers, &rig.shared, background.quiet)]
-            .concat(),
-    )?;
-    report.add_memory_per_connection(
-        memory,
-        rig.server_memory_bytes(),
-        (consumers.consumers + background.quiet).into(),
-    );
+    let mut plans = plan_consumers(consumers, &rig.shared);
+    plans.extend(plan_dashboards(consumers, &rig.shared, background.dashboards));
+    plans.extend(plan_quiet_consumers(consumers, &rig.shared, background.quiet));
+    let connections = plans.len() as u64;
+    let fleet = rig.start_consumers(plans)?;
+    report.add_memory_per_connection(memory, rig.server_memory_bytes(), connections);
 
     let mut publishers = rig.connect_publishers(load)?;
     let pace = Pace::from_load_args(load);
@@ -59,6 +59,7 @@ pub(super) fn run(
     report.add_consumer_stats(&seen, rig.expected_deliveries(&seen));
     report.add_phase_stats(span);
     report.add_delivery_latency(&seen.latency, &publishers.stats);
+    report.add_dashboard_latency(&seen.dashboard_latency, &publishers.stats);
     rig.report_problems(&mut report);
     Ok(report)
 }

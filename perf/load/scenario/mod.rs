@@ -50,8 +50,10 @@ pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> R
 
     let mut report = match command {
         // The search runs and judges each of its steps as a scenario.
-        Command::Capacity { consumers, load, time_limit } => {
-            return capacity::run(common, consumers, load, *time_limit, &|step, common| run(step, common, descriptors));
+        Command::Capacity { consumers, load, dashboards, time_limit } => {
+            return capacity::run(common, consumers, load, *dashboards, *time_limit, &|step, common| {
+                run(step, common, descriptors)
+            });
         }
         Command::Fanout { consumers, load, background } => fanout::run(common, consumers, load, background),
         Command::Ingest { load } => ingest::run(common, load),
@@ -78,7 +80,8 @@ fn connection_count(command: &Command) -> u64 {
     match command {
         Command::Capacity { .. } | Command::Merge { .. } | Command::Man => 0,
         Command::Fanout { consumers, load, background } => {
-            [consumers.consumers, load.pace.publishers, background.quiet, background.joining_consumer_count(&load.pace)]
+            let joining = background.joining_consumer_count(&load.pace);
+            [consumers.consumers, load.pace.publishers, background.dashboards, background.quiet, joining]
                 .map(u64::from)
                 .iter()
                 .sum()

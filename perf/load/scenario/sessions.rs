@@ -33,7 +33,7 @@ pub(super) fn run(common: &CommonArgs, arguments: &SessionArgs, load: &PaceArgs)
     let generator =
         EventGenerator::from_fixed_text(rig.shared.run, load.size, workload.constant_event_texts(&now_rfc3339()));
     let mut publishers =
-        rig.connect_publishers_with_source(EventSource::Generated(generator), load.publishers, PublishTransport::Http)?;
+        rig.connect_publishers_with_source(EventSource::Generated(generator), load, PublishTransport::Http)?;
 
     let pace = Pace::new(load);
     rig.warm_up(&mut publishers, pace, load.warmup)?;

@@ -38,6 +38,7 @@ pub(super) fn run(
     common: &CommonArgs,
     consumers: &ConsumerArgs,
     load: &LoadArgs,
+    dashboards: u32,
     time_limit: Duration,
     run_scenario: RunScenario<'_>,
 ) -> Result<Report, Failure> {
@@ -62,6 +63,7 @@ pub(super) fn run(
         common: &common,
         consumers,
         load,
+        dashboards,
         run_scenario,
         search,
         steps: SearchSteps { unit, p99, steps: Vec::new() },
@@ -94,6 +96,7 @@ struct CapacitySearch<'a> {
     common: &'a CommonArgs,
     consumers: &'a ConsumerArgs,
     load: &'a LoadArgs,
+    dashboards: u32,
     run_scenario: RunScenario<'a>,
     search: Search,
     steps: SearchSteps,
@@ -136,7 +139,7 @@ impl CapacitySearch<'_> {
         let factor = first.publisher_multiplier_to_keep_up().filter(|_| !self.is_saturated);
         let wanted = factor.map_or(publishers, |factor| (f64::from(publishers) * factor * PUBLISHERS_HEADROOM) as u32);
         // One pause of either machine can spoil the p99 of a short run. An overload would delay most events.
-        let is_median_fast = step.p50_us.is_some_and(|p50| p50 <= self.steps.p99.as_secs_f64() * 1e6 / 2.0);
+        let is_median_fast = step.worst_p50_us().is_some_and(|p50| p50 <= self.steps.p99.as_secs_f64() * 1e6 / 2.0);
         let may_be_noise = first.verdict() == Verdict::TooSlow && is_median_fast && !trial.confirms;
 
         loop {
@@ -228,7 +231,8 @@ impl CapacitySearch<'_> {
         load.pace.publishers = publishers;
         load.pace.rate.get_or_insert(trial.load.into());
         load.pace.duration *= if trial.confirms { CONFIRMATION_FACTOR } else { 1 };
-        Command::Fanout { consumers, load, background: BackgroundConsumerArgs::default() }
+        let background = BackgroundConsumerArgs { dashboards: self.dashboards, ..BackgroundConsumerArgs::default() };
+        Command::Fanout { consumers, load, background }
     }
 
     fn record_trial_result(&mut self, trial: Trial, step: &SearchStep, report: Report) {

@@ -1,0 +1,25 @@
+//! Publishers on several threads.
+
+use super::*;
+
+#[test]
+fn threads_together_publish_exactly_the_requested_events() {
+    let relay = Relay::start_default();
+    for more in ["", "--publish ws", "--rate 5000", "--rate 5000 --publish ws", "--window 7"] {
+        let words = format!("fanout --consumers 2 --publishers 10 --threads 4 --batch 7 --events 300 {more}");
+        let report = run_expecting_status(&words, &relay, 0);
+        assert_eq!(["published", "delivered"].map(|name| &report["figures"][name]), [300, 600], "{more}");
+    }
+
+    let preload = "resume --consumers 1 --publishers 5 --threads 3 --preload 103 --cut-every 0";
+    assert_eq!(run_expecting_status(preload, &relay, 0)["figures"]["replayed"], 103);
+}
+
+#[test]
+fn threads_take_turns_in_one_schedule() {
+    let relay = Relay::start_default();
+    // If each thread started its own schedule, four or eight events would be due.
+    let words = "ingest --publishers 10 --threads 4 --rate 10 --duration 500ms";
+    let (_, report, stderr) = run_and_parse_report(&mut command_from_words(words, relay.address()));
+    assert_eq!(report["figures"]["due"], 5, "{stderr}{report:#}");
+}
