@@ -56,6 +56,11 @@ impl HeldThread {
 impl Drop for HeldThread {
     fn drop(&mut self) {
         // Waiting closes the holder's input.
-        let _status = self.0.wait();
+        let status = self.0.wait();
+
+        // A second panic would abort the whole test binary.
+        if !std::thread::panicking() {
+            assert!(status.unwrap().success(), "the process that held the thread failed");
+        }
     }
 }
