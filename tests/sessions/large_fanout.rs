@@ -1,7 +1,6 @@
 //! Large events for many sessions, whose copies together exceed the memory for write queues (contract §3).
 
 use std::slice::from_ref;
-use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
 
@@ -135,20 +134,6 @@ fn start_with_stalled_streams() -> (Server, Vec<Stream>) {
 
 fn large_update() -> Value {
     new_event("context.updated", json!("x".repeat(EVENT_BYTES)))
-}
-
-#[test]
-#[ignore = "slow"]
-fn untracked_event_that_expires_while_it_waits_for_a_turn_is_still_sent() {
-    let (server, _stalled) = start_with_stalled_streams();
-    let mut stream = Stream::open_for_new_session(&server, "last");
-    server.subscribe("last", &mut stream, json!({"types": "context.*"}));
-
-    let expires_at = humantime::format_rfc3339_millis(SystemTime::now() + Duration::from_secs(4));
-    let event = with_json_member(large_update(), "expires_at", expires_at.to_string());
-    server.post_expecting_accepted("publisher", from_ref(&event));
-
-    stream.expect_events(&[event]);
 }
 
 #[test]

@@ -59,7 +59,7 @@ pub fn read_event(state: &mut OwnerState, at: Moment, of: SessionRef, sequence: 
     let cached = || session.fetched.rows.iter().find(|row| row.sequence == sequence).map(|row| row.posted.len());
     let bytes = session.log.event_bytes(sequence).or_else(cached);
 
-    if session.awaits_output_turn {
+    if session.awaits_output_turn() {
         // A work queue's task must not overtake the held events.
         let follows_held = sequence >= session.first_unreadable_sequence();
         // Two waiting readers would keep replacing each other's query results.
@@ -71,7 +71,7 @@ pub fn read_event(state: &mut OwnerState, at: Moment, of: SessionRef, sequence: 
 
     if let Some(bytes @ LARGE_BYTES..) = bytes
         && !session.viewers.is_empty()
-        && !state.book.admit_output(of, bytes)
+        && !state.book.admit_output(of, bytes, at.now)
     {
         if state.book.get(of).is_some_and(|session| session.log.has_untracked_event(sequence)) {
             state.book.hasten_output_turn(of);

@@ -16,6 +16,7 @@ use crate::wire::sse::{self, EventId};
 
 use super::attempts::queue_dispatch;
 use super::log_lookup::{self, IdLookup, LogRead, LoggedEvent};
+use super::routing::has_expired_during_delay;
 use super::session_table::session::{OpenSession, SessionStage, start_lease};
 use super::session_table::sse_message::{BESIDE_THE_LOG, write_event_with_attempt};
 use super::state::OwnerState;
@@ -116,7 +117,7 @@ impl LogReader {
 
     /// Ends the page early if the session waits for an output turn, because the page's attempts have already begun.
     fn partial_page(&mut self, state: &OwnerState) -> Option<LogPage> {
-        if self.text.is_empty() || !state.book.get(self.session)?.awaits_output_turn {
+        if self.text.is_empty() || !state.book.get(self.session)?.awaits_output_turn() {
             return None;
         }
         Some(LogPage { text: std::mem::take(&mut self.text), next: Some(self.place) })
@@ -232,17 +233,24 @@ impl LogReader {
     }
 
     /// Returns whether the stream must receive a logged event for which no attempt was begun or repeated.
-    fn should_send_event(&self, state: &mut OwnerState, sequence: u64, logged: &LoggedEvent) -> bool {
-        let Some(open) = state.book.get_mut(self.session).filter(|_| !logged.is_expired) else { return false };
+    fn should_send_event(&self, state: &mut OwnerState, at: Moment, sequence: u64, logged: &LoggedEvent) -> bool {
+        let Some(open) = state.book.get_mut(self.session) else { return false };
+        let Some(attached) = open.viewers.get_mut(self.conn()) else { return false };
         let event = &logged.event;
+
         if logged.mode.is_tracked() {
-            let skips =
-                open.viewers.get_mut(self.conn()).is_some_and(|attached| sequence < attached.skips_settled_below);
+            let skips = logged.is_expired || sequence < attached.skips_settled_below;
             // Only a work queue's task is readable before its commit, and that queue may have been cancelled since.
             let is_task = open.deliveries.awaits_commit(sequence)
                 || queue_dispatch::is_delivered_only_by_work_queues(open, event);
             return !skips && !is_task;
         }
+
+        let delay = open.wait_clock.delay_since(attached.delayed_from, at.now);
+        if logged.is_expired && !has_expired_during_delay(event, at, delay) {
+            return false;
+        }
+
         // The notice of an earlier timeout would make a client give up the session that it has just reopened.
         let is_timeout = matches!(event.kind(), "session.closed" | "session.error")
             && event.source() == relay_events::SOURCE
@@ -325,7 +333,7 @@ impl LogReader {
             LogRead::Available(logged) => {
                 // A redriven event has an attempt even if it has expired.
                 let attempt = self.begin_attempts_and_write_redelivered(state, at, sequence, &logged.event);
-                if (attempt.is_some() || self.should_send_event(state, sequence, &logged))
+                if (attempt.is_some() || self.should_send_event(state, at, sequence, &logged))
                     && let Some(open) = state.book.get(self.session)
                 {
                     let cursor = open.cursor(sequence);

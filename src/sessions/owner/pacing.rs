@@ -15,7 +15,7 @@ impl SessionOwner {
     /// Gives waiting sessions their turns, while the output window has room.
     pub(super) fn run_output_turns(&mut self, at: Moment, sent: &mut Outbound) -> Work {
         let mut total = 0;
-        while let Some((of, bytes)) = self.state.book.take_session_for_output_turn() {
+        while let Some((of, bytes)) = self.state.book.take_session_for_output_turn(at.now) {
             // New events and reads of the log get a turn each, so that neither can starve the other.
             self.state.book.begin_output_turn(of, bytes, at.now);
             live_streams::send_committed_held_events(&mut self.state, at, of);
@@ -51,7 +51,8 @@ impl SessionOwner {
         self.state.book.held_bytes_awaiting_turns().min(heavy_publishers_wait)
     }
 
-    /// Returns whether so many events wait for a turn that the owner must take no messages until some are sent.
+    /// Returns whether the events that wait for a turn have reached their memory limit. The owner then takes no
+    /// messages until some are sent.
     pub(in crate::sessions) fn is_full_of_held_events(&self) -> bool {
         let bytes = self.state.book.held_bytes_awaiting_turns();
         bytes > 0 && bytes >= self.state.book.paced_held_bytes_max()

@@ -18,8 +18,9 @@ use super::ledger::LedgerEntry;
 use super::ledger::rows;
 use super::log_lookup::{self, LogRead, LoggedEvent};
 use super::matching::subject;
-use super::routing::{self, expires_at};
+use super::routing::{self, expires_at, has_expired_during_delay};
 use super::session_table::session::start_lease;
+use super::session_table::wait_clock::WaitReading;
 use super::state::OwnerState;
 use crate::protocol::moment::{Moment, unix_millis};
 use crate::sessions::delivery_mode::DeliveryMode;
@@ -51,13 +52,15 @@ pub struct LogReplay {
     gap: Option<u64>,
     /// Whether the log has been checked for the event at `after`.
     is_start_checked: bool,
+    /// The start of its delay (`session_table/wait_clock.rs`).
+    delayed_from: WaitReading,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplayProgress {
     /// It can continue at once.
     On,
-    /// It waits for a stream, an ack or the database.
+    /// It waits for a stream, an ack, the database or an output turn.
     Waits,
     /// It has ended.
     Over,
@@ -66,7 +69,14 @@ pub enum ReplayProgress {
 impl LogReplay {
     /// Creates a replay of the sequences between `after` and `end`, both exclusive.
     #[must_use]
-    pub fn new(session: SessionRef, subscription: u32, cause: Arc<SessionEvent>, after: u64, end: u64) -> Self {
+    pub(crate) fn new(
+        session: SessionRef,
+        subscription: u32,
+        cause: Arc<SessionEvent>,
+        after: u64,
+        end: u64,
+        delayed_from: WaitReading,
+    ) -> Self {
         let next = after + 1;
         let undrained = CoreMask::NONE;
         Self {
@@ -82,6 +92,7 @@ impl LogReplay {
             is_confirmed: false,
             gap: None,
             is_start_checked: false,
+            delayed_from,
         }
     }
 
@@ -118,6 +129,8 @@ impl LogReplay {
             return ReplayProgress::Waits;
         }
 
+        let delay = session.wait_clock.delay_since(self.delayed_from, at.now);
+
         // Below the start of the log, the database may still have events that are pending.
         let sequence = self.next;
         let oldest = session.oldest();
@@ -149,7 +162,7 @@ impl LogReplay {
                 if state.book.pause_streams_if_window_full(self.session, logged.event.json().len()) {
                     return ReplayProgress::Waits;
                 }
-                if !logged.is_expired {
+                if !logged.is_expired || has_expired_during_delay(&logged.event, at, delay) {
                     self.replay_event(state, at, key, &logged);
                 }
                 sequence + 1
@@ -198,9 +211,12 @@ impl LogReplay {
             }
         }
 
+        // A tracked event that expired during a wait for an output turn is left to its timer.
+        let becomes_dead_letter = mode.is_tracked() && logged.is_expired;
         let cursor = session.cursor(sequence);
         let stamp = DeliveryStamp { mode, place: Some((sequence, &cursor)) };
         if !is_queued
+            && !becomes_dead_letter
             && state.book.queue_live_event_with_attempt(self.session, event, false, &stamp, attempt)
                 >= state.shared.limits.page_bytes()
             && let Some(session) = state.book.get_mut(self.session)

@@ -21,7 +21,7 @@ pub(crate) fn attach_stream(
     options: StreamOptions,
 ) {
     let Some(session) = state.book.get_mut(of) else { return };
-    let (worker, replaced) = session.viewers.attach_worker(stream, options.worker);
+    let (worker, replaced) = session.viewers.attach_worker(stream, options.worker, session.wait_clock.read(at.now));
     let lost = session.deliveries.handle_worker_attach(worker, options.resumed.as_deref(), at.now);
     revoke_leases(state, at, of, lost, Departure::Declared);
     if let Some(replaced) = replaced {

@@ -1,6 +1,6 @@
 //! Sends logged events to a session's live streams, at once or after their commit (`session_table/held_events.rs`).
 
-use super::{cost, expires_at};
+use super::{cost, expires_at, has_expired_during_delay};
 use crate::protocol::moment::{Moment, unix_millis};
 use crate::sessions::event::{DeliveryStamp, SessionEvent};
 use crate::sessions::mail::SessionRef;
@@ -83,13 +83,14 @@ pub(crate) fn begin_attempts_of_acked_held_event(session: &mut OpenSession, targ
 /// Sends the held events that no longer wait for a commit, as far as the output window allows.
 pub(crate) fn send_committed_held_events(state: &mut OwnerState, at: Moment, of: SessionRef) {
     let has_waited =
-        state.book.has_output_turn(of) || state.book.get(of).is_some_and(|session| session.awaits_output_turn);
+        state.book.has_output_turn(of) || state.book.get(of).is_some_and(|session| session.awaits_output_turn());
 
     while let Some(session) = state.book.get(of)
         && let Some((&LoggedDelivery { sequence, mode, is_paced, .. }, copy)) = session.held.first_held_event()
         && session.deliveries.is_stored(sequence)
     {
         let is_withdrawn = session.held.has_commit_failed(sequence);
+        let delay = session.wait_clock.delay_since(session.viewers.live_delayed_from, at.now);
         let has_pending = !session.deliveries.is_empty();
         // A paused stream reads the log, which may have evicted the events that waited for a turn.
         let needs_live_stream = has_waited && !is_withdrawn && (!mode.is_tracked() || sequence < session.log.first());
@@ -97,7 +98,7 @@ pub(crate) fn send_committed_held_events(state: &mut OwnerState, at: Moment, of:
         match copy.map(|event| event.json().len()) {
             None => state.book.pause_live_streams(of),
             Some(bytes) => {
-                if (is_paced || has_waited) && !is_withdrawn && !state.book.admit_live_output(of, bytes) {
+                if (is_paced || has_waited) && !is_withdrawn && !state.book.admit_live_output(of, bytes, at.now) {
                     break;
                 }
                 if has_pending && needs_live_stream {
@@ -113,13 +114,14 @@ pub(crate) fn send_committed_held_events(state: &mut OwnerState, at: Moment, of:
 
         // A redriven event is sent although it has expired. So is an untracked one that expired while it waited for a
         // turn, as if it had waited in the write queue, because nothing would report its loss.
-        let is_delayed_by_relay = has_waited && !mode.is_tracked();
+        let is_delayed_by_relay = !mode.is_tracked() && has_expired_during_delay(&event, at, delay);
         let is_expired = expires_at(&event, at).is_some_and(|deadline| deadline.is_due(at.now));
         if !is_expired || is_delayed_by_relay || is_redriven_without_expiry(state, of, &delivery) {
             send_event_to_live_streams(state, at, of, &event, &delivery);
         }
     }
     if let Some(session) = state.book.get_mut(of) {
+        session.reset_live_delay_if_caught_up(at.now);
         // A held copy can outlast its event in the log.
         session.held.shrink_and_forget_before(session.log.first().min(session.first_unreadable_sequence()));
     }

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use tracing::warn;
 
-use crate::base::time::Deadline;
+use crate::base::time::{Deadline, whole_ms};
 use crate::store::{DeadLetterRow, Edit};
 
 use super::ledger::LedgerEntry;
@@ -183,7 +183,7 @@ fn append_to_log_and_send(
 
     let has_pending = mode.is_tracked() || !deliveries.is_empty();
     if is_paced && !is_queued && !is_held {
-        is_held = !state.book.admit_live_output(to, event.json().len());
+        is_held = !state.book.admit_live_output(to, event.json().len(), at.now);
     }
     if has_pending && !is_queued && !is_held {
         state.book.pause_streams_before_new_event(to, event.json().len(), is_paced);
@@ -409,6 +409,14 @@ pub fn event_expired_error() -> SessionProtocolError {
 pub fn expires_at(event: &SessionEvent, at: Moment) -> Option<Deadline> {
     let left = event.expires_at()?.saturating_sub_unsigned(unix_millis(at.time));
     Some(at.now.after(Duration::from_millis(u64::try_from(left).unwrap_or(0))))
+}
+
+/// Returns whether an expired event was still valid `delay` ago (`session_table/wait_clock.rs`).
+pub(super) fn has_expired_during_delay(event: &SessionEvent, at: Moment, delay: Duration) -> bool {
+    let Some(expires_at_ms) = event.expires_at() else { return false };
+    let undelayed_ms = unix_millis(at.time).saturating_sub(whole_ms(delay));
+
+    !delay.is_zero() && expires_at_ms.saturating_sub_unsigned(undelayed_ms) > 0
 }
 
 /// Returns the cost of copying `bytes`, measured in deliveries of small events.

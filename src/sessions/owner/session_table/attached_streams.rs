@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::wait_clock::WaitReading;
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{ConnId, CoreId};
 use crate::protocol::core_ownership::CoreMask;
@@ -30,6 +31,8 @@ pub(crate) struct AttachedStream {
     pub(crate) worker: WorkerId,
     /// Tracked events below this sequence are sent to it only if they are still pending.
     pub(crate) skips_settled_below: u64,
+    /// The start of its delay (`wait_clock.rs`), while it reads pages.
+    pub(crate) delayed_from: WaitReading,
 }
 
 /// The streams that are attached to one session.
@@ -40,6 +43,8 @@ pub struct AttachedStreams {
     names: HashMap<Arc<str>, (WorkerId, Option<StreamAddress>)>,
     /// The number of live streams on each core that has any.
     live: Vec<(CoreId, usize)>,
+    /// The start of the live streams' delay, which they share because they get the same text.
+    pub(crate) live_delayed_from: WaitReading,
     fresh: Vec<u8>,
     /// The last size of `fresh`, which is reserved next time to avoid reallocation.
     expected_bytes: usize,
@@ -70,7 +75,7 @@ pub struct LiveText {
 impl AttachedStreams {
     /// Attaches a stream, which is not live yet.
     pub fn attach(&mut self, core: CoreId, conn: ConnId) {
-        self.attach_worker((core, conn), None);
+        self.attach_worker((core, conn), None, WaitReading::default());
     }
 
     /// Attaches a stream that may have a name. If a worker of that name is known, the stream takes over its id. Returns
@@ -79,6 +84,7 @@ impl AttachedStreams {
         &mut self,
         stream: StreamAddress,
         name: Option<Arc<str>>,
+        delayed_from: WaitReading,
     ) -> (WorkerId, Option<StreamAddress>) {
         let known = name.as_ref().and_then(|name| self.names.get(name)).copied();
         if let Some((_, Some((core, conn)))) = known {
@@ -93,6 +99,7 @@ impl AttachedStreams {
             name,
             worker,
             skips_settled_below: 0,
+            delayed_from,
         };
         self.streams.insert(stream, attached);
         (worker, known.and_then(|(_, replaced)| replaced))
@@ -194,7 +201,11 @@ impl AttachedStreams {
     /// Marks all streams as reading pages. Returns the cores that had live ones.
     pub(crate) fn switch_all_to_paged_reading(&mut self) -> CoreMask {
         let cores = self.cores_with_live_streams();
-        self.streams.values_mut().for_each(|attached| attached.is_live = false);
+        for attached in self.streams.values_mut().filter(|attached| attached.is_live) {
+            attached.is_live = false;
+            attached.delayed_from = self.live_delayed_from;
+        }
+
         self.live.clear();
         self.unconfirmed = 0;
         self.probe = None;
@@ -222,8 +233,12 @@ impl AttachedStreams {
 
     /// Marks a stream as live, after its last page.
     pub fn go_live(&mut self, core: CoreId, conn: ConnId) {
-        let Some(AttachedStream { is_live, .. }) = self.streams.get_mut(&(core, conn)) else { return };
+        let Some(AttachedStream { is_live, delayed_from, .. }) = self.streams.get_mut(&(core, conn)) else { return };
         if !std::mem::replace(is_live, true) {
+            if self.live.is_empty() || *delayed_from < self.live_delayed_from {
+                self.live_delayed_from = *delayed_from;
+            }
+
             match self.live.iter_mut().find(|(other, _)| *other == core) {
                 Some((_, streams)) => *streams += 1,
                 None => self.live.push((core, 1)),

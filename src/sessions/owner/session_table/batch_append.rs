@@ -79,7 +79,7 @@ impl SessionTable {
         let bytes = events.iter().map(|one| one.head.len() + one.tail.len()).sum();
         let is_paced = events.iter().any(|one| one.is_paced);
         let is_held = self.get(to).is_some_and(|session| !session.held.is_empty())
-            || (is_paced && !self.admit_live_output(to, bytes));
+            || (is_paced && !self.admit_live_output(to, bytes, now));
         if !is_held && self.get(to).is_some_and(|session| !session.deliveries.is_empty()) {
             self.pause_streams_before_new_event(to, bytes, is_paced);
         }

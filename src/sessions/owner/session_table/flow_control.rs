@@ -19,7 +19,7 @@ impl SessionTable {
 
     /// Pauses a session's live streams if a new event of `bytes` would exceed the window.
     ///
-    /// An event that `is_paced` goes to so many sessions that their logs may not keep it for paused streams. It may
+    /// An event that `is_paced` has copies in many logs, which may evict it before a paused stream reads it. It may
     /// therefore exceed the window if the streams have kept up and their write queues have room.
     pub(crate) fn pause_streams_before_new_event(&mut self, of: SessionRef, bytes: usize, is_paced: bool) {
         let window = self.stream_window_bytes();

@@ -17,6 +17,7 @@ pub(crate) mod output_turns;
 pub mod session;
 pub mod session_log;
 pub mod sse_message;
+pub(crate) mod wait_clock;
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};

@@ -3,7 +3,7 @@
 //! A session that finds no room joins a FIFO queue. Its new events are then held (`held_events.rs`), and its reads of the
 //! log wait as they do for the database. No attempt begins before its event is sent, and other sessions continue.
 //!
-//! Invariant: a session is in `waiting` exactly while its `awaits_output_turn` is set, unless it has been removed.
+//! Invariant: a session is in `waiting` exactly while its `wait_clock` runs, unless it has been removed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -59,7 +59,7 @@ impl SessionTable {
     }
 
     /// Returns whether a session may send `bytes` now. Otherwise it is queued for a turn.
-    pub(crate) fn admit_output(&mut self, of: SessionRef, bytes: usize) -> bool {
+    pub(crate) fn admit_output(&mut self, of: SessionRef, bytes: usize, now: Now) -> bool {
         if let Some(turn) = self.turns.running.get_mut(&of) {
             self.turns.reserved_bytes += bytes.saturating_sub(turn.bytes);
             turn.bytes = turn.bytes.saturating_sub(bytes);
@@ -76,8 +76,9 @@ impl SessionTable {
         }
 
         if let Some(session) = self.sessions.get_mut(of)
-            && !std::mem::replace(&mut session.awaits_output_turn, true)
+            && !session.awaits_output_turn()
         {
+            session.wait_clock.start(now);
             self.turns.waiting.push_back((of, bytes));
         }
         false
@@ -89,7 +90,7 @@ impl SessionTable {
         let reserved_bytes = self.turns.reserved_bytes * self.shared.owners.cores();
 
         bytes <= TURN_BYTES
-            && self.get(of).is_some_and(|session| !session.awaits_output_turn)
+            && self.get(of).is_some_and(|session| !session.awaits_output_turn())
             && reserved_bytes < self.shared.output_window.free_bytes_with_reserve()
     }
 
@@ -106,14 +107,14 @@ impl SessionTable {
     }
 
     /// Does what [`Self::admit_output`] does, for events that go only to live streams.
-    pub(crate) fn admit_live_output(&mut self, of: SessionRef, bytes: usize) -> bool {
+    pub(crate) fn admit_live_output(&mut self, of: SessionRef, bytes: usize, now: Now) -> bool {
         // An ended session's streams close right after its final event, which therefore cannot wait.
         let may_wait = self.get(of).is_some_and(|session| session.viewers.has_live() && !session.has_ended());
-        !may_wait || self.admit_output(of, bytes)
+        !may_wait || self.admit_output(of, bytes, now)
     }
 
     /// Removes the first waiting session if the window has room. Returns it with the size of its turn.
-    pub(crate) fn take_session_for_output_turn(&mut self) -> Option<(SessionRef, usize)> {
+    pub(crate) fn take_session_for_output_turn(&mut self, now: Now) -> Option<(SessionRef, usize)> {
         if !self.has_sessions_awaiting_turn() {
             return None;
         }
@@ -127,7 +128,7 @@ impl SessionTable {
         let (of, bytes) = self.turns.waiting.pop_front()?;
         self.turns.urgent.remove(&of);
         if let Some(session) = self.sessions.get_mut(of) {
-            session.awaits_output_turn = false;
+            session.wait_clock.stop(now);
         }
         Some((of, bytes.max(TURN_BYTES)))
     }

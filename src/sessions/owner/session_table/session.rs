@@ -14,6 +14,7 @@ use crate::wire::json::write_number;
 use super::attached_streams::AttachedStreams;
 use super::held_events::HeldEvents;
 use super::session_log::SessionLog;
+use super::wait_clock::WaitClock;
 use crate::protocol::moment::{Moment, unix_millis};
 pub use crate::sessions::compat::owner_session_table_session::*;
 use crate::sessions::delivery_mode::DeliveryMode;
@@ -116,8 +117,8 @@ pub struct OpenSession {
     pub(crate) last_shown: u64,
     /// The end of its log that waits for a commit or an output turn.
     pub(crate) held: HeldEvents,
-    /// Whether it is queued to send a large event (`output_turns.rs`).
-    pub(crate) awaits_output_turn: bool,
+    /// The time that it has spent waiting for output turns.
+    pub(crate) wait_clock: WaitClock,
     /// Oldest first.
     pub(crate) superseded: Vec<SupersededRequest>,
 }
@@ -241,7 +242,7 @@ impl OpenSession {
             is_version_chosen: false,
             waiting_since_ms: None,
             held: HeldEvents::default(),
-            awaits_output_turn: false,
+            wait_clock: WaitClock::default(),
             superseded: Vec::new(),
         }
     }
@@ -296,9 +297,21 @@ impl OpenSession {
         !self.subscriptions.is_empty() || (is_chosen && !self.viewers.is_empty())
     }
 
+    /// Returns whether the session is queued to send a large event (`output_turns.rs`).
+    pub(crate) const fn awaits_output_turn(&self) -> bool {
+        self.wait_clock.is_running()
+    }
+
+    /// Ends the delay of the live streams (`wait_clock.rs`), unless events are still held back from them.
+    pub(crate) fn reset_live_delay_if_caught_up(&mut self, now: Now) {
+        if self.held.is_empty() {
+            self.viewers.live_delayed_from = self.wait_clock.read(now);
+        }
+    }
+
     /// Returns whether due deliveries must wait for the database or for an output turn.
     pub(crate) const fn is_waiting_to_read(&self) -> bool {
-        self.fetched.is_coming || self.awaits_output_turn
+        self.fetched.is_coming || self.awaits_output_turn()
     }
 
     /// Returns the session's next timer.

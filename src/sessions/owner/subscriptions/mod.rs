@@ -56,6 +56,7 @@ pub fn subscribe(state: &mut OwnerState, at: Moment, of: SessionRef, event: &Arc
         }
     };
 
+    let delayed_from = session.wait_clock.read(at.now);
     if let Some(number) = wanted.existing {
         let end = session.log.next();
         if !wanted.is_unchanged {
@@ -68,7 +69,7 @@ pub fn subscribe(state: &mut OwnerState, at: Moment, of: SessionRef, event: &Arc
             updates::update_options(state, at, subscription, event);
         }
         state.ledger.add_entry_awaiting_commit(LedgerEntry::Resubscribed(of, number, Arc::clone(event)));
-        return wanted.after.map(|after| LogReplay::new(of, number, Arc::clone(event), after, end));
+        return wanted.after.map(|after| LogReplay::new(of, number, Arc::clone(event), after, end, delayed_from));
     }
 
     let subscription = SessionSubscription {
@@ -101,7 +102,7 @@ pub fn subscribe(state: &mut OwnerState, at: Moment, of: SessionRef, event: &Arc
     state.ledger.add_edit(Edit::SaveSubscription(row), Some(LedgerEntry::Subscribed(of, number, Arc::clone(event))));
     state.subscribers.insert(&state.book, SubscriptionRef { session: of, number });
 
-    wanted.after.map(|after| LogReplay::new(of, number, Arc::clone(event), after, next))
+    wanted.after.map(|after| LogReplay::new(of, number, Arc::clone(event), after, next, delayed_from))
 }
 
 /// Emits `subscription.created` for a stored subscription.
