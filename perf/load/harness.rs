@@ -15,6 +15,7 @@ use super::consumers::{ConsumerPlan, ConsumerStats, ConsumerThreads};
 use super::event::trace::Trace;
 use super::event::trace_replay::TraceReplay;
 use super::event::{EventGenerator, EventSource};
+use super::evictions::report_evicted_sessions;
 use super::failure::Failure;
 use super::network_probe::{Congestion, IdleNetwork};
 use super::phase_stats::{PhaseStats, TimelineSampler};
@@ -111,9 +112,9 @@ impl<'a> Harness<'a> {
         Ok(Self { target, shared, sessions, common, idle_network: OnceCell::new(), early_failure: RefCell::default() })
     }
 
-    /// Returns the server's memory use in bytes, if `--pid` was given.
+    /// Returns the server's memory use in bytes, if `--pid` names a process that is still running.
     pub(crate) fn server_memory_bytes(&self) -> Option<u64> {
-        (!self.common.pid.is_empty()).then(|| process_stats::memory_bytes(&self.common.pid))
+        Some(process_stats::memory_bytes(&self.common.pid)).filter(|bytes| *bytes > 0)
     }
 
     /// Starts consumers, and waits until all are subscribed.
@@ -411,6 +412,10 @@ impl<'a> Harness<'a> {
             report.add_figure("connections_ended_by_server", ended as f64);
         }
         report.notes.extend(self.shared.problems());
+        // After an early end, the server may not answer.
+        if report.incomplete.is_none() {
+            report_evicted_sessions(&self.target, &self.shared, report);
+        }
         if let Some(trace) = self.shared.replay.as_ref().map(|replay| replay.trace()) {
             if trace.skipped > 0 {
                 report.notes.push(format!(
@@ -559,6 +564,7 @@ impl<'a> Harness<'a> {
             foreign_bytes: self.shared.foreign_bytes.load(Ordering::SeqCst) - before.foreign_bytes,
             excused: self.shared.excused.load(Ordering::SeqCst) - before.excused,
             server_cpu,
+            server_memory: self.server_memory_bytes(),
             busiest_thread: share(threads.iter().map(|time| time.running).max()),
             runnable: share(threads.iter().map(|time| time.running + time.waiting).max()),
             server_runnable: process_stats::runnable_share(&self.common.pid, &before.server_threads, seconds),

@@ -11,6 +11,7 @@ mod consumers;
 mod decode;
 mod delivery_check;
 mod event;
+mod evictions;
 mod failure;
 mod harness;
 mod interrupt;

@@ -79,6 +79,8 @@ pub(crate) struct PhaseStats {
     pub(crate) excused: u64,
     /// The server's CPU time, if `--pid` was given.
     pub(crate) server_cpu: Option<Duration>,
+    /// The server's memory use in bytes at the end, if `--pid` was given.
+    pub(crate) server_memory: Option<u64>,
     /// The CPU use of the generator's busiest thread, as a fraction of one CPU.
     pub(crate) busiest_thread: f64,
     /// The largest fraction of the time in which one of the generator's threads ran or waited for a CPU.

@@ -287,14 +287,11 @@ impl Target {
 
     /// Returns how many replays and catch-ups the relays have begun, or `None` if their metrics are not available.
     pub(crate) fn fetch_started_replay_count(&self) -> Option<u64> {
-        const METRIC: &str = "aep_relay_replays_total";
-        let mut total = 0;
-        for server in self.servers() {
-            let metrics = server.get_body_containing("GET /metrics", "/metrics", METRIC).ok()?;
-            let samples = metrics.lines().filter(|line| line.starts_with(METRIC));
-            total += samples.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum::<u64>();
-        }
-        Some(total)
+        self.servers().map(|server| metric_sum(&server.fetch_metrics().ok()?, "aep_relay_replays_total")).sum()
+    }
+
+    pub(crate) fn fetch_metrics(&self) -> Result<String, Failure> {
+        self.get_body_containing("GET /metrics", "/metrics", "aep_relay_")
     }
 
     /// Returns the relay's number of pending tracked deliveries.
@@ -561,6 +558,12 @@ impl Target {
         then.push_str("PING\r\n");
         self.nats_connect_command(&then)
     }
+}
+
+/// Returns the sum of the samples in `metrics` that start with `name`, if there are any.
+pub(crate) fn metric_sum(metrics: &str, name: &str) -> Option<u64> {
+    let samples = metrics.lines().filter(|line| line.starts_with(name));
+    samples.filter_map(|line| line.rsplit(' ').next()?.parse().ok()).reduce(u64::saturating_add)
 }
 
 fn session_path(session: &str) -> String {

@@ -18,6 +18,11 @@ pub(crate) fn format_micros(micros: f64) -> String {
     format!("{} {unit}", format_number(micros / scale))
 }
 
+pub(crate) fn format_bytes(bytes: f64) -> String {
+    let (scale, unit) = best_unit(bytes, "bytes");
+    format!("{} {unit}", format_number(bytes / scale))
+}
+
 pub(crate) fn format_duration(duration: Duration) -> String {
     format_micros(duration.as_nanos() as f64 / 1e3)
 }

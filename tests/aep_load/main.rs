@@ -12,6 +12,7 @@ mod histograms;
 mod publisher_threads;
 mod reference;
 mod schedule;
+mod server_memory;
 mod sessions;
 mod settings;
 mod shaping_proxy;

@@ -64,6 +64,8 @@ fn a_prefix_scoped_token_works_with_the_prefix_and_gets_a_hint_without_it() {
         FANOUT,
         &format!("{FANOUT} --publish ws --filter one --cursor"),
         &format!("{FANOUT} --trace {}", write_trace(2)),
+        &format!("{FANOUT} --dashboards 2 --filter one"),
+        &format!("{FANOUT} --dashboards 2 --trace {}", write_trace(100)),
         "resume --consumers 2 --binding mix --events 40 --cut-every 10",
     ] {
         let (status, report, stderr) = load(&format!("{scenario} --session-prefix pay/"));
@@ -72,6 +74,10 @@ fn a_prefix_scoped_token_works_with_the_prefix_and_gets_a_hint_without_it() {
         let (status, _, stderr) = load(scenario);
         assert!(status == Some(2) && stderr.contains("--session-prefix"), "{scenario}: {stderr}");
     }
+
+    // This token may not read the metrics.
+    let (_, report, _) = load("ingest --sessions 600 --events 600 --batch 100 --session-prefix pay/");
+    assert!(report["notes"].to_string().contains("AEP_MAX_SESSIONS to at least 600"), "{report:#}");
     std::fs::remove_dir_all(directory).unwrap();
 }
 

@@ -18,7 +18,10 @@ const UNITS: [(&str, &str); 9] = [
     ("_share_held", "processors"),
 ];
 /// Parts of JSON keys, and the words that replace them in labels.
-const WORDING: [(&str, &str); 22] = [
+const WORDING: [(&str, &str); 25] = [
+    ("final_server_memory", "server memory after the load"),
+    ("final_memory_per_connection", "memory per connection after the load"),
+    ("server_memory", "server memory after connecting"),
     ("capacity_events", "capacity"),
     ("capacity_consumers", "capacity"),
     ("not_sent", "due but not sent"),

@@ -7,7 +7,7 @@ use super::chart::{Chart, plot_latency_by_second, plot_latency_by_step, plot_per
 use super::figure::Figure;
 use super::per_second::SecondStats;
 use super::{Report, VERSION};
-use crate::load::unit_format::format_micros;
+use crate::load::unit_format::{format_bytes, format_micros};
 use crate::palette;
 
 /// The headline figures and their titles.
@@ -90,6 +90,12 @@ impl Report {
                 (value, unit, below)
             }
             None => ("–".into(), "", self.missing_figure_reason(name).into()),
+        };
+        let below = match self.figure_value("final_server_memory_bytes") {
+            Some(bytes) if name.contains("memory") => {
+                format!("{} in all after the load<br>{below}", format_bytes(bytes))
+            }
+            _ => below,
         };
         format!("<div><dt>{title}</dt><dd>{value}<small> {unit}</small></dd><dd class=\"below\">{below}</dd></div>\n")
     }

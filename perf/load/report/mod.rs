@@ -124,6 +124,14 @@ impl Report {
         self.figures.iter().find(|figure| figure.name == name).map(|figure| figure.value)
     }
 
+    /// Replaces the value of a figure, or adds the figure.
+    pub(crate) fn set_figure(&mut self, name: &str, value: f64) {
+        match self.figures.iter_mut().find(|figure| figure.name == name) {
+            Some(figure) => figure.value = value,
+            None => self.add_figure(name, value),
+        }
+    }
+
     /// Adds a figure before all others.
     pub(crate) fn add_headline_figure(&mut self, name: &str, value: f64) {
         self.figures.insert(0, Figure { name: name.into(), value, spread: None });
@@ -273,6 +281,10 @@ impl Report {
                     self.add_figure_with_range(name, figure(&whole), span.value_range_over_subsamples(figure));
                 }
             }
+        }
+
+        if let Some(bytes) = span.server_memory {
+            self.add_figure("final_server_memory_bytes", bytes as f64);
         }
 
         self.add_figure("generator_busiest_thread_share", span.busiest_thread);

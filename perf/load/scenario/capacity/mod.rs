@@ -8,6 +8,7 @@ use crate::load::arguments::{
     BackgroundConsumerArgs, CONSUMERS_MAX, Command, CommonArgs, ConsumerArgs, Filter, LoadArgs,
 };
 use crate::load::failure::{Failure, is_out_of_ports};
+use crate::load::process_stats;
 use crate::load::report::{Report, SearchStep, SearchSteps, Verdict};
 use crate::load::schedule_stats::Bottleneck;
 use crate::load::target_server::Target;
@@ -30,6 +31,9 @@ const PUBLISHERS_MAX: u32 = 256;
 const PUBLISHERS_HEADROOM: f64 = 4.0;
 /// More publishers have helped if they raise the achieved rate by this factor.
 const USEFUL_GAIN: f64 = 1.1;
+
+const MEMORY_NOTE: &str = "memory per connection is from the first step, and the other memory figures include the \
+    events of earlier steps; to measure one load, run fanout against a restarted server";
 
 /// Runs and judges another scenario.
 type RunScenario<'a> = &'a dyn Fn(&Command, &CommonArgs) -> Result<Report, Failure>;
@@ -72,6 +76,8 @@ pub(super) fn run(
         publishers_max: PUBLISHERS_MAX,
         is_saturated: false,
         is_server_gone: false,
+        initial_memory: process_stats::memory_bytes(&common.pid),
+        memory_per_connection: None,
         best: None,
         limit: None,
     };
@@ -109,6 +115,9 @@ struct CapacitySearch<'a> {
     is_saturated: bool,
     /// Set once the server has not answered for `--patience`.
     is_server_gone: bool,
+    /// The server's memory use in bytes before the first step, and its growth per idle connection in that step.
+    initial_memory: u64,
+    memory_per_connection: Option<f64>,
     /// The latest run that passed.
     best: Option<(Trial, Report)>,
     /// The lowest load that failed, what limited it, and the evidence.
@@ -185,11 +194,12 @@ impl CapacitySearch<'_> {
         if self.common.is_interrupted() {
             return Ok(None);
         }
-        let report = match outcome {
+        let mut report = match outcome {
             Ok(report) => report,
             Err(failure) if self.is_fatal_failure(&failure) => return Err(failure),
             Err(failure) => failure_report(&failure),
         };
+        self.correct_memory_figures(trial, &mut report);
         if !trial.confirms {
             self.step_time = began.elapsed();
         }
@@ -197,6 +207,19 @@ impl CapacitySearch<'_> {
         self.common.progress.print(&step.format_line(self.steps.unit));
         self.steps.steps.push(step.clone());
         Ok(Some((step, report)))
+    }
+
+    /// Measures a step's memory from the start of the search, because the server reuses what earlier steps have freed.
+    fn correct_memory_figures(&mut self, trial: Trial, report: &mut Report) {
+        let Some(idle) = report.figure_value("memory_per_connection_bytes") else { return };
+        report.set_figure("memory_per_connection_bytes", *self.memory_per_connection.get_or_insert(idle));
+
+        if let Some(loaded) = report.figure_value("final_server_memory_bytes") {
+            let growth = (loaded - self.initial_memory as f64).max(0.0);
+            let connections = self.consumer_count(trial) + self.dashboards;
+            report.set_figure("final_memory_per_connection_bytes", growth / f64::from(connections));
+        }
+        report.notes.push(MEMORY_NOTE.into());
     }
 
     /// Returns whether a failure ends the search, because no load has run yet and a lower one would fail too.
