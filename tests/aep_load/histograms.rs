@@ -26,6 +26,7 @@ fn the_logs_of_two_runs_merge_into_their_combined_latencies() {
     assert!((report_figure(&report, "latency_max_us") - longest).abs() <= 0.02 * longest + 1.0, "{report:#}");
     // The runs followed each other, so their seconds do not overlap.
     let samples: Vec<_> = report["seconds"].as_array().unwrap().iter().map(|second| &second["samples"]).collect();
+    assert!(report["notes"].to_string().contains("never all overlapped"), "{report:#}");
     assert_eq!(samples, [100, 100, 150, 150]);
     assert_eq!(run_merge_command(&[&first.0], &["--p99", "1ns"]).0, Some(3));
 
@@ -40,4 +41,70 @@ fn the_logs_of_two_runs_merge_into_their_combined_latencies() {
         assert!(status == Some(2) && stderr.contains("second"), "{damaged}: {stderr}");
     }
     fs::remove_dir_all(directory).unwrap();
+}
+
+/// Merges logs with these contents, which must succeed, and returns the report.
+fn merge_texts(texts: &[&str]) -> Value {
+    let directory = scratch_directory("merge");
+    let files: Vec<_> = (0..texts.len()).map(|number| directory.join(number.to_string())).collect();
+    files.iter().zip(texts).for_each(|(file, text)| fs::write(file, text).unwrap());
+    let (status, report, stderr) = run_merge_command(&files.iter().map(PathBuf::as_path).collect::<Vec<_>>(), &[]);
+    assert_eq!(status, Some(0), "{stderr}");
+    fs::remove_dir_all(directory).unwrap();
+    report
+}
+
+/// Returns the log of ten events, with 20 latencies of consumers and 30 of dashboards.
+fn record_log() -> String {
+    let path = system_scratch_path("run.hlog");
+    let words = format!("fanout --consumers 2 --dashboards 3 --rate 100 --events 10 --histograms {}", path.display());
+    run_expecting_status(&words, &Relay::start_default(), 0);
+    let log = fs::read_to_string(&path).unwrap();
+    fs::remove_file(path).unwrap();
+    log
+}
+
+#[test]
+fn a_repeated_log_counts_once_and_a_truncated_one_gets_a_note() {
+    let log = record_log();
+    let report = merge_texts(&[&log, &log, &log.replace('\n', "\r\n")]);
+    assert_eq!(["latencies", "dashboard_latencies"].map(|name| &report["figures"][name]), [20, 30]);
+    assert_eq!(report["notes"].to_string().matches("holds the same run").count(), 2, "{report:#}");
+    assert!((report_figure(&report, "events_per_s") * report_figure(&report, "measured_s") - 10.0).abs() < 0.01);
+
+    let (truncated, _) = log.trim_end().rsplit_once('\n').unwrap();
+    assert!(merge_texts(&[truncated])["notes"].to_string().contains("is truncated"));
+}
+
+#[test]
+fn rates_add_up_only_while_runs_overlap() {
+    let log = record_log();
+    let interval = log.lines().find(|line| line.starts_with('0')).unwrap();
+    let without_summary = |start: u32| format!("#[BaseTime: {start}.000 (seconds since epoch)]\n{interval}\n");
+    let summary = r#"#aep-load run: {"seconds":19,"events_per_s":100,"latencies":20}"#;
+    let starting_at = |start: u32| format!("{summary}\n{}", without_summary(start));
+
+    for (start, rate, note) in [(1, 190, "[]"), (6, 152, "only 13 of 25 s"), (60, 100, "never all overlapped")] {
+        let report = merge_texts(&[&starting_at(0), &starting_at(start)]);
+        assert_eq!(report["figures"]["events_per_s"], rate);
+        assert!(report["notes"].to_string().contains(note), "{report:#}");
+    }
+
+    // Version 0.6.0 wrote no summary.
+    let report = merge_texts(&[&without_summary(0), &without_summary(60)]);
+    assert_eq!(report["figures"]["latencies_per_s"], 20);
+    assert!(report["figures"]["events_per_s"].is_null() && report["notes"][0].is_string(), "{report:#}");
+}
+
+#[test]
+fn the_log_of_an_incomplete_run_gets_a_note() {
+    let path = system_scratch_path("incomplete.hlog");
+    let mut relay = Relay::start(|options| _ = options.env("AEP_PORT", support::port::free_port()));
+    let child = start_long_run(&[&LONG[..], &["--histograms", path.to_str().unwrap()]].concat(), &relay);
+    relay.kill();
+    child.wait_with_output().unwrap();
+
+    let (status, report, _) = run_merge_command(&[&path], &[]);
+    assert!(status == Some(0) && report["notes"].to_string().contains("INCOMPLETE"), "{report:#}");
+    fs::remove_file(path).unwrap();
 }

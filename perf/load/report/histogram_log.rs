@@ -1,24 +1,50 @@
 //! Writes and reads latencies in HdrHistogram's interval log format: one histogram of nanoseconds per second.
 
-use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, UNIX_EPOCH};
+use std::path::Path;
+use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use hdrhistogram::Histogram;
-use hdrhistogram::serialization::interval_log::{IntervalLogIterator, IntervalLogWriterBuilder, LogEntry};
+use hdrhistogram::serialization::interval_log::{IntervalLogIterator, IntervalLogWriterBuilder, LogEntry, Tag};
 use hdrhistogram::serialization::{Deserializer, V2DeflateSerializer};
+use serde::{Deserialize, Serialize};
 
-use super::per_second::Timings;
-use super::{Report, VERSION};
-use crate::load::failure::Failure;
-use crate::load::latencies::{add_histogram, compact_histogram};
+use super::{Report, VERSION, Verdict};
 
 /// The format's tools expect each line's maximum in milliseconds.
 const NANOSECONDS_PER_MILLISECOND: f64 = 1e6;
 /// The format's tools take a timestamp of less than a year as relative to the start time.
 const RELATIVE_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+const DASHBOARD_TAG: &str = "dashboards";
+/// The start of the comment that holds a [`RunSummary`] as JSON.
+const SUMMARY_PREFIX: &str = "aep-load run: ";
+
+#[derive(Debug)]
+pub(super) struct HistogramLog {
+    pub(super) intervals: Vec<Interval>,
+    /// Logs of version 0.6.0 and of other programs have the default.
+    pub(super) summary: RunSummary,
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) struct Interval {
+    /// The time since the Unix epoch.
+    pub(super) start: Duration,
+    pub(super) length: Duration,
+    pub(super) is_of_dashboards: bool,
+    pub(super) times: Histogram<u64>,
+}
+
+/// The results of a run that its histograms do not show.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct RunSummary {
+    pub(super) seconds: Option<f64>,
+    pub(super) events_per_s: Option<f64>,
+    pub(super) latencies: u64,
+    /// The verdict of a run that did not pass.
+    pub(super) problem: Option<String>,
+}
 
 impl Report {
     pub(crate) fn histogram_log(&self) -> io::Result<Vec<u8>> {
@@ -27,44 +53,35 @@ impl Report {
         let title = self.times.as_ref().map_or("Nothing", |times| times.title);
         let mut writer = IntervalLogWriterBuilder::new()
             .add_comment(&format!("aep-load {VERSION} {}: {title} in nanoseconds", self.scenario))
+            .add_comment(&format!("{SUMMARY_PREFIX}{}", serde_json::to_string(&self.run_summary())?))
             .with_start_time(self.began)
             .with_base_time(self.began)
             .with_max_value_divisor(NANOSECONDS_PER_MILLISECOND)
             .begin_log_with(&mut log, &mut serializer)?;
-        for (&second, times) in self.times.iter().flat_map(|times| &times.seconds) {
-            let written = writer.write_histogram(times, Duration::from_secs(second), Duration::from_secs(1), None);
-            written.map_err(|error| io::Error::other(error.to_string()))?;
+        for (group, tag) in [(&self.times, None), (&self.dashboard_times, Tag::new(DASHBOARD_TAG))] {
+            for (&second, times) in group.iter().flat_map(|group| &group.seconds) {
+                let written = writer.write_histogram(times, Duration::from_secs(second), Duration::from_secs(1), tag);
+                written.map_err(|error| io::Error::other(error.to_string()))?;
+            }
         }
         Ok(log)
     }
 
-    /// Creates the report of the latencies in these logs, aligned by their clocks.
-    pub(crate) fn from_histogram_logs(files: &[PathBuf]) -> Result<Self, Failure> {
-        let mut intervals = Vec::new();
-        for path in files {
-            intervals.extend(
-                read_log(path).map_err(|why| Failure::Usage(format!("cannot read {}: {why}", path.display())))?,
-            );
+    fn run_summary(&self) -> RunSummary {
+        let (word, why) = self.verdict_text();
+        let problem =
+            if self.verdict() == Verdict::Sound { self.log_problem.clone() } else { Some(format!("{word}: {why}")) };
+        RunSummary {
+            seconds: self.figure_value("measured_s"),
+            events_per_s: self.figure_value("events_per_s"),
+            latencies: self.times.iter().chain(&self.dashboard_times).map(|times| times.whole.len()).sum(),
+            problem,
         }
-        let first = intervals.iter().map(|(start, _)| *start).min().unwrap_or_default();
-        let mut whole = compact_histogram();
-        let mut seconds = BTreeMap::new();
-        for (start, times) in &intervals {
-            add_histogram(&mut whole, times);
-            let second = (*start - first).as_secs_f64().round() as u64;
-            add_histogram(seconds.entry(second).or_insert_with(compact_histogram), times);
-        }
-        let mut report = Self::new("merge");
-        report.began = UNIX_EPOCH.checked_add(first).unwrap_or(UNIX_EPOCH);
-        report.conclusion = Some(format!("merged {} latencies; the logs hold no delivery checks", whole.len()));
-        report.add_figure("latencies", whole.len() as f64);
-        report.set_main_timings("latency", Timings { title: "Latency", whole, seconds });
-        Ok(report)
     }
 }
 
-/// Returns a log's histograms, and their start times since the Unix epoch.
-fn read_log(path: &Path) -> Result<Vec<(Duration, Histogram<u64>)>, String> {
+/// Reads a log that has at least one histogram.
+pub(super) fn read_log(path: &Path) -> Result<HistogramLog, String> {
     const INVALID: &str = "it is not an HdrHistogram log, or it is damaged";
     let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
     // Editors add a byte order mark or blank lines, change the line endings, or remove the last one.
@@ -82,9 +99,27 @@ fn read_log(path: &Path) -> Result<Vec<(Duration, Histogram<u64>)>, String> {
                 let times = Deserializer::new().deserialize(&mut bytes.as_slice()).map_err(|_| INVALID)?;
                 let stamp = interval.start_timestamp();
                 let base = base.unwrap_or(if stamp < RELATIVE_MAX { start } else { Duration::ZERO });
-                intervals.push((base.saturating_add(stamp), times));
+                intervals.push(Interval {
+                    start: base.saturating_add(stamp),
+                    length: interval.duration(),
+                    is_of_dashboards: interval.tag() == Tag::new(DASHBOARD_TAG),
+                    times,
+                });
             }
         }
     }
-    if intervals.is_empty() { Err("it holds no histograms".into()) } else { Ok(intervals) }
+    if intervals.is_empty() {
+        return Err("it holds no histograms".into());
+    }
+
+    let comments = text.lines().filter_map(|line| line.strip_prefix('#')?.strip_prefix(SUMMARY_PREFIX));
+    let summaries: Result<Vec<RunSummary>, _> = comments.map(serde_json::from_str).collect();
+    // A file of concatenated logs has no single duration or rate.
+    let combine = |one: RunSummary, other: RunSummary| RunSummary {
+        latencies: one.latencies.saturating_add(other.latencies),
+        problem: one.problem.or(other.problem),
+        ..RunSummary::default()
+    };
+    let summary = summaries.map_err(|_| INVALID)?.into_iter().reduce(combine).unwrap_or_default();
+    Ok(HistogramLog { intervals, summary })
 }

@@ -8,6 +8,7 @@ mod chart;
 mod figure;
 mod histogram_log;
 mod html;
+mod merge;
 mod per_second;
 mod verdict;
 
@@ -82,6 +83,8 @@ pub(crate) struct Report {
     times: Option<Timings>,
     counts_by_second: Vec<[u64; 2]>,
     dashboard_times: Option<Timings>,
+    /// The first problem with the logs that this report merges.
+    log_problem: Option<String>,
     pub(crate) steps: Option<SearchSteps>,
 }
 
@@ -112,6 +115,7 @@ impl Report {
             times: None,
             counts_by_second: Vec::new(),
             dashboard_times: None,
+            log_problem: None,
             steps: None,
         }
     }
