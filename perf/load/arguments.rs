@@ -33,9 +33,9 @@ If the server requires a token, set AEP_TOKEN, AEP_TOKEN_FILE or AEP_CONFIG.
 Exit status:
   0  Every event arrived once, intact and in order.
   1  Some events were lost, duplicated, reordered or damaged.
-  2  The run could not start, or was ended early by SIGINT, SIGTERM or
+  2  The run could not start, or was ended early by a signal or by
      the server. Partial results are printed and marked as incomplete.
-     A second signal exits immediately.
+     Another SIGINT or SIGTERM, a second or more later, exits at once.
   3  The run was too slow: --p99 was exceeded, or events that were due
      were not sent.";
 
@@ -99,7 +99,7 @@ pub(crate) struct CommonArgs {
     /// The token to send.
     #[arg(skip)]
     pub(crate) token: Option<String>,
-    /// Set by SIGINT or SIGTERM to end the run with partial results.
+    /// Set by a signal to end the run with partial results.
     #[arg(skip)]
     pub(crate) interrupted: Arc<AtomicBool>,
     /// When the run must end with partial results.
@@ -122,6 +122,10 @@ impl CommonArgs {
     /// Returns whether a signal or the deadline has ended the run.
     pub(crate) fn is_interrupted(&self) -> bool {
         self.has_received_signal() || self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
+    }
+
+    pub(crate) fn fail_if_interrupted(&self) -> Result<(), Failure> {
+        if self.is_interrupted() { Err(Failure::Interrupted) } else { Ok(()) }
     }
 
     pub(crate) fn has_received_signal(&self) -> bool {

@@ -36,7 +36,7 @@ pub(crate) enum Failure {
     Output(PathBuf, io::Error),
     /// The server timed out or closed a connection that the run needs.
     Stuck(String),
-    /// SIGINT or SIGTERM was received, or the time limit has passed.
+    /// A signal was received, or the time limit has passed.
     Interrupted,
 }
 

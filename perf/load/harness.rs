@@ -1,7 +1,7 @@
 //! The harness that starts publishers and consumers, monitors them and measures each phase as a [`PhaseStats`].
 //!
 //! A failure before anything is measured is returned as an error. A later one yields a partial report that is marked as
-//! incomplete.
+//! incomplete. An interrupt always does, and the remaining phases are skipped.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::HashMap;
@@ -20,7 +20,7 @@ use super::failure::Failure;
 use super::network_probe::{Congestion, IdleNetwork};
 use super::phase_stats::{PhaseStats, TimelineSampler};
 use super::process_stats::{self, ThreadTime};
-use super::publishers::{Pace, PublisherPlan, Publishers, thread_panic_failure};
+use super::publishers::{Pace, PublisherPlan, PublisherStats, Publishers, thread_panic_failure};
 use super::report::Report;
 use super::run_state::{RunState, new_run_id};
 use super::schedule_stats::{BUSY, ScheduleStats, p99};
@@ -38,7 +38,7 @@ pub(crate) struct Harness<'a> {
     pub(crate) target: Arc<Target>,
     pub(crate) shared: Arc<RunState>,
     pub(crate) sessions: u32,
-    common: &'a CommonArgs,
+    pub(crate) common: &'a CommonArgs,
     /// Measured before the first phase that has a schedule.
     idle_network: OnceCell<IdleNetwork>,
     /// The failure that ended the run early.
@@ -105,6 +105,7 @@ impl<'a> Harness<'a> {
         target.servers().try_for_each(Target::check_reachable_and_kind)?;
         let run = new_run_id()?;
         let mut shared = RunState::new(run, sessions);
+        shared.interrupted = Arc::clone(&common.interrupted);
         shared.session_prefix.clone_from(&common.session_prefix);
         shared.replay = trace.map(|trace| Arc::new(TraceReplay::new(trace, run, &common.session_prefix, sessions)));
         let target = Arc::new(target);
@@ -120,7 +121,7 @@ impl<'a> Harness<'a> {
     /// Starts consumers, and waits until all are subscribed.
     pub(crate) fn start_consumers(&self, plans: Vec<ConsumerPlan>) -> Result<ConsumerThreads, Failure> {
         let (fleet, _, ended) = self.start_and_await_consumers(plans, None, false)?;
-        ended.map_or(Ok(fleet), Err)
+        self.defer_interrupt(ended).map(|()| fleet)
     }
 
     /// Starts `rate` consumers per second, without waiting for them.
@@ -190,10 +191,16 @@ impl<'a> Harness<'a> {
         Ok((fleet, self.phase_stats_since(&before, &[], timeline), ended))
     }
 
-    /// Records the failure for a partial report if anything was `measured`, and returns it as an error otherwise.
-    fn defer_failure_if_measured(&self, measured: bool, ended: Option<Failure>) -> Result<(), Failure> {
+    /// Records an interrupt for a partial report, and returns any other failure as an error.
+    fn defer_interrupt(&self, ended: Option<Failure>) -> Result<(), Failure> {
+        self.defer_failure_if_measured(false, ended)
+    }
+
+    /// Records the failure for a partial report if anything was `measured` or the run was interrupted. Otherwise
+    /// returns it as an error.
+    pub(crate) fn defer_failure_if_measured(&self, measured: bool, ended: Option<Failure>) -> Result<(), Failure> {
         match ended {
-            Some(failure) if measured => {
+            Some(failure) if measured || self.common.is_interrupted() => {
                 self.early_failure.borrow_mut().get_or_insert(failure);
                 Ok(())
             }
@@ -241,7 +248,7 @@ impl<'a> Harness<'a> {
         doing: &str,
     ) -> Result<(), Failure> {
         let (_, ended) = self.run_phase(publishers, pace, doing, false);
-        ended.map_or(Ok(()), Err)
+        self.defer_interrupt(ended)
     }
 
     /// Measures a publishing phase, until everything is delivered or progress stops.
@@ -269,6 +276,12 @@ impl<'a> Harness<'a> {
         doing: &str,
         is_measured: bool,
     ) -> (PhaseStats, Option<Failure>) {
+        if self.common.is_interrupted() {
+            self.shared.stop_publishing();
+            publishers.stats = PublisherStats::new();
+            return (PhaseStats::default(), Some(Failure::Interrupted));
+        }
+
         let network = self.idle_network_times(pace);
         let before = self.snapshot_counters();
         let mut timeline = self.new_timeline_sampler(&before);

@@ -1,18 +1,38 @@
-//! Handles SIGINT and SIGTERM. The first signal ends the run with partial results; the second exits immediately.
+//! Handles the signals that stop a run. The first ends it with partial results, and a later one exits immediately.
 
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
 
-use signal_hook::consts::{SIGINT, SIGTERM};
-use signal_hook::flag::{register, register_conditional_shutdown};
+use signal_hook::consts::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGXCPU};
+use signal_hook::iterator::Signals;
 
-/// Makes signals set `interrupted`, or exit with `status` if it is already set.
+use super::process_stats::is_signal_ignored;
+
+/// A signal that follows the first within this time is the same request. `timeout`, for example, signals its child and
+/// then the whole process group.
+const REPEAT_WINDOW: Duration = Duration::from_secs(1);
+
+/// Makes signals set `interrupted`. A repeated request exits with `status`.
 pub(crate) fn install_signal_handlers(interrupted: &Arc<AtomicBool>, status: u8) -> io::Result<()> {
-    for signal in [SIGINT, SIGTERM] {
-        // Handlers run in order of registration, so the flag is checked before it is set.
-        register_conditional_shutdown(signal, status.into(), Arc::clone(interrupted))?;
-        register(signal, Arc::clone(interrupted))?;
+    // A handler would undo `nohup`, so it is installed only if the signal is known to kill the process.
+    let others = [SIGHUP, SIGQUIT, SIGALRM, SIGUSR1, SIGUSR2, SIGXCPU].into_iter();
+    let handled: Vec<i32> =
+        others.filter(|signal| is_signal_ignored(*signal) == Some(false)).chain([SIGINT, SIGTERM]).collect();
+    for &signal in &handled {
+        signal_hook::flag::register(signal, Arc::clone(interrupted))?;
     }
+
+    let mut signals = Signals::new(handled)?;
+    std::thread::Builder::new().name("signals".into()).spawn(move || {
+        let mut first_at = None;
+        for signal in signals.forever() {
+            let is_repeated = first_at.get_or_insert_with(Instant::now).elapsed() >= REPEAT_WINDOW;
+            if is_repeated && matches!(signal, SIGINT | SIGTERM | SIGQUIT) {
+                signal_hook::low_level::exit(status.into());
+            }
+        }
+    })?;
     Ok(())
 }

@@ -60,10 +60,6 @@ pub(crate) fn run() -> ExitCode {
             print_message(&format!("incomplete: {why}"));
             ExitCode::from(INCOMPLETE)
         }
-        Err(Failure::Interrupted) => {
-            print_message("interrupted before anything was measured");
-            ExitCode::from(INCOMPLETE)
-        }
         Err(failure) => {
             print_message(&failure.to_string());
             ExitCode::from(INCOMPLETE)
@@ -107,10 +103,11 @@ fn run_and_report(Arguments { command, mut common }: Arguments) -> Result<Verdic
         report.notes.extend(target.warnings);
     }
 
-    report.print(common.json)?;
+    // The files must be written even if the terminal has closed.
+    let printed = report.print(common.json);
     let page = page.map_or(Ok(()), |page| page.write(Ok(report.to_html().into_bytes())));
     let log = log.map_or(Ok(()), |log| log.write(report.histogram_log()));
-    page.and(log).map(|()| report.verdict())
+    printed.and(page).and(log).map(|()| report.verdict())
 }
 
 /// Prints the manual page, which refers to `--help` for each scenario's options.

@@ -81,6 +81,13 @@ pub(crate) fn first_missing_pid(pids: &[u32]) -> Option<u32> {
     pids.iter().copied().find(|pid| !Path::new(&format!("/proc/{pid}/stat")).exists())
 }
 
+/// Returns whether this process ignores a signal, or `None` if the system does not say.
+pub(crate) fn is_signal_ignored(signal: i32) -> Option<bool> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
+    Some(u64::from_str_radix(mask.trim(), 16).ok()? & (1 << (signal - 1)) != 0)
+}
+
 fn read_thread_times(pid: u32) -> Option<HashMap<u32, ThreadTime>> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?;
     let times: HashMap<u32, ThreadTime> = threads

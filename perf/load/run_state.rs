@@ -69,6 +69,8 @@ pub(crate) struct RunState {
     pub(crate) ended: AtomicU64,
     /// Only events stamped from this time on (nanoseconds of the run) have their latency recorded. Initially never.
     pub(crate) measured_from: AtomicU64,
+    /// Set by a signal.
+    pub(crate) interrupted: Arc<AtomicBool>,
     /// Set when the run has failed.
     pub(crate) stop: AtomicBool,
     /// Set when publishing must stop.
@@ -102,6 +104,7 @@ impl RunState {
             dashboards: AtomicU64::new(0),
             ended: AtomicU64::new(0),
             measured_from: AtomicU64::new(u64::MAX),
+            interrupted: Arc::default(),
             stop: AtomicBool::new(false),
             publishing_stopped: AtomicBool::new(false),
             wanted: AtomicU64::new(NO_WAITER),
@@ -234,6 +237,10 @@ impl RunState {
 
     pub(crate) fn take_failure(&self) -> Option<Failure> {
         self.failure.lock().take()
+    }
+
+    pub(crate) fn has_received_signal(&self) -> bool {
+        self.interrupted.load(Ordering::SeqCst)
     }
 
     pub(crate) fn is_stopped(&self) -> bool {

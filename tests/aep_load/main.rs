@@ -16,6 +16,7 @@ mod server_memory;
 mod sessions;
 mod settings;
 mod shaping_proxy;
+mod signals;
 mod source_addresses;
 mod stalled_consumers;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "this suite uses a part of it")]
@@ -280,17 +281,6 @@ fn assert_run_ends_incomplete(child: Child, why: &str) {
     assert!(report["sound"].is_null() && figures["lost"].is_null(), "{report:#}");
     let has_died = why != "interrupted";
     assert!(!(has_died && report["notes"].to_string().contains("more --publishers")), "{report:#}");
-}
-
-#[test]
-fn an_interrupted_run_reports_partial_results() {
-    for signal in ["INT", "TERM"] {
-        let relay = Relay::start_default();
-        let child = start_long_run(&LONG, &relay);
-        let sent = Command::new("sh").arg("-c").arg(format!("kill -{signal} {}", child.id())).status().unwrap();
-        assert!(sent.success());
-        assert_run_ends_incomplete(child, "interrupted");
-    }
 }
 
 #[test]

@@ -81,6 +81,10 @@ impl CatchUp<'_> {
         let mut events = Events::with_capacity(1024);
         let mut progress_at = Instant::now();
         while progress_at.elapsed() < timeout {
+            if self.shared.has_received_signal() {
+                return Err(Failure::Interrupted);
+            }
+
             let mut is_complete = true;
             for reader in &mut readers {
                 if self.read_or_resume_consumer(reader)? {

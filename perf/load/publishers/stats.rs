@@ -40,7 +40,7 @@ pub(crate) struct PublisherStats {
 }
 
 impl PublisherStats {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             send_delay: nanosecond_histogram(),
             response_times: Latencies::new(),

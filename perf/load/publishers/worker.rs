@@ -90,7 +90,7 @@ impl PublisherWorker {
         };
 
         let numbers: Vec<usize> = (thread..plan.count).step_by(plan.threads).collect();
-        for numbers in numbers.chunks(OPENING_MAX) {
+        for numbers in numbers.chunks(OPENING_MAX).take_while(|_| !shared.has_received_signal()) {
             worker.connect(numbers)?;
         }
         Ok(worker)
@@ -115,6 +115,9 @@ impl PublisherWorker {
 
         let began = Instant::now();
         while !self.publishers[first..].iter().all(|publisher| publisher.connection.is_established()) {
+            if self.shared.has_received_signal() {
+                break;
+            }
             if began.elapsed() > self.plan.patience {
                 return Err(Failure::Stuck("the server did not accept a publisher's connection in time".into()));
             }

@@ -143,6 +143,11 @@ impl Report {
 
     /// Adds a figure with its minimum and maximum over parts of the run.
     fn add_figure_with_range(&mut self, name: impl Into<String>, value: f64, spread: Option<ValueRange>) {
+        // An early end can leave nothing to divide by.
+        if !value.is_finite() && self.incomplete.is_some() {
+            return;
+        }
+
         // The parts omit the time after the last full slice, so the value may be outside their range.
         let spread = spread.map(|ValueRange { least, greatest }| ValueRange {
             least: least.min(value),
@@ -227,6 +232,11 @@ impl Report {
 
     /// Adds a span's rates, CPU and timeline.
     pub(crate) fn add_phase_stats(&mut self, span: PhaseStats) {
+        // A phase that an interrupt has skipped has no figures.
+        if span.seconds == 0.0 {
+            return;
+        }
+
         let whole = span.totals();
         self.began = span.began.unwrap_or(self.began);
         self.counts_by_second = span.counts_by_second();
@@ -389,6 +399,9 @@ impl Report {
 
     /// Adds the percentiles of a histogram of nanoseconds.
     pub(crate) fn add_percentiles(&mut self, what: &str, histogram: &Histogram<u64>) {
+        if histogram.is_empty() && self.incomplete.is_some() {
+            return;
+        }
         for (name, percentile) in PERCENTILES {
             self.add_figure(format!("{what}_{name}_us"), histogram.value_at_percentile(percentile) as f64 / 1e3);
         }
@@ -433,18 +446,22 @@ impl Report {
     }
 
     /// Adds the outcomes of tracked deliveries. `pending` is the number that the server unexpectedly still holds.
-    pub(crate) fn add_delivery_outcomes(&mut self, seen: &ConsumerStats, pending: u64) {
+    pub(crate) fn add_delivery_outcomes(&mut self, seen: &ConsumerStats, pending: Option<u64>) {
         let outcomes = &seen.outcomes;
         for (name, count) in [
             ("acknowledged", outcomes.acknowledged),
             ("acks_lost", outcomes.acks_lost),
             ("redelivered", outcomes.redelivered),
             ("dead_lettered", outcomes.dead_lettered),
-            ("left_pending", pending),
         ] {
             self.add_figure(name, count as f64);
         }
-        if pending > 0 && self.incomplete.is_none() {
+        if let Some(pending) = pending {
+            self.add_figure("left_pending", pending as f64);
+        }
+        if let Some(pending @ 1..) = pending
+            && self.incomplete.is_none()
+        {
             self.add_error(format!("{pending} tracked deliveries left pending"));
         }
         self.add_percentiles("ack", &seen.acknowledging);

@@ -48,7 +48,7 @@ pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> R
         return Err(Failure::Usage("--session-prefix applies only to the activity relay's scenarios".into()));
     }
 
-    let mut report = match command {
+    let outcome = match command {
         // The search runs and judges each of its steps as a scenario.
         Command::Capacity { consumers, load, dashboards, time_limit } => {
             return capacity::run(common, consumers, load, *dashboards, *time_limit, &|step, common| {
@@ -69,10 +69,35 @@ pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> R
         }
         Command::Merge { files } => Report::from_histogram_logs(files),
         Command::Man => Err(Failure::Usage("`man` is not a scenario".into())),
-    }?;
+    };
 
+    let mut report = match outcome {
+        // A signal to the process group also ends the programs that the setup runs.
+        Err(_) if common.has_received_signal() => {
+            let mut report = Report::new(scenario_name(command));
+            report.incomplete = Some("interrupted before anything was measured".into());
+            report
+        }
+        outcome => outcome?,
+    };
     report.evaluate_schedule_and_latency(common.p99);
     Ok(report)
+}
+
+fn scenario_name(command: &Command) -> &'static str {
+    match command {
+        Command::Capacity { .. } => "capacity",
+        Command::Fanout { .. } => "fanout",
+        Command::Ingest { .. } => "ingest",
+        Command::Connect { .. } => "connect",
+        Command::Resume { .. } => "resume",
+        Command::Slow { .. } => "slow",
+        Command::Sessions { .. } => "sessions",
+        Command::Devices { .. } => "devices",
+        Command::IdleMatch { .. } => "idle-match",
+        Command::Merge { .. } => "merge",
+        Command::Man => "man",
+    }
 }
 
 /// Returns the number of connections that a scenario opens.
@@ -103,10 +128,15 @@ fn connection_count(command: &Command) -> u64 {
 }
 
 /// Calls `act` on every item, in parallel because each request waits for the server's disk.
-fn for_each_in_parallel<T: Sync>(all: &[T], act: impl Fn(&T) -> Result<(), Failure> + Sync) -> Result<(), Failure> {
+fn for_each_in_parallel<T: Sync>(
+    common: &CommonArgs,
+    all: &[T],
+    act: impl Fn(&T) -> Result<(), Failure> + Sync,
+) -> Result<(), Failure> {
+    let act = |item: &T| common.fail_if_interrupted().and_then(|()| act(item));
     std::thread::scope(|scope| {
         let shares = all.chunks(all.len().div_ceil(SETUP_THREADS_MAX).max(1));
-        let threads: Vec<_> = shares.map(|share| scope.spawn(|| share.iter().try_for_each(&act))).collect();
+        let threads: Vec<_> = shares.map(|share| scope.spawn(|| share.iter().try_for_each(act))).collect();
         let died = |_| Err(Failure::Local("a setup thread", std::io::Error::other("the thread panicked")));
         threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(died))
     })

@@ -12,7 +12,6 @@ use crate::load::failure::Failure;
 use crate::load::harness::{Harness, now_rfc3339};
 use crate::load::publishers::Pace;
 use crate::load::report::Report;
-use crate::load::target_server::Target;
 
 /// Non-matching subscriptions per session.
 const UNMATCHED_PER_SESSION: u32 = 200;
@@ -41,7 +40,7 @@ pub(super) fn run(common: &CommonArgs, arguments: &SessionArgs, load: &PaceArgs)
     let mut without = None;
     if arguments.unmatched > 0 {
         without = Some(rig.measure_publishing(&mut publishers, &pace, "without non-matching subscriptions")?);
-        open_unmatched_sessions(&rig, arguments.unmatched)?;
+        rig.defer_failure_if_measured(rig.has_ended_early(), open_unmatched_sessions(&rig, arguments.unmatched).err())?;
     }
 
     let span = rig.measure_publishing(&mut publishers, &pace, "publishing")?;
@@ -59,7 +58,11 @@ pub(super) fn run(common: &CommonArgs, arguments: &SessionArgs, load: &PaceArgs)
         // Without streams, nothing is acknowledged and all tracked events stay pending.
         let tracked = (0..).zip(&published).filter(|(strand, _)| workload.is_tracked(*strand)).map(|(_, count)| count);
         let kept = if arguments.streams == 0 { tracked.sum() } else { 0 } * u64::from(arguments.subscribers.max(1));
-        report.add_delivery_outcomes(&seen, rig.target.pending_delivery_count()?.abs_diff(pending + kept));
+        let left_pending = match rig.target.pending_delivery_count() {
+            Err(_) if report.incomplete.is_some() => None,
+            count => Some(count?.abs_diff(pending + kept)),
+        };
+        report.add_delivery_outcomes(&seen, left_pending);
     }
 
     if let Some(without) = without {
@@ -81,7 +84,7 @@ fn open_sessions(rig: &Harness<'_>, workload: &SessionWorkload, subscribers: u32
         if subscribers == 0 && workload.has_tracked_events() { workload.subscription_payloads() } else { Vec::new() };
     let subscribing = (0..subscribers).map(|number| (session_name(run, number), workload.subscription_payloads()));
     open_with_subscriptions(
-        &rig.target,
+        rig,
         &std::iter::once((publishing_session_name(run), own)).chain(subscribing).collect::<Vec<_>>(),
     )
 }
@@ -94,14 +97,15 @@ fn open_unmatched_sessions(rig: &Harness<'_>, subscriptions: u32) -> Result<(), 
         (format!("idle-{:08x}-{first}", rig.shared.run), filters)
     };
     open_with_subscriptions(
-        &rig.target,
+        rig,
         &(0..subscriptions).step_by(UNMATCHED_PER_SESSION as usize).map(session).collect::<Vec<_>>(),
     )
 }
 
 /// Opens each session with its subscriptions.
-fn open_with_subscriptions(target: &Target, sessions: &[(String, Vec<String>)]) -> Result<(), Failure> {
-    for_each_in_parallel(sessions, |(session, filters)| {
+fn open_with_subscriptions(rig: &Harness<'_>, sessions: &[(String, Vec<String>)]) -> Result<(), Failure> {
+    let target = &rig.target;
+    for_each_in_parallel(rig.common, sessions, |(session, filters)| {
         let requested = filters.iter().map(|filter| control_event("subscription.requested", filter));
         let events: Vec<Vec<u8>> = std::iter::once(control_event("session.opened", "{}")).chain(requested).collect();
         target.post_session_events(session, &events)

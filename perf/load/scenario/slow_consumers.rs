@@ -34,6 +34,10 @@ pub(super) fn run(
     }
 
     let with = run_load_once(common, consumers, load, stalled, &mut report)?;
+    if report.incomplete.is_some() && with.latency.merged_histogram().is_empty() {
+        return Ok(report);
+    }
+
     report.add_figure("stalled", f64::from(stalled));
     if consumers.cursor {
         report_catch_up(&with.caught_up, &mut report);
@@ -97,7 +101,8 @@ fn run_load_once(
     }
 
     // A catch-up is invisible to its consumer, so only the relay can show that there was one.
-    let replays_before = (stalled > 0 && consumers.cursor).then(|| rig.target.fetch_started_replay_count());
+    let replays_before =
+        (stalled > 0 && consumers.cursor && !rig.has_ended_early()).then(|| rig.target.fetch_started_replay_count());
     let mut publishers = rig.connect_publishers(load)?;
     let pace = Pace::from_load_args(load);
     rig.warm_up(&mut publishers, pace, load.pace.warmup)?;
@@ -107,7 +112,10 @@ fn run_load_once(
     let seen = fleet.finish();
 
     rig.mark_report_if_incomplete(report);
-    if let Some(before) = replays_before.filter(|_| seen.caught_up.cuts + seen.caught_up.shed == 0) {
+    if let Some(before) = replays_before
+        && report.incomplete.is_none()
+        && seen.caught_up.cuts + seen.caught_up.shed == 0
+    {
         match before.zip(rig.target.fetch_started_replay_count()) {
             Some((before, after)) if after > before => {}
             Some(_) => report.notes.push(TOO_LIGHT.into()),

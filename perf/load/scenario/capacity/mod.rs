@@ -79,6 +79,7 @@ pub(super) fn run(
         initial_memory: process_stats::memory_bytes(&common.pid),
         memory_per_connection: None,
         best: None,
+        interrupted_step: None,
         limit: None,
     };
 
@@ -120,6 +121,8 @@ struct CapacitySearch<'a> {
     memory_per_connection: Option<f64>,
     /// The latest run that passed.
     best: Option<(Trial, Report)>,
+    /// The partial results of the step that was interrupted. They are reported if no run has passed.
+    interrupted_step: Option<Report>,
     /// The lowest load that failed, what limited it, and the evidence.
     limit: Option<(u32, Bottleneck, String)>,
 }
@@ -192,6 +195,7 @@ impl CapacitySearch<'_> {
         let began = Instant::now();
         let outcome = (self.run_scenario)(&self.trial_command(trial, publishers), self.common);
         if self.common.is_interrupted() {
+            self.interrupted_step = outcome.ok();
             return Ok(None);
         }
         let mut report = match outcome {
@@ -291,7 +295,10 @@ impl CapacitySearch<'_> {
         // After a failed confirmation, the short run at that load counts for nothing.
         let failed = self.limit.as_ref().map_or(u32::MAX, |(load, ..)| *load);
         let best = self.best.take().filter(|(trial, _)| trial.load < failed);
-        let (best, mut report) = best.map_or((None, Report::new("")), |(trial, report)| (Some(trial), report));
+        let (best, mut report) = match best {
+            Some((trial, report)) => (Some(trial), report),
+            None => (None, self.interrupted_step.take().unwrap_or_else(|| Report::new(""))),
+        };
         report.bottleneck =
             self.limit.take().map(|(load, part, why)| (part, format!("at {}, {why}", self.format_load(load))));
 

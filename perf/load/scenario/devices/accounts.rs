@@ -36,6 +36,7 @@ pub(super) fn create_accounts(common: &CommonArgs, arguments: &DeviceArgs, run: 
 
     let each = u64::from(arguments.desktops + arguments.phones);
     let account = |number: u32| {
+        common.fail_if_interrupted()?;
         let first = u64::from(number) * each;
         let mut target = Target::new(common.target(), common, first as usize)?;
         if is_relay {
@@ -49,7 +50,7 @@ pub(super) fn create_accounts(common: &CommonArgs, arguments: &DeviceArgs, run: 
     let accounts: Vec<Account> = (0..arguments.accounts).map(account).collect::<Result<_, Failure>>()?;
 
     if is_relay {
-        add_devices(&accounts, arguments, run)?;
+        add_devices(common, &accounts, arguments, run)?;
     }
     Ok(accounts)
 }
@@ -67,9 +68,10 @@ fn check_database_exists(arguments: &DeviceArgs) -> Result<(), Failure> {
 }
 
 /// Adds the devices. If the relay does not know the accounts, deletes them, because they are in the wrong database.
-fn add_devices(accounts: &[Account], arguments: &DeviceArgs, run: u32) -> Result<(), Failure> {
-    let added = for_each_in_parallel(accounts, |account| {
+fn add_devices(common: &CommonArgs, accounts: &[Account], arguments: &DeviceArgs, run: u32) -> Result<(), Failure> {
+    let added = for_each_in_parallel(common, accounts, |account| {
         account.devices.iter().zip(0..).try_for_each(|(id, index)| {
+            common.fail_if_interrupted()?;
             let kind = if index < arguments.desktops { "desktop" } else { "mobile" };
             account.target.add_device(id, kind)
         })

@@ -43,6 +43,11 @@ pub(super) fn run(common: &CommonArgs, arguments: &DeviceArgs) -> Result<Report,
 
     fleet.schedule_first_actions();
     fleet.run_for(arguments.warmup)?;
+    if fleet.is_interrupted() {
+        report.incomplete = Some("interrupted".into());
+        return Ok(report);
+    }
+
     // Errors during the warm-up still count.
     let early = std::mem::replace(&mut fleet.seen, device::DeviceStats::new()).tally;
     fleet.devices.iter_mut().for_each(|device| device.updates_seen = 0);
@@ -124,7 +129,12 @@ fn measure_phase<'a>(
     let delivered = fleet.seen.tally.delivered;
     fleet.timeline = Some(TimelineSampler::new(&common.pid, began, sent, delivered, server.unwrap_or_default()));
 
-    act(fleet)?;
+    // The signal may have stopped the server too.
+    if let Err(failure) = act(fleet)
+        && !common.is_interrupted()
+    {
+        return Err(failure);
+    }
 
     let seconds = began.elapsed().as_secs_f64();
     let (server_now, own_now) = cpu();
