@@ -14,6 +14,7 @@ use super::event::{EventMark, VerificationResult};
 
 /// Gaps remembered per session and consumer. When another opens, the oldest is counted as lost.
 const GAPS_MAX: usize = 256;
+pub(crate) const BYTES_PER_FOLLOWED_SESSION: usize = size_of::<SessionProgress>();
 
 /// The sessions that a consumer follows: `count` consecutive numbers from `first`, modulo `of`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -66,6 +66,18 @@ pub(crate) fn memory_bytes(pids: &[u32]) -> u64 {
         .sum()
 }
 
+/// Returns the most memory that this process can get, including swap space.
+pub(crate) fn memory_limit_bytes() -> u64 {
+    let installed = |name| read_numeric_field(Path::new("/proc/meminfo"), name).map(|kibibytes| kibibytes * 1024);
+    // A container sees its own cgroup at the root.
+    let container = ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"]
+        .map(|path| read_numeric_field(Path::new(path), ""));
+    let resident = container.into_iter().flatten().chain(installed("MemTotal:")).min().unwrap_or(u64::MAX);
+
+    let address_space = rlimit::Resource::AS.get_soft().unwrap_or(u64::MAX);
+    resident.saturating_add(installed("SwapTotal:").unwrap_or(0)).min(address_space)
+}
+
 /// Returns the CPU model, the number of available CPUs and the kernel version.
 pub(crate) fn describe_machine() -> String {
     let model = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();

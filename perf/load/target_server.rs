@@ -227,6 +227,17 @@ impl Target {
         stream.read_exact(&mut [0]).ok().map(|()| began.elapsed())
     }
 
+    /// Returns whether the server answers 413 when a request announces a body of this size. The body is not sent.
+    pub(crate) fn refuses_body(&self, bytes: u64) -> bool {
+        let headers = format!(
+            "{VERSION_HEADER}Content-Type: application/x-ndjson\r\nContent-Length: {bytes}\r\nExpect: 100-continue\r\n"
+        );
+        let Ok(mut stream) = self.blocking_transport() else { return false };
+        let mut status = [0; "HTTP/1.1 413".len()];
+        let sent = stream.write_all(&self.build_request("POST", "/events", &headers));
+        sent.and_then(|()| stream.read_exact(&mut status)).is_ok() && status.ends_with(b" 413")
+    }
+
     /// Makes the reference relay confirm new SSE subscriptions. Does nothing for other servers.
     ///
     /// The reference sends no bytes on a stream, not even headers, until it has something to deliver. This publishes

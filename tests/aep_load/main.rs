@@ -9,6 +9,7 @@ mod dashboards;
 mod devices;
 mod faulty_proxy;
 mod histograms;
+mod impossible_loads;
 mod publisher_threads;
 mod reference;
 mod schedule;

@@ -78,6 +78,10 @@ impl Trace {
         Self::parse(&bytes).map(Arc::new)
     }
 
+    pub(crate) fn smallest_event_bytes(&self) -> usize {
+        self.sessions.iter().flat_map(|session| &session.events).map(|event| event.text.len()).min().unwrap_or(0)
+    }
+
     /// Parses one event per line. Ignores blank lines and a byte order mark.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
         if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {

@@ -4,6 +4,7 @@ mod capacity;
 mod connect;
 mod devices;
 mod fanout;
+mod feasibility;
 mod idle_subscriptions;
 mod ingest;
 mod resume;
@@ -18,8 +19,6 @@ use super::report::Report;
 
 /// Maximum threads for setup requests.
 const SETUP_THREADS_MAX: usize = 32;
-/// File descriptors needed in addition to the connections.
-const SPARE_DESCRIPTORS: u64 = 32;
 
 /// Returns the total duration of a scenario's timed phases.
 pub(crate) fn planned_duration(command: &Command) -> Duration {
@@ -36,14 +35,9 @@ pub(crate) fn planned_duration(command: &Command) -> Duration {
     }
 }
 
-/// Runs and judges a scenario, unless it needs more than `descriptors` file descriptors.
+/// Runs and judges a scenario, unless it cannot work. `descriptors` is the limit of file descriptors.
 pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> Result<Report, Failure> {
-    let needed = connection_count(command);
-    if needed + SPARE_DESCRIPTORS > descriptors {
-        return Err(Failure::Usage(format!(
-            "{needed} connections do not fit in the limit of {descriptors} file descriptors; raise `ulimit -Hn`"
-        )));
-    }
+    feasibility::check(command, common, descriptors)?;
     if !common.session_prefix.is_empty() && matches!(command, Command::Sessions { .. } | Command::Devices { .. }) {
         return Err(Failure::Usage("--session-prefix applies only to the activity relay's scenarios".into()));
     }
@@ -97,33 +91,6 @@ fn scenario_name(command: &Command) -> &'static str {
         Command::IdleMatch { .. } => "idle-match",
         Command::Merge { .. } => "merge",
         Command::Man => "man",
-    }
-}
-
-/// Returns the number of connections that a scenario opens.
-fn connection_count(command: &Command) -> u64 {
-    match command {
-        Command::Capacity { .. } | Command::Merge { .. } | Command::Man => 0,
-        Command::Fanout { consumers, load, background } => {
-            let joining = background.joining_consumer_count(&load.pace);
-            [consumers.consumers, load.pace.publishers, background.dashboards, background.quiet, joining]
-                .map(u64::from)
-                .iter()
-                .sum()
-        }
-        Command::Resume { consumers, load, .. } | Command::Slow { consumers, load, .. } => {
-            u64::from(consumers.consumers) + u64::from(load.pace.publishers)
-        }
-        Command::Ingest { load } => load.pace.publishers.into(),
-        Command::Connect { consumers, .. } => consumers.consumers.into(),
-        // Each session needs an extra connection for acknowledgements.
-        Command::Sessions { sessions, pace } => {
-            sessions.connection_count() + u64::from(sessions.subscribers.max(1)) + u64::from(pace.publishers)
-        }
-        Command::Devices { devices } => devices.connection_count(),
-        Command::IdleMatch { load, subscriptions, per_connection, .. } => {
-            u64::from(load.pace.publishers) + u64::from(subscriptions.div_ceil(*per_connection))
-        }
     }
 }
 

@@ -11,7 +11,7 @@ use crate::load::publishers::Pace;
 use crate::load::report::Report;
 
 /// Events per batch while preloading.
-const PRELOAD_BATCH: u32 = 500;
+pub(super) const PRELOAD_BATCH: u32 = 500;
 
 pub(super) fn run(
     common: &CommonArgs,
