@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use aep_relay::ops::relay_url::RelayUrl;
+use clap::builder::ArgPredicate;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use super::event::trace::Trace;
@@ -222,9 +223,15 @@ pub(crate) enum Command {
         /// in the server's replay buffer (AEP_BUFFER)
         #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=10_000_000))]
         preload: u64,
-        /// Reconnect each consumer after this many events. With 0, only replay the --preload events
-        #[arg(long, default_value_t = 500)]
+        /// Reconnect each consumer after this many events. With 0, only replay the --preload events or wait for a
+        /// restart. With --restart, the default is 0
+        #[arg(long, default_value_t = 500, default_value_if("restart", ArgPredicate::IsPresent, "0"))]
         cut_every: u64,
+        /// Continue if you restart the server, and report the outage and the losses. Clients try to reconnect for this
+        /// long (default: 1m)
+        #[arg(long, value_name = "TIME", value_parser = parse_duration, num_args = 0..=1, default_missing_value = "1m")]
+        #[arg(conflicts_with = "window")]
+        restart: Option<Duration>,
     },
     /// Measure how consumers that stop reading affect the other consumers
     #[command(after_help = "Example:\n  aep-load slow --stalled 0.1 --rate 1000 --size 1024 --duration 20s")]

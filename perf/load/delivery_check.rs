@@ -8,6 +8,7 @@
 //!
 //! Invariant: gaps are ascending, disjoint and below `next`.
 
+use std::collections::HashMap;
 use std::ops::Range;
 
 use super::event::{EventMark, VerificationResult};
@@ -121,12 +122,21 @@ pub(crate) struct DeliveryChecker {
     /// The latest cursor, and the number of times that it has changed.
     cursor: Vec<u8>,
     cursors: u64,
+    /// With `--restart`: by session, the highest `seq` whose loss the server has announced.
+    announced: HashMap<u32, u64>,
 }
 
 impl DeliveryChecker {
     pub(crate) fn new(follows: FollowedSessions) -> Self {
         let sequences = (0..follows.count).map(|_| SessionProgress { next: 1, ..SessionProgress::default() }).collect();
-        Self { follows, sequences, tally: DeliveryCounts::default(), cursor: Vec::new(), cursors: 0 }
+        Self {
+            follows,
+            sequences,
+            tally: DeliveryCounts::default(),
+            cursor: Vec::new(),
+            cursors: 0,
+            announced: HashMap::new(),
+        }
     }
 
     /// Starts each followed session after the number that `published` returns for it. Returns how many events that
@@ -190,6 +200,47 @@ impl DeliveryChecker {
         let new = mark.seq > sequence.expected_after && sequence.record_seq(mark.seq, &mut self.tally);
         self.tally.delivered += u64::from(new);
         Ok(new.then_some(mark))
+    }
+
+    /// Records a notice that a session's outstanding events up to `last` may be lost. Unlike after [`Self::on_gap`], those
+    /// that still arrive are checked and counted.
+    pub(crate) fn on_loss_notice(&mut self, session: u32, last: u64) {
+        let announced = self.announced.entry(session).or_default();
+        *announced = last.max(*announced);
+    }
+
+    /// Records an intact event in a run with restarts. Returns by how many events its session has advanced, including lost
+    /// ones. `was_resent` returns whether its publisher sent it again, which excuses a duplicate or a late arrival.
+    pub(crate) fn on_event_across_restarts(
+        &mut self,
+        mark: EventMark,
+        was_resent: impl FnOnce() -> bool,
+    ) -> Result<u64, &'static str> {
+        let next = self.follows.index_of_session(mark.session).map_or(0, |index| self.sequences[index].next);
+        if mark.seq > next {
+            self.skip_announced_losses(mark.session, mark.seq - 1);
+        }
+
+        let before = self.tally;
+        self.on_event(VerificationResult::Intact(mark))?;
+        if mark.seq < next && was_resent() {
+            self.tally.repeated += self.tally.duplicated - before.duplicated;
+            self.tally.duplicated = before.duplicated;
+            self.tally.out_of_order = before.out_of_order;
+        }
+        Ok((mark.seq + 1).saturating_sub(next))
+    }
+
+    /// Counts a session's outstanding events up to `last` as covered, as far as their loss was announced.
+    pub(crate) fn skip_announced_losses(&mut self, session: u32, last: u64) {
+        let (Some(announced), Some(index)) = (self.announced.get(&session), self.follows.index_of_session(session))
+        else {
+            return;
+        };
+        let sequence = &mut self.sequences[index];
+        let count = (last.min(*announced) + 1).saturating_sub(sequence.next);
+        sequence.next += count;
+        self.tally.covered_by_gaps += count;
     }
 
     pub(crate) fn on_corrupt_event(&mut self) {
@@ -363,6 +414,31 @@ mod tests {
         assert_eq!(
             check.final_counts(&[8], false),
             DeliveryCounts { delivered: 3, covered_by_gaps: 3, lost: 2, ..DeliveryCounts::default() }
+        );
+    }
+
+    #[test]
+    fn across_restarts_only_announced_losses_and_resent_duplicates_are_excused() {
+        let mut check = DeliveryChecker::new(FollowedSessions::all(2));
+        check.on_loss_notice(0, 4);
+        for (session, seq, was_resent, advance) in
+            [(0, 3, false, 3), (0, 3, true, 0), (0, 7, false, 4), (1, 2, false, 2), (1, 2, false, 0)]
+        {
+            assert_eq!(
+                check.on_event_across_restarts(EventMark { run: 0, session, seq, at: 0 }, || was_resent),
+                Ok(advance)
+            );
+        }
+        assert_eq!(
+            check.final_counts(&[7, 2], false),
+            DeliveryCounts {
+                delivered: 3,
+                covered_by_gaps: 3,
+                lost: 3,
+                repeated: 1,
+                duplicated: 1,
+                ..DeliveryCounts::default()
+            }
         );
     }
 

@@ -17,6 +17,8 @@ pub(crate) fn report_evicted_sessions(target: &Target, shared: &RunState, report
 
     let (kept, other_limit) = match target.fetch_metrics() {
         Ok(metrics) => (exceeded_session_limit(&metrics), ""),
+        // A restart also removes sessions from the list.
+        Err(_) if shared.restart.get().is_some() => return,
         // A scoped token or a proxy may hide the metrics. The list of sessions does not say which limit was reached.
         Err(Failure::Refused { .. } | Failure::WrongProtocol(_)) => {
             (count_listed_sessions(target, shared, &written), ", and check AEP_BUFFER_BYTES")

@@ -159,7 +159,7 @@ impl<'a> Harness<'a> {
             self.target.servers().try_for_each(Target::require_cursors)?;
         }
 
-        let resumes = plans.iter().any(|plan| plan.cut_every.is_some());
+        let resumes = self.shared.restart.get().is_some() || plans.iter().any(|plan| plan.cut_every.is_some());
         let before = self.snapshot_counters();
         let fleet = ConsumerThreads::start(&self.target, &self.shared, plans, self.common.thread_count(), ramp)?;
         let mut timeline = self.new_timeline_sampler(&before);
@@ -321,7 +321,8 @@ impl<'a> Harness<'a> {
             });
 
             let watched = self.monitor_until_done(&mut timeline, &PhaseProgress(doing, &published), GRACE, || {
-                publishing.is_finished() && (self.shared.is_delivery_complete() || failed.load(Ordering::SeqCst))
+                let is_complete = shared.is_delivery_complete() && !shared.is_in_outage();
+                publishing.is_finished() && (is_complete || failed.load(Ordering::SeqCst))
             });
             if let Err(failure) = watched {
                 self.shared.abort_with_failure(failure);
@@ -490,8 +491,14 @@ impl<'a> Harness<'a> {
                 }
             }
 
+            if let Some(restart) = self.shared.restart.get()
+                && let Some(since) = restart.outage_start()
+            {
+                restart.check_timeout(since)?;
+            }
+
             let movement = self.progress_counters();
-            if movement != last.0 {
+            if movement != last.0 || self.shared.is_in_outage() {
                 last = (movement, Instant::now());
             } else if last.1.elapsed() > self.common.patience * 2 {
                 // Doubling the timeout lets a stuck publisher report its more specific error first.

@@ -23,6 +23,7 @@ mod process_stats;
 mod progress;
 mod publishers;
 mod report;
+mod restart;
 mod run_state;
 mod scenario;
 mod schedule_stats;

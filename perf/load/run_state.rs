@@ -4,8 +4,8 @@
 //! reaches it wakes them. Each side writes its own counter before it reads the other's, with `SeqCst`, so no wakeup is
 //! lost.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use parking_lot::Mutex;
@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use super::event::session_name;
 use super::event::trace_replay::TraceReplay;
 use super::failure::Failure;
+use super::restart::RestartState;
 
 /// Maximum distinct problems listed in the report. Further ones are discarded.
 const PROBLEMS_MAX: usize = 5;
@@ -36,6 +37,8 @@ pub(crate) struct RunState {
     pub(crate) session_prefix: String,
     /// Set if the run replays a trace.
     pub(crate) replay: Option<Arc<TraceReplay>>,
+    /// Set if the run continues through restarts of the server.
+    pub(crate) restart: OnceLock<RestartState>,
     /// Per session: events sent, plus [`FOLLOWER`] for each consumer that reads them. Both are in one word, so that a
     /// consumer that joins during the run learns exactly which events it must receive.
     sessions: Vec<AtomicU64>,
@@ -88,6 +91,7 @@ impl RunState {
             run,
             session_prefix: String::new(),
             replay: None,
+            restart: OnceLock::new(),
             sessions: (0..sessions).map(|_| AtomicU64::new(0)).collect(),
             wire_bytes: AtomicU64::new(0),
             event_bytes: AtomicU64::new(0),
@@ -204,6 +208,11 @@ impl RunState {
         // The order matters: consumers update `unsettled` before `delivered`.
         self.delivered.load(Ordering::SeqCst) >= self.due.load(Ordering::SeqCst)
             && self.unsettled.load(Ordering::SeqCst) == 0
+    }
+
+    /// Returns whether consumers are waiting for the server to restart.
+    pub(crate) fn is_in_outage(&self) -> bool {
+        self.restart.get().is_some_and(|restart| restart.outage_start().is_some())
     }
 
     /// Records a non-fatal problem.

@@ -582,9 +582,10 @@ fn session_path(session: &str) -> String {
 }
 
 /// An event ready to be sent.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub(crate) struct SerializedEvent {
     pub(crate) session: u32,
+    pub(crate) seq: u64,
     pub(crate) text: Vec<u8>,
 }
 
@@ -704,7 +705,7 @@ mod tests {
     #[test]
     fn a_batch_is_one_request_or_as_many_as_the_server_needs() {
         let events: Vec<SerializedEvent> =
-            (0..2).map(|session| SerializedEvent { session, text: b"{}".to_vec() }).collect();
+            (0..2).map(|session| SerializedEvent { session, seq: 1, text: b"{}".to_vec() }).collect();
         let mut out = Vec::new();
         assert_eq!(test_target(ServerKind::Aep).push_batch_requests(&mut out, PublishTransport::Http, 1, &events), 1);
         let text = String::from_utf8(out).unwrap();

@@ -12,6 +12,7 @@ mod histograms;
 mod impossible_loads;
 mod publisher_threads;
 mod reference;
+mod restart;
 mod schedule;
 mod server_memory;
 mod sessions;

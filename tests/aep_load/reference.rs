@@ -43,6 +43,7 @@ fn reference_relay_passes_fanout_and_resume_over_sse_and_websocket() {
     for (kind, scenario, delivered) in [
         ("reference", "fanout --events 100 --batch 50 --window 50", 400),
         ("reference", "resume --preload 30 --cut-every 20 --events 50 --window 5", 320),
+        ("reference", "fanout --events 20 --window 1 --filter one --dashboards 2", 60),
         ("node", "fanout --events 20 --window 1 --filter one --publish ws", 20),
     ] {
         let arguments: Vec<&str> = scenario.split(' ').chain(["--consumers", "4", "--binding", "mix"]).collect();

@@ -22,6 +22,8 @@ pub(crate) struct Consumer {
     server: usize,
     /// Whether it has subscribed before, in which case a new connection resumes.
     pub(crate) was_open: bool,
+    /// Whether it is waiting for the server to restart.
+    pub(crate) is_in_outage: bool,
     /// Events until the next deliberate disconnect.
     pub(crate) until_disconnect: u64,
     /// When the current connection was started, in nanoseconds of the run.
@@ -32,7 +34,7 @@ impl Consumer {
     pub(crate) fn new(plan: ConsumerPlan) -> Self {
         let check = DeliveryChecker::new(plan.follows);
         let until_disconnect = plan.cut_every.unwrap_or(u64::MAX);
-        Self { plan, check, link: None, server: 0, was_open: false, until_disconnect, began: 0 }
+        Self { plan, check, link: None, server: 0, was_open: false, is_in_outage: false, until_disconnect, began: 0 }
     }
 
     /// Starts connecting. With several targets, each reconnect goes to the next one.

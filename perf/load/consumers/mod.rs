@@ -6,6 +6,7 @@ mod acks;
 mod catch_up;
 mod connection;
 mod consumer;
+mod recorder;
 mod session_stream_check;
 mod worker;
 

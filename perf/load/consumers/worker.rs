@@ -6,18 +6,20 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mio::{Events, Poll, Token};
 
 use super::acks::Acknowledger;
 use super::catch_up::CatchUp;
 use super::consumer::Consumer;
+use super::recorder::MessageRecorder;
 use super::{ConnectionStatus, ConsumerPlan, ConsumerStats};
 use crate::load::arguments::ServerKind;
 use crate::load::decode::ServerMessage;
 use crate::load::event::{EventVerifier, VerificationResult};
 use crate::load::failure::Failure;
+use crate::load::restart::{RETRY_PAUSE, is_temporary_refusal};
 use crate::load::run_state::RunState;
 use crate::load::target_server::Target;
 
@@ -42,6 +44,8 @@ pub(crate) struct ConsumerWorker {
     consumers: Vec<Consumer>,
     /// Consumers waiting to connect.
     waiting: VecDeque<usize>,
+    /// Consumers that wait for the server to restart, and the time of their next attempt.
+    retries: VecDeque<(Instant, usize)>,
     /// Connections started but not yet subscribed.
     opening: usize,
     /// Connections started so far, for `ramp`.
@@ -51,17 +55,6 @@ pub(crate) struct ConsumerWorker {
     reader: EventVerifier,
     acknowledger: Acknowledger,
     seen: ConsumerStats,
-}
-
-/// A summary of the messages from one readiness event.
-#[derive(Debug, Default)]
-struct ReadSummary {
-    opened: bool,
-    delivered: u64,
-    events: u64,
-    event_bytes: u64,
-    close_reason: Option<String>,
-    refused: Option<(u16, String)>,
 }
 
 impl ConsumerWorker {
@@ -85,6 +78,7 @@ impl ConsumerWorker {
             poll,
             waiting: (0..plans.len()).collect(),
             consumers: plans.into_iter().map(Consumer::new).collect(),
+            retries: VecDeque::new(),
             opening: 0,
             begun: 0,
             ramp,
@@ -132,6 +126,13 @@ impl ConsumerWorker {
 
     /// Starts as many connections as `ramp` and `OPENING_MAX` allow. Returns the timeout for the next poll.
     fn open_more_connections(&mut self, start: u64) -> Duration {
+        while let Some(&(at, index)) = self.retries.front()
+            && at <= Instant::now()
+        {
+            self.retries.pop_front();
+            self.waiting.push_back(index);
+        }
+
         while self.opening < OPENING_MAX && !self.waiting.is_empty() {
             let now = self.shared.elapsed_ns();
             let allowed = self.ramp.map_or(u64::MAX, |ramp| ((now - start) as f64 / 1e9 * ramp) as u64);
@@ -143,12 +144,15 @@ impl ConsumerWorker {
             self.begun += 1;
             self.opening += 1;
             if consumer.was_open && !consumer.plan.uses_cursor {
-                self.shared.subtract_delivered(consumer.check.on_resume());
+                let replayed = consumer.check.on_resume();
+                if self.shared.restart.get().is_none() {
+                    self.shared.subtract_delivered(replayed);
+                }
             }
             let status = consumer.connect(&self.target, &self.shared, now, self.poll.registry(), Token(index));
             self.on_connection_status(index, status);
         }
-        POLL_TIMEOUT
+        self.retries.front().map_or(POLL_TIMEOUT, |(at, _)| at.saturating_duration_since(Instant::now()))
     }
 
     fn on_ready(&mut self, index: usize, closed: bool, buffer: &mut [u8]) {
@@ -162,57 +166,18 @@ impl ConsumerWorker {
         };
 
         let now = shared.elapsed_ns();
-        let measured_from = shared.measured_from.load(Ordering::Relaxed);
-        let mut summary = ReadSummary::default();
-        let uses_cursor = consumer.plan.uses_cursor;
-        let from_beginning = consumer.plan.from_beginning;
-        let latency = if consumer.plan.is_dashboard { &mut seen.dashboard_latency } else { &mut seen.latency };
-        let mut is_joining = !consumer.was_open && !consumer.plan.stalls;
-
-        let status = consumer.on_ready(target, closed, buffer, &mut |check, message| match message {
-            ServerMessage::Event(event, labels) => {
-                let received = acknowledger.verify_event(index, reader, event, labels.as_ref());
-                summary.events += u64::from(received != VerificationResult::Foreign);
-                // The session transport sends events of its own, which belong to this run.
-                if received == VerificationResult::Foreign && target.kind != ServerKind::Sessions {
-                    shared.foreign_bytes.fetch_add(event.len() as u64, Ordering::Relaxed);
-                }
-
-                match check.on_event(received) {
-                    Ok(Some(mark)) => {
-                        summary.delivered += 1;
-                        summary.event_bytes += event.len() as u64;
-                        if let Some(since) = mark.at.checked_sub(measured_from) {
-                            latency.record(since, now.saturating_sub(mark.at));
-                        }
-                    }
-                    Ok(None) => {}
-                    Err(why) => shared.record_problem(format!("received an invalid event: {why}")),
-                }
+        let mut recorder = MessageRecorder::new(shared, seen, consumer, now);
+        let status = consumer.on_ready(target, closed, buffer, &mut |check, message| {
+            let ServerMessage::Event(event, labels) = message else { return recorder.on_notice(check, message) };
+            let received = acknowledger.verify_event(index, reader, event, labels.as_ref());
+            // The session transport sends events of its own, which belong to this run.
+            if received == VerificationResult::Foreign && target.kind != ServerKind::Sessions {
+                shared.foreign_bytes.fetch_add(event.len() as u64, Ordering::Relaxed);
             }
-            ServerMessage::Open => {
-                summary.opened = true;
-                // This cannot be deferred, because the first event may be in the same read.
-                if std::mem::take(&mut is_joining) {
-                    check.skip_already_published(|session| shared.add_session_consumer(session, from_beginning));
-                }
-            }
-            ServerMessage::Dropped(count) => {
-                check.on_dropped_notice(count);
-                shared.excused.fetch_add(count, Ordering::Relaxed);
-                summary.delivered += count;
-            }
-            ServerMessage::Cursor(cursor) => check.on_cursor(cursor),
-            ServerMessage::Gap => {
-                seen.gaps += 1;
-                let covered = check.on_gap(&shared.published_counts());
-                shared.excused.fetch_add(covered, Ordering::Relaxed);
-                summary.delivered += covered;
-            }
-            ServerMessage::Exhausted => seen.exhausted += 1,
-            ServerMessage::Closing(reason) => summary.close_reason = Some(reason.to_owned()),
-            ServerMessage::Refused(status, answer) => summary.refused = Some((status, answer)),
+            recorder.on_event(check, received, event.len());
         });
+        let summary = recorder.summary;
+        let uses_cursor = consumer.plan.uses_cursor;
 
         shared.wire_bytes.fetch_add(consumer.take_received_bytes(), Ordering::Relaxed);
         shared.event_bytes.fetch_add(summary.event_bytes, Ordering::Relaxed);
@@ -221,6 +186,9 @@ impl ConsumerWorker {
             self.on_consumer_opened(index, now);
         }
         if let Some((status, answer)) = summary.refused {
+            if is_temporary_refusal(status) && self.schedule_retry(index) {
+                return;
+            }
             self.shared.abort_with_failure(self.target.failure_from_response("a subscription", status, answer));
             return;
         }
@@ -242,6 +210,12 @@ impl ConsumerWorker {
         let Some(consumer) = self.consumers.get_mut(index) else { return };
         let first = !consumer.was_open;
         consumer.mark_open();
+        if std::mem::take(&mut consumer.is_in_outage)
+            && let Some(restart) = self.shared.restart.get()
+        {
+            restart.on_consumer_resumed();
+        }
+
         self.opening = self.opening.saturating_sub(1);
         self.seen.opening.record(consumer.began, now.saturating_sub(consumer.began));
         self.seen.compressed += u64::from(consumer.is_compressed());
@@ -250,7 +224,33 @@ impl ConsumerWorker {
         self.shared.open.fetch_add(u64::from(first), Ordering::SeqCst);
     }
 
+    /// Makes a consumer reconnect after a pause, if the run continues through restarts. Returns whether it does.
+    fn schedule_retry(&mut self, index: usize) -> bool {
+        let (Some(restart), Some(consumer)) = (self.shared.restart.get(), self.consumers.get_mut(index)) else {
+            return false;
+        };
+        if !consumer.was_open {
+            return false;
+        }
+
+        if consumer.is_open() {
+            self.shared.ended.fetch_add(1, Ordering::SeqCst);
+        } else {
+            self.opening = self.opening.saturating_sub(1);
+        }
+        if !std::mem::replace(&mut consumer.is_in_outage, true) {
+            restart.on_consumer_disconnected();
+        }
+        consumer.disconnect();
+        self.retries.push_back((Instant::now() + RETRY_PAUSE, index));
+        true
+    }
+
     fn on_connection_status(&mut self, index: usize, status: ConnectionStatus) {
+        if matches!(status, ConnectionStatus::Ended(_) | ConnectionStatus::Failed(_)) && self.schedule_retry(index) {
+            return;
+        }
+
         let Some(consumer) = self.consumers.get_mut(index) else { return };
         if matches!(status, ConnectionStatus::Broken(_)) {
             consumer.check.on_corrupt_event();
@@ -319,6 +319,13 @@ impl ConsumerWorker {
             if consumer.plan.stalls {
                 self.seen.stalled_cut += u64::from(consumer.was_open && !consumer.is_open());
             } else if consumer.was_open {
+                // After an early end, events that a notice covers may still be on their way.
+                if self.shared.restart.get().is_some() && !self.shared.is_publishing_stopped() {
+                    for session in consumer.plan.follows.session_numbers() {
+                        consumer.check.skip_announced_losses(session, published[session as usize]);
+                    }
+                }
+
                 // If the run was cut short, the rest of a message may still be on its way.
                 let is_truncated = consumer.is_mid_message() && !self.shared.is_publishing_stopped();
                 self.seen.tally.add(&consumer.check.final_counts(&published, is_truncated));

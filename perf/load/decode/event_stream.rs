@@ -287,12 +287,18 @@ fn on_comment(dialect: SseDialect, comment: &[u8], on: MessageHandler<'_>) -> bo
             Err(_) => return false,
         },
         ("replay-exhausted", gap) if gap.starts_with(MARKER_SESSION) => on(ServerMessage::Open),
-        ("replay-exhausted", _) => on(ServerMessage::Exhausted),
+        ("replay-exhausted", gap) => on(ServerMessage::Exhausted(parse_session_and_seq(gap))),
         ("shutting-down", "") => on(ServerMessage::Closing("shutting-down")),
         ("ping" | "replay-complete", "") => {}
         _ => return false,
     }
     true
+}
+
+/// Parses `SESSION EPOCH:SEQ`.
+fn parse_session_and_seq(text: &str) -> Option<(&str, u64)> {
+    let (session, position) = text.rsplit_once(' ')?;
+    Some((session, position.split_once(':')?.1.parse().ok()?))
 }
 
 #[cfg(test)]

@@ -20,8 +20,9 @@ pub(crate) enum ServerMessage<'a> {
     Event(&'a [u8], Option<SseLabels<'a>>),
     /// This many events were dropped.
     Dropped(u64),
-    /// Some events after the resume position are no longer available.
-    Exhausted,
+    /// Some events after the resume position are no longer available. Has the session and its earliest available
+    /// `seq`, if the notice names them.
+    Exhausted(Option<(&'a str, u64)>),
     /// A cursor that covers all events before it.
     Cursor(&'a [u8]),
     /// A consumer with a cursor may have missed events.
@@ -153,7 +154,7 @@ pub(crate) mod testing {
                     ServerMessage::Dropped(count) => format!("shed {count}"),
                     ServerMessage::Cursor(cursor) => format!("cursor {}", String::from_utf8_lossy(cursor)),
                     ServerMessage::Gap => "gap".to_owned(),
-                    ServerMessage::Exhausted => "exhausted".to_owned(),
+                    ServerMessage::Exhausted(_) => "exhausted".to_owned(),
                     ServerMessage::Closing(reason) => format!("goodbye {reason}"),
                     ServerMessage::Refused(status, answer) => format!("refused {status} {answer}"),
                 });

@@ -186,7 +186,9 @@ fn on_text_message(text: &[u8], awaited: &mut usize, on: MessageHandler<'_>) -> 
         "dropped" => on(ServerMessage::Dropped(frame["count"].as_u64().ok_or_else(unrecognized)?)),
         "cursor" => on(ServerMessage::Cursor(frame["cursor"].as_str().ok_or_else(unrecognized)?.as_bytes())),
         "gap" => on(ServerMessage::Gap),
-        "replay-exhausted" => on(ServerMessage::Exhausted),
+        "replay-exhausted" => {
+            on(ServerMessage::Exhausted(frame["session"].as_str().zip(frame["earliest"]["seq"].as_u64())))
+        }
         "closing" => on(ServerMessage::Closing(frame["reason"].as_str().unwrap_or("closing"))),
         "error" => on(ServerMessage::Refused(0, excerpt(text))),
         _ => return Err(unrecognized()),

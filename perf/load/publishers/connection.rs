@@ -38,6 +38,8 @@ pub(crate) struct PublisherConnection {
     is_established: bool,
     /// Set from a reconnect until its first response, so that a server that accepts nothing is not tried forever.
     is_on_trial: bool,
+    /// Cleared if the owner repeats unanswered requests itself, on a new connection.
+    pub(super) repeats_requests: bool,
     pub(super) reconnects: u64,
 }
 
@@ -109,6 +111,7 @@ impl PublisherConnection {
             in_flight: handshake.into_iter().collect(),
             is_established: false,
             is_on_trial: false,
+            repeats_requests: true,
             reconnects: 0,
         };
         connection
@@ -130,6 +133,12 @@ impl PublisherConnection {
     /// Returns whether the server has closed this HTTP connection. The next batch opens it again.
     pub(super) fn is_closed(&self) -> bool {
         self.stream.is_none()
+    }
+
+    /// Closes the connection for good.
+    pub(super) fn abandon(&mut self) {
+        self.stream = None;
+        self.is_established = false;
     }
 
     /// Returns the number of unanswered batches.
@@ -216,7 +225,10 @@ impl PublisherConnection {
             };
 
             let answers = self.decode_responses(&buffer[..count]).map_err(|error| ConnectionError::Ended(error.0))?;
-            self.on_success_responses(answers.accepted, on_answer);
+            // The accepted responses may follow the refusal, and must not confirm the refused batch.
+            if answers.refused.is_none() || self.repeats_requests {
+                self.on_success_responses(answers.accepted, on_answer);
+            }
             if let Some((status, text)) = answers.refused {
                 return Err(ConnectionError::Refused(status, text));
             }
@@ -271,6 +283,10 @@ impl PublisherConnection {
         if !matches!(self.decoder, ResponseDecoder::Http(_)) || !self.is_established || self.is_on_trial {
             return Err(ConnectionError::Ended(reason));
         }
+        if !self.repeats_requests && !self.in_flight.is_empty() {
+            return Err(ConnectionError::Ended(reason));
+        }
+
         self.stream = None;
         self.decoder = ResponseDecoder::Http(HttpResponseDecoder::default());
         self.written = 0;

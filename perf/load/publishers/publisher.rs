@@ -1,11 +1,14 @@
 //! One publisher: its connection, its schedule and the sessions that only it writes.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Instant;
 
-use super::connection::PublisherConnection;
+use super::connection::{Batch, PublisherConnection};
 use super::phase::Phase;
 use super::trace_schedule::TraceSchedule;
 use crate::load::event::trace_replay::TraceReplay;
+use crate::load::target_server::SerializedEvent;
 
 #[derive(Debug)]
 pub(super) struct Publisher {
@@ -27,6 +30,10 @@ pub(super) struct Publisher {
     pub(super) unblocked_at: u64,
     /// When its latest response arrived, if another request was in flight then.
     pub(super) busy_since: Option<u64>,
+    /// With `--restart`: the batches that the server has not confirmed.
+    pub(super) unconfirmed: VecDeque<(Batch, Vec<SerializedEvent>)>,
+    /// With `--restart`: when its connection failed, unless it has recovered.
+    pub(super) failed_at: Option<Instant>,
 }
 
 impl Publisher {
@@ -42,6 +49,8 @@ impl Publisher {
             is_queued: false,
             unblocked_at: 0,
             busy_since: None,
+            unconfirmed: VecDeque::new(),
+            failed_at: None,
         }
     }
 

@@ -10,6 +10,7 @@ mod histogram_log;
 mod html;
 mod merge;
 mod per_second;
+mod restart;
 mod verdict;
 
 use std::io::Write as _;
@@ -36,6 +37,8 @@ pub(crate) use verdict::Verdict;
 
 /// The report warns if the generator's p99 send delay exceeds this fraction of the p99 latency.
 const SEND_DELAY_WARNING_FRACTION: f64 = 0.2;
+const GAP_NOTE: &str = "the server reported gaps, so the events they cover were not checked; to avoid evictions, raise \
+    the relay's AEP_BUFFER and AEP_MAX_SESSIONS";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const PERCENTILES: [(&str, f64); 5] = [("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p99_9", 99.9), ("p99_99", 99.99)];
 
@@ -424,11 +427,7 @@ impl Report {
             }
         }
         if seen.gaps > 0 {
-            self.notes.push(
-                "the server reported gaps, so the events they cover were not checked; to avoid evictions, raise the \
-                 relay's AEP_BUFFER and AEP_MAX_SESSIONS"
-                    .into(),
-            );
+            self.notes.push(GAP_NOTE.into());
         }
     }
 

@@ -74,7 +74,7 @@ impl Footprint {
                 footprint.add_receive_buffers(&dashboards, load);
                 footprint.add_publishers(&load.pace, event_bytes(load), load.publish);
             }
-            Command::Resume { consumers, load, preload, cut_every: 0 } => {
+            Command::Resume { consumers, load, preload, cut_every: 0, restart: None } => {
                 footprint
                     .add_checkers(consumers, load.validated_session_count(Some(consumers), &common.session_prefix)?);
                 footprint.add_preload(load, *preload);

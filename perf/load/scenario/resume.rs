@@ -1,4 +1,4 @@
-//! The `resume` scenario: consumers replay buffered events, or repeatedly disconnect and resume.
+//! The `resume` scenario: consumers replay buffered events, repeatedly disconnect and resume, or resume after a restart.
 
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use crate::load::harness::Harness;
 use crate::load::phase_stats::PhaseStats;
 use crate::load::publishers::Pace;
 use crate::load::report::Report;
+use crate::load::restart::RestartState;
 
 /// Events per batch while preloading.
 pub(super) const PRELOAD_BATCH: u32 = 500;
@@ -19,9 +20,14 @@ pub(super) fn run(
     load: &LoadArgs,
     preload: u64,
     cut_every: u64,
+    restart_timeout: Option<Duration>,
 ) -> Result<Report, Failure> {
     let usage = |what: String| Err(Failure::Usage(what));
-    if preload == 0 && cut_every == 0 {
+    if restart_timeout.is_some() && !common.pid.is_empty() {
+        return usage("--pid cannot be used with --restart, because the restart ends that process".into());
+    }
+    let reconnects = cut_every > 0 || restart_timeout.is_some();
+    if preload == 0 && !reconnects {
         return usage(
             "nothing to measure: reconnects are off (--cut-every 0) and no events are stored for replay; add \
              --preload N to store N events"
@@ -30,7 +36,7 @@ pub(super) fn run(
     }
 
     let rig = Harness::from_load_args(common, load, Some(consumers))?;
-    let replays = rig.target.kind == ServerKind::Bare && cut_every == 0;
+    let replays = rig.target.kind == ServerKind::Bare && !reconnects;
     if !rig.target.is_relay() && !replays {
         return usage(
             "the resume scenario requires an AEP relay; the baseline server (--kind bare) works only \
@@ -49,6 +55,8 @@ pub(super) fn run(
         ));
     }
 
+    let restart =
+        restart_timeout.map(|timeout| rig.shared.restart.get_or_init(|| RestartState::new(&rig.shared, timeout)));
     let mut report = Report::new("resume");
     let mut publishers = rig.connect_publishers(load)?;
     let pace = Pace::from_load_args(load);
@@ -87,7 +95,7 @@ pub(super) fn run(
         }
     }
 
-    let live = cut_every > 0 && !rig.has_ended_early();
+    let live = reconnects && !rig.has_ended_early();
     let mut span = replay;
     if live {
         rig.warm_up(&mut publishers, pace, load.pace.warmup)?;
@@ -103,6 +111,9 @@ pub(super) fn run(
     if live {
         // These latencies include the time that a consumer was disconnected.
         report.add_delivery_latency(&seen.latency, &publishers.stats);
+    }
+    if let Some(restart) = restart {
+        report.add_restart_stats(restart, &seen.tally);
     }
     rig.report_problems(&mut report);
     Ok(report)

@@ -1,7 +1,9 @@
 //! One publishing thread: sends its publishers' batches when they are due, and reads the responses.
 
+mod recovery;
+
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BinaryHeap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -51,6 +53,8 @@ pub(super) struct PublisherWorker {
     publishers: Vec<Publisher>,
     /// The publishers that can send, by the time at which their next batch is due.
     queue: BinaryHeap<Reverse<(u64, usize)>>,
+    /// Publishers that wait for the server to restart, and the time of their next attempt.
+    retries: VecDeque<(Instant, usize)>,
     /// The current batch, kept to reuse its buffers.
     written: Vec<SerializedEvent>,
     /// When the window last held a batch back, in nanoseconds of the run.
@@ -83,6 +87,7 @@ impl PublisherWorker {
             events: Events::with_capacity(TURN_MAX),
             publishers: Vec::new(),
             queue: BinaryHeap::new(),
+            retries: VecDeque::new(),
             written: Vec::new(),
             gated_until: 0,
             unanswered: 0,
@@ -100,15 +105,7 @@ impl PublisherWorker {
     fn connect(&mut self, numbers: &[usize]) -> Result<(), Failure> {
         let first = self.publishers.len();
         for &number in numbers {
-            let server = self.target.server_at_index(number);
-            let socket = server.start_connecting(None).map_err(|error| server.connection_failure(error))?;
-            let connection = PublisherConnection::new(
-                &self.target,
-                self.plan.transport,
-                socket,
-                self.poll.registry(),
-                Token(number),
-            )?;
+            let connection = self.open_connection(number)?;
             let sessions = (number as u32..self.shared.session_count()).step_by(self.plan.count).collect();
             self.publishers.push(Publisher::new(number, connection, sessions));
         }
@@ -124,6 +121,15 @@ impl PublisherWorker {
             self.poll_responses_until(u64::MAX, None)?;
         }
         Ok(())
+    }
+
+    fn open_connection(&self, number: usize) -> Result<PublisherConnection, Failure> {
+        let server = self.target.server_at_index(number);
+        let socket = server.start_connecting(None).map_err(|error| server.connection_failure(error))?;
+        let mut connection =
+            PublisherConnection::new(&self.target, self.plan.transport, socket, self.poll.registry(), Token(number))?;
+        connection.repeats_requests = self.shared.restart.get().is_none();
+        Ok(connection)
     }
 
     /// Publishes this thread's part of a phase, and returns when every batch that it sent has been answered.
@@ -154,13 +160,16 @@ impl PublisherWorker {
                 phase.end_early(now);
             }
 
+            let is_server_away = !self.retries.is_empty() || self.shared.is_in_outage();
+            self.retry_connections()?;
+
             let next = self.send_due_batches(phase)?;
             let is_answered = self.unanswered == 0;
             if is_answered && next == WaitFor::Response && (now >= phase.end || phase.events_left() == 0) {
                 return Ok(());
             }
 
-            let is_idle = is_answered && next != WaitFor::Gate;
+            let is_idle = is_server_away || (is_answered && next != WaitFor::Gate);
             self.shared.scheduled_waits.fetch_add(u64::from(is_idle), Ordering::Relaxed);
             if is_idle || self.progress_counters() != moved.0 {
                 moved = (self.progress_counters(), now);
@@ -206,7 +215,8 @@ impl PublisherWorker {
     /// Queues a publisher's next batch, if it has one and its connection can take it. Returns whether it did.
     fn enqueue_next_batch(&mut self, index: usize, phase: &Phase, now: u64) -> bool {
         let publisher = &mut self.publishers[index];
-        let is_free = !publisher.is_queued && publisher.connection.is_flushed();
+        let is_free =
+            !publisher.is_queued && publisher.connection.is_established() && publisher.connection.is_flushed();
         let Some(due) = publisher.next_due_time(phase, now).filter(|_| is_free) else { return false };
         publisher.is_queued = true;
         self.queue.push(Reverse((due, index)));
@@ -232,6 +242,11 @@ impl PublisherWorker {
                 return Ok(WaitFor::Gate);
             }
             self.queue.pop();
+            if !self.publishers[index].connection.is_established() {
+                // It is queued again when it has reconnected.
+                self.publishers[index].is_queued = false;
+                continue;
+            }
             self.send_batches_of_publisher(index, phase, due, now)?;
             self.enqueue_next_batch(index, phase, now);
         }
@@ -268,7 +283,7 @@ impl PublisherWorker {
         }
 
         let sent = self.publishers[index].connection.send_queued(self.poll.registry());
-        sent.map_err(|error| error.into_failure(&self.target, "publishing"))
+        sent.or_else(|error| self.on_connection_error(index, error))
     }
 
     /// Adds a publisher's next batch to its connection's output.
@@ -296,9 +311,13 @@ impl PublisherWorker {
         for written in &mut self.written {
             let (session, seq) = publisher.next_event(|session| self.shared.next_seq(session));
             written.session = session;
+            written.seq = seq;
             written.text.clear();
             self.source.write_event(&mut written.text, session, seq, batch.due);
             self.stats.bytes += written.text.len() as u64;
+        }
+        if self.shared.restart.get().is_some() {
+            publisher.unconfirmed.push_back((batch, self.written.clone()));
         }
         publisher.connection.queue_batch(batch, |server, out| {
             server.push_batch_requests(out, self.plan.transport, self.shared.run, &self.written)
@@ -329,8 +348,11 @@ impl PublisherWorker {
         let now = self.shared.elapsed_ns();
         let start = phase.map_or(0, |phase| phase.start);
         for (index, closed) in ready {
-            let Publisher { connection, busy_since, .. } = &mut self.publishers[index];
+            let Publisher { connection, busy_since, unconfirmed, failed_at, .. } = &mut self.publishers[index];
+            let was_established = connection.is_established();
             let answered = connection.on_ready(closed, self.poll.registry(), &mut |batch| {
+                unconfirmed.pop_front();
+                *failed_at = None;
                 self.unanswered -= batch.events;
                 self.shared.answered.fetch_add(batch.events, Ordering::SeqCst);
                 self.stats.response_times.record(batch.due.saturating_sub(start), now.saturating_sub(batch.due));
@@ -338,9 +360,14 @@ impl PublisherWorker {
                     record_nanoseconds(&mut self.stats.response_gaps, now - previous);
                 }
             });
-            answered.map_err(|error| error.into_failure(&self.target, "publishing"))?;
-
             busy_since.take_if(|_| connection.in_flight_batch_count() == 0);
+
+            match answered {
+                Err(error) if phase.is_none() => return Err(error.into_failure(&self.target, "publishing")),
+                Err(error) => self.on_connection_error(index, error)?,
+                Ok(()) if !was_established && connection.is_established() => self.resend_unconfirmed(index)?,
+                Ok(()) => {}
+            }
             if phase.is_some_and(|phase| self.enqueue_next_batch(index, phase, now)) {
                 self.publishers[index].unblocked_at = now;
             }
