@@ -617,11 +617,6 @@ pub(crate) struct PaceArgs {
 }
 
 impl PaceArgs {
-    pub(crate) fn publishing_thread_count(&self, common: &CommonArgs) -> usize {
-        // Threads would race for the window, and publishers would no longer take turns.
-        if self.window.is_some() { 1 } else { common.thread_count().min(self.publishers as usize) }
-    }
-
     /// Validates these options. `least` is the minimum event size in bytes.
     fn validate(&self, least: usize) -> Result<(), Failure> {
         let usage = |what: &str| Err(Failure::Usage(what.into()));

@@ -202,15 +202,15 @@ impl DeliveryChecker {
         Ok(new.then_some(mark))
     }
 
-    /// Records a notice that a session's outstanding events up to `last` may be lost. Unlike after [`Self::on_gap`], those
-    /// that still arrive are checked and counted.
+    /// Records a notice that a session's outstanding events up to `last` may be lost. Unlike after [`Self::on_gap`],
+    /// those that still arrive are checked and counted.
     pub(crate) fn on_loss_notice(&mut self, session: u32, last: u64) {
         let announced = self.announced.entry(session).or_default();
         *announced = last.max(*announced);
     }
 
-    /// Records an intact event in a run with restarts. Returns by how many events its session has advanced, including lost
-    /// ones. `was_resent` returns whether its publisher sent it again, which excuses a duplicate or a late arrival.
+    /// Records an intact event in a run with restarts. Returns by how many events its session has advanced, including
+    /// lost ones. If the event `was_resent` by its publisher, it may arrive twice or late.
     pub(crate) fn on_event_across_restarts(
         &mut self,
         mark: EventMark,

@@ -234,7 +234,9 @@ impl<'a> Harness<'a> {
         pace: &PaceArgs,
         transport: PublishTransport,
     ) -> Result<Publishers, Failure> {
-        let threads = pace.publishing_thread_count(self.common);
+        // Threads would race for a window, and a recording's first --events cannot be divided among them in advance.
+        let needs_one_thread = pace.window.is_some() || (pace.events.is_some() && self.shared.replay.is_some());
+        let threads = if needs_one_thread { 1 } else { self.common.thread_count().min(pace.publishers as usize) };
         let plan =
             PublisherPlan { count: pace.publishers as usize, threads, transport, patience: self.common.patience };
         Publishers::new(&self.target, &self.shared, source, plan)

@@ -186,7 +186,7 @@ impl RunState {
         self.gates.lock().push(waker);
     }
 
-    pub(crate) fn wake_publishers(&self) {
+    fn wake_publishers(&self) {
         for gate in &*self.gates.lock() {
             // After a failed wakeup, the publisher only waits for its poll timeout.
             let _woken = gate.wake();

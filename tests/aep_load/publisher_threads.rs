@@ -23,3 +23,10 @@ fn threads_take_turns_in_one_schedule() {
     let (_, report, stderr) = run_and_parse_report(&mut command_from_words(words, relay.address()));
     assert_eq!(report["figures"]["due"], 5, "{stderr}{report:#}");
 }
+
+#[test]
+fn a_thread_that_starts_first_leaves_the_others_their_events() {
+    let relay = Relay::start_default();
+    run_expecting_status("ingest --publishers 32 --threads 32 --events 32", &relay, 0);
+    assert_eq!(relay.healthz_counter("sessions"), 32);
+}

@@ -180,7 +180,7 @@ impl PublisherConnection {
 
     /// Sends the queued batches, on a new connection if the server has closed this one.
     pub(super) fn send_queued(&mut self, registry: &Registry) -> Result<(), ConnectionError> {
-        if self.stream.is_none() && !self.in_flight.is_empty() {
+        if self.stream.is_none() {
             return self.reconnect(registry);
         }
         self.flush();

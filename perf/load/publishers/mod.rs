@@ -83,7 +83,6 @@ impl Publishers {
         for worker in &self.workers {
             self.stats.add(&worker.stats);
         }
-        self.stats.not_sent = self.stats.not_sent.min(phase.events_left());
         results.into_iter().collect()
     }
 }

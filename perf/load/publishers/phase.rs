@@ -1,7 +1,5 @@
 //! The rate and limits of a publishing phase, and the times at which its batches are due.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::load::arguments::{LoadArgs, PaceArgs};
@@ -76,8 +74,8 @@ pub(super) struct Phase {
     pub(super) in_flight_max: usize,
     /// Maximum outstanding deliveries at which a batch may be sent.
     pub(super) ahead: u64,
-    /// Events that may still be sent, by all threads together.
-    left: Arc<AtomicU64>,
+    /// Events that this thread may still send.
+    pub(super) left: u64,
 }
 
 impl Phase {
@@ -105,13 +103,20 @@ impl Phase {
             batch,
             in_flight_max,
             ahead: pace.window.map_or(u64::MAX, ahead),
-            left: Arc::new(AtomicU64::new(pace.events)),
+            left: pace.events,
         }
     }
 
     /// Returns when a publisher's next batch is due at a fixed rate, after it has sent `batches`.
     pub(super) fn next_due_time(&self, publisher: usize, batches: u64) -> Option<u64> {
         self.due_time_of_turn(batches * self.publishers + publisher as u64)
+    }
+
+    /// Returns how many of the first `events` events a publisher sends if all publishers take turns.
+    pub(super) fn share_of_turns(&self, publisher: usize, events: u64) -> u64 {
+        let round = self.batch * self.publishers;
+        let in_last_round = (events % round).saturating_sub(publisher as u64 * self.batch).min(self.batch);
+        events / round * self.batch + in_last_round
     }
 
     /// Returns the time between two batches of one publisher, at a fixed rate.
@@ -139,15 +144,10 @@ impl Phase {
     }
 
     /// Reserves the next batch of a publisher that may send `share` more events, and returns its size.
-    pub(super) fn take_batch(&self, share: u64) -> u64 {
-        let wanted = self.batch.min(share);
-        let take = |left: u64| Some(left.saturating_sub(wanted));
-        let (Ok(left) | Err(left)) = self.left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, take);
-        wanted.min(left)
-    }
-
-    pub(super) fn events_left(&self) -> u64 {
-        self.left.load(Ordering::SeqCst)
+    pub(super) fn take_batch(&mut self, share: u64) -> u64 {
+        let batch = self.batch.min(self.left).min(share);
+        self.left -= batch;
+        batch
     }
 }
 
@@ -167,10 +167,11 @@ mod tests {
         shared.add_session_consumer(0, false);
         shared.add_session_consumer(0, false);
         let pace = Pace { window: Some(10), events: 6, ..fixed_rate_pace(4, 1000.0, Duration::from_secs(1)) };
-        let phase = Phase::new(&pace, 7, &shared, 2, Duration::ZERO);
+        let mut phase = Phase::new(&pace, 7, &shared, 2, Duration::ZERO);
         let due_ms = [(0, 0), (1, 0), (0, 1)]
             .map(|(of, sent)| (phase.next_due_time(of, sent).unwrap() - phase.start) / 1_000_000);
         assert_eq!(due_ms, [0, 4, 8]);
+        assert_eq!([0, 1].map(|publisher| phase.share_of_turns(publisher, 14)), [8, 6]);
         assert_eq!(phase.ahead, (10 - 4) * 2);
         assert_eq!([1, u64::MAX, u64::MAX, u64::MAX].map(|share| phase.take_batch(share)), [1, 4, 1, 0]);
     }

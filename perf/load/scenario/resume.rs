@@ -1,4 +1,4 @@
-//! The `resume` scenario: consumers replay buffered events, repeatedly disconnect and resume, or resume after a restart.
+//! The `resume` scenario: consumers replay buffered events, or resume after disconnects and restarts.
 
 use std::time::Duration;
 

@@ -136,19 +136,25 @@ impl PublisherWorker {
     pub(super) fn publish(&mut self, pace: &Pace, mut phase: Phase) -> Result<(), Failure> {
         self.stats = PublisherStats::new();
         self.queue.clear();
+
+        // Each thread has a fixed part of the events, or the first to start could send them all.
+        phase.left = 0;
         for index in 0..self.publishers.len() {
             let publisher = &mut self.publishers[index];
             let sessions = self.shared.session_count();
             publisher.start_phase(if pace.evenly { publisher.event_quota(pace.events, sessions) } else { u64::MAX });
+            phase.left +=
+                if pace.evenly { publisher.share } else { phase.share_of_turns(publisher.number, pace.events) };
             if let (EventSource::Replayed(replay), Some(speed)) = (&*self.source, pace.speed) {
                 publisher.follow_recorded_timing(Arc::clone(replay), speed, phase.start);
             }
             self.enqueue_next_batch(index, &phase, phase.start);
         }
+
         let result = self.run_phase(&mut phase);
         phase.end_early(self.shared.elapsed_ns());
         self.stats.reconnects = self.publishers.iter().map(|publisher| publisher.connection.reconnects).sum();
-        self.stats.not_sent = self.overdue_event_count(&phase);
+        self.stats.not_sent = self.overdue_event_count(&phase).min(phase.left);
         result
     }
 
@@ -165,7 +171,7 @@ impl PublisherWorker {
 
             let next = self.send_due_batches(phase)?;
             let is_answered = self.unanswered == 0;
-            if is_answered && next == WaitFor::Response && (now >= phase.end || phase.events_left() == 0) {
+            if is_answered && next == WaitFor::Response && (now >= phase.end || phase.left == 0) {
                 return Ok(());
             }
 
@@ -224,11 +230,10 @@ impl PublisherWorker {
     }
 
     /// Sends batches that are due, and returns what to wait for next.
-    fn send_due_batches(&mut self, phase: &Phase) -> Result<WaitFor, Failure> {
+    fn send_due_batches(&mut self, phase: &mut Phase) -> Result<WaitFor, Failure> {
         for _ in 0..TURN_MAX {
             let now = self.shared.elapsed_ns();
-            let Some(&Reverse((due, index))) =
-                self.queue.peek().filter(|_| now < phase.deadline && phase.events_left() > 0)
+            let Some(&Reverse((due, index))) = self.queue.peek().filter(|_| now < phase.deadline && phase.left > 0)
             else {
                 return Ok(WaitFor::Response);
             };
@@ -270,12 +275,18 @@ impl PublisherWorker {
 
     /// Sends a publisher's next batch, and in the same write those that are already due. With one system call for each,
     /// a generator that has fallen behind would stay behind, and its own delay would hide the server's.
-    fn send_batches_of_publisher(&mut self, index: usize, phase: &Phase, due: u64, now: u64) -> Result<(), Failure> {
+    fn send_batches_of_publisher(
+        &mut self,
+        index: usize,
+        phase: &mut Phase,
+        due: u64,
+        now: u64,
+    ) -> Result<(), Failure> {
         self.write_next_batch(index, phase, due, now);
 
         let has_window = phase.ahead != u64::MAX;
         while !has_window
-            && phase.events_left() > 0
+            && phase.left > 0
             && self.publishers[index].connection.can_extend_write()
             && let Some(due) = self.publishers[index].next_due_time(phase, now).filter(|due| *due <= now)
         {
@@ -287,19 +298,11 @@ impl PublisherWorker {
     }
 
     /// Adds a publisher's next batch to its connection's output.
-    fn write_next_batch(&mut self, index: usize, phase: &Phase, due: u64, now: u64) {
+    fn write_next_batch(&mut self, index: usize, phase: &mut Phase, due: u64, now: u64) {
         let publisher = &mut self.publishers[index];
         let batch =
             Batch { events: phase.take_batch(publisher.share), due: if phase.is_scheduled { due } else { now } };
         publisher.is_queued = false;
-        if batch.events == 0 {
-            // Another thread has just taken the phase's last events.
-            return;
-        }
-        if phase.events_left() == 0 {
-            self.shared.wake_publishers();
-        }
-
         self.unanswered += batch.events;
         publisher.batches += 1;
         publisher.share -= batch.events;
