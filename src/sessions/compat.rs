@@ -200,6 +200,15 @@ impl EventReader {
 }
 
 impl PostIntake {
+    pub fn send_next_part_of_ready_posts(
+        &mut self,
+        room: &dyn Fn(&SessionName) -> Admits,
+        offer: &mut dyn FnMut(PostPart),
+    ) -> bool {
+        // With a constant time, no event gets an intake delay.
+        self.send_ready_parts(Now(0), room, offer)
+    }
+
     pub fn ask(&mut self, conn: ConnId, session: SessionName) {
         self.register_request(conn, session);
     }

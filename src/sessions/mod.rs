@@ -234,7 +234,7 @@ impl Sessions {
         let room = |session: &mail::SessionName| {
             out.ingest_room(owners.owner_of(session.name.as_bytes()), SESSIONS.group).min(admits)
         };
-        let waits = self.intake.send_next_part_of_ready_posts(&room, &mut |part| {
+        let waits = self.intake.send_ready_parts(out.out().now(), &room, &mut |part| {
             bytes += part.events.iter().map(|(_, event)| event.weight()).sum::<usize>();
             sent.push_back((owners.owner_of(part.session.name.as_bytes()), SessionMail::Post(Box::new(part))));
         });

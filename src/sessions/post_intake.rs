@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
+use crate::base::time::Now;
 use crate::engine::service::{Admits, ConnId, CoreId, Response};
 use crate::protocol::body::{BatchFormatError, BodyKind, BodyLines};
 use crate::protocol::conn_map::ConnMap;
@@ -74,6 +75,8 @@ struct PendingPost {
     is_begun: bool,
     is_in_flight: bool,
     is_ready: bool,
+    /// When backpressure first held back one of its parts.
+    blocked_since: Option<Now>,
     /// Accepted events minus those that could not be stored. Negative if the failure was reported first.
     accepted: i64,
     rejected: Vec<(u32, SessionProtocolError)>,
@@ -188,6 +191,7 @@ impl PostIntake {
             is_begun: false,
             is_in_flight: false,
             is_ready: true,
+            blocked_since: None,
             accepted: 0,
             rejected,
             stores: 0,
@@ -200,8 +204,9 @@ impl PostIntake {
 
     /// Passes the next part of every ready POST to `offer`, if `room` reports capacity at the session's owner. Returns
     /// whether any POST is still blocked.
-    pub fn send_next_part_of_ready_posts(
+    pub(super) fn send_ready_parts(
         &mut self,
+        now: Now,
         room: &dyn Fn(&SessionName) -> Admits,
         offer: &mut dyn FnMut(PostPart),
     ) -> bool {
@@ -214,8 +219,17 @@ impl PostIntake {
                 Admits::Nothing => 0,
             };
             match posting.take_next_part(number, least) {
-                Some(part) => offer(part),
-                None => self.ready.push_back(number),
+                Some(part) => {
+                    if let Some(since) = posting.blocked_since {
+                        let delay_ms = now.0.saturating_sub(since.0);
+                        part.events.iter().for_each(|(_, event)| event.set_intake_delay_ms(delay_ms));
+                    }
+                    offer(part);
+                }
+                None => {
+                    posting.blocked_since.get_or_insert(now);
+                    self.ready.push_back(number);
+                }
             }
         }
         !self.ready.is_empty()

@@ -18,7 +18,8 @@ pub use delivery_stamp::DeliveryStamp;
 pub use parse::{EventReader, LineError};
 pub use types::TypeRule;
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::Duration;
 
 use crate::sessions::pending::lease::LeaseTerms;
 use crate::sessions::pending::retry::RetryPolicy;
@@ -100,6 +101,8 @@ pub struct SessionEvent {
     splice: DeliveryStampRanges,
     /// The `expires_at` member, in Unix milliseconds.
     expires_at: Option<i64>,
+    /// How long backpressure kept the event in its POST, in milliseconds.
+    intake_delay_ms: AtomicU32,
     /// Boxed because it is rare.
     retry: Option<Box<RetryPolicy>>,
     /// The publisher asked for tracked delivery, and no core has found a tracked subscription for it yet.
@@ -156,6 +159,15 @@ impl SessionEvent {
         self.expires_at
     }
 
+    /// Returns how long backpressure kept the event in its POST.
+    pub(crate) fn intake_delay(&self) -> Duration {
+        Duration::from_millis(self.intake_delay_ms.load(Ordering::Relaxed).into())
+    }
+
+    pub(crate) fn set_intake_delay_ms(&self, delay_ms: u64) {
+        self.intake_delay_ms.store(u32::try_from(delay_ms).unwrap_or(u32::MAX), Ordering::Relaxed);
+    }
+
     /// Returns `delivery.retry`.
     #[must_use]
     pub fn retry(&self) -> Option<RetryPolicy> {
@@ -184,6 +196,7 @@ impl SessionEvent {
     pub(crate) fn clone_with_empty_receipt(&self) -> Self {
         Self {
             text: self.text.clone(),
+            intake_delay_ms: self.intake_delay_ms.load(Ordering::Relaxed).into(),
             retry: self.retry.clone(),
             lacks_subscriber: AtomicBool::new(false),
             receipt: TrackingReceipt::default(),

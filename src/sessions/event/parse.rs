@@ -206,6 +206,7 @@ fn parse_event(root: Value<'_>, members: &[MemberSpan], types: TypeRule) -> Resu
         payload,
         splice,
         expires_at,
+        intake_delay_ms: 0.into(),
         retry,
         lacks_subscriber: wants_tracking.into(),
         sets_ack_timeout,

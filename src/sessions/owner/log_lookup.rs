@@ -8,13 +8,13 @@
 
 use std::time::Duration;
 
-use crate::base::time::Deadline;
+use crate::base::time::{Deadline, Now};
 use crate::protocol::moment::Moment;
 use crate::store::{DeliveryQuery, EventRow, QueryResult};
 
 use super::ledger::read_queue::EventRead;
 use super::ledger::rows;
-use super::routing::expires_at;
+use super::routing::{expires_at, has_expired_during_delay};
 use super::session_table::session::FetchedEvents;
 use super::state::OwnerState;
 use crate::sessions::delivery_mode::DeliveryMode;
@@ -31,6 +31,18 @@ pub struct LoggedEvent {
     pub event: SessionEvent,
     pub mode: DeliveryMode,
     pub is_expired: bool,
+    /// Its expiry in the log in memory, which is later than `expires_at` if it expired under backpressure.
+    logged_expiry: Option<Deadline>,
+}
+
+impl LoggedEvent {
+    /// Returns whether this expired event was still valid `delay` ago (`session_table/wait_clock.rs`).
+    pub(super) fn has_expired_during_delay(&self, at: Moment, delay: Duration) -> bool {
+        match self.logged_expiry {
+            Some(expiry) => !Now(expiry.0).after(delay).is_due(at.now),
+            None => has_expired_during_delay(&self.event, at, delay),
+        }
+    }
 }
 
 /// The result of reading a logged event.
@@ -103,7 +115,7 @@ pub(super) fn inspect_event(state: &mut OwnerState, at: Moment, of: SessionRef, 
     // The database stores no monotonic deadline, so it is computed again from the event.
     let expires_at: Option<Deadline> = expires.unwrap_or_else(|| expires_at(&event, at));
     let is_expired = expires_at.is_some_and(|deadline| deadline.is_due(at.now));
-    LogRead::Available(Box::new(LoggedEvent { event, mode, is_expired }))
+    LogRead::Available(Box::new(LoggedEvent { event, mode, is_expired, logged_expiry: expires.flatten() }))
 }
 
 /// Returns whether the stored log has no event at a cursor's sequence, although it has older ones. The event was then

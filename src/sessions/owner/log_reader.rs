@@ -16,7 +16,6 @@ use crate::wire::sse::{self, EventId};
 
 use super::attempts::queue_dispatch;
 use super::log_lookup::{self, IdLookup, LogRead, LoggedEvent};
-use super::routing::has_expired_during_delay;
 use super::session_table::session::{OpenSession, SessionStage, start_lease};
 use super::session_table::sse_message::{BESIDE_THE_LOG, write_event_with_attempt};
 use super::state::OwnerState;
@@ -247,7 +246,7 @@ impl LogReader {
         }
 
         let delay = open.wait_clock.delay_since(attached.delayed_from, at.now);
-        if logged.is_expired && !has_expired_during_delay(event, at, delay) {
+        if logged.is_expired && !logged.has_expired_during_delay(at, delay) {
             return false;
         }
 

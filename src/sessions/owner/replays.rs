@@ -18,7 +18,7 @@ use super::ledger::LedgerEntry;
 use super::ledger::rows;
 use super::log_lookup::{self, LogRead, LoggedEvent};
 use super::matching::subject;
-use super::routing::{self, expires_at, has_expired_during_delay};
+use super::routing::{self, expires_at};
 use super::session_table::session::start_lease;
 use super::session_table::wait_clock::WaitReading;
 use super::state::OwnerState;
@@ -162,7 +162,7 @@ impl LogReplay {
                 if state.book.pause_streams_if_window_full(self.session, logged.event.json().len()) {
                     return ReplayProgress::Waits;
                 }
-                if !logged.is_expired || has_expired_during_delay(&logged.event, at, delay) {
+                if !logged.is_expired || logged.has_expired_during_delay(at, delay) {
                     self.replay_event(state, at, key, &logged);
                 }
                 sequence + 1

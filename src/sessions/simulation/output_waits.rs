@@ -9,7 +9,7 @@ use super::sse_client::{SseClient, SseMessage, StreamProgress};
 use super::start_process;
 use super::world::WALL_MS;
 use crate::base::time::Now;
-use crate::engine::service::ConnId;
+use crate::engine::service::{Admits, ConnId};
 use crate::limits::{HEAVY_BYTES, Limits};
 use crate::protocol::moment::{format_rfc3339, unix_millis};
 use crate::protocol::simulation::machine::SimEngine;
@@ -131,6 +131,18 @@ impl Scenario {
         self.run();
     }
 
+    /// Publishes events that expire while backpressure holds their POSTs. Returns their ids.
+    fn publish_under_backpressure(&mut self, sizes: &[usize]) -> Vec<String> {
+        self.machine.cores[0].out.admits = Admits::Nothing;
+        let events = self.publish(sizes);
+        self.let_events_expire();
+        self.assert_received(&[]);
+
+        self.machine.cores[0].out.admits = Admits::Everything;
+        self.run();
+        events
+    }
+
     /// Completes an event's envelope and posts it. Returns its id.
     fn post(&mut self, session: &str, mut event: Value) -> String {
         self.posts += 1;
@@ -218,6 +230,69 @@ fn live_stream_gets_the_events_that_expire_during_its_wait() {
     scenario.let_events_expire();
     scenario.end_wait();
     scenario.assert_received(&events);
+}
+
+#[test]
+fn live_stream_that_reconnects_during_its_wait_gets_the_expired_events() {
+    let mut scenario = Scenario::new();
+    scenario.pace_new_events();
+    scenario.fill_output_window();
+    let events = scenario.publish(&[LARGE, SMALL]);
+
+    scenario.let_events_expire();
+    scenario.disconnect();
+    scenario.connect();
+    scenario.end_wait();
+    scenario.assert_received(&events);
+}
+
+#[test]
+fn post_under_backpressure_loses_only_the_events_that_arrived_expired() {
+    let mut scenario = Scenario::new();
+    scenario.machine.cores[0].out.admits = Admits::Nothing;
+    scenario.post("local", json!({"type": scenario.kind, "payload": {}, "expires_at": format_rfc3339(WALL_MS)}));
+
+    let events = scenario.publish_under_backpressure(&[LARGE, SMALL]);
+    scenario.assert_received(&events);
+}
+
+#[test]
+fn events_that_expire_under_backpressure_also_survive_a_wait() {
+    for is_live in [true, false] {
+        let mut scenario = Scenario::new();
+        scenario.pace_new_events();
+        let mut events = Vec::new();
+        if is_live {
+            scenario.fill_output_window();
+        } else {
+            events = scenario.resume_into_wait(&[LARGE]);
+        }
+        events.extend(scenario.publish_under_backpressure(&[LARGE, SMALL]));
+
+        scenario.let_events_expire();
+        scenario.end_wait();
+        scenario.assert_received(&events);
+    }
+}
+
+#[test]
+fn session_without_a_stream_skips_the_events_that_expire_under_backpressure() {
+    let mut scenario = Scenario::new();
+    scenario.disconnect();
+    scenario.publish_under_backpressure(&[LARGE]);
+
+    scenario.connect();
+    scenario.assert_received(&[]);
+}
+
+#[test]
+fn tracked_event_that_expires_under_backpressure_becomes_a_dead_letter() {
+    let mut scenario = Scenario::new();
+    scenario.subscribe(&json!({"types": "context.updated", "delivery_mode": "at_least_once"}));
+    scenario.publish_under_backpressure(&[LARGE]);
+
+    scenario.assert_received(&[]);
+    assert_eq!(scenario.received_ids("event.dead_lettered").len(), 1);
 }
 
 #[test]

@@ -161,13 +161,21 @@ fn append_to_log_and_send(
     to: SessionRef,
     shared: &SharedEvent<'_>,
     matched: &[MatchedSubscription],
-    expires_at: Option<Deadline>,
+    mut expires_at: Option<Deadline>,
 ) {
     let SharedEvent { event, is_paced, .. } = *shared;
     state.spent += (1 + matched.len()) * cost(event);
-    let is_expired = expires_at.is_some_and(|deadline| deadline.is_due(at.now));
+
+    let mut is_expired = expires_at.is_some_and(|deadline| deadline.is_due(at.now));
     if is_expired && !matched.iter().any(|matched| matched.mode.is_tracked()) {
-        return;
+        let has_streams = state.book.get(to).is_some_and(|session| !session.viewers.is_empty());
+        if !has_streams || !has_expired_during_delay(event, at, event.intake_delay()) {
+            return;
+        }
+
+        // Nothing would report that backpressure has cost the streams this event, so it gets that time back.
+        expires_at = postponed_expiry(event, at, event.intake_delay());
+        is_expired = false;
     }
 
     let mode = matched.iter().map(|matched| matched.mode).max().unwrap_or_default();
@@ -407,16 +415,19 @@ pub fn event_expired_error() -> SessionProtocolError {
 
 /// Converts an event's `expires_at` to the monotonic clock.
 pub fn expires_at(event: &SessionEvent, at: Moment) -> Option<Deadline> {
-    let left = event.expires_at()?.saturating_sub_unsigned(unix_millis(at.time));
+    postponed_expiry(event, at, Duration::ZERO)
+}
+
+/// Returns the time that is `delay` after an event's `expires_at`, or the current time if that has passed.
+fn postponed_expiry(event: &SessionEvent, at: Moment, delay: Duration) -> Option<Deadline> {
+    let undelayed_ms = unix_millis(at.time).saturating_sub(whole_ms(delay));
+    let left = event.expires_at()?.saturating_sub_unsigned(undelayed_ms);
     Some(at.now.after(Duration::from_millis(u64::try_from(left).unwrap_or(0))))
 }
 
 /// Returns whether an expired event was still valid `delay` ago (`session_table/wait_clock.rs`).
 pub(super) fn has_expired_during_delay(event: &SessionEvent, at: Moment, delay: Duration) -> bool {
-    let Some(expires_at_ms) = event.expires_at() else { return false };
-    let undelayed_ms = unix_millis(at.time).saturating_sub(whole_ms(delay));
-
-    !delay.is_zero() && expires_at_ms.saturating_sub_unsigned(undelayed_ms) > 0
+    !delay.is_zero() && postponed_expiry(event, at, delay).is_some_and(|deadline| !deadline.is_due(at.now))
 }
 
 /// Returns the cost of copying `bytes`, measured in deliveries of small events.

@@ -235,9 +235,8 @@ impl AttachedStreams {
     pub fn go_live(&mut self, core: CoreId, conn: ConnId) {
         let Some(AttachedStream { is_live, delayed_from, .. }) = self.streams.get_mut(&(core, conn)) else { return };
         if !std::mem::replace(is_live, true) {
-            if self.live.is_empty() || *delayed_from < self.live_delayed_from {
-                self.live_delayed_from = *delayed_from;
-            }
+            // Even without a live stream the earlier start stays, because a client may reconnect while its events are held.
+            self.live_delayed_from = self.live_delayed_from.min(*delayed_from);
 
             match self.live.iter_mut().find(|(other, _)| *other == core) {
                 Some((_, streams)) => *streams += 1,
