@@ -223,7 +223,8 @@ impl SessionOwner {
                 acks::handle_nack(state, at, of, control_events::parse_ack_target(event, &about), &nack)
             }
             ControlAction::Subscribe => {
-                if let Some(replay) = subscriptions::subscribe(state, at, of, event) {
+                if let Some(mut replay) = subscriptions::subscribe(state, at, of, event) {
+                    replay.record_expiring_deliveries(state);
                     self.replays.retain(|earlier| earlier.target_subscription() != replay.target_subscription());
                     self.replays.push(replay);
                 }

@@ -54,6 +54,8 @@ pub struct LogReplay {
     is_start_checked: bool,
     /// The start of its delay (`session_table/wait_clock.rs`).
     delayed_from: WaitReading,
+    /// The ascending sequences that were pending with an expiry at its start. Their own timers make their dead letters.
+    expiring: Vec<u64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,6 +95,21 @@ impl LogReplay {
             gap: None,
             is_start_checked: false,
             delayed_from,
+            expiring: Vec::new(),
+        }
+    }
+
+    /// Records the subscription's expiring deliveries, so that the replay does not give them a second dead letter.
+    pub(super) fn record_expiring_deliveries(&mut self, state: &mut OwnerState) {
+        let Some(session) = state.book.get(self.session) else { return };
+        let deliveries = &session.deliveries;
+        let keys = deliveries.page(PendingKey { sequence: self.next, subscription: 0 }, self.end, deliveries.len());
+        state.spent += keys.len();
+
+        for key in keys {
+            if key.subscription == self.subscription && deliveries.get(key).is_some_and(Pending::expires) {
+                self.expiring.push(key.sequence);
+            }
         }
     }
 
@@ -162,7 +179,9 @@ impl LogReplay {
                 if state.book.pause_streams_if_window_full(self.session, logged.event.json().len()) {
                     return ReplayProgress::Waits;
                 }
-                if !logged.is_expired || logged.has_expired_during_delay(at, delay) {
+
+                let was_pending = self.expiring.binary_search(&sequence).is_ok();
+                if !logged.is_expired || (!was_pending && logged.has_expired_during_delay(at, delay)) {
                     self.replay_event(state, at, key, &logged);
                 }
                 sequence + 1

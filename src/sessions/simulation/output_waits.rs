@@ -441,6 +441,41 @@ fn replay_dead_letters_the_tracked_events_that_expire_during_its_wait() {
 }
 
 #[test]
+fn pending_event_that_expires_while_its_replay_waits_gets_one_dead_letter() {
+    let mut scenario = Scenario::new();
+    scenario.subscribe(&json!({"types": scenario.kind, "delivery_mode": "at_least_once"}));
+    let events = scenario.publish(&[LARGE, SMALL]);
+    scenario.fill_output_window();
+    scenario.replay();
+
+    scenario.let_events_expire();
+    scenario.end_wait();
+    assert_eq!(scenario.received_ids("event.dead_lettered").len(), events.len());
+    assert_eq!(scenario.received_ids("event.replayed").len(), 1);
+}
+
+#[test]
+fn resuming_stream_gets_the_acknowledged_events_that_expire_during_its_wait() {
+    let mut scenario = Scenario::new();
+    scenario.subscribe(&json!({"types": scenario.kind, "delivery_mode": "replayable"}));
+    let start = scenario.client.as_ref().unwrap().last_id.clone();
+    let events = scenario.publish(&[LARGE, SMALL]);
+    for id in &events {
+        scenario.post("reader", json!({"type": "event.acknowledged", "payload": {"acknowledged_event_id": id}}));
+    }
+
+    scenario.disconnect();
+    scenario.received.clear();
+    scenario.last_id = start;
+    scenario.fill_output_window();
+    scenario.connect();
+
+    scenario.let_events_expire();
+    scenario.end_wait();
+    scenario.assert_received(&events);
+}
+
+#[test]
 fn stream_is_notified_of_an_eviction_during_its_wait() {
     let mut scenario = Scenario::new();
     scenario.resume_into_wait(&[LARGE]);

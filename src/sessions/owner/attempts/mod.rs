@@ -114,6 +114,10 @@ fn retry_or_dead_letter(state: &mut OwnerState, at: Moment, of: SessionRef, logg
             session.held_until = at.now.after(HELD_TIME);
         }
         Some(DueDelivery::DeadLetter(key, pending, why)) => {
+            if logged.is_expired {
+                session.last_expired_letter = session.last_expired_letter.max(key.sequence);
+            }
+
             let fault = dead_letter_error_json(why, &pending);
             routing::dead_letter(state, at, of, key, &pending, &fault, logged.event.json());
         }

@@ -119,6 +119,8 @@ pub struct OpenSession {
     pub(crate) held: HeldEvents,
     /// The time that it has spent waiting for output turns.
     pub(crate) wait_clock: WaitClock,
+    /// The highest sequence of an expired event that has become a dead letter.
+    pub(crate) last_expired_letter: u64,
     /// Oldest first.
     pub(crate) superseded: Vec<SupersededRequest>,
 }
@@ -243,6 +245,7 @@ impl OpenSession {
             waiting_since_ms: None,
             held: HeldEvents::default(),
             wait_clock: WaitClock::default(),
+            last_expired_letter: 0,
             superseded: Vec::new(),
         }
     }
@@ -307,6 +310,12 @@ impl OpenSession {
         if self.held.is_empty() {
             self.viewers.live_delayed_from = self.wait_clock.read(now);
         }
+    }
+
+    /// Returns whether an expired event is about to become a dead letter, or may have become one.
+    pub(crate) fn may_have_dead_letter(&self, sequence: u64) -> bool {
+        let before = PendingKey { sequence, subscription: 0 };
+        sequence <= self.last_expired_letter || !self.deliveries.page(before, sequence, 1).is_empty()
     }
 
     /// Returns whether due deliveries must wait for the database or for an output turn.
