@@ -29,6 +29,7 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("aep_relay_history_write_errors_total", "an alert reports it"),
     ("aep_relay_disk_free_bytes", "an alert reports it"),
     ("aep_relay_disk_size_bytes", "an alert reports it"),
+    ("aep_relay_session_expired_skipped_total", "it matters only to publishers that set an expiry"),
     ("aep_relay_session_fingerprints_dropped_total", "an alert reports it"),
     ("aep_relay_history_read_errors_total", "an alert reports it"),
     ("aep_relay_history_pages_total", "it matters only when sizing the replay buffers"),

@@ -76,6 +76,8 @@ table! {
 
     /// Events rejected because every matching tracked subscription was full. Producers must post them again.
     session_queue_full: Counter,
+    /// Times that a session, stream or replay skipped an event because its expires_at had passed.
+    session_expired_skipped: Counter,
     /// Fingerprints dropped early because AEP_SESSION_DEDUP_BYTES was full. A retry of such an event is delivered again.
     session_fingerprints_dropped: Counter,
     /// Age of the oldest task waiting in any work queue, or 0. A retry's age counts from its previous attempt.

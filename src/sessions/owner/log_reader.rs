@@ -238,17 +238,20 @@ impl LogReader {
         let event = &logged.event;
 
         let delay = open.wait_clock.delay_since(attached.delayed_from, at.now);
-        if logged.is_expired && !logged.has_expired_during_delay(at, delay) {
+        let skips_settled = sequence < attached.skips_settled_below;
+        if logged.is_expired
+            && (!logged.has_expired_during_delay(at, delay)
+                || (logged.mode.is_tracked() && open.may_have_dead_letter(sequence)))
+        {
+            state.count_skipped_expired_event();
             return false;
         }
 
         if logged.mode.is_tracked() {
-            let skips =
-                sequence < attached.skips_settled_below || (logged.is_expired && open.may_have_dead_letter(sequence));
             // Only a work queue's task is readable before its commit, and that queue may have been cancelled since.
             let is_task = open.deliveries.awaits_commit(sequence)
                 || queue_dispatch::is_delivered_only_by_work_queues(open, event);
-            return !skips && !is_task;
+            return !skips_settled && !is_task;
         }
 
         // The notice of an earlier timeout would make a client give up the session that it has just reopened.

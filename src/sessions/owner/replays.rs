@@ -183,6 +183,8 @@ impl LogReplay {
                 let was_pending = self.expiring.binary_search(&sequence).is_ok();
                 if !logged.is_expired || (!was_pending && logged.has_expired_during_delay(at, delay)) {
                     self.replay_event(state, at, key, &logged);
+                } else {
+                    state.count_skipped_expired_event();
                 }
                 sequence + 1
             }

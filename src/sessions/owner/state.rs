@@ -49,4 +49,9 @@ impl OwnerState {
             shared,
         }
     }
+
+    /// Counts an event that is not sent because it has expired. The protocol has no notice for that.
+    pub(super) fn count_skipped_expired_event(&self) {
+        self.shared.metrics.core_feature_metrics(self.core.0.into()).session_expired_skipped.increment();
+    }
 }

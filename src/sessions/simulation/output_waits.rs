@@ -205,6 +205,10 @@ impl Scenario {
         self.received.iter().filter(|message| message.kind == kind).map(|message| message.id.clone()).collect()
     }
 
+    fn skipped_expired_count(&self) -> u64 {
+        self.machine.cores[0].protocol.shared.metrics.core_feature_metrics(0).session_expired_skipped.value()
+    }
+
     #[track_caller]
     fn assert_received(&self, ids: &[String]) {
         assert_eq!(self.received_ids(self.kind), ids);
@@ -247,6 +251,22 @@ fn live_stream_that_reconnects_during_its_wait_gets_the_expired_events() {
 }
 
 #[test]
+fn expired_events_are_counted_if_their_client_is_away_for_its_turn() {
+    let mut scenario = Scenario::new();
+    scenario.pace_new_events();
+    scenario.fill_output_window();
+    scenario.publish(&[LARGE, SMALL]);
+
+    scenario.disconnect();
+    scenario.let_events_expire();
+    scenario.end_wait();
+    scenario.connect();
+
+    scenario.assert_received(&[]);
+    assert_eq!(scenario.skipped_expired_count(), 2);
+}
+
+#[test]
 fn post_under_backpressure_loses_only_the_events_that_arrived_expired() {
     let mut scenario = Scenario::new();
     scenario.machine.cores[0].out.admits = Admits::Nothing;
@@ -254,6 +274,7 @@ fn post_under_backpressure_loses_only_the_events_that_arrived_expired() {
 
     let events = scenario.publish_under_backpressure(&[LARGE, SMALL]);
     scenario.assert_received(&events);
+    assert_eq!(scenario.skipped_expired_count(), 1);
 }
 
 #[test]
@@ -338,6 +359,7 @@ fn stream_that_stalls_after_its_wait_skips_the_events_that_expire_meanwhile() {
     scenario.let_events_expire();
     scenario.resume_reading();
     scenario.assert_received(&events[..1]);
+    assert_eq!(scenario.skipped_expired_count(), 1);
 }
 
 #[test]
@@ -430,6 +452,7 @@ fn replay_sends_the_untracked_events_that_expire_during_its_wait() {
 
     let fresh = replay_with_wait(&mut scenario);
     scenario.assert_received(&fresh);
+    assert_eq!(scenario.skipped_expired_count(), 2);
 }
 
 #[test]

@@ -119,6 +119,8 @@ pub(crate) fn send_committed_held_events(state: &mut OwnerState, at: Moment, of:
         let is_expired = expires_at(&event, at).is_some_and(|deadline| deadline.is_due(at.now));
         if !is_expired || is_delayed_by_relay || is_redriven_without_expiry(state, of, &delivery) {
             send_event_to_live_streams(state, at, of, &event, &delivery);
+        } else {
+            state.count_skipped_expired_event();
         }
     }
     if let Some(session) = state.book.get_mut(of) {
