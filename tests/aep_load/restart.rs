@@ -100,6 +100,27 @@ fn events_that_a_crash_loses_are_counted_as_lost_with_a_notice() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn events_that_a_crash_loses_without_a_notice_fail_the_run() {
+    let port = support::port::free_port();
+    let start_relay = || Relay::start(|options| _ = options.env("AEP_PORT", port));
+    let mut relay = start_relay();
+    let proxy = start_proxy_that_withholds_events(relay.address());
+    // Each session has one event, so the new relay never learns of those that the old one has confirmed.
+    let words = "resume --consumers 2 --binding mix --sessions 20 --events 20 --restart";
+    let child = spawn_with_piped_output(&mut command_from_words(words, proxy));
+    wait_until("every event is published", || relay.metric_sum("events_in", "") >= 20);
+    relay.kill();
+    let relay = start_relay();
+
+    let (status, report, stderr) = parse_status_report_and_stderr(child.wait_with_output().unwrap());
+    assert_eq!(status, Some(1), "{stderr}{report:#}");
+    // The last event may have been unconfirmed, and then it was repeated.
+    assert!((38.0..=40.0).contains(&report_figure(&report, "lost_without_notice")), "{report:#}");
+    drop(relay);
+}
+
+#[test]
 fn a_run_is_incomplete_if_the_server_never_stops_or_never_returns() {
     let mut relay = Relay::start(|options| _ = options.env("AEP_PORT", support::port::free_port()));
     let report = run_expecting_status(&format!("{RESUME} --events 1 --restart"), &relay, 2);

@@ -33,7 +33,7 @@ impl PublisherWorker {
         for (_, index) in self.retries.drain(..due).collect::<Vec<_>>() {
             match self.open_connection(self.publishers[index].number) {
                 Ok(mut connection) => {
-                    connection.reconnects = self.publishers[index].connection.reconnects + 1;
+                    connection.reconnects = self.publishers[index].connection.reconnects;
                     self.publishers[index].connection = connection;
                 }
                 Err(failure) => self.on_connection_error(index, ConnectionError::Ended(failure.to_string()))?,
@@ -45,6 +45,7 @@ impl PublisherWorker {
     /// Sends the unconfirmed batches of a publisher whose new connection is established.
     pub(super) fn resend_unconfirmed(&mut self, index: usize) -> Result<(), Failure> {
         let Publisher { connection, unconfirmed, failed_at, .. } = &mut self.publishers[index];
+        connection.reconnects += u64::from(failed_at.is_some());
         if unconfirmed.is_empty() {
             *failed_at = None;
             return Ok(());
