@@ -36,7 +36,7 @@ Exit status:
   1  Some events were lost, duplicated, reordered or damaged.
   2  The run could not start, or was ended early by a signal or by
      the server. Partial results are printed and marked as incomplete.
-     Another SIGINT or SIGTERM, a second or more later, exits at once.
+     A second Ctrl-C exits immediately.
   3  The run was too slow: --p99 was exceeded, or events that were due
      were not sent.";
 
@@ -100,6 +100,9 @@ pub(crate) struct CommonArgs {
     /// The token to send.
     #[arg(skip)]
     pub(crate) token: Option<String>,
+    /// The number of publishing threads beyond the first for which there are file descriptors.
+    #[arg(skip)]
+    pub(crate) extra_publisher_threads_max: usize,
     /// Set by a signal to end the run with partial results.
     #[arg(skip)]
     pub(crate) interrupted: Arc<AtomicBool>,

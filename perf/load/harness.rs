@@ -20,7 +20,7 @@ use super::failure::Failure;
 use super::network_probe::{Congestion, IdleNetwork};
 use super::phase_stats::{PhaseStats, TimelineSampler};
 use super::process_stats::{self, ThreadTime};
-use super::publishers::{Pace, PublisherPlan, PublisherStats, Publishers, thread_panic_failure};
+use super::publishers::{Pace, PublisherPlan, Publishers, thread_panic_failure};
 use super::report::Report;
 use super::run_state::{RunState, new_run_id};
 use super::schedule_stats::{BUSY, ScheduleStats, p99};
@@ -236,7 +236,8 @@ impl<'a> Harness<'a> {
     ) -> Result<Publishers, Failure> {
         // Threads would race for a window, and a recording's first --events cannot be divided among them in advance.
         let needs_one_thread = pace.window.is_some() || (pace.events.is_some() && self.shared.replay.is_some());
-        let threads = if needs_one_thread { 1 } else { self.common.thread_count().min(pace.publishers as usize) };
+        let threads_max = if needs_one_thread { 1 } else { self.common.extra_publisher_threads_max.saturating_add(1) };
+        let threads = self.common.thread_count().min(pace.publishers as usize).min(threads_max);
         let plan =
             PublisherPlan { count: pace.publishers as usize, threads, transport, patience: self.common.patience };
         Publishers::new(&self.target, &self.shared, source, plan)
@@ -278,9 +279,9 @@ impl<'a> Harness<'a> {
         doing: &str,
         is_measured: bool,
     ) -> (PhaseStats, Option<Failure>) {
+        publishers.reset_stats();
         if self.common.is_interrupted() {
             self.shared.stop_publishing();
-            publishers.stats = PublisherStats::new();
             return (PhaseStats::default(), Some(Failure::Interrupted));
         }
 
@@ -351,6 +352,8 @@ impl<'a> Harness<'a> {
         let mut span = self.phase_stats_since(&before, publisher_times, timeline);
         let is_publishing_saturated =
             publisher_times.iter().any(|time| (time.running + time.waiting).as_secs_f64() >= BUSY * span.seconds);
+
+        publishers.merge_thread_stats();
         let read_pass = Duration::from_nanos(self.shared.longest_read_pass.load(Ordering::Relaxed));
         span.schedule = congestion.map(|congestion| ScheduleStats {
             not_sent: publishers.stats.not_sent,

@@ -13,6 +13,8 @@ use super::process_stats::is_signal_ignored;
 /// A signal that follows the first within this time is the same request. `timeout`, for example, signals its child and
 /// then the whole process group.
 const REPEAT_WINDOW: Duration = Duration::from_secs(1);
+/// The window for SIGINT, which is shorter than a person's double press of Ctrl-C.
+const SIGINT_REPEAT_WINDOW: Duration = Duration::from_millis(100);
 
 /// Makes signals set `interrupted`. A repeated request exits with `status`.
 pub(crate) fn install_signal_handlers(interrupted: &Arc<AtomicBool>, status: u8) -> io::Result<()> {
@@ -28,7 +30,8 @@ pub(crate) fn install_signal_handlers(interrupted: &Arc<AtomicBool>, status: u8)
     std::thread::Builder::new().name("signals".into()).spawn(move || {
         let mut first_at = None;
         for signal in signals.forever() {
-            let is_repeated = first_at.get_or_insert_with(Instant::now).elapsed() >= REPEAT_WINDOW;
+            let window = if signal == SIGINT { SIGINT_REPEAT_WINDOW } else { REPEAT_WINDOW };
+            let is_repeated = first_at.get_or_insert_with(Instant::now).elapsed() >= window;
             if is_repeated && matches!(signal, SIGINT | SIGTERM | SIGQUIT) {
                 signal_hook::low_level::exit(status.into());
             }

@@ -104,8 +104,13 @@ fn run_and_report(Arguments { command, mut common }: Arguments) -> Result<Verdic
         report.notes.extend(target.warnings);
     }
 
-    // The files must be written even if the terminal has closed.
     let printed = report.print(common.json);
+    if common.has_received_signal() && !report.has_measurements() {
+        // The files may hold the results of an earlier run.
+        return printed.map(|()| report.verdict());
+    }
+
+    // The files must be written even if the terminal has closed.
     let page = page.map_or(Ok(()), |page| page.write(Ok(report.to_html().into_bytes())));
     let log = log.map_or(Ok(()), |log| log.write(report.histogram_log()));
     printed.and(page).and(log).map(|()| report.verdict())

@@ -30,3 +30,14 @@ fn a_thread_that_starts_first_leaves_the_others_their_events() {
     run_expecting_status("ingest --publishers 32 --threads 32 --events 32", &relay, 0);
     assert_eq!(relay.healthz_counter("sessions"), 32);
 }
+
+#[test]
+fn publishers_share_threads_if_file_descriptors_are_scarce() {
+    let relay = Relay::start_default();
+    let load = command_from_words("ingest --publishers 64 --threads 64 --events 64", relay.address());
+    let mut limited = Command::new("sh");
+    limited.args(["-c", r#"ulimit -n 128 && exec "$0" "$@""#]).arg(load.get_program()).args(load.get_args());
+
+    let (status, _, stderr) = run_and_parse_report(&mut limited);
+    assert_eq!(status, Some(0), "{stderr}");
+}

@@ -10,6 +10,9 @@ fn send_signals(child: &Child, names: &str) {
 
 #[test]
 fn an_interrupted_run_reports_partial_results() {
+    // If the tests run under `nohup`, a child inherits the ignored SIGHUP. A handled signal gets its default back.
+    signal_hook::flag::register(signal_hook::consts::SIGHUP, Arc::default()).unwrap();
+
     // `timeout` sends its signal twice, and systemd can add SIGHUP.
     for signals in ["INT", "TERM", "HUP", "ALRM", "USR1", "TERM TERM", "INT TERM", "TERM HUP"] {
         let relay = Relay::start_default();
@@ -63,4 +66,40 @@ fn an_interrupt_in_any_phase_keeps_the_results_so_far() {
         assert!(status == Some(2) && stderr.contains("incomplete: interrupted"), "{scenario}: {stderr}");
         assert!(report["figures"][figure].is_number(), "{scenario}: {report:#}");
     }
+}
+
+#[test]
+fn an_interrupt_replaces_earlier_files_only_if_something_was_measured() {
+    for (warmup, is_kept) in [("10m", true), ("0s", false)] {
+        let relay = Relay::start_default();
+        let paths = ["earlier.html", "earlier.hlog"].map(system_scratch_path);
+        for path in &paths {
+            std::fs::write(path, "earlier").unwrap();
+        }
+
+        let [page, log] = paths.each_ref().map(|path| path.to_str().unwrap());
+        let more = ["--warmup", warmup, "--report", page, "--histograms", log];
+        let child = start_long_run(&[&LONG[..], &more].concat(), &relay);
+        send_signals(&child, "INT");
+        assert_eq!(child.wait_with_output().unwrap().status.code(), Some(2));
+
+        for path in paths {
+            assert_eq!(std::fs::read_to_string(&path).unwrap() == "earlier", is_kept, "{warmup}");
+            std::fs::remove_file(path).unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_repeated_sigint_ends_a_run_that_waits_for_a_silent_server() {
+    let server = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut command = command_from_words("ingest --patience 10m", server.local_addr().unwrap());
+    let mut child = spawn_with_piped_output(&mut command);
+    let _connection = server.accept().unwrap();
+
+    wait_until("the run exits", || {
+        send_signals(&child, "INT");
+        child.try_wait().unwrap().is_some()
+    });
+    assert_eq!(child.wait().unwrap().code(), Some(2));
 }

@@ -79,11 +79,24 @@ impl Publishers {
             threads.into_iter().map(|thread| thread.join().unwrap_or_else(died)).unzip()
         });
 
-        self.stats = PublisherStats { period: phase.batch_interval(), thread_times, ..PublisherStats::new() };
+        self.stats.period = phase.batch_interval();
+        self.stats.thread_times = thread_times;
+        results.into_iter().collect()
+    }
+
+    /// Clears the measurements. Call it before a phase's clock starts, because it would delay the first events.
+    pub(crate) fn reset_stats(&mut self) {
+        self.stats = PublisherStats::new();
+        for worker in &mut self.workers {
+            worker.stats = PublisherStats::new();
+        }
+    }
+
+    /// Sums the threads' measurements. Call it after a phase's clock has stopped, because it would lower the rates.
+    pub(crate) fn merge_thread_stats(&mut self) {
         for worker in &self.workers {
             self.stats.add(&worker.stats);
         }
-        results.into_iter().collect()
     }
 }
 

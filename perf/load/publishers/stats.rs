@@ -40,7 +40,7 @@ pub(crate) struct PublisherStats {
 }
 
 impl PublisherStats {
-    pub(crate) fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self {
             send_delay: nanosecond_histogram(),
             response_times: Latencies::new(),

@@ -131,6 +131,13 @@ impl Report {
         self.figures.iter().find(|figure| figure.name == name).map(|figure| figure.value)
     }
 
+    /// Returns whether the run got beyond its setup and warm-up.
+    pub(crate) fn has_measurements(&self) -> bool {
+        self.figure_value("measured_s").is_some()
+            || self.curves.iter().any(|(_, (_, times))| !times.is_empty())
+            || self.steps.as_ref().is_some_and(|search| !search.steps.is_empty())
+    }
+
     /// Replaces the value of a figure, or adds the figure.
     pub(crate) fn set_figure(&mut self, name: &str, value: f64) {
         match self.figures.iter_mut().find(|figure| figure.name == name) {

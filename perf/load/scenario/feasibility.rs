@@ -14,10 +14,14 @@ use crate::load::unit_format::format_bytes;
 
 /// File descriptors needed in addition to the connections.
 const SPARE_DESCRIPTORS: u64 = 32;
+/// A publishing thread has an event loop and a waker. A consumer thread has only an event loop.
+const DESCRIPTORS_PER_PUBLISHER_THREAD: u64 = 2;
 const MEBIBYTE: f64 = 1_048_576.0;
 /// The default and the highest value of the relay's `AEP_MAX_BODY`.
 const BODY_BYTES_DEFAULT: f64 = 16.0 * MEBIBYTE;
 const BODY_BYTES_MAX: f64 = 1024.0 * MEBIBYTE;
+/// A low estimate of how fast events are generated. A short run ends before every publisher has had its turn.
+const GENERATED_BYTES_PER_SECOND: f64 = 256.0 * MEBIBYTE;
 /// The length of a session's name in a filter, without `--session-prefix`.
 const LISTED_SESSION_BYTES: f64 = 18.0;
 
@@ -47,6 +51,12 @@ pub(super) fn check(command: &Command, common: &CommonArgs, descriptors: u64) ->
         )));
     }
     Ok(())
+}
+
+/// Returns how many publishing threads beyond the first fit in the limit of `descriptors` file descriptors.
+pub(super) fn extra_publisher_threads_max(command: &Command, common: &CommonArgs, descriptors: u64) -> usize {
+    let taken = connection_count(command) + SPARE_DESCRIPTORS + common.thread_count() as u64;
+    usize::try_from(descriptors.saturating_sub(taken) / DESCRIPTORS_PER_PUBLISHER_THREAD).unwrap_or(usize::MAX)
 }
 
 /// The memory that a load needs in the generator, and its largest POST body.
@@ -129,7 +139,8 @@ impl Footprint {
             Some(events) if pace.warmup.is_zero() => events as f64,
             _ => f64::INFINITY,
         };
-        let due = pace.rate.map_or(f64::INFINITY, |rate| rate * pace.duration.as_secs_f64());
+        let rate = pace.rate.unwrap_or(f64::INFINITY).min(GENERATED_BYTES_PER_SECOND / event_bytes);
+        let due = rate * pace.duration.as_secs_f64();
         let batch = f64::from(pace.batch).min(events);
         let senders = (events.min(due) / f64::from(pace.batch)).clamp(1.0, pace.publishers.into());
         self.add_batches(batch * event_bytes, senders, transport);

@@ -42,6 +42,9 @@ pub(crate) fn run(command: &Command, common: &CommonArgs, descriptors: u64) -> R
         return Err(Failure::Usage("--session-prefix applies only to the activity relay's scenarios".into()));
     }
 
+    let extra_publisher_threads_max = feasibility::extra_publisher_threads_max(command, common, descriptors);
+    let common = &CommonArgs { extra_publisher_threads_max, ..common.clone() };
+
     let outcome = match command {
         // The search runs and judges each of its steps as a scenario.
         Command::Capacity { consumers, load, dashboards, time_limit } => {

@@ -134,7 +134,6 @@ impl PublisherWorker {
 
     /// Publishes this thread's part of a phase, and returns when every batch that it sent has been answered.
     pub(super) fn publish(&mut self, pace: &Pace, mut phase: Phase) -> Result<(), Failure> {
-        self.stats = PublisherStats::new();
         self.queue.clear();
 
         // Each thread has a fixed part of the events, or the first to start could send them all.
