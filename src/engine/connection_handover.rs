@@ -12,7 +12,7 @@ use crate::engine::service::{ConnName, MovedState};
 /// session's clients are not all served by its owner.
 const MOVED_PER_KEY_MAX: u8 = 4;
 
-/// A connection for another core. It already counts towards that core's load and the connection limit.
+/// A connection for another core. It already counts towards a core's load and the connection limit.
 #[derive(Debug)]
 pub(super) enum Handover {
     /// A new socket, for a less loaded core.
@@ -42,16 +42,15 @@ impl MovedConnectionCounts {
         Self((0..keys).map(|_| AtomicU8::new(0)).collect())
     }
 
-    /// Counts one more connection for `key`. Returns false if the key is at its limit. Moves without a key have none.
-    pub(super) fn try_increment(&self, key: Option<u16>) -> bool {
-        let Some(key) = key else { return true };
+    /// Counts one more connection for `key`. Returns false if the key is at its limit.
+    pub(super) fn try_increment(&self, key: u16) -> bool {
         let add = |count| (count < MOVED_PER_KEY_MAX).then_some(count + 1);
         let count = self.0.get(usize::from(key));
         count.is_some_and(|count| count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok())
     }
 
-    pub(super) fn decrement(&self, key: Option<u16>) {
-        if let Some(count) = key.and_then(|key| self.0.get(usize::from(key))) {
+    pub(super) fn decrement(&self, key: u16) {
+        if let Some(count) = self.0.get(usize::from(key)) {
             count.fetch_sub(1, Ordering::Relaxed);
         }
     }

@@ -3,9 +3,9 @@
 //! An event wakes every core that has one of its consumers, and each of those cores formats it again. A class therefore
 //! fills one core before it takes the next. Two limits keep the cores balanced:
 //!
-//! - A core is full for a class at [`GROUP_SIZE`] members. Once all cores are full, further members stay on the core
+//! - A core is full for a class at one *group* of members. Once all cores are full, further members stay on the core
 //!   that accepted them, so a crowd is spread like any other connections.
-//! - A core is full for all classes while it has [`GROUP_SIZE`] more members than the emptiest core.
+//! - No consumer moves to a core that has a group more than the emptiest core, counting all classes.
 //!
 //! For example, 70 dashboards on four cores become groups of 32, 32 and 6, and the fourth core is not woken.
 //!
@@ -20,12 +20,15 @@ use std::sync::{Arc, Mutex};
 
 use crate::base::mutex::lock;
 use crate::engine::service::CoreId;
-use crate::limits::CORES_MAX;
+use crate::limits::{CORES_MAX, Limits, RECEIVE_BYTES_FREE};
 use crate::relay::filter::Filter;
 
 /// The members of a class that share a core. Writing an event to them takes about 0.3 ms, so waking the core is a small
 /// part of its work, and its other connections wait only briefly.
-const GROUP_SIZE: usize = 32;
+const GROUP_SIZE_MAX: usize = 32;
+/// A member's part of its core's socket budget (`engine/connections/socket_budget.rs`). A socket that is not read holds
+/// about a third of this, so a whole group can pause without being throttled or reset.
+const SOCKET_BYTES_PER_MEMBER: usize = 1 << 20;
 
 /// A keyed hash of a class's filter. A collision only places two classes together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,6 +43,7 @@ pub(crate) struct ClassPlacement {
 
 #[derive(Debug)]
 struct MemberCounts {
+    group_size: usize,
     /// Has no entry with a count of zero.
     by_class: BTreeMap<(ClassHash, CoreId), usize>,
     /// The members of all classes, indexed by core.
@@ -56,17 +60,24 @@ pub(super) struct ClassSlot {
 }
 
 impl ClassPlacement {
-    pub(super) fn new(cores: usize) -> Self {
-        let counts = MemberCounts { by_class: BTreeMap::new(), totals: vec![0; cores] };
+    pub(super) fn new(limits: &Limits, cores: usize) -> Self {
+        let socket_bytes =
+            limits.connections_max.saturating_mul(RECEIVE_BYTES_FREE).saturating_add(limits.backlog_bytes_max);
+        // With a size of zero, every core is full and no consumer moves.
+        let group_size = (socket_bytes / cores / SOCKET_BYTES_PER_MEMBER).min(GROUP_SIZE_MAX);
+
+        let counts = MemberCounts { group_size, by_class: BTreeMap::new(), totals: vec![0; cores] };
         Self { hasher: RandomState::new(), counts: Arc::new(Mutex::new(counts)) }
     }
 
     /// Chooses the core for a consumer that is now on the core `current`.
-    pub(super) fn reserve_slot(&self, filter: &Filter, current: CoreId) -> ClassSlot {
+    ///
+    /// A class of one session has no group on that session's `owner`, which keeps all members that it accepts.
+    pub(super) fn reserve_slot(&self, filter: &Filter, current: CoreId, owner: Option<CoreId>) -> ClassSlot {
         let class = ClassHash(self.hasher.hash_one(filter));
 
         let mut counts = lock(&self.counts);
-        let core = counts.choose_core(class, current);
+        let core = counts.choose_core(class, current, owner);
         counts.add(class, core);
 
         ClassSlot { counts: Arc::clone(&self.counts), class, core }
@@ -80,7 +91,7 @@ impl ClassPlacement {
 }
 
 impl MemberCounts {
-    fn choose_core(&self, class: ClassHash, current: CoreId) -> CoreId {
+    fn choose_core(&self, class: ClassHash, current: CoreId, owner: Option<CoreId>) -> CoreId {
         let mut members = [0; CORES_MAX];
         for ((_, core), count) in self.by_class.range((class, CoreId(0))..=(class, CoreId(u16::MAX))) {
             members[usize::from(core.0)] = *count;
@@ -89,14 +100,14 @@ impl MemberCounts {
         let lowest_total = self.totals.iter().copied().min().unwrap_or(0);
         let members_on = |core: CoreId| members[usize::from(core.0)];
         let total_on = |core: CoreId| self.totals[usize::from(core.0)];
-        let has_capacity =
-            |core: &CoreId| members_on(*core) < GROUP_SIZE && total_on(*core) < lowest_total + GROUP_SIZE;
+        let is_reachable = |core: CoreId| core == current || total_on(core) < lowest_total + self.group_size;
+        let has_capacity = |core: &CoreId| members_on(*core) < self.group_size && is_reachable(*core);
 
         // The largest group comes first, so that reconnects empty the small groups of a class that has shrunk. Among
         // equal groups, the current core saves a move.
         let preference = |core: &CoreId| (members_on(*core), *core == current, Reverse(total_on(*core)));
 
-        let cores = (0..).map(CoreId).take(self.totals.len());
+        let cores = (0..).map(CoreId).take(self.totals.len()).filter(|core| Some(*core) != owner);
         cores.filter(has_capacity).max_by_key(preference).unwrap_or(current)
     }
 
@@ -151,12 +162,13 @@ mod tests {
 
     impl Deployment {
         fn new(cores: usize) -> Self {
-            Self { placement: ClassPlacement::new(cores), slots: Vec::new() }
+            let limits = Limits { backlog_bytes_max: cores << 25, ..Limits::default() };
+            Self { placement: ClassPlacement::new(&limits, cores), slots: Vec::new() }
         }
 
         fn connect_on(&mut self, class: usize, core: CoreId) -> CoreId {
             let filter = Filter::parse(format!(r#"{{"agent":"{class}"}}"#).as_bytes(), 1).unwrap();
-            self.slots.push(self.placement.reserve_slot(&filter, core));
+            self.slots.push(self.placement.reserve_slot(&filter, core, None));
             self.slots.last().unwrap().core()
         }
 
@@ -196,8 +208,20 @@ mod tests {
     }
 
     #[test]
+    fn a_small_socket_budget_makes_the_groups_smaller() {
+        for (mebibytes, sizes) in [(32, vec![4, 8, 8]), (1, vec![5; 4])] {
+            let limits = Limits { backlog_bytes_max: mebibytes << 20, connections_max: 100, ..Limits::default() };
+            let mut deployment = Deployment { placement: ClassPlacement::new(&limits, 4), slots: Vec::new() };
+            deployment.connect(0, 20);
+            assert_eq!(deployment.group_sizes(), sizes);
+        }
+    }
+
+    #[test]
     fn consumers_with_different_filters_stay_on_their_cores() {
         let mut deployment = Deployment::new(16);
+        deployment.connect(1000, 15 * 32);
+
         for (class, core) in (0..16).map(CoreId).cycle().take(1000).enumerate() {
             assert_eq!(deployment.connect_on(class, core), core);
         }

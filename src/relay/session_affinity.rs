@@ -104,7 +104,8 @@ impl Relay {
             return false;
         }
 
-        let slot = self.shared.counts.class_placement.reserve_slot(&spec.filter, self.core);
+        let owner = self.home_core_for_subscription(spec).map(|home| home.core);
+        let slot = self.shared.counts.class_placement.reserve_slot(&spec.filter, self.core, owner);
         let core = slot.core();
         self.class_slots.insert(conn, slot);
 

@@ -265,7 +265,8 @@ fn positions_matching_filter(from: &str, filter: &str) -> String {
 fn run_load_and_count_gaps(cores: usize, buffer: u64) -> u64 {
     const PUBLISHERS: u64 = 6;
     let relay = start_with_cores(cores, |options| {
-        options.env("AEP_BUFFER", buffer);
+        // Without affinity, consumers with the same filter stay on different cores.
+        options.env("AEP_BUFFER", buffer).env("AEP_SESSION_AFFINITY", if cores == 2 { "off" } else { "on" });
     });
     let progress = PublishProgress { published: AtomicU64::new(0), running: AtomicUsize::new(PUBLISHERS as usize) };
     let gaps = thread::scope(|scope| {

@@ -166,9 +166,9 @@ fn the_consumers_of_a_popular_session_spread_over_all_cores() {
         (0..160).map(|_| Sse::subscribe(&relay, &[("filter", &session_filter("popular"))])).collect();
     let placed = connection_cores(&relay);
     for core in ["0", "1", "2", "3"] {
-        assert!(placed.iter().filter(|other| *other == core).count() >= 20, "{placed:?}");
+        assert!(placed.iter().filter(|other| *other == core).count() >= 32, "{placed:?}");
     }
-    assert!(moved_connection_count(&relay) <= 4 + 4 * 32);
+    assert!(moved_connection_count(&relay) <= 4 + 3 * 32);
     let events = numbered_events("popular", 1..=3);
     relay.publish(&events);
     streams.iter_mut().for_each(|stream| stream.expect_events(&events));
@@ -229,6 +229,23 @@ fn consumers_with_different_filters_and_subscribing_emitters_stay_on_their_cores
     }
 
     assert_eq!(moved_connection_count(&relay), 0);
+}
+
+#[test]
+fn groups_of_dashboards_do_not_push_later_clients_onto_the_remaining_core() {
+    let relay = start_four_core_relay(|_| {});
+    // The second round shows that closed connections leave no count behind.
+    for _ in 0..2 {
+        wait_until("the previous connections are closed", || connection_cores(&relay).is_empty());
+        let mut streams: Vec<_> = (0..96).map(|_| Sse::subscribe(&relay, &[])).collect();
+        assert_eq!(group_sizes(&relay), [32; 3]);
+
+        streams.extend((0..60).map(|user| Sse::subscribe(&relay, &[("filter", &format!(r#"{{"agent":"{user}"}}"#))])));
+
+        // An equal part is 15. The cores' loads differ by up to 8, before and after, which adds at most 12.
+        let sizes = group_sizes(&relay);
+        assert!(sizes[0] <= 27, "{sizes:?}");
+    }
 }
 
 #[test]

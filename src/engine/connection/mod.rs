@@ -27,8 +27,8 @@ use crate::engine::connection::timers::Timers;
 use crate::engine::connection::upload_timer::UploadTimer;
 use crate::engine::connection::websocket::WebSocket;
 use crate::engine::receive_buffer::ReceiveBuffer;
-use crate::engine::service::Group;
 use crate::engine::service::audience_size::AudienceSize;
+use crate::engine::service::{CoreId, Group};
 use crate::engine::socket::Socket;
 use crate::engine::waiting_input::InputSource;
 use crate::engine::write_queue::WriteQueue;
@@ -77,7 +77,10 @@ pub(in crate::engine) enum MoveState {
     /// The connection is about to move, and holds unhandled input. It counts towards the limit of its key, if any.
     Requested(Option<u16>),
     /// The connection has moved, and still counts for its key.
-    Moved(Option<u16>),
+    Moved(u16),
+    /// The connection has moved without a key, and still counts towards the load of this core, which accepted it. Such
+    /// moves gather many connections on one core, and all new connections would otherwise go to the remaining cores.
+    MovedFrom(CoreId),
     /// A move has failed, and is not tried again.
     Cancelled,
 }

@@ -20,7 +20,7 @@ impl ConnectionMut<'_> {
             && usize::from(to.0) < resources.process.cores()
             && message.is_none_or(|message| message.len() <= RECEIVE_BYTES_FREE)
             && self.is_movable();
-        if !is_allowed || !resources.process.moves.try_increment(key) {
+        if !is_allowed || key.is_some_and(|key| !resources.process.moves.try_increment(key)) {
             return false;
         }
         self.conn.move_state = MoveState::Requested(key);
@@ -48,7 +48,7 @@ impl ConnectionMut<'_> {
 
     /// Leaves the connection on this core for good.
     pub(in crate::engine) fn cancel_move(&mut self) {
-        if let MoveState::Requested(key) = std::mem::replace(&mut self.conn.move_state, MoveState::Cancelled) {
+        if let MoveState::Requested(Some(key)) = std::mem::replace(&mut self.conn.move_state, MoveState::Cancelled) {
             self.resources.process.moves.decrement(key);
         }
         if !self.conn.queue.is_empty() {
@@ -73,7 +73,7 @@ impl Connections {
         conn.membership = ListMembership::default();
         conn.timers.clear_wheel_entry();
         if let MoveState::Requested(key) = conn.move_state {
-            conn.move_state = MoveState::Moved(key);
+            conn.move_state = key.map_or(MoveState::MovedFrom(resources.core), MoveState::Moved);
         }
         Some(conn)
     }

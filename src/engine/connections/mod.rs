@@ -104,8 +104,11 @@ impl Connections {
         {
             tls.close();
         }
-        if let MoveState::Requested(key) | MoveState::Moved(key) = conn.move_state {
-            resources.process.moves.decrement(key);
+        match conn.move_state {
+            MoveState::Requested(Some(key)) | MoveState::Moved(key) => resources.process.moves.decrement(key),
+            // Closing the socket subtracts it from this core's load.
+            MoveState::MovedFrom(core) => resources.process.move_connection_count(core, resources.core),
+            MoveState::Unmoved | MoveState::Requested(None) | MoveState::Cancelled => {}
         }
         leave_shared_stream(resources, &mut conn);
         let backlog = conn.queue.backlog_bytes();

@@ -9,6 +9,7 @@
 use mio::Registry;
 use tracing::debug;
 
+use crate::engine::connection::MoveState;
 use crate::engine::connection_handover::{Handover, MovedConnection};
 use crate::engine::connections::outbox::Context;
 use crate::engine::connections::publish_ordering;
@@ -55,7 +56,9 @@ fn move_connection_to_core<S: Service>(host: &mut ServiceHost<S>, id: ConnId, to
         state,
     };
     resources.feature_metrics.connections_moved.increment();
-    resources.process.move_connection_count(resources.core, to);
+    if matches!(moved.conn.move_state, MoveState::Moved(_)) {
+        resources.process.move_connection_count(resources.core, to);
+    }
     // Every core outlives the last iteration in which another one is not draining.
     resources.process.hand_connection_to_core(to, Handover::Moved(Box::new(moved)));
 }

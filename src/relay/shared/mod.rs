@@ -142,7 +142,7 @@ impl Shared {
                 unclaimed: UnclaimedSessions::default(),
                 siblings: SiblingTable::default(),
                 operator_slots: OperatorSlots::default(),
-                class_placement: ClassPlacement::new(cores),
+                class_placement: ClassPlacement::new(&limits, cores),
             }),
             limits,
         }

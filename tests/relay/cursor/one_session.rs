@@ -127,7 +127,7 @@ fn streams_of_one_session_with_and_without_chunks_each_get_their_own_framing() {
 
 #[test]
 fn a_consumer_of_one_session_does_not_shorten_the_cursors_of_other_consumers() {
-    let relay = start_relay(&[("AEP_CORES", "2")]);
+    let relay = start_relay(&[("AEP_CORES", "2"), ("AEP_SESSION_AFFINITY", "off")]);
     // Each core gets consumers of both kinds.
     let mut streams: Vec<_> =
         (0..16).map(|_| [FILTER, "{}"].map(|filter| CursorStream::open_at_now(&relay, filter))).collect();

@@ -133,7 +133,7 @@ const TABLE: &[SettingRow] = &[
         flag: "session-affinity",
         heading: "Listening",
         help: "Save CPU time by moving up to four connections per session to that session's core, and consumers with \
-               the same filter to shared cores in groups of 32. Has no effect in a cluster",
+               the same filter to shared cores in groups of up to 32. Has no effect in a cluster",
         default: None,
         reloadable: true,
         kind: SettingKind::Switch { field: |limits| &mut limits.core.session_affinity },
