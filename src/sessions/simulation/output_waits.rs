@@ -274,7 +274,8 @@ fn post_under_backpressure_loses_only_the_events_that_arrived_expired() {
 
     let events = scenario.publish_under_backpressure(&[LARGE, SMALL]);
     scenario.assert_received(&events);
-    assert_eq!(scenario.skipped_expired_count(), 1);
+    // The publisher's own session has no stream, and skips all three.
+    assert_eq!(scenario.skipped_expired_count(), 1 + 3);
 }
 
 #[test]

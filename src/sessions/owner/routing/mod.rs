@@ -170,10 +170,7 @@ fn append_to_log_and_send(
     if is_expired && !matched.iter().any(|matched| matched.mode.is_tracked()) {
         let has_streams = state.book.get(to).is_some_and(|session| !session.viewers.is_empty());
         if !has_streams || !has_expired_during_delay(event, at, event.intake_delay()) {
-            // A session that only published the event has not missed it.
-            if has_streams || !matched.is_empty() {
-                state.count_skipped_expired_event();
-            }
+            state.count_skipped_expired_event();
             return;
         }
 
