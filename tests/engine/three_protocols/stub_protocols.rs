@@ -19,6 +19,8 @@ use aep_relay::wire::websocket::frame::encode_text;
 
 use crate::demo_service::text_response;
 
+type MovedState = Box<dyn std::any::Any + Send>;
+
 /// What was heard: by which protocol, of which connection, in which call.
 pub type CallLog = Arc<Mutex<Vec<(&'static str, CoreId, ConnId, &'static str)>>>;
 
@@ -112,6 +114,23 @@ impl<P: Protocol> Protocol for RecordingProtocol<P> {
     fn on_gone(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId, ending: Ending) {
         self.record_callback(out, conn, "gone");
         self.protocol.on_gone(out, conn, ending);
+    }
+
+    fn on_move_out(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId) -> MovedState {
+        Box::new((out.out().core(), conn, self.protocol.on_move_out(out, conn)))
+    }
+
+    /// Files the connection's earlier callbacks under its new id.
+    fn on_move_in(&mut self, out: &mut dyn Post<P::Mail>, conn: ConnId, state: MovedState) {
+        let (old_core, old_conn, state) = *state.downcast::<(CoreId, ConnId, MovedState)>().unwrap();
+        for (_, core, id, _) in self.record.lock().unwrap().iter_mut() {
+            if (*core, *id) == (old_core, old_conn) {
+                (*core, *id) = (out.out().core(), conn);
+            }
+        }
+
+        self.record_callback(out, conn, "moved");
+        self.protocol.on_move_in(out, conn, state);
     }
 
     fn on_drain(&mut self, out: &mut dyn Post<P::Mail>) {
