@@ -13,7 +13,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use super::event::trace::Trace;
 use super::event::{Attributes, EVENT_BYTES_MAX, event_bytes_min, session_workload};
 use super::failure::Failure;
-use super::harness::cpu_count;
+use super::process_stats::cpu_count;
 use super::progress::Progress;
 use super::values::{parse_duration, parse_latency, parse_size};
 

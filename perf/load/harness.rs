@@ -19,7 +19,7 @@ use super::evictions::report_evicted_sessions;
 use super::failure::Failure;
 use super::network_probe::{Congestion, IdleNetwork};
 use super::phase_stats::{PhaseStats, TimelineSampler};
-use super::process_stats::{self, ThreadTime};
+use super::process_stats::{self, ThreadTime, cpu_count};
 use super::publishers::{Pace, PublisherPlan, Publishers, thread_panic_failure};
 use super::report::Report;
 use super::run_state::{RunState, new_run_id};
@@ -603,9 +603,4 @@ impl<'a> Harness<'a> {
 /// Returns the current time in RFC 3339 format.
 pub(crate) fn now_rfc3339() -> String {
     humantime::format_rfc3339_millis(SystemTime::now()).to_string()
-}
-
-/// Returns the number of available CPUs.
-pub(crate) fn cpu_count() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
 }

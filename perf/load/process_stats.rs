@@ -17,6 +17,11 @@ pub(crate) fn cpu_time(pids: &[u32]) -> Duration {
     pids.iter().map(|&pid| read_thread_times(pid).map_or_else(|| cpu_time_from_stat(pid), running)).sum()
 }
 
+/// Returns the number of available CPUs.
+pub(crate) fn cpu_count() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
 /// A thread's time on a CPU, and its time waiting for one.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct ThreadTime {

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::failure::Failure;
-use super::run_state::RunState;
 
 /// The pause between two attempts to connect.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -33,8 +32,8 @@ struct Outages {
 }
 
 impl RestartState {
-    pub(crate) fn new(shared: &RunState, timeout: Duration) -> Self {
-        let session_numbers = (0..shared.session_count()).map(|number| (shared.session_name(number), number)).collect();
+    pub(crate) fn new(session_names: impl Iterator<Item = String>, timeout: Duration) -> Self {
+        let session_numbers = session_names.zip(0..).collect();
         Self { timeout, session_numbers, unconfirmed: Mutex::default(), outages: Mutex::default() }
     }
 

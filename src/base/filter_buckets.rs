@@ -10,8 +10,6 @@ use std::hash::Hash;
 use std::ops::Bound::{Included, Unbounded};
 use std::sync::Arc;
 
-use smallvec::{SmallVec, smallvec};
-
 use super::memory_footprint;
 
 /// A table shrinks when its capacity exceeds this multiple of its length.
@@ -25,9 +23,16 @@ pub enum RefCountChange {
     Remove,
 }
 
-/// Sorted targets with their reference counts. A single target is stored inline, which saves a cache miss per lookup.
+/// Sorted targets with their reference counts.
 #[derive(Debug, Clone)]
-pub struct Bucket<T>(SmallVec<[(T, u32); 1]>);
+pub struct Bucket<T>(Targets<T>);
+
+#[derive(Debug, Clone)]
+enum Targets<T> {
+    /// A single target is stored inline, which saves a cache miss per lookup.
+    One((T, u32)),
+    List(Vec<(T, u32)>),
+}
 
 /// Buckets by exact value.
 #[derive(Debug)]
@@ -40,7 +45,7 @@ pub struct PrefixBuckets<T>(BTreeMap<Arc<str>, Bucket<T>>);
 
 impl<T> Default for Bucket<T> {
     fn default() -> Self {
-        Self(SmallVec::new())
+        Self(Targets::List(Vec::new()))
     }
 }
 
@@ -58,42 +63,62 @@ impl<T> Default for PrefixBuckets<T> {
 
 impl<T: Copy + Ord> Bucket<T> {
     fn with_target(target: T) -> Self {
-        Self(smallvec![(target, 1)])
+        Self(Targets::One((target, 1)))
+    }
+
+    fn targets(&self) -> &[(T, u32)] {
+        match &self.0 {
+            Targets::One(only) => std::slice::from_ref(only),
+            Targets::List(targets) => targets,
+        }
     }
 
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.targets().is_empty()
     }
 
     #[cfg(test)]
     pub(crate) fn capacity(&self) -> usize {
-        if self.0.spilled() { self.0.capacity() } else { 0 }
+        match &self.0 {
+            Targets::One(_) => 1,
+            Targets::List(targets) => targets.capacity(),
+        }
     }
 
     /// Calls `found` for each target, in ascending order.
     pub fn for_each_target(&self, found: &mut impl FnMut(T)) {
-        for (target, _) in &self.0 {
+        for (target, _) in self.targets() {
             found(*target);
         }
     }
 
     pub fn update_ref_count(&mut self, target: T, change: RefCountChange) {
-        let at = self.0.binary_search_by(|(entered, _)| entered.cmp(&target));
+        let mut targets = match std::mem::take(self).0 {
+            Targets::One(only) => vec![only],
+            Targets::List(targets) => targets,
+        };
+
+        let at = targets.binary_search_by(|(entered, _)| entered.cmp(&target));
         match (at, change) {
-            (Ok(at), RefCountChange::Insert) => self.0[at].1 += 1,
+            (Ok(at), RefCountChange::Insert) => targets[at].1 += 1,
             (Ok(at), RefCountChange::Remove) => {
-                self.0[at].1 -= 1;
-                if self.0[at].1 == 0 {
-                    self.0.remove(at);
-                    if self.0.capacity() > SLACK * self.0.len() {
-                        self.0.shrink_to_fit();
+                targets[at].1 -= 1;
+                if targets[at].1 == 0 {
+                    targets.remove(at);
+                    if targets.capacity() > SLACK * targets.len() {
+                        targets.shrink_to(2 * targets.len());
                     }
                 }
             }
-            (Err(at), RefCountChange::Insert) => self.0.insert(at, (target, 1)),
+            (Err(at), RefCountChange::Insert) => targets.insert(at, (target, 1)),
             (Err(_), RefCountChange::Remove) => {}
         }
+
+        self.0 = match targets[..] {
+            [only] => Targets::One(only),
+            _ => Targets::List(targets),
+        };
     }
 }
 

@@ -4,8 +4,8 @@ use crate::source_scanner::{Source, assert_no_violations, load_generator_sources
 
 /// The modules of each layer, from the bottom up. A module may import only from lower layers.
 const LAYERS: &[&[&str]] = &[
-    &["decode", "failure", "interrupt", "process_stats", "progress", "transport", "unit_format", "url", "values"],
-    &["config_file", "event", "output_file", "source_addresses"],
+    &["decode", "failure", "process_stats", "progress", "transport", "unit_format", "url", "values"],
+    &["config_file", "event", "interrupt", "output_file", "restart", "source_addresses"],
     &["arguments", "delivery_check", "run_state"],
     &["client_settings", "target_server"],
     &["network_probe"],
@@ -15,6 +15,7 @@ const LAYERS: &[&[&str]] = &[
     &["publishers"],
     &["consumers"],
     &["report"],
+    &["evictions"],
     &["harness"],
     &["scenario"],
 ];

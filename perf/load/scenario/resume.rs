@@ -55,8 +55,9 @@ pub(super) fn run(
         ));
     }
 
+    let session_names = (0..rig.shared.session_count()).map(|number| rig.shared.session_name(number));
     let restart =
-        restart_timeout.map(|timeout| rig.shared.restart.get_or_init(|| RestartState::new(&rig.shared, timeout)));
+        restart_timeout.map(|timeout| rig.shared.restart.get_or_init(|| RestartState::new(session_names, timeout)));
     let mut report = Report::new("resume");
     let mut publishers = rig.connect_publishers(load)?;
     let pace = Pace::from_load_args(load);

@@ -60,7 +60,7 @@ use lifecycle::SessionEnding;
 use log_reader::LogReader;
 use replays::{LogReplay, ReplayProgress};
 use routing::fanout::BatchFanout;
-use session_table::session::SessionStage;
+use session_table::session::{SessionStage, reset_live_delay_if_caught_up};
 use session_table::{SessionEnd, SessionLookup};
 use state::OwnerState;
 
@@ -325,7 +325,7 @@ impl SessionOwner {
             && let Some(open) = self.state.book.get_mut(session)
         {
             open.viewers.go_live(core, conn);
-            open.reset_live_delay_if_caught_up(at.now);
+            reset_live_delay_if_caught_up(open, at.now);
             open.viewers.record_sent_bytes(page.text.len().saturating_sub(open.viewers.outstanding_bytes()));
             open.last_shown = open.last_shown.max(open.first_unreadable_sequence() - 1);
             open.missed = Vec::new();

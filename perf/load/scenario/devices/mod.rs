@@ -11,10 +11,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use crate::load::arguments::{CommonArgs, DeviceArgs, Frequency, ServerKind};
 use crate::load::failure::Failure;
-use crate::load::harness::cpu_count;
 use crate::load::network_probe::Congestion;
 use crate::load::phase_stats::{PhaseStats, TimelineSampler};
 use crate::load::process_stats;
+use crate::load::process_stats::cpu_count;
 use crate::load::report::Report;
 use crate::load::run_state::new_run_id;
 use crate::load::schedule_stats::{ScheduleStats, p99};

@@ -5,7 +5,7 @@ use crate::protocol::moment::{Moment, unix_millis};
 use crate::sessions::event::{DeliveryStamp, SessionEvent};
 use crate::sessions::mail::SessionRef;
 use crate::sessions::owner::session_table::held_events::LoggedDelivery;
-use crate::sessions::owner::session_table::session::{OpenSession, start_lease};
+use crate::sessions::owner::session_table::session::{OpenSession, reset_live_delay_if_caught_up, start_lease};
 use crate::sessions::owner::state::OwnerState;
 use crate::sessions::pending::PendingKey;
 use crate::sessions::pending::lease::AckTarget;
@@ -90,7 +90,7 @@ pub(crate) fn send_committed_held_events(state: &mut OwnerState, at: Moment, of:
         && session.deliveries.is_stored(sequence)
     {
         let is_withdrawn = session.held.has_commit_failed(sequence);
-        let delay = session.wait_clock.delay_since(session.viewers.live_delayed_from, at.now);
+        let delay = session.wait_clock.delay_since(session.viewers.live_delayed_from(), at.now);
         let has_pending = !session.deliveries.is_empty();
         // A paused stream reads the log, which may have evicted the events that waited for a turn.
         let needs_live_stream = has_waited && !is_withdrawn && (!mode.is_tracked() || sequence < session.log.first());
@@ -124,7 +124,7 @@ pub(crate) fn send_committed_held_events(state: &mut OwnerState, at: Moment, of:
         }
     }
     if let Some(session) = state.book.get_mut(of) {
-        session.reset_live_delay_if_caught_up(at.now);
+        reset_live_delay_if_caught_up(session, at.now);
         // A held copy can outlast its event in the log.
         session.held.shrink_and_forget_before(session.log.first().min(session.first_unreadable_sequence()));
     }

@@ -44,7 +44,7 @@ pub struct AttachedStreams {
     /// The number of live streams on each core that has any.
     live: Vec<(CoreId, usize)>,
     /// The start of the live streams' delay, which they share because they get the same text.
-    pub(crate) live_delayed_from: WaitReading,
+    live_delayed_from: WaitReading,
     fresh: Vec<u8>,
     /// The last size of `fresh`, which is reserved next time to avoid reallocation.
     expected_bytes: usize,
@@ -229,6 +229,14 @@ impl AttachedStreams {
     #[must_use]
     pub fn has(&self, core: CoreId, conn: ConnId) -> bool {
         self.streams.contains_key(&(core, conn))
+    }
+
+    pub(crate) const fn live_delayed_from(&self) -> WaitReading {
+        self.live_delayed_from
+    }
+
+    pub(super) fn reset_live_delay(&mut self, reading: WaitReading) {
+        self.live_delayed_from = reading;
     }
 
     /// Marks a stream as live, after its last page.

@@ -305,13 +305,6 @@ impl OpenSession {
         self.wait_clock.is_running()
     }
 
-    /// Ends the delay of the live streams (`wait_clock.rs`), unless events are still held back from them.
-    pub(crate) fn reset_live_delay_if_caught_up(&mut self, now: Now) {
-        if self.held.is_empty() {
-            self.viewers.live_delayed_from = self.wait_clock.read(now);
-        }
-    }
-
     /// Returns whether an expired event is about to become a dead letter, or may have become one.
     pub(crate) fn may_have_dead_letter(&self, sequence: u64) -> bool {
         let before = PendingKey { sequence, subscription: 0 };
@@ -404,4 +397,11 @@ pub(crate) fn start_lease(
 ) -> Option<(Attempt, AttemptStamp)> {
     let attempt = deliveries.begin_leased_attempt(key, event.lease_terms(), at.now, unix_millis(at.time))?;
     Some((attempt, AttemptStamp { number: attempt.number, ack_timeout_ms: deliveries.get(key)?.ack_timeout_ms() }))
+}
+
+/// Ends the delay of the live streams (`wait_clock.rs`), unless events are still held back from them.
+pub(crate) fn reset_live_delay_if_caught_up(session: &mut OpenSession, now: Now) {
+    if session.held.is_empty() {
+        session.viewers.reset_live_delay(session.wait_clock.read(now));
+    }
 }
