@@ -355,8 +355,9 @@ impl Protocol for Sessions {
         SESSIONS.group
     }
 
-    fn on_body(&mut self, _out: &mut dyn Post<SessionMail>, conn: ConnId, tag: u32, body: Vec<u8>) {
-        self.intake.queue_body(conn, BodyKind::from_body_callback_tag(tag), body);
+    fn on_body(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId, tag: u32, body: Vec<u8>) {
+        let paused_at = out.out().body_paused_at(conn);
+        self.intake.queue_uploaded_body(conn, BodyKind::from_body_callback_tag(tag), body, paused_at);
     }
 
     fn on_drained(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId) {

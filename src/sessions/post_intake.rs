@@ -50,6 +50,8 @@ struct BodyParser {
     /// Whether the first event other than `capabilities.requested` is `session.opened`. `None` until it is parsed.
     opens: Option<bool>,
     is_array: bool,
+    /// When the relay first paused the upload.
+    paused_at: Option<Now>,
 }
 
 enum ParseStep {
@@ -75,7 +77,7 @@ struct PendingPost {
     is_begun: bool,
     is_in_flight: bool,
     is_ready: bool,
-    /// When backpressure first held back one of its parts.
+    /// When backpressure first paused its upload or held back one of its parts.
     blocked_since: Option<Now>,
     /// Accepted events minus those that could not be stored. Negative if the failure was reported first.
     accepted: i64,
@@ -135,6 +137,11 @@ impl PostIntake {
 
     /// Queues a received body for parsing.
     pub fn queue_body(&mut self, conn: ConnId, kind: BodyKind, body: Vec<u8>) {
+        self.queue_uploaded_body(conn, kind, body, None);
+    }
+
+    /// Queues a received body for parsing. `paused_at` is when the relay first paused its upload, if it did.
+    pub(super) fn queue_uploaded_body(&mut self, conn: ConnId, kind: BodyKind, body: Vec<u8>, paused_at: Option<Now>) {
         let Some(session) = self.awaiting_body.remove(conn) else { return };
         self.reading.push_back(BodyParser {
             conn,
@@ -146,6 +153,7 @@ impl PostIntake {
             rejected: Vec::new(),
             opens: None,
             is_array: false,
+            paused_at,
         });
     }
 
@@ -174,7 +182,7 @@ impl PostIntake {
     }
 
     fn queue_parsed_post(&mut self, body: BodyParser, refusal: Option<Response>) {
-        let BodyParser { conn, session, events, rejected, opens, .. } = body;
+        let BodyParser { conn, session, events, rejected, opens, paused_at, .. } = body;
         let (events, rejected) = if refusal.is_some() { (VecDeque::new(), Vec::new()) } else { (events, rejected) };
         let opens = refusal.is_none() && opens == Some(true);
         let posting = PendingPost {
@@ -191,7 +199,7 @@ impl PostIntake {
             is_begun: false,
             is_in_flight: false,
             is_ready: true,
-            blocked_since: None,
+            blocked_since: paused_at,
             accepted: 0,
             rejected,
             stores: 0,

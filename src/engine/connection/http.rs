@@ -87,6 +87,8 @@ struct Exchange {
     has_begun_status_line: bool,
     /// The group whose waiting input includes the body.
     body_group: Option<Group>,
+    /// When the body was first left unread for lack of memory.
+    paused_at: Option<Now>,
     /// When the body was complete, for the publish latency metric.
     read_at: Option<Duration>,
 }
@@ -238,6 +240,21 @@ impl Http {
     /// Returns [`Http::body_group`] if the body is complete and has no response yet.
     pub(in crate::engine) fn waiting_body_group(&self) -> Option<Group> {
         self.body_completed_at().and(self.body_group())
+    }
+
+    /// Records that the body that is being received must wait for memory.
+    pub(in crate::engine) fn record_body_pause(&mut self, now: Now) {
+        if let HttpState::Body(body) = &mut self.state {
+            body.exchange.paused_at.get_or_insert(now);
+        }
+    }
+
+    /// Returns when the current request's complete body first waited for memory.
+    pub(in crate::engine) const fn body_paused_at(&self) -> Option<Now> {
+        match &self.state {
+            HttpState::Answer(exchange) => exchange.paused_at,
+            _ => None,
+        }
     }
 
     /// Records when the current request's body was complete.
@@ -465,6 +482,7 @@ impl Exchange {
             is_probed: false,
             has_begun_status_line: false,
             body_group: None,
+            paused_at: None,
             read_at: None,
         }
     }
@@ -482,6 +500,7 @@ impl Exchange {
             is_probed: false,
             has_begun_status_line: false,
             body_group: None,
+            paused_at: None,
             read_at: None,
         }
     }

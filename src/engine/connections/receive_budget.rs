@@ -146,6 +146,9 @@ impl ConnectionMut<'_> {
         if let Some(upload) = self.conn.protocol.upload_timer_mut() {
             upload.on_memory_wait(self.resources.clock.now(), self.resources.limits.body_time);
         }
+        if let ProtocolState::Http(http) = &mut self.conn.protocol {
+            http.record_body_pause(self.resources.clock.now());
+        }
 
         match shortage {
             MemoryShortage::ReceiveBudget => self.lists.add_receive_budget_waiter(self.id, self.conn),

@@ -625,6 +625,12 @@ pub trait Outbox {
     /// [`Service::on_body`], the service must respond even if the connection has closed.
     #[doc(hidden)]
     fn count_body_as_waiting(&mut self, _conn: ConnId, _group: Group) {}
+    /// Returns when the engine first left the current request's body unread for lack of memory, if it did. Call this
+    /// from [`Service::on_body`].
+    #[doc(hidden)]
+    fn body_paused_at(&self, _conn: ConnId) -> Option<Now> {
+        None
+    }
     /// Takes back a buffer from [`Service::on_body`], so that a later request can reuse it.
     fn recycle_body(&mut self, _body: Vec<u8>) {}
     /// Checks whether a client that waits for a response has left, and ends its connection if so. The engine does not

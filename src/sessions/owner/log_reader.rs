@@ -241,7 +241,7 @@ impl LogReader {
         let skips_settled = sequence < attached.skips_settled_below;
         if logged.is_expired
             && (!logged.has_expired_during_delay(at, delay)
-                || (logged.mode.is_tracked() && open.may_have_dead_letter(sequence)))
+                || (logged.mode.is_tracked() && open.expires_as_dead_letter(sequence)))
         {
             state.count_skipped_expired_event();
             return false;

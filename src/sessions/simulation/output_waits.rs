@@ -382,6 +382,35 @@ fn events_that_expire_during_a_wait_are_also_read_from_the_database() {
 }
 
 #[test]
+fn time_under_backpressure_does_not_count_for_a_stream_that_is_behind() {
+    for is_read_from_database in [false, true] {
+        for blocked_ms in [LIFETIME_MS * 3 / 4, 2 * LIFETIME_MS] {
+            let mut scenario = Scenario::new();
+            scenario.subscribe(&json!({"types": "task.*", "delivery_mode": "replayable"}));
+            let mut events = scenario.resume_into_wait(&[LARGE]);
+
+            // The stream stalls on its first page, so it has no waits for output turns to its credit.
+            scenario.stop_reading();
+            scenario.end_wait();
+
+            scenario.machine.cores[0].out.admits = Admits::Nothing;
+            events.extend(scenario.publish(&[LARGE, SMALL]));
+            scenario.machine.cores[0].out.advance_time(blocked_ms);
+            scenario.machine.cores[0].out.admits = Admits::Everything;
+            scenario.run();
+
+            if is_read_from_database {
+                scenario.overflow_log();
+            } else {
+                scenario.machine.cores[0].out.advance_time(LIFETIME_MS / 2);
+            }
+            scenario.resume_reading();
+            scenario.assert_received(&events);
+        }
+    }
+}
+
+#[test]
 fn worker_that_is_paused_after_its_wait_gets_the_expired_events() {
     let mut scenario = Scenario::new();
     scenario.become_busy_worker();
@@ -497,6 +526,32 @@ fn resuming_stream_gets_the_acknowledged_events_that_expire_during_its_wait() {
     scenario.let_events_expire();
     scenario.end_wait();
     scenario.assert_received(&events);
+}
+
+#[test]
+fn resuming_stream_gets_the_acknowledged_events_between_expired_dead_letters() {
+    let mut scenario = Scenario::new();
+    scenario.subscribe(&json!({"types": scenario.kind, "delivery_mode": "replayable"}));
+    let start = scenario.client.as_ref().unwrap().last_id.clone();
+    let events = scenario.publish(&[LARGE, SMALL, LARGE, SMALL]);
+    let acknowledged = [events[0].clone(), events[2].clone()];
+    for id in &acknowledged {
+        scenario.post("reader", json!({"type": "event.acknowledged", "payload": {"acknowledged_event_id": id}}));
+    }
+
+    scenario.disconnect();
+    scenario.received.clear();
+    scenario.last_id = start;
+    scenario.fill_output_window();
+    scenario.connect();
+
+    // The dead letters are written while the stream is between two pages.
+    scenario.let_events_expire();
+    scenario.stop_reading();
+    scenario.end_wait();
+    scenario.resume_reading();
+    scenario.assert_received(&acknowledged);
+    assert_eq!(scenario.received_ids("event.dead_lettered").len(), 2);
 }
 
 #[test]

@@ -2,6 +2,9 @@
 
 use std::io::Write;
 use std::thread;
+use std::time::{Duration, SystemTime};
+
+use aep_relay::protocol::moment::{format_rfc3339, unix_millis};
 
 use super::*;
 
@@ -91,6 +94,45 @@ fn a_burst_stays_unread_during_a_stall_and_is_then_accepted() {
         assert_eq!(protocol.stored_events(relay), POSTS);
         wait_until("no input is left", || input_bytes(relay) == 0);
     }
+}
+
+#[test]
+#[ignore = "needs python3"]
+fn a_session_event_that_expires_while_its_upload_is_paused_reaches_open_streams() {
+    const LIFETIME: Duration = Duration::from_secs(5);
+    let relay = start_relay(|options| _ = options.env("AEP_BODY_TIME", 600).env("AEP_CORES", 1));
+    let target = "/aep/events?session_id=reader";
+    let mut stream = Sse::open(&relay, target);
+    let subscription = session_event("watch", "subscription.requested", r#"{"types":"context.*"}"#);
+    assert_eq!(relay.request("POST", target, &[JSON], subscription.as_bytes()).json()["accepted"], 1);
+
+    let request_sent_at = |now: SystemTime| {
+        let line = |id, padding, expiry| {
+            let payload =
+                format!(r#""{}","expires_at":"{}""#, "a".repeat(padding), format_rfc3339(unix_millis(expiry)));
+            session_event(id, "context.updated", &payload)
+        };
+        let day = Duration::from_secs(86_400);
+        let lines =
+            [line("stale", 60 * KIB, now - day), line("delayed", 0, now + LIFETIME), line("last", 0, now + day)];
+        request_bytes("POST", "/aep/events", &[("content-type", "application/x-ndjson")], lines.join("\n").as_bytes())
+    };
+
+    let stall = Protocol::Sessions.stall_disk(&relay);
+    fill_with_bodies(&relay, Protocol::Sessions);
+    let waiting = input_bytes(&relay);
+    let mut publisher = send(&relay, &request_sent_at(SystemTime::now())[..50 * KIB]);
+    wait_until("the upload is paused", || input_bytes(&relay) >= waiting + 16 * KIB);
+
+    // The expiry times are in the second part, so the lifetime starts during the pause.
+    publisher.send(&request_sent_at(SystemTime::now())[50 * KIB..]);
+    thread::sleep(LIFETIME);
+    drop(stall);
+    assert_eq!(publisher.read_response().json()["accepted"], 3);
+
+    let mut events = std::iter::repeat_with(|| stream.next_message().json());
+    let first = events.find(|event| event["type"] == "context.updated").unwrap();
+    assert_eq!(first["id"], "delayed");
 }
 
 #[test]

@@ -154,6 +154,11 @@ impl<M: Mail> Outbox for Context<M> {
         }
     }
 
+    fn body_paused_at(&self, id: ConnId) -> Option<Now> {
+        let ProtocolState::Http(http) = &self.connections.get(id)?.protocol else { return None };
+        http.body_paused_at()
+    }
+
     fn recycle_body(&mut self, body: Vec<u8>) {
         self.resources.spare.recycle_body(body);
     }

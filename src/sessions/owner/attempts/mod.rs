@@ -114,8 +114,9 @@ fn retry_or_dead_letter(state: &mut OwnerState, at: Moment, of: SessionRef, logg
             session.held_until = at.now.after(HELD_TIME);
         }
         Some(DueDelivery::DeadLetter(key, pending, why)) => {
-            if logged.is_expired {
-                session.last_expired_letter = session.last_expired_letter.max(key.sequence);
+            // Only a stream that has waited for output turns could still get this event.
+            if logged.is_expired && session.wait_clock.has_ever_run() {
+                session.expiry_notes.record_dead_letter(key.sequence);
             }
 
             let fault = dead_letter_error_json(why, &pending);

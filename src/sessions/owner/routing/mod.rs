@@ -166,21 +166,22 @@ fn append_to_log_and_send(
     let SharedEvent { event, is_paced, .. } = *shared;
     state.spent += (1 + matched.len()) * cost(event);
 
-    let mut is_expired = expires_at.is_some_and(|deadline| deadline.is_due(at.now));
-    if is_expired && !matched.iter().any(|matched| matched.mode.is_tracked()) {
-        let has_streams = state.book.get(to).is_some_and(|session| !session.viewers.is_empty());
-        if !has_streams || !has_expired_during_delay(event, at, event.intake_delay()) {
-            state.count_skipped_expired_event();
-            return;
-        }
-
-        // Nothing would report that backpressure has cost the streams this event, so it gets that time back.
-        expires_at = postponed_expiry(event, at, event.intake_delay());
-        is_expired = false;
-    }
-
     let mode = matched.iter().map(|matched| matched.mode).max().unwrap_or_default();
     let Some(session) = state.book.get(to) else { return };
+
+    // Nothing would report that backpressure has cost the streams an untracked event, so it gets that time back.
+    let is_postponed =
+        expires_at.is_some() && !mode.is_tracked() && !session.viewers.is_empty() && !event.intake_delay().is_zero();
+    if is_postponed {
+        expires_at = postponed_expiry(event, at, event.intake_delay());
+    }
+
+    let is_expired = expires_at.is_some_and(|deadline| deadline.is_due(at.now));
+    if is_expired && !mode.is_tracked() {
+        state.count_skipped_expired_event();
+        return;
+    }
+
     // No producer retries the relay's own notices, so they cannot arrive twice if their commit fails.
     let is_notice = || event.kind() == "event.dead_lettered" && event.source() == relay_events::SOURCE;
     let awaits_commit = mode.is_tracked() && !is_notice();
@@ -206,6 +207,9 @@ fn append_to_log_and_send(
     }
     if awaits_commit {
         session.deliveries.hold_until_committed(sequence);
+    }
+    if is_postponed {
+        session.expiry_notes.record_postponement(sequence, event.intake_delay());
     }
 
     if mode.is_tracked() || session.replayable_since.is_some() {
@@ -420,7 +424,7 @@ pub fn expires_at(event: &SessionEvent, at: Moment) -> Option<Deadline> {
 }
 
 /// Returns the time that is `delay` after an event's `expires_at`, or the current time if that has passed.
-fn postponed_expiry(event: &SessionEvent, at: Moment, delay: Duration) -> Option<Deadline> {
+pub(super) fn postponed_expiry(event: &SessionEvent, at: Moment, delay: Duration) -> Option<Deadline> {
     let undelayed_ms = unix_millis(at.time).saturating_sub(whole_ms(delay));
     let left = event.expires_at()?.saturating_sub_unsigned(undelayed_ms);
     Some(at.now.after(Duration::from_millis(u64::try_from(left).unwrap_or(0))))

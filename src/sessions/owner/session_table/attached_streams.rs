@@ -287,6 +287,11 @@ impl AttachedStreams {
         !self.live.is_empty()
     }
 
+    /// Returns whether no stream reads pages.
+    pub(super) fn are_all_live(&self) -> bool {
+        self.live.iter().map(|(_, streams)| streams).sum::<usize>() == self.streams.len()
+    }
+
     /// Calls `write` to queue text, if any stream is live. Returns whether this made the queue non-empty.
     pub fn write(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> bool {
         if !self.has_live() {

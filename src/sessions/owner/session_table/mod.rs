@@ -10,6 +10,7 @@ pub(crate) mod admin_indexes;
 pub mod attached_streams;
 pub(crate) mod batch_append;
 mod dormant;
+pub(crate) mod expiry_notes;
 mod fetched_events;
 mod flow_control;
 pub(crate) mod held_events;
@@ -277,6 +278,7 @@ impl SessionTable {
             self.waiting.extend(since.map(|since| (since, at)));
         }
 
+        session::drop_expiry_notes_if_caught_up(session);
         let after = session.retained_bytes();
         let pending = session.deliveries.len();
         let before = session.counted_bytes;

@@ -12,6 +12,7 @@ use crate::store::EventRow;
 use crate::wire::json::write_number;
 
 use super::attached_streams::AttachedStreams;
+use super::expiry_notes::ExpiryNotes;
 use super::held_events::HeldEvents;
 use super::session_log::SessionLog;
 use super::wait_clock::WaitClock;
@@ -119,8 +120,7 @@ pub struct OpenSession {
     pub(crate) held: HeldEvents,
     /// The time that it has spent waiting for output turns.
     pub(crate) wait_clock: WaitClock,
-    /// The highest sequence of an expired event that has become a dead letter.
-    pub(crate) last_expired_letter: u64,
+    pub(crate) expiry_notes: ExpiryNotes,
     /// Oldest first.
     pub(crate) superseded: Vec<SupersededRequest>,
 }
@@ -245,7 +245,7 @@ impl OpenSession {
             waiting_since_ms: None,
             held: HeldEvents::default(),
             wait_clock: WaitClock::default(),
-            last_expired_letter: 0,
+            expiry_notes: ExpiryNotes::default(),
             superseded: Vec::new(),
         }
     }
@@ -305,10 +305,10 @@ impl OpenSession {
         self.wait_clock.is_running()
     }
 
-    /// Returns whether an expired event is about to become a dead letter, or may have become one.
-    pub(crate) fn may_have_dead_letter(&self, sequence: u64) -> bool {
+    /// Returns whether an expired event is about to become a dead letter, or became one while a stream was behind.
+    pub(crate) fn expires_as_dead_letter(&self, sequence: u64) -> bool {
         let before = PendingKey { sequence, subscription: 0 };
-        sequence <= self.last_expired_letter || !self.deliveries.page(before, sequence, 1).is_empty()
+        self.expiry_notes.has_dead_letter(sequence) || !self.deliveries.page(before, sequence, 1).is_empty()
     }
 
     /// Returns whether due deliveries must wait for the database or for an output turn.
@@ -362,7 +362,10 @@ impl OpenSession {
     /// Returns the memory of its pending deliveries and subscriptions, plus its own if it is dormant.
     #[must_use]
     pub fn retained_bytes(&self) -> usize {
-        self.deliveries.len() * PENDING_BYTES + self.subscription_bytes + self.dormancy.map_or(0, |_| SESSION_BYTES)
+        self.deliveries.len() * PENDING_BYTES
+            + self.expiry_notes.bytes()
+            + self.subscription_bytes
+            + self.dormancy.map_or(0, |_| SESSION_BYTES)
     }
 
     /// Returns the cursor for a sequence: `{incarnation}.{sequence}`.
@@ -397,6 +400,13 @@ pub(crate) fn start_lease(
 ) -> Option<(Attempt, AttemptStamp)> {
     let attempt = deliveries.begin_leased_attempt(key, event.lease_terms(), at.now, unix_millis(at.time))?;
     Some((attempt, AttemptStamp { number: attempt.number, ack_timeout_ms: deliveries.get(key)?.ack_timeout_ms() }))
+}
+
+/// Frees the session's expiry notes once every stream has been given the whole log.
+pub(super) fn drop_expiry_notes_if_caught_up(session: &mut OpenSession) {
+    if !session.expiry_notes.is_empty() && session.held.is_empty() && session.viewers.are_all_live() {
+        session.expiry_notes = ExpiryNotes::default();
+    }
 }
 
 /// Ends the delay of the live streams (`wait_clock.rs`), unless events are still held back from them.

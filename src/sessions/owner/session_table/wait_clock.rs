@@ -24,6 +24,10 @@ impl WaitClock {
         self.running_since.is_some()
     }
 
+    pub(crate) const fn has_ever_run(&self) -> bool {
+        self.is_running() || self.finished_waits.0 > 0
+    }
+
     pub(super) fn start(&mut self, now: Now) {
         self.running_since.get_or_insert(now);
     }
