@@ -8,13 +8,13 @@
 
 use std::time::Duration;
 
-use crate::base::time::{Deadline, Now};
+use crate::base::time::Deadline;
 use crate::protocol::moment::Moment;
 use crate::store::{DeliveryQuery, EventRow, QueryResult};
 
 use super::ledger::read_queue::EventRead;
 use super::ledger::rows;
-use super::routing::{has_expired_during_delay, postponed_expiry};
+use super::routing::{expires_at, was_valid_before_delay};
 use super::session_table::session::FetchedEvents;
 use super::state::OwnerState;
 use crate::sessions::delivery_mode::DeliveryMode;
@@ -31,26 +31,12 @@ pub struct LoggedEvent {
     pub event: SessionEvent,
     pub mode: DeliveryMode,
     pub is_expired: bool,
-    expiry: LoggedExpiry,
-}
-
-/// When a logged event expires. That is later than its `expires_at` if backpressure delayed its POST.
-#[derive(Debug, Clone, Copy)]
-enum LoggedExpiry {
-    InMemory(Option<Deadline>),
-    /// The database stores no monotonic deadline, so it is computed again from the event.
-    Stored {
-        postponed_by: Duration,
-    },
 }
 
 impl LoggedEvent {
     /// Returns whether this expired event was still valid `delay` ago (`session_table/wait_clock.rs`).
-    pub(super) fn has_expired_during_delay(&self, at: Moment, delay: Duration) -> bool {
-        match self.expiry {
-            LoggedExpiry::InMemory(expiry) => expiry.is_some_and(|expiry| !Now(expiry.0).after(delay).is_due(at.now)),
-            LoggedExpiry::Stored { postponed_by } => has_expired_during_delay(&self.event, at, postponed_by + delay),
-        }
+    pub(super) fn was_valid_before_delay(&self, at: Moment, delay: Duration) -> bool {
+        was_valid_before_delay(&self.event, at, delay)
     }
 }
 
@@ -109,30 +95,22 @@ pub(super) fn inspect_event(state: &mut OwnerState, at: Moment, of: SessionRef, 
     }
     let mut text = Vec::new();
     let note = state.book.read(of, sequence, &mut text).map(|note| (note.mode, note.expires_at));
-    let (mode, expiry) = match note {
-        Some((mode, expires_at)) => (mode, LoggedExpiry::InMemory(expires_at)),
+    let (mode, expires) = match note {
+        Some((mode, expires_at)) => (mode, Some(expires_at)),
         None => match fetch_stored_event(state, of, sequence) {
             Ok(Some(row)) => {
                 text.extend_from_slice(&row.posted);
-                let mode = DeliveryMode::from_wire_name(&row.mode).unwrap_or_default();
-                let postponed_by = match state.book.get(of) {
-                    Some(session) if !mode.is_tracked() => session.expiry_notes.postponement(sequence),
-                    _ => Duration::ZERO,
-                };
-                (mode, LoggedExpiry::Stored { postponed_by })
+                (DeliveryMode::from_wire_name(&row.mode).unwrap_or_default(), None)
             }
             Ok(None) => return LogRead::Missing,
             Err(QueryInFlight) => return LogRead::Loading,
         },
     };
     let Some(event) = state.announcer.parse_without_json_validation(&text) else { return LogRead::Missing };
-
-    let expires_at = match expiry {
-        LoggedExpiry::InMemory(expires_at) => expires_at,
-        LoggedExpiry::Stored { postponed_by } => postponed_expiry(&event, at, postponed_by),
-    };
+    // The database stores no monotonic deadline, so it is computed again from the event.
+    let expires_at: Option<Deadline> = expires.unwrap_or_else(|| expires_at(&event, at));
     let is_expired = expires_at.is_some_and(|deadline| deadline.is_due(at.now));
-    LogRead::Available(Box::new(LoggedEvent { event, mode, is_expired, expiry }))
+    LogRead::Available(Box::new(LoggedEvent { event, mode, is_expired }))
 }
 
 /// Returns whether the stored log has no event at a cursor's sequence, although it has older ones. The event was then

@@ -62,6 +62,13 @@ impl LogReader {
         (core, conn): (CoreId, ConnId),
         last_event_id: Option<Box<[u8]>>,
     ) -> Self {
+        if let Some(open) = state.book.get_mut(session) {
+            let next = open.first_unreadable_sequence();
+            if let Some(attached) = open.viewers.get_mut((core, conn)) {
+                attached.attached_at_sequence = next;
+            }
+        }
+
         let place = LogPosition::beginning(0);
         let mut reader = Self { session, core, conn, place, resume_id: last_event_id, text: Vec::new() };
         if reader.resume_id.is_none() {
@@ -237,10 +244,15 @@ impl LogReader {
         let Some(attached) = open.viewers.get_mut(self.conn()) else { return false };
         let event = &logged.event;
 
-        let delay = open.wait_clock.delay_since(attached.delayed_from, at.now);
+        let mut delay = open.wait_clock.delay_since(attached.delayed_from, at.now);
+        // Backpressure on the event's POST has cost only the streams that were open at the time.
+        if sequence >= attached.attached_at_sequence {
+            delay += open.expiry_notes.intake_delay(sequence);
+        }
+
         let skips_settled = sequence < attached.skips_settled_below;
         if logged.is_expired
-            && (!logged.has_expired_during_delay(at, delay)
+            && (!logged.was_valid_before_delay(at, delay)
                 || (logged.mode.is_tracked() && open.expires_as_dead_letter(sequence)))
         {
             state.count_skipped_expired_event();

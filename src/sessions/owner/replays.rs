@@ -181,7 +181,7 @@ impl LogReplay {
                 }
 
                 let was_pending = self.expiring.binary_search(&sequence).is_ok();
-                if !logged.is_expired || (!was_pending && logged.has_expired_during_delay(at, delay)) {
+                if !logged.is_expired || (!was_pending && logged.was_valid_before_delay(at, delay)) {
                     self.replay_event(state, at, key, &logged);
                 } else {
                     state.count_skipped_expired_event();

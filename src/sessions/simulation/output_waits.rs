@@ -298,6 +298,23 @@ fn events_that_expire_under_backpressure_also_survive_a_wait() {
 }
 
 #[test]
+fn later_streams_and_replays_skip_the_events_that_expired_under_backpressure() {
+    let mut scenario = Scenario::new();
+    let start = scenario.client.as_ref().unwrap().last_id.clone();
+    let events = scenario.publish_under_backpressure(&[LARGE, SMALL]);
+    scenario.assert_received(&events);
+
+    scenario.replay();
+    scenario.disconnect();
+    scenario.last_id = start;
+    scenario.connect();
+
+    scenario.assert_received(&[]);
+    assert!(!scenario.received_ids("event.replayed").is_empty());
+    assert!(scenario.received_ids("event.dead_lettered").is_empty());
+}
+
+#[test]
 fn session_without_a_stream_skips_the_events_that_expire_under_backpressure() {
     let mut scenario = Scenario::new();
     scenario.disconnect();

@@ -1,6 +1,6 @@
 //! Sends logged events to a session's live streams, at once or after their commit (`session_table/held_events.rs`).
 
-use super::{cost, expires_at, has_expired_during_delay};
+use super::{cost, expires_at, was_valid_before_delay};
 use crate::protocol::moment::{Moment, unix_millis};
 use crate::sessions::event::{DeliveryStamp, SessionEvent};
 use crate::sessions::mail::SessionRef;
@@ -115,7 +115,7 @@ pub(crate) fn send_committed_held_events(state: &mut OwnerState, at: Moment, of:
         // A redriven event is sent although it has expired. So is an untracked one that expired while it waited for a
         // turn, as if it had waited in the write queue, because nothing would report its loss.
         let is_delayed_by_relay =
-            !mode.is_tracked() && has_expired_during_delay(&event, at, delay + event.intake_delay());
+            !mode.is_tracked() && was_valid_before_delay(&event, at, delay + event.intake_delay());
         let is_expired = expires_at(&event, at).is_some_and(|deadline| deadline.is_due(at.now));
         if !is_expired || is_delayed_by_relay || is_redriven_without_expiry(state, of, &delivery) {
             send_event_to_live_streams(state, at, of, &event, &delivery);

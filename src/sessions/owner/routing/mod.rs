@@ -161,7 +161,7 @@ fn append_to_log_and_send(
     to: SessionRef,
     shared: &SharedEvent<'_>,
     matched: &[MatchedSubscription],
-    mut expires_at: Option<Deadline>,
+    expires_at: Option<Deadline>,
 ) {
     let SharedEvent { event, is_paced, .. } = *shared;
     state.spent += (1 + matched.len()) * cost(event);
@@ -171,12 +171,8 @@ fn append_to_log_and_send(
 
     // Nothing would report that backpressure has cost the streams an untracked event, so it gets that time back.
     let is_postponed =
-        expires_at.is_some() && !mode.is_tracked() && !session.viewers.is_empty() && !event.intake_delay().is_zero();
-    if is_postponed {
-        expires_at = postponed_expiry(event, at, event.intake_delay());
-    }
-
-    let is_expired = expires_at.is_some_and(|deadline| deadline.is_due(at.now));
+        !mode.is_tracked() && !session.viewers.is_empty() && was_valid_before_delay(event, at, event.intake_delay());
+    let is_expired = !is_postponed && expires_at.is_some_and(|deadline| deadline.is_due(at.now));
     if is_expired && !mode.is_tracked() {
         state.count_skipped_expired_event();
         return;
@@ -209,7 +205,7 @@ fn append_to_log_and_send(
         session.deliveries.hold_until_committed(sequence);
     }
     if is_postponed {
-        session.expiry_notes.record_postponement(sequence, event.intake_delay());
+        session.expiry_notes.record_intake_delay(sequence, event.intake_delay());
     }
 
     if mode.is_tracked() || session.replayable_since.is_some() {
@@ -424,14 +420,14 @@ pub fn expires_at(event: &SessionEvent, at: Moment) -> Option<Deadline> {
 }
 
 /// Returns the time that is `delay` after an event's `expires_at`, or the current time if that has passed.
-pub(super) fn postponed_expiry(event: &SessionEvent, at: Moment, delay: Duration) -> Option<Deadline> {
+fn postponed_expiry(event: &SessionEvent, at: Moment, delay: Duration) -> Option<Deadline> {
     let undelayed_ms = unix_millis(at.time).saturating_sub(whole_ms(delay));
     let left = event.expires_at()?.saturating_sub_unsigned(undelayed_ms);
     Some(at.now.after(Duration::from_millis(u64::try_from(left).unwrap_or(0))))
 }
 
-/// Returns whether an expired event was still valid `delay` ago (`session_table/wait_clock.rs`).
-pub(super) fn has_expired_during_delay(event: &SessionEvent, at: Moment, delay: Duration) -> bool {
+/// Returns whether an event with an `expires_at` was still valid a nonzero `delay` ago (`session_table/wait_clock.rs`).
+pub(super) fn was_valid_before_delay(event: &SessionEvent, at: Moment, delay: Duration) -> bool {
     !delay.is_zero() && postponed_expiry(event, at, delay).is_some_and(|deadline| !deadline.is_due(at.now))
 }
 

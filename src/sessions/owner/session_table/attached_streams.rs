@@ -31,6 +31,8 @@ pub(crate) struct AttachedStream {
     pub(crate) worker: WorkerId,
     /// Tracked events below this sequence are sent to it only if they are still pending.
     pub(crate) skips_settled_below: u64,
+    /// The first sequence that became readable after it attached.
+    pub(crate) attached_at_sequence: u64,
     /// The start of its delay (`wait_clock.rs`), while it reads pages.
     pub(crate) delayed_from: WaitReading,
 }
@@ -99,6 +101,7 @@ impl AttachedStreams {
             name,
             worker,
             skips_settled_below: 0,
+            attached_at_sequence: 0,
             delayed_from,
         };
         self.streams.insert(stream, attached);

@@ -260,6 +260,9 @@ impl SessionTable {
 
     /// Updates a changed session's timer, metrics and memory accounting.
     pub fn refresh_session_timer_and_accounting(&mut self, at: SessionRef) {
+        if let Some(session) = self.sessions.get_mut(at) {
+            session::drop_unneeded_expiry_notes(session);
+        }
         self.recount_dormant_subscriptions(at);
         let Some(session) = self.sessions.get_mut(at) else { return };
 
@@ -278,7 +281,6 @@ impl SessionTable {
             self.waiting.extend(since.map(|since| (since, at)));
         }
 
-        session::drop_expiry_notes_if_caught_up(session);
         let after = session.retained_bytes();
         let pending = session.deliveries.len();
         let before = session.counted_bytes;

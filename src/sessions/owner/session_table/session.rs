@@ -402,10 +402,16 @@ pub(crate) fn start_lease(
     Some((attempt, AttemptStamp { number: attempt.number, ack_timeout_ms: deliveries.get(key)?.ack_timeout_ms() }))
 }
 
-/// Frees the session's expiry notes once every stream has been given the whole log.
-pub(super) fn drop_expiry_notes_if_caught_up(session: &mut OpenSession) {
-    if !session.expiry_notes.is_empty() && session.held.is_empty() && session.viewers.are_all_live() {
+/// Frees the session's expiry notes that no stream can need any more.
+pub(super) fn drop_unneeded_expiry_notes(session: &mut OpenSession) {
+    if session.expiry_notes.is_empty() {
+        return;
+    }
+
+    if session.held.is_empty() && session.viewers.are_all_live() {
         session.expiry_notes = ExpiryNotes::default();
+    } else {
+        session.expiry_notes.forget_before(session.oldest());
     }
 }
 
