@@ -107,23 +107,3 @@ pub(super) fn starts_with_setting_assignment(word: &str) -> bool {
 pub(super) fn is_port_mapping(word: &str) -> bool {
     word.contains(':') && word.bytes().all(|byte| byte.is_ascii_digit() || b":.".contains(&byte))
 }
-
-/// Returns whether a value is a version or a range of versions, such as `8.5.1`, `^9` or `>=2.0.0-rc.1, <3`. A number
-/// alone may be a PIN, and long numbers may be a token.
-pub(super) fn is_version(value: &str) -> bool {
-    const OPERATORS: [char; 5] = ['^', '~', '<', '>', '='];
-    let is_short_number = |text: &str| text.len() <= 3 && text.bytes().all(|byte| byte.is_ascii_digit());
-    let is_single = |word: &str| {
-        let version = word.trim_start_matches(OPERATORS).trim_start_matches('v');
-        let stage = ["-alpha", "-beta", "-rc"].into_iter().find_map(|stage| version.split_once(stage));
-        let (release, build) = stage.unwrap_or((version, ""));
-
-        release.starts_with(|first: char| first.is_ascii_digit())
-            && (release.contains('.') || word.starts_with(OPERATORS))
-            && release.splitn(3, '.').all(|part| is_short_number(part) || matches!(part, "x" | "*"))
-            && is_short_number(build.trim_start_matches('.'))
-    };
-
-    let mut words = value.split([' ', ',']).filter(|word| !matches!(*word, "" | "||"));
-    words.next().is_some_and(is_single) && words.all(is_single)
-}

@@ -282,7 +282,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
                 value.contains(['"', '\'']) || !kind.contains(|character: char| character.is_ascii_digit())
             });
             if let Some((kind, _)) = declared {
-                return self.values.mask(start + kind.len() + 3, ValueExtent::Word, false);
+                return self.values.mask_named(word.name, start + kind.len() + 3, ValueExtent::Word, false);
             }
 
             // In YAML, an anchor or a tag may precede the value.
@@ -328,7 +328,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
                 && (!word.name.contains(char::is_lowercase) || (!is_quoted && line.trim_end().contains(' '))))
             || self.is_variable_expanded(word)
             || may_be_name_of_stored_secret(word);
-        self.values.mask(start, extent, is_doubtful)
+        self.values.mask_named(word.name, start, extent, is_doubtful)
     }
 
     /// Returns whether an unquoted `NAME:VALUE` is a host and its port, an image and its tag, two branches or a task.
@@ -408,7 +408,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
         // The next word is an operand after `--`, and for programs whose `--password` takes no value.
         let before = self.values.masked_parts().line_before(word.start);
         let is_operand = [" -- ", "psql ", "pg_dump ", "dropdb ", "mysql "].iter().any(|text| before.contains(text));
-        self.values.mask(start, ValueExtent::Word, is_operand || may_be_name_of_stored_secret(word))
+        self.values.mask_named(word.name, start, ValueExtent::Word, is_operand || may_be_name_of_stored_secret(word))
     }
 
     /// Handles the flags in [`PROGRAM_FLAGS`].
@@ -506,7 +506,9 @@ impl<'a> SecretLabelScanner<'a, '_> {
             (is_setting || is_netrc || is_directive || is_sql) && !value.starts_with(':') && is_secret_name(word.name)
         };
 
-        is_secret.then(|| self.values.mask(start, ValueExtent::Word, self.is_split_by_shell(word.end, start)))?
+        is_secret.then(|| {
+            self.values.mask_named(word.name, start, ValueExtent::Word, self.is_split_by_shell(word.end, start))
+        })?
     }
 
     /// Handles `<NAME>VALUE</NAME>`, `("NAME", "VALUE")`, `NAME("VALUE")`, and a `name` followed by its `value`.
@@ -530,7 +532,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
         };
         let extent = if rest.starts_with('>') { ValueExtent::Line } else { ValueExtent::Word };
         let is_secret = is_secret_name(word.name) && !self.is_split_by_shell(word.end, start);
-        is_secret.then(|| self.values.mask(start, extent, false))?
+        is_secret.then(|| self.values.mask_named(word.name, start, extent, false))?
     }
 
     /// Handles `NAME[SIZE] = "VALUE"`, `NAME{"VALUE"}` and `string NAME("VALUE")` in C and C++.
@@ -570,7 +572,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
         // In prose, `"password" or "token"` only names secrets.
         let is_name = is_secret_name(first_word(&line[offset + 1..])) && rest.starts_with(" or ");
         let is_secret = is_secret_name(word.name) && !is_name && !self.is_split_by_shell(word.end, word.end + offset);
-        is_secret.then(|| self.values.mask(word.end + offset, ValueExtent::Word, false))?
+        is_secret.then(|| self.values.mask_named(word.name, word.end + offset, ValueExtent::Word, false))?
     }
 
     /// Handles `echo VALUE | PROGRAM` and `PROGRAM <<< VALUE`, where the program reads a secret from its input.

@@ -20,6 +20,7 @@ mod source_code;
 #[cfg(test)]
 mod tests;
 mod value_masker;
+mod visible_settings;
 
 use masked_parts::MaskedParts;
 pub(super) use masked_parts::SECRET;
@@ -50,7 +51,8 @@ impl TextKind {
     pub(super) fn for_object_member(self, object: Value<'_>, name: &str, value: Value<'_>) -> Option<Self> {
         // A list of variables often has the form `[{"name": NAME, "value": VALUE}]`.
         let label = (name == "value").then(|| object.member("name").or_else(|| object.member("key"))).flatten();
-        if is_secret_name(&label.map_or(name.into(), attribute_text)) && !is_non_secret_json_value(value) {
+        let label = label.map_or(name.into(), attribute_text);
+        if is_secret_name(&label) && !is_non_secret_json_value(&label, value) {
             return None;
         }
         Some(match self {
@@ -70,7 +72,7 @@ impl TextKind {
     pub(super) fn for_array_element(self, previous: Option<Value<'_>>, value: Value<'_>) -> Option<Self> {
         let Some(previous) = previous.map(attribute_text) else { return Some(self) };
         if secret_names::is_secret_flag(&previous)
-            && !is_non_secret_json_value(value)
+            && !is_non_secret_json_value(&previous, value)
             && !attribute_text(value).starts_with('-')
         {
             return None;
@@ -86,9 +88,17 @@ pub(super) fn is_patch(command: &str) -> bool {
     command.starts_with("*** Begin Patch")
 }
 
-fn is_non_secret_json_value(value: Value<'_>) -> bool {
-    matches!(value.kind, Kind::True | Kind::False | Kind::Null)
-        || (value.kind == Kind::String && value_masker::is_reference_or_visible_argument(&attribute_text(value), false))
+fn is_non_secret_json_value(name: &str, value: Value<'_>) -> bool {
+    match value.kind {
+        Kind::True | Kind::False | Kind::Null => true,
+        Kind::Number => visible_settings::is_switch_state(name, value.text),
+        Kind::String => {
+            let text = attribute_text(value);
+            visible_settings::is_visible_setting(name, &text)
+                || value_masker::is_reference_or_visible_argument(&text, false)
+        }
+        Kind::Object | Kind::Array => false,
+    }
 }
 
 /// A text after redaction.

@@ -33,7 +33,7 @@ const SETTINGS: &str = "account action address client cmd code command data data
     role schema scope server ssl sslmode state target tenant timeout to type uid uri url user username version";
 
 /// Splits a name into lowercase words, at punctuation and where a capital follows a small letter.
-fn split_words(name: &str) -> Vec<String> {
+pub(super) fn split_words(name: &str) -> Vec<String> {
     let mut words = vec![String::new()];
     let mut follows_small = false;
     for character in name.chars() {

@@ -5,6 +5,7 @@ use proptest::sample::select;
 
 use super::personal_data::PII;
 use super::*;
+use crate::wire::json::value_at;
 
 const KEY_LINES: [&str; 3] = [
     "MIIEvQZm9yIHRlc3RzIG9ubHkgTm90QVJlYWxLZXkvK0FCQ0RFRkdISUpLTE1OT1",
@@ -60,6 +61,88 @@ fn versions_and_setting_words_stay_visible_but_similar_secrets_do_not() {
     assert_masks(TextKind::Argument, None, &settings);
     assert_masks(TextKind::Prose, None, &settings);
     assert_masks(TextKind::Command, Some(false), &["pip install PyJWT==2.8.0", "tool --authorization NONE"]);
+}
+
+/// Checks each form with each value in place of `¤`, as a command, as an argument and as prose.
+#[track_caller]
+fn assert_masks_with_values(forms: &[&str], values: &[&str]) {
+    let cases = Vec::from_iter(forms.iter().flat_map(|form| values.iter().map(|value| form.replace('¤', value))));
+    for kind in [TextKind::Command, TextKind::Argument, TextKind::Prose] {
+        assert_masks(kind, None, &Vec::from_iter(cases.iter().map(String::as_str)));
+    }
+}
+
+#[test]
+fn a_password_that_resembles_a_version_a_switch_or_a_permission_is_masked() {
+    let passwords = [
+        "DB_PASSWORD=«¤» ./migrate",
+        "export PGPASSWORD='«¤»'",
+        "NO_REPLY_PASSWORD=«¤» send",
+        "tool --password «¤» --client-secret=«¤»",
+        "mysql -p«¤»",
+        "redis-cli -a «¤»",
+        "curl -u ada:«¤» host",
+        "echo «¤» | sudo -S true",
+        r#"run '{"dbPassword": "«¤»"}'"#,
+        r#"run 'if password=="«¤»":'"#,
+        "run 'wifi-psk: «¤»'",
+        "run '<password>«¤»</password>'",
+        r#"run 'get(url, auth=("ada", "«¤»"))'"#,
+    ];
+    assert_masks_with_values(&passwords, &["12.05.87", "12.11.87", "3.14", "v1.2", "^9", "1", "0", "yes", "write"]);
+
+    let others = ["API_TOKEN=«¤» REDIS_AUTH=«¤» run", "tool --api-token «¤»", "run 'api_key: «¤»'", "run 'token: «¤»'"];
+    assert_masks_with_values(&others, &["12.05.87", "12.11.87", "1"]);
+    assert_masks_with_values(&["run 'redis_auth: «¤»'", "run 'password: «~¤»'"], &["12.05.87"]);
+}
+
+#[test]
+fn a_version_is_visible_after_the_name_of_a_package_or_version() {
+    let forms = [
+        r#"run '{"passport-jwt": "¤", "@aws-amplify/auth": "¤", "rand-token": "¤", "generate-password": "^¤"}'"#,
+        "pip install flask-password==¤",
+        "TOKEN_FORMAT_VERSION=¤ run",
+    ];
+    assert_masks_with_values(&forms, &["4.0.1", "0.10"]);
+}
+
+#[test]
+fn a_switch_shows_its_state_but_no_other_value() {
+    let switches = [
+        "SKIP_AUTH=¤ ./deploy",
+        "export APP_DISABLE_AUTH='¤'",
+        "NO_AUTH=¤ TOKEN_CHECK=¤ PASSWORD_REQUIRED=¤ run",
+        "docker run -e MYSQL_ALLOW_EMPTY_PASSWORD=¤ db",
+        "serve --require-token=¤",
+        "curl 'https://host/?bypass_auth=¤&page=2'",
+        r#"run '{"skipAuth": "¤"}'"#,
+        "run 'ENV SKIP_AUTH ¤'",
+    ];
+    assert_masks_with_values(&switches, &["1", "0", "yes", "No", "ON", "off", "true"]);
+    assert_masks_with_values(&switches, &["«10»", "«1234»", "«1Zq7Xv»", "«yes-Zq7Xv»", "«12.05.87»"]);
+    assert_masks_with_values(&["AUTH=¤ BASIC_AUTH=¤ run", r#"run '{"use_auth": ¤}'"#], &["0", "off"]);
+    assert_masks(TextKind::Command, Some(false), &["SKIP_AUTH=1 DB_PASSWORD=«12.05.87» ./deploy"]);
+}
+
+#[test]
+fn a_json_member_is_a_visible_setting_only_if_its_name_and_value_fit() {
+    for (name, value, is_visible) in [
+        ("SKIP_AUTH", "1", true),
+        ("SKIP_AUTH", r#""1""#, true),
+        ("SKIP_AUTH", "1234", false),
+        ("password", "1", false),
+        ("password", r#""12.11.87""#, false),
+        ("jsonwebtoken", r#""8.5.1""#, true),
+    ] {
+        let direct = format!(r#"{{"{name}":{value}}}"#);
+        let listed = format!(r#"{{"name":"{name}","value":{value}}}"#);
+
+        for (text, member) in [(direct, name), (listed, "value")] {
+            let object = value_at(&text, 0).unwrap();
+            let kind = TextKind::Argument.for_object_member(object, member, object.member(member).unwrap());
+            assert_eq!(kind.is_some(), is_visible, "{text}");
+        }
+    }
 }
 
 #[test]

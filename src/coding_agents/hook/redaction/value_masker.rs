@@ -5,18 +5,19 @@
 
 use std::ops::Range;
 
-use super::heuristics::{is_lowercase_words_and_numbers, is_version};
+use super::heuristics::is_lowercase_words_and_numbers;
 use super::masked_parts::{MaskedParts, find_mask_at, has_shell_syntax, word_prefix_length};
 use super::secret_names::{is_secret_name, is_setting_name};
 use super::shell::{ShellRole, is_in_word_list, length_before_closing_quote};
 use super::source_code::SourceCode;
+use super::visible_settings::is_visible_setting;
 
 /// A longer path or expression is masked. Otherwise each label within it would start another search for its end.
 const VISIBLE_BYTES_MAX: usize = 1024;
 /// Extensions of the files that hold secrets.
 const EXTENSIONS: &str = "crt env json key p12 pem pfx txt yaml yml";
-/// Values that set a permission or a mode, as in `id-token: write`. Their case does not matter.
-const SETTING_WORDS: &str = "disabled enabled false include none null omit optional read required true write";
+/// Values that are visible after any label, as in `password: required`. Their case does not matter.
+const SETTING_WORDS: &str = "disabled enabled false none null optional required true";
 
 /// Where an unquoted value ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -61,6 +62,34 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
     /// Masks the value at `start`, and returns the end of the mask if there is one. If `is_doubtful`, the value may
     /// instead be a program or a target.
     pub(super) fn mask(&mut self, start: usize, extent: ValueExtent, is_doubtful: bool) -> Option<usize> {
+        self.mask_unless(start, extent, is_doubtful, |_| false)
+    }
+
+    /// Masks the value of `name` as [`Self::mask`] does, unless the two form a setting such as `SKIP_AUTH=1`.
+    pub(super) fn mask_named(
+        &mut self,
+        name: &str,
+        start: usize,
+        extent: ValueExtent,
+        is_doubtful: bool,
+    ) -> Option<usize> {
+        // In a requirement such as `django-otp==1.5`, the operator belongs to the version.
+        let (before, rest) = self.parts.text().split_at(start);
+        let may_be_pinned = before.ends_with("==") && rest.starts_with(|first: char| first.is_ascii_digit());
+
+        self.mask_unless(start, extent, is_doubtful, |value| {
+            let is_pinned = may_be_pinned && value.contains('.');
+            is_visible_setting(name, value) || (is_pinned && is_visible_setting(name, &format!("=={value}")))
+        })
+    }
+
+    fn mask_unless(
+        &mut self,
+        start: usize,
+        extent: ValueExtent,
+        is_doubtful: bool,
+        is_setting: impl Fn(&str) -> bool,
+    ) -> Option<usize> {
         let text = self.parts.text();
         let is_detached = text[..start].ends_with([' ', '\t', '\n']);
         let pieces = match self.parts.shell_role_at(start) {
@@ -69,8 +98,8 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
             _ => self.shell_value_ranges(start, extent),
         };
 
-        let is_visible =
-            matches!(pieces.as_slice(), [only] if is_reference_or_visible_argument(&text[only.clone()], is_detached));
+        let may_show = |value| is_setting(value) || is_reference_or_visible_argument(value, is_detached);
+        let is_visible = matches!(pieces.as_slice(), [only] if may_show(&text[only.clone()]));
         if is_visible && pieces[0].len() <= VISIBLE_BYTES_MAX {
             return None;
         }
@@ -258,7 +287,6 @@ pub(super) fn is_reference_or_visible_argument(value: &str, is_detached: bool) -
         || is_path
         || is_file
         || is_url
-        || is_version(value)
         || SETTING_WORDS.split(' ').any(|word| value.eq_ignore_ascii_case(word))
         || is_in_word_list(value, "{ [ ${{ {{ * . .. ~")
 }
