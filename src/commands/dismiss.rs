@@ -6,6 +6,7 @@ use std::io::Write;
 use crate::client::event_attributes::EventAttributes;
 use crate::client::event_builder;
 use crate::client::event_output::OutputFormat;
+use crate::client::print_notice;
 use crate::client::question_pages::{ListedQuestion, NO_ROUTE, QuestionPage};
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
@@ -33,9 +34,19 @@ pub(super) fn run(command: &DismissCommand, config: &Config, out: &mut dyn Write
 
     let format = OutputFormat::for_stdout(command.json, true);
     for question in &open {
-        let event = build_dismissal(&EventAttributes::read(&question.request))?;
+        let request = EventAttributes::read(&question.request);
+        let event = build_dismissal(&request)?;
         link.publish(event.as_bytes(), "application/json")?;
         format.print_event(out, &event, &EventAttributes::read(&event))?;
+
+        let was_answerable = question.reason.is_none();
+        if was_answerable {
+            print_notice(&format!(
+                "warning: question {} was answerable, and is dismissed for everybody; its agent is connected and may \
+                 still wait, so answer it with `aep-relay send`",
+                request.id
+            ));
+        }
     }
     out.flush()?;
 

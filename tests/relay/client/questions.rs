@@ -188,6 +188,31 @@ fn dismiss_closes_one_question_or_all_of_a_session() {
 }
 
 #[test]
+fn dismiss_warns_only_about_an_answerable_question_which_can_still_be_answered() {
+    let relay = Relay::start(|options| _ = options.token(TOKEN));
+    relay.publish(&[question_event("gone", &json!({}))]);
+    let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "coder", ANSWERS);
+    agent.send_text(question_event("terminal", &json!({"data": {"respond_via": ["oob"]}})));
+    agent.send_text(question_event("alive", &json!({})));
+    agent.sync_with_ping();
+
+    let dismiss = |session| {
+        let output = run_client_command(&relay, &["dismiss", session]);
+        let printed: Value = expect_stdout(&output, 0).parse().unwrap();
+        assert_eq!(printed["session"], session);
+        String::from_utf8(output.stderr).unwrap()
+    };
+    assert_eq!(["gone", "terminal"].map(dismiss), ["", ""]);
+    assert!(dismiss("alive").contains("warning: question q-alive was answerable"));
+    assert!(list_questions(&relay, &[]).is_empty());
+
+    let answer = command_event("control.attention.respond", "alive").string_field("subject", "q-alive").build();
+    let mut user = Ws::connect_with_capabilities(&relay, "consumer", "ann", "{}");
+    user.send_text(answer.clone());
+    agent.expect_messages(&[answer]);
+}
+
+#[test]
 fn dismiss_takes_an_asterisk_in_a_session_or_id_literally() {
     let relay = Relay::start(|options| _ = options.token(TOKEN));
     let questions = [("s1", "q1"), ("s1", "q*"), ("s*", "q1"), ("s*", "q*"), ("s*", "q2"), ("*", "q1"), ("a*b", "q1")];
