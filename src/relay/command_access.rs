@@ -1,4 +1,4 @@
-//! Checks and logs who sends a command, over a WebSocket or by POST (protocol §7).
+//! Checks and logs who sends a command, over a WebSocket or by POST (protocol §7). A dismissal is logged like one.
 
 use tracing::info;
 
@@ -18,7 +18,8 @@ pub(super) fn is_command_granted(event: &Event<'_>, principal: Option<&Principal
     principal.is_none_or(|principal| ActivityGrants::for_principal(principal).command.allows_event(event))
 }
 
-/// Logs who sent a command. Allowed commands have their own log rate limit, which other lines cannot use up.
+/// Logs who sent a command or a dismissal. Allowed ones have their own log rate limit, which other lines cannot use up.
+#[cold]
 pub(super) fn log_command(
     shared: &Shared,
     conn: ConnName,
@@ -31,7 +32,7 @@ pub(super) fn log_command(
     }
 
     let principal = principal.map_or("AEP_TOKEN", |principal| &principal.name);
-    let command = excerpt(event.kind());
+    let command = excerpt(if event.is_dismissal() { "dismissal" } else { event.kind() });
     let session = event.session().map(excerpt);
     let id = excerpt(event.id());
     if allowed {

@@ -176,3 +176,44 @@ fn a_token_that_may_only_hold_a_question_cannot_dismiss_it() {
         assert_eq!(server.request_and_read_response(&holder, "POST /events", &dismissal.build()).status, 403);
     }
 }
+
+#[test]
+fn each_dismissal_is_logged_once_with_its_sender_unless_its_post_is_invalid() {
+    let tokens = named_token_config("one", "command = true") + &named_token_config("two", "publish = true");
+    for store in ["", "history = true"] {
+        let server =
+            AuthRelay::start_with(AuthFiles::new(), &format!("{store}\n{tokens}"), |options| _ = options.token("root"));
+        let dismissal = |id: &str| dismissal_event(id, "q").id(id).build();
+        let post = |token, body: String| server.request_and_read_response(token, "POST /events", &body).status;
+
+        assert_eq!(post("secret-one", dismissal("invalid") + "\n{"), 400);
+        assert_eq!(post("secret-two", dismissal_event("plain", "q").without_field("relaydismiss").build()), 202);
+        assert_eq!(post("secret-one", dismissal("single")), 202);
+        assert_eq!(post("secret-one", ["first", "second"].map(dismissal).join("\n")), 202);
+        assert_eq!(post("secret-two", dismissal("refused-post")), 403);
+
+        let mut socket = server.open_websocket("secret-one", "user");
+        socket.send_text(dismissal("frame"));
+        socket.sync_with_ping();
+        let mut socket = server.open_websocket("secret-two", "user");
+        socket.send_text(dismissal("refused-frame"));
+        assert_eq!(socket.read_json()["code"], "unauthorized");
+        assert_eq!(post("root", dismissal("operator")), 202);
+
+        let expected = [
+            ("token:one", "single", true),
+            ("token:one", "first", true),
+            ("token:one", "second", true),
+            ("token:two", "refused-post", false),
+            ("token:one", "frame", true),
+            ("token:two", "refused-frame", false),
+            ("AEP_TOKEN", "operator", true),
+        ];
+        for (sender, id, allowed) in expected {
+            let line =
+                format!(r#"principal="{sender}" command="dismissal" session="{id}" id="{id}" allowed={allowed}"#);
+            wait_until(&line, || server.relay.stderr().contains(&line));
+        }
+        assert_eq!(server.relay.stderr().matches("command received").count(), expected.len());
+    }
+}

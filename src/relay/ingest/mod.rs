@@ -28,18 +28,19 @@ pub mod session_cap;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use crate::engine::service::{ConnId, CoreId, Response};
+use crate::engine::service::{ConnId, ConnName, CoreId, Response};
 use crate::protocol::ack_barrier::AckBarrier;
 use crate::protocol::body::{BodyKind, BodyLines};
 use crate::protocol::core_ownership::SessionHome;
 use crate::protocol::principal::Principal;
+use crate::relay::command_access::log_command;
 use crate::relay::filter::grants::{ActivityGrants, publish_refusal_detail};
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::{JsonError, JsonErrorKind};
 use crate::wire::ndjson::{LINE_COST, is_blank};
 
 use super::error::ErrorCode;
-use super::event::{Event, EventError, IncrementalParse, Parser, Scope};
+use super::event::{Batch, Event, EventError, IncrementalParse, Parser, Scope};
 use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::relay::ingest::batches::{BatchTablePool, BatchesByOwner};
 use crate::relay::ingest::command_post::{CommandPolicy, CommandPost};
@@ -67,6 +68,7 @@ pub type TrySendBatch<'a> = dyn FnMut(Option<ConnId>, CoreId, Box<OwnerBatch>) -
 #[derive(Debug)]
 struct ParsingPost {
     number: u64,
+    core: CoreId,
     conn: ConnId,
     kind: BodyKind,
     lines: BodyLines,
@@ -80,6 +82,8 @@ struct ParsingPost {
     batches: BatchesByOwner,
     command_policy: CommandPolicy,
     commands: Option<Box<CommandPost>>,
+    /// Copies of the allowed dismissals, which are logged only if the whole POST is valid.
+    dismissals: Option<Box<Batch>>,
 }
 
 /// A validated POST with batches left to send.
@@ -126,6 +130,7 @@ pub struct PostParseOutcome {
 /// The events that one core has received and that their owners have not acknowledged yet.
 #[derive(Debug)]
 pub struct Ingest {
+    core: CoreId,
     jobs: VecDeque<ParsingPost>,
     ready: VecDeque<ValidatedPost>,
     next_job: u64,
@@ -156,6 +161,7 @@ impl Ingest {
     #[must_use]
     pub fn new(core: CoreId, cores: usize) -> Self {
         Self {
+            core,
             jobs: VecDeque::new(),
             ready: VecDeque::new(),
             next_job: 0,
@@ -253,6 +259,7 @@ impl Ingest {
         self.next_job += 1;
         self.jobs.push_back(ParsingPost {
             number,
+            core: self.core,
             conn,
             kind,
             lines: BodyLines::new(kind, body),
@@ -263,6 +270,7 @@ impl Ingest {
             batches: self.spare_tables.take(),
             command_policy,
             commands: None,
+            dismissals: None,
         });
     }
 
@@ -302,13 +310,20 @@ impl Ingest {
                 continue;
             }
 
-            let ParsingPost { number, conn, lines, excess_count, batches, mut commands, .. } = job;
+            let ParsingPost { number, conn, lines, principal, excess_count, batches, mut commands, dismissals, .. } =
+                job;
             self.spent_bodies.push(lines.into_body());
             if let (Ok(_), Some(commands)) = (&parsed, &mut commands)
                 && let Err(busy) = commands.try_charge(&self.command_bytes, shared.limits.stage_bytes())
             {
                 refused.push((conn, None, busy));
                 continue;
+            }
+
+            if let (Ok(_), Some(dismissals)) = (&parsed, dismissals) {
+                for dismissal in dismissals.events() {
+                    log_command(shared, ConnName(self.core, conn), &dismissal, principal.as_deref(), true);
+                }
             }
 
             match parsed {
@@ -587,12 +602,20 @@ impl ParsingPost {
                         .as_ref()
                         .is_some_and(|by| !ActivityGrants::for_principal(by).may_publish(&event)) =>
                 {
+                    if event.is_dismissal() {
+                        log_command(shared, ConnName(self.core, self.conn), &event, self.principal.as_deref(), false);
+                    }
+
                     return Err(Refusal {
                         line: Some(number),
                         ..Refusal::new(ErrorCode::NotGranted, publish_refusal_detail(&event))
                     });
                 }
                 Ok(event) => {
+                    if event.is_dismissal() && shared.limits.logs_commands {
+                        self.dismissals.get_or_insert_default().push(event);
+                    }
+
                     let publisher = self.principal.as_deref();
                     let is_only = self.batches.event_count() == 0 && self.lines.is_last() && self.commands.is_none();
                     if is_only && line.len() < shared.budgets.large_bytes && merge(self.conn, event, publisher) {
@@ -651,7 +674,6 @@ fn invalid_event_rejection(fault: &EventError, lines: &BodyLines, line: u64) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::service::ConnName;
     use crate::limits::Limits;
     use crate::relay::event::testing::with_event_from_members;
 

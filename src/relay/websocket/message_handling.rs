@@ -160,6 +160,10 @@ impl Relay {
             Ok(event)
                 if principal.is_some_and(|principal| !ActivityGrants::for_principal(principal).may_publish(&event)) =>
             {
+                if event.is_dismissal() {
+                    log_command(&self.shared, ConnName(self.core, conn), &event, principal, false);
+                }
+
                 let error = message::encode_event_error(
                     Some(event.id()),
                     ErrorCode::NotGranted,
@@ -181,6 +185,11 @@ impl Relay {
                     && let Some(at) = principal.usage.force_charge_one_event(text.len(), out.out().now())
                 {
                     return self.throttle_event(out.outbox(), conn, text, at);
+                }
+
+                // A moved or throttled event is handled again, so logging it any earlier would repeat the line.
+                if event.is_dismissal() {
+                    log_command(&self.shared, ConnName(self.core, conn), &event, principal, true);
                 }
 
                 let claim = self.clients.record_published_event(conn, &event);
