@@ -217,3 +217,27 @@ fn each_dismissal_is_logged_once_with_its_sender_unless_its_post_is_invalid() {
         assert_eq!(server.relay.stderr().matches("command received").count(), expected.len());
     }
 }
+
+#[test]
+fn a_reader_limited_to_metadata_gets_no_task_of_a_hook_but_other_agents_task_ids() {
+    let server = AuthRelay::start(HS256);
+    let keys = [
+        ("run.failed", "error.message.task"),
+        ("run.finished", "summary.task"),
+        ("attention.requested", "prompt.task"),
+    ];
+    for (seq, (kind, key)) in (1..).zip(keys) {
+        let data = json!({key: "Fix the login", "task": "T-17"}).to_string();
+        server.publish(&[event("s", seq).kind(kind).capture("redacted").data(&data).build()]);
+    }
+
+    for (request, events) in [("GET /questions", 1), ("GET /history?session=s", 3)] {
+        for (capture, tasks) in [("redacted", events), ("metadata", 0)] {
+            let token = token_with_grants(json!({"read": [{"filter": {}, "capture": capture}]}));
+            let body = server.request_and_read_response(&token, request, "").json().to_string();
+
+            let counts = ["Fix the login", "T-17"].map(|text| body.matches(text).count());
+            assert_eq!(counts, [tasks, events], "{request} at {capture}: {body}");
+        }
+    }
+}

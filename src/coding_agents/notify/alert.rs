@@ -16,6 +16,8 @@ use crate::wire::timestamp;
 const NAME_BYTES_MAX: usize = 80;
 /// Maximum bytes of a prompt, error or summary in a message. Longer text is truncated.
 const DETAIL_BYTES_MAX: usize = 400;
+/// Maximum bytes of a session's task in a message. Longer text is truncated.
+const TASK_BYTES_MAX: usize = 200;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -33,6 +35,15 @@ pub(super) enum AlertKind {
 impl AlertKind {
     pub(super) const fn is_question(self) -> bool {
         !matches!(self, Self::RunFailed | Self::RunFinished)
+    }
+
+    /// Returns the payload key under which a hook publishes the session's task.
+    const fn task_key(self) -> &'static str {
+        match self {
+            Self::Question | Self::InTerminal | Self::HandedOver => "prompt.task",
+            Self::RunFailed => "error.message.task",
+            Self::RunFinished => "summary.task",
+        }
     }
 }
 
@@ -67,6 +78,9 @@ pub(super) struct Alert {
     pub(super) who: String,
     /// The prompt, error or summary, ready to be shown. Empty unless `--capture` allows it.
     pub(super) detail: String,
+    /// What the session is working on, ready to be shown. Empty unless the event has it and `--capture` allows it.
+    #[serde(default)]
+    pub(super) task: String,
     /// The event, for the `json` format only.
     pub(super) event: String,
     /// When the event happened, or when the user last left the desk. `--max-age` counts from here.
@@ -105,8 +119,11 @@ impl Alert {
         let attrs = EventAttributes::read(text);
         let member = |name| attrs.data.and_then(|data| data.member(name));
 
+        let display_content = |content, bytes_max| match content {
+            Some(value) if command.capture != "metadata" => display_text(&string_value_lossy(value), bytes_max),
+            _ => String::new(),
+        };
         let detail = match kind {
-            _ if command.capture == "metadata" => None,
             AlertKind::RunFailed => member("error").and_then(|error| error.member("message")).or(member("reason")),
             AlertKind::RunFinished => member("summary"),
             _ => member("prompt"),
@@ -129,9 +146,8 @@ impl Alert {
             seq: event.seq().unwrap_or(0),
             moved_seq: None,
             who: format!("{} in {session}", display_name(&attrs.agent)),
-            detail: detail
-                .map(|detail| display_text(&string_value_lossy(detail), DETAIL_BYTES_MAX))
-                .unwrap_or_default(),
+            detail: display_content(detail, DETAIL_BYTES_MAX),
+            task: display_content(member(kind.task_key()), TASK_BYTES_MAX),
             event: if command.format == NotifyFormat::Json { text.to_owned() } else { String::new() },
             began_ms,
             due_ms: began_ms + if kind.is_question() { whole_ms(command.after) } else { 0 },

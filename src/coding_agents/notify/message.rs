@@ -11,6 +11,8 @@ use crate::ops::relay_url::RelayUrl;
 
 /// Maximum alerts that a summary lists. It counts the others. The body then fits ntfy's limit of 4,096 bytes.
 const LINES_MAX: usize = 10;
+/// Maximum bytes of a task in a summary. A longer one is truncated, so that all lines fit Slack's limit.
+const SUMMARY_TASK_BYTES_MAX: usize = 80;
 /// Maximum bytes of a link. A longer one is replaced by the page's address.
 const LINK_BYTES_MAX: usize = 2000;
 /// Maximum bytes of escaped text for Slack, which refuses a section of more than 3,000 characters.
@@ -42,11 +44,12 @@ impl NotificationMessage {
 
         let mut listed: Vec<Alert> = questions.iter().chain(&runs).take(LINES_MAX).copied().cloned().collect();
         add_names(&mut listed);
-        let mut lines: Vec<String> = listed.iter().map(alert_line).collect();
-        match alerts {
-            [only] if !only.detail.is_empty() => lines.push(only.detail.clone()),
-            _ if alerts.len() > LINES_MAX => lines.push(format!("and {} more", alerts.len() - LINES_MAX)),
-            _ => {}
+        let mut lines = match listed.as_slice() {
+            [only] => single_alert_lines(only),
+            several => several.iter().map(summary_line).collect(),
+        };
+        if alerts.len() > LINES_MAX {
+            lines.push(format!("and {} more", alerts.len() - LINES_MAX));
         }
 
         let target = match (&questions[..], &runs[..]) {
@@ -138,6 +141,30 @@ impl NotificationMessage {
         let blocks = texts.map(|text| SlackSection { text }).into();
         simd_json::to_string(&SlackPayload { text: &self.title, unfurl_links: false, unfurl_media: false, blocks })
     }
+}
+
+fn single_alert_lines(alert: &Alert) -> Vec<String> {
+    let mut lines = vec![alert_line(alert)];
+    if !alert.detail.is_empty() {
+        lines.push(alert.detail.clone());
+    }
+
+    // The task comes last, because a lock screen shows only the first lines.
+    if !alert.task.is_empty() {
+        lines.push(format!("Task: {}", alert.task));
+    }
+    lines
+}
+
+fn summary_line(alert: &Alert) -> String {
+    let line = alert_line(alert);
+    if alert.task.is_empty() {
+        return line;
+    }
+
+    let (start, rest) = alert.task.split_at(alert.task.floor_char_boundary(SUMMARY_TASK_BYTES_MAX));
+    let ellipsis = if rest.is_empty() { "" } else { "…" };
+    format!("{line} ({start}{ellipsis})")
 }
 
 fn alert_line(alert: &Alert) -> String {

@@ -2,6 +2,7 @@
 
 mod open_questions;
 mod presence;
+mod tasks;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
