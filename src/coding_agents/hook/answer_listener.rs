@@ -4,6 +4,8 @@
 //! So the first hook with a question starts one listener, which runs until no question is open. Hooks queue questions
 //! and the listener exits only under the session's lock, so a question is never left without a listener.
 //!
+//! With `--allow-cancel`, the listener also runs during each turn in Codex's daemon, and receives `control.cancel`.
+//!
 //! With `--wait-unattended`, a question ends early unless a client *holds* it. A hold is an answer command with the
 //! attribute `"hold":true`, so it arrives only from a client whose grants and route would also carry an answer.
 
@@ -16,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use super::answer_wait::{STOPPED, poll_interval};
 use super::backlog_delivery::BacklogDelivery;
+use super::codex_cancel::{self, CANCEL, CANCELLABLE};
 use super::content_filter::ContentPolicy;
 use super::event_mapping::{DraftEvent, finish_json, read_text_member};
 use super::session::{AnswerChannel, LockedSession, OpenQuestion, QuestionEnd, QuestionStage, SessionFiles};
@@ -46,7 +49,7 @@ pub(super) fn start(files: &SessionFiles, session: &str) -> HookResult<()> {
     Ok(started.map_err(|error| format!("cannot start the process that receives answers: {error}"))?)
 }
 
-/// Serves the session's questions until none is open.
+/// Serves the session's commands until no question is open and no turn can be cancelled.
 pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> HookResult<()> {
     let files = SessionFiles::new(command, session)?;
     let mut listener = AnswerListener {
@@ -55,20 +58,24 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
         link: RelayLink::new(RelayAccess::find(&command.url, config)),
         policy: ContentPolicy::new(command, config),
         questions: HashMap::new(),
+        announcements: HashMap::new(),
         commands: VecDeque::new(),
         acks: VecDeque::new(),
         lost: None,
     };
 
     let mut session = loop {
-        let Err(error) = listener.serve_until_questions_close() else {
+        let Err(error) = listener.serve_until_idle() else {
             let session = files.lock(false)?;
-            if no_question_awaits_answer(&session) {
+            if !listener.is_needed(&session) {
                 break session;
             }
             // A hook has asked while the connection was closing.
             continue;
         };
+
+        // An accepted command is carried out even if the relay has gone.
+        listener.stop_cancelled_turns()?;
 
         let is_final = matches!(error.downcast_ref(), Some(LinkError::Refused(refusal)) if !refusal.is_outage(true));
         let (lost, went_silent) = listener.lost.get_or_insert_with(|| (Instant::now(), false));
@@ -91,7 +98,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
             session.close_question(&id, &QuestionEnd::Unreachable(&error.to_string()));
         }
 
-        if no_question_awaits_answer(&session) {
+        if is_final || !listener.is_needed(&session) {
             break session;
         }
         session.save()?;
@@ -108,18 +115,23 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
     listener.backlog_delivery().send_all_sessions()
 }
 
-/// Returns the first frame of a connection that receives answers.
-pub(super) fn hello_frame(agent: CodingAgent, instance: &str) -> String {
+/// Returns the first frame of a connection that receives answers and these `other_commands`.
+pub(super) fn hello_frame(agent: CodingAgent, instance: &str, other_commands: &[&str]) -> String {
+    let accepts = [&["control.attention.respond"], other_commands].concat().join(r#"",""#);
     format!(
         r#"{{"type":"hello","versions":["0.1"],"role":"emitter",
             "identity":{{"agent":"{}","instance":"hook-{instance}"}},
-            "capabilities":{{"control":{{"accepts":["control.attention.respond"]}}}}}}"#,
+            "capabilities":{{"control":{{"accepts":["{accepts}"]}}}}}}"#,
         agent.name()
     )
 }
 
-fn no_question_awaits_answer(session: &LockedSession<'_>) -> bool {
-    !session.questions().iter().any(|open| open.awaits_answer())
+/// The [`CANCELLABLE`] event of a turn.
+struct TurnAnnouncement {
+    id: String,
+    event: String,
+    /// Whether the current connection has sent it.
+    is_sent: bool,
 }
 
 /// A question that this listener has published.
@@ -141,9 +153,11 @@ struct AnswerListener<'a> {
     policy: ContentPolicy,
     /// The published questions by id.
     questions: HashMap<String, ServedQuestion>,
+    /// The announcements of the running turns, by the turn's id.
+    announcements: HashMap<String, TurnAnnouncement>,
     /// Commands that have been received but not handled.
     commands: VecDeque<String>,
-    /// The source and id of recent commands, each with its acknowledgement.
+    /// The source and id of recent answers, each with its acknowledgement.
     acks: VecDeque<([String; 2], String)>,
     /// When the connection was lost, and whether anything has timed out since.
     lost: Option<(Instant, bool)>,
@@ -154,14 +168,33 @@ impl AnswerListener<'_> {
         BacklogDelivery { backlog: self.files.backlog(), link: &self.link, command: self.command, policy: &self.policy }
     }
 
-    /// Connects, serves until no question is open, and closes the connection.
-    fn serve_until_questions_close(&mut self) -> HookResult<()> {
-        let mut socket = self.link.open_websocket_with_hello(&hello_frame(self.command.agent, &self.files.key))?;
+    fn is_needed(&self, session: &LockedSession<'_>) -> bool {
+        session.questions().iter().any(OpenQuestion::awaits_answer) || !self.cancellable_turns(session).is_empty()
+    }
+
+    /// Returns the ids of the turns that this listener may cancel.
+    fn cancellable_turns(&self, session: &LockedSession<'_>) -> Vec<String> {
+        if !self.command.allows_cancel {
+            return Vec::new();
+        }
+        session.active_turns().map(|turn| turn.id.clone()).collect()
+    }
+
+    fn stop_cancelled_turns(&self) -> HookResult<()> {
+        codex_cancel::stop_cancelled_turns(self.command, self.files, self.policy.event_filter())
+    }
+
+    /// Connects, serves until the session needs no listener, and closes the connection.
+    fn serve_until_idle(&mut self) -> HookResult<()> {
+        let can_cancel = self.command.allows_cancel && self.files.lock(false)?.daemon_socket().is_some();
+        let hello = hello_frame(self.command.agent, &self.files.key, can_cancel.then_some(CANCEL).as_slice());
+        let mut socket = self.link.open_websocket_with_hello(&hello)?;
         let accepts_answers = self.accepts_answers();
 
         // Publishing the questions again claims the session, and restores them if the relay has lost them.
         let mut repeated: Vec<String> = self.questions.keys().cloned().collect();
         repeated.sort();
+        self.announcements.values_mut().for_each(|announcement| announcement.is_sent = false);
         self.update_questions_and_publish(&mut socket, accepts_answers, &repeated)?;
 
         let connected = Instant::now();
@@ -170,10 +203,16 @@ impl AnswerListener<'_> {
             let mut open = session.questions().iter().filter(|open| open.awaits_answer());
             let has_changes =
                 open.any(|open| open.stage == QuestionStage::Queued || self.reason_to_close(open).is_some());
-            let is_idle = no_question_awaits_answer(&session);
+            let has_new_turn = accepts_answers
+                && self.cancellable_turns(&session).iter().any(|id| !self.announcements.contains_key(id));
+            let must_stop_turn = session.active_turns().any(|turn| turn.awaits_stop);
+            let is_idle = !self.is_needed(&session);
             drop(session);
 
-            if has_changes || !self.commands.is_empty() {
+            if must_stop_turn {
+                self.stop_cancelled_turns()?;
+            }
+            if has_changes || has_new_turn || must_stop_turn || !self.commands.is_empty() {
                 self.update_questions_and_publish(&mut socket, accepts_answers, &[])?;
             } else if is_idle {
                 socket.close(self.command.timeout);
@@ -211,6 +250,9 @@ impl AnswerListener<'_> {
         let open = repeated.iter().filter(|id| session.question(id).is_some_and(|open| open.awaits_answer()));
         let mut events: Vec<String> = open.filter_map(|id| Some(self.questions.get(id)?.event.clone())).collect();
 
+        if accepts_answers {
+            events.extend(self.announce_turns(&mut session));
+        }
         let published = self.update_questions(&mut session, accepts_answers);
         let _unconfirmed: Vec<_> =
             published.iter().map(|id| files.acquire_question_confirmation_lock(id)).collect::<io::Result<_>>()?;
@@ -243,6 +285,27 @@ impl AnswerListener<'_> {
         }
         let _sent_again_later = files.backlog().remove_events(&new);
         Ok(())
+    }
+
+    /// Adds an event for each new turn, because only a connection that has published receives commands. Returns the
+    /// events that a new connection must repeat.
+    fn announce_turns(&mut self, session: &mut LockedSession<'_>) -> Vec<String> {
+        let turns = self.cancellable_turns(session);
+        self.announcements.retain(|turn, _| turns.contains(turn));
+
+        let mut repeated = Vec::new();
+        for turn in turns {
+            let announcement = self.announcements.entry(turn).or_insert_with_key(|turn| {
+                let draft = DraftEvent::new(CANCELLABLE, self.policy.event_filter(), "{}".to_owned());
+                let (id, event) = session.emit_event(&DraftEvent { run: Some(turn.clone()), ..draft });
+                TurnAnnouncement { id, event, is_sent: true }
+            });
+            if !announcement.is_sent {
+                announcement.is_sent = true;
+                repeated.push(announcement.event.clone());
+            }
+        }
+        repeated
     }
 
     /// Returns false if the relay has no token, which disables commands. Such a relay shows its state to anyone.
@@ -306,24 +369,20 @@ impl AnswerListener<'_> {
     fn handle_command(&mut self, session: &mut LockedSession<'_>, command: &str) -> Option<String> {
         let command = value_at(command.trim_start(), 0)?;
         let key = [read_text_member(command, "source")?, read_text_member(command, "id")?];
-        if let Some((_, ack)) = self.acks.iter().find(|(known, _)| *known == key) {
+        let answer_ack = self.acks.iter().find(|(known, _)| *known == key).map(|(_, ack)| ack);
+        if let Some(ack) = answer_ack.or_else(|| session.cancel_ack(&key)) {
             return Some(ack.clone());
         }
 
-        let filter = self.policy.question_filter();
-        let verdict = self.validate_command(session, command);
-        let mut data = ObjectWriter::default();
-        if let Err(detail) = &verdict {
-            data.string("reason", "invalid");
-            data.optional("detail", filter.filter_text(detail).as_deref());
+        if read_text_member(command, "type").as_deref() == Some(CANCEL) {
+            let rejection = codex_cancel::accept_command(session, command, &key[1]).err();
+            let ack = self.acknowledge(session, &key[1], rejection);
+            session.remember_cancel_ack(key, ack);
+            return None;
         }
 
-        let kind = if verdict.is_ok() { "control.accepted" } else { "control.rejected" };
-        let (_, ack) = session.emit_event(&DraftEvent {
-            cause: Some(key[1].clone()),
-            ..DraftEvent::new(kind, filter, finish_json(data))
-        });
-
+        let verdict = self.validate_command(session, command);
+        let ack = self.acknowledge(session, &key[1], verdict.as_ref().err().map(String::as_str));
         match verdict {
             Ok((id, Some(answer))) => {
                 session.close_question(&id, &QuestionEnd::Answered(&answer.recorded, Some(&key[1])));
@@ -339,6 +398,20 @@ impl AnswerListener<'_> {
         self.acks.push_front((key, ack));
         self.acks.truncate(ACKS_MAX);
         None
+    }
+
+    /// Adds the event that accepts the command with this `id`, or gives the reason for its `rejection`. Returns it.
+    fn acknowledge(&self, session: &mut LockedSession<'_>, id: &str, rejection: Option<&str>) -> String {
+        let filter = self.policy.question_filter();
+        let mut data = ObjectWriter::default();
+        if let Some(detail) = rejection {
+            data.string("reason", "invalid");
+            data.optional("detail", filter.filter_text(detail).as_deref());
+        }
+
+        let kind = if rejection.is_some() { "control.rejected" } else { "control.accepted" };
+        let ack = DraftEvent { cause: Some(id.to_owned()), ..DraftEvent::new(kind, filter, finish_json(data)) };
+        session.emit_event(&ack).1
     }
 
     /// Returns the id of the question that a command is about, and the answer. A hold has no answer, whatever
@@ -379,12 +452,19 @@ impl AnswerListener<'_> {
         Err(LinkError::Timeout(format!("{} did not confirm the events in time; see --timeout", self.command.url)))
     }
 
-    /// Handles a message from the relay, queueing it if it is an answer. Returns whether it is a `pong`.
+    /// Handles a message from the relay, queueing it if it is a command. Returns whether it is a `pong`.
     fn receive(&mut self, message: &str) -> Result<bool, LinkError> {
-        match value_at(message.trim_start(), 0).and_then(|message| read_text_member(message, "type")).as_deref() {
+        let member = |name| read_text_member(value_at(message.trim_start(), 0)?, name);
+        let is_about_announcement =
+            || member("cause").is_some_and(|cause| self.announcements.values().any(|sent| sent.id == cause));
+
+        match member("type").as_deref() {
             Some("pong") => return Ok(true),
+            // Questions must still work for a token whose grants leave out that type.
+            Some("error") if is_about_announcement() && member("code").as_deref() == Some("unauthorized") => {}
             Some("error") => return Err(LinkError::Refused(RelayRejection::parse(0, message))),
             Some("control.attention.respond") => self.commands.push_back(message.to_owned()),
+            Some(CANCEL) if self.command.allows_cancel => self.commands.push_back(message.to_owned()),
             _ => {}
         }
         Ok(false)

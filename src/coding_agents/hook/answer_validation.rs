@@ -30,6 +30,8 @@ pub(super) fn validate_answer(
     #[derive(Deserialize)]
     struct QuestionForm {
         #[serde(default)]
+        kind: String,
+        #[serde(default)]
         fields: Vec<FormField>,
     }
 
@@ -38,6 +40,7 @@ pub(super) fn validate_answer(
     let text = read_display_text_member(answer, "text").filter(|text| !text.trim().is_empty());
 
     let single = match (form.fields.as_slice(), answer.non_null_member("values")) {
+        ([], _) if form.kind == "input" => return validate_reply(text, filter),
         ([], _) => return validate_permission_answer(option, text, filter),
         (fields, Some(values)) if values.kind == Kind::Object => return validate_form_values(fields, values, filter),
         _ if option.as_deref() == Some("deny") => return validate_permission_answer(option, text, filter),
@@ -54,6 +57,19 @@ pub(super) fn validate_answer(
     let mut values = ObjectWriter::default();
     values.raw(&field.id, &if field.multi { array([value]) } else { value });
     validate_form_values(&form.fields, value_at(&finish_json(values), 0).ok_or("the answer is not valid JSON")?, filter)
+}
+
+/// Reads the reply to a message, which can only be text.
+fn validate_reply(text: Option<String>, filter: ContentFilter<'_>) -> Result<ValidAnswer, String> {
+    let text = text.ok_or("answer with text")?;
+    let write = |text: Option<&str>| {
+        let mut answer = ObjectWriter::default();
+        answer.optional("text", text);
+        finish_json(answer)
+    };
+
+    let recorded = write(filter.filter_text(&text).as_deref());
+    Ok(ValidAnswer { applied: write(Some(&text)), recorded, is_denial: false })
 }
 
 /// Reads the answer to a permission request. Text other than `allow` or `deny` denies the request and becomes the

@@ -14,6 +14,7 @@ use serde::de::IgnoredAny;
 use simd_json::prelude::*;
 use simd_json::{OwnedValue, json};
 use tungstenite::{Error, Message, WebSocket};
+use uuid::Uuid;
 
 use super::HookResult;
 use super::event_mapping::{HookInput, read_text_member};
@@ -88,7 +89,7 @@ pub(super) struct ApprovalRequest {
     pub(super) parameters: MessageParameters,
 }
 
-/// A connection that follows one thread.
+/// A connection that follows at most one thread.
 pub(super) struct CodexDaemon {
     socket: WebSocket<TcpStream>,
     /// The main agent's thread.
@@ -101,6 +102,35 @@ pub(super) struct CodexDaemon {
 }
 
 impl CodexDaemon {
+    fn connect(path: &Path, capabilities: &OwnedValue, timeout: Duration) -> HookResult<Self> {
+        let deadline = Instant::now() + timeout;
+        let stream = connect_unix(path)?;
+        stream.set_read_timeout(Some(timeout))?;
+        stream.set_write_timeout(Some(timeout))?;
+        let (socket, _) = tungstenite::client("ws://localhost/", stream)?;
+        let mut daemon = Self {
+            socket,
+            session: String::new(),
+            thread: String::new(),
+            timeout,
+            pending: Vec::new(),
+            has_turn_ended: false,
+        };
+
+        let client = json!({
+            "clientInfo": {"name": "aep-relay", "version": env!("CARGO_PKG_VERSION")},
+            "capabilities": capabilities,
+        });
+        daemon.send_request_and_wait("initialize", &client, deadline)?;
+        daemon.send(&json!({"method": "initialized"}))?;
+        Ok(daemon)
+    }
+
+    /// Connects without following a thread, and enables the methods that [`Self::terminate_commands`] needs.
+    pub(super) fn connect_to_cancel(path: &Path, timeout: Duration) -> HookResult<Self> {
+        Self::connect(path, &json!({"experimentalApi": true}), timeout)
+    }
+
     /// Connects and subscribes to a hook's thread, within `timeout`. The daemon then repeats its pending requests.
     pub(super) fn connect_and_subscribe_to_thread(
         path: &Path,
@@ -111,17 +141,8 @@ impl CodexDaemon {
         let thread = read_text_member(input.root, "agent_id").unwrap_or_else(|| session.clone());
 
         let deadline = Instant::now() + timeout;
-        let stream = connect_unix(path)?;
-        stream.set_read_timeout(Some(timeout))?;
-        stream.set_write_timeout(Some(timeout))?;
-        let (socket, _) = tungstenite::client("ws://localhost/", stream)?;
-        let mut daemon = Self { socket, session, thread, timeout, pending: Vec::new(), has_turn_ended: false };
-        let client = json!({
-            "clientInfo": {"name": "aep-relay", "version": env!("CARGO_PKG_VERSION")},
-            "capabilities": {"optOutNotificationMethods": UNWANTED_NOTIFICATIONS},
-        });
-        daemon.send_request_and_wait("initialize", &client, deadline)?;
-        daemon.send(&json!({"method": "initialized"}))?;
+        let capabilities = json!({"optOutNotificationMethods": UNWANTED_NOTIFICATIONS});
+        let mut daemon = Self { session, thread, ..Self::connect(path, &capabilities, timeout)? };
 
         // The daemon ends an idle session that has no client, even if its subagent waits.
         let resume = |thread: &str| json!({"threadId": thread, "excludeTurns": true});
@@ -170,24 +191,66 @@ impl CodexDaemon {
     }
 
     /// Adds a message of the user to this `turn` of the main agent. The daemon refuses messages for subagents.
-    pub(super) fn send_user_message(&mut self, turn: Option<&str>, text: &str, timeout: Duration) -> HookResult<()> {
+    pub(super) fn send_user_message(&mut self, turn: &str, text: &str, timeout: Duration) -> HookResult<()> {
         let message =
             json!({"threadId": self.session, "expectedTurnId": turn, "input": [{"type": "text", "text": text}]});
         self.send_request_and_wait("turn/steer", &message, Instant::now() + timeout).map(drop)
     }
 
-    /// Sends a request whose id is its method, and returns its result.
+    /// Interrupts a turn, and waits until it has ended. The daemon refuses this if the turn is not running.
+    pub(super) fn interrupt_turn(&mut self, thread: &str, turn: &str) -> HookResult<()> {
+        let turn = json!({"threadId": thread, "turnId": turn});
+        self.send_request_and_wait("turn/interrupt", &turn, Instant::now() + self.timeout).map(drop)
+    }
+
+    /// Kills the shell commands of a thread that these `calls` have started.
+    pub(super) fn terminate_commands(&mut self, thread: &str, calls: &[String]) -> HookResult<()> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct CommandPage {
+            data: Vec<RunningCommand>,
+            next_cursor: Option<String>,
+        }
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct RunningCommand {
+            item_id: String,
+            process_id: String,
+        }
+
+        let deadline = Instant::now() + self.timeout;
+        let mut commands = Vec::new();
+        let mut query = json!({"threadId": thread});
+        loop {
+            let page = self.send_request_and_wait("thread/backgroundTerminals/list", &query, deadline)?;
+            let page: CommandPage = simd_json::serde::from_owned_value(page)?;
+            commands.extend(page.data.into_iter().filter(|command| calls.contains(&command.item_id)));
+
+            let Some(cursor) = page.next_cursor else { break };
+            query = json!({"threadId": thread, "cursor": cursor});
+        }
+
+        for command in commands {
+            let process = json!({"threadId": thread, "processId": command.process_id});
+            self.send_request_and_wait("thread/backgroundTerminals/terminate", &process, deadline)?;
+        }
+        Ok(())
+    }
+
+    /// Sends a request, and returns its result.
     fn send_request_and_wait(
         &mut self,
         method: &str,
         parameters: &OwnedValue,
         deadline: Instant,
     ) -> HookResult<OwnedValue> {
-        self.send(&json!({"id": method, "method": method, "params": parameters}))?;
+        // The response to an earlier request can still arrive after its timeout.
+        let request = Uuid::now_v7().to_string();
+        self.send(&json!({"id": request, "method": method, "params": parameters}))?;
         loop {
             match self.read_with_deadline(deadline)? {
-                DaemonInput::Response { id, result: Some(result) } if id == method => return Ok(result),
-                DaemonInput::Response { id, .. } if id == method => {
+                DaemonInput::Response { id, result: Some(result) } if id == request.as_str() => return Ok(result),
+                DaemonInput::Response { id, .. } if id == request.as_str() => {
                     return Err(format!("Codex's daemon refused {method}").into());
                 }
                 _ => {}

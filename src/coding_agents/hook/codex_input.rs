@@ -1,4 +1,4 @@
-//! The two tools with which Codex asks its user multiple-choice questions. Neither has a `PermissionRequest`.
+//! The tools with which Codex asks its user questions or reports a blocker. None has a `PermissionRequest`.
 
 use std::collections::BTreeMap;
 
@@ -14,17 +14,28 @@ use crate::wire::json::Value;
 pub(super) const INPUT_TOOL: &str = "request_user_input";
 /// The tool that returns at once. Its answers are a message of the user, which Codex offers until the turn ends.
 pub(super) const ASYNC_INPUT_TOOL: &str = "request_user_input_async";
+/// The tool that shows a blocker, a question or a status, and returns at once. A reply is an ordinary message.
+pub(super) const MESSAGE_TOOL: &str = "send_message_to_user_async";
 /// The tag that encloses the answers to [`ASYNC_INPUT_TOOL`] in a message.
 const REPLY_TAG: &str = "send_user_message_question_reply";
 
-/// Returns whether a hook reports the questions of either tool.
+/// Returns whether a hook reports the questions of any of these tools.
 pub(super) fn is_question(input: &HookInput<'_>) -> bool {
     is_tool_hook(input, "PreToolUse", INPUT_TOOL) || async_call_id(input).is_some()
 }
 
-/// Returns the call's id if a hook reports that Codex has accepted a call of [`ASYNC_INPUT_TOOL`].
+/// Returns the call's id if a hook reports that Codex has accepted a call of [`ASYNC_INPUT_TOOL`] or [`MESSAGE_TOOL`].
 pub(super) fn async_call_id(input: &HookInput<'_>) -> Option<String> {
-    is_tool_hook(input, "PostToolUse", ASYNC_INPUT_TOOL).then(|| input.identifier_member("tool_use_id"))?
+    let is_async = is_tool_hook(input, "PostToolUse", ASYNC_INPUT_TOOL) || message_to_user(input).is_some();
+    is_async.then(|| input.identifier_member("tool_use_id"))?
+}
+
+/// Returns the text if a hook reports that Codex has accepted a call of [`MESSAGE_TOOL`].
+pub(super) fn message_to_user(input: &HookInput<'_>) -> Option<String> {
+    if !is_tool_hook(input, "PostToolUse", MESSAGE_TOOL) {
+        return None;
+    }
+    read_display_text_member(input.root.member("tool_input")?, "message")
 }
 
 fn is_tool_hook(input: &HookInput<'_>, hook: &str, tool: &str) -> bool {
@@ -41,7 +52,7 @@ pub(super) fn settles_async_question(input: &HookInput<'_>, call: &str) -> bool 
 
 /// Returns a call's questions as text, with one line for each choice.
 pub(super) fn format_questions(input: &HookInput<'_>) -> Option<String> {
-    let mut lines = Vec::new();
+    let mut lines = Vec::from_iter(message_to_user(input));
     for question in user_questions(input) {
         lines.push(question_wording(question)?);
         for option in array_elements(question, "options") {
@@ -63,8 +74,12 @@ pub(super) fn answer_as_result(input: &HookInput<'_>, answer: Value<'_>) -> Owne
     json!({"answers": answers.collect::<BTreeMap<_, _>>()})
 }
 
-/// Returns the message that Codex's terminal would send for an `answer` to [`ASYNC_INPUT_TOOL`].
+/// Returns the message that Codex's terminal would send for an `answer` to [`ASYNC_INPUT_TOOL`] or [`MESSAGE_TOOL`].
 pub(super) fn answer_as_message(input: &HookInput<'_>, answer: Value<'_>) -> simd_json::Result<String> {
+    if message_to_user(input).is_some() {
+        return Ok(read_display_text_member(answer, "text").unwrap_or_default());
+    }
+
     let mut replies = Vec::new();
     for (index, question) in user_questions(input).enumerate() {
         let item = simd_json::to_string(&(ASYNC_INPUT_TOOL, async_call_id(input), index))?;

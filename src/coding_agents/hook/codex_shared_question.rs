@@ -145,7 +145,9 @@ pub(super) fn run(command: &HookCommand, config: &Config) -> HookResult<()> {
     let mut input = HookInput::new(command, root)?;
     input.directory = call.as_ref().and_then(|call| call.directory.clone()).or(input.directory);
     let policy = ContentPolicy::new(command, config);
-    let mut question = if codex_input::is_question(&input) {
+    let mut question = if let Some(message) = codex_input::message_to_user(&input) {
+        AgentQuestion::new_input_question(&input, &policy, Some(input.tool_name()), Some(message))
+    } else if codex_input::is_question(&input) {
         AgentQuestion::from_user_questions(&input, &policy)
     } else {
         AgentQuestion::from_hook(&input, &policy).ok_or("the input is not a question")?
@@ -283,7 +285,7 @@ impl CodexSharedQuestion<'_> {
     ) -> HookResult<()> {
         let Some(request) = request else {
             let message = codex_input::answer_as_message(&self.input, answer)?;
-            return daemon.send_user_message(self.input.turn_id().as_deref(), &message, DAEMON_TIMEOUT);
+            return self.forward_message(daemon, self.input.turn_id(), &message, DAEMON_TIMEOUT);
         };
 
         let word = if read_text_member(answer, "option").as_deref() == Some("allow") { "accept" } else { "decline" };
@@ -302,10 +304,27 @@ impl CodexSharedQuestion<'_> {
             } else {
                 (self.files.lock(false)?.main_run(), format!("I denied a request of your subagent: {reason}"))
             };
-            let _denied_without_reason = daemon.send_user_message(turn.as_deref(), &message, REASON_TIMEOUT);
+            let _denied_without_reason = self.forward_message(daemon, turn, &message, REASON_TIMEOUT);
         }
 
         daemon.answer_request(request, &result)
+    }
+
+    /// Gives the main agent a message, which its hook must not take for the user's next prompt.
+    fn forward_message(
+        &self,
+        daemon: &mut CodexDaemon,
+        turn: Option<String>,
+        text: &str,
+        timeout: Duration,
+    ) -> HookResult<()> {
+        let turn = turn.ok_or("the main agent has no running turn")?;
+        let mut session = self.files.lock(false)?;
+        session.expect_forwarded_message(&turn, text);
+        session.save()?;
+        drop(session);
+
+        daemon.send_user_message(&turn, text, timeout)
     }
 
     /// Closes a question that has moved to the terminal, once it is answered there.

@@ -2,20 +2,15 @@
 //!
 //! Every read is bounded. A transcript that is missing or has another format tells nothing.
 
-use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
-use std::os::unix::fs::FileExt;
-use std::path::Path;
 
-use memchr::{memchr, memmem, memrchr};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::event_mapping::HookInput;
+use super::transcript::{TAIL_BYTES, find_last_line, open_regular_file};
 use crate::ops::config::CodingAgent;
 
-/// How much of the transcript's end is read first. The records that end a turn must lie within it.
-const TAIL_BYTES: u64 = 128 << 10;
 /// How far from the transcript's end the start of a turn is searched. Beyond it, the user counts as the reviewer.
 const TURN_BYTES_MAX: u64 = 32 << 20;
 /// A longer first record is ignored.
@@ -80,6 +75,16 @@ pub(super) fn read_turn_failure(path: &str, turn: &str) -> Option<TurnFailure> {
     Some(TurnFailure { code, message: error.message })
 }
 
+/// Returns whether `turn` is the last turn that has completed, or the last that was interrupted.
+pub(super) fn has_turn_ended(path: &str, turn: &str) -> bool {
+    #[derive(Deserialize)]
+    struct EndedTurn {
+        turn_id: String,
+    }
+    let last = |marker| read_last_payload::<EndedTurn>(path, TAIL_BYTES, "event_msg", marker);
+    ["task_complete", "turn_aborted"].into_iter().filter_map(last).any(|ended| ended.turn_id == turn)
+}
+
 /// Returns whether Codex's terminal interface started the session, and not an editor or `codex exec`, if that is known.
 pub(super) fn session_began_in_terminal(input: &HookInput<'_>) -> Option<bool> {
     #[derive(Deserialize)]
@@ -101,11 +106,6 @@ enum NameOrDetails {
     Details(serde::de::IgnoredAny),
 }
 
-/// Opens a regular file. Opening a pipe could block.
-fn open_regular_file(path: &str) -> Option<File> {
-    Path::new(path).is_file().then(|| File::open(path).ok())?
-}
-
 fn parse_payload<T: DeserializeOwned>(line: &[u8], kind: &str) -> Option<T> {
     let record: TranscriptRecord<T> = simd_json::from_slice(&mut line.to_vec()).ok()?;
     (record.kind == kind).then_some(record.payload)
@@ -113,20 +113,6 @@ fn parse_payload<T: DeserializeOwned>(line: &[u8], kind: &str) -> Option<T> {
 
 /// Returns the payload of the last record of this `kind` in which a `type` is `marker`. Reads the last `bytes_max`.
 fn read_last_payload<T: DeserializeOwned>(path: &str, bytes_max: u64, kind: &str, marker: &str) -> Option<T> {
-    let file = open_regular_file(path)?;
-    let length = file.metadata().ok()?.len();
-    let start = length.saturating_sub(bytes_max);
-    let mut tail = vec![0; usize::try_from(length - start).ok()?];
-    file.read_exact_at(&mut tail, start).ok()?;
     let marker = format!(r#""type":"{marker}""#);
-    let mut rest = tail.as_slice();
-    loop {
-        let found = memmem::rfind(rest, marker.as_bytes())?;
-        let line_start = memrchr(b'\n', &rest[..found]).map_or(0, |end| end + 1);
-        let line_end = memchr(b'\n', &rest[found..]).map_or(rest.len(), |end| found + end);
-        if let Some(payload) = parse_payload(&rest[line_start..line_end], kind) {
-            return Some(payload);
-        }
-        rest = &rest[..line_start];
-    }
+    find_last_line(path, bytes_max, &marker, |line| parse_payload(line, kind))
 }

@@ -79,12 +79,26 @@ impl<'a> HookInput<'a> {
 
     /// Returns the agent's id for the current turn, if the hook has one.
     pub(super) fn turn_id(&self) -> Option<String> {
+        // Consumers close questions by their run, so a subagent needs its own. Only Codex gives it one.
+        if self.agent != CodingAgent::Codex
+            && self.name != "SubagentStart"
+            && let Some(subagent) = self.identifier_member("agent_id")
+        {
+            return Some(subagent);
+        }
+
         self.identifier_member(if self.agent == CodingAgent::QwenCode { "prompt_id" } else { "turn_id" })
     }
 
     /// Returns whether the hook says that the agent waits for the next prompt.
     pub(super) fn is_idle_notice(&self) -> bool {
         self.name == "Notification" && self.identifier_member("notification_type").as_deref() == Some("idle_prompt")
+    }
+
+    /// Returns whether the hook ends a turn of Claude Code after which no subagent is running.
+    pub(super) fn ends_all_work(&self) -> bool {
+        let is_empty = |tasks: Value<'_>| tasks.kind == Kind::Array && tasks.elements().next().is_none();
+        self.name == "Stop" && self.root.member("background_tasks").is_some_and(is_empty)
     }
 
     /// Returns the id of the subagent that caused the hook, or "" for the main agent.
@@ -103,6 +117,11 @@ impl<'a> HookInput<'a> {
             }
             _ => self.identifier_member("notification_type").unwrap_or_else(|| self.tool_name()),
         }
+    }
+
+    /// Returns whether the hook announces a running session again, after its context was compacted.
+    pub(super) fn is_compaction(&self) -> bool {
+        self.name == "SessionStart" && self.identifier_member("source").as_deref() == Some("compact")
     }
 
     /// Returns whether the session certainly has no earlier events.
@@ -282,6 +301,11 @@ pub(super) fn map_hook_to_event(input: &HookInput<'_>, policy: &ContentPolicy) -
     };
 
     Some(DraftEvent { subject: data.subject, ..DraftEvent::new(kind, data.filter, finish_json(data.data)) })
+}
+
+/// Returns the event that says that Codex has read a forwarded answer. `attention.answered` has the text.
+pub(super) fn forwarded_message_event(policy: &ContentPolicy) -> DraftEvent {
+    DraftEvent::new("progress.status", policy.event_filter(), r#"{"phase":"user_message"}"#.to_owned())
 }
 
 /// Copies members of a hook's input into an event's payload. Missing members are left out.

@@ -120,6 +120,7 @@ fn default_hook_command(agent: CodingAgent) -> HookCommand {
         wait: Duration::ZERO,
         shared_wait: Duration::ZERO,
         is_interactive_only: false,
+        allows_cancel: false,
         unattended_wait: None,
         waits_while_away: false,
         away_after: Duration::ZERO,

@@ -65,7 +65,7 @@ fn check_token_may_publish(command: &HookCommand, config: &Config, file: &TokenF
         command,
         config,
         token.as_ref(),
-        answer_listener::hello_frame(command.agent, "install"),
+        answer_listener::hello_frame(command.agent, "install", &[]),
     )? {
         TokenVerdict::Accepted(limitations) => {
             limitations.iter().for_each(|limitation| print_notice(&format!("warning: {limitation}")));

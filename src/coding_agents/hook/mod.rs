@@ -7,7 +7,7 @@
 //! all waiting hooks. `install.rs` edits the agent's settings, after `token_probe.rs` has tried the token.
 //! `agent_differences.rs` holds what differs between agents. `question_routing.rs` decides where a question is asked,
 //! from the input that `user_presence.rs` sees. `codex_shared_question.rs` lets Codex ask in both places.
-//! `session_monitor.rs` ends the sessions of agents that were killed.
+//! `session_monitor.rs` ends the sessions of agents that were killed. `codex_cancel.rs` stops a turn for the listener.
 //!
 //! Invariants: a hook exits with status 0 and within its time limit, and prints a decision only if a person answered.
 //! Locks are taken in this order: the session's sender, the session's state, the backlog's file. Only the first is held
@@ -19,6 +19,8 @@ mod answer_validation;
 mod answer_wait;
 mod backlog;
 mod backlog_delivery;
+mod claude_transcript;
+mod codex_cancel;
 mod codex_daemon;
 mod codex_input;
 mod codex_shared_question;
@@ -41,6 +43,7 @@ mod settings;
 pub(super) mod settings_file;
 mod terminal_question;
 mod token_probe;
+mod transcript;
 mod user_presence;
 mod watchdog;
 
@@ -63,8 +66,9 @@ use backlog_delivery::BacklogDelivery;
 use codex_subagent::SubagentWait;
 use content_filter::ContentPolicy;
 use event_mapping::HookInput;
+use process::SessionProcesses;
 use question_routing::QuestionRoute;
-use session::{QuestionEnd, SavedEvents, SessionFiles};
+use session::{LockedSession, QuestionEnd, SavedEvents, SessionFiles};
 use watchdog::{HookWatchdog, log_and_exit};
 
 /// A larger input is not published.
@@ -118,7 +122,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
     let needs_person = !codex_transcript::is_decided_by_auto_reviewer(&input);
     let question = needs_person.then(|| terminal_question::question_from_hook(&input, &policy)).flatten();
     // A tool that asks a question is a tool call too.
-    let event = if question.is_none() || matches!(input.name.as_str(), "PreToolUse" | "PostToolUse") {
+    let mut event = if question.is_none() || matches!(input.name.as_str(), "PreToolUse" | "PostToolUse") {
         event_mapping::map_hook_to_event(&input, &policy)
     } else {
         None
@@ -138,19 +142,19 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
     if files.backlog().needs_repair_before_append() {
         session.repair_backlog(policy.event_filter());
     }
-    session.close_obsolete_questions(&input);
+    if session.take_forwarded_message(&input) {
+        event = Some(event_mapping::forwarded_message_event(&policy));
+    } else {
+        session.close_obsolete_questions(&input);
+    }
+    session.start_unprompted_run(&input, policy.event_filter());
     if matches!(input.name.as_str(), "UserPromptSubmit" | "SessionEnd") {
         session.end_failed_runs(policy.event_filter());
     }
     if let Some(event) = event {
         session.record_hook_event(&input, event);
     }
-    if let Some(processes) = processes {
-        session.set_monitored_processes(processes);
-        if let Err(error) = session_monitor::start(&files) {
-            print_notice(&format!("hook: cannot start the process that reports the agent's exit: {error}"));
-        }
-    }
+    start_background_processes(command, &input, &files, &mut session, processes);
     let is_question = question.is_some();
     let mut waiting = None;
     let mut outcome = Ok(());
@@ -213,6 +217,32 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
     let watchdog = HookWatchdog::start(command.timeout, slow)?;
     watchdog.hand_over_backlog_on_timeout();
     send_events(&saved)
+}
+
+/// Starts the monitor for these `processes`, and the listener while a turn can be cancelled. A failure must not keep
+/// the hook's event from being published.
+fn start_background_processes(
+    command: &HookCommand,
+    input: &HookInput<'_>,
+    files: &SessionFiles,
+    session: &mut LockedSession<'_>,
+    processes: Option<SessionProcesses>,
+) {
+    if let Some(processes) = processes {
+        session.set_monitored_processes(processes);
+        if let Err(error) = session_monitor::start(files) {
+            print_notice(&format!("hook: cannot start the process that reports the agent's exit: {error}"));
+        }
+    }
+
+    if command.allows_cancel {
+        session.track_turn(input);
+        if session.active_turns().next().is_some()
+            && let Err(error) = answer_listener::start(files, &input.session)
+        {
+            print_notice(&format!("hook: {error}"));
+        }
+    }
 }
 
 fn read_input() -> HookResult<String> {

@@ -45,7 +45,10 @@ pub(super) fn choose_question_route(
     files: &SessionFiles,
 ) -> QuestionRoute {
     let agent = AgentProcess::find(input);
-    let is_scripted = agent.as_ref().is_some_and(|agent| agent.is_non_interactive(input));
+    let is_scripted = agent.as_ref().is_some_and(|agent| {
+        // Without the flag, `claude -p` follows the rules of its terminal, so that a key can end the wait.
+        agent.is_non_interactive(input) || (command.is_interactive_only && agent.is_claude_print_mode(input))
+    });
     let interactive = agent.filter(|_| !is_scripted);
     let mut terminals =
         interactive.as_ref().map(|agent| AgentTerminals::new(agent.terminals(), agent.is_codex_daemon_with_terminal()));

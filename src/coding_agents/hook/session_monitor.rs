@@ -62,6 +62,8 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
             thread::sleep(interval);
             let mut session = files.lock(false)?;
             session.end_failed_runs(policy.event_filter());
+            session.end_run_interrupted_at_question(policy.event_filter());
+            session.end_turns_by_transcript();
             report_presence(&mut session, &mut presence_watch, command);
 
             // An agent that exits normally gets one more interval, in which its `SessionEnd` hook may still run.

@@ -16,6 +16,8 @@ pub(super) const NO_AGENT: &str =
     "found none of claude, codex, qwen and gemini. Install one, and run `aep-relay setup` again";
 /// The flags of new hooks. Existing hooks keep theirs.
 const DEFAULT_FLAGS: [&str; 4] = ["--capture", "redacted", "--wait-while-away", "--interactive-only"];
+/// A further flag of new hooks for Codex. Adding it to existing hooks would end Codex's trust in them.
+const CANCEL_FLAG: &str = "--allow-cancel";
 
 /// The command of a hook that an agent has now.
 pub(super) struct InstalledHook {
@@ -96,8 +98,6 @@ pub(super) fn plan_hook_changes(
         plan_agent_removal(agent, path, installation, None, plan)?;
     }
 
-    let chosen_flags = choices.hook_flags.clone().unwrap_or_else(|| DEFAULT_FLAGS.map(str::to_owned).into());
-    let replace = format!("To replace them, add --hook-flags \"{}\".", shell_join(&chosen_flags));
     let mut advice = Vec::from_iter(files.is_empty().then(|| format!("setup {NO_AGENT}.")));
 
     for (agent, path) in files {
@@ -115,6 +115,7 @@ pub(super) fn plan_hook_changes(
                 && hook.belongs_to_installation(installation, None)
                 && hook.url.starts_with("http://127.0.0.1:")
         };
+        let chosen_flags = choices.hook_flags.clone().unwrap_or_else(|| default_flags(agent));
         let flags = match InstalledHook::find(&file).map_err(advise)? {
             Some(hook) if !is_local(&hook.url) && !may_be_earlier(&hook) => {
                 let to_move = format!("To move it, run `aep-relay hook uninstall {name}` and setup.");
@@ -126,8 +127,7 @@ pub(super) fn plan_hook_changes(
         };
 
         if flags != chosen_flags {
-            let own = if flags.is_empty() { "none".to_owned() } else { shell_join(&flags) };
-            advice.push(format!("{name} keeps its hooks' flags ({own}). {replace}"));
+            advice.push(advice_on_kept_flags(name, &flags, &chosen_flags));
         }
         advice.extend(file.note_on_user_wrapped_hooks()?);
 
@@ -148,6 +148,22 @@ pub(super) fn plan_hook_changes(
     }
 
     Ok(advice)
+}
+
+fn default_flags(agent: CodingAgent) -> Vec<String> {
+    let cancel = (agent == CodingAgent::Codex).then_some(CANCEL_FLAG);
+    DEFAULT_FLAGS.into_iter().chain(cancel).map(str::to_owned).collect()
+}
+
+/// Explains that an agent's hooks keep flags that differ from the `chosen` ones.
+fn advice_on_kept_flags(name: &str, kept: &[String], chosen: &[String]) -> String {
+    let allows_cancel = |flags: &[String]| flags.iter().any(|flag| flag == CANCEL_FLAG);
+    let lacks_cancel = name == CodingAgent::Codex.name() && allows_cancel(chosen) && !allows_cancel(kept);
+    let effect = if lacks_cancel { ", so you cannot cancel its runs" } else { "" };
+
+    let kept = if kept.is_empty() { "none".to_owned() } else { shell_join(kept) };
+    let chosen = shell_join(chosen);
+    format!("{name} keeps its hooks' flags ({kept}){effect}. To replace them, add --hook-flags \"{chosen}\".")
 }
 
 /// Returns whether a file seems to have our hooks, even if it cannot be parsed.

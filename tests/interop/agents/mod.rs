@@ -22,6 +22,7 @@ use crate::schemas::assert_events_valid;
 use crate::support::wait::wait_with_timeout;
 use crate::support::*;
 
+pub const CANCELLABLE: &str = "x.aep-relay.run.cancellable";
 pub const PRESENCE: &str = "x.aep-relay.attention.presence";
 /// How long an agent may take to start on a busy machine.
 const START_TIME: Duration = Duration::from_secs(120);

@@ -7,12 +7,12 @@ use std::{fs, thread};
 use serde_json::{Value, json};
 
 use super::daemon::{
-    append_to_file_reply, escalated_command_arguments, final_model_reply, next_question_in_relay_and_terminal,
-    question_prompt, start_codex_with_daemon,
+    append_to_file_reply, escalated_command_arguments, expect_forwarded_message, final_model_reply,
+    next_question_in_relay_and_terminal, question_prompt, start_codex_with_daemon,
 };
 use super::run_in_network_namespace;
-use super::terminal::{SPAWN_CALL, function_call_item, reply_with_items, tool_call_reply};
-use crate::agents::{ModelReply, TerminalAgent};
+use super::terminal::{SPAWN_CALL, reply_with_items, sleep_reply, spawn_subagent_reply, tool_call_reply};
+use crate::agents::TerminalAgent;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::hooks::TOKEN;
@@ -88,7 +88,7 @@ fn after_quit_input_for_a_command_of_the_real_codex_is_answerable_until_the_daem
 fn a_subagent_of_the_real_codex_is_answerable_without_a_terminal_while_its_parent_is_idle() {
     run_in_network_namespace(|| {
         let (mut codex, model, _daemon) = start_codex_with_daemon("", |_| {});
-        model.queue_reply(spawn_subagent_reply());
+        model.queue_reply(spawn_subagent_reply(SPAWN_CALL));
 
         // A key ends the hook's wait, and a shared question replaces the first one.
         codex.simulate_absent_user();
@@ -156,12 +156,10 @@ fn multiple_choice_questions_of_the_real_codex_notify_and_are_answerable_without
 
         model.queue_reply(tool_call_reply("request_user_input_async", "ignored", &questions));
         let ignored = next_shared_question(&mut codex);
-        let mut sleep = function_call_item("sleep", "sleep", &json!({"duration_ms": 600_000}));
-        sleep["namespace"] = "clock".into();
-        model.queue_reply(reply_with_items(&[sleep]));
+        model.queue_reply(sleep_reply());
         codex.next_event_of_type("tool.requested");
         codex.send_answer(&asynchronous, &json!({"values": {"1": "option-2", "2": "shop", "3": "2"}}));
-        let message = codex.next_event_of_type("run.started")["data"].to_string();
+        let message = expect_forwarded_message(&mut codex, "SQLite");
         assert!(message.contains("SQLite") && message.contains("shop"), "{message}");
         assert!(!message.contains("Eight"), "a typed number has chosen an option: {message}");
 
@@ -177,7 +175,7 @@ fn multiple_choice_questions_of_the_real_codex_notify_and_are_answerable_without
 fn the_question_of_a_real_codex_subagent_that_outlives_its_session_ends_with_the_daemon() {
     run_in_network_namespace(|| {
         let (mut codex, model, daemon) = start_codex_with_daemon("", |_| {});
-        model.queue_reply(spawn_subagent_reply());
+        model.queue_reply(spawn_subagent_reply(SPAWN_CALL));
         codex.next_event_of_type("run.finished");
         codex.close_terminal();
         codex.next_event_of_type("session.ended");
@@ -187,12 +185,6 @@ fn the_question_of_a_real_codex_subagent_that_outlives_its_session_ends_with_the
         drop(daemon);
         expect_end_of_session_and_processes(&mut codex, "killed");
     });
-}
-
-fn spawn_subagent_reply() -> ModelReply {
-    let mut spawn = function_call_item("spawn_agent", SPAWN_CALL, &json!({"task_name": "helper", "message": "go"}));
-    spawn["namespace"] = "collaboration".into();
-    reply_with_items(&[spawn])
 }
 
 /// Leaves Codex's terminal during the first turn.

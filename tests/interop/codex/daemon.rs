@@ -155,7 +155,7 @@ fn check_answers_reach_their_requests() {
     codex.send_answer(&questions[0], &json!({"text": "Use another directory"}));
     assert_eq!(codex.next_event_of_type("tool.denied")["cause"], questions[0]["cause"]);
     // The reason reaches the model as a message of the user.
-    assert!(codex.next_event_of_type("run.started")["data"].to_string().contains("Use another directory"));
+    expect_forwarded_message(&mut codex, "Use another directory");
     assert_eq!(fs::read_to_string(codex.project.join("right/a file")).unwrap(), "it's 2\n");
     assert!(!codex.project.join("left/a file").exists());
 
@@ -259,6 +259,27 @@ pub(super) fn start_codex_with_daemon(
     (codex, model, daemon)
 }
 
+/// Adds `--allow-cancel` to the installed hooks.
+pub(super) fn allow_cancel(home: &TempHome) {
+    let path = home.0.join(".codex/hooks.json");
+    let hooks = fs::read_to_string(&path).unwrap();
+    fs::write(path, hooks.replace("--wait-while-away", "--wait-while-away --allow-cancel")).unwrap();
+}
+
+/// Waits until Codex has read a message of the user that contains `text`, and returns its record in the transcript.
+pub(super) fn expect_forwarded_message(codex: &mut TerminalAgent, text: &str) -> String {
+    assert_eq!(codex.next_event_of_type("progress.status")["data"], json!({"phase": "user_message"}));
+    wait_for_transcript_record(codex, &format!(r#""role":"user".*{text}"#))
+}
+
+/// Returns the records of Codex's transcripts that match a `pattern`, once there are any.
+pub(super) fn wait_for_transcript_record(codex: &TerminalAgent, pattern: &str) -> String {
+    let mut search = Command::new("grep");
+    search.args(["-rh", pattern]).arg(codex.home.0.join(".codex/sessions"));
+    wait_until(pattern, || search.output().unwrap().status.success());
+    String::from_utf8(search.output().unwrap().stdout).unwrap()
+}
+
 /// Returns the next question, once the terminal asks too. Both must show `text`.
 pub(super) fn next_question_in_relay_and_terminal(codex: &mut TerminalAgent, text: &str) -> Value {
     let question = codex.next_event_of_type("attention.requested");
@@ -274,7 +295,7 @@ pub(super) fn question_prompt(question: &Value) -> &str {
 }
 
 /// Types a prompt, and waits until it has started a run.
-fn submit_prompt(codex: &mut TerminalAgent, text: &str) {
+pub(super) fn submit_prompt(codex: &mut TerminalAgent, text: &str) {
     // Codex would take Enter for a part of the text if it came without the end of a paste.
     codex.press_keys(&format!("\x1b[200~{text}\x1b[201~\r"));
     assert!(codex.next_event_of_type("run.started")["data"].to_string().contains(text));

@@ -3,8 +3,10 @@
 //! Codex runs only in a network namespace that has nothing but loopback, with an empty environment and a temporary
 //! home directory. `AEP_CODEX` names the program.
 
+mod cancel;
 mod closed_terminal;
 mod daemon;
+mod messages;
 mod notify;
 mod setup;
 mod single_sign_on_servers;

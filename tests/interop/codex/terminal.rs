@@ -15,6 +15,8 @@ use crate::support::free_address;
 
 /// The id of a call that starts a subagent.
 pub(super) const SPAWN_CALL: &str = "spawn";
+/// Like [`SPAWN_CALL`], but the main agent then waits instead of ending its turn.
+pub(super) const SPAWN_AND_SLEEP_CALL: &str = "spawn-and-sleep";
 
 #[test]
 #[ignore = "needs Codex and network namespaces"]
@@ -97,8 +99,13 @@ fn assert_questions_and_usage_limits_notify() {
     let question = json!({"id": "db", "header": "Storage", "question": "Which database?", "options": options});
     model.queue_reply(tool_call_reply("request_user_input", "ask", &json!({ "questions": [question] })));
     let prompt = "Which database?\n• SQLite — One file\n• None — Later";
-    let expected =
-        json!({"kind": "input", "prompt": prompt, "respond_via": ["oob"], "terminal_reason": ONLY_IN_TERMINAL});
+    let expected = json!({
+        "kind": "input",
+        "prompt": prompt,
+        "prompt.task": "go",
+        "respond_via": ["oob"],
+        "terminal_reason": ONLY_IN_TERMINAL,
+    });
     assert_eq!(codex.next_event_of_type("attention.requested")["data"], expected);
     expect_message(["is waiting in the terminal", "Which database?"]);
     codex.wait_for_terminal_text("Later");
@@ -149,6 +156,9 @@ pub(super) fn start_codex_in_terminal_with(
         if items.last()?["call_id"] == SPAWN_CALL {
             return Some(final_model_reply());
         }
+        if items.last()?["call_id"] == SPAWN_AND_SLEEP_CALL {
+            return Some(sleep_reply());
+        }
 
         let title = json!([{"type": "output_text", "text": r#"{"title":"Test"}"#}]);
         request["text"]["format"]["schema"]["properties"]["title"]
@@ -186,6 +196,19 @@ pub(super) fn function_call_item(tool: &str, id: &str, arguments: &Value) -> Val
 
 pub(super) fn tool_call_reply(tool: &str, id: &str, arguments: &Value) -> ModelReply {
     reply_with_item(&function_call_item(tool, id, arguments))
+}
+
+pub(super) fn spawn_subagent_reply(call: &str) -> ModelReply {
+    let mut spawn = function_call_item("spawn_agent", call, &json!({"task_name": "helper", "message": "go"}));
+    spawn["namespace"] = "collaboration".into();
+    reply_with_items(&[spawn])
+}
+
+/// Returns a reply that waits for the next message.
+pub(super) fn sleep_reply() -> ModelReply {
+    let mut sleep = function_call_item("sleep", "sleep", &json!({"duration_ms": 600_000}));
+    sleep["namespace"] = "clock".into();
+    reply_with_items(&[sleep])
 }
 
 /// Returns a reply that needs permission to create `file`.

@@ -176,3 +176,31 @@ fn oversized_output_is_truncated_and_marked_but_keeps_its_digest() {
     assert_eq!((&result["stderr"], events.len()), (&"kept".into(), 5));
     setup.assert_events_match_schemas();
 }
+
+#[test]
+fn questions_and_run_ends_carry_the_masked_task_only_where_prompts_are_published() {
+    let long = format!("Repair the\n login, password=hunter2 {}", "é".repeat(200));
+    for flags in [&["--wait=0s"][..], &["--wait=0s", "--capture=redacted"]] {
+        let setup = HookFixture::new("claude-code");
+        let notice = "<task-notification>done</task-notification>";
+        for (prompt, next) in [("hi", "Stop"), (&long, "Stop"), ("go on", "StopFailure"), (notice, "PermissionRequest")]
+        {
+            setup.run_hook(&hook_input("UserPromptSubmit", json!({"prompt": prompt})), flags);
+            setup.start_hook(&hook_input(next, json!({})), flags).wait_for_stdout_and_stderr();
+        }
+
+        let events = setup.published_events();
+        let members = [(1, "summary.task"), (3, "summary.task"), (5, "error.message.task"), (7, "prompt.task")];
+        let tasks = members.map(|(index, name)| events[index]["data"][name].as_str());
+        if flags.contains(&"--capture=redacted") {
+            let task = tasks[1].unwrap();
+            assert!(task.starts_with("Repair the login, password=[REDACTED:secret] é") && task.len() <= 200, "{task}");
+            assert_eq!(tasks, ["hi", task, task, task].map(Some));
+        } else {
+            assert_eq!(tasks, [None; 4]);
+        }
+
+        let lowered = Sse::replay(&setup.relay, &[("from", "all"), ("capture", "metadata")]);
+        assert!(lowered.iter().all(|message| !message.data().contains("Repair")));
+    }
+}

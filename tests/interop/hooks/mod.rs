@@ -2,11 +2,13 @@
 
 mod agent_specific_questions;
 mod backlog;
+mod cancel;
 mod event_mapping;
 mod faulty_proxy;
 mod install;
 mod presence;
 mod question_content;
+mod question_ends;
 mod questions;
 mod qwen_and_gemini;
 mod rejected_events;

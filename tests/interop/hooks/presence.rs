@@ -245,3 +245,24 @@ fn the_latest_turn_context_decides_whether_a_person_reviews_a_request() {
         assert_eq!(setup.event_types().last().unwrap() == "attention.requested", asks, "{transcript:.200}");
     }
 }
+
+#[test]
+#[ignore = "needs bash, script, setsid and ps"]
+fn with_interactive_only_claude_code_waits_unless_it_is_in_print_mode() {
+    const SCRIPTED: &str = "a scripted run does not wait";
+    const WAITED: &str = "no answer arrived in time";
+    let setup = HookFixture::new("claude-code");
+    for (arguments, variables, flag, outcome) in [
+        ("-p go", "", "--interactive-only", SCRIPTED),
+        ("go --print", "TEST_AEP_FALLBACKS=1", "--interactive-only", SCRIPTED),
+        ("", "CLAUDE_CODE_ENTRYPOINT=sdk-cli", "--interactive-only", SCRIPTED),
+        ("-p go", "", "", WAITED),
+        ("'run mkdir -p x'", "", "--interactive-only", WAITED),
+        ("'run mkdir -p x'", "TEST_AEP_FALLBACKS=1 CLAUDE_CODE_ENTRYPOINT=cli", "--interactive-only", WAITED),
+        ("-p --permission-prompt-tool stdio", "", "--interactive-only", WAITED),
+    ] {
+        let mut agent = SimulatedAgent::start(&setup, "claude", &AgentInput::TerminalWith(arguments), variables);
+        let flags = format!("{AWAY} --wait=1ms {flag}");
+        agent.start_hook(&permission_request_input("ls"), &flags).expect_no_decision(outcome);
+    }
+}

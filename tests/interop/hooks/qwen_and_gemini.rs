@@ -99,7 +99,8 @@ fn recorded_gemini_cli_payloads_get_cause_links_although_they_have_no_call_ids()
         assert_eq!(events[effect]["cause"], events[cause]["id"]);
     }
     let question = json!({
-        "kind": "permission", "prompt": "Confirm Shell Command — touch b.txt", "respond_via": ["oob"],
+        "kind": "permission", "prompt": "Confirm Shell Command — touch b.txt", "prompt.task": "RUN: touch b.txt",
+        "respond_via": ["oob"],
         "command_range": [24, 35], "terminal_reason": ONLY_IN_TERMINAL,
     });
     assert_eq!((&events[9]["subject"], &events[9]["data"]), (&"run_shell_command".into(), &question));

@@ -21,7 +21,7 @@ fn session_event_types(setup: &HookFixture, session: &str) -> String {
 }
 
 /// Returns the files with this extension among the sessions' files.
-fn session_state_files(setup: &HookFixture, extension: &str) -> Vec<PathBuf> {
+pub(super) fn session_state_files(setup: &HookFixture, extension: &str) -> Vec<PathBuf> {
     let files = fs::read_dir(setup.home.0.join(".local/state/aep-relay/hooks")).unwrap();
     files.map(|file| file.unwrap().path()).filter(|path| path.extension().unwrap() == extension).collect()
 }

@@ -125,7 +125,12 @@ fn setup_adds_exit_guards_to_hooks_of_an_earlier_release_except_those_codex_trus
     let machine = Machine::new();
     let program = Path::new(env!("CARGO_BIN_EXE_aep-relay"));
     machine.set_up_all_agents(program);
-    let earlier = SETTINGS.map(|(_, path)| machine.read_home_file(path).replace(" --interactive-only", ""));
+    for (agent, path) in SETTINGS {
+        assert_eq!(machine.read_home_file(path).contains(" --allow-cancel "), agent == "codex");
+    }
+    let earlier = SETTINGS.map(|(_, path)| {
+        machine.read_home_file(path).replace(" --interactive-only", "").replace(" --allow-cancel", "")
+    });
     for ((_, path), text) in SETTINGS.iter().zip(&earlier) {
         fs::write(machine.home.0.join(path), text.replace(" || exit 1", "")).unwrap();
     }
@@ -142,6 +147,7 @@ fn setup_adds_exit_guards_to_hooks_of_an_earlier_release_except_those_codex_trus
         "{codex}"
     );
     assert!(printed.contains("codex keeps its hooks' flags") && !printed.contains("trust the hooks"), "{printed}");
+    assert!(printed.contains("cannot cancel its runs") && printed.contains("--allow-cancel"), "{printed}");
 }
 
 #[test]

@@ -6,14 +6,14 @@
 mod table;
 
 use std::path::{Path, PathBuf};
-use std::{fs, iter};
+use std::{env, fs, iter};
 
 use serde::{Deserialize, Serialize};
 
 use super::event_mapping::HookInput;
 use super::{agent_differences, codex_transcript, directory_from_env_or_home};
 use crate::ops::config::CodingAgent;
-use crate::ops::platform::read_proc;
+use crate::ops::platform::{is_linux, read_proc};
 use table::{ProcessEntry, ProcessIdentity};
 
 /// How many of the hook's ancestors may be the agent. A shell, the launcher and two wrappers can lie between the two.
@@ -34,6 +34,8 @@ pub(super) struct SessionProcesses {
     agent: ProcessIdentity,
     /// Whether the agent is Codex's daemon and was used from a terminal.
     has_clients: bool,
+    /// The result of [`AgentProcess::daemon_socket`].
+    pub(super) daemon_socket: Option<PathBuf>,
 }
 
 impl AgentProcess {
@@ -55,6 +57,22 @@ impl AgentProcess {
         input.agent == CodingAgent::Codex
             && (self.process.has_argument("exec") || self.process.has_argument("e"))
             && codex_transcript::session_began_in_terminal(input) != Some(true)
+    }
+
+    /// Returns whether the agent is `claude -p`, and no program that has started it asks the user instead.
+    pub(super) fn is_claude_print_mode(&self, input: &HookInput<'_>) -> bool {
+        let flags = || self.process.arguments.iter().take_while(|argument| *argument != "--");
+        if input.agent != CodingAgent::ClaudeCode || flags().any(|flag| flag.starts_with("--permission-prompt-tool")) {
+            return false;
+        }
+
+        match env::var("CLAUDE_CODE_ENTRYPOINT").as_deref() {
+            // This also works if the process's title has replaced its arguments.
+            Ok("sdk-cli") => true,
+            // `ps` splits a prompt such as "run mkdir -p" into words.
+            Ok("cli") if !is_linux() => false,
+            _ => flags().any(|flag| matches!(flag.as_str(), "-p" | "--print" | "-cp" | "-pc")),
+        }
     }
 
     /// Returns the devices of the terminals in which the agent may ask.
@@ -84,7 +102,11 @@ impl AgentProcess {
     }
 
     pub(super) fn into_session_processes(self) -> SessionProcesses {
-        SessionProcesses { has_clients: self.has_clients, agent: self.process.identity }
+        SessionProcesses {
+            daemon_socket: self.daemon_socket(),
+            has_clients: self.has_clients,
+            agent: self.process.identity,
+        }
     }
 }
 

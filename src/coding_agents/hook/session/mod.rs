@@ -5,12 +5,16 @@
 //! events, and adds them to the backlog before it unlocks the file. Other files are only locked, which shows that a
 //! process is alive: the session's listener, its monitor, or a hook that waits for an answer. In `session/`,
 //! `questions.rs` opens and closes the questions, `tool_calls.rs` links them to tool calls, `presence.rs` reports the
-//! user's reaction to them, and `termination.rs` ends runs and sessions.
+//! user's reaction to them, and `termination.rs` ends runs and sessions. `obsolete_questions.rs` finds the questions
+//! that an agent no longer asks, `prompts.rs` remembers the task, and `turns.rs` the turns that can be cancelled.
 
+mod obsolete_questions;
 mod presence;
+mod prompts;
 mod questions;
 mod termination;
 mod tool_calls;
+mod turns;
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read};
@@ -26,16 +30,18 @@ use super::backlog::{BacklogLoss, EventBacklog};
 use super::content_filter::{ContentFilter, short_hash};
 use super::event_mapping::{DraftEvent, HookInput, finish_json};
 use super::private_files::{self, try_lock};
-use super::{HookResult, codex_transcript, host_and_branch};
+use super::{HookResult, host_and_branch};
 use crate::client::event_attributes::PRESENCE;
 use crate::client::{event_builder, print_notice};
 use crate::ops::clock::now_ms;
 use crate::ops::config::{CodingAgent, HookCommand};
 use crate::wire::json::ObjectWriter;
+use prompts::SessionTask;
 pub(super) use questions::{AnswerChannel, OpenQuestion, QuestionEnd, QuestionStage};
 use termination::MonitoredSession;
 pub(super) use tool_calls::CallAwaitingPermission;
 use tool_calls::OpenToolCall;
+pub(super) use turns::DaemonTurn;
 
 /// Open runs of subagents that are remembered, in order to end them. The oldest is forgotten first.
 const SUBAGENT_RUNS_MAX: usize = 64;
@@ -162,6 +168,18 @@ struct HookState {
     #[serde(default)]
     has_ended: bool,
     monitored: Option<MonitoredSession>,
+    task: Option<SessionTask>,
+    /// Whether any hook has come from a subagent.
+    #[serde(default)]
+    has_subagents: bool,
+    /// The digests of the answers that Codex has received as messages, and has yet to report as prompts.
+    #[serde(default)]
+    forwarded_messages: Vec<String>,
+    #[serde(default)]
+    turns: Vec<DaemonTurn>,
+    /// The source and id of recent cancel commands, each with its acknowledgement.
+    #[serde(default)]
+    cancel_acks: Vec<([String; 2], String)>,
 }
 
 /// A run that has not ended.
@@ -173,13 +191,13 @@ struct OpenRun {
     /// Its [`HookInput::subagent_id`].
     #[serde(default)]
     subagent: String,
-    /// The path of the transcript that shows whether it has failed.
+    /// The path of the transcript that shows whether it has failed or was interrupted.
     transcript: Option<String>,
 }
 
 impl OpenRun {
     fn new(input: &HookInput<'_>, id: String, event: String) -> Self {
-        Self { id, event, subagent: input.subagent_id(), transcript: codex_transcript::codex_transcript_path(input) }
+        Self { id, event, subagent: input.subagent_id(), transcript: input.text_member("transcript_path") }
     }
 }
 
@@ -283,7 +301,8 @@ impl LockedSession<'_> {
         event.optional("severity", event_severity(&draft.kind));
         event.string("capture", &draft.capture);
         if draft.capture != "none" {
-            event.raw("data", draft.data.as_bytes());
+            let with_task = self.state.task.as_ref().and_then(|task| task.add_to_payload(draft));
+            event.raw("data", with_task.as_ref().unwrap_or(&draft.data).as_bytes());
         }
         let event = finish_json(event);
         self.events.push(event.clone());
@@ -299,6 +318,33 @@ impl LockedSession<'_> {
         self.state.run.as_ref().map(|run| run.id.clone())
     }
 
+    /// Starts a run if Claude Code continues without a prompt, as it can when a subagent reports back. Consumers would
+    /// take a step without a run for a step of any agent, and close that agent's question.
+    pub(super) fn start_unprompted_run(&mut self, input: &HookInput<'_>, filter: ContentFilter<'_>) {
+        if !input.subagent_id().is_empty() {
+            self.state.has_subagents = true;
+            return;
+        }
+
+        let is_step = matches!(input.name.as_str(), "PreToolUse" | "PermissionRequest");
+        if is_step && input.agent == CodingAgent::ClaudeCode && self.state.has_subagents && self.state.run.is_none() {
+            self.start_main_run(input, DraftEvent::new("run.started", filter, r#"{"trigger":"agent"}"#.to_owned()));
+        }
+    }
+
+    fn start_main_run(&mut self, input: &HookInput<'_>, mut started: DraftEvent) {
+        let id = input.turn_id().unwrap_or_else(|| Uuid::now_v7().to_string());
+        // Further input for a running turn repeats its id.
+        if self.state.run.take_if(|run| run.id == id).is_none() {
+            self.update_task(&started);
+        }
+        // Claude Code has no hook for an interrupt, so an interrupted run ends here.
+        self.cancel_run("user", &started.capture);
+
+        started.run = Some(id.clone());
+        self.state.run = Some(OpenRun::new(input, id, self.emit_event(&started).0));
+    }
+
     /// Adds a hook's event, linked to its run and to the event that it completes.
     pub(super) fn record_hook_event(&mut self, input: &HookInput<'_>, mut draft: DraftEvent) {
         let is_main_agent = input.subagent_id().is_empty();
@@ -311,18 +357,12 @@ impl LockedSession<'_> {
         let is_current_run = self.state.run.as_ref().is_some_and(|run| Some(&run.id) == draft.run.as_ref());
         match draft.kind.as_str() {
             // Qwen Code submits each tool's result as an empty prompt.
-            "run.started" if is_qwen && is_current_run && input.text_member("prompt").is_none() => return,
-            // Gemini CLI reports a session's end up to three times, and Codex's daemon can do so after the monitor.
-            "session.ended" if had_ended => return,
-            "run.started" if is_main_agent => {
-                let id = input.turn_id().unwrap_or_else(|| Uuid::now_v7().to_string());
-                // Claude Code has no hook for an interrupt, so an interrupted run ends here.
-                self.state.run.take_if(|run| run.id == id);
-                self.cancel_run("user", &draft.capture);
-                draft.run = Some(id.clone());
-                self.state.run = Some(OpenRun::new(input, id, self.emit_event(&draft).0));
+            "run.started" if is_qwen && (is_current_run || !is_main_agent) && input.text_member("prompt").is_none() => {
                 return;
             }
+            // Gemini CLI reports a session's end up to three times, and Codex's daemon can do so after the monitor.
+            "session.ended" if had_ended => return,
+            "run.started" if is_main_agent => return self.start_main_run(input, draft),
             "run.started" if let Some(id) = input.turn_id().filter(|_| !is_current_run) => {
                 // Further input for a running turn repeats its id.
                 self.take_open_run(&id);
@@ -334,11 +374,15 @@ impl LockedSession<'_> {
                 return;
             }
             "delegation.subagent.stopped" => {
-                self.end_subagent_run(&input.subagent_id(), "run.finished", &draft.capture)
+                self.end_subagent_run(&input.subagent_id(), "run.finished", &draft.capture);
+                self.end_subagent_turn(&input.subagent_id());
             }
             "run.finished" | "run.failed" | "run.cancelled" => {
                 draft.cause = draft.run.as_ref().and_then(|id| self.take_open_run(id)).map(|run| run.event);
+                return self.emit_run_end(draft);
             }
+            // A compaction repeats this event. Without a run, it would close the questions of all agents.
+            "session.started" if input.is_compaction() && self.questions().iter().any(|open| open.has_moved) => {}
             "session.started" => draft.run = None,
             "session.ended" => {
                 self.prepare_session_end(&draft.capture);
@@ -360,8 +404,8 @@ impl LockedSession<'_> {
             self.add_open_tool_call(input, event);
         }
 
-        // Qwen Code can return to its prompt without a `Stop`.
-        if is_qwen && input.is_idle_notice() {
+        // Qwen Code and Claude Code can return to their prompt without a `Stop`.
+        if is_main_agent && input.is_idle_notice() {
             self.cancel_run("user", &draft.capture);
         }
     }

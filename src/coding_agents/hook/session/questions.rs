@@ -9,13 +9,15 @@ use uuid::Uuid;
 use super::presence::{PresenceStage, UserPresence};
 use super::{CallAwaitingPermission, LockedSession};
 use crate::base::time::whole_ms;
-use crate::coding_agents::hook::codex_input::{self, ASYNC_INPUT_TOOL, INPUT_TOOL};
+use crate::coding_agents::hook::codex_input::{self, ASYNC_INPUT_TOOL, MESSAGE_TOOL};
 use crate::coding_agents::hook::content_filter::ContentFilter;
 use crate::coding_agents::hook::event_mapping::{DraftEvent, HookInput, finish_json};
 use crate::coding_agents::hook::question::AgentQuestion;
 use crate::ops::clock::now_ms;
 use crate::ops::config::CodingAgent;
 use crate::wire::json::{ObjectWriter, quoted};
+
+pub(super) const NO_LONGER_ASKED: &str = "the agent no longer waits for this answer";
 
 /// Returns the members of a payload that say that only the agent's terminal takes the answer, and why. Consumers at
 /// any capture level see the `reason`.
@@ -52,10 +54,10 @@ pub(crate) struct OpenQuestion {
     pub(crate) id: String,
     pub(crate) stage: QuestionStage,
     /// The `attention.requested` event. Its payload is removed once it is published.
-    event: DraftEvent,
-    topic: String,
-    subagent: String,
-    asked_ms: u64,
+    pub(super) event: DraftEvent,
+    pub(super) topic: String,
+    pub(super) subagent: String,
+    pub(super) asked_ms: u64,
     pub(crate) expires_ms: u64,
     /// The answer for the agent, as JSON.
     pub(crate) answer: Option<String>,
@@ -67,6 +69,9 @@ pub(crate) struct OpenQuestion {
     /// Whether it has moved to the terminal, and the agent has not continued since.
     #[serde(default)]
     pub(crate) has_moved: bool,
+    /// Whether it is a message of Codex without a question mark.
+    #[serde(default)]
+    pub(super) is_statement: bool,
     /// Missing if the agent has no terminal.
     pub(super) presence: Option<UserPresence>,
 }
@@ -84,7 +89,11 @@ impl OpenQuestion {
 
     /// Returns whether Codex keeps working while the question is open.
     pub(super) fn is_async(&self) -> bool {
-        self.event.subject.as_deref() == Some(ASYNC_INPUT_TOOL)
+        matches!(self.event.subject.as_deref(), Some(ASYNC_INPUT_TOOL | MESSAGE_TOOL))
+    }
+
+    pub(super) fn run(&self) -> Option<&str> {
+        self.event.run.as_deref()
     }
 
     /// Returns whether this subagent waits for the answer. The main agent's id is empty.
@@ -186,6 +195,7 @@ impl LockedSession<'_> {
             reason: String::new(),
             is_shared: false,
             has_moved: false,
+            is_statement: codex_input::message_to_user(input).is_some_and(|text| !text.contains(['?', '？', '؟'])),
             presence: question.presence.clone().map(|asked| UserPresence { asked, stage: PresenceStage::NoReaction }),
         });
         id
@@ -212,8 +222,23 @@ impl LockedSession<'_> {
     /// Ends the question that this hook has left to the terminal, if there is one, because a shared one replaces it.
     fn dismiss_moved_question(&mut self, input: &HookInput<'_>) {
         let (topic, subagent) = (input.question_match_key(), input.subagent_id());
-        let mut moved = self.state.questions.iter_mut().filter(|open| open.has_moved && !open.is_shared);
+        let mut moved = self.questions().iter().filter(|open| open.has_moved && !open.is_shared);
         let Some(open) = moved.find(|open| open.topic == topic && open.subagent == subagent) else { return };
+        self.dismiss_question(&open.id.clone());
+    }
+
+    /// Ends the questions that meet a `condition`, wherever they wait.
+    pub(super) fn dismiss_questions(&mut self, condition: impl Fn(&OpenQuestion) -> bool) {
+        let found = self.questions().iter().filter(|open| condition(open));
+        for id in found.map(|open| open.id.clone()).collect::<Vec<_>>() {
+            self.dismiss_question(&id);
+        }
+    }
+
+    fn dismiss_question(&mut self, id: &str) {
+        let Some(open) = self.question_mut(id).filter(|open| open.has_moved) else {
+            return self.close_question(id, &QuestionEnd::Dismissed(NO_LONGER_ASKED));
+        };
         open.has_moved = false;
 
         let waited = now_ms().saturating_sub(open.asked_ms);
@@ -226,8 +251,11 @@ impl LockedSession<'_> {
     pub(crate) fn ask_in_terminal(&mut self, input: &HookInput<'_>, question: &AgentQuestion, reason: &str) {
         // Claude Code also sends a notification about a request that is already shown. Consumers take it for the same
         // question only directly after the move to the terminal, and the user's reaction may lie between the two.
-        let is_shown =
-            |open: &OpenQuestion| open.stage != QuestionStage::Closed || (open.has_moved && open.has_user_reacted());
+        // The notification may not name a subagent, so the main agent's next step would close that one's question.
+        let is_shown = |open: &OpenQuestion| {
+            let must_stay_separate = open.has_user_reacted() || !open.subagent.is_empty();
+            open.stage != QuestionStage::Closed || (open.has_moved && must_stay_separate)
+        };
         if input.name == "Notification" && self.questions().iter().any(is_shown) {
             return;
         }
@@ -260,6 +288,13 @@ impl LockedSession<'_> {
     /// Closes a question. If it was published, adds the events that end it. A question that could not reach the relay
     /// is recorded as one that expired at once.
     pub(crate) fn close_question(&mut self, id: &str, end: &QuestionEnd<'_>) {
+        // Codex's daemon withdraws the request of a cancelled turn just as it withdraws an answered one.
+        if matches!(end, QuestionEnd::AnsweredInTerminal)
+            && self.is_cancelled_by_command(self.question(id).and_then(OpenQuestion::run))
+        {
+            return self.dismiss_question(id);
+        }
+
         if end.moves_to_terminal()
             && let Some(open) = self.question_mut(id).filter(|open| open.stage == QuestionStage::Queued)
         {
@@ -343,86 +378,5 @@ impl LockedSession<'_> {
         data.string("by", "user_setting");
         let denied = DraftEvent::new("tool.denied", filter, finish_json(data));
         self.emit_event(&DraftEvent { run, cause, subject: Some(call.tool), ..denied });
-    }
-
-    /// Closes the questions that a hook shows to be over, because the agent has moved on.
-    pub(crate) fn close_obsolete_questions(&mut self, input: &HookInput<'_>) {
-        if self.state.questions.is_empty() {
-            return;
-        }
-
-        // A hook that timed out before its question was published has left that question behind.
-        let queued = self.questions().iter().filter(|open| open.stage == QuestionStage::Queued);
-        let abandoned =
-            queued.filter(|open| !self.files.is_hook_waiting_for_answer(&open.id)).map(|open| open.id.clone());
-        for id in abandoned.collect::<Vec<_>>() {
-            self.close_question(&id, &QuestionEnd::Unreachable("the relay was too slow"));
-        }
-
-        let topic = input.question_match_key();
-        let subagent = input.subagent_id();
-        let call =
-            input.identifier_member("tool_use_id").and_then(|id| self.state.calls.iter().find(|call| call.id == id));
-
-        let is_settled = |open: &&OpenQuestion| {
-            let is_own = open.subagent == subagent;
-            let is_in_terminal = open.stage == QuestionStage::InTerminal;
-            match input.name.as_str() {
-                "SessionEnd" => true,
-                "Stop" | "StopFailure" | "Interrupt" | "SubagentStop" => is_own,
-                _ if open.is_async() => is_own && codex_input::settles_async_question(input, &open.topic),
-                "UserPromptSubmit" | "SessionStart" => is_in_terminal,
-                "ElicitationResult" => is_own && (open.topic == topic || is_in_terminal),
-                // Codex runs calls in parallel, so one can finish while the user is asked about another.
-                "PostToolUse" if input.agent == CodingAgent::Codex => {
-                    let is_other_call = call.zip(open.event.cause.as_ref()).is_some_and(|(call, id)| call.event != *id);
-                    let is_own_call = call.is_some() && open.event.cause.is_some() && !is_other_call;
-                    is_own && ((is_in_terminal && !is_other_call) || (open.is_shared && is_own_call))
-                }
-                // A request for input that Codex refuses has no result.
-                "PreToolUse" if input.agent == CodingAgent::Codex => {
-                    is_own && is_in_terminal && open.event.subject.as_deref() == Some(INPUT_TOOL)
-                }
-                // Claude Code can show its own dialog while the hook waits. Other agents cannot, so there a finished
-                // call with the same arguments is a different call.
-                "PostToolUse" | "PostToolUseFailure" | "PermissionDenied" => {
-                    is_own && (is_in_terminal || (open.topic == topic && input.agent == CodingAgent::ClaudeCode))
-                }
-                // Qwen Code announces a call once it is approved.
-                "PreToolUse" if input.agent == CodingAgent::QwenCode => is_in_terminal && open.topic == topic,
-                "Notification" if input.agent == CodingAgent::QwenCode => is_in_terminal && input.is_idle_notice(),
-                "Notification"
-                    if input.identifier_member("notification_type").as_deref() == Some("agent_completed") =>
-                {
-                    open.topic == "agent_needs_input"
-                }
-                // Gemini CLI asks one question at a time, and calls its model only when none is open.
-                "Notification" | "PreCompact" => input.agent == CodingAgent::GeminiCli,
-                _ => false,
-            }
-        };
-        let settled: Vec<String> = self.questions().iter().filter(is_settled).map(|open| open.id.clone()).collect();
-
-        let action = input
-            .identifier_member("action")
-            .filter(|action| ["accept", "decline", "cancel"].contains(&action.as_str()));
-        let answer =
-            action.filter(|_| input.name == "ElicitationResult").map(|word| format!(r#"{{"option":"{word}"}}"#));
-        let end = match &answer {
-            Some(answer) => QuestionEnd::Answered(answer, None),
-            None => QuestionEnd::Dismissed("the agent no longer waits for this answer"),
-        };
-
-        for id in &settled {
-            // The daemon reports such an answer too, but this hook may come first.
-            let is_answered = self.question(id).is_some_and(|open| {
-                if open.is_async() {
-                    input.name == "UserPromptSubmit"
-                } else {
-                    open.is_shared && input.name != "SessionEnd"
-                }
-            });
-            self.close_question(id, if is_answered { &QuestionEnd::AnsweredInTerminal } else { &end });
-        }
     }
 }

@@ -5,10 +5,12 @@ use std::{fs, mem};
 use serde::{Deserialize, Serialize};
 
 use super::{HookState, LockedSession, OpenRun, QuestionEnd, SessionFiles};
+use crate::coding_agents::hook::claude_transcript;
 use crate::coding_agents::hook::codex_transcript::{self, TurnFailure};
 use crate::coding_agents::hook::content_filter::ContentFilter;
 use crate::coding_agents::hook::event_mapping::DraftEvent;
 use crate::coding_agents::hook::process::SessionProcesses;
+use crate::ops::config::CodingAgent;
 
 /// What a monitor needs to know in order to end a session.
 #[derive(Debug, Serialize, Deserialize)]
@@ -66,12 +68,18 @@ impl LockedSession<'_> {
         }
         self.cancel_run("shutdown", capture);
         self.state.calls.clear();
+        self.state.turns.clear();
+        self.state.task = None;
         self.state.questions.iter_mut().for_each(|open| open.has_moved = false);
         self.state.monitored = None;
     }
 
     /// Ends the open runs whose transcript shows that they have failed.
     pub(crate) fn end_failed_runs(&mut self, filter: ContentFilter<'_>) {
+        if self.files.agent != CodingAgent::Codex {
+            return;
+        }
+
         let open = self.state.subagent_runs.iter().chain(&self.state.run);
         let failed = open.filter_map(|run| {
             let failure = codex_transcript::read_turn_failure(run.transcript.as_ref()?, &run.id)?;
@@ -81,6 +89,21 @@ impl LockedSession<'_> {
             if let Some(run) = self.take_open_run(&id) {
                 self.end_run(run, "run.failed", data, filter.level.as_str());
             }
+        }
+    }
+
+    /// Ends the main agent's questions and run if the user has pressed Esc at Claude Code's prompt. `idle_prompt` comes
+    /// only after a minute, and the phone would ring before that.
+    pub(crate) fn end_run_interrupted_at_question(&mut self, filter: ContentFilter<'_>) {
+        if self.files.agent != CodingAgent::ClaudeCode {
+            return;
+        }
+        let Some(latest) = self.questions().iter().rfind(|open| open.blocks_subagent("")) else { return };
+        let Some(transcript) = self.state.run.as_ref().and_then(|run| run.transcript.as_ref()) else { return };
+
+        if claude_transcript::last_interrupt_ms(transcript) >= Some(latest.asked_ms) {
+            self.dismiss_questions(|open| open.blocks_subagent(""));
+            self.cancel_run("user", filter.level.as_str());
         }
     }
 
@@ -108,7 +131,7 @@ impl LockedSession<'_> {
     fn end_run(&mut self, run: OpenRun, kind: &str, data: String, capture: &str) {
         let kind = kind.to_owned();
         let capture = capture.to_owned();
-        self.emit_event(&DraftEvent { kind, capture, run: Some(run.id), subject: None, cause: Some(run.event), data });
+        self.emit_run_end(DraftEvent { kind, capture, run: Some(run.id), subject: None, cause: Some(run.event), data });
     }
 }
 

@@ -114,6 +114,12 @@ impl LockedSession<'_> {
         self.state.calls.iter().any(|call| call.codex_item_id() == item)
     }
 
+    /// Returns the ids by which Codex's daemon names the open calls of a turn.
+    pub(crate) fn codex_items_of_turn(&self, turn: &str) -> Vec<String> {
+        let calls = self.state.calls.iter().filter(|call| call.turn.as_deref() == Some(turn));
+        calls.flat_map(|call| call.parent.iter().chain([&call.id])).cloned().collect()
+    }
+
     pub(crate) fn has_open_tool_call(&self, asked: &CallAwaitingPermission) -> bool {
         self.state.calls.iter().any(|call| call.event == asked.event)
     }

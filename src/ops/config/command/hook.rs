@@ -90,6 +90,8 @@ pub(crate) struct HookCommand {
     pub(crate) shared_wait: Duration,
     /// Whether an agent that has no prompt, such as `codex exec`, continues without waiting for an answer.
     pub(crate) is_interactive_only: bool,
+    /// Whether `control.cancel` may stop a turn in Codex's daemon.
+    pub(crate) allows_cancel: bool,
     /// How long a question waits unless a client holds it.
     pub(crate) unattended_wait: Option<Duration>,
     /// Whether a question waits only while the user is away from the terminal.
@@ -149,6 +151,7 @@ impl HookCommand {
             wait: wait.min(agent.max_hook_decision_wait()),
             shared_wait,
             is_interactive_only: optional_value(given, "interactive-only").unwrap_or(false),
+            allows_cancel: agent == CodingAgent::Codex && optional_value(given, "allow-cancel") == Some(true),
             unattended_wait: optional_value(given, "wait-unattended")
                 .or(waits_while_away.then_some(AWAY_UNATTENDED_WAIT)),
             waits_while_away,
@@ -189,7 +192,7 @@ fn given_hook_flags_as_words(given: &ArgMatches) -> Vec<String> {
 }
 
 /// Defines the flags that `hook install` copies into the agent's settings.
-fn hook_arguments() -> [Arg; 11] {
+fn hook_arguments() -> [Arg; 12] {
     let duration = |text: &str| {
         parse_duration(text).filter(|time| *time <= DURATION_MAX).ok_or("expected a duration up to 24h, such as 30s")
     };
@@ -248,8 +251,9 @@ fn hook_arguments() -> [Arg; 11] {
         .value_parser(idle_time),
         switch_argument(
             "interactive-only",
-            "Do not wait for an answer in a scripted run that has no prompt, such as codex exec",
+            "Do not wait for an answer in a scripted run that has no prompt: codex exec or claude -p",
         ),
+        switch_argument("allow-cancel", "Let control.cancel stop a turn in Codex's daemon; other agents ignore this"),
         value_argument("timeout", "DURATION", "How long to wait for the relay before letting the agent continue")
             .default_value("800ms")
             .value_parser(duration),

@@ -79,7 +79,8 @@ pub(super) fn define_setup_command() -> Command {
             .value_parser([&CodingAgent::ALL.map(CodingAgent::name)[..], &["all"]].concat()),
             flags(
                 "hook-flags",
-                "Replace the hooks' flags [default: '--capture redacted --wait-while-away --interactive-only']",
+                "Replace the hooks' flags [default: '--capture redacted --wait-while-away --interactive-only', \
+                 and --allow-cancel for Codex]",
             ),
             switch_argument("remove", "Remove the hooks and services. The token and the history stay")
                 .conflicts_with_all(notify)
