@@ -334,8 +334,9 @@ class QuestionWatcher {
     const current = new Map(reads.reverse().flatMap((read) => read.questions).map((question) => [keyOf(question), question]));
     const kept = this.questions.flatMap((old) => (sessions.has(old.event.session) ? (current.get(keyOf(old)) ?? []) : old));
     for (const question of kept) current.delete(keyOf(question));
-    this.#digest = NaN;
+    const previous = this.questions;
     this.#setList([...current.values(), ...kept], this.incomplete || reads.some((read) => read.incomplete));
+    if (this.questions !== previous) this.#digest = NaN;
     return true;
   }
 

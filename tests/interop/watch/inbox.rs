@@ -116,6 +116,7 @@ fn a_link_opens_its_question_on_a_phone_and_the_inbox_follows_each_outcome() {
     wait_for_element_count(&mut page, "#questions .terminal", 1);
     page.screenshot_and_check_accessibility("watch-inbox");
     page.click_element_with_text("#questions .dismiss", "Dismiss");
+    page.click_element_with_text("#questions .dismiss", "Dismiss for everybody?");
     page.wait_until_true("nothing waits", "document.title === 'aep-relay'");
 
     // A hook's backlog has two waits, and a call that ends the second. The page never counts more than the first.

@@ -66,7 +66,7 @@ impl<'a> HookedProject<'a> {
         hook
     }
 
-    fn run_hook(&self, event: &str, input: Value) {
+    pub(super) fn run_hook(&self, event: &str, input: Value) {
         assert!(self.spawn_hook(event, input, "0s").wait().unwrap().success());
     }
 
@@ -105,6 +105,7 @@ fn open_page_with_three_questions<'a>(
     page.navigate_to(&format!("http://{}/#token={TOKEN}", relay.address()));
     wait_for_element_count(&mut page, "#questions .choices button:enabled", 4);
     wait_for_element_count(&mut page, "#questions .place", 3);
+    wait_for_element_count(&mut page, "#questions .task:not(:empty)", 3);
     wait_for_element_count(&mut page, "#sessions[aria-busy=false]", 1);
     page.wait_for_text("#log .type", "attention.requested");
     wait_for_element_count(&mut page, ".moving", 0);

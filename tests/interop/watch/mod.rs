@@ -22,6 +22,8 @@ mod questions;
 #[cfg(feature = "client")]
 mod recorded_agent_states;
 mod schema_members;
+#[cfg(feature = "client")]
+mod session_summary;
 mod silent_sessions;
 mod slow_links;
 mod stored_history;

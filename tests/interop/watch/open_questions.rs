@@ -12,6 +12,18 @@ use crate::support::*;
 
 const PROMPTS: &str = "[...document.querySelectorAll('#questions pre')].map((one) => one.textContent).sort()";
 
+/// A script that keeps the timer of the list's periodic check from firing until [`run_periodic_check`] is called.
+const HOLD_PERIODIC_CHECK: &str = "const later = setTimeout;
+    window.setTimeout = (action, ms) => {
+        if (!String(action).includes('#update')) return later(action, ms);
+        window.periodicCheck = ms > 20000 && action;
+        return periodicCheck ? 0 : later(action, ms);
+    };";
+
+fn run_periodic_check(page: &mut Page) {
+    page.wait_until_true("a check is scheduled", "periodicCheck && (periodicCheck(), periodicCheck = null, true)");
+}
+
 /// Returns a question whose id and prompt are `id`.
 fn question_event(session: &str, seq: u64, id: &str) -> EventBuilder {
     question_asked_now(session, seq).id(id).data(&permission_data(id).to_string())
@@ -172,14 +184,16 @@ fn a_token_that_reads_only_requests_sees_that_a_question_waits_in_the_terminal()
         outcome_event("answered", 1, "attention.answered", "answered").build(),
     ]);
     let link = format!("http://{}/#token=phone-token-0123456789&session=answered&question=answered", relay.address());
-    let mut page = Page::open(&Chromium::find_executable(), &relay, &link);
+    let mut page = Page::open(&Chromium::find_executable(), &relay, "about:blank");
+    page.call_devtools_method("Page.addScriptToEvaluateOnNewDocument", json!({ "source": HOLD_PERIODIC_CHECK }));
+    page.navigate_to(&link);
     expect_cards(&mut page, &["announced", "moved"]);
     wait_for_element_count(&mut page, "#questions .terminal", 2);
     page.wait_for_text("#missing", "The linked question has closed.");
 
     // The token may not read this event, so only the periodic reload closes the card.
     relay.publish(&[outcome_event("moved", 2, "attention.resolved", "moved").build()]);
-    page.evaluate_js("const now = performance.now.bind(performance); performance.now = () => now() + 30000; 0");
+    run_periodic_check(&mut page);
     expect_cards(&mut page, &["announced"]);
 }
 
@@ -278,6 +292,7 @@ fn dismiss_closes_a_question_on_every_page_unless_the_token_may_not_answer() {
     let dismiss = |page: &mut Page| {
         wait_for_element_count(page, "#questions .question:not(.moving) .dismiss:not([hidden])", 1);
         page.click_element_with_text("#questions .dismiss", "Dismiss");
+        page.click_element_with_text("#questions .dismiss", "Dismiss for everybody?");
     };
     let mut approver = open("token=sesame&session=s");
     let mut viewer = open("token=viewer&filter=type%3Derror.*");
@@ -432,6 +447,7 @@ fn open_page_with_intercepted_list(relay: &Relay, body: &str) -> Page {
            if (!String(url).includes('/questions')) return read();
            {body}
          }};
+         {HOLD_PERIODIC_CHECK}
          window.setInterval = () => 0;"
     );
     page.call_devtools_method("Page.addScriptToEvaluateOnNewDocument", json!({ "source": source }));
@@ -508,4 +524,70 @@ fn a_long_list_appears_page_by_page_and_is_not_read_again_when_many_sessions_cha
     page.evaluate_js("resume()");
 
     page.wait_until_true("a read of each session", r"new Set(urls.join().match(/%22\d{36}%22/g)).size === 60");
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn an_answer_closes_its_card_without_a_read_and_a_lagging_list_does_not_reopen_it() {
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let mut page = open_page_with_replaceable_list(&relay);
+    relay.publish(&["page", "stays", "terminal"].map(|name| question_event(name, 0, name).build()));
+    expect_cards(&mut page, &["page", "stays", "terminal"]);
+    let lagging = relay.get("/questions").text();
+
+    // No read returns, and the timer that gives up on a read never fires.
+    page.evaluate_js(
+        "window.list = new Promise((resolve) => (window.release = resolve));
+         const later = setTimeout;
+         window.setTimeout = (action, ms) => (String(action).includes('presume') ? 0 : later(action, ms)); 0",
+    );
+    let in_terminal = r#"{"resolution":"answered","via":"oob"}"#;
+    relay.publish(&[
+        outcome_event("page", 1, "attention.answered", "page").build(),
+        outcome_event("terminal", 1, "attention.resolved", "terminal").data(in_terminal).build(),
+    ]);
+    wait_for_element_count(&mut page, "#answered .question", 2);
+
+    page.evaluate_js(&format!("release({lagging})"));
+    expect_cards(&mut page, &["stays"]);
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn an_idle_page_downloads_its_questions_only_once() {
+    let relay = Relay::start_default();
+    relay.publish(&Vec::from_iter((0..1000).map(|number| question_event(&format!("s{number}"), 0, "q").build())));
+    let mut page = open_page_with_intercepted_list(
+        &relay,
+        "const list = await (await read()).json();
+         (window.counts ??= []).push(list.questions?.length ?? 0);
+         return Response.json(list);",
+    );
+    page.wait_for_text("#waiting", "1,000 waiting");
+
+    for _ in 0..3 {
+        run_periodic_check(&mut page);
+    }
+    page.wait_until_true("the last check has ended", "window.periodicCheck");
+    assert_eq!(page.evaluate_js("counts.reduce((sum, count) => sum + count)"), 1000);
+}
+
+#[test]
+#[ignore = "needs Chromium and axe-core"]
+fn dismiss_asks_first_and_withdraws_its_question_when_the_agent_returns() {
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    relay.publish(&[question_event("s", 0, "q").build()]);
+    let mut page =
+        Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/#token=sesame", relay.address()));
+    page.click_element_with_text(".dismiss", "Dismiss");
+    page.evaluate_js("document.querySelector('.dismiss').dispatchEvent(new MouseEvent('click', { detail: 2 }))");
+    page.wait_for_text(".dismiss", "Dismiss for everybody?");
+    page.wait_for_text(".question .status", "may still be waiting");
+    page.screenshot_and_check_accessibility("watch-dismiss");
+
+    let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "coder", ANSWERS_ONLY);
+    agent.send_text(event("s", 1).kind("progress.status").build());
+    page.wait_for_text(".question button:enabled", "Allow");
+    assert_eq!(page.evaluate_js("document.querySelector('.dismiss[hidden]').textContent"), "Dismiss");
+    assert_eq!(relay.get("/questions").json()["questions"][0]["answerable"], true);
 }

@@ -202,7 +202,7 @@ fn a_form_shows_its_tool_arguments_only_if_they_add_information() {
     let form = json!({"fields": [{"id": "1", "type": "select", "label": "Store: Which?", "choices": choices}]});
     for (session, description) in [("same", "One file"), ("more", "One file, erased daily")] {
         let options = json!([{"label": "SQLite", "description": description}]);
-        let asked = json!({"header": "Store", "question": "Which?", "multiSelect": false, "options": options});
+        let asked = json!({"id": "db_choice", "header": "Store", "question": "Which?", "multiSelect": false, "options": options});
         let call = json!({"args": {"questions": [asked]}});
         relay.publish(&[
             event(session, 0).kind("tool.requested").id("call").data(&call.to_string()).build(),
@@ -254,5 +254,62 @@ fn hold_commands_and_their_acknowledgements_are_hidden_from_the_event_list() {
             ["attention.requested", "attention.resolved", "control.accepted", "control.attention.respond"]
         );
         page.wait_for_text("#loaded", "4 loaded");
+    }
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn typed_text_disables_allow_only_on_the_card_of_a_hook() {
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let mut page =
+        Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/#token=sesame", relay.address()));
+    let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "coder", ANSWERS_ONLY);
+    let reason = "but stay out of prod";
+    let cases = [
+        ("codex", reason, "deny"),
+        ("claude-code", reason, "deny"),
+        ("qwen-code", "allow, but not in prod", "deny"),
+        ("codex", " ", "allow"),
+        ("codex", "Allow", "allow"),
+        ("coder", reason, "allow"),
+    ];
+    for ((name, text, option), seq) in cases.into_iter().zip((0..).step_by(2)) {
+        let data = shell_request_data("ls", &json!({}));
+        agent.send_text(question_asked_now("s", seq).agent(name).data(&data.to_string()).build());
+        wait_for_element_count(&mut page, ".reply:enabled", 1);
+        let placeholder = page.evaluate_js("document.querySelector('.reply:enabled').placeholder");
+        assert_eq!(placeholder, if name == "coder" { "Or reply…" } else { "Deny because…" });
+
+        page.fill_input(".reply:enabled", "a first draft");
+        page.fill_input(".reply:enabled", text);
+        assert_eq!(page.evaluate_js("document.body.innerText.includes('sent only with Deny')"), option == "deny");
+
+        // The user presses Allow and then Deny. Only the first enabled button sends an answer.
+        page.evaluate_js("document.querySelectorAll('.choices button').forEach((button) => button.click())");
+        assert_eq!(agent.read_json()["data"]["answer"], json!({"option": option, "text": text}), "{name}");
+        agent.send_text(event("s", seq + 1).kind("run.finished").build());
+        wait_for_element_count(&mut page, "#questions .question", 0);
+    }
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_form_omits_a_prompt_that_only_repeats_its_labels() {
+    let relay = Relay::start_default();
+    let mut page = Page::open(&Chromium::find_executable(), &relay, &format!("http://{}/", relay.address()));
+    let fields = json!([{"id": "1", "label": "Store: Which one?"}, {"id": "2", "label": "Keep the data?"}]);
+    let cases = [
+        ("Which one?\nKeep the data?", ""),
+        ("coder asks 2 questions", ""),
+        ("Which one?\nKeep the data?\nWarning: slow", "Warning: slow"),
+        ("Which one?\nErase the data?", "Which one?\nErase the data?"),
+    ];
+    for (number, (prompt, shown)) in cases.into_iter().enumerate() {
+        let data = json!({"kind": "form", "prompt": prompt, "fields": fields});
+        relay.publish(&[question_asked_now(&format!("s{number}"), 0).data(&data.to_string()).build()]);
+
+        let card = format!(".question:has([href$=s{number}])");
+        page.wait_for_text(&format!("{card} label"), "Store: Which one?");
+        assert_eq!(page.evaluate_js(&format!("document.querySelector('{card} .request').textContent")), shown);
     }
 }

@@ -22,7 +22,7 @@ const RECORDINGS: &[(&str, &str, &str)] = &[
 ];
 
 /// Runs the hook for one payload, and returns all events of its session.
-fn run_hook(home: &TempHome, relay: &Relay, agent: &str, payload: &str) -> Vec<Value> {
+pub(super) fn run_hook(home: &TempHome, relay: &Relay, agent: &str, payload: &str) -> Vec<Value> {
     let url = format!("--url=http://{}", relay.address());
     let mut command = home.aep_relay_command(&["hook", agent, &url, PATIENT, "--wait=0s", "--capture=redacted"]);
     let mut hook = command.env("AEP_TOKEN", TOKEN).stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();

@@ -3,6 +3,7 @@
 import { fetchWhole, randomId } from "../client.js";
 import { pacing, redraw } from "./base/frames.js";
 import { messageOf } from "./base/history.js";
+import { quotedTask } from "./base/hooks.js";
 import { base, isNarrowed, state } from "./base/state.js";
 import { EventList, ROWS_MAX } from "./events/list.js";
 import { Search } from "./events/search.js";
@@ -13,7 +14,7 @@ import { Notifier } from "./questions/notify.js";
 import { SessionView } from "./sessions/view.js";
 import { $, compile, el, quoted, setText } from "./shared/elements.js";
 import { rememberToken, savedToken, signIn, signOut } from "./shared/token.js";
-import { count, localTime } from "./shared/words.js";
+import { count, localTime, today } from "./shared/words.js";
 /** @import { QuestionReader } from "./questions/reader.js" */
 /** @import { Session } from "./sessions/sessions.js" */
 /** @import { AepEvent } from "./shared/event.js" */
@@ -34,6 +35,8 @@ const eventList = new EventList();
 const pulse = { rate: 0, at: performance.now(), arrivals: 0 };
 /** Counts the calls of `enter`, so that only the latest has an effect. */
 let signIns = 0;
+/** The date that the lists leave out. */
+let omittedDay = today();
 
 const field = (/** @type {string} */ id) => /** @type {HTMLInputElement} */ ($(id));
 /** Formats a time for the field "Until". @param {string} time */
@@ -49,11 +52,12 @@ function draw() {
   follower.listOlder();
   const listed = sessions.draw(!!follower.older, selectSession);
   const session = view && sessions.byName.get(view.name);
+  // The session can move the cards, so it is drawn before the inbox checks their places.
+  view?.draw(session, eventList);
   inbox.draw();
   loadShown(listed);
   $("sessions").ariaBusy = String(follower.isBusy);
   if ((view && session?.activity !== "ended") || sessions.hasQuestions) roster.poll();
-  view?.draw(session, eventList);
   eventList.draw(view?.store ?? recent, (name) => sessions.nameOf(name));
   $("first").hidden = !follower.isCurrent || !follower.isListed || isNarrowed() || !!view || !!recent.entries.length || !!sessions.byName.size;
   const isCapped = eventList.hasMore && eventList.limit >= ROWS_MAX;
@@ -79,6 +83,10 @@ function loadShown(listed) {
   for (const { session: name } of [...cards, ...events]) {
     const session = name !== undefined && sessions.byName.get(name);
     if (session) loader.loadName(session);
+  }
+  for (const { session: name, event } of inbox.open.keys()) {
+    const session = sessions.byName.get(name);
+    if (session && event && !quotedTask(event)) loader.runs.load(session);
   }
   loader.loadVisible(listed);
   loader.loadSilent();
@@ -109,7 +117,22 @@ async function showCards(adding) {
   if (performance.now() >= pacing.pressedUntil) draw();
 }
 
+/** Shows the date of the listed times once their day has ended. */
+function showPastDates() {
+  if (omittedDay === today()) return;
+
+  omittedDay = today();
+  for (const day of document.querySelectorAll(".day")) day.classList.toggle("today", day.textContent?.trim() === omittedDay);
+}
+
+/** Shows or hides the filter and the events on a small screen. @param {boolean} isUnfolded */
+function setUnfolded(isUnfolded) {
+  $("fold").ariaExpanded = String(isUnfolded);
+  $("watch").classList.toggle("folded", !isUnfolded);
+}
+
 function tick() {
+  showPastDates();
   const seconds = (performance.now() - pulse.at) / 1000;
   if (seconds > 0.5) {
     pulse.rate += ((follower.arrivals - pulse.arrivals) / seconds - pulse.rate) * Math.min(1, seconds * 0.3);
@@ -151,6 +174,8 @@ function selectSession(name) {
   for (const id of ["spans", "commands", "log"]) $(id).replaceChildren();
   eventList.reset();
   saveAddress();
+  // On a small screen, the session opens above the list from which it was selected.
+  if (isShown) window.scrollTo(0, 0);
   draw();
 }
 
@@ -267,6 +292,7 @@ const ACTIONS = {
     field("download").disabled = false;
     draw();
   },
+  fold: () => setUnfolded($("watch").classList.contains("folded")),
   logout: signOut,
   more: () => follower.sessions.showMore(),
   notify: async () => setText($("wrong"), await follower.notifier.toggle()),
@@ -332,6 +358,7 @@ if (!Number.isNaN(linkedMs)) {
   state.until = new Date(linkedMs).toISOString();
   field("until").value = fieldTime(state.until);
 }
+setUnfolded(linked.has("filter") || linked.has("until"));
 if (linked.has("token") && linked.get("remember") === "1") field("remember").checked = true;
 // Selecting rewrites the address, which removes a token from the address bar.
 selectSession(linked.get("session") ?? undefined);

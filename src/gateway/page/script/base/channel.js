@@ -8,6 +8,8 @@ import { state } from "./state.js";
 
 /** Milliseconds between two roster requests. */
 const ROSTER_INTERVAL = 3000;
+/** Milliseconds between two roster requests while a change is expected. */
+const ROSTER_SHORT_INTERVAL = 500;
 /** Milliseconds to wait for an acknowledgement, unless the agent declares its own `ack_window_ms`. */
 const ACK_WINDOW = 10_000;
 
@@ -53,6 +55,11 @@ export class Roster {
   /** Makes the next request due at once. */
   invalidate() {
     this.dueAt = 0;
+  }
+
+  /** Makes the next request due soon after the previous one. */
+  expectChange() {
+    if (!this.request) this.dueAt = Math.min(this.dueAt, this.askedAt + ROSTER_SHORT_INTERVAL);
   }
 
   /** Handles a change of the connection's state. A reply never arrives once its connection has ended. */

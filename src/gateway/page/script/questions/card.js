@@ -4,8 +4,10 @@
 // The buttons of a card stay in place while its answer is in flight. When the question closes, the card collapses to a
 // line.
 import { RelayError } from "../../client.js";
+import { ConfirmingButton } from "../base/confirmation.js";
 import { redraw } from "../base/frames.js";
 import { messageOf } from "../base/history.js";
+import { TASK_MEMBERS, isHookPermission, quotedTask } from "../base/hooks.js";
 import { relayNow, state } from "../base/state.js";
 import { RESPOND } from "../base/types.js";
 import { cell, el, setText } from "../shared/elements.js";
@@ -42,6 +44,9 @@ const ITEM_MEMBERS = ["id", "label", "type", "required", "multi", "other", "min"
 const GRANTS = /^(allow|approve|accept|yes)($|[-_])/i;
 const REFUSES = /^(deny|reject|decline)($|[-_])|^no$/i;
 
+const REASON_HINT = "Your text is sent only with Deny. Clear it to allow.";
+const DISMISSAL_WARNING = "The agent gets no answer, and may still be waiting for one.";
+
 /** @typedef {[name: string, value: unknown]} Detail */
 
 /** Returns the members of an object other than the named ones. @param {object} object @param {string[]} names */
@@ -65,6 +70,7 @@ function detailsOf(request, isInTerminal) {
   const { data } = request;
   const shown = ["prompt", "command_range", "options", "fields", "respond_via", "needs_hold"];
   if (asText(data.kind) !== undefined) shown.push("kind");
+  if (quotedTask(request)) shown.push(String(TASK_MEMBERS.get(request.type)));
   if (isInTerminal && asText(data.terminal_reason) !== undefined) shown.push("terminal_reason");
   if (deadlineOf(request) || data.expires_at === undefined) shown.push("expires_at");
   return [...membersExcept(data, shown), ...unshownIn("options", data.options), ...unshownIn("fields", data.fields)];
@@ -97,7 +103,7 @@ function showsQuestions(fields, args) {
   const labels = itemsOf(fields).flatMap((field) => [field, ...itemsOf(field.choices)]).map(({ label }) => label).join("\n");
   /** @param {[string, unknown]} member @returns {boolean} */
   const isShown = ([name, value]) =>
-    value && typeof value === "object" ? Object.entries(value).every(isShown) : name === "multiSelect" || labels.includes(String(value));
+    value && typeof value === "object" ? Object.entries(value).every(isShown) : ["id", "multiSelect"].includes(name) || labels.includes(String(value));
   return !!labels && isObject(args) && Object.keys(args).join() === "questions" && Object.entries(args).every(isShown);
 }
 
@@ -122,10 +128,14 @@ export class QuestionCard {
   place;
   /** What the status line says while it has nothing else to say. */
   hint = "";
+  /** Whether the user has typed text that the agent would receive only with a denial. */
+  hasReason = false;
   /** Why the last dismissal has failed, or "". */
   dismissalError = "";
   /** @type {HTMLElement} */
   sessionLink = el("a");
+  /** @type {HTMLElement} */
+  task = cell("task");
   /** @type {HTMLElement} */
   about = cell("about dim");
   /** @type {HTMLElement} */
@@ -136,10 +146,9 @@ export class QuestionCard {
   controls = el("fieldset");
   /** @type {HTMLElement} */
   status = el("div", { className: "status", role: "status", tabIndex: -1 });
+  dismiss = new ConfirmingButton("Dismiss", "Dismiss for everybody?", () => this.sendDismissal().then(redraw));
   /** @type {HTMLElement} */
-  dismiss = el("button", { type: "button", className: "dismiss", title: "Close this question for everybody, without an answer" }, "Dismiss");
-  /** @type {HTMLElement} */
-  footer = el("div", { className: "answer" }, this.controls, this.status, this.dismiss);
+  footer = el("div", { className: "answer" }, this.controls, this.status, this.dismiss.element);
 
   /** @param {Question} question @param {Channel} channel @param {(session: string) => void} onSelect */
   constructor(question, channel, onSelect) {
@@ -149,10 +158,10 @@ export class QuestionCard {
     this.sessionLink.onclick = (event) => {
       event.preventDefault();
       if (state.view?.name !== question.session) onSelect(question.session);
-      document.getElementById("line")?.scrollIntoView({ block: "nearest" });
+      document.getElementById("line-title")?.scrollIntoView({ block: "nearest" });
     };
-    this.dismiss.onclick = () => this.sendDismissal().then(redraw);
-    const heading = el("h3", {}, this.sessionLink, this.about, this.time);
+    Object.assign(this.dismiss.element, { className: "dismiss", title: "Close this question for everybody, without an answer" });
+    const heading = el("h3", {}, this.sessionLink, this.task, this.about, this.time);
     /** @type {HTMLFormElement} */
     this.element = el("form", { className: "question", tabIndex: -1 }, heading, this.request, this.footer);
   }
@@ -195,6 +204,24 @@ export class QuestionCard {
     if (attributes.capture === "metadata" || attributes.capture === "none")
       this.request.append(el("p", { className: "caution" }, "This question carries only metadata, so it may not show all that you approve."));
     this.renderControls(data);
+    if (isHookPermission(request)) this.reserveReplyForDenial();
+  }
+
+  /** Labels the reply as the reason for a denial, and disables Allow while it has text that Allow would drop. */
+  reserveReplyForDenial() {
+    const reply = /** @type {HTMLInputElement | null} */ (this.controls.querySelector(".reply"));
+    const allow = /** @type {HTMLButtonElement} */ (this.controls.querySelector(".grant"));
+    if (!reply) return;
+
+    reply.ariaLabel = reply.title = "To deny with a reason, type it and press Enter";
+    reply.placeholder = "Deny because…";
+    reply.classList.add("reason");
+    reply.oninput = () => {
+      // A hook takes the bare word "allow" as that option.
+      this.hasReason = !["", "allow"].includes(reply.value.trim().toLowerCase());
+      allow.disabled = this.hasReason;
+      this.updateStatus();
+    };
   }
 
   /** @param {Record<string, unknown>} data */
@@ -270,6 +297,14 @@ export class QuestionCard {
     else setText(this.sessionLink, branch && name.endsWith(branch) ? name.slice(0, -branch.length) : name);
   }
 
+  /** Shows what the session is working on, unless its name already says so. */
+  showTask() {
+    const { event, run } = this.question;
+    const task = (event && quotedTask(event)) || (this.session?.taskOf(run) ?? "");
+    setText(this.task, task === this.sessionLink.textContent ? "" : task);
+    this.task.title = this.task.textContent ?? "";
+  }
+
   /** Refreshes the heading, and collapses the card if its question has closed. @param {Session | undefined} session */
   update(session) {
     const { closed, deadline, ms, gist, ending } = this.question;
@@ -281,11 +316,16 @@ export class QuestionCard {
     this.time.classList.toggle("dim", !isNear);
     setText(this.time, isNear ? `${span(Math.max(0, left), true)} left` : `waiting ${span(Math.max(0, relayNow() - ms), true)}`);
     this.time.classList.toggle("urgent", left < URGENT_MS);
-    if (!closed) return this.showName();
+    if (!closed) {
+      this.showName();
+      this.showTask();
+      return;
+    }
+
     setText(this.sessionLink, title);
     this.element.className = ending?.isDenial ? "question closed denied" : "question closed";
     setText(this.about, gist);
-    for (const part of [this.time, this.request, this.controls, this.dismiss]) part.remove();
+    for (const part of [this.task, this.time, this.request, this.controls, this.dismiss.element]) part.remove();
     this.updateStatus();
   }
 
@@ -300,15 +340,26 @@ export class QuestionCard {
     // A control that is disabled loses the focus.
     if (isDisabled && this.controls.contains(document.activeElement)) this.status.focus({ preventScroll: true });
     this.controls.disabled = isDisabled;
+
     // An agent that was killed never closes its question.
-    this.dismiss.hidden = !this.obstacle && !(obstacle && this.channel.isDeserted);
+    const canDismiss = !closed && (this.obstacle || (obstacle && this.channel.isDeserted));
+    this.dismiss.element.hidden = !canDismiss;
+    if (!canDismiss) this.dismiss.setAsking(false);
+
     const hiddenPixels = this.request.scrollHeight - this.request.clientHeight;
     // The keyboard must reach a request that scrolls within its card.
     if (hiddenPixels) this.request.tabIndex = 0;
     const end = this.request.getBoundingClientRect().bottom + hiddenPixels - this.request.scrollTop;
     const isCovered = !isDisabled && end > this.footer.getBoundingClientRect().top + 1;
     this.footer.classList.toggle("covering", isCovered);
-    const status = [closed || this.dismissalError, own, obstacle, isCovered && "The request continues. Scroll to read all of it."].filter(Boolean).join(" ");
+
+    const status = [
+      closed || this.dismissalError,
+      own,
+      this.dismiss.isAsking ? DISMISSAL_WARNING : obstacle,
+      this.hasReason && !isDisabled && REASON_HINT,
+      isCovered && "The request continues. Scroll to read all of it.",
+    ].filter(Boolean).join(" ");
     this.status.classList.toggle("dim", !status);
     setText(this.status, status || this.hint);
   }

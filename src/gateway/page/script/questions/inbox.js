@@ -156,6 +156,8 @@ export class Inbox {
     setText($("missing"), notice);
     setText($("waiting"), waiting ? `${count(waiting)} waiting` : "none waiting");
     $("inbox").hidden = !open.length && !this.closed.length && !notice;
+    // On a small screen, only the selected session's own questions precede its summary.
+    $("inbox").classList.toggle("leading", !!this.linkNotice() || open.some(({ question }) => question.session === state.view?.name));
     $("tidy").hidden = !this.closed.length;
     arrange($("questions"), open.map(({ element }) => element));
     arrange($("answered"), this.closed.map(({ element }) => element));

@@ -2,6 +2,7 @@
 // Renders a question's prompt: first any warning, then the text, with the shell command in a block of its own.
 import { el } from "../shared/elements.js";
 import { asCount, asText } from "../shared/event.js";
+import { itemsOf } from "./fields.js";
 import { MASK, highlighted, renderText } from "./request.js";
 /** @import { AepEvent } from "../shared/event.js" */
 
@@ -52,8 +53,20 @@ function withoutHeading(text, { agent, subject, data }) {
   return separator ? text.slice(heading.length + separator[0].length) : text;
 }
 
+/** Returns whether a prompt only announces a form, or repeats the labels of its fields. @param {string} text @param {AepEvent} request */
+function repeatsForm(text, { agent, data }) {
+  const labels = itemsOf(data.fields).map(({ label }) => label);
+  if (!labels.length) return false;
+  if (text === `${agent} asks ${labels.length === 1 ? "a question" : `${labels.length} questions`}`) return true;
+
+  // A label can begin with a header, as in "Store: Which database?".
+  const lines = labels.join("\n").split("\n");
+  const asked = text.split("\n");
+  return asked.length === lines.length && asked.every((line, index) => `: ${lines[index]}`.endsWith(`: ${line}`));
+}
+
 /**
- * Renders all of a prompt that the card's heading does not say.
+ * Renders all of a prompt that neither the card's heading nor its form says.
  * @param {string} prompt @param {AepEvent} request
  * @param {string} content Everything that the card shows.
  * @returns {HTMLElement[]}
@@ -65,6 +78,7 @@ export function renderPrompt(prompt, request, content) {
   const rest = warning ? after.slice(0, -warning.length - 1) : after;
   const warnings = renderWarnings(warning, content);
   if (!prompt) return [...warnings, el("p", { className: "dim" }, "The agent sent no prompt.")];
+  if (!command && repeatsForm(rest, request)) return warnings;
   const block = (/** @type {string} */ text, /** @type {string} */ kind) =>
     text ? [Object.assign(renderText(text, request.subject), { className: `lines ${kind}` })] : [];
   if (!command) return [...warnings, ...block(withoutHeading(rest, request), "")];

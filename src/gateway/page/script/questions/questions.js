@@ -97,6 +97,13 @@ function isAbout(event, question) {
   return comparePositions(question, event) <= 0 && (type === "session.ended" || question.run === run);
 }
 
+/** Returns whether an event about a question reports its answer, which closes it on every relay. @param {AepEvent} event @param {Question} question */
+export function isFinalAnswer(event, question) {
+  const isResolved = event.type === "attention.resolved" && event.data.resolution === "answered" && !excludesRelay(event);
+  // An earlier event may concern an earlier question with the same id.
+  return (event.type === "attention.answered" || isResolved) && comparePositions(question, event) < 0;
+}
+
 /** @param {AepEvent} event @param {Question} question @returns {Ending} */
 function endingOf(event, question) {
   const { type, data } = event;
@@ -204,6 +211,7 @@ export class Questions {
     const known = this.byId.get(event.id);
     if (!known || known.isUnlisted) return true;
     if (known.isMoved || known.closed === DISMISSED || known.closed === HIDDEN) return false;
+    if (known.closed && known.ending?.isAnswer) return false;
     return !!updates?.length || (reason === "terminal" && !known.isInTerminal);
   }
 

@@ -3,13 +3,13 @@
 //
 // The page's own connection tells the watch what to read again. A read takes time, and behind a load balancer it can
 // reach a relay that lags. Until the list agrees, a live request is therefore shown, and a live ending disables its card.
-// If the read fails or is slow, the page believes the events in the meantime.
+// Only an answer closes a card at once. If the read fails or is slow, the page believes the events in the meantime.
 import { redraw } from "../base/frames.js";
 import { eventsOf, isAddressable, isFilterable } from "../base/history.js";
 import { relayNow } from "../base/state.js";
 import { PRESENCE } from "../base/types.js";
 import { parseEvent } from "../shared/event.js";
-import { ENDINGS, questionOf } from "./questions.js";
+import { ENDINGS, isFinalAnswer, questionOf } from "./questions.js";
 /** @import { OpenQuestion, RelayClient } from "../../client.js" */
 /** @import { Session, SessionList } from "../sessions/sessions.js" */
 /** @import { AepEvent } from "../shared/event.js" */
@@ -23,7 +23,7 @@ const PENDING_MS = 2000;
 const RECHECK_MS = 3000;
 /** The checks after which the list overrules a request that is certainly new, and any other event. */
 const CHECKS = { fresh: 10, other: 2 };
-/** Milliseconds between two reads of the whole list, which can change without an event that the token may read. */
+/** Milliseconds between two checks of the whole list, which can change without an event that the token may read. */
 const REFRESH_MS = 30_000;
 /** An event that arrives more than `age` milliseconds late may be part of a hook's backlog, whose rest takes up to `wait`. */
 const BACKLOG = { age: 5000, wait: 1000 };
@@ -106,8 +106,7 @@ export class QuestionReader {
       this.applyList();
     };
     const onPage = (/** @type {OpenQuestion[]} */ items) => this.onChange(this.addWhole(items.reverse()));
-    // `poll` decides when the list is read without an event.
-    this.watch ??= this.client.watchQuestions({ follow: false, refreshMs: Infinity, onRead, onPage, onStatus: redraw });
+    this.watch ??= this.client.watchQuestions({ follow: false, refreshMs: REFRESH_MS, onRead, onPage, onStatus: redraw });
   }
 
   /** Like `readAll`, but resolves when the page has the questions. @returns {Promise<void>} */
@@ -147,7 +146,8 @@ export class QuestionReader {
     const now = performance.now();
     if (this.isBehind || now - this.checkedAt < RECHECK_MS) return;
     this.checkedAt = now;
-    if (now - this.reloadedAt >= REFRESH_MS) this.refresh();
+    // The watch would check an empty list only every few minutes.
+    if (now - this.reloadedAt >= REFRESH_MS && !this.watch?.questions.length) this.refresh();
 
     for (const { name, questions } of this.sessions.byName.values()) {
       for (const question of questions.unclosed) {
@@ -177,7 +177,8 @@ export class QuestionReader {
     const ticket = this.refresh(name, !isAttention && !doubted.length);
     for (const question of doubted) {
       Object.assign(question, { isPending: true, checks: CHECKS.other, ticket });
-      this.limitWait(questions, question);
+      if (isFinalAnswer(event, question)) questions.close(question);
+      else this.limitWait(questions, question);
     }
 
     if (isRequest) this.addLive(questions, { ...questionOf(event), ticket }, order);

@@ -1,13 +1,14 @@
 // @ts-check
 // The sessions: what the page knows about each, and their list.
 import { arrange } from "../base/frames.js";
+import { statesTask } from "../base/hooks.js";
 import { SESSIONS, STALE_MS, comparePositions, isNarrowed, relayNow, state } from "../base/state.js";
 import { Search } from "../events/search.js";
 import { Questions } from "../questions/questions.js";
 import { $, cell, el } from "../shared/elements.js";
 import { asText } from "../shared/event.js";
 import { oneLine } from "../shared/text.js";
-import { count, localTime, shortId, span } from "../shared/words.js";
+import { count, localTime, shortId, shortTime, span } from "../shared/words.js";
 import { Activity } from "./activity.js";
 /** @import { Roster } from "../base/channel.js" */
 /** @import { Position } from "../base/state.js" */
@@ -45,6 +46,8 @@ export class Session {
   directory = "";
   /** The first prompt. @type {Position & {text: string} | undefined} */
   prompt;
+  /** @type {Position & {text: string, run?: string} | undefined} */
+  latestPrompt;
   work = new Activity();
   /** The highest position among the events that the page has seen. @type {Position | undefined} */
   position;
@@ -80,9 +83,18 @@ export class Session {
       this.label = text(data.label) || this.label;
       this.directory = text(data.cwd) || this.directory;
     }
-    if (type === "run.started" && text(data.prompt) && (!this.prompt || comparePositions(event, this.prompt) < 0))
-      this.prompt = { epoch, seq, text: text(data.prompt).replace(/\s+/g, " ") };
+    if (type === "run.started" && text(data.prompt)) {
+      const prompt = { epoch, seq, run: event.run, text: text(data.prompt).replace(/\s+/g, " ") };
+      if (!this.prompt || comparePositions(event, this.prompt) < 0) this.prompt = prompt;
+      if (!this.latestPrompt || comparePositions(event, this.latestPrompt) > 0) this.latestPrompt = prompt;
+    }
     this.work.apply(event);
+  }
+
+  /** Returns a run's prompt if it is the latest and states a task, or else the session's first prompt, or "". @param {string | undefined} run */
+  taskOf(run) {
+    const latest = this.latestPrompt;
+    return latest && latest.run === run && statesTask(latest.text) ? latest.text : (this.prompt?.text ?? "");
   }
 
   get shortName() {
@@ -147,7 +159,7 @@ export class Session {
     button.dataset.session = name;
     button.title = [...description.split("\n").map(oneLine), hasTime ? `Last event: ${localTime(lastMs)}` : ""].join("\n");
     // Sessions in one directory have the same title, so the other lines tell them apart.
-    const since = hasTime && `since ${localTime(this.firstMs).slice(0, -7)}`;
+    const since = hasTime && `since ${shortTime(this.firstMs)}`;
     const prompt = this.prompt && this.prompt.text !== title ? [cell("prompt", this.prompt.text)] : [];
     const parts = this.givenName ? [agent, machine, !prompt.length && this.shortName] : [title === name && agent, machine, since];
     const detail = parts.filter((part) => part && part !== title).join(" · ");

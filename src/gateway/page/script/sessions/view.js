@@ -9,6 +9,8 @@ import { $, el } from "../shared/elements.js";
 import { parseEvent } from "../shared/event.js";
 import { oneLine } from "../shared/text.js";
 import { SessionControls } from "./commands.js";
+import { Conversation } from "./conversation.js";
+import { drawSummary } from "./summary.js";
 import { Timeline } from "./timeline.js";
 /** @import { RelayClient } from "../../client.js" */
 /** @import { Roster } from "../base/channel.js" */
@@ -25,12 +27,15 @@ const BULK_EVENTS = 1000;
 export class SessionView {
   store = new EventStore(SESSION_EVENTS, true);
   timeline = new Timeline();
+  conversation = new Conversation();
   /** The token of the next older page: `undefined` before the first page, and `null` after the last. @type {string | null | undefined} */
   before;
   /** Whether the relay has evicted the events before the oldest page. */
   isEvicted = false;
   isDamaged = false;
   isLoading = false;
+  /** Whether the first attempt to load events has ended. */
+  hasLoaded = false;
   /** Why the latest request failed, or "". */
   error = "";
   /** Ends the requests for pages. */
@@ -80,15 +85,20 @@ export class SessionView {
         if (this.needsFollower && !this.follower && !state.until) this.follow(page.cursor);
         const events = eventsOf(page);
         this.store.prepend(events);
+        for (const event of events) this.conversation.apply(event);
+        this.onLoad(events);
+
+        // In a long run, the task precedes the newest page. If this fails, both are read again.
+        if (this.before === undefined && page.next) await this.conversation.read(this.client, this.name, signal);
         [this.before, this.isEvicted, this.error] = [page.next, page.evicted, ""];
         if (page.damaged) this.isDamaged = true;
-        this.onLoad(events);
       } while (isAll && this.canLoad);
     } catch (error) {
       if (signal.aborted) return;
       this.error = `Cannot load this session's events: ${messageOf(error)}.`;
     }
     this.isLoading = false;
+    this.hasLoaded = true;
     redraw();
   }
 
@@ -108,6 +118,7 @@ export class SessionView {
   add(event) {
     if (event.session !== this.name) return;
     this.store.append(event);
+    this.conversation.apply(event);
     redraw();
   }
 
@@ -148,9 +159,14 @@ export class SessionView {
     else this.timeline.update(events, session?.epoch ?? 0, !!session?.isSilent);
     this.timeline.draw(search, limit, this.before === undefined ? "" : "No runs, steps or tool calls yet.");
     const { spans } = this.timeline;
-    // A view of the past does not know which run is in progress.
-    if (state.until) $("toolbar").hidden = true;
-    else this.controls.draw(spans.findLast((one) => one.kind === "run" && one.state === "open")?.first.run);
+    drawSummary(this.conversation, this.error);
+
+    // A subagent's run can outlive the main agent's.
+    const anyRun = spans.findLast((one) => one.kind === "run" && one.state === "open")?.first.run;
+    const run = this.conversation.mainRunInProgress(session?.epoch ?? 0) ?? anyRun;
+    // Neither a view of the past nor one that is still loading knows which run is in progress.
+    if (state.until || !this.hasLoaded) $("toolbar").hidden = true;
+    else this.controls.draw(run, session?.agent);
 
     const title = session?.title ?? this.name;
     const failed = spans.filter((one) => one.state === "failed").length;

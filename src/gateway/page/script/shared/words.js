@@ -12,10 +12,16 @@ export function localTime(ms) {
   return `${day} ${date.toTimeString().slice(0, 8)}.${`${date.getMilliseconds()}`.padStart(3, "0")}`;
 }
 
-/** Renders a date and time. @param {number} ms */
+/** Returns today's date in the local time zone. */
+export const today = () => localTime(Date.now()).split(" ")[0];
+
+/** Formats a time to the minute, with its date unless that is today. @param {number} ms */
+export const shortTime = (ms) => localTime(ms).slice(0, -7).replace(`${today()} `, "");
+
+/** Renders a date and time. Today's date has the class `today`. @param {number} ms */
 export function clock(ms, title = "") {
   const [day, time, fraction] = localTime(ms).split(/[ .]/);
-  return el("time", { title }, el("span", { className: "day" }, `${day} `), time, el("small", {}, `.${fraction}`));
+  return el("time", { title }, el("span", { className: day === today() ? "day today" : "day" }, `${day} `), time, el("small", {}, `.${fraction}`));
 }
 
 /**
