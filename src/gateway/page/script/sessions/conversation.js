@@ -96,9 +96,10 @@ export class Conversation {
 
   /** Whether older events cannot change the task. */
   get hasTask() {
-    // The oldest run may belong to a subagent whose beginning is not loaded.
-    const starts = divideRuns(this.events).main.slice(1).map(({ start }) => start);
-    return starts.some((start) => lacksContent(start) || statesTask(promptOf(start)));
+    const { main, delegated } = divideRuns(this.events);
+    // The oldest run may belong to a subagent whose beginning is not loaded. Among subagents, so may any before a summary.
+    const certain = main.findIndex(({ end }, index) => index > 0 && (!delegated.size || end?.data.summary));
+    return certain >= 0 && main.slice(certain).some(({ start }) => lacksContent(start) || statesTask(promptOf(start)));
   }
 
   /** Reads the history back to the run before the task. @param {RelayClient} client @param {string} session @param {AbortSignal} signal */

@@ -159,7 +159,8 @@ export class SessionView {
     else this.timeline.update(events, session?.epoch ?? 0, !!session?.isSilent);
     this.timeline.draw(search, limit, this.before === undefined ? "" : "No runs, steps or tool calls yet.");
     const { spans } = this.timeline;
-    drawSummary(this.conversation, this.error);
+    if (this.hasLoaded) drawSummary(this.conversation, this.error);
+    else $("summary").hidden = true;
 
     // A subagent's run can outlive the main agent's.
     const anyRun = spans.findLast((one) => one.kind === "run" && one.state === "open")?.first.run;
