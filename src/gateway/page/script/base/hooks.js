@@ -4,6 +4,8 @@ import { asText } from "../shared/event.js";
 /** @import { AepEvent } from "../shared/event.js" */
 
 export const HOOK_AGENTS = ["claude-code", "codex", "gemini-cli", "qwen-code"];
+/** The agent of `aep-relay demo` that asks as a hook does. */
+const DEMO_AGENT = "simulated-coder";
 
 /** The member of each type's data in which a hook quotes the user's prompt. */
 export const TASK_MEMBERS = new Map([
@@ -31,5 +33,5 @@ export function quotedTask({ type, data }) {
  */
 export function isHookPermission({ agent, data: { kind, options } }) {
   const ids = Array.isArray(options) ? options.map((option) => asText(option?.id)) : [];
-  return HOOK_AGENTS.includes(agent) && kind === "permission" && ids.join() === "allow,deny";
+  return [...HOOK_AGENTS, DEMO_AGENT].includes(agent) && kind === "permission" && ids.join() === "allow,deny";
 }
