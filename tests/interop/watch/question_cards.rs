@@ -290,6 +290,13 @@ fn typed_text_disables_allow_only_on_the_card_of_a_hook() {
         agent.send_text(event("s", seq + 1).kind("run.finished").build());
         wait_for_element_count(&mut page, "#questions .question", 0);
     }
+
+    // Enter denies too, as the field says.
+    agent.send_text(question_asked_now("t", 0).agent("codex").data(&permission_data("ls").to_string()).build());
+    wait_for_element_count(&mut page, ".reply:enabled", 1);
+    page.fill_input(".reply:enabled", reason);
+    page.type_and_submit(reason);
+    assert_eq!(agent.read_json()["data"]["answer"], json!({"option": "deny", "text": reason}));
 }
 
 #[test]

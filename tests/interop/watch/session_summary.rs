@@ -111,7 +111,7 @@ fn each_recorded_turn_shows_the_prompt_and_the_message_of_the_main_agent() {
 }
 
 #[test]
-#[ignore = "needs Chromium and axe-core"]
+#[ignore = "needs Chromium"]
 fn a_long_run_with_subagents_shows_its_own_task_and_is_the_one_that_is_cancelled() {
     let relay = Relay::start(|options| _ = options.token("sesame").env("AEP_BUFFER", 2000));
     let delegated = json!({"prompt": "Search the repository for uses of passwords", "summary": "Found three"});
@@ -141,7 +141,6 @@ fn a_long_run_with_subagents_shows_its_own_task_and_is_the_one_that_is_cancelled
     assert_on_first_screen(&mut page, "#commands button");
     page.click_element_with_text("#commands button", "Really cancel?");
     assert_eq!(agent.read_json()["run"], "main");
-    page.screenshot_and_check_accessibility("watch-cancel");
 
     agent.send_text(run_event(605, "run.cancelled", "main", &json!({})));
     page.wait_for_text("#task-time", "cancelled");
@@ -150,7 +149,7 @@ fn a_long_run_with_subagents_shows_its_own_task_and_is_the_one_that_is_cancelled
 }
 
 #[test]
-#[ignore = "needs Chromium"]
+#[ignore = "needs Chromium and axe-core"]
 fn a_run_whose_start_was_evicted_shows_the_quoted_task_and_can_be_cancelled() {
     let relay = Relay::start(|options| _ = options.token("sesame"));
     let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "codex", CANCELS);
@@ -162,6 +161,8 @@ fn a_run_whose_start_was_evicted_shows_the_quoted_task_and_can_be_cancelled() {
     page.wait_for_text("#task", TASK);
     page.wait_for_text(".question .task", TASK);
     wait_for_element_count(&mut page, ".question dl", 0);
+    page.wait_for_text("#commands button", "Cancel run");
+    page.screenshot_and_check_accessibility("watch-cancel");
     page.click_element_with_text("#commands button", "Cancel run");
     page.click_element_with_text("#commands button", "Really cancel?");
     assert_eq!(agent.read_json()["run"], "main");

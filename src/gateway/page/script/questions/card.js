@@ -252,6 +252,7 @@ export class QuestionCard {
       const values = Object.fromEntries(fields.map((field) => [field.id, field.value()]));
       const hasText = fields.some((field) => field.hasText());
       if (isForm || hasText) this.send("Your answer", isForm ? { values } : values, hasText);
+      else if (this.hasReason) this.send("Deny", { option: "deny", text: reply.value }, true);
       else if (reply.value.trim()) this.send("Your reply", { text: reply.value }, true);
       else this.controls.querySelector("textarea")?.focus();
     };
