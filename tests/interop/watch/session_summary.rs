@@ -65,6 +65,10 @@ fn a_phone_shows_the_task_and_the_message_first_and_folds_the_events_away() {
     assert_on_first_screen(&mut page, "#task");
     assert_on_first_screen(&mut page, "#message");
 
+    // The other session's buttons must not appear to belong to this message.
+    page.wait_for_text("#others", "of other sessions");
+    assert_eq!(page.evaluate_js("getComputedStyle(document.querySelector('.pinned')).position"), "static");
+
     let visible = "['query', 'search', 'log'].map((id) => document.getElementById(id).checkVisibility())";
     assert_eq!(page.evaluate_js(visible), json!([false, false, false]));
     page.click_element_with_text("#fold", "Filter and events");
