@@ -78,6 +78,7 @@ fn a_password_that_resembles_a_version_a_switch_or_a_permission_is_masked() {
         "DB_PASSWORD=«¤» ./migrate",
         "export PGPASSWORD='«¤»'",
         "NO_REPLY_PASSWORD=«¤» send",
+        "AUTHENTICATION_PASSWORD=«¤» HEALTH_CHECK_PASSWORD=«¤» run",
         "tool --password «¤» --client-secret=«¤»",
         "mysql -p«¤»",
         "redis-cli -a «¤»",

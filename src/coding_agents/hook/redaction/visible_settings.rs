@@ -5,10 +5,11 @@
 use super::secret_names::{is_password_name, split_words};
 use super::shell::is_in_word_list;
 
-/// Words that make a name a switch's, as in `SKIP_AUTH` or `TOKEN_CHECK`.
-const SWITCH_WORDS: &str = "allow ask authentication bypass check disable disabled enable enforce force hide ignore \
-    insecure no optional random require required requires show skip use validate validation verification verify with \
-    without";
+/// Words that make a name a switch's, as in `SKIP_AUTH`.
+const SWITCH_WORDS: &str = "allow ask bypass disable disabled enable enforce force hide ignore insecure no optional \
+    random require required requires show skip use validate verify with without";
+/// Words that name a switch, as in `TOKEN_CHECK`, or a password's purpose, as in `HEALTH_CHECK_PASSWORD`.
+const SWITCH_NOUNS: &str = "authentication check validation verification";
 const OFF_VALUES: &str = "0 no off";
 const ON_VALUES: &str = "1 yes on";
 /// Values that set a permission or a mode, as in `id-token: write`.
@@ -33,7 +34,9 @@ pub(super) fn is_switch_state(name: &str, value: &str) -> bool {
     }
 
     let words = split_words(name);
-    let has_switch_word = words.iter().any(|word| is_in_word_list(word, SWITCH_WORDS));
+    let has_word_of = |list| words.iter().any(|word| is_in_word_list(word, list));
+    let ends_in_password = words.last().is_some_and(|last| is_password_name(last));
+    let has_switch_word = has_word_of(SWITCH_WORDS) || (has_word_of(SWITCH_NOUNS) && !ends_in_password);
     let is_mail_account = words.windows(2).any(|pair| pair == ["no", "reply"]);
     // An approver must see `AUTH=off`, but `REDIS_AUTH=1` may set a password.
     let disables_auth = is_off && words.last().is_some_and(|last| is_in_word_list(last, "auth authorization"));
