@@ -108,6 +108,23 @@ fn a_version_is_visible_after_the_name_of_a_package_or_version() {
 }
 
 #[test]
+fn image_tags_scoped_packages_and_token_prices_stay_visible() {
+    let forms = [
+        "docker run ltb/self-service-password:¤",
+        "FROM acme/api-key:v¤",
+        r#"run '{"@inquirer/password": "¤", "input-otp": "¤"}'"#,
+        r#"run 'rpassword = "¤"'"#,
+        "OTP=¤ make",
+        "run 'db/password: «¤»' db/password=«¤» TOKEN_PASSWORD=«¤»",
+    ];
+    assert_masks_with_values(&forms, &["1.5.3", "26.2"]);
+    assert_masks_with_values(&["PRICE_PER_TOKEN=¤ TOKEN_RATIO=¤ OTP=¤ run"], &["0.002", "«482913»", "«4829.7712»"]);
+    assert_masks_with_values(&[r#""cost_per_token": ¤,"#], &["0.03"]);
+    assert_masks_with_values(&["SECRET_ACCESS=¤ deploy"], &["read", "write", "«Zq7Xv»"]);
+    assert_masks(TextKind::Command, Some(false), &["docker run ltb/self-service-password:1.5.3"]);
+}
+
+#[test]
 fn a_switch_shows_its_state_but_no_other_value() {
     let switches = [
         "SKIP_AUTH=¤ ./deploy",
@@ -134,6 +151,7 @@ fn a_json_member_is_a_visible_setting_only_if_its_name_and_value_fit() {
         ("password", "1", false),
         ("password", r#""12.11.87""#, false),
         ("jsonwebtoken", r#""8.5.1""#, true),
+        ("@inquirer/password", r#""4.0.1""#, true),
     ] {
         let direct = format!(r#"{{"{name}":{value}}}"#);
         let listed = format!(r#"{{"name":"{name}","value":{value}}}"#);

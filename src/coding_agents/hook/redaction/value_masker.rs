@@ -10,7 +10,7 @@ use super::masked_parts::{MaskedParts, find_mask_at, has_shell_syntax, word_pref
 use super::secret_names::{is_secret_name, is_setting_name};
 use super::shell::{ShellRole, is_in_word_list, length_before_closing_quote};
 use super::source_code::SourceCode;
-use super::visible_settings::is_visible_setting;
+use super::visible_settings::{is_version_of_image_or_scoped_package, is_visible_setting};
 
 /// A longer path or expression is masked. Otherwise each label within it would start another search for its end.
 const VISIBLE_BYTES_MAX: usize = 1024;
@@ -79,7 +79,9 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
 
         self.mask_unless(start, extent, is_doubtful, |value| {
             let is_pinned = may_be_pinned && value.contains('.');
-            is_visible_setting(name, value) || (is_pinned && is_visible_setting(name, &format!("=={value}")))
+            is_visible_setting(name, value)
+                || is_version_of_image_or_scoped_package(before, name, value)
+                || (is_pinned && is_visible_setting(name, &format!("=={value}")))
         })
     }
 

@@ -15,13 +15,36 @@ const ON_VALUES: &str = "1 yes on";
 /// Values that set a permission or a mode, as in `id-token: write`.
 const PERMISSIONS: &str = "include omit read write";
 /// Last words of packages' names, as in `next-auth`.
-const PACKAGE_WORDS: &str = "auth authorization bearer cookie credential credentials jsonwebtoken jwt tiktoken";
+const PACKAGE_WORDS: &str =
+    "auth authorization bearer cookie credential credentials jsonwebtoken jwt rpassword tiktoken";
 const RANGE_OPERATORS: [char; 5] = ['^', '~', '<', '>', '='];
 
 /// Returns whether `value` is a switch's state, a permission or a version, given that it is assigned to `name`.
 pub(super) fn is_visible_setting(name: &str, value: &str) -> bool {
-    let is_permission = is_in_word_list(&value.to_ascii_lowercase(), PERMISSIONS) && !is_password_name(name);
-    is_permission || is_switch_state(name, value) || (is_version(value) && may_name_version(name, value))
+    let is_permission = is_in_word_list(&value.to_ascii_lowercase(), PERMISSIONS) && may_name_permission(name);
+    let is_number = is_version(value) && (may_name_version(name, value) || is_token_measurement(name, value));
+    is_permission || is_number || is_switch_state(name, value)
+}
+
+/// Returns whether a short `number` is a price or a rate, as in `cost_per_token = 0.002`.
+fn is_token_measurement(name: &str, number: &str) -> bool {
+    let names_token = split_words(name).iter().any(|word| word == "token");
+    names_token && !is_password_name(name) && number.trim_end_matches(',').parse::<f64>().is_ok()
+}
+
+/// Returns whether `value` is the version in `OWNER/NAME:1.5` or `"@SCOPE/NAME": "1.5"`. `before` precedes it.
+pub(super) fn is_version_of_image_or_scoped_package(before: &str, name: &str, value: &str) -> bool {
+    let label = before.trim_end_matches([':', ' ', '"', '\'']);
+    let Some(owner) = label.strip_suffix(name).and_then(|path| path.strip_suffix('/')) else { return false };
+
+    let is_image = &before[label.len()..] == ":";
+    let is_scoped = owner.trim_end_matches(|last: char| last.is_ascii_alphanumeric() || last == '-').ends_with('@');
+    (is_image || is_scoped) && is_version(value)
+}
+
+fn may_name_permission(name: &str) -> bool {
+    let last_word = split_words(name).pop().unwrap_or_default();
+    !is_password_name(name) || is_in_word_list(&last_word, "access permission permissions scope")
 }
 
 /// Returns whether `value` turns the switch `name` on or off.
@@ -47,7 +70,10 @@ pub(super) fn is_switch_state(name: &str, value: &str) -> bool {
 /// Returns whether `name` announces a version, or may be a package that is required in that `version`.
 fn may_name_version(name: &str, version: &str) -> bool {
     let last_word = split_words(name).pop().unwrap_or_default();
-    if last_word == "version" {
+    // Erlang/OTP has versions, and a one-time password never looks like one.
+    let is_versioned = is_in_word_list(&last_word, "otp version");
+    let is_scoped_package = name.starts_with('@') && name.contains('/');
+    if is_versioned || is_scoped_package {
         return true;
     }
 
