@@ -49,7 +49,7 @@ fn no_hook_of_another_agent_closes_the_question_of_a_subagent() {
         let mut others =
             vec![notification("permission_prompt"), hook_input("SessionStart", json!({"source": "compact"}))];
         others.extend(["PreToolUse", "PostToolUse", "Stop"].map(|name| input_of_agent(name, "")));
-        others.push(notification("idle_prompt"));
+        others.extend([notification("idle_prompt"), hook_input("SessionStart", json!({"source": "compact"}))]);
         others.extend(["PreToolUse", "PostToolUse", "SubagentStop"].map(|name| input_of_agent(name, "sibling")));
         // The main agent continues without a prompt, and is then interrupted by one.
         others.extend(["PreToolUse", "UserPromptSubmit", "StopFailure"].map(|name| input_of_agent(name, "")));

@@ -382,7 +382,9 @@ impl LockedSession<'_> {
                 return self.emit_run_end(draft);
             }
             // A compaction repeats this event. Without a run, it would close the questions of all agents.
-            "session.started" if input.is_compaction() && self.questions().iter().any(|open| open.has_moved) => {}
+            "session.started" if input.is_compaction() && self.questions().iter().any(|open| open.has_moved) => {
+                draft.run.get_or_insert_with(|| Uuid::now_v7().to_string());
+            }
             "session.started" => draft.run = None,
             "session.ended" => {
                 self.prepare_session_end(&draft.capture);
