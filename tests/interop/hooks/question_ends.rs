@@ -146,3 +146,14 @@ fn an_old_message_of_codex_ends_at_its_next_work_unless_it_asks_something() {
     call("Bash");
     assert_eq!(json!(open_question_ids(&setup)), json!([question["id"]]));
 }
+
+#[test]
+fn the_moved_question_of_a_subagent_does_not_hide_that_another_session_needs_input() {
+    let setup = HookFixture::new("claude-code");
+    setup.run_hook(&input_of_agent("UserPromptSubmit", ""), &[]);
+    ask_as_agent(&setup, "helper", "--wait=1ms");
+    setup.run_hook(&input_of_agent("Stop", ""), &[]);
+
+    setup.run_hook(&notification("agent_needs_input"), &[]);
+    assert_eq!(open_question_ids(&setup).len(), 2);
+}

@@ -252,8 +252,9 @@ impl LockedSession<'_> {
         // Claude Code also sends a notification about a request that is already shown. Consumers take it for the same
         // question only directly after the move to the terminal, and the user's reaction may lie between the two.
         // The notification may not name a subagent, so the main agent's next step would close that one's question.
+        let may_repeat_request = input.question_match_key() != "agent_needs_input";
         let is_shown = |open: &OpenQuestion| {
-            let must_stay_separate = open.has_user_reacted() || !open.subagent.is_empty();
+            let must_stay_separate = open.has_user_reacted() || (may_repeat_request && !open.subagent.is_empty());
             open.stage != QuestionStage::Closed || (open.has_moved && must_stay_separate)
         };
         if input.name == "Notification" && self.questions().iter().any(is_shown) {
