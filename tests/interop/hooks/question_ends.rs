@@ -157,3 +157,29 @@ fn the_moved_question_of_a_subagent_does_not_hide_that_another_session_needs_inp
     setup.run_hook(&notification("agent_needs_input"), &[]);
     assert_eq!(open_question_ids(&setup).len(), 2);
 }
+
+#[test]
+fn the_next_prompt_ends_the_terminal_question_of_a_subagent_only_after_an_interrupt() {
+    for (name, wait) in [("claude-code", "--wait=1ms"), ("codex", "--wait=0s"), ("qwen-code", "--wait=0s")] {
+        let setup = HookFixture::new(name);
+        let transcript = setup.home.0.join("transcript");
+        let prompt = |id: &str| hook_input("UserPromptSubmit", json!({"prompt": "go", "prompt_id": id}));
+        setup.run_hook(&prompt("first"), &[]);
+
+        let mut request = input_of_agent("PermissionRequest", "helper");
+        request["turn_id"] = "delegated".into();
+        request["transcript_path"] = json!(transcript);
+        setup.start_hook(&request, &[wait]).expect_no_decision("asks in its terminal");
+        setup.run_hook(&input_of_agent("PreToolUse", ""), &[]);
+        setup.run_hook(&prompt("first"), &[]);
+        assert_eq!(open_question_ids(&setup).len(), 1, "{name}");
+
+        let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
+        let content = json!([{"text": "[Request interrupted by user]"}]);
+        let claude = json!({"type": "user", "timestamp": time, "message": {"content": content}});
+        let codex = json!({"type": "event_msg", "payload": {"type": "turn_aborted", "turn_id": "delegated"}});
+        fs::write(transcript, format!("{claude}\n{codex}\n")).unwrap();
+        setup.run_hook(&prompt("second"), &[]);
+        assert!(open_question_ids(&setup).is_empty(), "{name}");
+    }
+}

@@ -4,6 +4,7 @@ use super::questions::NO_LONGER_ASKED;
 use super::{LockedSession, OpenQuestion, QuestionEnd, QuestionStage};
 use crate::coding_agents::hook::codex_input::{self, INPUT_TOOL};
 use crate::coding_agents::hook::event_mapping::HookInput;
+use crate::coding_agents::hook::{claude_transcript, codex_transcript};
 use crate::ops::clock::now_ms;
 use crate::ops::config::CodingAgent;
 
@@ -26,6 +27,7 @@ impl LockedSession<'_> {
         }
 
         self.close_interrupted_questions(input);
+        self.close_questions_of_stopped_subagents(input);
         self.close_old_statements(input);
 
         let topic = input.question_match_key();
@@ -109,6 +111,25 @@ impl LockedSession<'_> {
         if input.subagent_id().is_empty() && (was_interrupted || input.ends_all_work()) {
             self.dismiss_questions(|open| !open.subagent.is_empty() && !open.awaits_answer());
         }
+    }
+
+    /// Closes the terminal questions of interrupted subagents at the user's next prompt. The prompt alone proves
+    /// nothing, because a subagent in the background outlasts it.
+    fn close_questions_of_stopped_subagents(&mut self, input: &HookInput<'_>) {
+        if input.name != "UserPromptSubmit" || !input.subagent_id().is_empty() {
+            return;
+        }
+
+        let replaces_open_run = self.main_run().zip(input.turn_id()).is_some_and(|(open, new)| open != new);
+        let was_interrupted = |open: &OpenQuestion| match (input.agent, &open.transcript) {
+            (CodingAgent::ClaudeCode, Some(path)) => claude_transcript::last_interrupt_ms(path) >= Some(open.asked_ms),
+            (CodingAgent::Codex, Some(path)) => {
+                open.run().is_some_and(|run| codex_transcript::has_turn_ended(path, run))
+            }
+            (CodingAgent::QwenCode, _) => replaces_open_run,
+            _ => false,
+        };
+        self.dismiss_questions(|open| !open.subagent.is_empty() && !open.awaits_answer() && was_interrupted(open));
     }
 
     /// Closes Codex's old messages that ask nothing, if a hook shows that they have not blocked it.

@@ -72,6 +72,8 @@ pub(crate) struct OpenQuestion {
     /// Whether it is a message of Codex without a question mark.
     #[serde(default)]
     pub(super) is_statement: bool,
+    /// The path of the transcript that shows whether its agent was interrupted.
+    pub(super) transcript: Option<String>,
     /// Missing if the agent has no terminal.
     pub(super) presence: Option<UserPresence>,
 }
@@ -196,6 +198,7 @@ impl LockedSession<'_> {
             is_shared: false,
             has_moved: false,
             is_statement: codex_input::message_to_user(input).is_some_and(|text| !text.contains(['?', '？', '؟'])),
+            transcript: input.text_member("transcript_path"),
             presence: question.presence.clone().map(|asked| UserPresence { asked, stage: PresenceStage::NoReaction }),
         });
         id
