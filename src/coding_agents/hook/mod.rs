@@ -142,6 +142,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
     if files.backlog().needs_repair_before_append() {
         session.repair_backlog(policy.event_filter());
     }
+    event.iter_mut().for_each(|event| session.mark_unread_message(event));
     if session.take_forwarded_message(&input) {
         event = Some(event_mapping::forwarded_message_event(&policy));
     } else {

@@ -118,7 +118,7 @@ impl AlertTracker {
             "attention.requested" if closing_rules::moves_question_to_terminal(&event) => AlertKind::InTerminal,
             "attention.requested" => AlertKind::Question,
             "run.failed" => AlertKind::RunFailed,
-            "run.finished" if self.command.reports_finished => AlertKind::RunFinished,
+            "run.finished" if self.command.reports_finished || has_unread_message(&event) => AlertKind::RunFinished,
             "session.started" => {
                 self.record_session_name(text);
                 return None;
@@ -398,6 +398,11 @@ const fn move_to_terminal(alert: &mut Alert, seq: u64) {
     alert.moved_seq = Some(seq);
     alert.expires_ms = None;
     alert.needs_hold = false;
+}
+
+/// Returns whether a hook says that a run has ended with a message which the user has not reacted to.
+fn has_unread_message(event: &Event<'_>) -> bool {
+    closing_rules::data_member(event, "unread_message").is_some_and(|value| value.text == "true")
 }
 
 #[cfg(test)]

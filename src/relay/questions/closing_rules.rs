@@ -323,6 +323,6 @@ fn is_unanswerable_by_command(event: &Event<'_>) -> bool {
     channels.is_some_and(|channels| !channels.elements().any(|channel| channel.string().as_deref() == Some("control")))
 }
 
-fn data_member<'a>(event: &Event<'a>, name: &str) -> Option<Value<'a>> {
+pub(crate) fn data_member<'a>(event: &Event<'a>, name: &str) -> Option<Value<'a>> {
     json::value_at(event.raw_text(), 0)?.member("data")?.non_null_member(name)
 }

@@ -5,6 +5,7 @@ use std::time::SystemTime;
 use super::session_end::session_state_files;
 use super::simulated_agent::{AgentInput, SimulatedAgent};
 use super::*;
+use crate::notify::{NotifyProcess, Ntfy};
 
 /// A question waits for the relay, goes to the terminal at once, or moves there.
 const WAITS: [&str; 3] = ["--wait=5m", "--wait=0s", "--wait=1ms"];
@@ -182,4 +183,25 @@ fn the_next_prompt_ends_the_terminal_question_of_a_subagent_only_after_an_interr
         setup.run_hook(&prompt("second"), &[]);
         assert!(open_question_ids(&setup).is_empty(), "{name}");
     }
+}
+
+#[test]
+#[ignore = "needs ntfy"]
+fn a_turn_of_codex_that_ends_with_an_unread_message_notifies_and_leaves_no_question() {
+    let setup = HookFixture::new("codex");
+    let mut ntfy = Ntfy::start(free_address());
+    let flags = ["--format=ntfy", "--after=10m", "--capture=redacted"];
+    let _notify = NotifyProcess::start(&setup.relay, &format!("http://{}/agents", ntfy.address), &flags);
+    let stop = |summary: &str| {
+        setup.run_hook(&hook_input("Stop", json!({"last_assistant_message": summary})), &["--capture=redacted"]);
+    };
+
+    stop("Done.");
+    let call =
+        json!({"tool_name": "send_message_to_user_async", "tool_use_id": "c", "tool_input": {"message": "Down."}});
+    setup.run_hook(&hook_input("PostToolUse", call), &[]);
+    stop("I am blocked.");
+
+    assert!(ntfy.next_message()["message"].to_string().contains("I am blocked."));
+    assert!(open_question_ids(&setup).is_empty());
 }

@@ -2,8 +2,8 @@
 
 use super::questions::NO_LONGER_ASKED;
 use super::{LockedSession, OpenQuestion, QuestionEnd, QuestionStage};
-use crate::coding_agents::hook::codex_input::{self, INPUT_TOOL};
-use crate::coding_agents::hook::event_mapping::HookInput;
+use crate::coding_agents::hook::codex_input::{self, INPUT_TOOL, MESSAGE_TOOL};
+use crate::coding_agents::hook::event_mapping::{DraftEvent, HookInput};
 use crate::coding_agents::hook::{claude_transcript, codex_transcript};
 use crate::ops::clock::now_ms;
 use crate::ops::config::CodingAgent;
@@ -130,6 +130,20 @@ impl LockedSession<'_> {
             _ => false,
         };
         self.dismiss_questions(|open| !open.subagent.is_empty() && !open.awaits_answer() && was_interrupted(open));
+    }
+
+    /// Marks a `run.finished` that closes a message which the user has not reacted to. That message may be a blocker,
+    /// and closing it withdraws its notification, so `notify` reports the run's end instead.
+    pub(crate) fn mark_unread_message(&self, event: &mut DraftEvent) {
+        let is_unread = |open: &OpenQuestion| {
+            let is_message = open.event.subject.as_deref() == Some(MESSAGE_TOOL);
+            is_message && open.subagent.is_empty() && open.is_unanswered() && !open.has_user_reacted()
+        };
+
+        if event.kind == "run.finished" && self.questions().iter().any(is_unread) {
+            let separator = if event.data == "{}" { "" } else { "," };
+            event.data.insert_str(1, &format!(r#""unread_message":true{separator}"#));
+        }
     }
 
     /// Closes Codex's old messages that ask nothing, if a hook shows that they have not blocked it.
