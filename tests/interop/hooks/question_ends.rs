@@ -5,6 +5,8 @@ use std::time::SystemTime;
 use super::session_end::session_state_files;
 use super::simulated_agent::{AgentInput, SimulatedAgent};
 use super::*;
+use crate::chromium::Chromium;
+use crate::devtools::Page;
 use crate::notify::{NotifyProcess, Ntfy};
 
 /// A question waits for the relay, goes to the terminal at once, or moves there.
@@ -204,4 +206,22 @@ fn a_turn_of_codex_that_ends_with_an_unread_message_notifies_and_leaves_no_quest
 
     assert!(ntfy.next_message()["message"].to_string().contains("I am blocked."));
     assert!(open_question_ids(&setup).is_empty());
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn the_page_shows_a_subagent_as_waiting_after_the_main_turn_and_answers_it() {
+    let setup = HookFixture::new("claude-code");
+    let url = format!("http://{}/#token={TOKEN}", setup.relay.address());
+    let mut page = Page::open(&Chromium::find_executable(), &setup.relay, &url);
+    setup.run_hook(&input_of_agent("UserPromptSubmit", ""), &[]);
+    page.wait_for_text("#sessions", "working");
+
+    let (_, waiting) = ask_as_agent(&setup, "helper", WAITS[0]);
+    setup.run_hook(&input_of_agent("Stop", ""), &[]);
+    page.wait_for_text("#log", "run.finished");
+    page.wait_for_text("#sessions", "waiting");
+
+    page.click_element_with_text(".question button:enabled", "Allow");
+    assert_eq!(waiting.unwrap().wait_for_json_output()["decision"]["behavior"], "allow");
 }
