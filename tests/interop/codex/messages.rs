@@ -41,6 +41,7 @@ fn a_message_of_the_real_codex_notifies_takes_a_reply_and_ends_with_its_turn() {
         model.queue_reply(final_model_reply());
         let resolved = codex.next_event_of_type("attention.resolved");
         assert_eq!((&resolved["subject"], &resolved["data"]["resolution"]), (&status["id"], &"dismissed".into()));
+        assert_eq!(codex.next_event_of_type("run.finished")["data"]["unread_message"], true);
     });
 }
 
