@@ -215,3 +215,30 @@ fn a_time_has_no_date_until_its_day_has_ended() {
         page.wait_for_text(selector, "2026-03");
     }
 }
+
+#[test]
+#[ignore = "needs Chromium"]
+fn cancel_names_the_successor_of_a_run_that_had_a_subagent_and_no_end() {
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "codex", CANCELS);
+    let events = [
+        ("run.started", "abandoned"),
+        ("tool.requested", "abandoned"),
+        ("delegation.subagent.started", "sub1"),
+        ("run.started", "sub1"),
+        ("run.finished", "sub1"),
+        ("run.started", "main"),
+        ("tool.requested", "main"),
+        ("delegation.subagent.started", "sub2"),
+        ("run.started", "sub2"),
+    ];
+    for ((kind, run), seq) in events.into_iter().zip(0..) {
+        agent.send_text(run_event(seq, kind, run, &json!({})));
+    }
+    agent.sync_with_ping();
+
+    let mut page = open_on_phone(&relay, "token=sesame&session=s");
+    page.click_element_with_text("#commands button", "Cancel run");
+    page.click_element_with_text("#commands button", "Really cancel?");
+    assert_eq!(agent.read_json()["run"], "main");
+}

@@ -3,7 +3,7 @@
 import { Channel } from "../base/channel.js";
 import { redraw } from "../base/frames.js";
 import { eventsOf, isFilterable, messageOf } from "../base/history.js";
-import { newClient, state } from "../base/state.js";
+import { comparePositions, newClient, state } from "../base/state.js";
 import { EventStore } from "../events/store.js";
 import { $, el } from "../shared/elements.js";
 import { parseEvent } from "../shared/event.js";
@@ -152,6 +152,20 @@ export class SessionView {
     return this.isEvicted ? "The relay has evicted the older events." : "";
   }
 
+  /** Returns the main agent's run in progress, or else any. @param {AepEvent[]} events Oldest first. @param {number} epoch */
+  runToCancel(events, epoch) {
+    const runs = this.timeline.spans.filter(({ kind }) => kind === "run");
+    // A subagent's run can outlive the main agent's.
+    const anyRun = runs.findLast((one) => one.state === "open")?.first.run;
+    const main = this.conversation.mainRunInProgress(epoch);
+    if (main === undefined) return anyRun;
+
+    // A run whose end was never reported has no events after the start of its successor.
+    const newest = runs.findLast(({ isDelegated, first }) => !isDelegated && first.type === "run.started");
+    if (!newest || events.some((event) => event.run === main && comparePositions(event, newest.first) >= 0)) return main;
+    return newest.state === "open" ? newest.first.run : anyRun;
+  }
+
   /** @param {Session | undefined} session @param {EventList} list */
   draw(session, { search, limit }) {
     const events = this.store.sorted().flatMap(({ event }) => event ?? []);
@@ -162,12 +176,9 @@ export class SessionView {
     if (this.hasLoaded) drawSummary(this.conversation, this.error);
     else $("summary").hidden = true;
 
-    // A subagent's run can outlive the main agent's.
-    const anyRun = spans.findLast((one) => one.kind === "run" && one.state === "open")?.first.run;
-    const run = this.conversation.mainRunInProgress(session?.epoch ?? 0) ?? anyRun;
     // Neither a view of the past nor one that is still loading knows which run is in progress.
     if (state.until || !this.hasLoaded) $("toolbar").hidden = true;
-    else this.controls.draw(run, session?.agent);
+    else this.controls.draw(this.runToCancel(events, session?.epoch ?? 0), session?.agent);
 
     const title = session?.title ?? this.name;
     const failed = spans.filter((one) => one.state === "failed").length;
