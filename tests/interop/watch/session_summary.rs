@@ -242,3 +242,14 @@ fn cancel_names_the_successor_of_a_run_that_had_a_subagent_and_no_end() {
     page.click_element_with_text("#commands button", "Really cancel?");
     assert_eq!(agent.read_json()["run"], "main");
 }
+
+#[test]
+#[ignore = "needs Chromium"]
+fn an_agent_that_reports_only_tool_calls_can_have_its_session_cancelled() {
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "coder", CANCELS);
+    agent.send_text(question_asked_now("s", 0).kind("tool.requested").string_field("run", "r").build());
+    agent.sync_with_ping();
+
+    open_on_phone(&relay, "token=sesame&session=s").wait_for_text("#commands button", "Cancel session");
+}

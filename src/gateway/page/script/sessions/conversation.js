@@ -140,8 +140,10 @@ export class Conversation {
     const run = main.at(-1);
     if (run && !run.end && run.start.epoch >= epoch) return run.start.run;
 
-    // A run whose start was evicted or never published is known only from its tool calls.
-    if (!call || call.epoch < epoch || delegated.has(call.run) || spawning.has(call.run)) return undefined;
+    // A hook's run whose start was evicted or never published is known only from its tool calls. Another agent may
+    // report no end of its runs either, and then its session could never be cancelled.
+    if (!call || !HOOK_AGENTS.includes(call.agent)) return undefined;
+    if (call.epoch < epoch || delegated.has(call.run) || spawning.has(call.run)) return undefined;
     const isOver = events.some((event) => event.run === call.run || (!SUBAGENT_TYPES.includes(event.type) && comparePositions(event, call) > 0));
     return isOver ? undefined : call.run;
   }
