@@ -253,3 +253,18 @@ fn an_agent_that_reports_only_tool_calls_can_have_its_session_cancelled() {
 
     open_on_phone(&relay, "token=sesame&session=s").wait_for_text("#commands button", "Cancel session");
 }
+
+#[test]
+#[ignore = "needs Chromium"]
+fn an_unfinished_call_ends_with_the_subagent_that_its_run_is_named_after() {
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let subagent = |seq, kind| {
+        question_asked_now("s", seq).kind(kind).string_field("run", "a1").string_field("subject", "a1").build()
+    };
+    relay.publish(&[subagent(0, "delegation.subagent.started"), run_event(1, "tool.requested", "a1", &json!({}))]);
+    let mut page = open_on_phone(&relay, "token=sesame&session=s");
+    page.wait_for_text("#spans", "▸");
+
+    relay.publish(&[subagent(2, "delegation.subagent.stopped")]);
+    page.wait_for_text("#spans", "no end");
+}

@@ -122,7 +122,9 @@ function spansOf(events, epoch, isSilent) {
     if (delegated) Object.assign(delegated, ending);
     // A subagent can outlive the run that started it.
     const isOver = (/** @type {Span} */ one) => one.first.run === run && one.state === "open" && one.kind !== "delegation.subagent";
-    if (kind === "run" || delegated) abandon(isOver, outcome === "cancelled" ? outcome : "lost");
+    // A run that is named after its subagent has no end event.
+    const endsOwnRun = kind === "delegation.subagent" && run !== undefined && run === subject;
+    if (kind === "run" || delegated || endsOwnRun) abandon(isOver, outcome === "cancelled" ? outcome : "lost");
   }
   // Most agents report no end for a call that was denied.
   for (const one of spans) if (one.deniedAt !== undefined && !one.last) Object.assign(one, { end: one.deniedAt, state: "denied" });
