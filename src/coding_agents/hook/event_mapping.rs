@@ -171,6 +171,13 @@ impl DraftEvent {
     pub(super) fn new(kind: &str, filter: ContentFilter<'_>, data: String) -> Self {
         Self { kind: kind.to_owned(), capture: filter.level.as_str().to_owned(), data, ..Self::default() }
     }
+
+    /// Returns the payload with one more member, whose value is already JSON.
+    pub(super) fn payload_with_member(&self, name: &str, json: &str) -> String {
+        let start = self.data.strip_suffix('}').unwrap_or("{");
+        let separator = if start == "{" { "" } else { "," };
+        format!(r#"{start}{separator}"{name}":{json}}}"#)
+    }
 }
 
 /// Returns the event for a hook that asks no question, or `None` if the hook has no event.

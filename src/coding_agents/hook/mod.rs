@@ -142,12 +142,16 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
     if files.backlog().needs_repair_before_append() {
         session.repair_backlog(policy.event_filter());
     }
-    event.iter_mut().for_each(|event| session.mark_unread_message(event));
+
+    if let Some(event) = &mut event {
+        session.mark_unread_message(event);
+    }
     if session.take_forwarded_message(&input) {
         event = Some(event_mapping::forwarded_message_event(&policy));
     } else {
         session.close_obsolete_questions(&input);
     }
+
     session.start_unprompted_run(&input, policy.event_filter());
     if matches!(input.name.as_str(), "UserPromptSubmit" | "SessionEnd") {
         session.end_failed_runs(policy.event_filter());
@@ -156,6 +160,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
         session.record_hook_event(&input, event);
     }
     start_background_processes(command, &input, &files, &mut session, processes);
+
     let is_question = question.is_some();
     let mut waiting = None;
     let mut outcome = Ok(());

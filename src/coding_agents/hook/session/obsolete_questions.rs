@@ -141,8 +141,7 @@ impl LockedSession<'_> {
         };
 
         if event.kind == "run.finished" && self.questions().iter().any(is_unread) {
-            let separator = if event.data == "{}" { "" } else { "," };
-            event.data.insert_str(1, &format!(r#""unread_message":true{separator}"#));
+            event.data = event.payload_with_member("unread_message", "true");
         }
     }
 

@@ -36,9 +36,7 @@ impl SessionTask {
             return None;
         }
 
-        let start = draft.data.strip_suffix('}')?;
-        let separator = if start == "{" { "" } else { "," };
-        Some(format!(r#"{start}{separator}"{name}":{}}}"#, String::from_utf8_lossy(&quoted(&self.excerpt))))
+        Some(draft.payload_with_member(name, &String::from_utf8_lossy(&quoted(&self.excerpt))))
     }
 }
 

@@ -26,7 +26,7 @@ export class SessionControls {
   draw(run, agent) {
     if (run !== this.current.run) this.current = { run, since: performance.now() };
 
-    // Codex's hook accepts a cancellation only during a turn, and no event announces that claim.
+    // Codex's hook accepts a cancellation only during a turn, and its claim begins and ends just after the run.
     const isRecent = performance.now() - this.current.since < CLAIM_DELAY;
     const isClaimStale = agent === "codex" && isRecent && this.channel.offers(CANCEL) !== !!run;
     if (isClaimStale) this.channel.roster.expectChange();
