@@ -1,6 +1,7 @@
 //! The catalog and the loaded chunks as an [`EventStore`]. A miss records what must happen before the read can go on.
 
 use std::cell::Cell;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::cache::{CachedChunk, ChunkCache};
@@ -208,8 +209,8 @@ fn visit_part_events(
     part: &StreamChunk,
     cut: Option<EventSortKey>,
     (range, until): (KeyRange, u64),
-    visit: &mut dyn FnMut(ScanItem<'_>) -> bool,
-) -> bool {
+    visit: &mut dyn FnMut(ScanItem<'_>) -> ControlFlow<()>,
+) -> ControlFlow<()> {
     let (cut, events) = match range {
         KeyRange::After(key) => {
             (cut.filter(|_| cut > key), &part.events[part.events.partition_point(|event| Some(event.key) <= key)..])
@@ -226,8 +227,8 @@ fn visit_part_events(
         .map(|event| ScanItem::Event(event.as_stored_event()));
     let mut items = cut.map(ScanItem::Damaged).into_iter().chain(events);
     match range {
-        KeyRange::After(_) => items.all(visit),
-        KeyRange::Before(_) => items.rev().all(visit),
+        KeyRange::After(_) => items.try_for_each(visit),
+        KeyRange::Before(_) => items.rev().try_for_each(visit),
     }
 }
 
@@ -286,14 +287,14 @@ impl EventStore for StreamStore<'_> {
         &self,
         after: u64,
         _: &EventSelection<'_>,
-        visit: &mut dyn FnMut(&str, &SessionMetadata) -> bool,
+        visit: &mut dyn FnMut(&str, &SessionMetadata) -> ControlFlow<()>,
     ) -> StoreResult<()> {
         let floor = self.catalog.last_expired_arrival();
         let ranked = self.catalog.sessions_by_last_unique_arrival(after + 1..).map(|(_, session)| session);
         // An unverified event does not raise its session's rank.
         let unverified = self.catalog.unverified_sessions().filter(|session| session.last_unique_arrival() <= after);
         let mut lossy = ranked.chain(unverified).filter(|session| session.first_known_arrival() <= floor);
-        let _visited_all = lossy.all(|session| visit(session.name(), &session.session_metadata(floor, None)));
+        _ = lossy.try_for_each(|session| visit(session.name(), &session.session_metadata(floor, None)));
         Ok(())
     }
 
@@ -302,12 +303,12 @@ impl EventStore for StreamStore<'_> {
         name: &str,
         range: KeyRange,
         selection: &EventSelection<'_>,
-        visit: &mut dyn FnMut(ScanItem<'_>) -> bool,
-    ) -> StoreResult<bool> {
+        visit: &mut dyn FnMut(ScanItem<'_>) -> ControlFlow<()>,
+    ) -> StoreResult<ControlFlow<()>> {
         let (Some(until), parts @ [_, later @ ..]) =
             (selection.last_arrival_for_session(name), self.session_parts(name))
         else {
-            return Ok(true);
+            return Ok(ControlFlow::Continue(()));
         };
 
         let last = later.partition_point(|part| part.after < until);
@@ -334,18 +335,18 @@ impl EventStore for StreamStore<'_> {
             let range = if let KeyRange::After(key) = range { KeyRange::After(key.max(certain)) } else { range };
             // The chunk may have been loaded before the session was divided here.
             let until = later.get(index).map_or(until, |next| next.after.min(until));
-            is_half_read.set(!visit_part_events(chunk, cut, (range, until), visit));
+            is_half_read.set(visit_part_events(chunk, cut, (range, until), visit).is_break());
 
             // Passing the boundary lets the read continue without this part.
             let boundary = match range {
                 KeyRange::After(_) => later[..last].get(index),
                 KeyRange::Before(_) => later[..index].last(),
             };
-            if is_half_read.get() || boundary.is_some_and(|part| !visit(ScanItem::Skipped(start(part), 0))) {
-                return Ok(false);
+            if is_half_read.get() || boundary.is_some_and(|part| visit(ScanItem::Skipped(start(part), 0)).is_break()) {
+                return Ok(ControlFlow::Break(()));
             }
         }
-        Ok(true)
+        Ok(ControlFlow::Continue(()))
     }
 
     fn scan_by_arrival(
@@ -357,7 +358,7 @@ impl EventStore for StreamStore<'_> {
     ) -> StoreResult<()> {
         let after = after.max(self.catalog.last_expired_arrival());
         if after >= self.until {
-            visitor.mark_visited_up_to(selection.last_wanted_arrival(), 0);
+            _ = visitor.mark_visited_up_to(selection.last_wanted_arrival(), 0);
             return Ok(());
         }
 
@@ -388,13 +389,13 @@ impl EventStore for StreamStore<'_> {
                         .on_item(&event.session, ScanItem::Event(StoredEvent { placement, ..event.as_stored_event() }));
                 }
             }
-            if !visitor.mark_visited_up_to(arrival, 1) {
+            if visitor.mark_visited_up_to(arrival, 1).is_break() {
                 return Ok(());
             }
         }
 
         is_half_read.set(false);
-        visitor.mark_visited_up_to(chunk.until, 0);
+        _ = visitor.mark_visited_up_to(chunk.until, 0);
         Ok(())
     }
 

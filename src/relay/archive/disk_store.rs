@@ -1,6 +1,7 @@
 //! Presents `history.db` to a replay.
 
 use std::cell::RefCell;
+use std::ops::ControlFlow;
 use std::rc::Rc;
 
 use super::event_label::SelectionQuery;
@@ -110,12 +111,12 @@ impl EventStore for DiskStore<'_> {
         &self,
         after: u64,
         selection: &EventSelection<'_>,
-        visit: &mut dyn FnMut(&str, &SessionMetadata) -> bool,
+        visit: &mut dyn FnMut(&str, &SessionMetadata) -> ControlFlow<()>,
     ) -> StoreResult<()> {
         self.record_error_as_unavailable(self.database.reader().visit_sessions_with_losses(
             after,
             &SelectionQuery(selection),
-            &mut |session| Ok(visit(&session.name, &self.read_session_metadata(session)?)),
+            &mut |session| Ok(visit(&session.name, &self.read_session_metadata(session)?).is_continue()),
         ))
     }
 
@@ -124,22 +125,23 @@ impl EventStore for DiskStore<'_> {
         name: &str,
         range: KeyRange,
         selection: &EventSelection<'_>,
-        visit: &mut dyn FnMut(ScanItem<'_>) -> bool,
-    ) -> StoreResult<bool> {
-        let Some(session) = self.find_session(name)? else { return Ok(true) };
+        visit: &mut dyn FnMut(ScanItem<'_>) -> ControlFlow<()>,
+    ) -> StoreResult<ControlFlow<()>> {
+        let Some(session) = self.find_session(name)? else { return Ok(ControlFlow::Continue(())) };
         let order = match range {
             KeyRange::After(key) => ScanOrder::After(key.map(to_database_key)),
             KeyRange::Before(key) => ScanOrder::Before(key.map(to_database_key)),
         };
-        self.record_error_as_unavailable(self.database.reader().visit_session_events(
+        let is_finished = self.record_error_as_unavailable(self.database.reader().visit_session_events(
             &session,
             order,
             &SelectionQuery(selection),
             &mut |found, text| match found {
-                ScannedEntry::Wanted(place) => visit(to_scan_item(place, text)),
-                ScannedEntry::Skipped(key, cost) => visit(ScanItem::Skipped(to_buffer_key(key), cost)),
+                ScannedEntry::Wanted(place) => visit(to_scan_item(place, text)).is_continue(),
+                ScannedEntry::Skipped(key, cost) => visit(ScanItem::Skipped(to_buffer_key(key), cost)).is_continue(),
             },
-        ))
+        ))?;
+        Ok(if is_finished { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     }
 
     fn scan_by_arrival(
@@ -155,17 +157,17 @@ impl EventStore for DiskStore<'_> {
             &mut |event| match event {
                 ScannedEvent::Wanted(name, place, text) => {
                     visitor.on_item(name, to_scan_item(place, text));
-                    visitor.mark_visited_up_to(place.arrival, 0)
+                    visitor.mark_visited_up_to(place.arrival, 0).is_continue()
                 }
-                ScannedEvent::Skipped { arrival, cost } => visitor.mark_visited_up_to(arrival, cost),
+                ScannedEvent::Skipped { arrival, cost } => visitor.mark_visited_up_to(arrival, cost).is_continue(),
                 ScannedEvent::Missing(arrival) => {
                     visitor.on_loss(None, arrival);
-                    visitor.mark_visited_up_to(arrival, 1)
+                    visitor.mark_visited_up_to(arrival, 1).is_continue()
                 }
             },
         );
         if self.record_error_as_unavailable(is_finished)? {
-            visitor.mark_visited_up_to(selection.last_wanted_arrival(), 0);
+            _ = visitor.mark_visited_up_to(selection.last_wanted_arrival(), 0);
         }
         Ok(())
     }

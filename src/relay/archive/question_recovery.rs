@@ -4,6 +4,7 @@
 //! the work does not depend on the size of the history.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use tracing::error;
@@ -131,11 +132,16 @@ impl<'a> QuestionReader<'a> {
             let needs_steps = table.is_waiting_for_agent_step(session);
             let selection =
                 self.filters.event_selection(if needs_steps { &self.filters.steps } else { &self.filters.closing });
-            is_finished = store.scan_by_position(session, KeyRange::After(after), &selection, &mut |item| {
+            let scan = store.scan_by_position(session, KeyRange::After(after), &selection, &mut |item| {
                 after = Some(item.key());
                 apply_stored_event_to_questions(item, rows, applied_call, table, &mut self.parser);
-                table.is_waiting_for_agent_step(session) == needs_steps
+                if table.is_waiting_for_agent_step(session) == needs_steps {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
+                }
             })?;
+            is_finished = scan.is_continue();
         }
 
         if let Some(highest) = store.session_metadata(session)?.and_then(|facts| facts.marks.highest_admitted()) {

@@ -2,6 +2,8 @@
 //!
 //! Invariant: a gap notice precedes every [`PageItem::Covered`] that passes the lost event.
 
+use std::ops::ControlFlow;
+
 use super::event_store::{
     ArrivalVisitor, EventSelection, ScanItem, SessionMetadata, SessionRequirement, StoreResult, StoreUnavailable,
 };
@@ -209,9 +211,9 @@ impl ArrivalVisitor for RoundVisitor<'_, '_> {
         }
     }
 
-    fn mark_visited_up_to(&mut self, arrival: u64, skipped: usize) -> bool {
+    fn mark_visited_up_to(&mut self, arrival: u64, skipped: usize) -> ControlFlow<()> {
         if self.end.is_some() {
-            return false;
+            return ControlFlow::Break(());
         }
         let arrival = arrival.min(self.until);
         self.round.is_start &= arrival <= self.round.after;
@@ -222,6 +224,6 @@ impl ArrivalVisitor for RoundVisitor<'_, '_> {
             self.writer.push_item(PageItem::Covered(written));
         }
         self.writer.count_skipped_events(skipped);
-        !self.writer.is_full()
+        if self.writer.is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 }

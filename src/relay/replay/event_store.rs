@@ -3,7 +3,7 @@
 //! A store reports facts: its events, and what it knows of those that are gone. It neither applies a filter exactly nor
 //! decides who gets a gap notice. Each call does at most about one page of work, or asks its visitor whether to go on.
 
-use std::ops::RangeInclusive;
+use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::Arc;
 
 use crate::engine::service::CoreId;
@@ -161,7 +161,7 @@ pub(crate) trait ArrivalVisitor {
 
     /// Records that everything up to `arrival` has been visited, at the further cost of `skipped` events. Returns
     /// whether to continue. A store calls this after each event, and regularly while it skips events.
-    fn mark_visited_up_to(&mut self, arrival: u64, skipped: usize) -> bool;
+    fn mark_visited_up_to(&mut self, arrival: u64, skipped: usize) -> ControlFlow<()>;
 }
 
 /// A session's rank and name.
@@ -212,22 +212,22 @@ pub(crate) trait EventStore {
     }
 
     /// Visits at least the wanted sessions that have lost an event above the arrival number `after`, until `visit`
-    /// returns false.
+    /// breaks.
     fn visit_losses(
         &self,
         after: u64,
         selection: &EventSelection<'_>,
-        visit: &mut dyn FnMut(&str, &SessionMetadata) -> bool,
+        visit: &mut dyn FnMut(&str, &SessionMetadata) -> ControlFlow<()>,
     ) -> StoreResult<()>;
 
-    /// Visits a session's events by key, until `visit` returns false. Returns whether it reached the end.
+    /// Visits a session's events by key, until `visit` breaks. Returns `Continue` if it reached the end.
     fn scan_by_position(
         &self,
         name: &str,
         range: KeyRange,
         selection: &EventSelection<'_>,
-        visit: &mut dyn FnMut(ScanItem<'_>) -> bool,
-    ) -> StoreResult<bool>;
+        visit: &mut dyn FnMut(ScanItem<'_>) -> ControlFlow<()>,
+    ) -> StoreResult<ControlFlow<()>>;
 
     /// Visits the events above the arrival number `after` in order of arrival. The scan is complete once the visitor
     /// has been advanced to [`EventSelection::last_wanted_arrival`]. `merge` is kept between calls, for a store without an index by

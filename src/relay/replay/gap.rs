@@ -3,6 +3,7 @@
 //!
 //! That point is a position ([`has_gap_after_position`], [`has_lost_unread_event`]) or an arrival number ([`LossCheck`]).
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::event_store::{
@@ -38,9 +39,9 @@ pub(super) fn has_gap_after_position(
     // If the store has neither that position nor the next, it may have forgotten the session and begun it again.
     let all = EventSelection { filter: &Filter::everything(), ..selection.clone() };
     let mut next = None;
-    store.scan_by_position(name, KeyRange::After(Some(EventSortKey::new(Some(seen), 0))), &all, &mut |item| {
+    _ = store.scan_by_position(name, KeyRange::After(Some(EventSortKey::new(Some(seen), 0))), &all, &mut |item| {
         next = item.key().sort_position();
-        matches!(item, ScanItem::Skipped(..))
+        if matches!(item, ScanItem::Skipped(..)) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     })?;
 
     // The session may have begun after the subscription.
@@ -162,7 +163,11 @@ impl<'a> LossCheck<'a> {
         }
         let granted = EventSelection { filter: &granted, ..self.selection.clone() };
         self.store.visit_losses(self.floor.lowest, &granted, &mut |name, facts| {
-            !has_lost(name, facts) || granted.last_arrival_for_session(name).is_none() || visit(name, facts)
+            if !has_lost(name, facts) || granted.last_arrival_for_session(name).is_none() || visit(name, facts) {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
         })
     }
 

@@ -2,6 +2,7 @@
 //!
 //! Each call examines a limited number of bytes and leaves its progress in the query.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::event_store::{
@@ -134,7 +135,7 @@ impl HistoryReader<'_, '_> {
             return Ok(true);
         }
 
-        store.scan_by_position(name, KeyRange::After(summary.after), selection, &mut |item| {
+        let scan = store.scan_by_position(name, KeyRange::After(summary.after), selection, &mut |item| {
             if let Some(raw) = self.event_text_if_matching(item) {
                 if summary.count == 0 {
                     summary.first = raw.to_vec();
@@ -143,8 +144,9 @@ impl HistoryReader<'_, '_> {
                 raw.clone_into(&mut summary.latest);
             }
             summary.after = Some(item.key());
-            !self.work.is_full()
-        })
+            if self.work.is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })?;
+        Ok(scan.is_continue())
     }
 
     /// Continues a page of one session's events. Returns whether it is finished.
@@ -161,24 +163,23 @@ impl HistoryReader<'_, '_> {
         let Some(marks) = guard.open_session(store, &name, need)?.map(|facts| facts.marks) else { return Ok(true) };
 
         if self.limit > 0 {
-            let is_at_start =
-                store.scan_by_position(&name, KeyRange::Before(listing.before), selection, &mut |item| {
-                    self.found.has_more = self.found.items.len() >= self.limit;
-                    if self.found.has_more || self.work.is_full() {
-                        return false;
-                    }
+            let scan = store.scan_by_position(&name, KeyRange::Before(listing.before), selection, &mut |item| {
+                self.found.has_more = self.found.items.len() >= self.limit;
+                if self.found.has_more || self.work.is_full() {
+                    return ControlFlow::Break(());
+                }
 
-                    if let Some(raw) = self.event_text_if_matching(item) {
-                        let rendered = self.render_redacted(raw);
-                        if !add_item_if_fits(self.found, 0, rendered, self.bytes_max) {
-                            return false;
-                        }
-                        listing.oldest_item = Some(item.key());
+                if let Some(raw) = self.event_text_if_matching(item) {
+                    let rendered = self.render_redacted(raw);
+                    if !add_item_if_fits(self.found, 0, rendered, self.bytes_max) {
+                        return ControlFlow::Break(());
                     }
-                    listing.before = Some(item.key());
-                    true
-                })?;
-            if !is_at_start && !self.found.has_more {
+                    listing.oldest_item = Some(item.key());
+                }
+                listing.before = Some(item.key());
+                ControlFlow::Continue(())
+            })?;
+            if scan.is_break() && !self.found.has_more {
                 return Ok(false);
             }
         }
@@ -209,8 +210,8 @@ impl HistoryReader<'_, '_> {
         let mut is_allowed = self.is_named_by_grants(listing, marks);
         if !is_allowed {
             let all = EventSelection { filter: &Filter::everything(), times: ANY_TIME, ..*self.selection };
-            self.store.scan_by_position(&listing.session, KeyRange::Before(None), &all, &mut |item| {
-                let ScanItem::Event(stored) = item else { return true };
+            _ = self.store.scan_by_position(&listing.session, KeyRange::Before(None), &all, &mut |item| {
+                let ScanItem::Event(stored) = item else { return ControlFlow::Continue(()) };
                 let mut grants = filter.grants().into_iter().chain(publish);
                 is_allowed = stored.position.is_some()
                     && self
@@ -218,7 +219,7 @@ impl HistoryReader<'_, '_> {
                         .parser()
                         .parse(stored.raw)
                         .is_ok_and(|event| grants.any(|grants| grants.allows_event(&event)));
-                stored.position.is_none()
+                if stored.position.is_none() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;
         }
         Ok(is_allowed)

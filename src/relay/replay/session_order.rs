@@ -1,6 +1,7 @@
 //! Reads sessions one after another, each sorted by position.
 
 use std::collections::VecDeque;
+use std::ops::ControlFlow;
 
 use super::event_store::{
     EventSelection, KeyRange, ReadScope, RecencyScanStep, ScanItem, SessionRequirement, StoreResult, StoreUnavailable,
@@ -181,10 +182,10 @@ impl PageReader<'_> {
         let start = last.or(from.map(|from| EventSortKey::new(Some(from), 0)));
         let mut is_first = true;
 
-        self.store.scan_by_position(session, KeyRange::After(start), selection, &mut |item| {
+        let scan = self.store.scan_by_position(session, KeyRange::After(start), selection, &mut |item| {
             let bytes = if let ScanItem::Event(event) = &item { event.raw.len() } else { 1 };
             if !std::mem::take(&mut is_first) && !writer.has_capacity(bytes) {
-                return false;
+                return ControlFlow::Break(());
             }
 
             match &item {
@@ -197,7 +198,8 @@ impl PageReader<'_> {
             }
 
             *last = Some(item.key());
-            true
-        })
+            ControlFlow::Continue(())
+        })?;
+        Ok(scan.is_continue())
     }
 }

@@ -64,7 +64,7 @@ impl MemoryStore<'_> {
             let Some(end) = self.visit_queued_events(until, &mut merge.pending, visitor) else { return };
             after = end;
             *merge = ArrivalMerge::default();
-            if !visitor.mark_visited_up_to(end, 0) {
+            if visitor.mark_visited_up_to(end, 0).is_break() {
                 return;
             }
         }
@@ -100,7 +100,7 @@ impl MemoryStore<'_> {
             if pending.len() > MERGED_SESSIONS_MAX {
                 pending.limit_sessions(MERGED_SESSIONS_MAX / 2);
             }
-            if !visitor.mark_visited_up_to(after, cost) {
+            if visitor.mark_visited_up_to(after, cost).is_break() {
                 *stage = MergeStage::Listing(Arc::from(name));
                 return false;
             }
@@ -164,7 +164,7 @@ impl MemoryStore<'_> {
                 last = event.arrival;
                 visitor.on_item(name, ScanItem::Event(event));
                 // Restored sessions that had different owners can share an arrival number, which then covers them all.
-                visitor.mark_visited_up_to(last.min(other - 1), std::mem::take(&mut cost))
+                visitor.mark_visited_up_to(last.min(other - 1), std::mem::take(&mut cost)).is_continue()
             });
 
             self.queue_next_event(session, buffer, (last, until), pending);

@@ -2,7 +2,7 @@
 
 mod arrival_merge;
 
-use std::ops::Bound;
+use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
 use super::event_store::{
@@ -60,12 +60,12 @@ impl EventStore for MemoryStore<'_> {
         &self,
         after: u64,
         _: &EventSelection<'_>,
-        visit: &mut dyn FnMut(&str, &SessionMetadata) -> bool,
+        visit: &mut dyn FnMut(&str, &SessionMetadata) -> ControlFlow<()>,
     ) -> StoreResult<()> {
         let mut lossy = self
             .sessions_changed_after(after, Bound::Unbounded)
             .filter(|(_, kept)| kept.watermarks().evicted_arrival() > after);
-        let _visited_all = lossy.all(|(name, kept)| visit(name, &session_metadata_from_entry(self.directory, &kept)));
+        _ = lossy.try_for_each(|(name, kept)| visit(name, &session_metadata_from_entry(self.directory, &kept)));
         Ok(())
     }
 
@@ -74,18 +74,19 @@ impl EventStore for MemoryStore<'_> {
         name: &str,
         range: KeyRange,
         selection: &EventSelection<'_>,
-        visit: &mut dyn FnMut(ScanItem<'_>) -> bool,
-    ) -> StoreResult<bool> {
+        visit: &mut dyn FnMut(ScanItem<'_>) -> ControlFlow<()>,
+    ) -> StoreResult<ControlFlow<()>> {
         let Some((session, until)) = self.directory.session(name).zip(selection.last_arrival_for_session(name)) else {
-            return Ok(true);
+            return Ok(ControlFlow::Continue(()));
         };
         let order = match range {
             KeyRange::After(key) => ScanOrder::After(key),
             KeyRange::Before(key) => ScanOrder::Before(key),
         };
-        Ok(self
-            .directory
-            .scan_session_events(session, order, &mut |event| event.arrival > until || visit(ScanItem::Event(event))))
+        let is_finished = self.directory.scan_session_events(session, order, &mut |event| {
+            event.arrival > until || visit(ScanItem::Event(event)).is_continue()
+        });
+        Ok(if is_finished { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     }
 
     fn scan_by_arrival(
