@@ -1,6 +1,6 @@
 """Measure a quiet session's latency while aep-load loads the same server. perf/compare runs this script.
 
-About 20 times a second, an agent sends an event to its only watcher, or the watcher sends a command to the agent.
+About 20 times a second, an agent sends an event to its watcher, or the watcher sends a command to the agent.
 Messages are sent at random intervals, whether or not the earlier ones have arrived. A latency ends at the kernel's
 receive timestamp, so it excludes the time that this script then waits for the CPU, which it shares with aep-load.
 """
@@ -107,7 +107,10 @@ def sample(sender: WebSocket, receiver: WebSocket, build: Callable[[int], Json],
 def measure(options: argparse.Namespace) -> list[float]:
     """Return the latencies during aep-load's measurement."""
     agent = connect_agent(options.target, options.kind)
-    watcher = connect_watcher(options.target, options.kind, {"session": [SESSION], "type": EVENT_TYPE})
+    event_filter: Json = {"session": [SESSION], "type": EVENT_TYPE}
+    # Only the last watcher reads. The others' few events fit into their sockets.
+    watchers = [connect_watcher(options.target, options.kind, event_filter) for _ in range(options.watchers)]
+    watcher = watchers[-1]
     # The first event claims the session, so that the agent receives its commands.
     agent.send(event(1))
     watcher.expect(EVENT_TYPE)
@@ -132,6 +135,7 @@ def main() -> None:
     parser.add_argument("messages", choices=["events", "commands"], help="what to send; commands need AEP_TOKEN")
     parser.add_argument("--target", required=True, help="the server's http URL")
     parser.add_argument("--kind", choices=["aep", "bare"], default="aep", help="aep-load's --kind")
+    parser.add_argument("--watchers", type=int, default=1, help="the number of the session's watchers")
     parser.add_argument("--warmup", type=seconds, required=True, help="aep-load's --warmup")
     parser.add_argument("--duration", type=seconds, required=True, help="aep-load's --duration")
     try:

@@ -1,4 +1,5 @@
 //! The write delay: holds a consumer's events back until `AEP_WRITE_DELAY` has passed since its last event write.
+//! This is rule 8 of `flush/mod.rs`.
 //!
 //! A held consumer has queued bytes but is on no flush list. Anything that schedules a flush, such as a reply or an
 //! urgent event, takes the held bytes along.
@@ -64,6 +65,7 @@ impl Connections {
             return self.queue_shared_bytes(resources, id, run, Some(room), mark);
         };
 
+        // The first event after a pause is not delayed. It starts the delay for those that follow.
         let bytes = conn.queue.bytes() + run.len as usize;
         let is_quiet = conn.next_event_write.is_due(now) && !conn.membership.contains(WorkList::Held);
         if is_quiet
@@ -73,6 +75,8 @@ impl Connections {
             conn.next_event_write = now.after(delay);
             return self.queue_shared_bytes(resources, id, run, Some(room), mark);
         }
+
+        // A write is coming anyway, with the next flush or writable event.
         if !conn.flags.writable || conn.membership.contains(WorkList::Flush) {
             return self.queue_shared_bytes(resources, id, run, Some(room), mark);
         }
@@ -86,6 +90,7 @@ impl Connections {
 
         conn.delayed_bytes = bytes as u32;
         conn.audience = self.audience;
+        // The wait is the relay's choice, so it must not count as a stall of the consumer.
         conn.progress_at = now;
         conn.behind_since = now;
         if let ProtocolState::EventStream(protocol) = &mut conn.protocol {
@@ -118,6 +123,7 @@ impl Connections {
 
         for id in due.drain(..) {
             let Some(conn) = self.all.get_mut(id) else { continue };
+            // An urgent or large write has restarted the delay since the entry was made.
             if !releases_all && !conn.next_event_write.is_due(now) {
                 timers.insert(conn.next_event_write, id);
                 continue;

@@ -1,15 +1,17 @@
 //! Classifies deliveries by how many consumers get the same event, so that a crowd does not delay other connections.
+//! This is rule 2 of `connections/flush/mod.rs`.
 
 use super::Outbox;
 
 /// How many of a core's consumers get the same event. Each size has a flush list, and a share of every flush.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum AudienceSize {
-    /// Also replies, commands and replays.
+    /// Up to 16, which is the shortest flush that a crowd gets. Also replies, commands and replays.
     #[default]
     Small,
-    /// Small enough for one full flush.
+    /// Up to 256, which is one full flush.
     Medium,
+    /// More than one flush can write.
     Large,
 }
 

@@ -9,7 +9,7 @@ use std::os::fd::RawFd;
 
 use smallvec::SmallVec;
 
-use super::store_unsent_remainder;
+use super::write::store_unsent_remainder;
 use crate::engine::connection::Connection;
 use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::list_membership::WorkList;
@@ -147,9 +147,12 @@ fn complete_send(of: &mut ConnectionMut<'_>, staged: &[u8], taken: usize) {
     if conn.compression.is_some() {
         store_unsent_remainder(conn, &staged[taken..]);
     } else {
+        // TLS has encrypted the whole queue, so what the socket did not take remains as ciphertext.
         let done = if conn.socket.tls().is_some() { conn.queue.bytes() } else { taken };
         conn.queue.discard_sent_bytes(resources.output.delivery_blocks(), done);
-        if let Some(tls) = conn.socket.tls_mut().filter(|_| taken < staged.len()) {
+        if let Some(tls) = conn.socket.tls_mut()
+            && taken < staged.len()
+        {
             tls.store_unsent(&staged[taken..]);
             conn.queue.set_encrypted_or_compressed_bytes(staged.len() - taken);
         }

@@ -1,14 +1,21 @@
-//! The budget of one flush, and how the flush lists share it.
+//! The budget of one flush, and how the flush lists share it (rules 1 and 3 of `flush/mod.rs`).
 //!
 //! Every list with waiting connections may use an equal share, plus what the others do not need. A quiet session is
 //! therefore written in the next flush, however many responses or however large a crowd waits, and no list starves.
 
 use super::FlushBudget;
 
-/// Write calls per flush: about a millisecond.
+/// Write calls per flush. A small write takes 4 to 10 µs, so this is one to three milliseconds without reading input.
+/// A larger flush showed no steady gain in CPU time. The budget counts work rather than time, to avoid reading the clock.
 pub(super) const CALLS_MAX: usize = 256;
-/// Bytes per flush: about a millisecond.
+
+/// Bytes per flush: about as long as [`CALLS_MAX`], at the few gigabytes per second at which the kernel copies. It ends
+/// the flush first if the writes average more than 32 KiB.
 pub(super) const BYTES_MAX: usize = 8 << 20;
+
+/// Once a connection has written this many bytes, it waits for the next flush. It is an eighth of [`BYTES_MAX`], so that
+/// one large replay leaves most of a flush to the rest of its list.
+pub(super) const CONNECTION_BYTES_MAX: usize = 1 << 20;
 
 impl FlushBudget {
     pub(super) const fn has_calls_and_bytes_left(&self) -> bool {
@@ -21,6 +28,8 @@ impl FlushBudget {
         let rivals = later.iter().filter(|waiting| **waiting > 0).count();
         let reserve =
             if rivals == 0 { Self { calls: 0, bytes: 0 } } else { self.budget_for_later_audiences(later, rivals) };
+
+        // `write` cannot see the reserve. The later lists get it back, with whatever `write` has left.
         self.calls -= reserve.calls;
         self.bytes -= reserve.bytes;
         let result = write(self);
@@ -33,6 +42,8 @@ impl FlushBudget {
     fn budget_for_later_audiences(&self, later: &[usize], rivals: usize) -> Self {
         let calls_each = self.calls / (rivals + 1);
         let bytes_each = self.bytes / (rivals + 1);
+
+        // A consumer usually takes one call, so a short list needs less than its share. Its bytes are unknown.
         Self { calls: later.iter().map(|waiting| calls_each.min(*waiting)).sum(), bytes: bytes_each * rivals }
     }
 }

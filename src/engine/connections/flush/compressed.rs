@@ -5,8 +5,9 @@
 
 use std::io;
 
+use super::FlushBudget;
 use super::batch::SendBatch;
-use super::{FlushBudget, store_unsent_remainder};
+use super::write::store_unsent_remainder;
 use crate::engine::compression::EncodeJob;
 use crate::engine::connection::close_state::ClosePhase;
 use crate::engine::connection::list_membership::WorkList;
@@ -16,7 +17,8 @@ use crate::engine::connections::core_resources::{CoreResources, leave_shared_str
 use crate::engine::connections::output::CompressedOutput;
 use crate::engine::socket::tls::{OVERHEAD_BYTES_MAX, PLAINTEXT_BYTES_MAX};
 
-/// Compressing a byte uses as much of a flush's budget as writing this many bytes.
+/// Compressing a byte uses as much of a flush's budget as writing this many bytes. It is an estimate, which
+/// ends a flush after 128 KiB of compression.
 const COMPRESSION_COST: usize = 64;
 
 impl FlushBudget {
@@ -112,13 +114,14 @@ fn write_compressed_output(conn: &mut Connection, output: &mut CompressedOutput)
 
 /// Writes what the socket did not take earlier. Returns the bytes that it took now.
 fn write_unsent_remainder(conn: &mut Connection) -> io::Result<usize> {
-    let taken = match conn.compression.as_mut().filter(|_| conn.socket.tls().is_none()) {
-        Some(state) => {
+    // With TLS, the remainder is ciphertext, which the socket holds.
+    let taken = match &mut conn.compression {
+        Some(state) if conn.socket.tls().is_none() => {
             let taken = conn.socket.write(state.unsent_output())?;
             state.set_unsent_output(state.unsent_output()[taken..].into());
             taken
         }
-        None => conn.socket.write_unsent()?,
+        _ => conn.socket.write_unsent()?,
     };
     let left = conn.queue.encrypted_or_compressed_bytes() - taken;
     conn.queue.set_encrypted_or_compressed_bytes(left);

@@ -1,4 +1,5 @@
 //! Offers a busy core's CPU to the threads that store events: the history thread, the cluster thread or a local NATS.
+//! These are rules 6 and 7 of `flush/mod.rs`.
 //!
 //! A thread that wakes on a busy CPU may wait for the next scheduler tick, often 4 ms, and so does its publisher.
 //! `sched_yield` ends that wait, and returns at once if no other thread is runnable. But it may also give a whole time
@@ -11,6 +12,9 @@ use crate::base::token_bucket::{TokenBucket, TokenRate};
 use crate::engine::clock::Clock;
 
 /// The whole milliseconds that yields may take. A commit of a few events takes less than one, and is free.
+///
+/// The rate gives other programs at most a twentieth of the core's time. The burst is five scheduler ticks of 4 ms, so
+/// that an occasional slow commit does not end the yields.
 const YIELD_MILLISECONDS: TokenRate = TokenRate { per_second: 50, burst: 20 };
 
 /// One core's remaining budget for long yields.

@@ -1,4 +1,4 @@
-//! Limits the writes that a *crowd*, a medium or large audience, gets in one flush.
+//! Limits the writes that a *crowd*, a medium or large audience, gets in one flush (rule 4 of `flush/mod.rs`).
 //!
 //! An HTTP publisher sends its next event only after a response, so each event waits for at least one flush. Short
 //! flushes serve it sooner, but every iteration costs CPU time. A response therefore shortens the flushes, and they grow
@@ -8,11 +8,17 @@ use std::time::Duration;
 
 use super::budget::CALLS_MAX;
 
-/// The writes after a response.
+/// The writes after a response. At [`WRITE_TIME`] each, a request then waits about 0.13 ms for the flush, instead of
+/// 2 ms. With fewer, the poll and the request itself would take a growing part of each iteration from the crowd.
 const CALLS_MIN: usize = 16;
-/// The writes of a fan-out's first flush. A publisher that is slower than the fan-out never causes a shorter one.
+
+/// The writes of a fan-out's first flush, when the publisher's speed is still unknown: the geometric mean of
+/// [`CALLS_MIN`] and [`CALLS_MAX`]. A publisher that is slower than the fan-out never causes a shorter one, so 1,000
+/// consumers then take eight flushes rather than thirteen.
 const CALLS_FIRST: usize = 64;
-/// The approximate CPU time of a small socket write.
+
+/// The approximate CPU time of a small socket write, from the scenario `single` of `perf/compare`. It only converts
+/// other work into writes, so an error shifts the crowd's share of the time, but cannot starve the crowd.
 const WRITE_TIME: Duration = Duration::from_micros(8);
 
 /// What else a core does in the iteration of a flush.
@@ -37,6 +43,7 @@ impl CrowdPace {
         let calls = match self.calls {
             None => CALLS_FIRST,
             Some(_) if has_responded => CALLS_MIN,
+            // Growing by a quarter keeps the next few flushes short, while the next request is on its way.
             Some(calls) => (calls + calls / 4).min(CALLS_MAX),
         };
         self.calls = Some(calls);

@@ -1,0 +1,82 @@
+//! Manages *lagging* consumers, which have queued output and a full socket, so that no flush can write them.
+
+use std::time::Duration;
+
+use crate::engine::connection::Connection;
+use crate::engine::connections::Connections;
+use crate::engine::connections::core_resources::CoreResources;
+use crate::ops::metrics::{Label as _, LaggingOver};
+
+/// How often the metric of lagging consumers is updated.
+const COUNT_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Connections {
+    /// Frees the oldest delivery blocks if they exceed their limit, by moving their unsent bytes into backlogs. Returns
+    /// false if it had to stop because the backlogs are too large, since each consumer gets its own copy of a block.
+    pub(in crate::engine) fn free_delivery_blocks_over_limit(&mut self, resources: &mut CoreResources) -> bool {
+        let bytes_max = resources.limits.delivery_bytes_max;
+        if resources.output.delivery_blocks().bytes_in_use() <= bytes_max {
+            return true;
+        }
+
+        // Freeing a quarter at once spreads the cost of visiting all lagging consumers over many blocks.
+        let age = resources.output.delivery_blocks().seal_oldest_blocks_over_limit(bytes_max - bytes_max / 4);
+        self.lists.retain_lagging(&mut self.all, |conn| {
+            move_old_output_to_backlog(conn, resources, age);
+            is_lagging(conn)
+        });
+
+        for id in self.lists.connections_awaiting_flush() {
+            if let Some(conn) = self.all.get_mut(*id) {
+                move_old_output_to_backlog(conn, resources, age);
+            }
+        }
+
+        !resources.process.is_backlog_far_over_limit()
+    }
+
+    /// Periodically updates the metric of lagging consumers, and removes stale entries from their list.
+    pub(in crate::engine) fn update_lagging_metric(&mut self, resources: &CoreResources) {
+        if self.lists.lagging_count() == 0 && self.lagging_at.is_none() {
+            return;
+        }
+
+        let now = resources.clock.now();
+        let is_due = self.lagging_at.is_none_or(|at| at.is_due(now));
+        // A removed connection leaves its entry behind, so rapid reconnects would grow the list until the next update.
+        let is_mostly_stale = self.lists.lagging_count() > 2 * self.all.len() + 64;
+        if is_due || is_mostly_stale {
+            let mut counts = [0; LaggingOver::COUNT];
+            self.lists.retain_lagging(&mut self.all, |conn| {
+                let lags = is_lagging(conn);
+                for (count, behind) in counts.iter_mut().zip(LaggingOver::members()) {
+                    *count += u64::from(lags && conn.queue.bytes() > behind.bytes());
+                }
+                lags
+            });
+
+            for (behind, count) in LaggingOver::members().zip(counts) {
+                resources.metrics.lagging.set(behind, count);
+            }
+            self.lagging_at = (self.lists.lagging_count() > 0).then(|| now.after(COUNT_INTERVAL));
+        }
+
+        // The metric must also fall when the last consumer catches up on an idle core.
+        if let Some(at) = self.lagging_at {
+            resources.next_wakeup.request_no_later_than(at);
+        }
+    }
+}
+
+fn is_lagging(conn: &Connection) -> bool {
+    !conn.queue.is_empty() && !conn.flags.writable
+}
+
+fn move_old_output_to_backlog(conn: &mut Connection, resources: &mut CoreResources, age: u64) {
+    let before = conn.queue.backlog_bytes();
+    if !resources.process.is_backlog_far_over_limit()
+        && conn.queue.move_to_backlog(resources.output.delivery_blocks(), age) > 0
+    {
+        resources.update_backlog_totals(conn, before);
+    }
+}
