@@ -38,7 +38,6 @@ lint_ci() {
     steps conda_programs
     actionlint
     grep -rlE '^#(!/usr/bin/env | shellcheck shell=)bash' .ci tests/reference | xargs shellcheck --external-sources
-    shellcheck .cargo/runner
 }
 
 dependencies() {

@@ -14,7 +14,6 @@ mod admin_page;
 #[cfg(feature = "client")]
 mod agents;
 mod browser;
-mod cargo_runner;
 mod chromium;
 #[cfg(feature = "client")]
 mod client_commands;
