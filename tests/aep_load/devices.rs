@@ -1,5 +1,4 @@
-//! The scenario `devices`: what a relay is found to do for phones and desktops, and what a link that is tampered with
-//! shows.
+//! Runs the `devices` scenario against a relay, directly and through a proxy that injects faults.
 
 use std::path::Path;
 
@@ -9,7 +8,7 @@ use super::faulty_proxy::{self, Fault};
 use super::support::Relay;
 use super::{aep_load_command, run_and_parse_report, run_expecting_pass};
 
-/// A relay with devices that may say as much as they like.
+/// Starts a device relay with rate limits too high to affect a run.
 fn start_device_relay(directory: &Path) -> Relay {
     Relay::start(|options| {
         options.env("AEP_DEVICES", "on").env("AEP_DATA_DIR", directory.display());

@@ -1,7 +1,7 @@
-//! A proxy between the generator and a relay that does one thing wrong to each consumer's stream.
+//! A proxy between the load generator and a relay that injects one fault into each consumer's stream.
 //!
-//! It takes the stream apart into messages, each framed by itself, and puts it together again, so that a fault can be
-//! exactly one bit of one message, or one message. All else passes as it is.
+//! It splits the stream into messages and frames each one separately, so that a fault can affect exactly one bit or one
+//! message. Everything else passes unchanged.
 
 use std::io::{BufRead, BufWriter, Read, Write};
 use std::net::SocketAddr;
@@ -9,25 +9,25 @@ use std::thread;
 
 use crate::support::proxy::{Client, Pipe, Proxy, read_http_head};
 
-/// The event that suffers, counted from 1; there are events before and behind it.
+/// The number of the event that the fault affects, counted from 1. It is neither the first nor the last.
 const VICTIM: usize = 3;
 
-/// What is done to the stream.
+/// A fault to inject at event number [`VICTIM`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Fault {
     None,
-    /// A bit of the byte so far behind this text, in the message.
+    /// Flips a bit in the message, at the given offset after the given text.
     Bit(&'static str, usize),
-    /// A bit of the byte so far before the end of the message.
+    /// Flips a bit at the given offset from the end of the message.
     LastBit(usize),
-    /// A bit of this byte of the framed message.
+    /// Flips a bit at the given offset in the framed message.
     FramingBit(usize),
-    /// A bit of the byte so far before the end of the framed message.
+    /// Flips a bit at the given offset from the end of the framed message.
     LastFramingBit(usize),
     Doubled,
-    /// It comes behind the one after it.
+    /// Swaps the event with the next one.
     Late,
-    /// So many are lost from it on, and so many are said to be left out in their place.
+    /// Drops `lost` events. Unless `said` is 0, sends a drop notice with that count in their place.
     LeftOut {
         lost: usize,
         said: u64,
@@ -40,7 +40,7 @@ enum Binding {
     WebSocket,
 }
 
-/// Starts a proxy for that relay; ends with the process.
+/// Starts a proxy that runs until the process exits, and returns its address.
 pub(crate) fn start_faulty_proxy(relay: SocketAddr, fault: Fault) -> SocketAddr {
     Proxy::with_handler(move |client| forward_with_fault(client, relay, fault)).keep_running_until_exit()
 }
@@ -83,7 +83,7 @@ fn forward_with_fault(client: Client, relay: SocketAddr, fault: Fault) -> std::i
 }
 
 impl Binding {
-    /// What comes next: the messages of one chunk, or that of one frame.
+    /// Reads the messages in the next HTTP chunk or WebSocket frame.
     fn read_messages(self, from: &mut impl BufRead) -> std::io::Result<Vec<Vec<u8>>> {
         match self {
             Self::EventStream => {
@@ -124,7 +124,7 @@ impl Binding {
 }
 
 impl Fault {
-    /// What is sent, framed, for the last of the events so far.
+    /// Returns the frames to send in place of the last of `events`.
     fn faulty_frames_for_last_event(self, events: &[Vec<u8>], binding: Binding) -> Vec<Vec<u8>> {
         let mut message = events.last().unwrap().clone();
         let mut framed = binding.add_framing(&message);

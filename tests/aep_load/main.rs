@@ -1,5 +1,4 @@
-//! The load generator against servers that keep their word, that do not, and that are not there: figures, exit status
-//! and the words of its errors.
+//! Checks the load generator's figures, exit statuses and errors against correct, faulty and unreachable servers.
 
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 
@@ -43,7 +42,7 @@ fn aep_load_command(arguments: &[&str], address: SocketAddr, kind: &str) -> Comm
     let mut command = Command::new(env!("CARGO_BIN_EXE_aep-load"));
     command.args(arguments).args(["--target", &format!("http://{address}"), "--kind", kind, "--json"]);
     if !arguments.contains(&"--patience") {
-        // A busy machine is no fault of the server.
+        // A long timeout keeps a busy machine from failing the run.
         command.args(["--patience", "20s"]);
     }
     if arguments.contains(&"--events") && !arguments.contains(&"--duration") {
@@ -81,7 +80,6 @@ fn step_lines(child: &mut Child) -> impl Iterator<Item = String> {
     BufReader::new(child.stderr.as_mut().unwrap()).lines().skip(1).map(Result::unwrap)
 }
 
-/// Runs it; its status, figures and stderr.
 fn run_and_parse_report(command: &mut Command) -> (Option<i32>, Value, String) {
     parse_status_report_and_stderr(command.output().unwrap())
 }
@@ -180,7 +178,7 @@ fn https_and_wss_deliver_everything_once_the_ca_is_trusted() {
     }
 }
 
-/// Text and page of a run, which is sound.
+/// Runs a scenario that must pass, and returns its text and HTML reports.
 fn run_for_text_and_html_reports(arguments: &[&str], relay: &Relay) -> [String; 2] {
     let path = support::system_scratch_path("load.html");
     let target = format!("http://{}", relay.address());
@@ -194,7 +192,7 @@ fn run_for_text_and_html_reports(arguments: &[&str], relay: &Relay) -> [String; 
     [String::from_utf8(stdout).unwrap(), page]
 }
 
-/// The least, the value and the greatest of a ratio: "1.02 ×   (0.97–1.08)".
+/// Parses a ratio such as "1.02 × (0.97–1.08)" into `[minimum, value, maximum]`.
 fn parse_ratio(text: &str, label: &str) -> [f64; 3] {
     let line = text.lines().find(|line| line.trim_start().starts_with(label)).unwrap();
     let numbers = line.rsplit_once("without").unwrap().1.replace(['×', '(', '–', ')'], " ");
@@ -205,7 +203,7 @@ fn parse_ratio(text: &str, label: &str) -> [f64; 3] {
 #[test]
 fn two_run_scenarios_report_both_runs_and_the_range_of_their_ratio() {
     let relay = Relay::start_default();
-    // Long enough for several slices.
+    // The run must last for several measurement intervals.
     let pace = ["--rate", "100", "--events", "150", "--duration", "2m", "--patience", "20s"];
     let idle = ["idle-match", "--subscriptions", "50", "--per-connection", "20"];
     let [text, page] = run_for_text_and_html_reports(&[&idle[..], &pace].concat(), &relay);
@@ -233,7 +231,7 @@ fn the_html_report_shows_the_verdict_and_the_supported_percentiles() {
     let page = std::fs::read_to_string(&path).unwrap();
     std::fs::remove_file(&path).unwrap();
     assert!(page.contains("<strong>PASSED</strong> <span>nothing lost"), "{page}");
-    // Of 40 deliveries five lie beyond the 87th percentile.
+    // Forty deliveries are too few to report the 99th percentile.
     assert!(page.contains("Latency by percentile") && page.contains("p50 ") && !page.contains("p99 "), "{page}");
 }
 
@@ -254,14 +252,14 @@ fn an_unwritable_html_report_path_fails_before_the_run() {
 #[test]
 fn figures_are_printed_even_if_writing_the_html_report_fails() {
     let relay = Relay::start_default();
-    // It can be opened, and written never.
+    // Opening `/dev/full` succeeds, but every write to it fails.
     let arguments = ["fanout", "--consumers", "2", "--events", "20", "--report", "/dev/full"];
     let (status, report, stderr) = run_and_parse_report(&mut aep_load_command(&arguments, relay.address(), "aep"));
     assert_eq!((status, &report["figures"]["delivered"]), (Some(2), &40.into()), "{stderr}");
     assert!(stderr.contains("/dev/full"), "{stderr}");
 }
 
-/// A run that would take long, of which something was measured already.
+/// Starts a long run, and waits until it has published 20 events.
 fn start_long_run(arguments: &[&str], relay: &Relay) -> Child {
     let mut command = aep_load_command(arguments, relay.address(), "aep");
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -269,7 +267,7 @@ fn start_long_run(arguments: &[&str], relay: &Relay) -> Child {
     child
 }
 
-/// With the window, all but the last event published were delivered.
+/// The arguments of a ten-minute run. With `--window 1`, at most one event is undelivered at any time.
 const LONG: [&str; 9] = ["fanout", "--consumers", "2", "--rate", "200", "--window", "1", "--duration", "10m"];
 
 fn assert_run_ends_incomplete(child: Child, why: &str) {
@@ -446,7 +444,7 @@ fn a_server_that_loses_events_fails_the_run() {
     assert_eq!((&report["sound"], &report["figures"]["lost"]), (&false.into(), &10.into()));
 }
 
-/// What the generator says of one consumer's ten events that came through a proxy with this fault.
+/// Sends ten events to one consumer through a faulty proxy. Returns the exit status, the report and stderr.
 fn run_through_faulty_proxy(fault: Fault, binding: &str, relay: &Relay) -> (Option<i32>, Value, String) {
     let arguments = ["fanout", "--consumers", "1", "--binding", binding, "--events", "10", "--batch", "10"];
     // The generator waits for missing events until this timeout, which also applies to the relay's responses.
@@ -535,7 +533,7 @@ fn every_fault_injected_by_a_proxy_is_detected_and_named() {
     thread::scope(|scope| {
         for cases in cases.chunks(cases.len().div_ceil(10)) {
             scope.spawn(move || {
-                // Its own, so that it carries no other run's events.
+                // Each thread has its own relay, so that concurrent runs do not receive each other's events.
                 let relay = Relay::start_default();
                 for &(binding, &(fault, what)) in cases {
                     let (status, report, stderr) = run_through_faulty_proxy(fault, binding, &relay);
@@ -548,7 +546,7 @@ fn every_fault_injected_by_a_proxy_is_detected_and_named() {
     });
 }
 
-/// Accepts every event and delivers none.
+/// Starts a server that accepts every event and delivers none.
 fn start_discarding_server() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();

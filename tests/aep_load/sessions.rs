@@ -1,4 +1,4 @@
-//! The scenario `sessions`: what a relay is found to do with tracked events, and what a stream that is tampered with shows.
+//! Runs the `sessions` scenario against a relay, directly and through a proxy that injects faults.
 
 use std::path::PathBuf;
 use std::thread;
@@ -9,7 +9,7 @@ use super::faulty_proxy::{self, Fault};
 use super::support::Relay;
 use super::{aep_load_command, run_and_parse_report, run_expecting_pass};
 
-/// A relay with the session transport, and the directory it keeps events in.
+/// A relay with the session transport, and its data directory.
 struct Server {
     relay: Relay,
     directory: PathBuf,
@@ -32,7 +32,7 @@ impl Drop for Server {
     }
 }
 
-/// Those figures of a run.
+/// Runs the scenario, which must pass, and returns the named figures.
 fn run_and_read_figures<const N: usize>(server: &Server, arguments: &str, names: [&str; N]) -> [Value; N] {
     let arguments: Vec<&str> = std::iter::once("sessions").chain(arguments.split(' ')).collect();
     let found = run_expecting_pass(&arguments, &server.relay);
@@ -44,7 +44,7 @@ fn sessions_receive_subscribed_events_and_complete_tracked_deliveries() {
     let server = Server::start("sound");
     let names = ["published", "delivered", "lost"];
     let watching = "--subscribers 0 --streams 5 --publishers 2 --batch 7 --events 100 --unmatched 300";
-    // Once without them, and once with them.
+    // The figures cover two runs: one without the unmatched subscriptions, and one with them.
     assert_eq!(run_and_read_figures(&server, watching, names), [200, 1000, 0].map(Value::from));
 
     let names = ["delivered", "acknowledged", "acks_lost", "redelivered", "dead_lettered", "left_pending"];

@@ -30,7 +30,7 @@ fn json_as_str(value: &Value) -> &str {
 struct JwksEndpoint(TcpListener);
 
 impl JwksEndpoint {
-    /// Returns it with the configuration that names it.
+    /// Returns the endpoint, and a relay configuration that fetches keys from it.
     fn start() -> (Self, String) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();

@@ -48,7 +48,7 @@ fn two_batches_of_16_mib_disconnect_no_consumer_that_reads() {
     assert_eq!(relay.metric_sum("dropped", ""), 0);
 }
 
-/// Two cores must not wait for room in each other's mailboxes.
+/// Two cores must not deadlock by waiting for capacity in each other's queues.
 #[test]
 fn publishers_wait_when_consumers_are_behind_and_nothing_deadlocks() {
     const PUBLISHERS: u64 = 8;

@@ -1,4 +1,4 @@
-//! `aep-relay account`, `token`, `key` and `device`: what they print, and how they refuse.
+//! The output and errors of `aep-relay account`, `token`, `key` and `device`.
 
 use std::path::PathBuf;
 use std::process::{Output, Stdio};
@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use crate::support::{Options, program};
 
-/// A directory that a test's commands make, gone in the end.
+/// Runs commands on a data directory, which is removed on drop.
 struct AccountsCli(PathBuf);
 
 impl AccountsCli {
@@ -21,7 +21,7 @@ impl AccountsCli {
         options.build_command().args(arguments).stdout(stdout).output().unwrap()
     }
 
-    /// What a command prints.
+    /// Returns the command's stdout.
     #[track_caller]
     fn run_expecting_success(&self, arguments: &[&str]) -> String {
         let output = self.run_with_stdout(Stdio::piped(), arguments);
@@ -29,7 +29,7 @@ impl AccountsCli {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// The one line with which a command fails.
+    /// Returns the command's single error line.
     #[track_caller]
     fn run_expecting_failure(&self, arguments: &[&str]) -> String {
         let output = self.run_with_stdout(Stdio::piped(), arguments);

@@ -1,4 +1,4 @@
-//! Calls from a phone to its desktop, and their replies (contract §4).
+//! Calls from a phone to its desktop, and their replies (protocol §4).
 
 use serde_json::{Value, json};
 
@@ -102,7 +102,7 @@ fn a_call_id_is_rejected_while_in_flight_and_reusable_after_its_reply() {
     phone.send_call(1);
     let request = desktop.expect_call();
     for phone in [&mut phone, &mut other] {
-        // The record is the account's and the desktop's, whoever asks.
+        // Call ids are tracked per desktop, so another phone cannot reuse the id either.
         phone.send_call(1);
         let refusal = phone.read_json();
         assert_eq!((&refusal["id"], &refusal["error"]["code"]), (&json!(1), &json!(-32600)), "{refusal}");

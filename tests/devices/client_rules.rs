@@ -1,4 +1,4 @@
-//! The handbook's rules for desktops and phones, in virtual time: watchdog, waits, event queue, leases.
+//! Tests the reference client's watchdog, reconnect backoff, event queue and leases in virtual time.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -13,7 +13,7 @@ fn duration_from_ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// Runs a device up to a time, and answers what it wished for and when, in ms. What it drops is lost at once.
+/// Runs a device, and returns its actions with their times in milliseconds. A disconnect completes immediately.
 fn run_device_until_ms(device: &mut impl Device, now: &mut Duration, until: u64) -> Vec<(u64, SocketAction)> {
     let mut wishes = Vec::new();
     while *now <= duration_from_ms(until) {
@@ -29,7 +29,6 @@ fn run_device_until_ms(device: &mut impl Device, now: &mut Duration, until: u64)
     wishes
 }
 
-/// Connects and registers a device at this time.
 fn connect_and_register(device: &mut impl Device, now: Duration, answer: &Value) {
     assert_eq!(device.next_action(now), Some(SocketAction::Connect));
     device.relay_link_mut().on_connected(now);
@@ -41,14 +40,14 @@ fn registered_frame() -> Value {
     json!({"type": "registered", "resumeToken": "token"})
 }
 
-/// A desktop that is registered at the time 0.
+/// Returns a desktop that registered at time 0.
 fn registered_desktop() -> Desktop {
     let mut desktop = Desktop::new("d", || 1.0);
     connect_and_register(&mut desktop, Duration::ZERO, &registered_frame());
     desktop
 }
 
-/// The relay tells who is watched, until a time in ms.
+/// Notifies the desktop of a lease that expires at `until` milliseconds. `None` ends the lease.
 fn deliver_interest_update(desktop: &mut Desktop, session: &str, instance: &str, revision: u64, until: Option<u64>) {
     let payload = json!({
         "appSessionId": session, "active": until.is_some(), "expiresAt": until, "revision": revision,
@@ -69,7 +68,7 @@ fn queue_snapshot(
     desktop.queue_snapshot(now, update, || snapshot.clone())
 }
 
-/// When which revisions left.
+/// Returns the time and revision of each snapshot that was sent.
 fn sent_revisions(wishes: &[(u64, SocketAction)]) -> Vec<(u64, u64)> {
     let revision = |(at, wish): &(u64, SocketAction)| {
         let SocketAction::Send(frame) = wish else { return None };

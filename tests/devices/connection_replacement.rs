@@ -1,4 +1,4 @@
-//! A second connection of one device: the newest owns it, and nothing of the older one counts (contract §2).
+//! A device's new connection replaces its old one, whose further frames are ignored (protocol §2).
 
 use serde_json::{Value, json};
 
@@ -26,7 +26,7 @@ fn replacing_a_desktop_fails_its_open_calls_without_a_grace_period() {
     let request = old.expect_call();
     let mut new = ann.register("desktop", &old.register_frame_with_resume_token());
     expect_replaced(&mut old);
-    // What the relay says of its own comes in either order.
+    // The call's error and the status event may arrive in either order.
     let mut failed = 0;
     let mut connected = 0;
     for _ in 0..2 {
@@ -48,7 +48,7 @@ fn the_newest_of_three_rapid_registrations_wins_and_the_others_are_replaced() {
     let mut first = ann.connect_new_desktop();
     let mut others = [(); 2].map(|()| ann.connect_and_send("desktop", &register_frame(&first.id)));
     expect_replaced(&mut first);
-    // Which of them was the newest, the relay knows: their cores took them in together.
+    // The two registrations race, so either may win.
     let frames = others.each_mut().map(|ws| ws.expect_frame());
     let answers = frames.iter().filter(|frame| frame.opcode == opcode::TEXT).count();
     let closes = frames.iter().filter(|frame| frame.payload.starts_with(&4001_u16.to_be_bytes())).count();
@@ -68,7 +68,7 @@ fn clients_competing_for_one_device_are_throttled_to_the_register_interval() {
     let mut phone = ann.connect_new_phone(&owner.id);
     let time = |route: &DeviceConnection| route.answer["expiresAt"].as_u64().unwrap();
     for generation in 2..12 {
-        // Whoever lost comes back at once.
+        // The replaced client reconnects immediately.
         let newest = ann.register("desktop", &register_frame(&owner.id));
         expect_replaced(&mut owner);
         assert_eq!(newest.answer["generation"], generation);
@@ -89,7 +89,7 @@ fn the_later_of_two_quick_resumes_always_owns_the_device() {
     let mut phone = ann.connect_new_phone(&owner.id);
     let resume = owner.register_frame_with_resume_token();
     for round in 0..ROUNDS {
-        // Silent, and still open.
+        // The previous connection is idle, but still open.
         let mut second = ann.register("desktop", &resume);
         let mut third = ann.register("desktop", &resume);
         for old in [&mut owner, &mut second] {

@@ -1,4 +1,4 @@
-//! SIGTERM: what is still answered, what is not, and how it ends (contract §8).
+//! Graceful shutdown on SIGTERM: which requests are still served, and how connections close (protocol §8).
 
 use std::thread;
 
@@ -8,14 +8,14 @@ use serde_json::{Value, json};
 use crate::harness::{Server, expect_error_and_close, new_device_id, register_frame};
 use crate::support::wait_until;
 
-/// From now on the relay's database takes no change.
+/// Blocks the relay's database writes until the returned connection is dropped.
 fn lock_database(server: &Server) -> Connection {
     let file = Connection::open(server.directory().join("accounts.db")).unwrap();
     file.execute_batch("BEGIN IMMEDIATE").unwrap();
     file
 }
 
-/// The relay would wait for an hour if it waited for any of this.
+/// Starts a relay with a drain timeout of one hour, so that a drain that waits needlessly fails the test.
 fn server_with_long_timeouts() -> Server {
     Server::start(|options| {
         options.env("AEP_DEVICE_DRAIN_TIME", 3600);

@@ -1,4 +1,4 @@
-//! The handbook's table of events, row by row, and who may send them (contract §5).
+//! The routing of each event type, and which devices may send it (protocol §5).
 
 use serde_json::{Value, json};
 
@@ -7,14 +7,13 @@ use crate::harness::{
     phone_register_frame, register_frame,
 };
 
-/// A desktop, its phone and another phone of the account.
 fn connect_desktop_and_two_phones<'a>(ann: &Account<'a>) -> (DeviceConnection, DeviceConnection, DeviceConnection) {
     let desktop = ann.connect_new_desktop();
     let [phone, other] = [ann.connect_new_phone(&desktop.id), ann.connect_new_phone(&desktop.id)];
     (desktop, phone, other)
 }
 
-/// Whoever sends it is told this code, though the payload is none.
+/// Asserts that the event type is rejected with `code`, even if the payload is invalid or missing.
 #[track_caller]
 fn expect_event_type_rejected(route: &mut DeviceConnection, event_type: &str, code: &str) {
     for payload in [json!({}), json!(7)] {

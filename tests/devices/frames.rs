@@ -1,4 +1,4 @@
-//! Frames that are wrong: which of them are told, which are ignored, and which end the socket (contract §2).
+//! Invalid frames: which get an error, which are ignored, and which close the connection (protocol §2).
 
 use std::thread;
 
@@ -117,7 +117,7 @@ fn a_message_that_never_ends_is_closed_with_1008() {
     desktop.expect_close(1008);
 }
 
-/// How fast the others are served meanwhile is measured in `perf/`.
+/// Checks only that other devices are served. `perf/` measures their latency.
 #[test]
 #[ignore = "slow"]
 fn large_frames_stalled_phones_and_partial_frames_do_not_delay_other_devices() {

@@ -1,4 +1,4 @@
-//! A relay with accounts, what they ask over HTTP, and the routes of their devices.
+//! Test helpers: a device relay, its accounts, and their devices' connections.
 
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
@@ -9,12 +9,11 @@ use uuid::Uuid;
 pub use crate::support::scratch_path;
 use crate::support::{Frame, Http, KEY, Options, Relay, Response, Ws, opcode, request_bytes};
 
-/// An id that no device has.
 pub fn new_device_id() -> String {
     Uuid::new_v4().to_string()
 }
 
-/// A relay that joins devices, with a directory that goes with it.
+/// A device relay with a temporary data directory.
 #[derive(Debug)]
 pub struct Server {
     relay: Relay,
@@ -24,7 +23,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Unless told otherwise, a device may register again at once, and updates leave as soon as they are there.
+    /// Starts a relay that, unless configured otherwise, hardly delays repeated registrations or updates.
     #[track_caller]
     pub fn start(configure: impl FnOnce(&mut Options)) -> Self {
         Self::start_in_directory(scratch_path("devices"), "", configure)
@@ -60,19 +59,19 @@ impl Server {
         Self::start(|_| {})
     }
 
-    /// Where the accounts are kept.
+    /// Returns the data directory.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// Ends the process without a word and starts another one on the same directory.
+    /// Kills the relay, and starts a new one on the same data directory.
     #[track_caller]
     pub fn crash_and_restart(&mut self) {
         self.relay.kill();
         self.relay = Self::spawn_relay(&self.directory, |_| {});
     }
 
-    /// What a command of the relay prints, with the same data and beside the running process.
+    /// Runs an `aep-relay` subcommand on the running relay's database, and returns its stdout.
     #[track_caller]
     pub fn run_command(&self, arguments: &[&str]) -> String {
         let mut options = Options::default();
@@ -82,7 +81,7 @@ impl Server {
         String::from_utf8(output.stdout).expect("text")
     }
 
-    /// A new account, signed in.
+    /// Creates an account and issues a token for it.
     #[track_caller]
     pub fn create_account(&self, name: &str) -> Account<'_> {
         self.run_command(&["account", "add", name]);
@@ -98,7 +97,7 @@ impl Server {
         Account { server: self, name: name.to_owned(), id, secret }
     }
 
-    /// Who has this secret, be it anybody.
+    /// Returns a client that authenticates with `secret`, which need not be valid.
     pub fn account_with_secret(&self, secret: &str) -> Account<'_> {
         Account { server: self, name: String::new(), id: String::new(), secret: secret.to_owned() }
     }
@@ -125,30 +124,28 @@ impl Drop for Server {
     }
 }
 
-/// An account, by one of its tokens or keys.
+/// A client that authenticates with one of an account's tokens or API keys.
 #[derive(Debug, Clone)]
 pub struct Account<'a> {
     server: &'a Server,
     name: String,
-    /// Of the token or key.
+    /// The id of the token or API key.
     pub id: String,
     pub secret: String,
 }
 
 impl<'a> Account<'a> {
-    /// The same account, signed in once more.
     #[track_caller]
     pub fn with_new_token(&self) -> Self {
         self.server.issue_credential(&self.name, &["token", "issue", &self.name])
     }
 
-    /// The same account by a key.
     #[track_caller]
     pub fn with_new_api_key(&self, scopes: &str) -> Self {
         self.server.issue_credential(&self.name, &["key", "issue", &self.name, "--scopes", scopes])
     }
 
-    /// One request, with a JSON body unless that is null.
+    /// Sends an authenticated request. A null `body` sends no body.
     #[track_caller]
     pub fn request(&self, method: &str, target: &str, body: &Value) -> Response {
         let authorization = format!("Bearer {}", self.secret);
@@ -157,7 +154,6 @@ impl<'a> Account<'a> {
         Http::send_on_new_connection(self.server, request_bytes(method, target, &fields, body.as_bytes())).1
     }
 
-    /// The account's devices as it is told them.
     #[track_caller]
     pub fn list_devices(&self) -> Vec<Value> {
         let listed = self.request("GET", "/api/devices", &Value::Null);
@@ -165,13 +161,12 @@ impl<'a> Account<'a> {
         listed.json()["devices"].as_array().expect("devices").clone()
     }
 
-    /// One of its devices.
     #[track_caller]
     pub fn fetch_device(&self, id: &str) -> Value {
         self.list_devices().into_iter().find(|device| device["id"] == id).expect("a device of that id")
     }
 
-    /// Gives a new device its row, and answers its id. The type is `desktop` or `mobile`.
+    /// Adds a `desktop` or `mobile` device to the account, and returns its id.
     #[track_caller]
     pub fn add_device(&self, device_type: &str) -> String {
         let id = new_device_id();
@@ -180,7 +175,7 @@ impl<'a> Account<'a> {
         id
     }
 
-    /// An upgraded socket that has not said anything.
+    /// Opens a WebSocket without registering.
     #[track_caller]
     pub fn open_websocket(&self, fields: &[(&str, &str)]) -> Ws {
         let mut http = Http::connect(self.server);
@@ -188,7 +183,7 @@ impl<'a> Account<'a> {
         Ws::from_pending_upgrade(http)
     }
 
-    /// A socket whose first frame is sent and not answered yet.
+    /// Opens a WebSocket and sends `first`, without waiting for the response.
     #[track_caller]
     pub fn connect_and_send(&self, device_type: &str, first: &Value) -> Ws {
         let mut ws = self.open_websocket(&[("X-Client-Type", device_type)]);
@@ -196,7 +191,7 @@ impl<'a> Account<'a> {
         ws
     }
 
-    /// Registers a device that has its row with this first frame.
+    /// Connects an existing device with the registration frame `first`, which must be accepted.
     #[track_caller]
     pub fn register(&self, device_type: &str, first: &Value) -> DeviceConnection {
         let mut ws = self.connect_and_send(device_type, first);
@@ -205,20 +200,18 @@ impl<'a> Account<'a> {
         DeviceConnection { ws, id: first["deviceId"].as_str().expect("an id").to_ascii_lowercase(), answer }
     }
 
-    /// A new desktop.
     #[track_caller]
     pub fn connect_new_desktop(&self) -> DeviceConnection {
         self.register("desktop", &register_frame(&self.add_device("desktop")))
     }
 
-    /// A new phone that asks this desktop.
     #[track_caller]
     pub fn connect_new_phone(&self, desktop: &str) -> DeviceConnection {
         self.register("mobile", &phone_register_frame(&self.add_device("mobile"), desktop))
     }
 }
 
-/// The upgrade of a device with this bearer.
+/// Builds a WebSocket upgrade request with `secret` as its bearer token.
 pub fn upgrade_request(secret: &str, fields: &[(&str, &str)]) -> Vec<u8> {
     let authorization = format!("Bearer {secret}");
     let mut all = vec![
@@ -232,17 +225,15 @@ pub fn upgrade_request(secret: &str, fields: &[(&str, &str)]) -> Vec<u8> {
     request_bytes("GET", "/devices/socket", &all, b"")
 }
 
-/// The first frame of a device.
 pub fn register_frame(id: &str) -> Value {
     json!({"type": "register", "deviceId": id, "relayProtocolVersion": "1.0"})
 }
 
-/// That of a phone.
 pub fn phone_register_frame(id: &str, desktop: &str) -> Value {
     with_json_member(register_frame(id), "targetDesktopDeviceId", desktop)
 }
 
-/// The object with one more member, or another value for it.
+/// Adds or replaces one member of a JSON object.
 pub fn with_json_member(mut object: Value, member: &str, value: impl Into<Value>) -> Value {
     object[member] = value.into();
     object
@@ -253,29 +244,27 @@ pub fn with_json_member(mut object: Value, member: &str, value: impl Into<Value>
 pub struct DeviceConnection {
     ws: Ws,
     pub id: String,
-    /// With which the relay registered it.
+    /// The relay's `registered` or `resumed` frame.
     pub answer: Value,
 }
 
 impl DeviceConnection {
-    /// The first frame with which this device resumes.
     pub fn register_frame_with_resume_token(&self) -> Value {
         with_json_member(register_frame(&self.id), "resumeToken", self.answer["resumeToken"].clone())
     }
 
-    /// Closes from our side, and waits for the relay's end.
+    /// Starts the close handshake, and waits until the relay closes the connection.
     #[track_caller]
     pub fn close(self) {
         self.ws.close();
     }
 
-    /// Asks the desktop.
     #[track_caller]
     pub fn send_call(&mut self, id: impl Into<Value>) {
         self.send_text(call_frame(id).to_string());
     }
 
-    /// The next frame is a request; answers it.
+    /// Reads the next frame, which must be an `rpc.request`.
     #[track_caller]
     pub fn expect_call(&mut self) -> Value {
         let request = self.read_json();
@@ -283,13 +272,13 @@ impl DeviceConnection {
         request
     }
 
-    /// Answers a request for good.
+    /// Sends the final reply to `request`.
     #[track_caller]
     pub fn send_reply(&mut self, request: &Value, result: impl Into<Value>) {
         self.send_text(reply_frame(request, result).to_string());
     }
 
-    /// The next frame is the desktop's reply to that request; answers its result.
+    /// Reads the next frame, which must be the final reply to call `id`, and returns its result.
     #[track_caller]
     pub fn expect_reply(&mut self, id: impl Into<Value>) -> Value {
         let reply = self.read_json();
@@ -299,7 +288,7 @@ impl DeviceConnection {
         reply["result"].clone()
     }
 
-    /// The next frame is an answer of the relay's own to that request.
+    /// Asserts that the next frame is the relay's error response to call `id`.
     #[track_caller]
     pub fn expect_call_error(&mut self, id: impl Into<Value>, code: i64, retryable: bool) {
         let answer = self.read_json();
@@ -314,7 +303,7 @@ impl DeviceConnection {
         self.send_text(event_frame(event_type, payload).to_string());
     }
 
-    /// The next frame is an event of this type; answers its payload.
+    /// Reads the next frame, which must be an event of `event_type`, and returns its payload.
     #[track_caller]
     pub fn expect_event(&mut self, event_type: &str) -> Value {
         let event = self.read_json();
@@ -322,7 +311,7 @@ impl DeviceConnection {
         event["payload"].clone()
     }
 
-    /// The next frame tells that desktop's presence; answers the reason.
+    /// Reads the next frame, which must report `status` for `desktop`, and returns its reason.
     #[track_caller]
     pub fn expect_device_status(&mut self, desktop: &str, status: &str) -> Value {
         let payload = self.expect_event("device-status");
@@ -331,13 +320,12 @@ impl DeviceConnection {
         payload["reason"].clone()
     }
 
-    /// Watches a session.
     #[track_caller]
     pub fn watch_session(&mut self, session: &str) {
         self.send_event("chat:timeline-interest", json!({"appSessionId": session, "active": true}));
     }
 
-    /// The next frame tells this desktop who is watched; answers the payload.
+    /// Reads the next frame, which must be an interest update for `session`, and returns its payload.
     #[track_caller]
     pub fn expect_interest_update(&mut self, session: &str, active: bool) -> Value {
         let payload = self.expect_event("chat:timeline-interest-updated");
@@ -375,7 +363,7 @@ pub fn event_frame(event_type: &str, payload: Value) -> Value {
     json!({"type": "event", "eventType": event_type, "payload": payload})
 }
 
-/// What was sent before has been routed, and nothing came of it: a call and its reply are all that both hear.
+/// Asserts that neither device has an unread frame. A call and its reply serve as a barrier.
 #[track_caller]
 pub fn expect_no_pending_frames(phone: &mut DeviceConnection, desktop: &mut DeviceConnection) {
     let id = new_device_id();
@@ -386,7 +374,7 @@ pub fn expect_no_pending_frames(phone: &mut DeviceConnection, desktop: &mut Devi
     assert_eq!(phone.expect_reply(&*id), "quiet");
 }
 
-/// The next frame is an `error` with this code; answers it.
+/// Reads the next frame, which must be an `error` with `code`.
 #[track_caller]
 pub fn expect_error(ws: &mut Ws, code: &str) -> Value {
     let error = ws.read_json();
@@ -395,14 +383,14 @@ pub fn expect_error(ws: &mut Ws, code: &str) -> Value {
     error
 }
 
-/// The socket is refused with an `error` of this code, and closed with that one.
+/// Expects an `error` frame with `code`, and then the close code `close`.
 #[track_caller]
 pub fn expect_error_and_close(mut ws: Ws, code: &str, close: u16) {
     expect_error(&mut ws, code);
     ws.expect_close(close);
 }
 
-/// Code and reason of the next frame, which is a close.
+/// Reads the next frame, which must be a close frame, and returns its code and reason.
 #[track_caller]
 pub fn read_close_frame(ws: &mut Ws) -> (u16, String) {
     let Frame { opcode, payload } = ws.expect_frame();

@@ -1,21 +1,20 @@
-//! What an account asks over HTTP: its devices, push tokens and sign-out, and who is let in (contract §1).
+//! The HTTP API for accounts: devices, push tokens, sign-out and authentication (protocol §1).
 
 use serde_json::{Value, json};
 
 use crate::harness::{Account, Server, expect_error, new_device_id, register_frame, upgrade_request, with_json_member};
 use crate::support::{Http, Response, Ws, request_bytes, wait_until};
 
-/// The body that gives a device its row.
+/// Builds a body for `POST /api/devices`.
 fn device_body(id: &str, device_type: &str) -> Value {
     json!({"id": id, "type": device_type, "name": "d"})
 }
 
-/// A body that gives a new device of this name its row.
 fn named_device_body(name: &str) -> Value {
     with_json_member(device_body(&new_device_id(), "desktop"), "name", name)
 }
 
-/// A request as it is given, without a bearer unless one is among the fields.
+/// Sends a request without adding an `Authorization` header.
 fn send_request(server: &Server, method: &str, target: &str, fields: &[(&str, &str)], body: &str) -> Response {
     Http::send_on_new_connection(server, request_bytes(method, target, fields, body.as_bytes())).1
 }

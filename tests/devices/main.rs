@@ -1,5 +1,5 @@
-//! The device relay as a black box: a process with a directory of its own, accounts made with its own commands, and
-//! routes whose every frame is read strictly. One file per surface; `client/` is the reference client.
+//! Black-box tests of the device relay. They start a relay process, create accounts with its subcommands, and check
+//! every frame strictly. `client/` contains the reference client.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,5 +1,4 @@
-//! What phones are told of a desktop whose socket closed, row by row of the handbook's states; and silent links
-//! (contract §3).
+//! The status events that phones receive when a desktop disconnects, and timeouts of silent connections (protocol §3).
 
 use serde_json::{Value, json};
 
@@ -8,7 +7,7 @@ use crate::harness::{
 };
 use crate::support::wait_until;
 
-/// Waits until the account is told this status of its device.
+/// Waits until `GET /api/devices` reports `status` for the device.
 #[track_caller]
 fn await_listed_status(ann: &Account<'_>, id: &str, status: &str) {
     wait_until(&format!("{id} is listed as {status}"), || ann.fetch_device(id)["status"] == status);
@@ -123,7 +122,7 @@ fn a_silent_connection_is_closed_unless_it_answers_pings() {
     });
     let ann = server.create_account("ann");
     let desktop = ann.connect_new_desktop();
-    // It answers pings while it waits, and says nothing else.
+    // The phone answers pings while it reads. The desktop never reads, and so times out.
     let mut phone = ann.connect_new_phone(&desktop.id);
     phone.expect_device_status(&desktop.id, "reconnecting");
     phone.expect_device_status(&desktop.id, "disconnected");

@@ -1,4 +1,4 @@
-//! What is never told, what never grows, and a relay that joins no devices.
+//! Checks that the device relay leaks no private data, does not accumulate state, and can be disabled.
 
 use std::fs;
 

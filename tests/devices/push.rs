@@ -1,4 +1,4 @@
-//! Pushes, as a server that speaks Gorush's `POST /api/push` gets them (contract §7).
+//! Push notifications, as received by a mock of Gorush's `POST /api/push` (protocol §7).
 
 use std::net::TcpListener;
 use std::sync::{Arc, mpsc};
@@ -18,7 +18,7 @@ fn server_with_push_url(url: &str) -> Server {
     })
 }
 
-/// A phone with this push token, which is not connected.
+/// Adds a phone without connecting it, and returns its id.
 #[track_caller]
 pub fn add_phone_with_push_token(ann: &Account<'_>, platform: &str, token: &str) -> String {
     let id = ann.add_device("mobile");

@@ -1,4 +1,4 @@
-//! The rate limit of a connection: 300 frames at once and 150 a second, here 20 and one (contract §6).
+//! The rate limit per connection (protocol §6). These tests lower it to a burst of 20 frames, and one frame per second.
 
 use serde_json::{Value, json};
 
@@ -16,12 +16,11 @@ fn rate_limited_server() -> Server {
     })
 }
 
-/// A phone without a desktop: the relay answers each call that gets through.
+/// Connects a phone whose desktop does not exist, so that the relay itself answers each call within the rate limit.
 fn phone_without_desktop(ann: &Account<'_>) -> DeviceConnection {
     ann.connect_new_phone(&new_device_id())
 }
 
-/// Sends the frames at once.
 fn send_frames_in_one_write(route: &mut DeviceConnection, frames: impl Iterator<Item = String>) {
     route.send(frames.flat_map(|frame| frame_bytes(true, opcode::TEXT, frame.as_bytes())).collect::<Vec<u8>>());
 }
@@ -34,7 +33,7 @@ fn rate_limited_calls_get_errors_until_the_error_budget_is_spent() {
         &mut phone,
         (0..500).map(|id| with_json_member(call_frame(id), "traceparent", TRACE).to_string()),
     );
-    // The registration took a token, and a second may have gone by.
+    // The counts are approximate: the registration used one token, and the bucket may have gained one since.
     let mut told: Vec<(u64, i64)> = Vec::new();
     let mut answered = |answer: &Value| {
         let error = &answer["error"];
@@ -42,7 +41,7 @@ fn rate_limited_calls_get_errors_until_the_error_budget_is_spent() {
         told.push((answer["id"].as_u64().unwrap(), error["code"].as_i64().unwrap()));
     };
     (1..2 * BURST).for_each(|_| answered(&phone.read_json()));
-    // Frames get through again after a while; until then a ping shows that nothing was said.
+    // Wait until the bucket lets a heartbeat through. A pong without a preceding reply shows that it was dropped.
     'passes: loop {
         phone.send_text(r#"{"type":"heartbeat"}"#);
         phone.send_frame(true, opcode::PING, b"");

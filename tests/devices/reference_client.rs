@@ -1,4 +1,4 @@
-//! The reference client and the relay, each written from the contract alone; the WebSockets are `tungstenite`'s.
+//! Runs the reference client, which uses `tungstenite`, against a real relay.
 
 use std::io::Write;
 use std::net::TcpListener;
@@ -11,7 +11,7 @@ use crate::client::{Desktop, Device, Phone, Runner, Update, random_fraction};
 use crate::harness::Server;
 use crate::support::wait_until;
 
-/// Both devices of an account, run by turns.
+/// A desktop and a phone of one account, polled alternately on one thread.
 struct DevicePair {
     desktop: Runner<Desktop>,
     phone: Runner<Phone>,
@@ -26,7 +26,8 @@ impl DevicePair {
         Self { desktop, phone, revision: 0 }
     }
 
-    /// The desktop answers what it is asked, and shows what is watched, until the phone has heard this.
+    /// Runs both devices until the phone receives a frame that satisfies `heard`. Meanwhile the desktop echoes calls
+    /// and sends snapshots of the watched sessions.
     #[track_caller]
     fn run_until_phone_receives(&mut self, what: &str, mut heard: impl FnMut(&Value) -> bool) {
         wait_until(what, || {
@@ -45,7 +46,6 @@ impl DevicePair {
         });
     }
 
-    /// Runs both until the relay has gone.
     #[track_caller]
     fn run_until_disconnected(mut self) -> (Desktop, Phone) {
         wait_until("the desktop misses the relay", || self.desktop.next_frame(Duration::ZERO).is_err());
@@ -65,7 +65,7 @@ fn a_phone_can_call_and_watch_before_and_after_a_relay_restart() {
     phone.watch_session(Some("s"));
     for round in 0..2 {
         let mut pair = DevicePair::start(&server, &secret, desktop, phone);
-        // The first update tells that both are there.
+        // The first update shows that both devices have registered.
         pair.run_until_phone_receives("an update", |frame| frame["payload"]["snapshot"] == "state");
         let asked = pair.phone.device.call_desktop("echo", &json!({"round": round}));
         let mut reply = Value::Null;

@@ -1,5 +1,4 @@
-//! The first frame of a socket: every refusal of the handbook's table under its name, their order, and the two answers
-//! (contract §2).
+//! Registration: each error code, the order of the checks, and the `registered` and `resumed` responses (protocol §2).
 
 use std::fs;
 use std::net::TcpListener;
@@ -13,7 +12,6 @@ use crate::harness::{
 };
 use crate::support::{frame_bytes, opcode, wait_until};
 
-/// With this first frame the device is refused.
 #[track_caller]
 fn expect_registration_rejected(server: &Server, secret: &str, device_type: &str, first: &Value, code: &str) {
     expect_error_and_close(server.account_with_secret(secret).connect_and_send(device_type, first), code, 1008);
@@ -228,7 +226,7 @@ fn a_missing_or_invalid_policy_file_rejects_registration_with_1011() {
     fs::remove_file(&policy).unwrap();
 }
 
-/// Whoever comes is upgraded and refused: nobody can say who it is.
+/// Asserts that a relay that cannot use its database accepts upgrades, but rejects registrations.
 #[track_caller]
 fn expect_validation_unavailable(database: &str) {
     let server = Server::start(|options| {
@@ -241,7 +239,7 @@ fn expect_validation_unavailable(database: &str) {
         1011,
     );
     somebody.request("GET", "/api/devices", &Value::Null).expect_error(503, "busy");
-    // What needs no database is told first.
+    // The checks that need no database come first.
     expect_error_and_close(somebody.connect_and_send("tablet", &register_frame("")), "invalidClientType", 1008);
     expect_error_and_close(somebody.connect_and_send("desktop", &register_frame("")), "invalidDeviceId", 1008);
     let without_version = json!({"type": "register", "deviceId": new_device_id()});
@@ -333,7 +331,7 @@ fn registering_issues_a_resume_token_and_resuming_keeps_the_session() {
     let members: Vec<&String> = answer.as_object().unwrap().keys().collect();
     assert_eq!(members, ["expiresAt", "generation", "relayInstanceId", "resumeToken", "sessionId", "type"]);
     assert_eq!(answer["generation"], 1);
-    // In upper case it is the same device.
+    // Device ids are case-insensitive.
     let resume = with_json_member(first.register_frame_with_resume_token(), "deviceId", first.id.to_uppercase());
     for generation in 2..5 {
         let DeviceConnection { answer: resumed, .. } = ann.register("desktop", &resume);

@@ -1,4 +1,4 @@
-//! Live timeline updates: who gets them, and the buffer that each phone has in the relay (contract §5).
+//! The routing of timeline updates, and the relay's update queue for each phone (protocol §5).
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -9,10 +9,10 @@ use crate::harness::{
 };
 use crate::support::{frame_bytes, opcode, wait_until};
 
-/// More than any socket takes before its other end reads.
+/// A size in bytes that exceeds the kernel's socket buffers.
 const BEYOND_SOCKETS: usize = 8 << 20;
 
-/// An update as a desktop sends it; the snapshot is JSON.
+/// Builds a desktop's update frame. `snapshot` is JSON text.
 fn timeline_update_frame(
     generation: &Value,
     session: &str,
@@ -34,7 +34,7 @@ fn sized_snapshot(bytes: usize) -> String {
     format!("\"{}\"", "x".repeat(bytes))
 }
 
-/// The next frame is an update; answers thread, revision and length of the snapshot.
+/// Reads the next frame, which must be an update. Returns its thread, revision and snapshot length.
 #[track_caller]
 fn expect_update(phone: &mut DeviceConnection) -> (String, u64, usize) {
     let payload = phone.expect_event("chat:timeline-updated");
@@ -42,7 +42,7 @@ fn expect_update(phone: &mut DeviceConnection) -> (String, u64, usize) {
     (payload["threadId"].as_str().unwrap().to_owned(), payload["revision"].as_u64().unwrap(), text.len())
 }
 
-/// A phone in the middle of a large update that it does not read on, so that what comes behind waits in the relay.
+/// A phone that has stopped reading in the middle of a large update, so that later updates queue up in the relay.
 struct StalledPhone {
     desktop: DeviceConnection,
     phone: DeviceConnection,
@@ -51,7 +51,8 @@ struct StalledPhone {
 }
 
 impl StalledPhone {
-    /// One core takes everything in order, so that a witness sees how far it has come.
+    /// Stalls a phone. The relay must have one core, so that an event that reaches `witness` proves that all earlier
+    /// frames were processed.
     #[track_caller]
     fn new(server: &Server) -> Self {
         let ann = server.create_account("ann");
@@ -74,7 +75,7 @@ impl StalledPhone {
         ));
     }
 
-    /// Reads on, and answers what waited: thread, revision and length of each update.
+    /// Resumes reading, and returns the thread, revision and snapshot length of each queued update.
     #[track_caller]
     fn read_queued_updates(&mut self) -> Vec<(String, u64, usize)> {
         self.send_update("last", 0, 0);
@@ -140,7 +141,7 @@ fn an_update_reaches_the_phones_that_watch_its_session_and_no_others() {
     let mut stranger = bob.connect_new_phone(&foreign.id);
     stranger.watch_session("a");
     let of_stranger = foreign.expect_interest_update("a", true)["authorizationGeneration"].take();
-    // Dropped, each of them: a generation that is unknown, another session's, another account's.
+    // An update is dropped if its generation is unknown, or belongs to another session or account.
     for generation in [&json!(""), &json!("old"), &of_b, &of_stranger] {
         desktop.send_text(timeline_update_frame(generation, "a", "dropped", (9, 9), "\"\""));
     }
@@ -163,11 +164,11 @@ fn an_update_after_lease_expiry_is_dropped_and_a_new_lease_has_a_new_generation(
     let deadline = Duration::from_millis(first["expiresAt"].as_u64().unwrap() + 10);
     wait_until("the lease ends", || SystemTime::now().duration_since(UNIX_EPOCH).unwrap() > deadline);
     desktop.send_text(timeline_update_frame(&first["authorizationGeneration"], "s", "lost", (0, 1), "\"\""));
-    // The phone may need longer than a lease lasts on a busy machine: it renews until an update comes through.
+    // On a busy machine, the new lease may expire too. Renew it until an update arrives.
     let mut revision = 1;
     wait_until("an update under the new lease", || {
         phone.watch_session("s");
-        // Nobody tells that a lease has ended by itself.
+        // Expiry is not reported, so the desktop's next frame is about the new lease.
         let told = desktop.expect_interest_update("s", true);
         assert_ne!(told["authorizationGeneration"], first["authorizationGeneration"]);
         revision += 1;
@@ -208,7 +209,7 @@ fn an_update_with_a_missing_or_mistyped_member_is_an_invalid_payload() {
 #[test]
 fn conflicting_snapshots_disconnect_the_phone_which_can_then_reconnect() {
     let server = Server::start(|options| {
-        // The first one waits for longer than the second takes.
+        // Keep the first snapshot queued until the second one arrives.
         options.env("AEP_DEVICE_FLUSH_INTERVAL", 10);
     });
     let ann = server.create_account("ann");
@@ -258,7 +259,7 @@ fn queueing_more_than_16_threads_evicts_the_oldest_update() {
     let mut held = StalledPhone::new(&server);
     let threads: Vec<String> = (0..20).map(|index| format!("t{index:02}")).collect();
     threads.iter().for_each(|thread| held.send_update(thread, 1, 1));
-    // The last one, which ends the reading, is a key as well.
+    // The end marker that `read_queued_updates` sends takes one of the 16 slots.
     let kept: Vec<String> = held.read_queued_updates().into_iter().map(|(thread, ..)| thread).collect();
     assert_eq!(kept, threads[5..]);
     assert_eq!(server.metric_sum("device_updates_dropped_total", ""), 5);

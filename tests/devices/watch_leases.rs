@@ -1,4 +1,4 @@
-//! Which sessions are on a phone's screen, and what the desktop is told of it (contract §5).
+//! Phones' leases on the sessions that they watch, and the desktop's notifications about them (protocol §5).
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -9,7 +9,7 @@ use crate::harness::{
     register_frame, with_json_member,
 };
 
-/// Epoch ms.
+/// Returns the milliseconds since the Unix epoch.
 fn now_ms() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     u64::try_from(now.as_millis()).unwrap()

@@ -1,4 +1,4 @@
-//! Pace groups: nobody waits for a connection, or for mail, of another group. And when mail may be sent.
+//! Backpressure, its isolation between groups, and the rules for sending inter-core messages.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -72,7 +72,6 @@ fn a_slow_reader_of_one_group_changes_nothing_for_publishers_of_another() {
     }
 }
 
-/// As the test above: the same reader, on a WebSocket that slows nobody.
 #[test]
 fn slow_reader_exempt_from_backpressure_is_disconnected_and_no_publisher_waits() {
     let (server, settings) = start_with_shared_settings(2, |limits, settings| {
@@ -89,7 +88,7 @@ fn slow_reader_exempt_from_backpressure_is_disconnected_and_no_publisher_waits()
     while server.disconnect_count() == 0 {
         published += 1;
         publish_and_await_delivery(&mut publisher, &filler, &settings, published * 2);
-        // It reads, though too slowly.
+        // The reader makes progress, but more slowly than the publisher.
         assert_eq!(reader.read_exactly(1000).len(), 1000);
         if server.metrics.sum(|core| core.backlog_bytes.value()) > 1 << 20 {
             assert_eq!(fetch_admission_levels(&server), "[Everything, Everything]");
@@ -99,7 +98,7 @@ fn slow_reader_exempt_from_backpressure_is_disconnected_and_no_publisher_waits()
 
 #[test]
 fn paused_publisher_resumes_without_polling_when_ingest_capacity_is_freed() {
-    // More than what is anybody's of the room before an owner.
+    // One event of this size is enough to cause backpressure in the ingest queue.
     let filler = "0".repeat(Limits::default().stage_bytes());
     for cores in [1, 2, 4] {
         let (server, settings) = start_with_shared_settings(cores, |_, _| {});
@@ -114,7 +113,7 @@ fn paused_publisher_resumes_without_polling_when_ingest_capacity_is_freed() {
         }
         let before = server.iteration_count();
         assert!(!waiting.has_response_within(Duration::from_millis(200)), "there is no room");
-        // What the last publisher's end still has to bring about.
+        // Allow a few iterations for closing the previous publisher's connection.
         assert!(server.iteration_count() - before <= 4, "{} turns of {cores} cores", server.iteration_count() - before);
         server.release_held_ingest_mail();
         assert_eq!(waiting.read_response().0, 202);
@@ -128,7 +127,7 @@ fn paused_publisher_resumes_without_polling_when_ingest_capacity_is_freed() {
 fn publisher_paused_by_a_stalled_consumer_resumes_without_polling() {
     const EVENT_BYTES: usize = 1 << 20;
     for cores in [1, 2] {
-        // While a consumer needs time, two such events may be admitted in a second.
+        // With this queue size, backpressure admits about two of these events per second.
         let server = start_demo_server_with(cores, |limits, _| limits.write_queue_bytes_max = 8 << 20);
         let _stalled = server.open_event_stream();
         let mut publisher = server.connect();
@@ -140,7 +139,7 @@ fn publisher_paused_by_a_stalled_consumer_resumes_without_polling() {
             let turns = server.iteration_count() - before;
             assert_eq!(publisher.read_response().0, 202);
             if waits {
-                // It comes in over some of them.
+                // Receiving the body takes several iterations.
                 assert!(turns < 50, "{turns} turns of {cores} cores");
                 break;
             }
@@ -158,9 +157,9 @@ fn drain_waits_for_unprocessed_mail() {
         settings.keeps_ingest.store(true, Ordering::Relaxed);
         server.publish("0 waits");
         server.request_stop();
-        // It is closed early in a drain.
+        // Idle connections close early in a drain, so this shows that the drain has begun.
         assert!(idle.read_to_end().is_empty());
-        // A core that drains looks by itself.
+        // A draining core polls, so it notices the change without being woken.
         settings.keeps_ingest.store(false, Ordering::Relaxed);
         assert_eq!(reader.read_event().as_deref(), Some("0 waits"));
         assert_eq!(reader.read_chunk().as_deref(), Some(": bye\n\n"));

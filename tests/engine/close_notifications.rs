@@ -1,4 +1,4 @@
-//! What a service hears of the end of its connections, and when.
+//! When the engine calls `on_closing` and `on_gone`, and in which order.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -44,7 +44,7 @@ fn close_frame_is_reported_to_the_service_at_once_even_if_the_socket_is_full() {
     let log = log.lock().unwrap().clone();
     let [closing, gone] = log.as_slice() else { panic!("{log:?}") };
     assert_eq!((closing.end, gone.end), (CloseStage::Closing, CloseStage::Gone));
-    // Its time began in the turn that read its frame.
+    // The close timeout starts in the iteration that read the close frame.
     assert!(closing.at.after(CLOSE_TIME).is_due(gone.at), "{log:?}");
 }
 

@@ -1,4 +1,4 @@
-//! Deadlines that no connection has.
+//! Service timers that belong to no connection (`Service::next_deadline`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,11 +16,11 @@ fn service_deadline_wakes_an_idle_core_once_and_on_time() {
         dues = Arc::clone(&settings.dues);
     });
     wait_until("deadlines come", || dues.lock().unwrap().len() >= COUNT);
-    // Every wake is a turn, and one that came early would be one more: apart from the very first and one under way.
+    // An early wake-up would add an iteration. Allow two extra ones: the first, and one in progress.
     let turns = server.metrics.sum(|core| core.turns.value());
     let dues = dues.lock().unwrap().clone();
     assert!(turns <= dues.len() as u64 + 2, "{turns} turns for {} deadlines", dues.len());
-    // The machine may be late for any of them, though not for all.
+    // A busy machine can delay any one wake-up, so check only the most punctual.
     let late = dues.iter().map(|(due, now)| now.0 - due.0).min();
     assert!(late.is_some_and(|late| late <= TIMER_TICK_MS), "{late:?} ms late at the best");
 }

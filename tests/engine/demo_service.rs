@@ -1,4 +1,28 @@
-//! A small protocol for driving the engine: echo, a broadcast over all cores, an event stream and a WebSocket.
+//! A small publish/subscribe [`Service`], which the engine's tests run. It also shows how to write a service.
+//!
+//! The engine owns the sockets, and parses HTTP and WebSocket framing. Each *core* is a thread with an event loop and
+//! its own [`DemoService`]. The engine calls the service's `on_*` methods, which must not block. The service acts
+//! through their `out` argument: it queues output for this core's connections, or sends *mail* to a core.
+//!
+//! # The path of an event
+//!
+//! 1. A consumer requests `GET /stream` (SSE) or `GET /socket` (WebSocket). `on_request` adds it to its core's lists.
+//! 2. A publisher sends `POST /publish`. `on_request` asks for the body, and the engine passes it to `on_body`.
+//! 3. `on_body` sends the event to core 0's *ingest* queue as [`DemoMail::Admit`], and responds with 202.
+//! 4. Core 0 sends [`DemoMail::Deliver`] to every core's *fan-out* queue. Because all events pass through one core,
+//!    all consumers see them in the same order.
+//! 5. On each core, `broadcast_to_consumers` queues the event, and disconnects any consumer whose write queue is full.
+//!    The engine then writes to the sockets.
+//!
+//! `POST /publish/paced` adds backpressure, as a real service must: its event waits until `on_turn`, which runs once
+//! per event loop iteration, finds capacity for it. Backpressure applies separately to each [`Group`].
+//!
+//! In a graceful shutdown, the engine waits for `is_quiescent`, and then lets `on_goodbye` notify the consumers.
+//!
+//! # Test hooks
+//!
+//! The other routes, the special texts in `on_message` and most of [`Settings`] serve individual tests. Skip them on a
+//! first reading. Those marked as deliberate mistakes break the engine's rules, to test how it reacts.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -18,47 +42,51 @@ use aep_relay::wire::http1::{RequestHead, StreamFraming};
 use aep_relay::wire::websocket::Handshake;
 use aep_relay::wire::websocket::frame::encode_text;
 
+// Tags that `on_request` puts in `Verdict::ReadBody`, so that `on_body` knows the route.
 const ECHO: u32 = 1;
 const PUBLISH: u32 = 2;
 const PUBLISH_PACED: u32 = 3;
-/// How long a core does not run when it is told to stand still, as if its process had been stopped.
+
+/// How long the `stand still` message blocks a core. This is long enough for the engine to detect a stall.
 pub const STANDSTILL: Duration = STANDSTILL_MIN.saturating_add(Duration::from_secs(1));
 
-/// The interval of open streams once it was changed.
+/// The heartbeat interval that `GET /heartbeat` sets.
 const CHANGED_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Bounds that tests change.
+/// The service's configuration, and its observations for tests to check. Clones share the `Arc` fields, so a test can
+/// read what all cores have recorded.
 #[derive(Debug, Clone)]
 pub struct Settings {
     pub body_bytes_max: usize,
     pub heartbeat_interval: Duration,
-    /// Of WebSockets; messages are bound like bodies, and queues at most like all of the process.
+    /// The rules for WebSockets. `body_bytes_max` overrides both message size limits.
     pub rules: WebSocketRules,
-    /// How many consumers were cut.
+    /// The number of slow consumers that were disconnected.
     pub cuts: Arc<AtomicUsize>,
     /// Events that the cores have delivered, counted once per core.
     pub delivered: Arc<AtomicUsize>,
-    /// How far apart the deadlines are that no connection has, if there are any.
+    /// The interval of a repeating service timer. `None` disables the timer.
     pub deadline_interval: Option<Duration>,
-    /// What was due in a turn, and the time of that turn.
+    /// Each deadline of the service timer, and the time at which `on_turn` handled it.
     pub dues: Arc<Mutex<Vec<(Deadline, Now)>>>,
-    /// What was told of ends, in the order of each core.
+    /// Every call of `on_closing` and `on_gone`. The calls of each core are in order.
     pub told: Arc<Mutex<Vec<CloseNotification>>>,
-    /// Ingest mail of the first group is kept, and not acted on until `GET /take`; nor is who is parked read on.
+    /// Simulates an overloaded service. While this is set, group 0's ingest messages stay unprocessed and parked
+    /// WebSockets stay parked. `GET /take` clears it.
     pub keeps_ingest: Arc<AtomicBool>,
-    /// The numbered letters of all cores.
+    /// Each [`NumberedMail`] that was processed, and the core that received it.
     pub numbered: Arc<Mutex<Vec<(CoreId, NumberedMail)>>>,
-    /// How long after an overflow the next turn came, milliseconds and one; 0 before.
+    /// The milliseconds from `on_overflow` to the next `on_turn`, plus 1 so that 0 can mean "not measured yet".
     pub turn_after_overflow: Arc<AtomicU64>,
 }
 
-/// What a service hears of a connection's end.
+/// A record of one call of `on_closing` or `on_gone`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CloseNotification {
     pub core: CoreId,
     pub conn: ConnId,
     pub end: CloseStage,
-    /// The time of the turn in which it was told.
+    /// The time of the event loop iteration that made the call.
     pub at: Now,
 }
 
@@ -96,54 +124,59 @@ impl Default for Settings {
     }
 }
 
-/// One core's part. Consumers are told apart by how their messages are framed.
+/// The service's state on one core. It keeps one list of consumers for each way of framing an event.
 #[derive(Debug, Default)]
 pub struct DemoService {
     settings: Settings,
+    /// HTTP/1.1 event streams.
     chunked: Vec<ConnId>,
+    /// HTTP/1.0 event streams, which have no chunked encoding.
     until_close: Vec<ConnId>,
     websockets: Vec<ConnId>,
-    /// Those of `/socket/later`, which are heard late.
+    /// The WebSockets from `/socket/later`, whose messages are still accepted during a shutdown.
     heard_late: Vec<ConnId>,
     /// Requests that are answered in the next call of `on_turn`.
     later: Vec<ConnId>,
-    /// Upgrades that are made there.
+    /// Upgrades that are completed in the next call of `on_turn`.
     upgrades: Vec<(ConnId, WebSocketUpgrade)>,
+    /// WebSockets whose input is paused by [`Flow::Park`] until `on_turn` resumes them.
     parked: Vec<ConnId>,
     deadline: Option<Deadline>,
-    /// Ingest mail that is kept, and its bytes.
+    /// The messages held back by [`Settings::keeps_ingest`]. `kept_bytes` is their total weight.
     kept_mail: Vec<DemoMail>,
     kept_bytes: usize,
-    /// Publishers that wait until everything is admitted.
+    /// Requests to `/publish/paced` that wait for backpressure to end, with their events.
     waiting: VecDeque<(ConnId, Vec<u8>)>,
+    /// A scratch buffer for framing events.
     framed: Vec<u8>,
-    /// A run that is kept for another turn, which is against the rules.
+    /// A deliberate mistake: a [`Run`] that is kept beyond the iteration in which it is valid.
     kept: Option<Run>,
     overflow_at: Option<Now>,
-    /// Mail is sent with the goodbye, which is against the rules: into the ingest lane, or the other.
+    /// A deliberate mistake: makes `on_goodbye` send to the closed ingest (`true`) or fan-out (`false`) queue.
     late: Option<bool>,
 }
 
+/// A message to a core.
 #[derive(Debug)]
 pub enum DemoMail {
-    /// To the one core that puts all events in order.
+    /// A published event on its way to core 0, which orders all events.
     Admit(Arc<[u8]>),
-    /// To every core.
+    /// An event that core 0 sends to every core, for delivery to its consumers.
     Deliver(Arc<[u8]>),
-    /// Of a thread that is no core.
+    /// A message from a thread outside the engine.
     Numbered(NumberedMail),
-    /// What is kept may be acted on.
+    /// Wakes a core, so that its `on_turn` processes the messages that were held back.
     Take,
 }
 
-/// A numbered letter, and the lane it was sent in.
+/// A message for testing order. `ingest` says whether it was sent to the ingest queue or to the fan-out queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NumberedMail {
     pub ingest: bool,
     pub number: usize,
 }
 
-/// What a numbered letter weighs.
+/// The number of bytes that a [`NumberedMail`] counts towards a queue's limit.
 pub const NUMBERED_BYTES: usize = 100;
 
 impl Mail for DemoMail {
@@ -169,7 +202,7 @@ impl DemoMail {
     }
 }
 
-/// What begins with a 1 is for the other group.
+/// Assigns events that start with `1` to group 1, and all others to group 0.
 fn backpressure_group_for_event(event: &[u8]) -> Group {
     Group(u8::from(event.first() == Some(&b'1')))
 }
@@ -182,6 +215,8 @@ impl DemoService {
         Self { settings, deadline, ..Self::default() }
     }
 
+    /// Queues an event for this core's consumers. It is encoded once per framing, into a [`Run`] of bytes that their
+    /// write queues share. Each framing has its own [`Lane`], so that consecutive events are contiguous in memory.
     fn broadcast_to_consumers(&mut self, out: Out<'_>, event: &[u8]) {
         let message = [b"data: ", event, b"\n\n"].concat();
         let mut run = |lane, encode: &dyn Fn(&mut Vec<u8>)| {
@@ -248,9 +283,9 @@ impl DemoService {
     }
 }
 
-/// Sends an event to the one core that puts all in order. Who publishes waits for its answer, so the room needs no
-/// look.
+/// Sends an event to core 0, which orders all events.
 fn send_to_ordering_core(out: Out<'_>, event: &[u8]) {
+    // The engine requires a capacity check before each send. Only `/publish/paced` waits for capacity, in `on_turn`.
     let _room = out.ingest_room(CoreId(0), backpressure_group_for_event(event));
     out.mail_ingest(CoreId(0), DemoMail::Admit(event.into()));
 }
@@ -301,10 +336,12 @@ impl Service for DemoService {
                 self.later.push(conn);
                 Verdict::Later
             }
+            // A deliberate mistake: queues data before a stream is open.
             ("GET", "/early") => {
                 let pushed = out.outbox().push(conn, b"before there is a stream", 0);
                 Verdict::Respond(text_response(200, format!("{pushed:?}").into_bytes()))
             }
+            // A deliberate mistake: never responds.
             ("GET", "/forgotten") => Verdict::Later,
             ("GET", "/admits") => {
                 let admits: Vec<Admits> = (0..2).map(|group| out.out().admits(Group(group))).collect();
@@ -314,6 +351,7 @@ impl Service for DemoService {
                 self.late = Some(head.target == "/late/ingest");
                 Verdict::Respond(text_response(200, b"".as_slice()))
             }
+            // A deliberate mistake: sends without calling `ingest_room` first.
             ("GET", "/unasked") => {
                 out.mail_ingest(CoreId(0), DemoMail::Admit(b"0".as_slice().into()));
                 Verdict::Later
@@ -337,7 +375,7 @@ impl Service for DemoService {
                 Handshake::Accept(accept) => Verdict::Upgrade(self.accept_websocket_upgrade(conn, accept)),
                 _ => Verdict::Respond(text_response(426, b"".as_slice())),
             },
-            // Without a look at the head.
+            // Skips the validation of the handshake.
             ("GET", "/socket/unchecked") => Verdict::Upgrade(self.accept_websocket_upgrade(conn, [b'x'; 28])),
             ("GET", "/socket/later") => {
                 let upgrade = self.accept_websocket_upgrade(conn, [b'x'; 28]);
@@ -433,6 +471,7 @@ impl Service for DemoService {
         if keeps && mail.is_ingest() && mail.group() == Group(0) {
             self.kept_bytes += mail.weight();
             self.kept_mail.push(mail);
+            // Held messages cause backpressure only if the engine knows their size.
             out.outbox().tell_undone(Group(0), UnprocessedBytes { ingest: self.kept_bytes, fanout: 0 });
         } else {
             self.handle_mail(out, mail);
@@ -445,6 +484,8 @@ impl Service for DemoService {
             self.kept_bytes = 0;
             out.outbox().tell_undone(Group(0), UnprocessedBytes::default());
         }
+        // Both the ingest queue and the group's consumers need capacity. If either lacks it, the engine wakes this core
+        // when that may have changed, so there is no need to poll.
         while let Some((conn, event)) = self.waiting.pop_front() {
             let group = backpressure_group_for_event(&event);
             if out.ingest_room(CoreId(0), group).min(out.out().admits(group)) != Admits::Everything {

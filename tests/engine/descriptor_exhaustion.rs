@@ -1,5 +1,5 @@
-//! Out of file descriptors: clients are refused and not left hanging, and service goes on once some are free. It runs
-//! in a process of its own, since the limit is the whole process's.
+//! When file descriptors run out, new clients get an error instead of hanging, and the engine recovers once some are
+//! free. The test runs in a subprocess, because the limit applies to the whole process.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -24,7 +24,7 @@ fn run_descriptor_exhaustion_scenario() {
     before.send("GET /now HTTP/1.1\r\nHost: x\r\n\r\n");
     assert_eq!(before.read_response().0, 200);
 
-    // The clients have their descriptors already; from now on nobody gets another.
+    // Create the clients' sockets first, because the lowered limit applies to them too.
     let sockets: Vec<Socket> = (0..30).map(|_| Socket::new(Domain::IPV4, Type::STREAM, None).unwrap()).collect();
     let (_, hard) = rlimit::getrlimit(Resource::NOFILE).unwrap();
     let highest = File::open("/dev/null").unwrap().as_raw_fd();
@@ -39,7 +39,7 @@ fn run_descriptor_exhaustion_scenario() {
         let mut head = [0; 12];
         client.read_exact(&mut head).unwrap();
         assert_eq!(&head, b"HTTP/1.1 503");
-        // Its descriptor must not come free.
+        // Keep the socket open, so that the engine cannot reuse its descriptor.
         clients.push(client);
     }
     before.send("GET /now HTTP/1.1\r\nHost: x\r\n\r\n");

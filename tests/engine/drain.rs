@@ -1,4 +1,4 @@
-//! The end of the process: who is told, who is waited for, and how it counts.
+//! Graceful shutdown: which clients are notified, which work is awaited, and the reported outcome.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -37,7 +37,7 @@ fn drain_delivers_accepted_events_and_then_closes_every_client() {
         }
         assert_eq!(sockets[0].read_frame(), (0x81, b"0".to_vec()));
         server.request_stop();
-        // What was taken in is delivered, then comes the goodbye.
+        // Accepted events are delivered before the close frame.
         for (n, socket) in sockets.iter_mut().enumerate() {
             let mut next = usize::from(n == 0);
             let (code, _) = loop {
@@ -92,7 +92,7 @@ fn drain_completes_an_upload_in_flight_and_rejects_a_new_request() {
     assert_eq!(server.wait_for_exit(), Outcome::Drained);
 }
 
-/// A server with work in progress, which is over when its settings say that ingest mail is not kept.
+/// Starts a server with one unprocessed event. Clearing `keeps_ingest` in the returned settings releases it.
 fn start_with_pending_work(cores: usize, change: impl FnOnce(&mut Limits)) -> (Server, Settings) {
     let mut settings = Settings::default();
     let server = start_demo_server_with(cores, |limits, changed| {
@@ -104,7 +104,7 @@ fn start_with_pending_work(cores: usize, change: impl FnOnce(&mut Limits)) -> (S
     (server, settings)
 }
 
-/// The port stays open for work in progress, for so many milliseconds.
+/// Sets how long a drain keeps the port open for work in progress.
 fn set_work_timeout(limits: &mut Limits, milliseconds: u64) {
     limits.devices.on = true;
     limits.devices.drain_time = Duration::from_millis(milliseconds);
@@ -193,7 +193,7 @@ fn drain_without_pending_work_does_not_wait_for_the_work_timeout() {
         idle.send("GET /now HTTP/1.1\r\nHost: x\r\n\r\n");
         assert_eq!(idle.read_response().0, 200);
         server.request_stop();
-        // The client's own patience is shorter than any share of these times.
+        // If the drain waited for one of its timeouts, this read would time out first.
         assert!(idle.read_to_end().is_empty());
         drop(idle);
         assert_eq!(server.wait_for_exit(), Outcome::Drained);
@@ -209,7 +209,7 @@ fn drain_rejects_a_stalled_upload_early_and_delays_no_other_client() {
     upload.read_until_inclusive("\r\n\r\n");
     upload.send("he");
     server.request_stop();
-    // The clients' own patience is shorter than half of the drain time.
+    // If the drain waited half its timeout for the upload, these reads would time out first.
     assert_eq!(upload.read_response().0, 503);
     drop(upload);
     assert_eq!(reader.read_chunk().as_deref(), Some(": bye\n\n"));
@@ -230,7 +230,7 @@ fn drain_waits_for_a_progressing_upload_up_to_half_its_timeout() {
         (upload, length)
     });
     server.request_stop();
-    // A byte in a tenth of a second; one that brings nothing for a fifth stands still.
+    // Send a byte every 100 ms. An upload counts as stalled after 200 ms without progress.
     let statuses = uploads.map(|(mut upload, length)| {
         std::thread::spawn(move || {
             for _ in 0..length {
@@ -292,7 +292,7 @@ fn drain_does_not_wait_for_a_slow_reader_exempt_from_backpressure() {
     assert_eq!(drain_with_slow_reader(server, slow), Outcome::Drained);
 }
 
-/// Ends the process while that client has much to read, and reads it slowly.
+/// Queues 15 MiB for `slow`, and shuts the server down while that client reads slowly.
 fn drain_with_slow_reader(mut server: Server, mut slow: Client) -> Outcome {
     let mut reader = server.open_event_stream();
     let mut publisher = server.connect();

@@ -15,7 +15,7 @@ use aep_relay::ops::metrics::{CoreMetrics, Metrics};
 use crate::demo_service::{DemoService, Settings};
 pub use crate::wait::wait_until;
 
-/// No condition that is waited for takes longer than this, on a machine however slow.
+/// The timeout for every wait. It is generous, because the machine may be busy.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct Server {
@@ -39,7 +39,7 @@ pub fn start_demo_server_with(cores: usize, change: impl FnOnce(&mut Limits, &mu
     server.with_disconnect_counter(cuts)
 }
 
-/// An engine with services of one's own.
+/// Starts an engine, and calls `service` to create each core's service.
 pub fn start_with_service<S: Service + Send + 'static>(
     cores: usize,
     limits: Limits,
@@ -49,7 +49,7 @@ pub fn start_with_service<S: Service + Send + 'static>(
     start_bound_engine(bind_engine(cores, limits, metrics), metrics, service)
 }
 
-/// An engine that has its port and no services.
+/// Binds an engine to a free port without starting it.
 pub fn bind_engine<M: Mail>(cores: usize, limits: Limits, metrics: &Metrics) -> BoundEngine<M> {
     Engine::bind(
         EngineConfig { port: Port::At(SocketAddr::from(([127, 0, 0, 1], 0)).into()), cores, limits, is_watched: false },
@@ -58,7 +58,6 @@ pub fn bind_engine<M: Mail>(cores: usize, limits: Limits, metrics: &Metrics) -> 
     .unwrap()
 }
 
-/// What a test's engine listens on.
 pub fn tcp_address(address: &ListenAddress) -> SocketAddr {
     let ListenAddress::Inet(address) = address else { panic!("{address} is no port") };
     *address
@@ -82,7 +81,6 @@ pub fn start_bound_engine<S: Service + Send + 'static>(
 }
 
 impl Server {
-    /// The same with that count of consumers cut.
     fn with_disconnect_counter(mut self, cuts: Arc<AtomicUsize>) -> Self {
         self.cuts = cuts;
         self
@@ -92,7 +90,6 @@ impl Server {
         Client::connect(self.address)
     }
 
-    /// A client whose event stream is open.
     pub fn open_event_stream(&self) -> Client {
         let mut client = self.connect();
         client.send("GET /stream HTTP/1.1\r\nHost: x\r\n\r\n");
@@ -101,7 +98,6 @@ impl Server {
         client
     }
 
-    /// A client whose WebSocket is open.
     pub fn open_websocket(&self) -> Client {
         let mut client = self.connect();
         client.send(
@@ -118,19 +114,18 @@ impl Server {
         client.publish(event);
     }
 
-    /// Has ingest mail acted on that was kept.
     pub fn release_held_ingest_mail(&self) {
         let mut client = self.connect();
         client.send("GET /take HTTP/1.1\r\nHost: x\r\n\r\n");
         assert_eq!(client.read_response().0, 200);
     }
 
-    /// Consumers that were cut for being too slow, or are being cut.
+    /// Returns the number of slow consumers that the service has started to disconnect.
     pub fn disconnect_count(&self) -> usize {
         self.cuts.load(Ordering::Relaxed)
     }
 
-    /// Turns of all cores, with the present ones.
+    /// Returns the total of all cores' event loop iterations, including those in progress.
     pub fn iteration_count(&self) -> u64 {
         self.metrics.sum(|core| core.turns.value())
     }
@@ -143,7 +138,7 @@ impl Server {
         self.engine.take().unwrap().join()
     }
 
-    /// Waits until a sum over all cores is as wanted.
+    /// Waits until a metric's sum over all cores satisfies `wanted`.
     pub fn wait_until_metric(&self, what: &str, value: impl Fn(&CoreMetrics) -> u64, wanted: impl Fn(u64) -> bool) {
         wait_until(what, || wanted(self.metrics.sum(&value)));
     }
@@ -190,7 +185,7 @@ impl Client {
         self.stream.shutdown(Shutdown::Write).unwrap();
     }
 
-    /// One read into the buffer; false at the end of the connection, which must not be a reset.
+    /// Reads once into the buffer. Returns false at EOF, and panics on a reset.
     fn fill_buffer(&mut self) -> bool {
         let mut bytes = [0; 64 << 10];
         let count = crate::wait::retry_on_interrupt(|| self.stream.read(&mut bytes)).unwrap();
@@ -198,7 +193,7 @@ impl Client {
         count > 0
     }
 
-    /// Whether an answer, or the end, comes within that time.
+    /// Returns whether data or EOF arrives within `time`.
     pub fn has_response_within(&self, time: Duration) -> bool {
         self.stream.set_read_timeout(Some(time)).unwrap();
         let answered = self.stream.peek(&mut [0]).is_ok();
@@ -206,7 +201,6 @@ impl Client {
         answered
     }
 
-    /// Everything up to and with that text.
     #[track_caller]
     pub fn read_until_inclusive(&mut self, text: &str) -> String {
         loop {
@@ -227,7 +221,7 @@ impl Client {
         std::mem::replace(&mut self.buffer, rest)
     }
 
-    /// An answer with its body, by its length.
+    /// Reads a response, and returns its status and body.
     #[track_caller]
     pub fn read_response(&mut self) -> (u16, Vec<u8>) {
         let head = self.read_until_inclusive("\r\n\r\n");
@@ -242,7 +236,7 @@ impl Client {
         std::mem::take(&mut self.buffer)
     }
 
-    /// The content of the next chunk of an event stream; none for the last.
+    /// Reads the next HTTP chunk. Returns `None` for the terminating chunk.
     #[track_caller]
     pub fn read_chunk(&mut self) -> Option<String> {
         let size = self.read_until_inclusive("\r\n");
@@ -252,7 +246,7 @@ impl Client {
         (size > 0).then(|| String::from_utf8(content).unwrap())
     }
 
-    /// The next event of an event stream, heartbeats passed over.
+    /// Reads the data of the next SSE event, skipping comments. Returns `None` at the end of the stream.
     #[track_caller]
     pub fn read_event(&mut self) -> Option<String> {
         loop {
@@ -268,7 +262,7 @@ impl Client {
         self.send(client_frame(first, payload));
     }
 
-    /// The next frame of the server: its first byte and payload.
+    /// Reads a WebSocket frame, and returns its first byte and its payload.
     #[track_caller]
     pub fn read_frame(&mut self) -> (u8, Vec<u8>) {
         let head = self.read_exactly(2);

@@ -1,4 +1,4 @@
-//! Requests and answers: order, refusals, time limits, bodies.
+//! HTTP requests and responses: ordering, rejections, timeouts and bodies.
 
 use std::io::{Read, Write};
 use std::time::{Duration, SystemTime};
@@ -90,7 +90,7 @@ fn client_that_keeps_sending_an_oversized_body_still_receives_413() {
     for head in ["Content-Length: 25165824\r\n\r\n", "Transfer-Encoding: chunked\r\n\r\n1800000\r\n"] {
         let mut client = server.connect();
         client.send(format!("POST /echo HTTP/1.1\r\nHost: x\r\n{head}"));
-        // A client that reads only when it has sent everything.
+        // The client sends its whole body before it reads.
         client.send(&body);
         let (status, text) = client.read_response();
         assert_eq!(status, 413);
@@ -127,7 +127,7 @@ fn status_100_is_sent_only_if_the_body_is_wanted_and_has_not_arrived() {
     client.send(expecting(1001));
     assert_eq!(client.read_response().0, 413);
 
-    // The body came with the head: nobody waits.
+    // The body arrives with the headers, so no `100 Continue` is needed.
     let mut client = server.connect();
     client.send(expecting(5) + "hello");
     assert_eq!(client.read_response(), (200, b"hello".to_vec()));
@@ -277,7 +277,7 @@ fn service_sees_the_wall_clock_time_of_the_current_iteration() {
     for _ in 0..20 {
         client.send("GET /now HTTP/1.1\r\nHost: x\r\n\r\n");
         assert_eq!(client.read_response().0, 200);
-        // Asked for later than whatever turn is under way began.
+        // Any iteration in progress began before this time, so a stale clock would fail the check.
         let before = nanos();
         client.send("GET /time HTTP/1.1\r\nHost: x\r\n\r\n");
         let told: u128 = String::from_utf8(client.read_response().1).unwrap().parse().unwrap();
@@ -298,7 +298,8 @@ fn per_request_headers_and_metric_label_apply_to_every_kind_of_response() {
     };
     let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
                    Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
-    // Who answers: the service at once, later, behind a body, with a stream, with an upgrade; the engine.
+    // The service responds immediately, later, after a body, with a stream or with an upgrade, or the engine rejects
+    // the request.
     for (request, rest, status) in [
         ("GET /now", "\r\n", 200),
         ("GET /later", "\r\n", 200),
@@ -337,7 +338,7 @@ fn rejection_includes_the_connection_id_only_if_the_service_saw_the_request() {
         ("GET /now HTTP/2.0\r\nHost: x\r\n\r\n", false),
     ] {
         let mut client = server.connect();
-        // One before it on the same connection does not count.
+        // An earlier request on the same connection must not affect the result.
         client.send("GET /now HTTP/1.1\r\nHost: x\r\n\r\n");
         assert_eq!(client.read_response().0, 200);
         client.send(request);

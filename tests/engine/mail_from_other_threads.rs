@@ -1,4 +1,4 @@
-//! Mail from threads that are no cores.
+//! Messages that threads outside the engine send to its cores.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -40,7 +40,7 @@ fn mail_from_another_thread_arrives_in_order_and_respects_backpressure() {
             let waits = Arc::clone(&waits);
             let sent = Arc::clone(&sent);
             spawn("sender", move || {
-                // Half of them by a clone: the order is the thread's.
+                // Alternate between two clones, to check that order is preserved per thread and not only per handle.
                 let posters = [poster.clone(), poster];
                 for number in 0..LETTERS {
                     let poster = &posters[number % 2];
@@ -92,10 +92,10 @@ fn posted_mail_wakes_an_idle_core() {
         } else {
             poster.send_fanout(to, numbered_mail(ingest, number));
         }
-        // Nothing else would wake it: there is no connection, and no deadline.
+        // With no connections or timers, only the message can wake the core.
         wait_until("the letter has come", || settings.numbered.lock().unwrap().len() == number + 1);
     }
-    // One for what woke it, and perhaps one before it sleeps.
+    // Each message takes one iteration, and possibly another before the core sleeps.
     assert!(server.iteration_count() - before <= 2 * 200 + 4, "{} turns", server.iteration_count() - before);
 }
 

@@ -1,5 +1,5 @@
-//! The engine over real sockets, with a small protocol of its own: what `engine::demo_service` promises, on 1, 2 and 4
-//! cores.
+//! Tests the engine over real sockets, on one core and on several. Start with `demo_service.rs`, the small service that
+//! most of these tests run.
 
 #![allow(
     clippy::unwrap_used,

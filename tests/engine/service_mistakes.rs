@@ -1,4 +1,4 @@
-//! What a service may easily get wrong: each of these either works, or says what is the matter.
+//! Mistakes that a service can easily make. The engine must either tolerate or report each one.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -49,11 +49,11 @@ fn core_runs_another_iteration_without_sleeping_after_a_backlog_overflow() {
         limits.write_queue_bytes_max = 1 << 30;
         settings = changed.clone();
     });
-    // One alone: without it nothing is left to be behind with, for which the core would look again by itself.
+    // Use only one stalled consumer. A second one's backlog would wake the core regardless of the overflow.
     let _stalled = server.open_event_stream();
     let mut publisher = server.connect();
     let filler = "x".repeat(100_000);
-    // Each is published to a core that sleeps, so that nothing but the overflow keeps it awake behind the last.
+    // Let the core sleep between events, so that only the overflow can keep it awake after the last one.
     let sleeps = || {
         server.metrics.exposition(Format::Text).contains(&format!("turn_seconds_count {}\n", server.iteration_count()))
     };
@@ -63,7 +63,7 @@ fn core_runs_another_iteration_without_sleeping_after_a_backlog_overflow() {
     }
     let turn = || settings.turn_after_overflow.load(Ordering::Relaxed);
     wait_until("a turn", || turn() > 0);
-    // The next thing that would wake the core is half a second away.
+    // If the core had slept, its next timer would have woken it after 500 ms.
     assert!(turn() < 250, "{} ms", turn());
 }
 

@@ -42,7 +42,7 @@ fn http_1_0_stream_is_unchunked_and_ends_with_the_connection() {
 fn idle_stream_gets_heartbeats() {
     let server = start_demo_server_with(1, |limits, settings| {
         settings.heartbeat_interval = Duration::from_millis(100);
-        // Limits of requests are none of a stream's.
+        // Request timeouts must not apply to an open stream.
         limits.head_time = Duration::from_millis(150);
         limits.keep_alive_time = Duration::from_millis(150);
         limits.body_time = Duration::from_millis(150);
@@ -87,12 +87,12 @@ fn half_closed_reader_is_still_served_and_closed_reader_is_removed() {
     server.publish("it does");
     assert_eq!(one.read_event().as_deref(), Some("it does"));
     drop(one);
-    // Its leaving has nothing left to say; the next delivery finds out.
+    // The client has already sent its FIN, so the engine detects the close only when it next writes.
     server.publish("it did");
     streams(0);
 }
 
-/// The content of whole chunks; panics if there is a broken one, or no last.
+/// Returns the content of each HTTP chunk. Panics if one is malformed, or the terminating chunk is missing.
 fn parse_chunks(mut bytes: &[u8]) -> Vec<&[u8]> {
     let mut chunks = Vec::new();
     loop {
@@ -127,7 +127,7 @@ fn stalled_reader_is_disconnected_between_messages_and_delays_no_other() {
     }
     server.wait_until_metric("it is given up", |core| core.endings.value(Ending::SlowConsumer), |n| n == 1);
     server.wait_until_metric("blocks are free again", |core| core.delivery_block_bytes.value(), |n| n <= 1 << 20);
-    // It wakes up: what had left before the cut is whole.
+    // The reader resumes. The messages that were sent before the disconnect must be intact.
     let mut bytes = Vec::new();
     let _reset_or_end = std::io::Read::read_to_end(&mut stalled.stream, &mut bytes);
     let whole = bytes.len();
@@ -155,7 +155,7 @@ fn slow_reader_that_resumes_in_time_gets_the_complete_stream() {
     let mut publisher = server.connect();
     let filler = "x".repeat(50_000);
     let mut other = server.open_event_stream();
-    // More than the delivery blocks hold, less than the queue: nothing of it depends on how fast anybody reads.
+    // The total exceeds the delivery blocks but fits in the write queue, so the result does not depend on timing.
     for n in 0..EVENTS {
         publisher.publish(&format!("{n} {filler}"));
         assert_eq!(other.read_event(), Some(format!("{n} {filler}")));

@@ -44,7 +44,7 @@ fn text_of_any_length_is_sent_as_one_frame() {
     }
 }
 
-/// They wait in the memory they were written to, which is handed over to who is to read them.
+/// A large text is not copied into the backlog. Its buffer is handed over to the connection.
 #[test]
 fn large_texts_reach_a_lagging_peer_unchanged() {
     const BYTES: usize = 4 << 20;
@@ -129,7 +129,7 @@ fn websocket_queue_limit_is_separate_from_the_process_default() {
     let _stalled_stream = server.open_event_stream();
     let _stalled = server.open_websocket();
     let mut publisher = server.connect();
-    // It is cut; the queue of the stream, which is the process's, takes what comes then.
+    // Only the WebSocket overflows. The stream has the larger default limit, and can queue the further events too.
     while server.disconnect_count() == 0 {
         publisher.publish(&"x".repeat(60_000));
     }
@@ -253,7 +253,7 @@ fn a_flood_of_pings_is_answered_and_bounded() {
             std::io::Write::write_all(&mut writer, &many).unwrap();
         }
     });
-    // 12 MB of pongs are far more than the kernel takes for a client that does not read.
+    // The 12 MB of pongs far exceed the socket buffers of a client that does not read.
     server.wait_until_metric("the reading stops", |core| core.bytes_in.value(), |n| n > 100_000);
     for _ in 0..count {
         assert_eq!(client.read_frame().0, PONG);
@@ -291,7 +291,7 @@ fn disconnected_slow_websocket_receives_only_whole_frames() {
     assert_eq!(stalled.read_frame(), (CLOSE, 1013_u16.to_be_bytes().to_vec()));
 }
 
-/// A core that did not run heard nobody: that silence is not the peers'. One that goes on is.
+/// A stalled core reads nothing, so the stall must not count as the peers' silence. Silence after it still counts.
 #[test]
 fn idle_timeout_restarts_after_the_core_stalls() {
     let server = start_demo_server_with(1, |_, settings| {

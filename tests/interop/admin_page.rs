@@ -1,4 +1,4 @@
-//! The page of the admin listener, as an operator uses it.
+//! Tests the admin page in a browser.
 
 use std::net::SocketAddr;
 
@@ -6,7 +6,7 @@ use crate::chromium::Chromium;
 use crate::devtools::Page;
 use crate::support::*;
 
-/// A relay with an admin listener at that port, or a free one; and where that is.
+/// Starts a relay, and returns it with its admin listener's address. Port 0 selects a free port.
 #[track_caller]
 pub fn start_with_admin_listener(port: u16) -> (Relay, SocketAddr) {
     let relay = Relay::start(|options| {
@@ -31,7 +31,7 @@ fn an_operator_sees_lagging_consumers_and_disconnects_them() {
     page.reload();
     page.wait_for_text("#link", "live");
 
-    // What is published is seen on the tiles, and in the events that match.
+    // Published events appear in the tiles, and in the event list if they match its filter.
     page.evaluate_js("document.querySelector('#filter').value = 'session=s1 severity>=warning'");
     page.click_element_with_text("#follow", "Follow");
     page.wait_for_text("#follow", "Pause");
@@ -45,7 +45,7 @@ fn an_operator_sees_lagging_consumers_and_disconnects_them() {
     page.wait_until_true("a second with events", "document.querySelector('#tiles canvas').ariaLabel !== null");
     page.wait_for_text("#sessions td", "s1");
 
-    // One who does not read is listed, and gone when that is asked for.
+    // A stalled consumer is listed, and the operator can disconnect it.
     let _stalled = Sse::open_with_small_buffer(&relay, &[]);
     let payload = format!(r#"{{"text":"{}"}}"#, "x".repeat(1 << 20));
     for seq in 2..8 {
@@ -63,7 +63,7 @@ fn an_operator_sees_lagging_consumers_and_disconnects_them() {
     page.screenshot_and_check_accessibility("admin-acted");
     assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 
-    // The relay goes, and comes back.
+    // The page reconnects after a restart of the relay.
     relay.kill();
     page.wait_for_text("#alarm", "is unreachable");
     let (_relay, _) = start_with_admin_listener(admin.port());

@@ -1,5 +1,5 @@
-//! A real browser: `EventSource`, `WebSocket` and `fetch` of a page against the relay. The page is served, and its
-//! reports are taken, by a small server of the test.
+//! Tests a real browser's `EventSource`, `WebSocket` and `fetch` against the relay. A small test server serves the page
+//! and collects its reports.
 
 use std::collections::VecDeque;
 use std::fs;
@@ -17,14 +17,14 @@ use crate::support::http::percent_encode;
 use crate::support::proxy::Proxy;
 use crate::support::*;
 
-/// A browser takes its time to start, and seconds to reconnect.
+/// Allows for a slow browser start, and for reconnect delays of several seconds.
 const REPORT_DEADLINE: Duration = Duration::from_secs(90);
 
-/// Serves the page and hands on what it reports.
+/// Serves the test page and collects its reports.
 struct PageServer {
     address: SocketAddr,
     reports: Receiver<Value>,
-    /// Reports that were not asked for yet.
+    /// Reports that arrived while the test was waiting for another source.
     pending: VecDeque<Value>,
 }
 
@@ -46,7 +46,7 @@ impl PageServer {
         format!("http://{}", self.address)
     }
 
-    /// The next report from this part of the page.
+    /// Returns the next report whose source is `from`.
     #[track_caller]
     fn next_report_from_page(&mut self, from: &str) -> Value {
         loop {
@@ -71,7 +71,6 @@ impl PageServer {
     }
 }
 
-/// Answers one request of the page.
 fn answer_page_request(stream: TcpStream, reports: &Sender<Value>) {
     let mut reader = BufReader::new(stream);
     let mut line = String::new();
@@ -103,13 +102,13 @@ fn answer_page_request(stream: TcpStream, reports: &Sender<Value>) {
     let _ = reader.into_inner().write_all(format!("{head}{page}").as_bytes());
 }
 
-/// Opens the page with the relay and its token.
+/// Opens the test page, and passes it the relay's URL and token.
 #[track_caller]
 fn open_page(program: &Path, desk: &PageServer, relay: &Relay) -> Chromium {
     open_page_at(program, desk, relay, relay.address(), "")
 }
 
-/// The same, with the relay at another address, and more parameters for the page.
+/// Opens the test page with extra query `parameters`, and makes it connect to `address`.
 #[track_caller]
 fn open_page_at(program: &Path, desk: &PageServer, relay: &Relay, address: SocketAddr, parameters: &str) -> Chromium {
     let relay_url = percent_encode(&format!("http://{address}"));
@@ -121,7 +120,7 @@ fn open_page_at(program: &Path, desk: &PageServer, relay: &Relay, address: Socke
     )
 }
 
-/// An event of a session, tried again every 300 ms.
+/// Builds a session event that is redelivered every 300 ms.
 fn retried_task_event(id: &str) -> String {
     let retry = json!({"ack_timeout_ms": 300, "backoff_ms": 0, "max_attempts": 100});
     session_event(id, "task.progress", json!({}), json!({"retry": retry}))
@@ -164,7 +163,7 @@ fn a_page_loses_no_session_event_wherever_its_stream_is_interrupted() {
     let (created, place) = next("subscription.created");
     assert_eq!(created, place);
 
-    // Cut before its first event.
+    // Interrupt the stream before its first task event.
     wire.disconnect_all();
     post(&[retried_task_event("one"), retried_task_event("two")]);
     let mut places = Vec::new();
@@ -173,7 +172,7 @@ fn a_page_loses_no_session_event_wherever_its_stream_is_interrupted() {
     }
     assert_eq!(places, ["one", "two"], "from the log, in order");
 
-    // Both are sent again and again; the place stays, and a cut among them loses nothing.
+    // Redeliveries do not move the stream's position, so an interruption between them loses nothing.
     for _ in 0..4 {
         assert_eq!(next("event.redelivered").1, "two");
     }
@@ -206,7 +205,7 @@ fn a_page_subscribes_publishes_and_reconnects_after_a_restart() {
     let port = relay.address().port();
     let _browser = open_page(&program, &desk, &relay);
 
-    // What preflights allow: a POST with token and version, and a resume by header.
+    // CORS preflights must allow a POST with the token and version headers, and a resume with `Last-Event-ID`.
     assert_eq!(desk.next_report_from_page("fetch"), json!({"status": 202, "body": r#"{"accepted":1}"#}));
     let replay = desk.next_report_from_page("fetch");
     let body = replay["body"].as_str().expect("a body");
@@ -218,7 +217,7 @@ fn a_page_subscribes_publishes_and_reconnects_after_a_restart() {
     let text = refusal["body"].as_str().unwrap_or_default();
     assert!(refusal["status"] == 400 && text.contains("invalid-filter"), "a refusal is readable: {refusal}");
 
-    // Both subscribe with the token in the query.
+    // The stream and the WebSocket both pass the token in the query.
     assert_eq!(desk.next_report_from_page("stream"), json!({"open": true}));
     let hello: Value =
         serde_json::from_str(desk.next_report_from_page("socket")["data"].as_str().expect("a message")).unwrap();
@@ -231,7 +230,7 @@ fn a_page_subscribes_publishes_and_reconnects_after_a_restart() {
         assert_eq!(desk.next_report_from_page("socket"), json!({"data": event}));
     }
 
-    // The relay goes: the socket is closed with a code, the stream ends and is asked for again.
+    // On shutdown, the WebSocket gets a close code. The stream ends, and the browser tries to reconnect.
     assert_eq!(relay.terminate().code(), Some(0));
     let closing: Value =
         serde_json::from_str(desk.next_report_from_page("socket")["data"].as_str().expect("a message")).unwrap();

@@ -1,4 +1,4 @@
-//! A browser without a window: found on the machine, started with a profile of its own, gone when dropped.
+//! Finds and runs headless Chromium with a temporary profile.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use std::process::{Child, Stdio};
 use crate::support::*;
 use crate::tool;
 
-/// A running browser.
+/// A running browser, killed when dropped.
 #[derive(Debug)]
 pub struct Chromium {
     child: Child,
@@ -22,7 +22,6 @@ impl Chromium {
         require::unwrap_or_panic_with_remedy("Chromium", "apt install chromium", found)
     }
 
-    /// Starts it with this address.
     #[track_caller]
     pub fn launch_at_url(program: &Path, relay: &Relay, url: &str) -> Self {
         let profile = crate::support::system_scratch_path("browser");
@@ -44,7 +43,7 @@ impl Chromium {
         Self { child, profile }
     }
 
-    /// Port and path of its DevTools, once it has opened them.
+    /// Returns the port and path of the debugging endpoint, or `None` if it is not open yet.
     pub fn devtools_endpoint(&self) -> Option<(u16, String)> {
         let text = fs::read_to_string(self.profile.join("DevToolsActivePort")).ok()?;
         let (port, path) = text.split_once('\n')?;
@@ -56,7 +55,7 @@ impl Drop for Chromium {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-        // Its helpers end with it, and may still write for a moment.
+        // The browser's helper processes may still write to the profile while they exit.
         wait_until("the profile is removed", || fs::remove_dir_all(&self.profile).is_ok() || !self.profile.exists());
     }
 }

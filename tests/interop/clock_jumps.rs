@@ -1,10 +1,8 @@
-//! A wall clock that is set while the relay runs (field report F27): nothing ends early, nothing lives on, nothing
-//! freezes.
+//! Checks that changing the wall clock neither shortens nor extends any timeout.
 //!
-//! The real binary runs under `libfaketime`, which fakes the wall clock and leaves the monotonic one alone, as an
-//! administrator or a time daemon would. The relay's log lines carry the wall clock, so every step waits until a line
-//! shows it: a preload that did not reach the process fails its test. One core serves everything here, so whoever has
-//! an answer from behind a step knows that every deadline which the step might have ended has been looked at.
+//! The relay runs under `libfaketime`, which changes the wall clock but not the monotonic clock, as a time daemon
+//! would. After each jump, the test waits for a log line with the new time, so it fails if the library was not loaded.
+//! The relay has one core, so a response after a jump proves that all its timers have been checked since.
 
 use std::thread;
 use std::time::{Duration, SystemTime};
@@ -14,13 +12,13 @@ use serde_json::{Value, json};
 use crate::support::fake_clock::FakeClock;
 use crate::support::*;
 
-/// The steps, as distances from the real time in seconds: an hour forward, then two back.
+/// The clock's successive offsets from real time, in seconds: a jump of one hour forward, and then two hours back.
 const STEPS: [i64; 2] = [3600, -3600];
-/// Half of the smallest step: the faked time is nearer to what was set than to anything else.
+/// Half of the smallest jump, so that a timestamp matches at most one offset.
 const TOLERANCE: Duration = Duration::from_secs(1800);
 
 impl FakeClock {
-    /// A relay on one core that runs by this clock.
+    /// Starts a single-core relay that uses this clock.
     #[track_caller]
     fn start_relay(&self, configure: impl FnOnce(&mut Options)) -> Relay {
         let relay = Relay::start(|options| {
@@ -40,7 +38,7 @@ impl FakeClock {
     }
 }
 
-/// Requests until the line that the end of a connection is logged with shows this distance from the real time.
+/// Sends requests until a "connection closed" log line has a timestamp `offset` seconds from real time.
 #[track_caller]
 fn wait_for_clock_offset(relay: &Relay, offset: i64) {
     wait_until("the log shows the time that was set", || {
@@ -51,7 +49,7 @@ fn wait_for_clock_offset(relay: &Relay, offset: i64) {
     });
 }
 
-/// Whether an RFC 3339 time is the present with this distance.
+/// Returns whether an RFC 3339 timestamp is about `offset` seconds from real time.
 fn is_now_with_offset(stamp: &str, offset: i64) -> bool {
     let Ok(shown) = humantime::parse_rfc3339(stamp) else { return false };
     let distance = Duration::from_secs(offset.unsigned_abs());
@@ -61,7 +59,7 @@ fn is_now_with_offset(stamp: &str, offset: i64) -> bool {
     error < TOLERANCE
 }
 
-/// A request that asks whether to send its body, and has been told to.
+/// Sends the headers of a POST, and waits for `100 Continue`.
 #[track_caller]
 fn begin_upload(relay: &Relay, length: usize) -> Http {
     let mut http = Http::connect(relay);
@@ -85,7 +83,7 @@ fn clock_jumps_cause_no_early_timeouts_and_keep_events_in_order() {
         }
     });
 
-    // Claims the session, which its own subscription tells.
+    // The agent claims the session by publishing. Receiving its own event confirms the claim.
     let capabilities = r#"{"control":{"accepts":["control.cancel"]}}"#;
     let mut agent = Ws::connect_with_capabilities(&relay, "both", "coder", capabilities);
     agent.subscribe("own", r#""filter":{"type":"run.started"}"#);
@@ -125,7 +123,7 @@ fn clock_jumps_cause_no_early_timeouts_and_keep_events_in_order() {
                 "a heartbeat in silence"
             );
         }
-        // There and back: the command, and what the agent says to it.
+        // A command and its acknowledgement make a round trip.
         let command = command_event("control.cancel", "s").build();
         watcher.send_text(&command);
         agent.expect_messages(&[&command]);
@@ -140,7 +138,7 @@ fn clock_jumps_cause_no_early_timeouts_and_keep_events_in_order() {
         head.send(format!("X-Step: {offset}\r\n"));
     }
 
-    // What has been waiting all the time is taken up.
+    // The connections that waited through all the jumps still work.
     idle.expect_still_serves_requests();
     head.send("Host: r\r\n\r\n");
     assert_eq!(head.read_response().status, 200);
@@ -152,14 +150,14 @@ fn clock_jumps_cause_no_early_timeouts_and_keep_events_in_order() {
     unready.send_text(r#"{"type":"hello","versions":["0.1"],"role":"consumer"}"#);
     assert_eq!(unready.read_json()["type"], "hello");
 
-    // A resume from before the steps misses nothing and repeats nothing.
+    // A resume from before the jumps has no gaps or duplicates.
     missed.push(last);
     let from = json!([{"session": "s", "epoch": 0, "seq": 1}]).to_string();
     let filter = r#"{"type":"run.started"}"#;
     let resumed = Sse::replay(&relay, &[("from", &from), ("filter", filter)]);
     assert_eq!(resumed.iter().map(Message::data).collect::<Vec<_>>(), missed);
 
-    // The clock stands an hour behind: the drain does not wait for it.
+    // The clock is now an hour behind, which must not delay the drain.
     relay.signal("TERM");
     assert_eq!(stream.next_comment(), "shutting-down");
     stream.remaining_messages();
@@ -195,7 +193,7 @@ fn timeouts_still_fire_after_a_clock_jump() {
     }
 }
 
-/// The smallest queue there is, and bursts far over it: publishers wait, in real time, for readers that read.
+/// The bursts far exceed the small write queues, so delivery depends on backpressure.
 #[test]
 #[ignore = "needs libfaketime"]
 fn backpressure_keeps_working_across_clock_jumps() {
@@ -230,7 +228,7 @@ fn backpressure_keeps_working_across_clock_jumps() {
     assert_eq!(relay.metric_sum("slow_consumers", ""), 0);
 }
 
-/// What nobody acknowledges is tried again and given up by the clock that does not jump.
+/// Ack timeouts must use the monotonic clock.
 #[test]
 #[ignore = "needs libfaketime"]
 fn deliveries_are_dead_lettered_on_time_despite_clock_jumps() {

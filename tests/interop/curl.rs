@@ -1,4 +1,4 @@
-//! `curl`: its ways to upload, to follow a stream and to keep a connection. The README's lines are run by `readme.rs`.
+//! Tests uploads, streams and connection reuse with `curl`. `tests/relay/readme.rs` runs the README's examples.
 
 use std::io::Write;
 use std::process::Stdio;
@@ -6,11 +6,11 @@ use std::process::Stdio;
 use crate::support::*;
 use crate::tool::{self, Program};
 
-/// Runs a line of shell; answers what it printed.
+/// Runs a shell command with the relay's URL in `$R`, and returns its stdout.
 #[track_caller]
 fn run_shell(relay: &Relay, line: &str, input: &[u8]) -> String {
     let mut command = tool::command_with_relay_env("sh", relay);
-    // `curl` reads no configuration of the user's.
+    // Keep `curl` from reading the user's configuration.
     command
         .env("CURL_HOME", "/nonexistent")
         .env("HOME", "/nonexistent")
@@ -20,7 +20,7 @@ fn run_shell(relay: &Relay, line: &str, input: &[u8]) -> String {
     let mut stdin = child.stdin.take().unwrap();
     std::thread::scope(|scope| {
         scope.spawn(move || {
-            // Whoever refuses an upload need not read it to the end.
+            // If the upload is rejected, `curl` may exit without reading all its input.
             let _ = stdin.write_all(input);
         });
     });
@@ -50,7 +50,7 @@ fn curl_follows_a_live_stream() {
         );
     }
     assert_eq!(relay.terminate().code(), Some(0));
-    // The end of the body is clean: `curl` succeeds.
+    // The body ends cleanly, so `curl` exits with status 0.
     assert_eq!(program.read_remaining_lines(), [": shutting-down", ""]);
 }
 
@@ -66,14 +66,14 @@ fn every_curl_upload_mode_gets_a_response() {
     let large = &large.join("\n")[..];
     assert!(large.len() > 1_100_000 && large.len() < 2_000_000, "{}", large.len());
     let accepted = "{\"accepted\":10000} 202";
-    // Above a mebibyte `curl` waits to be told to go on; it would wait for ten minutes.
+    // Above 1 MiB, `curl` waits for `100 Continue`. The long timeout keeps it from continuing without one.
     let ways = [
         "-H 'Content-Type: application/x-ndjson' --expect100-timeout 600",
         "-H 'Content-Type: application/x-ndjson' -H 'Expect: 100-continue' --expect100-timeout 600",
         "-H 'Content-Type: application/x-ndjson; charset=utf-8' -H 'Expect:'",
         "-H 'Content-Type: application/x-ndjson' -H 'Transfer-Encoding: chunked' -H 'Expect: 100-continue' --expect100-timeout 600",
         "-H 'Content-Type: application/x-ndjson' --http1.0",
-        // Offers HTTP/2, which is not taken up.
+        // The relay ignores the offer to upgrade to HTTP/2.
         "-H 'Content-Type: application/x-ndjson' --http2",
     ];
     for way in ways {

@@ -1,5 +1,4 @@
-//! A page as its reader has it: keys, clicks, what is to be seen, and what the browser complains of, by the DevTools
-//! protocol of Chromium.
+//! Drives a page through Chromium's debugging protocol: types, clicks, reads the content and collects errors.
 
 use std::fs;
 use std::net::TcpStream;
@@ -16,10 +15,10 @@ use crate::chromium::Chromium;
 use crate::support::wait::wait_with_timeout;
 use crate::support::{Relay, require};
 
-/// A browser takes its time to start, and a page seconds to come back.
+/// Allows for a slow browser start, and for reconnect delays of several seconds.
 const BROWSER_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A tab of a browser of its own.
+/// A tab in a dedicated browser process.
 #[derive(Debug)]
 pub struct Page {
     socket: WebSocket<TcpStream>,
@@ -174,7 +173,7 @@ impl Page {
         self.call_devtools_method("Input.insertText", json!({"text": text}));
     }
 
-    /// What an expression of JavaScript comes to.
+    /// Evaluates a JavaScript expression and returns its value, awaiting it if it is a promise.
     #[track_caller]
     pub fn evaluate_js(&mut self, expression: &str) -> Value {
         let parameters =
@@ -184,7 +183,7 @@ impl Page {
         answer["result"]["value"].take()
     }
 
-    /// Waits until an expression is true. A page that is being loaded may not know its words yet.
+    /// Waits until an expression is true. An exception counts as false, because the page may still be loading.
     #[track_caller]
     pub fn wait_until_true(&mut self, what: &str, expression: &str) {
         let expression = format!("(() => {{ try {{ return !!({expression}) }} catch {{ return false }} }})()");
@@ -213,7 +212,7 @@ impl Page {
         self.wait_until_true(&format!("{selector} with {text:?}"), &shows);
     }
 
-    /// Presses the first element of that kind that shows this text, once there is one.
+    /// Waits for an element that matches `selector` and contains `text`, and clicks the first one.
     #[track_caller]
     pub fn click_element_with_text(&mut self, selector: &str, text: &str) {
         // One script finds and clicks the element, so that the page cannot change in between.
@@ -226,7 +225,7 @@ impl Page {
         self.wait_until_true(&format!("{selector} with {text:?}"), &click);
     }
 
-    /// Types into what has the focus, in place of what is there, and ends with Enter.
+    /// Replaces the text of the focused element, and presses Enter.
     #[track_caller]
     pub fn type_and_submit(&mut self, text: &str) {
         self.evaluate_js("document.activeElement.select()");
@@ -244,7 +243,7 @@ impl Page {
         self.evaluate_js(&format!("{axe};0"));
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("ci");
         fs::create_dir_all(&folder).unwrap();
-        // The widest comes last, and stays.
+        // The desktop size comes last, so that the test continues with it.
         for (width, height) in [(390, 844), (1280, 800)] {
             for scheme in ["light", "dark"] {
                 self.resize(width, height);
@@ -266,9 +265,9 @@ impl Page {
         }
     }
 
-    /// What the browser complained of since it was asked last: console, exceptions, policy, requests that failed.
+    /// Returns the console errors, exceptions, policy violations and failed requests since the previous call.
     pub fn take_browser_errors(&mut self) -> Vec<String> {
-        // Whatever was said before this answer has been heard with it.
+        // A round trip collects all the notifications that the browser sent before it.
         self.evaluate_js("0");
         std::mem::take(&mut self.complaints)
     }

@@ -1,4 +1,4 @@
-//! One core of the relay hangs: another program holds its thread, as a debugger does. The admin listener says so.
+//! Suspends one core's thread, as a debugger would, and checks that the admin listener reports it.
 
 use crate::support::held_thread::HeldThread;
 use crate::support::*;
@@ -17,7 +17,7 @@ fn the_admin_listener_reports_a_hung_core() {
     };
     assert_eq!((status("/livez"), status("/readyz")), (200, 200));
     let held = HeldThread::hold(&relay, "core-1");
-    // Something wakes it, which it cannot answer.
+    // This request gives the suspended core a query that it cannot answer.
     assert_eq!(status("/connections"), 200, "the others are told of");
     wait_until("it says so", || status("/livez") == 503);
     assert_eq!(status("/readyz"), 503);

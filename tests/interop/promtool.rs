@@ -1,4 +1,4 @@
-//! `promtool`, which comes with Prometheus: what it has to say about the metrics and the dashboard.
+//! Validates the metrics and the dashboard with Prometheus's `promtool`.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -22,7 +22,7 @@ fn promtool_finds_no_problem_in_the_metrics() {
     assert!(output.status.success() && said.is_empty(), "{:?}: {said}", output.status);
 }
 
-/// As Grafana would ask, with its variables filled in.
+/// Substitutes the variables first, as Grafana would.
 #[test]
 #[ignore = "needs promtool"]
 fn promtool_understands_every_expression_of_the_dashboard() {

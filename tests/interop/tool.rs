@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::support::{Relay, wait_until};
 
-/// How long a program may be silent when a line is expected: interpreters and browsers start slowly on a busy machine.
+/// The timeout for one line of output. Interpreters and browsers start slowly on a busy machine.
 const LINE_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Returns the only code block in `language` on a page of the manual.
@@ -23,7 +23,7 @@ pub fn manual_code_block(page: &str, language: &str) -> String {
     blocks[0].to_owned()
 }
 
-/// A command that knows where the relay is, and nothing of proxies.
+/// Builds a command with `RELAY_URL` and any `RELAY_TOKEN` set, and the proxy variables removed.
 pub fn command_with_relay_env(program: impl AsRef<std::ffi::OsStr>, relay: &Relay) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
@@ -62,7 +62,7 @@ impl Program {
         Self { child, lines }
     }
 
-    /// The next line; nothing at the end of the output.
+    /// Returns the next line, or `None` at the end of the output.
     #[track_caller]
     pub fn next_line(&mut self) -> Option<String> {
         match self.lines.recv_timeout(LINE_DEADLINE) {
@@ -83,7 +83,7 @@ impl Program {
         self.lines.try_iter()
     }
 
-    /// Everything to the end of a program that succeeds.
+    /// Reads the remaining output, and asserts that the program exits successfully.
     #[track_caller]
     pub fn read_remaining_lines(mut self) -> Vec<String> {
         let mut lines = Vec::new();
@@ -110,7 +110,6 @@ impl Program {
         crate::support::program::send_signal(self.child.id(), "INT");
     }
 
-    /// Ends it without a chance to tidy up.
     pub fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();

@@ -1,4 +1,4 @@
-//! The admin listener: who may ask, what it tells, what may be done, and that it answers while the relay cannot.
+//! The admin listener: authorization, queries, actions, and availability while the relay is overloaded.
 
 use std::net::SocketAddr;
 
@@ -8,7 +8,7 @@ use crate::support::*;
 
 const TOKEN: &str = "operator";
 
-/// A relay with an admin listener, and where that is.
+/// A relay and the address of its admin listener.
 struct AdminRelay {
     relay: Relay,
     admin: SocketAddr,
@@ -67,7 +67,7 @@ fn admin_listener_is_disabled_by_default() {
     assert_eq!(relay.stdout(), "");
 }
 
-// ── who may ask ──
+// ── authorization ──
 
 #[test]
 fn each_invalid_admin_request_gets_its_error_status() {
@@ -120,7 +120,7 @@ fn admin_listener_without_a_token_is_read_only() {
     assert_eq!(watched.relay.get("/events").status, 200);
 }
 
-// ── what it tells ──
+// ── queries ──
 
 #[test]
 fn connections_can_be_listed_searched_and_disconnected() {
@@ -323,7 +323,7 @@ fn state_reports_usage_limits_and_reloads() {
     assert_eq!((&reload["outcome"], &reload["said"]), (&"applied".into(), &"no setting has changed".into()));
 }
 
-// ── what may be done ──
+// ── actions ──
 
 #[test]
 fn readiness_can_be_turned_off_and_on() {
@@ -357,7 +357,7 @@ fn disconnects_are_spread_over_the_requested_time() {
     assert_eq!(watched.post_admin_json("/drain", r#"{"spread_s":1}"#).status, 202);
     for stream in &mut streams {
         let closing = stream.read_json();
-        // Who is told when to come back was sent away by itself.
+        // `retry_ms` shows that the client was disconnected during the spread, and not by the final shutdown.
         assert_eq!((&closing["type"], &closing["retry_ms"]), (&"closing".into(), &500.into()), "{closing}");
         stream.expect_close(1001);
     }
@@ -397,7 +397,7 @@ fn a_temporary_log_filter_survives_a_reload_of_other_settings() {
     wait_until("the rejection is logged at debug level", || watched.relay.stderr().contains("invalid-event"));
 }
 
-// ── while the relay cannot ──
+// ── availability under overload ──
 
 #[test]
 fn admin_can_list_and_disconnect_clients_at_the_connection_limit() {

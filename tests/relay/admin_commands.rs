@@ -1,5 +1,4 @@
-//! The commands that ask the admin listener, run as people run them: what they print, how they end, and what becomes of
-//! the relay.
+//! The subcommands that use the admin listener: their output, exit statuses and effects on the relay.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Output, Stdio};
@@ -8,7 +7,7 @@ use serde_json::Value;
 
 use crate::support::*;
 
-/// A relay with an admin listener, and where that is.
+/// A relay and the URL of its admin listener.
 struct AdminRelay {
     relay: Relay,
     url: String,
@@ -20,7 +19,7 @@ impl AdminRelay {
         Self::start_with("AEP_ADMIN_TOKEN", "operator")
     }
 
-    /// With that variable, too.
+    /// Starts a relay with one extra environment variable.
     #[track_caller]
     fn start_with(name: &str, value: &str) -> Self {
         let relay = Relay::start(|options| {
@@ -31,7 +30,7 @@ impl AdminRelay {
         Self { relay, url }
     }
 
-    /// What a command prints that does what it is asked for, a JSON value a line.
+    /// Runs a command that must succeed, and parses each line of its output as JSON.
     #[track_caller]
     fn run_for_json(&self, arguments: &[&str]) -> Vec<Value> {
         let output = admin_cli_command(&self.url, "operator", arguments).output().unwrap();
@@ -45,7 +44,7 @@ impl AdminRelay {
     }
 }
 
-/// The program with these arguments, which knows of that listener and nothing else.
+/// Builds a command whose only `AEP_*` variables are the admin URL and token.
 fn admin_cli_command(url: &str, token: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(Relay::binary_path());
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("AEP_")) {
@@ -55,7 +54,7 @@ fn admin_cli_command(url: &str, token: &str, arguments: &[&str]) -> Command {
     command
 }
 
-/// The one line that says why.
+/// Asserts that the command exited with `status` and printed only one error line. Returns that line.
 #[track_caller]
 fn expect_error_line(output: &Output, status: i32) -> String {
     let said = String::from_utf8(output.stderr.clone()).unwrap();
@@ -125,7 +124,7 @@ fn disconnected_slow_consumers_are_listed_and_the_log_level_can_be_raised_tempor
 
     assert!(!watched.relay.stderr().contains("DEBUG"));
     assert_eq!(watched.run_for_json(&["log", "debug", "--for=1s"])[0]["for_s"], 1);
-    // Lines keep their order, so what is not there when the reload is told was not logged.
+    // Log lines are ordered, so a reload's line is a barrier: an earlier line that is still missing was not logged.
     let mut asked = 0;
     let mut is_told = || {
         asked += 1;

@@ -1,8 +1,8 @@
-//! The capture ceiling: what a lowered event keeps, byte for byte (contract §5).
+//! Checks byte for byte what remains of an event under a capture ceiling (protocol §5).
 
 use crate::support::*;
 
-/// One event and what arrives under a ceiling. `data` empty: the member is absent.
+/// An event and its expected form under a ceiling. An empty `data` means that the member is absent.
 struct Case {
     kind: &'static str,
     capture: &'static str,
@@ -12,7 +12,6 @@ struct Case {
     lowered: &'static str,
 }
 
-/// An event of level `redacted` that arrives as `metadata`.
 fn redacted_to_metadata_case(kind: &'static str, data: &'static str, lowered: &'static str) -> Case {
     Case { kind, capture: "redacted", ceiling: "metadata", data, reached: "metadata", lowered }
 }
@@ -21,7 +20,7 @@ fn session_event(kind: &str, seq: u64) -> EventBuilder {
     event("s", seq).kind(kind)
 }
 
-/// Sends the cases and reads each at a stream and a WebSocket with the ceiling, live and replayed.
+/// Publishes each case, and checks it on an SSE stream and a WebSocket, both live and replayed.
 #[track_caller]
 fn assert_cases_are_lowered(cases: &[Case]) {
     let relay = Relay::start_default();

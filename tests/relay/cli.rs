@@ -1,4 +1,4 @@
-//! The command line as seen from outside (contract §1): exit status, and which stream says what.
+//! The relay's command line: exit statuses, stdout and stderr (protocol §1).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 
 use crate::support::*;
 
-/// Runs the relay to its end. Only for invocations that must not serve: with a free port they would run on.
+/// Runs the relay until it exits. This hangs if the arguments let the relay start serving.
 fn run_relay_to_exit(arguments: &[&str], environment: &[(&str, &str)]) -> Output {
     let mut command = Command::new(Relay::binary_path());
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("AEP_")) {
@@ -15,7 +15,7 @@ fn run_relay_to_exit(arguments: &[&str], environment: &[(&str, &str)]) -> Output
     command.args(arguments).envs(environment.iter().copied()).stdin(Stdio::null()).output().unwrap()
 }
 
-/// The one line with which the start was refused.
+/// Asserts that startup fails with status 2 and one error line. Returns that line.
 fn expect_startup_error_line(arguments: &[&str], environment: &[(&str, &str)]) -> String {
     let output = run_relay_to_exit(arguments, environment);
     assert_eq!(output.status.code(), Some(2), "{output:?}");
@@ -25,7 +25,7 @@ fn expect_startup_error_line(arguments: &[&str], environment: &[(&str, &str)]) -
     line.trim_end().to_owned()
 }
 
-/// A file that is gone when the test is.
+/// A file that is removed on drop.
 struct TempFile(PathBuf);
 
 impl TempFile {
@@ -104,7 +104,7 @@ fn port_url_set_by_kubernetes_is_rejected_with_an_explanation() {
     assert!(line.contains("Kubernetes sets AEP_PORT to a tcp:// URL"), "{line}");
 }
 
-/// A stack larger than the address space stands for whatever else keeps a thread from starting.
+/// Makes thread creation fail by asking for a stack larger than the address space.
 #[test]
 fn failure_to_start_a_thread_is_reported() {
     let output = run_relay_to_exit(&["--port=0", "--cores=2"], &[("RUST_MIN_STACK", &(1_u64 << 50).to_string())]);
@@ -141,7 +141,7 @@ fn a_token_has_no_flag_and_is_never_shown() {
     }
     let line = expect_startup_error_line(&[], &[("AEP_TOKEN", "hunter2 with spaces")]);
     assert!(line.starts_with("aep-relay: AEP_TOKEN ") && !line.contains("hunter2"), "{line}");
-    // Beside a fault elsewhere it stays hidden as well.
+    // An error in another setting does not reveal the token either.
     assert!(!expect_startup_error_line(&["--port=x"], &[("AEP_TOKEN", "hunter2")]).contains("hunter2"));
 }
 
@@ -185,7 +185,7 @@ fn configuration_and_token_files_work_as_windows_saves_them() {
     }
 }
 
-/// It cannot listen, so it ends; what it says at start it has said by then.
+/// The occupied port makes the relay exit, after it has logged its startup warnings.
 #[test]
 fn misspelt_variable_gets_a_warning_without_its_value() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

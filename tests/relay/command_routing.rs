@@ -1,9 +1,9 @@
-//! Commands: who claims a session, where a command goes, and what its sender hears (contract §6 and §7).
+//! Session claims, command routing, and the errors that a command's sender receives (protocol §6, §7).
 
 use crate::support::*;
 use serde_json::{Value, json};
 
-/// What a coder declares: it takes cancels and answers, and emits two kinds of things.
+/// The capabilities that the test agents declare. `control.pause` is not among the accepted commands.
 const CAPABILITIES: &str = r#"{"control":{"accepts":["control.cancel","control.attention.respond","x.acme.control.stop"],"note":[1.50]},"emits":["tool.*",{"x":null}]}"#;
 
 fn start_with_token() -> Relay {
@@ -12,7 +12,7 @@ fn start_with_token() -> Relay {
     })
 }
 
-/// A connection that has claimed the session: its first event of it has been seen by a consumer.
+/// Connects an agent, and waits until its claim on `session` is in effect.
 #[track_caller]
 fn connect_claimant(relay: &Relay, role: &str, name: &str, session: &str) -> Ws {
     let mut socket = Ws::connect_with_capabilities(relay, role, name, CAPABILITIES);
@@ -25,7 +25,7 @@ fn claim_session(relay: &Relay, socket: &mut Ws, session: &str) {
     send_and_await_delivery(relay, socket, &event(session, 1).string_field("session", session).build());
 }
 
-/// Sends an event and waits until a consumer has it, so that what it does at its owner is done.
+/// Sends an event and waits until a consumer receives it, which proves that the session's owner has processed it.
 #[track_caller]
 fn send_and_await_delivery(relay: &Relay, socket: &mut Ws, text: &str) {
     let id = serde_json::from_str::<Value>(text).unwrap()["id"].clone();
@@ -34,7 +34,7 @@ fn send_and_await_delivery(relay: &Relay, socket: &mut Ws, text: &str) {
     witness.expect_events(&[text]);
 }
 
-/// Sends the command and expects this refusal for it.
+/// Sends a command, and asserts that it is rejected with `code`.
 #[track_caller]
 fn expect_refused(sender: &mut Ws, command: &EventBuilder, code: &str) {
     let text = command.build();
@@ -74,7 +74,7 @@ fn a_command_reaches_its_claimant_the_observers_and_the_history() {
         command_event("control.attention.respond", "s").data(r#"{"answer":{"text":"é","n":1e400}}"#),
         command_event("x.acme.control.stop", "s"),
     ] {
-        // Spaces are part of what the target gets.
+        // Whitespace must reach the target unchanged.
         let text = sent.build_with_separators(": ", ", ");
         sender.send_text(&text);
         assert_eq!(target.read_text(), text, "one copy, at full level");
@@ -178,7 +178,7 @@ fn a_claim_ends_with_its_session_or_its_connection() {
     expect_refused(&mut sender, &command_event("control.cancel", "s"), "no-route");
     claim_session(&relay, &mut target, "s");
     sender.send_text(&cancel);
-    target.expect_messages(&[&cancel]); // a new event claims it anew
+    target.expect_messages(&[&cancel]); // a new event claims the session again
     target.close();
     wait_until("the claim ends with its connection", || {
         sender.send_text(command_event("control.cancel", "s").build());
@@ -191,9 +191,9 @@ fn a_command_to_a_session_with_two_claimants_is_ambiguous_until_one_disconnects(
     let relay = start_with_token();
     let mut sender = Ws::connect_with_role(&relay, "consumer", "controller");
     let mut first = connect_claimant(&relay, "emitter", "coder", "s");
-    let mut second = connect_claimant(&relay, "emitter", "coder", "s"); // the same identity makes them no one
+    let mut second = connect_claimant(&relay, "emitter", "coder", "s"); // the same identity, but a second claimant
     expect_refused(&mut sender, &command_event("control.cancel", "s"), "ambiguous");
-    expect_refused(&mut sender, &command_event("control.pause", "s"), "ambiguous"); // before unsupported
+    expect_refused(&mut sender, &command_event("control.pause", "s"), "ambiguous"); // takes precedence over `unsupported`
     for socket in [&mut first, &mut second] {
         socket.sync_with_ping();
     }
@@ -208,7 +208,7 @@ fn a_command_to_a_session_with_two_claimants_is_ambiguous_until_one_disconnects(
     wait_until("the first claim ends with its connection", || {
         let cancel = command_event("control.cancel", "s");
         sender.send_text(cancel.build());
-        // Refused toward the sender while both hold it; the pong tells when there was no refusal.
+        // The command is rejected while both claims exist. If the pong arrives first, it was accepted.
         sender.send_text(r#"{"type":"ping","t":1}"#);
         let answer = sender.read_json();
         if answer["code"] == "ambiguous" {
@@ -367,7 +367,7 @@ fn claims_survive_session_eviction() {
 
 // ── the roster and the connections ──
 
-/// The entries of a roster, sorted by their text.
+/// Returns the roster's entries, sorted by their JSON text.
 #[track_caller]
 fn fetch_roster(socket: &mut Ws) -> Vec<Value> {
     socket.send_text(r#"{"type":"roster","id":"r 1"}"#);

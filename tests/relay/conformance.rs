@@ -1,7 +1,7 @@
-//! The public conformance data of the protocol.
+//! Runs the protocol's public conformance data against a relay.
 //!
-//! Golden events pass byte for byte over every binding; envelopes that break a rule are refused and payloads, which
-//! the relay never interprets, are not; filters match as listed; lowered events come out as listed.
+//! Golden events must pass byte for byte over every binding. Invalid envelopes are rejected, but payloads are not
+//! validated. Filters and capture ceilings must give the listed results.
 
 use crate::support::*;
 use serde_json::{Value, json};
@@ -29,7 +29,7 @@ fn start_with_token() -> Relay {
     })
 }
 
-/// A connection that publishes and takes every command of the registry.
+/// Connects an agent that accepts every registered command type.
 fn connect_agent(relay: &Relay) -> Ws {
     let accepts = r#"["control.attention.respond","control.cancel","control.pause","control.resume"]"#;
     Ws::connect_with_capabilities(relay, "both", "conformance", &format!(r#"{{"control":{{"accepts":{accepts}}}}}"#))
@@ -113,7 +113,7 @@ fn invalid_envelopes_are_rejected_and_payloads_are_not_validated() {
     }
 }
 
-/// The event with whatever an envelope needs beyond what the case says.
+/// Adds the required envelope attributes that a test case omits.
 fn with_required_attributes(event: &Value) -> String {
     let kind = event["type"].as_str().unwrap();
     let mut builder = agent_event(kind);
@@ -185,7 +185,7 @@ fn events_are_lowered_as_in_the_conformance_cases() {
     }
 }
 
-/// `path` (`a.b`, `a[].b`) as nested data around `leaf`, with a sibling `kept` on every level.
+/// Builds JSON that has `leaf` at `path` (such as `a.b` or `a[].b`), and a sibling `kept` at every level.
 fn nested_json_for_path(path: &str, leaf: Option<&str>) -> String {
     let (first, rest) = path.split_once('.').map_or((path, None), |(first, rest)| (first, Some(rest)));
     match (first.strip_suffix("[]"), rest) {

@@ -1,4 +1,4 @@
-//! The public conformance data on filters and capture ceilings, against the rules themselves (contract §5, §8).
+//! Runs the public conformance data directly against the capture and filter code (protocol §5, §8).
 
 use aep_relay::relay::capture::{FieldRewrite, Lowered, lower, registered_types, sensitive_fields};
 use aep_relay::relay::event::{Capture, Event, Fingerprinter, Parser};
@@ -21,7 +21,7 @@ fn with_parsed_event<R>(event: &Value, look: impl FnOnce(Event<'_>) -> R) -> R {
     }
 }
 
-/// The cases describe events by the attributes that matter; the others are added, as the type's scope asks.
+/// Adds the attributes that a test case omits, as required by the scope of the event's type.
 fn with_required_attributes(event: &Value) -> Value {
     let mut members = event.as_object().unwrap().clone();
     let agent_scoped = members["type"].as_str().unwrap().starts_with("agent.");

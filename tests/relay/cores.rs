@@ -1,5 +1,5 @@
-//! The same promises with one core and with several: order, loss and repetition under load, eviction, commands and
-//! balance across cores (contract §3, §7).
+//! Checks that ordering, resume, eviction and commands work alike on one core and on several, and that connections are
+//! balanced across cores (protocol §3, §7).
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -16,7 +16,7 @@ fn start_with_cores(cores: usize, configure: impl FnOnce(&mut Options)) -> Relay
     })
 }
 
-/// A small generator (splitmix64): the same seed, the same run.
+/// A deterministic random number generator (splitmix64).
 struct Random(u64);
 
 impl Random {
@@ -35,18 +35,18 @@ const SESSIONS: u64 = 12;
 const EVENTS: u64 = 400;
 const CONSUMERS: u64 = 50;
 
-/// The sessions of the load; each has one publisher, so that their events arrive in the order of their numbers.
+/// Names a session of the load test. Each has one publisher, so its events arrive in `seq` order.
 fn session_name(index: u64) -> String {
     format!("session:{index}")
 }
 
-/// What one consumer has been promised: per session, the number that comes next.
+/// The next `seq` that one consumer expects in each session.
 struct ExpectedEvents {
     next: BTreeMap<String, u64>,
-    /// Sessions whose gap was announced, with the number they go on from.
+    /// The sessions that have had a gap notice, and the `seq` at which each continues.
     announced: HashMap<String, u64>,
     gaps: u64,
-    /// Several subscriptions ask for the same session: each tells of its own gaps, also where the other had none.
+    /// Whether subscriptions overlap. Each then reports its own gaps, even for events that another one delivered.
     shared: bool,
 }
 
@@ -60,13 +60,13 @@ impl ExpectedEvents {
         }
     }
 
-    /// Resume positions: the last ones seen.
+    /// Returns the last position seen in each session, as a `from` value.
     fn resume_positions(&self) -> String {
         let positions = self.next.iter().map(|(session, next)| json!({"session": session, "seq": next - 1}));
         Value::from_iter(positions).to_string()
     }
 
-    /// For one session alone: the last id seen.
+    /// Returns the `Last-Event-ID` for a consumer that follows one session.
     fn last_event_id(&self) -> String {
         let (session, next) = self.next.iter().next().expect("a session");
         format!("{session}:0:{}", next - 1)
@@ -98,7 +98,6 @@ impl ExpectedEvents {
         self.gaps += 1;
     }
 
-    /// A message of a socket.
     #[track_caller]
     fn on_websocket_message(&mut self, text: &str) {
         let value: Value = serde_json::from_str(text).expect("JSON");
@@ -115,7 +114,7 @@ impl ExpectedEvents {
         }
     }
 
-    /// A message of a stream. Its id says the same as its data.
+    /// Handles an SSE message, and checks that an event's id agrees with its data.
     #[track_caller]
     fn on_sse_message(&mut self, message: &Message) {
         match message {
@@ -137,14 +136,13 @@ impl ExpectedEvents {
     }
 }
 
-/// What the publishers have done so far.
 struct PublishProgress {
     published: AtomicU64,
     running: AtomicUsize,
 }
 
 impl PublishProgress {
-    /// Waits until that many more events are out, or no more will come.
+    /// Waits until `more` further events are published, or all publishers have finished.
     fn wait_for_more_events(&self, more: u64) {
         let goal = self.published.load(Ordering::SeqCst) + more;
         wait_until("events are published", || {
@@ -186,7 +184,7 @@ fn run_publisher(relay: &Relay, index: u64, of: u64, progress: &PublishProgress)
     progress.running.fetch_sub(1, Ordering::SeqCst);
 }
 
-/// Reads until its promise is kept, cutting its connection again and again. Answers how many gaps it was told of.
+/// Reads all expected events, disconnecting and resuming repeatedly. Returns the number of gap notices.
 fn run_consumer(relay: &Relay, index: u64, progress: &PublishProgress) -> u64 {
     let mut random = Random(index);
     // One in five follows a single session and resumes by its last event id, as a browser does.
@@ -215,7 +213,7 @@ fn run_consumer(relay: &Relay, index: u64, progress: &PublishProgress) -> u64 {
             read_messages_up_to_budget(&mut promise, budget, |promise| promise.on_sse_message(&stream.next_message()));
         } else {
             let mut ws = Ws::connect_with_role(relay, "consumer", "watcher");
-            // One subscription, two that share the sessions, or two that both ask for some of them.
+            // Use one subscription, two disjoint ones, or two that overlap.
             let kind = random.number_below(3);
             let filters: &[&String] = match kind {
                 0 => &[&filter],
@@ -234,7 +232,7 @@ fn run_consumer(relay: &Relay, index: u64, progress: &PublishProgress) -> u64 {
                 ws.send_if_open(frame_bytes(true, opcode::CLOSE, &1000_u16.to_be_bytes()));
             }
         }
-        // Announced gaps that were not seen to be followed are asked for again.
+        // A gap notice with no event after it did not move the position, so the next resume reports the gap again.
         promise.announced.clear();
         promise.shared = false;
         if random.number_below(3) == 0 {
@@ -253,7 +251,6 @@ fn read_messages_up_to_budget(promise: &mut ExpectedEvents, budget: u64, mut one
     }
 }
 
-/// The positions of those sessions that the filter names.
 fn positions_matching_filter(from: &str, filter: &str) -> String {
     let from: Vec<Value> = serde_json::from_str(from).unwrap();
     let filter: Value = serde_json::from_str(filter).unwrap();
@@ -261,7 +258,7 @@ fn positions_matching_filter(from: &str, filter: &str) -> String {
     Value::from_iter(from.into_iter().filter(|position| named.contains(&position["session"]))).to_string()
 }
 
-/// Runs the load with that many events kept per session. Answers how many gaps were announced.
+/// Runs the load test with `buffer` events retained per session. Returns the number of gap notices.
 fn run_load_and_count_gaps(cores: usize, buffer: u64) -> u64 {
     const PUBLISHERS: u64 = 6;
     let relay = start_with_cores(cores, |options| {
@@ -318,13 +315,13 @@ fn accepted_events_are_visible_from_every_core() {
         let relay = start_with_cores(cores, |_| {});
         let mut emitter = Ws::connect_with_role(&relay, "emitter", "coder");
         for round in 1..=20 {
-            // One batch over sessions of all owners; and the last events by WebSocket, whose pong comes behind them.
+            // The sessions span all owners. Most events go in one POST, and the rest over a WebSocket.
             let batch: Vec<String> = (0..32).map(|index| event(&format!("s{index}"), round).build()).collect();
             relay.publish(&batch[..24]);
             for event in &batch[24..] {
                 emitter.send_text(event);
             }
-            // A read on each core: connections are spread over them.
+            // Connections are spread over the cores, so repeat the read once per core.
             let expected: HashSet<String> = batch[..24].iter().cloned().collect();
             for _ in 0..cores {
                 let seen = Sse::replay(&relay, &[]);
@@ -337,7 +334,7 @@ fn accepted_events_are_visible_from_every_core() {
 
 // ── the session cap ──
 
-/// The sessions held, by a replay of everything.
+/// Returns the sessions that appear in a full replay.
 #[track_caller]
 fn retained_sessions(relay: &Relay) -> HashSet<String> {
     let session = |message: &Message| message.json()["session"].as_str().unwrap().to_owned();
@@ -389,7 +386,7 @@ fn eviction_under_concurrent_publishers_matches_some_serial_order() {
         let relay = start_with_cores(cores, |options| {
             options.env("AEP_MAX_SESSIONS", CAP);
         });
-        // Each session is written once, between two readings of this clock.
+        // Each session is written once, between two ticks of this logical clock.
         let clock = AtomicU64::new(0);
         let tick = || clock.fetch_add(1, Ordering::SeqCst);
         let writes: Vec<(String, u64, u64)> = thread::scope(|scope| {
@@ -426,7 +423,7 @@ fn eviction_under_concurrent_publishers_matches_some_serial_order() {
     }
 }
 
-// ── the arena ──
+// ── the byte budget ──
 
 #[test]
 #[ignore = "slow"]
@@ -437,14 +434,14 @@ fn the_byte_budget_evicts_and_never_refuses_a_publish() {
         let relay = start_with_cores(cores, |options| {
             options.env("AEP_MAX_BODY", BODY).env("AEP_BUFFER_BYTES", budget).env("AEP_DELIVERY_BYTES", 1 << 20);
         });
-        // Readers in the middle of a replay that do not read on pin nothing.
+        // Consumers that stall during a replay must not prevent eviction.
         let first: Vec<String> = (1..=50).map(|seq| sized_event("first", seq, 8 << 10)).collect();
         relay.publish(&first[..7]);
         let stalled: Vec<Sse> = (0..10).map(|_| Sse::open_with_small_buffer(&relay, &[("from", "all")])).collect();
         let before = relay.resident_kib();
         let mut newest = String::new();
         for round in 0..400_u64 {
-            // 40 MiB in all, in sessions of one to four events of different sizes; `relay.publish` expects each 202.
+            // Each session has one to four events, and the sizes vary. `publish` asserts that each batch is accepted.
             newest = format!("s{round}");
             let batch: Vec<String> = (1..=1 + round % 4)
                 .map(|seq| sized_event(&newest, seq, 1000 + (round as usize * 977) % 14_000))
@@ -457,13 +454,13 @@ fn the_byte_budget_evicts_and_never_refuses_a_publish() {
         let held_now = retained_sessions(&relay);
         assert!(held_now.contains(&newest), "what was written last is there");
         assert!(!held_now.contains("first"), "what was written least recently is not");
-        // Sessions leave whole, the oldest first: those held are the newest ones.
+        // Whole sessions are evicted, oldest first.
         let oldest =
             held_now.iter().filter_map(|session| session.strip_prefix('s')?.parse::<u64>().ok()).min().unwrap();
         for round in oldest + 1..400 {
             assert!(held_now.contains(&format!("s{round}")), "{round} is newer than {oldest}");
         }
-        // An event of the largest size finds room, too; and one session alone gives up its lowest positions.
+        // Events near the maximum size are accepted too. A session that fills the budget alone loses its oldest events.
         for seq in 1..=40 {
             let event = sized_event("alone", seq, BODY - 500);
             relay.post_event(event).expect_status_and_body(202, r#"{"accepted":1}"#);
@@ -512,7 +509,8 @@ fn a_command_finds_its_target_on_any_core() {
             let command = command_event("control.cancel", &session).build();
             sender.send_text(&command);
             target.expect_messages(&[&command]);
-            // The answer goes on by another way as soon as the target has the command: nobody sees it first.
+            // The ack is sent as soon as the target has the command. On either binding, it must not overtake the
+            // command.
             let id = serde_json::from_str::<Value>(&command).unwrap()["id"].as_str().unwrap().to_owned();
             let ack = event(&session, number).kind("control.accepted").string_field("cause", &id).build();
             if index % 2 == 0 {
@@ -523,7 +521,7 @@ fn a_command_finds_its_target_on_any_core() {
             everything.extend([command, ack]);
         }
     }
-    // Per session everybody sees command, ack, command, ack, ….
+    // In each session, every consumer sees commands and their acks alternate.
     let per_session = |seen: Vec<String>| {
         let mut sessions: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for text in seen {
@@ -540,7 +538,7 @@ fn a_command_finds_its_target_on_any_core() {
     for ws in &mut senders {
         assert_eq!(per_session((0..count).map(|_| ws.read_text()).collect()), expected);
     }
-    // Roster and connections gather what lives on all cores.
+    // The roster and `/connections` include the clients of all cores.
     senders[0].send_text(r#"{"type":"roster","id":"r"}"#);
     let roster = senders[0].read_json();
     let claimed: HashSet<&str> =
@@ -551,7 +549,7 @@ fn a_command_finds_its_target_on_any_core() {
     );
     let connections = relay.get("/connections").json();
     assert_eq!(connections["connections"].as_array().unwrap().len(), TARGETS + senders.len());
-    // Who leaves is gone everywhere.
+    // A disconnect ends the client's claims on all cores.
     targets.truncate(1);
     let mut sender = Ws::connect_with_role(&relay, "consumer", "controller");
     wait_until("the claims have ended", || {
@@ -564,7 +562,7 @@ fn a_command_finds_its_target_on_any_core() {
 
 // ── balance ──
 
-/// Field report: one worker held all the long-lived connections.
+/// Guards against one core accumulating all the long-lived connections.
 #[test]
 fn connections_are_spread_over_the_cores() {
     const STREAMS: usize = 400;
@@ -583,7 +581,7 @@ fn connections_are_spread_over_the_cores() {
         assert_eq!(spread.iter().sum::<u64>(), STREAMS as u64);
         let most = spread.iter().max().unwrap();
         assert!(2 * 4 * most <= 3 * STREAMS as u64, "round {round}: at most 1.5 times the mean, not {spread:?}");
-        // Half of them, chosen by chance, leave and come again.
+        // A random half of the clients reconnect.
         for _ in 0..STREAMS / 2 {
             streams.swap_remove(random.number_below(streams.len() as u64) as usize);
         }
@@ -593,7 +591,7 @@ fn connections_are_spread_over_the_cores() {
     }
 }
 
-/// The sum of the samples of `aep_relay_connections` that have all these labels.
+/// Sums the samples of `aep_relay_connections` that have all of `labels`.
 fn sum_connection_metric(metrics: &str, labels: &[&str]) -> u64 {
     metrics
         .lines()

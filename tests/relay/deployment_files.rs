@@ -1,4 +1,4 @@
-//! What goes with the relay: `aep-relay generate`, and that dashboard and alerts speak of metrics that there are.
+//! Tests `aep-relay generate`, and checks that the dashboard and the alerts use only metrics that exist.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,7 +11,7 @@ use crate::support::{Http, Relay, request_bytes, require};
 const DASHBOARD: &str = include_str!("../../src/deploy/grafana.json");
 const ALERTS: &str = include_str!("../../src/deploy/alerts.yaml");
 
-/// Metrics of the relay's own that the dashboard leaves out, and why.
+/// The relay's metrics that the dashboard omits, each with the reason.
 const LEFT_OUT: &[(&str, &str)] = &[
     ("aep_relay_jwks_fetches_total", "only relays with a jwks-url fetch keys"),
     ("aep_relay_jwks_failures_total", "each failure is logged as a warning"),
@@ -60,10 +60,10 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("aep_relay_log_lines_dropped_total", "whoever reads the log is told there"),
 ];
 
-/// A file's name, and what stands in it.
+/// A file's name, and a text that it must contain.
 type ExpectedFile = (&'static str, &'static str);
 
-/// What is asked for, and the files that come of it.
+/// The arguments of `generate`, and the files that they produce.
 const FILES: &[(&[&str], &[ExpectedFile])] = &[
     (
         &["systemd"],
@@ -94,7 +94,7 @@ fn run_generate_command(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_aep-relay")).arg("generate").args(arguments).output().unwrap()
 }
 
-/// Names in a text that begin as the relay's own do.
+/// Returns the words in `text` that start with `aep_relay_`.
 fn metric_names(text: &str) -> BTreeSet<&str> {
     let is_part = |c: char| c.is_ascii_alphanumeric() || c == '_';
     text.split(|c| !is_part(c)).filter(|word| word.starts_with("aep_relay_")).collect()

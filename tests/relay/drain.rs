@@ -1,4 +1,4 @@
-//! Shutdown, the end without one, and the start after it (contract §1; §6 for the closing frame).
+//! Graceful shutdown, crashes, and the next startup (protocol §1, §6.6).
 
 use std::collections::HashSet;
 use std::io::Read;
@@ -14,14 +14,14 @@ fn notice_severity_events(session: &str, seqs: std::ops::RangeInclusive<u64>) ->
     seqs.map(|seq| event(session, seq).severity("notice").build()).collect()
 }
 
-/// Waits until the relay takes no new connection: it has heard the signal.
+/// Waits until the relay refuses connections, which shows that it has handled the signal.
 #[track_caller]
 fn wait_until_listener_closes(relay: &Relay) {
     let address = relay.address();
     wait_until("the relay stops listening", || TcpStream::connect(address).is_err());
 }
 
-/// A stream that is told of the shutdown and ends cleanly.
+/// Expects the shutdown notice, and then a clean end of the stream.
 #[track_caller]
 fn expect_stream_ends(stream: &mut Sse) {
     assert_eq!(stream.next_comment(), "shutting-down");
@@ -29,7 +29,7 @@ fn expect_stream_ends(stream: &mut Sse) {
     stream.expect_clean_close();
 }
 
-/// The closing frame of a shutdown with these positions, then code 1001.
+/// Expects a shutdown's `closing` frame with the positions `delivered`, and then close code 1001.
 #[track_caller]
 fn expect_socket_ends(ws: &mut Ws, delivered: &Value) {
     let closing = ws.read_json();
@@ -37,7 +37,6 @@ fn expect_socket_ends(ws: &mut Ws, delivered: &Value) {
     ws.expect_close(1001);
 }
 
-/// A relay on the port that another had.
 #[track_caller]
 fn start_on_port(port: u16, configure: impl FnOnce(&mut Options)) -> Relay {
     Relay::start(|options| {
@@ -46,7 +45,7 @@ fn start_on_port(port: u16, configure: impl FnOnce(&mut Options)) -> Relay {
     })
 }
 
-// ── goodbyes ──
+// ── shutdown notices ──
 
 #[test]
 fn shutdown_notifies_every_client_and_exits_cleanly() {
@@ -72,7 +71,7 @@ fn shutdown_notifies_every_client_and_exits_cleanly() {
         ws.expect_messages(&sent);
         expect_socket_ends(&mut ws, &json!([{"sub": "s", "session": "s", "epoch": 0, "seq": 3}]));
         expect_socket_ends(&mut emitter, &json!([]));
-        // No closing frame before hello; the code alone.
+        // A client that has not sent its hello gets only the close code, without a `closing` frame.
         greeted_not.expect_close(1001);
         idle.expect_clean_close();
         mute.expect_clean_close();
@@ -81,7 +80,7 @@ fn shutdown_notifies_every_client_and_exits_cleanly() {
     }
 }
 
-/// A client that is just sending its next request on a kept connection shall read why it is not served.
+/// A request on a keep-alive connection can race with the shutdown. Its client must learn why it was not served.
 #[test]
 fn request_arriving_on_an_idle_connection_during_drain_gets_an_error_response() {
     let mut relay = Relay::start(|options| {
@@ -103,7 +102,7 @@ fn request_arriving_on_an_idle_connection_during_drain_gets_an_error_response() 
     assert_eq!(relay.wait_for_exit().code(), Some(0));
 }
 
-/// Field report: upgraded sockets were not part of the drain.
+/// Guards against a drain that covers HTTP connections but forgets upgraded ones.
 #[test]
 fn queued_events_are_sent_before_the_closing_frame() {
     let mut relay = Relay::start(|options| {
@@ -118,7 +117,7 @@ fn queued_events_are_sent_before_the_closing_frame() {
         })
         .collect();
     let mut sender = Ws::connect_with_role(&relay, "consumer", "controller");
-    // The command is with its target and has no answer yet.
+    // Leave a command routed but unacknowledged.
     sockets[0].send_text(event("own", 1).build());
     sockets[0].sync_with_ping();
     let command = command_event("control.cancel", "own").build();
@@ -183,7 +182,7 @@ fn consumer_in_a_replay_is_notified_of_shutdown() {
 #[test]
 fn stalled_peers_do_not_delay_the_drain() {
     let mut relay = Relay::start_default();
-    // None of these reads; the socket buffers of the first two are full and there is more for them.
+    // None of these clients reads. The first two get more events than their socket buffers hold.
     let stalled_stream = Sse::open_with_small_buffer(&relay, &[]);
     let mut stalled_socket = Ws::connect_with_small_buffer(&relay, "consumer", "watcher", "{}");
     stalled_socket.subscribe("s", "");
@@ -220,7 +219,7 @@ fn a_request_in_flight_is_answered_during_the_drain() {
     let mut http = Http::connect(&relay);
     let at = bytes.len() - body.len() / 2;
     http.send(&bytes[..at]);
-    // The relay is reading the body: it has asked nobody to wait.
+    // A round trip on other connections gives the relay time to start reading the body.
     relay.publish(&notice_severity_events("s", 0..=0));
     assert_eq!(stream.next_message().json()["seq"], 0);
 
@@ -230,7 +229,7 @@ fn a_request_in_flight_is_answered_during_the_drain() {
     let answer = http.read_response();
     answer.expect_status_and_body(202, r#"{"accepted":1}"#);
     http.expect_clean_close();
-    // Its event reaches who is subscribed, before the goodbye.
+    // The request's event reaches subscribers before the shutdown notice.
     stream.expect_events(&sent);
     expect_stream_ends(&mut stream);
     assert_eq!(relay.wait_for_exit().code(), Some(0));
@@ -268,7 +267,7 @@ fn accepted_events_are_delivered_before_exit() {
                 })
             })
             .collect();
-        // Shut down in the middle of it.
+        // Shut down while the publishers are running.
         for _ in 0..200 {
             streams[0].next_event();
         }
@@ -292,12 +291,12 @@ fn accepted_events_are_delivered_before_exit() {
     assert_eq!(relay.wait_for_exit().code(), Some(0));
 }
 
-/// Whether there is an answer to read, or the end.
+/// Blocks until input arrives. Returns true for data, and false for EOF or an error.
 fn is_readable(http: &Http) -> bool {
     http.stream().peek(&mut [0]).is_ok_and(|count| count > 0)
 }
 
-// ── drains that do not end well ──
+// ── drain timeouts and signals ──
 
 #[test]
 fn a_drain_that_takes_too_long_exits_1() {
@@ -310,7 +309,7 @@ fn a_drain_that_takes_too_long_exits_1() {
     let event = |seq| event("s", seq).severity("notice").data(&format!(r#"{{"t":"{filler}"}}"#)).build();
     relay.publish(&(1..=150).map(event).collect::<Vec<String>>());
     relay.signal("TERM");
-    // It goes on reading, and does not come to the end.
+    // The client keeps reading, but too slowly to finish within the drain timeout.
     let reader = thread::spawn(move || {
         let mut bytes = [0; 32 << 10];
         while stream.stream().read(&mut bytes).is_ok_and(|count| count > 0) {
@@ -322,7 +321,8 @@ fn a_drain_that_takes_too_long_exits_1() {
     reader.join().unwrap();
 }
 
-/// A peer that does not answer the close is cut a second later, be the drain time shorter than that: a finished close.
+/// A peer that ignores the close frame is disconnected after one second. That counts as a completed close, even if the
+/// drain timeout is shorter.
 #[test]
 fn unanswered_close_does_not_fail_a_drain_with_a_short_timeout() {
     for time in [1.0, 0.2] {
@@ -335,11 +335,11 @@ fn unanswered_close_does_not_fail_a_drain_with_a_short_timeout() {
     }
 }
 
-/// A request that stands still is refused at once; nobody waits for it.
+/// A stalled request is rejected early in the drain.
 #[test]
 fn partial_request_does_not_delay_other_clients_shutdown_notices() {
     let mut relay = Relay::start(|options| {
-        // The clients' own patience is shorter than half of it.
+        // If the drain waited for half of this, the clients' reads would time out first.
         options.env("AEP_DRAIN_TIME", 100);
     });
     let mut ws = Ws::connect_consumer(&relay, "{}");
@@ -379,7 +379,7 @@ fn sighup_stays_ignored_if_it_was_ignored_at_startup() {
     assert_eq!(relay.terminate().code(), Some(0), "the first signal that counts: {}", relay.stderr());
 }
 
-// ── the start after it ──
+// ── the next startup ──
 
 #[test]
 fn consumer_resumes_from_its_closing_frame_after_a_restart() {
@@ -400,8 +400,8 @@ fn consumer_resumes_from_its_closing_frame_after_a_restart() {
     let position = |session: &str| json!({"sub": "s", "session": session, "epoch": 0, "seq": 5});
     assert_eq!(from, [position("gone"), position("on")]);
 
-    // The same port is free at once. Nothing is remembered; each session is judged by its first event: the one that
-    // goes on where it was, and the one whose emitter went on while there was no relay.
+    // The port is reusable immediately. The new relay has no state, so it detects gaps from each session's first event:
+    // `on` continues without one, and `gone` skips three events.
     let relay = start_on_port(port, |_| {});
     let mut stream = Sse::subscribe(&relay, &[("from", &Value::from(from).to_string())]);
     let sent = [notice_severity_events("on", 6..=6), notice_severity_events("gone", 9..=9)].concat();
@@ -410,7 +410,7 @@ fn consumer_resumes_from_its_closing_frame_after_a_restart() {
     let mut messages = [stream.next_message(), stream.next_message(), stream.next_message()];
     let announced = Message::Comment("replay-exhausted gone 0:9".to_owned());
     let at = messages.iter().position(|message| *message == announced).expect("the gap is announced");
-    // The other session's event may stand between them.
+    // The other session's event may arrive between the gap notice and the event after the gap.
     let is_next = |message: &Message| matches!(message, Message::Event { id: Some(id), .. } if id == "gone:0:9");
     let next = messages.iter().position(is_next).expect("what is behind the gap");
     assert!(at < next, "{messages:?}");
@@ -431,7 +431,7 @@ fn a_killed_relay_can_be_started_again() {
     relay.kill();
     for stream in streams {
         let mut rest = Vec::new();
-        // With or without a reset: no clean end of the body.
+        // The connection may or may not be reset, but the body must not end cleanly.
         let _ = stream.stream().read_to_end(&mut rest);
         assert!(!rest.ends_with(b"0\r\n\r\n"));
     }
@@ -443,7 +443,7 @@ fn a_killed_relay_can_be_started_again() {
     stream.expect_events(&sent);
 }
 
-/// Harm prevented: a second relay on the port silently takes half of the clients.
+/// If a second relay could share the port, it would silently take half of the clients.
 #[test]
 fn a_port_in_use_stops_the_start() {
     for cores in [1, 4] {

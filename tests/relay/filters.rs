@@ -1,9 +1,9 @@
-//! attr-match from the wire: which events a filter lets through on every way to a consumer (contract §8).
+//! Checks which events an attr-match filter passes, on every delivery path (protocol §8).
 
 use crate::support::*;
 use serde_json::{Value, json};
 
-/// Events of one session in ascending position, with ids `0`, `1`, ….
+/// Returns events of one session in ascending order, with the ids `0`, `1` and so on.
 fn sample_events() -> Vec<String> {
     let builders = [
         event("s1", 1).kind("tool.completed"),
@@ -35,7 +35,7 @@ fn sample_events() -> Vec<String> {
     builders.into_iter().enumerate().map(|(index, builder)| builder.id(&index.to_string()).build()).collect()
 }
 
-/// Filters and the samples they let through.
+/// Returns filters, each with the indexes of the sample events that it matches.
 fn filter_cases() -> Vec<(Value, Vec<usize>)> {
     let all: Vec<usize> = (0..8).collect();
     vec![
@@ -119,7 +119,7 @@ fn filter_passes_matching_events_on_every_delivery_path() {
             (text, matching, stream, socket)
         })
         .collect();
-    // Twice, so that whatever comes too much in the first round is in the way of the second.
+    // Publish twice, so that an extra delivery in the first round causes a mismatch in the second.
     relay.publish(&sample);
     for line in &sample {
         relay.post_event(line).expect_status_and_body(202, r#"{"accepted":1}"#);
@@ -358,7 +358,7 @@ fn only_matching_subscriptions_receive_an_event() {
     assert_eq!(relay.healthz_counter("subscribers"), 1500);
     let sent = [
         event("s1000", 1).build(),
-        event("s1001", 1).build(), // an agent's number, not a session's
+        event("s1001", 1).build(), // `s1001` is subscribed to as an agent, not as a session
         event("x", 1).agent("s1001").build(),
         event("x", 2).kind("tool.s1002").build(),
         event("x", 3).kind("tool.s1003").build(), // not strictly below the prefix

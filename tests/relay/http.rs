@@ -1,4 +1,4 @@
-//! HTTP endpoints from the wire: answers, refusals and their order, the token, browser access (contract §4).
+//! The HTTP endpoints: responses, errors and their precedence, authentication and CORS (protocol §4).
 
 use crate::support::*;
 use serde_json::json;
@@ -43,7 +43,6 @@ fn ipv6_loopback_can_be_bound() {
     assert_eq!(relay.fetch_healthz()["ok"], true);
 }
 
-/// It is another way to write the loopback: nobody has to be warned of it.
 #[test]
 fn ipv4_mapped_loopback_causes_no_warning() {
     let relay = Relay::start(|options| {
@@ -53,7 +52,7 @@ fn ipv4_mapped_loopback_causes_no_warning() {
     assert!(!relay.stderr().contains("WARN"), "{}", relay.stderr());
 }
 
-/// The boot line comes behind what is said at start, on another pipe.
+/// The warning precedes the startup message but uses a different pipe, so the test must wait for it.
 #[test]
 fn relay_without_a_token_warns_about_open_access() {
     let open = Relay::start_default();
@@ -65,7 +64,7 @@ fn relay_without_a_token_warns_about_open_access() {
     assert!(!guarded.stderr().contains("can publish and read"), "{}", guarded.stderr());
 }
 
-/// RFC 9110 §6.6.1. That every answer of every suite has one is checked where answers are read.
+/// Checks the value of `Date` (RFC 9110 §6.6.1). The test client checks its presence in every final response.
 #[test]
 fn responses_have_a_current_date_header() {
     let relay = Relay::start_default();
@@ -290,7 +289,7 @@ fn token_is_accepted_in_the_query() {
     let right = [("Authorization", "Bearer sesame")];
     get("/events?access_token=sesame", &wrong).expect_status_and_body(200, DISCOVERY);
     get("/events?access_token=wrong", &right).expect_status_and_body(200, DISCOVERY);
-    // What a proxy asks for is its own affair.
+    // Basic credentials may be meant for a proxy, so the relay ignores them.
     let proxy = [("Authorization", "Basic c2VzYW1lOndyb25n")];
     get("/events?access_token=sesame", &proxy).expect_status_and_body(200, DISCOVERY);
     get("/events?access_token=wrong", &proxy).expect_status_and_body(401, r#"{"error":"unauthorized"}"#);
@@ -438,8 +437,8 @@ fn configured_origins_are_echoed_and_others_are_not() {
     assert!(head.comma_separated_header_values("vary").contains(&"origin".to_owned()));
 }
 
-/// A page's request is sent before its browser asks whether it may read the answer: what it would change has to be
-/// refused.
+/// A browser may send a request first and apply CORS only to the response. The relay itself must therefore reject
+/// requests that change state.
 #[test]
 fn request_from_an_unlisted_origin_cannot_change_anything() {
     let relay = Relay::start(|options| {
@@ -473,7 +472,7 @@ fn request_from_an_unlisted_origin_cannot_change_anything() {
             assert_eq!(http.read_response_head().status, 200, "{origins:?} may ask, and not read");
         }
     }
-    // Before the token: who may not ask at all learns nothing of tokens.
+    // The origin is checked first, so an unlisted origin cannot learn whether a token is valid.
     let evil = [JSON, ("Origin", "https://evil.test")];
     assert_eq!(Http::send_on_new_connection(&relay, request_bytes("POST", "/events", &evil, b"{}")).1.status, 403);
     assert_eq!(relay.healthz_counter("sessions"), 0, "nothing was ingested");
@@ -485,7 +484,7 @@ fn request_from_an_unlisted_origin_cannot_change_anything() {
     open.request("POST", "/events", &any, sent.as_bytes()).expect_status_and_body(202, r#"{"accepted":1}"#);
 }
 
-/// DNS rebinding: the page's own name resolves to the relay, which is then of the page's origin.
+/// Prevents DNS rebinding, in which a page's host name resolves to the relay and so bypasses the same-origin policy.
 #[test]
 fn request_for_an_unlisted_host_gets_421() {
     let relay = Relay::start(|options| {
@@ -527,7 +526,7 @@ fn request_for_an_unlisted_host_gets_421() {
     without.expect_status_and_body(200, r#"{"ok":true}"#);
 }
 
-// ── POST /events: what is refused before the lines are read ──
+// ── POST /events: checks before the body is parsed ──
 
 #[test]
 fn the_protocol_version_is_negotiated_by_header() {

@@ -1,7 +1,7 @@
-//! HTTP/1.1 as bytes: where messages end, what is no message, and what comes too slowly (contract §4).
+//! HTTP/1.1 framing: message boundaries, malformed requests and timeouts (protocol §4).
 //!
-//! A parser that forgives is how one request is smuggled inside another: everything doubtful is 400 and the end of
-//! the connection, and nothing behind it is ever answered.
+//! Lenient parsing enables request smuggling. An ambiguous request must therefore get a 400 and close the connection,
+//! and no request after it may be answered.
 
 use std::io::{ErrorKind, Read, Write};
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use crate::support::*;
 const POST_HEAD: &str = "POST /events HTTP/1.1\r\nHost: r\r\nContent-Type: application/json\r\n";
 const HEALTH: &str = "GET /healthz HTTP/1.1\r\nHost: r\r\n\r\n";
 
-/// Sends the bytes with a well-formed request behind them: only the refusal may come back.
+/// Sends `bytes` followed by a valid request. Expects a 400, and then the end of the connection.
 #[track_caller]
 fn expect_rejected_as_malformed(relay: &Relay, bytes: &str) {
     let mut http = Http::connect(relay);
@@ -323,7 +323,7 @@ fn pipelined_requests_are_answered_in_order_however_they_are_split() {
     http.expect_still_serves_requests();
 }
 
-/// RFC 9112 §2.2: old clients end a body with a line break that belongs to nothing.
+/// Some old clients send an extra CRLF after a body (RFC 9112 §2.2).
 #[test]
 fn one_empty_line_before_a_request_is_ignored() {
     let relay = Relay::start_default();
@@ -335,7 +335,7 @@ fn one_empty_line_before_a_request_is_ignored() {
             assert_eq!(http.read_response().status, status);
         }
     };
-    // In front of the first request of a connection, between pipelined ones, and at the beginning of a later one.
+    // The empty line precedes a connection's first request, a pipelined request, and a request after an idle period.
     for at in 0..bytes.len() {
         let mut http = Http::connect(&relay);
         http.send_in_two_writes(&bytes, at);
@@ -403,7 +403,7 @@ fn truncated_body_ingests_nothing() {
         let mut http = Http::connect(&relay);
         http.send(format!("{head}{body}"));
         http.shutdown_write();
-        // Whether the relay still says 400 or just goes is its own choice; it never says 202.
+        // The relay may respond with 400 or just close the connection.
         assert!(!String::from_utf8_lossy(&http.read_to_end()).contains(" 202 "));
     }
     assert_eq!(relay.healthz_counter("sessions"), 0);
@@ -471,7 +471,7 @@ fn a_refused_request_with_expect_100_continue_gets_its_error_before_the_body_is_
     }
 }
 
-// ── bounds ──
+// ── limits ──
 
 #[test]
 fn client_with_an_oversize_upload_can_read_the_error_response() {
@@ -485,12 +485,12 @@ fn client_with_an_oversize_upload_can_read_the_error_response() {
     let mut sized = format!("{POST_HEAD}Content-Length: {}\r\n\r\n", upload.len()).into_bytes();
     sized.extend(&upload);
     for bytes in [sized, chunked] {
-        // The whole upload is written before anything is read: a reset under it would fail the write or the read.
+        // The client writes the whole upload before it reads. A reset would make the write or the read fail.
         let mut http = Http::connect(&relay);
         http.send(bytes);
         http.read_response().expect_error(413, "payload-too-large");
     }
-    // And the refusal does not wait for the upload.
+    // The relay responds without waiting for the body.
     let mut http = Http::connect(&relay);
     http.send(format!("{POST_HEAD}Content-Length: 100000000000\r\n\r\nx"));
     http.read_response().expect_error(413, "payload-too-large");
@@ -536,7 +536,7 @@ fn megabyte_request_target_is_rejected_without_being_buffered() {
     assert!(grown < 8 * 1024, "{grown} KiB more after 8 MiB of refused targets");
 }
 
-/// Sends one byte of `bytes` (over and over) about every 20 ms until an answer begins, then reads it.
+/// Sends `start`, and then cycles through `bytes` at one byte per 20 ms until a response arrives. Returns the response.
 #[track_caller]
 fn send_slowly(relay: &Relay, start: &str, bytes: &str) -> Response {
     let mut http = Http::connect(relay);
@@ -549,7 +549,7 @@ fn send_slowly(relay: &Relay, start: &str, bytes: &str) -> Response {
         if socket.write_all(&[byte]).is_err() {
             break;
         }
-        // `peek` leaves the answer for the client.
+        // `peek` leaves the response in the socket, to be read below.
         match retry_on_interrupt(|| socket.peek(&mut [0])) {
             Ok(_) => break,
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
@@ -571,21 +571,20 @@ fn slowly_sent_request_head_times_out() {
     send_slowly(&relay, "G", "E").expect_error(408, "timeout");
     send_slowly(&relay, &format!("GET /socket HTTP/1.1\r\nHost: r\r\nSec-WebSocket-Key: {KEY}"), "=")
         .expect_error(408, "timeout");
-    // A second request on the same connection has the same time, from its own first byte.
+    // The timeout also applies to a connection's second request, counted from that request's first byte.
     let (mut http, _) = Http::send_on_new_connection(&relay, HEALTH);
     http.send("GET /healthz HT");
     http.read_response().expect_error(408, "timeout");
     http.expect_clean_close();
 }
 
-/// It is idle, and the time of its head begins when that does.
 #[test]
 fn head_timeout_does_not_start_before_the_first_byte() {
     let relay = Relay::start(|options| {
         options.env("AEP_HEAD_TIME", 1);
     });
     let mut fresh = Http::connect(&relay);
-    // Twice the time of a head goes by.
+    // Let the header timeout elapse twice on other connections.
     for _ in 0..2 {
         Http::send_on_new_connection(&relay, "G").1.expect_error(408, "timeout");
     }
@@ -615,7 +614,7 @@ fn an_idle_connection_is_closed_silently() {
     let (mut http, response) = Http::send_on_new_connection(&relay, HEALTH);
     assert_eq!(response.status, 200);
     http.expect_clean_close();
-    // An empty line is no request that could be late.
+    // An empty line does not start a request, so it causes no 408.
     let (mut http, response) = Http::send_on_new_connection(&relay, format!("{HEALTH}\r\n"));
     assert_eq!(response.status, 200);
     http.expect_clean_close();

@@ -1,8 +1,8 @@
-//! What is an event and what is not, over POST: byte identity, all or nothing, the first fault (contract §2 and §3).
+//! Event validation for POST: byte-exact delivery, atomic batches, and reporting of the first error (protocol §2, §3).
 
 use crate::support::*;
 
-/// Posts it alone and expects it at a consumer as `delivered`.
+/// Posts `sent`, and asserts that the stream receives `delivered`.
 #[track_caller]
 fn expect_delivered_as(relay: &Relay, stream: &mut Sse, sent: &str, delivered: &str) {
     let response = relay.post_event(sent);
@@ -15,7 +15,7 @@ fn expect_delivered(relay: &Relay, stream: &mut Sse, sent: &str) {
     expect_delivered_as(relay, stream, sent, sent);
 }
 
-/// Posts it alone: refused with this code; answers the detail.
+/// Posts an event that must be rejected with `code`, and returns the error's detail.
 #[track_caller]
 fn expect_rejected(relay: &Relay, body: impl AsRef<[u8]>, code: &str) -> String {
     let response = relay.post_event(body.as_ref());
@@ -493,7 +493,7 @@ fn stray_bytes_such_as_bom_and_nul_are_rejected_with_the_cause() {
         assert!(expect_rejected(&relay, &body, "invalid-json").contains("UTF-8"));
         expect_rejected(&relay, [&before[..], bytes, after].concat(), "invalid-json");
     }
-    // A NUL as an escape is text like any other.
+    // An escaped NUL is valid.
     let mut stream = Sse::open(&relay, "/stream");
     expect_delivered(&relay, &mut stream, &event("a\0b", 1).data(r#"{"a":"\u0000"}"#).build());
 }
@@ -534,7 +534,7 @@ fn a_batch_is_all_or_nothing() {
     }
     assert_eq!(relay.healthz_counter("sessions"), 0, "nothing was ingested");
     relay.publish(&events);
-    // And nothing was fanned out: the first thing the stream sees is the accepted batch.
+    // No rejected batch was delivered, so the stream starts with the accepted one.
     for _ in &events {
         assert!(events.contains(&stream.next_event()));
     }
@@ -572,7 +572,7 @@ fn lines_end_in_lf_or_cr_lf_and_the_final_newline_is_optional() {
     relay.post_ndjson(format!("{a}\r\n")).expect_status_and_body(202, r#"{"accepted":1}"#);
     relay.post_ndjson(a).expect_status_and_body(202, r#"{"accepted":1}"#);
     stream.expect_events(&[a, a]);
-    // A lone CR between tokens is white space of the event, not the end of a line.
+    // A lone CR between tokens is JSON whitespace, and does not end the line.
     relay.post_ndjson(a.replacen(':', ":\r", 1)).expect_status_and_body(202, r#"{"accepted":1}"#);
     stream.expect_events(&[a]);
 }

@@ -1,5 +1,5 @@
 //! No peer can stall a core: large inputs are processed in slices, and the `turn_seconds` metric shows how long each
-//! event-loop iteration takes (contract §1).
+//! event-loop iteration takes (protocol §1).
 //!
 //! The tests count iterations, and one measurement checks their length:
 //! `cargo test --release --test relay iteration_length_benchmark -- --ignored`.
@@ -16,15 +16,15 @@ fn start_with_one_core() -> Relay {
     })
 }
 
-/// Turns of a relay.
+/// Counts of a relay's event loop iterations.
 #[derive(Debug)]
 struct IterationCounts {
     count: u64,
-    /// Those that took more than half a second.
+    /// The number of iterations that took more than half a second.
     long: u64,
 }
 
-/// The value of a sample, whose name may have labels.
+/// Returns the value of a sample. `name` may include labels.
 fn metric_value(metrics: &str, name: &str) -> u64 {
     let line = metrics.lines().find_map(|line| line.strip_prefix(&format!("aep_relay_{name} ")));
     line.and_then(|value| value.parse().ok()).unwrap_or_else(|| panic!("{name} in\n{metrics}"))
@@ -36,7 +36,7 @@ fn current_iteration_counts(relay: &Relay) -> IterationCounts {
     IterationCounts { count, long: count - metric_value(&metrics, "turn_seconds_bucket{le=\"0.5\"}") }
 }
 
-/// What the turns are like while something happens.
+/// Counts the iterations that run during `act`.
 fn measure_iterations(relay: &Relay, act: impl FnOnce()) -> IterationCounts {
     let before = current_iteration_counts(relay);
     act();
@@ -82,7 +82,7 @@ fn measure_blank_line_upload() -> IterationCounts {
             }
         });
     });
-    // Each line is looked at twice, of a turn's budget of 256 KiB it costs 8 bytes.
+    // Each line is scanned twice, and each scan costs 8 bytes of an iteration's 256 KiB budget.
     assert!(turns.count > 2 * 64 * 8, "{turns:?}");
     turns
 }
@@ -101,7 +101,7 @@ fn too_many_events_error_takes_precedence_over_an_invalid_event() {
     relay.post_event(vec![b' '; 8 << 20]).expect_error(400, "invalid-json");
 }
 
-/// An event of some 15 MiB, with what is left of it at `metadata`.
+/// Returns an event with the payload `data`, and its expected form at `metadata` with the payload `left`.
 fn large_event_and_lowered_form(seq: u64, data: &str, left: &str) -> (String, String) {
     let event = event("s", seq).kind("tool.completed");
     (event.clone().capture("full").data(data).build(), event.capture("metadata").data(left).build())
@@ -164,7 +164,7 @@ fn large_event_stays_in_order_among_small_ones() {
     relay.publish(&sent);
     full.expect_events(&sent);
     lowered.expect_messages(&[first, second_lowered, third]);
-    // With line breaks it is one event all the same, of which only white space goes.
+    // A JSON body with line breaks is still one event. Only its whitespace is removed.
     let (fourth, _) = large_event_and_lowered_form(4, &format!("{{\"result\":[{}1]}}", "1,".repeat(1 << 20)), "");
     relay
         .post_event(fourth.replace(",\"data\"", ",\r\n  \"data\"").replace("[1,", "[ 1 ,\n"))
@@ -189,7 +189,7 @@ fn large_websocket_messages_stay_in_order() {
     ];
     for (index, event) in sent.iter().enumerate() {
         ws.send_text(event);
-        // No event at all, a large one that breaks a rule, and a frame that is passed over.
+        // Insert three large messages: invalid JSON, an unknown frame that is ignored, and an invalid event.
         if index == 1 {
             ws.send_text(format!("{{\"aep\":{}", padding("c")));
             ws.send_text(event.replace("\"run.started\"", "\"run\"").replace("\"seq\":2", "\"seq\":-2"));
@@ -227,7 +227,7 @@ fn measure_replay_without_matches() -> IterationCounts {
             }
         });
     });
-    // Ten times some 40 MB, of which a turn looks at half a MiB.
+    // Ten replays scan about 40 MB each, at 512 KiB per iteration.
     assert!(turns.count > 600, "{turns:?}");
     turns
 }

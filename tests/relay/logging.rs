@@ -1,5 +1,4 @@
-//! Log lines that are not read: who logs never waits for who reads (contract §1, Shutdown). And what those say that
-//! are.
+//! The content of log lines, and that an unread log pipe never blocks the relay (protocol §1).
 
 use std::io::{PipeReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -11,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::support::*;
 
-/// A full pipe, full for as long as its other end is there and not read.
+/// Creates a pipe that a background thread keeps full until the reader is dropped.
 fn create_full_pipe() -> (PipeReader, Stdio) {
     let (reader, mut writer) = std::io::pipe().unwrap();
     let stdio = Stdio::from(writer.try_clone().unwrap());
@@ -21,14 +20,14 @@ fn create_full_pipe() -> (PipeReader, Stdio) {
 
 const SIGTERM: u32 = 15;
 
-/// Whether the process has a handler for the signal.
+/// Returns whether the process has installed a handler for `signal`.
 fn has_signal_handler(pid: u32, signal: u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).unwrap();
     u64::from_str_radix(mask.trim(), 16).unwrap() >> (signal - 1) & 1 == 1
 }
 
-/// Waits for the end of a process that no pipe may hold up.
+/// Waits for the process to exit, without reading its pipes.
 #[track_caller]
 fn wait_for_exit(child: &mut Child) -> ExitStatus {
     let mut status = None;
@@ -43,7 +42,7 @@ fn enable_unread_debug_log(options: &mut Options) {
     options.env("AEP_LOG", "debug").leave_stderr_unread();
 }
 
-/// Makes the relay log until a pipe that nobody reads is full, and the relay's own buffer too.
+/// Makes the relay log until both the unread pipe and its own log buffer are full.
 #[track_caller]
 fn overflow_log_buffer(relay: &Relay) {
     wait_until("lines are left out", || {
@@ -126,9 +125,9 @@ fn panic_does_not_block_on_a_pipe_and_is_logged_at_any_level() {
     assert!(said.contains("panicked at") && said.contains("on purpose"), "{said}");
 }
 
-// ── what lines say ──
+// ── log content ──
 
-/// The line of the log that holds all these, once it is there.
+/// Waits for a log line that contains all of `parts`, and returns it.
 #[track_caller]
 fn wait_for_log_line(relay: &Relay, parts: &[&str]) -> String {
     let mut found = None;
@@ -161,7 +160,7 @@ fn disconnects_and_rejections_log_the_client_and_reason_but_no_secrets() {
         &relay,
         &["request refused", "peer=127.0.0.1:", "POST /events", "status=400", "code=\"invalid-event\""],
     );
-    // The relay closes first, so that the system has forgotten the address at the end.
+    // The relay closes first, so the kernel no longer has the peer's address when the connection ends.
     let (_, refused) =
         Http::send_on_new_connection(&relay, "GET /nowhere?secret HTTP/1.1\r\nHost: r\r\nConnection: close\r\n\r\n");
     refused.expect_error(404, "not-found");

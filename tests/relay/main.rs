@@ -1,5 +1,5 @@
-//! The relay as a black box: a process on a free port, literal bytes to it, and every byte of its answers read
-//! strictly. One file per promise.
+//! Black-box tests of the activity relay. They start a relay process on a free port, send it literal bytes, and parse
+//! its responses strictly.
 
 #![allow(
     clippy::unwrap_used,

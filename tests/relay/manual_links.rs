@@ -58,7 +58,7 @@ fn repository_link_targets(text: &str) -> Vec<String> {
     targets.filter(|target| !target.contains("://")).map(str::to_owned).collect()
 }
 
-/// Sources and folders that stand in backticks, such as `engine/mod.rs` or `tests/fuzz/`.
+/// Returns the source files and folders named in backticks, such as `engine/mod.rs` or `tests/fuzz/`.
 fn file_paths_in_backticks(text: &str) -> Vec<String> {
     let quoted = text.lines().flat_map(|line| line.split('`').skip(1).step_by(2));
     let plain = |name: &&str| {
@@ -134,7 +134,7 @@ fn every_section_that_the_sources_cite_exists_in_the_protocol_reference() {
     assert!(missing.is_empty(), "\n{}", missing.join("\n"));
 }
 
-/// The number of a heading: `## 4. HTTP` → `4`, `### 6.1 Hello` → `6.1`.
+/// Returns a heading's number, such as `4` for `## 4. HTTP` or `6.1` for `### 6.1 Hello`.
 fn section_number(line: &str) -> Option<&str> {
     let number = line.strip_prefix('#')?.trim_start_matches('#').trim_start().split(' ').next()?.trim_end_matches('.');
     number.starts_with(|c: char| c.is_ascii_digit()).then_some(number)

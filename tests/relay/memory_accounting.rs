@@ -1,19 +1,19 @@
-//! What is counted is what it costs: each budget of the README filled, and the process's resident memory compared with
-//! what the relay says it holds, and all of them filled at once within a small `AEP_MEMORY`.
+//! Fills each memory budget, and compares the relay's accounting with its resident memory. Also fills all budgets at
+//! once under a small `AEP_MEMORY`.
 //!
-//! The figures are printed (`cargo test --test relay memory -- --include-ignored --nocapture`).
+//! To see the figures, run `cargo test --test relay memory -- --include-ignored --nocapture`.
 
 use std::io::{ErrorKind, Write};
 
 use crate::support::*;
 
 const MIB: usize = 1 << 20;
-/// What is filled, where a test chooses.
+/// The size in bytes of the budget under test.
 const BUDGET: usize = 32 * MIB;
-/// What no budget counts: read buffers, what is on its way, the program's own pages that are touched.
+/// The allowance for memory outside all budgets: read buffers, data in flight and the program's own pages.
 const BESIDE: usize = 8 * MIB;
 
-/// A relay, and the memory it had before anything was asked of it.
+/// A relay and its resident memory at startup.
 struct MeasuredRelay {
     relay: Relay,
     before: usize,
@@ -23,7 +23,7 @@ impl MeasuredRelay {
     fn start(settings: &[(&str, usize)]) -> Self {
         ConsumerPool::raise_descriptor_limit();
         let relay = Relay::start(|options| {
-            // Some of the budgets are too small for more.
+            // Some tests' budgets are too small for higher values.
             options.env("AEP_CORES", 2).env("AEP_MAX_BODY", MIB);
             for (name, value) in settings {
                 options.env(name, value);
@@ -37,7 +37,7 @@ impl MeasuredRelay {
         (self.relay.resident_kib() as usize * 1024).saturating_sub(self.before)
     }
 
-    /// What is held costs no more than a quarter above what is counted, which is that metric.
+    /// Asserts that `metric` is within `least..=most`, and that it accounts for the growth of resident memory.
     #[track_caller]
     fn expect_memory_matches_metric(&self, what: &str, metric: &str, least: usize, most: usize) {
         let counted = self.relay.metric_sum(metric, "") as usize;
@@ -60,9 +60,9 @@ fn to_mib(bytes: usize) -> f64 {
     bytes as f64 / MIB as f64
 }
 
-// ── what connections say of themselves, subscribe to and claim ──
+// ── hellos, subscriptions and claims ──
 
-/// Subscribes on as many WebSockets as it takes until all together may not, in messages of `request(number)`.
+/// Sends `request(number)` with increasing numbers until the relay-wide limit is reached. Opens WebSockets as needed.
 fn subscribe_until_memory_limit(relay: &Relay, request: impl Fn(usize) -> String) -> Vec<Ws> {
     const AT_ONCE: usize = 64;
     let mut all = Vec::new();
@@ -83,7 +83,7 @@ fn subscribe_until_memory_limit(relay: &Relay, request: impl Fn(usize) -> String
                     all.push(ws);
                     return all;
                 }
-                // One connection has had its share.
+                // This connection has reached its own limit.
                 is_full |= answer.contains("limit-exceeded");
             }
         }
@@ -159,7 +159,7 @@ fn memory_for_delivered_positions_is_accounted_for() {
     const CONSUMERS: usize = 200;
     const SESSIONS: usize = 500;
     let measured = MeasuredRelay::start(&[("AEP_BUFFER", 4)]);
-    // Half of them have a class of their own, the others several subscriptions.
+    // Each consumer has a distinct filter, and half of them have a second subscription.
     let mut consumers: Vec<Ws> = (0..CONSUMERS)
         .map(|n| {
             let mut ws = Ws::connect_consumer(&measured.relay, &format!(r#"{{"type":["run.started","x.{n}"]}}"#));
@@ -241,7 +241,7 @@ fn hello_memory_matches_its_accounting_and_large_hellos_are_rejected_at_the_limi
         };
         refused.expect_close(1008);
         measured.expect_memory_matches_metric(what, "remembered_bytes", BUDGET - BUDGET / 16, BUDGET);
-        // Who says little of itself is still welcome.
+        // A small hello is still accepted.
         Ws::connect_with_role(&measured.relay, "emitter", "b").close();
         drop(held);
         wait_until("nothing is counted any more", || measured.relay.metric_sum("remembered_bytes", "") == 0);
@@ -268,7 +268,7 @@ fn replay_buffer_memory_matches_its_accounting() {
             measured.relay.publish(&events);
             seq += batch;
         }
-        // Just evicted is not counted any more, and the next event's room.
+        // Compare with the whole budget: evicted events leave the metric, but their memory is kept for reuse.
         measured.expect_growth_matches_accounted_bytes(what, BUDGET);
         let counted = measured.relay.metric_sum("replay_bytes", "") as usize;
         assert!((BUDGET / 2..=BUDGET).contains(&counted), "{what}: {counted}");
@@ -287,7 +287,7 @@ fn backlog_and_delivery_block_memory_matches_its_accounting() {
             ("AEP_QUEUE_BYTES", 8 * MIB),
         ];
         let measured = MeasuredRelay::start(&settings);
-        // Nobody reads, and nobody is cut.
+        // The consumers do not read, but stay within the limits.
         let held: Vec<Ws> = (0..CONSUMERS)
             .map(|_| {
                 let mut ws = Ws::connect_with_small_buffer(&measured.relay, "consumer", "", "{}");
@@ -365,7 +365,7 @@ fn request_heads_count_towards_receive_memory() {
             http
         })
         .collect();
-    // Every connection has the 16 KiB that never wait.
+    // Each connection may buffer 16 KiB without waiting for receive memory.
     wait_until("all heads have come as far as they may", || {
         measured.relay.metric_sum("receiving_bytes", "") as usize >= HEADS * (16 << 10)
     });
@@ -373,7 +373,7 @@ fn request_heads_count_towards_receive_memory() {
     drop(held);
 }
 
-/// Sends what the relay takes at once.
+/// Writes as much of `bytes` as the socket accepts immediately.
 fn send_without_blocking(http: &mut Http, bytes: &[u8]) {
     http.stream().set_nonblocking(true).unwrap();
     let mut rest = bytes;
@@ -391,7 +391,7 @@ fn send_without_blocking(http: &mut Http, bytes: &[u8]) {
 #[ignore = "slow"]
 fn idle_connection_memory_matches_its_accounting() {
     const CONNECTIONS: usize = 4000;
-    /// `CONNECTION_BYTES`.
+    /// The value of the relay's `CONNECTION_BYTES`.
     const EACH: usize = 1 << 10;
     let measured = MeasuredRelay::start(&[]);
     let sockets: Vec<Ws> = (0..CONNECTIONS).map(|_| Ws::connect_consumer(&measured.relay, "{}")).collect();
@@ -406,9 +406,9 @@ fn idle_connection_memory_matches_its_accounting() {
     drop(streams);
 }
 
-// ── all of it ──
+// ── all budgets together ──
 
-/// Whether the relay has turned a connection away; asked on one that it has.
+/// Returns whether the relay has rejected any connection. `http` must be one that it accepted.
 fn was_connection_rejected(http: &mut Http) -> bool {
     http.send(request_bytes("GET", "/metrics", &[], b""));
     !http.read_response().text().contains("aep_relay_refused_total 0\n")
@@ -425,7 +425,7 @@ fn relay_stays_within_a_small_memory_limit_with_every_budget_full() {
     let mut publisher = Http::connect(&relay);
     publisher.expect_still_serves_requests();
 
-    // Who reads nothing.
+    // These consumers never read.
     let slow: Vec<Ws> = (0..40)
         .map(|_| {
             let mut ws = Ws::connect_with_small_buffer(&relay, "consumer", "", "{}");
@@ -459,7 +459,7 @@ fn relay_stays_within_a_small_memory_limit_with_every_budget_full() {
             http
         })
         .collect();
-    // Up to the last connection there may be, each with as much of a head as it may bring.
+    // Open connections up to the limit, each with an incomplete request head near the maximum size.
     let head = format!("GET /healthz HTTP/1.1\r\nHost: r\r\nX: {}", "y".repeat(60_000));
     let mut heads = Vec::new();
     while !was_connection_rejected(&mut publisher) {

@@ -1,4 +1,4 @@
-//! `GET /metrics`: who may read it and in which format, what it tells, and that no client adds a line to it.
+//! `GET /metrics`: access, formats, values and bounded cardinality.
 
 use crate::support::*;
 
@@ -23,7 +23,7 @@ fn metrics_are_served_to_clients_with_the_token() {
     off.get("/metrics").expect_error(404, "not-found");
 }
 
-/// Harm prevented: whoever may send requests fills the monitoring with names of their own.
+/// If labels came from client input, any client could flood the monitoring system with series.
 #[test]
 fn no_client_can_add_a_line_to_the_metrics() {
     let relay = Relay::start(|options| {
@@ -69,7 +69,7 @@ fn no_client_can_add_a_line_to_the_metrics() {
         assert!(!during.to_lowercase().contains("marker"), "{during}");
     }
     drop(http);
-    // The gauges come back to where they were: the only one left is the one that asks.
+    // The only remaining connection is the one that fetches the metrics.
     wait_until("all have left", || {
         relay.metric_sum("subscriptions", "") == 0 && relay.metric_sum("connections", "") == 1
     });
@@ -84,7 +84,7 @@ fn metrics_report_publisher_and_consumer_latency_and_lagging_consumers() {
     relay.publish(&sent);
     stream.expect_events(&sent);
     assert_eq!(relay.metric_sum("publish_seconds_count", ""), 1);
-    // The turn in which it was written may still be under way.
+    // The iteration that wrote the event may not have finished yet.
     wait_until("the delivery is counted", || relay.metric_sum("delivery_seconds_count", "") == 1);
     drop(stream);
     let stalled = Sse::open_with_small_buffer(&relay, &[]);

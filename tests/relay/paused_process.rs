@@ -1,16 +1,14 @@
-//! A process that was stopped for longer than its limits (SIGSTOP, a paused container, a swap storm): what came
-//! meanwhile lies in the kernel and is read before anybody is judged late (contract §1); who sent nothing is late all
-//! the same.
+//! Pauses the relay for longer than its timeouts, as a frozen container or heavy swapping would (protocol §1). Input
+//! that arrived during the pause must be read before timeouts fire. Silent clients must still time out.
 
 use std::thread;
 use std::time::Duration;
 
 use crate::support::*;
 
-/// Longer than every limit that is set here.
+/// The length of the pause, which exceeds every timeout that these tests set.
 const STOP: Duration = Duration::from_millis(1600);
 
-/// A relay all of whose times are a second.
 fn start_with_short_timeouts() -> Relay {
     Relay::start(|options| {
         for name in ["AEP_HEAD_TIME", "AEP_BODY_TIME", "AEP_IDLE_TIME", "AEP_HELLO_TIME"] {
@@ -19,8 +17,7 @@ fn start_with_short_timeouts() -> Relay {
     })
 }
 
-/// Stops the relay, acts, and lets it go on once every limit is over. What `act` has sent over the loopback is with the
-/// kernel when the write returns.
+/// Pauses the relay, runs `act`, and resumes the relay after [`STOP`]. The kernel buffers whatever `act` sends.
 fn run_while_paused(relay: &Relay, act: impl FnOnce()) {
     program::pause_process(relay.pid());
     act();
@@ -43,7 +40,7 @@ fn input_received_during_a_pause_is_read_before_timeouts_fire() {
     half_head.send(&post[..head_len - 10]);
     let mut half_body = Http::connect(&relay);
     half_body.send(&post[..head_len + 10]);
-    // Everything so far is read: the relay has answered who came last.
+    // A response on the newest connection shows that the relay has read the earlier input.
     Http::connect(&relay).expect_still_serves_requests();
 
     run_while_paused(&relay, || {
@@ -74,7 +71,7 @@ fn silent_client_times_out_after_the_process_resumes() {
     let mut half_body = Http::connect(&relay);
     half_body.send("POST /events HTTP/1.1\r\nHost: r\r\nContent-Type: application/json\r\nContent-Length: 10\r\n\r\n{");
     run_while_paused(&relay, || {
-        // Not what is waited for, and not enough of it.
+        // None of this input completes the hello, the headers or the body.
         unready.send_frame(true, opcode::PING, b"?");
         half_head.send("TP");
         half_body.send(" ");
@@ -88,7 +85,7 @@ fn silent_client_times_out_after_the_process_resumes() {
     }
 }
 
-/// More lies there than the relay reads in one turn.
+/// More input accumulates during the pause than the relay reads in one iteration.
 #[test]
 fn clients_read_in_later_iterations_after_a_pause_do_not_time_out() {
     const CLIENTS: usize = 120;

@@ -1,4 +1,4 @@
-//! Ignored parameters and unknown values keep their results, and the response explains them (contract §4).
+//! Ignored parameters and unknown values keep their results, and the response explains them (protocol §4).
 
 use serde_json::Value;
 

@@ -49,7 +49,7 @@ fn commands_and_expected_output(text: &str, fence: &str) -> Vec<(String, String)
     found
 }
 
-/// What a shell prints.
+/// Runs a shell script and returns its stdout.
 fn run_shell(script: &str) -> String {
     let output = Command::new("sh").args(["-c", script]).output().unwrap();
     String::from_utf8(output.stdout).unwrap()
@@ -75,7 +75,7 @@ fn console_examples_print_what_the_pages_show() {
     assert!(commands >= 8, "only {commands} example commands were found");
 }
 
-/// Ids and times of the relay's own are others in every run.
+/// Replaces generated ids and times, which differ between runs.
 fn mask_ids_and_times(printed: &str) -> String {
     let is_time = |word: &str| word.len() == 24 && word.starts_with("20") && word.ends_with('Z');
     let known = |word| match word {
@@ -97,7 +97,7 @@ fn sessions_example_prints_what_the_page_shows() {
     let relay = Relay::start(|options| {
         options.token("sesame").env("AEP_SESSIONS", "on").env("AEP_DATA_DIR", directory.display());
     });
-    // One shell, since later commands use what earlier ones have set. A busy machine may need longer than the reader's.
+    // Use one shell, because later commands need earlier variables. Extend `curl`'s timeout for busy machines.
     let end = "\necho; echo END\n";
     let script: String = lines.iter().flat_map(|(command, _)| [command.as_str(), end]).collect();
     let script = script.replace(ADDRESS, &format!("http://{}", relay.address())).replace("-m 3 ", "-m 8 ");
@@ -109,7 +109,7 @@ fn sessions_example_prints_what_the_page_shows() {
     fs::remove_dir_all(directory).unwrap();
 }
 
-/// Names, secrets and numbers are others in every run.
+/// Removes generated ids, secrets and numbers, which differ between runs.
 fn mask_names_and_numbers(printed: &str) -> String {
     let is_word = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
     let mut words: Vec<&str> = printed.trim().split(|c| !is_word(c)).filter(|word| !word.is_empty()).collect();

@@ -1,4 +1,4 @@
-//! Settings that are read anew while the relay runs: each takes effect, all of them or none, and nobody loses anything.
+//! Reloading settings: each one takes effect, a reload is atomic, and no client loses events.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -25,7 +25,7 @@ impl ReloadableRelay {
         Self { relay, file }
     }
 
-    /// Has it read other settings, and waits until the log says what came of that.
+    /// Rewrites the configuration file, triggers a reload, and waits until its outcome is logged.
     #[track_caller]
     fn reload(&self, settings: &str) {
         fs::write(&self.file, settings).unwrap();
@@ -43,16 +43,15 @@ fn request_status(relay: &Relay, target: &str, fields: &[(&str, &str)]) -> u16 {
     relay.request("GET", target, fields, b"").status
 }
 
-/// The answer to a hello, or to what follows it.
 fn send_and_read_reply_type(ws: &mut Ws, text: &str) -> String {
     ws.send_text(text);
     ws.read_json()["type"].as_str().unwrap().to_owned()
 }
 
-/// The head of a request with a body, but for its end.
+/// The headers of a POST, without the final empty line.
 const UPLOAD: &str = "POST /events HTTP/1.1\r\nHost: r\r\nContent-Type: application/json\r\nContent-Length: 10\r\n";
 
-/// A setting, a value before and one behind the reload, and whether the latter is seen to hold.
+/// A setting's name, its values before and after the reload, and a check that the new value is in effect.
 type Case = (&'static str, &'static str, &'static str, fn(&Relay) -> bool);
 
 const LIMIT_CASES: &[Case] = &[
@@ -105,7 +104,7 @@ const LIMIT_CASES: &[Case] = &[
     }),
 ];
 
-/// The former value of each is so long that a test would not see its end.
+/// The timing settings. Each initial value is so long that its check would time out.
 const TIMES: &[Case] = &[
     ("head-time", "600", "0.2", |relay| {
         Http::send_on_new_connection(relay, "GET /healthz HTTP/1.1\r\n").1.status == 408
@@ -117,7 +116,7 @@ const TIMES: &[Case] = &[
     }),
     ("hello-time", "600", "0.2", |relay| Ws::connect(relay).read_json()["code"] == "hello-required"),
     ("drain-time", "6000", "0.2", |relay| {
-        // Its body is in flight once it is asked for.
+        // `100 Continue` confirms that the request is in flight before the signal is sent.
         let (mut upload, go_on) = Http::send_on_new_connection(relay, format!("{UPLOAD}Expect: 100-continue\r\n\r\n"));
         relay.signal("TERM");
         go_on.status == 100 && upload.read_response().status == 503
@@ -173,7 +172,7 @@ fn reloaded_token_is_required_but_existing_connections_continue() {
     assert_eq!([asks("first"), asks("second")], [200, 401]);
     reloading.reload(&format!("token-file = {:?}", tokens[1]));
     assert_eq!([asks("first"), asks("second")], [401, 200]);
-    // The same file with another token in it is another token, too.
+    // A reload reads the token file again, even if its path is unchanged.
     fs::write(&tokens[1], "third").unwrap();
     reloading.reload(&format!("token-file = {:?}", tokens[1]));
     assert_eq!([asks("second"), asks("third")], [401, 200]);

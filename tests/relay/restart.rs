@@ -1,4 +1,4 @@
-//! What one process leaves to the next: the replay buffers, and the port where a service manager keeps it.
+//! State that survives a restart: the snapshot of the replay buffers, and a listener held by a service manager.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -16,7 +16,7 @@ use std::time::Duration;
 use crate::cursor::client::{CursorStream, expected_replay};
 use crate::support::*;
 
-/// A file of its own, which goes with the test.
+/// A temporary location for a snapshot, removed on drop.
 pub(crate) struct SnapshotFile(PathBuf);
 
 impl SnapshotFile {
@@ -45,7 +45,7 @@ impl Drop for SnapshotFile {
     }
 }
 
-/// What a replay of everything and some resumes are told.
+/// Returns the messages of a full replay, and of resumes from several positions.
 fn collect_replays(relay: &Relay) -> Vec<Vec<Message>> {
     let mut all = vec![Sse::replay(relay, &[("from", "all")])];
     for position in ["a:0:1", "a:0:4", "a:0:8", "gone:0:1", "new:0:1"] {
@@ -56,7 +56,7 @@ fn collect_replays(relay: &Relay) -> Vec<Vec<Message>> {
         });
         all.push(stream.remaining_messages());
     }
-    // Sessions come in the order of the cores that own them, which no two processes share.
+    // The order of sessions depends on which cores own them, and that differs between processes.
     let session = |message: &Message| match message {
         Message::Event { data, .. } => serde_json::from_str::<serde_json::Value>(data).unwrap()["session"].to_string(),
         Message::Comment(_) => String::new(),
@@ -81,7 +81,7 @@ fn replays_are_identical_after_a_restart_with_a_snapshot() {
     assert!(relay.terminate().success());
     let mut next = snapshot.start_relay(|options| {
         small(options);
-        // Names have other owners then.
+        // A different core count moves sessions to different owners.
         options.env("AEP_CORES", 3);
     });
     assert_eq!(collect_replays(&next), before);
@@ -182,7 +182,7 @@ fn a_snapshot_can_be_in_a_data_directory_that_startup_creates() {
 #[test]
 fn signals_during_startup_are_handled_after_it() {
     let snapshot = SnapshotFile::new("early");
-    // The start waits for this database.
+    // This database never responds, which holds the relay in its startup.
     let database = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut options = Options::default();
     options.env("AEP_DEVICES", "on").env("AEP_DATA_DIR", snapshot.0.display());
@@ -291,8 +291,8 @@ fn cursors_stay_valid_across_a_version_that_does_not_write_the_started_file() {
 
 // ── a port that outlives the process ──
 
-/// Asks as often as it takes, with HTTP/1.0, whose answers end with their connection: 503 and a connection that ends
-/// without an answer are of a process that ends.
+/// Repeats a request until it succeeds. A relay that is shutting down may respond with 503 or close the connection, but
+/// connecting must never fail. `request` uses HTTP/1.0, so that the response ends with the connection.
 fn request_with_retries(address: SocketAddr, request: &str) -> BufReader<TcpStream> {
     loop {
         let mut stream = TcpStream::connect(address).expect("nobody is ever refused");
@@ -380,7 +380,7 @@ fn drain_spread_disconnects_clients_gradually() {
     http.expect_still_serves_requests();
     relay.signal("TERM");
     wait_until("the port is closed", || TcpStream::connect(relay.address()).is_err());
-    // Who is connected is served on.
+    // Existing connections are still served.
     http.send(request_bytes(
         "POST",
         "/events",
@@ -405,7 +405,7 @@ fn service_manager_is_notified_of_start_reload_and_stop() {
     let mut relay = Relay::start(|options| {
         options.env("NOTIFY_SOCKET", path.display()).env("WATCHDOG_USEC", 30_000_000);
     });
-    // What is told every second comes in between.
+    // Skip the periodic notifications.
     let expect = |what: &str| {
         let mut told = [0; 512];
         let mut messages = (0..60).map(|_| {

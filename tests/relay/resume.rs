@@ -1,21 +1,20 @@
-//! Replay and resume: positions, exhaustion, eviction, and the seam between replay and live (contract §3).
+//! Replay and resume: positions, gap notices, eviction, and the switch from replay to live events (protocol §3).
 
 use std::collections::VecDeque;
 use std::thread;
 
 use crate::support::*;
 
-/// A resume position as JSON.
 fn position_json(session: &str, epoch: u64, seq: u64) -> String {
     serde_json::json!({"session": session, "epoch": epoch, "seq": seq}).to_string()
 }
 
-/// `from` with one position.
+/// Builds a `from` value with one position.
 fn from_query_value(session: &str, epoch: u64, seq: u64) -> String {
     format!("[{}]", position_json(session, epoch, seq))
 }
 
-/// One word per message: an event's SSE id, or its type if it has none; a comment behind a `#`.
+/// Labels each event with its SSE id, or its type if it has no id. A comment's label is `#` and its text.
 fn message_labels(messages: &[Message]) -> Vec<String> {
     let word = |message: &Message| match message {
         Message::Event { id: Some(id), .. } => id.clone(),
@@ -25,7 +24,7 @@ fn message_labels(messages: &[Message]) -> Vec<String> {
     messages.iter().map(word).collect()
 }
 
-/// The outline of what a resume from there replays.
+/// Resumes from a position, and returns the [`message_labels`] of the replay.
 #[track_caller]
 fn resume_and_label_messages(relay: &Relay, session: &str, epoch: u64, seq: u64) -> Vec<String> {
     message_labels(&Sse::replay(relay, &[("from", &from_query_value(session, epoch, seq))]))
@@ -35,7 +34,7 @@ fn publish_seq_range(relay: &Relay, session: &str, range: std::ops::RangeInclusi
     relay.publish(&numbered_events(session, range));
 }
 
-/// Starts a relay that keeps this many events per session and this many sessions.
+/// Starts a relay that retains at most `sessions` sessions, with `events` events each.
 fn start_with_limits(events: usize, sessions: usize) -> Relay {
     Relay::start(|options| {
         options.env("AEP_BUFFER", events).env("AEP_MAX_SESSIONS", sessions);
@@ -119,7 +118,7 @@ fn event_without_seq_creates_a_session_and_counts_towards_its_buffer() {
     assert_eq!(message_labels(&Sse::replay(&relay, &[])), ["s:0:1", "attention.routed", "s:0:2"]);
 }
 
-// ── exhaustion ──
+// ── gap notices ──
 
 #[test]
 fn resume_from_an_evicted_position_reports_the_earliest_position() {
@@ -257,7 +256,7 @@ fn resume_from_the_maximum_position_replays_nothing() {
     assert!(announced.len() == 1 && announced[0].starts_with("#replay-exhausted s "), "{announced:?}");
 }
 
-// ── whole sessions ──
+// ── session eviction ──
 
 #[test]
 fn least_recently_written_session_is_evicted() {
@@ -303,7 +302,7 @@ fn the_session_cap_is_exact_across_cores() {
         publish_seq_range(&relay, &format!("s{n}"), 1..=1);
         assert_eq!(relay.healthz_counter("sessions"), 20.min(n + 1));
     }
-    // One batch over the cap: the earlier lines leave for the later ones.
+    // If one batch exceeds the limit, its later sessions evict its earlier ones.
     let batch: Vec<String> = (0..60).map(|n| event(&format!("t{n}"), 1).build()).collect();
     relay.publish(&batch);
     assert_eq!(relay.healthz_counter("sessions"), 20);
@@ -314,8 +313,8 @@ fn the_session_cap_is_exact_across_cores() {
     assert_eq!(kept, expected);
 }
 
-/// Sends each pair of events in order: to the least recently written session, and to a new one over the cap. The former
-/// keeps its history, the next one goes, on any number of cores.
+/// Sends pairs of events: first to the least recently written session, and then to a new session above the limit. The
+/// session just written must keep its events, and the next oldest must be evicted.
 fn assert_just_written_session_is_not_evicted(cores: usize, mut send: impl FnMut(&Relay, [String; 2])) {
     let relay = Relay::start(|options| {
         options.env("AEP_CORES", cores).env("AEP_MAX_SESSIONS", 8);
@@ -378,7 +377,7 @@ fn session_limit_is_enforced_after_a_batch_whose_client_disconnected() {
             http.send(request_bytes("POST", "/events", &fields, batch.join("\n").as_bytes()));
             drop(http);
         }
-        // Whether a batch came in whole before its client was gone or not, nothing of it stays over the cap.
+        // The limit must hold whether or not a batch was fully received before its client disconnected.
         relay.publish(&(0..5).map(|n| event(&format!("last{n}"), 1).build()).collect::<Vec<_>>());
         wait_until("the cap is kept", || {
             relay.healthz_counter("sessions") == 4 && relay.metric_sum("sessions", "") == 4
@@ -424,7 +423,7 @@ fn resume_of_an_unknown_session_checks_for_a_gap_at_its_first_event() {
     assert_eq!(resume_and_label_messages(&relay, "never heard of", 0, 5), [""; 0]);
 }
 
-// ── how a position is given ──
+// ── position syntax ──
 
 #[test]
 fn the_from_parameter_accepts_positions_in_every_documented_form() {
@@ -482,7 +481,7 @@ fn from_all_replays_every_session_and_then_goes_live() {
     stream.expect_events(&[&sent]);
 }
 
-/// The outline of a replay asked for by `Last-Event-ID`.
+/// Resumes with `Last-Event-ID`, and returns the [`message_labels`] of the replay.
 fn resume_by_last_event_id(relay: &Relay, target: &str, id: &[u8]) -> Vec<String> {
     let head = format!("GET {target} HTTP/1.1\r\nHost: r\r\nLast-Event-ID: ");
     let (mut stream, _) = Sse::open_with_request(relay, &[head.as_bytes(), id, b"\r\n\r\n"].concat());
@@ -539,7 +538,7 @@ fn a_malformed_last_event_id_is_ignored_with_a_comment() {
         // An empty header is no id.
         assert_eq!(seen, expected[usize::from(id.is_empty())..], "{:?}", String::from_utf8_lossy(id));
     }
-    // A control character makes the head itself malformed, or the id is ignored; never a crash or a cut id.
+    // With a control character, the relay may reject the request or ignore the id. It must not truncate the id.
     for id in [&b"s\x01:0:1"[..], b"s\x7f:0:1"] {
         let head = b"GET /stream?live=0 HTTP/1.1\r\nHost: r\r\nLast-Event-ID: ";
         let (_, response) = Http::send_on_new_connection(&relay, [head, id, b"\r\n\r\n"].concat());
@@ -633,7 +632,7 @@ fn replay_overtaken_by_eviction_gets_another_gap_notice() {
     let placed = |seq| event("s", seq).data(&padding).build();
     let publish = |range: std::ops::Range<u64>| range.for_each(|seq| relay.publish(&[placed(seq)]));
     publish(1..401);
-    // 40 MB wait for a reader that does not read; meanwhile most of them are evicted.
+    // The consumer stalls in a 40 MB replay, and most of those events are evicted meanwhile.
     let mut stream = Sse::subscribe(&relay, &[("from", &from_query_value("s", 0, 0))]);
     publish(401..1201);
     let mut expected = 1;

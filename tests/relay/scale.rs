@@ -1,4 +1,4 @@
-//! Thousands of consumers at once: each gets every event, and a shutdown parts from all of them in order.
+//! Checks that thousands of concurrent consumers each receive every event and a clean shutdown.
 
 use std::collections::HashMap;
 
@@ -26,7 +26,7 @@ fn six_thousand_consumers_get_every_event_and_an_orderly_end() {
         "this suite needs more file descriptors than the {descriptors} of `ulimit -Hn`"
     );
     let mut relay = Relay::start(|options| {
-        // All goodbyes at once, on a machine that also runs the clients: the drain may take its time.
+        // Closing all connections can be slow, because the clients share the machine with the relay.
         options.env("AEP_DRAIN_TIME", 20);
     });
     let mut flock = ConsumerPool::new();

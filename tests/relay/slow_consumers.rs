@@ -1,5 +1,5 @@
-//! Consumers that fall behind (contract §9): they delay nobody, hold a bounded memory, lose nothing but what they are
-//! told, and resume exactly.
+//! Slow consumers (protocol §9). They must not delay others or use unbounded memory. Every loss must be reported, and a
+//! resume must be exact.
 
 use std::io::ErrorKind;
 use std::thread;
@@ -8,12 +8,11 @@ use std::time::Duration;
 use crate::support::*;
 use serde_json::{Value, json};
 
-/// The smallest body limit that lets a batch of [`BATCH`] events through; write queues are this and 64 KiB.
+/// A body limit just large enough for [`BATCH`] events. The write queue's limit is derived from it.
 const BODY: usize = 256 << 10;
 const BATCH: u64 = 200;
 const KIB: usize = 1 << 10;
 
-/// An event of about a kilobyte.
 fn kilobyte_event(session: &str, seq: u64, severity: &str) -> String {
     event(session, seq).severity(severity).data(&format!(r#"{{"text":"{}"}}"#, "x".repeat(850))).build()
 }
@@ -22,7 +21,6 @@ fn kilobyte_events(session: &str, seqs: std::ops::RangeInclusive<u64>, severity:
     seqs.map(|seq| kilobyte_event(session, seq, severity)).collect()
 }
 
-/// Publishes in batches of [`BATCH`].
 #[track_caller]
 fn publish_in_batches(relay: &Relay, events: &[String]) {
     for batch in events.chunks(BATCH as usize) {
@@ -34,7 +32,7 @@ fn event_seq(event: &str) -> u64 {
     serde_json::from_str::<Value>(event).unwrap()["seq"].as_u64().expect("an event with seq")
 }
 
-/// Reads what a stalled stream still holds: events in order from 1, and the clean end. Answers the last `seq`.
+/// Reads a stalled stream to its clean end. Asserts that its events are a prefix of `sent`, and returns their count.
 #[track_caller]
 fn read_stalled_stream_to_end(stream: &mut Sse, sent: &[String]) -> usize {
     let mut seen = 0;
@@ -48,8 +46,8 @@ fn read_stalled_stream_to_end(stream: &mut Sse, sent: &[String]) -> usize {
     seen
 }
 
-/// Reads what a stalled socket still holds: events in order, dropped ones announced, then the closing frame with the
-/// position of the last one, then code 1013. Answers how many of `sent` have passed, and the positions.
+/// Reads a stalled WebSocket's events and drop notices, its `closing` frame and close code 1013. Returns the index in
+/// `sent` after the last delivered event, and the `closing` frame's positions.
 #[track_caller]
 fn read_stalled_websocket_to_close(ws: &mut Ws, sent: &[String], session: &str) -> (usize, Value) {
     read_rest_of_stalled_websocket(ws, sent, 0, session)
@@ -144,8 +142,8 @@ fn stalled_consumers_are_disconnected_and_resume_without_affecting_others() {
     }
 }
 
-/// The smallest queue there may be holds three events of the largest size and a little more; bursts come one after
-/// another. Whoever reads is not cut: publishers wait.
+/// Back-to-back bursts would overflow the small write queues. Backpressure must protect the consumers that keep
+/// reading.
 #[test]
 #[ignore = "slow"]
 fn active_consumers_stay_connected_with_the_smallest_queue() {
@@ -182,7 +180,7 @@ fn active_consumers_stay_connected_with_the_smallest_queue() {
 
 // ── accounting ──
 
-/// A reader of either binding that takes a little at a time, and what it has been told.
+/// Counts the events that one consumer has received, and those reported to it as dropped.
 struct DeliveryTally {
     next: u64,
     seen: u64,
@@ -195,7 +193,7 @@ impl DeliveryTally {
         Self { next: 1, seen: 0, announced: 0, pending: 0 }
     }
 
-    /// Every number is either seen or was announced as missing right before.
+    /// Records an event, and asserts that the drop notices since the previous event account exactly for any gap.
     #[track_caller]
     fn on_event(&mut self, data: &str) {
         let seq = event_seq(data);
@@ -214,7 +212,6 @@ impl DeliveryTally {
     }
 }
 
-/// One message of a stream into its account.
 #[track_caller]
 fn tally_sse_message(stream: &mut Sse, account: &mut DeliveryTally) {
     match stream.next_message() {
@@ -226,7 +223,6 @@ fn tally_sse_message(stream: &mut Sse, account: &mut DeliveryTally) {
     }
 }
 
-/// One message of a socket into its account.
 #[track_caller]
 fn tally_websocket_message(ws: &mut Ws, account: &mut DeliveryTally) {
     let message = ws.read_text();
@@ -239,7 +235,7 @@ fn tally_websocket_message(ws: &mut Ws, account: &mut DeliveryTally) {
     }
 }
 
-/// Field report: publish succeeded a hundred thousand times, and most of it was lost without a word.
+/// Guards against silent loss of events whose publishers were told that they were accepted.
 #[test]
 #[ignore = "slow"]
 fn drop_notices_count_exactly_the_dropped_events() {
@@ -264,7 +260,7 @@ fn drop_notices_count_exactly_the_dropped_events() {
             tally_websocket_message(&mut ws, &mut by_socket);
         }
     }
-    // Both read all there is, until what is missing is exactly what the relay has counted as dropped.
+    // Read until the number of missing events equals the relay's count of dropped events.
     while 2 * EVENTS - by_stream.seen - by_socket.seen > relay.metric_sum("dropped", "") {
         while by_stream.seen < EVENTS && has_pending_message(&mut stream) {
             tally_sse_message(&mut stream, &mut by_stream);
@@ -275,7 +271,7 @@ fn drop_notices_count_exactly_the_dropped_events() {
     }
     let dropped = relay.metric_sum("dropped", "");
     assert!(dropped > 0, "the readers fell behind");
-    // A last event tells of what was dropped behind the last one seen.
+    // One more event flushes any outstanding drop notice.
     relay.publish(&[kilobyte_event("s", EVENTS + 1, "notice")]);
     while by_stream.next <= EVENTS {
         tally_sse_message(&mut stream, &mut by_stream);
@@ -290,7 +286,7 @@ fn drop_notices_count_exactly_the_dropped_events() {
     assert_eq!(relay.metric_sum("slow_consumers", ""), 0, "nobody is cut for events that may be dropped");
 }
 
-/// Whether a message can be read now or soon.
+/// Returns whether input is buffered or arrives within 50 ms.
 fn has_pending_message(http: &mut Http) -> bool {
     if !http.unread_text().is_empty() {
         return true;
@@ -322,7 +318,8 @@ fn notice_severity_event_on_a_full_queue_disconnects_and_a_resume_recovers_dropp
         relay.publish(&batch);
         sent.extend(batch);
     }
-    // Room was kept for what may not be dropped: some of it fits, and only beyond that comes the cut.
+    // Part of the queue is reserved for events that cannot be dropped. The consumer is disconnected only when that part
+    // is full too.
     let notices = |sent: &[String], count: u64| {
         let from = sent.len() as u64 + 1;
         kilobyte_events("s", from..=from + count - 1, "notice")
@@ -354,8 +351,8 @@ fn command_is_rejected_when_its_targets_queue_is_full() {
     target.send_text(event("own", 1).build());
     target.subscribe("s", r#""filter":{"session":"noise"}"#);
     let mut sender = Ws::connect_with_role(&relay, "consumer", "controller");
-    // Events that may be dropped fill its queue to the brim and do not cut it. The system's own buffers grow a little
-    // at first.
+    // Droppable events fill the target's queue without disconnecting it. Repeat, because the kernel's socket buffers
+    // grow at first.
     let mut seq = 0;
     let mut full = 0;
     while full < 5 {
@@ -372,12 +369,12 @@ fn command_is_rejected_when_its_targets_queue_is_full() {
     let id = serde_json::from_str::<Value>(&command).unwrap()["id"].clone();
     assert_eq!(refusal["cause"], id);
     assert_eq!(relay.metric_sum("slow_consumers", ""), 1, "the target was cut");
-    // Nothing of it is in the session's history, and the claim is gone.
+    // The rejected command was not retained, and the claim has ended.
     let history = Sse::replay(&relay, &[("filter", r#"{"session":"own"}"#)]);
     assert_eq!(history.len(), 1, "{history:?}");
     sender.send_text(&command);
     sender.expect_error("no-route");
-    // A target that reads gets it.
+    // A target that keeps reading receives the same command.
     let mut target =
         Ws::connect_with_capabilities(&relay, "both", "worker", r#"{"control":{"accepts":["control.cancel"]}}"#);
     target.send_text(event("own", 2).build());
@@ -389,7 +386,6 @@ fn command_is_rejected_when_its_targets_queue_is_full() {
 
 // ── memory ──
 
-/// What readers that do not read may cost: their queues, and nothing more.
 #[test]
 #[ignore = "slow"]
 fn stalled_consumers_use_no_more_memory_than_their_queues() {
@@ -438,7 +434,7 @@ fn total_backlog_of_all_consumers_is_limited() {
         healthy.expect_events(&events);
         seq += 50;
         let backlog = relay.metric_sum("backlog_bytes", "") as usize;
-        // One queue may be on its way over it before the largest is cut.
+        // The total may exceed the budget by one queue before the largest backlog's consumer is disconnected.
         assert!(backlog <= BUDGET + 128 * KIB, "{backlog} bytes");
     }
     assert!((relay.metric_sum("slow_consumers", "") as usize) < stalled.len(), "the largest go first, not all");
@@ -497,7 +493,7 @@ fn a_replay_is_paced_by_the_socket() {
             ws
         })
         .collect();
-    // Sixteen megabytes wait for each of them; all have begun, and stand at a full socket.
+    // Each consumer starts a 16 MB replay, and then stalls on a full socket.
     let stream_firsts: Vec<String> = streams.iter_mut().map(Sse::next_event).collect();
     let socket_firsts: Vec<String> = sockets.iter_mut().map(Ws::read_text).collect();
     let last = kilobyte_event("a", 8001, "notice");
@@ -507,7 +503,7 @@ fn a_replay_is_paced_by_the_socket() {
     assert!(grown < READERS * 128 * KIB + (8 << 20), "{} KiB for {READERS} stalled replays", grown / KIB);
     assert_eq!(relay.metric_sum("slow_consumers", ""), 0, "a replay waits for its reader");
 
-    // Everything comes when it is read, each session in order, the live event last of its own.
+    // Once the consumers read on, each session arrives complete and in order, with the live event last in its session.
     let sent = &sent;
     let check = |first: String, mut read: Box<dyn FnMut() -> String + '_>| {
         let mut next = [0, 0];
@@ -531,7 +527,7 @@ fn a_replay_is_paced_by_the_socket() {
     });
 }
 
-/// Field report: each small publish added megabytes for thousands of readers.
+/// Guards against memory that grows with each event when there are many consumers.
 #[test]
 fn memory_is_flat_once_the_replay_buffer_is_full() {
     const READERS: usize = 500;
@@ -554,7 +550,7 @@ fn memory_is_flat_once_the_replay_buffer_is_full() {
         });
         resident.push(relay.resident_kib());
     }
-    // The first round filled buffer and queues; from there on nothing grows with what is published.
+    // The first round fills the buffer and the queues. Later rounds must not add memory.
     let slack = resident[0] / 10 + 2048;
     assert!(resident[2] < resident[1] + slack && resident[1] < resident[0] + slack, "KiB: {resident:?}");
     assert_eq!(relay.metric_sum("dropped", ""), 0);

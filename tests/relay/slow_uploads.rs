@@ -1,5 +1,5 @@
-//! Bodies and messages on their way in: how slowly they may come, and that those which do not come hold nobody else up
-//! (contract §1, §4, §6).
+//! Timeouts and memory limits for incoming bodies and WebSocket messages. A stalled upload must not block other clients
+//! (protocol §1, §4, §6).
 
 use std::io::{ErrorKind, Read};
 use std::time::{Duration, Instant};
@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use crate::support::*;
 
 const MIB: usize = 1 << 20;
-/// What a holder sends of its MiB.
+/// The number of bytes that a 1 MiB upload sends before it stalls.
 const HELD: usize = 1_000_000;
-/// What never waits for memory.
+/// The number of bytes that a connection may buffer without waiting for receive memory.
 const FREE: usize = 16 << 10;
 
 /// Leaves memory for one body of 1 MiB.
@@ -21,19 +21,19 @@ fn start_with_small_receive_budget(body_time: u32) -> Relay {
     Relay::start(|options| _ = limit_receive_memory(options, body_time))
 }
 
-/// An event of exactly so many bytes.
+/// Builds an event that is exactly `bytes` long.
 fn event_with_size(bytes: usize, session: &str) -> String {
     let event = event(session, 1);
     let padded = |padding: usize| event.clone().data(&format!(r#"{{"text":"{}"}}"#, "a".repeat(padding))).build();
     padded(bytes - padded(0).len())
 }
 
-/// The head of a POST that announces so many bytes.
+/// Builds the headers of a POST whose `Content-Length` is `bytes`.
 fn post_request_head(bytes: usize) -> String {
     format!("POST /events HTTP/1.1\r\nHost: r\r\nContent-Type: application/json\r\nContent-Length: {bytes}\r\n\r\n")
 }
 
-/// Uploads that use the room for a MiB up with what never waits, and stand still.
+/// Exhausts a 1 MiB receive budget with stalled uploads, each smaller than [`FREE`].
 fn fill_receive_budget(relay: &Relay) -> Vec<Http> {
     const EACH: usize = 16_000;
     let before = relay.metric_sum("bytes_in", "");
@@ -49,12 +49,12 @@ fn fill_receive_budget(relay: &Relay) -> Vec<Http> {
     crowd
 }
 
-/// The relay has read at least so many bytes since it had read `before`.
+/// Waits until the `bytes_in` metric is at least `before + bytes`.
 fn wait_until_relay_has_read(relay: &Relay, before: u64, bytes: usize) {
     wait_until("the relay has read that", || relay.metric_sum("bytes_in", "") >= before + bytes as u64);
 }
 
-/// A POST that announces a MiB and has brought so much of it.
+/// Posts only the first `bytes` bytes of `body`, and waits until the relay has read them.
 fn start_partial_post(relay: &Relay, body: &str, bytes: usize) -> Http {
     let before = relay.metric_sum("bytes_in", "");
     let mut http = Http::connect(relay);
@@ -64,7 +64,7 @@ fn start_partial_post(relay: &Relay, body: &str, bytes: usize) -> Http {
     http
 }
 
-/// The same as a message on a WebSocket.
+/// Sends only the first `bytes` bytes of a WebSocket message, and waits until the relay has read them.
 fn start_partial_message(relay: &Relay, message: &str, bytes: usize) -> Ws {
     let mut ws = Ws::connect_with_role(relay, "both", "holder");
     let before = relay.metric_sum("bytes_in", "");
@@ -74,7 +74,7 @@ fn start_partial_message(relay: &Relay, message: &str, bytes: usize) -> Ws {
     ws
 }
 
-// ── what stands still ──
+// ── stalled uploads ──
 
 #[test]
 fn the_408_for_a_body_that_never_ends_names_the_pub_command() {
@@ -89,7 +89,7 @@ fn the_408_for_a_body_that_never_ends_names_the_pub_command() {
     assert_eq!(relay.metric_sum("events_in", ""), 0);
 }
 
-/// Harm prevented: one upload that stands still stops every WebSocket and every batch.
+/// Otherwise one stalled upload could block every WebSocket and every POST.
 #[test]
 fn small_requests_and_messages_never_wait_for_receive_memory() {
     for websocket in [false, true] {
@@ -105,7 +105,7 @@ fn small_requests_and_messages_never_wait_for_receive_memory() {
         } else {
             post = Some(start_partial_post(&relay, &blanks, HELD));
         }
-        // The rest of the room.
+        // Use up the rest of the receive budget.
         let other = start_partial_post(&relay, &blanks, HELD);
         early.sync_with_ping();
         let mut late = Ws::connect_consumer(&relay, "{}");
@@ -120,7 +120,7 @@ fn small_requests_and_messages_never_wait_for_receive_memory() {
             }
             stream.expect_events(&sent);
         }
-        // Who stands still is told in time, whatever it had brought before.
+        // A stalled upload times out, however much it has already sent.
         if let Some(http) = &mut post {
             let answer = http.read_response();
             answer.expect_error(408, "timeout");
@@ -150,7 +150,7 @@ fn partial_websocket_message_is_subject_to_the_body_timeout() {
         })
         .collect();
     let mut idle = Ws::connect_with_role(&relay, "both", "idle");
-    // Pings inside a message are answered, and are no progress of it.
+    // Pings between fragments are answered, but do not count as progress of the message.
     let mut pinging = Ws::connect_with_role(&relay, "both", "pinging");
     pinging.send(&frame);
     let end = Instant::now() + DEADLINE;
@@ -173,7 +173,7 @@ fn partial_websocket_message_is_subject_to_the_body_timeout() {
     idle.sync_with_ping();
 }
 
-/// Many times the least rate, few pieces, and longer than the body's time and the rate's window.
+/// The upload stays well above the minimum rate, but outlasts both the body timeout and the rate's window.
 #[test]
 #[ignore = "slow"]
 fn slow_but_steady_upload_is_accepted() {
@@ -200,9 +200,9 @@ fn slow_but_steady_upload_is_accepted() {
     ws.sync_with_ping();
 }
 
-// ── who waits ──
+// ── waiting for receive memory ──
 
-/// Harm prevented: who waits for memory that others hold hears nothing.
+/// A client must not hang without a response while others hold the memory.
 #[test]
 #[ignore = "slow"]
 fn upload_waiting_for_memory_gets_an_error_at_its_own_timeout() {
@@ -210,7 +210,7 @@ fn upload_waiting_for_memory_gets_an_error_at_its_own_timeout() {
     let relay = start_with_small_receive_budget(1);
     let large = event_with_size(MIB, "s");
     let holders = fill_receive_budget(&relay);
-    // One after the other is read on for a second, and stands still; the others have waited for theirs by then.
+    // One upload at a time gets memory and stalls for a second. Meanwhile the others reach their timeouts.
     let mut posts = Vec::new();
     let mut messages = Vec::new();
     for _ in 0..EACH {
@@ -244,7 +244,7 @@ fn upload_waiting_for_memory_gets_an_error_at_its_own_timeout() {
         refused += usize::from(code == 1013);
     }
     assert!(refused >= EACH / 2, "{refused} of {EACH} have waited in vain");
-    // Nobody is left, and there is room again.
+    // Closing the connections frees their memory.
     drop((posts, messages, holders));
     relay.post_event(&large).expect_status_and_body(202, r#"{"accepted":1}"#);
 }
@@ -262,10 +262,10 @@ fn stalled_upload_with_memory_priority_yields_to_a_waiting_upload() {
             http.read_response().expect_status_and_body(202, r#"{"accepted":1}"#);
         };
         let mut came = |index: usize| assert!(watcher.read_text() == large[index], "{index} is not next");
-        // Read on, it goes on whenever it likes, for nobody waits.
+        // With no other upload waiting, a paused upload can simply continue.
         finish(half(0), 0);
         came(0);
-        // It stands still while another waits, which is served; and it goes on behind that.
+        // A stalled upload yields to a waiting one, and can finish afterwards.
         let first = half(1);
         if websocket {
             let mut ws = start_partial_message(&relay, &large[2], HELD);
@@ -278,7 +278,7 @@ fn stalled_upload_with_memory_priority_yields_to_a_waiting_upload() {
         came(2);
         finish(first, 1);
         came(1);
-        // With two of them standing still a third one is served, and one of the two has to go.
+        // With two uploads stalled, one of them is rejected to make room for a third.
         let mut stalled = [half(3), half(4)];
         relay.post_event(&large[5]).expect_status_and_body(202, r#"{"accepted":1}"#);
         came(5);
@@ -293,7 +293,6 @@ fn stalled_upload_with_memory_priority_yields_to_a_waiting_upload() {
     }
 }
 
-/// A body of the largest size can always be received, alone or one after the other.
 #[test]
 #[ignore = "slow"]
 fn maximum_size_bodies_are_accepted_in_turn_when_only_one_fits() {
@@ -321,9 +320,9 @@ fn maximum_size_bodies_are_accepted_in_turn_when_only_one_fits() {
     }
 }
 
-// ── what is refused before it comes ──
+// ── early rejection ──
 
-/// Harm prevented: connections that have not said who they are hold as much as a message may have.
+/// Otherwise a connection could hold a maximum-size message in memory before it has identified itself.
 #[test]
 fn hello_is_rejected_once_it_exceeds_its_size_limit() {
     let relay = Relay::start_default();
@@ -339,7 +338,7 @@ fn hello_is_rejected_once_it_exceeds_its_size_limit() {
         assert!(error["detail"].as_str().unwrap().contains("AEP_HELLO_BYTES"), "{error}");
         let close = ws.expect_frame();
         assert_eq!((close.opcode, &close.payload[..2]), (opcode::CLOSE, &1008_u16.to_be_bytes()[..]));
-        // What still comes is read past.
+        // Further fragments are discarded.
         for _ in 0..100 {
             ws.send_if_open(frame_bytes(false, opcode::CONTINUATION, &piece));
         }
@@ -347,7 +346,7 @@ fn hello_is_rejected_once_it_exceeds_its_size_limit() {
     let grown = relay.resident_kib().saturating_sub(before);
     assert!(grown < 8 << 10, "{grown} KiB");
     drop(large);
-    // Announced is enough.
+    // An excessive length in the frame header is enough for the rejection.
     let mut ws = Ws::connect(&relay);
     ws.send(b"\x81\xFF\0\0\0\0\0\x01\0\x01");
     ws.expect_error("invalid-hello");

@@ -1,4 +1,4 @@
-//! The event stream from the wire: head, framing, ids, comments, parameters (contract §4).
+//! The SSE binding: headers, framing, ids, comments and query parameters (protocol §4).
 
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ fn an_http_1_0_client_reads_until_the_close() {
     live.expect_events(&[&sent]);
 }
 
-/// The id line with which an event of this session arrives.
+/// Publishes an event in `session`, and returns the SSE id with which it arrives.
 fn delivered_event_id(relay: &Relay, stream: &mut Sse, session: &str) -> Option<String> {
     let sent = event(session, 5).epoch(1).build();
     relay.publish(&[&sent]);
@@ -90,7 +90,7 @@ fn a_session_name_cannot_inject_a_line() {
     }
 }
 
-/// A cursor of such a session would be refused as a field's value, or lose its beginning and mean another session.
+/// In a header, such an id would be rejected, or would lose its leading whitespace and name a different session.
 #[test]
 fn session_name_that_is_invalid_in_last_event_id_gets_no_id() {
     let relay = Relay::start_default();
@@ -101,7 +101,6 @@ fn session_name_that_is_invalid_in_last_event_id_gets_no_id() {
     }
 }
 
-/// Whatever id is told, a client that sends it back gets what lies behind it.
 #[test]
 fn every_sent_id_works_as_last_event_id() {
     let relay = Relay::start_default();
@@ -178,12 +177,12 @@ fn idle_stream_gets_pings() {
     let mut elsewhere = Sse::subscribe(&relay, &[("filter", r#"{"session":"other"}"#)]);
     for _ in 0..3 {
         assert_eq!(idle.next_message_or_end(), Some(Message::Comment("ping".to_owned())));
-        // Events that do not match fill no silence.
+        // Events that do not match the filter do not postpone the heartbeat.
         relay.publish(&[event("s", 1).build()]);
         assert_eq!(elsewhere.next_message_or_end(), Some(Message::Comment("ping".to_owned())));
         assert!(matches!(idle.next_message_or_end(), Some(Message::Event { .. })));
     }
-    // The request timers ended neither.
+    // The request timeouts have closed neither stream.
     let sent = event("other", 1).build();
     relay.publish(&[&sent]);
     elsewhere.expect_events(&[&sent]);
@@ -220,7 +219,7 @@ fn connection_is_reusable_or_cleanly_closed_after_a_stream_ends() {
     http.send(request_bytes("GET", "/stream?live=0", &[], b""));
     let head = http.read_response();
     assert_eq!(String::from_utf8(head.body.clone()).unwrap(), ": open\n\n: replay-complete\n\n");
-    // It may close after the stream if it said so; else it serves on.
+    // The relay may close the connection only if its response announced that.
     if head.closes_connection() {
         http.expect_clean_close();
     } else {
@@ -315,11 +314,11 @@ fn disconnected_client_is_cleaned_up() {
     relay.publish(&[event("s", 1).build()]);
 }
 
-/// What `nc -N` and its like do.
+/// Clients such as `nc -N` shut down their write side after the request.
 #[test]
 fn half_closed_client_gets_the_whole_replay() {
     let relay = Relay::start_default();
-    // More than sockets hold.
+    // The replay exceeds the socket buffers.
     let data = format!(r#"{{"p":"{}"}}"#, "x".repeat(64 << 10));
     let sent: Vec<String> = (0..200).map(|seq| event("s", seq).data(&data).build()).collect();
     relay.publish(&sent);
@@ -349,8 +348,7 @@ fn half_closed_live_stream_continues_without_busy_looping() {
     let sent = [event("s", 1).build(), event("s", 2).build()];
     relay.publish(&sent);
     stream.expect_events(&sent);
-    // A socket that is for ever at its end must not keep a core awake: two seconds of that are a hundred thousand
-    // turns.
+    // A socket at EOF is always readable. A core that kept polling it would run far more iterations than allowed here.
     let turns = relay.metric_sum("turns", "");
     for _ in 0..2 {
         assert_eq!(stream.next_message_or_end().as_ref(), Some(&ping));
@@ -367,7 +365,7 @@ fn half_closed_live_stream_continues_without_busy_looping() {
 #[test]
 fn half_closed_client_is_cleaned_up_after_it_disconnects() {
     let relay = Relay::start(|options| {
-        // Longer than anything is waited for here: no heartbeat helps.
+        // The interval exceeds the test's timeout, so periodic heartbeats cannot be what detects the disconnect.
         options.env("AEP_HEARTBEAT", 25);
     });
     let half_closed = || {
@@ -376,13 +374,13 @@ fn half_closed_client_is_cleaned_up_after_it_disconnects() {
         assert_eq!(stream.next_message_or_end(), Some(Message::Comment("ping".to_owned())));
         stream
     };
-    // By a reset.
+    // A reset is detected immediately.
     let stream = half_closed();
     socket2::SockRef::from(stream.stream()).set_linger(Some(Duration::ZERO)).unwrap();
     assert_eq!(relay.healthz_counter("subscribers"), 1);
     drop(stream);
     wait_until("the reset is seen", || relay.healthz_counter("subscribers") == 0);
-    // Without a word: what is sent next meets nobody.
+    // A normal close sends nothing after the earlier FIN, so only the next write detects it.
     drop(half_closed());
     relay.publish(&[event("s", 1).build()]);
     wait_until("the silence is seen", || relay.healthz_counter("subscribers") == 0);

@@ -1,5 +1,4 @@
-//! The watch page as an answer: who gets it, and what it says of itself. What is on it is tried in a browser
-//! (`tests/interop/watch/mod.rs`).
+//! Access to the watch page, and its response headers. `tests/interop/watch/mod.rs` tests its content in a browser.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -7,10 +6,9 @@ use sha2::{Digest as _, Sha256};
 
 use crate::support::*;
 
-/// What browsers send when somebody opens an address.
+/// The `Accept` header of a browser's navigation request.
 const ACCEPT: &str = "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8";
 
-/// The answer to a request that bears no token.
 #[track_caller]
 fn request_without_token(relay: &Relay, method: &str, path: &str, fields: &[(&str, &str)]) -> Response {
     let mut http = Http::connect(relay);
@@ -100,7 +98,7 @@ fn the_client_module_needs_no_token_and_is_the_one_in_the_page() {
     assert_eq!((again.status, again.body.len()), (304, 0));
 }
 
-/// What stands between these two, which occur once.
+/// Returns the text between two markers, each of which must occur exactly once.
 #[track_caller]
 fn text_between<'a>(text: &'a str, before: &str, behind: &str) -> &'a str {
     assert_eq!((text.matches(before).count(), text.matches(behind).count()), (1, 1), "{before} and {behind}");

@@ -1,4 +1,4 @@
-//! The WebSocket binding from the wire: upgrade, RFC 6455 framing, and its endings (contract §6).
+//! The WebSocket binding: the upgrade, RFC 6455 framing and closing (protocol §6).
 
 use std::io::Write;
 
@@ -7,7 +7,7 @@ use serde_json::json;
 
 const HELLO: &str = r#"{"type":"hello","versions":["0.1"],"role":"both","identity":{"agent":"coder"}}"#;
 
-/// The head of an upgrade with these lines instead of the usual ones.
+/// Builds a request for `/socket` with only `Host` and the given header lines.
 fn custom_upgrade_request(lines: &[&str]) -> String {
     format!("GET /socket HTTP/1.1\r\nHost: r\r\n{}\r\n\r\n", lines.join("\r\n"))
 }
@@ -152,7 +152,7 @@ fn upgrade_and_frames_may_be_split_at_any_byte() {
 
 // ── frames ──
 
-/// Sends raw bytes on an open connection and expects the close code, and nothing before it.
+/// Sends raw bytes, once after a hello and once without one. The next frame must be a close with `code`.
 #[track_caller]
 fn expect_close_after_bytes(relay: &Relay, bytes: &[u8], code: u16) {
     for said_hello in [true, false] {
@@ -237,7 +237,7 @@ fn a_binary_message_closes_with_1003() {
     let relay = Relay::start_default();
     expect_close_after_bytes(&relay, &frame_bytes(true, opcode::BINARY, b"{}"), 1003);
     expect_close_after_bytes(&relay, &frame_bytes(true, opcode::BINARY, b""), 1003);
-    // In fragments at the first or, at the latest, when it is whole.
+    // A fragmented message may be rejected at its first fragment or at its last.
     let pieces = [frame_bytes(false, opcode::BINARY, b"{"), frame_bytes(true, opcode::CONTINUATION, b"}")].concat();
     expect_close_after_bytes(&relay, &pieces, 1003);
 }
@@ -265,7 +265,7 @@ fn invalid_utf_8_closes_with_1007() {
             .concat();
             let mut socket = Ws::connect_with_role(&relay, "both", "coder");
             socket.send(pieces);
-            // The ping may have been answered before the fault was there to be seen.
+            // The relay may answer the ping before it sees the invalid bytes.
             let mut frame = socket.expect_frame();
             if frame.opcode == opcode::PONG {
                 frame = socket.expect_frame();
@@ -336,7 +336,7 @@ fn thousands_of_tiny_fragments_pin_no_memory() {
         .map(|_| {
             let mut socket = Ws::connect_with_role(&relay, "both", "coder");
             socket.send_frame(false, opcode::TEXT, b"{");
-            // Either it is told 1008 or 1009 at a limit, or the bytes are kept as bytes.
+            // The relay may close with 1008 or 1009 at a limit, or keep the payload without overhead per fragment.
             let _ = (0..100).all(|_| socket.send_if_open(&fragment));
             socket
         })
@@ -369,7 +369,7 @@ fn a_flood_of_pings_by_a_peer_that_does_not_read_pins_no_memory() {
     let socket = Ws::connect_with_role(&relay, "both", "flooder");
     socket.stream().set_write_timeout(Some(std::time::Duration::from_millis(500))).unwrap();
     let pings = frame_bytes(true, opcode::PING, &[b'p'; 125]).repeat(1000);
-    // Until the relay stops reading, or 64 MB were taken.
+    // Send until the relay stops reading, up to about 64 MB.
     let _ = (0..500).all(|_| socket.stream().write_all(&pings).is_ok());
     witness.sync_with_ping();
     let grown = relay.resident_kib().saturating_sub(before);
@@ -451,7 +451,7 @@ fn connection_dropped_without_a_close_frame_is_cleaned_up() {
     wait_until("no subscriber is left", || relay.healthz_counter("subscribers") == 0);
 }
 
-// ── a client we did not write ──
+// ── a third-party client ──
 
 #[test]
 fn tungstenite_client_interoperates() {

@@ -1,4 +1,4 @@
-//! Messages on a WebSocket: hello, events, subscriptions, pings, and what is ignored (contract §6).
+//! Messages on a WebSocket: hello, events, subscriptions, pings, and what is ignored (protocol §6).
 
 use crate::support::*;
 use serde_json::{Value, json};
@@ -7,7 +7,7 @@ fn hello_message(members: &str) -> String {
     format!(r#"{{"type":"hello",{members}}}"#)
 }
 
-/// Sends this first message: answered by an error with this code and close 1008.
+/// Sends `first` in place of a valid hello. Expects an error with `code` and close code 1008, and returns the error.
 #[track_caller]
 fn expect_first_message_refused(relay: &Relay, first: &str, code: &str) -> Value {
     let mut socket = Ws::connect(relay);
@@ -163,7 +163,7 @@ fn connection_without_a_timely_hello_is_rejected() {
 
 #[test]
 fn client_may_pipeline_messages_without_waiting_for_responses() {
-    // On one core an answer may be there before its question has been put; on several it travels.
+    // On one core, a query to an owner can complete immediately. On several, its response arrives later.
     for cores in [1, 2, 4] {
         let relay = Relay::start(|options| {
             options.env("AEP_CORES", cores);

@@ -1,4 +1,4 @@
-//! What the administrator sees and may do (contract §6).
+//! The session transport's admin API (protocol §6).
 
 use std::slice::from_ref;
 
@@ -28,7 +28,7 @@ fn get_json(server: &Server, target: &str) -> Value {
     response.json()
 }
 
-/// All records of a list, read in pages of two.
+/// Returns all records of a list, fetched in pages of two.
 #[track_caller]
 fn read_all_pages(server: &Server, path: &str, list: &str, tenant: Option<&str>) -> Vec<Value> {
     let mut records = Vec::new();
@@ -136,7 +136,7 @@ fn lists_are_paginated_and_can_be_filtered_by_tenant() {
     });
 }
 
-/// A dead letter of session `s`, and its record's id.
+/// Creates a dead letter in session `s`. Returns the original event and the dead letter's id.
 #[track_caller]
 fn create_dead_letter(server: &Server, stream: &mut Stream) -> (Value, String) {
     let sent = task_with_retry_policy(json!({"max_attempts": 1}));

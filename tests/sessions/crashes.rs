@@ -1,5 +1,4 @@
-//! The process is killed at random moments under a load of posts and acks: what was answered with 202 holds (contract
-//! §5).
+//! Kills the relay at random moments during posts and acks. Every request that got a 202 must be durable (protocol §5).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -12,7 +11,8 @@ use serde_json::{Value, json};
 use crate::harness::{EVENTS, Server, ack_event, new_event, new_task_event, run_on_one_and_four_cores, to_ndjson};
 use crate::support::{path_with_query, request_bytes, wait_until};
 
-/// Posts to a relay that may die meanwhile; whether the 202 came. None if nobody listens any more.
+/// Posts to a relay that may be killed meanwhile. Returns whether a complete 202 arrived, or `None` if connecting
+/// failed.
 fn try_post_events(address: SocketAddr, session: &str, events: &[Value]) -> Option<bool> {
     let fields = [("Content-Type", "application/x-ndjson"), ("Connection", "close")];
     let request = request_bytes(
@@ -27,16 +27,16 @@ fn try_post_events(address: SocketAddr, session: &str, events: &[Value]) -> Opti
     Some(answer.starts_with(b"HTTP/1.1 202 ") && answer.ends_with(b"}"))
 }
 
-/// What the clients know of their events.
+/// The state of each event, as observed by the clients.
 #[derive(Debug, Default)]
 struct ClientObservations {
-    /// Answered with 202, and not acknowledged yet.
+    /// The events that were accepted with 202, and are not acknowledged yet.
     promised: Vec<Value>,
     /// The ids that this process has sent. An ack settles only those.
     received: BTreeSet<String>,
-    /// Acknowledged, and that answered with 202.
+    /// The ids whose acks were accepted with 202.
     settled: BTreeSet<String>,
-    /// Acknowledged without an answer: either way is right.
+    /// The ids whose acks got no response. They may or may not still be pending.
     unclear: BTreeSet<String>,
     posts: usize,
 }
@@ -86,7 +86,6 @@ fn acknowledge_until_relay_dies(address: SocketAddr, known: &Mutex<ClientObserva
     }
 }
 
-/// Everything pending, by event, with its sequence.
 #[track_caller]
 fn pending_sequence_by_event_id(server: &Server) -> BTreeMap<String, u64> {
     let mut found = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! Tracked delivery: acks, nacks, retries and dead letters (contract §5).
+//! Tracked delivery: acks, nacks, retries and dead letters (protocol §5).
 
 use std::slice::from_ref;
 
@@ -9,22 +9,19 @@ use crate::harness::{
     task_with_retry_policy, to_ndjson, with_json_member,
 };
 
-/// Two attempts, soon after one another.
 fn task_with_two_quick_attempts() -> Value {
     task_with_retry_policy(json!({"max_attempts": 2, "ack_timeout_ms": 30, "backoff_ms": 10}))
 }
 
-/// Attempts without end, soon after one another.
 fn task_with_many_retries() -> Value {
     task_with_retry_policy(json!({"max_attempts": 100, "ack_timeout_ms": 20, "backoff_ms": 5, "backoff_multiplier": 1}))
 }
 
-/// The next attempt follows a nack at once.
 fn task_with_immediate_retry() -> Value {
     task_with_retry_policy(json!({"backoff_ms": 0}))
 }
 
-/// A session with a stream that has subscribed to tasks, tracked.
+/// Opens session `s` with an `at_least_once` subscription to tasks. Returns the stream and the subscription's id.
 #[track_caller]
 fn open_tracked_stream(server: &Server) -> (Stream, String) {
     let mut stream = Stream::open_for_new_session(server, "s");
@@ -32,7 +29,7 @@ fn open_tracked_stream(server: &Server) -> (Stream, String) {
     (stream, id)
 }
 
-/// Posts an event to the session, which its stream tells.
+/// Posts a task to session `s`, and returns it as delivered.
 #[track_caller]
 fn post_and_receive(server: &Server, stream: &mut Stream, event: &Value) -> Value {
     server.post_expecting_accepted("s", from_ref(event));
@@ -41,7 +38,7 @@ fn post_and_receive(server: &Server, stream: &mut Stream, event: &Value) -> Valu
     told
 }
 
-/// The next message is the dead letter of that event.
+/// Reads the next message, which must be the dead letter for the event `of`, and returns its payload.
 #[track_caller]
 fn expect_dead_letter(stream: &mut Stream, of: &Value, attempts: u32, code: &str) -> Value {
     let letter = stream.expect_event("event.dead_lettered");
@@ -52,7 +49,7 @@ fn expect_dead_letter(stream: &mut Stream, of: &Value, attempts: u32, code: &str
     payload.clone()
 }
 
-/// Nothing is pending of that event: to refuse it for good makes no dead letter.
+/// Asserts that `event` is not pending, by checking that nacks cause neither a retry nor a dead letter.
 #[track_caller]
 fn expect_not_pending(server: &Server, stream: &mut Stream, event: &Value) {
     let mark = new_task_event();
@@ -88,7 +85,7 @@ fn no_retry_is_sent_after_an_ack_is_accepted() {
         post_and_receive(&server, &mut stream, &event);
         stream.expect_redelivery(&event, 2);
         server.post_expecting_accepted("s", &[ack_event(&event)]);
-        // An event with the same times comes back often enough to show that the first does not.
+        // A second event with the same retry policy serves as a clock. While it is retried, the first must not be.
         let [mark, witness] = [new_task_event(), task_with_many_retries()];
         server.post_expecting_accepted("s", &[mark.clone(), witness.clone()]);
         let mut heard = Vec::new();
@@ -249,7 +246,7 @@ fn a_new_stream_gets_pending_deliveries_first() {
         let sent = [new_task_event(), new_task_event()];
         post_and_receive(&server, &mut stream, &sent[0]);
         drop(stream);
-        // The relay may not have noticed yet that nobody listens: the second is sent into the void, or waits.
+        // The relay may not have noticed the disconnect yet, so this event is either queued or sent to the dead stream.
         server.post_expecting_accepted("s", &sent[1..]);
         let mut next = Stream::open(&server, "s");
         assert!(matches!(next.expect_message(), StreamMessage::Place(_)));

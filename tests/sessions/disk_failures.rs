@@ -1,4 +1,4 @@
-//! The directory: a disk that is full for a while, and starts that must not be (contract §5).
+//! A temporarily full disk, and data directories on which the relay must refuse to start (protocol §5).
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::harness::{Server, Stream, at_least_once_subscription, new_event, new_task_event, with_json_member};
 use crate::support::{Http, Options, request_bytes, wait_until};
 
-/// From now on no file of the relay takes a byte, or everything is as before.
+/// Simulates a full disk by setting the relay's file size limit to 0, or removes that limit.
 fn set_disk_full(server: &Server, full: bool) {
     let most = if full { 0 } else { rlimit::INFINITY };
     let limit = Some((most, rlimit::INFINITY));
@@ -21,7 +21,7 @@ fn set_disk_full(server: &Server, full: bool) {
 #[test]
 fn a_full_disk_rejects_tracked_events_but_delivers_untracked_ones() {
     let server = Server::start(|options| {
-        // To write beyond the limit is an error then, and not the end of the process.
+        // With SIGXFSZ ignored, a write beyond the limit fails instead of killing the process.
         options.run_shell_before_start("trap '' XFSZ");
     });
     let mut stream = Stream::open_for_new_session(&server, "s");
@@ -171,7 +171,7 @@ fn deleting_or_redriving_a_dead_letter_gets_503_if_its_commit_fails() {
     }
 }
 
-/// Starts a relay on the directory that must end with one line and status 1.
+/// Starts another relay on the server's directory. Expects one error line and status 1, and returns stderr.
 #[track_caller]
 fn expect_startup_failure(server: &Server) -> String {
     let mut options = Options::default();

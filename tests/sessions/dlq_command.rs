@@ -1,4 +1,4 @@
-//! `aep-relay dlq`: the same answers from a relay that runs and from the file of one that does not.
+//! Checks that `aep-relay dlq` gives the same results through a running relay as from a stopped relay's database.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::harness::{Server, Stream, at_least_once_subscription, nack_event, new_task_event};
 use crate::support::{Options, program};
 
-/// Runs the relay's program with these arguments and no settings but the token.
+/// Runs `aep-relay` with the token as its only setting.
 fn run_cli(token: &str, arguments: &[&str]) -> Output {
     run_cli_with_stdout(Stdio::piped(), token, arguments)
 }
@@ -23,7 +23,6 @@ fn run_cli_with_stdout(stdout: impl Into<Stdio>, token: &str, arguments: &[&str]
     command.args(arguments).stdout(stdout).output().unwrap()
 }
 
-/// What `dlq` prints about a directory.
 #[track_caller]
 fn run_dlq_for_stdout(directory: &Path, arguments: &[&str]) -> String {
     let output = run_cli("sesame", &[&["dlq", "--data-dir", directory.to_str().unwrap()], arguments].concat());
@@ -31,14 +30,14 @@ fn run_dlq_for_stdout(directory: &Path, arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The one line with which a command fails.
+/// Runs a `dlq` command that must fail, and returns its single error line.
 #[track_caller]
 fn expect_dlq_error(token: &str, directory: &Path, arguments: &[&str]) -> String {
     let output = run_cli(token, &[&["dlq", "--data-dir", directory.to_str().unwrap()], arguments].concat());
     program::expect_single_error_line(arguments, output)
 }
 
-/// A relay on which a session of each tenant has given up one event; the events.
+/// Starts a relay with one dead letter per tenant. Returns it with the original events.
 fn start_with_dead_letters(tenants: &[&str]) -> (Server, Vec<Value>) {
     let server = Server::start(|options| {
         options.token("sesame");
@@ -57,7 +56,7 @@ fn start_with_dead_letters(tenants: &[&str]) -> (Server, Vec<Value>) {
     (server, given_up)
 }
 
-/// The ids in a table or in lines of JSON.
+/// Extracts the dead letter ids from table or JSON output.
 fn listed_ids(told: &str) -> Vec<&str> {
     told.split(['"', ' ', '\n']).filter(|word| word.starts_with("dl_")).collect()
 }
@@ -172,7 +171,7 @@ fn dlq_reports_a_locked_directory_whose_relay_is_unreachable() {
     let mut lock = File::create(directory.join("lock")).unwrap();
     lock.lock().unwrap();
     assert!(expect_dlq_error("", &directory, &["list"]).contains("in use by another process that is starting"));
-    // Nobody listens there.
+    // The lock file names a port that has no listener.
     lock.write_all(b"127.0.0.1:1\n").unwrap();
     let line = expect_dlq_error("", &directory, &["list"]);
     assert!(line.starts_with("cannot reach the relay at http://127.0.0.1:1: "), "{line}");

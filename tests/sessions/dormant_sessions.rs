@@ -1,4 +1,4 @@
-//! Tracked subscriptions outlive their session's timeouts (contract §2, §4).
+//! Tracked subscriptions outlive their session's timeouts (protocol §2, §4).
 
 use serde_json::json;
 

@@ -1,4 +1,4 @@
-//! Envelopes: what is rejected, with its index, and what is delivered of the rest (contract §1, §3).
+//! Envelope validation: the errors for rejected events, and the delivered form of accepted ones (protocol §1, §3).
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,7 @@ use crate::harness::{
     Server, Stream, StreamMessage, expect_error_response, new_event, new_task_event, to_ndjson, with_json_member,
 };
 
-/// Posts the line in front of a good event; answers code and message of its rejection.
+/// Posts `line` followed by a valid event. Returns the code and message with which `line` is rejected.
 #[track_caller]
 fn post_expecting_rejection(server: &Server, line: &str) -> (String, String) {
     let outcome = server.post_and_read_result_json("local", format!("\n{line}\n\n{}", new_task_event()));
@@ -38,7 +38,7 @@ fn without_member(mut event: Value, member: &str) -> Value {
     event
 }
 
-/// The event's text with JSON text as one more member, its last.
+/// Builds a task event with the JSON text `member` appended as its last member.
 fn event_with_raw_member(member: &str) -> String {
     let text = new_task_event().to_string();
     format!("{},{member}}}", text.strip_suffix('}').unwrap())
@@ -203,7 +203,7 @@ fn invalid_json_rejects_the_whole_body() {
     stream.expect_events(&[last]);
 }
 
-/// Posts the text and answers it as the session's stream tells it, in text.
+/// Posts an event to session `s`, and returns its text as delivered.
 #[track_caller]
 fn post_and_receive_text(server: &Server, stream: &mut Stream, text: &str) -> String {
     assert_eq!(server.post_and_read_result_json("s", text)["accepted"], 1, "{text}");

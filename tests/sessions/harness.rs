@@ -1,4 +1,4 @@
-//! A relay with the session transport, and its clients: what they post, and what a stream tells.
+//! Test helpers for the session transport: a relay, a strict stream client and event builders.
 
 use std::collections::VecDeque;
 use std::io::Read;
@@ -18,7 +18,7 @@ fn next_unique_number() -> u64 {
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
-/// A relay that runs sessions, with a directory that goes with it.
+/// A relay with the session transport and a temporary data directory.
 #[derive(Debug)]
 pub struct Server {
     relay: Relay,
@@ -41,18 +41,17 @@ impl Server {
         Self::start(|_| {})
     }
 
-    /// Where it keeps what has to last.
     pub fn data_directory(&self) -> &Path {
         &self.directory
     }
 
-    /// Ends the process without a word and starts another one on the same directory.
+    /// Kills the relay, and starts a new one on the same data directory.
     #[track_caller]
     pub fn crash_and_restart(&mut self) {
         self.crash_and_restart_with(|_| {});
     }
 
-    /// The same with other settings from then on.
+    /// Kills the relay, and starts a new one on the same data directory with the settings from `configure`.
     #[track_caller]
     pub fn crash_and_restart_with(&mut self, configure: impl FnOnce(&mut Options)) {
         self.relay.kill();
@@ -63,20 +62,20 @@ impl Server {
         });
     }
 
-    /// Posts lines to a session.
+    /// Posts NDJSON to a session.
     #[track_caller]
     pub fn post_to_session(&self, session: &str, body: impl AsRef<[u8]>) -> Response {
         self.post_with_parameters(&[("session_id", session)], body)
     }
 
-    /// Posts lines with these parameters.
+    /// Posts NDJSON with the given query parameters.
     #[track_caller]
     pub fn post_with_parameters(&self, parameters: &[(&str, &str)], body: impl AsRef<[u8]>) -> Response {
         let fields = [("Content-Type", "application/x-ndjson")];
         self.request("POST", &path_with_query(EVENTS, parameters), &fields, body.as_ref())
     }
 
-    /// Posts lines and answers what became of them.
+    /// Posts NDJSON, expects a 202, and returns the response's body.
     #[track_caller]
     pub fn post_and_read_result_json(&self, session: &str, body: impl AsRef<[u8]>) -> Value {
         let response = self.post_to_session(session, body);
@@ -92,7 +91,7 @@ impl Server {
         assert_eq!(outcome, json!({"accepted": events.len(), "rejected": 0, "errors": []}));
     }
 
-    /// Opens a session that no client has a stream of yet.
+    /// Opens a session by posting `session.opened`, without opening a stream.
     #[track_caller]
     pub fn open_session(&self, session: &str) {
         self.post_expecting_accepted(session, &[new_event("session.opened", json!({}))]);
@@ -129,7 +128,7 @@ impl Server {
         wait_until("the sessions time out", || self.metric_sum("session_dormant_subscriptions", "") == count);
     }
 
-    /// Subscribes, and answers the subscription's id, which the session's stream tells next.
+    /// Subscribes, reads `subscription.created` from `stream`, and returns the subscription's id.
     #[track_caller]
     pub fn subscribe(&self, session: &str, stream: &mut Stream, filter: Value) -> String {
         let request = new_event("subscription.requested", filter.clone());
@@ -161,15 +160,15 @@ impl Drop for Server {
     }
 }
 
-/// What a stream tells.
+/// One SSE message of a session's stream.
 #[derive(Debug, Clone, PartialEq)]
 pub enum StreamMessage {
-    /// An event, as text, and whether it moves the client's place in the log.
+    /// An event's text. `placed` says whether it advances the client's position in the log.
     Event {
         placed: bool,
         data: String,
     },
-    /// An `id:` line alone: the client's place, and nothing to show.
+    /// A lone `id:` line, which sets the client's position without an event.
     Place(String),
     Comment(String),
 }
@@ -182,7 +181,7 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// The stream of a session, whatever it begins with.
+    /// Opens a session's stream, and reads nothing after `: open`.
     #[track_caller]
     pub fn open(server: &Server, session: &str) -> Self {
         Self::open_with(server, &[("session_id", session)], &[])
@@ -196,7 +195,7 @@ impl Stream {
         Self::open_with_request(server, &request_bytes("GET", &path_with_query(EVENTS, parameters), &fields, b""))
     }
 
-    /// Goes on behind an event.
+    /// Opens a stream that resumes after the event with the id `last`.
     #[track_caller]
     pub fn resume(server: &Server, session: &str, last: &str) -> Self {
         Self::open_with(server, &[("session_id", session)], &[("Last-Event-ID", last)])
@@ -215,7 +214,7 @@ impl Stream {
         stream
     }
 
-    /// The first stream of a new session, with `session.ready` read.
+    /// Opens the first stream of a new session, and reads `session.ready`.
     #[track_caller]
     pub fn open_for_new_session(server: &Server, session: &str) -> Self {
         let mut stream = Self::open(server, session);
@@ -223,7 +222,7 @@ impl Stream {
         stream
     }
 
-    /// A further stream, which joins at the log's end.
+    /// Opens a further stream at the end of the log, and reads its position and `session.ready`.
     #[track_caller]
     pub fn open_for_existing_session(server: &Server, session: &str) -> Self {
         let mut stream = Self::open(server, session);
@@ -233,7 +232,7 @@ impl Stream {
         stream
     }
 
-    /// A stream of a session that may have had some before; it stands at the log's end.
+    /// Opens a stream and reads its opening messages, whether or not the session has had a stream before.
     #[track_caller]
     pub fn open_at_log_end(server: &Server, session: &str) -> Self {
         let mut stream = Self::open(server, session);
@@ -243,7 +242,7 @@ impl Stream {
         stream
     }
 
-    /// Reads to the end of a stream that was cut, wherever that is; answers the last place it has told.
+    /// Reads a disconnected stream, which may end within a message. Returns the last id in a complete message.
     #[track_caller]
     pub fn read_to_end_for_last_event_id(&mut self) -> String {
         let mut rest = Vec::new();
@@ -254,7 +253,7 @@ impl Stream {
         ids.next_back().expect("some events before the cut").to_owned()
     }
 
-    /// The next message; nothing at the clean end of the body.
+    /// Returns the next message, or `None` at the clean end of the body.
     #[track_caller]
     #[allow(clippy::should_implement_trait, reason = "an iterator would hide the place of the failing call")]
     pub fn next_message(&mut self) -> Option<StreamMessage> {
@@ -267,7 +266,7 @@ impl Stream {
         self.pending.pop_front()
     }
 
-    /// The next message, after one heartbeat at most: a stream that is only kept alive fails its test.
+    /// Returns the next message. Skips at most one heartbeat, so that an idle stream fails the test instead of hanging.
     #[track_caller]
     pub fn expect_message(&mut self) -> StreamMessage {
         let heartbeat = StreamMessage::Comment("heartbeat".to_owned());
@@ -280,19 +279,18 @@ impl Stream {
         panic!("nothing but heartbeats");
     }
 
-    /// The next message is this comment.
     #[track_caller]
     pub fn expect_comment(&mut self, text: &str) {
         assert_eq!(self.expect_message(), StreamMessage::Comment(text.to_owned()));
     }
 
-    /// The next message is an event of this type from the log.
+    /// Reads the next message, which must be an event of type `kind` that advances the client's position.
     #[track_caller]
     pub fn expect_event(&mut self, kind: &str) -> Value {
         self.expect_event_of_type(kind, true)
     }
 
-    /// The next message is an event of this type out of the log's order, which leaves the client's place alone.
+    /// Reads the next message, which must be an event of type `kind` that does not advance the client's position.
     #[track_caller]
     pub fn expect_out_of_order_event(&mut self, kind: &str) -> Value {
         self.expect_event_of_type(kind, false)
@@ -307,7 +305,7 @@ impl Stream {
         event
     }
 
-    /// The next messages are these events from the log.
+    /// Asserts that the next messages are `events`, comparing types and ids.
     #[track_caller]
     pub fn expect_events(&mut self, events: &[Value]) {
         for event in events {
@@ -315,7 +313,7 @@ impl Stream {
         }
     }
 
-    /// A further attempt at an event: `event.redelivered` with its number, then the event. Answers the latter.
+    /// Expects `event.redelivered` with the number `attempt`, and then the event itself. Returns that event.
     #[track_caller]
     pub fn expect_redelivery(&mut self, of: &Value, attempt: u32) -> Value {
         let notice = self.expect_out_of_order_event("event.redelivered");
@@ -328,7 +326,7 @@ impl Stream {
         again
     }
 
-    /// Reads on to any further attempt at an event.
+    /// Skips messages up to and including the next out-of-order event that mentions the id of `of`.
     #[track_caller]
     pub fn skip_to_redelivery(&mut self, of: &Value) {
         let id = of["id"].to_string();
@@ -345,7 +343,7 @@ impl Stream {
         }
     }
 
-    /// Reads on to an event of this type.
+    /// Skips to the next event of type `kind`, and returns it.
     #[track_caller]
     pub fn skip_to_event_type(&mut self, kind: &str) -> Value {
         loop {
@@ -358,7 +356,7 @@ impl Stream {
         }
     }
 
-    /// Reads on, over attempts out of order, to the next event from the log.
+    /// Returns the next event that advances the client's position, skipping redeliveries.
     #[track_caller]
     pub fn next_event_in_log_order(&mut self) -> Value {
         loop {
@@ -369,7 +367,7 @@ impl Stream {
         }
     }
 
-    /// The stream ends cleanly, with nothing more than heartbeats.
+    /// Asserts that the stream ends cleanly, with only heartbeats before its end.
     #[track_caller]
     pub fn expect_end(&mut self) {
         while let Some(told) = self.next_message() {
@@ -378,7 +376,7 @@ impl Stream {
     }
 }
 
-/// Takes a message apart; whatever is not exactly in the contract's form fails.
+/// Parses an SSE message. Panics unless it has exactly the form that the protocol specifies.
 #[track_caller]
 fn parse_stream_message(text: &str) -> StreamMessage {
     let field = |line: &str, name: &str| line.strip_prefix(name).map(str::to_owned);
@@ -407,7 +405,7 @@ fn parse_stream_message(text: &str) -> StreamMessage {
     }
 }
 
-/// An event with an id of its own.
+/// Builds an event with a unique id.
 pub fn new_event(kind: &str, payload: Value) -> Value {
     json!({
         "aep_version": "0.1", "id": format!("evt-{}", next_unique_number()), "type": kind, "source": "agent:tester",
@@ -415,7 +413,6 @@ pub fn new_event(kind: &str, payload: Value) -> Value {
     })
 }
 
-/// An event that others subscribe to.
 pub fn new_task_event() -> Value {
     new_event("task.submitted", json!({}))
 }
@@ -425,12 +422,11 @@ pub fn at_least_once_subscription() -> Value {
     json!({"types": ["task.*"], "delivery_mode": "at_least_once"})
 }
 
-/// A task with a policy of its own.
 pub fn task_with_retry_policy(retry: Value) -> Value {
     with_json_member(new_task_event(), "delivery", json!({ "retry": retry }))
 }
 
-/// The event with one member changed.
+/// Adds or replaces one member of an event.
 pub fn with_json_member(mut event: Value, member: &str, value: impl Into<Value>) -> Value {
     event[member] = value.into();
     event
@@ -449,7 +445,7 @@ pub fn to_ndjson(events: &[Value]) -> String {
     events.iter().map(|event| format!("{event}\n")).collect()
 }
 
-/// It is this protocol's refusal with this status; answers its message.
+/// Asserts that `response` is a session transport error with `status` and `code`. Returns its message.
 #[track_caller]
 pub fn expect_error_response(response: &Response, status: u16, code: &str) -> String {
     assert_eq!(response.status, status, "{code} expected: {}", response.text());
@@ -459,7 +455,6 @@ pub fn expect_error_response(response: &Response, status: u16, code: &str) -> St
     body["error"]["message"].as_str().expect("a message").to_owned()
 }
 
-/// The same on one core and on several.
 pub fn run_on_one_and_four_cores(test: impl Fn(u32)) {
     [1, 4].into_iter().for_each(test);
 }

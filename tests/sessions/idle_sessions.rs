@@ -1,4 +1,4 @@
-//! A session with a stream and a subscription is not idle (contract §2).
+//! A session with a stream and a subscription is not idle (protocol §2).
 
 use std::process::Command;
 use std::time::Duration;

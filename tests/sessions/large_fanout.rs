@@ -1,4 +1,4 @@
-//! Large events for many sessions, whose copies together exceed the memory for write queues (contract §3).
+//! Large events for many sessions, whose copies together exceed the memory for write queues (protocol §3).
 
 use std::slice::from_ref;
 

@@ -1,5 +1,5 @@
-//! The session transport as a black box: a process with a directory of its own, literal bytes to it, and every byte of
-//! its streams read strictly. One file per surface.
+//! Black-box tests of the session transport. They start a relay process with a temporary data directory, send it
+//! literal bytes, and parse its streams strictly.
 
 #![allow(
     clippy::unwrap_used,

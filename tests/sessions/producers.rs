@@ -1,4 +1,4 @@
-//! What producers can rely on: retries, shared ids and full subscriptions (contract §2, §5).
+//! What producers can rely on: retries, shared ids and full subscriptions (protocol §2, §5).
 
 use std::slice::from_ref;
 

@@ -1,4 +1,5 @@
-//! What happens at once, from several connections and cores: one outcome, never two, and nothing lost (contract §5).
+//! Races between connections and cores. Each delivery must have exactly one outcome, and none may be lost
+//! (protocol §5).
 
 use std::slice::from_ref;
 use std::thread;
@@ -128,7 +129,7 @@ fn a_repeatedly_disconnected_client_sees_the_log_without_gaps_or_duplicates() {
                 let mut stream = Stream::resume(&server, "s", &last);
                 let until = 1501.min(heard.len() + (random >> 33) as usize % 150);
                 while heard.len() < until {
-                    // What it has not acknowledged comes again each time, ahead of its place.
+                    // Each resume redelivers the unacknowledged events out of order. Skip those.
                     let event = stream.next_event_in_log_order();
                     last = event["id"].as_str().unwrap().to_owned();
                     sequences.push(event["delivery"]["sequence"].as_u64().unwrap());

@@ -1,4 +1,4 @@
-//! Requests that are refused, each in this protocol's form, and which fault counts of several (contract §1, §2).
+//! The session transport's error responses, and which error wins if several apply (protocol §1, §2).
 
 use serde_json::json;
 
@@ -15,7 +15,6 @@ fn start_with_token_and_limits() -> Server {
     })
 }
 
-/// A request without the token.
 #[track_caller]
 fn request_without_token(
     server: &Server,

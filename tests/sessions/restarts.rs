@@ -1,4 +1,4 @@
-//! What a restart or an upgrade must leave unchanged (contract §5).
+//! What a restart or an upgrade must leave unchanged (protocol §5).
 
 use std::fs;
 

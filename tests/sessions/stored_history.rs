@@ -1,4 +1,4 @@
-//! What memory has let go, and the file still has: retries, replays and resumes read it there (contract §3 to §5).
+//! Retries, replays and resumes of events that were evicted from memory but are still stored (protocol §3 to §5).
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,6 @@ use serde_json::{Value, json};
 
 use crate::harness::{Server, Stream, StreamMessage, new_event, new_task_event, task_with_retry_policy};
 
-/// A relay whose sessions have two events in memory.
 fn start_with_two_event_buffer() -> Server {
     Server::start(|options| {
         options.env("AEP_BUFFER", 2).env("AEP_CORES", 1);
@@ -17,7 +16,7 @@ fn event_ids(events: &[Value]) -> BTreeSet<String> {
     events.iter().map(|event| event["id"].as_str().unwrap().to_owned()).collect()
 }
 
-/// Reads on until every one of these events was told by a message of that kind, which `named` finds in it.
+/// Reads until each of `events` has had a message of type `kind`. `named` extracts the event's id from such a message.
 #[track_caller]
 fn expect_message_for_each_event(stream: &mut Stream, kind: &str, events: &[Value], named: impl Fn(&Value) -> Value) {
     let mut missing = event_ids(events);
@@ -39,7 +38,7 @@ fn deliveries_complete_after_their_events_are_evicted_from_memory() {
         .map(|_| task_with_retry_policy(json!({"max_attempts": 2, "ack_timeout_ms": 40, "backoff_ms": 10})))
         .collect();
     server.post_expecting_accepted("s", &tasks);
-    // More leaves memory while the file is being read.
+    // Evict more events while the relay reads from the store.
     for _ in 0..10 {
         server.post_expecting_accepted("s", &[new_event("tool.call.started", json!({}))]);
     }
@@ -62,7 +61,7 @@ fn replay_and_resume_read_the_whole_stored_log() {
         assert_eq!(resumed.next_event_in_log_order()["id"], task["id"]);
     }
 
-    // A restart leaves a gap of sequences between what it finds and what it adds.
+    // A restart leaves a gap in the sequence numbers between recovered events and new ones.
     server.crash_and_restart();
     let mut resumed = Stream::resume(&server, "s", first);
     for task in &tasks[1..] {

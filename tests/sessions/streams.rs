@@ -1,4 +1,4 @@
-//! Event streams: where they begin, what ends them, and whose they are (contract §2).
+//! Event streams: their starting positions, how they end, and who may open them (protocol §2).
 
 use serde_json::{Value, json};
 
@@ -109,7 +109,7 @@ fn a_non_utf8_last_event_id_is_treated_as_unknown() {
     let mut stream = Stream::open_with_request(&server, &resume(b"\xff"));
     assert!(matches!(stream.expect_message(), StreamMessage::Comment(text) if text.starts_with("replay-exhausted ")));
     stream.expect_event("session.ready");
-    // No field holds a control character: that is refused before anyone looks for its path.
+    // The HTTP parser rejects a control character in a header before the request is routed.
     Http::send_on_new_connection(&server, resume(b"\x01")).1.expect_error(400, "bad-request");
 }
 
@@ -283,8 +283,7 @@ fn one_client_on_two_sessions_gets_separate_streams() {
     }
 }
 
-/// A client that was cut resumes behind the last event that moved its place: it misses nothing, and attempts sent to it
-/// out of order have not moved it back.
+/// Redeliveries must not move the client's position back.
 #[test]
 fn a_disconnected_client_resumes_at_its_last_position() {
     let server = Server::start_default();

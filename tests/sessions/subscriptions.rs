@@ -1,4 +1,4 @@
-//! Subscriptions: what matches, what is refused, and replay from a cursor (contract §3, §4).
+//! Subscriptions: matching, rejections and replay from a cursor (protocol §3, §4).
 
 use serde_json::{Value, json};
 
@@ -7,7 +7,7 @@ use crate::harness::{
     to_ndjson, with_json_member,
 };
 
-/// Posts a request that the relay has to refuse, and answers the error.
+/// Requests a subscription that must be rejected, and returns the error.
 #[track_caller]
 fn expect_subscription_rejected(server: &Server, stream: &mut Stream, filter: Value) -> Value {
     server.post_expecting_accepted("s", &[new_event("subscription.requested", filter.clone())]);
@@ -70,7 +70,7 @@ fn type_wildcards_match_whole_segments_and_all_filter_members_must_match() {
     ];
     for (filter, matches) in rows {
         let subscription = server.subscribe("s", &mut stream, filter.clone());
-        // What is said last shows that nothing else was.
+        // `last` is a barrier: once it arrives, no earlier delivery is outstanding.
         let [sent, last] =
             [with_json_member(base.clone(), "id", format!("{filter}").replace('"', "'")), new_task_event()];
         let watched = server.subscribe("s", &mut stream, json!({"types": ["task.submitted"]}));
@@ -236,7 +236,7 @@ fn a_malformed_cursor_or_one_from_another_session_is_rejected() {
     );
 }
 
-/// Subscribes from a cursor on, and does not wait for an answer.
+/// Requests a subscription with `from_cursor`, without waiting for `subscription.created`.
 fn subscribe_from_cursor(server: &Server, cursor: &Value) {
     let filter = json!({"types": ["task.*"], "delivery_mode": "replayable", "from_cursor": cursor});
     server.post_expecting_accepted("s", &[new_event("subscription.requested", filter)]);

@@ -1,4 +1,4 @@
-//! A worker's lease on a task: progress, `prefetch`, failures, draining and changed options (contract §5).
+//! A worker's lease on a task: progress, `prefetch`, failures, draining and changed options (protocol §5).
 
 use std::collections::BTreeSet;
 use std::slice::from_ref;

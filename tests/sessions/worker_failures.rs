@@ -1,4 +1,4 @@
-//! Workers of a shared queue that exit, reconnect, freeze or lose their leases (contract §5).
+//! Workers of a shared queue that exit, reconnect, freeze or lose their leases (protocol §5).
 
 use std::collections::BTreeSet;
 use std::slice::from_ref;

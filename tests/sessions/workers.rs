@@ -1,4 +1,4 @@
-//! Slow workers, `max_in_flight` and shared queues (contract §5).
+//! Slow workers, `max_in_flight` and shared queues (protocol §5).
 
 use serde_json::{Value, json};
 

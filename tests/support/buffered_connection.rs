@@ -22,8 +22,7 @@ impl BufferedConnection {
         Self::from_stream(stream)
     }
 
-    /// The same with the smallest receive buffer there is, so that little is on its way to a client that does not
-    /// read.
+    /// Connects with a small receive buffer, so that the relay's queue fills soon if the client stops reading.
     #[track_caller]
     pub fn connect_with_small_buffer(address: SocketAddr) -> Self {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None).unwrap();
@@ -50,7 +49,7 @@ impl BufferedConnection {
         socket2::SockRef::from(&self.stream).detach_filter().unwrap();
     }
 
-    /// The socket itself, for options, shutdown or a reader of one's own.
+    /// Returns the underlying socket. Reading from it bypasses the buffer.
     pub fn stream(&self) -> &Transport {
         &self.stream
     }
@@ -60,19 +59,19 @@ impl BufferedConnection {
         self.stream.write_all(bytes.as_ref()).expect("the relay takes the bytes");
     }
 
-    /// Sends what the relay may refuse to take: a peer that closed is no failure here.
+    /// Sends bytes, and returns false instead of panicking if the write fails.
     pub fn send_if_open(&mut self, bytes: impl AsRef<[u8]>) -> bool {
         self.stream.write_all(bytes.as_ref()).is_ok()
     }
 
-    /// Sends in two writes, cut at `at`.
+    /// Sends `bytes` in two writes, split at the offset `at`.
     #[track_caller]
     pub fn send_in_two_writes(&mut self, bytes: &[u8], at: usize) {
         self.send(&bytes[..at]);
         self.send(&bytes[at..]);
     }
 
-    /// Sends each byte with a write of its own.
+    /// Sends each byte in a separate write.
     #[track_caller]
     pub fn send_bytewise(&mut self, bytes: &[u8]) {
         for byte in bytes {
@@ -80,12 +79,12 @@ impl BufferedConnection {
         }
     }
 
-    /// Ends our side; the other stays open.
+    /// Half-closes the connection. Reading remains possible.
     pub fn shutdown_write(&mut self) {
         self.stream.shutdown_write().expect("our side can be ended");
     }
 
-    /// Reads more bytes; false at the clean end.
+    /// Reads more bytes into the buffer. Returns false at EOF.
     #[track_caller]
     fn fill_buffer(&mut self) -> bool {
         let mut chunk = [0; 64 * 1024];
@@ -105,7 +104,7 @@ impl BufferedConnection {
         }
     }
 
-    /// What has arrived and was not asked for yet, for messages of failures.
+    /// Returns the buffered input as text, without consuming it.
     pub fn unread_text(&self) -> String {
         String::from_utf8_lossy(&self.buffer).into_owned()
     }
@@ -125,7 +124,7 @@ impl BufferedConnection {
         taken
     }
 
-    /// The next byte; nothing at the clean end.
+    /// Returns the next byte, or `None` at EOF.
     #[track_caller]
     pub fn read_byte(&mut self) -> Option<u8> {
         if self.buffer.is_empty() && !self.fill_buffer() {
@@ -134,7 +133,7 @@ impl BufferedConnection {
         Some(self.buffer.remove(0))
     }
 
-    /// Everything up to and including `end`; nothing at the clean end of the connection.
+    /// Reads up to and including `end`. Returns `None` at EOF, but panics if EOF follows partial data.
     #[track_caller]
     pub fn read_until_inclusive(&mut self, end: &[u8]) -> Option<Vec<u8>> {
         let mut searched = 0;
@@ -150,21 +149,21 @@ impl BufferedConnection {
         }
     }
 
-    /// Everything up to the clean end.
+    /// Reads until EOF. Panics on a reset.
     #[track_caller]
     pub fn read_to_end(&mut self) -> Vec<u8> {
         while self.fill_buffer() {}
         std::mem::take(&mut self.buffer)
     }
 
-    /// The relay has ended the connection, cleanly and without a further byte.
+    /// Asserts that the relay closes the connection without further data or a reset.
     #[track_caller]
     pub fn expect_clean_close(&mut self) {
         let rest = self.read_to_end();
         assert!(rest.is_empty(), "expected the end, got {:?}", String::from_utf8_lossy(&rest));
     }
 
-    /// The relay has ended the connection, be it by a reset: for a peer that went on sending what nobody reads.
+    /// Asserts that the relay closes the connection. Allows a reset, which occurs if the relay left input unread.
     pub fn expect_close_or_reset(&mut self) {
         let mut chunk = [0; 4096];
         loop {

@@ -1,7 +1,6 @@
-//! Thousands of consumers on one thread: event streams and WebSockets that are read as fast as they deliver.
+//! Reads thousands of event streams and WebSockets on one thread.
 //!
-//! Framing is read as strictly as by `Sse` and `Ws`, but pieces are handed on as they lie in the buffer, so that the
-//! flock is never what a test waits for.
+//! The pool validates the framing, and passes on slices of its buffers so that it does not become a test's bottleneck.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
@@ -17,24 +16,24 @@ use super::relay::Relay;
 use super::tcp_or_tls::Transport;
 use super::websocket::{frame_bytes, opcode, upgrade_request};
 
-/// How long a flock may be without any progress before its test fails.
+/// The time without input on any connection after which the test fails.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// Bytes taken from one member before the next one has its turn.
+/// The number of bytes to read from one consumer before moving on to the next.
 const TURN_BYTES: usize = 1 << 20;
 
-/// What a member has read.
+/// One unit of a consumer's input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChunkOrFrame<'a> {
     /// One HTTP chunk of an event stream: whole messages. The last chunk of the body is empty.
     Chunk(&'a [u8]),
-    /// One WebSocket frame.
+    /// The opcode and payload of one WebSocket frame.
     Frame(u8, &'a [u8]),
-    /// The connection has ended, behind whole chunks and frames.
+    /// The connection has closed at a chunk or frame boundary.
     End,
 }
 
 impl<'a> ChunkOrFrame<'a> {
-    /// The events in it, as they were received: the data of messages, the text of frames. Comments are skipped.
+    /// Returns the data of each SSE event, or the payload of a text frame. Skips SSE comments.
     pub fn events(self) -> impl Iterator<Item = &'a [u8]> {
         let (mut chunk, frame): (&[u8], _) = match self {
             Self::Chunk(chunk) => (chunk, None),
@@ -55,12 +54,11 @@ impl<'a> ChunkOrFrame<'a> {
     }
 }
 
-/// Many consumers.
 #[derive(Debug)]
 pub struct ConsumerPool {
     poll: Poll,
     members: Vec<PooledConsumer>,
-    /// Members that were left with unread bytes.
+    /// The indexes of the consumers that may have more input to read.
     again: VecDeque<usize>,
     scratch: Vec<u8>,
 }
@@ -90,7 +88,7 @@ impl ConsumerPool {
         }
     }
 
-    /// Lets this process open as many connections as the machine allows; answers how many descriptors that are.
+    /// Raises this process's file descriptor limit as far as possible, and returns the new limit.
     pub fn raise_descriptor_limit() -> u64 {
         rlimit::increase_nofile_limit(u64::MAX).expect("the descriptor limit can be asked for")
     }
@@ -146,13 +144,13 @@ impl ConsumerPool {
         self.members.push(PooledConsumer { stream, kind, in_head: true, unread: Vec::new(), ended: false });
     }
 
-    /// Sends bytes that fit the socket's buffer, if the relay still takes any.
+    /// Sends bytes, which must fit in the socket's buffer. Returns whether the write succeeded.
     pub fn send_if_open(&mut self, member: usize, bytes: &[u8]) -> bool {
         self.members[member].stream.write_all(bytes).is_ok()
     }
 
-    /// Reads all members until what `on` has answered adds up to `goal`. `on` is told the member and what it read, and
-    /// answers how much closer to the goal that is.
+    /// Reads from all consumers, and calls `on` with the consumer's index for each chunk or frame. Stops when the
+    /// values that `on` returns add up to `goal`.
     #[track_caller]
     pub fn read_until_goal(&mut self, goal: usize, mut on: impl FnMut(usize, ChunkOrFrame) -> usize) {
         let mut events = Events::with_capacity(1024);
@@ -182,7 +180,8 @@ impl ConsumerPool {
 }
 
 impl PooledConsumer {
-    /// Reads for one turn and hands on what is whole. Answers whether there may be more.
+    /// Reads up to about [`TURN_BYTES`], and passes each complete chunk or frame to `on`. Returns whether input may
+    /// remain.
     #[track_caller]
     fn read_and_dispatch(&mut self, scratch: &mut [u8], mut on: impl FnMut(ChunkOrFrame)) -> bool {
         let mut taken = 0;
@@ -230,7 +229,7 @@ impl PooledConsumer {
     }
 }
 
-/// The first chunk and its whole length.
+/// Returns the first chunk and its length with framing, or `None` if it is incomplete.
 #[track_caller]
 fn parse_chunk(bytes: &[u8]) -> Option<(ChunkOrFrame<'_>, usize)> {
     let line = bytes.iter().position(|byte| *byte == b'\n')?;
@@ -244,7 +243,7 @@ fn parse_chunk(bytes: &[u8]) -> Option<(ChunkOrFrame<'_>, usize)> {
     Some((ChunkOrFrame::Chunk(chunk), end + 2))
 }
 
-/// The first frame and its whole length.
+/// Returns the first frame and its length with the header, or `None` if it is incomplete.
 #[track_caller]
 fn parse_frame(bytes: &[u8]) -> Option<(ChunkOrFrame<'_>, usize)> {
     let &first = bytes.first()?;

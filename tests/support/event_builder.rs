@@ -1,16 +1,16 @@
-//! Events as text: members in a fixed order, ids unique in the process.
+//! Builds events as JSON text, with members in a fixed order and ids that are unique within the process.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
-/// The JSON text of one event in the making. `field` adds or replaces any member with JSON text as it stands.
+/// An event's members as raw JSON text. They are not validated, so tests can build invalid events.
 #[derive(Debug, Clone)]
 pub struct EventBuilder {
     members: Vec<(String, String)>,
 }
 
-/// An ordinary session event with a position.
+/// Starts building a `run.started` event.
 pub fn event(session: &str, seq: u64) -> EventBuilder {
     event_without_seq("run.started", session).json_field("seq", &seq.to_string())
 }
@@ -20,7 +20,7 @@ pub fn numbered_events(session: &str, seqs: impl Iterator<Item = u64>) -> Vec<St
     seqs.map(|seq| event(session, seq).build()).collect()
 }
 
-/// A session event or command without `seq`: `attention.routed`, `control.cancel`, ….
+/// Starts building a session event that has no `seq`, such as `attention.routed`.
 pub fn event_without_seq(kind: &str, session: &str) -> EventBuilder {
     agent_event(kind).json_field("session", &to_json_string(session))
 }
@@ -30,12 +30,11 @@ pub fn dismissal_event(session: &str, id: &str) -> EventBuilder {
     event_without_seq("attention.routed", session).string_field("subject", id).json_field("relaydismiss", "true")
 }
 
-/// A command to a session.
 pub fn command_event(kind: &str, session: &str) -> EventBuilder {
     event_without_seq(kind, session).source("urn:test:controller")
 }
 
-/// An event without a session: `agent.presence`, `agent.heartbeat`, ….
+/// Starts building an event that has no session, such as `agent.presence`.
 pub fn agent_event(kind: &str) -> EventBuilder {
     let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
     let members = [
@@ -78,17 +77,17 @@ impl EventBuilder {
         self.json_field("epoch", &epoch.to_string())
     }
 
-    /// `data` as JSON text.
+    /// Sets `data` to raw JSON text.
     pub fn data(self, json: &str) -> Self {
         self.json_field("data", json)
     }
 
-    /// A member with a string value.
+    /// Adds or replaces a member with a string value.
     pub fn string_field(self, name: &str, value: &str) -> Self {
         self.json_field(name, &to_json_string(value))
     }
 
-    /// A member with JSON text as its value.
+    /// Adds or replaces a member with raw JSON text.
     pub fn json_field(mut self, name: &str, json: &str) -> Self {
         match self.members.iter_mut().find(|(other, _)| other == name) {
             Some((_, value)) => *value = json.to_owned(),
@@ -102,12 +101,12 @@ impl EventBuilder {
         self
     }
 
-    /// The event in one line.
+    /// Serializes the event without whitespace between its members.
     pub fn build(&self) -> String {
         self.build_with_separators(":", ",")
     }
 
-    /// The event with the given text around its colons and commas.
+    /// Serializes the event with `colon` and `comma` as its top-level separators.
     pub fn build_with_separators(&self, colon: &str, comma: &str) -> String {
         let members: Vec<String> =
             self.members.iter().map(|(name, value)| format!("{}{colon}{value}", to_json_string(name))).collect();
@@ -115,7 +114,6 @@ impl EventBuilder {
     }
 }
 
-/// A JSON string.
 fn to_json_string(text: &str) -> String {
     serde_json::to_string(text).unwrap()
 }

@@ -56,7 +56,7 @@ impl FakeClock {
             ("FAKETIME_TIMESTAMP_FILE", self.offset_file_path().display().to_string()),
             ("FAKETIME_NO_CACHE", "1".into()),
             ("FAKETIME_DISABLE_SHM", "1".into()),
-            // The name of the setting, and what older versions call it.
+            // Older versions of libfaketime use the second name.
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1".into()),
             ("DONT_FAKE_MONOTONIC", "1".into()),
         ]

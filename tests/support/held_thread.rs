@@ -5,8 +5,8 @@ use std::process::{Child, Command, Stdio};
 
 use super::{Relay, require, wait_until};
 
-/// Holds a thread until its input ends. `PTRACE_SEIZE` and `PTRACE_INTERRUPT` stop it alone, where a signal would stop
-/// the whole process.
+/// A script that suspends a thread until the script's stdin closes. `PTRACE_SEIZE` and `PTRACE_INTERRUPT` stop only
+/// that thread, whereas a signal would stop the whole process.
 const HOLD: &str = r#"
 import ctypes, os, sys
 libc = ctypes.CDLL(None, use_errno=True)

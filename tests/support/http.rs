@@ -1,4 +1,4 @@
-//! An HTTP client that sends what it is given and reads answers strictly.
+//! An HTTP client that sends literal bytes and parses responses strictly.
 
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
@@ -14,13 +14,12 @@ pub struct Http {
     wire: BufferedConnection,
 }
 
-/// An answer.
 #[derive(Debug, Clone)]
 pub struct Response {
     pub status: u16,
-    /// Without `Date`, which every final answer has.
+    /// All headers except `Date`.
     pub fields: Vec<(String, String)>,
-    /// `Date`; empty in the interim answer.
+    /// The `Date` header, which is empty for an interim response.
     pub date: String,
     pub body: Vec<u8>,
 }
@@ -31,19 +30,18 @@ impl Http {
         Self::connect_to(relay.address())
     }
 
-    /// To another port of the relay.
     #[track_caller]
     pub fn connect_to(address: SocketAddr) -> Self {
         Self { wire: BufferedConnection::connect(address) }
     }
 
-    /// A connection with a small receive buffer; see [`BufferedConnection::connect_with_small_buffer`].
+    /// Connects with [`BufferedConnection::connect_with_small_buffer`].
     #[track_caller]
     pub fn connect_with_small_buffer(relay: &Relay) -> Self {
         Self { wire: BufferedConnection::connect_with_small_buffer(relay.address()) }
     }
 
-    /// Sends these bytes on a connection of their own and reads the answer.
+    /// Connects, sends `bytes` and reads the response.
     #[track_caller]
     pub fn send_on_new_connection(relay: &Relay, bytes: impl AsRef<[u8]>) -> (Self, Response) {
         let mut http = Self::connect(relay);
@@ -52,7 +50,7 @@ impl Http {
         (http, response)
     }
 
-    /// An answer with its body.
+    /// Reads a response, including its body.
     #[track_caller]
     pub fn read_response(&mut self) -> Response {
         let mut response = self.read_response_head();
@@ -62,13 +60,13 @@ impl Http {
         response
     }
 
-    /// An answer to HEAD: no body follows, whatever its length field says.
+    /// Reads a response to HEAD, which has no body regardless of its `Content-Length`.
     #[track_caller]
     pub fn read_response_to_head_request(&mut self) -> Response {
         self.read_response_head()
     }
 
-    /// Status line and fields; the body, if any, is left unread.
+    /// Reads the status line and headers, and leaves any body unread.
     #[track_caller]
     pub fn read_response_head(&mut self) -> Response {
         let head = self.wire.read_until_inclusive(b"\r\n\r\n").expect("an answer before the end of the connection");
@@ -111,7 +109,7 @@ impl Http {
         self.wire.read_to_end()
     }
 
-    /// One chunk of a chunked body; nothing at its end.
+    /// Reads one chunk of a chunked body. Returns `None` for the terminating chunk.
     #[track_caller]
     pub fn read_chunk(&mut self) -> Option<Vec<u8>> {
         let line = self.wire.read_until_inclusive(b"\r\n").expect("a chunk, not the end of the connection");
@@ -123,7 +121,6 @@ impl Http {
         (size > 0).then_some(chunk)
     }
 
-    /// The connection still serves requests.
     #[track_caller]
     pub fn expect_still_serves_requests(&mut self) {
         self.send("GET /healthz HTTP/1.1\r\nHost: r\r\n\r\n");
@@ -147,7 +144,7 @@ impl DerefMut for Http {
 }
 
 impl Response {
-    /// The field of this name in any case; two of them fail the test.
+    /// Returns a header's value, ignoring the case of its name. Panics if the header occurs twice.
     #[track_caller]
     pub fn header(&self, name: &str) -> Option<&str> {
         let mut found = self.fields.iter().filter(|(other, _)| other.eq_ignore_ascii_case(name));
@@ -156,7 +153,7 @@ impl Response {
         first.map(|(_, value)| value.as_str())
     }
 
-    /// The members of a list field, lower-case.
+    /// Returns the items of a list header, in lower case.
     #[track_caller]
     pub fn comma_separated_header_values(&self, name: &str) -> Vec<String> {
         let value = self.header(name).unwrap_or_else(|| panic!("{name} is missing: {self:?}"));
@@ -174,7 +171,7 @@ impl Response {
         serde_json::from_slice(&self.body).unwrap_or_else(|_| panic!("a JSON body: {self:?}"))
     }
 
-    /// It is the refusal `{"error": code, "detail": text}` with this status; answers its JSON.
+    /// Asserts that the response has `status` and the body `{"error": code, "detail": text}`. Returns the body.
     #[track_caller]
     pub fn expect_error(&self, status: u16, code: &str) -> Value {
         assert_eq!(self.status, status, "{code} expected: {self:?} {}", String::from_utf8_lossy(&self.body));
@@ -185,7 +182,6 @@ impl Response {
         body
     }
 
-    /// It is exactly this status and body.
     #[track_caller]
     pub fn expect_status_and_body(&self, status: u16, body: &str) {
         assert_eq!((self.status, self.text().as_str()), (status, body), "{self:?}");
@@ -196,7 +192,7 @@ impl Response {
     }
 }
 
-/// `Sun, 06 Nov 1994 08:49:37 GMT` (RFC 9110 §5.6.7), by its form.
+/// Returns whether `date` has the form `Sun, 06 Nov 1994 08:49:37 GMT` (RFC 9110 §5.6.7).
 fn is_imf_fixdate(date: &str) -> bool {
     const DAYS: [&str; 7] = ["Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun"];
     let form: String = date.chars().skip(3).map(|c| if c.is_ascii_digit() { '0' } else { c }).collect();
@@ -206,7 +202,7 @@ fn is_imf_fixdate(date: &str) -> bool {
         && form.replacen(month, "Nov", 1) == ", 00 Nov 0000 00:00:00 GMT"
 }
 
-/// A well-formed request with `Host` and, with a body or for POST, `Content-Length`.
+/// Builds a request. Adds `Host`, and `Content-Length` for a POST or a non-empty body.
 pub fn request_bytes(method: &str, target: &str, fields: &[(&str, &str)], body: &[u8]) -> Vec<u8> {
     let mut bytes = format!("{method} {target} HTTP/1.1\r\nHost: relay.test\r\n").into_bytes();
     for (name, value) in fields {
@@ -233,7 +229,7 @@ pub fn percent_encode(text: &str) -> String {
     encoded
 }
 
-/// `path?name=value&…` with the values encoded.
+/// Builds `path?name=value&…`, with the values percent-encoded.
 pub fn path_with_query(path: &str, parameters: &[(&str, &str)]) -> String {
     let pairs: Vec<String> =
         parameters.iter().map(|(name, value)| format!("{name}={}", percent_encode(value))).collect();

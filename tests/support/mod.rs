@@ -1,7 +1,7 @@
-//! A relay as a child process, and blocking clients that write literal bytes and read strictly.
+//! Shared test helpers: a relay as a child process, and blocking clients that send literal bytes and parse strictly.
 //!
-//! The clients share no code with the relay: what it sends is checked here byte by byte, so that its encoders and
-//! decoders cannot err together. Every read has a deadline; a missing answer fails its test instead of hanging it.
+//! The clients share no code with the relay, so a bug in an encoder cannot be hidden by the same bug in a decoder.
+//! Every read has a timeout, so a missing response fails its test instead of hanging it.
 
 mod buffered_connection;
 mod certificate;

@@ -16,15 +16,15 @@ use super::http::{Http, Response, request_bytes};
 use super::tcp_or_tls::TLS_RELAYS;
 use super::wait::{DEADLINE, wait_until};
 
-/// Settings of one relay. Nothing of the environment's own `AEP_*` reaches it.
+/// The settings of one relay. It does not inherit the test process's `AEP_*` variables.
 #[derive(Debug, Default)]
 pub struct Options {
     environment: Vec<(String, String)>,
     token: Option<String>,
-    /// What a shell does before it becomes the relay.
+    /// Shell commands to run before `exec` starts the relay.
     before: Vec<String>,
     unread: bool,
-    /// A port that is open already, which the relay is given as a service manager would.
+    /// A listener to pass to the relay by socket activation.
     port: Option<TcpListener>,
 }
 
@@ -34,7 +34,7 @@ impl Options {
         self
     }
 
-    /// Sets the token, which the clients then send unless told otherwise.
+    /// Sets the relay's token, which the test clients then send by default.
     pub fn token(&mut self, token: &str) -> &mut Self {
         self.token = Some(token.to_owned());
         self.env("AEP_TOKEN", token)
@@ -50,7 +50,7 @@ impl Options {
         self.env("AEP_TLS_CERT", certificate.cert.display()).env("AEP_TLS_KEY", certificate.key.display())
     }
 
-    /// What a shell does before it becomes the relay.
+    /// Adds a command to run in the shell that then starts the relay with `exec`.
     pub fn run_shell_before_start(&mut self, command: &str) -> &mut Self {
         self.before.push(command.to_owned());
         self
@@ -61,33 +61,33 @@ impl Options {
         self.run_shell_before_start(&format!("ulimit -n {count}"))
     }
 
-    /// SIGHUP is ignored at the start, as under `nohup`.
+    /// Starts the relay with SIGHUP ignored, as `nohup` does.
     pub fn ignore_sighup(&mut self) -> &mut Self {
         self.run_shell_before_start("trap '' HUP")
     }
 
-    /// The relay is given that port, as a service manager would.
+    /// Passes a listener to the relay, as systemd's socket activation does.
     pub fn inherit_listener(&mut self, port: &TcpListener) -> &mut Self {
         self.port = Some(port.try_clone().unwrap());
-        // The shell becomes the relay, so its number is the relay's.
+        // The relay replaces the shell, so `$$` is also the relay's process id.
         self.run_shell_before_start("exec 3<&0 0</dev/null; export LISTEN_FDS=1 LISTEN_PID=$$")
     }
 
-    /// Nobody reads stderr until [`Relay::start_reading_stderr`].
+    /// Leaves stderr unread until [`Relay::start_reading_stderr`] is called.
     pub fn leave_stderr_unread(&mut self) -> &mut Self {
         self.unread = true;
         self
     }
 
-    /// The command that starts the relay. It runs on two cores (or `TEST_CORES`), so that the ways between cores are
-    /// taken on every machine.
+    /// Builds the command that starts the relay. It uses two cores (or `TEST_CORES`), so that the inter-core paths are
+    /// tested on every machine.
     pub fn build_command(&self) -> Command {
         super::program::restore_signals_for_children();
         let binary = Relay::binary_path();
         let mut command = if self.before.is_empty() {
             Command::new(binary)
         } else {
-            // The shell replaces itself by the relay: one process, which signals reach.
+            // `exec` keeps the process id, so that signals reach the relay.
             let mut shell = Command::new("sh");
             shell.arg("-c").arg(format!("{}; exec \"$0\" \"$@\"", self.before.join("; "))).arg(binary);
             shell
@@ -123,8 +123,8 @@ impl Relay {
         std::env::var_os("AEP_TEST_RELAY").map_or_else(|| env!("CARGO_BIN_EXE_aep-relay").into(), PathBuf::from)
     }
 
-    /// Starts a relay on a free port of the loopback and waits for its boot line. `TEST_TLS=1` turns TLS on, and
-    /// `TEST_HISTORY=1` a stored history with thousands of sessions.
+    /// Starts a relay on a free loopback port, and waits for its startup message. `TEST_TLS=1` enables TLS, and
+    /// `TEST_HISTORY=1` preloads a stored history with thousands of sessions.
     #[track_caller]
     pub fn start(configure: impl FnOnce(&mut Options)) -> Self {
         let mut options = Options::default();
@@ -183,7 +183,6 @@ impl Relay {
         self.boot_line.starts_with("aep-relay on https://")
     }
 
-    /// A relay with nothing set.
     #[track_caller]
     pub fn start_default() -> Self {
         Self::start(|_| {})
@@ -213,7 +212,7 @@ impl Relay {
         self.child.id()
     }
 
-    /// What it has written to stdout after the boot line.
+    /// Returns what the relay has written to stdout since its startup message.
     pub fn stdout(&self) -> String {
         collected_text(&self.stdout)
     }
@@ -222,17 +221,15 @@ impl Relay {
         collected_text(&self.stderr)
     }
 
-    /// Begins to read stderr, which was started [`Options::leave_stderr_unread`].
+    /// Starts collecting the stderr of a relay that was started with [`Options::leave_stderr_unread`].
     pub fn start_reading_stderr(&mut self) {
         spawn_output_collector(self.unread.take().expect("nobody reads it"), &self.stderr);
     }
 
-    /// Resident memory in KiB.
     pub fn resident_kib(&self) -> u64 {
         self.proc_status_kib("VmRSS:")
     }
 
-    /// The most resident memory there ever was, in KiB.
     pub fn peak_resident_kib(&self) -> u64 {
         self.proc_status_kib("VmHWM:")
     }
@@ -264,7 +261,6 @@ impl Relay {
         self.stdout().trim_end().strip_prefix("admin on http://").unwrap().parse().unwrap()
     }
 
-    /// Waits for the end of the process.
     #[track_caller]
     pub fn wait_for_exit(&mut self) -> ExitStatus {
         let child = &mut self.child;
@@ -286,14 +282,14 @@ impl Relay {
         self.wait_for_exit()
     }
 
-    /// Asks for the shutdown and waits for its end.
+    /// Sends SIGTERM, and waits for the relay to exit.
     #[track_caller]
     pub fn terminate(&mut self) -> ExitStatus {
         self.signal("TERM");
         self.wait_for_exit()
     }
 
-    /// Ends the process without a chance to say anything.
+    /// Sends SIGKILL, and waits for the relay to exit.
     pub fn kill(&mut self) {
         self.child.kill().expect("the relay can be killed");
         self.child.wait().expect("the child can be waited for");
@@ -303,12 +299,11 @@ impl Relay {
         self.child.try_wait().expect("the child can be waited for").is_none()
     }
 
-    /// The field that bears the token, if there is one.
     pub fn authorization_header(&self) -> Option<(&'static str, String)> {
         self.token.as_ref().map(|token| ("Authorization", format!("Bearer {token}")))
     }
 
-    /// One request on a connection of its own, with the token if there is one.
+    /// Sends a request on a new connection, with the relay's token if it has one.
     #[track_caller]
     pub fn request(&self, method: &str, target: &str, fields: &[(&str, &str)], body: &[u8]) -> Response {
         let authorization = self.authorization_header();
@@ -324,13 +319,11 @@ impl Relay {
         self.request("GET", target, &[], b"")
     }
 
-    /// Posts one event.
     #[track_caller]
     pub fn post_event(&self, body: impl AsRef<[u8]>) -> Response {
         self.request("POST", "/events", &[("Content-Type", "application/json")], body.as_ref())
     }
 
-    /// Posts NDJSON as it is given.
     #[track_caller]
     pub fn post_ndjson(&self, body: impl AsRef<[u8]>) -> Response {
         self.request("POST", "/events", &[("Content-Type", "application/x-ndjson")], body.as_ref())
@@ -345,7 +338,7 @@ impl Relay {
         assert_eq!((response.status, response.text()), (202, accepted), "the batch is accepted");
     }
 
-    /// The authorized answer of `/healthz`.
+    /// Returns the body of an authenticated `GET /healthz`.
     #[track_caller]
     pub fn fetch_healthz(&self) -> Value {
         let response = self.get("/healthz");
@@ -353,7 +346,6 @@ impl Relay {
         response.json()
     }
 
-    /// One count of `/healthz`.
     #[track_caller]
     pub fn healthz_counter(&self, member: &str) -> u64 {
         self.fetch_healthz()[member].as_u64().unwrap_or_else(|| panic!("/healthz tells {member}"))
@@ -361,7 +353,6 @@ impl Relay {
 }
 
 impl Relay {
-    /// The metrics as text.
     #[track_caller]
     pub fn fetch_metrics_text(&self) -> String {
         let response = self.get("/metrics");
@@ -369,7 +360,7 @@ impl Relay {
         response.text()
     }
 
-    /// The sum of all samples of `aep_relay_{name}` whose labels hold `label`.
+    /// Sums the samples of `aep_relay_{name}` whose labels contain `label`. `name` may omit the `_total` suffix.
     #[track_caller]
     pub fn metric_sum(&self, name: &str, label: &str) -> u64 {
         let metrics = self.fetch_metrics_text();

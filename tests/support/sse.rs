@@ -1,4 +1,4 @@
-//! An event stream, read strictly: every chunk whole messages, every message in the one form of contract §4.
+//! A strict SSE client. Each chunk must hold whole messages, in the form of `docs/reference/protocol-activity.md` §4.
 
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
@@ -26,19 +26,19 @@ pub struct Sse {
 }
 
 impl Sse {
-    /// Opens a stream whose target is given whole, with the relay's token.
+    /// Opens a stream at `target`, a path with an optional query. Sends the relay's token.
     #[track_caller]
     pub fn open(relay: &Relay, target: &str) -> Self {
         Self::open_with(relay, target, &[])
     }
 
-    /// Opens a stream with parameters, which are encoded.
+    /// Opens `/stream` with the given query parameters, which it percent-encodes.
     #[track_caller]
     pub fn subscribe(relay: &Relay, parameters: &[(&str, &str)]) -> Self {
         Self::open(relay, &path_with_query("/stream", parameters))
     }
 
-    /// Opens a stream with further request fields.
+    /// Opens a stream with extra request headers.
     #[track_caller]
     pub fn open_with(relay: &Relay, target: &str, fields: &[(&str, &str)]) -> Self {
         let authorization = relay.authorization_header();
@@ -48,7 +48,7 @@ impl Sse {
         stream
     }
 
-    /// Sends this request, which must open a stream; answers its head too.
+    /// Sends a request that must open a stream. Returns the stream and the response's head.
     #[track_caller]
     pub fn open_with_request(relay: &Relay, request: &[u8]) -> (Self, Response) {
         let mut http = Http::connect(relay);
@@ -66,7 +66,7 @@ impl Sse {
         Self::from_pending_response(http).0
     }
 
-    /// Reads the answer to a request that was sent and must open a stream.
+    /// Reads the response to a request that was already sent, and that must open a stream.
     #[track_caller]
     pub fn from_pending_response(mut http: Http) -> (Self, Response) {
         let head = http.read_response_head();
@@ -89,7 +89,7 @@ impl Sse {
         messages
     }
 
-    /// The next message; nothing at the clean end of the body.
+    /// Returns the next message, or `None` at the clean end of the body.
     #[track_caller]
     #[allow(clippy::should_implement_trait, reason = "an iterator would hide the place of the failing call")]
     pub fn next_message_or_end(&mut self) -> Option<Message> {
@@ -112,7 +112,7 @@ impl Sse {
         }
     }
 
-    /// The data of the next message, which must be an event.
+    /// Returns the data of the next message, which must be an event.
     #[track_caller]
     pub fn next_event(&mut self) -> String {
         match self.next_message() {
@@ -121,7 +121,7 @@ impl Sse {
         }
     }
 
-    /// The text of the next message, which must be a comment.
+    /// Returns the text of the next message, which must be a comment.
     #[track_caller]
     pub fn next_comment(&mut self) -> String {
         match self.next_message() {
@@ -130,7 +130,7 @@ impl Sse {
         }
     }
 
-    /// The next events are exactly these, byte for byte.
+    /// Asserts that the next events equal `events`, byte for byte.
     #[track_caller]
     pub fn expect_events(&mut self, events: &[impl AsRef<str>]) {
         for event in events {
@@ -138,7 +138,7 @@ impl Sse {
         }
     }
 
-    /// Everything up to the clean end of the body.
+    /// Reads all messages up to the clean end of the body.
     #[track_caller]
     pub fn remaining_messages(&mut self) -> Vec<Message> {
         let mut messages = Vec::new();
@@ -164,7 +164,7 @@ impl DerefMut for Sse {
 }
 
 impl Message {
-    /// The data of an event.
+    /// Returns an event's data. Panics for a comment.
     #[track_caller]
     pub fn data(&self) -> &str {
         match self {
@@ -173,14 +173,14 @@ impl Message {
         }
     }
 
-    /// The data of an event as JSON.
+    /// Parses an event's data as JSON.
     #[track_caller]
     pub fn json(&self) -> Value {
         serde_json::from_str(self.data()).expect("an event is JSON")
     }
 }
 
-/// Splits a block into messages; whatever is not exactly in the contract's form fails.
+/// Splits a block into messages. Panics unless each has exactly the form that the protocol specifies.
 #[track_caller]
 fn parse_messages(block: &[u8]) -> Vec<Message> {
     let text = std::str::from_utf8(block).expect("a stream is UTF-8");
@@ -192,7 +192,7 @@ fn parse_messages(block: &[u8]) -> Vec<Message> {
 #[track_caller]
 fn parse_message(text: &str) -> Message {
     let mut lines: Vec<&str> = text.split('\n').collect();
-    // When to come back, on the last message of a relay that sends its clients away slowly.
+    // During a gradual shutdown, the last message also carries a reconnect delay.
     if lines.len() == 2 && lines[0].strip_prefix("retry: ").is_some_and(|ms| ms.parse::<u64>().is_ok()) {
         lines.remove(0);
     }

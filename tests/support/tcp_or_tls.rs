@@ -50,7 +50,7 @@ impl Transport {
         self.read_tls_plaintext(tls, |reader| reader.fill_buf()?.read(into))
     }
 
-    /// Ends our side; the other stays open.
+    /// Half-closes the connection. Reading remains possible.
     pub(super) fn shutdown_write(&self) -> io::Result<()> {
         if let Some(tls) = &self.tls {
             tls.lock().unwrap().send_close_notify();

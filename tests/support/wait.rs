@@ -1,13 +1,13 @@
-//! Waiting: for a condition, with a deadline, never for a guessed time.
+//! Waits for conditions with a timeout, so that tests need no fixed sleeps.
 
 use std::io;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long anything may take on a busy machine before its test fails.
+/// The default timeout for reads and waits. It is generous, because the machine may be busy.
 pub const DEADLINE: Duration = Duration::from_secs(20);
 
-/// Polls until `condition` holds; fails after [`DEADLINE`], naming what did not come.
+/// Polls until `condition` holds. Panics after [`DEADLINE`], with `what` in the message.
 #[track_caller]
 pub fn wait_until(what: &str, condition: impl FnMut() -> bool) {
     wait_with_timeout(DEADLINE, what, condition);

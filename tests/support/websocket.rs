@@ -1,4 +1,4 @@
-//! A WebSocket client that writes frames by hand and reads them strictly, and one we did not write.
+//! A WebSocket client that sends raw frames and parses strictly, and a helper for connecting with `tungstenite`.
 
 use std::net::TcpStream;
 use std::ops::{Deref, DerefMut};
@@ -9,9 +9,9 @@ use super::http::{Http, Response, request_bytes};
 use super::relay::Relay;
 use super::tcp_or_tls::Transport;
 
-/// A client key, and what RFC 6455 §1.3 says a server answers to it.
+/// The sample `Sec-WebSocket-Key` from RFC 6455 §1.3.
 pub const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
-/// See [`KEY`].
+/// The `Sec-WebSocket-Accept` value for [`KEY`].
 pub const ACCEPT: &str = "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=";
 
 /// Opcodes of RFC 6455 §5.2.
@@ -24,7 +24,7 @@ pub mod opcode {
     pub const PONG: u8 = 0xA;
 }
 
-/// A frame from the relay. It was unmasked, whole, without reserved bits and of minimal length.
+/// A frame from the relay, checked to be unmasked and unfragmented, with no reserved bits and a minimal length field.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
     pub opcode: u8,
@@ -38,13 +38,13 @@ pub struct Ws {
 }
 
 impl Ws {
-    /// Upgrades, with the relay's token.
+    /// Opens a WebSocket with the relay's token, without sending a hello.
     #[track_caller]
     pub fn connect(relay: &Relay) -> Self {
         Self::connect_with_headers(relay, &[])
     }
 
-    /// Upgrades with further request fields.
+    /// Opens a WebSocket with extra request headers, without sending a hello.
     #[track_caller]
     pub fn connect_with_headers(relay: &Relay, fields: &[(&str, &str)]) -> Self {
         let mut http = Http::connect(relay);
@@ -52,7 +52,7 @@ impl Ws {
         Self::from_pending_upgrade(http)
     }
 
-    /// Reads the answer to an upgrade that was sent, and checks it.
+    /// Reads and validates the response to an upgrade request that was already sent.
     #[track_caller]
     pub fn from_pending_upgrade(mut http: Http) -> Self {
         let head = http.read_response_head();
@@ -65,19 +65,19 @@ impl Ws {
         Self { http }
     }
 
-    /// Sends this upgrade, which must be refused, and answers the refusal.
+    /// Sends an upgrade request, and returns the response. The caller checks that it is the expected rejection.
     #[track_caller]
     pub fn expect_upgrade_rejected(relay: &Relay, request: impl AsRef<[u8]>) -> Response {
         Http::send_on_new_connection(relay, request).1
     }
 
-    /// Upgrades and says hello with this role, as the agent `name` where the role wants one.
+    /// Connects and exchanges hellos. `name` is the agent's name, if the role needs one.
     #[track_caller]
     pub fn connect_with_role(relay: &Relay, role: &str, name: &str) -> Self {
         Self::connect_with_capabilities(relay, role, name, "{}")
     }
 
-    /// The same with these capabilities, as JSON text.
+    /// Connects and exchanges hellos, declaring `capabilities` (JSON text).
     #[track_caller]
     pub fn connect_with_capabilities(relay: &Relay, role: &str, name: &str, capabilities: &str) -> Self {
         let mut ws = Self::connect(relay);
@@ -85,7 +85,7 @@ impl Ws {
         ws
     }
 
-    /// Upgrades and says hello on a connection with a small receive buffer.
+    /// Connects with a small receive buffer, and exchanges hellos.
     #[track_caller]
     pub fn connect_with_small_buffer(relay: &Relay, role: &str, name: &str, capabilities: &str) -> Self {
         let mut http = Http::connect_with_small_buffer(relay);
@@ -105,7 +105,7 @@ impl Ws {
         assert_eq!(answer["type"], "hello", "{answer}");
     }
 
-    /// A consumer with one subscription `s` to this filter.
+    /// Connects a consumer, and subscribes to `filter` with the id `s`.
     #[track_caller]
     pub fn connect_consumer(relay: &Relay, filter: &str) -> Self {
         let mut ws = Self::connect_with_role(relay, "consumer", "watcher");
@@ -113,7 +113,7 @@ impl Ws {
         ws
     }
 
-    /// Subscribes with these members (JSON text behind the id) and reads `subscribed`.
+    /// Subscribes and reads `subscribed`. `members` is the JSON text of the request's further members.
     #[track_caller]
     pub fn subscribe(&mut self, id: &str, members: &str) {
         let comma = if members.is_empty() { "" } else { "," };
@@ -135,7 +135,7 @@ impl Ws {
         self.send(bytes);
     }
 
-    /// The next frame; nothing at the clean end of the connection.
+    /// Returns the next frame, or `None` at EOF.
     #[track_caller]
     pub fn next_frame(&mut self) -> Option<Frame> {
         let first = self.http.read_byte()?;
@@ -169,7 +169,7 @@ impl Ws {
         self.next_frame().expect("a frame before the end of the connection")
     }
 
-    /// The next text message. Pings of the relay are answered on the way.
+    /// Returns the next text message, and answers any pings before it.
     #[track_caller]
     pub fn read_text(&mut self) -> String {
         loop {
@@ -185,14 +185,13 @@ impl Ws {
         }
     }
 
-    /// The next text message as JSON.
     #[track_caller]
     pub fn read_json(&mut self) -> Value {
         let text = self.read_text();
         serde_json::from_str(&text).unwrap_or_else(|_| panic!("a message is JSON: {text:?}"))
     }
 
-    /// The next messages are exactly these, byte for byte.
+    /// Asserts that the next messages equal `messages`, byte for byte.
     #[track_caller]
     pub fn expect_messages(&mut self, messages: &[impl AsRef<str>]) {
         for message in messages {
@@ -200,7 +199,7 @@ impl Ws {
         }
     }
 
-    /// The next message is an `error` frame with this code; answers it.
+    /// Reads the next message, which must be an `error` with `code`.
     #[track_caller]
     pub fn expect_error(&mut self, code: &str) -> Value {
         let error = self.read_json();
@@ -209,7 +208,7 @@ impl Ws {
         error
     }
 
-    /// The next frame is a close with this code. It is answered, and the relay ends the connection.
+    /// Expects a close frame with `code`, replies to it, and waits until the relay closes the connection.
     #[track_caller]
     pub fn expect_close(&mut self, code: u16) {
         let frame = self.expect_frame();
@@ -219,7 +218,7 @@ impl Ws {
         self.http.expect_close_or_reset();
     }
 
-    /// Closes from our side: the relay answers with the same code and ends the connection.
+    /// Starts the close handshake. Asserts that the relay echoes the code and closes the connection.
     #[track_caller]
     pub fn close(mut self) {
         self.send_frame(true, opcode::CLOSE, &1000_u16.to_be_bytes());
@@ -233,14 +232,14 @@ impl Ws {
         self.http.expect_clean_close();
     }
 
-    /// The connection alone, for bytes as they are.
+    /// Returns the underlying connection, for raw I/O.
     #[allow(dead_code, reason = "the relay suite does not use it")]
     pub fn into_http(self) -> Http {
         self.http
     }
 
-    /// Everything sent so far has been acted on: messages are answered in order, so the pong comes behind it.
-    /// Whatever else arrives before it fails.
+    /// Waits until the relay has processed everything sent so far, using a ping as a barrier. Panics if another message
+    /// arrives before the pong.
     #[track_caller]
     pub fn sync_with_ping(&mut self) {
         self.send_text(r#"{"type":"ping","t":"sync"}"#);
@@ -262,7 +261,7 @@ impl DerefMut for Ws {
     }
 }
 
-/// Code and reason of a close frame; nothing if it is empty.
+/// Parses a close frame. Returns `None` if its payload is empty.
 #[track_caller]
 fn close_code_and_reason(frame: &Frame) -> Option<(u16, String)> {
     match frame.payload[..] {
@@ -275,7 +274,7 @@ fn close_code_and_reason(frame: &Frame) -> Option<(u16, String)> {
     }
 }
 
-/// The upgrade request with the relay's token and further fields.
+/// Builds an upgrade request with the relay's token and extra headers.
 pub fn upgrade_request(relay: &Relay, fields: &[(&str, &str)]) -> Vec<u8> {
     let authorization = relay.authorization_header();
     let mut all = vec![
@@ -289,7 +288,7 @@ pub fn upgrade_request(relay: &Relay, fields: &[(&str, &str)]) -> Vec<u8> {
     request_bytes("GET", "/socket", &all, b"")
 }
 
-/// The bytes of one masked frame with the shortest form of its length. The mask is fixed and has no zero byte.
+/// Encodes a masked frame with the shortest length field. The mask is fixed and has no zero byte.
 pub fn frame_bytes(fin: bool, opcode: u8, payload: &[u8]) -> Vec<u8> {
     const MASK: [u8; 4] = [0x37, 0xFA, 0x21, 0x3D];
     let mut bytes = vec![if fin { 0x80 } else { 0 } | opcode];
@@ -309,7 +308,7 @@ pub fn frame_bytes(fin: bool, opcode: u8, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// A connection by `tungstenite`, a client we did not write. Only without a token.
+/// Connects with the third-party client `tungstenite`. Sends no token.
 #[track_caller]
 pub fn tungstenite_client(relay: &Relay) -> tungstenite::WebSocket<Transport> {
     let stream = TcpStream::connect(relay.address()).expect("the relay accepts connections");

@@ -1,40 +1,40 @@
-//! A device's link to the relay: when to connect, to register, to beat, to give up and to try again.
+//! A device's connection state machine: connecting, registration, heartbeats, timeouts and reconnect backoff.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-/// To connect may take so long, and so may the answer to a registration.
+/// The timeout for connecting, and for the response to a registration.
 pub const ANSWER_TIME: Duration = Duration::from_secs(10);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// A link that has been silent for longer is dropped when its next heartbeat is due.
 const SILENCE_MAX: Duration = Duration::from_secs(45);
-/// A link that was ready for so long makes up for the failures before it.
+/// The backoff resets once a connection has stayed registered for this long.
 const STEADY_TIME: Duration = Duration::from_secs(30);
 
 const WAIT_MIN: Duration = Duration::from_millis(100);
-/// The bound of the first wait. It doubles with every failure, up to the last.
+/// The maximum delay before the first reconnect. It doubles with each failure, up to [`LAST_WAIT_MAX`].
 const FIRST_WAIT_MAX: Duration = Duration::from_millis(500);
 const LAST_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// What a device wants done with its socket.
+/// An operation that a device asks its socket loop to perform.
 #[derive(Debug, PartialEq, Eq)]
 pub enum SocketAction {
-    /// To be connected; [`Link::on_connected`] or [`Link::on_disconnected`] tells the outcome.
+    /// Connect, and report the outcome with [`Link::on_connected`] or [`Link::on_disconnected`].
     Connect,
     Send(String),
-    /// To be rid of the connection; [`Link::on_disconnected`] tells that it is gone.
+    /// Close the connection, and then call [`Link::on_disconnected`].
     Drop,
 }
 
-/// A device as its socket sees it.
+/// The interface through which the socket loop drives a desktop or a phone.
 pub trait Device {
     fn relay_link_mut(&mut self) -> &mut Link;
 
-    /// What is to be done now. Asked again until it is nothing.
+    /// Returns the next action that is due. Call this repeatedly until it returns `None`.
     fn next_action(&mut self, now: Duration) -> Option<SocketAction>;
 
-    /// When [`Device::next_action`] has something new to say, if nothing comes before.
+    /// Returns the time at which to call [`Device::next_action`] again, unless input arrives first.
     fn next_deadline(&self) -> Duration;
 
     /// Receives a frame. A ping, or part of a frame, is null.
@@ -50,15 +50,15 @@ enum State {
     Ready { since: Duration },
 }
 
-/// One device's link.
+/// The state of one device's connection to the relay.
 #[derive(Debug)]
 pub struct Link {
     /// The first frame of every connection, with the resume token once there is one.
     register: Value,
-    /// Answers a random number from 0 to 1.
+    /// Returns a random number from 0 to 1, for the backoff's jitter.
     chance: fn() -> f64,
     state: State,
-    /// When the state is over, or the next heartbeat is sent.
+    /// The time at which the current state times out, or the next heartbeat is due.
     due: Duration,
     /// When the last byte arrived.
     last_input_at: Duration,
@@ -66,7 +66,7 @@ pub struct Link {
 }
 
 impl Link {
-    /// A link that wants to be connected at once. A phone names its desktop.
+    /// Creates a link that connects immediately. A phone passes the id of its `desktop`.
     pub fn new(device: &str, desktop: Option<&str>, chance: fn() -> f64) -> Self {
         let mut register = json!({"type": "register", "deviceId": device, "relayProtocolVersion": "1.0"});
         if let Some(desktop) = desktop {
@@ -82,7 +82,7 @@ impl Link {
         }
     }
 
-    /// Whether the relay has registered the device on this connection.
+    /// Returns whether the relay has registered the device on this connection.
     pub fn is_registered(&self) -> bool {
         matches!(self.state, State::Ready { .. })
     }
@@ -125,13 +125,13 @@ impl Link {
         self.due = due;
     }
 
-    /// The socket is connected.
+    /// Records that the socket has connected.
     pub fn on_connected(&mut self, now: Duration) {
         self.enter_state(State::Open, now);
     }
 
-    /// The connection ended or never began. The next attempt comes after a random time, so that devices which lost the
-    /// relay together do not come back together.
+    /// Schedules a reconnect after a connection has ended or failed to open. The delay is random, so that devices that
+    /// were disconnected together do not all reconnect at once.
     pub fn on_disconnected(&mut self, now: Duration) {
         if matches!(self.state, State::Ready { since } if now.saturating_sub(since) >= STEADY_TIME) {
             self.failures = 0;
@@ -142,7 +142,8 @@ impl Link {
         self.enter_state(State::Waiting, now + wait);
     }
 
-    /// See [`Device::on_frame`]. The token of a registration resumes the next ones, until the relay does not know it.
+    /// Records that input arrived, and handles the response to a registration. The resume token is kept for later
+    /// registrations until the relay rejects it.
     pub fn on_frame(&mut self, now: Duration, frame: &Value) {
         self.last_input_at = now;
         if self.state != State::Registering {

@@ -1,4 +1,4 @@
-//! A desktop: it answers calls, and shows the sessions that somebody watches.
+//! A desktop client, which answers calls and sends snapshots of the watched sessions.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use super::connection_state::{Device, Link, SocketAction};
 use super::queue::{EventQueue, QueueOutcome, Snapshot};
 use super::session_interests::{Interests, normalize_session_id};
 
-/// One event leaves per tick. Replies do not wait for it.
+/// The minimum interval between two events. It does not apply to replies.
 const EVENT_INTERVAL: Duration = Duration::from_millis(350);
 
-/// Which state of which thread a snapshot is.
+/// The thread and version of a snapshot.
 #[derive(Debug, Clone, Copy)]
 pub struct Update<'a> {
     pub session: &'a str,
@@ -21,7 +21,7 @@ pub struct Update<'a> {
     pub revision: u64,
 }
 
-/// A desktop's side of the relay.
+/// The protocol state of a desktop client.
 #[derive(Debug)]
 pub struct Desktop {
     link: Link,
@@ -32,7 +32,7 @@ pub struct Desktop {
 }
 
 impl Desktop {
-    /// A desktop that has a row of this id. `chance` answers a random number from 0 to 1.
+    /// Creates the client for a `device` that is already in the account. `chance` returns a random number from 0 to 1.
     pub fn new(device: &str, chance: fn() -> f64) -> Self {
         Self {
             link: Link::new(device, None, chance),
@@ -43,12 +43,12 @@ impl Desktop {
         }
     }
 
-    /// The sessions that somebody watches now.
+    /// Returns the sessions that a phone is watching.
     pub fn watched_sessions(&self, now: Duration) -> Vec<String> {
         self.interests.watched_sessions(now)
     }
 
-    /// Answers an `rpc.request`, for good.
+    /// Queues the final reply to an `rpc.request`.
     pub fn send_final_reply(&mut self, request: &Value, result: &Value) {
         let id = &request["id"];
         let route = &request["route"];
@@ -56,7 +56,7 @@ impl Desktop {
         self.replies.push_back(reply.to_string());
     }
 
-    /// Shows a thread to whoever watches its session. The snapshot is not even made if nobody does.
+    /// Queues a thread's snapshot for the phones that watch its session. If there are none, `snapshot` is not called.
     pub fn queue_snapshot(
         &mut self,
         now: Duration,
@@ -71,7 +71,7 @@ impl Desktop {
             "appSessionId": update.session, "threadId": update.thread, "authorizationGeneration": generation,
             "settlementEpoch": update.settlement_epoch, "revision": update.revision,
         });
-        // The snapshot comes last, so that it can be compared with another one as it stands.
+        // The snapshot is the last member, so that the queue can compare two snapshots without parsing their frames.
         let payload = payload.to_string();
         let payload = payload.trim_end_matches('}');
         let mut frame =
@@ -87,7 +87,7 @@ impl Desktop {
         self.events.push_snapshot(snapshot_of, frame)
     }
 
-    /// Tells the account's other devices something that must not be lost.
+    /// Queues an event for the account's other devices. Unlike a snapshot, it is never evicted to make room.
     pub fn queue_event(&mut self, event_type: &str, payload: &Value) -> QueueOutcome {
         self.events.push(json!({"type": "event", "eventType": event_type, "payload": payload}).to_string())
     }
@@ -101,7 +101,7 @@ impl Device for Desktop {
     fn next_action(&mut self, now: Duration) -> Option<SocketAction> {
         let wish = self.link.next_action(now);
         if !self.link.is_registered() {
-            // What waited for a connection went with it: the phones ask anew.
+            // Queued output belongs to the lost connection. The phones will repeat their requests.
             self.replies.clear();
             self.events = EventQueue::default();
             return wish;

@@ -1,4 +1,4 @@
-//! A desktop or a phone in a terminal: prints every frame that the relay sends it.
+//! A command-line desktop or phone that prints every frame from the relay.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, missing_docs, reason = "a program to be tried out and read")]
 
@@ -13,7 +13,7 @@ use clap::{Arg, ArgMatches, Command, value_parser};
 use client::{Desktop, Phone, Runner, Update, random_fraction};
 use serde_json::json;
 
-/// How often the desktop has something new to show.
+/// The interval between the desktop's snapshots.
 const NEWS_INTERVAL: Duration = Duration::from_secs(1);
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -48,7 +48,7 @@ fn string_argument<'a>(arguments: &'a ArgMatches, name: &str) -> &'a str {
     arguments.get_one::<String>(name).map_or("", String::as_str)
 }
 
-/// Gives the device its row in the account, over HTTP. That it has one already is no harm.
+/// Adds the device to the account over HTTP. Succeeds if the device already exists.
 fn add_device_to_account(arguments: &ArgMatches, client_type: &str) -> Result<(), Box<dyn Error>> {
     let device = json!({"id": string_argument(arguments, "device"), "type": client_type, "name": client_type});
     ureq::post(string_argument(arguments, "url").replacen("ws", "http", 1) + "/api/devices")

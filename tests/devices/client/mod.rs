@@ -1,8 +1,9 @@
-//! The reference client of the device relay: a desktop and a phone, for authors of agents and apps to copy from.
+//! The device relay's reference client: a desktop and a phone, as examples for authors of agents and apps.
 //!
-//! [`Desktop`] and [`Phone`] decide what is sent and when, without a socket and without a clock: they are given every
-//! frame and every time. Times are those since the Unix epoch, by a clock that is never set. [`Runner`] has the socket.
-//! `main.rs` makes a program of them: `cargo run --example device-client -- --help`.
+//! [`Desktop`] and [`Phone`] decide what to send and when. They perform no I/O: [`Runner`] owns the socket, and passes
+//! them each frame and the current time. Times count from the Unix epoch, but advance monotonically.
+//!
+//! To run them from a terminal, see `cargo run --example device-client -- --help`.
 
 mod connection_state;
 mod desktop;

@@ -1,4 +1,4 @@
-//! A phone: it asks its desktop, and watches the session on its screen.
+//! A phone client, which calls its desktop and watches the session on its screen.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 
 use super::connection_state::{Device, Link, SocketAction};
 
-/// The relay forgets who watches after three of these.
+/// The interval between lease renewals. By default, a lease expires after three such intervals.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(20);
 
-/// A phone's side of the relay.
+/// The protocol state of a phone client.
 #[derive(Debug)]
 pub struct Phone {
     link: Link,
@@ -22,7 +22,8 @@ pub struct Phone {
 }
 
 impl Phone {
-    /// A phone that has a row of this id, and the desktop it asks. `chance` answers a random number from 0 to 1.
+    /// Creates the client for a `device` that is already in the account, and that calls `desktop`. `chance` returns a
+    /// random number from 0 to 1.
     pub fn new(device: &str, desktop: &str, chance: fn() -> f64) -> Self {
         Self {
             link: Link::new(device, Some(desktop), chance),
@@ -33,7 +34,7 @@ impl Phone {
         }
     }
 
-    /// Asks the desktop, as soon as there is a connection. The `rpc.response` has the id that this answers.
+    /// Queues a call to the desktop. Returns the id that its `rpc.response` will carry.
     pub fn call_desktop(&mut self, method: &str, params: &Value) -> u64 {
         self.last_id += 1;
         let request = json!({"type": "rpc.request", "id": self.last_id, "method": method, "params": params});
@@ -41,7 +42,7 @@ impl Phone {
         self.last_id
     }
 
-    /// Another session is on the screen, or none.
+    /// Changes the watched session. `None` stops watching.
     pub fn watch_session(&mut self, session: Option<&str>) {
         if let (Some(former), None) = (&self.watched, session) {
             self.outgoing.push_back(interest_frame(former, false));
@@ -64,7 +65,7 @@ impl Device for Phone {
     fn next_action(&mut self, now: Duration) -> Option<SocketAction> {
         let wish = self.link.next_action(now);
         if !self.link.is_registered() {
-            // The relay forgot who watches with the connection.
+            // The lease ended with the connection, so renew it immediately after the next registration.
             self.next_renewal = Duration::ZERO;
             return wish;
         }

@@ -1,40 +1,41 @@
-//! What a desktop has to tell and has not sent yet.
+//! A desktop's queue of unsent events.
 //!
-//! A snapshot makes every older one of its thread redundant, so the queue keeps one for each and may drop the oldest.
-//! Other events are never dropped: where one finds no room, the queue closes, and the connection has to end.
+//! A snapshot supersedes the older ones of its thread, so the queue keeps one per thread. A full queue evicts the
+//! oldest snapshots. Other events are never evicted: if one does not fit, the queue closes and the desktop must
+//! disconnect.
 
 use std::collections::BTreeMap;
 
-/// The longest frame of a desktop, in bytes: 16 KiB below what the relay takes.
+/// The maximum size of a desktop's frame in bytes, which is 16 KiB below the relay's limit.
 pub const FRAME_MAX: usize = (32 << 20) - (16 << 10);
-/// Bytes that wait at most. A single snapshot that is larger waits beside them.
+/// The maximum total of queued bytes. One snapshot above this size may be queued in addition.
 pub const PENDING_MAX: usize = 4 << 20;
 const SNAPSHOTS_MAX: usize = 64;
 const OTHERS_MAX: usize = 64;
 
-/// What a frame with a snapshot is about.
+/// The metadata of a frame that carries a snapshot.
 #[derive(Debug)]
 pub struct Snapshot {
-    /// The base session.
+    /// The normalized session id.
     pub session: String,
     pub thread: Option<String>,
-    /// Settlement epoch and revision: the greater one is newer.
+    /// The settlement epoch and the revision. A greater pair is newer.
     pub version: (u64, u64),
-    /// Where the snapshot itself begins in the frame; it reaches to the end.
+    /// The byte offset of the snapshot, which extends to the end of the frame.
     pub at: usize,
 }
 
-/// What became of an event.
+/// The result of queueing an event.
 #[derive(Debug, PartialEq, Eq)]
 pub enum QueueOutcome {
     Waits,
-    /// A snapshot that is older than the waiting one, or the same.
+    /// The snapshot is older than the queued one, or identical to it.
     Ignored,
-    /// A snapshot that no frame can hold. The next one may be smaller.
+    /// The snapshot's frame exceeds [`FRAME_MAX`]. The queue stays open.
     Dropped,
-    /// Nobody watches the session.
+    /// No phone watches the session.
     Unwatched,
-    /// The queue is empty and takes nothing more.
+    /// The queue has discarded its contents and accepts no more events.
     Closed,
 }
 
@@ -50,10 +51,10 @@ impl QueuedFrame {
     }
 }
 
-/// The events of one connection.
+/// The unsent events of one connection.
 #[derive(Debug, Default)]
 pub struct EventQueue {
-    /// By their turn.
+    /// The frames, keyed by their position in the sending order.
     waiting: BTreeMap<u64, QueuedFrame>,
     next_turn: u64,
     closed: bool,
@@ -64,7 +65,7 @@ impl EventQueue {
         self.closed
     }
 
-    /// Takes an event that must not be lost.
+    /// Queues an event that must not be evicted. Closes the queue if the event does not fit.
     pub fn push(&mut self, frame: String) -> QueueOutcome {
         let others = self.waiting.values().filter(|waiting| waiting.snapshot.is_none()).count();
         if self.closed || others == OTHERS_MAX || !self.evict_until_fits(frame.len(), 0) {
@@ -73,7 +74,7 @@ impl EventQueue {
         self.insert_at_position(self.next_turn, QueuedFrame { frame, snapshot: None })
     }
 
-    /// Takes a snapshot. It has the turn of the one that it replaces.
+    /// Queues a snapshot. If it replaces an older one, it takes that one's position.
     pub fn push_snapshot(&mut self, snapshot: Snapshot, frame: String) -> QueueOutcome {
         if self.closed {
             return QueueOutcome::Closed;
@@ -101,7 +102,7 @@ impl EventQueue {
         self.insert_at_position(turn, newest)
     }
 
-    /// Turn and version of the snapshot that waits for the same thread, and whether it is this one.
+    /// Returns the position and version of the same thread's queued snapshot, and whether it is identical to `newest`.
     fn find_queued_snapshot(&self, newest: &Snapshot, frame: &str) -> Option<(u64, (u64, u64), bool)> {
         self.waiting.iter().find_map(|(turn, waiting)| {
             let snapshot = waiting.snapshot.as_ref()?;
@@ -111,7 +112,8 @@ impl EventQueue {
         })
     }
 
-    /// Drops the oldest snapshots until so much more fits; false if it never does.
+    /// Evicts the oldest snapshots until `bytes` more bytes and `snapshots` more snapshots fit. Returns whether they
+    /// do.
     fn evict_until_fits(&mut self, bytes: usize, snapshots: usize) -> bool {
         loop {
             let regular = || self.waiting.iter().filter(|(_, waiting)| !waiting.is_oversized());
@@ -137,12 +139,12 @@ impl EventQueue {
         QueueOutcome::Closed
     }
 
-    /// The frame whose turn it is.
+    /// Removes and returns the next frame to send.
     pub fn pop(&mut self) -> Option<String> {
         self.waiting.pop_first().map(|(_, waiting)| waiting.frame)
     }
 
-    /// Nobody may have what waits for this session any more.
+    /// Discards a session's queued snapshots, which are no longer authorized.
     pub fn discard_session_frames(&mut self, session: &str) {
         self.waiting.retain(|_, waiting| waiting.snapshot.as_ref().is_none_or(|snapshot| snapshot.session != session));
     }

@@ -1,13 +1,13 @@
-//! Which sessions are on a phone's screen, as the relay last told the desktop.
+//! Tracks which sessions the phones are watching, as last reported by the relay.
 //!
-//! Nobody tells when that ends by itself: the desktop keeps the deadline.
+//! The relay does not report that a lease has expired, so the desktop tracks the expiry times itself.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::Value;
 
-/// The session behind an id that a client wrote.
+/// Returns the base session id, without surrounding whitespace or the `:skills-agent` suffix.
 pub fn normalize_session_id(id: &str) -> &str {
     let id = id.trim();
     id.strip_suffix(":skills-agent").unwrap_or(id)
@@ -19,18 +19,18 @@ struct Interest {
     until: Duration,
 }
 
-/// All of a desktop's sessions that somebody watches.
+/// The watched sessions of one desktop.
 #[derive(Debug, Default)]
 pub struct Interests {
-    /// What was told is void when another process of the relay tells.
+    /// The id of the relay process that sent the updates. An update from a different process resets all state.
     instance: String,
     revision: u64,
     sessions: BTreeMap<String, Interest>,
 }
 
 impl Interests {
-    /// Takes the payload of `chat:timeline-interest-updated`. Answers the session if what was made for it until now is
-    /// void: its generation is another.
+    /// Applies the payload of `chat:timeline-interest-updated`. Returns the session if its authorization generation has
+    /// changed, which invalidates its queued snapshots.
     pub fn apply_update<'a>(&mut self, payload: &'a Value) -> Option<&'a str> {
         let session = payload["appSessionId"].as_str()?;
         let revision = payload["revision"].as_u64()?;
@@ -51,13 +51,13 @@ impl Interests {
         (former.as_ref().map(generation) != self.sessions.get(session).map(generation)).then_some(session)
     }
 
-    /// What an update of this base session has to carry now; nothing if nobody watches it.
+    /// Returns the generation that a base session's updates must carry, or `None` if no phone watches the session.
     pub fn authorization_generation(&self, now: Duration, session: &str) -> Option<&str> {
         let interest = self.sessions.get(session)?;
         (now < interest.until).then_some(&interest.generation)
     }
 
-    /// The base sessions that somebody watches now.
+    /// Returns the base sessions that have an unexpired lease.
     pub fn watched_sessions(&self, now: Duration) -> Vec<String> {
         let live = self.sessions.iter().filter(|(_, interest)| now < interest.until);
         live.map(|(session, _)| session.clone()).collect()

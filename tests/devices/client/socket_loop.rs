@@ -1,4 +1,4 @@
-//! The socket and the clock of a device.
+//! Drives a device's state machine with a real socket and clock.
 
 use std::error::Error;
 use std::io::{self, ErrorKind, Read, Write};
@@ -18,10 +18,10 @@ use super::connection_state::{ANSWER_TIME, Device, SocketAction};
 /// The longest frame that the relay sends, in bytes.
 const FRAME_MAX: usize = 32 << 20;
 
-/// Why a connection ended or never began.
+/// The reason why a connection ended or failed to open.
 type ConnectionError = Box<dyn Error>;
 
-/// A random number from 0 to 1.
+/// Returns a random number from 0 to 1.
 pub fn random_fraction() -> f64 {
     f64::from(getrandom::u32().unwrap_or_default()) / f64::from(u32::MAX)
 }
@@ -38,7 +38,7 @@ pub struct Runner<D> {
 }
 
 impl<D: Device> Runner<D> {
-    /// A `client_type` (`desktop` or `mobile`) that goes to the relay at `ws://host:port` with this bearer.
+    /// Creates a runner. `relay` has the form `ws://host:port`, and `client_type` is `desktop` or `mobile`.
     pub fn new(relay: &str, bearer: &str, client_type: &str, device: D) -> Result<Self, ConnectionError> {
         let uri: Uri = format!("{relay}/devices/socket").parse()?;
         let request = ClientRequestBuilder::new(uri.clone())
@@ -48,13 +48,13 @@ impl<D: Device> Runner<D> {
         Ok(Self { device, request, uri, socket: None, started: Instant::now(), started_at })
     }
 
-    /// The time since the Unix epoch. It goes on evenly, whoever sets the clock meanwhile.
+    /// Returns the current time. It advances monotonically, even if the system clock is changed.
     pub fn time_since_unix_epoch(&self) -> Duration {
         self.started_at + self.started.elapsed()
     }
 
-    /// The relay's next frame; nothing if none comes for so long. A connection that is lost is told, and made anew by
-    /// the next calls.
+    /// Returns the relay's next frame, or `None` if none arrives within `patience`. A lost connection is returned as an
+    /// error, and later calls reconnect.
     pub fn next_frame(&mut self, patience: Duration) -> Result<Option<Value>, ConnectionError> {
         let end = self.time_since_unix_epoch() + patience;
         loop {
@@ -69,7 +69,7 @@ impl<D: Device> Runner<D> {
         }
     }
 
-    /// Does what is due, then waits for a frame until something else is.
+    /// Performs the actions that are due, and then waits for a frame until the device's next deadline or `end`.
     fn perform_due_actions_and_read_frame(&mut self, end: Duration) -> Result<Option<Value>, ConnectionError> {
         // The answer to a heartbeat may have arrived during a long send, or while the caller was busy.
         self.await_input(Duration::ZERO)?;
@@ -91,11 +91,11 @@ impl<D: Device> Runner<D> {
         let frame = match read {
             Ok(Message::Text(text)) => serde_json::from_str(&text)?,
             Ok(Message::Close(reason)) => {
-                // The relay waits for our goodbye.
+                // Send the close reply that `tungstenite` has queued, because the relay waits for it.
                 let _ = socket.flush();
                 return Err(reason.map_or("closed".to_owned(), |reason| format!("closed: {reason}")).into());
             }
-            // The next call answers a ping.
+            // If this is a ping, `tungstenite` sends the pong during the next call.
             Ok(_) => Value::Null,
             // Part of a frame can arrive between the last poll and this read.
             Err(tungstenite::Error::Io(error)) if has_read && is_read_timeout(error.kind()) => Value::Null,

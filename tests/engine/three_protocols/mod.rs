@@ -1,4 +1,4 @@
-//! Three protocols in one process, composed as the gateway composes them: the activity relay and two small ones.
+//! Runs the activity relay and two stub protocols behind one gateway.
 
 mod stub_protocols;
 
@@ -65,7 +65,7 @@ fn send_request(client: &mut Client, request: &str, fields: &str, body: &str) {
     client.send(format!("{request} HTTP/1.1\r\nHost: x\r\n{fields}{length}\r\n{body}"));
 }
 
-/// The head of an answer, and its body by its length.
+/// Reads a response, and returns its head and body.
 fn read_response(client: &mut Client) -> (String, String) {
     let head = client.read_until_inclusive("\r\n\r\n");
     let length = head.lines().find_map(|line| line.strip_prefix("Content-Length: "));
@@ -97,7 +97,7 @@ fn publish(client: &mut Client, id: &str) {
     assert_eq!(read_response(client).1, "{\"accepted\":1}");
 }
 
-/// Every call about each connection, in order, by protocol.
+/// Returns each connection's `(protocol, callback)` pairs, in order.
 fn callbacks_by_connection(record: &CallLog) -> HashMap<(CoreId, ConnId), Vec<(&'static str, &'static str)>> {
     let mut calls: HashMap<_, Vec<_>> = HashMap::new();
     for &(protocol, core, conn, call) in record.lock().unwrap().iter() {
@@ -190,7 +190,7 @@ fn keep_alive_connection_belongs_to_the_protocol_of_its_last_request() {
         ("relay", "gone"),
     ];
     assert_eq!(calls, expected);
-    // Who asked the gateway last belongs to nobody.
+    // After a request to one of the gateway's own routes, the connection belongs to no protocol.
     record.lock().unwrap().clear();
     let mut client = server.connect();
     for request in ["GET /notes/one", "GET /healthz"] {
@@ -247,7 +247,7 @@ fn engine_rejection_uses_the_protocols_error_format_and_the_requests_cors_header
             assert!(head.contains("vary: Origin\r\n"), "{head}");
         }
     }
-    // Its path is not known.
+    // A malformed request has no path to route by, so the error has the default format.
     let mut client = server.connect();
     client.send("POST /notes HTTP/1.1\nHost: x\r\n\r\n");
     assert!(read_response(&mut client).1.starts_with("{\"error\":\"bad-request\""));
@@ -327,7 +327,7 @@ fn health_checks_and_allowed_protocol_input_are_served_during_a_drain() {
     let devices = DeviceLimits { on: true, drain_time: Duration::from_secs(200), ..DeviceLimits::default() };
     let limits = Limits { devices, drain_time: Duration::from_secs(2000), ..Limits::default() };
     let (mut server, _) = start_three_protocol_server_with(1, None, limits);
-    // A body on its way is work in progress.
+    // An incomplete upload counts as work in progress, which keeps the port open.
     let mut writer = server.connect();
     writer.send("POST /notes HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\n");
     writer.read_until_inclusive("\r\n\r\n");

@@ -1,4 +1,4 @@
-//! Two small protocols to stand beside the activity relay, and a record of what each of the three hears.
+//! Two stub protocols that run beside the activity relay, and a wrapper that records a protocol's callbacks.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -21,10 +21,10 @@ use crate::demo_service::text_response;
 
 type MovedState = Box<dyn std::any::Any + Send>;
 
-/// What was heard: by which protocol, of which connection, in which call.
+/// The protocol name, core, connection and callback name of each recorded call.
 pub type CallLog = Arc<Mutex<Vec<(&'static str, CoreId, ConnId, &'static str)>>>;
 
-/// A protocol whose calls about connections are recorded.
+/// Wraps a protocol and records its connection callbacks.
 #[derive(Debug)]
 pub struct RecordingProtocol<P> {
     pub name: &'static str,
@@ -150,10 +150,10 @@ impl<P: Protocol> Protocol for RecordingProtocol<P> {
     }
 }
 
-/// They share one, beside that of the activity relay.
+/// The backpressure group of both stub protocols. The activity relay uses a different one.
 const GROUP: Group = Group(1);
 
-/// A text for every member of a protocol, on every core.
+/// A text to send to all of a protocol's clients, on every core.
 #[derive(Debug, Clone)]
 pub struct BroadcastText(Arc<[u8]>);
 
@@ -176,7 +176,7 @@ fn broadcast_to_all_cores(out: Out<'_>, text: &[u8]) {
     }
 }
 
-/// Streams and bodies: what is posted comes out of every stream.
+/// A protocol that sends each posted body to all of its event streams.
 #[derive(Debug, Default)]
 pub struct Notes {
     body_bytes_max: usize,
@@ -311,7 +311,7 @@ impl Protocol for Notes {
     }
 }
 
-/// WebSockets: what one says all hear. It looks at its tokens itself.
+/// A protocol that broadcasts each WebSocket message. It does its own authentication.
 #[derive(Debug, Default)]
 pub struct Chat {
     members: Vec<ConnId>,

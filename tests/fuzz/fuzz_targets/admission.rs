@@ -1,5 +1,5 @@
-//! Any bytes as one event: no panic; what is taken is JSON for `serde_json` too, and its delivered bytes are one line
-//! that reads as the same event.
+//! Parses arbitrary bytes as an event. An accepted event must also be valid JSON for `serde_json`, and its delivered
+//! form must be one line that parses as the same event.
 
 #![no_main]
 
@@ -8,7 +8,7 @@ use aep_relay::relay::event::{Attribute, Batch, Capture, Event, Fingerprinter, P
 use libfuzzer_sys::fuzz_target;
 use serde::de::IgnoredAny;
 
-/// The string attributes, so that a new one is not forgotten here silently.
+/// All string attributes. The array's length makes a missing one a compile error.
 const ATTRIBUTES: [Attribute; aep_relay::relay::event::ATTRIBUTES] = [
     Attribute::Id,
     Attribute::Type,

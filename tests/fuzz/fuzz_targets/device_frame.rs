@@ -1,5 +1,5 @@
-//! The first byte says who speaks and how large the slices are, the rest is a frame: nothing panics, it says the same
-//! read whole and in slices, and what goes on of it is one JSON text.
+//! Parses arbitrary bytes as a device frame. Parsing it whole and in slices must give the same result, and the
+//! forwarded form must be valid JSON. The first input byte selects the sender and the slice size.
 
 #![no_main]
 

@@ -1,5 +1,5 @@
-//! Bytes as a filter: nothing panics, what is accepted keeps its canonical form whatever white space stands
-//! around it, and the index finds what matches, once.
+//! Parses arbitrary bytes as a filter. Surrounding whitespace must not change an accepted filter's canonical form, and
+//! the index must report each match exactly once.
 #![no_main]
 
 use aep_relay::relay::event::{Fingerprinter, Parser};

@@ -1,7 +1,7 @@
-//! Requests, heads and bodies, in arbitrary pieces: what is decoded, faults included, must not depend on the pieces.
+//! Decodes arbitrary bytes as HTTP requests. The results and errors must not depend on how the input is split.
 //!
-//! The first bytes of the input choose the pieces, the rest is what the peer sends. Found harm would be a panic, a head
-//! or body that two cuttings frame differently (request smuggling), or a decoder that reads past its bounds.
+//! The first input bytes select the split, and the rest is the peer's data. The target looks for panics, for framing
+//! that differs between two splits (request smuggling), and for a decoder that exceeds its limits.
 
 #![no_main]
 
@@ -16,10 +16,10 @@ const HEAD_LIMITS: HeadLimits = HeadLimits { head_bytes_max: 2048 };
 const BODY_BYTES_MAX: usize = 512;
 const PIECE_LENGTHS: usize = 4;
 
-/// What became of the input, in order.
+/// One result of the decoder.
 #[derive(Debug, PartialEq)]
 enum DecodedItem {
-    /// A head: its parts, and the target as it is taken apart.
+    /// The debug form of a request head and its parsed target.
     Head(String),
     Body(Vec<u8>),
     HeadError(HeadError),
@@ -32,7 +32,7 @@ enum ReadState {
     Over,
 }
 
-/// Serves `input` as a connection would, given pieces of these lengths in turn.
+/// Decodes `input` as a connection would, in reads whose sizes cycle through `lengths`.
 fn decode_in_pieces(input: &[u8], lengths: &[usize]) -> Vec<DecodedItem> {
     let mut seen = Vec::new();
     let mut reading = ReadState::Head(HeadSearch::default());

@@ -1,5 +1,5 @@
-//! Any bytes as one event of the session transport: no panic; what is read can be delivered, as one line of JSON with
-//! the relay's three members once each, and reads as the same event.
+//! Parses arbitrary bytes as a session transport event. An accepted event's delivered form must be one line of JSON
+//! that has each of the relay's three delivery members once, and parses as the same event.
 
 #![no_main]
 

@@ -1,5 +1,5 @@
-//! The first line as the type of an event, the rest as the payload of a subscription: nothing panics, what is taken
-//! matches as the contract's words have it, and the index finds it.
+//! Parses the first input line as an event type, and the rest as a subscription's payload. An accepted filter and the
+//! index must both agree with a simple reference matcher.
 #![no_main]
 
 use aep_relay::sessions::filter::index::FilterIndex;
@@ -7,7 +7,7 @@ use aep_relay::sessions::filter::{SessionFilter, Subject};
 use aep_relay::wire::json::{Kind, Value, scan};
 use libfuzzer_sys::fuzz_target;
 
-/// `*` is one segment, at the end one or more.
+/// Matches a type by segments. `*` matches one segment, or one or more at the end of the pattern.
 fn pattern_matches_type(pattern: &[&str], kind: &[&str]) -> bool {
     match (pattern, kind) {
         (["*"], [_, ..]) | ([], []) => true,
@@ -18,7 +18,7 @@ fn pattern_matches_type(pattern: &[&str], kind: &[&str]) -> bool {
     }
 }
 
-/// The values of a member; none if it is absent.
+/// Returns the strings of a member that is a string or an array. An absent member has none.
 fn member_values(payload: Value<'_>, name: &str) -> Vec<String> {
     let value = payload.present(name);
     let alone = value.filter(|value| value.kind == Kind::String);

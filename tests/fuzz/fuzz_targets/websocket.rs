@@ -1,7 +1,7 @@
-//! Client bytes, in one piece and re-cut into chunks: the same messages come out, texts are UTF-8, memory follows what
-//! came.
+//! Decodes arbitrary WebSocket input, both whole and in chunks. The messages must be the same, texts must be UTF-8, and
+//! memory use must be proportional to the bytes received.
 //!
-//! The first byte chooses the sizes of the chunks; the rest is what the client sends.
+//! The first input byte selects the chunk sizes, and the rest is the client's data.
 
 #![no_main]
 
@@ -11,7 +11,7 @@ use libfuzzer_sys::fuzz_target;
 const MESSAGE_BYTES_MAX: usize = 4096;
 const FIRST_BYTES_MAX: usize = 512;
 const FRAGMENTS_MAX: usize = 8;
-/// What the smallest allocation for a cut message, and a cut control frame, may hold beyond what came.
+/// The allowance for fixed overhead: the minimum allocation for a partial message, and a partial control frame.
 const HELD_BYTES_EXTRA: usize = 64 + 2 * 125;
 
 #[derive(Debug, PartialEq)]

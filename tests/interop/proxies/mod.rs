@@ -14,10 +14,10 @@ use crate::support::*;
 use crate::tool;
 
 const TOKEN: &str = "hunter2";
-/// Silence that the proxies bear here, in seconds, of a relay that breaks it each second.
+/// The proxies' idle timeout in these tests. The relay sends a heartbeat every second.
 const SILENCE: &str = "5s";
 
-/// A proxy that runs; killed when dropped, with its directory.
+/// A running proxy. Dropping it kills the process and removes its directory.
 pub struct Proxy {
     child: Child,
     pub address: SocketAddr,
@@ -26,7 +26,8 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Starts what `command` makes of the directory and the site's configuration.
+    /// Starts a proxy with the generated configuration. `command` receives the proxy's directory and that
+    /// configuration.
     #[track_caller]
     fn start(relay: &Relay, name: &str, lines: &[(&str, &str)], command: impl FnOnce(&Path, &str) -> Command) -> Self {
         let generated = Command::new(env!("CARGO_BIN_EXE_aep-relay")).args(["generate", name]).output().unwrap();
@@ -74,7 +75,6 @@ impl Proxy {
         String::from_utf8(curl.output().unwrap().stdout).unwrap()
     }
 
-    /// Everything it has logged.
     fn read_logs(&self) -> String {
         let files = fs::read_dir(&self.directory).unwrap().map(|entry| entry.unwrap().path());
         let logs = files.filter(|path| path.extension().is_some_and(|extension| extension == "log"));
@@ -88,7 +88,7 @@ impl Proxy {
         http
     }
 
-    /// The status of an answer that may be the proxy's own, and less strict than the relay's.
+    /// Returns a response's status. Parses leniently, because the response may come from the proxy itself.
     #[track_caller]
     fn response_status(&self, request: &[u8]) -> String {
         let line = self.send_request(request).read_until_inclusive(b"\r\n").expect("an answer");
@@ -146,20 +146,20 @@ fn check_proxy_requirements(mut relay: Relay, proxy: &Proxy) {
     drop(streams);
     wait_until("the streams have ended", || relay.healthz_counter("subscribers") == 0);
 
-    // The metrics are for those who ask the relay itself.
+    // The proxy does not expose the metrics.
     for target in ["/metrics", "/metrics?x=1"] {
         assert_eq!(proxy.response_status(&request_bytes("GET", target, &fields[1..], b"")), "404");
     }
     assert_eq!(relay.get("/metrics").status, 200);
 
-    // An event arrives while nothing follows that would push it out of a buffer.
+    // A single event arrives, so the proxy does not buffer the stream.
     let target = path_with_query("/stream", &[("access_token", TOKEN)]);
     let mut stream = Sse::from_pending_response(proxy.send_request(&request_bytes("GET", &target, &[], b""))).0;
     let live = event("live", 1).build();
     relay.publish(&[&live]);
     stream.expect_events(&[&live]);
 
-    // So does a message, in both directions.
+    // WebSocket messages pass unbuffered in both directions.
     let upgrade = [("Connection", "Upgrade"), ("Upgrade", "websocket"), ("Sec-WebSocket-Version", "13")];
     let target = path_with_query("/socket", &[("access_token", TOKEN)]);
     let fields = [&upgrade[..], &[("Sec-WebSocket-Key", KEY)]].concat();
@@ -168,7 +168,7 @@ fn check_proxy_requirements(mut relay: Relay, proxy: &Proxy) {
     assert_eq!(ws.read_json()["type"], "hello");
     ws.sync_with_ping();
 
-    // A quiet stream outlives the silence that the proxy bears, since the relay breaks it.
+    // Heartbeats keep a quiet stream open beyond the proxy's idle timeout.
     for _ in 0..7 {
         assert_eq!(stream.next_message_or_end(), Some(Message::Comment("ping".to_owned())));
     }

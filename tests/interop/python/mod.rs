@@ -1,4 +1,4 @@
-//! The AEP Python SDK: emitter, consumers, resume after a kill on either side, replay of everything, control.
+//! Tests the AEP Python SDK: publishing, consuming, replay, commands, and resuming after either side is killed.
 
 mod sdk_pending_questions;
 
@@ -17,7 +17,7 @@ pub fn python_with_sdk() -> PathBuf {
     require::python_with_modules(&["aep_sdk"])
 }
 
-/// One of the scripts beside this file.
+/// Builds the command for a script in `tests/interop/`.
 fn script_command(interpreter: &PathBuf, relay: &Relay, name: &str) -> Command {
     let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/interop").join(name);
     let mut command = tool::command_with_relay_env(interpreter, relay);
@@ -25,7 +25,7 @@ fn script_command(interpreter: &PathBuf, relay: &Relay, name: &str) -> Command {
     command
 }
 
-/// A consumer of this flavour that ends after so many events.
+/// Builds the command for a consumer that exits after `events` events.
 fn consumer_command(
     interpreter: &PathBuf,
     relay: &Relay,
@@ -47,7 +47,7 @@ fn next_json_line(program: &mut Program) -> Value {
     serde_json::from_str(&line).unwrap_or_else(|_| panic!("a line of JSON: {line:?}"))
 }
 
-/// The `seq` of the next line, which must be an event.
+/// Reads the next line, which must be an event, and returns its `seq`.
 #[track_caller]
 fn next_printed_event_seq(program: &mut Program) -> u64 {
     let line = next_json_line(program);
@@ -145,7 +145,7 @@ fn a_consumer_that_was_killed_resumes_from_its_positions() {
         }
         second.read_remaining_lines();
         wait_for_subscribers(&relay, 0);
-        // Away for longer than the buffer reaches back. Only a stored history still has all events.
+        // The consumer misses more events than the buffer holds. Only a stored history still has them all.
         publish(&relay, session, 12..=40);
         let first = if preloaded_history::preloaded_events().is_empty() { 31 } else { 6 };
         let mut third = Program::start(
@@ -215,7 +215,7 @@ fn all_retained_events_can_be_replayed_without_naming_their_sessions() {
             let event = &line["event"];
             match event["session"].as_str() {
                 Some(session) => seen.push((session.to_owned(), event["seq"].as_u64().expect("a number"))),
-                // Told at once, while events wait to be asked for.
+                // The SDK reports comments immediately but queues events, so their relative order varies.
                 None => comments.push(line["comment"].clone()),
             }
         }

@@ -1,4 +1,4 @@
-//! The watch page, from an empty relay to a command, as a person uses it.
+//! Tests the watch page in a browser.
 
 mod client;
 mod deep_links;
@@ -61,13 +61,12 @@ fn permission_data(prompt: &str) -> Value {
     json!({"kind": "permission", "prompt": prompt, "options": options})
 }
 
-/// Events of a run in the session `s1`, each some time behind the one before it.
+/// Builds the events of a run in session `s1`, with timestamps 700 ms apart.
 struct RunEvents {
     times: Value,
 }
 
 impl RunEvents {
-    /// It begins now, as the page has it.
     fn starting_at_page_time(page: &mut Page) -> Self {
         let times = "Array.from({ length: 20 }, (_, seq) => new Date(Date.now() + 700 * seq).toISOString())";
         Self { times: page.evaluate_js(times) }
@@ -86,13 +85,13 @@ fn wait_for_element_count(page: &mut Page, selector: &str, count: usize) {
     page.wait_until_true(&format!("{count} of {selector}"), &expression);
 }
 
-/// Types and sessions of the events in the list, the newest first.
+/// Returns the types of the listed events, newest first.
 fn listed_events(page: &mut Page) -> Vec<String> {
     let types = "[...document.querySelectorAll('#log summary .type')].map((type) => type.textContent)";
     page.evaluate_js(types).as_array().unwrap().iter().map(|text| text.as_str().unwrap().to_owned()).collect()
 }
 
-/// The next command that the agent is handed; its answer goes out at once.
+/// Reads the agent's next command, acknowledges it and returns it.
 #[track_caller]
 fn accept_next_command(agent: &mut Ws, run: &RunEvents, seq: u64) -> Value {
     let command = agent.read_json();
@@ -111,14 +110,14 @@ fn the_watch_page_shows_a_run_from_its_first_event_and_sends_a_command() {
     let port = relay.address().port();
     let mut page = Page::open(&program, &relay, &format!("http://127.0.0.1:{port}/"));
 
-    // The token, by keys alone: the field has the focus.
+    // The token field has the focus, so signing in needs only the keyboard.
     page.wait_until_true("the token is asked for", "document.activeElement.id === 'token'");
     page.screenshot_and_check_accessibility("watch-token");
     page.type_and_submit("open sesame");
     page.wait_for_text("#denied", "rejected this token");
     page.type_and_submit("sesame");
 
-    // The line that an empty relay shows is one that works.
+    // The example command that the page shows for an empty relay must work.
     page.wait_for_text("#first", "Nothing has been published yet");
     page.screenshot_and_check_accessibility("watch-empty");
     let run = RunEvents::starting_at_page_time(&mut page);
@@ -132,7 +131,7 @@ fn the_watch_page_shows_a_run_from_its_first_event_and_sends_a_command() {
     page.wait_for_text("#log .type", "run.started");
     page.wait_for_text("#sessions .name", "s1");
 
-    // A session, followed.
+    // Follow one session.
     let tool = |name: &str, id: &str, more: &str| format!(r#"{{"tool":{{"name":"{name}","call_id":"{id}"}}{more}}}"#);
     relay.publish(&[
         run.build_event("tool.requested", 2, &tool("Read", "a", "")).build(),
@@ -152,7 +151,7 @@ fn the_watch_page_shows_a_run_from_its_first_event_and_sends_a_command() {
     page.screenshot_and_check_accessibility("watch-session");
     page.click_element_with_text("#log summary", "exit 101");
 
-    // A filter, which the relay applies, and which a reload keeps, as it keeps the session and the token.
+    // Apply a filter. A reload keeps the filter, the session and the token.
     page.evaluate_js("document.querySelector('#query').focus()");
     page.type_and_submit("type=tool.* severity>=warning");
     page.wait_until_true("the filter", "document.querySelectorAll('#log summary').length === 1");
@@ -174,7 +173,7 @@ fn the_watch_page_shows_a_run_from_its_first_event_and_sends_a_command() {
     wait_for_element_count(&mut page, "#log summary", 6);
     assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 
-    // A restart, behind which some of a session is gone, and another has begun.
+    // Restart the relay. One session loses some events, and another one begins.
     assert_eq!(relay.terminate().code(), Some(0));
     page.wait_for_text("#log .note", "Disconnected: the relay shut down");
     let relay = Relay::start(|options| {
@@ -194,7 +193,7 @@ fn the_watch_page_shows_a_run_from_its_first_event_and_sends_a_command() {
     let refused = page.take_browser_errors();
     assert!(refused.iter().all(|text| text.contains("net::ERR_CONNECTION_REFUSED")), "{refused:?}");
 
-    // A command to the one agent that emits, and what it says to it.
+    // Send a command to the session's agent, and check that its response is shown.
     let mut agent = Ws::connect_with_capabilities(&relay, "emitter", "coder", CAPABILITIES);
     let asks = r#"{"kind":"permission","prompt":"May I push?","options":[{"id":"yes","label":"Allow"},{"id":"no"}]}"#;
     agent.send_text(run.build_event("attention.requested", 10, asks).id("asks").severity("notice").build());
@@ -210,7 +209,7 @@ fn the_watch_page_shows_a_run_from_its_first_event_and_sends_a_command() {
     let offered = page.evaluate_js("document.querySelector('#commands').textContent.includes('Cancel')");
     assert_eq!(offered, false, "the agent takes no cancel");
 
-    // More than a page can show: it keeps the last.
+    // With more events than it can show, the page keeps the newest.
     let many: Vec<String> =
         (1..=5000).map(|seq| event("many", seq).data(&format!(r#"{{"name":"{seq}"}}"#)).build()).collect();
     page.click_element_with_text("#shut", "✕");
@@ -220,7 +219,7 @@ fn the_watch_page_shows_a_run_from_its_first_event_and_sends_a_command() {
     assert_eq!(page.take_browser_errors(), Vec::<String>::new());
 }
 
-/// `OPEN_PAGES=100` opens so many; usually they are 20.
+/// Opens 20 pages, or the number in the `OPEN_PAGES` environment variable.
 #[test]
 #[ignore = "needs Chromium"]
 fn many_open_pages_cause_no_dropped_events() {

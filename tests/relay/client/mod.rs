@@ -1,5 +1,4 @@
-//! The commands that speak with a relay, run as people run them: what they print, how they end, and that `tail` comes
-//! back without losing or repeating anything.
+//! The client subcommands: their output and exit statuses, and that `tail` reconnects without gaps or duplicates.
 
 mod private_ca;
 mod publish;
@@ -30,7 +29,7 @@ const ENCODINGS: [fn(&str) -> Vec<u8>; 4] = [
     |text| text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
 ];
 
-/// The program with these arguments, which knows of that relay and nothing else.
+/// Builds a command whose only `AEP_*` variables are the relay's URL and token.
 fn client_command(address: SocketAddr, token: Option<&str>, arguments: &[&str]) -> Command {
     let mut command = Command::new(Relay::binary_path());
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("AEP_")) {
@@ -41,7 +40,6 @@ fn client_command(address: SocketAddr, token: Option<&str>, arguments: &[&str]) 
     command
 }
 
-/// Its output when it has ended.
 fn run_client_command(relay: &Relay, arguments: &[&str]) -> Output {
     client_command(relay.address(), relay.token(), arguments).output().unwrap()
 }
@@ -52,7 +50,7 @@ fn expect_stdout(output: &Output, status: i32) -> String {
     String::from_utf8(output.stdout.clone()).unwrap()
 }
 
-/// A program that runs on, and the lines that it has printed.
+/// A running command and the lines that it has printed.
 struct RunningCommand {
     child: Child,
     lines: Arc<Mutex<Vec<String>>>,
@@ -75,7 +73,7 @@ impl RunningCommand {
         Self { child, lines, notices }
     }
 
-    /// A tail that follows already.
+    /// Starts `tail`, and waits until it has subscribed.
     fn start_tail(relay: &Relay, arguments: &[&str]) -> Self {
         let before = relay.healthz_counter("subscribers");
         let tail = Self::start(client_command(relay.address(), relay.token(), &[&["tail"], arguments].concat()));
@@ -131,7 +129,7 @@ impl Drop for RunningCommand {
     }
 }
 
-/// Offers an event; whether somebody has accepted it.
+/// Posts an event to a relay that may be down. Returns whether it was accepted.
 fn try_publish(address: SocketAddr, body: &str) -> bool {
     let Ok(mut stream) = TcpStream::connect(address) else { return false };
     stream.set_read_timeout(Some(DEADLINE)).unwrap();
@@ -152,7 +150,7 @@ fn websocket_tail_reconnects_after_restarts() {
     check_tail_through_restarts(3, &["tail", "--ws"]);
 }
 
-/// An emitter goes on publishing through all of it, and each life of the relay begins with a session that is new.
+/// Restarts the relay while an emitter publishes continuously. Each new process also gets a new session.
 fn check_tail_through_restarts(restarts: usize, arguments: &[&str]) {
     let address = free_address();
     let tail = RunningCommand::start(client_command(address, None, arguments));
@@ -208,7 +206,7 @@ fn a_hundred_thousand_events_pass_through_pub_and_tail() {
     let relay = Relay::start_default();
     let mut tail = RunningCommand::start_tail(&relay, &["-n", "100000"]);
     let path = crate::support::scratch_path("many");
-    // What is of less severity may be left out where a tail is slow; what a session holds is enough to resume from.
+    // A slow `tail` could lose events below `notice`. Each session fits in its buffer, so a resume loses none.
     let text = |at: u64| event(&format!("s{}", at % 20), at / 20).id(&at.to_string()).severity("notice").build() + "\n";
     let mut sent: Vec<String> = (0..100_000).map(text).collect();
     fs::write(&path, sent.concat()).unwrap();
@@ -236,7 +234,7 @@ fn tail_resumes_from_its_positions_file() {
     tail.interrupt();
     assert_eq!(tail.wait_for_exit_code(), Some(130));
     relay.publish(&events[3..5]);
-    // More positions than fit into a request go by WebSocket.
+    // If the positions do not fit in an HTTP request, `tail` uses a WebSocket.
     let others: String = (0..200).map(|at| format!(r#"{{"session":"other-{at}","epoch":0,"seq":1}},"#)).collect();
     for (ws, others) in [(&[][..], ""), (&["--ws"], ""), (&[], &others)] {
         let kept = fs::read_to_string(&path).unwrap();
@@ -320,7 +318,7 @@ fn pub_builds_an_event_from_flags_with_the_next_seq() {
 
 #[test]
 fn pub_reports_the_first_bad_line_and_publishes_those_before_it() {
-    // Larger batches than the relay takes are divided.
+    // `pub` must split batches that exceed the relay's limit.
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_BATCH", 3);
     });
@@ -350,7 +348,7 @@ fn pub_retries_until_its_relay_starts() {
         options.env("AEP_PORT", address.port());
     });
     wait_until("the first event is published", || Sse::replay(&relay, &[]).len() == 1);
-    // Without a line end, which the last line may lack.
+    // The last line needs no trailing newline.
     write!(input, "{}", events[1]).unwrap();
     drop(input);
     assert_eq!(publishing.wait_for_exit_code(), Some(0));
@@ -394,7 +392,7 @@ fn send_reports_whether_a_command_was_acknowledged_rejected_or_refused() {
     assert!(String::from_utf8(output.stderr).unwrap().contains("not acknowledged within 1.0 s"));
 }
 
-/// The verdict of a check, and its steps that went well.
+/// Returns the verdict of `check`, and the number of steps that passed.
 #[track_caller]
 fn parse_check_output(output: &Output, status: i32) -> (String, usize) {
     let told = expect_stdout(output, status);

@@ -91,7 +91,7 @@ fn oversized_roster_omits_only_entries_of_the_agent_with_the_most_claims() {
             .filter(|entry| entry["agent"] == "large")
             .map(|entry| entry["session"].as_str().unwrap())
             .collect();
-        // Half a queue of 128 KiB.
+        // The roster may use half of the 128 KiB write queue.
         assert!(listed.len() > 50 && listed.len() < 64, "{} entries", listed.len());
         assert!((0..).zip(&listed).all(|(claim, session)| *session == long(claim)), "the oldest claims are listed");
     }

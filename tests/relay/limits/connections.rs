@@ -24,7 +24,7 @@ fn connection_over_the_limit_gets_503_and_others_continue() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_CONNECTIONS", 4);
     });
-    // All three kinds count.
+    // Streams, WebSockets and keep-alive connections all count towards the limit.
     let mut stream = Sse::open(&relay, "/stream");
     let mut ws = Ws::connect_consumer(&relay, "{}");
     let mut kept: Vec<Http> = (0..2).map(|_| Http::connect(&relay)).collect();

@@ -84,7 +84,7 @@ fn a_message_may_be_as_large_as_the_limit_and_no_larger() {
         let sent = of_size(size);
         emitter.send_text(&sent);
         watcher.expect_messages(&[&sent]);
-        // The same in fragments.
+        // A fragmented message has the same limit.
         let sent = of_size(size);
         emitter.send_frame(false, opcode::TEXT, &sent.as_bytes()[..500]);
         emitter.send_frame(true, opcode::CONTINUATION, &sent.as_bytes()[500..]);
@@ -130,7 +130,7 @@ fn uploads_are_accepted_in_turn_when_receive_memory_is_used_up() {
         for (thread, body) in started.into_iter().zip(&bodies) {
             uploads.push((thread.join().expect("the first quarter is sent"), body.clone()));
         }
-        // The quarters alone are 16 MiB. Every upload still completes.
+        // The first quarters alone total 16 MiB, but every upload must still complete.
         for (http, body) in uploads {
             scope.spawn(move || {
                 let mut http = http;

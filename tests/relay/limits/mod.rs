@@ -1,4 +1,4 @@
-//! Tests each limit that a peer can reach: below it, at it and above it (contract §1, §4, §6). The limits of request
+//! Tests each limit that a peer can reach: below it, at it and above it (protocol §1, §4, §6). The limits of request
 //! heads, bodies and batches are tested in `http` and `http_framing`.
 
 mod claims;

@@ -34,7 +34,7 @@ fn resume_positions_are_bounded_by_the_number_of_sessions() {
     let refusal = ws.expect_error("limit-exceeded");
     assert_eq!(refusal["id"], "over");
     assert!(refusal["detail"].as_str().unwrap().contains("AEP_MAX_FROM"), "{refusal}");
-    // The connection and its other subscriptions go on.
+    // The connection and its other subscriptions still work.
     let sent = [event("s0", 2).build()];
     relay.publish(&sent);
     ws.expect_messages(&sent);
@@ -58,7 +58,7 @@ fn subscriptions_of_one_connection_are_bounded() {
     ws.send_text(r#"{"type":"unsubscribe","id":"b"}"#);
     assert_eq!(ws.read_json(), json!({"type": "unsubscribed", "id": "b"}));
     ws.subscribe("d", r#""filter":{"agent":"d"}"#);
-    // Another connection has its own count.
+    // The limit applies per connection.
     Ws::connect_consumer(&relay, "{}");
     let sent = ["a", "b", "c", "d"].map(|agent| event("s", 1).agent(agent).build());
     relay.publish(&sent);
@@ -79,7 +79,7 @@ fn values_per_filter_are_limited() {
         let sent = [event("s", 1).agent(&last).build()];
         relay.publish(&[&event("s", 1).agent(&foreign).build(), &sent[0]]);
         stream.expect_events(&sent);
-        // The filter of 256 lets the foreign agent of 255 pass, and so on: one connection with many subscriptions.
+        // The connection's earlier subscriptions may match the other event too, so skip it.
         while ws.read_text() != sent[0] {}
     }
     for count in [1025, 3000] {
@@ -91,7 +91,7 @@ fn values_per_filter_are_limited() {
         let refusal = ws.expect_error("limit-exceeded");
         assert!(over(&refusal), "{refusal}");
     }
-    // Scalars of all members count together, whatever they are.
+    // The limit counts the scalars of all members together, regardless of type.
     let mixed = r#"{"agent":["a","b"],"severity":{"gte":"info","lte":"error"},"step":["x","y"],"attempt":[1,true]}"#;
     let tight = Relay::start(|options| {
         options.env("AEP_MAX_SCALARS", 8);

@@ -1,4 +1,4 @@
-//! A relay that listens on sockets in the file system: its clients are a proxy, and the commands of the same binary.
+//! Tests a relay on Unix sockets, with a proxy and the relay's own subcommands as clients.
 
 mod fallbacks;
 
@@ -11,7 +11,7 @@ use std::process::{Child, Command, Output, Stdio};
 
 use crate::support::*;
 
-/// A relay on two sockets, in a directory that goes with it.
+/// A relay whose main and admin listeners are Unix sockets in a temporary directory.
 struct UnixSocketRelay {
     directory: PathBuf,
     relay: Child,
@@ -40,7 +40,7 @@ impl UnixSocketRelay {
         format!("unix:{}/{name}", self.directory.display())
     }
 
-    /// What a command prints that is sent there.
+    /// Runs a subcommand against this relay, and returns its stdout.
     #[track_caller]
     fn run_for_stdout(&self, arguments: &[&str]) -> String {
         let mut options = Options::default();
@@ -67,14 +67,14 @@ fn commands_reach_a_relay_through_its_unix_socket() {
     let mode = |name: &str| fs::metadata(local.directory.join(name)).unwrap().permissions().mode() & 0o777;
     assert_eq!((mode("relay"), mode("admin")), (0o666, 0o600), "operators are this user alone");
 
-    // By POST, event stream and WebSocket.
+    // These commands cover POST, SSE and WebSocket.
     local.run_for_stdout(&["check"]);
     local.run_for_stdout(&["pub", "--type=run.started", "--session=s1"]);
     let filter = ["tail", "--session=s1", "--from=all", "-n1"];
     assert!(local.run_for_stdout(&filter).contains("run.started"));
     assert!(local.run_for_stdout(&["sessions", "--find=s1"]).contains("\"highest\":\"0:0\""));
 
-    // The next process takes the place of one that is gone, and of none that lives.
+    // A new relay replaces a stale socket file, but not one that is in use.
     let second = Options::default().build_command().env("AEP_LISTEN", local.socket_url("relay")).output().unwrap();
     assert!(!second.status.success() && String::from_utf8(second.stderr).unwrap().contains("cannot listen on unix:"));
     local.relay.kill().unwrap();
