@@ -73,7 +73,9 @@ impl AuthRelay {
         let mut fields = fields.to_vec();
         fields.push(("Content-Type", if body.contains('\n') { "application/x-ndjson" } else { "application/json" }));
         fields.extend((!token.is_empty()).then_some(("Authorization", &*bearer)));
-        fields.extend(UPGRADE.iter().filter(|_| target.ends_with("/socket")));
+        if target.ends_with("/socket") {
+            fields.extend_from_slice(UPGRADE);
+        }
         let mut http = Http::connect(&self.relay);
         http.send(request_bytes(method, target, &fields, body.as_bytes()));
         http

@@ -61,7 +61,9 @@ fn send_request_with_headers(mut http: Http, token: &str, line: &str, headers: &
     let mut headers = headers.to_vec();
     headers.extend(headers.iter().all(|(name, _)| *name != "Host").then_some(HOST));
     headers.extend((!token.is_empty()).then_some(("Authorization", &*bearer)));
-    headers.extend(UPGRADE.iter().filter(|_| line.contains("/socket")));
+    if line.contains("/socket") {
+        headers.extend_from_slice(UPGRADE);
+    }
     let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
     http.send(format!("{line} HTTP/1.1\r\n{headers}Content-Length: 0\r\n\r\n"));
     http

@@ -164,9 +164,11 @@ fn a_token_that_cannot_be_verified_yet_gets_503() {
         drop(provider.accept_request());
         let token = EdKey::new(None).sign_jwt(&json!({"iss": "issuer", "exp": unix_time_seconds() + 600.0}));
         let mut waiting = server.send_request(&token, "GET /stream", &[], "");
-        let _stalled = Some(provider.accept_request()).filter(|_| drains);
+        let key_request = provider.accept_request();
         if drains {
             server.relay.signal("TERM");
+        } else {
+            drop(key_request);
         }
         waiting.read_response().expect_error(503, if drains { "draining" } else { "busy" });
         drop(waiting);

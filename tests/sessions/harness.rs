@@ -397,7 +397,7 @@ fn parse_stream_message(text: &str) -> StreamMessage {
             // A copy of `session.ready` repeats the stream's position, and does not move it.
             let is_copy = kind == "session.ready" && event["delivery"]["sequence"].is_null();
             assert!(!is_copy || id.is_some(), "a copy must carry the position: {text:?}");
-            let id = id.filter(|_| !is_copy);
+            let id = if is_copy { None } else { id };
             assert!(id.as_ref().is_none_or(|id| event["id"] == **id), "the id is the event's: {text:?}");
             StreamMessage::Event { placed: id.is_some(), data }
         }

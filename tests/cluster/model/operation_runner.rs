@@ -200,7 +200,8 @@ impl ModelComparison {
 
     fn check_history_list(&mut self, listing: &ListRequest) -> CheckResult {
         let next = |page: &Value| {
-            Some(self.fetch_history_page(listing, Some(page["next"].as_str().filter(|_| listing.limit > 0)?)))
+            let next_page = page["next"].as_str()?;
+            if listing.limit > 0 { Some(self.fetch_history_page(listing, Some(next_page))) } else { None }
         };
         let pages: Vec<_> =
             std::iter::successors(Some(self.fetch_history_page(listing, None)), next).take(1000).collect();

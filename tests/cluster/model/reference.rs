@@ -121,7 +121,7 @@ impl Model {
     /// Returns the number of lost records that a cluster relay may never have seen. It can be 0, because the stream also
     /// holds heartbeats.
     fn records_expired_before_restart_count(&self) -> Option<usize> {
-        self.expired.min(self.before_start).filter(|_| self.store == Store::Nats)
+        if self.store == Store::Nats { self.expired.min(self.before_start) } else { None }
     }
 
     pub fn has_records_expired_before_restart(&self, session: &str) -> bool {

@@ -110,7 +110,10 @@ impl Client {
     pub fn post(&self, target: &str, body: &str) -> Option<Value> {
         let request = self.agent.post(format!("{}{target}", self.base)).content_type("application/x-ndjson");
         let mut response = request.header("Authorization", format!("Bearer {TOKEN}")).send(body).ok()?;
-        let body = response.body_mut().read_to_string().ok().filter(|_| response.status() == 202)?;
+        let body = response.body_mut().read_to_string().ok()?;
+        if response.status() != 202 {
+            return None;
+        }
         serde_json::from_str(&body).ok()
     }
 

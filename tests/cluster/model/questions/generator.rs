@@ -223,7 +223,9 @@ impl OperationGenerator {
         if !self.random.chance_one_in(3) {
             request["subject"] = json!(self.random.pick(&TOOLS));
         }
-        if let Some(call) = self.pick_recent_event(|emitter| &emitter.calls).filter(|_| self.random.chance_one_in(2)) {
+        if let Some(call) = self.pick_recent_event(|emitter| &emitter.calls)
+            && self.random.chance_one_in(2)
+        {
             request["cause"] = call;
         }
         if self.random.chance_one_in(4) {

@@ -149,8 +149,8 @@ fn questions_left_open(records: &[Record]) -> Vec<Question<'_>> {
             kind if RUN_ENDS.contains(&kind) => open.retain(|question| question.request["run"] != event["run"]),
             kind if STEPS.contains(&kind) => open.retain(|question| !question.may_be_ended_by(event)),
             kind if kind.starts_with("tool.") => {
-                let ended =
-                    question_ended_by_tool_event(&open, event).filter(|_| !spent_calls.contains(&&event["cause"]));
+                let is_spent = spent_calls.contains(&&event["cause"]);
+                let ended = if is_spent { None } else { question_ended_by_tool_event(&open, event) };
                 spent_calls.extend(ended.map(|_| &event["id"]));
                 open.retain(|question| {
                     let names_call = !question.request["cause"].is_null();
