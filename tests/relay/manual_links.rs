@@ -1,6 +1,6 @@
 //! Checks that the manual's links and file names resolve, and so do the references to the manual in the code.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
 use crate::readme::{files_under, manual_pages, read_page, repository_root};
@@ -118,19 +118,25 @@ fn page_references_are_extracted_from_comments_and_paths() {
     assert_eq!(mentioned_docs_paths(text), ["docs/a.md", "docs/b/c.md#d-1", "docs/e.md"]);
 }
 
+const ACTIVITY_PAGE: &str = "docs/reference/protocol-activity.md";
+const SESSIONS_PAGE: &str = "docs/reference/protocol-sessions.md";
+const DEVICES_PAGE: &str = "docs/reference/protocol-devices.md";
+const PROTOCOL_PAGES: [&str; 3] = [ACTIVITY_PAGE, SESSIONS_PAGE, DEVICES_PAGE];
+
 #[test]
 fn every_section_that_the_sources_cite_exists_in_the_protocol_reference() {
-    let contract = read_page("docs/reference/protocol-activity.md");
-    let sections: Vec<&str> = contract.lines().filter_map(section_number).collect();
-    assert!(sections.contains(&"6.7"), "{sections:?}");
+    let pages = BTreeMap::from(PROTOCOL_PAGES.map(|page| (page, read_page(page))));
+    let mut cited_pages = BTreeSet::new();
     let mut missing = Vec::new();
     for file in files_under("src").into_iter().filter(|file| file.ends_with(".rs")) {
-        let text = read_page(&file);
-        let of_codecs = file.starts_with("src/wire/");
-        let cited =
-            cited_protocol_sections(&text, of_codecs).into_iter().filter(|cited| !sections.contains(&cited.as_str()));
-        missing.extend(cited.map(|cited| format!("{file}: §{cited}")));
+        for (page, section) in cited_protocol_sections(&file, &read_page(&file)) {
+            cited_pages.insert(page);
+            if !pages[page].lines().filter_map(section_number).any(|number| number == section) {
+                missing.push(format!("{file} cites §{section}, which is not in {page}"));
+            }
+        }
     }
+    assert_eq!(cited_pages, BTreeSet::from(PROTOCOL_PAGES));
     assert!(missing.is_empty(), "\n{}", missing.join("\n"));
 }
 
@@ -140,34 +146,64 @@ fn section_number(line: &str) -> Option<&str> {
     number.starts_with(|c: char| c.is_ascii_digit()).then_some(number)
 }
 
-/// Sections of the contract that a source cites. Those behind the name of another document are of that one; and of a
-/// codec, whose documents are RFCs, only those that are said to be the contract's count.
-fn cited_protocol_sections(text: &str, of_codecs: bool) -> Vec<String> {
+/// Returns the page that a source file means when it cites a section without naming a document.
+fn default_protocol_page(file: &str) -> Option<&'static str> {
+    match file.split('/').nth(1) {
+        Some("sessions") => Some(SESSIONS_PAGE),
+        Some("devices") => Some(DEVICES_PAGE),
+        // The codecs cite the standards that they implement.
+        Some("wire") => None,
+        _ => Some(ACTIVITY_PAGE),
+    }
+}
+
+/// Returns the page and number of each protocol section that a source file cites.
+///
+/// A `§` refers to the last document named before it in the same sentence or parenthesis, or else to the file's
+/// default page. Sections of external standards are omitted.
+fn cited_protocol_sections(file: &str, text: &str) -> Vec<(&'static str, String)> {
     let text = text.lines().map(|line| line.trim_start().trim_start_matches(['/', '!'])).collect::<Vec<_>>().join(" ");
     let mut cited = Vec::new();
     for (at, sign) in text.match_indices('§') {
-        // As far as the sentence or bracket goes.
         let before = &text[..at];
-        let begins =
-            [before.rfind('(').map(|at| at + 1), before.rfind(". ").map(|at| at + 2)].into_iter().flatten().max();
-        let before = &before[begins.unwrap_or(0)..];
-        let last = |word: &str| before.rfind(word);
-        let foreign = last("RFC ").max(last("WHATWG"));
-        let ours = last("contract");
-        if foreign > ours || (of_codecs && ours.is_none()) {
-            continue;
+        let clause_start = before.rfind('(').max(before.rfind(". ")).unwrap_or(0);
+
+        let mut page = default_protocol_page(file);
+        for word in before[clause_start..].split([' ', '(', '`']) {
+            if let Some(named) = PROTOCOL_PAGES.into_iter().find(|named| word.contains(named)) {
+                page = Some(named);
+            } else if word == "protocol" {
+                page = default_protocol_page(file);
+            } else if word == "RFC" || word == "WHATWG" || word.starts_with("AEP-") {
+                page = None;
+            }
         }
+        let Some(page) = page else { continue };
+
         let number: String = text[at + sign.len()..].chars().take_while(|c| c.is_ascii_digit() || *c == '.').collect();
-        cited.push(number.trim_end_matches('.').to_owned());
+        cited.push((page, number.trim_end_matches('.').to_owned()));
     }
     cited
 }
 
 #[test]
+fn a_citation_that_names_a_page_refers_to_it_from_any_file() {
+    let text = "//! Calls (`docs/reference/protocol-devices.md`\n//! §4; AEP-0004 §6).";
+    for file in ["src/relay/a.rs", "src/sessions/a.rs", "src/wire/a.rs"] {
+        assert_eq!(cited_protocol_sections(file, text), [(DEVICES_PAGE, "4".to_owned())], "{file}");
+    }
+}
+
+#[test]
 fn cited_sections_are_extracted_from_text() {
-    let text = "//! Frames (contract §6.1, §7; RFC 6455 §5.5).\n/// As §4 says.\n// RFC 9112 §2.2, contract §3.";
-    assert_eq!(cited_protocol_sections(text, false), ["6.1", "7", "4", "3"]);
-    assert_eq!(cited_protocol_sections(text, true), ["6.1", "7", "3"]);
+    let text = "//! Frames (protocol §6.1, §7; RFC 6455 §5.5).\n/// As §4 says.\n// RFC 9112 §2.2, protocol §3.";
+    for (file, page) in
+        [("src/relay/a.rs", ACTIVITY_PAGE), ("src/sessions/a.rs", SESSIONS_PAGE), ("src/devices/a.rs", DEVICES_PAGE)]
+    {
+        let expected = ["6.1", "7", "4", "3"].map(|section| (page, section.to_owned()));
+        assert_eq!(cited_protocol_sections(file, text), expected, "{file}");
+    }
+    assert!(cited_protocol_sections("src/wire/a.rs", text).is_empty());
     assert_eq!(
         ["## 4. HTTP", "### 6.1 Hello", "## Choices", "4."].map(section_number),
         [Some("4"), Some("6.1"), None, None]
