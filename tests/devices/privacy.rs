@@ -1,4 +1,4 @@
-//! Checks that the device relay leaks no private data, does not accumulate state, and can be disabled.
+//! Checks that the device relay leaks no private data, has a fixed set of metric series, and can be disabled.
 
 use std::fs;
 

@@ -193,7 +193,7 @@ fn a_command_to_a_session_with_two_claimants_is_ambiguous_until_one_disconnects(
     let mut first = connect_claimant(&relay, "emitter", "coder", "s");
     let mut second = connect_claimant(&relay, "emitter", "coder", "s"); // the same identity, but a second claimant
     expect_refused(&mut sender, &command_event("control.cancel", "s"), "ambiguous");
-    expect_refused(&mut sender, &command_event("control.pause", "s"), "ambiguous"); // takes precedence over `unsupported`
+    expect_refused(&mut sender, &command_event("control.pause", "s"), "ambiguous"); // wins over `unsupported`
     for socket in [&mut first, &mut second] {
         socket.sync_with_ping();
     }

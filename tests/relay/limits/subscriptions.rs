@@ -79,7 +79,6 @@ fn values_per_filter_are_limited() {
         let sent = [event("s", 1).agent(&last).build()];
         relay.publish(&[&event("s", 1).agent(&foreign).build(), &sent[0]]);
         stream.expect_events(&sent);
-        // The connection's earlier subscriptions may match the other event too, so skip it.
         while ws.read_text() != sent[0] {}
     }
     for count in [1025, 3000] {

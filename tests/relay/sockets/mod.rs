@@ -1,4 +1,4 @@
-//! Tests a relay on Unix sockets, with a proxy and the relay's own subcommands as clients.
+//! Tests a relay on Unix sockets, with its own subcommands as clients.
 
 mod fallbacks;
 
