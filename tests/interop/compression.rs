@@ -61,7 +61,9 @@ impl Deployment {
                 // Any SSE client has had a heartbeat by the time that a newer stream has had two.
                 let mut stream = Sse::open(&self.relay, "/stream");
                 (0..2).for_each(|_| assert_eq!(stream.next_message_or_end(), Some(Message::Comment("ping".into()))));
-            } else if let Some(join) = join.take_if(|_| seq == 70) {
+            } else if seq == 70
+                && let Some(join) = join.take()
+            {
                 second = join();
                 second.iter_mut().for_each(|client| (0..seq).for_each(|_| drop(client.expect_line())));
             }

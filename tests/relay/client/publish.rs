@@ -56,7 +56,9 @@ fn malformed_input_is_reported_by_line_after_earlier_events_are_published() {
         let good = event(&session, 0).build();
         let mut command = start_pub(&relay, &[]);
         write!(command.child.stdin.as_mut().unwrap(), "{good}\n\n{rest}").unwrap();
-        drop(command.child.stdin.take_if(|_| input_ends));
+        if input_ends {
+            drop(command.child.stdin.take());
+        }
         assert_eq!(command.wait_for_exit_code(), Some(1), "{rest}");
         command.wait_for_stderr_text(error);
         command.wait_for_stderr_text("published before this error: 1");
