@@ -16,7 +16,7 @@ use std::path::Path;
 
 use source_scanner::{Source, assert_no_violations, collect_rust_files, load_generator_sources, relay_sources};
 
-/// What each room of `src/` may see of the others, by path prefix. A room may always see itself; a room without a row
+/// The path prefixes that each top-level module of `src/` may import, besides its own. A module without a row
 /// fails the test.
 const ARROWS: &[(&str, &[&str])] = &[
     ("base", &[]),
@@ -79,17 +79,17 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("lib", &["server"]),
 ];
 
-/// The protocols, those to come included. None of them sees another.
+/// The protocol modules. None may import another.
 const PROTOCOLS: &[&str] = &["relay", "sessions", "devices"];
 
-/// What each protocol may see.
+/// The imports that every protocol is allowed.
 const PROTOCOL_SEES: &[&str] = &["protocol", "engine::service", "wire", "base", "limits", "ops::auth", "ops::metrics"];
 
-/// What one protocol may see besides.
+/// Further imports that only one protocol is allowed.
 const BESIDES: &[(&str, &str)] =
     &[("relay", "ops::principals"), ("relay", "store::history"), ("sessions", "store"), ("devices", "store")];
 
-/// What has a home: the words that betray it, and where they may stand outside of unit tests.
+/// Restricted APIs: the paths that show their use, and the files that may use them outside unit tests.
 const HOMES: &[(&[&str], &[&str])] = &[
     (&["mio::"], &["engine/"]),
     (&["socket2::"], &["engine/", "client/connection.rs"]),
@@ -252,7 +252,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
     ),
 ];
 
-/// Rooms that stand on `std` alone.
+/// The modules that use no crate except `std`.
 const STD_ONLY: &[&str] = &["base", "limits"];
 
 #[test]
@@ -284,7 +284,7 @@ fn files_have_no_import_cycles() {
     assert_no_violations(find_import_cycles(&sources).into_iter().chain(find_import_cycles(&load_generator_sources())));
 }
 
-/// The imports that make circles of files. What a file has of the module that it is a part of is no import.
+/// Lists the imports that form cycles between files. Imports from an enclosing module do not count.
 fn find_import_cycles(sources: &[Source]) -> Vec<String> {
     let modules: BTreeMap<String, &str> =
         sources.iter().map(|source| (source.module_path().join("::"), source.path.as_str())).collect();
@@ -300,7 +300,7 @@ fn find_import_cycles(sources: &[Source]) -> Vec<String> {
         (own, imported)
     };
     let mut imports: BTreeMap<String, BTreeSet<String>> = sources.iter().map(of).collect();
-    // Who imports nobody, or is imported by nobody, is in no circle; nor is, without them, who is left so.
+    // A file that imports nothing, or that nothing imports, is in no cycle. Remove such files until none is left.
     loop {
         let imported: BTreeSet<String> = imports.values().flatten().cloned().collect();
         let left: BTreeSet<String> = imports
@@ -355,7 +355,7 @@ fn every_test_cited_in_the_protocol_module_docs_exists() {
     );
 }
 
-/// The tests that a page names as `` `file::a_sentence_of_words` ``.
+/// Returns the tests that a comment cites as `` `file::test_name` ``.
 fn tests_cited_in_module_docs(page: &str) -> Vec<(String, String)> {
     let comments = page.lines().filter_map(|line| line.strip_prefix("//! ")).collect::<Vec<_>>().join(" ");
     let quoted = comments.split('`').skip(1).step_by(2);
@@ -375,7 +375,7 @@ fn test_citations_are_extracted_from_module_docs() {
     );
 }
 
-/// What a room may see of the others; nothing if it is no room.
+/// Returns what a top-level module may import, or `None` if it is unknown.
 fn allowed_imports(room: &str) -> Option<&'static [&'static str]> {
     if PROTOCOLS.contains(&room) {
         return Some(PROTOCOL_SEES);
@@ -421,7 +421,7 @@ fn external_crate_violations(source: &Source) -> Vec<String> {
     foreign.map(|root| format!("{}: uses `{root}`", source.path)).collect()
 }
 
-/// Whether the code names the path, as a whole word at its beginning.
+/// Returns whether the code contains `word`, starting at a word boundary.
 fn mentions_path(code: &str, word: &str) -> bool {
     code.match_indices(word).any(|(at, _)| {
         let before = code[..at].chars().next_back();
@@ -442,7 +442,7 @@ fn upward_import_is_detected_in_any_syntax() {
         ("engine/connection/http.rs", "use crate::{\n    limits::{self, Limits},\n    ops::{metrics, auth},\n};"),
         ("limits.rs", "use crate::base::time::Now;"),
         ("attic/junk.rs", ""),
-        // From the protocols' floor up, and into the rest of the engine.
+        // `protocol` imports a higher layer or the engine's internals.
         ("protocol/core_ownership.rs", "use crate::relay::Shared;"),
         ("protocol/core_ownership.rs", "use crate::sessions::error;"),
         ("protocol/core_ownership.rs", "use crate::gateway::Gateway;"),
@@ -451,10 +451,10 @@ fn upward_import_is_detected_in_any_syntax() {
         ("protocol/inbound_queue.rs", "use crate::engine::{service::Mail, core};"),
         ("protocol/mod.rs", "use super::engine::core::Core;"),
         ("protocol/conn_map.rs", "use crate::ops::{auth::Access, metrics::CoreMetrics};"),
-        // Into it from below.
+        // A lower layer imports `protocol`.
         ("engine/core/", "use crate::protocol::by_conn::ByConn;"),
         ("wire/url.rs", "use crate::protocol::owners;"),
-        // From one protocol to another.
+        // One protocol imports another.
         ("relay/mod.rs", "use crate::sessions::envelope;"),
         ("relay/mod.rs", "use crate::store::StoreHandle;"),
         ("store/rows/mod.rs", "use crate::sessions::mode::DeliveryMode;"),

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use crate::source_scanner::{Source, assert_no_violations, relay_sources};
 
-/// Fields that others see of a type whose methods change it: none, or it could keep no invariant.
+/// The exceptions to the rule, each with its number of public fields.
 const OPEN_FIELDS_YET: &[(&str, usize)] = &[("FramingHeaders", 2), ("SlicedScan", 1)];
 
-/// The types that a file defines at its outer level.
+/// Returns the types that a file defines at its top level.
 fn defined_types(code: &str) -> Vec<String> {
     let outer = code.lines().filter(|line| !line.starts_with(' '));
     let defined = outer.filter_map(|line| {
@@ -29,11 +29,11 @@ fn type_definitions_are_found_with_any_visibility() {
     assert_eq!(defined_types(code), ["A", "B", "D", "E", "G"]);
 }
 
-/// A type's `impl`, as its file has it.
+/// A summary of one `impl` block.
 #[derive(Debug, PartialEq, Eq)]
 struct ImplBlock {
     of: String,
-    /// Whether a trait asks for what is in it.
+    /// Whether it implements a trait.
     of_trait: bool,
     methods: usize,
     /// Whether a method of it takes `&mut self`.
@@ -58,7 +58,7 @@ fn types_with_mutating_methods_have_only_private_fields() {
     assert_no_violations(over_limit_counts_and_stale_exceptions(open, 0, OPEN_FIELDS_YET, "fields that others see"));
 }
 
-/// Which of these are larger than they may be, and which rows of those known to be are no longer true.
+/// Lists the counts that exceed their limit, and the exceptions that no longer match their count.
 fn over_limit_counts_and_stale_exceptions(
     all: impl IntoIterator<Item = (String, usize)>,
     most: usize,
@@ -79,7 +79,7 @@ fn over_limit_counts_and_stale_exceptions(
     found.into_iter()
 }
 
-/// The `impl` blocks at the outer level of a file.
+/// Parses the `impl` blocks at the top level of a file.
 fn parse_impl_blocks(code: &str) -> Vec<ImplBlock> {
     let mut impls: Vec<ImplBlock> = Vec::new();
     let mut inside = false;
@@ -105,7 +105,7 @@ fn parse_impl_blocks(code: &str) -> Vec<ImplBlock> {
     impls
 }
 
-/// `unsafe impl<T: Into<U>> a::Trait<T> for &mut b::Type<T> where …` → `Type`, and that a trait asks for it.
+/// Returns the name of the type in an `impl` header, and whether the block implements a trait.
 fn parse_impl_header(header: &str) -> (String, bool) {
     let mut rest = header.trim_start_matches("unsafe ").trim_start_matches("impl").trim_start();
     if rest.starts_with('<') {
@@ -127,7 +127,7 @@ fn parse_impl_header(header: &str) -> (String, bool) {
     (path.rsplit("::").next().unwrap_or(path).to_owned(), of_trait)
 }
 
-/// The structs of a file, and how many of their fields can be named from outside.
+/// Returns a file's structs, each with its number of non-private fields.
 fn public_field_counts(code: &str) -> Vec<(String, usize)> {
     let mut structs: Vec<(String, usize)> = Vec::new();
     let mut inside = false;

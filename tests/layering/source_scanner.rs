@@ -1,5 +1,5 @@
-//! The sources as text: which paths a file names, and which of its code is outside of tests. Nothing is parsed but by
-//! the layout that rustfmt gives it.
+//! Finds the paths that a source file names, and its code outside tests. It relies on rustfmt's layout instead of
+//! parsing Rust.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -64,12 +64,12 @@ impl Source {
         parts.filter(|part| part != "mod" && part != "lib" && part != "main").collect()
     }
 
-    /// Every path into this crate that the file names, from the crate's root, groups taken apart.
+    /// Returns every path into this crate that the file names, relative to the crate root, with `use` groups expanded.
     pub(crate) fn referenced_crate_paths(&self) -> Vec<String> {
         self.crate_paths_in_code(&without_comments(&self.text))
     }
 
-    /// The same of some of its code.
+    /// Returns the paths into this crate that `code`, a part of this file, names.
     fn crate_paths_in_code(&self, code: &str) -> Vec<String> {
         let mut paths = Vec::new();
         // Only the binary names the library from outside; elsewhere the name is a log target.
@@ -122,7 +122,7 @@ impl Source {
             return String::new();
         }
         let code = without_comments(&self.text);
-        // What is declared there and stands elsewhere ends nothing: the file goes on behind it.
+        // A declaration such as `mod tests;` does not start the tests, because production code can follow it.
         let begins = |at: &usize| code[*at..].lines().nth(1).is_some_and(|line| !line.ends_with(';'));
         match code.match_indices("#[cfg(test)]\nmod ").map(|(at, _)| at).find(begins) {
             Some(at) => code[..at].to_owned(),
