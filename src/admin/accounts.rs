@@ -170,8 +170,10 @@ fn parse_issue_request(account: String, is_token: bool, body: Vec<u8>) -> Result
 fn parse_json_body<T: DeserializeOwned>(body: Vec<u8>, members: &str) -> Result<T, Response> {
     let mut body = if body.trim_ascii().is_empty() { b"{}".to_vec() } else { body };
     let is_object = body.trim_ascii().starts_with(b"{");
-    let parsed = simd_json::from_slice(&mut body).ok().filter(|_| is_object);
-    parsed.ok_or_else(|| bad_request(format!("body: must be a JSON object; {members}")))
+    match simd_json::from_slice(&mut body) {
+        Ok(parsed) if is_object => Ok(parsed),
+        _ => Err(bad_request(format!("body: must be a JSON object; {members}"))),
+    }
 }
 
 /// Describes an operation for the log. Returns `None` if it changes nothing.

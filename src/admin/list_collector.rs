@@ -204,9 +204,9 @@ impl ListCollector {
             self.entries.truncate(self.limit);
             self.bytes = self.entries.iter().map(|entry| entry.json.len() + 1).sum();
         }
-        match answer.next.filter(|_| self.kind != ListKind::One) {
-            Some(next) => self.from = next,
-            None => self.advance_to_next_core(),
+        match answer.next {
+            Some(next) if self.kind != ListKind::One => self.from = next,
+            _ => self.advance_to_next_core(),
         }
         self.number += 1;
         let is_full =
