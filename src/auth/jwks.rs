@@ -63,7 +63,10 @@ fn discover_jwks_url(remote: &RemoteKeys, issuer: &str) -> Result<String, String
 /// Returns the body of a 200 response. Redirects are refused, because they could lead from HTTPS to HTTP.
 fn http_get(remote: &RemoteKeys, url: &str) -> Result<Vec<u8>, String> {
     // Plain HTTP is allowed only on loopback, so it must not go through a proxy.
-    let proxy = remote.proxy.as_deref().filter(|_| url.starts_with("https:")).map(parse_proxy).transpose()?;
+    let proxy = match &remote.proxy {
+        Some(proxy) if url.starts_with("https:") => Some(parse_proxy(proxy)?),
+        _ => None,
+    };
     let mut config =
         Agent::config_builder().proxy(proxy).max_redirects(0).http_status_as_error(false).timeout_global(Some(TIMEOUT));
     if url.starts_with("https:") {

@@ -114,7 +114,11 @@ impl<'a> UnverifiedJwt<'a> {
         // The scanner limits the nesting depth, which deserializing does not.
         json::scan(&header).ok().filter(|header| header.root.kind == Kind::Object).ok_or(MALFORMED)?;
         let header: JwtHeader = simd_json::from_slice(&mut header).map_err(|_| MALFORMED)?;
-        let algorithm = keys::parse_algorithm(&header.alg).filter(|_| header.crit.is_none()).ok_or(MALFORMED)?;
+        if header.crit.is_some() {
+            return Err(MALFORMED);
+        }
+
+        let algorithm = keys::parse_algorithm(&header.alg).ok_or(MALFORMED)?;
         let key_id = header.kid.filter(|id| !id.is_empty());
         let media_type = header.typ.unwrap_or_default();
         Ok(Self { message, signature, algorithm, key_id, media_type, payload })

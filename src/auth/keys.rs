@@ -70,8 +70,10 @@ pub(super) fn from_secret(secret: &str) -> Result<Vec<JwtKey>, &'static str> {
     if secret.contains("-----BEGIN") {
         return Err("secret-file holds a PEM key; use public-key-file for a public key");
     }
-    let key = DecodingKey::from_secret(secret.as_bytes()).ok().filter(|_| secret.len() >= SECRET_BYTES_MIN);
-    let key = key.ok_or("secret-file must hold at least 32 bytes; create it with: openssl rand -hex 32")?;
+    let key = match DecodingKey::from_secret(secret.as_bytes()) {
+        Ok(key) if secret.len() >= SECRET_BYTES_MIN => key,
+        _ => return Err("secret-file must hold at least 32 bytes; create it with: openssl rand -hex 32"),
+    };
     Ok(vec![JwtKey { id: None, algorithm: Some(Algorithm::HS256), key, fingerprint: hash_token(secret.as_bytes()) }])
 }
 

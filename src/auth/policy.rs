@@ -147,8 +147,10 @@ impl AccessPolicy {
         let jwt = UnverifiedJwt::decode(token).ok()?;
         let expires_ms = jwt.time_claim_ms("exp").ok()??;
         let issued_ms = jwt.time_claim_ms("iat").ok().flatten();
-        let is_possible = expires_ms > now_ms && !AlgorithmFamily::Hmac.algorithms().contains(&jwt.algorithm);
-        Some((self.remote_keys_for_token(token).filter(|_| is_possible)?, KeyLookup { key_id: jwt.key_id, issued_ms }))
+        if expires_ms <= now_ms || AlgorithmFamily::Hmac.algorithms().contains(&jwt.algorithm) {
+            return None;
+        }
+        Some((self.remote_keys_for_token(token)?, KeyLookup { key_id: jwt.key_id, issued_ms }))
     }
 
     /// Verifies a JWT and computes its grants. This is too slow for an event loop.
