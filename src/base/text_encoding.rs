@@ -74,9 +74,10 @@ fn decode_utf8(bytes: &[u8]) -> io::Result<String> {
 fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
     let (pairs, rest) = bytes.as_chunks();
     let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-    text.ok()
-        .filter(|_| rest.is_empty())
-        .ok_or_else(|| invalid_encoding_error("the text has a UTF-16 byte order mark but is not valid UTF-16"))
+    match text {
+        Ok(text) if rest.is_empty() => Ok(text),
+        _ => Err(invalid_encoding_error("the text has a UTF-16 byte order mark but is not valid UTF-16")),
+    }
 }
 
 fn invalid_encoding_error(reason: &str) -> io::Error {
