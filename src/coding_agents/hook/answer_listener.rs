@@ -349,7 +349,7 @@ impl AnswerListener<'_> {
                 session.close_question(&id, &end);
             } else if is_queued && accepts_answers {
                 let is_shared = session.question(&id).is_some_and(|open| open.is_shared);
-                let unattended_wait = self.command.unattended_wait.filter(|_| !is_shared);
+                let unattended_wait = if is_shared { None } else { self.command.unattended_wait };
                 let channel = AnswerChannel::Relay { needs_hold: unattended_wait.is_some() };
                 if let Some((event, payload)) = session.publish_question(&id, channel) {
                     let served =
@@ -421,14 +421,16 @@ impl AnswerListener<'_> {
         session: &LockedSession<'_>,
         command: Value<'_>,
     ) -> Result<(String, Option<answer_validation::ValidAnswer>), String> {
+        const NOT_OPEN: &str = "the agent is not waiting for this answer; set subject to the id of an open question";
+
         let id =
             read_text_member(command, "subject").or_else(|| read_text_member(command, "cause")).unwrap_or_default();
         let is_open = session.question(&id).is_some_and(|open| open.stage == QuestionStage::Published);
-        let question = self
-            .questions
-            .get(&id)
-            .filter(|_| is_open)
-            .ok_or("the agent is not waiting for this answer; set subject to the id of an open question")?;
+        if !is_open {
+            return Err(NOT_OPEN.into());
+        }
+        let question = self.questions.get(&id).ok_or(NOT_OPEN)?;
+
         if command.member("hold").is_some_and(|hold| hold.kind == Kind::True) {
             return Ok((id, None));
         }

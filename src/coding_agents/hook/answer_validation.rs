@@ -52,7 +52,10 @@ pub(super) fn validate_answer(
     let (field, value) = single.ok_or("answer a form with values, an object that has one member per field")?;
     let chosen = field.choices.iter().find(|choice| choice.matches_answer(value.trim()));
     let is_id = field.choices.iter().any(|choice| choice.id == value);
-    let value = quoted(chosen.filter(|_| !is_id).map_or(&value, |choice| &choice.id));
+    let value = match chosen {
+        Some(choice) if !is_id => quoted(&choice.id),
+        _ => quoted(&value),
+    };
 
     let mut values = ObjectWriter::default();
     values.raw(&field.id, &if field.multi { array([value]) } else { value });
@@ -178,8 +181,9 @@ pub(super) fn decision_json(input: &HookInput<'_>, answer: &str) -> Result<Strin
         values.iter().for_each(|values| output.raw("content", values.text.as_bytes()));
     } else {
         let mut decision = ObjectWriter::default();
-        if let Some((values, arguments)) =
-            values.zip(input.root.member("tool_input").filter(|_| is_user_question(input)))
+        if let Some(values) = values
+            && let Some(arguments) = input.root.member("tool_input")
+            && is_user_question(input)
         {
             decision.string("behavior", "allow");
             decision.raw("updatedInput", &arguments_with_answers(arguments, values));

@@ -290,7 +290,9 @@ impl CodexDaemon {
             // The daemon also sends the messages of a thread's subagents.
             _ if parameters.thread_id.as_ref() != Some(&self.thread) => {}
             (Some(id), Some(method)) => {
-                if let Some(kind) = approval_kind(method, &parameters).filter(|_| !self.is_request_pending(&id)) {
+                if let Some(kind) = approval_kind(method, &parameters)
+                    && !self.is_request_pending(&id)
+                {
                     self.pending.push(ApprovalRequest { id, kind, parameters });
                 }
             }

@@ -298,7 +298,9 @@ impl CodexSharedQuestion<'_> {
         };
 
         // A denial cannot carry a reason, so that is sent before it.
-        if let Some(reason) = read_display_text_member(answer, "text").filter(|_| daemon.is_request_pending(request)) {
+        if let Some(reason) = read_display_text_member(answer, "text")
+            && daemon.is_request_pending(request)
+        {
             let (turn, message) = if self.input.subagent_id().is_empty() {
                 (self.input.turn_id(), reason)
             } else {

@@ -32,7 +32,7 @@ pub(super) struct TurnFailure {
 
 /// Returns the path of the transcript, if the hook is one of Codex.
 pub(super) fn codex_transcript_path(input: &HookInput<'_>) -> Option<String> {
-    input.text_member("transcript_path").filter(|_| input.agent == CodingAgent::Codex)
+    if input.agent == CodingAgent::Codex { input.text_member("transcript_path") } else { None }
 }
 
 /// Returns whether the hook is a permission request that Codex's own reviewer decides instead of a person.
@@ -42,7 +42,11 @@ pub(super) fn is_decided_by_auto_reviewer(input: &HookInput<'_>) -> bool {
         approvals_reviewer: Option<String>,
         approval_policy: Option<NameOrDetails>,
     }
-    let Some(path) = codex_transcript_path(input).filter(|_| input.name == "PermissionRequest") else { return false };
+
+    if input.name != "PermissionRequest" {
+        return false;
+    }
+    let Some(path) = codex_transcript_path(input) else { return false };
     let search = |bytes| read_last_payload::<TurnContext>(&path, bytes, "turn_context", "turn_context");
     let Some(context) = [TAIL_BYTES, TURN_BYTES_MAX / 16, TURN_BYTES_MAX].into_iter().find_map(search) else {
         return false;
@@ -65,7 +69,11 @@ pub(super) fn read_turn_failure(path: &str, turn: &str) -> Option<TurnFailure> {
         codex_error_info: Option<NameOrDetails>,
     }
     let end: TurnEnd = read_last_payload(path, TAIL_BYTES, "event_msg", "task_complete")?;
-    let error = end.error.filter(|_| end.turn_id == turn)?;
+    if end.turn_id != turn {
+        return None;
+    }
+
+    let error = end.error?;
     // The code is published at every capture level, so it must not be free text.
     let is_code = |name: &str| name.len() <= 64 && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
     let code = match error.codex_error_info {

@@ -41,10 +41,13 @@ impl<'a> HookInput<'a> {
         let name = agent_differences::canonical_hook_name(command.agent, &name, root).to_owned();
         // Codex adds a description to the arguments when it asks, and Gemini CLI's question has only the command.
         let arguments = root.non_null_member("tool_input").or_else(|| root.non_null_member("details"));
-        let arguments =
-            arguments.filter(|_| !name.starts_with("Post") || root.non_null_member("tool_use_id").is_none());
-        let call_digest =
-            arguments.map(|arguments| canonical_json_digest(arguments.non_null_member("command").unwrap_or(arguments)));
+        let is_result_with_id = || name.starts_with("Post") && root.non_null_member("tool_use_id").is_some();
+        let call_digest = match arguments {
+            Some(arguments) if !is_result_with_id() => {
+                Some(canonical_json_digest(arguments.non_null_member("command").unwrap_or(arguments)))
+            }
+            _ => None,
+        };
         let directory = read_display_text_member(root, "cwd");
         Ok(Self { agent: command.agent, name, session, has_prefix: !prefix.is_empty(), call_digest, directory, root })
     }
@@ -299,7 +302,7 @@ pub(super) fn map_hook_to_event(input: &HookInput<'_>, policy: &ContentPolicy) -
         // `agent.idle` has no session, so a token that is limited to a prefix may not publish it.
         "TeammateIdle" if !input.has_prefix => "agent.idle",
         name => {
-            if let Some(request) = input.root.member("llm_request").filter(|_| is_gemini) {
+            if is_gemini && let Some(request) = input.root.member("llm_request") {
                 data.data.optional("model", read_identifier_member(request, "model").as_deref());
             }
             vendor_type = format!("x.{}.session.{}", input.agent.name(), to_snake_case(name));
@@ -340,7 +343,7 @@ impl PayloadWriter<'_> {
     /// Writes the session's title or the name of its directory, with the Git branch. The branch needs a field that the
     /// schema marks as sensitive: a relay would deliver any other field to consumers that may read only metadata.
     fn write_session_label(&mut self) {
-        let directory = self.input.text_member("cwd").filter(|_| self.filter.level >= Capture::Redacted);
+        let directory = if self.filter.level >= Capture::Redacted { self.input.text_member("cwd") } else { None };
         let branch = directory.and_then(|directory| self.filter.filter_text(&host_and_branch::git_branch(&directory)?));
         let title = self.filtered_text("session_title");
         let label = branch.and_then(|branch| {

@@ -271,7 +271,7 @@ fn send_backlog_and_own_events(
 ) -> HookResult<()> {
     let backlog = files.backlog();
     let delivery = BacklogDelivery { backlog, link, command, policy };
-    let own = saved.events.last().filter(|_| saved.is_stored);
+    let own = if saved.is_stored { saved.events.last() } else { None };
     // `agent.idle` has no session.
     let session = own.map_or_else(|| files.session.clone(), |event| event_session(event));
 

@@ -49,7 +49,7 @@ pub(super) fn choose_question_route(
         // Without the flag, `claude -p` follows the rules of its terminal, so that a key can end the wait.
         agent.is_non_interactive(input) || (command.is_interactive_only && agent.is_claude_print_mode(input))
     });
-    let interactive = agent.filter(|_| !is_scripted);
+    let interactive = if is_scripted { None } else { agent };
     let mut terminals =
         interactive.as_ref().map(|agent| AgentTerminals::new(agent.terminals(), agent.is_codex_daemon_with_terminal()));
     let last_input = terminals.as_mut().and_then(AgentTerminals::record_input_baseline);
@@ -65,7 +65,10 @@ pub(super) fn choose_question_route(
     let is_answerable = question.terminal_only.is_none() || codex_input::is_question(input);
     let route = route_without_daemon(command, input, question, is_scripted, terminals.zip(last_input));
     let waits_first = matches!(route, QuestionRoute::Relay(_)) && codex_subagent::is_subagent_hook(input);
-    if let Some(agent) = interactive.filter(|_| is_answerable && !command.wait.is_zero() && !waits_first)
+    if let Some(agent) = interactive
+        && is_answerable
+        && !command.wait.is_zero()
+        && !waits_first
         && codex_shared_question::hand_over_to_background(command, input, &agent, question, files)
     {
         return QuestionRoute::Shared;

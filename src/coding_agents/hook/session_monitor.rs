@@ -92,9 +92,12 @@ struct PresenceWatch {
 
 /// Reports whether the user has reacted to the open questions.
 fn report_presence(session: &mut LockedSession<'_>, presence_watch: &mut Option<PresenceWatch>, command: &HookCommand) {
-    let Some(processes) = session.monitored_processes().filter(|_| session.may_have_presence_to_report()) else {
-        *presence_watch = None;
-        return;
+    let processes = match session.monitored_processes() {
+        Some(processes) if session.may_have_presence_to_report() => processes,
+        _ => {
+            *presence_watch = None;
+            return;
+        }
     };
     let presence_watch = presence_watch.get_or_insert_with(|| PresenceWatch {
         terminals: AgentTerminals::for_session(processes),

@@ -151,7 +151,7 @@ impl Alert {
             event: if command.format == NotifyFormat::Json { text.to_owned() } else { String::new() },
             began_ms,
             due_ms: began_ms + if kind.is_question() { whole_ms(command.after) } else { 0 },
-            expires_ms: expires_ms.filter(|_| kind.is_question()),
+            expires_ms: if kind.is_question() { expires_ms } else { None },
             needs_hold: kind == AlertKind::Question && member("needs_hold").is_some_and(|hold| hold.kind == Kind::True),
             is_reported: false,
             is_silenced: false,

@@ -281,8 +281,10 @@ impl AlertTracker {
             self.is_changed = true;
         }
 
-        let call =
-            closing_rules::non_empty_attribute(event, Attribute::Cause).filter(|_| event.kind() != "tool.requested");
+        let call = match event.kind() {
+            "tool.requested" => None,
+            _ => closing_rules::non_empty_attribute(event, Attribute::Cause),
+        };
         if !candidates.is_empty() && self.closing_calls.insert(session, call.unwrap_or(event.id())) {
             let quotations = closing_rules::texts_that_quote_tool_call(event);
             let fitting = self.alerts.iter().enumerate().rev().filter(|(_, alert)| candidates.contains(&alert.key));

@@ -65,7 +65,7 @@ impl NotificationMessage {
             body: lines.join("\n"),
             link: page.map(|page| page.join(if target.len() <= LINK_BYTES_MAX { &target } else { "/" })),
             has_question: !questions.is_empty(),
-            sequence_id: questions.first().filter(|_| runs.is_empty()).map(|first| first.key.clone()),
+            sequence_id: if runs.is_empty() { questions.first().map(|first| first.key.clone()) } else { None },
         }
     }
 

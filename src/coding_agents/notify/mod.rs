@@ -232,9 +232,14 @@ impl Notifier {
             if matches!(outcome, PostOutcome::Delivered | PostOutcome::Rejected(_)) {
                 let NotifyProgress { tracker, state, .. } = &mut *progress;
                 let is_on_phone = command.format == NotifyFormat::Ntfy && matches!(outcome, PostOutcome::Delivered);
-                let id = message.as_ref().and_then(NotificationMessage::ntfy_sequence_id).filter(|_| is_on_phone);
+                let id = match &message {
+                    Some(message) if is_on_phone => message.ntfy_sequence_id(),
+                    _ => None,
+                };
                 tracker.mark_reported(&alerts, id.unwrap_or_default());
-                id.inspect(|id| state.add_uncleared_message(id));
+                if let Some(id) = id {
+                    state.add_uncleared_message(id);
+                }
                 state.save(tracker.alerts())?;
                 self.changed.notify_all();
             } else if matches!(outcome, PostOutcome::Failed { is_refusal: true, .. }) {
@@ -350,7 +355,7 @@ impl EventSink for AlertSink<'_> {
         tracker.set_feed_phase(phase);
         for (session, question) in tracker.take_question_hold_requests(now_ms()) {
             // An agent must not wait for a message that cannot be delivered.
-            if let Some(holds) = self.holds.as_ref().filter(|_| !*is_failing) {
+            if !*is_failing && let Some(holds) = &self.holds {
                 holds.send(HoldRequest { session, question })?;
             }
         }

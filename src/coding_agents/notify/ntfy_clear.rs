@@ -31,7 +31,9 @@ pub(super) fn run(notifier: &Notifier, destination: &Destination) -> io::Result<
             Err(why) => (Some(why), true),
         };
 
-        if let Some(why) = failure.as_ref().filter(|_| failure != logged) {
+        if let Some(why) = &failure
+            && failure != logged
+        {
             print_notice(&format!("cannot clear the message of a closed question: {why}"));
         }
         logged = failure;

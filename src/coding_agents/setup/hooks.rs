@@ -175,10 +175,12 @@ fn may_have_hooks(file: &HookSettingsFile) -> bool {
 fn check_hooks_use_same_relay(file: &HookSettingsFile, is_local: impl Fn(&str) -> bool) -> SetupResult<()> {
     let lines = file.installed_commands()?.into_iter().filter_map(|(_, line)| line);
     let urls: Vec<String> = lines.map(|line| InstalledHook::parse(line).url).collect();
-    match urls.iter().find(|url| !is_local(url)).filter(|_| urls.iter().any(|url| is_local(url))) {
-        Some(url) => Err(format!("only some hooks in {} publish to {url}", file.path.display()).into()),
-        None => Ok(()),
+    if let Some(url) = urls.iter().find(|url| !is_local(url))
+        && urls.iter().any(|url| is_local(url))
+    {
+        return Err(format!("only some hooks in {} publish to {url}", file.path.display()).into());
     }
+    Ok(())
 }
 
 /// Returns the `hook install` command for this relay with `flags`.
@@ -218,6 +220,9 @@ fn plan_agent_removal(
     // A damaged file of an agent that was never connected must stop nothing.
     let Some(file) = HookSettingsFile::read(agent, Some(path)).ok().filter(may_have_hooks) else { return Ok(()) };
     let is_ours = InstalledHook::find(&file)?.is_some_and(|hook| hook.belongs_to_installation(installation, choices));
-    let Some(text) = file.text_without_hooks()?.filter(|_| is_ours) else { return Ok(()) };
+    let Some(text) = file.text_without_hooks()? else { return Ok(()) };
+    if !is_ours {
+        return Ok(());
+    }
     plan.plan_file_edit(&file.path, file.text.clone(), text, &format!("remove the hooks for {}", agent.name()))
 }

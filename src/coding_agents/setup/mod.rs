@@ -80,7 +80,11 @@ fn merge_flags_with_earlier_choices(
     let files = hooks::chosen_settings_files(&choices).into_iter();
     choices.settings_files = files.map(|(agent, path)| (agent.name().to_owned(), path)).collect();
     choices.hook_flags = command.hook_flags.clone().or(choices.hook_flags);
-    choices.link = command.link.as_ref().map(ToString::to_string).or(choices.link).filter(|_| !command.forgets_link);
+    if command.forgets_link {
+        choices.link = None;
+    } else if let Some(link) = &command.link {
+        choices.link = Some(link.to_string());
+    }
 
     // The destination's file may be its only copy, so it counts even if the choices were deleted.
     let has_notified = choices.notify_flags.is_some() || installation.notify_url.exists();
@@ -150,7 +154,9 @@ impl SetupRun<'_> {
         sign_in::show_watch_page_link(installation, choices, &token)?;
         advice.iter().try_for_each(|line| print_lines(line))?;
         let phone = choices.link.as_deref().map_or(Ok(()), |link| sign_in::show_phone_qr_code(link, choices, &token));
-        if let Some(service) = services.get(1).filter(|_| command.link.is_some() || command.notify.is_some()) {
+        if let Some(service) = services.get(1)
+            && (command.link.is_some() || command.notify.is_some())
+        {
             self.send_test_notification(service, &token)?;
             print_lines("Sent a test notification.")?;
         }

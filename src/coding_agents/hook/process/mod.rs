@@ -87,7 +87,11 @@ impl AgentProcess {
 
     /// Returns the Unix socket of Codex's daemon, if the agent is that daemon.
     pub(super) fn daemon_socket(&self) -> Option<PathBuf> {
-        let mut arguments = self.process.arguments.iter().filter(|_| self.process.has_argument("app-server"));
+        if !self.process.has_argument("app-server") {
+            return None;
+        }
+
+        let mut arguments = self.process.arguments.iter();
         let path = arguments.find_map(|argument| argument.trim_start_matches("--listen=").strip_prefix("unix://"))?;
         if path.is_empty() {
             // This path can be too long for a socket's address. It is a link to a shorter one.

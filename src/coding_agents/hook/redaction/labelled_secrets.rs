@@ -254,13 +254,17 @@ impl<'a> SecretLabelScanner<'a, '_> {
                 return indented.or_else(|| self.mask_value_on_next_line(word, start, is_variable));
             }
 
-            if let Some(offset) = find_url_path(line).filter(|_| is_spaced && is_unambiguous_secret_name(word.name)) {
+            if let Some(offset) = find_url_path(line)
+                && is_spaced
+                && is_unambiguous_secret_name(word.name)
+            {
                 return self.values.mask(start + offset, ValueExtent::Word, true);
             }
+            if let Some(offset) = find_string_in_conversion_call(line) {
+                return self.values.mask(start + offset, ValueExtent::Word, false);
+            }
             let takes_login = word.name.to_ascii_lowercase().ends_with("auth");
-            if let Some(offset) = find_string_in_conversion_call(line)
-                .or_else(|| find_second_string_of_pair(line).filter(|_| takes_login))
-            {
+            if takes_login && let Some(offset) = find_second_string_of_pair(line) {
                 return self.values.mask(start + offset, ValueExtent::Word, false);
             }
 
@@ -310,7 +314,7 @@ impl<'a> SecretLabelScanner<'a, '_> {
 
         let scheme = line[..word_prefix_length(line, "-")].to_ascii_lowercase();
         let is_header = name.ends_with("authorization") || scheme == "bearer";
-        if let Some(next) = self.next_word(start + scheme.len()).filter(|_| is_header) {
+        if is_header && let Some(next) = self.next_word(start + scheme.len()) {
             if is_in_word_list(&scheme, SCHEMES) && (is_spaced || !self.is_split_by_shell(start, next)) {
                 start = next;
                 extent =
@@ -399,7 +403,11 @@ impl<'a> SecretLabelScanner<'a, '_> {
 
     /// Handles `--password VALUE`.
     fn mask_flag_value(&mut self, word: LabelWord<'a>) -> Option<usize> {
-        let start = self.next_word(self.skip_closing_delimiters(word.end)).filter(|_| is_secret_flag(word.name))?;
+        let start = self.next_word(self.skip_closing_delimiters(word.end))?;
+        if !is_secret_flag(word.name) {
+            return None;
+        }
+
         let value = first_word(self.values.masked_parts().line_after(start));
         // `--auth` is often a switch, or takes the name of a method.
         if word.name == "--auth" && is_lowercase_words_and_numbers(value) && !is_user_password_pair(value) {
@@ -522,7 +530,9 @@ impl<'a> SecretLabelScanner<'a, '_> {
             self.values.masked_parts().line_after(closed).contains("</").then_some(closed + 1)?
         } else if rest.starts_with("(\"") || rest.starts_with("('") {
             word.name.rsplit('.').next()?.starts_with("set").then_some(closed + 1)?
-        } else if let Some(field) = field.filter(|_| is_in_word_list(self.previous, "name key")) {
+        } else if let Some(field) = field
+            && is_in_word_list(self.previous, "name key")
+        {
             text.len() - field.trim_start_matches(['"', '\\']).strip_prefix([':', '='])?.trim_start_matches(' ').len()
         } else if closed > word.end && rest.starts_with(',') && next.starts_with(['"', '\'']) {
             let is_first_argument = text[..word.start].trim_end_matches(['"', '\'']).ends_with('(');
@@ -567,7 +577,8 @@ impl<'a> SecretLabelScanner<'a, '_> {
         let value = [" || ", " ?? ", " or ", " string = "].into_iter().find_map(|operator| rest.strip_prefix(operator));
         let offset = match value {
             Some(value) => value.starts_with(['"', '\'']).then_some(line.len() - value.len())?,
-            None => find_second_string_of_pair(line).filter(|_| word.name.ends_with("BasicAuth"))?,
+            None if word.name.ends_with("BasicAuth") => find_second_string_of_pair(line)?,
+            None => return None,
         };
         // In prose, `"password" or "token"` only names secrets.
         let is_name = is_secret_name(first_word(&line[offset + 1..])) && rest.starts_with(" or ");

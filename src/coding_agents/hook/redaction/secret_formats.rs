@@ -125,7 +125,8 @@ fn find_url_credentials(parts: &mut MaskedParts<'_>, start: usize) {
     let url = &rest[..rest.bytes().enumerate().find(ends_url).map_or(rest.len(), |(index, _)| index)];
     let authority = &url[..url.find(['/', '?', '#']).unwrap_or(url.len())];
 
-    let colon = authority.find(':').filter(|_| !url.starts_with('['));
+    let is_ipv6_host = url.starts_with('[');
+    let colon = if is_ipv6_host { None } else { authority.find(':') };
     let Some((colon, first_at)) = colon.and_then(|colon| Some((colon, colon + url[colon..].find('@')?))) else {
         let user = &url[..word_prefix_length(url, "_-")];
         let is_token = user.len() >= URL_TOKEN_BYTES_MIN && user.contains(|character: char| character.is_ascii_digit());

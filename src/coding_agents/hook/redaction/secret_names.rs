@@ -40,7 +40,9 @@ pub(super) fn split_words(name: &str) -> Vec<String> {
         if !character.is_ascii_alphanumeric() || (follows_small && character.is_ascii_uppercase()) {
             words.push(String::new());
         }
-        if let Some(word) = words.last_mut().filter(|_| character.is_ascii_alphanumeric()) {
+        if character.is_ascii_alphanumeric()
+            && let Some(word) = words.last_mut()
+        {
             word.push(character.to_ascii_lowercase());
         }
         follows_small = character.is_ascii_lowercase();

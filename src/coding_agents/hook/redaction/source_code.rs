@@ -205,7 +205,9 @@ fn find_source_code_sections(parts: &MaskedParts<'_>) -> Vec<(Range<usize>, Sour
             is_diff = true;
         } else if is_diff && !line.starts_with([' ', '+', '-', '@', '\\', '\r', '\n']) {
             language = None;
-        } else if let Some(language) = language.filter(|_| !line.starts_with("@@")) {
+        } else if let Some(language) = language
+            && !line.starts_with("@@")
+        {
             match sections.last_mut().filter(|(section, _)| section.end == start) {
                 Some((section, _)) => section.end = end,
                 None => sections.push((start..end, language)),
@@ -219,7 +221,10 @@ fn find_source_code_sections(parts: &MaskedParts<'_>) -> Vec<(Range<usize>, Sour
 /// Returns the file in a command such as `cat > FILE <<EOF`.
 fn redirect_target_file(command: &str) -> Option<&str> {
     let is_copy = command.split_ascii_whitespace().any(|word| word == "cat") && !command.contains('|');
-    let (_, target) = command.rsplit_once('>').filter(|_| is_copy && command.matches("<<").count() == 1)?;
+    let (_, target) = command.rsplit_once('>')?;
+    if !is_copy || command.matches("<<").count() != 1 {
+        return None;
+    }
     Some(target.split_ascii_whitespace().next()?.trim_matches(['"', '\'']))
 }
 

@@ -148,9 +148,9 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
                 },
                 ShellRole::QuoteMark => {}
                 ShellRole::Unquoted if at > start && self.starts_next_setting(at, extent) => return pieces,
-                _ => match pieces.last_mut().filter(|_| !is_new_piece) {
-                    Some(piece) => piece.end = at + 1,
-                    None => {
+                _ => match pieces.last_mut() {
+                    Some(piece) if !is_new_piece => piece.end = at + 1,
+                    _ => {
                         pieces.push(at..at + 1);
                         is_new_piece = false;
                     }
@@ -181,7 +181,7 @@ impl<'a, 'b> ValueMasker<'a, 'b> {
         let end = value.clone().find(|at| self.parts.shell_role_at(*at) != ShellRole::Quoted).unwrap_or(value.end);
         // The text may be a script, in which a substitution runs unless it is in single quotes.
         let substitution = (value.start..end).find(|at| self.starts_substitution(value.start, *at));
-        let end = substitution.filter(|_| !rest.starts_with('\'')).unwrap_or(end);
+        let end = if rest.starts_with('\'') { end } else { substitution.unwrap_or(end) };
         Some(value.start..end).filter(|value| !value.is_empty())
     }
 

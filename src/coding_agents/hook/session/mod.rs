@@ -363,7 +363,7 @@ impl LockedSession<'_> {
             // Gemini CLI reports a session's end up to three times, and Codex's daemon can do so after the monitor.
             "session.ended" if had_ended => return,
             "run.started" if is_main_agent => return self.start_main_run(input, draft),
-            "run.started" if let Some(id) = input.turn_id().filter(|_| !is_current_run) => {
+            "run.started" if !is_current_run && let Some(id) = input.turn_id() => {
                 // Further input for a running turn repeats its id.
                 self.take_open_run(&id);
                 self.end_subagent_run(&input.subagent_id(), "run.cancelled", &draft.capture);

@@ -77,8 +77,10 @@ impl LockedSession<'_> {
         let action = input
             .identifier_member("action")
             .filter(|action| ["accept", "decline", "cancel"].contains(&action.as_str()));
-        let answer =
-            action.filter(|_| input.name == "ElicitationResult").map(|word| format!(r#"{{"option":"{word}"}}"#));
+        let answer = match action {
+            Some(word) if input.name == "ElicitationResult" => Some(format!(r#"{{"option":"{word}"}}"#)),
+            _ => None,
+        };
         let end = match &answer {
             Some(answer) => QuestionEnd::Answered(answer, None),
             None => QuestionEnd::Dismissed(NO_LONGER_ASKED),

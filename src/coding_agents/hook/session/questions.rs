@@ -174,9 +174,12 @@ impl LockedSession<'_> {
         let has_question = |call: &str| {
             self.questions().iter().any(|open| open.awaits_answer() && open.event.cause.as_deref() == Some(call))
         };
-        let call = self.state.calls.iter().rfind(|call| call.matches_hook(input) && !has_question(&call.event));
-        // Qwen Code asks before it announces a call, so an open call is a different one.
-        let call = call.filter(|_| input.agent != CodingAgent::QwenCode);
+        let call = if input.agent == CodingAgent::QwenCode {
+            // Qwen Code asks before it announces a call, so an open call is a different one.
+            None
+        } else {
+            self.state.calls.iter().rfind(|call| call.matches_hook(input) && !has_question(&call.event))
+        };
 
         let event = DraftEvent {
             run: self.current_run(input),
@@ -322,7 +325,9 @@ impl LockedSession<'_> {
 
         let waited = now_ms().saturating_sub(open.asked_ms);
         let about = open.draft_event_about_question("", String::new());
-        if let Some(call) = open.event.cause.clone().filter(|_| !open.has_moved) {
+        if !open.has_moved
+            && let Some(call) = open.event.cause.clone()
+        {
             self.release_call_reservation(&call);
         }
 

@@ -72,9 +72,9 @@ impl LockedSession<'_> {
             event,
             tool: input.tool_name(),
             digest: input.call_digest.clone().unwrap_or_default(),
-            parent: input.identifier_member("parent_tool_use_id").filter(|_| is_codex),
-            directory: input.directory.clone().filter(|_| is_codex),
-            turn: input.turn_id().filter(|_| is_codex),
+            parent: if is_codex { input.identifier_member("parent_tool_use_id") } else { None },
+            directory: if is_codex { input.directory.clone() } else { None },
+            turn: if is_codex { input.turn_id() } else { None },
             is_claimed: false,
         });
     }
