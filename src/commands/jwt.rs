@@ -97,7 +97,9 @@ fn print_token_inspection(
         let part = jwt::decode_unverified_part(token, index).unwrap_or_default();
         let object = json::scan(&part).map_err(|_| "the input is not a JWT")?.root;
         writeln!(out, "{label}: {}", escape_unprintable(object.text))?;
-        if let Some(grants) = object.member("aep").filter(|_| policy.issuers().is_empty()) {
+        if policy.issuers().is_empty()
+            && let Some(grants) = object.member("aep")
+        {
             claim_rules::parse_grants_claim(grants)
                 .map_err(|problem| format!("the JWT's grants are malformed: {problem}"))?;
         }

@@ -121,7 +121,7 @@ impl CheckRun {
         let whole: Duration = self.steps.iter().map(|step| step.took).sum();
         let failed =
             self.steps.iter().find_map(|step| Some(format!("step {} failed: {}", step.name, step.error.as_ref()?)));
-        let slowest = self.steps.iter().max_by_key(|step| step.took).filter(|_| status != 0);
+        let slowest = if status == 0 { None } else { self.steps.iter().max_by_key(|step| step.took) };
         let slow = slowest.map(|step| format!("step {} was too slow: {:.1} ms", step.name, to_millis(step.took)));
         let summary =
             failed.or(slow).unwrap_or_else(|| format!("{} steps in {:.0} ms", self.steps.len(), to_millis(whole)));

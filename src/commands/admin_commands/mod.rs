@@ -27,8 +27,11 @@ pub(super) fn run(command: &OperatorCommand, config: &Config, out: &mut dyn Writ
 
     let mut act = |target: &str, body: &[u8]| -> Result<(), Box<dyn Error>> {
         let answer = link.post(target, body, "application/json")?;
-        let text = value_at(&answer, 0).filter(|_| format != OutputFormat::Json).map(format_response);
-        writeln!(out, "{}", text.unwrap_or(answer))?;
+        let text = match value_at(&answer, 0) {
+            Some(response) if format != OutputFormat::Json => format_response(response),
+            _ => answer,
+        };
+        writeln!(out, "{text}")?;
         Ok(out.flush()?)
     };
 

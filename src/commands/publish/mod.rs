@@ -70,8 +70,8 @@ pub(super) fn run(
             let mut event = event_builder::begin_event(kind, agent).1;
             event.optional("capture", capture.or_else(|| sensitivity::is_sensitive(kind, payload).then_some("full")));
 
-            let session = attributes.iter().find(|(name, _)| *name == "session");
-            let session = session.filter(|_| kind != "attention.routed");
+            let session =
+                if kind == "attention.routed" { None } else { attributes.iter().find(|(name, _)| *name == "session") };
             let lock = session.map(|(_, session)| next_seq::lock_session(session)).transpose()?;
             let position = session.map(|(_, session)| next_seq::next_position(link, session)).transpose()?;
             let event = event_builder::finish_event(event, attributes, position, data.as_deref())?;

@@ -145,7 +145,8 @@ impl<'a> FeedPrinter<'a> {
     pub(super) fn flush_and_save_positions(&mut self) -> io::Result<()> {
         self.out.flush()?;
         let Some(file) = &mut self.file else { return Ok(()) };
-        file.save(&mut self.sessions, self.cursor.as_deref().filter(|_| self.is_cursor_exact))
+        let cursor = if self.is_cursor_exact { self.cursor.as_deref() } else { None };
+        file.save(&mut self.sessions, cursor)
     }
 
     /// Halves the number of positions sent in `from`. Returns false if none was being sent.

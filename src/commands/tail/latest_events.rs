@@ -52,7 +52,9 @@ impl LatestEvents {
         };
         self.add_candidates_from_sessions(&mut history, sessions)?;
         // With `since`, the relay may be able to rule out the sessions that it cannot list.
-        if let Some(since_ms) = self.cutoff_time_ms().filter(|_| history.is_incomplete()) {
+        if history.is_incomplete()
+            && let Some(since_ms) = self.cutoff_time_ms()
+        {
             history.fetch_sessions(usize::MAX, Some(since_ms))?;
         }
         if history.is_incomplete() {
@@ -66,7 +68,10 @@ impl LatestEvents {
 
     /// Returns the earliest time of an event that could still displace one, once there are `count` events.
     fn cutoff_time_ms(&self) -> Option<i64> {
-        let (oldest_ms, _) = self.events.keys().next().filter(|_| self.events.len() == self.count)?;
+        if self.events.len() != self.count {
+            return None;
+        }
+        let (oldest_ms, _) = self.events.keys().next()?;
         Some(oldest_ms + 1)
     }
 

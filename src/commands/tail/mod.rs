@@ -225,7 +225,8 @@ impl TailRun<'_, '_> {
         }
         let cursor = self.follower.mark_replay_as_seen(history, &mut |_, _| {})?;
         // Positions from `--from` are still to be replayed.
-        self.follower.set_cursor(cursor.filter(|_| !has_positions), true);
+        let cursor = if has_positions { None } else { cursor };
+        self.follower.set_cursor(cursor, true);
         Ok(())
     }
 

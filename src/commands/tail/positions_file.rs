@@ -96,7 +96,7 @@ impl PositionsFile {
 
             for entry in entries.into_iter().take(count) {
                 sessions.advance_all(&entry.positions);
-                self.cursor = entry.cursor.filter(|_| header.filter == self.filter);
+                self.cursor = if header.filter == self.filter { entry.cursor } else { None };
             }
         }
         Ok(Some(sessions))
@@ -144,8 +144,12 @@ impl PositionsFile {
     }
 
     fn append_to_journal(&mut self, positions: Vec<SavedPosition>) -> Option<JournalWriter> {
+        let journal = self.journal.take()?;
+
         // A journal is of no use once the file has been merged, changed or deleted.
-        let journal = self.journal.take().filter(|_| self.modified == modification_time(&self.path))?;
+        if self.modified != modification_time(&self.path) {
+            return None;
+        }
 
         // A backup that is made of hard links must not advance.
         if self.path.metadata().ok()?.nlink() > 1 {
