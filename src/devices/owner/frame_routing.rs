@@ -30,7 +30,7 @@ pub fn handle_frame(
     };
 
     let keeps_session = matches!(content, Content::Heartbeat | Content::Call(_) | Content::Reply { .. });
-    if let Some(session) = known.resume.as_mut().filter(|_| keeps_session) {
+    if keeps_session && let Some(session) = &mut known.resume {
         session.until = until;
     }
 

@@ -127,7 +127,11 @@ impl AccountOwner {
     /// Handles a device's disconnect.
     pub fn handle_disconnect(&mut self, context: &mut OwnerContext<'_>, user: UserId, device: DeviceId, from: Address) {
         self.registering.remove(&from);
-        let Some(account) = self.accounts.get_mut(&user).filter(|_| !self.is_draining) else { return };
+        if self.is_draining {
+            return;
+        }
+
+        let Some(account) = self.accounts.get_mut(&user) else { return };
         registration::withdraw(account, device, from);
         if let Some(until) = presence::handle_disconnect(context, account, device, from) {
             self.timers.insert((until, Timer::GraceOver(user, device)));
@@ -185,7 +189,11 @@ impl AccountOwner {
         } else if account.notes.record_failed_save(ticket) {
             self.timers.insert((context.now().after(SAVE_RETRY_DELAY), Timer::Save(user)));
         }
-        let Some((from, text)) = ticket.said.as_ref().filter(|_| !is_outdated) else { return };
+        if is_outdated {
+            return;
+        }
+
+        let Some((from, text)) = &ticket.said else { return };
         if *answer == AccountQueryResult::Found(false) {
             return context
                 .send_command(*from, SocketCommand::Text(message::frame_error(&FrameErrorCode::Forbidden.into())));
@@ -195,14 +203,18 @@ impl AccountOwner {
 
     /// Closes the connections and resume sessions of a revoked token or key.
     pub fn revoke(&mut self, context: &mut OwnerContext<'_>, user: UserId, credential: CredentialId) {
-        if let Some(account) = self.accounts.get_mut(&user).filter(|_| !self.is_draining) {
+        if !self.is_draining
+            && let Some(account) = self.accounts.get_mut(&user)
+        {
             presence::close_revoked_connections(context, account, credential);
         }
     }
 
     /// Announces and disconnects a device that a command has deleted, if this core holds its account.
     pub(super) fn unlink_device(&mut self, context: &mut OwnerContext<'_>, user: UserId, device: DeviceId) {
-        if let Some(account) = self.accounts.get_mut(&user).filter(|_| !self.is_draining) {
+        if !self.is_draining
+            && let Some(account) = self.accounts.get_mut(&user)
+        {
             presence::handle_device_deletion(context, account, device);
         }
     }

@@ -52,10 +52,9 @@ pub fn save_state_change(
 
 /// Sends a note to the database. A `Connected` note also records which credential the device uses.
 fn submit_save_query(context: &mut OwnerContext<'_>, account: &Account, ticket: ChangeTicket, note: DeviceStateChange) {
-    let route =
-        account.route(ticket.device).filter(|_| matches!(note, DeviceStateChange::Presence(Presence::Connected, _)));
+    let is_connected = matches!(note, DeviceStateChange::Presence(Presence::Connected, _));
     let mut question = AccountQuery::Note { user: account.user, device: ticket.device, note };
-    if let Some(route) = route {
+    if is_connected && let Some(route) = account.route(ticket.device) {
         question = question.with_credential(route.credential);
     }
     context.submit_query(PendingQuery::Note(account.user, ticket), question);

@@ -137,14 +137,13 @@ fn resume_or_start_session(
     registration: &Registration,
 ) -> Vec<u8> {
     let until = context.now().after(context.limits().resume_time);
-    let resumed = known.resume.as_mut().filter(|_| registration.resume_token.is_some());
-    let (session, token) = match resumed {
-        Some(session) => {
+    let (session, token) = match &mut known.resume {
+        Some(session) if registration.resume_token.is_some() => {
             session.credential = registration.bearer.credential;
             session.until = until;
             (session.id, None)
         }
-        None => {
+        _ => {
             let id = context.shared().secrets.uuid();
             let token = context.shared().secrets.token();
             let hash = SecretHash::from_secret(token.as_bytes());

@@ -181,7 +181,9 @@ impl World {
         let at = self.machine.connect(core, SimRequest::websocket_upgrade("/devices/socket").with_headers(&fields));
         let mut register =
             json!({"type": "register", "deviceId": device.id.to_string(), "relayProtocolVersion": "1.0"});
-        if let Some(token) = device.resume_token.as_ref().filter(|_| self.random.is_true_with_odds(2, 3)) {
+        if let Some(token) = &device.resume_token
+            && self.random.is_true_with_odds(2, 3)
+        {
             register["resumeToken"] = json!(token);
         }
         self.machine.socket(at).unwrap().inbox.push_back(register.to_string().into_bytes());
