@@ -232,7 +232,7 @@ impl ProcessState {
         }
         let add_one = |count| (count < self.limits.connections_max + reserve).then_some(count + 1);
         let is_counted = self.connections.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_one).is_ok();
-        if let Some(load) = self.core_load(core).filter(|_| is_counted) {
+        if is_counted && let Some(load) = self.core_load(core) {
             load.connections.fetch_add(1, Ordering::Relaxed);
         }
         is_counted

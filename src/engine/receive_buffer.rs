@@ -107,9 +107,12 @@ impl ReceiveBuffer {
     /// Counts bytes that were read. Returns whether the buffer must be measured: after 64 KiB, or if input has piled up.
     #[inline]
     pub(super) fn count_read(&mut self, bytes: usize, piles_up: bool) -> bool {
-        let unchecked = u16::try_from(usize::from(self.unchecked) + bytes).ok().filter(|_| !piles_up);
-        self.unchecked = unchecked.unwrap_or(0);
-        unchecked.is_none()
+        if !piles_up && let Ok(unchecked) = u16::try_from(usize::from(self.unchecked) + bytes) {
+            self.unchecked = unchecked;
+            return false;
+        }
+        self.unchecked = 0;
+        true
     }
 
     /// Charges the buffer's growth to the budget, after restoring it if it was shrunk.

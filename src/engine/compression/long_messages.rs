@@ -121,7 +121,9 @@ impl LongFrames {
             let is_kept = excess == 0 || Arc::strong_count(&frame.ticket.0) > 1;
             if !is_kept {
                 excess = excess.saturating_sub(frame.bytes_toward_memory_limit());
-                self.evicted = self.evicted.max(frame.place.filter(|_| frame.is_live));
+                if frame.is_live {
+                    self.evicted = self.evicted.max(frame.place);
+                }
             }
             is_kept
         });

@@ -199,7 +199,9 @@ impl Compressors {
     /// Removes a connection from its stream, if it has one. Call this after its queue has been cut.
     pub(super) fn leave_shared_stream(&mut self, state: &mut CompressionState) {
         // A cut keeps only a message that is partly sent.
-        state.long_frame.take_if(|_| state.message_left == 0);
+        if state.message_left == 0 {
+            state.long_frame = None;
+        }
         state.last_piece = 0;
         if let Some(key) = state.stream.take() {
             self.streams.leave(key);
@@ -334,7 +336,9 @@ impl Compressors {
             0,
             PieceSummary { message_left, enters_window: compressed.is_some(), ..PieceSummary::default() },
         );
-        state.long_frame.take_if(|_| message_left == 0);
+        if message_left == 0 {
+            state.long_frame = None;
+        }
         used
     }
 

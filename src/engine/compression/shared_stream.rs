@@ -118,7 +118,7 @@ impl SharedStream {
 
     /// Returns the offset of `len` queued bytes that have `mark`, or `None` if they are not part of the stream.
     pub(super) fn offset_of_queued_bytes(&self, mark: u64, len: usize) -> Option<u64> {
-        mark.checked_sub(len as u64).filter(|_| mark <= self.end)
+        if mark <= self.end { mark.checked_sub(len as u64) } else { None }
     }
 
     /// Returns whether no piece has been made for `offset` or a later one.
@@ -128,7 +128,10 @@ impl SharedStream {
 
     /// Returns the piece after piece number `last`, and its number.
     pub(super) fn piece_after(&self, last: u64) -> Option<(u64, &SharedCompressedPiece)> {
-        let pieces = &self.log.as_ref().filter(|_| last != 0)?.pieces;
+        if last == 0 {
+            return None;
+        }
+        let pieces = &self.log.as_ref()?.pieces;
         let index = pieces.len().checked_sub(usize::try_from(self.last_serial - last).ok()?)?;
         Some((last + 1, pieces.get(index)?))
     }
@@ -160,7 +163,9 @@ impl SharedStream {
 
     /// Adds a heartbeat to the log if `last`, the last piece of the member that needs it, is the newest piece.
     pub(super) fn add_heartbeat(&mut self, encoder: &mut PieceEncoder, input: PieceInput<'_>, last: u64) {
-        if let Some(log) = self.log.as_mut().filter(|_| last == self.last_serial) {
+        if let Some(log) = &mut self.log
+            && last == self.last_serial
+        {
             log.compress_and_append(encoder, input, (log.head, 0), (0, 0), false);
             self.last_serial += 1;
         }

@@ -243,7 +243,7 @@ impl WebSocket {
     /// Sets whether the end of the input is delayed. Returns an end that must now be answered.
     pub(in crate::engine) fn delay_close(&mut self, delay: bool) -> Option<Box<InputEnd>> {
         self.delays_close = delay;
-        self.delayed_end.take_if(|_| !delay)
+        if delay { None } else { self.delayed_end.take() }
     }
 
     /// Enters the closed state, and appends a close frame to `out` if one is due.

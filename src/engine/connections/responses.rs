@@ -78,7 +78,9 @@ impl ConnectionMut<'_> {
         if let Some(terms) = terms {
             self.resources.spare.recycle_headers(terms.fields);
         }
-        if let Some(read_at) = read_at.filter(|_| response.status == ACCEPTED) {
+        if let Some(read_at) = read_at
+            && response.status == ACCEPTED
+        {
             self.resources.metrics.publish_seconds.observe(self.resources.clock.elapsed_since(read_at));
         }
 
@@ -111,7 +113,7 @@ impl ConnectionMut<'_> {
         let Some((_, terms)) = complete_request(self.conn, true) else { return };
         // The device relay's frames carry secrets, so they are neither compressed nor delayed.
         let is_activity = terms.as_ref().is_some_and(|terms| terms.endpoint == Endpoint::Socket);
-        let deflate = offer.deflate.filter(|_| is_activity);
+        let deflate = if is_activity { offer.deflate } else { None };
 
         let mut fields = Cow::Borrowed(self.resources.record_response(terms.as_ref(), 101));
         if let Some(deflate) = deflate {

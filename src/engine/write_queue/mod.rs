@@ -129,7 +129,9 @@ impl WriteQueue {
             pieces += 1;
         });
         let in_backlog = pieces - self.block_slices().count();
-        if let Some(backlog) = self.backlog.as_mut().filter(|_| after < in_backlog) {
+        if let Some(backlog) = &mut self.backlog
+            && after < in_backlog
+        {
             backlog.insert_copy_after_piece(after, message, PRIORITY_MARK);
             self.bytes += message.len();
         } else {

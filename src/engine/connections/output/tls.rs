@@ -43,7 +43,9 @@ impl TlsWriter {
 
         let taken = socket.write(&self.ciphertext[..len])?;
         queue.discard_sent_bytes(blocks, encrypted);
-        if let Some(tls) = socket.tls_mut().filter(|_| taken < len) {
+        if taken < len
+            && let Some(tls) = socket.tls_mut()
+        {
             tls.store_unsent(&self.ciphertext[taken..len]);
             queue.set_encrypted_or_compressed_bytes(len - taken);
         }

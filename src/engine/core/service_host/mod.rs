@@ -242,7 +242,11 @@ impl<S: Service> ServiceHost<S> {
             let cost = costliest.map_or(0, |backlog| backlog.cost);
             // A core without backlogs must publish that too.
             let is_costliest = resources.process.has_costliest_backlog(resources.core, cost);
-            let Some(backlog) = costliest.filter(|_| is_costliest) else { return };
+            if !is_costliest {
+                return;
+            }
+
+            let Some(backlog) = costliest else { return };
             self.disconnect_for_memory(backlog.conn);
             if let Some(mut conn) =
                 self.find_connection(backlog.conn).filter(|conn| conn.queue.backlog_bytes() == backlog.bytes)
