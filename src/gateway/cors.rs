@@ -80,7 +80,11 @@ impl Cors {
 /// Returns the request's `Origin` if it has exactly one.
 fn origin_header_if_unique<'a>(head: &RequestHead<'a>) -> Option<&'a [u8]> {
     let mut origins = head.fields_named("origin");
-    origins.next().filter(|_| origins.next().is_none())
+    let first = origins.next()?;
+    if origins.next().is_some() {
+        return None;
+    }
+    Some(first)
 }
 
 #[cfg(test)]

@@ -142,7 +142,7 @@ fn is_own_origin(head: &RequestHead<'_>, origin: &[u8]) -> bool {
     let forwarded = first("x-forwarded-host");
     // A proxy may drop the port from `Host`, which would then match a page on the default port.
     let has_port = |host: &[u8]| host.contains(&b':') && !host.ends_with(b"]");
-    let direct = first("host").filter(|_| !forwarded.is_some_and(has_port));
+    let direct = if forwarded.is_some_and(has_port) { None } else { first("host") };
     let mut hosts = forwarded.into_iter().chain(direct);
     hosts.any(|host| host.strip_suffix(default_port).unwrap_or(host).eq_ignore_ascii_case(authority))
 }

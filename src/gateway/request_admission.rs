@@ -199,7 +199,7 @@ impl<A: Protocol, B: Protocol, C: Protocol> Gateway<A, B, C> {
     ) -> Result<Option<Arc<ScopedToken>>, Verdict> {
         let accepts_query =
             self.accepts_query_token(head.method, target.path) && self.metric_label(head) != Some(Endpoint::Devices);
-        let query = target.first_query_value_lossy("access_token").filter(|_| accepts_query);
+        let query = if accepts_query { target.first_query_value_lossy("access_token") } else { None };
         let Some(text) = presented_token(head.field("authorization"), query.as_deref()) else { return Ok(None) };
 
         if auth != Auth::Own && self.is_authorized(head, target) {

@@ -252,7 +252,9 @@ impl ClientGuard {
 
     pub(super) fn attach_after_move(&mut self, out: &dyn Outbox, conn: ConnId, access: MovedAccess) {
         let MovedAccess { request, verified } = access;
-        if let Some(token) = request.token.as_ref().filter(|_| request.is_long_lived) {
+        if request.is_long_lived
+            && let Some(token) = &request.token
+        {
             // The scans of both cores may have missed the connection, so a lapsed token needs another one.
             let is_valid =
                 self.tokens.policy().0.check_token_still_valid(token, unix_millis(out.time_of_day())).is_ok();
@@ -293,7 +295,10 @@ impl ClientGuard {
         self.scan = (end < self.requests.slot_count()).then_some(end);
 
         for (conn, request) in (first..end).filter_map(|slot| self.requests.get_by_slot(slot)) {
-            let Some(token) = request.token.as_ref().filter(|_| request.is_long_lived) else { continue };
+            if !request.is_long_lived {
+                continue;
+            }
+            let Some(token) = &request.token else { continue };
             let kind = || Some(out.survey()?.facts(conn)?.kind);
             match policy.check_token_still_valid(token, now_ms) {
                 Ok(()) => self.earliest_expiry = self.earliest_expiry.min(token.expires_ms),
