@@ -144,7 +144,7 @@ pub(crate) fn find_claim_placeholders(text: &str) -> impl Iterator<Item = &str> 
         let rest = text.get(start + 1..)?;
         let (name, after) = rest.split_at(rest.find(['{', '}', '"'])?);
         let is_claim = after.starts_with('}') && !name.is_empty() && uuid::Uuid::try_parse(name).is_err();
-        text.get(start..start + name.len() + 2).filter(|_| is_claim)
+        if is_claim { text.get(start..start + name.len() + 2) } else { None }
     })
 }
 

@@ -190,7 +190,10 @@ fn answer_payload_from_flags(args: &mut ArgMatches) -> Option<String> {
         answer: BTreeMap<&'static str, String>,
     }
     let payload = AnswerPayload { answer: take_attribute_arguments(args, &["option", "text"]).into_iter().collect() };
-    simd_json::to_string(&payload).ok().filter(|_| !payload.answer.is_empty())
+    if payload.answer.is_empty() {
+        return None;
+    }
+    simd_json::to_string(&payload).ok()
 }
 
 /// Expands a short command name. Refuses any type that a relay would not route to an agent.

@@ -429,7 +429,7 @@ impl Config {
 
     /// Returns the URL of the session transport's database, if the transport is enabled and uses PostgreSQL.
     pub(crate) fn session_database(&self) -> Option<&DatabaseUrl> {
-        self.failover.session_database_url.as_ref().filter(|_| self.limits.sessions)
+        if self.limits.sessions { self.failover.session_database_url.as_ref() } else { None }
     }
 
     /// Returns whether the relay competes with other relays for a lease.
@@ -610,8 +610,11 @@ fn resolve_command(args: &CommandLine, settings: &Settings<'_>) -> Result<Option
 /// Reads the Unix socket, if one is set, and the host.
 fn listen_address(settings: &Settings<'_>) -> Result<(Option<PathBuf>, Host), ConfigError> {
     let socket = settings.parse_setting_with("listen", UNIX, |text| unix_path(text).map(Path::to_owned))?;
-    let host = settings.parse_setting_with("host", Host::ACCEPTED, Host::parse)?.filter(|_| socket.is_none());
-    Ok((socket, host.unwrap_or(Host::DEFAULT)))
+    let host = match settings.parse_setting_with("host", Host::ACCEPTED, Host::parse)? {
+        Some(host) if socket.is_none() => host,
+        _ => Host::DEFAULT,
+    };
+    Ok((socket, host))
 }
 
 fn resolve_allowed_hosts(settings: &Settings<'_>, host: Host) -> Result<Option<Hosts>, ConfigError> {

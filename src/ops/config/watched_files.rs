@@ -127,7 +127,9 @@ impl FileReader {
         let pair: Vec<_> = TLS_PAIR.into_iter().filter_map(&name_of).collect();
         let mut files = self.read.take();
         for file in &mut files {
-            file.stamp.take_if(|_| unwatched.contains(&file.setting));
+            if unwatched.contains(&file.setting) {
+                file.stamp = None;
+            }
         }
         let tls_paths = files.iter().filter(|file| pair.contains(&file.setting)).map(|file| file.path.clone());
         LoadedFiles { tls_paths: tls_paths.collect(), files, renewed: None }

@@ -51,7 +51,7 @@ fn parse_filter(text: &str) -> Option<EnvFilter> {
         is_level || part.contains(['=', '[']) || part.starts_with("aep_relay")
     };
     let filter = EnvFilter::try_new(format!("info,aep_relay::admin=info,async_nats=off,{}", parts.join(",")));
-    filter.ok().filter(|_| parts.iter().all(is_valid))
+    if parts.iter().all(is_valid) { filter.ok() } else { None }
 }
 
 /// The queue for standard error, set by [`start`].

@@ -75,7 +75,7 @@ mod tests {
     fn a_flood_is_rate_limited_and_the_next_line_reports_the_gap() {
         let limiter = LogRateLimiter::new();
         let line = 128;
-        let written = (0..1_000_000).filter(|_| limiter.try_admit_line(line, Now(0)).is_some()).count();
+        let written = (0..1_000_000).filter_map(|_| limiter.try_admit_line(line, Now(0))).count();
         assert_eq!(written, LOG_BURST_BYTES / line);
         // One second refills the bucket by its rate, and the first line reports the gap.
         let later: Vec<u64> = (0..1_000).filter_map(|_| limiter.try_admit_line(line, Now(1000))).collect();

@@ -51,9 +51,9 @@ pub(in crate::ops::config) fn resolve_url(
     } else {
         let (socket, host) = listen_address(settings)?;
         // `--host` and `--port` override a socket that the file names.
-        match socket.filter(|_| matches!(flags.as_slice(), [] | ["--listen"])) {
-            Some(path) => Some(ListenAddress::Unix(path)),
-            None => Some(ListenAddress::Inet((host.ip(), settings.read_port("port", PORT_DEFAULT)?).into())),
+        match socket {
+            Some(path) if matches!(flags.as_slice(), [] | ["--listen"]) => Some(ListenAddress::Unix(path)),
+            _ => Some(ListenAddress::Inet((host.ip(), settings.read_port("port", PORT_DEFAULT)?).into())),
         }
     };
 

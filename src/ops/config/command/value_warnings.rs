@@ -14,8 +14,10 @@ pub(in crate::ops::config) fn warnings(command: &Command, given: &ArgMatches) ->
     if let Some((name, given)) = given.subcommand() {
         // An agent runs its hooks for every event, so only `hook install` warns.
         let is_agent_hook = command.get_name() == "hook" && name != "install";
-        let subcommand = command.find_subcommand(name).filter(|_| !is_agent_hook);
-        return subcommand.map(|subcommand| warnings(subcommand, given)).unwrap_or_default();
+        return match command.find_subcommand(name) {
+            Some(subcommand) if !is_agent_hook => warnings(subcommand, given),
+            _ => Vec::new(),
+        };
     }
     let is_typed = |argument: &&Arg| given.value_source(argument.get_id().as_str()) == Some(ValueSource::CommandLine);
     let mut warnings = Vec::new();

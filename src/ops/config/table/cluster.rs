@@ -187,7 +187,11 @@ impl ClusterSettings {
 
     /// Returns the settings without a password that came from a file, because the relay rereads that file on reconnect.
     pub(in crate::ops::config) fn without_file_password(&self) -> Self {
-        Self { password: self.password.clone().filter(|_| self.password_file.is_none()), ..self.clone() }
+        let mut settings = self.clone();
+        if settings.password_file.is_some() {
+            settings.password = None;
+        }
+        settings
     }
 }
 

@@ -107,7 +107,7 @@ impl CommandLine {
         #[cfg(feature = "client")]
         let url_source = matches.subcommand().and_then(|(_, matches)| source_of_url_argument(matches));
         let command_arguments = CommandArguments::from_matches(&matches);
-        let command = CliCommand::from_matches(matches).filter(|_| command_arguments.command.is_none());
+        let command = if command_arguments.command.is_none() { CliCommand::from_matches(matches) } else { None };
         let scope = if matches!(command, Some(CliCommand::Jwt(_))) { SettingScope::Jwt } else { scope };
         // The relay itself must judge the configuration, so that it logs and counts a refusal.
         #[cfg(feature = "client")]
