@@ -59,8 +59,11 @@ impl<W> AckBarrier<W> {
     /// After a merge, that waiter waits for everything sent so far. The first waiter is never extended, because a
     /// steady stream of items would then delay it forever.
     pub fn try_merge_into_last_waiter(&mut self, merge: impl FnOnce(&mut W) -> bool) -> bool {
-        let is_first = self.waiting.len() == 1;
-        let Some(last) = self.waiting.back_mut().filter(|_| !is_first) else { return false };
+        if self.waiting.len() == 1 {
+            return false;
+        }
+
+        let Some(last) = self.waiting.back_mut() else { return false };
         let merged = merge(&mut last.waiter);
         if merged {
             last.until.copy_from_slice(&self.sent);

@@ -162,7 +162,12 @@ impl<P: Leasable> LeaseFollower<P> {
     /// sending messages for it.
     fn active_term(&mut self, now: Now) -> Option<&mut LeaseTermOffer<P>> {
         if self.current.is_none() {
-            self.current = self.offers.try_recv().ok().filter(|_| !self.is_draining);
+            // During a drain, the offer is still taken from the channel, and dropped.
+            if let Ok(offer) = self.offers.try_recv()
+                && !self.is_draining
+            {
+                self.current = Some(offer);
+            }
             if let (Some(offer), Some((limits, control))) = (&mut self.current, &self.reloaded) {
                 offer.protocol.on_reload(limits, *control);
             }
@@ -329,10 +334,13 @@ impl<P: Leasable> Protocol for LeasedProtocol<P> {
             Self::Disabled => None,
             Self::Always(protocol) => protocol.next_deadline(),
             // The core ends the term itself, because the lease thread may be waiting for the database.
-            Self::WhileActive(follower) => follower.current.as_ref().and_then(|offer| {
-                let own = offer.protocol.next_deadline().filter(|_| offer.term.is_core_state_loaded());
-                own.into_iter().chain([offer.term.expires_at()]).min()
-            }),
+            Self::WhileActive(follower) => {
+                let offer = follower.current.as_ref()?;
+                match offer.protocol.next_deadline() {
+                    Some(own) if offer.term.is_core_state_loaded() => Some(own.min(offer.term.expires_at())),
+                    _ => Some(offer.term.expires_at()),
+                }
+            }
         }
     }
 
@@ -352,7 +360,9 @@ impl<P: Leasable> Protocol for LeasedProtocol<P> {
         if let Self::WhileActive(follower) = self {
             follower.is_draining = true;
             // A term that is still loading must not start during the shutdown.
-            follower.current.iter().filter(|_| !is_running).for_each(|offer| offer.term.expire_now());
+            if !is_running && let Some(offer) = &follower.current {
+                offer.term.expire_now();
+            }
         }
     }
 

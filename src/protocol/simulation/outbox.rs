@@ -330,9 +330,12 @@ impl<M> Outbox for SimOutbox<M> {
     }
 
     fn move_connection_without_limit(&mut self, conn: ConnId, to: CoreId, message: Option<&[u8]>) -> bool {
+        if !self.allows_moves || to == self.core {
+            return false;
+        }
+
         let is_movable = |socket: &&mut Socket| !socket.has_moved && socket.queued == 0 && !socket.is_closing();
-        let socket = self.sockets.get_mut(&conn).filter(is_movable);
-        let Some(socket) = socket.filter(|_| self.allows_moves && to != self.core) else { return false };
+        let Some(socket) = self.sockets.get_mut(&conn).filter(is_movable) else { return false };
         socket.has_moved = true;
         socket.moves_to = Some(to);
         if let Some(message) = message {

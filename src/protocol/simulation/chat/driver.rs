@@ -76,7 +76,7 @@ impl ChatDriver {
     fn run_random_step(&mut self) {
         let core = self.random.index_below(self.machine.cores.len());
         let peer = self.random.index_below(self.peers.len());
-        let other = Some(self.peers[peer].at).filter(|_| peer != WITNESS);
+        let other = if peer == WITNESS { None } else { Some(self.peers[peer].at) };
         match (self.random.number_below(20), other) {
             (0 | 1, _) if self.peers.len() < 10 => self.connect(core),
             (2..=6, _) => self.send_messages(peer),
