@@ -442,7 +442,9 @@ impl PendingPost {
 
         let mut events = VecDeque::new();
         let mut sum = 0;
-        while let Some(event) = self.events.front().filter(|_| events.len() < PART_EVENTS) {
+        while events.len() < PART_EVENTS
+            && let Some(event) = self.events.front()
+        {
             sum += bytes(event);
             if sum > room && !events.is_empty() {
                 break;

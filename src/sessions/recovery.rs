@@ -119,7 +119,11 @@ pub(crate) fn recover_with_state<E>(
         // The wall clock may have been set back since the row was written.
         let window = shared.dedup.window;
         let until = deadline_from_unix_ms(row.accepted_at_ms() + whole_ms(window), at).min(at.now.after(window));
-        for (session, fingerprint) in row.sessions_and_fingerprints().filter(|_| !until.is_due(at.now)) {
+        if until.is_due(at.now) {
+            continue;
+        }
+
+        for (session, fingerprint) in row.sessions_and_fingerprints() {
             let fingerprint = Fingerprint(fingerprint);
             if let Some(&(core, _)) = owners.get(&session) {
                 cores[core].owner.state_mut().ledger.dedup_window().insert(fingerprint, until, shared.dedup_capacity());

@@ -151,7 +151,8 @@ pub fn merge(ask: &ListRequest, parts: Vec<ListPart>) -> ListedPage {
             break;
         }
     }
-    let next = page.records.last().filter(|_| page.more || known_to.is_some()).map(|(key, _)| key.clone());
+    let may_have_more = page.more || known_to.is_some();
+    let next = if may_have_more { page.records.last().map(|(key, _)| key.clone()) } else { None };
     let records = page.records.into_iter().map(|(_, record)| record).collect();
     let name = if ask.of == AdminList::Pending { "pending" } else { "subscriptions" };
     ListedPage { name, total, records, next }
@@ -177,7 +178,7 @@ impl ListedPage {
 /// Builds a page of dead letters from database rows.
 #[must_use]
 pub fn dead_letter_page(total: u64, rows: &[DeadLetterRow], more: bool) -> ListedPage {
-    let next = rows.last().filter(|_| more).map(|row| row.id.clone());
+    let next = if more { rows.last().map(|row| row.id.clone()) } else { None };
     ListedPage { name: "deadLettered", total, records: rows.iter().map(serialize_dead_letter).collect(), next }
 }
 

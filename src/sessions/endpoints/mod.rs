@@ -97,7 +97,8 @@ pub(super) fn parse_name_parameter(target: Target<'_>, parameter: &'static str) 
 /// Returns a stream's options, or a 400 response if one is invalid.
 pub(super) fn parse_stream_options(target: Target<'_>) -> Result<StreamOptions, Response> {
     let worker = parse_name_parameter(target, "worker_id")?;
-    let resumed = target.first("resume").filter(|_| worker.is_some()).map(|list| {
+    let resume_list = if worker.is_some() { target.first("resume") } else { None };
+    let resumed = resume_list.map(|list| {
         let sequences = list.ok().and_then(|list| parse_sorted_sequences(&list));
         sequences.ok_or_else(|| error::error_response(400, "resume: must list sequences separated by commas"))
     });

@@ -205,7 +205,7 @@ impl SessionEvent {
     }
 
     pub(crate) fn lease_terms(&self) -> LeaseTerms<'_> {
-        let own_policy = self.retry.as_deref().filter(|_| self.sets_ack_timeout);
+        let own_policy = if self.sets_ack_timeout { self.retry.as_deref() } else { None };
         LeaseTerms {
             json: self.json(),
             task_id: self.member(EventMember::TaskId),

@@ -283,7 +283,9 @@ impl<'a> Envelope<'a> {
         }
 
         // Beside `aep_version`, `spec_version` is passed through like any unknown member.
-        if let Some(member) = spec_version.filter(|_| self.texts[EventMember::Version as usize].start == 0) {
+        if let Some(member) = spec_version
+            && self.texts[EventMember::Version as usize].start == 0
+        {
             self.version = EnvelopeVersion::V02;
             self.texts[EventMember::Version as usize] =
                 self.read_string_member(member, self.version.version_member_name())?;

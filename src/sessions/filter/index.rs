@@ -65,7 +65,8 @@ impl<K: Copy + Ord> FilterIndex<K> {
     fn insert_or_remove_filter(&mut self, filter: &SessionFilter, key: K, change: RefCountChange) {
         let Some((member, any)) = filter.members_by_selectivity().next() else { return };
         for (_, value) in any {
-            match value.split_once('*').filter(|_| member == FilterMember::Types) {
+            let wildcard = if member == FilterMember::Types { value.split_once('*') } else { None };
+            match wildcard {
                 None => self.exact[member as usize].update_ref_count(value, key, change),
                 Some(("", _)) => self.everything.update_ref_count(key, change),
                 Some((prefix, _)) => self.prefixes.update_ref_count(&prefix.into(), key, change),

@@ -117,7 +117,11 @@ pub(crate) fn emit_session_ready(state: &mut OwnerState, at: Moment, of: Session
 
 /// Stores a session's state in the background. While the store fails this is skipped, as the edits would pile up.
 pub(super) fn save_session(state: &mut OwnerState, of: SessionRef) {
-    let Some(session) = state.book.get_mut(of).filter(|_| state.ledger.can_accept_edits()) else { return };
+    let Some(session) = state.book.get_mut(of) else { return };
+    if !state.ledger.can_accept_edits() {
+        return;
+    }
+
     if session.reserved == 0 {
         session.reserved = session.log.next() + SEQUENCES_RESERVED;
     }

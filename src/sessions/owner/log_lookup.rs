@@ -210,7 +210,10 @@ pub fn on_query_result(
         }
         Some(QueryResult::Events { rows, more }) => {
             // A truncated result says nothing about the sequences after its last row.
-            let end = rows.last().filter(|_| more).map_or(asked.end, |last| last.sequence + 1);
+            let end = match rows.last() {
+                Some(last) if more => last.sequence + 1,
+                _ => asked.end,
+            };
             session.fetched = FetchedEvents { sequences: asked.start..end, rows, ..FetchedEvents::default() };
             state.book.count_fetched_events(of, bytes);
         }

@@ -343,7 +343,7 @@ fn find_or_open_session(
     part: &PostPart,
 ) -> Result<Option<SessionRef>, PostRejection> {
     let refusal = |status, message: &'static str| Err(PostRejection { status, message: message.into() });
-    let version = part.events.front().filter(|_| part.opens).map(|(_, event)| event.version());
+    let version = if part.opens { part.events.front().map(|(_, event)| event.version()) } else { None };
 
     match state.book.find(&part.session, at.now) {
         SessionLookup::Open(session) => Ok(Some(session)),
@@ -373,14 +373,15 @@ fn find_or_open_session(
 /// Returns the name and heartbeat interval of the session that a part may open.
 fn session_to_open(part: &PostPart) -> Option<(SessionName, Option<Duration>)> {
     let is_local = &*part.session.name == LOCAL;
-    let opened = part.events.iter().find(|(_, event)| event.kind() == "session.opened").filter(|_| part.opens);
+    let opened = if part.opens { part.events.iter().find(|(_, event)| event.kind() == "session.opened") } else { None };
     let Some((_, opened)) = opened else { return is_local.then(|| (part.session.clone(), None)) };
     let Ok(ControlAction::Open(heartbeat)) = ControlAction::from_event(opened) else { return None };
     let named = opened.member(EventMember::TenantId);
     let tenant = match (&part.session.tenant, named) {
         (Some(tenant), Some(named)) if **tenant != *named => return None,
         (Some(tenant), _) => Some(Arc::clone(tenant)),
-        (None, named) => named.filter(|_| !is_local).map(Arc::from),
+        (None, _) if is_local => None,
+        (None, named) => named.map(Arc::from),
     };
     Some((SessionName { name: Arc::clone(&part.session.name), tenant }, heartbeat))
 }

@@ -209,7 +209,10 @@ impl Deliveries {
             }
         }
 
-        if let Some(worker) = report.worker.flatten().filter(|_| !is_held && report.attempt.is_some()) {
+        if let Some(worker) = report.worker.flatten()
+            && !is_held
+            && report.attempt.is_some()
+        {
             earliest.insert(Some(worker), 0);
         }
         for (worker, order) in earliest {
@@ -276,8 +279,8 @@ impl Deliveries {
 
     /// Returns the sequence of the oldest event with the id that an answer names, if the answer finds no sent one.
     pub(crate) fn oldest_unsent_sequence_for_ack(&self, target: AckTarget<'_>) -> Option<u64> {
-        let oldest = self.keys_for_event_id(target.event_id).map(|key| key.sequence).min();
-        oldest.filter(|_| target.sequence.is_none() && self.keys_for_ack_target(target).is_empty())
+        let oldest = self.keys_for_event_id(target.event_id).map(|key| key.sequence).min()?;
+        if target.sequence.is_none() && self.keys_for_ack_target(target).is_empty() { Some(oldest) } else { None }
     }
 
     /// Returns the deliveries of the event that an ack or nack names. Without a sequence, only sent events qualify, and

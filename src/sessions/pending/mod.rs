@@ -566,7 +566,9 @@ impl Deliveries {
         let from = |subscription| after.sequence.saturating_add((subscription <= after.subscription).into());
         let mut heads: BinaryHeap<_> = self.subscriptions.keys().filter_map(|&s| first(s, from(s))).collect();
         let mut page = Vec::new();
-        while let Some(Reverse(key)) = heads.pop().filter(|_| page.len() < most) {
+        while let Some(Reverse(key)) = heads.pop()
+            && page.len() < most
+        {
             heads.extend(first(key.subscription, key.sequence + 1));
             page.push(key);
         }

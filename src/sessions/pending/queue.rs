@@ -47,7 +47,10 @@ struct QueueLane {
 impl QueueLane {
     /// Returns a delivery's lane, if it is ready to be sent.
     fn for_delivery(entry: &Pending) -> Option<Self> {
-        let holder = entry.worker.filter(|_| entry.lease == QueueLease::Unconfirmed && !entry.is_last_attempt());
+        let holder = match entry.worker {
+            Some(worker) if entry.lease == QueueLease::Unconfirmed && !entry.is_last_attempt() => Some(worker),
+            _ => None,
+        };
         let next = entry.attempts() + u32::from(!entry.is_interrupted);
         (entry.fails_at == NEVER || holder.is_some())
             .then(|| Self { risk: entry.dead_letter_risk_of_attempt(next), holder })
@@ -131,7 +134,10 @@ impl WorkQueues {
         } else if let Some(lane) = QueueLane::for_delivery(entry) {
             queue.ready.entry(lane).or_default().insert(key.sequence);
         }
-        if let Some(worker) = entry.worker.filter(|_| entry.is_leased()).and_then(|id| fleet.workers.get_mut(&id)) {
+        if let Some(id) = entry.worker
+            && entry.is_leased()
+            && let Some(worker) = fleet.workers.get_mut(&id)
+        {
             worker.leases.insert((entry.order, key));
             worker.last_order = worker.last_order.max(entry.order);
             if entry.lease == QueueLease::Held {

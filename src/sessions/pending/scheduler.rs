@@ -180,7 +180,10 @@ where
             return worker.failure_penalty_deadline(risk);
         }
         let awaits_replacement = risk.is_last && risk.is_retry && worker.health() == WorkerHealth::FailedRepeatedly;
-        Some(self.deliveries.fleet.replacement_due.filter(|_| awaits_replacement).unwrap_or(AT_ONCE))
+        match self.deliveries.fleet.replacement_due {
+            Some(due) if awaits_replacement => Some(due),
+            _ => Some(AT_ONCE),
+        }
     }
 }
 

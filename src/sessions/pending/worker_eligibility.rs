@@ -121,10 +121,12 @@ impl QueueWorker {
 
     /// Returns until when it leaves an attempt to healthier workers, or `None` if it does so until it recovers.
     pub(super) fn failure_penalty_deadline(&self, risk: AttemptRisk) -> Option<Deadline> {
-        match self.consecutive_failures().checked_sub(FAILURES_BEFORE_PAUSE).filter(|_| risk.is_retry || risk.is_last) {
+        match self.consecutive_failures().checked_sub(FAILURES_BEFORE_PAUSE) {
             _ if self.missed.is_some() || (risk.is_retry && risk.is_last) => None,
-            Some(excess) => Some(self.failed_at?.after(Duration::from_secs(1 << excess.min(PAUSE_DOUBLINGS_MAX)))),
-            None => Some(AT_ONCE),
+            Some(excess) if risk.is_retry || risk.is_last => {
+                Some(self.failed_at?.after(Duration::from_secs(1 << excess.min(PAUSE_DOUBLINGS_MAX))))
+            }
+            _ => Some(AT_ONCE),
         }
     }
 

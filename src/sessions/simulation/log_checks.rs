@@ -64,7 +64,7 @@ impl World {
             }
         }
 
-        if let Some(before) = before.filter(|_| is_connected) {
+        if is_connected && let Some(before) = before {
             may_miss(&before, None);
         }
     }

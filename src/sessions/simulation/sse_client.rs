@@ -71,7 +71,8 @@ impl SseClient {
 
         let field = |name: &str| message.lines().find_map(|line| line.strip_prefix(name));
         // The id of an unlogged `session.ready` does not move the position.
-        let id = field("id: ").filter(|_| field("event: ") != Some("session.ready") || message.contains("\"cursor\":"));
+        let is_unlogged_ready = field("event: ") == Some("session.ready") && !message.contains("\"cursor\":");
+        let id = if is_unlogged_ready { None } else { field("id: ") };
         if let Some(id) = id {
             self.last_id = Some(id.to_owned());
         }

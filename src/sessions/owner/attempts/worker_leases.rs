@@ -32,7 +32,7 @@ pub(crate) fn attach_stream(
 /// Handles a named worker's heartbeat. A worker that `is_draining` gets no more shared deliveries on its stream.
 pub(crate) fn handle_heartbeat(state: &mut OwnerState, at: Moment, of: SessionRef, name: &str, is_draining: bool) {
     let Some(session) = state.book.get_mut(of) else { return };
-    if let Some(attached) = session.viewers.stream_by_name_mut(name).filter(|_| is_draining) {
+    if is_draining && let Some(attached) = session.viewers.stream_by_name_mut(name) {
         attached.is_draining = true;
         session.deliveries.record_worker_departure(attached.worker, Departure::Declared, at.now);
     } else if let Some(worker) = session.viewers.worker_id_by_name(name) {
@@ -122,7 +122,9 @@ fn revoke_leases(state: &mut OwnerState, at: Moment, of: SessionRef, keys: Vec<P
         state.ledger.add_delivery_edit(DeliveryEdit::ReleaseLease(row));
 
         // Without this row, a restart would give back the attempt that the failure used.
-        if let Some(nack) = pending.nack().filter(|_| state.ledger.can_accept_edits()) {
+        if let Some(nack) = pending.nack()
+            && state.ledger.can_accept_edits()
+        {
             let attempt = pending.attempts();
             let at_ms = unix_millis(at.time);
             let error = nack.error.to_string();

@@ -154,7 +154,7 @@ pub fn pending(session: u64, key: PendingKey, pending: &Pending, event: &Session
         previous_sequence: pending.previous(),
         attempts: pending.attempts(),
         last_attempt_at_ms: pending.last_attempt_ms(),
-        expires_at_ms: expires_at_ms(event).filter(|_| pending.expires()),
+        expires_at_ms: if pending.expires() { expires_at_ms(event) } else { None },
         policy: event.retry().map(|policy| PolicyRow {
             max_attempts: policy.max_attempts,
             backoff_ms: policy.backoff_ms,

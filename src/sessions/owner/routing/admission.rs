@@ -34,7 +34,11 @@ pub(super) fn retain_accepting_subscriptions(
     let mut repeats = Vec::new();
 
     matched.retain(|&MatchedSubscription { by, mode }| {
-        let Some(session) = state.book.get(by.session).filter(|_| mode.is_tracked()) else { return true };
+        if !mode.is_tracked() {
+            return true;
+        }
+
+        let Some(session) = state.book.get(by.session) else { return true };
         let incarnation = session.incarnation;
         let is_id_limit_reached = session.deliveries.is_event_id_at_limit(event.id());
         let fingerprint = content.for_subscription(incarnation, by.number);

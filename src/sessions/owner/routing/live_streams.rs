@@ -109,7 +109,10 @@ pub(crate) fn send_committed_held_events(state: &mut OwnerState, at: Moment, of:
             }
         }
 
-        let Some((delivery, event)) = state.book.take_held_event(of).filter(|_| !is_withdrawn) else { continue };
+        let Some((delivery, event)) = state.book.take_held_event(of) else { continue };
+        if is_withdrawn {
+            continue;
+        }
         state.spent += cost(&event);
 
         // A redriven event is sent although it has expired. So is an untracked one that expired while it waited for a

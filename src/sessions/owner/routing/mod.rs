@@ -69,7 +69,10 @@ impl<'a> SharedEvent<'a> {
 /// The event must be stored and cannot be. No session has received it.
 pub fn deliver(state: &mut OwnerState, at: Moment, event: &SessionEvent, origin: &Origin) -> Result<(), NotStored> {
     let mut matched = state.subscribers.matching(&state.book, event, origin);
-    let own = origin.session.filter(|_| origin.is_logged).and_then(|own| state.book.get(own));
+    let own = match origin.session {
+        Some(own) if origin.is_logged => state.book.get(own),
+        _ => None,
+    };
     let is_tracked = matched.iter().any(|matched| matched.mode.is_tracked());
     let is_stored = is_tracked || own.is_some_and(|own| own.replayable_since.is_some());
     if is_stored && !state.ledger.can_accept_edits() {
@@ -142,8 +145,10 @@ fn append_to_logs(
     matched: &[MatchedSubscription],
 ) {
     let shared = SharedEvent::new(event, matched);
-    let own = origin.session.filter(|_| origin.is_logged);
-    if let Some(own) = own.filter(|own| matched.iter().all(|matched| matched.by.session != *own)) {
+    if origin.is_logged
+        && let Some(own) = origin.session
+        && matched.iter().all(|matched| matched.by.session != own)
+    {
         append_to_log_and_send(state, at, own, &shared, &[], expires_at(event, at));
     }
     for matched in matched.chunk_by(|one, next| one.by.session == next.by.session) {

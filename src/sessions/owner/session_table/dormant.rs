@@ -69,7 +69,7 @@ impl SessionTable {
     /// Returns this core's oldest dormant session if the process has too many dormant subscriptions.
     pub(crate) fn oldest_dormant_over_limit(&self) -> Option<SessionRef> {
         let is_over = self.shared.dormant.load(Ordering::Relaxed) > self.shared.limits.dormant_subscriptions_max;
-        self.dormant.by_age.first().filter(|_| is_over).map(|(_, of)| *of)
+        if is_over { self.dormant.by_age.first().map(|(_, of)| *of) } else { None }
     }
 
     /// Returns whether a session may collect another delivery. Dormant sessions leave an eighth of the memory to open

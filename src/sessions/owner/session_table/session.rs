@@ -319,13 +319,17 @@ impl OpenSession {
     /// Returns the session's next timer.
     #[must_use]
     pub fn next_at(&self, limits: &Limits) -> Option<Deadline> {
-        let deliveries = self.deliveries.next_at().filter(|_| !self.is_waiting_to_read());
-        let deliveries = deliveries.map(|at| at.max(self.held_until));
+        let deliveries = match self.deliveries.next_at() {
+            Some(at) if !self.is_waiting_to_read() => Some(at.max(self.held_until)),
+            _ => None,
+        };
         if self.has_ended() {
             return self.fetched.again_at;
         }
-        let queued =
-            self.next_queued_delivery(self.last_traffic).filter(|_| !self.is_waiting_to_read()).map(|(at, ..)| at);
+        let queued = match self.next_queued_delivery(self.last_traffic) {
+            Some((at, ..)) if !self.is_waiting_to_read() => Some(at),
+            _ => None,
+        };
         let worker = self.deliveries.next_worker_removal().map(|(at, _)| at.max(Deadline(self.last_traffic.0)));
         let [grace, idle] = match self.dormancy {
             Some(_) => [self.expires_at(), None],

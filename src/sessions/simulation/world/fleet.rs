@@ -234,12 +234,12 @@ impl World {
         // A task that has become a dead letter would rightly be delivered again.
         let is_dead = |task: &Value| task["payload"]["task"] == POISON && fleet.runs[POISON as usize] >= 3;
         fleet.retries.retain(|(first, task)| self.clock < first + 110_000 && !is_dead(task));
-        let again: Vec<_> = fleet
-            .retries
-            .iter()
-            .filter(|_| self.random.is_true_with_odds(1, 4))
-            .map(|(_, task)| task.clone())
-            .collect();
+        let mut again = Vec::new();
+        for (_, task) in &fleet.retries {
+            if self.random.is_true_with_odds(1, 4) {
+                again.push(task.clone());
+            }
+        }
         assert_eq!(self.post_and_await_status("boss", &again), 202);
     }
 

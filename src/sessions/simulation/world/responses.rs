@@ -75,9 +75,14 @@ impl World {
         }
 
         let is_tracked = !message.data.contains(r#""mode":"best_effort""#);
-        if let Some(place) = message.place.as_ref().filter(|_| is_tracked && event_index_from_id(&message.id).is_some())
+        if let Some(place) = &message.place
+            && is_tracked
+            && event_index_from_id(&message.id).is_some()
         {
-            let is_stored = |edit: &Edit| matches!(edit, Edit::SaveEvent(row) if row.sequence == place.sequence && row.event_id == message.id);
+            let is_stored = |edit: &Edit| match edit {
+                Edit::SaveEvent(row) => row.sequence == place.sequence && row.event_id == message.id,
+                _ => false,
+            };
             // A replay may track an event that was logged as best effort.
             let may_replay = self.subscriptions.iter().any(|one| one.session == session && one.after.is_some());
             assert!(
@@ -86,7 +91,10 @@ impl World {
             );
         }
 
-        if let Some(place) = message.place.as_ref().filter(|_| is_tracked && self.random.is_true_with_odds(2, 3)) {
+        if let Some(place) = &message.place
+            && is_tracked
+            && self.random.is_true_with_odds(2, 3)
+        {
             let refuses = self.random.is_true_with_odds(1, 4).then(|| self.random.is_true_with_odds(4, 5));
             self.replies.push(Reply {
                 session,
