@@ -195,8 +195,9 @@ impl PieceEncoder {
                 let message_left = input.for_each_message(|part| {
                     let is_eligible =
                         part.framed.len() >= FRAME_BYTES_MIN && frame::starts_with_text_frame(part.framed);
-                    let Some(compressor) = compressor.as_deref_mut().filter(|_| is_eligible) else {
-                        return out.extend_from_slice(part.framed);
+                    let compressor = match compressor.as_deref_mut() {
+                        Some(compressor) if is_eligible => compressor,
+                        _ => return out.extend_from_slice(part.framed),
                     };
 
                     if enters_window && !takeover {

@@ -69,7 +69,11 @@ fn header_has_token(head: &RequestHead<'_>, name: &str, token: &[u8]) -> bool {
 /// Returns a header's value if it occurs exactly once.
 fn single_header_value<'a>(head: &RequestHead<'a>, name: &str) -> Option<&'a [u8]> {
     let mut values = head.fields_named(name);
-    values.next().filter(|_| values.next().is_none())
+    let first = values.next()?;
+    if values.next().is_some() {
+        return None;
+    }
+    Some(first)
 }
 
 fn is_valid_key(key: &[u8]) -> bool {

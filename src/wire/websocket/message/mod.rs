@@ -469,7 +469,10 @@ impl MessageDecoder {
             });
         }
 
-        let Some(message) = partial.message.take_if(|_| ends) else { return Ok(None) };
+        if !ends {
+            return Ok(None);
+        }
+        let Some(message) = partial.message.take() else { return Ok(None) };
         Ok(Some(FoundFrame { kind: FrameKind::Text, place: PayloadLocation::Own(message.finish()?) }))
     }
 
