@@ -207,7 +207,9 @@ impl Forwarder {
                 peer.socket.write(&self.frames);
             }
         }
-        if let Some(device) = self.devices.get_mut(index).and_then(Option::as_mut).filter(|_| !peers.is_empty()) {
+        if let Some(device) = self.devices.get_mut(index).and_then(Option::as_mut)
+            && !peers.is_empty()
+        {
             device.peers = peers;
         }
         used

@@ -48,14 +48,16 @@ pub(crate) fn apply(common: &mut CommonArgs, environment: Environment<'_>) -> Re
         (None, Ok(_)) => None,
         (None, Err(_)) => Some("AEP_CONFIG may name another relay".into()),
     };
-    if let Some(other) = other_relay.as_ref().filter(|_| common.given_target.is_none()) {
+    if let Some(other) = &other_relay
+        && common.given_target.is_none()
+    {
         let remedy = "choose the relay with --target";
         warnings.push(format!("{other}, but the load goes to the default target {urls}; {remedy}"));
     }
     let config = config.ok().flatten().unwrap_or_default();
     common.tls_ca = common.tls_ca.take().or_else(|| variable("AEP_TLS_CA").map(PathBuf::from));
     let needs_ca = common.tls_ca.is_none() && targets.iter().any(|target| target.starts_with("https:"));
-    if let Some(path) = config.tls_ca.filter(|_| needs_ca) {
+    if needs_ca && let Some(path) = config.tls_ca {
         // The system's CAs may be enough, so an unusable file does not stop the run.
         if let Some(other) = &other_relay {
             warnings.push(format!("the tls-ca in AEP_CONFIG is ignored, because {other}"));

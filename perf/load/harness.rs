@@ -359,11 +359,11 @@ impl<'a> Harness<'a> {
             not_sent: publishers.stats.not_sent,
             is_stalled: ended.is_some() || span.excused > 0 || !self.shared.is_delivery_complete(),
             is_interrupted: ended.as_ref().is_some_and(|end| !end.is_overload() && !matches!(end, Failure::Stuck(_))),
-            // More publishers do not help against a server that has hung or died.
-            generator_limit: publishers
-                .stats
-                .diagnose_publisher_shortage(round_trip)
-                .filter(|_| !matches!(ended, Some(Failure::Stuck(_)))),
+            generator_limit: match ended {
+                // More publishers do not help against a server that has hung or died.
+                Some(Failure::Stuck(_)) => None,
+                _ => publishers.stats.diagnose_publisher_shortage(round_trip),
+            },
             reconnects: publishers.stats.reconnects,
             send_delay: p99(&publishers.stats.send_delay),
             runnable: span.runnable,

@@ -76,7 +76,7 @@ impl Congestion {
         // On this machine, segments are reordered between CPUs or belong to other programs.
         let is_remote = matches!(target.address, ListenAddress::Inet(address) if !address.ip().is_loopback());
         probes.sort_unstable();
-        let median = probes.get(probes.len() / 2).filter(|_| probes.len() >= PROBES_MIN);
+        let median = if probes.len() >= PROBES_MIN { probes.get(probes.len() / 2) } else { None };
         Self {
             queueing: median.map_or(Duration::ZERO, |median| median.saturating_sub(idle.connect)),
             loss: if is_remote { TcpSegmentCounts::read().loss_since(before) } else { 0.0 },

@@ -619,8 +619,10 @@ impl Subscription<'_> {
 
     /// Returns the query that tells a baseline server which sessions to send. It is empty for all sessions.
     fn query_for_baseline_server(&self) -> String {
-        let filter = self.filters.first().filter(|_| self.follows.count < self.follows.of);
-        filter.map_or(String::new(), |filter| format!("?filter={}", percent_encoded(filter)))
+        match self.filters.first() {
+            Some(filter) if self.follows.count < self.follows.of => format!("?filter={}", percent_encoded(filter)),
+            _ => String::new(),
+        }
     }
 
     /// Returns the `hello` and `subscribe` messages, and the number of `subscribed` replies to expect.

@@ -223,7 +223,7 @@ impl CachedEvent {
         // `==` would call musl's `memcmp` in the static build, which compares one byte at a time.
         let is_same = is_equal(&self.event, event)
             && labels.is_none_or(|labels| self.id == labels.id && self.name == labels.name);
-        self.mark.filter(|_| is_same)
+        if is_same { self.mark } else { None }
     }
 
     fn set(&mut self, event: &[u8], labels: Option<&SseLabels<'_>>, mark: EventMark) {

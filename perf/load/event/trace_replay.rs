@@ -129,8 +129,11 @@ impl TraceReplay {
     }
 
     fn send_time(&self, session: u32, seq: u64) -> Option<u64> {
+        if seq == 0 {
+            return None;
+        }
         let sent = self.sent[session as usize].lock();
-        let later_events = sent.last_seq.checked_sub(seq).filter(|_| seq > 0)?;
+        let later_events = sent.last_seq.checked_sub(seq)?;
         sent.times.get((sent.times.len() as u64 - 1).saturating_sub(later_events) as usize).copied()
     }
 

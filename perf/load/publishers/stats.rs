@@ -84,7 +84,11 @@ impl PublisherStats {
 
     /// Returns the p99 response time and an explanation, if more publishers would have avoided that delay.
     pub(crate) fn diagnose_publisher_shortage(&self, round_trip: Duration) -> Option<(Duration, String)> {
-        let period = self.period.filter(|_| round_trip >= ROUND_TRIP_MIN)?;
+        if round_trip < ROUND_TRIP_MIN {
+            return None;
+        }
+
+        let period = self.period?;
         let responses = self.response_times.merged_histogram();
         let gap = self.response_interval_if_too_slow().unwrap_or_default();
         let is_serialized = (round_trip.mul_f64(0.9)..round_trip.mul_f64(1.5)).contains(&gap);

@@ -72,20 +72,20 @@ impl Report {
             Some(figure) => {
                 let (value, unit) = figure.display_value_and_unit();
                 let samples = self.figures.iter().find(|figure| figure.name == "latencies");
-                let below = match samples.filter(|_| name.starts_with("latency")) {
-                    Some(samples) => {
+                let below = match samples {
+                    Some(samples) if name.starts_with("latency") => {
                         let dashboards = self.figure_value("dashboard_latency_p99_us");
                         let dashboards =
                             dashboards.map_or(String::new(), |p99| format!("; dashboards: {}", format_micros(p99)));
                         format!("of {} deliveries{dashboards}", samples.display_value_and_unit().0)
                     }
-                    None if figure.value == 0.0 => {
+                    _ if figure.value == 0.0 => {
                         "memory did not grow: the server may have reused memory from an earlier run; restart it \
                          and measure \
                          again"
                             .into()
                     }
-                    None => figure.format_range(),
+                    _ => figure.format_range(),
                 };
                 (value, unit, below)
             }

@@ -51,7 +51,10 @@ impl Report {
 
     /// Returns how many times more publishers the run may have needed, if it was too slow.
     pub(crate) fn publisher_multiplier_to_keep_up(&self) -> Option<f64> {
-        self.schedule.as_ref().filter(|_| self.verdict() == Verdict::TooSlow)?.publishers_factor
+        match &self.schedule {
+            Some(schedule) if self.verdict() == Verdict::TooSlow => schedule.publishers_factor,
+            _ => None,
+        }
     }
 
     /// Marks the run as too slow, for this reason.

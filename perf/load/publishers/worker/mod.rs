@@ -95,7 +95,11 @@ impl PublisherWorker {
         };
 
         let numbers: Vec<usize> = (thread..plan.count).step_by(plan.threads).collect();
-        for numbers in numbers.chunks(OPENING_MAX).take_while(|_| !shared.has_received_signal()) {
+        for numbers in numbers.chunks(OPENING_MAX) {
+            if shared.has_received_signal() {
+                break;
+            }
+
             worker.connect(numbers)?;
         }
         Ok(worker)
@@ -222,7 +226,11 @@ impl PublisherWorker {
         let publisher = &mut self.publishers[index];
         let is_free =
             !publisher.is_queued && publisher.connection.is_established() && publisher.connection.is_flushed();
-        let Some(due) = publisher.next_due_time(phase, now).filter(|_| is_free) else { return false };
+        if !is_free {
+            return false;
+        }
+
+        let Some(due) = publisher.next_due_time(phase, now) else { return false };
         publisher.is_queued = true;
         self.queue.push(Reverse((due, index)));
         true
@@ -232,10 +240,10 @@ impl PublisherWorker {
     fn send_due_batches(&mut self, phase: &mut Phase) -> Result<WaitFor, Failure> {
         for _ in 0..TURN_MAX {
             let now = self.shared.elapsed_ns();
-            let Some(&Reverse((due, index))) = self.queue.peek().filter(|_| now < phase.deadline && phase.left > 0)
-            else {
+            if now >= phase.deadline || phase.left == 0 {
                 return Ok(WaitFor::Response);
-            };
+            }
+            let Some(&Reverse((due, index))) = self.queue.peek() else { return Ok(WaitFor::Response) };
             if due > now {
                 return Ok(WaitFor::At(due));
             }
@@ -362,7 +370,9 @@ impl PublisherWorker {
                     record_nanoseconds(&mut self.stats.response_gaps, now - previous);
                 }
             });
-            busy_since.take_if(|_| connection.in_flight_batch_count() == 0);
+            if connection.in_flight_batch_count() == 0 {
+                *busy_since = None;
+            }
 
             match answered {
                 Err(error) if phase.is_none() => return Err(error.into_failure(&self.target, "publishing")),

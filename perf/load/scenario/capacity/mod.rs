@@ -148,7 +148,7 @@ impl CapacitySearch<'_> {
         let Some((step, first)) = self.run_step_with_retry(trial, publishers)? else { return Ok(None) };
 
         // Proxies, and the relay itself, handle a connection's requests one at a time.
-        let factor = first.publisher_multiplier_to_keep_up().filter(|_| !self.is_saturated);
+        let factor = if self.is_saturated { None } else { first.publisher_multiplier_to_keep_up() };
         let wanted = factor.map_or(publishers, |factor| (f64::from(publishers) * factor * PUBLISHERS_HEADROOM) as u32);
         // One pause of either machine can spoil the p99 of a short run. An overload would delay most events.
         let is_median_fast = step.worst_p50_us().is_some_and(|p50| p50 <= self.steps.p99.as_secs_f64() * 1e6 / 2.0);

@@ -399,9 +399,11 @@ impl<'a> DeviceFleet<'a> {
     fn send_update(&mut self, desktop: usize, due: Instant) {
         let device = &mut self.devices[desktop];
         let now = Instant::now();
-        let Some(authorization) = device.authorization.clone().filter(|_| device.registered_at.is_some()) else {
+        if device.registered_at.is_none() {
             return;
-        };
+        }
+        let Some(authorization) = device.authorization.clone() else { return };
+
         let number = device.next_message_id(desktop);
         device.record_update(number, now);
         self.seen.sent += 1;
@@ -459,7 +461,9 @@ impl<'a> DeviceFleet<'a> {
         };
         let device = &self.devices[index];
         let mut first = format!(r#"{{"type":"register","deviceId":"{}","relayProtocolVersion":"1.0""#, id(index));
-        if let Some(desktop) = device.desktop.filter(|_| self.arguments.desktops > 0) {
+        if let Some(desktop) = device.desktop
+            && self.arguments.desktops > 0
+        {
             first.push_str(&format!(r#","targetDesktopDeviceId":"{}""#, id(desktop)));
         }
         if let Some(token) = &device.resume_token {
