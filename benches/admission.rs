@@ -1,15 +1,14 @@
-//! What does admission cost beside the fastest JSON parser there is?
+//! What does admitting an event cost, compared with parsing it with `simd-json`?
 //!
-//! For events of about 300 bytes, 2 KiB and 16 KiB, each time over the same lines with all buffers reused:
-//! - `tape`: bare `simd-json` tape, strings unescaped in a scratch copy, nothing looked at (the yardstick);
-//! - `tape_spans`: the same tape as a fast path would use it: members of the envelope found and checked for repetition,
-//!   their spans recovered, nesting bounded;
-//! - `scan`: our strict scanner alone, with the outermost members' spans;
-//! - `parse`: the whole admission path, every rule and the fingerprint included;
-//! - `admit`: that, and the copy into a batch.
+//! The events have about 300 bytes, 2 KiB or 16 KiB. All cases of one size read the same lines and reuse their buffers:
+//! - `tape`: the baseline. Builds a `simd-json` tape, which unescapes strings in a scratch copy, and does not read it.
+//! - `tape_spans`: also walks the tape to find the spans of the envelope's members and the nesting depth.
+//! - `scan`: runs only the relay's strict scanner, which reports the spans of the top-level members.
+//! - `parse`: runs the whole admission path, including validation and the fingerprint.
+//! - `admit`: also copies the parsed event into a batch.
 //!
-//! `cargo bench --bench admission`. Each line's `thrpt` says events a second first, then bytes a second; a time is for
-//! 256 events. Compare figures of one size with each other, never with another run.
+//! Run with `cargo bench --bench admission`. `thrpt` shows events per second, then bytes per second. Each time is for
+//! 256 events. Compare only figures of the same size and the same run.
 
 #![allow(missing_docs, clippy::unwrap_used, reason = "a bench may stop at what cannot happen")]
 
@@ -23,7 +22,7 @@ use simd_json::{Buffers, INPUT_PADDING, Node, Tape};
 
 const LINES: u64 = 256;
 
-/// Tool events with a payload grown to about `bytes`: prose, code with escapes, paths, numbers, nested objects.
+/// Builds tool events of about `bytes` each, with prose, code with escapes, paths, numbers and nested objects.
 fn tool_event_lines(bytes: usize) -> Vec<Vec<u8>> {
     (0..LINES)
         .map(|seq| {
@@ -56,14 +55,15 @@ fn tool_event_lines(bytes: usize) -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// The line in `scratch`, with the padding the tape wants behind it.
+/// Copies `line` to `scratch` and appends the padding that `simd-json` requires.
 fn copy_with_padding(line: &[u8], scratch: &mut Vec<u8>) {
     scratch.clear();
     scratch.extend_from_slice(line);
     scratch.resize(line.len() + INPUT_PADDING, 0);
 }
 
-/// What a tape-based admission would have to find out before any rule: members once each, spans, depth.
+/// Collects the spans of the top-level members and returns the nesting depth. This approximates the work that a
+/// tape-based parser would do before it could validate an event.
 fn collect_member_spans(tape: &[Node<'_>], base: usize, found: &mut Vec<(usize, usize)>) -> Option<usize> {
     let Some(Node::Object { len, .. }) = tape.first() else { return None };
     let mut at = 1;

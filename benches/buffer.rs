@@ -1,5 +1,5 @@
-//! What does it cost to keep an event? A session at its capacity (every admission evicts), admissions in and out of
-//! order, a replay page, and the segment pool's churn beneath.
+//! What does it cost to retain an event? Measures admission into a full session, where each event evicts another, both
+//! in and out of order. Also measures paged replay, and taking segments from the pool and returning them.
 
 use std::hint::black_box;
 
@@ -16,7 +16,7 @@ fn new_segment_pool() -> SegmentPool {
     SegmentPool::new(PoolBudget::new(1 << 30))
 }
 
-/// The `number`th event; out of order if `scatter` asks for it.
+/// Builds an event whose `seq` is `number`. A nonzero `scatter` adds a pseudorandom offset below it, to reorder events.
 fn numbered_event(number: u64, scatter: u64) -> NewEvent<'static> {
     let mixed = number.wrapping_mul(0x9E37_79B9_7F4A_7C15);
     let seq = number + if scatter == 0 { 0 } else { mixed % scatter };

@@ -1,5 +1,5 @@
-//! What does one lowered form cost? It is made at most once per event and core, so compare it with parsing the event
-//! (`admission`), not with delivering it.
+//! What does it cost to lower an event to a capture level? Each lowered form is built at most once per event and core,
+//! so compare the cost with parsing the event (the `admission` benchmark), not with delivering it.
 //!
 //! Run with `cargo bench --bench capture`.
 

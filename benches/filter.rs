@@ -1,7 +1,7 @@
-//! What does one event cost in filters: to match one, and to find its candidates among few and many subscriptions?
+//! What does it cost to match an event against one filter, and to find its candidates among few or many subscriptions?
 //!
-//! The promise behind it: publishing with 10 000 subscriptions that do not match costs hardly more than with none. Read
-//! the "others" lines against each other, not against a clock: the ratio of 10 000 to 10 is the answer.
+//! Subscriptions that do not match should add almost nothing to the cost of publishing. To check that, compare the
+//! "others" results for 10,000 and for 10 subscriptions. Their ratio matters, not the absolute times.
 //!
 //! Run with `cargo bench --bench filter`.
 

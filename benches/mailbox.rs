@@ -1,17 +1,16 @@
 //! What does a hop from one core to another cost, when the receiver sleeps and when it does not?
 //!
-//! Two cores of the real engine play ball: a letter goes back as soon as its receiver's turn has taken it.
+//! Two cores of the real engine play ping-pong: each returns a message as soon as its event loop receives it.
 //!
-//! - `asleep`: nobody has anything else to do, so each hop finds its receiver in the poll: a batch into the channel, the
-//!   wakeup, the kernel waking the other thread, and a turn.
-//! - `awake`: both cores have work left and never sleep: a batch into the channel, nobody is woken, and what the
-//!   receiver's turn costs.
-//! - `awake, 64 letters`: the same with 64 letters in a batch; `thrpt` says letters a second.
-//! - `own`: a core's mail to itself, taken within the same turn: batch and channel alone, the floor beneath the others.
-//! - `ingest`: as `asleep`, through the other lane.
+//! - `asleep`: both cores are idle, so the receiver is blocked in its poll. A hop includes sending a batch, waking the
+//!   receiver's thread and one event-loop iteration.
+//! - `awake`: both cores always report more work and never sleep, so a hop needs no wakeup.
+//! - `awake, 64 letters`: like `awake`, with 64 messages per batch. `thrpt` shows messages per second.
+//! - `own`: a core sends to itself and receives in the same iteration. This baseline costs only the batch and channel.
+//! - `ingest`: like `asleep`, but uses the ingest lane instead of the fan-out lane.
 //!
-//! Run with `cargo bench --bench mailbox`, on a machine with two idle processors: cores that are awake spin, and where
-//! they have to share a processor `awake` shows the scheduler's time slice instead.
+//! Run with `cargo bench --bench mailbox`, on a machine with two idle CPUs. Awake cores spin, so if they share a CPU,
+//! `awake` measures the scheduler's time slice instead.
 
 #![allow(
     missing_docs,
@@ -42,7 +41,7 @@ const LETTERS_MANY: u64 = 64;
 
 const MODES: [Mode; 4] = [Mode::Asleep, Mode::Awake, Mode::Own, Mode::Ingest];
 
-/// Against whom, in which lane, and how the cores wait.
+/// Selects the receiving core, the lane and whether the cores sleep between messages.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
     Asleep,
@@ -52,9 +51,9 @@ enum Mode {
 }
 
 enum PingPongMail {
-    /// A game begins.
+    /// Switches the other core to this mode.
     Begin(Mode),
-    /// To be returned with one hop less.
+    /// The receiver sends this back with `hops` reduced by one, unless this was the last hop.
     Ball { hops: u64 },
 }
 
@@ -68,10 +67,11 @@ impl Mail for PingPongMail {
     }
 }
 
-/// One core's player.
+/// The service that runs on each of the two cores.
 struct PingPongService {
     mode: Mode,
-    /// On the core that was asked for the game: who asked, when it began, and how many letters are still in play.
+    /// The requesting connection, the start time and the number of messages in flight. Set only on the core that
+    /// received the request.
     running: Option<(ConnId, Instant, u64)>,
 }
 
@@ -82,7 +82,7 @@ fn text_response(status: u16, body: String) -> Response {
 }
 
 impl PingPongService {
-    /// Where letters go.
+    /// Returns the core that receives this core's messages.
     fn partner_core(&self, out: &dyn Post<PingPongMail>) -> CoreId {
         if self.mode == Mode::Own { out.out().core() } else { CoreId(1 - out.out().core().0) }
     }
@@ -109,7 +109,7 @@ impl Service for PingPongService {
         false
     }
 
-    /// `GET /HOPS/LETTERS/MODE` plays a game, and answers how many nanoseconds it took.
+    /// Handles `GET /HOPS/LETTERS/MODE`, which runs one measurement. The response is its duration in nanoseconds.
     fn on_request(&mut self, out: Out<'_>, conn: ConnId, head: &RequestHead<'_>) -> Verdict {
         let numbers: Vec<u64> = head.target.split('/').skip(1).map(|number| number.parse().unwrap()).collect();
         let &[hops, letters, mode] = numbers.as_slice() else {
@@ -117,7 +117,7 @@ impl Service for PingPongService {
         };
         let mode = MODES[mode as usize];
         if mode != self.mode {
-            // Who was awake stays so between games: the scheduler has had time to give each a processor.
+            // The mode outlasts a measurement, so the scheduler has time to give each spinning core its own CPU.
             self.mode = mode;
             out.mail_fanout(CoreId(1 - out.out().core().0), PingPongMail::Begin(mode));
         }
@@ -176,7 +176,7 @@ impl Service for PingPongService {
     }
 }
 
-/// How long the game took, by the clock of the core that began it.
+/// Runs one measurement and returns its duration, as timed by the core that started it.
 fn time_ping_pong(client: &mut TcpStream, hops: u64, letters: u64, mode: Mode) -> Duration {
     write!(client, "GET /{hops}/{letters}/{} HTTP/1.1\r\nHost: bench\r\n\r\n", mode as u64).unwrap();
     let mut answer = Vec::new();
@@ -222,7 +222,7 @@ fn bench_mailbox_hop(criterion: &mut Criterion) {
         group.throughput(Throughput::Elements(letters));
         group.bench_function(name, |b| {
             b.iter_custom(|iterations| {
-                // An even number: the game ends where it began.
+                // After an even number of hops, a message is back on the core that holds the request.
                 let hops = iterations.next_multiple_of(2);
                 let took = time_ping_pong(&mut client, hops, letters, mode);
                 took.mul_f64(iterations as f64 / hops as f64)

@@ -1,12 +1,10 @@
-//! What do the codecs cost, beside the least that could be done?
+//! What do the codecs cost, compared with a minimal baseline?
 //!
-//! - `sse`, `websocket`: one event framed, as fan-out does it once per class; `copy` (the bytes alone) is the
-//!   yardstick.
-//! - `unmask`: what every WebSocket message from a client pays; `byte by byte` is the definition, kept from becoming
-//!   vectors.
-//! - `head`: a request head with every rule of `wire/http1`; bare `httparse` on the same bytes is the yardstick.
+//! - `sse`, `websocket`: frames one event, as fan-out does once per class. The baseline, `copy`, only copies the bytes.
+//! - `unmask`: unmasks a client's WebSocket message. The baseline, `byte by byte`, is a loop that is not vectorized.
+//! - `head`: parses and validates a request head with `wire/http1`. The baseline runs only `httparse`.
 //!
-//! Run with `cargo bench --bench wire`; compare figures of one group with each other, never with another run.
+//! Run with `cargo bench --bench wire`. Compare only figures of the same group and the same run.
 
 #![allow(missing_docs, clippy::unwrap_used, reason = "a bench may stop at what cannot happen")]
 
@@ -78,7 +76,7 @@ fn bench_unmasking(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// What a browser sends to open an event stream.
+/// The request head with which a browser opens an event stream.
 const BROWSER: &[u8] = b"GET /stream?from=all&filter=%7B%22session%22%3A%22s_8f2c%22%7D HTTP/1.1\r\n\
     Host: 127.0.0.1:8787\r\nConnection: keep-alive\r\nsec-ch-ua-platform: \"Linux\"\r\n\
     User-Agent: Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/138.0.0.0 Safari/537.36\r\n\
@@ -86,7 +84,7 @@ const BROWSER: &[u8] = b"GET /stream?from=all&filter=%7B%22session%22%3A%22s_8f2
     Origin: http://localhost:3000\r\nSec-Fetch-Site: same-site\r\nSec-Fetch-Mode: cors\r\nSec-Fetch-Dest: empty\r\n\
     Referer: http://localhost:3000/\r\nAccept-Encoding: gzip, deflate, br, zstd\r\nAccept-Language: en-US,en;q=0.9\r\n\r\n";
 
-/// What an agent's HTTP client sends to publish.
+/// The request head with which an agent's HTTP client publishes.
 const PUBLISHER: &[u8] = b"POST /events HTTP/1.1\r\nHost: 127.0.0.1:8787\r\nContent-Type: application/json\r\n\
     Authorization: Bearer 0123456789abcdef0123456789abcdef\r\nContent-Length: 300\r\n\r\n";
 

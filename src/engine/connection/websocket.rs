@@ -454,7 +454,7 @@ mod tests {
         WebSocket::new(WebSocketUpgrade { group: Group(0), accept: [b'x'; 28], rules: Arc::new(rules) }, Now(0))
     }
 
-    /// A client frame with the mask 0.
+    /// Builds a client frame. Its masking key is zero, so masking leaves the payload unchanged.
     fn client_frame(first: u8, payload: &[u8]) -> Vec<u8> {
         let mut frame = vec![first, 0x80 | u8::try_from(payload.len()).unwrap(), 0, 0, 0, 0];
         frame.extend_from_slice(payload);

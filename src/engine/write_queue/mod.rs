@@ -358,7 +358,7 @@ mod tests {
     use crate::engine::delivery_blocks::BLOCK_BYTES;
     use crate::engine::service::Lane;
 
-    /// Test messages: a length byte, then as many bytes.
+    /// Returns the total length of a test message, whose first byte is the length of its payload.
     fn message_len(bytes: &[u8]) -> Option<usize> {
         bytes.first().map(|len| 1 + usize::from(*len))
     }

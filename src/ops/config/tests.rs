@@ -19,7 +19,7 @@ fn resolve_error_message(arguments: &[&str], environment: &[(&str, &str)]) -> St
     resolve_with(arguments, environment).unwrap_err().to_string()
 }
 
-/// `(flag without dashes, variable, documented default)` of every setting, from its help.
+/// Returns each setting's flag (without dashes), environment variable and default, as its help text gives them.
 fn documented_settings() -> Vec<(String, String, String)> {
     let command = table::command_line::build_full_parser();
     let described = command.get_arguments().filter(|argument| argument.get_help_heading().is_some());

@@ -53,7 +53,7 @@ impl PostedEvent {
 pub(super) struct SimulatedSession {
     pub(super) name: String,
     pub(super) tenant: Option<&'static str>,
-    /// The event that closed it.
+    /// The index of the posted event that closed the session.
     pub(super) closed: Option<usize>,
 }
 
@@ -92,7 +92,7 @@ pub(super) struct Subscription {
     /// Its id, from `subscription.created`. `created` is that event's cursor.
     pub(super) id: Option<String>,
     pub(super) created: Option<ParsedCursor>,
-    /// The event that cancelled it.
+    /// The index of the posted event that cancelled the subscription.
     pub(super) cancelled: Option<usize>,
 }
 

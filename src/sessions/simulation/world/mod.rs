@@ -74,7 +74,7 @@ pub(super) struct World {
     pub(super) redriven: BTreeSet<usize>,
     /// The ids of the dead letters whose redrive got 202.
     removed_letters: BTreeSet<String>,
-    /// By session.
+    /// The log entries received for each session, indexed like `sessions`.
     pub(super) logs: Vec<BTreeMap<ParsedCursor, ReceivedLogEntry>>,
     posts: Vec<Post>,
     /// Disconnected listeners.
