@@ -1,7 +1,7 @@
 //! The state of one connection: its socket, protocol, write queue and unprocessed input.
 //!
 //! The fields are borrowed separately, and each keeps its own invariants. `http.rs`, `websocket.rs` and
-//! `event_stream.rs` interpret the bytes. `core/input/mod.rs` reads the socket, and `connections/flush/mod.rs` writes it.
+//! `event_stream.rs` interpret the bytes. `core/input/mod.rs` reads the socket, and `connections/flush/` writes it.
 //!
 //! Readiness is edge-triggered, so `readable` and `writable` stay set until a system call shows otherwise.
 

@@ -48,7 +48,8 @@ impl Connections {
         self.held.urgent.insert((run.block, run.start));
     }
 
-    /// Queues events like [`Connections::queue_shared_bytes`], and holds them back if the consumer's last event write was recent.
+    /// Queues events like [`Connections::queue_shared_bytes`], and holds them back if the consumer's last event write
+    /// was recent.
     #[inline(never)]
     pub(super) fn queue_with_write_delay(
         &mut self,

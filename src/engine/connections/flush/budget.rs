@@ -6,15 +6,16 @@
 use super::FlushBudget;
 
 /// Write calls per flush. A small write takes 4 to 10 µs, so this is one to three milliseconds without reading input.
-/// A larger flush showed no steady gain in CPU time. The budget counts work rather than time, to avoid reading the clock.
+/// A larger flush showed no steady gain in CPU time. The budget counts work rather than time, to avoid reading the
+/// clock.
 pub(super) const CALLS_MAX: usize = 256;
 
 /// Bytes per flush: about as long as [`CALLS_MAX`], at the few gigabytes per second at which the kernel copies. It ends
 /// the flush first if the writes average more than 32 KiB.
 pub(super) const BYTES_MAX: usize = 8 << 20;
 
-/// Once a connection has written this many bytes, it waits for the next flush. It is an eighth of [`BYTES_MAX`], so that
-/// one large replay leaves most of a flush to the rest of its list.
+/// Once a connection has written this many bytes, it waits for the next flush. It is an eighth of [`BYTES_MAX`], so
+/// that one large replay leaves most of a flush to the rest of its list.
 pub(super) const CONNECTION_BYTES_MAX: usize = 1 << 20;
 
 impl FlushBudget {

@@ -17,8 +17,8 @@ use crate::engine::connections::core_resources::{CoreResources, leave_shared_str
 use crate::engine::connections::output::CompressedOutput;
 use crate::engine::socket::tls::{OVERHEAD_BYTES_MAX, PLAINTEXT_BYTES_MAX};
 
-/// Compressing a byte uses as much of a flush's budget as writing this many bytes. It is an estimate, which
-/// ends a flush after 128 KiB of compression.
+/// Compressing a byte of a shared stream uses as much of a flush's budget as writing this many bytes. It is an
+/// estimate, which ends a flush after about 128 KiB. Replays and responses have a separate compression budget.
 const COMPRESSION_COST: usize = 64;
 
 impl FlushBudget {

@@ -13,8 +13,8 @@ use crate::engine::clock::Clock;
 
 /// The whole milliseconds that yields may take. A commit of a few events takes less than one, and is free.
 ///
-/// The rate gives other programs at most a twentieth of the core's time. The burst is five scheduler ticks of 4 ms, so
-/// that an occasional slow commit does not end the yields.
+/// The rate limits the longer yields to about a twentieth of the core's time. The burst is five scheduler ticks of
+/// 4 ms, so that an occasional slow commit does not end the yields.
 const YIELD_MILLISECONDS: TokenRate = TokenRate { per_second: 50, burst: 20 };
 
 /// One core's remaining budget for long yields.

@@ -1,8 +1,9 @@
 //! Limits the writes that a *crowd*, a medium or large audience, gets in one flush (rule 4 of `flush/mod.rs`).
 //!
 //! An HTTP publisher sends its next event only after a response, so each event waits for at least one flush. Short
-//! flushes serve it sooner, but every iteration costs CPU time. A response therefore shortens the flushes, and they grow
-//! again while no other follows. Responses of all cores count, because a request may also wait for its session's owner.
+//! flushes serve it sooner, but every iteration costs CPU time. A response therefore shortens the flushes, and they
+//! grow again while no other follows. Responses of all cores count, because a request may also wait for its session's
+//! owner.
 
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
 //! The flush policy: which connections an event-loop iteration writes, in which order, and how much.
 //!
-//! A core reads no input while it writes, and one event for 10,000 consumers takes about 80 ms to write. The rules below
-//! divide that time. They decide only *when* queued bytes are written: none drops bytes or reorders a connection's
-//! queue. A visit writes all that a consumer has queued, within the budget, so a consumer that waits longer gets a larger
-//! write, and a busy core batches by itself.
+//! A core reads no input while it writes, and one event for 10,000 consumers takes about 80 ms to write. The rules
+//! below divide that time. They decide only *when* queued bytes are written: none drops bytes or reorders a
+//! connection's queue. A visit writes all that a consumer has queued, within the budget, so a consumer that waits
+//! longer gets a larger write, and a busy core batches by itself.
 //!
 //! An event's *audience* is the consumers on this core that get it ([`AudienceSize`]). A *crowd* is a medium or large
 //! audience, which has more than 16 consumers.
@@ -19,18 +19,18 @@
 //! 2. **Audience lists** (`work_lists.rs`). Connections wait on four FIFO lists, which are written in this order: HTTP
 //!    responses, then small, medium and large audiences. This protects a session with one watcher, or with a team of
 //!    them, from queueing after another session's thousands. Benchmarks: `quiet-events` and `quiet-team`.
-//! 3. **Shares** (`budget.rs`). Each list that has waiting connections gets an equal share of the budget. This protects
-//!    the later lists from rule 2: a flood of responses would otherwise starve all events and commands. Benchmark:
-//!    `quiet-posts-events`.
+//! 3. **Shares** (`budget.rs`). Each list that has waiting connections gets an equal share of the budget, and leaves
+//!    what it does not need to the others. This protects the later lists from rule 2: a flood of responses would
+//!    otherwise starve all events and commands. Benchmark: `quiet-posts-events`.
 //! 4. **Crowd pace** (`crowd_pace.rs`). While HTTP responses follow each other, a crowd gets as few as 16 writes per
-//!    flush. This protects an HTTP publisher, which sends its next event only after a response, and so waits for a flush
-//!    per event. Benchmark: events per second in `post-max`.
+//!    flush. This protects an HTTP publisher, which sends its next event only after a response, and so waits for a
+//!    flush per event. Benchmark: events per second in `post-max`.
 //! 5. **Catch-up** ([`Connections::is_a_crowd_behind`]). A crowd that is far behind gets full flushes despite rule 4.
 //!    This protects the crowd from a publisher that outruns it, and other publishers from the backpressure that would
 //!    follow. Benchmark: latency in `post-large`.
 //! 6. **Yield** (`cpu_yield.rs`). Between the short flushes of rule 4, the core offers its CPU to a thread that has
-//!    events to commit. This protects an HTTP publisher on a history or a cluster, whose response waits for that commit.
-//!    Benchmark: `post-max` on `relay-history`.
+//!    events to commit. This protects an HTTP publisher on a history or a cluster, whose response waits for that
+//!    commit. Benchmark: `post-max` on `relay-history`.
 //! 7. **Yield budget** (`cpu_yield.rs`). Long yields may take a twentieth of the time. This protects the crowd from
 //!    rule 6 when an unrelated program takes the offered CPU. Benchmark: that of rule 6, with a busy loop on the
 //!    server's CPU.
@@ -178,16 +178,16 @@ impl Connections {
 
     /// Returns whether the medium or the large audiences need full flushes (rule 5).
     ///
-    /// The first consumer of a list has waited longest, so its queue stands for the others. A stalled client cannot hold
-    /// that place, because a full socket leaves the list.
+    /// The first consumer of a list has waited longest, so its queue stands for the others. A stalled client cannot
+    /// hold that place, because a full socket leaves the list.
     fn is_a_crowd_behind(&self, resources: &CoreResources) -> bool {
         let bytes_max = resources.limits.large_queue_threshold_bytes() / BEHIND_DIVISOR;
 
         self.lists.next_in_each_crowd().filter_map(|id| self.all.get(id)).any(|conn| conn.queue.bytes() > bytes_max)
     }
 
-    /// Yields the CPU if an HTTP publisher may be waiting for a commit (rules 6 and 7). WebSocket publishers do not wait
-    /// for each event, and gain more from larger commits.
+    /// Yields the CPU if an HTTP publisher may be waiting for a commit (rules 6 and 7). WebSocket publishers do not
+    /// wait for each event, and gain more from larger commits.
     fn yield_to_pending_commit(&mut self, resources: &CoreResources) {
         if self.crowd_pace.is_shortened() && resources.process.commit_pending.take(resources.core) {
             self.yield_budget.yield_cpu(&resources.clock);
