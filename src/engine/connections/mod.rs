@@ -99,8 +99,8 @@ impl Connections {
         let mut conn = self.all.remove(id)?;
         resources.opening.unread -= usize::from(!conn.flags.known);
         // `close_notify` shows the peer that no data was truncated.
-        if let Some(tls) =
-            conn.socket.tls_mut().filter(|_| conn.queue.bytes() == conn.queue.encrypted_or_compressed_bytes())
+        if let Some(tls) = conn.socket.tls_mut()
+            && conn.queue.bytes() == conn.queue.encrypted_or_compressed_bytes()
         {
             tls.close();
         }
