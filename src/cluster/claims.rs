@@ -120,7 +120,9 @@ impl ClaimTable {
     /// Ends every claim on one relay. Calls `lapse` for each connection whose claims can be restored.
     pub(super) fn end_relay_claims(&mut self, instance: u64, mut lapse: impl FnMut(&ClientTag, &[&str])) {
         self.by_holder.retain(|holder, held| {
-            if let Some(client) = held.details.client.as_ref().filter(|_| holder.0 == instance) {
+            if holder.0 == instance
+                && let Some(client) = &held.details.client
+            {
                 lapse(client, &held.sessions.iter_by_age_from(0).map(|(_, session)| session).collect::<Vec<_>>());
             }
             holder.0 != instance

@@ -115,8 +115,10 @@ async fn append_note(context: &ClusterContext, note: &ErasureNote) -> Result<u64
 
 /// Adds a record to the log of erasures if it is a note that the log lacks.
 pub(super) fn log_if_new_note(context: &ClusterContext, stored: &StoredRecord) {
-    let is_new = || stored.sequence > context.erasures().last_note_sequence();
-    let Some(note) = ErasureNote::from_record(stored).filter(|_| is_new()) else { return };
+    let Some(note) = ErasureNote::from_record(stored) else { return };
+    if stored.sequence <= context.erasures().last_note_sequence() {
+        return;
+    }
 
     if matches!(note, ErasureNote::Forget { was_full: true, .. }) {
         context.stream.mark_as_having_been_full();

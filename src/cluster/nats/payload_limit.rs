@@ -190,7 +190,11 @@ async fn log_in<S: AsyncRead + AsyncWrite + Unpin>(
     // Wait for the server to close, so that this connection no longer counts towards the account's limit.
     socket.shutdown().await?;
     while read_line(&mut socket).await.is_ok() {}
-    Ok(usize::try_from(bytes_max).ok().filter(|_| bytes_max != greeting.max_payload).unwrap_or(usize::MAX))
+
+    if bytes_max == greeting.max_payload {
+        return Ok(usize::MAX);
+    }
+    Ok(usize::try_from(bytes_max).unwrap_or(usize::MAX))
 }
 
 #[cfg(test)]

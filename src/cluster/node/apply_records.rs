@@ -133,8 +133,9 @@ impl ClusterNode {
 
         match note {
             ClusterNote::Join { id, tag, stream, lost_until_ms } => {
-                if lost_until_ms.is_some() {
-                    self.lost_until_ms.take_if(|_| from == local && tag == Some(self.tag));
+                let is_own_loss_report = lost_until_ms.is_some() && from == local && tag == Some(self.tag);
+                if is_own_loss_report {
+                    self.lost_until_ms = None;
                 }
                 view.members.on_heartbeat(from, &id, 0, stream.is_none());
                 view.announce_after = Some(view.sequence);
@@ -143,7 +144,9 @@ impl ClusterNode {
                 if let Some(client) = disconnected {
                     self.context.shared.counts.siblings.record_remote_disconnect(&client);
                 }
-                if let Some(client) = connected.filter(|_| from != local) {
+                if let Some(client) = connected
+                    && from != local
+                {
                     self.context.shared.counts.siblings.record_remote_connect(&client);
                 }
                 view.members.on_heartbeat(from, &id, lag_ms, stream.is_none());

@@ -73,7 +73,10 @@ impl ClusterNode {
                 &self.view.claims,
             );
             // This relay's cores count their own claims.
-            if let Some(client) = client.filter(|_| !restored && holder.0 != self.context.instance) {
+            if let Some(client) = client
+                && !restored
+                && holder.0 != self.context.instance
+            {
                 self.context.shared.counts.siblings.count_claim(&client, None);
             }
             let own = self.view.claims.holders_on_relay(self.context.instance, session);
@@ -124,7 +127,7 @@ impl ClusterNode {
     pub(super) fn on_unclaim(&mut self, holder: ClaimHolder, session: &str, lapsed: bool) {
         let client = self.view.claims.end_claim(holder, session);
         self.cores.notify_claim_change(session, None, &self.view.claims);
-        if let Some(client) = client.filter(|_| lapsed) {
+        if lapsed && let Some(client) = client {
             save_claims_or_restore_if_reconnected(&self.context, &client, &[session], self.commands.stream_time_ms());
         }
     }

@@ -17,7 +17,7 @@ impl ClusterNode {
         let unseen = if view.first > 1 { view.first } else { 0 };
         let entry = |sequence| first_arrival_of_record(sequence) - 1;
         // Until this relay's report of a loss has come back, the table lacks its revocations.
-        let valid = view.issuers.valid_tags().filter(|_| self.lost_until_ms.is_none()).collect();
+        let valid = if self.lost_until_ms.is_none() { view.issuers.valid_tags().collect() } else { Vec::new() };
         let tags = CursorTags { own: self.tag, valid, aliases: view.issuers.stream_aliases(), unseen: entry(unseen) };
         let owners = self.context.shared.owners;
         let timeline = CursorTimeline::for_stream(id, owners, entry(view.base), entry(lost_until.max(unseen)));

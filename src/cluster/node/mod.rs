@@ -332,9 +332,9 @@ impl ClusterNode {
         while start < batch.len() {
             let session = batch.event(start).session();
             while let Some(claim) = claims.next_if(|claim| claim.event as usize == start) {
-                let change = match details.get(&claim.conn).filter(|_| claim.begins.is_some()) {
-                    Some(details) => ClaimChange::Begin { details, restored: false },
-                    None => ClaimChange::End { lapsed: false },
+                let change = match details.get(&claim.conn) {
+                    Some(details) if claim.begins.is_some() => ClaimChange::Begin { details, restored: false },
+                    _ => ClaimChange::End { lapsed: false },
                 };
                 self.change_claim(ConnKey::new(core, claim.conn), session.unwrap_or_default(), change);
             }
@@ -368,7 +368,8 @@ impl ClusterNode {
         view.has_all_claims = view.has_all_claims || (knows_members && view.members.have_all_announced_claims());
 
         // One query in a step, because a large roster takes time.
-        match self.queries.pop_front_if(|_| view.has_all_claims) {
+        let query = if view.has_all_claims { self.queries.pop_front() } else { None };
+        match query {
             Some(ClaimQuery::Route(number)) => {
                 let rivals = self.commands.offer_to_claimant_or_refuse(number, &view.claims, &mut self.writer);
                 self.request_claimant_probes(rivals, None);
@@ -390,7 +391,11 @@ impl ClusterNode {
 
     /// Repeats this relay's claims if another relay needs them. One round is in flight at a time.
     fn announce_claims(&mut self) {
-        let Some(after) = self.view.announce_after.take_if(|_| !self.is_announcing && !self.is_leaving) else { return };
+        if self.is_announcing || self.is_leaving {
+            return;
+        }
+
+        let Some(after) = self.view.announce_after.take() else { return };
         self.is_announcing = true;
         self.republish_own_claims(None);
         self.writer.schedule_after_write(AfterWrite::Announced(after));
