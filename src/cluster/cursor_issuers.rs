@@ -3,15 +3,16 @@
 //!
 //! Each relay puts a random tag in its cursors, and states the tag in its `Join` and its heartbeats.
 //!
-//! - A relay that was running when the stream went back notices it (`stream_follower.rs`). Its next `Join` revokes the tags that
-//!   were in use until then. An operator does the same with the record [`RESTORED`](super::record::RESTORED).
+//! - A relay that was running when the stream went back notices it (`stream_follower.rs`). Its next `Join` revokes the
+//!   tags that were in use until then. An operator does the same with the record [`RESTORED`](super::record::RESTORED).
 //! - If no relay was running, the lost records are replaced by a `Join` and what follows it. The earlier relays write
 //!   nothing after that `Join`, so a cursor of theirs that is past it must refer to lost records.
 //! - A relay that was cut off during all the lost records notices nothing and writes no `Join`. The restore still
 //!   leaves a pause in the stream's heartbeats, so the first record after a pause counts as a `Join`.
 //!
-//! A cursor also has a stream id, which is a hash of the stream's creation time. NATS can report different times for one
-//! stream (nats-io/nats-server issues 8449 and 8470), so each relay states its id too, and all of those ids are accepted.
+//! A cursor also has a stream id, which is a hash of the stream's creation time. NATS can report different times for
+//! one stream (nats-io/nats-server issues 8449 and 8470), so each relay states its id too, and all of those ids are
+//! accepted.
 //!
 //! The result depends only on the records read, so relays that start later reach it too.
 

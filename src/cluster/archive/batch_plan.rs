@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::cache::ChunkCache;
 use super::catalog::StreamCatalog;
 use super::catalog_session::CatalogSession;
-use super::chunk::{ChunkKind, ChunkRequest};
+use super::chunk::{ChunkKey, ChunkKind, ChunkRequest};
 use super::filter_search::FilterSearch;
 use crate::relay::filter::partial_attribute_match::GroupMatch;
 use crate::relay::mail::history::HistoryTarget;
@@ -31,11 +31,11 @@ pub(super) fn plan_batch_load(
     page: &PageRequest,
     single: &ChunkRequest,
 ) -> Option<ChunkRequest> {
-    let ChunkKind::Part(name) = &single.key.0 else { return None };
+    let ChunkKind::Part(name) = &single.key.kind else { return None };
     let first = catalog.fully_indexed_session(name)?;
 
     let is_loaded = |session: &CatalogSession| {
-        cache.find_session_part(&(ChunkKind::Part(Arc::clone(session.name())), 0), session.last_arrival()).is_some()
+        cache.find_session_part(&ChunkKey::first_part(Arc::clone(session.name())), session.last_arrival()).is_some()
     };
     let later =
         sessions_to_be_read_next(catalog, search, page, first)?.into_iter().filter(|session| session.name() != name);
@@ -57,6 +57,7 @@ pub(super) fn plan_batch_load(
         }
 
         names.push(Arc::clone(session.name()));
+        // The pass also reads the other sessions in its range. Keep the longest batch that is cheaper despite that.
         if names.len() > 1 && pass_bytes <= bytes as u64 + SUBJECT_COST_BYTES * names.len() as u64 {
             best = Some((names.len(), after, until));
         }
@@ -64,7 +65,7 @@ pub(super) fn plan_batch_load(
 
     let (count, after, until) = best?;
     names.truncate(count);
-    Some(ChunkRequest { key: (ChunkKind::Batch(names), after), until: Some(until) })
+    Some(ChunkRequest { key: ChunkKey { kind: ChunkKind::Batch(names), after }, until: Some(until) })
 }
 
 /// Returns the sessions whose events a walk or a list will read next.
@@ -89,7 +90,7 @@ fn sessions_to_be_read_next<'a>(
             let lacks_summary = |session: &&CatalogSession| {
                 session.match_against_filter(filter, &query.times) == GroupMatch::Unknown
                     || session.has_expired_events(catalog.last_expired_arrival())
-                    || session.first_and_latest_events().iter().any(Vec::is_empty)
+                    || !session.first_and_latest_events().has_both()
             };
             let may_match = |session: &&CatalogSession| {
                 search.is_none_or(|search| !search.excludes_session(catalog, session, &query.times, progress.until))

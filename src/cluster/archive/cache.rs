@@ -6,7 +6,7 @@ use std::ops::Bound;
 use std::time::{Duration, Instant};
 
 use super::catalog::StreamCatalog;
-use super::chunk::{CHUNK_BYTES, ChunkEvent, ChunkKey, ChunkKind, StreamChunk, drop_erased_events};
+use super::chunk::{AfterErasure, CHUNK_BYTES, ChunkEvent, ChunkKey, ChunkKind, StreamChunk, drop_erased_events};
 
 /// How long an unused chunk stays cached.
 pub(super) const CACHE_TIME: Duration = Duration::from_secs(30);
@@ -19,6 +19,22 @@ pub(super) struct CachedChunk {
     pub is_half_read: Cell<bool>,
     used: Cell<Instant>,
     bytes: usize,
+}
+
+pub(super) enum WindowLookup<'a> {
+    Cached(&'a CachedChunk),
+    /// A load can stop at the arrival number after which the next cached window begins, if there is one.
+    Missing {
+        next_window_after: Option<u64>,
+    },
+}
+
+/// The chunk that an eviction keeps, whatever its size and age.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Spare {
+    Nothing,
+    /// For use between the loads for one page, because one step of a read can need two chunks.
+    LastUsed,
 }
 
 pub(super) struct ChunkCache {
@@ -47,20 +63,21 @@ impl ChunkCache {
 
         let applied = std::mem::replace(&mut self.erasures, catalog.erased_sessions().len());
         if let Some(erased @ [_, ..]) = catalog.erased_sessions().get(applied..) {
-            let dropped =
-                self.chunks.extract_if(.., |(kind, _), cached| !drop_erased_events(&mut cached.chunk, kind, erased));
+            let dropped = self.chunks.extract_if(.., |key, cached| {
+                drop_erased_events(&mut cached.chunk, &key.kind, erased) == AfterErasure::Obsolete
+            });
             self.bytes -= dropped.map(|(_, cached)| cached.bytes).sum::<usize>();
         }
 
         if std::mem::replace(&mut self.floor, catalog.last_expired_arrival()) != self.floor {
-            for (_, cached) in self.chunks.iter_mut().filter(|((_, after), _)| *after < self.floor) {
+            for (_, cached) in self.chunks.iter_mut().filter(|(key, _)| key.after < self.floor) {
                 cached.chunk.events.retain(|event| event.key.arrival() > self.floor);
             }
         }
     }
 
     pub(super) fn insert(&mut self, key: ChunkKey, chunk: StreamChunk) {
-        let names = match &key.0 {
+        let names = match &key.kind {
             ChunkKind::Part(name) => name.len(),
             ChunkKind::Window(None) => 0,
             ChunkKind::Window(Some(names)) | ChunkKind::Batch(names) => names.iter().map(|name| name.len()).sum(),
@@ -80,27 +97,35 @@ impl ChunkCache {
             .inspect(|cached| cached.used.set(Instant::now()))
     }
 
-    /// Returns a window that continues at the key's arrival number. Otherwise returns where the next window begins.
-    pub(super) fn find_window_at_arrival(&self, key: &ChunkKey) -> Result<&CachedChunk, Option<u64>> {
-        let earlier = self.chunks.range(..=key).next_back();
-        if let Some((_, cached)) = earlier.filter(|((kind, _), cached)| *kind == key.0 && cached.chunk.until > key.1) {
+    /// Looks for a window of the key's kind that covers the arrival number after `key.after`.
+    pub(super) fn find_window_at_arrival(&self, key: &ChunkKey) -> WindowLookup<'_> {
+        if let Some((earlier, cached)) = self.chunks.range(..=key).next_back()
+            && earlier.kind == key.kind
+            && cached.chunk.until > key.after
+        {
             cached.used.set(Instant::now());
-            return Ok(cached);
+            return WindowLookup::Cached(cached);
         }
-        let later = self.chunks.range((Bound::Excluded(key), Bound::Unbounded)).next();
-        Err(later.filter(|((kind, _), _)| *kind == key.0).map(|((_, after), _)| *after))
+
+        let next_window_after = match self.chunks.range((Bound::Excluded(key), Bound::Unbounded)).next() {
+            Some((later, _)) if later.kind == key.kind => Some(later.after),
+            _ => None,
+        };
+        WindowLookup::Missing { next_window_after }
     }
 
-    /// Evicts chunks until the cache is within its limit. Returns whether it is. One step of a read can need two
-    /// chunks, so `keeps_latest` spares the one that was used last, whatever its size.
-    pub(super) fn evict_to_limit(&mut self, keeps_latest: bool) -> bool {
+    /// Evicts chunks until the cache is within its limit. Returns whether it is, or only the spared chunk is left.
+    pub(super) fn evict_to_limit(&mut self, spare: Spare) -> bool {
         let now = Instant::now();
         if self.bytes <= self.bytes_max && now - self.swept < CACHE_TIME {
             return true;
         }
         let mut oldest: Vec<_> = self.chunks.iter().collect();
         oldest.sort_unstable_by_key(|(_, cached)| cached.used.get());
-        oldest.truncate(oldest.len().saturating_sub(keeps_latest.into()));
+        if spare == Spare::LastUsed {
+            oldest.pop();
+        }
+
         let mut evicted = Vec::new();
         for (key, cached) in oldest {
             let age = now - cached.used.get();
@@ -113,6 +138,6 @@ impl ChunkCache {
         }
         evicted.iter().for_each(|key| drop(self.chunks.remove(key)));
         self.swept = now;
-        self.bytes <= self.bytes_max || (keeps_latest && self.chunks.len() == 1)
+        self.bytes <= self.bytes_max || (spare == Spare::LastUsed && self.chunks.len() == 1)
     }
 }

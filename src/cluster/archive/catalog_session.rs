@@ -1,10 +1,17 @@
 //! What the catalog knows of one session, without its events.
 //!
-//! A session is divided into *parts* that can be loaded separately. Invariant: every event of a part both arrived and
-//! sorts after all events of the parts before it. A late event therefore joins the parts from its position on.
+//! An entry says which part of the stream holds a position (`session_parts.rs`), which events are duplicates, and which
+//! positions have expired (`irregular_events.rs`). In the methods, the events up to the arrival number `floor` have
+//! expired.
 //!
-//! The stream also holds the copies that publishers' retries leave. A recent one is recognized at once. Any other event
-//! at a position that the session has passed is *unverified*, until its part has been loaded.
+//! # Duplicates
+//!
+//! The stream also holds the copies that publishers' retries leave. A recent one is recognized at once
+//! (`recent_fingerprints.rs`). An event whose original would be too old for that is *unverified*, until its part has
+//! been loaded. If `seq` 3 arrives after 1 to 100, for example, only the part can show whether it is the same event.
+//!
+//! Invariant: an unverified event does not raise the session's rank, because it may be a copy. It does count as lost
+//! when it expires, because it may be new.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -13,71 +20,48 @@ use serde::{Deserialize, Serialize};
 
 use super::attribute_summary::AttributeSummary;
 use super::chunk::{CHUNK_BYTES, ChunkEvent, StreamChunk};
+use super::irregular_events::IrregularEvents;
+use super::recent_fingerprints::RecentFingerprints;
+use super::session_parts::{ArrivalSpan, SessionPart};
 use crate::base::memory_footprint;
 use crate::relay::buffer::{Marks, agent_hash};
 use crate::relay::event::{Event, Position, Scope};
 use crate::relay::filter::Filter;
 use crate::relay::filter::partial_attribute_match::GroupMatch;
-use crate::relay::mail::read_progress::ResumePosition;
 use crate::relay::replay::event_store::SessionMetadata;
 
-/// An event is compared with this many of its session's latest.
-const RECENT_EVENTS: usize = 32;
-/// The most irregular events that are noted for a session.
-const NOTED_EVENTS_MAX: usize = 4096;
 /// A larger first or latest event is not kept.
 const END_BYTES_MAX: usize = 4 << 10;
-/// With this many irregular events, further jumps in `seq` are not noted. Their expiry can then cause a needless
-/// notice.
-const NOTED_JUMPS_MAX: usize = 64;
 
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub(super) struct SessionPart {
-    /// The arrival number after which the part begins, and its lowest possible position: 0 and `None` at first.
-    pub after: u64,
-    pub position: Option<Position>,
-    /// Includes the unverified events and those that have expired.
-    pub events: u64,
-    /// The arrival numbers of the first and the last unverified event.
-    pub unverified: Option<(u64, u64)>,
+/// How an event relates to the earlier events of its session.
+#[derive(PartialEq, Eq)]
+pub(super) enum EventOrder {
+    NewAndInOrder,
+    LateOrRepeated,
 }
 
-impl SessionPart {
-    fn merged_with(self, later: Self) -> Self {
-        let first = self.unverified.or(later.unverified).map(|(first, _)| first);
-        let last = later.unverified.or(self.unverified).map(|(_, last)| last);
-        Self { events: self.events + later.events, unverified: first.zip(last), ..self }
+/// A session's first and latest event by position, as they were published. One that is not kept is empty.
+#[derive(Debug, Default, Clone)]
+pub(super) struct SessionEnds {
+    pub first: Vec<u8>,
+    pub latest: Vec<u8>,
+}
+
+impl SessionEnds {
+    pub(super) fn has_both(&self) -> bool {
+        !self.first.is_empty() && !self.latest.is_empty()
     }
 }
 
-/// An event whose position does not show the session's highest before it. Only the first of similar ones is noted.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-struct IrregularEvent {
-    arrival: u64,
-    highest_before: Option<Position>,
-    is_sequenced: bool,
+/// The memory that a session takes in the catalog.
+pub(super) struct SessionBytes {
+    /// Everything but the [`SessionEnds`], which the catalog can free separately.
+    pub entry: usize,
+    pub ends: usize,
 }
 
-/// Recognizes the copies of a session's latest events.
-#[derive(Debug, Default, Clone, Serialize, Deserialize)]
-struct RecentFingerprints {
-    fingerprints: [u64; RECENT_EVENTS],
-    count: usize,
-    /// The session's highest position half a cycle ago, and a bound on those of the events that were overwritten.
-    halfway: Option<Position>,
-    overwritten: Option<Position>,
-}
-
-impl RecentFingerprints {
-    fn add(&mut self, fingerprint: u64, highest: Option<Position>) {
-        self.fingerprints[self.count % RECENT_EVENTS] = fingerprint;
-        self.count += 1;
-        if self.count.is_multiple_of(RECENT_EVENTS / 2) {
-            self.overwritten = self.overwritten.max(std::mem::replace(&mut self.halfway, highest));
-        }
-    }
-}
-
+/// A session's entry. Relays exchange it (`cluster/index_copy/`), so the names of its fields, and of theirs, are part
+/// of a wire format.
 #[derive(Debug, Default, Clone, Serialize, Deserialize)]
 pub(in crate::cluster) struct CatalogSession {
     #[serde(skip)]
@@ -103,23 +87,11 @@ pub(in crate::cluster) struct CatalogSession {
     parts: Vec<SessionPart>,
     last_part_bytes: usize,
     recent: RecentFingerprints,
-    /// Both in order of arrival.
+    /// The arrival numbers of the known duplicates, in ascending order.
     duplicates: Vec<u64>,
-    irregular: Vec<IrregularEvent>,
-    /// The first and the latest event by position. One that is not kept is empty.
+    irregular: IrregularEvents,
     #[serde(skip)]
-    ends: [Vec<u8>; 2],
-}
-
-/// Returns a position that no lower one exceeds.
-pub(super) fn preceding_position(Position { epoch, seq }: Position) -> Option<Position> {
-    seq.checked_sub(1).map(|seq| Position { epoch, seq }).or_else(|| ResumePosition::position_before_epoch(epoch))
-}
-
-fn trim_oldest_entries<T>(notes: &mut Vec<T>, count_max: usize) {
-    if notes.len() > count_max {
-        *notes = notes.split_off(notes.len() - count_max / 2);
-    }
+    ends: SessionEnds,
 }
 
 fn store_boundary_event(end: &mut Vec<u8>, raw: &[u8]) {
@@ -139,16 +111,17 @@ impl CatalogSession {
 
     /// Returns the form in which another relay receives the entry.
     pub(in crate::cluster) fn to_copy(&self) -> impl Serialize {
-        (&*self.name, self.ends.each_ref().map(|end| String::from_utf8_lossy(end)), self)
+        (&*self.name, [&self.ends.first, &self.ends.latest].map(|end| String::from_utf8_lossy(end)), self)
     }
 
     /// Reverses [`CatalogSession::to_copy`]. Returns `None` if the parts are invalid.
     pub(in crate::cluster) fn from_copy((name, ends, entry): (String, [String; 2], Self)) -> Option<Self> {
         let is_valid = entry.parts.first()?.after == 0 && entry.parts.is_sorted_by_key(|part| part.after);
-        is_valid.then(|| Self { name: name.into(), ends: ends.map(String::into_bytes), ..entry })
+        let [first, latest] = ends.map(String::into_bytes);
+        is_valid.then(|| Self { name: name.into(), ends: SessionEnds { first, latest }, ..entry })
     }
 
-    /// Adds an event. Returns whether it is new and in order. The events up to the arrival number `floor` have expired.
+    /// Adds an event. The last part is full once it has `part_bytes` bytes.
     pub(super) fn add_event(
         &mut self,
         event: &Event<'_>,
@@ -156,84 +129,86 @@ impl CatalogSession {
         arrival: u64,
         floor: u64,
         part_bytes: usize,
-    ) -> bool {
-        let is_first = std::mem::replace(&mut self.last, arrival) <= floor;
-        if is_first {
-            self.expired_rank = self.last_expired_arrival(floor);
-            self.revived = arrival;
-            self.attributes = AttributeSummary::default();
-            self.is_disordered = false;
-            self.parts = vec![SessionPart::default()];
-            self.last_part_bytes = 0;
-            self.recent = RecentFingerprints::default();
-            self.drop_expired(floor);
-            store_boundary_event(&mut self.ends[0], event.raw());
+    ) -> EventOrder {
+        let is_only_retained_event = self.last <= floor;
+        self.last = arrival;
+        if is_only_retained_event {
+            self.begin_with_event(event, arrival, floor);
         }
 
-        // A cursor can get an older duplicate again.
-        trim_oldest_entries(&mut self.duplicates, part_bytes / size_of::<u64>());
-        trim_oldest_entries(&mut self.irregular, NOTED_EVENTS_MAX);
+        self.trim_duplicates(part_bytes / size_of::<u64>());
+        self.irregular.trim_to_limit();
 
         let position = event.position();
-        let is_copy = self.recent.fingerprints.contains(&fingerprint);
-        if is_copy && self.revived > floor {
+        let is_copy = self.recent.contains(fingerprint);
+        if is_copy && !self.has_expired_events(floor) {
             self.duplicates.push(arrival);
-            return false;
+            return EventOrder::LateOrRepeated;
         }
 
         let is_late = position.is_some() && position <= self.highest;
         // A copy counts as new if the original has expired.
-        let is_unverified = is_copy || (is_late && position <= self.recent.overwritten);
-        self.record_if_position_irregular(position, arrival);
+        let is_unverified = is_copy || (is_late && self.recent.may_have_forgotten(position));
+        self.irregular.note_if_irregular(position, arrival, self.highest);
         if is_late {
             self.merge_parts_after_position(position);
         } else if position.is_some() && self.last_part_bytes >= part_bytes {
-            // Positions that the event has skipped belong to the new part, in case they come late.
-            let position = self.highest.map(|highest| Position { seq: highest.seq + 1, ..highest }).or(position);
-            self.parts.push(SessionPart { after: arrival - 1, position, ..SessionPart::default() });
-            self.last_part_bytes = 0;
-            self.drop_expired(floor);
+            self.begin_part(position, arrival, floor);
         }
 
-        let unverified = is_unverified.then_some((arrival, arrival));
+        let unverified = is_unverified.then_some(ArrivalSpan { first: arrival, last: arrival });
         self.extend_last_part(SessionPart { events: 1, unverified, ..SessionPart::default() });
         self.last_part_bytes = self.last_part_bytes.saturating_add(event.raw().len());
         if !is_unverified {
             self.rank = arrival;
             self.is_disordered |= is_late;
-            self.update_first_and_latest_events(event, is_late && !is_first);
+            self.update_first_and_latest_events(event, is_late && !is_only_retained_event);
         }
 
         self.lowest = self.lowest.into_iter().chain(position).min();
         self.highest = self.highest.max(position);
         self.recent.add(fingerprint, self.highest);
         self.attributes.add(event);
-        !is_late && !is_copy
+        if is_late || is_copy { EventOrder::LateOrRepeated } else { EventOrder::NewAndInOrder }
+    }
+
+    /// Resets what describes the retained events, for a session that is new or has expired whole. The lowest and the
+    /// highest position stay, because a resume is still checked against them.
+    fn begin_with_event(&mut self, event: &Event<'_>, arrival: u64, floor: u64) {
+        self.expired_rank = self.last_expired_arrival(floor);
+        self.revived = arrival;
+        self.attributes = AttributeSummary::default();
+        self.is_disordered = false;
+        self.parts = vec![SessionPart::default()];
+        self.last_part_bytes = 0;
+        self.recent = RecentFingerprints::default();
+        self.drop_expired(floor);
+        store_boundary_event(&mut self.ends.first, event.raw());
+    }
+
+    fn begin_part(&mut self, position: Option<Position>, arrival: u64, floor: u64) {
+        // Positions that the event has skipped belong to the new part, in case they come late.
+        let position = self.highest.map(|highest| Position { seq: highest.seq + 1, ..highest }).or(position);
+        self.parts.push(SessionPart { after: arrival - 1, position, ..SessionPart::default() });
+        self.last_part_bytes = 0;
+        self.drop_expired(floor);
+    }
+
+    /// Forgets the older duplicates if there are more than `count_max`. A cursor can then get those again.
+    fn trim_duplicates(&mut self, count_max: usize) {
+        if self.duplicates.len() > count_max {
+            self.duplicates = self.duplicates.split_off(self.duplicates.len() - count_max / 2);
+        }
     }
 
     fn update_first_and_latest_events(&mut self, event: &Event<'_>, is_late: bool) {
         if !is_late || event.position() == self.highest {
-            store_boundary_event(&mut self.ends[1], event.raw());
+            store_boundary_event(&mut self.ends.latest, event.raw());
         } else if self.expired_rank > 0 {
             // The lowest and the highest position may have expired.
             self.drop_first_and_latest_events();
         } else if event.position() < self.lowest {
-            self.ends[0].clear();
-        }
-    }
-
-    fn record_if_position_irregular(&mut self, position: Option<Position>, arrival: u64) {
-        let highest_before = self.highest;
-        let is_sequenced = position.is_some();
-        let is_irregular = match position.filter(|_| position > highest_before) {
-            Some(position) => preceding_position(position) != highest_before && self.irregular.len() < NOTED_JUMPS_MAX,
-            None => self
-                .irregular
-                .last()
-                .is_none_or(|last| (last.highest_before, last.is_sequenced) != (highest_before, is_sequenced)),
-        };
-        if is_irregular {
-            self.irregular.push(IrregularEvent { arrival, highest_before, is_sequenced });
+            self.ends.first.clear();
         }
     }
 
@@ -242,6 +217,7 @@ impl CatalogSession {
         self.parts.push(last.merged_with(later));
     }
 
+    /// Restores the invariant of `session_parts.rs` for a late event at `position`.
     fn merge_parts_after_position(&mut self, position: Option<Position>) {
         while let Some(later) = self.parts.pop_if(|last| last.position > position) {
             self.extend_last_part(later);
@@ -256,28 +232,35 @@ impl CatalogSession {
         self.parts[0].after = 0;
         self.parts[0].position = None;
         self.duplicates.retain(|arrival| *arrival > floor);
-        // The last event without a position may be followed by a late one, and both still matter.
-        self.irregular.drain(..self.irregular.partition_point(|event| event.arrival <= floor).saturating_sub(2));
+        self.irregular.drop_expired(floor);
     }
 
-    /// Learns from a part that was loaded from the arrival number `after` on which events are duplicates.
+    /// Settles the unverified events that `chunk` covers. It is a part that begins after the arrival number `after`.
     pub(super) fn identify_duplicates_from_chunk(&mut self, after: u64, floor: u64, chunk: &StreamChunk) {
         for part in self.parts.iter_mut().filter(|part| part.after >= after) {
-            let Some((first, last)) = part.unverified.filter(|(first, _)| *first <= chunk.until) else { continue };
+            let Some(ArrivalSpan { first, last }) = part.unverified else { continue };
+            if first > chunk.until {
+                continue;
+            }
+
+            // An event that has expired can no longer be verified, so it stays a possible loss.
             if first <= floor {
                 self.last_unverified_expired = self.last_unverified_expired.max(last.min(floor));
             }
-            part.unverified = (last > chunk.until).then_some((chunk.until + 1, last));
+            part.unverified = (last > chunk.until).then_some(ArrivalSpan { first: chunk.until + 1, last });
+
             let is_in_range = |arrival: &u64| (first..=last).contains(arrival);
             let known = self.duplicates.len();
-            self.duplicates.extend(chunk.duplicates.iter().map(|(_, arrival)| *arrival).filter(is_in_range));
+            self.duplicates.extend(chunk.duplicates.iter().map(|duplicate| duplicate.arrival).filter(is_in_range));
             self.duplicates.sort_unstable();
             self.duplicates.dedup();
             part.events = part.events.saturating_sub((self.duplicates.len() - known) as u64);
+
+            // The events that remain in the chunk are new, and one of them may be the first or the latest by position.
             if let Some(newest) = chunk.events.iter().map(|event| event.key.arrival()).filter(is_in_range).max() {
                 self.rank = self.rank.max(newest);
                 self.is_disordered |= !chunk.events.is_sorted_by_key(|event| event.key.arrival());
-                self.ends = Default::default();
+                self.ends = SessionEnds::default();
             }
         }
     }
@@ -289,12 +272,12 @@ impl CatalogSession {
 
     /// Returns a bound on the arrival numbers of the expired events. An unverified event counts, because it may be new.
     fn last_expired_arrival(&self, floor: u64) -> u64 {
-        let unverified = self.parts.iter().filter_map(|part| part.unverified).filter(|(first, _)| *first <= floor);
-        unverified.map(|(_, last)| last).fold(self.rank.max(self.last_unverified_expired), u64::max).min(floor)
+        let unverified = self.parts.iter().filter_map(|part| part.unverified).filter(|span| span.first <= floor);
+        unverified.map(|span| span.last).fold(self.rank.max(self.last_unverified_expired), u64::max).min(floor)
     }
 
     pub(super) fn drop_first_and_latest_events(&mut self) {
-        self.ends = Default::default();
+        self.ends = SessionEnds::default();
     }
 
     pub(super) fn name(&self) -> &Arc<str> {
@@ -307,6 +290,10 @@ impl CatalogSession {
 
     pub(super) fn is_fully_indexed(&self) -> bool {
         self.is_whole
+    }
+
+    pub(super) fn highest_position(&self) -> Option<Position> {
+        self.highest
     }
 
     pub(super) fn last_unique_arrival(&self) -> u64 {
@@ -352,35 +339,43 @@ impl CatalogSession {
         self.duplicates.binary_search(&arrival).is_ok()
     }
 
-    pub(super) fn first_and_latest_events(&self) -> &[Vec<u8>; 2] {
+    pub(super) fn first_and_latest_events(&self) -> &SessionEnds {
         &self.ends
     }
 
     /// Returns the session's highest position before an event, or a bound on it.
     pub(super) fn highest_position_before(&self, event: &ChunkEvent) -> Option<Position> {
-        let arrival = event.key.arrival();
-        let noted = self.irregular[..self.irregular.partition_point(|noted| noted.arrival <= arrival)].last();
-        let implied =
-            event.position.filter(|_| noted.is_none_or(|noted| noted.arrival < arrival)).and_then(preceding_position);
-        implied.max(noted.and_then(|noted| noted.highest_before))
+        self.irregular.highest_position_before(event.position, event.key.arrival())
     }
 
     /// Returns the session's facts. They are exact if the first retained part is given, or if no event has expired.
     pub(super) fn session_metadata(&self, floor: u64, first_part: Option<&StreamChunk>) -> SessionMetadata {
-        let lost = if self.has_expired_events(floor) { self.last_expired_arrival(floor) } else { self.expired_rank };
-        let removed = (lost > 0).then(|| {
-            let oldest = first_part.and_then(|part| part.events.iter().min_by_key(|event| event.key.arrival()));
-            let highest = oldest.map_or(self.highest, |oldest| self.highest_position_before(oldest));
-            let mut expired = self.irregular.iter().take_while(|event| event.arrival <= floor);
-            (highest, expired.all(|event| event.is_sequenced || event.highest_before < highest))
+        let lost_until =
+            if self.has_expired_events(floor) { self.last_expired_arrival(floor) } else { self.expired_rank };
+        let has_lost = lost_until > 0;
+        let removed = has_lost.then(|| {
+            let highest = self.highest_expired_position(first_part);
+            let is_own_position = !self.irregular.has_expired_unsequenced_event_after(highest, floor);
+            (highest, is_own_position)
         });
-        let marks = Marks::from_archive(self.lowest, self.highest, removed, self.agent).with_evicted_arrival(lost);
+        let marks =
+            Marks::from_archive(self.lowest, self.highest, removed, self.agent).with_evicted_arrival(lost_until);
+
         let earliest = match first_part {
             Some(part) => part.earliest_position().or(marks.next_expected_position()),
             None if self.last <= floor => marks.next_expected_position(),
-            None => self.lowest.filter(|_| lost == 0),
+            // Only the first part can show where the retained events begin.
+            None if has_lost => None,
+            None => self.lowest,
         };
         SessionMetadata { marks, earliest, known_since: self.known_since, rank: self.rank, has_uncertain_end: false }
+    }
+
+    /// Returns the highest position before the oldest retained event. Without that event, any position may have
+    /// expired.
+    fn highest_expired_position(&self, first_part: Option<&StreamChunk>) -> Option<Position> {
+        let oldest = first_part.and_then(|part| part.events.iter().min_by_key(|event| event.key.arrival()));
+        oldest.map_or(self.highest, |oldest| self.highest_position_before(oldest))
     }
 
     /// Returns which of the session's events match.
@@ -388,13 +383,12 @@ impl CatalogSession {
         if self.is_whole { self.attributes.matches(Some(&self.name), filter, times) } else { GroupMatch::Unknown }
     }
 
-    /// Returns the bytes of the entry without its first and latest event, and the bytes of those two.
-    pub(super) fn entry_and_boundary_event_bytes(&self) -> (usize, usize) {
-        let lists = size_of_val(&self.parts[..]) + size_of_val(&self.duplicates[..]) + size_of_val(&self.irregular[..]);
-        let own = size_of::<Self>()
+    pub(super) fn memory_bytes(&self) -> SessionBytes {
+        let lists = size_of_val(&self.parts[..]) + size_of_val(&self.duplicates[..]) + self.irregular.used_bytes();
+        let entry = size_of::<Self>()
             + memory_footprint::arc_str_bytes(self.name.len())
             + 2 * lists
             + self.attributes.heap_bytes();
-        (own, self.ends.iter().map(Vec::capacity).sum())
+        SessionBytes { entry, ends: self.ends.first.capacity() + self.ends.latest.capacity() }
     }
 }

@@ -19,11 +19,32 @@ pub(super) enum ChunkKind {
     Batch(Vec<Arc<str>>),
 }
 
-/// A chunk's kind, and the arrival number after which it begins.
-pub(super) type ChunkKey = (ChunkKind, u64);
+/// Identifies a chunk. Keys sort by kind first, so the cache finds a window's neighbours next to it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ChunkKey {
+    pub kind: ChunkKind,
+    /// The arrival number after which the chunk begins.
+    pub after: u64,
+}
 
-/// A session's name, and the arrival number up to which it was erased.
-pub(super) type ErasedSession = (Arc<str>, u64);
+impl ChunkKey {
+    pub(super) fn first_part(name: Arc<str>) -> Self {
+        Self { kind: ChunkKind::Part(name), after: 0 }
+    }
+}
+
+pub(super) struct ErasedSession {
+    pub name: Arc<str>,
+    /// The arrival number up to which the session was erased.
+    pub until: u64,
+}
+
+/// An event that was left out of a chunk because the chunk has an earlier copy.
+#[derive(Debug)]
+pub(super) struct DuplicateEvent {
+    pub session: Arc<str>,
+    pub arrival: u64,
+}
 
 #[derive(Debug)]
 pub(super) struct ChunkRequest {
@@ -62,8 +83,7 @@ pub(super) struct StreamChunk {
     pub until: u64,
     /// The arrival numbers before which NATS has lost a record, in ascending order.
     pub holes: Vec<u64>,
-    /// The session and arrival number of each duplicate that was left out.
-    pub duplicates: Vec<(Arc<str>, u64)>,
+    pub duplicates: Vec<DuplicateEvent>,
     /// Whether a part lacks its beginning because it is too large, and the highest position there.
     pub is_oversized: bool,
     pub dropped: Option<Position>,
@@ -86,14 +106,23 @@ impl StreamChunk {
     }
 }
 
-/// Drops the erased events of a window. Returns false for a part of an erased session, which must be dropped whole.
-pub(super) fn drop_erased_events(chunk: &mut StreamChunk, kind: &ChunkKind, erased: &[ErasedSession]) -> bool {
-    if let ChunkKind::Part(own) = kind {
-        return erased.iter().all(|(name, _)| name != own);
+/// What remains of a chunk after erasures.
+#[derive(PartialEq, Eq)]
+pub(super) enum AfterErasure {
+    Usable,
+    /// The chunk is a part of an erased session, and must be dropped whole.
+    Obsolete,
+}
+
+/// Drops the erased events of a window. A part is left unchanged.
+pub(super) fn drop_erased_events(chunk: &mut StreamChunk, kind: &ChunkKind, erased: &[ErasedSession]) -> AfterErasure {
+    if let ChunkKind::Part(name) = kind {
+        let is_erased = erased.iter().any(|session| session.name == *name);
+        return if is_erased { AfterErasure::Obsolete } else { AfterErasure::Usable };
     }
 
-    for (name, until) in erased {
+    for ErasedSession { name, until } in erased {
         chunk.events.retain(|event| event.session != *name || event.key.arrival() > *until);
     }
-    true
+    AfterErasure::Usable
 }

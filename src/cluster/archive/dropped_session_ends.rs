@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Mutex;
 
+use super::numbering::Sequence;
 use crate::base::mutex::lock;
 use crate::cluster::ClusterContext;
 use crate::cluster::nats::SubjectScan;
@@ -13,7 +14,7 @@ const CACHED_SESSIONS_MAX: usize = 4096;
 
 #[derive(Clone, Copy)]
 struct SessionEnd {
-    last_sequence: Option<u64>,
+    last_sequence: Option<Sequence>,
     /// The arrival number up to which the stream was searched.
     searched_until: u64,
     chunk_cache_version: u64,
@@ -38,8 +39,8 @@ impl DroppedSessionEnds {
             _ => self.search_and_cache(context, topic).await?,
         };
 
-        let last = end.last_sequence.filter(|sequence| !context.erasures().is_forgotten(Some(topic), *sequence));
-        Ok(last.map_or(0, |sequence| numbering.arrival_before_sequence(sequence + 1) - 1))
+        let last = end.last_sequence.filter(|sequence| !context.erasures().is_forgotten(Some(topic), sequence.get()));
+        Ok(last.map_or(0, |sequence| numbering.arrival_at_end_of(sequence)))
     }
 
     async fn search_and_cache(&self, context: &ClusterContext, topic: RecordTopic) -> Result<SessionEnd, String> {
@@ -48,8 +49,8 @@ impl DroppedSessionEnds {
         let end_sequence = context.catalog().stream_numbering().sequence_of_arrival(searched_until);
 
         let subject = topic.subject(&context.settings.name);
-        let mut scan = SubjectScan::new(&context.stream, &subject, end_sequence);
-        let last_sequence = scan.find_last_sequence().await?;
+        let mut scan = SubjectScan::new(&context.stream, &subject, end_sequence.get());
+        let last_sequence = scan.find_last_sequence().await?.map(Sequence::new);
         let erased_at = context.erasures().erased_at(topic);
         scan.check_against_erasure(topic, erased_at).await?;
 

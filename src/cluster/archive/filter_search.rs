@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use super::catalog::StreamCatalog;
 use super::catalog_session::CatalogSession;
-use super::chunk_loader::update_catalog_expiry;
+use super::chunk_reader::update_catalog_expiry;
+use super::numbering::Sequence;
 use crate::cluster::ClusterContext;
 use crate::cluster::record::ParsedRecord;
 use crate::relay::event::Parser;
@@ -30,8 +31,8 @@ pub(super) struct FilterSearch {
     /// The catalog's version, as of which the search is valid.
     version: u64,
     /// The records above the sequence number `after` and up to `until` have been read.
-    after: u64,
-    until: u64,
+    after: Sequence,
+    until: Sequence,
     /// Whether one of them is missing. Only loading a session shows whether it is affected.
     has_loss: bool,
     /// By the hash of the session's name. A collision only causes a needless load.
@@ -62,7 +63,7 @@ impl FilterSearch {
     }
 
     /// Returns the sequence numbers to read next, for a list that ends at the arrival number `until`.
-    pub(super) fn next_sequence_range(&self, catalog: &StreamCatalog, until: u64) -> Option<RangeInclusive<u64>> {
+    pub(super) fn next_sequence_range(&self, catalog: &StreamCatalog, until: u64) -> Option<RangeInclusive<Sequence>> {
         let numbering = catalog.stream_numbering();
         let records = (SLICE_BYTES / catalog.mean_record_bytes().max(1)).max(1);
         let slice = if self.until < numbering.sequence_of_arrival(until.min(catalog.last_read_arrival())) {
@@ -78,24 +79,25 @@ impl FilterSearch {
     pub(super) async fn search_sequence_range(
         &mut self,
         context: &ClusterContext,
-        slice: RangeInclusive<u64>,
+        slice: RangeInclusive<Sequence>,
     ) -> Result<(), String> {
         let (first, last) = slice.into_inner();
         let numbering = context.catalog().stream_numbering();
         let mut parser = Parser::lenient(context.shared.fingerprinter.clone());
 
-        let mut reader = context.stream.open_reader(first, String::new()).await?;
+        let mut reader = context.stream.open_reader(first.get(), String::new()).await?;
         let mut next = first;
         let mut last_missing = 0;
         while next <= last {
             let stored = reader.next_record().await?;
-            if stored.sequence > next && !context.erasures().covers(next..stored.sequence) {
-                last_missing = numbering.arrival_before_sequence(stored.sequence - 1);
+            let sequence = Sequence::new(stored.sequence);
+            if sequence > next && !context.erasures().covers(next.get()..sequence.get()) {
+                last_missing = numbering.arrival_before_sequence(sequence.previous());
             }
-            next = next.max(stored.sequence + 1);
+            next = next.max(sequence + 1);
 
             if let Ok(record) = ParsedRecord::parse(&stored.payload) {
-                self.add_matches(&record, stored.sequence, &mut parser);
+                self.add_matches(&record, sequence, &mut parser);
             }
             tokio::task::consume_budget().await;
         }
@@ -105,14 +107,14 @@ impl FilterSearch {
         let horizon = context.catalog().loss_watermarks();
         self.has_loss |= last_missing > horizon.removed.max(horizon.unattributed);
 
-        self.after = self.after.min(first - 1);
+        self.after = self.after.min(first.previous());
         self.until = self.until.max(last);
         context.metrics.cluster_cold_reads.increment();
         Ok(())
     }
 
-    fn add_matches(&mut self, record: &ParsedRecord<'_>, sequence: u64, parser: &mut Parser) {
-        for (_, line) in record.lines(sequence) {
+    fn add_matches(&mut self, record: &ParsedRecord<'_>, sequence: Sequence, parser: &mut Parser) {
+        for (_, line) in record.lines(sequence.get()) {
             if let Some(event) = line.event(parser).filter(|event| self.filter.matches(event))
                 && let Some(session) = event.session()
             {

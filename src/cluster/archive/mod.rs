@@ -1,9 +1,11 @@
 //! The NATS stream as the archive of `relay/replay/`: serves the pages that the owners' memory lacks.
 //!
 //! NATS can find records only by sequence number and by session. The relay therefore keeps a `catalog` of the stream's
-//! sessions, which the feed fills before the relay is ready. Events are loaded in chunks (`load`), which all readers
-//! share for a while (`cache`). `store` answers from both, or names the chunk that it needs. `search` spares a
-//! list from loading the sessions that have no match.
+//! sessions, which the feed fills before the relay is ready. Events are loaded in chunks (`chunk_loader`), which
+//! all readers share for a while (`cache`). `store` answers from both, or names the chunk that it needs.
+//! `filter_search` spares a list from loading the sessions that have no match.
+//!
+//! Begin with `store`, which lists the ways in which events are lost, and `numbering`.
 //!
 //! `AEP_CLUSTER_COLD_BYTES` is split in three: the catalog, the cache with the searches, and the chunk being loaded.
 
@@ -14,9 +16,14 @@ pub(super) mod catalog;
 pub(super) mod catalog_session;
 mod chunk;
 mod chunk_loader;
+mod chunk_reader;
 pub(super) mod dropped_session_ends;
 mod dropped_sessions;
 mod filter_search;
+mod irregular_events;
+pub(super) mod numbering;
+mod recent_fingerprints;
+mod session_parts;
 mod store;
 
 use std::collections::VecDeque;
@@ -37,7 +44,7 @@ use crate::relay::mail::read_progress::{PageSource, ReplayPhase};
 use crate::relay::mail::replay_page::{Page, PageItem, PageRequest};
 use crate::relay::replay::large_pages::{LARGE_PAGE_POLL_INTERVAL, LargePages};
 use crate::relay::replay::{ReadOutcome, read_page_from_archive};
-use cache::{CACHE_TIME, ChunkCache, PIN_TIME};
+use cache::{CACHE_TIME, ChunkCache, PIN_TIME, Spare};
 use chunk::ChunkRequest;
 use filter_search::{MISSES_PER_SLICE, SearchTable};
 use store::{MissReason, StreamStore};
@@ -80,7 +87,7 @@ pub(super) async fn serve_page_jobs(context: Arc<ClusterContext>, jobs: Unbounde
 
     loop {
         archive.wait_for_large_pages().await;
-        if archive.cache.evict_to_limit(false)
+        if archive.cache.evict_to_limit(Spare::Nothing)
             && let Some(job) = archive.waiting.pop_front()
         {
             if let Err((job, error)) = archive.serve_page_job(job).await {
@@ -115,7 +122,7 @@ pub(super) async fn track_expired_records(context: Arc<ClusterContext>) {
     loop {
         sleep(EXPIRY_INTERVAL).await;
         if context.stream.is_connected() {
-            let _reported_by_the_feed = chunk_loader::update_catalog_expiry(&context).await;
+            let _reported_by_the_feed = chunk_reader::update_catalog_expiry(&context).await;
         }
     }
 }
@@ -126,7 +133,7 @@ impl StreamArchive {
         for loads in 0.. {
             let Some((unfinished, request)) = self.try_serve_from_cache(job) else { return Ok(()) };
             job = unfinished;
-            if loads == LOADS_PER_PAGE || (loads > 0 && !self.cache.evict_to_limit(true)) {
+            if loads == LOADS_PER_PAGE || (loads > 0 && !self.cache.evict_to_limit(Spare::LastUsed)) {
                 break;
             }
             if self.extend_filter_search(&mut job.1.request).await {

@@ -1,16 +1,73 @@
-//! The catalog and the loaded chunks as an [`EventStore`]. A miss records what must happen before the read can go on.
+//! The catalog and the loaded chunks as an [`EventStore`]. The store never waits for NATS: a call that it cannot answer
+//! fails, and leaves a [`MissReason`] that says what must happen before the read can go on.
+//!
+//! # Losses
+//!
+//! The store reports losses, and `relay/replay/gap.rs` decides whether a consumer has read past them. A consumer
+//! resumes from a *cursor*, which holds arrival numbers, or from a *position* in a session.
+//!
+//! - **Expiry.** NATS discards its oldest records at the stream's age or size limit. The `removed` watermark says how
+//!   far, and each session's marks say what it has lost. A position gets a notice if a later event of its session has
+//!   expired, even if a core still had that event. A cursor gets one if the marks put a watched session's loss beyond
+//!   it. While a session has retained events too, they assume that its loss reaches up to the watermark.
+//! - **Expiry without an entry.** Records expired before they were indexed, or after the catalog had dropped their
+//!   session. This raises `forgotten`. A cursor below that gets a notice, unless it names only sessions whose entries
+//!   reach back to it. A position gets one if the store knows neither that position nor the next.
+//! - **A gap in the feed.** The relay finds records missing as it follows or indexes the stream. Their sessions are
+//!   unknown, so this raises `unattributed`, and every cursor below that gets a notice. A position gets one as for
+//!   `forgotten`, or if a load finds a hole. Unless the gap was met while indexing, it also gets one if the session's
+//!   later positions jump before or at the gap (`check_positions_up_to_gap` in `chunk_loader.rs`). If the session has
+//!   no event after the gap, its next event decides (`has_uncertain_end`).
+//! - **A hole.** A load finds that NATS lacks an unexpired record (`chunk_reader.rs`). Only that chunk records it. A
+//!   read by arrival reports a loss in an unknown session, so a cursor before the hole gets a notice, and all events
+//!   that remain. For a read by position, the session's part (`session_parts.rs`) is cut off up to its last hole. A
+//!   position that needs anything before the cut gets a notice, through the marks or a [`ScanItem::Damaged`]. If the
+//!   session has one part and the owner's memory reaches further back, memory serves the read instead.
+//! - **An oversized part.** Late events can join parts beyond the memory for one load, and a session that is not fully
+//!   indexed is one part. Its oldest events are cut off as for a hole. A read by arrival still gets them.
+//! - **A recreated or restored stream.** Sequence numbers now name other records. A cursor whose stream id or tag is no
+//!   longer valid gets the notice `unknown-cursor` (`cluster/cursor_issuers.rs`, [`StreamStore::rejects_cursor`]). If
+//!   only its tag is unknown and it precedes every retained record, it gets a notice through `unattributed` instead. A
+//!   relay that was running indexes the stream again, and checks positions as after a gap in the feed.
+//!
+//! Some losses leave no evidence, and can go without a notice:
+//!
+//! - A session's newest record is lost before this relay indexes it. No link shows that to a read by position.
+//! - The first event after a hole repeats an older one, and a consumer resumes from that position.
+//! - No relay witnessed a restore, no operator announced it, and the cursor is within the remaining records.
+//!
+//! # What is not a loss
+//!
+//! - **An erasure** removes the session's entry and raises no watermark, and its records are not holes. Cursors pass it
+//!   without a notice. A position is checked as for a session that the store never knew.
+//! - **A dropped catalog entry** costs no event until the session's records expire. They are still read by name and by
+//!   arrival. A `/history` list that may omit the session is marked `incomplete`.
+//! - **A limit per subject** would remove records from the middle of the stream, so the relay refuses to start on such
+//!   a stream. If one is set later, or a subject is purged with the NATS tools, the result is holes or a gap.
+//!
+//! # Live consumers
+//!
+//! Live events come from the feed, so the expiry or loss of a record that the relay has already read does not affect
+//! them. If the feed has a gap or the stream goes back, the relay disconnects all consumers (`cluster/node/gaps.rs`).
+//! It also does so when its cursor tag is revoked (`cluster/node/cursor_timeline.rs`). A consumer gets its gap notice
+//! when it resumes, by the rules above, and none if it reconnects without a cursor or a position.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use super::cache::{CachedChunk, ChunkCache};
+use super::cache::{CachedChunk, ChunkCache, WindowLookup};
 use super::catalog::StreamCatalog;
-use super::catalog_session::{CatalogSession, SessionPart, preceding_position};
-use super::chunk::{ChunkKind, ChunkRequest, StreamChunk};
+use super::catalog_session::{CatalogSession, SessionEnds};
+use super::chunk::{ChunkKey, ChunkKind, ChunkRequest, StreamChunk};
 use super::filter_search::FilterSearch;
+use super::irregular_events::preceding_position;
+use super::session_parts::{
+    SessionPart, UNDIVIDED, chunk_request_for_part, limit_to_part, part_at_arrival, parts_in_range,
+};
 use crate::relay::buffer::{EventSortKey, Marks, StoredEvent};
 use crate::relay::cursor::UncheckedTag;
+use crate::relay::event::Position;
 use crate::relay::filter::Filter;
 use crate::relay::filter::partial_attribute_match::GroupMatch;
 use crate::relay::mail::cluster::StreamPageRequest;
@@ -28,10 +85,9 @@ const SUBJECTS_MAX: usize = 32;
 const SEARCHED_SESSIONS_MAX: usize = 2048;
 /// The catalog entries that a list queues at once. It would miss any other that is written while it waits for NATS.
 const QUEUED_SESSIONS_MAX: usize = 8192;
-/// The parts of a session that the catalog cannot divide.
-const UNDIVIDED: &[SessionPart] = &[SessionPart { after: 0, position: None, events: 0, unverified: None }];
 
 pub(super) enum MissReason {
+    /// This chunk must be loaded.
     Chunk(ChunkRequest),
     /// The owner must continue, with this source.
     Memory(PageSource),
@@ -43,13 +99,14 @@ pub(super) struct StreamStore<'a> {
     search: Option<&'a FilterSearch>,
     /// The request's last arrival number.
     until: u64,
+    /// The tag of the request's cursor, if the cores could not tell whether it is valid.
     unchecked: Option<UncheckedTag>,
     /// The session for which the owner passed the request on, and what its memory has of that.
     requested: Option<Arc<str>>,
     cached: Option<CachedSession>,
     /// Whether the request resumes that session from a position.
     is_resume: bool,
-    need: Cell<Option<MissReason>>,
+    miss: Cell<Option<MissReason>>,
 }
 
 impl<'a> StreamStore<'a> {
@@ -70,7 +127,7 @@ impl<'a> StreamStore<'a> {
             cached: read.cached,
             is_resume: matches!(&progress.phase, ReplayPhase::Positions { asked, .. }
                 if asked.front().is_some_and(|first| first.last_seen_position().is_some())),
-            need: Cell::new(None),
+            miss: Cell::new(None),
         }
     }
 
@@ -80,11 +137,11 @@ impl<'a> StreamStore<'a> {
     }
 
     pub(super) fn into_miss_reason(self) -> Option<MissReason> {
-        self.need.into_inner()
+        self.miss.into_inner()
     }
 
-    fn fail_with_miss_reason<T>(&self, need: MissReason) -> StoreResult<T> {
-        self.need.set(Some(need));
+    fn fail_with_miss_reason<T>(&self, reason: MissReason) -> StoreResult<T> {
+        self.miss.set(Some(reason));
         Err(StoreUnavailable)
     }
 
@@ -102,7 +159,9 @@ impl<'a> StreamStore<'a> {
     fn cached_part_or_miss(&self, name: &str, parts: &[SessionPart], index: usize) -> StoreResult<&'a CachedChunk> {
         let request = chunk_request_for_part(name, parts, index);
         let newest = self.catalog.session(name).map(|session| session.last_arrival());
-        match self.cache.find_session_part(&request.key, request.until.or(newest).unwrap_or(u64::MAX).min(self.until)) {
+        // The last part has no fixed end. Its chunk is recent enough if it has every event that this read can want.
+        let needed_until = request.until.or(newest).unwrap_or(u64::MAX).min(self.until);
+        match self.cache.find_session_part(&request.key, needed_until) {
             Some(part) => Ok(part),
             None => self.fail_with_miss_reason(MissReason::Chunk(request)),
         }
@@ -110,10 +169,10 @@ impl<'a> StreamStore<'a> {
 
     /// Makes sure that the catalog knows which of a session's events in `(after, until]` are duplicates.
     fn require_duplicates_identified(&self, session: &CatalogSession, after: u64, until: u64) -> StoreResult<()> {
-        let parts = session.unexpired_parts(after.max(self.catalog.last_expired_arrival()));
         let after = after.max(self.catalog.last_expired_arrival());
+        let parts = session.unexpired_parts(after);
         let mut begun = parts.iter().take_while(|part| part.after < until);
-        match begun.position(|part| part.unverified.is_some_and(|(first, last)| first <= until && last > after)) {
+        match begun.position(|part| part.unverified.is_some_and(|span| span.first <= until && span.last > after)) {
             Some(index) => {
                 self.fail_with_miss_reason(MissReason::Chunk(chunk_request_for_part(session.name(), parts, index)))
             }
@@ -130,9 +189,11 @@ impl<'a> StreamStore<'a> {
 
     /// Returns whether the session's events from before memory's first cannot matter to the read.
     fn do_buffered_events_suffice(&self, name: &str, cached: &CachedSession, need: SessionRequirement) -> bool {
-        let Some(session) = self.catalog.fully_indexed_session(name).filter(|_| cached.needs_confirmation) else {
+        if !cached.needs_confirmation {
             return false;
-        };
+        }
+        let Some(session) = self.catalog.fully_indexed_session(name) else { return false };
+
         let reaches_back =
             matches!(need, SessionRequirement::Events(from) if cached.earliest.is_some() && cached.earliest <= from);
         let has_all =
@@ -145,56 +206,116 @@ impl<'a> StreamStore<'a> {
         self.catalog.loss_watermarks().forgotten > 0 && marks.lowest_admitted().is_some_and(|lowest| lowest.seq > 1)
     }
 
-    /// Returns a session's facts, given its first part.
-    fn metadata_from_first_part(&self, name: &str, part: &StreamChunk) -> Option<SessionMetadata> {
-        let known = self
-            .catalog
-            .session(name)
-            .map(|session| session.session_metadata(self.catalog.last_expired_arrival(), Some(part)));
-        if part.events.is_empty() && known.is_none()
-            || self.catalog.fully_indexed_session(name).is_some() && !part.is_truncated()
-        {
-            return known;
+    /// Counts the positions below a session's lowest as lost, if they may have expired before this relay saw them.
+    fn with_unseen_start_as_loss(&self, metadata: SessionMetadata) -> SessionMetadata {
+        let marks = metadata.marks;
+        if marks.has_evicted_any_event() || !self.session_start_may_have_expired(&marks) {
+            return metadata;
         }
-        let known = known.unwrap_or_default();
-        let highest = part.events.last().and_then(|last| last.key.sort_position()).max(known.marks.highest_admitted());
-        let lowest = part.earliest_position().max(part.certain_from.filter(|_| self.is_resume));
-        let has_lost = part.is_truncated() || known.marks.has_evicted_any_event();
-        let removed = has_lost.then(|| (lowest.map_or(highest, preceding_position), true));
-        let agent = if part.agent == 0 { known.marks.agent() } else { part.agent };
-        let lost = part.holes.last().copied().unwrap_or(0).max(known.marks.evicted_arrival());
-        let marks = Marks::from_archive(lowest.or(highest), highest, removed, agent).with_evicted_arrival(lost);
-        let earliest = lowest.or(marks.next_expected_position());
-        Some(SessionMetadata { marks, earliest, has_uncertain_end: part.has_uncertain_end, ..known })
+
+        let lowest = marks.lowest_admitted();
+        let is_own_position = true;
+        let removed = Some((lowest.and_then(preceding_position), is_own_position));
+        let marks = Marks::from_archive(lowest, marks.highest_admitted(), removed, marks.agent());
+        SessionMetadata { marks, ..metadata }
     }
 
-    /// Returns the facts that a read of a session's events needs.
+    fn catalog_metadata(&self, name: &str, first_part: Option<&StreamChunk>) -> Option<SessionMetadata> {
+        let session = self.catalog.session(name)?;
+        Some(session.session_metadata(self.catalog.last_expired_arrival(), first_part))
+    }
+
+    /// Returns the position at which a resume must begin, because a gap in the feed may hide events just before it.
+    /// Other reads also get the part's earlier events.
+    fn first_resumable_position(&self, part: &StreamChunk) -> Option<Position> {
+        if self.is_resume { part.certain_from } else { None }
+    }
+
+    /// Returns the metadata that a read of a session's events needs. The catalog knows whether events have expired, but
+    /// only the first retained part shows at which position the session now begins.
     fn exact_session_metadata(&self, name: &str) -> StoreResult<Option<SessionMetadata>> {
         let parts = self.session_parts(name);
-        let known = self
-            .catalog
-            .session(name)
-            .map(|session| session.session_metadata(self.catalog.last_expired_arrival(), None));
-        if parts.is_empty() || (parts.len() > 1 && known.is_some_and(|known| !known.marks.has_evicted_any_event())) {
+        let known = self.catalog_metadata(name, None);
+        let is_divided = parts.len() > 1;
+        let has_beginning = known.is_some_and(|known| !known.marks.has_evicted_any_event());
+        // A read of a divided session may never need the first part. The scan reports the holes in those that it does.
+        if parts.is_empty() || (is_divided && has_beginning) {
             return Ok(known);
         }
+
         let part = &self.cached_part_or_miss(name, parts, 0)?.chunk;
-        // Memory may have what NATS has lost. But a redelivered old event there can also hide a gap after it.
-        let reaches_further = |cached: CachedSession| {
-            part.earliest_position()
-                .is_none_or(|own| cached.earliest < Some(own) && !cached.marks.may_have_gap_after(own))
-        };
-        if part.is_truncated() && parts.len() == 1 && self.cached.is_some_and(reaches_further) {
+        if part.is_truncated() && !is_divided && self.memory_reaches_further_back(part) {
             return self.fail_with_miss_reason(MissReason::Memory(PageSource::Memory));
         }
         Ok(self.metadata_from_first_part(name, part))
     }
-}
 
-fn chunk_request_for_part(name: &str, parts: &[SessionPart], index: usize) -> ChunkRequest {
-    ChunkRequest {
-        key: (ChunkKind::Part(name.into()), parts[index].after),
-        until: parts.get(index + 1).map(|next| next.after),
+    /// Returns whether the owner's memory may have events that were cut off from a part.
+    fn memory_reaches_further_back(&self, part: &StreamChunk) -> bool {
+        let Some(cached) = self.cached else { return false };
+        let Some(earliest_loaded) = part.earliest_position() else { return true };
+
+        // A redelivered old event makes memory begin early too, but can hide a gap after it.
+        cached.earliest < Some(earliest_loaded) && !cached.marks.may_have_gap_after(earliest_loaded)
+    }
+
+    /// Returns a session's metadata, given its first retained part.
+    ///
+    /// If the catalog's entry is missing or incomplete, or the part is cut off, the session is described as beginning
+    /// where the part does. Suppose that the catalog knows `seq` 1 to 9, and a hole has left 6 to 9. Everything up to 5
+    /// then counts as removed, so a resume from 4 gets a notice and one from 5 does not.
+    fn metadata_from_first_part(&self, name: &str, part: &StreamChunk) -> Option<SessionMetadata> {
+        let known = self.catalog_metadata(name, Some(part));
+        if part.events.is_empty() && known.is_none() {
+            return None;
+        }
+        let is_catalog_exact = self.catalog.fully_indexed_session(name).is_some() && !part.is_truncated();
+        if is_catalog_exact {
+            return known;
+        }
+
+        let known = known.unwrap_or_default();
+        let highest = part.events.last().and_then(|last| last.key.sort_position()).max(known.marks.highest_admitted());
+        let lowest = part.earliest_position().max(self.first_resumable_position(part));
+        let agent = if part.agent == 0 { known.marks.agent() } else { part.agent };
+
+        let has_lost = part.is_truncated() || known.marks.has_evicted_any_event();
+        let removed = has_lost.then(|| {
+            // If the part has no position left, all that the session has had count as lost.
+            let highest_lost = lowest.map_or(highest, preceding_position);
+            let is_own_position = true;
+            (highest_lost, is_own_position)
+        });
+        let lost_until = part.holes.last().copied().unwrap_or(0).max(known.marks.evicted_arrival());
+
+        let marks = Marks::from_archive(lowest.or(highest), highest, removed, agent).with_evicted_arrival(lost_until);
+        let earliest = lowest.or(marks.next_expected_position());
+        Some(SessionMetadata { marks, earliest, has_uncertain_end: part.has_uncertain_end, ..known })
+    }
+
+    /// Returns the key that stands for the events that were cut off from a part. Its position precedes the one at which
+    /// the session continues, so that the notice names the latter.
+    fn key_of_cut(&self, name: &str, part: &StreamChunk, next_part: Option<&SessionPart>) -> EventSortKey {
+        let continues_at = part.earliest_position().or(next_part.and_then(|next| next.position));
+        let highest_lost = match continues_at {
+            Some(position) => preceding_position(position),
+            None => self.catalog.session(name).and_then(CatalogSession::highest_position),
+        };
+        let key = EventSortKey::new(highest_lost, part.until);
+
+        // A scan's keys must be in order, and a first event without a position can sort below that key.
+        match part.events.first() {
+            Some(first) => key.min(first.key.with_arrival(first.key.arrival() - 1)),
+            None => key,
+        }
+    }
+
+    /// Narrows an ascending range to the events from [`Self::first_resumable_position`] on.
+    fn resumable_range(&self, part: &StreamChunk, range: KeyRange) -> KeyRange {
+        match (range, self.first_resumable_position(part)) {
+            (KeyRange::After(key), first @ Some(_)) => KeyRange::After(key.max(Some(EventSortKey::new(first, 0)))),
+            _ => range,
+        }
     }
 }
 
@@ -208,12 +329,14 @@ fn session_may_match_selection(session: &CatalogSession, selection: &EventSelect
 fn visit_part_events(
     part: &StreamChunk,
     cut: Option<EventSortKey>,
-    (range, until): (KeyRange, u64),
+    range: KeyRange,
+    until: u64,
     visit: &mut dyn FnMut(ScanItem<'_>) -> ControlFlow<()>,
 ) -> ControlFlow<()> {
     let (cut, events) = match range {
         KeyRange::After(key) => {
-            (cut.filter(|_| cut > key), &part.events[part.events.partition_point(|event| Some(event.key) <= key)..])
+            let is_after = |own: &EventSortKey| Some(*own) > key;
+            (cut.filter(is_after), &part.events[part.events.partition_point(|event| !is_after(&event.key))..])
         }
         KeyRange::Before(key) => {
             let is_before = |own: &EventSortKey| key.is_none_or(|key| *own < key);
@@ -234,20 +357,18 @@ fn visit_part_events(
 
 impl EventStore for StreamStore<'_> {
     fn loss_watermarks(&self) -> LossWatermarks {
-        let horizon = self.catalog.loss_watermarks();
+        let watermarks = self.catalog.loss_watermarks();
         // An unconfirmed tag here belongs to a cursor that precedes every retained record, so any event may be lost.
         let is_invalid = self.unchecked.is_some();
-        LossWatermarks { unattributed: if is_invalid { self.until } else { horizon.unattributed }, ..horizon }
+        LossWatermarks { unattributed: if is_invalid { self.until } else { watermarks.unattributed }, ..watermarks }
     }
 
     fn session_metadata(&self, name: &str) -> StoreResult<Option<SessionMetadata>> {
-        Ok(self
-            .catalog
-            .session(name)
-            .map(|session| session.session_metadata(self.catalog.last_expired_arrival(), None)))
+        Ok(self.catalog_metadata(name, None))
     }
 
     fn open_session(&self, name: &str, need: SessionRequirement) -> StoreResult<Option<SessionMetadata>> {
+        // The read has moved on to another session, which the owner's memory may be able to serve.
         if self.requested.as_ref().is_some_and(|requested| **requested != *name) {
             return self.fail_with_miss_reason(MissReason::Memory(PageSource::Any));
         }
@@ -257,28 +378,16 @@ impl EventStore for StreamStore<'_> {
 
         match (need, self.catalog.session(name)) {
             (SessionRequirement::Rank, session) => {
-                session.map_or(Ok(()), |session| {
-                    self.require_duplicates_identified(session, session.last_unique_arrival(), self.until)
-                })?;
+                if let Some(session) = session {
+                    self.require_duplicates_identified(session, session.last_unique_arrival(), self.until)?;
+                }
                 self.session_metadata(name)
             }
             (SessionRequirement::HighestPosition, _) if self.catalog.fully_indexed_session(name).is_some() => {
                 self.session_metadata(name)
             }
             (SessionRequirement::HighestPosition | SessionRequirement::Events(_), _) => {
-                Ok(self.exact_session_metadata(name)?.map(|mut facts| {
-                    let marks = facts.marks;
-                    if !marks.has_evicted_any_event() && self.session_start_may_have_expired(&marks) {
-                        let removed = Some((marks.lowest_admitted().and_then(preceding_position), true));
-                        facts.marks = Marks::from_archive(
-                            marks.lowest_admitted(),
-                            marks.highest_admitted(),
-                            removed,
-                            marks.agent(),
-                        );
-                    }
-                    facts
-                }))
+                Ok(self.exact_session_metadata(name)?.map(|metadata| self.with_unseen_start_as_loss(metadata)))
             }
         }
     }
@@ -305,44 +414,39 @@ impl EventStore for StreamStore<'_> {
         selection: &EventSelection<'_>,
         visit: &mut dyn FnMut(ScanItem<'_>) -> ControlFlow<()>,
     ) -> StoreResult<ControlFlow<()>> {
-        let (Some(until), parts @ [_, later @ ..]) =
-            (selection.last_arrival_for_session(name), self.session_parts(name))
-        else {
+        let Some(until) = selection.last_arrival_for_session(name) else { return Ok(ControlFlow::Continue(())) };
+        let parts = self.session_parts(name);
+        if parts.is_empty() {
             return Ok(ControlFlow::Continue(()));
-        };
+        }
 
-        let last = later.partition_point(|part| part.after < until);
-        let start = |part: &SessionPart| EventSortKey::new(part.position, 0);
+        let last = part_at_arrival(parts, until);
+        let mut ascending = parts_in_range(parts, last, range);
         let indexes: &mut dyn Iterator<Item = usize> = match range {
-            KeyRange::After(key) => &mut (later.partition_point(|part| Some(start(part)) <= key)..=last),
-            KeyRange::Before(key) => {
-                &mut (0..=later[..last].partition_point(|part| key.is_none_or(|key| start(part) < key))).rev()
-            }
+            KeyRange::After(_) => &mut ascending,
+            KeyRange::Before(_) => &mut ascending.rev(),
         };
+        // A resume and `/history` learn from the metadata that an undivided session's beginning is cut off.
+        let reports_cuts = parts.len() > 1 || matches!(range, KeyRange::After(None));
 
         for index in indexes {
             let CachedChunk { chunk, is_half_read, .. } = self.cached_part_or_miss(name, parts, index)?;
-            // A resume and `/history` learn from the facts that an undivided session's beginning is cut off.
             let cut =
-                (chunk.is_truncated() && (parts.len() > 1 || matches!(range, KeyRange::After(None)))).then(|| {
-                    let next = chunk.earliest_position().or(parts.get(index + 1).and_then(|next| next.position));
-                    let highest = || self.catalog.session(name)?.session_metadata(0, None).marks.highest_admitted();
-                    let key = EventSortKey::new(next.map_or_else(highest, preceding_position), chunk.until);
-                    chunk.events.first().map_or(key, |first| key.min(first.key.with_arrival(first.key.arrival() - 1)))
-                });
+                (reports_cuts && chunk.is_truncated()).then(|| self.key_of_cut(name, chunk, parts.get(index + 1)));
+            let range = self.resumable_range(chunk, range);
+            let flow = visit_part_events(chunk, cut, range, limit_to_part(parts, index, until), visit);
+            is_half_read.set(flow.is_break());
+            if flow.is_break() {
+                return Ok(flow);
+            }
 
-            let certain = chunk.certain_from.filter(|_| self.is_resume).map(|first| EventSortKey::new(Some(first), 0));
-            let range = if let KeyRange::After(key) = range { KeyRange::After(key.max(certain)) } else { range };
-            // The chunk may have been loaded before the session was divided here.
-            let until = later.get(index).map_or(until, |next| next.after.min(until));
-            is_half_read.set(visit_part_events(chunk, cut, (range, until), visit).is_break());
-
-            // Passing the boundary lets the read continue without this part.
+            // Passing the boundary lets the read continue without this part, which loading the next one may evict.
             let boundary = match range {
-                KeyRange::After(_) => later[..last].get(index),
-                KeyRange::Before(_) => later[..index].last(),
+                KeyRange::After(_) if index < last => parts[index + 1].start_key(),
+                KeyRange::Before(_) if index > 0 => parts[index].start_key(),
+                _ => break,
             };
-            if is_half_read.get() || boundary.is_some_and(|part| visit(ScanItem::Skipped(start(part), 0)).is_break()) {
+            if visit(ScanItem::Skipped(boundary, 0)).is_break() {
                 return Ok(ControlFlow::Break(()));
             }
         }
@@ -363,15 +467,17 @@ impl EventStore for StreamStore<'_> {
         }
 
         let names = selection.named_sessions(SUBJECTS_MAX).map(|names| names.into_iter().cloned().collect());
-        let key = (ChunkKind::Window(names), after);
+        let key = ChunkKey { kind: ChunkKind::Window(names), after };
         let CachedChunk { chunk, is_half_read, .. } = match self.cache.find_window_at_arrival(&key) {
-            Ok(window) => window,
-            Err(until) => return self.fail_with_miss_reason(MissReason::Chunk(ChunkRequest { key, until })),
+            WindowLookup::Cached(window) => window,
+            WindowLookup::Missing { next_window_after } => {
+                return self.fail_with_miss_reason(MissReason::Chunk(ChunkRequest { key, until: next_window_after }));
+            }
         };
 
-        // The horizon already accounts for the losses that were found earlier.
-        if let Some(hole) =
-            chunk.holes.last().filter(|hole| **hole > after.max(self.catalog.loss_watermarks().unattributed))
+        // The watermark already accounts for the losses that the feed has found.
+        if let Some(hole) = chunk.holes.last()
+            && *hole > after.max(self.catalog.loss_watermarks().unattributed)
         {
             visitor.on_loss(None, *hole);
         }
@@ -382,7 +488,9 @@ impl EventStore for StreamStore<'_> {
             let arrival = event.key.arrival();
             if selection.last_arrival_for_session(&event.session) >= Some(arrival) {
                 let session = self.catalog.session(&event.session);
-                session.map_or(Ok(()), |session| self.require_duplicates_identified(session, arrival - 1, arrival))?;
+                if let Some(session) = session {
+                    self.require_duplicates_identified(session, arrival - 1, arrival)?;
+                }
                 if session.is_none_or(|session| !session.is_duplicate(arrival)) {
                     let placement = event.position.or_else(|| session?.highest_position_before(event));
                     visitor
@@ -463,10 +571,9 @@ impl EventStore for StreamStore<'_> {
                 batch.next = Some(session.last_unique_arrival() + 1);
                 break;
             }
-            batch.sessions.extend(
-                session_may_match_selection(session, selection)
-                    .then(|| (session.last_unique_arrival(), Arc::clone(session.name()))),
-            );
+            if session_may_match_selection(session, selection) {
+                batch.sessions.push((session.last_unique_arrival(), Arc::clone(session.name())));
+            }
         }
         Ok(batch)
     }
@@ -482,28 +589,31 @@ impl EventStore for StreamStore<'_> {
             .catalog
             .fully_indexed_session(name)
             .filter(|session| session.match_against_filter(selection.filter, &selection.times) == GroupMatch::All);
-        let (Some(session), Some(until), all @ [_, later @ ..]) =
+        let (Some(session), Some(until), parts @ [_, ..]) =
             (session, selection.last_arrival_for_session(name), self.session_parts(name))
         else {
             return Ok(None);
         };
 
-        let last = later.partition_point(|part| part.after < until);
-        let [first, latest] = session.first_and_latest_events().clone();
+        // Every event matches, so the catalog's counts suffice. A part at either end is loaded only if some of its
+        // events have expired or are too new, or if the catalog has not kept the event at that end.
+        let last = part_at_arrival(parts, until);
+        let SessionEnds { first, latest } = session.first_and_latest_events().clone();
         let is_trimmed = session.has_expired_events(self.catalog.last_expired_arrival());
         let needs_first = is_trimmed || first.is_empty();
         let needs_last = session.last_arrival() > until || latest.is_empty();
 
         let mut summary = MatchSummary { count: 0, first, latest };
-        for (index, part) in all[..=last].iter().enumerate() {
-            if !(index == 0 && needs_first || index == last && needs_last) {
+        for (index, part) in parts[..=last].iter().enumerate() {
+            let needs_events = (index == 0 && needs_first) || (index == last && needs_last);
+            if !needs_events {
                 summary.count += part.events;
                 continue;
             }
 
-            let until = later.get(index).map_or(until, |next| next.after.min(until));
+            let until = limit_to_part(parts, index, until);
             let events = self
-                .cached_part_or_miss(name, all, index)?
+                .cached_part_or_miss(name, parts, index)?
                 .chunk
                 .events
                 .iter()

@@ -5,7 +5,8 @@
 //!
 //! The request goes to one running relay, and holds the size of the largest page. That relay sends each page when the
 //! previous one is acknowledged. A reply that asks for no acknowledgement means that the relay is busy. Together, the
-//! pages are lines of JSON: a [`CopyHeader`], the catalog, the cursor issuers, each owner's questions, and each session.
+//! pages are lines of JSON: a [`CopyHeader`], the catalog, the cursor issuers, each owner's questions, and each
+//! session.
 
 pub(super) mod receiver;
 pub(super) mod sender;

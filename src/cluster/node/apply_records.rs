@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::ClusterNode;
+use crate::cluster::archive::numbering::Sequence;
 use crate::cluster::erasure::log::ErasureNote;
 use crate::cluster::nats::StoredRecord;
 use crate::cluster::record::{
@@ -76,7 +77,7 @@ impl ClusterNode {
     /// Prepares the catalog and the cores for the records from the sequence number `first` on.
     fn begin_buffer_refill(&mut self, first: u64) {
         if self.view.follows_gap {
-            self.context.catalog().on_gap(first);
+            self.context.catalog().on_gap(Sequence::new(first));
         }
         self.context
             .link

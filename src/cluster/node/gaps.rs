@@ -1,4 +1,7 @@
 //! Recovers from records that are missing from the stream.
+//!
+//! No gap notice is sent from here. Live consumers are disconnected and the cores' buffers are emptied, so that a
+//! resume from before the gap reaches the archive. `cluster/archive/store.rs` describes what it is told there.
 
 use std::sync::atomic::Ordering;
 

@@ -26,7 +26,7 @@ impl ClusterNode {
 
     /// Keeps a copy until the refill has passed its last record. This relay adopts the copy's arrival numbers.
     pub(super) fn hold_copy(&mut self, copy: Box<IndexCopy>) {
-        self.view.base = copy.catalog.stream_numbering().0;
+        self.view.base = copy.catalog.stream_numbering().base();
         self.view.copy = Some(copy);
     }
 

@@ -450,8 +450,8 @@ impl ClusterNode {
         ControlFlow::Continue(())
     }
 
-    /// Tells the cores what NATS has discarded. A heartbeat must precede this, because an unread erasure note may be the
-    /// only sign that the size limit was the cause.
+    /// Tells the cores what NATS has discarded. A heartbeat must precede this, because an unread erasure note may be
+    /// the only sign that the size limit was the cause.
     fn expire_events_up_to(&mut self, floor: u64) {
         if self.view.expired < floor {
             self.view.expired = floor;

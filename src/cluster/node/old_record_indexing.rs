@@ -2,7 +2,7 @@
 //! matter.
 
 use super::ClusterNode;
-use crate::cluster::archive::catalog::StreamNumbering;
+use crate::cluster::archive::numbering::{Sequence, StreamNumbering};
 use crate::cluster::erasure::log::ErasureNote;
 use crate::cluster::nats::StoredRecord;
 use crate::cluster::record::{ParsedRecord, RESTORED, RecordLine};
@@ -72,7 +72,9 @@ impl ClusterNode {
     /// Begins the catalog if `sequence` is the first record read. Otherwise notes any records that were skipped.
     fn advance_catalog(&mut self, sequence: u64) {
         if self.view.sequence == 0 {
-            self.context.catalog().reset_for_stream(StreamNumbering(self.view.base), sequence);
+            self.context
+                .catalog()
+                .reset_for_stream(StreamNumbering::with_base(self.view.base), Sequence::new(sequence));
             self.view.questions.reset_question_tables(&self.context.shared);
             if sequence > 1 {
                 self.view.questions.record_unread_removal(self.context.stream.take_removal());
@@ -83,7 +85,7 @@ impl ClusterNode {
     }
 
     fn on_missing_record(&mut self, sequence: u64) {
-        self.context.catalog().on_missing_record(sequence);
+        self.context.catalog().on_missing_record(Sequence::new(sequence));
         self.view.continuity = ContinuityCheck::default();
     }
 }

@@ -1,7 +1,7 @@
 //! The cluster thread's part in open questions (`relay/questions/`).
 //!
-//! The owners see only the records of the refill and later ones. This thread builds their tables from the records before
-//! those. It also tells them which principal asked, and which claims can carry an answer.
+//! The owners see only the records of the refill and later ones. This thread builds their tables from the records
+//! before those. It also tells them which principal asked, and which claims can carry an answer.
 
 use std::collections::HashMap;
 

@@ -12,11 +12,12 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::catalog_session::CatalogSession;
+use super::catalog_session::{CatalogSession, EventOrder};
 use super::chunk::{ErasedSession, StreamChunk};
 use super::dropped_sessions::DroppedSessions;
+use super::numbering::{Sequence, StreamNumbering};
 use crate::cluster::nats::StoredRecord;
-use crate::cluster::record::{feed_index_of_arrival, first_arrival_of_record};
+use crate::cluster::record::feed_index_of_arrival;
 use crate::relay::event::{Event, Fingerprinter};
 use crate::relay::replay::event_store::LossWatermarks;
 
@@ -29,27 +30,9 @@ const REPEATS_MAX: usize = 16 << 10;
 /// After this many erasures, all loaded chunks are dropped, so that the list of erasures can be emptied.
 const ERASED_MAX: usize = 256;
 
-/// Converts between the stream's sequence numbers and arrival numbers, given the feed's base.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::cluster) struct StreamNumbering(pub u64);
-
-impl StreamNumbering {
-    pub(super) fn sequence_of_arrival(self, arrival: u64) -> u64 {
-        feed_index_of_arrival(arrival).saturating_sub(self.0)
-    }
-
-    /// Returns whether an arrival number belongs to an earlier numbering.
-    pub(super) fn is_outdated(self, arrival: u64) -> bool {
-        self.0 > 0 && self.sequence_of_arrival(arrival) == 0
-    }
-
-    /// Returns an arrival number between the record with this sequence number and the record before it.
-    pub(super) fn arrival_before_sequence(self, sequence: u64) -> u64 {
-        first_arrival_of_record(self.0 + sequence) - 1
-    }
-}
-
 /// The index. Its serialized form lacks the sessions, and everything that is derived from them.
+///
+/// Relays exchange that form (`cluster/index_copy/`), so the names of the fields are part of a wire format.
 #[derive(Default, Serialize, Deserialize)]
 pub(in crate::cluster) struct StreamCatalog {
     numbering: StreamNumbering,
@@ -89,9 +72,9 @@ pub(in crate::cluster) struct StreamCatalog {
     #[serde(skip)]
     unverified: BTreeSet<u32>,
     /// The sequence numbers of the records that a relay's retry has stored again.
-    repeats: BTreeSet<u64>,
+    repeats: BTreeSet<Sequence>,
     unlisted: DroppedSessions,
-    /// The sums of [`CatalogSession::entry_and_boundary_event_bytes`], and their common limit.
+    /// The sums of [`CatalogSession::memory_bytes`], and their common limit.
     #[serde(skip)]
     entry_bytes: usize,
     #[serde(skip)]
@@ -109,7 +92,7 @@ impl StreamCatalog {
     }
 
     /// Empties the catalog for a stream whose oldest record has the sequence number `first`.
-    pub(in crate::cluster) fn reset_for_stream(&mut self, numbering: StreamNumbering, first: u64) {
+    pub(in crate::cluster) fn reset_for_stream(&mut self, numbering: StreamNumbering, first: Sequence) {
         let until = numbering.arrival_before_sequence(first);
         *self = Self { numbering, version: self.version + 1, until, ..Self::new(self.bytes_max) };
         self.expire_before(first);
@@ -117,22 +100,22 @@ impl StreamCatalog {
     }
 
     /// Records that the feed begins again at this sequence number, after a gap.
-    pub(in crate::cluster) fn on_gap(&mut self, sequence: u64) {
+    pub(in crate::cluster) fn on_gap(&mut self, sequence: Sequence) {
         self.gap = self.numbering.arrival_before_sequence(sequence);
         self.version += 1;
     }
 
     /// Records that indexing has found a record missing before this sequence number.
-    pub(in crate::cluster) fn on_missing_record(&mut self, sequence: u64) {
+    pub(in crate::cluster) fn on_missing_record(&mut self, sequence: Sequence) {
         self.hole = self.numbering.arrival_before_sequence(sequence);
     }
 
     /// Records that the stream has been read up to this record.
     pub(in crate::cluster) fn on_record(&mut self, record: &StoredRecord, is_repeat: bool) {
-        let sequence = record.sequence;
+        let sequence = Sequence::new(record.sequence);
         self.records += 1;
         self.record_bytes += record.payload.len() as u64;
-        self.until = self.numbering.arrival_before_sequence(sequence + 1) - 1;
+        self.until = self.numbering.arrival_at_end_of(sequence);
         if is_repeat && self.repeats.insert(sequence) && self.repeats.len() > REPEATS_MAX {
             self.repeats.pop_first();
         }
@@ -151,7 +134,7 @@ impl StreamCatalog {
             self.insert_session(Arc::new(session));
             return self.trim_to_memory_limit();
         };
-        if self.update_session(slot, add) == Some(false) {
+        if self.update_session(slot, add) == Some(EventOrder::LateOrRepeated) {
             self.unverified.insert(slot);
             self.disordered = arrival;
         }
@@ -168,7 +151,7 @@ impl StreamCatalog {
             self.remove_session(slot);
         }
 
-        self.erased.push((name.into(), self.until));
+        self.erased.push(ErasedSession { name: name.into(), until: self.until });
         if self.erased.len() > ERASED_MAX {
             self.erased.clear();
             self.version += 1;
@@ -191,9 +174,9 @@ impl StreamCatalog {
             self.slots.push(None);
             (self.slots.len() - 1) as u32
         });
-        let (own, ends) = session.entry_and_boundary_event_bytes();
-        self.entry_bytes += INDEX_BYTES + own;
-        self.end_bytes += ends;
+        let bytes = session.memory_bytes();
+        self.entry_bytes += INDEX_BYTES + bytes.entry;
+        self.end_bytes += bytes.ends;
         self.by_name.insert(Arc::clone(session.name()), slot);
         self.by_rank.insert(session.last_unique_arrival(), slot);
         self.slots[slot as usize] = Some(session);
@@ -202,9 +185,9 @@ impl StreamCatalog {
 
     fn remove_session(&mut self, slot: u32) -> Option<Arc<CatalogSession>> {
         let session = self.slots[slot as usize].take()?;
-        let (own, ends) = session.entry_and_boundary_event_bytes();
-        self.entry_bytes -= INDEX_BYTES + own;
-        self.end_bytes -= ends;
+        let bytes = session.memory_bytes();
+        self.entry_bytes -= INDEX_BYTES + bytes.entry;
+        self.end_bytes -= bytes.ends;
         self.by_name.remove(session.name());
         self.by_rank.remove(&session.last_unique_arrival());
         self.unverified.remove(&slot);
@@ -215,11 +198,11 @@ impl StreamCatalog {
     fn update_session<T>(&mut self, slot: u32, change: impl FnOnce(&mut CatalogSession) -> T) -> Option<T> {
         let session = self.slots[slot as usize].as_mut()?;
         let rank = session.last_unique_arrival();
-        let before = session.entry_and_boundary_event_bytes();
+        let before = session.memory_bytes();
         let result = change(Arc::make_mut(session));
-        let after = session.entry_and_boundary_event_bytes();
-        self.entry_bytes = self.entry_bytes + after.0 - before.0;
-        self.end_bytes = self.end_bytes + after.1 - before.1;
+        let after = session.memory_bytes();
+        self.entry_bytes = self.entry_bytes + after.entry - before.entry;
+        self.end_bytes = self.end_bytes + after.ends - before.ends;
         if session.last_unique_arrival() != rank {
             self.by_rank.remove(&rank);
             self.by_rank.insert(session.last_unique_arrival(), slot);
@@ -265,18 +248,21 @@ impl StreamCatalog {
     }
 
     /// Records that NATS has discarded the records before the sequence number `first`.
-    pub(super) fn expire_before(&mut self, first: u64) {
-        if first > 1 {
-            self.floor = self.floor.max((self.numbering.arrival_before_sequence(first) - 1).min(self.until));
+    pub(super) fn expire_before(&mut self, first: Sequence) {
+        if first > Sequence::FIRST {
+            self.floor = self.floor.max(self.numbering.arrival_at_end_of(first.previous()).min(self.until));
         }
     }
 
     /// Returns whether NATS may still have an event that a cursor's entry has passed.
     pub(super) fn may_retain_events_before(&self, entry: u64) -> bool {
-        feed_index_of_arrival(entry.saturating_sub(1)) > self.numbering.sequence_of_arrival(self.floor)
+        // Relays differ in their bases, so a cursor's entry is an arrival number without one.
+        let passed = StreamNumbering::with_base(0).sequence_of_arrival(entry.saturating_sub(1));
+        passed > self.numbering.sequence_of_arrival(self.floor)
     }
 
     pub(super) fn loss_watermarks(&self) -> LossWatermarks {
+        // A dropped session's events can still be read, so they count as lost only as far as the stream has expired.
         let forgotten = self.unread.max(self.dropped.min(self.floor));
         LossWatermarks {
             removed: self.floor,
@@ -324,7 +310,7 @@ impl StreamCatalog {
         self.unverified.iter().filter_map(|slot| self.slots[*slot as usize].as_deref())
     }
 
-    pub(super) fn is_duplicate_record(&self, sequence: u64) -> bool {
+    pub(super) fn is_duplicate_record(&self, sequence: Sequence) -> bool {
         self.repeats.contains(&sequence)
     }
 
