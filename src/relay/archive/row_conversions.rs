@@ -19,7 +19,7 @@ pub(super) fn to_scan_item(place: IndexEntry, text: StoredText<'_>) -> ScanItem<
         StoredText::Intact(raw, outline) => {
             let placement = from_database_position(place.placement);
             let outline = Outline::unpack(outline);
-            let position = placement.filter(|_| place.is_sequenced);
+            let position = if place.is_sequenced { placement } else { None };
             ScanItem::Event(StoredEvent { position, placement, arrival: place.arrival, outline, raw })
         }
         StoredText::Erased => ScanItem::Skipped(to_buffer_key(place.key()), 1),

@@ -73,7 +73,11 @@ impl<T> FairQueue<T> {
         weight_max: usize,
         is_expendable: impl Fn(&T) -> bool,
     ) -> Option<T> {
-        let (_, turn) = *self.by_weight.last().filter(|_| self.weight > weight_max)?;
+        if self.weight <= weight_max {
+            return None;
+        }
+
+        let (_, turn) = *self.by_weight.last()?;
         let tenant = *self.turns.get(&turn)?;
         let index = self.tenants.get(&tenant)?.items.iter().position(|(item, _)| is_expendable(item));
         self.remove(tenant, index.unwrap_or(0), turn)

@@ -111,7 +111,8 @@ impl LabelTable {
     pub(super) fn save(&mut self, connection: &Connection) -> rusqlite::Result<()> {
         while let Some(id) = self.unsaved.pop_first() {
             let used = &mut self.uses[usize::from(id)];
-            if let Some(text) = used.text.take_if(|_| used.indexed == 0 && used.waiting == 0) {
+            let is_unused = used.indexed == 0 && used.waiting == 0;
+            if is_unused && let Some(text) = used.text.take() {
                 connection.prepare_cached("DELETE FROM label WHERE id = ?1")?.execute([id])?;
                 self.ids.remove(&text);
                 self.free.insert(id);

@@ -195,7 +195,7 @@ impl HistoryDatabase {
 
     /// Returns the bounds, unless they may include changes that were rolled back.
     pub(crate) fn committed_arrival_bounds(&self) -> Option<ArrivalBounds> {
-        Some(self.index.bounds()).filter(|_| !self.is_stale)
+        if self.is_stale { None } else { Some(self.index.bounds()) }
     }
 
     /// Gives an event the next arrival number and stores it. Returns false if it is a duplicate, which takes only the

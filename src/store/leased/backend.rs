@@ -161,9 +161,12 @@ impl PostgresBackend {
                     );
                 }
                 *unconfirmed = Some(work(&mut self.connection).inspect_err(|_| self.connection.roll_back())?);
-                self.connection
-                    .commit(last)
-                    .inspect_err(|error| _ = unconfirmed.take_if(|_| matches!(error, SqlError::Failed(_))))?;
+                let committed = self.connection.commit(last);
+                // A refused commit was not applied. After any other error, its outcome is unknown.
+                if matches!(committed, Err(SqlError::Failed(_))) {
+                    *unconfirmed = None;
+                }
+                committed?;
             }
             Some(_) if unconfirmed.is_some() => {
                 info!("the session database did not confirm the last commit, but the commit was applied");

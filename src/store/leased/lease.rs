@@ -181,7 +181,8 @@ pub(super) fn read_lease(connection: &mut StoreConnection) -> SqlResult<(LeaseSn
     let deleted = || SqlError::Failed("the store was deleted from delivery_store; restart the relay".to_owned());
     let row = connection.run_statement(query, Vec::new())?.pop().ok_or_else(deleted)?;
     let remaining = Duration::from_millis(row.number("ms")?);
-    let address = row.optional_text("address")?.filter(|_| !remaining.is_zero());
+    let stored_address = row.optional_text("address")?;
+    let address = if remaining.is_zero() { None } else { stored_address };
     let loading = address.as_deref().and_then(|address| address.strip_suffix(LOADING)).map(str::to_owned);
     let is_loading = loading.is_some();
     let address = loading.or(address);

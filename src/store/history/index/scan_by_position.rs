@@ -91,7 +91,11 @@ impl IndexReader<'_> {
 
     /// Returns the lowest position that a session still holds.
     pub(crate) fn earliest_position(&self, session: &StoredSession) -> HistoryResult<Option<SortPosition>> {
-        let start = session.removed.filter(|_| !session.is_disordered).map(|(placement, _)| (placement, 0));
+        let start = match session.removed {
+            // Retention removes by arrival, so only an ordered session holds nothing below a removed position.
+            Some((placement, _)) if !session.is_disordered => Some((placement, 0)),
+            _ => None,
+        };
         let mut earliest = None;
         self.visit_session_entries(session, ScanOrder::After(start), &AllEventsQuery, &mut |found| {
             if let ScannedEntry::Wanted(place) = found {

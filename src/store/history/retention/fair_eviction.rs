@@ -177,12 +177,17 @@ impl Retention {
     ) -> rusqlite::Result<RemovedAmount> {
         let previous = index.segments().tables().range(..segment).next_back().map(|(first, _)| *first);
         let is_merged = !connection.table_exists(None, "new_event")?;
-        let merged_into = previous.filter(|_| is_merged);
+        let merged_into = if is_merged { previous } else { None };
 
         let table = format!("event_{segment}");
         let step = next_rows_to_remove(connection, &table, next)?;
-        let Some(&(last, _)) = step.last().filter(|_| next < i64::MAX) else {
-            return self.replace_segment(connection, index, segment, merged_into).map(|()| RemovedAmount::default());
+        let last = match step.last() {
+            // `next` saturates, so a row with the highest possible id would be found again in every step.
+            Some(&(last, _)) if next < i64::MAX => last,
+            _ => {
+                self.replace_segment(connection, index, segment, merged_into)?;
+                return Ok(RemovedAmount::default());
+            }
         };
         self.work_bytes += step.iter().map(|(_, amount)| ROW_BYTES + amount.bytes).sum::<u64>();
 

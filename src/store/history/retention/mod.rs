@@ -100,8 +100,10 @@ impl Retention {
         index.hide_segments_through(connection, last, cause)?;
 
         let is_for_size = cause == RemovalCause::Size;
-        let too_young = index.segments().tables().get(&last).filter(|_| is_for_size);
-        let aged_out_ms = too_young.map_or(0, |segment| segment.aged_out_ms(limits.max_age_ms()));
+        let aged_out_ms = match index.segments().tables().get(&last) {
+            Some(segment) if is_for_size => segment.aged_out_ms(limits.max_age_ms()),
+            _ => 0,
+        };
         self.last_removal = StoreRemoval { is_for_size, aged_out_ms };
 
         // If this covers the recorded loss of questions, that loss ends when its requests would have aged out.

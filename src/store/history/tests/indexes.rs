@@ -88,7 +88,7 @@ fn damage_to_an_index_is_bypassed_or_reported() {
         database.discard_memory_state();
         assert!(read_by_arrival(&database, 0, &query).contains(&Some(150)), "{column}");
         assert!(list_sessions(&database, &query).contains(&(300, "a".into())), "{column}");
-        let expected = Some(150).filter(|_| !column.ends_with("places"));
+        let expected = if column.ends_with("places") { None } else { Some(150) };
         assert!(read_by_position(&database, "a", ScanOrder::After, &query).contains(&expected), "{column}");
         assert_eq!(append_event(&mut database, "a", 301, "{}", 0), Ok(true), "{column}");
         assert_eq!(database.erase_session_to_completion("a"), Ok(true), "{column}");

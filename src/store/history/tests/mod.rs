@@ -37,7 +37,7 @@ impl Drop for TemporaryDirectory {
     }
 }
 
-/// Wants the sessions and labels that begin with `prefix` and `label`.
+/// A query for the sessions and labels that begin with `prefix` and `label`.
 #[derive(Debug)]
 struct TestQuery {
     prefix: &'static str,
@@ -318,7 +318,7 @@ fn damage_to_any_column_of_an_event_is_reported_and_the_others_are_read() {
         while database.run_idle_maintenance().unwrap() {}
         database.connection.execute(&format!("{statement} WHERE arrival = {damaged}"), []).unwrap();
         database.discard_memory_state();
-        let expected = [1, 2, 3].map(|arrival| Some(arrival).filter(|_| arrival != damaged));
+        let expected = [1, 2, 3].map(|arrival| if arrival == damaged { None } else { Some(arrival) });
         assert_eq!(read_by_arrival(&database, 0, &AllEventsQuery), expected, "{statement}");
         assert!(database.take_found_damaged_event_flag() && !database.take_found_damaged_event_flag());
         assert_eq!(read_by_arrival(&database, damaged, &AllEventsQuery), expected[damaged as usize..], "{statement}");

@@ -71,7 +71,8 @@ impl HistoryModel {
         self.events.push(ModelEvent { session, key, is_sequenced: position.is_some(), label, time_ms });
     }
 
-    /// Checks that `found` has the expected arrival numbers in order, and that any other is retained and within reach.
+    /// Checks that `found` has the expected arrival numbers in order. The index may return additional events, but none
+    /// that is erased, expired or above the query's last wanted arrival number.
     #[track_caller]
     fn assert_found_expected_arrivals(&self, mut found: Vec<u64>, expected: &[u64], query: &TestQuery) {
         for other in found.extract_if(.., |arrival| !expected.contains(arrival)) {
@@ -170,7 +171,7 @@ impl HistoryModel {
     }
 }
 
-/// A list may have further sessions whose names are wanted, but none twice.
+/// Checks a list of sessions. It may have additional sessions whose names match the query, but no duplicates.
 #[track_caller]
 fn check_sessions(mut found: Vec<(u64, Arc<str>)>, expected: &[(u64, Arc<str>)], query: &TestQuery) {
     assert!(found.is_sorted_by(|one, next| one.0 < next.0), "{found:?}");

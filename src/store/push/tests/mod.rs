@@ -50,7 +50,7 @@ impl SteppedPushWorker {
         }
     }
 
-    /// Sent, refused, given up, dropped.
+    /// Returns how many pushes were sent, refused, given up and dropped.
     fn outcome_counts(&self) -> [u64; 4] {
         [PushOutcome::Sent, PushOutcome::Refused, PushOutcome::GivenUp, PushOutcome::Dropped]
             .map(|outcome| self.metrics.pushes.value(outcome))
