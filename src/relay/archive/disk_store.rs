@@ -1,4 +1,73 @@
-//! Presents `history.db` to a replay.
+//! Presents `history.db` to a replay: its events, and what it knows about the events that it has lost.
+//!
+//! `relay/replay/gap.rs` decides who gets a gap notice. This comment lists the losses of this store, and what that rule
+//! makes of each. Eviction from the replay buffers is not a loss, because the read then goes to the disk. Nor is a
+//! restart or a crash of the process, or a failed write: an event is committed before any consumer receives it.
+//!
+//! # Losses in a known session
+//!
+//! - **Retention** expires the oldest events of all sessions, at the age or size limit. It raises
+//!   [`LossWatermarks::removed`].
+//! - **Fair eviction** removes only the heaviest principals' oldest events, at the size limit. It raises
+//!   [`LossWatermarks::thinned`] and [`LossWatermarks::thinnings`].
+//!
+//! For both, each session records the highest position and arrival number that it has lost, and stays as a *tombstone*
+//! when its last event is gone. [`EventStore::visit_losses`] and [`SessionMetadata::marks`] report those numbers. A
+//! consumer gets a notice if a session that it watches has lost an event beyond its cursor or position. Whether that
+//! event matched the rest of the filter is no longer known.
+//!
+//! For example, everything up to 10 expires, of which session A had event 8 and session B event 10. A cursor at 9 gets
+//! a notice if it watches B or all sessions, and none if its filter names only A.
+//!
+//! # Forgotten sessions
+//!
+//! **Erasure** deletes a session together with its name. So does **dropping a tombstone**, when tombstones exceed their
+//! share of the size limit. Both raise [`LossWatermarks::forgotten`] to the session's last arrival number. A cursor
+//! below that watermark gets a notice, with two exceptions:
+//!
+//! - Its filter names only sessions that the store has known since the cursor or before
+//!   ([`SessionMetadata::known_since`]).
+//! - Its entry for each erased session's core is at or above that session's last event, and neither retention nor fair
+//!   eviction has passed its lowest entry ([`EventStore::may_have_lost_unread_events`]).
+//!
+//! # Losses in any session
+//!
+//! These raise [`LossWatermarks::unattributed`]. Every cursor below it gets a notice, whichever sessions it watches.
+//!
+//! - A **restored backup** lacks whatever the original stored later (`store/history/backup.rs`).
+//! - A **run without the history** has stored nothing (`store/history/runs_without_history.rs`). It does not count if
+//!   it stopped cleanly without receiving an event, or if its snapshot supplied its events.
+//! - An **imported snapshot** lacks the events that its buffers had evicted (`snapshot_import.rs`).
+//! - A **file of schema 2** did not record whose events it had removed (`store/history/index/migrate.rs`).
+//!
+//! The first two have no arrival numbers for their lost events. They use up one new number, above all earlier cursors.
+//!
+//! A position cannot be compared with `forgotten` or `unattributed`. Once either is set, a consumer that resumes by
+//! position also gets a notice if the store knows neither that position nor the next one.
+//!
+//! # Losses that only a cursor shows
+//!
+//! A **power failure** can undo the commits since the last sync. The file has no trace of them, so no watermark rises.
+//! But each process records the arrival number at which it began (`process_registration.rs`), and a cursor that is
+//! beyond the end of its own process gets a notice (`relay/cursor/`). A consumer that had received none of the lost
+//! events gets no notice. A cursor of a process that the file does not list always gets one, as after the file was
+//! **deleted or emptied**.
+//!
+//! # Damage
+//!
+//! Damage raises no watermark. Each read that meets it reports it at that point, even to a consumer that asked only for
+//! whatever is stored.
+//!
+//! | Damage | Report | The consumer |
+//! |---|---|---|
+//! | An event is unreadable, and its key is known | [`ScanItem::Damaged`] | gets a notice in its place |
+//! | A scan by arrival finds no intact row or name | [`ArrivalVisitor::on_loss`] | gets a notice if it has a cursor |
+//! | SQLite fails | [`StoreUnavailable`] | is disconnected, and can retry |
+//!
+//! In the second case, a consumer without a cursor is made to reconnect, because its notices must name a session.
+//!
+//! A missing row in the index by position or by recency is not detected. A read that relies on it can miss events
+//! without a notice. A cursor without a filter uses the index by arrival, which does detect its missing rows.
 
 use std::cell::RefCell;
 use std::ops::ControlFlow;
@@ -62,7 +131,7 @@ impl<'a> DiskStore<'a> {
                 .or(marks.next_expected_position()),
             None => marks.lowest_admitted(),
         };
-        let known_since = session.id;
+        let known_since = session.id.began_at();
         let rank = session.last_arrival();
         Ok(SessionMetadata { marks, earliest, known_since, rank, has_uncertain_end: false })
     }
@@ -75,7 +144,7 @@ impl<'a> DiskStore<'a> {
         selection: &EventSelection<'_>,
     ) -> StoreResult<Option<Vec<u8>>> {
         let mut first = None;
-        self.record_error_as_unavailable(self.database.reader().visit_session_events(
+        _ = self.record_error_as_unavailable(self.database.reader().visit_session_events(
             session,
             order,
             &SelectionQuery(selection),
@@ -83,7 +152,10 @@ impl<'a> DiskStore<'a> {
                 if let StoredText::Intact(raw, _) = text {
                     first = Some(raw.to_vec());
                 }
-                matches!(found, ScannedEntry::Skipped(..))
+                match found {
+                    ScannedEntry::Wanted(_) => ControlFlow::Break(()),
+                    ScannedEntry::Skipped { .. } => ControlFlow::Continue(()),
+                }
             },
         ))?;
         Ok(first)
@@ -116,7 +188,7 @@ impl EventStore for DiskStore<'_> {
         self.record_error_as_unavailable(self.database.reader().visit_sessions_with_losses(
             after,
             &SelectionQuery(selection),
-            &mut |session| Ok(visit(&session.name, &self.read_session_metadata(session)?).is_continue()),
+            &mut |session| Ok(visit(&session.name, &self.read_session_metadata(session)?)),
         ))
     }
 
@@ -132,16 +204,15 @@ impl EventStore for DiskStore<'_> {
             KeyRange::After(key) => ScanOrder::After(key.map(to_database_key)),
             KeyRange::Before(key) => ScanOrder::Before(key.map(to_database_key)),
         };
-        let is_finished = self.record_error_as_unavailable(self.database.reader().visit_session_events(
+        self.record_error_as_unavailable(self.database.reader().visit_session_events(
             &session,
             order,
             &SelectionQuery(selection),
             &mut |found, text| match found {
-                ScannedEntry::Wanted(place) => visit(to_scan_item(place, text)).is_continue(),
-                ScannedEntry::Skipped(key, cost) => visit(ScanItem::Skipped(to_buffer_key(key), cost)).is_continue(),
+                ScannedEntry::Wanted(place) => visit(to_scan_item(place, text)),
+                ScannedEntry::Skipped { key, cost } => visit(ScanItem::Skipped(to_buffer_key(key), cost)),
             },
-        ))?;
-        Ok(if is_finished { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        ))
     }
 
     fn scan_by_arrival(
@@ -151,22 +222,24 @@ impl EventStore for DiskStore<'_> {
         _merge: &mut ArrivalMerge,
         visitor: &mut dyn ArrivalVisitor,
     ) -> StoreResult<()> {
-        let is_finished = self.database.reader().scan_events_by_arrival(
-            after,
-            &SelectionQuery(selection),
-            &mut |event| match event {
-                ScannedEvent::Wanted(name, place, text) => {
-                    visitor.on_item(name, to_scan_item(place, text));
-                    visitor.mark_visited_up_to(place.arrival, 0).is_continue()
-                }
-                ScannedEvent::Skipped { arrival, cost } => visitor.mark_visited_up_to(arrival, cost).is_continue(),
-                ScannedEvent::Missing(arrival) => {
-                    visitor.on_loss(None, arrival);
-                    visitor.mark_visited_up_to(arrival, 1).is_continue()
-                }
-            },
-        );
-        if self.record_error_as_unavailable(is_finished)? {
+        let flow =
+            self.database.reader().scan_events_by_arrival(
+                after,
+                &SelectionQuery(selection),
+                &mut |event| match event {
+                    ScannedEvent::Wanted(name, place, text) => {
+                        visitor.on_item(name, to_scan_item(place, text));
+                        visitor.mark_visited_up_to(place.arrival, 0)
+                    }
+                    ScannedEvent::Skipped { arrival, cost } => visitor.mark_visited_up_to(arrival, cost),
+                    ScannedEvent::Missing(arrival) => {
+                        visitor.on_loss(None, arrival);
+                        visitor.mark_visited_up_to(arrival, 1)
+                    }
+                },
+            );
+        if self.record_error_as_unavailable(flow)?.is_continue() {
+            // The database does not report the unwanted or unused numbers after its last item.
             _ = visitor.mark_visited_up_to(selection.last_wanted_arrival(), 0);
         }
         Ok(())
@@ -194,9 +267,9 @@ impl EventStore for DiskStore<'_> {
         if walk.search.is_some() {
             return Ok(RecencyScanStep::Paused);
         }
-        let Some(next) = walk.queue.pop() else { return Ok(RecencyScanStep::End) };
-        walk.rank = next.0;
-        Ok(RecencyScanStep::Session(next))
+        let Some((rank, name)) = walk.queue.pop() else { return Ok(RecencyScanStep::End) };
+        walk.rank = rank;
+        Ok(RecencyScanStep::Session((rank, name)))
     }
 
     fn newest_sessions(&self, before: u64, count: usize, selection: &EventSelection<'_>) -> StoreResult<SessionBatch> {

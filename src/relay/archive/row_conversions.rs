@@ -35,14 +35,15 @@ pub(super) fn session_watermarks(session: &StoredSession) -> Marks {
         session.agent,
     );
     session.removed.map_or(marks, |(placement, is_unsequenced)| {
-        marks.with_evicted_event(to_buffer_key((placement, session.removed_arrival)), !is_unsequenced)
+        let key = IndexKey { placement, arrival: session.removed_arrival };
+        marks.with_evicted_event(to_buffer_key(key), !is_unsequenced)
     })
 }
 
-pub(super) fn to_buffer_key((placement, arrival): IndexKey) -> EventSortKey {
+pub(super) fn to_buffer_key(IndexKey { placement, arrival }: IndexKey) -> EventSortKey {
     EventSortKey::new(from_database_position(placement), arrival)
 }
 
 pub(super) fn to_database_key(key: EventSortKey) -> IndexKey {
-    (key.sort_position().map_or(NO_PLACEMENT, to_database_position), key.arrival())
+    IndexKey { placement: key.sort_position().map_or(NO_PLACEMENT, to_database_position), arrival: key.arrival() }
 }

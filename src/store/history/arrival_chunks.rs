@@ -2,6 +2,11 @@
 //!
 //! A chunk's key is the last arrival number of the chunk before it, which shows a scan that one is missing. The scan
 //! then reads the segments instead. The newest chunk is in memory, and is saved whenever a session's entries are.
+//!
+//! For example, chunks with the keys 0, 5 and 10 cover `(0, 5]`, `(5, 10]` and `(10, 15]`. If the second is lost, a
+//! scan that has reached 5 finds the key 10 next, and rebuilds the entries after 5 from the events' own rows.
+
+use std::ops::ControlFlow::{self, Break, Continue};
 
 use rusqlite::{Connection, OptionalExtension, params};
 
@@ -9,32 +14,33 @@ use super::blob_encoding::{BlobReader, BlobWriter, blob_column};
 use super::event_digest::EventDigest;
 use super::labels::{LabelId, UNLABELLED};
 use super::query::IndexMatcher;
-use super::rows::{clamp_to_i64, read_u64_column};
-use super::segments::Segments;
+use super::rows::{SessionRowId, clamp_to_i64, read_u64_column};
+use super::segments::{SegmentItem, Segments};
 
 pub(super) const CHUNK_EVENTS: usize = if cfg!(test) { 5 } else { 1024 };
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ChunkEntry {
     pub(super) arrival: u64,
-    pub(super) session: u64,
+    pub(super) session: SessionRowId,
     pub(super) label: LabelId,
 }
 
 impl ChunkEntry {
-    /// Returns the entry for rows that are missing up to `arrival`. No session has its id.
+    /// Returns the entry for rows that are missing up to `arrival`.
     pub(super) fn for_missing_rows(arrival: u64) -> Self {
-        Self { arrival, session: 0, label: UNLABELLED }
+        Self { arrival, session: SessionRowId::UNKNOWN, label: UNLABELLED }
     }
 }
 
-/// Receives entries, and the arrival number up to which they are complete. Returns whether to continue.
-type ChunkVisitor<'a> = dyn FnMut(&[ChunkEntry], u64) -> rusqlite::Result<bool> + 'a;
+/// Receives entries, and the arrival number up to which they are complete.
+type ChunkVisitor<'a> = dyn FnMut(&[ChunkEntry], u64) -> rusqlite::Result<ControlFlow<()>> + 'a;
 /// Returns whether an entry stays in the index.
 pub(super) type EntryFilter<'a> = dyn FnMut(&ChunkEntry) -> rusqlite::Result<bool> + 'a;
 
 #[derive(Debug, Default)]
 pub(super) struct ArrivalChunk {
+    /// The chunk's key, which is the column `follows`.
     after: u64,
     digest: EventDigest,
     entries: Vec<ChunkEntry>,
@@ -88,7 +94,7 @@ impl ArrivalChunk {
         let mut previous = ChunkEntry::for_missing_rows(*after);
         for entry in entries {
             writer.write_varint(entry.arrival - previous.arrival);
-            writer.write_delta(entry.session.cast_signed(), previous.session.cast_signed());
+            writer.write_delta(entry.session.to_stored(), previous.session.to_stored());
             writer.write_varint(entry.label.into());
             previous = *entry;
         }
@@ -182,28 +188,34 @@ impl ArrivalChunk {
             let mut rows = statement.query([done, self.after].map(clamp_to_i64))?;
             while let Some(row) = rows.next()? {
                 let after = read_u64_column(row, 0)?;
-                let digest = EventDigest::unpack(blob_column(row, 1), after);
-                let Some(digest) = digest.filter(|digest| after <= done && done < digest.last_arrival()) else { break };
+                let Some(digest) = EventDigest::unpack(blob_column(row, 1), after) else { break };
+                let continues_scan = after <= done && done < digest.last_arrival();
+                if !continues_scan {
+                    break;
+                }
+
                 let entries = if matcher.may_match_digest(&digest) {
                     chunk_entries(connection, after)?
                 } else {
                     Some(Vec::new())
                 };
                 let Some(entries) = entries else { break };
-                if !visit(&entries, &mut done, digest.last_arrival())? {
+                if visit(&entries, &mut done, digest.last_arrival())?.is_break() {
                     return Ok(());
                 }
             }
 
             if done < self.after {
+                // The next chunk is missing or damaged.
                 let entries = rebuild_entries_from_segments(connection, segments, done, self.after)?;
                 let end = entries.last().map_or(self.after, |last| last.arrival);
-                if !visit(&entries, &mut done, end)? {
+                if visit(&entries, &mut done, end)?.is_break() {
                     return Ok(());
                 }
             }
         }
 
+        // Nothing follows the chunk in memory, so it is complete up to any number.
         visit(&self.entries, &mut done, u64::MAX).map(drop)
     }
 }
@@ -234,13 +246,14 @@ fn rebuild_entries_from_segments(
     until: u64,
 ) -> rusqlite::Result<Vec<ChunkEntry>> {
     let mut entries = Vec::new();
-    segments.scan_segments(connection, after, until, &mut |row| {
-        entries.push(row.map_or_else(ChunkEntry::for_missing_rows, |row| ChunkEntry {
-            arrival: row.head.place.arrival,
-            session: row.head.session,
-            label: row.head.place.label,
-        }));
-        Ok(entries.len() < CHUNK_EVENTS)
+    segments.scan_segments(connection, after, until, &mut |item| {
+        entries.push(match item {
+            SegmentItem::Row(row) => {
+                ChunkEntry { arrival: row.head.place.arrival, session: row.head.session, label: row.head.place.label }
+            }
+            SegmentItem::Missing { until } => ChunkEntry::for_missing_rows(until),
+        });
+        Ok(if entries.len() < CHUNK_EVENTS { Continue(()) } else { Break(()) })
     })?;
     Ok(entries)
 }
@@ -252,7 +265,7 @@ fn decode_chunk_entries(blob: &[u8], after: u64) -> Option<Vec<ChunkEntry>> {
     while !reader.remaining().is_empty() {
         entry = ChunkEntry {
             arrival: entry.arrival.checked_add(reader.read_varint()?)?,
-            session: reader.read_delta(entry.session.cast_signed())?.cast_unsigned(),
+            session: SessionRowId::from_stored(reader.read_delta(entry.session.to_stored())?),
             label: reader.read_varint()?.try_into().ok()?,
         };
         entries.push(entry);

@@ -6,7 +6,7 @@
 use rusqlite::Row;
 
 use super::blob_encoding::blob_column;
-use super::rows::{IndexEntry, read_u64_column};
+use super::rows::{IndexEntry, SessionRowId, read_u64_column};
 
 /// The text checksum of an erased event. It has the length of any other, so that the row does not move.
 pub(super) const ERASED_SUM: [u8; 4] = *b"gone";
@@ -27,7 +27,7 @@ pub(super) fn text_checksum(json: &[u8]) -> [u8; 4] {
 /// The columns of a row other than its text.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SegmentRowHead {
-    pub(super) session: u64,
+    pub(super) session: SessionRowId,
     pub(super) place: IndexEntry,
     /// The event's arrival number minus that of the event that was stored before it.
     pub(super) distance: u64,
@@ -38,7 +38,8 @@ impl SegmentRowHead {
     /// Returns 16 bits of the CRC, which take two bytes on disk.
     pub(super) fn checksum(&self) -> i16 {
         let IndexEntry { placement: (epoch, seq), arrival, is_sequenced, identity, time_ms, label } = self.place;
-        let [session, arrival, distance] = [self.session, arrival, self.distance].map(u64::cast_signed);
+        let session = self.session.to_stored();
+        let [arrival, distance] = [arrival, self.distance].map(u64::cast_signed);
         // The rows of schema 2 have neither a label nor an outline, which then count as 0.
         let flags = i64::from(self.outline) << 17 | i64::from(label) << 1 | i64::from(is_sequenced);
         let numbers = [session, arrival, distance, epoch, seq, flags, identity, time_ms];
@@ -61,7 +62,7 @@ impl<'a> SegmentRow<'a> {
     /// Returns `None` if the row's head is damaged.
     pub(super) fn from_row(row: &'a Row<'_>) -> Option<Self> {
         let place = IndexEntry::from_row(row).ok()?;
-        let session = read_u64_column(row, 6).ok()?;
+        let session = row.get(6).ok()?;
         let distance = read_u64_column(row, 7).ok()?;
         let place = IndexEntry { label: row.get(11).ok()?, ..place };
         let head = SegmentRowHead { session, place, distance, outline: row.get(12).ok()? };

@@ -14,7 +14,9 @@ use super::checksum::ERASED_SUM;
 use super::index::{EventIndex, session_row};
 use super::index_blocks::IndexBlock;
 use super::limits::STEP_BYTES;
-use super::rows::{HistoryResult, RemovedAmount, ScanOrder, StoredSession, clamp_to_i64, read_u64_column};
+use super::rows::{
+    HistoryResult, RemovedAmount, ScanOrder, SessionRowId, StoredSession, clamp_to_i64, read_u64_column,
+};
 use super::schema::PAGE_BYTES;
 use super::segments::next_rows_to_remove;
 
@@ -100,9 +102,10 @@ pub(super) fn hide_session(
     index.index_session(connection, name)?;
     if let Some(session) = session_row(connection, name)? {
         let (key, core) = owner_at(session.last_arrival());
-        let values = [session.id, session.digest.event_count(), session.last_arrival(), key, core.into()];
+        let [remaining, last_arrival, key] =
+            [session.digest.event_count(), session.last_arrival(), key].map(u64::cast_signed);
         let replace = "REPLACE INTO erasure VALUES (?1, ?2, ?1 - 1, ?3, ?4, ?5)";
-        connection.execute(replace, values.map(u64::cast_signed))?;
+        connection.execute(replace, params![session.id, remaining, last_arrival, key, core])?;
         index.delete_session(connection, &session)?;
     }
 
@@ -141,7 +144,7 @@ pub(super) fn delete_expired_erasures(connection: &Connection, index: &EventInde
 /// An unfinished row of `erasure`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PendingErasure {
-    session: u64,
+    session: SessionRowId,
     /// The events that have not been found yet. If the index lacks some, the segments are searched.
     remaining: u64,
     /// The arrival number that this search has reached.
@@ -154,7 +157,7 @@ impl PendingErasure {
         let select = "SELECT session, remaining, searched, last_arrival FROM erasure WHERE remaining IS NOT NULL";
         let pending = connection.prepare_cached(select)?.query_row([], |row| {
             let number = |column| read_u64_column(row, column);
-            Ok(Self { session: number(0)?, remaining: number(1)?, searched: number(2)?, last_arrival: number(3)? })
+            Ok(Self { session: row.get(0)?, remaining: number(1)?, searched: number(2)?, last_arrival: number(3)? })
         });
         pending.optional()
     }
@@ -171,9 +174,10 @@ impl PendingErasure {
             None => Some(self.overwrite_unindexed_events(connection, index)?),
         };
 
-        let values = [Some(self.session), amount.map(|_| self.remaining), Some(self.searched)];
+        // NULL marks the erasure as finished.
+        let remaining = if amount.is_some() { Some(self.remaining.cast_signed()) } else { None };
         let update = "UPDATE erasure SET remaining = ?2, searched = ?3 WHERE session = ?1";
-        connection.prepare_cached(update)?.execute(values.map(|value| value.map(u64::cast_signed)))?;
+        connection.prepare_cached(update)?.execute(params![self.session, remaining, self.searched.cast_signed()])?;
         delete_expired_erasures(connection, index)?;
         Ok(amount.unwrap_or_default())
     }
@@ -222,8 +226,8 @@ impl PendingErasure {
         self.searched =
             index.segments().tables().keys().find(|first| **first > next).map_or(u64::MAX, |first| first - 1);
         if let Some((first, _)) = index.segments().tables().range(..=next).next_back() {
-            for (arrival, _) in next_rows_to_remove(connection, &format!("event_{first}"), next.cast_signed())? {
-                self.searched = arrival.cast_unsigned();
+            for row in next_rows_to_remove(connection, &format!("event_{first}"), next.cast_signed())? {
+                self.searched = row.row_id.cast_unsigned();
                 amount = amount + self.overwrite_event(connection, index, self.searched, None)?;
             }
         }
@@ -245,7 +249,7 @@ impl PendingErasure {
             "UPDATE event_{first} SET json = zeroblob(length(json)), text_sum = ?2 \
              WHERE arrival = ?1 AND (session = ?3 OR identity = ?4) AND json != zeroblob(length(json))"
         );
-        let values = params![arrival.cast_signed(), ERASED_SUM, self.session.cast_signed(), identity];
+        let values = params![arrival.cast_signed(), ERASED_SUM, self.session, identity];
         if connection.prepare_cached(&update)?.execute(values)? == 0 {
             return Ok(RemovedAmount::default());
         }

@@ -13,6 +13,7 @@
 //! | `r` | Restarts after a crash |
 //! | `d TABLE ROW COLUMN BIT` | Flips a bit in a value, or deletes the row |
 
+use std::ops::ControlFlow::Continue;
 use std::time::Duration;
 
 use rusqlite::types::Value;
@@ -148,11 +149,11 @@ impl FuzzedHistory {
 
     fn scan_event_identities(&self) -> HistoryResult<Vec<i64>> {
         let mut found = Vec::new();
-        self.database.reader().scan_events_by_arrival(0, &AllEventsQuery, &mut |event| {
+        _ = self.database.reader().scan_events_by_arrival(0, &AllEventsQuery, &mut |event| {
             if let ScannedEvent::Wanted(_, place, text) = event {
                 found.extend(self.verify_event(place.identity, text));
             }
-            true
+            Continue(())
         })?;
         Ok(found)
     }
@@ -171,7 +172,7 @@ impl FuzzedHistory {
             let mut count = 0;
             if let Some(session) = self.database.reader().session(name)? {
                 count = self.database.reader().count_matching_events(&session, &AllEventsQuery)?.unwrap_or(0);
-                self.database.reader().visit_session_events(
+                _ = self.database.reader().visit_session_events(
                     &session,
                     ScanOrder::After(None),
                     &AllEventsQuery,
@@ -179,7 +180,7 @@ impl FuzzedHistory {
                         if let ScannedEntry::Wanted(place) = item {
                             found.extend(self.verify_event(place.identity, text));
                         }
-                        true
+                        Continue(())
                     },
                 )?;
             }

@@ -4,6 +4,7 @@
 //! the row of a closed question, so the caller checks each one against the events that follow it. Rows hold no text of
 //! an event, so an erasure need not scrub them.
 
+use std::ops::ControlFlow::Continue;
 use std::sync::Arc;
 
 use rusqlite::params;
@@ -11,7 +12,7 @@ use rusqlite::params;
 use super::HistoryDatabase;
 use super::index::ScannedEvent;
 use super::query::IndexQuery;
-use super::rows::{HistoryResult, IndexEntry, SortPosition, clamp_to_i64, read_u64_column};
+use super::rows::{HistoryResult, IndexEntry, SessionRowId, SortPosition, clamp_to_i64, read_u64_column};
 
 /// The rows that `spent_call` keeps. The oldest are deleted first.
 const SPENT_CALLS_MAX: i64 = 1024;
@@ -84,9 +85,14 @@ pub(crate) struct QuestionRow {
 }
 
 impl HistoryDatabase {
-    pub(super) fn insert_question(&self, session: u64, place: &IndexEntry, principal: u64) -> rusqlite::Result<()> {
+    pub(super) fn insert_question(
+        &self,
+        session: SessionRowId,
+        place: &IndexEntry,
+        principal: u64,
+    ) -> rusqlite::Result<()> {
         let (epoch, seq) = place.placement;
-        let values = [place.arrival.cast_signed(), session.cast_signed(), epoch, seq, principal.cast_signed()];
+        let values = [place.arrival.cast_signed(), session.to_stored(), epoch, seq, principal.cast_signed()];
         let insert = "INSERT OR IGNORE INTO question VALUES (?1, ?2, ?3, ?4, ?5, NULL, 0)";
         self.connection.prepare_cached(insert)?.execute(values).map(drop)
     }
@@ -98,11 +104,11 @@ impl HistoryDatabase {
         }
         self.in_write_transaction(|database| {
             let mut found = Vec::new();
-            database.reader().scan_events_by_arrival(0, requests, &mut |event| {
+            _ = database.reader().scan_events_by_arrival(0, requests, &mut |event| {
                 if let ScannedEvent::Wanted(name, place, _) = event {
                     found.push((Box::<str>::from(name), place));
                 }
-                true
+                Continue(())
             })?;
             for (name, place) in found {
                 if let Some(session) = database.reader().session(&name)? {
@@ -119,7 +125,7 @@ impl HistoryDatabase {
         let rows = select.query_map([], |row| {
             Ok(QuestionRow {
                 arrival: read_u64_column(row, 0)?,
-                session: self.index.names().session_name(&self.connection, read_u64_column(row, 1)?)?,
+                session: self.index.names().session_name(&self.connection, row.get(1)?)?,
                 placement: (row.get(2)?, row.get(3)?),
                 principal: read_u64_column(row, 4)?,
                 client: row.get(5)?,
@@ -133,11 +139,7 @@ impl HistoryDatabase {
     pub(crate) fn tool_calls_that_closed_questions(&self) -> HistoryResult<Vec<(Arc<str>, u64)>> {
         let mut select = self.connection.prepare("SELECT session, call FROM spent_call ORDER BY number")?;
         let rows = select.query_map([], |row| {
-            Ok(self
-                .index
-                .names()
-                .session_name(&self.connection, read_u64_column(row, 0)?)?
-                .zip(Some(read_u64_column(row, 1)?)))
+            Ok(self.index.names().session_name(&self.connection, row.get(0)?)?.zip(Some(read_u64_column(row, 1)?)))
         })?;
         Ok(rows.filter_map(Result::transpose).collect::<rusqlite::Result<_>>()?)
     }

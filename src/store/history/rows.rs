@@ -6,6 +6,7 @@ use std::ops::Add;
 use std::sync::Arc;
 
 use rusqlite::Row;
+use rusqlite::types::{Assign, FromSql, FromSqlResult, ToSql, ValueRef};
 
 use super::blob_encoding::blob_column;
 use super::event_digest::EventDigest;
@@ -18,7 +19,53 @@ pub(crate) type SortPosition = (i64, i64);
 pub(crate) const NO_PLACEMENT: SortPosition = (-1, -1);
 
 /// The placement and arrival number by which a session's events are sorted.
-pub(crate) type IndexKey = (SortPosition, u64);
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct IndexKey {
+    pub(crate) placement: SortPosition,
+    pub(crate) arrival: u64,
+}
+
+/// The id by which other tables refer to a session's row. A name that is used again after its row was deleted gets a
+/// new id.
+///
+/// Its value is the arrival number of the event that began the session. As a plain number, it would therefore pass for
+/// the arrival number of a real event.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct SessionRowId(u64);
+
+impl SessionRowId {
+    /// An id that no session has, because arrival numbers begin at 1.
+    pub(super) const UNKNOWN: Self = Self(0);
+
+    pub(super) fn beginning_at(arrival: u64) -> Self {
+        Self(arrival)
+    }
+
+    /// Returns the arrival number of the event that began the session.
+    pub(crate) fn began_at(self) -> u64 {
+        self.0
+    }
+
+    pub(super) fn from_stored(number: i64) -> Self {
+        Self(number.cast_unsigned())
+    }
+
+    pub(super) fn to_stored(self) -> i64 {
+        self.0.cast_signed()
+    }
+}
+
+impl ToSql for SessionRowId {
+    fn to_sql(&self, parameter: Assign<'_>) -> rusqlite::Result<()> {
+        self.to_stored().to_sql(parameter)
+    }
+}
+
+impl FromSql for SessionRowId {
+    fn column_result(value: ValueRef<'_>) -> FromSqlResult<Self> {
+        i64::column_result(value).map(Self::from_stored)
+    }
+}
 
 /// The part of a session to read.
 #[derive(Debug, Clone, Copy)]
@@ -177,15 +224,14 @@ impl IndexEntry {
 
     /// Returns the key by which a session's events are sorted.
     pub(crate) fn key(&self) -> IndexKey {
-        (self.placement, self.arrival)
+        IndexKey { placement: self.placement, arrival: self.arrival }
     }
 }
 
 /// A summary of one session's stored events.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StoredSession {
-    /// The arrival number of the event that began the session.
-    pub(crate) id: u64,
+    pub(crate) id: SessionRowId,
     pub(crate) name: Arc<str>,
     /// The hash of the agent that began the session, or 0.
     pub(crate) agent: u64,
@@ -218,7 +264,7 @@ impl StoredSession {
     /// The bytes of a tombstone on disk, in addition to two copies of its name.
     const TOMBSTONE_BYTES: u64 = 128;
 
-    pub(super) fn new(id: u64, name: Arc<str>, agent: u64) -> Self {
+    pub(super) fn new(id: SessionRowId, name: Arc<str>, agent: u64) -> Self {
         Self {
             id,
             name,
@@ -235,7 +281,7 @@ impl StoredSession {
     }
 
     pub(super) fn from_row(row: &Row<'_>) -> rusqlite::Result<Self> {
-        let id = read_u64_column(row, 0)?;
+        let id: SessionRowId = row.get(0)?;
         let arrivals = (read_u64_column(row, 2)?, read_u64_column(row, Self::LAST_ARRIVAL_COLUMN)?);
         let session = Self {
             removed_arrival: read_u64_column(row, 4)?,
@@ -243,7 +289,7 @@ impl StoredSession {
             highest: (row.get(7)?, row.get(8)?),
             removed: row.get::<_, Option<i64>>(9)?.zip(row.get(10)?).zip(row.get(11)?),
             is_disordered: row.get(12)?,
-            digest: EventDigest::unpack(blob_column(row, 13), id)
+            digest: EventDigest::unpack(blob_column(row, 13), id.began_at())
                 .unwrap_or_else(|| EventDigest::matching_every_query(arrivals)),
             principal: read_u64_column(row, 14)?,
             ..Self::new(id, row.get(15)?, read_u64_column(row, 1)?)

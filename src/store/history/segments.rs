@@ -4,13 +4,14 @@
 //! for which the relay runs. Restarts and jumps of the clock add nothing, because either can be a correction.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 
 use rusqlite::{Connection, params};
 
 use super::checksum::{ERASED_SUM, SegmentRow, SegmentRowHead, text_checksum};
 use super::limits::{RetentionLimits, STEP_BYTES};
 use super::rows::{
-    HistoryResult, IncomingEvent, IndexEntry, RemovalCause, RemovedAmount, clamp_to_i64, read_u64_column,
+    HistoryResult, IncomingEvent, IndexEntry, RemovalCause, RemovedAmount, SessionRowId, clamp_to_i64, read_u64_column,
 };
 use super::schema::SEGMENT_COLUMNS;
 
@@ -86,8 +87,34 @@ fn label_and_outline_sql(has_labels: bool) -> &'static str {
     if has_labels { "label, outline" } else { "0, 0" }
 }
 
-/// Receives a row, or the arrival number up to which rows are missing. Returns whether to continue after a row.
-type SegmentVisitor<'a> = dyn FnMut(Result<SegmentRow<'_>, u64>) -> rusqlite::Result<bool> + 'a;
+/// What [`Segments::scan_segments`] finds.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum SegmentItem<'a> {
+    Row(SegmentRow<'a>),
+    /// The rows after the previous item, up to the arrival number `until`, are gone or have a damaged head.
+    Missing {
+        until: u64,
+    },
+}
+
+impl SegmentItem<'_> {
+    pub(super) fn last_arrival(&self) -> u64 {
+        match self {
+            Self::Row(row) => row.head.place.arrival,
+            Self::Missing { until } => *until,
+        }
+    }
+}
+
+/// Receives the items of a scan. `Break` takes effect only for a [`SegmentItem::Row`].
+type SegmentVisitor<'a> = dyn FnMut(SegmentItem<'_>) -> rusqlite::Result<ControlFlow<()>> + 'a;
+
+/// A new value of [`SegmentTable::doubted_ms`] that must be written to the file.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct UnsavedAge {
+    first_arrival: u64,
+    doubted_ms: u64,
+}
 
 /// All segments of the file.
 #[derive(Debug, Default)]
@@ -150,7 +177,7 @@ impl Segments {
     pub(super) fn insert_event(
         &mut self,
         connection: &Connection,
-        session: u64,
+        session: SessionRowId,
         place: IndexEntry,
         event: &IncomingEvent<'_>,
     ) -> rusqlite::Result<()> {
@@ -159,11 +186,12 @@ impl Segments {
         let IncomingEvent { outline, json, .. } = *event;
 
         let head = SegmentRowHead { session, place, distance: arrival.wrapping_sub(self.last_stored), outline };
-        let [number, id, distance] = [arrival, head.session, head.distance].map(u64::cast_signed);
-        let sums = (head.checksum(), text_checksum(json));
+        let [number, distance] = [arrival, head.distance].map(u64::cast_signed);
+        let head_sum = head.checksum();
+        let text_sum = text_checksum(json);
         let values = params![
             number,
-            id,
+            session,
             epoch,
             seq,
             is_sequenced,
@@ -172,8 +200,8 @@ impl Segments {
             distance,
             label,
             outline,
-            sums.0,
-            sums.1,
+            head_sum,
+            text_sum,
             json
         ];
         connection.prepare_cached(&segment.insert)?.execute(values)?;
@@ -184,6 +212,10 @@ impl Segments {
     }
 
     /// Visits the rows in `(done, until]`. A damaged arrival number must not end the scan, so only an intact row does.
+    ///
+    /// A jump in the arrival numbers is no evidence of a loss, because a duplicate takes a number but gets no row. Each
+    /// row therefore stores its distance from the row that was stored before it. If row 9 follows row 5 with the
+    /// distance 4, nothing is missing. With the distance 2, a row 7 existed, and rows are missing up to 7.
     pub(super) fn scan_segments(
         &self,
         connection: &Connection,
@@ -198,18 +230,20 @@ impl Segments {
             while let Some(row) = rows.next()? {
                 let Some(row) = SegmentRow::from_row(row).filter(|row| row.head.place.arrival > done) else { continue };
                 let arrival = row.head.place.arrival;
-                if arrival - done > row.head.distance {
-                    visit(Err(until.min(arrival - row.head.distance)))?;
+                let is_predecessor_missing = arrival - done > row.head.distance;
+                if is_predecessor_missing {
+                    _ = visit(SegmentItem::Missing { until: until.min(arrival - row.head.distance) })?;
                 }
-                if arrival > until || !visit(Ok(row))? || arrival == until {
+                if arrival > until || visit(SegmentItem::Row(row))?.is_break() || arrival == until {
                     return Ok(());
                 }
                 done = arrival;
             }
         }
 
+        // No later row can show that the newest rows are missing.
         if self.last_stored > done {
-            visit(Err(until.min(self.last_stored)))?;
+            _ = visit(SegmentItem::Missing { until: until.min(self.last_stored) })?;
         }
         Ok(())
     }
@@ -304,16 +338,22 @@ impl Segments {
         }
     }
 
-    /// Ages the segments that were opened in the future. Returns the key and the age of each that must be saved.
-    pub(super) fn age_future_segments(&mut self, limits: RetentionLimits, now_ms: u64, step_ms: u64) -> Vec<[u64; 2]> {
+    /// Ages the segments that were opened in the future. Returns the ages that must be saved.
+    pub(super) fn age_future_segments(
+        &mut self,
+        limits: RetentionLimits,
+        now_ms: u64,
+        step_ms: u64,
+    ) -> Vec<UnsavedAge> {
         let interval_ms = limits.segment_duration_ms().min(UNSAVED_MS_MAX);
         let mut changed = Vec::new();
         for (first, segment) in self.tables.iter_mut().filter(|(_, own)| own.has_future_open_time(now_ms, limits)) {
             // The first doubt is saved at once, so that the next start does not trust the segment's time.
             let is_first_doubt = segment.doubted_ms == 0;
             segment.doubted_ms = (segment.doubted_ms + step_ms).max(1);
-            if is_first_doubt || segment.doubted_ms % interval_ms < step_ms {
-                changed.push([*first, segment.doubted_ms]);
+            let has_crossed_interval = segment.doubted_ms % interval_ms < step_ms;
+            if is_first_doubt || has_crossed_interval {
+                changed.push(UnsavedAge { first_arrival: *first, doubted_ms: segment.doubted_ms });
             }
         }
         changed
@@ -324,12 +364,12 @@ impl Segments {
         &mut self,
         connection: &Connection,
         limits: RetentionLimits,
-        changed: Vec<[u64; 2]>,
+        changed: Vec<UnsavedAge>,
         now_ms: u64,
     ) -> HistoryResult<()> {
-        for values in changed {
+        for UnsavedAge { first_arrival, doubted_ms } in changed {
             let update = "UPDATE segment SET doubted_ms = ?2 WHERE first_arrival = ?1";
-            connection.execute(update, values.map(u64::cast_signed))?;
+            connection.execute(update, [first_arrival, doubted_ms].map(u64::cast_signed))?;
         }
         if self.is_segment_open_too_long(limits, now_ms) {
             self.close_newest_segment(connection, now_ms)?;
@@ -357,13 +397,21 @@ impl Segments {
     }
 }
 
-/// Returns one step's worth of a table's arrival numbers from `start` on, each with what removing its row
-/// removes.
+/// A row of a segment's table, read without checking its checksums.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RowToRemove {
+    /// The column `arrival` as SQLite sorts it. In a damaged row, it can have any value, even a negative one.
+    pub(super) row_id: i64,
+    /// Zero for an erased event, which its erasure has already counted.
+    pub(super) amount: RemovedAmount,
+}
+
+/// Returns one step's worth of a table's rows, from the row id `start` on.
 pub(super) fn next_rows_to_remove(
     connection: &Connection,
     table: &str,
     start: i64,
-) -> rusqlite::Result<Vec<(i64, RemovedAmount)>> {
+) -> rusqlite::Result<Vec<RowToRemove>> {
     let select =
         format!("SELECT arrival, length(json), text_sum IS ?2 FROM {table} WHERE arrival >= ?1 ORDER BY arrival");
     let mut statement = connection.prepare_cached(&select)?;
@@ -375,8 +423,8 @@ pub(super) fn next_rows_to_remove(
     {
         let bytes = read_u64_column(row, 1).unwrap_or(0);
         let is_erased = row.get(2)?;
-        found
-            .push((row.get(0)?, if is_erased { RemovedAmount::default() } else { RemovedAmount { events: 1, bytes } }));
+        let amount = if is_erased { RemovedAmount::default() } else { RemovedAmount { events: 1, bytes } };
+        found.push(RowToRemove { row_id: row.get(0)?, amount });
         total += ROW_BYTES + bytes;
     }
     Ok(found)

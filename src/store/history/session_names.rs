@@ -16,7 +16,7 @@ use std::sync::Arc;
 use rusqlite::{Connection, OptionalExtension, params};
 
 use super::limits::STEP_BYTES;
-use super::rows::{HistoryResult, read_u64_column};
+use super::rows::{HistoryResult, SessionRowId, read_u64_column};
 
 /// The cache of names is emptied when it has this many.
 const CACHED_NAMES_MAX: usize = 16 << 10;
@@ -45,7 +45,7 @@ enum ScrubStage {
 #[derive(Debug, Default)]
 pub(super) struct SessionNames {
     /// The names that were read lately, by id. `None` stands for an erased session.
-    cache: RefCell<HashMap<u64, Option<Arc<str>>>>,
+    cache: RefCell<HashMap<SessionRowId, Option<Arc<str>>>>,
     /// Whether a session has been erased since the last scrub began.
     needs_scrub: bool,
     scrub: Option<ScrubStage>,
@@ -58,13 +58,13 @@ impl SessionNames {
         Ok(Self { cache: RefCell::default(), needs_scrub, scrub })
     }
 
-    pub(super) fn session_name(&self, connection: &Connection, id: u64) -> rusqlite::Result<Option<Arc<str>>> {
+    pub(super) fn session_name(&self, connection: &Connection, id: SessionRowId) -> rusqlite::Result<Option<Arc<str>>> {
         let mut names = self.cache.borrow_mut();
         if let Some(name) = names.get(&id) {
             return Ok(name.clone());
         }
         let mut statement = connection.prepare_cached("SELECT name FROM name WHERE id = ?1")?;
-        let name: Option<Arc<str>> = statement.query_row([id.cast_signed()], |row| row.get(0)).optional()?;
+        let name: Option<Arc<str>> = statement.query_row([id], |row| row.get(0)).optional()?;
         if names.len() >= CACHED_NAMES_MAX {
             names.clear();
         }
@@ -74,28 +74,38 @@ impl SessionNames {
         Ok(name)
     }
 
-    pub(super) fn remove_from_cache(&mut self, id: u64) {
+    pub(super) fn remove_from_cache(&mut self, id: SessionRowId) {
         self.cache.get_mut().remove(&id);
     }
 
-    pub(super) fn insert_session_name(&self, connection: &Connection, id: u64, name: &str) -> rusqlite::Result<()> {
+    pub(super) fn insert_session_name(
+        &self,
+        connection: &Connection,
+        id: SessionRowId,
+        name: &str,
+    ) -> rusqlite::Result<()> {
         // Damage can leave a name without its session. No erasure would find that row once it is replaced.
         let mut select = connection.prepare_cached("SELECT id FROM name_order WHERE name = ?1")?;
-        if let Some(orphan) = select.query_row([name], |row| read_u64_column(row, 0)).optional()? {
+        if let Some(orphan) = select.query_row([name], |row| row.get(0)).optional()? {
             self.delete_session_name(connection, orphan, name)?;
         }
         let current = ["REPLACE INTO name VALUES (?1, ?2)", "REPLACE INTO name_order VALUES (?1, ?2)"];
         // The copy continues from its highest key, so it finds a higher one itself. A new id is always higher.
         let copy = "REPLACE INTO new_name_order SELECT ?1, ?2 WHERE ?2 < (SELECT max(name) FROM new_name_order)";
         for insert in current.into_iter().chain(self.is_rebuilding_name_tables().then_some(copy)) {
-            connection.prepare_cached(insert)?.execute(params![id.cast_signed(), name])?;
+            connection.prepare_cached(insert)?.execute(params![id, name])?;
         }
         Ok(())
     }
 
-    pub(super) fn delete_session_name(&self, connection: &Connection, id: u64, name: &str) -> rusqlite::Result<()> {
+    pub(super) fn delete_session_name(
+        &self,
+        connection: &Connection,
+        id: SessionRowId,
+        name: &str,
+    ) -> rusqlite::Result<()> {
         for table in std::iter::once("name").chain(self.is_rebuilding_name_tables().then_some("new_name")) {
-            connection.prepare_cached(&format!("DELETE FROM {table} WHERE id = ?1"))?.execute([id.cast_signed()])?;
+            connection.prepare_cached(&format!("DELETE FROM {table} WHERE id = ?1"))?.execute([id])?;
             connection.prepare_cached(&format!("DELETE FROM {table}_order WHERE name = ?1"))?.execute([name])?;
         }
         Ok(())

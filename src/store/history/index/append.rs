@@ -5,11 +5,11 @@ use rusqlite::Connection;
 use super::EventIndex;
 use crate::store::history::arrival_chunks::ChunkEntry;
 use crate::store::history::limits::RetentionLimits;
-use crate::store::history::rows::{IncomingEvent, IndexEntry};
+use crate::store::history::rows::{IncomingEvent, IndexEntry, SessionRowId};
 
 /// Where an event has been stored.
 pub(crate) struct AppendedEvent {
-    pub(crate) session: u64,
+    pub(crate) session: SessionRowId,
     pub(crate) place: IndexEntry,
     /// Whether the session's waiting entries must now be written.
     pub(crate) is_session_full: bool,
@@ -51,7 +51,8 @@ impl EventIndex {
 
         self.chunk.add_entry_if_new(ChunkEntry { arrival, session, label }, time_ms);
         self.labels.on_event_queued(label);
-        if !open.add(place) {
+        let is_in_order = open.add(place);
+        if !is_in_order {
             self.bounds.disordered = arrival;
         }
         self.bounds.last = arrival;

@@ -2,6 +2,13 @@
 //!
 //! Entries are deleted late and in bulk, for the reason that they are written in bulk. Until then, a query corrects a
 //! session's summary itself. The row of a session without events stays as its *tombstone*.
+//!
+//! Invariant: a query sees the same losses before and after the entries are deleted. For example, a session has the
+//! events 3, 8 and 12, and all events up to 10 expire. Its row still begins at 3, which shows that it is out of date.
+//! Both a query and the sweep then subtract 3 and 8, and get a session that begins at 12 with a `removed_arrival` of 8.
+//! A consumer that had read up to 8 has missed nothing of it.
+
+use std::ops::ControlFlow::{self, Break, Continue};
 
 use rusqlite::Connection;
 
@@ -27,6 +34,14 @@ pub(crate) enum Sweep {
     Tombstones { bytes_max: u64 },
 }
 
+/// Blocks of one session that each have at least one expired entry.
+struct ExpiredBlocks {
+    blocks: Vec<IndexBlock>,
+    /// The first arrival number in the session's other blocks, or [`EventDigest::NO_ARRIVAL`] if there are none. If
+    /// those have expired entries too, it may be the number of any such entry.
+    first_in_others: u64,
+}
+
 /// Takes an expired event out of its session's summary.
 fn subtract_expired_event(session: &mut StoredSession, place: &IndexEntry) {
     session.digest.subtract_from_label_count(place.label, 1);
@@ -35,24 +50,26 @@ fn subtract_expired_event(session: &mut StoredSession, place: &IndexEntry) {
 }
 
 impl IndexReader<'_> {
-    /// Returns up to `count` of a session's blocks with an entry up to `until`, and the others' first arrival number.
+    /// Returns up to `count` of a session's blocks with an entry up to `until`.
     fn blocks_with_expired_entries(
         &self,
         session: &StoredSession,
         until: u64,
         count: usize,
-    ) -> rusqlite::Result<(Vec<IndexBlock>, u64)> {
+    ) -> rusqlite::Result<ExpiredBlocks> {
         let mut expired = Vec::new();
         let mut first = EventDigest::NO_ARRIVAL;
-        self.blocks().visit_index_blocks(session.id, ScanOrder::After(None), &mut |block| {
+        _ = self.blocks().visit_index_blocks(session.id, ScanOrder::After(None), &mut |block| {
             if block.digest.first_arrival() <= until && expired.len() < count {
                 expired.push(block);
-                return Ok(true);
+                return Ok(Continue(()));
             }
             first = first.min(block.digest.first_arrival());
-            Ok(session.is_disordered && first > until)
+            // A later block of a disordered session can have earlier events. Once an expired block is left over, the
+            // session needs another sweep anyway.
+            Ok(if session.is_disordered && first > until { Continue(()) } else { Break(()) })
         })?;
-        Ok((expired, first))
+        Ok(ExpiredBlocks { blocks: expired, first_in_others: first })
     }
 
     /// Corrects a session's summary for the expired events that are still in its index.
@@ -62,7 +79,8 @@ impl IndexReader<'_> {
             return Ok(session);
         }
 
-        let (blocks, mut first) = self.blocks_with_expired_entries(&session, removed, usize::MAX)?;
+        let ExpiredBlocks { blocks, first_in_others: mut first } =
+            self.blocks_with_expired_entries(&session, removed, usize::MAX)?;
         let mut correct = |session: &mut StoredSession, places: &[IndexEntry]| {
             for place in places {
                 if place.arrival <= removed {
@@ -73,18 +91,20 @@ impl IndexReader<'_> {
             }
         };
 
+        let is_fully_expired = |block: &IndexBlock| block.digest.last_arrival() <= removed;
         for (index, block) in blocks.iter().enumerate() {
-            // The next block has an expired entry too, so a block with a lower placement cannot hold the highest one.
-            let is_highest = |next: &IndexBlock| next.digest.last_arrival() > removed || next.last.0 == block.last.0;
-            if block.digest.last_arrival() > removed || blocks.get(index + 1).is_none_or(is_highest) {
-                correct(&mut session, &self.blocks().block_entries(block)?);
-            } else {
-                block
-                    .digest
-                    .label_counts()
-                    .iter()
-                    .for_each(|(label, count)| session.digest.subtract_from_label_count(*label, *count));
+            // Entries are decoded only to find the first retained event and the highest removed placement. For a block
+            // that has neither, the digest is enough.
+            let is_higher_placement_removed = blocks
+                .get(index + 1)
+                .is_some_and(|next| is_fully_expired(next) && next.last.placement != block.last.placement);
+            if is_fully_expired(block) && is_higher_placement_removed {
+                for (label, count) in block.digest.label_counts() {
+                    session.digest.subtract_from_label_count(*label, *count);
+                }
                 session.removed_arrival = session.removed_arrival.max(block.digest.last_arrival());
+            } else {
+                correct(&mut session, &self.blocks().block_entries(block)?);
             }
         }
 
@@ -94,21 +114,21 @@ impl IndexReader<'_> {
         Ok(session)
     }
 
-    /// Visits the wanted sessions that have lost an event above `after` to retention, until `visit` returns false.
+    /// Visits the wanted sessions that have lost an event above `after` to retention, until `visit` breaks.
     pub(crate) fn visit_sessions_with_losses(
         &self,
         after: u64,
         query: &dyn IndexQuery,
-        visit: &mut dyn FnMut(&StoredSession) -> HistoryResult<bool>,
+        visit: &mut dyn FnMut(&StoredSession) -> HistoryResult<ControlFlow<()>>,
     ) -> HistoryResult<()> {
         let removed = self.index.bounds.removed;
         let mut offer = |session: &StoredSession| {
             let may_have_lost = session.removed_arrival > after || session.digest.first_arrival() <= removed;
             if !may_have_lost || session.last_arrival() <= after || query.last_wanted_arrival(&session.name).is_none() {
-                return Ok(true);
+                return Ok(Continue(()));
             }
             let session = self.session_without_expired_events(session.clone())?;
-            if session.removed_arrival > after { visit(&session) } else { Ok(true) }
+            if session.removed_arrival > after { visit(&session) } else { Ok(Continue(())) }
         };
 
         let mut selected = self.sessions_named_by_query(query)?;
@@ -121,7 +141,7 @@ impl IndexReader<'_> {
         }
 
         for session in self.selected_sessions_or_else_unindexed(selected.as_deref()) {
-            if !offer(session)? {
+            if offer(session)?.is_break() {
                 return Ok(());
             }
         }
@@ -129,14 +149,16 @@ impl IndexReader<'_> {
             return Ok(());
         }
 
-        for select in [
-            select_sessions!("removed_arrival > ?1 AND removed_arrival > 0 AND +first_arrival > ?2"),
-            select_sessions!("first_arrival <= ?2 AND +last_arrival > ?1"),
-        ] {
+        // A swept row records its loss. An unswept row only shows that it begins among the expired events. The unary
+        // `+` keeps SQLite from choosing that column's index.
+        let swept = select_sessions!("removed_arrival > ?1 AND removed_arrival > 0 AND +first_arrival > ?2");
+        let unswept = select_sessions!("first_arrival <= ?2 AND +last_arrival > ?1");
+        for select in [swept, unswept] {
             let mut statement = self.connection.prepare_cached(select)?;
             for session in statement.query_map([after, removed].map(clamp_to_i64), StoredSession::from_row)? {
                 let session = session?;
-                if !self.index.has_waiting_entries(&session) && !offer(&session)? {
+                let was_offered_from_memory = self.index.has_waiting_entries(&session);
+                if !was_offered_from_memory && offer(&session)?.is_break() {
                     return Ok(());
                 }
             }
@@ -190,7 +212,8 @@ impl EventIndex {
         mut session: StoredSession,
         until: u64,
     ) -> rusqlite::Result<usize> {
-        let (blocks, mut first) = self.reader(connection).blocks_with_expired_entries(&session, until, STEP_ROWS)?;
+        let ExpiredBlocks { blocks, first_in_others: mut first } =
+            self.reader(connection).blocks_with_expired_entries(&session, until, STEP_ROWS)?;
         for block in &blocks {
             let mut places = self.blocks(connection).delete_block_and_return_entries(session.id, block)?;
             for place in places.extract_if(.., |place| place.arrival <= until) {

@@ -4,13 +4,17 @@
 //! unfinished while the table `place` exists. Schema 2 did not record whose events it removed, so those losses are
 //! unattributed.
 
+use std::ops::ControlFlow::{Break, Continue};
+
 use rusqlite::{Connection, OptionalExtension, Row};
 
 use super::EventIndex;
 use super::unindexed::INDEX_LAG;
-use crate::store::history::arrival_chunks::ChunkEntry;
-use crate::store::history::checksum::StoredText;
-use crate::store::history::rows::{HistoryResult, IndexEntry, NO_PLACEMENT, StoredSession, read_u64_column};
+use crate::store::history::checksum::{SegmentRowHead, StoredText};
+use crate::store::history::rows::{
+    HistoryResult, IndexEntry, NO_PLACEMENT, SessionRowId, StoredSession, read_u64_column,
+};
+use crate::store::history::segments::SegmentItem;
 use crate::store::history::transaction::execute_statement;
 
 /// The sessions or events of one commit.
@@ -18,6 +22,20 @@ const STEP_ROWS: usize = if cfg!(test) { 7 } else { 4096 };
 
 /// Returns the label of an event, given its JSON text.
 pub(crate) type EventLabeller<'a> = dyn FnMut(&[u8]) -> String + 'a;
+
+/// An event of schema 2 that must be indexed.
+struct LegacyEvent {
+    session: SessionRowId,
+    place: IndexEntry,
+    label: String,
+}
+
+impl LegacyEvent {
+    /// Creates an event whose text cannot be read, so that its label is unknown.
+    fn damaged(session: SessionRowId, place: IndexEntry) -> Self {
+        Self { session, place, label: String::new() }
+    }
+}
 
 impl EventIndex {
     /// Returns the arrival number that an unfinished migration has reached.
@@ -55,19 +73,19 @@ impl EventIndex {
             let Some(mut session) = next else { return connection.execute_batch("DROP TABLE old_session") };
             self.create_session(connection, &mut session)?;
             let delete = "DELETE FROM old_session WHERE id = ?1";
-            connection.prepare_cached(delete)?.execute([session.id.cast_signed()])?;
+            connection.prepare_cached(delete)?.execute([session.id])?;
         }
         Ok(())
     }
 
     fn decode_legacy_session(&self, connection: &Connection, row: &Row<'_>) -> rusqlite::Result<StoredSession> {
-        let mut session = StoredSession::new(read_u64_column(row, 0)?, row.get(1)?, read_u64_column(row, 2)?);
+        let mut session = StoredSession::new(row.get(0)?, row.get(1)?, read_u64_column(row, 2)?);
         session.lowest = (row.get(3)?, row.get(4)?);
         session.removed = row.get::<_, Option<i64>>(5)?.zip(row.get(6)?).zip(row.get(7)?);
-        if session.id <= self.bounds.removed {
+        if session.id.began_at() <= self.bounds.removed {
             let select = format!("SELECT {} FROM place WHERE session = ?1 AND arrival <= ?2", IndexEntry::COLUMNS);
             let mut statement = connection.prepare_cached(&select)?;
-            let values = [session.id, self.bounds.removed].map(u64::cast_signed);
+            let values = (session.id, self.bounds.removed.cast_signed());
             for place in statement.query_map(values, IndexEntry::from_row)? {
                 let place = place?;
                 session.removed = session.removed.max(Some((place.placement, !place.is_sequenced)));
@@ -88,21 +106,30 @@ impl EventIndex {
         let mut events = Vec::new();
         let mut bytes = 0;
         let begun = done;
-        self.segments.scan_segments(connection, done, u64::MAX, &mut |row| {
-            match row.map(|row| (row.head, row.verified_text())) {
-                Ok((_, StoredText::Erased)) => {}
-                Ok((head, StoredText::Damaged)) => events.push((head.session, head.place, String::new())),
-                Ok((head, StoredText::Intact(json, _))) => {
-                    bytes += json.len();
-                    events.push((head.session, head.place, label_of(json)));
+        self.segments.scan_segments(connection, done, u64::MAX, &mut |item| {
+            match item {
+                SegmentItem::Row(row) => {
+                    let SegmentRowHead { session, place, .. } = row.head;
+                    match row.verified_text() {
+                        StoredText::Erased => {}
+                        StoredText::Damaged => events.push(LegacyEvent::damaged(session, place)),
+                        StoredText::Intact(json, _) => {
+                            bytes += json.len();
+                            events.push(LegacyEvent { session, place, label: label_of(json) });
+                        }
+                    }
                 }
-                Err(until) => events.extend(self.entries_for_damaged_rows(connection, done, until)?),
+                SegmentItem::Missing { until } => {
+                    events.extend(self.entries_for_damaged_rows(connection, done, until)?)
+                }
             }
-            done = row.map_or_else(|until| until, |row| row.head.place.arrival);
-            Ok(events.len() < STEP_ROWS && bytes < STEP_ROWS << 10)
+            done = item.last_arrival();
+
+            let is_step_full = events.len() >= STEP_ROWS || bytes >= STEP_ROWS << 10;
+            Ok(if is_step_full { Break(()) } else { Continue(()) })
         })?;
 
-        for (session, place, label) in events {
+        for LegacyEvent { session, place, label } in events {
             self.chunk.start_new_chunk_if_full(connection)?;
             let label = self.labels.intern(&label);
             if let Some(full) = self.reindex_event(connection, session, IndexEntry { label, ..place })? {
@@ -121,7 +148,7 @@ impl EventIndex {
         connection: &Connection,
         after: u64,
         until: u64,
-    ) -> rusqlite::Result<Vec<(u64, IndexEntry, String)>> {
+    ) -> rusqlite::Result<Vec<LegacyEvent>> {
         // Only a damaged file needs this index.
         execute_statement(connection, "CREATE INDEX IF NOT EXISTS place_by_arrival ON place (arrival)")?;
         let mut statement = connection.prepare_cached(&format!(
@@ -130,10 +157,12 @@ impl EventIndex {
             IndexEntry::COLUMNS
         ))?;
         let listed = statement.query_map([after, until].map(u64::cast_signed), |row| {
-            Ok((read_u64_column(row, 6)?, IndexEntry::from_row(row)?, String::new()))
+            Ok(LegacyEvent::damaged(row.get(6)?, IndexEntry::from_row(row)?))
         })?;
-        let ChunkEntry { arrival, session, .. } = ChunkEntry::for_missing_rows(until);
-        listed.chain([Ok((session, IndexEntry { arrival, ..IndexEntry::default() }, String::new()))]).collect()
+
+        // The old index may lack the rows too. This entry makes a read by arrival report them even then.
+        let end = IndexEntry { arrival: until, ..IndexEntry::default() };
+        listed.chain([Ok(LegacyEvent::damaged(SessionRowId::UNKNOWN, end))]).collect()
     }
 
     fn end_migration(&mut self, connection: &Connection) -> rusqlite::Result<()> {

@@ -7,6 +7,16 @@
 //! Updating the indexes with every commit would rewrite one page per session, so the newest entries wait in memory and
 //! are written in bulk (`unindexed.rs`). Reads merge both parts, and startup rebuilds the part in memory from the
 //! newest events.
+//!
+//! # Numbers
+//!
+//! - An *arrival number* orders the events of all sessions. The database gives them out from 1 on. They are plain
+//!   `u64`s. A bound named `after` excludes its number, and one named `until` includes it.
+//! - A *position* is the publisher's `epoch` and `seq`, which order the events of one session. A session is *ordered*
+//!   if each position was above all earlier ones, so that both orders agree. Otherwise it is *disordered*, and a search
+//!   for arrival numbers may have to read all of its blocks.
+//! - [`SessionRowId`](super::rows::SessionRowId) and [`Zone`] are derived from arrival numbers, and have their own
+//!   types so that neither is taken for one.
 
 mod append;
 mod expired_index_sweep;
@@ -17,15 +27,15 @@ mod scan_by_position;
 mod sessions;
 mod sessions_by_recency;
 mod unindexed;
+mod zones;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use rusqlite::{Connection, OptionalExtension, params};
+use rusqlite::Connection;
 
 use super::arrival_chunks::{ArrivalChunk, EntryFilter};
-use super::blob_encoding::blob_column;
 use super::event_digest::EventDigest;
 use super::index_blocks::BlockTables;
 use super::labels::LabelTable;
@@ -42,10 +52,11 @@ use read::RowCache;
 pub(crate) use scan_by_arrival::ScannedEvent;
 pub(crate) use scan_by_position::ScannedEntry;
 pub(crate) use sessions::{query_first_session, session_row};
-use sessions_by_recency::decode_arrival_zone_digest;
-pub(crate) use sessions_by_recency::{OldestSessionsSearch, ZONE_ARRIVALS};
+pub(crate) use sessions_by_recency::OldestSessionsSearch;
 pub(crate) use unindexed::INDEX_LAG;
 use unindexed::UnindexedSession;
+pub(crate) use zones::ZONE_ARRIVALS;
+use zones::Zone;
 
 const CONTRADICTION: &str = "its arrival numbers contradict each other";
 
@@ -64,7 +75,7 @@ pub(super) struct EventIndex {
     /// The memory of `unindexed`, without the waiting entries.
     open_bytes: usize,
     /// What the next commit must add to each zone.
-    unsaved_zones: BTreeMap<u64, EventDigest>,
+    unsaved_zones: BTreeMap<Zone, EventDigest>,
     /// The arrival number that an unfinished migration has reached.
     migrated_until: Option<u64>,
     tombstone_bytes: u64,
@@ -179,13 +190,8 @@ impl EventIndex {
 
     /// Adds the sessions that this transaction has indexed to their zones.
     fn save_arrival_zone_digests(&mut self, connection: &Connection) -> rusqlite::Result<()> {
-        while let Some((zone, mut digest)) = self.unsaved_zones.pop_first() {
-            let mut select = connection.prepare_cached("SELECT digest FROM zone WHERE number = ?1")?;
-            let stored =
-                select.query_row([zone.cast_signed()], |row| Ok(decode_arrival_zone_digest(blob_column(row, 0), zone)));
-            digest.extend_to_cover(&stored.optional()?.unwrap_or(EventDigest::EMPTY));
-            let mut replace = connection.prepare_cached("REPLACE INTO zone VALUES (?1, ?2)")?;
-            replace.execute(params![zone.cast_signed(), digest.pack(zone)])?;
+        while let Some((zone, digest)) = self.unsaved_zones.pop_first() {
+            zone.extend_digest(connection, digest)?;
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use super::EventIndex;
 use crate::store::history::checksum::{SegmentRow, SegmentRowHead, StoredText};
 use crate::store::history::index_blocks::BlockTables;
 use crate::store::history::query::{IndexMatcher, IndexQuery};
-use crate::store::history::rows::{IndexEntry, StoredSession};
+use crate::store::history::rows::{IndexEntry, SessionRowId, StoredSession};
 
 /// The cache is emptied when it has this many bytes, counting [`CACHED_ROW_BYTES`] and the text for each event.
 const CACHE_BYTES_MAX: usize = 4 << 20;
@@ -61,7 +61,9 @@ impl IndexReader<'_> {
         self.read_row(session.id, place.arrival, |row| {
             // The rows of schema 2 have no label.
             let row = row.filter(|(own, _)| IndexEntry { label: place.label, ..*own } == place);
-            self.index.kept.has_met_damage.set(self.index.kept.has_met_damage.get() || row.is_none());
+            if row.is_none() {
+                self.index.kept.has_met_damage.set(true);
+            }
             visit(row.map_or(StoredText::Damaged, |(_, text)| text))
         })
     }
@@ -70,7 +72,7 @@ impl IndexReader<'_> {
     /// event.
     pub(super) fn read_row<T>(
         &self,
-        session: u64,
+        session: SessionRowId,
         arrival: u64,
         visit: impl FnOnce(Option<(IndexEntry, StoredText<'_>)>) -> T,
     ) -> rusqlite::Result<T> {

@@ -1,4 +1,10 @@
 //! Reads and counts the wanted entries of one session, merging its blocks with the entries that wait in memory.
+//!
+//! Invariant: keys are visited strictly in the order of the scan, so a caller can stop at any item and resume from its
+//! key. A waiting entry can sort anywhere: with the blocks `[1, 2]` and `[5, 6]`, a waiting 4 is visited before 5. A
+//! block without a wanted entry is reported as skipped, so that a read that matches nothing can still end its page.
+
+use std::ops::ControlFlow::{self, Break, Continue};
 
 use super::read::IndexReader;
 use super::scan_by_arrival::DECODING_COST;
@@ -13,46 +19,49 @@ const COUNTING_COST_MAX: usize = 8192;
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ScannedEntry {
     Wanted(IndexEntry),
-    /// No wanted event remains up to this key. The number is the cost of finding that out, in skipped events.
-    Skipped(IndexKey, usize),
+    /// No wanted event remains up to `key`. Finding that out took as long as skipping `cost` events.
+    Skipped {
+        key: IndexKey,
+        cost: usize,
+    },
 }
 
 impl ScannedEntry {
     fn key(&self) -> IndexKey {
         match self {
             Self::Wanted(place) => place.key(),
-            Self::Skipped(key, _) => *key,
+            Self::Skipped { key, .. } => *key,
         }
     }
 }
 
 impl IndexReader<'_> {
-    /// Visits a session's wanted events until `visit` returns false, with the text of each. Returns whether all were
-    /// visited. A skipped range has the text of an erased event.
+    /// Visits a session's wanted events until `visit` breaks, with the text of each. Returns `Continue` if it
+    /// reached the end. A skipped range has the text of an erased event.
     pub(crate) fn visit_session_events(
         &self,
         session: &StoredSession,
         order: ScanOrder,
         query: &dyn IndexQuery,
-        visit: &mut dyn FnMut(ScannedEntry, StoredText<'_>) -> bool,
-    ) -> HistoryResult<bool> {
+        visit: &mut dyn FnMut(ScannedEntry, StoredText<'_>) -> ControlFlow<()>,
+    ) -> HistoryResult<ControlFlow<()>> {
         Ok(self.visit_session_entries(session, order, query, &mut |found| match found {
             ScannedEntry::Wanted(place) => self.read_event(session, place, |text| visit(found, text)),
-            ScannedEntry::Skipped(..) => Ok(visit(found, StoredText::Erased)),
+            ScannedEntry::Skipped { .. } => Ok(visit(found, StoredText::Erased)),
         })?)
     }
 
-    /// Visits a session's wanted entries, until `visit` returns false. Returns whether all were visited.
+    /// Visits a session's wanted entries, until `visit` breaks. Returns `Continue` if it reached the end.
     fn visit_session_entries(
         &self,
         session: &StoredSession,
         order: ScanOrder,
         query: &dyn IndexQuery,
-        visit: &mut dyn FnMut(ScannedEntry) -> rusqlite::Result<bool>,
-    ) -> rusqlite::Result<bool> {
+        visit: &mut dyn FnMut(ScannedEntry) -> rusqlite::Result<ControlFlow<()>>,
+    ) -> rusqlite::Result<ControlFlow<()>> {
         let matcher = self.index_matcher(query, Some(&session.name));
         if !matcher.may_match_digest(&session.digest) {
-            return Ok(true);
+            return Ok(Continue(()));
         }
 
         let wanted = |mut places: Vec<IndexEntry>| {
@@ -62,46 +71,55 @@ impl IndexReader<'_> {
         };
         let mut waiting = wanted(self.index.unindexed_entries(session).to_vec()).peekable();
 
-        // Visits the waiting entries that precede `next`, and then `next`.
+        // Visits the waiting entries that precede `next`, and then `next`. `None` stands for the end of the blocks.
         let mut merge = |next: Option<ScannedEntry>| {
             let precedes = |own: &ScannedEntry| next.is_none_or(|next| order.compare(own.key(), next.key()).is_lt());
             while let Some(own) = waiting.next_if(precedes) {
-                if !visit(own)? {
-                    return Ok(false);
+                if visit(own)?.is_break() {
+                    return Ok(Break(()));
                 }
             }
-            next.map_or(Ok(true), &mut *visit)
+            next.map_or(Ok(Continue(())), &mut *visit)
         };
 
-        let is_finished = self.blocks().visit_index_blocks(session.id, order, &mut |block| {
+        let flow = self.blocks().visit_index_blocks(session.id, order, &mut |block| {
             let is_read = matcher.may_match_digest(&block.digest);
             let places = wanted(if is_read { self.blocks().block_entries(&block)? } else { Vec::new() });
-            if places.len() == 0 && order.is_key_past_start(block.last) && block.last.1 > self.index.bounds.removed {
-                return merge(Some(ScannedEntry::Skipped(block.last, if is_read { DECODING_COST } else { 1 })));
+            let can_resume_from_block =
+                order.is_key_past_start(block.last) && block.last.arrival > self.index.bounds.removed;
+            if places.len() == 0 && can_resume_from_block {
+                let cost = if is_read { DECODING_COST } else { 1 };
+                return merge(Some(ScannedEntry::Skipped { key: block.last, cost }));
             }
             for place in places {
-                if !merge(Some(place))? {
-                    return Ok(false);
+                if merge(Some(place))?.is_break() {
+                    return Ok(Break(()));
                 }
             }
-            Ok(true)
+            Ok(Continue(()))
         })?;
-        Ok(is_finished && merge(None)?)
+        if flow.is_break() {
+            return Ok(Break(()));
+        }
+        merge(None)
     }
 
     /// Returns the lowest position that a session still holds.
     pub(crate) fn earliest_position(&self, session: &StoredSession) -> HistoryResult<Option<SortPosition>> {
         let start = match session.removed {
             // Retention removes by arrival, so only an ordered session holds nothing below a removed position.
-            Some((placement, _)) if !session.is_disordered => Some((placement, 0)),
+            Some((placement, _)) if !session.is_disordered => Some(IndexKey { placement, arrival: 0 }),
             _ => None,
         };
         let mut earliest = None;
-        self.visit_session_entries(session, ScanOrder::After(start), &AllEventsQuery, &mut |found| {
-            if let ScannedEntry::Wanted(place) = found {
-                earliest = place.is_sequenced.then_some(place.placement);
+        _ = self.visit_session_entries(session, ScanOrder::After(start), &AllEventsQuery, &mut |found| {
+            if let ScannedEntry::Wanted(place) = found
+                && place.is_sequenced
+            {
+                earliest = Some(place.placement);
+                return Ok(Break(()));
             }
-            Ok(earliest.is_none())
+            Ok(Continue(()))
         })?;
         Ok(earliest)
     }
@@ -119,35 +137,46 @@ impl IndexReader<'_> {
         if let Some(count) = matcher.count_from_digest(&session.digest) {
             return Ok(Some(count));
         }
+
         let count_in =
             |places: &[IndexEntry]| places.iter().filter(|place| matcher.may_match_entry(place)).count() as u64;
         let mut count = count_in(self.index.unindexed_entries(session));
         let mut cost = 0;
-        let is_finished = self.blocks().visit_index_blocks(session.id, ScanOrder::After(None), &mut |block| {
-            let known = matcher.count_from_digest(&block.digest);
-            cost += if known.is_some() { 1 } else { DECODING_COST };
-            count += known.map_or_else(|| self.blocks().block_entries(&block).map(|places| count_in(&places)), Ok)?;
-            Ok(cost < COUNTING_COST_MAX && !self.index.kept.has_met_damage.get())
+        let flow = self.blocks().visit_index_blocks(session.id, ScanOrder::After(None), &mut |block| {
+            if let Some(known) = matcher.count_from_digest(&block.digest) {
+                cost += 1;
+                count += known;
+            } else {
+                cost += DECODING_COST;
+                count += count_in(&self.blocks().block_entries(&block)?);
+            }
+            // A damaged block reads as one entry, which would make the count wrong.
+            let must_give_up = cost >= COUNTING_COST_MAX || self.index.kept.has_met_damage.get();
+            Ok(if must_give_up { Break(()) } else { Continue(()) })
         })?;
-        Ok(is_finished.then_some(count))
+        Ok(if flow.is_continue() { Some(count) } else { None })
     }
 
     /// Returns the highest arrival number up to `until` among a session's entries, or 0.
     pub(super) fn highest_session_arrival_up_to(&self, session: &StoredSession, until: u64) -> rusqlite::Result<u64> {
         let last_in =
             |places: &[IndexEntry]| places.iter().map(|place| place.arrival).filter(|own| *own <= until).max();
-        let indexed = Some(session.last_arrival()).filter(|last| *last <= until);
-        if let Some(last) = last_in(self.index.unindexed_entries(session)).or(indexed) {
+        if let Some(last) = last_in(self.index.unindexed_entries(session)) {
             return Ok(last);
         }
+        if session.last_arrival() <= until {
+            return Ok(session.last_arrival());
+        }
+
         let mut last = 0;
-        self.blocks().visit_index_blocks(session.id, ScanOrder::Before(None), &mut |block| {
+        _ = self.blocks().visit_index_blocks(session.id, ScanOrder::Before(None), &mut |block| {
             if block.digest.last_arrival() <= until {
                 last = last.max(block.digest.last_arrival());
             } else if block.digest.first_arrival() <= until {
                 last = last.max(last_in(&self.blocks().block_entries(&block)?).unwrap_or(0));
             }
-            Ok(last == 0 || session.is_disordered)
+            // In an ordered session, earlier blocks have only lower numbers.
+            Ok(if last > 0 && !session.is_disordered { Break(()) } else { Continue(()) })
         })?;
         Ok(last)
     }

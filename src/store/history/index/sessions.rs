@@ -114,9 +114,9 @@ impl EventIndex {
         session: &mut StoredSession,
     ) -> rusqlite::Result<()> {
         let StoredSession { id, agent, lowest, highest, removed, removed_arrival, is_disordered, .. } = *session;
-        let digest = session.digest.pack(id);
-        let numbers = [id, agent, session.digest.first_arrival(), session.digest.last_arrival(), removed_arrival];
-        let [id, agent, first, last, lost] = numbers.map(u64::cast_signed);
+        let digest = session.digest.pack(id.began_at());
+        let numbers = [agent, session.digest.first_arrival(), session.digest.last_arrival(), removed_arrival];
+        let [agent, first, last, lost] = numbers.map(u64::cast_signed);
         let (removed, unsequenced) = removed.unzip();
         let (epoch, seq) = removed.unzip();
         let (low_epoch, low_seq) = lowest;
@@ -151,7 +151,7 @@ impl EventIndex {
 
     /// Deletes the row and the name of a session that has no waiting entries.
     pub(crate) fn delete_session(&mut self, connection: &Connection, session: &StoredSession) -> rusqlite::Result<()> {
-        connection.prepare_cached("DELETE FROM session WHERE id = ?1")?.execute([session.id.cast_signed()])?;
+        connection.prepare_cached("DELETE FROM session WHERE id = ?1")?.execute([session.id])?;
         self.names.delete_session_name(connection, session.id, &session.name)?;
         self.names.remove_from_cache(session.id);
         self.subtract_session_from_totals(session);
@@ -184,7 +184,7 @@ pub(super) fn update_session_row_after_append(
                   highest_seq = ?6, is_disordered = ?7, digest = ?8 WHERE id = ?1";
     let StoredSession { id, lowest, highest, is_disordered, .. } = *session;
     let last = session.digest.last_arrival().cast_signed();
-    let digest = session.digest.pack(id);
-    let values = params![id.cast_signed(), last, lowest.0, lowest.1, highest.0, highest.1, is_disordered, digest];
+    let digest = session.digest.pack(id.began_at());
+    let values = params![id, last, lowest.0, lowest.1, highest.0, highest.1, is_disordered, digest];
     connection.prepare_cached(update)?.execute(values).map(drop)
 }

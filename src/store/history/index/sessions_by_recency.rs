@@ -1,18 +1,19 @@
 //! Lists the sessions that may have a wanted event, by their last arrival number.
 //!
-//! A *zone* is a range of arrival numbers. Its digest covers every session whose row has ended in it, so that a search
-//! skips the zones without a match.
+//! A search reads the sessions' rows zone by zone (`zones.rs`), and pauses when its budget is spent. A row does not
+//! include the session's waiting entries, so the sessions in memory are examined separately.
 
 use std::cmp::Reverse;
+use std::ops::ControlFlow::{self, Break, Continue};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::read::IndexReader;
+use super::zones::Zone;
 use crate::store::history::blob_encoding::blob_column;
-use crate::store::history::event_digest::EventDigest;
 use crate::store::history::query::IndexQuery;
 use crate::store::history::rows::{HistoryResult, StoredSession, clamp_to_i64, read_u64_column, select_sessions};
 
-pub(crate) const ZONE_ARRIVALS: u64 = if cfg!(test) { 8 } else { 4096 };
 /// The work after which a search pauses, in skipped zones.
 const SEARCH_COST_MAX: u64 = if cfg!(test) { 24 } else { 4096 };
 /// The cost of examining a session. Each [`NAME_BYTES_PER_COST`] bytes of its name add one.
@@ -24,6 +25,12 @@ const QUEUED_BYTES: usize = 48;
 
 /// Session names with their ranks, the highest first.
 pub(crate) type RankedNames = Vec<(u64, Arc<str>)>;
+
+#[derive(Debug, Clone, Copy)]
+enum Direction {
+    OldestFirst,
+    NewestFirst,
+}
 
 /// The progress of a search for the sessions with the lowest ranks.
 #[derive(Debug, Clone, Copy)]
@@ -37,7 +44,7 @@ pub(crate) struct OldestSessionsSearch {
 }
 
 impl OldestSessionsSearch {
-    /// Sorts `found`, and shortens it to its limit.
+    /// Sorts `found`, and keeps the lowest ranks up to [`QUEUE_BYTES_MAX`]. The first rank dropped becomes the ceiling.
     fn sort_and_truncate_results(&mut self, found: &mut RankedNames) {
         found.retain(|(rank, _)| *rank < self.ceiling);
         found.sort_unstable_by_key(|(rank, _)| *rank);
@@ -72,27 +79,26 @@ impl IndexReader<'_> {
 
         let selected = self.sessions_named_by_query(query)?;
         if selected.is_none() {
-            let range = (self.index.bounds.removed + 1, before.saturating_sub(1));
-            reached = self.search_session_rows(range, true, SEARCH_COST_MAX, query, &mut |session| {
-                if !self.index.has_waiting_entries(session) {
-                    found.push(ranked(session));
-                }
-                Ok(found.len() < count)
-            })?;
+            let range = self.index.bounds.removed + 1..=before.saturating_sub(1);
+            let flow =
+                self.search_session_rows(range, Direction::NewestFirst, SEARCH_COST_MAX, query, &mut |session| {
+                    if !self.index.has_waiting_entries(session) {
+                        found.push(ranked(session));
+                    }
+                    Ok(if found.len() < count { Continue(()) } else { Break(()) })
+                })?;
+            reached = flow.break_value();
         }
 
+        // A session below `reached` must wait for the next call, because unread rows may rank above it.
         let ranks = reached.unwrap_or(0)..before;
         let matcher = self.index_matcher(query, None);
         let mut others = self.selected_sessions_or_else_unindexed(selected.as_deref());
         others.retain(|session| ranks.contains(&session.last_arrival()) && matcher.may_match_digest(&session.digest));
         others.sort_unstable_by_key(|session| Reverse(session.last_arrival()));
-        found.extend(
-            others
-                .into_iter()
-                .filter(|session| self.session_may_match_query(session, query))
-                .take(count + 1)
-                .map(ranked),
-        );
+        let wanted = others.into_iter().filter(|session| self.session_may_match_query(session, query));
+        // One extra session shows whether the list continues.
+        found.extend(wanted.take(count + 1).map(ranked));
 
         found.sort_unstable_by_key(|(rank, _)| Reverse(*rank));
         if found.len() > count {
@@ -104,6 +110,19 @@ impl IndexReader<'_> {
 
     /// Fills `found` with the next sessions above the rank `after`. A session's rank is its last wanted arrival number,
     /// which later events do not change. If this returns a search, `found` is incomplete: call it again with both.
+    ///
+    /// Rows are sorted by their last *indexed* event, which need not be the rank. For a read that wants events up to
+    /// 100:
+    ///
+    /// | Indexed events | Waiting events | Row | Rank | Found |
+    /// |---|---|---|---|---|
+    /// | 40 | | 40 | 40 | at its rank |
+    /// | 10 | 50 | 10 | 50 | in memory, because its row may be below `after` |
+    /// | 30, 120 | | 120 | 30 | among the rows above 100 |
+    ///
+    /// Because of the last case, a search must reach the newest row even if `found` is already full.
+    ///
+    /// Invariant: a finished search has found every wanted session that ranks between `after` and the search's ceiling.
     pub(crate) fn oldest_sessions(
         &self,
         after: u64,
@@ -113,27 +132,27 @@ impl IndexReader<'_> {
     ) -> HistoryResult<Option<OldestSessionsSearch>> {
         let after = after.max(self.index.bounds.removed);
         let last = self.index.bounds.last;
-        let add = |found: &mut RankedNames, session: &StoredSession| {
-            let rank =
-                self.highest_session_arrival_up_to(session, query.last_wanted_arrival(&session.name).unwrap_or(0))?;
-            found.extend((rank > after).then(|| (rank, Arc::clone(&session.name))));
-            rusqlite::Result::Ok(true)
+        let add = |found: &mut RankedNames, session: &StoredSession| -> rusqlite::Result<()> {
+            let until = query.last_wanted_arrival(&session.name).unwrap_or(0);
+            let rank = self.highest_session_arrival_up_to(session, until)?;
+            if rank > after {
+                found.push((rank, Arc::clone(&session.name)));
+            }
+            Ok(())
         };
 
         let mut search = paused.unwrap_or(OldestSessionsSearch { reached: after, ceiling: u64::MAX, paused_at: last });
         if paused.is_none() {
-            // These sessions rank above their rows. Any other row only moves up, so that an ascending search finds it.
-            let is_ahead = |session: &StoredSession| {
-                self.index
-                    .unindexed_entries(session)
-                    .first()
-                    .is_some_and(|first| Some(first.arrival) <= query.last_wanted_arrival(&session.name))
+            // Rows only move up, so the ascending search finds every session that does not rank above its row.
+            let ranks_above_row = |session: &StoredSession| {
+                let Some(first) = self.index.unindexed_entries(session).first() else { return false };
+                query.last_wanted_arrival(&session.name).is_some_and(|until| first.arrival <= until)
             };
             let selected = self.sessions_named_by_query(query)?;
             let matcher = self.index_matcher(query, None);
             for session in self.selected_sessions_or_else_unindexed(selected.as_deref()) {
                 let is_candidate = session.last_arrival() > after && matcher.may_match_digest(&session.digest);
-                if is_candidate && (selected.is_some() || is_ahead(session)) {
+                if is_candidate && (selected.is_some() || ranks_above_row(session)) {
                     add(found, session)?;
                 }
             }
@@ -151,10 +170,13 @@ impl IndexReader<'_> {
 
         // The search must outrun the rows that publishers add.
         let budget = SEARCH_COST_MAX / 2 + SESSION_COST * last.saturating_sub(search.paused_at);
-        let range = (search.reached + 1, last);
-        let reached = self.search_session_rows(range, false, budget, query, &mut |session| add(found, session))?;
+        let range = search.reached + 1..=last;
+        let flow = self.search_session_rows(range, Direction::OldestFirst, budget, query, &mut |session| {
+            add(found, session)?;
+            Ok(Continue(()))
+        })?;
         search.sort_and_truncate_results(found);
-        Ok(reached.map(|reached| OldestSessionsSearch { reached, paused_at: last, ..search }))
+        Ok(flow.break_value().map(|reached| OldestSessionsSearch { reached, paused_at: last, ..search }))
     }
 
     pub(super) fn selected_sessions_or_else_unindexed<'a>(
@@ -171,53 +193,55 @@ impl IndexReader<'_> {
         self.index_matcher(query, Some(&session.name)).may_match_digest(&session.digest)
     }
 
-    /// Visits the matching rows whose last arrival number is in `[low, high]`. If `visit` or the budget ends the
-    /// search, returns the number that it has reached.
+    /// Visits the matching rows whose last arrival number is in `range`. If `visit` or the budget ends the
+    /// search, returns `Break` with the number that it has reached.
     fn search_session_rows(
         &self,
-        (low, high): (u64, u64),
-        is_descending: bool,
+        range: RangeInclusive<u64>,
+        direction: Direction,
         budget: u64,
         query: &dyn IndexQuery,
-        visit: &mut dyn FnMut(&StoredSession) -> rusqlite::Result<bool>,
-    ) -> rusqlite::Result<Option<u64>> {
-        let order = if is_descending { "DESC" } else { "ASC" };
+        visit: &mut dyn FnMut(&StoredSession) -> rusqlite::Result<ControlFlow<()>>,
+    ) -> rusqlite::Result<ControlFlow<u64>> {
+        let (low, high) = range.into_inner();
+        let order = match direction {
+            Direction::OldestFirst => "ASC",
+            Direction::NewestFirst => "DESC",
+        };
         let zones = format!("SELECT number, digest FROM zone WHERE number BETWEEN ?1 AND ?2 ORDER BY number {order}");
         let rows = format!("{} {order}", select_sessions!("last_arrival BETWEEN ?1 AND ?2 ORDER BY last_arrival"));
         let mut zones = self.connection.prepare_cached(&zones)?;
         let mut rows = self.connection.prepare_cached(&rows)?;
-        let mut zones = zones.query([low, high].map(|arrival| clamp_to_i64(arrival / ZONE_ARRIVALS)))?;
+        let mut zones = zones.query([low, high].map(|arrival| Zone::containing(arrival).to_stored()))?;
 
         let matcher = self.index_matcher(query, None);
         let mut cost = 0;
-        while let Some(zone) = zones.next()? {
-            let number = read_u64_column(zone, 0)?;
-            let start = number * ZONE_ARRIVALS;
-            let first = start.max(low);
-            let last = (start + (ZONE_ARRIVALS - 1)).min(high);
+        while let Some(zone_row) = zones.next()? {
+            let zone = Zone::from_column(zone_row, 0)?;
+            let first = zone.first_arrival().max(low);
+            let last = zone.last_arrival().min(high);
 
-            if matcher.may_match_digest(&decode_arrival_zone_digest(blob_column(zone, 1), number)) {
+            if matcher.may_match_digest(&zone.decode_digest(blob_column(zone_row, 1))) {
                 let mut rows = rows.query([first, last].map(clamp_to_i64))?;
                 while let Some(row) = rows.next()? {
                     let session = StoredSession::from_row(row)?;
                     cost += SESSION_COST + session.name.len() as u64 / NAME_BYTES_PER_COST;
                     let is_match =
                         matcher.may_match_digest(&session.digest) && self.session_may_match_query(&session, query);
-                    if (is_match && !visit(&session)?) || cost >= budget {
-                        return read_u64_column(row, StoredSession::LAST_ARRIVAL_COLUMN).map(Some);
+                    if (is_match && visit(&session)?.is_break()) || cost >= budget {
+                        return read_u64_column(row, StoredSession::LAST_ARRIVAL_COLUMN).map(Break);
                     }
                 }
             }
 
             cost += 1;
             if cost >= budget {
-                return Ok(Some(if is_descending { first } else { last }));
+                return Ok(Break(match direction {
+                    Direction::OldestFirst => last,
+                    Direction::NewestFirst => first,
+                }));
             }
         }
-        Ok(None)
+        Ok(Continue(()))
     }
-}
-
-pub(super) fn decode_arrival_zone_digest(blob: &[u8], zone: u64) -> EventDigest {
-    EventDigest::unpack(blob, zone).unwrap_or_else(|| EventDigest::matching_every_query((0, u64::MAX)))
 }

@@ -4,18 +4,27 @@
 //! They are then written together, so that the pages of a session's index are rewritten once for many events.
 //!
 //! Invariant: a session's row counts exactly the entries in its blocks, which are its events up to `last_arrival`.
+//!
+//! After a crash, the invariant shows which entries were lost with the memory. Suppose session A was written with the
+//! events 1 and 3, while event 2 of session B still waited. The file's `indexed_until` is then 1, so startup reads 2
+//! and 3 again. It queues 2, and leaves out 3 because A's row already ends there.
 
+use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
 use rusqlite::Connection;
 
 use super::EventIndex;
 use super::sessions::{session_row, update_session_row_after_append};
-use super::sessions_by_recency::ZONE_ARRIVALS;
+use super::zones::Zone;
 use crate::store::history::arrival_chunks::ChunkEntry;
 use crate::store::history::event_digest::EventDigest;
-use crate::store::history::rows::{HistoryResult, IncomingEvent, IndexEntry, NO_PLACEMENT, ScanOrder, StoredSession};
+use crate::store::history::rows::{
+    HistoryResult, IncomingEvent, IndexEntry, IndexKey, NO_PLACEMENT, ScanOrder, SessionRowId, SortPosition,
+    StoredSession,
+};
 use crate::store::history::schema::corruption_error;
+use crate::store::history::segments::SegmentItem;
 
 /// The most events that startup must read again after a crash.
 pub(crate) const INDEX_LAG: u64 = if cfg!(test) { 24 } else { 128 << 10 };
@@ -92,39 +101,50 @@ impl EventIndex {
     /// Returns whether an event is among the latest of its open session, or is stored at the same position.
     pub(super) fn is_duplicate(&self, connection: &Connection, event: &IncomingEvent<'_>) -> rusqlite::Result<bool> {
         let Some(open) = self.unindexed.get(event.session) else { return Ok(false) };
-        let is_same = |identity: i64, arrival: u64| identity == event.identity && arrival > self.bounds.removed;
-        if open.waiting.iter().rev().take(RECENT_MAX).any(|own| is_same(own.identity, own.arrival)) {
+        let is_same = |own: &IndexEntry| own.identity == event.identity && own.arrival > self.bounds.removed;
+        if open.waiting.iter().rev().take(RECENT_MAX).any(is_same) {
             return Ok(true);
         }
 
         if open.recent.contains(&event.identity) {
+            // `recent` has no arrival numbers, so only the blocks show whether the earlier copy is still retained.
             let may_have_expired = open.session.digest.first_arrival() <= self.bounds.removed;
             if !may_have_expired || self.recent_event_identities(connection, &open.session)?.contains(&event.identity) {
                 return Ok(true);
             }
         }
 
-        let Some(position) = event.position.filter(|position| *position <= open.session.highest) else {
-            return Ok(false);
-        };
-        let mut is_found = open.waiting.iter().any(|own| is_same(own.identity, own.arrival));
+        match event.position {
+            Some(position) if position <= open.session.highest => {
+                self.is_waiting_or_stored_at(connection, open, position, is_same)
+            }
+            _ => Ok(false),
+        }
+    }
+
+    /// Returns whether `is_same` accepts any waiting entry of a session, or an entry at `position` in its blocks.
+    fn is_waiting_or_stored_at(
+        &self,
+        connection: &Connection,
+        open: &UnindexedSession,
+        position: SortPosition,
+        is_same: impl Fn(&IndexEntry) -> bool,
+    ) -> rusqlite::Result<bool> {
+        let mut is_found = open.waiting.iter().any(&is_same);
         let mut compared = 0;
-        self.blocks(connection).visit_index_blocks(
-            open.session.id,
-            ScanOrder::Before(Some((position, u64::MAX))),
-            &mut |block| {
-                if is_found || block.last.0 < position {
-                    return Ok(false);
-                }
-                for place in
-                    self.blocks(connection).block_entries(&block)?.iter().filter(|place| place.placement == position)
-                {
-                    is_found |= is_same(place.identity, place.arrival);
-                    compared += 1;
-                }
-                Ok(compared < SAME_POSITION_MAX)
-            },
-        )?;
+
+        let blocks = self.blocks(connection);
+        let newest_first = ScanOrder::Before(Some(IndexKey { placement: position, arrival: u64::MAX }));
+        _ = blocks.visit_index_blocks(open.session.id, newest_first, &mut |block| {
+            if is_found || block.last.placement < position {
+                return Ok(Break(()));
+            }
+            for place in blocks.block_entries(&block)?.iter().filter(|place| place.placement == position) {
+                is_found |= is_same(place);
+                compared += 1;
+            }
+            Ok(if compared < SAME_POSITION_MAX { Continue(()) } else { Break(()) })
+        })?;
         Ok(is_found)
     }
 
@@ -144,7 +164,7 @@ impl EventIndex {
         if let Some(session) = session_row(connection, event.session)? {
             return self.enqueue_for_indexing(connection, session, arrival);
         }
-        let mut session = StoredSession::new(arrival, event.session.into(), event.agent);
+        let mut session = StoredSession::new(SessionRowId::beginning_at(arrival), event.session.into(), event.agent);
         session.principal = event.principal;
         self.create_session(connection, &mut session)?;
         self.kept.new_sessions += 1;
@@ -160,9 +180,10 @@ impl EventIndex {
         let mut recent = Vec::with_capacity(RECENT_MIN);
         let removed = self.bounds.removed;
         if session.last_arrival() > removed {
-            self.blocks(connection).visit_index_blocks(session.id, ScanOrder::Before(None), &mut |block| {
+            _ = self.blocks(connection).visit_index_blocks(session.id, ScanOrder::Before(None), &mut |block| {
                 if block.digest.last_arrival() <= removed {
-                    return Ok(session.is_disordered);
+                    // In an ordered session, all earlier blocks have expired too.
+                    return Ok(if session.is_disordered { Continue(()) } else { Break(()) });
                 }
                 let retained = self
                     .blocks(connection)
@@ -171,7 +192,7 @@ impl EventIndex {
                     .rev()
                     .filter(|place| place.arrival > removed);
                 recent.extend(retained.take(RECENT_MIN - recent.len()).map(|place| place.identity));
-                Ok(recent.len() < RECENT_MIN)
+                Ok(if recent.len() < RECENT_MIN { Continue(()) } else { Break(()) })
             })?;
         }
         Ok(recent[..].into())
@@ -209,9 +230,8 @@ impl EventIndex {
         let indexed = self.last_indexed_arrival();
         let entered = self.last_indexed_or_queued_arrival();
         let lagging = self.segments.tables().range(..=entered).nth_back(SEGMENT_LAG);
-        lagging.is_some_and(|(first, _)| indexed + 1 < *first)
-            || entered - indexed > lag
-            || self.open_bytes > OPEN_BYTES_MAX
+        let spans_too_many_segments = lagging.is_some_and(|(first, _)| indexed + 1 < *first);
+        spans_too_many_segments || entered - indexed > lag || self.open_bytes > OPEN_BYTES_MAX
     }
 
     /// Writes the entries of some of the sessions that have waited longest.
@@ -234,9 +254,11 @@ impl EventIndex {
         self.open_bytes -= bytes;
         self.kept.has_unsaved_bounds = true;
         waiting.iter().for_each(|place| self.labels.on_event_indexed(place.label));
-        let zone = self.unsaved_zones.entry(session.last_arrival() / ZONE_ARRIVALS);
+        let zone = self.unsaved_zones.entry(Zone::containing(session.last_arrival()));
         zone.or_insert(EventDigest::EMPTY).extend_to_cover(&session.digest);
-        if waiting.len() as u64 == session.digest.event_count() {
+
+        let are_all_events_new = waiting.len() as u64 == session.digest.event_count();
+        if are_all_events_new {
             self.save_session(connection, &mut session)?;
         } else {
             update_session_row_after_append(connection, &session)?;
@@ -251,11 +273,13 @@ impl EventIndex {
         indexed_until: u64,
     ) -> rusqlite::Result<()> {
         let mut newest = Vec::new();
-        self.segments.scan_segments(connection, indexed_until, u64::MAX, &mut |row| {
-            // Without its session and position, an event's loss could not be reported to those who resume by position.
-            let row = row.map_err(|_| corruption_error("one of the newest events is missing or unreadable"))?;
+        self.segments.scan_segments(connection, indexed_until, u64::MAX, &mut |item| {
+            let SegmentItem::Row(row) = item else {
+                // Without the event's session and position, a consumer that resumes by position would get no notice.
+                return Err(corruption_error("one of the newest events is missing or unreadable"));
+            };
             newest.push((row.head.session, row.head.place));
-            Ok(true)
+            Ok(Continue(()))
         })?;
         newest.into_iter().try_for_each(|(session, place)| self.reindex_event(connection, session, place).map(drop))
     }
@@ -264,7 +288,7 @@ impl EventIndex {
     pub(super) fn reindex_event(
         &mut self,
         connection: &Connection,
-        session: u64,
+        session: SessionRowId,
         place: IndexEntry,
     ) -> rusqlite::Result<Option<Arc<str>>> {
         let IndexEntry { arrival, label, time_ms, .. } = place;
@@ -275,7 +299,7 @@ impl EventIndex {
         let Some(name) = self.names.session_name(connection, session)? else { return Ok(None) };
         if !self.unindexed.contains_key(&name) {
             let select = "SELECT 1 FROM session WHERE id = ?1 AND max(last_arrival, removed_arrival) < ?2";
-            let is_new = connection.prepare_cached(select)?.exists([session, arrival].map(u64::cast_signed))?;
+            let is_new = connection.prepare_cached(select)?.exists((session, arrival.cast_signed()))?;
             if is_new && let Some(row) = session_row(connection, &name)? {
                 self.enqueue_for_indexing(connection, row, arrival)?;
             }
@@ -283,7 +307,8 @@ impl EventIndex {
 
         let Some(open) = self.unindexed.get_mut(&name) else { return Ok(None) };
         self.labels.on_event_queued(label);
-        if !open.add(place) {
+        let is_in_order = open.add(place);
+        if !is_in_order {
             self.bounds.disordered = self.bounds.disordered.max(arrival);
         }
         Ok(open.is_full().then_some(name))

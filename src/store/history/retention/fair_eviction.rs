@@ -10,6 +10,10 @@
 //! 5. `old_event` is emptied and dropped.
 //!
 //! Invariant: nothing else expires or overwrites events while a segment is being thinned.
+//!
+//! For example, a segment has the events 11, 12 and 14 of a heavy principal's session, and event 13 of another
+//! principal's. Step 2 raises the first session's `removed_arrival` to 14. Step 3 copies each row that is above its own
+//! session's `removed_arrival`, here only 13. The loss is thus recorded before any row disappears.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -21,7 +25,7 @@ use super::principal_usage::{heaviest_principals, measured_segment_bytes};
 use crate::store::history::checksum::ERASED_SUM;
 use crate::store::history::index::{EventIndex, ZONE_ARRIVALS, query_first_session};
 use crate::store::history::limits::RetentionLimits;
-use crate::store::history::rows::{HistoryResult, RemovedAmount, read_u64_column, select_sessions};
+use crate::store::history::rows::{HistoryResult, RemovedAmount, SessionRowId, read_u64_column, select_sessions};
 use crate::store::history::schema::SEGMENT_COLUMNS;
 use crate::store::history::segments::{ROW_BYTES, next_rows_to_remove};
 
@@ -36,7 +40,7 @@ pub(crate) enum ThinningStage {
         segment: u64,
         next: u64,
     },
-    /// Steps 3 and 4. The rows before `next` have been copied.
+    /// Steps 3 and 4. The rows whose row id is below `next` have been copied.
     Copying {
         segment: u64,
         next: i64,
@@ -183,13 +187,13 @@ impl Retention {
         let step = next_rows_to_remove(connection, &table, next)?;
         let last = match step.last() {
             // `next` saturates, so a row with the highest possible id would be found again in every step.
-            Some(&(last, _)) if next < i64::MAX => last,
+            Some(last) if next < i64::MAX => last.row_id,
             _ => {
                 self.replace_segment(connection, index, segment, merged_into)?;
                 return Ok(RemovedAmount::default());
             }
         };
-        self.work_bytes += step.iter().map(|(_, amount)| ROW_BYTES + amount.bytes).sum::<u64>();
+        self.work_bytes += step.iter().map(|row| ROW_BYTES + row.amount.bytes).sum::<u64>();
 
         // `replace_segment` applies the same rule to the index by arrival.
         let lost = format!(
@@ -275,7 +279,7 @@ impl Retention {
 
     pub(crate) fn delete_replaced_segment_rows(&mut self, connection: &Connection) -> rusqlite::Result<()> {
         match next_rows_to_remove(connection, "old_event", i64::MIN)?.last() {
-            Some((last, _)) => connection.execute("DELETE FROM old_event WHERE arrival <= ?1", [last]).map(drop),
+            Some(last) => connection.execute("DELETE FROM old_event WHERE arrival <= ?1", [last.row_id]).map(drop),
             None => {
                 self.thinning.stage = None;
                 connection.execute_batch("DROP TABLE old_event")
@@ -298,7 +302,7 @@ fn segment_to_merge_into(
 }
 
 /// Returns the arrival number up to which a session's events are removed, or `None` if it has no row.
-fn last_removed_arrival(connection: &Connection, session: u64) -> rusqlite::Result<Option<u64>> {
+fn last_removed_arrival(connection: &Connection, session: SessionRowId) -> rusqlite::Result<Option<u64>> {
     let mut select = connection.prepare_cached("SELECT removed_arrival FROM session WHERE id = ?1")?;
-    select.query_row([session.cast_signed()], |row| read_u64_column(row, 0)).optional()
+    select.query_row([session], |row| read_u64_column(row, 0)).optional()
 }

@@ -14,7 +14,7 @@ use super::index::{EventIndex, ZONE_ARRIVALS};
 use super::limits::RetentionLimits;
 use super::questions::StoreRemoval;
 use super::rows::{HistoryResult, RemovalCause, RemovedAmount, clamp_to_i64};
-use super::segments::{ROW_BYTES, next_rows_to_remove};
+use super::segments::{ROW_BYTES, UnsavedAge, next_rows_to_remove};
 use fair_eviction::Thinning;
 pub(crate) use fair_eviction::{Eviction, ThinnedRange, ThinningStage};
 pub(crate) use principal_usage::{has_principals, next_unmeasured_segment};
@@ -78,7 +78,7 @@ impl Retention {
         index: &mut EventIndex,
         limits: RetentionLimits,
         now_ms: u64,
-    ) -> Vec<[u64; 2]> {
+    ) -> Vec<UnsavedAge> {
         if self.clock_ms.is_none() {
             index.segments().warn_of_future_segments(limits, now_ms);
         }
@@ -127,13 +127,13 @@ impl Retention {
     ) -> HistoryResult<RemovedAmount> {
         let rows = next_rows_to_remove(connection, &format!("event_{first}"), i64::MIN)?;
         match rows.last() {
-            Some((last, _)) => {
+            Some(last) => {
                 let delete = format!("DELETE FROM event_{first} WHERE arrival <= ?1");
-                connection.prepare_cached(&delete)?.execute([last])?;
+                connection.prepare_cached(&delete)?.execute([last.row_id])?;
             }
             None => self.drop_segment(connection, index, first, end)?,
         }
-        Ok(rows.iter().fold(RemovedAmount::default(), |sum, (_, amount)| sum + *amount))
+        Ok(rows.iter().fold(RemovedAmount::default(), |sum, row| sum + row.amount))
     }
 
     /// Drops an empty segment, and the index rows that concern only events up to `end`.

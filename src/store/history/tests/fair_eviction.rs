@@ -42,7 +42,7 @@ fn check_losses_and_remaining_events(database: &mut HistoryDatabase, published: 
 
     let mut collect = |session: &StoredSession| {
         reported.push(session.name.to_string());
-        Ok(true)
+        Ok(Continue(()))
     };
     database.reader().visit_sessions_with_losses(0, &ANY, &mut collect).unwrap();
     reported.sort();

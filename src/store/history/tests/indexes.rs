@@ -122,7 +122,7 @@ fn a_search_for_losses_skips_the_tombstones_that_it_does_not_need() {
         let mut count = 0;
         let result = database.reader().visit_sessions_with_losses(0, &TestQuery { prefix, ..ANY }, &mut |_| {
             count += 1;
-            Ok(true)
+            Ok(Continue(()))
         });
         result.ok().map(|()| count)
     };

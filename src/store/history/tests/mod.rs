@@ -9,6 +9,7 @@ mod rollback;
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::ops::ControlFlow::{Break, Continue};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -115,18 +116,18 @@ fn read_by_position(
     let mut last = None;
 
     loop {
-        let is_finished = database.reader().visit_session_events(&session, order(last), query, &mut |item, text| {
+        let flow = database.reader().visit_session_events(&session, order(last), query, &mut |item, text| {
             let key = match item {
                 ScannedEntry::Wanted(place) => {
                     found.push(matches!(text, StoredText::Intact(..)).then_some(place.arrival));
                     place.key()
                 }
-                ScannedEntry::Skipped(key, _) => key,
+                ScannedEntry::Skipped { key, .. } => key,
             };
             assert!(order(last.replace(key)).is_key_past_start(key), "the read went back");
-            !key.1.is_multiple_of(3)
+            if key.arrival.is_multiple_of(3) { Break(()) } else { Continue(()) }
         });
-        if is_finished.unwrap() {
+        if flow.unwrap().is_continue() {
             return found;
         }
     }
@@ -136,7 +137,7 @@ fn read_by_position(
 fn read_by_arrival(database: &HistoryDatabase, mut after: u64, query: &dyn IndexQuery) -> Vec<Option<u64>> {
     let mut found = Vec::new();
     loop {
-        let is_finished = database.reader().scan_events_by_arrival(after, query, &mut |event| {
+        let flow = database.reader().scan_events_by_arrival(after, query, &mut |event| {
             let item;
             (after, item) = match event {
                 ScannedEvent::Wanted(_, place, StoredText::Intact(..)) => (place.arrival, Some(Some(place.arrival))),
@@ -146,9 +147,9 @@ fn read_by_arrival(database: &HistoryDatabase, mut after: u64, query: &dyn Index
                 ScannedEvent::Skipped { arrival, .. } => (arrival, None),
             };
             found.extend(item);
-            !after.is_multiple_of(3)
+            if after.is_multiple_of(3) { Break(()) } else { Continue(()) }
         });
-        if is_finished.unwrap() {
+        if flow.unwrap().is_continue() {
             return found;
         }
     }

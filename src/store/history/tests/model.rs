@@ -11,7 +11,8 @@ const NAMES: [&str; 9] = ["a0", "a1", "b0", "b1", "b2", "b3", "c", "late0", "lat
 #[derive(Debug)]
 struct ModelEvent {
     session: &'static str,
-    key: IndexKey,
+    /// The placement and the arrival number.
+    key: (SortPosition, u64),
     is_sequenced: bool,
     label: String,
     time_ms: i64,
@@ -138,7 +139,7 @@ impl HistoryModel {
         let mut losers = Vec::new();
         let mut collect = |session: &StoredSession| {
             losers.push(session.name.to_string());
-            Ok(true)
+            Ok(Continue(()))
         };
         database.reader().visit_sessions_with_losses(after, query, &mut collect).unwrap();
         losers.sort();
