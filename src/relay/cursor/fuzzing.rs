@@ -1,9 +1,6 @@
 //! The `cursor` fuzz target. The first line is a cursor. Each later pair of bytes advances one of its entries.
 
-use super::{
-    ArchivedProcess, CursorScope, CursorStart, CursorTimeline, LiveCursor, SPREAD_MAX, StreamCursor,
-    split_timeline_id_and_tag,
-};
+use super::{ArchivedProcess, CursorScope, CursorStart, CursorTimeline, LiveCursor, SPREAD_MAX, StreamCursor};
 use crate::engine::service::CoreId;
 use crate::protocol::core_ownership::Owners;
 
@@ -15,11 +12,12 @@ pub fn fuzz_cursor(input: &[u8]) {
     assert_eq!(CursorStart::parse(&text[..text.len() - 1]), None, "a truncated cursor was accepted");
 
     let again = StreamCursor::parse(cursor.text().as_bytes()).expect("an encoded cursor is valid");
-    let (id, tag) = split_timeline_id_and_tag(cursor.timeline);
-    assert_eq!((split_timeline_id_and_tag(again.timeline).0, &again.arrivals), (id, &cursor.arrivals));
+    let id = cursor.timeline.id();
+    let tag = cursor.timeline.tag();
+    assert_eq!((again.timeline.id(), &again.entries), (id, &cursor.entries));
     assert!(tag == 0 || again == cursor, "the tag was lost");
 
-    let owners = Owners::with_keys(cursor.arrivals.len(), (1, 2));
+    let owners = Owners::with_keys(cursor.entries.len(), (1, 2));
     check_resume_in_later_process(&cursor, id, owners);
     check_text_after_advancing(&cursor, &CursorTimeline::for_process(id, owners), steps);
 }
@@ -28,7 +26,7 @@ pub fn fuzz_cursor(input: &[u8]) {
 fn check_resume_in_later_process(cursor: &StreamCursor, id: u64, owners: Owners) {
     let later = CursorTimeline::for_process(id ^ 2, Owners::with_keys(3, (3, 4)));
     assert!(later.resolve_to_resume_point(cursor).is_none(), "an unrelated relay accepted the cursor");
-    let entry = cursor.arrivals[usize::from(owners.owner_of("s1").0)];
+    let entry = cursor.entries[usize::from(owners.owner_of("s1").0)].0;
     let resume = |timeline: CursorTimeline| {
         let CursorStart::After(cursor) = timeline.translate_imported_cursor(&CursorStart::After(cursor.clone())) else {
             panic!("translation dropped the cursor");
@@ -44,13 +42,13 @@ fn check_resume_in_later_process(cursor: &StreamCursor, id: u64, owners: Owners)
     assert_eq!(resume(later.with_predecessors(vec![saved])), (entry, false));
 
     let archived = |is_imported| later.with_archived_processes(vec![ArchivedProcess { id, owners, end, is_imported }]);
-    assert_eq!(resume(archived(false)), (entry.min(end), cursor.arrivals.iter().any(|entry| *entry > end)));
+    assert_eq!(resume(archived(false)), (entry.min(end), cursor.entries.iter().any(|entry| entry.0 > end)));
     assert!((entry.min(end)..=end).contains(&resume(archived(true)).0));
 }
 
 /// Compares the text that is updated in place with the entries that it stands for.
 fn check_text_after_advancing(cursor: &StreamCursor, timeline: &CursorTimeline, steps: &[u8]) {
-    let mut entries = cursor.arrivals.clone();
+    let mut entries = entries_as_numbers(cursor);
     let mut is_exact = true;
     let mut live = LiveCursor::new(entries.len());
     live.set_timeline(timeline);
@@ -61,10 +59,15 @@ fn check_text_after_advancing(cursor: &StreamCursor, timeline: &CursorTimeline, 
         live.advance_owner_to(CoreId(owner as u16), entries[owner]);
         let lowest = entries.iter().copied().min().unwrap_or(0);
         is_exact &= entries.iter().all(|entry| entry - lowest < SPREAD_MAX);
-        let mut sent = |scope| StreamCursor::parse(live.text(scope)).expect("a live cursor is valid").arrivals;
+        let mut sent =
+            |scope| entries_as_numbers(&StreamCursor::parse(live.text(scope)).expect("a live cursor is valid"));
         assert_eq!(*sent(CursorScope::Owner(CoreId(owner as u16))), [entries[owner]]);
         let sent = sent(CursorScope::AllOwners);
         assert!(sent.iter().zip(&entries).all(|(sent, entry)| sent <= entry), "the cursor skips events");
         assert!(!is_exact || sent == entries, "the cursor repeats events");
     }
+}
+
+fn entries_as_numbers(cursor: &StreamCursor) -> Box<[u64]> {
+    cursor.entries.iter().map(|entry| entry.0).collect()
 }

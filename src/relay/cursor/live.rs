@@ -1,9 +1,8 @@
-//! The cursor that advances while a core delivers events, and its text.
+//! The cursor that advances while a core delivers events.
 
-use super::{
-    CursorTimeline, HEAD_DIGITS, SPREAD_MAX, StreamCursor, TAG_SHIFT, encode_cursor, split_timeline_id_and_tag,
-    write_number,
-};
+use super::numbers::{ArrivalOffset, Entry, TaggedId};
+use super::text::CursorText;
+use super::{CursorTimeline, SPREAD_MAX, StreamCursor};
 use crate::engine::service::CoreId;
 use crate::protocol::core_ownership::CoreMask;
 
@@ -26,41 +25,12 @@ impl CursorScope {
     }
 }
 
-/// A cursor's text, whose entries can be replaced in place.
-#[derive(Debug, Default)]
-struct CursorText {
-    /// Empty if the cursor must be encoded again.
-    digits: Vec<u8>,
-    base: u64,
-    width: usize,
-}
-
-impl CursorText {
-    /// Replaces the entry at `index`. Discards the text if the new entry does not fit.
-    fn set_entry(&mut self, index: usize, entry: u64) {
-        let above = entry.checked_sub(self.base).filter(|above| above >> (6 * self.width) == 0);
-        let start = HEAD_DIGITS + index * self.width;
-        match above.zip(self.digits.get_mut(start..start + self.width)) {
-            Some((above, digits)) => write_number(digits, above),
-            None => self.digits.clear(),
-        }
-    }
-
-    /// Returns the text. If it was discarded, encodes `entries` first.
-    fn get_or_encode(&mut self, timeline: u64, entries: impl ExactSizeIterator<Item = u64> + Clone) -> &[u8] {
-        if self.digits.is_empty() {
-            (self.base, self.width) = encode_cursor(&mut self.digits, timeline, entries);
-        }
-        &self.digits
-    }
-}
-
 /// The cursor of all live consumers on one core, or of one replay. Its text is updated in place, because it changes
 /// with every event.
 #[derive(Debug)]
 pub struct LiveCursor {
-    timeline: u64,
-    offset: u64,
+    timeline: TaggedId,
+    offset: ArrivalOffset,
     /// For each owner, the arrival number up to which this core has delivered its events.
     arrivals: Box<[u64]>,
     /// The owners whose entries in `all_owners` are out of date.
@@ -72,10 +42,10 @@ pub struct LiveCursor {
 
 impl LiveCursor {
     pub(crate) fn new(cores: usize) -> Self {
-        Self::from_arrivals(0, 0, vec![0; cores].into())
+        Self::from_arrivals(TaggedId::default(), ArrivalOffset::default(), vec![0; cores].into())
     }
 
-    fn from_arrivals(timeline: u64, offset: u64, arrivals: Box<[u64]>) -> Self {
+    fn from_arrivals(timeline: TaggedId, offset: ArrivalOffset, arrivals: Box<[u64]>) -> Self {
         let (all_owners, one_owner) = Default::default();
         Self { timeline, offset, arrivals, stale: CoreMask::NONE, all_owners, one_owner }
     }
@@ -89,8 +59,8 @@ impl LiveCursor {
 
     /// Makes the next text as short as possible.
     pub(crate) fn reset_to_shortest_text(&mut self) {
-        self.all_owners.digits.clear();
-        self.one_owner.digits.clear();
+        self.all_owners.discard();
+        self.one_owner.discard();
     }
 
     /// Records that the events of `owner` have been delivered up to `arrival`.
@@ -109,7 +79,7 @@ impl LiveCursor {
 
     /// Returns the cursor of this timeline that precedes all events.
     pub(crate) fn initial_cursor(&self) -> StreamCursor {
-        StreamCursor { timeline: self.timeline, arrivals: [0].into() }
+        StreamCursor { timeline: self.timeline, entries: [Entry::START].into() }
     }
 
     /// Returns a copy in which `entry` replaces the arrival numbers of some owners.
@@ -120,17 +90,17 @@ impl LiveCursor {
 
     /// Returns whether this cursor's text stays exact while any of its entries advances up to that of `newest`.
     pub(crate) fn text_stays_exact_up_to(&self, newest: &Self) -> bool {
-        let lowest = self.arrivals.iter().min().map_or(0, |lowest| self.offset.max(*lowest));
+        let start = self.offset.arrival_for(Entry::START);
+        let lowest = self.arrivals.iter().min().map_or(0, |lowest| start.max(*lowest));
         newest.arrivals.iter().all(|arrival| arrival.saturating_sub(lowest) < SPREAD_MAX)
     }
 
     /// Returns `cursor` with every entry raised to at least this relay's arrival number `level`. It gets this relay's
     /// tag, because the relay that made it may never have reached that level, or may know no tags.
     pub(crate) fn cursor_raised_to_arrival(&self, cursor: &StreamCursor, level: u64) -> StreamCursor {
-        let level = level.saturating_sub(self.offset);
-        let timeline = split_timeline_id_and_tag(cursor.timeline).0
-            | (u64::from(split_timeline_id_and_tag(self.timeline).1) << TAG_SHIFT);
-        StreamCursor { timeline, arrivals: cursor.arrivals.iter().map(|entry| level.max(*entry)).collect() }
+        let level = self.offset.entry_for(level);
+        let timeline = cursor.timeline.with_tag(self.timeline.tag());
+        StreamCursor { timeline, entries: cursor.entries.iter().map(|entry| level.max(*entry)).collect() }
     }
 
     /// Returns a number that changes whenever the cursor moves.
@@ -140,7 +110,7 @@ impl LiveCursor {
 
     /// Returns the cursor as it is sent to the consumers of a scope.
     pub(crate) fn text(&mut self, scope: CursorScope) -> &[u8] {
-        let entry = |arrival: &u64| arrival.saturating_sub(self.offset);
+        let entry = |arrival: &u64| self.offset.entry_for(*arrival);
         match scope {
             CursorScope::AllOwners => {
                 while let Some(owner) = self.stale.pop() {
@@ -164,8 +134,13 @@ mod tests {
 
     use super::*;
     use crate::limits::CORES_MAX;
+    use crate::relay::cursor::numbers::TAG_MIN;
     use crate::relay::cursor::tests::test_timeline;
-    use crate::relay::cursor::{CursorTags, TAG_MIN};
+    use crate::relay::cursor::timeline::CursorTags;
+
+    fn test_tags(own: u16, valid: Vec<(u16, u64)>) -> CursorTags {
+        CursorTags { own, valid, aliases: std::collections::BTreeSet::new(), unseen: 0 }
+    }
 
     proptest! {
         #[test]
@@ -174,7 +149,7 @@ mod tests {
             tag in prop::option::of(TAG_MIN..),
             steps in prop::collection::vec((any::<u16>(), 0..50_u32, any::<u16>()), 1..60),
         ) {
-            let tags = tag.map(|own| CursorTags { own, valid: vec![(own, u64::MAX)], aliases: Default::default(), unseen: 0 });
+            let tags = tag.map(|own| test_tags(own, vec![(own, u64::MAX)]));
             let timeline = tags.into_iter().fold(test_timeline(9, cores), CursorTimeline::with_tags);
             let mut live = LiveCursor::new(cores);
             live.set_timeline(&timeline);
@@ -186,9 +161,10 @@ mod tests {
                 let text = live.text(CursorScope::for_owners(CoreMask::single(watched), cores));
                 prop_assert!(text.len() == 24 || (tag.is_some() && text.len() == 25));
                 let parsed = StreamCursor::parse(text).unwrap();
-                prop_assert!(tag.is_none_or(|tag| split_timeline_id_and_tag(parsed.timeline).1 == tag));
+                prop_assert!(tag.is_none_or(|tag| parsed.timeline.tag() == tag));
                 let point = timeline.resolve_to_resume_point(&parsed).unwrap();
-                prop_assert_eq!(point.last_read_arrival(advanced, "any session"), live.delivered_arrival_for_owner(watched));
+                let delivered = live.delivered_arrival_for_owner(watched);
+                prop_assert_eq!(point.last_read_arrival(advanced, "any session"), delivered);
             }
         }
 
@@ -204,7 +180,7 @@ mod tests {
                 arrivals[usize::from(owner)] += 1 << bits;
                 live.advance_owner_to(CoreId(owner), arrivals[usize::from(owner)]);
                 let parsed = StreamCursor::parse(live.text(CursorScope::AllOwners)).unwrap();
-                prop_assert_eq!((split_timeline_id_and_tag(parsed.timeline).0, &*parsed.arrivals), (timeline.id(), &arrivals[..]));
+                prop_assert_eq!((parsed.timeline.id(), &*parsed.entries), (timeline.id(), &arrivals.map(Entry)[..]));
             }
         }
 
@@ -213,7 +189,7 @@ mod tests {
             own in TAG_MIN..,
             steps in prop::collection::vec((0..2_u16, 0..36_u32), 1..60),
         ) {
-            let timeline = test_timeline(9, 2).with_tags(CursorTags { own, valid: Vec::new(), aliases: Default::default(), unseen: 0 });
+            let timeline = test_timeline(9, 2).with_tags(test_tags(own, Vec::new()));
             let mut live = LiveCursor::new(2);
             let mut arrivals = [1_u64 << 16; 2];
             live.set_timeline(&timeline);
@@ -222,7 +198,8 @@ mod tests {
                 arrivals[usize::from(owner)] += 1 << bits;
                 live.advance_owner_to(CoreId(owner), arrivals[usize::from(owner)]);
                 let parsed = StreamCursor::parse(live.text(CursorScope::AllOwners)).unwrap();
-                prop_assert_eq!((split_timeline_id_and_tag(parsed.timeline), &*parsed.arrivals), ((9, own), &arrivals[..]));
+                prop_assert_eq!((parsed.timeline.id(), parsed.timeline.tag()), (9, own));
+                prop_assert_eq!(&*parsed.entries, &arrivals.map(Entry)[..]);
                 prop_assert!(live.text(CursorScope::AllOwners).len() <= 36);
             }
         }
