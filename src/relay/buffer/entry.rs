@@ -41,7 +41,7 @@ impl Entry {
     }
 
     pub(super) fn position(&self) -> Option<Position> {
-        self.placement.filter(|_| self.sequenced)
+        if self.sequenced { self.placement } else { None }
     }
 }
 

@@ -10,7 +10,7 @@ const FINGERPRINTS: u8 = 40;
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// Position if sequenced, fingerprint, bytes.
+    /// Admits an event with this position, if any, this fingerprint and this length in bytes.
     Admit(Option<(u64, u64)>, u8, usize),
     Unkept(Option<(u64, u64)>, u8),
     Trim(usize),
@@ -37,7 +37,7 @@ impl Event {
     }
 
     fn position(&self) -> Option<Position> {
-        self.placement.filter(|_| self.sequenced)
+        if self.sequenced { self.placement } else { None }
     }
 
     /// Returns whether a resume from `from` must receive this event.
@@ -195,7 +195,7 @@ impl BufferModel {
             reader.gap_reported |= self.buffer.replay_position_if_gap(&cursor).is_some();
             let until = reader.arrived_until;
             let end = self.buffer.page(&self.pool, cursor, until, bytes_max, &mut scratch, &mut visit);
-            reader.replay = Some(end.next).filter(|_| !end.finished);
+            reader.replay = if end.finished { None } else { Some(end.next) };
             end.finished
         } else {
             reader.gap_reported |= self.buffer.catch_up_position_if_gap(&reader.catch_up).is_some();

@@ -5,8 +5,8 @@
 //! later events by arrival ([`CatchUpCursor`]). The session is not copied. Cursors hold keys and arrival numbers rather
 //! than entry ids, so they stay valid across admissions, evictions and the recreation of the session.
 //!
-//! Call [`SessionBuffer::replay_position_if_gap`] before each page to detect evictions ahead of the cursor since the previous page.
-//! It never misses one, but may report a gap again if positions below long-evicted ones were readmitted.
+//! Call [`SessionBuffer::replay_position_if_gap`] before each page to detect evictions ahead of the cursor since the
+//! previous page. It never misses one, but may report a gap again if positions below long-evicted ones were readmitted.
 
 use super::SessionBuffer;
 use super::record_log::RecordLog;

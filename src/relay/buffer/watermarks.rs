@@ -3,6 +3,11 @@
 //!
 //! [`Marks`] outlive an evicted session in its tombstone, and are restored if the session is recreated.
 //!
+//! A consumer needs everything after some point, so the highest loss alone shows whether it has missed anything. Events
+//! can arrive out of order, so that maximum is kept both by position and, for cursors, by arrival number. For example,
+//! `seq` 2 arrives as number 10 and `seq` 1 as number 11, and `seq` 1 is evicted. A resume from `seq` 1 has no gap, but
+//! a cursor at 10 has one. `relay/replay/gap.rs` has the whole rule.
+//!
 //! Invariants: `lowest_admitted ≤ highest_admitted`, and both or neither are set. Every evicted position is between
 //! them.
 
@@ -73,6 +78,7 @@ pub struct Marks {
     evicted: Option<EventSortKey>,
     /// The highest evicted event that has no position.
     evicted_unsequenced: Option<EventSortKey>,
+    /// The highest arrival number of any evicted event, or 0.
     evicted_arrival: u64,
     evictions: u64,
     /// The [`agent_hash`] of the agent that began the session; 0 if it is unknown.
@@ -139,10 +145,13 @@ impl Marks {
     /// Returns whether an event was evicted that a resume from `from` needs and that sorts after `last_served`, the
     /// last key served.
     pub(crate) fn has_evicted_unserved_event(&self, from: Position, last_served: Option<EventSortKey>) -> bool {
-        let ahead = |key: EventSortKey| last_served.is_none_or(|last_served| key > last_served);
-        let sequenced = |key: EventSortKey| key.placement > Some(from) && ahead(key);
-        let unsequenced = |key: EventSortKey| key.placement >= Some(from) && ahead(key);
-        self.evicted.is_some_and(sequenced) || self.evicted_unsequenced.is_some_and(unsequenced)
+        let is_unserved = |key: EventSortKey| last_served.is_none_or(|last_served| key > last_served);
+
+        // The consumer has the event at `from`, but may lack the events without a position that were placed after it.
+        let has_lost_sequenced = self.evicted.is_some_and(|key| key.placement > Some(from) && is_unserved(key));
+        let has_lost_unsequenced =
+            self.evicted_unsequenced.is_some_and(|key| key.placement >= Some(from) && is_unserved(key));
+        has_lost_sequenced || has_lost_unsequenced
     }
 
     /// Returns the position after the highest ever admitted, which is reported when no position is buffered.

@@ -8,8 +8,8 @@
 //! - It is sound. Whether an event after it was lost is then decided in `relay/replay/gap.rs`.
 //!
 //! For example, a process sends the cursor `[90, 120]`, and a power failure cuts its stored history off at 100. The
-//! numbers above 100 now belong to the next process. That process therefore resumes the cursor at `[90, 100]`, so that
-//! none of its own events is skipped, and finds it doubtful.
+//! numbers above 100 can now belong to the next process. That process therefore resumes the cursor at `[90, 100]`, so
+//! that none of its own events is skipped, and finds it doubtful.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,7 +1,11 @@
 //! Bounds the arrival numbers of the events whose sessions have left no tombstone.
 //!
 //! An erased session's events can be newer than an idle owner's entry in an up-to-date cursor. An erasure therefore
-//! records the session's owner, so that only that entry is compared.
+//! records the session's owner, so that only that entry is compared. For example, owner 1 erases a session whose last
+//! event was number 80. The cursor `[20, 90]` has read that event, and gets no gap notice although 80 is above its
+//! lowest entry. The cursor `[90, 20]` gets one.
+//!
+//! Invariant: the bound for an owner never falls. Dropping detail can cause a needless notice, but cannot hide a loss.
 
 use serde::{Deserialize, Serialize};
 
@@ -23,10 +27,12 @@ impl ForgottenEvents {
         self.erased.last().map_or(0, |(arrival, _)| *arrival).max(self.any_owner)
     }
 
+    /// Records that events of any owner may be lost, up to `arrival`.
     pub(crate) fn record_forgotten(&mut self, arrival: u64) {
         self.any_owner = self.any_owner.max(arrival);
     }
 
+    /// Records the erasure of a session whose last event got the number `arrival` from `owner`.
     pub(super) fn record_erased(&mut self, arrival: u64, owner: OwnerId) {
         match self.erased.iter_mut().find(|(_, other)| *other == owner) {
             Some((highest, _)) => *highest = arrival.max(*highest),

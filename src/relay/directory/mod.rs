@@ -331,7 +331,8 @@ impl Directory {
         Some((tick, self.session_id_for_slot(slot)))
     }
 
-    /// Returns the session with this tick, if it is the least recently written of all, of its principal or of its stage.
+    /// Returns the session with this tick, if it is the least recently written of all, of its principal or of its
+    /// stage.
     pub(crate) fn eviction_candidate_with_tick(&self, tick: u64) -> Option<SessionId> {
         let oldest = self.oldest().filter(|(oldest, _)| *oldest == tick).map(|(_, id)| id);
         oldest.or_else(|| Some(self.session_id_for_slot(self.holdings.as_ref()?.eviction_candidate_with_tick(tick)?)))

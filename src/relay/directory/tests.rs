@@ -43,9 +43,9 @@ fn write_with_eviction(all: &mut [Directory], own: usize, name: &str, event: &Ne
         }
         let writer = all[own].session(name);
         let oldest = (0..all.len()).filter_map(|at| {
-            let oldest = match writer.filter(|_| at == own) {
-                Some(writer) => all[at].oldest_except(writer),
-                None => all[at].oldest(),
+            let oldest = match writer {
+                Some(writer) if at == own => all[at].oldest_except(writer),
+                _ => all[at].oldest(),
             };
             oldest.map(|(tick, id)| (tick, at, id))
         });

@@ -1,10 +1,12 @@
 //! Keeps the [`Marks`] of evicted sessions, so that a resuming consumer gets a gap notice (protocol §3).
 //!
 //! Tombstones are limited by count and by bytes, names included, and the oldest are dropped first. Their bytes are
-//! charged to the replay budget. The protocol allows forgetting a session: its gap is then detected when its next event
-//! reaches the consumer.
+//! charged to the replay budget. A session without a tombstone is *forgotten*, which makes gap notices less exact
+//! (`relay/replay/gap.rs`).
 //!
-//! Invariant: `bytes ≤ bytes_max`, and exactly `bytes` are charged.
+//! Invariants:
+//! - `bytes ≤ bytes_max`, and exactly `bytes` are charged.
+//! - A tombstone that is dropped or does not fit leaves its highest arrival number in [`ForgottenEvents`].
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -73,29 +75,33 @@ impl Tombstones {
         if bytes > self.bytes_max || self.count_max == 0 {
             return self.forgotten.record_forgotten(marks.evicted_arrival());
         }
+
         while self.entries.len() >= self.count_max || self.bytes + bytes > self.bytes_max {
-            self.remove_oldest(pool);
+            self.forget_oldest(pool);
         }
+        // The buffers share the replay budget, so it can be full although the tombstones are within their limits.
         while pool.charge(bytes).is_err() {
-            if !self.remove_oldest(pool) {
+            if self.entries.is_empty() {
                 return self.forgotten.record_forgotten(marks.evicted_arrival());
             }
+            self.forget_oldest(pool);
         }
+
         self.bytes += bytes;
         self.entries.insert(name, marks);
     }
 
+    /// Removes a tombstone without recording a loss. The caller must keep the marks elsewhere, or record an erasure.
     pub(super) fn remove(&mut self, pool: &mut SegmentPool, name: &str) {
         if self.entries.remove(name).is_some() {
             self.release_bytes(pool, name);
         }
     }
 
-    fn remove_oldest(&mut self, pool: &mut SegmentPool) -> bool {
-        let Some((name, marks)) = self.entries.pop_oldest_entry() else { return false };
+    fn forget_oldest(&mut self, pool: &mut SegmentPool) {
+        let Some((name, marks)) = self.entries.pop_oldest_entry() else { return };
         self.forgotten.record_forgotten(marks.evicted_arrival());
         self.release_bytes(pool, &name);
-        true
     }
 
     fn release_bytes(&mut self, pool: &mut SegmentPool, name: &str) {

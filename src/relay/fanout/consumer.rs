@@ -1,8 +1,8 @@
 //! A connection with subscriptions, and the slow-consumer policy for its write queue (protocol §9).
 //!
 //! When the queue is nearly full, `debug` and `info` events are dropped and counted in a `dropped` notice. They may
-//! fill only [`QueueShare::Unreserved`], because the end of the queue is reserved for other frames. If one of those does not
-//! fit, the consumer is disconnected, so that it resumes without loss.
+//! fill only [`QueueShare::Unreserved`], because the end of the queue is reserved for other frames. If one of those
+//! does not fit, the consumer is disconnected, so that it resumes without loss.
 //!
 //! Once dropping has begun, it continues until the queue is empty or a more severe event arrives. Otherwise every bit
 //! of free space would be filled with a notice and no event.
@@ -252,8 +252,8 @@ impl Consumer {
         }
     }
 
-    /// Queues replay frames that were counted with [`Consumer::advance_position_log_offset`]. They may exceed the queue's limit, since an
-    /// owner's next page is requested only after the previous one has drained.
+    /// Queues replay frames that were counted with [`Consumer::advance_position_log_offset`]. They may exceed the
+    /// queue's limit, since an owner's next page is requested only after the previous one has drained.
     pub fn push_replay_frames(&mut self, out: &mut dyn Outbox, frames: &[u8]) {
         let mark = self.advance_offset_for_push(0);
         out.push_always(self.conn, frames, mark);

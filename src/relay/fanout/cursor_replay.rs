@@ -9,6 +9,13 @@
 //! is therefore *levelled* first: all owners are read up to the same arrival number, in passes of growing length, until
 //! every entry of the old cursor is reached. After each pass, the consumer gets its old cursor with raised entries.
 //!
+//! For example, a relay with three cores resumes the cursor `[10, 30]`. Each core can have sessions of both entries, so
+//! no single number says how far the consumer has read a core. The passes read up to 11, 15 and 30, and skip the events
+//! that the cursor covers. The consumer gets `[11, 30]`, then `[15, 30]`. After the last pass, `[30, 30, 30]` is exact.
+//!
+//! Invariant: a cursor that the consumer is sent covers only events that were delivered or unwanted, or that a gap
+//! notice stands for (`relay/replay/gap.rs`).
+//!
 //! If the archive is needed, each pass begins with a joint read of all owners, because an archive holds their events in
 //! one order.
 
@@ -49,18 +56,27 @@ struct InitialReplayState {
     start: CursorStart,
     /// The resume point, if the cursor belongs to a known timeline. It is freed with `start`.
     point: Option<Arc<ResumePoint>>,
+    /// The reason of the notice that follows the first cursor, or of one that a joint read has sent.
     gap: Option<GapReason>,
-    /// The owners whose watched sessions have different entries in the cursor, and the highest of those entries.
-    uneven: (CoreMask, u64),
+    uneven: UnevenOwners,
     /// The owners that hold no event after the cursor.
     up_to_date: CoreMask,
     needs_archive: bool,
     unchecked: Option<UncheckedTag>,
 }
 
+/// The owners whose watched sessions have different entries in the cursor, and which therefore need levelling.
+#[derive(Debug, Clone, Copy)]
+struct UnevenOwners {
+    owners: CoreMask,
+    /// The highest of those entries, as an arrival number.
+    highest: u64,
+}
+
+/// The progress of levelling.
 #[derive(Debug, Clone, Copy)]
 struct OwnerAlignment {
-    /// The arrival number up to which the current pass reads.
+    /// The arrival number up to which the current pass reads. It never exceeds `end`.
     level: u64,
     pass_length: u64,
     /// The level of the last pass.
@@ -89,18 +105,20 @@ impl CursorReplay {
         let (point, gap) = match &start {
             CursorStart::Now | CursorStart::Start => (None, None),
             CursorStart::After(cursor) => match timeline.resolve_to_resume_point(cursor) {
-                Some(point) => (Some(Arc::clone(&point)), point.may_cover_lost_events().then_some(GapReason::Evicted)),
+                Some(point) if point.may_cover_lost_events() => (Some(point), Some(GapReason::Evicted)),
+                Some(point) => (Some(point), None),
                 None => (None, Some(GapReason::UnknownCursor)),
             },
         };
 
         let mut replay = Self::for_catch_up(watched);
-        let mut uneven = (CoreMask::NONE, 0);
+        let mut uneven = UnevenOwners { owners: CoreMask::NONE, highest: 0 };
         if let Some(point) = &point {
             let highest;
             (replay.progress, highest) = resume_arrival_range_per_owner(point, filter, watched, owners);
             for owner in watched.iter().filter(|owner| replay.progress.get(*owner) < highest.get(*owner)) {
-                uneven = (uneven.0.union(CoreMask::single(owner)), uneven.1.max(highest.get(owner).unwrap_or(0)));
+                uneven.owners.insert(owner);
+                uneven.highest = uneven.highest.max(highest.get(owner).unwrap_or(0));
             }
         }
 
@@ -197,8 +215,12 @@ impl CursorReplay {
                     for owner in up_to_date.iter() {
                         self.progress.set(owner, snapshots.get(owner).unwrap_or(0));
                     }
-                    end = if uneven.0.without(*up_to_date).is_empty() { 0 } else { uneven.1 };
+                    let needs_levelling = !uneven.owners.without(*up_to_date).is_empty();
+                    if needs_levelling {
+                        end = uneven.highest;
+                    }
                 } else {
+                    // The cursor is unknown, so the consumer gets all retained events.
                     self.progress = PerCoreNumbers::new(self.owners_to_read(), 0);
                 }
                 self.levelling = OwnerAlignment::new(&self.progress, snapshots, end);
@@ -224,6 +246,7 @@ impl CursorReplay {
             levelling.level = levelling.level.saturating_add(levelling.pass_length).min(levelling.end);
             levelling.pass_length = levelling.pass_length.saturating_mul(PASS_GROWTH);
         } else if let Some(InitialReplayState { start: start @ CursorStart::After(_), point, .. }) = &mut self.opening {
+            // `progress` now says all that the cursor did.
             *start = CursorStart::Now;
             *point = None;
         }
@@ -241,7 +264,9 @@ impl CursorReplay {
         let after = self.progress.get(owner)?;
         let level = self.levelling.map(|levelling| levelling.level);
         let until = level.unwrap_or(snapshot).max(after);
-        if until == after && (level.is_some() || !has_skipped_live) {
+        // Skipped live events are read in further rounds, which a levelling pass does not have.
+        let must_catch_up = has_skipped_live && level.is_none();
+        if until == after && !must_catch_up {
             return None;
         }
         Some(ReadProgress::new(
@@ -290,9 +315,16 @@ impl CursorReplay {
     /// last.
     pub(super) fn finish_owner_alignment_pass(&mut self, unread: &mut CoreMask, core: &LiveCursor) -> Option<String> {
         let OwnerAlignment { level, end, .. } = self.levelling?;
-        self.levelling.take_if(|_| level == end);
+        let was_last_pass = level == end;
+        if was_last_pass {
+            self.levelling = None;
+        }
         self.begin_pass_over_owners(unread);
-        let raised = match self.opening.as_ref().filter(|_| level < end)? {
+        if was_last_pass {
+            return None;
+        }
+
+        let raised = match self.opening.as_ref()? {
             InitialReplayState { start: CursorStart::After(cursor), point: Some(_), .. } => {
                 core.cursor_raised_to_arrival(cursor, level)
             }
@@ -316,9 +348,13 @@ impl CursorReplay {
     /// Returns the consumer's cursor for a page to advance, given the owners that are `live`. Returns `None` if the
     /// page's progress cannot be expressed as a cursor.
     pub(super) fn cursor(&self, core: &LiveCursor, live: CoreMask) -> Option<LiveCursor> {
-        let entry = |owner: CoreId| self.progress.get(owner).filter(|_| !live.contains(owner));
-        Some(core.with_replaced_arrivals(entry))
-            .filter(|cursor| !self.is_reading_owners_to_common_arrival() && cursor.text_stays_exact_up_to(core))
+        if self.is_reading_owners_to_common_arrival() {
+            return None;
+        }
+
+        let replayed_until = |owner| if live.contains(owner) { None } else { self.progress.get(owner) };
+        let cursor = core.with_replaced_arrivals(replayed_until);
+        if cursor.text_stays_exact_up_to(core) { Some(cursor) } else { None }
     }
 
     /// Returns the cursor of a stream with `live=0` that has no owner left to read.

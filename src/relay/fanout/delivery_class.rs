@@ -1,8 +1,8 @@
 //! Delivery classes: groups of subscriptions with the same filter, capture ceiling and framing (protocol §8).
 //!
-//! Each event is matched once per class. The class's *members* ([`BroadcastGroup`]) all receive the same bytes, normally with
-//! one push per event loop iteration. Its *individual* subscriptions are checked event by event, because they share a
-//! connection, are replaying, or have a gap check or a `dropped` notice pending.
+//! Each event is matched once per class. The class's *members* ([`BroadcastGroup`]) all receive the same bytes,
+//! normally with one push per event loop iteration. Its *individual* subscriptions are checked event by event, because
+//! they share a connection, are replaying, or have a gap check or a `dropped` notice pending.
 //!
 //! Invariants:
 //! - A subscription is in at most one of its class's two lists.
@@ -66,8 +66,8 @@ pub(crate) type EventOrigin = Option<EventArrival>;
 #[derive(Debug)]
 pub struct DeliveryClass {
     key: ClassKey,
-    /// See [`Filter::whole_session`]. In a fleet, each event has a different class, so reading the filter and looking up
-    /// the session's interned name would miss the CPU cache several times. The index has just compared this name.
+    /// See [`Filter::whole_session`]. In a fleet, each event has a different class, so reading the filter and looking
+    /// up the session's interned name would miss the CPU cache several times. The index has just compared this name.
     whole_session: Option<Arc<str>>,
     /// The members and their pending frames.
     group: BroadcastGroup<SubRef>,
@@ -316,7 +316,8 @@ impl DeliveryClasses {
         self.unflushed.pop()
     }
 
-    /// Pushes a class's pending frames, if any, to its members. The result must be passed to [`DeliveryClasses::recycle_flushed_frames`].
+    /// Pushes a class's pending frames, if any, to its members. The result must be passed to
+    /// [`DeliveryClasses::recycle_flushed_frames`].
     pub fn flush(&mut self, id: ClassId, out: &mut dyn Outbox) -> Option<GroupFlushResult<SubRef>> {
         let class = self.class_mut(id)?;
         (!class.group.is_flushed()).then(|| class.group.flush(out))

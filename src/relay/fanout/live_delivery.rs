@@ -1,8 +1,8 @@
 //! Delivers an owner's live events, in order of arrival, to the matching subscriptions (protocol §3, §6.3, §9).
 //!
 //! The cost of an event grows with the number of candidate classes, not of members. Each format of the event is built
-//! once per core. A class's members get its frames later, in one push ([`Consumers::flush_delivery_classes`]). Individual
-//! subscriptions get each event immediately.
+//! once per core. A class's members get its frames later, in one push ([`Consumers::flush_delivery_classes`]).
+//! Individual subscriptions get each event immediately.
 //!
 //! Invariant: an event that matches several subscriptions of a connection is delivered to it once, at the highest of
 //! their capture ceilings.
@@ -219,7 +219,7 @@ impl LiveDelivery {
             consumers.add_pending_frame_for_cursor_class(
                 id,
                 run,
-                origin.map_or_else(|| queue_limit_for(event), |_| QueueShare::Unreserved),
+                if origin.is_some() { QueueShare::Unreserved } else { queue_limit_for(event) },
                 at,
                 origin,
             );
@@ -286,7 +286,7 @@ impl LiveDelivery {
 }
 
 fn arrival_if_session_event(event: &Event<'_>, arrived: EventArrival) -> EventOrigin {
-    event.session().map(|_| arrived)
+    if event.session().is_some() { Some(arrived) } else { None }
 }
 
 /// Returns an event's interned session name and position, if a `closing` frame can report them.
@@ -344,8 +344,8 @@ fn deliver_command_to_non_targets(
     push_with_audience_size(out, members.len(), |out| {
         for GroupMember { conn, key } in members {
             // Commands have no position, so they can bypass the class's log and offset.
-            let is_queued = match origin.filter(|_| cursors.is_some()) {
-                Some(arrived) => consumers.deliver_or_postpone_event(
+            let is_queued = match origin {
+                Some(arrived) if cursors.is_some() => consumers.deliver_or_postpone_event(
                     out,
                     conn,
                     (run, queue_limit_for(event)),
@@ -353,7 +353,7 @@ fn deliver_command_to_non_targets(
                     std::iter::once(key),
                     None,
                 ),
-                None => consumers.deliver(out, conn, run, queue_limit_for(event), std::iter::empty(), None),
+                _ => consumers.deliver(out, conn, run, queue_limit_for(event), std::iter::empty(), None),
             };
             if !is_queued {
                 // A consumer that is behind or has a pending `dropped` notice cannot stay a member.

@@ -1,8 +1,8 @@
 //! The fan-out: registers this core's subscriptions with the owners and delivers events to them.
 //!
 //! This file starts and ends delivery, once [`registration`] has registered a subscription. [`consumers`] groups
-//! subscriptions into classes and fills their write queues, [`live_delivery`] delivers live events, and [`replay`] delivers
-//! buffered events. Requests to owners are appended to [`RelayMailQueue`].
+//! subscriptions into classes and fills their write queues, [`live_delivery`] delivers live events, and [`replay`]
+//! delivers buffered events. Requests to owners are appended to [`RelayMailQueue`].
 
 pub mod consumer;
 pub mod consumers;

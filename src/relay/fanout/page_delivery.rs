@@ -188,7 +188,9 @@ impl<'a> PageDelivery<'a> {
             for (owner, until) in &self.scope {
                 cursors.on_page(*owner, self.covered.min(*until), self.uncovered_bytes);
             }
-            if let (Some(reason), true) = (gap, replay.is_joint) {
+            if let Some(reason) = gap
+                && replay.is_joint
+            {
                 cursors.record_gap(reason);
                 if reason == GapReason::UnknownCursor {
                     cursors.restart_from_oldest(&replay.snapshots, &mut replay.unread);
@@ -240,14 +242,16 @@ impl<'a> PageDelivery<'a> {
             Binding::Stream(framing) if self.cursors => Some(framing),
             _ => None,
         };
-        let id = Some(stored.arrival).filter(|_| is_covered && cursor_framing.is_some() && self.cursor.is_some());
+        let carries_cursor = is_covered && cursor_framing.is_some() && self.cursor.is_some();
+        let id = if carries_cursor { Some(stored.arrival) } else { None };
 
-        match (outline.kind(raw).filter(|_| self.plain && outline.capture <= self.ceiling), cursor_framing) {
-            (Some(_), Some(framing)) => self.append_cursor_event(framing, id, raw),
-            (Some(kind), None) => {
+        let can_send_unparsed = self.plain && outline.capture <= self.ceiling;
+        match (outline.kind(raw), cursor_framing) {
+            (Some(_), Some(framing)) if can_send_unparsed => self.append_cursor_event(framing, id, raw),
+            (Some(kind), None) if can_send_unparsed => {
                 append_frame(self.pending, self.binding, position.map(|at| (self.session, at)), kind, raw);
             }
-            (None, _) => {
+            _ => {
                 let Ok(event) = parser.parse(raw) else { return false };
                 let others = self.coverage.as_mut().and_then(|others| others.get_mut(&self.owner));
                 if others.is_some_and(|others| others.is_duplicate(self.consumers, &event, stored))

@@ -44,7 +44,8 @@ impl PageRequestLimiter {
         self.in_flight.retain(|other| *other != sub);
     }
 
-    /// Returns the connection whose turn has come, if any. Call this after [`PageRequestLimiter::release`] until it returns `None`.
+    /// Returns the connection whose turn has come, if any. Call this after [`PageRequestLimiter::release`] until it
+    /// returns `None`.
     pub(super) fn admit_next_waiting_connection(&mut self) -> Option<ConnId> {
         self.called = if self.in_flight.len() < self.in_flight_max { self.queue.pop_front() } else { None };
         self.queued.remove(&self.called?);

@@ -5,8 +5,8 @@
 //! gaps. The owner is sent a request only if its published status ([`OwnerStatus`]) cannot provide both, so streams
 //! with a known filter open and resume without waking other cores.
 //!
-//! Invariant: a subscription always sends a request to its own core. It is therefore confirmed from the fan-out's queue,
-//! between two batches of live events.
+//! Invariant: a subscription always sends a request to its own core. It is therefore confirmed from the fan-out's
+//! queue, between two batches of live events.
 //!
 //! [`OwnerStatus`]: crate::relay::shared::owner_status::OwnerStatus
 
@@ -91,7 +91,9 @@ impl Fanout {
                     progress.newest_event <= lowest && highest <= progress.arrival
                 })
             };
-            if let Some(progress) = progress.filter(|progress| is_known && has_missed_nothing(progress))
+            if let Some(progress) = progress
+                && is_known
+                && has_missed_nothing(&progress)
                 && let Some(subscription) = self.consumers.subscriptions_mut().get_mut(sub)
             {
                 subscription.mark_owner_up_to_date(owner);
@@ -99,8 +101,9 @@ impl Fanout {
                 continue;
             }
 
-            let interest = interest.clone().filter(|_| watched.contains(owner));
-            let point = point.clone().filter(|_| watched.contains(owner));
+            let is_watched = watched.contains(owner);
+            let interest = if is_watched { interest.clone() } else { None };
+            let point = if is_watched { point.clone() } else { None };
             let cursor = uses_cursors.then(|| Box::new(CursorRegistration { filter: Arc::clone(&filter), point }));
             sent.push_back((owner, RelayMail::Owner(OwnerInput::Register { sub, interest, cursor })));
         }

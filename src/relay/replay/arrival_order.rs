@@ -1,11 +1,18 @@
 //! Reads a round of events in order of arrival, so that each of them can advance a consumer's cursor.
 //!
-//! Invariant: a gap notice precedes every [`PageItem::Covered`] that passes the lost event.
+//! Invariant: a gap notice precedes every [`PageItem::Covered`] that passes the lost event. Otherwise a consumer could
+//! disconnect between the two, and resume after the loss without ever learning of it.
+//!
+//! `gap.rs` defines the losses that count. Events can be lost between any two pages, so each page checks for them
+//! before it scans, and the scan reports those that it meets. [`ArrivalRound::reported`] limits repetition. For
+//! example, a round reads `(10, 90]`, and the archive's retention has removed everything up to 40. The first page sends
+//! one `gap`, however many sessions that has hit. A later page sends another only for an unread loss above 40.
 
 use std::ops::ControlFlow;
 
 use super::event_store::{
-    ArrivalVisitor, EventSelection, ScanItem, SessionMetadata, SessionRequirement, StoreResult, StoreUnavailable,
+    ArrivalVisitor, EventSelection, LossWatermarks, ScanItem, SessionMetadata, SessionRequirement, StoreResult,
+    StoreUnavailable,
 };
 use super::gap::{LossCheck, ReadWatermarks};
 use super::page_writer::ReplayPageWriter;
@@ -62,7 +69,9 @@ impl PageReader<'_> {
         }
 
         round.merge = merge;
-        if writer.gap_notice_mode() == GapNoticeMode::ForCursor && round.after > after && uncovered.is_none() {
+        // Move the cursor past the skipped events too, unless an event beyond `round.after` has been written.
+        let can_advance_cursor = round.after > after && uncovered.is_none();
+        if writer.gap_notice_mode() == GapNoticeMode::ForCursor && can_advance_cursor {
             writer.push_item(PageItem::Covered(round.after));
         }
         Ok(PhaseStep::EndPage)
@@ -86,61 +95,82 @@ impl RoundVisitor<'_, '_> {
     fn report_losses_that_scans_miss(&mut self, selection: &EventSelection<'_>) -> StoreResult<()> {
         let PageReader { store, role, .. } = self.reader;
         let check = LossCheck { store, selection, floor: self.floor };
-        let horizon = store.loss_watermarks();
-        let notices = self.writer.gap_notice_mode();
+        let losses = store.loss_watermarks();
 
         if role == StoreRole::Cache {
-            return check.highest_loss_in_unknown_session()?.map_or(Ok(()), |_| Err(StoreUnavailable));
+            // The archive may have what memory has forgotten.
+            return match check.highest_loss_in_unknown_session()? {
+                Some(_) => Err(StoreUnavailable),
+                None => Ok(()),
+            };
         }
 
-        if self.round.is_start || notices == GapNoticeMode::None {
-            self.round.excused = horizon.forgotten.max(horizon.unattributed);
-            self.round.checked = horizon.change_counter();
+        if self.wants_only_retained_events() {
+            // Later pages must not report these losses either.
+            self.round.excused = losses.highest_unnamed_loss();
+            self.round.checked = losses.change_counter();
             return Ok(());
         }
 
-        if let Some(arrival) = check.highest_loss_in_unknown_session()?.filter(|arrival| *arrival > self.round.excused)
+        if let Some(arrival) = check.highest_loss_in_unknown_session()?
+            && arrival > self.round.excused
         {
             self.report_gap(None, arrival);
         }
 
-        if role == StoreRole::Archive
-            && horizon.change_counter() > self.round.checked
-            && horizon.highest_known_loss() > self.round.after
-        {
-            if notices == GapNoticeMode::BySession {
-                self.report_session_gaps(&check, horizon.removed)?;
+        let has_unchecked_losses = losses.change_counter() > self.round.checked;
+        let may_be_unread = losses.highest_known_loss() > self.round.after;
+        if role == StoreRole::Archive && has_unchecked_losses && may_be_unread {
+            if self.writer.gap_notice_mode() == GapNoticeMode::BySession {
+                self.report_session_gaps(&check, losses.removed)?;
             } else {
-                // Thinning does not go in order of arrival, so an earlier page's notice covers no later removal.
-                let reported = self.round.reported;
-                if horizon.thinnings > 0 && self.round.checked > 0 {
-                    self.round.reported = 0;
-                }
-                let checked = check.visit_session_losses(&mut |_, facts| {
-                    self.report_gap(None, facts.marks.evicted_arrival());
-                    self.round.reported < horizon.highest_known_loss()
-                });
-                self.round.reported = self.round.reported.max(reported);
-                checked?;
+                self.report_removals_to_cursor(&check, &losses)?;
             }
-            self.round.checked = horizon.change_counter();
+            self.round.checked = losses.change_counter();
         }
 
         Ok(())
     }
 
+    /// Returns whether the consumer has asked for whatever the store has now, and so misses nothing that is gone.
+    fn wants_only_retained_events(&self) -> bool {
+        self.round.is_start || self.writer.gap_notice_mode() == GapNoticeMode::None
+    }
+
+    /// Notifies a consumer with a cursor if the archive has removed unread events of a watched session.
+    fn report_removals_to_cursor(&mut self, check: &LossCheck<'_>, losses: &LossWatermarks) -> StoreResult<()> {
+        // Thinning does not go in order of arrival, so an earlier page's notice covers no later removal.
+        let reported_before = self.round.reported;
+        let has_checked_before = self.round.checked > 0;
+        if losses.thinnings > 0 && has_checked_before {
+            self.round.reported = 0;
+        }
+
+        let result = check.visit_session_losses(&mut |_, facts| {
+            self.report_cursor_gap(facts.marks.evicted_arrival());
+            let covers_all_losses = self.round.reported >= losses.highest_known_loss();
+            if covers_all_losses { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+
+        // This must happen after a failure too, because the round is then tried again.
+        self.round.reported = self.round.reported.max(reported_before);
+        result
+    }
+
     /// Reports the sessions from which the archive has removed unread events. Each must be opened for the position at
     /// which it continues, so this can take several attempts.
     fn report_session_gaps(&mut self, check: &LossCheck<'_>, removed: u64) -> StoreResult<()> {
-        let (began_at, reached) = self.round.checking.unwrap_or((removed, 0));
+        let (removed_at_last_attempt, next_rank) = self.round.checking.unwrap_or((removed, 0));
         let mut sessions = Vec::new();
         check.visit_session_losses(&mut |name, facts| {
-            let is_reported = facts.rank < reached && facts.known_since <= began_at;
+            let is_reported = facts.rank < next_rank && facts.known_since <= removed_at_last_attempt;
             if !is_reported && check.selection.filter.admits_session(name) {
                 sessions.push((facts.rank, name.to_owned()));
             }
-            true
+            ControlFlow::Continue(())
         })?;
+
+        // In order of rank, one number tells the next attempt which sessions are done.
         sessions.sort_unstable();
         for (rank, name) in sessions {
             let facts = check.store.open_session(&name, SessionRequirement::Events(None))?;
@@ -154,17 +184,7 @@ impl RoundVisitor<'_, '_> {
     /// Tells the consumer that it has missed events up to `arrival`.
     fn report_gap(&mut self, session: Option<(&str, &SessionMetadata)>, arrival: u64) {
         if self.writer.gap_notice_mode() == GapNoticeMode::ForCursor {
-            if arrival > self.round.reported {
-                // One notice covers all that the store has lost so far.
-                let horizon = self.reader.store.loss_watermarks();
-                self.round.reported = arrival.max(horizon.removed);
-                // Only an archive's retention goes in order of arrival. Other losses can be anywhere in the round.
-                if self.reader.role != StoreRole::Archive || arrival > horizon.removed {
-                    self.round.reported = self.round.reported.max(self.until).max(self.reader.newest);
-                }
-                self.writer.add_gap_notice(None);
-            }
-            return;
+            return self.report_cursor_gap(arrival);
         }
         match session {
             Some((name, facts)) => {
@@ -174,6 +194,21 @@ impl RoundVisitor<'_, '_> {
             // This kind of notice must name a session.
             None => self.end = Some(Ok(PhaseStep::Reconnect)),
         }
+    }
+
+    /// Writes a `gap` notice for a loss up to `arrival`, unless an earlier notice covers it.
+    fn report_cursor_gap(&mut self, arrival: u64) {
+        if arrival <= self.round.reported {
+            return;
+        }
+
+        // One notice covers all that the store has lost so far. Only an archive's retention goes in order of arrival.
+        // Other losses can be anywhere in the round.
+        let removed = self.reader.store.loss_watermarks().removed;
+        let is_retention = self.reader.role == StoreRole::Archive && arrival <= removed;
+        self.round.reported =
+            if is_retention { removed } else { arrival.max(removed).max(self.until).max(self.reader.newest) };
+        self.writer.add_gap_notice(None);
     }
 }
 
@@ -203,10 +238,14 @@ impl ArrivalVisitor for RoundVisitor<'_, '_> {
 
     fn on_loss(&mut self, session: Option<(&str, &SessionMetadata)>, arrival: u64) {
         let after = session.map_or(self.floor.lowest, |(name, _)| self.floor.for_session(name));
+        let may_be_unread_in_round = arrival.min(self.until) > after;
+        if !may_be_unread_in_round {
+            return;
+        }
+
         match self.reader.role {
-            _ if arrival.min(self.until) <= after => {}
             StoreRole::Cache => self.end = Some(Err(StoreUnavailable)),
-            StoreRole::Only if self.round.is_start || self.writer.gap_notice_mode() == GapNoticeMode::None => {}
+            StoreRole::Only if self.wants_only_retained_events() => {}
             StoreRole::Only | StoreRole::Archive => self.report_gap(session, arrival),
         }
     }
@@ -216,8 +255,12 @@ impl ArrivalVisitor for RoundVisitor<'_, '_> {
             return ControlFlow::Break(());
         }
         let arrival = arrival.min(self.until);
-        self.round.is_start &= arrival <= self.round.after;
-        self.round.after = self.round.after.max(arrival);
+        if arrival > self.round.after {
+            self.round.after = arrival;
+            // From here on, `cursor=start` has a place in the stream, and can miss events like any other cursor.
+            self.round.is_start = false;
+        }
+
         if let Some(written) = self.uncovered.take_if(|written| *written <= arrival)
             && self.writer.gap_notice_mode() == GapNoticeMode::ForCursor
         {

@@ -30,7 +30,8 @@ pub(crate) enum ReadScope<'a> {
     Joint(&'a PerCoreNumbers),
 }
 
-/// The events that a read wants. A store must obey [`EventSelection::last_arrival_for_session`]. The rest only lets it skip events.
+/// The events that a read wants. A store must obey [`EventSelection::last_arrival_for_session`]. The rest only lets it
+/// skip events.
 #[derive(Debug, Clone)]
 pub(crate) struct EventSelection<'a> {
     pub(crate) filter: &'a Filter,
@@ -45,10 +46,11 @@ impl EventSelection<'_> {
     pub(crate) fn last_arrival_for_session(&self, session: &str) -> Option<u64> {
         let owner = self.owners.owner_of(session);
         let until = match self.scope {
-            ReadScope::Owner(core, until) => (core == owner).then_some(until),
-            ReadScope::Joint(untils) => untils.get(owner),
+            ReadScope::Owner(core, until) if core == owner => until,
+            ReadScope::Owner(..) => return None,
+            ReadScope::Joint(untils) => untils.get(owner)?,
         };
-        until.filter(|_| self.filter.admits_session(session))
+        if self.filter.admits_session(session) { Some(until) } else { None }
     }
 
     /// Returns the last wanted arrival number of any session.
@@ -106,6 +108,11 @@ impl LossWatermarks {
     /// Returns the bound for all losses that [`EventStore::visit_losses`] reports.
     pub(super) fn highest_known_loss(&self) -> u64 {
         self.removed.max(self.thinned)
+    }
+
+    /// Returns the bound for the losses whose sessions the store cannot name.
+    pub(super) fn highest_unnamed_loss(&self) -> u64 {
+        self.forgotten.max(self.unattributed)
     }
 
     /// Returns a number that rises whenever there are more of those losses.
@@ -230,8 +237,8 @@ pub(crate) trait EventStore {
     ) -> StoreResult<ControlFlow<()>>;
 
     /// Visits the events above the arrival number `after` in order of arrival. The scan is complete once the visitor
-    /// has been advanced to [`EventSelection::last_wanted_arrival`]. `merge` is kept between calls, for a store without an index by
-    /// arrival.
+    /// has been advanced to [`EventSelection::last_wanted_arrival`]. `merge` is kept between calls, for a store without
+    /// an index by arrival.
     fn scan_by_arrival(
         &self,
         after: u64,

@@ -5,6 +5,7 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use super::Completion;
 use super::event_store::{
     ANY_TIME, EventSelection, EventStore, KeyRange, MatchSummary, ScanItem, SessionBatch, SessionRequirement,
     StoreResult,
@@ -37,12 +38,13 @@ pub(super) fn continue_query(
     let selection = &EventSelection { times: query.times.clone(), ..selection };
     let HistoryQuery { ceiling, limit, bytes_max, .. } = *query;
     let mut reading = HistoryReader { store, work, selection, ceiling, limit, bytes_max, found: &mut query.found };
-    reading.found.is_finished = match &mut query.target {
+    let completion = match &mut query.target {
         // No store holds the open questions.
-        HistoryTarget::Nothing | HistoryTarget::Questions(_) => true,
+        HistoryTarget::Nothing | HistoryTarget::Questions(_) => Completion::Finished,
         HistoryTarget::Sessions(listing) => reading.list_sessions(listing)?,
         HistoryTarget::Events(listing) => reading.list_events(guard, listing)?,
     };
+    reading.found.is_finished = completion == Completion::Finished;
     Ok(())
 }
 
@@ -79,10 +81,12 @@ impl HistoryReader<'_, '_> {
         render_event(&event, self.selection.filter, self.ceiling)
     }
 
-    /// Continues a list of sessions. Returns whether it is finished.
-    fn list_sessions(&mut self, listing: &mut SessionListing) -> StoreResult<bool> {
+    /// Continues a list of sessions.
+    fn list_sessions(&mut self, listing: &mut SessionListing) -> StoreResult<Completion> {
         // A search can take a page's worth of time, so there is at most one in a call.
-        if let (true, Some(before)) = (listing.queue.is_empty(), listing.before) {
+        if listing.queue.is_empty()
+            && let Some(before) = listing.before
+        {
             let count = QUEUE_SESSIONS.min(self.limit.max(16) + 1);
             SessionBatch { sessions: listing.queue, next: listing.before } =
                 self.store.newest_sessions(before, count, self.selection)?;
@@ -92,10 +96,10 @@ impl HistoryReader<'_, '_> {
         while let Some((rank, name)) = listing.queue.last() {
             if self.found.items.len() >= self.limit {
                 self.found.has_more = true;
-                return Ok(true);
+                return Ok(Completion::Finished);
             }
-            if self.work.is_full() || !self.summarize_session(name, &mut listing.summary)? {
-                return Ok(false);
+            if self.work.is_full() || self.summarize_session(name, &mut listing.summary)? == Completion::Paused {
+                return Ok(Completion::Paused);
             }
 
             let summary = std::mem::take(&mut listing.summary);
@@ -108,7 +112,7 @@ impl HistoryReader<'_, '_> {
                 entry.raw("first", &self.render_redacted(&summary.first));
                 entry.raw("latest", &self.render_redacted(&summary.latest));
                 if !add_item_if_fits(self.found, *rank, entry.finish(), self.bytes_max) {
-                    return Ok(true);
+                    return Ok(Completion::Finished);
                 }
             }
             listing.queue.pop();
@@ -116,11 +120,11 @@ impl HistoryReader<'_, '_> {
 
         let is_at_end = listing.before.is_none();
         self.found.is_incomplete = is_at_end && self.store.may_omit_sessions(self.selection);
-        Ok(is_at_end)
+        Ok(if is_at_end { Completion::Finished } else { Completion::Paused })
     }
 
-    /// Continues counting a session's matching events. Returns whether all have been examined.
-    fn summarize_session(&mut self, name: &str, summary: &mut SessionSummary) -> StoreResult<bool> {
+    /// Continues counting a session's matching events.
+    fn summarize_session(&mut self, name: &str, summary: &mut SessionSummary) -> StoreResult<Completion> {
         let store = self.store;
         let selection = self.selection;
         self.work.count_skipped_events(SESSION_COST);
@@ -132,7 +136,7 @@ impl HistoryReader<'_, '_> {
         };
         if let Some(MatchSummary { count, first, latest }) = known {
             *summary = SessionSummary { after: None, count, first, latest };
-            return Ok(true);
+            return Ok(Completion::Finished);
         }
 
         let scan = store.scan_by_position(name, KeyRange::After(summary.after), selection, &mut |item| {
@@ -146,11 +150,11 @@ impl HistoryReader<'_, '_> {
             summary.after = Some(item.key());
             if self.work.is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
-        Ok(scan.is_continue())
+        Ok(Completion::of_scan(scan))
     }
 
-    /// Continues a page of one session's events. Returns whether it is finished.
-    fn list_events(&mut self, guard: &mut CacheGuard<'_>, listing: &mut EventListing) -> StoreResult<bool> {
+    /// Continues a page of one session's events.
+    fn list_events(&mut self, guard: &mut CacheGuard<'_>, listing: &mut EventListing) -> StoreResult<Completion> {
         let store = self.store;
         let selection = self.selection;
         let name = Arc::clone(&listing.session);
@@ -160,7 +164,9 @@ impl HistoryReader<'_, '_> {
             && (store.session_metadata(&name)?.is_none() || self.is_named_by_grants(listing, &Marks::default()));
         let need =
             if needs_only_position { SessionRequirement::HighestPosition } else { SessionRequirement::Events(None) };
-        let Some(marks) = guard.open_session(store, &name, need)?.map(|facts| facts.marks) else { return Ok(true) };
+        let Some(marks) = guard.open_session(store, &name, need)?.map(|facts| facts.marks) else {
+            return Ok(Completion::Finished);
+        };
 
         if self.limit > 0 {
             let scan = store.scan_by_position(&name, KeyRange::Before(listing.before), selection, &mut |item| {
@@ -180,7 +186,7 @@ impl HistoryReader<'_, '_> {
                 ControlFlow::Continue(())
             })?;
             if scan.is_break() && !self.found.has_more {
-                return Ok(false);
+                return Ok(Completion::Paused);
             }
         }
 
@@ -191,7 +197,7 @@ impl HistoryReader<'_, '_> {
             // The notice would confirm that the session exists.
             self.found.has_damage = false;
         }
-        Ok(true)
+        Ok(Completion::Finished)
     }
 
     /// Returns whether the client's grants name the session or the agent that began it.

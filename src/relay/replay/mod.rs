@@ -1,16 +1,16 @@
 //! Reads past events, for replays and for `GET /history` (protocol §3, §10, §11).
 //!
-//! The same code reads every [`EventStore`]: an owner's memory (`memory/mod.rs`) and the *archive*, which is `history.db`
-//! or a NATS stream. `page_router.rs` chooses the store for each page, and `gap.rs` decides who is told of lost events.
-//! Stores agree on arrival numbers and sort keys, so a read can change between them at any event.
+//! The same code reads every [`EventStore`]: an owner's memory (`memory/mod.rs`) and the *archive*, which is
+//! `history.db` or a NATS stream. `page_router.rs` chooses the store for each page, and `gap.rs` decides who is told of
+//! lost events. Stores agree on arrival numbers and sort keys, so a read can change between them at any event.
 //!
 //! Neither an owner nor a store keeps state for a read. The consumer's core sends a [`ReadProgress`] with each request
 //! and gets it back advanced. A replay has two phases:
 //!
 //! 1. It reads the events from before the subscription: by position (`session_order.rs`) or, for a cursor, by arrival.
 //!    `from=all`, and a cursor that needs the archive, do this for all owners in one *joint* read.
-//! 2. On each owner, it reads later events in rounds (`arrival_order.rs`), until none has arrived since the last round. The
-//!    owner itself reads that last page, which travels in the same FIFO queue as live events. The switch to live
+//! 2. On each owner, it reads later events in rounds (`arrival_order.rs`), until none has arrived since the last round.
+//!    The owner itself reads that last page, which travels in the same FIFO queue as live events. The switch to live
 //!    delivery therefore leaves no gap.
 //!
 //! A page is limited by the bytes examined, not by those that match, so a read cannot block a thread.
@@ -27,6 +27,8 @@ mod session_order;
 #[cfg(test)]
 mod tests;
 pub(crate) mod visibility;
+
+use std::ops::ControlFlow;
 
 use crate::engine::service::CoreId;
 use crate::relay::event::Parser;
@@ -64,6 +66,24 @@ enum PhaseStep {
     EndPage,
     Finished,
     Reconnect,
+}
+
+/// How far a piece of work that can span several pages has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Completion {
+    Finished,
+    /// The page's budget is used up. The work continues with the next page.
+    Paused,
+}
+
+impl Completion {
+    /// Converts the result of a scan whose visitor breaks when the page is full.
+    fn of_scan(scan: ControlFlow<()>) -> Self {
+        match scan {
+            ControlFlow::Continue(()) => Self::Finished,
+            ControlFlow::Break(()) => Self::Paused,
+        }
+    }
 }
 
 /// Fills a page from the archive, for a request that `owner` has passed on.
@@ -122,6 +142,7 @@ impl PageReader<'_> {
                 if progress.notices == GapNoticeMode::ForCursor {
                     writer.push_item(PageItem::Covered(progress.until));
                 }
+                // Only the owner knows its newest event, so a read in the archive cannot switch to live delivery.
                 let is_archive = self.role == StoreRole::Archive;
                 if progress.live && (is_archive || progress.until < self.newest) {
                     begin_next_replay_round(progress, self.newest);

@@ -1,4 +1,11 @@
 //! Chooses the store for each page. With an archive, memory is a cache: it serves only what it certainly has in full.
+//!
+//! Invariant: a cache never reports a loss. Where `gap.rs` would find one, the read fails with [`StoreUnavailable`] and
+//! the archive continues it. For example, if memory has evicted `seq` 1 to 5 of a session, it can serve a resume from
+//! 6, but one from 3 goes to the archive.
+//!
+//! In a cluster, [`PageSource::Memory`] makes memory the only store for two reads: a live `from=all` that lists no
+//! sessions, and a session of which memory has more than NATS.
 
 use super::event_store::{
     ANY_TIME, EventSelection, EventStore, ReadScope, SessionMetadata, SessionRequirement, StoreResult, StoreUnavailable,
@@ -120,9 +127,23 @@ impl PageRouter<'_> {
         if has_lost {
             return CacheState::Incomplete;
         }
-        let is_confirmed = matches!(source, PageSource::Confirmed(at) if session_metadata_from_entry(self.directory, &kept).known_since <= at);
-        let reaches_back = || matches!((&kept, from), (BufferOrTombstone::Held(_, buffer), Some(from)) if self.buffer_reaches_back_to(buffer, from));
-        if remembers_all || is_confirmed || reaches_back() { CacheState::Complete } else { CacheState::Unconfirmed }
+
+        // The marks show no loss. That counts only if no needed event is from before the marks began.
+        let is_confirmed = match source {
+            PageSource::Confirmed(at) => session_metadata_from_entry(self.directory, &kept).known_since <= at,
+            PageSource::Any | PageSource::Archive | PageSource::Memory => false,
+        };
+        if remembers_all || is_confirmed {
+            return CacheState::Complete;
+        }
+
+        if let BufferOrTombstone::Held(_, buffer) = kept
+            && let Some(from) = from
+            && self.buffer_reaches_back_to(buffer, from)
+        {
+            return CacheState::Complete;
+        }
+        CacheState::Unconfirmed
     }
 
     /// Returns whether a buffer has an event at or below `from`, and no earlier event can sort after that one.
@@ -145,17 +166,21 @@ impl PageRouter<'_> {
         })
     }
 
-    /// Checks the cursor of a new subscription, so that a gap notice can precede its replay. Returns `None` if memory
-    /// has everything that the consumer has missed.
+    /// Checks the cursor of a new subscription, so that a gap notice can precede its replay. Returns:
+    ///
+    /// - [`PageItem::Covered`] if the consumer has missed nothing on this owner.
+    /// - `None` if memory has everything that it has missed.
+    /// - [`PageItem::Uncached`] if memory may lack some of that, and the archive must decide.
+    /// - [`PageItem::Gap`] if there is no archive to ask, or if no owner has reached the cursor.
     pub(crate) fn check_cursor_for_gap(self, filter: &Filter, point: &ResumePoint) -> Option<PageItem> {
         let directory = self.directory;
         let owners = &self.shared.owners;
         let (lowest, highest) = point.last_read_arrival_range(self.owner);
 
         // A cursor's only entry can be another owner's, and ahead of a batch that this owner is still storing.
-        if highest > self.newest
-            && owners.all_cores().all(|owner| highest > self.shared.owner_status(owner).published_arrival())
-        {
+        let is_ahead_of_all_owners = highest > self.newest
+            && owners.all_cores().all(|owner| highest > self.shared.owner_status(owner).published_arrival());
+        if is_ahead_of_all_owners {
             return Some(PageItem::Gap(GapReason::UnknownCursor));
         }
         if directory.newest_arrival() <= lowest {
@@ -166,12 +191,16 @@ impl PageRouter<'_> {
         let selection =
             EventSelection { filter, owners, scope: ReadScope::Owner(self.owner, self.newest), times: ANY_TIME };
         let floor = ReadWatermarks { owners, lowest, by_owner: None, point: Some(point) };
-        if (LossCheck { store: &store, selection: &selection, floor }).has_any_loss() != Ok(false) {
+        let check = LossCheck { store: &store, selection: &selection, floor };
+        if check.has_any_loss().unwrap_or(true) {
             let has_archive = self.archive_disorder.is_some();
             return Some(if has_archive { PageItem::Uncached } else { PageItem::Gap(GapReason::Evicted) });
         }
 
-        let has_newer = |name: &str| matches!(directory.find_buffer_or_tombstone(name), Some(BufferOrTombstone::Held(_, buffer)) if buffer.last_arrival() > floor.for_session(name));
+        let has_newer = |name: &str| match directory.find_buffer_or_tombstone(name) {
+            Some(BufferOrTombstone::Held(_, buffer)) => buffer.last_arrival() > floor.for_session(name),
+            Some(BufferOrTombstone::Gone(_)) | None => false,
+        };
         let is_up_to_date =
             selection.named_sessions(usize::MAX).is_some_and(|names| !names.iter().any(|name| has_newer(name)));
         is_up_to_date.then_some(PageItem::Covered(self.newest))

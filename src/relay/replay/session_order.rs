@@ -8,7 +8,7 @@ use super::event_store::{
 };
 use super::page_router::CacheGuard;
 use super::page_writer::{ReplayPageWriter, next_position};
-use super::{PageReader, PhaseStep, StoreRole, gap};
+use super::{Completion, PageReader, PhaseStep, StoreRole, gap};
 use crate::protocol::core_ownership::CoreMask;
 use crate::relay::buffer::EventSortKey;
 use crate::relay::mail::read_progress::{
@@ -34,8 +34,10 @@ impl PageReader<'_> {
         source: &mut PageSource,
     ) -> StoreResult<PhaseStep> {
         if let Some(first) = asked.front() {
+            // The archive has handed this session back to memory, so the losses of memory count.
             let role = if *source == PageSource::Memory { StoreRole::Only } else { self.role };
-            if !(Self { role, ..self }).read_session(writer, guard, selection, first, at)? {
+            let reader = Self { role, ..self };
+            if reader.read_session(writer, guard, selection, first, at)? == Completion::Paused {
                 return Ok(PhaseStep::EndPage);
             }
             asked.pop_front();
@@ -55,7 +57,9 @@ impl PageReader<'_> {
         SessionScan { owners, at }: &mut SessionScan,
     ) -> StoreResult<PhaseStep> {
         let mut others = CoreMask::NONE;
-        if let (ReadScope::Joint(untils), false) = (selection.scope, self.role == StoreRole::Archive) {
+        if let ReadScope::Joint(untils) = selection.scope
+            && self.role != StoreRole::Archive
+        {
             others = untils.cores().without(CoreMask::single(self.owner));
             selection.scope = ReadScope::Owner(self.owner, untils.get(self.owner).unwrap_or(0));
         }
@@ -69,13 +73,8 @@ impl PageReader<'_> {
         };
 
         if let Some((_, name)) = &own.next {
-            if !self.read_session(
-                writer,
-                guard,
-                &selection,
-                &ResumePosition { session: name.clone(), position: None },
-                at,
-            )? {
+            let whole = ResumePosition { session: name.clone(), position: None };
+            if self.read_session(writer, guard, &selection, &whole, at)? == Completion::Paused {
                 return Ok(PhaseStep::EndPage);
             }
             own.next = None;
@@ -87,6 +86,7 @@ impl PageReader<'_> {
             RecencyScanStep::End => drop(owners.pop()),
             RecencyScanStep::Session((rank, name)) => {
                 own.next = Some((rank, name));
+                // Restore the order of `owners`, whose last has the oldest session.
                 let is_later = |other: &OwnerScan| other.next.as_ref().is_some_and(|(other, _)| *other >= rank);
                 let place = owners[..owners.len() - 1].partition_point(is_later);
                 owners[place..].rotate_right(1);
@@ -123,7 +123,7 @@ impl PageReader<'_> {
         Ok(walk.queue.pop().map_or(RecencyScanStep::End, RecencyScanStep::Session))
     }
 
-    /// Reports a session's gap and writes its events. Returns whether the session is finished.
+    /// Reports a session's gap and writes its events. `at` is `None` for the session's first page.
     fn read_session(
         self,
         writer: &mut ReplayPageWriter<'_>,
@@ -131,19 +131,21 @@ impl PageReader<'_> {
         selection: &EventSelection<'_>,
         asked: &ResumePosition,
         at: &mut Option<SessionProgress>,
-    ) -> StoreResult<bool> {
+    ) -> StoreResult<Completion> {
         let name = &*asked.session;
         let from = asked.position;
         let last = at.and_then(|at| at.last);
         let reached = last.and_then(EventSortKey::sort_position).or(from);
         let facts = guard.open_session(self.store, name, SessionRequirement::Events(reached))?;
 
-        let seen = asked.last_seen_position().filter(|_| at.is_none());
+        // The first page checks the consumer's position. Later pages check what was lost since the page before.
+        let seen = if at.is_none() { asked.last_seen_position() } else { None };
         let has_gap = match seen {
             Some(seen) => gap::has_gap_after_position(self.store, selection, (name, facts.as_ref()), seen)?,
             None => at.is_some_and(|at| gap::has_lost_unread_event(facts.as_ref(), from, at)),
         };
         if has_gap && self.role == StoreRole::Cache {
+            // The archive may have what memory lacks.
             return Err(StoreUnavailable);
         }
 
@@ -151,6 +153,7 @@ impl PageReader<'_> {
         writer.begin_session(name, facts.as_ref());
         let highest = facts.and_then(|facts| facts.marks.highest_admitted());
         if let (Some(asked), None) = (seen, highest) {
+            // There is no position to compare with until the session's next event.
             writer.push_item(PageItem::Unknown { asked });
         }
         if has_gap && writer.gap_notice_mode() != GapNoticeMode::None {
@@ -158,32 +161,34 @@ impl PageReader<'_> {
             writer.add_gap_notice(facts.and_then(|facts| facts.earliest).or(reached.map(next_position)));
         }
 
-        let Some(facts) = facts else { return Ok(true) };
+        let Some(facts) = facts else { return Ok(Completion::Finished) };
         let at = at.insert(SessionProgress { last, loss_stamp: gap::loss_change_counter(&facts) });
-        let is_finished = self.write_events(writer, selection, asked, &mut at.last)?;
-        if is_finished
+        let completion = self.write_events(writer, selection, asked, &mut at.last)?;
+        if completion == Completion::Finished
             && facts.has_uncertain_end
-            && let (GapNoticeMode::BySession, Some(asked)) = (writer.gap_notice_mode(), highest.max(from))
+            && writer.gap_notice_mode() == GapNoticeMode::BySession
+            && let Some(asked) = highest.max(from)
         {
             writer.push_item(PageItem::Unknown { asked });
         }
-        Ok(is_finished)
+        Ok(completion)
     }
 
-    /// Writes a session's events after `last`, and advances that key. Returns whether none is left.
+    /// Writes a session's events after `last`, and advances that key.
     fn write_events(
         self,
         writer: &mut ReplayPageWriter<'_>,
         selection: &EventSelection<'_>,
         ResumePosition { session, position: from }: &ResumePosition,
         last: &mut Option<EventSortKey>,
-    ) -> StoreResult<bool> {
+    ) -> StoreResult<Completion> {
         // Events without a position of their own can be placed at `from`, and are then replayed.
         let start = last.or(from.map(|from| EventSortKey::new(Some(from), 0)));
         let mut is_first = true;
 
         let scan = self.store.scan_by_position(session, KeyRange::After(start), selection, &mut |item| {
             let bytes = if let ScanItem::Event(event) = &item { event.raw.len() } else { 1 };
+            // The first item is always taken, or an event larger than a page would never be sent.
             if !std::mem::take(&mut is_first) && !writer.has_capacity(bytes) {
                 return ControlFlow::Break(());
             }
@@ -200,6 +205,6 @@ impl PageReader<'_> {
             *last = Some(item.key());
             ControlFlow::Continue(())
         })?;
-        Ok(scan.is_continue())
+        Ok(Completion::of_scan(scan))
     }
 }

@@ -7,7 +7,8 @@
 //! Invariants:
 //! - A subscription whose delivery has started is listed in its class. It is a member only if
 //!   [`Subscriptions::can_receive_shared_class_frames`] held at the last check.
-//! - The memory of subscriptions, classes and position logs is charged ([`Shared::update_reserved_bytes`]) until they are removed.
+//! - The memory of subscriptions, classes and position logs is charged ([`Shared::update_reserved_bytes`]) until they
+//!   are removed.
 
 mod catch_up;
 mod cursors;
@@ -149,8 +150,8 @@ impl Consumers {
         &self.subscriptions
     }
 
-    /// Returns the subscriptions mutably. Class membership changes only in [`Consumers::update_class_membership`], when a
-    /// member falls behind, or when a subscription is removed.
+    /// Returns the subscriptions mutably. Class membership changes only in [`Consumers::update_class_membership`], when
+    /// a member falls behind, or when a subscription is removed.
     pub fn subscriptions_mut(&mut self) -> &mut Subscriptions {
         &mut self.subscriptions
     }
@@ -344,11 +345,15 @@ impl Consumers {
         self.flush_class_frames(out, id, false);
     }
 
-    /// Implements [`Consumers::flush_delivery_class`]. `ends_with_cursor` means that the last frame is a cursor, not an event.
+    /// Implements [`Consumers::flush_delivery_class`]. `ends_with_cursor` means that the last frame is a cursor, not an
+    /// event.
     fn flush_class_frames(&mut self, out: &mut dyn Outbox, id: ClassId, ends_with_cursor: bool) {
         let Some(settled) = self.classes.flush(id, out) else { return };
-        let members = self.classes.class(id).filter(|_| ends_with_cursor).map_or(0, |class| class.members().len());
-        let cursors = members.saturating_sub(settled.behind.len());
+        // A cursor frame does not count as a delivery.
+        let cursors = match self.classes.class(id) {
+            Some(class) if ends_with_cursor => class.members().len().saturating_sub(settled.behind.len()),
+            _ => 0,
+        };
         self.metrics.deliveries.add(settled.queued.saturating_sub(cursors) as u64);
         for behind in &settled.behind {
             self.switch_to_per_event_delivery(out, id, behind, &settled.pieces, ends_with_cursor);
@@ -525,7 +530,8 @@ impl Consumers {
             (Some(PendingGap::Before(earliest)), _) => Some(earliest),
             (Some(PendingGap::After(asked)), Some(position)) => {
                 let first = note.lowest.unwrap_or(position);
-                (first > asked && !first.follows(asked)).then_some(note.earliest.unwrap_or(position))
+                let skips_positions = first > asked && !first.follows(asked);
+                if skips_positions { Some(note.earliest.unwrap_or(position)) } else { None }
             }
         };
 
@@ -593,7 +599,11 @@ impl Consumers {
         let Self { subscriptions, shared, metrics, .. } = self;
         let Some(conn) = subscriptions.get(sub).map(Subscription::conn) else { return };
         let is_open = subscriptions.consumer(conn).is_some_and(|consumer| !consumer.has_ended());
-        let Some(waiting) = subscriptions.get_mut(sub).filter(|_| is_open) else { return };
+        if !is_open {
+            return;
+        }
+
+        let Some(waiting) = subscriptions.get_mut(sub) else { return };
         if waiting.defer_gap_check(session, PendingGap::Before(earliest)) {
             shared.counts.judgements.fetch_add(1, Ordering::Relaxed);
             shared.update_reserved_bytes(metrics, 0, waiting.charge_deferred_gap_memory(session));

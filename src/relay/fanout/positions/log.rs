@@ -248,7 +248,7 @@ mod tests {
     fn importing_too_many_positions_keeps_the_most_recent() {
         let mut class = PositionLog::new(100);
         for key in 0..100u64 {
-            // Not in the order of the keys.
+            // Shuffle the keys, so that the most recent are not also the highest.
             class.push(key..key + 1, key * 37 % 100, position_with_seq(key));
         }
         let mut own = PositionLog::new(4);

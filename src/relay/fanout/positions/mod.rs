@@ -4,8 +4,8 @@
 //! has been sent is determined only when the frame is built.
 //!
 //! The members of a class receive the same bytes, so they share one [`PositionLog`], and each stores only the offset at
-//! which it joined. Any other consumer has its own log ([`ConsumerPositionLog`]), to which it copies its part of the class's
-//! log when it stops being a member:
+//! which it joined. Any other consumer has its own log ([`ConsumerPositionLog`]), to which it copies its part of the
+//! class's log when it stops being a member:
 //!
 //! ```text
 //! class log   ──[a:1]──[b:7]──[a:2]──▶

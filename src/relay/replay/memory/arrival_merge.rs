@@ -2,6 +2,12 @@
 //!
 //! A merge first lists the next event of each session that has changed, and then takes the earliest again and again.
 //! Its cost therefore depends on what a consumer has missed, and not on what is buffered.
+//!
+//! For example, session `a` has the arrival numbers 1, 2 and 5, and `b` has 3 and 4. The list begins as `a` at 1 and
+//! `b` at 3. The merge reads `a` until it would pass 3, lists it again at 5, and turns to `b`.
+//!
+//! Invariant: the visitor is not advanced past an evicted event before it has been notified of the loss. Evictions go
+//! on between pages, so a session is checked when it is listed, and again each time that it is read.
 
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
@@ -11,6 +17,7 @@ use crate::relay::buffer::{ScanOrder, SessionBuffer};
 use crate::relay::directory::{BufferOrTombstone, SessionId};
 use crate::relay::event::Attribute;
 use crate::relay::mail::scan_state::{ArrivalMerge, MergeQueue, MergeStage, NextEvent};
+use crate::relay::replay::Completion;
 use crate::relay::replay::event_store::{ArrivalVisitor, EventSelection, ScanItem};
 
 /// If more sessions than this have changed, a merge walks over all sessions instead of sorting the changed ones.
@@ -60,7 +67,10 @@ impl MemoryStore<'_> {
         visitor: &mut dyn ArrivalVisitor,
     ) {
         let until = selection.last_wanted_arrival();
-        while after < until && self.queue_next_event_of_each_session(after, selection, merge, visitor) {
+        while after < until {
+            if self.queue_next_event_of_each_session(after, selection, merge, visitor) == Completion::Paused {
+                return;
+            }
             let Some(end) = self.visit_queued_events(until, &mut merge.pending, visitor) else { return };
             after = end;
             *merge = ArrivalMerge::default();
@@ -70,19 +80,19 @@ impl MemoryStore<'_> {
         }
     }
 
-    /// Continues listing each session's next event, and reports evictions. Returns whether the list is complete.
+    /// Continues listing each session's next event, and reports evictions.
     fn queue_next_event_of_each_session(
         &self,
         after: u64,
         selection: &EventSelection<'_>,
         ArrivalMerge { stage, pending }: &mut ArrivalMerge,
         visitor: &mut dyn ArrivalVisitor,
-    ) -> bool {
+    ) -> Completion {
         let begun = std::mem::replace(stage, MergeStage::Merging);
         let from = match &begun {
             MergeStage::New => Bound::Unbounded,
             MergeStage::Listing(done) => Bound::Excluded(&**done),
-            MergeStage::Merging => return true,
+            MergeStage::Merging => return Completion::Finished,
         };
 
         for (name, kept) in self.candidate_sessions(selection, after, from) {
@@ -102,11 +112,11 @@ impl MemoryStore<'_> {
             }
             if visitor.mark_visited_up_to(after, cost).is_break() {
                 *stage = MergeStage::Listing(Arc::from(name));
-                return false;
+                return Completion::Paused;
             }
         }
 
-        true
+        Completion::Finished
     }
 
     fn report_evictions(&self, name: &str, kept: &BufferOrTombstone<'_>, after: u64, visitor: &mut dyn ArrivalVisitor) {
@@ -142,6 +152,7 @@ impl MemoryStore<'_> {
         while let Some(NextEvent { arrival: first, session }) = pending.pop() {
             let session = SessionId::from_parts(session);
             let Some((name, buffer)) = self.directory.name_and_buffer(session) else {
+                // The whole session was evicted after it was listed.
                 if self.replaces_live {
                     // A new list finds the session's name in its tombstone.
                     return Some(first - 1);

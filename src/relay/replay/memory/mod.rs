@@ -1,4 +1,4 @@
-//! One owner's replay buffers as an [`EventStore`].
+//! One owner's replay buffers as an [`EventStore`]. `replay/gap.rs` says what they remember of lost events.
 
 mod arrival_merge;
 
@@ -33,6 +33,8 @@ pub(super) fn session_metadata_from_entry(directory: &Directory, kept: &BufferOr
         }
         BufferOrTombstone::Gone(_) => (marks.next_expected_position(), None, 0),
     };
+
+    // The marks do not record when they began, but they existed when any event that they cover arrived.
     let evicted = Some(marks.evicted_arrival()).filter(|arrival| *arrival > 0);
     let known_since = first_arrival.into_iter().chain(evicted).min().unwrap_or(u64::MAX);
     SessionMetadata { marks, earliest, known_since, rank, has_uncertain_end: false }
@@ -42,6 +44,7 @@ impl EventStore for MemoryStore<'_> {
     fn loss_watermarks(&self) -> LossWatermarks {
         let directory = self.directory;
         LossWatermarks {
+            // Even the newest event may have been evicted, and an exact bound would take a walk over all sessions.
             removed: directory.newest_arrival(),
             forgotten: directory.highest_forgotten_arrival(),
             ..LossWatermarks::default()
@@ -102,8 +105,8 @@ impl EventStore for MemoryStore<'_> {
 
     fn arrived_in_position_order(&self, selection: &EventSelection<'_>) -> StoreResult<bool> {
         let wanted = self.candidate_sessions(selection, 0, Bound::Unbounded).filter_map(|(name, kept)| match kept {
-            BufferOrTombstone::Held(_, buffer) => Some(buffer).filter(|_| selection.filter.admits_session(name)),
-            BufferOrTombstone::Gone(_) => None,
+            BufferOrTombstone::Held(_, buffer) if selection.filter.admits_session(name) => Some(buffer),
+            BufferOrTombstone::Held(..) | BufferOrTombstone::Gone(_) => None,
         });
         // Only a single merge can tell earlier evictions from those during the replay, and only if they arrived first.
         Ok(wanted.enumerate().all(|(count, buffer)| {
@@ -149,7 +152,8 @@ impl EventStore for MemoryStore<'_> {
             .names_newest_first()
             .filter(|(rank, name)| *rank < before && selection.filter.admits_session(name));
         let sessions: Vec<_> = wanted.take(count).map(|(rank, name)| (rank, Arc::clone(name))).collect();
-        let next = sessions.last().filter(|_| sessions.len() == count).map(|(rank, _)| *rank);
+        let may_have_more = sessions.len() == count;
+        let next = if may_have_more { sessions.last().map(|(rank, _)| *rank) } else { None };
         Ok(SessionBatch { sessions, next })
     }
 
