@@ -1,8 +1,8 @@
 //! Keeps the [`Marks`] of evicted sessions, so that a resuming consumer gets a gap notice (protocol §3).
 //!
 //! Tombstones are limited by count and by bytes, names included, and the oldest are dropped first. Their bytes are
-//! charged to the replay budget. A session without a tombstone is *forgotten*, which makes gap notices less exact
-//! (`relay/replay/gap.rs`).
+//! charged to the replay budget. An evicted session without a tombstone is *forgotten*, which makes gap notices less
+//! exact (`relay/replay/gap.rs`).
 //!
 //! Invariants:
 //! - `bytes ≤ bytes_max`, and exactly `bytes` are charged.

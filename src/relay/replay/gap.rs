@@ -45,9 +45,9 @@
 //! # Resume by cursor
 //!
 //! The notice is `gap`, and names no session. Its reason is `unknown-cursor`, and all retained events follow, if the
-//! cursor is not from this timeline (`cursor/timeline.rs`) or is ahead of every owner (`page_router.rs`). Its reason is
-//! `evicted` if the timeline finds the cursor doubtful, or in these cases ([`LossCheck`]). In the examples, the cursor
-//! is at the arrival number 50.
+//! cursor is from another timeline or has an invalid tag (`cursor/timeline.rs`), or is ahead of every owner
+//! (`page_router.rs`). Its reason is `evicted` if the timeline finds the cursor doubtful, or in these cases
+//! ([`LossCheck`]). In the examples, the cursor is at the arrival number 50.
 //!
 //! 1. A watched session has a known loss above the cursor: 51, but not 50.
 //! 2. A forgotten loss is above the cursor. A consumer that lists its sessions is spared if the store has known each of
@@ -60,7 +60,7 @@
 //!
 //! These cases are checked when the subscription is registered, and again while its pages are read
 //! (`arrival_order.rs`). One notice can stand for many losses. `cursor=start` gets none for the losses from before it
-//! began to read.
+//! began to read. If it is interrupted, its cursor is like any other, and those losses can count.
 //!
 //! # Live delivery
 //!
