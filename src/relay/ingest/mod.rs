@@ -1,12 +1,12 @@
 //! Validates published events and groups them into batches for the cores that own their sessions (protocol §3, §4).
 //!
-//! A POST is accepted or refused as a whole:
+//! A POST is validated and answered as a whole:
 //!
-//! 1. As a [`ParsingPost`], its lines are counted and then parsed. Bodies are parsed in slices, round-robin, so that a
-//!    large body does not block other clients.
+//! 1. As a [`ParsingPost`], its lines are counted and then parsed (`parsing.rs`).
 //! 2. As a [`ValidatedPost`], its batches are sent to the owners, also round-robin, as backpressure allows.
-//! 3. The 202 is sent when every batch has been acknowledged and the resulting evictions are done (`session_cap.rs`).
-//!    Each POST counts its own batches, because no session is evicted for it before the last one is buffered.
+//! 3. As an [`UnacknowledgedPost`], it waits for every batch to be acknowledged (`acknowledgements.rs`). Each POST
+//!    counts its own batches, because no session is evicted for it before the last one is buffered.
+//! 4. The 202 is sent when the resulting evictions are done (`session_cap.rs`).
 //!
 //! POSTs of a single event share their batches (`merged_posts.rs`). A POST with commands is answered after those
 //! have been sent (`relay/mail_dispatch/commands.rs`).
@@ -17,47 +17,38 @@
 //! Invariants: no event of a POST is sent before its last line is validated. A POST runs to completion even if its
 //! connection closes.
 
+mod acknowledgements;
 pub mod allowance;
 pub mod backpressure;
 mod batches;
 pub(super) mod command_post;
 mod merged_posts;
+mod parsing;
 mod publisher_affinity;
 pub mod session_cap;
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::Arc;
 
-use crate::engine::service::{ConnId, ConnName, CoreId, Response};
+use crate::engine::service::{ConnId, CoreId};
 use crate::protocol::ack_barrier::AckBarrier;
-use crate::protocol::body::{BodyKind, BodyLines};
-use crate::protocol::core_ownership::SessionHome;
 use crate::protocol::principal::Principal;
-use crate::relay::command_access::log_command;
-use crate::relay::filter::grants::{ActivityGrants, publish_refusal_detail};
-use crate::wire::http1::response_value::json_response;
-use crate::wire::json::{JsonError, JsonErrorKind};
-use crate::wire::ndjson::{LINE_COST, is_blank};
-
-use super::error::ErrorCode;
-use super::event::{Batch, Event, EventError, IncrementalParse, Parser, Scope};
-use crate::protocol::refusal::{self, HttpCode, Refusal};
+use crate::relay::event::Event;
+use crate::relay::ingest::acknowledgements::UnacknowledgedPost;
 use crate::relay::ingest::batches::{BatchTablePool, BatchesByOwner};
-use crate::relay::ingest::command_post::{CommandPolicy, CommandPost};
+use crate::relay::ingest::command_post::CommandPost;
 use crate::relay::ingest::merged_posts::MergedPosts;
+use crate::relay::ingest::parsing::ParsingPost;
 use crate::relay::ingest::publisher_affinity::PublisherAffinity;
-use crate::relay::ingest::session_cap::{DeferredReply, PendingEvictions, PublisherConns};
+use crate::relay::ingest::session_cap::PendingEvictions;
 use crate::relay::mail::byte_count::SharedByteCount;
 use crate::relay::mail::claim::ClaimChange;
 use crate::relay::mail::write_chain::WriteChain;
 use crate::relay::mail::{BatchReceipt, OwnerBatch, OwnerInput};
 use crate::relay::shared::Shared;
 
-/// Bytes of request bodies parsed per event loop iteration, including the cost of counting lines and skipping blank
-/// ones.
-pub(in crate::relay) const PARSE_BYTES_PER_TURN: usize = 256 << 10;
-/// Bytes of one body parsed before moving on to the next body.
-const PARSE_BYTES_PER_JOB: usize = 32 << 10;
+pub(in crate::relay) use acknowledgements::{accepted_response, store_failed_response};
+pub(in crate::relay) use parsing::{PARSE_BYTES_PER_TURN, PostParseOutcome, event_too_large_refusal};
+
 /// Maximum send attempts per event loop iteration. Each offers one POST's next batch for every owner.
 const OFFERS_PER_TURN: usize = 1024;
 
@@ -65,66 +56,12 @@ const OFFERS_PER_TURN: usize = 1024;
 /// merged POSTs has no single publisher, and must be sent.
 pub type TrySendBatch<'a> = dyn FnMut(Option<ConnId>, CoreId, Box<OwnerBatch>) -> Option<Box<OwnerBatch>> + 'a;
 
-#[derive(Debug)]
-struct ParsingPost {
-    number: u64,
-    core: CoreId,
-    conn: ConnId,
-    kind: BodyKind,
-    lines: BodyLines,
-    /// The publisher, if it has a scoped token.
-    principal: Option<Arc<Principal>>,
-    /// The number of events in the body, if it exceeds `AEP_MAX_BATCH`.
-    excess_count: Option<usize>,
-    event_bytes_max: usize,
-    /// The parser state for the current line, if that line is large.
-    large: Option<IncrementalParse>,
-    batches: BatchesByOwner,
-    command_policy: CommandPolicy,
-    commands: Option<Box<CommandPost>>,
-    /// Copies of the allowed dismissals, which are logged only if the whole POST is valid.
-    dismissals: Option<Box<Batch>>,
-}
-
 /// A validated POST with batches left to send.
 #[derive(Debug)]
 struct ValidatedPost {
     /// `None` for merged POSTs.
     conn: Option<ConnId>,
     batches: BatchesByOwner,
-}
-
-/// How far parsing a POST has got.
-#[derive(Debug, Clone, Copy)]
-enum ParseProgress {
-    /// The budget is spent.
-    Partial,
-    /// The last line is validated.
-    Complete,
-    /// The POST's only event was added to the merged POSTs.
-    Merged,
-}
-
-/// A POST whose batches are not all acknowledged.
-#[derive(Debug)]
-struct UnacknowledgedPost {
-    conn: ConnId,
-    missing: usize,
-    accepted: u32,
-    owed: usize,
-    /// Whether one of its batches could not be stored.
-    has_failed: bool,
-    commands: Option<Box<CommandPost>>,
-}
-
-#[derive(Debug)]
-pub struct PostParseOutcome {
-    /// The code is `None` for a valid POST that the relay is too busy for.
-    pub refused: Vec<(ConnId, Option<ErrorCode>, Response)>,
-    /// Connections whose NDJSON body contained no event.
-    pub empty: Vec<ConnId>,
-    /// The size of the largest line in bytes.
-    pub largest: usize,
 }
 
 /// The events that one core has received and that their owners have not acknowledged yet.
@@ -224,20 +161,6 @@ impl Ingest {
         self.websocket_chain.as_ref().is_some_and(WriteChain::is_broken)
     }
 
-    /// Abandons one unanswered POST and returns its connection. Batches already sent may still be buffered.
-    pub(in crate::relay) fn abandon_post(&mut self, job: u64) -> Option<ConnId> {
-        let conn = self.waiting.remove(&job)?.conn;
-        self.ready.retain(|ready| ready.conn != Some(conn));
-        Some(conn)
-    }
-
-    /// Abandons every unanswered POST and returns their connections. Batches already sent may still be buffered.
-    pub(in crate::relay) fn abandon_posts(&mut self) -> impl Iterator<Item = ConnId> {
-        self.ready.clear();
-        let waiting = std::mem::take(&mut self.waiting).into_values();
-        self.jobs.drain(..).map(|job| job.conn).chain(waiting.map(|post| post.conn))
-    }
-
     pub(in crate::relay) fn has_command_posts(&self) -> bool {
         !self.command_posts.is_empty()
     }
@@ -245,119 +168,6 @@ impl Ingest {
     /// Returns a POST of which only the commands are left to send.
     pub(in crate::relay) fn pop_command_post(&mut self) -> Option<(ConnId, Box<CommandPost>)> {
         self.command_posts.pop_front()
-    }
-
-    pub(in crate::relay) fn begin_post(
-        &mut self,
-        conn: ConnId,
-        kind: BodyKind,
-        body: Vec<u8>,
-        principal: Option<Arc<Principal>>,
-        command_policy: CommandPolicy,
-    ) {
-        let number = self.next_job;
-        self.next_job += 1;
-        self.jobs.push_back(ParsingPost {
-            number,
-            core: self.core,
-            conn,
-            kind,
-            lines: BodyLines::new(kind, body),
-            principal,
-            excess_count: None,
-            event_bytes_max: self.event_bytes_max,
-            large: None,
-            batches: self.spare_tables.take(),
-            command_policy,
-            commands: None,
-            dismissals: None,
-        });
-    }
-
-    /// Parses queued bodies until this iteration's budget is spent. `may_merge` returns whether POSTs for an owner may
-    /// share a batch now.
-    pub fn parse_posts(
-        &mut self,
-        shared: &Shared,
-        parser: &mut Parser,
-        may_merge: &dyn Fn(CoreId) -> bool,
-    ) -> PostParseOutcome {
-        self.merged.begin_iteration();
-        let mut budget = PARSE_BYTES_PER_TURN;
-        let mut refused = Vec::new();
-        let mut empty = Vec::new();
-        let mut largest = 0;
-
-        while budget > 0
-            && let Some(mut job) = self.jobs.pop_front()
-        {
-            let given = budget.min(PARSE_BYTES_PER_JOB);
-            let mut left = given;
-            let mut taken = 0;
-            let mut merge = |conn, event: Event<'_>, by: Option<&Principal>| {
-                self.homes.record_first_session(&shared.owners, conn, &event);
-                self.merged.try_add(shared, conn, event, by, may_merge)
-            };
-            let parsed = job.parse(shared, parser, &mut left, &mut merge, &mut |bytes| {
-                taken += bytes;
-                largest = largest.max(bytes);
-            });
-
-            // The last line may exceed the remaining budget.
-            budget = budget.saturating_sub((given - left).max(taken));
-            if matches!(parsed, Ok(ParseProgress::Partial)) {
-                self.jobs.push_back(job);
-                continue;
-            }
-
-            let ParsingPost { number, conn, lines, principal, excess_count, batches, mut commands, dismissals, .. } =
-                job;
-            self.spent_bodies.push(lines.into_body());
-            if let (Ok(_), Some(commands)) = (&parsed, &mut commands)
-                && let Err(busy) = commands.try_charge(&self.command_bytes, shared.limits.stage_bytes())
-            {
-                refused.push((conn, None, busy));
-                continue;
-            }
-
-            if let (Ok(_), Some(dismissals)) = (&parsed, dismissals) {
-                for dismissal in dismissals.events() {
-                    log_command(shared, ConnName(self.core, conn), &dismissal, principal.as_deref(), true);
-                }
-            }
-
-            match parsed {
-                Ok(ParseProgress::Complete) if batches.event_count() > 0 => {
-                    self.queue_post(shared, number, conn, batches, commands);
-                    continue;
-                }
-                Ok(ParseProgress::Complete) => match commands {
-                    Some(commands) => self.command_posts.push_back((conn, commands)),
-                    None => empty.push(conn),
-                },
-                Ok(_) if self.merged.is_full() => self.queue_merged_posts(shared),
-                Ok(_) => {}
-                Err(refusal) => {
-                    let figures = excess_count.map(|count| [("max", shared.limits.batch_events_max), ("count", count)]);
-                    let response = refusal.response_with_numeric_members(Vec::new(), figures.as_slice().as_flattened());
-                    refused.push((conn, Some(refusal.code), response));
-                }
-            }
-            self.spare_tables.put(batches);
-        }
-
-        self.queue_merged_posts(shared);
-        PostParseOutcome { refused, empty, largest }
-    }
-
-    /// Returns where the session of a publisher's first single event is, the first time that this is known.
-    pub(in crate::relay) fn take_publisher_home_core(&mut self, conn: ConnId) -> Option<SessionHome> {
-        self.homes.take_home_core(conn)
-    }
-
-    /// Returns a body that [`Ingest::parse_posts`] has finished with.
-    pub(in crate::relay) fn take_parsed_body(&mut self) -> Option<Vec<u8>> {
-        self.spent_bodies.pop()
     }
 
     /// Seals a validated POST and queues it for sending, after the merged POSTs that were parsed before it.
@@ -370,17 +180,14 @@ impl Ingest {
         commands: Option<Box<CommandPost>>,
     ) {
         self.queue_merged_posts(shared);
-        let missing = batches.assign_ticks_and_receipt(shared, BatchReceipt::Post(number));
+        let batch_count = batches.assign_ticks_and_receipt(shared, BatchReceipt::Post(number));
         let has_stored_history = self.websocket_chain.is_some();
-        if has_stored_history && missing > 1 {
+        if has_stored_history && batch_count > 1 {
             batches.add_to_chain(&WriteChain::default(), Some(conn));
         }
 
         // Do this before sending any batch: the first owner may acknowledge before the last batch is sent.
-        self.waiting.insert(
-            number,
-            UnacknowledgedPost { conn, missing, accepted: batches.event_count(), owed: 0, has_failed: false, commands },
-        );
+        self.waiting.insert(number, UnacknowledgedPost::new(conn, batch_count, batches.event_count(), commands));
         self.ready.push_back(ValidatedPost { conn: Some(conn), batches });
     }
 
@@ -409,94 +216,6 @@ impl Ingest {
                 self.ready.push_back(job);
             }
         }
-    }
-
-    /// Handles an owner's acknowledgement of a batch that created `owed` sessions above the limit. After a POST's last
-    /// batch, returns the evictions and the response that are due.
-    pub fn on_batch_acknowledged(
-        &mut self,
-        owner: CoreId,
-        receipt: BatchReceipt,
-        owed: usize,
-    ) -> Option<PendingEvictions> {
-        let BatchReceipt::Post(job) = receipt else {
-            self.barrier.record_ack(usize::from(owner.0));
-            self.schedule_evictions(owed);
-            return None;
-        };
-
-        if let Some(publishers) = self.merged.take_acknowledged_publishers(job, owner) {
-            return Some(PendingEvictions { owed, answer: Some(DeferredReply::Accepted(publishers)) });
-        }
-
-        let waiting = self.waiting.get_mut(&job)?;
-        waiting.owed += owed;
-        waiting.missing -= 1;
-        if waiting.missing > 0 {
-            return None;
-        }
-
-        let UnacknowledgedPost { conn, accepted, owed, has_failed, commands, .. } = self.waiting.remove(&job)?;
-        // The client retries a failed POST, which would repeat its commands.
-        if let Some(mut commands) = commands.filter(|_| !has_failed) {
-            commands.add_accepted_events(accepted);
-            self.command_posts.push_back((conn, commands));
-            return Some(PendingEvictions { owed, answer: None });
-        }
-
-        let response = if has_failed { store_failed_response() } else { accepted_response(accepted) };
-        Some(PendingEvictions { owed, answer: Some(DeferredReply::Response(conn, response)) })
-    }
-
-    /// Records that an owner could not store a POST's batch, before it acknowledges the batch. Returns the publishers
-    /// of merged POSTs, which the caller must refuse. Any other POST is refused after its last acknowledgement.
-    pub(in crate::relay) fn fail_post(&mut self, job: u64, owner: CoreId) -> PublisherConns {
-        if let Some(waiting) = self.waiting.get_mut(&job) {
-            waiting.has_failed = true;
-        }
-        self.merged.take_acknowledged_publishers(job, owner).unwrap_or_default()
-    }
-
-    /// Schedules `owed` evictions for when all WebSocket events sent so far are buffered. Merging keeps the barrier
-    /// small: between two pending replies, there are at most two entries with evictions only.
-    fn schedule_evictions(&mut self, owed: usize) {
-        if owed == 0 {
-            return;
-        }
-        let joined = self.barrier.try_merge_into_last_waiter(|last| {
-            if last.answer.is_some() {
-                return false;
-            }
-            last.owed += owed;
-            true
-        });
-        if !joined {
-            self.barrier.push_waiter(PendingEvictions { owed, answer: None });
-        }
-    }
-
-    /// Schedules the evictions for a command that created `owed` sessions above the limit.
-    pub fn on_command_admitted(&mut self, owed: usize) {
-        self.schedule_evictions(owed);
-    }
-
-    /// Schedules a frame for when all WebSocket events received so far are buffered and their evictions are done.
-    pub fn reply_after_websocket_events(&mut self, conn: ConnId, frame: Vec<u8>) {
-        self.replies.push((conn, frame));
-        if self.websocket_events.event_count() == 0 {
-            self.queue_replies_behind_sent_events();
-        }
-    }
-
-    fn queue_replies_behind_sent_events(&mut self) {
-        for (conn, frame) in self.replies.drain(..) {
-            self.barrier.push_waiter(PendingEvictions { owed: 0, answer: Some(DeferredReply::Windowed(conn, frame)) });
-        }
-    }
-
-    /// Returns the next evictions or frame whose preceding WebSocket events are all buffered.
-    pub fn pop_ready_evictions_or_reply(&mut self) -> Option<PendingEvictions> {
-        self.barrier.pop_ready_waiter()
     }
 
     /// Adds a WebSocket event to its owner's batch, and sets the event index in `claim`.
@@ -534,148 +253,16 @@ impl Ingest {
     }
 }
 
-impl ParsingPost {
-    /// Continues counting the body's events. Returns whether the count is complete.
-    fn count_events(&mut self, events_max: usize, budget: &mut usize) -> Result<bool, Refusal<ErrorCode>> {
-        match self.lines.count(usize::MAX, budget) {
-            None => Ok(self.lines.is_line_counting_finished()),
-            Some(0) if self.kind == BodyKind::Single => {
-                let empty = Refusal::new(ErrorCode::InvalidJson, "the body contains no event");
-                Err(Refusal { line: Some(1), ..empty })
-            }
-            Some(lines) if lines > events_max => {
-                self.excess_count = Some(lines);
-                Err(Refusal::new(ErrorCode::TooManyEvents, self.lines.describe_too_many_lines(events_max)))
-            }
-            Some(_) => Ok(true),
-        }
-    }
-
-    /// Continues parsing, and reports each line's size to `on_line`. If the body has only one event, offers it to
-    /// `merge`, which returns whether it took the event.
-    fn parse(
-        &mut self,
-        shared: &Shared,
-        parser: &mut Parser,
-        budget: &mut usize,
-        merge: &mut dyn FnMut(ConnId, Event<'_>, Option<&Principal>) -> bool,
-        on_line: &mut dyn FnMut(usize),
-    ) -> Result<ParseProgress, Refusal<ErrorCode>> {
-        if !self.count_events(shared.limits.batch_events_max, budget)? {
-            return Ok(ParseProgress::Partial);
-        }
-
-        while *budget > 0
-            && let Some((number, line)) = self.lines.current_line()
-        {
-            let parsed = if line.len() < shared.budgets.large_bytes {
-                *budget = budget.saturating_sub(line.len() + 1 + LINE_COST);
-                if is_blank(line) { Err(BLANK) } else { parser.parse(line) }
-            } else {
-                let parse = self.large.get_or_insert_default();
-                match parse.walk(line, budget) {
-                    Ok(false) => break,
-                    Ok(true) => parser.finish(line, parse),
-                    Err(fault) => Err(fault),
-                }
-            };
-            on_line(line.len() + 1);
-
-            if let Ok(event) = &parsed
-                && event.scope() == Scope::Command
-            {
-                let checked = self.command_policy.check(shared, event, self.principal.as_deref());
-                checked.map_err(|refusal| Refusal { line: Some(number), ..refusal })?;
-            }
-
-            match parsed {
-                Ok(event) if event.raw().len() > self.event_bytes_max => {
-                    return Err(Refusal { line: Some(number), ..event_too_large_refusal(self.event_bytes_max) });
-                }
-                Ok(event) if event.scope() == Scope::Command => {
-                    let post = self.commands.get_or_insert_with(|| Box::new(CommandPost::new(self.principal.clone())));
-                    post.push(number, event);
-                }
-                Ok(event)
-                    if self
-                        .principal
-                        .as_ref()
-                        .is_some_and(|by| !ActivityGrants::for_principal(by).may_publish(&event)) =>
-                {
-                    if event.is_dismissal() {
-                        log_command(shared, ConnName(self.core, self.conn), &event, self.principal.as_deref(), false);
-                    }
-
-                    return Err(Refusal {
-                        line: Some(number),
-                        ..Refusal::new(ErrorCode::NotGranted, publish_refusal_detail(&event))
-                    });
-                }
-                Ok(event) => {
-                    if event.is_dismissal() && shared.limits.logs_commands {
-                        self.dismissals.get_or_insert_default().push(event);
-                    }
-
-                    let publisher = self.principal.as_deref();
-                    let is_only = self.batches.event_count() == 0 && self.lines.is_last() && self.commands.is_none();
-                    if is_only && line.len() < shared.budgets.large_bytes && merge(self.conn, event, publisher) {
-                        return Ok(ParseProgress::Merged);
-                    }
-                    self.batches.push(shared, event, None, publisher);
-                }
-                Err(EventError::Json(JsonError { kind: JsonErrorKind::Empty, .. })) => {}
-                Err(_) if self.kind == BodyKind::Lines && is_unicode_blank(line) => {}
-                Err(fault) => return Err(invalid_event_rejection(&fault, &self.lines, number)),
-            }
-
-            self.large = None;
-            self.lines.advance_to_next_line();
-        }
-
-        Ok(if self.lines.current_line().is_none() { ParseProgress::Complete } else { ParseProgress::Partial })
-    }
-}
-
-#[cold]
-pub(in crate::relay) fn event_too_large_refusal(bytes_max: usize) -> Refusal<ErrorCode> {
-    let detail = format!("NATS (max_payload or max_msg_size) limits one event to {bytes_max} bytes");
-    Refusal::new(ErrorCode::EventTooLarge, detail)
-}
-
-/// Returns the 503 for a failed write. It closes the connection, so that no pipelined POST overtakes the failed one.
-#[cold]
-pub(in crate::relay) fn store_failed_response() -> Response {
-    let detail = "the relay cannot write its history, perhaps because the disk is full; retry with the same event ids";
-    Response { close: true, ..Refusal::new(HttpCode::Busy, detail).response(refusal::retry_after_header()) }
-}
-
-pub(in crate::relay) fn accepted_response(count: u32) -> Response {
-    json_response(202, Vec::new(), format!("{{\"accepted\":{count}}}").into_bytes())
-}
-
-/// Returns whether a line holds only Unicode white space or byte order marks, which the reference relay skips.
-#[cold]
-fn is_unicode_blank(line: &[u8]) -> bool {
-    line.len() <= PARSE_BYTES_PER_JOB
-        && std::str::from_utf8(line).is_ok_and(|line| line.chars().all(|c| c.is_whitespace() || c == '\u{feff}'))
-}
-
-const BLANK: EventError = EventError::Json(JsonError { kind: JsonErrorKind::Empty, at: 0 });
-
-#[cold]
-fn invalid_event_rejection(fault: &EventError, lines: &BodyLines, line: u64) -> Refusal<ErrorCode> {
-    let code = match fault {
-        EventError::Json(_) => ErrorCode::InvalidJson,
-        EventError::NotAnObject | EventError::Undotted | EventError::Invalid { .. } => ErrorCode::InvalidEvent,
-    };
-    Refusal { line: Some(line), ..Refusal::new(code, lines.describe_error(fault, fault.json_error())) }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::service::ConnName;
     use crate::limits::Limits;
+    use crate::protocol::body::BodyKind;
+    use crate::relay::event::Parser;
     use crate::relay::event::testing::with_event_from_members;
+    use crate::relay::ingest::command_post::CommandPolicy;
+    use crate::relay::ingest::session_cap::DeferredReply;
 
     fn conn_id(slot: usize) -> ConnId {
         ConnId { slot: slot as u32, generation: 0 }
@@ -687,7 +274,7 @@ mod tests {
         })
     }
 
-    /// A batch as it was offered: its publisher, its owner and itself.
+    /// The arguments of one call to [`TrySendBatch`]: the publisher, the owner and the batch.
     type OfferedBatch = (Option<ConnId>, CoreId, Box<OwnerBatch>);
 
     /// Posts each body from the connection with the body's index, and runs one iteration.
