@@ -16,7 +16,6 @@ use crate::relay::Relay;
 use crate::relay::filter::grants::ActivityGrants;
 use crate::relay::mail::erase_request::{ClusterRefusal, EraseRequest};
 use crate::relay::mail::{OwnerInput, RelayMail};
-use crate::relay::mail_dispatch::cluster::cluster_unavailable_response;
 use crate::wire::http1::response_value::json_response;
 use crate::wire::json::ObjectWriter;
 use crate::wire::url::Target;
@@ -88,12 +87,10 @@ impl Relay {
         {
             return Err(forbidden(NO_GRANT));
         }
-        if self.erasures >= ERASURES_MAX && (self.owner.has_archive() || self.cluster.is_some()) {
+        if self.erasures >= ERASURES_MAX && self.store().erases_in_background() {
             return Err(Refusal::new(HttpCode::Busy, TOO_MANY).response(refusal::retry_after_header()));
         }
-        if self.cluster.as_ref().is_some_and(|cluster| !cluster.is_available()) {
-            return Err(cluster_unavailable_response());
-        }
+        self.store().check_available()?;
         Ok(session.into())
     }
 

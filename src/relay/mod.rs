@@ -9,6 +9,8 @@
 //! The components communicate only through a FIFO message queue ([`RelayMailQueue`]), so the same code works whether
 //! they are on one core or on different cores. The [`websocket`] module keeps the state of WebSocket clients.
 //!
+//! Events are kept in memory, in a stored history or in a cluster. [`Store`] holds that choice.
+//!
 //! This file implements [`Protocol`]. To publish an event, `on_turn` parses it, sends it to the core that owns its
 //! session, buffers it and queues it for consumers. The relay then evicts old sessions if there are too many, and
 //! responds with 202.
@@ -74,16 +76,17 @@ use crate::wire::websocket::close::CloseCode;
 use crate::relay::class_placement::ClassSlot;
 use crate::relay::endpoints::ActivityEndpoint;
 use crate::relay::event::Parser;
-use crate::relay::frames::discovery::{self, AdvertisedStore};
+use crate::relay::frames::discovery;
 use crate::relay::history::{HistoryRequest, HistoryRequests};
 use crate::relay::ingest::allowance::PublishAllowances;
 use crate::relay::ingest::session_cap::{PendingEvictions, SessionCap};
 use crate::relay::ingest::{Ingest, PARSE_BYTES_PER_TURN, PostParseOutcome, backpressure};
 pub use crate::relay::mail::RelayMail;
 use crate::relay::mail::RelayMailQueue;
-use crate::relay::mail_dispatch::cluster::{self, CoreCluster};
+use crate::relay::mail_dispatch::cluster::CoreCluster;
 use crate::relay::mail_dispatch::commands::PostedCommands;
 use crate::relay::owner::Owner;
+use crate::relay::owner::store::Store;
 use crate::relay::replay::large_pages::LARGE_PAGE_POLL_INTERVAL;
 use crate::relay::session_affinity::Affinity;
 use crate::relay::websocket::reserve::{Operator, OperatorTimeouts};
@@ -150,7 +153,7 @@ pub struct Relay {
     parked: Vec<ConnId>,
     /// When to check whether the owner can continue its paused page reads.
     paused_reads_check_at: Option<Deadline>,
-    /// `None` outside a cluster.
+    /// This core's traffic to and from the cluster thread. It exists exactly if the [`Store`] is a cluster.
     cluster: Option<Box<CoreCluster>>,
 }
 
@@ -216,11 +219,12 @@ impl Relay {
 
     /// Parses this iteration's share of the POST bodies, and responds to those that are invalid or empty.
     fn parse_posts(&mut self, out: &mut dyn Post<RelayMail>) {
-        // A cluster stores or refuses each POST on its own.
-        let may_merge =
-            |owner| self.cluster.is_none() && backpressure::owner_admission_level(out, owner) == Admits::Everything;
+        let store = self.owner.store();
+        let may_merge = |owner| {
+            store.accepts_merged_posts() && backpressure::owner_admission_level(out, owner) == Admits::Everything
+        };
         let PostParseOutcome { refused, empty, largest } =
-            self.ingest.parse_posts(&self.shared, &mut self.parser, &may_merge);
+            self.ingest.parse_posts(&self.shared, store, &mut self.parser, &may_merge);
         let out = out.outbox();
         self.inflow.record_processed_bytes(largest);
         while let Some(body) = self.ingest.take_parsed_body() {
@@ -237,14 +241,8 @@ impl Relay {
         }
     }
 
-    fn advertised_storage_kind(&self) -> AdvertisedStore {
-        if self.cluster.is_some() {
-            AdvertisedStore::Cluster
-        } else if self.owner.has_archive() {
-            AdvertisedStore::Disk
-        } else {
-            AdvertisedStore::Memory { session_events_max: self.shared.limits.buffer_events_max }
-        }
+    fn store(&self) -> &Store {
+        self.owner.store()
     }
 
     /// Handles a request. Without a principal, the client has full access.
@@ -258,7 +256,7 @@ impl Relay {
     ) -> Verdict {
         match endpoint {
             ActivityEndpoint::Discovery => {
-                let document = discovery::discovery_document(self.advertised_storage_kind());
+                let document = discovery::discovery_document(self.store().advertisement(&self.shared.limits));
                 Verdict::Respond(json_response(200, Vec::new(), document.into_bytes()))
             }
             ActivityEndpoint::Publish => {
@@ -294,18 +292,7 @@ impl Relay {
                     Err(response) => Verdict::Respond(response),
                 }
             }
-            ActivityEndpoint::Socket if self.cluster.as_ref().is_some_and(|cluster| !cluster.is_available()) => {
-                Verdict::Respond(cluster::cluster_unavailable_response())
-            }
-            ActivityEndpoint::Socket => match endpoints::upgrade_to_websocket(&self.websocket_rules, request) {
-                Ok(upgrade) => {
-                    self.clients.add(conn, out.out().time_of_day());
-                    let hello_due = out.out().now().after(self.shared.limits.hello_time);
-                    out.outbox().arm(conn, hello_due);
-                    Verdict::Upgrade(upgrade)
-                }
-                Err(response) => Verdict::Respond(response),
-            },
+            ActivityEndpoint::Socket => self.accept_websocket(out, conn, request),
             // The response is sent once every core has listed its connections.
             ActivityEndpoint::Connections => {
                 self.lists.queue_request(conn, ListRequest::Connections, None);
@@ -326,6 +313,22 @@ impl Relay {
                     Err(response) => Verdict::Respond(response),
                 }
             }
+        }
+    }
+
+    fn accept_websocket(&mut self, out: &mut dyn Post<RelayMail>, conn: ConnId, request: &Request<'_>) -> Verdict {
+        if let Err(response) = self.store().check_available() {
+            return Verdict::Respond(response);
+        }
+
+        match endpoints::upgrade_to_websocket(&self.websocket_rules, request) {
+            Ok(upgrade) => {
+                self.clients.add(conn, out.out().time_of_day());
+                let hello_due = out.out().now().after(self.shared.limits.hello_time);
+                out.outbox().arm(conn, hello_due);
+                Verdict::Upgrade(upgrade)
+            }
+            Err(response) => Verdict::Respond(response),
         }
     }
 }
@@ -413,7 +416,7 @@ impl Relay {
         self.paused_reads_check_at =
             self.owner.has_paused_reads().then(|| out.out().now().after(LARGE_PAGE_POLL_INTERVAL));
 
-        if self.owner.awaits_commit() || (self.cluster.is_some() && !self.ingest.is_idle()) {
+        if self.store().awaits_commit(|| !self.ingest.is_idle()) {
             out.outbox().report_pending_commit();
         }
     }

@@ -44,6 +44,7 @@ use crate::relay::mail::byte_count::SharedByteCount;
 use crate::relay::mail::claim::ClaimChange;
 use crate::relay::mail::write_chain::WriteChain;
 use crate::relay::mail::{BatchReceipt, OwnerBatch, OwnerInput};
+use crate::relay::owner::store::Store;
 use crate::relay::shared::Shared;
 
 pub(in crate::relay) use acknowledgements::{accepted_response, store_failed_response};
@@ -84,7 +85,7 @@ pub struct Ingest {
     spent_bodies: Vec<Vec<u8>>,
     /// WebSocket events that have not been sent yet.
     websocket_events: BatchesByOwner,
-    /// Links the batches of WebSocket events. `None` without the stored history.
+    /// Links the batches of WebSocket events. `None` unless the store needs write chains.
     websocket_chain: Option<WriteChain>,
     /// Frames that wait for `websocket_events`. They join the barrier when those are sent.
     replies: Vec<(ConnId, Vec<u8>)>,
@@ -174,6 +175,7 @@ impl Ingest {
     fn queue_post(
         &mut self,
         shared: &Shared,
+        store: &Store,
         number: u64,
         conn: ConnId,
         mut batches: BatchesByOwner,
@@ -181,8 +183,7 @@ impl Ingest {
     ) {
         self.queue_merged_posts(shared);
         let batch_count = batches.assign_ticks_and_receipt(shared, BatchReceipt::Post(number));
-        let has_stored_history = self.websocket_chain.is_some();
-        if has_stored_history && batch_count > 1 {
+        if store.needs_write_chains() && batch_count > 1 {
             batches.add_to_chain(&WriteChain::default(), Some(conn));
         }
 
@@ -287,7 +288,7 @@ mod tests {
         for (slot, body) in bodies.iter().enumerate() {
             ingest.begin_post(conn_id(slot), BodyKind::Lines, body.clone().into_bytes(), None, CommandPolicy::Disabled);
         }
-        ingest.parse_posts(shared, &mut Parser::new(shared.fingerprinter.clone()), &|_| may_merge);
+        ingest.parse_posts(shared, &Store::default(), &mut Parser::new(shared.fingerprinter.clone()), &|_| may_merge);
         let mut offered = Vec::new();
         ingest.try_send_batches(&mut |conn, owner, batch| {
             offered.push((conn, owner, batch));
@@ -371,7 +372,9 @@ mod tests {
             ingest.event_bytes_max = 10;
             ingest.begin_post(conn_id(0), BodyKind::Lines, command.clone(), None, policy);
 
-            let outcome = ingest.parse_posts(&shared, &mut Parser::new(shared.fingerprinter.clone()), &|_| true);
+            let outcome =
+                ingest
+                    .parse_posts(&shared, &Store::default(), &mut Parser::new(shared.fingerprinter.clone()), &|_| true);
             assert_eq!(outcome.refused[0].2.status, status);
         }
     }
@@ -388,7 +391,7 @@ mod tests {
             let mut parser = Parser::new(shared.fingerprinter.clone());
             let mut refused = Vec::new();
             while ingest.has_posts_to_parse() {
-                refused = ingest.parse_posts(&shared, &mut parser, &|_| true).refused;
+                refused = ingest.parse_posts(&shared, &Store::default(), &mut parser, &|_| true).refused;
             }
             assert!(refused.iter().all(|(_, code, _)| code.is_none()), "a valid POST is counted as rejected");
             refused.first().map(|(.., response)| response.status)

@@ -16,6 +16,7 @@ use crate::relay::event::{Batch, Event, EventError, IncrementalParse, Parser, Sc
 use crate::relay::filter::grants::{ActivityGrants, publish_refusal_detail};
 use crate::relay::ingest::batches::BatchesByOwner;
 use crate::relay::ingest::command_post::{CommandPolicy, CommandPost};
+use crate::relay::owner::store::Store;
 use crate::relay::shared::Shared;
 use crate::wire::json::{JsonError, JsonErrorKind};
 use crate::wire::ndjson::{LINE_COST, is_blank};
@@ -99,9 +100,10 @@ impl Ingest {
 
     /// Parses queued bodies until this iteration's budget is spent. `may_merge` returns whether POSTs for an owner may
     /// share a batch now.
-    pub fn parse_posts(
+    pub(in crate::relay) fn parse_posts(
         &mut self,
         shared: &Shared,
+        store: &Store,
         parser: &mut Parser,
         may_merge: &dyn Fn(CoreId) -> bool,
     ) -> PostParseOutcome {
@@ -151,7 +153,7 @@ impl Ingest {
 
             match parsed {
                 Ok(ParseProgress::Complete) if batches.event_count() > 0 => {
-                    self.queue_post(shared, number, conn, batches, commands);
+                    self.queue_post(shared, store, number, conn, batches, commands);
                     continue;
                 }
                 Ok(ParseProgress::Complete) => match commands {

@@ -14,7 +14,6 @@ use std::time::Duration;
 use crate::base::time::Deadline;
 use crate::engine::service::{Admits, ConnId, CoreId, Outbox, Post, Response, Work};
 use crate::protocol::core_ownership::{CLUSTER_KEYS, Owners};
-use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::protocol::shares::ACTIVITY;
 use crate::protocol::transport_binding::Binding;
 use crate::relay::event::Event;
@@ -32,6 +31,7 @@ use crate::relay::mail::cluster::{
 use crate::relay::mail::connection_list::ListKind;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::{OwnerBatch, OwnerInput, RelayMail};
+use crate::relay::owner::store::cluster_unavailable_response;
 use crate::relay::session_affinity::Affinity;
 use crate::relay::shared::Shared;
 use crate::relay::websocket::clients::WebSocketClients;
@@ -76,7 +76,7 @@ impl CoreCluster {
         room
     }
 
-    pub(in crate::relay) fn is_available(&self) -> bool {
+    fn is_available(&self) -> bool {
         self.link.is_available.load(Ordering::Acquire)
     }
 
@@ -138,12 +138,6 @@ pub(crate) fn attach_to_cluster(relays: &mut [Relay], link: &Arc<ClusterLink>) -
         relay.ingest.set_event_bytes_max(link.event_bytes_max.load(Ordering::Relaxed));
     }
     Some(shared)
-}
-
-/// Returns the response for a request that needs the stream while it is unavailable.
-pub(in crate::relay) fn cluster_unavailable_response() -> Response {
-    let detail = "this relay cannot write to NATS or is behind in reading from NATS; retry, or use another relay";
-    Refusal::new(HttpCode::Busy, detail).response(refusal::retry_after_header())
 }
 
 /// Refuses a POST whose events may not all be stored. Closes the connection, so that no pipelined POST overtakes them.

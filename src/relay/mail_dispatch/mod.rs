@@ -24,7 +24,7 @@ use crate::relay::ingest::session_cap::{DeferredReply, PendingEvictions, Session
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::replay_page::PageRequester;
 use crate::relay::mail::{OwnerInput, RelayMail};
-use crate::relay::{Relay, history, owner};
+use crate::relay::{Relay, owner};
 
 /// Maximum evictions and responses per event loop iteration for the session limit.
 const EVICTION_STEPS_PER_TURN: usize = 512;
@@ -64,8 +64,7 @@ impl Relay {
             bytes += input.event_bytes();
             sent.push_back((to, RelayMail::Owner(input)));
         });
-        // In a cluster, events count when they come back from the stream.
-        if bytes > 0 && self.cluster.is_none() {
+        if bytes > 0 && self.store().admits_events_when_sent() {
             out.admitted(ACTIVITY.group, bytes);
         }
     }
@@ -186,14 +185,7 @@ impl Relay {
         match requester {
             PageRequester::History(number) => {
                 if let Some(conn) = self.histories.abandon_failed_request(number) {
-                    out.respond(
-                        conn,
-                        if self.cluster.is_some() {
-                            cluster::cluster_unavailable_response()
-                        } else {
-                            history::read_failure_response()
-                        },
-                    );
+                    out.respond(conn, self.store().read_failure_response());
                 }
             }
             PageRequester::Subscription(sub) => {
@@ -230,8 +222,7 @@ impl Relay {
         let now = out.now();
         let count = self.owner.take_evicted_active_session_count(out.now());
         self.owner.log_principal_that_lost_events(now);
-        // With a stored history, an eviction loses nothing.
-        if count == 0 || self.owner.has_archive() || self.cluster.is_some() {
+        if count == 0 || self.store().keeps_evicted_events() {
             return;
         }
         out.extra_metrics().active_sessions_evicted.add(count);
@@ -270,12 +261,10 @@ impl Relay {
         // other subscriptions. Those events can be at any owner.
         let follows_events = self.clients.get(conn).is_some_and(|client| client.published)
             || !self.fanout.subscriptions().for_connection(conn).is_empty();
-        let required = match self.cluster {
-            _ if follows_events => RequiredOwners::All,
-            // Another relay may resume the cursor, and reports a gap if any entry precedes what it has read.
-            Some(_) if spec.uses_cursors() => RequiredOwners::All,
-            Some(_) => RequiredOwners::Watched,
-            None => RequiredOwners::None,
+        let required = if follows_events {
+            RequiredOwners::All
+        } else {
+            self.store().owners_required_to_subscribe(spec.uses_cursors())
         };
         self.fanout.subscribe(out, &mut self.sent, conn, spec, self.owner.timeline(), required);
     }

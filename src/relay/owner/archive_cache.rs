@@ -15,7 +15,7 @@ use crate::store::history::StoreRemoval;
 
 impl Owner {
     pub(in crate::relay) fn attach_cluster(&mut self, link: Arc<ClusterLink>) {
-        self.cluster = Some(link);
+        self.store.attach_cluster(link);
         self.directory.stop_tracking_principals();
     }
 

@@ -77,22 +77,13 @@ impl Owner {
         self.timeline = timeline;
         self.directory.raise_forgotten_arrival(arrival);
         self.shared.owner_status(self.core).publish_progress(OwnerProgress { arrival, newest_event: arrival });
-        self.archive = Some(Box::new(OwnerArchive { link, held: VecDeque::new(), ordered: 0, unbuffered: 0 }));
-    }
-
-    pub(in crate::relay) fn has_archive(&self) -> bool {
-        self.archive.is_some()
-    }
-
-    /// Returns whether the history thread has yet to answer a write.
-    pub(in crate::relay) fn awaits_commit(&self) -> bool {
-        self.archive.as_ref().is_some_and(|archive| !archive.is_idle())
+        self.store.attach_history(OwnerArchive { link, held: VecDeque::new(), ordered: 0, unbuffered: 0 });
     }
 
     /// Sends an input to the history thread, holds it back, or queues it.
     #[inline(never)]
     pub(super) fn push_to_archive(&mut self, from: CoreId, input: OwnerInput) {
-        let Some(archive) = &mut self.archive else { return };
+        let Some(archive) = self.store.disk_queue_mut() else { return };
         let (from, input) = match input {
             // The command is stored now, so that it precedes the agent's reply.
             OwnerInput::HandedOver { token, taken: true } => {
@@ -131,7 +122,7 @@ impl Owner {
 
     /// Queues the answer to the oldest request that was sent to the history thread, and the inputs that waited for it.
     pub(in crate::relay) fn on_archive_response(&mut self, answer: OwnerInput) {
-        let Some(archive) = &mut self.archive else { return };
+        let Some(archive) = self.store.disk_queue_mut() else { return };
         let Some(HeldInput::Sent { from, bytes, keeps_order }) = archive.held.pop_front() else {
             return debug_assert!(false, "the history thread answered a request that was not sent");
         };

@@ -15,11 +15,10 @@ use crate::ops::principals::{BufferLimit, PrincipalUsage};
 use crate::relay::directory::SessionId;
 
 impl Owner {
-    /// Begins to record the principal of each session, once the relay has scoped tokens. A cluster's events carry no
-    /// principal, and its buffers are only a cache.
+    /// Begins to record the principal of each session, once the relay has scoped tokens.
     pub(super) fn track_principals(&mut self) {
         let table = self.shared.principals();
-        if table.is_enabled() && self.cluster.is_none() {
+        if table.is_enabled() && self.store.preserves_principals() {
             self.directory.track_principals(table, usize::from(self.core.0), self.shared.owners.cores());
         }
     }
@@ -106,9 +105,11 @@ impl Owner {
         true
     }
 
-    /// Counts an eviction for the session's principal. With a stored history, an eviction loses nothing.
+    /// Counts an eviction for the session's principal, if it loses events.
     fn record_eviction(&mut self, session: SessionId, cause: EvictionCause) {
-        if let Some(principal) = self.directory.session_principal(session).filter(|_| self.archive.is_none()) {
+        if let Some(principal) = self.directory.session_principal(session)
+            && !self.store.keeps_evicted_events()
+        {
             principal.count_eviction();
             self.last_evicted = Some((Arc::clone(principal), cause));
         }

@@ -7,7 +7,7 @@
 //! excess to the core that received the batch (`ingest/session_cap.rs`).
 //!
 //! The owner appends its output to [`RelayMailQueue`]. It tracks which filters each core is interested in, not
-//! individual subscriptions.
+//! individual subscriptions. `store.rs` says when an event counts as stored, and whether an eviction loses it.
 //!
 //! Invariant: the published oldest tick is that of the directory's oldest session. It is stored before the session
 //! count changes, so a core that sees the new count also sees the new tick.
@@ -25,6 +25,7 @@ mod page_reads;
 mod question_list;
 mod questions;
 pub mod snapshot;
+pub(super) mod store;
 
 pub(in crate::relay) use page_reads::send_page;
 
@@ -51,7 +52,7 @@ use crate::relay::filter::Filter;
 use crate::relay::filter::index::Index;
 use crate::relay::mail::archive::ArchiveRequest;
 use crate::relay::mail::batch_pool::FanoutBatchPool;
-use crate::relay::mail::cluster::{ClusterLink, ClusterRequest};
+use crate::relay::mail::cluster::ClusterRequest;
 use crate::relay::mail::erase_request::EraseRequest;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::replay_page::{PageRequest, SessionGapState};
@@ -61,6 +62,7 @@ use crate::relay::owner::active_evictions::SessionActivity;
 use crate::relay::owner::archiving::OwnerArchive;
 use crate::relay::owner::commands::OwnerCommands;
 use crate::relay::owner::questions::SweepSchedule;
+use crate::relay::owner::store::Store;
 use crate::relay::questions::QuestionTable;
 use crate::relay::questions::unclaimed_sessions::SessionClaim;
 use crate::relay::replay::large_pages::LargePages;
@@ -153,9 +155,7 @@ pub struct Owner {
     snapshot_sender: Option<Sender<Directory>>,
     /// Is told of each erasure, so that older copies of the snapshot are deleted.
     erasure_sender: Option<Sender<()>>,
-    cluster: Option<Arc<ClusterLink>>,
-    /// `None` without `AEP_HISTORY`.
-    archive: Option<Box<OwnerArchive>>,
+    store: Store,
 }
 
 impl Owner {
@@ -193,8 +193,7 @@ impl Owner {
             metrics,
             snapshot_sender: None,
             erasure_sender: None,
-            cluster: None,
-            archive: None,
+            store: Store::default(),
             last_evicted: None,
         };
 
@@ -213,6 +212,10 @@ impl Owner {
         &self.timeline
     }
 
+    pub(in crate::relay) fn store(&self) -> &Store {
+        &self.store
+    }
+
     pub(in crate::relay) fn directory(&self) -> &Directory {
         &self.directory
     }
@@ -223,7 +226,7 @@ impl Owner {
 
     /// Queues an input for [`Owner::run`].
     pub fn push(&mut self, from: CoreId, input: OwnerInput) {
-        if self.archive.is_some() {
+        if self.store.disk_queue().is_some() {
             return self.push_to_archive(from, input);
         }
         self.waiting_bytes += input.event_bytes();
@@ -243,7 +246,7 @@ impl Owner {
             && self.current.is_none()
             && self.paused_reads.is_empty()
             && self.commands.is_idle()
-            && self.archive.as_ref().is_none_or(|archive| archive.is_idle())
+            && self.store.disk_queue().is_none_or(OwnerArchive::is_idle)
     }
 
     /// Sets the channel that receives the directory when the core stops, for the snapshot.
@@ -393,11 +396,7 @@ impl Owner {
     /// history, before a cursor is made. This keeps a cursor's entries close together, so that the lowest is a useful
     /// bound for all sessions after a restart.
     fn raise_arrival_to_latest(&mut self) {
-        let level = match &self.archive {
-            Some(archive) => archive.arrival_below_pending_batches(),
-            None if self.cluster.is_some() => self.progress,
-            None => self.shared.take_ticks(0),
-        };
+        let level = self.store.arrival_below_future_events(&self.shared, self.progress);
         self.arrival = self.arrival.max(level);
         self.shared.owner_status(self.core).publish_arrival(self.arrival);
     }
@@ -411,13 +410,8 @@ impl Owner {
     }
 
     fn begin_batch(&mut self, from: CoreId, batch: Box<OwnerBatch>) {
-        if let Some(archive) = &mut self.archive {
-            archive.on_batch_started();
-        } else if self.cluster.is_none() {
-            // All owners number their events from one sequence, as an archive does (`relay/cursor/mod.rs`).
-            self.arrival = self.arrival.max(self.shared.take_ticks(batch.batch.len()));
-        }
-        self.arrival = self.arrival.max(batch.arrival);
+        let before_batch = self.store.begin_batch(&self.shared, &batch);
+        self.arrival = self.arrival.max(before_batch);
         self.current = Some(BatchInProgress {
             from,
             batch,
@@ -562,7 +556,7 @@ impl Owner {
     /// Erases a session from memory, and reports the result. In a cluster, the cluster thread does both.
     #[cold]
     fn erase_session(&mut self, sent: &mut RelayMailQueue, from: CoreId, mut erasure: Box<EraseRequest>) {
-        if let Some(link) = &self.cluster {
+        if let Some(link) = self.store.cluster_link() {
             // A question can outlive all records of its session.
             erasure.was_found = self.questions.session_events(&erasure.session).next().is_some();
             return (link.send)(from, ClusterRequest::Erase(erasure));
@@ -572,7 +566,7 @@ impl Owner {
         if let Some(sender) = &self.erasure_sender {
             let _already_notified = sender.try_send(());
         }
-        match &self.archive {
+        match self.store.disk_queue() {
             Some(archive) if !erasure.has_failed => {
                 archive.send_to_history_thread(self.core, ArchiveRequest::ConfirmErasure(from, erasure))
             }
@@ -639,7 +633,7 @@ impl Owner {
     #[cfg(test)]
     pub(in crate::relay) fn check_invariants(&self) {
         let waiting: usize = self.inputs.iter().map(|(_, input)| input.event_bytes()).sum();
-        assert_eq!(self.waiting_bytes, waiting + self.archive.as_ref().map_or(0, |archive| archive.held_input_bytes()));
+        assert_eq!(self.waiting_bytes, waiting + self.store.disk_queue().map_or(0, OwnerArchive::held_input_bytes));
         assert!(!self.is_blocked || self.current.is_some(), "the owner is blocked without a current batch");
     }
 

@@ -6,8 +6,7 @@ use super::{Owner, OwnerWork};
 use crate::engine::service::CoreId;
 use crate::relay::event::{Attribute, Parser};
 use crate::relay::filter::Filter;
-use crate::relay::mail::archive::ArchiveRequest;
-use crate::relay::mail::cluster::{ClusterRequest, StreamPageRequest};
+use crate::relay::mail::cluster::StreamPageRequest;
 use crate::relay::mail::history::HistoryTarget;
 use crate::relay::mail::notice::RelayNotice;
 use crate::relay::mail::read_progress::ReplayPhase;
@@ -19,14 +18,12 @@ use crate::relay::shared::Shared;
 
 impl Owner {
     fn page_router(&self) -> PageRouter<'_> {
-        let on_disk = self.archive.as_ref().map(|archive| archive.last_out_of_order_arrival());
-        let in_stream = self.cluster.as_ref().map(|link| link.disordered.load(Ordering::Acquire));
         PageRouter {
             shared: &self.shared,
             owner: self.core,
             directory: &self.directory,
             newest: self.arrival,
-            archive_disorder: on_disk.or(in_stream),
+            archive_disorder: self.store.last_out_of_order_arrival(),
         }
     }
 
@@ -126,14 +123,7 @@ impl Owner {
             }
             (ReadOutcome::Missed(request), cached) => {
                 spent.add_lookup_cost(listed, request.memory.bytes.len());
-                if let Some(archive) = &self.archive {
-                    archive.send_to_history_thread(self.core, ArchiveRequest::Read(consumer_core, Box::new(request)));
-                } else if let Some(link) = &self.cluster {
-                    (link.send)(
-                        self.core,
-                        ClusterRequest::Read(Box::new(StreamPageRequest { consumer_core, request, cached })),
-                    );
-                }
+                self.store.request_page(self.core, StreamPageRequest { consumer_core, request, cached });
             }
             (ReadOutcome::Reconnect(requester), _) => {
                 sent.push_back((consumer_core, RelayNotice::PageFailed(requester).into()))

@@ -40,7 +40,9 @@ impl Owner {
         spent.add_lookup_cost(None, scanned);
         spent.scanned += scanned;
         spent.largest = scanned.max(spent.largest);
-        if let Some(link) = self.cluster.as_ref().filter(|_| query.needs_answerable_check()) {
+        if let Some(link) = self.store.cluster_link()
+            && query.needs_answerable_check()
+        {
             let read = Box::new(StreamPageRequest { consumer_core, request, cached: None });
             return (link.send)(self.core, ClusterRequest::Routes(read));
         }

@@ -11,7 +11,6 @@ use crate::engine::service::Outbox;
 use crate::protocol::moment::unix_millis;
 use crate::relay::event::{Event, Position};
 use crate::relay::filter::Filter;
-use crate::relay::mail::archive::ArchiveRequest;
 use crate::relay::mail::history::EventListing;
 use crate::relay::questions::QuestionTable;
 use crate::relay::questions::unclaimed_sessions::SessionClaim;
@@ -56,7 +55,7 @@ impl Owner {
     /// Tells the table about a session's claimants. In a cluster, the cluster thread does that instead.
     #[inline(never)]
     pub(super) fn update_question_table_claimant(&mut self, session: &str) {
-        if self.cluster.is_none() {
+        if !self.store.tracks_claims() {
             let claimants = self.commands.claimants(session);
             let client = claimants.last().and_then(|newest| newest.control.client_key());
             self.questions.set_claim(session, SessionClaim { client, is_held: !claimants.is_empty() });
@@ -91,8 +90,8 @@ impl Owner {
             self.sweeps.due = self.sweeps.earliest;
         }
         let changes = self.questions.take_journal_changes();
-        if let Some(archive) = self.archive.as_ref().filter(|_| !changes.is_empty()) {
-            archive.send_to_history_thread(self.core, ArchiveRequest::Questions(changes));
+        if !changes.is_empty() {
+            self.store.save_question_changes(self.core, changes);
         }
     }
 

@@ -252,7 +252,7 @@ impl Relay {
         out.tolerate_silence(conn, hello.role.is_emitter());
         self.clients.set_hello(conn, hello);
         self.fanout.add_consumer(conn, Binding::WebSocket);
-        let hello = discovery::hello_json(&self.shared.instance, self.advertised_storage_kind());
+        let hello = discovery::hello_json(&self.shared.instance, self.store().advertisement(&self.shared.limits));
         self.fanout.push_frame(out, conn, &message::encode_hello(&hello));
         self.on_client_connected(out, conn);
     }
@@ -330,7 +330,7 @@ impl Relay {
                 }
                 self.fanout.push_frame(out.outbox(), conn, &answer);
             }
-            FrameRequest::Roster(id) if self.cluster.is_some() => {
+            FrameRequest::Roster(id) if self.store().tracks_claims() => {
                 self.flush_websocket_events(out);
                 self.clients.set_awaiting_reply(conn);
                 let grants = roster_grants();

@@ -37,7 +37,7 @@ impl Relay {
         let Some(tag) = client.hello.as_ref().and_then(|hello| hello.client_tag()) else { return };
         self.shared.counts.lapsed_claims.record_disconnect(tag, (self.core, conn));
         // In a cluster, every relay learns of the claims' end from the stream.
-        if client.claims.is_empty() || self.cluster.is_some() {
+        if client.claims.is_empty() || self.store().tracks_claims() {
             return;
         }
         let sessions: Vec<&str> = client.claims.iter_from_serial(0).map(|(_, session)| session).collect();
@@ -49,7 +49,7 @@ impl Relay {
         let ClaimOffer { to: (_, conn), client: tag, sessions } = offer;
         if self.clients.get(conn).is_some() {
             self.restore_claims(conn, sessions);
-        } else if self.cluster.is_none() {
+        } else if !self.store().tracks_claims() {
             let sessions: Vec<&str> = sessions.iter().map(|session| &**session).collect();
             self.sent.extend(save_or_offer_lapsed_claims(&self.shared, out, &tag, &sessions));
         }
@@ -71,7 +71,7 @@ impl Relay {
     pub(super) fn announce_claims_to_owners(&mut self, conn: ConnId, sessions: Vec<Arc<str>>, restored: bool) {
         let hello = self.clients.get(conn).and_then(|client| client.hello.as_ref());
         let Some(hello) = hello.filter(|_| !sessions.is_empty()) else { return };
-        if self.cluster.is_some() {
+        if self.store().tracks_claims() {
             return self.announce_claims_to_cluster(conn, sessions, restored);
         }
         let claimant = Claimant { at: (self.core, conn), control: hello.control.clone() };
