@@ -7,7 +7,7 @@ use crate::engine::service::ConnName;
 use crate::ops::auth::AUDIT_TARGET;
 use crate::protocol::principal::Principal;
 use crate::relay::event::Event;
-use crate::relay::filter::grants::ActivityGrants;
+use crate::relay::filter::grants::{ActivityGrants, publish_refusal_detail};
 use crate::relay::shared::Shared;
 
 pub(super) const WATCH_ONLY: &str = "this relay is watch-only; set AEP_TOKEN on the relay to enable commands";
@@ -16,6 +16,26 @@ pub(super) const NOT_GRANTED: &str = "the token does not have permission to send
 /// Returns whether the sender's grants allow a command.
 pub(super) fn is_command_granted(event: &Event<'_>, principal: Option<&Principal>) -> bool {
     principal.is_none_or(|principal| ActivityGrants::for_principal(principal).command.allows_event(event))
+}
+
+/// Checks that a principal may publish an event, and logs a refused dismissal. The error is the refusal's detail.
+///
+/// The caller logs an allowed dismissal, because it may still refuse the POST or handle the message again.
+#[inline]
+pub(super) fn check_publish_grant(
+    shared: &Shared,
+    conn: ConnName,
+    event: &Event<'_>,
+    principal: &Principal,
+) -> Result<(), &'static str> {
+    if ActivityGrants::for_principal(principal).may_publish(event) {
+        return Ok(());
+    }
+
+    if event.is_dismissal() {
+        log_command(shared, conn, event, Some(principal), false);
+    }
+    Err(publish_refusal_detail(event))
 }
 
 /// Logs who sent a command or a dismissal. Allowed ones have their own log rate limit, which other lines cannot use up.

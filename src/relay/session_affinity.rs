@@ -87,15 +87,22 @@ impl Relay {
             return false;
         }
 
-        self.affinity.move_to_owner_core(out, conn, home, message) || self.move_to_class_core(out, conn, spec, message)
+        if self.affinity.move_to_owner_core(out, conn, home, message) {
+            return true;
+        }
+
+        self.move_to_class_core(out, conn, spec, home.map(|home| home.core), message)
     }
 
     /// Reserves a consumer's slot in its class. Returns whether the consumer moves to that slot's core.
+    ///
+    /// `owner` is the core of the only session that the subscription can match, if there is such a session.
     fn move_to_class_core(
         &mut self,
         out: &mut dyn Outbox,
         conn: ConnId,
         spec: &SubscriptionSpec,
+        owner: Option<CoreId>,
         message: Option<&[u8]>,
     ) -> bool {
         // Emitters stay spread over the cores, which parse their events.
@@ -104,7 +111,6 @@ impl Relay {
             return false;
         }
 
-        let owner = self.home_core_for_subscription(spec).map(|home| home.core);
         let slot = self.shared.counts.class_placement.reserve_slot(&spec.filter, self.core, owner);
         let core = slot.core();
         self.class_slots.insert(conn, slot);

@@ -10,10 +10,9 @@ use crate::protocol::body::{BodyKind, BodyLines};
 use crate::protocol::core_ownership::SessionHome;
 use crate::protocol::principal::Principal;
 use crate::protocol::refusal::Refusal;
-use crate::relay::command_access::log_command;
+use crate::relay::command_access::{check_publish_grant, log_command};
 use crate::relay::error::ErrorCode;
 use crate::relay::event::{Batch, Event, EventError, IncrementalParse, Parser, Scope};
-use crate::relay::filter::grants::{ActivityGrants, publish_refusal_detail};
 use crate::relay::ingest::batches::BatchesByOwner;
 use crate::relay::ingest::command_post::{CommandPolicy, CommandPost};
 use crate::relay::owner::store::Store;
@@ -252,22 +251,14 @@ impl ParsingPost {
                     let post = self.commands.get_or_insert_with(|| Box::new(CommandPost::new(self.principal.clone())));
                     post.push(number, event);
                 }
-                Ok(event)
-                    if self
-                        .principal
-                        .as_ref()
-                        .is_some_and(|by| !ActivityGrants::for_principal(by).may_publish(&event)) =>
-                {
-                    if event.is_dismissal() {
-                        log_command(shared, ConnName(self.core, self.conn), &event, self.principal.as_deref(), false);
+                Ok(event) => {
+                    if let Some(principal) = &self.principal
+                        && let Err(detail) =
+                            check_publish_grant(shared, ConnName(self.core, self.conn), &event, principal)
+                    {
+                        return Err(Refusal { line: Some(number), ..Refusal::new(ErrorCode::NotGranted, detail) });
                     }
 
-                    return Err(Refusal {
-                        line: Some(number),
-                        ..Refusal::new(ErrorCode::NotGranted, publish_refusal_detail(&event))
-                    });
-                }
-                Ok(event) => {
                     if event.is_dismissal() && shared.limits.logs_commands {
                         self.dismissals.get_or_insert_default().push(event);
                     }

@@ -23,11 +23,11 @@ use crate::wire::json;
 use crate::wire::websocket::close::CloseCode;
 
 use crate::relay::Relay;
-use crate::relay::command_access::{NOT_GRANTED, WATCH_ONLY, is_command_granted, log_command};
+use crate::relay::command_access::{NOT_GRANTED, WATCH_ONLY, check_publish_grant, is_command_granted, log_command};
 use crate::relay::error::ErrorCode;
 use crate::relay::event::Batch;
 use crate::relay::event::{EventError, IncrementalParse, Scope};
-use crate::relay::filter::grants::{ActivityGrants, publish_refusal_detail};
+use crate::relay::filter::grants::ActivityGrants;
 use crate::relay::frames::{discovery, message, ping};
 use crate::relay::ingest::event_too_large_refusal;
 use crate::relay::mail::{OwnerInput, RelayMail};
@@ -157,22 +157,15 @@ impl Relay {
                 batch.push(event);
                 self.handle_command(out.outbox(), conn, batch, principal);
             }
-            Ok(event)
-                if principal.is_some_and(|principal| !ActivityGrants::for_principal(principal).may_publish(&event)) =>
-            {
-                if event.is_dismissal() {
-                    log_command(&self.shared, ConnName(self.core, conn), &event, principal, false);
+            Ok(event) => {
+                if let Some(principal) = principal
+                    && let Err(detail) = check_publish_grant(&self.shared, ConnName(self.core, conn), &event, principal)
+                {
+                    let error = message::encode_event_error(Some(event.id()), ErrorCode::NotGranted, detail);
+                    self.metrics.rejected.increment(ErrorCode::NotGranted.into());
+                    return self.reject_message(out.outbox(), conn, ErrorCode::NotGranted, error);
                 }
 
-                let error = message::encode_event_error(
-                    Some(event.id()),
-                    ErrorCode::NotGranted,
-                    publish_refusal_detail(&event),
-                );
-                self.metrics.rejected.increment(ErrorCode::NotGranted.into());
-                return self.reject_message(out.outbox(), conn, ErrorCode::NotGranted, error);
-            }
-            Ok(event) => {
                 if self.clients.pin_to_core(conn) {
                     let home = event.session().map(|session| self.shared.owners.owner_and_short_key(session));
                     if self.affinity.move_to_owner_core(out.outbox(), conn, home, Some(text)) {
