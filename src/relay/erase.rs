@@ -96,7 +96,9 @@ impl Relay {
 
     /// Responds once the owner has erased the session.
     pub(super) fn on_erased(&mut self, out: &mut dyn Outbox, mut erasure: Box<EraseRequest>) {
-        if let Some(link) = self.unused_history.as_ref().filter(|_| erasure.is_in_unused_history.is_none()) {
+        if let Some(link) = &self.unused_history
+            && erasure.is_in_unused_history.is_none()
+        {
             let Err(unsent) = link.try_send((self.core, erasure)) else { return };
             (_, erasure) = unsent.into_inner();
             erasure.has_failed = true;

@@ -196,7 +196,11 @@ impl LapsedClaims {
     pub(crate) fn sole_claimed_session(&self, client: &ClientTag) -> Option<String> {
         let memory = self.lock();
         let mut names = memory.waiting.get(&client.key)?.session_names();
-        names.next().filter(|_| names.next().is_none()).map(str::to_owned)
+        let first = names.next()?;
+        if names.next().is_some() {
+            return None;
+        }
+        Some(first.to_owned())
     }
 
     /// Records that a connection whose claims had lapsed is active again, and has taken them back.

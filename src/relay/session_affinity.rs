@@ -134,7 +134,11 @@ impl Relay {
 
     /// Returns the home of a reconnecting client that had claimed exactly one session.
     pub(super) fn home_core_for_reconnect(&self, hello: &Hello) -> Option<SessionHome> {
-        let tag = hello.client_tag().filter(|_| self.affinity.is_enabled)?;
+        if !self.affinity.is_enabled {
+            return None;
+        }
+
+        let tag = hello.client_tag()?;
         Some(self.shared.owners.owner_and_short_key(self.shared.counts.lapsed_claims.sole_claimed_session(tag)?))
     }
 

@@ -98,7 +98,8 @@ pub(super) fn start_admin_listener(
     let bound = Engine::bind::<AllAdminMail>(engine, &Metrics::new(1))?.with_listeners(passed)?;
     let accounts = steering.accounts.clone();
     let reloader = Arc::clone(&steering.reloader);
-    let bound = bound.with_tls(steering.reloader.tls_config().filter(|_| config.tls.admin));
+    let tls = if config.tls.admin { steering.reloader.tls_config() } else { None };
+    let bound = bound.with_tls(tls);
 
     let watched = Arc::new(RelayHandles {
         pid: std::process::id(),

@@ -162,16 +162,18 @@ fn start_relay(config: Config, stop_requested: &AtomicBool) -> Result<StartedRel
     let sessions =
         sessions.map(|sessions| sessions.start_store_thread(bound.address(), bound.poster(), metrics.thread(STORE)));
     let (sessions, store) = sessions.transpose()?.unzip();
-    let sessions = sessions
-        .or_else(|| Some(failover.as_mut().filter(|_| config.limits.sessions)?.put_sessions_under_lease(config.cores)));
+    let sessions = sessions.or_else(|| match &mut failover {
+        Some(failover) if config.limits.sessions => Some(failover.put_sessions_under_lease(config.cores)),
+        _ => None,
+    });
 
     let devices = devices.map(|devices| {
         devices.start(bound.address(), bound.poster(), metrics.thread(ACCOUNTS), Arc::clone(&reloader.auth.authority))
     });
     let (builder, devices) = devices.transpose()?.unzip();
-    let device_cores = builder.map(|builder| match failover.as_mut().filter(|_| config.failover.includes_devices) {
-        Some(failover) => failover.put_devices_under_lease(builder, config.cores),
-        None => builder.build().map(LeasedProtocol::Always).collect(),
+    let device_cores = builder.map(|builder| match &mut failover {
+        Some(failover) if config.failover.includes_devices => failover.put_devices_under_lease(builder, config.cores),
+        _ => builder.build().map(LeasedProtocol::Always).collect(),
     });
 
     // The port is bound first, so that a second relay with the same configuration fails before it loads the snapshot.
@@ -249,7 +251,9 @@ fn bind_or_adopt_sockets(
     metrics: &Metrics,
 ) -> Result<BoundEngine<AllMail>, Box<dyn Error>> {
     let is_passed = !passed.is_empty();
-    if let Some(address) = systemd::find_public_address(&passed).filter(|_| config.full_access_token().is_none()) {
+    if let Some(address) = systemd::find_public_address(&passed)
+        && config.full_access_token().is_none()
+    {
         tracing::warn!(
             "listening on {address} without AEP_TOKEN: anyone who can reach it can publish and read all events"
         );
@@ -263,7 +267,9 @@ fn bind_or_adopt_sockets(
     let mut bound = bound.with_listeners(passed)?;
     io_uring::apply_io_uring_setting(&mut bound, config.io_uring);
 
-    if let Some(warning) = config.default_host_in_container_warning().filter(|_| !is_passed) {
+    if let Some(warning) = config.default_host_in_container_warning()
+        && !is_passed
+    {
         tracing::warn!("{warning}");
     }
     if is_passed
@@ -319,7 +325,7 @@ struct SnapshotTarget {
 /// Creates each core's activity relay, and restores the snapshot if there is one. A stored history takes over the
 /// events of the snapshot.
 fn create_relays(config: &Config, metrics: &Metrics) -> (Vec<Relay>, Arc<Shared>, Option<SnapshotTarget>) {
-    let buffers_path = config.snapshot.as_ref().filter(|_| config.history.is_none());
+    let buffers_path = if config.history.is_some() { None } else { config.snapshot.as_ref() };
     let control = config.full_access_token().is_some();
     let principals = Arc::clone(metrics.principal_table());
     let shared = Arc::new(Shared::with_principals(config.limits.clone(), config.cores, control, principals));

@@ -55,7 +55,8 @@ impl ShutdownControl {
     ) -> (Arc<Self>, Vec<Receiver<AdminQuery>>) {
         let spread = config.limits.drain_spread;
         let needs_queries = config.admin.is_some() || !spread.is_zero();
-        let (admin_queries, receivers) = (0..config.cores).filter(|_| needs_queries).map(|_| unbounded()).unzip();
+        let channel_count = if needs_queries { config.cores } else { 0 };
+        let (admin_queries, receivers) = (0..channel_count).map(|_| unbounded()).unzip();
         let metrics = metrics.clone();
         let vitals = Arc::default();
         let delay = config.core_settings.drain_delay;

@@ -54,7 +54,9 @@ pub(super) fn admin_settings_for_sockets(
         }
         return Ok(None);
     };
-    if let Some(address) = find_public_address(sockets).filter(|_| config.admin_token.is_none()) {
+    if let Some(address) = find_public_address(sockets)
+        && config.admin_token.is_none()
+    {
         return Err(format!(
             "the admin socket {address} is open to the network; set AEP_ADMIN_TOKEN or use a loopback address"
         ));

@@ -222,7 +222,7 @@ impl ArchiveWorker {
         let mut batches = Vec::new();
         let mut changes = Vec::new();
         let waiting: Vec<_> = self.first.take().into_iter().chain(self.requests.try_iter()).collect();
-        let busy_ms = self.busy_ms.filter(|_| waiting.is_empty()).unwrap_or(now_ms);
+        let busy_ms = if waiting.is_empty() { self.busy_ms.unwrap_or(now_ms) } else { now_ms };
         self.busy_ms = Some(busy_ms);
 
         for (owner, request) in waiting {

@@ -106,7 +106,9 @@ impl<'a> QuestionReader<'a> {
             let is_read = session
                 .is_none_or(|session| self.restore_session_questions(&store, &session, &mut rows, table).is_ok());
             // The size limit has removed the remaining requests. The age limit and an erasure also delete the rows.
-            rows.into_keys().filter(|_| is_read).for_each(|arrival| table.record_unrecovered_question(arrival));
+            if is_read {
+                rows.into_keys().for_each(|arrival| table.record_unrecovered_question(arrival));
+            }
         }
 
         store.into_recorded_error()

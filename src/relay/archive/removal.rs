@@ -137,8 +137,11 @@ impl ArchiveWorker {
             };
             if unlogged.amount.events > 0 && now_ms.is_none_or(is_time) {
                 let RemovedAmount { events, bytes } = std::mem::take(&mut unlogged.amount);
-                let heaviest =
-                    self.database.heaviest_principal_at_last_eviction().filter(|_| cause == RemovalCause::Size);
+                let heaviest = if cause == RemovalCause::Size {
+                    self.database.heaviest_principal_at_last_eviction()
+                } else {
+                    None
+                };
                 let heaviest = heaviest.and_then(|key| self.shared.principals().find(key));
                 let principal = heaviest.as_ref().map(|heaviest| heaviest.name());
                 info!(events, bytes, principal, "removed events from the history because {reason}");

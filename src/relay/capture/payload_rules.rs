@@ -62,8 +62,10 @@ pub(super) fn verdict_for_member(fields: &[AnnotatedField], level: Capture, at: 
 pub(super) fn write_prompt_replacement(event: &Event<'_>, kind: Option<Value<'_>>, out: &mut Vec<u8>) {
     let kind = kind.and_then(|kind| json::unescape(kind.raw_string()?).ok());
     let kind = kind.as_deref().unwrap_or("attention");
-    let subject = event.attribute(Attribute::Subject).filter(|_| is_attribute_kept_when_redacting(event, "subject"));
-    let subject = subject.map_or(String::new(), |subject| format!(": {subject}"));
+    let subject = match event.attribute(Attribute::Subject) {
+        Some(subject) if is_attribute_kept_when_redacting(event, "subject") => format!(": {subject}"),
+        _ => String::new(),
+    };
     json::write_string(out, &format!("{} requests {kind}{subject}", event.agent()));
 }
 

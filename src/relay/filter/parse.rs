@@ -248,7 +248,10 @@ fn parse_scalar<'a>(name: &str, value: Value<'a>, budget: &mut ScalarBudget) -> 
 /// Reads `{"exact": text}` or `{"prefix": text}`, the forms in which a grant holds text that may contain `*`.
 fn parse_exact_or_prefix<'a>(name: &str, value: Value<'a>) -> Result<Literal<'a>, FilterError> {
     let mut members = value.members();
-    let only = members.next().filter(|_| members.next().is_none());
+    let only = match members.next() {
+        Some(first) if members.next().is_none() => Some(first),
+        _ => None,
+    };
     // Text with a NUL could equal the match key of a number.
     let form = only.and_then(|only| Some((only.name, only.value.string().filter(|text| !text.contains('\0'))?)));
     match form {

@@ -257,7 +257,12 @@ struct RunningRequest {
 impl RunningRequest {
     /// Returns the query that lists the archive's sessions, if that is still to do. It replaces the part of `owner`.
     fn archive_listing_query(&self, owner: CoreId) -> Option<ReadProgress> {
-        let list = self.request.session_list_target(&self.timeline).filter(|_| self.conn.is_some())?;
+        let is_abandoned = self.conn.is_none();
+        if is_abandoned {
+            return None;
+        }
+
+        let list = self.request.session_list_target(&self.timeline)?;
         let own =
             self.parts[usize::from(owner.0)].as_ref().filter(|own| matches!(own.target, HistoryTarget::Nothing))?;
         let mut query = self.request.build_query(list, PAGE_BYTES);
@@ -377,7 +382,9 @@ impl HistoryRequests {
             ReplayPhase::History(query) if query.found.is_finished => running.parts[usize::from(owner.0)] = Some(query),
             _ => {
                 running.steps += 1;
-                if let Some(conn) = running.conn.filter(|_| running.steps > UNCHECKED_STEPS) {
+                if let Some(conn) = running.conn
+                    && running.steps > UNCHECKED_STEPS
+                {
                     out.probe_client(conn);
                 }
                 return send_query(sent, owner, number, &running.request, progress);
@@ -442,9 +449,10 @@ fn build_response(running: RunningRequest) -> Response {
     let arrivals = || parts.iter().map(|part| part.until.unwrap_or(0));
     body.string("cursor", &timeline.cursor_after_arrivals(arrivals()).text());
     // NATS has no index by type, so a cluster offers what it can replay from memory.
-    let recent = |part: &HistoryQuery| {
-        let on_disk = part.until.filter(|_| timeline.has_archive() && !timeline.is_shared());
-        on_disk.map(|arrival| arrival.saturating_sub(RECENT_EVENTS)).or(part.cached_after)
+    let is_indexed_by_type = timeline.has_archive() && !timeline.is_shared();
+    let recent = |part: &HistoryQuery| match part.until {
+        Some(arrival) if is_indexed_by_type => Some(arrival.saturating_sub(RECENT_EVENTS)),
+        _ => part.cached_after,
     };
     if !matches!(request.subject, HistorySubject::Questions(..))
         && let Some(recent) = parts.iter().map(|part| recent(part)).collect::<Option<Vec<_>>>()
@@ -481,7 +489,8 @@ fn merge_and_write_list<'a>(
     let count = fitting.count();
     items.truncate(count);
 
-    let next = items.last().filter(|_| count < all || complete_from.is_some());
+    let has_more = count < all || complete_from.is_some();
+    let next = if has_more { items.last() } else { None };
     let next = next.map(|(rank, _)| format!("{:x}-{}", timeline.id(), rank.saturating_sub(timeline.arrival_offset())));
     body.raw(name, &json::array(items.iter().map(|(_, item)| item)));
     body.nullable("next", next.as_deref());
@@ -490,7 +499,7 @@ fn merge_and_write_list<'a>(
 
 fn write_events(body: &mut ObjectWriter, part: &HistoryQuery, offset: u64) {
     let HistoryTarget::Events(listing) = &part.target else { return };
-    let next = listing.oldest_item.filter(|_| part.found.has_more);
+    let next = if part.found.has_more { listing.oldest_item } else { None };
     let next = next.map(|key| key.with_arrival(key.arrival().saturating_sub(offset)).to_url_token());
     let last = listing.last.map(|last| format!("{{\"epoch\":{},\"seq\":{}}}", last.epoch, last.seq));
     body.string("session", &listing.session);

@@ -64,7 +64,9 @@ impl Ingest {
 
         let UnacknowledgedPost { conn, accepted, owed, has_failed, commands, .. } = self.waiting.remove(&job)?;
         // The client retries a failed POST, which would repeat its commands.
-        if let Some(mut commands) = commands.filter(|_| !has_failed) {
+        if let Some(mut commands) = commands
+            && !has_failed
+        {
             commands.add_accepted_events(accepted);
             self.command_posts.push_back((conn, commands));
             return Some(PendingEvictions { owed, answer: None });

@@ -85,7 +85,7 @@ impl CoreCluster {
     }
 
     pub(in crate::relay) fn next_deadline(&self) -> Option<Deadline> {
-        self.recheck_at.filter(|_| self.caused_backpressure.load(Ordering::Relaxed))
+        if self.caused_backpressure.load(Ordering::Relaxed) { self.recheck_at } else { None }
     }
 
     /// Stops buffering events from the stream. Other relays keep publishing, so the drain would otherwise never end.
@@ -252,7 +252,11 @@ impl Relay {
             }
             ClusterMail::Synced(ReadFence { conn, number, is_broken, .. }) => {
                 let is_awaited = cluster.subscribing.get(&conn).is_some_and(|(awaited, _)| *awaited == number);
-                match is_awaited.then(|| cluster.subscribing.remove(&conn)).flatten() {
+                if !is_awaited {
+                    return;
+                }
+
+                match cluster.subscribing.remove(&conn) {
                     Some((_, request)) if is_broken.into_inner() || !cluster.is_available() => {
                         let is_draining = cluster.is_draining;
                         self.reject_request_awaiting_catch_up(out, conn, &request, is_draining);
@@ -354,7 +358,9 @@ impl Relay {
             }
         }
 
-        cluster.dismissing.take_if(|_| self.disconnect_some_clients(out.outbox()) == Work::Idle);
+        if cluster.dismissing.is_some() && self.disconnect_some_clients(out.outbox()) == Work::Idle {
+            cluster.dismissing = None;
+        }
         let work = self.pass_stream_items_to_owner(&mut cluster, out);
         let work = if cluster.dismissing.is_some() { Work::Left } else { work };
 

@@ -30,8 +30,8 @@ fn principal_usage(sessions: &SessionList, principal: &str, cause: EvictionCause
     own.map(|(.., bytes)| if cause == EvictionCause::Bytes { *bytes } else { 1 }).sum()
 }
 
-/// Checks that each session that is gone was, in its turn, the oldest of a heaviest principal. `writer` is the session
-/// being written, with its principal and the bytes that it needs.
+/// Checks that each evicted session was the oldest of a heaviest principal at the time. `writer` is the session being
+/// written, with its principal and the bytes that it needs.
 fn check_evicted(mut before: SessionList, after: &SessionList, cause: EvictionCause, writer: (&str, &str, u64)) {
     let mut gone: Vec<String> = before.keys().filter(|name| !after.contains_key(*name)).cloned().collect();
     while !gone.is_empty() {

@@ -98,9 +98,9 @@ impl OwnerWork {
     /// Counts a page or a cursor check. If its filter lists sessions and it examines little, it costs about as much as
     /// one event for each of them. Otherwise it may walk over all sessions.
     fn add_lookup_cost(&mut self, listed_sessions: Option<usize>, scanned: usize) {
-        match listed_sessions.filter(|_| scanned <= SMALL_PAGE_BYTES) {
-            Some(sessions) => self.events += 1 + sessions,
-            None => self.pages += 1,
+        match listed_sessions {
+            Some(sessions) if scanned <= SMALL_PAGE_BYTES => self.events += 1 + sessions,
+            _ => self.pages += 1,
         }
     }
 
@@ -532,7 +532,9 @@ impl Owner {
         if written.created {
             *owed += usize::from(self.shared.session_created());
             // A command's `agent` names its sender, not the session's agent.
-            if let Some(session) = written.session.filter(|_| event.scope() != Scope::Command) {
+            if let Some(session) = written.session
+                && event.scope() != Scope::Command
+            {
                 self.directory.set_agent(session, event.agent());
             }
         }

@@ -38,7 +38,8 @@ impl Owner {
         self.raise_arrival_to_latest();
         let Some(point) = point else { return };
         // A token's grants can make the check walk over all sessions.
-        spent.add_lookup_cost(sessions_named_by_filter_count(filter).filter(|_| filter.grants().is_none()), 0);
+        let listed = if filter.grants().is_some() { None } else { sessions_named_by_filter_count(filter) };
+        spent.add_lookup_cost(listed, 0);
         if let Some(item) = self.page_router().check_cursor_for_gap(filter, point) {
             let memory = PageBuffers { items: vec![item], bytes: Vec::new() };
             let page = Page { arrival: self.arrival, ..Page::new(PageRequester::Subscription(sub), None, memory) };

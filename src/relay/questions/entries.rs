@@ -143,7 +143,11 @@ impl QuestionEntries {
         waiting.client = new.clone().or(waiting.client.take());
         // The earlier entry must go first, because it may equal the next.
         waiting.unclaimed = None;
-        waiting.unclaimed = waiting.client.as_ref().filter(|_| !claim.is_held).map(|client| list.add(client, session));
+        if let Some(client) = &waiting.client
+            && !claim.is_held
+        {
+            waiting.unclaimed = Some(list.add(client, session));
+        }
         new
     }
 

@@ -183,7 +183,11 @@ impl QuestionTable {
             self.dismiss_question(event, event_arrival);
         }
 
-        let Some(session) = event.session().filter(|_| event.position().is_some()) else { return false };
+        let Some(session) = event.session() else { return false };
+        if event.position().is_none() {
+            return false;
+        }
+
         let role = EventRole::from_event(event);
         let is_for_terminal = closing_rules::moves_question_to_terminal(event);
         self.endings.record_if_ending_event(event, role);

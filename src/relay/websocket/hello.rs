@@ -222,8 +222,9 @@ impl Hello {
 
     /// Tags a client that can claim sessions and names both its `agent` and its `instance`.
     pub(super) fn with_client_tag(self, principal: Option<&str>, since_ms: u64) -> Self {
-        let text = |name| self.identity_field(name).filter(|_| self.role.is_emitter())?.string();
-        let names = text("agent").zip(text("instance")).filter(|(_, instance)| !instance.is_empty());
+        let text = |name| self.identity_field(name)?.string();
+        let names = if self.role.is_emitter() { text("agent").zip(text("instance")) } else { None };
+        let names = names.filter(|(_, instance)| !instance.is_empty());
         let client = names.map(|(agent, instance)| Box::new(ClientTag::new(principal, &agent, &instance, since_ms)));
         let control = self.control.with_client(client.as_deref().map(ClientTag::key));
         Self { client, control, ..self }

@@ -69,8 +69,11 @@ impl Relay {
 
     /// Tells the sessions' owners, or the cluster, of claims that no event has made.
     pub(super) fn announce_claims_to_owners(&mut self, conn: ConnId, sessions: Vec<Arc<str>>, restored: bool) {
-        let hello = self.clients.get(conn).and_then(|client| client.hello.as_ref());
-        let Some(hello) = hello.filter(|_| !sessions.is_empty()) else { return };
+        let Some(hello) = self.clients.get(conn).and_then(|client| client.hello.as_ref()) else { return };
+        if sessions.is_empty() {
+            return;
+        }
+
         if self.store().tracks_claims() {
             return self.announce_claims_to_cluster(conn, sessions, restored);
         }

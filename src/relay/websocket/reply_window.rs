@@ -102,7 +102,9 @@ impl Relay {
             return;
         }
         // The messages of a connection that the relay is closing are ignored.
-        if let Some(message) = window.held.take().filter(|_| is_open) {
+        if let Some(message) = window.held.take()
+            && is_open
+        {
             self.deferred.push_back(*message);
         } else if window.is_paused {
             out.resume(conn);

@@ -72,7 +72,9 @@ impl LeaseTermRunner {
             let cores = sessions::restore_from_leased_store(store, &self.config, &self.metrics, || self.clock.now())?;
             send_protocols_to_cores(cores.into_iter(), &self.sessions, term, in_use);
         }
-        if let Some((builder, offers)) = self.devices.as_ref().filter(|_| !term.has_ended()) {
+        if let Some((builder, offers)) = &self.devices
+            && !term.has_ended()
+        {
             if let Err(error) = accounts_config(&self.config).mark_all_devices_offline() {
                 warn!("cannot mark the previous relay's devices offline: {error}");
             }

@@ -50,8 +50,17 @@ pub(crate) fn account_store_location(config: &Config) -> Option<StoreLocation> {
 
 /// Returns the store whose lease the relay competes for.
 pub(crate) fn lease_store_location(config: &Config) -> Option<StoreLocation> {
-    let for_devices = || account_store_location(config).filter(|_| config.failover.includes_devices);
-    session_store_location(config).filter(|_| config.limits.sessions).or_else(for_devices)
+    if let Some(location) = session_store_location(config)
+        && config.limits.sessions
+    {
+        return Some(location);
+    }
+    if let Some(location) = account_store_location(config)
+        && config.failover.includes_devices
+    {
+        return Some(location);
+    }
+    None
 }
 
 /// Creates the lease and runs `connect` on it, which returns warnings. An unreachable database is only a warning too,

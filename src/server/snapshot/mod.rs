@@ -251,12 +251,10 @@ fn verify_and_read_snapshot(
     file.seek(SeekFrom::Start(len.saturating_sub(LAST_LINE_BYTES_MAX)))?;
     let mut last = Vec::new();
     file.read_to_end(&mut last)?;
-    let ends = last.pop() == Some(b'\n');
-    let last = last
-        .rsplit(|byte| *byte == b'\n')
-        .next()
-        .filter(|_| ends)
-        .ok_or_else(|| invalid_data_error("the snapshot file is truncated"))?;
+    if last.pop() != Some(b'\n') {
+        return Err(invalid_data_error("the snapshot file is truncated"));
+    }
+    let last = last.rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
     let content = len - 1 - last.len() as u64;
 
     file.seek(SeekFrom::Start(0))?;
@@ -282,7 +280,7 @@ fn verify_and_read_snapshot(
         rest.read_until(b'\n', &mut line)?;
         // The scanner limits the nesting depth, which deserializing does not.
         let is_json = json::scan(&line).is_ok();
-        let saved = is_json.then(|| simd_json::from_slice::<Vec<SavedClaims>>(&mut line).ok()).flatten();
+        let saved = if is_json { simd_json::from_slice::<Vec<SavedClaims>>(&mut line).ok() } else { None };
         claims.load(&saved.ok_or_else(|| invalid_data_error("the snapshot's claims are invalid"))?);
     }
 

@@ -451,7 +451,7 @@ impl AttributeReader<'_> {
     }
 
     fn parse_seq_or_epoch(&self, member: &MemberSpan) -> Result<u64, EventRule> {
-        let value = (member.kind == Kind::Number).then(|| self.parse_integer(member)).flatten();
+        let value = if member.kind == Kind::Number { self.parse_integer(member) } else { None };
         value.and_then(|value| u64::try_from(value).ok()).ok_or(POSITION)
     }
 

@@ -93,7 +93,7 @@ impl SavedTimeline {
             arrival: endings.map(|(_, arrival)| *arrival).max().unwrap_or(0),
             forgotten: forgotten.highest_arrival(),
             forgotten_by_owner: Some(forgotten),
-            processes: processes.into_iter().filter(|_| is_whole).map(saved).collect(),
+            processes: if is_whole { processes.into_iter().map(saved).collect() } else { Vec::new() },
         }
     }
 

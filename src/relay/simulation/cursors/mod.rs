@@ -185,7 +185,7 @@ struct CursorWorld {
     watchers: Vec<CursorConsumer>,
     is_roomy: bool,
     is_cramped: bool,
-    /// Without cuts, consumers stay connected long enough to fill their queues.
+    /// Whether consumers are disconnected at random. If not, they stay connected long enough to fill their queues.
     has_cuts: bool,
     crashes: usize,
     cuts_in_replay: usize,
@@ -382,8 +382,10 @@ impl CursorWorld {
         if !is_crash {
             self.machine.run_until_shut_down(&mut self.random, |machine, random, core| {
                 machine.cores[core].out.admits = Admits::Everything;
-                for socket in machine.cores[core].out.sockets.values_mut().filter(|_| random.is_true_with_odds(1, 4)) {
-                    socket.window = usize::MAX;
+                for socket in machine.cores[core].out.sockets.values_mut() {
+                    if random.is_true_with_odds(1, 4) {
+                        socket.window = usize::MAX;
+                    }
                 }
                 if machine.cores[core].shutdown_stage() == ShutdownStage::Serve && random.is_true_with_odds(1, 2) {
                     machine.begin_drain(core);

@@ -134,9 +134,12 @@ impl World {
             return;
         }
         let client_index = self.random.pick_one(&websockets);
-        let open = self.is_client_connected(client_index);
+        if !self.is_client_connected(client_index) {
+            return;
+        }
+
         let client = &mut self.clients[client_index];
-        let Some(sub) = client.subs.iter_mut().find(|sub| !sub.ended && sub.answered.is_some()).filter(|_| open) else {
+        let Some(sub) = client.subs.iter_mut().find(|sub| !sub.ended && sub.answered.is_some()) else {
             return;
         };
         sub.ended = true;

@@ -65,7 +65,7 @@ impl World {
         Self::from_sim_engine(machine, random, true, cramped)
     }
 
-    /// Returns the limits for a seed, and whether they are roomy or cramped.
+    /// Returns a seed's generator and limits, whether those limits evict nothing, and whether memory is scarce.
     fn random_limits(seed: u64) -> (Random, Limits, bool, bool) {
         let mut random = Random(seed);
         let roomy = random.is_true_with_odds(1, 2);

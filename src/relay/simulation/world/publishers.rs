@@ -99,8 +99,8 @@ impl World {
             }
         }
         let core = self.random.index_below(self.machine.cores.len());
-        let reuses = self.is_even_step();
-        let at = match self.kept_alive.take_if(|_| reuses) {
+        let reused = if self.is_even_step() { self.kept_alive.take() } else { None };
+        let at = match reused {
             Some(at) => {
                 self.machine.socket(at).unwrap().requests.push_back(publish_request(body));
                 at
