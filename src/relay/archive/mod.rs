@@ -233,6 +233,7 @@ impl ArchiveWorker {
                 }
                 ArchiveRequest::Questions(more) => changes.extend(more),
                 ArchiveRequest::Erase(erasure) => {
+                    // The erasure must cover the earlier batches, and owners match answers to requests by order.
                     self.write_batches(std::mem::take(&mut batches), now_ms, post);
                     self.begin_erasure(owner, erasure, post);
                 }
@@ -285,6 +286,7 @@ impl ArchiveWorker {
         self.ticked_ms = now_ms;
         self.recent_bytes /= 2;
         let result = self.expire_by_age(now);
+        // Commits do not wait for the disk, so a power failure can lose acknowledged events until this succeeds.
         let synced = self.database.sync();
         self.resume_removal();
         if let Err(error) = result.and(synced) {
@@ -317,6 +319,9 @@ impl ArchiveWorker {
             is_committed = result.is_ok();
             self.report_write_result(result, now_ms);
         }
+
+        // The batches share a transaction, so they fail together. The relay does not retry them: their publishers get
+        // 503 or are disconnected, and must resend.
         if !is_committed {
             writable.into_iter().for_each(fail_batch);
         }
@@ -333,6 +338,7 @@ impl ArchiveWorker {
         self.database.ensure_disk_space(bytes)?;
         self.database.run_urgent_maintenance()?;
 
+        // The events count as stored once this commits. Only then are they delivered and acknowledged.
         let stored = self.database.in_write_transaction(|database| {
             batches.iter_mut().map(|batch| append_batch(database, batch, now_ms)).sum::<HistoryResult<u64>>()
         })?;
@@ -435,6 +441,7 @@ impl ArchiveWorker {
             }
         }
 
+        // The events may still exist, so the client must retry instead of getting a gap notice.
         post(consumer_core, RelayNotice::PageFailed(requester).into());
     }
 
@@ -481,7 +488,9 @@ fn append_batch(database: &mut HistoryDatabase, owned: &mut OwnerBatch, now_ms: 
     for (index, event) in (0..).zip(owned.batch.events()) {
         match to_incoming_event(&event, owned.publisher(index as usize), &mut label) {
             Some(event) if database.append(&event, now_ms)? => stored += 1,
+            // A duplicate is a success, so that a publisher can safely resend.
             Some(_) => owned.stored_before.push(index),
+            // The owner numbers every event of the batch, so one that is not stored must use up a number too.
             None => database.raise_last_arrival_to(database.arrival_bounds().last + 1),
         }
     }

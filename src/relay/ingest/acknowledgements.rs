@@ -55,6 +55,7 @@ impl Ingest {
             return Some(PendingEvictions { owed, answer: Some(DeferredReply::Accepted(publishers)) });
         }
 
+        // A POST that is no longer listed has been refused already: it was abandoned, or was merged and has failed.
         let waiting = self.waiting.get_mut(&job)?;
         waiting.owed += owed;
         waiting.missing -= 1;

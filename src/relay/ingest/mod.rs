@@ -183,6 +183,9 @@ impl Ingest {
     ) {
         self.queue_merged_posts(shared);
         let batch_count = batches.assign_ticks_and_receipt(shared, BatchReceipt::Post(number));
+
+        // A single batch has no later one in its POST that could overtake it. The 503 closes the connection, which
+        // stops later POSTs.
         if store.needs_write_chains() && batch_count > 1 {
             batches.add_to_chain(&WriteChain::default(), Some(conn));
         }
@@ -231,6 +234,7 @@ impl Ingest {
         let owner = BatchesByOwner::owner_core(shared, &event);
         self.websocket_events.push_to_owner(shared, owner, event, claim, publisher);
 
+        // All WebSockets share the chain, so it must know whose later batches to refuse after a failure.
         if self.websocket_chain.is_some() {
             self.websocket_events.record_sender(owner, sender);
         }

@@ -144,6 +144,7 @@ impl Ingest {
                 continue;
             }
 
+            // Dismissals are logged only now, because the checks above refuse the whole POST.
             if let (Ok(_), Some(dismissals)) = (&parsed, dismissals) {
                 for dismissal in dismissals.events() {
                     log_command(shared, ConnName(self.core, conn), &dismissal, principal.as_deref(), true);

@@ -40,6 +40,8 @@ impl RelayNotice {
     /// Returns whether the notice must wait until the fan-out has delivered the events that arrived before it.
     pub(super) const fn is_for_fanout(&self) -> bool {
         match self {
+            // An early `Arrival` would move cursors past undelivered events. `Unstored` must keep its place among the
+            // acknowledgements, which wait too.
             Self::Arrival(_) | Self::Unstored(_) => true,
             Self::Cluster(_)
             | Self::ClaimsLapsed(_)

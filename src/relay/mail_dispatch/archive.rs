@@ -34,6 +34,7 @@ impl Relay {
 
         // If the current chain is intact, the batch's publishers were disconnected when its own chain was replaced.
         if self.ingest.is_websocket_chain_broken() {
+            // Otherwise the acknowledgement that follows would release pongs that confirm the dropped events.
             self.disconnect_unconfirmed_publishers(out);
 
             // The events that were read before the disconnect belong to the broken chain.

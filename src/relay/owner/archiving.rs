@@ -1,8 +1,8 @@
 //! The owner's side of `AEP_HISTORY`: events are stored before they are buffered, and memory is a cache of the disk.
 //!
 //! A batch goes to the history thread when it reaches the owner, and joins the owner's queue when it comes back with
-//! its arrival numbers. No consumer therefore sees an event that a crash could lose. Other inputs overtake the waiting
-//! batches, unless a WebSocket's messages must stay in order.
+//! its arrival numbers. No consumer therefore sees an event that a crash of the relay could lose. Other inputs overtake
+//! the waiting batches, unless a WebSocket's messages must stay in order.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -43,6 +43,7 @@ impl OwnerArchive {
 
     /// Returns the highest arrival number that is certainly below those of all batches still to be buffered.
     pub(super) fn arrival_below_pending_batches(&self) -> u64 {
+        // A pending batch may be committed already. A cursor at the last commit would then skip its events.
         if self.unbuffered == 0 { self.link.status.last_committed_arrival() } else { 0 }
     }
 
@@ -75,6 +76,7 @@ impl Owner {
         let arrival = link.status.last_committed_arrival();
         self.arrival = arrival;
         self.timeline = timeline;
+        // Otherwise memory would seem complete, and replays would skip the stored events.
         self.directory.raise_forgotten_arrival(arrival);
         self.shared.owner_status(self.core).publish_progress(OwnerProgress { arrival, newest_event: arrival });
         self.store.attach_history(OwnerArchive { link, held: VecDeque::new(), ordered: 0, unbuffered: 0 });
@@ -102,6 +104,7 @@ impl Owner {
         let (keeps_order, request) = match input {
             OwnerInput::Events(batch) => {
                 archive.unbuffered += 1;
+                // A WebSocket's later inputs, such as the end of a claim, must follow its events and commands.
                 (!matches!(batch.acknowledge, Some(BatchReceipt::Post(_))), ArchiveRequest::Write(batch))
             }
             OwnerInput::Erase(erasure) => (false, ArchiveRequest::Erase(erasure)),
@@ -128,6 +131,7 @@ impl Owner {
         };
         archive.ordered -= usize::from(keeps_order);
         self.waiting_bytes = self.waiting_bytes - bytes + answer.event_bytes();
+        // A failed batch takes the same queue as a stored one, so that acknowledgements keep their order.
         self.inputs.push_back((from, answer));
         while let Some(HeldInput::Waiting(from, input)) =
             archive.held.pop_front_if(|held| matches!(held, HeldInput::Waiting(..)))
@@ -145,6 +149,9 @@ impl Owner {
             self.commands.apply_claim_changes(sent, from, &owned.claims, index, &event);
         }
         sent.extend(owned.acknowledge.map(|receipt| (from, RelayNotice::Unstored(receipt).into())));
+
+        // The publisher's core counts acknowledgements, so an empty batch takes the place of the failed one. Consumers
+        // need no gap notice, because the events were neither delivered nor confirmed to their publisher.
         let OwnerBatch { acknowledge, routed, .. } = *owned;
         self.begin_batch(from, Box::new(OwnerBatch { acknowledge, routed, ..OwnerBatch::default() }));
     }

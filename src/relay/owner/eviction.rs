@@ -83,6 +83,8 @@ impl Owner {
         self.record_eviction(session, cause);
 
         let held_before = self.directory.held_bytes();
+        // Without an archive, this loses the session's events. The directory records the loss, so that a consumer that
+        // resumes from before it gets a gap notice.
         self.directory.evict(session);
         self.repay_snapshot_overdraft(held_before);
 

@@ -146,7 +146,9 @@ pub struct Owner {
     paused_reads: VecDeque<(CoreId, Box<PageRequest>)>,
     current: Option<BatchInProgress>,
     lent: FanoutBatchPool,
+    /// Whether `current` waits for another core to evict a session.
     is_blocked: bool,
+    /// No buffered event has a higher arrival number, and every later event will have one.
     arrival: u64,
     /// In a cluster, the arrival number up to which the stream has been read, whichever owners its events were for.
     progress: u64,
@@ -299,6 +301,7 @@ impl Owner {
             let Some((from, input)) = self.inputs.pop_front() else { break };
             self.waiting_bytes -= input.event_bytes();
             match input {
+                // With an archive, a batch is stored before it reaches this queue.
                 OwnerInput::Events(batch) => self.begin_batch(from, batch),
                 OwnerInput::Unstored(batch) => self.drop_unstored_batch(sent, from, &batch),
                 OwnerInput::Erase(erasure) => self.erase_session(sent, from, erasure),
@@ -455,12 +458,14 @@ impl Owner {
                     match self.write_event(session, &event, owned.publisher(index), owned.first_tick + ordinal, owed) {
                         Ok(outcome) => written = Some(outcome),
                         Err(RemoteEviction(core, tick)) => {
+                            // `next` stays at this event, so its write is retried when that core has replied.
                             sent.push_back((core, RelayMail::Evict { tick, cause: EvictionCause::Bytes }));
                             self.is_blocked = true;
                             return BatchOutcome::Blocked;
                         }
                     }
                 }
+                // An event without a session has no buffer, so only live consumers get it.
                 None => self.arrival += 1,
             }
 
@@ -510,7 +515,8 @@ impl Owner {
             match self.directory.write(session, &new, tick) {
                 Ok(written) => break written,
                 Err(_) if self.free_memory(session, event.raw().len(), publisher)? => {}
-                // The event does not fit even after evicting everything. It is still delivered live.
+                // The event does not fit even after evicting everything. It is still delivered live and
+                // acknowledged, but replays treat it as evicted.
                 Err(_) => break self.directory.record_event_as_evicted(session, &new, tick),
             }
         };
@@ -568,6 +574,9 @@ impl Owner {
         if let Some(sender) = &self.erasure_sender {
             let _already_notified = sender.try_send(());
         }
+
+        // The history thread has already made the session unreadable. The client also waits until it is gone from the
+        // files.
         match self.store.disk_queue() {
             Some(archive) if !erasure.has_failed => {
                 archive.send_to_history_thread(self.core, ArchiveRequest::ConfirmErasure(from, erasure))
@@ -627,6 +636,9 @@ impl Owner {
         if let Some(CommandRoute { sender: (core, conn), .. }) = routed {
             sent.push_back((core, RelayMail::CommandAnswer { conn, refused: None, owed }));
         }
+
+        // The publisher is told of success only after this message. It follows the events in the fan-out lane, so
+        // consumers on the publisher's core are served first. It does not wait for other cores.
         if let Some(receipt) = acknowledge {
             sent.push_back((from, RelayMail::Admitted { receipt, owed }));
         }

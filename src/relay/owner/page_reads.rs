@@ -122,6 +122,7 @@ impl Owner {
                 spent.largest = page.scanned.max(spent.largest);
                 send_page(&self.shared, sent, consumer_core, page);
             }
+            // A miss is not a loss: the archive may have what memory lacks.
             (ReadOutcome::Missed(request), cached) => {
                 spent.add_lookup_cost(listed, request.memory.bytes.len());
                 self.store.request_page(self.core, StreamPageRequest { consumer_core, request, cached });
