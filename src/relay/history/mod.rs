@@ -233,12 +233,6 @@ fn bad_request(detail: &'static str) -> Response {
     Refusal::new(HttpCode::BadRequest, detail).response(Vec::new())
 }
 
-/// Returns the response to a request that failed because of the disk.
-pub(super) fn read_failure_response() -> Response {
-    Refusal::new(HttpCode::Busy, "the relay cannot read its stored history; see its log")
-        .response(refusal::retry_after_header())
-}
-
 /// A request whose queries have been sent to the owners.
 #[derive(Debug)]
 struct RunningRequest {

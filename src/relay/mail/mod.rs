@@ -72,8 +72,8 @@ pub enum RelayMail {
     Owner(OwnerInput),
     /// Owner → core: events in the order of their arrival.
     Fanout(Arc<FanoutBatch>),
-    /// Owner → core: a batch is buffered, and stored in the history or in NATS if the relay has either. A batch that the
-    /// history could not store is acknowledged too, after a notice of that failure.
+    /// Owner → core: a batch is buffered, and stored in the history or in NATS if the relay has either. A batch that
+    /// the history could not store is acknowledged too, after a notice of that failure.
     Admitted {
         /// From [`OwnerBatch::acknowledge`].
         receipt: BatchReceipt,

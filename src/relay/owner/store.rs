@@ -24,7 +24,6 @@ use crate::limits::Limits;
 use crate::protocol::refusal::{self, HttpCode, Refusal};
 use crate::relay::fanout::registration::RequiredOwners;
 use crate::relay::frames::discovery::AdvertisedStore;
-use crate::relay::history;
 use crate::relay::mail::OwnerBatch;
 use crate::relay::mail::archive::ArchiveRequest;
 use crate::relay::mail::cluster::{ClusterLink, ClusterRequest, StreamPageRequest};
@@ -117,7 +116,7 @@ impl Store {
     /// Returns the response to a `/history` request whose page could not be read.
     pub(in crate::relay) fn read_failure_response(&self) -> Response {
         match self.0 {
-            Backend::Memory | Backend::History(_) => history::read_failure_response(),
+            Backend::Memory | Backend::History(_) => disk_read_failure_response(),
             Backend::Cluster(_) => cluster_unavailable_response(),
         }
     }
@@ -225,4 +224,10 @@ impl Store {
 pub(in crate::relay) fn cluster_unavailable_response() -> Response {
     let detail = "this relay cannot write to NATS or is behind in reading from NATS; retry, or use another relay";
     Refusal::new(HttpCode::Busy, detail).response(refusal::retry_after_header())
+}
+
+/// Returns the response to a request that failed because of the disk.
+fn disk_read_failure_response() -> Response {
+    Refusal::new(HttpCode::Busy, "the relay cannot read its stored history; see its log")
+        .response(refusal::retry_after_header())
 }
