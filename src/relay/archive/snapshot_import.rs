@@ -4,6 +4,8 @@
 //! ([`stored_range_for_snapshot_arrival`]). Cursors are translated in the same way. A database that is already in use has given those
 //! numbers out, so it appends the events, and the snapshot's cursors get a gap notice.
 
+use std::ops::ControlFlow;
+
 use super::{process_registration, to_incoming_event};
 use crate::relay::Relay;
 use crate::relay::buffer::ScanOrder;
@@ -41,9 +43,9 @@ pub(crate) fn import_buffered_events(
         let trimmed = directory.sessions_newest_first().map(|(_, _, buffer)| buffer.marks().evicted_arrival());
         lost = evicted.chain(trimmed).fold(lost.max(directory.highest_forgotten_arrival()), u64::max);
         for (_, session) in directory.session_ids_oldest_first() {
-            directory.scan_session_events(session, ScanOrder::ArrivedAfter(0), &mut |stored| {
+            _ = directory.scan_session_events(session, ScanOrder::ArrivedAfter(0), &mut |stored| {
                 events.push((stored.arrival, owner, ImportedItem::Event(session)));
-                true
+                ControlFlow::Continue(())
             });
         }
 
@@ -76,13 +78,13 @@ pub(crate) fn import_buffered_events(
                 let directory = owner.directory();
                 let mut result = Ok(false);
                 let principal = directory.session_principal(*session);
-                directory.scan_session_events(*session, ScanOrder::ArrivedAfter(arrival - 1), &mut |stored| {
+                _ = directory.scan_session_events(*session, ScanOrder::ArrivedAfter(arrival - 1), &mut |stored| {
                     if let Some(event) =
                         parser.parse(stored.raw).ok().and_then(|event| to_incoming_event(&event, principal, &mut label))
                     {
                         result = database.append(&event, now_ms);
                     }
-                    false
+                    ControlFlow::Break(())
                 });
                 count += u64::from(result?);
             }
@@ -143,10 +145,10 @@ fn is_buffered(owner: &Owner, event: &Event<'_>, parser: &mut Parser) -> bool {
     let Some(session) = owner.directory().session(event.session().unwrap_or_default()) else { return false };
 
     let mut is_found = false;
-    owner.directory().scan_session_events(session, ScanOrder::ArrivedAfter(0), &mut |stored| {
+    _ = owner.directory().scan_session_events(session, ScanOrder::ArrivedAfter(0), &mut |stored| {
         is_found =
             stored.position == event.position() && parser.parse(stored.raw).is_ok_and(|kept| kept.id() == event.id());
-        !is_found
+        if is_found { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
     is_found
 }

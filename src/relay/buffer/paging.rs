@@ -8,6 +8,8 @@
 //! Call [`SessionBuffer::replay_position_if_gap`] before each page to detect evictions ahead of the cursor since the
 //! previous page. It never misses one, but may report a gap again if positions below long-evicted ones were readmitted.
 
+use std::ops::ControlFlow;
+
 use super::SessionBuffer;
 use super::record_log::RecordLog;
 use super::watermarks::{EventSortKey, Marks};
@@ -153,27 +155,27 @@ impl SessionBuffer {
         cursor.has_missed_events(&self.marks).then(|| self.earliest().unwrap_or(LOWEST))
     }
 
-    /// Visits events in `order` until `visit` returns false. Returns true if the scan reached the end.
+    /// Visits events in `order` until `visit` breaks. Returns `Continue` if the scan reached the end.
     pub(crate) fn scan_events(
         &self,
         pool: &SegmentPool,
         order: ScanOrder,
-        visit: &mut dyn FnMut(StoredEvent<'_>) -> bool,
-    ) -> bool {
+        visit: &mut dyn FnMut(StoredEvent<'_>) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
         let mut scratch = Vec::new();
         let mut visit_as = |arrival, entry: &Entry| {
             visit(StoredEvent::new(entry, arrival, self.log.read(pool, &entry.body, entry.len as usize, &mut scratch)))
         };
         let visit = |entry: &Entry| visit_as(entry.arrival, entry);
         match order {
-            ScanOrder::ArrivedAfter(after) => self.table.entries_arrived_between(after, u64::MAX).all(visit),
+            ScanOrder::ArrivedAfter(after) => self.table.entries_arrived_between(after, u64::MAX).try_for_each(visit),
             ScanOrder::ArrivedBetween { after, until, with_duplicates } => {
                 let arrivals = self.table.arrivals_after(after).take_while(|(number, _)| *number <= until);
                 let mut wanted = arrivals.filter(|(number, entry)| with_duplicates || *number == entry.arrival);
-                wanted.all(|(number, entry)| visit_as(number, entry))
+                wanted.try_for_each(|(number, entry)| visit_as(number, entry))
             }
-            ScanOrder::After(after) => self.table.entries_ascending(|key| Some(key) <= after).all(visit),
-            ScanOrder::Before(before) => self.table.entries_descending(before).all(visit),
+            ScanOrder::After(after) => self.table.entries_ascending(|key| Some(key) <= after).try_for_each(visit),
+            ScanOrder::Before(before) => self.table.entries_descending(before).try_for_each(visit),
         }
     }
 

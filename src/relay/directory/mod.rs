@@ -20,7 +20,7 @@ mod session_stages;
 mod tombstones;
 
 use std::collections::{BTreeMap, HashMap};
-use std::ops::{Bound, Range};
+use std::ops::{Bound, ControlFlow, Range};
 use std::sync::Arc;
 
 use crate::base::segment_pool::{PoolFull, SegmentPool};
@@ -579,14 +579,15 @@ impl Directory {
         Some(end)
     }
 
-    /// Visits a session's events until `visit` returns false. Returns false if `visit` stopped the scan.
+    /// Visits a session's events until `visit` breaks. Returns `Continue` if the scan reached the end.
     pub(crate) fn scan_session_events(
         &self,
         id: SessionId,
         order: ScanOrder,
-        visit: &mut dyn FnMut(StoredEvent<'_>) -> bool,
-    ) -> bool {
-        self.buffer(id).is_none_or(|buffer| buffer.scan_events(&self.pool, order, visit))
+        visit: &mut dyn FnMut(StoredEvent<'_>) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
+        let Some(buffer) = self.buffer(id) else { return ControlFlow::Continue(()) };
+        buffer.scan_events(&self.pool, order, visit)
     }
 
     // ── Slots ──

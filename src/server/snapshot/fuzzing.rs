@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Cursor};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::{encode_snapshot, verify_and_read_snapshot};
@@ -81,9 +82,9 @@ impl RestoredRelay {
         for directory in &self.directories {
             for (_, id) in directory.session_ids_oldest_first() {
                 let (name, _) = directory.name_and_buffer(id).expect("the session is held");
-                directory.scan_session_events(id, ScanOrder::ArrivedAfter(0), &mut |event| {
+                _ = directory.scan_session_events(id, ScanOrder::ArrivedAfter(0), &mut |event| {
                     events.entry(name).or_default().push((event.arrival, event.raw.to_vec()));
-                    true
+                    ControlFlow::Continue(())
                 });
             }
         }

@@ -22,6 +22,7 @@
 pub(crate) mod capacity;
 
 use std::io::{self, BufRead, Write};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -175,9 +176,9 @@ pub fn write(directories: &[Directory], out: &mut dyn Write) -> io::Result<Snaps
 
         let mut steps = Vec::with_capacity(buffer.len());
         let mut previous = 0;
-        directory.scan_session_events(id, ScanOrder::ArrivedAfter(0), &mut |stored| {
+        _ = directory.scan_session_events(id, ScanOrder::ArrivedAfter(0), &mut |stored| {
             steps.push(stored.arrival - std::mem::replace(&mut previous, stored.arrival));
-            true
+            ControlFlow::Continue(())
         });
 
         let principal = directory.session_principal(id).filter(|principal| principal.name_hash() != 0);
@@ -185,9 +186,9 @@ pub fn write(directories: &[Directory], out: &mut dyn Write) -> io::Result<Snaps
         counts.events += steps.len();
 
         let mut result = Ok(());
-        directory.scan_session_events(id, ScanOrder::ArrivedAfter(0), &mut |stored| {
+        _ = directory.scan_session_events(id, ScanOrder::ArrivedAfter(0), &mut |stored| {
             result = out.write_all(stored.raw).and_then(|()| out.write_all(b"\n"));
-            result.is_ok()
+            if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
         result?;
         out.write_all(b"\n")?;

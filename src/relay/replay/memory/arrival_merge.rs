@@ -171,15 +171,15 @@ impl MemoryStore<'_> {
 
             let mut last = first;
             let mut cost = LOOKUP_COST;
-            let has_room = self.directory.scan_session_events(session, order, &mut |event| {
+            let scan = self.directory.scan_session_events(session, order, &mut |event| {
                 last = event.arrival;
                 visitor.on_item(name, ScanItem::Event(event));
                 // Restored sessions that had different owners can share an arrival number, which then covers them all.
-                visitor.mark_visited_up_to(last.min(other - 1), std::mem::take(&mut cost)).is_continue()
+                visitor.mark_visited_up_to(last.min(other - 1), std::mem::take(&mut cost))
             });
 
             self.queue_next_event(session, buffer, (last, until), pending);
-            if !has_room && pending.next_arrival().is_some() {
+            if scan.is_break() && pending.next_arrival().is_some() {
                 return None;
             }
         }

@@ -86,10 +86,9 @@ impl EventStore for MemoryStore<'_> {
             KeyRange::After(key) => ScanOrder::After(key),
             KeyRange::Before(key) => ScanOrder::Before(key),
         };
-        let is_finished = self.directory.scan_session_events(session, order, &mut |event| {
-            event.arrival > until || visit(ScanItem::Event(event)).is_continue()
-        });
-        Ok(if is_finished { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        Ok(self.directory.scan_session_events(session, order, &mut |event| {
+            if event.arrival > until { ControlFlow::Continue(()) } else { visit(ScanItem::Event(event)) }
+        }))
     }
 
     fn scan_by_arrival(
@@ -167,9 +166,9 @@ impl EventStore for MemoryStore<'_> {
             && selection.filter.match_known_attributes(known) == GroupMatch::All;
         let end = |order| {
             let mut raw = Vec::new();
-            self.directory.scan_session_events(session, order, &mut |event| {
+            _ = self.directory.scan_session_events(session, order, &mut |event| {
                 raw.extend_from_slice(event.raw);
-                false
+                ControlFlow::Break(())
             });
             raw
         };
