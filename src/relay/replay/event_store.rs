@@ -115,7 +115,7 @@ impl LossWatermarks {
         self.forgotten.max(self.unattributed)
     }
 
-    /// Returns a number that rises whenever there are more of those losses.
+    /// Returns a number that rises whenever [`EventStore::visit_losses`] has more losses to report.
     pub(super) fn change_counter(&self) -> u64 {
         self.removed + self.thinnings
     }

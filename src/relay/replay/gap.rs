@@ -3,6 +3,8 @@
 //! The rule is the same for every store: **a consumer is notified if a session that it watches has lost an event beyond
 //! the point that it has reached, or if the store remembers too little to rule that out.** A lost event cannot be
 //! matched against a filter, so a consumer *watches* every session that its filter and grants do not exclude by name.
+//! Some losses leave no evidence, and get no notice. Each archive lists its own, and protocol §3 those of a resume by
+//! position.
 //!
 //! # What a store remembers
 //!
@@ -30,7 +32,7 @@
 //! 2. The session's lowest position ever is later, and not the next: 5 or a higher epoch, but not 4.
 //! 3. The store has any forgotten or unattributed loss, and knows neither 3 nor 4 of this session.
 //!
-//! Nothing else is a gap: if an agent published 3 and then 7, the relay has lost nothing. If the store knows no
+//! A jump alone is not a gap: if an agent published 3 and then 7, the relay has lost nothing. If the store knows no
 //! position of the session, case 2 is checked at the session's next event (`PendingGap::After`). The same check follows
 //! the replay of a session that [has an uncertain end](SessionMetadata::has_uncertain_end).
 //!
@@ -72,8 +74,8 @@
 //! - Without a cursor, it gets no gap notice. It loses `debug` and `info` events, which a `dropped` notice counts, and
 //!   is disconnected if a more severe event does not fit.
 //!
-//! A relay that finds that its NATS stream has lost records disconnects its consumers, so that their resume is checked
-//! (`src/cluster/node/gaps.rs`).
+//! If NATS loses records before a running relay has read them, or the stream goes back, the relay disconnects its
+//! consumers, so that their resume is checked (`src/cluster/node/gaps.rs`).
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
