@@ -1,4 +1,4 @@
-//! The activity relay: a per-core state machine that implements §2–§11 of `docs/reference/protocol-activity.md`.
+//! The activity relay: a per-core state machine that implements §2–§12 of `docs/reference/protocol-activity.md`.
 //!
 //! Every core runs three components:
 //!
@@ -153,7 +153,7 @@ pub struct Relay {
     parked: Vec<ConnId>,
     /// When to check whether the owner can continue its paused page reads.
     paused_reads_check_at: Option<Deadline>,
-    /// This core's traffic to and from the cluster thread. It exists exactly if the [`Store`] is a cluster.
+    /// This core's traffic to and from the cluster thread. `None` outside a cluster, and while `poll_cluster` runs.
     cluster: Option<Box<CoreCluster>>,
 }
 

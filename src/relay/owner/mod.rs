@@ -148,7 +148,7 @@ pub struct Owner {
     lent: FanoutBatchPool,
     /// Whether `current` waits for another core to evict a session.
     is_blocked: bool,
-    /// No buffered event has a higher arrival number, and every later event will have one.
+    /// At least the arrival number of every buffered event, and below that of every later event.
     arrival: u64,
     /// In a cluster, the arrival number up to which the stream has been read, whichever owners its events were for.
     progress: u64,
