@@ -49,9 +49,9 @@
 //!
 //! A **power failure** can undo the commits since the last sync. The file has no trace of them, so no watermark rises.
 //! But each process records the arrival number at which it began (`process_registration.rs`), and a cursor that is
-//! beyond the end of its own process gets a notice (`relay/cursor/`). A consumer that had received none of the lost
-//! events gets no notice. A cursor of a process that the file does not list always gets one, as after the file was
-//! **deleted or emptied**.
+//! beyond the end of its own process gets a notice (`relay/cursor/`). A cursor that covers none of the lost events
+//! gets no notice, and a consumer that resumes by position may get none. A cursor of a process that the file does not
+//! list always gets one, as after the file was **deleted or emptied**.
 //!
 //! # Damage
 //!
@@ -67,7 +67,8 @@
 //! In the second case, a consumer without a cursor is made to reconnect, because its notices must name a session.
 //!
 //! A missing row in the index by position or by recency is not detected. A read that relies on it can miss events
-//! without a notice. A cursor without a filter uses the index by arrival, which does detect its missing rows.
+//! without a notice. The index by arrival does detect its missing rows. A cursor normally uses that index, but may
+//! use the others if its filter or token restricts the sessions, or if it is `start` and a session is disordered.
 
 use std::cell::RefCell;
 use std::ops::ControlFlow;

@@ -120,7 +120,7 @@ impl EventIndex {
                     }
                 }
                 SegmentItem::Missing { until } => {
-                    events.extend(self.entries_for_damaged_rows(connection, done, until)?)
+                    events.extend(self.entries_for_damaged_rows(connection, done, until)?);
                 }
             }
             done = item.last_arrival();
