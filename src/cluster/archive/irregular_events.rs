@@ -12,7 +12,7 @@
 //! highest position before    -   0   1   7   8   8   8
 //! ```
 //!
-//! If 0 and 1 expire, a resume from 1 has missed nothing, although the retained events begin with 7.
+//! If 0 and 1 expire, a resume from 1 has missed nothing, although the oldest retained event is 7.
 
 use serde::{Deserialize, Serialize};
 

@@ -30,10 +30,11 @@
 //!   only its tag is unknown and it precedes every retained record, it gets a notice through `unattributed` instead. A
 //!   relay that was running indexes the stream again, and checks positions as after a gap in the feed.
 //!
-//! Some losses leave no evidence, and can go without a notice:
+//! These losses can go without a notice:
 //!
 //! - A session's newest record is lost before this relay indexes it. No link shows that to a read by position.
-//! - The first event after a hole repeats an older one, and a consumer resumes from that position.
+//! - The first event after a hole is late, or repeats one that this relay never read. The part then seems to begin at
+//!   that event. If `seq` 1, 3, 4, 2 and 5 arrive and 4 is lost, a resume from 1 gets only 2 and 5.
 //! - No relay witnessed a restore, no operator announced it, and the cursor is within the remaining records.
 //!
 //! # What is not a loss
