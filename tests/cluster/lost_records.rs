@@ -160,6 +160,60 @@ fn every_kind_of_replay_reports_a_record_that_a_long_session_has_lost() {
 
 #[test]
 #[ignore = "needs nats-server"]
+fn a_late_or_repeated_event_does_not_hide_a_lost_record() {
+    // The `seq` values before the lost record, in it, and after it.
+    let cases: [[&[usize]; 3]; 6] = [
+        [&[0, 1, 3], &[4], &[2, 5]],
+        [&[0, 1], &[3], &[2, 4, 5]],
+        [&[0, 1, 4], &[2], &[3, 5]],
+        [&[0, 1, 2, 5], &[3], &[4]],
+        [&[0, 1], &[2, 3], &[2, 4, 5]],
+        [&[0, 1], &[2, 3, 4], &[3, 5]],
+    ];
+    let sent = events("s", 0..6);
+    for case in cases {
+        let nats = start_nats_allowing_deletes();
+        let running = start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "1")]);
+        let [_, lost, _] = case.map(|seqs| {
+            let record: Vec<_> = seqs.iter().map(|seq| sent[*seq].clone()).collect();
+            publish_record(&nats, &running, &record)
+        });
+        delete_record(&nats, &lost);
+
+        let check = |relay: &Relay| {
+            for seen in 0..5 {
+                let replay = replay_events_and_notices(relay, &resume_after_param(&["s"], seen as u64));
+                let has_notice = replay.iter().any(|text| text.starts_with("replay-exhausted"));
+                assert!(has_notice || replay == sent[seen + 1..], "{case:?} after {seen}: {replay:?}");
+            }
+            assert_eq!(replay_events_and_notices(relay, &resume_after_param(&["s"], 5)), [""; 0], "{case:?}");
+        };
+        check(&running);
+        drop(running);
+        // This relay has never read the lost record.
+        check(&nats.start_relay());
+    }
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_jump_after_a_lost_record_gets_a_notice_and_costs_no_event() {
+    let nats = start_nats_allowing_deletes();
+    let relay = start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "1")]);
+    let sent = events("s", 0..9);
+    relay.publish(&sent[..1]);
+    let lost = publish_record(&nats, &relay, &sent[1..2]);
+    relay.publish(&sent[2..4]);
+    relay.publish(&sent[6..]);
+    delete_record(&nats, &lost);
+
+    let resume = |seen| replay_events_and_notices(&relay, &resume_after_param(&["s"], seen));
+    assert_eq!(resume(1), [&sent[2..4], &expected_replay_after_loss(&sent, 6)].concat());
+    assert_eq!(resume(5), sent[6..]);
+}
+
+#[test]
+#[ignore = "needs nats-server"]
 fn purging_one_session_leaves_another_that_skips_positions_readable() {
     let nats = Nats::start();
     let first = nats.start_relay();

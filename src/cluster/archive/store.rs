@@ -23,6 +23,8 @@
 //!   that remain. For a read by position, the session's part (`session_parts.rs`) is cut off up to its last hole. A
 //!   position that needs anything before the cut gets a notice, through the marks or a [`ScanItem::Damaged`]. If the
 //!   session has one part and the owner's memory reaches further back, memory serves the read instead.
+//!   A `from=all` that reads the part gets a notice too, but a live one that lists no sessions reads only memory.
+//!   A resume gets a further notice if the positions jump after the cut ([`StreamStore::key_of_jump_after_hole`]).
 //! - **An oversized part.** Late events can join parts beyond the memory for one load, and a session that is not fully
 //!   indexed is one part. Its oldest events are cut off as for a hole. A read by arrival still gets them.
 //! - **A recreated or restored stream.** Sequence numbers now name other records. A cursor whose stream id or tag is no
@@ -33,8 +35,8 @@
 //! These losses can go without a notice:
 //!
 //! - A session's newest record is lost before this relay indexes it. No link shows that to a read by position.
-//! - The first event after a hole is late, or repeats one that this relay never read. The part then seems to begin at
-//!   that event. If `seq` 1, 3, 4, 2 and 5 arrive and 4 is lost, a resume from 1 gets only 2 and 5.
+//! - A hole hides a session's highest position, and only late or repeated events follow it. A resume by position may
+//!   then get a notice only once a higher position has arrived.
 //! - No relay witnessed a restore, no operator announced it, and the cursor is within the remaining records.
 //!
 //! # What is not a loss
@@ -60,7 +62,7 @@ use std::sync::Arc;
 use super::cache::{CachedChunk, ChunkCache, WindowLookup};
 use super::catalog::StreamCatalog;
 use super::catalog_session::{CatalogSession, SessionEnds};
-use super::chunk::{ChunkKey, ChunkKind, ChunkRequest, StreamChunk};
+use super::chunk::{ChunkEvent, ChunkKey, ChunkKind, ChunkRequest, StreamChunk};
 use super::filter_search::FilterSearch;
 use super::irregular_events::preceding_position;
 use super::session_parts::{
@@ -311,6 +313,37 @@ impl<'a> StreamStore<'a> {
         }
     }
 
+    /// Returns the key that tells a resume of the last jump in the positions of a part with a hole.
+    ///
+    /// The cut assumes that the lost events precede the remaining ones, which a late or repeated event makes false. If
+    /// `seq` 1, 3, 4, 2 and 5 arrive and 4 is lost, the part keeps 2 and 5. A resume from 1 then begins after the cut,
+    /// and only the jump shows the loss. The publisher may have skipped those numbers, so no event is held back.
+    fn key_of_jump_after_hole(
+        &self,
+        name: &str,
+        part: &StreamChunk,
+        next_part: Option<&SessionPart>,
+    ) -> Option<EventSortKey> {
+        if !self.is_resume || part.holes.is_empty() {
+            return None;
+        }
+
+        // The walk goes backwards, from the position at which the part should end.
+        let mut expected = match (next_part, self.catalog.session(name)) {
+            (Some(next), _) => next.position.and_then(preceding_position),
+            (None, Some(session)) if session.last_arrival() <= part.until => session.highest_position(),
+            (None, _) => None,
+        };
+        for position in part.events.iter().rev().filter_map(|event| event.position) {
+            if Some(position) < expected {
+                // With the arrival number 0, the key is not in the range of a resume from `expected` itself.
+                return Some(EventSortKey::new(expected, 0));
+            }
+            expected = preceding_position(position);
+        }
+        None
+    }
+
     /// Narrows an ascending range to the events from [`Self::first_resumable_position`] on.
     fn resumable_range(&self, part: &StreamChunk, range: KeyRange) -> KeyRange {
         match (range, self.first_resumable_position(part)) {
@@ -326,30 +359,38 @@ fn session_may_match_selection(session: &CatalogSession, selection: &EventSelect
         && session.match_against_filter(selection.filter, &selection.times) != GroupMatch::None
 }
 
-/// Visits the events of a part that are in `range`. `cut` stands for the part's lost beginning.
-fn visit_part_events(
-    part: &StreamChunk,
+/// The keys at which a scan reports a part's losses.
+#[derive(Clone, Copy)]
+struct PartLosses {
+    /// Stands for the part's lost beginning, and precedes its events.
     cut: Option<EventSortKey>,
+    /// Stands for positions that are missing after the part's first event.
+    jump: Option<EventSortKey>,
+}
+
+/// Visits the events and losses of a part that are in `range`.
+fn visit_part_events<'a>(
+    part: &'a StreamChunk,
+    losses: PartLosses,
     range: KeyRange,
     until: u64,
     visit: &mut dyn FnMut(ScanItem<'_>) -> ControlFlow<()>,
 ) -> ControlFlow<()> {
-    let (cut, events) = match range {
-        KeyRange::After(key) => {
-            let is_after = |own: &EventSortKey| Some(*own) > key;
-            (cut.filter(is_after), &part.events[part.events.partition_point(|event| !is_after(&event.key))..])
-        }
-        KeyRange::Before(key) => {
-            let is_before = |own: &EventSortKey| key.is_none_or(|key| *own < key);
-            (cut.filter(is_before), &part.events[..part.events.partition_point(|event| is_before(&event.key))])
-        }
+    let is_in_range = |own: &EventSortKey| match range {
+        KeyRange::After(key) => Some(*own) > key,
+        KeyRange::Before(key) => key.is_none_or(|key| *own < key),
     };
+    let events = match range {
+        KeyRange::After(_) => &part.events[part.events.partition_point(|event| !is_in_range(&event.key))..],
+        KeyRange::Before(_) => &part.events[..part.events.partition_point(|event| is_in_range(&event.key))],
+    };
+    let (before_jump, after_jump) = events.split_at(events.partition_point(|event| Some(event.key) < losses.jump));
 
-    let events = events
-        .iter()
-        .filter(|event| event.key.arrival() <= until)
-        .map(|event| ScanItem::Event(event.as_stored_event()));
-    let mut items = cut.map(ScanItem::Damaged).into_iter().chain(events);
+    let loss = |key: Option<EventSortKey>| key.filter(is_in_range).map(ScanItem::Damaged).into_iter();
+    let arrived = |events: &'a [ChunkEvent]| {
+        events.iter().filter(|event| event.key.arrival() <= until).map(|event| ScanItem::Event(event.as_stored_event()))
+    };
+    let mut items = loss(losses.cut).chain(arrived(before_jump)).chain(loss(losses.jump)).chain(arrived(after_jump));
     match range {
         KeyRange::After(_) => items.try_for_each(visit),
         KeyRange::Before(_) => items.rev().try_for_each(visit),
@@ -434,8 +475,10 @@ impl EventStore for StreamStore<'_> {
             let CachedChunk { chunk, is_half_read, .. } = self.cached_part_or_miss(name, parts, index)?;
             let cut =
                 (reports_cuts && chunk.is_truncated()).then(|| self.key_of_cut(name, chunk, parts.get(index + 1)));
+            let jump = self.key_of_jump_after_hole(name, chunk, parts.get(index + 1));
             let range = self.resumable_range(chunk, range);
-            let flow = visit_part_events(chunk, cut, range, limit_to_part(parts, index, until), visit);
+            let flow =
+                visit_part_events(chunk, PartLosses { cut, jump }, range, limit_to_part(parts, index, until), visit);
             is_half_read.set(flow.is_break());
             if flow.is_break() {
                 return Ok(flow);
