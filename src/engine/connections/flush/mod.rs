@@ -38,9 +38,15 @@
 //!    only after `AEP_WRITE_DELAY`. This saves the operator CPU time, at the cost of latency. Benchmark:
 //!    `perf/compare compression --only delay`.
 //!
+//! Rules 4 and 6 raise an HTTP publisher's rate at the cost of the crowd's latency. Rules 5 and 7 limit that cost, and
+//! give back some of the rate.
+//!
 //! For example, one response, one watcher and a crowd of 10,000 are waiting, and the previous flush wrote to that crowd
 //! too. Rules 1 to 3 give them 1, 1 and 254 writes. Rule 4 lowers the 254 to 32, which is 16 for each other write,
 //! unless reading input took long or rule 5 applies.
+//!
+//! Within the budget, one connection writes at most 1 MiB, and connections that an earlier flush could not compress go
+//! before the four lists ([`Connections::flush_compressor_waiters`]).
 //!
 //! # The write itself
 //!
