@@ -34,7 +34,8 @@
 //!
 //! These raise [`LossWatermarks::unattributed`]. Every cursor below it gets a notice, whichever sessions it watches.
 //!
-//! - A **restored backup** lacks whatever the original stored later (`store/history/backup.rs`).
+//! - A **restored backup** lacks whatever the original stored later (`store/history/backup.rs`). The notice's reason is
+//!   `evicted`, or `unknown-cursor` if the cursor's process started after the backup was made.
 //! - A **run without the history** has stored nothing (`store/history/runs_without_history.rs`). It does not count if
 //!   it stopped cleanly without receiving an event, or if its snapshot supplied its events.
 //! - An **imported snapshot** lacks the events that its buffers had evicted (`snapshot_import.rs`).

@@ -2,7 +2,8 @@
 //!
 //! The rule is the same for every store: **a consumer is notified if a session that it watches has lost an event beyond
 //! the point that it has reached, or if the store remembers too little to rule that out.** A lost event cannot be
-//! matched against a filter, so a consumer *watches* every session that its filter and grants do not exclude by name.
+//! matched against a filter, so a consumer *watches* every session that its filter and grants do not exclude by
+//! session name. A token that is limited only by agent can therefore get a cursor's notice for another agent's loss.
 //! Some losses leave no evidence, and get no notice. Each archive lists its own, and protocol §3 those of a resume by
 //! position.
 //!
@@ -22,6 +23,7 @@
 //! With an **archive**, memory is a cache. An eviction from it causes no notice, but sends the read to the archive
 //! (`page_router.rs`), whose losses decide. They are described in `src/relay/archive/disk_store.rs` for `history.db`,
 //! and in `src/cluster/archive/store.rs` for NATS. A damaged event that a replay reaches always causes a notice.
+//! An erasure counts as a loss in memory and in the stored history, but not in a cluster.
 //!
 //! # Resume by position
 //!
@@ -42,7 +44,11 @@
 //! event of that session (`PendingGap::Before`).
 //!
 //! A read from the beginning of a session or an epoch has seen no position, so the three cases do not apply.
-//! `from=all`, and `live=0` without a position, ask for whatever is left, and get no notice for evictions at all.
+//!
+//! # Full replay
+//!
+//! `from=all`, and `live=0` without a position, ask for the retained events. They get no notice for an eviction, even
+//! of an event that arrives during the replay. They get `replay-exhausted` for a damaged event or a hole in NATS.
 //!
 //! # Resume by cursor
 //!
