@@ -197,19 +197,19 @@ fn a_late_or_repeated_event_does_not_hide_a_lost_record() {
 
 #[test]
 #[ignore = "needs nats-server"]
-fn a_jump_after_a_lost_record_gets_a_notice_and_costs_no_event() {
+fn the_first_jump_after_a_lost_record_gets_a_notice_and_costs_no_event() {
     let nats = start_nats_allowing_deletes();
     let relay = start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "1")]);
-    let sent = events("s", 0..9);
+    let sent = events("s", 0..12);
     relay.publish(&sent[..1]);
     let lost = publish_record(&nats, &relay, &sent[1..2]);
-    relay.publish(&sent[2..4]);
-    relay.publish(&sent[6..]);
+    relay.publish(&[&sent[2..4], &sent[6..8], &sent[10..]].concat());
     delete_record(&nats, &lost);
 
     let resume = |seen| replay_events_and_notices(&relay, &resume_after_param(&["s"], seen));
-    assert_eq!(resume(1), [&sent[2..4], &expected_replay_after_loss(&sent, 6)].concat());
-    assert_eq!(resume(5), sent[6..]);
+    assert_eq!(resume(1), [&sent[2..4], &expected_replay_after_loss(&sent[..8], 6), &sent[10..]].concat());
+    assert_eq!(resume(5), [&sent[6..8], &expected_replay_after_loss(&sent, 10)].concat());
+    assert_eq!(resume(9), sent[10..]);
 }
 
 #[test]

@@ -174,6 +174,11 @@ fn drop_events_before_last_loss(chunk: &mut StreamChunk) {
         chunk
             .events
             .retain(|event| event.position.is_none() || (event.position >= first && event.position > chunk.dropped));
+
+        // A resume cannot begin at an event that was cut off. The cut or a jump after it causes the notice instead.
+        if !chunk.events.iter().any(|event| event.position == chunk.certain_from) {
+            chunk.certain_from = None;
+        }
     }
 }
 

@@ -35,8 +35,10 @@
 //! These losses can go without a notice:
 //!
 //! - A session's newest record is lost before this relay indexes it. No link shows that to a read by position.
-//! - A hole hides a session's highest position, and only late or repeated events follow it. A resume by position may
-//!   then get a notice only once a higher position has arrived.
+//! - This relay never read a lost record, and no higher position has followed it. Or the record was the session's
+//!   first, and the next event is late or repeated. A resume by position then sees no sign of the loss.
+//! - An event without a position is lost or cut off, and a resume begins at the last position before the cut. It cannot
+//!   be told apart from a resume that has missed nothing.
 //! - No relay witnessed a restore, no operator announced it, and the cursor is within the remaining records.
 //!
 //! # What is not a loss
@@ -313,17 +315,20 @@ impl<'a> StreamStore<'a> {
         }
     }
 
-    /// Returns the key that tells a resume of the last jump in the positions of a part with a hole.
+    /// Returns the key that tells a resume of the first jump within `range` in the positions of a part with a hole.
     ///
     /// The cut assumes that the lost events precede the remaining ones, which a late or repeated event makes false. If
     /// `seq` 1, 3, 4, 2 and 5 arrive and 4 is lost, the part keeps 2 and 5. A resume from 1 then begins after the cut,
-    /// and only the jump shows the loss. The publisher may have skipped those numbers, so no event is held back.
+    /// and only the jump shows the loss. The publisher may have skipped those numbers, so no event is held back,
+    /// and one notice stands for the page's later jumps too.
     fn key_of_jump_after_hole(
         &self,
         name: &str,
         part: &StreamChunk,
         next_part: Option<&SessionPart>,
+        range: KeyRange,
     ) -> Option<EventSortKey> {
+        let KeyRange::After(start) = range else { return None };
         if !self.is_resume || part.holes.is_empty() {
             return None;
         }
@@ -334,14 +339,16 @@ impl<'a> StreamStore<'a> {
             (None, Some(session)) if session.last_arrival() <= part.until => session.highest_position(),
             (None, _) => None,
         };
+        let mut first_jump = None;
         for position in part.events.iter().rev().filter_map(|event| event.position) {
-            if Some(position) < expected {
-                // With the arrival number 0, the key is not in the range of a resume from `expected` itself.
-                return Some(EventSortKey::new(expected, 0));
+            // With the arrival number 0, the key is not in the range of a resume from `expected` itself.
+            let key = Some(EventSortKey::new(expected, 0));
+            if Some(position) < expected && key > start {
+                first_jump = key;
             }
             expected = preceding_position(position);
         }
-        None
+        first_jump
     }
 
     /// Narrows an ascending range to the events from [`Self::first_resumable_position`] on.
@@ -475,8 +482,8 @@ impl EventStore for StreamStore<'_> {
             let CachedChunk { chunk, is_half_read, .. } = self.cached_part_or_miss(name, parts, index)?;
             let cut =
                 (reports_cuts && chunk.is_truncated()).then(|| self.key_of_cut(name, chunk, parts.get(index + 1)));
-            let jump = self.key_of_jump_after_hole(name, chunk, parts.get(index + 1));
             let range = self.resumable_range(chunk, range);
+            let jump = self.key_of_jump_after_hole(name, chunk, parts.get(index + 1), range);
             let flow =
                 visit_part_events(chunk, PartLosses { cut, jump }, range, limit_to_part(parts, index, until), visit);
             is_half_read.set(flow.is_break());
