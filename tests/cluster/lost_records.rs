@@ -160,7 +160,7 @@ fn every_kind_of_replay_reports_a_record_that_a_long_session_has_lost() {
 
 #[test]
 #[ignore = "needs nats-server"]
-fn a_late_or_repeated_event_does_not_hide_a_lost_record() {
+fn a_late_or_repeated_event_does_not_hide_a_lost_record_from_a_read_of_nats() {
     // The `seq` values before the lost record, in it, and after it.
     let cases: [[&[usize]; 3]; 6] = [
         [&[0, 1, 3], &[4], &[2, 5]],
@@ -191,7 +191,7 @@ fn a_late_or_repeated_event_does_not_hide_a_lost_record() {
         check(&running);
         drop(running);
         // This relay has never read the lost record.
-        check(&nats.start_relay());
+        check(&start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "1")]));
     }
 }
 

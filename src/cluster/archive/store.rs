@@ -35,8 +35,10 @@
 //! These losses can go without a notice:
 //!
 //! - A session's newest record is lost before this relay indexes it. No link shows that to a read by position.
-//! - This relay never read a lost record, and no higher position has followed it. Or the record was the session's
-//!   first, and the next event is late or repeated. A resume by position then sees no sign of the loss.
+//! - This relay never read a lost record, and no higher position has followed it.
+//! - This relay never read a lost record, the next event is late or repeated, and memory serves a resume by position.
+//!   If 3 of `seq` 1, 3, 2 and 4 is lost, memory seems to hold all that follows 2. To doubt that at every jump would
+//!   make resumes reload whole sessions that have lost nothing.
 //! - An event without a position is lost or cut off, and a resume begins at the last position before the cut. It cannot
 //!   be told apart from a resume that has missed nothing.
 //! - No relay witnessed a restore, no operator announced it, and the cursor is within the remaining records.

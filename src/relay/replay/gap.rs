@@ -37,7 +37,7 @@
 //! A jump alone is not a gap: if an agent published 3 and then 7, the relay has lost nothing. If the store knows no
 //! position of the session, case 2 is checked at the session's next event (`PendingGap::After`). The same check follows
 //! the replay of a session that [has an uncertain end](SessionMetadata::has_uncertain_end).
-//! Only where NATS has lost one of the session's records does a jump get a notice.
+//! Only where NATS may have lost one of the session's records does a jump get a notice.
 //!
 //! Losing an unread event during the replay causes another notice ([`has_lost_unread_event`]). That includes events
 //! that arrive meanwhile, which are checked as for a cursor. If such a loss has no session to name, the consumer is

@@ -55,7 +55,7 @@ pub(in crate::cluster) struct StreamCatalog {
     hole: u64,
     /// The last event of any session that the catalog has dropped.
     dropped: u64,
-    /// The last event that was a duplicate, came out of order, or suggests that an earlier one did.
+    /// The last event that was a duplicate or came out of order.
     disordered: u64,
     /// The number of records read, and their bytes.
     records: u64,
@@ -134,30 +134,11 @@ impl StreamCatalog {
             self.insert_session(Arc::new(session));
             return self.trim_to_memory_limit();
         };
-
-        if self.may_reveal_late_event_after_gap(name, event) {
-            self.disordered = arrival;
-        }
         if self.update_session(slot, add) == Some(EventOrder::LateOrRepeated) {
             self.unverified.insert(slot);
             self.disordered = arrival;
         }
         self.trim_to_memory_limit();
-    }
-
-    /// Returns whether `event` suggests that its session's events since the feed's gap came after a lost, higher one.
-    ///
-    /// With `|` for the gap, `seq` 2 of `1 | 2 4` seems to be in order, but the gap may hide 3. Memory, which has 2 and
-    /// 4, must then leave a resume from 2 to the stream, whose links show whether the session has lost a record.
-    fn may_reveal_late_event_after_gap(&self, name: &str, event: &Event<'_>) -> bool {
-        if self.gap <= self.floor {
-            return false;
-        }
-        let Some(session) = self.session(name) else { return false };
-        let (Some(position), Some(highest)) = (event.position(), session.highest_position()) else { return false };
-
-        let spans_gap = session.first_known_arrival() < self.gap && self.gap < session.last_arrival();
-        spans_gap && !position.follows(highest)
     }
 
     fn part_bytes(&self) -> usize {
