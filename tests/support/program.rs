@@ -45,12 +45,21 @@ pub fn expect_single_error_line(arguments: &[&str], output: Output) -> String {
 pub fn send_signal(pid: u32, name: &str) {
     let status = Command::new("sh").arg("-c").arg(format!("kill -{name} {pid}")).status();
     assert!(status.expect("a shell").success(), "the signal could not be sent");
+
+    // `kill` returns before a thread has taken the signal, and until then the other threads still answer requests.
+    if name == "STOP" {
+        super::wait_until("the process has stopped", || !is_running(pid));
+    }
+}
+
+/// Returns false if the process is stopped or has ended, or if the system has no `/proc`.
+fn is_running(pid: u32) -> bool {
+    let Ok(status) = std::fs::read_to_string(format!("/proc/{pid}/status")) else { return false };
+    !["(stopped)", "(tracing stop)", "(zombie)"].iter().any(|state| status.contains(state))
 }
 
 /// Sends SIGSTOP, and waits until the process has stopped.
 #[track_caller]
 pub fn pause_process(pid: u32) {
     send_signal(pid, "STOP");
-    let status = || std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-    super::wait_until("the process has stopped", || status().contains("(stopped)"));
 }
