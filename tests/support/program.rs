@@ -58,8 +58,11 @@ fn is_running(pid: u32) -> bool {
     !["(stopped)", "(tracing stop)", "(zombie)"].iter().any(|state| status.contains(state))
 }
 
-/// Sends SIGSTOP, and waits until the process has stopped.
+/// Sends SIGSTOP, and waits until the process has stopped. Fails if it has ended instead.
 #[track_caller]
 pub fn pause_process(pid: u32) {
     send_signal(pid, "STOP");
+
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    assert!(status.contains("(stopped)"), "{status}");
 }
