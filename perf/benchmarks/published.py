@@ -39,7 +39,10 @@ MEASUREMENTS = {
     "hooks": "hooks RELAY --runs 300 --length 1000",
 }
 # Added to each measurement that compares servers.
-COMPARISON_FLAGS = " --repeats 3 --require --no-build"
+COMPARISON_FLAGS = " --repeats {rounds} --require --no-build"
+ROUNDS = 3
+# In these comparisons, the servers differ less than the rounds do.
+MORE_ROUNDS = {"dashboards": 5, "capacity": 5}
 
 
 def placeholders(options: argparse.Namespace) -> dict[str, object]:
@@ -79,7 +82,8 @@ def run_comparison(arguments: list[str], directory: Path) -> tuple[str, int]:
 def measure(name: str, options: argparse.Namespace) -> tuple[str, int]:
     """Run one measurement, and return its section of the report and its exit status."""
     is_comparison = MEASUREMENTS[name].startswith("--")
-    template = MEASUREMENTS[name] + (COMPARISON_FLAGS if is_comparison else "")
+    flags = COMPARISON_FLAGS.format(rounds=MORE_ROUNDS.get(name, ROUNDS))
+    template = MEASUREMENTS[name] + (flags if is_comparison else "")
     heading = f"## {name}\n\n`perf/compare {template}`\n\n"
 
     values = placeholders(options)
