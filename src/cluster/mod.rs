@@ -51,6 +51,7 @@ use crate::relay::mail::RelayMail;
 use crate::relay::mail::byte_count::SharedByteCount;
 use crate::relay::mail::cluster::{ClusterLink, ClusterRequest};
 use crate::relay::mail::notice::RelayNotice;
+use crate::relay::mail::suspect_jumps::SuspectJumps;
 use crate::relay::mail_dispatch::cluster::attach_to_cluster;
 use crate::relay::{Relay, Shared};
 use archive::catalog::StreamCatalog;
@@ -146,6 +147,7 @@ impl ClusterThread {
             is_available: AtomicBool::new(stream.is_some()),
             is_ready: AtomicBool::new(false),
             disordered: AtomicU64::new(0),
+            suspect_jumps: SuspectJumps::default(),
         });
         let shared = attach_to_cluster(relays, &link).ok_or("the relay has no event-loop threads")?;
 

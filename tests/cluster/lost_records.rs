@@ -160,9 +160,15 @@ fn every_kind_of_replay_reports_a_record_that_a_long_session_has_lost() {
 
 #[test]
 #[ignore = "needs nats-server"]
-fn a_late_or_repeated_event_does_not_hide_a_lost_record_from_a_read_of_nats() {
+fn a_late_or_repeated_event_does_not_hide_a_lost_record() {
     // The `seq` values before the lost record, in it, and after it.
-    let cases: [[&[usize]; 3]; 6] = [
+    let cases: [[&[usize]; 3]; 12] = [
+        [&[], &[1], &[2, 3, 0, 4, 5]],
+        [&[0, 1, 3], &[2], &[1, 4, 5]],
+        [&[0, 1, 2, 3, 5], &[4], &[1]],
+        [&[0, 1, 4], &[3], &[5, 2]],
+        [&[], &[1], &[0, 2, 3, 4, 5]],
+        [&[0], &[2, 4], &[1, 3, 5]],
         [&[0, 1, 3], &[4], &[2, 5]],
         [&[0, 1], &[3], &[2, 4, 5]],
         [&[0, 1, 4], &[2], &[3, 5]],
@@ -174,10 +180,12 @@ fn a_late_or_repeated_event_does_not_hide_a_lost_record_from_a_read_of_nats() {
     for case in cases {
         let nats = start_nats_allowing_deletes();
         let running = start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "1")]);
-        let [_, lost, _] = case.map(|seqs| {
-            let record: Vec<_> = seqs.iter().map(|seq| sent[*seq].clone()).collect();
-            publish_record(&nats, &running, &record)
-        });
+        let [before, lost, after] = case.map(|seqs| Vec::from_iter(seqs.iter().map(|seq| sent[*seq].clone())));
+        if !before.is_empty() {
+            running.publish(&before);
+        }
+        let lost = publish_record(&nats, &running, &lost);
+        running.publish(&after);
         delete_record(&nats, &lost);
 
         let check = |relay: &Relay| {
@@ -190,8 +198,55 @@ fn a_late_or_repeated_event_does_not_hide_a_lost_record_from_a_read_of_nats() {
         };
         check(&running);
         drop(running);
-        // This relay has never read the lost record.
+        // These relays have never read the lost record.
+        check(&nats.start_relay());
         check(&start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "1")]));
+    }
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn memory_announces_a_jump_only_in_a_session_that_has_lost_a_record() {
+    let nats = start_nats_allowing_deletes();
+    let first = nats.start_relay();
+    let (damaged, healthy) = (events("s", 0..6), events("healthy", 0..6));
+    first.publish(&[&damaged[..2], &healthy[..2]].concat());
+    let lost = publish_record(&nats, &first, &damaged[3..4]);
+    first.publish(&[&damaged[2..3], &healthy[2..3]].concat());
+    drop(first);
+    delete_record(&nats, &lost);
+
+    let relay = nats.start_relay();
+    let read = publish_record(&nats, &relay, &damaged[4..]);
+    relay.publish(&healthy[4..]);
+    // The relay has read this record, so its loss must not cost the resume an event.
+    delete_record(&nats, &read);
+
+    let resume = |session, seen| replay_events_and_notices(&relay, &resume_after_param(&[session], seen));
+    assert_eq!(resume("healthy", 2), healthy[4..]);
+    assert_eq!(resume("s", 3), damaged[4..]);
+    assert_eq!(resume("s", 4), damaged[5..]);
+    assert_eq!(resume("s", 2), expected_replay_after_loss(&damaged, 4));
+    assert_eq!(relay.metric_sum("cluster_cold_reads", ""), 0);
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn memory_announces_a_jump_once_wherever_a_page_ends() {
+    let nats = start_nats_allowing_deletes();
+    let first = nats.start_relay();
+    let sent = large_events("s", 0..40, 20_000);
+    let lost = publish_record(&nats, &first, &sent[30..31]);
+    first.publish(&sent[..30]);
+    first.publish(&sent[31..]);
+    drop(first);
+    delete_record(&nats, &lost);
+
+    let relay = nats.start_relay();
+    for seen in 0..30 {
+        let expected = [&sent[seen + 1..30], &expected_replay_after_loss(&sent, 31)].concat();
+        let replay = replay_events_and_notices(&relay, &resume_after_param(&["s"], seen as u64));
+        assert!(replay == expected, "after {seen}");
     }
 }
 

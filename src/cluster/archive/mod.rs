@@ -21,6 +21,7 @@ pub(super) mod dropped_session_ends;
 mod dropped_sessions;
 mod filter_search;
 mod irregular_events;
+mod lost_records;
 pub(super) mod numbering;
 mod recent_fingerprints;
 mod session_parts;

@@ -25,6 +25,7 @@
 //!   session has one part and the owner's memory reaches further back, memory serves the read instead.
 //!   A `from=all` that reads the part gets a notice too, but a live one that lists no sessions reads only memory.
 //!   A resume gets a further notice if the positions jump after the cut ([`StreamStore::key_of_jump_after_hole`]).
+//!   If this relay never read the record, a resume from memory gets that notice too (`lost_records.rs`).
 //! - **An oversized part.** Late events can join parts beyond the memory for one load, and a session that is not fully
 //!   indexed is one part. Its oldest events are cut off as for a hole. A read by arrival still gets them.
 //! - **A recreated or restored stream.** Sequence numbers now name other records. A cursor whose stream id or tag is no
@@ -34,13 +35,13 @@
 //!
 //! These losses can go without a notice:
 //!
-//! - A session's newest record is lost before this relay indexes it. No link shows that to a read by position.
-//! - This relay never read a lost record, and no higher position has followed it.
-//! - This relay never read a lost record, the next event is late or repeated, and memory serves a resume by position.
-//!   If 3 of `seq` 1, 3, 2 and 4 is lost, memory seems to hold all that follows 2. To doubt that at every jump would
-//!   make resumes reload whole sessions that have lost nothing.
-//! - An event without a position is lost or cut off, and a resume begins at the last position before the cut. It cannot
-//!   be told apart from a resume that has missed nothing.
+//! - This relay never read a lost record, and no higher position has followed it by the time of a resume.
+//! - This relay never read a lost record, and no later record links to it. Only the check for a gap in the feed then
+//!   applies. Any other jump looks like a publisher's, and doubting those would alarm sessions that have lost nothing.
+//! - This relay never read a lost record, and a late or repeated event hides the loss. `lost_records.rs` does not track
+//!   the record, because it has expired or too many sessions have lost one.
+//! - An event without a position is lost or cut off, and a resume misses no position. It cannot be told apart from a
+//!   resume that has missed nothing.
 //! - No relay witnessed a restore, no operator announced it, and the cursor is within the remaining records.
 //!
 //! # What is not a loss

@@ -78,6 +78,8 @@ impl ClusterNode {
     fn begin_buffer_refill(&mut self, first: u64) {
         if self.view.follows_gap {
             self.context.catalog().on_gap(Sequence::new(first));
+            // The gap has emptied the buffers that held those jumps.
+            self.context.link.suspect_jumps.clear();
         }
         self.context
             .link

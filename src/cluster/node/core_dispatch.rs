@@ -97,6 +97,11 @@ impl CoreDispatch {
     fn add_to_catalog<'a>(&self, events: impl IntoIterator<Item = Event<'a>>, arrival: u64) {
         let mut catalog = self.context.catalog();
         for (event, arrival) in events.into_iter().zip(arrival..) {
+            if let Some((session, position)) = event.session().zip(event.position())
+                && let Some(hidden) = catalog.highest_position_hidden_by(session, position)
+            {
+                self.context.link.suspect_jumps.insert(session, hidden);
+            }
             catalog.add_event(&event, arrival);
         }
         self.context.link.disordered.store(catalog.last_possibly_disordered_arrival(), Ordering::Release);

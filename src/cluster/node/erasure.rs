@@ -27,6 +27,7 @@ impl ClusterNode {
     /// Drops a session's events and questions. Its agents stay connected and keep their claims.
     pub(super) fn forget_session(&mut self, session: &str) {
         self.context.catalog().erase_session(session);
+        self.context.link.suspect_jumps.remove(session);
         let owner = self.context.shared.owners.owner_of(session);
         self.cores.queue_for_core(owner, FeedItem::Owner(OwnerInput::Forget(session.into())));
 

@@ -16,6 +16,7 @@ use crate::relay::mail::byte_count::{ByteCharge, SharedByteCount};
 use crate::relay::mail::claim::ClusterClaimUpdate;
 use crate::relay::mail::erase_request::EraseRequest;
 use crate::relay::mail::replay_page::{CachedSession, PageRequest};
+use crate::relay::mail::suspect_jumps::SuspectJumps;
 use crate::relay::mail::{BatchReceipt, Command, OwnerBatch, OwnerInput};
 use crate::relay::questions::QuestionTable;
 use crate::store::history::StoreRemoval;
@@ -38,6 +39,7 @@ pub(crate) struct ClusterLink {
     pub is_ready: AtomicBool,
     /// An arrival number after which every event is known to be new and in order.
     pub disordered: AtomicU64,
+    pub suspect_jumps: SuspectJumps,
 }
 
 impl fmt::Debug for ClusterLink {

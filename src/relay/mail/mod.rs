@@ -23,6 +23,7 @@ pub(crate) mod notice;
 pub(crate) mod read_progress;
 pub mod replay_page;
 pub(crate) mod scan_state;
+pub(crate) mod suspect_jumps;
 pub(crate) mod write_chain;
 
 use std::collections::VecDeque;

@@ -24,6 +24,7 @@ impl Owner {
             directory: &self.directory,
             newest: self.arrival,
             archive_disorder: self.store.last_out_of_order_arrival(),
+            suspect_jumps: self.store.suspect_jumps(),
         }
     }
 

@@ -27,6 +27,7 @@ use crate::relay::frames::discovery::AdvertisedStore;
 use crate::relay::mail::OwnerBatch;
 use crate::relay::mail::archive::ArchiveRequest;
 use crate::relay::mail::cluster::{ClusterLink, ClusterRequest, StreamPageRequest};
+use crate::relay::mail::suspect_jumps::SuspectJumps;
 use crate::relay::shared::Shared;
 use crate::store::history::QuestionChange;
 
@@ -196,6 +197,10 @@ impl Store {
             Backend::History(archive) => Some(archive.last_out_of_order_arrival()),
             Backend::Cluster(link) => Some(link.disordered.load(Ordering::Acquire)),
         }
+    }
+
+    pub(super) fn suspect_jumps(&self) -> Option<&SuspectJumps> {
+        self.cluster_link().map(|link| &link.suspect_jumps)
     }
 
     /// Asks the archive for a page that the memory of `owner` cannot serve.

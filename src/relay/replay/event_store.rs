@@ -218,6 +218,11 @@ pub(crate) trait EventStore {
         self.session_metadata(name)
     }
 
+    /// Returns the position up to which the session may have lost events that neither its marks nor a scan report.
+    fn highest_suspect_position(&self, _name: &str) -> Option<Position> {
+        None
+    }
+
     /// Visits at least the wanted sessions that have lost an event above the arrival number `after`, until `visit`
     /// breaks.
     fn visit_losses(

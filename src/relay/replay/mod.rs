@@ -19,6 +19,7 @@ mod arrival_order;
 pub(crate) mod event_store;
 mod gap;
 mod history;
+mod jump_check;
 pub(crate) mod large_pages;
 mod memory;
 pub(crate) mod page_router;

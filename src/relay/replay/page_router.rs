@@ -2,7 +2,7 @@
 //!
 //! Invariant: a cache never reports a loss. Where `gap.rs` would find one, the read fails with [`StoreUnavailable`] and
 //! the archive continues it. For example, if memory has evicted `seq` 1 to 5 of a session, it can serve a resume from
-//! 6, but one from 3 goes to the archive.
+//! 6, but one from 3 goes to the archive. The exception is a [suspect jump](SuspectJumps), which memory reports itself.
 //!
 //! In a cluster, [`PageSource::Memory`] makes memory the only store for two reads: a live `from=all` that lists no
 //! sessions, and a session of which memory has more than NATS.
@@ -21,6 +21,7 @@ use crate::relay::event::{Parser, Position};
 use crate::relay::filter::Filter;
 use crate::relay::mail::read_progress::{GapNoticeMode, PageSource};
 use crate::relay::mail::replay_page::{CachedSession, PageItem, PageRequest};
+use crate::relay::mail::suspect_jumps::SuspectJumps;
 use crate::relay::shared::Shared;
 
 /// Whether memory has what a read needs of a session.
@@ -78,6 +79,8 @@ pub(crate) struct PageRouter<'a> {
     pub(crate) newest: u64,
     /// The arrival number of the archive's last event that came out of order. `None` without an archive.
     pub(crate) archive_disorder: Option<u64>,
+    /// `None` outside a cluster.
+    pub(crate) suspect_jumps: Option<&'a SuspectJumps>,
 }
 
 impl PageRouter<'_> {
@@ -100,7 +103,7 @@ impl PageRouter<'_> {
 
         let mut guard = CacheGuard { cache: (role == StoreRole::Cache).then_some(self), source, refused: None };
         let replaces_live = progress.notices != GapNoticeMode::ForCursor;
-        let store = MemoryStore { directory: self.directory, replaces_live };
+        let store = MemoryStore { directory: self.directory, replaces_live, suspect_jumps: self.suspect_jumps };
         let Self { shared, owner, newest, .. } = self;
         let mut outcome =
             PageReader { store: &store, role, shared, owner, newest }.read_page(parser, &mut guard, request);
@@ -187,7 +190,7 @@ impl PageRouter<'_> {
             return Some(PageItem::Covered(self.newest));
         }
 
-        let store = MemoryStore { directory, replaces_live: false };
+        let store = MemoryStore { directory, replaces_live: false, suspect_jumps: self.suspect_jumps };
         let selection =
             EventSelection { filter, owners, scope: ReadScope::Owner(self.owner, self.newest), times: ANY_TIME };
         let floor = ReadWatermarks { owners, lowest, by_owner: None, point: Some(point) };

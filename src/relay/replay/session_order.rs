@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 use super::event_store::{
     EventSelection, KeyRange, ReadScope, RecencyScanStep, ScanItem, SessionRequirement, StoreResult, StoreUnavailable,
 };
+use super::jump_check::{JumpCheck, JumpStep, position_after_missing_end};
 use super::page_router::CacheGuard;
 use super::page_writer::{ReplayPageWriter, next_position};
 use super::{Completion, PageReader, PhaseStep, StoreRole, gap};
@@ -165,6 +166,11 @@ impl PageReader<'_> {
         let at = at.insert(SessionProgress { last, loss_stamp: gap::loss_change_counter(&facts) });
         let completion = self.write_events(writer, selection, asked, &mut at.last)?;
         if completion == Completion::Finished
+            && let Some(next) = position_after_missing_end(self.store, asked, highest)
+        {
+            writer.add_gap_notice(Some(next));
+        }
+        if completion == Completion::Finished
             && facts.has_uncertain_end
             && writer.gap_notice_mode() == GapNoticeMode::BySession
             && let Some(asked) = highest.max(from)
@@ -179,12 +185,14 @@ impl PageReader<'_> {
         self,
         writer: &mut ReplayPageWriter<'_>,
         selection: &EventSelection<'_>,
-        ResumePosition { session, position: from }: &ResumePosition,
+        asked: &ResumePosition,
         last: &mut Option<EventSortKey>,
     ) -> StoreResult<Completion> {
+        let ResumePosition { session, position: from } = asked;
         // Events without a position of their own can be placed at `from`, and are then replayed.
         let start = last.or(from.map(|from| EventSortKey::new(Some(from), 0)));
         let mut is_first = true;
+        let mut jumps = JumpCheck::for_page(self.store, asked, *last);
 
         let scan = self.store.scan_by_position(session, KeyRange::After(start), selection, &mut |item| {
             let bytes = if let ScanItem::Event(event) = &item { event.raw.len() } else { 1 };
@@ -195,6 +203,9 @@ impl PageReader<'_> {
 
             match &item {
                 ScanItem::Event(event) if event.position.is_none() || event.position > *from => {
+                    if jumps.advance_to(event.position) == JumpStep::NeedsNotice {
+                        writer.add_gap_notice(event.position);
+                    }
                     _ = writer.add_event_if_matching(event)
                 }
                 ScanItem::Event(_) => writer.count_skipped_events(1),

@@ -58,7 +58,14 @@ impl CatchUpFixture {
         let mut parser = Parser::new(Fingerprinter::new());
         let shared = &Shared::new(Limits::default(), 1, false);
         let directory = &self.directory;
-        let router = PageRouter { shared, owner: CoreId(0), directory, newest: self.arrival, archive_disorder: None };
+        let router = PageRouter {
+            shared,
+            owner: CoreId(0),
+            directory,
+            newest: self.arrival,
+            archive_disorder: None,
+            suspect_jumps: None,
+        };
         let ReadOutcome::Page(mut page) = router.read_page_from_memory(&mut parser, request).0 else {
             panic!("no page was read")
         };

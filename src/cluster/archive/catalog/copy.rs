@@ -41,6 +41,12 @@ impl StreamCatalog {
 
     /// Replaces the catalog, but keeps the losses that this relay has found.
     pub(in crate::cluster) fn replace_with_copy(&mut self, copy: Self) {
-        *self = Self { version: self.version + 1, gap: self.gap.max(copy.gap), hole: self.hole.max(copy.hole), ..copy };
+        *self = Self {
+            version: self.version + 1,
+            gap: self.gap.max(copy.gap),
+            hole: self.hole.max(copy.hole),
+            lost: std::mem::take(&mut self.lost),
+            ..copy
+        };
     }
 }

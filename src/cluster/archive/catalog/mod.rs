@@ -15,10 +15,12 @@ use serde::{Deserialize, Serialize};
 use super::catalog_session::{CatalogSession, EventOrder};
 use super::chunk::{ErasedSession, StreamChunk};
 use super::dropped_sessions::DroppedSessions;
+use super::irregular_events::preceding_position;
+use super::lost_records::LostRecords;
 use super::numbering::{Sequence, StreamNumbering};
 use crate::cluster::nats::StoredRecord;
-use crate::cluster::record::feed_index_of_arrival;
-use crate::relay::event::{Event, Fingerprinter};
+use crate::cluster::record::{ParsedRecord, RecordTopic, feed_index_of_arrival};
+use crate::relay::event::{Event, Fingerprinter, Position};
 use crate::relay::replay::event_store::LossWatermarks;
 
 /// A session begins a new part after this many bytes of events.
@@ -74,6 +76,9 @@ pub(in crate::cluster) struct StreamCatalog {
     /// The sequence numbers of the records that a relay's retry has stored again.
     repeats: BTreeSet<Sequence>,
     unlisted: DroppedSessions,
+    /// Not copied: a relay refuses the index of one that has missed records.
+    #[serde(skip)]
+    lost: LostRecords,
     /// The sums of [`CatalogSession::memory_bytes`], and their common limit.
     #[serde(skip)]
     entry_bytes: usize,
@@ -108,6 +113,11 @@ impl StreamCatalog {
     /// Records that indexing has found a record missing before this sequence number.
     pub(in crate::cluster) fn on_missing_record(&mut self, sequence: Sequence) {
         self.hole = self.numbering.arrival_before_sequence(sequence);
+
+        let first_unread = self.numbering.sequence_of_arrival(self.until) + 1;
+        if first_unread < sequence {
+            self.lost.add_missing(first_unread..sequence, self.last_expired_sequence());
+        }
     }
 
     /// Records that the stream has been read up to this record.
@@ -119,6 +129,34 @@ impl StreamCatalog {
         if is_repeat && self.repeats.insert(sequence) && self.repeats.len() > REPEATS_MAX {
             self.repeats.pop_first();
         }
+
+        if self.lost.has_any(self.last_expired_sequence()) {
+            self.find_links_to_lost_records(record);
+        }
+    }
+
+    fn find_links_to_lost_records(&mut self, stored: &StoredRecord) {
+        let (Some(topic), Ok(record)) = (stored.topic, ParsedRecord::parse(&stored.payload)) else { return };
+        for link in record.predecessor_links() {
+            self.lost.on_link(topic, Sequence::new(link.sequence));
+        }
+    }
+
+    /// Returns the highest position that a session's next event, at `position`, could hide from a resume. Returns
+    /// `None` if the event is in order, or if the session is not known to have lost a record.
+    pub(in crate::cluster) fn highest_position_hidden_by(&self, name: &str, position: Position) -> Option<Position> {
+        let expired = self.last_expired_sequence();
+        if !self.lost.has_any(expired) {
+            return None;
+        }
+
+        let highest = self.session(name)?.highest_position()?;
+        if position.follows(highest) || !self.lost.includes_topic(RecordTopic::for_session(name), expired) {
+            return None;
+        }
+
+        // A late or repeated event makes memory seem to reach back across everything up to the highest position.
+        preceding_position(position).max(Some(highest))
     }
 
     pub(in crate::cluster) fn add_event(&mut self, event: &Event<'_>, arrival: u64) {
@@ -150,6 +188,7 @@ impl StreamCatalog {
         if let Some(&slot) = self.by_name.get(name) {
             self.remove_session(slot);
         }
+        self.lost.remove_topic(RecordTopic::for_session(name));
 
         self.erased.push(ErasedSession { name: name.into(), until: self.until });
         if self.erased.len() > ERASED_MAX {
@@ -258,7 +297,11 @@ impl StreamCatalog {
     pub(super) fn may_retain_events_before(&self, entry: u64) -> bool {
         // Relays differ in their bases, so a cursor's entry is an arrival number without one.
         let passed = StreamNumbering::with_base(0).sequence_of_arrival(entry.saturating_sub(1));
-        passed > self.numbering.sequence_of_arrival(self.floor)
+        passed > self.last_expired_sequence()
+    }
+
+    fn last_expired_sequence(&self) -> Sequence {
+        self.numbering.sequence_of_arrival(self.floor)
     }
 
     pub(super) fn loss_watermarks(&self) -> LossWatermarks {

@@ -12,8 +12,10 @@ use super::event_store::{
 use crate::relay::buffer::ScanOrder;
 use crate::relay::cursor::OwnerId;
 use crate::relay::directory::{BufferOrTombstone, Directory};
+use crate::relay::event::Position;
 use crate::relay::filter::partial_attribute_match::{GroupMatch, KnownAttributes};
 use crate::relay::mail::scan_state::{ArrivalMerge, RecencyScan};
+use crate::relay::mail::suspect_jumps::SuspectJumps;
 
 /// The unwanted sessions that a walk skips for one page.
 const SKIPPED_SESSIONS_MAX: usize = if cfg!(test) { 2 } else { 1024 };
@@ -23,6 +25,7 @@ pub(super) struct MemoryStore<'a> {
     /// Whether a read by arrival stands in for live delivery without a cursor. It then repeats an event that was
     /// published again, and names each session that has lost events.
     pub(super) replaces_live: bool,
+    pub(super) suspect_jumps: Option<&'a SuspectJumps>,
 }
 
 pub(super) fn session_metadata_from_entry(directory: &Directory, kept: &BufferOrTombstone<'_>) -> SessionMetadata {
@@ -57,6 +60,10 @@ impl EventStore for MemoryStore<'_> {
 
     fn session_metadata(&self, name: &str) -> StoreResult<Option<SessionMetadata>> {
         Ok(self.directory.find_buffer_or_tombstone(name).map(|kept| session_metadata_from_entry(self.directory, &kept)))
+    }
+
+    fn highest_suspect_position(&self, name: &str) -> Option<Position> {
+        self.suspect_jumps?.highest_position(name)
     }
 
     fn visit_losses(

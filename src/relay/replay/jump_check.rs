@@ -1,0 +1,56 @@
+//! Finds where a resume crosses a suspect jump (`mail/suspect_jumps.rs`). As in the cluster's archive, one notice
+//! stands for the page's later jumps too.
+
+use super::event_store::EventStore;
+use super::page_writer::next_position;
+use crate::relay::buffer::EventSortKey;
+use crate::relay::event::Position;
+use crate::relay::mail::read_progress::ResumePosition;
+
+#[derive(PartialEq, Eq)]
+pub(super) enum JumpStep {
+    NeedsNotice,
+    NoNotice,
+}
+
+/// Follows the positions of one session in one page.
+pub(super) struct JumpCheck {
+    /// The last position read. `None` if the page needs no notice, or already has one.
+    reached: Option<Position>,
+}
+
+impl JumpCheck {
+    /// `last` is the key at which the previous page ended.
+    pub(super) fn for_page(store: &dyn EventStore, asked: &ResumePosition, last: Option<EventSortKey>) -> Self {
+        let Some(seen) = asked.last_seen_position() else { return Self { reached: None } };
+
+        let reached = last.and_then(EventSortKey::sort_position).unwrap_or(seen);
+        let is_suspect = Some(reached) < store.highest_suspect_position(&asked.session);
+        Self { reached: is_suspect.then_some(reached) }
+    }
+
+    pub(super) fn advance_to(&mut self, position: Option<Position>) -> JumpStep {
+        let (Some(reached), Some(position)) = (self.reached, position) else { return JumpStep::NoNotice };
+        if position > reached && !position.follows(reached) {
+            self.reached = None;
+            return JumpStep::NeedsNotice;
+        }
+
+        self.reached = Some(position);
+        JumpStep::NoNotice
+    }
+}
+
+/// Returns where a resumed session will continue, if the store's `highest` position is below the suspect ones.
+///
+/// Suppose that `seq` 1 to 3 arrive, NATS loses a record, and 1 is repeated. Memory begins again after the loss, so it
+/// has only 1, and no jump shows that a resume from there misses 2 and 3.
+pub(super) fn position_after_missing_end(
+    store: &dyn EventStore,
+    asked: &ResumePosition,
+    highest: Option<Position>,
+) -> Option<Position> {
+    let seen = asked.last_seen_position()?;
+    let suspect = store.highest_suspect_position(&asked.session)?;
+    (seen < suspect && highest < Some(suspect)).then(|| next_position(suspect))
+}
