@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use crate::cursors::client::{CursorMessage, CursorStream, expected_replay};
-use crate::nats::{Nats, session_subject, start_clustered_relay};
+use crate::nats::{Nats, NatsProxy, session_subject, start_clustered_relay};
 use crate::support::{Relay, Sse, Ws, wait_until};
 use crate::{events, is_ready, large_events, replay_events_and_notices, resume_after_param};
 
@@ -21,8 +21,17 @@ pub(crate) fn start_nats_allowing_deletes() -> Nats {
 /// Publishes events of the session `s`, and returns the NATS message that holds them.
 pub(crate) fn publish_record(nats: &Nats, relay: &Relay, events: &[String]) -> Value {
     relay.publish(events);
-    nats.request_json("$JS.API.STREAM.MSG.GET.AEP_aep", &json!({ "last_by_subj": session_subject("s") }).to_string())["message"]
-        .take()
+    newest_record(nats, "s")
+}
+
+fn newest_record(nats: &Nats, session: &str) -> Value {
+    let request = json!({ "last_by_subj": session_subject(session) });
+    nats.request_json("$JS.API.STREAM.MSG.GET.AEP_aep", &request.to_string())["message"].take()
+}
+
+/// Stores events of the session `s` as a concurrent writer does, which has not read the session's latest record.
+fn write_record_without_link(nats: &Nats, events: &[String]) {
+    nats.request_json(&session_subject("s"), &format!("aep-cluster 1 ff 1 1\n{}\n", events.join("\n")));
 }
 
 pub(crate) fn delete_record(nats: &Nats, message: &Value) {
@@ -162,10 +171,9 @@ fn every_kind_of_replay_reports_a_record_that_a_long_session_has_lost() {
 #[ignore = "needs nats-server"]
 fn a_late_or_repeated_event_does_not_hide_a_lost_record() {
     // The `seq` values before the lost record, in it, and after it.
-    let cases: [[&[usize]; 3]; 12] = [
+    let cases: [[&[usize]; 3]; 11] = [
         [&[], &[1], &[2, 3, 0, 4, 5]],
         [&[0, 1, 3], &[2], &[1, 4, 5]],
-        [&[0, 1, 2, 3, 5], &[4], &[1]],
         [&[0, 1, 4], &[3], &[5, 2]],
         [&[], &[1], &[0, 2, 3, 4, 5]],
         [&[0], &[2, 4], &[1, 3, 5]],
@@ -206,6 +214,24 @@ fn a_late_or_repeated_event_does_not_hide_a_lost_record() {
 
 #[test]
 #[ignore = "needs nats-server"]
+fn a_resume_gets_a_notice_if_only_a_repeated_event_follows_a_lost_record() {
+    let nats = start_nats_allowing_deletes();
+    let first = nats.start_relay();
+    let sent = events("s", 0..5);
+    first.publish(&sent[..4]);
+    let lost = publish_record(&nats, &first, &sent[4..]);
+    first.publish(&sent[1..2]);
+    drop(first);
+    delete_record(&nats, &lost);
+
+    let relay = nats.start_relay();
+    let resume = |seen| replay_events_and_notices(&relay, &resume_after_param(&["s"], seen));
+    assert_eq!(resume(0), [sent[1].as_str(), "replay-exhausted s 0:4"]);
+    assert_eq!(resume(1), ["replay-exhausted s 0:4"]);
+}
+
+#[test]
+#[ignore = "needs nats-server"]
 fn memory_announces_a_jump_only_in_a_session_that_has_lost_a_record() {
     let nats = start_nats_allowing_deletes();
     let first = nats.start_relay();
@@ -228,6 +254,70 @@ fn memory_announces_a_jump_only_in_a_session_that_has_lost_a_record() {
     assert_eq!(resume("s", 4), damaged[5..]);
     assert_eq!(resume("s", 2), expected_replay_after_loss(&damaged, 4));
     assert_eq!(relay.metric_sum("cluster_cold_reads", ""), 0);
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn memory_announces_a_jump_that_precedes_the_link_to_the_lost_record() {
+    let sent = events("s", 0..6);
+    let mut unnumbered: Value = serde_json::from_str(&sent[5]).unwrap();
+    unnumbered["type"] = json!("attention.routed");
+    unnumbered.as_object_mut().unwrap().retain(|name, _| name != "seq" && name != "epoch");
+
+    for last in [sent[5].clone(), unnumbered.to_string()] {
+        let nats = start_nats_allowing_deletes();
+        let first = nats.start_relay();
+        first.publish(&sent[..2]);
+        let lost = publish_record(&nats, &first, &sent[3..4]);
+        write_record_without_link(&nats, &[sent[2].clone(), sent[4].clone()]);
+        first.publish(&[&last]);
+        drop(first);
+        delete_record(&nats, &lost);
+
+        let relay = nats.start_relay();
+        let resume = |seen| replay_events_and_notices(&relay, &resume_after_param(&["s"], seen));
+        assert_eq!(resume(2), ["replay-exhausted s 0:4", sent[4].as_str(), last.as_str()]);
+        assert_eq!(resume(4), [last]);
+    }
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_repeated_event_does_not_hide_a_lost_record_that_a_gap_has_removed_from_memory() {
+    let sent = events("s", 0..5);
+    let notice = |seq| format!("replay-exhausted s 0:{seq}");
+    let event = |seq: usize| sent[seq].clone();
+    // The `seq` values that follow the lost record of 0 to 3, and the replay after 0.
+    let cases = [
+        (vec![0, 4], vec![notice(4), event(4)]),
+        (vec![2, 4], vec![notice(2), event(2), notice(4), event(4)]),
+        (vec![0, 1], vec![event(1), notice(4)]),
+        (vec![0, 1, 2, 3, 4], sent[1..].to_vec()),
+    ];
+
+    for ((after, expected), unlinked) in cases.iter().flat_map(|case| [(case, 0), (case, 1)]) {
+        let events_after = Vec::from_iter(after.iter().map(|seq| event(*seq)));
+        let nats = start_nats_allowing_deletes();
+        let link = NatsProxy::start(nats.address());
+        let (writer, reader) = (nats.start_relay(), start_clustered_relay(&link.url(), &[]));
+        let lost = publish_record(&nats, &writer, &sent[..4]);
+        assert_eq!(replay_events_and_notices(&reader, "all"), sent[..4]);
+
+        link.simulate_outage(|| {
+            writer.publish(&events("other", 0..1));
+            let unread = newest_record(&nats, "other");
+            if unlinked > 0 {
+                write_record_without_link(&nats, &events_after[..unlinked]);
+            }
+            writer.publish(&events_after[unlinked..]);
+            delete_record(&nats, &lost);
+            delete_record(&nats, &unread);
+        });
+        wait_until("the relay recovers", || reader.metric_sum("cluster_gaps", "") == 1 && is_ready(&reader));
+
+        let replay = replay_events_and_notices(&reader, &resume_after_param(&["s"], 0));
+        assert_eq!(replay, *expected, "{after:?}, of which {unlinked} without a link");
+    }
 }
 
 #[test]

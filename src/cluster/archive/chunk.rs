@@ -83,6 +83,8 @@ pub(super) struct StreamChunk {
     pub until: u64,
     /// The arrival numbers before which NATS has lost a record, in ascending order.
     pub holes: Vec<u64>,
+    /// The last arrival number of the earliest lost record. Its hole can be later, at the record that links to it.
+    pub first_lost: Option<u64>,
     pub duplicates: Vec<DuplicateEvent>,
     /// Whether a part lacks its beginning because it is too large, and the highest position there.
     pub is_oversized: bool,

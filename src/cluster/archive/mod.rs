@@ -222,7 +222,7 @@ impl StreamArchive {
         let catalog = context.catalog();
         self.cache.drop_stale(&catalog);
         let search = self.searches.get(&catalog, &read.request.filter);
-        let store = StreamStore::new(&catalog, &self.cache, search, &read);
+        let store = StreamStore::new(&catalog, &self.cache, search, &context.link.suspect_jumps, &read);
 
         let outcome = if catalog.stream_numbering().is_outdated(read.request.progress.until) {
             ReadOutcome::Reconnect(read.request.requester)

@@ -25,7 +25,7 @@
 //!   session has one part and the owner's memory reaches further back, memory serves the read instead.
 //!   A `from=all` that reads the part gets a notice too, but a live one that lists no sessions reads only memory.
 //!   A resume gets a further notice if the positions jump after the cut ([`StreamStore::key_of_jump_after_hole`]).
-//!   If this relay never read the record, a resume from memory gets that notice too (`lost_records.rs`).
+//!   If memory lacks the record as well, a resume from memory gets that notice too ([`SuspectJumps`]).
 //! - **An oversized part.** Late events can join parts beyond the memory for one load, and a session that is not fully
 //!   indexed is one part. Its oldest events are cut off as for a hole. A read by arrival still gets them.
 //! - **A recreated or restored stream.** Sequence numbers now name other records. A cursor whose stream id or tag is no
@@ -38,8 +38,8 @@
 //! - This relay never read a lost record, and no higher position has followed it by the time of a resume.
 //! - This relay never read a lost record, and no later record links to it. Only the check for a gap in the feed then
 //!   applies. Any other jump looks like a publisher's, and doubting those would alarm sessions that have lost nothing.
-//! - This relay never read a lost record, and a late or repeated event hides the loss. `lost_records.rs` does not track
-//!   the record, because it has expired or too many sessions have lost one.
+//! - A late or repeated event hides a loss that is not tracked: the record is older than the stream's oldest, or too
+//!   many sessions have lost one (`lost_records.rs` and [`SuspectJumps`]).
 //! - An event without a position is lost or cut off, and a resume misses no position. It cannot be told apart from a
 //!   resume that has missed nothing.
 //! - No relay witnessed a restore, no operator announced it, and the cursor is within the remaining records.
@@ -82,6 +82,7 @@ use crate::relay::mail::cluster::StreamPageRequest;
 use crate::relay::mail::read_progress::{PageSource, ReplayPhase};
 use crate::relay::mail::replay_page::CachedSession;
 use crate::relay::mail::scan_state::{ArrivalMerge, RecencyScan};
+use crate::relay::mail::suspect_jumps::SuspectJumps;
 use crate::relay::replay::event_store::{
     ArrivalVisitor, EventSelection, EventStore, KeyRange, LossWatermarks, MatchSummary, RecencyScanStep, ScanItem,
     SessionBatch, SessionMetadata, SessionRequirement, StoreResult, StoreUnavailable,
@@ -105,6 +106,7 @@ pub(super) struct StreamStore<'a> {
     catalog: &'a StreamCatalog,
     cache: &'a ChunkCache,
     search: Option<&'a FilterSearch>,
+    suspect_jumps: &'a SuspectJumps,
     /// The request's last arrival number.
     until: u64,
     /// The tag of the request's cursor, if the cores could not tell whether it is valid.
@@ -122,6 +124,7 @@ impl<'a> StreamStore<'a> {
         catalog: &'a StreamCatalog,
         cache: &'a ChunkCache,
         search: Option<&'a FilterSearch>,
+        suspect_jumps: &'a SuspectJumps,
         read: &StreamPageRequest,
     ) -> Self {
         let progress = &read.request.progress;
@@ -129,6 +132,7 @@ impl<'a> StreamStore<'a> {
             catalog,
             cache,
             search,
+            suspect_jumps,
             until: progress.until.min(catalog.last_read_arrival()),
             unchecked: progress.joint.as_ref().and_then(|range| range.unchecked),
             requested: progress.requested_session().cloned(),
@@ -253,6 +257,7 @@ impl<'a> StreamStore<'a> {
 
         let part = &self.cached_part_or_miss(name, parts, 0)?.chunk;
         if part.is_truncated() && !is_divided && self.memory_reaches_further_back(part) {
+            self.mark_jumps_if_memory_began_after_hole(name, part);
             return self.fail_with_miss_reason(MissReason::Memory(PageSource::Memory));
         }
         Ok(self.metadata_from_first_part(name, part))
@@ -265,6 +270,17 @@ impl<'a> StreamStore<'a> {
 
         // A redelivered old event makes memory begin early too, but can hide a gap after it.
         cached.earliest < Some(earliest_loaded) && !cached.marks.may_have_gap_after(earliest_loaded)
+    }
+
+    /// Makes a session's jumps suspect if memory began after a lost record. Memory then lacks that record too, although
+    /// it seems to reach back across it.
+    fn mark_jumps_if_memory_began_after_hole(&self, name: &str, part: &StreamChunk) {
+        if let (Some(cached), Some(lost)) = (self.cached, part.first_lost)
+            && lost < cached.known_since
+            && let Some(highest) = self.catalog.session(name).and_then(CatalogSession::highest_position)
+        {
+            self.suspect_jumps.raise(name, highest);
+        }
     }
 
     /// Returns a session's metadata, given its first retained part.

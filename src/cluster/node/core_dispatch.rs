@@ -97,11 +97,7 @@ impl CoreDispatch {
     fn add_to_catalog<'a>(&self, events: impl IntoIterator<Item = Event<'a>>, arrival: u64) {
         let mut catalog = self.context.catalog();
         for (event, arrival) in events.into_iter().zip(arrival..) {
-            if let Some((session, position)) = event.session().zip(event.position())
-                && let Some(hidden) = catalog.highest_position_hidden_by(session, position)
-            {
-                self.context.link.suspect_jumps.insert(session, hidden);
-            }
+            catalog.mark_suspect_jumps(&event, &self.context.link.suspect_jumps);
             catalog.add_event(&event, arrival);
         }
         self.context.link.disordered.store(catalog.last_possibly_disordered_arrival(), Ordering::Release);

@@ -11,15 +11,24 @@ use std::sync::{PoisonError, RwLock};
 
 use crate::relay::event::Position;
 
-/// The highest position that a jump may hide, by session. `cluster/archive/lost_records.rs` limits the sessions.
+/// Limits the table. A further session's jumps get no notice.
+const SESSIONS_MAX: usize = 16 << 10;
+
+/// The highest position that a jump may hide, by session.
 ///
 /// An entry outlasts the stream's retention, as the buffered events can. The next gap in the feed removes both.
 #[derive(Debug, Default)]
 pub(crate) struct SuspectJumps(RwLock<HashMap<Box<str>, Position>>);
 
 impl SuspectJumps {
-    pub(crate) fn insert(&self, session: &str, highest: Position) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).insert(session.into(), highest);
+    /// Makes a session's jumps suspect up to at least `highest`.
+    pub(crate) fn raise(&self, session: &str, highest: Position) {
+        let mut sessions = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = sessions.get_mut(session) {
+            *known = highest.max(*known);
+        } else if sessions.len() < SESSIONS_MAX {
+            sessions.insert(session.into(), highest);
+        }
     }
 
     pub(crate) fn remove(&self, session: &str) {
@@ -32,5 +41,24 @@ impl SuspectJumps {
 
     pub(crate) fn highest_position(&self, session: &str) -> Option<Position> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).get(session).copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_table_takes_no_new_session_and_never_lowers_a_position() {
+        let position = |seq| Position { epoch: 0, seq };
+        let jumps = SuspectJumps::default();
+        for number in 0..=SESSIONS_MAX {
+            jumps.raise(&number.to_string(), position(5));
+        }
+        jumps.raise("0", position(7));
+        jumps.raise("0", position(6));
+
+        assert_eq!(jumps.highest_position("0"), Some(position(7)));
+        assert_eq!(jumps.highest_position(&SESSIONS_MAX.to_string()), None);
     }
 }

@@ -34,10 +34,11 @@
 //! 2. The session's lowest position ever is later, and not the next: 5 or a higher epoch, but not 4.
 //! 3. The store has any forgotten or unattributed loss, and knows neither 3 nor 4 of this session.
 //!
-//! A jump alone is not a gap: if an agent published 3 and then 7, the relay has lost nothing. If the store knows no
-//! position of the session, case 2 is checked at the session's next event (`PendingGap::After`). The same check follows
-//! the replay of a session that [has an uncertain end](SessionMetadata::has_uncertain_end).
-//! Only where NATS may have lost one of the session's records does a jump get a notice.
+//! A jump alone is not a gap: if an agent published 3 and then 7, the relay has lost nothing. A jump gets a notice
+//! only where NATS may have lost one of the session's records.
+//!
+//! If the store knows no position of the session, case 2 is checked at the session's next event (`PendingGap::After`).
+//! The same check follows the replay of a session that [has an uncertain end](SessionMetadata::has_uncertain_end).
 //!
 //! Losing an unread event during the replay causes another notice ([`has_lost_unread_event`]). That includes events
 //! that arrive meanwhile, which are checked as for a cursor. If such a loss has no session to name, the consumer is

@@ -3,7 +3,6 @@
 
 use super::event_store::EventStore;
 use super::page_writer::next_position;
-use crate::relay::buffer::EventSortKey;
 use crate::relay::event::Position;
 use crate::relay::mail::read_progress::ResumePosition;
 
@@ -20,13 +19,11 @@ pub(super) struct JumpCheck {
 }
 
 impl JumpCheck {
-    /// `last` is the key at which the previous page ended.
-    pub(super) fn for_page(store: &dyn EventStore, asked: &ResumePosition, last: Option<EventSortKey>) -> Self {
-        let Some(seen) = asked.last_seen_position() else { return Self { reached: None } };
-
-        let reached = last.and_then(EventSortKey::sort_position).unwrap_or(seen);
-        let is_suspect = Some(reached) < store.highest_suspect_position(&asked.session);
-        Self { reached: is_suspect.then_some(reached) }
+    /// Begins a page. Up to the position `reached`, the consumer has every event or a notice.
+    pub(super) fn for_page(store: &dyn EventStore, asked: &ResumePosition, reached: Option<Position>) -> Self {
+        let is_resume = asked.last_seen_position().is_some();
+        let is_suspect = is_resume && reached < store.highest_suspect_position(&asked.session);
+        Self { reached: if is_suspect { reached } else { None } }
     }
 
     pub(super) fn advance_to(&mut self, position: Option<Position>) -> JumpStep {

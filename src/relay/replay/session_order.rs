@@ -164,7 +164,10 @@ impl PageReader<'_> {
 
         let Some(facts) = facts else { return Ok(Completion::Finished) };
         let at = at.insert(SessionProgress { last, loss_stamp: gap::loss_change_counter(&facts) });
-        let completion = self.write_events(writer, selection, asked, &mut at.last)?;
+        // The jump that the notice above covers must not use up the page's one notice for a later jump.
+        let announced = if has_gap { facts.earliest } else { None };
+        let jumps = JumpCheck::for_page(self.store, asked, reached.max(announced));
+        let completion = self.write_events(writer, selection, asked, jumps, &mut at.last)?;
         if completion == Completion::Finished
             && let Some(next) = position_after_missing_end(self.store, asked, highest)
         {
@@ -185,14 +188,13 @@ impl PageReader<'_> {
         self,
         writer: &mut ReplayPageWriter<'_>,
         selection: &EventSelection<'_>,
-        asked: &ResumePosition,
+        ResumePosition { session, position: from }: &ResumePosition,
+        mut jumps: JumpCheck,
         last: &mut Option<EventSortKey>,
     ) -> StoreResult<Completion> {
-        let ResumePosition { session, position: from } = asked;
         // Events without a position of their own can be placed at `from`, and are then replayed.
         let start = last.or(from.map(|from| EventSortKey::new(Some(from), 0)));
         let mut is_first = true;
-        let mut jumps = JumpCheck::for_page(self.store, asked, *last);
 
         let scan = self.store.scan_by_position(session, KeyRange::After(start), selection, &mut |item| {
             let bytes = if let ScanItem::Event(event) = &item { event.raw.len() } else { 1 };

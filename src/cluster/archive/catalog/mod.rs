@@ -20,7 +20,8 @@ use super::lost_records::LostRecords;
 use super::numbering::{Sequence, StreamNumbering};
 use crate::cluster::nats::StoredRecord;
 use crate::cluster::record::{ParsedRecord, RecordTopic, feed_index_of_arrival};
-use crate::relay::event::{Event, Fingerprinter, Position};
+use crate::relay::event::{Event, Fingerprinter};
+use crate::relay::mail::suspect_jumps::SuspectJumps;
 use crate::relay::replay::event_store::LossWatermarks;
 
 /// A session begins a new part after this many bytes of events.
@@ -142,21 +143,28 @@ impl StreamCatalog {
         }
     }
 
-    /// Returns the highest position that a session's next event, at `position`, could hide from a resume. Returns
-    /// `None` if the event is in order, or if the session is not known to have lost a record.
-    pub(in crate::cluster) fn highest_position_hidden_by(&self, name: &str, position: Position) -> Option<Position> {
+    /// Makes a session's jumps suspect up to this event, if the session is known to have lost a record. It must be
+    /// called before the event is added.
+    pub(in crate::cluster) fn mark_suspect_jumps(&self, event: &Event<'_>, jumps: &SuspectJumps) {
         let expired = self.last_expired_sequence();
         if !self.lost.has_any(expired) {
-            return None;
+            return;
         }
 
-        let highest = self.session(name)?.highest_position()?;
-        if position.follows(highest) || !self.lost.includes_topic(RecordTopic::for_session(name), expired) {
-            return None;
+        let Some(name) = event.session() else { return };
+        let Some(highest) = self.session(name).and_then(CatalogSession::highest_position) else { return };
+        if !self.lost.includes_topic(RecordTopic::for_session(name), expired) {
+            return;
         }
 
-        // A late or repeated event makes memory seem to reach back across everything up to the highest position.
-        preceding_position(position).max(Some(highest))
+        // Another writer's record can precede the link that shows the loss, so earlier jumps are suspect too.
+        let is_first_after_link = jumps.highest_position(name).is_none();
+        let position = event.position();
+        if is_first_after_link || position.is_some_and(|position| !position.follows(highest)) {
+            // A late or repeated event makes memory seem to reach back across everything up to the highest position.
+            // An event that jumps ahead can hide the positions before its own.
+            jumps.raise(name, position.and_then(preceding_position).map_or(highest, |before| before.max(highest)));
+        }
     }
 
     pub(in crate::cluster) fn add_event(&mut self, event: &Event<'_>, arrival: u64) {
