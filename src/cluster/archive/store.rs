@@ -35,7 +35,8 @@
 //!
 //! These losses can go without a notice:
 //!
-//! - This relay never read a lost record, and no higher position has followed it by the time of a resume.
+//! - This relay never read a lost record, and no higher position has followed it by the time of a resume. If it did
+//!   read it, the same can happen while the session's next event is on its way to an owner that has forgotten it.
 //! - This relay never read a lost record, and no later record links to it. Only the check for a gap in the feed then
 //!   applies. Any other jump looks like a publisher's, and doubting those would alarm sessions that have lost nothing.
 //! - A late or repeated event hides a loss that is not tracked: the record is older than the stream's oldest, or too
@@ -275,10 +276,18 @@ impl<'a> StreamStore<'a> {
     /// Makes a session's jumps suspect if memory began after a lost record. Memory then lacks that record too, although
     /// it seems to reach back across it.
     fn mark_jumps_if_memory_began_after_hole(&self, name: &str, part: &StreamChunk) {
-        if let (Some(cached), Some(lost)) = (self.cached, part.first_lost)
-            && lost < cached.known_since
-            && let Some(highest) = self.catalog.session(name).and_then(CatalogSession::highest_position)
-        {
+        let (Some(cached), Some(session)) = (self.cached, self.catalog.session(name)) else { return };
+        if part.first_lost.is_none_or(|lost| lost >= cached.known_since) {
+            return;
+        }
+
+        // Events that are on their way to the owner must not pass for a missing end.
+        let is_ahead_of_memory = session.last_unique_arrival() > cached.last_arrival;
+        let highest = match part.earliest_position() {
+            Some(earliest) if is_ahead_of_memory => cached.marks.highest_admitted().max(preceding_position(earliest)),
+            _ => session.highest_position(),
+        };
+        if let Some(highest) = highest {
             self.suspect_jumps.raise(name, highest);
         }
     }
