@@ -35,8 +35,9 @@
 //!
 //! These losses can go without a notice:
 //!
-//! - This relay never read a lost record, and no higher position has followed it by the time of a resume. If it did
-//!   read it, the same can happen while the session's next event is on its way to an owner that has forgotten it.
+//! - This relay never read a lost record, and no higher position has followed it by the time of a resume.
+//! - This relay read a lost record, the owner's memory no longer has that record, and the session's next event is on
+//!   its way to the owner during the resume.
 //! - This relay never read a lost record, and no later record links to it. Only the check for a gap in the feed then
 //!   applies. Any other jump looks like a publisher's, and doubting those would alarm sessions that have lost nothing.
 //! - A late or repeated event hides a loss that is not tracked: the record is older than the stream's oldest, or too
@@ -281,7 +282,8 @@ impl<'a> StreamStore<'a> {
             return;
         }
 
-        // Events that are on their way to the owner must not pass for a missing end.
+        // Events that are on their way to the owner should not pass for a missing end. But if the part has no position
+        // left, only the catalog can tell where the session ends.
         let is_ahead_of_memory = session.last_unique_arrival() > cached.last_arrival;
         let highest = match part.earliest_position() {
             Some(earliest) if is_ahead_of_memory => cached.marks.highest_admitted().max(preceding_position(earliest)),
