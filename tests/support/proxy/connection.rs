@@ -215,7 +215,7 @@ impl DelayedPipe {
     }
 }
 
-fn for_each_read(mut reader: Reader, mut handle: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
+pub(super) fn for_each_read(mut reader: Reader, mut handle: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
     while let count @ 1.. = reader.fill_buf()?.len() {
         handle(reader.buffer())?;
         reader.consume(count);

@@ -4,6 +4,7 @@
 //! The methods of [`Faults`] apply to both. Every socket has `TCP_NODELAY`.
 
 mod connection;
+mod distant_link;
 mod faults;
 
 use std::net::{Shutdown, SocketAddr, TcpListener, ToSocketAddrs};
@@ -16,6 +17,7 @@ use socket2::SockRef;
 
 use super::port::free_address;
 pub use connection::{Client, Direction, Pipe, read_http_head, read_http_request};
+pub use distant_link::DistantLink;
 pub use faults::Faults;
 
 type Handler = dyn Fn(Client) -> io::Result<()> + Send + Sync;
