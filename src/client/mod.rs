@@ -26,6 +26,8 @@ pub(crate) mod event_builder;
 pub(crate) mod event_output;
 #[cfg(feature = "client")]
 pub(crate) mod feed;
+#[cfg(feature = "client")]
+pub(crate) mod health;
 pub(crate) mod http_client;
 #[cfg(feature = "client")]
 pub(crate) mod installation;

@@ -49,6 +49,11 @@ impl RelayLink {
         Self::new(RelayAccess { ca: Some(self.roots.clone()), ..RelayAccess::new(self.http.url(), None) })
     }
 
+    /// Returns whether this link sends a token.
+    pub(crate) fn has_token(&self) -> bool {
+        self.lock_authorization_header().is_some()
+    }
+
     fn lock_authorization_header(&self) -> MutexGuard<'_, Option<String>> {
         self.authorization.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -15,7 +15,9 @@ use crate::client::event_attributes::EventAttributes;
 use crate::client::event_builder;
 use crate::client::feed::Feed;
 use crate::client::feed::message::ServerMessage;
+use crate::client::health;
 use crate::client::http_client::percent_encode;
+use crate::client::print_notice;
 use crate::client::relay_link::RelayLink;
 use crate::client::terminal_escaping::escape_unprintable;
 use crate::wire::json::{ObjectWriter, value_at};
@@ -44,6 +46,15 @@ pub(super) fn run(
         check.print(status, thresholds, out)?
     }
     out.flush()?;
+
+    let has_responded = check.steps.first().is_some_and(|step| step.error.is_none());
+    if has_responded && link.has_token() && matches!(health::is_authorized(&link.without_token()), Ok(Some(true))) {
+        print_notice(
+            "warning: the relay does not require the token, so anyone who can reach it can publish and read all \
+             events; check its AEP_TOKEN or AEP_TOKEN_FILE",
+        );
+    }
+
     Ok(status)
 }
 

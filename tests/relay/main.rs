@@ -30,6 +30,7 @@ mod cores;
 mod cursor;
 #[cfg(feature = "client")]
 mod deployment_files;
+mod deployment_secrets;
 mod drain;
 mod embedded;
 #[cfg(target_os = "linux")]

@@ -3,9 +3,8 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use serde::Deserialize;
-
 use crate::client::connection::{DEFAULT_TIMEOUT, connect_tcp};
+use crate::client::health;
 use crate::client::installation::{Installation, SetupChoices};
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
@@ -14,13 +13,6 @@ use crate::ops::relay_url::RelayUrl;
 
 /// A relay reads its history before it responds.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The response of `/healthz`, which has the uptime only for an authorized client.
-#[derive(Deserialize)]
-struct HealthResponse {
-    ok: bool,
-    uptime_s: Option<f64>,
-}
 
 pub(super) fn is_port_in_use(port: u16) -> bool {
     connect_tcp(&[([127, 0, 0, 1], port).into()], DEFAULT_TIMEOUT).is_ok()
@@ -37,9 +29,8 @@ pub(super) fn invalid_token_message(installation: &Installation) -> String {
 /// relay never receives the token.
 pub(super) fn check_relay(url: &RelayUrl, token: &Token) -> Result<(), String> {
     let is_authorized = |link: &RelayLink| {
-        let mut body = link.get("/healthz").map_err(|error| error.to_string())?.into_bytes();
-        let health = simd_json::from_slice::<HealthResponse>(&mut body).ok().filter(|health| health.ok);
-        health.map(|health| health.uptime_s.is_some()).ok_or_else(|| format!("{url} does not respond like a relay"))
+        let verdict = health::is_authorized(link).map_err(|error| error.to_string())?;
+        verdict.ok_or_else(|| format!("{url} does not respond like a relay"))
     };
     let link = RelayLink::new(RelayAccess::new(url, Some(token)));
     if is_authorized(&link.without_token())? {

@@ -340,6 +340,7 @@ impl Config {
         let BudgetedLimits { limits, memory, is_scaled, snapshot_bytes_max } =
             memory_budget::resolve_limits(&settings, args.scope, cores, machine)?;
         token::reject_named_token_equal_to_unrestricted(auth.as_ref(), [&token, &admin_token])?;
+        token::check_required_token(&settings, token.is_some() || auth.is_some())?;
         let database_url = database_url::resolve_database_url(&settings, "database-url")?;
         let failover = FailoverSettings::resolve(&settings, &limits.released, database_url.as_ref())?;
 

@@ -69,6 +69,16 @@ pub(super) fn secret_file(
     file.map(|file| settings.parse_path(&file).map(RenewableFile::new)).transpose()
 }
 
+/// Refuses a relay without authentication if `--require-token` is on.
+pub(super) fn check_required_token(settings: &Settings<'_>, authenticates: bool) -> Result<(), ConfigError> {
+    if settings.read_switch("require-token", false)? && !authenticates {
+        return Err(ConfigError::new(
+            "require-token is on, but AEP_TOKEN is missing or empty; set AEP_TOKEN or AEP_TOKEN_FILE",
+        ));
+    }
+    Ok(())
+}
+
 /// Refuses a named token that equals an unrestricted one, because its grants would not limit it.
 pub(super) fn reject_named_token_equal_to_unrestricted(
     auth: Option<&AuthSettings>,

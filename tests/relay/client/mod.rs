@@ -423,6 +423,23 @@ fn check_uses_monitoring_plugin_exit_codes() {
 }
 
 #[test]
+fn check_warns_only_if_it_has_a_token_that_the_relay_does_not_require() {
+    let open = Relay::start_default();
+    let closed = Relay::start(|options| {
+        options.token("sesame");
+    });
+
+    for (relay, token, warns) in [(&open, Some("sesame"), true), (&open, None, false), (&closed, Some("sesame"), false)]
+    {
+        for arguments in [&["check"][..], &["check", "--json"]] {
+            let output = client_command(relay.address(), token, arguments).output().unwrap();
+            assert!(!expect_stdout(&output, 0).contains("warning"));
+            assert_eq!(String::from_utf8_lossy(&output.stderr).contains("does not require the token"), warns);
+        }
+    }
+}
+
+#[test]
 fn check_takes_a_url_flag_and_names_the_step_that_failed_or_was_slow() {
     let relay = Relay::start(|options| {
         options.env("AEP_MAX_BODY", 200);

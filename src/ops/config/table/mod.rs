@@ -165,6 +165,14 @@ const TABLE: &[SettingRow] = &[
         kind: SettingKind::Custom("PATH"),
     },
     SettingRow {
+        flag: "require-token",
+        heading: "Access",
+        help: "Refuse to start without a token or an [auth] table. An empty AEP_TOKEN counts as no token",
+        default: Some("default off"),
+        reloadable: false,
+        kind: SettingKind::Custom("ON|OFF"),
+    },
+    SettingRow {
         flag: "post-commands",
         heading: "Access",
         help: "Accept control commands in POST /events. Publishing a copied history then repeats its commands",
