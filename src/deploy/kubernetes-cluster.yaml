@@ -66,7 +66,7 @@ spec:
             - {name: AEP_TOKEN_FILE, value: /secrets/token}
             - {name: AEP_ADMIN_TOKEN_FILE, value: /secrets/admin-token}
             - {name: AEP_LOG_FORMAT, value: json}
-            # Without a CPU limit, the default is one thread for each CPU of the node. Match the request below.
+            # Without a CPU limit, the default is one thread for each CPU of the node.
             - {name: AEP_CORES, value: "2"}
             # Kubernetes sends SIGTERM before the service has stopped sending new connections to the pod.
             - {name: AEP_DRAIN_DELAY, value: "5"}
@@ -80,7 +80,8 @@ spec:
             - {name: http, containerPort: 8787}
             - {name: admin, containerPort: 8788}
           resources:
-            requests: {cpu: "2", memory: 1Gi}
+            # A node reserves some CPU, so a request of 2 would not fit a node with two. Under load, match AEP_CORES.
+            requests: {cpu: "1", memory: 1Gi}
             # The relay sizes its buffers to 75% of this limit.
             limits: {memory: 1Gi}
           # Unlike /readyz, /livez succeeds while the relay reads the stream.

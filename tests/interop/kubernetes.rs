@@ -136,6 +136,12 @@ impl Pod {
         }
         assert_eq!(self.send_request(&"admin".into(), "GET /metrics", &[ADMIN_TOKEN], "").read_response().status, 200);
         assert_eq!(self.send_request(&"http".into(), "GET /history", &[TOKEN], "").read_response().status, 200);
+
+        // The guide's BackendConfig for GKE repeats the readiness probe.
+        let probe = &self.container_spec()["readinessProbe"]["httpGet"];
+        let port = self.named_port_address(&probe["port"]).port();
+        let health_check = format!("port: {port}, requestPath: {}}}", probe["path"].as_str().unwrap());
+        assert!(include_str!("../../docs/guide/deployment.md").contains(&health_check));
     }
 
     /// Returns `aep-relay check` as it is run inside the pod, where the relay listens on `::`.

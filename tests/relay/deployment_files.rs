@@ -216,3 +216,15 @@ fn the_documented_root_recipes_leave_data_that_a_dynamic_user_can_write() {
     assert!(!root.join("aep-relay-data").exists());
     fs::remove_dir_all(root).unwrap();
 }
+
+#[test]
+fn the_caddy_recipe_closes_idle_connections_before_the_relay_does() {
+    let number_after = |page: &str, prefix: &str| -> u32 {
+        let rest = page.split_once(prefix).unwrap().1;
+        rest.split(|character: char| !character.is_ascii_digit()).next().unwrap().parse().unwrap()
+    };
+
+    let caddy_seconds = number_after(include_str!("../../docs/guide/proxies.md"), "\tkeepalive ");
+    let relay_seconds = number_after(include_str!("../../docs/reference/settings.md"), "`AEP_IDLE_TIME` | `");
+    assert!(caddy_seconds < relay_seconds);
+}
