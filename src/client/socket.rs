@@ -43,6 +43,7 @@ pub(crate) struct RelaySocket {
     next_ping: Instant,
     /// When the link counts as dead, unless a byte arrives.
     dead_at: Option<Instant>,
+    relay_hello: Utf8Bytes,
 }
 
 /// A socket that reports when it has read bytes, and then reads no more until its owner has cleared `has_read`. That
@@ -133,10 +134,22 @@ impl RelaySocket {
             HandshakeError::Interrupted(_) => LinkError::timed_out(url, &"the WebSocket handshake timed out"),
         })?;
 
-        let mut this = Self { socket, connection, has_read, next_ping: Instant::now() + PING_INTERVAL, dead_at: None };
+        let mut this = Self {
+            socket,
+            connection,
+            has_read,
+            next_ping: Instant::now() + PING_INTERVAL,
+            dead_at: None,
+            relay_hello: Utf8Bytes::default(),
+        };
         this.send(hello)?;
-        this.expect_frame("hello")?;
+        this.relay_hello = this.expect_frame("hello")?;
         Ok(this)
+    }
+
+    /// Returns the relay's `hello` frame, which lists its capabilities.
+    pub(crate) fn relay_hello(&self) -> &str {
+        &self.relay_hello
     }
 
     pub(crate) fn send(&mut self, text: &str) -> Result<(), LinkError> {

@@ -22,7 +22,7 @@ use super::codex_cancel::{self, CANCEL, CANCELLABLE};
 use super::content_filter::ContentPolicy;
 use super::event_mapping::{DraftEvent, finish_json, read_text_member};
 use super::session::{AnswerChannel, LockedSession, OpenQuestion, QuestionEnd, QuestionStage, SessionFiles};
-use super::{HookResult, answer_validation, watchdog};
+use super::{HookResult, answer_validation, task_privacy, watchdog};
 use crate::client::error::{LinkError, RelayRejection, is_timeout};
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
@@ -443,7 +443,9 @@ impl AnswerListener<'_> {
         if events.is_empty() {
             return Ok(());
         }
-        events.iter().try_for_each(|event| socket.send(event))?;
+        for event in events {
+            socket.send(&task_privacy::event_for_socket(event, socket.relay_hello()))?;
+        }
         socket.send(r#"{"type":"ping","t":0}"#)?;
         let deadline = Instant::now() + self.command.timeout;
         while let Some(message) = socket.receive_until(deadline)? {

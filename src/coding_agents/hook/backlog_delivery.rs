@@ -12,6 +12,7 @@ use super::backlog::{BacklogLoss, EventBacklog, SendingLock};
 use super::content_filter::ContentPolicy;
 use super::event_mapping::{finish_json, read_text_member};
 use super::session::SessionFiles;
+use super::task_privacy;
 use super::token_probe::{PostEvents, TokenProbe};
 use crate::client::connection::DEFAULT_TIMEOUT;
 use crate::client::error::{LinkError, RelayRejection};
@@ -93,7 +94,7 @@ impl BacklogDelivery<'_> {
     }
 
     fn post_ndjson(&self, body: &str, timeout: Duration) -> Result<String, LinkError> {
-        self.link.publish_with_timeout(body.as_bytes(), "application/x-ndjson", timeout)
+        task_privacy::post_events(self.link, body, timeout)
     }
 
     fn publish_in_batches(

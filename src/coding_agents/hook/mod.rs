@@ -41,6 +41,7 @@ mod session;
 mod session_monitor;
 mod settings;
 pub(super) mod settings_file;
+mod task_privacy;
 mod terminal_question;
 mod token_probe;
 mod transcript;
@@ -52,6 +53,7 @@ use std::io::{self, Read, Write};
 use std::{env, panic};
 
 use crate::base::text_encoding;
+use crate::client::connection::DEFAULT_TIMEOUT;
 use crate::client::error::{LinkError, RelayRejection};
 use crate::client::event_output::format_duration;
 use crate::client::print_notice;
@@ -277,7 +279,7 @@ fn send_backlog_and_own_events(
 
     let mut sent = delivery.send_session_events(&session, own);
     if !saved.is_stored {
-        link.publish(saved.events.join("\n").as_bytes(), "application/x-ndjson")?;
+        task_privacy::post_events(link, &saved.events.join("\n"), DEFAULT_TIMEOUT + command.timeout)?;
     }
 
     // The file is now usually small or gone, so checking all of it is cheap.

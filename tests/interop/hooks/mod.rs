@@ -15,6 +15,7 @@ mod rejected_events;
 mod session_end;
 mod shared_relay;
 mod simulated_agent;
+mod task_privacy;
 mod unattended_questions;
 mod user_reactions;
 

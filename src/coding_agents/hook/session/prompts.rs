@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::LockedSession;
 use crate::coding_agents::hook::content_filter::short_hash;
 use crate::coding_agents::hook::event_mapping::{DraftEvent, HookInput, read_display_text_member};
+use crate::coding_agents::hook::task_privacy::task_key;
 use crate::wire::json::{quoted, value_at};
 
 /// A longer task is truncated.
@@ -25,13 +26,7 @@ pub(super) struct SessionTask {
 impl SessionTask {
     /// Returns an event's payload with the task, if that event should have it.
     pub(super) fn add_to_payload(&self, draft: &DraftEvent) -> Option<String> {
-        // A relay keeps unknown members for consumers of metadata, unless they are named after a sensitive field.
-        let name = match draft.kind.as_str() {
-            "attention.requested" => "prompt.task",
-            "run.finished" => "summary.task",
-            "run.failed" => "error.message.task",
-            _ => return None,
-        };
+        let name = task_key(&draft.kind)?;
         if draft.capture != self.capture {
             return None;
         }
