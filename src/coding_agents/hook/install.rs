@@ -25,6 +25,11 @@ pub(super) fn install(command: &HookCommand, config: &Config) -> HookResult<()> 
     token.write()?;
     let path = &file.path;
     let is_changed = file.write(installed.as_deref())?;
+    if let Some(text) = &installed
+        && let Some(note) = file.note_on_removed_flags(text)?
+    {
+        print_notice(&format!("warning: {note}. To keep them, add them to this command and run it again"));
+    }
 
     let url = &command.url;
     let page = describe_where_to_answer(&command.url);
@@ -50,7 +55,7 @@ pub(super) fn install(command: &HookCommand, config: &Config) -> HookResult<()> 
     lines.extend(steps.zip(1..).map(|(step, number)| format!("  {number}. {step}")));
     lines.push(String::new());
     if command.capture.is_none() {
-        lines.push("To see prompts and commands on the page too, run this again with --capture redacted.".to_owned());
+        lines.push("To see prompts and commands on the page too, add --capture redacted to this command.".to_owned());
     }
     lines.push(format!("To undo:  aep-relay hook uninstall {}", command.agent.name()));
     Ok(lines.iter().try_for_each(|line| writeln!(io::stdout(), "{}", escape_unprintable(line)))?)

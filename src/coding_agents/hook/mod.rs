@@ -28,6 +28,7 @@ mod codex_subagent;
 mod codex_transcript;
 mod content_filter;
 mod event_mapping;
+pub(super) mod flag_list;
 #[cfg(fuzzing)]
 pub(crate) mod fuzzing;
 mod host_and_branch;

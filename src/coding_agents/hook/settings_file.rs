@@ -3,12 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::flag_list::HookFlag;
 use super::settings::AgentSettings;
 use super::settings::shell_command::{FAILURE_GUARD, command_without_comments_or_guard};
 use super::{HookResult, agent_differences};
 use crate::client::atomic_file::{FileKind, replace_atomically};
 use crate::client::installation::stable_program_path;
-use crate::client::user_files::{absolute_path_string, read_text, shell_quote, shell_quote_path};
+use crate::client::user_files::{absolute_path_string, read_text, shell_join, shell_quote, shell_quote_path};
 use crate::ops::config::{CodingAgent, HookAction, HookCommand};
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::quoted;
@@ -115,6 +116,25 @@ impl HookSettingsFile {
         Ok((!wrapped.is_empty()).then_some(note))
     }
 
+    /// Returns a phrase that names the flags which any hook would lose if the file had `new_text`.
+    pub(in crate::coding_agents) fn note_on_removed_flags(&self, new_text: &str) -> HookResult<Option<String>> {
+        let edited = Self { agent: self.agent, path: self.path.clone(), text: Some(new_text.to_owned()) };
+        let mut removed = Vec::new();
+
+        for ((_, old), (_, new)) in self.installed_commands()?.into_iter().zip(edited.installed_commands()?) {
+            let kept = optional_flags(&new.unwrap_or_default());
+            for flag in optional_flags(&old.unwrap_or_default()) {
+                if !kept.contains(&flag) && !removed.contains(&flag) {
+                    removed.push(flag);
+                }
+            }
+        }
+
+        let words: Vec<String> = removed.iter().flat_map(HookFlag::to_words).collect();
+        let note = format!("the hooks for {} lose these flags: {}", self.agent.name(), shell_join(&words));
+        Ok((!words.is_empty()).then_some(note))
+    }
+
     /// Returns the setting that turns all hooks off, if the file has one.
     pub(in crate::coding_agents) fn setting_that_disables_hooks(&self) -> HookResult<Option<&'static str>> {
         self.with_parsed_settings(|settings| Ok(settings.setting_that_disables_hooks()))
@@ -126,6 +146,14 @@ impl HookSettingsFile {
             text.map(|text| replace_atomically(&self.path, text, FileKind::Settings { mode: None })).transpose();
         written.map(|written| written.is_some()).map_err(|error| self.error_message(&error.to_string()))
     }
+}
+
+/// Returns the flags of an installed command, except those that every installation sets.
+fn optional_flags(line: &str) -> Vec<HookFlag> {
+    let words: Vec<String> = command_words(line).into_iter().skip(["PROGRAM", "hook", "AGENT"].len()).collect();
+    let mut flags = HookFlag::parse_all(&words);
+    flags.retain(|flag| !matches!(flag.name.as_str(), "--url" | "--token-file"));
+    flags
 }
 
 /// Returns the shell command that `command` installs, without its guard.

@@ -6,8 +6,9 @@ use super::SetupResult;
 use super::arguments::parse_command;
 use super::plan::SetupPlan;
 use crate::client::installation::{Installation, SetupChoices, find_programs_in_path};
-use crate::client::user_files::shell_join;
+use crate::client::user_files::{shell_join, shell_quote_path};
 use crate::coding_agents::hook::agent_differences::{post_install_advice, program_name, settings_path};
+use crate::coding_agents::hook::flag_list::{HookFlag, edit_flags};
 use crate::coding_agents::hook::settings_file::{HookSettingsFile, command_words};
 use crate::ops::config::{CodingAgent, HookCommand, SetupCommand, Subcommand};
 use crate::ops::relay_url::RelayUrl;
@@ -100,6 +101,8 @@ pub(super) fn plan_hook_changes(
 
     let mut advice = Vec::from_iter(files.is_empty().then(|| format!("setup {NO_AGENT}.")));
 
+    advice.extend(advice_on_absent_flags(command, &files));
+
     for (agent, path) in files {
         let name = agent.name();
         let file = HookSettingsFile::read(agent, Some(path))?;
@@ -118,17 +121,14 @@ pub(super) fn plan_hook_changes(
         let chosen_flags = choices.hook_flags.clone().unwrap_or_else(|| default_flags(agent));
         let flags = match InstalledHook::find(&file).map_err(advise)? {
             Some(hook) if !is_local(&hook.url) && !may_be_earlier(&hook) => {
-                let to_move = format!("To move it, run `aep-relay hook uninstall {name}` and setup.");
-                advice.push(format!("{name} still publishes to {}. {to_move}", hook.url));
+                advice.push(advice_on_other_relay(&file, &hook, choices)?);
                 continue;
             }
-            Some(hook) if command.hook_flags.is_none() => hook.flags,
+            Some(hook) if command.hook_flags.is_none() => apply_flag_edits(command, &hook.flags),
             _ => chosen_flags.clone(),
         };
 
-        if flags != chosen_flags {
-            advice.push(advice_on_kept_flags(name, &flags, &chosen_flags));
-        }
+        advice.extend(advice_on_kept_flags(agent, &flags, &chosen_flags));
         advice.extend(file.note_on_user_wrapped_hooks()?);
 
         // The user may have edited single hooks.
@@ -137,12 +137,17 @@ pub(super) fn plan_hook_changes(
             let line = installed.iter().find(|(name, _)| *name == hook).and_then(|(_, line)| line.clone());
             build_hook_install_command(
                 agent,
-                &line.map_or_else(|| flags.clone(), |line| InstalledHook::parse(line).flags),
+                &line
+                    .map_or_else(|| flags.clone(), |line| apply_flag_edits(command, &InstalledHook::parse(line).flags)),
                 choices,
             )
         };
         if let Some(text) = file.text_with_hooks(&installation.launcher, &installation.token, command_of)? {
+            let removed_flags = file.note_on_removed_flags(&text)?;
             plan.plan_file_edit(&file.path, file.text.clone(), text, &format!("hooks for {name}")).map_err(advise)?;
+            if let Some(note) = removed_flags {
+                plan.add_description(format!("  warning: {note}"));
+            }
             advice.push(post_install_advice(agent).to_owned());
         }
     }
@@ -155,15 +160,63 @@ fn default_flags(agent: CodingAgent) -> Vec<String> {
     DEFAULT_FLAGS.into_iter().chain(cancel).map(str::to_owned).collect()
 }
 
-/// Explains that an agent's hooks keep flags that differ from the `chosen` ones.
-fn advice_on_kept_flags(name: &str, kept: &[String], chosen: &[String]) -> String {
+fn apply_flag_edits(command: &SetupCommand, flags: &[String]) -> Vec<String> {
+    edit_flags(flags, &command.removed_hook_flags, &command.added_hook_flags)
+}
+
+/// Returns the flags for agents that have no hooks yet, or `None` for the defaults.
+pub(super) fn flags_for_new_hooks(command: &SetupCommand, earlier: Option<Vec<String>>) -> Option<Vec<String>> {
+    let chosen = command.hook_flags.clone().or(earlier);
+    // The other agents ignore Codex's further flag.
+    let flags = chosen.clone().unwrap_or_else(|| default_flags(CodingAgent::Codex));
+
+    let edited = apply_flag_edits(command, &flags);
+    if edited == flags { chosen } else { Some(edited) }
+}
+
+/// Explains that an agent's hooks keep their flags, if those differ from the `chosen` ones.
+fn advice_on_kept_flags(agent: CodingAgent, kept: &[String], chosen: &[String]) -> Option<String> {
+    let includes = |all: &[String], some: &[String]| {
+        let all = HookFlag::parse_all(all);
+        HookFlag::parse_all(some).iter().all(|flag| flag.name == CANCEL_FLAG || all.contains(flag))
+    };
     let allows_cancel = |flags: &[String]| flags.iter().any(|flag| flag == CANCEL_FLAG);
-    let lacks_cancel = name == CodingAgent::Codex.name() && allows_cancel(chosen) && !allows_cancel(kept);
-    let effect = if lacks_cancel { ", so you cannot cancel its runs" } else { "" };
+
+    let remedy = if agent == CodingAgent::Codex && allows_cancel(chosen) && !allows_cancel(kept) {
+        format!(", so you cannot cancel its runs. To allow that, add --add-hook-flags={CANCEL_FLAG}")
+    } else if includes(kept, chosen) && includes(chosen, kept) {
+        return None;
+    } else {
+        ". To change them, use --add-hook-flags or --remove-hook-flags".to_owned()
+    };
 
     let kept = if kept.is_empty() { "none".to_owned() } else { shell_join(kept) };
-    let chosen = shell_join(chosen);
-    format!("{name} keeps its hooks' flags ({kept}){effect}. To replace them, add --hook-flags \"{chosen}\".")
+    Some(format!("{} keeps its hooks' flags ({kept}){remedy}.", agent.name()))
+}
+
+/// Names the flags of `--remove-hook-flags` that no hook has, which may be misspelled.
+fn advice_on_absent_flags(command: &SetupCommand, files: &[(CodingAgent, PathBuf)]) -> Vec<String> {
+    let files = files.iter().filter_map(|(agent, path)| HookSettingsFile::read(*agent, Some(path.clone())).ok());
+    let lines = files.flat_map(|file| file.installed_commands().unwrap_or_default()).filter_map(|(_, line)| line);
+    let installed: Vec<_> = lines.flat_map(|line| HookFlag::parse_all(&InstalledHook::parse(line).flags)).collect();
+
+    let mut absent = HookFlag::parse_all(&command.removed_hook_flags);
+    absent.retain(|unwanted| !installed.iter().any(|flag| flag.matches(unwanted)));
+    absent.iter().map(|flag| format!("No installed hook had {}.", shell_join(&flag.to_words()))).collect()
+}
+
+/// Explains how to move hooks from another relay to this one, with their flags.
+fn advice_on_other_relay(file: &HookSettingsFile, hook: &InstalledHook, choices: &SetupChoices) -> SetupResult<String> {
+    let name = file.agent.name();
+    let install = shell_join(&hook_install_words(file.agent, &hook.flags, choices));
+    let settings = shell_quote_path(&file.path)?;
+
+    Ok(format!("{name} still publishes to {}. To move it, run `{install} --settings {settings}` and setup.", hook.url))
+}
+
+fn hook_install_words(agent: CodingAgent, flags: &[String], choices: &SetupChoices) -> Vec<String> {
+    let url = choices.url().to_string();
+    [&["aep-relay", "hook", "install", agent.name(), "--url", &url].map(str::to_owned), flags].concat()
 }
 
 /// Returns whether a file seems to have our hooks, even if it cannot be parsed.
@@ -190,14 +243,12 @@ fn build_hook_install_command(
     choices: &SetupChoices,
 ) -> SetupResult<HookCommand> {
     let name = agent.name();
-    let url = choices.url().to_string();
-    let words = [&["aep-relay", "hook", "install", name, "--url", &url].map(str::to_owned), flags].concat();
-    let why = match parse_command(&words) {
+    let why = match parse_command(&hook_install_words(agent, flags, choices)) {
         Ok(Subcommand::Hook(command)) => return Ok(command),
         Ok(_) => "they name another command".to_owned(),
         Err(why) => why,
     };
-    Err(format!("the flags of the hooks for {name} are invalid: {why}; set them with --hook-flags").into())
+    Err(format!("the flags of the hooks for {name} are invalid: {why}; correct them with --add-hook-flags or --remove-hook-flags").into())
 }
 
 pub(super) fn plan_removal(

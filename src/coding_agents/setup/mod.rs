@@ -66,6 +66,7 @@ fn merge_flags_with_earlier_choices(
     earlier: Option<&SetupChoices>,
 ) -> SetupResult<SetupChoices> {
     arguments::reject_flags_reserved_for_setup("--hook-flags", command.hook_flags.as_deref())?;
+    arguments::reject_flags_reserved_for_setup("--add-hook-flags", Some(&command.added_hook_flags))?;
     arguments::reject_flags_reserved_for_setup("--notify-flags", command.notify_flags.as_deref())?;
 
     let mut choices = earlier.cloned().unwrap_or_else(|| SetupChoices::new(PORT_DEFAULT));
@@ -79,7 +80,7 @@ fn merge_flags_with_earlier_choices(
     }
     let files = hooks::chosen_settings_files(&choices).into_iter();
     choices.settings_files = files.map(|(agent, path)| (agent.name().to_owned(), path)).collect();
-    choices.hook_flags = command.hook_flags.clone().or(choices.hook_flags);
+    choices.hook_flags = hooks::flags_for_new_hooks(command, choices.hook_flags);
     if command.forgets_link {
         choices.link = None;
     } else if let Some(link) = &command.link {

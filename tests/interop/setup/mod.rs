@@ -3,6 +3,7 @@
 
 mod broken_installation;
 pub mod doctor;
+mod hook_flags;
 mod launchd;
 mod token_default;
 

@@ -15,6 +15,8 @@ pub(crate) struct SetupCommand {
     /// An empty list stands for all agents that are installed.
     pub(crate) agents: Option<Vec<CodingAgent>>,
     pub(crate) hook_flags: Option<Vec<String>>,
+    pub(crate) added_hook_flags: Vec<String>,
+    pub(crate) removed_hook_flags: Vec<String>,
     /// The address at which a phone reaches the relay.
     pub(crate) link: Option<RelayUrl>,
     pub(crate) forgets_link: bool,
@@ -31,10 +33,14 @@ impl SetupCommand {
     pub(super) fn from_matches(given: &ArgMatches) -> Self {
         let agents = given.get_many::<String>("agent");
         let notify_file = given.get_one("notify-file").cloned().map(SecretSource::File);
+        let words = |id: &str| given.get_many::<Vec<String>>(id).into_iter().flatten().flatten().cloned().collect();
+
         Self {
             agents: agents
                 .map(|names| names.map(|name| CodingAgent::from_name(name)).collect::<Option<_>>().unwrap_or_default()),
             hook_flags: given.get_one("hook-flags").cloned(),
+            added_hook_flags: words("add-hook-flags"),
+            removed_hook_flags: words("remove-hook-flags"),
             link: given.get_one("link").cloned(),
             forgets_link: given.get_flag("no-link"),
             notify: given.get_one("notify").cloned().map(SecretSource::Value).or(notify_file),
@@ -79,12 +85,15 @@ pub(super) fn define_setup_command() -> Command {
             .value_parser([&CodingAgent::ALL.map(CodingAgent::name)[..], &["all"]].concat()),
             flags(
                 "hook-flags",
-                "Replace the hooks' flags [default: '--capture redacted --wait-while-away --interactive-only', \
+                "Replace all of the hooks' flags [default: '--capture redacted --wait-while-away --interactive-only', \
                  and --allow-cancel for Codex]",
             ),
+            flags("add-hook-flags", "Add these flags to the hooks, and keep their others").action(ArgAction::Append),
+            flags("remove-hook-flags", "Remove these flags from the hooks, and keep their others")
+                .action(ArgAction::Append),
             switch_argument("remove", "Remove the hooks and services. The token and the history stay")
                 .conflicts_with_all(notify)
-                .conflicts_with_all(["link", "agent", "hook-flags"]),
+                .conflicts_with_all(["link", "agent", "hook-flags", "add-hook-flags", "remove-hook-flags"]),
             switch_argument("dry-run", "Only list the changes"),
             switch_argument("yes", "Do not ask before making the changes").short('y'),
         ])

@@ -24,7 +24,9 @@ pub(in crate::ops::config) fn warnings(command: &Command, given: &ArgMatches) ->
     for argument in command.get_arguments().filter(is_typed) {
         let id = argument.get_id().as_str();
         match id {
-            "hook-flags" => warnings.extend(installed_flag_warnings(&["hook", "install", "codex"], given, id)),
+            "hook-flags" | "add-hook-flags" => {
+                warnings.extend(installed_flag_warnings(&["hook", "install", "codex"], given, id))
+            }
             "notify-flags" => warnings.extend(installed_flag_warnings(&["notify", "--format=json"], given, id)),
             _ => {
                 let values = given.get_raw(id).into_iter().flatten();
@@ -37,7 +39,7 @@ pub(in crate::ops::config) fn warnings(command: &Command, given: &ArgMatches) ->
 
 /// Checks the flags that `setup` passes on to another command.
 fn installed_flag_warnings(command: &[&str], given: &ArgMatches, id: &str) -> Vec<String> {
-    let flags = given.get_one::<Vec<String>>(id).into_iter().flatten().map(String::as_str);
+    let flags = given.get_many::<Vec<String>>(id).into_iter().flatten().flatten().map(String::as_str);
     let words = ["aep-relay"].into_iter().chain(command.iter().copied()).chain(flags);
     CommandLine::parse(words).map(|line| line.warnings).unwrap_or_default()
 }

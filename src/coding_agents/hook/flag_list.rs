@@ -1,0 +1,72 @@
+//! Compares and edits the flags of installed hooks, given as the words of a command line.
+
+/// The only flag whose values add up. A value may be a comma-separated list.
+const SECRET_ENV: &str = "--secret-env";
+
+/// A flag with at most one value.
+#[derive(Clone, PartialEq, Eq)]
+pub(in crate::coding_agents) struct HookFlag {
+    /// The name, with its dashes.
+    pub(in crate::coding_agents) name: String,
+    value: Option<String>,
+}
+
+impl HookFlag {
+    /// Groups words into flags. A word that belongs to no flag is kept as a name, for the hook's parser to refuse.
+    pub(in crate::coding_agents) fn parse_all(words: &[String]) -> Vec<Self> {
+        let mut flags = Vec::new();
+        let mut words = words.iter().map(String::as_str).peekable();
+
+        while let Some(word) = words.next() {
+            let (name, value) = match word.split_once('=') {
+                Some((name, value)) => (name, Some(value)),
+                None => (word, words.next_if(|next| !next.starts_with("--"))),
+            };
+            let flag = |value: Option<&str>| Self { name: name.to_owned(), value: value.map(str::to_owned) };
+
+            match value {
+                Some(list) if name == SECRET_ENV && list.contains(',') => {
+                    let variables = list.split(',').map(str::trim).filter(|variable| !variable.is_empty());
+                    flags.extend(variables.map(Some).map(flag));
+                }
+                _ => flags.push(flag(value)),
+            }
+        }
+
+        flags
+    }
+
+    /// Returns whether this flag is `pattern`. A pattern without a value matches every value.
+    pub(in crate::coding_agents) fn matches(&self, pattern: &Self) -> bool {
+        self.name == pattern.name && (pattern.value.is_none() || self.value == pattern.value)
+    }
+
+    pub(in crate::coding_agents) fn to_words(&self) -> Vec<String> {
+        match &self.value {
+            None => vec![self.name.clone()],
+            // As a separate word, this value would be read as a flag.
+            Some(value) if value.starts_with('-') => vec![format!("{}={value}", self.name)],
+            Some(value) => vec![self.name.clone(), value.clone()],
+        }
+    }
+}
+
+/// Returns `words` without the `removed` flags and with the `added` ones.
+pub(in crate::coding_agents) fn edit_flags(words: &[String], removed: &[String], added: &[String]) -> Vec<String> {
+    let original = HookFlag::parse_all(words);
+    let mut flags = original.clone();
+
+    for unwanted in HookFlag::parse_all(removed) {
+        flags.retain(|flag| !flag.matches(&unwanted));
+    }
+
+    for new in HookFlag::parse_all(added) {
+        flags.retain(|flag| *flag == new || flag.name != new.name || flag.name == SECRET_ENV);
+        if !flags.contains(&new) {
+            flags.push(new);
+        }
+    }
+
+    // Codex stops trusting a command whose spelling changes.
+    if flags == original { words.to_vec() } else { flags.iter().flat_map(HookFlag::to_words).collect() }
+}
