@@ -1,18 +1,20 @@
-//! Compares and edits the flags of installed hooks, given as the words of a command line.
+//! Compares and edits the flags of installed hooks and of the notifier, given as the words of a command line.
 
-/// The only flag whose values add up. A value may be a comma-separated list.
+/// The only flag whose value may be a comma-separated list.
 const SECRET_ENV: &str = "--secret-env";
+/// The flags whose values add up.
+const REPEATABLE: [&str; 3] = [SECRET_ENV, "--session", "--agent"];
 
 /// A flag with at most one value.
 #[derive(Clone, PartialEq, Eq)]
-pub(in crate::coding_agents) struct HookFlag {
+pub(in crate::coding_agents) struct InstalledFlag {
     /// The name, with its dashes.
     pub(in crate::coding_agents) name: String,
     value: Option<String>,
 }
 
-impl HookFlag {
-    /// Groups words into flags. A word that belongs to no flag is kept as a name, for the hook's parser to refuse.
+impl InstalledFlag {
+    /// Groups words into flags. A word that belongs to no flag is kept as a name, for the command's parser to refuse.
     pub(in crate::coding_agents) fn parse_all(words: &[String]) -> Vec<Self> {
         let mut flags = Vec::new();
         let mut words = words.iter().map(String::as_str).peekable();
@@ -53,20 +55,20 @@ impl HookFlag {
 
 /// Returns `words` without the `removed` flags and with the `added` ones.
 pub(in crate::coding_agents) fn edit_flags(words: &[String], removed: &[String], added: &[String]) -> Vec<String> {
-    let original = HookFlag::parse_all(words);
+    let original = InstalledFlag::parse_all(words);
     let mut flags = original.clone();
 
-    for unwanted in HookFlag::parse_all(removed) {
+    for unwanted in InstalledFlag::parse_all(removed) {
         flags.retain(|flag| !flag.matches(&unwanted));
     }
 
-    for new in HookFlag::parse_all(added) {
-        flags.retain(|flag| *flag == new || flag.name != new.name || flag.name == SECRET_ENV);
+    for new in InstalledFlag::parse_all(added) {
+        flags.retain(|flag| *flag == new || flag.name != new.name || REPEATABLE.contains(&flag.name.as_str()));
         if !flags.contains(&new) {
             flags.push(new);
         }
     }
 
     // Codex stops trusting a command whose spelling changes.
-    if flags == original { words.to_vec() } else { flags.iter().flat_map(HookFlag::to_words).collect() }
+    if flags == original { words.to_vec() } else { flags.iter().flat_map(InstalledFlag::to_words).collect() }
 }

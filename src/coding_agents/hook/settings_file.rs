@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::flag_list::HookFlag;
+use super::flag_list::InstalledFlag;
 use super::settings::AgentSettings;
 use super::settings::shell_command::{FAILURE_GUARD, command_without_comments_or_guard};
 use super::{HookResult, agent_differences};
@@ -130,7 +130,7 @@ impl HookSettingsFile {
             }
         }
 
-        let words: Vec<String> = removed.iter().flat_map(HookFlag::to_words).collect();
+        let words: Vec<String> = removed.iter().flat_map(InstalledFlag::to_words).collect();
         let note = format!("the hooks for {} lose these flags: {}", self.agent.name(), shell_join(&words));
         Ok((!words.is_empty()).then_some(note))
     }
@@ -149,9 +149,9 @@ impl HookSettingsFile {
 }
 
 /// Returns the flags of an installed command, except those that every installation sets.
-fn optional_flags(line: &str) -> Vec<HookFlag> {
+fn optional_flags(line: &str) -> Vec<InstalledFlag> {
     let words: Vec<String> = command_words(line).into_iter().skip(["PROGRAM", "hook", "AGENT"].len()).collect();
-    let mut flags = HookFlag::parse_all(&words);
+    let mut flags = InstalledFlag::parse_all(&words);
     flags.retain(|flag| !matches!(flag.name.as_str(), "--url" | "--token-file"));
     flags
 }

@@ -235,7 +235,7 @@ impl SetupChecks {
         }
         limits
             .iter()
-            .map(|limit| format!("{limit}. To change that, run `aep-relay setup --notify-flags FLAGS`"))
+            .map(|limit| format!("{limit}. To change that, run `aep-relay setup --remove-notify-flags=FLAG`"))
             .collect()
     }
 }

@@ -8,7 +8,7 @@ use super::plan::SetupPlan;
 use crate::client::installation::{Installation, SetupChoices, find_programs_in_path};
 use crate::client::user_files::{shell_join, shell_quote_path};
 use crate::coding_agents::hook::agent_differences::{post_install_advice, program_name, settings_path};
-use crate::coding_agents::hook::flag_list::{HookFlag, edit_flags};
+use crate::coding_agents::hook::flag_list::{InstalledFlag, edit_flags};
 use crate::coding_agents::hook::settings_file::{HookSettingsFile, command_words};
 use crate::ops::config::{CodingAgent, HookCommand, SetupCommand, Subcommand};
 use crate::ops::relay_url::RelayUrl;
@@ -177,8 +177,8 @@ pub(super) fn flags_for_new_hooks(command: &SetupCommand, earlier: Option<Vec<St
 /// Explains that an agent's hooks keep their flags, if those differ from the `chosen` ones.
 fn advice_on_kept_flags(agent: CodingAgent, kept: &[String], chosen: &[String]) -> Option<String> {
     let includes = |all: &[String], some: &[String]| {
-        let all = HookFlag::parse_all(all);
-        HookFlag::parse_all(some).iter().all(|flag| flag.name == CANCEL_FLAG || all.contains(flag))
+        let all = InstalledFlag::parse_all(all);
+        InstalledFlag::parse_all(some).iter().all(|flag| flag.name == CANCEL_FLAG || all.contains(flag))
     };
     let allows_cancel = |flags: &[String]| flags.iter().any(|flag| flag == CANCEL_FLAG);
 
@@ -198,9 +198,10 @@ fn advice_on_kept_flags(agent: CodingAgent, kept: &[String], chosen: &[String]) 
 fn advice_on_absent_flags(command: &SetupCommand, files: &[(CodingAgent, PathBuf)]) -> Vec<String> {
     let files = files.iter().filter_map(|(agent, path)| HookSettingsFile::read(*agent, Some(path.clone())).ok());
     let lines = files.flat_map(|file| file.installed_commands().unwrap_or_default()).filter_map(|(_, line)| line);
-    let installed: Vec<_> = lines.flat_map(|line| HookFlag::parse_all(&InstalledHook::parse(line).flags)).collect();
+    let installed: Vec<_> =
+        lines.flat_map(|line| InstalledFlag::parse_all(&InstalledHook::parse(line).flags)).collect();
 
-    let mut absent = HookFlag::parse_all(&command.removed_hook_flags);
+    let mut absent = InstalledFlag::parse_all(&command.removed_hook_flags);
     absent.retain(|unwanted| !installed.iter().any(|flag| flag.matches(unwanted)));
     absent.iter().map(|flag| format!("No installed hook had {}.", shell_join(&flag.to_words()))).collect()
 }
@@ -248,7 +249,9 @@ fn build_hook_install_command(
         Ok(_) => "they name another command".to_owned(),
         Err(why) => why,
     };
-    Err(format!("the flags of the hooks for {name} are invalid: {why}; correct them with --add-hook-flags or --remove-hook-flags").into())
+
+    let remedy = "correct this command, or change installed flags with --add-hook-flags or --remove-hook-flags";
+    Err(format!("the flags of the hooks for {name} are invalid: {why}; {remedy}").into())
 }
 
 pub(super) fn plan_removal(

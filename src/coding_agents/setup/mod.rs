@@ -25,6 +25,7 @@ mod sign_in;
 use std::error::Error;
 use std::io::{self, IsTerminal, Write};
 
+use super::hook::flag_list::edit_flags;
 use super::notify::delivery_test::send_test_message;
 use crate::client::installation::{Installation, SetupChoices, new_token, read_token};
 use crate::client::terminal_escaping::escape_unprintable;
@@ -68,6 +69,7 @@ fn merge_flags_with_earlier_choices(
     arguments::reject_flags_reserved_for_setup("--hook-flags", command.hook_flags.as_deref())?;
     arguments::reject_flags_reserved_for_setup("--add-hook-flags", Some(&command.added_hook_flags))?;
     arguments::reject_flags_reserved_for_setup("--notify-flags", command.notify_flags.as_deref())?;
+    arguments::reject_flags_reserved_for_setup("--add-notify-flags", Some(&command.added_notify_flags))?;
 
     let mut choices = earlier.cloned().unwrap_or_else(|| SetupChoices::new(PORT_DEFAULT));
     // `AEP_PORT` may be meant for another relay, and must not move this one.
@@ -93,7 +95,13 @@ fn merge_flags_with_earlier_choices(
     if command.notify_flags.is_some() && !notifies {
         return Err("--notify-flags needs a destination; add --notify".into());
     }
-    choices.notify_flags = notifies.then(|| command.notify_flags.clone().or(choices.notify_flags).unwrap_or_default());
+    if !command.added_notify_flags.is_empty() && !notifies {
+        return Err("--add-notify-flags needs a destination; add --notify".into());
+    }
+
+    let flags = command.notify_flags.clone().or(choices.notify_flags).unwrap_or_default();
+    choices.notify_flags =
+        notifies.then(|| edit_flags(&flags, &command.removed_notify_flags, &command.added_notify_flags));
 
     // A destination that is named again starts with this shell's CAs alone.
     let earlier_environment = if command.notify.is_some() { &[][..] } else { &choices.notify_environment };
@@ -120,6 +128,9 @@ impl SetupRun<'_> {
         plan.plan_file_if_missing(&installation.relay_config, relay_config::INITIAL_TEXT, "the relay's settings")?;
         plan.plan_private_file_write(&installation.choices, &(simd_json::to_string(choices)? + "\n"), "your choices")?;
         let destination = notifier::plan_notifier_files(command, installation, choices, &mut plan)?;
+        if let Some(note) = notifier::note_on_removed_flags(self.earlier.as_ref(), choices) {
+            plan.add_description(format!("  warning: {note}"));
+        }
         let services = UserService::from_choices(installation, choices, destination.as_deref())?;
         let advice = hooks::plan_hook_changes(command, installation, choices, self.earlier.as_ref(), &mut plan)?;
         if let Some(manager) = manager {

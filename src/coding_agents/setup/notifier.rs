@@ -6,7 +6,8 @@ use super::arguments::parse_command;
 use super::plan::SetupPlan;
 use super::{SetupResult, notification_check};
 use crate::client::installation::{Installation, SetupChoices};
-use crate::client::user_files::absolute_path_string;
+use crate::client::user_files::{absolute_path_string, shell_join};
+use crate::coding_agents::hook::flag_list::InstalledFlag;
 use crate::coding_agents::notify;
 use crate::ops::config::{NotifyCommand, SecretSource, SetupCommand, Subcommand};
 
@@ -52,6 +53,15 @@ pub(super) fn plan_notifier_files(
     })?;
     plan.plan_private_file_write(&installation.notify_url, &format!("{destination}\n"), "where notifications go")?;
     Ok(Some(destination))
+}
+
+/// Returns a phrase that names the notifier's `earlier` flags which `choices` lack.
+pub(super) fn note_on_removed_flags(earlier: Option<&SetupChoices>, choices: &SetupChoices) -> Option<String> {
+    let old = InstalledFlag::parse_all(earlier?.notify_flags.as_ref()?);
+    let kept = InstalledFlag::parse_all(choices.notify_flags.as_ref()?);
+
+    let words: Vec<String> = old.iter().filter(|flag| !kept.contains(flag)).flat_map(InstalledFlag::to_words).collect();
+    (!words.is_empty()).then(|| format!("the notifier loses these flags: {}", shell_join(&words)))
 }
 
 /// Returns the arguments of `notify`, without its token. The user's flags come last, so that they take precedence.

@@ -1,4 +1,4 @@
-//! Recipes and advice keep the user's hook flags, and a command that removes one names it.
+//! Recipes and advice keep the user's hook and notifier flags, and a command that removes one names it.
 
 use super::*;
 
@@ -92,4 +92,22 @@ fn following_setups_advice_keeps_each_agents_own_flags() {
     assert!(machine.installed_stop_hook_command(SETTINGS[1]).contains(&machine.address.to_string()));
     assert_eq!(machine.installed_flags(SETTINGS[1]), "--capture metadata --allow-cancel --secret-env DEPLOY_PIN");
     assert!(machine.installed_flags(SETTINGS[0]).starts_with("--capture redacted --wait-while-away"));
+}
+
+#[test]
+fn the_guides_recipe_keeps_the_notifiers_limits_and_replacing_them_names_them() {
+    let machine = Machine::new();
+    expect_failure(machine.run_aep_relay(&["setup", "--add-notify-flags=--finished"]), "add --notify");
+    machine.run_setup(&[&format!("--notify=http://{}/topic", free_address()), "--notify-flags=--agent codex"]);
+
+    let guide = include_str!("../../../docs/guide/coding-agents.md");
+    let printed = machine.run_as_typed(guide.lines().find(|line| line.contains("notify-flags")).unwrap());
+    assert!(printed.contains("--agent codex --capture redacted --finished") && !printed.contains("loses"), "{printed}");
+
+    let printed = machine.run_setup(&["--add-notify-flags=--agent qwen-code", "--remove-notify-flags=--capture"]);
+    assert!(printed.contains("--agent codex --finished --agent qwen-code"), "{printed}");
+
+    let printed = machine.run_setup(&["--notify-flags=--finished"]);
+    assert!(printed.contains("the notifier loses these flags: --agent codex --agent qwen-code\n"), "{printed}");
+    expect_failure(machine.run_aep_relay(&["setup", "--add-notify-flags=--port=1"]), "must not have --port");
 }

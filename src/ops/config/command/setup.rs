@@ -23,6 +23,8 @@ pub(crate) struct SetupCommand {
     /// The URL that notifications are posted to.
     pub(crate) notify: Option<SecretSource>,
     pub(crate) notify_flags: Option<Vec<String>>,
+    pub(crate) added_notify_flags: Vec<String>,
+    pub(crate) removed_notify_flags: Vec<String>,
     pub(crate) stops_notifying: bool,
     pub(crate) removes: bool,
     pub(crate) is_dry_run: bool,
@@ -45,6 +47,8 @@ impl SetupCommand {
             forgets_link: given.get_flag("no-link"),
             notify: given.get_one("notify").cloned().map(SecretSource::Value).or(notify_file),
             notify_flags: given.get_one("notify-flags").cloned(),
+            added_notify_flags: words("add-notify-flags"),
+            removed_notify_flags: words("remove-notify-flags"),
             stops_notifying: given.get_flag("no-notify"),
             removes: given.get_flag("remove"),
             is_dry_run: given.get_flag("dry-run"),
@@ -58,7 +62,7 @@ pub(super) fn define_setup_command() -> Command {
         let split = |text: &str| shlex::split(text).ok_or("a quotation mark is not closed");
         value_argument(name, "FLAGS", help).allow_hyphen_values(true).value_parser(split)
     };
-    let notify = ["notify", "notify-file", "notify-flags"];
+    let notify = ["notify", "notify-file", "notify-flags", "add-notify-flags", "remove-notify-flags"];
 
     Command::new("setup")
         .about("Connect your coding agents, and run the relay as a user service")
@@ -74,7 +78,10 @@ pub(super) fn define_setup_command() -> Command {
             value_argument("notify-file", "FILE", "Read that URL from FILE, so that other users cannot see it")
                 .value_parser(value_parser!(PathBuf))
                 .conflicts_with("notify"),
-            flags("notify-flags", "More flags for `aep-relay notify`, such as '--finished --after 30s'"),
+            flags("notify-flags", "Replace your flags for `aep-relay notify`, such as '--finished --after 30s'"),
+            flags("add-notify-flags", "Add these flags to the notifier, and keep its others").action(ArgAction::Append),
+            flags("remove-notify-flags", "Remove these flags from the notifier, and keep its others")
+                .action(ArgAction::Append),
             switch_argument("no-notify", "Stop sending notifications").conflicts_with_all(notify),
             value_argument(
                 "agent",

@@ -27,7 +27,9 @@ pub(in crate::ops::config) fn warnings(command: &Command, given: &ArgMatches) ->
             "hook-flags" | "add-hook-flags" => {
                 warnings.extend(installed_flag_warnings(&["hook", "install", "codex"], given, id))
             }
-            "notify-flags" => warnings.extend(installed_flag_warnings(&["notify", "--format=json"], given, id)),
+            "notify-flags" | "add-notify-flags" => {
+                warnings.extend(installed_flag_warnings(&["notify", "--format=json"], given, id))
+            }
             _ => {
                 let values = given.get_raw(id).into_iter().flatten();
                 warnings.extend(values.filter_map(|value| value_warning(command, argument, value.to_str()?)));
