@@ -22,7 +22,7 @@ use super::codex_cancel::{self, CANCEL, CANCELLABLE};
 use super::content_filter::ContentPolicy;
 use super::event_mapping::{DraftEvent, finish_json, read_text_member};
 use super::session::{AnswerChannel, LockedSession, OpenQuestion, QuestionEnd, QuestionStage, SessionFiles};
-use super::{HookResult, answer_validation, task_privacy, watchdog};
+use super::{HookResult, answer_validation, task_privacy, time_limits, watchdog};
 use crate::client::error::{LinkError, RelayRejection, is_timeout};
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
@@ -62,6 +62,7 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
         commands: VecDeque::new(),
         acks: VecDeque::new(),
         lost: None,
+        connect_time: Duration::ZERO,
     };
 
     let mut session = loop {
@@ -161,6 +162,8 @@ struct AnswerListener<'a> {
     acks: VecDeque<([String; 2], String)>,
     /// When the connection was lost, and whether anything has timed out since.
     lost: Option<(Instant, bool)>,
+    /// How long it took to open the current connection.
+    connect_time: Duration,
 }
 
 impl AnswerListener<'_> {
@@ -184,12 +187,23 @@ impl AnswerListener<'_> {
         codex_cancel::stop_cancelled_turns(self.command, self.files, self.policy.event_filter())
     }
 
+    /// Opens the WebSocket, and finds out within the same round trips whether the relay accepts answers.
+    fn connect(&mut self, hello: &str) -> HookResult<(RelaySocket, bool)> {
+        let started = Instant::now();
+        let (socket, accepts_answers) = thread::scope(|scope| {
+            let check = scope.spawn(|| self.accepts_answers());
+            (self.link.open_websocket_with_hello(hello), check.join().unwrap_or(true))
+        });
+
+        self.connect_time = started.elapsed();
+        Ok((socket?, accepts_answers))
+    }
+
     /// Connects, serves until the session needs no listener, and closes the connection.
     fn serve_until_idle(&mut self) -> HookResult<()> {
         let can_cancel = self.command.allows_cancel && self.files.lock(false)?.daemon_socket().is_some();
         let hello = hello_frame(self.command.agent, &self.files.key, can_cancel.then_some(CANCEL).as_slice());
-        let mut socket = self.link.open_websocket_with_hello(&hello)?;
-        let accepts_answers = self.accepts_answers();
+        let (mut socket, accepts_answers) = self.connect(&hello)?;
 
         // Publishing the questions again claims the session, and restores them if the relay has lost them.
         let mut repeated: Vec<String> = self.questions.keys().cloned().collect();
@@ -232,7 +246,7 @@ impl AnswerListener<'_> {
         repeated: &[String],
     ) -> HookResult<()> {
         let files = self.files;
-        let timeout = self.command.timeout;
+        let timeout = time_limits::listener_timeout(self.command);
         let sender = files.backlog().acquire_sending_lock_with_timeout(&files.session, timeout)?;
 
         // A large backlog takes longer than a hook may, so a new question is published only if it is open afterwards.
@@ -349,7 +363,8 @@ impl AnswerListener<'_> {
                 session.close_question(&id, &end);
             } else if is_queued && accepts_answers {
                 let is_shared = session.question(&id).is_some_and(|open| open.is_shared);
-                let unattended_wait = if is_shared { None } else { self.command.unattended_wait };
+                let unattended_wait =
+                    time_limits::unattended_wait(self.command, self.connect_time).filter(|_| !is_shared);
                 let channel = AnswerChannel::Relay { needs_hold: unattended_wait.is_some() };
                 if let Some((event, payload)) = session.publish_question(&id, channel) {
                     let served =
@@ -447,7 +462,7 @@ impl AnswerListener<'_> {
             socket.send(&task_privacy::event_for_socket(event, socket.relay_hello()))?;
         }
         socket.send(r#"{"type":"ping","t":0}"#)?;
-        let deadline = Instant::now() + self.command.timeout;
+        let deadline = Instant::now() + time_limits::listener_timeout(self.command);
         while let Some(message) = socket.receive_until(deadline)? {
             if self.receive(&message)? {
                 return Ok(());

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use simd_json::{OwnedValue, json};
 
 use super::answer_wait::{STOPPED, poll_interval, wait_for_answer};
+use super::backlog_delivery::BacklogDelivery;
 use super::codex_daemon::{ApprovalKind, ApprovalRequest, CodexDaemon};
 use super::content_filter::ContentPolicy;
 use super::event_mapping::{HookInput, read_display_text_member, read_text_member};
@@ -362,10 +363,12 @@ impl CodexSharedQuestion<'_> {
 
     /// Publishes events. While the relay is down, no later hook comes to send them, so another process keeps trying.
     fn publish_saved_events(&self, saved: &SavedEvents) {
-        if !saved.events.is_empty()
-            && send_backlog_and_own_events(self.command, &self.link, &self.files, saved, &self.policy).is_err()
-        {
-            watchdog::send_backlog_in_background();
+        let Self { command, link, policy, files, .. } = self;
+        let delivery = BacklogDelivery { backlog: files.backlog(), link, command, policy };
+        let retry = watchdog::send_backlog_in_background;
+
+        if !saved.events.is_empty() && send_backlog_and_own_events(&delivery, files, saved, false, &retry).is_err() {
+            retry();
         }
     }
 }

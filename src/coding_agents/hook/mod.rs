@@ -8,6 +8,7 @@
 //! `agent_differences.rs` holds what differs between agents. `question_routing.rs` decides where a question is asked,
 //! from the input that `user_presence.rs` sees. `codex_shared_question.rs` lets Codex ask in both places.
 //! `session_monitor.rs` ends the sessions of agents that were killed. `codex_cancel.rs` stops a turn for the listener.
+//! `monitor_socket.rs` lets the monitor send for the hooks, and `time_limits.rs` decides how long they wait.
 //!
 //! Invariants: a hook exits with status 0 and within its time limit, and prints a decision only if a person answered.
 //! Locks are taken in this order: the session's sender, the session's state, the backlog's file. Only the first is held
@@ -33,6 +34,7 @@ pub(super) mod flag_list;
 pub(crate) mod fuzzing;
 mod host_and_branch;
 mod install;
+mod monitor_socket;
 mod private_files;
 mod process;
 mod question;
@@ -44,6 +46,7 @@ mod settings;
 pub(super) mod settings_file;
 mod task_privacy;
 mod terminal_question;
+mod time_limits;
 mod token_probe;
 mod transcript;
 mod user_presence;
@@ -51,17 +54,18 @@ mod watchdog;
 
 use std::error::Error;
 use std::io::{self, Read, Write};
+use std::time::Instant;
 use std::{env, panic};
 
 use crate::base::text_encoding;
 use crate::client::connection::DEFAULT_TIMEOUT;
 use crate::client::error::{LinkError, RelayRejection};
-use crate::client::event_output::format_duration;
 use crate::client::print_notice;
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
 use crate::client::user_files::directory_from_env_or_home;
 use crate::ops::config::{Config, HookAction, HookCommand, is_agent_hook};
+use crate::ops::test_timeouts::test_override_or_default;
 use crate::wire::json::scan;
 use answer_wait::{question_left_to_terminal_error, wait_for_answer};
 use backlog::{EventBacklog, event_session};
@@ -69,6 +73,7 @@ use backlog_delivery::BacklogDelivery;
 use codex_subagent::SubagentWait;
 use content_filter::ContentPolicy;
 use event_mapping::HookInput;
+use monitor_socket::SendRequest;
 use process::SessionProcesses;
 use question_routing::QuestionRoute;
 use session::{LockedSession, QuestionEnd, SavedEvents, SessionFiles};
@@ -110,9 +115,9 @@ pub(crate) fn run(command: &HookCommand, config: &Config) -> HookResult<u8> {
 
 /// Publishes the hook on standard input. For a question, waits for the answer and prints the decision.
 fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult<()> {
-    let limit = format_duration(command.timeout.as_secs_f64() * 1000.0);
-    let slow = format!("gave up after {limit}: the input did not end, or {} is too slow; see --timeout", command.url);
-    let watchdog = HookWatchdog::start(command.timeout, slow.clone())?;
+    let started = Instant::now();
+    let slow = time_limits::timeout_message(command, command.timeout);
+    let watchdog = HookWatchdog::start(test_override_or_default("HOOK_STORE", command.timeout), slow.clone())?;
     let json = read_input()?;
     let root = scan(json.as_bytes()).map_err(|error| format!("the input is not valid JSON: {error}"))?.root;
     let mut input = HookInput::new(command, root)?;
@@ -136,7 +141,6 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
     let will_wait = matches!(question, Some((QuestionRoute::Relay(_), _)));
     let mut subagent = will_wait.then(|| SubagentWait::start(command, &input)).flatten();
     let processes = session_monitor::processes_to_monitor(&input, question.is_some());
-    let link = RelayLink::new(RelayAccess::find(&command.url, config));
     if input.name == "SessionStart" {
         files.remove_old_sessions();
     }
@@ -184,7 +188,12 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
     let mut saved = session.save()?;
     drop(session);
     watchdog.hand_over_backlog_on_timeout();
-    let send_events = |saved: &SavedEvents| send_backlog_and_own_events(command, &link, &files, saved, &policy);
+
+    let stored = Instant::now();
+    let timeout = time_limits::hook_timeout(command, &input, &files, will_wait);
+    watchdog.reset_timeout(timeout.saturating_sub(started.elapsed()), time_limits::timeout_message(command, timeout));
+
+    let send_events = |saved: &SavedEvents| send_or_leave_to_monitor(command, config, &input, &files, saved, &policy);
     let Some((_mark, id, mut absence, question)) = waiting else {
         let sent = send_events(&saved);
         // No later hook comes while the agent waits at its prompt.
@@ -197,20 +206,22 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
     let mut was_published = false;
     let end_on_return = |is_published| {
         subagent.iter_mut().for_each(SubagentWait::drain_daemon);
-        let has_returned = is_published && absence.as_mut().is_some_and(|absence| absence.has_user_returned());
+        // A user who has returned does not wait out the longer timeout of a question.
+        let may_end = is_published || started.elapsed() > command.timeout;
+        let has_returned = may_end && absence.as_mut().is_some_and(|absence| absence.has_user_returned());
         has_returned.then_some(QuestionEnd::UserReturned)
     };
     let answer = wait_for_answer(&files, &id, end_on_return, &mut saved, || {
         was_published = true;
         let reason = "no answer arrived in time, so the agent asks in its terminal";
-        watchdog.reset_timeout(command.wait + command.timeout, reason.to_owned());
+        watchdog.reset_timeout(command.wait.saturating_sub(stored.elapsed()) + command.timeout, reason.to_owned());
     });
     // Sending waits for the listener, so the end of the question reaches the relay before the agent continues.
     let answer = match answer {
         Ok(answer) => answer,
         Err(error) => {
             print_notice(&format!("hook: {error}"));
-            if was_published {
+            if was_published || timeout > command.timeout {
                 watchdog.reset_timeout(command.timeout, slow);
             }
             if let Some(subagent) = &subagent {
@@ -239,7 +250,7 @@ fn start_background_processes(
 ) {
     if let Some(processes) = processes {
         session.set_monitored_processes(processes);
-        if let Err(error) = session_monitor::start(files) {
+        if let Err(error) = session_monitor::start(command, files) {
             print_notice(&format!("hook: cannot start the process that reports the agent's exit: {error}"));
         }
     }
@@ -263,24 +274,52 @@ fn read_input() -> HookResult<String> {
     Ok(text_encoding::decode(&bytes).map_err(|error| format!("cannot read the input: {error}"))?)
 }
 
-/// Publishes the session's backlog, and then the hook's own events if they could not be stored in it. Leaves the events
-/// of other sessions to a background process.
-fn send_backlog_and_own_events(
+/// Sends a hook's events, or with `--send-in-background` wakes the monitor to do that.
+fn send_or_leave_to_monitor(
     command: &HookCommand,
-    link: &RelayLink,
+    config: &Config,
+    input: &HookInput<'_>,
     files: &SessionFiles,
     saved: &SavedEvents,
     policy: &ContentPolicy,
 ) -> HookResult<()> {
-    let backlog = files.backlog();
-    let delivery = BacklogDelivery { backlog, link, command, policy };
+    let is_final = matches!(input.name.as_str(), "Stop" | "StopFailure" | "Interrupt" | "SessionEnd");
+    let may_precede_pause = is_final || matches!(input.name.as_str(), "SubagentStop" | "Notification" | "TeammateIdle");
+
+    if command.sends_in_background
+        && saved.is_stored
+        && saved.events.iter().all(|event| event_session(event) == files.session)
+        && let Ok(request) = SendRequest::submit(files)
+    {
+        if !is_final {
+            return Ok(());
+        }
+        // A container may end with its agent. If the monitor fails, this hook tries too, and reports the error.
+        request.wait();
+    }
+
+    let link = RelayLink::new(RelayAccess::find(&command.url, config));
+    let delivery = BacklogDelivery { backlog: files.backlog(), link: &link, command, policy };
+    send_backlog_and_own_events(&delivery, files, saved, may_precede_pause, &watchdog::send_backlog_in_background)
+}
+
+/// Publishes the session's backlog, and then the hook's own events if they could not be stored in it. Leaves the events
+/// of other sessions to `send_in_background`. With `retries_outage`, that also gets what an outage has left unsent.
+fn send_backlog_and_own_events(
+    delivery: &BacklogDelivery<'_>,
+    files: &SessionFiles,
+    saved: &SavedEvents,
+    retries_outage: bool,
+    send_in_background: &dyn Fn(),
+) -> HookResult<()> {
+    let BacklogDelivery { backlog, link, policy, .. } = delivery;
     let own = if saved.is_stored { saved.events.last() } else { None };
     // `agent.idle` has no session.
     let session = own.map_or_else(|| files.session.clone(), |event| event_session(event));
 
     let mut sent = delivery.send_session_events(&session, own);
     if !saved.is_stored {
-        task_privacy::post_events(link, &saved.events.join("\n"), DEFAULT_TIMEOUT + command.timeout)?;
+        task_privacy::post_events(link, &saved.events.join("\n"), DEFAULT_TIMEOUT + delivery.command.timeout)?;
     }
 
     // The file is now usually small or gone, so checking all of it is cheap.
@@ -295,10 +334,12 @@ fn send_backlog_and_own_events(
         // Unlike an outage or an unknown token, this refusal may concern only one session.
         Err(Some(LinkError::Refused(RelayRejection { status: 403, .. }))) => claim(false),
         Err(Some(LinkError::Refused(RelayRejection { status: 429, .. }))) => true,
-        Err(_) => false,
+        Err(Some(LinkError::Refused(refusal))) => retries_outage && refusal.is_outage(true),
+        Err(Some(LinkError::Failed(_) | LinkError::Timeout(_))) => retries_outage,
+        Err(None) => false,
     };
     if hands_over {
-        watchdog::send_backlog_in_background();
+        send_in_background();
     }
 
     Ok(sent.map_err(|error| format!("{error}; unsent events are kept in {}", backlog.display_path()))?)

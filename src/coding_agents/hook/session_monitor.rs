@@ -4,20 +4,23 @@
 //! has a monitor from its first prompt to its end. A reboot kills monitors too, so a new monitor first ends the
 //! sessions that have lost both their agent and their monitor.
 //!
-//! While a question is open, the monitor also reports the user's input in the terminal.
+//! While a question is open, the monitor also reports the user's input in the terminal. With
+//! `--send-in-background`, it sends the hooks' events.
 
 use std::fs::File;
+use std::io::{self, PipeReader};
 use std::os::fd::AsFd;
+use std::thread;
 use std::time::Duration;
-use std::{io, thread};
 
 use super::backlog_delivery::BacklogDelivery;
 use super::content_filter::ContentPolicy;
 use super::event_mapping::HookInput;
 use super::process::{AgentProcess, SessionProcesses};
-use super::session::{LockedSession, SessionFiles};
+use super::session::{LockedSession, SavedEvents, SessionFiles};
 use super::user_presence::AgentTerminals;
-use super::{HookResult, codex_subagent, watchdog};
+use super::{HookResult, codex_subagent, monitor_socket, send_backlog_and_own_events, watchdog};
+use crate::client::print_notice;
 use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
 use crate::ops::config::{Config, HookCommand};
@@ -34,10 +37,22 @@ pub(super) fn processes_to_monitor(input: &HookInput<'_>, is_question: bool) -> 
 }
 
 /// Starts the session's monitor unless it is running. The caller holds the session's lock.
-pub(super) fn start(files: &SessionFiles) -> io::Result<()> {
+pub(super) fn start(command: &HookCommand, files: &SessionFiles) -> io::Result<()> {
     let Some(lock) = files.try_acquire_monitor_lock()? else { return Ok(()) };
+    let mut monitor = watchdog::background_command(&format!("--monitor={}", files.session))?;
+
+    if command.sends_in_background {
+        match monitor_socket::bind(files) {
+            Ok(socket) => _ = monitor.stdout(socket),
+            Err(error) => print_notice(&format!(
+                "hook: --send-in-background has no effect, because {} cannot be created: {error}",
+                files.monitor_socket_path().display()
+            )),
+        }
+    }
+
     // The monitor inherits its lock as standard input.
-    watchdog::respawn_self_in_background(&format!("--monitor={}", files.session), lock.into())
+    monitor.stdin(lock).spawn().map(drop)
 }
 
 /// Monitors a session until it has ended.
@@ -46,42 +61,81 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
     let link = RelayLink::new(RelayAccess::find(&command.url, config));
     let policy = ContentPolicy::new(command, config);
     let delivery = BacklogDelivery { backlog: files.backlog(), link: &link, command, policy: &policy };
-    // Other systems start `ps` for each check.
-    let interval = Duration::from_secs(if is_linux() { 1 } else { 3 });
+    let (stop_signal, stop) = io::pipe()?;
 
     // Sending waits for a relay that is down, so it runs in threads. The process exits once they have finished.
     thread::scope(|scope| {
-        let send = || drop(scope.spawn(|| drop(delivery.send_all_sessions())));
-        if end_lost_sessions(command, &files, &policy) {
+        let (files, delivery) = (&files, &delivery);
+        let send = move || drop(scope.spawn(move || drop(delivery.send_all_sessions())));
+        if command.sends_in_background {
+            scope.spawn(move || send_for_hooks(delivery, files, &stop_signal, &send));
+        }
+        if end_lost_sessions(command, files, &policy) {
             send();
         }
 
-        let mut was_gone = false;
-        let mut presence_watch = None;
-        loop {
-            thread::sleep(interval);
-            let mut session = files.lock(false)?;
-            session.end_failed_runs(policy.event_filter());
-            session.end_run_interrupted_at_question(policy.event_filter());
-            session.end_turns_by_transcript();
-            report_presence(&mut session, &mut presence_watch, command);
+        let ended = watch_until_session_ends(command, files, &policy, send);
+        // The next hook that gets the session's lock must see that there is no monitor.
+        monitor_socket::remove(files);
+        drop(stop);
+        File::from(io::stdin().as_fd().try_clone_to_owned()?).unlock()?;
+        drop(ended?);
 
-            // An agent that exits normally gets one more interval, in which its `SessionEnd` hook may still run.
-            let is_gone = is_session_abandoned(&session);
-            if is_gone && was_gone {
-                session.end_session_of_exited_agent(policy.event_filter());
-            }
-            was_gone = is_gone;
-
-            if save_session_if_changed(&mut session)? {
-                send();
-            }
-            if session.monitored_processes().is_none() {
-                // The next hook that gets the session's lock must see that there is no monitor.
-                return Ok(File::from(io::stdin().as_fd().try_clone_to_owned()?).unlock()?);
-            }
+        // The agent may have killed its last hook.
+        if !files.backlog().session_events(session)?.is_empty() {
+            send();
         }
+        Ok(())
     })
+}
+
+/// Sends the session's events whenever a hook asks, until `stop` is closed. `retry` takes over what is left.
+fn send_for_hooks(delivery: &BacklogDelivery<'_>, files: &SessionFiles, stop: &PipeReader, retry: &dyn Fn()) {
+    let no_own_events = SavedEvents { events: Vec::new(), is_stored: true };
+    let served = monitor_socket::serve(stop, || {
+        let _reported_by_final_hook = send_backlog_and_own_events(delivery, files, &no_own_events, true, retry);
+    });
+
+    if served.is_err() {
+        monitor_socket::remove(files);
+        retry();
+    }
+}
+
+/// Checks the session at intervals, and calls `send` after adding events. Returns the ended session, still locked.
+fn watch_until_session_ends<'a>(
+    command: &HookCommand,
+    files: &'a SessionFiles,
+    policy: &ContentPolicy,
+    send: impl Fn(),
+) -> io::Result<LockedSession<'a>> {
+    // Other systems start `ps` for each check.
+    let interval = Duration::from_secs(if is_linux() { 1 } else { 3 });
+
+    let mut was_gone = false;
+    let mut presence_watch = None;
+    loop {
+        thread::sleep(interval);
+        let mut session = files.lock(false)?;
+        session.end_failed_runs(policy.event_filter());
+        session.end_run_interrupted_at_question(policy.event_filter());
+        session.end_turns_by_transcript();
+        report_presence(&mut session, &mut presence_watch, command);
+
+        // An agent that exits normally gets one more interval, in which its `SessionEnd` hook may still run.
+        let is_gone = is_session_abandoned(&session);
+        if is_gone && was_gone {
+            session.end_session_of_exited_agent(policy.event_filter());
+        }
+        was_gone = is_gone;
+
+        if save_session_if_changed(&mut session)? {
+            send();
+        }
+        if session.monitored_processes().is_none() {
+            return Ok(session);
+        }
+    }
 }
 
 /// What the monitor keeps between its checks while a question is open.
@@ -127,6 +181,7 @@ fn end_lost_sessions(command: &HookCommand, own: &SessionFiles, policy: &Content
         let files = SessionFiles::new(command, name)?;
         let mut session = files.lock(false)?;
         if files.try_acquire_monitor_lock()?.is_some() && is_session_abandoned(&session) {
+            monitor_socket::remove(&files);
             session.end_session_of_exited_agent(policy.event_filter());
         }
         Ok(save_session_if_changed(&mut session)?)

@@ -21,9 +21,15 @@ pub(super) fn log_and_exit(reason: &str) -> ! {
 /// The new process must not hold the pipes that the agent reads to their end, and must survive when the agent kills
 /// this hook's process group.
 pub(super) fn respawn_self_in_background(argument: &str, input: Stdio) -> io::Result<()> {
+    background_command(argument)?.stdin(input).spawn().map(drop)
+}
+
+/// Returns the command that [`respawn_self_in_background`] starts, without its input.
+pub(super) fn background_command(argument: &str) -> io::Result<Command> {
     let mut command = Command::new(env::current_exe()?);
     command.args(env::args_os().skip(1)).arg(argument);
-    command.stdin(input).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0).spawn().map(drop)
+    command.stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
+    Ok(command)
 }
 
 /// Starts a process that sends the backlog once the relay takes it.

@@ -41,6 +41,9 @@ fn concurrent_hooks_send_the_backlog_once_and_in_order_also_for_sessions_that_ha
     let start_all =
         |setup: &HookFixture| (0..8).map(|number| setup.start_hook(&tool_call_input(number), &[])).collect::<Vec<_>>();
     start_all(&setup).into_iter().for_each(|hook| hook.expect_no_decision(KEPT));
+    // The background process of `SessionEnd` must leave the events to the later hooks.
+    let standby = fs::File::create(setup.backlog_path().unwrap().with_extension("standby")).unwrap();
+    standby.lock().unwrap();
     let prompt = hook_input("UserPromptSubmit", json!({"prompt": format!("the token is {TOKEN}")}));
     for input in [prompt, hook_input("SessionEnd", json!({}))] {
         setup.start_hook(&with_session_id("ended", input), &["--capture=full"]).expect_no_decision(KEPT);
@@ -57,6 +60,7 @@ fn concurrent_hooks_send_the_backlog_once_and_in_order_also_for_sessions_that_ha
         options.env("AEP_MAX_BATCH", 3);
     });
     let mut live = Sse::subscribe(&setup.relay, &[("filter", r#"{"session":"s"}"#)]);
+    standby.unlock().unwrap();
     start_all(&setup).into_iter().for_each(|hook| assert_eq!(hook.wait_for_stdout_and_stderr(), ["", ""]));
     setup.run_hook(&hook_input("Stop", json!({})), &[]);
     let received: Vec<Value> = (0..=16).map(|_| live.next_message().json()).collect();

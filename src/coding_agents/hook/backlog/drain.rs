@@ -3,13 +3,15 @@
 use std::collections::{HashMap, HashSet};
 use std::io::{self, Write};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use std::{fs, thread};
 
 use super::{EventBacklog, SendingLock};
 use crate::client::error::LinkError;
 use crate::coding_agents::hook::content_filter::short_hash;
+use crate::coding_agents::hook::event_mapping::read_text_member;
 use crate::coding_agents::hook::{HookResult, private_files};
+use crate::wire::json::value_at;
 
 /// How long a background process waits for the relay to return, counted from its start or from the backlog's last
 /// change, whichever is later. After that, the events wait for a later hook.
@@ -55,6 +57,16 @@ impl EventBacklog {
         Ok(true)
     }
 
+    /// Returns whether a background process has been trying to send one of the session's events for longer than `time`.
+    /// An old event alone does not show that, because nothing may have tried since the relay returned.
+    pub(in crate::coding_agents::hook) fn is_stalled(&self, session: &str, time: Duration) -> bool {
+        let oldest_event_age = || event_age(self.session_events(session).ok()?.first()?);
+
+        self.is_being_drained().unwrap_or(false)
+            && file_age(&self.path.with_extension("drain")) > Some(time)
+            && oldest_event_age() > Some(time)
+    }
+
     fn is_being_drained(&self) -> io::Result<bool> {
         let path = self.path.with_extension("drain");
         Ok(path.exists() && private_files::try_lock(&path)?.is_none())
@@ -70,7 +82,9 @@ impl EventBacklog {
     ) -> HookResult<()> {
         // One process drains and one more waits, because the first may be about to exit or have an outdated token.
         let Some(standby) = private_files::try_lock(&self.path.with_extension("standby"))? else { return Ok(()) };
-        let _only_one = private_files::lock(&self.path.with_extension("drain"))?;
+        let only_one = private_files::lock(&self.path.with_extension("drain"))?;
+        // `is_stalled` reads this time.
+        let _only_a_hint = only_one.set_modified(SystemTime::now());
         drop(standby);
 
         let mut refused = HashSet::new();
@@ -124,10 +138,14 @@ fn file_age(path: &Path) -> Option<Duration> {
     path.metadata().ok()?.modified().ok()?.elapsed().ok()
 }
 
+/// Returns the time since an event was created.
+fn event_age(event: &str) -> Option<Duration> {
+    let time = read_text_member(value_at(event, 0)?, "time")?;
+    humantime::parse_rfc3339(&time).ok()?.elapsed().ok()
+}
+
 #[cfg(test)]
 mod tests {
-    use std::time::SystemTime;
-
     use super::*;
     use crate::client::error::RelayRejection;
 

@@ -117,6 +117,11 @@ impl SessionFiles {
         try_lock(&self.path("monitor"))
     }
 
+    /// Returns the path of the monitor's Unix socket. It has only part of the key, because an address is short.
+    pub(super) fn monitor_socket_path(&self) -> PathBuf {
+        self.directory.join(format!("{:.16}.sock", self.key))
+    }
+
     pub(super) fn mark_hook_waiting_for_answer(&self, question: &str) -> io::Result<WaitingGuard> {
         let path = self.path(question);
         Ok(WaitingGuard { _lock: private_files::lock(&path)?, path })

@@ -94,12 +94,18 @@ pub(crate) struct HookCommand {
     pub(crate) allows_cancel: bool,
     /// How long a question waits unless a client holds it.
     pub(crate) unattended_wait: Option<Duration>,
+    /// Whether `--wait-unattended` was left out.
+    pub(crate) is_default_unattended_wait: bool,
     /// Whether a question waits only while the user is away from the terminal.
     pub(crate) waits_while_away: bool,
     /// The time without terminal input after which the user counts as away.
     pub(crate) away_after: Duration,
     /// How long a hook may take, not counting `wait`.
     pub(crate) timeout: Duration,
+    /// Whether `--timeout` was left out, which gives some hooks more time.
+    pub(crate) is_default_timeout: bool,
+    /// Whether hooks leave sending to their session's monitor.
+    pub(crate) sends_in_background: bool,
     /// Environment variables whose values are masked.
     pub(crate) secret_variables: Vec<String>,
     pub(crate) keeps_pii: bool,
@@ -136,10 +142,9 @@ impl HookCommand {
 
         let waits_while_away = optional_value(given, "wait-while-away") == Some(true);
         let wait = optional_value(given, "wait").unwrap_or_default();
-        let is_default_wait = given.try_contains_id("wait").is_ok_and(|is_defined| is_defined)
-            && given.value_source("wait") == Some(ValueSource::DefaultValue);
-        let shared_wait = if is_default_wait { DURATION_MAX } else { wait };
+        let shared_wait = if has_default_value(given, "wait") { DURATION_MAX } else { wait };
         let wait = if waits_while_away { shared_wait } else { wait };
+        let unattended_wait: Option<Duration> = optional_value(given, "wait-unattended");
 
         Some(Self {
             action,
@@ -152,11 +157,13 @@ impl HookCommand {
             shared_wait,
             is_interactive_only: optional_value(given, "interactive-only").unwrap_or(false),
             allows_cancel: agent == CodingAgent::Codex && optional_value(given, "allow-cancel") == Some(true),
-            unattended_wait: optional_value(given, "wait-unattended")
-                .or(waits_while_away.then_some(AWAY_UNATTENDED_WAIT)),
+            unattended_wait: unattended_wait.or(waits_while_away.then_some(AWAY_UNATTENDED_WAIT)),
+            is_default_unattended_wait: unattended_wait.is_none(),
             waits_while_away,
             away_after: optional_value(given, "away-after").unwrap_or_default(),
             timeout: optional_value(given, "timeout").unwrap_or_default(),
+            is_default_timeout: has_default_value(given, "timeout"),
+            sends_in_background: optional_value(given, "send-in-background").unwrap_or(false),
             secret_variables: secret_variables.map(str::to_owned).collect(),
             keeps_pii: optional_value(given, "keep-pii").unwrap_or(false),
             session_prefix: optional_value(given, "session-prefix").unwrap_or_default(),
@@ -169,6 +176,12 @@ impl HookCommand {
 /// Returns the value of an argument that not every subcommand defines.
 fn optional_value<T: Clone + Send + Sync + 'static>(given: &ArgMatches, id: &str) -> Option<T> {
     given.try_get_one::<T>(id).ok().flatten().cloned()
+}
+
+/// Returns whether an argument is defined with a default, and was left out.
+fn has_default_value(given: &ArgMatches, id: &str) -> bool {
+    given.try_contains_id(id).is_ok_and(|is_defined| is_defined)
+        && given.value_source(id) == Some(ValueSource::DefaultValue)
 }
 
 /// Returns the [`hook_arguments`] that were given, as words of a command line.
@@ -192,7 +205,7 @@ fn given_hook_flags_as_words(given: &ArgMatches) -> Vec<String> {
 }
 
 /// Defines the flags that `hook install` copies into the agent's settings.
-fn hook_arguments() -> [Arg; 12] {
+fn hook_arguments() -> [Arg; 13] {
     let duration = |text: &str| {
         parse_duration(text).filter(|time| *time <= DURATION_MAX).ok_or("expected a duration up to 24h, such as 30s")
     };
@@ -254,9 +267,14 @@ fn hook_arguments() -> [Arg; 12] {
             "Do not wait for an answer in a scripted run that has no prompt: codex exec or claude -p",
         ),
         switch_argument("allow-cancel", "Let control.cancel stop a turn in Codex's daemon; other agents ignore this"),
-        value_argument("timeout", "DURATION", "How long to wait for the relay before letting the agent continue")
-            .default_value("800ms")
-            .value_parser(duration),
+        switch_argument("send-in-background", "Let the agent continue before a distant relay has accepted an event"),
+        value_argument(
+            "timeout",
+            "DURATION",
+            "How long the agent waits for the relay; unless given, a question gets 5s and a turn's end 3s",
+        )
+        .default_value("800ms")
+        .value_parser(duration),
         value_argument("secret-env", "NAME", "Mask the value of this environment variable when redacting (repeatable)")
             .action(ArgAction::Append)
             .value_parser(NonEmptyStringValueParser::new()),
