@@ -4,6 +4,7 @@
 //! directory. `AEP_AGENTS` names a directory with the programs `qwen`, `gemini` and `node`.
 
 mod broken_installation;
+mod distant_relay;
 
 use std::fs::{self, File};
 use std::io::Write;

@@ -6,6 +6,7 @@
 mod cancel;
 mod closed_terminal;
 mod daemon;
+mod distant_relay;
 mod messages;
 mod notify;
 mod setup;

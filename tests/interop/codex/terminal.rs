@@ -212,7 +212,7 @@ pub(super) fn sleep_reply() -> ModelReply {
 }
 
 /// Returns a reply that needs permission to create `file`.
-fn create_file_reply(file: &str) -> ModelReply {
+pub(super) fn create_file_reply(file: &str) -> ModelReply {
     let command = format!("touch {file}");
     let arguments = json!({"cmd": command, "justification": "Create it?", "sandbox_permissions": "require_escalated"});
     tool_call_reply("exec_command", file, &arguments)

@@ -1,8 +1,10 @@
 //! `aep-relay hook`, run as an agent runs it: the protocol's mapping fixtures, questions, failures and installation.
 
 mod agent_specific_questions;
+mod background_sending;
 mod backlog;
 mod cancel;
+pub mod distant_relay;
 mod event_mapping;
 mod faulty_proxy;
 mod install;
