@@ -1,4 +1,5 @@
-//! The state that all cores share: atomic counts for the process-wide limits, and control flags. There are no locks.
+//! The state that all cores share: atomic counts for the process-wide limits, and control flags.
+//! The only lock guards the upload priority, which is unused until the receive budget is full.
 //!
 //! The modules that read a count enforce its limit (`core/accept.rs`, `connections/receive_budget.rs`,
 //! `connections/backpressure.rs`).
@@ -9,12 +10,13 @@
 
 use std::panic::RefUnwindSafe;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use crossbeam_channel::Sender;
 use mio::net::TcpListener;
 use rustls::ServerConfig;
 
+use crate::base::mutex::lock;
 use crate::base::time::{Deadline, Now};
 use crate::engine::connection_handover::{Handover, MovedConnectionCounts};
 use crate::engine::core_signal::CoreSignal;
@@ -53,8 +55,9 @@ pub(super) struct ProcessState {
     pub(super) abandoned_requests: SourceCounts,
     /// The connection that has receive priority, or had it last (`connections/receive_budget.rs`).
     priority_holder: AtomicU64,
-    /// The time in milliseconds from which a waiting connection may take over the priority.
-    priority_until: AtomicU64,
+    /// The time in milliseconds from which a waiting connection may take over the priority. `priority_holder` changes
+    /// only under this lock. Otherwise a core could see a new holder with the previous one's time, and displace it.
+    priority_until: Mutex<u64>,
     /// The number of connections that hold memory beyond the receive budget.
     borrowers: AtomicUsize,
     /// The connection with priority cannot borrow, because there are too many borrowers.
@@ -171,7 +174,7 @@ impl ProcessState {
             receiving_bytes: AtomicUsize::new(0),
             receiving_by_source: SourceCounts::default(),
             priority_holder: AtomicU64::new(GlobalConnId(0).unused_id_on_same_core().0),
-            priority_until: AtomicU64::new(0),
+            priority_until: Mutex::new(0),
             borrowers: AtomicUsize::new(0),
             needs_borrower_slot: AtomicBool::new(false),
             backlog_bytes: AtomicUsize::new(0),
@@ -356,44 +359,50 @@ impl ProcessState {
         self.priority_holder.load(Ordering::Relaxed) == conn.0
     }
 
-    /// Takes the priority if it has been released or has expired. Two racing cores may both have it for one read, and
-    /// the later one keeps it.
+    /// Takes the priority if it has been released or has expired.
     fn take_upload_priority(&self, conn: GlobalConnId, now: Now) -> bool {
-        let holder = GlobalConnId(self.priority_holder.load(Ordering::Relaxed));
-        let is_held = now.0 < self.priority_until.load(Ordering::Relaxed) + self.upload_priority_backoff_ms(conn);
-        if is_held || !self.transfer_upload_priority(holder, conn) {
+        let mut until = lock(&self.priority_until);
+        if now.0 < *until + self.upload_priority_backoff_ms(conn) {
             return false;
         }
-        self.priority_until.store(now.after(FAVOUR_TIME).0, Ordering::Relaxed);
-        true
-    }
 
-    fn transfer_upload_priority(&self, from: GlobalConnId, to: GlobalConnId) -> bool {
-        self.priority_holder.compare_exchange(from.0, to.0, Ordering::Relaxed, Ordering::Relaxed).is_ok()
+        self.priority_holder.store(conn.0, Ordering::Relaxed);
+        *until = now.after(FAVOUR_TIME).0;
+        true
     }
 
     /// Extends a connection's priority by the time that `bytes` take at the minimum rate, to at most [`FAVOUR_TIME`]
     /// from now.
     pub(super) fn extend_upload_priority(&self, conn: GlobalConnId, bytes: usize, now: Now) {
+        let mut until = lock(&self.priority_until);
         if self.has_upload_priority(conn) {
             let earned_ms = bytes * 1000 / FAVOUR_BYTES_PER_SECOND_MIN;
-            let until = self.priority_until.load(Ordering::Relaxed).max(now.0) + earned_ms as u64;
-            self.priority_until.store(until.min(now.after(FAVOUR_TIME).0), Ordering::Relaxed);
+            let extended = now.0.max(*until) + earned_ms as u64;
+            *until = extended.min(now.after(FAVOUR_TIME).0);
         }
     }
 
     /// Releases the priority, if this connection has it.
     pub(super) fn release_upload_priority(&self, conn: GlobalConnId, now: Now) {
-        // This runs after every read, so it avoids needless writes to the shared cache line.
-        if self.has_upload_priority(conn) && self.transfer_upload_priority(conn, conn.unused_id_on_same_core()) {
-            self.priority_until.store(now.0, Ordering::Relaxed);
+        // This runs after every read, so only the holder takes the lock.
+        if self.has_upload_priority(conn) {
+            self.release_upload_priority_unless_taken_over(conn, now);
             wake_waiting_cores(&self.inboxes, WakeCondition::RECEIVING);
+        }
+    }
+
+    #[cold]
+    fn release_upload_priority_unless_taken_over(&self, conn: GlobalConnId, now: Now) {
+        let mut until = lock(&self.priority_until);
+        if self.has_upload_priority(conn) {
+            self.priority_holder.store(conn.unused_id_on_same_core().0, Ordering::Relaxed);
+            *until = now.0;
         }
     }
 
     /// Returns when a waiting connection may take over the priority, or `None` if it already has it.
     pub(super) fn upload_priority_free_at(&self, conn: GlobalConnId) -> Option<Deadline> {
-        let until = self.priority_until.load(Ordering::Relaxed) + self.upload_priority_backoff_ms(conn);
+        let until = *lock(&self.priority_until) + self.upload_priority_backoff_ms(conn);
         (!self.has_upload_priority(conn)).then_some(Deadline(until))
     }
 
@@ -603,6 +612,23 @@ mod tests {
         assert!(may(1, 7, 21));
         process.release_upload_priority(global_conn_id(1, 7), Now(21));
         assert!(may(0, 2, 21));
+    }
+
+    #[test]
+    fn only_one_of_several_racing_cores_takes_an_expired_priority() {
+        const ROUNDS: u32 = 300_000;
+        let process = &process_with_full_receive_budget(4);
+
+        // Each round begins long after the previous round's priority has expired.
+        let takes = |core, round: u32| {
+            process.take_upload_priority(global_conn_id(core, round), Now(10_000 * u64::from(round)))
+        };
+        let handovers: usize = std::thread::scope(|scope| {
+            let race = |core| scope.spawn(move || (1..=ROUNDS).filter(|round| takes(core, *round)).count());
+            [0, 1, 2, 3].map(race).into_iter().map(|thread| thread.join().unwrap()).sum()
+        });
+
+        assert_eq!(handovers, ROUNDS as usize);
     }
 
     #[test]
