@@ -12,21 +12,37 @@ use crate::limits::{BORROWERS_MAX, Limits};
 
 /// A source may always use a limit divided by this number.
 const GUARANTEED_SHARE: usize = 8;
-const SOURCES: usize = 2 * GROUPS;
+const SOURCES: usize = 3 * GROUPS;
 
 /// One kind of input of one protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum InputSource {
     Bodies(Group),
-    /// Counted apart from bodies, because a token's rate limit can hold messages back while the protocol is idle.
     Messages(Group),
+    /// The messages of clients that are above their rate limits. They wait even while the protocol is idle.
+    ThrottledMessages(Group),
 }
 
 impl InputSource {
+    pub(super) const fn group(self) -> Group {
+        let (Self::Bodies(group) | Self::Messages(group) | Self::ThrottledMessages(group)) = self;
+        group
+    }
+
     fn index(self) -> usize {
         match self {
             Self::Bodies(group) => group.index(),
             Self::Messages(group) => GROUPS + group.index(),
+            Self::ThrottledMessages(group) => 2 * GROUPS + group.index(),
+        }
+    }
+
+    /// Returns the index of the source's progress time. A client near its rate limit alternates between the two sources
+    /// of messages, so they share one.
+    fn progress_index(self) -> usize {
+        match self {
+            Self::ThrottledMessages(group) => Self::Messages(group).index(),
+            Self::Bodies(_) | Self::Messages(_) => self.index(),
         }
     }
 }
@@ -89,7 +105,7 @@ impl WaitingBytes {
     pub(super) fn subtract_and_check_eased(&self, source: InputSource, bytes: usize, now: Now) -> bool {
         let was_at_limit = self.counts.subtract(source, bytes) >= self.limit;
         if was_at_limit {
-            self.progress_at[source.index()].fetch_max(now.0, Ordering::Relaxed);
+            self.progress_at[source.progress_index()].fetch_max(now.0, Ordering::Relaxed);
         }
         was_at_limit
     }
@@ -109,8 +125,15 @@ impl WaitingBytes {
         self.counts.is_full_for(source, self.overfull_bytes)
     }
 
+    /// Returns whether input that has been read for another source may count for `source` instead. That lets the other
+    /// source read more, so without this limit every further throttled client would add to the total.
+    pub(super) fn can_take_over_input(&self, source: InputSource) -> bool {
+        let bytes_max = self.overfull_bytes.saturating_add(self.limit / GUARANTEED_SHARE);
+        self.counts.by_source[source.index()].load(Ordering::Relaxed) < bytes_max
+    }
+
     pub(super) fn last_progress(&self, source: InputSource) -> Now {
-        Now(self.progress_at[source.index()].load(Ordering::Relaxed))
+        Now(self.progress_at[source.progress_index()].load(Ordering::Relaxed))
     }
 }
 

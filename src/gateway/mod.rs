@@ -31,7 +31,7 @@ use std::sync::Arc;
 use crossbeam_channel::Receiver;
 use tracing::info;
 
-use crate::base::time::Deadline;
+use crate::base::time::{Deadline, Now};
 use crate::engine::service::{
     ClientIdentity, ConnId, ConnName, CoreId, Ending, Flow, HttpError, LateInput, Message, MovedState, Outbox, Post,
     Response, Service, Terms, Verdict, Work,
@@ -268,6 +268,10 @@ impl<A: Protocol, B: Protocol, C: Protocol> Service for Gateway<A, B, C> {
         let is_stream = self.metric_label(head) == Some(metrics::Endpoint::Stream) && head.method == "GET";
         (is_stream && crate::relay::stream_params::has_cursor(Target::parse(head.target)))
             .then(|| crate::relay::stream_params::retry_later_response(fault == HttpError::Draining))
+    }
+
+    fn is_throttled(&self, conn: ConnId, now: Now) -> bool {
+        self.guard.as_ref().is_some_and(|guard| guard.is_over_rate(conn, now))
     }
 
     fn answers_guests(&self, head: &RequestHead<'_>) -> bool {

@@ -32,6 +32,7 @@ mod settings;
 mod support;
 mod teams;
 mod tenants;
+mod throttled_neighbours;
 mod throttling;
 mod token_expiry;
 #[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]

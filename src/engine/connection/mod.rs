@@ -111,6 +111,8 @@ pub(in crate::engine) struct Flags {
     pub(in crate::engine) resumed: bool,
     /// The service has received a WebSocket message from this connection.
     pub(in crate::engine) has_sent_message: bool,
+    /// The client was above its rate limit at the last check.
+    pub(in crate::engine) throttled: bool,
     /// The connection holds memory borrowed beyond the receive budget.
     pub(in crate::engine) borrows: bool,
     /// The service may know this connection, and must be notified when it closes.
@@ -178,6 +180,9 @@ impl Connection {
     pub(in crate::engine) fn input_source(&self) -> Option<InputSource> {
         match &self.protocol {
             ProtocolState::Http(protocol) => protocol.body_group().map(InputSource::Bodies),
+            ProtocolState::WebSocket(protocol) if self.flags.throttled => {
+                Some(InputSource::ThrottledMessages(protocol.backpressure_group()))
+            }
             ProtocolState::WebSocket(protocol) => Some(InputSource::Messages(protocol.backpressure_group())),
             ProtocolState::EventStream(_) => None,
         }

@@ -61,8 +61,8 @@ impl CoreResources {
     /// budget.
     pub(super) fn set_receive_usage(&self, conn: &mut Connection, now: usize, borrows: bool) {
         let before = std::mem::replace(&mut conn.receiving_bytes, now);
-        if before != now {
-            // The source changes between requests, so the old bytes are subtracted where they were added.
+        if before != now || (now > 0 && conn.receiving_source != conn.input_source()) {
+            // A connection's source can change, so the old bytes are subtracted where they were added.
             let source = conn.input_source();
             if let Some(source) = source {
                 self.process.receiving_by_source.add(source, now);

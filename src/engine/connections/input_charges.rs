@@ -23,11 +23,11 @@ pub(in crate::engine) struct InputCharges {
     /// The bytes of each large body that has no response yet.
     bodies: BTreeMap<ConnId, (Group, usize)>,
     /// The bytes of each large message that has paused its WebSocket.
-    messages: BTreeMap<ConnId, (Group, usize)>,
+    messages: BTreeMap<ConnId, (InputSource, usize)>,
     /// The requests of any size that have lost their connections, and have no response yet.
     abandoned_requests: BTreeMap<ConnId, Group>,
     /// The bytes of messages whose WebSockets ended while they were paused.
-    abandoned_messages: BTreeMap<Group, usize>,
+    abandoned_messages: BTreeMap<InputSource, usize>,
 }
 
 impl InputCharges {
@@ -71,25 +71,40 @@ impl InputCharges {
 
     pub(in crate::engine) fn on_websocket_paused(&mut self, conn: ConnId, group: Group, message_bytes: usize) {
         if message_bytes > RECEIVE_BYTES_FREE {
-            self.messages.entry(conn).or_insert((group, 0)).1 += message_bytes;
-            self.charge(InputSource::Messages(group), message_bytes);
+            let (source, bytes) = self.messages.entry(conn).or_insert((InputSource::Messages(group), 0));
+            *bytes += message_bytes;
+
+            let source = *source;
+            self.charge(source, message_bytes);
         }
     }
 
-    pub(super) fn on_websocket_resumed(&mut self, conn: ConnId, now: Now) {
-        if let Some((group, bytes)) = self.messages.remove(&conn) {
+    /// Counts a paused WebSocket's message as throttled, so that it does not keep other clients' messages unread.
+    pub(in crate::engine) fn on_websocket_throttled(&mut self, conn: ConnId, now: Now) {
+        let Some(&(InputSource::Messages(group), bytes)) = self.messages.get(&conn) else { return };
+        let throttled = InputSource::ThrottledMessages(group);
+
+        if self.process.waiting_bytes.can_take_over_input(throttled) {
+            self.messages.insert(conn, (throttled, bytes));
+            self.charge(throttled, bytes);
             self.release(InputSource::Messages(group), bytes, now);
         }
     }
 
-    pub(super) fn on_websocket_ended(&mut self, conn: ConnId) {
-        if let Some((group, bytes)) = self.messages.remove(&conn) {
-            *self.abandoned_messages.entry(group).or_default() += bytes;
+    pub(super) fn on_websocket_resumed(&mut self, conn: ConnId, now: Now) {
+        if let Some((source, bytes)) = self.messages.remove(&conn) {
+            self.release(source, bytes, now);
         }
     }
 
-    /// Returns the groups that have messages of ended WebSockets.
-    pub(super) fn groups_with_abandoned_messages(&self) -> Vec<Group> {
+    pub(super) fn on_websocket_ended(&mut self, conn: ConnId) {
+        if let Some((source, bytes)) = self.messages.remove(&conn) {
+            *self.abandoned_messages.entry(source).or_default() += bytes;
+        }
+    }
+
+    /// Returns the sources that have messages of ended WebSockets.
+    pub(super) fn sources_with_abandoned_messages(&self) -> Vec<InputSource> {
         self.abandoned_messages.keys().copied().collect()
     }
 
@@ -98,9 +113,9 @@ impl InputCharges {
         !self.abandoned_messages.is_empty()
     }
 
-    pub(super) fn release_abandoned_messages(&mut self, group: Group, now: Now) {
-        if let Some(bytes) = self.abandoned_messages.remove(&group) {
-            self.release(InputSource::Messages(group), bytes, now);
+    pub(super) fn release_abandoned_messages(&mut self, source: InputSource, now: Now) {
+        if let Some(bytes) = self.abandoned_messages.remove(&source) {
+            self.release(source, bytes, now);
         }
     }
 

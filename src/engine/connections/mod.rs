@@ -62,6 +62,8 @@ pub(in crate::engine) struct Connections {
     receive_scan: ReceiveBufferScan,
     /// When to update the metric of lagging consumers. `None` while there are none.
     lagging_at: Option<Deadline>,
+    /// When the paused uploads of throttled clients are next checked.
+    throttled_check_at: Deadline,
 }
 
 /// A connection, borrowed together with its core's lists and resources.
@@ -86,6 +88,7 @@ impl Connections {
             scan: SocketScan::default(),
             receive_scan: ReceiveBufferScan::default(),
             lagging_at: None,
+            throttled_check_at: Deadline(0),
         }
     }
 

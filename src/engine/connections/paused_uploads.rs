@@ -7,6 +7,7 @@
 //! than that timeout, which matters to clients that never retry.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use crate::base::time::Deadline;
 use crate::engine::connection::ProtocolState;
@@ -25,6 +26,9 @@ const RESUMED_MAX: usize = 16;
 const EXTENDED_WAITS_MAX: usize = 1024;
 /// The smallest share of [`EXTENDED_WAITS_MAX`] for one core, because uploads are not spread evenly.
 const EXTENDED_WAITS_PER_CORE_MIN: usize = 64;
+/// How often all paused uploads of throttled clients are retried. A client may be within its rate again while others
+/// keep the source full.
+const THROTTLED_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Connections {
     /// Resumes the uploads that have been paused longest, if their sources have capacity.
@@ -35,8 +39,20 @@ impl Connections {
         }
         resources.process.wait_for_receive_budget(resources.core);
 
+        let now = resources.clock.now();
+        let is_check_due = self.throttled_check_at.is_due(now);
+        if is_check_due {
+            self.throttled_check_at = now.after(THROTTLED_CHECK_INTERVAL);
+        }
+
         let mut queues = std::mem::take(self.lists.paused_uploads_mut());
         for (source, queue) in &mut queues {
+            if matches!(source, InputSource::ThrottledMessages(_)) {
+                resources.next_wakeup.request_no_later_than(self.throttled_check_at);
+                if is_check_due {
+                    self.resume_uploads(queue.drain(..), resources);
+                }
+            }
             self.resume_uploads_of_source(*source, queue, resources);
         }
 
@@ -58,7 +74,11 @@ impl Connections {
             return;
         }
 
-        for id in queue.drain(..queue.len().min(RESUMED_MAX)) {
+        self.resume_uploads(queue.drain(..queue.len().min(RESUMED_MAX)), resources);
+    }
+
+    fn resume_uploads(&mut self, uploads: impl Iterator<Item = ConnId>, resources: &mut CoreResources) {
+        for id in uploads {
             if let Some(mut conn) = self.get_mut_with_resources(id, resources)
                 && conn.membership.leave(WorkList::Starved)
             {

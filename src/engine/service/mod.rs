@@ -98,6 +98,13 @@ pub trait Service {
     /// fail with [`HttpError::Busy`].
     fn answers_guests(&self, head: &RequestHead<'_>) -> bool;
 
+    /// Returns whether a WebSocket's client is above its rate limit. While memory for input is short, the engine leaves
+    /// such a client's large messages unread, and continues to read those of other clients.
+    #[doc(hidden)]
+    fn is_throttled(&self, _conn: ConnId, _now: Now) -> bool {
+        false
+    }
+
     /// Handles a complete request body that the service asked for with [`Verdict::ReadBody`]. The service responds
     /// through [`Outbox::respond`], now or later.
     fn on_body(&mut self, out: &mut dyn Post<Self::Mail>, conn: ConnId, tag: u32, body: Vec<u8>);
@@ -625,6 +632,9 @@ pub trait Outbox {
     /// [`Service::on_body`], the service must respond even if the connection has closed.
     #[doc(hidden)]
     fn count_body_as_waiting(&mut self, _conn: ConnId, _group: Group) {}
+    /// Reports that the message that pauses a WebSocket waits for a rate limit ([`Service::is_throttled`]).
+    #[doc(hidden)]
+    fn count_message_as_throttled(&mut self, _conn: ConnId) {}
     /// Returns when the engine first left the current request's body unread for lack of memory, if it did. Call this
     /// from [`Service::on_body`].
     #[doc(hidden)]

@@ -14,7 +14,7 @@ use tracing::debug;
 use crate::auth::client_usage::{ClientUsage, ConnectionPermit};
 use crate::auth::jwt::{TokenError, is_jwt};
 use crate::auth::policy::ScopedToken;
-use crate::base::time::Deadline;
+use crate::base::time::{Deadline, Now};
 use crate::engine::service::{ConnId, ConnName, ConnectionKind, Outbox, Response};
 use crate::ops::metrics::Endpoint;
 use crate::ops::principals::PrincipalPermit;
@@ -225,6 +225,12 @@ impl ClientGuard {
                 at.0 - out.now().0,
             )
         })
+    }
+
+    /// Returns whether the principal of a connection's latest request is above one of its rate limits.
+    pub(super) fn is_over_rate(&self, conn: ConnId, now: Now) -> bool {
+        let token = self.requests.get(conn).and_then(|request| request.token.as_ref());
+        token.is_some_and(|token| token.principal.usage.is_over_rate(now))
     }
 
     /// Forgets a connection's latest request, and releases its connection permits.

@@ -130,6 +130,11 @@ impl PrincipalUsage {
         self.byte_rate.blocked_until(now).is_some()
     }
 
+    /// Returns whether either rate allows nothing now.
+    pub(crate) fn is_over_rate(&self, now: Now) -> bool {
+        self.is_over_byte_rate(now) || self.event_rate.blocked_until(now).is_some()
+    }
+
     /// Charges one event unconditionally. Returns the time until which it must wait, or `None` if it may proceed.
     pub(crate) fn force_charge_one_event(&self, bytes: usize, now: Now) -> Option<Deadline> {
         self.record_published(1, bytes);

@@ -373,6 +373,7 @@ impl Relay {
             self.throttled
                 .insert(conn, DeferredMessage { is_charged: true, ..self.new_deferred_message(conn, text.to_vec()) });
             out.arm(conn, until);
+            out.count_message_as_throttled(conn);
         } else {
             self.report_dropped_throttled_event(conn);
         }

@@ -62,9 +62,9 @@ pub(in crate::engine) fn end_iteration<M: Mail>(context: &mut Context<M>) {
 /// not report when it has finished with such a message.
 #[cold]
 fn release_abandoned_messages<M: Mail>(resources: &mut CoreResources, mailbox: &Mailbox<M>) {
-    for group in resources.input_charges.groups_with_abandoned_messages() {
-        if backpressure::strictest_ingest_backpressure_level(mailbox, group) != Admits::Nothing {
-            resources.input_charges.release_abandoned_messages(group, resources.clock.now());
+    for source in resources.input_charges.sources_with_abandoned_messages() {
+        if backpressure::strictest_ingest_backpressure_level(mailbox, source.group()) != Admits::Nothing {
+            resources.input_charges.release_abandoned_messages(source, resources.clock.now());
         }
     }
 }
@@ -151,6 +151,14 @@ impl<M: Mail> Outbox for Context<M> {
             && let ProtocolState::Http(http) = &mut conn.protocol
         {
             http.set_body_group(group);
+        }
+    }
+
+    fn count_message_as_throttled(&mut self, id: ConnId) {
+        self.resources.input_charges.on_websocket_throttled(id, self.resources.clock.now());
+        if let Some(mut conn) = self.connections.get_mut_with_resources(id, &mut self.resources) {
+            conn.flags.throttled = true;
+            conn.update_receive_usage();
         }
     }
 

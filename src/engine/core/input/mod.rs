@@ -77,6 +77,9 @@ impl SocketReader {
         let Some(mut conn) = host.find_connection(id) else { return 0 };
         conn.membership.leave(WorkList::Input);
         conn.flags.unread = false;
+        if conn.flags.throttled || host.context().resources.process.waiting_bytes.is_at_limit() {
+            host.update_throttled_flag(id);
+        }
 
         let mut read = 0;
         let mut inflating_cost = 0;

@@ -69,6 +69,15 @@ impl<S: Service> ServiceHost<S> {
         }
     }
 
+    /// Asks the service whether a client is above its rate limit, which selects the source of its messages.
+    #[cold]
+    pub(in crate::engine::core) fn update_throttled_flag(&mut self, id: ConnId) {
+        let is_throttled = self.service().is_throttled(id, self.now());
+        if let Some(mut conn) = self.find_connection(id) {
+            conn.flags.throttled = is_throttled;
+        }
+    }
+
     /// Runs one HTTP decoding step. Returns the bytes consumed, and whether more input is needed.
     fn run_http_decode_step(&mut self, id: ConnId, input: &[u8]) -> (usize, bool) {
         let limits = &*self.context().resources.limits;
@@ -268,8 +277,13 @@ impl<S: Service> ServiceHost<S> {
                 self.find_connection(id).filter(|conn| conn.accepts_outgoing_messages() && !conn.flags.resumed)
         {
             conn.flags.parked = true;
+            let is_throttled = conn.flags.throttled;
             if let Some(group) = conn.backpressure_group() {
-                self.context_mut().resources.input_charges.on_websocket_paused(id, group, message_bytes);
+                let resources = &mut self.context_mut().resources;
+                resources.input_charges.on_websocket_paused(id, group, message_bytes);
+                if is_throttled {
+                    resources.input_charges.on_websocket_throttled(id, resources.clock.now());
+                }
             }
         }
         (used, false)
