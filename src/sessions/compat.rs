@@ -206,7 +206,7 @@ impl PostIntake {
         offer: &mut dyn FnMut(PostPart),
     ) -> bool {
         // With a constant time, no event gets an intake delay.
-        self.send_ready_parts(Now(0), room, offer)
+        self.send_ready_parts(Now(0), &mut |session, _| room(session), offer)
     }
 
     pub fn ask(&mut self, conn: ConnId, session: SessionName) {

@@ -30,6 +30,7 @@ pub mod shared;
 #[cfg(test)]
 mod simulation;
 pub mod streams;
+mod waiting_events;
 
 use std::sync::{Arc, LazyLock};
 
@@ -61,10 +62,10 @@ use event::EventReader;
 use mail::mail_decoding::{DecodedMail, MailForClients, MailForOwner, SizedMessage};
 use mail::notice::{SessionNotice, StreamOptions};
 use mail::{AttachRequest, Outbound, PostRef, RoutedEvents, SessionMail, StreamOrder};
-use output_window::UnwrittenTexts;
+use output_window::{CHECK_INTERVAL, UnwrittenTexts};
 use owner::SessionOwner;
 use owner::ledger::CommitWaiter;
-use post_intake::{Overflow, PostIntake};
+use post_intake::{Overflow, PartEvents, PostIntake};
 use shared::SessionsShared;
 use streams::Streams;
 
@@ -80,6 +81,8 @@ pub struct Sessions {
     shared: Arc<SessionsShared>,
     reader: EventReader,
     intake: PostIntake,
+    /// When to retry the POSTs that would add to the events that wait for output turns.
+    held_posts_check_at: Option<Deadline>,
     owner: SessionOwner,
     streams: Streams,
     unwritten: UnwrittenTexts,
@@ -97,6 +100,7 @@ impl Sessions {
         Self {
             reader: EventReader::new(shared.types),
             intake: PostIntake::default(),
+            held_posts_check_at: None,
             admin: Admin::new(core, &shared, store.clone()),
             owner: SessionOwner::new(core, Arc::clone(&shared), store),
             streams: Streams::default(),
@@ -225,21 +229,37 @@ impl Sessions {
         }
     }
 
-    /// Queues the next part of each POST for its owner, subject to backpressure. Returns whether a POST is blocked.
+    /// Queues the next part of each POST for its owner, subject to backpressure. Returns whether the engine's
+    /// backpressure blocks a POST.
     fn queue_post_parts(&mut self, out: &mut dyn Post<SessionMail>) -> bool {
         let owners = &self.shared.owners;
         let sent = &mut self.sent;
         let admits = out.out().admits(SESSIONS.group);
-        let mut bytes = 0;
-        let room = |session: &mail::SessionName| {
-            out.ingest_room(owners.owner_of(session.name.as_bytes()), SESSIONS.group).min(admits)
+
+        let mut is_engine_limiting = false;
+        let mut is_held = false;
+        let mut passed_bytes = 0;
+        let mut room = |session: &mail::SessionName, part: PartEvents<'_>| {
+            let room = out.ingest_room(owners.owner_of(session.name.as_bytes()), SESSIONS.group).min(admits);
+            if room != Admits::Everything {
+                is_engine_limiting = true;
+            } else if self.shared.waiting_events.must_hold(session.tenant.as_deref(), part, &mut passed_bytes) {
+                is_held = true;
+                return Admits::Little;
+            }
+            room
         };
-        let waits = self.intake.send_ready_parts(out.out().now(), &room, &mut |part| {
+
+        let now = out.out().now();
+        let mut bytes = 0;
+        let waits = self.intake.send_ready_parts(now, &mut room, &mut |part| {
             bytes += part.events.iter().map(|(_, event)| event.weight()).sum::<usize>();
             sent.push_back((owners.owner_of(part.session.name.as_bytes()), SessionMail::Post(Box::new(part))));
         });
         out.outbox().admitted(SESSIONS.group, bytes);
-        waits
+
+        self.held_posts_check_at = is_held.then(|| now.after(CHECK_INTERVAL));
+        waits && is_engine_limiting
     }
 
     fn send_outgoing_mail(&mut self, out: &mut dyn Post<SessionMail>) {
@@ -435,7 +455,7 @@ impl Protocol for Sessions {
     }
 
     fn next_deadline(&self) -> Option<Deadline> {
-        self.owner.next_at().into_iter().chain(self.unwritten.next_check_at()).min()
+        self.owner.next_at().into_iter().chain(self.unwritten.next_check_at()).chain(self.held_posts_check_at).min()
     }
 
     fn on_closing(&mut self, out: &mut dyn Post<SessionMail>, conn: ConnId) {

@@ -99,6 +99,22 @@ struct PendingPost {
 /// An event with its index in the body.
 type IndexedEvent = (u32, Arc<SessionEvent>);
 
+/// The unsent events of a POST, from which its next part is taken.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PartEvents<'a>(&'a VecDeque<IndexedEvent>);
+
+impl<'a> PartEvents<'a> {
+    /// Returns the events that the next part has without backpressure.
+    pub(super) fn iter(self) -> impl Iterator<Item = &'a SessionEvent> {
+        let mut bytes = 0;
+        self.0.iter().take(PART_EVENTS).map(|(_, event)| &**event).take_while(move |event| {
+            let is_first = bytes == 0;
+            bytes += event.weight();
+            is_first || bytes <= PART_BYTES
+        })
+    }
+}
+
 /// Accepted events for which one core must store dead letters, because subscriptions there were full.
 #[derive(Debug)]
 pub(super) struct Overflow {
@@ -210,18 +226,18 @@ impl PostIntake {
         self.next_post += 1;
     }
 
-    /// Passes the next part of every ready POST to `offer`, if `room` reports capacity at the session's owner. Returns
-    /// whether any POST is still blocked.
+    /// Passes the next part of every ready POST to `offer`, if `room` reports capacity at the session's owner for
+    /// the part's events. Returns whether any POST is still blocked.
     pub(super) fn send_ready_parts(
         &mut self,
         now: Now,
-        room: &dyn Fn(&SessionName) -> Admits,
+        room: &mut dyn FnMut(&SessionName, PartEvents<'_>) -> Admits,
         offer: &mut dyn FnMut(PostPart),
     ) -> bool {
         for _ in 0..self.ready.len() {
             let Some(number) = self.ready.pop_front() else { break };
             let Some(posting) = self.posts.get_mut(&number) else { continue };
-            let least = match room(&posting.session) {
+            let least = match room(&posting.session, PartEvents(&posting.events)) {
                 Admits::Everything => PART_BYTES,
                 Admits::Little => SMALL_PART_BYTES,
                 Admits::Nothing => 0,

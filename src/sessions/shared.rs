@@ -13,6 +13,7 @@ use crate::protocol::core_ownership::{Owners, SharedCoreMask};
 use super::admin::claims::DeadLetterClaims;
 use super::event::TypeRule;
 use super::output_window::OutputWindow;
+use super::waiting_events::WaitingEvents;
 
 /// The most memory that one remembered delivery takes, including the unused capacity of its containers.
 pub(crate) const DEDUP_ENTRY_BYTES: usize = 128;
@@ -51,6 +52,7 @@ pub struct SessionsShared {
     pub letters: DeadLetterClaims,
     pub(crate) dedup: DedupLimits,
     pub(super) output_window: Arc<OutputWindow>,
+    pub(super) waiting_events: Arc<WaitingEvents>,
     /// Limits the warnings about new dead letters.
     pub(crate) dead_letter_log: Arc<LogThrottle>,
     /// Limits the warnings about events that were forgotten before their deduplication window ended.
@@ -65,6 +67,7 @@ impl SessionsShared {
     pub fn new(limits: Limits, types: TypeRule, cores: usize, metrics: Metrics) -> Self {
         Self {
             output_window: Arc::new(OutputWindow::new(&limits)),
+            waiting_events: Arc::new(WaitingEvents::new(cores)),
             limits,
             types,
             metrics,

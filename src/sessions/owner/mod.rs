@@ -255,6 +255,7 @@ impl SessionOwner {
             self.state.book.end_output_turns(at.now);
         }
         self.window_check_at = self.state.book.has_sessions_awaiting_turn().then(|| at.now.after(CHECK_INTERVAL));
+        self.publish_spare_held_bytes();
 
         self.timers.end_iteration(!self.is_draining && self.state.book.session_with_due_timer(at.now).is_some());
         self.state.ledger.commit();

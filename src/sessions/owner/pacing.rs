@@ -44,11 +44,19 @@ impl SessionOwner {
 
     /// Returns the bytes to count as unprocessed fan-out. They stop heavy publishers, but never acks or small events.
     pub(in crate::sessions) fn backpressure_bytes(&self) -> usize {
-        let heavy_publishers_wait = self.state.shared.limits.fanout_bytes_max() / 2;
-        if self.state.ledger.has_many_unwritten_copies() {
-            return heavy_publishers_wait;
-        }
-        self.state.book.held_bytes_awaiting_turns().min(heavy_publishers_wait)
+        if self.state.ledger.has_many_unwritten_copies() { self.backpressure_threshold_bytes() } else { 0 }
+    }
+
+    /// Tells all cores whether so many events wait for turns here that POSTs must not add to them.
+    pub(super) fn publish_spare_held_bytes(&self) {
+        let held = self.state.book.held_bytes_awaiting_turns();
+        let needs_backpressure = held >= self.backpressure_threshold_bytes();
+        let spare = needs_backpressure.then(|| self.state.book.paced_held_bytes_max().saturating_sub(held));
+        self.state.shared.waiting_events.set_spare_bytes(self.state.core, spare);
+    }
+
+    fn backpressure_threshold_bytes(&self) -> usize {
+        self.state.shared.limits.fanout_bytes_max() / 2
     }
 
     /// Returns whether the events that wait for a turn have reached their memory limit. The owner then takes no

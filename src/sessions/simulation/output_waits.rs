@@ -237,6 +237,26 @@ fn live_stream_gets_the_events_that_expire_during_its_wait() {
 }
 
 #[test]
+fn backpressure_holds_only_the_posts_that_add_to_the_waiting_events() {
+    let mut scenario = Scenario::new();
+    scenario.pace_new_events();
+    scenario.post("other&tenant_id=blue", json!({"type": "session.opened", "payload": {}}));
+    scenario.fill_output_window();
+    let mut events = scenario.publish(&[HEAVY_BYTES]);
+    let has_held_post = |scenario: &Scenario| !scenario.machine.cores[0].protocol.intake.is_idle();
+
+    scenario.post("local", json!({"type": "task.submitted", "payload": "x".repeat(LARGE)}));
+    scenario.post("other&tenant_id=blue", json!({"type": scenario.kind, "payload": "x".repeat(LARGE)}));
+    assert!(!has_held_post(&scenario));
+
+    events.extend(scenario.publish(&[LARGE]));
+    assert!(has_held_post(&scenario));
+
+    scenario.end_wait();
+    scenario.assert_received(&events);
+}
+
+#[test]
 fn live_stream_that_reconnects_during_its_wait_gets_the_expired_events() {
     let mut scenario = Scenario::new();
     scenario.pace_new_events();

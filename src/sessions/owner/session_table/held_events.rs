@@ -13,6 +13,7 @@ use super::SessionTable;
 use crate::sessions::delivery_mode::DeliveryMode;
 use crate::sessions::event::{AttemptStamp, SessionEvent};
 use crate::sessions::mail::SessionRef;
+use crate::sessions::waiting_events::WaitingMark;
 
 /// The copies of held events may take a core's session memory divided by this number. Streams read any further held
 /// events from the log.
@@ -97,6 +98,8 @@ impl HeldEvents {
 pub(super) struct HeldCopies {
     /// How many sessions hold the copy at each address.
     holders: BTreeMap<usize, usize>,
+    /// The copies that may wait for an output turn, by address.
+    marks: BTreeMap<usize, WaitingMark>,
     bytes: usize,
 }
 
@@ -123,6 +126,7 @@ impl HeldCopies {
         *holders.get_mut() -= 1;
         self.bytes -= ENTRY_BYTES;
         if *holders.get() == 0 {
+            self.marks.remove(holders.key());
             holders.remove();
             self.bytes -= copy.weight();
         }
@@ -160,10 +164,15 @@ impl SessionTable {
             || copy.get().is_some_and(|copy| self.held.contains(copy));
 
         let Some(session) = self.sessions.get_mut(of) else { return };
+        let may_await_turn = delivery.is_paced || session.awaits_output_turn();
         let entries = &mut session.held.entries;
         if keeps_copy && !session.viewers.is_empty() {
             let copy = copy.get_or_init(|| Arc::new(event.clone_with_empty_receipt()));
             self.held.add_holder(copy);
+            if may_await_turn {
+                let mark = || self.shared.waiting_events.mark(session.tenant.as_deref(), event);
+                self.held.marks.entry(Arc::as_ptr(copy).addr()).or_insert_with(mark);
+            }
             entries.push_back((delivery, Some(Arc::clone(copy))));
         } else if delivery.mode.is_tracked() || entries.back().is_none_or(|(_, copy)| copy.is_some()) {
             entries.push_back((delivery, None));
