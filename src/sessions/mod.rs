@@ -14,6 +14,7 @@
 
 pub mod admin;
 mod compat;
+mod core_output;
 pub mod delivery_mode;
 pub mod endpoints;
 pub mod error;
@@ -104,7 +105,7 @@ impl Sessions {
             admin: Admin::new(core, &shared, store.clone()),
             owner: SessionOwner::new(core, Arc::clone(&shared), store),
             streams: Streams::default(),
-            unwritten: UnwrittenTexts::new(Arc::clone(&shared.output_window)),
+            unwritten: UnwrittenTexts::new(core, Arc::clone(&shared.output_window)),
             for_owner: InboundQueue::new(PACE),
             for_clients: InboundQueue::new(PACE),
             sent: Outbound::new(),
@@ -264,7 +265,7 @@ impl Sessions {
 
     fn send_outgoing_mail(&mut self, out: &mut dyn Post<SessionMail>) {
         for (to, mail) in self.sent.drain(..) {
-            self.shared.output_window.on_mail_sent(&mail);
+            self.shared.output_window.on_mail_sent(to, &mail);
             send_mail(out, to, mail);
         }
     }

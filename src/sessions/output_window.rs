@@ -4,6 +4,9 @@
 //! would overflow the write queues together, so owners make them only while the *output window* has room
 //! (`owner/session_table/output_turns.rs`).
 //!
+//! The window is small enough for any placement of the streams. Beyond it, a copy may still be made if it fits on the
+//! cores of its streams (`core_output.rs`).
+//!
 //! A text counts while it is mail, and then until its stream has written it. A stream that stalls stops counting, so
 //! that it cannot block the others. The engine's backlog limit then bounds its memory.
 
@@ -12,9 +15,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use super::core_output::CoreOutput;
 use super::mail::{SessionMail, StreamOrder};
 use crate::base::time::{Deadline, Now};
-use crate::engine::service::ConnId;
+use crate::engine::service::{ConnId, CoreId};
 use crate::limits::{CATCH_UP_TIME, HEAVY_BYTES, Limits, READING_TIME};
 
 /// Smaller events never wait for the window, and smaller texts are not counted.
@@ -29,12 +33,18 @@ const SHUTDOWN_HASTE: u32 = 8;
 pub(super) struct OutputWindow {
     bytes: AtomicUsize,
     bytes_max: usize,
+    by_core: CoreOutput,
 }
 
 impl OutputWindow {
     /// Creates a window of half the backlog limit, which leaves the rest to slow consumers and the other protocols.
-    pub(super) fn new(limits: &Limits) -> Self {
-        Self { bytes: AtomicUsize::new(0), bytes_max: (limits.backlog_bytes_max / 2).max(HEAVY_BYTES) }
+    pub(super) fn new(limits: &Limits, cores: usize) -> Self {
+        let bytes_max = (limits.backlog_bytes_max / 2).max(HEAVY_BYTES);
+        Self { bytes: AtomicUsize::new(0), bytes_max, by_core: CoreOutput::new(limits, cores) }
+    }
+
+    pub(super) const fn by_core(&self) -> &CoreOutput {
+        &self.by_core
     }
 
     pub(super) fn free_bytes(&self) -> usize {
@@ -47,7 +57,7 @@ impl OutputWindow {
     }
 
     /// Counts the text of a message that an owner sends. Its receiver must call [`UnwrittenTexts::on_text_received`].
-    pub(super) fn on_mail_sent(&self, mail: &SessionMail) {
+    pub(super) fn on_mail_sent(&self, to: CoreId, mail: &SessionMail) {
         let bytes = match mail {
             SessionMail::Live { text, .. } => text.len(),
             SessionMail::Page { page, .. } => page.text.len(),
@@ -56,10 +66,12 @@ impl OutputWindow {
         };
         if bytes >= LARGE_BYTES {
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
+            self.by_core.add_unwritten(to, bytes);
         }
     }
 
-    fn release(&self, bytes: usize) {
+    fn release(&self, core: CoreId, bytes: usize) {
+        self.by_core.subtract_unwritten(core, bytes);
         // An embedding program may deliver mail that was never counted.
         _ = self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |all| Some(all.saturating_sub(bytes)));
     }
@@ -80,6 +92,7 @@ struct CountedStream {
 /// The part of the window that is in one core's write queues.
 #[derive(Debug)]
 pub(super) struct UnwrittenTexts {
+    core: CoreId,
     window: Arc<OutputWindow>,
     streams: HashMap<ConnId, CountedStream>,
     checked_at: Now,
@@ -90,9 +103,9 @@ pub(super) struct UnwrittenTexts {
 }
 
 impl UnwrittenTexts {
-    pub(super) fn new(window: Arc<OutputWindow>) -> Self {
+    pub(super) fn new(core: CoreId, window: Arc<OutputWindow>) -> Self {
         let streams = HashMap::new();
-        Self { window, streams, checked_at: Now(0), stalled_bytes: 0, stalled_at: Now(0), is_draining: false }
+        Self { core, window, streams, checked_at: Now(0), stalled_bytes: 0, stalled_at: Now(0), is_draining: false }
     }
 
     /// Keeps counting a message's text until the stream that `find_stream` returns has written it.
@@ -100,7 +113,7 @@ impl UnwrittenTexts {
         if text.len() < LARGE_BYTES {
             return;
         }
-        let Some(conn) = find_stream() else { return self.window.release(text.len()) };
+        let Some(conn) = find_stream() else { return self.window.release(self.core, text.len()) };
 
         let new = CountedStream { bytes: 0, largest: 0, queued: 0, since: now, progress_at: now };
         let stream = self.streams.entry(conn).or_insert(new);
@@ -142,7 +155,7 @@ impl UnwrittenTexts {
             released += std::mem::replace(&mut stream.bytes, counted) - counted;
             counted > 0
         });
-        self.window.release(released);
+        self.window.release(self.core, released);
     }
 
     /// Returns by how much the timeouts are shortened. Without that, each further window of stalled streams would delay
@@ -170,12 +183,16 @@ mod tests {
     const CONN: ConnId = ConnId { slot: 1, generation: 0 };
 
     fn empty_window() -> UnwrittenTexts {
-        UnwrittenTexts::new(Arc::new(OutputWindow { bytes: AtomicUsize::new(0), bytes_max: LARGE_BYTES }))
+        let window = OutputWindow { bytes_max: LARGE_BYTES, ..OutputWindow::new(&Limits::default(), 1) };
+        UnwrittenTexts::new(CoreId(0), Arc::new(window))
     }
 
     fn fill_window(texts: &mut UnwrittenTexts, now: u64) {
         let text = vec![0; LARGE_BYTES];
-        texts.window.on_mail_sent(&SessionMail::Page { conn: CONN, page: LogPage { text: text.clone(), next: None } });
+        texts.window.on_mail_sent(
+            CoreId(0),
+            &SessionMail::Page { conn: CONN, page: LogPage { text: text.clone(), next: None } },
+        );
         texts.on_text_received(&text, Now(now), || Some(CONN));
     }
 

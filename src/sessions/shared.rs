@@ -66,7 +66,7 @@ impl SessionsShared {
     #[must_use]
     pub fn new(limits: Limits, types: TypeRule, cores: usize, metrics: Metrics) -> Self {
         Self {
-            output_window: Arc::new(OutputWindow::new(&limits)),
+            output_window: Arc::new(OutputWindow::new(&limits, cores)),
             waiting_events: Arc::new(WaitingEvents::new(cores)),
             limits,
             types,

@@ -116,7 +116,9 @@ fn closed_session_gets_its_waiting_event_before_its_stream_ends() {
 #[ignore = "slow"]
 fn stalled_streams_do_not_keep_a_large_event_from_a_reading_one() {
     // The backlogs can hold every copy, but the output window cannot.
-    let server = Server::start(|options| _ = options.env("AEP_BACKLOG_BYTES", "32MiB"));
+    let server = Server::start(|options| {
+        options.env("AEP_BACKLOG_BYTES", "32MiB").env("AEP_DELIVERY_BYTES", "3MiB").env("AEP_MAX_BODY", "2MiB");
+    });
     let mut streams = subscribe_all(&server, &json!({"types": "task.*"}));
 
     let event = task_of_size(EVENT_BYTES);

@@ -38,6 +38,7 @@ mod releases;
 mod request_errors;
 mod restarts;
 mod restore;
+mod slow_neighbours;
 mod stored_history;
 mod streams;
 mod subscriptions;

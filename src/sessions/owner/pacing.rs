@@ -4,6 +4,7 @@
 use super::SessionOwner;
 use super::attempts::timer_budget::DELIVERIES_PER_TURN;
 use super::routing::live_streams;
+use super::session_table::output_turns::TurnRoom;
 use crate::engine::service::Work;
 use crate::protocol::moment::Moment;
 use crate::sessions::mail::{Outbound, SessionRef};
@@ -12,15 +13,20 @@ use crate::sessions::mail::{Outbound, SessionRef};
 const BYTES_PER_ITERATION: usize = 1 << 20;
 
 impl SessionOwner {
-    /// Gives waiting sessions their turns, while the output window has room.
+    /// Gives waiting sessions their turns, while there is room for their events.
     pub(super) fn run_output_turns(&mut self, at: Moment, sent: &mut Outbound) -> Work {
+        self.state.book.release_output_claims();
+
         let mut total = 0;
-        while let Some((of, bytes)) = self.state.book.take_session_for_output_turn(at.now) {
+        while let Some((of, bytes, room)) = self.state.book.take_session_for_output_turn(at.now) {
             // New events and reads of the log get a turn each, so that neither can starve the other.
-            self.state.book.begin_output_turn(of, bytes, at.now);
+            self.state.book.begin_output_turn(of, bytes, room, at.now);
             live_streams::send_committed_held_events(&mut self.state, at, of);
             if !self.is_draining {
-                self.state.book.begin_output_turn(of, bytes, at.now);
+                let book = &mut self.state.book;
+                if !book.has_output_turn(of) && (room == TurnRoom::Window || book.claim_output(of, bytes)) {
+                    book.begin_output_turn(of, bytes, room, at.now);
+                }
                 self.resume_waiting_streams(at, sent, of);
                 self.run_due_deliveries_at_once(at, sent, of);
             }

@@ -9,7 +9,7 @@ use super::sse_client::{SseClient, SseMessage, StreamProgress};
 use super::start_process;
 use super::world::WALL_MS;
 use crate::base::time::Now;
-use crate::engine::service::{Admits, ConnId};
+use crate::engine::service::{Admits, ConnId, CoreId};
 use crate::limits::{HEAVY_BYTES, Limits};
 use crate::protocol::moment::{format_rfc3339, unix_millis};
 use crate::protocol::simulation::machine::SimEngine;
@@ -49,6 +49,7 @@ impl Scenario {
     fn new() -> Self {
         let limits = Limits {
             backlog_bytes_max: 2 * HEAVY_BYTES,
+            delivery_bytes_max: HEAVY_BYTES / 4,
             session_grace_time: Duration::from_millis(10 * LIFETIME_MS),
             buffer_events_max: LOG_EVENTS,
             ..Limits::default()
@@ -119,14 +120,14 @@ impl Scenario {
     fn fill_output_window(&self) {
         let page = LogPage { text: vec![0; HEAVY_BYTES], next: None };
         let mail = SessionMail::Page { conn: ConnId { slot: 0, generation: 0 }, page };
-        self.machine.cores[0].protocol.shared.output_window.on_mail_sent(&mail);
+        self.machine.cores[0].protocol.shared.output_window.on_mail_sent(CoreId(0), &mail);
     }
 
     fn end_wait(&mut self) {
         let relay = &mut self.machine.cores[0].protocol;
         assert!(relay.owner.state_mut().book.has_sessions_awaiting_turn(), "the session must be waiting");
 
-        let mut texts = UnwrittenTexts::new(Arc::clone(&relay.shared.output_window));
+        let mut texts = UnwrittenTexts::new(CoreId(0), Arc::clone(&relay.shared.output_window));
         texts.on_text_received(&vec![0; HEAVY_BYTES], Now(0), || None);
         self.run();
     }

@@ -3,6 +3,8 @@
 //! A session that finds no room joins a FIFO queue. Its new events are then held (`held_events.rs`), and its reads of the
 //! log wait as they do for the database. No attempt begins before its event is sent, and other sessions continue.
 //!
+//! Sessions whose copies all fit in the free write queues (`core_output.rs`) get their turns at once.
+//!
 //! Invariant: a session is in `waiting` exactly while its `wait_clock` runs, unless it has been removed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -10,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::SessionTable;
 use crate::base::time::{Deadline, Now};
 use crate::limits::{HEAVY_BYTES, READING_TIME};
+use crate::protocol::core_ownership::CoreMask;
 use crate::sessions::event::SessionEvent;
 use crate::sessions::mail::SessionRef;
 use crate::sessions::output_window::LARGE_BYTES;
@@ -31,6 +34,16 @@ struct OutputTurn {
     bytes: usize,
     /// A stalled database must not keep that room from other sessions.
     expires_at: Deadline,
+    room: TurnRoom,
+}
+
+/// The memory that a turn uses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TurnRoom {
+    /// The output window, which leaves a margin for the turn's last event to exceed it.
+    Window,
+    /// A claim beyond the window, which the turn must not exceed.
+    Claim,
 }
 
 #[derive(Debug, Default)]
@@ -42,6 +55,8 @@ pub(super) struct OutputTurns {
     running: BTreeMap<SessionRef, OutputTurn>,
     /// The bytes of `running`, and those that were admitted but not sent yet. The window counts neither.
     reserved_bytes: usize,
+    /// The cores and bytes that the turns of the last iteration have claimed.
+    claims: Vec<(CoreMask, usize)>,
 }
 
 impl SessionTable {
@@ -60,6 +75,10 @@ impl SessionTable {
 
     /// Returns whether a session may send `bytes` now. Otherwise it is queued for a turn.
     pub(crate) fn admit_output(&mut self, of: SessionRef, bytes: usize, now: Now) -> bool {
+        if self.turns.running.get(&of).is_some_and(|turn| turn.room == TurnRoom::Claim && bytes > turn.bytes) {
+            self.turns.running.remove(&of);
+        }
+
         if let Some(turn) = self.turns.running.get_mut(&of) {
             self.turns.reserved_bytes += bytes.saturating_sub(turn.bytes);
             turn.bytes = turn.bytes.saturating_sub(bytes);
@@ -88,10 +107,41 @@ impl SessionTable {
     /// ordinary tasks of unrelated sessions.
     fn fits_in_output_reserve(&self, of: SessionRef, bytes: usize) -> bool {
         let reserved_bytes = self.turns.reserved_bytes * self.shared.owners.cores();
+        let window = &self.shared.output_window;
+        let Some(session) = self.get(of).filter(|session| bytes <= TURN_BYTES && !session.awaits_output_turn()) else {
+            return false;
+        };
 
-        bytes <= TURN_BYTES
-            && self.get(of).is_some_and(|session| !session.awaits_output_turn())
-            && reserved_bytes < self.shared.output_window.free_bytes_with_reserve()
+        reserved_bytes < window.free_bytes_with_reserve()
+            || (self.could_write_queues_hold(bytes)
+                && window.by_core().fits_with_reserve(session.viewers.cores(), reserved_bytes + bytes))
+    }
+
+    fn could_write_queues_hold(&self, bytes: usize) -> bool {
+        let backlog_bytes = self.shared.metrics.sum(|core| core.backlog_bytes.value());
+        self.shared.output_window.by_core().could_hold(bytes, backlog_bytes as usize)
+    }
+
+    /// Claims memory beyond the window for a turn of `bytes`, if that much could fit for every waiting session.
+    pub(crate) fn claim_output(&mut self, of: SessionRef, bytes: usize) -> bool {
+        if !self.could_write_queues_hold(bytes.saturating_mul(self.turns.waiting.len())) {
+            return false;
+        }
+
+        // Earlier turns may still wait for the database, and their streams may be on the same cores.
+        let bytes = if self.turns.claims.is_empty() { bytes + self.turns.reserved_bytes } else { bytes };
+        let cores = self.get(of).map_or(CoreMask::NONE, |session| session.viewers.cores());
+
+        let is_claimed = self.shared.output_window.by_core().try_claim(cores, bytes);
+        self.turns.claims.extend(is_claimed.then_some((cores, bytes)));
+        is_claimed
+    }
+
+    /// Releases the claims of the previous iteration, whose texts the window counts by now.
+    pub(crate) fn release_output_claims(&mut self) {
+        while let Some((cores, bytes)) = self.turns.claims.pop() {
+            self.shared.output_window.by_core().release_claim(cores, bytes);
+        }
     }
 
     /// Moves a waiting session ahead of those whose events cannot be lost.
@@ -113,30 +163,30 @@ impl SessionTable {
         !may_wait || self.admit_output(of, bytes, now)
     }
 
-    /// Removes the first waiting session if the window has room. Returns it with the size of its turn.
-    pub(crate) fn take_session_for_output_turn(&mut self, now: Now) -> Option<(SessionRef, usize)> {
-        if !self.has_sessions_awaiting_turn() {
-            return None;
-        }
+    /// Removes the first waiting session if there is room for its turn. Returns it with the turn's size and room.
+    pub(crate) fn take_session_for_output_turn(&mut self, now: Now) -> Option<(SessionRef, usize, TurnRoom)> {
+        let &(of, bytes) = self.turns.waiting.front()?;
+        let bytes = bytes.max(TURN_BYTES);
 
         // A full owner takes no acks or progress while its leases run out, so it must not wait for slow streams.
         let is_full = self.held.bytes() >= self.paced_held_bytes_max();
-        if !is_full && !self.has_output_room() {
+        let room = if is_full || self.has_output_room() { TurnRoom::Window } else { TurnRoom::Claim };
+        if room == TurnRoom::Claim && !self.claim_output(of, bytes) {
             return None;
         }
 
-        let (of, bytes) = self.turns.waiting.pop_front()?;
+        self.turns.waiting.pop_front();
         self.turns.urgent.remove(&of);
         if let Some(session) = self.sessions.get_mut(of) {
             session.wait_clock.stop(now);
         }
-        Some((of, bytes.max(TURN_BYTES)))
+        Some((of, bytes, room))
     }
 
     /// Lets a session send `bytes`, unless it already has a turn.
-    pub(crate) fn begin_output_turn(&mut self, of: SessionRef, bytes: usize, now: Now) {
+    pub(crate) fn begin_output_turn(&mut self, of: SessionRef, bytes: usize, room: TurnRoom, now: Now) {
         if !self.has_output_turn(of) {
-            self.turns.running.insert(of, OutputTurn { bytes, expires_at: now.after(READING_TIME) });
+            self.turns.running.insert(of, OutputTurn { bytes, expires_at: now.after(READING_TIME), room });
             self.turns.reserved_bytes += bytes;
         }
     }
