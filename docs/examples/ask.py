@@ -9,6 +9,7 @@ It needs the SDK: pip install --pre agenteventprotocol-sdk
 import os
 import socket
 import sys
+import threading
 import time
 from contextlib import suppress
 from typing import Any
@@ -23,6 +24,7 @@ RELAY = os.environ.get("AEP_URL", "http://127.0.0.1:8787")
 AGENT = "asker"
 ACCEPTS = ["control.attention.respond", "control.cancel"]
 OPTIONS = [{"id": "allow", "label": "Allow"}, {"id": "deny", "label": "Deny"}]
+QUIET_SECONDS = 20  # Ping after this long without a message, and wait as long for the pong.
 
 
 class Connection:
@@ -57,10 +59,27 @@ class Connection:
         self.unconfirmed[event["id"]] = event
         with suppress(OSError):  # `receive` notices the disconnect.
             self.duplex.send_json(event)
-            self.duplex.send_json({"type": "ping", "t": event["id"]})  # The pong confirms it.
+            self.ping(event["id"])  # The pong confirms it.
+
+    def ping(self, tag: str = "") -> None:
+        with suppress(OSError):
+            self.duplex.send_json({"type": "ping", "t": tag})
+
+    def read(self) -> Message | None:
+        """Return the next message, or None if the connection has ended or gone silent."""
+        # A NAT can forget a connection without closing it, and the SDK has no read timeout.
+        timers = [threading.Timer(QUIET_SECONDS, self.ping), threading.Timer(2 * QUIET_SECONDS, self.duplex.close)]
+        try:
+            for timer in timers:
+                timer.daemon = True
+                timer.start()
+            return self.duplex.recv_json()
+        finally:
+            for timer in timers:
+                timer.cancel()
 
     def receive(self) -> Message:
-        while (message := self.duplex.recv_json()) is None:
+        while (message := self.read()) is None:
             self.duplex.close()
             time.sleep(0.5)
             self.duplex = self.connect()

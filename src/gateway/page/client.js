@@ -103,6 +103,9 @@ const BEHIND_CHECKS = 2;
 const SILENT_CHECKS = { open: 5, connecting: 8, token: 22 };
 /** An HTTP request is abandoned if no byte arrives for this many milliseconds. */
 const STALL_MS = 10_000;
+/** The HTTP/1.1 connections that a browser keeps for one host, and the milliseconds in which each must answer a probe. */
+const POOLED_CONNECTIONS = 6;
+const PROBE_MS = 2000;
 const REPLY_TIMEOUT_MS = 10_000;
 /** Maximum events remembered since the last cursor. If more arrive and the connection is cut, the later ones repeat. */
 const REMEMBERED_MAX = 50_000;
@@ -583,7 +586,12 @@ export class RelayClient {
     const attributes = { type: "attention.routed", agent, session, subject: id, relaydismiss: true, data: { via: "dismissal" } };
     const body = JSON.stringify({ ...this.#envelope(), id: randomId(), ...attributes });
     const headers = { ...authorization(await this.#token()), "content-type": "application/json" };
-    await acceptedBodyOf(await fetch(this.#address("events", {}), { method: "POST", headers, body, signal: AbortSignal.timeout(REPLY_TIMEOUT_MS) }));
+    const signal = AbortSignal.timeout(REPLY_TIMEOUT_MS);
+    try {
+      await acceptedBodyOf(await fetch(this.#address("events", {}), { method: "POST", headers, body, signal }));
+    } finally {
+      if (signal.aborted) closeDeadConnections(this.#url);
+    }
   }
 
   /**
@@ -1024,11 +1032,28 @@ async function fetchChunks(url, init, stallMs, onBytes) {
   }
 }
 
+/** The probes in flight, by the relay's address. @type {Map<string, Promise<unknown>>} */
+const connectionProbes = new Map();
+
+/**
+ * Makes the browser close its dead idle connections. A NAT forgets them all at once, and each would stall one request.
+ * Concurrent probes occupy all of them, and abandoning a probe closes its connection.
+ * @param {URL} relay
+ */
+async function closeDeadConnections(relay) {
+  if (!connectionProbes.has(relay.href)) {
+    const probe = () => fetchChunks(new URL("healthz", relay), { cache: "no-store", redirect: "manual" }, PROBE_MS, () => {});
+    const probes = Promise.allSettled(Array.from({ length: POOLED_CONNECTIONS }, probe));
+    connectionProbes.set(relay.href, probes.then(() => connectionProbes.delete(relay.href)));
+  }
+  await connectionProbes.get(relay.href);
+}
+
 /**
  * Makes a `GET` request like `fetch`, but repeats it if it stalls. The timeout doubles each time, because the relay is
  * also silent during a long search.
  * @internal Exported for the watch page.
- * @param {URL} url @param {RequestInit} init
+ * @param {URL} url A top-level route of the relay. @param {RequestInit} init
  */
 export async function fetchWhole(url, init) {
   for (let stallMs = STALL_MS; ; stallMs *= 2) {
@@ -1036,6 +1061,7 @@ export async function fetchWhole(url, init) {
     const parts = [];
     const response = await fetchChunks(url, init, stallMs, (bytes) => parts.push(bytes));
     if (response) return new Response(parts.length ? new Blob(parts) : null, response);
+    await closeDeadConnections(new URL(".", url));
   }
 }
 

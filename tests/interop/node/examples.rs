@@ -117,6 +117,32 @@ fn the_agent_asks_again_after_a_relay_without_history_has_crashed() {
 }
 
 #[test]
+#[ignore = "needs the Python SDK"]
+fn the_agent_reconnects_after_a_nat_has_forgotten_its_connection() {
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    let nat = proxy::Proxy::forward_to(relay.address());
+    let mut command = tool::command_with_relay_env(python::python_with_sdk(), &relay);
+    command.args([
+        "-B",
+        "-c",
+        "import ask; assert ask.QUIET_SECONDS <= 40; ask.QUIET_SECONDS = 3; ask.main('s', 'deploy')",
+    ]);
+    command.current_dir(Path::new(ROOT).join("docs/examples"));
+    let mut questions =
+        Sse::open(&relay, &path_with_query("/stream", &[("filter", r#"{"type":"attention.requested"}"#)]));
+    let agent = Program::start(command.env("AEP_URL", format!("http://{}", nat.address)).env("AEP_TOKEN", "sesame"));
+    let question = questions.next_event();
+
+    nat.blackhole_connections();
+    assert_eq!(questions.next_event(), question);
+
+    await_answerable_question(&relay, "s");
+    let cancel = command_event("control.cancel", "s").data(r#"{"scope":"run"}"#);
+    assert_eq!(send_command(&relay, &cancel), "control.accepted");
+    assert_eq!(agent.read_remaining_lines(), ["cancelled"]);
+}
+
+#[test]
 #[ignore = "needs the Python SDK, Node.js 22, npm and TypeScript"]
 fn the_approval_bot_keeps_approving_tools_after_it_or_the_relay_restarts() {
     let node = node_22_path();

@@ -9,7 +9,7 @@ use super::client::{open_dashboard, run_script_with_relay_client};
 use super::question_asked_now;
 use crate::chromium::Chromium;
 use crate::devtools::Page;
-use crate::support::proxy::Proxy;
+use crate::support::proxy::{DistantLink, Proxy};
 use crate::support::*;
 
 /// Bytes per second of a 1 Mbit/s link.
@@ -28,6 +28,7 @@ fn pages_drop_a_silent_connection_and_make_progress_on_a_slow_one() {
         scope.spawn(|| the_client_receives_a_large_event_and_sends_commands_meanwhile(&program));
         scope.spawn(|| the_client_resumes_and_reads_history_after_silence(&program));
         scope.spawn(|| the_page_shows_a_question_ahead_of_a_backlog_and_after_silence(&program));
+        scope.spawn(|| the_page_loads_a_session_after_a_nat_has_forgotten_every_connection(&program));
     });
 }
 
@@ -147,4 +148,31 @@ fn the_page_shows_a_question_ahead_of_a_backlog_and_after_silence(program: &Path
     ask("second");
     page.wait_until_true("the page reports the delay", "labels.includes('catching up')");
     page.wait_for_text(".question", "May second push?");
+}
+
+fn the_page_loads_a_session_after_a_nat_has_forgotten_every_connection(program: &Path) {
+    let relay = Relay::start(|options| _ = options.token("sesame"));
+    relay.publish(&numbered_events("quiet", 0..3));
+    let nat = DistantLink::to(relay.address(), 100);
+    let mut page = Page::open(program, &relay, &format!("http://{}/#token=sesame", nat.address));
+    page.wait_until_true("the page is live", IS_LIVE);
+    page.wait_for_text("#sessions button", "quiet");
+
+    // Fills the browser's connection pool, and then records whether each read of the whole session succeeds.
+    page.evaluate_js(
+        "const original = fetch;
+         window.reads = [];
+         window.fetch = (url, init) => {
+           const response = original(url, init);
+           if (/history.session=quiet&limit/.test(url)) response.then(() => reads.push(true), () => reads.push(false));
+           return response;
+         };
+         Promise.all(Array.from({ length: 12 }, async () => (await fetch('healthz', { cache: 'no-store' })).text()))",
+    );
+    nat.blackhole_connections();
+    page.click_element_with_text("#sessions button", "quiet");
+
+    page.wait_until_true("a read succeeds", "reads.includes(true)");
+    let stalls = page.evaluate_js("reads.indexOf(true)");
+    assert!(stalls.as_u64().unwrap() <= 1, "{stalls} reads have stalled");
 }
