@@ -18,6 +18,8 @@ mod base {
 mod relay_values;
 #[path = "../src/ops/tls/advice.rs"]
 mod tls_advice;
+#[path = "../src/ops/tls/client_provider.rs"]
+mod tls_client_provider;
 #[allow(dead_code, reason = "aep-load uses a part of it")]
 #[path = "../src/ops/tls/formats.rs"]
 mod tls_formats;

@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use mio::net::TcpStream;
 use rustls::client::Resumption;
-use rustls::crypto::ring::{self, kx_group};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
+use crate::tls_client_provider::client_provider;
 use crate::tls_formats::parse_certificates;
 
 /// The TLS configuration and server name for connections to one server.
@@ -30,11 +30,7 @@ impl TlsClient {
         };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates);
-        #[expect(deprecated, reason = "selects ring, the only provider that is built")]
-        let mut provider = ring::default_provider();
-        // The same order as browsers and OpenSSL.
-        provider.kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
-        let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
+        let mut config = ClientConfig::builder_with_provider(Arc::new(client_provider()))
             .with_safe_default_protocol_versions()
             .map_err(|error| format!("cannot set up TLS: {error}"))?
             .with_root_certificates(roots)

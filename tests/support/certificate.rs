@@ -1,11 +1,13 @@
 //! Certificates for 127.0.0.1 and localhost, issued with `openssl` by a CA that exists for one test process.
 
+#[path = "../../src/ops/tls/client_provider.rs"]
+mod client_provider;
+
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
-use rustls::crypto::ring::{self, kx_group};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
@@ -56,10 +58,7 @@ impl Certificate {
     pub fn client_config(version: &'static SupportedProtocolVersion) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(Self::ca_path()).unwrap()).unwrap();
-        #[expect(deprecated, reason = "selects ring, the only provider that is built")]
-        let mut provider = ring::default_provider();
-        // The same order as browsers and OpenSSL.
-        provider.kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
+        let provider = client_provider::client_provider();
         let builder = ClientConfig::builder_with_provider(provider.into()).with_protocol_versions(&[version]).unwrap();
         let mut config = builder.with_root_certificates(roots).with_no_client_auth();
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];

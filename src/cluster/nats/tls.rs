@@ -13,12 +13,15 @@ use rustls::sign::{CertifiedKey, SigningKey};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
 use crate::ops::config::ClusterSettings;
-use crate::ops::https_client_tls::system_roots;
+use crate::ops::https_client_tls::{install_crypto_provider, system_roots};
 use crate::ops::renewable_credential_file::RenewableFile;
-use crate::ops::tls::{parse_certificates, parse_key};
+use crate::ops::tls::{client_provider, parse_certificates, parse_key};
 
 /// Makes the NATS client use the configured TLS files.
 pub(super) fn add_tls_files(mut options: ConnectOptions, settings: &ClusterSettings) -> ConnectOptions {
+    // Without a custom configuration, the client uses the process's provider.
+    install_crypto_provider();
+
     if settings.ca.is_none() && settings.client_certificate.is_none() {
         return options;
     }
@@ -38,8 +41,7 @@ pub(super) fn add_tls_files(mut options: ConnectOptions, settings: &ClusterSetti
 }
 
 pub(super) fn client_config(settings: &ClusterSettings) -> ClientConfig {
-    #[expect(deprecated, reason = "selects ring, the only provider that is built")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(client_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let builder = builder.expect("ring supports the default TLS versions");
 

@@ -2,6 +2,7 @@
 
 #[cfg(any(feature = "client", feature = "cluster"))]
 pub(crate) mod advice;
+mod client_provider;
 mod formats;
 
 use std::panic::{RefUnwindSafe, UnwindSafe};
@@ -15,6 +16,7 @@ use x509_cert::{Certificate, Version};
 
 #[cfg(feature = "cluster")]
 pub(crate) use advice::CA_AS_SERVER_ADVICE;
+pub(crate) use client_provider::client_provider;
 pub(crate) use formats::{parse_certificates, parse_key};
 
 #[derive(Debug, Clone)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
@@ -13,7 +13,7 @@ use tokio_postgres::config::SslMode;
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::base::text_encoding;
-use crate::ops::tls::parse_certificates;
+use crate::ops::tls::{client_provider, parse_certificates};
 
 /// The value of `sslrootcert` that selects the operating system's CA certificates.
 const SYSTEM_ROOTS: &str = "system";
@@ -51,11 +51,7 @@ impl PostgresTls {
 
     /// Builds a connector. The certificates are read on every call, so replacing them needs no restart.
     pub(super) fn connector(&self) -> Result<MakeRustlsConnect, String> {
-        #[allow(
-            deprecated,
-            reason = "ring lacks post-quantum key exchange, but it is the provider that this build has"
-        )]
-        let provider = ring::default_provider();
+        let provider = client_provider();
         let verifier = PostgresVerifier {
             trusted: self.roots.as_deref().map(TrustedCertificates::load).transpose()?,
             checks_name: self.checks_name,
