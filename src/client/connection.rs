@@ -3,7 +3,7 @@
 //! Every timeout here measures the time without progress, so a large transfer on a slow link never reaches one.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,9 +11,14 @@ use std::time::Duration;
 use rustix::io::Errno;
 use socket2::{Domain, SockAddr, SockRef, Socket, TcpKeepalive, Type};
 use ureq::Error;
-use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, Transport};
+use ureq::http::Uri;
+use ureq::unversioned::transport::{
+    Buffers, ConnectionDetails, Connector, Either, LazyBuffers, NextTimeout, Transport,
+};
 
+use super::address_race::connect_to_first_reachable;
 use crate::limits::RECEIVE_BYTES_FREE;
+use crate::ops::relay_url::RelayUrl;
 
 /// The default timeout for connecting, and for each read and write.
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,6 +40,24 @@ pub(super) fn ignore_peer_closed_error(result: io::Result<()>) -> io::Result<()>
     result.or_else(|error| if Errno::from_io_error(&error) == Some(Errno::INVAL) { Ok(()) } else { Err(error) })
 }
 
+/// Connects to a relay's host or Unix socket, and sets the default timeout for reads and writes.
+pub(super) fn connect_to_relay(url: &RelayUrl) -> io::Result<TcpStream> {
+    let stream = match url.socket() {
+        Some(path) => connect_unix(path)?,
+        None => connect_tcp(&resolve_host(url)?, DEFAULT_TIMEOUT)?,
+    };
+
+    ignore_peer_closed_error(stream.set_read_timeout(Some(DEFAULT_TIMEOUT)))?;
+    ignore_peer_closed_error(stream.set_write_timeout(Some(DEFAULT_TIMEOUT)))?;
+    Ok(stream)
+}
+
+fn resolve_host(url: &RelayUrl) -> io::Result<Vec<SocketAddr>> {
+    let uri: Uri = url.join("/").parse().map_err(io::Error::other)?;
+    let port = uri.port_u16().unwrap_or(if url.is_secure() { 443 } else { 80 });
+    Ok(format!("{}:{port}", uri.host().unwrap_or_default()).to_socket_addrs()?.collect())
+}
+
 /// Connects to a Unix socket. `TcpStream`'s reads, writes and timeouts work on any stream socket.
 pub(crate) fn connect_unix(path: &Path) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
@@ -47,20 +70,12 @@ pub(crate) fn connect_unix(path: &Path) -> io::Result<TcpStream> {
     Ok(OwnedFd::from(socket).into())
 }
 
-/// Connects to the first reachable address. The addresses share `timeout` equally.
+/// Connects to the first reachable address within `timeout`.
 ///
 /// The kernel fails the connection when its peer has vanished. That needs no help from the relay, and never mistakes a
 /// relay that takes long to respond for a dead link.
 pub(crate) fn connect_tcp(addresses: &[SocketAddr], timeout: Duration) -> io::Result<TcpStream> {
-    let share = timeout.div_f64(addresses.len().max(1) as f64).max(Duration::from_millis(1));
-    let mut connected = Err(io::Error::other("the host name does not resolve"));
-    for address in addresses {
-        connected = TcpStream::connect_timeout(address, share);
-        if connected.is_ok() {
-            break;
-        }
-    }
-    let stream = connected?;
+    let stream = connect_to_first_reachable(addresses, timeout)?;
     ignore_peer_closed_error(stream.set_nodelay(true))?;
     let socket = SockRef::from(&stream);
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(KEEPALIVE_INTERVAL);
@@ -80,7 +95,7 @@ fn try_set_tcp_user_timeout(stream: &TcpStream, timeout: Duration) {
     let _unsupported = SockRef::from(stream).set_tcp_user_timeout(Some(timeout));
 }
 
-/// Connects an HTTP client to the request's host, or to a Unix socket whatever the host.
+/// Connects an HTTP client to the request's host, or to a Unix socket whatever the host. Passes on a proxy's tunnel.
 #[derive(Debug)]
 pub(crate) struct SocketConnector {
     pub(super) unix_path: Option<PathBuf>,
@@ -95,16 +110,20 @@ pub(crate) struct SocketTransport {
 }
 
 impl<In: Transport> Connector<In> for SocketConnector {
-    type Out = SocketTransport;
+    type Out = Either<In, SocketTransport>;
 
-    fn connect(&self, details: &ConnectionDetails<'_>, _: Option<In>) -> Result<Option<SocketTransport>, Error> {
+    fn connect(&self, details: &ConnectionDetails<'_>, tunnel: Option<In>) -> Result<Option<Self::Out>, Error> {
+        if let Some(tunnel) = tunnel {
+            return Ok(Some(Either::A(tunnel)));
+        }
+
         let stream = match &self.unix_path {
             Some(path) => connect_unix(path)?,
             None => connect_tcp(&details.addrs, details.timeout.not_zero().map_or(DEFAULT_TIMEOUT, |time| *time))
                 .map_err(|error| transport_error(error, details.timeout))?,
         };
         let buffers = LazyBuffers::new(details.config.input_buffer_size(), details.config.output_buffer_size());
-        Ok(Some(SocketTransport { stream, buffers, request_bytes: 0 }))
+        Ok(Some(Either::B(SocketTransport { stream, buffers, request_bytes: 0 })))
     }
 }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 use std::{fmt, io};
 
+use super::forward_proxy::is_https_proxy_set;
 use crate::ops::relay_url::RelayUrl;
 use crate::ops::tls::advice::explain_certificate_error;
 use crate::wire::json::value_at;
@@ -83,7 +84,9 @@ impl LinkError {
         if let Some(message) = explain_certificate_error(&url.to_string(), &reason.to_string()) {
             return Self::Failed(message);
         }
-        Self::Failed(format!("{url} does not answer: {reason}; check the URL and that the relay is running"))
+
+        let hint = if url.is_secure() && is_https_proxy_set() { " (HTTPS_PROXY is ignored)" } else { "" };
+        Self::Failed(format!("{url} does not answer: {reason}; check the URL and that the relay is running{hint}"))
     }
 
     /// Like [`Self::unreachable`], but a timeout is reported as such.

@@ -1,6 +1,6 @@
 //! The commands' HTTP client, over TCP or a Unix socket.
 //!
-//! It uses no proxy and follows no redirects, so the token reaches only the named relay.
+//! It ignores proxy variables and follows no redirects, so the token reaches only the named relay.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
@@ -9,8 +9,8 @@ use std::time::Duration;
 use ureq::http::{self, Request, Response};
 use ureq::tls::TlsConfig;
 use ureq::unversioned::resolver::DefaultResolver;
-use ureq::unversioned::transport::{Connector, RustlsConnector};
-use ureq::{Agent, AsSendBody, Body, Error};
+use ureq::unversioned::transport::{ConnectProxyConnector, Connector, RustlsConnector};
+use ureq::{Agent, AsSendBody, Body, Error, Proxy};
 
 use super::connection::{DEFAULT_TIMEOUT, SocketConnector};
 use crate::ops::https_client_tls;
@@ -18,6 +18,8 @@ use crate::ops::relay_url::RelayUrl;
 
 /// A connection that has been idle for this long is not reused, because its link may have died in the meantime.
 const IDLE_MAX: Duration = Duration::from_secs(2);
+/// Maximum connections that a client uses at once, and keeps for reuse.
+pub(super) const CONNECTIONS_MAX: usize = 32;
 
 #[derive(Debug)]
 pub(crate) struct HttpClient {
@@ -54,16 +56,23 @@ pub(crate) enum HttpSendError {
 
 impl HttpClient {
     pub(crate) fn new(url: RelayUrl, tls: TlsConfig) -> Self {
+        Self::with_proxy(url, tls, None)
+    }
+
+    /// Creates a client that connects through a `CONNECT` tunnel if there is a `proxy`.
+    pub(crate) fn with_proxy(url: RelayUrl, tls: TlsConfig, proxy: Option<Proxy>) -> Self {
         let config = Agent::config_builder()
-            .proxy(None)
+            .proxy(proxy)
             .max_redirects(0)
             .http_status_as_error(false)
             .timeout_connect(Some(DEFAULT_TIMEOUT))
             .max_idle_age(IDLE_MAX)
+            .max_idle_connections(CONNECTIONS_MAX)
+            .max_idle_connections_per_host(CONNECTIONS_MAX)
             .tls_config(tls)
             .build();
         let socket = SocketConnector { unix_path: url.socket().map(Path::to_owned) };
-        let connector = ().chain(socket).chain(RustlsConnector::default());
+        let connector = ().chain(ConnectProxyConnector::default()).chain(socket).chain(RustlsConnector::default());
         let agent = Agent::with_parts(config, connector, DefaultResolver::default());
         Self { agent, url }
     }
@@ -92,7 +101,8 @@ impl HttpClient {
         )
     }
 
-    /// Posts JSON to a server that is not a relay. `timeout` limits the whole request.
+    /// Posts JSON to a server that is not a relay. `timeout` limits the whole request, and the body of the response
+    /// may take a twentieth of it.
     #[cfg(feature = "client")]
     pub(crate) fn post_json(
         &self,
@@ -104,7 +114,8 @@ impl HttpClient {
         let head = Request::post(self.url.join(target)).header("content-type", "application/json");
         let request = headers.iter().fold(head, |head, (name, value)| head.header(*name, *value)).body(body);
         let request = self.agent.configure_request(request.map_err(HttpSendError::Invalid)?);
-        self.agent.run(request.timeout_global(Some(timeout)).build()).map_err(HttpSendError::Transport)
+        let request = request.timeout_global(Some(timeout)).timeout_recv_body(Some(timeout / 20));
+        self.agent.run(request.build()).map_err(HttpSendError::Transport)
     }
 
     fn execute_request(

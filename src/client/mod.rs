@@ -9,10 +9,13 @@
 //!
 //! Invariants: the token is sent only in `Authorization`, and text from a relay cannot control the terminal.
 
+mod address_race;
 #[cfg(feature = "client")]
 pub(crate) mod atomic_file;
 #[cfg(feature = "client")]
 pub(crate) mod backoff;
+#[cfg(feature = "client")]
+pub(crate) mod concurrent_reads;
 pub(crate) mod connection;
 #[cfg(feature = "client")]
 pub(crate) mod dedup;
@@ -27,8 +30,11 @@ pub(crate) mod event_output;
 #[cfg(feature = "client")]
 pub(crate) mod feed;
 #[cfg(feature = "client")]
+pub(crate) mod forward_proxy;
+#[cfg(feature = "client")]
 pub(crate) mod health;
 pub(crate) mod http_client;
+pub(crate) mod http_pipeline;
 #[cfg(feature = "client")]
 pub(crate) mod installation;
 #[cfg(feature = "client")]

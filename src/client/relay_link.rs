@@ -49,6 +49,12 @@ impl RelayLink {
         Self::new(RelayAccess { ca: Some(self.roots.clone()), ..RelayAccess::new(self.http.url(), None) })
     }
 
+    /// Returns a copy of this link that shares no connections with it.
+    pub(super) fn with_separate_connections(&self) -> Self {
+        let authorization = Mutex::new(self.lock_authorization_header().clone());
+        Self { authorization, token_file: self.token_file.clone(), ..self.without_token() }
+    }
+
     /// Returns whether this link sends a token.
     pub(crate) fn has_token(&self) -> bool {
         self.lock_authorization_header().is_some()

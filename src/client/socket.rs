@@ -5,24 +5,24 @@
 
 use std::fmt::Display;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use rustls::pki_types::CertificateDer;
-use rustls::{ClientConfig, RootCertStore};
 use tungstenite::client::IntoClientRequest;
 use tungstenite::error::Error;
 use tungstenite::handshake::HandshakeError;
-use tungstenite::http::{HeaderValue, Uri};
+use tungstenite::http::HeaderValue;
 use tungstenite::protocol::WebSocketConfig;
 use tungstenite::stream::MaybeTlsStream;
 use tungstenite::{Bytes, Connector, Message, Utf8Bytes, WebSocket, client_tls_with_config};
 
-use super::connection::{DEFAULT_TIMEOUT, connect_tcp, connect_unix, ignore_peer_closed_error};
+use super::connection::{DEFAULT_TIMEOUT, connect_to_relay, ignore_peer_closed_error};
 use super::error::{LinkError, RelayRejection, is_timeout};
 use super::sse_reader::MESSAGE_BYTES_MAX;
+use crate::ops::https_client_tls::rustls_config_with_roots;
 use crate::ops::relay_url::RelayUrl;
 use crate::wire::json::{ObjectWriter, value_at};
 
@@ -95,24 +95,12 @@ impl RelaySocket {
             request.headers_mut().insert("authorization", token);
         }
 
-        let stream = match url.socket() {
-            Some(path) => connect_unix(path),
-            None => resolve_host(request.uri(), if url.is_secure() { 443 } else { 80 })
-                .and_then(|addresses| connect_tcp(&addresses, DEFAULT_TIMEOUT)),
-        };
-        let stream = stream.map_err(|error| LinkError::from_io(url, &error))?;
+        let stream = connect_to_relay(url).map_err(|error| LinkError::from_io(url, &error))?;
 
         let connection = stream.try_clone().map_err(|error| failed(&error))?;
-        ignore_peer_closed_error(connection.set_read_timeout(Some(DEFAULT_TIMEOUT))).map_err(|error| failed(&error))?;
-        ignore_peer_closed_error(connection.set_write_timeout(Some(DEFAULT_TIMEOUT)))
-            .map_err(|error| failed(&error))?;
 
         let bounds = WebSocketConfig::default().max_message_size(Some(MESSAGE_BYTES_MAX)).max_frame_size(None);
-        let mut trusted = RootCertStore::empty();
-        trusted.add_parsable_certificates(roots.iter().cloned());
-        #[expect(deprecated, reason = "selects ring, the only provider that is built")]
-        let tls = ClientConfig::builder().with_root_certificates(trusted).with_no_client_auth();
-        let tls = Some(Connector::Rustls(Arc::new(tls)));
+        let tls = Some(Connector::Rustls(rustls_config_with_roots(roots).map_err(|error| failed(&error))?));
 
         let has_read = Arc::new(AtomicBool::new(false));
         let stream = ReportingStream { stream, has_read: Arc::clone(&has_read) };
@@ -288,12 +276,6 @@ impl RelaySocket {
         self.connection.set_nonblocking(false).ok()?;
         text
     }
-}
-
-/// Returns the addresses of the host. `port` applies if the URI has none.
-fn resolve_host(uri: &Uri, port: u16) -> io::Result<Vec<SocketAddr>> {
-    let host = format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(port));
-    Ok(host.to_socket_addrs()?.collect())
 }
 
 fn connection_error(error: &Error) -> LinkError {

@@ -92,7 +92,7 @@ const BESIDES: &[(&str, &str)] =
 /// Restricted APIs: the paths that show their use, and the files that may use them outside unit tests.
 const HOMES: &[(&[&str], &[&str])] = &[
     (&["mio::"], &["engine/"]),
-    (&["socket2::"], &["engine/", "client/connection.rs"]),
+    (&["socket2::"], &["engine/", "client/address_race.rs", "client/connection.rs"]),
     (
         &["Instant::now", ".elapsed()"],
         &[
@@ -175,6 +175,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "base/listen_address.rs",
             "cluster/nats/greeting.rs",
             "cluster/nats/payload_limit.rs",
+            "client/address_race.rs",
             "client/connection.rs",
             "client/http_client.rs",
             "engine/",
@@ -195,6 +196,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
         &[
             "build.rs",
             "coding_agents/hook/",
+            "client/forward_proxy.rs",
             "client/installation.rs",
             "client/user_files.rs",
             "ops/config/mod.rs",

@@ -435,6 +435,7 @@ mod tests {
             url: RelayUrl::parse("").unwrap(),
             to: None,
             secret: None,
+            proxy: None,
             format: NotifyFormat::Ntfy,
             link: None,
             after: Duration::from_secs(5),

@@ -3,7 +3,7 @@
 //! The URL is a secret, and a response or a transport error may quote it. Errors therefore have fixed wording.
 
 use std::fs::File;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -13,6 +13,7 @@ use ureq::http::Uri;
 use super::message::NotificationMessage;
 use crate::base::text_encoding;
 use crate::client::backoff::Backoff;
+use crate::client::forward_proxy::{is_https_proxy_set, parse_proxy};
 use crate::client::http_client::{HttpClient, HttpSendError, RelayRequest};
 use crate::client::print_notice;
 use crate::ops::clock::now_ms;
@@ -22,6 +23,10 @@ use crate::ops::relay_url::RelayUrl;
 
 /// The timeout of a whole request.
 const POST_TIMEOUT: Duration = Duration::from_secs(20);
+/// After a faster post, a new connection costs less than the response's body, which may wait for a delayed ACK.
+const DISTANT_POST_TIME: Duration = Duration::from_millis(20);
+/// Maximum bytes that are read of a response. After a longer one, the connection is closed.
+const RESPONSE_BYTES_MAX: u64 = 16 << 10;
 /// The shortest delay before a retry. The backoff is added to it.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 /// A longer `Retry-After` is shortened to this.
@@ -32,6 +37,7 @@ const INVALID_URL: &str = "the destination is not a valid URL; expected https://
 
 pub(super) struct Destination {
     http: HttpClient,
+    has_proxy: bool,
     /// The path and query.
     target: String,
     /// The `Authorization` header, if the URL has credentials.
@@ -85,14 +91,20 @@ impl Destination {
             topic = Some(name.to_owned());
         }
 
-        let tls = if origin.is_secure() {
+        let proxy = command.proxy.as_ref().map(|source| read_secret(source, "--proxy-file")).transpose()?;
+        let proxy = proxy.as_deref().map(parse_proxy).transpose()?;
+        let has_proxy = proxy.is_some();
+
+        // The proxy itself may use TLS.
+        let tls = if origin.is_secure() || has_proxy {
             https_client_tls::tls_config_with_system_roots()
         } else {
             https_client_tls::tls_config_with_roots(&[])
         };
 
         Ok(Self {
-            http: HttpClient::new(origin, tls),
+            http: HttpClient::with_proxy(origin, tls, proxy),
+            has_proxy,
             target: url.query().map_or_else(|| path.to_owned(), |query| format!("{path}?{query}")),
             authorization: (!credentials.is_empty()).then(|| basic_authorization(credentials)),
             topic,
@@ -114,7 +126,7 @@ impl Destination {
         // Some proxies refuse a PUT without `Content-Length`.
         let request = RelayRequest { body: Some(("text/plain", b"")), ..RelayRequest::new("PUT", &target) };
         let response = self.http.send(request, self.authorization.as_deref());
-        response.map(|response| response.status().as_u16()).map_err(|error| describe_send_error(&error))
+        response.map(|response| response.status().as_u16()).map_err(|error| describe_send_error(&error, self.has_proxy))
     }
 
     /// Posts an event with the headers of Standard Webhooks.
@@ -131,10 +143,17 @@ impl Destination {
 
     fn post<'a>(&'a self, mut headers: Vec<(&'a str, &'a str)>, body: &str) -> PostOutcome {
         headers.extend(self.authorization.as_deref().map(|value| ("authorization", value)));
-        let response = match self.http.post_json(&self.target, &headers, body, POST_TIMEOUT) {
+        let began = Instant::now();
+        let mut response = match self.http.post_json(&self.target, &headers, body, POST_TIMEOUT) {
             Ok(response) => response,
-            Err(error) => return PostOutcome::failed_without_response(describe_send_error(&error)),
+            Err(error) => return PostOutcome::failed_without_response(describe_send_error(&error, self.has_proxy)),
         };
+
+        if began.elapsed() >= DISTANT_POST_TIME {
+            // The next post can reuse the connection only if this response has been read.
+            let _unused = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec();
+        }
+
         let status = response.status().as_u16();
         let advice = match status {
             200..=299 => return PostOutcome::Delivered,
@@ -191,7 +210,7 @@ fn parse_retry_after(value: &str) -> Option<Duration> {
     value.trim().parse().ok().map(Duration::from_secs).or_else(until)
 }
 
-fn describe_send_error(error: &HttpSendError) -> String {
+fn describe_send_error(error: &HttpSendError, has_proxy: bool) -> String {
     let why = match error {
         HttpSendError::Transport(error) if error.to_string().contains("certificate") => {
             "its TLS certificate is not trusted; name its CA in SSL_CERT_FILE".to_owned()
@@ -200,12 +219,25 @@ fn describe_send_error(error: &HttpSendError) -> String {
         HttpSendError::Transport(error)
             if matches!(error, ureq::Error::HostNotFound) || error.to_string().contains("lookup address") =>
         {
-            "its host name does not resolve".to_owned()
+            format!("{} host name does not resolve", if has_proxy { "the proxy's" } else { "its" })
         }
         HttpSendError::Transport(ureq::Error::Io(error)) => error.kind().to_string(),
+        HttpSendError::Transport(ureq::Error::ConnectProxyFailed(reason)) if reason.contains("407") => {
+            "the proxy answered with status 407 (check its user name and password)".to_owned()
+        }
+        HttpSendError::Transport(ureq::Error::ConnectProxyFailed(_)) => {
+            "the proxy opened no tunnel (check that it allows CONNECT to the destination's host and port)".to_owned()
+        }
         _ => "the request failed".to_owned(),
     };
-    format!("cannot reach the destination: {why}")
+
+    if has_proxy {
+        return format!("cannot reach the destination through the proxy: {why}");
+    }
+
+    let hint =
+        if is_https_proxy_set() { " (HTTPS_PROXY is ignored; to use a proxy, pass --proxy to notify)" } else { "" };
+    format!("cannot reach the destination: {why}{hint}")
 }
 
 pub(in crate::coding_agents) fn read_secret(source: &SecretSource, flag: &str) -> Result<String, String> {

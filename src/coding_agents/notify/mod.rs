@@ -11,7 +11,7 @@
 //! With `--filter` there is no tracker. The first thread posts each event before it reads the next, so the backlog
 //! stays in the relay.
 //!
-//! Invariant: no log line or error contains the destination's URL, its response or a signing secret.
+//! Invariant: no log line or error contains the destination's URL, its response, the proxy's URL or a signing secret.
 
 mod alert;
 mod alert_tracker;
@@ -40,7 +40,7 @@ use crate::client::relay_link::RelayLink;
 use crate::client::subscription::TailSubscription;
 use crate::client::{interrupt, print_notice};
 use crate::ops::clock::now_ms;
-use crate::ops::config::{Config, NotifyCommand, NotifyFormat, TailArgs};
+use crate::ops::config::{Config, NotifyCommand, NotifyFormat, SecretSource, TailArgs};
 use alert::Alert;
 use alert_tracker::{AlertTracker, FeedPhase};
 use cursor_follower::EventSink;
@@ -143,7 +143,17 @@ pub(super) fn check_flags_and_destination(command: &NotifyCommand) -> Result<(),
     if command.format == NotifyFormat::Json {
         return Err("setup sends notifications only to ntfy or Slack; run `notify --format json` yourself".to_owned());
     }
-    Destination::new(command).map(drop)
+
+    match &command.proxy {
+        Some(SecretSource::Value(url)) if url.contains('@') => {
+            Err("setup prints and stores the flags of notify, so put a proxy with a password in --proxy-file"
+                .to_owned())
+        }
+        Some(SecretSource::File(path)) if path.is_relative() => {
+            Err("--proxy-file needs an absolute path, because the service runs in a different directory".to_owned())
+        }
+        _ => Destination::new(command).map(drop),
+    }
 }
 
 /// Refuses combinations of flags in which one would be ignored.

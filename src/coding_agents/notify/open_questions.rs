@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use super::alert::hash_event_source_and_id;
 use super::alert_tracker::{ALERT_BYTES_MAX, ALERTS_MAX};
 use super::presence_event::Presence;
+use crate::client::concurrent_reads::get_each;
 use crate::client::error::LinkError;
 use crate::client::event_attributes::{EventAttributes, PRESENCE};
 use crate::client::http_client::percent_encode;
@@ -28,6 +29,14 @@ pub(super) enum ListOutcome {
     NoRoute,
     /// The request failed, now or recently.
     TryLater,
+}
+
+/// Something that the list lacks.
+enum Detail {
+    /// The presence events of a session.
+    Presence,
+    /// The whole request of the question with this index.
+    Payload(usize),
 }
 
 pub(super) struct QuestionLister<'a> {
@@ -100,44 +109,57 @@ impl<'a> QuestionLister<'a> {
         presence: &mut Vec<Presence>,
     ) -> Result<(), LinkError> {
         let began = Instant::now();
-        let mut sessions = HashSet::new();
+        let (details, targets) = self.plan_detail_requests(list);
+        let mut pages = get_each(self.subscription.link, targets, HISTORY_TIME);
         let mut restored_bytes = 0;
 
-        for question in &mut list.questions {
+        for detail in details {
             if began.elapsed() >= HISTORY_TIME {
                 return Err(LinkError::Timeout("the relay is too slow to read them all".to_owned()));
             }
 
-            let attrs = EventAttributes::read(&question.request);
-            if sessions.insert(attrs.session.to_string()) {
-                let events = self.fetch_matching_session_events(&attrs.session, "type", PRESENCE)?;
-                presence.extend(events.iter().filter_map(|event| Presence::parse_event(event)));
-            }
+            let Some(page) = pages.next().transpose()? else { break };
+            let events = value_at(&page, 0).and_then(|page| page.member("events"));
+            let mut events = events.into_iter().flat_map(|list| list.elements()).map(|event| event.text);
 
-            if question.is_truncated && restored_bytes < ALERT_BYTES_MAX {
-                let key = hash_event_source_and_id(&question.request);
-                let events = self.fetch_matching_session_events(&attrs.session, "id", &attrs.id)?;
-                if let Some(request) = events.into_iter().find(|event| hash_event_source_and_id(event) == key) {
-                    restored_bytes += request.len();
-                    question.request = request;
+            match detail {
+                Detail::Presence => presence.extend(events.filter_map(Presence::parse_event)),
+                Detail::Payload(index) if restored_bytes < ALERT_BYTES_MAX => {
+                    let question = &mut list.questions[index];
+                    let key = hash_event_source_and_id(&question.request);
+                    if let Some(request) = events.find(|event| hash_event_source_and_id(event) == key) {
+                        restored_bytes += request.len();
+                        question.request = request.to_owned();
+                    }
                 }
+                Detail::Payload(_) => {}
             }
         }
 
         Ok(())
     }
 
-    /// Returns the latest page of a session's events whose `attribute` has this value.
-    fn fetch_matching_session_events(
-        &self,
-        session: &str,
-        attribute: &str,
-        value: &str,
-    ) -> Result<Vec<String>, LinkError> {
+    /// Returns what `list` lacks, and the path and query from which to read each detail.
+    fn plan_detail_requests(&self, list: &QuestionPage) -> (Vec<Detail>, Vec<String>) {
+        let mut sessions = HashSet::new();
+        let mut requests = Vec::new();
+
+        for (index, question) in list.questions.iter().enumerate() {
+            let attrs = EventAttributes::read(&question.request);
+            if sessions.insert(attrs.session.to_string()) {
+                requests.push((Detail::Presence, self.history_target(&attrs.session, "type", PRESENCE)));
+            }
+            if question.is_truncated {
+                requests.push((Detail::Payload(index), self.history_target(&attrs.session, "id", &attrs.id)));
+            }
+        }
+
+        requests.into_iter().unzip()
+    }
+
+    /// Returns the path and query for the latest page of a session's events whose `attribute` has this value.
+    fn history_target(&self, session: &str, attribute: &str, value: &str) -> String {
         let filter = percent_encode(&format!(r#"{{"{attribute}":{}}}"#, String::from_utf8_lossy(&quoted(value))));
-        let target = format!("/history?session={}&filter={filter}&capture={}", percent_encode(session), self.capture);
-        let page = self.subscription.link.get_with_timeout(&target, HISTORY_TIME)?;
-        let events = value_at(&page, 0).and_then(|page| page.member("events"));
-        Ok(events.into_iter().flat_map(|list| list.elements()).map(|event| event.text.to_owned()).collect())
+        format!("/history?session={}&filter={filter}&capture={}", percent_encode(session), self.capture)
     }
 }

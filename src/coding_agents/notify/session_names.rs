@@ -3,11 +3,12 @@
 //! The relay may remove that event at any time, so the names of the most recent sessions are read at the start. Any
 //! other name is read when a message first needs it.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::error::Error;
 use std::time::Duration;
 
 use super::alert::{Alert, session_name};
+use crate::client::concurrent_reads::get_each;
 use crate::client::error::LinkError;
 use crate::client::event_attributes::{EventAttributes, session_key};
 use crate::client::feed::Feed;
@@ -78,13 +79,12 @@ impl<'a> SessionNameCache<'a> {
 
     /// Names the alerts that show a session's id. After a failed request, it uses only the cached names.
     pub(super) fn fill_in_names(&mut self, alerts: &mut [Alert]) {
-        let mut has_failed = false;
+        if let Err(error) = self.fetch_uncached_names(alerts) {
+            print_notice(&format!("cannot read the name of a session: {error}"));
+        }
+
         for alert in alerts {
             let Some(agent) = alert.agent_name_if_session_unnamed() else { continue };
-            if !has_failed && let Err(error) = self.fetch_name_if_uncached(&alert.session) {
-                print_notice(&format!("cannot read the name of a session: {error}"));
-                has_failed = true;
-            }
             if let Some(name) = self.cached_name(&alert.session) {
                 alert.who = format!("{agent} in {name}");
             }
@@ -96,10 +96,17 @@ impl<'a> SessionNameCache<'a> {
         self.cache.iter().find(|(key, _)| *key == wanted).map(|(_, name)| name.as_str())
     }
 
-    fn fetch_name_if_uncached(&mut self, session: &str) -> Result<(), LinkError> {
-        if self.cached_name(session).is_none()
-            && let Some(name) = fetch_session_name(self.link, session)?
-        {
+    fn fetch_uncached_names(&mut self, alerts: &[Alert]) -> Result<(), LinkError> {
+        let unnamed = alerts.iter().filter(|alert| alert.agent_name_if_session_unnamed().is_some());
+        let mut sessions: BTreeSet<&str> = unnamed.map(|alert| alert.session.as_str()).collect();
+        sessions.retain(|session| self.cached_name(session).is_none());
+
+        let query = session_started_query();
+        let targets = sessions.iter().map(|session| format!("/history?{query}&session={}", percent_encode(session)));
+        let pages = get_each(self.link, targets.collect(), NAME_TIMEOUT);
+
+        for (session, page) in sessions.into_iter().zip(pages) {
+            let Some(name) = last_session_name(&page?) else { continue };
             if self.cache.len() == CACHED_NAMES_MAX {
                 self.cache.pop_front();
             }
@@ -109,11 +116,7 @@ impl<'a> SessionNameCache<'a> {
     }
 }
 
-fn fetch_session_name(link: &RelayLink, session: &str) -> Result<Option<String>, LinkError> {
-    let page = link.get_with_timeout(
-        &format!("/history?{}&session={}", session_started_query(), percent_encode(session)),
-        NAME_TIMEOUT,
-    )?;
-    let events = value_at(&page, 0).and_then(|page| page.member("events")).into_iter().flat_map(|list| list.elements());
-    Ok(events.filter_map(|event| session_name(&EventAttributes::read(event.text))).last())
+fn last_session_name(page: &str) -> Option<String> {
+    let events = value_at(page, 0).and_then(|page| page.member("events")).into_iter().flat_map(|list| list.elements());
+    events.filter_map(|event| session_name(&EventAttributes::read(event.text))).last()
 }

@@ -313,6 +313,8 @@ fn invalid_setup_options_are_explained_and_change_nothing() {
         (&["--notify-file=missing"], "cannot read the file of --notify-file"),
         (&["--notify=https://ntfy.example/topic", "--notify-flags=--loud"], "--loud"),
         (&["--notify=https://ntfy.example/topic", "--notify-flags=--after 2h"], "shorter than --max-age"),
+        (&["--notify=http://127.0.0.1:1/t", "--notify-flags=--proxy http://u:p@127.0.0.1:1"], "in --proxy-file"),
+        (&["--notify=http://127.0.0.1:1/t", "--notify-flags=--proxy-file proxy"], "absolute path"),
         (&["--notify-flags=--finished"], "add --notify"),
         (&["--hook-flags=--capture everything"], "everything"),
         (&["--hook-flags=--url https://other.example"], "must not have --url"),

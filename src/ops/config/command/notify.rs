@@ -17,6 +17,8 @@ pub(crate) struct NotifyCommand {
     pub(crate) to: Option<SecretSource>,
     /// The signing secrets of the `json` format.
     pub(crate) secret: Option<SecretSource>,
+    /// The URL of the forward proxy for the destination.
+    pub(crate) proxy: Option<SecretSource>,
     pub(crate) format: NotifyFormat,
     /// The watch page's address.
     pub(crate) link: Option<RelayUrl>,
@@ -65,6 +67,7 @@ impl NotifyCommand {
             url: given.get_one("url").cloned()?,
             to: secret("to", "to-file"),
             secret: secret("secret", "secret-file"),
+            proxy: secret("proxy", "proxy-file"),
             format: match given.get_one::<String>("format")?.as_str() {
                 "ntfy" => NotifyFormat::Ntfy,
                 "slack" => NotifyFormat::Slack,
@@ -105,6 +108,8 @@ pub(super) fn define_notify_command() -> Command {
                 .env("AEP_NOTIFY_TO")
                 .hide_env_values(true),
             file("to-file", "Read the URL from FILE, instead of --to"),
+            value_argument("proxy", "URL", "Reach the destination through this HTTP proxy. HTTPS_PROXY is ignored"),
+            file("proxy-file", "Read the proxy's URL from FILE, instead of --proxy. Use this if it has a password"),
             value_argument("format", "FORMAT", "What the destination expects")
                 .required(true)
                 .value_parser(["ntfy", "slack", "json"]),
