@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::io::Write;
 
+use crate::client::error::LinkError;
 use crate::client::event_attributes::EventAttributes;
 use crate::client::event_builder;
 use crate::client::event_output::OutputFormat;
@@ -13,6 +14,9 @@ use crate::client::relay_link::RelayLink;
 use crate::client::subscription::TailSubscription;
 use crate::ops::config::{Config, DismissCommand, TailArgs};
 use crate::relay::event::DISMISSAL_EXTENSION;
+
+/// Maximum dismissals per request.
+const BATCH_EVENTS: usize = 500;
 
 pub(super) fn run(command: &DismissCommand, config: &Config, out: &mut dyn Write) -> Result<u8, Box<dyn Error>> {
     let link = RelayLink::new(RelayAccess::find_with_localhost_alias(&command.url, config));
@@ -33,21 +37,7 @@ pub(super) fn run(command: &DismissCommand, config: &Config, out: &mut dyn Write
     }
 
     let format = OutputFormat::for_stdout(command.json, true);
-    for question in &open {
-        let request = EventAttributes::read(&question.request);
-        let event = build_dismissal(&request)?;
-        link.publish(event.as_bytes(), "application/json")?;
-        format.print_event(out, &event, &EventAttributes::read(&event))?;
-
-        let was_answerable = question.reason.is_none();
-        if was_answerable {
-            print_notice(&format!(
-                "warning: question {} was answerable, and is dismissed for everybody; its agent is connected and may \
-                 still wait, so answer it with `aep-relay send`",
-                request.id
-            ));
-        }
-    }
+    open.chunks(BATCH_EVENTS).try_for_each(|batch| dismiss_batch(&link, batch, format, out))?;
     out.flush()?;
 
     // An older relay accepts the event, but ignores its meaning.
@@ -56,6 +46,40 @@ pub(super) fn run(command: &DismissCommand, config: &Config, out: &mut dyn Write
         return Err("the relay still lists the question; it must be an aep-relay after version 0.5.0".into());
     }
     Ok(0)
+}
+
+/// Publishes and prints the dismissals. A refused batch is halved until its parts are accepted or the cause is found.
+fn dismiss_batch(
+    link: &RelayLink,
+    questions: &[ListedQuestion],
+    format: OutputFormat,
+    out: &mut dyn Write,
+) -> Result<(), Box<dyn Error>> {
+    let events = questions.iter().map(|question| build_dismissal(&EventAttributes::read(&question.request)));
+    let events = events.collect::<Result<Vec<_>, _>>()?;
+
+    match link.publish(events.join("\n").as_bytes(), "application/x-ndjson") {
+        Ok(_) => {}
+        Err(LinkError::Refused(refusal)) if questions.len() > 1 && matches!(refusal.status, 400 | 403 | 413) => {
+            let mut halves = questions.chunks(questions.len().div_ceil(2));
+            return halves.try_for_each(|half| dismiss_batch(link, half, format, out));
+        }
+        Err(error) => return Err(error.into()),
+    }
+
+    for (question, event) in questions.iter().zip(&events) {
+        format.print_event(out, event, &EventAttributes::read(event))?;
+
+        let was_answerable = question.reason.is_none();
+        if was_answerable {
+            print_notice(&format!(
+                "warning: question {} was answerable, and is dismissed for everybody; its agent is connected and may \
+                 still wait, so answer it with `aep-relay send`",
+                EventAttributes::read(&question.request).id
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn fetch_all_questions(subscription: &TailSubscription<'_>) -> Result<Vec<ListedQuestion>, Box<dyn Error>> {

@@ -23,6 +23,7 @@ mod data_directory_cli;
 mod delivery;
 mod disk_failures;
 mod dlq_command;
+mod dlq_round_trips;
 mod dormant_sessions;
 mod envelope;
 mod example_worker;

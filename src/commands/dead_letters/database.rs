@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::error::Error;
 
 use super::http_client::DeadLetterClient;
-use super::{DeadLetterError, DeadLetterFilter, DeadLetterSource};
+use super::{ActionResult, BulkAction, DeadLetterError, DeadLetterFilter, DeadLetterSource};
 use crate::sessions::admin::lists::{self, LIST_BYTES_MAX};
 use crate::store::leased::OfflineStore;
 use crate::store::{DeadLetterRow, DeliveryQuery, Edit, OpenStore, QueryResult, SessionDeadLetterQuery, StoreQuery};
@@ -54,6 +54,10 @@ impl DeadLetterSource for PostgresDeadLetters {
             None if self.store.get_mut().drop_dead_letter(id)? => Ok(()),
             None => Err(DeadLetterError("no such dead letter".to_owned()).into()),
         }
+    }
+
+    fn apply_to_batch(&mut self, action: BulkAction, ids: &[String]) -> Vec<ActionResult> {
+        self.active.as_mut().map(|relay| relay.apply_to_batch(action, ids)).unwrap_or_default()
     }
 }
 

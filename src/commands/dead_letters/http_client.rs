@@ -2,10 +2,11 @@
 
 use std::error::Error;
 
-use super::{DeadLetterError, DeadLetterFilter, DeadLetterSource};
+use super::{ActionResult, BulkAction, DeadLetterError, DeadLetterFilter, DeadLetterSource};
 use crate::client::http_client::{
     HttpClient, HttpSendError, RelayRequest, percent_encode, tls_config_for_local_store_owner,
 };
+use crate::client::http_pipeline::{BufferedResponse, HttpPipeline};
 use crate::client::relay_access::RelayAccess;
 use crate::ops::auth::Token;
 use crate::ops::config::Config;
@@ -15,9 +16,13 @@ use crate::ops::relay_url::RelayUrl;
 use crate::ops::tls::advice::explain_certificate_error;
 use crate::wire::json::value_at;
 
+const API_PATH: &str = "/aep/api/dlq";
+
 /// A client of the dead letter API.
 pub(super) struct DeadLetterClient {
     http: HttpClient,
+    /// `None` for a relay on this machine whose certificate is not checked.
+    pipeline: Option<HttpPipeline>,
     authorization: Option<String>,
 }
 
@@ -29,21 +34,27 @@ impl DeadLetterClient {
         let client = Self::from_url(&url, config);
 
         match secure.and_then(tls_config_for_local_store_owner) {
-            Some(tls) => Self { http: HttpClient::new(url, tls), ..client },
+            Some(tls) => Self { http: HttpClient::new(url, tls), pipeline: None, ..client },
             None => client,
         }
     }
 
     pub(super) fn from_url(url: &RelayUrl, config: &Config) -> Self {
         let access = RelayAccess::find(url, config);
-        let tls = https_client_tls::tls_config_with_roots(&access.load_roots());
-        Self { http: HttpClient::new(access.url, tls), authorization: access.token.as_ref().map(Token::authorization) }
+        let roots = access.load_roots();
+        let authorization = access.token.as_ref().map(Token::authorization);
+
+        Self {
+            http: HttpClient::new(access.url.clone(), https_client_tls::tls_config_with_roots(&roots)),
+            pipeline: Some(HttpPipeline::new(access.url, roots, authorization.clone())),
+            authorization,
+        }
     }
 
     /// Sends a request for `target` below `/aep/api/dlq`, and returns the response body.
     fn send(&self, method: &str, target: &str) -> Result<Vec<u8>, Box<dyn Error>> {
         let url = self.http.url();
-        let target = format!("/aep/api/dlq{target}");
+        let target = format!("{API_PATH}{target}");
         let unreachable = |error| describe_transport_error(url, &error);
         let sent = self.http.send(RelayRequest::new(method, &target), self.authorization.as_deref());
         let mut response = sent.map_err(|error| match error {
@@ -51,7 +62,14 @@ impl DeadLetterClient {
             HttpSendError::Transport(error) => unreachable(error),
         })?;
         let body = response.body_mut().with_config().limit(u64::MAX).read_to_vec().map_err(unreachable)?;
+        self.accepted_body(response.map(|_| body))
+    }
+
+    /// Returns the body of a successful response, or else the relay's error.
+    fn accepted_body(&self, response: BufferedResponse) -> Result<Vec<u8>, Box<dyn Error>> {
+        let url = self.http.url();
         let status = response.status();
+        let body = response.into_body();
         if status.is_success() {
             return Ok(body);
         }
@@ -81,11 +99,26 @@ impl DeadLetterSource for DeadLetterClient {
     }
 
     fn redrive(&self, id: &str, to_all: bool) -> Result<(), Box<dyn Error>> {
-        let query = if to_all { "?to=all" } else { "" };
-        self.send("POST", &format!("/{id}/redrive{query}")).map(|_| ())
+        self.send("POST", &format!("/{id}{}", redrive_suffix(to_all))).map(|_| ())
     }
 
     fn delete(&mut self, id: &str) -> Result<(), Box<dyn Error>> {
         self.send("DELETE", &format!("/{id}")).map(|_| ())
     }
+
+    fn apply_to_batch(&mut self, action: BulkAction, ids: &[String]) -> Vec<ActionResult> {
+        let Some(pipeline) = &mut self.pipeline else { return Vec::new() };
+        let (method, suffix) = match action {
+            BulkAction::Redrive { to_all } => ("POST", redrive_suffix(to_all)),
+            BulkAction::Drop => ("DELETE", ""),
+        };
+
+        // Both actions remove the dead letter, so a repeated request has no effect.
+        let responses = pipeline.send_some(method, ids.iter().map(|id| format!("{API_PATH}/{id}{suffix}")));
+        responses.into_iter().map(|response| self.accepted_body(response).map(drop)).collect()
+    }
+}
+
+const fn redrive_suffix(to_all: bool) -> &'static str {
+    if to_all { "/redrive?to=all" } else { "/redrive" }
 }

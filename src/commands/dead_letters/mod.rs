@@ -44,6 +44,15 @@ struct DeadLetterFilter<'a> {
     session: Option<&'a str>,
 }
 
+/// What a bulk command does with each dead letter.
+#[derive(Debug, Clone, Copy)]
+enum BulkAction {
+    Redrive { to_all: bool },
+    Drop,
+}
+
+type ActionResult = Result<(), Box<dyn Error>>;
+
 /// A running relay, or its database.
 trait DeadLetterSource {
     /// Returns up to `limit` records with ids above `after`, in the format of `GET /aep/api/dlq`.
@@ -53,6 +62,12 @@ trait DeadLetterSource {
     fn redrive(&self, id: &str, to_all: bool) -> Result<(), Box<dyn Error>>;
 
     fn delete(&mut self, id: &str) -> Result<(), Box<dyn Error>>;
+
+    /// Applies `action` to the first few of `ids` in one round trip, and returns their results in order. Returns none
+    /// if the source takes only one dead letter at a time.
+    fn apply_to_batch(&mut self, _action: BulkAction, _ids: &[String]) -> Vec<ActionResult> {
+        Vec::new()
+    }
 }
 
 pub(super) fn run(command: &DeadLetterCommand, config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
@@ -69,11 +84,11 @@ pub(super) fn run(command: &DeadLetterCommand, config: &Config, out: &mut dyn Wr
         DeadLetterCommand::RedriveToAll(id) => source.redrive(id, true),
         DeadLetterCommand::RedriveSession { session, tenant, to_all } => {
             let ids = collect_session_ids(&*source, session, tenant.as_deref())?;
-            apply_to_each_dead_letter(&ids, "redriven", out, |id| source.redrive(id, *to_all))
+            apply_to_each_dead_letter(&mut *source, BulkAction::Redrive { to_all: *to_all }, &ids, out)
         }
         DeadLetterCommand::DropSession { session, tenant } => {
             let ids = collect_session_ids(&*source, session, tenant.as_deref())?;
-            apply_to_each_dead_letter(&ids, "dropped", out, |id| source.delete(id))
+            apply_to_each_dead_letter(&mut *source, BulkAction::Drop, &ids, out)
         }
         DeadLetterCommand::Drop(id) => source.delete(id),
     }
@@ -121,23 +136,38 @@ fn collect_session_ids(
 
 /// Applies `action` to each dead letter and reports how many succeeded.
 fn apply_to_each_dead_letter(
+    source: &mut dyn DeadLetterSource,
+    action: BulkAction,
     ids: &[String],
-    done: &str,
     out: &mut dyn Write,
-    mut action: impl FnMut(&str) -> Result<(), Box<dyn Error>>,
 ) -> Result<(), Box<dyn Error>> {
+    let mut rest = ids.iter();
     let mut count = 0;
     let mut failure = None;
-    for id in ids {
-        let Err(error) = action(id) else {
-            count += 1;
-            continue;
-        };
-        failure = Some(format!("{id} failed: {error}"));
-        if !error.is::<DeadLetterError>() {
-            break;
+    let mut must_stop = false;
+
+    while !must_stop && let Some(first) = rest.as_slice().first() {
+        let mut results = source.apply_to_batch(action, rest.as_slice());
+        if results.is_empty() {
+            results.push(match action {
+                BulkAction::Redrive { to_all } => source.redrive(first, to_all),
+                BulkAction::Drop => source.delete(first),
+            });
+        }
+
+        for (result, id) in results.into_iter().zip(&mut rest) {
+            match result {
+                Ok(()) => count += 1,
+                Err(_) if must_stop => {}
+                Err(error) => {
+                    failure = Some(format!("{id} failed: {error}"));
+                    must_stop = !error.is::<DeadLetterError>();
+                }
+            }
         }
     }
+
+    let done = if matches!(action, BulkAction::Drop) { "dropped" } else { "redriven" };
     let summary = format!("{count} of {} dead letters {done}", ids.len());
     match failure {
         Some(failure) => Err(format!("{summary}; {failure}").into()),

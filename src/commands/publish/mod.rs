@@ -5,12 +5,12 @@
 
 mod input;
 mod next_seq;
+mod pacer;
 mod sensitivity;
 
 use std::error::Error;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use serde::Deserialize;
@@ -24,6 +24,7 @@ use crate::client::print_notice;
 use crate::client::relay_link::RelayLink;
 use crate::ops::config::PublishArgs;
 use input::InputEvent;
+use pacer::Pacer;
 
 /// How long a failing request is retried, from its first failure.
 const RETRY_TIME: Duration = Duration::from_secs(60);
@@ -90,20 +91,13 @@ pub(super) fn run(
 
 /// Publishes every event of `source`, at most `rate` per second.
 fn publish_all(link: &RelayLink, source: impl Read, rate: Option<u64>) -> Result<(), String> {
-    // With a rate, a batch holds the events of a tenth of a second.
-    let batch_size = rate.map_or(usize::MAX, |rate| usize::try_from(rate / 10).unwrap_or(usize::MAX).max(1));
-    let mut due = Instant::now();
+    let mut pacer = rate.map(Pacer::new);
     let mut published = 0;
-    let result = input::read_events(source, |events| {
-        events.chunks(batch_size).try_for_each(|batch| {
-            if let Some(rate) = rate {
-                let now = Instant::now();
-                thread::sleep(due.saturating_duration_since(now));
-                // Idle time earns no credit, so a pause is not followed by a burst.
-                due = due.max(now) + Duration::from_secs_f64(batch.len() as f64 / rate as f64);
-            }
-            publish_batch(link, batch, &mut published)
-        })
+
+    let result = input::read_events(source, |events| match &mut pacer {
+        Some(pacer) => pacer.publish(events, |batch| publish_batch(link, batch, &mut published)),
+        None if events.is_empty() => Ok(()),
+        None => publish_batch(link, events, &mut published),
     });
     result.map_err(|error| format!("{error} (events published before this error: {published})"))
 }
@@ -163,6 +157,8 @@ fn retry_request(
 
 #[cfg(test)]
 mod tests {
+    use std::thread;
+
     use super::*;
 
     #[test]

@@ -85,8 +85,8 @@ impl LatestEvents {
         history: &mut HistoryClient<'_>,
         sessions: Vec<String>,
     ) -> Result<(), LinkError> {
-        for session in sessions {
-            let newest_first = history.fetch_events(&session, self.count)?;
+        for page in history.fetch_first_pages(&sessions, self.count) {
+            let newest_first = history.read_events(page?, self.count)?;
             newest_first.iter().rev().for_each(|text| self.add_candidate(text, &EventAttributes::read(text)));
         }
         Ok(())
@@ -119,19 +119,28 @@ fn merge_latest_candidates(
     candidates: Vec<LastMatch>,
 ) -> Result<Vec<LastMatch>, LinkError> {
     let cutoff = best.last().and_then(|last| last.time_ms);
-    let mut known: HashMap<_, _> = best.iter().map(|end| (end.session.clone(), end.time_ms)).collect();
+    let known: HashMap<_, _> = best.iter().map(|end| (end.session.clone(), end.time_ms)).collect();
     let mut later = Vec::new();
     let mut confirmed = 0;
 
-    for mut candidate in sort_latest_first(candidates) {
+    let mut candidates = sort_latest_first(candidates);
+    candidates.retain(|candidate| candidate.time_ms > cutoff);
+
+    let is_changed = |candidate: &LastMatch| known.get(&candidate.session) != Some(&candidate.time_ms);
+    let changed: Vec<String> = candidates.iter().filter(|one| is_changed(one)).map(|one| one.session.clone()).collect();
+    let mut pages = history.fetch_first_pages(&changed, 1);
+
+    for mut candidate in candidates {
         let listed = candidate.time_ms;
-        if listed <= cutoff || confirmed == best.len() {
+        if confirmed == best.len() {
             break;
         }
 
-        if known.remove(&candidate.session) != Some(listed) {
+        if is_changed(&candidate)
+            && let Some(page) = pages.next()
+        {
             // If a session's clock was set back, `since` has hidden its last event.
-            let last = history.fetch_events(&candidate.session, 1)?;
+            let last = history.read_events(page?, 1)?;
             candidate.time_ms = last.first().and_then(|text| EventAttributes::read(text).time_ms());
         }
 
@@ -139,7 +148,8 @@ fn merge_latest_candidates(
         later.push(candidate);
     }
 
-    best.retain(|end| known.contains_key(&end.session));
+    let replaced: BTreeSet<&str> = later.iter().map(|end| end.session.as_str()).collect();
+    best.retain(|end| !replaced.contains(end.session.as_str()));
     best.append(&mut later);
     Ok(sort_latest_first(best))
 }

@@ -1,8 +1,10 @@
 //! The client subcommands: their output and exit statuses, and that `tail` reconnects without gaps or duplicates.
 
+mod notify_proxy;
 mod private_ca;
 mod publish;
 mod questions;
+mod round_trips;
 mod tail;
 mod tail_positions_file;
 mod tail_positions_journal;

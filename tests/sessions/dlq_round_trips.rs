@@ -1,0 +1,109 @@
+//! `aep-relay dlq` with `--session`, over a long link and through proxies that do not pipeline.
+
+use std::io::Write;
+
+use serde_json::Value;
+
+use crate::harness::{Server, Stream, StreamMessage, at_least_once_subscription, nack_event, new_task_event};
+use crate::support::program::expect_success;
+use crate::support::proxy::{DistantLink, Proxy, read_http_head, read_http_request};
+use crate::support::{Certificate, Options};
+
+/// Gives the session `a` this many dead letters, and returns their events.
+fn create_dead_letters(server: &Server, count: usize) -> Vec<Value> {
+    let mut stream = Stream::open_for_new_session(server, "a");
+    server.subscribe("a", &mut stream, at_least_once_subscription());
+
+    let tasks: Vec<Value> = (0..count).map(|_| new_task_event()).collect();
+    server.post_from_publisher_session(&tasks);
+    stream.expect_events(&tasks);
+    reject_all(server, &tasks);
+    tasks
+}
+
+fn reject_all(server: &Server, tasks: &[Value]) {
+    server.post_expecting_accepted("a", &tasks.iter().map(|task| nack_event(task, false)).collect::<Vec<_>>());
+}
+
+/// Returns the next task, skipping the notices of dead letters.
+fn next_task(stream: &mut Stream) -> Value {
+    loop {
+        let StreamMessage::Event { data, .. } = stream.expect_message() else { continue };
+        let event: Value = serde_json::from_str(&data).unwrap();
+        if event["type"] == "task.submitted" {
+            return event;
+        }
+    }
+}
+
+fn run_dlq(url: &str, verb: &str) -> String {
+    let mut command = Options::default().token("sesame").build_command();
+    if url.starts_with("https:") {
+        command.env("AEP_TLS_CA", Certificate::ca_path());
+    }
+    expect_success(command.args(["dlq", verb, "--session=a", "--url", url]))
+}
+
+#[test]
+#[ignore = "needs openssl"]
+fn dead_letters_share_round_trips_and_are_redriven_in_order() {
+    let server = Server::start(|options| _ = options.token("sesame").tls(Certificate::shared_for_all_tests()));
+    let tasks = create_dead_letters(&server, 120);
+    let listed = server.get("/aep/api/dlq?limit=1000").json();
+    let mut stream = Stream::open_at_log_end(&server, "a");
+    let link = DistantLink::to(server.address(), 50);
+    let url = format!("https://{}", link.address);
+
+    assert_eq!(run_dlq(&url, "redrive"), "120 of 120 dead letters redriven\n");
+    for record in listed["records"].as_array().unwrap() {
+        assert_eq!(next_task(&mut stream)["id"], record["original_event_id"]);
+    }
+
+    reject_all(&server, &tasks);
+    assert_eq!(run_dlq(&url, "drop"), "120 of 120 dead letters dropped\n");
+    assert!(link.round_trips() < 60, "{} round trips", link.round_trips());
+}
+
+#[test]
+fn each_dead_letter_is_redriven_once_if_a_proxy_discards_pipelined_requests() {
+    let server = Server::start(|options| _ = options.token("sesame"));
+    create_dead_letters(&server, 7);
+
+    // The proxy closes each connection after two requests.
+    let address = server.address();
+    let proxy = Proxy::with_handler(move |client| {
+        let (mut to_server, mut to_client) = client.connect_pipes_to_server(address)?;
+        for header in ["\r\n", "\r\nConnection: close\r\n"] {
+            to_server.writer.write_all(read_http_head(&mut to_server.reader)?.as_bytes())?;
+            let response = read_http_request(&mut to_client.reader)?;
+            to_client.writer.write_all(response.replacen("\r\n", header, 1).as_bytes())?;
+        }
+        Ok(())
+    });
+
+    assert_eq!(run_dlq(&format!("http://{}", proxy.address), "redrive"), "7 of 7 dead letters redriven\n");
+    assert_eq!(server.fetch_stats_counter("pending"), 7);
+}
+
+#[test]
+fn dead_letters_are_redriven_singly_if_responses_have_no_length() {
+    let server = Server::start(|options| _ = options.token("sesame"));
+    create_dead_letters(&server, 3);
+
+    let address = server.address();
+    let proxy = Proxy::with_handler(move |client| {
+        let (to_server, mut to_client) = client.connect_pipes_to_server(address)?;
+        std::thread::spawn(move || to_server.forward());
+        loop {
+            let response = read_http_request(&mut to_client.reader)?;
+            let status = response.lines().next().unwrap();
+            let (_, body) = response.split_once("\r\n\r\n").unwrap();
+            let chunked =
+                format!("{status}\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n{body}\r\n0\r\n\r\n", body.len());
+            to_client.writer.write_all(chunked.as_bytes())?;
+        }
+    });
+
+    assert_eq!(run_dlq(&format!("http://{}", proxy.address), "redrive"), "3 of 3 dead letters redriven\n");
+    assert_eq!(server.fetch_stats_counter("pending"), 3);
+}
