@@ -80,7 +80,7 @@ impl ChunkCache {
         let names = match &key.kind {
             ChunkKind::Part(name) => name.len(),
             ChunkKind::Window(None) => 0,
-            ChunkKind::Window(Some(names)) | ChunkKind::Batch(names) => names.iter().map(|name| name.len()).sum(),
+            ChunkKind::Window(Some(names)) => names.iter().map(|name| name.len()).sum(),
         };
         let events: usize = chunk.events.iter().map(ChunkEvent::memory_bytes).sum();
         let bytes = CHUNK_BYTES + names + events;

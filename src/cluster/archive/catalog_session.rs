@@ -19,7 +19,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::attribute_summary::AttributeSummary;
-use super::chunk::{CHUNK_BYTES, ChunkEvent, StreamChunk};
+use super::chunk::{ChunkEvent, StreamChunk};
 use super::irregular_events::IrregularEvents;
 use super::recent_fingerprints::RecentFingerprints;
 use super::session_parts::{ArrivalSpan, SessionPart};
@@ -308,12 +308,31 @@ impl CatalogSession {
         self.last
     }
 
-    /// Returns about how much memory the session takes once it is loaded, if it has only one part.
-    pub(super) fn loaded_bytes_if_single_part(&self) -> Option<usize> {
-        let [part] = self.parts[..] else { return None };
+    pub(super) fn is_undivided(&self) -> bool {
+        self.parts.len() == 1 && self.last_part_bytes != usize::MAX
+    }
+
+    /// Returns about how much memory the events in `(after, until]` take once they are loaded. Assumes that a full part
+    /// has `part_bytes`, and that a part's events arrived evenly.
+    pub(super) fn estimate_loaded_bytes(&self, after: u64, until: u64, part_bytes: usize) -> u64 {
         let overhead =
             memory_footprint::collection_item_bytes::<ChunkEvent>() + memory_footprint::arc_str_bytes(self.name.len());
-        self.last_part_bytes.checked_add(CHUNK_BYTES + part.events as usize * overhead)
+        let parts = self.unexpired_parts(after);
+        let mut total = 0.0;
+
+        for (index, part) in parts.iter().enumerate().take_while(|(_, part)| part.after < until) {
+            let (end, raw_bytes) = match parts.get(index + 1) {
+                Some(next) => (next.after, part_bytes),
+                None if self.last_part_bytes == usize::MAX => (self.last, 2 * part_bytes),
+                None => (self.last, self.last_part_bytes),
+            };
+
+            let start = part.after.max(self.revived.saturating_sub(1));
+            let share =
+                end.min(until).saturating_sub(start.max(after)) as f64 / end.saturating_sub(start).max(1) as f64;
+            total += share * (raw_bytes as f64 + part.events as f64 * overhead as f64);
+        }
+        total as u64
     }
 
     /// Returns the parts that have not expired whole, or else the last.

@@ -12,10 +12,12 @@
 //!
 //! A missing record becomes a *hole* of the chunk, unless it was erased or has expired by the end of the read.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{HashSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use super::batch::SessionSpan;
+use super::batch::records::BatchRecords;
 use super::chunk::{ChunkEvent, ChunkKind, ChunkRequest, DuplicateEvent, StreamChunk};
 use super::numbering::{Sequence, StreamNumbering};
 use crate::cluster::ClusterContext;
@@ -47,13 +49,6 @@ struct MissingRecord {
     lost_until: u64,
 }
 
-/// How much of a session a batch has read.
-#[derive(PartialEq, Eq)]
-enum BatchProgress {
-    AwaitsNewest(Sequence),
-    Complete,
-}
-
 /// The state of a pass over one session's subject, or over the whole stream.
 struct Pass<'a> {
     session: Option<&'a Arc<str>>,
@@ -66,6 +61,12 @@ struct Pass<'a> {
     bytes: usize,
 }
 
+impl<'a> Pass<'a> {
+    fn new(session: Option<&'a Arc<str>>, first: Sequence) -> Self {
+        Self { session, first, next: first, seen: HashSet::new(), events: VecDeque::new(), bytes: 0 }
+    }
+}
+
 pub(super) struct ChunkReader<'a> {
     context: &'a ClusterContext,
     parser: &'a mut Parser,
@@ -74,8 +75,6 @@ pub(super) struct ChunkReader<'a> {
     confirmed_losses: &'a mut HashSet<RangeInclusive<Sequence>>,
     numbering: StreamNumbering,
     is_part: bool,
-    /// The sessions of a batch that have shown no loss.
-    topics: Option<HashMap<RecordTopic, BatchProgress>>,
     bytes_max: usize,
     chunk: StreamChunk,
     missing: Vec<MissingRecord>,
@@ -102,7 +101,6 @@ impl<'a> ChunkReader<'a> {
             confirmed_losses,
             numbering: catalog.stream_numbering(),
             is_part,
-            topics: None,
             bytes_max,
             chunk,
             missing: Vec::new(),
@@ -114,10 +112,12 @@ impl<'a> ChunkReader<'a> {
     pub(super) async fn read_unique_events(mut self) -> Result<StreamChunk, String> {
         match &self.request.key.kind {
             ChunkKind::Part(name) => self.read_subject_records(Some(name)).await?,
-            ChunkKind::Batch(names) => self.read_batch(names).await?,
             ChunkKind::Window(None) => self.read_subject_records(None).await?,
             ChunkKind::Window(Some(names)) => {
                 for name in names {
+                    if !self.context.catalog().may_have_events_after(name, self.request.key.after) {
+                        continue;
+                    }
                     self.read_subject_records(Some(name)).await?;
                     self.sort_and_truncate_window();
                 }
@@ -126,6 +126,11 @@ impl<'a> ChunkReader<'a> {
 
         // Retention may have overtaken the reader. Only the records that are still stored are certain to be contiguous.
         update_catalog_expiry(self.context).await?;
+        Ok(self.into_chunk())
+    }
+
+    /// Drops the expired events, and turns the other missing records into holes.
+    fn into_chunk(self) -> StreamChunk {
         let floor = self.context.catalog().last_expired_arrival();
 
         let mut chunk = self.chunk;
@@ -138,26 +143,35 @@ impl<'a> ChunkReader<'a> {
         chunk.holes.retain(|hole| self.is_part || *hole > reported);
 
         chunk.events.retain(|event| event.key.arrival() > floor);
-        Ok(chunk)
+        chunk
     }
 
-    /// Reads several sessions in one pass. One that lacks a record is left out, so that a loss spoils no other.
-    async fn read_batch(&mut self, names: &[Arc<str>]) -> Result<(), String> {
-        let with_newest = |name: &Arc<str>| {
-            let newest = self.context.catalog().session(name)?.last_arrival();
-            Some((
-                RecordTopic::for_session(name),
-                BatchProgress::AwaitsNewest(self.numbering.sequence_of_arrival(newest)),
-            ))
-        };
-        self.topics = Some(names.iter().filter_map(with_newest).collect());
-        self.read_subject_records(None).await?;
-        let topics = self.topics.take().unwrap_or_default();
-        let is_whole = |name: &&Arc<str>| topics.get(&RecordTopic::for_session(name)) == Some(&BatchProgress::Complete);
-        let whole: HashSet<_> = names.iter().filter(is_whole).collect();
-        self.chunk.events.retain(|event| whole.contains(&event.session));
-        self.missing.clear();
-        Ok(())
+    /// Builds the chunk from a batch's records, and subtracts its size from `bytes_left`. Returns `None` if it lacks a
+    /// record or does not fit.
+    pub(super) async fn read_from_batch(
+        mut self,
+        records: &BatchRecords,
+        spans: &[SessionSpan],
+        bytes_left: &mut usize,
+    ) -> Option<StreamChunk> {
+        let mut bytes = 0;
+        for span in spans {
+            let mut pass = Pass::new(Some(&span.name), span.checked_from);
+            for stored in records.of_span(span)? {
+                self.add_record(&mut pass, stored);
+                if bytes + pass.bytes > *bytes_left {
+                    return None;
+                }
+                tokio::task::consume_budget().await;
+            }
+
+            bytes += pass.bytes;
+            self.chunk.events.extend(pass.events);
+        }
+
+        *bytes_left -= bytes;
+        self.chunk.events.sort_by_key(|event| event.key.arrival());
+        Some(self.into_chunk()).filter(|chunk| chunk.holes.is_empty())
     }
 
     /// Sorts the events of several sessions, and ends the window where it is full or one of them has ended.
@@ -211,8 +225,7 @@ impl<'a> ChunkReader<'a> {
 
         let mut reader = context.stream.open_reader(first.get(), subject.clone()).await?;
         let mut scan = SubjectScan::new(&context.stream, &subject, end.get());
-        let mut pass =
-            Pass { session: name, first, next: first, seen: HashSet::new(), events: VecDeque::new(), bytes: 0 };
+        let mut pass = Pass::new(name, first);
         let mut is_done = false;
         while !is_done {
             let stored = match (name, last) {
@@ -297,12 +310,10 @@ impl<'a> ChunkReader<'a> {
         pass.next = sequence + 1;
     }
 
-    /// Checks a record's links and adds its events, unless it is unwanted, erased, invalid or repeated.
+    /// Checks a record's links and adds its events, unless it is erased, invalid or repeated.
     fn add_record(&mut self, pass: &mut Pass<'_>, stored: &StoredRecord) {
         let sequence = Sequence::new(stored.sequence);
-        let is_wanted =
-            self.topics.as_ref().is_none_or(|wanted| stored.topic.is_some_and(|topic| wanted.contains_key(&topic)));
-        if !is_wanted || self.is_erased(stored.topic, sequence) {
+        if self.is_erased(stored.topic, sequence) {
             return;
         }
 
@@ -314,26 +325,13 @@ impl<'a> ChunkReader<'a> {
         }
 
         let lost_until = self.numbering.arrival_before_sequence(sequence);
-        let mut lacks_predecessor = false;
         for link in record.predecessor_links() {
             let linked = Sequence::new(link.sequence);
             if linked >= pass.first && !pass.seen.contains(&link.id()) && !self.is_erased(stored.topic, linked) {
                 self.missing.push(MissingRecord { sequence: linked, lost_until });
-                lacks_predecessor = true;
             }
         }
 
-        if let Some(topics) = &mut self.topics
-            && let Some(topic) = stored.topic
-        {
-            if lacks_predecessor {
-                topics.remove(&topic);
-            } else if let Some(progress) = topics.get_mut(&topic)
-                && *progress == BatchProgress::AwaitsNewest(sequence)
-            {
-                *progress = BatchProgress::Complete;
-            }
-        }
         pass.bytes += RECORD_BYTES + self.add_events(&record, sequence, pass.session, &mut pass.events);
     }
 
@@ -384,7 +382,7 @@ impl<'a> ChunkReader<'a> {
                 events.push_back(loaded);
             } else {
                 bytes += RECORD_BYTES;
-                self.chunk.duplicates.push(DuplicateEvent { session: loaded.session, arrival });
+                self.chunk.duplicates.push(DuplicateEvent { arrival });
             }
         }
 

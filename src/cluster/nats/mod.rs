@@ -7,6 +7,7 @@ mod purge;
 mod purge_safety;
 mod reader;
 mod stream_config;
+mod subject_lists;
 mod subject_scan;
 mod tls;
 
@@ -27,6 +28,7 @@ pub(super) use self::login::NatsLogin;
 use self::payload_limit::{PayloadLimits, RECORDS_PER_STREAM_MIN};
 pub(super) use self::reader::{StoredRecord, StreamReader};
 use self::stream_config::AccountInfo;
+pub(super) use self::subject_lists::SUBJECTS_MAX;
 pub(super) use self::subject_scan::SubjectScan;
 use super::record::HEAD_BYTES_MAX;
 use crate::base::mutex::lock;
@@ -66,6 +68,9 @@ pub(super) struct NatsStream {
     /// Whether the stream has been full since [`NatsStream::take_removal`].
     was_full: AtomicBool,
     is_replicated: AtomicBool,
+    /// How long the latest requests for the stream's state took.
+    request_times: Mutex<[Option<Duration>; 8]>,
+    subject_list_failure: Mutex<Option<Instant>>,
 }
 
 impl NatsStream {
@@ -112,6 +117,8 @@ impl NatsStream {
             removal: Mutex::default(),
             was_full: AtomicBool::new(false),
             is_replicated: AtomicBool::new(false),
+            request_times: Mutex::default(),
+            subject_list_failure: Mutex::default(),
         };
 
         let least = RECORDS_PER_STREAM_MIN * this.payload_bytes_max();
@@ -248,8 +255,23 @@ impl NatsStream {
         }
     }
 
+    /// Returns the shortest recent round trip to the stream's leader.
+    pub(super) fn round_trip_time(&self) -> Duration {
+        lock(&self.request_times).iter().flatten().min().copied().unwrap_or_default()
+    }
+
+    fn record_request_time(&self, time: Duration) {
+        let mut times = lock(&self.request_times);
+        times.rotate_right(1);
+        times[0] = Some(time);
+    }
+
     async fn fetch_info_if_exists(&self) -> Result<Option<stream::Info>, OpenFailure> {
-        match self.jetstream.get_stream(&self.config.name).await {
+        let started = Instant::now();
+        let reply = self.jetstream.get_stream(&self.config.name).await;
+        self.record_request_time(started.elapsed());
+
+        match reply {
             Ok(stream) => Ok(Some(self.store_limits_and_return_info(&stream))),
             Err(error) => match error.kind() {
                 GetStreamErrorKind::JetStream(error) if error.error_code() == ErrorCode::STREAM_NOT_FOUND => Ok(None),

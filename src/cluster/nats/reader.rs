@@ -97,38 +97,58 @@ impl NatsStream {
 
     /// Creates a temporary consumer. `selection` says what it delivers.
     pub(super) async fn create_reader(&self, selection: pull::Config) -> Result<StreamReader, String> {
+        let inbox = self.subscribe_to_new_inbox().await?;
+        let config = temporary_consumer(selection);
+        let consumer = self.jetstream.create_consumer_on_stream(config, &self.config.name).await.map_err(error_text)?;
+
+        let info = consumer.cached_info();
+        Ok(self.reader_for_consumer(inbox, &info.name, info.config.max_batch, info.num_pending))
+    }
+
+    pub(super) async fn subscribe_to_new_inbox(&self) -> Result<(String, Subscriber), String> {
         let inbox = self.client.new_inbox();
         let messages = self.client.subscribe(format!("{inbox}.*")).await.map_err(error_text)?;
+        Ok((inbox, messages))
+    }
 
-        let config = pull::Config {
-            ack_policy: AckPolicy::None,
-            inactive_threshold: Duration::from_secs(30),
-            num_replicas: 1,
-            memory_storage: true,
-            ..selection
-        };
-        let consumer = self.jetstream.create_consumer_on_stream(config, &self.config.name).await.map_err(error_text)?;
-        let info = consumer.cached_info();
-
-        let regular_pull = match usize::try_from(info.config.max_batch) {
+    /// Returns the reader for a new consumer, as NATS has described it.
+    pub(super) fn reader_for_consumer(
+        &self,
+        (inbox, messages): (String, Subscriber),
+        name: &str,
+        max_batch: i64,
+        pending: u64,
+    ) -> StreamReader {
+        let regular_pull = match usize::try_from(max_batch) {
             // The server has a `max_request_batch`, and refuses larger pulls.
             Ok(count @ 1..) => PullRequest::for_records(count.min(COUNTED_PULL_RECORDS_MAX)),
             _ => PullRequest { max_bytes: Some(PULL_BYTES), ..PullRequest::for_records(PULL_BYTES) },
         };
-        Ok(StreamReader {
+        StreamReader {
             client: self.client.clone(),
             jetstream: self.jetstream.clone(),
             connections: self.connections.subscribe(),
-            consumer: Some((self.config.name.clone(), info.name.clone())),
-            pull_subject: format!("{}.{}", self.api_subject("CONSUMER.MSG.NEXT"), info.name),
+            consumer: Some((self.config.name.clone(), name.to_owned())),
+            pull_subject: format!("{}.{name}", self.api_subject("CONSUMER.MSG.NEXT")),
             inbox,
             messages,
             pulls: 0,
             regular_pull,
             outstanding: PullRequest::for_records(0),
             delivered: 0,
-            pending: info.num_pending,
-        })
+            pending,
+        }
+    }
+}
+
+/// Returns the configuration of a temporary consumer that delivers `selection`.
+pub(super) fn temporary_consumer(selection: pull::Config) -> pull::Config {
+    pull::Config {
+        ack_policy: AckPolicy::None,
+        inactive_threshold: Duration::from_secs(30),
+        num_replicas: 1,
+        memory_storage: true,
+        ..selection
     }
 }
 
