@@ -10,6 +10,7 @@ pub(super) mod log;
 
 use std::sync::Arc;
 
+use futures_util::future::try_join_all;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -22,6 +23,9 @@ use crate::engine::service::CoreId;
 use crate::relay::mail::erase_request::{ClusterRefusal, EraseRequest};
 use crate::relay::mail::notice::RelayNotice;
 use log::ErasureNote;
+
+/// The notes of a purge that share a round trip. Their order does not matter.
+const NOTES_IN_FLIGHT_MAX: usize = 32;
 
 pub(super) struct ErasureJob {
     /// The client's core.
@@ -85,8 +89,8 @@ async fn erase(context: &ClusterContext, session: &str) -> Result<bool, String> 
         return Ok(had_events);
     }
 
-    for note in notes {
-        append_note(context, &note).await?;
+    for group in notes.chunks(NOTES_IN_FLIGHT_MAX) {
+        try_join_all(group.iter().map(|note| append_note(context, note))).await?;
     }
 
     // The stream may have gained replicas during a long scan.
