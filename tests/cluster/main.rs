@@ -6,6 +6,7 @@ mod commands;
 mod credentials;
 mod cursors;
 mod deployment;
+mod distance;
 mod erasure;
 mod events;
 mod failed_writes;
