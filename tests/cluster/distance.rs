@@ -101,6 +101,10 @@ fn publish_interleaved(relay: &Relay, sessions: &[Session], other_megabytes: u64
     }
 }
 
+fn publish_in_small_batches(relay: &Relay, events: &[String]) {
+    events.chunks(100).for_each(|batch| relay.publish(batch));
+}
+
 fn all_events(sessions: &[Session]) -> Vec<String> {
     sessions.iter().flat_map(|session| session.events.clone()).collect()
 }
@@ -248,9 +252,12 @@ fn sessions_are_not_loaded_for_clients_that_have_left() {
     let nats = Nats::start();
     let near = nats.start_ready_relay(&[SMALL_LOADS]);
     let sessions = sessions(200, 3, 10);
-    near.publish(&all_events(&sessions));
+    publish_in_small_batches(&near, &all_events(&sessions));
     // Once the index has dropped the sessions, each needs a read of its own.
-    near.publish(&Vec::from_iter((0..2000).flat_map(|number| events(&format!("later{number}"), 0..1))));
+    publish_in_small_batches(
+        &near,
+        &Vec::from_iter((0..2000).flat_map(|number| events(&format!("later{number}"), 0..1))),
+    );
     let distant = DistantRelay::start(&nats, &[SMALL_LOADS]);
 
     let leaving = distant.resume_together(&sessions[3..], 0);
@@ -307,7 +314,7 @@ fn an_erasure_does_not_wait_for_each_of_its_notes() {
 fn a_copy_of_the_index_does_not_wait_for_each_page() {
     let nats = Nats::start();
     let near = nats.start_ready_relay(&[]);
-    near.publish(&all_events(&sessions(600, 2, 0)));
+    publish_in_small_batches(&near, &all_events(&sessions(600, 2, 0)));
     publish_session_and_evict_it(&near);
     let peer = DistantRelay::start(&nats, &[]);
     drop(near);
