@@ -83,9 +83,9 @@ pub(super) fn delete_device(
         writeln!(out, "revoked token {token}")?;
     }
 
-    for token in accounts.unexpired_credentials(user, true)? {
-        let devices = describe_devices(&accounts.devices_of_token(token)?);
-        let reason = if outcome.shared.contains(&token) {
+    let tokens = accounts.unexpired_credentials(user, true)?;
+    for (token, devices) in tokens.iter().zip(describe_devices_of_tokens(&mut accounts, &tokens)?) {
+        let reason = if outcome.shared.contains(token) {
             " although the device has used it, because another device uses it"
         } else {
             "; its devices"
@@ -180,8 +180,10 @@ fn run_operation(
             ManagementResult::Credentials(rows) => (
                 rows.get(PAGE_ROWS - 1).map(|row| row.id.to_string()),
                 if lists_tokens {
-                    let cells: Result<Vec<_>, _> = rows.iter().map(|row| token_table_cells(accounts, row)).collect();
-                    token_table.format_page(cells?.into_iter())
+                    let tokens: Vec<_> = rows.iter().map(|row| row.id).collect();
+                    let devices = describe_devices_of_tokens(accounts, &tokens)?;
+                    token_table
+                        .format_page(rows.iter().zip(devices).map(|(row, devices)| token_table_cells(row, devices)))
                 } else {
                     key_table.format_page(rows.iter().map(credential_table_cells))
                 },
@@ -212,9 +214,20 @@ fn credential_table_cells(row: &CredentialRow) -> [String; 4] {
     ]
 }
 
-fn token_table_cells(accounts: &mut AccountsDatabase, row: &CredentialRow) -> Result<[String; 5], SqlError> {
+fn token_table_cells(row: &CredentialRow, devices: String) -> [String; 5] {
     let [id, scopes, issued, expires] = credential_table_cells(row);
-    Ok([id, scopes, issued, expires, describe_devices(&accounts.devices_of_token(row.id)?)])
+    [id, scopes, issued, expires, devices]
+}
+
+fn describe_devices_of_tokens(
+    accounts: &mut AccountsDatabase,
+    tokens: &[CredentialId],
+) -> Result<Vec<String>, SqlError> {
+    let mut descriptions = Vec::new();
+    for page in tokens.chunks(PAGE_ROWS) {
+        descriptions.extend(accounts.devices_of_tokens(page)?.iter().map(|devices| describe_devices(devices)));
+    }
+    Ok(descriptions)
 }
 
 fn describe_devices(devices: &[DeviceRow]) -> String {

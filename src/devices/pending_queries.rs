@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::base::time::{Deadline, Now};
 use crate::engine::service::{ConnId, CoreId};
-use crate::store::accounts::handle::AccountsHandle;
+use crate::store::accounts::handle::{AccountsHandle, SlotPool};
 use crate::store::accounts::ids::{DeviceId, UserId};
 use crate::store::accounts::jwt::JwtDetails;
 use crate::store::accounts::query::{AccountQuery, AccountQueryError, AccountQueryResult};
@@ -81,8 +81,14 @@ impl PendingQueries {
 
     /// Sends a query that may be a sign-in with the JWT that `jwt` describes.
     pub(super) fn submit_with_jwt(&mut self, now: Now, pending: PendingQuery, question: AccountQuery, jwt: JwtDetails) {
+        let pool = match (&pending, question.without_credential()) {
+            (PendingQuery::RequestBearer(_, request), _) if request.lists_devices() => SlotPool::DeviceLists,
+            (_, AccountQuery::Devices(_)) => SlotPool::DeviceLists,
+            _ => SlotPool::General,
+        };
+
         self.next += 1;
-        if self.handle.submit_query_with_jwt(self.core, self.next, question, jwt) {
+        if self.handle.submit_query_with_jwt(self.core, self.next, question, jwt, pool) {
             self.in_flight.insert(self.next, (Some(now.after(self.time)), pending));
         } else {
             self.failed.push_back(pending);

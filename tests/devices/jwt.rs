@@ -14,20 +14,24 @@ use crate::harness::{
 };
 use crate::mock_push_server::PushServer;
 use crate::push::add_phone_with_push_token;
-use crate::support::scratch_directory;
+use crate::support::{Options, scratch_directory};
 
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 pub const SCHEMA_2: &str = include_str!("schema2.sql");
 
 /// A relay that accepts JWTs, and its push server.
 pub struct JwtRelay {
-    server: Server,
+    pub server: Server,
     pushes: PushServer,
 }
 
 impl JwtRelay {
     /// Starts a relay on PostgreSQL or, if the URL is empty, on an SQLite database that `sql` initializes.
     pub fn start(database_url: &str, sql: &str) -> Self {
+        Self::start_with(database_url, sql, |_| {})
+    }
+
+    pub fn start_with(database_url: &str, sql: &str, configure: impl FnOnce(&mut Options)) -> Self {
         let directory = scratch_directory("jwt");
         let pushes = PushServer::start(&[]);
         rusqlite::Connection::open(directory.join("accounts.db")).unwrap().execute_batch(sql).unwrap();
@@ -36,7 +40,7 @@ impl JwtRelay {
         let config = directory.join("relay.toml");
         let server = Server::start_in_directory(directory, database_url, |options| {
             options.env("AEP_CONFIG", config.display()).env("AEP_PUSH_URL", &pushes.url);
-            options.env("AEP_DEVICE_LOOK_INTERVAL", 0.1);
+            configure(options.env("AEP_DEVICE_LOOK_INTERVAL", 0.1));
         });
         Self { server, pushes }
     }
@@ -65,7 +69,7 @@ impl JwtRelay {
         self.server.account_with_secret(&format!("{message}.{}", URL_SAFE_NO_PAD.encode(tag)))
     }
 
-    fn account_with_jwt(&self, subject: &str) -> Account<'_> {
+    pub fn account_with_jwt(&self, subject: &str) -> Account<'_> {
         self.account_with_custom_jwt(subject, &new_device_id(), 0, 600)
     }
 

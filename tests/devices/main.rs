@@ -20,6 +20,7 @@ mod calls;
 mod client;
 mod client_rules;
 mod connection_replacement;
+mod distant_database;
 mod drain;
 mod events;
 mod failover;

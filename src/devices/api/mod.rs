@@ -132,6 +132,10 @@ impl UncheckedRequest {
         Self { route, device: request.segment.and_then(DeviceId::parse), body: Vec::new() }
     }
 
+    pub(super) const fn lists_devices(&self) -> bool {
+        matches!(self.route, ApiRoute::List)
+    }
+
     /// Attaches the body.
     #[must_use]
     pub fn with_body(self, body: Vec<u8>) -> Self {

@@ -40,10 +40,19 @@ impl<T> Default for FairQueue<T> {
 impl<T> FairQueue<T> {
     /// Appends an item to its tenant's queue.
     pub(crate) fn push(&mut self, tenant: Uuid, item: T, weight: usize) {
+        self.insert(tenant, weight, |items| items.push_back((item, weight)));
+    }
+
+    /// Puts an item before its tenant's other items.
+    pub(super) fn push_front(&mut self, tenant: Uuid, item: T, weight: usize) {
+        self.insert(tenant, weight, |items| items.push_front((item, weight)));
+    }
+
+    fn insert(&mut self, tenant: Uuid, weight: usize, add: impl FnOnce(&mut VecDeque<(T, usize)>)) {
         self.next_turn += 1;
         let empty = TenantQueue { items: VecDeque::new(), weight: 0, turn: self.next_turn };
         let mut queue = self.take_tenant_queue(tenant).unwrap_or(empty);
-        queue.items.push_back((item, weight));
+        add(&mut queue.items);
         queue.weight += weight;
         self.insert_tenant_queue(tenant, queue);
     }
@@ -60,6 +69,19 @@ impl<T> FairQueue<T> {
         })?;
         self.next_turn += 1;
         self.remove(tenant, index, self.next_turn)
+    }
+
+    /// Removes the next item that is ready and is its tenant's first. The search begins at the turn `from`, and advances
+    /// it past the tenants that are not ready.
+    pub(super) fn pop_front_from(&mut self, from: &mut u64, is_ready: impl Fn(&T) -> bool) -> Option<T> {
+        let (turn, tenant) = self.turns.range(*from..).find_map(|(turn, tenant)| {
+            let (first, _) = self.tenants.get(tenant)?.items.front()?;
+            is_ready(first).then_some((*turn, *tenant))
+        })?;
+
+        *from = turn;
+        self.next_turn += 1;
+        self.remove(tenant, 0, self.next_turn)
     }
 
     /// Removes the first item of the heaviest tenant if the total weight exceeds `weight_max`.

@@ -26,6 +26,8 @@ pub(super) struct QueuedTask {
     pub(super) task: AccountTask,
     pub(super) slot: QueueSlot,
     pub(super) at: Instant,
+    /// The task is a list that has proved too long to be read with a limit.
+    pub(super) is_long_list: bool,
 }
 
 impl QueuedTask {
@@ -36,6 +38,11 @@ impl QueuedTask {
             _ => None,
         }
     }
+
+    /// Returns whether the task only reads, and its result grows with the account.
+    pub(super) const fn is_list(&self) -> bool {
+        matches!(self.query(), Some(AccountQuery::Devices(_) | AccountQuery::PushTokens(_)))
+    }
 }
 
 /// What a task is charged to.
@@ -44,11 +51,21 @@ pub(super) struct QueueSlot {
     pub(super) tenant: Uuid,
     /// The task authenticates a client.
     is_login: bool,
+    pub(super) pool: SlotPool,
 }
 
-/// Counts the tasks that have no result yet.
+/// The slots from which a task takes one. Each pool has the configured number.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum SlotPool {
+    #[default]
+    General,
+    /// For requests that list devices, including their logins, so that reconnecting devices cannot crowd them out.
+    DeviceLists,
+}
+
+/// Counts the tasks that have no result yet, for each [`SlotPool`].
 #[derive(Debug, Clone, Default)]
-pub(super) struct PendingTasks(Arc<Mutex<PendingCounts>>);
+pub(super) struct PendingTasks(Arc<Mutex<[PendingCounts; 2]>>);
 
 #[derive(Debug, Default)]
 struct PendingCounts {
@@ -58,13 +75,13 @@ struct PendingCounts {
 }
 
 impl PendingTasks {
-    fn lock_counts(&self) -> MutexGuard<'_, PendingCounts> {
+    fn lock_counts(&self) -> MutexGuard<'_, [PendingCounts; 2]> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes a slot if the tenant's share allows it. Half of all slots are reserved for logins.
     fn try_acquire_slot(&self, slot: QueueSlot, slots: usize) -> bool {
-        let mut counts = self.lock_counts();
+        let counts = &mut self.lock_counts()[slot.pool as usize];
         let mut free = slots - counts.total;
         if !slot.is_login {
             free = free.min(slots.div_ceil(2) - (counts.total - counts.logins));
@@ -79,7 +96,7 @@ impl PendingTasks {
     }
 
     pub(super) fn release_slot(&self, slot: QueueSlot) {
-        let mut counts = self.lock_counts();
+        let counts = &mut self.lock_counts()[slot.pool as usize];
         counts.total -= 1;
         counts.logins -= usize::from(slot.is_login);
         if let Some(held @ 2..) = counts.by_tenant.remove(&slot.tenant) {
@@ -88,7 +105,7 @@ impl PendingTasks {
     }
 
     pub(super) fn total(&self) -> u64 {
-        self.lock_counts().total as u64
+        self.lock_counts().iter().map(|counts| counts.total as u64).sum()
     }
 }
 
@@ -114,7 +131,7 @@ impl AccountsHandle {
     /// may overtake them. Returns false, and no result follows, if the queue or the account's share is full.
     #[must_use]
     pub fn submit_query(&self, core: CoreId, token: u64, question: AccountQuery) -> bool {
-        self.submit_query_with_jwt(core, token, question, JwtDetails::default())
+        self.submit_query_with_jwt(core, token, question, JwtDetails::default(), SlotPool::General)
     }
 
     /// Like [`submit_query`](Self::submit_query), with the claims that an [`AccountQuery::SignIn`] does not carry.
@@ -125,13 +142,14 @@ impl AccountsHandle {
         token: u64,
         question: AccountQuery,
         jwt: JwtDetails,
+        pool: SlotPool,
     ) -> bool {
         let is_login = matches!(
             question,
             AccountQuery::Bearer(_) | AccountQuery::SignIn { .. } | AccountQuery::Registration { .. }
         );
         self.submit_within_limit(
-            QueueSlot { tenant: question.tenant(), is_login },
+            QueueSlot { tenant: question.tenant(), is_login, pool },
             AccountTask::Question(core, token, question, jwt),
         )
     }
@@ -160,6 +178,6 @@ impl AccountsHandle {
     }
 
     fn enqueue_without_limit(&self, slot: QueueSlot, task: AccountTask) -> bool {
-        self.queue.send(QueuedTask { task, slot, at: Instant::now() }).is_ok()
+        self.queue.send(QueuedTask { task, slot, at: Instant::now(), is_long_list: false }).is_ok()
     }
 }

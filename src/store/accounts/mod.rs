@@ -3,6 +3,7 @@
 //! - Cores submit queries (`query.rs`), and other threads submit operations (`management.rs`), through `handle.rs`.
 //! - A dedicated thread (`worker/mod.rs`) serves accounts in turn (`fairness.rs`).
 //! - `database/mod.rs` implements the operations with the SQL in `statements.rs`. The CLI uses it directly.
+//! - Waiting queries form groups (`worker/grouping.rs`) that share their round trips (`pipeline.rs`).
 //! - `sqlite.rs` and `postgres.rs` implement the interface in `sql.rs`.
 
 mod database;
@@ -12,6 +13,7 @@ pub mod handle;
 pub mod ids;
 pub(crate) mod jwt;
 pub(crate) mod management;
+mod pipeline;
 mod postgres;
 pub mod query;
 pub mod rows;

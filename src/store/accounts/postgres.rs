@@ -6,7 +6,7 @@ use tokio_postgres::types::Type;
 use tokio_postgres::{Column, Row};
 
 use super::database::needs_migration;
-use super::sql::{SqlEngine, SqlRow, SqlValue};
+use super::sql::{BoundStatement, SqlEngine, SqlRow, SqlValue};
 use super::statements;
 use crate::store::error::{SqlError, SqlResult};
 use crate::store::postgres::privilege_and_setting_checks::{DatabaseFindings, DatabaseRule};
@@ -63,6 +63,16 @@ impl SqlEngine for PostgresAccounts {
     fn run(&mut self, statement: &'static str, values: &[SqlValue]) -> SqlResult<Vec<SqlRow>> {
         let parameters: Vec<_> = values.iter().map(to_parameter).collect();
         self.0.query(statement, &parameters)?.iter().map(convert_row).collect()
+    }
+
+    fn run_all(&mut self, statements: &[BoundStatement]) -> SqlResult<Vec<Vec<SqlRow>>> {
+        let statements: Vec<_> =
+            statements.iter().map(|(text, values)| (*text, values.iter().map(to_parameter).collect())).collect();
+        self.0.query_all(&statements)?.into_iter().map(|rows| rows.iter().map(convert_row).collect()).collect()
+    }
+
+    fn is_remote(&self) -> bool {
+        true
     }
 
     fn execute_batch(&mut self, statements: &str) -> SqlResult<()> {

@@ -125,6 +125,14 @@ impl AccountQuery {
         }
     }
 
+    /// Returns whether the query may run in a group. A deletion or revocation affects other queries, so it runs alone.
+    pub(super) const fn can_share_round_trips(&self) -> bool {
+        !matches!(
+            self.without_credential(),
+            Self::ForgetDevice { .. } | Self::Revoke(_) | Self::AllOffline | Self::WithCredential(..)
+        )
+    }
+
     /// Returns whether the query writes, or must see all earlier writes.
     pub(super) const fn must_run_in_write_order(&self) -> bool {
         !matches!(self, Self::Bearer(_) | Self::Registration { .. } | Self::PushTokens(_))

@@ -10,11 +10,24 @@ use super::query::AccountQueryError;
 pub(super) use crate::store::error::{SqlError, SqlResult};
 use crate::store::postgres::privilege_and_setting_checks::DatabaseFindings;
 
+/// A statement and its parameters.
+pub(super) type BoundStatement = (&'static str, Vec<SqlValue>);
+
 /// A connection to a database.
 pub(super) trait SqlEngine: Send {
     /// Runs one statement with the parameters `$1`, `$2` and so on, and returns its rows. Outside a transaction the
     /// statement may be retried, so it must only read.
     fn run(&mut self, statement: &'static str, values: &[SqlValue]) -> SqlResult<Vec<SqlRow>>;
+
+    /// Runs statements in order, in at most one round trip, and returns the rows of each.
+    fn run_all(&mut self, statements: &[BoundStatement]) -> SqlResult<Vec<Vec<SqlRow>>> {
+        statements.iter().map(|(statement, values)| self.run(statement, values)).collect()
+    }
+
+    /// Returns whether each call costs a round trip.
+    fn is_remote(&self) -> bool {
+        false
+    }
 
     /// Runs statements that have neither parameters nor rows.
     fn execute_batch(&mut self, statements: &str) -> SqlResult<()>;

@@ -130,6 +130,9 @@ pub(super) static VALID_CREDENTIALS: LazyLock<String> = LazyLock::new(|| {
     format!("{found} AND id IN ({})", ids.join(","))
 });
 
+/// Selects the first `$3` rows of [`PUSH_TOKENS`].
+pub(super) static FIRST_PUSH_TOKENS: LazyLock<String> = LazyLock::new(|| format!("{PUSH_TOKENS} LIMIT $3"));
+
 /// Deletes account `$1` and its devices, after its credentials were revoked.
 pub(super) const DELETE_ACCOUNT: &[&str] = &[
     "DELETE FROM push_token WHERE device IN (SELECT id FROM device WHERE account = $1)",
@@ -251,6 +254,11 @@ statements! {
         FROM credential c WHERE c.id = $2 AND coalesce(expires_at_ms > $3, TRUE)),",
         "FROM (SELECT 1) AS one LEFT JOIN device ON id = $1");
     DEVICES = device!("SELECT", "FROM device WHERE account = $1 AND forgotten = 0 ORDER BY id");
+    // The first `$3` rows of DEVICES. A row whose directory is longer than `$1` has neither the id nor the directory.
+    FIRST_DEVICES = "SELECT CASE WHEN length(project_directory) > $1 THEN NULL ELSE id END,
+            account, kind, name, relay_enabled, forgotten, visible,
+            CASE WHEN length(project_directory) <= $1 THEN project_directory END, presence, last_seen_at_ms
+        FROM device WHERE account = $2 AND forgotten = 0 ORDER BY id LIMIT $3";
     DEVICE = device!("SELECT", "FROM device WHERE id = $1");
     COUNT_DEVICES = "SELECT count(*) FROM device WHERE account = $1 AND forgotten = 0";
     ADD_DEVICE = device!("INSERT INTO device

@@ -5,7 +5,6 @@
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
@@ -20,7 +19,7 @@ use tokio_postgres::{AsyncMessage, Client, Config, Error, Row, SimpleQueryMessag
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::tls::PostgresTls;
-use super::{SqlParameter, SqlStatement, combine_errors, sql_error};
+use super::{RowSets, SqlParameter, SqlStatement, combine_errors, sql_error};
 use crate::store::error::{SqlError, SqlResult};
 
 /// Timeout for delivering a cancel request.
@@ -105,28 +104,69 @@ impl PostgresConnection {
         statements: &[SqlStatement<'_>],
         prepare: bool,
     ) -> Result<Result<(), Error>, Error> {
+        let plans = self.prepare_all(statements, prepare).await?;
+        let replies = self.send_all(statements, plans).await?;
+        let commit = send(self.execute_batch("COMMIT")).await?;
+
+        replies.await?;
+        Ok(commit.await)
+    }
+
+    /// Sends `statements` of the current transaction without waiting in between, and returns the rows of each.
+    pub(super) async fn run_all(&mut self, statements: &[SqlStatement<'_>], prepare: bool) -> Result<RowSets, Error> {
+        let plans = self.prepare_all(statements, prepare).await?;
+        self.send_all(statements, plans).await?.await
+    }
+
+    /// Sends `begin`, `queries` and `COMMIT` without waiting in between, and returns the rows of each query. Without
+    /// a transaction, a pooler could give the server connection to another client after the first reply.
+    pub(super) async fn run_as_transaction(
+        &mut self,
+        begin: &str,
+        queries: &[SqlStatement<'_>],
+        prepare: bool,
+    ) -> Result<RowSets, Error> {
+        let plans = self.prepare_all(queries, prepare).await?;
+        let begun = send(self.execute_batch(begin)).await?;
+        let replies = self.send_all(queries, plans).await?;
+        let ended = send(self.execute_batch("COMMIT")).await?;
+
+        // Even after an error, the next request must wait for the end of the transaction.
+        let rows = begun.await.and(replies.await);
+        let ended = ended.await;
+        rows.and_then(|rows| ended.map(|()| rows))
+    }
+
+    /// Queues `statements`, and returns the future of their rows.
+    async fn send_all(
+        &self,
+        statements: &[SqlStatement<'_>],
+        plans: Vec<Option<Statement>>,
+    ) -> Result<impl Future<Output = Result<RowSets, Error>>, Error> {
+        let mut replies = Vec::new();
+        for ((statement, parameters), plan) in statements.iter().zip(plans) {
+            replies.push(send(self.query_with_optional_plan(statement, parameters, plan)).await?);
+        }
+
+        Ok(async move {
+            let mut rows = Vec::new();
+            for reply in replies {
+                rows.push(reply.await?);
+            }
+            Ok(rows)
+        })
+    }
+
+    async fn prepare_all(
+        &mut self,
+        statements: &[SqlStatement<'_>],
+        prepare: bool,
+    ) -> Result<Vec<Option<Statement>>, Error> {
         let mut plans = Vec::new();
         for (statement, parameters) in statements {
             plans.push(self.prepare_cached(statement, parameters, prepare).await?);
         }
-
-        // The driver queues a request when its future is first polled. A statement that cannot even be encoded fails at
-        // that moment, and then COMMIT must not be queued.
-        let mut replies = Vec::new();
-        for ((statement, parameters), plan) in statements.iter().zip(plans) {
-            let mut reply = Box::pin(self.query_with_optional_plan(statement, parameters, plan));
-            match poll_fn(|context| Poll::Ready(reply.as_mut().poll(context))).await {
-                Poll::Ready(result) => _ = result?,
-                Poll::Pending => replies.push(reply),
-            }
-        }
-
-        let mut commit = pin!(self.execute_batch("COMMIT"));
-        let early = poll_fn(|context| Poll::Ready(commit.as_mut().poll(context))).await;
-        for reply in replies {
-            reply.await?;
-        }
-        Ok(if let Poll::Ready(result) = early { result } else { commit.await })
+        Ok(plans)
     }
 
     async fn prepare_cached(
@@ -183,6 +223,17 @@ impl PostgresConnection {
     pub(super) async fn close(mut self) {
         self.task.shutdown().await;
     }
+}
+
+/// Queues a request, which the driver does at the first poll, and returns the future of its reply. A request that
+/// cannot even be encoded fails here, so that no `COMMIT` follows it.
+async fn send<T>(
+    request: impl Future<Output = Result<T, Error>>,
+) -> Result<impl Future<Output = Result<T, Error>>, Error> {
+    let mut reply = Box::pin(request);
+    let early = poll_fn(|context| Poll::Ready(reply.as_mut().poll(context))).await?;
+
+    Ok(async move { if let Poll::Ready(value) = early { Ok(value) } else { reply.await } })
 }
 
 /// Parses the start of a version such as `17.2 (Debian 17.2-1)` or `18beta1`.

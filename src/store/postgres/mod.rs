@@ -43,6 +43,9 @@ pub(super) type SqlParameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
 pub(super) type SqlStatement<'a> = (&'a str, Vec<SqlParameter<'a>>);
 
+/// The rows of each of several statements.
+type RowSets = Vec<Vec<Row>>;
+
 /// Runs SQL on the first writable host of a database URL.
 pub(super) struct PostgresEngine {
     runtime: Runtime,
@@ -145,6 +148,11 @@ impl PostgresEngine {
         Err(self.failure.insert((Instant::now(), combine_errors(errors))).1.clone())
     }
 
+    /// Returns whether the next statement would use an existing connection.
+    pub(super) const fn is_connected(&self) -> bool {
+        self.connection.is_some()
+    }
+
     fn disconnect(&mut self) {
         if let Some(connection) = self.connection.take() {
             self.runtime.block_on(connection.close());
@@ -205,6 +213,24 @@ impl PostgresEngine {
         if self.is_in_transaction { self.run_on_current_connection(run) } else { self.run_with_reconnect(run) }
     }
 
+    /// Runs statements in one round trip. Outside a transaction, they may run twice.
+    pub(super) fn query_all(&mut self, statements: &[SqlStatement<'_>]) -> SqlResult<RowSets> {
+        let prepare = self.prepared_statements;
+        let time = self.time;
+
+        match statements {
+            [] => Ok(Vec::new()),
+            [(statement, parameters)] => Ok(vec![self.query(statement, parameters)?]),
+            _ if self.is_in_transaction => {
+                self.run_on_current_connection(async |connection| connection.run_all(statements, prepare).await)
+            }
+            _ => self.run_with_reconnect(async |connection: &mut PostgresConnection| {
+                let begin = begin_statements(connection, time);
+                connection.run_as_transaction(&begin, statements, prepare).await
+            }),
+        }
+    }
+
     /// Runs statements that have no parameters. Outside a transaction, they may run twice.
     pub(super) fn execute(&mut self, statements: &str) -> SqlResult<()> {
         let run = async |connection: &mut PostgresConnection| connection.execute_batch(statements).await;
@@ -214,17 +240,9 @@ impl PostgresEngine {
     /// Begins a transaction, and runs the statements in `setup` in the same round trip. Returns the first column of the
     /// last row that they return.
     pub(super) fn begin_transaction(&mut self, setup: &str) -> SqlResult<Option<String>> {
-        let ms = self.time.as_millis().min(i32::MAX as u128);
+        let time = self.time;
         let begin = async |connection: &mut PostgresConnection| {
-            // These timeouts replace the role's. The server gives up, and releases its locks, even if a cancel request
-            // cannot reach it. Warnings must be sent, because only a warning reveals an unreplicated commit.
-            let unlimited =
-                if connection.has_transaction_timeout() { "SET LOCAL transaction_timeout = 0;" } else { "" };
-            let statements = format!(
-                "BEGIN ISOLATION LEVEL READ COMMITTED; {unlimited} SET LOCAL statement_timeout = {ms};
-                 SET LOCAL idle_in_transaction_session_timeout = {ms}; SET LOCAL lock_timeout = 0;
-                 SET LOCAL client_min_messages = warning; {setup}"
-            );
+            let statements = format!("{} {setup}", begin_statements(connection, time));
             connection.query_text_of_last_row(&statements).await
         };
         let value = self.run_with_reconnect(begin).inspect_err(|_| self.disconnect())?;
@@ -250,6 +268,20 @@ impl PostgresEngine {
             self.disconnect();
         }
     }
+}
+
+/// Returns the statements that begin a transaction with the timeout `time`.
+fn begin_statements(connection: &PostgresConnection, time: Duration) -> String {
+    let ms = time.as_millis().min(i32::MAX as u128);
+    let unlimited = if connection.has_transaction_timeout() { "SET LOCAL transaction_timeout = 0;" } else { "" };
+
+    // These timeouts replace the role's. The server gives up, and releases its locks, even if a cancel request cannot
+    // reach it. Warnings must be sent, because only a warning reveals an unreplicated commit.
+    format!(
+        "BEGIN ISOLATION LEVEL READ COMMITTED; {unlimited} SET LOCAL statement_timeout = {ms};
+         SET LOCAL idle_in_transaction_session_timeout = {ms}; SET LOCAL lock_timeout = 0;
+         SET LOCAL client_min_messages = warning;"
+    )
 }
 
 fn sql_error(error: &Error) -> SqlError {

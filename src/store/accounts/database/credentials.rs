@@ -1,16 +1,16 @@
-//! Issues, looks up and revokes user tokens and API keys.
+//! Issues, lists and revokes user tokens and API keys.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::{AccountsDatabase, now_ms, values};
+use super::{AccountsDatabase, now_ms, owned_values, values};
 use crate::store::accounts::ids::{CredentialId, UserId};
-use crate::store::accounts::jwt::JwtDetails;
 use crate::store::accounts::management::{CredentialRow, ListRange};
-use crate::store::accounts::rows::{Caller, Scopes, is_storable_text};
-use crate::store::accounts::secret::{SecretHash, generate, hashes_equal};
+use crate::store::accounts::pipeline::Pipeline;
+use crate::store::accounts::rows::Scopes;
+use crate::store::accounts::secret::{SecretHash, generate};
 use crate::store::accounts::sql::{SqlError, SqlResult, SqlRow, SqlValue};
 use crate::store::accounts::statements;
 
@@ -19,12 +19,8 @@ const HASH_START_DIGITS: usize = 16;
 /// The length of the revocation log, from which other processes learn of revocations.
 const REVOKED_MAX: i64 = 10_000;
 
-/// The end of the year 9999, the latest expiry that can be shown as a date.
-const EXPIRY_MS_MAX: u64 = 253_402_300_799_000;
 /// How long an expired JWT stays in the database, so that a recheck can tell its expiry from a revocation.
 const EXPIRED_JWT_KEPT_MS: i64 = 3_600_000;
-/// A longer `jti` is not stored, so listing it in `revoked-jtis` does not stop pushes.
-const JWT_ID_BYTES_MAX: usize = 1024;
 
 impl AccountsDatabase {
     /// Issues an API key, or a user token if there are no scopes. Returns it with its secret.
@@ -35,7 +31,10 @@ impl AccountsDatabase {
         lifetime: Option<Duration>,
     ) -> SqlResult<(CredentialRow, String)> {
         let now = now_ms();
-        let epoch = self.lock_account_and_prune_credentials(user, now)?;
+        let pipeline = Pipeline::default();
+        let lock = lock_account_and_prune_credentials(&pipeline, user, now);
+        let epoch = pipeline.run(&mut *self.sql, std::iter::once(lock))?.remove(0)?;
+
         let secret = generate().map_err(|error| SqlError::Failed(error.to_string()))?;
         let id = Uuid::new_v4();
         let hash = SecretHash::from_secret(secret.as_bytes()).hex();
@@ -46,64 +45,6 @@ impl AccountsDatabase {
         let values = values![id, user.0, hash_prefix(&hash), &*hash, is_token, rpc, read, write, epoch, now, expiry];
         self.sql.run(statements::ADD_CREDENTIAL, values)?;
         Ok((CredentialRow { id: CredentialId(id), scopes, issued_at_ms: Some(now), expires_at_ms: expiry }, secret))
-    }
-
-    /// Locks an account and deletes its expired credentials. Returns its epoch.
-    fn lock_account_and_prune_credentials(&mut self, user: UserId, now: i64) -> SqlResult<i64> {
-        let account = self.query_row(statements::LOCK_ACCOUNT, values![user.0])?;
-        let epoch = account.ok_or_else(|| SqlError::Failed("no such account".to_owned()))?.next(SqlValue::integer)?;
-        for statement in statements::PURGE_EXPIRED {
-            self.sql.run(statement, values![user.0, now, now - EXPIRED_JWT_KEPT_MS])?;
-        }
-        Ok(epoch)
-    }
-
-    /// Treats a verified JWT as a user token, which is recorded on first use. Returns `None` if that token was revoked.
-    pub(super) fn sign_in(
-        &mut self,
-        name: &str,
-        credential: CredentialId,
-        expires_ms: u64,
-        jwt: &JwtDetails,
-    ) -> SqlResult<Option<Caller>> {
-        let bearer = |user| Some(Caller { user, credential, scopes: Scopes::ALL, is_signed_in: true });
-        if let Some(mut known) = self.query_row(statements::CREDENTIAL_ACCOUNT, values![credential.0])? {
-            return Ok(bearer(UserId(known.next(SqlValue::uuid)?)));
-        }
-
-        let now = now_ms();
-        let expiry = expires_ms.min(EXPIRY_MS_MAX) as i64;
-        // `iat` is rounded down to seconds. A JWT from the same second as a deletion or revocation counts as issued
-        // after it.
-        let issued_before = jwt.issued_ms.map_or(i64::MAX, |issued| issued.min(EXPIRY_MS_MAX) as i64 + 1000);
-        if self.query_row(statements::JWT_CUTOFF, values![&*name_hash(name), issued_before])?.is_some() {
-            return Ok(None);
-        }
-        if expiry <= now || self.query_row(statements::ADD_USED_JWT, values![credential.0, expiry])?.is_none() {
-            return Ok(None);
-        }
-        self.sql.run(statements::PURGE_USED_JWTS, values![now])?;
-
-        self.sql.run(statements::ADD_ACCOUNT, values![Uuid::new_v4(), name])?;
-        let user = self
-            .account(name)?
-            .ok_or_else(|| SqlError::Failed("the account was deleted while this request was in progress".to_owned()))?;
-
-        let current_epoch = self.lock_account_and_prune_credentials(user, now)?;
-        let epoch = match self.query_row(statements::FIRST_DELETION_SINCE, values![user.0, issued_before])? {
-            Some(mut deletion) => deletion.next(SqlValue::integer)? - 1,
-            None => current_epoch,
-        };
-
-        // No secret has an empty hash, so the credential cannot be used without verifying the JWT.
-        self.sql.run(
-            statements::ADD_CREDENTIAL,
-            values![credential.0, user.0, "", "", true, true, true, true, epoch, now, expiry],
-        )?;
-        if let Some(id) = jwt.id.as_deref().filter(|id| is_storable_text(id, JWT_ID_BYTES_MAX)) {
-            self.sql.run(statements::SET_JWT_ID, values![id, credential.0])?;
-        }
-        Ok(bearer(user))
     }
 
     /// Refuses the account's JWTs that were issued until now and have not signed in yet.
@@ -117,23 +58,7 @@ impl AccountsDatabase {
     /// logs out with. Those pushes are suspended too.
     pub(super) fn log_out(&mut self, credential: CredentialId) -> SqlResult<bool> {
         self.sql.run(statements::SUSPEND_PUSH_TOKENS_OF_EARLIER_JWTS, values![credential.0])?;
-        self.revoke(credential)
-    }
-
-    /// Finds the valid credential whose secret has this hash.
-    pub(super) fn authenticate(&mut self, hash: &SecretHash) -> SqlResult<Option<Caller>> {
-        let hash = hash.hex();
-        for mut row in self.sql.run(statements::BEARER, values![hash_prefix(&hash), now_ms()])? {
-            if hashes_equal(&row.next(SqlValue::text)?, &hash) {
-                return Ok(Some(Caller {
-                    user: UserId(row.next(SqlValue::uuid)?),
-                    credential: CredentialId(row.next(SqlValue::uuid)?),
-                    scopes: read_scopes(&mut row)?,
-                    is_signed_in: row.next(SqlValue::boolean)?,
-                }));
-            }
-        }
-        Ok(None)
+        self.revoke(&[credential])
     }
 
     /// Lists an account's valid tokens or keys, ordered by id. An expired JWT is listed while pushes depend on it.
@@ -175,24 +100,43 @@ impl AccountsDatabase {
     /// Revokes a credential if it is of the given kind. Returns whether it was revoked.
     pub(super) fn revoke_if_kind_matches(&mut self, credential: CredentialId, is_token: bool) -> SqlResult<bool> {
         Ok(self.query_row(statements::CREDENTIAL, values![credential.0, is_token])?.is_some()
-            && self.revoke(credential)?)
+            && self.revoke(&[credential])?)
     }
 
-    /// Revokes a credential. Returns whether it existed.
-    pub(super) fn revoke(&mut self, credential: CredentialId) -> SqlResult<bool> {
-        let Some(mut ended) = self.query_row(statements::END_CREDENTIAL, values![credential.0])? else {
-            return Ok(false);
-        };
-        let user = ended.next(SqlValue::uuid)?;
-        let is_token = ended.next(SqlValue::boolean)?;
-        if is_token {
-            self.sql.run(statements::DROP_TOKEN_USES, values![credential.0])?;
-            // A phone whose credential is not known may have used this token.
-            self.sql.run(statements::SUSPEND_UNBOUND_PUSH_TOKENS, values![user])?;
+    /// Revokes credentials. Returns whether any of them existed.
+    pub(super) fn revoke(&mut self, credentials: &[CredentialId]) -> SqlResult<bool> {
+        let deletions: Vec<_> =
+            credentials.iter().map(|id| (statements::END_CREDENTIAL, owned_values![id.0])).collect();
+        let mut ended = Vec::new();
+        let mut cleanup = Vec::new();
+
+        for (credential, mut rows) in credentials.iter().zip(self.sql.run_all(&deletions)?) {
+            let Some(mut row) = rows.pop() else { continue };
+            let user = UserId(row.next(SqlValue::uuid)?);
+            ended.push((user, *credential));
+
+            let is_token = row.next(SqlValue::boolean)?;
+            if is_token {
+                cleanup.push((statements::DROP_TOKEN_USES, owned_values![credential.0]));
+                // A phone whose credential is not known may have used this token.
+                cleanup.push((statements::SUSPEND_UNBOUND_PUSH_TOKENS, owned_values![user.0]));
+            }
         }
-        let number = self.reserve_revocation_numbers(1)?;
-        self.sql.run(statements::ADD_REVOKED, values![number, user, credential.0])?;
-        self.revoked.push((UserId(user), credential));
+
+        if ended.is_empty() {
+            return Ok(false);
+        }
+        self.sql.run_all(&cleanup)?;
+
+        let count = ended.len() as i64;
+        let first = self.reserve_revocation_numbers(count)? - count + 1;
+        let entries: Vec<_> = (first..)
+            .zip(&ended)
+            .map(|(number, (user, id))| (statements::ADD_REVOKED, owned_values![number, user.0, id.0]))
+            .collect();
+        self.sql.run_all(&entries)?;
+
+        self.revoked.extend(ended);
         Ok(true)
     }
 
@@ -222,11 +166,25 @@ impl AccountsDatabase {
     }
 }
 
-fn name_hash(name: &str) -> String {
+/// Queues the statements that lock an account and delete its expired credentials. The result is the account's epoch.
+pub(super) fn lock_account_and_prune_credentials(
+    sql: &Pipeline,
+    user: UserId,
+    now: i64,
+) -> impl Future<Output = SqlResult<i64>> {
+    let account = sql.row(statements::LOCK_ACCOUNT, owned_values![user.0]);
+    for statement in statements::PURGE_EXPIRED {
+        sql.execute(statement, owned_values![user.0, now, now - EXPIRED_JWT_KEPT_MS]);
+    }
+
+    async { account.await.ok_or_else(|| SqlError::Failed("no such account".to_owned()))?.next(SqlValue::integer) }
+}
+
+pub(super) fn name_hash(name: &str) -> String {
     SecretHash::from_secret(name.as_bytes()).hex()
 }
 
-fn read_scopes(row: &mut SqlRow) -> SqlResult<Scopes> {
+pub(super) fn read_scopes(row: &mut SqlRow) -> SqlResult<Scopes> {
     Ok(Scopes {
         rpc: row.next(SqlValue::boolean)?,
         read: row.next(SqlValue::boolean)?,
@@ -234,6 +192,6 @@ fn read_scopes(row: &mut SqlRow) -> SqlResult<Scopes> {
     })
 }
 
-fn hash_prefix(hash: &str) -> &str {
+pub(super) fn hash_prefix(hash: &str) -> &str {
     hash.get(..HASH_START_DIGITS).unwrap_or(hash)
 }

@@ -4,8 +4,7 @@
 //! the relay, so an unattributed JWT from before a deletion may be the deleted device's, or any other's.
 //! An operator's deletion revokes such JWTs. A client's does not, because apps also delete devices that are not lost.
 
-use super::devices::read_device_row;
-use super::{AccountsDatabase, now_ms, values};
+use super::{AccountsDatabase, now_ms, owned_values, read_device_row, values};
 use crate::store::accounts::deletion::{DeletedDevice, DeletionOutcome};
 use crate::store::accounts::ids::{CredentialId, DeviceId, UserId};
 use crate::store::accounts::rows::DeviceRow;
@@ -49,10 +48,9 @@ impl AccountsDatabase {
             let mut outcome = db.delete_device_and_its_tokens(user, device, None)?.unwrap_or(unchanged);
 
             db.reject_jwts_issued_before_now(account)?;
-            for jwt in db.query_credentials(statements::UNATTRIBUTED_JWTS, values![user.0, now_ms()])? {
-                db.revoke(jwt)?;
-                outcome.revoked.push(jwt);
-            }
+            let jwts = db.query_credentials(statements::UNATTRIBUTED_JWTS, values![user.0, now_ms()])?;
+            db.revoke(&jwts)?;
+            outcome.revoked.extend(jwts);
 
             let number = db.reserve_revocation_numbers(1)?;
             db.sql.run(statements::ADD_REVOKED, values![number, user.0, &*device.0.urn().to_string()])?;
@@ -77,9 +75,7 @@ impl AccountsDatabase {
 
         let mut revoked = self.query_credentials(statements::EXCLUSIVE_TOKENS, values![device.0])?;
         revoked.retain(|token| Some(*token) != caller);
-        for token in &revoked {
-            self.revoke(*token)?;
-        }
+        self.revoke(&revoked)?;
 
         let shared = self.query_credentials(statements::DEVICE_TOKENS, values![device.0, now_ms()])?;
         self.sql.run(statements::DROP_DEVICE_USES, values![device.0])?;
@@ -100,9 +96,10 @@ impl AccountsDatabase {
         self.sql.run(statements::DELETED_DEVICES, values![number])?.into_iter().map(entry).collect()
     }
 
-    /// Lists the devices that a user token has added, connected or given a push token.
-    pub(crate) fn devices_of_token(&mut self, token: CredentialId) -> SqlResult<Vec<DeviceRow>> {
-        self.sql.run(statements::TOKEN_DEVICES, values![token.0])?.iter_mut().map(read_device_row).collect()
+    /// Lists, for each user token, the devices that it has added, connected or given a push token.
+    pub(crate) fn devices_of_tokens(&mut self, tokens: &[CredentialId]) -> SqlResult<Vec<Vec<DeviceRow>>> {
+        let queries: Vec<_> = tokens.iter().map(|token| (statements::TOKEN_DEVICES, owned_values![token.0])).collect();
+        self.sql.run_all(&queries)?.iter_mut().map(|rows| rows.iter_mut().map(read_device_row).collect()).collect()
     }
 
     /// Lists an account's unexpired tokens or keys.

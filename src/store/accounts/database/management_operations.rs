@@ -2,7 +2,7 @@
 
 use uuid::Uuid;
 
-use super::{AccountsDatabase, values};
+use super::{AccountsDatabase, now_ms, owned_values, read_push_tokens, values};
 use crate::store::accounts::ids::{CredentialId, UserId};
 use crate::store::accounts::management::{ManagementOperation, ManagementResult};
 use crate::store::accounts::rows::Scopes;
@@ -94,12 +94,15 @@ impl AccountsDatabase {
                 db.reject_jwts_issued_before_now(account)?;
                 db.revoke_all(user).map(ManagementResult::Revoked)
             }),
-            ManagementOperation::ListPushTokens(user) => self.push_tokens(*user).map(ManagementResult::PushTokens),
+            ManagementOperation::ListPushTokens(user) => {
+                let rows = self.sql.run(statements::PUSH_TOKENS, values![user.0, now_ms()])?;
+                read_push_tokens(rows, &self.jwt_check).map(ManagementResult::PushTokens)
+            }
             ManagementOperation::DropPushTokens(tokens) => {
-                for token in tokens {
-                    let hash = SecretHash::from_secret(token.token.as_bytes()).hex();
-                    self.sql.run(statements::DROP_DEAD_PUSH_TOKEN, values![&*hash])?;
-                }
+                let hashes = tokens.iter().map(|token| SecretHash::from_secret(token.token.as_bytes()).hex());
+                let deletions: Vec<_> =
+                    hashes.map(|hash| (statements::DROP_DEAD_PUSH_TOKEN, owned_values![&*hash])).collect();
+                self.sql.run_all(&deletions)?;
                 Ok(ManagementResult::Done)
             }
         }

@@ -7,12 +7,13 @@ use std::fmt;
 
 use tracing::warn;
 
+use self::row_decoding::{read_device_row, read_push_tokens};
 use super::AccountsLimits;
 use super::deletion::DeletionOutcome;
 use super::ids::{CredentialId, DeviceId, UserId};
 use super::jwt::{JwtCheck, JwtDetails};
 use super::query::{AccountQuery, AccountQueryError, AccountQueryResult, RegistrationFacts};
-use super::rows::{DeviceRow, DeviceStateChange, Presence};
+use super::rows::DeviceRow;
 use super::sql::{SqlEngine, SqlError, SqlResult, SqlRow, SqlValue};
 use super::statements;
 use super::version_policy::VersionPolicy;
@@ -21,14 +22,23 @@ use crate::store::postgres::privilege_and_setting_checks::{DatabaseFindings, mig
 
 mod credentials;
 mod device_deletion;
-mod devices;
+mod group;
 mod management_operations;
+mod row_decoding;
+
+pub(super) use group::GroupedQuery;
 
 /// Builds a statement's parameters.
 macro_rules! values {
     ($($value:expr),* $(,)?) => { &[$(SqlValue::from($value)),*] };
 }
 use values;
+
+/// Builds the parameters of a statement that runs later.
+macro_rules! owned_values {
+    ($($value:expr),* $(,)?) => { vec![$(SqlValue::from($value)),*] };
+}
+use owned_values;
 
 /// A blocking connection to the account database.
 pub struct AccountsDatabase {
@@ -159,93 +169,30 @@ impl AccountsDatabase {
         self.query_row(statement, values)?.map_or(Ok(0), |mut row| row.next(SqlValue::integer))
     }
 
-    /// Runs a query.
-    pub(super) fn run_query(&mut self, question: &AccountQuery) -> SqlResult<AccountQueryResult> {
-        self.run_query_with_jwt(question, &JwtDetails::default())
+    /// Returns whether each statement that runs alone costs a round trip.
+    pub(super) fn is_remote(&self) -> bool {
+        self.sql.is_remote()
     }
 
-    /// Runs a query. `jwt` describes the token of an [`AccountQuery::SignIn`].
-    pub(super) fn run_query_with_jwt(
-        &mut self,
-        question: &AccountQuery,
-        jwt: &JwtDetails,
-    ) -> SqlResult<AccountQueryResult> {
-        Ok(match question {
-            AccountQuery::Bearer(hash) => AccountQueryResult::Bearer(self.authenticate(hash)?),
-            AccountQuery::Registration { credential, device } => {
-                let found = Ok(self.look_up_credential_and_device(*credential, *device)?);
-                AccountQueryResult::Registration(RegistrationFacts { floor: self.policy.minimum_version(), found })
-            }
-            AccountQuery::SignIn { account, credential, expires_ms } => {
-                AccountQueryResult::Bearer(self.sign_in(account, *credential, *expires_ms, jwt)?)
-            }
-            AccountQuery::Devices(user) => AccountQueryResult::Devices(self.devices(*user)?),
-            AccountQuery::SaveDevice { user, device, kind, name } => self.save_device(*user, *device, *kind, name)?,
-            AccountQuery::ChangeDevice { user, device, name, relay_enabled } => {
-                let values = values![name.as_deref(), *relay_enabled, device.0, user.0];
-                let changed = self.query_row(statements::CHANGE_DEVICE, values)?;
-                AccountQueryResult::Changed(changed.map(|mut row| devices::read_device_row(&mut row)).transpose()?)
-            }
+    /// Runs one query alone.
+    pub(super) fn run_query(&mut self, query: &AccountQuery) -> SqlResult<AccountQueryResult> {
+        let caller = if let AccountQuery::WithCredential(credential, _) = query { Some(*credential) } else { None };
+
+        match query.without_credential() {
             AccountQuery::ForgetDevice { user, device } => {
-                AccountQueryResult::Found(self.delete_device(*user, *device, None)?)
+                self.delete_device(*user, *device, caller).map(AccountQueryResult::Found)
             }
-            AccountQuery::SavePushToken { user, device, token } => {
-                AccountQueryResult::Found(self.save_push_token(*user, *device, token)?)
-            }
-            AccountQuery::PushTokens(user) => AccountQueryResult::PushTokens(self.push_tokens(*user)?),
-            AccountQuery::Note { user, device, note } => {
-                AccountQueryResult::Found(self.save_device_state_change(*user, *device, note)?)
-            }
-            AccountQuery::Revoke(credential) => AccountQueryResult::Found(self.log_out(*credential)?),
+            AccountQuery::Revoke(credential) => self.log_out(*credential).map(AccountQueryResult::Found),
             AccountQuery::AllOffline => {
-                self.sql.run(statements::ALL_OFFLINE, &[])?;
-                AccountQueryResult::Found(true)
+                self.sql.run(statements::ALL_OFFLINE, &[]).map(|_| AccountQueryResult::Found(true))
             }
-            AccountQuery::WithCredential(credential, question) => {
-                self.run_query_for_credential(*credential, question)?
+            inner @ AccountQuery::WithCredential(..) => self.run_query(inner),
+            _ => {
+                let mut results =
+                    self.run_group(&[GroupedQuery { query, jwt: &JwtDetails::default(), rows_max: None }])?;
+                Ok(results.remove(0)?.expect("a query without a limit has a result"))
             }
-        })
-    }
-
-    /// Runs a query on behalf of a credential, and records which device uses that credential.
-    fn run_query_for_credential(
-        &mut self,
-        credential: CredentialId,
-        question: &AccountQuery,
-    ) -> SqlResult<AccountQueryResult> {
-        let device = match question {
-            AccountQuery::ForgetDevice { user, device } => {
-                return self.delete_device(*user, *device, Some(credential)).map(AccountQueryResult::Found);
-            }
-            AccountQuery::SaveDevice { device, .. } | AccountQuery::SavePushToken { device, .. } => {
-                let found = self.query_row(statements::PREDATES_DELETION, values![device.0, credential.0, now_ms()])?;
-                let Some(mut found) = found else { return Ok(AccountQueryResult::Bearer(None)) };
-                if found.next(SqlValue::boolean)? {
-                    let why = "this device was deleted; use a token or key that was issued after the deletion";
-                    let is_save = matches!(question, AccountQuery::SaveDevice { .. });
-                    return Ok(if is_save {
-                        AccountQueryResult::Conflict(why)
-                    } else {
-                        AccountQueryResult::Found(false)
-                    });
-                }
-                device
-            }
-            AccountQuery::Note { device, note: DeviceStateChange::Presence(Presence::Connected, _), .. } => device,
-            _ => return self.run_query(question),
-        };
-
-        let answer = self.run_query(question)?;
-        if matches!(answer, AccountQueryResult::Saved(..) | AccountQueryResult::Found(true)) {
-            self.sql.run(statements::ADD_USE, values![device.0, credential.0])?;
         }
-
-        // Any device may rename a phone, so only a connection or a new push token shows which credential the phone
-        // holds.
-        if answer == AccountQueryResult::Found(true) {
-            self.sql.run(statements::BIND_PUSH_TOKEN, values![credential.0, device.0])?;
-        }
-        Ok(answer)
     }
 
     /// Returns the result for a query that failed.
@@ -269,14 +216,12 @@ impl AccountsDatabase {
     /// The query failed.
     pub fn devices(&mut self, user: UserId) -> Result<Vec<DeviceRow>, SqlError> {
         let rows = self.sql.run(statements::DEVICES, values![user.0])?;
-        rows.into_iter().map(|mut row| devices::read_device_row(&mut row)).collect()
+        rows.into_iter().map(|mut row| read_device_row(&mut row)).collect()
     }
 
     /// Finds a device in any account, even if it is deleted.
     pub(super) fn find_device(&mut self, device: DeviceId) -> SqlResult<Option<DeviceRow>> {
-        self.query_row(statements::DEVICE, values![device.0])?
-            .map(|mut row| devices::read_device_row(&mut row))
-            .transpose()
+        self.query_row(statements::DEVICE, values![device.0])?.map(|mut row| read_device_row(&mut row)).transpose()
     }
 
     /// Returns the credentials that the last transaction revoked, once.

@@ -14,6 +14,7 @@ use super::*;
 use crate::engine::service::CoreId;
 use crate::store::tests::{ScratchDirectory, ScratchSchema};
 
+mod groups;
 mod operations;
 mod outages;
 mod speed;

@@ -26,13 +26,15 @@ use crate::engine::service::CoreId;
 use crate::ops::metrics::CoreMetrics;
 use crate::store::data_directory::DataDirectory;
 
+mod batches;
 mod credential_recheck;
 mod deletion_log;
+mod grouping;
 #[cfg(test)]
 pub(crate) mod simulated;
 
-/// Maximum changes per transaction. Even a remote database must commit them within the validation time.
-const CHANGES_MAX: usize = 100;
+/// The number of lookups that fills a group, and of changes that fills a transaction.
+const TASKS_MAX: usize = 250;
 
 /// The state of the accounts thread.
 pub(super) struct AccountsWorker<T> {
@@ -86,7 +88,7 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
             on_message,
             lookups: FairQueue::default(),
             changes: FairQueue::default(),
-            changes_max: CHANGES_MAX,
+            changes_max: TASKS_MAX,
             revocations: revocations.map(|number| [number; 2]),
             deletions_reported: revocations.unwrap_or_default(),
             owner_cores: BTreeSet::new(),
@@ -144,101 +146,17 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
     fn enqueue(&mut self, queued: QueuedTask) {
         if let AccountTask::Close(closing) = queued.task {
             self.closing = Some(closing);
-        } else if queued.query().is_none_or(AccountQuery::must_run_in_write_order) {
-            self.changes.push(queued.slot.tenant, queued, 1);
         } else {
-            self.lookups.push(queued.slot.tenant, queued, 1);
+            self.queue_for(&queued).push(queued.slot.tenant, queued, 1);
         }
     }
 
-    /// Runs lookups for up to a tenth of the validation time, so that changes and new tasks are not starved.
-    fn run_lookups(&mut self) {
-        let began = Instant::now();
-        while let Some(queued) = self.lookups.pop() {
-            match self.check_deadline_and_database(&queued).and_then(|()| run_task(&mut self.database, &queued.task)) {
-                Ok(result) => self.finish_task(queued, result),
-                Err(error) => self.fail_task(queued, &error),
-            }
-            if began.elapsed() > self.limits.validation_time / 10 {
-                break;
-            }
+    fn queue_for(&mut self, queued: &QueuedTask) -> &mut FairQueue<QueuedTask> {
+        if queued.query().is_none_or(AccountQuery::must_run_in_write_order) {
+            &mut self.changes
+        } else {
+            &mut self.lookups
         }
-    }
-
-    /// Makes the next batch of changes.
-    fn run_next_write_batch(&mut self) {
-        let mut batch = Vec::new();
-        // `AllOffline` must not overtake any account's presence changes.
-        let is_ordinary = |queued: &QueuedTask| queued.query() != Some(&AccountQuery::AllOffline);
-        while let Some(queued) = self.changes.pop_ready(is_ordinary).or_else(|| self.changes.pop()) {
-            let is_long = matches!(queued.query(), Some(AccountQuery::Devices(_)));
-            match self.check_deadline_and_database(&queued) {
-                Ok(()) => batch.push(queued),
-                Err(error) => self.fail_task(queued, &error),
-            }
-            // A device list can be megabytes long and take as long as a whole batch, so it ends the batch.
-            if batch.len() >= self.changes_max || is_long {
-                break;
-            }
-        }
-        if !batch.is_empty() {
-            self.commit_batch(batch);
-        }
-    }
-
-    fn commit_batch(&mut self, changes: Vec<QueuedTask>) {
-        let kept = self.directory.as_ref().map_or(Ok(()), DataDirectory::check_files_not_removed_or_replaced);
-        let kept = kept.map_err(|error| SqlError::Failed(error.to_string()));
-        let began = Instant::now();
-        let perform_all = |database: &mut AccountsDatabase| -> SqlResult<Vec<_>> {
-            changes
-                .iter()
-                .map(|queued| {
-                    let result = run_task(database, &queued.task)?;
-                    Ok((result, database.take_revoked_credentials(), database.take_deletion()))
-                })
-                .collect()
-        };
-        match kept.and_then(|()| self.database.transaction(perform_all)) {
-            Ok(results) => {
-                // Lookups wait while a transaction runs.
-                let is_slow = began.elapsed() > self.limits.validation_time / 10;
-                self.changes_max = if is_slow { changes.len() / 2 } else { self.changes_max + 1 }.clamp(1, CHANGES_MAX);
-
-                // A deletion that was reported after the device's return would disconnect the restored device.
-                if changes.iter().any(|queued| matches!(queued.query(), Some(AccountQuery::SaveDevice { .. }))) {
-                    self.report_deleted_devices();
-                }
-
-                for (queued, (result, revoked, deletion)) in changes.into_iter().zip(results) {
-                    // A deleted device must get `device-unlinked` before the loss of its token disconnects it.
-                    if let Some(deletion) = deletion {
-                        self.deletion_log.record_request(self.now(), &deletion);
-                        self.finish_task(queued, result);
-                        self.report_revoked_credentials(revoked);
-                    } else {
-                        self.report_revoked_credentials(revoked);
-                        self.finish_task(queued, result);
-                    }
-                }
-            }
-            // A single change may have made the whole batch fail.
-            Err(SqlError::Failed(_)) if changes.len() > 1 => {
-                changes.into_iter().for_each(|queued| self.commit_batch(vec![queued]));
-            }
-            Err(error) => {
-                self.changes_max = (changes.len() / 2).max(1);
-                changes.into_iter().for_each(|queued| self.fail_task(queued, &error));
-            }
-        }
-    }
-
-    /// Fails if the task has timed out or the database cannot be initialized.
-    fn check_deadline_and_database(&mut self, queued: &QueuedTask) -> SqlResult<()> {
-        if queued.at.elapsed() > self.limits.validation_time {
-            return Err(SqlError::Unreachable("a query timed out in the queue; the database is too slow".to_owned()));
-        }
-        self.ensure_initialized()
     }
 
     fn ensure_initialized(&mut self) -> SqlResult<()> {
@@ -355,12 +273,4 @@ impl<T: FnMut(AccountsMessage)> AccountsWorker<T> {
             (self.on_message)(AccountsMessage::Revoked(user, credential));
         }
     }
-}
-
-fn run_task(database: &mut AccountsDatabase, task: &AccountTask) -> SqlResult<TaskResult> {
-    Ok(match task {
-        AccountTask::Question(_, _, question, jwt) => TaskResult::Answer(database.run_query_with_jwt(question, jwt)?),
-        AccountTask::Manage(operation, _) => TaskResult::Managed(Some(database.apply_operation(operation)?)),
-        AccountTask::Close(_) => TaskResult::Managed(None),
-    })
 }
