@@ -1,13 +1,15 @@
 //! Access to a store for commands, which do not take its lease.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::time::Duration;
 
 use super::connection::{StoreConnection, StoreLocation, cells};
-use super::{dead_letters, lease, read, sqlite_import};
+use super::{dead_letters, lease, queries, sqlite_import};
 use crate::store::OpenStore;
 use crate::store::error::{SqlError, SqlResult};
 use crate::store::query::StoreQuery;
+use crate::store::row_reader::RowReader;
 use crate::store::rows::QueryResult;
 
 /// The timeout of connecting, and of each statement.
@@ -45,13 +47,19 @@ impl OfflineStore {
     }
 
     pub(crate) fn query(&mut self, query: &StoreQuery) -> SqlResult<QueryResult> {
-        self.0.in_read_transaction(|connection| read::run_store_query(connection, query))
+        Ok(self.0.in_read_transaction(|connection| queries::run_store_queries(connection, &[query]))?.remove(0))
     }
 
     /// Deletes a dead letter. Returns whether it existed.
     pub(crate) fn drop_dead_letter(&mut self, id: &str) -> Result<bool, Box<dyn Error>> {
+        Ok(self.drop_dead_letters(&[id.to_owned()])?.contains(id))
+    }
+
+    /// Deletes dead letters in one transaction. Returns the ids of those that existed.
+    pub(crate) fn drop_dead_letters(&mut self, ids: &[String]) -> Result<BTreeSet<String>, Box<dyn Error>> {
+        let ids: Vec<_> = ids.iter().map(|id| cells![id.as_str()]).collect();
         self.run_exclusive_transaction(|connection| {
-            Ok(dead_letters::delete_dead_letters_by_id(connection, &[cells![id]])? > 0)
+            dead_letters::delete_dead_letters_by_id(connection, &ids)?.iter().map(|row| row.text("id")).collect()
         })
     }
 

@@ -18,6 +18,7 @@ use super::connection::{RowStatement, StoreConnection, cells};
 use super::dead_letters::DeadLetterTally;
 use super::edit_batch::EditBatch;
 use super::lease::LeaseGrant;
+use super::queries::run_store_queries;
 use super::read;
 use crate::base::lease_term::LeaseTerm;
 use crate::store::RecoveredSessions;
@@ -106,6 +107,7 @@ impl PostgresBackend {
         let began = Instant::now();
         let mut failures = 0;
         while !self.term.has_ended() {
+            let is_new_connection = !self.connection.is_connected();
             let mut was_connected = false;
             let error = match self.try_transaction(&mut work, last, &mut unconfirmed, &mut was_connected) {
                 Ok(result) => return Ok(result),
@@ -120,7 +122,10 @@ impl PostgresBackend {
             if was_connected && unconfirmed.is_none() && (is_refused || failures >= ATTEMPTS_MAX) {
                 return Err(error);
             }
-            if failures > 2 * ATTEMPTS_MAX || (!was_connected && began.elapsed() >= self.lease_time) {
+
+            // A NAT may have dropped an idle connection, so only a new one shows that the database is unreachable.
+            let is_unreachable = is_new_connection && !was_connected;
+            if failures > 2 * ATTEMPTS_MAX || (is_unreachable && began.elapsed() >= self.lease_time) {
                 warn!("cannot commit to the session database, so this relay gives up the lease: {error}");
                 self.term.expire_now();
             }
@@ -185,6 +190,19 @@ impl PostgresBackend {
 
         self.committed = next;
         unconfirmed.take().ok_or_else(lease_lost_error)
+    }
+
+    /// Answers `queries` together. Fails if any of them does.
+    pub(super) fn run_queries(&mut self, queries: &[&StoreQuery]) -> BackendResult<Vec<QueryResult>> {
+        if self.has_lost_lease() {
+            return Err(lease_lost_error().into());
+        }
+        let run = |connection: &mut StoreConnection| run_store_queries(connection, queries);
+        let found =
+            if self.has_role_timeouts { self.connection.in_read_transaction(run) } else { run(&mut self.connection) };
+        // The role may have got a timeout since the term began.
+        self.has_role_timeouts |= found.is_err();
+        Ok(found?)
     }
 
     /// Loads sessions and subscriptions, and reserves each session's next `sequence_block` sequences.
@@ -259,15 +277,7 @@ impl StoreBackend for PostgresBackend {
     }
 
     fn query(&mut self, query: &StoreQuery) -> BackendResult<QueryResult> {
-        if self.has_lost_lease() {
-            return Err(lease_lost_error().into());
-        }
-        let run = |connection: &mut StoreConnection| read::run_store_query(connection, query);
-        let found =
-            if self.has_role_timeouts { self.connection.in_read_transaction(run) } else { run(&mut self.connection) };
-        // The role may have got a timeout since the term began.
-        self.has_role_timeouts |= found.is_err();
-        Ok(found?)
+        Ok(self.run_queries(&[query])?.remove(0))
     }
 
     fn run_cleanup_step(&mut self) -> BackendResult<bool> {

@@ -102,7 +102,7 @@ impl ChangeKind {
                 let columns = "id, session, tenant, incarnation, subscription_id, event_id, created_at_ms, payload";
                 insert_sql("dead_letter", columns) + " ON CONFLICT DO NOTHING RETURNING store"
             }
-            Self::DropDeadLetter => delete_sql("dead_letter", "id") + " RETURNING store",
+            Self::DropDeadLetter => delete_sql("dead_letter", "id") + " RETURNING id",
             Self::AcknowledgeDeadLetters => format!(
                 "SELECT id, payload, sequence FROM {}, LATERAL (
                      SELECT id, payload FROM delivery_dead_letter t

@@ -236,6 +236,22 @@ impl StoreConnection {
         self.run_with_parameter_form(statement, &[values], SqlColumn::scalar_parameter)
     }
 
+    /// Runs statements, each with its parameters from `$2` on, in one round trip.
+    pub(super) fn run_statements(&mut self, statements: &[(&str, &Vec<SqlCell<'_>>)]) -> SqlResult<Vec<Vec<Row>>> {
+        let columns: Vec<_> =
+            statements.iter().map(|(_, values)| SqlColumn::from_rows(std::slice::from_ref(*values))).collect();
+        let statements: Vec<_> = statements
+            .iter()
+            .zip(&columns)
+            .map(|((text, _), columns)| {
+                (*text, parameters_with_store_id(&self.id, columns, SqlColumn::scalar_parameter))
+            })
+            .collect();
+
+        self.sql.restart_timeout();
+        self.sql.query_all(&statements)
+    }
+
     /// Runs a statement whose parameters from `$2` on are arrays, one for each column of `rows`.
     pub(super) fn run_with_column_arrays(&mut self, statement: &str, rows: &[Vec<SqlCell<'_>>]) -> SqlResult<Vec<Row>> {
         let mut returned = Vec::new();
@@ -339,6 +355,11 @@ impl StoreConnection {
         let result = work(self);
         self.sql.set_timeout(usual);
         result
+    }
+
+    /// Returns whether the next statement would use an existing connection.
+    pub(super) const fn is_connected(&self) -> bool {
+        self.sql.is_connected()
     }
 
     /// Waits until the next connection attempt is allowed.

@@ -50,7 +50,7 @@ impl DeadLetterTally {
                         ids.push(cells![row.bytes("id")?]);
                     }
                 }
-                let deleted = delete_dead_letters_by_id(connection, &ids)?;
+                let deleted = delete_dead_letters_by_id(connection, &ids)?.len() as u64;
                 self.count.held = self.count.held.saturating_sub(deleted);
                 self.count.acknowledged += deleted;
             }
@@ -104,11 +104,14 @@ fn eviction_counts_per_session(counts: &[u64], excess: u64) -> Vec<u64> {
     quotas
 }
 
-/// Deletes dead letters by id, and returns how many there were.
-pub(super) fn delete_dead_letters_by_id(connection: &mut StoreConnection, ids: &[Vec<SqlCell<'_>>]) -> SqlResult<u64> {
-    let mut deleted = 0;
+/// Deletes dead letters by id, and returns the `id` of each that existed.
+pub(super) fn delete_dead_letters_by_id(
+    connection: &mut StoreConnection,
+    ids: &[Vec<SqlCell<'_>>],
+) -> SqlResult<Vec<Row>> {
+    let mut deleted = Vec::new();
     for statement in ChangeKind::DropDeadLetter.statements() {
-        deleted += connection.run_with_column_arrays(&statement, ids)?.len() as u64;
+        deleted.extend(connection.run_with_column_arrays(&statement, ids)?);
     }
     Ok(deleted)
 }

@@ -7,7 +7,7 @@
 //! | `lease.rs` | Takes, renews and releases the lease |
 //! | `backend.rs` | Commits under the lease, and resolves commits whose outcome is unknown |
 //! | `edit_batch.rs`, `change_statements.rs` | Turn a commit's edits into a few statements |
-//! | `dead_letters.rs`, `read.rs` | Dead letters, queries and recovery |
+//! | `dead_letters.rs`, `queries.rs`, `read.rs` | Dead letters, queries and recovery |
 //! | `access_without_lease.rs`, `sqlite_import.rs` | Access for commands, without the lease |
 
 mod access_without_lease;
@@ -17,6 +17,7 @@ mod connection;
 mod dead_letters;
 mod edit_batch;
 mod lease;
+mod queries;
 mod read;
 mod schema;
 mod sqlite_import;

@@ -13,7 +13,8 @@ use crate::base::time::Deadline;
 use crate::engine::service::CoreId;
 use crate::store::backend::StoreBackend;
 use crate::store::handle::StoreHandle;
-use crate::store::rows::{Edit, StoreResponse};
+use crate::store::query::StoreQuery;
+use crate::store::rows::{DeliveryQuery, Edit, QueryResult, StoreResponse};
 use crate::store::tests::{ScratchSchema, session_row};
 use crate::store::worker::StoreWorker;
 
@@ -284,4 +285,18 @@ fn a_newer_schema_is_refused() {
         refused.to_string(),
         "the database has schema 99, but this version supports only up to 1; upgrade aep-relay"
     );
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn queries_that_share_a_round_trip_get_their_own_results() {
+    let store = ScratchStore::new();
+    let queries = [
+        DeliveryQuery::DeadLetterCount("tenant".to_owned()),
+        DeliveryQuery::Events { session: 1, sequences: 0..9, bytes_max: 1000 },
+        DeliveryQuery::SequenceOf { session: 1, event_id: "event".to_owned() },
+    ];
+
+    let found = store.take_over(9).run_queries(&queries.map(StoreQuery::Released).each_ref()).unwrap();
+    assert!(matches!(found[..], [QueryResult::Count(0), QueryResult::Events { .. }, QueryResult::Sequence(None)]));
 }

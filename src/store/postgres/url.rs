@@ -33,8 +33,8 @@ pub(super) fn parse(url: &str) -> Result<PostgresUrl, String> {
     let mut roots = None;
     let mut prepared_statements = false;
     let mut login_file = None;
-    // A later parameter overrides this default.
-    let mut common = String::from("?target_session_attrs=read-write");
+    // A later parameter overrides these defaults. The keepalives stop a NAT from forgetting an idle connection.
+    let mut common = String::from("?target_session_attrs=read-write&keepalives_idle=60");
     let mut addresses = String::new();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         match pair.split_once('=') {

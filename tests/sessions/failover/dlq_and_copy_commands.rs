@@ -11,7 +11,7 @@ use crate::support::{Options, wait_until};
 
 /// Runs a command with the database URL, which may be empty. Returns its output, or its error if the status is 1.
 #[track_caller]
-fn run_cli(url: &str, arguments: &[&str]) -> Result<String, String> {
+pub(super) fn run_cli(url: &str, arguments: &[&str]) -> Result<String, String> {
     let mut options = Options::default();
     let output =
         options.token(TOKEN).env("AEP_SESSION_DATABASE_URL", url).build_command().args(arguments).output().unwrap();
@@ -66,7 +66,7 @@ fn dlq_works_with_or_without_an_active_relay_and_by_url() {
 }
 
 #[track_caller]
-fn run_copy_sessions(url: &str, source: &Server, store: &str) -> Result<String, String> {
+pub(super) fn run_copy_sessions(url: &str, source: &Server, store: &str) -> Result<String, String> {
     run_cli(url, &["copy-sessions", "--data-dir", source.data_directory().to_str().unwrap(), "--store-name", store])
 }
 
