@@ -113,7 +113,7 @@ const HOMES: &[(&[&str], &[&str])] = &[
             "store/accounts/handle.rs",
             "store/leased/backend.rs",
             "store/postgres/mod.rs",
-            "store/accounts/worker/mod.rs",
+            "store/accounts/worker/",
             "store/push/worker.rs",
         ],
     ),
