@@ -24,7 +24,7 @@ pub(crate) fn publish_record(nats: &Nats, relay: &Relay, events: &[String]) -> V
     newest_record(nats, "s")
 }
 
-fn newest_record(nats: &Nats, session: &str) -> Value {
+pub(crate) fn newest_record(nats: &Nats, session: &str) -> Value {
     let request = json!({ "last_by_subj": session_subject(session) });
     nats.request_json("$JS.API.STREAM.MSG.GET.AEP_aep", &request.to_string())["message"].take()
 }
@@ -60,7 +60,7 @@ fn record_lost_from_history_is_announced_unless_memory_has_it() {
     for relay in [&small, &nats.start_relay()] {
         assert_eq!(
             replay_events_and_notices(relay, &resume_after_param(&["s"], 0)),
-            expected_replay_after_loss(&sent, 6)
+            [&sent[1..3], &expected_replay_after_loss(&sent, 6)].concat()
         );
         assert_eq!(replay_events_and_notices(relay, &resume_after_param(&["s"], 5)), sent[6..]);
         assert!(relay.metric_sum("cluster_gaps", "") > 0);
@@ -80,7 +80,7 @@ fn loss_of_the_newest_record_of_a_session_is_announced() {
     delete_record(&nats, &lost);
     assert_eq!(
         replay_events_and_notices(&small, &resume_after_param(&["s"], 0)),
-        expected_replay_after_loss(&sent[..6], 5)
+        [&sent[1..3], &expected_replay_after_loss(&sent[..6], 5)].concat()
     );
     // This relay never read the lost record, so only the session's next event shows that the session is affected.
     let late = nats.start_relay();
@@ -90,7 +90,10 @@ fn loss_of_the_newest_record_of_a_session_is_announced() {
     late.publish(&sent[6..]);
     assert_eq!(consumer.next_comment(), "replay-exhausted s 0:6");
     consumer.expect_events(&sent[6..]);
-    assert_eq!(replay_events_and_notices(&late, &resume_after_param(&["s"], 0)), expected_replay_after_loss(&sent, 6));
+    assert_eq!(
+        replay_events_and_notices(&late, &resume_after_param(&["s"], 0)),
+        [&sent[1..3], &expected_replay_after_loss(&sent, 6)].concat()
+    );
 }
 
 /// A diverged replica lacks a record although its sequence numbers are consecutive. Here that is record 2 of `ff`.
@@ -143,11 +146,9 @@ fn every_kind_of_replay_reports_a_record_that_a_long_session_has_lost() {
         let cursor = CursorStream::open_at_now(&relay, "{}").cursor;
         let records: Vec<_> = sent.chunks(1).map(|event| publish_record(&nats, &relay, event)).collect();
         delete_record(&nats, &records[lost]);
-        for from in ["all", &resume_after_param(&["s"], 0)] {
-            assert!(
-                replay_events_and_notices(&relay, from).ends_with(&expected_replay_after_loss(&sent, lost + 1)),
-                "{lost} {from}"
-            );
+        for (from, first) in [("all".to_owned(), 0), (resume_after_param(&["s"], 0), 1)] {
+            let expected = [&sent[first..lost], &expected_replay_after_loss(&sent, lost + 1)].concat();
+            assert!(replay_events_and_notices(&relay, &from) == expected, "{lost} {from}");
         }
         let others = [&sent[..lost], &sent[lost + 1..]].concat();
         for filter in ["{}", r#"{"session":"s"}"#] {
@@ -226,8 +227,8 @@ fn a_resume_gets_a_notice_if_only_a_repeated_event_follows_a_lost_record() {
 
     let relay = nats.start_relay();
     let resume = |seen| replay_events_and_notices(&relay, &resume_after_param(&["s"], seen));
-    assert_eq!(resume(0), [sent[1].as_str(), "replay-exhausted s 0:4"]);
-    assert_eq!(resume(1), ["replay-exhausted s 0:4"]);
+    assert_eq!(resume(0), [&sent[1..4], &expected_replay_after_loss(&sent[..4], 4)].concat());
+    assert_eq!(resume(1), [&sent[2..4], &expected_replay_after_loss(&sent[..4], 4)].concat());
 }
 
 #[test]
@@ -342,7 +343,7 @@ fn memory_announces_a_jump_once_wherever_a_page_ends() {
 
 #[test]
 #[ignore = "needs nats-server"]
-fn the_first_jump_after_a_lost_record_gets_a_notice_and_costs_no_event() {
+fn each_jump_after_a_lost_record_gets_a_notice_and_costs_no_event() {
     let nats = start_nats_allowing_deletes();
     let relay = start_clustered_relay(&nats.url(), &[("AEP_BUFFER", "1")]);
     let sent = events("s", 0..12);
@@ -352,7 +353,10 @@ fn the_first_jump_after_a_lost_record_gets_a_notice_and_costs_no_event() {
     delete_record(&nats, &lost);
 
     let resume = |seen| replay_events_and_notices(&relay, &resume_after_param(&["s"], seen));
-    assert_eq!(resume(1), [&sent[2..4], &expected_replay_after_loss(&sent[..8], 6), &sent[10..]].concat());
+    assert_eq!(
+        resume(1),
+        [&sent[2..4], &expected_replay_after_loss(&sent[..8], 6), &expected_replay_after_loss(&sent, 10)].concat()
+    );
     assert_eq!(resume(5), [&sent[6..8], &expected_replay_after_loss(&sent, 10)].concat());
     assert_eq!(resume(9), sent[10..]);
 }
@@ -385,7 +389,7 @@ fn a_lost_record_is_counted_once_and_costs_other_sessions_no_extra_read() {
         publish_others(1);
         delete_record(&nats, &records[lost]);
         let answer = replay_events_and_notices(&relay, "all");
-        let expected = expected_replay_after_loss(&sent, lost + 1);
+        let expected = [&sent[..lost], &expected_replay_after_loss(&sent, lost + 1)].concat();
         assert_eq!(answer[..expected.len()], expected);
         assert_eq!(answer.len(), expected.len() + 100);
         assert_eq!(relay.metric_sum("cluster_gaps", ""), 1);

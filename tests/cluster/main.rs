@@ -26,6 +26,7 @@ mod nginx;
 mod purge_safety;
 mod questions;
 mod random;
+mod remaining_events;
 mod restarts;
 mod stream_identity;
 mod stream_rollback;

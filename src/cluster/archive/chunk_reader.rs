@@ -136,6 +136,7 @@ impl<'a> ChunkReader<'a> {
         let mut chunk = self.chunk;
         let lost = self.missing.iter().filter(|record| self.numbering.arrival_before_sequence(record.sequence) > floor);
         chunk.first_lost = lost.clone().map(|record| self.numbering.arrival_at_end_of(record.sequence)).min();
+        chunk.last_lost = lost.clone().map(|record| self.numbering.arrival_at_end_of(record.sequence)).max();
         chunk.holes = lost.map(|record| chunk.until.min(record.lost_until)).collect();
         chunk.holes.sort_unstable();
         // The loss watermarks already tell cursors of the losses that the feed has found.

@@ -19,6 +19,7 @@ pub mod connection_list;
 pub(crate) mod erase_request;
 pub mod history;
 pub mod list_size_limit;
+pub(crate) mod memory_excerpt;
 pub(crate) mod notice;
 pub(crate) mod read_progress;
 pub mod replay_page;

@@ -10,6 +10,7 @@ use crate::relay::buffer::EventSortKey;
 use crate::relay::cursor::{ResumePoint, UncheckedTag};
 use crate::relay::event::Position;
 use crate::relay::mail::history::{HistoryQuery, HistoryTarget};
+use crate::relay::mail::memory_excerpt::MemoryExcerpt;
 use crate::relay::mail::scan_state::{ArrivalMerge, RecencyScan};
 
 /// A requested resume position in one session.
@@ -48,11 +49,13 @@ pub struct ReadProgress {
     /// Whether further rounds follow the phase, until live delivery can begin.
     pub(crate) live: bool,
     pub(crate) source: PageSource,
+    /// Set on the way from the owner to the archive, for [`PageSource::Both`].
+    pub(crate) excerpt: Option<Arc<MemoryExcerpt>>,
 }
 
 impl ReadProgress {
     pub(crate) fn new(phase: ReplayPhase, until: u64, notices: GapNoticeMode, live: bool) -> Self {
-        Self { phase, until, joint: None, notices, live, source: PageSource::Any }
+        Self { phase, until, joint: None, notices, live, source: PageSource::Any, excerpt: None }
     }
 
     pub(crate) fn for_multiple_owners(phase: ReplayPhase, range: MultiOwnerRange, notices: GapNoticeMode) -> Self {
@@ -67,7 +70,6 @@ impl ReadProgress {
     }
 
     /// Returns the session that is being read, if the client has asked for it by name.
-    #[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "only the NATS store asks"))]
     pub(crate) fn requested_session(&self) -> Option<&Arc<str>> {
         match &self.phase {
             ReplayPhase::Positions { asked, .. } => asked.front().map(|first| &first.session),
@@ -135,6 +137,8 @@ pub(crate) enum PageSource {
     Confirmed(u64),
     /// Memory, whatever it lacks.
     Memory,
+    /// The archive, which merges its events with an excerpt of memory.
+    Both,
 }
 
 #[derive(Debug)]
@@ -156,6 +160,8 @@ pub(crate) struct SessionProgress {
     pub(crate) last: Option<EventSortKey>,
     /// A number that changes whenever the session loses an event.
     pub(crate) loss_stamp: u64,
+    /// The position that the last gap notice named.
+    pub(crate) announced: Option<Position>,
 }
 
 #[derive(Debug, Default)]

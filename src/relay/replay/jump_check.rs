@@ -1,5 +1,4 @@
-//! Finds where a resume crosses a suspect jump (`mail/suspect_jumps.rs`). As in the cluster's archive, one notice
-//! stands for the page's later jumps too.
+//! Finds where a resume crosses a suspect jump (`mail/suspect_jumps.rs`).
 
 use super::event_store::EventStore;
 use super::page_writer::next_position;
@@ -14,7 +13,7 @@ pub(super) enum JumpStep {
 
 /// Follows the positions of one session in one page.
 pub(super) struct JumpCheck {
-    /// The last position read. `None` if the page needs no notice, or already has one.
+    /// The last position read. `None` if the page needs no notice.
     reached: Option<Position>,
 }
 
@@ -28,13 +27,8 @@ impl JumpCheck {
 
     pub(super) fn advance_to(&mut self, position: Option<Position>) -> JumpStep {
         let (Some(reached), Some(position)) = (self.reached, position) else { return JumpStep::NoNotice };
-        if position > reached && !position.follows(reached) {
-            self.reached = None;
-            return JumpStep::NeedsNotice;
-        }
-
-        self.reached = Some(position);
-        JumpStep::NoNotice
+        self.reached = Some(position.max(reached));
+        if position > reached && !position.follows(reached) { JumpStep::NeedsNotice } else { JumpStep::NoNotice }
     }
 }
 

@@ -17,13 +17,14 @@
 
 mod arrival_order;
 pub(crate) mod event_store;
+mod excerpt_reader;
 mod gap;
 mod history;
 mod jump_check;
 pub(crate) mod large_pages;
 mod memory;
 pub(crate) mod page_router;
-mod page_writer;
+pub(crate) mod page_writer;
 mod session_order;
 #[cfg(test)]
 mod tests;
@@ -119,7 +120,7 @@ impl PageReader<'_> {
         let end = self.fill_page(&mut writer, guard, &mut progress);
         let (memory, scanned) = writer.finish();
         let next = match end {
-            Ok(PhaseStep::Continue | PhaseStep::EndPage) => Some(progress),
+            Ok(PhaseStep::Continue | PhaseStep::EndPage) => Some(ReadProgress { excerpt: None, ..progress }),
             Ok(PhaseStep::Finished) => None,
             Ok(PhaseStep::Reconnect) => return ReadOutcome::Reconnect(requester),
             Err(_) => return ReadOutcome::Missed(PageRequest { requester, filter, progress, memory }),

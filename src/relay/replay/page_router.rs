@@ -5,7 +5,10 @@
 //! 6, but one from 3 goes to the archive. The exception is a [suspect jump](SuspectJumps), which memory reports itself.
 //!
 //! In a cluster, [`PageSource::Memory`] makes memory the only store for two reads: a live `from=all` that lists no
-//! sessions, and a session of which memory has more than NATS.
+//! sessions, and a session of which memory has more than one load from NATS can hold. If NATS has lost a record that
+//! memory may have, [`PageSource::Both`] passes each request on with an excerpt of memory.
+
+use std::sync::Arc;
 
 use super::event_store::{
     ANY_TIME, EventSelection, EventStore, ReadScope, SessionMetadata, SessionRequirement, StoreResult, StoreUnavailable,
@@ -89,8 +92,9 @@ impl PageRouter<'_> {
     pub(crate) fn read_page_from_memory(
         self,
         parser: &mut Parser,
-        request: PageRequest,
+        mut request: PageRequest,
     ) -> (ReadOutcome, Option<CachedSession>) {
+        request.progress.excerpt = None;
         let progress = &request.progress;
         let source = progress.source;
         let is_joint = progress.joint.is_some();
@@ -105,9 +109,13 @@ impl PageRouter<'_> {
         let replaces_live = progress.notices != GapNoticeMode::ForCursor;
         let store = MemoryStore { directory: self.directory, replaces_live, suspect_jumps: self.suspect_jumps };
         let Self { shared, owner, newest, .. } = self;
-        let mut outcome =
-            PageReader { store: &store, role, shared, owner, newest }.read_page(parser, &mut guard, request);
+        let reader = PageReader { store: &store, role, shared, owner, newest };
+        if source == PageSource::Both {
+            request.progress.excerpt = reader.read_excerpt(parser, &request).ok().map(Arc::new);
+            return (ReadOutcome::Missed(request), None);
+        }
 
+        let mut outcome = reader.read_page(parser, &mut guard, request);
         if let ReadOutcome::Missed(request) = &mut outcome {
             request.progress.source = PageSource::Archive;
         }
@@ -134,7 +142,7 @@ impl PageRouter<'_> {
         // The marks show no loss. That counts only if no needed event is from before the marks began.
         let is_confirmed = match source {
             PageSource::Confirmed(at) => session_metadata_from_entry(self.directory, &kept).known_since <= at,
-            PageSource::Any | PageSource::Archive | PageSource::Memory => false,
+            PageSource::Any | PageSource::Archive | PageSource::Memory | PageSource::Both => false,
         };
         if remembers_all || is_confirmed {
             return CacheState::Complete;

@@ -149,7 +149,7 @@ impl<'a> ReplayPageWriter<'a> {
 }
 
 /// Returns the position that a consumer expects after this one.
-pub(super) fn next_position(Position { epoch, seq }: Position) -> Position {
+pub(crate) fn next_position(Position { epoch, seq }: Position) -> Position {
     seq.checked_add(1).map_or(Position { epoch: epoch.saturating_add(1), seq: 0 }, |seq| Position { epoch, seq })
 }
 

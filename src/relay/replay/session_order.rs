@@ -12,6 +12,7 @@ use super::page_writer::{ReplayPageWriter, next_position};
 use super::{Completion, PageReader, PhaseStep, StoreRole, gap};
 use crate::protocol::core_ownership::CoreMask;
 use crate::relay::buffer::EventSortKey;
+use crate::relay::event::Position;
 use crate::relay::mail::read_progress::{
     GapNoticeMode, OwnerScan, PageSource, ResumePosition, SessionProgress, SessionScan,
 };
@@ -157,17 +158,17 @@ impl PageReader<'_> {
             // There is no position to compare with until the session's next event.
             writer.push_item(PageItem::Unknown { asked });
         }
+        let mut announced = at.and_then(|at| at.announced);
         if has_gap && writer.gap_notice_mode() != GapNoticeMode::None {
             // If the session is unknown, the notice names the position that the consumer expects next.
-            writer.add_gap_notice(facts.and_then(|facts| facts.earliest).or(reached.map(next_position)));
+            announced = facts.and_then(|facts| facts.earliest).or(reached.map(next_position));
+            writer.add_gap_notice(announced);
         }
 
         let Some(facts) = facts else { return Ok(Completion::Finished) };
-        let at = at.insert(SessionProgress { last, loss_stamp: gap::loss_change_counter(&facts) });
-        // The jump that the notice above covers must not use up the page's one notice for a later jump.
-        let announced = if has_gap { facts.earliest } else { None };
+        let at = at.insert(SessionProgress { last, loss_stamp: gap::loss_change_counter(&facts), announced });
         let jumps = JumpCheck::for_page(self.store, asked, reached.max(announced));
-        let completion = self.write_events(writer, selection, asked, jumps, &mut at.last)?;
+        let completion = self.write_events(writer, selection, asked, jumps, at)?;
         if completion == Completion::Finished
             && let Some(next) = position_after_missing_end(self.store, asked, highest)
         {
@@ -190,13 +191,12 @@ impl PageReader<'_> {
         selection: &EventSelection<'_>,
         ResumePosition { session, position: from }: &ResumePosition,
         mut jumps: JumpCheck,
-        last: &mut Option<EventSortKey>,
+        SessionProgress { last, announced, .. }: &mut SessionProgress,
     ) -> StoreResult<Completion> {
-        // Events without a position of their own can be placed at `from`, and are then replayed.
-        let start = last.or(from.map(|from| EventSortKey::new(Some(from), 0)));
+        let range = unread_range(*from, *last);
         let mut is_first = true;
 
-        let scan = self.store.scan_by_position(session, KeyRange::After(start), selection, &mut |item| {
+        let scan = self.store.scan_by_position(session, range, selection, &mut |item| {
             let bytes = if let ScanItem::Event(event) = &item { event.raw.len() } else { 1 };
             // The first item is always taken, or an event larger than a page would never be sent.
             if !std::mem::take(&mut is_first) && !writer.has_capacity(bytes) {
@@ -212,7 +212,14 @@ impl PageReader<'_> {
                 }
                 ScanItem::Event(_) => writer.count_skipped_events(1),
                 ScanItem::Skipped(_, events) => writer.count_skipped_events(*events),
-                ScanItem::Damaged(key) => writer.add_gap_for_damaged_event(*key),
+                ScanItem::Damaged(key) => {
+                    let next = key.sort_position().map(next_position);
+                    let is_covered = next.is_some() && next < *announced;
+                    if !is_covered {
+                        *announced = next;
+                        writer.add_gap_for_damaged_event(*key);
+                    }
+                }
             }
 
             *last = Some(item.key());
@@ -220,4 +227,10 @@ impl PageReader<'_> {
         })?;
         Ok(Completion::of_scan(scan))
     }
+}
+
+/// Returns the keys that a read from the position `from` has yet to visit, if its last page ended at `last`.
+pub(super) fn unread_range(from: Option<Position>, last: Option<EventSortKey>) -> KeyRange {
+    // Events without a position of their own can be placed at `from`, and are then replayed.
+    KeyRange::After(last.or(from.map(|from| EventSortKey::new(Some(from), 0))))
 }

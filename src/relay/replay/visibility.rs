@@ -16,7 +16,7 @@ pub(crate) fn grants_reveal_session(grants: &GrantList, session: &str, agent: u6
 }
 
 /// Returns whether a subscriber with this filter may be told about a session, as in [`grants_reveal_session`].
-pub(super) fn filter_reveals_session(filter: &Filter, session: &str, agent: u64) -> bool {
+pub(crate) fn filter_reveals_session(filter: &Filter, session: &str, agent: u64) -> bool {
     filter.grants().is_none_or(|grants| grants_reveal_session(grants, session, agent))
 }
 
