@@ -59,7 +59,8 @@ impl PartView<'_> {
     pub(super) fn hole_places(&self) -> Vec<Option<Position>> {
         let complete_after = self.excerpt.map_or(u64::MAX, |excerpt| excerpt.complete_after);
         let open = self.chunk.losses.holes.iter().filter(|hole| hole.after < complete_after);
-        open.map(|hole| hole.place.max(self.start.and_then(preceding_position))).collect()
+        // A page can begin at the part's start, and would skip a place below that.
+        open.map(|hole| hole.place.max(self.start)).collect()
     }
 
     /// Returns the position at which a read continues after `reached`.
