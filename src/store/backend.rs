@@ -18,6 +18,9 @@ pub(super) trait StoreBackend {
     /// earlier change that a takeover would lose. SQLite commits acks alone, because they free space on a full disk.
     const RETRIES_WITH_EACH_COMMIT: bool = false;
 
+    /// The most queries that run together. Commits wait meanwhile, and each result may hold the largest event.
+    const QUERIES_AT_ONCE: usize = 1;
+
     /// Applies `edits` and then `delivery_edits` in one transaction. After an error nothing was applied, unless the
     /// backend [has closed](Self::has_lost_lease).
     fn write<'a>(
@@ -27,6 +30,11 @@ pub(super) trait StoreBackend {
     ) -> BackendResult<()>;
 
     fn query(&mut self, query: &StoreQuery) -> BackendResult<QueryResult>;
+
+    /// Answers `queries` in order. Fails if any of them does.
+    fn query_all(&mut self, queries: &[&StoreQuery]) -> BackendResult<Vec<QueryResult>> {
+        queries.iter().map(|query| self.query(query)).collect()
+    }
 
     /// Does one small step of cleanup. Returns whether more remains.
     fn run_cleanup_step(&mut self) -> BackendResult<bool>;

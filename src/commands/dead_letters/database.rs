@@ -57,7 +57,19 @@ impl DeadLetterSource for PostgresDeadLetters {
     }
 
     fn apply_to_batch(&mut self, action: BulkAction, ids: &[String]) -> Vec<ActionResult> {
-        self.active.as_mut().map(|relay| relay.apply_to_batch(action, ids)).unwrap_or_default()
+        match (&mut self.active, action) {
+            (Some(relay), _) => relay.apply_to_batch(action, ids),
+            (None, BulkAction::Redrive { .. }) => Vec::new(),
+            (None, BulkAction::Drop) => {
+                let ids = &ids[..ids.len().min(super::PAGE_RECORDS_MAX as usize)];
+                let missing = || -> ActionResult { Err(DeadLetterError("no such dead letter".to_owned()).into()) };
+
+                match self.store.get_mut().drop_dead_letters(ids) {
+                    Ok(dropped) => ids.iter().map(|id| if dropped.contains(id) { Ok(()) } else { missing() }).collect(),
+                    Err(error) => vec![Err(error)],
+                }
+            }
+        }
     }
 }
 

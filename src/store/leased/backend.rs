@@ -257,6 +257,7 @@ fn lease_lost_error() -> SqlError {
 impl StoreBackend for PostgresBackend {
     const NAME: &str = "the session database";
     const RETRIES_WITH_EACH_COMMIT: bool = true;
+    const QUERIES_AT_ONCE: usize = 16;
 
     fn write<'a>(
         &mut self,
@@ -278,6 +279,10 @@ impl StoreBackend for PostgresBackend {
 
     fn query(&mut self, query: &StoreQuery) -> BackendResult<QueryResult> {
         Ok(self.run_queries(&[query])?.remove(0))
+    }
+
+    fn query_all(&mut self, queries: &[&StoreQuery]) -> BackendResult<Vec<QueryResult>> {
+        self.run_queries(queries)
     }
 
     fn run_cleanup_step(&mut self) -> BackendResult<bool> {

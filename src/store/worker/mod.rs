@@ -41,6 +41,8 @@ pub(super) struct StoreWorker<B, A> {
     /// The kept edits that wait for a retry.
     kept: Vec<Edit>,
     queries: VecDeque<(CoreId, u64, StoreQuery)>,
+    /// How many of the oldest queries run singly, because they have failed together.
+    suspect_queries: usize,
     /// When to retry, or `None` while writes work.
     retry_at: Option<Instant>,
     needs_cleanup: bool,
@@ -78,6 +80,7 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
             group: CommitGroup::default(),
             kept: Vec::new(),
             queries: VecDeque::new(),
+            suspect_queries: 0,
             retry_at: None,
             needs_cleanup: true,
             evictions_logged: None,
@@ -245,15 +248,31 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
         }
     }
 
-    /// Runs the oldest query, and further ones until a new request arrives.
+    /// Runs the oldest queries, and further ones until a new request arrives.
     fn run_queries(&mut self) {
-        while let Some((core, token, question)) = self.queries.pop_front() {
-            let found = self.backend.query(&question).map(|found| question.limit_result(found));
-            let found = found.inspect_err(|error| error!("cannot read {}: {error}", B::NAME)).ok();
-            (self.answer)(core, StoreResponse::Answered { token, found });
+        while !self.queries.is_empty() {
+            self.run_oldest_queries();
             if !self.queue.is_empty() {
                 return;
             }
+        }
+    }
+
+    fn run_oldest_queries(&mut self) {
+        let count = if self.suspect_queries > 0 { 1 } else { self.queries.len().min(B::QUERIES_AT_ONCE) };
+        self.suspect_queries = self.suspect_queries.saturating_sub(1);
+
+        let queries: Vec<_> = self.queries.iter().take(count).map(|(_, _, query)| query).collect();
+        let results = self.backend.query_all(&queries);
+        if results.is_err() && count > 1 {
+            self.suspect_queries = count;
+            return;
+        }
+
+        let mut results = results.inspect_err(|error| error!("cannot read {}: {error}", B::NAME)).into_iter().flatten();
+        for (core, token, query) in self.queries.drain(..count) {
+            let found = results.next().map(|found| query.limit_result(found));
+            (self.answer)(core, StoreResponse::Answered { token, found });
         }
     }
 

@@ -77,7 +77,7 @@ fn copying_loading_and_listing_a_store_pay_no_round_trip_per_task() {
     source.kill();
 
     expect_no_round_trip_per_task(&link, "copy-sessions", || run_copy_sessions(&url, &source, "default").unwrap());
-    let server = expect_no_round_trip_per_task(&link, "the takeover", || start_active_relay(&url, |_| {}));
+    let mut server = expect_no_round_trip_per_task(&link, "the takeover", || start_active_relay(&url, |_| {}));
     assert_eq!(expect_no_round_trip_per_task(&link, "pending", || list_all_records(&server, "pending")).len(), TASKS);
 
     let nacks: Vec<_> = tasks.iter().map(|task| nack_event(task, false)).collect();
@@ -87,4 +87,9 @@ fn copying_loading_and_listing_a_store_pay_no_round_trip_per_task() {
     assert_eq!(expect_no_round_trip_per_task(&link, "dlq", || list_all_records(&server, "dlq")).len(), TASKS);
     let listed = expect_no_round_trip_per_task(&link, "dlq list", || run_cli(&url, &["dlq", "list", "--json"]));
     assert_eq!(listed.unwrap().lines().count(), TASKS);
+
+    assert!(server.terminate().success());
+    let dropped =
+        expect_no_round_trip_per_task(&link, "dlq drop", || run_cli(&url, &["dlq", "drop", "--session", "s"]));
+    assert_eq!(dropped.unwrap(), format!("{TASKS} of {TASKS} dead letters dropped\n"));
 }

@@ -102,7 +102,7 @@ pub(in crate::ops::config) const DEVICE_ROWS: &[SettingRow] = &[
     ),
     count_row(
         "device-max-questions",
-        "Maximum pending account database queries. Further requests are refused",
+        "Maximum pending account database queries, and as many again for device lists. Further requests are refused",
         |limits| &mut limits.devices.questions_max,
     ),
     duration_row(
