@@ -244,7 +244,7 @@ impl Sessions {
             let room = out.ingest_room(owners.owner_of(session.name.as_bytes()), SESSIONS.group).min(admits);
             if room != Admits::Everything {
                 is_engine_limiting = true;
-            } else if self.shared.waiting_events.must_hold(session.tenant.as_deref(), part, &mut passed_bytes) {
+            } else if self.shared.waiting_events.must_hold(session, part, &mut passed_bytes) {
                 is_held = true;
                 return Admits::Little;
             }

@@ -5,12 +5,13 @@
 //! type of a waiting event. Any other event may turn out to wait too, so it passes only while every owner has memory
 //! for it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use super::event::{EventMember, SessionEvent};
+use super::mail::SessionName;
 use super::post_intake::PartEvents;
 use crate::base::mutex::lock;
 use crate::engine::service::CoreId;
@@ -25,6 +26,8 @@ type EventKey = (u64, u64);
 #[derive(Debug)]
 pub(super) struct WaitingEvents {
     counts: Mutex<BTreeMap<EventKey, usize>>,
+    /// The tenant of each open session that has one, by session name. A POST need not name its tenant.
+    tenants: Mutex<HashMap<Arc<str>, Arc<str>>>,
     hasher: RandomState,
     /// For each owner, how many more bytes of events it can hold.
     spare_bytes: Box<[AtomicUsize]>,
@@ -40,7 +43,17 @@ pub(super) struct WaitingMark {
 impl WaitingEvents {
     pub(super) fn new(cores: usize) -> Self {
         let spare_bytes = (0..cores).map(|_| AtomicUsize::new(UNLIMITED)).collect();
-        Self { counts: Mutex::default(), hasher: RandomState::new(), spare_bytes }
+        Self { counts: Mutex::default(), tenants: Mutex::default(), hasher: RandomState::new(), spare_bytes }
+    }
+
+    pub(super) fn on_session_opened(&self, name: &Arc<str>, tenant: Option<&Arc<str>>) {
+        if let Some(tenant) = tenant {
+            lock(&self.tenants).insert(Arc::clone(name), Arc::clone(tenant));
+        }
+    }
+
+    pub(super) fn on_session_name_freed(&self, name: &str) {
+        lock(&self.tenants).remove(name);
     }
 
     pub(super) fn mark(self: &Arc<Self>, tenant: Option<&str>, event: &SessionEvent) -> WaitingMark {
@@ -59,14 +72,15 @@ impl WaitingEvents {
         }
     }
 
-    /// Returns whether backpressure applies to a POST's next part. `tenant` is the one that the request names.
+    /// Returns whether backpressure applies to a POST's next part.
     /// `passed_bytes` adds up the parts that this core has let pass in this iteration.
-    pub(super) fn must_hold(&self, tenant: Option<&str>, part: PartEvents<'_>, passed_bytes: &mut usize) -> bool {
+    pub(super) fn must_hold(&self, session: &SessionName, part: PartEvents<'_>, passed_bytes: &mut usize) -> bool {
         let Some(spare_bytes) = self.spare_bytes() else { return false };
         let bytes = *passed_bytes + part.iter().map(SessionEvent::weight).sum::<usize>();
+        let tenant = session.tenant.clone().or_else(|| lock(&self.tenants).get(&session.name).cloned());
 
         // The other half is for small events, and for the parts that are already on their way.
-        if bytes > spare_bytes / 2 || part.iter().any(|event| self.has_similar(tenant, event)) {
+        if bytes > spare_bytes / 2 || part.iter().any(|event| self.has_similar(tenant.as_deref(), event)) {
             return true;
         }
 
@@ -82,11 +96,8 @@ impl WaitingEvents {
     /// Returns whether an event of the same type and tenant is waiting.
     fn has_similar(&self, tenant: Option<&str>, event: &SessionEvent) -> bool {
         let tenant = tenant.or_else(|| event.member(EventMember::TenantId));
-        let key @ (kind, _) = self.key(tenant, event);
-
-        // A request that names no tenant may be for a session of any tenant.
-        let keys = if tenant.is_some() { key..=key } else { (kind, 0)..=(kind, u64::MAX) };
-        lock(&self.counts).range(keys).next().is_some()
+        let key = self.key(tenant, event);
+        lock(&self.counts).contains_key(&key)
     }
 
     fn key(&self, tenant: Option<&str>, event: &SessionEvent) -> EventKey {

@@ -93,9 +93,13 @@ fn open_other_tenants_worker(server: &Server) -> Stream {
 }
 
 fn run_other_tenants_tasks(server: &Server, worker: &mut Stream) {
-    for task in [40_000; 2].map(task_of_size) {
+    // Only the request that opens a session must name its tenant.
+    let parameters = [("session_id", "producer"), ("tenant_id", "blue")];
+
+    for query in [&parameters[..], &parameters[..1]] {
+        let task = task_of_size(40_000);
         let body = to_ndjson(&[new_event("session.opened", json!({})), task.clone()]);
-        let response = server.post_with_parameters(&[("session_id", "producer"), ("tenant_id", "blue")], body);
+        let response = server.post_with_parameters(query, body);
         assert_eq!(response.json()["accepted"], 2);
 
         worker.expect_tasks(from_ref(&task));

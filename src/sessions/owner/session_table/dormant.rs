@@ -33,6 +33,7 @@ impl SessionTable {
         session.dormancy = Some(dormancy);
         self.shared.end_session();
         self.names.remove(&session.name);
+        self.shared.waiting_events.on_session_name_freed(&session.name);
         self.dormant.by_name.insert((Arc::clone(&session.name), session.tenant.clone()), of);
         self.dormant.by_age.insert((dormancy.since_ms, of));
         self.refresh_session_timer_and_accounting(of);
@@ -44,6 +45,7 @@ impl SessionTable {
         self.dormant.remove(of, session);
         self.ended.remove(&session.name);
         self.names.insert(Arc::clone(&session.name), of);
+        self.shared.waiting_events.on_session_opened(&session.name, session.tenant.as_ref());
         self.refresh_session_timer_and_accounting(of);
     }
 

@@ -172,6 +172,7 @@ impl SessionTable {
     pub fn insert(&mut self, session: OpenSession) -> SessionRef {
         let name = Arc::clone(&session.name);
         self.ended.remove(&name);
+        self.shared.waiting_events.on_session_opened(&name, session.tenant.as_ref());
         let entered = self.sessions.insert(session);
         self.names.insert(name, entered);
         self.sizes.insert((0, entered));
@@ -208,6 +209,7 @@ impl SessionTable {
             let tenant = ended.tenant.clone();
             let is_local = ended.is_local();
             self.names.remove(&name);
+            self.shared.waiting_events.on_session_name_freed(&name);
             if !is_local {
                 self.record_ended_session(name, tenant, end, now.after(REMEMBERED_TIME));
             }
