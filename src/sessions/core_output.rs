@@ -58,13 +58,16 @@ impl CoreOutput {
     }
 
     /// Claims `bytes` on each of `cores` if they fit. Call [`Self::release_claim`] once the copy counts as unwritten.
-    pub(super) fn try_claim(&self, cores: CoreMask, bytes: usize) -> bool {
+    ///
+    /// `queued_bytes` returns the memory of a core's write queues. That includes stalled streams and the consumers of
+    /// other protocols, whose output a new copy would push into the backlogs.
+    pub(super) fn try_claim(&self, cores: CoreMask, bytes: usize, queued_bytes: impl Fn(CoreId) -> usize) -> bool {
         // Adding first keeps two owners from claiming the same memory.
         for core in self.select(cores) {
             core.claimed.fetch_add(bytes, SeqCst);
         }
 
-        let spill = self.spill(|_, core| core.claimed.load(SeqCst));
+        let spill = self.spill(|id, core| core.claimed.load(SeqCst) + core.unwritten.load(SeqCst).max(queued_bytes(id)));
         let fits = spill <= self.spill_bytes_max - self.spill_bytes_max / RESERVE_DIVISOR;
         if !fits {
             self.release_claim(cores, bytes);
@@ -80,14 +83,14 @@ impl CoreOutput {
 
     /// Returns whether `bytes` more fit on each of `cores` if they may use the reserve.
     pub(super) fn fits_with_reserve(&self, cores: CoreMask, bytes: usize) -> bool {
-        self.spill(|id, _| if cores.contains(id) { bytes } else { 0 }) < self.spill_bytes_max
+        let extra_bytes = |id| if cores.contains(id) { bytes } else { 0 };
+        self.spill(|id, core| core.unwritten.load(SeqCst) + extra_bytes(id)) < self.spill_bytes_max
     }
 
-    /// Returns the spill of all cores if each had `extra_bytes` more to write.
-    fn spill(&self, extra_bytes: impl Fn(CoreId, &CoreBytes) -> usize) -> usize {
+    /// Returns the spill of all cores if each had `bytes` to write.
+    fn spill(&self, bytes: impl Fn(CoreId, &CoreBytes) -> usize) -> usize {
         let cores = (0..).map(CoreId).zip(&self.cores);
-        let bytes = cores.map(|(id, core)| extra_bytes(id, core) + core.unwritten.load(SeqCst));
-        bytes.map(|bytes| bytes.saturating_sub(self.block_bytes)).sum()
+        cores.map(|(id, core)| bytes(id, core).saturating_sub(self.block_bytes)).sum()
     }
 
     fn select(&self, cores: CoreMask) -> impl Iterator<Item = &CoreBytes> {
@@ -106,13 +109,23 @@ mod tests {
         let [first, second] = [0, 1].map(|core| CoreMask::single(CoreId(core)));
 
         output.add_unwritten(CoreId(0), 350);
-        assert!(!output.try_claim(first, 1));
+        assert!(!output.try_claim(first, 1, |_| 0));
         assert!(output.fits_with_reserve(first, 9) && !output.fits_with_reserve(first, 10));
 
-        assert!(output.try_claim(second, 300));
-        assert!(!output.try_claim(second, 1));
+        assert!(output.try_claim(second, 300, |_| 0));
+        assert!(!output.try_claim(second, 1, |_| 0));
 
         output.subtract_unwritten(CoreId(0), 50);
-        assert!(output.try_claim(second, 50));
+        assert!(output.try_claim(second, 50, |_| 0));
+    }
+
+    #[test]
+    fn memory_that_other_consumers_use_cannot_be_claimed() {
+        let output =
+            CoreOutput::new(&Limits { delivery_bytes_max: 400, backlog_bytes_max: 160, ..Limits::default() }, 1);
+        let core = CoreMask::single(CoreId(0));
+
+        assert!(!output.try_claim(core, 51, |_| 300));
+        assert!(output.try_claim(core, 50, |_| 300));
     }
 }

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::SessionTable;
 use crate::base::time::{Deadline, Now};
+use crate::engine::service::CoreId;
 use crate::limits::{HEAVY_BYTES, READING_TIME};
 use crate::protocol::core_ownership::CoreMask;
 use crate::sessions::event::SessionEvent;
@@ -122,6 +123,11 @@ impl SessionTable {
         self.shared.output_window.by_core().could_hold(bytes, backlog_bytes as usize)
     }
 
+    fn queued_bytes_on(&self, core: CoreId) -> usize {
+        let metrics = self.shared.metrics.core(usize::from(core.0));
+        (metrics.delivery_block_bytes.value() + metrics.backlog_bytes.value()) as usize
+    }
+
     /// Claims memory beyond the window for a turn of `bytes`, if that much could fit for every waiting session.
     pub(crate) fn claim_output(&mut self, of: SessionRef, bytes: usize) -> bool {
         if !self.could_write_queues_hold(bytes.saturating_mul(self.turns.waiting.len())) {
@@ -132,7 +138,7 @@ impl SessionTable {
         let bytes = if self.turns.claims.is_empty() { bytes + self.turns.reserved_bytes } else { bytes };
         let cores = self.get(of).map_or(CoreMask::NONE, |session| session.viewers.cores());
 
-        let is_claimed = self.shared.output_window.by_core().try_claim(cores, bytes);
+        let is_claimed = self.shared.output_window.by_core().try_claim(cores, bytes, |core| self.queued_bytes_on(core));
         self.turns.claims.extend(is_claimed.then_some((cores, bytes)));
         is_claimed
     }
