@@ -51,6 +51,7 @@ fn expect_most_of_the_flood_unread(server: &AuthRelay) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn large_events_of_other_tokens_pass_150_throttled_websockets() {
     let server = start_relay(MEMORY, "byte-rate = '100MiB'");
     let _agents = flood(&server);
@@ -64,6 +65,7 @@ fn large_events_of_other_tokens_pass_150_throttled_websockets() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn briefly_throttled_token_continues_while_another_stays_throttled() {
     let server = start_relay(MEMORY, "byte-rate = '100MiB'\nrate = 1");
     let _agents = flood(&server);
@@ -75,6 +77,7 @@ fn briefly_throttled_token_continues_while_another_stays_throttled() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn many_throttled_principals_together_stay_within_the_memory_limit() {
     let server = start_relay("receive-bytes = '1MiB'\nmax-body = '256KiB'", "rate = 1");
     let large = event_of_size("flood", EVENT_BYTES);

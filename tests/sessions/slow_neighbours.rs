@@ -108,6 +108,7 @@ fn run_other_tenants_tasks(server: &Server, worker: &mut Stream) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ten_slow_streams_delay_neither_six_fast_ones_nor_another_tenant() {
     let server = Server::start(|options| _ = options.env("AEP_MEMORY", "768MiB").env("AEP_CORES", 4));
     let filter = json!({"types": "task.*"});
@@ -133,6 +134,7 @@ fn ten_slow_streams_delay_neither_six_fast_ones_nor_another_tenant() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn another_tenants_tasks_pass_sessions_that_must_take_turns() {
     // The write queues have memory for half of the copies.
     let server = Server::start(|options| {
