@@ -67,7 +67,8 @@ impl CoreOutput {
             core.claimed.fetch_add(bytes, SeqCst);
         }
 
-        let spill = self.spill(|id, core| core.claimed.load(SeqCst) + core.unwritten.load(SeqCst).max(queued_bytes(id)));
+        let spill =
+            self.spill(|id, core| core.claimed.load(SeqCst) + core.unwritten.load(SeqCst).max(queued_bytes(id)));
         let fits = spill <= self.spill_bytes_max - self.spill_bytes_max / RESERVE_DIVISOR;
         if !fits {
             self.release_claim(cores, bytes);
