@@ -12,7 +12,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use super::core_output::CoreOutput;
@@ -27,6 +27,8 @@ pub(super) const LARGE_BYTES: usize = 4 << 10;
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(4);
 /// A shutdown has only a few seconds, so it gives up on a stalled stream this many times sooner.
 const SHUTDOWN_HASTE: u32 = 8;
+/// The most by which claims multiply the time that a reading stream keeps counting.
+const CATCH_UP_FACTOR_MAX: usize = 4;
 
 /// The unwritten bytes of all cores, and their limit.
 #[derive(Debug)]
@@ -34,17 +36,38 @@ pub(super) struct OutputWindow {
     bytes: AtomicUsize,
     bytes_max: usize,
     by_core: CoreOutput,
+    /// Memory beyond the window has been claimed since the window last had room.
+    has_claims: AtomicBool,
 }
 
 impl OutputWindow {
     /// Creates a window of half the backlog limit, which leaves the rest to slow consumers and the other protocols.
     pub(super) fn new(limits: &Limits, cores: usize) -> Self {
         let bytes_max = (limits.backlog_bytes_max / 2).max(HEAVY_BYTES);
-        Self { bytes: AtomicUsize::new(0), bytes_max, by_core: CoreOutput::new(limits, cores) }
+        Self {
+            bytes: AtomicUsize::new(0),
+            bytes_max,
+            by_core: CoreOutput::new(limits, cores),
+            has_claims: AtomicBool::new(false),
+        }
     }
 
     pub(super) const fn by_core(&self) -> &CoreOutput {
         &self.by_core
+    }
+
+    /// Records that a copy is made beyond the window.
+    pub(super) fn on_claimed(&self) {
+        self.has_claims.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns how many windows the claims have filled. Reading streams get the catch-up time once for each, as they
+    /// would by turns. Otherwise all would stop counting at once, and further copies would overflow their queues.
+    fn catch_up_factor(&self) -> u32 {
+        if !self.has_claims.load(Ordering::Relaxed) {
+            return 1;
+        }
+        self.bytes.load(Ordering::Relaxed).div_ceil(self.bytes_max).clamp(1, CATCH_UP_FACTOR_MAX) as u32
     }
 
     pub(super) fn free_bytes(&self) -> usize {
@@ -74,6 +97,10 @@ impl OutputWindow {
         self.by_core.subtract_unwritten(core, bytes);
         // An embedding program may deliver mail that was never counted.
         _ = self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |all| Some(all.saturating_sub(bytes)));
+
+        if bytes > 0 && self.free_bytes() > 0 {
+            self.has_claims.store(false, Ordering::Relaxed);
+        }
     }
 }
 
@@ -119,6 +146,11 @@ impl UnwrittenTexts {
         let stream = self.streams.entry(conn).or_insert(new);
         stream.bytes += text.len();
         stream.queued += text.len();
+
+        // A claim can give a stream its next turn before it has finished the last one. Small texts extend nothing.
+        if text.len() > stream.largest / 2 && self.window.catch_up_factor() > 1 {
+            stream.since = now;
+        }
         stream.largest = stream.largest.max(text.len());
     }
 
@@ -134,7 +166,8 @@ impl UnwrittenTexts {
 
         let divisor = self.timeout_divisor();
         let reading_time = READING_TIME / divisor;
-        let catch_up_time = CATCH_UP_TIME / divisor;
+        let factor = if self.is_draining { 1 } else { self.window.catch_up_factor() };
+        let catch_up_time = CATCH_UP_TIME * factor / divisor;
         let mut released = 0;
         self.streams.retain(|conn, stream| {
             let queued = queued_bytes(*conn);
@@ -210,6 +243,23 @@ mod tests {
         assert!(is_full_after_check(&mut texts, 3000, 1000));
         assert!(!is_full_after_check(&mut texts, 3010, 0));
         assert_eq!(texts.next_check_at(), None);
+    }
+
+    #[test]
+    fn reading_stream_counts_for_longer_only_while_claims_exceed_the_window() {
+        for (is_claimed, seconds) in [(false, CATCH_UP_TIME.as_secs()), (true, 1 + 3 * CATCH_UP_TIME.as_secs())] {
+            let mut texts = empty_window();
+            fill_window(&mut texts, 0);
+            if is_claimed {
+                texts.window.on_claimed();
+            }
+            fill_window(&mut texts, 1000);
+            fill_window(&mut texts, 1000);
+
+            let released_at = (1..100)
+                .find(|second| !is_full_after_check(&mut texts, second * 1000, 3 * LARGE_BYTES - *second as usize));
+            assert_eq!(released_at, Some(seconds));
+        }
     }
 
     #[test]

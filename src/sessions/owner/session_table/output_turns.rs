@@ -139,7 +139,10 @@ impl SessionTable {
         let cores = self.get(of).map_or(CoreMask::NONE, |session| session.viewers.cores());
 
         let is_claimed = self.shared.output_window.by_core().try_claim(cores, bytes, |core| self.queued_bytes_on(core));
-        self.turns.claims.extend(is_claimed.then_some((cores, bytes)));
+        if is_claimed {
+            self.turns.claims.push((cores, bytes));
+            self.shared.output_window.on_claimed();
+        }
         is_claimed
     }
 
