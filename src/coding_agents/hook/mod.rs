@@ -34,6 +34,7 @@ pub(super) mod flag_list;
 pub(crate) mod fuzzing;
 mod host_and_branch;
 mod install;
+mod monitor_credentials;
 mod monitor_socket;
 mod private_files;
 mod process;
@@ -166,7 +167,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
     if let Some(event) = event {
         session.record_hook_event(&input, event);
     }
-    start_background_processes(command, &input, &files, &mut session, processes);
+    start_background_processes(command, config, &input, &files, &mut session, processes);
 
     let is_question = question.is_some();
     let mut waiting = None;
@@ -243,6 +244,7 @@ fn publish_hook_from_stdin(command: &HookCommand, config: &Config) -> HookResult
 /// the hook's event from being published.
 fn start_background_processes(
     command: &HookCommand,
+    config: &Config,
     input: &HookInput<'_>,
     files: &SessionFiles,
     session: &mut LockedSession<'_>,
@@ -250,7 +252,7 @@ fn start_background_processes(
 ) {
     if let Some(processes) = processes {
         session.set_monitored_processes(processes);
-        if let Err(error) = session_monitor::start(command, files) {
+        if let Err(error) = session_monitor::start(command, config, files) {
             print_notice(&format!("hook: cannot start the process that reports the agent's exit: {error}"));
         }
     }
@@ -289,7 +291,7 @@ fn send_or_leave_to_monitor(
     if command.sends_in_background
         && saved.is_stored
         && saved.events.iter().all(|event| event_session(event) == files.session)
-        && let Ok(request) = SendRequest::submit(files)
+        && let Ok(request) = SendRequest::submit(files, &monitor_credentials::digest(command, config))
     {
         if !is_final {
             return Ok(());

@@ -2,6 +2,7 @@
 //!
 //! A connection is the whole request, and the monitor closes it after its next attempt to send. The hook that starts a
 //! monitor binds the socket and passes it on as standard output, so requests can queue before the monitor runs.
+//! The monitor's lock file holds the digest of its credentials.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, PipeReader};
@@ -23,8 +24,11 @@ const REQUESTS_MAX: usize = 128;
 pub(super) struct SendRequest(UnixStream);
 
 impl SendRequest {
-    /// Wakes the session's monitor. Fails if there is none, or if it was started without `--send-in-background`.
-    pub(super) fn submit(files: &SessionFiles) -> io::Result<Self> {
+    /// Wakes the session's monitor. Fails if there is none, or if it lacks the flag or has other `credentials`.
+    pub(super) fn submit(files: &SessionFiles, credentials: &str) -> io::Result<Self> {
+        if fs::read(files.monitor_lock_path())? != credentials.as_bytes() {
+            return Err(ErrorKind::PermissionDenied.into());
+        }
         with_socket_path(files, UnixStream::connect).map(Self)
     }
 
@@ -34,9 +38,10 @@ impl SendRequest {
     }
 }
 
-/// Creates the socket for a new monitor. The caller holds the monitor's lock.
-pub(super) fn bind(files: &SessionFiles) -> io::Result<OwnedFd> {
+/// Creates the socket for a new monitor with these `credentials`. The caller holds the monitor's lock.
+pub(super) fn bind(files: &SessionFiles, credentials: &str) -> io::Result<OwnedFd> {
     remove(files);
+    fs::write(files.monitor_lock_path(), credentials)?;
     with_socket_path(files, UnixListener::bind).map(OwnedFd::from)
 }
 
@@ -46,7 +51,7 @@ pub(super) fn remove(files: &SessionFiles) {
 }
 
 /// Calls `send` for each batch of requests, until the other end of `stop` is closed.
-pub(super) fn serve(stop: &PipeReader, send: impl Fn()) -> io::Result<()> {
+pub(super) fn serve(stop: &PipeReader, mut send: impl FnMut()) -> io::Result<()> {
     let listener = UnixListener::from(io::stdout().as_fd().try_clone_to_owned()?);
     listener.set_nonblocking(true)?;
 

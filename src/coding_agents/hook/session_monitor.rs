@@ -16,13 +16,12 @@ use std::time::Duration;
 use super::backlog_delivery::BacklogDelivery;
 use super::content_filter::ContentPolicy;
 use super::event_mapping::HookInput;
+use super::monitor_credentials::{self, RenewingLink};
 use super::process::{AgentProcess, SessionProcesses};
 use super::session::{LockedSession, SavedEvents, SessionFiles};
 use super::user_presence::AgentTerminals;
 use super::{HookResult, codex_subagent, monitor_socket, send_backlog_and_own_events, watchdog};
 use crate::client::print_notice;
-use crate::client::relay_access::RelayAccess;
-use crate::client::relay_link::RelayLink;
 use crate::ops::config::{Config, HookCommand};
 use crate::ops::platform::is_linux;
 
@@ -37,12 +36,12 @@ pub(super) fn processes_to_monitor(input: &HookInput<'_>, is_question: bool) -> 
 }
 
 /// Starts the session's monitor unless it is running. The caller holds the session's lock.
-pub(super) fn start(command: &HookCommand, files: &SessionFiles) -> io::Result<()> {
+pub(super) fn start(command: &HookCommand, config: &Config, files: &SessionFiles) -> io::Result<()> {
     let Some(lock) = files.try_acquire_monitor_lock()? else { return Ok(()) };
     let mut monitor = watchdog::background_command(&format!("--monitor={}", files.session))?;
 
     if command.sends_in_background {
-        match monitor_socket::bind(files) {
+        match monitor_socket::bind(files, &monitor_credentials::digest(command, config)) {
             Ok(socket) => _ = monitor.stdout(socket),
             Err(error) => print_notice(&format!(
                 "hook: --send-in-background has no effect, because {} cannot be created: {error}",
@@ -58,23 +57,26 @@ pub(super) fn start(command: &HookCommand, files: &SessionFiles) -> io::Result<(
 /// Monitors a session until it has ended.
 pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> HookResult<()> {
     let files = SessionFiles::new(command, session)?;
-    let link = RelayLink::new(RelayAccess::find(&command.url, config));
     let policy = ContentPolicy::new(command, config);
-    let delivery = BacklogDelivery { backlog: files.backlog(), link: &link, command, policy: &policy };
     let (stop_signal, stop) = io::pipe()?;
+    let send_all_sessions = || {
+        let mut link = RenewingLink::default();
+        let link = link.current(command, config);
+        drop(BacklogDelivery { backlog: files.backlog(), link, command, policy: &policy }.send_all_sessions());
+    };
 
     // Sending waits for a relay that is down, so it runs in threads. The process exits once they have finished.
     thread::scope(|scope| {
-        let (files, delivery) = (&files, &delivery);
-        let send = move || drop(scope.spawn(move || drop(delivery.send_all_sessions())));
+        let (files, policy) = (&files, &policy);
+        let send = move || drop(scope.spawn(send_all_sessions));
         if command.sends_in_background {
-            scope.spawn(move || send_for_hooks(delivery, files, &stop_signal, &send));
+            scope.spawn(move || send_for_hooks(command, config, files, policy, &stop_signal, &send));
         }
-        if end_lost_sessions(command, files, &policy) {
+        if end_lost_sessions(command, files, policy) {
             send();
         }
 
-        let ended = watch_until_session_ends(command, files, &policy, send);
+        let ended = watch_until_session_ends(command, files, policy, send);
         // The next hook that gets the session's lock must see that there is no monitor.
         monitor_socket::remove(files);
         drop(stop);
@@ -90,10 +92,20 @@ pub(super) fn run(command: &HookCommand, config: &Config, session: &str) -> Hook
 }
 
 /// Sends the session's events whenever a hook asks, until `stop` is closed. `retry` takes over what is left.
-fn send_for_hooks(delivery: &BacklogDelivery<'_>, files: &SessionFiles, stop: &PipeReader, retry: &dyn Fn()) {
+fn send_for_hooks(
+    command: &HookCommand,
+    config: &Config,
+    files: &SessionFiles,
+    policy: &ContentPolicy,
+    stop: &PipeReader,
+    retry: &dyn Fn(),
+) {
     let no_own_events = SavedEvents { events: Vec::new(), is_stored: true };
+    let mut link = RenewingLink::default();
     let served = monitor_socket::serve(stop, || {
-        let _reported_by_final_hook = send_backlog_and_own_events(delivery, files, &no_own_events, true, retry);
+        let delivery =
+            BacklogDelivery { backlog: files.backlog(), link: link.current(command, config), command, policy };
+        let _reported_by_final_hook = send_backlog_and_own_events(&delivery, files, &no_own_events, true, retry);
     });
 
     if served.is_err() {

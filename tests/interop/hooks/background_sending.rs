@@ -2,6 +2,7 @@
 
 use super::backlog::{KEPT, sequence_numbers, tool_call_input};
 use super::session_end::session_state_files;
+use super::shared_relay::fixture_with_scoped_token;
 use super::simulated_agent::{AgentInput, SimulatedAgent, SimulatedHook};
 use super::*;
 use crate::support::proxy::DistantLink;
@@ -124,4 +125,25 @@ fn a_hook_sends_its_own_event_if_no_monitor_has_the_flag() {
     agent.run_hook(&hook_input("UserPromptSubmit", json!({})));
     setup.run_hook(&tool_call_input(1), &[FLAG]);
     assert_eq!(setup.event_types(), ["tool.requested", "run.started", "tool.requested"]);
+}
+
+#[test]
+#[ignore = "needs bash, script, setsid and ps"]
+fn an_event_is_not_dropped_for_the_grants_of_a_token_that_was_replaced() {
+    for new_file in ["first.token", "second.token"] {
+        let setup = fixture_with_scoped_token("codex", "publish = [{ type = 'run.*' }]");
+        let mut agent = SimulatedAgent::start(&setup, "codex", &AgentInput::Terminal, "");
+        let mut publish = |input: Value, file: &str, token: &str| {
+            let path = setup.home.0.join(file);
+            fs::write(&path, token).unwrap();
+
+            let hook = agent.start_hook(&input, &format!("{FLAG} --token-file='{}'", path.display()));
+            assert_eq!(hook.wait_for_output(), "");
+            wait_until("the backlog is sent", || setup.backlog_path().is_none());
+        };
+
+        publish(hook_input("UserPromptSubmit", json!({})), "first.token", "team-secret");
+        publish(tool_call_input(0), new_file, TOKEN);
+        assert_eq!(setup.event_types(), ["run.started", "tool.requested"], "{new_file}");
+    }
 }

@@ -114,7 +114,11 @@ impl SessionFiles {
 
     /// Takes the monitor's lock, or returns `None` if a monitor is running.
     pub(super) fn try_acquire_monitor_lock(&self) -> io::Result<Option<File>> {
-        try_lock(&self.path("monitor"))
+        try_lock(&self.monitor_lock_path())
+    }
+
+    pub(super) fn monitor_lock_path(&self) -> PathBuf {
+        self.path("monitor")
     }
 
     /// Returns the path of the monitor's Unix socket. It has only part of the key, because an address is short.
