@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::alert::hash_event_source_and_id;
 use super::alert_tracker::{ALERT_BYTES_MAX, ALERTS_MAX};
 use super::presence_event::Presence;
-use crate::client::concurrent_reads::get_each;
+use crate::client::concurrent_reads::get_each_until;
 use crate::client::error::LinkError;
 use crate::client::event_attributes::{EventAttributes, PRESENCE};
 use crate::client::http_client::percent_encode;
@@ -108,17 +108,13 @@ impl<'a> QuestionLister<'a> {
         list: &mut QuestionPage,
         presence: &mut Vec<Presence>,
     ) -> Result<(), LinkError> {
-        let began = Instant::now();
+        let deadline = Instant::now() + HISTORY_TIME;
         let (details, targets) = self.plan_detail_requests(list);
-        let mut pages = get_each(self.subscription.link, targets, HISTORY_TIME);
+        let pages = get_each_until(self.subscription.link, targets, HISTORY_TIME, Some(deadline));
         let mut restored_bytes = 0;
 
-        for detail in details {
-            if began.elapsed() >= HISTORY_TIME {
-                return Err(LinkError::Timeout("the relay is too slow to read them all".to_owned()));
-            }
-
-            let Some(page) = pages.next().transpose()? else { break };
+        for (detail, page) in details.into_iter().zip(pages) {
+            let page = page?;
             let events = value_at(&page, 0).and_then(|page| page.member("events"));
             let mut events = events.into_iter().flat_map(|list| list.elements()).map(|event| event.text);
 
