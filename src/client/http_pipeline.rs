@@ -34,11 +34,17 @@ pub(crate) struct HttpPipeline {
     /// A connection that has stayed open after a response.
     connection: Option<BufReader<Box<dyn Stream>>>,
     has_failed: bool,
+    unanswered: usize,
 }
 
 impl HttpPipeline {
     pub(crate) fn new(url: RelayUrl, roots: Vec<CertificateDer<'static>>, authorization: Option<String>) -> Self {
-        Self { url, roots, authorization, connection: None, has_failed: false }
+        Self { url, roots, authorization, connection: None, has_failed: false, unanswered: 0 }
+    }
+
+    /// Returns how many requests may have taken effect without a response.
+    pub(crate) const fn unanswered(&self) -> usize {
+        self.unanswered
     }
 
     /// Requests the first few of `targets`. Returns the responses that have arrived, which may be none.
@@ -46,6 +52,12 @@ impl HttpPipeline {
         let mut responses = Vec::new();
         if !self.has_failed {
             self.has_failed = self.exchange(method, targets, &mut responses).is_err();
+        }
+
+        // A proxy that limits bursts may accept these requests singly. Repeating an earlier one would change the order.
+        while responses.pop_if(|last| matches!(last.status().as_u16(), 429 | 503)).is_some() {
+            self.has_failed = true;
+            self.connection = None;
         }
         responses
     }
@@ -64,11 +76,13 @@ impl HttpPipeline {
 
         let requests = targets.take(count).map(|target| self.format_request(method, &target));
         let requests = requests.collect::<Result<Vec<_>, _>>()?;
+        self.unanswered = requests.len();
         connection.get_mut().write_all(requests.concat().as_bytes())?;
         connection.get_mut().flush()?;
 
         for _ in &requests {
             let mut response = read_head(&mut connection)?;
+            self.unanswered -= 1;
             let body = read_body(&mut connection, &mut response);
             let is_last = response
                 .headers()
@@ -79,6 +93,8 @@ impl HttpPipeline {
             responses.push(response);
             body?;
             if is_last {
+                // The server handles no request after this response.
+                self.unanswered = 0;
                 return Ok(());
             }
         }

@@ -1,6 +1,7 @@
 //! `aep-relay dlq` with `--session`, over a long link and through proxies that do not pipeline.
 
 use std::io::Write;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde_json::Value;
 
@@ -106,4 +107,63 @@ fn dead_letters_are_redriven_singly_if_responses_have_no_length() {
 
     assert_eq!(run_dlq(&format!("http://{}", proxy.address), "redrive"), "3 of 3 dead letters redriven\n");
     assert_eq!(server.fetch_stats_counter("pending"), 3);
+}
+
+#[test]
+fn dead_letters_are_redriven_singly_if_a_proxy_refuses_a_burst() {
+    let server = Server::start(|options| _ = options.token("sesame"));
+    create_dead_letters(&server, 7);
+
+    let address = server.address();
+    let redrives = AtomicUsize::new(0);
+    let proxy = Proxy::with_handler(move |client| {
+        let (mut to_server, mut to_client) = client.connect_pipes_to_server(address)?;
+        loop {
+            let request = read_http_head(&mut to_server.reader)?;
+            if request.starts_with("POST") && (3..7).contains(&redrives.fetch_add(1, Ordering::SeqCst)) {
+                to_client.writer.write_all(b"HTTP/1.1 429 Slow down\r\nContent-Length: 0\r\n\r\n")?;
+                continue;
+            }
+
+            to_server.writer.write_all(request.as_bytes())?;
+            if request.contains("chunked") {
+                to_server.writer.write_all(read_http_head(&mut to_server.reader)?.as_bytes())?;
+            }
+            to_client.writer.write_all(read_http_request(&mut to_client.reader)?.as_bytes())?;
+        }
+    });
+
+    assert_eq!(run_dlq(&format!("http://{}", proxy.address), "redrive"), "7 of 7 dead letters redriven\n");
+    assert_eq!(server.fetch_stats_counter("pending"), 7);
+}
+
+#[test]
+fn the_summary_reports_redrives_whose_responses_were_lost() {
+    let server = Server::start(|options| _ = options.token("sesame"));
+    create_dead_letters(&server, 7);
+
+    // The proxy passes on the first confirmation, discards the other six, and disconnects.
+    let address = server.address();
+    let proxy = Proxy::with_handler(move |client| {
+        let (to_server, mut to_client) = client.connect_pipes_to_server(address)?;
+        std::thread::spawn(move || to_server.forward());
+
+        let mut confirmed = 0;
+        while confirmed < 7 {
+            let response = read_http_request(&mut to_client.reader)?;
+            confirmed += usize::from(response.starts_with("HTTP/1.1 202"));
+            if confirmed <= 1 {
+                to_client.writer.write_all(response.as_bytes())?;
+            }
+        }
+        Ok(())
+    });
+
+    let url = format!("--url=http://{}", proxy.address);
+    let mut command = Options::default().token("sesame").build_command();
+    let output = command.args(["dlq", "redrive", "--session=a", &url]).output().unwrap();
+
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(error.contains("1 of 7 dead letters redriven, and up to 6 more"), "{output:?}");
+    assert_eq!(server.fetch_stats_counter("pending"), 7);
 }

@@ -71,6 +71,10 @@ impl DeadLetterSource for PostgresDeadLetters {
             }
         }
     }
+
+    fn lost_results(&self) -> usize {
+        self.active.as_ref().map_or(0, |relay| relay.lost_results())
+    }
 }
 
 fn page_query(filter: DeadLetterFilter<'_>, after: &str, limit: u64) -> Result<StoreQuery, Box<dyn Error>> {

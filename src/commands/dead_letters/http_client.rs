@@ -117,6 +117,10 @@ impl DeadLetterSource for DeadLetterClient {
         let responses = pipeline.send_some(method, ids.iter().map(|id| format!("{API_PATH}/{id}{suffix}")));
         responses.into_iter().map(|response| self.accepted_body(response).map(drop)).collect()
     }
+
+    fn lost_results(&self) -> usize {
+        self.pipeline.as_ref().map_or(0, HttpPipeline::unanswered)
+    }
 }
 
 const fn redrive_suffix(to_all: bool) -> &'static str {

@@ -68,6 +68,11 @@ trait DeadLetterSource {
     fn apply_to_batch(&mut self, _action: BulkAction, _ids: &[String]) -> Vec<ActionResult> {
         Vec::new()
     }
+
+    /// Returns how many actions of a batch may have been applied without a result.
+    fn lost_results(&self) -> usize {
+        0
+    }
 }
 
 pub(super) fn run(command: &DeadLetterCommand, config: &Config, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
@@ -169,7 +174,11 @@ fn apply_to_each_dead_letter(
 
     let done = if matches!(action, BulkAction::Drop) { "dropped" } else { "redriven" };
     let summary = format!("{count} of {} dead letters {done}", ids.len());
+    let uncertain = source.lost_results().min(ids.len() - count);
     match failure {
+        Some(failure) if uncertain > 0 => {
+            Err(format!("{summary}, and up to {uncertain} more whose responses were lost; {failure}").into())
+        }
         Some(failure) => Err(format!("{summary}; {failure}").into()),
         None => Ok(writeln!(out, "{summary}")?),
     }
