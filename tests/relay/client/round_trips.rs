@@ -160,16 +160,18 @@ fn pub_with_a_rate_sends_the_events_of_a_round_trip_together() {
 #[test]
 fn notify_reads_the_details_of_open_questions_together() {
     let relay = start_relay();
-    relay.publish(&(0..ITEMS).map(|index| question(&format!("s{index}"), 0)).collect::<Vec<_>>());
+    relay.publish(&(0..32).map(|index| question(&format!("s{index}"), 0)).collect::<Vec<_>>());
 
-    let link = DistantLink::to(relay.address(), 40);
+    let link = DistantLink::to(relay.address(), 300);
     let to = format!("--to=http://{}/topic", free_address());
     let mut command = client_command(link.address, TOKEN, &["notify", "--format=ntfy", "--after=30m", &to]);
     command.arg("--state").arg(scratch_path("notify-state"));
     let notify = RunningCommand::start(command);
 
     notify.wait_for_stderr_text("watching the relay");
-    assert!(link.round_trips() < 90, "{} round trips", link.round_trips());
+
+    // A time limit caps the round trips of serial reads too, but those would share a connection.
+    assert!(link.connections() > 8, "{} connections", link.connections());
 }
 
 #[test]
