@@ -109,7 +109,8 @@ pub(super) fn define_notify_command() -> Command {
                 .hide_env_values(true),
             file("to-file", "Read the URL from FILE, instead of --to"),
             value_argument("proxy", "URL", "Reach the destination through this HTTP proxy. HTTPS_PROXY is ignored"),
-            file("proxy-file", "Read the proxy's URL from FILE, instead of --proxy. Use this if it has a password"),
+            file("proxy-file", "Read the proxy's URL from FILE, instead of --proxy. Use this if it has a password")
+                .conflicts_with("proxy"),
             value_argument("format", "FORMAT", "What the destination expects")
                 .required(true)
                 .value_parser(["ntfy", "slack", "json"]),
