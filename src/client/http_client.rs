@@ -17,7 +17,7 @@ use crate::ops::https_client_tls;
 use crate::ops::relay_url::RelayUrl;
 
 /// A connection that has been idle for this long is not reused, because its link may have died in the meantime.
-const IDLE_MAX: Duration = Duration::from_secs(2);
+pub(super) const IDLE_MAX: Duration = Duration::from_secs(2);
 /// Maximum connections that a client uses at once, and keeps for reuse.
 pub(super) const CONNECTIONS_MAX: usize = 32;
 
@@ -61,12 +61,17 @@ impl HttpClient {
 
     /// Creates a client that connects through a `CONNECT` tunnel if there is a `proxy`.
     pub(crate) fn with_proxy(url: RelayUrl, tls: TlsConfig, proxy: Option<Proxy>) -> Self {
+        Self::with_idle_max(url, tls, proxy, IDLE_MAX)
+    }
+
+    /// Creates a client that reuses a connection unless it has been idle for `idle_max`.
+    pub(super) fn with_idle_max(url: RelayUrl, tls: TlsConfig, proxy: Option<Proxy>, idle_max: Duration) -> Self {
         let config = Agent::config_builder()
             .proxy(proxy)
             .max_redirects(0)
             .http_status_as_error(false)
             .timeout_connect(Some(DEFAULT_TIMEOUT))
-            .max_idle_age(IDLE_MAX)
+            .max_idle_age(idle_max)
             .max_idle_connections(CONNECTIONS_MAX)
             .max_idle_connections_per_host(CONNECTIONS_MAX)
             .tls_config(tls)

@@ -11,7 +11,7 @@ use ureq::{Body, BodyReader};
 
 use super::connection::DEFAULT_TIMEOUT;
 use super::error::{LinkError, RelayRejection};
-use super::http_client::{HttpClient, HttpSendError, RelayRequest};
+use super::http_client::{HttpClient, HttpSendError, IDLE_MAX, RelayRequest};
 use super::installation::read_token;
 use super::relay_access::RelayAccess;
 use super::socket::{CONSUMER_HELLO, RelaySocket};
@@ -38,8 +38,14 @@ pub(crate) struct RelayLink {
 
 impl RelayLink {
     pub(crate) fn new(access: RelayAccess) -> Self {
+        Self::with_idle_max(access, IDLE_MAX)
+    }
+
+    /// Creates a link that reuses a connection unless it has been idle for `idle_max`.
+    pub(crate) fn with_idle_max(access: RelayAccess, idle_max: Duration) -> Self {
         let roots = access.load_roots();
-        let http = HttpClient::new(access.url, https_client_tls::tls_config_with_roots(&roots));
+        let http =
+            HttpClient::with_idle_max(access.url, https_client_tls::tls_config_with_roots(&roots), None, idle_max);
         let authorization = Mutex::new(access.token.as_ref().map(Token::authorization));
         Self { http, authorization, token_file: access.token_file, roots }
     }

@@ -4,6 +4,7 @@
 //! new token's grants allow.
 
 use std::path;
+use std::time::Duration;
 
 use super::content_filter::short_hash;
 use crate::client::installation::read_token;
@@ -11,6 +12,10 @@ use crate::client::relay_access::RelayAccess;
 use crate::client::relay_link::RelayLink;
 use crate::ops::auth::Token;
 use crate::ops::config::{Config, HookCommand};
+
+/// How long the monitor keeps an idle connection. That covers most pauses between an agent's steps, and is shorter than
+/// the relay's default `--idle-time`. TCP keepalives detect a link that dies meanwhile.
+const IDLE_MAX: Duration = Duration::from_secs(30);
 
 /// Returns a digest of the token and the CAs, which a hook compares with its monitor's. A token file counts by its
 /// path, because the monitor reads it again.
@@ -47,6 +52,6 @@ impl RenewingLink {
         if authorization != self.authorization {
             *self = Self { authorization, link: None };
         }
-        self.link.get_or_insert_with(|| RelayLink::new(access))
+        self.link.get_or_insert_with(|| RelayLink::with_idle_max(access, IDLE_MAX))
     }
 }
