@@ -14,7 +14,8 @@ use crate::support::{Relay, Response, Sse, Ws, command_event, event, wait_until}
 use crate::{events, is_ready, replay_events_and_notices, resume_after_param};
 
 /// Keeps a relay's clients connected however long a test cuts it off.
-const LONG_TIMEOUTS: [(&str, &str); 2] = [("AEP_CLUSTER_PUBLISH_TIME", "120"), ("AEP_CLUSTER_ISOLATION_TIME", "0")];
+pub(crate) const LONG_TIMEOUTS: [(&str, &str); 2] =
+    [("AEP_CLUSTER_PUBLISH_TIME", "120"), ("AEP_CLUSTER_ISOLATION_TIME", "0")];
 
 fn request_erasure(relay: &Relay) -> Response {
     relay.request("DELETE", "/history?session=secret", &[], b"")

@@ -316,7 +316,7 @@ fn a_replay_includes_the_sessions_that_do_not_fit_in_the_index() {
     let nats = Nats::start();
     let relay = start_clustered_relay(&nats.url(), &[("AEP_CLUSTER_COLD_BYTES", "3MiB")]);
     let mut sent: Vec<_> = (0..1500).flat_map(|number| events(&number.to_string(), 0..1)).collect();
-    relay.publish(&sent);
+    sent.chunks(100).for_each(|batch| relay.publish(batch));
     wait_until("the relay warns", || relay.stderr().contains("more sessions than this relay can index"));
     let mut seen = replay_events_and_notices(&relay, "all");
     seen.sort();

@@ -6,10 +6,16 @@
 use serde_json::{Value, json};
 
 use crate::cursors::client::{CursorStream, expected_replay};
+use crate::erasure::LONG_TIMEOUTS;
 use crate::lost_records::{delete_record, newest_record, start_nats_allowing_deletes};
 use crate::nats::{Nats, session_subject};
 use crate::support::{Message, Relay, Sse, event, event_without_seq, path_with_query, request_bytes};
 use crate::{events, replay_events_and_notices, resume_after_param};
+
+/// Starts a relay that does not answer 503 when an overloaded machine makes it lag.
+fn start_relay(nats: &Nats, settings: &[(&str, &str)]) -> Relay {
+    nats.start_ready_relay(&[&LONG_TIMEOUTS, settings].concat())
+}
 
 fn build_event(session: &str, id: &str, bytes: usize) -> String {
     let builder = id.parse().map_or_else(|_| event_without_seq("attention.routed", session), |seq| event(session, seq));
@@ -51,7 +57,7 @@ fn resume(relay: &Relay, session: &str, seen: u64) -> String {
 /// Checks cases that consist of records, the `seq` to resume from, and the expected replay.
 fn check_resumes(settings: &[(&str, &str)], restarts: bool, cases: &[(&str, u64, &str)]) {
     let nats = start_nats_allowing_deletes();
-    let mut relay = nats.start_ready_relay(settings);
+    let mut relay = start_relay(&nats, settings);
     // A page holds all of the small events, but only one large event.
     let sessions = Vec::from_iter(cases.iter().flat_map(|case| [(case, 0), (case, 40_000)]).enumerate());
     for (number, ((records, ..), bytes)) in &sessions {
@@ -59,7 +65,7 @@ fn check_resumes(settings: &[(&str, &str)], restarts: bool, cases: &[(&str, u64,
     }
     if restarts {
         drop(relay);
-        relay = nats.start_ready_relay(settings);
+        relay = start_relay(&nats, settings);
     }
 
     for (number, ((records, seen, expected), bytes)) in sessions {
@@ -71,7 +77,7 @@ fn check_resumes(settings: &[(&str, &str)], restarts: bool, cases: &[(&str, u64,
 #[ignore = "needs nats-server"]
 fn purging_one_session_hides_no_event_before_a_new_epoch_of_another() {
     let nats = Nats::start();
-    let first = nats.start_relay();
+    let first = start_relay(&nats, &[]);
     let old_epoch = events("kept", 0..100);
     let new_epoch = [0, 1].map(|seq| event("kept", seq).json_field("epoch", "1").build());
     first.publish(&old_epoch);
@@ -80,7 +86,7 @@ fn purging_one_session_hides_no_event_before_a_new_epoch_of_another() {
     drop(first);
     nats.request_json("$JS.API.STREAM.PURGE.AEP_aep", &json!({ "filter": session_subject("purged") }).to_string());
 
-    let replay = replay_events_and_notices(&nats.start_relay(), &resume_after_param(&["kept"], 0));
+    let replay = replay_events_and_notices(&start_relay(&nats, &[]), &resume_after_param(&["kept"], 0));
     assert_eq!(replay, [&old_epoch[1..], &["replay-exhausted kept 1:0".to_owned()], &new_epoch[..]].concat());
 }
 
@@ -109,24 +115,24 @@ fn a_loss_that_leaves_no_jump_gets_a_notice() {
 #[ignore = "needs nats-server"]
 fn a_resume_from_the_highest_position_gets_a_notice_if_memory_has_only_older_events() {
     let nats = start_nats_allowing_deletes();
-    let first = nats.start_relay();
+    let first = start_relay(&nats, &[]);
     publish_with_losses(&nats, &first, "s", "1,3 0 4,5 X8 6 1,u", 0);
     publish_with_losses(&nats, &first, "other", "X0", 0);
     publish_with_losses(&nats, &first, "s", "3", 0);
     drop(first);
 
-    assert_eq!(resume(&nats.start_relay(), "s", 6), "u !7");
+    assert_eq!(resume(&start_relay(&nats, &[]), "s", 6), "u !7");
 }
 
 #[test]
 #[ignore = "needs nats-server"]
 fn memory_announces_every_jump_of_a_page() {
     let nats = start_nats_allowing_deletes();
-    let first = nats.start_relay();
+    let first = start_relay(&nats, &[]);
     publish_with_losses(&nats, &first, "s", "X2,4 0,1,3,5", 0);
     drop(first);
 
-    assert_eq!(resume(&nats.start_relay(), "s", 0), "1 !3 3 !5 5");
+    assert_eq!(resume(&start_relay(&nats, &[]), "s", 0), "1 !3 3 !5 5");
 }
 
 #[test]
@@ -144,7 +150,7 @@ fn a_resume_merges_the_events_of_nats_with_those_that_only_memory_has() {
 #[ignore = "needs nats-server"]
 fn history_has_the_events_on_both_sides_of_a_loss() {
     let nats = start_nats_allowing_deletes();
-    let relay = nats.start_ready_relay(&[("AEP_BUFFER", "4")]);
+    let relay = start_relay(&nats, &[("AEP_BUFFER", "4")]);
     publish_with_losses(&nats, &relay, "s", "0,1 X2 X3 X4 5 X6 7", 40_000);
 
     let page = relay.get("/history?session=s").json();
@@ -157,7 +163,7 @@ fn history_has_the_events_on_both_sides_of_a_loss() {
 #[ignore = "needs nats-server"]
 fn a_repeated_event_replaces_its_lost_original() {
     let nats = start_nats_allowing_deletes();
-    let relay = nats.start_ready_relay(&[("AEP_BUFFER", "1")]);
+    let relay = start_relay(&nats, &[("AEP_BUFFER", "1")]);
     let cursor = CursorStream::open_at_now(&relay, "{}").cursor;
     publish_with_losses(&nats, &relay, "s", "0 X1,2 0,2,3", 0);
 
@@ -176,7 +182,7 @@ fn a_token_that_may_not_know_of_the_session_gets_its_notice_before_the_events() 
     let grants = json!({ "read": [{ "filter": { "type": "run.started" } }] });
     std::fs::write(&file, TOKEN).unwrap();
     std::fs::write(&config, format!("[[auth.token]]\nname = 'team'\nfile = {file:?}\ngrants = '{grants}'\n")).unwrap();
-    let relay = nats.start_ready_relay(&[("AEP_BUFFER", "1"), ("AEP_CONFIG", config.to_str().unwrap())]);
+    let relay = start_relay(&nats, &[("AEP_BUFFER", "1"), ("AEP_CONFIG", config.to_str().unwrap())]);
     publish_with_losses(&nats, &relay, "s", "0,1,3 Xu 2", 0);
 
     let target = path_with_query("/stream", &[("from", &resume_after_param(&["s"], 0)), ("live", "0")]);
