@@ -70,6 +70,12 @@ fn check_resumes(settings: &[(&str, &str)], restarts: bool, cases: &[(&str, u64,
 
     for (number, ((records, seen, expected), bytes)) in sessions {
         assert_eq!(resume(&relay, &format!("s{number}"), *seen), *expected, "{records} after {seen}, {bytes} bytes");
+
+        // A consumer that is disconnected before its first notice must still get one.
+        for reached in expected.split(' ').map_while(|item| item.parse().ok()) {
+            let rest = resume(&relay, &format!("s{number}"), reached);
+            assert!(rest.contains('!'), "{records} after {seen} and then {reached}: {rest}");
+        }
     }
 }
 
@@ -98,7 +104,7 @@ fn each_loss_gets_one_notice_at_its_place() {
         ("0,1 X2 3 X4 5 X6 7", 4, "5 !7 7"),
         ("0,1 X2 X3 X4 5", 2, "!5 5"),
         ("0,1 X2,3 u 4", 2, "!4 u 4"),
-        ("0,1 Xu 2 X3 4", 0, "1 !2 2 !4 4"),
+        ("0,1 Xu 2 X3 4", 0, "!1 1 2 !4 4"),
     ];
     check_resumes(&[("AEP_BUFFER", "1")], false, &cases);
     check_resumes(&[], true, &cases);
@@ -107,7 +113,7 @@ fn each_loss_gets_one_notice_at_its_place() {
 #[test]
 #[ignore = "needs nats-server"]
 fn a_loss_that_leaves_no_jump_gets_a_notice() {
-    let cases = [("0 X9 2,1,3", 0, "1 !2 2 3"), ("0,2 X9 1", 0, "1 2 !3"), ("0,2,1 X3", 0, "1 !2 2")];
+    let cases = [("0 X9 2,1,3", 0, "!1 1 2 3"), ("0,2 X9 1", 0, "1 !2 2"), ("0,2,1 X3", 0, "!1 1 2")];
     check_resumes(&[], true, &cases);
 }
 
@@ -189,5 +195,5 @@ fn a_token_that_may_not_know_of_the_session_gets_its_notice_before_the_events() 
     let request = request_bytes("GET", &target, &[("Authorization", &format!("Bearer {TOKEN}"))], b"");
     let messages = Sse::open_with_request(&relay, &request).0.remaining_messages();
     let texts = messages.iter().map(|(Message::Event { data: text, .. } | Message::Comment(text))| abbreviate(text));
-    assert_eq!(Vec::from_iter(texts.filter(|text| text != "ping")).join(" "), "!1 1 2 3 replay-complete");
+    assert_eq!(Vec::from_iter(texts.filter(|text| text != "ping")).join(" "), "!1 1 2 !3 3 replay-complete");
 }

@@ -76,6 +76,21 @@ impl PartView<'_> {
             .unwrap_or_else(|| next_position(self.end.unwrap_or(reached).max(reached)))
     }
 
+    /// Moves a resume's notice ahead of the event at `place`, unless a jump follows that event. Without a jump, a
+    /// consumer that is disconnected between the event and the notice would resume without one.
+    fn place_that_survives_reconnect(&self, place: Option<Position>, read: PositionRead) -> Option<Position> {
+        let position = place?;
+        let events = &self.chunk.events;
+        let (earlier, later) = events.split_at(events.partition_point(|event| event.key.sort_position() <= place));
+
+        let has_event = earlier.iter().rev().find_map(|event| event.position) == place;
+        let next = later.iter().find_map(|event| event.position);
+        let precedes_jump = next.map_or(self.end > place, |next| !next.follows(position));
+
+        let must_move = read.is_resume && place > read.from.max(self.start) && has_event && !precedes_jump;
+        if must_move { preceding_position(position) } else { place }
+    }
+
     /// Returns the place of the notice that a read is owed.
     fn owed_place(&self, read: PositionRead) -> Option<Position> {
         let from = read.from.filter(|_| !read.has_notice)?;
@@ -117,7 +132,12 @@ impl PartNotices {
 
         let memory_suffices = read.is_resume && part.excerpt.is_some_and(|excerpt| !excerpt.has_gap);
         let mut holes = if memory_suffices { Vec::new() } else { part.hole_places() };
-        holes.retain(|place| Some(key_after(*place)) > last && (read.from.is_none() || *place > read.from));
+        holes.retain(|place| read.from.is_none() || *place > read.from);
+        holes.dedup();
+        for place in &mut holes {
+            *place = part.place_that_survives_reconnect(*place, read);
+        }
+        holes.retain(|place| Some(key_after(*place)) > last);
         holes.reverse();
 
         let suspect_below = match part.chunk.holes[..] {
@@ -125,7 +145,7 @@ impl PartNotices {
             [] => part.chunk.losses.last_jump_at_gap,
             _ => Some(Position { epoch: u64::MAX, seq: u64::MAX }),
         };
-        Self { reached, suspect_below, holes, owed: part.owed_place(read) }
+        Self { reached, suspect_below, holes, owed: part.place_that_survives_reconnect(part.owed_place(read), read) }
     }
 
     /// Returns whether the read is owed a notice, which the caller must then send.
