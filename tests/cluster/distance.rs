@@ -9,7 +9,7 @@ use crate::cursors::client::{CursorStream, expected_replay};
 use crate::lost_records::{delete_record, publish_record, start_nats_allowing_deletes};
 use crate::nats::{JETSTREAM, Nats, NatsProxy, ServerSandbox, TOKEN, start_clustered_relay};
 use crate::nats_restrictions::nats_account_config;
-use crate::restarts::{SMALL_BUFFERS, publish_session_and_evict_it};
+use crate::restarts::SMALL_BUFFERS;
 use crate::support::proxy::DistantLink;
 use crate::support::{Http, Relay, Sse, path_with_query, request_bytes, wait_until};
 use crate::{events, is_ready, large_events, replay_events_and_notices, resume_after_param};
@@ -273,59 +273,22 @@ fn sessions_are_not_loaded_for_clients_that_have_left() {
     distant.expect_consumers_at_most(100);
 }
 
-/// Starts a proxy that counts the lines for which `is_item` holds. After the first, it holds back those for which
-/// `is_ack` holds, until it has seen a second.
-fn proxy_requiring_pipelining(
-    nats: &Nats,
-    is_item: fn(&str) -> bool,
-    is_ack: fn(&str) -> bool,
-) -> (NatsProxy, Arc<AtomicUsize>) {
-    let items = Arc::new(AtomicUsize::new(0));
-    let counter = Arc::clone(&items);
-
-    let proxy = NatsProxy::editing_lines(nats.address(), move |line| {
-        counter.fetch_add(is_item(line).into(), Ordering::SeqCst);
-        if is_ack(line) {
-            wait_until("a second item is sent", || counter.load(Ordering::SeqCst) != 1);
-        }
-        line.to_owned()
-    });
-    (proxy, items)
-}
-
 #[test]
 #[ignore = "needs nats-server"]
 fn an_erasure_does_not_wait_for_each_of_its_notes() {
+    static NOTES: AtomicUsize = AtomicUsize::new(0);
     let nats = Nats::start();
-    let (proxy, notes) = proxy_requiring_pipelining(
-        &nats,
-        |line| line.starts_with(r#"!{"purge""#),
-        |line| line.starts_with(r#"{"stream":"#),
-    );
+    // After the first note, the proxy holds back acknowledgements until it has seen a second.
+    let proxy = NatsProxy::editing_lines(nats.address(), |line| {
+        NOTES.fetch_add(line.starts_with(r#"!{"purge""#).into(), Ordering::SeqCst);
+        if line.starts_with(r#"{"stream":"#) {
+            wait_until("a second note is sent", || NOTES.load(Ordering::SeqCst) != 1);
+        }
+        line.to_owned()
+    });
     let relay = start_clustered_relay(&proxy.url(), &[]);
     publish_interleaved(&relay, &sessions(64, 140, 0), 0);
 
     assert_eq!(relay.request("DELETE", "/history?session=s0", &[], b"").json()["erased"], true);
-    assert!(notes.load(Ordering::SeqCst) >= 2);
-}
-
-#[test]
-#[ignore = "needs nats-server"]
-fn a_copy_of_the_index_does_not_wait_for_each_page() {
-    let nats = Nats::start();
-    let near = nats.start_ready_relay(&[]);
-    publish_in_small_batches(&near, &all_events(&sessions(600, 2, 0)));
-    publish_session_and_evict_it(&near);
-    let peer = DistantRelay::start(&nats, &[]);
-    drop(near);
-
-    let is_page = |line: &str| line.starts_with("MSG _INBOX") && line.ends_with(" 131072\r\n");
-    let (proxy, pages) = proxy_requiring_pipelining(&nats, is_page, |line| line.starts_with("PUB _INBOX"));
-    let relay = start_clustered_relay(&proxy.url(), &[&SMALL_BUFFERS[..], &[("AEP_LOG", "info")]].concat());
-    wait_until("the start is logged", || is_ready(&relay) && relay.stderr().contains("up to date"));
-
-    assert!(relay.stderr().contains("copied the index"), "{}", relay.stderr());
-    assert!(pages.load(Ordering::SeqCst) >= 2);
-    let list = |relay: &Relay| relay.get("/history?limit=1000").json()["sessions"].take();
-    assert_eq!(list(&relay), list(&peer.relay));
+    assert!(NOTES.load(Ordering::SeqCst) >= 2);
 }

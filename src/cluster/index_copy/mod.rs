@@ -3,15 +3,13 @@
 //! A copy describes the stream up to one record. The starting relay refills its buffers as usual, and puts the copy in
 //! place when it has passed that record (`cluster/node/index_copy.rs`). NATS stores nothing of this.
 //!
-//! The request goes to one running relay, and holds the size of the largest page. That relay keeps only a few
-//! of its pages unacknowledged. A reply that asks for no acknowledgement means that the relay is busy. Together, the
+//! The request goes to one running relay, and holds the size of the largest page. That relay sends each page when the
+//! previous one is acknowledged. A reply that asks for no acknowledgement means that the relay is busy. Together, the
 //! pages are lines of JSON: a [`CopyHeader`], the catalog, the cursor issuers, each owner's questions, and each
 //! session.
 
 pub(super) mod receiver;
 pub(super) mod sender;
-
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -24,8 +22,6 @@ use crate::relay::questions::peer_copy::TableCopy;
 const FORMAT: u32 = 1;
 /// The sender handles no record while it serializes a page.
 const PAGE_BYTES_MAX: usize = 128 << 10;
-/// How long a relay waits for a page or its acknowledgement.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the subject for requests. No relay id can contain `=`.
 fn request_subject(context: &ClusterContext) -> String {

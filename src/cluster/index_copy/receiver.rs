@@ -10,7 +10,7 @@ use futures_util::StreamExt;
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 
-use super::{CopyHeader, IndexCopy, PAGE_TIMEOUT, request_subject};
+use super::{CopyHeader, IndexCopy, request_subject};
 use crate::cluster::archive::catalog::StreamCatalog;
 use crate::cluster::archive::catalog_session::CatalogSession;
 use crate::cluster::nats::RETRY_DELAY;
@@ -18,6 +18,7 @@ use crate::cluster::record::decode_json;
 use crate::cluster::{ClusterContext, erasure};
 use crate::relay::questions::peer_copy::TableCopy;
 
+const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// NATS picks a relay at random for each request, so another attempt may reach a healthy one.
 const ATTEMPTS_MAX: u32 = 3;
 /// Indexing fewer records than this takes less time than a failed attempt.

@@ -1,7 +1,6 @@
 //! The running relay's side of a copy.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_nats::Subject;
@@ -10,9 +9,9 @@ use crossbeam_channel::{Receiver, TryRecvError};
 use futures_util::StreamExt;
 use serde::Serialize;
 use tokio::sync::{Semaphore, mpsc, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use super::{CopyHeader, PAGE_BYTES_MAX, PAGE_TIMEOUT, request_subject};
+use super::{CopyHeader, PAGE_BYTES_MAX, request_subject};
 use crate::cluster::ClusterContext;
 use crate::cluster::archive::catalog_session::CatalogSession;
 use crate::cluster::cursor_issuers::CursorIssuerTable;
@@ -21,10 +20,6 @@ use crate::relay::questions::peer_copy::TableCopy;
 
 /// The copies that one relay sends at a time. Further relays must ask again.
 const COPIES_MAX: usize = 4;
-/// One more page may be unacknowledged for each such part of the round-trip time, up to the maximum. The relay's own
-/// records wait behind these pages.
-const ROUND_TRIP_MS_PER_PAGE: u128 = 4;
-const PAGES_IN_FLIGHT_MAX: u128 = 8;
 const OWNER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Asks the event loop for a snapshot.
@@ -63,10 +58,6 @@ impl IndexSnapshot {
         let line = simd_json::to_vec(value).expect("an index has only strings, integers and lists");
         self.unsent.extend_from_slice(&line);
         self.unsent.extend_from_slice(b"\n");
-    }
-
-    fn may_be_exhausted(&self) -> bool {
-        self.unsent.is_empty() && self.sessions.is_empty()
     }
 
     /// Returns the next page, which is empty at the end.
@@ -117,34 +108,12 @@ async fn send_copy(
     snapshots.send(request).await.ok()?;
     let mut snapshot = reply.await.ok()?;
 
-    let client = context.stream.client();
-    let connections = || client.statistics().connects.load(Ordering::Relaxed);
-    let first_connection = connections();
-    let ack_subject = client.new_inbox();
-    let mut acks = client.subscribe(ack_subject.clone()).await.ok()?;
-
-    let window = PAGES_IN_FLIGHT_MAX.min(1 + context.stream.round_trip_time().as_millis() / ROUND_TRIP_MS_PER_PAGE);
-    let mut in_flight = 0;
     loop {
         let page = snapshot.next_page(page_bytes.min(PAGE_BYTES_MAX).min(context.stream.payload_bytes_max())).await;
         if page.is_empty() {
             return Some(());
         }
 
-        // Pages have no numbers. Holding back the last one makes sure that a copy that lacks a page never completes.
-        let in_flight_max = if snapshot.may_be_exhausted() { 1 } else { window };
-        while in_flight >= in_flight_max {
-            timeout(PAGE_TIMEOUT, acks.next()).await.ok()?.filter(|ack| ack.status.is_none())?;
-            in_flight -= 1;
-        }
-
-        // Pages on a new connection can overtake those on the old one.
-        if window > 1 && connections() != first_connection {
-            return None;
-        }
-
-        client.publish_with_reply(inbox.clone(), ack_subject.clone(), page).await.ok()?;
-        in_flight += 1;
-        tokio::task::yield_now().await;
+        context.stream.client().request(inbox.clone(), page).await.ok()?;
     }
 }
