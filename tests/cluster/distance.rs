@@ -140,7 +140,8 @@ fn resumes_of_sessions_that_span_40_megabytes_share_their_reads_even_without_lis
     for edit in edits {
         let distant = DistantRelay::start_editing_lines(&nats, &SMALL_BUFFERS, edit);
         distant.expect_resumes(&sessions, 0);
-        distant.expect_consumers_at_most(25);
+        // Requests that miss the shared read may be too few for another pass.
+        distant.expect_consumers_at_most(75);
     }
 }
 
@@ -183,6 +184,24 @@ fn resumes_near_the_ends_of_long_sessions_share_their_reads() {
     distant.expect_resumes(&sessions, 3);
 
     distant.expect_consumers_at_most(20);
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_shared_read_begins_with_a_small_pull_and_passes_larger_records() {
+    static SMALL_PULLS: AtomicUsize = AtomicUsize::new(0);
+    let nats = Nats::start();
+    let sessions = sessions(2, 3, 300_000);
+    publish_interleaved(&nats.start_ready_relay(&[]), &sessions, 0);
+    let distant = DistantRelay::start_editing_lines(&nats, &[("AEP_CORES", "1")], |line| {
+        SMALL_PULLS.fetch_add(line.contains(r#""max_bytes":262144,"#).into(), Ordering::SeqCst);
+        line.to_owned()
+    });
+
+    let replay = replay_events_and_notices(&distant.relay, &resume_after_param(&names(&sessions), 0));
+
+    assert!(replay == [&sessions[0].events[1..], &sessions[1].events[1..]].concat());
+    assert!(SMALL_PULLS.load(Ordering::SeqCst) > 0);
 }
 
 #[test]

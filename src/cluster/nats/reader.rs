@@ -3,7 +3,7 @@
 //! This module sends the pull requests itself. The client's message stream cannot pass a record that is larger than its
 //! byte limit, and it needs the permission for `CONSUMER.INFO` after each reconnect.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_nats::jetstream;
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, pull};
@@ -21,6 +21,10 @@ use crate::cluster::record::RecordTopic;
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// The bytes that one pull asks for. A larger record gets a pull to itself, and enlarges that reader's later ones.
 const PULL_BYTES: usize = 3 << 20;
+/// The bytes of the first pull in a slow start.
+const SLOW_START_BYTES: usize = 256 << 10;
+/// A slow start doubles its pulls as long as one takes at most this much longer than a round trip.
+const SLOW_START_DELAY_MAX: Duration = Duration::from_millis(250);
 /// Records per pull if the server limits their number. Such pulls have no byte limit, so this limits the memory.
 const COUNTED_PULL_RECORDS_MAX: usize = 16;
 const PULL_EXPIRY_NANOS: u64 = 30_000_000_000;
@@ -64,6 +68,20 @@ impl PullRequest {
     }
 }
 
+struct SlowStart {
+    round_trip: Duration,
+    last_pull: Option<Instant>,
+}
+
+impl SlowStart {
+    /// Returns the size of a pull that is sent now, given the size of the previous one.
+    fn next_pull_bytes(&mut self, bytes: usize) -> usize {
+        let previous = self.last_pull.replace(Instant::now());
+        let was_fast = previous.is_some_and(|sent| sent.elapsed() <= self.round_trip + SLOW_START_DELAY_MAX);
+        if was_fast && bytes < PULL_BYTES { PULL_BYTES.min(2 * bytes) } else { bytes }
+    }
+}
+
 /// A temporary JetStream consumer. Unlike the client's ordered consumer, it never recreates itself, so that the caller
 /// can check what happened to the stream in between.
 pub(in crate::cluster) struct StreamReader {
@@ -78,6 +96,7 @@ pub(in crate::cluster) struct StreamReader {
     messages: Subscriber,
     pulls: u64,
     regular_pull: PullRequest,
+    slow_start: Option<SlowStart>,
     outstanding: PullRequest,
     delivered: u64,
     /// How many further records NATS last reported.
@@ -134,6 +153,7 @@ impl NatsStream {
             messages,
             pulls: 0,
             regular_pull,
+            slow_start: None,
             outstanding: PullRequest::for_records(0),
             delivered: 0,
             pending,
@@ -153,6 +173,12 @@ pub(super) fn temporary_consumer(selection: pull::Config) -> pull::Config {
 }
 
 impl StreamReader {
+    /// Makes a new reader begin with small pulls. On a slow link, live records and acknowledgements wait behind a pull.
+    pub(in crate::cluster) fn enable_slow_start(&mut self, round_trip: Duration) {
+        self.regular_pull.max_bytes = self.regular_pull.max_bytes.and(Some(SLOW_START_BYTES));
+        self.slow_start = Some(SlowStart { round_trip, last_pull: None });
+    }
+
     /// Waits for the next record. After an error, the reader must be replaced.
     pub(in crate::cluster) async fn next_record(&mut self) -> Result<StoredRecord, String> {
         let next = timeout(READ_TIMEOUT, self.next_message()).await;
@@ -246,7 +272,12 @@ impl StreamReader {
         }
     }
 
-    async fn pull(&mut self, request: PullRequest) -> Result<(), String> {
+    async fn pull(&mut self, mut request: PullRequest) -> Result<(), String> {
+        if let (Some(slow_start), Some(bytes)) = (&mut self.slow_start, request.max_bytes) {
+            request.max_bytes = Some(slow_start.next_pull_bytes(bytes));
+            self.regular_pull = request;
+        }
+
         self.pulls += 1;
         self.outstanding = request;
 

@@ -11,8 +11,10 @@ use crate::cluster::nats::SUBJECTS_MAX;
 
 /// The cost of starting to read a subject on loopback.
 const SUBJECT_COST_BYTES: u64 = 128 << 10;
-/// What each millisecond of round-trip time adds to that: four round trips at 200 Mbit/s.
-const SUBJECT_COST_BYTES_PER_MS: u64 = 100_000;
+/// What each millisecond of round-trip time adds to that: four round trips at 40 Mbit/s.
+const SUBJECT_COST_BYTES_PER_MS: u64 = 20_000;
+/// The limit of that sum. On a longer link, receiving more takes as many round trips as it saves.
+const SUBJECT_COST_BYTES_MAX: u64 = 2 << 20;
 /// The longest pass. Other loads wait for it.
 const PASS_BYTES_MAX: u64 = 64 << 20;
 
@@ -24,7 +26,8 @@ pub(in crate::cluster::archive) fn plan_batch(
     round_trip: Duration,
     subjects_max: usize,
 ) -> Option<Batch> {
-    let subject_cost = SUBJECT_COST_BYTES + SUBJECT_COST_BYTES_PER_MS * whole_ms(round_trip);
+    let subject_cost =
+        SUBJECT_COST_BYTES_MAX.min(SUBJECT_COST_BYTES + SUBJECT_COST_BYTES_PER_MS * whole_ms(round_trip));
     let chunk_cache_version = catalog.chunk_cache_version();
 
     let fitting = count_within(&members, batch_bytes_max(catalog), |member| member.bytes);

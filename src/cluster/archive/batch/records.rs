@@ -47,6 +47,7 @@ impl BatchRecords {
                 context.stream.open_reader_of_subjects(first.get(), subjects).await?
             }
         };
+        reader.enable_slow_start(context.stream.round_trip_time());
 
         let mut this = Self { sessions, first_skipped: first };
         let result = this.receive(context, &mut reader, batch.delivery, last, bytes_max).await;
