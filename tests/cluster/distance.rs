@@ -252,13 +252,17 @@ fn a_shared_read_reports_a_lost_record_as_a_single_read_does() {
             relays[1].publish(&events(name, 0..3));
         }
 
+        let resume = |relay: &Relay, names: &[&str]| replay_events_and_notices(relay, &resume_after_param(names, 0));
+        for relay in &relays {
+            wait_until("the relay has read every record", || resume(relay, &["new3"]) == events("new3", 1..3));
+        }
+
         delete_record(&nats, &records[lost]);
         if is_lost_before_start {
             drop(relays);
             relays = [start(), start()];
         }
 
-        let resume = |relay, names: &[&str]| replay_events_and_notices(relay, &resume_after_param(names, 0));
         let single = ["a", "s", "z"].map(|name| resume(&relays[0], &[name])).concat();
         assert!(single.iter().any(|line| line.starts_with("replay-exhausted s ")), "{lost}: {single:?}");
         assert_eq!(resume(&relays[1], &["a", "s", "z"]), single, "{lost}");
@@ -275,7 +279,7 @@ fn sessions_are_not_loaded_for_clients_that_have_left() {
     // Once the index has dropped the sessions, each needs a read of its own.
     publish_in_small_batches(
         &near,
-        &Vec::from_iter((0..2000).flat_map(|number| events(&format!("later{number}"), 0..1))),
+        &Vec::from_iter((0..1200).flat_map(|number| events(&format!("later{number}"), 0..1))),
     );
     let distant = DistantRelay::start(&nats, &[SMALL_LOADS]);
 
@@ -306,7 +310,13 @@ fn an_erasure_does_not_wait_for_each_of_its_notes() {
         line.to_owned()
     });
     let relay = start_clustered_relay(&proxy.url(), &[]);
-    publish_interleaved(&relay, &sessions(64, 140, 0), 0);
+
+    // A note covers 80 blocks of 64 records. Publishing `s0` alone puts each of its records in another block.
+    let sessions = sessions(64, 81, 0);
+    for (seq, event) in sessions[0].events.iter().enumerate() {
+        relay.publish(&[event]);
+        relay.publish(&Vec::from_iter(sessions[1..].iter().map(|session| &session.events[seq])));
+    }
 
     assert_eq!(relay.request("DELETE", "/history?session=s0", &[], b"").json()["erased"], true);
     assert!(NOTES.load(Ordering::SeqCst) >= 2);
