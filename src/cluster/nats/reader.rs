@@ -230,7 +230,8 @@ impl StreamReader {
             let Some(status) = message.status else {
                 self.outstanding.subtract(&message);
                 if let Some(bytes) = self.regular_pull.max_bytes.as_mut().filter(|bytes| message.length > **bytes) {
-                    *bytes = message.length + PULL_BYTES;
+                    let spare_bytes = if self.slow_start.is_some() { SLOW_START_BYTES } else { PULL_BYTES };
+                    *bytes = message.length + spare_bytes;
                 }
                 return Ok(message);
             };
