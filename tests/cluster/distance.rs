@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use serde_json::json;
 
 use crate::cursors::client::{CursorStream, expected_replay};
+use crate::lagging_replicas::hide_pending_records;
 use crate::lost_records::{delete_record, publish_record, start_nats_allowing_deletes};
 use crate::nats::{JETSTREAM, Nats, NatsProxy, ServerSandbox, TOKEN, start_clustered_relay};
 use crate::nats_restrictions::nats_account_config;
@@ -267,6 +268,24 @@ fn a_shared_read_reports_a_lost_record_as_a_single_read_does() {
         assert!(single.iter().any(|line| line.starts_with("replay-exhausted s ")), "{lost}: {single:?}");
         assert_eq!(resume(&relays[1], &["a", "s", "z"]), single, "{lost}");
     }
+}
+
+#[test]
+#[ignore = "needs nats-server 2.12"]
+fn a_lagging_replica_does_not_shorten_a_shared_read() {
+    let (servers, _routes) = Nats::start_cluster();
+    let settings = [("AEP_CORES", "1"), ("AEP_CLUSTER_WAIT", "on")];
+    let distant = DistantRelay::start_editing_lines(&servers[0], &settings, |line| {
+        let mut bytes = line.as_bytes().to_vec();
+        hide_pending_records(&mut bytes);
+        String::from_utf8(bytes).unwrap()
+    });
+    let sessions = sessions(2, 3, 10);
+    publish_interleaved(&distant.relay, &sessions, 1);
+
+    let replay = replay_events_and_notices(&distant.relay, &resume_after_param(&names(&sessions), 0));
+
+    assert_eq!(replay, [&sessions[0].events[1..], &sessions[1].events[1..]].concat());
 }
 
 #[test]

@@ -38,7 +38,7 @@ fn start_relay_behind(nats: &Nats, edit: fn(&mut [u8])) -> (Relay, Proxy) {
 }
 
 /// Makes a new consumer seem to have no records, as on a replica that has yet to receive them.
-fn hide_pending_records(bytes: &mut [u8]) {
+pub(crate) fn hide_pending_records(bytes: &mut [u8]) {
     const MEMBER: &[u8] = b"\"num_pending\":";
     let Some(at) = memmem::find(bytes, MEMBER) else { return };
 
