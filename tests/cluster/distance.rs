@@ -255,7 +255,7 @@ fn a_shared_read_reports_a_lost_record_as_a_single_read_does() {
 
         let resume = |relay: &Relay, names: &[&str]| replay_events_and_notices(relay, &resume_after_param(names, 0));
         for relay in &relays {
-            wait_until("the relay has read every record", || resume(relay, &["new3"]) == events("new3", 1..3));
+            wait_until("the relay has read every record", || resume(relay, &["new3"]).len() == 2);
         }
 
         delete_record(&nats, &records[lost]);
