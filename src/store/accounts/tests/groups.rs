@@ -161,3 +161,20 @@ fn a_device_list_waits_for_only_one_group_of_a_crowd() {
     let answers = accounts.step(usize::MAX);
     assert_eq!(answers.iter().position(|answer| matches!(answer, AccountsMessage::Answer(_, 7, _))), Some(250));
 }
+
+#[test]
+fn changes_that_cannot_share_a_group_keep_their_turns_beside_a_busy_account() {
+    let mut accounts = SimulatedAccounts::new();
+    let [busy, user] = ["busy", "ada"].map(|name| accounts.add_user(name));
+    let handle = accounts.accounts_handle();
+    assert!((0..300).all(|_| handle.submit_query(CORE, 0, connected_query(busy, 9))));
+
+    for number in 1..=3 {
+        assert!(handle.submit_query(CORE, 7, save_device_query(user, number, DeviceKind::Phone, "")));
+        assert!(handle.submit_query(CORE, 7, AccountQuery::ForgetDevice { user, device: device_id(number) }));
+    }
+
+    let answers = accounts.step(usize::MAX);
+    let last = answers.iter().rposition(|answer| matches!(answer, AccountsMessage::Answer(_, 7, _))).unwrap();
+    assert!(last < 20, "{last} results came first");
+}

@@ -3,7 +3,8 @@
 //! Most queries read or change a device in their first statement, so they take effect in order. Saving a device or a
 //! push token reads before it writes, so the queries that depend on it wait for the next group.
 
-use std::collections::BTreeSet;
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 
 use uuid::Uuid;
 
@@ -16,6 +17,9 @@ use crate::store::accounts::query::AccountQuery;
 /// The rows that the lists of a group share. A list that exceeds its share is read again, whole.
 const LISTED_ROWS_MAX: usize = 10_000;
 
+/// The most tasks of one account in a group that another account's task could not join.
+const TURNS_AHEAD_MAX: usize = 16;
+
 /// A group, and what its tasks rule out for further tasks.
 #[derive(Default)]
 struct GroupBuilder {
@@ -24,6 +28,10 @@ struct GroupBuilder {
     /// No further task may join.
     is_closed: bool,
     has_long_list: bool,
+    /// An account waits for the next group.
+    has_skipped_account: Cell<bool>,
+    /// The number of tasks of each account.
+    turns: BTreeMap<Uuid, usize>,
     /// The accounts that save a device.
     accounts: BTreeSet<Uuid>,
     /// The devices that are saved or get a push token.
@@ -43,9 +51,23 @@ impl GroupBuilder {
     }
 
     fn allows(&self, queued: &QueuedTask) -> bool {
+        // It must not overtake any account's presence changes.
+        if queued.query() == Some(&AccountQuery::AllOffline) {
+            return false;
+        }
+
+        if !self.is_independent(queued) {
+            self.has_skipped_account.set(true);
+            return false;
+        }
+
+        let turns_max = if self.is_remote { TURNS_AHEAD_MAX } else { 1 };
+        !self.has_skipped_account.get() || self.turns.get(&queued.slot.tenant).is_none_or(|turns| *turns < turns_max)
+    }
+
+    /// Returns whether the task can run together with those in the group.
+    fn is_independent(&self, queued: &QueuedTask) -> bool {
         match queued.query() {
-            // It must not overtake any account's presence changes.
-            Some(AccountQuery::AllOffline) => false,
             _ if runs_alone(queued) => self.tasks.is_empty(),
             _ if self.accounts.contains(&queued.slot.tenant) => false,
             Some(
@@ -61,6 +83,7 @@ impl GroupBuilder {
         // A local database has no round trips to save, so it does not risk reading a list twice.
         self.is_closed = runs_alone(&queued) || (queued.is_list() && !self.is_remote);
         self.has_long_list |= queued.is_long_list;
+        *self.turns.entry(queued.slot.tenant).or_default() += 1;
 
         match queued.query() {
             Some(AccountQuery::SaveDevice { device, .. }) => {
