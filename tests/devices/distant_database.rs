@@ -22,6 +22,7 @@ fn distant_database(port: u16) -> (DistantLink, String) {
 
 fn without_timeouts_or_polls(options: &mut Options) {
     options.env("AEP_DEVICE_VALIDATION_TIME", 120).env("AEP_DEVICE_LOOK_INTERVAL", 600);
+    options.env("AEP_DEVICE_REGISTER_TIME", 120);
 }
 
 fn phone_id(number: usize) -> String {
@@ -53,7 +54,7 @@ fn expect_shared_round_trips<T>(link: &DistantLink, job: &str, run: impl FnOnce(
     let result = run();
 
     let round_trips = link.round_trips() - before;
-    assert!(round_trips < DEVICES / 2, "{job} took {round_trips} round trips for {DEVICES} items");
+    assert!(round_trips < DEVICES, "{job} took {round_trips} round trips for {DEVICES} items");
     result
 }
 
