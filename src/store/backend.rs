@@ -18,7 +18,7 @@ pub(super) trait StoreBackend {
     /// earlier change that a takeover would lose. SQLite commits acks alone, because they free space on a full disk.
     const RETRIES_WITH_EACH_COMMIT: bool = false;
 
-    /// The most queries that run together. Commits wait meanwhile, and each result may hold the largest event.
+    /// The most queries that run together. Commits wait meanwhile.
     const QUERIES_AT_ONCE: usize = 1;
 
     /// Applies `edits` and then `delivery_edits` in one transaction. After an error nothing was applied, unless the

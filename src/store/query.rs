@@ -15,6 +15,16 @@ pub(crate) enum StoreQuery {
 }
 
 impl StoreQuery {
+    /// Returns whether the result may hold the largest event.
+    pub(super) const fn may_have_large_result(&self) -> bool {
+        !matches!(
+            self,
+            Self::IfSmall(_)
+                | Self::SessionLetterCount(_)
+                | Self::Released(DeliveryQuery::SequenceOf { .. } | DeliveryQuery::DeadLetterCount(_))
+        )
+    }
+
     /// Replaces a result that is too large for this query with its size.
     pub(super) fn limit_result(&self, found: QueryResult) -> QueryResult {
         match self {

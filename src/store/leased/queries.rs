@@ -1,5 +1,7 @@
 //! Answers the queries for events and dead letters. Each query is one statement.
 
+use std::ops::Range;
+
 use tokio_postgres::Row;
 
 use super::connection::{SqlCell, StoreConnection, cells};
@@ -13,7 +15,7 @@ const PAGE_ROWS_MAX: usize = 4096;
 /// A page examines one event for this many of its bytes. Few events are smaller.
 const SMALL_EVENT_BYTES: usize = 128;
 
-const EVENT_WEIGHT: &str = "length(event_id) + length(posted)";
+const EVENT_WEIGHT: &str = "length(event_id) + size";
 const LETTER_WEIGHT: &str = "length(id) + length(session) + coalesce(length(tenant), 0) + length(subscription_id) \
                              + length(event_id) + length(payload)";
 
@@ -29,7 +31,7 @@ enum ResultShape {
     Count,
     Sequence,
     DeadLetter,
-    /// A page of at most this many events.
+    /// A page of at most this many events, or the size of the first if its content was withheld.
     Events(usize),
     /// A page of at most this many dead letters.
     DeadLetters(usize),
@@ -49,6 +51,9 @@ pub(super) fn run_store_queries(
 
 fn plan_store_query(query: &StoreQuery) -> QueryPlan<'_> {
     match query {
+        StoreQuery::IfSmall(DeliveryQuery::Events { session, sequences, bytes_max }) => {
+            plan_events("CASE WHEN length(posted) <= $3 THEN posted END", *session, sequences, *bytes_max)
+        }
         StoreQuery::Released(question) | StoreQuery::IfSmall(question) => plan_delivery_query(question),
         StoreQuery::SessionLetters(SessionDeadLetterQuery { session, tenant, after, limit, bytes_max }) => {
             let candidates = "SELECT letters.* FROM delivery_dead_letter_count owner, LATERAL (
@@ -75,11 +80,7 @@ fn plan_store_query(query: &StoreQuery) -> QueryPlan<'_> {
 fn plan_delivery_query(question: &DeliveryQuery) -> QueryPlan<'_> {
     match question {
         DeliveryQuery::Events { session, sequences, bytes_max } => {
-            let candidates =
-                "SELECT * FROM delivery_event WHERE store = $1 AND session = $4 AND sequence >= $5 AND sequence < $6";
-            let values = cells![*session, sequences.start, sequences.end];
-            let limit = bytes_max / SMALL_EVENT_BYTES + 16;
-            plan_page([candidates, "sequence", EVENT_WEIGHT], values, limit, *bytes_max, ResultShape::Events)
+            plan_events("posted", *session, sequences, *bytes_max)
         }
         DeliveryQuery::SequenceOf { session, event_id } => {
             // An aggregate or a limit would tempt the planner to walk the primary key.
@@ -111,6 +112,18 @@ fn plan_delivery_query(question: &DeliveryQuery) -> QueryPlan<'_> {
             QueryPlan { statement: letter.to_owned(), values: cells![&**id], shape: ResultShape::DeadLetter }
         }
     }
+}
+
+/// Selects a page of events. `content` is the SQL expression for an event's content.
+fn plan_events<'a>(content: &str, session: u64, sequences: &Range<u64>, bytes_max: usize) -> QueryPlan<'a> {
+    let candidates = format!(
+        "SELECT session, sequence, event_id, mode, arrived_at_ms, expires_at_ms, replayable,
+             {content} AS posted, length(posted)::bigint AS size
+         FROM delivery_event WHERE store = $1 AND session = $4 AND sequence >= $5 AND sequence < $6"
+    );
+    let values = cells![session, sequences.start, sequences.end];
+    let limit = bytes_max / SMALL_EVENT_BYTES + 16;
+    plan_page([candidates.as_str(), "sequence", EVENT_WEIGHT], values, limit, bytes_max, ResultShape::Events)
 }
 
 fn plan_dead_letters<'a>(candidates: &str, values: Vec<SqlCell<'a>>, limit: usize, bytes_max: usize) -> QueryPlan<'a> {
@@ -147,7 +160,10 @@ fn read_result(shape: ResultShape, rows: &[Row]) -> SqlResult<QueryResult> {
             let rows = rows.iter().map(FromRow::from_row).collect::<SqlResult<_>>()?;
             Ok(QueryResult::DeadLetters { rows, more: false })
         }
-        ResultShape::Events(limit) => read_page(rows, limit).map(|(rows, more)| QueryResult::Events { rows, more }),
+        ResultShape::Events(limit) => match rows.first() {
+            Some(first) if first.optional_bytes("posted")?.is_none() => first.number("size").map(QueryResult::Count),
+            _ => read_page(rows, limit).map(|(rows, more)| QueryResult::Events { rows, more }),
+        },
         ResultShape::DeadLetters(limit) => {
             read_page(rows, limit).map(|(rows, more)| QueryResult::DeadLetters { rows, more })
         }

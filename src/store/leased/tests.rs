@@ -15,7 +15,7 @@ use crate::store::backend::StoreBackend;
 use crate::store::handle::StoreHandle;
 use crate::store::query::StoreQuery;
 use crate::store::rows::{DeliveryQuery, Edit, QueryResult, StoreResponse};
-use crate::store::tests::{ScratchSchema, session_row};
+use crate::store::tests::{ScratchSchema, event_row, session_row};
 use crate::store::worker::StoreWorker;
 
 /// Long enough that a lease never expires by itself.
@@ -299,4 +299,17 @@ fn queries_that_share_a_round_trip_get_their_own_results() {
 
     let found = store.take_over(9).run_queries(&queries.map(StoreQuery::Released).each_ref()).unwrap();
     assert!(matches!(found[..], [QueryResult::Count(0), QueryResult::Events { .. }, QueryResult::Sequence(None)]));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn the_database_sends_only_the_size_of_an_event_that_is_too_large_for_its_query() {
+    let store = ScratchStore::new();
+    let mut backend = store.take_over(9);
+    let event = event_row(1, 5, b"0123456789");
+    backend.write([Edit::SaveEvent(event.clone())].iter(), &[]).unwrap();
+
+    let query = |bytes_max| StoreQuery::IfSmall(DeliveryQuery::Events { session: 1, sequences: 0..9, bytes_max });
+    let found = backend.run_queries(&[&query(9), &query(10)]).unwrap();
+    assert_eq!(found, [QueryResult::Count(10), QueryResult::Events { rows: vec![event], more: false }]);
 }

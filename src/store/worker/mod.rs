@@ -30,6 +30,9 @@ const RETRY_TIME: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1
 /// The least time between two warnings about evicted dead letters.
 const EVICTION_LOG_TIME: Duration = Duration::from_secs(60);
 
+/// The most queries with possibly large results that run together. They share one timeout, and are in memory at once.
+const LARGE_RESULTS_MAX: usize = 2;
+
 /// The state of the store thread. `A` sends a response to a core.
 pub(super) struct StoreWorker<B, A> {
     backend: B,
@@ -258,8 +261,17 @@ impl<B: StoreBackend, A: FnMut(CoreId, StoreResponse)> StoreWorker<B, A> {
         }
     }
 
-    fn run_oldest_queries(&mut self) {
+    /// Returns how many of the oldest queries may run together.
+    fn query_batch_size(&self) -> usize {
         let count = if self.suspect_queries > 0 { 1 } else { self.queries.len().min(B::QUERIES_AT_ONCE) };
+        let oldest = self.queries.iter().take(count).enumerate();
+
+        let mut large = oldest.filter(|(_, (_, _, query))| query.may_have_large_result());
+        large.nth(LARGE_RESULTS_MAX).map_or(count, |(index, _)| index)
+    }
+
+    fn run_oldest_queries(&mut self) {
+        let count = self.query_batch_size();
         self.suspect_queries = self.suspect_queries.saturating_sub(1);
 
         let queries: Vec<_> = self.queries.iter().take(count).map(|(_, _, query)| query).collect();
