@@ -1,10 +1,12 @@
 //! A session database behind a long link or a NAT.
 
-use std::fs;
+use std::{fs, thread};
+
+use serde_json::json;
 
 use super::dlq_and_copy_commands::{run_cli, run_copy_sessions};
 use super::{database_url, event_ids, list_all_records, start_active_relay, stored_pending_ids};
-use crate::harness::{Server, at_least_once_subscription, nack_event, new_task_event};
+use crate::harness::{Server, Stream, at_least_once_subscription, nack_event, new_event, new_task_event};
 use crate::support::postgres::Postgres;
 use crate::support::proxy::{DistantLink, Proxy};
 use crate::support::wait_until;
@@ -92,4 +94,44 @@ fn copying_loading_and_listing_a_store_pay_no_round_trip_per_task() {
     let dropped =
         expect_no_round_trip_per_task(&link, "dlq drop", || run_cli(&url, &["dlq", "drop", "--session", "s"]));
     assert_eq!(dropped.unwrap(), format!("{TASKS} of {TASKS} dead letters dropped\n"));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn sessions_that_resume_together_share_round_trips_and_get_their_large_tasks() {
+    const SESSIONS: usize = 120;
+    const WITH_LARGE_TASK: usize = 6;
+
+    let postgres = Postgres::start();
+    let mut first = start_active_relay(&database_url(postgres.port), |_| {});
+    let tasks = [new_event("task.submitted", json!("x".repeat(70_000))), new_task_event()];
+    for (sessions, task) in [0..WITH_LARGE_TASK, WITH_LARGE_TASK..SESSIONS].into_iter().zip(tasks.chunks(1)) {
+        for number in sessions {
+            first.open_session_and_subscribe(&format!("s{number}"), at_least_once_subscription());
+        }
+        first.post_from_publisher_session(task);
+    }
+    assert!(first.terminate().success());
+
+    let link = DistantLink::to(([127, 0, 0, 1], postgres.port).into(), 30);
+    let server = start_active_relay(&database_url(link.address.port()), |options| _ = options.env("AEP_CORES", 1));
+    let resume = &|number: usize| {
+        let mut stream = Stream::open(&server, &format!("s{number}"));
+        for task in &tasks[usize::from(number >= WITH_LARGE_TASK)..] {
+            assert!(stream.skip_to_event_type("task.submitted")["payload"] == task["payload"]);
+        }
+    };
+
+    let before = link.round_trips();
+    thread::scope(|scope| {
+        link.hold_traffic(true, true);
+        for number in 0..SESSIONS {
+            scope.spawn(move || resume(number));
+        }
+        wait_until("all consumers are connected", || server.metric_sum("connections", "") >= SESSIONS as u64);
+        link.release_traffic();
+    });
+
+    let round_trips = link.round_trips() - before;
+    assert!(round_trips < SESSIONS, "{round_trips} round trips for {SESSIONS} sessions");
 }
