@@ -227,8 +227,9 @@ fn a_resume_gets_a_notice_if_only_a_repeated_event_follows_a_lost_record() {
 
     let relay = nats.start_relay();
     let resume = |seen| replay_events_and_notices(&relay, &resume_after_param(&["s"], seen));
-    assert_eq!(resume(0), [&sent[1..4], &expected_replay_after_loss(&sent[..4], 4)].concat());
-    assert_eq!(resume(1), [&sent[2..4], &expected_replay_after_loss(&sent[..4], 4)].concat());
+    // No jump shows the loss, so the notice precedes the last event.
+    assert_eq!(resume(0), [&sent[1..3], &expected_replay_after_loss(&sent[..4], 3)].concat());
+    assert_eq!(resume(1), [&sent[2..3], &expected_replay_after_loss(&sent[..4], 3)].concat());
 }
 
 #[test]

@@ -87,8 +87,15 @@ impl PartView<'_> {
         let next = later.iter().find_map(|event| event.position);
         let precedes_jump = next.map_or(self.end > place, |next| !next.follows(position));
 
-        let must_move = read.is_resume && place > read.from.max(self.start) && has_event && !precedes_jump;
+        let fixed_until = read.from.max(self.start).max(self.place_before_divided_tail());
+        let must_move = read.is_resume && place > fixed_until && has_event && !precedes_jump;
         if must_move { preceding_position(position) } else { place }
+    }
+
+    /// Returns the place before the tail of a divided session's part. A read that begins there counts as crossing the hole.
+    fn place_before_divided_tail(&self) -> Option<Position> {
+        let losses = &self.chunk.losses;
+        losses.tail_start.map_or(self.end, preceding_position).filter(|_| self.is_divided() && !losses.holes.is_empty())
     }
 
     /// Returns the place of the notice that a read is owed.
@@ -100,14 +107,10 @@ impl PartView<'_> {
 
         if let Some(excerpt) = self.excerpt {
             // Memory reaches further back than the tail, so it takes the tail's role.
-            return excerpt
-                .has_gap
-                .then(|| place.filter(|place| *place >= from).or(self.end).unwrap_or(from).max(from));
+            return excerpt.has_gap.then(|| place.map_or(from, |place| place.max(from)));
         }
 
-        // In a divided session, a read that begins directly before the tail counts as crossing the hole.
-        let before_tail = losses.tail_start.map_or(self.end, preceding_position);
-        let at_tail = before_tail.filter(|place| self.is_divided() && !losses.holes.is_empty() && *place >= from);
+        let at_tail = self.place_before_divided_tail().filter(|place| *place >= from);
         place.filter(|place| *place > from).max(at_tail)
     }
 }
