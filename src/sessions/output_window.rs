@@ -29,6 +29,8 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(4);
 const SHUTDOWN_HASTE: u32 = 8;
 /// The most by which claims multiply the time that a reading stream keeps counting.
 const CATCH_UP_FACTOR_MAX: usize = 4;
+/// A stream that never catches up stops counting after this time, even if it keeps getting turns.
+const COUNTED_TIME_MAX: Duration = CATCH_UP_TIME.saturating_mul(8);
 
 /// The unwritten bytes of all cores, and their limit.
 #[derive(Debug)]
@@ -112,7 +114,11 @@ struct CountedStream {
     largest: usize,
     /// The size that its write queue has if nothing was written since the last check.
     queued: usize,
+    /// When it began to count, and when its catch-up time last started.
+    began: Now,
     since: Now,
+    /// The highest [`OutputWindow::catch_up_factor`] so far. Reading lowers that factor, which must not cost time.
+    factor: u32,
     progress_at: Now,
 }
 
@@ -142,7 +148,8 @@ impl UnwrittenTexts {
         }
         let Some(conn) = find_stream() else { return self.window.release(self.core, text.len()) };
 
-        let new = CountedStream { bytes: 0, largest: 0, queued: 0, since: now, progress_at: now };
+        let new =
+            CountedStream { bytes: 0, largest: 0, queued: 0, began: now, since: now, factor: 1, progress_at: now };
         let stream = self.streams.entry(conn).or_insert(new);
         stream.bytes += text.len();
         stream.queued += text.len();
@@ -166,8 +173,7 @@ impl UnwrittenTexts {
 
         let divisor = self.timeout_divisor();
         let reading_time = READING_TIME / divisor;
-        let factor = if self.is_draining { 1 } else { self.window.catch_up_factor() };
-        let catch_up_time = CATCH_UP_TIME * factor / divisor;
+        let factor = self.window.catch_up_factor();
         let mut released = 0;
         self.streams.retain(|conn, stream| {
             let queued = queued_bytes(*conn);
@@ -175,7 +181,11 @@ impl UnwrittenTexts {
                 stream.progress_at = now;
             }
 
-            let stalls_at = stream.progress_at.after(reading_time).min(stream.since.after(catch_up_time));
+            stream.factor = if self.is_draining { 1 } else { stream.factor.max(factor) };
+            let caught_up_by = stream.since.after(CATCH_UP_TIME * stream.factor / divisor);
+            let stalls_at =
+                stream.progress_at.after(reading_time).min(caught_up_by).min(stream.began.after(COUNTED_TIME_MAX));
+
             let counted = if queued == 0 {
                 0
             } else if stalls_at.is_due(now) {
@@ -259,6 +269,23 @@ mod tests {
             let released_at = (1..100)
                 .find(|second| !is_full_after_check(&mut texts, second * 1000, 3 * LARGE_BYTES - *second as usize));
             assert_eq!(released_at, Some(seconds));
+        }
+    }
+
+    #[test]
+    fn reading_keeps_the_time_of_claims_and_further_turns_extend_it_only_to_a_limit() {
+        for (gets_turns, time) in [(false, CATCH_UP_TIME * 3), (true, COUNTED_TIME_MAX)] {
+            let mut texts = empty_window();
+            texts.window.on_claimed();
+            (0..3).for_each(|_| fill_window(&mut texts, 0));
+
+            let released_at = (1..200).find(|second| {
+                if gets_turns {
+                    fill_window(&mut texts, second * 1000);
+                }
+                !is_full_after_check(&mut texts, second * 1000, LARGE_BYTES - *second as usize)
+            });
+            assert_eq!(released_at, Some(time.as_secs()));
         }
     }
 
