@@ -86,18 +86,33 @@ impl HealthMonitor {
             HealthLevel::Ready
         };
 
+        if level == HealthLevel::Ready {
+            self.progress = None;
+        } else if !view.has_joined {
+            self.progress.get_or_insert_with(RefillProgress::new);
+        }
+        // Writes wait behind the records that a refill reads, so their lag does not indicate an outage.
+        let records_left = metrics.cluster_lag_records.value();
+        let is_refilling = self.progress.as_mut().is_some_and(|progress| progress.update(view, records_left));
+        let is_starting = is_refilling && self.refilling.is_some();
+
         let members = view.members.status(*instance, whole_ms(lag));
         metrics.cluster_members.set(members.len() as u64);
         metrics.cluster_queue_bytes.set(link.queued.get() as u64);
+        metrics.cluster_lag_seconds.set(if is_starting { 0 } else { lag.as_secs() });
 
-        link.event_bytes_max.store(stream.event_bytes_max(), Ordering::Relaxed);
-        // A core that sees these flags must also see the size limit, and the events that were sent to the cores.
-        link.is_ready.store(level == HealthLevel::Ready, Ordering::Release);
-        link.is_available.store(level < HealthLevel::Unavailable, Ordering::Release);
-        vitals.set_cluster_status(ClusterStatus { ready: level == HealthLevel::Ready, members });
+        // `/readyz` fails before the cores refuse a request, and succeeds only once they accept requests again.
+        let status = ClusterStatus { ready: level == HealthLevel::Ready, members };
+        if status.ready {
+            self.share_level_with_cores(level);
+            vitals.set_cluster_status(status);
+        } else {
+            vitals.set_cluster_status(status);
+            self.share_level_with_cores(level);
+        }
 
         match level {
-            HealthLevel::Ready => (self.refilling, self.progress) = (None, None),
+            HealthLevel::Ready => self.refilling = None,
             HealthLevel::NotReady => {}
             HealthLevel::Unavailable => shared
                 .owners
@@ -106,21 +121,20 @@ impl HealthMonitor {
             HealthLevel::Isolated => cores.disconnect_all_clients(),
         }
 
-        if !view.has_joined {
-            self.progress.get_or_insert_with(RefillProgress::new);
-        }
-        // Writes wait behind the records that a refill reads, so their lag does not indicate an outage.
-        let records_left = metrics.cluster_lag_records.value();
-        let is_refilling = self.progress.as_mut().is_some_and(|progress| progress.update(view, records_left));
-        let is_starting = is_refilling && self.refilling.is_some();
-        metrics.cluster_lag_seconds.set(if is_starting { 0 } else { lag.as_secs() });
-
         if is_refilling && !view.has_joined && self.level == HealthLevel::Ready {
             self.level = HealthLevel::NotReady;
         }
         if !is_refilling && std::mem::replace(&mut self.level, level) != level {
             log_health_level(level, whole_ms(lag), writer.take_error());
         }
+    }
+
+    fn share_level_with_cores(&self, level: HealthLevel) {
+        let ClusterContext { stream, link, .. } = &*self.context;
+        link.event_bytes_max.store(stream.event_bytes_max(), Ordering::Relaxed);
+        // A core that sees these flags must also see the size limit, and the events that were sent to the cores.
+        link.is_ready.store(level == HealthLevel::Ready, Ordering::Release);
+        link.is_available.store(level < HealthLevel::Unavailable, Ordering::Release);
     }
 }
 
