@@ -30,7 +30,7 @@ pub(crate) fn newest_record(nats: &Nats, session: &str) -> Value {
 }
 
 /// Stores events of the session `s` as a concurrent writer does, which has not read the session's latest record.
-fn write_record_without_link(nats: &Nats, events: &[String]) {
+pub(crate) fn write_record_without_link(nats: &Nats, events: &[String]) {
     nats.request_json(&session_subject("s"), &format!("aep-cluster 1 ff 1 1\n{}\n", events.join("\n")));
 }
 
@@ -41,7 +41,7 @@ pub(crate) fn delete_record(nats: &Nats, message: &Value) {
     );
 }
 
-fn expected_replay_after_loss(sent: &[String], first: usize) -> Vec<String> {
+pub(crate) fn expected_replay_after_loss(sent: &[String], first: usize) -> Vec<String> {
     [&[format!("replay-exhausted s 0:{first}")], &sent[first..]].concat()
 }
 

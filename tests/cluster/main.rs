@@ -40,6 +40,7 @@ mod tls_files;
 #[allow(dead_code, unreachable_pub, reason = "this suite uses a part of it")]
 #[path = "../interop/tool.rs"]
 mod tool;
+mod unlinked_records;
 
 use std::ops::Range;
 

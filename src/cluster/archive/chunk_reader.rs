@@ -5,7 +5,8 @@
 //! 1. A read of the whole stream must see consecutive sequence numbers.
 //! 2. Each record links to its predecessors in the session (`cluster/record_continuity.rs`), and those within the range
 //!    must have been read. This also works for a single subject, whose sequence numbers have jumps anyway.
-//! 3. No record links to a session's newest, so a read of a subject must reach the newest that the catalog knows.
+//! 3. No record links to a session's newest, and some others lack a link too (`unlinked_records.rs`). A read of a
+//!    subject must include those that the catalog knows.
 //!
 //! Suppose that a session has the records 10, 14 and 19. If 14 is lost, the link in 19 shows it. If 19 is lost, only
 //! the catalog does.
@@ -57,14 +58,10 @@ struct Pass<'a> {
     next: Sequence,
     /// The writer and the number of each record that was read. Links identify a record by these.
     seen: HashSet<(u64, u64)>,
+    /// The records ahead whose loss no link may show.
+    unlinked: VecDeque<Sequence>,
     events: VecDeque<ChunkEvent>,
     bytes: usize,
-}
-
-impl<'a> Pass<'a> {
-    fn new(session: Option<&'a Arc<str>>, first: Sequence) -> Self {
-        Self { session, first, next: first, seen: HashSet::new(), events: VecDeque::new(), bytes: 0 }
-    }
 }
 
 pub(super) struct ChunkReader<'a> {
@@ -139,6 +136,7 @@ impl<'a> ChunkReader<'a> {
         chunk.last_lost = lost.clone().map(|record| self.numbering.arrival_at_end_of(record.sequence)).max();
         chunk.holes = lost.map(|record| chunk.until.min(record.lost_until)).collect();
         chunk.holes.sort_unstable();
+        chunk.holes.dedup();
         // The loss watermarks already tell cursors of the losses that the feed has found.
         let reported = self.context.catalog().loss_watermarks().unattributed;
         chunk.holes.retain(|hole| self.is_part || *hole > reported);
@@ -157,7 +155,7 @@ impl<'a> ChunkReader<'a> {
     ) -> Option<StreamChunk> {
         let mut bytes = 0;
         for span in spans {
-            let mut pass = Pass::new(Some(&span.name), span.checked_from);
+            let mut pass = self.begin_pass(Some(&span.name), span.checked_from);
             for stored in records.of_span(span)? {
                 self.add_record(&mut pass, stored);
                 if bytes + pass.bytes > *bytes_left {
@@ -226,7 +224,7 @@ impl<'a> ChunkReader<'a> {
 
         let mut reader = context.stream.open_reader(first.get(), subject.clone()).await?;
         let mut scan = SubjectScan::new(&context.stream, &subject, end.get());
-        let mut pass = Pass::new(name, first);
+        let mut pass = self.begin_pass(name, first);
         let mut is_done = false;
         while !is_done {
             let stored = match (name, last) {
@@ -301,6 +299,13 @@ impl<'a> ChunkReader<'a> {
         self.context.erasures().is_forgotten(topic, sequence.get())
     }
 
+    fn begin_pass<'name>(&self, session: Option<&'name Arc<str>>, first: Sequence) -> Pass<'name> {
+        let unlinked = session
+            .map(|name| self.context.catalog().unlinked_records(name, self.request.key.after, self.chunk.until))
+            .unwrap_or_default();
+        Pass { session, first, next: first, seen: HashSet::new(), unlinked, events: VecDeque::new(), bytes: 0 }
+    }
+
     /// Moves a pass beyond a record. In the whole stream, skipped records are missing unless they were erased.
     fn advance_past(&mut self, pass: &mut Pass<'_>, sequence: Sequence) {
         let has_skipped_records = pass.session.is_none() && sequence > pass.next;
@@ -311,8 +316,23 @@ impl<'a> ChunkReader<'a> {
         pass.next = sequence + 1;
     }
 
+    /// Notes the unlinked records that a pass has skipped to reach this one.
+    fn check_unlinked_records(&mut self, pass: &mut Pass<'_>, stored: &StoredRecord) {
+        let sequence = Sequence::new(stored.sequence);
+        let lost_until = self.numbering.arrival_before_sequence(sequence);
+
+        let passed = pass.unlinked.partition_point(|unlinked| *unlinked <= sequence);
+        for unlinked in pass.unlinked.drain(..passed) {
+            if unlinked < sequence && !self.is_erased(stored.topic, unlinked) {
+                self.missing.push(MissingRecord { sequence: unlinked, lost_until });
+            }
+        }
+    }
+
     /// Checks a record's links and adds its events, unless it is erased, invalid or repeated.
     fn add_record(&mut self, pass: &mut Pass<'_>, stored: &StoredRecord) {
+        self.check_unlinked_records(pass, stored);
+
         let sequence = Sequence::new(stored.sequence);
         if self.is_erased(stored.topic, sequence) {
             return;

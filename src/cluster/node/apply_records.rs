@@ -48,7 +48,7 @@ impl ClusterNode {
 
         self.view.sequence = stored.sequence;
         self.view.time_ms = stored.time_ms;
-        self.context.catalog().on_record(stored, is_repeat);
+        self.context.catalog().on_record(stored, parsed.as_ref().ok(), is_repeat);
         self.commands.advance_stream_time(stored.time_ms);
         self.context.metrics.cluster_records.increment();
         self.context.metrics.cluster_lag_records.set(stored.pending);

@@ -33,7 +33,7 @@ impl ClusterNode {
         };
 
         let mut catalog = self.context.catalog();
-        catalog.on_record(stored, is_repeat);
+        catalog.on_record(stored, Some(&record), is_repeat);
         if is_repeat {
             return;
         }

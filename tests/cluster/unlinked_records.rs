@@ -1,0 +1,81 @@
+//! NATS loses a record that the relay has read, and that no later record links to.
+
+use crate::cursors::client::{CursorStream, expected_replay};
+use crate::index_copy::start_from_copy;
+use crate::lost_records::{
+    delete_record, expected_replay_after_loss, publish_record, start_nats_allowing_deletes, write_record_without_link,
+};
+use crate::nats::session_subject;
+use crate::restarts::publish_session_and_evict_it;
+use crate::support::Relay;
+use crate::{events, large_events, replay_events_and_notices, resume_after_param};
+
+const FILTER: &str = r#"{"session":"s"}"#;
+
+/// Checks that a cursor from before `sent`, and a resume after its first event, get a notice and the other events.
+#[track_caller]
+fn expect_announced_loss(relay: &Relay, cursor: &str, sent: &[String], lost: usize) {
+    let others = [&sent[..lost], &sent[lost + 1..]].concat();
+    let by_cursor = CursorStream::resume(relay, FILTER, cursor).read_replay();
+    assert!(by_cursor == expected_replay(&["evicted"], &others), "{lost}: {:?}", by_cursor.gaps);
+
+    let by_position = replay_events_and_notices(relay, &resume_after_param(&["s"], 0));
+    assert!(by_position == [&sent[1..lost], &expected_replay_after_loss(sent, lost + 1)].concat(), "{lost}");
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_loss_is_announced_if_a_relay_that_never_read_the_record_continues_the_session() {
+    // The session has parts of seven events, so these are at the end, at the start and in the middle of one.
+    for lost in [6, 7, 9] {
+        let nats = start_nats_allowing_deletes();
+        let running = nats.start_ready_relay(&[("AEP_BUFFER", "1"), ("AEP_CLUSTER_COLD_BYTES", "3MiB")]);
+        let cursor = CursorStream::open_at_now(&running, "{}").cursor;
+        let sent = large_events("s", 0..16, 20_000);
+
+        running.publish(&sent[..lost]);
+        let record = publish_record(&nats, &running, &sent[lost..=lost]);
+        running.publish(&events("other", 0..1));
+        let later_cursor = CursorStream::open_at_now(&running, "{}").cursor;
+        delete_record(&nats, &record);
+        nats.start_ready_relay(&[]).publish(&sent[lost + 1..]);
+
+        let rest = CursorStream::resume(&running, FILTER, &later_cursor).read_replay();
+        assert!(rest == expected_replay(&[], &sent[lost + 1..]), "{lost}: {:?}", rest.gaps);
+        expect_announced_loss(&running, &cursor, &sent, lost);
+    }
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_relay_that_copied_the_index_announces_the_loss_of_an_unlinked_record() {
+    let nats = start_nats_allowing_deletes();
+    let first = nats.start_ready_relay(&[]);
+    let cursor = CursorStream::open_at_now(&first, "{}").cursor;
+    let sent = events("s", 0..5);
+
+    first.publish(&sent[..2]);
+    let record = publish_record(&nats, &first, &sent[2..3]);
+    write_record_without_link(&nats, &sent[3..]);
+    publish_session_and_evict_it(&first);
+    let second = start_from_copy(&nats, &[]);
+    delete_record(&nats, &record);
+
+    expect_announced_loss(&second, &cursor, &sent, 2);
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_record_without_events_does_not_hide_the_loss_of_the_newest_events() {
+    let nats = start_nats_allowing_deletes();
+    let relay = nats.start_ready_relay(&[("AEP_BUFFER", "1")]);
+    let sent = events("s", 0..5);
+
+    relay.publish(&sent[..2]);
+    let record = publish_record(&nats, &relay, &sent[2..]);
+    nats.request_json(&session_subject("s"), "aep-cluster 1 ff 1 1\n");
+    delete_record(&nats, &record);
+
+    let replay = replay_events_and_notices(&relay, &resume_after_param(&["s"], 0));
+    assert_eq!(replay, [&sent[1..2], &expected_replay_after_loss(&sent, 4)].concat());
+}
