@@ -1,9 +1,10 @@
-//! NATS loses a record that the relay has read, and that no later record links to.
+//! NATS loses a record that the relay has read, and the links of the later records do not show it.
 
 use crate::cursors::client::{CursorStream, expected_replay};
 use crate::index_copy::start_from_copy;
 use crate::lost_records::{
-    delete_record, expected_replay_after_loss, publish_record, start_nats_allowing_deletes, write_record_without_link,
+    delete_record, expected_replay_after_loss, newest_record, publish_record, start_nats_allowing_deletes,
+    write_record_without_link,
 };
 use crate::nats::session_subject;
 use crate::restarts::publish_session_and_evict_it;
@@ -40,9 +41,11 @@ fn a_loss_is_announced_if_a_relay_that_never_read_the_record_continues_the_sessi
         delete_record(&nats, &record);
         nats.start_ready_relay(&[]).publish(&sent[lost + 1..]);
 
-        let rest = CursorStream::resume(&running, FILTER, &later_cursor).read_replay();
-        assert!(rest == expected_replay(&[], &sent[lost + 1..]), "{lost}: {:?}", rest.gaps);
-        expect_announced_loss(&running, &cursor, &sent, lost);
+        for cache in ["empty", "filled"] {
+            let rest = CursorStream::resume(&running, FILTER, &later_cursor).read_replay();
+            assert!(rest == expected_replay(&[], &sent[lost + 1..]), "{lost} {cache}: {:?}", rest.gaps);
+            expect_announced_loss(&running, &cursor, &sent, lost);
+        }
     }
 }
 
@@ -78,4 +81,31 @@ fn a_record_without_events_does_not_hide_the_loss_of_the_newest_events() {
 
     let replay = replay_events_and_notices(&relay, &resume_after_param(&["s"], 0));
     assert_eq!(replay, [&sent[1..2], &expected_replay_after_loss(&sent, 4)].concat());
+}
+
+#[test]
+#[ignore = "needs nats-server"]
+fn a_record_that_is_stored_twice_causes_a_notice_only_if_its_first_copy_is_lost() {
+    for (linked_copy, lost_copy) in [(0, 0), (1, 0), (0, 1), (1, 1)] {
+        let nats = start_nats_allowing_deletes();
+        let relay = nats.start_ready_relay(&[("AEP_BUFFER", "1")]);
+        let cursor = CursorStream::open_at_now(&relay, "{}").cursor;
+        let sent = events("s", 0..5);
+
+        relay.publish(&sent[..2]);
+        let copies = [(); 2].map(|()| {
+            write_record_without_link(&nats, &sent[2..3]);
+            newest_record(&nats, "s")
+        });
+        let next = format!("aep-cluster 1 ee 1 1 {}:ff:1\n{}\n", copies[linked_copy]["seq"], sent[3]);
+        nats.request_json(&session_subject("s"), &next);
+        relay.publish(&sent[4..]);
+        delete_record(&nats, &copies[lost_copy]);
+
+        if lost_copy == 0 {
+            expect_announced_loss(&relay, &cursor, &sent, 2);
+        } else {
+            assert_eq!(CursorStream::resume(&relay, FILTER, &cursor).read_replay(), expected_replay(&[], &sent));
+        }
+    }
 }

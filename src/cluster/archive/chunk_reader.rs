@@ -58,8 +58,8 @@ struct Pass<'a> {
     next: Sequence,
     /// The writer and the number of each record that was read. Links identify a record by these.
     seen: HashSet<(u64, u64)>,
-    /// The records ahead whose loss no link may show.
-    unlinked: VecDeque<Sequence>,
+    /// The last arrival number of each record ahead whose loss no link may show.
+    unlinked: VecDeque<u64>,
     events: VecDeque<ChunkEvent>,
     bytes: usize,
 }
@@ -127,8 +127,10 @@ impl<'a> ChunkReader<'a> {
     }
 
     /// Drops the expired events, and turns the other missing records into holes.
-    fn into_chunk(self) -> StreamChunk {
+    fn into_chunk(mut self) -> StreamChunk {
         let floor = self.context.catalog().last_expired_arrival();
+        // Several checks can find the same record.
+        self.missing.dedup_by_key(|record| record.sequence);
 
         let mut chunk = self.chunk;
         let lost = self.missing.iter().filter(|record| self.numbering.arrival_before_sequence(record.sequence) > floor);
@@ -136,7 +138,6 @@ impl<'a> ChunkReader<'a> {
         chunk.last_lost = lost.clone().map(|record| self.numbering.arrival_at_end_of(record.sequence)).max();
         chunk.holes = lost.map(|record| chunk.until.min(record.lost_until)).collect();
         chunk.holes.sort_unstable();
-        chunk.holes.dedup();
         // The loss watermarks already tell cursors of the losses that the feed has found.
         let reported = self.context.catalog().loss_watermarks().unattributed;
         chunk.holes.retain(|hole| self.is_part || *hole > reported);
@@ -318,13 +319,13 @@ impl<'a> ChunkReader<'a> {
 
     /// Notes the unlinked records that a pass has skipped to reach this one.
     fn check_unlinked_records(&mut self, pass: &mut Pass<'_>, stored: &StoredRecord) {
-        let sequence = Sequence::new(stored.sequence);
-        let lost_until = self.numbering.arrival_before_sequence(sequence);
+        let reached = Sequence::new(stored.sequence);
+        let passed = pass.unlinked.partition_point(|arrival| *arrival <= self.numbering.arrival_at_end_of(reached));
 
-        let passed = pass.unlinked.partition_point(|unlinked| *unlinked <= sequence);
-        for unlinked in pass.unlinked.drain(..passed) {
-            if unlinked < sequence && !self.is_erased(stored.topic, unlinked) {
-                self.missing.push(MissingRecord { sequence: unlinked, lost_until });
+        for arrival in pass.unlinked.drain(..passed) {
+            let sequence = self.numbering.sequence_of_arrival(arrival);
+            if sequence < reached && !self.is_erased(stored.topic, sequence) {
+                self.missing.push(MissingRecord { sequence, lost_until: arrival });
             }
         }
     }
@@ -339,16 +340,17 @@ impl<'a> ChunkReader<'a> {
         }
 
         let Ok(record) = ParsedRecord::parse(&stored.payload) else { return };
-        let is_first_in_pass = pass.seen.insert((record.instance, record.number));
-        // The first copy may precede the pass, and then only the catalog knows of it.
-        if !is_first_in_pass || self.context.catalog().is_duplicate_record(sequence) {
+        // The first copy may precede the pass or be lost, so a repeat that the catalog knows does not count as seen.
+        let is_known_repeat = |sequence| self.context.catalog().is_duplicate_record(sequence);
+        if is_known_repeat(sequence) || !pass.seen.insert((record.instance, record.number)) {
             return;
         }
 
         let lost_until = self.numbering.arrival_before_sequence(sequence);
         for link in record.predecessor_links() {
             let linked = Sequence::new(link.sequence);
-            if linked >= pass.first && !pass.seen.contains(&link.id()) && !self.is_erased(stored.topic, linked) {
+            let is_unread = linked >= pass.first && !pass.seen.contains(&link.id());
+            if is_unread && !is_known_repeat(linked) && !self.is_erased(stored.topic, linked) {
                 self.missing.push(MissingRecord { sequence: linked, lost_until });
             }
         }
