@@ -28,7 +28,7 @@ fn expect_announced_loss(relay: &Relay, cursor: &str, sent: &[String], lost: usi
 #[ignore = "needs nats-server"]
 fn a_loss_is_announced_if_a_relay_that_never_read_the_record_continues_the_session() {
     // The session has parts of seven events, so these are at the end, at the start and in the middle of one.
-    for lost in [6, 7, 9] {
+    for (lost, is_loss_cached) in [6, 7, 9].into_iter().flat_map(|lost| [(lost, false), (lost, true)]) {
         let nats = start_nats_allowing_deletes();
         let running = nats.start_ready_relay(&[("AEP_BUFFER", "1"), ("AEP_CLUSTER_COLD_BYTES", "3MiB")]);
         let cursor = CursorStream::open_at_now(&running, "{}").cursor;
@@ -41,11 +41,12 @@ fn a_loss_is_announced_if_a_relay_that_never_read_the_record_continues_the_sessi
         delete_record(&nats, &record);
         nats.start_ready_relay(&[]).publish(&sent[lost + 1..]);
 
-        for cache in ["empty", "filled"] {
-            let rest = CursorStream::resume(&running, FILTER, &later_cursor).read_replay();
-            assert!(rest == expected_replay(&[], &sent[lost + 1..]), "{lost} {cache}: {:?}", rest.gaps);
+        if is_loss_cached {
             expect_announced_loss(&running, &cursor, &sent, lost);
         }
+        let rest = CursorStream::resume(&running, FILTER, &later_cursor).read_replay();
+        assert!(rest == expected_replay(&[], &sent[lost + 1..]), "{lost} {is_loss_cached}: {:?}", rest.gaps);
+        expect_announced_loss(&running, &cursor, &sent, lost);
     }
 }
 

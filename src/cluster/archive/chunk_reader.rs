@@ -58,6 +58,8 @@ struct Pass<'a> {
     next: Sequence,
     /// The writer and the number of each record that was read. Links identify a record by these.
     seen: HashSet<(u64, u64)>,
+    /// The records of which a later copy was skipped. Their first copy may precede the pass, or be lost.
+    repeats: HashSet<(u64, u64)>,
     /// The last arrival number of each record ahead whose loss no link may show.
     unlinked: VecDeque<u64>,
     events: VecDeque<ChunkEvent>,
@@ -304,7 +306,16 @@ impl<'a> ChunkReader<'a> {
         let unlinked = session
             .map(|name| self.context.catalog().unlinked_records(name, self.request.key.after, self.chunk.until))
             .unwrap_or_default();
-        Pass { session, first, next: first, seen: HashSet::new(), unlinked, events: VecDeque::new(), bytes: 0 }
+        Pass {
+            session,
+            first,
+            next: first,
+            seen: HashSet::new(),
+            repeats: HashSet::new(),
+            unlinked,
+            events: VecDeque::new(),
+            bytes: 0,
+        }
     }
 
     /// Moves a pass beyond a record. In the whole stream, skipped records are missing unless they were erased.
@@ -340,17 +351,21 @@ impl<'a> ChunkReader<'a> {
         }
 
         let Ok(record) = ParsedRecord::parse(&stored.payload) else { return };
-        // The first copy may precede the pass or be lost, so a repeat that the catalog knows does not count as seen.
+        let id = (record.instance, record.number);
         let is_known_repeat = |sequence| self.context.catalog().is_duplicate_record(sequence);
-        if is_known_repeat(sequence) || !pass.seen.insert((record.instance, record.number)) {
+        if is_known_repeat(sequence) {
+            pass.repeats.insert(id);
+        }
+        if pass.repeats.contains(&id) || !pass.seen.insert(id) {
             return;
         }
 
         let lost_until = self.numbering.arrival_before_sequence(sequence);
         for link in record.predecessor_links() {
             let linked = Sequence::new(link.sequence);
-            let is_unread = linked >= pass.first && !pass.seen.contains(&link.id());
-            if is_unread && !is_known_repeat(linked) && !self.is_erased(stored.topic, linked) {
+            let is_skipped_repeat = pass.repeats.contains(&link.id()) && is_known_repeat(linked);
+            let is_read = pass.seen.contains(&link.id()) || is_skipped_repeat;
+            if linked >= pass.first && !is_read && !self.is_erased(stored.topic, linked) {
                 self.missing.push(MissingRecord { sequence: linked, lost_until });
             }
         }
