@@ -12,7 +12,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use super::core_output::CoreOutput;
@@ -38,8 +38,8 @@ pub(super) struct OutputWindow {
     bytes: AtomicUsize,
     bytes_max: usize,
     by_core: CoreOutput,
-    /// Memory beyond the window has been claimed since the window last had room.
-    has_claims: AtomicBool,
+    /// The [`Deadline`] of the latest turn that claimed memory beyond the window.
+    claim_expires_at: AtomicU64,
 }
 
 impl OutputWindow {
@@ -50,7 +50,7 @@ impl OutputWindow {
             bytes: AtomicUsize::new(0),
             bytes_max,
             by_core: CoreOutput::new(limits, cores),
-            has_claims: AtomicBool::new(false),
+            claim_expires_at: AtomicU64::new(0),
         }
     }
 
@@ -59,17 +59,18 @@ impl OutputWindow {
     }
 
     /// Records that a copy is made beyond the window.
-    pub(super) fn on_claimed(&self) {
-        self.has_claims.store(true, Ordering::Relaxed);
+    pub(super) fn on_claimed(&self, now: Now) {
+        self.claim_expires_at.fetch_max(now.after(READING_TIME).0, Ordering::Relaxed);
     }
 
-    /// Returns how many windows the claims have filled. Reading streams get the catch-up time once for each, as they
-    /// would by turns. Otherwise all would stop counting at once, and further copies would overflow their queues.
-    fn catch_up_factor(&self) -> u32 {
-        if !self.has_claims.load(Ordering::Relaxed) {
+    /// Returns how many windows are full, if a text that arrives `now` may come from a claim. Its stream gets the
+    /// catch-up time once for each, as it would by turns. Otherwise all streams would stop counting at once, and further
+    /// copies would overflow their queues.
+    fn catch_up_factor(&self, now: Now) -> u32 {
+        if Deadline(self.claim_expires_at.load(Ordering::Relaxed)).is_due(now) {
             return 1;
         }
-        self.bytes.load(Ordering::Relaxed).div_ceil(self.bytes_max).clamp(1, CATCH_UP_FACTOR_MAX) as u32
+        (self.bytes.load(Ordering::Relaxed) / self.bytes_max).clamp(1, CATCH_UP_FACTOR_MAX) as u32
     }
 
     pub(super) fn free_bytes(&self) -> usize {
@@ -99,10 +100,6 @@ impl OutputWindow {
         self.by_core.subtract_unwritten(core, bytes);
         // An embedding program may deliver mail that was never counted.
         _ = self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |all| Some(all.saturating_sub(bytes)));
-
-        if bytes > 0 && self.free_bytes() > 0 {
-            self.has_claims.store(false, Ordering::Relaxed);
-        }
     }
 }
 
@@ -117,7 +114,7 @@ struct CountedStream {
     /// When it began to count, and when its catch-up time last started.
     began: Now,
     since: Now,
-    /// The highest [`OutputWindow::catch_up_factor`] so far. Reading lowers that factor, which must not cost time.
+    /// The highest [`OutputWindow::catch_up_factor`] of its texts. Later claims for other streams give it no time.
     factor: u32,
     progress_at: Now,
 }
@@ -155,8 +152,10 @@ impl UnwrittenTexts {
         stream.queued += text.len();
 
         // A claim can give a stream its next turn before it has finished the last one. Small texts extend nothing.
-        if text.len() > stream.largest / 2 && self.window.catch_up_factor() > 1 {
+        let factor = self.window.catch_up_factor(now);
+        if text.len() > stream.largest / 2 && factor > 1 {
             stream.since = now;
+            stream.factor = stream.factor.max(factor);
         }
         stream.largest = stream.largest.max(text.len());
     }
@@ -173,7 +172,6 @@ impl UnwrittenTexts {
 
         let divisor = self.timeout_divisor();
         let reading_time = READING_TIME / divisor;
-        let factor = self.window.catch_up_factor();
         let mut released = 0;
         self.streams.retain(|conn, stream| {
             let queued = queued_bytes(*conn);
@@ -181,8 +179,8 @@ impl UnwrittenTexts {
                 stream.progress_at = now;
             }
 
-            stream.factor = if self.is_draining { 1 } else { stream.factor.max(factor) };
-            let caught_up_by = stream.since.after(CATCH_UP_TIME * stream.factor / divisor);
+            let factor = if self.is_draining { 1 } else { stream.factor };
+            let caught_up_by = stream.since.after(CATCH_UP_TIME * factor / divisor);
             let stalls_at =
                 stream.progress_at.after(reading_time).min(caught_up_by).min(stream.began.after(COUNTED_TIME_MAX));
 
@@ -261,7 +259,7 @@ mod tests {
             let mut texts = empty_window();
             fill_window(&mut texts, 0);
             if is_claimed {
-                texts.window.on_claimed();
+                texts.window.on_claimed(Now(1000));
             }
             fill_window(&mut texts, 1000);
             fill_window(&mut texts, 1000);
@@ -276,16 +274,46 @@ mod tests {
     fn reading_keeps_the_time_of_claims_and_further_turns_extend_it_only_to_a_limit() {
         for (gets_turns, time) in [(false, CATCH_UP_TIME * 3), (true, COUNTED_TIME_MAX)] {
             let mut texts = empty_window();
-            texts.window.on_claimed();
+            texts.window.on_claimed(Now(0));
             (0..3).for_each(|_| fill_window(&mut texts, 0));
 
             let released_at = (1..200).find(|second| {
                 if gets_turns {
+                    texts.window.on_claimed(Now(second * 1000));
                     fill_window(&mut texts, second * 1000);
                 }
                 !is_full_after_check(&mut texts, second * 1000, LARGE_BYTES - *second as usize)
             });
             assert_eq!(released_at, Some(time.as_secs()));
+        }
+    }
+
+    #[test]
+    fn claim_for_another_stream_gives_a_reading_stream_no_more_time() {
+        for gets_later_text in [false, true] {
+            let mut texts = empty_window();
+            (0..2).for_each(|_| fill_window(&mut texts, 0));
+
+            let released_at = (1..200).find(|second| {
+                match second {
+                    1 => texts.window.on_claimed(Now(1000)),
+                    5 if gets_later_text => fill_window(&mut texts, 5000),
+                    _ => {}
+                }
+                !is_full_after_check(&mut texts, second * 1000, 2 * LARGE_BYTES - *second as usize)
+            });
+            assert_eq!(released_at, Some(CATCH_UP_TIME.as_secs()));
+        }
+    }
+
+    #[test]
+    fn partly_filled_window_adds_no_time() {
+        let window = empty_window().window;
+        window.on_claimed(Now(0));
+
+        for (bytes, factor) in [(1, 1), (2 * LARGE_BYTES - 1, 1), (2 * LARGE_BYTES, 2), (9 * LARGE_BYTES, 4)] {
+            window.bytes.store(bytes, Ordering::Relaxed);
+            assert_eq!(window.catch_up_factor(Now(0)), factor, "{bytes} bytes");
         }
     }
 

@@ -24,7 +24,7 @@ impl SessionOwner {
             live_streams::send_committed_held_events(&mut self.state, at, of);
             if !self.is_draining {
                 let book = &mut self.state.book;
-                if !book.has_output_turn(of) && (room == TurnRoom::Window || book.claim_output(of, bytes)) {
+                if !book.has_output_turn(of) && (room == TurnRoom::Window || book.claim_output(of, bytes, at.now)) {
                     book.begin_output_turn(of, bytes, room, at.now);
                 }
                 self.resume_waiting_streams(at, sent, of);

@@ -129,7 +129,7 @@ impl SessionTable {
     }
 
     /// Claims memory beyond the window for a turn of `bytes`, if that much could fit for every waiting session.
-    pub(crate) fn claim_output(&mut self, of: SessionRef, bytes: usize) -> bool {
+    pub(crate) fn claim_output(&mut self, of: SessionRef, bytes: usize, now: Now) -> bool {
         if !self.could_write_queues_hold(bytes.saturating_mul(self.turns.waiting.len())) {
             return false;
         }
@@ -141,7 +141,7 @@ impl SessionTable {
         let is_claimed = self.shared.output_window.by_core().try_claim(cores, bytes, |core| self.queued_bytes_on(core));
         if is_claimed {
             self.turns.claims.push((cores, bytes));
-            self.shared.output_window.on_claimed();
+            self.shared.output_window.on_claimed(now);
         }
         is_claimed
     }
@@ -180,7 +180,7 @@ impl SessionTable {
         // A full owner takes no acks or progress while its leases run out, so it must not wait for slow streams.
         let is_full = self.held.bytes() >= self.paced_held_bytes_max();
         let room = if is_full || self.has_output_room() { TurnRoom::Window } else { TurnRoom::Claim };
-        if room == TurnRoom::Claim && !self.claim_output(of, bytes) {
+        if room == TurnRoom::Claim && !self.claim_output(of, bytes, now) {
             return None;
         }
 
