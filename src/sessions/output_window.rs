@@ -63,14 +63,17 @@ impl OutputWindow {
         self.claim_expires_at.fetch_max(now.after(READING_TIME).0, Ordering::Relaxed);
     }
 
-    /// Returns how many windows are full, if a text that arrives `now` may come from a claim. Its stream gets the
-    /// catch-up time once for each, as it would by turns. Otherwise all streams would stop counting at once, and further
-    /// copies would overflow their queues.
-    fn catch_up_factor(&self, now: Now) -> u32 {
+    /// Returns how many windows the unwritten texts would need, if a recent text of `text_bytes` may belong to a claim.
+    /// Its stream gets the catch-up time once for each, as it would by turns. Otherwise all streams would stop counting
+    /// at once, and further copies would overflow their queues.
+    fn catch_up_factor(&self, text_bytes: usize, now: Now) -> u32 {
         if Deadline(self.claim_expires_at.load(Ordering::Relaxed)).is_due(now) {
             return 1;
         }
-        (self.bytes.load(Ordering::Relaxed) / self.bytes_max).clamp(1, CATCH_UP_FACTOR_MAX) as u32
+
+        // The last text of a turn may exceed the window without a claim.
+        let full_windows = self.bytes.load(Ordering::Relaxed).saturating_sub(text_bytes) / self.bytes_max;
+        (1 + full_windows).min(CATCH_UP_FACTOR_MAX) as u32
     }
 
     pub(super) fn free_bytes(&self) -> usize {
@@ -114,7 +117,7 @@ struct CountedStream {
     /// When it began to count, and when its catch-up time last started.
     began: Now,
     since: Now,
-    /// The highest [`OutputWindow::catch_up_factor`] of its texts. Later claims for other streams give it no time.
+    /// The highest [`OutputWindow::catch_up_factor`] shortly after `since`. Later claims for others give it no time.
     factor: u32,
     progress_at: Now,
 }
@@ -152,7 +155,7 @@ impl UnwrittenTexts {
         stream.queued += text.len();
 
         // A claim can give a stream its next turn before it has finished the last one. Small texts extend nothing.
-        let factor = self.window.catch_up_factor(now);
+        let factor = self.window.catch_up_factor(text.len(), now);
         if text.len() > stream.largest / 2 && factor > 1 {
             stream.since = now;
             stream.factor = stream.factor.max(factor);
@@ -177,6 +180,11 @@ impl UnwrittenTexts {
             let queued = queued_bytes(*conn);
             if queued < std::mem::replace(&mut stream.queued, queued) {
                 stream.progress_at = now;
+            }
+
+            // The first copies of an event arrive before the claims for its other copies.
+            if !stream.since.after(READING_TIME).is_due(now) {
+                stream.factor = stream.factor.max(self.window.catch_up_factor(stream.largest, now));
             }
 
             let factor = if self.is_draining { 1 } else { stream.factor };
@@ -289,15 +297,15 @@ mod tests {
     }
 
     #[test]
-    fn claim_for_another_stream_gives_a_reading_stream_no_more_time() {
+    fn later_claim_for_another_stream_gives_a_reading_stream_no_more_time() {
         for gets_later_text in [false, true] {
             let mut texts = empty_window();
             (0..2).for_each(|_| fill_window(&mut texts, 0));
 
             let released_at = (1..200).find(|second| {
                 match second {
-                    1 => texts.window.on_claimed(Now(1000)),
-                    5 if gets_later_text => fill_window(&mut texts, 5000),
+                    3 => texts.window.on_claimed(Now(3000)),
+                    7 if gets_later_text => fill_window(&mut texts, 7000),
                     _ => {}
                 }
                 !is_full_after_check(&mut texts, second * 1000, 2 * LARGE_BYTES - *second as usize)
@@ -307,13 +315,24 @@ mod tests {
     }
 
     #[test]
-    fn partly_filled_window_adds_no_time() {
+    fn claim_right_after_a_text_gives_its_stream_more_time() {
+        let mut texts = empty_window();
+        (0..2).for_each(|_| fill_window(&mut texts, 0));
+        texts.window.on_claimed(Now(100));
+
+        let released_at =
+            (1..200).find(|second| !is_full_after_check(&mut texts, second * 1000, 2 * LARGE_BYTES - *second as usize));
+        assert_eq!(released_at, Some(2 * CATCH_UP_TIME.as_secs()));
+    }
+
+    #[test]
+    fn window_that_is_exceeded_by_less_than_one_text_adds_no_time() {
         let window = empty_window().window;
         window.on_claimed(Now(0));
 
-        for (bytes, factor) in [(1, 1), (2 * LARGE_BYTES - 1, 1), (2 * LARGE_BYTES, 2), (9 * LARGE_BYTES, 4)] {
+        for (bytes, factor) in [(1, 1), (LARGE_BYTES + 99, 1), (LARGE_BYTES + 100, 2), (9 * LARGE_BYTES, 4)] {
             window.bytes.store(bytes, Ordering::Relaxed);
-            assert_eq!(window.catch_up_factor(Now(0)), factor, "{bytes} bytes");
+            assert_eq!(window.catch_up_factor(100, Now(0)), factor, "{bytes} bytes");
         }
     }
 
