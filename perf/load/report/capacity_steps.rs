@@ -26,6 +26,8 @@ pub(crate) struct SearchStep {
     publishers: u32,
     /// Whether this is one of the longer runs.
     pub(crate) confirms: bool,
+    /// Whether this run repeats the lowest load that failed, after a confirmation.
+    rechecks: bool,
     p50_us: Option<f64>,
     p99_us: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -39,7 +41,7 @@ pub(crate) struct SearchStep {
 
 impl SearchStep {
     /// Summarizes a run that has been [judged](Report::evaluate_schedule_and_latency).
-    pub(crate) fn from_report(load: u32, publishers: u32, confirms: bool, report: &Report) -> Self {
+    pub(crate) fn from_report(load: u32, publishers: u32, confirms: bool, rechecks: bool, report: &Report) -> Self {
         let percentile = |times: Option<&Timings>, percentile| percentile_micros(&times?.whole, percentile);
         let miss = match report.verdict() {
             Verdict::Sound if report.dropped > 0 => Some(format!("the server dropped {} events", report.dropped)),
@@ -52,6 +54,7 @@ impl SearchStep {
             load,
             publishers,
             confirms,
+            rechecks,
             p50_us: percentile(report.times.as_ref(), 50.0),
             p99_us: percentile(report.times.as_ref(), 99.0),
             dashboard_p50_us: percentile(report.dashboard_times.as_ref(), 50.0),
@@ -76,7 +79,8 @@ impl SearchStep {
             [self.worst_p50_us(), self.worst_p99_us()].map(|micros| micros.map_or("–".into(), format_micros));
         let publishers =
             if self.publishers > 1 { format!(" with {} publishers", self.publishers) } else { String::new() };
-        let run = format!("{}{publishers}", if self.confirms { " in a longer run" } else { "" });
+        let recheck = if self.rechecks { " on a recheck" } else { "" };
+        let run = format!("{}{publishers}{recheck}", if self.confirms { " in a longer run" } else { "" });
         let result = match self.miss.as_ref().zip(self.bottleneck) {
             Some((miss, bottleneck)) => format!("failed{run}: {miss} ({})", bottleneck.name()),
             None => format!("passed{run}"),

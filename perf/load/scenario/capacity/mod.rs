@@ -1,5 +1,7 @@
 //! The `capacity` scenario: repeats `fanout` at different loads, to find the highest that stays within a latency limit.
 
+#[cfg(test)]
+mod noise_tests;
 mod search;
 
 use std::time::{Duration, Instant};
@@ -119,7 +121,7 @@ struct CapacitySearch<'a> {
     /// The server's memory use in bytes before the first step, and its growth per idle connection in that step.
     initial_memory: u64,
     memory_per_connection: Option<f64>,
-    /// The latest run that passed.
+    /// The latest longer run that passed or, without one, the latest short run that passed.
     best: Option<(Trial, Report)>,
     /// The partial results of the step that was interrupted. They are reported if no run has passed.
     interrupted_step: Option<Report>,
@@ -130,6 +132,11 @@ struct CapacitySearch<'a> {
 impl CapacitySearch<'_> {
     fn run_trials(&mut self) -> Result<SearchOutcome, Failure> {
         while let Some(trial) = self.search.next_trial(self.is_short_of_time()) {
+            if trial.rechecks {
+                // A pause may also be why more publishers did not help.
+                self.is_saturated = false;
+            }
+
             let Some((step, report)) = self.run_trial(trial)? else { return Ok(SearchOutcome::Interrupted) };
             if report.has_errors_other_than_loss() {
                 return Ok(SearchOutcome::Corrupt(trial.load, Box::new(report)));
@@ -207,7 +214,7 @@ impl CapacitySearch<'_> {
         if !trial.confirms {
             self.step_time = began.elapsed();
         }
-        let step = SearchStep::from_report(trial.load, publishers, trial.confirms, &report);
+        let step = SearchStep::from_report(trial.load, publishers, trial.confirms, trial.rechecks, &report);
         self.common.progress.print(&step.format_line(self.steps.unit));
         self.steps.steps.push(step.clone());
         Ok(Some((step, report)))
@@ -264,11 +271,19 @@ impl CapacitySearch<'_> {
 
     fn record_trial_result(&mut self, trial: Trial, step: &SearchStep, report: Report) {
         self.search.record_trial_result(trial, step.miss.is_none());
+        if trial.rechecks && step.miss.is_none() {
+            self.limit = None;
+            self.publishers_max = PUBLISHERS_MAX;
+        }
+
+        let has_confirmed = self.best.as_ref().is_some_and(|(best, _)| best.confirms);
         match step.miss.clone().zip(step.bottleneck) {
+            Some(_) if trial.rechecks => {}
             Some((miss, bottleneck)) => {
                 let evidence = report.bottleneck.map_or(String::new(), |(_, evidence)| format!("; {evidence}"));
                 self.limit = Some((trial.load, bottleneck, format!("{miss}{evidence}")));
             }
+            None if has_confirmed && !trial.confirms => {}
             None => self.best = Some((trial, report)),
         }
     }
@@ -344,8 +359,9 @@ impl CapacitySearch<'_> {
     fn add_confirmed_load(&self, load: u32, report: &mut Report) {
         let bound = match report.bottleneck {
             Some((Bottleneck::Generator, _)) => "; aep-load was the limit, so the server may carry more",
-            _ if !self.search.has_converged() => "; --time-limit ended the search early, so the server may carry more",
-            _ => "",
+            _ if self.search.has_found_limit() => "",
+            _ if self.search.is_unsteady() => "; loads that had failed kept passing, so the server may carry more",
+            _ => "; --time-limit ended the search early, so the server may carry more",
         };
         let figure = if self.load.pace.rate.is_some() { "capacity_consumers" } else { "capacity_events_per_s" };
         report.add_headline_figure(figure, load.into());
