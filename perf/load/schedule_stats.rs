@@ -100,7 +100,12 @@ impl ScheduleStats {
         } else if queueing >= QUEUEING_MAX {
             (Bottleneck::Network, format!("under load, a TCP handshake took {} longer", format_duration(queueing)))
         } else if loss >= LOSS_MAX {
-            (Bottleneck::Network, format!("{:.1} % of TCP segments were lost or reordered", loss * 100.0))
+            let evidence = format!(
+                "{:.1} % of this machine's TCP segments were retransmitted or arrived out of order; that is not the \
+                 packet loss rate, because the segments that overtake a lost one count too",
+                loss * 100.0
+            );
+            (Bottleneck::Network, evidence)
         } else {
             self.server_evidence(delay)
         })
@@ -139,6 +144,15 @@ mod tests {
 
     const fn ms(count: u64) -> Duration {
         Duration::from_millis(count)
+    }
+
+    #[test]
+    fn the_evidence_for_a_lossy_link_says_what_it_counts() {
+        let congestion = Congestion { queueing: ms(0), loss: 0.242 };
+        let (_, evidence) =
+            ScheduleStats { congestion, ..ScheduleStats::default() }.bottleneck(ms(500), ms(30)).unwrap();
+        assert!(evidence.starts_with("24.2 % of this machine's TCP segments were retransmitted or"), "{evidence}");
+        assert!(evidence.contains("not the packet loss rate"), "{evidence}");
     }
 
     #[test]
