@@ -14,6 +14,7 @@ mod event;
 mod evictions;
 mod failure;
 mod harness;
+mod history_check;
 mod interrupt;
 mod latencies;
 mod network_probe;

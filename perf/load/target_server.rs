@@ -296,6 +296,13 @@ impl Target {
         }
     }
 
+    /// Returns the event stream that replays a session from `cursor`, without live events.
+    pub(crate) fn fetch_replay(&self, session: &str, cursor: &str) -> Result<String, Failure> {
+        let filter = percent_encoded(&serde_json::json!({ "session": session }).to_string());
+        let path = format!("/stream?live=0&filter={filter}&cursor={}", percent_encoded(cursor));
+        self.get_body_containing("GET /stream", &path, "replay-complete")
+    }
+
     /// Returns how many replays and catch-ups the relays have begun, or `None` if their metrics are not available.
     pub(crate) fn fetch_started_replay_count(&self) -> Option<u64> {
         self.servers().map(|server| metric_sum(&server.fetch_metrics().ok()?, "aep_relay_replays_total")).sum()

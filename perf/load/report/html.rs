@@ -25,6 +25,7 @@ impl Report {
     pub(crate) fn to_html(&self) -> String {
         let (word, why) = self.verdict_text();
         let class = word.split(' ').next().unwrap_or_default().to_lowercase();
+        let class = if self.warning.is_some() { format!("{class} warning") } else { class };
 
         let capacity = self.figures.iter().filter(|figure| figure.name.starts_with("capacity"));
         let tiles = capacity.map(|figure| (figure.name.as_str(), "Capacity")).chain(TILES).take(TILES.len());

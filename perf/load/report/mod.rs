@@ -62,6 +62,10 @@ pub(crate) struct Report {
     misses: Vec<String>,
     /// Replaces the usual explanation if the run passes.
     pub(crate) conclusion: Option<String>,
+    /// A finding that starts the explanation of any verdict, but does not change the exit status.
+    warning: Option<String>,
+    /// Whether the relay kept its history through a restart, if that is known.
+    history_kept: Option<bool>,
     /// What limited the run, and the evidence.
     pub(crate) bottleneck: Option<(Bottleneck, String)>,
     schedule: Option<ScheduleStats>,
@@ -103,6 +107,8 @@ impl Report {
             faults: Vec::new(),
             misses: Vec::new(),
             conclusion: None,
+            warning: None,
+            history_kept: None,
             bottleneck: None,
             schedule: None,
             delivered: 0,
@@ -522,6 +528,7 @@ impl Report {
 
     fn to_json(&self) -> Value {
         let figures: Map<String, Value> = self.figures.iter().flat_map(Figure::json_members).collect();
+        let (verdict, explanation) = self.verdict_text();
         json!({
             "scenario": self.scenario,
             "arguments": self.parameters,
@@ -530,6 +537,9 @@ impl Report {
             "version": VERSION,
             "machine": self.machine,
             "sound": if self.incomplete.is_some() && self.sound { Value::Null } else { json!(self.sound) },
+            "verdict": verdict,
+            "explanation": explanation,
+            "history_kept": self.history_kept,
             "faults": self.faults,
             "incomplete": self.incomplete,
             "figures": figures,

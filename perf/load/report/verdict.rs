@@ -73,6 +73,14 @@ impl Report {
 
     /// Returns the verdict's headline and explanation.
     pub(super) fn verdict_text(&self) -> (&'static str, String) {
+        let (word, why) = self.verdict_text_without_warning();
+        match &self.warning {
+            Some(warning) => (word, format!("{warning}; {why}")),
+            None => (word, why),
+        }
+    }
+
+    fn verdict_text_without_warning(&self) -> (&'static str, String) {
         let faults = self.faults.join(", ");
         match self.verdict() {
             Verdict::Sound if self.conclusion.is_some() => ("PASSED", self.conclusion.clone().unwrap_or_default()),

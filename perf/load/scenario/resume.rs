@@ -6,6 +6,7 @@ use crate::load::arguments::{CommonArgs, ConsumerArgs, LoadArgs, ServerKind};
 use crate::load::consumers::plan_consumers;
 use crate::load::failure::Failure;
 use crate::load::harness::Harness;
+use crate::load::history_check::HistoryCheck;
 use crate::load::phase_stats::PhaseStats;
 use crate::load::publishers::Pace;
 use crate::load::report::Report;
@@ -58,6 +59,7 @@ pub(super) fn run(
     let session_names = (0..rig.shared.session_count()).map(|number| rig.shared.session_name(number));
     let restart =
         restart_timeout.map(|timeout| rig.shared.restart.get_or_init(|| RestartState::new(session_names, timeout)));
+    let history_check = restart.map(|_| HistoryCheck::start(&rig.target, &rig.shared));
     let mut report = Report::new("resume");
     let mut publishers = rig.connect_publishers(load)?;
     let pace = Pace::from_load_args(load);
@@ -114,7 +116,10 @@ pub(super) fn run(
         report.add_delivery_latency(&seen.latency, &publishers.stats);
     }
     if let Some(restart) = restart {
-        report.add_restart_stats(restart, &seen.tally);
+        // After an early end, the server may not answer.
+        let is_back = report.incomplete.is_none() && restart.longest_outage().is_some();
+        let history = history_check.filter(|_| is_back).map(|check| check.finish(&seen, consumers.cursor));
+        report.add_restart_stats(restart, &seen.tally, history);
     }
     rig.report_problems(&mut report);
     Ok(report)
