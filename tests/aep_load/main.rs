@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 
 mod capacity;
+mod capacity_recheck;
 mod compression_and_cursors;
 mod dashboards;
 mod devices;
@@ -12,6 +13,7 @@ mod impossible_loads;
 mod publisher_threads;
 mod reference;
 mod restart;
+mod restart_history;
 mod schedule;
 mod server_memory;
 mod sessions;

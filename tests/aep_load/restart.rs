@@ -23,6 +23,7 @@ fn assert_restart_loses_nothing(configure: impl Fn(&mut Options, &Path), stop: i
         assert_eq!(status, Some(0), "{more}: {stderr}{report:#}");
         let counts = ["delivered", "lost_with_notice", "lost_without_notice"].map(|name| &report["figures"][name]);
         assert_eq!(counts, [2400, 0, 0], "{more}");
+        assert_eq!(report["history_kept"], true, "{more}: {report:#}");
         assert!(report_figure(&report, "all_consumers_back_after_s") > 0.0);
         drop(relay);
         std::fs::remove_dir_all(directory).unwrap();
