@@ -14,6 +14,7 @@ const LAYERS: &[&[&str]] = &[
     &["latencies"],
     &["publishers"],
     &["consumers"],
+    &["history_check"],
     &["report"],
     &["evictions"],
     &["harness"],
