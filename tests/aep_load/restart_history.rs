@@ -46,7 +46,8 @@ fn rehearse(more: &str, refused: Option<&'static str>, configure: impl Fn(&mut O
 
     let (status, report, stderr) = parse_status_report_and_stderr(child.wait_with_output().unwrap());
     let verdict = report["verdict"].as_str().unwrap_or_else(|| panic!("{stderr}{report:#}"));
-    let expected = if more.contains("--p99") { (Some(3), "TOO SLOW") } else { (Some(0), "PASSED") };
+    let passed = if report["history_kept"] == true { "PASSED" } else { "PASSED with a warning" };
+    let expected = if more.contains("--p99") { (Some(3), "TOO SLOW") } else { (Some(0), passed) };
     assert_eq!((status, verdict), expected, "{stderr}{report:#}");
     let html = std::fs::read_to_string(page).unwrap();
     assert!(html.contains(&format!("<strong>{verdict}</strong> <span>{}</span>", explanation(&report))), "{html}");
