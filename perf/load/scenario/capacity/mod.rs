@@ -318,7 +318,8 @@ impl CapacitySearch<'_> {
             self.limit.take().map(|(load, part, why)| (part, format!("at {}, {why}", self.format_load(load))));
 
         let passed = self.steps.steps.iter().filter(|step| step.miss.is_none() && step.load < failed);
-        let unconfirmed = match passed.map(|step| step.load).max() {
+        let highest_passed = passed.map(|step| step.load).max();
+        let unconfirmed = match highest_passed {
             Some(load) => format!("the highest load that passed was {}", self.format_load(load)),
             None => "no load has passed".into(),
         };
@@ -338,7 +339,7 @@ impl CapacitySearch<'_> {
             (SearchOutcome::Interrupted, _) if self.common.has_received_signal() => {
                 report.incomplete = Some(format!("interrupted; {unconfirmed}"));
             }
-            (_, Some(trial)) => self.add_confirmed_load(trial.load, &mut report),
+            (_, Some(trial)) => self.add_confirmed_load(trial.load, highest_passed, &mut report),
             (SearchOutcome::Interrupted, None) => {
                 report.incomplete = Some(format!("--time-limit was reached before a confirmation; {unconfirmed}"));
             }
@@ -356,18 +357,25 @@ impl CapacitySearch<'_> {
     }
 
     /// Adds the confirmed load to its report.
-    fn add_confirmed_load(&self, load: u32, report: &mut Report) {
+    fn add_confirmed_load(&self, load: u32, highest_passed: Option<u32>, report: &mut Report) {
         let bound = match report.bottleneck {
             Some((Bottleneck::Generator, _)) => "; aep-load was the limit, so the server may carry more",
             _ if self.search.has_found_limit() => "",
             _ if self.search.is_unsteady() => "; loads that had failed kept passing, so the server may carry more",
             _ => "; --time-limit ended the search early, so the server may carry more",
         };
+
+        // After a recheck, the confirmed load can be far below the loads that have passed since.
+        let unconfirmed = match highest_passed.filter(|&highest| highest > load && !self.search.has_found_limit()) {
+            Some(highest) => format!("; a short run passed at {}", self.format_load(highest)),
+            None => String::new(),
+        };
+
         let figure = if self.load.pace.rate.is_some() { "capacity_consumers" } else { "capacity_events_per_s" };
         report.add_headline_figure(figure, load.into());
         let amount = self.format_load(load);
         let p99 = format_duration(self.steps.p99);
-        report.conclusion = Some(format!("the capacity is {amount} within a p99 of {p99}{bound}"));
+        report.conclusion = Some(format!("the capacity is {amount} within a p99 of {p99}{bound}{unconfirmed}"));
     }
 
     fn format_load(&self, load: u32) -> String {
