@@ -10,7 +10,7 @@ eslint_version=9.39.5
 eslint_import_version=4.20.5
 typescript_version=5.9.3
 bun_types_version=1.4.5
-codex_version=0.177.3
+codex_version=0.177.4
 node_22=nodejs=22.22.3
 ws_version=8.23.4
 ws_types_version=8.18.2
