@@ -40,7 +40,7 @@ pub(super) fn accept_command(
     if session.request_cancellation(run.as_deref(), id) { Ok(()) } else { Err(NOT_RUNNING) }
 }
 
-/// Stops the marked turns and their shell commands, and adds the outcomes to the backlog.
+/// Stops the marked turns, their goal and their shell commands, and adds the outcomes to the backlog.
 pub(super) fn stop_cancelled_turns(
     command: &HookCommand,
     files: &SessionFiles,
@@ -61,6 +61,9 @@ pub(super) fn stop_cancelled_turns(
 
     for turn in &turns {
         let thread = if turn.subagent.is_empty() { main_thread } else { &turn.subagent };
+        // The goal goes first, because it would start another turn if this one ended by itself meanwhile.
+        let may_goal_continue =
+            turn.subagent.is_empty() && !daemon.as_mut().is_ok_and(|daemon| daemon.pause_goal(thread).is_ok());
         let is_interrupted = daemon.as_mut().is_ok_and(|daemon| daemon.interrupt_turn(thread, &turn.id).is_ok());
         // An interrupt leaves shell commands running. Those of earlier turns, such as a server, must stay.
         let calls = files.lock(false)?.codex_items_of_turn(&turn.id);
@@ -71,6 +74,7 @@ pub(super) fn stop_cancelled_turns(
         let mut failure = (!are_commands_ended).then_some("Codex's daemon did not end the run's commands");
         if is_interrupted {
             session.complete_cancellation(&turn.id, filter.level.as_str());
+            failure = failure.or(may_goal_continue.then_some("Codex's daemon did not pause the goal"));
         } else if session.abandon_cancellation(&turn.id) {
             failure = Some("Codex's daemon did not interrupt the run");
         }

@@ -203,6 +203,19 @@ impl CodexDaemon {
         self.send_request_and_wait("turn/interrupt", &turn, Instant::now() + self.timeout).map(drop)
     }
 
+    /// Pauses a thread's goal if it is active. Codex would otherwise continue it after the next prompt.
+    pub(super) fn pause_goal(&mut self, thread: &str) -> HookResult<()> {
+        let deadline = Instant::now() + self.timeout;
+        // A daemon without goals refuses the request.
+        let found = self.result_unless_refused("thread/goal/get", &json!({"threadId": thread}), deadline)?;
+        if found.as_ref().and_then(|found| found.get("goal")?.get_str("status")) != Some("active") {
+            return Ok(());
+        }
+
+        let paused = json!({"threadId": thread, "status": "paused"});
+        self.send_request_and_wait("thread/goal/set", &paused, deadline).map(drop)
+    }
+
     /// Kills the shell commands of a thread that these `calls` have started.
     pub(super) fn terminate_commands(&mut self, thread: &str, calls: &[String]) -> HookResult<()> {
         #[derive(Deserialize)]
@@ -244,16 +257,25 @@ impl CodexDaemon {
         parameters: &OwnedValue,
         deadline: Instant,
     ) -> HookResult<OwnedValue> {
+        let result = self.result_unless_refused(method, parameters, deadline)?;
+        Ok(result.ok_or_else(|| format!("Codex's daemon refused {method}"))?)
+    }
+
+    /// Sends a request. Returns its result, or `None` if the daemon responds with an error.
+    fn result_unless_refused(
+        &mut self,
+        method: &str,
+        parameters: &OwnedValue,
+        deadline: Instant,
+    ) -> HookResult<Option<OwnedValue>> {
         // The response to an earlier request can still arrive after its timeout.
         let request = Uuid::now_v7().to_string();
         self.send(&json!({"id": request, "method": method, "params": parameters}))?;
         loop {
-            match self.read_with_deadline(deadline)? {
-                DaemonInput::Response { id, result: Some(result) } if id == request.as_str() => return Ok(result),
-                DaemonInput::Response { id, .. } if id == request.as_str() => {
-                    return Err(format!("Codex's daemon refused {method}").into());
-                }
-                _ => {}
+            if let DaemonInput::Response { id, result } = self.read_with_deadline(deadline)?
+                && id == request.as_str()
+            {
+                return Ok(result);
             }
         }
     }
